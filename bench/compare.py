@@ -4,6 +4,9 @@
 Everybody does the same in turn, round after round, so that a disturbance hits all alike. What counts is the median over the
 rounds. JSON, tables and plots go to a folder, by default bench/results/compare. `scripts/setup.sh compare` installs the others;
 who is not here is left out, and named.
+
+By default a failed call of Tersum leaves its output as it was, which takes a copy. The others do not promise that. "may spoil" is
+Tersum without the promise, as PyTorch calls it.
 """
 
 import argparse
@@ -75,7 +78,9 @@ def run(command):
 
 def find_contenders(arguments, folder):
     """All that are here."""
-    yield Tersum("tersum", [arguments.tools.parent.parent / "bench/perf/tersum-perf"])
+    perf = arguments.tools.parent.parent / "bench/perf/tersum-perf"
+    yield Tersum("tersum", [perf])
+    yield Tersum("tersum, may spoil", [perf, "--may-spoil"])
     probe = subprocess.run([arguments.python, "-c", "import torch.distributed as d; assert d.is_gloo_available()"],
                            check=False, capture_output=True)
     if probe.returncode == 0:

@@ -33,6 +33,26 @@ target_compile_options(tersum_options INTERFACE
   "$<$<COMPILE_LANGUAGE:C,CXX>:${warnings};-ffp-contract=off>"
   "$<$<COMPILE_LANGUAGE:CUDA>:-fmad=false;-Xcompiler=-Wall,-ffp-contract=off>")
 
+if(CMAKE_CXX_COMPILER_ID STREQUAL GNU)  # collects its garbage less often: up to 800 MB, and 7 % quicker
+  target_compile_options(tersum_options INTERFACE $<$<COMPILE_LANGUAGE:CXX>:--param=ggc-min-heapsize=800000>)
+endif()
+
+# For code that spends no time in loops over tensors: so it is built in little more than half the time.
+set(TERSUM_QUICK_BUILD -Og)
+if(TERSUM_SANITIZE MATCHES address AND CMAKE_CXX_COMPILER_ID STREQUAL GNU)
+  list(APPEND TERSUM_QUICK_BUILD --param=asan-instrumentation-with-call-threshold=200)
+endif()
+set(TERSUM_QUICK_BUILD "$<$<AND:$<COMPILE_LANGUAGE:CXX>,$<NOT:$<CONFIG:Debug>>>:${TERSUM_QUICK_BUILD}>")
+
+# tersum_control_code(<target>): mostly decisions, and a few simple loops. -O3 would only take longer to build.
+function(tersum_control_code target)
+  if(TERSUM_SANITIZE)
+    target_compile_options(${target} PRIVATE "${TERSUM_QUICK_BUILD}")
+  elseif(CMAKE_CXX_COMPILER_ID STREQUAL GNU AND CMAKE_CXX_FLAGS_RELEASE MATCHES -O3)
+    target_compile_options(${target} PRIVATE "$<$<CONFIG:Release>:-O2;-fvect-cost-model=dynamic;-fno-semantic-interposition>")
+  endif()
+endfunction()
+
 if(TERSUM_SANITIZE)
   add_compile_options(-fsanitize=${TERSUM_SANITIZE} -fno-omit-frame-pointer -fno-sanitize-recover=all)
   add_link_options(-fsanitize=${TERSUM_SANITIZE})

@@ -152,8 +152,9 @@ std::size_t Scheduler::waiting_count() const noexcept {
 Policy parse_policy(std::string_view text) {
   if (text == "priority") return Policy::Priority;
   if (text == "fifo") return Policy::Fifo;
+  if (text == "dear") return Policy::Dear;
   throw Error(Code::InvalidArgument,
-              "unknown policy '" + std::string(text) + "'; choose 'priority' or 'fifo'");
+              "unknown policy '" + std::string(text) + "'; choose 'priority', 'fifo' or 'dear'");
 }
 
 }  // namespace tersum::scheduler

@@ -14,14 +14,21 @@ namespace tersum::scheduler {
 using Time = std::chrono::nanoseconds;  ///< since any fixed moment
 using SliceId = std::uint32_t;
 
-enum class Policy { Fifo, Priority };
+enum class Policy {
+  Fifo,
+  Priority,
+  /// As Priority. Its owner hands each slice in twice: for the reduce-scatter and, when all of these
+  /// are done, for the all-gather (DeAR: Zhang et al., ICDCS 2023).
+  Dear,
+};
 
 struct SchedulerOptions {
   Policy policy = Policy::Priority;
   std::size_t credit_bytes = 8u << 20;
   /// Starvation bound: at most so many later slices overtake one that waits; 0 is fifo. Slices that
-  /// a peer has started count, but are never held back.
-  std::size_t overtakes = 64;
+  /// a peer has started count, but are never held back. None by default: a step has only so many
+  /// slices, and the next forward pass needs those last that a bound would send early.
+  std::size_t overtakes = SIZE_MAX;
 };
 
 struct Grant {
@@ -72,7 +79,7 @@ class Scheduler {
   std::unique_ptr<State> state_;
 };
 
-/// "priority" or "fifo"; Error InvalidArgument otherwise.
+/// "priority", "fifo" or "dear"; Error InvalidArgument otherwise.
 Policy parse_policy(std::string_view text);
 
 }  // namespace tersum::scheduler

@@ -7,8 +7,11 @@ namespace tersum::scheduler {
 namespace {
 
 constexpr std::size_t kKiB = 1024;
+// A linear cost does not know what else takes time: larger slices leave the cache between their
+// stages, and fewer of them in flight leave the link idle while one is compressed.
 constexpr std::size_t kSliceBytes[] = {256 * kKiB, 1024 * kKiB, 4096 * kKiB, 16384 * kKiB};
-constexpr std::size_t kSlicesInFlight[] = {2, 4, 8, 16};
+constexpr std::size_t kCachedBytes = 1024 * kKiB;
+constexpr std::size_t kSlicesInFlight[] = {8, 16, 64, 256};
 constexpr std::size_t kMostSlices = 10'000;  // more would only make the search long
 constexpr double kWorthIt = 0.98;
 
@@ -29,6 +32,11 @@ Tuned tune(const std::vector<LayerCost>& layers, const SimulationOptions& option
   for (const LayerCost& layer : layers) bytes += layer.bytes;
   for (const std::size_t slice_bytes : kSliceBytes) {
     if (bytes / slice_bytes < kMostSlices) try_sizes(slice_bytes, 8);
+    // Beyond the cache only while start-ups take more of the link than bytes do.
+    const auto start_up_ns =
+        static_cast<double>((options.link.alpha / options.link.overlap).count());
+    const double bytes_ns = options.link.beta_ns_per_byte * static_cast<double>(slice_bytes);
+    if (slice_bytes >= kCachedBytes && start_up_ns < bytes_ns) break;
   }
   const std::size_t slice_bytes = best.options.plan.slice_bytes;
   for (const std::size_t slices : kSlicesInFlight) try_sizes(slice_bytes, slices);

@@ -3,6 +3,7 @@ file(GLOB_RECURSE runtime_sources CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/
 list(FILTER runtime_sources EXCLUDE REGEX "/src/(tools|device)/")
 
 add_library(tersum_runtime STATIC ${runtime_sources})
+tersum_control_code(tersum_runtime)
 add_library(tersum::runtime ALIAS tersum_runtime)
 target_link_libraries(tersum_runtime
   PUBLIC tersum_include tersum_compressors tersum_scheduler tersum_transport Boost::headers Threads::Threads

@@ -1,6 +1,6 @@
 find_package(GTest REQUIRED)
 include(GoogleTest)
-add_compile_options($<$<CONFIG:Release>:-O1>)  # the tests themselves: half the time to build
+add_compile_options("${TERSUM_QUICK_BUILD}")  # the tests themselves
 if(TERSUM_SANITIZE MATCHES undefined)
   add_compile_options(-fno-sanitize=undefined)  # likewise; what they test has its checks
 endif()
@@ -16,6 +16,14 @@ elseif(TERSUM_SANITIZE MATCHES address)
   set(environment "LSAN_OPTIONS=suppressions=${PROJECT_SOURCE_DIR}/cmake/sanitizers/lsan.supp"
     "GTEST_FILTER=-${repeated}")
 endif()
+
+# What all test programs include is compiled once.
+file(CONFIGURE OUTPUT headers.cpp CONTENT "")
+add_executable(tersum_test_headers ${CMAKE_CURRENT_BINARY_DIR}/headers.cpp)
+target_link_libraries(tersum_test_headers PRIVATE tersum_options GTest::gtest GTest::gmock GTest::gtest_main)
+foreach(header gmock/gmock.h gtest/gtest.h chrono condition_variable filesystem fstream future random ranges span thread)
+  target_precompile_headers(tersum_test_headers PRIVATE "$<$<COMPILE_LANGUAGE:CXX>:<${header}$<ANGLE-R>>")
+endforeach()
 
 # tersum_test(<name> SOURCES ... LIBS ... [LABELS cpu|gpu|multiprocess|slow ...] [PROCESSES n] [TIMEOUT seconds]):
 # one GoogleTest binary, every test of it a CTest test (discovered when tests run, so that building stays cheap).
@@ -35,6 +43,10 @@ function(tersum_test name)
   add_executable(${name} ${TEST_SOURCES})
   target_link_libraries(${name} PRIVATE ${TEST_LIBS} tersum_options GTest::gtest GTest::gmock GTest::gtest_main)
   target_include_directories(${name} PRIVATE ${PROJECT_SOURCE_DIR}/tests)
+  target_precompile_headers(${name} REUSE_FROM tersum_test_headers)
+  if(TEST_MANY)  # they compute what they expect, element by element
+    target_compile_options(${name} PRIVATE $<$<NOT:$<CONFIG:Debug>>:-O1>)
+  endif()
   if(TEST_MANY OR TERSUM_SANITIZE)
     set(processes 4)
     foreach(index RANGE 1 ${processes})

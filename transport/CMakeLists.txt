@@ -1,2 +1,3 @@
 file(GLOB_RECURSE sources CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/*.cpp)
 tersum_room(transport SOURCES ${sources} LIBS ucx::ucp ucx::ucs Boost::headers OpenSSL::SSL OpenSSL::Crypto Threads::Threads)
+tersum_control_code(tersum_transport)

@@ -12,7 +12,7 @@ static int ranks, rank;
 static void call(const char* name, float* in, float* out, int count) {
   const int part = count / ranks;
   if (!strcmp(name, "allreduce")) {
-    MPI_Allreduce(in, out, count, MPI_FLOAT, MPI_SUM, MPI_COMM_WORLD);
+    MPI_Allreduce(MPI_IN_PLACE, out, count, MPI_FLOAT, MPI_SUM, MPI_COMM_WORLD);
   } else if (!strcmp(name, "reducescatter")) {
     MPI_Reduce_scatter_block(in, out, part, MPI_FLOAT, MPI_SUM, MPI_COMM_WORLD);
   } else if (!strcmp(name, "allgather")) {
@@ -45,23 +45,26 @@ int main(int argc, char** argv) {
   MPI_Comm_rank(MPI_COMM_WORLD, &rank);
   const int warmup = atoi(argv[2]), iterations = atoi(argv[3]);
   double* times = calloc((size_t)iterations, sizeof(double));
+  /* Buffers take turns in twice the largest size, which is the last. */
+  const long room = 2 * (atol(argv[argc - 1]) / 4 + 32);
+  float* in = malloc((size_t)room * 4);
+  float* out = malloc((size_t)room * 4);
   for (int size = 4; size < argc; ++size) {
-    const long bytes = atol(argv[size]);
-    float* in = calloc((size_t)bytes + 4, 1);
-    float* out = calloc((size_t)bytes + 4, 1);
-    for (long i = 0; i < bytes / 4; ++i) in[i] = out[i] = 1; /* touched: a page for each */
+    const long bytes = atol(argv[size]), stride = bytes / 64 * 16 + 32;
+    for (long i = 0; i < room && i < (warmup + iterations) * stride; ++i) in[i] = out[i] = 1;
     MPI_Barrier(MPI_COMM_WORLD);
     for (int turn = -warmup; turn < iterations; ++turn) {
+      const long first = (turn + warmup) % (room / stride) * stride;
       const double begin = MPI_Wtime();
-      call(argv[1], in, out, (int)(bytes / 4));
+      call(argv[1], in + first, out + first, (int)(bytes / 4));
       if (turn >= 0) times[turn] = 1e6 * (MPI_Wtime() - begin);
     }
     MPI_Allreduce(MPI_IN_PLACE, times, iterations, MPI_DOUBLE, MPI_MAX, MPI_COMM_WORLD);
     qsort(times, (size_t)iterations, sizeof(double), by_size);
     if (rank == 0) printf("%ld %.3f\n", bytes, (times[(iterations - 1) / 2] + times[iterations / 2]) / 2);
-    free(in);
-    free(out);
   }
+  free(in);
+  free(out);
   free(times);
   MPI_Finalize();
   return 0;

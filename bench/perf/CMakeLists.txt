@@ -8,6 +8,7 @@ if(TARGET tersum_cuda)
   target_link_libraries(tersum_perf_core PRIVATE tersum_nccl_loader)
 endif()
 target_include_directories(tersum_perf_core PUBLIC ${PROJECT_SOURCE_DIR}/bench)
+tersum_control_code(tersum_perf_core)
 
 # With -n it starts its own ranks, as tersum-run does.
 set(launcher ${PROJECT_SOURCE_DIR}/src/tools)

@@ -112,6 +112,7 @@ CompressedResult measure_compressed(Communicator& communicator, const Options& o
   ExchangeOptions settings;
   settings.compress_min_bytes = 0;
   settings.op = options.op;
+  settings.in_place = options.may_spoil;
   const auto compressor = make_compressor(options.compressor);
   BufferRing originals(bytes), gradients(bytes);
   std::unique_ptr<DeviceMemory> device;

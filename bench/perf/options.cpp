@@ -73,11 +73,13 @@ void add_options(CLI::App& app, Options& options, Words& words) {
   app.add_flag("--in-place", words.only_in_place, "only in place");
   app.add_flag("--out-of-place", words.only_out_of_place, "only out of place")
       ->excludes("--in-place");
+  app.add_flag("--may-spoil", options.may_spoil,
+               "a failed call may leave anything in its output, as in PyTorch and MPI");
   app.add_option("-r,--root", options.root, "of broadcast and reduce")->capture_default_str();
   app.add_option("--algorithm", options.algorithm,
-                 "of all-reduce: auto, direct, oneshot, twoshot, ring, halving or doubling")
-      ->check(
-          CLI::IsMember({"auto", "direct", "oneshot", "twoshot", "ring", "halving", "doubling"}));
+                 "of all-reduce: auto, direct, oneshot, twoshot, byhost, ring, halving or doubling")
+      ->check(CLI::IsMember(
+          {"auto", "direct", "oneshot", "twoshot", "byhost", "ring", "halving", "doubling"}));
   app.add_option("--transport", options.transport, "auto, tcp, shm or ucx")
       ->check(CLI::IsMember({"auto", "tcp", "shm", "ucx"}));
   app.add_option("--device", words.device, "where the tensors are: host or cuda")

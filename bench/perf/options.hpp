@@ -27,6 +27,7 @@ struct Options {
   bool check = true;
   bool out_of_place = true;  ///< false also where the collective has no such form
   bool in_place = true;
+  bool may_spoil = false;     ///< CallOptions::may_spoil, ExchangeOptions::in_place
   std::string algorithm;      ///< empty: TERSUM_ALGORITHM
   std::string transport;      ///< empty: TERSUM_TRANSPORT
   std::string compressor;     ///< empty: the plain collective

@@ -174,7 +174,9 @@ Start make_start(const Communicator& communicator, const Problem& problem, Strea
              const Shape& shape, const void* input, void* output) mutable -> Work {
     const DType dtype = problem.dtype;
     // In a stream as NCCL's calls are, which nobody asks for their end either.
-    const CallOptions options{.stream = stream, .stream_ordered = stream.handle != nullptr};
+    const CallOptions options{.stream = stream,
+                              .stream_ordered = stream.handle != nullptr,
+                              .may_spoil = problem.may_spoil};
     const int next = (problem.rank + 1) % problem.ranks;
     const int previous = (problem.rank + problem.ranks - 1) % problem.ranks;
     switch (problem.traits->collective) {

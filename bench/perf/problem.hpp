@@ -55,6 +55,7 @@ struct Problem {
   int root = 0;
   int rank = 0;
   int ranks = 1;
+  bool may_spoil = false;
 };
 
 /// One call's arguments and result on this rank. Offsets and counts in elements. In place, input

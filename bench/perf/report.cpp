@@ -32,7 +32,7 @@ std::string formatted(const char* format, double value) {
 
 /// Four significant digits, at most seven characters.
 std::string short_number(double value) {
-  if (value >= 1e6) return formatted("%7.1e", value);
+  if (value >= 9999999) return formatted("%7.1e", value);
   if (value >= 1000) return formatted("%7.0f", value);
   if (value >= 100) return formatted("%7.1f", value);
   return formatted("%7.2f", value);

@@ -26,8 +26,8 @@ class Sweep {
       : communicator_(communicator),
         options_(options),
         one_host_(environment.one_host()),
-        problem_{options.collective, options.dtype,       options.op,
-                 options.root,       communicator.rank(), communicator.size()},
+        problem_{options.collective,  options.dtype,       options.op,       options.root,
+                 communicator.rank(), communicator.size(), options.may_spoil},
         call_(make_call(communicator, problem_)),
         inputs_(largest_bytes(options)),
         outputs_(largest_bytes(options)) {

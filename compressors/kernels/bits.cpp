@@ -14,6 +14,15 @@ HWY_BEFORE_NAMESPACE();
 namespace tersum::compressors {
 namespace HWY_NAMESPACE {
 
+template <class D, class Mask>
+HWY_INLINE std::uint32_t bits_of(D d, Mask mask) {
+  std::uint8_t bytes[8] = {};
+  hn::StoreMaskBits(d, mask, bytes);
+  std::uint32_t bits;  // 16 would do, but g++ 12 can lose their zero extension at -O1
+  std::memcpy(&bits, bytes, sizeof bits);
+  return bits;
+}
+
 void pack_signs(const float* x, std::uint8_t* out, std::size_t count) {
   const hn::CappedTag<float, 16> d;
   const hn::RebindToSigned<decltype(d)> di;
@@ -23,11 +32,7 @@ void pack_signs(const float* x, std::uint8_t* out, std::size_t count) {
     std::uint32_t word = 0;
     for (std::size_t j = 0; j < 32; j += lanes) {
       const auto bits = hn::BitCast(di, hn::LoadU(d, x + i + j));
-      std::uint8_t mask[8] = {};
-      hn::StoreMaskBits(di, hn::Lt(bits, hn::Zero(di)), mask);
-      std::uint32_t part;  // 16 bits would do, but g++ 12 can lose their zero extension at -O1
-      std::memcpy(&part, mask, sizeof part);
-      word |= part << j;
+      word |= bits_of(di, hn::Lt(bits, hn::Zero(di))) << j;
     }
     std::memcpy(out + i / 8, &word, sizeof word);
   }
@@ -70,19 +75,22 @@ std::size_t select_at_least(const float* x, std::uint32_t threshold, std::uint32
                             std::size_t count) {
   const hn::CappedTag<float, 16> d;
   const hn::RebindToSigned<decltype(d)> di;
-  const hn::RebindToUnsigned<decltype(d)> du;
   const std::size_t lanes = hn::Lanes(d);
   const auto magnitude_bits = hn::Set(di, 0x7fffffff);
   // "Greater than threshold - 1" needs signed numbers only; magnitudes have 31 bits.
   const auto below = hn::Set(di, static_cast<std::int32_t>(threshold) - 1);
   std::size_t found = 0;
   std::size_t i = 0;
-  for (; i + lanes <= count; i += lanes) {
-    const auto magnitude = hn::And(hn::BitCast(di, hn::LoadU(d, x + i)), magnitude_bits);
-    const auto selected = hn::Gt(magnitude, below);
-    if (hn::AllFalse(di, selected)) continue;
-    const auto position = hn::Iota(du, static_cast<std::uint32_t>(i));
-    found += hn::CompressStore(position, hn::RebindMask(du, selected), du, out + found);
+  // A bit for each of 64 elements: few are set, and a jump for each vector could not be foreseen.
+  for (; i + 64 <= count; i += 64) {
+    std::uint64_t word = 0;
+    for (std::size_t j = 0; j < 64; j += lanes) {
+      const auto magnitude = hn::And(hn::BitCast(di, hn::LoadU(d, x + i + j)), magnitude_bits);
+      word |= std::uint64_t{bits_of(di, hn::Gt(magnitude, below))} << j;
+    }
+    for (; word != 0; word &= word - 1)
+      out[found++] =
+          static_cast<std::uint32_t>(i) + static_cast<std::uint32_t>(std::countr_zero(word));
   }
   for (; i < count; ++i) {
     if ((std::bit_cast<std::uint32_t>(x[i]) & 0x7fffffffu) >= threshold) {

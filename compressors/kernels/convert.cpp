@@ -116,11 +116,36 @@ HWY_INLINE void narrow_sums(const float* a, float factor, const float* b, std::u
   store_vectors(rest_of, rest, count, past_cache);
 }
 
+// From AVX2 on the processor's own casts give the same bits, but for widening a signalling NaN.
+#undef TERSUM_HAS_HALF_CASTS
+#if HWY_ARCH_X86 && HWY_TARGET <= HWY_AVX2 && !defined(HWY_DISABLE_F16C)
+#define TERSUM_HAS_HALF_CASTS
+#endif
+
 void float_to_half(const float* in, std::uint16_t* out, std::size_t count) {
-  narrow_all<Half>(in, out, count);
+  std::size_t i = 0;
+#ifdef TERSUM_HAS_HALF_CASTS
+  const hn::CappedTag<float, 8> d;
+  const hn::Rebind<hwy::float16_t, decltype(d)> half;
+  const hn::Rebind<std::uint16_t, decltype(d)> d16;
+  for (; i + 8 <= count; i += 8)
+    hn::StoreU(hn::BitCast(d16, hn::DemoteTo(half, hn::LoadU(d, in + i))), d16, out + i);
+#endif
+  narrow_all<Half>(in + i, out + i, count - i);
 }
 void half_to_float(const std::uint16_t* in, float* out, std::size_t count) {
-  widen_all<Half>(in, out, count);
+  std::size_t i = 0;
+#ifdef TERSUM_HAS_HALF_CASTS
+  const hn::CappedTag<float, 8> d;
+  const hn::Rebind<hwy::float16_t, decltype(d)> half;
+  const hn::Rebind<std::uint16_t, decltype(d)> d16;
+  for (const auto special = hn::Set(d16, 0x7c00); i + 8 <= count; i += 8) {
+    const auto codes = hn::LoadU(d16, in + i);
+    if (!hn::AllFalse(d16, hn::Eq(hn::And(codes, special), special))) break;
+    hn::StoreU(hn::PromoteTo(d, hn::BitCast(half, codes)), d, out + i);
+  }
+#endif
+  widen_all<Half>(in + i, out + i, count - i);
 }
 void sums_to_half(const float* a, float factor, const float* b, std::uint16_t* out, float* rest,
                   std::size_t count, bool past_cache) {

@@ -64,6 +64,14 @@ class NearestNumber {
     return round(d, exact, exponent_of(d, exact, smallest_), number);
   }
 
+  // The same of a number that needs no scaling.
+  template <class D>
+  HWY_INLINE hn::VFromD<hn::RebindToSigned<D>> as_it_is(D d, hn::VFromD<D> x,
+                                                        hn::VFromD<D>& number) const {
+    const auto size = hn::Min(hn::Abs(x), hn::Set(d, largest_));
+    return round(d, size, exponent_of(d, size, smallest_), number);
+  }
+
  private:
   // 2^23 units have one unit as their last place: the addition rounds.
   template <class D, class I>
@@ -123,6 +131,42 @@ void small_floats_and_rest(const SmallFloat& format, const float* x, float scale
     return hn::Sub(value, hn::IfThenElse(negative, hn::Neg(arrived), arrived));
   };
   store_vectors(rest_of, rest, count, past_cache);
+}
+
+void microscale_blocks(const SmallFloat& format, const float* x, std::uint8_t* scales,
+                       std::int8_t* codes, float* rest, std::size_t count, bool past_cache,
+                       kernels::Ahead ahead) {
+  const hn::CappedTag<float, 16> d;
+  const hn::RebindToSigned<decltype(d)> di;
+  const hn::Rebind<std::int8_t, decltype(d)> d8;
+  const std::size_t lanes = hn::Lanes(d);
+  for (std::size_t first = 0; first < count; first += kMxBlock) {
+    auto largest = hn::Zero(di);
+    for (std::size_t j = 0; j < kMxBlock; j += lanes)
+      largest = hn::Max(largest, hn::BitCast(di, hn::Abs(hn::LoadU(d, x + first + j))));
+    const auto bits = static_cast<std::uint32_t>(hn::GetLane(hn::MaxOfLanes(di, largest)));
+    scales[first / kMxBlock] = static_cast<std::uint8_t>(bits == 0 ? 0 : mx_exponent(format, bits));
+  }
+  const NearestNumber nearest(format, 1, 1);
+  const int bits = format.bits;
+  past_cache = past_cache && reinterpret_cast<std::uintptr_t>(rest) % (lanes * sizeof(float)) == 0;
+  for (std::size_t first = 0; first < count; first += kMxBlock) {
+    const std::int32_t exponent = scales[first / kMxBlock];
+    const auto scale = hn::BitCast(d, hn::Set(di, exponent << 23));
+    const auto inverse = hn::BitCast(d, hn::Set(di, (254 - exponent) << 23));
+    for (std::size_t i = first; i < first + kMxBlock; i += lanes) {
+      hwy::Prefetch(ahead.a + i);
+      hwy::Prefetch(ahead.b + i);
+      const auto value = hn::LoadU(d, x + i);
+      auto number = hn::Zero(d);
+      const auto code =
+          with_sign(d, value, nearest.as_it_is(d, hn::Mul(value, inverse), number), bits);
+      hn::StoreU(hn::DemoteTo(d8, code), d8, codes + i);
+      const auto left =
+          hn::Sub(value, hn::CopySignToAbs(hn::Mul(number, scale), hn::BitCast(d, code)));
+      past_cache ? hn::Stream(left, d, rest + i) : hn::StoreU(left, d, rest + i);
+    }
+  }
 }
 
 void random_small_floats(const SmallFloat& format, const float* x, float scale, float top,
@@ -216,6 +260,7 @@ namespace tersum::compressors::kernels {
 namespace {
 HWY_EXPORT(nearest_small_floats);
 HWY_EXPORT(small_floats_and_rest);
+HWY_EXPORT(microscale_blocks);
 HWY_EXPORT(random_small_floats);
 HWY_EXPORT(from_small_floats);
 HWY_EXPORT(round_to_exponents);
@@ -229,6 +274,12 @@ void to_small_floats(const SmallFloat& format, const float* x, float scale, floa
   } else {
     HWY_DYNAMIC_DISPATCH(random_small_floats)(format, x, scale, top, draws, codes, count);
   }
+}
+
+void microscale_and_subtract(const SmallFloat& format, const float* x, std::uint8_t* scales,
+                             std::int8_t* codes, float* rest, std::size_t count, bool past_cache,
+                             Ahead ahead) {
+  HWY_DYNAMIC_DISPATCH(microscale_blocks)(format, x, scales, codes, rest, count, past_cache, ahead);
 }
 
 void to_small_floats_and_subtract(const SmallFloat& format, const float* x, float scale, float top,

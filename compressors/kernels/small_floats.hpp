@@ -1,6 +1,8 @@
 // Floating-point numbers of a few bits, and how blocks of fp32 are rounded to them.
 #pragma once
 
+#include <algorithm>
+#include <bit>
 #include <cstddef>
 #include <cstdint>
 
@@ -23,6 +25,15 @@ inline constexpr SmallFloat kE5M2{8, 2, -14, 57344.0f};
 /// OCP Microscaling Formats Specification 1.0: 0, 0.5, 1, 1.5, 2, 3, 4, 6.
 inline constexpr SmallFloat kE2M1{4, 1, 0, 6.0f};
 
+/// So many numbers of a microscaling format share a power of two.
+inline constexpr std::size_t kMxBlock = 32;
+
+/// Its exponent, as fp32 has it, from the bits of the largest magnitude.
+constexpr std::uint32_t mx_exponent(const SmallFloat& format, std::uint32_t largest) noexcept {
+  const std::uint32_t top = std::bit_cast<std::uint32_t>(format.largest) >> 23;
+  return std::max((largest >> 23) + 127, top + 1) - top;
+}
+
 namespace kernels {
 
 /// codes = x / scale * top, rounded to the format: to nearest even, or if there are `draws` up with
@@ -36,6 +47,11 @@ void to_small_floats(const SmallFloat& format, const float* x, float scale, floa
 void to_small_floats_and_subtract(const SmallFloat& format, const float* x, float scale, float top,
                                   std::int8_t* codes, float* rest, std::size_t count,
                                   bool past_cache, Ahead ahead);
+
+/// The same for whole blocks of kMxBlock finite numbers, with their `scales`: mx_exponent(), or 0 for zeros.
+void microscale_and_subtract(const SmallFloat& format, const float* x, std::uint8_t* scales,
+                             std::int8_t* codes, float* rest, std::size_t count, bool past_cache,
+                             Ahead ahead);
 
 /// out = (codes * (1 / top)) * scale, rounded after each product.
 void from_small_floats(const SmallFloat& format, const std::int8_t* codes, float scale, float top,

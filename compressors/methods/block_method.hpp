@@ -40,7 +40,7 @@ class BlockMethod : public DenseMethod {
   void encode(std::span<const float> input, const SliceContext& context, std::byte* body,
               std::size_t count, std::size_t begin) const final;
   bool encode_plain_sum(const PlainSum& from, std::span<float> sum, const SliceContext& context,
-                        std::byte* body, std::size_t count, std::size_t first) const final;
+                        std::byte* body, std::size_t count, std::size_t first) const override;
   /// With `sum` also what is lost goes to its place.
   void encode_block(std::span<const float> block, std::uint32_t magnitude, const PlainSum* sum,
                     const SliceContext& context, std::byte* body, std::size_t count,

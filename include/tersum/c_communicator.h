@@ -57,7 +57,7 @@ typedef struct tersum_call_options {
   int tag;            /**< of messages and of tersum_comm_create_group(), 0 or more. Messages with
                        * different tags do not wait for each other. */
   int may_spoil;      /**< 1: a failed call may leave anything in the output, which saves large
-                       * all-reduces in host memory a copy. 0: it is as it was. */
+                       * calls in host memory a copy. 0: it is as it was. */
 } tersum_call_options_t;
 
 #define TERSUM_CALL_OPTIONS_INIT \

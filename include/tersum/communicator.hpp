@@ -48,7 +48,7 @@ struct CallOptions {
   /// - The communicator may be destroyed once the stream has come past the call.
   /// - An address that was GPU memory in one such call must not become host memory later.
   bool stream_ordered = false;
-  /// A failed call may leave anything in the output. That saves large all-reduces in host memory a
+  /// A failed call may leave anything in the output. That saves large calls in host memory a
   /// copy. By default the output is as it was.
   bool may_spoil = false;
 };

@@ -61,7 +61,7 @@ struct Config {
   std::chrono::milliseconds stall_warning{10'000};
   /// TERSUM_SHUTDOWN_TIMEOUT_MS: longest time to say good-bye to the other ranks
   std::chrono::milliseconds shutdown_timeout{10'000};
-  /// TERSUM_ALGORITHM: auto | direct | oneshot | twoshot | ring | halving | doubling. Of all-reduce
+  /// TERSUM_ALGORITHM: auto | direct | oneshot | twoshot | byhost | ring | halving | doubling. Of all-reduce
   std::string algorithm = "auto";
 
   // Gradient exchange. All but the two credits must be the same on all ranks, or joining fails.
@@ -84,7 +84,7 @@ struct Config {
   /// TERSUM_DEVICE_CREDIT_BYTES: credit_bytes when all gradients are on GPUs; 0: 256 MiB inside a
   /// host, 64 MiB between hosts
   std::size_t device_credit_bytes = 0;
-  /// TERSUM_POLICY: priority | fifo. Which slice goes first
+  /// TERSUM_POLICY: priority | fifo | dear. Which slice goes first
   std::string policy = "priority";
   /// TERSUM_PLAN: off | auto. Gradient exchanges take what tersum-plan would advise
   std::string plan = "off";

@@ -154,7 +154,7 @@ void prepare(CollectiveCall& call, bool on_device) {
 }
 
 /// Calls of up to so many bytes are over soon: who waits for one can run it.
-constexpr std::size_t kSmallCall = 16 * 1024;
+constexpr std::size_t kSmallCall = 4 << 20;
 
 bool is_small(const CollectiveCall& call) {
   return call.kind != CallKind::AllToAllV && call.count * element_bytes(call.dtype) <= kSmallCall;
@@ -185,6 +185,7 @@ std::shared_ptr<WorkState> start_on_host(CommunicatorState& state, CollectiveCal
   });
   start->is_small_call = small;
   engine.submit(std::move(start));
+  if (small) static_cast<runtime::SmallCallWork&>(*work).hand_out();
   return work;
 }
 
@@ -265,8 +266,8 @@ Work Communicator::all_reduce(const void* input, void* output, std::size_t count
   auto& state = usable(state_);
   auto call = make_call(CallKind::AllReduce, input, output, count, dtype, options);
   call.op = op;
-  call.algorithm = runtime::parse_algorithm(state.session->config().algorithm,
-                                            count * element_bytes(dtype));
+  call.algorithm =
+      runtime::parse_algorithm(state.session->config().algorithm, count * element_bytes(dtype));
   const Checks check{call, state};
   check.reduces();
   check.tensors();

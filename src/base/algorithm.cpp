@@ -28,18 +28,19 @@ struct Measured {
   Algorithm best;
 };
 constexpr std::array kMeasured = {
-    Measured{2, 1 << 20, Algorithm::OneShot},
+    Measured{2, 256 << 10, Algorithm::OneShot},
     Measured{kDirectRanks, 64 << 10, Algorithm::OneShot},
     Measured{kDirectRanks, kAnySize, Algorithm::TwoShot},
     Measured{kAnyNumber, 4 << 10, Algorithm::Doubling},
     Measured{kAnyNumber, kAnySize, Algorithm::Halving},
 };
 
-constexpr std::array<std::pair<std::string_view, Algorithm>, 7> kNames = {{
+constexpr std::array<std::pair<std::string_view, Algorithm>, 8> kNames = {{
     {"auto", Algorithm::Auto},
     {"direct", Algorithm::Direct},
     {"oneshot", Algorithm::OneShot},
     {"twoshot", Algorithm::TwoShot},
+    {"byhost", Algorithm::ByHost},
     {"ring", Algorithm::Ring},
     {"halving", Algorithm::Halving},
     {"doubling", Algorithm::Doubling},
@@ -94,7 +95,8 @@ Algorithm parse_algorithm(const std::string& setting, std::size_t bytes) {
   return Algorithm::Auto;
 }
 
-Algorithm choose_algorithm(Algorithm wanted, int ranks, std::size_t bytes) noexcept {
+Algorithm choose_algorithm(Algorithm wanted, int ranks, std::size_t bytes, bool nested) noexcept {
+  if (wanted == Algorithm::Auto && nested && bytes > kByHostBytes) return Algorithm::ByHost;
   if (wanted != Algorithm::Auto && wanted != Algorithm::Direct) return wanted;
   const int like = wanted == Algorithm::Direct ? std::min(ranks, kDirectRanks) : ranks;
   const Algorithm best = std::ranges::find_if(kMeasured, [&](const Measured& row) {
@@ -104,14 +106,15 @@ Algorithm choose_algorithm(Algorithm wanted, int ranks, std::size_t bytes) noexc
   return best == Algorithm::Halving && !is_power ? Algorithm::Ring : best;
 }
 
-std::string describe_algorithms(const std::string& setting, int ranks) {
-  std::vector<std::size_t> sizes;  // where another choice may begin
+std::string describe_algorithms(const std::string& setting, int ranks, bool nested) {
+  std::vector<std::size_t> sizes{kByHostBytes};  // where another choice may begin
   for (const Range& range : parse_ranges(setting)) sizes.push_back(range.bytes);
   for (const Measured& row : kMeasured) sizes.push_back(row.bytes);
   std::ranges::sort(sizes);
   std::vector<Range> ranges;
   for (const std::size_t bytes : sizes) {
-    const Algorithm chosen = choose_algorithm(parse_algorithm(setting, bytes), ranks, bytes);
+    const Algorithm chosen =
+        choose_algorithm(parse_algorithm(setting, bytes), ranks, bytes, nested);
     if (ranges.empty() || ranges.back().algorithm != chosen) ranges.push_back({bytes, chosen});
     ranges.back().bytes = bytes;
   }

@@ -100,8 +100,9 @@ const std::vector<SettingRow>& table() {
       {"TERSUM_DEVICE_CREDIT_BYTES", Kind::Bytes, &Config::device_credit_bytes, false, 0,
        1024 * kGiB, {},
        "Credit when all gradients are on GPUs; 0: 256M inside a host, 64M between hosts"},
-      {"TERSUM_POLICY", Kind::Choice, &Config::policy, true, 0, 0, {"priority", "fifo"},
-       "Which ready slice goes first: the one the next forward pass needs first, or the oldest"},
+      {"TERSUM_POLICY", Kind::Choice, &Config::policy, true, 0, 0, {"priority", "fifo", "dear"},
+       "Which ready slice goes first: the one the next forward pass needs first, or the oldest; "
+       "dear: as priority, with all reduce-scatters before the all-gathers"},
       {"TERSUM_PLAN", Kind::Choice, &Config::plan, true, 0, 0, {"off", "auto"},
        "auto: after some steps gradient exchanges take what tersum-plan would advise, of what the "
        "settings allow"},

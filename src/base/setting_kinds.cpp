@@ -142,7 +142,7 @@ std::string allowed_text(const SettingRow& row) {
     case SettingKind::Link:
       return "rates, delays, slow ranks: 1gbit,50us; 3=100mbit,4x";
     case SettingKind::Algorithm:
-      return "auto, direct, oneshot, twoshot, ring, halving, doubling, or by size: "
+      return "auto, direct, oneshot, twoshot, byhost, ring, halving, doubling, or by size: "
              "64K:oneshot,twoshot";
     case SettingKind::Spec:
       return "method:key=value,...+decorator";

@@ -65,22 +65,23 @@ Task<> run_on_host(Operation& op, const CollectiveCall& call) {
     case CallKind::ReduceScatterV:
       return reduce_scatter(op, reduction, call.receive_counts);
     case CallKind::AllGather:
-      return all_gather(op, call.input, call.output, even_counts(), call.dtype);
+      return all_gather(op, call.input, call.output, even_counts(), call.dtype, call.may_spoil);
     case CallKind::AllGatherV:
-      return all_gather(op, call.input, call.output, call.receive_counts, call.dtype);
+      return all_gather(op, call.input, call.output, call.receive_counts, call.dtype,
+                        call.may_spoil);
     case CallKind::Broadcast:
       return broadcast(op, op.rank() == call.peer ? const_cast<void*>(call.input) : call.output,
-                       bytes, call.peer);
+                       bytes, call.peer, call.may_spoil);
     case CallKind::Reduce:
       return reduce(op, reduction, call.peer);
     case CallKind::AllToAll:
-      return all_to_all(op, call.input, even_counts(), call.output, even_counts(), call.dtype);
+      return all_to_all(op, call.input, call.output, call.count, call.dtype, call.may_spoil);
     case CallKind::AllToAllV:
-      return all_to_all(op, call.input, call.send_counts, call.output, call.receive_counts,
-                        call.dtype);
+      return all_to_all_v(op, call.input, call.send_counts, call.output, call.receive_counts,
+                          call.dtype, call.may_spoil);
     case CallKind::PointToPoint:
       return call.sending ? send(op, call.input, bytes, call.peer)
-                          : receive(op, call.output, bytes, op.sender());
+                          : receive(op, call.output, bytes, op.sender(), call.may_spoil);
     case CallKind::Barrier:
       return barrier(op);
     case CallKind::Split:

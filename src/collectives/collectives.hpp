@@ -1,9 +1,9 @@
 // Collective algorithms as coroutines over Operation's awaitable sends and receives.
 //
-// Every algorithm keeps to the same contract: inputs are not changed, and outputs are written last,
-// when nothing can fail any more, so that a failed call leaves the user's memory as it was. Ranks
-// are group ranks. Sizes are in elements of `dtype` unless they say bytes. All results are
-// bit-identical on all ranks.
+// Every algorithm keeps to the same contract. Inputs are not changed. A failed call leaves the output
+// as it was, unless it `may_spoil`: the output is written last, or Operation::restore_on_failure()
+// keeps what was there. Ranks are group ranks. Sizes are in elements of `dtype` unless they say bytes.
+// All results are bit-identical on all ranks.
 #pragma once
 
 #include <cstddef>
@@ -47,13 +47,17 @@ Task<> reduce(Operation& op, Reduction call, int root);
 
 /// counts[r]: elements of rank r. The input is this rank's part.
 Task<> all_gather(Operation& op, const void* input, void* output, std::vector<std::size_t> counts,
-                  DType dtype);
-Task<> broadcast(Operation& op, void* data, std::size_t bytes, int root);
-Task<> all_to_all(Operation& op, const void* input, std::vector<std::size_t> send_counts,
-                  void* output, std::vector<std::size_t> receive_counts, DType dtype);
+                  DType dtype, bool may_spoil = false);
+Task<> broadcast(Operation& op, void* data, std::size_t bytes, int root, bool may_spoil = false);
+/// `count` elements for each rank.
+Task<> all_to_all(Operation& op, const void* input, void* output, std::size_t count, DType dtype,
+                  bool may_spoil);
+Task<> all_to_all_v(Operation& op, const void* input, std::vector<std::size_t> send_counts,
+                    void* output, std::vector<std::size_t> receive_counts, DType dtype,
+                    bool may_spoil = false);
 Task<> barrier(Operation& op);
 Task<> send(Operation& op, const void* data, std::size_t bytes, int peer);
-Task<> receive(Operation& op, void* data, std::size_t bytes, int peer);
+Task<> receive(Operation& op, void* data, std::size_t bytes, int peer, bool may_spoil);
 
 // ---- what the algorithms share ----
 

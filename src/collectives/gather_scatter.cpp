@@ -1,18 +1,13 @@
-// All-gather, reduce-scatter and all-to-all between all pairs, peers in rotated order so that no
-// rank is everybody's first.
+// All-gather, reduce-scatter and all-to-all.
 #include <algorithm>
 #include <cstring>
-#include <deque>
 #include <numeric>
 
-#include "src/collectives/collectives.hpp"
+#include "src/collectives/flow.hpp"
 #include "src/collectives/reduce.hpp"
 
 namespace tersum::runtime {
 namespace {
-
-constexpr std::size_t kPartPieceBytes = 1u << 20;
-constexpr std::size_t kPartPiecesUnderWay = 8;
 
 std::vector<std::size_t> offsets_of(const std::vector<std::size_t>& counts) {
   std::vector<std::size_t> offsets(counts.size() + 1, 0);
@@ -20,10 +15,9 @@ std::vector<std::size_t> offsets_of(const std::vector<std::size_t>& counts) {
   return offsets;
 }
 
-}  // namespace
-
-Task<> all_gather(Operation& op, const void* input, void* output, std::vector<std::size_t> counts,
-                  DType dtype) {
+/// One message between each pair. Peers come in rotated order, so that no rank is everybody's first.
+Task<> gather_at_once(Operation& op, const void* input, void* output,
+                      std::vector<std::size_t> counts, DType dtype) {
   const int ranks = op.size(), rank = op.rank();
   const std::size_t element = element_bytes(dtype);
   const auto offsets = offsets_of(counts);
@@ -46,75 +40,75 @@ Task<> all_gather(Operation& op, const void* input, void* output, std::vector<st
   co_await copy;
 }
 
-/// The parts travel in pieces, of which few are under way at once: while one is summed, the next ones
-/// come.
-Task<> reduce_scatter(Operation& op, Reduction call, std::vector<std::size_t> counts) {
-  const Arithmetic arithmetic(call.dtype, call.op);
-  const int ranks = op.size(), rank = op.rank();
-  const std::size_t element = element_bytes(call.dtype), most = kPartPieceBytes / element;
-  const auto offsets = offsets_of(counts);
-  const auto pieces = [&](int r) {  // at least one: it also tells what its sender has called
-    return std::max<std::size_t>(1, (counts[static_cast<std::size_t>(r)] + most - 1) / most);
-  };
-  const auto piece_of = [&](int r, std::size_t piece) {
-    const auto owner = static_cast<std::size_t>(r);
-    const std::size_t begin = std::min(counts[owner], piece * most);
-    return read_view(call.input, (offsets[owner] + begin) * element,
-                     std::min(counts[owner] - begin, most) * element);
-  };
-  const std::size_t count = counts[static_cast<std::size_t>(rank)];
-  const std::size_t slot = piece_of(rank, 0).bytes;
-  auto inbox = op.scratch(slot * static_cast<std::size_t>(ranks) * kPartPiecesUnderWay);
-  auto sums = op.scratch(count * arithmetic.accumulator_bytes());
+}  // namespace
 
-  std::deque<std::vector<Transfer>> arriving;  // by piece, from the one whose turn it is
-  std::vector<Transfer> sends;
-  const auto slot_of = [&](std::size_t piece, int r) {
-    return slot * (piece % kPartPiecesUnderWay * static_cast<std::size_t>(ranks) +
-                   static_cast<std::size_t>(r));
-  };
-  const auto begin_piece = [&](std::size_t piece) {
-    if (piece < pieces(rank)) arriving.emplace_back();
-    for (int d = 1; d < ranks && piece < pieces(rank); ++d) {
-      const int from = (rank + ranks - d) % ranks;
-      arriving.back().push_back(
-          op.receive(from, piece,
-                     write_view(inbox.data(), slot_of(piece, from), piece_of(rank, piece).bytes)));
-    }
-    for (int d = 1; d < ranks; ++d) {
-      const int to = (rank + d) % ranks;
-      if (piece < pieces(to)) sends.push_back(op.send(to, piece, piece_of(to, piece)));
-    }
-  };
-  std::size_t last = 0, begun = 0;
-  for (int r = 0; r < ranks; ++r) last = std::max(last, pieces(r));
-  while (begun < std::min(last, kPartPiecesUnderWay)) begin_piece(begun++);
-  for (std::size_t piece = 0; piece < last; ++piece) {
-    if (piece < pieces(rank)) {
-      for (Transfer& transfer : arriving.front()) co_await transfer;
-      arriving.pop_front();
-      const ConstBuffer own = piece_of(rank, piece);
-      auto sum = op.compute(own.bytes * static_cast<std::size_t>(ranks), [&] {
-        const std::size_t elements = own.bytes / element;
-        std::byte* const to = sums.data() + piece * most * arithmetic.accumulator_bytes();
-        for (int r = 0; r < ranks && elements > 0; ++r) {
-          const void* values = r == rank ? own.data : inbox.data() + slot_of(piece, r);
-          if (r == 0)
-            arithmetic.load(to, values, elements, call.pre_scale);
-          else
-            arithmetic.combine(to, values, elements, call.pre_scale);
-        }
-      });
-      co_await sum;
-    }
-    if (begun < last) begin_piece(begun++);
+Task<> all_gather(Operation& op, const void* input, void* output, std::vector<std::size_t> counts,
+                  DType dtype, bool may_spoil) {
+  const std::size_t element = element_bytes(dtype), own = static_cast<std::size_t>(op.rank());
+  if (op.size() == 1 || std::ranges::max(counts) * element <= kFlowBytes)
+    return gather_at_once(op, input, output, std::move(counts), dtype);
+  const auto offsets = offsets_of(counts);
+  const Hosts hosts = hosts_of(op);
+  std::vector<Route> routes;
+  for (int owner = 0; owner < op.size(); ++owner) {
+    const auto r = static_cast<std::size_t>(owner);
+    routes.push_back(
+        {counts[r], nullptr, static_cast<std::byte*>(output) + offsets[r] * element, owner});
+    hosts.spread_from(owner, routes.back());
   }
-  for (auto& transfer : sends) co_await transfer;
-  arithmetic.store(sums.data(), call.output, count, ranks, call.post_scale);
+  routes[own].input = input == routes[own].output ? routes[own].output
+                                                  : apart_from(op, input, counts[own] * element,
+                                                               output, offsets.back() * element);
+  const Flow flow{.call = {.dtype = dtype, .may_spoil = may_spoil},
+                  .relays = hosts.nested() ? 1 : 0};
+  return run_flow(op, flow, std::move(routes));
 }
 
-Task<> all_to_all(Operation& op, const void* input, std::vector<std::size_t> send_counts,
-                  void* output, std::vector<std::size_t> receive_counts, DType dtype) {
+Task<> reduce_scatter(Operation& op, Reduction call, std::vector<std::size_t> counts) {
+  const std::size_t element = element_bytes(call.dtype), own = static_cast<std::size_t>(op.rank());
+  const auto offsets = offsets_of(counts);
+  const auto* input = static_cast<const std::byte*>(call.input);
+  if (call.output != input + offsets[own] * element)
+    input = apart_from(op, input, offsets.back() * element, call.output, counts[own] * element);
+  const Hosts hosts = hosts_of(op);
+  std::vector<Route> routes;
+  for (int owner = 0; owner < op.size(); ++owner) {
+    const auto r = static_cast<std::size_t>(owner);
+    routes.push_back({counts[r], input + offsets[r] * element, nullptr, owner});
+    hosts.sum_at(owner, Arithmetic(call.dtype, call.op).widening(), routes.back());
+  }
+  routes[own].output = static_cast<std::byte*>(call.output);
+  return run_flow(op, {.call = call, .adds = true, .greets = false}, std::move(routes));
+}
+
+/// No two ranks get the same bytes, so deputies would save none.
+Task<> all_to_all(Operation& op, const void* input, void* output, std::size_t count, DType dtype,
+                  bool may_spoil) {
+  const std::size_t ranks = static_cast<std::size_t>(op.size()),
+                    part = count * element_bytes(dtype);
+  if (ranks == 1 || part <= kFlowBytes) {
+    const std::vector<std::size_t> counts(ranks, count);
+    return all_to_all_v(op, input, counts, output, counts, dtype, may_spoil);
+  }
+  const std::byte* const in = apart_from(op, input, part * ranks, output, part * ranks);
+  std::vector<Route> routes;
+  for (int d = 0; d < op.size(); ++d) {
+    const int peer = (op.rank() + d) % op.size();
+    const std::size_t first = part * static_cast<std::size_t>(peer);
+    std::byte* const out = static_cast<std::byte*>(output) + first;
+    if (d == 0) {
+      routes.push_back({count, in + first, out});
+      continue;
+    }
+    routes.push_back({.count = count, .input = in + first, .result_to = {peer}});
+    routes.push_back({.count = count, .output = out, .result_from = peer});
+  }
+  return run_flow(op, {.call = {.dtype = dtype, .may_spoil = may_spoil}}, std::move(routes));
+}
+
+Task<> all_to_all_v(Operation& op, const void* input, std::vector<std::size_t> send_counts,
+                    void* output, std::vector<std::size_t> receive_counts, DType dtype,
+                    bool may_spoil) {
   const int ranks = op.size(), rank = op.rank();
   const std::size_t element = element_bytes(dtype);
   const auto send_at = offsets_of(send_counts), receive_at = offsets_of(receive_counts);
@@ -124,7 +118,10 @@ Task<> all_to_all(Operation& op, const void* input, std::vector<std::size_t> sen
   const auto at = [&](const std::vector<std::size_t>& offsets, int r) {
     return offsets[static_cast<std::size_t>(r)] * element;
   };
-  auto received = op.scratch(receive_at.back() * element);
+  const std::size_t total = receive_at.back() * element;
+  if (may_spoil) input = apart_from(op, input, send_at.back() * element, output, total);
+  const auto received =
+      may_spoil ? std::span(static_cast<std::byte*>(output), total) : op.scratch(total);
   std::vector<Transfer> receives, sends;
   for (int d = 1; d < ranks; ++d) {
     const int from = (rank + ranks - d) % ranks;
@@ -135,6 +132,11 @@ Task<> all_to_all(Operation& op, const void* input, std::vector<std::size_t> sen
     const int to = (rank + d) % ranks;
     sends.push_back(op.send(to, 0, read_view(input, at(send_at, to), bytes(send_counts, to))));
   }
+  auto keep = op.compute(bytes(send_counts, rank), [&] {
+    std::copy_n(static_cast<const std::byte*>(input) + at(send_at, rank), bytes(send_counts, rank),
+                received.data() + at(receive_at, rank));
+  });
+  co_await keep;
   for (int d = 1; d < ranks; ++d) {
     const int from = (rank + ranks - d) % ranks;
     Transfer& arriving = receives[static_cast<std::size_t>(d - 1)];
@@ -149,13 +151,8 @@ Task<> all_to_all(Operation& op, const void* input, std::vector<std::size_t> sen
   Task<> agreed =
       dissemination(op, 1);  // counts differ by pair: a pair's difference fails everybody
   co_await agreed;
-  auto copy = op.compute(received.size(), [&] {
-    if (bytes(send_counts, rank) > 0)
-      std::memcpy(received.data() + at(receive_at, rank),
-                  static_cast<const std::byte*>(input) + at(send_at, rank),
-                  bytes(send_counts, rank));
-    if (!received.empty()) std::memcpy(output, received.data(), received.size());
-  });
+  if (may_spoil || total == 0) co_return;
+  auto copy = op.compute(total, [&] { std::memcpy(output, received.data(), total); });
   co_await copy;
 }
 

@@ -28,6 +28,8 @@ class Arithmetic {
 
   DType dtype() const noexcept { return dtype_; }
   std::size_t accumulator_bytes() const noexcept { return accumulator_bytes_; }  ///< of one element
+  /// So many times an accumulator is as large as an element.
+  std::size_t widening() const noexcept { return accumulator_bytes_ / element_bytes(dtype_); }
   /// True if accumulators are elements of dtype, so that partial results may travel between ranks.
   bool accumulates_in_place() const noexcept { return in_place_; }
 

@@ -3,14 +3,11 @@
 #include <bit>
 #include <cstring>
 
-#include "src/collectives/collectives.hpp"
+#include "src/collectives/flow.hpp"
 #include "src/collectives/reduce.hpp"
 
 namespace tersum::runtime {
 namespace {
-
-constexpr std::size_t kTreeBytes = 64 * 1024;  // larger broadcasts are scattered, then gathered
-constexpr std::uint64_t kGatherHop = 1;
 
 /// Binomial tree over ranks relative to the root.
 Task<> tree_broadcast(Operation& op, std::span<std::byte> values, int root) {
@@ -31,35 +28,33 @@ Task<> tree_broadcast(Operation& op, std::span<std::byte> values, int root) {
   for (auto& transfer : sends) co_await transfer;
 }
 
-/// The root sends each rank its share; then everybody sends its share to everybody (van de Geijn):
-/// every rank but the root sends and receives about as many bytes as the vector has, and the root
-/// twice that at most.
-Task<> scattered_broadcast(Operation& op, std::span<std::byte> values, int root) {
+Task<> small_broadcast(Operation& op, void* data, std::size_t bytes, int root) {
   const int ranks = op.size(), rank = op.rank();
-  const Partition shares{values.size(), ranks};
-  const auto share = [&](int r) {
-    return read_view(values.data(), shares.offset(r), shares.size(r));
-  };
-  std::vector<Transfer> receives, sends;
-  if (rank == root) {
-    for (int d = 1; d < ranks; ++d)
-      sends.push_back(op.send((rank + d) % ranks, 0, share((rank + d) % ranks)));
-  } else {
-    Transfer own =
-        op.receive(root, 0, write_view(values.data(), shares.offset(rank), shares.size(rank)));
-    for (int d = 1; d < ranks; ++d) {
-      const int from = (rank + d) % ranks;
-      receives.push_back(op.receive(
-          from, kGatherHop, write_view(values.data(), shares.offset(from), shares.size(from))));
-    }
-    co_await own;
-  }
-  for (int d = 1; d < ranks; ++d) {
-    const int to = (rank + d) % ranks;
-    if (to != root) sends.push_back(op.send(to, kGatherHop, share(rank)));
-  }
-  for (auto& transfer : receives) co_await transfer;
-  for (auto& transfer : sends) co_await transfer;
+  if (ranks == 1) co_return;
+  const bool is_root = rank == root;
+  // The first round of the agreement goes ahead: where all believe that another is the root, nobody
+  // sends anything else, and the neighbours' disagreement would not be noticed.
+  Transfer greeted = op.receive((rank + ranks - 1) % ranks, kBarrierHops + 1, {});
+  Transfer greeting = op.send((rank + 1) % ranks, kBarrierHops + 1, {});
+  std::span<std::byte> values(static_cast<std::byte*>(data), is_root ? bytes : 0);
+  if (!is_root) values = op.scratch(bytes);
+  Task<> moving = tree_broadcast(op, values, root);
+  co_await moving;
+  co_await greeted;
+  co_await greeting;
+  Task<> agreed = dissemination(op, 2);  // nobody succeeds in a call that others see differently
+  co_await agreed;
+  if (!is_root && bytes > 0) std::memcpy(data, values.data(), bytes);
+}
+
+/// Who owns the shares of a large tensor, so that no link carries more than all of it once each way.
+/// Between three hosts or more these are the ranks on other hosts than the root's.
+std::vector<int> owners_for(const Operation& op, const Hosts& hosts, int root) {
+  if (hosts.count() <= 2) return {root};
+  std::vector<int> owners;
+  for (int r = 0; r < op.size(); ++r)
+    if (!hosts.together(r, root)) owners.push_back(r);
+  return owners;
 }
 
 }  // namespace
@@ -79,81 +74,59 @@ Task<> barrier(Operation& op) {
   return dissemination(op, 1);
 }
 
-Task<> broadcast(Operation& op, void* data, std::size_t bytes, int root) {
-  const int ranks = op.size(), rank = op.rank();
-  if (ranks == 1) co_return;
-  const bool is_root = rank == root;
-  // The first round of the agreement goes ahead: where all believe that another is the root, nobody
-  // sends anything else, and the neighbours' disagreement would not be noticed.
-  Transfer greeted = op.receive((rank + ranks - 1) % ranks, kBarrierHops + 1, {});
-  Transfer greeting = op.send((rank + 1) % ranks, kBarrierHops + 1, {});
-  std::span<std::byte> values(static_cast<std::byte*>(data), is_root ? bytes : 0);
-  if (!is_root) values = op.scratch(bytes);
-  Task<> moving = bytes <= kTreeBytes || ranks == 2 ? tree_broadcast(op, values, root)
-                                                    : scattered_broadcast(op, values, root);
-  co_await moving;
-  co_await greeted;
-  co_await greeting;
-  Task<> agreed = dissemination(op, 2);  // nobody succeeds in a call that others see differently
-  co_await agreed;
-  if (!is_root && bytes > 0) {
-    auto copy = op.compute(bytes, [&] { std::memcpy(data, values.data(), bytes); });
-    co_await copy;
+/// The root sends each share to its owner, who passes it on (van de Geijn).
+Task<> broadcast(Operation& op, void* data, std::size_t bytes, int root, bool may_spoil) {
+  if (op.size() == 1 || bytes <= kFlowBytes) return small_broadcast(op, data, bytes, root);
+  const Hosts hosts = hosts_of(op);
+  const std::vector<int> owners = owners_for(op, hosts, root);
+  const Partition shares{bytes, static_cast<int>(owners.size())};
+  std::vector<Route> routes;
+  for (int share = 0; share < shares.parts; ++share) {
+    const int owner = owners[static_cast<std::size_t>(share)];
+    std::byte* const values = static_cast<std::byte*>(data) + shares.offset(share);
+    Route route{shares.size(share), values, values, owner};
+    if (owner == root) {
+      hosts.spread_from(root, route);
+    } else if (op.rank() == root) {
+      for (int r = 0; r < op.size(); ++r)
+        if (r == owner || (r != root && hosts.together(r, root))) route.result_to.push_back(r);
+    } else {
+      route.result_from = root;
+      route.depth = 1;
+      if (!hosts.together(op.rank(), root)) hosts.spread_from(owner, route, root);
+    }
+    routes.push_back(std::move(route));
   }
+  const Flow flow{.call = {.dtype = DType::UInt8, .may_spoil = may_spoil},
+                  .relays = (hosts.count() > 2 ? 1 : 0) + (hosts.nested() ? 1 : 0)};
+  return run_flow(op, flow, std::move(routes));
 }
 
+/// Owners add their shares, and send the results to the root.
 Task<> reduce(Operation& op, Reduction call, int root) {
-  const Arithmetic arithmetic(call.dtype, call.op);
-  const int ranks = op.size(), rank = op.rank();
-  const std::size_t element = element_bytes(call.dtype);
-  const Partition shares{call.count, ranks};
-  const std::size_t mine = shares.size(rank);
-  auto inbox = op.scratch(mine * element * static_cast<std::size_t>(ranks));
-  auto sums = op.scratch(mine * arithmetic.accumulator_bytes());
-  auto own = op.scratch(mine * element);
-  auto whole = rank == root ? op.scratch(call.count * element) : std::span<std::byte>();
-  std::vector<Transfer> receives, sends, gathers;
-  for (int d = 1; d < ranks; ++d) {
-    const int peer = (rank + d) % ranks;
-    receives.push_back(op.receive(
-        peer, 0,
-        write_view(inbox.data(), mine * element * static_cast<std::size_t>(peer), mine * element)));
-    if (rank == root)
-      gathers.push_back(op.receive(
-          peer, kGatherHop,
-          write_view(whole.data(), shares.offset(peer) * element, shares.size(peer) * element)));
+  const std::size_t element = element_bytes(call.dtype), bytes = call.count * element;
+  const bool is_root = op.rank() == root;
+  const auto* input = static_cast<const std::byte*>(call.input);
+  if (is_root && call.output != input) input = apart_from(op, input, bytes, call.output, bytes);
+  const Hosts hosts = hosts_of(op);
+  std::vector<int> owners{root};
+  if (bytes > kFlowBytes) owners = owners_for(op, hosts, root);
+  // Inside a host adding takes the time, so all do a part of it.
+  for (int d = 1; d < op.size() && bytes > kFlowBytes && hosts.count() == 1 && op.size() > 2; ++d)
+    owners.push_back((root + d) % op.size());
+  const Partition shares{call.count, static_cast<int>(owners.size())};
+  std::vector<Route> routes;
+  for (int share = 0; share < shares.parts; ++share) {
+    const int owner = owners[static_cast<std::size_t>(share)];
+    const std::size_t first = shares.offset(share) * element;
+    Route route{shares.size(share), input + first, nullptr, owner};
+    hosts.sum_at(owner, Arithmetic(call.dtype, call.op).widening(), route);
+    if (is_root) route.output = static_cast<std::byte*>(call.output) + first;
+    if (is_root && owner != root) route.result_from = owner;
+    if (!is_root && owner == op.rank()) route.result_to = {root};
+    routes.push_back(std::move(route));
   }
-  for (int d = 1; d < ranks; ++d) {
-    const int peer = (rank + d) % ranks;
-    sends.push_back(
-        op.send(peer, 0,
-                read_view(call.input, shares.offset(peer) * element, shares.size(peer) * element)));
-  }
-  for (auto& transfer : receives) co_await transfer;
-  auto sum = op.compute(inbox.size(), [&] {
-    for (int r = 0; r < ranks; ++r) {
-      const std::byte* part =
-          r == rank ? static_cast<const std::byte*>(call.input) + shares.offset(rank) * element
-                    : inbox.data() + mine * element * static_cast<std::size_t>(r);
-      if (mine == 0) continue;
-      if (r == 0)
-        arithmetic.load(sums.data(), part, mine, call.pre_scale);
-      else
-        arithmetic.combine(sums.data(), part, mine, call.pre_scale);
-    }
-    arithmetic.store(sums.data(), own.data(), mine, ranks, call.post_scale);
-  });
-  co_await sum;
-  if (rank != root)
-    sends.push_back(op.send(root, kGatherHop, read_view(own.data(), 0, own.size())));
-  for (auto& transfer : gathers) co_await transfer;
-  for (auto& transfer : sends) co_await transfer;
-  Task<> agreed = dissemination(op, 1);
-  co_await agreed;
-  if (rank == root && call.count > 0) {
-    if (mine > 0) std::memcpy(whole.data() + shares.offset(rank) * element, own.data(), own.size());
-    std::memcpy(call.output, whole.data(), whole.size());
-  }
+  return run_flow(op, {.call = call, .adds = true}, std::move(routes));
 }
 
 Task<> send(Operation& op, const void* data, std::size_t bytes, int peer) {
@@ -164,13 +137,14 @@ Task<> send(Operation& op, const void* data, std::size_t bytes, int peer) {
   co_await matched;
 }
 
-Task<> receive(Operation& op, void* data, std::size_t bytes, int peer) {
-  auto staging = op.scratch(bytes);
+Task<> receive(Operation& op, void* data, std::size_t bytes, int peer, bool may_spoil) {
+  const auto staging =
+      may_spoil ? std::span(static_cast<std::byte*>(data), bytes) : op.scratch(bytes);
   Transfer receiving = op.receive(peer, 0, write_view(staging.data(), 0, bytes));
   co_await receiving;
   Transfer matched = op.send(peer, 1, {});
   co_await matched;
-  if (bytes > 0) std::memcpy(data, staging.data(), bytes);
+  if (bytes > 0 && !may_spoil) std::memcpy(data, staging.data(), bytes);
 }
 
 }  // namespace tersum::runtime

@@ -287,8 +287,8 @@ void Engine::retire(Operation& operation) noexcept {
     if (!operation.cause_.is_ok()) forget(operation.key_);
   }
   if (operation.takes_room) room_.leave();
+  if (!operation.cause_.is_ok()) operation.restore_outputs();
   operation.scratch_.release();
-  operation.shared_scratch_.release();
   record_trace(operation);
   if (operation.on_end) operation.on_end(operation.cause_);
   operation.work_->complete(operation.cause_);

@@ -56,6 +56,7 @@ struct EngineOptions {
   std::chrono::milliseconds heartbeat_timeout{5'000};
   std::chrono::milliseconds stall_warning{10'000};  ///< 0: none
   std::string trace_directory;
+  std::vector<int> hosts;  ///< by rank: equal for those that share one
 };
 
 /// Brings the operations of a group together, and among them those of one number.
@@ -98,12 +99,15 @@ class SmallCallWork final : public WorkState {
  public:
   explicit SmallCallWork(std::shared_ptr<Baton> baton) : baton_(std::move(baton)) {}
 
+  /// The call returns now. The engine's thread may have had the core since it began.
+  void hand_out() noexcept { handed_out_ = Clock::now(); }
+
   bool wait_for(std::chrono::nanoseconds timeout) override;
   void on_complete(std::function<void(const Status&)> callback) override;
 
  private:
   const std::shared_ptr<Baton> baton_;
-  const Clock::time_point made_ = Clock::now();
+  Clock::time_point handed_out_{};
   std::atomic<bool> has_callbacks_{false};  ///< which belong on the engine's thread
 };
 
@@ -207,7 +211,6 @@ class Engine final : private transport::Listener, private transport::ControlList
   transport::Transport& transport() noexcept { return *transport_; }
   WorkerPool& pool() noexcept { return pool_; }
   ScratchCache& scratch() noexcept { return scratch_; }
-  ScratchCache& shared_scratch() noexcept { return shared_scratch_; }
   Trace& trace() const noexcept { return *trace_; }
   bool tracing() const noexcept { return trace_->enabled(); }
   const Logger& logger() const noexcept { return logger_; }
@@ -314,7 +317,6 @@ class Engine final : private transport::Listener, private transport::ControlList
   const Logger logger_;
   const std::shared_ptr<Trace> trace_;
   ScratchCache scratch_;
-  ScratchCache shared_scratch_{std::size_t{512} << 20, ScratchCache::Kind::Shared};
   std::unique_ptr<boost::asio::io_context> context_;
   std::unique_ptr<transport::Transport> transport_;
   std::unique_ptr<transport::ControlPlane> control_;

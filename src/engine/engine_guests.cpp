@@ -3,6 +3,7 @@
 // to do, or nothing happens.
 #include <poll.h>
 #include <pthread.h>
+#include <sched.h>
 
 #include <algorithm>
 #include <csignal>
@@ -15,14 +16,16 @@ namespace {
 
 using namespace std::chrono_literals;
 
-// From look to look. A small call that nobody waits for starts at the first or second one.
-constexpr auto kLoan = 250us;
-constexpr int kMostLoans = 20;        // one after the other, while guests drive
+// From look to look: longer while guests go on driving, as each look takes a core from them. A small
+// call that nobody waits for starts at the first or second one.
+constexpr std::chrono::nanoseconds kLoans[] = {250us, 250us, 500us, 1ms, 1ms, 1ms, 1ms};
 constexpr auto kLendingTime = 1ms;    // after the last wait that came at once
 constexpr auto kAtOnce = 20us;        // from a call to its wait
 constexpr auto kLongestIdle = 200us;  // of a guest while nothing happens
 constexpr auto kHesitation = 20us;    // of one that finds the engine's thread looking in
-constexpr auto kAnswerTime = 10us;    // of a peer that has a core
+constexpr auto kAnswerTime = 5us;     // of a peer that has a core
+constexpr auto kLoneYield = 3us;      // at most, if nobody else wants the core
+constexpr auto kMoveInterval = 2ms;   // at least, from one move to another core to the next
 // A rank that waits, too, gives a core back within this time. Others can keep it for milliseconds: if
 // yields take longer on average, guests sleep instead for a while.
 constexpr auto kLongestYield = 500us;
@@ -34,9 +37,28 @@ constexpr auto kForever = std::chrono::hours(24 * 365);
 struct Core {
   bool has_other_ranks = false;  ///< they need it to answer
   Clock::duration yield{};       ///< takes so long on average
-  Clock::time_point yields_from{};
+  Clock::time_point yields_from{}, moves_from{};
 };
 constinit thread_local Core this_core;
+
+/// The kernel puts threads that wake each other on one core, and parts them only after milliseconds.
+/// So where the ranks of a host need all cores, a guest that shares one goes to the core of its rank.
+/// It is not bound there.
+void take_own_core(const std::vector<int>& hosts, int rank) noexcept {
+  const auto own = hosts.begin() + rank;
+  cpu_set_t allowed, one;
+  if (::sched_getaffinity(0, sizeof(allowed), &allowed) != 0) return;
+  const int cores = CPU_COUNT(&allowed);
+  if (std::ranges::count(hosts, *own) < cores) return;
+  int core = 0;
+  for (auto seat = std::count(hosts.begin(), own, *own) % cores;; ++core)
+    if (CPU_ISSET(core, &allowed) && seat-- == 0) break;
+  if (core == ::sched_getcpu()) return;
+  CPU_ZERO(&one);
+  CPU_SET(core, &one);
+  if (::sched_setaffinity(0, sizeof(one), &one) == 0)
+    ::sched_setaffinity(0, sizeof(allowed), &allowed);
+}
 
 /// While a guest drives, its thread takes no signals and cannot be cancelled: handlers may call
 /// exit() or fork(), which need the engine. Signals that tell of a crash come at once.
@@ -93,8 +115,8 @@ void Engine::take_baton() noexcept {
 /// Until the engine's thread is called, or finds that no guest drives; timers cannot wait for long.
 void Engine::await_baton() noexcept {
   pollfd call{wake_descriptor_.native_handle(), POLLIN, 0};
-  const timespec time{0, std::chrono::nanoseconds(kLoan).count()};
-  for (int loan = 0; loan < kMostLoans; ++loan) {
+  for (const auto loan : kLoans) {
+    const timespec time{0, loan.count()};
     if (::ppoll(&call, 1, &time, nullptr) > 0) break;
     if (baton_->asked.exchange(false))
       lends_until_ = Clock::now() + kLendingTime;
@@ -169,9 +191,13 @@ void Engine::host(const WorkState& work, Clock::time_point end) noexcept {
     }
     std::this_thread::yield();
     const auto back = Clock::now();
-    this_core.has_other_ranks = back - now > kAnswerTime && back - now <= kLongestYield;
+    this_core.has_other_ranks = back - now > kLoneYield && back - now <= kLongestYield;
     this_core.yield += (back - now - this_core.yield) / kYields;
     if (this_core.yield > kLongestYield) this_core.yields_from = back + kCrowdedTime;
+    if (this_core.has_other_ranks && back >= this_core.moves_from) {
+      this_core.moves_from = back + kMoveInterval;
+      take_own_core(options_.hosts, rank_);
+    }
   }
   if (!is_quiet()) wake();
   has_guest_ = false;
@@ -193,13 +219,13 @@ void Engine::call_back(std::function<void()> callback) {
 // ---- their works ----
 
 bool SmallCallWork::wait_for(std::chrono::nanoseconds timeout) {
-  if (done()) return WorkState::wait_for(timeout);
   if (has_callbacks_) {
-    Engine::call_thread(*baton_);
+    if (!done()) Engine::call_thread(*baton_);
     return WorkState::wait_for(timeout);
   }
   const auto now = Clock::now();
-  if (now - made_ < kAtOnce) baton_->asked = true;
+  if (now - handed_out_ < kAtOnce) baton_->asked = true;
+  if (done()) return WorkState::wait_for(timeout);
   const auto end = now + std::min<std::chrono::nanoseconds>(timeout, kForever);
   Engine::drive_as_guest(*baton_, *this, end);
   return WorkState::wait_for(timeout > kForever ? timeout : end - Clock::now());

@@ -93,7 +93,8 @@ void Engine::look_at(Operation& operation, Clock::time_point now) {
 /// Failed, and its peers still hold its buffers.
 void Engine::let_go(Operation& operation) {
   if (operation.awaits_verdict_) return;
-  for (const TransferRequest* request : std::vector(operation.in_flight_))
+  const auto requests = operation.in_flight_;
+  for (const TransferRequest* request : requests)
     if (!request->complete)
       transport_->disconnect(operation.group().world(request->peer), operation.cause_);
 }

@@ -58,14 +58,6 @@ const std::byte* Transfer::bytes(std::size_t first, std::span<std::byte> room) c
   return room.data();
 }
 
-const std::byte* Transfer::lasting() {
-  if (!request_->remote) return request_->received;
-  if (const std::byte* there = request_->remote->lasting()) return there;
-  request_->remote->read(0, {request_->received, request_->bytes});
-  request_->remote.reset();
-  return request_->received;
-}
-
 void Computation::run() noexcept {
   if (owner_.engine_.tracing()) begin_ = Clock::now();
   try {
@@ -100,6 +92,14 @@ void Computation::await_resume() {
   if (exception_) std::rethrow_exception(exception_);
 }
 
+void Pause::await_suspend(std::coroutine_handle<> waiter) const {
+  owner.engine_.submit(make_command([&operation = owner, waiter] {
+    --operation.outside_;
+    waiter.resume();
+  }));
+  ++owner.outside_;
+}
+
 Operation::Operation(Engine& engine, std::shared_ptr<Group> group, const Signature& signature,
                      std::shared_ptr<WorkState> work, std::chrono::milliseconds timeout, Body body)
     : engine_(engine),
@@ -108,7 +108,6 @@ Operation::Operation(Engine& engine, std::shared_ptr<Group> group, const Signatu
       work_(std::move(work)),
       body_(std::move(body)),
       scratch_(engine.scratch()),
-      shared_scratch_(engine.shared_scratch()),
       started_(Clock::now()),
       deadline_(started_ + timeout) {}
 
@@ -149,6 +148,15 @@ void Operation::release(TransferRequest& request) noexcept {
   in_flight_.pop_back();
   delete &request;
   finish_if_quiet();
+}
+
+int Operation::host(int rank) const {
+  return engine_.options().hosts[static_cast<std::size_t>(world(rank))];
+}
+
+void Operation::restore_outputs() noexcept {
+  if (process::exits()) return;  // the memory may be gone, and nobody looks at it
+  for (const auto& [output, copy] : overwritten_) std::copy_n(copy.data(), copy.size(), output);
 }
 
 void Operation::narrow(std::vector<int> ranks) {

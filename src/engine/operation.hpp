@@ -2,6 +2,7 @@
 // coroutine can await.
 #pragma once
 
+#include <boost/container/small_vector.hpp>
 #include <chrono>
 #include <coroutine>
 #include <cstdint>
@@ -67,7 +68,10 @@ class [[nodiscard]] Transfer {
  public:
   explicit Transfer(TransferRequest* request) : request_(request) {}
   Transfer(Transfer&& other) noexcept : request_(std::exchange(other.request_, nullptr)) {}
-  Transfer& operator=(Transfer&&) = delete;
+  Transfer& operator=(Transfer&& other) noexcept {
+    std::swap(request_, other.request_);
+    return *this;
+  }
   ~Transfer();
 
   bool await_ready() const noexcept;
@@ -77,9 +81,6 @@ class [[nodiscard]] Transfer {
   /// The bytes from `first` on that have been received, as many as fit into `room`. Those that are
   /// with their sender are read into it now. Any thread. Error PeerLost if the sender is gone.
   const std::byte* bytes(std::size_t first, std::span<std::byte> room) const;
-  /// All of them, where they stay while this object lives, whatever becomes of the sender: where it
-  /// has them, if that is shared memory, or in the buffer of the receive.
-  const std::byte* lasting();
 
  private:
   TransferRequest* request_;
@@ -103,6 +104,12 @@ class [[nodiscard]] Computation {
   Clock::time_point begin_{};
 };
 
+/// Lets the engine take a turn: what has been posted moves, and others run.
+struct [[nodiscard]] Pause : std::suspend_always {
+  Operation& owner;
+  void await_suspend(std::coroutine_handle<> waiter) const;
+};
+
 /// Lives from its start on the engine's thread until its coroutine has ended and the transport
 /// touches none of its buffers any more; then its Work completes. Everything here runs on the
 /// engine's thread.
@@ -123,6 +130,8 @@ class Operation : public std::enable_shared_from_this<Operation> {
     return among_.empty() ? rank : among_[static_cast<std::size_t>(rank)];
   }
   int world(int rank) const { return group_->world(group_rank(rank)); }
+  /// Equal for ranks that share a host.
+  int host(int rank) const;
   Group& group() const noexcept { return *group_; }
   /// Of a message: the group rank that sends it.
   int sender() const noexcept { return static_cast<int>(key_.slice >> 16); }
@@ -150,11 +159,16 @@ class Operation : public std::enable_shared_from_this<Operation> {
     return Computation(*this, bytes, std::move(function));
   }
 
+  /// For a body that works for long without having to wait.
+  Pause pause() noexcept { return {{}, *this}; }
+
   /// Host memory that lives as long as the operation.
   std::span<std::byte> scratch(std::size_t bytes) { return scratch_.take(bytes); }
-  /// The same for what is sent to ranks that call Transfer::lasting(): what they have of it outlives
-  /// this process.
-  std::span<std::byte> shared_scratch(std::size_t bytes) { return shared_scratch_.take(bytes); }
+
+  /// If the operation fails, the caller's `output` gets back what it had `before`, a copy in scratch().
+  void restore_on_failure(std::byte* output, std::span<const std::byte> before) {
+    overwritten_.emplace_back(output, before);
+  }
 
   /// Keeps memory of others that messages use as long as scratch().
   void keep(std::shared_ptr<void> memory) { kept_.push_back(std::move(memory)); }
@@ -187,6 +201,7 @@ class Operation : public std::enable_shared_from_this<Operation> {
   friend class TransferRequest;
   friend class Transfer;
   friend class Computation;
+  friend struct Pause;
   friend class ExternalEvent;
 
   Detached drive();
@@ -194,6 +209,7 @@ class Operation : public std::enable_shared_from_this<Operation> {
   void set_cause(const Status& status);
   void body_ended(const Status& status) noexcept;
   void finish_if_quiet();
+  void restore_outputs() noexcept;
   std::uint64_t hop_in_phase(std::uint64_t hop) const noexcept;
   Transfer receive(int from, std::uint64_t hop, Buffer buffer, bool to_read);
   TransferRequest& new_request(int peer, bool receiving);
@@ -207,7 +223,8 @@ class Operation : public std::enable_shared_from_this<Operation> {
   const Signature signature_;
   std::shared_ptr<WorkState> work_;
   Body body_;
-  ScratchArena scratch_, shared_scratch_;
+  ScratchArena scratch_;
+  std::vector<std::pair<std::byte*, std::span<const std::byte>>> overwritten_;  ///< where, what
   transport::Key key_;    ///< with hop 0; set by the engine at the start
   Line* line_ = nullptr;  ///< while it is active, as all below
   Agenda::iterator due_;
@@ -221,7 +238,7 @@ class Operation : public std::enable_shared_from_this<Operation> {
   bool awaits_verdict_ = false;  ///< a peer seems lost; the job's first cause is being agreed on
   bool body_ended_ = false;
   int outside_ = 0;  ///< computations and events that it awaits: they will resume it
-  std::vector<TransferRequest*> in_flight_;
+  boost::container::small_vector<TransferRequest*, 8> in_flight_;
   std::string_view doing_;  ///< in this stage, unless it waits for messages or the pool
   std::vector<std::pair<std::string_view, Clock::time_point>> notes_;
   std::uint64_t phase_ = 0;

@@ -1,17 +1,18 @@
 #include "src/engine/scratch.hpp"
 
+#include <sys/mman.h>
+
 #include <bit>
 #include <cstdlib>
 #include <new>
 #include <string>
 
 #include "tersum/error.hpp"
-#include "transport/base/shared_memory.hpp"
 
 namespace tersum::runtime {
 namespace {
 
-constexpr std::size_t kSmallest = 256;
+constexpr std::size_t kSmallest = 256, kHugePage = 2 << 20;
 
 int class_of(std::size_t bytes) {
   return static_cast<int>(std::bit_width((bytes < kSmallest ? kSmallest : bytes) - 1));
@@ -21,19 +22,7 @@ int class_of(std::size_t bytes) {
 
 ScratchCache::~ScratchCache() {
   for (auto& blocks : free_)
-    for (std::byte* block : blocks) free(block);
-}
-
-std::byte* ScratchCache::allocate(std::size_t bytes) const noexcept {
-  std::byte* const shared = kind_ == Kind::Shared ? transport::allocate_shared(bytes) : nullptr;
-  return shared != nullptr ? shared : static_cast<std::byte*>(std::aligned_alloc(64, bytes));
-}
-
-void ScratchCache::free(std::byte* block) noexcept {
-  if (transport::find_shared(block).segment != 0)
-    transport::free_shared(block);
-  else
-    std::free(block);
+    for (std::byte* block : blocks) std::free(block);
 }
 
 std::span<std::byte> ScratchCache::take(std::size_t bytes) {
@@ -52,10 +41,13 @@ std::span<std::byte> ScratchCache::take(std::size_t bytes) {
       return {block, capacity};
     }
   }
-  std::byte* const block = allocate(capacity);
+  const bool is_huge = capacity >= kHugePage;
+  auto* const block =
+      static_cast<std::byte*>(std::aligned_alloc(is_huge ? kHugePage : 64, capacity));
   if (block == nullptr)
     throw Error(Code::OutOfMemory,
                 "cannot allocate " + std::to_string(capacity) + " bytes of scratch memory");
+  if (is_huge) ::madvise(block, capacity, MADV_HUGEPAGE);  // a kernel without them does as before
   return {block, capacity};
 }
 
@@ -72,7 +64,7 @@ void ScratchCache::give_back(std::span<std::byte> block) noexcept {
       }
     }
   }
-  free(block.data());
+  std::free(block.data());
 }
 
 }  // namespace tersum::runtime

@@ -14,10 +14,8 @@ namespace tersum::runtime {
 /// nothing.
 class ScratchCache {
  public:
-  /// Shared: other processes of the host can map the blocks, if the system has such memory.
-  enum class Kind { Own, Shared };
-  explicit ScratchCache(std::size_t keep_bytes = std::size_t{512} << 20, Kind kind = Kind::Own)
-      : keep_bytes_(keep_bytes), kind_(kind) {}
+  explicit ScratchCache(std::size_t keep_bytes = std::size_t{512} << 20)
+      : keep_bytes_(keep_bytes) {}
   ~ScratchCache();
   ScratchCache(const ScratchCache&) = delete;
   ScratchCache& operator=(const ScratchCache&) = delete;
@@ -28,14 +26,11 @@ class ScratchCache {
 
  private:
   static constexpr int kClasses = 48;
-  std::byte* allocate(std::size_t bytes) const noexcept;
-  static void free(std::byte* block) noexcept;
 
   std::mutex mutex_;
   std::array<std::vector<std::byte*>, kClasses> free_;
   std::size_t kept_bytes_ = 0;
   const std::size_t keep_bytes_;
-  const Kind kind_;
 };
 
 /// Blocks that belong to one operation and go back together.

@@ -132,6 +132,7 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
   for (const PlannedGradient& gradient : gradients)  // nobody else looks at shapes
     if (gradient.method->traits().aggregation == Aggregation::Rounds)
       description += "gradient " + gradient.key + " shape=" + gradient.shape_text() + "\n";
+  if (schedule.policy == scheduler::Policy::Dear) description += "policy dear\n";  // other messages
   hash = runtime::mix(plan.hash, compressors::key_hash(description));
 
   for (scheduler::Slice& planned : plan.slices) {

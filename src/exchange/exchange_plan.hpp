@@ -9,6 +9,7 @@
 #include <unordered_map>
 #include <vector>
 
+#include "compressors/state/huge_pages.hpp"
 #include "scheduler/plan.hpp"
 #include "scheduler/scheduler.hpp"
 #include "src/exchange/device_gradients.hpp"
@@ -108,7 +109,7 @@ class ExchangeMemory {
 
   /// For a slice in step `step`. Where the gradients are is not in it yet.
   std::shared_ptr<runtime::SliceJob> make_job(std::uint32_t slice, std::uint64_t step) const;
-  /// Where a gradient's elements are staged until all its slices are done; null: where it is.
+  /// Where slices write a gradient's results, so that a failure spoils nothing; null: where it is.
   std::byte* result(std::size_t gradient) const noexcept { return places_[gradient].result; }
   /// Null if no gradient is on one.
   runtime::DeviceGradients* device() const noexcept { return device_.get(); }
@@ -124,7 +125,7 @@ class ExchangeMemory {
   const std::uint32_t rank_;                          ///< in the world
   std::unique_ptr<runtime::DeviceGradients> device_;  ///< outlives the states
   std::vector<std::unique_ptr<CompressorState>> states_;
-  std::vector<std::vector<std::byte>> host_results_;
+  std::vector<std::vector<std::byte, compressors::HugePages<std::byte>>> host_results_;
   std::vector<Place> places_;  ///< by gradient
 };
 

@@ -1,8 +1,9 @@
 #include "src/exchange/exchange_rounds.hpp"
 
 #include <algorithm>
-#include <cstring>
 #include <iterator>
+
+#include "compressors/kernels/streams.hpp"
 
 namespace tersum {
 
@@ -143,7 +144,7 @@ void ExchangeRounds::begin_round(std::uint64_t round, std::uint64_t step) {
   failure_ = Status::ok();
   finite_ = true;
   scheduler_.reset();
-  slices_to_end_ = slices_.size();
+  slices_to_end_ = first_halves_to_end_ = slices_.size();
   for (std::size_t s = 0; s < slices_.size(); ++s)
     slices_[s] = {.gradients_to_come = plan_->slices[s].gradients.size()};
   for (std::size_t g = 0; g < gradients_.size(); ++g) {
@@ -192,12 +193,19 @@ void ExchangeRounds::take(std::uint64_t round, std::vector<HandedOver> bucket,
       if (--slices_[slice].gradients_to_come > 0) continue;
       set_stage(slice, Stage::Ready);
       slices_[slice].ready = runtime::Clock::now();
-      const PlannedSlice& planned = plan_->slices[slice];
-      scheduler_.on_ready(slice, planned.priority,
-                          std::max(planned.bytes, runtime::kSmallestCharge));
+      enqueue(slice);
     }
   }
   pump();
+}
+
+void ExchangeRounds::enqueue(std::uint32_t slice) {
+  const PlannedSlice& planned = plan_->slices[slice];
+  scheduler_.on_ready(slice, planned.priority, std::max(planned.bytes, runtime::kSmallestCharge));
+}
+
+void ExchangeRounds::pump_later() {
+  engine().submit(runtime::make_command([self = shared_from_this()] { self->pump(); }));
 }
 
 void ExchangeRounds::pump() {
@@ -210,7 +218,10 @@ void ExchangeRounds::pump() {
       return;
     }
     if (grant->overdrawn) overdrawn_count_.fetch_add(1, std::memory_order_relaxed);
-    start_slice(grant->slice);
+    if (const auto second_half = slices_[grant->slice].second_half)
+      second_half->happen();
+    else
+      start_slice(grant->slice);
   }
   engine().submit(runtime::make_command([self = shared_from_this()] {
     self->granting_ = false;
@@ -236,6 +247,8 @@ void ExchangeRounds::start_slice(std::uint32_t slice) {
   slices_[slice].started = true;
   slice_count_.fetch_add(1, std::memory_order_relaxed);
   auto job = job_of(slice);
+  if (plan_->schedule.policy == scheduler::Policy::Dear && job->device == nullptr)
+    job->halfway = [this, slice](Operation& op) { return halfway(op, slice); };
   std::uint64_t detail = runtime::mix(plan_->hash, slice);
   if (job->parts.size() < plan_->slices[slice].segments.size())
     for (const runtime::SlicePart& part : job->parts) detail = runtime::mix(detail, part.gradient);
@@ -280,23 +293,55 @@ Task<> ExchangeRounds::run_slice(Operation& op, std::shared_ptr<SliceJob> job) {
     const bool finite = co_await look;
     finite_ = finite_ && finite;
   }
-  // Gradients whose last slice this is: their results are whole, and only now the user's memory
-  // changes.
-  for (std::size_t gradient : plan_->slices[job->slice].gradients) {
+  if (job->device != nullptr)
+    co_await deliver_on_device(op, *job);
+  else if (!plan_->in_place && (job->owner == SliceJob::kAll || job->owner == op.rank()))
+    co_await deliver_on_host(op, *job);
+}
+
+/// Gives the slice's credit back, and waits for its second grant.
+Task<> ExchangeRounds::halfway(Operation& op, std::uint32_t slice) {
+  if (!failure_.is_ok()) throw Error(failure_);
+  const auto grant = slices_[slice].second_half = std::make_shared<runtime::ExternalEvent>();
+  scheduler_.on_done(slice);
+  end_first_half();
+  pump_later();
+  op.note("waiting for a grant");
+  auto granted = grant->in(op);
+  co_await granted;
+}
+
+/// All ranks queue all second halves at once, so they start them in the same order.
+void ExchangeRounds::end_first_half() {
+  if (--first_halves_to_end_ > 0) return;
+  for (std::uint32_t slice = 0; slice < slices_.size(); ++slice)
+    if (slices_[slice].second_half) enqueue(slice);
+}
+
+/// Results and gradients change places while both are in the cache. If another slice of a gradient
+/// fails, it gets its elements back.
+Task<> ExchangeRounds::deliver_on_host(Operation& op, const SliceJob& job) {
+  const std::size_t element = element_bytes(job.dtype);
+  for (const runtime::SlicePart& part : job.parts)
+    gradients_[part.gradient].swapped.push_back(part);
+  op.set_stage(Stage::Decompressed, "copying");
+  auto swap = op.compute(job.count() * element, [&] {
+    for (const runtime::SlicePart& part : job.parts)
+      compressors::kernels::swap_bytes(part.result, const_cast<std::byte*>(part.data),
+                                       part.count * element);
+  });
+  co_await swap;
+}
+
+/// Gradients whose last slice this is: their results are whole, and only now the user's memory
+/// changes.
+Task<> ExchangeRounds::deliver_on_device(Operation& op, const SliceJob& job) {
+  for (std::size_t gradient : plan_->slices[job.slice].gradients) {
     const std::size_t bytes = plan_->gradients[gradient].bytes();
-    const std::byte* const result = memory_->result(gradient);
-    if (--gradients_[gradient].slices_to_deliver > 0 || bytes == 0 || result == nullptr ||
-        gradients_[gradient].skipped || (job->owner != SliceJob::kAll && job->owner != op.rank()))
-      continue;
+    if (--gradients_[gradient].slices_to_deliver > 0 || bytes == 0) continue;
     op.set_stage(Stage::Decompressed, "copying");
-    void* const data = gradients_[gradient].data;
-    if (job->device != nullptr) {
-      Task<> copy = job->device->copy(op, data, result, bytes);
-      co_await copy;
-    } else {
-      auto copy = op.compute(bytes, [&] { std::memcpy(data, result, bytes); });
-      co_await copy;
-    }
+    Task<> copy = job.device->copy(op, gradients_[gradient].data, memory_->result(gradient), bytes);
+    co_await copy;
   }
 }
 
@@ -306,10 +351,12 @@ void ExchangeRounds::on_slice_end(std::uint32_t slice, const Status& status) {
     --gradients_[gradient].slices_in_flight;
     if (status.is_ok()) --gradients_[gradient].slices_to_end;
   }
-  if (!status.is_ok())
+  if (!status.is_ok()) {
     fail_round(round_, status);
-  else if (failure_.is_ok())
+  } else if (failure_.is_ok()) {
     scheduler_.on_done(slice);
+    if (!slices_[slice].second_half) end_first_half();
+  }
   if (status.is_ok()) --slices_to_end_;
   for (std::size_t gradient : gradients) complete_if_ended(gradients_[gradient]);
   advance();
@@ -323,7 +370,7 @@ void ExchangeRounds::on_arrival(std::uint64_t round, std::uint32_t slice) {
   } else if (failure_.is_ok()) {
     scheduler_.on_arrival(slice);
     // The grant may start messages: not from inside the transport's callback.
-    engine().submit(runtime::make_command([self = shared_from_this()] { self->pump(); }));
+    pump_later();
   }
 }
 
@@ -337,6 +384,10 @@ void ExchangeRounds::fail_round(std::uint64_t round, const Status& status) {
   if (memory_->device() != nullptr) memory_->device()->abort();
   scheduler_.reset();
   engine().forget(group_->id(), round_);
+  for (const SliceTrack& slice : slices_)
+    if (slice.second_half)
+      engine().submit(
+          runtime::make_command([grant = slice.second_half, status] { grant->happen(status); }));
   for (auto& track : gradients_) {
     if (!track.work) continue;
     track.failure = status;
@@ -351,6 +402,10 @@ void ExchangeRounds::fail_round(std::uint64_t round, const Status& status) {
 void ExchangeRounds::complete_if_ended(GradientTrack& track) {
   if (!track.work || track.slices_in_flight > 0) return;
   if (track.failure.is_ok() && track.slices_to_end > 0) return;
+  if (track.slices_to_end > 0 && !process::exits())  // else the memory may be gone
+    for (const runtime::SlicePart& part : track.swapped)
+      std::copy_n(part.result, part.count * element_bytes(plan_->gradients[part.gradient].dtype),
+                  const_cast<std::byte*>(part.data));
   auto work = std::exchange(track.work, nullptr);
   work->complete(track.slices_to_end == 0 ? Status::ok() : track.failure);
 }

@@ -9,6 +9,7 @@
 #include <utility>
 #include <vector>
 
+#include "src/engine/external_event.hpp"
 #include "src/exchange/exchange_plan.hpp"
 
 namespace tersum {
@@ -62,6 +63,8 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
     void* data = nullptr;
     bool submitted = false, skipped = false;
     std::size_t slices_to_deliver = 0, slices_to_end = 0, slices_in_flight = 0;
+    /// Of host memory: parts whose results are in `data`. Their places for results have what was there.
+    std::vector<runtime::SlicePart> swapped;
     Status failure;
     std::shared_ptr<WorkState> work;  ///< until it is completed
   };
@@ -69,16 +72,24 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
     std::size_t gradients_to_come = 0;
     bool started = false;
     runtime::Clock::time_point ready{};
+    std::shared_ptr<runtime::ExternalEvent> second_half =
+        {};  ///< its grant, once the first has ended
   };
 
   runtime::Engine& engine() const noexcept { return communicator_->session->engine(); }
   void begin_round(std::uint64_t round, std::uint64_t step);
   void advance();
   void take(std::uint64_t round, std::vector<HandedOver> bucket, const Status& ready);
+  void enqueue(std::uint32_t slice);
   void pump();
+  void pump_later();
   void start_slice(std::uint32_t slice);
   std::shared_ptr<runtime::SliceJob> job_of(std::uint32_t slice) const;
   runtime::Task<> run_slice(runtime::Operation& op, std::shared_ptr<runtime::SliceJob> job);
+  runtime::Task<> halfway(runtime::Operation& op, std::uint32_t slice);
+  void end_first_half();
+  runtime::Task<> deliver_on_host(runtime::Operation& op, const runtime::SliceJob& job);
+  runtime::Task<> deliver_on_device(runtime::Operation& op, const runtime::SliceJob& job);
   void set_stage(std::uint32_t slice, Stage stage) noexcept;
   void on_slice_end(std::uint32_t slice, const Status& status);
   void on_arrival(std::uint64_t round, std::uint32_t slice);
@@ -93,8 +104,9 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   std::vector<GradientTrack> gradients_;
   std::vector<SliceTrack> slices_;
   std::uint64_t round_ = 0, step_ = 0;
-  std::uint64_t wanted_round_ = 0;                          ///< where the callers are
-  std::size_t slices_to_end_ = 0;                           ///< in this round
+  std::uint64_t wanted_round_ = 0;       ///< where the callers are
+  std::size_t slices_to_end_ = 0;        ///< in this round
+  std::size_t first_halves_to_end_ = 0;  ///< a slice without halves counts as one
   std::map<std::uint64_t, std::vector<HandedOver>> later_;  ///< for the rounds after it
   Status failure_;                                          ///< of the round
   bool finite_ = true;                                      ///< all results of the round are

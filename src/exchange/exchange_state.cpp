@@ -295,6 +295,8 @@ std::string ExchangeState::wait_for_companions(std::size_t gradient, const WorkS
   std::set<std::size_t> companions;
   for (const std::uint32_t slice : waits.slices)
     companions.insert(plan_->slices[slice].gradients.begin(), plan_->slices[slice].gradients.end());
+  if (plan_->schedule.policy == scheduler::Policy::Dear)  // all first halves come before
+    for (std::size_t other = 0; other < plan_->gradients.size(); ++other) companions.insert(other);
   std::lock_guard lock(mutex_);
   if (works_[gradient].get() != &work || work.done()) return {};  // perhaps of a step before
   const std::string missing =

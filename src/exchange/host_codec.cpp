@@ -1,10 +1,12 @@
 // Slices in host memory: the CPU's compressors, on the engine's pool.
 #include <algorithm>
+#include <bit>
 #include <cstring>
 #include <limits>
 #include <optional>
 
 #include "compressors/kernels/convert.hpp"
+#include "compressors/kernels/kernels.hpp"
 #include "compressors/run_decoder.hpp"
 #include "src/exchange/slice_codec.hpp"
 
@@ -108,6 +110,8 @@ std::span<const float> HostCodec::input_of(const Piece& piece) const {
 void HostCodec::average(std::span<float> values) const noexcept {
   if (job_.op != ReduceOp::Average) return;
   const float divisor = static_cast<float>(op_.size());
+  if (std::has_single_bit(static_cast<unsigned>(op_.size())))  // the same bits, and quicker
+    return compressors::kernels::multiply(values.data(), 1 / divisor, values.data(), values.size());
   for (float& value : values) value /= divisor;
 }
 

@@ -1,7 +1,31 @@
-#include "src/collectives/collectives.hpp"
+#include "src/collectives/flow.hpp"
 #include "src/exchange/slice_codec.hpp"
 
 namespace tersum::runtime {
+namespace {
+
+Task<> sum_in_halves(Operation& op, const SliceJob& job, Reduction call) {
+  const Partition shares{call.count, op.size()};
+  std::vector<std::size_t> counts;
+  for (int r = 0; r < op.size(); ++r) counts.push_back(shares.size(r));
+  auto* const all = static_cast<std::byte*>(call.output);
+  call.output = all + shares.offset(op.rank()) * element_bytes(call.dtype);
+  Task<> scatter = reduce_scatter(op, call, counts);
+  co_await scatter;
+  co_await job.halfway(op);
+  op.begin_phase();
+  Task<> gather = all_gather(op, call.output, all, counts, call.dtype, true);
+  co_await gather;
+}
+
+/// The order of additions is the same for slices of all sizes, and for all policies.
+Task<> sum_slice(Operation& op, const SliceJob& job, const Reduction& call, Algorithm direct) {
+  if (job.halfway) return sum_in_halves(op, job, call);
+  const bool by_host = job.device == nullptr && hosts_of(op).nested();  // GPUs have their own way
+  return all_reduce(op, call, by_host ? Algorithm::ByHost : direct);
+}
+
+}  // namespace
 
 Task<> dense_exchange(Operation& op, const SliceJob& job, SliceCodec& codec) {
   Task<std::span<const std::byte>> gathering = codec.gather();
@@ -14,7 +38,7 @@ Task<> dense_exchange(Operation& op, const SliceJob& job, SliceCodec& codec) {
                        .op = job.op,
                        .may_spoil = true};
   Task<> sum = job.partial ? all_reduce_partial(op, call, op.size())
-                           : all_reduce(op, call, Algorithm::Direct);
+                           : sum_slice(op, job, call, Algorithm::Direct);
   co_await sum;
   op.set_stage(Stage::Decompressed, "copying");
   Task<> scatter = codec.scatter();
@@ -39,7 +63,7 @@ Task<> linear_exchange(Operation& op, const SliceJob& job, SliceCodec& codec) {
   // Small bodies go to everybody at once, unless elements that are not compressed were fewer bytes.
   const bool saves =
       bodies.size() * static_cast<std::size_t>(op.size()) <= 2 * job.count() * sizeof(float);
-  Task<> sum = all_reduce(op, call, saves ? Algorithm::Direct : Algorithm::TwoShot);
+  Task<> sum = sum_slice(op, job, call, saves ? Algorithm::Direct : Algorithm::TwoShot);
   co_await sum;
   op.set_stage(Stage::Decompressed);
   Task<> decode = codec.decode_bodies(summed);

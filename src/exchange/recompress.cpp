@@ -49,6 +49,7 @@ Task<> recompress_exchange(Operation& op, const SliceJob& job, SliceCodec& codec
   }
   Task<std::size_t> reduce = codec.encode_sum(owned[me], payloads, results[me]);
   const std::size_t result_bytes = co_await reduce;
+  if (job.halfway) co_await job.halfway(op);
 
   // Gather: encoded sums go to everybody, and everybody decodes all of them, its own too.
   for (int d = 1; d < ranks; ++d)

@@ -3,6 +3,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <span>
@@ -49,6 +50,8 @@ struct SliceJob {
   bool partial = false;               ///< dense: data are accumulators of dtype, sums of hosts
   std::uint32_t slice = 0;            ///< its index in the exchange
   DeviceGradients* device = nullptr;  ///< where the parts' memory is; null: host memory
+  /// If set, exchanges that scatter sums and then gather them await it in between.
+  std::function<Task<>(Operation&)> halfway = {};
 
   std::size_t count() const {
     std::size_t total = 0;

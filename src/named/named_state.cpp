@@ -75,6 +75,7 @@ NamedState::NamedState(std::shared_ptr<CommunicatorState> communicator, const ru
   if (group.rank() != kCoordinator) return;
   const Config& config = communicator_->session->config();
   Coordinator::Options options;
+  options.schedule.overtakes = 64;  // named calls have no step that would end
   options.schedule.policy = scheduler::parse_policy(config.policy);
   options.schedule.credit_bytes = config.credit_bytes;
   options.fuse_bytes = config.bucket_bytes;

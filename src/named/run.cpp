@@ -192,7 +192,7 @@ Task<> run_all_to_all(Operation& op, const NamedRun& run) {
   void* output = piece.output;
   const std::size_t all = std::accumulate(received.begin(), received.end(), std::size_t{0});
   if (run.is_absent) output = op.scratch(all * element_bytes(piece.terms.dtype)).data();
-  return all_to_all(op, piece.input, sent, output, received, piece.terms.dtype);
+  return all_to_all_v(op, piece.input, sent, output, received, piece.terms.dtype);
 }
 
 Task<> run_reduce_scatter(Operation& op, const NamedRun& run) {

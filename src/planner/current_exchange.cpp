@@ -120,10 +120,10 @@ void CurrentExchange::choose() {
   config.credit_bytes = planning.options.credit_bytes.value_or(config.credit_bytes);
   std::size_t bytes = 0;
   for (const PlannedGradient& gradient : plan.gradients) bytes += gradient.bytes();
-  std::vector<planner::ExchangeCost> costs;
-  for (const std::string& spec : {std::string("none"), planning.compressor})
-    if (costs.empty() || spec != "none")
-      costs.push_back(planner::measure_exchange(planning.communicator, spec, bytes));
+  std::vector<std::string> specs{"none"};
+  if (planning.compressor != "none") specs.push_back(planning.compressor);
+  const auto costs = planner::measure_exchanges(
+      planning.communicator, specs, {std::min(bytes, planner::Probe().most_bytes), plan.in_place});
 
   struct Choice {
     std::uint64_t dense, bucket_bytes, slice_bytes, credit_bytes;

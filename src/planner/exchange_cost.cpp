@@ -2,9 +2,8 @@
 
 #include <algorithm>
 #include <cmath>
-#include <exception>
+#include <future>
 #include <random>
-#include <thread>
 
 #include "src/session/session.hpp"
 #include "tersum/compressor.hpp"
@@ -13,10 +12,9 @@
 namespace tersum::planner {
 namespace {
 
-constexpr std::size_t kKiB = 1024, kMiB = 1024 * kKiB;
-constexpr std::size_t kShortMessage = 1 * kKiB;
-constexpr std::size_t kFirstBytes = 1 * kMiB;
-constexpr double kLongEnoughNs = 40e6;  // for what the system does in between not to count
+constexpr std::size_t kMeasuredSlice = 1 << 20;
+constexpr std::size_t kShortCount = 64, kShortSlices = 64;
+constexpr double kLongEnoughNs = 50e6;  // for what the system does in between not to count
 constexpr int kSteps = 5;
 
 /// Elements as gradients have them: normally distributed, no two the same.
@@ -30,95 +28,96 @@ std::vector<float> make_gradient(std::size_t count) {
   return gradient;
 }
 
-struct Measured {
-  double ns = 0;    ///< of the fastest step, by its slowest rank
+struct StepCost {
+  double ns = 0;    ///< median over the steps, each by its slowest rank
   double sent = 0;  ///< bytes a step
 };
 
-/// Steps that exchange one gradient in slices.
-Measured measure_steps(Communicator& communicator, const std::string& compressor, std::size_t bytes,
-                       std::size_t slice_bytes) {
-  const std::vector<float> original = make_gradient(bytes / sizeof(float));
-  std::vector<float> gradient = original;
-  Gradient described;
-  described.key = "gradient";
-  described.count = original.size();
-  described.compressor = compressor;
-  ExchangeOptions options;
-  options.bucket_bytes = bytes;
-  options.slice_bytes = slice_bytes;
+/// Steps that exchange `gradients` of `count` elements, each in slices of its own.
+StepCost measure_steps(Communicator& communicator, ExchangeOptions options, std::size_t gradients,
+                       std::size_t count, int steps) {
+  const std::vector<float> original = make_gradient(gradients * count);
+  std::vector<float> values = original;
+  std::vector<Gradient> described;
+  std::vector<Submission> all;
+  for (std::size_t i = 0; i < gradients; ++i) {
+    described.push_back(
+        {.key = std::to_string(i), .count = count, .compressor = options.compressor});
+    all.push_back({i, values.data() + i * count});
+  }
+  options.compressor_rules = "";
+  options.bucket_bytes = 1;
+  options.slice_bytes = kMeasuredSlice;
   options.plan = "off";
-  GradientExchange exchange(communicator, {described}, options);
+  GradientExchange exchange(communicator, described, options);
   std::vector<double> times;
-  for (int step = 0; step <= kSteps; ++step) {
-    std::ranges::copy(original, gradient.begin());
+  for (int step = 0; step <= steps; ++step) {
+    // Dense steps follow without a pause: after one, links with a limited rate let a burst through.
+    if (options.compressor != "none") std::ranges::copy(original, values.begin());
     communicator.barrier().wait();
     const auto begin = std::chrono::steady_clock::now();
-    exchange.submit(std::size_t{0}, gradient).wait();
+    exchange.submit(all).wait();
     const std::chrono::duration<double, std::nano> time = std::chrono::steady_clock::now() - begin;
     exchange.commit();
     if (step > 0) times.push_back(time.count());
   }
-  times.push_back(static_cast<double>(exchange.statistics().sent_bytes) / (kSteps + 1));
+  times.push_back(static_cast<double>(exchange.statistics().sent_bytes) / (steps + 1));
   communicator.all_reduce(times.data(), times.data(), times.size(), DType::Float64, ReduceOp::Max)
       .wait();
   const double sent = times.back();
   times.pop_back();
-  return {*std::ranges::min_element(times), sent};
+  std::ranges::sort(times);
+  return {times[times.size() / 2], sent};
+}
+
+ExchangeCost measure_exchange(Communicator& communicator, const std::string& compressor,
+                              const Probe& probe) {
+  const auto method = make_compressor(compressor);
+  ExchangeOptions options;
+  options.compressor = method->spec().substr(0, method->spec().find("+warmup="));
+  options.in_place = probe.in_place;
+  const double shortest = measure_steps(communicator, options, 1, kShortCount, kSteps).ns;
+  const double many = measure_steps(communicator, options, kShortSlices, kShortCount, 3).ns;
+  const double per_slice = std::clamp(many / kShortSlices, shortest / kShortSlices, shortest);
+
+  // Enough to fill the pipeline and to leave the cache, unless the network is too slow for that.
+  constexpr std::size_t kSliceCount = kMeasuredSlice / sizeof(float);
+  const double one = measure_steps(communicator, options, 1, kSliceCount, 1).ns;
+  const double most = std::max(1.0, static_cast<double>(probe.most_bytes / kMeasuredSlice));
+  const double slices = std::min(std::ceil(2 * kLongEnoughNs / one), most);
+  const StepCost all = measure_steps(communicator, options, 1,
+                                     static_cast<std::size_t>(slices) * kSliceCount, kSteps);
+  const double bytes = slices * kMeasuredSlice;
+  const double rest = std::max(0.0, all.ns - shortest - (slices - 1) * per_slice);
+  return {compressor,
+          {scheduler::Time(static_cast<scheduler::Time::rep>(shortest)), rest / bytes,
+           static_cast<int>(std::lround(shortest / per_slice))},
+          all.sent / bytes,
+          method->traits().aggregation == Aggregation::SparseMerge};
 }
 
 }  // namespace
 
-ExchangeCost measure_exchange(Communicator communicator, const std::string& compressor,
-                              std::size_t most_bytes) {
-  const auto method = make_compressor(compressor);
-  const std::string steady = method->spec().substr(0, method->spec().find("+warmup="));
-  ExchangeCost cost;
-  cost.compressor = compressor;
-  cost.gathers = method->traits().aggregation == Aggregation::SparseMerge;
-  const double shortest = measure_steps(communicator, steady, kShortMessage, kShortMessage).ns;
-  std::size_t bytes = kFirstBytes, slice_bytes = 0;
-  Measured coarse;
-  for (;; bytes *= 4) {
-    slice_bytes = std::min(bytes / 4, kMiB);
-    coarse = measure_steps(communicator, steady, bytes, slice_bytes);
-    if (coarse.ns >= kLongEnoughNs || 4 * bytes > most_bytes) break;
+std::vector<ExchangeCost> measure_exchanges(Communicator communicator,
+                                            const std::vector<std::string>& compressors,
+                                            const Probe& probe) {
+  std::vector<ExchangeCost> costs;
+  for (const std::string& compressor : compressors) {
+    costs.push_back(measure_exchange(communicator, compressor, probe));
+    // Few bytes slip through a limited link as a burst. A model's travel no faster than dense ones.
+    const ExchangeCost& dense = costs.front();
+    double& beta = costs.back().link.beta_ns_per_byte;
+    beta = std::max(beta, dense.link.beta_ns_per_byte * costs.back().sent_ratio / dense.sent_ratio);
   }
-  const Measured fine = measure_steps(communicator, steady, bytes, slice_bytes / 8);
-
-  // Eight times as many slices take longer by what a slice costs beside its bytes.
-  const auto slices = static_cast<double>(bytes / slice_bytes);
-  const double per_slice =
-      std::clamp((fine.ns - coarse.ns) / (7 * slices), shortest / 64, shortest);
-  const double rest = std::max(0.0, coarse.ns - shortest - (slices - 1) * per_slice);
-  cost.link.alpha = scheduler::Time(static_cast<scheduler::Time::rep>(shortest));
-  cost.link.beta_ns_per_byte = rest / static_cast<double>(bytes);
-  cost.link.overlap = static_cast<int>(std::lround(shortest / per_slice));
-  cost.sent_ratio = coarse.sent / static_cast<double>(bytes);
-  return cost;
+  return costs;
 }
 
 std::vector<ExchangeCost> measure_here(const Config& config,
                                        const std::vector<std::string>& compressors) {
   const std::vector<Communicator> world = make_local_world(2, config);
-  std::vector<ExchangeCost> costs;
-  std::exception_ptr failure;
-  std::thread other([&] {
-    try {
-      for (const std::string& compressor : compressors) measure_exchange(world[1], compressor);
-    } catch (...) {
-      failure = std::current_exception();
-    }
-  });
-  try {
-    for (const std::string& compressor : compressors)
-      costs.push_back(measure_exchange(world[0], compressor));
-  } catch (...) {
-    other.join();
-    throw;
-  }
-  other.join();
-  if (failure) std::rethrow_exception(failure);
+  auto other = std::async(std::launch::async, [&] { measure_exchanges(world[1], compressors); });
+  std::vector<ExchangeCost> costs = measure_exchanges(world[0], compressors);
+  other.get();
   return costs;
 }
 

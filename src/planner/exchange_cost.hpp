@@ -24,10 +24,18 @@ struct ExchangeCost {
   bool gathers = false;
 };
 
-/// Exchanges gradients of several sizes, up to about `most_bytes`. Collective: all ranks get the same
-/// result, after some tenths of a second. Error InvalidArgument for a wrong spec.
-ExchangeCost measure_exchange(Communicator communicator, const std::string& compressor,
-                              std::size_t most_bytes = std::size_t{64} << 20);
+/// What is exchanged for a measurement.
+struct Probe {
+  std::size_t most_bytes = std::size_t{32} << 20;
+  /// ExchangeOptions::in_place, as PyTorch's gradients have it.
+  bool in_place = true;
+};
+
+/// One cost for each of `compressors`, whose first is "none". Collective: all ranks get the same
+/// result, after some tenths of a second for each. Error InvalidArgument for a wrong spec.
+std::vector<ExchangeCost> measure_exchanges(Communicator communicator,
+                                            const std::vector<std::string>& compressors,
+                                            const Probe& probe = {});
 
 /// The same with two ranks inside this process, so that nothing but computing takes time.
 std::vector<ExchangeCost> measure_here(const Config& config,

@@ -70,10 +70,13 @@ std::vector<Forecast> forecast(const std::vector<LayerCost>& layers,
     options.scheduler.policy = scheduler::parse_policy(config.policy);
     options.gating = Gating::Iteration;
     made.barrier = scheduler::tune(layers, options);
-    options.gating = Gating::Layer;
+    options.gating =
+        options.scheduler.policy == scheduler::Policy::Dear ? Gating::Halves : Gating::Layer;
     made.by_layer = scheduler::tune(layers, options);
-    const double beta = std::min(cost.link.beta_ns_per_byte, dense.beta_ns_per_byte);
-    made.bound = scheduler::lower_bound(layers, {Time{0}, beta});
+    std::vector<LayerCost> compressed = layers;  // the others may travel faster
+    for (LayerCost& layer : compressed)
+      if (layer.bytes < options.small_bytes) layer.bytes = 0;
+    made.bound = scheduler::lower_bound(compressed, cost.link);
     forecasts.push_back(std::move(made));
   }
   return forecasts;

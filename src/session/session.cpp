@@ -35,8 +35,9 @@ std::chrono::microseconds spin_time(const Config& config, int local_size) {
   return std::chrono::microseconds(cores >= 2 * local_size ? 30 : 0);
 }
 
-EngineOptions engine_options(const Config& config, int local_size) {
+EngineOptions engine_options(const Config& config, int local_size, std::vector<int> hosts) {
   EngineOptions options;
+  options.hosts = std::move(hosts);
   options.spin = spin_time(config, local_size);
   options.threads = config.threads;
   options.timeout = config.timeout;
@@ -71,12 +72,11 @@ std::vector<int> number_hosts(const std::vector<std::string>& ids) {
   return numbers;
 }
 
-Communicator world_of(const Config& config, int rank, std::vector<int> hosts,
-                      std::unique_ptr<Engine> engine, std::shared_ptr<Trace> trace) {
-  std::vector<int> members(hosts.size());
+Communicator world_of(const Config& config, int rank, std::unique_ptr<Engine> engine,
+                      std::shared_ptr<Trace> trace) {
+  std::vector<int> members(engine->options().hosts.size());
   std::iota(members.begin(), members.end(), 0);
-  auto session = std::make_shared<Session>(config, rank, std::move(hosts), std::move(engine),
-                                           std::move(trace));
+  auto session = std::make_shared<Session>(config, rank, std::move(engine), std::move(trace));
   session->enlist(session);
   auto group = std::make_shared<runtime::Group>(1, rank, members);
   return Communicator(std::make_shared<CommunicatorState>(std::move(session), std::move(group)));
@@ -100,13 +100,9 @@ void say_that_it_is_alone(const Config& config) {
 
 }  // namespace
 
-Session::Session(const Config& config, int rank, std::vector<int> hosts,
-                 std::unique_ptr<Engine> engine, std::shared_ptr<Trace> trace)
-    : config_(config),
-      rank_(rank),
-      hosts_(std::move(hosts)),
-      trace_(std::move(trace)),
-      engine_(std::move(engine)) {}
+Session::Session(const Config& config, int rank, std::unique_ptr<Engine> engine,
+                 std::shared_ptr<Trace> trace)
+    : config_(config), rank_(rank), trace_(std::move(trace)), engine_(std::move(engine)) {}
 
 namespace {
 thread_local bool is_ending_one = false;
@@ -322,10 +318,10 @@ Communicator Communicator::connect(const Config& settings) try {
   // Emulated hosts share the cores of one machine, and the launcher knows how many there are.
   const auto local_size =
       std::max(launch.local_size, static_cast<int>(std::count(hosts.begin(), hosts.end(), host)));
-  auto engine = std::make_unique<Engine>(engine_options(config, local_size), std::move(context),
-                                         std::move(data), std::move(control), launch.rank,
-                                         addresses, Logger(config.log, launch.rank), trace);
-  return world_of(config, launch.rank, number_hosts(hosts), std::move(engine), std::move(trace));
+  auto engine = std::make_unique<Engine>(
+      engine_options(config, local_size, number_hosts(hosts)), std::move(context), std::move(data),
+      std::move(control), launch.rank, addresses, Logger(config.log, launch.rank), trace);
+  return world_of(config, launch.rank, std::move(engine), std::move(trace));
 } catch (...) {
   rethrow_as_error("connect");
 }
@@ -353,12 +349,12 @@ std::vector<Communicator> make_local_world(const std::vector<Config>& configs,
   for (int rank = 0; rank < size; ++rank) {
     const Config& config = configs[static_cast<std::size_t>(rank)];
     auto trace = make_trace(config, rank);
-    auto engine = std::make_unique<Engine>(
-        engine_options(config, size), std::make_unique<boost::asio::io_context>(),
-        std::move(transports[static_cast<std::size_t>(rank)]), nullptr, rank, addresses,
-        Logger(config.log, rank), trace);
-    world.push_back(
-        world_of(config, rank, number_hosts(hosts), std::move(engine), std::move(trace)));
+    auto engine =
+        std::make_unique<Engine>(engine_options(config, size, number_hosts(hosts)),
+                                 std::make_unique<boost::asio::io_context>(),
+                                 std::move(transports[static_cast<std::size_t>(rank)]), nullptr,
+                                 rank, addresses, Logger(config.log, rank), trace);
+    world.push_back(world_of(config, rank, std::move(engine), std::move(trace)));
   }
   return world;
 }

@@ -22,9 +22,8 @@ namespace tersum {
 /// bounded by TERSUM_SHUTDOWN_TIMEOUT_MS.
 class Session {
  public:
-  /// hosts[r]: number of the host of rank r; ranks with equal numbers share a host.
-  Session(const Config& config, int rank, std::vector<int> hosts,
-          std::unique_ptr<runtime::Engine> engine, std::shared_ptr<Trace> trace);
+  Session(const Config& config, int rank, std::unique_ptr<runtime::Engine> engine,
+          std::shared_ptr<Trace> trace);
   ~Session();
   /// True in a thread that is in a session's destructor. Only a signal handler can find that.
   static bool is_ending_here() noexcept;
@@ -46,9 +45,11 @@ class Session {
   runtime::Engine& engine() const noexcept { return *engine_; }
   Trace& trace() const noexcept { return *trace_; }
   int rank() const noexcept { return rank_; }
-  int size() const noexcept { return static_cast<int>(hosts_.size()); }
+  int size() const noexcept { return static_cast<int>(engine_->options().hosts.size()); }
   /// The number of the host of a world rank.
-  int host_of(int world_rank) const { return hosts_[static_cast<std::size_t>(world_rank)]; }
+  int host_of(int world_rank) const {
+    return engine_->options().hosts[static_cast<std::size_t>(world_rank)];
+  }
   /// True if all ranks of `group` are on one host.
   bool share_a_host(const runtime::Group& group) const;
 
@@ -79,7 +80,6 @@ class Session {
   std::atomic<bool> lends_device_memory_{false};
   const Config config_;
   const int rank_;
-  const std::vector<int> hosts_;
   std::shared_ptr<Trace> trace_;
   std::unique_ptr<runtime::Engine> engine_;
   std::mutex mutex_;

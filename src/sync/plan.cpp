@@ -90,7 +90,7 @@ const std::vector<NamedPlan>& named_plans() {
       {{"ssp",
         "each rank meets a common model at its own pace, at most `staleness` meetings ahead of the "
         "slowest one",
-        {"steps", "staleness", "rate", "warmup"}},
+        {"steps", "staleness", "delay", "rate", "warmup"}},
        [](SyncPlan& plan) { set_server(plan, 3); }},
       {{"asp",
         "each rank meets a common model at its own pace, and waits for nobody",
@@ -206,7 +206,7 @@ void check(const SyncPlan& plan) {
   const auto refuse = [](const std::string& what) { throw Error(Code::InvalidArgument, what); };
   const bool deltas = plan.content == SyncContent::Deltas, all = plan.graph == SyncGraph::All;
   if (plan.steps == 0 || plan.fragments == 0) refuse("steps and fragments are at least 1");
-  if (plan.delay > plan.steps)
+  if (plan.graph != SyncGraph::Server && plan.delay > plan.steps)
     refuse("delay=" + std::to_string(plan.delay) + " is longer than steps=" +
            std::to_string(plan.steps) + ", and the next meeting needs its result");
   if (plan.steps % plan.fragments != 0)
@@ -219,8 +219,8 @@ void check(const SyncPlan& plan) {
       (deltas || plan.delay > 0 || plan.mixing != SyncMixing::Average))
     refuse("pairs average parameters, and have no delay");
   if (plan.graph == SyncGraph::Server &&
-      (!deltas || plan.delay > 0 || plan.momentum > 0 || plan.mixing != SyncMixing::Average))
-    refuse("servers average deltas, and have neither delay nor momentum");
+      (!deltas || plan.momentum > 0 || plan.mixing != SyncMixing::Average))
+    refuse("servers average deltas, and have no momentum");
   if (plan.graph != SyncGraph::Server && plan.staleness > 0)
     refuse("staleness is for meetings with a server");
   if (!all && plan.fragments > 1) refuse("fragments are for meetings of all ranks");

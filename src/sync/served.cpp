@@ -4,6 +4,10 @@
 // A rank pushes how far its parameters have gone since it last met the servers, and goes on with the
 // common model as it is then. With N ranks the common model goes an N-th of each such way. Who is
 // `staleness` meetings ahead of the slowest rank waits in the next one.
+//
+// With a `delay` it first goes on with its own parameters, for up to so many steps. So fast ranks put
+// more steps into a meeting than slow ones, and the bound on meetings holds all the same.
+#include <algorithm>
 #include <optional>
 
 #include "compressors/text.hpp"
@@ -25,18 +29,29 @@ class Served final : public Method {
   }
 
   void after_update(std::uint64_t step) override {
-    if (step != next_) return;
+    if (!pulls_.empty()) {
+      if (step < due_ && !std::ranges::all_of(pulls_, &Work::done)) return;
+      end_pull();
+    }
+    if (step < next_) return;
     next_ = step + scene_.plan.steps;
+    due_ = step + scene_.plan.delay;
+    const bool goes_on = scene_.plan.delay > 0 && may_have_to_wait();
     push();
-    pull();
+    begin_pull();
+    if (!goes_on) end_pull();
   }
-  bool needs_parameters(std::uint64_t step) const override { return step == next_; }
+  bool needs_parameters(std::uint64_t step) const override {
+    return step >= next_ || !pulls_.empty();
+  }
 
   void settle() override {
+    if (scene_.plan.delay > 0) draw_level();
     push();  // all do, so nobody gets further ahead
     client_->flush();
     scene_.communicator.barrier().wait();
-    pull();
+    begin_pull();
+    end_pull();
   }
   void averaged(std::uint64_t step) override { begin(step); }
 
@@ -88,24 +103,66 @@ class Served final : public Method {
   void push() {
     Floats way(common_.size());
     scene_.model.read(way);
-    for (std::size_t i = 0; i < way.size(); ++i) way[i] = common_[i] - way[i];
+    for (std::size_t i = 0; i < way.size(); ++i) {
+      const float now = way[i];
+      way[i] = common_[i] - now;
+      common_[i] = now;
+    }
     for (std::size_t i = 0; i < scene_.model.parameters().size(); ++i)
       client_->push(i, of_parameter(way, i));
     ++scene_.meetings;
   }
 
-  void pull() {
-    std::vector<Work> works;
+  /// Whether one more push could take this rank beyond the bound.
+  bool may_have_to_wait() const {
     for (std::size_t i = 0; i < scene_.model.parameters().size(); ++i)
-      works.push_back(client_->pull(i, of_parameter(common_, i)));
-    for (const Work& work : works) work.wait();
-    scene_.model.write(common_);
+      if (client_->lead(i) >= scene_.plan.staleness) return true;
+    return false;
+  }
+
+  void begin_pull() {
+    pulled_.resize(common_.size());
+    for (std::size_t i = 0; i < scene_.model.parameters().size(); ++i)
+      pulls_.push_back(client_->pull(i, of_parameter(pulled_, i)));
+  }
+
+  /// The parameters become the common model, and what this rank has added since its push.
+  void end_pull() {
+    for (const Work& work : pulls_) work.wait();
+    pulls_.clear();
+    Floats added(common_.size());
+    scene_.model.read(added);
+    for (std::size_t i = 0; i < added.size(); ++i) {
+      added[i] -= common_[i];
+      pulled_[i] += added[i];
+    }
+    scene_.model.write(pulled_);
     scene_.model.read(common_);  // parameters of 16 bits are rounded
+    for (std::size_t i = 0; i < added.size(); ++i) common_[i] -= added[i];
+  }
+
+  /// Ranks have had different numbers of meetings. Who is done must not hold the others up: it goes
+  /// on meeting, with nothing to add, until all are done and have met equally often.
+  void draw_level() {
+    const Work all_done = scene_.communicator.barrier();
+    while (!all_done.wait(std::chrono::milliseconds(1)))
+      if (std::ranges::all_of(pulls_, &Work::done)) meet_again();
+    std::uint64_t most = scene_.meetings;
+    scene_.communicator.all_reduce(&most, &most, 1, DType::UInt64, ReduceOp::Max).wait();
+    while (scene_.meetings < most) meet_again();
+    if (!pulls_.empty()) end_pull();
+  }
+  void meet_again() {
+    if (!pulls_.empty()) end_pull();
+    push();
+    begin_pull();
   }
 
   Scene& scene_;
-  std::uint64_t next_ = 0;
-  Floats common_;  ///< the parameters as the last meeting left them
+  std::uint64_t next_ = 0, due_ = 0;  ///< steps: of the next meeting; when pulls_ must have come
+  Floats common_;                     ///< the parameters without what has not been pushed
+  Floats pulled_;
+  std::vector<Work> pulls_;
   std::optional<ParameterClient> client_;
 };
 

@@ -1,5 +1,4 @@
-# Nothing here takes long: with -O1 it is built in two thirds of the time.
-add_compile_options($<$<CONFIG:Release>:-O1>)
+add_compile_options("${TERSUM_QUICK_BUILD}")
 
 # tersum-info
 add_executable(tersum-info tersum_info.cpp standard_streams.cpp)

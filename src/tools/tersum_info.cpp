@@ -131,6 +131,8 @@ ordered_json algorithm_facts(const tersum::Config& config) {
   for (const int ranks : {2, 4, 16})
     facts[std::to_string(ranks) + " ranks"] =
         tersum::runtime::describe_algorithms(config.algorithm, ranks);
+  facts["2 hosts with 4 ranks each"] =
+      tersum::runtime::describe_algorithms(config.algorithm, 8, true);
   return facts;
 }
 

@@ -130,7 +130,7 @@ def draw(seed, kinds, heartbeat_ms):
         "TERSUM_JOIN_TIMEOUT_MS": str(JOIN_MS if missing else 10000),
         "TERSUM_SHUTDOWN_TIMEOUT_MS": "5000",
         "TERSUM_THREADS": str(dice.choice([0, 1, 1, 2])),
-        "TERSUM_ALGORITHM": dice.choice(["auto"] * 4 + ["direct", "oneshot", "twoshot", "ring", "halving", "doubling"]),
+        "TERSUM_ALGORITHM": dice.choice(["auto"] * 4 + ["direct", "oneshot", "twoshot", "byhost", "ring", "halving", "doubling"]),
         "TERSUM_SPIN_US": str(dice.choice([-1, -1, 0, 50])),
         "TERSUM_SEED": str(dice.randrange(1000)),
     }

@@ -11,7 +11,7 @@ set(prefix ${work}/prefix)
 function(install_test name)
   cmake_parse_arguments(TEST "" "" "NEEDS;COMMAND" ${ARGN})
   add_test(NAME install.${name} COMMAND ${TEST_COMMAND})
-  set_tests_properties(install.${name} PROPERTIES LABELS multiprocess TIMEOUT 600 PROCESSORS 2
+  set_tests_properties(install.${name} PROPERTIES LABELS multiprocess TIMEOUT 600
     FIXTURES_REQUIRED "${TEST_NEEDS}" RESOURCE_LOCK install)
 endfunction()
 

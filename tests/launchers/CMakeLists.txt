@@ -5,7 +5,7 @@ if(TERSUM_EXAMPLES AND NOT TERSUM_SANITIZE)
   foreach(launcher torchrun openmpi mpich slurm)
     add_test(NAME launchers.${launcher}
       COMMAND Python3::Interpreter -B ${CMAKE_CURRENT_SOURCE_DIR}/launchers_test.py ${launcher} $<TARGET_FILE:quick_start>)
-    set_tests_properties(launchers.${launcher} PROPERTIES LABELS "cpu;multiprocess" TIMEOUT 300 PROCESSORS 2
+    set_tests_properties(launchers.${launcher} PROPERTIES LABELS "cpu;multiprocess" TIMEOUT 300
       SKIP_RETURN_CODE 77)
   endforeach()
 endif()

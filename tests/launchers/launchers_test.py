@@ -64,7 +64,7 @@ class Torchrun(Job):
     """Its agent keeps MASTER_PORT for itself."""
 
     commands = ("torchrun",)
-    command = ["torchrun", "--redirects=1", "--tee=1", "--no_python"]  # some versions fail without the first two
+    command = ["torchrun", "--redirects=1", "--tee=1", "--monitor_interval=0.2", "--no_python"]  # some versions fail without the first two
 
     def test_on_one_host_also_after_a_restart(self):
         script = 'test "$RANK-$TORCHELASTIC_RESTART_COUNT" != 1-0 && exec "$0"'

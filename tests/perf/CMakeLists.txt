@@ -19,7 +19,7 @@ function(perf_run name ranks transport)
     COMMAND Python3::Interpreter ${CMAKE_CURRENT_SOURCE_DIR}/perf_run.py $<TARGET_FILE:tersum-run>
       $<TARGET_FILE:tersum-perf> ${ranks} ${transport} ${ARGN})
   set_tests_properties(perf.${name}.${transport}.${ranks} PROPERTIES
-    LABELS multiprocess TIMEOUT 300 PROCESSORS 2)
+    LABELS multiprocess TIMEOUT 300)
 endfunction()
 
 set(small --min 4 --max 256K --factor 4 --iterations 2 --warmup 1)

@@ -8,5 +8,5 @@ if(TERSUM_TOOLS)
   find_package(Python3 3.9 REQUIRED COMPONENTS Interpreter)
   add_test(NAME plan.tersum_plan COMMAND Python3::Interpreter ${CMAKE_CURRENT_SOURCE_DIR}/tersum_plan_test.py
     $<TARGET_FILE:tersum-plan> $<TARGET_FILE:tersum-run>)
-  set_tests_properties(plan.tersum_plan PROPERTIES LABELS "cpu;multiprocess" TIMEOUT 300 PROCESSORS 2)
+  set_tests_properties(plan.tersum_plan PROPERTIES LABELS "cpu;multiprocess" TIMEOUT 300)
 endif()

@@ -29,4 +29,4 @@ foreach(name IN LISTS programs)
 endforeach()
 set(c_programs c_api_program.c c_parameters_program.c)  # what a C program sees
 target_sources(src_main_test PRIVATE ${c_programs})
-set_source_files_properties(${c_programs} PROPERTIES COMPILE_OPTIONS "-std=c99;-pedantic")
+set_source_files_properties(${c_programs} PROPERTIES COMPILE_OPTIONS "-std=c99;-pedantic" SKIP_PRECOMPILE_HEADERS ON)

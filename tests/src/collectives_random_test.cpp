@@ -42,5 +42,19 @@ TEST(RandomCollectives, GiveTheSameOnAllRanks) {
   }
 }
 
+TEST(RandomCollectives, GiveTheSameHoweverRanksShareHosts) {
+  std::uint64_t number = 2000;
+  for (const std::string hosts : {"aabb", "abcabb"}) {
+    World world = make_hosts(hosts);
+    ++number;
+    each_rank(static_cast<int>(world.size()), [&](int rank) {
+      SCOPED_TRACE(hosts);
+      Draw draw(number);
+      HostMemory memory;
+      RandomCalls::make_rounds(world[static_cast<std::size_t>(rank)], draw, memory, {});
+    });
+  }
+}
+
 }  // namespace
 }  // namespace tersum::test

@@ -118,7 +118,7 @@ TEST(Config, NamesVariableValueAndRangeOfABadNumber) {
 TEST(Config, NamesChoicesAndTheNearestOne) {
   EXPECT_EQ(error_of({{"TERSUM_POLICY", "fiof"}}),
             "TERSUM_POLICY: \"fiof\" is not allowed (did you mean fifo?); allowed: choice, "
-            "priority, fifo");
+            "priority, fifo, dear");
   EXPECT_THAT(error_of({{"TERSUM_POLICY", "FIFO"}}), HasSubstr("did you mean fifo?"));
   EXPECT_THAT(error_of({{"TERSUM_ALGORITHM", "rign"}}), HasSubstr("did you mean ring?"));
 }

@@ -31,6 +31,7 @@ std::vector<PlanDifference> plan_differences() {
        [](Model&, ExchangeOptions& o) { o.compressor = "topk:ratio=0.5"; },
        {"topk:ratio=0.1", "topk:ratio=0.5"}},
       {"Buckets", [](Model&, ExchangeOptions& o) { o.bucket_bytes = 1; }, {"bucket"}},
+      {"Halves", [](Model&, ExchangeOptions& o) { o.policy = "dear"; }, {"policy dear"}},
       {"Seed", [](Model&, ExchangeOptions& o) { o.seed = 43; }, {"seed 42", "seed 43"}},
       {"Operator", [](Model&, ExchangeOptions& o) { o.op = ReduceOp::Sum; }, {"average", "sum"}},
   };
@@ -268,6 +269,67 @@ TEST(ExchangeFailure, ALostMessageFailsTheStepAndLeavesTheGradients) {
       ASSERT_LT(step, 100u) << "the loss was not noticed";
     }
     exchange.rollback();
+  });
+}
+
+/// Until `exchange` has sent so much.
+void await_sent(const GradientExchange& exchange, std::uint64_t bytes) {
+  const auto end = std::chrono::steady_clock::now() + kHang;
+  while (exchange.statistics().sent_bytes < bytes && std::chrono::steady_clock::now() < end)
+    std::this_thread::yield();
+  ASSERT_GE(exchange.statistics().sent_bytes, bytes);
+}
+
+TEST(ExchangeFailure, AGradientGetsBackWhatItsFirstSlicesHaveChanged) {
+  // The last slice of "large" waits for "late", which travels with it.
+  const Model model = {gradient("late", 1000), gradient("large", 19'000, DType::Float32, 1)};
+  World world = make_world(2);
+  each_rank(2, [&](int rank) {
+    ExchangeOptions options;
+    options.slice_bytes = 8000;
+    options.credit_bytes = 1;
+    Tensors tensors = gradients_of(model, rank, 0);
+    GradientExchange exchange(world[static_cast<std::size_t>(rank)], model, options);
+    const Work work = exchange.submit(1, tensors[1].data());
+    await_sent(exchange, 9 * 8000);
+    world[static_cast<std::size_t>(rank)].barrier().wait();
+    exchange.rollback();
+    EXPECT_EQ(outcome(work).code(), Code::Aborted);
+    EXPECT_TRUE(tensors == gradients_of(model, rank, 0));
+  });
+}
+
+TEST(Dear, GathersAfterTheLastScatterInForwardOrderAndMayEndInBetween) {
+  const Model model = {gradient("first", 50'000), gradient("last", 50'000, DType::Float32, 1)};
+  World world = make_world(2);
+  each_rank(2, [&](int rank) {
+    Communicator& communicator = world[static_cast<std::size_t>(rank)];
+    ExchangeOptions options;
+    options.policy = "dear";
+    options.bucket_bytes = options.credit_bytes = 1;
+    Tensors tensors = gradients_of(model, rank, 0);
+    GradientExchange exchange(communicator, model, options);
+    const auto scatter_last = [&] {
+      const std::uint64_t half = exchange.statistics().sent_bytes + 100'000;
+      const Work work = exchange.submit(1, tensors[1].data());
+      await_sent(exchange, half);
+      communicator.barrier().wait();
+      EXPECT_FALSE(work.done());
+      EXPECT_EQ(exchange.statistics().sent_bytes, half);
+      communicator.barrier().wait();
+      return work;
+    };
+    const Work discarded = scatter_last();
+    exchange.rollback();
+    EXPECT_EQ(outcome(discarded).code(), Code::Aborted);
+
+    const Work last = scatter_last(), first = exchange.submit(std::size_t{0}, tensors[0].data());
+    last.wait();
+    EXPECT_TRUE(first.done());
+    exchange.commit();
+    const auto inputs = each_of(gradients_of_all(model, 2, 0), 1);
+    EXPECT_TRUE(tensors[1] == reduced(DType::Float32, ReduceOp::Average, inputs, 50'000));
+    scatter_last();  // and the exchange is destroyed
   });
 }
 

@@ -63,6 +63,14 @@ std::vector<Variation> variations() {
          o.slice_bytes = 4000;
        },
        true},
+      {"Dear", [](ExchangeOptions& o, Config&) { o.policy = "dear"; }},
+      {"DearWithoutCredit",
+       [](ExchangeOptions& o, Config&) {
+         o.policy = "dear";
+         o.credit_bytes = 1;
+         o.slice_bytes = 4000;
+       },
+       true},
       {"AnyOrder", [](ExchangeOptions&, Config&) {}, true},
       {"AnyOrderWithoutCredit",
        [](ExchangeOptions& o, Config&) {
@@ -182,6 +190,19 @@ TEST(Invariance, StartingLateOnSomeRanksChangesNothing) {
       }
     });
     expect_usual_results(results);
+  }
+}
+
+TEST(Invariance, HostsWithSeveralRanksKeepEveryBitToo) {
+  World world = make_hosts("abcabb");
+  const Model model = {gradient("large", 100'000), gradient("small", 7, DType::Float32, 1)};
+  const auto usual = train(world, model, {}, 1);
+  for (const char* policy : {"priority", "dear"}) {
+    ExchangeOptions options;
+    options.slice_bytes = 3000;
+    options.policy = policy;
+    for (const auto& results : train(world, model, options, 1, true))
+      EXPECT_TRUE(results == usual[0]) << policy;
   }
 }
 

@@ -31,7 +31,7 @@ inline ExchangeOptions draw_options(Draw& draw) {
   options.bucket_bytes = draw.size_up_to(1 << 20);
   options.slice_bytes = 64 + draw.size_up_to(1 << 18);
   options.credit_bytes = draw.size_up_to(1 << 20);
-  options.policy = draw.of({"priority", "fifo"});
+  options.policy = draw.of({"priority", "fifo", "dear"});
   options.seed = draw.seed();
   options.op = draw.of({ReduceOp::Average, ReduceOp::Sum});
   options.allow_integers = true;

@@ -40,6 +40,14 @@ inline World make_world(int size, const Config& config = quiet()) {
   return make_local_world(size, config);
 }
 
+/// One rank for each letter, which names its host: "aab".
+inline World make_hosts(const std::string& hosts, const Config& config = quiet(),
+                        const TransportDecorator& decorate = {}) {
+  std::vector<Config> configs(hosts.size(), config);
+  for (std::size_t r = 0; r < hosts.size(); ++r) configs[r].host_id = hosts.substr(r, 1);
+  return make_local_world(configs, decorate);
+}
+
 /// A world whose rank r has the faults plans[r].
 inline World make_faulty_world(const std::vector<transport::FaultPlan>& plans,
                                const Config& config = quiet()) {

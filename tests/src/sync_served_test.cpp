@@ -1,5 +1,6 @@
 // ModelSync with a common model on servers.
 #include <atomic>
+#include <latch>
 
 #include "src/sync_support.hpp"
 
@@ -49,6 +50,37 @@ void expect_bound(const std::string& spec, std::uint64_t ahead, std::uint64_t li
 TEST(ModelSync, SspWaitsForThoseWhoAreTooLate) {
   expect_bound("ssp:staleness=3", 3, 3);
   expect_bound("ssp:staleness=1", 1, 1);
+}
+
+/// Fast ranks end with fewer meetings than slow ones, and none of their steps is lost.
+TEST(ModelSync, SspWithDelayGoesOnButKeepsItsBound) {
+  constexpr int kRanks = 3;
+  constexpr std::uint64_t kStaleness = 2, kDelay = 4;
+  std::array<std::atomic<std::uint64_t>, kRanks> meetings{};
+  std::latch ahead(1);
+  World world = make_world(kRanks);
+  Models found(kRanks);
+  each_rank(kRanks, [&](int rank) {
+    const auto r = static_cast<std::size_t>(rank);
+    Trainee trainee(world[r], "ssp:staleness=2,delay=4");
+    if (rank > 0) ahead.wait();
+    for (std::uint64_t step = 1; step <= 20 + 10 * r; ++step) {
+      for (float& value : trainee.x) value += 0.01f;
+      trainee.sync.after_update();
+      meetings[r] = trainee.sync.statistics().meetings;
+      // One meeting may be under way here, and one there.
+      for (const auto& other : meetings) EXPECT_LE(meetings[r], other + kStaleness + 2);
+      if (rank > 0 || step != kStaleness + kDelay) continue;
+      EXPECT_EQ(meetings[r], kStaleness + 1);
+      ahead.count_down();
+    }
+    meetings[r] = 1000;  // it holds nobody up any more
+    trainee.sync.average();
+    found[r] = trainee.x;
+  });
+  Floats expected = first_parameters(0);
+  for (float& value : expected) value += 0.01f * (20 + 30 + 40) / kRanks;
+  for (const Floats& model : found) EXPECT_LT(distance(model, expected), 1e-4f);
 }
 
 TEST(ModelSync, AspWaitsForNobody) {

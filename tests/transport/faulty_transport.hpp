@@ -3,6 +3,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <vector>
 
@@ -36,6 +37,9 @@ struct FaultPlan {
   };
   /// At the n-th call of progress() (from 1) the connection to a peer breaks.
   std::vector<Failure> failures;
+
+  /// Hears of each message that this rank posts.
+  std::function<void(int peer, std::size_t bytes)> on_send = {};
 };
 
 /// Takes over `inner`, which must not be connected yet.

@@ -42,9 +42,6 @@ class RemoteBytes {
   virtual ~RemoteBytes() = default;
   /// Copies those from `first` on. Any thread. Error PeerLost if the sender is gone.
   virtual void read(std::size_t first, std::span<std::byte> to) const = 0;
-  /// All of them, where this process sees them as long as this object lives, even if the sender dies.
-  /// Null if they are not in such memory.
-  virtual const std::byte* lasting() const noexcept { return nullptr; }
 };
 
 /// One posted send or receive. The caller owns it and keeps it, and the buffer, alive until

@@ -15,9 +15,6 @@ namespace {
 /// How much is read before other messages get their turn.
 constexpr std::size_t kReadBytes = 256 * 1024;
 
-/// Of one peer that stay mapped.
-constexpr std::size_t kMostSegments = 8;
-
 iovec remote(std::uint64_t address, std::size_t bytes) {
   return {reinterpret_cast<void*>(address), bytes};
 }
@@ -67,7 +64,7 @@ void UcxTransport::offer(Peer& peer, const Envelope& envelope, ConstBuffer buffe
   Flight& flight = take_off(Operation::Kind::Send, peer.rank, buffer.bytes, &request);
   flight.held = ++last_offer_;
   flight.offer = {reinterpret_cast<std::uint64_t>(buffer.data), buffer.bytes, flight.held,
-                  reinterpret_cast<std::uint64_t>(&flight.held), find_shared(buffer.data)};
+                  reinterpret_cast<std::uint64_t>(&flight.held)};
   offers_.emplace(flight.held, &flight);
   RequestAccess::data(request) = static_cast<Operation*>(&flight);
   send(peer, WireHeader::Kind::Offer, envelope,
@@ -95,40 +92,19 @@ void UcxTransport::thank(Peer& peer, const Offer& offer) {
 class UcxTransport::OfferedBytes final : public RemoteBytes {
  public:
   OfferedBytes(UcxTransport& owner, Peer& peer, const Offer& offer)
-      : owner_(owner),
-        peer_(peer),
-        offer_(offer),
-        segment_(offer.shared.segment == 0 ? nullptr : segment_of(peer, offer.shared)) {}
+      : owner_(owner), peer_(peer), offer_(offer) {}
   ~OfferedBytes() override { owner_.thank(peer_, offer_); }
 
   void read(std::size_t first, std::span<std::byte> to) const override {
     if (!read_offered(peer_.process, offer_, first, to))
       throw Error(peer_lost(peer_.rank, "what it has sent cannot be read in its memory any more"));
   }
-  const std::byte* lasting() const noexcept override {
-    return segment_ ? segment_->at(offer_.shared.offset, offer_.bytes) : nullptr;
-  }
 
  private:
   UcxTransport& owner_;
   Peer& peer_;
   const Offer offer_;
-  const std::shared_ptr<const SharedSegment> segment_;
 };
-
-/// Segments stay mapped for the next message: their owners use them again and again.
-std::shared_ptr<const SharedSegment> UcxTransport::segment_of(Peer& peer,
-                                                              const SharedPlace& place) {
-  auto& known = peer.segments;
-  const auto found = std::ranges::find_if(
-      known, [&](const auto& segment) { return segment->number() == place.segment; });
-  if (found != known.end()) return *found;
-  auto segment = SharedSegment::open(peer.process, place);
-  if (!segment) return nullptr;
-  if (known.size() == kMostSegments) known.erase(known.begin());
-  known.push_back(segment);
-  return segment;
-}
 
 void UcxTransport::take_offered(int rank, const Offer& offer, Buffer buffer, Request& request) {
   RequestAccess::data(request) = nullptr;  // it cannot be cancelled any more

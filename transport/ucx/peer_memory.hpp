@@ -7,7 +7,6 @@
 #include <span>
 
 #include "transport/base/process_watch.hpp"
-#include "transport/base/shared_memory.hpp"
 
 namespace tersum::transport {
 
@@ -18,7 +17,6 @@ struct Offer {
   std::uint64_t bytes = 0;
   std::uint64_t number = 0;  ///< of the offer; 0: none
   std::uint64_t holds = 0;   ///< address of a word that is `number` while the bytes are there
-  SharedPlace shared;        ///< if the bytes are in shared memory, where
 };
 
 /// A random number in this process's memory. Who can read it can read all of that memory.

@@ -20,7 +20,7 @@ namespace {
 /// in a line of their own, their names.
 struct AddressHeader {
   std::uint32_t magic = 0x58435554;  // "TUCX"
-  std::uint16_t version = 4;
+  std::uint16_t version = 5;
   std::uint16_t local_bytes = 0;
   std::uint64_t host = 0;  ///< hash of its name
   std::uint64_t text_bytes = 0;

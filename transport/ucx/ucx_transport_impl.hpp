@@ -37,7 +37,6 @@ class UcxTransport final : public BasicTransport {
     bool reads_us = false;  ///< it has said so
     bool is_read = false;   ///< by this rank: it has happened
     bool watched = false;
-    std::vector<std::shared_ptr<const SharedSegment>> segments;  ///< of its memory, mapped here
     std::vector<std::byte> address;
     ucp_ep_h endpoint = nullptr;
     bool endpoint_wanted = false;
@@ -106,7 +105,6 @@ class UcxTransport final : public BasicTransport {
   void end_offer(const Peer& peer, std::uint64_t number);
   void thank(Peer& peer, const Offer& offer);
   void take_offered(int peer, const Offer& offer, Buffer buffer, Request& request);
-  static std::shared_ptr<const SharedSegment> segment_of(Peer& peer, const SharedPlace& place);
   bool read_on();
   bool can_go_on(const Reading& reading) const;
   bool is_reading() const;

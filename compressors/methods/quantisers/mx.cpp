@@ -17,7 +17,7 @@
 // Bias       contractive: no element is off by more than itself, and the largest of a block by at
 //            most an eighth (e4m3, e5m2) or a quarter (e2m1)
 // Exchange   recompress
-#include <algorithm>
+#include <array>
 #include <bit>
 
 #include "compressors/methods.hpp"
@@ -25,8 +25,6 @@
 
 namespace tersum::compressors {
 namespace {
-
-constexpr std::size_t kMxBlock = 32;
 
 class Microscaling final : public SmallFloatMethod {
  public:
@@ -39,17 +37,31 @@ class Microscaling final : public SmallFloatMethod {
                           .aggregation = Aggregation::Recompress,
                           .block_count = kMxBlock},
                          std::move(spec), {kMxBlock, static_cast<std::size_t>(format.bits), true},
-                         flags, format, 1.0f),
-        largest_exponent_(std::bit_cast<std::uint32_t>(format.largest) >> 23) {}
+                         flags, format, 1.0f) {}
 
  private:
   float scale_of(std::span<const float>, float largest) const override {
-    const std::uint32_t exponent = (std::bit_cast<std::uint32_t>(largest) >> 23) + 127;
-    return std::bit_cast<float>((std::max(exponent, largest_exponent_ + 1) - largest_exponent_)
-                                << 23);
+    return std::bit_cast<float>(mx_exponent(format(), std::bit_cast<std::uint32_t>(largest)) << 23);
   }
 
-  std::uint32_t largest_exponent_;  // as fp32 has it
+  /// Many blocks at once: one is over before a call for it has paid.
+  bool encode_plain_sum(const PlainSum& from, std::span<float> sum, const SliceContext&,
+                        std::byte* body, std::size_t count, std::size_t first) const override {
+    constexpr std::uint32_t kInfinity = 0x7f800000u;
+    if (sum.size() % kMxBlock != 0 ||
+        kernels::add_and_measure(from.gradient, from.factor, from.residual, sum.data(),
+                                 sum.size()) >= kInfinity)
+      return false;
+    alignas(64) std::array<std::int8_t, kChunk> codes;
+    auto* const scales = reinterpret_cast<std::uint8_t*>(body) + first / kMxBlock;
+    kernels::microscale_and_subtract(format(), sum.data(), scales, codes.data(), from.next,
+                                     sum.size(), from.past_cache,
+                                     {from.gradient + kChunk, from.residual + kChunk});
+    kernels::pack_codes(codes.data(), format().bits,
+                        body + layout().scale_bytes(count) + layout().code_bytes(first),
+                        sum.size());
+    return true;
+  }
 };
 
 }  // namespace

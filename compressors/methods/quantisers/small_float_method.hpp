@@ -17,6 +17,8 @@ class SmallFloatMethod : public BlockMethod {
                    std::uint8_t flags, const SmallFloat& format, float top)
       : BlockMethod(traits, std::move(spec), layout, flags), format_(format), top_(top) {}
 
+  const SmallFloat& format() const noexcept { return format_; }
+
  private:
   void quantise(const float* x, float scale, const std::uint16_t*, std::int8_t* codes,
                 std::size_t count) const final {

@@ -12,7 +12,7 @@ namespace {
 
 using Clock = std::chrono::steady_clock;
 
-constexpr int kReplayedSteps = 5;
+constexpr int kReplayedSteps = 3;
 constexpr auto kShortestSleep = std::chrono::microseconds(200);  // the system is no more exact
 
 /// Computes by sleeping. What is too short to sleep is made up for later.
@@ -22,8 +22,12 @@ class Sleeper {
     until_ += time;
     if (until_ - Clock::now() >= kShortestSleep) std::this_thread::sleep_until(until_);
   }
-  /// After a wait, computing goes on from now.
-  void waited() { until_ = std::max(until_, Clock::now()); }
+  /// If it has to wait, computing goes on from the end of that.
+  void wait(const Work& work) {
+    if (work.done()) return;
+    work.wait();
+    until_ = std::max(until_, Clock::now());
+  }
   void finish() { std::this_thread::sleep_until(until_); }
 
  private:
@@ -45,6 +49,7 @@ GradientExchange make_exchange(const Communicator& communicator,
   settings.compressor = compressor;
   settings.compressor_rules = "";
   settings.plan = "off";
+  settings.in_place = true;  // as it was measured
   settings.bucket_bytes = options.plan.bucket_bytes;
   settings.slice_bytes = options.plan.slice_bytes;
   settings.credit_bytes = options.scheduler.credit_bytes;
@@ -65,20 +70,22 @@ double replay_ms(Communicator communicator, const std::vector<TracedGradient>& g
 
   std::vector<double> times;
   for (int step = 0; step <= kReplayedSteps; ++step) {
-    for (std::size_t i = 0; i < count; ++i) values[i] = pattern[i % pattern.size()];
+    for (std::size_t i = 0; i < count; i += pattern.size())
+      std::copy_n(pattern.data(), std::min(pattern.size(), count - i), values.data() + i);
     communicator.barrier().wait();
     const auto begin = Clock::now();
     Sleeper program;
+    std::vector<Work> works;
     float* gradient = values.data();
     for (std::size_t i = 0; i < gradients.size(); ++i) {
       program.compute(gradients[i].backward);
-      exchange.submit(i, Elements(gradient, gradients[i].count));
+      works.push_back(exchange.submit(i, Elements(gradient, gradients[i].count)));
       gradient += gradients[i].count;
     }
-    if (options.gating != scheduler::Gating::Layer) exchange.wait_all();
+    if (options.gating == scheduler::Gating::Iteration)
+      for (const Work& work : works) program.wait(work);
     for (std::size_t i = gradients.size(); i-- > 0;) {
-      exchange.wait(i);
-      program.waited();
+      program.wait(works[i]);
       program.compute(gradients[i].forward);
     }
     program.finish();

@@ -102,10 +102,8 @@ std::vector<ExchangeCost> measure(const Communicator& communicator, const Option
     throw Error(Code::InvalidArgument,
                 "there is one rank, so there is no network to measure: give --ranks and --gbit, or "
                 "start this program on all ranks");
-  std::vector<ExchangeCost> costs;
   if (ranks == 1) return measure_here(communicator.config(), specs);
-  for (const std::string& spec : specs) costs.push_back(measure_exchange(communicator, spec));
-  return costs;
+  return measure_exchanges(communicator, specs);
 }
 
 /// All ranks take part; rank 0 prints.
