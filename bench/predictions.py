@@ -18,11 +18,12 @@ SCHEDULES = ("tersum", "tersum by layer")
 
 
 def predict(options, trace, rate):
-    """Rows (trace, rate, compressor, schedule, predicted ms, measured ms)."""
+    """Rows (trace, rate, compressor, schedule, predicted ms, measured ms, bound in ms)."""
     command = [HOSTS, "-H", str(options.hosts), "-r", rate, "--", options.program, trace, "-c", options.compressors, "--replay", "--json"]
     output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
     document = json.JSONDecoder().raw_decode(output[output.index("{"):])[0]
-    return [(trace.stem, rate, found["compressor"], schedule, found["schedules"][schedule]["step_ms"], found["replayed_ms"][schedule])
+    return [(trace.stem, rate, found["compressor"], schedule, found["schedules"][schedule]["step_ms"], found["replayed_ms"][schedule],
+             found["bound_ms"])
             for found in document["compressors"] for schedule in SCHEDULES]
 
 
@@ -42,10 +43,15 @@ def main():
                 rows += map(list, predict(options, trace, rate))
                 if options.table:
                     options.table.write_text(json.dumps(rows))
-    print("| trace | link | compressor | schedule | predicted | measured | difference |\n|---|---|---|---|---|---|---|")
-    for *names, predicted, measured in rows:
-        print(f"| {' | '.join(names)} | {predicted:.0f} ms | {measured:.0f} ms | {predicted / measured - 1:+.1%} |")
-    print(f"\nmedian difference of {len(rows)} steps: {median(abs(row[4] / row[5] - 1) for row in rows):.1%}")
+    print("| trace | link | compressor | schedule | predicted | measured | difference | measured / bound |\n" + "|---" * 8 + "|")
+    for *names, predicted, measured, bound in rows:
+        print(f"| {' | '.join(names)} | {predicted:.0f} ms | {measured:.0f} ms | {predicted / measured - 1:+.1%} | {measured / bound:.2f} |")
+    print("\n| link | steps | median difference | by layer: median of measured / bound | within 1.1 x the bound |\n" + "|---" * 5 + "|")
+    for rate in [*options.rates, "all"]:
+        chosen = [row for row in rows if rate in (row[1], "all")]
+        over = [row[5] / row[6] for row in chosen if row[3] == "tersum by layer"]  # the bound knows no barrier
+        print(f"| {rate} | {len(chosen)} | {median(abs(row[4] / row[5] - 1) for row in chosen):.1%} | {median(over):.2f} |",
+              f"{sum(ratio <= 1.1 for ratio in over)} of {len(over)} |")
 
 
 if __name__ == "__main__":

@@ -221,7 +221,7 @@ class Report:
             rows = [row for row in document["rows"] if row["ranks"] == ranks]
             others = {}  # the best of them
             for row in rows:
-                if row["name"] != "tersum":
+                if not row["name"].startswith("tersum"):
                     key = row["collective"], row["bytes"]
                     others[key] = min(others.get(key, row["us"]), row["us"])
             compared = [row for row in rows if row["name"] == "tersum" and row["bytes"] and

@@ -1,17 +1,15 @@
 #include "transport/router.hpp"
 
-#include <sys/epoll.h>
-
 #include <algorithm>
-#include <cerrno>
 #include <cstring>
 #include <utility>
 
-#include "transport/base/descriptor.hpp"
 #include "transport/base/hmac.hpp"
+#include "transport/base/joined_transports.hpp"
 #include "transport/base/matcher.hpp"
 #include "transport/emulated/emulated_transport.hpp"
 #include "transport/sockets/socket_transport.hpp"
+#include "transport/sockets/stripes.hpp"
 #include "transport/ucx/ucx_transport.hpp"
 
 namespace tersum::transport {
@@ -27,76 +25,33 @@ struct RouterAddress {
 
 using Address = std::vector<std::byte>;
 
-/// Two transports as one: `near` for the ranks of this host, `far` for all others. One that has no
-/// other rank to talk to is closed: even looking at idle sockets takes a system call.
-class Router final : public Transport {
+/// Two transports as one: the first for the ranks of this host, the second for all others. One that has
+/// no other rank to talk to is closed: even looking at idle sockets takes a system call.
+class Router final : public JoinedTransports {
  public:
-  Router(std::unique_ptr<Transport> near, std::unique_ptr<Transport> far, const std::string& host);
+  Router(std::vector<std::unique_ptr<Transport>> both, const std::string& host)
+      : JoinedTransports(std::move(both)) {
+    own_.host = control::hmac_sha256(control::as_bytes("host"), {control::as_bytes(host)});
+  }
   ~Router() override { close(std::chrono::milliseconds(0)); }
 
   std::string_view name() const noexcept override { return "router"; }
   Address address() const override;
   void connect(int rank, const std::vector<Address>& addresses, Listener& listener) override;
-  void* register_memory(const Buffer&) override { return nullptr; }
-  std::string route(int peer) override { return carrier(peer).route(peer); }
-  void post_send(int peer, const Envelope& envelope, ConstBuffer buffer,
-                 Request& request) override {
-    Transport& to = carrier(peer);
-    RequestAccess::carrier(request) = &to;
-    to.post_send(peer, envelope, buffer, request);
+  std::string route(int peer) override { return carrier(peer, {}).route(peer); }
+  void disconnect(int peer, const Status& cause) override {
+    carrier(peer, {}).disconnect(peer, cause);
   }
-  void post_receive(int peer, const Key& key, Buffer buffer, Request& request) override {
-    Transport& from = carrier(peer);
-    RequestAccess::carrier(request) = &from;
-    from.post_receive(peer, key, buffer, request);
-  }
-  void cancel(Request& request) override {
-    if (Transport* carrier = RequestAccess::carrier(request)) carrier->cancel(request);
-  }
-  void drop(std::uint32_t communicator, std::uint64_t operation) override {
-    if (near_) near_->drop(communicator, operation);
-    if (far_) far_->drop(communicator, operation);
-  }
-  bool progress() override {
-    const bool any = near_ && near_->progress();
-    return (far_ && far_->progress()) || any;
-  }
-  int descriptor() const override {
-    return near_ && far_ ? epoll_.get() : (near_ ? near_ : far_)->descriptor();
-  }
-  bool arm() override { return (!far_ || far_->arm()) && (!near_ || near_->arm()); }
-  void disconnect(int peer, const Status& cause) override { carrier(peer).disconnect(peer, cause); }
-  void close(std::chrono::milliseconds deadline) noexcept override;
 
  private:
-  Transport& carrier(int peer) const;
-  void watch(const Transport& transport) const;
+  Transport& carrier(int peer, const Key& key) const override;
 
-  std::unique_ptr<Transport> near_, far_;  // one is null once it is known that nobody is there
   RouterAddress own_;
-  Descriptor epoll_;
   std::vector<Transport*> carriers_;
 };
 
-Router::Router(std::unique_ptr<Transport> near, std::unique_ptr<Transport> far,
-               const std::string& host)
-    : near_(std::move(near)), far_(std::move(far)), epoll_(::epoll_create1(EPOLL_CLOEXEC)) {
-  own_.host = control::hmac_sha256(control::as_bytes("host"), {control::as_bytes(host)});
-  watch(*near_);
-  watch(*far_);
-}
-
-void Router::watch(const Transport& transport) const {
-  epoll_event event{};
-  event.events = EPOLLIN;
-  if (!epoll_ || ::epoll_ctl(epoll_.get(), EPOLL_CTL_ADD, transport.descriptor(), &event) != 0) {
-    throw Error(Code::System, std::string("cannot watch the transport '") +
-                                  std::string(transport.name()) + "': " + std::strerror(errno));
-  }
-}
-
 Address Router::address() const {
-  const Address near = near_->address(), far = far_->address();
+  const Address near = parts_.front()->address(), far = parts_.back()->address();
   RouterAddress header = own_;
   header.near_bytes = static_cast<std::uint32_t>(near.size());
   return control::joined({control::view_of(header), near, far});
@@ -120,28 +75,20 @@ void Router::connect(int rank, const std::vector<Address>& addresses, Listener& 
     far.emplace_back(middle, address.end());
   }
   const auto ranks_here = std::ranges::count(is_near, true);  // this one among them
-  if (ranks_here == 1) near_.reset();
-  if (near_ && ranks_here == std::ssize(is_near)) far_.reset();
-  if (far_) far_->connect(rank, far, listener);
-  if (near_) near_->connect(rank, near, listener);
-  for (const bool here : is_near) carriers_.push_back((here && near_ ? near_ : far_).get());
+  const bool has_near = ranks_here > 1, has_far = !has_near || ranks_here < std::ssize(is_near);
+  if (has_far) parts_.back()->connect(rank, far, listener);
+  if (has_near) parts_.front()->connect(rank, near, listener);
+  if (!has_far) parts_.pop_back();
+  if (!has_near) parts_.erase(parts_.begin());
+  for (const bool here : is_near)
+    carriers_.push_back((here ? parts_.front() : parts_.back()).get());
 }
 
-Transport& Router::carrier(int peer) const {
+Transport& Router::carrier(int peer, const Key& /*key*/) const {
   if (carriers_.empty())
     throw Error(Code::InvalidState, "the transport is not connected; call connect() first");
   check_peer(peer, static_cast<int>(carriers_.size()));
   return *carriers_[static_cast<std::size_t>(peer)];
-}
-
-/// What was said over sockets arrives without our help, so they come last.
-void Router::close(std::chrono::milliseconds deadline) noexcept {
-  using Clock = std::chrono::steady_clock;
-  const auto began = Clock::now();
-  if (near_) near_->close(deadline);
-  if (!far_) return;
-  const auto spent = std::chrono::floor<std::chrono::milliseconds>(Clock::now() - began);
-  far_->close(std::max(deadline - spent, std::chrono::milliseconds(0)));
 }
 
 /// True if UCX carries everything.
@@ -181,10 +128,15 @@ std::unique_ptr<Transport> make_transport(const RouterOptions& options) {
                 "TERSUM_DEVICE_STAGING at auto, and UCX_TLS unset");
   }
   if (all_by_ucx(options)) return emulated(options, make_ucx_transport(ucx_options(options)));
-  auto sockets = emulated(options, make_socket_transport(socket_options(options)));
+  // An emulated link needs messages in their order, and has no window.
+  std::vector<std::unique_ptr<Transport>> stripes, both;
+  for (int i = 0; i < (options.emulated ? 1 : options.connections); ++i)
+    stripes.push_back(make_socket_transport(socket_options(options)));
+  auto sockets = emulated(options, make_stripes(std::move(stripes)));
   if (options.transports == "tcp") return sockets;
-  return std::make_unique<Router>(make_ucx_transport(ucx_options(options)), std::move(sockets),
-                                  options.host);
+  both.push_back(make_ucx_transport(ucx_options(options)));
+  both.push_back(std::move(sockets));  // closed last: what was said there arrives without our help
+  return std::make_unique<Router>(std::move(both), options.host);
 }
 
 Lanes lanes(const RouterOptions& options) {

@@ -23,7 +23,8 @@ struct RouterOptions {
   bool device_memory = false;  ///< buffers may be there: then UCX carries everything
   bool encrypt = false;        ///< what sockets carry; with "ucx" Error Unsupported
   std::optional<EmulatedLink> emulated =
-      {};  ///< this rank's link, if the network is an emulated one
+      {};               ///< this rank's link, if the network is an emulated one
+  int connections = 1;  ///< of sockets, to each peer; the same on all ranks
 };
 
 /// All ranks of a job must use equal `transports`. Throws as make_socket_transport() and

@@ -149,7 +149,20 @@ void half_to_float(const std::uint16_t* in, float* out, std::size_t count) {
 }
 void sums_to_half(const float* a, float factor, const float* b, std::uint16_t* out, float* rest,
                   std::size_t count, bool past_cache) {
+#ifdef TERSUM_HAS_HALF_CASTS
+  const auto rest_of = [=](auto d, std::size_t i) HWY_ATTR {
+    const hn::Rebind<hwy::float16_t, decltype(d)> half;
+    const hn::Rebind<std::uint16_t, decltype(d)> d16;
+    const auto product = hn::Mul(hn::Set(d, factor), hn::LoadU(d, b + i));
+    const auto sum = hn::Add(hn::LoadU(d, a + i), product);
+    const auto code = hn::DemoteTo(half, sum);
+    hn::StoreU(hn::BitCast(d16, code), d16, out + i);
+    return finite_or_zero(d, hn::Sub(sum, hn::PromoteTo(d, code)));
+  };
+  store_vectors(rest_of, rest, count, past_cache);
+#else
   narrow_sums<Half>(a, factor, b, out, rest, count, past_cache);
+#endif
 }
 void float_to_bfloat(const float* in, std::uint16_t* out, std::size_t count) {
   narrow_all<BFloat>(in, out, count);

@@ -45,6 +45,8 @@ struct Config {
   std::string emulate;
   /// TERSUM_ENCRYPT: none | tls. Data between hosts; needs a secret
   std::string encrypt = "none";
+  /// TERSUM_CONNECTIONS: over TCP to each rank on another host; more fill a link with a long delay
+  int connections = 1;
   /// TERSUM_DEVICE_STAGING: auto | pinned | ucx. How GPU memory crosses hosts
   std::string device_staging = "auto";
   /// TERSUM_SPIN_US: how long the engine polls before it sleeps; -1: by cores per local rank

@@ -1,6 +1,7 @@
 """A rank that trains at a given pace: each step takes as long as it shall, however fast the processor is. So many ranks can share
 few processors, and one of them can be slower."""
 
+import re
 import time
 
 import torch
@@ -9,8 +10,9 @@ import torch.distributed as dist
 import tersum.torch
 
 STEPS = 400
+RATE = 0.02           # of learning, at first; it falls to 0
 PHOTO_SECONDS = 0.25  # from one photo of the parameters to the next
-WAITS_FOR_NOBODY = ("asp", "adpsgd")
+OWN_PACE = re.compile(r"asp|adpsgd|ssp:.*delay=[1-9]")  # methods whose ranks make any number of steps
 
 
 def flat(model):
@@ -22,12 +24,12 @@ def train(task, run, steps):
     rank, ranks = dist.get_rank(), dist.get_world_size()
     torch.manual_seed(run["seed"])
     model = task.small_model()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+    optimizer = torch.optim.SGD(model.parameters(), lr=RATE, momentum=0.9)
     try:
         sync = tersum.torch.sync(model, optimizer, run["spec"])
     except (ValueError, RuntimeError) as error:  # the same on all ranks
         return {"error": str(error).splitlines()[0]}
-    if run["spec"].split(":")[0] in WAITS_FOR_NOBODY and not run["turns"] and rank == ranks - 1:
+    if OWN_PACE.match(run["spec"]) and not run["turns"] and rank == ranks - 1:
         steps = int(steps / run["slow"])  # all end at about the same time
     samples = task.samples(run["seed"], rank, ranks)
     photos, late = [], 0
@@ -40,6 +42,7 @@ def train(task, run, steps):
         rest = ready - time.perf_counter()
         late += rest < 0
         time.sleep(max(rest, 0))
+        optimizer.param_groups[0]["lr"] = RATE * (1 - step / steps)
         optimizer.step()
         optimizer.zero_grad()
         while time.perf_counter() - begin >= PHOTO_SECONDS * (len(photos) + 1):

@@ -63,6 +63,8 @@ const std::vector<SettingRow>& table() {
        "between ranks; with 3=4x rank 3 computes four times slower; empty: none"},
       {"TERSUM_ENCRYPT", Kind::Choice, &Config::encrypt, true, 0, 0, {"none", "tls"},
        "Encryption of data between hosts; tls: TLS 1.3, with a key made of TERSUM_SECRET"},
+      {"TERSUM_CONNECTIONS", Kind::Integer, &Config::connections, true, 1, 16, {},
+       "TCP connections to each rank on another host; one for every 2 MB of rate times round trip"},
       {"TERSUM_DEVICE_STAGING", Kind::Choice, &Config::device_staging, true, 0, 0,
        {"auto", "pinned", "ucx"},
        "How device memory crosses hosts: through pinned memory, or given to UCX; auto: pinned"},
@@ -199,7 +201,8 @@ transport::RouterOptions transport_options(const Config& config, const std::stri
           host,
           config.device_staging == "ucx",
           config.encrypt == "tls",
-          transport::parse_emulation(config.emulate, rank, size).link};
+          transport::parse_emulation(config.emulate, rank, size).link,
+          config.connections};
 }
 
 const char* cuda_connections() {

@@ -16,9 +16,8 @@
 namespace tersum::runtime {
 namespace {
 
-constexpr std::size_t kFlowPieceBytes = 256 * 1024;
 /// Under way from one rank in one stage. Inside a host few, so that they are still in the cache when
-/// their turn comes. Between hosts enough for 10 Gbit/s and a round trip of some milliseconds.
+/// their turn comes. Between hosts twice what a connection's window holds.
 constexpr std::size_t kNearPieces = 2, kFarPieces = 32;
 /// Accumulators of so many bytes stay in the fastest cache.
 constexpr std::size_t kAccumulatorBytes = 8 * 1024;
@@ -92,7 +91,8 @@ Pipeline::Pipeline(Operation& op, const Flow& flow, std::vector<Route> routes)
   const auto ranks = static_cast<std::size_t>(op.size());
   if (flow.adds) room_ = op.scratch(slot_bytes_ * ranks);
   for (int r = 1; r < op.size(); ++r)
-    if (op.host(r) != op.host(0)) window_ = std::max(kNearPieces, kFarPieces / (ranks - 1));
+    if (op.host(r) != op.host(0))
+      window_ = std::max(kNearPieces, kFarPieces * op.connections() / (ranks - 1));
 }
 
 Task<> Pipeline::run() {

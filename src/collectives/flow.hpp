@@ -12,6 +12,9 @@ namespace tersum::runtime {
 /// Collectives that add nothing flow if one rank has more than this for another.
 inline constexpr std::size_t kFlowBytes = 64 * 1024;
 
+/// Of the pieces in which runs travel.
+inline constexpr std::size_t kFlowPieceBytes = 256 * 1024;
+
 /// What all routes of a collective have in common. Equal on all ranks, but for call.may_spoil.
 struct Flow {
   /// Element type, arithmetic and may_spoil. The tensors are those of the routes.

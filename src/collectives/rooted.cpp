@@ -74,20 +74,27 @@ Task<> barrier(Operation& op) {
   return dissemination(op, 1);
 }
 
-/// The root sends each share to its owner, who passes it on (van de Geijn).
+/// A long tensor goes from host to host. A shorter one would be over before it has reached the last
+/// host: the root sends each share of it to an owner, who passes it on (van de Geijn).
 Task<> broadcast(Operation& op, void* data, std::size_t bytes, int root, bool may_spoil) {
   if (op.size() == 1 || bytes <= kFlowBytes) return small_broadcast(op, data, bytes, root);
   const Hosts hosts = hosts_of(op);
+  Flow flow{.call = {.dtype = DType::UInt8, .may_spoil = may_spoil}, .relays = hosts.count() - 1};
+  auto* const all = static_cast<std::byte*>(data);
+  if (static_cast<std::size_t>(std::max(0, hosts.count() - 2)) * 8 * kFlowPieceBytes <= bytes) {
+    Route route{bytes, all, all};
+    hosts.chain_from(root, route);
+    return run_flow(op, flow, {route});
+  }
+  flow.relays = 2;  // owners, and their deputies
   const std::vector<int> owners = owners_for(op, hosts, root);
   const Partition shares{bytes, static_cast<int>(owners.size())};
   std::vector<Route> routes;
   for (int share = 0; share < shares.parts; ++share) {
     const int owner = owners[static_cast<std::size_t>(share)];
-    std::byte* const values = static_cast<std::byte*>(data) + shares.offset(share);
+    std::byte* const values = all + shares.offset(share);
     Route route{shares.size(share), values, values, owner};
-    if (owner == root) {
-      hosts.spread_from(root, route);
-    } else if (op.rank() == root) {
+    if (op.rank() == root) {
       for (int r = 0; r < op.size(); ++r)
         if (r == owner || (r != root && hosts.together(r, root))) route.result_to.push_back(r);
     } else {
@@ -97,8 +104,6 @@ Task<> broadcast(Operation& op, void* data, std::size_t bytes, int root, bool ma
     }
     routes.push_back(std::move(route));
   }
-  const Flow flow{.call = {.dtype = DType::UInt8, .may_spoil = may_spoil},
-                  .relays = (hosts.count() > 2 ? 1 : 0) + (hosts.nested() ? 1 : 0)};
   return run_flow(op, flow, std::move(routes));
 }
 

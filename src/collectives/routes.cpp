@@ -59,4 +59,19 @@ void Hosts::spread_from(int owner, Route& route, int served) const {
     if (member != rank_) route.result_to.push_back(member);
 }
 
+void Hosts::chain_from(int owner, Route& route) const {
+  const std::size_t hosts = members_.size(), home = host_of(rank_);
+  const std::size_t place = (home + hosts - host_of(owner)) % hosts;
+  route.depth = static_cast<int>(place);
+  if (deputy(home, owner) != rank_) {
+    route.result_from = deputy(home, owner);
+    ++route.depth;
+    return;
+  }
+  if (place > 0) route.result_from = deputy((home + hosts - 1) % hosts, owner);
+  if (place + 1 < hosts) route.result_to.push_back(deputy((home + 1) % hosts, owner));
+  for (const int member : members_[home])
+    if (member != rank_) route.result_to.push_back(member);
+}
+
 }  // namespace tersum::runtime

@@ -50,6 +50,8 @@ class Hosts {
   void sum_at(int owner, std::size_t widening, Route& route) const;
   /// Leads the result from `owner` to all ranks, but for those on the host of `served`.
   void spread_from(int owner, Route& route, int served = kNobody) const;
+  /// The same from host to host, so that each link has one sender and one receiver.
+  void chain_from(int owner, Route& route) const;
 
  private:
   std::size_t host_of(int rank) const { return host_[static_cast<std::size_t>(rank)]; }

@@ -150,6 +150,10 @@ void Operation::release(TransferRequest& request) noexcept {
   finish_if_quiet();
 }
 
+std::size_t Operation::connections() const {
+  return static_cast<std::size_t>(engine_.options().connections);
+}
+
 int Operation::host(int rank) const {
   return engine_.options().hosts[static_cast<std::size_t>(world(rank))];
 }

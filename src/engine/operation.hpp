@@ -132,6 +132,8 @@ class Operation : public std::enable_shared_from_this<Operation> {
   int world(int rank) const { return group_->world(group_rank(rank)); }
   /// Equal for ranks that share a host.
   int host(int rank) const;
+  /// To each rank on another host.
+  std::size_t connections() const;
   Group& group() const noexcept { return *group_; }
   /// Of a message: the group rank that sends it.
   int sender() const noexcept { return static_cast<int>(key_.slice >> 16); }

@@ -39,6 +39,7 @@ EngineOptions engine_options(const Config& config, int local_size, std::vector<i
   EngineOptions options;
   options.hosts = std::move(hosts);
   options.spin = spin_time(config, local_size);
+  options.connections = config.connections;
   options.threads = config.threads;
   options.timeout = config.timeout;
   options.shutdown_timeout = config.shutdown_timeout;

@@ -89,6 +89,20 @@ TEST(ErrorFeedback, ResidualIsSentMinusDecodedToTheBit) {
   }
 }
 
+/// They have kernels of their own for feedback.
+TEST(ErrorFeedback, SmallFloatsSendAtFirstWhatTheySendWithoutIt) {
+  Floats gradient = gaussian(32 * 300, 1);
+  for (std::size_t i = 0; i < gradient.size(); ++i)  // from zeros over subnormals to the largest
+    gradient[i] = std::ldexp(gradient[i], static_cast<int>(i / 32) - 176) + 0.0f;
+  for (const std::string method : {"mxfp8", "mxfp8:format=e5m2", "mxfp4", "fp16"}) {
+    const auto with = make_compressor(method + "+ef");
+    const auto state = with->make_state(gradient.size());
+    EXPECT_TRUE(encode(*with, gradient, {}, state.get()) ==
+                encode(*make_compressor(method), gradient, {}, nullptr))
+        << method;
+  }
+}
+
 TEST(ErrorFeedback, RollbackForgetsTheStep) {
   const auto topk = make_compressor("topk:k=1+ef+momentum=0.5");
   const auto state = topk->make_state(3);

@@ -53,9 +53,10 @@ std::vector<Case> large_cases(int ranks, bool direct) {
     cases.push_back(make_case(dtype, ReduceOp::Sum, 70001, ranks));
   cases.push_back(make_case(DType::Int32, ReduceOp::Average, 70001, ranks));
   cases.push_back(make_case(DType::Float64, ReduceOp::Average, 70001, ranks));
-  if (ranks == 2 || ranks == 3) {  // beyond 4 MiB; the direct algorithm cuts shares of that size
+  if (ranks == 2 ||
+      ranks == 3) {  // the direct algorithm has more pieces than are under way at once
     const auto shares = static_cast<std::size_t>(direct ? ranks : 1);
-    cases.push_back(make_case(DType::Int8, ReduceOp::Sum, shares * (4u << 20) + 5, ranks));
+    cases.push_back(make_case(DType::Int8, ReduceOp::Sum, shares * (1u << 20) + 5, ranks));
   }
   return cases;
 }

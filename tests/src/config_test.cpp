@@ -200,12 +200,13 @@ TEST(Config, ComparesExactlyTheSettingsThatMustAgree) {
   for (const Setting& setting : settings()) {
     if (setting.must_agree) compared.insert(setting.variable);
   }
-  EXPECT_EQ(compared,
-            (std::set<std::string>{
-                "TERSUM_ALGORITHM", "TERSUM_BUCKET_BYTES", "TERSUM_COMPRESSOR",
-                "TERSUM_COMPRESSOR_RULES", "TERSUM_COMPRESS_MIN_BYTES", "TERSUM_DEVICE_SLICE_BYTES",
-                "TERSUM_DEVICE_STAGING", "TERSUM_EMULATE", "TERSUM_ENCRYPT", "TERSUM_PLAN",
-                "TERSUM_POLICY", "TERSUM_SEED", "TERSUM_SLICE_BYTES", "TERSUM_TRANSPORT"}));
+  EXPECT_EQ(
+      compared,
+      (std::set<std::string>{
+          "TERSUM_ALGORITHM", "TERSUM_BUCKET_BYTES", "TERSUM_COMPRESSOR", "TERSUM_COMPRESSOR_RULES",
+          "TERSUM_COMPRESS_MIN_BYTES", "TERSUM_CONNECTIONS", "TERSUM_DEVICE_SLICE_BYTES",
+          "TERSUM_DEVICE_STAGING", "TERSUM_EMULATE", "TERSUM_ENCRYPT", "TERSUM_PLAN",
+          "TERSUM_POLICY", "TERSUM_SEED", "TERSUM_SLICE_BYTES", "TERSUM_TRANSPORT"}));
   Config other;
   other.credit_bytes = 1;
   other.trace = "elsewhere";

@@ -4,6 +4,7 @@
 
 #include <gtest/gtest.h>
 
+#include <algorithm>
 #include <chrono>
 #include <cstddef>
 #include <cstring>
@@ -126,9 +127,9 @@ class Guarded {
   std::span<const std::byte> view() const noexcept { return {data(), size_}; }
 
   bool intact() const {
-    for (std::size_t i = 0; i < memory_.size(); ++i)
-      if ((i < begin_ || i >= begin_ + size_) && memory_[i] != std::byte{0xa5}) return false;
-    return true;
+    const auto is_guard = [](std::byte byte) { return byte == std::byte{0xa5}; };
+    return std::all_of(memory_.data(), data(), is_guard) &&
+           std::all_of(data() + size_, memory_.data() + memory_.size(), is_guard);
   }
 
  private:

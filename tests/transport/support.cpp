@@ -73,10 +73,14 @@ std::vector<Factory> all_factories() {
       factory_of("sockets", [](int) { return make_socket_transport({}); }),
       factory_of("encrypted",
                  [](int) { return make_socket_transport({.secret = "s", .encrypt = true}); }),
+      factory_of("stripes",
+                 [](int) { return make_transport({.transports = "tcp", .connections = 3}); }),
       factory_of("router", near_pairs),
       {"emulated_loopback", make_emulated},
       factory_of("emulated_sockets",
-                 [](int) { return make_transport({.transports = "tcp", .emulated = parse_link("20gbit")}); }),
+                 [](int) {
+                   return make_transport({.transports = "tcp", .emulated = parse_link("20gbit")});
+                 }),
       ucx("tcp"),
       ucx("shm"),
       ucx("auto")};

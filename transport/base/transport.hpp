@@ -81,8 +81,8 @@ class Listener {
   /// A peer cannot be reached any more. All requests with it complete with PeerLost afterwards. At
   /// most once a peer.
   virtual void on_peer_failure(int peer, const Status& status) = 0;
-  /// A peer has closed its transport in good order; all that it sent before has been shown. What
-  /// waits for more of it completes with PeerLost afterwards.
+  /// A peer has closed its transport in good order; all that it sent before has been shown, or is on
+  /// its way over another connection. What waits for more of it completes with PeerLost afterwards.
   virtual void on_peer_left(int /*peer*/) {}
 };
 

@@ -1,0 +1,16 @@
+// Several connections between two ranks. One carries no more than its window in a round trip: with
+// Linux's 4 MiB and 40 ms that is less than 1 Gbit/s, whatever the link could do.
+#pragma once
+
+#include <memory>
+#include <vector>
+
+#include "transport/base/transport.hpp"
+
+namespace tersum::transport {
+
+/// One transport of several equal ones, which are not connected yet. A message's key chooses its
+/// stripe: messages with equal keys keep their order, the pieces of a tensor travel side by side.
+std::unique_ptr<Transport> make_stripes(std::vector<std::unique_ptr<Transport>> stripes);
+
+}  // namespace tersum::transport
