@@ -84,6 +84,9 @@ def parse(arguments):
 
 def main(arguments=None):
     options = parse(arguments)
+    if any("diloco" in method for method in options.sync or ()) and options.steps is None:
+        print("tersum-compare: DiLoCo needs some dozens of meetings, and 400 steps are too few: give --steps 8000 --step-ms 0",
+              file=sys.stderr)
     try:
         options.output.mkdir(parents=True, exist_ok=True)
         results = run_all(options, _meetings.trainings(options) if options.sync else trainings(options))

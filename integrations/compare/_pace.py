@@ -9,6 +9,8 @@ import torch.distributed as dist
 
 import tersum.torch
 
+from ._tasks import learning_rate
+
 STEPS = 400
 RATE = 0.02           # of learning, at first; it falls to 0
 PHOTO_SECONDS = 0.25  # from one photo of the parameters to the next
@@ -42,7 +44,7 @@ def train(task, run, steps):
         rest = ready - time.perf_counter()
         late += rest < 0
         time.sleep(max(rest, 0))
-        optimizer.param_groups[0]["lr"] = RATE * (1 - step / steps)
+        optimizer.param_groups[0]["lr"] = learning_rate(RATE, run["spec"]) * (1 - step / steps)
         optimizer.step()
         optimizer.zero_grad()
         while time.perf_counter() - begin >= PHOTO_SECONDS * (len(photos) + 1):

@@ -13,7 +13,9 @@ MEAN, DEVIATION = 0.1307, 0.3081  # of MNIST's pixels
 
 
 def learning_rate(usual, spec):
-    """signsgd makes steps of that size, whatever the gradient is."""
+    """signsgd makes steps of that size, whatever the gradient is. DiLoCo's outer momentum makes all steps several times as long."""
+    if spec.startswith(("diloco", "streaming-diloco")) and "outer=sgd" not in spec:
+        return usual / 4
     return usual / 50 if spec.startswith("signsgd") else usual
 
 
@@ -49,13 +51,13 @@ class Digits:
     def samples(self, seed, rank, ranks):
         """Batches of this rank. Each image is moved by up to one pixel."""
         order, moves = torch.Generator().manual_seed(seed), torch.Generator().manual_seed(1000 * seed + rank)
+        moved = self.images.unfold(1, 28, 1).unfold(2, 28, 1)
         while True:
             shuffled = torch.randperm(len(self.labels), generator=order)
             for first in range(0, len(shuffled) - ranks * self.batch + 1, ranks * self.batch):
                 chosen = shuffled[first + rank * self.batch:][:self.batch]
-                corners = torch.randint(3, (self.batch, 2), generator=moves).tolist()
-                yield (torch.stack([self.images[i, y:y + 28, x:x + 28] for i, (y, x) in zip(chosen.tolist(), corners)]),
-                       self.labels[chosen])
+                y, x = torch.randint(3, (self.batch, 2), generator=moves).T
+                yield moved[chosen, y, x], self.labels[chosen]
 
     @staticmethod
     def _input(images):

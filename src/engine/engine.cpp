@@ -38,7 +38,8 @@ Engine::Engine(const EngineOptions& options, std::unique_ptr<boost::asio::io_con
       ticker_(*context_),
       grace_(*context_),
       watcher_(*context_),
-      pool_(options.threads) {
+      pool_(options.threads),
+      long_pool_(options.threads) {
   transport_->connect(rank, addresses, *this);
   const int wake = ::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
   if (wake < 0) throw Error(Code::System, std::string("eventfd: ") + std::strerror(errno));

@@ -210,7 +210,9 @@ class Engine final : private transport::Listener, private transport::ControlList
 
   void resume_later(std::coroutine_handle<> handle) { ready_.push_back(handle); }
   transport::Transport& transport() noexcept { return *transport_; }
-  WorkerPool& pool() noexcept { return pool_; }
+  /// For a computation on so many bytes. Long ones have threads of their own, so that an urgent slice
+  /// does not wait for a gradient that cannot be cut.
+  WorkerPool& pool(std::size_t bytes) noexcept { return bytes > kLongBytes ? long_pool_ : pool_; }
   ScratchCache& scratch() noexcept { return scratch_; }
   Trace& trace() const noexcept { return *trace_; }
   bool tracing() const noexcept { return trace_->enabled(); }
@@ -354,7 +356,8 @@ class Engine final : private transport::Listener, private transport::ControlList
   bool good_bye_heard_ = false, stopped_ = false;
   bool timeline_given_ = false;  ///< to rank 0
 
-  WorkerPool pool_;
+  static constexpr std::size_t kLongBytes = 12 << 20;
+  WorkerPool pool_, long_pool_;
   std::thread thread_;
 
   static thread_local Engine* driven_;  ///< by this thread

@@ -68,7 +68,7 @@ void Computation::run() noexcept {
 }
 
 bool Computation::await_ready() {
-  if (bytes_ >= kInlineBytes && owner_.engine_.pool().available()) return false;
+  if (bytes_ >= kInlineBytes && owner_.engine_.pool(bytes_).available()) return false;
   run();
   return true;
 }
@@ -76,7 +76,7 @@ bool Computation::await_ready() {
 void Computation::await_suspend(std::coroutine_handle<> waiter) {
   ++owner_.outside_;
   owner_.note("waiting for the pool");
-  owner_.engine_.pool().run([this, waiter] {
+  owner_.engine_.pool(bytes_).run([this, waiter] {
     run();
     Operation& owner = owner_;
     owner.engine_.submit(make_command([&owner, waiter] {

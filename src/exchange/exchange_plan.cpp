@@ -144,6 +144,12 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
       slice.keys += (slice.keys.empty() ? "" : ",") + gradients[segment.gradient].key;
       gradients[segment.gradient].slices.push_back(number);
     }
+    // A gradient that its compressor cannot cut would take all credit for a small payload.
+    const PlannedGradient& first = gradients[slice.gradients.front()];
+    const bool is_whole = inputs[slice.gradients.front()].block_count == 0 && !first.on_device();
+    const std::size_t usual = options.slice_bytes.value_or(sizes.slice_bytes);
+    slice.charge =
+        std::max(is_whole ? std::min(slice.bytes, usual) : slice.bytes, runtime::kSmallestCharge);
   }
   dense_bytes_per_step = (ranks - 1) * elements * 4 / ranks;
   if (communicator.group->rank() != 0) return;

@@ -43,7 +43,8 @@ struct PlannedGradient : Gradient {
 
 struct PlannedSlice : scheduler::Slice {
   std::vector<std::size_t> gradients;
-  std::string keys;  ///< of its gradients, comma-separated
+  std::string keys;        ///< of its gradients, comma-separated
+  std::size_t charge = 0;  ///< what it takes of the credit
 };
 
 /// Once the ranks have agreed on it, there are only pointers to const: any thread may read it.

@@ -201,7 +201,7 @@ void ExchangeRounds::take(std::uint64_t round, std::vector<HandedOver> bucket,
 
 void ExchangeRounds::enqueue(std::uint32_t slice) {
   const PlannedSlice& planned = plan_->slices[slice];
-  scheduler_.on_ready(slice, planned.priority, std::max(planned.bytes, runtime::kSmallestCharge));
+  scheduler_.on_ready(slice, planned.priority, planned.charge);
 }
 
 void ExchangeRounds::pump_later() {

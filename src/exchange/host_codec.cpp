@@ -77,6 +77,16 @@ class HostCodec final : public SliceCodec {
   /// store_sum() run by run, if all payloads can be decoded so. Else false, and nothing has happened.
   bool store_in_runs(std::span<const PayloadMessage> payloads);
   std::size_t element() const noexcept { return element_bytes(job_.dtype); }
+  /// The parts follow each other in memory, as in a framework's bucket: they need no copy.
+  template <class Pointer>
+  bool in_one_run(Pointer SlicePart::*place) const noexcept {
+    const auto address = [&](const Piece& piece) {
+      return reinterpret_cast<std::uintptr_t>(piece.part->*place);
+    };
+    return !parts_.empty() && std::ranges::all_of(parts_, [&](const Piece& piece) {
+      return address(piece) == address(parts_.front()) + piece.at * element();
+    });
+  }
   std::uint32_t me() const { return static_cast<std::uint32_t>(op_.group().world()); }
 
   Operation& op_;
@@ -128,7 +138,7 @@ void HostCodec::deliver(const Piece& piece) {
 }
 
 Task<std::span<const std::byte>> HostCodec::gather() {
-  if (parts_.size() == 1) co_return std::span(job_.parts[0].data, count_ * element());
+  if (in_one_run(&SlicePart::data)) co_return std::span(job_.parts[0].data, count_ * element());
   auto gathered = message(count_ * element());
   auto copy = op_.compute(gathered.size(), [&] {
     for (const Piece& piece : parts_)
@@ -141,13 +151,13 @@ Task<std::span<const std::byte>> HostCodec::gather() {
 }
 
 std::span<std::byte> HostCodec::sums() {
-  if (parts_.size() == 1) return {job_.parts[0].result, count_ * element()};
+  if (in_one_run(&SlicePart::result)) return {job_.parts[0].result, count_ * element()};
   if (sums_.empty()) sums_ = message(count_ * element());
   return sums_;
 }
 
 Task<> HostCodec::scatter() {
-  if (parts_.size() == 1) co_return;
+  if (in_one_run(&SlicePart::result)) co_return;
   auto copy = op_.compute(sums_.size(), [&] {
     for (const Piece& piece : parts_)
       if (piece.count > 0)

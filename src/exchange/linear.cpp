@@ -21,8 +21,7 @@ Task<> sum_in_halves(Operation& op, const SliceJob& job, Reduction call) {
 /// The order of additions is the same for slices of all sizes, and for all policies.
 Task<> sum_slice(Operation& op, const SliceJob& job, const Reduction& call, Algorithm direct) {
   if (job.halfway) return sum_in_halves(op, job, call);
-  const bool by_host = job.device == nullptr && hosts_of(op).nested();  // GPUs have their own way
-  return all_reduce(op, call, by_host ? Algorithm::ByHost : direct);
+  return all_reduce(op, call, hosts_of(op).nested() ? Algorithm::ByHost : direct);
 }
 
 }  // namespace

@@ -39,8 +39,8 @@ Task<> reduce_together(Operation& op, std::vector<const Reduce*> group) {
     }
   };
   for_each_place([](std::byte* place, void* own, std::size_t n) { std::memcpy(place, own, n); });
-  const Reduction call{
-      .input = data, .output = data, .count = count, .dtype = dtype, .op = group[0]->op};
+  Reduction call{.input = data, .output = data, .count = count, .dtype = dtype, .op = group[0]->op};
+  call.may_spoil = true;  // the memory is the method's, and may be gone before the slice ends
   Task<> reduce = all_reduce(op, call, Algorithm::Direct);
   co_await reduce;
   for_each_place([](std::byte* place, void* own, std::size_t n) { std::memcpy(own, place, n); });

@@ -60,6 +60,8 @@ class Stripes final : public JoinedTransports, private Listener {
 
  private:
   Transport& carrier(int /*peer*/, const Key& key) const override {
+    // The highest hops tell of failures. They take the stripe that is flushed before any good-bye.
+    if (key.hop >> 63 != 0) return *parts_.front();
     const std::uint64_t mixed = std::hash<Key>{}(key)*0x9e3779b97f4a7c15u;
     return *parts_[(mixed >> 32) % parts_.size()];
   }
