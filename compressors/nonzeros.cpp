@@ -31,7 +31,7 @@ constexpr std::uint8_t kAll = 1;     // flags
 /// Calls visit(index) in order for every element that is not zero.
 template <class Visit>
 void visit_nonzeros(std::span<const float> x, const Visit& visit) {
-  std::array<std::uint32_t, kScan + kernels::kSelectPadding> positions;
+  std::array<std::uint32_t, kScan> positions;
   for (std::size_t first = 0; first < x.size(); first += kScan) {
     const std::size_t found = kernels::select_at_least(x.data() + first, 1, positions.data(),
                                                        std::min(kScan, x.size() - first));

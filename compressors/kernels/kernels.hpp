@@ -87,11 +87,8 @@ void unpack_signs(const std::byte* in, float magnitude, float* out, std::size_t 
 void unpack_choices(const std::byte* in, float if_clear, float if_set, float* out,
                     std::size_t count);
 
-/// Room that select_at_least() needs behind the positions that it reports.
-inline constexpr std::size_t kSelectPadding = 64;
-
 /// Positions i, ascending, whose magnitude bits are at least `threshold`; returns how many. `out`
-/// has room for count + kSelectPadding.
+/// has room for count.
 std::size_t select_at_least(const float* x, std::uint32_t threshold, std::uint32_t* out,
                             std::size_t count);
 

@@ -58,7 +58,7 @@ std::uint32_t guess_threshold(Elements& elements, std::size_t count, std::size_t
 std::vector<Element> reaching(Elements& elements, std::size_t count, std::uint32_t threshold,
                               std::size_t expected) {
   std::array<float, kPiece> room;
-  std::array<std::uint32_t, kPiece + kernels::kSelectPadding> found;
+  std::array<std::uint32_t, kPiece> found;
   std::vector<Element> chosen;
   chosen.reserve(expected);
   for (std::size_t first = 0; first < count; first += kPiece) {

@@ -69,7 +69,8 @@ struct SyncPlan {
   std::uint64_t warmup = 0;
   /// Steps between the start of a meeting and the use of its result, at most `steps`. Meanwhile the
   /// ranks compute.
-  /// With a Server any number: a rank that would have to wait goes on for up to so many steps.
+  /// With a Server any number: a rank that would have to wait goes on for up to so many steps. Ranks
+  /// then meet unequally often: call average() before anything else that waits for all of them.
   std::uint64_t delay = 0;
   /// With a Server: how many meetings a rank may be ahead of the slowest one before it waits.
   /// ParameterOptions::kNoLimit: it never does.

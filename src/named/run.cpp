@@ -122,6 +122,7 @@ Task<> run_all_reduce(Operation& op, const NamedRun& run) {
   });
   co_await collected;
   call.input = call.output = memory.data();
+  call.may_spoil = true;
   auto reduced = all_reduce(op, call, algorithm);
   co_await reduced;
   auto handed_out = op.compute(memory.size(), [&] {

@@ -204,7 +204,7 @@ TEST_P(Kernels, SelectionOfLargeMagnitudes) {
   for (const std::size_t n : kCounts) {
     const Floats x = mixed(n, 8);
     for (const std::uint32_t threshold : {0u, 1u, 0x3f000000u, 0x7f800000u, 0x7fc00000u}) {
-      std::vector<std::uint32_t> found(n + kernels::kSelectPadding);
+      std::vector<std::uint32_t> found(n);
       found.resize(kernels::select_at_least(x.data(), threshold, found.data(), n));
       std::vector<std::uint32_t> expected;
       for (std::uint32_t i = 0; i < n; ++i) {

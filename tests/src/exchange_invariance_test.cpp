@@ -206,5 +206,30 @@ TEST(Invariance, HostsWithSeveralRanksKeepEveryBitToo) {
   }
 }
 
+TEST(Invariance, GradientsThatFollowEachOtherInMemoryGetTheSame) {
+  const Model model = odd_model();
+  World world = make_world(kVariedRanks);
+  for (const char* spec : {"none", "intsgd"}) {
+    ExchangeOptions options = compressing(spec);
+    const Tensors apart = train(world, model, options, 1)[0][0];
+    options.in_place = true;
+    each_rank(kVariedRanks, [&](int rank) {
+      const auto joined = [&](const Tensors& tensors) {
+        Bytes all;
+        for (const std::size_t g : backward_order(model))
+          all.insert(all.end(), tensors[g].begin(), tensors[g].end());
+        return all;
+      };
+      Bytes bucket = joined(gradients_of(model, rank, 0));
+      GradientExchange exchange(world[static_cast<std::size_t>(rank)], model, options);
+      std::byte* next = bucket.data();
+      for (const std::size_t g : backward_order(model))
+        exchange.submit(g, std::exchange(next, next + apart[g].size()));
+      exchange.commit();
+      EXPECT_TRUE(bucket == joined(apart)) << spec;
+    });
+  }
+}
+
 }  // namespace
 }  // namespace tersum::test
