@@ -38,7 +38,7 @@ class Contender:
         if not arguments.rate:
             launcher = self.launcher or [arguments.tools / "tersum-run", "--no-prefix", "-n"]
             return [*launcher, ranks, *([] if self.launcher else ["--"]), *self.program, *words]
-        start = [ROOT / "scripts/emulated_hosts.sh", "-H", ranks, "-r", arguments.rate, "--"]
+        start = [ROOT / "bench/netlab", "-H", ranks, "-r", arguments.rate, "--"]
         if self.launcher:
             start += [CONTENDERS / "mpirun_on_hosts.sh", self.name]
         return [*start, *self.program, *words]

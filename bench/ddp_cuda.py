@@ -1,8 +1,8 @@
 """Steps of DistributedDataParallel with a model of GPT-2's size (124 M parameters, fp32) on GPUs: how long they take, and how
 much of that is communication that the computation does not hide. With more ranks than GPUs they share them.
 
-    scripts/emulated_hosts.sh -- python3 bench/ddp_cuda.py --backend gloo
-    scripts/emulated_hosts.sh -- python3 bench/ddp_cuda.py --backend tersum --compressor qint:bits=4+ef --json result.json
+    bench/netlab -- python3 bench/ddp_cuda.py --backend gloo
+    bench/netlab -- python3 bench/ddp_cuda.py --backend tersum --compressor qint:bits=4+ef --json result.json
 """
 
 import argparse

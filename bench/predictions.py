@@ -3,7 +3,7 @@
 usage: predictions.py TERSUM_PLAN [--rates 1gbit 10gbit] [--hosts 2] [--compressors "fp16;topk+ef"] [--table FILE] TRACE...
 
 Prints what was predicted and measured for each trace, rate and compressor, and the median difference. With --table it goes on
-where an interrupted call has stopped. Needs what scripts/emulated_hosts.sh needs, and as little else on the machine as possible.
+where an interrupted call has stopped. Needs what bench/netlab needs, and as little else on the machine as possible.
 """
 
 import argparse
@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from statistics import median
 
-HOSTS = Path(__file__).absolute().parent.parent / "scripts/emulated_hosts.sh"
+HOSTS = Path(__file__).absolute().parent.parent / "bench/netlab"
 SCHEDULES = ("tersum", "tersum by layer")
 
 

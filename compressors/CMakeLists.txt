@@ -3,4 +3,13 @@ tersum_room(compressors SOURCES ${sources} LIBS PkgConfig::HWY)
 # Highway compiles each of these once for every instruction set.
 file(GLOB kernels ${CMAKE_CURRENT_SOURCE_DIR}/kernels/*.cpp)
 set_source_files_properties(${kernels} PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
+# Processors without SSE4 take the plain loops. Races do not depend on the width of vectors.
+set(unused HWY_SSSE3)
+if(TERSUM_SANITIZE MATCHES thread)
+  set(unused "HWY_SSSE3|HWY_SSE4|HWY_AVX3")
+endif()
+target_compile_definitions(tersum_compressors PUBLIC "HWY_DISABLED_TARGETS=(${unused})")
+# Mixes the steps of vectors that go side by side; g++ would finish one after the other.
+set_source_files_properties(kernels/codes.cpp kernels/small_floats.cpp PROPERTIES
+  COMPILE_OPTIONS "$<$<CXX_COMPILER_ID:GNU>:-fschedule-insns>")
 target_include_directories(tersum_compressors PRIVATE ${RANDOM123_INCLUDE_DIR})

@@ -12,6 +12,7 @@ namespace tersum::compressors {
 /// Does all but compress() and the state as the method does it.
 class AroundMethod : public Compressor, public RunwiseMethod {
  public:
+  const Compressor& base() const noexcept { return *base_; }
   const CompressorTraits& traits() const noexcept final { return traits_; }
   std::string spec() const final { return spec_; }
   std::size_t max_payload_bytes(std::size_t count) const final {
@@ -38,8 +39,6 @@ class AroundMethod : public Compressor, public RunwiseMethod {
  protected:
   AroundMethod(std::shared_ptr<const Compressor> base, std::string spec, CompressorTraits traits)
       : base_(std::move(base)), spec_(std::move(spec)), traits_(traits) {}
-
-  const Compressor& base() const noexcept { return *base_; }
 
  private:
   std::shared_ptr<const Compressor> base_;

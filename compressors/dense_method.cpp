@@ -22,7 +22,7 @@ std::size_t DenseMethod::compress(std::span<const float> input, const SliceConte
 }
 
 std::size_t DenseMethod::piece_count(std::size_t count) const noexcept {
-  if (!encodes_in_pieces()) return std::max<std::size_t>(1, count);
+  if (traits_.block_count == 0) return std::max<std::size_t>(1, count);
   return std::max<std::size_t>(1, kChunk / traits_.block_count) * traits_.block_count;
 }
 

@@ -33,10 +33,8 @@ class DenseMethod : public Compressor, public PiecewiseMethod {
       : traits_(traits), spec_(std::move(spec)), flags_(flags) {}
 
   virtual std::size_t body_bytes(std::size_t count) const = 0;
-  /// False: encode() gets all elements at once, as it does where gradients are never cut.
-  virtual bool encodes_in_pieces() const noexcept { return traits_.block_count != 0; }
   /// Writes elements [first, first + input.size()) of a body of `count` elements: whole blocks, but
-  /// for the last one.
+  /// for the last one, and in their order. All at once where gradients are never cut.
   virtual void encode(std::span<const float> input, const SliceContext& context, std::byte* body,
                       std::size_t count, std::size_t first) const = 0;
   /// Adds up `sum`, encodes it, and keeps what is lost, in fewer passes than with `Carried`. False: this

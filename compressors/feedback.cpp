@@ -21,9 +21,10 @@ class Feedback final : public AroundMethod {
       : AroundMethod(std::move(base), std::move(spec), traits),
         factors_(factors),
         reducer_(std::move(reducer)),
-        // In pieces, each element is added up once.
-        pieces_(factors.sent == factors.kept ? dynamic_cast<const PiecewiseMethod*>(&this->base())
-                                             : nullptr) {}
+        // In pieces, a sparse method keeps what it has added up.
+        pieces_(factors.sent == factors.kept || !traits.sparse
+                    ? dynamic_cast<const PiecewiseMethod*>(&this->base())
+                    : nullptr) {}
 
   std::unique_ptr<CompressorState> make_state(std::size_t count) const override {
     return Memory::make_state(count, factors_, base().make_state(count));

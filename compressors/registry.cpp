@@ -16,8 +16,8 @@ namespace compressors {
 const std::vector<Preset>& presets() {
   static const std::vector<Preset> all{
       {"safe", "qint:bits=8+ef", "learns as without compression; a quarter of the bytes"},
-      {"small", "qint:bits=4+ef", "an eighth of the bytes; start here"},
-      {"tiny", "topk:ratio=0.01+ef", "a fortieth of the bytes, for very slow networks"},
+      {"small", "qint:bits=4,block=64+ef", "a seventh of the bytes; start here"},
+      {"tiny", "topk:ratio=0.01+ef", "a fortieth of the bytes; for SGD, not for Adam"},
   };
   return all;
 }

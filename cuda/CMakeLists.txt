@@ -8,5 +8,6 @@ set_source_files_properties(${sources} PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 target_include_directories(tersum_cuda PRIVATE ${RANDOM123_INCLUDE_DIR})
 # Shared maths is constexpr; kernels call it.
 target_compile_options(tersum_cuda PRIVATE $<$<COMPILE_LANGUAGE:CUDA>:--expt-relaxed-constexpr>)
+set_source_files_properties(twins/twins.cu PROPERTIES COMPILE_OPTIONS --extended-lambda)
 # 445: a type parameter that only the body of a lambda uses is no mistake.
 target_compile_options(tersum_cuda PRIVATE $<$<COMPILE_LANGUAGE:CUDA>:-diag-suppress=445>)

@@ -73,7 +73,7 @@ device_steps() {  # device_steps <prefix> <filter, begins with "-"> <command...>
     name=$(basename "$file" .cpp)
     suites=$(grep -hoE '^TEST(_F|_P)?\(\w+' "$file" | sed 's/.*(//' | sort -u | sed 's/.*/&.*:*\/&.*:/' | tr -d '\n')
     [[ $prefix = memcheck_* && $name = device_@(loss|queues|launch_order)_test ]] && continue  # the last has no kernels
-    step "$prefix${name}s" 300 "$@" --gtest_filter="$suites$without" --gtest_output="json:$results/$prefix${name}s.json"
+    step "$prefix${name}s" 600 "$@" --gtest_filter="$suites$without" --gtest_output="json:$results/$prefix${name}s.json"
   done
 }
 
@@ -165,12 +165,12 @@ print(os.path.join(list(nvidia.nccl.__path__)[0], 'lib', 'libnccl.so.2'))" 2> /d
   done
   if [ "$(id -u)" -eq 0 ] && command -v ip > /dev/null && command -v tc > /dev/null && [ "$cards" -ge 1 ]; then
     for ranks in 1 2; do
-      step "emulated_hosts_x$ranks" 120 scripts/emulated_hosts.sh -n "$ranks" -- "$build/bench/perf/tersum-perf" allreduce \
+      step "emulated_hosts_x$ranks" 120 bench/netlab -n "$ranks" -- "$build/bench/perf/tersum-perf" allreduce \
         --device cuda --min 256M --max 256M --iterations 2 --warmup 1 --in-place --no-check \
         --json "$results/emulated_hosts_x$ranks.json"
       for spec in none qint:bits=4 topk:ratio=0.01; do
         name=emulated_hosts_x${ranks}_${spec%%:*}
-        step "$name" 120 scripts/emulated_hosts.sh -n "$ranks" -- "$build/bench/perf/tersum-perf" allreduce \
+        step "$name" 120 bench/netlab -n "$ranks" -- "$build/bench/perf/tersum-perf" allreduce \
           --device cuda --min 256M --max 256M --iterations 5 --warmup 2 --compressor "$spec" --json "$results/$name.json"
       done
     done
@@ -186,7 +186,7 @@ print(os.path.join(list(nvidia.nccl.__path__)[0], 'lib', 'libnccl.so.2'))" 2> /d
     for count in 1 2 3 4 16 32; do
       step "queues_$count" 60 "$build/bench/queues_cuda" --connections "$count"
     done
-    step compressors 120 "$build/bench/compressors_cuda" --json "$results/compressors.json"
+    step compressors 600 "$build/bench/compressors_cuda" --json "$results/compressors.json"
     step compressors_shift 120 "$build/bench/compressors_cuda" --shift --count 268435456 --spec topk --spec topk+ef \
       --json "$results/compressors_shift.json"
     if python3 -c "import torch; assert torch.cuda.is_available()" 2> /dev/null; then

@@ -3,11 +3,14 @@
 #
 #   scripts/test.sh                            release
 #   scripts/test.sh release asan-ubsan tsan    all that CI runs: the quick ones under sanitizers, too
+#   scripts/test.sh --build                    only builds the release preset
 #
 # The last line counts: "N passed, N failed", with ", N skipped" if there are any. Exit status 0 only
 # if everything was built and nothing failed.
 set -uo pipefail
 cd "$(dirname "$0")/.."
+only_build=
+[ "${1:-}" != --build ] || { only_build=1 && shift; }
 presets=("$@")
 [ ${#presets[@]} -gt 0 ] || presets=(release)
 jobs=$(nproc)
@@ -50,6 +53,8 @@ build() {
   echo "== $1: does not build; all of it is in ${logs[*]}"
   return 1
 }
+
+[ -z "$only_build" ] || { build "${presets[0]}"; exit; }
 
 # Tests often wait: what they leave of the cores builds the next preset.
 builder=

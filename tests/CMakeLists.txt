@@ -9,7 +9,7 @@ endif()
 # patch, called while a thread ends, is too late for TSan. The filters leave out what only repeats the same: on more data, with
 # other numbers of ranks than 3 and 4, or (threads) on both transports at once.
 set(environment)
-set(repeated "*OfOneGibibyte*:*_1:*_2:*_5:*_8:*_9")
+set(repeated "*OfOneGibibyte*:*_1:*_2:*_5:*_8:*_9:*/1Ranks:*/5Ranks:*/8Ranks")
 if(TERSUM_SANITIZE MATCHES thread)
   set(environment "UCX_MEM_EVENTS=n" "GTEST_FILTER=-*LargeCounts*:*/ucx_auto*:${repeated}")
 elseif(TERSUM_SANITIZE MATCHES address)
@@ -24,6 +24,12 @@ target_link_libraries(tersum_test_headers PRIVATE tersum_options GTest::gtest GT
 foreach(header gmock/gmock.h gtest/gtest.h chrono condition_variable filesystem fstream future random ranges span thread)
   target_precompile_headers(tersum_test_headers PRIVATE "$<$<COMPILE_LANGUAGE:CXX>:<${header}$<ANGLE-R>>")
 endforeach()
+
+# Inputs and expected results, element by element: most of many a test's time, and nothing for a sanitizer to find.
+add_library(tersum_test_numbers STATIC src/numbers.cpp)
+target_link_libraries(tersum_test_numbers PRIVATE tersum_include tersum_options)
+target_include_directories(tersum_test_numbers PRIVATE ${CMAKE_CURRENT_SOURCE_DIR})
+target_compile_options(tersum_test_numbers PRIVATE -O2 -fno-sanitize=all)
 
 # tersum_test(<name> SOURCES ... LIBS ... [LABELS cpu|gpu|multiprocess|slow ...] [PROCESSES n] [TIMEOUT seconds]):
 # one GoogleTest binary, every test of it a CTest test (discovered when tests run, so that building stays cheap).

@@ -65,8 +65,10 @@ void add_feedback() {
         };
       },
       1);
-  for (const char* spec : {"fp16+ef", "bf16+ef", "fp8+ef", "mxfp8+ef", "mxfp4+ef", "qint:bits=8+ef",
-                           "qint:bits=4+ef", "sign+ef", "topk:ratio=0.01", "topk:ratio=0.01+ef"})
+  for (const char* spec :
+       {"fp16+ef", "bf16+ef", "fp8+ef", "mxfp8+ef", "mxfp4+ef", "qint:bits=8+ef", "qint:bits=4+ef",
+        "qint:bits=2+ef", "sign+ef", "onebit+ef", "nvfp4+ef", "3lc+ef", "natural+ef", "nuqsgd+ef",
+        "qsgd:coding=fixed+ef", "qsgd+ef", "ecq", "topk:ratio=0.01", "topk:ratio=0.01+ef"})
     add(
         std::string("feedback/encode/") + spec,
         [=] {

@@ -1,6 +1,6 @@
 """Times a collective of Gloo, by torch.distributed, as tersum-perf times ours.
 
-usage: gloo.py COLLECTIVE WARMUP ITERATIONS BYTES...      under tersum-run, torchrun or scripts/emulated_hosts.sh
+usage: gloo.py COLLECTIVE WARMUP ITERATIONS BYTES...      under tersum-run, torchrun or bench/netlab
 
 Bytes are the whole buffer, of all ranks' parts together. Rank 0 prints a line for each size: bytes, and the median time of a
 call in microseconds, each call taking as long as on its slowest rank. Nothing is printed for what Gloo does not have.

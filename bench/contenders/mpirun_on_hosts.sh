@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Starts an MPI program on the hosts of scripts/emulated_hosts.sh, which runs this script on each of them:
+# Starts an MPI program on the hosts of bench/netlab, which runs this script on each of them:
 #
-#   scripts/emulated_hosts.sh -H 4 -- bench/contenders/mpirun_on_hosts.sh openmpi|mpich program [arguments]
+#   bench/netlab -H 4 -- bench/contenders/mpirun_on_hosts.sh openmpi|mpich program [arguments]
 #
 # The first host's copy starts the job. It reaches the others as mpirun would by ssh, with this script in place of ssh.
 set -euo pipefail

@@ -30,7 +30,7 @@
 
 #include "compressors/decorators.hpp"
 #include "compressors/kernels/kernels.hpp"
-#include "compressors/wire/payload.hpp"
+#include "compressors/wire/block_scales.hpp"
 #include "compressors/wire/philox.hpp"
 #include "compressors/wire/wire_ids.hpp"
 
@@ -113,6 +113,7 @@ class Rotated final : public Compressor {
     std::vector<float> rotated(input.begin(), input.end());
     flip_signs(context, rotated);
     transform_pieces(rotated);
+    for (float& value : rotated) value = with_usual_nan(value);
     std::size_t bytes = base_->compress(rotated, context, nullptr, body);
     if (scale_ != RotationScale::None) {
       std::vector<float> decoded(input.size());
@@ -166,7 +167,7 @@ class Rotated final : public Compressor {
       own += value * value;
     }
     const double result = scale_ == RotationScale::Nearest ? both / own : own / both;
-    return both == 0 ? 1.0f : static_cast<float>(result);
+    return both == 0 ? 1.0f : with_usual_nan(static_cast<float>(result));
   }
 
   std::shared_ptr<const Compressor> base_;

@@ -118,6 +118,28 @@ float absolute_sum(const float* x, std::size_t count) {
                       [x](auto d, std::size_t i) HWY_ATTR { return hn::Abs(hn::LoadU(d, x + i)); });
 }
 
+float absolute_sum_of(bool negative, const float* x, std::size_t count) {
+  const std::int32_t flip = negative ? INT32_MIN : 0;
+  return sum_in_lanes(count, [x, flip](auto d, std::size_t i) HWY_ATTR {
+    const hn::RebindToSigned<decltype(d)> di;
+    const auto bits = hn::Xor(hn::BitCast(di, hn::LoadU(d, x + i)), hn::Set(di, flip));
+    return hn::BitCast(d, hn::Max(bits, hn::Zero(di)));
+  });
+}
+
+void largest_of_runs(const float* x, std::size_t run, float* largest, std::size_t count) {
+  const hn::CappedTag<float, 4> d;
+  std::size_t first = 0;
+  for (; first + run <= count; first += run) {
+    auto most = hn::Zero(d);
+    for (const float* part = x + first; part < x + first + run; part += 16)
+      for (std::size_t i = 0; i < 16; i += hn::Lanes(d))
+        most = hn::Max(most, hn::Abs(hn::LoadU(d, part + i)));
+    *largest++ = hn::GetLane(hn::MaxOfLanes(d, most));
+  }
+  if (first < count) *largest = std::bit_cast<float>(max_magnitude(x + first, count - first));
+}
+
 float dot(const float* a, const float* b, std::size_t count) {
   return sum_in_lanes(count, [a, b](auto d, std::size_t i) HWY_ATTR {
     return hn::Mul(hn::LoadU(d, a + i), hn::LoadU(d, b + i));
@@ -145,6 +167,8 @@ HWY_EXPORT(subtract_finite);
 HWY_EXPORT(max_magnitude);
 HWY_EXPORT(add_and_measure);
 HWY_EXPORT(absolute_sum);
+HWY_EXPORT(absolute_sum_of);
+HWY_EXPORT(largest_of_runs);
 HWY_EXPORT(dot);
 HWY_EXPORT(squared_sum);
 }  // namespace
@@ -181,6 +205,14 @@ std::uint32_t add_and_measure(const float* a, float factor, const float* b, floa
 
 float absolute_sum(const float* x, std::size_t count) {
   return HWY_DYNAMIC_DISPATCH(absolute_sum)(x, count);
+}
+
+float absolute_sum_of(bool negative, const float* x, std::size_t count) {
+  return HWY_DYNAMIC_DISPATCH(absolute_sum_of)(negative, x, count);
+}
+
+void largest_of_runs(const float* x, std::size_t run, float* largest, std::size_t count) {
+  HWY_DYNAMIC_DISPATCH(largest_of_runs)(x, run, largest, count);
 }
 
 float dot(const float* a, const float* b, std::size_t count) {

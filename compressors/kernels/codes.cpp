@@ -14,80 +14,26 @@ HWY_BEFORE_NAMESPACE();
 namespace tersum::compressors {
 namespace HWY_NAMESPACE {
 
-// Rounds x / scale * levels.
-class NearestLevel {
- public:
-  NearestLevel(float scale, int levels)
-      : scale_(scale),
-        top_(static_cast<float>(levels)),
-        plain_(has_plain_factor(scale)),
-        factor_(plain_ ? top_ / scale : 0) {}
-
-  template <class D>
-  HWY_INLINE hn::VFromD<hn::RebindToSigned<D>> operator()(D d, hn::VFromD<D> value) const {
-    const auto about = hn::Mul(value, hn::Set(d, factor_));
-    const auto level = hn::NearestInt(about);
-    const auto off = hn::Abs(hn::Sub(about, hn::ConvertTo(d, level)));
-    if (HWY_LIKELY(plain_ && hn::AllFalse(d, hn::Gt(off, hn::Set(d, 0.5f - kDoubt))))) return level;
-    // The quotient comes first: it is at most 1 whatever the scale, so nothing can overflow.
-    const auto ratio = hn::Div(value, hn::Set(d, scale_));
-    return hn::NearestInt(hn::Mul(ratio, hn::Set(d, top_)));
-  }
-
- private:
-  float scale_, top_;
-  bool plain_;
-  float factor_;
-};
-
-void quantise_nearest(const float* x, float scale, int levels, std::int8_t* codes,
-                      std::size_t count) {
-  const NearestLevel nearest(scale, levels);
-  for_each_vector(count, [=](auto d, std::size_t i) HWY_ATTR {
-    const hn::Rebind<std::int8_t, decltype(d)> d8;
-    hn::StoreU(hn::DemoteTo(d8, nearest(d, hn::LoadU(d, x + i))), d8, codes + i);
-  });
+template <bool kRandom>
+void round_to_levels(const float* x, float scale, float top, const std::uint16_t* draws,
+                     std::int8_t* codes, std::size_t count, const kernels::Rest& rest) {
+  const float inverse = 1 / top;
+  round_vectors(x, codes, count, rest,
+                [=](auto d, std::size_t i, auto value, auto& arrived) HWY_ATTR {
+                  // The quotient comes first: it is at most 1 whatever the scale, so nothing can overflow.
+                  auto level = hn::Mul(hn::Div(value, hn::Set(d, scale)), hn::Set(d, top));
+                  if (kRandom) level = hn::Floor(hn::Add(level, part_of(d, draws + i)));
+                  const auto code = round_by_adding(d, hn::Set(d, 0x1.8p23f), level);
+                  arrived = hn::Mul(hn::Mul(level, hn::Set(d, inverse)), hn::Set(d, scale));
+                  return code;
+                });
 }
 
-void quantise_and_subtract(const float* x, float scale, int levels, std::int8_t* codes, float* rest,
-                           std::size_t count, bool past_cache, kernels::Ahead ahead) {
-  const NearestLevel nearest(scale, levels);
-  const float inverse = 1.0f / static_cast<float>(levels);
-  const auto rest_of = [=](auto d, std::size_t i) HWY_ATTR {
-    const hn::Rebind<std::int8_t, decltype(d)> d8;
-    if (past_cache) {
-      hwy::Prefetch(ahead.a + i);
-      hwy::Prefetch(ahead.b + i);
-    }
-    const auto value = hn::LoadU(d, x + i);
-    const auto level = nearest(d, value);
-    hn::StoreU(hn::DemoteTo(d8, level), d8, codes + i);
-    const auto ratio = hn::Mul(hn::ConvertTo(d, level), hn::Set(d, inverse));
-    return hn::Sub(value, hn::Mul(ratio, hn::Set(d, scale)));
-  };
-  store_vectors(rest_of, rest, count, past_cache);
-}
-
-void quantise_stochastic(const float* x, float scale, int levels, const std::uint16_t* draws,
-                         std::int8_t* codes, std::size_t count) {
-  const float top = static_cast<float>(levels);
-  const bool plain = has_plain_factor(scale);
-  const float factor = plain ? top / scale : 0;
-  for_each_vector(count, [=](auto d, std::size_t i) HWY_ATTR {
-    const hn::RebindToSigned<decltype(d)> di;
-    const hn::Rebind<std::int8_t, decltype(d)> d8;
-    const hn::Rebind<std::uint16_t, decltype(d)> d16;
-    const auto value = hn::LoadU(d, x + i);
-    const auto draw = hn::ConvertTo(d, hn::PromoteTo(di, hn::LoadU(d16, draws + i)));
-    const auto threshold = hn::Mul(hn::Add(draw, hn::Set(d, 0.5f)), hn::Set(d, 0x1p-16f));
-    auto place = hn::Add(hn::Mul(value, hn::Set(d, factor)), threshold);
-    const auto off = hn::Abs(hn::Sub(place, hn::Round(place)));
-    if (!plain || !hn::AllFalse(d, hn::Lt(off, hn::Set(d, kDoubt)))) {
-      const auto ratio = hn::Div(value, hn::Set(d, scale));
-      place = hn::Add(hn::Mul(ratio, hn::Set(d, top)), threshold);
-    }
-    hn::StoreU(hn::DemoteTo(d8, hn::ConvertTo(di, hn::Floor(place))), d8, codes + i);
-  });
+void quantise(const float* x, float scale, int levels, const std::uint16_t* draws,
+              std::int8_t* codes, std::size_t count, const kernels::Rest& rest) {
+  (draws != nullptr ? round_to_levels<true> : round_to_levels<false>)(x, scale,
+                                                                      static_cast<float>(levels),
+                                                                      draws, codes, count, rest);
 }
 
 void dequantise(const std::int8_t* codes, float scale, int levels, float* out, std::size_t count) {
@@ -151,65 +97,65 @@ HWY_AFTER_NAMESPACE();
 namespace tersum::compressors::kernels {
 namespace {
 
-HWY_EXPORT(quantise_nearest);
-HWY_EXPORT(quantise_stochastic);
+HWY_EXPORT(quantise);
 HWY_EXPORT(dequantise);
-HWY_EXPORT(quantise_and_subtract);
 HWY_EXPORT(pack_nibbles);
 HWY_EXPORT(unpack_nibbles);
 
 static_assert(std::endian::native == std::endian::little);
 
-// Eight codes of any width fill whole bytes: packed through one 64-bit word.
+// Eight codes of any width fill whole bytes. In a 64-bit word neighbours move together, then pairs, then
+// fours. This is the mask of the low `bits` of each field of `width`.
+constexpr std::uint64_t low_bits(int bits, int width) {
+  const std::uint64_t ones =
+      width == 64 ? 1 : ~std::uint64_t{0} / ((std::uint64_t{1} << width) - 1);
+  return ones * ((std::uint64_t{1} << bits) - 1);
+}
+
 template <int kBits>
 void pack_words(const std::int8_t* codes, std::byte* out, std::size_t count) {
-  constexpr unsigned kMask = (1u << kBits) - 1;
-  for (std::size_t i = 0; i < count; i += 8) {
-    const std::size_t codes_left = count - i < 8 ? count - i : 8;
+  const auto pack = [=](std::size_t i, std::size_t size) {
     std::uint64_t word = 0;
-    for (std::size_t j = 0; j < codes_left; ++j) {
-      const std::uint64_t code = static_cast<std::uint8_t>(codes[i + j]) & kMask;
-      word |= code << (j * kBits);
+    std::memcpy(&word, codes + i, size);
+    for (int n = 1; n < 8; n *= 2) {
+      const std::uint64_t mask = low_bits(n * kBits, 16 * n);
+      word = (word & mask) | (word >> 8 * n & mask) << n * kBits;
     }
-    std::memcpy(out + i / 8 * kBits, &word, (codes_left * kBits + 7) / 8);
-  }
+    std::memcpy(out + i / 8 * kBits, &word, (size * kBits + 7) / 8);
+  };
+  for (std::size_t i = 0; i + 8 <= count; i += 8) pack(i, 8);
+  if (count % 8 != 0) pack(count - count % 8, count % 8);
 }
 
 template <int kBits>
 void unpack_words(const std::byte* in, std::int8_t* codes, std::size_t count) {
-  constexpr int kSign = 1 << (kBits - 1);
-  constexpr std::uint64_t kMask = (1u << kBits) - 1;
-  for (std::size_t i = 0; i < count; i += 8) {
-    const std::size_t codes_left = count - i < 8 ? count - i : 8;
+  const auto unpack = [=](std::size_t i, std::size_t size, std::size_t bytes) {
     std::uint64_t word = 0;
-    std::memcpy(&word, in + i / 8 * kBits, (codes_left * kBits + 7) / 8);
-    for (std::size_t j = 0; j < codes_left; ++j) {
-      const int code = static_cast<int>((word >> (j * kBits)) & kMask);
-      codes[i + j] = static_cast<std::int8_t>((code ^ kSign) - kSign);
+    std::memcpy(&word, in + i / 8 * kBits, bytes);
+    for (int n = 4; n > 0; n /= 2) {
+      const std::uint64_t mask = low_bits(n * kBits, 16 * n);
+      word = (word & mask) | (word >> n * kBits & mask) << 8 * n;
     }
+    word |= (word >> (kBits - 1) & low_bits(1, 8)) * (0xffu << kBits & 0xffu);  // signs
+    std::memcpy(codes + i, &word, size);
+  };
+  std::size_t i = 0;
+  for (; i + 32 <= count; i += 8) unpack(i, 8, 8);  // so many bytes are there
+  for (; i < count; i += 8) {
+    const std::size_t size = count - i < 8 ? count - i : 8;
+    unpack(i, size, (size * kBits + 7) / 8);
   }
 }
 
 }  // namespace
 
-void quantise_nearest(const float* x, float scale, int levels, std::int8_t* codes,
-                      std::size_t count) {
-  HWY_DYNAMIC_DISPATCH(quantise_nearest)(x, scale, levels, codes, count);
-}
-
-void quantise_stochastic(const float* x, float scale, int levels, const std::uint16_t* draws,
-                         std::int8_t* codes, std::size_t count) {
-  HWY_DYNAMIC_DISPATCH(quantise_stochastic)(x, scale, levels, draws, codes, count);
+void quantise(const float* x, float scale, int levels, const std::uint16_t* draws,
+              std::int8_t* codes, std::size_t count, const Rest& rest) {
+  HWY_DYNAMIC_DISPATCH(quantise)(x, scale, levels, draws, codes, count, rest);
 }
 
 void dequantise(const std::int8_t* codes, float scale, int levels, float* out, std::size_t count) {
   HWY_DYNAMIC_DISPATCH(dequantise)(codes, scale, levels, out, count);
-}
-
-void quantise_and_subtract(const float* x, float scale, int levels, std::int8_t* codes, float* rest,
-                           std::size_t count, bool past_cache, Ahead ahead) {
-  HWY_DYNAMIC_DISPATCH(quantise_and_subtract)
-  (x, scale, levels, codes, rest, count, past_cache, ahead);
 }
 
 void pack_codes(const std::int8_t* codes, int bits, std::byte* out, std::size_t count) {

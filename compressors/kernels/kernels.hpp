@@ -41,33 +41,33 @@ std::uint32_t add_and_measure(const float* a, float factor, const float* b, floa
 /// then lane l adds lane l + 16, then l + 8, 4, 2, 1.
 float absolute_sum(const float* x, std::size_t count);
 
+/// The same, with the elements of the other sign taken as zeros.
+float absolute_sum_of(bool negative, const float* x, std::size_t count);
+
+/// The largest |x| of each `run` elements, a multiple of 16, and of those that are left. All are finite.
+void largest_of_runs(const float* x, std::size_t run, float* largest, std::size_t count);
+
 /// Sum of a * b in fp32, in the shape of absolute_sum().
 float dot(const float* a, const float* b, std::size_t count);
 
 /// Sum of (x * factor)^2 in the same shape.
 float squared_sum(const float* x, float factor, std::size_t count);
 
-/// codes = round_to_nearest_even(x / scale * levels). |x| <= scale, 0 < scale < infinity.
-void quantise_nearest(const float* x, float scale, int levels, std::int8_t* codes,
-                      std::size_t count);
+/// Where a quantiser leaves what it loses: x less what its codes stand for.
+struct Rest {
+  float* out = nullptr;     ///< null: nowhere
+  bool past_cache = false;  ///< as for subtract_finite()
+  const float* ahead[2] =
+      {};  ///< then as many of these numbers are fetched into the cache meanwhile
+};
 
-/// codes = floor(x / scale * levels + (draw + 0.5) / 65536).
-void quantise_stochastic(const float* x, float scale, int levels, const std::uint16_t* draws,
-                         std::int8_t* codes, std::size_t count);
+/// With y = x / scale * levels: codes = y rounded to nearest even, or if there are `draws`
+/// floor(y + (draw + 0.5) / 65536). |x| <= scale, 0 < scale < infinity.
+void quantise(const float* x, float scale, int levels, const std::uint16_t* draws,
+              std::int8_t* codes, std::size_t count, const Rest& rest = {});
 
 /// out = (codes * (1 / levels)) * scale, rounded after each product.
 void dequantise(const std::int8_t* codes, float scale, int levels, float* out, std::size_t count);
-
-/// Numbers that are read soon: fetched into the cache while others are worked on.
-struct Ahead {
-  const float* a;
-  const float* b;
-};
-
-/// quantise_nearest(), and rest = x - what dequantise() makes of the codes. `past_cache` as in
-/// subtract_finite(). Fetches `count` numbers of each kind ahead.
-void quantise_and_subtract(const float* x, float scale, int levels, std::int8_t* codes, float* rest,
-                           std::size_t count, bool past_cache, Ahead ahead);
 
 /// Packs the low `bits` (2..8) of each code, first code in the lowest bits of the first byte; the
 /// last byte is filled up with zeros. Writes (count * bits + 7) / 8 bytes.

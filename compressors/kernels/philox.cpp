@@ -22,7 +22,7 @@ using V64 = hn::Vec<D64>;
 // One product of a Philox round: 32 x 32 -> 64 bits in every lane.
 HWY_INLINE V64 wide_product(V64 a, V64 multiplier) {
 #if HWY_TARGET == HWY_SCALAR
-  return hn::Set(D64(), hn::GetLane(a) * hn::GetLane(multiplier));
+  return hn::Set(D64(), (hn::GetLane(a) & 0xffffffffu) * hn::GetLane(multiplier));
 #else
   const hn::Repartition<std::uint32_t, D64> d32;
   return hn::MulEven(hn::BitCast(d32, a), hn::BitCast(d32, multiplier));
@@ -30,45 +30,39 @@ HWY_INLINE V64 wide_product(V64 a, V64 multiplier) {
 }
 
 // Groups [group, group + groups), four words each. One group per 64-bit lane, its words in the low
-// halves; whole vectors only, so it may write up to Lanes - 1 groups more than asked for.
-std::size_t draw_groups(const DrawStream& stream, std::uint64_t group, std::size_t groups,
-                        std::uint32_t* HWY_RESTRICT out) {
+// halves. Two vectors go side by side, since each round waits for its products. So it may write up to
+// 2 * Lanes - 1 groups more than asked for.
+void draw_groups(const DrawStream& stream, std::uint64_t group, std::size_t groups,
+                 std::uint64_t* HWY_RESTRICT out) {
   const D64 d;
   const std::size_t lanes = hn::Lanes(d);
-  const V64 low = hn::Set(d, 0xffffffffu);
-  const V64 m0 = hn::Set(d, 0xD2511F53u);
-  const V64 m1 = hn::Set(d, 0xCD9E8D57u);
-  HWY_ALIGN std::uint64_t words[4][HWY_MAX_BYTES / 8];
-  std::size_t done = 0;
-  for (; done < groups; done += lanes) {
-    const V64 counter = hn::Add(hn::Set(d, group + done), hn::Iota(d, 0));
-    V64 c0 = hn::And(counter, low);
-    V64 c1 = hn::ShiftRight<32>(counter);
-    V64 c2 = hn::Set(d, stream.rank);
-    V64 c3 = hn::Set(d, stream.purpose);
-    std::uint32_t k0 = stream.key[0];
-    std::uint32_t k1 = stream.key[1];
-    for (int round = 0; round < 10; ++round) {
-      const V64 p0 = wide_product(c0, m0);
-      const V64 p1 = wide_product(c2, m1);
-      c0 = hn::Xor(hn::Xor(hn::ShiftRight<32>(p1), c1), hn::Set(d, k0));
-      c2 = hn::Xor(hn::Xor(hn::ShiftRight<32>(p0), c3), hn::Set(d, k1));
-      c1 = hn::And(p1, low);
-      c3 = hn::And(p0, low);
-      k0 += 0x9E3779B9u;
-      k1 += 0xBB67AE85u;
-    }
-    hn::Store(c0, d, words[0]);
-    hn::Store(c1, d, words[1]);
-    hn::Store(c2, d, words[2]);
-    hn::Store(c3, d, words[3]);
-    for (std::size_t lane = 0; lane < lanes; ++lane) {
-      for (std::size_t word = 0; word < 4; ++word) {
-        out[(done + lane) * 4 + word] = static_cast<std::uint32_t>(words[word][lane]);
-      }
-    }
+  std::uint64_t keys[10][2];
+  for (std::uint32_t i = 0; i < 10; ++i) {
+    keys[i][0] = stream.key[0] + i * 0x9E3779B9u;
+    keys[i][1] = stream.key[1] + i * 0xBB67AE85u;
   }
-  return done;
+  const auto round = [&](const std::uint64_t* key, V64& c0, V64& c1, V64& c2, V64& c3) HWY_ATTR {
+    const V64 p0 = wide_product(c0, hn::Set(d, 0xD2511F53u));
+    const V64 p1 = wide_product(c2, hn::Set(d, 0xCD9E8D57u));
+    c0 = hn::Xor(hn::ShiftRight<32>(p1), hn::Xor(c1, hn::Set(d, key[0])));
+    c2 = hn::Xor(hn::ShiftRight<32>(p0), hn::Xor(c3, hn::Set(d, key[1])));
+    c1 = p1;
+    c3 = p0;
+  };
+  const auto pair = [&](V64 low, V64 high) HWY_ATTR {
+    return hn::Or(hn::And(low, hn::Set(d, 0xffffffffu)), hn::ShiftLeft<32>(high));
+  };
+  for (std::size_t done = 0; done < groups; done += 2 * lanes) {
+    V64 a0 = hn::Add(hn::Set(d, group + done), hn::Iota(d, 0)), b0 = hn::Add(a0, hn::Set(d, lanes));
+    V64 a1 = hn::ShiftRight<32>(a0), b1 = hn::ShiftRight<32>(b0);
+    V64 a2 = hn::Set(d, stream.rank), b2 = a2, a3 = hn::Set(d, stream.purpose), b3 = a3;
+    for (const std::uint64_t* key : keys) {
+      round(key, a0, a1, a2, a3);
+      round(key, b0, b1, b2, b3);
+    }
+    hn::StoreInterleaved2(pair(a0, a1), pair(a2, a3), d, out + 2 * done);
+    hn::StoreInterleaved2(pair(b0, b1), pair(b2, b3), d, out + 2 * (done + lanes));
+  }
 }
 
 }  // namespace HWY_NAMESPACE
@@ -119,7 +113,7 @@ std::array<std::uint32_t, 4> draw(const DrawStream& stream, std::uint64_t group)
 }
 
 void draw_16(const DrawStream& stream, std::uint64_t first, std::span<std::uint16_t> out) noexcept {
-  alignas(64) std::uint32_t words[(kGroupsAtOnce + HWY_MAX_BYTES / 8) * 4];
+  alignas(64) std::uint64_t words[2 * kGroupsAtOnce];  // whole pairs of any vectors
   std::size_t done = 0;
   while (done < out.size()) {
     const std::uint64_t element = first + done;

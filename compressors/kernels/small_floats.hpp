@@ -36,25 +36,28 @@ constexpr std::uint32_t mx_exponent(const SmallFloat& format, std::uint32_t larg
 
 namespace kernels {
 
+/// One scale for all elements, or one for each `run` of them: 16, 32, ...
+class Scales {
+ public:
+  Scales(const float& one) noexcept : values_(&one) {}  // NOLINT: as good as the number
+  Scales(const float* values, std::size_t run) noexcept
+      : values_(values), shift_(std::countr_zero(run)) {}
+  const float& of(std::size_t element) const noexcept { return values_[element >> shift_]; }
+
+ private:
+  const float* values_;
+  int shift_ = 63;
+};
+
 /// codes = x / scale * top, rounded to the format: to nearest even, or if there are `draws` up with
 /// the probability that makes the mean right. -0 becomes 0. x / scale must be finite. Codes of less
 /// than 8 bits come with the sign extended, as pack_codes() takes them.
-void to_small_floats(const SmallFloat& format, const float* x, float scale, float top,
-                     const std::uint16_t* draws, std::int8_t* codes, std::size_t count);
-
-/// to_small_floats() without draws, and rest = x - what from_small_floats() makes of the codes.
-/// `past_cache` and `ahead` as for quantise_and_subtract().
-void to_small_floats_and_subtract(const SmallFloat& format, const float* x, float scale, float top,
-                                  std::int8_t* codes, float* rest, std::size_t count,
-                                  bool past_cache, Ahead ahead);
-
-/// The same for whole blocks of kMxBlock finite numbers, with their `scales`: mx_exponent(), or 0 for zeros.
-void microscale_and_subtract(const SmallFloat& format, const float* x, std::uint8_t* scales,
-                             std::int8_t* codes, float* rest, std::size_t count, bool past_cache,
-                             Ahead ahead);
+void to_small_floats(const SmallFloat& format, const float* x, Scales scales, float top,
+                     const std::uint16_t* draws, std::int8_t* codes, std::size_t count,
+                     const Rest& rest = {});
 
 /// out = (codes * (1 / top)) * scale, rounded after each product.
-void from_small_floats(const SmallFloat& format, const std::int8_t* codes, float scale, float top,
+void from_small_floats(const SmallFloat& format, const std::int8_t* codes, Scales scales, float top,
                        float* out, std::size_t count);
 
 /// exponents = those of |x| rounded to a power of two, up with the probability that makes the mean

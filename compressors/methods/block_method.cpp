@@ -23,12 +23,6 @@ void store_scale(const BlockLayout& layout, std::byte* body, std::size_t block, 
   }
 }
 
-float load_scale(const BlockLayout& layout, const std::byte* body, std::size_t block) {
-  if (!layout.power_of_two_scales) return load<float>(body, block);
-  const auto exponent = std::to_integer<std::uint32_t>(body[block]);
-  return exponent == 0xffu ? kPoisonedScale : std::bit_cast<float>(exponent << 23);
-}
-
 }  // namespace
 
 float BlockMethod::scale_of(std::span<const float>, float largest) const {
@@ -37,15 +31,6 @@ float BlockMethod::scale_of(std::span<const float>, float largest) const {
 
 void BlockMethod::check(const std::byte* body, std::size_t count) const {
   layout_.check(traits(), body, count);
-}
-
-void BlockMethod::quantise_and_subtract(const float* x, float scale, const std::uint16_t* draws,
-                                        std::int8_t* codes, const PlainSum& sum,
-                                        std::size_t count) const {
-  alignas(64) std::array<float, kChunk> arrived;
-  quantise(x, scale, draws, codes, count);
-  dequantise(codes, scale, arrived.data(), count);
-  kernels::subtract_finite(x, arrived.data(), sum.next, count, sum.past_cache);
 }
 
 void BlockMethod::encode_block(std::span<const float> block, std::uint32_t magnitude,
@@ -69,12 +54,10 @@ void BlockMethod::encode_block(std::span<const float> block, std::uint32_t magni
     if (traits().randomised)
       draw_16(draw_stream(context, Purpose::Rounding), context.offset + first + done,
               std::span(draws).first(count));
-    if (sum != nullptr) {
-      quantise_and_subtract(block.data() + done, scale, draws.data(), codes.data(), sum->from(done),
-                            count);
-    } else {
-      quantise(block.data() + done, scale, draws.data(), codes.data(), count);
-    }
+    quantise(
+        block.data() + done, scale, traits().randomised ? draws.data() : nullptr, codes.data(),
+        count,
+        sum != nullptr ? sum->from(done).rest(std::max(kChunk, layout_.block)) : kernels::Rest{});
     kernels::pack_codes(codes.data(), static_cast<int>(layout_.bits),
                         out + layout_.code_bytes(first + done), count);
   }
@@ -113,8 +96,7 @@ void BlockMethod::decode(const std::byte* body, std::size_t count, std::size_t f
         std::min({layout_.block - element % layout_.block, kChunk, output.size() - done});
     kernels::unpack_codes(codes + layout_.code_bytes(element), static_cast<int>(layout_.bits),
                           staged.data(), take);
-    dequantise(staged.data(), load_scale(layout_, body, element / layout_.block),
-               output.data() + done, take);
+    dequantise(staged.data(), scale_at(body, element / layout_.block), output.data() + done, take);
     done += take;
   }
 }

@@ -1,6 +1,7 @@
 // Base of the methods that give each block of elements a scale, and each element a code.
 #pragma once
 
+#include <bit>
 #include <cstddef>
 #include <cstdint>
 #include <span>
@@ -18,7 +19,7 @@ class BlockMethod : public DenseMethod {
   const BlockLayout& layout() const noexcept { return layout_; }
 
  protected:
-  /// Randomised methods get a draw for each element.
+  /// Randomised methods get a draw for each element; others get null.
   BlockMethod(CompressorTraits traits, std::string spec, BlockLayout layout, std::uint8_t flags = 0)
       : DenseMethod(traits, std::move(spec), flags), layout_(layout) {}
 
@@ -26,19 +27,20 @@ class BlockMethod : public DenseMethod {
   virtual float scale_of(std::span<const float> block, float largest) const;
   /// Codes of layout().bits, with the sign extended. At most kChunk at once; 0 < scale < infinity.
   virtual void quantise(const float* x, float scale, const std::uint16_t* draws, std::int8_t* codes,
-                        std::size_t count) const = 0;
+                        std::size_t count, const kernels::Rest& rest) const = 0;
   virtual void dequantise(const std::int8_t* codes, float scale, float* out,
                           std::size_t count) const = 0;
-  /// quantise() of a sum `x`, and the rest that codes do not tell goes to `sum.next`.
-  virtual void quantise_and_subtract(const float* x, float scale, const std::uint16_t* draws,
-                                     std::int8_t* codes, const PlainSum& sum,
-                                     std::size_t count) const;
+  void encode(std::span<const float> input, const SliceContext& context, std::byte* body,
+              std::size_t count, std::size_t begin) const override;
+  float scale_at(const std::byte* body, std::size_t block) const {
+    if (!layout_.power_of_two_scales) return load<float>(body, block);
+    const auto exponent = std::to_integer<std::uint32_t>(body[block]);
+    return exponent == 0xffu ? kPoisonedScale : std::bit_cast<float>(exponent << 23);
+  }
 
  private:
   std::size_t body_bytes(std::size_t count) const final { return layout_.body_bytes(count); }
   void check(const std::byte* body, std::size_t count) const final;
-  void encode(std::span<const float> input, const SliceContext& context, std::byte* body,
-              std::size_t count, std::size_t begin) const final;
   bool encode_plain_sum(const PlainSum& from, std::span<float> sum, const SliceContext& context,
                         std::byte* body, std::size_t count, std::size_t first) const override;
   /// With `sum` also what is lost goes to its place.
@@ -46,7 +48,7 @@ class BlockMethod : public DenseMethod {
                     const SliceContext& context, std::byte* body, std::size_t count,
                     std::size_t first) const;
   void decode(const std::byte* body, std::size_t count, std::size_t first,
-              std::span<float> output) const final;
+              std::span<float> output) const override;
 
   BlockLayout layout_;
 };

@@ -3,6 +3,8 @@
 #include <string>
 #include <vector>
 
+#include "compressors/around_method.hpp"
+#include "compressors/state/carried.hpp"
 #include "compressors/wire/payload.hpp"
 
 namespace tersum::compressors {
@@ -11,7 +13,7 @@ namespace {
 constexpr std::uint8_t kCoded = 0x80;
 constexpr std::size_t kSizeBytes = sizeof(std::uint32_t);
 
-class Coded final : public Compressor {
+class Coded : public Compressor {
  public:
   Coded(std::shared_ptr<const Compressor> base, std::shared_ptr<const BodyCode> code,
         std::string_view decorator)
@@ -38,11 +40,16 @@ class Coded final : public Compressor {
 
   std::size_t compress(std::span<const float> input, const SliceContext& context,
                        CompressorState* state, std::span<std::byte> payload) const override {
-    const std::size_t bytes = base_->compress(input, context, state, payload);
+    return pack(payload.first(base_->compress(input, context, state, payload)), input.size());
+  }
+
+  /// Codes a payload of the base in its place; returns its size.
+  std::size_t pack(std::span<std::byte> payload, std::size_t count) const {
+    const std::size_t bytes = payload.size();
     const auto body = payload.subspan(kHeaderBytes, bytes - kHeaderBytes);
     if (body.size() <= kSizeBytes) return bytes;
     std::vector<std::byte> coded(body.size() - kSizeBytes - 1);
-    const std::size_t size = code_->pack(body, input.size(), coded);
+    const std::size_t size = code_->pack(body, count, coded);
     if (size > coded.size()) return bytes;
     auto header = load<PayloadHeader>(payload.data());
     header.flags |= kCoded;
@@ -71,8 +78,7 @@ class Coded final : public Compressor {
     base_->clear_sent(decoded(payload, values.size(), room), context, values);
   }
 
- private:
-  // The payload of the base: `payload` itself if it is not coded, else made in `room`.
+  /// The payload of the base: `payload` itself if it is not coded, else made in `room`.
   std::span<const std::byte> decoded(std::span<const std::byte> payload, std::size_t count,
                                      std::vector<std::byte>& room) const {
     if (payload.size() < kHeaderBytes) return payload;
@@ -92,13 +98,44 @@ class Coded final : public Compressor {
     return room;
   }
 
+ protected:
   std::shared_ptr<const Compressor> base_;
   std::shared_ptr<const BodyCode> code_;
   CompressorTraits traits_;
   std::string spec_;
 };
 
+/// Feedback learns from the base what is lost, and need not undo the code.
+class CodedInPieces final : public Coded, public PiecewiseMethod {
+ public:
+  using Coded::Coded;
+  std::size_t compress_carried(std::size_t count, const SliceContext& context,
+                               std::span<std::byte> payload, Carried& carried) const override {
+    const auto& pieces = dynamic_cast<const PiecewiseMethod&>(*base_);
+    return pack(payload.first(pieces.compress_carried(count, context, payload, carried)), count);
+  }
+};
+
+const Coded* coded_in(const Compressor& method) {
+  const auto* around = dynamic_cast<const AroundMethod*>(&method);
+  return dynamic_cast<const Coded*>(around != nullptr ? &around->base() : &method);
+}
+
 }  // namespace
+
+std::size_t pack_payload(const Compressor& method, std::span<std::byte> payload,
+                         std::size_t count) {
+  const Coded* const coded = coded_in(method);
+  return coded != nullptr ? coded->pack(payload, count) : payload.size();
+}
+
+void unpack_payload(const Compressor& method, std::span<const std::byte> payload, std::size_t count,
+                    std::span<std::byte> plain) {
+  std::vector<std::byte> room;
+  if (const Coded* const coded = coded_in(method)) payload = coded->decoded(payload, count, room);
+  if (payload.size() != plain.size()) refuse_payload(method.traits(), "its size is wrong");
+  std::ranges::copy(payload, plain.begin());
+}
 
 std::shared_ptr<const Compressor> with_body_code(std::shared_ptr<const Compressor> base,
                                                  std::shared_ptr<const BodyCode> code,
@@ -107,6 +144,8 @@ std::shared_ptr<const Compressor> with_body_code(std::shared_ptr<const Compresso
     throw Error(Code::InvalidArgument, base->spec() + ": its payloads are coded already; remove '" +
                                            std::string(decorator) + "'");
   }
+  if (dynamic_cast<const PiecewiseMethod*>(base.get()) != nullptr)
+    return std::make_shared<CodedInPieces>(std::move(base), std::move(code), decorator);
   return std::make_shared<Coded>(std::move(base), std::move(code), decorator);
 }
 

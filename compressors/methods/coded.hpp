@@ -30,4 +30,11 @@ std::shared_ptr<const Compressor> with_body_code(std::shared_ptr<const Compresso
                                                  std::shared_ptr<const BodyCode> code,
                                                  std::string_view decorator = {});
 
+/// The second stage alone, for payloads of `count` elements that a GPU makes and reads. Codes one in its
+/// place, and returns its new size. Payloads of methods without a BodyCode stay as they are.
+std::size_t pack_payload(const Compressor& method, std::span<std::byte> payload, std::size_t count);
+/// The other way: fills `plain`, which has max_payload_bytes(). Error Protocol.
+void unpack_payload(const Compressor& method, std::span<const std::byte> payload, std::size_t count,
+                    std::span<std::byte> plain);
+
 }  // namespace tersum::compressors

@@ -69,8 +69,7 @@ class TernGrad final : public RoundsMethod {
       for (std::size_t i = 0; i < size; ++i)
         clipped[i] = std::clamp(part.input[first + i], -limit, limit);
       draw_16(stream, first, std::span(draws).first(size));
-      kernels::quantise_stochastic(clipped.data(), scale, 1, draws.data(), codes.data() + first,
-                                   size);
+      kernels::quantise(clipped.data(), scale, 1, draws.data(), codes.data() + first, size);
     }
   }
 

@@ -12,6 +12,8 @@
 //            to all: the sum of the i, ceil(log2(30 N + 1)) bits an element, first one in the lowest
 //            bits
 // Bias       unbiased, but for what is cut off; contractive on average. Use it with +ef
+#include "compressors/rounds/thc.hpp"
+
 #include <algorithm>
 #include <array>
 #include <bit>
@@ -26,17 +28,6 @@
 
 namespace tersum::compressors {
 namespace {
-
-constexpr std::size_t kRotated = 1024;
-constexpr double kLimit = 2.1538746940614564;  // t
-constexpr int kSteps = 30;
-constexpr std::array<std::int16_t, 16> kPoints = {0,  3,  5,  7,  9,  11, 13, 14,
-                                                  15, 17, 19, 21, 23, 25, 27, 30};
-
-std::size_t padded(std::size_t count) {
-  const std::size_t rest = count % kRotated;
-  return count - rest + (rest == 0 ? 0 : std::bit_ceil(rest));
-}
 
 /// x times the Hadamard matrix over sqrt(its size), a power of two: its own inverse.
 void rotate(std::span<float> x) {
@@ -61,7 +52,7 @@ class Thc final : public RoundsMethod {
                      "thc") {}
 
   Rounds exchange(Contribution part) const override {
-    const std::size_t count = part.input.size(), all = padded(count);
+    const std::size_t count = part.input.size(), all = thc::padded(count);
     auto norm = static_cast<float>(std::sqrt(squared_norm(part.input)));
     if (!std::isfinite(norm)) norm = HUGE_VALF;  // a maximum keeps it
     const float own = norm;
@@ -71,20 +62,21 @@ class Thc final : public RoundsMethod {
       std::ranges::fill(part.sum, norm == 0 ? 0.0f : std::numeric_limits<float>::quiet_NaN());
       co_return;
     }
-    const double limit = kLimit * norm / std::sqrt(static_cast<double>(all));
+    const double limit = thc::kLimit * norm / std::sqrt(static_cast<double>(all));
     std::vector<float> values(all);
     std::ranges::copy(part.input, values.begin());
     turn(values, part.context, false);
     std::vector<std::int8_t> codes(all);
     round_to_points(values, limit, part.context, codes);
     if (!part.rest.empty()) {
-      for (std::size_t i = 0; i < all; ++i) values[i] = value_of(kPoints[code(codes[i])], 1, limit);
+      for (std::size_t i = 0; i < all; ++i)
+        values[i] = value_of(thc::kPoints[code(codes[i])], 1, limit);
       turn(values, part.context, true);
       for (std::size_t i = 0; i < count; ++i) part.rest[i] -= values[i];
     }
 
     std::vector<std::int32_t> sums(all);
-    CodeSums codec(4, kPoints, part.ranks, codes, sums, traits());
+    CodeSums codec(4, thc::kPoints, part.ranks, codes, sums, traits());
     for (Rounds rounds = reduce_by_owners(part, all, codec, traits()); rounds.next();)
       co_yield rounds.round();
     for (std::size_t i = 0; i < all; ++i) values[i] = value_of(sums[i], part.ranks, limit);
@@ -96,15 +88,15 @@ class Thc final : public RoundsMethod {
   static std::size_t code(std::int8_t packed) { return static_cast<std::uint8_t>(packed) & 15u; }
 
   static float value_of(std::int32_t sum, int ranks, double limit) {
-    return static_cast<float>(limit * (2.0 * sum / kSteps - ranks));
+    return static_cast<float>(limit * (2.0 * sum / thc::kSteps - ranks));
   }
 
   /// Signs, which are the same on all ranks, and the transform of each block; or back.
   static void turn(std::span<float> values, const SliceContext& context, bool back) {
     const DrawStream stream = draw_stream(context, Purpose::Factors);
-    std::array<std::uint16_t, kRotated> draws;
-    for (std::size_t first = 0; first < values.size(); first += kRotated) {
-      const auto block = values.subspan(first, std::min(kRotated, values.size() - first));
+    std::array<std::uint16_t, thc::kRotated> draws;
+    for (std::size_t first = 0; first < values.size(); first += thc::kRotated) {
+      const auto block = values.subspan(first, std::min(thc::kRotated, values.size() - first));
       draw_16(stream, first, std::span(draws).first(block.size()));
       if (back) rotate(block);
       for (std::size_t i = 0; i < block.size(); ++i)
@@ -116,21 +108,21 @@ class Thc final : public RoundsMethod {
   static void round_to_points(std::span<const float> values, double limit,
                               const SliceContext& context, std::span<std::int8_t> codes) {
     const DrawStream stream = draw_stream(context, Purpose::Rounding);
-    std::array<std::uint16_t, kRotated> draws;
-    std::array<std::int8_t, kSteps + 1> below;  // the last code whose point is not above i
+    std::array<std::uint16_t, thc::kRotated> draws;
+    std::array<std::int8_t, thc::kSteps + 1> below;  // the last code whose point is not above i
     for (std::size_t i = 0, next = 0; i < below.size(); ++i) {
-      if (next + 1 < kPoints.size() && kPoints[next + 1] <= static_cast<int>(i)) ++next;
-      below[i] = static_cast<std::int8_t>(std::min(next, kPoints.size() - 2));
+      if (next + 1 < thc::kPoints.size() && thc::kPoints[next + 1] <= static_cast<int>(i)) ++next;
+      below[i] = static_cast<std::int8_t>(std::min(next, thc::kPoints.size() - 2));
     }
-    for (std::size_t first = 0; first < values.size(); first += kRotated) {
-      const std::size_t size = std::min(kRotated, values.size() - first);
+    for (std::size_t first = 0; first < values.size(); first += thc::kRotated) {
+      const std::size_t size = std::min(thc::kRotated, values.size() - first);
       draw_16(stream, first, std::span(draws).first(size));
       for (std::size_t i = 0; i < size; ++i) {
-        const double place = std::clamp((values[first + i] / limit + 1) * (kSteps / 2), 0.0,
-                                        static_cast<double>(kSteps));
+        const double place = std::clamp((values[first + i] / limit + 1) * (thc::kSteps / 2), 0.0,
+                                        static_cast<double>(thc::kSteps));
         const std::int8_t lower = below[static_cast<std::size_t>(place)];
-        const double from = kPoints[static_cast<std::size_t>(lower)],
-                     to = kPoints[static_cast<std::size_t>(lower) + 1];
+        const double from = thc::kPoints[static_cast<std::size_t>(lower)],
+                     to = thc::kPoints[static_cast<std::size_t>(lower) + 1];
         const bool up = (draws[i] + 0.5) / 65536 < (place - from) / (to - from);
         codes[first + i] = static_cast<std::int8_t>(lower + (up ? 1 : 0));
       }

@@ -6,6 +6,7 @@
 #include <optional>
 #include <span>
 
+#include "compressors/kernels/kernels.hpp"
 #include "tersum/compressor.hpp"
 
 namespace tersum::compressors {
@@ -20,6 +21,10 @@ struct PlainSum {
 
   PlainSum from(std::size_t element) const noexcept {
     return {gradient + element, residual + element, factor, next + element, past_cache};
+  }
+  /// For a kernel that writes `next`, and fetches the elements `ahead` of its own.
+  kernels::Rest rest(std::size_t ahead) const noexcept {
+    return {next, past_cache, {gradient + ahead, residual + ahead}};
   }
 };
 

@@ -46,6 +46,10 @@ void CarriedInFull::add(std::size_t first, float factor, std::span<float> out) {
 
 void CarriedInFull::keep(std::size_t first, std::span<const float> sum, const float* arrived) {
   float* const next = state_.next(kResidual, offset_ + first);
+  if (arrived != nullptr && factors_.kept != factors_.sent) {
+    add(first, factors_.kept, {next, sum.size()});
+    sum = {next, sum.size()};
+  }
   kernels::subtract_finite(sum.data(), arrived, next, sum.size(),
                            past_cache_ && next != sum.data());
   if (factors_.momentum)

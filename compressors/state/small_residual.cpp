@@ -56,8 +56,8 @@ void SmallResidual::write(std::size_t offset, std::span<const float> values,
     const std::size_t take = std::min(kBlock, values.size() - done);
     const std::uint32_t exponent = exponent_for(kernels::max_magnitude(values.data() + done, take));
     std::array<std::int8_t, kWords * sizeof(float)> block{};
-    kernels::quantise_stochastic(values.data() + done, power(exponent), 1,
-                                 draws.data() + done % kChunk, block.data(), take);
+    kernels::quantise(values.data() + done, power(exponent), 1, draws.data() + done % kChunk,
+                      block.data(), take);
     block[kBlock] = static_cast<std::int8_t>(exponent);
     std::memcpy(codes_.next(0, block_of(offset + done) * kWords), block.data(), block.size());
   }

@@ -8,7 +8,8 @@
 
 namespace tersum::compressors {
 
-/// Writes up to 32 bits at a time, and notes if they are more than there is room for.
+/// Writes up to 32 bits at a time, and notes if they are more than there is room for. Room that is
+/// left over may become zeros.
 class BitWriter {
  public:
   explicit BitWriter(std::span<std::byte> out) noexcept : out_(out) {}
@@ -17,6 +18,13 @@ class BitWriter {
   void put(std::uint32_t value, unsigned bits) noexcept {
     word_ |= std::uint64_t{value} << used_;
     used_ += bits;
+    if (written_ + sizeof word_ <= out_.size()) {
+      const std::uint64_t word = word_;
+      std::memcpy(out_.data() + written_, &word, sizeof word);
+      written_ += used_ / 8;
+      word_ >>= used_ & ~7u;
+      used_ %= 8;
+    }
     while (used_ >= 8) {
       flush_byte();
       used_ -= 8;
@@ -48,27 +56,29 @@ class BitReader {
  public:
   explicit BitReader(std::span<const std::byte> in) noexcept : in_(in) {}
 
-  /// The next `bits`, at most 32.
-  std::uint32_t get(unsigned bits) noexcept {
-    while (used_ < bits) {
-      const std::uint64_t next = at_ < in_.size() ? std::to_integer<std::uint64_t>(in_[at_]) : 0;
-      word_ |= next << used_;
-      used_ += 8;
-      ++at_;
+  /// The next `bits`, at most 32, which are not taken yet.
+  std::uint32_t peek(unsigned bits) const noexcept {
+    const std::size_t byte = at_ / 8;
+    std::uint64_t word = 0;
+    if (byte + sizeof word <= in_.size()) {
+      std::memcpy(&word, in_.data() + byte, sizeof word);
+    } else {
+      for (std::size_t i = in_.size(); i > byte; --i)
+        word = word << 8 | std::to_integer<std::uint64_t>(in_[i - 1]);
     }
-    const std::uint64_t value = word_ & ((std::uint64_t{1} << bits) - 1);
-    word_ >>= bits;
-    used_ -= bits;
-    return static_cast<std::uint32_t>(value);
+    return static_cast<std::uint32_t>(word >> at_ % 8 & ((std::uint64_t{1} << bits) - 1));
+  }
+  std::uint32_t get(unsigned bits) noexcept {
+    const std::uint32_t value = peek(bits);
+    at_ += bits;
+    return value;
   }
   /// True if all bytes have been read, none behind the end, and the last one is filled with zeros.
-  bool at_end() const noexcept { return at_ == in_.size() && word_ == 0; }
+  bool at_end() const noexcept { return (at_ + 7) / 8 == in_.size() && peek(8) == 0; }
 
  private:
   std::span<const std::byte> in_;
-  std::size_t at_ = 0;
-  std::uint64_t word_ = 0;
-  unsigned used_ = 0;
+  std::size_t at_ = 0;  // bits
 };
 
 }  // namespace tersum::compressors

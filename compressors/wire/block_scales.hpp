@@ -14,6 +14,11 @@ namespace tersum::compressors {
 /// What a block with an infinity or a NaN stores as its scale: it decodes to NaN as a whole.
 inline constexpr float kPoisonedScale = std::numeric_limits<float>::quiet_NaN();
 
+/// Which NaN arithmetic gives differs by machine. This one is the same on all.
+inline float with_usual_nan(float x) noexcept {
+  return std::isnan(x) ? kPoisonedScale : x;
+}
+
 /// Body = one scale per block, then `bits` per element; blocks hold `block` elements (a multiple of
 /// 8, so that each block's codes start at a byte), the last one maybe fewer.
 struct BlockLayout {

@@ -166,8 +166,9 @@ struct Steps {
     float* const sums = slice.output + begin[own()];
     const std::size_t count = count_of(own());
     for (std::size_t r = 0; r < all && count > 0; ++r) {
-      coder.decompress(stream, payload(coder, room.inbox, r, count), context(), sums, count,
-                       room.coder, *slice.decoded, r > 0);
+      coder.decompress(stream, payload(coder, room.inbox, r, count),
+                       context(begin[own()], slice.context.rank), sums, count, room.coder,
+                       *slice.decoded, r > 0);
     }
     finish_sum(sums, count);
     if (count > 0) {
@@ -178,8 +179,9 @@ struct Steps {
     gather(room.results);
     for (std::size_t r = 0; r < all; ++r) {
       if (count_of(r) == 0) continue;
-      reducer.decompress(stream, payload(reducer, room.results, r, count_of(r)), context(),
-                         slice.output + begin[r], count_of(r), room.coder, *slice.decoded);
+      reducer.decompress(stream, payload(reducer, room.results, r, count_of(r)),
+                         context(begin[r], kReducerRank), slice.output + begin[r], count_of(r),
+                         room.coder, *slice.decoded);
     }
   }
 };

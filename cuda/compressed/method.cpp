@@ -29,8 +29,9 @@ CompressedMethod::Form form_of(const Compressor& compressor, const MethodParamet
   if (parameters.wire_id == compressors::wire_id::kRandomK) return CompressedMethod::Form::Linear;
   const bool tiles =
       parameters.block == 0 || (std::has_single_bit(parameters.block) && parameters.block <= kTile);
-  return tiles && parameters.arrays < 2 ? CompressedMethod::Form::Fused
-                                        : CompressedMethod::Form::Composed;
+  return parameters.has_kernels && tiles && parameters.arrays < 2
+             ? CompressedMethod::Form::Fused
+             : CompressedMethod::Form::Composed;
 }
 
 }  // namespace

@@ -61,6 +61,7 @@ class DeviceCompressorState {
   /// Committed values as CompressorState::save() of the same compressor writes them; empty without
   /// arrays. Blocks the host until `stream` is done.
   std::vector<std::byte> save(StreamView stream) const;
+  std::size_t saved_bytes() const noexcept;
   /// The other way. Error InvalidArgument, with nothing changed, if `bytes` is not of this shape or
   /// holds an infinity or a NaN. Blocks the host until `stream` is done.
   void load(std::span<const std::byte> bytes, StreamView stream);
@@ -68,7 +69,6 @@ class DeviceCompressorState {
  private:
   /// The error that load() throws, if any.
   void validate(std::span<const std::byte> bytes) const;
-  std::size_t saved_bytes() const noexcept;
   /// Whether the (next) values are in the second half of the memory.
   bool is_second(bool next) const noexcept { return next != swapped_; }
   std::byte* array(std::size_t index, bool next) const noexcept;

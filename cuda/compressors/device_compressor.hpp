@@ -10,6 +10,7 @@
 #include "cuda/compressors/compressor_state.hpp"
 #include "cuda/core/buffer.hpp"
 #include "cuda/core/stream.hpp"
+#include "cuda/twins/coder.hpp"
 #include "tersum/compressor.hpp"
 
 namespace tersum::gpu {
@@ -31,7 +32,8 @@ class DecodeStatus {
   /// Ok, or Protocol and what the first bad payload had. As of the last fetch().
   Status status() const;
 
-  enum Fault : std::uint32_t { kNone = 0, kHeader = 1, kScale = 2, kPadding = 3, kIndices = 4 };
+  using Fault = twins::Fault;
+  using enum twins::Fault;
 
  private:
   DeviceBuffer word_;
@@ -42,7 +44,8 @@ class DecodeStatus {
 /// put work into a stream of the current device and return; none allocates or blocks the host, and
 /// all can be captured into a graph (which repeats the context and the state's buffers of the time
 /// of capture). Payloads are byte for byte those of the CPU
-/// for the same input, state and context, so either side decodes what the other wrote. Memory that
+/// for the same input, state and context, so either side decodes what the other wrote. (A lossless second stage
+/// is left to the host: see compressors::pack_payload().) Memory that
 /// is passed in is the caller's and stays valid until the work is done.
 ///
 /// Payloads are 16-byte aligned. fp32 arrays need 4-byte alignment; 16 is faster.

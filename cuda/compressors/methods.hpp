@@ -16,18 +16,17 @@ namespace tersum::gpu {
 struct MethodParameters {
   std::string spec;
   std::uint16_t wire_id = 0;
-  std::uint8_t wire_version = 1;
-  compressors::KeepRule keep;  // topk, randomk
+  bool has_kernels = false;    // of its own, in this folder
+  compressors::KeepRule keep;  // sparse methods
   bool unbiased = false;       // randomk
   int bits = 0;                // qint
-  std::size_t block = 0;       // qint, sign
+  std::size_t block = 0;       // quantisers
   bool stochastic = false;     // qint
   std::size_t arrays = 0;      // 1: +ef, 2: +momentum
   float momentum = 0;
 };
 
-/// Reads the canonical spec of a built-in compressor; nothing if it is none of those with a device
-/// compressor.
+/// Reads the canonical spec of a built-in compressor; nothing if no GPU form can have it.
 std::optional<MethodParameters> read_parameters(const Compressor& compressor);
 
 std::unique_ptr<DeviceCompressor> make_device_cast(const MethodParameters& parameters, DType dtype);

@@ -1,77 +1,73 @@
-#include <charconv>
-#include <map>
-#include <string_view>
-
 #include "compressors/wire/wire_ids.hpp"
 #include "cuda/compressors/methods.hpp"
 
 namespace tersum::gpu {
 namespace {
 
-// What stands before `end` in `text`; takes it and `end` off.
-std::string_view take(std::string_view& text, char end) {
-  const std::size_t at = text.find(end);
-  const std::string_view word = text.substr(0, at);
-  text = at == std::string_view::npos ? std::string_view() : text.substr(at + 1);
-  return word;
-}
+/// A method of cuda/twins.
+class DeviceTwin final : public DeviceCompressor {
+ public:
+  DeviceTwin(std::string spec, std::unique_ptr<twins::Coder> coder, const twins::Feedback& feedback)
+      : DeviceCompressor(std::move(spec), feedback.arrays, feedback.momentum),
+        coder_(std::move(coder)),
+        feedback_(feedback) {}
 
-template <typename T>
-bool read(std::string_view text, T& value) {
-  const auto result = std::from_chars(text.data(), text.data() + text.size(), value);
-  return result.ec == std::errc() && result.ptr == text.data() + text.size();
-}
-
-bool read_parameter(std::string_view key, std::string_view value, MethodParameters& parameters) {
-  if (key == "ratio") return read(value, parameters.keep.ratio);
-  if (key == "k") return read(value, parameters.keep.k);
-  if (key == "bits") return read(value, parameters.bits);
-  if (key == "block") return read(value, parameters.block);
-  if (key == "scale") return parameters.unbiased = value == "unbiased", true;
-  if (key == "rounding") return parameters.stochastic = value == "stochastic", true;
-  return false;
-}
-
-bool read_decorator(std::string_view name, std::string_view value, MethodParameters& parameters) {
-  if (name == "ef" && value.empty()) {
-    parameters.arrays = 1;
-    return true;
+  std::size_t payload_bytes(std::size_t count) const override {
+    return coder_->payload_bytes(count);
   }
-  double momentum = 0;
-  if (name != "momentum" || !read(value, momentum)) return false;
-  parameters.arrays = 2;
-  parameters.momentum = static_cast<float>(momentum);
-  return true;
-}
+  std::size_t workspace_bytes(std::size_t count) const override {
+    return coder_->workspace_bytes(count);
+  }
+
+ private:
+  void encode(StreamView stream, const Input& in, const SliceContext& context, std::byte* payload,
+              std::byte* workspace) const override {
+    coder_->encode({stream, in.count, context, workspace}, in.gradient, feedback_,
+                   {in.residual, in.residual_next, in.velocity, in.velocity_next}, payload);
+  }
+  void decode(StreamView stream, const Output& out, const SliceContext& context,
+              std::byte* workspace) const override {
+    const twins::Call call{stream, out.count, context, workspace};
+    coder_->check(call, out.payload, out.fault);
+    coder_->decode(call, out.payload,
+                   {out.values, out.add ? twins::Target::kAdd : twins::Target::kSet, out.fault});
+  }
+
+  std::unique_ptr<twins::Coder> coder_;
+  twins::Feedback feedback_;
+};
 
 }  // namespace
 
 std::optional<MethodParameters> read_parameters(const Compressor& compressor) {
-  MethodParameters parameters;
-  parameters.spec = compressor.spec();
-  parameters.wire_id = compressor.traits().wire_id;
-  parameters.wire_version = compressor.traits().wire_version;
-  if (parameters.wire_id >= compressors::wire_id::kFirstOutOfTree) return std::nullopt;
-  std::string_view decorators = parameters.spec;
-  std::string_view values = take(decorators, '+');
-  take(values, ':');  // the method's name
-  while (!values.empty()) {
-    std::string_view value = take(values, ',');
-    const std::string_view key = take(value, '=');
-    if (!read_parameter(key, value, parameters)) return std::nullopt;
-  }
-  while (!decorators.empty()) {
-    std::string_view value = take(decorators, '+');
-    const std::string_view name = take(value, '=');
-    if (!read_decorator(name, value, parameters)) return std::nullopt;
-  }
-  return parameters;
+  const auto recipe = twins::Recipe::of(compressor);
+  if (!recipe) return std::nullopt;
+  const CompressorTraits& traits = compressor.traits();
+  compressors::KeepRule keep{recipe->number("ratio"), recipe->count("k")};
+  if (recipe->method == "chunkedtopk") keep = {recipe->number("k") / recipe->number("chunk"), 0};
+  return MethodParameters{
+      .spec = compressor.spec(),
+      .wire_id = traits.wire_id,
+      .has_kernels = traits.wire_id <= compressors::wire_id::kSign && recipe->feedback.sent == 1,
+      .keep = keep,
+      .unbiased = recipe->is("scale", "unbiased"),
+      .bits = static_cast<int>(recipe->count("bits")),
+      .block = traits.block_count > 1 ? traits.block_count : 0,
+      .stochastic = recipe->is("rounding", "stochastic"),
+      .arrays = recipe->feedback.arrays,
+      .momentum = recipe->feedback.momentum};
 }
 
 std::unique_ptr<DeviceCompressor> DeviceCompressor::make(const Compressor& compressor) {
   namespace wire_id = compressors::wire_id;
   const auto parameters = read_parameters(compressor);
-  if (!parameters || parameters->wire_version != 1) return nullptr;
+  if (!parameters) return nullptr;
+  if (!parameters->has_kernels) {
+    const twins::Recipe recipe = *twins::Recipe::of(compressor);
+    auto coder = twins::Coder::make(recipe);
+    return coder ? std::make_unique<DeviceTwin>(parameters->spec, std::move(coder), recipe.feedback)
+                 : nullptr;
+  }
   switch (parameters->wire_id) {
     case wire_id::kNone:
       return make_device_cast(*parameters, DType::Float32);

@@ -16,7 +16,8 @@ namespace {
 
 constexpr auto kModules = {
     &cast_kernel, &elementwise_kernel, &elias_fano_kernel, &gather_kernel, &kernel_copy_kernel,
-    &qint_kernel, &randomk_kernel,     &sign_kernel,       &topk_kernel,   &topk_candidates_kernel};
+    &qint_kernel, &randomk_kernel,     &sign_kernel,       &topk_kernel,   &topk_candidates_kernel,
+    &twins_kernel};
 
 void load_module(const void* kernel) {
   static const auto get_module = driver_function<decltype(cuFuncGetModule)>("cuFuncGetModule");

@@ -20,5 +20,6 @@ const void* randomk_kernel();
 const void* sign_kernel();
 const void* topk_candidates_kernel();
 const void* topk_kernel();
+const void* twins_kernel();
 
 }  // namespace tersum::gpu

@@ -129,8 +129,7 @@ class CurrentExchange;
 /// has to wait in between. What it hands over is exchanged when the step before has ended.
 ///
 /// A step whose result has an infinity or a NaN changes no residual, on any rank: a program that
-/// skips such a step, as gradient scalers do, goes on as if it had not been. (For gradients in GPU
-/// memory only the elements concerned are forgotten.)
+/// skips such a step, as gradient scalers do, goes on as if it had not been.
 ///
 /// A checkpoint of a compressed run has two parts: the model, and save() of every rank. save()
 /// holds what error feedback still owes. Without it training goes on, but that rest is lost.

@@ -118,7 +118,8 @@ struct Contribution {
 };
 
 /// A method with rounds. Its traits say Aggregation::Rounds and block_count 0: it gets whole
-/// gradients. It computes on CPUs; gradients on GPUs are copied there and back.
+/// gradients. It computes on CPUs; gradients on GPUs are copied there and back, unless Tersum
+/// has a twin of the method.
 class RoundsCompressor : public Compressor {
  public:
   /// The exchange of one gradient. Several run at once; each must yield the same rounds on all ranks,

@@ -39,7 +39,8 @@ class Digits:
 
     def model(self):
         return nn.Sequential(nn.Conv2d(1, 20, 5), nn.MaxPool2d(2), nn.ReLU(), nn.Conv2d(20, 50, 5), nn.MaxPool2d(2), nn.ReLU(),
-                             nn.Flatten(), nn.Linear(800, 500), nn.ReLU(), nn.Linear(500, 10))
+                             nn.Flatten(), nn.Linear(800, 500), nn.ReLU(), nn.Linear(500, 10)
+                             ).to(memory_format=torch.channels_last)  # faster on CPUs
 
     def small_model(self):
         """For many ranks on few processors."""

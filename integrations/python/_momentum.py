@@ -1,5 +1,7 @@
 """Momentum belongs to the optimizer or to compressors, which apply it before they leave something out. Twice learns nothing."""
 
+import warnings
+
 
 def _is_plain(group):
     """v = m v + g, as SGD has it. (Other optimizers mean something else by momentum.)"""
@@ -35,3 +37,11 @@ def leave_to_compressors(optimizer, momenta):
                 if buffer is not None and parameter.grad is not None:
                     buffer.sub_(parameter.grad)
     return optimizer.register_step_post_hook(take_off) if momenta else None
+
+
+def warn_if_too_coarse(optimizer, counters):
+    """Adam divides by the size of past gradients. What arrives seldom and in bursts looks large to it, and learns slowly."""
+    if "betas" in optimizer.defaults and 12 * counters["sent_bytes"] < counters["dense_bytes"]:
+        warnings.warn(f"tersum: {type(optimizer).__name__} learns more slowly from gradients that are compressed "
+                      f"{counters['dense_bytes'] / max(1, counters['sent_bytes']):.0f} times. Compare the loss with that of "
+                      '"preset:small"; see docs/comparison.md', stacklevel=2)

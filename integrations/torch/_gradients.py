@@ -85,6 +85,7 @@ class Gradients:
         self.scaler, self.scale = scaler, None
         self.longest = clip and clip / self.group.size() ** 0.5
         self.submitted = 0  # in this step
+        self.optimizer, self.steps = optimizer, 0
 
     def _make(self):
         from . import _extension
@@ -111,6 +112,9 @@ class Gradients:
 
     def _begin_step(self):
         torch.autograd.Variable._execution_engine.queue_callback(self._end_backward)
+        self.steps += 1
+        if self.steps == 4 and self.optimizer and self.group.rank() == 0:
+            _momentum.warn_if_too_coarse(self.optimizer, self.statistics())
         if self.scaler is None:
             return
         scale = self.scaler.get_scale()
@@ -167,7 +171,8 @@ def compress(model, compressor="", rules=None, *, optimizer=None, scaler=None, c
     compressor: a spec like "qint:bits=4+ef"; empty: as TERSUM_COMPRESSOR says, or dense.
     rules: specs by name of parameter, {"*.bias": "none"}; they beat `compressor`. With fully_shard() the names are those
         of the modules that it was called for, as their parameters travel together.
-    optimizer: error feedback takes the momentum of SGD over, which it works better with.
+    optimizer: error feedback takes the momentum of SGD over, which it works better with. Adam gets a warning if too
+        little is sent for it.
     scaler: a GradScaler. What is left over for the next step follows its scale.
     clip: the longest gradient of a parameter. Each rank shortens its own to clip / sqrt(ranks) before it is compressed."""
     if clip is not None and not clip > 0:

@@ -23,11 +23,11 @@ class DeviceGradients {
  public:
   virtual ~DeviceGradients() = default;
 
-  /// State for a gradient of `count` elements under `compressor`: as Compressor::make_state(), and
+  /// State for a gradient of this shape under `compressor`: as Compressor::make_state(), and
   /// with the same saved bytes. From now on slices may use the compressor. Error Unsupported if it
   /// has no GPU form.
   virtual std::unique_ptr<CompressorState> make_state(const Compressor& compressor,
-                                                      std::size_t count) = 0;
+                                                      std::span<const std::size_t> shape) = 0;
 
   /// Device memory that lives as long as this. Error OutOfMemory.
   virtual std::byte* allocate(std::size_t bytes) = 0;
@@ -64,8 +64,10 @@ class DeviceGradients {
   /// runs here any more.
   virtual void recover() = 0;
 
-  /// Copies device memory. [engine]
-  virtual Task<> copy(Operation& op, void* to, const void* from, std::size_t bytes) = 0;
+  /// Copies `count` elements of device memory. With `look`: false if it has seen an infinity or a NaN,
+  /// here or in another copy of this step. [engine]
+  virtual Task<bool> copy(Operation& op, void* to, const void* from, std::size_t count, DType dtype,
+                          bool look) = 0;
 };
 
 /// False if this build has no GPU form of `compressor`: slices on GPUs are then compressed on the

@@ -225,7 +225,7 @@ ExchangeMemory::ExchangeMemory(const CommunicatorState& communicator,
     place.on_host = gradient.on_device() && !runtime::has_device_form(*gradient.method);
     const auto make_state = [&](const Compressor& compressor) {
       auto state = gradient.on_device() && !place.on_host
-                       ? device_->make_state(compressor, gradient.count)
+                       ? device_->make_state(compressor, gradient.shape)
                        : state_on_host(compressor, gradient);
       return state ? states_.emplace_back(std::move(state)).get() : nullptr;
     };
@@ -254,7 +254,7 @@ std::shared_ptr<runtime::SliceJob> ExchangeMemory::make_job(std::uint32_t slice,
   job->on_host = places_[planned.gradients.front()].on_host;
   const CompressorTraits& traits = job->compressor->traits();
   job->dense = (traits.name == "none" && !first.owner) || job->on_host ||
-               traits.aggregation == Aggregation::Rounds;
+               (job->has_rounds() && !first.on_device());
   job->slice = slice;
   job->device = first.on_device() ? device_.get() : nullptr;
   for (const auto& [gradient, offset, count] : planned.segments) {

@@ -279,15 +279,8 @@ void ExchangeRounds::set_stage(std::uint32_t slice, Stage stage) noexcept {
 
 Task<> ExchangeRounds::run_slice(Operation& op, std::shared_ptr<SliceJob> job) {
   op.set_stage(Stage::Granted);
-  std::optional<bool> seen;
-  if (job->on_host) {
-    Task<bool> exchange = exchange_on_host(op, *job);
-    const bool finite = co_await exchange;
-    finite_ = finite_ && finite;
-  } else {
-    Task<std::optional<bool>> exchange = exchange_slice(op, *job);
-    seen = co_await exchange;
-  }
+  Task<std::optional<bool>> exchange = exchange_slice(op, *job);
+  const std::optional<bool> seen = co_await exchange;
   if (memory_->has_states() && job->device == nullptr) {
     Task<bool> look = all_finite(op, *job, seen);
     const bool finite = co_await look;
@@ -337,11 +330,13 @@ Task<> ExchangeRounds::deliver_on_host(Operation& op, const SliceJob& job) {
 /// changes.
 Task<> ExchangeRounds::deliver_on_device(Operation& op, const SliceJob& job) {
   for (std::size_t gradient : plan_->slices[job.slice].gradients) {
-    const std::size_t bytes = plan_->gradients[gradient].bytes();
-    if (--gradients_[gradient].slices_to_deliver > 0 || bytes == 0) continue;
+    const std::size_t count = plan_->gradients[gradient].count;
+    if (--gradients_[gradient].slices_to_deliver > 0 || count == 0) continue;
     op.set_stage(Stage::Decompressed, "copying");
-    Task<> copy = job.device->copy(op, gradients_[gradient].data, memory_->result(gradient), bytes);
-    co_await copy;
+    Task<bool> copy = job.device->copy(op, gradients_[gradient].data, memory_->result(gradient),
+                                       count, job.dtype, memory_->has_states());
+    const bool finite = co_await copy;
+    finite_ = finite_ && finite;
   }
 }
 

@@ -1,3 +1,5 @@
+#include "src/exchange/rounds.hpp"
+
 #include <cstring>
 #include <map>
 #include <memory>
@@ -5,8 +7,6 @@
 
 #include "compressors/kernels/convert.hpp"
 #include "src/collectives/collectives.hpp"
-#include "src/exchange/slice_codec.hpp"
-#include "tersum/rounds.hpp"
 
 namespace tersum::runtime {
 namespace {
@@ -67,11 +67,24 @@ Task<> deliver(Operation& op, const std::vector<Lane>& lanes) {
   for (Transfer& sending : sends) co_await sending;
 }
 
-/// All methods compute, then all ranks talk, until no method has anything left to say.
-Task<> run(Operation& op, std::vector<Lane>& lanes, std::size_t bytes) {
+/// fp32 sums become results of the job's type.
+void store(const Operation& op, const SliceJob& job, std::span<float> sums, std::byte* results) {
+  if (job.op == ReduceOp::Average)
+    for (float& value : sums) value /= static_cast<float>(op.size());
+  if (reinterpret_cast<std::byte*>(sums.data()) != results && !sums.empty())
+    compressors::from_float(sums.data(), job.dtype, results, sums.size());
+}
+
+}  // namespace
+
+Task<> run_rounds(Operation& op, std::vector<Rounds>& methods, const RoundsWorker& work) {
+  const auto kept = std::make_shared<std::vector<Lane>>();
+  op.keep(kept);  // messages lie in the coroutines' memory
+  std::vector<Lane>& lanes = *kept;
+  for (Rounds& rounds : methods) lanes.push_back({std::move(rounds)});
   for (bool begins = true;; begins = false) {
     bool goes_on = false;
-    auto compute = op.compute(bytes, [&] {
+    Task<> compute = work([&] {
       for (Lane& lane : lanes) {
         lane.goes_on = lane.goes_on && lane.rounds.next();
         goes_on = goes_on || lane.goes_on;
@@ -98,15 +111,18 @@ Task<> run(Operation& op, std::vector<Lane>& lanes, std::size_t bytes) {
   }
 }
 
-/// fp32 sums become results of the job's type.
-void store(const Operation& op, const SliceJob& job, std::span<float> sums, std::byte* results) {
-  if (job.op == ReduceOp::Average)
-    for (float& value : sums) value /= static_cast<float>(op.size());
-  if (reinterpret_cast<std::byte*>(sums.data()) != results && !sums.empty())
-    compressors::from_float(sums.data(), job.dtype, results, sums.size());
+Contribution contribution_of(const Operation& op, const Piece& piece, const float* input,
+                             float* sum) {
+  Contribution part;
+  part.input = {input, piece.count};
+  part.sum = {sum, piece.count};
+  part.shape = piece.part->shape;
+  part.state = piece.part->state;
+  part.context = piece.part->context;
+  part.rank = op.rank();
+  part.ranks = op.size();
+  return part;
 }
-
-}  // namespace
 
 Task<> rounds_exchange(Operation& op, const SliceJob& job, SliceCodec& codec) {
   if (job.count() == 0) {  // all gradients are empty, or skipped: on all ranks?
@@ -133,20 +149,15 @@ Task<> rounds_exchange(Operation& op, const SliceJob& job, SliceCodec& codec) {
   float* const sums = are_floats && results.data() != elements.data()
                           ? reinterpret_cast<float*>(results.data())
                           : floats();
-  const auto lanes = std::make_shared<std::vector<Lane>>();
-  op.keep(lanes);  // messages lie in the coroutines' memory
-  for (const Piece& piece : whole_parts(job)) {
-    Contribution part;
-    part.input = {input + piece.at, piece.count};
-    part.sum = {sums + piece.at, piece.count};
-    part.shape = piece.part->shape;
-    part.state = piece.part->state;
-    part.context = piece.part->context;
-    part.rank = op.rank();
-    part.ranks = op.size();
-    lanes->push_back({method.exchange(part)});
-  }
-  Task<> rounds = run(op, *lanes, bytes);
+  std::vector<Rounds> methods;
+  for (const Piece& piece : whole_parts(job))
+    methods.push_back(
+        method.exchange(contribution_of(op, piece, input + piece.at, sums + piece.at)));
+  const RoundsWorker on_pool = [&](std::function<void()> step) -> Task<> {
+    auto compute = op.compute(bytes, std::move(step));
+    co_await compute;
+  };
+  Task<> rounds = run_rounds(op, methods, on_pool);
   co_await rounds;
   op.set_stage(Stage::Decompressed);
   if (job.owner != SliceJob::kAll && job.owner != op.rank()) co_return;

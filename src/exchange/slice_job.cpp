@@ -5,13 +5,22 @@
 
 namespace tersum::runtime {
 
-static bool has_rounds(const SliceJob& job) {
-  return job.compressor->traits().aggregation == Aggregation::Rounds;
+/// A slice on a device whose compressor has no GPU form.
+static Task<> exchange_on_host(Operation& op, const SliceJob& job) {
+  const std::unique_ptr<SliceCodec> codec = job.device->codec(op, job);
+  Task<std::span<const std::byte>> gathering = codec->gather();
+  const std::span<const std::byte> elements = co_await gathering;
+  SliceJob packed = packed_job(job, job.dtype, elements, codec->sums());
+  packed.dense = job.has_rounds() || job.compressor->traits().name == "none";
+  Task<std::optional<bool>> exchange = exchange_slice(op, packed);
+  co_await exchange;
+  Task<> scatter = codec->scatter();
+  co_await scatter;
 }
 
 Task<std::optional<bool>> exchange_slice(Operation& op, const SliceJob& job) {
   if (job.device != nullptr) {
-    Task<> task = job.device->exchange(op, job);
+    Task<> task = job.on_host ? exchange_on_host(op, job) : job.device->exchange(op, job);
     co_await task;
     co_return std::nullopt;
   }
@@ -21,23 +30,8 @@ Task<std::optional<bool>> exchange_slice(Operation& op, const SliceJob& job) {
   co_return codec->finite();
 }
 
-Task<bool> exchange_on_host(Operation& op, const SliceJob& job) {
-  const std::unique_ptr<SliceCodec> codec = job.device->codec(op, job);
-  Task<std::span<const std::byte>> gathering = codec->gather();
-  const std::span<const std::byte> elements = co_await gathering;
-  SliceJob packed = packed_job(job, job.dtype, elements, codec->sums());
-  packed.dense = has_rounds(job) || job.compressor->traits().name == "none";
-  Task<std::optional<bool>> exchange = exchange_slice(op, packed);
-  const std::optional<bool> seen = co_await exchange;
-  Task<bool> look = all_finite(op, packed, seen);
-  const bool finite = co_await look;
-  Task<> scatter = codec->scatter();
-  co_await scatter;
-  co_return finite;
-}
-
 Task<> exchange_messages(Operation& op, const SliceJob& job, SliceCodec& codec) {
-  const bool rounds = has_rounds(job);
+  const bool rounds = job.has_rounds();
   op.set_stage(Stage::Granted, job.dense && !rounds ? "copying" : "compressing");
   if (rounds) return rounds_exchange(op, job, codec);
   if (job.owner != SliceJob::kAll) return exchange_payloads(op, job, codec);

@@ -53,6 +53,7 @@ struct SliceJob {
   /// If set, exchanges that scatter sums and then gather them await it in between.
   std::function<Task<>(Operation&)> halfway = {};
 
+  bool has_rounds() const { return compressor->traits().aggregation == Aggregation::Rounds; }
   std::size_t count() const {
     std::size_t total = 0;
     for (const auto& part : parts) total += part.count;
@@ -71,10 +72,6 @@ Task<bool> all_finite(Operation& op, const SliceJob& job, std::optional<bool> se
 /// order; the user's data is untouched. Returns whether this rank's results are finite, if it has
 /// looked at them on the way.
 Task<std::optional<bool>> exchange_slice(Operation& op, const SliceJob& job);
-
-/// The same for one on a device whose compressor has no GPU form (SliceJob::on_host). Returns what
-/// all_finite() says.
-Task<bool> exchange_on_host(Operation& op, const SliceJob& job);
 
 /// The same for a slice that travels as messages.
 Task<> exchange_messages(Operation& op, const SliceJob& job, SliceCodec& codec);

@@ -84,7 +84,8 @@ ExchangeCost measure_exchange(Communicator& communicator, const std::string& com
   constexpr std::size_t kSliceCount = kMeasuredSlice / sizeof(float);
   const double one = measure_steps(communicator, options, 1, kSliceCount, 1).ns;
   const double most = std::max(1.0, static_cast<double>(probe.most_bytes / kMeasuredSlice));
-  const double slices = std::min(std::ceil(2 * kLongEnoughNs / one), most);
+  const double each = std::max(one - shortest, one / 16);  // a link's delay counts only once
+  const double slices = std::min(std::ceil(2 * std::max(kLongEnoughNs, shortest) / each), most);
   const StepCost all = measure_steps(communicator, options, 1,
                                      static_cast<std::size_t>(slices) * kSliceCount, kSteps);
   const double bytes = slices * kMeasuredSlice;

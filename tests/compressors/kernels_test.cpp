@@ -131,8 +131,8 @@ TEST_P(Kernels, Quantisation) {
         if (n > 3) draws[1] = draws[2] = 0xffff, draws[3] = 0;
         std::vector<std::int8_t> nearest(n);
         std::vector<std::int8_t> stochastic(n);
-        kernels::quantise_nearest(x.data(), scale, levels, nearest.data(), n);
-        kernels::quantise_stochastic(x.data(), scale, levels, draws.data(), stochastic.data(), n);
+        kernels::quantise(x.data(), scale, levels, nullptr, nearest.data(), n);
+        kernels::quantise(x.data(), scale, levels, draws.data(), stochastic.data(), n);
         Floats decoded(n);
         kernels::dequantise(nearest.data(), scale, levels, decoded.data(), n);
         for (std::size_t i = 0; i < n; ++i) {
@@ -148,8 +148,8 @@ TEST_P(Kernels, Quantisation) {
         for (const bool past_cache : {false, true}) {
           rest.fill(5);
           std::vector<std::int8_t> codes(n);
-          kernels::quantise_and_subtract(x.data(), scale, levels, codes.data(), rest.data(), n,
-                                         past_cache, {x.data(), decoded.data()});
+          kernels::quantise(x.data(), scale, levels, nullptr, codes.data(), n,
+                            {rest.data(), past_cache, {x.data(), decoded.data()}});
           kernels::finish_past_cache();
           ASSERT_EQ(codes, nearest);
           for (std::size_t i = 0; i < n; ++i) ASSERT_EQ(rest[i], x[i] - decoded[i]);
@@ -283,9 +283,8 @@ TEST_P(Kernels, SmallFloatsOfAnyScale) {
         alignas(64) std::array<float, 1024> rest;
         for (const bool past_cache : {false, true}) {
           std::ranges::fill(codes, std::int8_t{55});
-          kernels::to_small_floats_and_subtract(format, x.data(), scale, format.largest,
-                                                codes.data(), rest.data(), n, past_cache,
-                                                {x.data(), y.data()});
+          kernels::to_small_floats(format, x.data(), scale, format.largest, nullptr, codes.data(),
+                                   n, {rest.data(), past_cache, {x.data(), y.data()}});
           kernels::finish_past_cache();
           ASSERT_EQ(codes, expected);
           ASSERT_EQ(bits(std::span(rest).first(n)), bits(arrived));

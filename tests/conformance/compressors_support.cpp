@@ -90,6 +90,42 @@ std::vector<std::string> all_specs() {
   return specs;
 }
 
+const std::vector<std::string>& input_kinds() {
+  static const std::vector<std::string> kinds = {"gaussian",  "zeros", "ties",     "nonfinite",
+                                                 "denormals", "huge",  "constant", "nan"};
+  return kinds;
+}
+
+Floats make_input(const std::string& kind, std::size_t count, unsigned seed) {
+  std::mt19937 generator(seed * 7919 + 17);
+  if (kind == "zeros") {
+    Floats x(count);
+    for (std::size_t i = 0; i < count; ++i) x[i] = i % 3 == 0 ? -0.0f : 0.0f;
+    return x;
+  }
+  if (kind == "constant") return Floats(count, 0.1f + static_cast<float>(seed));
+  if (kind == "nan") return Floats(count, std::nanf("0x1234"));
+  Floats x = gaussian(count, seed + 5);
+  for (float& value : x) {
+    const unsigned draw = static_cast<unsigned>(generator());
+    if (kind == "ties") value = std::round(value * 2) / 2;
+    if (kind == "denormals") value *= 1e-39f;
+    if (kind == "huge") value *= 1e38f;
+    if (kind != "nonfinite" || draw % 199 != 0) continue;
+    const float odd[] = {kInfinity, -kInfinity, std::nanf("7"), -std::nanf("0x31")};
+    value = odd[draw / 199 % 4];
+  }
+  return x;
+}
+
+std::vector<std::uint32_t> bits_of_sums(std::span<const float> values) {
+  auto result = bits(values);
+  for (std::uint32_t& word : result) {
+    if ((word & 0x7fffffffu) > 0x7f800000u) word = 0x7fc00000u;
+  }
+  return result;
+}
+
 std::string test_name(const std::string& spec) {
   std::string name = spec;
   std::replace_if(

@@ -98,6 +98,12 @@ inline Bytes bytes(std::initializer_list<unsigned> values) {
 /// variants below, and each of these with every decorator that it takes.
 std::vector<std::string> all_specs();
 
+/// Inputs that are hard in some way, by name.
+const std::vector<std::string>& input_kinds();
+Floats make_input(const std::string& kind, std::size_t count, unsigned seed);
+/// bits(), with one NaN for all: arithmetic on a GPU forgets which one it was.
+std::vector<std::uint32_t> bits_of_sums(std::span<const float> values);
+
 /// A spec as the name of a parameterised test.
 std::string test_name(const std::string& spec);
 

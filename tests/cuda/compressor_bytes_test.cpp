@@ -6,6 +6,7 @@
 #include <set>
 
 #include "cuda/compressor_support.hpp"
+#include "cuda/compressors/methods.hpp"
 #include "cuda/core/error.hpp"
 
 namespace tersum::gpu::test {
@@ -120,7 +121,7 @@ TEST_P(DeviceCompressorBytes, DecodesWhatTheCpuEncoded) {
       const Floats before = make_input("gaussian", count, 2);
       Floats sum = before;
       cpu.decompress_add(payload, context, 1.0f, sum);
-      using tersum::test::bits;
+      const auto bits = read_parameters(cpu)->has_kernels ? tersum::test::bits : bits_of_sums;
       ASSERT_TRUE(bits(bench.decompress(payload, count, context)) ==
                   bits(tersum::test::decode(cpu, payload, count, context)));
       ASSERT_TRUE(bits_of_sums(bench.decompress_add(payload, before, context)) ==
@@ -178,6 +179,7 @@ TEST_P(DeviceCompressorBytes, RefusesExactlyThePayloadsThatTheCpuRefuses) {
   Bench bench(GetParam(), kCount);
   if (!bench.has_coder()) GTEST_SKIP() << "has no coder";
   const Compressor& cpu = bench.cpu();
+  if (!cpu.traits().fixed_size) GTEST_SKIP() << "the host reads its code";
   const Bytes good = tersum::test::encode(cpu, make_input("gaussian", kCount, 1));
   std::mt19937 generator(11);
   for (int round = 0; round < 200; ++round) {

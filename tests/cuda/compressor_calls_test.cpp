@@ -32,9 +32,11 @@ TEST(DeviceCompressorRegistry, KnowsTheMethodsThatHaveADeviceForm) {
   for (const CompressorEntry& entry : compressor_entries()) {
     const auto compressor = make_compressor(entry.name);
     const auto coder = DeviceCompressor::make(*compressor);
-    ASSERT_EQ(coder != nullptr, entry.wire_id <= compressors::wire_id::kSign) << entry.name;
+    ASSERT_EQ(coder != nullptr,
+              entry.wire_id <= compressors::wire_id::kThreeLc || entry.name == "chunkedtopk")
+        << entry.name;
     if (coder == nullptr) continue;
-    EXPECT_EQ(coder->state_arrays(), 0u);
+    EXPECT_EQ(coder->state_arrays(), entry.name == "ecq" ? 1u : 0u);
     for (const std::size_t count : {0u, 1u, 511u, 512u, 100'000u}) {
       EXPECT_EQ(coder->payload_bytes(count), compressor->max_payload_bytes(count)) << entry.name;
     }

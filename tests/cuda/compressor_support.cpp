@@ -9,6 +9,7 @@
 #include <limits>
 #include <random>
 
+#include "compressors/methods/coded.hpp"
 #include "cuda/copies.hpp"
 #include "cuda/core/error.hpp"
 
@@ -56,12 +57,17 @@ Bytes Bench::compress(std::span<const float> input, const SliceContext& context)
   EXPECT_TRUE(std::all_of(payload.begin() + static_cast<std::ptrdiff_t>(bytes), payload.end(),
                           [](std::byte b) { return b == kGuardByte; }))
       << "bytes behind the payload were written";
-  payload.resize(bytes);
+  payload.resize(compressors::pack_payload(*cpu_, std::span(payload).first(bytes), input.size()));
   return payload;
 }
 
 template <class Call>
 Floats Bench::decode(std::span<const std::byte> payload, const Floats& before, const Call& call) {
+  Bytes plain(cpu_->max_payload_bytes(before.size()));
+  if (!cpu_->traits().fixed_size) {
+    compressors::unpack_payload(*cpu_, payload, before.size(), plain);
+    payload = plain;
+  }
   float* device = floats_.as<float>() + misalign_;
   copy(device, before.data(), before.size() * sizeof(float), stream_);
   copy(payload_.data(), payload.data(), payload.size(), stream_);
@@ -92,43 +98,6 @@ Status Bench::status() {
   status_.clear(stream_);
   stream_.synchronize();
   return status_.status();
-}
-
-const std::vector<std::string>& input_kinds() {
-  static const std::vector<std::string> kinds = {"gaussian",  "zeros", "ties",     "nonfinite",
-                                                 "denormals", "huge",  "constant", "nan"};
-  return kinds;
-}
-
-Floats make_input(const std::string& kind, std::size_t count, unsigned seed) {
-  constexpr float kInfinity = std::numeric_limits<float>::infinity();
-  std::mt19937 generator(seed * 7919 + 17);
-  if (kind == "zeros") {
-    Floats x(count);
-    for (std::size_t i = 0; i < count; ++i) x[i] = i % 3 == 0 ? -0.0f : 0.0f;
-    return x;
-  }
-  if (kind == "constant") return Floats(count, 0.1f + static_cast<float>(seed));
-  if (kind == "nan") return Floats(count, std::nanf("0x1234"));
-  Floats x = tersum::test::gaussian(count, seed + 5);
-  for (float& value : x) {
-    const unsigned draw = static_cast<unsigned>(generator());
-    if (kind == "ties") value = std::round(value * 2) / 2;
-    if (kind == "denormals") value *= 1e-39f;
-    if (kind == "huge") value *= 1e38f;
-    if (kind != "nonfinite" || draw % 199 != 0) continue;
-    const float odd[] = {kInfinity, -kInfinity, std::nanf("7"), -std::nanf("0x31")};
-    value = odd[draw / 199 % 4];
-  }
-  return x;
-}
-
-std::vector<std::uint32_t> bits_of_sums(std::span<const float> values) {
-  auto result = tersum::test::bits(values);
-  for (std::uint32_t& word : result) {
-    if ((word & 0x7fffffffu) > 0x7f800000u) word = 0x7fc00000u;
-  }
-  return result;
 }
 
 }  // namespace tersum::gpu::test

@@ -58,12 +58,8 @@ class Bench {
   DecodeStatus status_;
 };
 
-/// Vectors that are hard on a compressor: "gaussian", "zeros", "ties", "nonfinite", "denormals",
-/// "huge", "constant", "nan".
-const std::vector<std::string>& input_kinds();
-Floats make_input(const std::string& kind, std::size_t count, unsigned seed);
-
-/// Bits of floats with every NaN made the same: which NaN an addition gives is not fixed.
-std::vector<std::uint32_t> bits_of_sums(std::span<const float> values);
+using tersum::test::bits_of_sums;
+using tersum::test::input_kinds;
+using tersum::test::make_input;
 
 }  // namespace tersum::gpu::test

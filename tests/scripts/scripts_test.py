@@ -180,7 +180,7 @@ class Shell(unittest.TestCase):
         ranks = 'echo "rank $RANK of $WORLD_SIZE on $TERSUM_HOST_ID"; exit $((RANK == 1 ? $0 : 0))'
         for code in (0, 3):
             with self.subTest(code=code):
-                result = subprocess.run([ROOT / "scripts/emulated_hosts.sh", "-n", "1", "--", "bash", "-c", ranks, str(code)],
+                result = subprocess.run([ROOT / "bench/netlab", "-n", "1", "--", "bash", "-c", ranks, str(code)],
                                         check=False, capture_output=True, text=True)
                 self.assertEqual(result.returncode, code, result.stderr)
                 self.assertIn("rank 0 of 2 on emulated-0", result.stdout)

@@ -25,7 +25,7 @@ foreach(name IN LISTS programs)
     set(many MANY)
   endif()
   tersum_test(src_${name} SOURCES ${${name}_SOURCES}
-    LIBS tersum_runtime tersum_transport_support nlohmann_json::nlohmann_json LABELS cpu ${${name}_LABELS} ${many})
+    LIBS tersum_runtime tersum_transport_support tersum_test_numbers nlohmann_json::nlohmann_json LABELS cpu ${${name}_LABELS} ${many})
 endforeach()
 set(c_programs c_api_program.c c_parameters_program.c)  # what a C program sees
 target_sources(src_main_test PRIVATE ${c_programs})

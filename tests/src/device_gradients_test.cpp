@@ -66,8 +66,10 @@ std::vector<GradientCase> gradient_cases() {
     all.push_back({"none", dtype, 2});
   for (int ranks : {1, 2, 4}) all.push_back({"qint:bits=4,block=64+ef", DType::Float32, ranks});
   all.push_back({"topk:ratio=0.05+ef", DType::Float16, 2});
-  for (const char* spec :
-       {"thc+ef", "dgc", "onebit+ef", "onebit+ef21", "sign+ef+warmup=2"})  // on the host
+  for (const char* spec : {"thc+ef", "powersgd:rank=2+ef+momentum=0.9", "terngrad", "intsgd",
+                           "signsgd:momentum=0.9", "sign+hadamard=nearest+ef"})
+    all.insert(all.end(), {{spec, DType::Float32, 3}, {spec, DType::BFloat16, 2}});
+  for (const char* spec : {"dgc", "onebit+ef21", "sign+ef+warmup=2"})  // on the host
     all.push_back({spec, DType::BFloat16, 2});
   for (std::size_t i = 0, count = all.size(); i < count; ++i)
     all.push_back({all[i].spec, all[i].dtype, all[i].ranks == 3 ? 2 : all[i].ranks, true});
@@ -79,7 +81,8 @@ TEST_P(DeviceGradientMethods, GivesTheBitsOfTheHost) {
   const auto& [spec, dtype, ranks, one_host] = GetParam();
   if (one_host && ranks > std::max(gpus(), 1))
     GTEST_SKIP() << "ranks that wait for each other need a GPU each";
-  const Model model = odd_model(dtype);
+  Model model = odd_model(dtype);
+  model[0].shape = {60, 50};
   const ExchangeOptions options = compressing(spec);
   World world = make_emulated_hosts(ranks, one_host);
   const auto expected = train(world, model, options, 3);
@@ -93,6 +96,39 @@ INSTANTIATE_TEST_SUITE_P(All, DeviceGradientMethods, testing::ValuesIn(gradient_
                                   std::to_string(test.param.ranks) +
                                   (test.param.one_host ? "_one_host" : "");
                          });
+
+TEST_P(DeviceGradients, AStepWithAnInfinityLeavesNoTraceAndACheckpointAllOfIt) {
+  constexpr float kInfinity = std::numeric_limits<float>::infinity();
+  Model shaped = on_device(odd_model());
+  shaped[0].shape = {60, 50};
+  for (const char* spec : {"fp8+ef", "powersgd+ef", "qint+ef"}) {
+    SCOPED_TRACE(spec);
+    World world = make_emulated_hosts(2, GetParam());
+    const auto expected = train_on_devices(world, shaped, compressing(spec), 2);
+    each_rank(2, [&](int rank) {
+      gpu::check(cudaSetDevice(rank % gpus()), "cudaSetDevice");
+      const auto r = static_cast<std::size_t>(rank);
+      const gpu::Stream stream;
+      const DeviceTensors tensors(shaped);
+      const auto step = [&](GradientExchange& exchange, const Tensors& inputs) {
+        tensors.write(inputs, stream);
+        for (std::size_t g = 0; g < shaped.size(); ++g)
+          exchange.submit(g, tensors[g], stream.view());
+        exchange.wait_all();
+        exchange.commit();
+        return tensors.read(stream);
+      };
+      GradientExchange first(world[r], shaped, compressing(spec)),
+          second(world[r], shaped, compressing(spec));
+      step(first, gradients_of(shaped, rank, 0));
+      Tensors spoilt = gradients_of(shaped, rank, 7);
+      if (rank == 1) std::memcpy(spoilt[1].data(), &kInfinity, sizeof(float));
+      step(first, spoilt);
+      second.load(first.save());
+      EXPECT_TRUE(step(second, gradients_of(shaped, rank, 1)) == expected[r][1]);
+    });
+  }
+}
 
 TEST_P(DeviceGradients, MixesHostAndDeviceInOnePlan) {
   Model model = odd_model();

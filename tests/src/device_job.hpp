@@ -111,7 +111,7 @@ class Job {
   }
 
   const std::chrono::steady_clock::time_point deadline_ =
-      std::chrono::steady_clock::now() + std::chrono::minutes(2);
+      std::chrono::steady_clock::now() + std::chrono::minutes(5);
   std::vector<pid_t> pids_;
 };
 

@@ -51,16 +51,8 @@ inline Model odd_model(DType dtype = DType::Float32) {
 inline Tensors gradients_of(const Model& model, int rank, std::uint64_t step) {
   Tensors tensors;
   for (std::size_t g = 0; g < model.size(); ++g) {
-    std::uint64_t state = step * 1000 + g * 10 + static_cast<std::uint64_t>(rank) + 1;
-    Bytes tensor(model[g].count * element_bytes(model[g].dtype));
-    for (std::size_t i = 0; i < model[g].count; ++i) {
-      state = (state + 0x9e3779b97f4a7c15ull) * 0xbf58476d1ce4e5b9ull;
-      const double unit = static_cast<double>(state >> 11) / 4503599627370496.0 - 1;  // -1 to 1
-      const double value = 3 * unit * unit * unit + 0.1;
-      put(model[g].dtype, tensor.data(), i, value,
-          static_cast<int>(value * 10) + (model[g].dtype == DType::UInt8 ? 50 : 0));
-    }
-    tensors.push_back(std::move(tensor));
+    const std::uint64_t seed = step * 1000 + g * 10 + static_cast<std::uint64_t>(rank) + 1;
+    tensors.push_back(scattered(model[g].dtype, seed, model[g].count));
   }
   return tensors;
 }

@@ -6,6 +6,7 @@ usage: train.py SOURCE_ROOT FOLDER_OF_LIBTERSUM WORK_FOLDER [TEST [cuda]]
 import contextlib
 import copy
 import sys
+import warnings
 
 import support
 
@@ -167,6 +168,17 @@ class Job:
                 with torch.no_grad():
                     results.append(model.module(x))
         assert all(torch.equal(a, b) for a, b in zip(results[:5], results[5:]))
+
+    def test_adam_is_warned_of_coarse_gradients(self):
+        optim = self.torch.optim
+        for kind, spec, warns in ((optim.AdamW, "preset:tiny", True), (optim.AdamW, "preset:small", False), (optim.SGD, "preset:tiny", False)):
+            model = self.ddp(self.torch.nn.Linear(200, 200, bias=False))
+            self.tersum.compress(model, spec, optimizer=kind(model.parameters()))
+            with warnings.catch_warnings(record=True) as found:
+                warnings.simplefilter("always")
+                for _ in range(6):
+                    model(self.torch.ones(1, 200, device=self.device)).sum().backward()
+            assert sum("learns more slowly" in str(one.message) for one in found) == (warns and self.rank == 0), (kind, spec)
 
     def test_momentum(self):
         model = self.ddp()

@@ -27,7 +27,7 @@ TEST_P(Conformance, DeliversToAReceiveThatIsPostedFirst) {
   EXPECT_TRUE(receive.status.is_ok()) << receive.status.to_string();
   EXPECT_EQ(send.bytes, 1000u);
   EXPECT_EQ(receive.bytes, 1000u);
-  EXPECT_EQ(into, data);
+  EXPECT_TRUE(same(into, data));
 }
 
 TEST_P(Conformance, KeepsAMessageUntilItsReceiveIsPosted) {
@@ -48,7 +48,7 @@ TEST_P(Conformance, KeepsAMessageUntilItsReceiveIsPosted) {
     ASSERT_TRUE(job.pump([&] { return send.done() && receive.done(); }));
     EXPECT_TRUE(receive.status.is_ok()) << receive.status.to_string();
     EXPECT_EQ(receive.bytes, bytes);
-    EXPECT_EQ(into, data);
+    EXPECT_TRUE(same(into, data));
   }
 }
 
@@ -109,7 +109,7 @@ TEST_P(Conformance, KeepsTheOrderOfMessagesWithEqualKeys) {
     ASSERT_TRUE(receives[i].status.is_ok()) << receives[i].status.to_string();
     ASSERT_EQ(receives[i].bytes, data[i].size()) << i;
     into[i].resize(data[i].size());
-    ASSERT_EQ(into[i], data[i]) << i;
+    ASSERT_TRUE(same(into[i], data[i])) << i;
   }
 }
 
@@ -134,7 +134,7 @@ TEST_P(Conformance, MeetsEachKeyWithItsOwnMessage) {
     return std::all_of(receives.begin(), receives.end(), [](const auto& r) { return r.done(); }) &&
            std::all_of(sends.begin(), sends.end(), [](const auto& s) { return s.done(); });
   }));
-  for (std::size_t i = 0; i < data.size(); ++i) EXPECT_EQ(into[i], data[i]) << i;
+  for (std::size_t i = 0; i < data.size(); ++i) EXPECT_TRUE(same(into[i], data[i])) << i;
 }
 
 TEST_P(Conformance, CarriesEmptyMessages) {
@@ -187,7 +187,7 @@ TEST_P(Conformance, LeavesBytesWithTheirSenderOnlyWhileTheyAreNeeded) {
       EXPECT_EQ(into, std::vector<std::byte>(bytes));
       receive.remote.reset();
     } else {
-      EXPECT_EQ(into, data);
+      EXPECT_TRUE(same(into, data));
     }
     ASSERT_TRUE(job.pump([&] { return send.done(); }));
     EXPECT_TRUE(send.status.is_ok()) << send.status.to_string();
@@ -218,7 +218,7 @@ TEST_P(Conformance, EndsAReceiveThatIsTooShortWithMismatchAndGoesOn) {
                 static_cast<std::ptrdiff_t>(into.size()));
       EXPECT_TRUE(sends[0].status.is_ok()) << "the dropped message's sender completes";
       EXPECT_TRUE(receives[1].status.is_ok());
-      EXPECT_EQ(next, data);
+      EXPECT_TRUE(same(next, data));
     }
   }
   EXPECT_TRUE(job.listener(0).failures.empty());
@@ -238,7 +238,7 @@ TEST_P(Conformance, CancelsAReceiveThatNothingHasMet) {
   const auto data = pattern(10, 9);
   job[0].post_send(1, envelope(1), view(data), send);
   ASSERT_TRUE(job.pump([&] { return receive.done() && send.done(); }));
-  EXPECT_EQ(second, data) << "the message goes to the receive that is left";
+  EXPECT_TRUE(same(second, data)) << "the message goes to the receive that is left";
   EXPECT_EQ(cancelled.calls, 1);
   job[1].cancel(receive);  // ended long ago: nothing happens
   job.settle();
@@ -261,7 +261,7 @@ TEST_P(Conformance, DropsWhatTheListenerDoesNotWantAndFreesItsSender) {
     job[0].post_send(1, envelope(2), view(data), wanted);
     ASSERT_TRUE(job.pump([&] { return unwanted.done() && wanted.done() && receive.done(); }));
     EXPECT_TRUE(unwanted.status.is_ok()) << unwanted.status.to_string();
-    EXPECT_EQ(into, data);
+    EXPECT_TRUE(same(into, data));
     EXPECT_FALSE(never.done()) << "a dropped message meets no receive";
     job[1].cancel(never);
     ASSERT_TRUE(job.pump([&] { return never.done(); }));
@@ -288,8 +288,8 @@ TEST_P(Conformance, DropsTheKeptMessagesOfOneOperation) {
   ASSERT_TRUE(job.pump([&] {
     return receives[0].done() && receives[1].done() && sends[2].done() && sends[3].done();
   }));
-  EXPECT_EQ(into, data);
-  EXPECT_EQ(other, data);
+  EXPECT_TRUE(same(into, data));
+  EXPECT_TRUE(same(other, data));
   EXPECT_FALSE(nothing.done());
   job[1].cancel(nothing);
   ASSERT_TRUE(job.pump([&] { return nothing.done(); }));
@@ -307,7 +307,7 @@ TEST_P(Conformance, LetsARankSendToItself) {
   ASSERT_TRUE(job.pump([&] { return receives[0].done() && sends[0].done(); }));
   ASSERT_TRUE(job.pump([&] { return job.listener(0).arrivals.size() == 2; }));
   EXPECT_EQ(job.listener(0).arrivals[1].peer, 0);
-  EXPECT_EQ(into, data);
+  EXPECT_TRUE(same(into, data));
   job[0].post_receive(0, envelope(1).key, room(rest), receives[1]);
   ASSERT_TRUE(job.pump([&] { return receives[1].done() && sends[1].done(); }));
   EXPECT_EQ(rest, more);
@@ -333,7 +333,7 @@ TEST_P(Conformance, LosesNothingWhenAPeerIsSlow) {
     return std::all_of(receives.begin(), receives.end(), [](const auto& r) { return r.done(); }) &&
            std::all_of(sends.begin(), sends.end(), [](const auto& s) { return s.done(); });
   }));
-  for (std::size_t i = 0; i < kMessages; ++i) ASSERT_EQ(into[i], data[i]) << i;
+  for (std::size_t i = 0; i < kMessages; ++i) ASSERT_TRUE(same(into[i], data[i])) << i;
   EXPECT_TRUE(job.listener(0).failures.empty());
 }
 
@@ -365,7 +365,7 @@ TEST_P(Conformance, LetsCallbacksPost) {
   ASSERT_TRUE(job.pump([&] {
     return send.done() && early.done() && receive.done() && reply.done() && signal.done();
   }));
-  EXPECT_EQ(back, data);
+  EXPECT_TRUE(same(back, data));
 }
 
 TEST_P(Conformance, RefusesWhatMakesNoSense) {

@@ -40,7 +40,7 @@ std::chrono::duration<double> time_of(const std::string& link, int ranks, std::s
   const auto done = [](const TestRequest& request) { return request.done(); };
   EXPECT_TRUE(job.pump(
       [&] { return std::ranges::all_of(receives, done) && std::ranges::all_of(sends, done); }));
-  for (const auto& part : into) EXPECT_EQ(part, data);
+  for (const auto& part : into) EXPECT_TRUE(same(part, data));
   return std::chrono::steady_clock::now() - begin;
 }
 

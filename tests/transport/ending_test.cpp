@@ -35,7 +35,7 @@ TEST_P(Ending, ASleepingReceiverIsWoken) {
       job.fall_asleep(1);
     }
     ASSERT_TRUE(receive.done() && send.done()) << "nobody woke the receiver";
-    EXPECT_EQ(into, data);
+    EXPECT_TRUE(same(into, data));
   }
 }
 
@@ -57,7 +57,7 @@ TEST_P(Ending, ASleepingSenderIsWoken) {
     job.fall_asleep(0);
   }
   ASSERT_TRUE(receive.done() && send.done()) << "nobody woke the sender";
-  EXPECT_EQ(into, data);
+  EXPECT_TRUE(same(into, data));
 }
 
 TEST_P(Ending, DoesNotSleepOnItsOwnCompletions) {
@@ -132,7 +132,7 @@ TEST_P(Ending, DisconnectEndsEverythingWithThatPeerOnly) {
   job[2].post_send(0, envelope(3), view(data), sends[2]);
   ASSERT_TRUE(job.pump([&] { return sends[2].done() && receives[2].done(); }));
   EXPECT_TRUE(receives[2].status.is_ok());
-  EXPECT_EQ(other, data) << "the third rank is not concerned";
+  EXPECT_TRUE(same(other, data)) << "the third rank is not concerned";
   job[0].disconnect(1, cause);  // again: nothing happens
   job.settle();
   for (const TestRequest& request : receives) EXPECT_LE(request.calls, 1);
@@ -192,7 +192,7 @@ TEST_P(Ending, ARankThatClosesIsAbsentButHasNotFailed) {
   ASSERT_TRUE(job.pump([&] { return send.done() && receives[0].done(); }));
   job.close(0, std::chrono::seconds(30));
   ASSERT_TRUE(job.pump([&] { return receives[1].done(); }));
-  EXPECT_EQ(into, data);
+  EXPECT_TRUE(same(into, data));
   EXPECT_EQ(receives[1].status.code(), Code::PeerLost);
   EXPECT_EQ(receives[1].status.rank(), 0);
   EXPECT_NE(receives[1].status.message().find("left"), std::string::npos)
@@ -226,7 +226,7 @@ TEST_P(Ending, CloseDeliversWhatWasSentBefore) {
   }));
   for (std::size_t i = 0; i < kMessages; ++i) {
     ASSERT_TRUE(receives[i].status.is_ok()) << i << ": " << receives[i].status.to_string();
-    ASSERT_EQ(into[i], data[i]);
+    ASSERT_TRUE(same(into[i], data[i]));
   }
 }
 

@@ -48,7 +48,7 @@ TEST_F(Loopback, AKilledRankIsAFailedPeer) {
   job_[2].post_receive(0, envelope(3).key, room(other), good_receive);
   ASSERT_TRUE(job_.pump([&] { return kept.done() && good_send.done() && good_receive.done(); }));
   EXPECT_EQ(kept.status.code(), Code::PeerLost) << "the dead rank's buffers are gone";
-  EXPECT_EQ(other, data);
+  EXPECT_TRUE(same(other, data));
   EXPECT_FALSE(own.done()) << "the dead do nothing";
   TestRequest posthumous;
   job_[1].post_send(0, envelope(4), view(data), posthumous);

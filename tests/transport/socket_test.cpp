@@ -153,7 +153,7 @@ TEST(Sockets, SmallMessagesPassLargeOnesInBothDirections) {
     return std::ranges::all_of(receives, [](const auto& r) { return r.done(); }) &&
            std::ranges::all_of(sends, [](const auto& s) { return s.done(); });
   }));
-  for (const auto& part : into) EXPECT_EQ(part, data);
+  for (const auto& part : into) EXPECT_TRUE(same(part, data));
 }
 
 TEST(Sockets, ACancelledSendLeavesItsReceiveToTheNext) {
@@ -171,7 +171,7 @@ TEST(Sockets, ACancelledSendLeavesItsReceiveToTheNext) {
   EXPECT_FALSE(receive.done());
   job[0].post_send(1, envelope(1), view(data), send);
   ASSERT_TRUE(job.pump([&] { return send.done() && receive.done(); }));
-  EXPECT_EQ(into, data);
+  EXPECT_TRUE(same(into, data));
 }
 
 TEST(Sockets, ACancelledSendStopsInTheMiddle) {

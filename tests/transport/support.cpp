@@ -160,7 +160,7 @@ void expect_delivery(Job& job, int from, int to) {
   job[from].post_send(to, envelope(1), view(data), send);
   ASSERT_TRUE(job.pump([&] { return send.done() && receive.done(); }));
   EXPECT_TRUE(receive.status.is_ok()) << receive.status.to_string();
-  EXPECT_EQ(into, data);
+  EXPECT_TRUE(same(into, data));
 }
 
 Envelope envelope(std::uint64_t operation, std::uint64_t hop, std::uint32_t slice,

@@ -6,6 +6,7 @@
 
 #include <chrono>
 #include <cstdint>
+#include <cstring>
 #include <functional>
 #include <memory>
 #include <ostream>
@@ -108,6 +109,10 @@ Envelope envelope(std::uint64_t operation, std::uint64_t hop = 0, std::uint32_t 
 
 /// Bytes that depend on position and seed.
 std::vector<std::byte> pattern(std::size_t bytes, std::uint64_t seed);
+/// a == b, which would go byte by byte.
+inline bool same(std::span<const std::byte> a, std::span<const std::byte> b) {
+  return a.size() == b.size() && (a.empty() || std::memcmp(a.data(), b.data(), a.size()) == 0);
+}
 
 inline ConstBuffer view(const std::vector<std::byte>& bytes) {
   return {bytes.data(), bytes.size()};

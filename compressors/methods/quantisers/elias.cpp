@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <array>
 #include <bit>
+#include <vector>
 
 #include "compressors/kernels/kernels.hpp"
 #include "compressors/wire/bit_stream.hpp"
@@ -32,22 +33,35 @@ constexpr Word omega(unsigned number) {
   return word;
 }
 
+// With the sign, by the byte of a code.
 constexpr auto kWords = [] {
-  std::array<Word, kMostLevels + 1> words{};
-  for (unsigned level = 0; level < words.size(); ++level) words[level] = omega(level + 1);
+  std::array<Word, 256> words{};
+  for (int code = -kMostLevels; code <= kMostLevels; ++code) {
+    Word word = omega(static_cast<unsigned>(code < 0 ? -code : code) + 1);
+    if (code != 0) word.bits |= (code < 0 ? 1u : 0u) << word.length++;
+    words[static_cast<std::uint8_t>(code)] = word;
+  }
   return words;
 }();
+constexpr unsigned kLongest = kWords[kMostLevels].length;
 
-// 0 if the word stands for more than kMostLevels + 1.
-unsigned read_omega(BitReader& in) {
-  unsigned number = 1;
-  while (in.get(1) != 0) {
-    if (number > 7) return 0;
-    unsigned next = 1;
-    for (unsigned i = 0; i < number; ++i) next = next << 1 | in.get(1);
-    number = next;
-  }
-  return number;
+struct Meaning {
+  std::int8_t code = -kMostLevels - 1;  // no word begins so
+  std::uint8_t length = 0;
+};
+
+// By the next kLongest bits.
+const std::vector<Meaning>& meanings() {
+  static const std::vector<Meaning> all = [] {
+    std::vector<Meaning> table(1u << kLongest);
+    for (int code = -kMostLevels; code <= kMostLevels; ++code) {
+      const Word word = kWords[static_cast<std::uint8_t>(code)];
+      for (std::size_t bits = word.bits; bits < table.size(); bits += 1u << word.length)
+        table[bits] = {static_cast<std::int8_t>(code), static_cast<std::uint8_t>(word.length)};
+    }
+    return table;
+  }();
+  return all;
 }
 
 class EliasCode final : public BodyCode {
@@ -65,11 +79,10 @@ class EliasCode final : public BodyCode {
       const std::size_t size = std::min(kChunk, count - first);
       kernels::unpack_codes(body.data() + scales + layout_.code_bytes(first),
                             static_cast<int>(layout_.bits), codes.data(), size);
-      for (std::size_t i = 0; i < size; ++i) {
-        const int code = codes[i];
-        const Word& word = kWords[static_cast<std::size_t>(code < 0 ? -code : code)];
-        const std::uint32_t negative = code < 0 ? 1 : 0;
-        writer.put(word.bits | negative << word.length, word.length + (code != 0 ? 1 : 0));
+      for (std::size_t i = 0; i < size; i += 2) {
+        const Word a = kWords[static_cast<std::uint8_t>(codes[i])];
+        const Word b = i + 1 < size ? kWords[static_cast<std::uint8_t>(codes[i + 1])] : Word{};
+        writer.put(a.bits | b.bits << a.length, a.length + b.length);
       }
     }
     return scales + writer.finish();
@@ -80,15 +93,16 @@ class EliasCode final : public BodyCode {
     const std::size_t scales = layout_.scale_bytes(count);
     if (in.size() < scales || body.size() != layout_.body_bytes(count)) return false;
     std::copy_n(in.data(), scales, body.data());
+    const Meaning* const table = meanings().data();
     BitReader reader(in.subspan(scales));
     std::array<std::int8_t, kChunk> codes;
     for (std::size_t first = 0; first < count; first += kChunk) {
       const std::size_t size = std::min(kChunk, count - first);
       for (std::size_t i = 0; i < size; ++i) {
-        const int level = static_cast<int>(read_omega(reader)) - 1;
-        if (level < 0 || level > levels_) return false;
-        const bool negative = level != 0 && reader.get(1) != 0;
-        codes[i] = static_cast<std::int8_t>(negative ? -level : level);
+        const Meaning meaning = table[reader.peek(kLongest)];
+        if (meaning.code < -levels_ || meaning.code > levels_) return false;
+        reader.get(meaning.length);
+        codes[i] = meaning.code;
       }
       kernels::pack_codes(codes.data(), static_cast<int>(layout_.bits),
                           body.data() + scales + layout_.code_bytes(first), size);

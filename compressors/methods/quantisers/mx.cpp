@@ -44,23 +44,61 @@ class Microscaling final : public SmallFloatMethod {
     return std::bit_cast<float>(mx_exponent(format(), std::bit_cast<std::uint32_t>(largest)) << 23);
   }
 
-  /// Many blocks at once: one is over before a call for it has paid.
+  // Many blocks at once: one is over before a call for it has paid.
+  using Scales = std::array<float, kChunk / kMxBlock>;
+  static constexpr std::uint32_t kInfinity = 0x7f800000u;
+
+  void encode_finite(std::span<const float> x, std::byte* body, std::size_t count,
+                     std::size_t first, const kernels::Rest& rest) const {
+    Scales scales;
+    kernels::largest_of_runs(x.data(), kMxBlock, scales.data(), x.size());
+    const SmallFloat own = format();
+    for (std::size_t b = 0; b < (x.size() + kMxBlock - 1) / kMxBlock; ++b) {
+      const std::uint32_t largest = std::bit_cast<std::uint32_t>(scales[b]),
+                          exponent = mx_exponent(own, largest);
+      body[first / kMxBlock + b] = static_cast<std::byte>(largest == 0 ? 0 : exponent);
+      scales[b] = std::bit_cast<float>(exponent << 23);
+    }
+    alignas(64) std::array<std::int8_t, kChunk> codes;
+    kernels::to_small_floats(own, x.data(), {scales.data(), kMxBlock}, 1, nullptr, codes.data(),
+                             x.size(), rest);
+    kernels::pack_codes(codes.data(), own.bits,
+                        body + layout().scale_bytes(count) + layout().code_bytes(first), x.size());
+  }
+
+  void encode(std::span<const float> input, const SliceContext& context, std::byte* body,
+              std::size_t count, std::size_t first) const override {
+    for (std::size_t done = 0; done < input.size(); done += kChunk) {
+      const auto x = input.subspan(done, std::min(kChunk, input.size() - done));
+      if (kernels::max_magnitude(x.data(), x.size()) < kInfinity)
+        encode_finite(x, body, count, first + done, {});
+      else
+        BlockMethod::encode(x, context, body, count, first + done);
+    }
+  }
+
   bool encode_plain_sum(const PlainSum& from, std::span<float> sum, const SliceContext&,
                         std::byte* body, std::size_t count, std::size_t first) const override {
-    constexpr std::uint32_t kInfinity = 0x7f800000u;
-    if (sum.size() % kMxBlock != 0 ||
-        kernels::add_and_measure(from.gradient, from.factor, from.residual, sum.data(),
+    if (kernels::add_and_measure(from.gradient, from.factor, from.residual, sum.data(),
                                  sum.size()) >= kInfinity)
       return false;
-    alignas(64) std::array<std::int8_t, kChunk> codes;
-    auto* const scales = reinterpret_cast<std::uint8_t*>(body) + first / kMxBlock;
-    kernels::microscale_and_subtract(format(), sum.data(), scales, codes.data(), from.next,
-                                     sum.size(), from.past_cache,
-                                     {from.gradient + kChunk, from.residual + kChunk});
-    kernels::pack_codes(codes.data(), format().bits,
-                        body + layout().scale_bytes(count) + layout().code_bytes(first),
-                        sum.size());
+    encode_finite(sum, body, count, first, from.rest(kChunk));
     return true;
+  }
+
+  void decode(const std::byte* body, std::size_t count, std::size_t first,
+              std::span<float> output) const override {
+    Scales scales;
+    std::array<std::int8_t, kChunk> codes;
+    for (std::size_t done = 0; done < output.size(); done += kChunk) {
+      const std::size_t take = std::min(kChunk, output.size() - done);
+      for (std::size_t b = 0; b * kMxBlock < take; ++b)
+        scales[b] = scale_at(body, (first + done) / kMxBlock + b);
+      kernels::unpack_codes(body + layout().scale_bytes(count) + layout().code_bytes(first + done),
+                            format().bits, codes.data(), take);
+      kernels::from_small_floats(format(), codes.data(), {scales.data(), kMxBlock}, 1,
+                                 &output[done], take);
+    }
   }
 };
 

@@ -18,9 +18,8 @@
 // Bias       unbiased, variance N^2 (b - y) (y - a) between levels a and b: at most x^2 / 8, and
 //            for y < 2^(1-L) at most N^2 4^-L
 // Exchange   recompress
-#include "compressors/kernels/small_floats.hpp"
 #include "compressors/methods.hpp"
-#include "compressors/methods/block_method.hpp"
+#include "compressors/methods/quantisers/small_float_method.hpp"
 
 namespace tersum::compressors {
 namespace {
@@ -35,38 +34,28 @@ constexpr double variance(int bits, std::size_t block) {
   return 0.125 + static_cast<double>(block) * smallest * smallest / 4;
 }
 
-class Nuqsgd final : public BlockMethod {
+class Nuqsgd final : public SmallFloatMethod {
  public:
   Nuqsgd(int bits, std::size_t block)
-      : BlockMethod({.name = "nuqsgd",
-                     .wire_id = wire_id::kNuqsgd,
-                     .wire_version = 1,
-                     .bias = Bias::Unbiased,
-                     .aggregation = Aggregation::Recompress,
-                     .block_count = block,
-                     .fixed_size = true,
-                     .randomised = true,
-                     .sparse = false,
-                     .payload_dtype = DType::Float32,
-                     .feeds_back = variance(bits, block) < 1},
-                    "nuqsgd:bits=" + std::to_string(bits) + ",block=" + std::to_string(block),
-                    {block, static_cast<std::size_t>(bits)}, static_cast<std::uint8_t>(bits)),
-        levels_{bits, 0, smallest_exponent(bits), 1.0f} {}
+      : SmallFloatMethod({.name = "nuqsgd",
+                          .wire_id = wire_id::kNuqsgd,
+                          .wire_version = 1,
+                          .bias = Bias::Unbiased,
+                          .aggregation = Aggregation::Recompress,
+                          .block_count = block,
+                          .fixed_size = true,
+                          .randomised = true,
+                          .sparse = false,
+                          .payload_dtype = DType::Float32,
+                          .feeds_back = variance(bits, block) < 1},
+                         "nuqsgd:bits=" + std::to_string(bits) + ",block=" + std::to_string(block),
+                         {block, static_cast<std::size_t>(bits)}, static_cast<std::uint8_t>(bits),
+                         {bits, 0, smallest_exponent(bits), 1.0f}, 1.0f) {}
 
  private:
   float scale_of(std::span<const float> block, float largest) const override {
     return norm_of(block, largest);
   }
-  void quantise(const float* x, float scale, const std::uint16_t* draws, std::int8_t* codes,
-                std::size_t count) const override {
-    kernels::to_small_floats(levels_, x, scale, 1.0f, draws, codes, count);
-  }
-  void dequantise(const std::int8_t* codes, float scale, float* out,
-                  std::size_t count) const override {
-    kernels::from_small_floats(levels_, codes, scale, 1.0f, out, count);
-  }
-
-  SmallFloat levels_;
 };
 
 }  // namespace

@@ -76,69 +76,80 @@ class NvFp4 final : public DenseMethod {
   }
 
   void encode(std::span<const float> input, const SliceContext& context, std::byte* body,
-              std::size_t count, std::size_t begin) const override {
-    std::byte* scales = body + kNvTiles.scale_bytes(count);
-    std::byte* codes = scales + block_bytes(count);
-    std::memset(scales + begin / kNvBlock, 0, block_bytes(input.size()));
-    std::memset(codes + begin / 2, 0, kNvTiles.code_bytes(input.size()));
-    for (std::size_t first = begin; first < begin + input.size(); first += kNvTile) {
-      const auto tile =
-          input.subspan(first - begin, std::min(kNvTile, begin + input.size() - first));
-      const std::uint32_t magnitude = kernels::max_magnitude(tile.data(), tile.size());
-      const bool finite = magnitude < 0x7f800000u;
-      const float largest = finite ? std::bit_cast<float>(magnitude) : kPoisonedScale;
-      store(body, first / kNvTile, largest);
-      if (finite && magnitude != 0) {
-        SliceContext here = context;
-        here.offset += first;
-        encode_tile(tile, largest, here, scales + first / kNvBlock, codes + first / 2);
-      }
+              std::size_t count, std::size_t first) const override {
+    for (std::size_t done = 0; done < input.size(); done += kNvTile) {
+      const auto tile = input.subspan(done, std::min(kNvTile, input.size() - done));
+      encode_tile(tile, kernels::max_magnitude(tile.data(), tile.size()), context, body, count,
+                  first + done, {});
     }
   }
 
-  void encode_tile(std::span<const float> tile, float largest, const SliceContext& context,
-                   std::byte* scales, std::byte* codes) const {
+  bool encode_plain_sum(const PlainSum& from, std::span<float> tile, const SliceContext& context,
+                        std::byte* body, std::size_t count, std::size_t first) const override {
+    const std::uint32_t magnitude = kernels::add_and_measure(
+        from.gradient, from.factor, from.residual, tile.data(), tile.size());
+    return encode_tile(tile, magnitude, context, body, count, first, from.rest(kNvTile));
+  }
+
+  /// False for zeros and for what is not finite: then no rest is written.
+  bool encode_tile(std::span<const float> tile, std::uint32_t magnitude,
+                   const SliceContext& context, std::byte* body, std::size_t count,
+                   std::size_t first, const kernels::Rest& rest) const {
+    std::byte* const scales = body + kNvTiles.scale_bytes(count) + first / kNvBlock;
+    std::byte* const codes = body + kNvTiles.scale_bytes(count) + block_bytes(count) + first / 2;
+    const std::size_t blocks = block_bytes(tile.size());
+    const float largest =
+        magnitude < 0x7f800000u ? std::bit_cast<float>(magnitude) : kPoisonedScale;
+    store(body, first / kNvTile, largest);
+    if (!(largest > 0)) {
+      std::memset(scales, 0, blocks);
+      std::memset(codes, 0, kNvTiles.code_bytes(tile.size()));
+      return false;
+    }
+    auto* const small = reinterpret_cast<std::int8_t*>(scales);
+    std::array<float, kNvTile / kNvBlock> tops, factors;
+    kernels::largest_of_runs(tile.data(), kNvBlock, tops.data(), tile.size());
+    kernels::to_small_floats(kE4M3, tops.data(), largest, kE4M3.largest, nullptr, small, blocks);
+    read_factors(scales, largest, factors.data(), blocks);
     std::array<std::uint16_t, kNvTile> draws;
     if (traits().randomised) {
-      draw_16(draw_stream(context, Purpose::Rounding), context.offset,
+      draw_16(draw_stream(context, Purpose::Rounding), context.offset + first,
               std::span(draws).first(tile.size()));
+      for (std::size_t b = 0; b < blocks; ++b)
+        small[b] = static_cast<std::int8_t>(small[b] + (factors[b] < tops[b]));
+      read_factors(scales, largest, factors.data(), blocks);
     }
-    for (std::size_t first = 0; first < tile.size(); first += kNvBlock) {
-      const auto block = tile.subspan(first, std::min(kNvBlock, tile.size() - first));
-      const float top = std::bit_cast<float>(kernels::max_magnitude(block.data(), block.size()));
-      std::int8_t scale = 0;
-      kernels::to_small_floats(kE4M3, &top, largest, kE4M3.largest, nullptr, &scale, 1);
-      if (traits().randomised && factor(scale, largest) < top) ++scale;
-      scales[first / kNvBlock] = static_cast<std::byte>(scale);
-      const float common = factor(scale, largest);
-      if (common == 0) continue;
-      std::array<std::int8_t, kNvBlock> staged;
-      kernels::to_small_floats(kE2M1, block.data(), common, kE2M1.largest,
-                               traits().randomised ? draws.data() + first : nullptr, staged.data(),
-                               block.size());
-      kernels::pack_codes(staged.data(), 4, codes + first / 2, block.size());
-    }
+    // What has no factor gets the code 0.
+    for (std::size_t b = 0; b < blocks; ++b)
+      factors[b] = factors[b] > 0 ? factors[b] : std::numeric_limits<float>::max();
+    alignas(64) std::array<std::int8_t, kNvTile> staged;
+    kernels::to_small_floats(kE2M1, tile.data(), {factors.data(), kNvBlock}, kE2M1.largest,
+                             traits().randomised ? draws.data() : nullptr, staged.data(),
+                             tile.size(), rest);
+    kernels::pack_codes(staged.data(), 4, codes, tile.size());
+    return true;
   }
 
-  static float factor(std::int8_t scale, float largest) {
-    float value = 0;
-    kernels::from_small_floats(kE4M3, &scale, largest, kE4M3.largest, &value, 1);
-    return value;
+  static void read_factors(const std::byte* scales, float largest, float* factors,
+                           std::size_t blocks) {
+    kernels::from_small_floats(kE4M3, reinterpret_cast<const std::int8_t*>(scales), largest,
+                               kE4M3.largest, factors, blocks);
   }
 
   void decode(const std::byte* body, std::size_t count, std::size_t first,
               std::span<float> output) const override {
     const std::byte* scales = body + kNvTiles.scale_bytes(count);
     const std::byte* codes = scales + block_bytes(count);
-    std::array<std::int8_t, kNvBlock> staged;
-    for (std::size_t done = 0; done < output.size(); done += kNvBlock) {
-      const std::size_t element = first + done;
-      const std::size_t take = std::min(kNvBlock, output.size() - done);
+    std::array<std::int8_t, kChunk> staged;
+    std::array<float, kChunk / kNvBlock> factors;
+    for (std::size_t done = 0; done < output.size(); done += kChunk) {
+      const std::size_t element = first + done, take = std::min(kChunk, output.size() - done);
+      float* const out = output.data() + done;
+      read_factors(scales + element / kNvBlock, load<float>(body, element / kNvTile),
+                   factors.data(), block_bytes(take));
       kernels::unpack_codes(codes + element / 2, 4, staged.data(), take);
-      const auto scale = static_cast<std::int8_t>(scales[element / kNvBlock]);
-      kernels::from_small_floats(kE2M1, staged.data(),
-                                 factor(scale, load<float>(body, element / kNvTile)), kE2M1.largest,
-                                 output.data() + done, take);
+      kernels::from_small_floats(kE2M1, staged.data(), {factors.data(), kNvBlock}, kE2M1.largest,
+                                 out, take);
     }
   }
 };

@@ -72,8 +72,8 @@ class OneBit final : public DenseMethod {
       std::byte* out = bits + layout_.code_bytes(first);
       kernels::pack_signs(block.data(), out, block.size());
       const std::size_t negatives = set_bits(out, layout_.code_bytes(block.size()));
-      const float others = mean(block, 0, block.size() - negatives);
-      const float negative = 0.0f - mean(block, 0x80000000u, negatives);
+      const float others = mean(block, false, block.size() - negatives);
+      const float negative = 0.0f - mean(block, true, negatives);
       const bool finite = std::isfinite(others) && std::isfinite(negative);
       store(body, 2 * b, finite ? others : kPoisonedScale);
       store(body, 2 * b + 1, finite ? negative : kPoisonedScale);
@@ -81,26 +81,21 @@ class OneBit final : public DenseMethod {
   }
 
   static std::size_t set_bits(const std::byte* bytes, std::size_t count) {
-    std::size_t total = 0;
-    for (std::size_t i = 0; i < count; ++i) {
-      total += static_cast<std::size_t>(std::popcount(std::to_integer<unsigned>(bytes[i])));
-    }
-    return total;
+    int total = 0;
+    for (std::size_t i = 0; i < count / 8; ++i)
+      total += std::popcount(load<std::uint64_t>(bytes, i));
+    for (std::size_t i = count / 8 * 8; i < count; ++i)
+      total += std::popcount(load<std::uint8_t>(bytes, i));
+    return static_cast<std::size_t>(total);
   }
 
-  // Mean magnitude of the `members` elements whose sign bit is `sign`.
-  static float mean(std::span<const float> block, std::uint32_t sign, std::size_t members) {
+  // Mean magnitude of the `members` elements of one sign.
+  static float mean(std::span<const float> block, bool negative, std::size_t members) {
     if (members == 0) return 0;
-    std::array<float, kChunk> chosen;
     float sum = 0;
-    for (std::size_t first = 0; first < block.size(); first += kChunk) {
-      const std::size_t count = std::min(kChunk, block.size() - first);
-      for (std::size_t i = 0; i < count; ++i) {
-        const float x = block[first + i];
-        chosen[i] = (std::bit_cast<std::uint32_t>(x) & 0x80000000u) == sign ? x : 0.0f;
-      }
-      sum += kernels::absolute_sum(chosen.data(), count);
-    }
+    for (std::size_t first = 0; first < block.size(); first += kChunk)
+      sum += kernels::absolute_sum_of(negative, block.data() + first,
+                                      std::min(kChunk, block.size() - first));
     return sum / static_cast<float>(members);
   }
 

@@ -45,20 +45,8 @@ class QInt final : public BlockMethod {
 
  private:
   void quantise(const float* x, float scale, const std::uint16_t* draws, std::int8_t* codes,
-                std::size_t count) const override {
-    if (traits().randomised) {
-      kernels::quantise_stochastic(x, scale, levels_, draws, codes, count);
-    } else {
-      kernels::quantise_nearest(x, scale, levels_, codes, count);
-    }
-  }
-  void quantise_and_subtract(const float* x, float scale, const std::uint16_t* draws,
-                             std::int8_t* codes, const PlainSum& sum,
-                             std::size_t count) const override {
-    if (traits().randomised)
-      return BlockMethod::quantise_and_subtract(x, scale, draws, codes, sum, count);
-    kernels::quantise_and_subtract(x, scale, levels_, codes, sum.next, count, sum.past_cache,
-                                   {sum.gradient + kChunk, sum.residual + kChunk});
+                std::size_t count, const kernels::Rest& rest) const override {
+    kernels::quantise(x, scale, levels_, draws, codes, count, rest);
   }
   void dequantise(const std::int8_t* codes, float scale, float* out,
                   std::size_t count) const override {

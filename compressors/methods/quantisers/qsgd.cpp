@@ -60,8 +60,8 @@ class Qsgd final : public BlockMethod {
     return euclidean_ ? norm_of(block, largest) : largest;
   }
   void quantise(const float* x, float scale, const std::uint16_t* draws, std::int8_t* codes,
-                std::size_t count) const override {
-    kernels::quantise_stochastic(x, scale, levels_, draws, codes, count);
+                std::size_t count, const kernels::Rest& rest) const override {
+    kernels::quantise(x, scale, levels_, draws, codes, count, rest);
   }
   void dequantise(const std::int8_t* codes, float scale, float* out,
                   std::size_t count) const override {

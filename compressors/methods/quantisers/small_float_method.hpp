@@ -1,4 +1,4 @@
-// Base of the methods whose codes are small floating-point numbers, rounded to nearest.
+// Base of the methods whose codes are small floating-point numbers.
 #pragma once
 
 #include <cstddef>
@@ -20,15 +20,9 @@ class SmallFloatMethod : public BlockMethod {
   const SmallFloat& format() const noexcept { return format_; }
 
  private:
-  void quantise(const float* x, float scale, const std::uint16_t*, std::int8_t* codes,
-                std::size_t count) const final {
-    kernels::to_small_floats(format_, x, scale, top_, nullptr, codes, count);
-  }
-  void quantise_and_subtract(const float* x, float scale, const std::uint16_t*, std::int8_t* codes,
-                             const PlainSum& sum, std::size_t count) const final {
-    kernels::to_small_floats_and_subtract(format_, x, scale, top_, codes, sum.next, count,
-                                          sum.past_cache,
-                                          {sum.gradient + kChunk, sum.residual + kChunk});
+  void quantise(const float* x, float scale, const std::uint16_t* draws, std::int8_t* codes,
+                std::size_t count, const kernels::Rest& rest) const final {
+    kernels::to_small_floats(format_, x, scale, top_, draws, codes, count, rest);
   }
   void dequantise(const std::int8_t* codes, float scale, float* out,
                   std::size_t count) const final {

@@ -46,7 +46,7 @@ constexpr std::size_t bytes_of(std::size_t count) {
 }
 
 constexpr auto kCodes = [] {
-  std::array<std::array<std::int8_t, kPerByte>, kBytes> all{};
+  std::array<std::array<std::int8_t, 8>, kBytes> all{};  // five, filled up to a word
   for (unsigned byte = 0; byte < kBytes; ++byte) {
     unsigned rest = byte;
     for (std::size_t i = kPerByte; i-- > 0; rest /= 3) {
@@ -66,12 +66,14 @@ class ZeroRuns final : public BodyCode {
     std::size_t written = layout_.scale_bytes(count);
     if (out.size() < written) return out.size() + 1;
     std::copy_n(body.data(), written, out.data());
-    for (std::size_t i = written; i < body.size();) {
-      std::size_t run = 0;
-      while (run < kMostRun && i + run < body.size() && body[i + run] == std::byte{kZeros}) ++run;
+    std::size_t run = 0;  // zeros that the last byte stands for, if it can take more
+    for (const std::byte byte : body.subspan(written)) {  // no jumps: they could not be foreseen
+      run = (run + 1) * (byte == std::byte{kZeros});
+      written -= run > 1;
       if (written == out.size()) return written + 1;
-      out[written++] = run < 2 ? body[i] : static_cast<std::byte>(kBytes - 2 + run);
-      i += std::max<std::size_t>(run, 1);
+      out[written++] = static_cast<std::byte>(std::to_integer<std::size_t>(byte) +
+                                              (run > 1) * (kBytes - 2 + run - kZeros));
+      run *= run < kMostRun;
     }
     return written;
   }
@@ -137,36 +139,44 @@ class ThreeLc final : public DenseMethod {
     return kCodes[std::to_integer<unsigned>(codes[element / kPerByte])][element % kPerByte];
   }
 
-  /// A byte may belong to two blocks.
-  bool encodes_in_pieces() const noexcept override { return false; }
-
-  void encode(std::span<const float> input, const SliceContext&, std::byte* body, std::size_t,
-              std::size_t) const override {
-    std::byte* out = body + layout_.scale_bytes(input.size());
-    std::array<std::int8_t, kChunk> codes;
-    unsigned byte = 0;
-    std::size_t element = 0;
-    const auto put = [&](int code) {
-      byte = 3 * byte + static_cast<unsigned>(code + 1);
-      if (++element % kPerByte != 0) return;
-      out[element / kPerByte - 1] = static_cast<std::byte>(byte);
-      byte = 0;
+  /// A byte may belong to two runs. It is begun as five zeros, and each code is added to its digit.
+  static void write(std::span<const std::int8_t> codes, std::size_t element, std::byte* out) {
+    constexpr int kWeights[kPerByte] = {81, 27, 9, 3, 1};
+    std::size_t i = 0;
+    const auto add_one = [&] {
+      std::byte& byte = out[(element + i) / kPerByte];
+      const std::size_t digit = (element + i) % kPerByte;
+      byte = static_cast<std::byte>((digit == 0 ? int{kZeros} : std::to_integer<int>(byte)) +
+                                    kWeights[digit] * codes[i++]);
     };
-    for (std::size_t first = 0, b = 0; first < input.size(); first += layout_.block, ++b) {
+    while (i < codes.size() && (element + i) % kPerByte != 0) add_one();
+    // Five at once: their digits times the weights add up in one byte of a product.
+    for (std::byte* byte = out + (element + i) / kPerByte; i + 8 <= codes.size(); i += kPerByte) {
+      constexpr std::uint64_t kOnes = 0x0101010101;
+      const auto word = load<std::uint64_t>(std::as_bytes(codes).data() + i);
+      *byte++ =
+          static_cast<std::byte>((((word & 3 * kOnes) + kOnes) & 3 * kOnes) * 0x511b090301 >> 32);
+    }
+    while (i < codes.size()) add_one();
+  }
+
+  void encode(std::span<const float> input, const SliceContext&, std::byte* body, std::size_t all,
+              std::size_t begin) const override {
+    std::array<std::int8_t, kChunk> codes;
+    for (std::size_t first = 0; first < input.size(); first += layout_.block) {
       const auto block = input.subspan(first, std::min(layout_.block, input.size() - first));
       const float scale = scale_of(block);
-      store(body, b, scale);
+      store(body, (begin + first) / layout_.block, scale);
       for (std::size_t done = 0; done < block.size(); done += kChunk) {
         const std::size_t count = std::min(kChunk, block.size() - done);
         if (scale > 0) {
-          kernels::quantise_nearest(block.data() + done, scale, 1, codes.data(), count);
+          kernels::quantise(block.data() + done, scale, 1, nullptr, codes.data(), count);
         } else {
           std::fill_n(codes.data(), count, std::int8_t{0});
         }
-        for (std::size_t i = 0; i < count; ++i) put(codes[i]);
+        write(std::span(codes).first(count), begin + first + done, body + layout_.scale_bytes(all));
       }
     }
-    while (element % kPerByte != 0) put(0);
   }
 
   float scale_of(std::span<const float> block) const {
@@ -178,10 +188,17 @@ class ThreeLc final : public DenseMethod {
   void decode(const std::byte* body, std::size_t count, std::size_t first,
               std::span<float> output) const override {
     const std::byte* codes = body + layout_.scale_bytes(count);
-    for (std::size_t i = 0; i < output.size(); ++i) {
-      const std::size_t element = first + i;
-      const float scale = load<float>(body, element / layout_.block);
-      output[i] = static_cast<float>(code_at(codes, element)) * scale;
+    std::array<std::int8_t, kChunk + 16> staged;
+    for (std::size_t done = 0; done < output.size();) {
+      const std::size_t element = first + done, before = element % kPerByte;
+      const std::size_t take =
+          std::min({layout_.block - element % layout_.block, kChunk, output.size() - done});
+      for (std::size_t i = 0; i < bytes_of(before + take); ++i)
+        std::memcpy(&staged[i * kPerByte],
+                    kCodes[std::to_integer<unsigned>(codes[element / kPerByte + i])].data(), 8);
+      kernels::dequantise(&staged[before], load<float>(body, element / layout_.block), 1,
+                          &output[done], take);
+      done += take;
     }
   }
 

@@ -25,6 +25,7 @@
 #include "compressors/methods/selection.hpp"
 #include "compressors/sparse_method.hpp"
 #include "compressors/wire/bit_stream.hpp"
+#include "compressors/wire/block_scales.hpp"
 
 namespace tersum::compressors {
 namespace {
@@ -118,25 +119,38 @@ class ChunkedTopK final : public SparseMethod<ChunkedTopK> {
 
   void write(std::span<const float> x, const Positions& positions,
              std::span<std::byte> body) const {
+    // Sums are made chunk by chunk, so that a GPU can have the same bits.
+    const auto chunk_from = [&](std::size_t n) {
+      return std::span(positions).subspan(n, std::min(k_, positions.size() - n));
+    };
     double magnitudes = 0;
-    for (const std::uint32_t i : positions) magnitudes += std::fabs(static_cast<double>(x[i]));
+    for (std::size_t n = 0; n < positions.size(); n += k_) {
+      double own = 0;
+      for (const std::uint32_t i : chunk_from(n)) own += std::fabs(static_cast<double>(x[i]));
+      magnitudes += own;
+    }
     const double mean = magnitudes / static_cast<double>(positions.size());
     std::array<double, 4> sums{};
     std::array<std::size_t, 4> members{};
     BitWriter bits(body.subspan(sizeof(Means)));
-    for (const std::uint32_t i : positions) {
-      const double value = static_cast<double>(x[i]);
-      const unsigned kind = (std::signbit(value) ? 1u : 0u) + (std::fabs(value) < mean ? 0u : 2u);
-      sums[kind] += value;
-      ++members[kind];
-      bits.put(i % static_cast<std::uint32_t>(chunk_), index_bits_);
-      bits.put(kind, 2);
+    for (std::size_t n = 0; n < positions.size(); n += k_) {
+      std::array<double, 4> own{};
+      for (const std::uint32_t i : chunk_from(n)) {
+        const double value = static_cast<double>(x[i]);
+        const unsigned kind = (std::signbit(value) ? 1u : 0u) + (std::fabs(value) < mean ? 0u : 2u);
+        own[kind] += value;
+        ++members[kind];
+        bits.put(i % static_cast<std::uint32_t>(chunk_), index_bits_);
+        bits.put(kind, 2);
+      }
+      for (std::size_t kind = 0; kind < sums.size(); ++kind) sums[kind] += own[kind];
     }
     bits.finish();
     Means means{};
     for (std::size_t kind = 0; kind < means.size(); ++kind) {
       if (members[kind] > 0) {
-        means[kind] = static_cast<float>(sums[kind] / static_cast<double>(members[kind]));
+        means[kind] =
+            with_usual_nan(static_cast<float>(sums[kind] / static_cast<double>(members[kind])));
       }
     }
     store(body.data(), 0, means);

@@ -5,6 +5,7 @@
 #include <string>
 #include <utility>
 
+#include "compressors/methods/coded.hpp"
 #include "cuda/core/error.hpp"
 #include "cuda/core/kernel_copy.hpp"
 #include "src/collectives/reduce.hpp"
@@ -44,6 +45,14 @@ class DeviceCodec final : public SliceCodec {
                    std::span<std::byte> out);
   void decode(const Compressor& compressor, std::span<const Piece> pieces,
               const PayloadMessage& message, bool add);
+  // A lossless second stage of payloads is the host's work.
+  bool is_coded() const { return !job_.compressor->traits().fixed_size; }
+  Task<> pack(std::span<const Piece> pieces, std::span<std::byte>& message);
+  Task<> unpack(std::span<const Piece> pieces, const PayloadMessage& message);
+  /// Where unpack() puts a message: as far behind it as all messages are long.
+  std::byte* unpacked(const PayloadMessage& message) const {
+    return const_cast<std::byte*>(message.bytes.data()) + plan_.bytes();
+  }
   /// Values go to the results; then the stream's work is over, and what it has found is thrown.
   Task<> deliver();
   void check_payloads(std::span<const Piece> pieces, const PayloadMessage& message) const;
@@ -68,7 +77,7 @@ DeviceCodec::DeviceCodec(ExchangeDevice& device, Operation& op, const SliceJob& 
       stream_(slice_.stream()),
       plan_(job, op.size(), op.rank()) {
   const gpu::DeviceGuard guard(device_.device());
-  messages_ = device_.pinned().acquire(plan_.bytes());
+  messages_ = device_.pinned().acquire(pinned_for(job, plan_.bytes()));
 }
 
 DeviceCodec::~DeviceCodec() {
@@ -169,6 +178,38 @@ void DeviceCodec::encode_with(const Compressor& compressor, std::span<const Piec
   copy(out.data(), payloads.data(), out.size());
 }
 
+Task<> DeviceCodec::pack(std::span<const Piece> pieces, std::span<std::byte>& message) {
+  if (!is_coded()) co_return;
+  auto packing = op_.compute(message.size(), [&] {
+    std::size_t from = 0, to = 0;
+    for (const Piece& piece : pieces) {
+      const auto payload = message.subspan(from, job_.compressor->max_payload_bytes(piece.count));
+      const std::size_t bytes = compressors::pack_payload(*job_.compressor, payload, piece.count);
+      std::memmove(message.data() + to, payload.data(), bytes);
+      from += payload_stride(payload.size());
+      to += payload_stride(bytes);
+    }
+    message = message.first(to);
+  });
+  co_await packing;
+}
+
+Task<> DeviceCodec::unpack(std::span<const Piece> pieces, const PayloadMessage& message) {
+  if (!is_coded()) co_return;
+  auto unpacking = op_.compute(room_for(*job_.compressor, pieces), [&] {
+    std::size_t from = 0, to = 0;
+    for (const Piece& piece : pieces) {
+      const auto payload = payload_at(message.bytes, from, message.sender);
+      const std::span plain(unpacked(message) + to,
+                            job_.compressor->max_payload_bytes(piece.count));
+      compressors::unpack_payload(*job_.compressor, payload, piece.count, plain);
+      from += payload_stride(payload.size());
+      to += payload_stride(plain.size());
+    }
+  });
+  co_await unpacking;
+}
+
 Task<> DeviceCodec::encode(std::span<const Pieces> shares,
                            std::span<std::span<std::byte>> messages) {
   {
@@ -179,11 +220,13 @@ Task<> DeviceCodec::encode(std::span<const Pieces> shares,
   StreamEvent encoded(device_.engine(), device_.events(), device_.device(), stream_);
   co_await encoded.in(op_);
   pending_ = false;
+  for (std::size_t i = 0; i < shares.size(); ++i) co_await pack(shares[i], messages[i]);
 }
 
 Task<std::size_t> DeviceCodec::encode_sum(std::span<const Piece> pieces,
                                           std::span<const PayloadMessage> payloads,
                                           std::span<std::byte> out) {
+  for (const PayloadMessage& payload : payloads) co_await unpack(pieces, payload);
   {
     const gpu::DeviceGuard guard(device_.device());
     for (const PayloadMessage& payload : payloads)
@@ -193,6 +236,7 @@ Task<std::size_t> DeviceCodec::encode_sum(std::span<const Piece> pieces,
   StreamEvent encoded(device_.engine(), device_.events(), device_.device(), stream_);
   co_await encoded.in(op_);
   pending_ = false;
+  co_await pack(pieces, out);
   co_return out.size();
 }
 
@@ -218,14 +262,14 @@ void DeviceCodec::decode(const Compressor& compressor, std::span<const Piece> pi
                          const PayloadMessage& message, bool add) {
   check_payloads(pieces, message);
   const std::size_t room = room_for(compressor, pieces);
-  if (message.bytes.size() != room)
+  if (!is_coded() && message.bytes.size() != room)
     throw Error(Status(Code::Protocol,
                        "payloads of rank " + std::to_string(message.sender) + " have " +
                            std::to_string(message.bytes.size()) + " bytes, not " +
                            std::to_string(room),
                        {}, message.sender));
   const auto payloads = device_.memory().acquire(room, stream_);
-  copy(payloads.data(), message.bytes.data(), room);
+  if (room > 0) copy(payloads.data(), is_coded() ? unpacked(message) : message.bytes.data(), room);
   slice_.decode(compressor, pieces, {payloads.data(), room}, message.encoder, add);
 }
 
@@ -234,8 +278,7 @@ Task<> DeviceCodec::store_sum(std::span<const PayloadMessage> payloads) {
     const gpu::DeviceGuard guard(device_.device());
     gpu::check(cudaMemsetAsync(slice_.values(), 0, count() * sizeof(float), stream_.get()),
                "cudaMemsetAsync");
-    for (const PayloadMessage& payload : payloads)
-      decode(*job_.compressor, parts(), payload, true);
+    for (const PayloadMessage& payload : payloads) decode(*job_.compressor, parts(), payload, true);
     for (const Piece& piece : parts()) slice_.average(piece);
   }
   return deliver();
@@ -243,12 +286,13 @@ Task<> DeviceCodec::store_sum(std::span<const PayloadMessage> payloads) {
 
 Task<> DeviceCodec::store(std::span<const Pieces> shares,
                           std::span<const PayloadMessage> payloads) {
+  for (std::size_t i = 0; i < shares.size(); ++i) co_await unpack(shares[i], payloads[i]);
   {
     const gpu::DeviceGuard guard(device_.device());
     for (std::size_t i = 0; i < shares.size(); ++i)
       decode(*job_.reducer, shares[i], payloads[i], false);
   }
-  return deliver();
+  co_await deliver();
 }
 
 Task<> DeviceCodec::store(std::span<const std::byte> values) {

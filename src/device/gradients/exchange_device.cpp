@@ -7,6 +7,7 @@
 #include <map>
 #include <string>
 
+#include "compressors/rounds/method.hpp"
 #include "cuda/core/error.hpp"
 #include "cuda/core/kernels.hpp"
 #include "cuda/core/virtual_memory.hpp"
@@ -18,6 +19,7 @@
 #include "src/device/gradients/peer_exchange.hpp"
 #include "src/device/streams/stream_notice.hpp"
 #include "src/engine/stream_wait.hpp"
+#include "src/exchange/rounds.hpp"
 #include "src/session/session.hpp"
 
 namespace tersum::runtime {
@@ -39,32 +41,50 @@ int device_for_gradients() {
 /// A device compressor's state as the exchange keeps it.
 class DeviceState final : public CompressorState {
  public:
-  DeviceState(ExchangeDevice& device, const gpu::DeviceCompressor& coder, std::size_t count)
-      : device_(device), state_(coder.make_state(count, device.states_stream())) {
+  /// `on_host`: what else a method remembers, or null.
+  DeviceState(ExchangeDevice& device, std::unique_ptr<gpu::DeviceCompressorState> state,
+              std::unique_ptr<CompressorState> on_host = nullptr)
+      : device_(device), state_(std::move(state)), on_host_(std::move(on_host)) {
     device_.states_changed();
   }
 
   gpu::DeviceCompressorState& state() noexcept { return *state_; }
+  CompressorState* on_host() const noexcept { return on_host_.get(); }
 
   void commit() noexcept override {
     const gpu::DeviceGuard guard(device_.device());
     state_->commit(device_.states_stream());
     device_.states_changed();
+    if (on_host_) on_host_->commit();
   }
-  void rollback() noexcept override { state_->rollback(); }
+  void rollback() noexcept override {
+    state_->rollback();
+    if (on_host_) on_host_->rollback();
+  }
   std::vector<std::byte> save() const override {
     const gpu::DeviceGuard guard(device_.device());
-    return state_->save(device_.states_stream());
+    std::vector<std::byte> bytes = state_->save(device_.states_stream());
+    if (on_host_) std::ranges::copy(on_host_->save(), std::back_inserter(bytes));
+    return bytes;
   }
   void load(std::span<const std::byte> bytes) override {
     const gpu::DeviceGuard guard(device_.device());
-    state_->load(bytes, device_.states_stream());
+    const std::size_t own = on_host_ ? std::min(bytes.size(), state_->saved_bytes()) : bytes.size();
+    state_->load(bytes.first(own), device_.states_stream());
+    if (on_host_) on_host_->load(bytes.subspan(own));
   }
 
  private:
   ExchangeDevice& device_;
   std::unique_ptr<gpu::DeviceCompressorState> state_;
+  std::unique_ptr<CompressorState> on_host_;
 };
+
+gpu::twins::Arrays arrays_of(const gpu::DeviceCompressorState& state) {
+  if (state.arrays() == 0) return {};
+  if (state.arrays() == 1) return {state.current(0, 0), state.next(0, 0)};
+  return {state.current(0, 0), state.next(0, 0), state.current(1, 0), state.next(1, 0)};
+}
 
 /// Calls a function once, on the engine's thread, then is gone.
 class Told final : public StreamListener {
@@ -95,6 +115,7 @@ gpu::DeviceCompressorState* device_state_of(CompressorState* state) noexcept {
 ExchangeDevice::ExchangeDevice(Engine& engine, std::size_t slices)
     : engine_(engine), device_(device_for_gradients()), tables_(slices) {
   gpu::load_kernels();
+  *nonfinite_.as<std::uint32_t>() = 0;
   memory_.acquire(1, states_stream_);  // the driver's functions for it are looked up the first time
 }
 
@@ -112,15 +133,23 @@ void ExchangeDevice::synchronize() const {
 }
 
 std::unique_ptr<CompressorState> ExchangeDevice::make_state(const Compressor& compressor,
-                                                            std::size_t count) {
+                                                            std::span<const std::size_t> shape) {
   const gpu::DeviceGuard guard(device_);
+  const std::size_t count = compressors::element_count(shape);
+  auto& twin = twins_[&compressor];
+  if (!twin) twin = gpu::twins::RoundsTwin::make(compressor);
+  if (twin) {
+    auto arrays =
+        std::make_unique<gpu::DeviceCompressorState>(twin->arrays(), count, states_stream_);
+    return std::make_unique<DeviceState>(*this, std::move(arrays), twin->make_host_state(shape));
+  }
   auto& coder = coders_[&compressor];
   if (!coder) coder = gpu::DeviceCompressor::make(compressor);
   if (!coder)
     throw Error(Code::Unsupported, "the compressor " + compressor.spec() +
                                        " has no GPU form: keep its gradients in host memory, or "
                                        "choose another compressor");
-  return std::make_unique<DeviceState>(*this, *coder, count);
+  return std::make_unique<DeviceState>(*this, coder->make_state(count, states_stream_));
 }
 
 std::byte* ExchangeDevice::allocate(std::size_t bytes) {
@@ -251,9 +280,73 @@ void ExchangeDevice::make_room_for_messages(std::span<const std::shared_ptr<cons
 
 std::size_t ExchangeDevice::bytes_of_messages(const SliceJob& job) const {
   if (job.on_host) return message_bytes(job, group_->size(), group_->rank());
+  if (job.has_rounds()) return room_for_rounds(job).host;
   if (peers_) return 0;
-  if (hierarchy_ && HierarchicalExchange::suits(job)) return hierarchy_->bytes_of_messages(job);
-  return message_bytes(job, group_->size(), group_->rank());
+  return pinned_for(job, hierarchy_ && HierarchicalExchange::suits(job)
+                             ? hierarchy_->bytes_of_messages(job)
+                             : message_bytes(job, group_->size(), group_->rank()));
+}
+
+gpu::twins::RoomSize ExchangeDevice::room_for_rounds(const SliceJob& job) const {
+  gpu::twins::RoomSize all{16, 16};  // never nothing
+  for (const SlicePart& part : job.parts) {
+    const auto [device, host] = twins_.at(job.compressor.get())->room(part.shape, group_->size());
+    all = {all.device + device, all.host + host};
+  }
+  return all;
+}
+
+/// Rounds go through host memory, between all ranks, wherever these are.
+Task<> ExchangeDevice::exchange_in_rounds(Operation& op, const SliceJob& job) {
+  op.set_stage(Stage::Granted, "compressing");
+  const gpu::twins::RoundsTwin& twin = *twins_.at(job.compressor.get());
+  const gpu::twins::RoomSize all = room_for_rounds(job);
+  DeviceSlice slice(*this, op, job);
+  PinnedLease pinned;
+  std::vector<Rounds> methods;
+  {
+    const gpu::DeviceGuard guard(device_);
+    pinned = pinned_.acquire(all.host);
+    std::byte *device = slice.workspace(all.device).data(), *host = pinned.data();
+    for (const Piece& piece : slice.parts()) {
+      Contribution part = contribution_of(op, piece, slice.input_of(piece), slice.values_of(piece));
+      auto& state = static_cast<DeviceState&>(*part.state);
+      part.state = state.on_host();
+      const gpu::twins::RoomSize own = twin.room(part.shape, part.ranks);
+      methods.push_back(twin.exchange({part,
+                                       slice.stream(),
+                                       arrays_of(state.state()),
+                                       {device, own.device},
+                                       {host, own.host}}));
+      device += own.device;
+      host += own.host;
+    }
+  }
+  const RoundsWorker in_stream = [&](std::function<void()> step) -> Task<> {
+    auto launch = op.compute(all.host, [&] {
+      const gpu::DeviceGuard guard(device_);
+      step();
+    });
+    co_await launch;
+    StreamEvent done(engine_, events_, device_, slice.stream());
+    co_await done.in(op);
+  };
+  try {
+    Task<> rounds = run_rounds(op, methods, in_stream);
+    co_await rounds;
+  } catch (...) {
+    keep(std::move(pinned));
+    throw;
+  }
+  op.set_stage(Stage::Decompressed);
+  Task<> store = in_stream([&] {
+    for (const Piece& piece : slice.parts()) {
+      slice.average(piece);
+      device_state_of(piece.part->state)->mark_written(0, piece.count);
+    }
+    slice.store();
+  });
+  co_await store;
 }
 
 std::uint64_t ExchangeDevice::layout_digest() const noexcept {
@@ -265,7 +358,10 @@ std::uint64_t ExchangeDevice::layout_digest() const noexcept {
 }
 
 Task<> ExchangeDevice::exchange(Operation& op, const SliceJob& job) {
-  if (peers_) {
+  if (job.has_rounds()) {
+    Task<> exchange = exchange_in_rounds(op, job);
+    co_await exchange;
+  } else if (peers_) {
     DeviceSlice slice(*this, op, job);
     Task<> exchange = peers_->exchange(slice);
     co_await exchange;
@@ -290,6 +386,7 @@ void ExchangeDevice::abort() noexcept {
 
 void ExchangeDevice::recover() {
   synchronize();
+  *nonfinite_.as<std::uint32_t>() = 0;
   {
     const std::lock_guard lock(kept_mutex_);
     kept_.clear();
@@ -298,15 +395,23 @@ void ExchangeDevice::recover() {
   if (hierarchy_ && !agree(*session_, group_, !hierarchy_->aborted())) hierarchy_->renew();
 }
 
-Task<> ExchangeDevice::copy(Operation& op, void* to, const void* from, std::size_t bytes) {
+Task<bool> ExchangeDevice::copy(Operation& op, void* to, const void* from, std::size_t count,
+                                DType dtype, bool look) {
   const gpu::StreamView stream = streams_[0].view();
   {
     const gpu::DeviceGuard guard(device_);
-    gpu::check(cudaMemcpyAsync(to, from, bytes, cudaMemcpyDeviceToDevice, stream.get()),
+    if (look)
+      gpu::twins::find_nonfinite(stream, from, count, dtype, nonfinite_.as<std::uint32_t>());
+    gpu::check(cudaMemcpyAsync(to, from, count * element_bytes(dtype), cudaMemcpyDeviceToDevice,
+                               stream.get()),
                "cudaMemcpyAsync");
   }
   StreamEvent copied(engine_, events_, device_, stream);
   co_await copied.in(op);
+  auto* const found = nonfinite_.as<volatile std::uint32_t>();
+  if (*found == 0) co_return true;
+  *found = 0;
+  co_return false;
 }
 
 gpu::StreamView ExchangeDevice::stream(std::uint32_t slice) {
@@ -324,7 +429,7 @@ ExchangeDevice::StatusWord ExchangeDevice::take_status(gpu::StreamView stream) {
 }
 
 bool has_device_form(const Compressor& compressor) {
-  return gpu::DeviceCompressor::make(compressor) != nullptr;
+  return gpu::DeviceCompressor::make(compressor) || gpu::twins::RoundsTwin::make(compressor);
 }
 
 std::unique_ptr<DeviceGradients> open_device_gradients(Engine& engine, std::size_t slices) {

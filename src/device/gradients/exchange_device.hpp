@@ -10,6 +10,7 @@
 #include "cuda/compressors/gather.hpp"
 #include "cuda/core/event.hpp"
 #include "cuda/core/pool.hpp"
+#include "cuda/twins/rounds.hpp"
 #include "src/device/streams/pinned_pool.hpp"
 #include "src/device/streams/stream_event.hpp"
 #include "src/engine/engine.hpp"
@@ -35,7 +36,7 @@ class ExchangeDevice final : public DeviceGradients {
   ~ExchangeDevice() override;
 
   std::unique_ptr<CompressorState> make_state(const Compressor& compressor,
-                                              std::size_t count) override;
+                                              std::span<const std::size_t> shape) override;
   std::byte* allocate(std::size_t bytes) override;
   void check_memory(const void* data, const std::string& name) const override;
   void when_reached(Stream stream, std::function<void(const Status&)> function) override;
@@ -47,7 +48,8 @@ class ExchangeDevice final : public DeviceGradients {
   std::unique_ptr<SliceCodec> codec(Operation& op, const SliceJob& job) override;
   void abort() noexcept override;
   void recover() override;
-  Task<> copy(Operation& op, void* to, const void* from, std::size_t bytes) override;
+  Task<bool> copy(Operation& op, void* to, const void* from, std::size_t count, DType dtype,
+                  bool look) override;
 
   int device() const noexcept { return device_; }
   Engine& engine() const noexcept { return engine_; }
@@ -80,6 +82,8 @@ class ExchangeDevice final : public DeviceGradients {
   void make_room_for_messages(std::span<const std::shared_ptr<const SliceJob>> jobs,
                               std::size_t credit_bytes);
   std::size_t bytes_of_messages(const SliceJob& job) const;
+  gpu::twins::RoomSize room_for_rounds(const SliceJob& job) const;
+  Task<> exchange_in_rounds(Operation& op, const SliceJob& job);
   void synchronize() const;
 
   /// With two, one slice is prepared while another one is reduced. Not more: each busy stream takes
@@ -99,6 +103,8 @@ class ExchangeDevice final : public DeviceGradients {
   std::mutex kept_mutex_;
   std::vector<PinnedLease> kept_;
   std::unordered_map<const Compressor*, std::unique_ptr<gpu::DeviceCompressor>> coders_;
+  std::unordered_map<const Compressor*, std::unique_ptr<gpu::twins::RoundsTwin>> twins_;
+  gpu::PinnedBuffer nonfinite_{sizeof(std::uint32_t)};  // a word that kernels set
   std::vector<gpu::DeviceBuffer> results_;
   std::vector<SliceTables> tables_;
   std::vector<StatusWord> statuses_;
@@ -111,6 +117,11 @@ class ExchangeDevice final : public DeviceGradients {
 
 /// The device compressor's state in one that ExchangeDevice::make_state() gave; null for null.
 gpu::DeviceCompressorState* device_state_of(CompressorState* state) noexcept;
+
+/// Pinned memory that its codec takes for messages of `bytes`: coded payloads are there once more, decoded.
+inline std::size_t pinned_for(const SliceJob& job, std::size_t bytes) {
+  return job.dense || job.compressor->traits().fixed_size ? bytes : 2 * bytes;
+}
 
 /// Puts the steps of a slice into its stream.
 std::unique_ptr<SliceCodec> make_device_codec(ExchangeDevice& device, Operation& op,

@@ -1,0 +1,114 @@
+// All passes of twins, as one module for load_kernels(); and those that every twin needs.
+#include "cuda/twins/chunked_topk.cuh"
+#include "cuda/twins/hadamard.cuh"
+#include "cuda/twins/quantisers.cuh"
+#include "cuda/twins/round_passes.cuh"
+
+namespace tersum::gpu::twins {
+
+void add_residual(tersum::Stream stream, const float* gradient, std::size_t count, float factor,
+                  float momentum, const Arrays& arrays) {
+  for_each(stream, count, [=] TERSUM_PASS(std::size_t i) {
+    const float given = gradient[i];
+    float sum = given;
+    if (arrays.velocity != nullptr) {
+      sum += momentum * arrays.velocity[i];
+      arrays.velocity_next[i] = finite_or_zero(sum);
+    }
+    sum += factor * arrays.residual[i];
+    // A GPU's sum forgets the sign of a NaN, and some methods send it.
+    arrays.residual_next[i] =
+        magnitude_of(given) > kInfinity ? float_of(bits_of(given) | kNan) : sum;
+  });
+}
+
+void zero_nonfinite(tersum::Stream stream, float* values, std::size_t count) {
+  for_each(stream, count, [=] TERSUM_PASS(std::size_t i) {
+    if (!is_finite(values[i])) values[i] = 0;
+  });
+}
+
+void fill(tersum::Stream stream, float* values, std::size_t count, float value) {
+  for_each(stream, count, [=] TERSUM_PASS(std::size_t i) { values[i] = value; });
+}
+
+template <class Bits>
+void find_exponent(tersum::Stream stream, const void* values, std::size_t count, Bits mask,
+                   std::uint32_t* found) {
+  constexpr std::size_t kRun = 2048;
+  for_each_by_warp(stream, groups_of(count, kRun), [=] TERSUM_PASS(std::size_t run) {
+    const Warp warp;
+    const Bits* const x = static_cast<const Bits*>(values) + run * kRun;
+    if (warp.sum(size_of_group(run, count, kRun),
+                 [&](std::size_t i) { return int{(x[i] & mask) == mask}; }) > 0)
+      warp.once([&] { *found = 1; });
+  });
+}
+
+void find_nonfinite(tersum::Stream stream, const void* values, std::size_t count, DType dtype,
+                    std::uint32_t* found) {
+  if (dtype == DType::Float16) find_exponent<std::uint16_t>(stream, values, count, 0x7c00, found);
+  if (dtype == DType::BFloat16) find_exponent<std::uint16_t>(stream, values, count, 0x7f80, found);
+  if (dtype == DType::Float32) find_exponent(stream, values, count, kInfinity, found);
+  if (dtype == DType::Float64)
+    find_exponent(stream, values, count, std::uint64_t{0x7ff} << 52, found);
+}
+
+void copy([[maybe_unused]] tersum::Stream stream, void* to, const void* from, std::size_t bytes) {
+#ifdef __CUDACC__
+  copy_by_kernel(stream, to, from, bytes);
+#else
+  if (bytes > 0) std::memcpy(to, from, bytes);
+#endif
+}
+
+std::unique_ptr<Coder> Coder::make(const Recipe& recipe) {
+  if (recipe.method == "chunkedtopk")
+    return std::make_unique<ChunkedTopK>(recipe.count("chunk"), recipe.count("k"));
+  auto coder = make_quantiser(recipe);
+  if (!coder || !recipe.rotation) return coder;
+  return std::make_unique<Rotated>(std::move(coder), *recipe.rotation);
+}
+
+void Coder::encode(const Call& call, const float* input, std::byte* payload) const {
+  const PayloadHeader head = header(call.count);
+  for_each(call.stream, 1,
+           [=] TERSUM_PASS(std::size_t) { *reinterpret_cast<PayloadHeader*>(payload) = head; });
+  encode_body(call, input, reinterpret_cast<Byte*>(payload) + kHeaderBytes);
+}
+
+void Coder::encode(const Call& call, const float* gradient, const Feedback& feedback,
+                   const Arrays& arrays, std::byte* payload) const {
+  if (feedback.arrays == 0) return encode(call, gradient, payload);
+  add_residual(call.stream, gradient, call.count, feedback.sent, feedback.momentum, arrays);
+  encode(call, arrays.residual_next, payload);
+  if (feedback.kept != feedback.sent)
+    add_residual(call.stream, gradient, call.count, feedback.kept, feedback.momentum, arrays);
+  decode(call, payload, {arrays.residual_next, Target::kTakeOff, nullptr, arrays.velocity_next});
+}
+
+void Coder::check(const Call& call, const std::byte* payload, std::uint32_t* fault) const {
+  const PayloadHeader head = header(call.count);
+  check_body(call, reinterpret_cast<const Byte*>(payload) + kHeaderBytes, fault);
+  for_each(call.stream, kHeaderBytes, [=] TERSUM_PASS(std::size_t i) {
+    if (payload[i] != reinterpret_cast<const std::byte*>(&head)[i]) *fault = kHeader;
+  });
+}
+
+void Coder::decode(const Call& call, const std::byte* payload, const Target& target) const {
+  decode_body(call, reinterpret_cast<const Byte*>(payload) + kHeaderBytes, target);
+}
+
+}  // namespace tersum::gpu::twins
+
+#ifdef __CUDACC__
+namespace tersum::gpu {
+
+static __global__ void stand_for_twins() {}
+
+const void* twins_kernel() {
+  return reinterpret_cast<const void*>(stand_for_twins);
+}
+
+}  // namespace tersum::gpu
+#endif
