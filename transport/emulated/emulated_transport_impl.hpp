@@ -42,6 +42,8 @@ class EmulatedTransport final : public BasicTransport, private Listener {
   /// Messages of at most so many bytes travel whole; larger ones are offered first, and then travel
   /// in pieces of that size, so that others get through between them.
   static constexpr std::size_t kPiece = 64 << 10;
+  /// So much of a large message goes in a row before another one to the same peer, as on sockets.
+  static constexpr std::size_t kRow = 4 * kPiece;
   /// So much of a large message may be under way: what the queues of a network hold.
   static constexpr std::chrono::milliseconds kQueue{20};
   /// The carrier is given a message so long before its time. So a link does not stand still when its
@@ -143,6 +145,7 @@ class EmulatedTransport final : public BasicTransport, private Listener {
            Transfer* message = nullptr);
   void queue(Transfer& transfer);
   bool speak();
+  Transfer& take_turn(Time begin);
   std::size_t say_next(Transfer& transfer);
 
   // The way in.
@@ -167,6 +170,7 @@ class EmulatedTransport final : public BasicTransport, private Listener {
   Time timer_at_ = Time::max();
   std::optional<Time> moment_;  ///< when what happens right now should have happened
   std::deque<Turn> turns_;      ///< on the link out of this rank
+  int served_ = 0;              ///< the peer that had the last turn
   Time out_free_{};             ///< when the link out has carried all that was said
   Time in_free_{};              ///< when the link in has carried all that has come
   Pool<Transfer> transfers_;

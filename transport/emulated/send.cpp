@@ -1,5 +1,6 @@
 // The link out of this rank: messages take turns on it.
 #include <algorithm>
+#include <tuple>
 
 #include "transport/emulated/emulated_transport_impl.hpp"
 
@@ -70,15 +71,32 @@ void EmulatedTransport::queue(Transfer& transfer) {
   turns_.push_back({&transfer, now()});
 }
 
+/// New messages go first, in their order. Then peers share the link evenly, as connections
+/// do, however many messages each has; and a row that has begun goes on.
+EmulatedTransport::Transfer& EmulatedTransport::take_turn(Time begin) {
+  constexpr std::ptrdiff_t kMostLookedAt = 256;
+  const auto end =
+      std::find_if(turns_.begin(), turns_.begin() + std::min(std::ssize(turns_), kMostLookedAt),
+                   [&](const Turn& turn) { return turn.since > begin; });
+  const auto next = std::ranges::min_element(turns_.begin(), end, {}, [&](const Turn& turn) {
+    const Transfer& one = *turn.transfer;
+    if (!one.offered) return std::tuple(false, false, 0, false);
+    return std::tuple(true, one.peer <= served_, one.peer, one.moved % kRow == 0);
+  });
+  Transfer& transfer = *next->transfer;
+  turns_.erase(next);
+  transfer.waits = false;
+  if (transfer.offered) served_ = transfer.peer;
+  return transfer;
+}
+
 /// Says what the link out has room for soon.
 bool EmulatedTransport::speak() {
   bool any = false;
   while (!turns_.empty()) {
     const Time begin = std::max(out_free_, turns_.front().since);
     if (begin > Clock::now() + kAhead) break;
-    Transfer& transfer = *turns_.front().transfer;
-    turns_.pop_front();
-    transfer.waits = false;
+    Transfer& transfer = take_turn(begin);
     moment_ = begin;
     out_free_ = begin + link_.time_for(say_next(transfer));
     moment_.reset();
