@@ -21,7 +21,7 @@ set(CMAKE_UNITY_BUILD_BATCH_SIZE 24)
 
 add_library(tersum_options INTERFACE)
 set(warnings -Wall -Wextra -Wconversion -Wshadow)
-if(CMAKE_UNITY_BUILD)
+if(CMAKE_UNITY_BUILD AND CMAKE_CXX_COMPILER_ID STREQUAL GNU)
   list(APPEND warnings -Wno-subobject-linkage)  # which takes these sources for headers
 endif()
 if(TERSUM_WARNINGS_AS_ERRORS)

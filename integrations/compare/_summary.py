@@ -10,7 +10,7 @@ from ._job import Failure
 GBITS = (0.1, 1, 10, 25, 100)
 MOST_LINES = 10  # of a plot
 
-HOW = """A training is as good as dense when it {promise} the mean of the dense ones.
+HOW = """A training is as good as dense when it {promise} the dense one with the same seed.
 **Steps to that** counts until a test shows it (there are 10 in each training).
 **Time to that** is the number of steps times the time of one on such a network: the processor time that its computation takes ({compute:.1f} ms),
 that Tersum's threads take to compress, add and copy, and the time in which a link moves the bytes that a rank sends. Nothing overlaps,
@@ -78,14 +78,15 @@ class Summary:
         if None in dense:
             raise Failure(f"{task}: the dense training diverges, so there is nothing to compare with")
         self.dense = mean(dense)
+        self.limits = {run["seed"]: self.kind.limit(end) for run, end in zip(by_spec["none"], dense)}
         self.rows = [self._row(spec, some) for spec, some in by_spec.items()]
 
     def _row(self, spec, runs):
         errors = [run["error"] for run in runs if "error" in run]
         if errors:
             return Row(spec, [], [], None, 0, 0, 0, errors[0])
-        limit = self.kind.limit(self.dense)
-        reached = [next((step for step, result in run["progress"] if result is not None and result <= limit), None) for run in runs]
+        reached = [next((step for step, result in run["progress"] if result is not None and result <= self.limits[run["seed"]]), None)
+                   for run in runs]
         ends = [run["progress"][-1][1] for run in runs]
         curve = [(points[0][0], mean(result for _, result in points)) for points in zip(*(run["progress"] for run in runs))
                  if all(result is not None for _, result in points)]

@@ -38,6 +38,12 @@ def main():
         assert compare(folder, "preset:tiny", "topkk") == text
         assert json.loads((folder / "results.json").read_text()) == results
 
+        # Seeds may differ by more than compressors: each training is held against the dense one of its own seed.
+        results["runs"] += [{**run, "seed": 2, "progress": [[step, 2 * result] for step, result in run["progress"]]} for run in trained]
+        (folder / "results.json").write_text(json.dumps(results))
+        rows = [line for line in compare(folder, "preset:tiny", "--seeds", "2").splitlines() if line.startswith("| `none`")]
+        assert len(rows) == 2 and not any("–" in row for row in rows), rows
+
         text = compare(folder / "sync", "--sync", "asp:steps=2,aspp", "--gbit", "10", "--slow", "2", "--step-ms", "1")
         assert "did you mean 'asp'" in text and "| `asp:steps=2` |" in text, text
         asynchronous = [run for run in json.loads((folder / "sync/results.json").read_text())["runs"] if run["spec"] == "asp:steps=2"]
