@@ -14,10 +14,10 @@ def run(spec, seed, curve, **numbers):
 RESULTS = {"settings": {"ranks": 4, "cores": 2}, "runs": [
     run("none", 1, [[100, 4.0], [200, 2.0]]),
     run("none", 2, [[100, 2.5], [200, 1.0]]),
-    run("topk|qint+ef", 1, [[100, 1.5], [200, 1.9]], sent_bytes=1e4, exchange_ms=15.0),
-    run("topk|qint+ef", 2, [[100, 3.0], [200, 1.7]], sent_bytes=1e4, exchange_ms=15.0),
-    run("sign", 1, [[100, 3.0], [200, 2.5]]),
-    run("sign", 2, [[100, 3.0], [200, 1.5]]),
+    run("topk|qint+ef", 1, [[100, 2.4], [200, 2.3]], sent_bytes=1e4, exchange_ms=15.0),
+    run("topk|qint+ef", 2, [[100, 3.0], [200, 1.4]], sent_bytes=1e4, exchange_ms=15.0),
+    run("sign", 1, [[100, 3.0], [200, 1.9]]),
+    run("sign", 2, [[100, 3.0], [200, 1.7]]),
     run("randomk", 1, [[100, None]]),
     run("randomk", 2, [[100, 90.0], [200, 90.0]]),
     {"task": "digits", "spec": "typo", "seed": 1, "error": "there is no method 'typo'"}]}
@@ -28,7 +28,7 @@ class Summary(unittest.TestCase):
         self.summary = _summary.Summary("digits", RESULTS)
         self.rows = {row.spec: row for row in self.summary.rows}
 
-    def test_as_good_as_dense_is_within_half_a_point_of_its_mean(self):
+    def test_as_good_as_dense_is_within_half_a_point_of_the_same_seed(self):
         steps = {spec: row.steps_to_dense for spec, row in self.rows.items()}
         self.assertEqual(steps, {"none": 200, "topk|qint+ef": 150, "sign": None, "randomk": None, "typo": None})
 
