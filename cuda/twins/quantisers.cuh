@@ -11,7 +11,7 @@
 
 namespace tersum::gpu::twins {
 
-// ---- what a code means ----
+// ---- what a code means; it is 0 where the scale is 0 or NaN ----
 
 /// Whole numbers from -levels to levels, in two's complement.
 struct Levels {
@@ -20,6 +20,7 @@ struct Levels {
   bool stochastic;
 
   TERSUM_PASS std::uint32_t code(float x, float scale, Draws& draws, std::size_t i) const {
+    if (!(scale > 0)) return 0;
     const float y = x / scale * levels;
     return static_cast<std::uint32_t>(
         static_cast<int>(stochastic ? floorf(y + draws.part(i)) : rintf(y)));
@@ -37,6 +38,7 @@ struct Floats {
   bool stochastic;
 
   TERSUM_PASS std::uint32_t code(float x, float scale, Draws& draws, std::size_t i) const {
+    if (!(scale > 0)) return 0;
     const float size = fminf(fabsf(x) / scale * top, format.largest);
     const int exponent =
         clamped(static_cast<int>(bits_of(size) >> 23) - 127, format.min_exponent, 127);
@@ -112,8 +114,7 @@ struct Scaled : FloatScales {
   }
   TERSUM_PASS std::uint32_t code(const Byte* body, std::size_t, std::size_t i, float x,
                                  Draws& draws) const {
-    const float scale = scale_at(body, i);
-    return scale > 0 ? codes.code(x, scale, draws, i) : 0;
+    return codes.code(x, scale_at(body, i), draws, i);
   }
   TERSUM_PASS float value(const Byte* body, std::size_t, std::size_t i, std::uint32_t code) const {
     return codes.value(code, scale_at(body, i));
@@ -191,8 +192,7 @@ struct Microscaling {
   }
   TERSUM_PASS std::uint32_t code(const Byte* body, std::size_t, std::size_t i, float x,
                                  Draws& draws) const {
-    const float scale = scale_at(body, i);
-    return scale > 0 ? codes.code(x, scale, draws, i) : 0;
+    return codes.code(x, scale_at(body, i), draws, i);
   }
   TERSUM_PASS float value(const Byte* body, std::size_t, std::size_t i, std::uint32_t code) const {
     return codes.value(code, scale_at(body, i));
@@ -223,15 +223,14 @@ struct NvFp4 {
       float top = 0;
       for (std::size_t j = 0; j < size_of_group(small, b.size, kSmall); ++j)
         top = fmaxf(top, fabsf(b.x[small * kSmall + j]));
-      std::uint32_t scale = largest > 0 ? scales.code(top, largest, draws, 0) : 0;
+      std::uint32_t scale = scales.code(top, largest, draws, 0);
       if (codes.stochastic && scales.value(scale, largest) < top) ++scale;
       body[place(b.count, b.index * block) + small] = static_cast<Byte>(scale);
     });
   }
   TERSUM_PASS std::uint32_t code(const Byte* body, std::size_t count, std::size_t i, float x,
                                  Draws& draws) const {
-    const float scale = scale_at(body, count, i);
-    return scale > 0 ? codes.code(x, scale, draws, i) : 0;
+    return codes.code(x, scale_at(body, count, i), draws, i);
   }
   TERSUM_PASS float value(const Byte* body, std::size_t count, std::size_t i,
                           std::uint32_t code) const {
