@@ -43,7 +43,8 @@ ordered_json build_facts() {
 ordered_json cpu_facts() {
   ordered_json targets = ordered_json::array();
   // One bit a target; the lowest is the best.
-  for (std::int64_t rest = hwy::SupportedTargets(); rest != 0; rest &= rest - 1) {
+  for (std::int64_t rest = hwy::SupportedTargets() & ~(HWY_DISABLED_TARGETS); rest != 0;
+       rest &= rest - 1) {
     targets.push_back(hwy::TargetName(rest & -rest));
   }
   return {{"cores", std::thread::hardware_concurrency()}, {"simd_targets", targets}};
