@@ -50,6 +50,9 @@ class Job {
       // UCX forgets some bytes of what a thread is about to connect.
       if (way.starts_with("fork") || way == "connecting")
         settings["ASAN_OPTIONS"] = "detect_leaks=0";
+      // A child keeps those stacks. ASan would take whatever is mapped in their place for a stack.
+      if (way.starts_with("fork"))
+        settings["GLIBC_TUNABLES"] = "glibc.pthread.stack_cache_size=1073741824";
       if (way == "signal-handler") settings["TSAN_OPTIONS"] = "report_signal_unsafe=0";
       std::array<int, 2> output{};
       EXPECT_EQ(::pipe2(output.data(), O_CLOEXEC), 0);
