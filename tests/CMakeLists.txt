@@ -11,7 +11,10 @@ endif()
 set(environment)
 set(repeated "*OfOneGibibyte*:*_1:*_2:*_5:*_8:*_9:*/1Ranks:*/5Ranks:*/8Ranks")
 if(TERSUM_SANITIZE MATCHES thread)
-  set(environment "UCX_MEM_EVENTS=n" "GTEST_FILTER=-*LargeCounts*:*/ucx_auto*:${repeated}")
+  # Long tests of arithmetic or of how much is sent. They have one thread, or threads that do what they do in other tests.
+  string(JOIN : no_races *LargeCounts* *ForSmallCounts/*_4 */ReduceOfType.* *ConvertsSixteenBit* *NeverSendsMore* *CrossEachLink*
+    *ManySlicesThatEndAtOnce* *SmallMessagesPassLargeOnes* *KeepsTheOrderOfMessages*)
+  set(environment "UCX_MEM_EVENTS=n" "GTEST_FILTER=-*/ucx_auto*:${no_races}:${repeated}")
 elseif(TERSUM_SANITIZE MATCHES address)
   set(environment "LSAN_OPTIONS=suppressions=${PROJECT_SOURCE_DIR}/cmake/sanitizers/lsan.supp"
     "GTEST_FILTER=-${repeated}")
@@ -45,6 +48,9 @@ function(tersum_test name)
   endif()
   if(NOT TEST_TIMEOUT)
     set(TEST_TIMEOUT 120)
+  endif()
+  if(TERSUM_SANITIZE AND slow IN_LIST TEST_LABELS)
+    return()  # it would not be run
   endif()
   add_executable(${name} ${TEST_SOURCES})
   target_link_libraries(${name} PRIVATE ${TEST_LIBS} tersum_options GTest::gtest GTest::gmock GTest::gtest_main)

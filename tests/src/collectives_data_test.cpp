@@ -77,7 +77,8 @@ class Collective : public ::testing::TestWithParam<int> {
       for (DType dtype : kAllDTypes)
         for (std::size_t count : counts())
           if (count < 2000 || dtype == DType::Float32) function(communicator, dtype, count);
-      if (ranks() <= 3) function(communicator, DType::Int8, (4u << 20) + 5);
+      // More pieces than are under way at once.
+      if (ranks() <= 3) function(communicator, DType::Int8, ((kSanitized ? 1u : 4u) << 20) + 5);
     });
   }
 };

@@ -2,6 +2,7 @@
 #include <gtest/gtest.h>
 
 #include <cstring>
+#include <memory>
 #include <string>
 #include <vector>
 
@@ -18,10 +19,11 @@ class HostMemory final : public TensorMemory {
   Bytes read(std::size_t offset, std::size_t bytes) override {
     return {at(offset), at(offset) + bytes};
   }
-  std::byte* at(std::size_t offset) override { return memory_.data() + offset; }
+  std::byte* at(std::size_t offset) override { return memory_.get() + offset; }
 
  private:
-  Bytes memory_ = Bytes(kCapacity);
+  // Most of it is never touched.
+  std::unique_ptr<std::byte[]> memory_ = std::make_unique_for_overwrite<std::byte[]>(kCapacity);
 };
 
 TEST(RandomCollectives, GiveTheSameOnAllRanks) {

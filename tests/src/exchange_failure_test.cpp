@@ -204,14 +204,15 @@ TEST(ExchangeFailure, AWaitNamesWhoIsLateAndNotGradientsThatHoldNothingUp) {
 }
 
 TEST(ExchangeFailure, AnExchangeMayGoInTheMiddleOfAStepThatTakesLong) {
-  const Model model{gradient("large", 30'000'000), gradient("never", 100)};
+  const std::size_t millions = kSanitized ? 6 : 30;
+  const Model model{gradient("large", millions * 1'000'000), gradient("never", 100)};
   World world = make_world(1, quiet(std::chrono::milliseconds(10)));  // compressing takes longer
   std::vector<float> large(model[0].count, 1.0f);
   Work work;
   {
     ExchangeOptions options = compressing("qint:bits=4,rounding=stochastic+ef");
     options.bucket_bytes = 1 << 30;  // the last slice has a part of both
-    options.slice_bytes = 100 << 20;
+    options.slice_bytes = (millions * 10 / 3) << 20;
     GradientExchange exchange(world[0], model, options);
     work = exchange.submit("large", large.data());
   }

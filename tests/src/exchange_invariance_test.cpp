@@ -101,7 +101,7 @@ void expect_usual_results(const std::vector<std::vector<Tensors>>& results) {
   for (std::uint64_t step = 0; step < kSteps; ++step)
     for (std::size_t g = 0; g < model.size(); ++g)
       for (std::size_t r = 0; r < results.size(); ++r)
-        EXPECT_EQ(results[r][step][g], usual[step][g])
+        EXPECT_TRUE(same_bytes(results[r][step][g], usual[step][g]))
             << model[g].key << ", step " << step << ", rank " << r;
 }
 

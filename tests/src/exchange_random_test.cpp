@@ -43,7 +43,7 @@ void expect_reference(const std::vector<std::vector<Tensors>>& results, const Mo
 }
 
 TEST(RandomExchange, EqualsTheSerialReferenceOnAllRanks) {
-  for (std::uint64_t number = 0; number < 40; ++number) {
+  for (std::uint64_t number = 0; number < (kSanitized ? 15 : 40); ++number) {
     SCOPED_TRACE("case " + std::to_string(number));
     Draw draw(number);
     const auto [model, options, about] = draw_exchange(draw);

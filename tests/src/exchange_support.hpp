@@ -240,12 +240,6 @@ class SerialExchange {
   std::unique_ptr<CompressorState> reducer_state_;
 };
 
-#if defined(__SANITIZE_ADDRESS__) || defined(__SANITIZE_THREAD__)
-inline constexpr bool kSanitized = true;
-#else
-inline constexpr bool kSanitized = false;
-#endif
-
 /// Every registered method with its defaults, alone and with the decorators that it takes. Momentum
 /// is the same around all of them, so only those that GPUs know, too, have it here. Sanitizers see
 /// fewer: an exchange does the same with the others, and these have tests of their own.

@@ -76,11 +76,8 @@ void go_on(Communicator& world, const std::string& what) {
   }
 }
 
-#if defined(__SANITIZE_ADDRESS__) || defined(__SANITIZE_THREAD__)
-constexpr int kManyCalls = 40'000;  // still more than there is room for (CallRoom::kMost)
-#else
-constexpr int kManyCalls = 200'000;
-#endif
+/// Both are more than there is room for (CallRoom::kMost).
+constexpr int kManyCalls = kSanitized ? 40'000 : 200'000;
 
 /// Many more all-reduces than there is room for.
 void reduce_much(Communicator& c) {

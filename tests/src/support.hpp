@@ -23,6 +23,12 @@
 
 namespace tersum::test {
 
+#if defined(__SANITIZE_ADDRESS__) || defined(__SANITIZE_THREAD__)
+inline constexpr bool kSanitized = true;
+#else
+inline constexpr bool kSanitized = false;
+#endif
+
 using World = std::vector<Communicator>;
 
 /// How long a test waits for what must happen before it calls it a hang. Never reached by code that

@@ -432,7 +432,7 @@ void storm_rank(Transport& transport, int rank, int ranks, ::testing::AssertionR
     }
   }
   for (std::size_t i = 0; i < count; ++i) {
-    if (!sends[i].status.is_ok() || !receives[i].status.is_ok() || into[i] != expected[i]) {
+    if (!sends[i].status.is_ok() || !receives[i].status.is_ok() || !same(into[i], expected[i])) {
       result = ::testing::AssertionFailure()
                << "rank " << rank << ", message " << i << ": " << receives[i].status.to_string();
       return;
