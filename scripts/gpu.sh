@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the GPU room, runs all GPU tests and benchmarks, and leaves what they said in a directory, with a table and
-# plots of it (summary.md and *.svg, by plot_results.py):
+# plots of it (summary.md and plots/, by plot_results.py):
 #
 #   scripts/gpu.sh [--no-build] [--only tests|benches|sanitizers] [directory]   (default: bench/results/gpu-<date>)
 #
@@ -63,14 +63,14 @@ finish() {
   exit
 }
 
-device_tests=(tests/src/device*_test.cpp)
-[ -e "${device_tests[0]}" ] || { echo "gpu.sh: $PWD/tests/src has no device*_test.cpp, which name the tests" >&2 && exit 2; }
+device_tests=(tests/src/device/*_test.cpp)
+[ -e "${device_tests[0]}" ] || { echo "gpu.sh: $PWD/tests/src/device has no *_test.cpp, which name the tests" >&2 && exit 2; }
 
 device_steps() {  # device_steps <prefix> <filter, begins with "-"> <command...>: the tests of each file in a process of their own
   local prefix=$1 without=$2 file name suites
   shift 2
   for file in "${device_tests[@]}"; do
-    name=$(basename "$file" .cpp)
+    name=device_$(basename "$file" .cpp)
     suites=$(grep -hoE '^TEST(_F|_P)?\(\w+' "$file" | sed 's/.*(//' | sort -u | sed 's/.*/&.*:*\/&.*:/' | tr -d '\n')
     [[ $prefix = memcheck_* && $name = device_@(loss|queues|launch_order)_test ]] && continue  # the last has no kernels
     step "$prefix${name}s" 600 "$@" --gtest_filter="$suites$without" --gtest_output="json:$results/$prefix${name}s.json"

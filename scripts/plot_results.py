@@ -63,8 +63,9 @@ class Report:
         """Writes the plots: {suffix of the file name: SVG}."""
         self.lines += [f"## {title}", ""]
         for name, svg in plots.items():
-            (self.folder / f"{name}.svg").write_text(svg, encoding="utf-8")
-            self.lines += [f"![{name}]({name}.svg)", ""]
+            (self.folder / "plots").mkdir(exist_ok=True)
+            (self.folder / f"plots/{name}.svg").write_text(svg, encoding="utf-8")
+            self.lines += [f"![{name}](plots/{name}.svg)", ""]
         self.lines += lines + [""]
 
     def subtitle(self, what):

@@ -12,8 +12,8 @@ set(environment)
 set(repeated "*OfOneGibibyte*:*_1:*_2:*_5:*_8:*_9:*/1Ranks:*/5Ranks:*/8Ranks")
 if(TERSUM_SANITIZE MATCHES thread)
   # Long tests of arithmetic or of how much is sent. They have one thread, or threads that do what they do in other tests.
-  string(JOIN : no_races *LargeCounts* *ForSmallCounts/*_4 */ReduceOfType.* *ConvertsSixteenBit* *NeverSendsMore* *CrossEachLink*
-    *ManySlicesThatEndAtOnce* *SmallMessagesPassLargeOnes* *KeepsTheOrderOfMessages*)
+  string(JOIN : no_races *LargeCounts* *ForSmallCounts* *MayHaveVeryMany* With/CompressedExchange*_4 */ReduceOfType.* *ConvertsSixteenBit*
+    *NeverSendsMore* *CrossEachLink* *ManySlicesThatEndAtOnce* *SmallMessagesPassLargeOnes* *KeepsTheOrderOfMessages*)
   set(environment "UCX_MEM_EVENTS=n" "GTEST_FILTER=-*/ucx_auto*:${no_races}:${repeated}")
 elseif(TERSUM_SANITIZE MATCHES address)
   set(environment "LSAN_OPTIONS=suppressions=${PROJECT_SOURCE_DIR}/cmake/sanitizers/lsan.supp"

@@ -1,7 +1,7 @@
 # Everything of tersum-perf but its main(), so that tests can check the checker.
 add_library(tersum_perf_core STATIC
   buffers.cpp check.cpp compressed.cpp options.cpp problem.cpp report.cpp sweep.cpp timing.cpp values.cpp)
-target_sources(tersum_perf_core PRIVATE $<IF:$<TARGET_EXISTS:tersum_cuda>,device.cpp;nccl.cpp,no_device.cpp>)
+target_sources(tersum_perf_core PRIVATE $<IF:$<TARGET_EXISTS:tersum_cuda>,gpu/device.cpp;gpu/nccl.cpp,gpu/no_device.cpp>)
 target_link_libraries(tersum_perf_core
   PUBLIC tersum_runtime nlohmann_json::nlohmann_json PRIVATE tersum_options CLI11::CLI11 ${CMAKE_DL_LIBS})
 if(TARGET tersum_cuda)

@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "perf/buffers.hpp"
-#include "perf/device.hpp"
+#include "perf/gpu/device.hpp"
 #include "perf/elements.hpp"
 #include "perf/values.hpp"
 #include "tersum/compressor.hpp"

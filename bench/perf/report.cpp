@@ -11,7 +11,7 @@
 #include <map>
 #include <thread>
 
-#include "perf/device.hpp"
+#include "perf/gpu/device.hpp"
 #include "tersum/version.hpp"
 #include "transport/ucx/ucx_transport.hpp"
 

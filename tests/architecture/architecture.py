@@ -219,10 +219,9 @@ def check_tree(root, rules):
         files = sorted(p for p in folder.rglob("*") if p.is_file() and "__pycache__" not in p.parts)
         if any(p.suffix in SOURCE_SUFFIXES for p in files) and not (folder / "README.md").is_file():
             violations.append(Violation(room, 1, "a room has a README.md: purpose, rules, how to add"))
-        if room in ("include", "src", *ROOM_NAMESPACES):
-            sizes = collections.Counter(p.parent.relative_to(root).as_posix() for p in files)
-            violations += [Violation(folder, 1, f"a folder has at most {FILES_OF_A_FOLDER} files, not {size}")
-                           for folder, size in sizes.items() if size > FILES_OF_A_FOLDER]
+        sizes = collections.Counter(p.parent.relative_to(root).as_posix() for p in files if "results" not in p.relative_to(root).parts)
+        violations += [Violation(folder, 1, f"a folder has at most {FILES_OF_A_FOLDER} files, not {size}")
+                       for folder, size in sizes.items() if size > FILES_OF_A_FOLDER]
         for path in files:
             if path.suffix in SOURCE_SUFFIXES:
                 violations += check_file(rules, root, path)

@@ -81,7 +81,7 @@ class Plots(unittest.TestCase):
                 (folder / f"{stem}.json").write_text(text, encoding="utf-8")
             process = subprocess.run([sys.executable, "-B", ROOT / "scripts/plot_results.py", folder], check=False,
                                      capture_output=True, text=True)
-            pictures = {path.stem: path.read_text(encoding="utf-8") for path in folder.glob("*.svg")}
+            pictures = {path.stem: path.read_text(encoding="utf-8") for path in folder.glob("plots/*.svg")}
             summary = folder / "summary.md"
             return process.returncode, summary.read_text(encoding="utf-8"), pictures, process.stderr
 
@@ -109,7 +109,7 @@ class Plots(unittest.TestCase):
         for name, picture in pictures.items():
             with self.subTest(picture=name):
                 self.assertTrue(any("Card" in text for text in self.texts(picture)))
-                self.assertIn(f"({name}.svg)", summary)
+                self.assertIn(f"(plots/{name}.svg)", summary)
         self.assertIn("tersum, graph", self.texts(pictures["all_reduce_time"]))
         for size in ("1K", "64K", "1M"):
             self.assertIn(size, self.texts(pictures["all_reduce"]))

@@ -163,7 +163,7 @@ class Shell(unittest.TestCase):
         self.assertEqual(result.returncode, 1)
         self.assertIn("peer_tests: FAILED", result.stderr)
         failed = result.stderr.count(": FAILED")
-        self.assertGreater(failed, len(list((ROOT / "tests/src").glob("device*_test.cpp"))))
+        self.assertGreater(failed, len(list((ROOT / "tests/src/device").glob("*_test.cpp"))))
         self.assertRegex(result.stdout, rf"(?m)^0 passed, {failed} failed$")
 
     def test_gpu_script_does_not_pass_over_sanitizers_that_are_not_there(self):

@@ -12,7 +12,7 @@ set(peer_death_test_PROCESSES 1000)
 set(ending_test_PROCESSES 1000)
 set(control_death_test_LABELS multiprocess)
 
-file(GLOB tests CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/*_test.cpp)
+file(GLOB_RECURSE tests CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/*_test.cpp)
 set(together)
 foreach(test IN LISTS tests)
   get_filename_component(stem ${test} NAME_WE)

@@ -1,4 +1,4 @@
-#include "perf/nccl.hpp"
+#include "perf/gpu/nccl.hpp"
 
 #include <cuda_runtime_api.h>
 

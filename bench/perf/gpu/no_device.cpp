@@ -1,5 +1,5 @@
-#include "perf/device.hpp"
-#include "perf/nccl.hpp"
+#include "perf/gpu/device.hpp"
+#include "perf/gpu/nccl.hpp"
 
 namespace tersum::perf {
 

@@ -1,4 +1,4 @@
-#include "perf/device.hpp"
+#include "perf/gpu/device.hpp"
 
 #include <cuda_runtime_api.h>
 
