@@ -61,14 +61,43 @@ void DenseMethod::decompress(std::span<const std::byte> payload, const SliceCont
 
 void DenseMethod::decompress_add(std::span<const std::byte> payload, const SliceContext&,
                                  float scale, std::span<float> accumulator) const {
-  const std::size_t count = accumulator.size();
-  const std::byte* body = checked(payload, count);
+  decode_add(checked(payload, accumulator.size()), accumulator.size(), 0, scale, accumulator);
+}
+
+void DenseMethod::decode_add(const std::byte* body, std::size_t count, std::size_t first,
+                             float scale, std::span<float> accumulator) const {
   alignas(64) std::array<float, kChunk> staged;
-  for (std::size_t first = 0; first < count; first += kChunk) {
-    const std::size_t take = std::min(kChunk, count - first);
-    decode(body, count, first, std::span(staged).first(take));
-    kernels::add_scaled(accumulator.data() + first, scale, staged.data(), take);
+  for (std::size_t done = 0; done < accumulator.size(); done += kChunk) {
+    const std::size_t take = std::min(kChunk, accumulator.size() - done);
+    decode(body, count, first + done, std::span(staged).first(take));
+    kernels::add_scaled(accumulator.data() + done, scale, staged.data(), take);
   }
+}
+
+class DenseMethod::Runs final : public RunDecoder {
+ public:
+  static_assert(kRun % kChunk == 0);
+
+  Runs(const DenseMethod& method, const std::byte* body, std::size_t count)
+      : method_(method), body_(body), count_(count) {}
+  void write_next(std::span<float> output) override {
+    method_.decode(body_, count_, first_, output);
+    first_ += output.size();
+  }
+  void add_next(std::span<float> output) override {
+    method_.decode_add(body_, count_, first_, 1, output);
+    first_ += output.size();
+  }
+
+ private:
+  const DenseMethod& method_;
+  const std::byte* body_;
+  std::size_t count_, first_ = 0;
+};
+
+std::unique_ptr<RunDecoder> DenseMethod::open_runs(std::span<const std::byte> payload,
+                                                   const SliceContext&, std::size_t count) const {
+  return std::make_unique<Runs>(*this, checked(payload, count), count);
 }
 
 }  // namespace tersum::compressors

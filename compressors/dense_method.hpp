@@ -6,13 +6,14 @@
 #include <span>
 #include <string>
 
+#include "compressors/run_decoder.hpp"
 #include "compressors/state/carried.hpp"
 #include "compressors/wire/payload.hpp"
 
 namespace tersum::compressors {
 
 /// Does headers, checks and staging; a method adds its layout and its arithmetic.
-class DenseMethod : public Compressor, public PiecewiseMethod {
+class DenseMethod : public Compressor, public PiecewiseMethod, public RunwiseMethod {
  public:
   const CompressorTraits& traits() const noexcept final { return traits_; }
   std::string spec() const final { return spec_; }
@@ -27,6 +28,8 @@ class DenseMethod : public Compressor, public PiecewiseMethod {
                   std::span<float> output) const final;
   void decompress_add(std::span<const std::byte> payload, const SliceContext& context, float scale,
                       std::span<float> accumulator) const final;
+  std::unique_ptr<RunDecoder> open_runs(std::span<const std::byte> payload,
+                                        const SliceContext& context, std::size_t count) const final;
 
  protected:
   DenseMethod(CompressorTraits traits, std::string spec, std::uint8_t flags = 0)
@@ -52,6 +55,10 @@ class DenseMethod : public Compressor, public PiecewiseMethod {
                       std::span<float> output) const = 0;
 
  private:
+  class Runs;
+
+  void decode_add(const std::byte* body, std::size_t count, std::size_t first, float scale,
+                  std::span<float> accumulator) const;
   std::span<std::byte> begin(std::size_t count, std::span<std::byte> payload) const;
   /// Elements that compress_carried() treats at a time.
   std::size_t piece_count(std::size_t count) const noexcept;

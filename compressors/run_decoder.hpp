@@ -12,7 +12,11 @@ namespace tersum::compressors {
 class RunDecoder {
  public:
   virtual ~RunDecoder() = default;
-  /// Adds the next output.size() elements to `output`.
+  /// Elements of each run but the last.
+  static constexpr std::size_t kRun = 4096;
+
+  /// Writes the next run to `output`, or adds it there.
+  virtual void write_next(std::span<float> output) = 0;
   virtual void add_next(std::span<float> output) = 0;
 };
 

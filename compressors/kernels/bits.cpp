@@ -71,33 +71,58 @@ void unpack_choices(const std::uint8_t* in, float if_clear, float if_set, float*
   }
 }
 
-std::size_t select_at_least(const float* x, std::uint32_t threshold, std::uint32_t* out,
-                            std::size_t count) {
+// Of the elements value(d, i). Each is asked for once.
+template <class Value>
+HWY_FLATTEN std::size_t select_values(const Value value, std::uint32_t threshold,
+                                      std::uint32_t* out, std::size_t count) {
+  const auto reach = [&](auto tag, std::size_t i) HWY_ATTR {
+    const hn::RebindToSigned<decltype(tag)> di;
+    const auto magnitude = hn::And(hn::BitCast(di, value(tag, i)), hn::Set(di, 0x7fffffff));
+    // "Greater than threshold - 1" needs signed numbers only; magnitudes have 31 bits.
+    return bits_of(di, hn::Gt(magnitude, hn::Set(di, static_cast<std::int32_t>(threshold) - 1)));
+  };
   const hn::CappedTag<float, 16> d;
-  const hn::RebindToSigned<decltype(d)> di;
-  const std::size_t lanes = hn::Lanes(d);
-  const auto magnitude_bits = hn::Set(di, 0x7fffffff);
-  // "Greater than threshold - 1" needs signed numbers only; magnitudes have 31 bits.
-  const auto below = hn::Set(di, static_cast<std::int32_t>(threshold) - 1);
-  std::size_t found = 0;
-  std::size_t i = 0;
+  std::size_t found = 0, i = 0;
   // A bit for each of 64 elements: few are set, and a jump for each vector could not be foreseen.
   for (; i + 64 <= count; i += 64) {
     std::uint64_t word = 0;
-    for (std::size_t j = 0; j < 64; j += lanes) {
-      const auto magnitude = hn::And(hn::BitCast(di, hn::LoadU(d, x + i + j)), magnitude_bits);
-      word |= std::uint64_t{bits_of(di, hn::Gt(magnitude, below))} << j;
-    }
-    for (; word != 0; word &= word - 1)
-      out[found++] =
-          static_cast<std::uint32_t>(i) + static_cast<std::uint32_t>(std::countr_zero(word));
+    for (std::size_t j = 0; j < 64; j += hn::Lanes(d)) word |= std::uint64_t{reach(d, i + j)} << j;
+    do {
+      for (int turn = 0; turn < 4; ++turn) {  // nor could one for each bit
+        out[found] =
+            static_cast<std::uint32_t>(i) + static_cast<std::uint32_t>(std::countr_zero(word));
+        found += word != 0;
+        word &= word - 1;
+      }
+    } while (word != 0);
   }
-  for (; i < count; ++i) {
-    if ((std::bit_cast<std::uint32_t>(x[i]) & 0x7fffffffu) >= threshold) {
-      out[found++] = static_cast<std::uint32_t>(i);
-    }
-  }
+  for (; i < count; ++i)
+    if (reach(hn::CappedTag<float, 1>(), i) & 1) out[found++] = static_cast<std::uint32_t>(i);
   return found;
+}
+
+std::size_t select_at_least(const float* x, std::uint32_t threshold, std::uint32_t* out,
+                            std::size_t count) {
+  return select_values([=](auto d, std::size_t i) HWY_ATTR { return hn::LoadU(d, x + i); },
+                       threshold, out, count);
+}
+
+std::size_t add_and_select(const float* a, float factor, const float* b, float* sum,
+                           std::uint32_t threshold, std::uint32_t* out, std::size_t count,
+                           const kernels::Rest& rest) {
+  const bool past_cache = goes_past_cache(rest);
+  const auto add = [=](auto d, std::size_t i) HWY_ATTR {
+    if (i % 16 == 0)
+      for (const float* ahead : rest.ahead) hwy::Prefetch(ahead + i);
+    const auto value =
+        hn::Add(hn::LoadU(d, a + i), hn::Mul(hn::Set(d, factor), hn::LoadU(d, b + i)));
+    hn::StoreU(value, d, sum + i);
+    const auto kept = finite_or_zero(d, value);
+    past_cache&& hn::Lanes(d) > 1 ? hn::Stream(kept, d, rest.out + i)
+                                  : hn::StoreU(kept, d, rest.out + i);
+    return value;
+  };
+  return select_values(add, threshold, out, count);
 }
 
 }  // namespace HWY_NAMESPACE
@@ -110,6 +135,7 @@ namespace {
 HWY_EXPORT(pack_signs);
 HWY_EXPORT(unpack_choices);
 HWY_EXPORT(select_at_least);
+HWY_EXPORT(add_and_select);
 static_assert(std::endian::native == std::endian::little);
 }  // namespace
 
@@ -130,6 +156,12 @@ void unpack_signs(const std::byte* in, float magnitude, float* out, std::size_t 
 std::size_t select_at_least(const float* x, std::uint32_t threshold, std::uint32_t* out,
                             std::size_t count) {
   return HWY_DYNAMIC_DISPATCH(select_at_least)(x, threshold, out, count);
+}
+
+std::size_t add_and_select(const float* a, float factor, const float* b, float* sum,
+                           std::uint32_t threshold, std::uint32_t* out, std::size_t count,
+                           const Rest& rest) {
+  return HWY_DYNAMIC_DISPATCH(add_and_select)(a, factor, b, sum, threshold, out, count, rest);
 }
 
 }  // namespace tersum::compressors::kernels

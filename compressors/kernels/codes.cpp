@@ -47,6 +47,36 @@ void dequantise(const std::int8_t* codes, float scale, int levels, float* out, s
   });
 }
 
+// Eight codes are a word. Each lane takes its code where it is, as a multiple of a power of 16, which the
+// first product takes away exactly.
+void dequantise_nibbles(const std::byte* in, float scale, float* out, std::size_t count) {
+  constexpr float kInverse = 1.0f / 7;
+  constexpr std::uint32_t kSigns = 0x88888888;
+  static constexpr std::uint32_t kMasks[] = {0xf,     0xf0,     0xf00,     0xf000,
+                                             0xf0000, 0xf00000, 0xf000000, 0xf0000000};
+  static constexpr float kUnits[] = {1,       0x1p-4,  0x1p-8,  0x1p-12,
+                                     0x1p-16, 0x1p-20, 0x1p-24, 0x1p-28};
+  const hn::CappedTag<float, 8> d;
+  const hn::RebindToUnsigned<decltype(d)> du;
+  const hn::RebindToSigned<decltype(d)> di;
+  const std::size_t whole = count - count % 8;
+  for (std::size_t lane = 0; lane < 8; lane += hn::Lanes(d)) {
+    const auto mask = hn::LoadU(du, kMasks + lane), sign = hn::And(mask, hn::Set(du, kSigns));
+    const auto unit = hn::Mul(hn::LoadU(d, kUnits + lane), hn::Set(d, kInverse));
+    for (std::size_t i = 0; i < whole; i += 8) {
+      std::uint32_t word;
+      std::memcpy(&word, in + i / 2, sizeof word);
+      const auto code = hn::Sub(hn::Xor(hn::And(hn::Set(du, word), mask), sign), sign);
+      const auto ratio = hn::Mul(hn::ConvertTo(d, hn::BitCast(di, code)), unit);
+      hn::StoreU(hn::Mul(ratio, hn::Set(d, scale)), d, out + i + lane);
+    }
+  }
+  for (std::size_t i = whole; i < count; ++i) {
+    const int nibble = std::to_integer<int>(in[i / 2]) >> i % 2 * 4 & 15;
+    out[i] = static_cast<float>((nibble ^ 8) - 8) * kInverse * scale;
+  }
+}
+
 // Whole vectors of pairs of 4-bit codes; returns how many codes were packed.
 std::size_t pack_nibbles(const std::int8_t* codes, std::uint8_t* out, std::size_t count) {
   const hn::ScalableTag<std::int16_t> d;
@@ -99,6 +129,7 @@ namespace {
 
 HWY_EXPORT(quantise);
 HWY_EXPORT(dequantise);
+HWY_EXPORT(dequantise_nibbles);
 HWY_EXPORT(pack_nibbles);
 HWY_EXPORT(unpack_nibbles);
 
@@ -156,6 +187,10 @@ void quantise(const float* x, float scale, int levels, const std::uint16_t* draw
 
 void dequantise(const std::int8_t* codes, float scale, int levels, float* out, std::size_t count) {
   HWY_DYNAMIC_DISPATCH(dequantise)(codes, scale, levels, out, count);
+}
+
+void dequantise_nibbles(const std::byte* in, float scale, float* out, std::size_t count) {
+  HWY_DYNAMIC_DISPATCH(dequantise_nibbles)(in, scale, out, count);
 }
 
 void pack_codes(const std::int8_t* codes, int bits, std::byte* out, std::size_t count) {

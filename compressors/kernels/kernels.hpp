@@ -69,6 +69,9 @@ void quantise(const float* x, float scale, int levels, const std::uint16_t* draw
 /// out = (codes * (1 / levels)) * scale, rounded after each product.
 void dequantise(const std::int8_t* codes, float scale, int levels, float* out, std::size_t count);
 
+/// unpack_codes() of 4 bits, and dequantise() with 7 levels.
+void dequantise_nibbles(const std::byte* in, float scale, float* out, std::size_t count);
+
 /// Packs the low `bits` (2..8) of each code, first code in the lowest bits of the first byte; the
 /// last byte is filled up with zeros. Writes (count * bits + 7) / 8 bytes.
 void pack_codes(const std::int8_t* codes, int bits, std::byte* out, std::size_t count);
@@ -91,5 +94,11 @@ void unpack_choices(const std::byte* in, float if_clear, float if_set, float* ou
 /// has room for count.
 std::size_t select_at_least(const float* x, std::uint32_t threshold, std::uint32_t* out,
                             std::size_t count);
+
+/// In one pass: add() to `sum`, and select_at_least() of that. `rest` gets all sums that are finite, and 0
+/// for the others.
+std::size_t add_and_select(const float* a, float factor, const float* b, float* sum,
+                           std::uint32_t threshold, std::uint32_t* out, std::size_t count,
+                           const Rest& rest);
 
 }  // namespace tersum::compressors::kernels

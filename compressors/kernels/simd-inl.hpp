@@ -74,6 +74,12 @@ HWY_INLINE void store_four(D d, V a, V b, V c, V e, std::int8_t* out) {
 #endif
 }
 
+// Only whole vectors in their places can.
+HWY_INLINE bool goes_past_cache(const kernels::Rest& rest) {
+  const std::size_t bytes = hn::Lanes(hn::CappedTag<float, 16>()) * sizeof(float);
+  return rest.past_cache && reinterpret_cast<std::uintptr_t>(rest.out) % bytes == 0;
+}
+
 // The loop of all quantisers: codes = round(d, i, x, arrived), which also says what arrives of x. Vectors
 // have at most 16 lanes.
 template <class Round>
@@ -81,8 +87,7 @@ HWY_FLATTEN void round_vectors(const float* x, std::int8_t* codes, std::size_t c
                                const kernels::Rest rest, const Round round) {
   const hn::CappedTag<float, 16> d;
   const std::size_t lanes = hn::Lanes(d);
-  const bool past_cache =
-      rest.past_cache && reinterpret_cast<std::uintptr_t>(rest.out) % (lanes * sizeof(float)) == 0;
+  const bool past_cache = goes_past_cache(rest);
   const auto code_at = [&](auto tag, std::size_t i, auto& lost) HWY_ATTR {
     const auto value = hn::LoadU(tag, x + i);
     const auto code = round(tag, i, value, lost);

@@ -35,12 +35,12 @@ void BlockMethod::check(const std::byte* body, std::size_t count) const {
 
 void BlockMethod::encode_block(std::span<const float> block, std::uint32_t magnitude,
                                const PlainSum* sum, const SliceContext& context, std::byte* body,
-                               std::size_t all, std::size_t first) const {
+                               std::byte* out, std::size_t index) const {
+  const std::size_t first = index * layout_.block;
   const float scale = magnitude >= kInfinityBits ? kPoisonedScale
                       : magnitude == 0           ? 0.0f
                                                  : scale_of(block, std::bit_cast<float>(magnitude));
-  store_scale(layout_, body, first / layout_.block, scale);
-  std::byte* const out = body + layout_.scale_bytes(all);
+  store_scale(layout_, body, index, scale);
   if (!(scale > 0 && std::isfinite(scale))) {
     std::memset(out + layout_.code_bytes(first), 0, layout_.code_bytes(block.size()));
     if (sum != nullptr && scale == 0) std::ranges::copy(block, sum->next);
@@ -65,39 +65,48 @@ void BlockMethod::encode_block(std::span<const float> block, std::uint32_t magni
 
 void BlockMethod::encode(std::span<const float> input, const SliceContext& context, std::byte* body,
                          std::size_t all, std::size_t begin) const {
+  std::byte* const packed = body + layout_.scale_bytes(all);
+  std::size_t index = begin / layout_.block;
   for (std::size_t done = 0; done < input.size(); done += layout_.block) {
     const auto block = input.subspan(done, std::min(layout_.block, input.size() - done));
     encode_block(block, kernels::max_magnitude(block.data(), block.size()), nullptr, context, body,
-                 all, begin + done);
+                 packed, index++);
   }
 }
 
 bool BlockMethod::encode_plain_sum(const PlainSum& from, std::span<float> sum,
                                    const SliceContext& context, std::byte* body, std::size_t all,
                                    std::size_t begin) const {
+  std::byte* const packed = body + layout_.scale_bytes(all);
+  std::size_t index = begin / layout_.block;
   for (std::size_t done = 0; done < sum.size(); done += layout_.block) {
     const auto block = sum.subspan(done, std::min(layout_.block, sum.size() - done));
     const PlainSum here = from.from(done);
     const std::uint32_t magnitude = kernels::add_and_measure(
         here.gradient, here.factor, here.residual, block.data(), block.size());
-    encode_block(block, magnitude, &here, context, body, all, begin + done);
+    encode_block(block, magnitude, &here, context, body, packed, index++);
   }
   return true;
 }
 
+void BlockMethod::dequantise_packed(const std::byte* packed, float scale, float* out,
+                                    std::size_t count) const {
+  alignas(64) std::array<std::int8_t, kChunk> codes;
+  kernels::unpack_codes(packed, static_cast<int>(layout_.bits), codes.data(), count);
+  dequantise(codes.data(), scale, out, count);
+}
+
 void BlockMethod::decode(const std::byte* body, std::size_t count, std::size_t first,
                          std::span<float> output) const {
-  const std::byte* codes = body + layout_.scale_bytes(count);
-  std::array<std::int8_t, kChunk> staged;
+  const std::byte* const packed = body + layout_.scale_bytes(count);
+  std::size_t block = first / layout_.block;
   for (std::size_t done = 0; done < output.size();) {
-    // Up to the end of the block, of the staging buffer or of what is asked for.
-    const std::size_t element = first + done;
-    const std::size_t take =
-        std::min({layout_.block - element % layout_.block, kChunk, output.size() - done});
-    kernels::unpack_codes(codes + layout_.code_bytes(element), static_cast<int>(layout_.bits),
-                          staged.data(), take);
-    dequantise(staged.data(), scale_at(body, element / layout_.block), output.data() + done, take);
+    const std::size_t element = first + done, in_block = (block + 1) * layout_.block - element;
+    const std::size_t take = std::min({in_block, kChunk, output.size() - done});
+    dequantise_packed(packed + layout_.code_bytes(element), scale_at(body, block),
+                      output.data() + done, take);
     done += take;
+    if (take == in_block) ++block;
   }
 }
 

@@ -30,6 +30,9 @@ class BlockMethod : public DenseMethod {
                         std::size_t count, const kernels::Rest& rest) const = 0;
   virtual void dequantise(const std::int8_t* codes, float scale, float* out,
                           std::size_t count) const = 0;
+  /// The same of codes that are still packed.
+  virtual void dequantise_packed(const std::byte* packed, float scale, float* out,
+                                 std::size_t count) const;
   void encode(std::span<const float> input, const SliceContext& context, std::byte* body,
               std::size_t count, std::size_t begin) const override;
   float scale_at(const std::byte* body, std::size_t block) const {
@@ -45,8 +48,8 @@ class BlockMethod : public DenseMethod {
                         std::byte* body, std::size_t count, std::size_t first) const override;
   /// With `sum` also what is lost goes to its place.
   void encode_block(std::span<const float> block, std::uint32_t magnitude, const PlainSum* sum,
-                    const SliceContext& context, std::byte* body, std::size_t count,
-                    std::size_t first) const;
+                    const SliceContext& context, std::byte* body, std::byte* packed,
+                    std::size_t index) const;
   void decode(const std::byte* body, std::size_t count, std::size_t first,
               std::span<float> output) const override;
 

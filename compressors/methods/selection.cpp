@@ -25,7 +25,10 @@ class InMemory final : public Elements {
  public:
   explicit InMemory(std::span<const float> x) : x_(x.data()) {}
   float at(std::size_t position) override { return x_[position]; }
-  const float* piece(std::size_t first, std::size_t, float*) override { return x_ + first; }
+  Piece select(std::size_t first, std::span<float> room, std::uint32_t threshold,
+               std::uint32_t* out) override {
+    return {x_ + first, kernels::select_at_least(x_ + first, threshold, out, room.size())};
+  }
 
  private:
   const float* x_;
@@ -57,14 +60,13 @@ std::uint32_t guess_threshold(Elements& elements, std::size_t count, std::size_t
 // Elements whose magnitude bits are at least `threshold`, in order.
 std::vector<Element> reaching(Elements& elements, std::size_t count, std::uint32_t threshold,
                               std::size_t expected) {
-  std::array<float, kPiece> room;
+  alignas(64) std::array<float, kPiece> room;
   std::array<std::uint32_t, kPiece> found;
   std::vector<Element> chosen;
   chosen.reserve(expected);
   for (std::size_t first = 0; first < count; first += kPiece) {
     const std::size_t take = std::min(kPiece, count - first);
-    const float* const x = elements.piece(first, take, room.data());
-    const std::size_t size = kernels::select_at_least(x, threshold, found.data(), take);
+    const auto [x, size] = elements.select(first, {room.data(), take}, threshold, found.data());
     for (std::size_t i = 0; i < size; ++i)
       chosen.push_back({static_cast<std::uint32_t>(first) + found[i], x[found[i]]});
   }
@@ -108,9 +110,9 @@ void keep_largest(std::size_t k, std::vector<Element>& elements) {
        elements) {  // without a jump for each element, which nobody could foresee
     const std::uint32_t magnitude = magnitude_bits(one.value);
     elements[kept] = one;
-    std::size_t keep = magnitude > cut ? 1 : 0;
-    if (magnitude == cut && ties > 0) keep = 1, --ties;
-    kept += keep;
+    const bool tie = (magnitude == cut) & (ties > 0);
+    ties -= tie;
+    kept += (magnitude > cut) | tie;
   }
   elements.resize(k);
 }

@@ -23,8 +23,14 @@ class Elements {
  public:
   virtual ~Elements() = default;
   virtual float at(std::size_t position) = 0;
-  /// The elements from `first` on; `room` has space for them. Each element is in a piece at least once.
-  virtual const float* piece(std::size_t first, std::size_t count, float* room) = 0;
+  struct Piece {
+    const float* values;
+    std::size_t found;
+  };
+  /// The elements from `first` on, for which `room` has space, and kernels::select_at_least() of them. Each
+  /// element is in a piece at least once.
+  virtual Piece select(std::size_t first, std::span<float> room, std::uint32_t threshold,
+                       std::uint32_t* out) = 0;
 };
 
 /// The `k` elements of largest magnitude among those of a side, or all if there are fewer, by ascending

@@ -13,8 +13,8 @@ namespace {
 constexpr std::size_t kResidual = 0;
 constexpr std::size_t kVelocity = 1;
 
-// Larger residuals do not stay in the cache until the next step.
-constexpr std::size_t kMostInCache = std::size_t{1} << 19;
+// Larger residuals do not stay in the cache until the next step: a model has many of them.
+constexpr std::size_t kMostInCache = std::size_t{1} << 15;
 
 }  // namespace
 

@@ -21,16 +21,21 @@ struct HugePages {
 
   T* allocate(std::size_t count) {
     const std::size_t bytes = count * sizeof(T);
-    if (bytes < kPage) return static_cast<T*>(::operator new(bytes));
-    void* const memory = ::operator new (bytes, std::align_val_t{kPage});
-    ::madvise(memory, bytes, MADV_HUGEPAGE);  // a kernel without them does as before
+    void* const memory = ::operator new(bytes, alignment(count));
+    if (bytes >= kPage)
+      ::madvise(memory, bytes, MADV_HUGEPAGE);  // a kernel without them does as before
     return static_cast<T*>(memory);
   }
   void deallocate(T* memory, std::size_t count) noexcept {
-    if (count * sizeof(T) < kPage) return ::operator delete(memory);
-    ::operator delete (memory, std::align_val_t{kPage});
+    ::operator delete(memory, alignment(count));
   }
   bool operator==(const HugePages& /*other*/) const noexcept { return true; }
+
+ private:
+  /// A cache line at least: only aligned vectors can be written past the cache.
+  static std::align_val_t alignment(std::size_t count) noexcept {
+    return std::align_val_t{count * sizeof(T) < kPage ? 64 : kPage};
+  }
 };
 
 }  // namespace tersum::compressors

@@ -62,30 +62,6 @@ EliasFanoReader::EliasFanoReader(const EliasFanoLayout& layout,
   word_ = word_at(high_byte_);
 }
 
-std::uint64_t EliasFanoReader::word_at(std::size_t byte) const noexcept {
-  std::uint64_t word = 0;
-  if (byte + sizeof word <= in_.size()) {
-    std::memcpy(&word, in_.data() + byte, sizeof word);
-  } else if (byte < in_.size()) {
-    std::memcpy(&word, in_.data() + byte, in_.size() - byte);
-  }
-  return word;
-}
-
-std::size_t EliasFanoReader::next() noexcept {
-  while (word_ == 0) {
-    high_byte_ += 8;
-    word_ = word_at(high_byte_);
-  }
-  const std::size_t position =
-      (high_byte_ - high_start_) * 8 + static_cast<std::size_t>(std::countr_zero(word_));
-  word_ &= word_ - 1;
-  const std::size_t low_bit = read_ * low_bits_;
-  const std::uint64_t mask = (std::uint64_t{1} << low_bits_) - 1;
-  const std::uint64_t low = word_at(low_bit / 8) >> (low_bit % 8) & mask;
-  return ((position - read_++) << low_bits_) | low;
-}
-
 bool valid_elias_fano(const EliasFanoLayout& layout, std::span<const std::byte> in) noexcept {
   if (in.size() != layout.bytes()) return false;
   if (layout.kept() == 0) return true;

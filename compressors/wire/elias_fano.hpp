@@ -10,8 +10,10 @@
 // First bit in the lowest bit of the first byte. Nothing at all for k = 0.
 #pragma once
 
+#include <bit>
 #include <cstddef>
 #include <cstdint>
+#include <cstring>
 #include <span>
 
 namespace tersum::compressors {
@@ -72,6 +74,31 @@ class EliasFanoReader {
   std::uint64_t word_ = 0;
   std::size_t read_ = 0;
 };
+
+inline std::uint64_t EliasFanoReader::word_at(std::size_t byte) const noexcept {
+  std::uint64_t word = 0;
+  if (byte + sizeof word <= in_.size()) {
+    std::memcpy(&word, in_.data() + byte, sizeof word);
+  } else {
+    for (std::size_t i = in_.size(); i > byte; --i)
+      word = word << 8 | std::to_integer<std::uint64_t>(in_[i - 1]);
+  }
+  return word;
+}
+
+inline std::size_t EliasFanoReader::next() noexcept {
+  while (word_ == 0) {
+    high_byte_ += 8;
+    word_ = word_at(high_byte_);
+  }
+  const std::size_t position =
+      (high_byte_ - high_start_) * 8 + static_cast<std::size_t>(std::countr_zero(word_));
+  word_ &= word_ - 1;
+  const std::size_t low_bit = read_ * low_bits_;
+  const std::uint64_t mask = (std::uint64_t{1} << low_bits_) - 1;
+  const std::uint64_t low = word_at(low_bit / 8) >> (low_bit % 8) & mask;
+  return ((position - read_++) << low_bits_) | low;
+}
 
 /// True if `in`, which has layout.bytes(), holds exactly layout.kept() strictly increasing indices
 /// below layout.count() and zeros in all padding.

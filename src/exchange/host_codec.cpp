@@ -1,5 +1,6 @@
 // Slices in host memory: the CPU's compressors, on the engine's pool.
 #include <algorithm>
+#include <array>
 #include <bit>
 #include <cstring>
 #include <limits>
@@ -7,6 +8,7 @@
 
 #include "compressors/kernels/convert.hpp"
 #include "compressors/kernels/kernels.hpp"
+#include "compressors/kernels/streams.hpp"
 #include "compressors/run_decoder.hpp"
 #include "src/exchange/slice_codec.hpp"
 
@@ -23,6 +25,66 @@ auto naming(int sender, const Decode& decode) {
         error.code(), "payload of rank " + std::to_string(sender) + ": " + error.status().message(),
         {}, sender));
   }
+}
+
+/// The payloads of some messages, piece after piece.
+class Payloads {
+ public:
+  Payloads(const Compressor& compressor, std::span<const PayloadMessage> messages)
+      : compressor_(compressor),
+        messages_(messages),
+        at_(messages.size()),
+        payloads_(messages.size()) {}
+
+  void go_to(const Piece& next) {
+    piece_ = &next;
+    for (std::size_t m = 0; m < messages_.size(); ++m) {
+      payloads_[m] = payload_at(messages_[m].bytes, at_[m], messages_[m].sender);
+      at_[m] += payload_stride(payloads_[m].size());
+    }
+  }
+  /// Adds them up: to `values`, or with `add` onto them.
+  void decode(std::span<float> values, bool add) const {
+    for (std::size_t m = 0; m < messages_.size(); ++m)
+      naming(messages_[m].sender, [&] {
+        if (add || m > 0)
+          compressor_.decompress_add(payloads_[m], context(m), 1.0f, values);
+        else
+          compressor_.decompress(payloads_[m], context(m), values);
+      });
+  }
+  /// Empty unless all of them can be decoded run by run.
+  std::vector<std::unique_ptr<compressors::RunDecoder>> open_runs() const {
+    std::vector<std::unique_ptr<compressors::RunDecoder>> decoders;
+    for (std::size_t m = 0; m < messages_.size(); ++m) {
+      decoders.push_back(naming(messages_[m].sender, [&] {
+        return compressors::open_runs(compressor_, payloads_[m], context(m), piece_->count);
+      }));
+      if (!decoders.back()) return {};
+    }
+    return decoders;
+  }
+
+ private:
+  SliceContext context(std::size_t m) const { return context_of(*piece_, messages_[m].encoder); }
+
+  const Compressor& compressor_;
+  std::span<const PayloadMessage> messages_;
+  std::vector<std::size_t> at_;
+  std::vector<std::span<const std::byte>> payloads_;
+  const Piece* piece_ = nullptr;
+};
+
+/// Appends the payload of `values` to the `at` bytes in `out`. Returns how many there are then.
+std::size_t append_payload(const Compressor& compressor, std::span<const float> values,
+                           const SliceContext& context, CompressorState* state,
+                           std::span<std::byte> out, std::size_t at) {
+  const std::size_t bytes = compressor.compress(
+      values, context, state, out.subspan(at, compressor.max_payload_bytes(values.size())));
+  const std::size_t stride = payload_stride(bytes);
+  if (at + stride <= out.size())
+    std::memset(out.data() + at + bytes, 0, stride - bytes);  // no stray bytes on the wire
+  return at + stride;
 }
 
 class HostCodec final : public SliceCodec {
@@ -68,14 +130,10 @@ class HostCodec final : public SliceCodec {
   void average(std::span<float> values) const noexcept;
   /// Values that all ranks have in common become the piece's result, and are looked at while they are
   /// in the cache.
-  void deliver(const Piece& piece);
-  std::size_t encode_pieces(std::span<const Piece> pieces, bool sums,
-                            std::span<std::byte> out) const;
-  /// Decodes payloads of `compressor` to values, or adds them there.
-  void decode(const Compressor& compressor, std::span<const Piece> pieces,
-              const PayloadMessage& message, bool add) const;
-  /// store_sum() run by run, if all payloads can be decoded so. Else false, and nothing has happened.
-  bool store_in_runs(std::span<const PayloadMessage> payloads);
+  void deliver(const Piece& piece, std::span<float> values);
+  void deliver(const Piece& piece) { deliver(piece, values_of(piece)); }
+  /// Delivers what `payloads` hold: the ranks' terms, or else one result.
+  void deliver(std::span<const Piece> pieces, Payloads payloads, bool are_terms);
   std::size_t element() const noexcept { return element_bytes(job_.dtype); }
   /// The parts follow each other in memory, as in a framework's bucket: they need no copy.
   template <class Pointer>
@@ -125,16 +183,44 @@ void HostCodec::average(std::span<float> values) const noexcept {
   for (float& value : values) value /= divisor;
 }
 
-void HostCodec::deliver(const Piece& piece) {
+void HostCodec::deliver(const Piece& piece, std::span<float> values) {
   SliceContext context = piece.part->context;
   context.offset += piece.begin;
-  const std::span<float> values = values_of(piece);
   job_.compressor->receive(values, context, piece.part->state);
   std::byte* const result = piece.part->result + piece.begin * element();
-  if (piece.count > 0 && !results_are_values_)
+  const std::byte* cached = std::as_bytes(values).data();
+  if (piece.count > 0 && !results_are_values_) {
     compressors::from_float(values.data(), job_.dtype, result, piece.count);
-  // As it is in its own type, which may hold less than fp32.
-  finite_ = finite_.value_or(true) && compressors::all_finite(job_.dtype, result, piece.count);
+    cached = result;  // as it is in its own type, which may hold less than fp32
+  }
+  finite_ = finite_.value_or(true) && compressors::all_finite(job_.dtype, cached, piece.count);
+  if (cached != result) compressors::kernels::copy_past_cache(cached, result, values.size_bytes());
+}
+
+void HostCodec::deliver(std::span<const Piece> pieces, Payloads payloads, bool are_terms) {
+  constexpr std::size_t kRun = compressors::RunDecoder::kRun;
+  alignas(64) std::array<float, kRun> room;
+  for (const Piece& piece : pieces) {
+    payloads.go_to(piece);
+    const auto decoders = payloads.open_runs();
+    const std::size_t step = decoders.empty() ? piece.count : kRun;
+    // A large gradient has left the cache. Writing past that saves reading what is overwritten.
+    const bool is_far = piece.part->result == piece.part->data && piece.part->count > 8 * kRun;
+    const bool in_room = !decoders.empty() && (is_far || !results_are_values_);
+    std::size_t done = 0;
+    do {  // empty payloads are checked, too
+      const Piece run{piece.part, piece.begin + done, std::min(step, piece.count - done),
+                      piece.at + done};
+      const std::span<float> values = in_room ? std::span(room.data(), run.count) : values_of(run);
+      if (are_terms) std::ranges::fill(values, 0.0f);
+      if (decoders.empty()) payloads.decode(values, are_terms);
+      for (const auto& decoder : decoders)
+        are_terms ? decoder->add_next(values) : decoder->write_next(values);
+      if (are_terms) average(values);
+      deliver(run, values);
+      done += run.count;
+    } while (done < piece.count);
+  }
 }
 
 Task<std::span<const std::byte>> HostCodec::gather() {
@@ -209,75 +295,15 @@ Task<> HostCodec::decode_bodies(std::span<const std::byte> bodies) {
   co_await run;
 }
 
-/// One payload after the other: of gradients, or of their sums. Returns the bytes written.
-std::size_t HostCodec::encode_pieces(std::span<const Piece> pieces, bool sums,
-                                     std::span<std::byte> out) const {
-  const Compressor& compressor = sums ? *job_.reducer : *job_.compressor;
-  std::size_t at = 0;
-  for (const Piece& piece : pieces) {
-    if (sums) average(values_of(piece));
-    const auto values = sums ? std::span<const float>(values_of(piece)) : input_of(piece);
-    const std::size_t bytes =
-        compressor.compress(values, context_of(piece, sums ? kReducerRank : me()),
-                            sums ? piece.part->reducer_state : piece.part->state,
-                            out.subspan(at, compressor.max_payload_bytes(piece.count)));
-    const std::size_t stride = payload_stride(bytes);
-    if (at + stride <= out.size())
-      std::memset(out.data() + at + bytes, 0, stride - bytes);  // no stray bytes on the wire
-    at += stride;
-  }
-  return at;
-}
-
-void HostCodec::decode(const Compressor& compressor, std::span<const Piece> pieces,
-                       const PayloadMessage& message, bool add) const {
-  std::size_t at = 0;
-  for (const Piece& piece : pieces) {
-    const auto payload = payload_at(message.bytes, at, message.sender);
-    const SliceContext context = context_of(piece, message.encoder);
-    naming(message.sender, [&] {
-      if (add)
-        compressor.decompress_add(payload, context, 1.0f, values_of(piece));
-      else
-        compressor.decompress(payload, context, values_of(piece));
-    });
-    at += payload_stride(payload.size());
-  }
-}
-
-bool HostCodec::store_in_runs(std::span<const PayloadMessage> payloads) {
-  constexpr std::size_t kRun = 8192;
-  std::vector<std::size_t> at(payloads.size());
-  std::vector<std::vector<std::unique_ptr<compressors::RunDecoder>>> decoders(parts_.size());
-  for (std::size_t i = 0; i < parts_.size(); ++i)
-    for (std::size_t p = 0; p < payloads.size(); ++p) {
-      const auto payload = payload_at(payloads[p].bytes, at[p], payloads[p].sender);
-      at[p] += payload_stride(payload.size());
-      auto decoder = naming(payloads[p].sender, [&] {
-        return compressors::open_runs(*job_.compressor, payload,
-                                      context_of(parts_[i], payloads[p].encoder), parts_[i].count);
-      });
-      if (!decoder) return false;
-      decoders[i].push_back(std::move(decoder));
-    }
-  for (std::size_t i = 0; i < parts_.size(); ++i) {
-    const Piece& part = parts_[i];
-    for (std::size_t first = 0; first < part.count; first += kRun) {
-      const Piece run{part.part, first, std::min(kRun, part.count - first), part.at + first};
-      const std::span<float> values = values_of(run);
-      std::ranges::fill(values, 0.0f);
-      for (const auto& decoder : decoders[i]) decoder->add_next(values);
-      average(values);
-      deliver(run);
-    }
-  }
-  return true;
-}
-
 Task<> HostCodec::encode(std::span<const Pieces> shares, std::span<std::span<std::byte>> messages) {
   auto run = op_.compute(count_ * 4, [&] {
-    for (std::size_t i = 0; i < shares.size(); ++i)
-      messages[i] = messages[i].first(encode_pieces(shares[i], false, messages[i]));
+    for (std::size_t i = 0; i < shares.size(); ++i) {
+      std::size_t bytes = 0;
+      for (const Piece& piece : shares[i])
+        bytes = append_payload(*job_.compressor, input_of(piece), context_of(piece, me()),
+                               piece.part->state, messages[i], bytes);
+      messages[i] = messages[i].first(bytes);
+    }
   });
   co_await run;
 }
@@ -287,33 +313,31 @@ Task<std::size_t> HostCodec::encode_sum(std::span<const Piece> pieces,
                                         std::span<std::byte> out) {
   std::size_t bytes = 0;
   auto run = op_.compute(count_ * 4, [&] {
-    for (const PayloadMessage& payload : payloads)
-      decode(*job_.compressor, pieces, payload, &payload != payloads.data());
-    bytes = encode_pieces(pieces, true, out);
+    Payloads terms(*job_.compressor, payloads);
+    for (const Piece& piece : pieces) {
+      // Mostly the memory that the last slice had here, which is still in the cache.
+      const auto room = std::make_unique_for_overwrite<float[]>(piece.count);
+      const std::span sum(room.get(), piece.count);
+      terms.go_to(piece);
+      terms.decode(sum, false);
+      average(sum);
+      bytes = append_payload(*job_.reducer, sum, context_of(piece, kReducerRank),
+                             piece.part->reducer_state, out, bytes);
+    }
   });
   co_await run;
   co_return bytes;
 }
 
 Task<> HostCodec::store_sum(std::span<const PayloadMessage> payloads) {
-  auto run = op_.compute(count_ * 4, [&] {
-    if (store_in_runs(payloads)) return;
-    for (const Piece& piece : parts_) std::ranges::fill(values_of(piece), 0.0f);
-    for (const PayloadMessage& payload : payloads) decode(*job_.compressor, parts_, payload, true);
-    for (const Piece& piece : parts_) {
-      average(values_of(piece));
-      deliver(piece);
-    }
-  });
+  auto run = op_.compute(count_ * 4, [&] { deliver(parts_, {*job_.compressor, payloads}, true); });
   co_await run;
 }
 
 Task<> HostCodec::store(std::span<const Pieces> shares, std::span<const PayloadMessage> payloads) {
   auto run = op_.compute(count_ * 4, [&] {
-    for (std::size_t i = 0; i < shares.size(); ++i) {
-      decode(*job_.reducer, shares[i], payloads[i], false);
-      for (const Piece& piece : shares[i]) deliver(piece);
-    }
+    for (std::size_t i = 0; i < shares.size(); ++i)
+      deliver(shares[i], {*job_.reducer, payloads.subspan(i, 1)}, false);
   });
   co_await run;
 }

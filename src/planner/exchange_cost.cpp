@@ -109,6 +109,7 @@ std::vector<ExchangeCost> measure_exchanges(Communicator communicator,
     const ExchangeCost& dense = costs.front();
     double& beta = costs.back().link.beta_ns_per_byte;
     beta = std::max(beta, dense.link.beta_ns_per_byte * costs.back().sent_ratio / dense.sent_ratio);
+    if (probe.after_each) probe.after_each(costs);
   }
   return costs;
 }

@@ -4,6 +4,7 @@
 
 #include <chrono>
 #include <cstddef>
+#include <functional>
 #include <optional>
 #include <string>
 #include <vector>
@@ -29,6 +30,8 @@ struct Probe {
   std::size_t most_bytes = std::size_t{32} << 20;
   /// ExchangeOptions::in_place, as PyTorch's gradients have it.
   bool in_place = true;
+  /// Called after each compressor, with the costs so far.
+  std::function<void(const std::vector<ExchangeCost>&)> after_each = {};
 };
 
 /// One cost for each of `compressors`, whose first is "none". Collective: all ranks get the same

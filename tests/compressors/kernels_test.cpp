@@ -91,6 +91,44 @@ TEST_P(Kernels, Arithmetic) {
   }
 }
 
+TEST_P(Kernels, AddAndSelectInOnePass) {
+  for (const std::size_t n : kCounts)
+    for (const float least : {0.0f, 0.1f, 2.5f})
+      for (const std::size_t shift : {0, 1}) {  // only the first goes past the cache
+        const Floats a = mixed(n, 1), b = gaussian(n, 2);
+        Floats expected(n), sum(n);
+        kernels::add(a.data(), 0.9f, b.data(), expected.data(), n);
+        std::vector<std::uint32_t> reaching, found(n);
+        for (std::uint32_t i = 0; i < n; ++i)
+          if (!(std::fabs(expected[i]) < least)) reaching.push_back(i);
+        alignas(64) std::array<float, 1026> rest;
+        rest.fill(5);
+        found.resize(kernels::add_and_select(a.data(), 0.9f, b.data(), sum.data(),
+                                             std::bit_cast<std::uint32_t>(least), found.data(), n,
+                                             {rest.data() + shift, true, {a.data(), b.data()}}));
+        kernels::finish_past_cache();
+        ASSERT_EQ(found, reaching);
+        ASSERT_EQ(bits(sum), bits(expected));
+        kernels::zero_nonfinite(expected.data(), n);
+        expected.push_back(5);
+        ASSERT_EQ(bits(std::span(rest).subspan(shift, n + 1)), bits(expected));
+      }
+}
+
+TEST_P(Kernels, NibblesAreDecodedInOnePass) {
+  for (const std::size_t n : kCounts)
+    for (const float scale : {0.0f, 1e-42f, 0.3f, 3e38f}) {
+      std::vector<std::int8_t> codes(n);  // each of them in each place of a word
+      for (std::size_t i = 0; i < n; ++i) codes[i] = static_cast<std::int8_t>((i + i / 8) % 16 - 8);
+      std::vector<std::byte> packed((n + 1) / 2);
+      kernels::pack_codes(codes.data(), 4, packed.data(), n);
+      Floats expected(n), out(n);
+      kernels::dequantise(codes.data(), scale, 7, expected.data(), n);
+      kernels::dequantise_nibbles(packed.data(), scale, out.data(), n);
+      ASSERT_EQ(bits(out), bits(expected));
+    }
+}
+
 TEST_P(Kernels, Reductions) {
   for (const std::size_t n : kCounts) {
     Floats x = gaussian(n, 4);

@@ -58,6 +58,14 @@ class Plan(unittest.TestCase):
         self.assertIn("# 2 ranks, measured", process.stdout)
         self.assertIn("tersum by layer", process.stdout)
 
+    def test_each_compressor_is_replayed(self):
+        process = run(TERSUM_RUN, "-n", 2, "--no-prefix", "--", TERSUM_PLAN, self.trace, "-c", "fp16;sign+ef", "--replay", "--json")
+        self.assertEqual(process.returncode, 0, process.stderr)
+        found = json.loads(process.stdout)["compressors"]
+        self.assertEqual([one["compressor"] for one in found], ["none", "fp16", "sign+ef"])
+        for one in found:
+            self.assertGreater(min(one["replayed_ms"].values()), 0)
+
     def test_errors_name_the_remedy(self):
         for command, text in ((["no-such-file.csv", "--gbit", 1], "cannot read no-such-file.csv"),
                               ([self.trace], "give --ranks and --gbit"),

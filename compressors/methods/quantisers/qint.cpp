@@ -52,6 +52,11 @@ class QInt final : public BlockMethod {
                   std::size_t count) const override {
     kernels::dequantise(codes, scale, levels_, out, count);
   }
+  void dequantise_packed(const std::byte* packed, float scale, float* out,
+                         std::size_t count) const override {
+    if (layout().bits == 4) return kernels::dequantise_nibbles(packed, scale, out, count);
+    BlockMethod::dequantise_packed(packed, scale, out, count);
+  }
 
   int levels_;
 };

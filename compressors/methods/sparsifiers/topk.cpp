@@ -14,6 +14,7 @@
 //            about 5.1 bytes per kept element at ratio 0.01
 // Bias       contractive, delta >= k / count; idempotent
 // Exchange   sparse merge
+#include <algorithm>
 #include <limits>
 
 #include "compressors/methods.hpp"
@@ -29,20 +30,37 @@ namespace {
 /// Elements that are carried over while they are looked at; those that are sent must be dropped.
 class CarriedElements final : public Elements {
  public:
-  explicit CarriedElements(Carried& carried) : carried_(carried) {}
+  explicit CarriedElements(Carried& carried) : carried_(carried), plain_(carried.plain_sum(0)) {}
   float at(std::size_t position) override {
+    if (plain_) return plain_->gradient[position] + plain_->factor * plain_->residual[position];
     float sum = 0;
     carried_.add(position, {&sum, 1});
     return sum;
   }
-  const float* piece(std::size_t first, std::size_t count, float* room) override {
-    carried_.add(first, {room, count});
-    carried_.keep(first, {room, count}, nullptr);
-    return room;
+  Piece select(std::size_t first, std::span<float> room, std::uint32_t threshold,
+               std::uint32_t* out) override {
+    if (plain_) {
+      const PlainSum sum = plain_->from(first);
+      return {room.data(),
+              kernels::add_and_select(sum.gradient, sum.factor, sum.residual, room.data(),
+                                      threshold, out, room.size(), sum.rest(512))};
+    }
+    carried_.add(first, room);
+    carried_.keep(first, room, nullptr);
+    return {room.data(), kernels::select_at_least(room.data(), threshold, out, room.size())};
+  }
+  void drop(std::span<const Element> sent) {
+    for (const Element& one : sent) {
+      if (plain_)
+        plain_->next[one.position] = 0;
+      else
+        carried_.drop(one.position);
+    }
   }
 
  private:
   Carried& carried_;
+  const std::optional<PlainSum> plain_;
 };
 
 class TopK final : public SparseMethod<TopK>,
@@ -77,7 +95,7 @@ class TopK final : public SparseMethod<TopK>,
     CarriedElements elements(carried);
     const auto chosen = select_largest(elements, count, rule_.kept(count));
     const std::size_t bytes = write(count, chosen, payload);
-    for (const Element& one : chosen) carried.drop(one.position);
+    elements.drop(chosen);
     return bytes;
   }
 
@@ -119,6 +137,11 @@ class TopK final : public SparseMethod<TopK>,
   class Runs final : public RunDecoder {
    public:
     explicit Runs(const Reader& reader) : reader_(reader), left_(reader.kept()) { advance(); }
+    void write_next(std::span<float> output) override {
+      std::ranges::fill(output, 0.0f);
+      for (; next_ < first_ + output.size(); advance()) output[next_ - first_] = value_;
+      first_ += output.size();
+    }
     void add_next(std::span<float> output) override {
       for (; next_ < first_ + output.size(); advance()) output[next_ - first_] += value_;
       first_ += output.size();

@@ -96,14 +96,25 @@ std::vector<std::string> specs_of(const Options& options) {
 
 /// Between the ranks of this job, or those inside this process if a network is given.
 std::vector<ExchangeCost> measure(const Communicator& communicator, const Options& options,
-                                  const std::vector<std::string>& specs) {
+                                  const std::vector<std::string>& specs, const Probe& probe) {
   const int ranks = communicator.size();
   if (ranks == 1 && options.network.gbit == 0)
     throw Error(Code::InvalidArgument,
                 "there is one rank, so there is no network to measure: give --ranks and --gbit, or "
                 "start this program on all ranks");
   if (ranks == 1) return measure_here(communicator.config(), specs);
-  return measure_exchanges(communicator, specs);
+  return measure_exchanges(communicator, specs, probe);
+}
+
+/// The forecast for the last of `costs`, and what its steps really take.
+Forecast replay_last(const Communicator& communicator, const std::vector<TracedGradient>& gradients,
+                     std::vector<ExchangeCost> costs) {
+  if (costs.size() > 2) costs = {costs.front(), costs.back()};
+  Forecast last = forecast(layers_of(gradients), costs, communicator.config()).back();
+  const std::string& spec = last.cost.compressor;
+  last.replayed_ms = replay_ms(communicator, gradients, spec, last.barrier.options);
+  last.replayed_by_layer_ms = replay_ms(communicator, gradients, spec, last.by_layer.options);
+  return last;
 }
 
 /// All ranks take part; rank 0 prints.
@@ -120,7 +131,14 @@ void run(const Options& options) {
     if (options.compute_ms > 0) compute = nanoseconds_of(options.compute_ms, 1e6);
     gradients = read_trace(options.trace, compute);
   }
-  std::vector<ExchangeCost> costs = measure(communicator, options, specs);
+  // Each replay follows its measurement at once: a shared machine is not equally fast for long.
+  std::vector<Forecast> replayed;
+  Probe probe;
+  if (options.replay)
+    probe.after_each = [&](const std::vector<ExchangeCost>& known) {
+      replayed.push_back(replay_last(communicator, gradients, known));
+    };
+  std::vector<ExchangeCost> costs = measure(communicator, options, specs, probe);
   if (gradients.empty()) return;
 
   Report report{.trace = std::filesystem::path(options.trace).filename().string(),
@@ -135,15 +153,8 @@ void run(const Options& options) {
   } else {
     report.network = describe(ranks, costs.front().link);
   }
-  report.forecasts = forecast(report.layers, costs, config);
+  report.forecasts = options.replay ? replayed : forecast(report.layers, costs, config);
   report.advice = advise(report.forecasts, config);
-  for (Forecast& forecast : report.forecasts) {
-    if (!options.replay) break;
-    const std::string& spec = forecast.cost.compressor;
-    forecast.replayed_ms = replay_ms(communicator, gradients, spec, forecast.barrier.options);
-    forecast.replayed_by_layer_ms =
-        replay_ms(communicator, gradients, spec, forecast.by_layer.options);
-  }
   if (!speaks) return;
   options.json ? print_json(report) : print_text(report);
   if (!options.svg.empty()) write_svg(report, options.svg);

@@ -362,5 +362,19 @@ TEST(CompressedExchange, EverythingArrivesInTheEnd) {
   }
 }
 
+// Their results are decoded run by run, and written past the cache.
+TEST(LargeGradients, EqualTheSerialReferenceInPlace) {
+  const Model model{gradient("w", 40'003), gradient("h", 12'001, DType::BFloat16)};
+  World world = make_world(2);
+  for (const char* spec :
+       {"qint:bits=4,block=96+ef", "topk+ef", "sign+ef", "3lc+ef", "nvfp4", "fp16+ef"}) {
+    SCOPED_TRACE(spec);
+    ExchangeOptions options = compressing(spec);
+    options.slice_bytes = 1 << 20;
+    options.in_place = true;
+    expect_reference(train(world, model, options, 2), spec, model, 2, 2, *options.seed);
+  }
+}
+
 }  // namespace
 }  // namespace tersum::test
