@@ -7,8 +7,8 @@
 #include <vector>
 
 #include "perf/buffers.hpp"
-#include "perf/gpu/device.hpp"
 #include "perf/elements.hpp"
+#include "perf/gpu/device.hpp"
 #include "perf/values.hpp"
 #include "tersum/compressor.hpp"
 #include "tersum/gradient_exchange.hpp"

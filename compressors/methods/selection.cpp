@@ -38,7 +38,10 @@ class InMemory final : public Elements {
 // worth it. Saves a look at the many small elements; a wrong guess costs time only.
 std::uint32_t guess_threshold(Elements& elements, std::size_t count, std::size_t k, Side side) {
   constexpr std::size_t kMost = 4096;
-  const std::size_t size = std::min(kMost, count / 32);
+  // Each element of the sample misses the cache, and a smaller sample lets more candidates through. Together they
+  // cost least at about this size.
+  const auto best = static_cast<std::size_t>(std::pow(static_cast<double>(count), 2.0 / 3) / 6);
+  const std::size_t size = std::min({kMost, best, count / 32});
   const double expected =
       static_cast<double>(size) * static_cast<double>(k) / static_cast<double>(count);
   const auto rank = static_cast<std::size_t>(expected + 4 * std::sqrt(expected) + 4);
@@ -47,7 +50,7 @@ std::uint32_t guess_threshold(Elements& elements, std::size_t count, std::size_t
   const std::size_t stride = count / size;
   for (std::size_t i = 0; i < size; ++i) {
     // Not the same place each time: gradients are matrices, whose columns differ much.
-    const std::size_t place = i * 0x9e3779b1u % stride;
+    const std::size_t place = static_cast<std::uint32_t>(i * 0x9e3779b1u) * stride >> 32;
     const float x = elements.at(i * stride + place);
     sample[i] = is_on(side, x) ? magnitude_bits(x) : 0;
   }

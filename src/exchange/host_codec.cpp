@@ -15,6 +15,8 @@
 namespace tersum::runtime {
 namespace {
 
+constexpr std::size_t kCachedCount = 1 << 19;
+
 /// Errors in a payload name its sender.
 template <class Decode>
 auto naming(int sender, const Decode& decode) {
@@ -315,9 +317,11 @@ Task<std::size_t> HostCodec::encode_sum(std::span<const Piece> pieces,
   auto run = op_.compute(count_ * 4, [&] {
     Payloads terms(*job_.compressor, payloads);
     for (const Piece& piece : pieces) {
-      // Mostly the memory that the last slice had here, which is still in the cache.
-      const auto room = std::make_unique_for_overwrite<float[]>(piece.count);
-      const std::span sum(room.get(), piece.count);
+      // The heap hands out what the last slice had, which is still in the cache. Large blocks would be new pages.
+      const auto room = piece.count <= kCachedCount
+                            ? std::make_unique_for_overwrite<float[]>(piece.count)
+                            : nullptr;
+      const std::span<float> sum = room ? std::span(room.get(), piece.count) : values_of(piece);
       terms.go_to(piece);
       terms.decode(sum, false);
       average(sum);

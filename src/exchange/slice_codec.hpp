@@ -122,8 +122,8 @@ class SliceCodec {
   /// a message each. Those shrink to the bytes written.
   virtual Task<> encode(std::span<const Pieces> shares,
                         std::span<std::span<std::byte>> messages) = 0;
-  /// Values of `pieces` become the sum of `payloads` in their order, or the average if that is asked
-  /// for, and are encoded by the job's reducer. Returns the bytes written to `out`.
+  /// The job's reducer encodes the sum of `payloads` in their order, or the average if that is asked for.
+  /// Values of `pieces` may change. Returns the bytes written to `out`.
   virtual Task<std::size_t> encode_sum(std::span<const Piece> pieces,
                                        std::span<const PayloadMessage> payloads,
                                        std::span<std::byte> out) = 0;

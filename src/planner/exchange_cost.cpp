@@ -86,8 +86,9 @@ ExchangeCost measure_exchange(Communicator& communicator, const std::string& com
   const double most = std::max(1.0, static_cast<double>(probe.most_bytes / kMeasuredSlice));
   const double each = std::max(one - shortest, one / 16);  // a link's delay counts only once
   const double slices = std::min(std::ceil(2 * std::max(kLongEnoughNs, shortest) / each), most);
-  const StepCost all = measure_steps(communicator, options, 1,
-                                     static_cast<std::size_t>(slices) * kSliceCount, kSteps);
+  // A gradient for each slice, since some compressors cut none.
+  const StepCost all =
+      measure_steps(communicator, options, static_cast<std::size_t>(slices), kSliceCount, kSteps);
   const double bytes = slices * kMeasuredSlice;
   const double rest = std::max(0.0, all.ns - shortest - (slices - 1) * per_slice);
   return {compressor,
