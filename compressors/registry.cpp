@@ -52,7 +52,7 @@ std::string_view needs_of(std::string_view method) {
       {"+ef, the gradients' shapes", {"powersgd", "acpsgd"}},
       {"the gradients' shapes", {"atomo"}},
       {"the optimizer's momentum", {"dgc"}},
-      {"a small learning rate", {"signsgd"}},
+      {"a small learning rate", {"signsgd", "wangni"}},
   };
   for (const Need& need : all)
     if (std::ranges::find(need.methods, method) != need.methods.end()) return need.what;

@@ -14,7 +14,9 @@
 #include <algorithm>
 #include <cmath>
 #include <cstring>
+#include <functional>
 #include <numeric>
+#include <utility>
 
 #include "compressors/kernels/kernels.hpp"
 #include "compressors/methods.hpp"
@@ -25,54 +27,71 @@
 namespace tersum::compressors {
 namespace {
 
-/// Rows that are turned in pairs until they are orthogonal (one-sided Jacobi): then row i is s_i times
-/// the transposed v_i, and `turned`, which begins as the identity, has the transposed u_i as rows.
-class Decomposition {
- public:
-  Decomposition(std::vector<float> rows, std::size_t count)
-      : rows_(std::move(rows)),
-        count_(count),
-        length_(rows_.size() / count),
-        turned_(count * count) {
-    for (std::size_t i = 0; i < count; ++i) turned_[i * count + i] = 1;
-    for (int sweep = 0; sweep < 30; ++sweep) {
-      bool done = true;
-      for (std::size_t i = 0; i < count; ++i)
-        for (std::size_t j = i + 1; j < count; ++j) done = !turn(i, j) && done;
-      if (done) break;
-    }
-  }
-  const float* right(std::size_t i) const { return rows_.data() + i * length_; }
-  const float* left(std::size_t i) const { return turned_.data() + i * count_; }
-  double value(std::size_t i) const { return std::sqrt(kernels::dot(right(i), right(i), length_)); }
+/// s u v^T.
+struct SingularTerm {
+  std::vector<float> left, right;  // s u, and v
+  double square = 0;               // of s
 
- private:
-  /// False if the rows are orthogonal as far as fp32 can tell.
-  bool turn(std::size_t i, std::size_t j) {
-    const double a = kernels::dot(right(i), right(i), length_);
-    const double b = kernels::dot(right(j), right(j), length_);
-    const double overlap = kernels::dot(right(i), right(j), length_);
-    if (!(std::fabs(overlap) > 1e-6 * std::sqrt(a * b))) return false;
-    const double slope = (b - a) / (2 * overlap);
-    const double tangent = (slope < 0 ? -1 : 1) / (std::fabs(slope) + std::sqrt(1 + slope * slope));
-    const double cosine = 1 / std::sqrt(1 + tangent * tangent);
-    rotate(rows_.data() + i * length_, rows_.data() + j * length_, length_, cosine, tangent);
-    rotate(turned_.data() + i * count_, turned_.data() + j * count_, count_, cosine, tangent);
-    return true;
-  }
-  static void rotate(float* x, float* y, std::size_t length, double cosine, double tangent) {
-    const auto c = static_cast<float>(cosine), s = static_cast<float>(cosine * tangent);
-    for (std::size_t k = 0; k < length; ++k) {
-      const float a = x[k], b = y[k];
-      x[k] = c * a - s * b;
-      y[k] = s * a + c * b;
-    }
-  }
-
-  std::vector<float> rows_;
-  std::size_t count_, length_;
-  std::vector<float> turned_;
+  void measure() { square = kernels::dot(left.data(), left.data(), left.size()); }
 };
+
+/// Terms with orthonormal `right` whose sum is the matrix. Each takes the direction of the longest row out of all rows,
+/// until only rounding errors are left. A layer's gradient needs no more terms than it has seen samples.
+std::vector<SingularTerm> orthogonal_terms(std::span<const float> matrix,
+                                           const MatrixShape& shape) {
+  std::vector<float> rest(matrix.begin(), matrix.end()), squares(shape.rows);
+  const auto row = [&](std::size_t i) { return rest.data() + i * shape.columns; };
+  const auto total = [&] { return std::accumulate(squares.begin(), squares.end(), 0.0); };
+  for (std::size_t i = 0; i < shape.rows; ++i)
+    squares[i] = kernels::dot(row(i), row(i), shape.columns);
+  const double all = total();
+  const SingularTerm empty{std::vector<float>(shape.rows), std::vector<float>(shape.columns), all};
+  if (!std::isfinite(all)) return {empty};
+  std::vector<SingularTerm> terms;
+  while (terms.size() < std::min(shape.rows, shape.columns) && total() > 1e-12 * all) {
+    const auto longest =
+        static_cast<std::size_t>(std::ranges::max_element(squares) - squares.begin());
+    SingularTerm& term = terms.emplace_back(empty);
+    kernels::multiply(row(longest), 1 / std::sqrt(squares[longest]), term.right.data(),
+                      shape.columns);
+    for (std::size_t i = 0; i < shape.rows; ++i) {
+      term.left[i] = kernels::dot(row(i), term.right.data(), shape.columns);
+      kernels::add_scaled(row(i), -term.left[i], term.right.data(), shape.columns);
+      squares[i] = kernels::dot(row(i), row(i), shape.columns);
+    }
+    term.measure();
+  }
+  return terms;
+}
+
+/// Turns two terms so that their `left` are orthogonal; their sum stays. False if they are, as far as fp32 can tell.
+bool turn_apart(SingularTerm& a, SingularTerm& b) {
+  const double overlap = kernels::dot(a.left.data(), b.left.data(), a.left.size());
+  if (!(std::fabs(overlap) > 1e-6 * std::sqrt(a.square * b.square))) return false;
+  const double slope = (b.square - a.square) / (2 * overlap);
+  const double tangent = (slope < 0 ? -1 : 1) / (std::fabs(slope) + std::sqrt(1 + slope * slope));
+  const double cosine = 1 / std::sqrt(1 + tangent * tangent);
+  const auto c = static_cast<float>(cosine), s = static_cast<float>(cosine * tangent);
+  for (const auto side : {&SingularTerm::left, &SingularTerm::right})
+    for (std::size_t k = 0; k < (a.*side).size(); ++k) {
+      const float x = (a.*side)[k], y = (b.*side)[k];
+      (a.*side)[k] = c * x - s * y;
+      (b.*side)[k] = s * x + c * y;
+    }
+  a.measure();
+  b.measure();
+  return true;
+}
+
+/// One-sided Jacobi; in no order.
+std::vector<SingularTerm> singular_terms(std::span<const float> matrix, const MatrixShape& shape) {
+  std::vector<SingularTerm> terms = orthogonal_terms(matrix, shape);
+  bool turned = true;
+  for (int sweep = 0; sweep < 30 && std::exchange(turned, false); ++sweep)
+    for (std::size_t i = 0; i < terms.size(); ++i)
+      for (std::size_t j = i + 1; j < terms.size(); ++j) turned |= turn_apart(terms[i], terms[j]);
+  return terms;
+}
 
 /// `values` descend.
 std::vector<double> probabilities(std::span<const double> values, double budget) {
@@ -131,40 +150,26 @@ class Atomo final : public RoundsMethod {
 
  private:
   std::vector<std::byte> draw_terms(const Contribution& part, const MatrixShape& shape) const {
-    // The shorter side gives the rows that are turned.
-    const bool lies = shape.rows <= shape.columns;
-    const std::size_t count = std::min(shape.rows, shape.columns);
-    std::vector<float> rows(part.input.begin(), part.input.end());
-    for (std::size_t i = 0; i < rows.size() && !lies; ++i)
-      rows[i % shape.columns * shape.rows + i / shape.columns] = part.input[i];
-    const Decomposition terms(std::move(rows), count);
-    std::vector<std::size_t> order(count);
-    std::iota(order.begin(), order.end(), std::size_t{0});
-    std::vector<double> sizes;
-    for (std::size_t i = 0; i < count; ++i) sizes.push_back(terms.value(i));
-    const bool is_finite = std::ranges::all_of(sizes, [](double x) { return std::isfinite(x); });
-    if (is_finite)
-      std::ranges::stable_sort(order, [&](auto a, auto b) { return sizes[a] > sizes[b]; });
+    std::vector<SingularTerm> terms = singular_terms(part.input, shape);
+    const bool is_finite =
+        std::ranges::all_of(terms, [](const auto& term) { return std::isfinite(term.square); });
+    if (is_finite) std::ranges::stable_sort(terms, std::greater(), &SingularTerm::square);
     std::vector<double> values;
-    for (const std::size_t i : order) values.push_back(sizes[i]);
+    for (const SingularTerm& term : terms) values.push_back(std::sqrt(term.square));
     const std::vector<double> chances = probabilities(values, static_cast<double>(rank_));
 
     const DrawStream stream = draw_stream(part.context, Purpose::Rounding);
     std::vector<std::byte> bytes(sizeof(std::uint64_t));
     std::uint64_t sent = 0;
-    for (std::size_t i = 0; i < count; ++i) {
+    for (std::size_t i = 0; i < terms.size(); ++i) {
       // Of a gradient that is not finite the first term is, so that all ranks hear of it.
       if (is_finite ? (draw(stream, i)[0] + 0.5) * 0x1p-32 >= chances[i] : i > 0) continue;
       const double scale = is_finite ? 1 / chances[i] : std::nan("");
-      const float* const left = terms.left(order[i]);
-      const float* const right = terms.right(order[i]);  // has the singular value in it
-      std::vector<float> factors(shape.rows + shape.columns);
-      const auto first = lies ? left : right, second = lies ? right : left;
-      for (std::size_t k = 0; k < shape.rows; ++k)
-        factors[k] = static_cast<float>(first[k] * scale);
-      std::copy_n(second, shape.columns, factors.data() + shape.rows);
-      const auto* const begin = reinterpret_cast<const std::byte*>(factors.data());
-      bytes.insert(bytes.end(), begin, begin + factors.size() * sizeof(float));
+      for (float& value : terms[i].left) value = static_cast<float>(value * scale);
+      for (const std::vector<float>* side : {&terms[i].left, &terms[i].right}) {
+        const auto factor = std::as_bytes(std::span(*side));
+        bytes.insert(bytes.end(), factor.begin(), factor.end());
+      }
       ++sent;
     }
     store(bytes.data(), 0, sent);

@@ -2,7 +2,8 @@
 //
 // Operator   Each rank votes with the sign of its gradient g; with momentum b > 0 (Signum) with that
 //            of m = b m + (1 - b) g. The result is 1 or -1, whatever the magnitudes are; a tie gives
-//            1. A rank whose elements are all 0 does not vote; if none does, the result is 0.
+//            (-1)^(element + step), so that ties cancel out.
+//            A rank whose elements are all 0 does not vote; if none does, the result is 0.
 // Source     Bernstein et al., "signSGD: compressed optimisation for non-convex problems", ICML 2018
 //            (arXiv 1802.04434); "signSGD with majority vote is communication efficient and fault
 //            tolerant", ICLR 2019 (arXiv 1810.05291).
@@ -27,9 +28,9 @@ enum class Ballot : std::uint8_t { Votes = 0, Abstains = 1, Unusable = 2 };
 
 class Votes final : public ShareCodec {
  public:
-  Votes(std::span<const float> input, int ranks, std::span<float> sum,
+  Votes(std::span<const float> input, int ranks, std::uint64_t step, std::span<float> sum,
         const CompressorTraits& traits)
-      : input_(input), ranks_(ranks), sum_(sum), traits_(traits) {
+      : input_(input), ranks_(ranks), step_(step), sum_(sum), traits_(traits) {
     if (!all_finite(DType::Float32, input.data(), input.size()))
       own_ = Ballot::Unusable;
     else if (std::ranges::all_of(input, [](float x) { return x == 0; }))
@@ -58,8 +59,9 @@ class Votes final : public ShareCodec {
   void encode_result(std::size_t count, std::byte* out) override {
     std::fill_n(out, bytes_back(count), std::byte{0});
     out[0] = static_cast<std::byte>(result_);
-    for (std::size_t i = 0; i < count; ++i)
-      if (2 * negative_[i] > voters_) out[1 + i / 8] |= static_cast<std::byte>(1u << (i % 8));
+    for (std::size_t i = 0; i < count && result_ == Ballot::Votes; ++i)
+      if (2 * negative_[i] + static_cast<int>((i + step_) % 2) > voters_)
+        out[1 + i / 8] |= static_cast<std::byte>(1u << (i % 8));
   }
 
   void decode_result(std::size_t first, std::size_t count,
@@ -80,6 +82,7 @@ class Votes final : public ShareCodec {
 
   const std::span<const float> input_;
   const int ranks_;
+  const std::uint64_t step_;
   const std::span<float> sum_;
   const CompressorTraits& traits_;
   Ballot own_ = Ballot::Votes, result_ = Ballot::Abstains;
@@ -114,7 +117,7 @@ class SignSgd final : public RoundsMethod {
       kernels::add_scaled(velocity.data(), 1 - momentum_, part.input.data(), count);
       voice = velocity;
     }
-    Votes votes(voice, part.ranks, part.sum, traits());
+    Votes votes(voice, part.ranks, part.context.step, part.sum, traits());
     for (Rounds rounds = reduce_by_owners(part, count, votes, traits()); rounds.next();)
       co_yield rounds.round();
     if (momentum_ == 0) co_return;

@@ -76,7 +76,8 @@ void vote(tersum::Stream stream, const float* x, std::size_t count, Ballot ballo
   });
 }
 
-void count_votes(tersum::Stream stream, const Inbox& inbox, Byte* result, std::uint32_t* fault) {
+void count_votes(tersum::Stream stream, std::uint64_t step, const Inbox& inbox, Byte* result,
+                 std::uint32_t* fault) {
   const Packed signs{inbox.count, 1};
   for_each(stream, 1, [=] TERSUM_PASS(std::size_t) {
     result[0] = kAbstains;
@@ -92,7 +93,7 @@ void count_votes(tersum::Stream stream, const Inbox& inbox, Byte* result, std::u
       for (int rank = 0; rank < inbox.ranks; ++rank)
         if (const Byte* message = message_of(inbox, rank); *message == kVotes)
           lead += signs.at(message + 1, i) != 0 ? 1 : -1;
-      return lead > 0;
+      return result[0] == kVotes && lead + static_cast<int>((i + step) % 2) > 0;
     });
   });
 }

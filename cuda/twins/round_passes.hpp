@@ -53,8 +53,8 @@ void ternarise(tersum::Stream stream, const float* x, std::size_t count,
 enum Ballot : std::uint8_t { kVotes = 0, kAbstains = 1, kUnusable = 2 };
 void vote(tersum::Stream stream, const float* x, std::size_t count, Ballot ballot,
           std::uint8_t* message);
-void count_votes(tersum::Stream stream, const Inbox& inbox, std::uint8_t* result,
-                 std::uint32_t* fault);
+void count_votes(tersum::Stream stream, std::uint64_t step, const Inbox& inbox,
+                 std::uint8_t* result, std::uint32_t* fault);
 void read_votes(tersum::Stream stream, const std::uint8_t* result, int ranks, float* values,
                 std::size_t count, std::uint32_t* fault);
 

@@ -315,7 +315,7 @@ class SignSgd final : public RoundsTwin {
     owners.encode = [&](std::size_t first, std::size_t count, std::uint8_t* message) {
       vote(part.stream, voice.data() + first, count, ballot, message);
     };
-    owners.add = std::bind_front(count_votes, part.stream);
+    owners.add = std::bind_front(count_votes, part.stream, part.context.step);
     owners.decode = [&](std::size_t first, std::size_t count, const std::uint8_t* result,
                         std::uint32_t* fault) {
       read_votes(part.stream, result, part.ranks, part.sum.data() + first, count, fault);

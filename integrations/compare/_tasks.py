@@ -13,10 +13,11 @@ MEAN, DEVIATION = 0.1307, 0.3081  # of MNIST's pixels
 
 
 def learning_rate(usual, spec):
-    """signsgd makes steps of that size, whatever the gradient is. DiLoCo's outer momentum makes all steps several times as long."""
+    """signsgd makes steps of that size, whatever the gradient is. wangni adds much noise.
+    DiLoCo's outer momentum makes all steps several times as long."""
     if spec.startswith(("diloco", "streaming-diloco")) and "outer=sgd" not in spec:
         return usual / 4
-    return usual / 50 if spec.startswith("signsgd") else usual
+    return usual / 500 if spec.startswith("signsgd") else usual / 5 if spec.startswith("wangni") else usual
 
 
 class Digits:

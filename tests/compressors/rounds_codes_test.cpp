@@ -116,11 +116,23 @@ TEST(SignSgd, TheMajorityOfMomentaDecides) {
             means[r][i] = momentum * means[r][i] + (1 - momentum) * double{inputs[r][i]};
             votes += means[r][i] < 0 ? -1 : 1;
           }
+          if (votes == 0) votes = (i + step) % 2 == 0 ? 1 : -1;
           for (const Floats& sum : sums)
             ASSERT_EQ(sum[i], static_cast<float>(votes < 0 ? -count : count)) << i;
         }
       }
     }
+}
+
+TEST(SignSgd, NoiseMovesNoParametersInOneDirection) {
+  constexpr std::size_t kCount = 10'000;
+  for (const int count : {2, 4}) {
+    RanksTogether ranks(make_compressor("signsgd"), count, {kCount});
+    const Floats sum = ranks.step(gaussians(count, kCount, 1), {})[0];
+    double mean = 0;
+    for (const float value : sum) mean += double{value} / count / kCount;
+    EXPECT_NEAR(mean, 0, 0.04) << count;
+  }
 }
 
 TEST(SignSgd, RanksWithoutAGradientDoNotVote) {

@@ -271,6 +271,20 @@ TEST(Atomo, DrawsTermsWithTheLeastVariance) {
   }
 }
 
+TEST(Atomo, SendsAGradientOfFewSamplesWhole) {
+  constexpr std::size_t kRows = 300, kColumns = 200, kSamples = 5;
+  Floats matrix(kRows * kColumns);
+  for (unsigned sample = 0; sample < kSamples; ++sample) {
+    const Floats u = gaussian(kRows, sample + 1), v = gaussian(kColumns, sample + 100);
+    for (std::size_t i = 0; i < matrix.size(); ++i) matrix[i] += u[i / kColumns] * v[i % kColumns];
+  }
+  RanksTogether ranks(make_compressor("atomo:rank=20"), 2, {kRows, kColumns});
+  const Floats sum = ranks.step({matrix, Floats(matrix.size())}, {})[1];
+  for (std::size_t i = 0; i < matrix.size(); ++i) ASSERT_NEAR(sum[i], matrix[i], 1e-4);
+  // And no terms of rounding errors.
+  EXPECT_EQ(ranks.records()[0][0].bytes.size(), 8 + kSamples * (kRows + kColumns) * sizeof(float));
+}
+
 TEST(Atomo, TakesEitherSideAsTheLongerOne) {
   const Floats matrix = spectrum();
   Floats turned(matrix.size());
