@@ -61,10 +61,14 @@ function(tersum_test name)
   endif()
   if(TEST_MANY OR TERSUM_SANITIZE)
     set(processes 4)
+    set(timeout 900)
+    if(multiprocess IN_LIST TEST_LABELS)
+      set(timeout 180)  # a forked child can hang in a lock of the sanitizer
+    endif()
     foreach(index RANGE 1 ${processes})
       math(EXPR shard "${index} - 1")
       add_test(NAME ${name}.${index} COMMAND ${name})
-      set_tests_properties(${name}.${index} PROPERTIES LABELS "${TEST_LABELS}" TIMEOUT 900 PROCESSORS ${TEST_PROCESSES}
+      set_tests_properties(${name}.${index} PROPERTIES LABELS "${TEST_LABELS}" TIMEOUT ${timeout} PROCESSORS ${TEST_PROCESSES}
         ENVIRONMENT "${environment};GTEST_TOTAL_SHARDS=${processes};GTEST_SHARD_INDEX=${shard}")
     endforeach()
     return()

@@ -174,7 +174,10 @@ TEST_P(EndingOver, CallsInAForkedChildSayWhyTheyAreRefused) {
 
 TEST_P(EndingOver, AForkedChildConnectsAnew) {
   all("fork-connect", "joined 2\nchild 7\n");
+  // The ASan of g++ 12 leaves its heap locked in a child if another thread has just been allocating.
+#if !defined(__SANITIZE_ADDRESS__)
   all("fork-busy", "child 3\nchild 3\nchild 3\njoined 2\nchild 7\n");
+#endif
 }
 
 TEST_P(EndingOver, AChildThatLivesOnDoesNotHideTheDeathOfItsParent) {
