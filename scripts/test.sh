@@ -102,7 +102,7 @@ for i in "${!presets[@]}"; do
     grep -vE '^ *([0-9]+/[0-9]+ Test|Start) .*( Passed|: )' "build/$preset/test.log" | head -n 200
     echo "== $preset: all of it is in build/$preset/test.log"
   fi
-  sed -nE "s/^ +[0-9]+\/[0-9]+ Test +#[0-9]+: ([^ ]+).*\*\*\*(Failed|Timeout|Exception).*/== $preset: had to run again: \1/p" "build/$preset/test.log" |
+  sed -nE "s/^ *[0-9]+\/[0-9]+ Test +#[0-9]+: ([^ ]+).*\*\*\*(Failed|Timeout|Exception).*/== $preset: had to run again: \1/p" "build/$preset/test.log" |
     sort -u
   echo "== $preset: $p passed, $f failed, $s skipped ($((SECONDS - built)) s)"
 done
