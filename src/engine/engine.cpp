@@ -181,6 +181,9 @@ void Engine::look_at_watched() {
 void Engine::add_group(std::shared_ptr<Group> group) {
   Group& added = *group;
   if (!job_failure_.is_ok()) added.set_failure(job_failure_);
+  // Without a root its members hear of a lost peer only from each other.
+  if (job_failure_.code() == Code::PeerLost && !has_root() && !stopped_)
+    tell(added, {added.id(), 0, kWholeGroup, 0}, job_failure_);
   groups_.emplace(added.id(), std::move(group));
   for (const auto& [key, arrivals] : of_group(early_, added.id())) added.on_early(key);
   const auto notices = std::exchange(early_notices_, {});
