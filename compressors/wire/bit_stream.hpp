@@ -8,6 +8,18 @@
 
 namespace tersum::compressors {
 
+/// The 8 bytes from `byte` on; behind the end there are zeros.
+inline std::uint64_t word_at(std::span<const std::byte> in, std::size_t byte) noexcept {
+  std::uint64_t word = 0;
+  if (byte + sizeof word <= in.size()) {
+    std::memcpy(&word, in.data() + byte, sizeof word);
+  } else {
+    for (std::size_t i = in.size(); i > byte; --i)
+      word = word << 8 | std::to_integer<std::uint64_t>(in[i - 1]);
+  }
+  return word;
+}
+
 /// Writes up to 32 bits at a time, and notes if they are more than there is room for. Room that is
 /// left over may become zeros.
 class BitWriter {
@@ -58,14 +70,7 @@ class BitReader {
 
   /// The next `bits`, at most 32, which are not taken yet.
   std::uint32_t peek(unsigned bits) const noexcept {
-    const std::size_t byte = at_ / 8;
-    std::uint64_t word = 0;
-    if (byte + sizeof word <= in_.size()) {
-      std::memcpy(&word, in_.data() + byte, sizeof word);
-    } else {
-      for (std::size_t i = in_.size(); i > byte; --i)
-        word = word << 8 | std::to_integer<std::uint64_t>(in_[i - 1]);
-    }
+    const std::uint64_t word = word_at(in_, at_ / 8);
     return static_cast<std::uint32_t>(word >> at_ % 8 & ((std::uint64_t{1} << bits) - 1));
   }
   std::uint32_t get(unsigned bits) noexcept {

@@ -59,7 +59,7 @@ EliasFanoReader::EliasFanoReader(const EliasFanoLayout& layout,
       low_bits_(layout.low_bits()),
       high_byte_(layout.low_bytes()),
       high_start_(layout.low_bytes()) {
-  word_ = word_at(high_byte_);
+  word_ = word_at(in_, high_byte_);
 }
 
 bool valid_elias_fano(const EliasFanoLayout& layout, std::span<const std::byte> in) noexcept {

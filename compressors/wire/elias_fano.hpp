@@ -13,8 +13,9 @@
 #include <bit>
 #include <cstddef>
 #include <cstdint>
-#include <cstring>
 #include <span>
+
+#include "compressors/wire/bit_stream.hpp"
 
 namespace tersum::compressors {
 
@@ -65,8 +66,6 @@ class EliasFanoReader {
   std::size_t next() noexcept;
 
  private:
-  std::uint64_t word_at(std::size_t byte) const noexcept;
-
   std::span<const std::byte> in_;
   std::size_t low_bits_;
   std::size_t high_byte_;  // where the current word of the high part starts
@@ -75,28 +74,17 @@ class EliasFanoReader {
   std::size_t read_ = 0;
 };
 
-inline std::uint64_t EliasFanoReader::word_at(std::size_t byte) const noexcept {
-  std::uint64_t word = 0;
-  if (byte + sizeof word <= in_.size()) {
-    std::memcpy(&word, in_.data() + byte, sizeof word);
-  } else {
-    for (std::size_t i = in_.size(); i > byte; --i)
-      word = word << 8 | std::to_integer<std::uint64_t>(in_[i - 1]);
-  }
-  return word;
-}
-
 inline std::size_t EliasFanoReader::next() noexcept {
   while (word_ == 0) {
     high_byte_ += 8;
-    word_ = word_at(high_byte_);
+    word_ = word_at(in_, high_byte_);
   }
   const std::size_t position =
       (high_byte_ - high_start_) * 8 + static_cast<std::size_t>(std::countr_zero(word_));
   word_ &= word_ - 1;
   const std::size_t low_bit = read_ * low_bits_;
   const std::uint64_t mask = (std::uint64_t{1} << low_bits_) - 1;
-  const std::uint64_t low = word_at(low_bit / 8) >> (low_bit % 8) & mask;
+  const std::uint64_t low = word_at(in_, low_bit / 8) >> (low_bit % 8) & mask;
   return ((position - read_++) << low_bits_) | low;
 }
 
