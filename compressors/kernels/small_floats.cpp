@@ -74,18 +74,20 @@ void from_small_floats(const SmallFloat& format, const std::int8_t* codes, kerne
 
 // The mantissa is the probability: a draw of as many bits is added, and carries into the exponent.
 void round_to_exponents(const float* x, const std::uint16_t* draws, std::uint8_t* exponents,
-                        std::size_t count) {
-  for_each_vector(count, [=](auto d, std::size_t i) HWY_ATTR {
-    const hn::RebindToSigned<decltype(d)> di;
-    const hn::Rebind<std::uint16_t, decltype(d)> d16;
-    const hn::Rebind<std::uint8_t, decltype(d)> d8;
-    const auto draw = hn::PromoteTo(di, hn::LoadU(d16, draws + i));
-    const auto part = hn::Add(hn::ShiftLeft<7>(draw), hn::Set(di, 64));
-    const auto bits = hn::And(hn::BitCast(di, hn::LoadU(d, x + i)), hn::Set(di, 0x7fffffff));
-    // Infinity and NaN must not carry into the sign.
-    const auto finite = hn::Min(bits, hn::Set(di, 0x7f800000));
-    hn::StoreU(hn::DemoteTo(d8, hn::ShiftRight<23>(hn::Add(finite, part))), d8, exponents + i);
-  });
+                        std::size_t count, const kernels::Rest& rest) {
+  round_vectors(x, reinterpret_cast<std::int8_t*>(exponents), count, rest,
+                [=](auto d, std::size_t i, auto value, auto& arrived) HWY_ATTR {
+                  const hn::RebindToSigned<decltype(d)> di;
+                  const hn::Rebind<std::uint16_t, decltype(d)> d16;
+                  const auto draw = hn::PromoteTo(di, hn::LoadU(d16, draws + i));
+                  const auto part = hn::Add(hn::ShiftLeft<7>(draw), hn::Set(di, 64));
+                  const auto infinity = hn::Set(di, 0x7f800000);
+                  // Infinity and NaN must not carry into the sign.
+                  const auto finite = hn::Min(hn::BitCast(di, hn::Abs(value)), infinity);
+                  const auto power = hn::And(hn::Add(finite, part), infinity);
+                  arrived = hn::CopySignToAbs(hn::BitCast(d, power), value);
+                  return hn::ShiftRight<24>(hn::ShiftLeft<1>(power));
+                });
 }
 
 void multiply_by_exponents(const std::uint8_t* exponents, float* x, std::size_t count) {
@@ -123,8 +125,8 @@ void from_small_floats(const SmallFloat& format, const std::int8_t* codes, Scale
 }
 
 void round_to_exponents(const float* x, const std::uint16_t* draws, std::uint8_t* exponents,
-                        std::size_t count) {
-  HWY_DYNAMIC_DISPATCH(round_to_exponents)(x, draws, exponents, count);
+                        std::size_t count, const Rest& rest) {
+  HWY_DYNAMIC_DISPATCH(round_to_exponents)(x, draws, exponents, count, rest);
 }
 
 void multiply_by_exponents(const std::uint8_t* exponents, float* x, std::size_t count) {

@@ -63,7 +63,7 @@ void from_small_floats(const SmallFloat& format, const std::int8_t* codes, Scale
 /// exponents = those of |x| rounded to a power of two, up with the probability that makes the mean
 /// right; as fp32 has them: 0 for zero, 255 for infinity and NaN.
 void round_to_exponents(const float* x, const std::uint16_t* draws, std::uint8_t* exponents,
-                        std::size_t count);
+                        std::size_t count, const Rest& rest = {});
 
 /// x *= 2^exponent, with 0 for exponent 0 and infinity for 255.
 void multiply_by_exponents(const std::uint8_t* exponents, float* x, std::size_t count);

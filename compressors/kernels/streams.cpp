@@ -4,7 +4,6 @@
 #include <hwy/highway.h>
 
 #include <cstring>
-#include <utility>
 
 #include "compressors/kernels/simd-inl.hpp"
 #include "compressors/kernels/streams.hpp"
@@ -29,21 +28,8 @@ void stream_bytes(const std::uint8_t* from, std::uint8_t* to, std::size_t bytes)
   hwy::FlushStream();
 }
 
-void swap_vectors(std::uint8_t* a, std::uint8_t* b, std::size_t bytes) {
-  const hn::ScalableTag<std::uint8_t> d;
-  std::size_t i = 0;
-  for (; i + hn::Lanes(d) <= bytes; i += hn::Lanes(d)) {
-    hwy::Prefetch(a + i + kAheadBytes);
-    hwy::Prefetch(b + i + kAheadBytes);
-    const auto held = hn::LoadU(d, a + i);
-    hn::StoreU(hn::LoadU(d, b + i), d, a + i);
-    hn::StoreU(held, d, b + i);
-  }
-  for (; i < bytes; ++i) std::swap(a[i], b[i]);
-}
-
 void sum_terms(const std::byte* const* terms, std::size_t number, float divisor, float* out,
-               std::size_t count) {
+               std::size_t count, float* backup) {
   for_each_vector(count, [=](auto d, std::size_t i) HWY_ATTR {
     const auto term = [&](std::size_t t) HWY_ATTR {
       const float* const at = reinterpret_cast<const float*>(terms[t]) + i;
@@ -52,8 +38,13 @@ void sum_terms(const std::byte* const* terms, std::size_t number, float divisor,
     };
     auto sum = term(0);
     for (std::size_t t = 1; t < number; ++t) sum = hn::Add(sum, term(t));
+    if (backup != nullptr) {
+      const auto old = hn::LoadU(d, out + i);
+      hn::Lanes(d) > 1 ? hn::Stream(old, d, backup + i) : hn::StoreU(old, d, backup + i);
+    }
     hn::StoreU(divisor == 1 ? sum : hn::Div(sum, hn::Set(d, divisor)), d, out + i);
   });
+  if (backup != nullptr) hwy::FlushStream();
 }
 
 }  // namespace HWY_NAMESPACE
@@ -64,7 +55,6 @@ HWY_AFTER_NAMESPACE();
 namespace tersum::compressors::kernels {
 namespace {
 HWY_EXPORT(stream_bytes);
-HWY_EXPORT(swap_vectors);
 HWY_EXPORT(sum_terms);
 }  // namespace
 
@@ -74,14 +64,9 @@ void copy_past_cache(const std::byte* from, std::byte* to, std::size_t bytes) no
   HWY_DYNAMIC_DISPATCH(stream_bytes)(in, reinterpret_cast<std::uint8_t*>(to), bytes);
 }
 
-void swap_bytes(std::byte* a, std::byte* b, std::size_t bytes) noexcept {
-  auto* const first = reinterpret_cast<std::uint8_t*>(a);
-  HWY_DYNAMIC_DISPATCH(swap_vectors)(first, reinterpret_cast<std::uint8_t*>(b), bytes);
-}
-
 void sum_floats(std::span<const std::byte* const> terms, float divisor, float* out,
-                std::size_t count) noexcept {
-  HWY_DYNAMIC_DISPATCH(sum_terms)(terms.data(), terms.size(), divisor, out, count);
+                std::size_t count, float* backup) noexcept {
+  HWY_DYNAMIC_DISPATCH(sum_terms)(terms.data(), terms.size(), divisor, out, count, backup);
 }
 
 }  // namespace tersum::compressors::kernels

@@ -76,10 +76,12 @@ struct Config {
   std::size_t compress_min_bytes = 4096;
   /// TERSUM_BUCKET_BYTES: gradients are fused up to this size
   std::size_t bucket_bytes = 25u << 20;
-  /// TERSUM_SLICE_BYTES: buckets are cut into slices of about this size
-  std::size_t slice_bytes = 1u << 20;
-  /// TERSUM_CREDIT_BYTES: bytes of slices in flight at once
-  std::size_t credit_bytes = 8u << 20;
+  /// TERSUM_SLICE_BYTES: buckets are cut into slices of about this size; 0: 1 MiB, and up to 4 MiB
+  /// for large models on three ranks or more
+  std::size_t slice_bytes = 0;
+  /// TERSUM_CREDIT_BYTES: bytes of slices in flight at once; 0: four slices, at least 8 MiB, for each
+  /// connection
+  std::size_t credit_bytes = 0;
   /// TERSUM_DEVICE_SLICE_BYTES: slice_bytes when all gradients are on GPUs; 0: 32 MiB inside a
   /// host, 16 MiB between hosts
   std::size_t device_slice_bytes = 0;

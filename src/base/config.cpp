@@ -6,6 +6,7 @@
 
 #include <algorithm>
 #include <array>
+#include <bit>
 #include <cstdlib>
 #include <optional>
 #include <string>
@@ -93,10 +94,10 @@ const std::vector<SettingRow>& table() {
        {}, "Smaller gradients are not compressed unless their own spec says so"},
       {"TERSUM_BUCKET_BYTES", Kind::Bytes, &Config::bucket_bytes, true, 1, 1024 * kGiB, {},
        "Gradients are fused up to this size"},
-      {"TERSUM_SLICE_BYTES", Kind::Bytes, &Config::slice_bytes, true, 64, kGiB, {},
-       "Buckets are cut into slices of about this size"},
-      {"TERSUM_CREDIT_BYTES", Kind::Bytes, &Config::credit_bytes, false, 1, 1024 * kGiB, {},
-       "Bytes of slices in flight at once"},
+      {"TERSUM_SLICE_BYTES", Kind::Bytes, &Config::slice_bytes, true, 0, kGiB, {},
+       "Buckets are cut into slices of about this size; 0: 1M, and up to 4M for large models on three ranks or more"},
+      {"TERSUM_CREDIT_BYTES", Kind::Bytes, &Config::credit_bytes, false, 0, 1024 * kGiB, {},
+       "Bytes of slices in flight at once; 0: four slices, at least 8M, for each connection"},
       {"TERSUM_DEVICE_SLICE_BYTES", Kind::Bytes, &Config::device_slice_bytes, true, 0, kGiB, {},
        "Slices when all gradients are on GPUs; 0: 32M inside a host, 16M between hosts"},
       {"TERSUM_DEVICE_CREDIT_BYTES", Kind::Bytes, &Config::device_credit_bytes, false, 0,
@@ -203,6 +204,19 @@ transport::RouterOptions transport_options(const Config& config, const std::stri
           config.encrypt == "tls",
           transport::parse_emulation(config.emulate, rank, size).link,
           config.connections};
+}
+
+// Each rank gets a share of a slice, and small messages cost more for each byte. But a model needs
+// many slices, or little overlaps.
+Config with_slice_sizes(Config config, std::size_t model_bytes, int ranks) {
+  constexpr std::size_t kUsual = 1 << 20;
+  if (config.slice_bytes == 0)
+    config.slice_bytes = std::clamp(std::bit_floor(model_bytes / 16), kUsual,
+                                    ranks > 2 ? kLargestUsualSlice : kUsual);
+  if (config.credit_bytes == 0)
+    config.credit_bytes =
+        std::max(8 * kUsual, 4 * config.slice_bytes) * static_cast<std::size_t>(config.connections);
+  return config;
 }
 
 const char* cuda_connections() {

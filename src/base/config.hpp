@@ -35,6 +35,11 @@ SettingValue setting_value(const Config& config, const std::string& variable,
 transport::RouterOptions transport_options(const Config& config, const std::string& root_host,
                                            const std::string& host, int rank = 0, int size = 0);
 
+inline constexpr std::size_t kLargestUsualSlice = 4 << 20;
+
+/// With slice_bytes and credit_bytes chosen where they are 0, for a model of so many bytes.
+Config with_slice_sizes(Config config, std::size_t model_bytes, int ranks);
+
 /// CUDA_DEVICE_MAX_CONNECTIONS as this process first found it, which is what CUDA goes by; null if
 /// it was not set.
 const char* cuda_connections();

@@ -9,6 +9,7 @@
 #include <functional>
 #include <optional>
 #include <string>
+#include <utility>
 
 #include "compressors/kernels/streams.hpp"
 #include "src/collectives/reduce.hpp"
@@ -18,11 +19,13 @@ namespace {
 
 /// Under way from one rank in one stage. Inside a host few, so that they are still in the cache when
 /// their turn comes. Between hosts twice what a connection's window holds.
-constexpr std::size_t kNearPieces = 2, kFarPieces = 32;
+constexpr std::size_t kNearPieces = 2, kFarBytes = 8 << 20;
+/// Between hosts each message costs some packets more. Only pieces that are passed on must be short.
+constexpr std::size_t kFarPieceBytes = 1 << 20;
 /// Accumulators of so many bytes stay in the fastest cache.
 constexpr std::size_t kAccumulatorBytes = 8 * 1024;
 /// What is kept of a larger output would push the pieces out of the cache.
-constexpr std::size_t kCachedOutputBytes = 512 * 1024;
+constexpr std::size_t kCachedOutputBytes = 4 << 20;
 
 class Pipeline {
  public:
@@ -38,6 +41,7 @@ class Pipeline {
     std::vector<Transfer> terms = {}, sends = {};
     std::optional<Transfer> result = {};
     std::vector<std::byte*> slots = {};
+    bool has_backup = false;
 
     const std::byte* input() const noexcept { return route.input + first; }
     std::byte* output() const noexcept { return route.output + first; }
@@ -47,13 +51,14 @@ class Pipeline {
   void begin(std::size_t piece);
   void begin_sum(Leg& leg);
   Task<> add(Leg& leg);
-  void add_terms(const Leg& leg, std::byte* to);
+  void add_terms(Leg& leg, std::byte* to);
   void expect_result(Leg& leg);
   void spread(Leg& leg, const std::byte* result);
   Task<> pass_on(Leg& leg);
   Task<> end(Leg& leg);
 
-  std::byte* writable(const Leg& leg);
+  std::byte* room_for_backup(Leg& leg);
+  std::byte* writable(Leg& leg);
   std::byte* take_slot(Leg& leg);
   void free_slots(Leg& leg, std::size_t keep);
   std::size_t bytes_of(const Leg& leg, bool is_sum) const noexcept {
@@ -66,6 +71,8 @@ class Pipeline {
   const std::vector<Route> routes_;
   const Arithmetic arithmetic_;
   const std::size_t element_;
+  bool is_far_ = false;  // there are several hosts
+  std::size_t piece_bytes_ = kFlowPieceBytes;
   std::size_t pieces_ = 1;  // even of nothing: its messages tell what their sender has called
   std::size_t window_ = kNearPieces, slot_bytes_ = 0, output_bytes_ = 0;
   std::deque<std::vector<Leg>> under_way_;  // by piece, from ended_ on
@@ -86,13 +93,14 @@ Pipeline::Pipeline(Operation& op, const Flow& flow, std::vector<Route> routes)
     longest = std::max(longest, route.count * element_);
     if (route.output != nullptr) output_bytes_ += route.count * element_;
   }
-  pieces_ = std::max(pieces_, (longest + kFlowPieceBytes - 1) / kFlowPieceBytes);
-  slot_bytes_ = std::min(longest, kFlowPieceBytes) / element_ * arithmetic_.accumulator_bytes();
+  for (int r = 1; r < op.size(); ++r) is_far_ |= op.host(r) != op.host(0);
+  if (is_far_ && flow.relays == 0) piece_bytes_ = kFarPieceBytes;
+  pieces_ = std::max(pieces_, (longest + piece_bytes_ - 1) / piece_bytes_);
+  slot_bytes_ = std::min(longest, piece_bytes_) / element_ * arithmetic_.accumulator_bytes();
   const auto ranks = static_cast<std::size_t>(op.size());
   if (flow.adds) room_ = op.scratch(slot_bytes_ * ranks);
-  for (int r = 1; r < op.size(); ++r)
-    if (op.host(r) != op.host(0))
-      window_ = std::max(kNearPieces, kFarPieces * op.connections() / (ranks - 1));
+  if (is_far_)
+    window_ = std::max(kNearPieces, kFarBytes / piece_bytes_ * op.connections() / (ranks - 1));
 }
 
 Task<> Pipeline::run() {
@@ -111,7 +119,7 @@ Task<> Pipeline::run() {
       for (Leg& leg : behind(step, passed(depth)))
         if (leg.route.depth == depth && !leg.route.result_to.empty()) co_await pass_on(leg);
     // Sockets move only in the engine's turns, and a rank alone never waits.
-    const bool may_hold_up = window_ > kNearPieces || op_.size() == 1;
+    const bool may_hold_up = is_far_ || op_.size() == 1;
     if (may_hold_up && pieces_ > kNearPieces && !behind(step, summed).empty()) co_await op_.pause();
     if (step < ended) continue;
     for (Leg& leg : under_way_.front()) co_await end(leg);
@@ -127,7 +135,7 @@ std::span<Pipeline::Leg> Pipeline::behind(std::size_t step, std::size_t lag) {
 }
 
 void Pipeline::begin(std::size_t piece) {
-  const std::size_t first = piece * kFlowPieceBytes;
+  const std::size_t first = piece * piece_bytes_;
   auto& legs = under_way_.emplace_back();
   legs.reserve(routes_.size());
   for (const Route& route : routes_) {
@@ -135,7 +143,7 @@ void Pipeline::begin(std::size_t piece) {
     if (piece > 0 && first >= bytes) continue;
     const std::uint64_t hop =
         2 * (piece * static_cast<std::size_t>(op_.size()) + static_cast<std::size_t>(route.number));
-    legs.push_back({route, hop, first, std::min(kFlowPieceBytes, bytes - first)});
+    legs.push_back({route, hop, first, std::min(piece_bytes_, bytes - first)});
     Leg& leg = legs.back();
     if (flow_.adds)
       begin_sum(leg);
@@ -145,6 +153,8 @@ void Pipeline::begin(std::size_t piece) {
 }
 
 void Pipeline::begin_sum(Leg& leg) {
+  // In place, the copy of the output brings into the cache what is sent next.
+  if (leg.route.terms.empty() && leg.route.output == leg.route.input && !is_far_) writable(leg);
   if (leg.route.terms.empty())
     leg.sends.push_back(op_.send(leg.route.sum_to, leg.hop, read_view(leg.input(), 0, leg.bytes)));
   for (const auto& terms : leg.route.terms)
@@ -165,7 +175,7 @@ Task<> Pipeline::add(Leg& leg) {
       check_length(term.rank, got, bytes_of(leg, term.is_sum));
     }
   const bool is_owner = route.sum_to == kNobody, is_output = is_owner && route.output != nullptr;
-  std::byte* const sum = is_output ? writable(leg) : take_slot(leg);
+  std::byte* const sum = is_output ? leg.output() : take_slot(leg);
   // On this thread, whose cache has the terms: a piece takes less time than a trip to the pool.
   auto adding = op_.compute(0, [&] { add_terms(leg, sum); });
   co_await adding;
@@ -178,7 +188,7 @@ Task<> Pipeline::add(Leg& leg) {
 }
 
 /// An owner writes results `to`, which may be where its values are; a deputy writes accumulators.
-void Pipeline::add_terms(const Leg& leg, std::byte* to) {
+void Pipeline::add_terms(Leg& leg, std::byte* to) {
   const Reduction& call = flow_.call;
   std::vector<const std::byte*> values;
   std::size_t received = 0;
@@ -188,14 +198,18 @@ void Pipeline::add_terms(const Leg& leg, std::byte* to) {
       values.push_back(rank == op_.rank() ? leg.input() : leg.terms[received++].bytes(0, room));
     }
   const bool is_owner = leg.route.sum_to == kNobody;
+  const bool is_output = is_owner && leg.route.output != nullptr;
   const bool in_one_row = std::all_of(leg.route.terms.begin() + 1, leg.route.terms.end(),
                                       [](const auto& terms) { return terms.size() == 1; });
   if (call.dtype == DType::Float32 && (call.op == ReduceOp::Sum || call.op == ReduceOp::Average) &&
       call.pre_scale == 1 && call.post_scale == 1 && in_one_row) {  // as gradients are
     const int divisor = is_owner && call.op == ReduceOp::Average ? op_.size() : 1;
+    auto* const backup = reinterpret_cast<float*>(is_output ? room_for_backup(leg) : nullptr);
     return compressors::kernels::sum_floats(values, static_cast<float>(divisor),
-                                            reinterpret_cast<float*>(to), leg.bytes / element_);
+                                            reinterpret_cast<float*>(to), leg.bytes / element_,
+                                            backup);
   }
+  if (is_output) writable(leg);
   alignas(64) std::array<std::byte, kAccumulatorBytes> all, host;
   const std::size_t wide = arithmetic_.accumulator_bytes(), count = leg.bytes / element_;
   for (std::size_t done = 0, n = 0; done < count; done += n) {
@@ -255,16 +269,27 @@ Task<> Pipeline::end(Leg& leg) {
   free_slots(leg, 0);
 }
 
-/// The output, once there is a copy of it. That is made while other pieces travel.
-std::byte* Pipeline::writable(const Leg& leg) {
-  if (flow_.call.may_spoil || leg.bytes == 0) return leg.output();
-  if (before_ == nullptr) before_ = op_.scratch(output_bytes_).data();
-  if (output_bytes_ > kCachedOutputBytes)
-    compressors::kernels::copy_past_cache(leg.output(), before_, leg.bytes);
-  else
-    std::memcpy(before_, leg.output(), leg.bytes);
+/// From there the output comes back if the call fails, so fill it at once. Null if there is no need.
+std::byte* Pipeline::room_for_backup(Leg& leg) {
+  constexpr std::size_t kLine = 64;
+  if (flow_.call.may_spoil || leg.bytes == 0 || std::exchange(leg.has_backup, true)) return nullptr;
+  if (before_ == nullptr) {
+    std::size_t bytes = 0;
+    for (const Route& route : routes_)
+      if (route.output != nullptr) bytes += (route.count * element_ + kLine - 1) / kLine * kLine;
+    before_ = op_.scratch(bytes).data();
+  }
   op_.restore_on_failure(leg.output(), {before_, leg.bytes});
-  before_ += leg.bytes;
+  return std::exchange(before_, before_ + (leg.bytes + kLine - 1) / kLine * kLine);
+}
+
+/// The output, once there is a copy of it. That is made while other pieces travel.
+std::byte* Pipeline::writable(Leg& leg) {
+  std::byte* const backup = room_for_backup(leg);
+  if (backup != nullptr && output_bytes_ > kCachedOutputBytes)
+    compressors::kernels::copy_past_cache(leg.output(), backup, leg.bytes);
+  else if (backup != nullptr)
+    std::memcpy(backup, leg.output(), leg.bytes);
   return leg.output();
 }
 

@@ -75,6 +75,7 @@ void Engine::loop() {
   if (control_) control_->start(*this);
   auto idle_since = Clock::now(), polled = idle_since;
   int turns = 0;
+  bool spin_pays = true;  // not between the packets of a slow link
   while (!stopped_) {
     bool busy = turn();
     auto now = Clock::now();
@@ -85,8 +86,12 @@ void Engine::loop() {
       turns = 0;
     }
     if (!busy && !lend()) {
-      if (now - idle_since < options_.spin) continue;
+      if (spin_pays && now - idle_since < options_.spin) {
+        std::this_thread::yield();  // who has work for this core goes first
+        continue;
+      }
       sleep();
+      spin_pays = Clock::now() - idle_since < 2 * options_.spin;
     }
     idle_since = busy ? now : Clock::now();
   }

@@ -54,8 +54,7 @@ std::size_t Transfer::await_resume() {
 
 const std::byte* Transfer::bytes(std::size_t first, std::span<std::byte> room) const {
   if (!request_->remote) return request_->received + first;
-  request_->remote->read(first, room);
-  return room.data();
+  return request_->remote->read(first, room);
 }
 
 void Computation::run() noexcept {

@@ -9,6 +9,7 @@
 #include "compressors/rules.hpp"
 #include "compressors/text.hpp"
 #include "compressors/wire/hash.hpp"
+#include "src/base/config.hpp"
 #include "tersum/rounds.hpp"
 
 namespace tersum {
@@ -120,7 +121,9 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
     keys.push_back(gradient.key);
     index.emplace(gradient.key, index.size());
   }
-  const Config sizes = sizes_for(gradients, config, session.share_a_host(*communicator.group));
+  const Config sizes =
+      sizes_for(gradients, with_slice_sizes(config, taken, static_cast<int>(ranks)),
+                session.share_a_host(*communicator.group));
   scheduler::Plan plan = scheduler::make_plan(
       inputs, {options.bucket_bytes.value_or(sizes.bucket_bytes),
                options.slice_bytes.value_or(sizes.slice_bytes), options.buckets});
@@ -236,7 +239,7 @@ ExchangeMemory::ExchangeMemory(const CommunicatorState& communicator,
     if (gradient.on_device())
       place.result = device_->allocate(gradient.bytes());
     else if (!plan_->in_place)
-      place.result = host_results_.emplace_back(gradient.bytes()).data();
+      place.backup = backups_.emplace_back(gradient.bytes()).data();
   }
 }
 

@@ -110,14 +110,19 @@ class ExchangeMemory {
 
   /// For a slice in step `step`. Where the gradients are is not in it yet.
   std::shared_ptr<runtime::SliceJob> make_job(std::uint32_t slice, std::uint64_t step) const;
-  /// Where slices write a gradient's results, so that a failure spoils nothing; null: where it is.
+  /// Where slices write the results of a gradient on a GPU, so that a failure spoils nothing.
   std::byte* result(std::size_t gradient) const noexcept { return places_[gradient].result; }
+  /// Room for a copy of a part in host memory, for the same purpose. Not if the plan is in place.
+  std::span<std::byte> backup(const runtime::SlicePart& part) const noexcept {
+    const std::size_t element = element_bytes(plan_->gradients[part.gradient].dtype);
+    return {places_[part.gradient].backup + part.offset * element, part.count * element};
+  }
   /// Null if no gradient is on one.
   runtime::DeviceGradients* device() const noexcept { return device_.get(); }
 
  private:
   struct Place {
-    std::byte* result = nullptr;
+    std::byte *result = nullptr, *backup = nullptr;
     bool on_host = false;  ///< a gradient on a GPU, but its compressor has no GPU form
     CompressorState *state = nullptr, *reducer_state = nullptr;
   };
@@ -126,7 +131,7 @@ class ExchangeMemory {
   const std::uint32_t rank_;                          ///< in the world
   std::unique_ptr<runtime::DeviceGradients> device_;  ///< outlives the states
   std::vector<std::unique_ptr<CompressorState>> states_;
-  std::vector<std::vector<std::byte, compressors::HugePages<std::byte>>> host_results_;
+  std::vector<std::vector<std::byte, compressors::HugePages<std::byte>>> backups_;
   std::vector<Place> places_;  ///< by gradient
 };
 

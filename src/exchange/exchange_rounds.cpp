@@ -4,6 +4,7 @@
 #include <iterator>
 
 #include "compressors/kernels/streams.hpp"
+#include "src/base/config.hpp"
 
 namespace tersum {
 
@@ -279,6 +280,8 @@ void ExchangeRounds::set_stage(std::uint32_t slice, Stage stage) noexcept {
 
 Task<> ExchangeRounds::run_slice(Operation& op, std::shared_ptr<SliceJob> job) {
   op.set_stage(Stage::Granted);
+  const bool gets_result = job->owner == SliceJob::kAll || job->owner == op.rank();
+  if (job->device == nullptr && !plan_->in_place && gets_result) co_await back_up(op, *job);
   Task<std::optional<bool>> exchange = exchange_slice(op, *job);
   const std::optional<bool> seen = co_await exchange;
   if (memory_->has_states() && job->device == nullptr) {
@@ -286,10 +289,7 @@ Task<> ExchangeRounds::run_slice(Operation& op, std::shared_ptr<SliceJob> job) {
     const bool finite = co_await look;
     finite_ = finite_ && finite;
   }
-  if (job->device != nullptr)
-    co_await deliver_on_device(op, *job);
-  else if (!plan_->in_place && (job->owner == SliceJob::kAll || job->owner == op.rank()))
-    co_await deliver_on_host(op, *job);
+  if (job->device != nullptr) co_await deliver_on_device(op, *job);
 }
 
 /// Gives the slice's credit back, and waits for its second grant.
@@ -311,19 +311,21 @@ void ExchangeRounds::end_first_half() {
     if (slices_[slice].second_half) enqueue(slice);
 }
 
-/// Results and gradients change places while both are in the cache. If another slice of a gradient
-/// fails, it gets its elements back.
-Task<> ExchangeRounds::deliver_on_host(Operation& op, const SliceJob& job) {
-  const std::size_t element = element_bytes(job.dtype);
-  for (const runtime::SlicePart& part : job.parts)
-    gradients_[part.gradient].swapped.push_back(part);
-  op.set_stage(Stage::Decompressed, "copying");
-  auto swap = op.compute(job.count() * element, [&] {
-    for (const runtime::SlicePart& part : job.parts)
-      compressors::kernels::swap_bytes(part.result, const_cast<std::byte*>(part.data),
-                                       part.count * element);
+/// Results overwrite gradients in host memory. If a slice of a gradient fails, it gets its elements
+/// back. The copy also brings them into the cache, where the exchange needs them next.
+Task<> ExchangeRounds::back_up(Operation& op, const SliceJob& job) {
+  op.set_stage(Stage::Granted, "copying");
+  const std::size_t bytes = job.count() * element_bytes(job.dtype);
+  const bool stays_here = job.dense && bytes < 2 * kLargestUsualSlice;  // this thread adds them
+  auto copy = op.compute(stays_here ? 0 : bytes, [&] {
+    for (const runtime::SlicePart& part : job.parts) {
+      const std::span<std::byte> backup = memory_->backup(part);
+      compressors::kernels::copy_past_cache(part.data, backup.data(), backup.size());
+    }
   });
-  co_await swap;
+  co_await copy;
+  for (const runtime::SlicePart& part : job.parts)
+    gradients_[part.gradient].backed_up.push_back(part);
 }
 
 /// Gradients whose last slice this is: their results are whole, and only now the user's memory
@@ -398,9 +400,8 @@ void ExchangeRounds::complete_if_ended(GradientTrack& track) {
   if (!track.work || track.slices_in_flight > 0) return;
   if (track.failure.is_ok() && track.slices_to_end > 0) return;
   if (track.slices_to_end > 0 && !process::exits())  // else the memory may be gone
-    for (const runtime::SlicePart& part : track.swapped)
-      std::copy_n(part.result, part.count * element_bytes(plan_->gradients[part.gradient].dtype),
-                  const_cast<std::byte*>(part.data));
+    for (const runtime::SlicePart& part : track.backed_up)
+      std::ranges::copy(memory_->backup(part), part.result);
   auto work = std::exchange(track.work, nullptr);
   work->complete(track.slices_to_end == 0 ? Status::ok() : track.failure);
 }

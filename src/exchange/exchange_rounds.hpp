@@ -63,8 +63,8 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
     void* data = nullptr;
     bool submitted = false, skipped = false;
     std::size_t slices_to_deliver = 0, slices_to_end = 0, slices_in_flight = 0;
-    /// Of host memory: parts whose results are in `data`. Their places for results have what was there.
-    std::vector<runtime::SlicePart> swapped;
+    /// Of host memory: parts that results may have overwritten.
+    std::vector<runtime::SlicePart> backed_up;
     Status failure;
     std::shared_ptr<WorkState> work;  ///< until it is completed
   };
@@ -88,7 +88,7 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   runtime::Task<> run_slice(runtime::Operation& op, std::shared_ptr<runtime::SliceJob> job);
   runtime::Task<> halfway(runtime::Operation& op, std::uint32_t slice);
   void end_first_half();
-  runtime::Task<> deliver_on_host(runtime::Operation& op, const runtime::SliceJob& job);
+  runtime::Task<> back_up(runtime::Operation& op, const runtime::SliceJob& job);
   runtime::Task<> deliver_on_device(runtime::Operation& op, const runtime::SliceJob& job);
   void set_stage(std::uint32_t slice, Stage stage) noexcept;
   void on_slice_end(std::uint32_t slice, const Status& status);

@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <utility>
 
+#include "src/base/config.hpp"
+
 namespace tersum {
 
 using runtime::Clock;
@@ -77,7 +79,7 @@ NamedState::NamedState(std::shared_ptr<CommunicatorState> communicator, const ru
   Coordinator::Options options;
   options.schedule.overtakes = 64;  // named calls have no step that would end
   options.schedule.policy = scheduler::parse_policy(config.policy);
-  options.schedule.credit_bytes = config.credit_bytes;
+  options.schedule.credit_bytes = with_slice_sizes(config, 0, 1).credit_bytes;
   options.fuse_bytes = config.bucket_bytes;
   coordinator_ = std::make_unique<Coordinator>(group.members(), options);
 }

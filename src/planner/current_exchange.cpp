@@ -4,6 +4,7 @@
 #include <map>
 
 #include "compressors/feedback.hpp"
+#include "src/base/config.hpp"
 #include "src/planner/forecast.hpp"
 
 namespace tersum {
@@ -120,6 +121,7 @@ void CurrentExchange::choose() {
   config.credit_bytes = planning.options.credit_bytes.value_or(config.credit_bytes);
   std::size_t bytes = 0;
   for (const PlannedGradient& gradient : plan.gradients) bytes += gradient.bytes();
+  config = with_slice_sizes(config, bytes, planning.communicator.size());
   std::vector<std::string> specs{"none"};
   if (planning.compressor != "none") specs.push_back(planning.compressor);
   const auto costs = planner::measure_exchanges(

@@ -29,6 +29,7 @@ std::vector<scheduler::LayerCost> layers_of(const std::vector<TracedGradient>& g
 
 /// One for each cost. The first must be that of "none": small gradients are not compressed. `config`
 /// has the sizes to begin with.
+/// `config` has gone through with_slice_sizes().
 std::vector<Forecast> forecast(const std::vector<scheduler::LayerCost>& layers,
                                const std::vector<ExchangeCost>& costs, const Config& config);
 

@@ -3,6 +3,8 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
+#include "src/base/config.hpp"
+
 namespace tersum::planner {
 namespace {
 
@@ -21,7 +23,8 @@ ExchangeCost cost(const std::string& compressor, double ns_per_byte) {
   return {compressor, {microseconds(50), ns_per_byte, 4}, ns_per_byte};
 }
 
-Advice advice_for(const std::vector<ExchangeCost>& costs, const Config& config = {}) {
+Advice advice_for(const std::vector<ExchangeCost>& costs, Config config = {}) {
+  config = with_slice_sizes(config, 0, 2);
   return advise(forecast(kLayers, costs, config), config);
 }
 
@@ -56,7 +59,8 @@ TEST(Advice, TellsWhatLayersThatWaitForThemselvesWouldSave) {
 
 TEST(Forecast, IsNeverBelowItsBound) {
   for (const Forecast& forecast :
-       forecast(kLayers, {cost("none", 1), cost("fp16", 0.5), cost("slow", 3)}, {})) {
+       forecast(kLayers, {cost("none", 1), cost("fp16", 0.5), cost("slow", 3)},
+                with_slice_sizes({}, 0, 2))) {
     EXPECT_GE(forecast.barrier.prediction.iteration, forecast.bound);
     EXPECT_GE(forecast.by_layer.prediction.iteration, forecast.bound);
     for (const auto& step : forecast.schedules) EXPECT_GE(step.iteration, forecast.bound);

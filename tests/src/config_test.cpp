@@ -41,6 +41,23 @@ class ScopedVariable {
   const char* name_;
 };
 
+TEST(SliceSizes, FollowModelRanksAndConnectionsUnlessTheyAreGiven) {
+  constexpr std::size_t kOne = 1 << 20;
+  const auto sizes = [](const Config& given, std::size_t model, int ranks) {
+    const Config config = with_slice_sizes(given, model * kOne, ranks);
+    return format_bytes(config.slice_bytes) + " " + format_bytes(config.credit_bytes);
+  };
+  Config config;
+  EXPECT_EQ(sizes(config, 0, 8), "1M 8M");
+  EXPECT_EQ(sizes(config, 40, 3), "2M 8M");
+  EXPECT_EQ(sizes(config, 1000, 3), "4M 16M");
+  EXPECT_EQ(sizes(config, 1000, 2), "1M 8M");
+  config.connections = 4;
+  EXPECT_EQ(sizes(config, 1000, 2), "1M 32M");
+  config.slice_bytes = 64, config.credit_bytes = 1;
+  EXPECT_EQ(sizes(config, 1000, 8), "64 1");
+}
+
 TEST(Config, HasTheDocumentedDefaultsWithoutAnyVariable) {
   const Config config = config_from({});
   EXPECT_EQ(config.rank, -1);
@@ -150,11 +167,11 @@ TEST(Config, RefusesRanksThatContradictSizes) {
 TEST(Config, ValidatesMembersThatAProgramHasSet) {
   Config config;
   config.threads = 1000;
-  config.slice_bytes = 1;
+  config.slice_bytes = std::size_t{2} << 30;
   config.policy = "Priority";
   const std::string message = error_of([&] { config.validate(); });
   EXPECT_THAT(message, AllOf(HasSubstr("TERSUM_THREADS: \"1000\""),
-                             HasSubstr("TERSUM_SLICE_BYTES: \"1\""), HasSubstr("TERSUM_POLICY")));
+                             HasSubstr("TERSUM_SLICE_BYTES: \"2G\""), HasSubstr("TERSUM_POLICY")));
   Config negative;
   negative.timeout = std::chrono::milliseconds(-5);
   EXPECT_THAT(error_of([&] { negative.validate(); }), HasSubstr("TERSUM_TIMEOUT_MS: \"-5\""));

@@ -182,7 +182,7 @@ TEST_P(Conformance, LeavesBytesWithTheirSenderOnlyWhileTheyAreNeeded) {
     if (receive.remote) {
       job.settle();
       EXPECT_FALSE(send.done());
-      receive.remote->read(3, rest);
+      std::memmove(rest.data(), receive.remote->read(3, rest), rest.size());
       EXPECT_EQ(rest, std::vector(data.begin() + 3, data.end()));
       EXPECT_EQ(into, std::vector<std::byte>(bytes));
       receive.remote.reset();

@@ -9,11 +9,44 @@
 #include <cstring>
 #include <vector>
 
+#include "transport/ucx/outbox.hpp"
+
 namespace tersum::transport {
 namespace {
 
 std::uint64_t address_of(const void* data) {
   return reinterpret_cast<std::uint64_t>(data);
+}
+
+TEST(Outbox, KeepsASlotUntilAllItsReadersAreDone) {
+  Outbox outbox;
+  const Slots seen = Slots::of(this_process().pid, outbox.address());
+  std::vector<std::byte> first(Slots::kBytes, std::byte{1}), other(100, std::byte{2});
+  const std::uint64_t slot = outbox.put({}, first);
+  EXPECT_EQ(outbox.put({}, first), slot);
+  outbox.release(slot);
+  for (std::uint64_t hop = 1; hop < Slots::kCount; ++hop)
+    EXPECT_NE(outbox.put({.hop = hop}, other), 0u);
+  EXPECT_EQ(outbox.put({}, other), 0u);
+  ASSERT_NE(seen.find(slot, first.size()), nullptr);
+  EXPECT_EQ(*seen.find(slot, first.size()), std::byte{1});
+  for (const std::byte value : {std::byte{3}, std::byte{4}}) {  // the same buffer, but new bytes
+    outbox.release(slot);
+    other[0] = value;
+    EXPECT_EQ(outbox.put({}, other), slot);
+    EXPECT_EQ(*seen.find(slot, 1), value);
+  }
+}
+
+TEST(Outbox, ShowsNothingBeyondItsSlotsNorAnotherOne) {
+  Outbox outbox, another;
+  EXPECT_EQ(outbox.put({}, std::vector<std::byte>(Slots::kBytes + 1)), 0u);
+  const Slots seen = Slots::of(this_process().pid, outbox.address());
+  EXPECT_EQ(seen.find(0, 1), nullptr);
+  EXPECT_EQ(seen.find(Slots::kCount + 1, 1), nullptr);
+  EXPECT_EQ(seen.find(1, Slots::kBytes + 1), nullptr);
+  const OutboxAddress mixed{another.address().descriptor, outbox.address().inode};
+  EXPECT_EQ(Slots::of(this_process().pid, mixed).find(1, 1), nullptr);
 }
 
 TEST(PeerMemory, IsReadableForWhomTheProofSaysSo) {

@@ -13,6 +13,7 @@
 #include <optional>
 
 #include "transport/liar.hpp"
+#include "transport/sockets/page_pipe.hpp"
 #include "transport/support.hpp"
 
 namespace tersum::transport::testing {
@@ -32,6 +33,66 @@ bool is_closed(const Descriptor& socket) {
 void expect_to_work(Job& job) {
   expect_delivery(job);
   EXPECT_TRUE(job.listener(0).failures.empty() && job.listener(1).failures.empty());
+}
+
+/// A message that rank 0 has lent to the kernel, and that rank 1 has not read yet.
+struct Loan {
+  explicit Loan(std::size_t count) : bytes(pattern(count, 1)), got(count) {
+    for (int i = 0; i < 8; ++i) {  // windows grow
+      TestRequest out, in;
+      job[1].post_receive(0, envelope(1).key, room(got), in);
+      job[0].post_send(1, envelope(1), view(bytes), out);
+      EXPECT_TRUE(job.pump([&] { return out.done() && in.done(); }));
+    }
+    job[0].post_send(1, envelope(2), view(bytes), send);
+    job.settle();
+    job[1].post_receive(0, envelope(2).key, room(got), receive);
+    for (const int rank : {1, 0})
+      for (int i = 0; i < 1000; ++i) job[rank].progress();
+  }
+  std::vector<std::byte> bytes, got;
+  TestRequest send, receive;
+  Job job{sockets(), 2};
+};
+
+TEST(Sockets, HoldWhatIsLentUntilItHasArrived) {
+  for (const std::size_t count : {kSmallestLent, std::size_t{24} << 20}) {
+    Loan loan(count);
+    loan.job[0].cancel(loan.send);
+    loan.job[0].progress();
+    EXPECT_FALSE(loan.send.done());
+    ASSERT_TRUE(loan.job.pump([&] { return loan.send.done(); }));
+    EXPECT_EQ(loan.send.status.is_ok(), loan.receive.done());
+    expect_to_work(loan.job);
+  }
+}
+
+TEST(Sockets, APeerThatWasGivenUpTakesNoBytesThatHaveChangedSince) {
+  Loan loan(kSmallestLent);
+  loan.job[0].disconnect(1, {Code::PeerLost, "it hangs"});
+  loan.job[0].progress();
+  ASSERT_TRUE(loan.send.done());
+  std::ranges::fill(loan.bytes, std::byte{7});
+  ASSERT_TRUE(loan.job.pump([&] { return loan.receive.done(); }));
+  EXPECT_TRUE(loan.receive.status.code() == Code::PeerLost ||
+              same(loan.got, pattern(kSmallestLent, 1)));
+}
+
+TEST(Sockets, PagesForAClosedSocketRaiseNoSignalAndReachNoOtherOne) {
+  PagePipe pages;
+  for (char letter : {'a', 'b'}) {
+    int ends[2];
+    ASSERT_EQ(::socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK, 0, ends), 0);
+    Descriptor near(ends[0]), far(ends[1]);
+    if (letter == 'a') far.close();
+    static char letters[] = "ab";
+    const iovec part{letters + (letter - 'a'), 1};
+    const auto sent = pages.send(near.get(), {&part, 1}, false);
+    if (!sent) GTEST_SKIP() << "this system splices no pages";
+    ASSERT_EQ(*sent, far ? 1 : -1);
+    char got = 0;
+    EXPECT_TRUE(!far || (::read(far.get(), &got, 1) == 1 && got == letter));
+  }
 }
 
 TEST(Sockets, StrangersThatTalkAreShownOut) {

@@ -40,8 +40,9 @@ class Transport;
 class RemoteBytes {
  public:
   virtual ~RemoteBytes() = default;
-  /// Copies those from `first` on. Any thread. Error PeerLost if the sender is gone.
-  virtual void read(std::size_t first, std::span<std::byte> to) const = 0;
+  /// room.size() of them from `first` on: where they are, or copied into `room`. Any thread. Error
+  /// PeerLost if the sender is gone.
+  virtual const std::byte* read(std::size_t first, std::span<std::byte> room) const = 0;
 };
 
 /// One posted send or receive. The caller owns it and keeps it, and the buffer, alive until

@@ -2,6 +2,7 @@
 #include <sys/socket.h>
 
 #include <algorithm>
+#include <atomic>
 #include <cerrno>
 #include <cstring>
 #include <utility>
@@ -53,8 +54,18 @@ void SocketTransport::part(int rank, const Status& cause, bool /*tell*/) {
   from.begin = from.end = 0;
 }
 
+/// The kernel must send no more of what was lent, and the peer must not believe what is on its way.
+void SocketTransport::end_loans(Peer& peer) {
+  if (std::ranges::none_of(peer.sends, &Outgoing::lent)) return;
+  std::atomic_ref(peer.seal.number).exchange(0);
+  const sockaddr nowhere{AF_UNSPEC, {}};  // resets the connection, and empties its queue
+  (void)::connect(peer.out.socket.get(), &nowhere, sizeof(nowhere));
+}
+
 /// Ends all requests that are under way with a peer.
 void SocketTransport::end_transfers(Peer& peer, const Status& cause) {
+  end_loans(peer);
+  peer.loans.clear();
   peer.transfers.clear();
   peer.offers.clear();
   while (!peer.sends.empty()) land(*peer.sends.back(), cause);
@@ -63,7 +74,7 @@ void SocketTransport::end_transfers(Peer& peer, const Status& cause) {
     incoming_.give(*incoming);
   }
   peer.asked.clear();
-  peer.piece_of = nullptr;
+  peer.piece_of = peer.unsealed = nullptr;
   peer.piece_left = 0;
 }
 
@@ -75,13 +86,13 @@ bool SocketTransport::busy() const {
   });
 }
 
-/// Requests that are still under way end before. Whoever was sent half a frame hears no good-bye:
-/// to it this is a broken connection.
+/// Requests that are still under way end before. Whoever was sent half a frame, or still has a loan,
+/// hears no good-bye: to it this is a broken connection.
 void SocketTransport::say_goodbye(Clock::time_point until) {
   for (Peer& peer : all<Peer>()) {
     if (!peer.alive || peer.stage == Peer::Stage::Ended) continue;
     if (peer.stage == Peer::Stage::None && !peer.in.socket) continue;
-    const bool half_said = peer.written > 0;
+    const bool half_said = peer.written > 0 || std::ranges::any_of(peer.sends, &Outgoing::lent);
     end_transfers(peer, {Code::Aborted, "the transport was closed"});
     peer.frames.clear();
     if (half_said) {

@@ -22,7 +22,7 @@ std::byte* bin(std::size_t& bytes) {
 
 bool plausible(const FrameHeader& header) {
   return header.magic == FrameHeader::kMagic && header.version == FrameHeader::kVersion &&
-         header.reserved == 0 && header.kind <= FrameHeader::Kind::Goodbye &&
+         header.reserved == 0 && header.kind <= FrameHeader::Kind::Seal &&
          !(header.kind == FrameHeader::Kind::Message && header.bytes > kLargestSmall);
 }
 
@@ -51,9 +51,11 @@ void SocketTransport::read(Peer& peer) {
         std::memmove(peer.buffer.data(), peer.buffer.data() + peer.begin, peer.end - peer.begin);
         peer.end -= std::exchange(peer.begin, 0);
       }
-      // After a piece only the next header: what follows that may have a place of its own, too.
+      // While pieces are expected only some headers: what follows may have a place of its own.
       const std::size_t room = peer.buffer.size() - peer.end;
-      add(peer.buffer.data() + peer.end, direct > 0 ? sizeof(FrameHeader) : room);
+      const bool in_message = peer.end >= sizeof(FrameHeader);
+      add(peer.buffer.data() + peer.end,
+          peer.asked.empty() || in_message ? room : 16 * sizeof(FrameHeader));
     }
     msghdr message{};
     message.msg_iov = parts.data();
@@ -66,7 +68,7 @@ void SocketTransport::read(Peer& peer) {
     if (n < 0 && errno == EINTR) continue;
     if (n < 0 && errno == EAGAIN) {
       peer.in.readable = false;
-      return;
+      break;
     }
     if (n <= 0) {
       return break_peer(peer, n == 0
@@ -81,6 +83,15 @@ void SocketTransport::read(Peer& peer) {
     if (bytes > direct) peer.end += bytes - direct;
     sort_out(peer);
   }
+  if (!peer.in.readable) await_piece(peer);
+}
+
+/// The rest of a piece is sure to come. So not each of its packets has to wake this thread.
+void SocketTransport::await_piece(Peer& peer) {
+  const bool is_long = peer.piece_left > kLargestSmall && !peer.in.encryption;
+  const int bytes = is_long ? static_cast<int>(std::min(peer.piece_left, kPieceBytes)) : 1;
+  if (std::exchange(peer.wakes_at, bytes) != bytes)
+    (void)::setsockopt(peer.in.socket.get(), SOL_SOCKET, SO_RCVLOWAT, &bytes, sizeof(bytes));
 }
 
 /// Books bytes of a large message that are where they belong.
@@ -91,9 +102,19 @@ void SocketTransport::take_piece(Peer& peer, std::size_t bytes) {
   if (peer.piece_left > 0) return;
   peer.piece_of = nullptr;
   if (to.received < to.bytes) return;
-  if (to.request != nullptr) completions_.push(*to.request, Status::ok(), to.bytes);
-  std::erase_if(peer.asked, [&](const auto& entry) { return entry.second == &to; });
-  incoming_.give(to);
+  if (is_lent(to.bytes))
+    peer.unsealed = &to;
+  else
+    end_incoming(peer, to);
+}
+
+/// No more of it comes. Its receive, if it still has one, is done.
+void SocketTransport::end_incoming(Peer& peer, Incoming& incoming) {
+  if (incoming.request != nullptr)
+    completions_.push(*incoming.request, Status::ok(), incoming.bytes);
+  if (is_lent(incoming.bytes)) say(peer, Kind::Release, incoming.number);
+  peer.asked.erase(incoming.number);
+  incoming_.give(incoming);
 }
 
 /// Takes all whole frames out of the buffer. What is left waits for more.
@@ -127,7 +148,14 @@ void SocketTransport::sort_out(Peer& peer) {
 
 /// False if the frame cannot be right.
 bool SocketTransport::handle(Peer& peer, const FrameHeader& header, const std::byte* bytes) {
+  if ((peer.unsealed != nullptr) != (header.kind == Kind::Seal)) return false;
   switch (header.kind) {
+    case Kind::Seal:
+      if (header.number == seal_of(own_, peer.address))
+        end_incoming(peer, *std::exchange(peer.unsealed, nullptr));
+      else
+        break_peer(peer, "it has given this rank up");
+      return true;
     case Kind::Message:
     case Kind::Offer:
       if (header.number < peer.next_heard) return false;
@@ -153,11 +181,9 @@ bool SocketTransport::handle(Peer& peer, const FrameHeader& header, const std::b
       return true;
     case Kind::Release: {
       if (header.number >= peer.next_said) return false;
-      const auto offer = peer.offers.find(header.number);
-      if (offer == peer.offers.end()) return true;
-      Outgoing& sent = *offer->second;
-      peer.offers.erase(offer);
-      land(sent, Status::ok());
+      for (auto* waiting : {&peer.offers, &peer.loans})
+        if (const auto sent = waiting->extract(header.number))
+          land(*sent.mapped(), sent.mapped()->end);
       return true;
     }
     case Kind::Goodbye:
@@ -204,6 +230,7 @@ void SocketTransport::ask(Peer& peer, std::uint64_t number, const Key& key, std:
   incoming.buffer = buffer;
   incoming.bytes = bytes;
   incoming.received = 0;
+  incoming.number = number;
   RequestAccess::data(request) = static_cast<Operation*>(&incoming);
   peer.asked.emplace(number, &incoming);
   say(peer, Kind::Ask, number);
@@ -239,11 +266,10 @@ void SocketTransport::forget_offer(Peer& peer, std::uint64_t number) {
   const auto asked = peer.asked.find(number);
   if (asked == peer.asked.end()) return;
   Incoming& incoming = *asked->second;
-  Request* request = incoming.request;
+  Request* request = std::exchange(incoming.request, nullptr);
   const Buffer buffer = incoming.buffer;
   const Key key = incoming.key;
-  peer.asked.erase(asked);
-  incoming_.give(incoming);
+  end_incoming(peer, incoming);
   if (request == nullptr) return;
   RequestAccess::data(*request) = nullptr;
   post_receive(peer.rank, key, buffer, *request);

@@ -32,15 +32,23 @@ void SocketTransport::say(Peer& peer, Kind kind, std::uint64_t number, std::size
   activate(peer);
 }
 
-/// The next piece of the large message whose turn it is.
+/// The next piece of the large message whose turn it is. A turn is kLongPieceBytes.
 void SocketTransport::cut_piece(Peer& peer) {
   Outgoing& sent = *peer.transfers.front();
   peer.transfers.pop_front();
-  const std::size_t bytes = std::min(kPieceBytes, sent.bytes - sent.cut);
+  const std::size_t most = peer.queue.is_short() ? kPieceBytes : kLongPieceBytes;
+  const std::size_t bytes = std::min(most - sent.cut % most, sent.bytes - sent.cut);
   say(peer, Kind::Piece, sent.number, bytes, {}, &sent);
   sent.cut += bytes;
   peer.has_piece = true;
-  if (sent.cut < sent.bytes) peer.transfers.push_back(&sent);
+  sent.lent = is_lent(sent.bytes);
+  if (sent.cut == sent.bytes) {
+    if (sent.lent) say(peer, Kind::Seal, 0);
+  } else if (sent.cut % kLongPieceBytes == 0) {
+    peer.transfers.push_back(&sent);
+  } else {
+    peer.transfers.push_front(&sent);
+  }
 }
 
 /// Encrypted bytes can be left when all frames have gone, and the two sides greet each other first.
@@ -50,34 +58,62 @@ bool SocketTransport::has_more_to_say(const Peer& peer) {
          (encryption != nullptr && (encryption->unsent() || !encryption->is_open()));
 }
 
+/// What one system call says: bytes that are all copied, or all lent.
+struct SocketTransport::Batch {
+  std::array<iovec, 2 * kFramesPerCall> parts;
+  std::size_t count = 0, bytes = 0;
+  bool lent = false;
+  bool more = false;  ///< follows at once, so packets need not leave half empty
+};
+
+SocketTransport::Batch SocketTransport::next_batch(const Peer& peer) {
+  Batch batch;
+  std::size_t skip = peer.written;
+  const auto add = [&](const void* data, std::size_t bytes, bool lent) {
+    const std::size_t skipped = std::min(skip, bytes);
+    skip -= skipped;
+    if (bytes == skipped) return;
+    batch.more |= batch.count > 0 && batch.lent != lent;
+    if (batch.more) return;
+    const auto* from = static_cast<const std::byte*>(data) + skipped;
+    batch.parts[batch.count++] = {const_cast<std::byte*>(from), bytes - skipped};
+    batch.bytes += bytes - skipped;
+    batch.lent = lent;
+  };
+  for (std::size_t i = 0; i < std::min(peer.frames.size(), kFramesPerCall); ++i) {
+    const Frame& frame = peer.frames[i];
+    const bool is_seal = frame.header.kind == Kind::Seal;
+    add(is_seal ? &peer.seal : &frame.header, sizeof(FrameHeader), is_seal);
+    if (frame.of != nullptr) add(frame.data, frame.header.bytes, frame.of->lent);
+  }
+  batch.more |= !peer.transfers.empty() && peer.transfers.front()->cut % kLongPieceBytes != 0;
+  return batch;
+}
+
+/// As sendmsg().
+ssize_t SocketTransport::write(Peer& peer, Batch& batch) {
+  const int socket = peer.out.socket.get();
+  const auto parts = std::span(batch.parts).first(batch.count);
+  if (peer.out.encryption) return peer.out.encryption->send(socket, parts);
+  if (batch.lent)
+    if (const auto sent = pages_.send(socket, parts, batch.more)) return *sent;
+  msghdr message{};
+  message.msg_iov = parts.data();
+  message.msg_iovlen = parts.size();
+  const ssize_t sent =
+      ::sendmsg(socket, &message, MSG_NOSIGNAL | MSG_DONTWAIT | (batch.more ? MSG_MORE : 0));
+  // Epoll tells when there is room again.
+  if (sent >= 0 && static_cast<std::size_t>(sent) < batch.bytes) peer.out.writable = false;
+  return sent;
+}
+
 void SocketTransport::write(Peer& peer) {
   std::size_t turn = 0;
   while (peer.out.writable && turn < kBytesPerTurn) {
     if (!peer.has_piece && !peer.transfers.empty()) cut_piece(peer);
     if (!has_more_to_say(peer)) return;
-    std::array<iovec, 2 * kFramesPerCall> parts;
-    std::size_t count = 0, total = 0, skip = peer.written;
-    const auto add = [&](const void* data, std::size_t bytes) {
-      const std::size_t skipped = std::min(skip, bytes);
-      skip -= skipped;
-      if (bytes == skipped) return;
-      const auto* from = static_cast<const std::byte*>(data) + skipped;
-      parts[count++] = {const_cast<std::byte*>(from), bytes - skipped};
-      total += bytes - skipped;
-    };
-    for (std::size_t i = 0; i < std::min(peer.frames.size(), kFramesPerCall); ++i) {
-      const Frame& frame = peer.frames[i];
-      add(&frame.header, sizeof(frame.header));
-      if (frame.of != nullptr) add(frame.data, frame.header.bytes);
-    }
-    msghdr message{};
-    message.msg_iov = parts.data();
-    message.msg_iovlen = count;
-    const int socket = peer.out.socket.get();
-    Encryption* const encryption = peer.out.encryption.get();
-    const ssize_t n = encryption != nullptr
-                          ? encryption->send(socket, std::span(parts).first(count))
-                          : ::sendmsg(socket, &message, MSG_NOSIGNAL | MSG_DONTWAIT);
+    Batch batch = next_batch(peer);
+    const ssize_t n = write(peer, batch);
     if (n < 0) {
       if (errno == EINTR) continue;
       if (errno != EAGAIN) return lose_voice(peer, std::strerror(errno));
@@ -85,9 +121,8 @@ void SocketTransport::write(Peer& peer) {
       return;
     }
     const auto bytes = static_cast<std::size_t>(n);
-    // Epoll tells when there is room again.
-    if (bytes < total && encryption == nullptr) peer.out.writable = false;
     turn += bytes;
+    peer.queue.count(peer.out.socket.get(), bytes);
     written(peer, bytes);
   }
 }
@@ -104,9 +139,11 @@ void SocketTransport::written(Peer& peer, std::size_t bytes) {
     peer.frames.pop_front();
     if (frame.header.kind == Kind::Piece) peer.has_piece = false;
     if (frame.of == nullptr) continue;
-    if (frame.data + frame.header.bytes == frame.of->data + frame.of->bytes) {
+    if (frame.data + frame.header.bytes != frame.of->data + frame.of->bytes) continue;
+    if (frame.of->lent)
+      peer.loans.emplace(frame.of->number, frame.of);
+    else
       land(*frame.of, Status::ok());
-    }
   }
 }
 
@@ -129,7 +166,7 @@ void SocketTransport::land(Outgoing& sent, const Status& status) {
 }
 
 /// Ends a send: at once if nothing has gone out but an offer, else with the piece that is under
-/// way.
+/// way. What was lent ends when its receiver releases it.
 void SocketTransport::withdraw(Outgoing& sent, const Status& cause) {
   Peer& to = peer(sent.peer);
   if (to.offers.erase(sent.number) > 0) {
@@ -140,7 +177,10 @@ void SocketTransport::withdraw(Outgoing& sent, const Status& cause) {
     sent.bytes = sent.cut;
     say(to, Kind::Withdraw, sent.number);
     const auto is_piece = [&](const Frame& queued) { return queued.of == &sent; };
-    if (std::ranges::none_of(to.frames, is_piece)) land(sent, cause);
+    sent.end = cause;
+    if (std::ranges::any_of(to.frames, is_piece)) return;
+    if (!sent.lent) return land(sent, cause);
+    to.loans.emplace(sent.number, &sent);
     return;
   }
   const auto untouched = to.frames.begin() + (to.written > 0 ? 1 : 0);

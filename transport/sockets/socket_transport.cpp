@@ -29,6 +29,8 @@ BasicTransport::Peers SocketTransport::meet(int /*rank*/,
       refuse_address(static_cast<int>(peers.size()), address);
     }
     peer->in.peer = peer->out.peer = peer.get();
+    peer->seal.kind = Kind::Seal;
+    peer->seal.number = seal_of(own_, at);
     peers.push_back(std::move(peer));
   }
   return peers;
@@ -49,6 +51,8 @@ void SocketTransport::send(int rank, const Envelope& envelope, ConstBuffer buffe
   sent.data = static_cast<const std::byte*>(buffer.data);
   sent.bytes = buffer.bytes;
   sent.cut = 0;
+  sent.lent = false;
+  sent.end = Status::ok();
   sent.position = to.sends.size();
   to.sends.push_back(&sent);
   RequestAccess::data(request) = static_cast<Operation*>(&sent);

@@ -15,6 +15,8 @@
 #include "transport/base/descriptor.hpp"
 #include "transport/base/fork.hpp"
 #include "transport/sockets/encryption.hpp"
+#include "transport/sockets/page_pipe.hpp"
+#include "transport/sockets/send_queue.hpp"
 #include "transport/sockets/socket_transport.hpp"
 #include "transport/sockets/wire.hpp"
 
@@ -58,6 +60,8 @@ class SocketTransport final : public BasicTransport {
     std::size_t bytes = 0;
     std::size_t cut = 0;  ///< so many bytes have gone into pieces
     std::size_t position = 0;
+    bool lent = false;
+    Status end;  ///< lent: how it ends when it is released
   };
   /// A large message that was asked for.
   struct Incoming : Operation {
@@ -65,6 +69,7 @@ class SocketTransport final : public BasicTransport {
     Buffer buffer;  ///< of `request`; without one the bytes are thrown away
     std::size_t bytes = 0;
     std::size_t received = 0;
+    std::uint64_t number = 0;
   };
   /// A message that no receive has met: `whole`, or on offer.
   struct Kept : Arrival {
@@ -87,12 +92,15 @@ class SocketTransport final : public BasicTransport {
     std::size_t end = 0;
     Incoming* piece_of = nullptr;
     std::size_t piece_left = 0;
+    int wakes_at = 1;              // bytes in the socket
+    Incoming* unsealed = nullptr;  // all its bytes are there
     std::uint64_t next_heard = 0;
     std::unordered_map<std::uint64_t, Incoming*> asked;
 
     // What this rank says.
     enum class Stage { None, Resting, Connecting, Greeted, Answered, Open, Ended };
     Channel out;
+    SendQueue queue;
     Stage stage = Stage::None;
     bool wanted = false;  // a connection is
     int attempts = 0;
@@ -106,6 +114,8 @@ class SocketTransport final : public BasicTransport {
     bool has_piece = false;   // among frames
     std::deque<Outgoing*> transfers;
     std::unordered_map<std::uint64_t, Outgoing*> offers;
+    std::unordered_map<std::uint64_t, Outgoing*> loans;  // all is said; they wait for Release
+    FrameHeader seal;
     std::vector<Outgoing*> sends;  // all that have not ended
     std::string doubt;             // Ended: why
     Clock::time_point doubted{};
@@ -154,6 +164,10 @@ class SocketTransport final : public BasicTransport {
   // send.cpp
   void say(Peer& peer, Kind kind, std::uint64_t number, std::size_t bytes = 0,
            const Envelope& envelope = {}, Outgoing* of = nullptr);
+  bool is_lent(std::size_t bytes) const noexcept { return bytes >= kSmallestLent && !encrypts_; }
+  struct Batch;
+  static Batch next_batch(const Peer& peer);
+  ssize_t write(Peer& peer, Batch& batch);
   void write(Peer& peer);
   static bool has_more_to_say(const Peer& peer);
   void cut_piece(Peer& peer);
@@ -164,8 +178,10 @@ class SocketTransport final : public BasicTransport {
 
   // receive.cpp
   void read(Peer& peer);
+  static void await_piece(Peer& peer);
   void sort_out(Peer& peer);
   void take_piece(Peer& peer, std::size_t bytes);
+  void end_incoming(Peer& peer, Incoming& incoming);
   bool handle(Peer& peer, const FrameHeader& header, const std::byte* bytes);
   void arrive(Peer& peer, const FrameHeader& header, const std::byte* bytes);
   void ask(Peer& peer, std::uint64_t number, const Key& key, std::size_t bytes, Buffer buffer,
@@ -177,6 +193,7 @@ class SocketTransport final : public BasicTransport {
   // peer.cpp
   void hear_end(Peer& peer);
   void lose_voice(Peer& peer, const std::string& why);
+  void end_loans(Peer& peer);
   void part(int peer, const Status& cause, bool tell) override;
   void end_transfers(Peer& peer, const Status& cause);
   bool busy() const override;
@@ -189,6 +206,7 @@ class SocketTransport final : public BasicTransport {
   Channel listening_;
   Channel timer_;
   Descriptor spare_;  // given up for a moment to turn somebody away when there are no others
+  PagePipe pages_;
   std::string lane_;
   SocketAddress own_;
   std::list<Stranger> strangers_;  // oldest first

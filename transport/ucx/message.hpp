@@ -26,7 +26,7 @@ inline constexpr unsigned kMessageId = 1;
 /// | 16     | 56    | envelope                                           |
 struct WireHeader {
   static constexpr std::uint16_t kMagic = 0x7453;
-  static constexpr std::uint8_t kVersion = 3;
+  static constexpr std::uint8_t kVersion = 4;
   enum class Kind : std::uint8_t {
     Data = 0,
     Goodbye = 1,  ///< the sender closes in good order; nothing comes after it

@@ -4,6 +4,7 @@
 #include <sys/uio.h>
 
 #include <algorithm>
+#include <cstring>
 #include <random>
 
 #include "transport/ucx/ucx_transport_impl.hpp"
@@ -63,8 +64,10 @@ void UcxTransport::offer(Peer& peer, const Envelope& envelope, ConstBuffer buffe
                          Request& request) {
   Flight& flight = take_off(Operation::Kind::Send, peer.rank, buffer.bytes, &request);
   flight.held = ++last_offer_;
-  flight.offer = {reinterpret_cast<std::uint64_t>(buffer.data), buffer.bytes, flight.held,
-                  reinterpret_cast<std::uint64_t>(&flight.held)};
+  flight.offer = {
+      reinterpret_cast<std::uint64_t>(buffer.data), buffer.bytes, flight.held,
+      reinterpret_cast<std::uint64_t>(&flight.held),
+      outbox_.put(envelope.key, {static_cast<const std::byte*>(buffer.data), buffer.bytes})};
   offers_.emplace(flight.held, &flight);
   RequestAccess::data(request) = static_cast<Operation*>(&flight);
   send(peer, WireHeader::Kind::Offer, envelope,
@@ -77,6 +80,7 @@ void UcxTransport::end_offer(const Peer& peer, std::uint64_t number) {
   if (it == offers_.end() || it->second->peer != peer.rank) return;
   Flight& flight = *it->second;
   offers_.erase(it);
+  outbox_.release(flight.offer.slot);
   flight.held = 0;
   completions_.push(*flight.request, Status::ok(), flight.bytes);
   flight_pool_.give(flight);
@@ -95,9 +99,11 @@ class UcxTransport::OfferedBytes final : public RemoteBytes {
       : owner_(owner), peer_(peer), offer_(offer) {}
   ~OfferedBytes() override { owner_.thank(peer_, offer_); }
 
-  void read(std::size_t first, std::span<std::byte> to) const override {
-    if (!read_offered(peer_.process, offer_, first, to))
+  const std::byte* read(std::size_t first, std::span<std::byte> room) const override {
+    if (const std::byte* copy = peer_.outbox.find(offer_.slot, offer_.bytes)) return copy + first;
+    if (!read_offered(peer_.process, offer_, first, room))
       throw Error(peer_lost(peer_.rank, "what it has sent cannot be read in its memory any more"));
+    return room.data();
   }
 
  private:
@@ -125,7 +131,10 @@ bool UcxTransport::read_on() {
   Peer& from = peer(next->peer);
   const std::size_t bytes = std::min(kReadBytes, left(*next));
   auto* const to = static_cast<std::byte*>(next->buffer) + next->done;
-  next->stopped = !read_offered(from.process, next->offer, next->done, {to, bytes});
+  if (const std::byte* copy = from.outbox.find(next->offer.slot, next->offer.bytes))
+    std::memcpy(to, copy + next->done, bytes);
+  else
+    next->stopped = !read_offered(from.process, next->offer, next->done, {to, bytes});
   if (next->stopped) return true;
   from.is_read = true;
   next->done += bytes;
@@ -155,7 +164,7 @@ void UcxTransport::end_readings_and_offers(int peer, const Status& cause) {
   std::erase_if(offers_, [&](const auto& entry) {
     Flight& flight = *entry.second;
     if (flight.peer != peer) return false;
-    flight.held = 0;
+    flight.held = 0;  // its slot is never used again: the peer may still read it
     completions_.push(*flight.request, cause, 0);
     flight_pool_.give(flight);
     return true;

@@ -1,5 +1,5 @@
 // Large messages inside a host: the receiver reads them from the sender's memory, which copies them
-// once. Over UCX's shared memory they are copied twice.
+// once. Over UCX's shared memory they are copied twice. Some also lie in an outbox (outbox.hpp).
 #pragma once
 
 #include <cstddef>
@@ -17,6 +17,7 @@ struct Offer {
   std::uint64_t bytes = 0;
   std::uint64_t number = 0;  ///< of the offer; 0: none
   std::uint64_t holds = 0;   ///< address of a word that is `number` while the bytes are there
+  std::uint64_t slot = 0;    ///< of the owner's outbox, which has a copy of them; 0: none
 };
 
 /// A random number in this process's memory. Who can read it can read all of that memory.

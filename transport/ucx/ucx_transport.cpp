@@ -20,12 +20,13 @@ namespace {
 /// in a line of their own, their names.
 struct AddressHeader {
   std::uint32_t magic = 0x58435554;  // "TUCX"
-  std::uint16_t version = 5;
+  std::uint16_t version = 6;
   std::uint16_t local_bytes = 0;
   std::uint64_t host = 0;  ///< hash of its name
   std::uint64_t text_bytes = 0;
   ProcessIdentity process;
   MemoryProof memory;
+  OutboxAddress outbox;
 };
 
 AddressHeader read_header(int rank, const std::vector<std::byte>& address) {
@@ -84,6 +85,7 @@ std::vector<std::byte> UcxTransport::address() const {
   header.host = host_;
   header.process = this_process();
   header.memory = open_memory();
+  header.outbox = outbox_.address();
   header.local_bytes = static_cast<std::uint16_t>(local.size());
   std::set<std::string> names;  // without their devices
   for (const std::string& resource : context_.resources()) {
@@ -111,6 +113,7 @@ BasicTransport::Peers UcxTransport::meet(int /*rank*/,
     peer->same_host = header.host == host_;
     peer->readable =
         peer->same_host && !context_.device_memory() && can_read(header.process, header.memory);
+    if (peer->readable) peer->outbox = Slots::of(header.process.pid, header.outbox);
     const auto local = address.begin() + sizeof(AddressHeader);
     const auto network = local + header.local_bytes;
     const auto text = address.end() - static_cast<std::ptrdiff_t>(header.text_bytes);

@@ -12,6 +12,7 @@
 #include "transport/base/process_watch.hpp"
 #include "transport/ucx/context.hpp"
 #include "transport/ucx/message.hpp"
+#include "transport/ucx/outbox.hpp"
 
 namespace tersum::transport {
 
@@ -36,6 +37,7 @@ class UcxTransport final : public BasicTransport {
     bool readable = false;  ///< its memory, by this rank
     bool reads_us = false;  ///< it has said so
     bool is_read = false;   ///< by this rank: it has happened
+    Slots outbox;
     bool watched = false;
     std::vector<std::byte> address;
     ucp_ep_h endpoint = nullptr;
@@ -138,6 +140,7 @@ class UcxTransport final : public BasicTransport {
   Pool<Flight> flight_pool_;
   std::vector<Flight*> flights_;                       // that UCX still owes us
   std::unordered_map<std::uint64_t, Flight*> offers_;  // by number
+  Outbox outbox_;
   std::uint64_t last_offer_ = 0;
   std::vector<Reading> readings_;
   std::vector<Peer*> to_open_;   // their endpoints are wanted

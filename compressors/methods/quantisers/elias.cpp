@@ -16,6 +16,8 @@ constexpr int kMostLevels = 127;
 struct Word {
   std::uint32_t bits = 0;  // first bit lowest
   unsigned length = 0;
+
+  Word then(Word next) const { return {bits | next.bits << length, length + next.length}; }
 };
 
 // Groups of binary digits, each with its highest digit first, a 1; each group says how long the
@@ -79,11 +81,20 @@ class EliasCode final : public BodyCode {
       const std::size_t size = std::min(kChunk, count - first);
       kernels::unpack_codes(body.data() + scales + layout_.code_bytes(first),
                             static_cast<int>(layout_.bits), codes.data(), size);
-      for (std::size_t i = 0; i < size; i += 2) {
-        const Word a = kWords[static_cast<std::uint8_t>(codes[i])];
-        const Word b = i + 1 < size ? kWords[static_cast<std::uint8_t>(codes[i + 1])] : Word{};
-        writer.put(a.bits | b.bits << a.length, a.length + b.length);
+      const auto word_of = [&](std::size_t i) {
+        return kWords[static_cast<std::uint8_t>(codes[i])];
+      };
+      std::size_t i = 0;
+      for (; i + 4 <= size; i += 4) {  // most words are short
+        const Word a = word_of(i).then(word_of(i + 1)), b = word_of(i + 2).then(word_of(i + 3));
+        if (a.length + b.length <= 32) {
+          writer.put(a.then(b).bits, a.length + b.length);
+        } else {
+          writer.put(a.bits, a.length);
+          writer.put(b.bits, b.length);
+        }
       }
+      for (; i < size; ++i) writer.put(word_of(i).bits, word_of(i).length);
     }
     return scales + writer.finish();
   }

@@ -50,15 +50,29 @@ class Natural final : public DenseMethod {
 
   void encode(std::span<const float> input, const SliceContext& context, std::byte* body,
               std::size_t count, std::size_t begin) const override {
-    const DrawStream stream = draw_stream(context, Purpose::Rounding);
+    for (std::size_t done = 0; done < input.size(); done += kChunk)
+      encode_chunk(input.subspan(done, std::min(kChunk, input.size() - done)), context, body, count,
+                   begin + done, {});
+  }
+
+  bool encode_plain_sum(const PlainSum& from, std::span<float> sum, const SliceContext& context,
+                        std::byte* body, std::size_t count, std::size_t first) const override {
+    constexpr std::uint32_t kMayOverflow = 0x7f000000u;
+    if (kernels::add_and_measure(from.gradient, from.factor, from.residual, sum.data(),
+                                 sum.size()) >= kMayOverflow)
+      return false;
+    encode_chunk(sum, context, body, count, first, from.rest(kChunk));
+    return true;
+  }
+
+  static void encode_chunk(std::span<const float> x, const SliceContext& context, std::byte* body,
+                           std::size_t count, std::size_t first, const kernels::Rest& rest) {
     std::array<std::uint16_t, kChunk> draws;
-    auto* const exponents = reinterpret_cast<std::uint8_t*>(body) + begin;
-    for (std::size_t first = 0; first < input.size(); first += kChunk) {
-      const std::size_t take = std::min(kChunk, input.size() - first);
-      draw_16(stream, context.offset + begin + first, std::span(draws).first(take));
-      kernels::round_to_exponents(input.data() + first, draws.data(), exponents + first, take);
-    }
-    kernels::pack_signs(input.data(), body + count + begin / 8, input.size());
+    draw_16(draw_stream(context, Purpose::Rounding), context.offset + first,
+            std::span(draws).first(x.size()));
+    kernels::round_to_exponents(x.data(), draws.data(),
+                                reinterpret_cast<std::uint8_t*>(body) + first, x.size(), rest);
+    kernels::pack_signs(x.data(), body + count + first / 8, x.size());
   }
 
   void decode(const std::byte* body, std::size_t count, std::size_t first,

@@ -56,6 +56,14 @@ constexpr auto kCodes = [] {
   return all;
 }();
 
+/// What turns a byte of zeros into that of a run of so many.
+constexpr auto kRunBytes = [] {
+  std::array<std::byte, kMostRun + 1> all{};
+  for (std::size_t run = 2; run <= kMostRun; ++run)
+    all[run] = static_cast<std::byte>((kBytes - 2 + run) ^ kZeros);
+  return all;
+}();
+
 /// Runs of zeros in what is behind the scales.
 class ZeroRuns final : public BodyCode {
  public:
@@ -66,14 +74,14 @@ class ZeroRuns final : public BodyCode {
     std::size_t written = layout_.scale_bytes(count);
     if (out.size() < written) return out.size() + 1;
     std::copy_n(body.data(), written, out.data());
-    std::size_t run = 0;  // zeros that the last byte stands for, if it can take more
-    for (const std::byte byte : body.subspan(written)) {  // no jumps: they could not be foreseen
-      run = (run + 1) * (byte == std::byte{kZeros});
+    // Bytes of zeros that the last byte stands for. No jumps: they could not be foreseen.
+    std::size_t run = 0;
+    for (const std::byte byte : body.subspan(written)) {
+      const std::size_t is_zero = byte == std::byte{kZeros} ? ~std::size_t{0} : 0;
+      run = (run == kMostRun ? 1 : run + 1) & is_zero;
       written -= run > 1;
       if (written == out.size()) return written + 1;
-      out[written++] = static_cast<std::byte>(std::to_integer<std::size_t>(byte) +
-                                              (run > 1) * (kBytes - 2 + run - kZeros));
-      run *= run < kMostRun;
+      out[written++] = byte ^ kRunBytes[run];
     }
     return written;
   }
@@ -162,25 +170,37 @@ class ThreeLc final : public DenseMethod {
 
   void encode(std::span<const float> input, const SliceContext&, std::byte* body, std::size_t all,
               std::size_t begin) const override {
-    std::array<std::int8_t, kChunk> codes;
     for (std::size_t first = 0; first < input.size(); first += layout_.block) {
       const auto block = input.subspan(first, std::min(layout_.block, input.size() - first));
-      const float scale = scale_of(block);
-      store(body, (begin + first) / layout_.block, scale);
-      for (std::size_t done = 0; done < block.size(); done += kChunk) {
-        const std::size_t count = std::min(kChunk, block.size() - done);
-        if (scale > 0) {
-          kernels::quantise(block.data() + done, scale, 1, nullptr, codes.data(), count);
-        } else {
-          std::fill_n(codes.data(), count, std::int8_t{0});
-        }
-        write(std::span(codes).first(count), begin + first + done, body + layout_.scale_bytes(all));
-      }
+      encode_block(block, scale_of(kernels::max_magnitude(block.data(), block.size())), nullptr,
+                   body, all, begin + first);
     }
   }
 
-  float scale_of(std::span<const float> block) const {
-    const std::uint32_t magnitude = kernels::max_magnitude(block.data(), block.size());
+  bool encode_plain_sum(const PlainSum& from, std::span<float> sum, const SliceContext&,
+                        std::byte* body, std::size_t all, std::size_t first) const override {
+    if (sum.size() > layout_.block) return false;
+    const float scale = scale_of(kernels::add_and_measure(from.gradient, from.factor, from.residual,
+                                                          sum.data(), sum.size()));
+    if (scale > 0) encode_block(sum, scale, &from, body, all, first);
+    return scale > 0;
+  }
+
+  /// With `sum` also what is lost goes to its place.
+  void encode_block(std::span<const float> block, float scale, const PlainSum* sum, std::byte* body,
+                    std::size_t all, std::size_t first) const {
+    store(body, first / layout_.block, scale);
+    std::array<std::int8_t, kChunk> codes{};
+    for (std::size_t done = 0; done < block.size(); done += kChunk) {
+      const std::size_t count = std::min(kChunk, block.size() - done);
+      if (scale > 0)
+        kernels::quantise(block.data() + done, scale, 1, nullptr, codes.data(), count,
+                          sum != nullptr ? sum->from(done).rest(layout_.block) : kernels::Rest{});
+      write(std::span(codes).first(count), first + done, body + layout_.scale_bytes(all));
+    }
+  }
+
+  float scale_of(std::uint32_t magnitude) const {
     if (magnitude >= 0x7f800000u) return kPoisonedScale;
     return std::min(sparsity_ * std::bit_cast<float>(magnitude), std::numeric_limits<float>::max());
   }

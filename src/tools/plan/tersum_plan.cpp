@@ -5,6 +5,7 @@
 #include <exception>
 #include <filesystem>
 
+#include "src/base/config.hpp"
 #include "src/tools/plan/replay.hpp"
 #include "src/tools/plan/report.hpp"
 #include "src/tools/standard_streams.hpp"
@@ -108,9 +109,9 @@ std::vector<ExchangeCost> measure(const Communicator& communicator, const Option
 
 /// The forecast for the last of `costs`, and what its steps really take.
 Forecast replay_last(const Communicator& communicator, const std::vector<TracedGradient>& gradients,
-                     std::vector<ExchangeCost> costs) {
+                     const Config& config, std::vector<ExchangeCost> costs) {
   if (costs.size() > 2) costs = {costs.front(), costs.back()};
-  Forecast last = forecast(layers_of(gradients), costs, communicator.config()).back();
+  Forecast last = forecast(layers_of(gradients), costs, config).back();
   const std::string& spec = last.cost.compressor;
   last.replayed_ms = replay_ms(communicator, gradients, spec, last.barrier.options);
   last.replayed_by_layer_ms = replay_ms(communicator, gradients, spec, last.by_layer.options);
@@ -131,12 +132,16 @@ void run(const Options& options) {
     if (options.compute_ms > 0) compute = nanoseconds_of(options.compute_ms, 1e6);
     gradients = read_trace(options.trace, compute);
   }
+  std::size_t bytes = 0;
+  for (const TracedGradient& gradient : gradients) bytes += gradient.count * sizeof(float);
+  config = with_slice_sizes(
+      config, bytes, options.network.ranks > 0 ? options.network.ranks : communicator.size());
   // Each replay follows its measurement at once: a shared machine is not equally fast for long.
   std::vector<Forecast> replayed;
   Probe probe;
   if (options.replay)
     probe.after_each = [&](const std::vector<ExchangeCost>& known) {
-      replayed.push_back(replay_last(communicator, gradients, known));
+      replayed.push_back(replay_last(communicator, gradients, config, known));
     };
   std::vector<ExchangeCost> costs = measure(communicator, options, specs, probe);
   if (gradients.empty()) return;
