@@ -88,16 +88,18 @@ Pipeline::Pipeline(Operation& op, const Flow& flow, std::vector<Route> routes)
       routes_(std::move(routes)),
       arithmetic_(flow.call.dtype, flow.call.op),
       element_(element_bytes(flow.call.dtype)) {
-  std::size_t longest = 0;
+  std::size_t longest = 0;  // the same on all ranks
   for (const Route& route : routes_) {
     longest = std::max(longest, route.count * element_);
     if (route.output != nullptr) output_bytes_ += route.count * element_;
   }
   for (int r = 1; r < op.size(); ++r) is_far_ |= op.host(r) != op.host(0);
-  if (is_far_ && flow.relays == 0) piece_bytes_ = kFarPieceBytes;
+  const auto ranks = static_cast<std::size_t>(op.size());
+  // A short tensor needs short pieces, or links are idle between its sums and its results.
+  const bool is_short = ranks > 2 && longest * ranks < kFarPieceBytes * 3 / 2;
+  if (is_far_ && flow.relays == 0) piece_bytes_ = is_short ? kFlowBytes : kFarPieceBytes;
   pieces_ = std::max(pieces_, (longest + piece_bytes_ - 1) / piece_bytes_);
   slot_bytes_ = std::min(longest, piece_bytes_) / element_ * arithmetic_.accumulator_bytes();
-  const auto ranks = static_cast<std::size_t>(op.size());
   if (flow.adds) room_ = op.scratch(slot_bytes_ * ranks);
   if (is_far_)
     window_ = std::max(kNearPieces, kFarBytes / piece_bytes_ * op.connections() / (ranks - 1));

@@ -7,7 +7,7 @@ namespace tersum::runtime {
 Task<bool> all_finite(Operation& op, const SliceJob& job, std::optional<bool> seen) {
   constexpr std::uint64_t kVerdict = std::uint64_t{1} << 32;  // a hop that no exchange has
   bool finite = seen.value_or(true);
-  if (!seen && (job.owner == SliceJob::kAll || job.owner == op.rank())) {
+  if (!seen && job.gives_result_to(op.rank())) {
     auto look = op.compute(job.count() * element_bytes(job.dtype), [&] {
       for (const SlicePart& part : job.parts)
         finite = finite && compressors::all_finite(job.dtype, part.result, part.count);

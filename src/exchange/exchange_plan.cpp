@@ -121,9 +121,10 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
     keys.push_back(gradient.key);
     index.emplace(gradient.key, index.size());
   }
-  const Config sizes =
-      sizes_for(gradients, with_slice_sizes(config, taken, static_cast<int>(ranks)),
-                session.share_a_host(*communicator.group));
+  Config asked = config;
+  asked.slice_bytes = options.slice_bytes.value_or(config.slice_bytes);
+  const Config sizes = sizes_for(gradients, with_slice_sizes(asked, taken, static_cast<int>(ranks)),
+                                 session.share_a_host(*communicator.group));
   scheduler::Plan plan = scheduler::make_plan(
       inputs, {options.bucket_bytes.value_or(sizes.bucket_bytes),
                options.slice_bytes.value_or(sizes.slice_bytes), options.buckets});

@@ -280,7 +280,7 @@ void ExchangeRounds::set_stage(std::uint32_t slice, Stage stage) noexcept {
 
 Task<> ExchangeRounds::run_slice(Operation& op, std::shared_ptr<SliceJob> job) {
   op.set_stage(Stage::Granted);
-  const bool gets_result = job->owner == SliceJob::kAll || job->owner == op.rank();
+  const bool gets_result = job->gives_result_to(op.rank());
   if (job->device == nullptr && !plan_->in_place && gets_result) co_await back_up(op, *job);
   Task<std::optional<bool>> exchange = exchange_slice(op, *job);
   const std::optional<bool> seen = co_await exchange;

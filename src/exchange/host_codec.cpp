@@ -96,7 +96,7 @@ class HostCodec final : public SliceCodec {
         job_(job),
         count_(job.count()),
         parts_(whole_parts(job)),
-        results_are_values_(job.dtype == DType::Float32),
+        results_are_values_(job.dtype == DType::Float32 && job.gives_result_to(op.rank())),
         plan_(job, op.size(), op.rank()) {
     if (!job.dense && !results_are_values_) values_ = floats(count_);
   }
@@ -153,7 +153,7 @@ class HostCodec final : public SliceCodec {
   const SliceJob& job_;
   const std::size_t count_;
   const Pieces parts_;
-  const bool results_are_values_;  // they are fp32, too
+  const bool results_are_values_;  // they are fp32, too, and this rank gets them
   MessagePlan plan_;
   std::span<float> values_;        // else
   std::span<std::byte> sums_;      // dense, several parts

@@ -53,6 +53,7 @@ struct SliceJob {
   /// If set, exchanges that scatter sums and then gather them await it in between.
   std::function<Task<>(Operation&)> halfway = {};
 
+  bool gives_result_to(int rank) const { return owner == kAll || owner == rank; }
   bool has_rounds() const { return compressor->traits().aggregation == Aggregation::Rounds; }
   std::size_t count() const {
     std::size_t total = 0;
@@ -69,7 +70,7 @@ Task<bool> all_finite(Operation& op, const SliceJob& job, std::optional<bool> se
 
 /// Runs the exchange of the compressor's aggregation class. At the end every part's result holds
 /// the sum or average over all ranks, bit-identical on all ranks, accumulated in fp32 in rank
-/// order; the user's data is untouched. Returns whether this rank's results are finite, if it has
+/// order. Returns whether this rank's results are finite, if it has
 /// looked at them on the way.
 Task<std::optional<bool>> exchange_slice(Operation& op, const SliceJob& job);
 

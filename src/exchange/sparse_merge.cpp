@@ -6,10 +6,10 @@ namespace tersum::runtime {
 
 Task<> exchange_payloads(Operation& op, const SliceJob& job, SliceCodec& codec) {
   const int ranks = op.size(), rank = op.rank();
-  const auto gets_result = [&](int r) { return job.owner == SliceJob::kAll || job.owner == r; };
   const auto parts = whole_parts(job);
   const std::size_t room = room_for(*job.compressor, parts);
-  const bool receives_all = gets_result(rank);  // else there is room for its own payload alone
+  const bool receives_all =
+      job.gives_result_to(rank);  // else there is room for its own payload alone
   auto inbox = codec.message(room * static_cast<std::size_t>(receives_all ? ranks : 1));
   const auto slot = [&](int r) {
     return inbox.subspan(room * static_cast<std::size_t>(receives_all ? r : 0), room);
@@ -25,7 +25,7 @@ Task<> exchange_payloads(Operation& op, const SliceJob& job, SliceCodec& codec) 
     receives.push_back(op.receive(from, 0, write_view(slot(from).data(), 0, room)));
   }
   for (int d = 1; d < ranks; ++d)
-    if (const int to = (rank + d) % ranks; gets_result(to))
+    if (const int to = (rank + d) % ranks; job.gives_result_to(to))
       sends.push_back(op.send(to, 0, read_view(own.data(), 0, own.size())));
 
   if (receives_all) {

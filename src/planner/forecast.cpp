@@ -34,7 +34,9 @@ void add_sizes(const scheduler::SimulationOptions& options, const Config& config
   };
   add("TERSUM_BUCKET_BYTES", config.bucket_bytes, options.plan.bucket_bytes);
   add("TERSUM_SLICE_BYTES", config.slice_bytes, options.plan.slice_bytes);
-  add("TERSUM_CREDIT_BYTES", config.credit_bytes, options.scheduler.credit_bytes);
+  // The usual credit follows the slices.
+  const bool same_slices = config.slice_bytes == options.plan.slice_bytes;
+  add("TERSUM_CREDIT_BYTES", same_slices ? config.credit_bytes : 0, options.scheduler.credit_bytes);
 }
 
 }  // namespace

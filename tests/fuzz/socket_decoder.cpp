@@ -77,6 +77,8 @@ Decoder socket_decoder() {
           {bytes({kind(Kind::Message), 0, 1, 4, 0, 4, 0, kind(Kind::Goodbye), 0, 0, 0, 0, 0, 0}),
            bytes({kind(Kind::Offer), 0, 2, 0, 40, 0, 0, kind(Kind::Piece), 0, 0, 0, 40, 0, 40}),
            bytes({kind(Kind::Offer), 0, 2, 0, 40, 0, 0, kind(Kind::Withdraw), 0, 0, 0, 0, 0, 0}),
+           bytes({kind(Kind::Offer), 0, 2, 0, 40, 0, 0, kind(Kind::LentPiece), 0, 0, 0, 40, 0, 40,
+                  kind(Kind::Seal),  0, 0, 0, 0,  0, 0}),
            bytes({kind(Kind::Ask), 1, 0, 0, 0, 0, 0, kind(Kind::Release), 1, 0, 0, 0, 0, 0})}};
 }
 

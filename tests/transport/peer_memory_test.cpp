@@ -38,6 +38,14 @@ TEST(Outbox, KeepsASlotUntilAllItsReadersAreDone) {
   }
 }
 
+TEST(Outbox, CopiesABufferAnewThatItsOwnerHasGotBack) {
+  Outbox outbox;
+  const std::vector<std::byte> bytes(10);
+  const std::uint64_t slot = outbox.put({}, bytes);
+  outbox.abandon();
+  EXPECT_NE(outbox.put({}, bytes), slot);
+}
+
 TEST(Outbox, ShowsNothingBeyondItsSlotsNorAnotherOne) {
   Outbox outbox, another;
   EXPECT_EQ(outbox.put({}, std::vector<std::byte>(Slots::kBytes + 1)), 0u);

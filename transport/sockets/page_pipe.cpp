@@ -2,15 +2,22 @@
 
 #include <fcntl.h>
 #include <pthread.h>
+#include <sys/mman.h>
 #include <unistd.h>
 
 #include <cerrno>
 #include <csignal>
 #include <utility>
 
-#include "transport/sockets/wire.hpp"
-
 namespace tersum::transport {
+
+std::shared_ptr<FrameHeader> make_seal() {
+  void* const page = ::mmap(nullptr, sizeof(FrameHeader), PROT_READ | PROT_WRITE,
+                            MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+  if (page == MAP_FAILED) return nullptr;
+  return {new (page) FrameHeader{.kind = FrameHeader::Kind::Seal, .envelope = {}},
+          [](FrameHeader* seal) { ::munmap(seal, sizeof(FrameHeader)); }};
+}
 
 void PagePipe::open() noexcept {
   int ends[2];
@@ -43,6 +50,7 @@ std::optional<ssize_t> PagePipe::send(int socket, std::span<const iovec> parts,
     if (pour(bin_.get(), left, 0) != left) in_.close();
   }
   ::pthread_sigmask(SIG_SETMASK, &before, nullptr);
+  was_used_ |= sent > 0;
   errno = error;
   if (sent < 0 && (error == EINVAL || error == ENOSYS || error == EPERM)) return std::nullopt;
   return sent;

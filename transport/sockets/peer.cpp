@@ -57,7 +57,7 @@ void SocketTransport::part(int rank, const Status& cause, bool /*tell*/) {
 /// The kernel must send no more of what was lent, and the peer must not believe what is on its way.
 void SocketTransport::end_loans(Peer& peer) {
   if (std::ranges::none_of(peer.sends, &Outgoing::lent)) return;
-  std::atomic_ref(peer.seal.number).exchange(0);
+  std::atomic_ref(peer.seal->number).exchange(1);
   const sockaddr nowhere{AF_UNSPEC, {}};  // resets the connection, and empties its queue
   (void)::connect(peer.out.socket.get(), &nowhere, sizeof(nowhere));
 }

@@ -102,7 +102,7 @@ void SocketTransport::take_piece(Peer& peer, std::size_t bytes) {
   if (peer.piece_left > 0) return;
   peer.piece_of = nullptr;
   if (to.received < to.bytes) return;
-  if (is_lent(to.bytes))
+  if (to.lent)
     peer.unsealed = &to;
   else
     end_incoming(peer, to);
@@ -112,7 +112,7 @@ void SocketTransport::take_piece(Peer& peer, std::size_t bytes) {
 void SocketTransport::end_incoming(Peer& peer, Incoming& incoming) {
   if (incoming.request != nullptr)
     completions_.push(*incoming.request, Status::ok(), incoming.bytes);
-  if (is_lent(incoming.bytes)) say(peer, Kind::Release, incoming.number);
+  if (incoming.lent) say(peer, Kind::Release, incoming.number);
   peer.asked.erase(incoming.number);
   incoming_.give(incoming);
 }
@@ -151,7 +151,7 @@ bool SocketTransport::handle(Peer& peer, const FrameHeader& header, const std::b
   if ((peer.unsealed != nullptr) != (header.kind == Kind::Seal)) return false;
   switch (header.kind) {
     case Kind::Seal:
-      if (header.number == seal_of(own_, peer.address))
+      if (header.number == 0)
         end_incoming(peer, *std::exchange(peer.unsealed, nullptr));
       else
         break_peer(peer, "it has given this rank up");
@@ -165,13 +165,15 @@ bool SocketTransport::handle(Peer& peer, const FrameHeader& header, const std::b
     case Kind::Withdraw:
       forget_offer(peer, header.number);
       return true;
-    case Kind::Piece: {
+    case Kind::Piece:
+    case Kind::LentPiece: {
       const auto asked = peer.asked.find(header.number);
       if (asked == peer.asked.end() || header.bytes == 0 ||
           header.bytes > asked->second->bytes - asked->second->received) {
         return false;
       }
       peer.piece_of = asked->second;
+      peer.piece_of->lent |= header.kind == Kind::LentPiece;
       peer.piece_left = header.bytes;
       return true;
     }
@@ -230,6 +232,7 @@ void SocketTransport::ask(Peer& peer, std::uint64_t number, const Key& key, std:
   incoming.buffer = buffer;
   incoming.bytes = bytes;
   incoming.received = 0;
+  incoming.lent = false;
   incoming.number = number;
   RequestAccess::data(request) = static_cast<Operation*>(&incoming);
   peer.asked.emplace(number, &incoming);

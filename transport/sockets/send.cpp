@@ -36,12 +36,16 @@ void SocketTransport::say(Peer& peer, Kind kind, std::uint64_t number, std::size
 void SocketTransport::cut_piece(Peer& peer) {
   Outgoing& sent = *peer.transfers.front();
   peer.transfers.pop_front();
-  const std::size_t most = peer.queue.is_short() ? kPieceBytes : kLongPieceBytes;
+  const std::size_t most = peer.queue.is_fast() ? kLongPieceBytes : kPieceBytes;
   const std::size_t bytes = std::min(most - sent.cut % most, sent.bytes - sent.cut);
-  say(peer, Kind::Piece, sent.number, bytes, {}, &sent);
+  // A loan cannot be cancelled. On a slow link a failed call would wait too long for its end.
+  if (sent.cut == 0 && sent.bytes >= kSmallestLent && !encrypts_ && peer.queue.drains_soon()) {
+    if (!peer.seal) peer.seal = make_seal();
+    sent.lent = peer.seal != nullptr;
+  }
+  say(peer, sent.lent ? Kind::LentPiece : Kind::Piece, sent.number, bytes, {}, &sent);
   sent.cut += bytes;
   peer.has_piece = true;
-  sent.lent = is_lent(sent.bytes);
   if (sent.cut == sent.bytes) {
     if (sent.lent) say(peer, Kind::Seal, 0);
   } else if (sent.cut % kLongPieceBytes == 0) {
@@ -83,7 +87,7 @@ SocketTransport::Batch SocketTransport::next_batch(const Peer& peer) {
   for (std::size_t i = 0; i < std::min(peer.frames.size(), kFramesPerCall); ++i) {
     const Frame& frame = peer.frames[i];
     const bool is_seal = frame.header.kind == Kind::Seal;
-    add(is_seal ? &peer.seal : &frame.header, sizeof(FrameHeader), is_seal);
+    add(is_seal ? peer.seal.get() : &frame.header, sizeof(FrameHeader), is_seal);
     if (frame.of != nullptr) add(frame.data, frame.header.bytes, frame.of->lent);
   }
   batch.more |= !peer.transfers.empty() && peer.transfers.front()->cut % kLongPieceBytes != 0;
@@ -93,10 +97,16 @@ SocketTransport::Batch SocketTransport::next_batch(const Peer& peer) {
 /// As sendmsg().
 ssize_t SocketTransport::write(Peer& peer, Batch& batch) {
   const int socket = peer.out.socket.get();
-  const auto parts = std::span(batch.parts).first(batch.count);
+  auto parts = std::span(batch.parts).first(batch.count);
   if (peer.out.encryption) return peer.out.encryption->send(socket, parts);
-  if (batch.lent)
+  if (batch.lent) {
     if (const auto sent = pages_.send(socket, parts, batch.more)) return *sent;
+    // These bytes are copied then. But a copy of the seal could not be broken.
+    errno = ENOBUFS;
+    if (peer.frames.front().header.kind == Kind::Seal && pages_.was_used()) return -1;
+    parts = parts.first(1);
+    batch.bytes = parts.front().iov_len;
+  }
   msghdr message{};
   message.msg_iov = parts.data();
   message.msg_iovlen = parts.size();
@@ -137,7 +147,8 @@ void SocketTransport::written(Peer& peer, std::size_t bytes) {
     if (peer.written < length) return;
     peer.written -= length;
     peer.frames.pop_front();
-    if (frame.header.kind == Kind::Piece) peer.has_piece = false;
+    if (frame.header.kind == Kind::Piece || frame.header.kind == Kind::LentPiece)
+      peer.has_piece = false;
     if (frame.of == nullptr) continue;
     if (frame.data + frame.header.bytes != frame.of->data + frame.of->bytes) continue;
     if (frame.of->lent)

@@ -1,4 +1,4 @@
-// How much the kernel holds for one connection.
+// How fast a connection is, and how much the kernel holds for it.
 //
 // Left to itself it takes megabytes. On a slow link urgent messages and answers wait behind them, and
 // some peers get ahead of others. So a connection to a near peer has a short queue, until it proves fast.
@@ -8,6 +8,7 @@
 #include <netinet/tcp.h>
 #include <sys/socket.h>
 
+#include <algorithm>
 #include <chrono>
 #include <cstddef>
 #include <utility>
@@ -16,30 +17,35 @@ namespace tersum::transport {
 
 class SendQueue {
  public:
-  /// For a socket that has just been connected.
-  void begin(int socket) noexcept {
+  /// For a socket that has just been connected. Loopback need prove nothing.
+  void begin(int socket, bool is_loopback) noexcept {
+    if (is_loopback) best_ = {};
     tcp_info info{};
     socklen_t size = sizeof(info);
-    is_short_ = ::getsockopt(socket, IPPROTO_TCP, TCP_INFO, &info, &size) == 0 &&
-                info.tcpi_rtt < kNearMicroseconds && leave_to_kernel(socket) &&
-                ::setsockopt(socket, SOL_SOCKET, SO_SNDBUF, &kShortBytes, sizeof(int)) == 0;
+    if (!is_loopback && ::getsockopt(socket, IPPROTO_TCP, TCP_INFO, &info, &size) == 0 &&
+        info.tcpi_rtt < kNearMicroseconds && leave_to_kernel(socket))
+      (void)::setsockopt(socket, SOL_SOCKET, SO_SNDBUF, &kShortBytes, sizeof(int));
   }
 
-  bool is_short() const noexcept { return is_short_; }
+  /// It has carried 0.5 Gbit/s: whatever it holds is soon gone.
+  bool drains_soon() const noexcept { return best_ < std::chrono::milliseconds(135); }
+  /// It has carried 1.5 Gbit/s.
+  bool is_fast() const noexcept { return best_ < std::chrono::milliseconds(45); }
 
   /// The socket has taken so many bytes.
   void count(int socket, std::size_t bytes) noexcept {
-    if (!is_short_ || (counted_ += bytes) < kFastBytes) return;
+    if (is_fast() || (counted_ += bytes) < kTimedBytes) return;
     counted_ = 0;
-    const auto now = std::chrono::steady_clock::now();
-    if (now - std::exchange(since_, now) < kFastTime) is_short_ = !leave_to_kernel(socket);
+    const auto now = Clock::now();
+    best_ = std::min(best_, now - std::exchange(since_, now));
+    if (is_fast()) (void)leave_to_kernel(socket);
   }
 
  private:
+  using Clock = std::chrono::steady_clock;
   static constexpr unsigned kNearMicroseconds = 500;  // of a round trip
   static constexpr int kShortBytes = 208 << 10;       // the kernel doubles it
-  static constexpr std::size_t kFastBytes = 8 << 20;
-  static constexpr std::chrono::milliseconds kFastTime{45};  // 1.5 Gbit/s
+  static constexpr std::size_t kTimedBytes = 8 << 20;
 
   /// False before Linux 5.14, where a short queue would stay short.
   static bool leave_to_kernel(int socket) noexcept {
@@ -47,9 +53,9 @@ class SendQueue {
     return ::setsockopt(socket, SOL_SOCKET, kBufferLock, &kNone, sizeof(int)) == 0;
   }
 
-  bool is_short_ = false;
+  Clock::duration best_ = Clock::duration::max();  // for kTimedBytes
   std::size_t counted_ = 0;
-  std::chrono::steady_clock::time_point since_{};
+  Clock::time_point since_{};
 };
 
 }  // namespace tersum::transport

@@ -29,8 +29,6 @@ BasicTransport::Peers SocketTransport::meet(int /*rank*/,
       refuse_address(static_cast<int>(peers.size()), address);
     }
     peer->in.peer = peer->out.peer = peer.get();
-    peer->seal.kind = Kind::Seal;
-    peer->seal.number = seal_of(own_, at);
     peers.push_back(std::move(peer));
   }
   return peers;

@@ -69,6 +69,7 @@ class SocketTransport final : public BasicTransport {
     Buffer buffer;  ///< of `request`; without one the bytes are thrown away
     std::size_t bytes = 0;
     std::size_t received = 0;
+    bool lent = false;
     std::uint64_t number = 0;
   };
   /// A message that no receive has met: `whole`, or on offer.
@@ -115,7 +116,7 @@ class SocketTransport final : public BasicTransport {
     std::deque<Outgoing*> transfers;
     std::unordered_map<std::uint64_t, Outgoing*> offers;
     std::unordered_map<std::uint64_t, Outgoing*> loans;  // all is said; they wait for Release
-    FrameHeader seal;
+    std::shared_ptr<FrameHeader> seal;
     std::vector<Outgoing*> sends;  // all that have not ended
     std::string doubt;             // Ended: why
     Clock::time_point doubted{};
@@ -164,7 +165,6 @@ class SocketTransport final : public BasicTransport {
   // send.cpp
   void say(Peer& peer, Kind kind, std::uint64_t number, std::size_t bytes = 0,
            const Envelope& envelope = {}, Outgoing* of = nullptr);
-  bool is_lent(std::size_t bytes) const noexcept { return bytes >= kSmallestLent && !encrypts_; }
   struct Batch;
   static Batch next_batch(const Peer& peer);
   ssize_t write(Peer& peer, Batch& batch);

@@ -11,7 +11,7 @@
 // Then come frames: a FrameHeader, and bytes after some kinds. If the job asks for it, they are
 // encrypted (encryption.hpp).
 //
-// The largest messages are lent: the kernel reads them in the sender's memory, as late as it likes.
+// Fast connections lend large messages: the kernel reads them in the sender's memory, at any time.
 // So the sender holds such a message until its receiver says Release. If it has to let go before, it
 // first breaks its Seal. That is a frame in its memory, which is lent behind each of these messages.
 // A receiver that finds the seal whole knows that the bytes before it were still held.
@@ -100,14 +100,15 @@ struct FrameHeader {
   static constexpr std::uint16_t kMagic = 0x5354;
   static constexpr std::uint8_t kVersion = 2;
   enum class Kind : std::uint8_t {
-    Message = 0,   ///< a small message; its bytes follow
-    Offer = 1,     ///< a large one, which the receiver may ask for
-    Withdraw = 2,  ///< the offer does not stand any more; no more pieces come
-    Piece = 3,     ///< the next bytes of a message that was asked for follow
-    Ask = 4,       ///< the receiver has a buffer for the message on offer
-    Release = 5,   ///< the receiver does not want it, or needs no more of what was lent
-    Goodbye = 6,   ///< the sender closes in good order; nothing comes after it
-    Seal = 7,      ///< follows the last piece of a lent message; its number is seal_of()
+    Message = 0,    ///< a small message; its bytes follow
+    Offer = 1,      ///< a large one, which the receiver may ask for
+    Withdraw = 2,   ///< the offer does not stand any more; no more pieces come
+    Piece = 3,      ///< the next bytes of a message that was asked for follow
+    Ask = 4,        ///< the receiver has a buffer for the message on offer
+    Release = 5,    ///< the receiver does not want it, or needs no more of what was lent
+    Goodbye = 6,    ///< the sender closes in good order; nothing comes after it
+    LentPiece = 7,  ///< as Piece, of a message that is lent
+    Seal = 8,       ///< follows the last of these; its number is 0 until it is broken
   };
 
   std::uint16_t magic = kMagic;
@@ -125,17 +126,9 @@ static_assert(std::is_trivially_copyable_v<FrameHeader>);
 inline constexpr std::size_t kLargestSmall = 64 << 10;
 /// Large messages travel in pieces, so that others get through between them.
 inline constexpr std::size_t kPieceBytes = 256 << 10;
-/// The same where the kernel holds megabytes anyway.
+/// The same on the fastest connections.
 inline constexpr std::size_t kLongPieceBytes = 1 << 20;
-/// Messages of at least so many bytes are lent. A copy of fewer costs less than the answer.
+/// Messages of at least so many bytes may be lent. A copy of fewer costs less than the answer.
 inline constexpr std::size_t kSmallestLent = 192 << 10;
-
-/// Differs from pair to pair, so memory that is used again does not hold it by chance. Never 0.
-inline std::uint64_t seal_of(const SocketAddress& a, const SocketAddress& b) noexcept {
-  std::uint64_t seal = 0;
-  for (std::size_t i = 0; i < sizeof seal; ++i)
-    seal = seal << 8 | static_cast<std::uint8_t>(a.identity[i] ^ b.identity[i]);
-  return seal | 1;
-}
 
 }  // namespace tersum::transport

@@ -59,6 +59,8 @@ class Outbox {
   void release(std::uint64_t slot) {
     if (slot != 0 && --readers_[slot] == 0) free_.push_back(slot);
   }
+  /// In place of release(), for a reader that was given up. It may still read: its slot is lost.
+  void abandon() noexcept { last_.slot = 0; }
 
  private:
   Descriptor file_;

@@ -164,7 +164,8 @@ void UcxTransport::end_readings_and_offers(int peer, const Status& cause) {
   std::erase_if(offers_, [&](const auto& entry) {
     Flight& flight = *entry.second;
     if (flight.peer != peer) return false;
-    flight.held = 0;  // its slot is never used again: the peer may still read it
+    flight.held = 0;
+    outbox_.abandon();
     completions_.push(*flight.request, cause, 0);
     flight_pool_.give(flight);
     return true;

@@ -161,6 +161,20 @@ TEST_P(Choices, AnOwnerAloneGetsTheResult) {
   }
 }
 
+TEST(Owners, LeaveTheOthersGradientsAsTheyAreWhenOneIsNotFinite) {
+  Model model{gradient("shard", 5001, DType::Float32)};
+  model[0].owner = 0;
+  World world = make_world(2);
+  each_rank(2, [&](int rank) {
+    GradientExchange exchange(world[static_cast<std::size_t>(rank)], model, compressing("randomk"));
+    std::vector<float> values(5001, 1.0f);
+    values[7] = std::numeric_limits<float>::infinity();
+    const auto before = values;
+    exchange.submit("shard", std::span(values)).wait();
+    EXPECT_EQ(values == before, rank == 1);
+  });
+}
+
 /// Over many steps the owner gets all that was handed over.
 TEST(Owners, GetWhatIsOwed) {
   Model model{gradient("shard", 2000)};
