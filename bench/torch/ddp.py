@@ -19,6 +19,7 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 import tersum.torch
+from tersum.compare import _tasks
 from torch.nn.parallel import DistributedDataParallel
 
 COMPRESSORS = ["qint:bits=4+ef", "topk:ratio=0.01+ef"]
@@ -82,7 +83,25 @@ class Text:
         return tokens[:, :-1], tokens[:, 1:].flatten()
 
 
+class Digits:
+    """Handwritten digits, in frames of 32 x 32 pixels."""
+
+    def __init__(self, rank, batch):
+        self.task = _tasks.Digits()
+        self.task.batch = batch
+        self.samples = self.task.samples(1, rank, dist.get_world_size())
+
+    @staticmethod
+    def framed(images, labels):
+        return (torch.nn.functional.pad(images, (2, 2, 2, 2)).flatten(1) / 255 - _tasks.MEAN) / _tasks.DEVIATION, labels
+
+    def sample(self):
+        return self.framed(*next(self.samples))
+
+
 def make_data(rank, options):
+    if options.digits:
+        return Digits(rank, options.batch)
     return (Text if options.model == "gpt2" else Data)(rank, options.batch)
 
 
@@ -106,6 +125,7 @@ def main():
     parser.add_argument("--rounds", type=int, default=3, help="turns of each way (3)")
     parser.add_argument("--steps", type=int, default=8, help="steps of a turn (8)")
     parser.add_argument("--train", type=int, metavar="STEPS", help="compare losses after so many steps in place of times")
+    parser.add_argument("--digits", action="store_true", help="the perceptron learns handwritten digits, not made-up classes")
     parser.add_argument("--batch", type=int, default=8, help="samples of a rank in a step (8)")
     parser.add_argument("--model", choices=("perceptron", "gpt2"), default="perceptron")
     parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu", help="where model and gradients are (cpu)")
@@ -123,6 +143,8 @@ def main():
     results = {}
     if options.train:
         for name, (group, spec) in ways.items():
+            if name == "tersum" or name.endswith(OVERLAP):
+                continue  # the same numbers as another way
             model, data = make_model(group, spec, options), make_data(rank, options)
             optimizer = make_optimizer(model, name, 0.02)
             losses = [step(model, optimizer, data, options.device) for _ in range(options.train)]

@@ -90,15 +90,16 @@ struct PeerCommunicator::State {
     return size() == 2 && large != 0 && bytes >= large && !wants_staging;
   }
 
-  void make_room(std::uint64_t bytes) {
+  void make_room(std::uint64_t bytes, bool afford = true) {
     const DeviceGuard guard(device);
     if (lacks_long_lines(bytes)) {
       wants_long_lines = true;
-      if (share(long_lines, group.long_lines, 2 * kLongLineBytes)) table.lines_bytes = kLongRun;
+      if (map.agree(afford) && share(long_lines, group.long_lines, 2 * kLongLineBytes))
+        table.lines_bytes = kLongRun;
     }
     if (lacks_staging(bytes)) {
       wants_staging = true;
-      if (!share(staging, group.staging, settings.staging_bytes)) return;
+      if (!map.agree(afford) || !share(staging, group.staging, settings.staging_bytes)) return;
       engines.emplace(settings);
       table.copy_engines_bytes = AlgorithmTable::for_ranks(2).copy_engines_bytes;
     }
@@ -265,8 +266,8 @@ const Group& PeerCommunicator::group() const noexcept {
   return state_->group;
 }
 
-void PeerCommunicator::make_room(std::uint64_t bytes) {
-  state_->make_room(bytes);
+void PeerCommunicator::make_room(std::uint64_t bytes, bool afford) {
+  state_->make_room(bytes, afford);
 }
 
 bool PeerCommunicator::has_room(std::uint64_t bytes) const noexcept {

@@ -155,7 +155,8 @@ class PeerCommunicator {
 
   /// Collective, blocks the host: takes what memory the best way for runs of `bytes` needs, if there
   /// is any to be had. Does nothing if it is there already. Not while the stream is captured.
-  void make_room(std::uint64_t bytes);
+  /// If some rank cannot `afford` it, none takes it, and such runs go a slower way from then on.
+  void make_room(std::uint64_t bytes, bool afford = true);
   /// True if make_room() would do nothing.
   bool has_room(std::uint64_t bytes) const noexcept;
 

@@ -63,7 +63,8 @@ class Order:
 class Gradients:
     """The exchange of one DistributedDataParallel. That hands over buckets; here they are gradients again, known by names."""
 
-    def __init__(self, model, compressor, rules, optimizer, scaler, clip):
+    def __init__(self, model, compressor, rules, optimizer, scaler, clip, keep_memory):
+        from . import _extension
         self.group, self.backend = model.process_group, backend_of(model.process_group)
         named = [(name, p) for name, p in model.module.named_parameters() if p.requires_grad]
         self.names = [name for name, _ in named]
@@ -79,6 +80,7 @@ class Gradients:
         elif any(momenta):
             raise ValueError("the compressor applies momentum, so the optimizer must not: compress(..., optimizer=optimizer) "
                              "sees to it")
+        self.memory = _extension.SpareMemory([p.nbytes for p in self.parameters if p.is_cpu and keep_memory])
         self.loaded = False
         self.order, self.needed = Order(model.module), None
         self.overlap = None
@@ -164,7 +166,7 @@ class Gradients:
         return self.exchange.statistics()
 
 
-def compress(model, compressor="", rules=None, *, optimizer=None, scaler=None, clip=None):
+def compress(model, compressor="", rules=None, *, optimizer=None, scaler=None, clip=None, keep_memory=True):
     """Averages the gradients of `model` with Tersum's exchange. Call it on all ranks, before the first step.
 
     model: a DistributedDataParallel, or one that has gone through fully_shard().
@@ -174,7 +176,9 @@ def compress(model, compressor="", rules=None, *, optimizer=None, scaler=None, c
     optimizer: error feedback takes the momentum of SGD over, which it works better with. Adam gets a warning if too
         little is sent for it.
     scaler: a GradScaler. What is left over for the next step follows its scale.
-    clip: the longest gradient of a parameter. Each rank shortens its own to clip / sqrt(ranks) before it is compressed."""
+    clip: the longest gradient of a parameter. Each rank shortens its own to clip / sqrt(ranks) before it is compressed.
+    keep_memory: on CPUs the memory of large gradients is kept for the next step, which saves page faults. That is at most
+        one more copy of the gradients. False: PyTorch frees it as usual."""
     if clip is not None and not clip > 0:
         raise ValueError(f"clip={clip} is no length: take a positive number, or None")
     if isinstance(compressor, dict):
@@ -185,7 +189,7 @@ def compress(model, compressor="", rules=None, *, optimizer=None, scaler=None, c
         if model.mixed_precision is not None:
             raise ValueError("DistributedDataParallel(mixed_precision=...) has a communication hook of its own: use "
                              "torch.autocast, or parameters of 16 bits")
-        gradients = Gradients(model, compressor, rules, optimizer, scaler, clip)
+        gradients = Gradients(model, compressor, rules, optimizer, scaler, clip, keep_memory)
         model.register_comm_hook(None, gradients.hook)
     elif _shards.is_sharded(model):
         if scaler is not None or clip is not None:

@@ -43,7 +43,7 @@ Call::Call(Backend& backend, c10d::OpType type, const char* title, const Tensors
   TORCH_CHECK(backend.communicator() != nullptr, "the process group has been shut down");
   if (!device_.is_cpu() &&
       (way.through_host || way.tag != 0 || type == c10d::OpType::RECVANYSOURCE)) {
-    c10::impl::VirtualGuardImpl(device_.type()).getStream(device_).synchronize();
+    current_stream(device_).synchronize();
     device_ = at::kCPU;
   }
   if (timeout < std::chrono::milliseconds(0)) timeout = backend.getBackendOptions()->timeout;

@@ -5,13 +5,10 @@
 #include <thread>
 
 namespace tersum::torch {
-namespace {
 
 c10::Stream current_stream(c10::Device device) {
   return c10::impl::VirtualGuardImpl(device.type()).getStream(device);
 }
-
-}  // namespace
 
 void* handle_of(const c10::Stream& stream) {
   void* const handle = stream.native_handle();

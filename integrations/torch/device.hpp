@@ -18,6 +18,8 @@
 
 namespace tersum::torch {
 
+/// Of this thread.
+c10::Stream current_stream(c10::Device device);
 /// For the C interface, in which null means host memory.
 void* handle_of(const c10::Stream& stream);
 

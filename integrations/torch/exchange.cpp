@@ -50,18 +50,11 @@ c10::intrusive_ptr<c10d::Work> Exchange::submit(const std::vector<std::size_t>& 
                                                 const std::vector<at::Tensor>& gradients,
                                                 const at::Tensor& result) {
   const std::vector<at::Tensor> results{result};
-  const auto make = [&]<class Kind>() {
-    return c10::make_intrusive<Kind>(rank_, c10d::OpType::ALLREDUCE, "tersum:exchange", results,
-                                     results, ++submitted_, timeout_);
-  };
-  c10::intrusive_ptr<Work> work;
-  void* stream = nullptr;
-  if (device_.is_cpu()) {
-    work = make.template operator()<Work>();
-  } else {
-    work = make.template operator()<DeviceWork>();
-    stream = handle_of(c10::impl::VirtualGuardImpl(device_.type()).getStream(device_));
-  }
+  // On GPUs, too, it is the host that waits. PyTorch gives each callback of a future another stream.
+  // If those waited, they would fill all queues of the GPU, and the exchange could start no kernel.
+  const auto work = c10::make_intrusive<Work>(rank_, c10d::OpType::ALLREDUCE, "tersum:exchange",
+                                              results, results, ++submitted_, timeout_);
+  void* const stream = device_.is_cpu() ? nullptr : handle_of(current_stream(device_));
   std::vector<tersum_submission_t> bucket;
   for (std::size_t i = 0; i < indices.size(); ++i) {
     const at::Tensor& gradient = gradients[i];
@@ -74,13 +67,7 @@ c10::intrusive_ptr<c10d::Work> Exchange::submit(const std::vector<std::size_t>& 
   }
   std::vector<tersum_work_t*> parts(1);
   check(tersum_exchange_submit_bucket(exchange_, bucket.data(), bucket.size(), stream, &parts[0]));
-  if (device_.is_cpu()) {
-    Work::start(work, std::move(parts));
-    return work;
-  }
-  const Lane lane(streams_.get(device_));  // it waits, not the host
-  for (const tersum_work_t* part : parts) check(tersum_work_wait_on(part, lane.handle()));
-  static_cast<DeviceWork&>(*work).started(std::move(parts), lane.home());
+  Work::start(work, std::move(parts));
   return work;
 }
 

@@ -47,7 +47,6 @@ class Exchange final : public ::torch::CustomClassHolder {
  private:
   const int rank_;
   const c10::Device device_;
-  Streams streams_;
   const std::chrono::milliseconds timeout_;
   std::size_t count_;
   tersum_exchange_t* exchange_ = nullptr;

@@ -4,6 +4,7 @@
 
 #include "backend.hpp"
 #include "exchange.hpp"
+#include "spare_memory.hpp"
 #include "sync.hpp"
 
 namespace py = pybind11;
@@ -18,6 +19,7 @@ using Held = py::class_<Class, Bases..., c10::intrusive_ptr<Class>>;
 PYBIND11_MODULE(TORCH_EXTENSION_NAME, module) {
   using tersum::torch::Backend;
   using tersum::torch::Exchange;
+  using tersum::torch::SpareMemory;
   using tersum::torch::Sync;
   py::module_::import("torch.distributed");  // knows the classes below
   const auto apart = py::call_guard<py::gil_scoped_release>();
@@ -47,6 +49,10 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, module) {
       .def("scale_residuals", &Exchange::scale_residuals, py::arg("factor"), apart)
       .def("momenta", &Exchange::momenta)
       .def("statistics", &Exchange::statistics, apart);
+
+  py::class_<SpareMemory>(module, "SpareMemory")
+      .def(py::init<std::vector<std::size_t>>(), py::arg("bytes"))
+      .def_static("idle_bytes", &SpareMemory::idle_bytes);
 
   Held<Sync>(module, "Sync")
       .def(py::init<Backend&, const std::vector<std::string>&, const std::vector<at::Tensor>&,

@@ -161,6 +161,7 @@ def run(rank, port, device):
     import torch.distributed as dist
 
     import tersum.torch  # noqa: F401
+    support.stand_apart(rank)
     torch.set_num_threads(1)
     if device == "cuda":
         torch.cuda.set_device(rank % torch.cuda.device_count())

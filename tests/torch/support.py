@@ -32,6 +32,12 @@ def prepare(arguments):
     import tersum.torch  # noqa: F401
 
 
+def stand_apart(rank):
+    """With HOSTS in the environment each rank counts as a host. So ranks can share a GPU without CUDA's multi-process service."""
+    if os.environ.get("HOSTS"):
+        os.environ["TERSUM_HOST_ID"] = f"host-{rank}"
+
+
 def free_port():
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))

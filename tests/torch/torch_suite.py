@@ -1,6 +1,6 @@
-"""PyTorch's own tests of back ends (distributed_test.py, which comes with it) on the back end "tersum", CPU tensors.
+"""PyTorch's own tests of back ends (distributed_test.py, which comes with it) on the back end "tersum".
 
-usage: torch_suite.py SOURCE_ROOT FOLDER_OF_LIBTERSUM WORK_FOLDER [--ranks 2 3] [--only REGEX] [--detail]
+usage: torch_suite.py SOURCE_ROOT FOLDER_OF_LIBTERSUM WORK_FOLDER [--ranks 2 3] [--only REGEX] [--detail] [--cuda]
 
 Prints a line for each test, then what was skipped and why. The output of a test is in WORK_FOLDER/suite.
 """
@@ -33,9 +33,10 @@ class Name(str):
     """The back end's name. Tests that are for Gloo or MPI alone take it for theirs: it has all that these have on CPUs."""
 
     __hash__ = str.__hash__
+    others = ("gloo", "mpi")
 
     def __eq__(self, other):
-        return str.__eq__(self, other) or other in ("gloo", "mpi")
+        return str.__eq__(self, other) or other in self.others
 
     def __ne__(self, other):
         return not self == other
@@ -44,7 +45,7 @@ class Name(str):
 def load():
     """The module, for a back end of that name."""
     from torch.testing._internal.common_distributed import DistTestCases
-    for feature in ("ddp", "subgroup", "plugin"):
+    for feature in ("ddp", "subgroup", "plugin", "cuda", "gpu"):
         DistTestCases.backend_feature[feature].add("tersum")
     path = importlib.util.find_spec(MODULE).origin
     source = Path(path).read_text()
@@ -93,14 +94,22 @@ def output_to(path):
                 os.close(copy)
 
 
-def run(ranks, folder, only):
+def needs_gpu(name):
+    """True for the tests that need GPUs, and no more than there are ranks. Their decorators say so."""
+    source = Path(sys.modules[MODULE].__file__).read_text()
+    head = source[:source.index(f"def {name}(")].rsplit("\n\n", 1)[-1] if f"def {name}(" in source else ""
+    return "skip_if_no_gpu" in head or 'skip_if_lt_x_gpu(int(os.environ["WORLD_SIZE"]))' in head or (
+        any(int(least) <= int(os.environ["WORLD_SIZE"]) for least in re.findall(r"skip_if_lt_x_gpu\((\d+)\)", head)))
+
+
+def run(ranks, folder, only, cuda):
     """All tests on so many ranks. Returns how many have failed."""
     folder.mkdir(parents=True, exist_ok=True)
     case = make_case(load())
     skipped = collections.defaultdict(list)
     passed, failed = 0, []
     for name in unittest.defaultTestLoader.getTestCaseNames(case):
-        if not re.search(only, name):
+        if not re.search(only, name) or (cuda and not needs_gpu(name)):
             continue
         reason = next((why for word, why in IMPOSSIBLE.items() if word in name), None)
         if reason:
@@ -140,6 +149,7 @@ def main():
     parser.add_argument("--ranks", nargs="+", type=int, default=[2, 3])
     parser.add_argument("--only", default="", metavar="REGEX", help="tests whose names match")
     parser.add_argument("--detail", action="store_true", help="with TORCH_DISTRIBUTED_DEBUG=DETAIL")
+    parser.add_argument("--cuda", action="store_true", help="the tests for GPUs, also those for NCCL; each rank needs one")
     options = parser.parse_args()
     if len(options.ranks) > 1:  # the module reads the number when it is imported
         calls = [[sys.executable, __file__, *sys.argv[1:], "--ranks", str(ranks)] for ranks in options.ranks]
@@ -151,8 +161,11 @@ def main():
                        "DISTRIBUTED_TESTS_DEFAULT_TIMEOUT": "120", "MASTER_ADDR": "127.0.0.1", "OMP_NUM_THREADS": "1"})
     if options.detail:
         os.environ["TORCH_DISTRIBUTED_DEBUG"] = "DETAIL"
+    if options.cuda:
+        Name.others += ("nccl",)
+        os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"  # ranks are forked: this process must not start CUDA
     support.prepare(options.paths)
-    sys.exit(run(ranks, folder, options.only) > 0)
+    sys.exit(run(ranks, folder, options.only, options.cuda) > 0)
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ usage: train.py SOURCE_ROOT FOLDER_OF_LIBTERSUM WORK_FOLDER [TEST [cuda]]
 
 import contextlib
 import copy
+import gc
 import sys
 import warnings
 
@@ -213,6 +214,36 @@ class Job:
         assert self.train(model, optimizer, 150) < 1.3
         self.same_on_all_ranks(model)
 
+    def test_memory_of_gradients_is_kept(self):
+        """On CPUs, no more than one step needs, and only while the model lives. No number changes."""
+        torch, idle_bytes = self.torch, self.tersum._extension.SpareMemory.idle_bytes
+        results = []
+        for keeps in (True, False):
+            torch.manual_seed(0)
+            model = self.ddp(torch.nn.Sequential(torch.nn.Linear(50, 12_000), torch.nn.Linear(12_000, 5)))
+            large = model.module[0].weight
+            self.tersum.compress(model, "qint:bits=4+ef", keep_memory=keeps)
+            self.train(model, self.sgd(model, lr=0.01), 3)
+            results.append(self.weights(model))
+            others = [torch.full_like(large, i) for i in range(3)]
+            model.zero_grad()
+            assert [other.unique().tolist() for other in others] == [[0], [1], [2]]
+            del others
+            assert idle_bytes() == (large.nbytes if keeps and large.is_cpu else 0), idle_bytes()
+            del model
+            gc.collect()
+            assert idle_bytes() == 0, idle_bytes()
+        assert torch.equal(*results)
+
+    def test_many_buckets(self):
+        """More than a GPU has queues."""
+        torch = self.torch
+        torch.manual_seed(0)
+        model = self.ddp(torch.nn.Sequential(*(torch.nn.Linear(50, 50) for _ in range(40))), bucket_cap_mb=0.005)
+        self.tersum.compress(model, "qint:bits=4+ef")
+        self.train(model, self.sgd(model), 4)
+        self.same_on_all_ranks(model)
+
     def test_clip(self):
         """Each rank's gradients are shortened, then averaged."""
         torch = self.torch
@@ -247,7 +278,7 @@ class Job:
         for overflows in (False, True):
             model = self.ddp()
             optimizer = self.sgd(model)
-            scaler = self.torch.amp.GradScaler("cpu", init_scale=2.0 ** 10, growth_interval=1000)
+            scaler = self.torch.amp.GradScaler(self.device.type, init_scale=2.0 ** 10, growth_interval=1000)
             self.tersum.compress(model, "topk:ratio=0.1+ef", scaler=scaler)
             for i, (x, y) in enumerate(self.data(10)):
                 for bad in ([True, False] if overflows and i in (3, 6) else [False]):
@@ -370,6 +401,7 @@ class Job:
 
 def run(rank, port):
     """One rank."""
+    support.stand_apart(rank)
     job = Job(rank)
     job.torch.set_num_threads(1)
     job.dist.init_process_group("tersum", init_method=f"tcp://127.0.0.1:{port}", rank=rank, world_size=RANKS)

@@ -86,9 +86,11 @@ void SocketTransport::read(Peer& peer) {
   if (!peer.in.readable) await_piece(peer);
 }
 
-/// The rest of a piece is sure to come. So not each of its packets has to wake this thread.
+/// The rest of a piece is sure to come. So not each of its packets has to wake this thread. On fast
+/// links that sleep would cost more time than it saves.
 void SocketTransport::await_piece(Peer& peer) {
-  const bool is_long = peer.piece_left > kLargestSmall && !peer.in.encryption;
+  const bool is_long =
+      peer.piece_left > kLargestSmall && !peer.in.encryption && !peer.queue.is_fast();
   const int bytes = is_long ? static_cast<int>(std::min(peer.piece_left, kPieceBytes)) : 1;
   if (std::exchange(peer.wakes_at, bytes) != bytes)
     (void)::setsockopt(peer.in.socket.get(), SOL_SOCKET, SO_RCVLOWAT, &bytes, sizeof(bytes));

@@ -72,6 +72,7 @@ gpu::AllGatherBlobs blobs_of(const Session& session, std::shared_ptr<Group> grou
 gpu::PeerSettings peer_settings(const Session& session, bool any_size) {
   gpu::PeerSettings settings;
   settings.copy_engines = settings.lean = any_size;
+  settings.staging_bytes = std::size_t{256} << 20;
   settings.timeout = session.config().timeout;
   return settings;
 }
