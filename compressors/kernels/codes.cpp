@@ -4,6 +4,7 @@
 #include <hwy/foreach_target.h>  // IWYU pragma: keep
 #include <hwy/highway.h>
 
+#include <algorithm>
 #include <bit>
 #include <cstring>
 
@@ -59,11 +60,21 @@ void dequantise_nibbles(const std::byte* in, float scale, float* out, std::size_
   const hn::CappedTag<float, 8> d;
   const hn::RebindToUnsigned<decltype(d)> du;
   const hn::RebindToSigned<decltype(d)> di;
+  std::size_t first = 0;
+#if HWY_TARGET <= HWY_AVX3 && HWY_ARCH_X86  // one vector holds all 16 values
+  const __m512 codes = _mm512_setr_ps(0, 1, 2, 3, 4, 5, 6, 7, -8, -7, -6, -5, -4, -3, -2, -1);
+  const __m512 values = codes * kInverse * scale;
+  for (; first + 16 <= count; first += 16) {
+    const __m128i bytes = _mm_loadl_epi64(reinterpret_cast<const __m128i*>(in + first / 2));
+    const __m512i low = _mm512_maskz_cvtepu8_epi64(0xff, bytes);
+    _mm512_storeu_ps(out + first, _mm512_maskz_permutexvar_ps(0xffff, low | low << 28, values));
+  }
+#endif
   const std::size_t whole = count - count % 8;
   for (std::size_t lane = 0; lane < 8; lane += hn::Lanes(d)) {
     const auto mask = hn::LoadU(du, kMasks + lane), sign = hn::And(mask, hn::Set(du, kSigns));
     const auto unit = hn::Mul(hn::LoadU(d, kUnits + lane), hn::Set(d, kInverse));
-    for (std::size_t i = 0; i < whole; i += 8) {
+    for (std::size_t i = first; i < whole; i += 8) {
       std::uint32_t word;
       std::memcpy(&word, in + i / 2, sizeof word);
       const auto code = hn::Sub(hn::Xor(hn::And(hn::Set(du, word), mask), sign), sign);
@@ -119,6 +130,43 @@ std::size_t unpack_nibbles(const std::uint8_t* in, std::int8_t* codes, std::size
   return i;
 }
 
+// Eight codes of any width fill whole bytes. In a 64-bit word neighbours move together, then pairs, then
+// fours. This is the mask of the low `bits` of each field of `width`.
+constexpr std::uint64_t low_bits(int bits, int width) {
+  const std::uint64_t ones =
+      width == 64 ? 1 : ~std::uint64_t{0} / ((std::uint64_t{1} << width) - 1);
+  return ones * ((std::uint64_t{1} << bits) - 1);
+}
+
+// In place, and up to the end of a vector.
+void close_up(std::uint64_t* words, int bits, std::size_t count) {
+  const hn::CappedTag<std::uint64_t, 8> d;
+  for (std::size_t i = 0; i < count; i += hn::Lanes(d)) {
+    auto word = hn::Load(d, words + i);
+    for (int n = 1; n < 8; n *= 2) {
+      const auto mask = hn::Set(d, low_bits(n * bits, 16 * n));
+      const auto upper = hn::And(hn::ShiftRightSame(word, 8 * n), mask);
+      word = hn::Or(hn::And(word, mask), hn::ShiftLeftSame(upper, n * bits));
+    }
+    hn::Store(word, d, words + i);
+  }
+}
+
+// The other way, with signs extended.
+void spread_out(std::uint64_t* words, int bits, std::size_t count) {
+  const hn::CappedTag<std::uint64_t, 8> d;
+  for (std::size_t i = 0; i < count; i += hn::Lanes(d)) {
+    auto word = hn::Load(d, words + i);
+    for (int n = 4; n > 0; n /= 2) {
+      const auto mask = hn::Set(d, low_bits(n * bits, 16 * n));
+      const auto upper = hn::And(hn::ShiftRightSame(word, n * bits), mask);
+      word = hn::Or(hn::And(word, mask), hn::ShiftLeftSame(upper, 8 * n));
+    }
+    const auto signs = hn::And(word, hn::Set(d, low_bits(1, 8) << (bits - 1)));
+    hn::Store(hn::Or(word, hn::Sub(hn::ShiftLeftSame(signs, 9 - bits), signs)), d, words + i);
+  }
+}
+
 }  // namespace HWY_NAMESPACE
 }  // namespace tersum::compressors
 HWY_AFTER_NAMESPACE();
@@ -132,50 +180,21 @@ HWY_EXPORT(dequantise);
 HWY_EXPORT(dequantise_nibbles);
 HWY_EXPORT(pack_nibbles);
 HWY_EXPORT(unpack_nibbles);
+HWY_EXPORT(close_up);
+HWY_EXPORT(spread_out);
 
 static_assert(std::endian::native == std::endian::little);
+constexpr std::size_t kCodesAtOnce = 512;
 
-// Eight codes of any width fill whole bytes. In a 64-bit word neighbours move together, then pairs, then
-// fours. This is the mask of the low `bits` of each field of `width`.
-constexpr std::uint64_t low_bits(int bits, int width) {
-  const std::uint64_t ones =
-      width == 64 ? 1 : ~std::uint64_t{0} / ((std::uint64_t{1} << width) - 1);
-  return ones * ((std::uint64_t{1} << bits) - 1);
-}
-
-template <int kBits>
-void pack_words(const std::int8_t* codes, std::byte* out, std::size_t count) {
-  const auto pack = [=](std::size_t i, std::size_t size) {
-    std::uint64_t word = 0;
-    std::memcpy(&word, codes + i, size);
-    for (int n = 1; n < 8; n *= 2) {
-      const std::uint64_t mask = low_bits(n * kBits, 16 * n);
-      word = (word & mask) | (word >> 8 * n & mask) << n * kBits;
-    }
-    std::memcpy(out + i / 8 * kBits, &word, (size * kBits + 7) / 8);
-  };
-  for (std::size_t i = 0; i + 8 <= count; i += 8) pack(i, 8);
-  if (count % 8 != 0) pack(count - count % 8, count % 8);
-}
-
-template <int kBits>
-void unpack_words(const std::byte* in, std::int8_t* codes, std::size_t count) {
-  const auto unpack = [=](std::size_t i, std::size_t size, std::size_t bytes) {
-    std::uint64_t word = 0;
-    std::memcpy(&word, in + i / 8 * kBits, bytes);
-    for (int n = 4; n > 0; n /= 2) {
-      const std::uint64_t mask = low_bits(n * kBits, 16 * n);
-      word = (word & mask) | (word >> n * kBits & mask) << 8 * n;
-    }
-    word |= (word >> (kBits - 1) & low_bits(1, 8)) * (0xffu << kBits & 0xffu);  // signs
-    std::memcpy(codes + i, &word, size);
-  };
-  std::size_t i = 0;
-  for (; i + 32 <= count; i += 8) unpack(i, 8, 8);  // so many bytes are there
-  for (; i < count; i += 8) {
-    const std::size_t size = count - i < 8 ? count - i : 8;
-    unpack(i, size, (size * kBits + 7) / 8);
-  }
+/// Calls copy(word, first byte, bytes) for each word of `count` packed codes. It may be given the first
+/// bytes of the next words, too: whole words are quicker to copy.
+template <class Copy>
+void for_each_word(int bits, std::size_t count, const Copy& copy) {
+  const auto step = static_cast<std::size_t>(bits);
+  const std::size_t bytes = (count * step + 7) / 8;
+  std::size_t word = 0;
+  for (; word * step + 8 <= bytes; ++word) copy(word, word * step, 8);
+  for (; word * step < bytes; ++word) copy(word, word * step, bytes - word * step);
 }
 
 }  // namespace
@@ -194,46 +213,41 @@ void dequantise_nibbles(const std::byte* in, float scale, float* out, std::size_
 }
 
 void pack_codes(const std::int8_t* codes, int bits, std::byte* out, std::size_t count) {
-  switch (bits) {
-    case 2:
-      return pack_words<2>(codes, out, count);
-    case 3:
-      return pack_words<3>(codes, out, count);
-    case 4: {
-      const std::size_t done =
-          HWY_DYNAMIC_DISPATCH(pack_nibbles)(codes, reinterpret_cast<std::uint8_t*>(out), count);
-      return pack_words<4>(codes + done, out + done / 2, count - done);
-    }
-    case 5:
-      return pack_words<5>(codes, out, count);
-    case 6:
-      return pack_words<6>(codes, out, count);
-    case 7:
-      return pack_words<7>(codes, out, count);
-    default:
-      if (count > 0) std::memcpy(out, codes, count);
+  // Payloads are written piece by piece, too slowly for the processor to fetch their lines ahead.
+  for (std::size_t byte = 0; byte < count * static_cast<std::size_t>(bits) / 8; byte += 64)
+    hwy::Prefetch(out + kCodesAtOnce + byte);
+  if (bits == 8) return void(std::copy_n(reinterpret_cast<const std::byte*>(codes), count, out));
+  std::size_t done = 0;
+  if (bits == 4)
+    done = HWY_DYNAMIC_DISPATCH(pack_nibbles)(codes, reinterpret_cast<std::uint8_t*>(out), count);
+  for (; done < count; done += kCodesAtOnce) {
+    const std::size_t take = std::min(kCodesAtOnce, count - done);
+    alignas(64) std::uint64_t words[kCodesAtOnce / 8];
+    if (take % 64 != 0) std::fill_n(words + take / 64 * 8, 8, 0);
+    std::memcpy(words, codes + done, take);
+    HWY_DYNAMIC_DISPATCH(close_up)(words, bits, (take + 7) / 8);
+    std::byte* const to = out + done / 8 * static_cast<std::size_t>(bits);
+    for_each_word(bits, take, [&](std::size_t word, std::size_t first, std::size_t bytes) {
+      std::memcpy(to + first, &words[word], bytes);
+    });
   }
 }
 
 void unpack_codes(const std::byte* in, int bits, std::int8_t* codes, std::size_t count) {
-  switch (bits) {
-    case 2:
-      return unpack_words<2>(in, codes, count);
-    case 3:
-      return unpack_words<3>(in, codes, count);
-    case 4: {
-      const std::size_t done = HWY_DYNAMIC_DISPATCH(unpack_nibbles)(
-          reinterpret_cast<const std::uint8_t*>(in), codes, count);
-      return unpack_words<4>(in + done / 2, codes + done, count - done);
-    }
-    case 5:
-      return unpack_words<5>(in, codes, count);
-    case 6:
-      return unpack_words<6>(in, codes, count);
-    case 7:
-      return unpack_words<7>(in, codes, count);
-    default:
-      if (count > 0) std::memcpy(codes, in, count);
+  if (bits == 8) return void(std::copy_n(in, count, reinterpret_cast<std::byte*>(codes)));
+  std::size_t done = 0;
+  if (bits == 4)
+    done = HWY_DYNAMIC_DISPATCH(unpack_nibbles)(reinterpret_cast<const std::uint8_t*>(in), codes,
+                                                count);
+  for (; done < count; done += kCodesAtOnce) {
+    const std::size_t take = std::min(kCodesAtOnce, count - done);
+    alignas(64) std::uint64_t words[kCodesAtOnce / 8] = {};
+    const std::byte* const from = in + done / 8 * static_cast<std::size_t>(bits);
+    for_each_word(bits, take, [&](std::size_t word, std::size_t first, std::size_t bytes) {
+      std::memcpy(&words[word], from + first, bytes);
+    });
+    HWY_DYNAMIC_DISPATCH(spread_out)(words, bits, (take + 7) / 8);
+    std::memcpy(codes + done, words, take);
   }
 }
 

@@ -25,6 +25,31 @@ void store_scale(const BlockLayout& layout, std::byte* body, std::size_t block, 
 
 }  // namespace
 
+/// The draws of some elements, asked for in their order. They are made a chunk at a time: for one small
+/// block the generator would mostly be starting.
+class BlockMethod::Draws {
+ public:
+  /// `end`: behind the last element.
+  Draws(const SliceContext& context, std::size_t end) : context_(context), end_(end) {}
+
+  /// `count` <= kChunk.
+  const std::uint16_t* of(std::size_t first, std::size_t count) {
+    if (first + count > first_ + made_) {
+      first_ = first;
+      made_ = std::min(kChunk, end_ - first);
+      draw_16(draw_stream(context_, Purpose::Rounding), context_.offset + first,
+              std::span(draws_).first(made_));
+    }
+    return draws_.data() + (first - first_);
+  }
+
+ private:
+  const SliceContext& context_;
+  const std::size_t end_;
+  std::size_t first_ = 0, made_ = 0;
+  std::array<std::uint16_t, kChunk> draws_;
+};
+
 float BlockMethod::scale_of(std::span<const float>, float largest) const {
   return largest;
 }
@@ -34,8 +59,8 @@ void BlockMethod::check(const std::byte* body, std::size_t count) const {
 }
 
 void BlockMethod::encode_block(std::span<const float> block, std::uint32_t magnitude,
-                               const PlainSum* sum, const SliceContext& context, std::byte* body,
-                               std::byte* out, std::size_t index) const {
+                               const PlainSum* sum, Draws& draws, std::byte* body, std::byte* out,
+                               std::size_t index) const {
   const std::size_t first = index * layout_.block;
   const float scale = magnitude >= kInfinityBits ? kPoisonedScale
                       : magnitude == 0           ? 0.0f
@@ -48,15 +73,11 @@ void BlockMethod::encode_block(std::span<const float> block, std::uint32_t magni
     return;
   }
   alignas(64) std::array<std::int8_t, kChunk> codes;
-  std::array<std::uint16_t, kChunk> draws;
   for (std::size_t done = 0; done < block.size(); done += kChunk) {
     const std::size_t count = std::min(kChunk, block.size() - done);
-    if (traits().randomised)
-      draw_16(draw_stream(context, Purpose::Rounding), context.offset + first + done,
-              std::span(draws).first(count));
     quantise(
-        block.data() + done, scale, traits().randomised ? draws.data() : nullptr, codes.data(),
-        count,
+        block.data() + done, scale, traits().randomised ? draws.of(first + done, count) : nullptr,
+        codes.data(), count,
         sum != nullptr ? sum->from(done).rest(std::max(kChunk, layout_.block)) : kernels::Rest{});
     kernels::pack_codes(codes.data(), static_cast<int>(layout_.bits),
                         out + layout_.code_bytes(first + done), count);
@@ -67,9 +88,10 @@ void BlockMethod::encode(std::span<const float> input, const SliceContext& conte
                          std::size_t all, std::size_t begin) const {
   std::byte* const packed = body + layout_.scale_bytes(all);
   std::size_t index = begin / layout_.block;
+  Draws draws(context, begin + input.size());
   for (std::size_t done = 0; done < input.size(); done += layout_.block) {
     const auto block = input.subspan(done, std::min(layout_.block, input.size() - done));
-    encode_block(block, kernels::max_magnitude(block.data(), block.size()), nullptr, context, body,
+    encode_block(block, kernels::max_magnitude(block.data(), block.size()), nullptr, draws, body,
                  packed, index++);
   }
 }
@@ -79,12 +101,13 @@ bool BlockMethod::encode_plain_sum(const PlainSum& from, std::span<float> sum,
                                    std::size_t begin) const {
   std::byte* const packed = body + layout_.scale_bytes(all);
   std::size_t index = begin / layout_.block;
+  Draws draws(context, begin + sum.size());
   for (std::size_t done = 0; done < sum.size(); done += layout_.block) {
     const auto block = sum.subspan(done, std::min(layout_.block, sum.size() - done));
     const PlainSum here = from.from(done);
     const std::uint32_t magnitude = kernels::add_and_measure(
         here.gradient, here.factor, here.residual, block.data(), block.size());
-    encode_block(block, magnitude, &here, context, body, packed, index++);
+    encode_block(block, magnitude, &here, draws, body, packed, index++);
   }
   return true;
 }

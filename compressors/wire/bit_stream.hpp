@@ -68,18 +68,17 @@ class BitReader {
  public:
   explicit BitReader(std::span<const std::byte> in) noexcept : in_(in) {}
 
-  /// The next `bits`, at most 32, which are not taken yet.
-  std::uint32_t peek(unsigned bits) const noexcept {
-    const std::uint64_t word = word_at(in_, at_ / 8);
-    return static_cast<std::uint32_t>(word >> at_ % 8 & ((std::uint64_t{1} << bits) - 1));
-  }
+  /// At least the next 57 bits, which are not taken yet.
+  std::uint64_t ahead() const noexcept { return word_at(in_, at_ / 8) >> at_ % 8; }
+  void skip(unsigned bits) noexcept { at_ += bits; }
+  /// Takes the next `bits`, at most 32.
   std::uint32_t get(unsigned bits) noexcept {
-    const std::uint32_t value = peek(bits);
-    at_ += bits;
+    const auto value = static_cast<std::uint32_t>(ahead() & ((std::uint64_t{1} << bits) - 1));
+    skip(bits);
     return value;
   }
   /// True if all bytes have been read, none behind the end, and the last one is filled with zeros.
-  bool at_end() const noexcept { return (at_ + 7) / 8 == in_.size() && peek(8) == 0; }
+  bool at_end() const noexcept { return (at_ + 7) / 8 == in_.size() && ahead() == 0; }
 
  private:
   std::span<const std::byte> in_;
