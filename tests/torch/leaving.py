@@ -4,6 +4,7 @@ usage: leaving.py SOURCE_ROOT FOLDER_OF_LIBTERSUM WORK_FOLDER [PROCESSES]
 """
 
 import faulthandler
+import gc
 import os
 import random
 import sys
@@ -43,6 +44,7 @@ def main():
     torch.set_num_threads(1)
     jobs = (int(sys.argv[4]) if len(sys.argv) > 4 else 40) // RANKS
     before, log = left_behind(), open(os.path.join(sys.argv[3], "leaving.log"), "w")
+    gc.freeze()  # or each process spends a second on the objects of PyTorch's modules when it ends
     for job in range(jobs):
         port, children = support.free_port(), []
         for rank in range(RANKS):

@@ -132,7 +132,7 @@ void SocketTransport::write(Peer& peer) {
     }
     const auto bytes = static_cast<std::size_t>(n);
     turn += bytes;
-    peer.queue.count(peer.out.socket.get(), bytes);
+    peer.queue.count(peer.out.socket.get(), bytes, sent_);
     written(peer, bytes);
   }
 }

@@ -15,11 +15,30 @@
 
 namespace tersum::transport {
 
+/// The highest rate at which bytes have been sent.
+class BestRate {
+ public:
+  bool reaches(double gbit) const noexcept { return gbit_ >= gbit; }
+  void count(std::size_t bytes) noexcept {
+    if ((counted_ += bytes) < kTimedBytes) return;
+    const auto now = std::chrono::steady_clock::now();
+    const std::chrono::duration<double, std::nano> time = now - std::exchange(since_, now);
+    gbit_ = std::max(gbit_, 8 * static_cast<double>(std::exchange(counted_, 0)) / time.count());
+  }
+
+ private:
+  static constexpr std::size_t kTimedBytes = 8 << 20;
+
+  double gbit_ = 0;
+  std::size_t counted_ = 0;
+  std::chrono::steady_clock::time_point since_{};
+};
+
 class SendQueue {
  public:
   /// For a socket that has just been connected. Loopback need prove nothing.
   void begin(int socket, bool is_loopback) noexcept {
-    if (is_loopback) best_ = {};
+    is_fast_ = is_loopback;
     tcp_info info{};
     socklen_t size = sizeof(info);
     if (!is_loopback && ::getsockopt(socket, IPPROTO_TCP, TCP_INFO, &info, &size) == 0 &&
@@ -27,25 +46,23 @@ class SendQueue {
       (void)::setsockopt(socket, SOL_SOCKET, SO_SNDBUF, &kShortBytes, sizeof(int));
   }
 
-  /// It has carried 0.5 Gbit/s: whatever it holds is soon gone.
-  bool drains_soon() const noexcept { return best_ < std::chrono::milliseconds(135); }
-  /// It has carried 1.5 Gbit/s.
-  bool is_fast() const noexcept { return best_ < std::chrono::milliseconds(45); }
+  /// Whatever it holds is soon gone.
+  bool drains_soon() const noexcept { return is_fast_ || own_.reaches(0.5); }
+  /// Besides, the rank's connections together have carried 1.5 Gbit/s.
+  bool is_fast() const noexcept { return is_fast_; }
 
-  /// The socket has taken so many bytes.
-  void count(int socket, std::size_t bytes) noexcept {
-    if (is_fast() || (counted_ += bytes) < kTimedBytes) return;
-    counted_ = 0;
-    const auto now = Clock::now();
-    best_ = std::min(best_, now - std::exchange(since_, now));
-    if (is_fast()) (void)leave_to_kernel(socket);
+  /// The socket has taken so many bytes. `all`: of the rank's connections that are not fast yet.
+  void count(int socket, std::size_t bytes, BestRate& all) noexcept {
+    if (is_fast_) return;
+    own_.count(bytes);
+    all.count(bytes);
+    is_fast_ = drains_soon() && all.reaches(1.5);
+    if (is_fast_) (void)leave_to_kernel(socket);
   }
 
  private:
-  using Clock = std::chrono::steady_clock;
   static constexpr unsigned kNearMicroseconds = 500;  // of a round trip
   static constexpr int kShortBytes = 208 << 10;       // the kernel doubles it
-  static constexpr std::size_t kTimedBytes = 8 << 20;
 
   /// False before Linux 5.14, where a short queue would stay short.
   static bool leave_to_kernel(int socket) noexcept {
@@ -53,9 +70,8 @@ class SendQueue {
     return ::setsockopt(socket, SOL_SOCKET, kBufferLock, &kNone, sizeof(int)) == 0;
   }
 
-  Clock::duration best_ = Clock::duration::max();  // for kTimedBytes
-  std::size_t counted_ = 0;
-  Clock::time_point since_{};
+  BestRate own_;
+  bool is_fast_ = false;
 };
 
 }  // namespace tersum::transport

@@ -207,6 +207,7 @@ class SocketTransport final : public BasicTransport {
   Channel timer_;
   Descriptor spare_;  // given up for a moment to turn somebody away when there are no others
   PagePipe pages_;
+  BestRate sent_;
   std::string lane_;
   SocketAddress own_;
   std::list<Stranger> strangers_;  // oldest first
