@@ -48,6 +48,8 @@ class Work {
   ///   Copies of pageable memory block so, and about a thousand kernels in one queue.
   /// - If UCX uses CUDA (TERSUM_DEVICE_STAGING=ucx), such a thread also holds up the gradients.
   ///   Call wait() before it blocks.
+  /// - CUDA loads a kernel when it is first launched, and waits for all streams then. Behind a wait for
+  ///   gradients that never ends. Launch each kernel once before, or set CUDA_MODULE_LOADING=EAGER.
   void wait_on(Stream stream) const;
 
   /// Ok while the operation is pending and after success; its error after a failure. Never blocks.

@@ -127,6 +127,8 @@ c10::intrusive_ptr<c10d::Work> Call::start() {
     for (const auto& step : steps) step();
   };
   if (lane_) {
+    if (is_exchanging() && !c10d::isP2POp(work_->retrieveOpType()))
+      current_stream(device_).synchronize();
     finish();  // in the stream's order
     static_cast<DeviceWork&>(*work_).started(std::move(parts_), lane_->home());
   } else {

@@ -32,6 +32,18 @@ Lane::Lane(const c10::Stream& own) : home_(current_stream(own.device())), guard_
   own.wait(ready);
 }
 
+namespace {
+const auto exchanges = std::make_shared<const int>();  // each has a copy
+}
+
+std::shared_ptr<const void> mark_exchange() {
+  return exchanges;
+}
+
+bool is_exchanging() {
+  return exchanges.use_count() > 1;
+}
+
 void DeviceWork::started(std::vector<tersum_work_t*> parts, const c10::Stream& home) {
   parts_ = std::move(parts);
   home_ = home;

@@ -9,6 +9,7 @@
 #include <c10/core/StreamGuard.h>
 
 #include <map>
+#include <memory>
 #include <mutex>
 #include <optional>
 #include <tuple>
@@ -46,6 +47,12 @@ class Lane {
   const c10::Stream home_;
   const c10::StreamGuard guard_;
 };
+
+/// Keep it while an exchange is under way on a GPU. The exchange launches kernels all the time, and
+/// cannot while CUDA loads one of PyTorch's. For that CUDA waits for all streams. So none may wait for
+/// another rank meanwhile: collectives end before they return.
+std::shared_ptr<const void> mark_exchange();
+bool is_exchanging();
 
 /// Done when its stream has come so far.
 class DeviceWork final : public Work {

@@ -7,6 +7,7 @@ import contextlib
 import copy
 import gc
 import sys
+import time
 import warnings
 
 import support
@@ -243,6 +244,25 @@ class Job:
         self.tersum.compress(model, "qint:bits=4+ef")
         self.train(model, self.sgd(model), 4)
         self.same_on_all_ranks(model)
+
+    def test_kernels_that_load_meanwhile(self):
+        """On GPUs the first launch of a kernel waits for all streams, and keeps all threads out of CUDA."""
+        torch = self.torch
+        x = torch.ones(12 << 20, device=self.device)  # more than fits into the pinned memory
+        for new in (torch.sinh, torch.flipud, torch.argmin, torch.sort):
+            time.sleep(0.1 * self.rank)
+            work = self.dist.all_reduce(x, async_op=True)
+            new(x.new_ones(9))
+            work.wait()
+        assert (x == RANKS ** 4).all()
+        # Buffers are broadcast while the gradients of the last step are on their way.
+        torch.manual_seed(0)
+        model = self.ddp(torch.nn.Sequential(torch.nn.Linear(50, 9000), torch.nn.BatchNorm1d(9000), torch.nn.Linear(9000, 5)))
+        self.tersum.compress(model, "qint:bits=4+ef")
+        optimizer = self.tersum.overlap(torch.optim.Adamax(model.parameters()), model)
+        self.train(model, optimizer, 4)
+        optimizer.finish()
+        self.same_on_all_ranks(model.module[0])
 
     def test_clip(self):
         """Each rank's gradients are shortened, then averaged."""

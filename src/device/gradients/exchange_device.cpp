@@ -115,6 +115,7 @@ gpu::DeviceCompressorState* device_state_of(CompressorState* state) noexcept {
 ExchangeDevice::ExchangeDevice(Engine& engine, std::size_t slices)
     : engine_(engine), device_(device_for_gradients()), tables_(slices) {
   gpu::load_kernels();
+  prepare_notices();
   *nonfinite_.as<std::uint32_t>() = 0;
   memory_.acquire(1, states_stream_);  // the driver's functions for it are looked up the first time
 }
@@ -180,7 +181,7 @@ void ExchangeDevice::when_reached(Stream stream, std::function<void(const Status
   ready_.record(theirs);
   ready_stream_.wait(ready_);
   auto told = std::make_unique<Told>(engine_, std::move(function));
-  notify(ready_stream_, *told, events_);
+  notify(ready_stream_, *told);
   told.release();
 }
 
@@ -210,11 +211,9 @@ void ExchangeDevice::prepare(std::span<const std::shared_ptr<const SliceJob>> jo
     for (const auto& job : jobs) make_room(*job);
     make_room_for_messages(jobs, credit_bytes);
     const std::size_t under_way = std::min(jobs.size(), kMostUnderWay);
-    std::size_t parts = 0;  // as many as gradients, or more: each is submitted once
-    for (const auto& job : jobs) parts += job->parts.size();
     // A slice waits for one event at a time, its share between hosts for another one; and each of
     // its buffers has one: values, elements, workspace, payloads, in the slice and in its share.
-    events_.reserve(device_, 2 * under_way + parts);
+    events_.reserve(device_, 2 * under_way);
     memory_.reserve(8 * under_way);
     states_changed();
   } catch (...) {

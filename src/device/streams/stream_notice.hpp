@@ -1,7 +1,6 @@
 // The host hears how far a stream has come, without asking.
 #pragma once
 
-#include "cuda/core/event_pool.hpp"
 #include "cuda/core/stream.hpp"
 #include "tersum/error.hpp"
 
@@ -22,7 +21,7 @@ class StreamListener {
 /// not block. Not while the stream is captured. With CUDA before 12.8 the stream's device is
 /// current.
 void notify(gpu::StreamView stream, StreamListener& listener);
-/// The same with an event of `events`, which lives until the listener is called.
-void notify(gpu::StreamView stream, StreamListener& listener, gpu::EventPool& events);
+/// What the first notify() would do: it pins memory, and may block. Call it before streams wait.
+void prepare_notices();
 
 }  // namespace tersum::runtime
