@@ -28,7 +28,7 @@ class _ReduceScatter:
         if op not in (dist.ReduceOp.SUM, dist.ReduceOp.AVG):
             raise ValueError("compress() works without set_gradient_divide_factor()")
         gradients = [(f"{self.name}[{rank}]", output.shape, output.dtype, 0, rank) for rank in range(group.size())]
-        self.exchange = _extension.Exchange(backend_of(group), gradients, output.device, *self.choice,
+        self.exchange = _extension.Exchange(backend_of(group), gradients, torch.device("cpu"), *self.choice,
                                             op == dist.ReduceOp.SUM, 0.0)
         if any(self.exchange.momenta()):
             raise ValueError("for models of fully_shard() the optimizer applies momentum: use a compressor that does not")
@@ -38,8 +38,9 @@ class _ReduceScatter:
     def __call__(self, output_tensor, input_tensor, group, op, async_op=False):
         if self.exchange is None:
             self._make(group, output_tensor, op)
-        parts = list(input_tensor.view(group.size(), -1).unbind())
-        self.exchange.submit(list(range(group.size())), parts, input_tensor).wait()
+        whole = input_tensor.cpu()  # residuals are as large as all shards together: they stay out of GPUs
+        parts = list(whole.view(group.size(), -1).unbind())
+        self.exchange.submit(list(range(group.size())), parts, whole).wait()
         output_tensor.copy_(parts[group.rank()])
 
 

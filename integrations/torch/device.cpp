@@ -3,8 +3,16 @@
 #include <torch/csrc/distributed/c10d/exception.h>
 
 #include <thread>
+#include <unordered_set>
 
 namespace tersum::torch {
+namespace {
+
+const auto exchanges = std::make_shared<const int>();  // each has a copy
+std::mutex collectives_mutex;
+std::unordered_set<c10::Stream> collective_streams;  // of all groups; PyTorch's pool owns them
+
+}  // namespace
 
 c10::Stream current_stream(c10::Device device) {
   return c10::impl::VirtualGuardImpl(device.type()).getStream(device);
@@ -22,6 +30,8 @@ c10::Stream Streams::get(c10::Device device, int peer, bool sending) {
   if (found == streams_.end()) {
     const c10::impl::VirtualGuardImpl devices(device.type());
     found = streams_.emplace(key, devices.getStreamFromGlobalPool(device, true)).first;
+    const std::lock_guard all(collectives_mutex);
+    if (peer < 0) collective_streams.insert(found->second);
   }
   return found->second;
 }
@@ -32,11 +42,13 @@ Lane::Lane(const c10::Stream& own) : home_(current_stream(own.device())), guard_
   own.wait(ready);
 }
 
-namespace {
-const auto exchanges = std::make_shared<const int>();  // each has a copy
-}
-
 std::shared_ptr<const void> mark_exchange() {
+  if (!is_exchanging()) {
+    std::unique_lock lock(collectives_mutex);
+    const auto streams = collective_streams;
+    lock.unlock();
+    for (const c10::Stream& stream : streams) stream.synchronize();
+  }
   return exchanges;
 }
 

@@ -1,5 +1,5 @@
 // Tensors in GPU memory. Calls go into streams of their own, beside what computes. Whoever waits for
-// one makes the current stream wait, not the host.
+// one makes the current stream wait, not the host; but see mark_exchange().
 //
 // The classes of PyTorch used here are those for any device. So one module serves PyTorch with and
 // without CUDA.
@@ -50,7 +50,8 @@ class Lane {
 
 /// Keep it while an exchange is under way on a GPU. The exchange launches kernels all the time, and
 /// cannot while CUDA loads one of PyTorch's. For that CUDA waits for all streams. So none may wait for
-/// another rank meanwhile: collectives end before they return.
+/// another rank meanwhile: this waits for collectives that have started, and later ones end before they
+/// return.
 std::shared_ptr<const void> mark_exchange();
 bool is_exchanging();
 

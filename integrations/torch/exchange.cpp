@@ -65,9 +65,9 @@ c10::intrusive_ptr<c10d::Work> Exchange::submit(const std::vector<std::size_t>& 
     work->keep(gradient);
     bucket.push_back({indices[i], gradient.data_ptr()});
   }
+  if (!device_.is_cpu()) work->then([mark = mark_exchange()] {});
   std::vector<tersum_work_t*> parts(1);
   check(tersum_exchange_submit_bucket(exchange_, bucket.data(), bucket.size(), stream, &parts[0]));
-  if (!device_.is_cpu()) work->then([mark = mark_exchange()] {});
   Work::start(work, std::move(parts));
   return work;
 }

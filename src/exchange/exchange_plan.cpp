@@ -38,7 +38,7 @@ std::uint64_t machine_bytes() noexcept {
   return (std::uint64_t{info.totalram} + info.totalswap) * info.mem_unit;
 }
 
-/// Every gradient's result is staged in memory of its kind: what no memory can hold is refused
+/// Every gradient has a backup, or room for its result, in memory of its kind: what no memory can hold is refused
 /// before time is spent on its plan. `taken`: bytes of those before it.
 void check(PlannedGradient& gradient, bool allow_integers, std::uint64_t& taken) {
   if (element_bytes(gradient.dtype) == 0) gradient.refuse(" has an unknown dtype");

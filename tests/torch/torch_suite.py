@@ -103,7 +103,7 @@ def needs_gpu(name):
 
 
 def run(ranks, folder, only, cuda):
-    """All tests on so many ranks. Returns how many have failed."""
+    """All tests on so many ranks. Returns whether some have passed, and none has failed."""
     folder.mkdir(parents=True, exist_ok=True)
     case = make_case(load())
     skipped = collections.defaultdict(list)
@@ -134,7 +134,7 @@ def run(ranks, folder, only, cuda):
         print(f"  {len(names):3d}  {reason}")
         if len(names) < 10:
             print("       " + ", ".join(names))
-    return len(failed)
+    return passed > 0 and not failed
 
 
 def reason_of(text, log):
@@ -165,7 +165,7 @@ def main():
         Name.others += ("nccl",)
         os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"  # ranks are forked: this process must not start CUDA
     support.prepare(options.paths)
-    sys.exit(run(ranks, folder, options.only, options.cuda) > 0)
+    sys.exit(not run(ranks, folder, options.only, options.cuda))
 
 
 if __name__ == "__main__":

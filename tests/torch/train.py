@@ -260,8 +260,11 @@ class Job:
         model = self.ddp(torch.nn.Sequential(torch.nn.Linear(50, 9000), torch.nn.BatchNorm1d(9000), torch.nn.Linear(9000, 5)))
         self.tersum.compress(model, "qint:bits=4+ef")
         optimizer = self.tersum.overlap(torch.optim.Adamax(model.parameters()), model)
+        time.sleep(0.1 * self.rank)
+        work = self.dist.all_reduce(x, async_op=True)  # and this began before
         self.train(model, optimizer, 4)
         optimizer.finish()
+        work.wait()
         self.same_on_all_ranks(model.module[0])
 
     def test_clip(self):

@@ -45,16 +45,6 @@ struct DevicePools {
   Shelf<PeerLinks> links;
   Shelf<StagingRoom> rooms;
   std::atomic<std::uint32_t> links_made{0};
-
-  /// The fastest ways between two GPUs take ten times the memory of the others. A mesh of groups could
-  /// not afford that, so only the links that ask first get it.
-  bool may_grow(const PeerLinks& asking) noexcept {
-    const PeerLinks* first = nullptr;
-    return grown_.compare_exchange_strong(first, &asking) || first == &asking;
-  }
-
- private:
-  std::atomic<const PeerLinks*> grown_{nullptr};
 };
 
 }  // namespace tersum::runtime

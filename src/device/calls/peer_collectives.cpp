@@ -13,7 +13,7 @@
 
 #include "cuda/collectives/collectives.hpp"
 #include "cuda/core/event_pool.hpp"
-#include "src/device/calls/device_pools.hpp"
+#include "src/device/calls/peer_links.hpp"
 #include "src/device/calls/set_up.hpp"
 #include "src/device/calls/shape_check.hpp"
 #include "src/session/session.hpp"
@@ -94,7 +94,6 @@ class PeerCollectives final : public DeviceCollectives,
       : engine_(&session.engine()),
         group_(std::move(group)),
         carries_messages_(agree(session, group_, wants_messages)),
-        pools_(session.device_pools()),
         links_(take_peer_links(session, group_, LinkUse::Calls)),
         peers_(links_->peers),
         check_(session.engine(), group_, session.config().timeout) {
@@ -105,10 +104,8 @@ class PeerCollectives final : public DeviceCollectives,
     const gpu::StreamView stream(call.stream);
     const CallRuns runs(call, group_->rank(), group_->size());
     const std::size_t element = element_bytes(call.dtype), longest = runs.longest * element;
-    if (!peers_.has_room(longest) && !stream.is_capturing()) {
-      const auto pools = pools_.lock();
-      peers_.make_room(longest, pools && pools->may_grow(*links_));
-    }
+    if (!peers_.has_room(longest) && !stream.is_capturing())
+      peers_.make_room(longest, links_->may_grow());
     Sequence* const order[] = {&collectives_};
     return put(call, runs.sent * element, order, [&] { launch(call, stream); });
   }
@@ -181,7 +178,6 @@ class PeerCollectives final : public DeviceCollectives,
   Engine* engine_;
   const std::shared_ptr<Group> group_;
   const bool carries_messages_;
-  const std::weak_ptr<DevicePools> pools_;
   const std::shared_ptr<PeerLinks> links_;
   gpu::PeerCommunicator& peers_;
   ShapeCheck check_;

@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <array>
 #include <cstring>
+#include <map>
+#include <mutex>
 #include <span>
 #include <utility>
 
@@ -34,6 +36,16 @@ std::vector<Offer> exchange_offers(const Session& session, const std::shared_ptr
   return offers;
 }
 
+/// The links that may grow, by device. Kept to the end of the process, as links may be.
+struct Grown {
+  std::mutex mutex;
+  std::map<int, const PeerLinks*> links;
+};
+Grown& grown() {
+  static auto* const all = new Grown;
+  return *all;
+}
+
 }  // namespace
 
 PeerLinks::PeerLinks(const Session& session, const std::shared_ptr<Group>& group, LinkUse given_use,
@@ -44,6 +56,16 @@ PeerLinks::PeerLinks(const Session& session, const std::shared_ptr<Group>& group
       number(given_number),
       peers(group->rank(), group->size(), blobs_of(session, group),
             peer_settings(session, use == LinkUse::Calls)) {}
+
+PeerLinks::~PeerLinks() {
+  const std::lock_guard lock(grown().mutex);
+  std::erase_if(grown().links, [this](const auto& entry) { return entry.second == this; });
+}
+
+bool PeerLinks::may_grow() const {
+  const std::lock_guard lock(grown().mutex);
+  return grown().links.emplace(device, this).first->second == this;
+}
 
 void PeerLinks::open_compressed(const Session& session, const std::shared_ptr<Group>& group) {
   if (!compressed)

@@ -27,6 +27,11 @@ enum class LinkUse : bool {
 struct PeerLinks {
   PeerLinks(const Session& session, const std::shared_ptr<Group>& group, LinkUse use,
             std::uint64_t number);
+  ~PeerLinks();
+
+  /// The fastest ways between two GPUs take ten times the memory of the others. A mesh of groups could
+  /// not afford that. So of all links of a device in this process only those that ask first may.
+  bool may_grow() const;
 
   /// Collective, blocks: makes `compressed` unless it is there already.
   void open_compressed(const Session& session, const std::shared_ptr<Group>& group);

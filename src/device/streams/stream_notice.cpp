@@ -4,6 +4,7 @@
 #include "src/device/streams/stream_notice.hpp"
 
 #include <cuda_runtime_api.h>
+#include <sys/mman.h>
 
 #include <array>
 #include <atomic>
@@ -78,6 +79,8 @@ class StreamWatcher {
   StreamWatcher() : free_(kWords) {
     if (write_ == nullptr)
       throw Error(Code::Unsupported, "the CUDA driver cannot let a stream write to memory");
+    // After a fork() this process could get copies of the pages, which no stream writes to.
+    (void)::madvise(words_.data(), sizeof(words_), MADV_DONTFORK);
     gpu::check(cudaHostRegister(words_.data(), sizeof(words_),
                                 cudaHostRegisterPortable | cudaHostRegisterMapped),
                "cudaHostRegister");
