@@ -5,7 +5,8 @@
 #   scripts/gpu.sh [--no-build] [--only tests|benches|sanitizers] [directory]   (default: bench/results/gpu-<date>)
 #
 #   --no-build   takes the programs in TERSUM_GPU_BUILD as they are: no compilers are needed, and of the sources only
-#                the names in tests/src, which say what tests there are
+#                the names in tests/src, which say what tests there are. But tersum.torch is tested where python3 has
+#                a PyTorch that sees a GPU, and that compiles
 #   --only       tests or benches alone; or sanitizers, which no other run includes: the tests under compute-sanitizer,
 #                memcheck and racecheck, without those that measure times or kill ranks
 #
@@ -79,7 +80,7 @@ device_steps() {  # device_steps <prefix> <filter, begins with "-"> <command...>
 
 if [ -n "$build_it" ]; then
   step configure 300 cmake -S . -B "$build" -G Ninja -DCMAKE_BUILD_TYPE=Release -DTERSUM_CUDA=ON -DTERSUM_BENCH=ON
-  step build 3600 cmake --build "$build" --target cuda_test transport_test src_device_test \
+  step build 3600 cmake --build "$build" --target tersum cuda_test transport_test src_device_test \
     collectives_cuda compressed_cuda compressors_cuda queues_cuda exchange_replay tersum-perf tersum-run
   [ "$failed" -eq 0 ] || finish
 fi
@@ -108,12 +109,27 @@ single_steps() {  # single_steps <name> <seconds> <command...>: those tests in p
   done
 }
 
+has_torch() {
+  python3 -c "import torch; assert torch.cuda.is_available()" 2> /dev/null
+}
+
 tests() {
   single_steps single_tests 300 "$build/tests/cuda/cuda_test"
   # What measures how fast failures are noticed, alone.
   step peer_tests 300 "$build/tests/cuda/cuda_test" --gtest_filter="-$single" --gtest_output="json:$results/peer_tests.json"
   step ucx_tests 60 "$build/tests/transport/transport_test" --gtest_filter='Ucx.*' --gtest_output="json:$results/ucx_tests.json"
   device_steps "" "" "$build/tests/src/src_device_test"
+  ! has_torch || torch_tests
+}
+
+torch_tests() {  # each rank as a host of its own, which may share a GPU; and in one host, where there are enough
+  local paths=("$PWD" "$build/src" "$build/tests/torch")
+  HOSTS=1 step torch_like_gloo_hosts 400 python3 tests/torch/like_gloo.py "${paths[@]}" cuda
+  HOSTS=1 step torch_train_hosts 300 python3 tests/torch/train.py "${paths[@]}" test_ cuda
+  [ "$cards" -lt 3 ] || step torch_like_gloo 300 python3 tests/torch/like_gloo.py "${paths[@]}" cuda
+  [ "$cards" -lt 2 ] || step torch_train 300 python3 tests/torch/train.py "${paths[@]}" test_ cuda
+  step torch_memory 120 python3 tests/torch/memory.py "${paths[@]}"
+  step torch_suite 900 python3 tests/torch/torch_suite.py "${paths[@]}" --cuda --ranks "$cards"
 }
 
 sanitizers() {
@@ -189,7 +205,7 @@ print(os.path.join(list(nvidia.nccl.__path__)[0], 'lib', 'libnccl.so.2'))" 2> /d
     step compressors 600 "$build/bench/compressors_cuda" --json "$results/compressors.json"
     step compressors_shift 120 "$build/bench/compressors_cuda" --shift --count 268435456 --spec topk --spec topk+ef \
       --json "$results/compressors_shift.json"
-    if python3 -c "import torch; assert torch.cuda.is_available()" 2> /dev/null; then
+    if has_torch; then
       step compressors_torch 240 python3 bench/compressors_torch.py "$build/bench/compressors_cuda" \
         --json "$results/compressors_torch.json"
     fi

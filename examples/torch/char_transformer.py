@@ -1,5 +1,5 @@
 """A small transformer learns to write English, letter by letter, on several ranks: once with gradients as they are, then
-compressed. Needs PyTorch, tersum and matplotlib; the text is Python's own language reference, which every machine has.
+compressed. Needs PyTorch and tersum; the text is Python's own language reference, which every machine has.
 
     torchrun --nproc_per_node 2 examples/torch/char_transformer.py
     tersum-run -n 2 -- python3 examples/torch/char_transformer.py --steps 100 --compressors none sign+ef
@@ -14,10 +14,13 @@ it costs time.
 import argparse
 import pydoc_data.topics
 import time
+from pathlib import Path
+from statistics import fmean
 
 import torch
 import torch.distributed as dist
 import tersum.torch
+from tersum._svg_chart import Series, line_chart
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -100,16 +103,10 @@ def train(spec, prepare, text, letters, options):
 
 def plot(curves, path):
     """Losses are means over 10 steps."""
-    import matplotlib
-    matplotlib.use("svg")
-    from matplotlib import pyplot
-    for spec, curve in curves.items():
-        means = [sum(loss for _, loss in curve[i:i + 10]) / len(curve[i:i + 10]) for i in range(0, len(curve), 10)]
-        pyplot.plot([seconds for seconds, _ in curve[::10]], means, label=spec)
-    pyplot.xlabel("seconds")
-    pyplot.ylabel("loss")
-    pyplot.legend()
-    pyplot.savefig(path)
+    lines = [Series(spec, [(curve[i][0], fmean(loss for _, loss in curve[i:i + 10])) for i in range(0, len(curve), 10)])
+             for spec, curve in curves.items()]
+    chart = line_chart("A transformer learns to write", f"{dist.get_world_size()} ranks", "loss", lines, x_title="seconds")
+    Path(path).write_text(chart, encoding="utf-8")
     print(f"wrote {path}")
 
 
