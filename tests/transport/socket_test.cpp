@@ -96,8 +96,8 @@ TEST(Sockets, PagesForAClosedSocketRaiseNoSignalAndReachNoOtherOne) {
 }
 
 TEST(Sockets, StrangersThatTalkAreShownOut) {
-  Job job(sockets(), 2);
   for (const std::size_t bytes : {std::size_t{72}, std::size_t{13}, std::size_t{100'000}}) {
+    Job job(sockets(), 2);
     const Descriptor stranger = connect_to(where(job[1]));
     const auto junk = pattern(bytes, bytes);
     ASSERT_EQ(::send(stranger.get(), junk.data(), junk.size(), MSG_NOSIGNAL),
@@ -105,6 +105,20 @@ TEST(Sockets, StrangersThatTalkAreShownOut) {
     expect_to_work(job);
     EXPECT_TRUE(job.pump([&] { return is_closed(stranger); }));
   }
+}
+
+TEST(Sockets, NobodyIsGreetedWhenAllPeersHaveConnected) {
+  Job job(sockets(), 2);
+  expect_to_work(job);
+  const Descriptor stranger = connect_to(where(job[1]));
+  std::byte first;
+  ssize_t got = -1;
+  ASSERT_TRUE(job.pump([&] {
+    if (got < 0) got = ::recv(stranger.get(), &first, 1, MSG_DONTWAIT);
+    return got >= 0;
+  }));
+  EXPECT_EQ(got, 0);
+  expect_to_work(job);
 }
 
 TEST(Sockets, StrangersThatAreSilentAreShownOut) {

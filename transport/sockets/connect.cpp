@@ -127,7 +127,7 @@ bool SocketTransport::accept() {
     Descriptor socket(
         ::accept4(listening_.socket.get(), nullptr, nullptr, SOCK_NONBLOCK | SOCK_CLOEXEC));
     if (socket) {
-      greet(std::move(socket));
+      if (expects_somebody()) greet(std::move(socket));
       any = true;
     } else if (errno != EINTR && errno != ECONNABORTED &&
                !(out_of_descriptors(errno) && turn_one_away())) {
@@ -136,6 +136,12 @@ bool SocketTransport::accept() {
     }
   }
   return any;
+}
+
+/// When all peers have connected, whoever comes is a stranger, and is not worth a greeting.
+bool SocketTransport::expects_somebody() const {
+  return std::ranges::any_of(
+      all<Peer>(), [this](const Peer& peer) { return peer.rank != rank() && !peer.in.socket; });
 }
 
 /// With no descriptor left, the next in line is told so instead of waiting for ever.

@@ -146,6 +146,7 @@ class SocketTransport final : public BasicTransport {
   bool watch(Channel& channel, unsigned events, bool known = false);
   void hang_up(Channel& channel);
   bool accept();
+  bool expects_somebody() const;
   bool turn_one_away();
   void greet(Descriptor socket);
   bool hear_strangers();
