@@ -16,6 +16,7 @@
 #include "src/device/calls/peer_links.hpp"
 #include "src/device/calls/set_up.hpp"
 #include "src/device/calls/shape_check.hpp"
+#include "src/device/streams/stream_mark.hpp"
 #include "src/session/session.hpp"
 
 namespace tersum::runtime {
@@ -31,14 +32,14 @@ class PeerCollectives;
 /// Goes back to its pool with the last one who has it.
 using SharedEvent = std::shared_ptr<const gpu::Event>;
 
-/// Done when its event is; whoever wants to know looks.
+/// Done when its stream is at the mark; whoever wants to know looks. Other streams wait for the event.
 class DeviceWorkState final : public WorkState,
                               public std::enable_shared_from_this<DeviceWorkState> {
  public:
   /// It is not done before `check` is, and fails with it; null: there is nothing to check.
-  DeviceWorkState(std::shared_ptr<PeerCollectives> owner, SharedEvent end,
+  DeviceWorkState(std::shared_ptr<PeerCollectives> owner, StreamMark mark, SharedEvent end,
                   std::shared_ptr<WorkState> check)
-      : owner_(std::move(owner)), end_(std::move(end)), check_(std::move(check)) {
+      : owner_(std::move(owner)), mark_(mark), end_(std::move(end)), check_(std::move(check)) {
     set_stage(Stage::Exchanging);
   }
 
@@ -49,6 +50,7 @@ class DeviceWorkState final : public WorkState,
 
  private:
   const std::shared_ptr<PeerCollectives> owner_;
+  const StreamMark mark_;
   const SharedEvent end_;
   const std::shared_ptr<WorkState> check_;
 };
@@ -97,6 +99,7 @@ class PeerCollectives final : public DeviceCollectives,
         links_(take_peer_links(session, group_, LinkUse::Calls)),
         peers_(links_->peers),
         check_(session.engine(), group_, session.config().timeout) {
+    StreamMark::prepare();
     done_->complete(Status::ok());
   }
 
@@ -208,9 +211,11 @@ std::shared_ptr<WorkState> PeerCollectives::put(const CollectiveCall& call, std:
     events_.give(peers_.device(), std::move(*event));
     delete event;
   });
+  // The mark comes first: who has waited for the event finds the work done.
+  const StreamMark mark(peers_.device(), stream);
   end->record(stream);
   for (Sequence* sequence : order) sequence->leave(end);
-  return std::make_shared<DeviceWorkState>(shared_from_this(), end, std::move(check));
+  return std::make_shared<DeviceWorkState>(shared_from_this(), mark, end, std::move(check));
 }
 
 void PeerCollectives::launch(const CollectiveCall& call, gpu::StreamView stream) {
@@ -250,8 +255,9 @@ void PeerCollectives::launch(const CollectiveCall& call, gpu::StreamView stream)
 bool DeviceWorkState::look() noexcept {
   if (done()) return true;
   try {
-    if (!end_->is_done() || (check_ && !check_->done())) return false;
-    const Status checked = check_ ? check_->status() : Status::ok();
+    const std::optional<Status> reached = mark_.look();
+    if (!reached || (check_ && !check_->done())) return false;
+    const Status checked = check_ && reached->is_ok() ? check_->status() : *reached;
     complete(checked.is_ok() ? owner_->outcome() : checked);
   } catch (const Error& error) {
     complete(error.status());

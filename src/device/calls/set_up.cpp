@@ -1,7 +1,6 @@
 #include "src/device/calls/set_up.hpp"
 
 #include <algorithm>
-#include <map>
 
 #include "src/collectives/collectives.hpp"
 #include "src/session/session.hpp"
@@ -56,13 +55,6 @@ bool is_supported(const std::function<void()>& open) {
   }
 }
 
-std::shared_ptr<Group> open_part(const Session& session, const std::shared_ptr<Group>& group,
-                                 int first) {
-  auto part = split_group(session, group, first, group->rank());
-  session.run_on_engine([&] { session.engine().add_group(part); });
-  return part;
-}
-
 gpu::AllGatherBlobs blobs_of(const Session& session, std::shared_ptr<Group> group) {
   return [&session, group = std::move(group)](std::span<const std::byte> own) {
     return exchange_blobs(session, group, own);
@@ -75,24 +67,6 @@ gpu::PeerSettings peer_settings(const Session& session, bool any_size) {
   settings.staging_bytes = std::size_t{256} << 20;
   settings.timeout = session.config().timeout;
   return settings;
-}
-
-std::optional<HostLayout> layout_of(const Session& session, const Group& group) {
-  std::map<int, std::vector<int>> hosts;
-  for (int rank = 0; rank < group.size(); ++rank)
-    hosts[session.host_of(group.world(rank))].push_back(rank);
-  HostLayout layout;
-  layout.host = hosts[session.host_of(group.world())];
-  const std::size_t each = layout.host.size();
-  if (hosts.size() < 2 || each < 2) return std::nullopt;
-  const auto position =
-      static_cast<std::size_t>(std::ranges::find(layout.host, group.rank()) - layout.host.begin());
-  for (const auto& [host, ranks] : hosts) {
-    if (ranks.size() != each) return std::nullopt;
-    layout.counterparts.push_back(ranks[position]);
-  }
-  std::ranges::sort(layout.counterparts);
-  return layout;
 }
 
 }  // namespace tersum::runtime

@@ -4,7 +4,6 @@
 #include <cstddef>
 #include <functional>
 #include <memory>
-#include <optional>
 #include <span>
 #include <vector>
 
@@ -33,25 +32,11 @@ bool agree(const Session& session, const std::shared_ptr<Group>& group, bool val
 /// False if `open` finds that something cannot be done here (Error Unsupported).
 bool is_supported(const std::function<void()>& open);
 
-/// The ranks of `group` that give the same `first`, as a group that the engine knows. Collective
-/// over `group`, blocks.
-std::shared_ptr<Group> open_part(const Session& session, const std::shared_ptr<Group>& group,
-                                 int first);
-
 /// exchange_blobs() between the ranks of `group`, for what maps their memory.
 gpu::AllGatherBlobs blobs_of(const Session& session, std::shared_ptr<Group> group);
 
 /// Of groups of peers of this session. `any_size`: their tensors may be large, and may not.
 gpu::PeerSettings peer_settings(const Session& session, bool any_size);
-
-/// Where this rank is among the hosts of a group; group ranks, ascending.
-struct HostLayout {
-  std::vector<int> host;          ///< on this rank's host
-  std::vector<int> counterparts;  ///< at this rank's position among those of each host
-};
-
-/// For groups of several hosts with equally many ranks, more than one; nothing for others.
-std::optional<HostLayout> layout_of(const Session& session, const Group& group);
 
 }  // namespace runtime
 }  // namespace tersum

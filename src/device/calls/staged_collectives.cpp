@@ -10,9 +10,9 @@
 
 #include "cuda/core/error.hpp"
 #include "src/device/calls/device_pools.hpp"
-#include "src/device/calls/hierarchy.hpp"
 #include "src/device/calls/set_up.hpp"
 #include "src/device/calls/staged_call.hpp"
+#include "src/device/calls/three_step_all_reduce.hpp"
 #include "src/session/session.hpp"
 
 namespace tersum::runtime {
@@ -87,8 +87,9 @@ class StagedCollectives final : public DeviceCollectives, public StagingOwner {
         room_(take_room(session, slot_memory(session, use))),
         out_(room_->out),
         in_(room_->in),
-        hierarchy_(use == StagedUse::Messages ? nullptr
-                                              : Hierarchy::open(session, group_, *room_)) {
+        three_steps_(use == StagedUse::Messages
+                         ? nullptr
+                         : ThreeStepAllReduce::open(session, group_, *room_)) {
     if (use == StagedUse::Messages) return;
     if (room_->memory == SlotMemory::Device)
       slot_exchange_ = std::make_unique<SlotExchange>(session, group_, *this, device_);
@@ -121,7 +122,7 @@ class StagedCollectives final : public DeviceCollectives, public StagingOwner {
   /// All at once.
   std::shared_ptr<WorkState> start_all(std::span<const CollectiveCall> calls);
   bool in_three_steps(const CollectiveCall& call) const noexcept {
-    return hierarchy_ && hierarchy_->suits(call);
+    return three_steps_ && three_steps_->suits(call);
   }
   void enqueue(StagedCall& call, gpu::StreamView stream);
   StagedCall& keep(std::unique_ptr<StagedCall> call);
@@ -134,7 +135,7 @@ class StagedCollectives final : public DeviceCollectives, public StagingOwner {
   std::unique_ptr<StagingRoom> room_;
   OutLane& out_;
   InLane& in_;
-  const std::shared_ptr<Hierarchy> hierarchy_;
+  const std::shared_ptr<ThreeStepAllReduce> three_steps_;
   std::unique_ptr<SlotExchange> slot_exchange_;
   gpu::Event ready_, taken_out_, brought_in_;
 
@@ -160,7 +161,7 @@ std::shared_ptr<WorkState> StagedCollectives::start_all(std::span<const Collecti
   std::vector<std::unique_ptr<StagedCall>> made;
   for (const CollectiveCall& call : calls) {
     if (in_three_steps(call)) {
-      made.push_back(hierarchy_->make_call(*this, call));
+      made.push_back(three_steps_->make_call(*this, call));
       continue;
     }
     made.push_back(std::make_unique<StagedCall>(*this, group_, call));
@@ -179,7 +180,7 @@ std::shared_ptr<WorkState> StagedCollectives::start_all(std::span<const Collecti
       staged.start(*engine_, call.timeout.count() > 0 ? call.timeout : timeout_,
                    signature_of(call));
       if (in_three_steps(call)) {
-        hierarchy_->enqueue(*this, call, staged, stream);
+        three_steps_->enqueue(*this, call, staged, stream);
         continue;
       }
       const StagedSlice& first = staged.slices().front();
@@ -246,10 +247,10 @@ void StagedCollectives::enqueue(StagedCall& call, gpu::StreamView stream) {
 }
 
 void StagedCollectives::abort() noexcept {
-  if (!hierarchy_) return;
-  hierarchy_->abort();
-  post([engine = engine_, hierarchy = hierarchy_, status = group_->failure()] {
-    hierarchy->fail(*engine, status);
+  if (!three_steps_) return;
+  three_steps_->abort();
+  post([engine = engine_, steps = three_steps_->steps(), status = group_->failure()] {
+    steps.fail(*engine, status);
   });
 }
 
@@ -258,7 +259,7 @@ bool StagedCollectives::drain() noexcept {
   std::unique_lock lock(state_);
   if (engine_ == nullptr || engine_->on_engine_thread()) return false;  // it has to end them itself
   over_.wait(lock, [this] { return calls_.empty(); });
-  if (hierarchy_) hierarchy_->close(*engine_);
+  if (three_steps_) three_steps_->steps().close(*engine_);
   drained_ = group_->failure().is_ok() && !slot_exchange_;
   return drained_;
 }
@@ -294,13 +295,13 @@ StagedCall& StagedCollectives::keep(std::unique_ptr<StagedCall> call) {
 /// of them has failed for everybody, who must not take what comes now for the result.
 void StagedCollectives::on_failed(const StagedCall& call, const Status& status) {
   if (&call.group() == group_.get()) return;
-  hierarchy_->abort();
+  three_steps_->abort();
   engine_->fail_group(*group_, status, true);
 }
 
 Status StagedCollectives::outcome(const StagedCall& call) {
   if (&call.group() == group_.get()) return Status::ok();
-  const Status status = hierarchy_->status();
+  const Status status = three_steps_->status();
   if (status.is_ok()) return status;
   if (const Status failure = group_->failure(); !failure.is_ok()) return failure;
   engine_->fail_group(*group_, status, true);

@@ -36,7 +36,7 @@ StagingLane::StagingLane(SlotMemory memory, std::size_t slot_bytes, int slots)
     pinned_ = gpu::PinnedBuffer(bytes);
   else
     device_ = gpu::DeviceBuffer(bytes);
-  prepare_notices();
+  StreamMark::prepare();
   pass_once(stream_, gate_);
 }
 

@@ -11,7 +11,7 @@
 #include "cuda/core/event.hpp"
 #include "cuda/core/stream.hpp"
 #include "src/device/streams/stream_gate.hpp"
-#include "src/device/streams/stream_notice.hpp"
+#include "src/device/streams/stream_mark.hpp"
 #include "src/engine/external_event.hpp"
 
 namespace tersum::runtime {

@@ -18,7 +18,7 @@ enum class StagedUse : bool { Collectives, Messages };
 
 /// The same for any ranks, through pinned host memory: copied out in slices, exchanged by the engine
 /// as tensors in host memory are, copied in; all three at once. Between hosts with equally many
-/// ranks, more than one, all-reduces go in three steps (Hierarchy). One for messages is opened by
+/// ranks, more than one, all-reduces go in three steps (ThreeStepAllReduce). One for messages is opened by
 /// this rank alone.
 std::shared_ptr<DeviceCollectives> open_staged_collectives(CommunicatorState& communicator,
                                                            StagedUse use);

@@ -106,7 +106,7 @@ Task<std::span<const std::byte>> DeviceCodec::gather() {
     for (const Piece& piece : parts())
       copy(gathered.data() + piece.at * bytes, piece.part->data, piece.count * bytes);
   }
-  StreamEvent copied(device_.engine(), device_.events(), device_.device(), stream_);
+  StreamEvent copied(device_.engine(), device_.device(), stream_);
   co_await copied.in(op_);
   pending_ = false;
   co_return gathered;
@@ -123,7 +123,7 @@ Task<> DeviceCodec::scatter() {
     for (const Piece& piece : parts())
       copy(piece.part->result, sums_.data() + piece.at * element(), piece.count * element());
   }
-  StreamEvent copied(device_.engine(), device_.events(), device_.device(), stream_);
+  StreamEvent copied(device_.engine(), device_.device(), stream_);
   co_await copied.in(op_);
   pending_ = false;
 }
@@ -145,7 +145,7 @@ Task<std::span<const std::byte>> DeviceCodec::encode_bodies() {
       at += payload_stride(bytes);
     }
   }
-  StreamEvent encoded(device_.engine(), device_.events(), device_.device(), stream_);
+  StreamEvent encoded(device_.engine(), device_.device(), stream_);
   co_await encoded.in(op_);
   pending_ = false;
   co_return bodies;
@@ -217,7 +217,7 @@ Task<> DeviceCodec::encode(std::span<const Pieces> shares,
     for (std::size_t i = 0; i < shares.size(); ++i)
       encode_with(*job_.compressor, shares[i], false, messages[i]);
   }
-  StreamEvent encoded(device_.engine(), device_.events(), device_.device(), stream_);
+  StreamEvent encoded(device_.engine(), device_.device(), stream_);
   co_await encoded.in(op_);
   pending_ = false;
   for (std::size_t i = 0; i < shares.size(); ++i) co_await pack(shares[i], messages[i]);
@@ -233,7 +233,7 @@ Task<std::size_t> DeviceCodec::encode_sum(std::span<const Piece> pieces,
       decode(*job_.compressor, pieces, payload, &payload != payloads.data());
     encode_with(*job_.reducer, pieces, true, out);
   }
-  StreamEvent encoded(device_.engine(), device_.events(), device_.device(), stream_);
+  StreamEvent encoded(device_.engine(), device_.device(), stream_);
   co_await encoded.in(op_);
   pending_ = false;
   co_await pack(pieces, out);
@@ -309,7 +309,7 @@ Task<> DeviceCodec::deliver() {
     slice_.store();
     slice_.status().fetch(stream_);
   }
-  StreamEvent stored(device_.engine(), device_.events(), device_.device(), stream_);
+  StreamEvent stored(device_.engine(), device_.device(), stream_);
   co_await stored.in(op_);
   pending_ = false;
   if (const Status status = slice_.status().status(); !status.is_ok()) throw Error(status);

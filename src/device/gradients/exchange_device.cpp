@@ -15,9 +15,9 @@
 #include "src/collectives/reduce.hpp"
 #include "src/device/calls/set_up.hpp"
 #include "src/device/gradients/device_slice.hpp"
-#include "src/device/gradients/hierarchical_exchange.hpp"
 #include "src/device/gradients/peer_exchange.hpp"
-#include "src/device/streams/stream_notice.hpp"
+#include "src/device/gradients/three_step_exchange.hpp"
+#include "src/device/streams/stream_mark.hpp"
 #include "src/engine/stream_wait.hpp"
 #include "src/exchange/rounds.hpp"
 #include "src/session/session.hpp"
@@ -115,7 +115,7 @@ gpu::DeviceCompressorState* device_state_of(CompressorState* state) noexcept {
 ExchangeDevice::ExchangeDevice(Engine& engine, std::size_t slices)
     : engine_(engine), device_(device_for_gradients()), tables_(slices) {
   gpu::load_kernels();
-  prepare_notices();
+  StreamMark::prepare();
   *nonfinite_.as<std::uint32_t>() = 0;
   memory_.acquire(1, states_stream_);  // the driver's functions for it are looked up the first time
 }
@@ -200,7 +200,7 @@ void ExchangeDevice::connect(Session& session, const std::shared_ptr<Group>& gro
         "wait() first, or leave CUDA out of UCX");
   const gpu::DeviceGuard guard(device_);
   peers_ = PeerExchange::open(session, group);
-  if (!peers_) hierarchy_ = HierarchicalExchange::open(session, group);
+  if (!peers_) three_steps_ = ThreeStepExchange::open(session, group);
 }
 
 void ExchangeDevice::prepare(std::span<const std::shared_ptr<const SliceJob>> jobs,
@@ -211,9 +211,7 @@ void ExchangeDevice::prepare(std::span<const std::shared_ptr<const SliceJob>> jo
     for (const auto& job : jobs) make_room(*job);
     make_room_for_messages(jobs, credit_bytes);
     const std::size_t under_way = std::min(jobs.size(), kMostUnderWay);
-    // A slice waits for one event at a time, its share between hosts for another one; and each of
-    // its buffers has one: values, elements, workspace, payloads, in the slice and in its share.
-    events_.reserve(device_, 2 * under_way);
+    // Each buffer has an event: values, elements, workspace, payloads, in the slice and in its share.
     memory_.reserve(8 * under_way);
     states_changed();
   } catch (...) {
@@ -235,12 +233,12 @@ void ExchangeDevice::make_room(const SliceJob& job) {
     return std::make_unique<gpu::GatherPlan>(tensors, states_stream_);
   };
   // Dense elements stay what they are, but for 16-bit floats that a host sums.
-  if (inputs_are_gathered(job) && (!job.dense || (hierarchy_ && is_half(job.dtype))))
+  if (inputs_are_gathered(job) && (!job.dense || (three_steps_ && is_half(job.dtype))))
     tables.inputs = table_of([](const SlicePart&) { return nullptr; });  // known at each exchange
   if (!results_are_values(job) && !job.dense)
     tables.results = table_of([](const SlicePart& part) { return part.result; });
-  // A slice has one, and in a hierarchy its share has another.
-  for (int i = 0; !job.dense && i < (hierarchy_ ? 2 : 1); ++i)
+  // A slice has one, and in three steps its share has another.
+  for (int i = 0; !job.dense && i < (three_steps_ ? 2 : 1); ++i)
     statuses_.push_back(std::make_unique<gpu::DecodeStatus>(states_stream_));
 }
 
@@ -281,8 +279,8 @@ std::size_t ExchangeDevice::bytes_of_messages(const SliceJob& job) const {
   if (job.on_host) return message_bytes(job, group_->size(), group_->rank());
   if (job.has_rounds()) return room_for_rounds(job).host;
   if (peers_) return 0;
-  return pinned_for(job, hierarchy_ && HierarchicalExchange::suits(job)
-                             ? hierarchy_->bytes_of_messages(job)
+  return pinned_for(job, three_steps_ && ThreeStepExchange::suits(job)
+                             ? three_steps_->bytes_of_messages(job)
                              : message_bytes(job, group_->size(), group_->rank()));
 }
 
@@ -327,7 +325,7 @@ Task<> ExchangeDevice::exchange_in_rounds(Operation& op, const SliceJob& job) {
       step();
     });
     co_await launch;
-    StreamEvent done(engine_, events_, device_, slice.stream());
+    StreamEvent done(engine_, device_, slice.stream());
     co_await done.in(op);
   };
   try {
@@ -349,7 +347,7 @@ Task<> ExchangeDevice::exchange_in_rounds(Operation& op, const SliceJob& job) {
 }
 
 std::uint64_t ExchangeDevice::layout_digest() const noexcept {
-  if (!hierarchy_) return 0;
+  if (!three_steps_) return 0;
   std::uint64_t digest = 1;
   for (const int member : group_->members())
     digest = mix(digest, static_cast<std::uint64_t>(session_->host_of(member)));
@@ -364,8 +362,8 @@ Task<> ExchangeDevice::exchange(Operation& op, const SliceJob& job) {
     DeviceSlice slice(*this, op, job);
     Task<> exchange = peers_->exchange(slice);
     co_await exchange;
-  } else if (hierarchy_ && HierarchicalExchange::suits(job)) {
-    Task<> exchange = hierarchy_->exchange(*this, op, job);
+  } else if (three_steps_ && ThreeStepExchange::suits(job)) {
+    Task<> exchange = three_steps_->exchange(*this, op, job);
     co_await exchange;
   } else {
     const std::unique_ptr<SliceCodec> codec = make_device_codec(*this, op, job);
@@ -380,7 +378,7 @@ std::unique_ptr<SliceCodec> ExchangeDevice::codec(Operation& op, const SliceJob&
 
 void ExchangeDevice::abort() noexcept {
   if (peers_) peers_->abort();
-  if (hierarchy_) hierarchy_->abort();
+  if (three_steps_) three_steps_->abort();
 }
 
 void ExchangeDevice::recover() {
@@ -391,7 +389,7 @@ void ExchangeDevice::recover() {
     kept_.clear();
   }
   if (peers_ && !agree(*session_, group_, !peers_->aborted())) peers_->renew();
-  if (hierarchy_ && !agree(*session_, group_, !hierarchy_->aborted())) hierarchy_->renew();
+  if (three_steps_ && !agree(*session_, group_, !three_steps_->aborted())) three_steps_->renew();
 }
 
 Task<bool> ExchangeDevice::copy(Operation& op, void* to, const void* from, std::size_t count,
@@ -405,7 +403,7 @@ Task<bool> ExchangeDevice::copy(Operation& op, void* to, const void* from, std::
                                stream.get()),
                "cudaMemcpyAsync");
   }
-  StreamEvent copied(engine_, events_, device_, stream);
+  StreamEvent copied(engine_, device_, stream);
   co_await copied.in(op);
   auto* const found = nonfinite_.as<volatile std::uint32_t>();
   if (*found == 0) co_return true;

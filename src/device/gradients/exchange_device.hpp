@@ -18,7 +18,7 @@
 
 namespace tersum::runtime {
 
-class HierarchicalExchange;
+class ThreeStepExchange;
 class PeerExchange;
 
 /// A DeviceGradients with what its codecs share.
@@ -55,7 +55,6 @@ class ExchangeDevice final : public DeviceGradients {
   Engine& engine() const noexcept { return engine_; }
   gpu::BufferPool& memory() noexcept { return memory_; }
   PinnedPool& pinned() noexcept { return pinned_; }
-  gpu::EventPool& events() noexcept { return events_; }
   SliceTables& tables(std::uint32_t slice) { return tables_[slice]; }
   const gpu::DeviceCompressor& coder(const Compressor& compressor) const {
     return *coders_.at(&compressor);
@@ -97,7 +96,6 @@ class ExchangeDevice final : public DeviceGradients {
   gpu::Event ready_, states_changed_;
   std::array<gpu::Stream, kStreams> streams_{gpu::Stream(gpu::StreamPriority::High),
                                              gpu::Stream(gpu::StreamPriority::High)};
-  gpu::EventPool events_;
   gpu::BufferPool memory_;
   PinnedPool pinned_;
   std::mutex kept_mutex_;
@@ -112,7 +110,7 @@ class ExchangeDevice final : public DeviceGradients {
   std::shared_ptr<Group> group_;  // of the communicator
   // Null where slices do not go that way; without both, through messages.
   std::unique_ptr<PeerExchange> peers_;
-  std::unique_ptr<HierarchicalExchange> hierarchy_;
+  std::unique_ptr<ThreeStepExchange> three_steps_;
 };
 
 /// The device compressor's state in one that ExchangeDevice::make_state() gave; null for null.

@@ -41,7 +41,7 @@ void HostPeers::abort() noexcept {
 
 Task<> HostPeers::end_turn(DeviceSlice& slice) {
   ExchangeDevice& device = slice.device();
-  StreamEvent done(device.engine(), device.events(), device_, slice.stream());
+  StreamEvent done(device.engine(), device_, slice.stream());
   turns_.pass();
   co_await done.in(slice.operation());
   if (const Status status = outcome(); !status.is_ok()) throw Error(status);

@@ -1,23 +1,20 @@
 // What a coroutine awaits of a stream.
 #pragma once
 
-#include "cuda/core/event_pool.hpp"
+#include "src/device/streams/stream_mark.hpp"
 #include "src/engine/engine.hpp"
 #include "src/engine/external_event.hpp"
 
 namespace tersum::runtime {
 
-/// Happens when a stream has done what was in it. The engine looks at it all the time: for what
+/// Happens when a stream has come to a mark. The engine looks at it all the time: for what
 /// takes microseconds. Lives until it has happened; engine's thread.
 class StreamEvent final : private Engine::Polled {
  public:
   /// All that is in `stream` now.
-  StreamEvent(Engine& engine, gpu::EventPool& pool, int device, gpu::StreamView stream)
-      : pool_(pool), device_(device), event_(pool.take(device)) {
-    event_.record(stream);
+  StreamEvent(Engine& engine, int device, gpu::StreamView stream) : mark_(device, stream) {
     engine.poll(*this);
   }
-  ~StreamEvent() { pool_.give(device_, std::move(event_)); }
   StreamEvent(const StreamEvent&) = delete;
   StreamEvent& operator=(const StreamEvent&) = delete;
 
@@ -25,19 +22,12 @@ class StreamEvent final : private Engine::Polled {
 
  private:
   bool look() noexcept override {
-    Status status;
-    try {
-      if (!event_.is_done()) return false;
-    } catch (const Error& error) {
-      status = error.status();
-    }
-    happened_.happen(status);
-    return true;
+    const std::optional<Status> status = mark_.look();
+    if (status) happened_.happen(*status);
+    return status.has_value();
   }
 
-  gpu::EventPool& pool_;
-  const int device_;
-  gpu::Event event_;
+  const StreamMark mark_;
   ExternalEvent happened_;
 };
 

@@ -60,14 +60,14 @@ std::vector<Tensors> expected_results(const Model& model, const ExchangeOptions&
   return results;
 }
 
-struct HierarchyCase {
+struct StepsCase {
   std::string spec;
   DType dtype = DType::Float32;
   ReduceOp op = ReduceOp::Average;
 };
 
-std::vector<HierarchyCase> hierarchy_cases() {
-  std::vector<HierarchyCase> all;
+std::vector<StepsCase> steps_cases() {
+  std::vector<StepsCase> all;
   for (const std::string& spec : device_specs()) {
     all.push_back({spec});
     all.push_back({spec, DType::BFloat16, ReduceOp::Sum});
@@ -87,7 +87,7 @@ class Rank {
     stream_.emplace();
   }
 
-  void exchanges_what_hosts_have_together(const HierarchyCase& test) {
+  void exchanges_what_hosts_have_together(const StepsCase& test) {
     SCOPED_TRACE(test.spec + ", " + std::string(to_string(test.dtype)));
     const Model model = odd_model(test.dtype);
     ExchangeOptions options = compressing(test.spec);
@@ -197,13 +197,13 @@ void run_two_ranks() {
   });
 }
 
-TEST(DeviceHierarchyRank, Runs) {
+TEST(DeviceThreeStepsRank, Runs) {
   const std::string what = role();
   if (what.empty()) GTEST_SKIP() << "a rank of the tests below";
   if (what == "threads") return run_two_ranks();
   Rank rank(what == "three hosts" ? 3 : 2);
   if (what == "methods") {
-    for (const HierarchyCase& test : hierarchy_cases())
+    for (const StepsCase& test : steps_cases())
       rank.exchanges_what_hosts_have_together(test);
   } else if (what == "three hosts") {
     for (const char* spec : {"none", "fp16", "qint:bits=4,block=96+ef", "topk:ratio=0.05+ef"})
@@ -216,7 +216,7 @@ TEST(DeviceHierarchyRank, Runs) {
   }
 }
 
-class DeviceHierarchy : public testing::Test {
+class DeviceThreeSteps : public testing::Test {
  protected:
   void SetUp() override {
     if (gpus() == 0) GTEST_SKIP() << "no GPU here";
@@ -227,19 +227,19 @@ class DeviceHierarchy : public testing::Test {
   }
 };
 
-TEST_F(DeviceHierarchy, AllMethodsExchangeWhatHostsHaveTogether) {
+TEST_F(DeviceThreeSteps, AllMethodsExchangeWhatHostsHaveTogether) {
   run("abab", "methods");
 }
 
-TEST_F(DeviceHierarchy, OneProcessWithSeveralGpus) {
+TEST_F(DeviceThreeSteps, OneProcessWithSeveralGpus) {
   run("ab", "threads");
 }
 
-TEST_F(DeviceHierarchy, ThreeHosts) {
+TEST_F(DeviceThreeSteps, ThreeHosts) {
   run("abcabc", "three hosts");
 }
 
-TEST_F(DeviceHierarchy, IntegersBytesAndFailures) {
+TEST_F(DeviceThreeSteps, IntegersBytesAndFailures) {
   run("abab", "the rest");
 }
 
