@@ -8,6 +8,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from .. import _momentum
 from . import _shards
+from ._backward import Backward
 
 _exchanges = weakref.WeakKeyDictionary()
 
@@ -61,7 +62,7 @@ class Order:
 
 
 class Gradients:
-    """The exchange of one DistributedDataParallel. That hands over buckets; here they are gradients again, known by names."""
+    """The exchange of one DistributedDataParallel. Its gradients are known by names, whatever buckets DDP has."""
 
     def __init__(self, model, compressor, rules, optimizer, scaler, clip, keep_memory):
         from . import _extension
@@ -88,6 +89,7 @@ class Gradients:
         self.longest = clip and clip / self.group.size() ** 0.5
         self.submitted = 0  # in this step
         self.optimizer, self.steps = optimizer, 0
+        self.may_skip_buckets = model.skip_all_reduce_unused_params
 
     def _make(self):
         from . import _extension
@@ -113,7 +115,6 @@ class Gradients:
             self.exchange.load(state)
 
     def _begin_step(self):
-        torch.autograd.Variable._execution_engine.queue_callback(self._end_backward)
         self.steps += 1
         if self.steps == 4 and self.optimizer and self.group.rank() == 0:
             _momentum.warn_if_too_coarse(self.optimizer, self.statistics())
@@ -130,30 +131,42 @@ class Gradients:
             longest = self.longest * (self.scale or 1)
             gradient.mul_((longest / torch.linalg.vector_norm(gradient, dtype=torch.float32)).clamp(max=1))
 
-    def _end_backward(self):
-        if self.submitted < len(self.parameters):  # DDP may leave whole buckets out
-            self.exchange.skip_rest()
-        self.submitted = 0
-
-    def hook(self, _, bucket):
-        """DDP's communication hook."""
+    def start(self, parameters, gradients, result):
+        """Returns a Work whose result is `result`; None if overlap() waits for the gradients."""
         if self.order is not None:
             self._arrange()
         if self.submitted == 0:
             self._begin_step()
-        parameters, gradients, buffer = bucket.parameters(), bucket.gradients(), bucket.buffer()
         self.submitted += len(parameters)
         if self.longest is not None:
             self._clip(gradients)
+        if self.overlap is None:
+            return self.exchange.submit([self.index[p] for p in parameters], gradients, result)
+        for parameter, gradient in zip(parameters, gradients):
+            self.overlap.started(parameter, self.exchange.submit([self.index[parameter]], [gradient], gradient), gradient)
+        return None
+
+    def end_step(self):
+        """No more gradients come."""
+        if 0 < self.submitted < len(self.parameters):
+            self.exchange.skip_rest()
+        self.submitted = 0
         if self.overlap is not None:
-            for parameter, gradient in zip(parameters, gradients):
-                work = self.exchange.submit([self.index[parameter]], [gradient], gradient)
-                self.overlap.started(parameter, work, gradient)
-            future = torch.futures.Future(devices=[] if buffer.is_cpu else [buffer.device])
-            future.set_result(buffer)
-            return future
-        work = self.exchange.submit([self.index[p] for p in parameters], gradients, buffer)
-        return work.get_future().then(lambda future: future.value()[0])
+            self.overlap.hide()
+
+    def hook(self, _, bucket):
+        """DDP's communication hook. Ranks that have run out of inputs call it, too, without a backward pass."""
+        if self.may_skip_buckets and self.submitted == 0:
+            torch.autograd.Variable._execution_engine.queue_callback(self.end_step)
+        buffer = bucket.buffer()
+        work = self.start(bucket.parameters(), bucket.gradients(), buffer)
+        if bucket.is_last():
+            self.end_step()
+        if work is not None:
+            return work.get_future().then(lambda future: future.value()[0])
+        future = torch.futures.Future(devices=[] if buffer.is_cpu else [buffer.device])
+        future.set_result(buffer)
+        return future
 
     def save(self):
         return {"": self.exchange.save()}
@@ -191,6 +204,8 @@ def compress(model, compressor="", rules=None, *, optimizer=None, scaler=None, c
                              "torch.autocast, or parameters of 16 bits")
         gradients = Gradients(model, compressor, rules, optimizer, scaler, clip, keep_memory)
         model.register_comm_hook(None, gradients.hook)
+        if all(p.is_cpu for p in gradients.parameters):
+            Backward(model, gradients)
     elif _shards.is_sharded(model):
         if scaler is not None or clip is not None:
             raise ValueError("compress() works with neither scaler= nor clip= for models of fully_shard()")

@@ -60,15 +60,17 @@ class Overlap:
         """The exchange of a gradient, in the backward pass."""
         if self.groups is not None or parameter in self.works:
             raise RuntimeError("a second backward pass before optimizer.step(): use model.no_sync() for all but the last one")
-        if not self.works:
-            # Once more, as DDP's own callback comes in between: it puts this rank's gradients where the average belongs.
-            engine = torch.autograd.Variable._execution_engine
-            engine.queue_callback(lambda: engine.queue_callback(self._hide))
         self.works[parameter] = (work, gradient)
 
-    def _hide(self):
-        for parameter in self.works:
-            parameter.grad = None
+    def hide(self):
+        """At the end of the backward pass, gradients on their way are taken from their parameters."""
+        def now():
+            for parameter in self.works:
+                parameter.grad = None
+
+        # Twice, as DDP's own callback comes in between: it puts this rank's gradients where the average belongs.
+        engine = torch.autograd.Variable._execution_engine
+        engine.queue_callback(lambda: engine.queue_callback(now))
 
     def step(self):
         self.finish()

@@ -68,6 +68,10 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, module) {
       .def("load", &Sync::load, py::arg("saved"), apart)
       .def("statistics", &Sync::statistics, apart);
 
+  module.def("has_memory_to_itself", [](const at::Tensor& tensor) {
+    return tensor.storage().use_count() == 1 && tensor.is_non_overlapping_and_dense();
+  });
+
   module.def(
       "finish",
       [](double seconds) {

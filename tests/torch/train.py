@@ -132,6 +132,76 @@ class Job:
             difference = (results[0] - results[1]).abs().max().item()
             assert difference < 1e-6, (options, difference)
 
+    def test_odd_backward_passes(self):
+        """What DDP alone does, with: gradients that are views of what is still read, or are missing; parameters with strides;
+        buffers; backward passes inside backward passes; a forward pass that fails; gradients that stay between steps."""
+        torch = self.torch
+        from torch.utils.checkpoint import checkpoint
+
+        class Without(torch.autograd.Function):
+            forward = staticmethod(lambda _, x, parameter: x.clone())
+            backward = staticmethod(lambda _, gradient: (gradient, None))
+
+        class Pause(torch.autograd.Function):
+            forward = staticmethod(lambda _, x: x.clone())
+            backward = staticmethod(lambda _, gradient: time.sleep(0.03) or gradient)
+
+        class Model(torch.nn.Module):
+            def __init__(self):
+                super().__init__()
+                self.first, self.norm = torch.nn.Linear(50, 60), torch.nn.BatchNorm1d(60)
+                self.a, self.b, self.idle = (torch.nn.Parameter(torch.randn(32 * 60)) for _ in range(3))
+                self.turned = torch.nn.Parameter(torch.randn(60, 60).t() / 8)
+                self.last = torch.nn.Linear(60, 5)
+
+            def forward(self, x):
+                x = Pause.apply(self.norm(self.first(x)))
+                x = x + self.a.view(32, 60) + self.b.view(32, 60)
+                x = Without.apply(x, self.idle) @ self.turned
+                return checkpoint(self.last, x, use_reentrant=True)
+
+        def run(compressor, through_buckets):
+            torch.manual_seed(0)
+            model = self.ddp(Model(), bucket_cap_mb=0.001)
+            if compressor:
+                self.tersum.compress(model, compressor, {"*": compressor})
+            optimizer = self.sgd(model)
+            for i, (x, y) in enumerate(self.data(6)):
+                if i == 2:
+                    with contextlib.suppress(RuntimeError):
+                        model(x[:, :7])
+                torch.nn.functional.cross_entropy((model.forward if through_buckets else model)(x), y).backward()
+                optimizer.step()
+                optimizer.zero_grad(set_to_none=i < 3)
+            assert not compressor or self.tersum.statistics(model)["steps"] == 6
+            return self.weights(model)
+
+        assert torch.equal(run(None, False), run("none", False))
+        assert torch.equal(run("qint:bits=4+ef", True), run("qint:bits=4+ef", False))
+
+    def test_uneven_inputs(self):
+        results = []
+        for ours in (False, True):
+            model = self.ddp()
+            if ours:
+                self.tersum.compress(model, "none")
+            with model.join():
+                self.train(model, self.sgd(model), 3 + 2 * self.rank)
+            results.append(self.weights(model))
+        assert self.torch.equal(*results)
+
+    def test_unused_parameters_are_named(self):
+        if self.device.type != "cpu":
+            return  # DDP says it
+        model = self.ddp(Net.make(self.torch, unused=True))
+        self.tersum.compress(model, "none")
+        try:
+            self.train(model, self.sgd(model), 2)
+        except RuntimeError as error:
+            assert "extra.weight, extra.bias" in str(error) and "find_unused_parameters" in str(error), error
+        else:
+            raise AssertionError("trained without exchanging")
+
     def test_overlap_changes_nothing(self):
         torch = self.torch
         makers = (lambda model: self.sgd(model, momentum=0.9, weight_decay=0.01),
