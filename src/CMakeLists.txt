@@ -29,7 +29,8 @@ endif()
 add_library(tersum::tersum ALIAS tersum)
 # As files, not as targets: who uses the installed library need not have these packages.
 set(private_libraries $<TARGET_LINKER_FILE:ucx::ucp> $<TARGET_LINKER_FILE:ucx::ucs>
-  $<TARGET_LINKER_FILE:OpenSSL::SSL> $<TARGET_LINKER_FILE:OpenSSL::Crypto> ${HWY_LINK_LIBRARIES} $<TARGET_LINKER_FILE:spdlog::spdlog>)
+  $<TARGET_LINKER_FILE:OpenSSL::SSL> $<TARGET_LINKER_FILE:OpenSSL::Crypto> ${HWY_LINK_LIBRARIES} ${ZSTD_LINK_LIBRARIES}
+  $<TARGET_LINKER_FILE:spdlog::spdlog>)
 if(TARGET fmt::fmt)  # under spdlog, in most distributions
   list(APPEND private_libraries $<TARGET_LINKER_FILE:fmt::fmt>)
 endif()
