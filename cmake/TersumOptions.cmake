@@ -17,7 +17,7 @@ endif()
 # Sources are compiled several at a time: from scratch that takes a third of the time. Whoever changes one of them often
 # is quicker with OFF.
 option(CMAKE_UNITY_BUILD "Compile several sources at a time" ON)
-set(CMAKE_UNITY_BUILD_BATCH_SIZE 24)
+set(CMAKE_UNITY_BUILD_BATCH_SIZE 28)
 
 add_library(tersum_options INTERFACE)
 set(warnings -Wall -Wextra -Wconversion -Wshadow)
@@ -50,6 +50,19 @@ function(tersum_control_code target)
     target_compile_options(${target} PRIVATE "${TERSUM_QUICK_BUILD}")
   elseif(CMAKE_CXX_COMPILER_ID STREQUAL GNU AND CMAKE_CXX_FLAGS_RELEASE MATCHES -O3)
     target_compile_options(${target} PRIVATE "$<$<CONFIG:Release>:-O2;-fvect-cost-model=dynamic;-fno-semantic-interposition>")
+  endif()
+endfunction()
+
+# tersum_rare_code(<target> <sources>...): more sources for a target of control code. No message and no slice waits for their
+# decisions, so only their loops are optimised, in little more than half the time. They are the objects <target>_rare.
+function(tersum_rare_code target)
+  add_library(${target}_rare OBJECT ${ARGN})
+  target_sources(${target} PRIVATE $<TARGET_OBJECTS:${target}_rare>)
+  foreach(property INCLUDE_DIRECTORIES COMPILE_DEFINITIONS COMPILE_OPTIONS)
+    set_property(TARGET ${target}_rare PROPERTY ${property} $<TARGET_PROPERTY:${target},${property}>)
+  endforeach()
+  if(NOT TERSUM_SANITIZE)
+    target_compile_options(${target}_rare PRIVATE "$<$<CONFIG:Release>:-O1;-ftree-vectorize>")
   endif()
 endfunction()
 

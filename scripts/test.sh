@@ -34,10 +34,12 @@ for preset in "${presets[@]}"; do
   esac
 done
 
-if ! scripts/setup.sh tests; then
+if ! scripts/setup.sh; then
   failed=1
   finish
 fi
+scripts/setup.sh tests &  # what only the tests need arrives during the build
+installer=$!
 
 options=(-DTERSUM_TESTS=ON)
 nvidia-smi -L > /dev/null 2>&1 || options+=(-DTERSUM_CUDA=OFF)  # only what can run here
@@ -54,7 +56,7 @@ build() {
   return 1
 }
 
-[ -z "$only_build" ] || { build "${presets[0]}"; exit; }
+[ -z "$only_build" ] || { build "${presets[0]}" && wait "$installer"; exit; }
 
 # Tests often wait: what they leave of the cores builds the next preset.
 builder=
@@ -74,6 +76,7 @@ for i in "${!presets[@]}"; do
     build "$preset"
   fi
   status=$?
+  [ "$i" -gt 0 ] || wait "$installer" || status=1
   built=$SECONDS
   builder=
   build_next "${presets[@]:i+1:1}"
@@ -91,7 +94,7 @@ for i in "${!presets[@]}"; do
   report=$PWD/build/$preset/tests.xml
   rm -f "$report"
   # A shared machine stalls for seconds now and then: what fails runs once more, and is named.
-  scripts/progress.sh "build/$preset/test.log" "${wrapper[@]}" ctest --test-dir "build/$preset" -j "$jobs" --output-on-failure --no-tests=error \
+  scripts/progress.sh "build/$preset/test.log" "${wrapper[@]}" ctest --test-dir "build/$preset" -j "$((jobs + 1))" --output-on-failure --no-tests=error \
     --repeat until-pass:2 --test-output-truncation head \
     --output-junit "$report" "${select[@]}"
   status=$?

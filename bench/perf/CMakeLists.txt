@@ -8,7 +8,8 @@ if(TARGET tersum_cuda)
   target_link_libraries(tersum_perf_core PRIVATE tersum_nccl_loader)
 endif()
 target_include_directories(tersum_perf_core PUBLIC ${PROJECT_SOURCE_DIR}/bench)
-tersum_control_code(tersum_perf_core)
+target_compile_options(tersum_perf_core PRIVATE "${TERSUM_QUICK_BUILD}")
+set_source_files_properties(buffers.cpp values.cpp PROPERTIES COMPILE_OPTIONS $<$<CONFIG:Release>:-O2>)  # loops over tensors
 
 # With -n it starts its own ranks, as tersum-run does.
 set(launcher ${PROJECT_SOURCE_DIR}/src/tools)
