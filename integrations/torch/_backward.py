@@ -1,7 +1,7 @@
 """Gradients straight from the backward pass, past the buckets of DistributedDataParallel.
 
-DDP copies each gradient into a bucket, and most often back. On a CPU that takes as long as compressing it. So DDP is told
-that the step needs no exchange, and gradients are exchanged where autograd has put them."""
+DDP copies each gradient into a bucket, and most often back. On a CPU that takes as long as compressing it. So DDP's reducer
+is not told of the backward pass, and gradients are exchanged where autograd has put them."""
 
 import weakref
 
@@ -9,21 +9,13 @@ import torch
 
 
 class Backward:
-    """Hands the gradients of a model to its `gradients` (a Gradients), and waits for them at the end of the backward pass."""
-
-    @staticmethod
-    def suits(model):
-        """Otherwise DDP has more to do than to copy, and its communication hook gets the gradients."""
-        return not (model.find_unused_parameters or model.static_graph or model.parameters_to_ignore or model._join_config.enable)
+    """Stands in front of a model's reducer. Hands gradients to `gradients` (a Gradients), and waits for them at the end of the
+    backward pass."""
 
     def __init__(self, model, gradients):
-        self.gradients = gradients
-        self.has_taken_over = False  # in the forward pass that is under way
+        self.reducer, self.model, self.gradients = model.reducer, weakref.proxy(model), gradients
         self._reset()
         self.nodes = [torch.autograd.graph.get_gradient_edge(parameter).node for parameter in gradients.parameters]
-        model.register_forward_pre_hook(self._before_forward)
-        model.register_forward_hook(self._after_forward)
-        model.register_forward_hook(self._hand_back, always_call=True)
         arrive = weakref.WeakMethod(self._arrive)
         for index, node in enumerate(self.nodes):
             node.register_hook(lambda *_, index=index: arrive() and arrive()(index))
@@ -34,25 +26,21 @@ class Backward:
         self.latest = None  # parameter: autograd still holds its gradient
         self.under_way = []  # (work, parameter, what is exchanged)
 
-    def _before_forward(self, model, _):
-        if not (torch.is_grad_enabled() and model.require_backward_grad_sync):
-            return
+    def __getattr__(self, name):
+        return getattr(super().__getattribute__("reducer"), name)
+
+    def prepare_for_backward(self, outputs):
+        """DDP calls it after each forward pass whose gradients are to be exchanged."""
         if self.arrived:
             missing = [name for index, name in enumerate(self.gradients.names) if index not in self.arrived]
             raise RuntimeError(f"the last backward pass has not ended. It gave no gradient to: {', '.join(missing)}. If not all "
                                "parameters are used in each step: DistributedDataParallel(..., find_unused_parameters=True)")
-        self.is_expected = False
-        self.has_taken_over = self.suits(model)
-        model.require_backward_grad_sync = not self.has_taken_over
-
-    def _after_forward(self, model, *_):
-        if self.has_taken_over:
-            self.is_expected = model.require_forward_param_sync = True
-
-    def _hand_back(self, model, *_):
-        """Also if the forward pass has failed."""
-        if self.has_taken_over:
-            self.has_taken_over, model.require_backward_grad_sync = False, True
+        model = self.model
+        # With these the reducer has more to do than to copy, and the communication hook gets the gradients.
+        self.is_expected = not (model.find_unused_parameters or model.static_graph or model.parameters_to_ignore
+                                or model._join_config.enable or getattr(model, "require_manual_backward_finalization", False))
+        if not self.is_expected:
+            self.reducer.prepare_for_backward(outputs)
 
     def _arrive(self, index):
         if not self.is_expected:

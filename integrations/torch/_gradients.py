@@ -205,7 +205,7 @@ def compress(model, compressor="", rules=None, *, optimizer=None, scaler=None, c
         gradients = Gradients(model, compressor, rules, optimizer, scaler, clip, keep_memory)
         model.register_comm_hook(None, gradients.hook)
         if all(p.is_cpu for p in gradients.parameters):
-            Backward(model, gradients)
+            model.reducer = Backward(model, gradients)
     elif _shards.is_sharded(model):
         if scaler is not None or clip is not None:
             raise ValueError("compress() works with neither scaler= nor clip= for models of fully_shard()")

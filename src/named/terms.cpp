@@ -12,7 +12,7 @@ namespace tersum {
 namespace {
 
 constexpr std::size_t kLongestName = 64 * 1024, kMostDimensions = 64;
-constexpr std::size_t kMostElements = std::size_t{1} << 48;
+constexpr std::size_t kMostNamedElements = std::size_t{1} << 48;
 constexpr int kKinds = static_cast<int>(NamedKind::Barrier) + 1;
 
 std::size_t product(std::span<const std::size_t> numbers) {
@@ -21,7 +21,7 @@ std::size_t product(std::span<const std::size_t> numbers) {
 
 /// False for more elements than any memory has, be it because some lengths are 0.
 bool is_possible(std::span<const std::size_t> shape) {
-  std::size_t room = kMostElements;
+  std::size_t room = kMostNamedElements;
   for (const std::size_t length : shape) room /= std::max<std::size_t>(1, length);
   return room > 0;
 }
@@ -264,7 +264,7 @@ std::vector<std::vector<std::size_t>> read_rows(LetterReader& letter, const Term
     std::vector<std::size_t>& rows = all.emplace_back();
     if (terms.kind == NamedKind::ReduceScatter) rows = shares(tensor.rows(), size);
     if (!is_ragged(terms.kind)) continue;
-    std::size_t room = kMostElements / std::max<std::size_t>(1, tensor.row_elements());
+    std::size_t room = kMostNamedElements / std::max<std::size_t>(1, tensor.row_elements());
     for (int member = 0; member < size; ++member) {
       rows.push_back(letter.below(room + 1));
       room -= rows.back();

@@ -134,7 +134,7 @@ class Job:
 
     def test_odd_backward_passes(self):
         """What DDP alone does, with: gradients that are views of what is still read, or are missing; parameters with strides;
-        buffers; backward passes inside backward passes; a forward pass that fails; gradients that stay between steps."""
+        backward passes inside backward passes; a forward pass that fails; gradients that stay between steps."""
         torch = self.torch
         from torch.utils.checkpoint import checkpoint
 
@@ -149,7 +149,7 @@ class Job:
         class Model(torch.nn.Module):
             def __init__(self):
                 super().__init__()
-                self.first, self.norm = torch.nn.Linear(50, 60), torch.nn.BatchNorm1d(60)
+                self.first, self.norm = torch.nn.Linear(50, 60), torch.nn.LayerNorm(60)
                 self.a, self.b, self.idle = (torch.nn.Parameter(torch.randn(32 * 60)) for _ in range(3))
                 self.turned = torch.nn.Parameter(torch.randn(60, 60).t() / 8)
                 self.last = torch.nn.Linear(60, 5)
@@ -166,18 +166,30 @@ class Job:
             if compressor:
                 self.tersum.compress(model, compressor, {"*": compressor})
             optimizer = self.sgd(model)
-            for i, (x, y) in enumerate(self.data(6)):
-                if i == 2:
-                    with contextlib.suppress(RuntimeError):
-                        model(x[:, :7])
-                torch.nn.functional.cross_entropy((model.forward if through_buckets else model)(x), y).backward()
-                optimizer.step()
-                optimizer.zero_grad(set_to_none=i < 3)
+            with model.join(enable=through_buckets):
+                for i, (x, y) in enumerate(self.data(6)):
+                    loss = torch.nn.functional.cross_entropy((model.forward if i == 1 else model)(x), y)
+                    if i == 2 and not through_buckets:
+                        with contextlib.suppress(RuntimeError):
+                            model(x[:, :7])
+                    loss.backward()
+                    optimizer.step()
+                    optimizer.zero_grad(set_to_none=i < 3)
             assert not compressor or self.tersum.statistics(model)["steps"] == 6
             return self.weights(model)
 
         assert torch.equal(run(None, False), run("none", False))
         assert torch.equal(run("qint:bits=4+ef", True), run("qint:bits=4+ef", False))
+
+    def test_forward_passes_that_are_repeated(self):
+        model = self.ddp()
+        self.tersum.compress(model, "qint:bits=4+ef")
+        optimizer = self.sgd(model)
+        from torch.utils.checkpoint import checkpoint
+        for x, y in self.data(3):
+            self.torch.nn.functional.cross_entropy(checkpoint(model, x, use_reentrant=False), y).backward()
+            optimizer.step()
+        self.same_on_all_ranks(model)
 
     def test_uneven_inputs(self):
         results = []

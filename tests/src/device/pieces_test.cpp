@@ -10,7 +10,7 @@
 
 #include "src/device/streams/pinned_pool.hpp"
 #include "src/device/streams/stream_gate.hpp"
-#include "src/device/streams/stream_notice.hpp"
+#include "src/device/streams/stream_mark.hpp"
 #include "src/device_support.hpp"
 
 namespace tersum::test {
