@@ -59,7 +59,7 @@ class Elastic(unittest.TestCase):
 if __name__ == "__main__":
     if len(sys.argv) == 2 and Path(sys.argv[1]).is_dir():
         train(sys.argv[1])
-    elif importlib.util.find_spec("torch") is None:
+    elif importlib.util.find_spec("torch") is None or importlib.import_module("torch").__version__ < "2.1":
         sys.exit(77)
     else:
         unittest.main()

@@ -14,6 +14,8 @@ try:
     import torch
 except ImportError:
     raise SystemExit(77) from None
+if torch.__version__ < "2.1":
+    raise SystemExit(77)
 
 import horovod.torch as hvd
 from horovod.common.exceptions import HorovodInternalError

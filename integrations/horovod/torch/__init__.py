@@ -6,6 +6,11 @@
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
 """
 
+import torch
+
+if torch.__version__ < "2.1":
+    raise ImportError(f"horovod.torch on Tersum needs PyTorch 2.1 or newer, and this is {torch.__version__}: pip install -U torch")
+
 from . import elastic
 from .compression import Compression
 from .functions import allgather_object, broadcast_object, broadcast_optimizer_state, broadcast_parameters
