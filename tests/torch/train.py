@@ -87,7 +87,7 @@ class Job(Trainer):
             torch.manual_seed(0)
             model = self.ddp(Model(), bucket_cap_mb=0.001)
             if compressor:
-                self.tersum.compress(model, compressor, {"*": compressor})
+                self.tersum.compress(model, compressor, {"a": "none", "b": "none+lossless", "*": compressor})  # b leaves alone
             optimizer = self.sgd(model)
             with model.join(enable=through_buckets):
                 for i, (x, y) in enumerate(self.data(6)):
