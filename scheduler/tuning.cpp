@@ -13,6 +13,9 @@ constexpr std::size_t kSliceBytes[] = {256 * kKiB, 1024 * kKiB, 4096 * kKiB, 163
 constexpr std::size_t kCachedBytes = 1024 * kKiB;
 constexpr std::size_t kSlicesInFlight[] = {8, 16, 64, 256};
 constexpr std::size_t kMostSlices = 10'000;  // more would only make the search long
+// Smaller slices cost the processors a few tenths of a millisecond more than the line through a tiny
+// one and a cached one says. Only a slow link hides that.
+constexpr double kShortestSmallSliceNs = 1e6;
 constexpr double kWorthIt = 0.98;
 
 }  // namespace
@@ -31,11 +34,12 @@ Tuned tune(const std::vector<LayerCost>& layers, const SimulationOptions& option
   std::size_t bytes = 0;
   for (const LayerCost& layer : layers) bytes += layer.bytes;
   for (const std::size_t slice_bytes : kSliceBytes) {
+    const double bytes_ns = options.link.beta_ns_per_byte * static_cast<double>(slice_bytes);
+    if (slice_bytes < kCachedBytes && bytes_ns < kShortestSmallSliceNs) continue;
     if (bytes / slice_bytes < kMostSlices) try_sizes(slice_bytes, 8);
     // Beyond the cache only while start-ups take more of the link than bytes do.
     const auto start_up_ns =
         static_cast<double>((options.link.alpha / options.link.overlap).count());
-    const double bytes_ns = options.link.beta_ns_per_byte * static_cast<double>(slice_bytes);
     if (slice_bytes >= kCachedBytes && start_up_ns < bytes_ns) break;
   }
   const std::size_t slice_bytes = best.options.plan.slice_bytes;

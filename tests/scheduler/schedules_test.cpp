@@ -171,6 +171,20 @@ TEST(Tuning, TakesLargerSlicesWhereStartUpsAreLong) {
   EXPECT_EQ(tune(layers, options).options.plan.slice_bytes, options.plan.slice_bytes);
 }
 
+TEST(Tuning, TakesSmallSlicesOnSlowLinksOnly) {
+  const auto slice_bytes_at = [](int ns_per_byte) {
+    const auto time = std::chrono::microseconds(ns_per_byte);
+    // The urgent gradient comes just after large slices of the other have taken all credit.
+    const Layers layers = {{20'000 * time, 100 * time, 1000}, {time, time, 20'000'000}};
+    SimulationOptions options;
+    options.link = {Time{0}, 1.0 * ns_per_byte};
+    options.gating = Gating::Layer;
+    return tune(layers, options).options.plan.slice_bytes;
+  };
+  EXPECT_LT(slice_bytes_at(80), 1u << 20);
+  EXPECT_GE(slice_bytes_at(1), 1u << 20);
+}
+
 TEST(Simulator, SmallGradientsTravelAtTheirOwnCost) {
   // Gradient 1 is small: 20..21 on its own link; gradient 0 40..40.5.
   SimulationOptions options;
