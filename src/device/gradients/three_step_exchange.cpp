@@ -163,19 +163,26 @@ void ThreeStepExchange::gather(DeviceSlice& slice, const Cut& cut) {
     slice.scatter();
 }
 
+/// Launches a step inside the host when its turn has come, and returns when it is done.
+Task<> ThreeStepExchange::in_turn(std::uint64_t turn, Step step, DeviceSlice& slice,
+                                  const Cut& cut) {
+  slice.operation().narrow(steps_.host_ranks());
+  Task<> taken = peers_.turns().take(slice.operation(), turn);
+  co_await taken;
+  {
+    const gpu::DeviceGuard guard(device_);
+    (this->*step)(slice, cut);
+  }
+  Task<> ended = peers_.end_turn(slice);
+  co_await ended;
+}
+
 Task<> ThreeStepExchange::exchange(ExchangeDevice& device, Operation& op, const SliceJob& job) {
   DeviceSlice slice(device, op, job);
   const Cut shares = cut(job);
 
-  op.narrow(steps_.host_ranks());
-  Task<> first_turn = peers_.turns().take(op, 0);
-  co_await first_turn;
-  {
-    const gpu::DeviceGuard guard(device_);
-    reduce(slice, shares);
-  }
   // What is exchanged has to be right, and gradients are not read any more if that fails.
-  Task<> reduced = peers_.end_turn(slice);
+  Task<> reduced = in_turn(0, &ThreeStepExchange::reduce, slice, shares);
   co_await reduced;
 
   if (shares.own.count > 0) {
@@ -186,14 +193,7 @@ Task<> ThreeStepExchange::exchange(ExchangeDevice& device, Operation& op, const 
     co_await messages;
   }
 
-  op.narrow(steps_.host_ranks());
-  Task<> second_turn = peers_.turns().take(op, 1);
-  co_await second_turn;
-  {
-    const gpu::DeviceGuard guard(device_);
-    gather(slice, shares);
-  }
-  Task<> gathered = peers_.end_turn(slice);
+  Task<> gathered = in_turn(1, &ThreeStepExchange::gather, slice, shares);
   co_await gathered;
   op.narrow({});
 }

@@ -60,6 +60,8 @@ class ThreeStepExchange {
   static SliceJob job_of(const Cut& cut, DeviceSlice& slice);
   void reduce(DeviceSlice& slice, const Cut& cut);
   void gather(DeviceSlice& slice, const Cut& cut);
+  using Step = void (ThreeStepExchange::*)(DeviceSlice&, const Cut&);
+  Task<> in_turn(std::uint64_t turn, Step step, DeviceSlice& slice, const Cut& cut);
 
   Session& session_;
   const ThreeSteps steps_;
