@@ -53,8 +53,8 @@ function(tersum_control_code target)
   endif()
 endfunction()
 
-# tersum_rare_code(<target> <sources>...): more sources for a target of control code. No message and no slice waits for their
-# decisions, so only their loops are optimised, in little more than half the time. They are the objects <target>_rare.
+# tersum_rare_code(<target> <sources>...): more sources for a target of control code. They decide once for a job or a call,
+# not for each message or slice. So little but their loops is optimised, which is quicker. They are the objects <target>_rare.
 function(tersum_rare_code target)
   add_library(${target}_rare OBJECT ${ARGN})
   target_sources(${target} PRIVATE $<TARGET_OBJECTS:${target}_rare>)

@@ -116,6 +116,8 @@ class Overlap:
             self._apply([p for p in self._arrive(needed) if p in self.group_of])
 
     def _before_all(self, model, _):
+        if model._join_config.enable:
+            raise ValueError("overlap() does not work with join(): leave one of them out")
         if not model.training or not torch.is_grad_enabled():  # modules may be left out then, as in fast paths
             self.finish()
 

@@ -124,6 +124,9 @@ class Job(Trainer):
                 self.train(model, self.sgd(model), 3 + 2 * self.rank)
             results.append(self.weights(model))
         assert self.torch.equal(*results)
+        optimizer = self.tersum.overlap(self.sgd(model), model)
+        with self.refused("overlap()", "join()"), model.join():
+            self.train(model, optimizer, 1)
 
     def test_unused_parameters_are_named(self):
         if self.device.type != "cpu":
