@@ -85,8 +85,8 @@ for i in "${!presets[@]}"; do
     continue
   fi
 
-  select=() wrapper=()
-  [ "$preset" = release ] || [ "$preset" = debug ] || select=(-LE slow -E '^(architecture|install|scripts)\.')
+  select=() wrapper=() at_once=$((jobs + 1))  # tests often wait; not so under sanitizers
+  [ "$preset" = release ] || [ "$preset" = debug ] || select=(-LE slow -E '^(architecture|install|scripts)\.') at_once=$jobs
   # Thread sanitizer of older compilers cannot live with much randomised addresses.
   if [ "$preset" = tsan ] && setarch -R true 2> /dev/null; then wrapper=(setarch -R); fi
 
@@ -94,7 +94,7 @@ for i in "${!presets[@]}"; do
   report=$PWD/build/$preset/tests.xml
   rm -f "$report"
   # A shared machine stalls for seconds now and then: what fails runs once more, and is named.
-  scripts/progress.sh "build/$preset/test.log" "${wrapper[@]}" ctest --test-dir "build/$preset" -j "$((jobs + 1))" --output-on-failure --no-tests=error \
+  scripts/progress.sh "build/$preset/test.log" "${wrapper[@]}" ctest --test-dir "build/$preset" -j "$at_once" --output-on-failure --no-tests=error \
     --repeat until-pass:2 --test-output-truncation head \
     --output-junit "$report" "${select[@]}"
   status=$?
