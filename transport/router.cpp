@@ -129,11 +129,10 @@ std::unique_ptr<Transport> make_transport(const RouterOptions& options) {
   }
   if (all_by_ucx(options)) return emulated(options, make_ucx_transport(ucx_options(options)));
   // An emulated link needs messages in their order, and has no window.
-  std::vector<std::unique_ptr<Transport>> stripes, both;
-  for (int i = 0; i < (options.emulated ? 1 : options.connections); ++i)
-    stripes.push_back(make_socket_transport(socket_options(options)));
-  auto sockets = emulated(options, make_stripes(std::move(stripes)));
+  auto sockets = emulated(
+      options, make_stripes(socket_options(options), options.emulated ? 1 : options.connections));
   if (options.transports == "tcp") return sockets;
+  std::vector<std::unique_ptr<Transport>> both;
   both.push_back(make_ucx_transport(ucx_options(options)));
   both.push_back(std::move(sockets));  // closed last: what was said there arrives without our help
   return std::make_unique<Router>(std::move(both), options.host);

@@ -83,6 +83,7 @@ std::string socket_lane(const SocketOptions& options) {
 SocketTransport::SocketTransport(const SocketOptions& options)
     : key_(control::join_key(options.secret, options.job)),
       encrypts_(options.encrypt),
+      is_stripe_(options.is_stripe),
       epoll_(::epoll_create1(EPOLL_CLOEXEC)) {
   if (encrypts_ && options.secret.empty())
     throw Error(

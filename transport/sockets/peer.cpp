@@ -30,14 +30,15 @@ void SocketTransport::hear_end(Peer& peer) {
 }
 
 /// This rank cannot speak to the peer any more. Whether that is a failure is for the peer to say,
-/// if it still can: it may have left in good order, and its good-bye be on its way.
+/// if it still can: it may have left in good order, and its good-bye be on its way, here or on
+/// another stripe.
 void SocketTransport::lose_voice(Peer& peer, const std::string& why) {
   peer.stage = Peer::Stage::Ended;
   hang_up(peer.out);
-  if (!peer.in.socket) return break_peer(peer, why);
+  if (!peer.in.socket && !is_stripe_) return break_peer(peer, why);
   peer.doubt = why;
   peer.doubted = Clock::now();
-  peer.in.readable = true;
+  peer.in.readable = static_cast<bool>(peer.in.socket);
   activate(peer);
   want_tick();
 }

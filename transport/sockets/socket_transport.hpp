@@ -18,6 +18,7 @@ struct SocketOptions {
   std::string secret = {};  ///< the job's; who connects has to know it
   std::string job = {};     ///< stands in for an empty secret, against mix-ups
   bool encrypt = false;     ///< connections; needs a secret
+  bool is_stripe = false;   ///< a peer's good-bye may come by another transport (stripes.hpp)
 };
 
 /// Listens on a free port. Throws Error: System (no port, no route to rank 0), InvalidArgument (no

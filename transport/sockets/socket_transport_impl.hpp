@@ -203,6 +203,7 @@ class SocketTransport final : public BasicTransport {
 
   control::Bytes key_;
   const bool encrypts_;
+  const bool is_stripe_;
   Descriptor epoll_;
   Channel listening_;
   Channel timer_;

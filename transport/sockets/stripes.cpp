@@ -90,8 +90,11 @@ class Stripes final : public JoinedTransports, private Listener {
 
 }  // namespace
 
-std::unique_ptr<Transport> make_stripes(std::vector<std::unique_ptr<Transport>> stripes) {
-  if (stripes.size() == 1) return std::move(stripes.front());
+std::unique_ptr<Transport> make_stripes(SocketOptions options, int count) {
+  if (count == 1) return make_socket_transport(options);
+  options.is_stripe = true;
+  std::vector<std::unique_ptr<Transport>> stripes;
+  for (int i = 0; i < count; ++i) stripes.push_back(make_socket_transport(options));
   return std::make_unique<Stripes>(std::move(stripes));
 }
 

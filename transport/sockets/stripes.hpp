@@ -3,14 +3,13 @@
 #pragma once
 
 #include <memory>
-#include <vector>
 
-#include "transport/base/transport.hpp"
+#include "transport/sockets/socket_transport.hpp"
 
 namespace tersum::transport {
 
-/// One transport of several equal ones, which are not connected yet. A message's key chooses its
-/// stripe: messages with equal keys keep their order, the pieces of a tensor travel side by side.
-std::unique_ptr<Transport> make_stripes(std::vector<std::unique_ptr<Transport>> stripes);
+/// One transport of `count` socket transports. A message's key chooses its stripe: messages with
+/// equal keys keep their order, the pieces of a tensor travel side by side.
+std::unique_ptr<Transport> make_stripes(SocketOptions options, int count);
 
 }  // namespace tersum::transport
