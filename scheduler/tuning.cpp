@@ -12,6 +12,7 @@ constexpr std::size_t kKiB = 1024;
 constexpr std::size_t kSliceBytes[] = {256 * kKiB, 1024 * kKiB, 4096 * kKiB, 16384 * kKiB};
 constexpr std::size_t kCachedBytes = 1024 * kKiB;
 constexpr std::size_t kSlicesInFlight[] = {8, 16, 64, 256};
+constexpr std::size_t kFewestDenseSlices = 4;
 constexpr std::size_t kMostSlices = 10'000;  // more would only make the search long
 // Smaller slices cost the processors a few tenths of a millisecond more than the line through a tiny
 // one and a cached one says. Only a slow link hides that.
@@ -20,7 +21,7 @@ constexpr double kWorthIt = 0.98;
 
 }  // namespace
 
-Tuned tune(const std::vector<LayerCost>& layers, const SimulationOptions& options) {
+Tuned tune(const std::vector<LayerCost>& layers, const SimulationOptions& options, bool dense) {
   const Tuned given{options, simulate(layers, options)};
   Tuned best = given;
   const auto try_sizes = [&](std::size_t slice_bytes, std::size_t slices_in_flight) {
@@ -44,6 +45,7 @@ Tuned tune(const std::vector<LayerCost>& layers, const SimulationOptions& option
   }
   const std::size_t slice_bytes = best.options.plan.slice_bytes;
   for (const std::size_t slices : kSlicesInFlight) try_sizes(slice_bytes, slices);
+  if (dense) try_sizes(slice_bytes, kFewestDenseSlices);
   const auto worth_it = static_cast<double>(given.prediction.iteration.count()) * kWorthIt;
   return static_cast<double>(best.prediction.iteration.count()) < worth_it ? best : given;
 }

@@ -13,7 +13,9 @@ struct Tuned {
 };
 
 /// Tries other slice_bytes and credit_bytes than those of `options`. They are taken if a step gets
-/// at least 2 % shorter. Errors as simulate().
-Tuned tune(const std::vector<LayerCost>& layers, const SimulationOptions& options);
+/// at least 2 % shorter. Slices that are `dense` keep the link busy with less credit. Errors as
+/// simulate().
+Tuned tune(const std::vector<LayerCost>& layers, const SimulationOptions& options,
+           bool dense = false);
 
 }  // namespace tersum::scheduler

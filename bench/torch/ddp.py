@@ -3,7 +3,7 @@
     bench/netlab -r 1gbit -- python3 bench/torch/ddp.py                      times of a step
     bench/netlab -r none -- python3 bench/torch/ddp.py --train 500           losses
 
-    bench/netlab -n 2 -r 10gbit -- python3 bench/torch/ddp.py --model gpt2 --device cuda
+    bench/netlab -r 10gbit -- python3 bench/torch/ddp.py --model gpt2 --device cuda
 
 The model is a perceptron of 21 million parameters, or a transformer of GPT-2's size (124 million). Medians are over all steps but the first two of each turn; the column
 "against Gloo" compares with Gloo in the same run. "+ overlap" is tersum.torch.overlap(). "no exchange" is what the rest of a step

@@ -27,8 +27,13 @@ std::string in_bytes(std::size_t bytes) {
   return bytes % 1024 == 0 ? std::to_string(bytes >> 10) + "K" : std::to_string(bytes);
 }
 
-void add_sizes(const scheduler::SimulationOptions& options, const Config& config,
-               std::vector<std::string>& settings) {
+/// What has to change in `config`.
+std::vector<std::string> settings_for(const std::string& compressor,
+                                      const scheduler::SimulationOptions& options,
+                                      const Config& config) {
+  std::vector<std::string> settings;
+  if (make_compressor(compressor)->spec() != make_compressor(config.compressor)->spec())
+    settings.push_back("TERSUM_COMPRESSOR=" + compressor);
   const auto add = [&](const char* name, std::size_t now, std::size_t wanted) {
     if (now != wanted) settings.push_back(std::string(name) + "=" + in_bytes(wanted));
   };
@@ -37,6 +42,13 @@ void add_sizes(const scheduler::SimulationOptions& options, const Config& config
   // The usual credit follows the slices.
   const bool same_slices = config.slice_bytes == options.plan.slice_bytes;
   add("TERSUM_CREDIT_BYTES", same_slices ? config.credit_bytes : 0, options.scheduler.credit_bytes);
+  return settings;
+}
+
+std::string listed(const std::vector<std::string>& settings) {
+  std::string text;
+  for (const std::string& setting : settings) text += " " + setting;
+  return text;
 }
 
 }  // namespace
@@ -65,7 +77,8 @@ std::vector<Forecast> forecast(const std::vector<LayerCost>& layers,
     scheduler::SimulationOptions options;
     options.link = cost.link;
     options.small_link = dense;
-    options.small_bytes = &cost == &costs.front() ? 0 : config.compress_min_bytes;
+    const bool is_dense = &cost == &costs.front();
+    options.small_bytes = is_dense ? 0 : config.compress_min_bytes;
     options.plan.bucket_bytes = config.bucket_bytes;
     options.plan.slice_bytes = config.slice_bytes;
     options.scheduler.credit_bytes = config.credit_bytes;
@@ -74,7 +87,7 @@ std::vector<Forecast> forecast(const std::vector<LayerCost>& layers,
     made.barrier = scheduler::tune(layers, options);
     options.gating =
         options.scheduler.policy == scheduler::Policy::Dear ? Gating::Halves : Gating::Layer;
-    made.by_layer = scheduler::tune(layers, options);
+    made.by_layer = scheduler::tune(layers, options, is_dense);
     std::vector<LayerCost> compressed = layers;  // the others may travel faster
     for (LayerCost& layer : compressed)
       if (layer.bytes < options.small_bytes) layer.bytes = 0;
@@ -98,9 +111,7 @@ Advice advise(const std::vector<Forecast>& forecasts, const Config& config, bool
                 .step_ms = step_ms(chosen),
                 .dense_ms = step_ms(dense),
                 .sizes = chosen.barrier.options};
-  if (make_compressor(chosen.cost.compressor)->spec() != make_compressor(config.compressor)->spec())
-    advice.settings.push_back("TERSUM_COMPRESSOR=" + chosen.cost.compressor);
-  add_sizes(chosen.barrier.options, config, advice.settings);
+  advice.settings = settings_for(advice.compressor, chosen.barrier.options, config);
   if (forecasts.size() == 1) {
     advice.reason =
         "dense: no compressor is allowed, and a step takes " + in_ms(step_ms(dense)) + " ms.";
@@ -112,14 +123,17 @@ Advice advise(const std::vector<Forecast>& forecasts, const Config& config, bool
                     " ms in place of " + in_ms(step_ms(dense)) + ".";
   }
   advice.text = advice.reason;
-  std::string settings;
-  for (const std::string& setting : advice.settings) settings += " " + setting;
-  if (!settings.empty()) advice.text += " Set" + settings + ".";
+  if (!advice.settings.empty()) advice.text += " Set" + listed(advice.settings) + ".";
   const double by_layer_ms = in_milliseconds(chosen.by_layer.prediction.iteration);
-  if (by_layer_ms < kWorthIt * step_ms(chosen))
+  if (by_layer_ms < kWorthIt * step_ms(chosen)) {
+    const auto settings = settings_for(advice.compressor, chosen.by_layer.options, config);
     advice.text +=
         " If each layer waits for its own gradients (tersum.torch.overlap): " + in_ms(by_layer_ms) +
-        " ms.";
+        " ms";
+    if (settings != advice.settings)
+      advice.text += settings.empty() ? ", without these settings" : ", with" + listed(settings);
+    advice.text += ".";
+  }
   return advice;
 }
 

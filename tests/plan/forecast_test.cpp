@@ -57,6 +57,19 @@ TEST(Advice, TellsWhatLayersThatWaitForThemselvesWouldSave) {
   EXPECT_THAT(advice_for({cost("none", 0.01)}).text, Not(HasSubstr("tersum.torch.overlap")));
 }
 
+TEST(Advice, NamesTheCreditThatLetsUrgentDenseGradientsPassSooner) {
+  // The first layer's gradient comes when the other's slices have taken all credit.
+  const std::vector<scheduler::LayerCost> layers = {{milliseconds(60), milliseconds(5), 1000},
+                                                    {milliseconds(1), milliseconds(1), 50'000'000}};
+  const Config config = with_slice_sizes({}, 0, 2);
+  const auto forecasts = forecast(layers, {cost("none", 1), cost("fp16", 1)}, config);
+  EXPECT_EQ(forecasts[0].by_layer.options.scheduler.credit_bytes, 4u << 20);
+  EXPECT_GE(forecasts[1].by_layer.options.scheduler.credit_bytes, 8u << 20);
+  const Advice advice = advise(forecasts, config);
+  EXPECT_THAT(advice.settings, ElementsAre());
+  EXPECT_THAT(advice.text, testing::EndsWith(" ms, with TERSUM_CREDIT_BYTES=4M."));
+}
+
 TEST(Forecast, IsNeverBelowItsBound) {
   for (const Forecast& forecast :
        forecast(kLayers, {cost("none", 1), cost("fp16", 0.5), cost("slow", 3)},
