@@ -29,16 +29,30 @@ def rules_text(rules):
     return "; ".join(f"{pattern}={spec}" for pattern, spec in (rules or {}).items())
 
 
+class Hook:
+    """A function that a model keeps. In copies and pickles of the model it does nothing."""
+
+    def __init__(self, function=None):
+        self.function = function
+
+    def __call__(self, *arguments):
+        return self.function and self.function(*arguments)
+
+    def __reduce__(self):
+        return Hook, ()
+
+
 class Order:
     """Watches a forward pass: which module needs which parameters, and in which order."""
 
     def __init__(self, root):
         self.root = root
         self.called = {}  # module: its place
-        self.hooks = [module.register_forward_pre_hook(self._call) for module in root.modules()]
+        self.hooks = [module.register_forward_pre_hook(Hook(self._call)) for module in root.modules()]
 
     def _call(self, module, _):
-        self.called.setdefault(module, len(self.called))
+        if not torch.compiler.is_compiling():  # what is compiled counts as a part of the module around it
+            self.called.setdefault(module, len(self.called))
 
     def end(self):
         """{module: its parameters}. Modules that are not called themselves have theirs used by one around them."""
@@ -204,6 +218,7 @@ def compress(model, compressor="", rules=None, *, optimizer=None, scaler=None, c
                              "torch.autocast, or parameters of 16 bits")
         gradients = Gradients(model, compressor, rules, optimizer, scaler, clip, keep_memory)
         model.register_comm_hook(None, gradients.hook)
+        model._comm_hooks[-1] = (Hook(gradients.hook), None)
         if all(p.is_cpu for p in gradients.parameters):
             model.reducer = Backward(model, gradients)
     elif _shards.is_sharded(model):
@@ -256,8 +271,7 @@ def overlap(optimizer, model):
     only then has its gradient to be there. The results are the same. Returns the optimizer.
 
     model: a DistributedDataParallel, for which compress() may have been called.
-    step() includes zero_grad(). Gradients can't be read before it, unless you call optimizer.synchronize() first, as for
-    clipping. optimizer.finish() does what is left: call it before you read parameters other than by model.state_dict()."""
+    step() includes zero_grad(). Whoever reads a parameter or its gradient earlier waits for it, and loses that much overlap."""
     from ._overlap import Overlap
     if not isinstance(model, DistributedDataParallel):
         raise ValueError(f"overlap() needs a DistributedDataParallel, not a {type(model).__name__}")

@@ -1,6 +1,33 @@
 """An optimizer whose steps happen layer by layer, in the next forward pass."""
 
 import torch
+from torch.utils._pytree import tree_leaves
+
+from ._gradients import Hook
+
+# What can be asked of a parameter without its last step.
+_WITHOUT_VALUES = {"grad", "requires_grad", "shape", "size", "dim", "ndim", "numel", "dtype", "device", "is_cpu", "is_cuda"}
+
+
+class _Waiting(torch.nn.Parameter):
+    """The class of a parameter while its gradient is on its way. Whoever needs its values or its gradient waits for them."""
+
+    overlap = None  # each Overlap has a class of its own
+
+    @classmethod
+    def __torch_function__(cls, function, types, args=(), kwargs=None):
+        name = getattr(function, "__name__", "")
+        if name in ("__get__", "__set__"):
+            name = getattr(function.__self__, "__name__", "")
+        for parameter in tree_leaves((args, kwargs)):
+            if isinstance(parameter, _Waiting):
+                type(parameter).overlap.use(parameter, name)
+        with torch._C.DisableTorchFunctionSubclass():
+            return function(*args, **(kwargs or {}))
+
+    def __deepcopy__(self, memo):
+        values = self.detach().clone()
+        return memo.setdefault(id(self), torch.nn.Parameter(values, self.requires_grad))
 
 
 class _Lazy:
@@ -49,12 +76,11 @@ class Overlap:
         optimizer.overlap = self
         optimizer.__class__ = type(type(optimizer).__name__, (_Lazy, type(optimizer)), {})
         gradients.overlap = self
-        for module in model.module.modules():
-            module.register_forward_pre_hook(self._before, prepend=True)
-        model.register_forward_pre_hook(self._before_all, prepend=True)
-        model.register_forward_hook(lambda *_: self.finish())
-        model.register_state_dict_pre_hook(lambda *_: self.finish())
-        model.module.register_state_dict_pre_hook(lambda *_: self.finish())
+        self.waiting = type("Parameter", (_Waiting,), {"overlap": self})
+        for module in model.module.modules():  # one step for all its parameters, and C++ code sees no class of ours
+            module.register_forward_pre_hook(Hook(self._before), prepend=True)
+        model.register_forward_pre_hook(Hook(torch.compiler.disable(self._before_all)), prepend=True)
+        model.register_forward_hook(Hook(torch.compiler.disable(lambda *_: self.finish())))
 
     def started(self, parameter, work, gradient):
         """The exchange of a gradient, in the backward pass."""
@@ -65,8 +91,11 @@ class Overlap:
     def hide(self):
         """At the end of the backward pass, gradients on their way are taken from their parameters."""
         def now():
+            self._arrive([p for p in self.works if type(p) not in (torch.nn.Parameter, self.waiting)])  # their classes must stay
             for parameter in self.works:
+                parameter.__class__ = torch.nn.Parameter
                 parameter.grad = None
+                parameter.__class__ = self.waiting
 
         # Twice, as DDP's own callback comes in between: it puts this rank's gradients where the average belongs.
         engine = torch.autograd.Variable._execution_engine
@@ -74,6 +103,9 @@ class Overlap:
 
     def step(self):
         self.finish()
+        with torch._C.DisableTorchFunctionSubclass():
+            added_to = [p for p in self.works if p.grad is not None]
+        self._arrive(added_to)
         self.groups = [{key: value.clone() if isinstance(value, torch.Tensor) else value for key, value in group.items()}
                        for group in self.optimizer.param_groups]
         self.group_of = {p: i for i, group in enumerate(self.groups) for p in group["params"]}
@@ -94,7 +126,8 @@ class Overlap:
         try:
             for group, then, some in zip(groups, self.groups, chosen):
                 group.update(then, params=some)
-            self.plain_step(self.optimizer)
+            with torch.inference_mode(False):  # the optimizer's state must serve later steps
+                self.plain_step(self.optimizer)
         finally:
             for group, settings in zip(groups, now):
                 group.update(settings)
@@ -106,25 +139,40 @@ class Overlap:
         arrived = [p for p in parameters if p in self.works]
         for parameter in arrived:
             work, gradient = self.works.pop(parameter)
+            later = None  # of a backward pass since
+            if type(parameter) is self.waiting:
+                parameter.__class__ = torch.nn.Parameter
+                later = parameter.grad
             work.wait()
-            parameter.grad = gradient
+            parameter.grad = gradient if later is None else gradient + later
         return arrived
 
+    def _catch_up(self, parameters):
+        """Their part of the step under way."""
+        self._apply([p for p in self._arrive(parameters) if p in self.group_of])
+
+    def use(self, parameter, name):
+        """Before the method or attribute `name` of a parameter whose gradient is on its way."""
+        if self.groups is None and name == "grad":
+            self._arrive([parameter])
+        elif self.groups is not None and name not in _WITHOUT_VALUES:
+            self._catch_up([parameter])
+
     def _before(self, module, _):
-        if self.groups is not None:
-            needed = self.gradients.needed.get(module, ())
-            self._apply([p for p in self._arrive(needed) if p in self.group_of])
+        if not torch.compiler.is_compiling() and self.groups is not None:
+            self._catch_up(self.gradients.needed.get(module, ()))
 
     def _before_all(self, model, _):
         if model._join_config.enable:
             raise ValueError("overlap() does not work with join(): leave one of them out")
         if not model.training or not torch.is_grad_enabled():  # modules may be left out then, as in fast paths
             self.finish()
+        self._before(model.module, ())  # its own hook may be compiled away
 
     def finish(self):
         if self.groups is None:
             return
-        self._apply([p for p in self._arrive(list(self.works)) if p in self.group_of])
+        self._catch_up(list(self.works))
         self.groups = None
 
     def synchronize(self):

@@ -14,14 +14,19 @@ class Served:
         self._parameters = dict(model.named_parameters())
         # What the servers can write to: fp32 in host memory. For most models these are the parameters themselves.
         self._values = {name: _as_served(p.detach()) for name, p in self._parameters.items()}
-        self._pull()
+        self._pull(self._parameters)
+
+    def _trained(self):
+        return {name: p for name, p in self._parameters.items() if p.requires_grad}
 
     def step(self, rate=1.0):
-        """rate: a factor of the learning rate, for schedules. A parameter without a gradient counts as one with zeros."""
-        for name, parameter in self._parameters.items():
+        """rate: a factor of the learning rate, for schedules. A parameter without a gradient counts as one with zeros.
+        Frozen ones stay as they are; all workers freeze the same ones in the same step."""
+        trained = self._trained()
+        for name, parameter in trained.items():
             gradient = parameter.grad if parameter.grad is not None else torch.zeros_like(parameter)
             self._client.push(name, _as_served(gradient.detach()), rate)
-        self._pull()
+        self._pull(trained)
         self.zero_grad()
 
     def zero_grad(self, set_to_none=True):
@@ -34,18 +39,18 @@ class Served:
     @property
     def version(self):
         """How many steps are in the parameters: of all workers together, or, with staleness, of any of them."""
-        return min(map(self._client.version, self._parameters))
+        return min(map(self._client.version, self._trained()), default=0)
 
     def close(self):
         """Waits until the servers have everything, and says good-bye: no worker waits for this one any more."""
         self._client.close()
 
-    def _pull(self):
-        works = [self._client.pull(name, values) for name, values in self._values.items()]
+    def _pull(self, parameters):
+        works = [self._client.pull(name, self._values[name]) for name in parameters]
         for work in works:
             work.wait()
         with torch.no_grad():
-            for name, parameter in self._parameters.items():
+            for name, parameter in parameters.items():
                 if self._values[name].data_ptr() != parameter.data_ptr():
                     parameter.copy_(self._values[name])
 

@@ -16,19 +16,43 @@ class Sync:
         if any(hasattr(p, "full_tensor") for p in self._parameters):
             raise ValueError("sync() keeps whole models together, and the parameters of this one are spread over ranks")
         self._sync = _extension.Sync(backend_of(group), [name for name, _ in named], self._data(), method)
-        optimizer.register_step_pre_hook(lambda *_: self._before_update())
+        self._frozen = {name: p for name, p in model.named_parameters() if not p.requires_grad}
+        for parameter in self._frozen.values():
+            dist.broadcast(parameter.detach(), group=group, group_src=0)
+        optimizer.register_step_pre_hook(self._before_step)
         optimizer.register_step_post_hook(lambda *_: self._sync.after_update(self._data()))
 
     def _data(self):
         return [parameter.detach() for parameter in self._parameters]
 
-    def _before_update(self):
+    def _before_step(self, optimizer, arguments, keywords):
+        for name, parameter in self._frozen.items():
+            if parameter.requires_grad:
+                raise ValueError(f"{name} was frozen when sync() was called, so each rank would train its own: call sync() first, "
+                                 "and freeze it afterwards")
         if not self._sync.needs_gradients():
-            return
-        for parameter in self._parameters:
-            if parameter.grad is None:  # other ranks may have used it
-                parameter.grad = torch.zeros_like(parameter)
-        self._sync.before_update([parameter.grad for parameter in self._parameters])
+            return None
+        closure = arguments[1] if len(arguments) > 1 else keywords.get("closure")
+        if closure is None:
+            return self._average_gradients()
+        losses = []
+
+        def closure_and_average():
+            if losses:
+                raise ValueError(f"{type(optimizer).__name__} calls its closure again, and ranks may differ in how often: take a "
+                                 "method that averages parameters, like local:steps=1")
+            losses.append(closure())
+            self._average_gradients()
+            return losses[0]
+
+        return (optimizer,), {**keywords, "closure": closure_and_average}
+
+    def _average_gradients(self):
+        gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in self._parameters]  # other ranks may have used it
+        self._sync.before_update(gradients)
+        for parameter, gradient in zip(self._parameters, gradients):
+            if parameter.requires_grad:
+                parameter.grad = gradient
 
     def average(self):
         """Gives all ranks the average of their parameters: call it on all of them before you evaluate or save the model.

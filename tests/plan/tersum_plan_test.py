@@ -69,10 +69,11 @@ class Plan(unittest.TestCase):
     def test_errors_name_the_remedy(self):
         for command, text in ((["no-such-file.csv", "--gbit", 1], "cannot read no-such-file.csv"),
                               ([self.trace], "give --ranks and --gbit"),
-                              ([self.trace, "--gbit", 1, "-c", "topkk"], "topk")):
+                              (["-c", "topkk", self.trace, "--gbit", 1], "topk")):
             process = run(TERSUM_PLAN, *command)
             self.assertEqual(process.returncode, 1)
             self.assertIn(text, process.stderr)
+        self.assertIn("nan is no number", run(TERSUM_PLAN, self.trace, "--gbit", "nan").stderr)
 
 
 if __name__ == "__main__":

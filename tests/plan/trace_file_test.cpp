@@ -43,6 +43,13 @@ class TraceFile : public testing::Test {
       std::filesystem::temp_directory_path() / ("trace-" + std::to_string(::getpid()) + ".csv");
 };
 
+TEST_F(TraceFile, MayComeFromASpreadsheet) {
+  const auto trace = read("\xef\xbb\xbfname, numel, gap_us\r\nlast layer, 8, 1\r\n");
+  ASSERT_EQ(trace.size(), 1u);
+  EXPECT_EQ(trace[0].name, "last layer");
+  EXPECT_EQ(trace[0].count, 8u);
+}
+
 TEST_F(TraceFile, GivesGradientsInTheOrderOfTheFile) {
   const auto trace = read("name,numel,gap_us\nfc.weight,2048,12.5\nfc.bias,8,0\n");
   ASSERT_EQ(trace.size(), 2u);

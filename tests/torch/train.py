@@ -11,12 +11,13 @@ import time
 import warnings
 
 import support
-from trainer import Net, Trainer
+from habits import Habits
+from trainer import Net
 
 RANKS = 2
 
 
-class Job(Trainer):
+class Job(Habits):
     """What is tested."""
 
     def test_rules_and_statistics(self):
@@ -354,12 +355,13 @@ class Job(Trainer):
 
         import tersum
         results = []
-        for optimizer in ("sgd:lr=0.1,momentum=0.9", "adam:lr=0.01"):
+        for optimizer in ("sgd:lr=0.1,momentum=0.9,decay=0.01", "adam:lr=0.01,decay=0.1"):
             server = tersum.ParameterServer() if self.rank == 0 else None
             address = [server and server.address]
             self.dist.broadcast_object_list(address)
             os.environ.update(TERSUM_SERVERS=address[0], TERSUM_RANK=str(self.rank), TERSUM_SIZE=str(RANKS))
             model = Net.make(self.torch).to(self.device)
+            model.first.bias.requires_grad_(bool(results))  # frozen for SGD
             served = self.tersum.parameter_server(model, optimizer)
             self.train(model, served)
             assert served.version == 20
@@ -368,9 +370,11 @@ class Job(Trainer):
             assert server is None or server.wait(60)
         for name in ("TERSUM_SERVERS", "TERSUM_RANK", "TERSUM_SIZE"):
             del os.environ[name]
-        for result, make in zip(results, (lambda m: self.sgd(m, momentum=0.9),
-                                          lambda m: self.torch.optim.Adam(m.parameters(), lr=0.01))):
-            model = self.ddp()
+        for result, make in zip(results, (lambda m: self.sgd(m, momentum=0.9, weight_decay=0.01),
+                                          lambda m: self.torch.optim.AdamW(m.parameters(), lr=0.01, weight_decay=0.1))):
+            model = Net.make(self.torch)
+            model.first.bias.requires_grad_(result is not results[0])
+            model = self.ddp(model)
             self.train(model, make(model))
             assert self.torch.allclose(result, self.weights(model), atol=1e-4), (result - self.weights(model)).abs().max()
 

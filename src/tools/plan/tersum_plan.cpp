@@ -1,7 +1,9 @@
 // tersum-plan: what compression and schedules would do for a training step, before anybody trains.
 #include <CLI/CLI.hpp>
 #include <algorithm>
+#include <cmath>
 #include <cstdio>
+#include <cstdlib>
 #include <exception>
 #include <filesystem>
 
@@ -29,6 +31,16 @@ std::chrono::nanoseconds nanoseconds_of(double value, double unit_ns) {
   return std::chrono::nanoseconds(static_cast<std::chrono::nanoseconds::rep>(value * unit_ns));
 }
 
+/// CLI::Range lets NaN pass.
+CLI::Validator between(double least, double most) {
+  const CLI::Validator is_number(
+      [](const std::string& text) -> std::string {
+        return std::isnan(std::strtod(text.c_str(), nullptr)) ? text + " is no number" : "";
+      },
+      "");
+  return CLI::Range(least, most) & is_number;
+}
+
 /// An exit code, or -1 to go on.
 int parse(int count, char** arguments, Options& options) {
   CLI::App app(
@@ -38,22 +50,23 @@ int parse(int count, char** arguments, Options& options) {
       ->required();
   app.add_option("-c,--compressors", options.compressors,
                  "specs to compare with 'none', separated by ';', the mildest first")
-      ->delimiter(';');
+      ->delimiter(';')
+      ->allow_extra_args(false);
   auto* gbit = app.add_option("--gbit", options.network.gbit, "rate of each rank's link in Gbit/s")
-                   ->check(CLI::Range(1e-6, 1e6));
+                   ->check(between(1e-6, 1e6));
   app.add_option("--ranks", options.network.ranks, "number of ranks on that network")
       ->check(CLI::Range(2, 1'000'000))
       ->needs(gbit);
   app.add_option("--start-up-us", options.start_up_us,
                  "microseconds that the smallest exchange takes there (default: as measured here)")
-      ->check(CLI::Range(0.0, 1e9))
+      ->check(between(0.0, 1e9))
       ->needs(gbit);
   app.add_flag("--gpu", options.network.on_gpus,
                "gradients are on GPUs, where compression takes next to no time")
       ->needs(gbit);
   app.add_option("--compute-ms", options.compute_ms,
                  "milliseconds of forward and backward pass, to which the trace is stretched")
-      ->check(CLI::Range(1e-6, 1e9));
+      ->check(between(1e-6, 1e9));
   app.add_flag("--replay", options.replay,
                "also exchange such gradients between these ranks, and say what a step took")
       ->excludes(gbit);

@@ -4,6 +4,7 @@
 #include <charconv>
 #include <filesystem>
 #include <fstream>
+#include <string_view>
 #include <type_traits>
 
 #include "tersum/error.hpp"
@@ -36,6 +37,8 @@ const std::vector<Format>& formats() {
 
 /// Cells of a line. One in quotes may hold commas.
 std::vector<std::string> fields_of(std::string line) {
+  constexpr std::string_view kByteOrderMark = "\xef\xbb\xbf";  // spreadsheets write one
+  if (line.starts_with(kByteOrderMark)) line.erase(0, kByteOrderMark.size());
   if (!line.empty() && line.back() == '\r') line.pop_back();
   std::vector<std::string> fields;
   bool quoted = false, open = false;
@@ -46,7 +49,7 @@ std::vector<std::string> fields_of(std::string line) {
       quoted = !quoted;
     else if (c == ',' && !quoted)
       open = false;
-    else
+    else if (c != ' ' || !fields.back().empty())
       fields.back() += c;
   }
   return fields;
