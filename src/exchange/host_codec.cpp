@@ -8,7 +8,6 @@
 
 #include "compressors/kernels/convert.hpp"
 #include "compressors/kernels/kernels.hpp"
-#include "compressors/kernels/streams.hpp"
 #include "compressors/run_decoder.hpp"
 #include "src/exchange/slice_codec.hpp"
 
@@ -190,13 +189,10 @@ void HostCodec::deliver(const Piece& piece, std::span<float> values) {
   context.offset += piece.begin;
   job_.compressor->receive(values, context, piece.part->state);
   std::byte* const result = piece.part->result + piece.begin * element();
-  const std::byte* cached = std::as_bytes(values).data();
-  if (piece.count > 0 && !results_are_values_) {
+  if (piece.count > 0 && !results_are_values_)
     compressors::from_float(values.data(), job_.dtype, result, piece.count);
-    cached = result;  // as it is in its own type, which may hold less than fp32
-  }
-  finite_ = finite_.value_or(true) && compressors::all_finite(job_.dtype, cached, piece.count);
-  if (cached != result) compressors::kernels::copy_past_cache(cached, result, values.size_bytes());
+  // As it is in its own type, which may hold less than fp32.
+  finite_ = finite_.value_or(true) && compressors::all_finite(job_.dtype, result, piece.count);
 }
 
 void HostCodec::deliver(std::span<const Piece> pieces, Payloads payloads, bool are_terms) {
@@ -206,9 +202,7 @@ void HostCodec::deliver(std::span<const Piece> pieces, Payloads payloads, bool a
     payloads.go_to(piece);
     const auto decoders = payloads.open_runs();
     const std::size_t step = decoders.empty() ? piece.count : kRun;
-    // A large gradient has left the cache. Writing past that saves reading what is overwritten.
-    const bool is_far = piece.part->result == piece.part->data && piece.part->count > 8 * kRun;
-    const bool in_room = !decoders.empty() && (is_far || !results_are_values_);
+    const bool in_room = !decoders.empty() && !results_are_values_;
     std::size_t done = 0;
     do {  // empty payloads are checked, too
       const Piece run{piece.part, piece.begin + done, std::min(step, piece.count - done),
