@@ -69,11 +69,17 @@ class Sync:
 
     def state_dict(self):
         """What this rank needs beside model and optimizer to go on from a checkpoint. Each rank saves its own."""
-        return {"sync": self._sync.save()}
+        return {"sync": self._sync.save(), "checksum": self._checksum()}
 
     def load_state_dict(self, state):
         """Brings back what state_dict() gave on this rank, when model and optimizer are those of then."""
+        if state.get("checksum") not in (None, self._checksum()):
+            raise ValueError("the model is not the one that this state was saved with: call sync() first, then load this rank's "
+                             "own model, then this state")
         self._sync.load(state["sync"])
+
+    def _checksum(self):
+        return sum(data.flatten().view(torch.int16).sum().item() for data in self._data() if data.numel() > 0)
 
 
 def sync(model, optimizer, method, group=None):

@@ -428,6 +428,8 @@ class Job(Habits):
         saved = copy.deepcopy((model.state_dict(), optimizer.state_dict(), sync.state_dict()))
         self.train(model, optimizer, 6, seed=1)
         again, optimizer, sync = start("diloco:steps=4")
+        with self.refused("call sync() first"):
+            sync.load_state_dict(saved[2])
         for part, state in zip((again, optimizer, sync), saved):
             part.load_state_dict(state)
         self.train(again, optimizer, 6, seed=1)
