@@ -36,9 +36,14 @@ std::size_t DenseMethod::compress_carried(std::size_t count, const SliceContext&
   for (std::size_t first = 0; first < count; first += step) {
     const std::span<float> sum(sums, std::min(step, count - first)),
         arrived(sums + step, sum.size());
-    if (const auto plain = carried.plain_sum(first);
-        plain && encode_plain_sum(*plain, sum, context, body.data(), count, first))
-      continue;
+    std::optional<PlainSum> plain = carried.plain_sum(first);
+    if (plain && plain->kept != plain->factor) {
+      plain->whole = arrived.data();
+      if (kernels::add_and_measure(plain->gradient, plain->kept, plain->residual, arrived.data(),
+                                   sum.size()) >= kHuge)
+        plain.reset();
+    }
+    if (plain && encode_plain_sum(*plain, sum, context, body.data(), count, first)) continue;
     carried.add(first, sum);
     encode(sum, context, body.data(), count, first);
     decode(body.data(), count, first, arrived);

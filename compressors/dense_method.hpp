@@ -35,6 +35,10 @@ class DenseMethod : public Compressor, public PiecewiseMethod, public RunwiseMet
   DenseMethod(CompressorTraits traits, std::string spec, std::uint8_t flags = 0)
       : traits_(traits), spec_(std::move(spec)), flags_(flags) {}
 
+  /// The bits of 2^103. Less than that can be added to any finite number, and all of a block to each other,
+  /// without overflow.
+  static constexpr std::uint32_t kHuge = (127 + 103) << 23;
+
   virtual std::size_t body_bytes(std::size_t count) const = 0;
   /// Writes elements [first, first + input.size()) of a body of `count` elements: whole blocks, but
   /// for the last one, and in their order. All at once where gradients are never cut.
@@ -53,6 +57,8 @@ class DenseMethod : public Compressor, public PiecewiseMethod, public RunwiseMet
   /// of kChunk or of the block.
   virtual void decode(const std::byte* body, std::size_t count, std::size_t first,
                       std::span<float> output) const = 0;
+  /// Elements that compress_carried() treats at a time: a chunk of whole blocks, or one block.
+  std::size_t piece_count(std::size_t count) const noexcept;
 
  private:
   class Runs;
@@ -60,8 +66,6 @@ class DenseMethod : public Compressor, public PiecewiseMethod, public RunwiseMet
   void decode_add(const std::byte* body, std::size_t count, std::size_t first, float scale,
                   std::span<float> accumulator) const;
   std::span<std::byte> begin(std::size_t count, std::span<std::byte> payload) const;
-  /// Elements that compress_carried() treats at a time.
-  std::size_t piece_count(std::size_t count) const noexcept;
   const std::byte* checked(std::span<const std::byte> payload, std::size_t count) const;
 
   CompressorTraits traits_;

@@ -107,10 +107,14 @@ HWY_INLINE float sum_in_lanes(std::size_t count, const Term& term) {
   for (std::size_t lane = 0; i + lane < count; ++lane) {
     sums[lane] += hn::GetLane(term(one, i + lane));
   }
-  for (std::size_t half = 16; half > 0; half /= 2) {
-    for (std::size_t lane = 0; lane < half; ++lane) sums[lane] += sums[lane + half];
+  const hn::CappedTag<float, 4> four;
+  for (std::size_t lane = 0; lane < 4; lane += hn::Lanes(four)) {
+    const auto pair = [&](std::size_t at) HWY_ATTR {
+      return hn::Add(hn::Load(four, sums + lane + at), hn::Load(four, sums + lane + at + 16));
+    };
+    hn::Store(hn::Add(hn::Add(pair(0), pair(8)), hn::Add(pair(4), pair(12))), four, sums + lane);
   }
-  return sums[0];
+  return (sums[0] + sums[2]) + (sums[1] + sums[3]);
 }
 
 float absolute_sum(const float* x, std::size_t count) {
@@ -128,15 +132,29 @@ float absolute_sum_of(bool negative, const float* x, std::size_t count) {
 }
 
 void largest_of_runs(const float* x, std::size_t run, float* largest, std::size_t count) {
-  const hn::CappedTag<float, 4> d;
+  const hn::CappedTag<float, 16> d;
+  const std::size_t lanes = hn::Lanes(d);
+  const auto of_run = [&](const float* part) HWY_ATTR {
+    auto most = hn::Abs(hn::LoadU(d, part));
+    for (std::size_t i = lanes; i < run; i += lanes)
+      most = hn::Max(most, hn::Abs(hn::LoadU(d, part + i)));
+    return most;
+  };
   std::size_t first = 0;
-  for (; first + run <= count; first += run) {
-    auto most = hn::Zero(d);
-    for (const float* part = x + first; part < x + first + run; part += 16)
-      for (std::size_t i = 0; i < 16; i += hn::Lanes(d))
-        most = hn::Max(most, hn::Abs(hn::LoadU(d, part + i)));
-    *largest++ = hn::GetLane(hn::MaxOfLanes(d, most));
+#if HWY_TARGET != \
+    HWY_SCALAR  // Two vectors become one of half as many lanes for each run, until that is one.
+  for (; first + lanes * run <= count; first += lanes * run, largest += lanes) {
+    hn::Vec<decltype(d)> most[16];
+    for (std::size_t i = 0; i < lanes; ++i) most[i] = of_run(x + first + i * run);
+    for (std::size_t left = lanes / 2; left > 0; left /= 2)
+      for (std::size_t i = 0; i < left; ++i)
+        most[i] = hn::Max(hn::ConcatEven(d, most[2 * i + 1], most[2 * i]),
+                          hn::ConcatOdd(d, most[2 * i + 1], most[2 * i]));
+    hn::StoreU(most[0], d, largest);
   }
+#endif
+  for (; first + run <= count; first += run)
+    *largest++ = hn::GetLane(hn::MaxOfLanes(d, of_run(x + first)));
   if (first < count) *largest = std::bit_cast<float>(max_magnitude(x + first, count - first));
 }
 

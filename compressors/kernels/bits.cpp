@@ -23,11 +23,11 @@ HWY_INLINE std::uint32_t bits_of(D d, Mask mask) {
   return bits;
 }
 
-void pack_signs(const float* x, std::uint8_t* out, std::size_t count) {
+std::size_t pack_signs(const float* x, std::uint8_t* out, std::size_t count) {
   const hn::CappedTag<float, 16> d;
   const hn::RebindToSigned<decltype(d)> di;
   const std::size_t lanes = hn::Lanes(d);
-  std::size_t i = 0;
+  std::size_t i = 0, set = 0;
   for (; i + 32 <= count; i += 32) {
     std::uint32_t word = 0;
     for (std::size_t j = 0; j < 32; j += lanes) {
@@ -35,6 +35,7 @@ void pack_signs(const float* x, std::uint8_t* out, std::size_t count) {
       word |= bits_of(di, hn::Lt(bits, hn::Zero(di))) << j;
     }
     std::memcpy(out + i / 8, &word, sizeof word);
+    set += hwy::PopCount(word);
   }
   for (; i < count; i += 8) {
     unsigned byte = 0;
@@ -42,7 +43,37 @@ void pack_signs(const float* x, std::uint8_t* out, std::size_t count) {
       byte |= static_cast<unsigned>(std::signbit(x[i + j])) << j;
     }
     out[i / 8] = static_cast<std::uint8_t>(byte);
+    set += hwy::PopCount(byte);
   }
+  return set;
+}
+
+void mark_bytes(const std::uint8_t* bytes, std::uint8_t value, std::uint8_t* out,
+                std::size_t count) {
+  std::size_t i = 0;
+#if HWY_TARGET != HWY_SCALAR
+  const hn::ScalableTag<std::uint8_t> d;
+  for (; i + hn::Lanes(d) <= count; i += hn::Lanes(d))
+    hn::StoreMaskBits(d, hn::Eq(hn::LoadU(d, bytes + i), hn::Set(d, value)), out + i / 8);
+#endif
+  for (; i < count; ++i)
+    out[i / 8] =
+        static_cast<std::uint8_t>((i % 8 == 0 ? 0 : out[i / 8]) | (bytes[i] == value) << i % 8);
+}
+
+void subtract_by_sign(const float* x, float if_clear, float if_set, std::size_t count,
+                      const kernels::Rest& to) {
+  const kernels::Rest rest = to;
+  const float* const whole = rest.whole != nullptr ? rest.whole : x;
+  const auto difference = [=](auto d, std::size_t i) HWY_ATTR {
+    const hn::RebindToSigned<decltype(d)> di;
+    if (i % 16 == 0) rest.ahead.fetch(i);
+    const auto is_set =
+        hn::RebindMask(d, hn::Lt(hn::BitCast(di, hn::LoadU(d, x + i)), hn::Zero(di)));
+    return hn::Sub(hn::LoadU(d, whole + i),
+                   hn::IfThenElse(is_set, hn::Set(d, if_set), hn::Set(d, if_clear)));
+  };
+  store_vectors(difference, rest.out, count, rest.past_cache);
 }
 
 void unpack_choices(const std::uint8_t* in, float if_clear, float if_set, float* out,
@@ -112,8 +143,7 @@ std::size_t add_and_select(const float* a, float factor, const float* b, float* 
                            const kernels::Rest& rest) {
   const bool past_cache = goes_past_cache(rest);
   const auto add = [=](auto d, std::size_t i) HWY_ATTR {
-    if (i % 16 == 0)
-      for (const float* ahead : rest.ahead) hwy::Prefetch(ahead + i);
+    if (i % 16 == 0) rest.ahead.fetch(i);
     const auto value =
         hn::Add(hn::LoadU(d, a + i), hn::Mul(hn::Set(d, factor), hn::LoadU(d, b + i)));
     hn::StoreU(value, d, sum + i);
@@ -133,14 +163,27 @@ HWY_AFTER_NAMESPACE();
 namespace tersum::compressors::kernels {
 namespace {
 HWY_EXPORT(pack_signs);
+HWY_EXPORT(mark_bytes);
+HWY_EXPORT(subtract_by_sign);
 HWY_EXPORT(unpack_choices);
 HWY_EXPORT(select_at_least);
 HWY_EXPORT(add_and_select);
 static_assert(std::endian::native == std::endian::little);
 }  // namespace
 
-void pack_signs(const float* x, std::byte* out, std::size_t count) {
-  HWY_DYNAMIC_DISPATCH(pack_signs)(x, reinterpret_cast<std::uint8_t*>(out), count);
+std::size_t pack_signs(const float* x, std::byte* out, std::size_t count) {
+  return HWY_DYNAMIC_DISPATCH(pack_signs)(x, reinterpret_cast<std::uint8_t*>(out), count);
+}
+
+void mark_bytes(const std::byte* bytes, std::byte value, std::byte* out, std::size_t count) {
+  HWY_DYNAMIC_DISPATCH(mark_bytes)
+  (reinterpret_cast<const std::uint8_t*>(bytes), std::to_integer<std::uint8_t>(value),
+   reinterpret_cast<std::uint8_t*>(out), count);
+}
+
+void subtract_by_sign(const float* x, float if_clear, float if_set, std::size_t count,
+                      const Rest& rest) {
+  HWY_DYNAMIC_DISPATCH(subtract_by_sign)(x, if_clear, if_set, count, rest);
 }
 
 void unpack_choices(const std::byte* in, float if_clear, float if_set, float* out,

@@ -5,6 +5,7 @@
 #include <hwy/highway.h>
 
 #include <algorithm>
+#include <array>
 #include <bit>
 #include <cstring>
 
@@ -147,33 +148,128 @@ constexpr std::uint64_t low_bits(int bits, int width) {
   return ones * ((std::uint64_t{1} << bits) - 1);
 }
 
-// In place, and up to the end of a vector.
-void close_up(std::uint64_t* words, int bits, std::size_t count) {
+// Codes are packed in runs, and each piece of a run has 16 bytes, or as many as a vector.
+constexpr std::size_t kRun = 1024, kPiece = HWY_TARGET == HWY_SCALAR ? 8 : 16;
+
+// Calls copy(first code, first byte, bytes) for each piece of `count` packed codes. It may be given the
+// first bytes of the next pieces, too: whole ones are quicker to copy.
+template <class Copy>
+HWY_INLINE void for_each_piece(int bits, std::size_t count, const Copy& copy) {
+  const std::size_t step = kPiece / 8 * static_cast<std::size_t>(bits);
+  const std::size_t bytes = (count * static_cast<std::size_t>(bits) + 7) / 8;
+  std::size_t code = 0, at = 0;
+#pragma GCC unroll 4
+  for (; at + kPiece <= bytes; at += step, code += kPiece) copy(code, at, kPiece);
+  for (; at < bytes; at += step, code += kPiece) copy(code, at, bytes - at);
+}
+
+// Joins the first `bits` bytes of the two words of each piece; or the other way.
+template <class D>
+HWY_INLINE auto byte_mover(D d, int bits, bool joins) {
+#if HWY_TARGET == HWY_SCALAR
+  return (void)d, (void)bits, (void)joins, [](auto words) { return words; };
+#else
+  const hn::Repartition<std::int8_t, D> d8;
+  const auto place = hn::And(hn::Iota(d8, 0), hn::Set(d8, 15));
+  const auto last = hn::Set(d8, static_cast<std::int8_t>(joins ? bits - 1 : 7));
+  const auto gap = hn::Set(d8, static_cast<std::int8_t>(joins ? 8 - bits : bits - 8));
+  const auto from =
+      hn::And(hn::Add(place, hn::IfThenElseZero(hn::Gt(place, last), gap)), hn::Set(d8, 15));
+  return [=](auto words) HWY_ATTR {
+    return hn::BitCast(d, hn::TableLookupBytes(hn::BitCast(d8, words), from));
+  };
+#endif
+}
+
+// Up to kRun codes.
+void close_up(const std::int8_t* codes, int bits, std::byte* out, std::size_t count) {
   const hn::CappedTag<std::uint64_t, 8> d;
-  for (std::size_t i = 0; i < count; i += hn::Lanes(d)) {
-    auto word = hn::Load(d, words + i);
+  const std::size_t vector = 8 * hn::Lanes(d);
+  const auto join = byte_mover(d, bits, true);
+  HWY_ALIGN std::uint64_t words[kRun / 8];
+  const auto close = [&](const void* from, std::size_t i) HWY_ATTR {
+    auto word = hn::Zero(d);
+    std::memcpy(&word, from, sizeof word);
     for (int n = 1; n < 8; n *= 2) {
       const auto mask = hn::Set(d, low_bits(n * bits, 16 * n));
       const auto upper = hn::And(hn::ShiftRightSame(word, 8 * n), mask);
-      word = hn::Or(hn::And(word, mask), hn::ShiftLeftSame(upper, n * bits));
+      word = hn::OrAnd(hn::Shl(upper, hn::Set(d, static_cast<unsigned>(n * bits))), word, mask);
     }
-    hn::Store(word, d, words + i);
+    hn::Store(join(word), d, words + i / 8);
+  };
+  std::size_t i = 0;
+  for (; i + vector <= count; i += vector) close(codes + i, i);
+  if (i < count) {
+    std::int8_t last[64] = {};
+    std::memcpy(last, codes + i, count - i);
+    close(last, i);
   }
+  for_each_piece(bits, count, [&](std::size_t code, std::size_t at, std::size_t bytes) HWY_ATTR {
+    std::memcpy(out + at, words + code / 8, bytes);
+  });
 }
 
 // The other way, with signs extended.
-void spread_out(std::uint64_t* words, int bits, std::size_t count) {
+void spread_out(const std::byte* in, int bits, std::int8_t* codes, std::size_t count) {
   const hn::CappedTag<std::uint64_t, 8> d;
-  for (std::size_t i = 0; i < count; i += hn::Lanes(d)) {
-    auto word = hn::Load(d, words + i);
+  const std::size_t vector = 8 * hn::Lanes(d);
+  const auto part = byte_mover(d, bits, false);
+  HWY_ALIGN std::uint64_t words[kRun / 8];
+  std::fill_n(words + (count - 1) / 64 * 8, 8, 0);
+  for_each_piece(bits, count, [&](std::size_t code, std::size_t at, std::size_t bytes) HWY_ATTR {
+    std::memcpy(words + code / 8, in + at, bytes);
+  });
+  const auto shift = [&](int places) HWY_ATTR { return hn::Set(d, static_cast<unsigned>(places)); };
+  const auto spread = [&](std::size_t i) HWY_ATTR {
+    auto word = part(hn::Load(d, words + i / 8));
     for (int n = 4; n > 0; n /= 2) {
       const auto mask = hn::Set(d, low_bits(n * bits, 16 * n));
-      const auto upper = hn::And(hn::ShiftRightSame(word, n * bits), mask);
-      word = hn::Or(hn::And(word, mask), hn::ShiftLeftSame(upper, 8 * n));
+      const auto upper = hn::And(hn::Shr(word, shift(n * bits)), mask);
+      word = hn::OrAnd(hn::ShiftLeftSame(upper, 8 * n), word, mask);
     }
     const auto signs = hn::And(word, hn::Set(d, low_bits(1, 8) << (bits - 1)));
-    hn::Store(hn::Or(word, hn::Sub(hn::ShiftLeftSame(signs, 9 - bits), signs)), d, words + i);
+    return hn::Or(word, hn::Sub(hn::Shl(signs, shift(9 - bits)), signs));
+  };
+  for (std::size_t i = 0; i < count; i += vector) {
+    const auto word = spread(i);
+    i + vector <= count ? std::memcpy(codes + i, &word, sizeof word)
+                        : std::memcpy(codes + i, &word, count - i);
   }
+}
+
+void pack_threes(const std::int8_t* codes, std::byte* out, std::size_t bytes) {
+  std::size_t done = 0;
+#if HWY_TARGET != HWY_SCALAR  // the byte that would begin at each code, and of those each fifth
+  const hn::CappedTag<std::int8_t, 64> d;
+  const hn::FixedTag<std::int8_t, 16> piece;
+  static constexpr auto kFifths = [] {
+    std::array<std::int8_t, 80> from{};
+    from.fill(-128);
+    for (std::size_t i = 0; i < 16; ++i)
+      from[5 * i / 16 * 16 + i] = static_cast<std::int8_t>(5 * i % 16);
+    return from;
+  }();
+  for (; done + 64 < bytes; done += 64) {
+    HWY_ALIGN std::int8_t all[5 * 64];
+    for (std::size_t i = 0; i < sizeof all; i += hn::Lanes(d)) {
+      const std::int8_t* const first = codes + 5 * done + i;
+      auto sum = hn::LoadU(d, first);
+      for (int digit = 1; digit < 5; ++digit)
+        sum = hn::Add(hn::Add(sum, sum), hn::Add(sum, hn::LoadU(d, first + digit)));
+      hn::Store(hn::Add(sum, hn::Set(d, 121)), d, all + i);
+    }
+    for (std::size_t i = 0; i < 64; i += 16) {
+      auto chosen = hn::Zero(piece);
+      for (std::size_t j = 0; j < 80; j += 16) {
+        chosen = hn::Or(chosen, hn::TableLookupBytesOr0(hn::Load(piece, all + 5 * i + j),
+                                                        hn::LoadU(piece, &kFifths[j])));
+      }
+      hn::StoreU(chosen, piece, reinterpret_cast<std::int8_t*>(out + done + i));
+    }
+  }
+#endif
+  for (const std::int8_t* c = codes + 5 * done; done < bytes; c += 5)
+    out[done++] = static_cast<std::byte>(121 + 81 * c[0] + 27 * c[1] + 9 * c[2] + 3 * c[3] + c[4]);
 }
 
 }  // namespace HWY_NAMESPACE
@@ -191,20 +287,10 @@ HWY_EXPORT(pack_nibbles);
 HWY_EXPORT(unpack_nibbles);
 HWY_EXPORT(close_up);
 HWY_EXPORT(spread_out);
+HWY_EXPORT(pack_threes);
 
 static_assert(std::endian::native == std::endian::little);
-constexpr std::size_t kCodesAtOnce = 512;
-
-/// Calls copy(word, first byte, bytes) for each word of `count` packed codes. It may be given the first
-/// bytes of the next words, too: whole words are quicker to copy.
-template <class Copy>
-void for_each_word(int bits, std::size_t count, const Copy& copy) {
-  const auto step = static_cast<std::size_t>(bits);
-  const std::size_t bytes = (count * step + 7) / 8;
-  std::size_t word = 0;
-  for (; word * step + 8 <= bytes; ++word) copy(word, word * step, 8);
-  for (; word * step < bytes; ++word) copy(word, word * step, bytes - word * step);
-}
+using HWY_NAMESPACE::kRun;
 
 }  // namespace
 
@@ -224,21 +310,14 @@ void dequantise_nibbles(const std::byte* in, float scale, float* out, std::size_
 void pack_codes(const std::int8_t* codes, int bits, std::byte* out, std::size_t count) {
   // Payloads are written piece by piece, too slowly for the processor to fetch their lines ahead.
   for (std::size_t byte = 0; byte < count * static_cast<std::size_t>(bits) / 8; byte += 64)
-    hwy::Prefetch(out + kCodesAtOnce + byte);
+    hwy::Prefetch(out + kRun + byte);
   if (bits == 8) return void(std::copy_n(reinterpret_cast<const std::byte*>(codes), count, out));
   std::size_t done = 0;
   if (bits == 4)
     done = HWY_DYNAMIC_DISPATCH(pack_nibbles)(codes, reinterpret_cast<std::uint8_t*>(out), count);
-  for (; done < count; done += kCodesAtOnce) {
-    const std::size_t take = std::min(kCodesAtOnce, count - done);
-    alignas(64) std::uint64_t words[kCodesAtOnce / 8];
-    if (take % 64 != 0) std::fill_n(words + take / 64 * 8, 8, 0);
-    std::memcpy(words, codes + done, take);
-    HWY_DYNAMIC_DISPATCH(close_up)(words, bits, (take + 7) / 8);
+  for (; done < count; done += kRun) {
     std::byte* const to = out + done / 8 * static_cast<std::size_t>(bits);
-    for_each_word(bits, take, [&](std::size_t word, std::size_t first, std::size_t bytes) {
-      std::memcpy(to + first, &words[word], bytes);
-    });
+    HWY_DYNAMIC_DISPATCH(close_up)(codes + done, bits, to, std::min(kRun, count - done));
   }
 }
 
@@ -248,16 +327,14 @@ void unpack_codes(const std::byte* in, int bits, std::int8_t* codes, std::size_t
   if (bits == 4)
     done = HWY_DYNAMIC_DISPATCH(unpack_nibbles)(reinterpret_cast<const std::uint8_t*>(in), codes,
                                                 count);
-  for (; done < count; done += kCodesAtOnce) {
-    const std::size_t take = std::min(kCodesAtOnce, count - done);
-    alignas(64) std::uint64_t words[kCodesAtOnce / 8] = {};
+  for (; done < count; done += kRun) {
     const std::byte* const from = in + done / 8 * static_cast<std::size_t>(bits);
-    for_each_word(bits, take, [&](std::size_t word, std::size_t first, std::size_t bytes) {
-      std::memcpy(&words[word], from + first, bytes);
-    });
-    HWY_DYNAMIC_DISPATCH(spread_out)(words, bits, (take + 7) / 8);
-    std::memcpy(codes + done, words, take);
+    HWY_DYNAMIC_DISPATCH(spread_out)(from, bits, codes + done, std::min(kRun, count - done));
   }
+}
+
+void pack_threes(const std::int8_t* codes, std::byte* out, std::size_t bytes) {
+  HWY_DYNAMIC_DISPATCH(pack_threes)(codes, out, bytes);
 }
 
 }  // namespace tersum::compressors::kernels

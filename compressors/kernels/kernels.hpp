@@ -53,13 +53,32 @@ float dot(const float* a, const float* b, std::size_t count);
 /// Sum of (x * factor)^2 in the same shape.
 float squared_sum(const float* x, float factor, std::size_t count);
 
+/// Numbers that are needed soon. A kernel that has much to compute fetches as many of them into the cache
+/// as it has elements. Nothing happens where an array has ended.
+struct Ahead {
+  const float* arrays[2] = {};  ///< both or none
+
+  Ahead from(std::size_t element) const noexcept {
+    return arrays[0] == nullptr ? Ahead{} : Ahead{{arrays[0] + element, arrays[1] + element}};
+  }
+  /// The cache lines of one element. Inlined at once, or g++ drops the call as one without effect.
+  [[gnu::always_inline]] void fetch(std::size_t element) const noexcept {
+    if (arrays[0] == nullptr) return;
+    for (const float* array : arrays) __builtin_prefetch(array + element, 0, 3);
+  }
+};
+
 /// Where a quantiser leaves what it loses: x less what its codes stand for.
 struct Rest {
   float* out = nullptr;     ///< null: nowhere
   bool past_cache = false;  ///< as for subtract_finite()
-  const float* ahead[2] =
-      {};  ///< then as many of these numbers are fetched into the cache meanwhile
+  Ahead ahead = {};
+  const float* whole = nullptr;  ///< if not null, it stands in for x in that difference
 };
+
+/// rest.out = x less one of two numbers, by the sign bit of x. All are finite, and so is the difference.
+void subtract_by_sign(const float* x, float if_clear, float if_set, std::size_t count,
+                      const Rest& rest);
 
 /// With y = x / scale * levels: codes = y rounded to nearest even, or if there are `draws`
 /// floor(y + (draw + 0.5) / 65536). |x| <= scale, 0 < scale < infinity.
@@ -79,9 +98,15 @@ void pack_codes(const std::int8_t* codes, int bits, std::byte* out, std::size_t 
 /// The other way, with the sign extended.
 void unpack_codes(const std::byte* in, int bits, std::int8_t* codes, std::size_t count);
 
+/// Five codes a, ..., e of -1, 0 or 1 in each of `bytes` bytes: 121 + 81 a + 27 b + 9 c + 3 d + e.
+void pack_threes(const std::int8_t* codes, std::byte* out, std::size_t bytes);
+
 /// One bit per element, 1 where the sign bit is set; first element in the lowest bit. Writes
-/// (count + 7) / 8 bytes; unused bits are zero.
-void pack_signs(const float* x, std::byte* out, std::size_t count);
+/// (count + 7) / 8 bytes; unused bits are zero. Returns how many bits are set.
+std::size_t pack_signs(const float* x, std::byte* out, std::size_t count);
+
+/// The same with 1 for the bytes that are `value`.
+void mark_bytes(const std::byte* bytes, std::byte value, std::byte* out, std::size_t count);
 
 /// out = magnitude with the sign of each bit.
 void unpack_signs(const std::byte* in, float magnitude, float* out, std::size_t count);

@@ -29,39 +29,80 @@ HWY_INLINE V64 wide_product(V64 a, V64 multiplier) {
 #endif
 }
 
-// Groups [group, group + groups), four words each. One group per 64-bit lane, its words in the low
-// halves. Two vectors go side by side, since each round waits for its products. So it may write up to
-// 2 * Lanes - 1 groups more than asked for.
+// The high word of every lane in its low one. The rest is of no account.
+HWY_INLINE V64 high_words(V64 a) {
+#if HWY_TARGET == HWY_SCALAR
+  return hn::ShiftRight<32>(a);
+#else  // a shift would wait for the unit that multiplies
+  return hn::BitCast(D64(), hn::Shuffle2301(hn::BitCast(hn::Repartition<std::uint32_t, D64>(), a)));
+#endif
+}
+
+// One group per 64-bit lane, its words in the low halves.
+struct Groups {
+  V64 c0, c1, c2, c3;
+
+  HWY_INLINE void round(const std::uint64_t* key) {
+    const D64 d;
+    const V64 p0 = wide_product(c0, hn::Set(d, 0xD2511F53u));
+    const V64 p1 = wide_product(c2, hn::Set(d, 0xCD9E8D57u));
+    c0 = hn::Xor(high_words(p1), hn::Xor(c1, hn::Set(d, key[0])));
+    c2 = hn::Xor(high_words(p0), hn::Xor(c3, hn::Set(d, key[1])));
+    c1 = p1;
+    c3 = p0;
+  }
+
+  // First the groups of the even lanes, then those of the odd ones.
+  HWY_INLINE void store(std::uint16_t* out) const {
+    const D64 d;
+    const auto pair = [&](V64 low, V64 high) HWY_ATTR {
+      return hn::Or(hn::And(low, hn::Set(d, 0xffffffffu)), hn::ShiftLeft<32>(high));
+    };
+    const V64 first = pair(c0, c1), second = pair(c2, c3);
+#if HWY_TARGET == HWY_SCALAR
+    const std::uint64_t words[] = {hn::GetLane(first), hn::GetLane(second)};
+    std::memcpy(out, words, sizeof words);
+#else
+    const hn::Repartition<std::uint16_t, D64> d16;
+    hn::StoreU(hn::BitCast(d16, hn::InterleaveLower(d, first, second)), d16, out);
+    hn::StoreU(hn::BitCast(d16, hn::InterleaveUpper(d, first, second)), d16, out + hn::Lanes(d16));
+#endif
+  }
+};
+
+// The draws of groups [group, group + groups), whose numbers have the same high word. Whole batches.
 void draw_groups(const DrawStream& stream, std::uint64_t group, std::size_t groups,
-                 std::uint64_t* HWY_RESTRICT out) {
+                 std::uint16_t* HWY_RESTRICT out, const kernels::Ahead& fetch) {
   const D64 d;
   const std::size_t lanes = hn::Lanes(d);
+  // Each round waits for its products. Meanwhile other vectors go on, as many as there are registers for.
+  constexpr std::size_t kVectors = HWY_TARGET <= HWY_AVX3 && HWY_ARCH_X86 ? 4 : 2;
   std::uint64_t keys[10][2];
   for (std::uint32_t i = 0; i < 10; ++i) {
     keys[i][0] = stream.key[0] + i * 0x9E3779B9u;
     keys[i][1] = stream.key[1] + i * 0xBB67AE85u;
   }
-  const auto round = [&](const std::uint64_t* key, V64& c0, V64& c1, V64& c2, V64& c3) HWY_ATTR {
-    const V64 p0 = wide_product(c0, hn::Set(d, 0xD2511F53u));
-    const V64 p1 = wide_product(c2, hn::Set(d, 0xCD9E8D57u));
-    c0 = hn::Xor(hn::ShiftRight<32>(p1), hn::Xor(c1, hn::Set(d, key[0])));
-    c2 = hn::Xor(hn::ShiftRight<32>(p0), hn::Xor(c3, hn::Set(d, key[1])));
-    c1 = p1;
-    c3 = p0;
-  };
-  const auto pair = [&](V64 low, V64 high) HWY_ATTR {
-    return hn::Or(hn::And(low, hn::Set(d, 0xffffffffu)), hn::ShiftLeft<32>(high));
-  };
-  for (std::size_t done = 0; done < groups; done += 2 * lanes) {
-    V64 a0 = hn::Add(hn::Set(d, group + done), hn::Iota(d, 0)), b0 = hn::Add(a0, hn::Set(d, lanes));
-    V64 a1 = hn::ShiftRight<32>(a0), b1 = hn::ShiftRight<32>(b0);
-    V64 a2 = hn::Set(d, stream.rank), b2 = a2, a3 = hn::Set(d, stream.purpose), b3 = a3;
-    for (const std::uint64_t* key : keys) {
-      round(key, a0, a1, a2, a3);
-      round(key, b0, b1, b2, b3);
+  HWY_ALIGN std::uint64_t order[HWY_MAX_BYTES / 8];
+  for (std::size_t lane = 0; lane < lanes; ++lane) order[lane] = lane / 2 + lane % 2 * (lanes / 2);
+  V64 next = hn::Add(hn::Set(d, group), hn::Load(d, order));
+  const V64 high = hn::Set(d, group >> 32), rank = hn::Set(d, stream.rank);
+  const V64 purpose = hn::Set(d, stream.purpose);
+  const kernels::Ahead ahead = fetch;
+  for (std::size_t done = 0; done < groups; done += kVectors * lanes) {
+    Groups all[kVectors];
+    for (Groups& some : all) {
+      some = {next, high, rank, purpose};
+      next = hn::Add(next, hn::Set(d, lanes));
     }
-    hn::StoreInterleaved2(pair(a0, a1), pair(a2, a3), d, out + 2 * done);
-    hn::StoreInterleaved2(pair(b0, b1), pair(b2, b3), d, out + 2 * (done + lanes));
+    const std::size_t lines = kVectors * lanes * kDrawsPerGroup / 16;
+#pragma GCC unroll 10
+    for (std::size_t round = 0; round < 10; ++round) {
+      for (Groups& some : all) some.round(keys[round]);
+      for (std::size_t line = round * lines / 10; line < (round + 1) * lines / 10; ++line)
+        ahead.fetch(kDrawsPerGroup * done + 16 * line);
+    }
+    for (std::size_t i = 0; i < kVectors; ++i)
+      all[i].store(out + kDrawsPerGroup * (done + i * lanes));
   }
 }
 
@@ -76,8 +117,6 @@ namespace {
 HWY_EXPORT(draw_groups);
 
 static_assert(std::endian::native == std::endian::little);
-constexpr std::size_t kDrawsPerGroup = 8;
-constexpr std::size_t kGroupsAtOnce = 64;
 
 std::uint32_t low_word(std::uint64_t value) noexcept {
   return static_cast<std::uint32_t>(value);
@@ -112,18 +151,24 @@ std::array<std::uint32_t, 4> draw(const DrawStream& stream, std::uint64_t group)
   return philox({low_word(group), high_word(group), stream.rank, stream.purpose}, stream.key);
 }
 
-void draw_16(const DrawStream& stream, std::uint64_t first, std::span<std::uint16_t> out) noexcept {
-  alignas(64) std::uint64_t words[2 * kGroupsAtOnce];  // whole pairs of any vectors
-  std::size_t done = 0;
-  while (done < out.size()) {
-    const std::uint64_t element = first + done;
-    const std::size_t skip = element % kDrawsPerGroup;
-    const std::size_t take = std::min(out.size() - done, kGroupsAtOnce * kDrawsPerGroup - skip);
-    const std::size_t groups = (skip + take + kDrawsPerGroup - 1) / kDrawsPerGroup;
-    HWY_DYNAMIC_DISPATCH(draw_groups)(stream, element / kDrawsPerGroup, groups, words);
-    // Little-endian words are already the draws in order.
-    std::memcpy(out.data() + done, reinterpret_cast<const std::byte*>(words) + 2 * skip, 2 * take);
-    done += take;
+void draw_16(const DrawStream& stream, std::uint64_t first, std::span<std::uint16_t> out,
+             const kernels::Ahead& ahead) noexcept {
+  constexpr std::size_t kGroups = 32, kBatch = kGroups * kDrawsPerGroup;  // for any vectors
+  for (std::size_t done = 0, take = 0; done < out.size(); done += take) {
+    const std::uint64_t group = (first + done) / kDrawsPerGroup;
+    const std::size_t skip = (first + done) % kDrawsPerGroup;
+    const std::uint64_t alike = (std::uint64_t{1} << 32) - low_word(group);  // in the high word
+    take = std::min<std::uint64_t>(out.size() - done, alike * kDrawsPerGroup - skip);
+    if (skip == 0 && take >= kBatch) {
+      take -= take % kBatch;
+      HWY_DYNAMIC_DISPATCH(draw_groups)
+      (stream, group, take / kDrawsPerGroup, &out[done], ahead.from(done));
+    } else {
+      alignas(64) std::uint16_t batch[kBatch];
+      HWY_DYNAMIC_DISPATCH(draw_groups)(stream, group, kGroups, batch, ahead.from(done));
+      take = std::min(take, kBatch - skip);
+      std::copy_n(batch + skip, take, &out[done]);
+    }
   }
 }
 

@@ -65,6 +65,12 @@ HWY_INLINE void store_four(D d, V a, V b, V c, V e, std::int8_t* out) {
       reinterpret_cast<__m256i*>(out),
       _mm256_permutevar8x32_epi32(mixed, _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7)));
   (void)d;
+#elif HWY_TARGET <= HWY_AVX3 && HWY_ARCH_X86
+  const __m512i mixed =
+      _mm512_packs_epi16(_mm512_packs_epi32(a.raw, b.raw), _mm512_packs_epi32(c.raw, e.raw));
+  const __m512i order = _mm512_setr_epi32(0, 4, 8, 12, 1, 5, 9, 13, 2, 6, 10, 14, 3, 7, 11, 15);
+  _mm512_storeu_si512(out, _mm512_maskz_permutexvar_epi32(0xffff, order, mixed));
+  (void)d;
 #else
   const hn::Rebind<std::int8_t, D> d8;
   hn::StoreU(hn::DemoteTo(d8, a), d8, out);
@@ -83,15 +89,16 @@ HWY_INLINE bool goes_past_cache(const kernels::Rest& rest) {
 // The loop of all quantisers: codes = round(d, i, x, arrived), which also says what arrives of x. Vectors
 // have at most 16 lanes.
 template <class Round>
-HWY_FLATTEN void round_vectors(const float* x, std::int8_t* codes, std::size_t count,
-                               const kernels::Rest rest, const Round round) {
+HWY_INLINE HWY_FLATTEN void round_vectors(const float* x, std::int8_t* codes, std::size_t count,
+                                          const kernels::Rest rest, const Round round) {
   const hn::CappedTag<float, 16> d;
   const std::size_t lanes = hn::Lanes(d);
   const bool past_cache = goes_past_cache(rest);
+  const float* const whole = rest.whole != nullptr ? rest.whole : x;
   const auto code_at = [&](auto tag, std::size_t i, auto& lost) HWY_ATTR {
     const auto value = hn::LoadU(tag, x + i);
     const auto code = round(tag, i, value, lost);
-    lost = hn::Sub(value, lost);
+    lost = hn::Sub(hn::LoadU(tag, whole + i), lost);
     return code;
   };
   const auto keep = [&](auto lost, std::size_t i) HWY_ATTR {
@@ -99,8 +106,7 @@ HWY_FLATTEN void round_vectors(const float* x, std::int8_t* codes, std::size_t c
   };
   std::size_t i = 0;
   for (; i + 4 * lanes <= count; i += 4 * lanes) {
-    for (std::size_t line = 0; rest.past_cache && line < 4 * lanes; line += 16)
-      for (const float* ahead : rest.ahead) hwy::Prefetch(ahead + i + line);
+    for (std::size_t line = 0; line < 4 * lanes; line += 16) rest.ahead.fetch(i + line);
     // Four side by side, since each is a long chain of steps that wait for each other.
     hn::Vec<decltype(d)> a, b, c, e;
     store_four(d, code_at(d, i, a), code_at(d, i + lanes, b), code_at(d, i + 2 * lanes, c),

@@ -12,37 +12,53 @@ HWY_BEFORE_NAMESPACE();
 namespace tersum::compressors {
 namespace HWY_NAMESPACE {
 
+// Of small numbers. ConvertTo() takes three more steps for large ones.
+template <class D>
+HWY_INLINE hn::VFromD<hn::RebindToSigned<D>> truncate(D, hn::VFromD<D> number) {
+#if HWY_ARCH_X86 && HWY_TARGET <= HWY_AVX2
+  if constexpr (sizeof number == 32) return {_mm256_cvttps_epi32(number.raw)};
+#endif
+#if HWY_ARCH_X86 && HWY_TARGET <= HWY_AVX3
+  if constexpr (sizeof number == 64) return {_mm512_maskz_cvttps_epi32(0xffff, number.raw)};
+#endif
+  return hn::ConvertTo(hn::RebindToSigned<D>(), number);
+}
+
 // A code counts units in the last place, which double with every exponent. So the code of a number
 // t is t / unit, rounded to an integer, and 2^mantissa_bits for each exponent above the smallest.
-template <bool kRandom>
-void round_to_format(const SmallFloat& format, const float* x, kernels::Scales scales, float top,
-                     const std::uint16_t* draws, std::int8_t* codes, std::size_t count,
-                     const kernels::Rest& rest) {
+// kTop: top is not 1.
+template <bool kRandom, bool kTop>
+HWY_FLATTEN void round_to_format(const SmallFloat& format, const float* x, kernels::Scales scales,
+                                 float top, const std::uint16_t* draws, std::int8_t* codes,
+                                 std::size_t count, const kernels::Rest& rest) {
   const int mantissa = format.mantissa_bits, sign_bits = -(1 << (format.bits - 1));
   const std::int32_t smallest = (format.min_exponent + 127) << 23;
   const float largest = format.largest, inverse = 1 / top;
   round_vectors(
       x, codes, count, rest, [=](auto d, std::size_t i, auto value, auto& arrived) HWY_ATTR {
         const hn::RebindToSigned<decltype(d)> di;
+        const auto times = [&](auto number, float factor) HWY_ATTR {
+          return kTop ? hn::Mul(number, hn::Set(d, factor)) : number;
+        };
         const auto scale = hn::Set(d, scales.of(i));
-        auto size =
-            hn::Min(hn::Mul(hn::Div(hn::Abs(value), scale), hn::Set(d, top)), hn::Set(d, largest));
+        auto size = hn::Min(times(hn::Div(hn::Abs(value), scale), top), hn::Set(d, largest));
         const auto exponent =
             hn::Max(hn::And(hn::BitCast(di, size), hn::Set(di, 0x7f800000)), hn::Set(di, smallest));
+        auto code = hn::ShiftRightSame(hn::Sub(exponent, hn::Set(di, smallest)), 23 - mantissa);
         if (kRandom) {
           // The exponents of a power of two and of its inverse add up to 254.
           const auto unit = hn::Sub(exponent, hn::Set(di, mantissa << 23));
           const auto units = hn::Mul(size, hn::BitCast(d, hn::Sub(hn::Set(di, 254 << 23), unit)));
-          size = hn::Mul(hn::Floor(hn::Add(units, part_of(d, draws + i))), hn::BitCast(d, unit));
+          const auto whole = truncate(d, hn::Add(units, part_of(d, draws + i)));
+          size = hn::Mul(hn::ConvertTo(d, whole), hn::BitCast(d, unit));
+          code = hn::Add(code, whole);
+        } else {
+          const auto many = hn::BitCast(d, hn::Add(exponent, hn::Set(di, (23 - mantissa) << 23)));
+          code = hn::Add(code, round_by_adding(d, many, size));
         }
-        const auto many = hn::BitCast(d, hn::Add(exponent, hn::Set(di, (23 - mantissa) << 23)));
-        const auto steps =
-            hn::ShiftRightSame(hn::Sub(exponent, hn::Set(di, smallest)), 23 - mantissa);
-        const auto code = hn::Add(round_by_adding(d, many, size), steps);
         // There is one zero: -0 would come back from some sums and not from others.
         const auto sign = hn::And(hn::BitCast(di, value), hn::Neg(code));
-        arrived = hn::CopySignToAbs(hn::Mul(hn::Mul(size, hn::Set(d, inverse)), scale),
-                                    hn::BitCast(d, sign));
+        arrived = hn::CopySignToAbs(hn::Mul(times(size, inverse), scale), hn::BitCast(d, sign));
         return hn::Or(code, hn::And(hn::BroadcastSignBit(sign), hn::Set(di, sign_bits)));
       });
 }
@@ -50,8 +66,10 @@ void round_to_format(const SmallFloat& format, const float* x, kernels::Scales s
 void to_small_floats(const SmallFloat& format, const float* x, kernels::Scales scales, float top,
                      const std::uint16_t* draws, std::int8_t* codes, std::size_t count,
                      const kernels::Rest& rest) {
-  (draws != nullptr ? round_to_format<true> : round_to_format<false>)(format, x, scales, top, draws,
-                                                                      codes, count, rest);
+  const auto kernel = draws != nullptr
+                          ? (top != 1 ? round_to_format<true, true> : round_to_format<true, false>)
+                          : round_to_format<false, true>;
+  kernel(format, x, scales, top, draws, codes, count, rest);
 }
 
 void from_small_floats(const SmallFloat& format, const std::int8_t* codes, kernels::Scales scales,

@@ -13,8 +13,6 @@
 namespace tersum::compressors {
 namespace {
 
-constexpr std::uint32_t kInfinityBits = 0x7f800000u;
-
 void store_scale(const BlockLayout& layout, std::byte* body, std::size_t block, float scale) {
   if (layout.power_of_two_scales) {
     body[block] = static_cast<std::byte>(std::bit_cast<std::uint32_t>(scale) >> 23 & 0xffu);
@@ -25,31 +23,6 @@ void store_scale(const BlockLayout& layout, std::byte* body, std::size_t block, 
 
 }  // namespace
 
-/// The draws of some elements, asked for in their order. They are made a chunk at a time: for one small
-/// block the generator would mostly be starting.
-class BlockMethod::Draws {
- public:
-  /// `end`: behind the last element.
-  Draws(const SliceContext& context, std::size_t end) : context_(context), end_(end) {}
-
-  /// `count` <= kChunk.
-  const std::uint16_t* of(std::size_t first, std::size_t count) {
-    if (first + count > first_ + made_) {
-      first_ = first;
-      made_ = std::min(kChunk, end_ - first);
-      draw_16(draw_stream(context_, Purpose::Rounding), context_.offset + first,
-              std::span(draws_).first(made_));
-    }
-    return draws_.data() + (first - first_);
-  }
-
- private:
-  const SliceContext& context_;
-  const std::size_t end_;
-  std::size_t first_ = 0, made_ = 0;
-  std::array<std::uint16_t, kChunk> draws_;
-};
-
 float BlockMethod::scale_of(std::span<const float>, float largest) const {
   return largest;
 }
@@ -58,57 +31,73 @@ void BlockMethod::check(const std::byte* body, std::size_t count) const {
   layout_.check(traits(), body, count);
 }
 
-void BlockMethod::encode_block(std::span<const float> block, std::uint32_t magnitude,
-                               const PlainSum* sum, Draws& draws, std::byte* body, std::byte* out,
-                               std::size_t index) const {
-  const std::size_t first = index * layout_.block;
-  const float scale = magnitude >= kInfinityBits ? kPoisonedScale
-                      : magnitude == 0           ? 0.0f
-                                                 : scale_of(block, std::bit_cast<float>(magnitude));
-  store_scale(layout_, body, index, scale);
-  if (!(scale > 0 && std::isfinite(scale))) {
-    std::memset(out + layout_.code_bytes(first), 0, layout_.code_bytes(block.size()));
-    if (sum != nullptr && scale == 0) std::ranges::copy(block, sum->next);
-    if (sum != nullptr && scale != 0) std::fill_n(sum->next, block.size(), 0.0f);
-    return;
+void BlockMethod::encode_piece(std::span<const float> x, const PlainSum* from, float* sum,
+                               const SliceContext& context, std::byte* body, std::size_t all,
+                               std::size_t first) const {
+  const std::size_t block = layout_.block;
+  // All scales first: each is a long chain of steps, and so they go side by side.
+  std::array<float, kChunk / 32> scales;
+  std::size_t blocks = 0;
+  for (std::size_t at = 0; at < x.size(); at += block) {
+    const std::size_t count = std::min(block, x.size() - at);
+    scales[blocks++] = std::bit_cast<float>(
+        from == nullptr ? kernels::max_magnitude(&x[at], count)
+                        : kernels::add_and_measure(from->gradient + at, from->factor,
+                                                   from->residual + at, sum + at, count));
   }
+  for (std::size_t b = 0, index = first / block; b < blocks; ++b) {
+    float& scale = scales[b];
+    if (!std::isfinite(scale))
+      scale = kPoisonedScale;
+    else if (std::bit_cast<std::uint32_t>(scale) != 0)
+      scale = scale_of(x.subspan(b * block, std::min(block, x.size() - b * block)), scale);
+    store_scale(layout_, body, index + b, scale);
+  }
+
+  alignas(64) std::array<std::uint16_t, kChunk> draws;
   alignas(64) std::array<std::int8_t, kChunk> codes;
-  for (std::size_t done = 0; done < block.size(); done += kChunk) {
-    const std::size_t count = std::min(kChunk, block.size() - done);
-    quantise(
-        block.data() + done, scale, traits().randomised ? draws.of(first + done, count) : nullptr,
-        codes.data(), count,
-        sum != nullptr ? sum->from(done).rest(std::max(kChunk, layout_.block)) : kernels::Rest{});
+  const bool is_random = traits().randomised;
+  const std::size_t distance = std::max(kChunk, block);
+  for (std::size_t chunk = 0; chunk < x.size(); chunk += kChunk) {
+    const std::size_t size = std::min(kChunk, x.size() - chunk);
+    if (is_random)
+      draw_16(draw_stream(context, Purpose::Rounding), context.offset + first + chunk,
+              std::span(draws).first(size),
+              from != nullptr ? from->ahead(chunk + distance) : kernels::Ahead{});
+    // A chunk is some blocks, or a part of one.
+    for (std::size_t at = 0, b = 0; at < size; at += block, ++b) {
+      const std::size_t count = std::min(block, size - at);
+      const float* const values = &x[chunk + at];
+      const kernels::Rest rest = from == nullptr ? kernels::Rest{}
+                                 : is_random     ? from->from(chunk + at).rest()
+                                                 : from->from(chunk + at).rest(distance);
+      if (scales[b] > 0 && std::isfinite(scales[b])) {
+        quantise(values, scales[b], is_random ? &draws[at] : nullptr, &codes[at], count, rest);
+        continue;
+      }
+      std::fill_n(&codes[at], count, 0);
+      if (from != nullptr && scales[b] == 0)
+        std::copy_n(rest.whole != nullptr ? rest.whole : values, count, rest.out);
+      else if (from != nullptr)
+        std::fill_n(rest.out, count, 0.0f);
+    }
     kernels::pack_codes(codes.data(), static_cast<int>(layout_.bits),
-                        out + layout_.code_bytes(first + done), count);
+                        body + layout_.scale_bytes(all) + layout_.code_bytes(first + chunk), size);
   }
 }
 
 void BlockMethod::encode(std::span<const float> input, const SliceContext& context, std::byte* body,
                          std::size_t all, std::size_t begin) const {
-  std::byte* const packed = body + layout_.scale_bytes(all);
-  std::size_t index = begin / layout_.block;
-  Draws draws(context, begin + input.size());
-  for (std::size_t done = 0; done < input.size(); done += layout_.block) {
-    const auto block = input.subspan(done, std::min(layout_.block, input.size() - done));
-    encode_block(block, kernels::max_magnitude(block.data(), block.size()), nullptr, draws, body,
-                 packed, index++);
-  }
+  const std::size_t step = piece_count(input.size());
+  for (std::size_t done = 0; done < input.size(); done += step)
+    encode_piece(input.subspan(done, std::min(step, input.size() - done)), nullptr, nullptr,
+                 context, body, all, begin + done);
 }
 
 bool BlockMethod::encode_plain_sum(const PlainSum& from, std::span<float> sum,
                                    const SliceContext& context, std::byte* body, std::size_t all,
                                    std::size_t begin) const {
-  std::byte* const packed = body + layout_.scale_bytes(all);
-  std::size_t index = begin / layout_.block;
-  Draws draws(context, begin + sum.size());
-  for (std::size_t done = 0; done < sum.size(); done += layout_.block) {
-    const auto block = sum.subspan(done, std::min(layout_.block, sum.size() - done));
-    const PlainSum here = from.from(done);
-    const std::uint32_t magnitude = kernels::add_and_measure(
-        here.gradient, here.factor, here.residual, block.data(), block.size());
-    encode_block(block, magnitude, &here, draws, body, packed, index++);
-  }
+  encode_piece(sum, &from, sum.data(), context, body, all, begin);
   return true;
 }
 

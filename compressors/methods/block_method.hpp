@@ -42,15 +42,15 @@ class BlockMethod : public DenseMethod {
   }
 
  private:
-  class Draws;
-
   std::size_t body_bytes(std::size_t count) const final { return layout_.body_bytes(count); }
   void check(const std::byte* body, std::size_t count) const final;
   bool encode_plain_sum(const PlainSum& from, std::span<float> sum, const SliceContext& context,
                         std::byte* body, std::size_t count, std::size_t first) const override;
-  /// With `sum` also what is lost goes to its place.
-  void encode_block(std::span<const float> block, std::uint32_t magnitude, const PlainSum* sum,
-                    Draws& draws, std::byte* body, std::byte* packed, std::size_t index) const;
+  /// At most piece_count() elements. With `from`, they are first added up in `sum`, which is where `x`
+  /// lies, and what is lost goes to its place.
+  void encode_piece(std::span<const float> x, const PlainSum* from, float* sum,
+                    const SliceContext& context, std::byte* body, std::size_t count,
+                    std::size_t first) const;
   void decode(const std::byte* body, std::size_t count, std::size_t first,
               std::span<float> output) const override;
 

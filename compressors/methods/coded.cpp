@@ -48,7 +48,8 @@ class Coded : public Compressor {
     const std::size_t bytes = payload.size();
     const auto body = payload.subspan(kHeaderBytes, bytes - kHeaderBytes);
     if (body.size() <= kSizeBytes) return bytes;
-    std::vector<std::byte> coded(body.size() - kSizeBytes - 1);
+    const auto room = std::make_unique_for_overwrite<std::byte[]>(body.size());
+    const std::span coded(room.get(), body.size() - kSizeBytes - 1);
     const std::size_t size = code_->pack(body, count, coded);
     if (size > coded.size()) return bytes;
     auto header = load<PayloadHeader>(payload.data());

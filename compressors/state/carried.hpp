@@ -18,13 +18,30 @@ struct PlainSum {
   float factor;
   float* next;
   bool past_cache;  // nobody reads `next` soon
+  /// The next residual is gradient + kept * residual, less what arrives.
+  float kept = factor;
+  /// That sum, if it is another. DenseMethod makes it for its methods.
+  const float* whole = nullptr;
 
   PlainSum from(std::size_t element) const noexcept {
-    return {gradient + element, residual + element, factor, next + element, past_cache};
+    return {gradient + element,
+            residual + element,
+            factor,
+            next + element,
+            past_cache,
+            kept,
+            whole != nullptr ? whole + element : nullptr};
   }
-  /// For a kernel that writes `next`, and fetches the elements `ahead` of its own.
-  kernels::Rest rest(std::size_t ahead) const noexcept {
-    return {next, past_cache, {gradient + ahead, residual + ahead}};
+  /// The elements `distance` behind these, unless they are in the cache.
+  kernels::Ahead ahead(std::size_t distance) const noexcept {
+    return past_cache ? kernels::Ahead{{gradient + distance, residual + distance}}
+                      : kernels::Ahead{};
+  }
+  /// For a kernel that writes `next`.
+  kernels::Rest rest() const noexcept { return {next, past_cache, {}, whole}; }
+  /// And fetches ahead.
+  kernels::Rest rest(std::size_t distance) const noexcept {
+    return {next, past_cache, ahead(distance), whole};
   }
 };
 

@@ -61,10 +61,11 @@ void CarriedInFull::drop(std::size_t index) {
 }
 
 std::optional<PlainSum> CarriedInFull::plain_sum(std::size_t first) {
-  if (factors_.momentum || factors_.sent != factors_.kept) return std::nullopt;
+  if (factors_.momentum) return std::nullopt;
   const std::size_t at = offset_ + first;
-  return PlainSum{input_.data() + first, state_.current(kResidual, at), factors_.sent,
-                  state_.next(kResidual, at), past_cache_};
+  return PlainSum{input_.data() + first, state_.current(kResidual, at),
+                  factors_.sent,         state_.next(kResidual, at),
+                  past_cache_,           factors_.kept};
 }
 
 std::span<float> CarriedInFull::room() noexcept {

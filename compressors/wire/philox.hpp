@@ -17,6 +17,7 @@
 #include <cstdint>
 #include <span>
 
+#include "compressors/kernels/kernels.hpp"
 #include "tersum/compressor.hpp"
 
 namespace tersum::compressors {
@@ -30,6 +31,8 @@ enum class Purpose : std::uint32_t {
   Residual = 18,   ///< one draw per element; ranks differ
   Factors = 64,    ///< shared by all ranks
 };
+
+inline constexpr std::size_t kDrawsPerGroup = 8;
 
 /// One stream of draws.
 struct DrawStream {
@@ -45,6 +48,7 @@ DrawStream draw_stream(const SliceContext& context, Purpose purpose) noexcept;
 std::array<std::uint32_t, 4> draw(const DrawStream& stream, std::uint64_t group) noexcept;
 
 /// out[i] = the 16-bit draw of element `first` + i. SIMD; any thread.
-void draw_16(const DrawStream& stream, std::uint64_t first, std::span<std::uint16_t> out) noexcept;
+void draw_16(const DrawStream& stream, std::uint64_t first, std::span<std::uint16_t> out,
+             const kernels::Ahead& ahead = {}) noexcept;
 
 }  // namespace tersum::compressors

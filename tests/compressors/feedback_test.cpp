@@ -89,6 +89,34 @@ TEST(ErrorFeedback, ResidualIsSentMinusDecodedToTheBit) {
   }
 }
 
+/// The short way of quantisers gives up on some pieces, and writes large residuals past the cache.
+TEST(ErrorFeedback, ResidualsAreExactForZerosAndHugeNumbersToo) {
+  const std::size_t count = 40'001;
+  for (const std::string spec :
+       {"sign+ef", "sign:block=4096+ef", "onebit:block=96+ef", "natural+ef", "3lc:block=2048+ef",
+        "nuqsgd+ef", "qint:block=32+ef", "qsgd:block=96+ef", "ecq:alpha=0,beta=0.5",
+        "ecq:alpha=0.25,beta=0.5,block=3200,levels=100"}) {
+    const auto compressor = make_compressor(spec);
+    const auto state = compressor->make_state(count);
+    for (unsigned step = 0; step < 3; ++step) {
+      const Floats before = residual(*state, count);
+      Floats gradient = gaussian(count, step);
+      std::fill_n(gradient.begin() + 4000 * step, 7000, 0.0f);
+      gradient[20'000] = 1e32f, gradient[30'000] = -3e38f, gradient[30'001] = 3e38f;
+      const SliceContext context{.step = step};
+      const Floats decoded =
+          decode(*compressor, encode(*compressor, gradient, context, state.get()), count, context);
+      state->commit();
+      const Floats after = residual(*state, count);
+      for (std::size_t i = 0; i < count; ++i) {
+        const float rest =
+            gradient[i] + (spec.starts_with("ecq") ? 0.5f : 1) * before[i] - decoded[i];
+        ASSERT_EQ(after[i], std::isfinite(rest) ? rest : 0) << spec << " " << step << " " << i;
+      }
+    }
+  }
+}
+
 /// They have kernels of their own for feedback.
 TEST(ErrorFeedback, SmallFloatsSendAtFirstWhatTheySendWithoutIt) {
   Floats gradient = gaussian(32 * 300, 1);

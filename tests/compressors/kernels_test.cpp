@@ -11,6 +11,8 @@
 
 #include "compressors/kernels/convert.hpp"
 #include "compressors/kernels/small_floats.hpp"
+#include "compressors/kernels/words.hpp"
+#include "compressors/wire/bit_stream.hpp"
 #include "compressors/wire/philox.hpp"
 #include "conformance/compressors_support.hpp"
 
@@ -226,7 +228,8 @@ TEST_P(Kernels, Signs) {
   for (const std::size_t n : kCounts) {
     const Floats x = mixed(n, 7);
     Bytes packed((n + 7) / 8, std::byte{0xff});
-    kernels::pack_signs(x.data(), packed.data(), n);
+    ASSERT_EQ(kernels::pack_signs(x.data(), packed.data(), n),
+              std::ranges::count_if(x, [](float value) { return std::signbit(value); }));
     Bytes expected(packed.size());
     for (std::size_t i = 0; i < n; ++i) {
       if (std::signbit(x[i])) expected[i / 8] |= std::byte{1} << (i % 8);
@@ -236,6 +239,70 @@ TEST_P(Kernels, Signs) {
     kernels::unpack_signs(packed.data(), 2.5f, unpacked.data(), n);
     for (std::size_t i = 0; i < n; ++i) ASSERT_EQ(unpacked[i], std::copysign(2.5f, x[i])) << i;
   }
+}
+
+TEST_P(Kernels, ThreesPackAndBytesAreMarked) {
+  std::mt19937 generator(13);
+  for (const std::size_t n : kCounts) {
+    std::vector<std::int8_t> codes(5 * n);
+    Bytes expected(n), packed(n), marked((n + 7) / 8), marks(marked.size(), std::byte{0xff});
+    for (std::size_t i = 0; i < n; ++i) {
+      unsigned byte = 0;
+      const bool is_zero = generator() % 2 == 0;
+      for (std::int8_t& code : std::span(codes).subspan(5 * i, 5)) {
+        code = static_cast<std::int8_t>(is_zero ? 0 : static_cast<int>(generator() % 3) - 1);
+        byte = 3 * byte + static_cast<unsigned>(code + 1);
+      }
+      expected[i] = static_cast<std::byte>(byte);
+      if (byte == 121) marked[i / 8] |= std::byte{1} << i % 8;
+    }
+    kernels::pack_threes(codes.data(), packed.data(), n);
+    ASSERT_EQ(packed, expected) << n;
+    kernels::mark_bytes(packed.data(), std::byte{121}, marks.data(), n);
+    ASSERT_EQ(marks, marked) << n;
+  }
+}
+
+TEST_P(Kernels, WordsOfAnyLengthFollowEachOther) {
+  std::mt19937 generator(14);
+  for (const std::size_t n : {0u, 1u, 63u, 64u, 200u, 2500u})
+    for (const unsigned longest : {1u, 7u, 8u, 16u})
+      for (const unsigned position : {0u, 7u, 11u}) {
+        kernels::Words words;
+        for (kernels::Word& word : words) {
+          word.length = static_cast<std::uint16_t>(longest - generator() % longest / 2);
+          word.bits = static_cast<std::uint16_t>(generator() % (1u << word.length));
+        }
+        Bytes expected(2 * n + 11), out(expected.size(), std::byte{0xff});
+        compressors::BitWriter writer(expected);
+        writer.put(0x555 % (1u << position), position);
+        std::copy_n(expected.begin(), (position + 7) / 8, out.begin());
+        std::vector<std::int8_t> codes(n);
+        std::size_t end = position;
+        for (std::int8_t& code : codes) {
+          code =
+              static_cast<std::int8_t>(generator() % 30 == 0 ? generator() : generator() % 15 - 7);
+          const kernels::Word word = words[static_cast<std::uint8_t>(code)];
+          writer.put(word.bits, word.length);
+          end += word.length;
+        }
+        ASSERT_EQ(kernels::write_words(words, codes.data(), n, out.data(), position), end);
+        expected.resize(writer.finish());
+        out.resize(expected.size());
+        ASSERT_EQ(out, expected) << n << " " << longest << " " << position;
+      }
+}
+
+TEST_P(Kernels, LargestOfRuns) {
+  for (const std::size_t n : kCounts)
+    for (const std::size_t run : {16u, 32u}) {
+      const Floats x = gaussian(n, 15);
+      Floats expected((n + run - 1) / run), found(expected.size());
+      for (std::size_t i = 0; i < n; ++i)
+        expected[i / run] = std::max(expected[i / run], std::fabs(x[i]));
+      kernels::largest_of_runs(x.data(), run, found.data(), n);
+      ASSERT_EQ(found, expected) << n << " " << run;
+    }
 }
 
 TEST_P(Kernels, SelectionOfLargeMagnitudes) {

@@ -70,6 +70,30 @@ TEST(ThreeLc, RunsOfZerosTakeOneByte) {
   EXPECT_NEAR(static_cast<double>(encode(*three_lc, Floats(700'000, 0.0f)).size()), 10'000, 100);
 }
 
+TEST(ThreeLc, RunsAreAsLongAsCanBeWhateverLiesBetween) {
+  const auto three_lc = make_compressor("3lc");
+  std::mt19937 generator(1);
+  for (int trial = 0; trial < 300; ++trial) {
+    Floats x;
+    Bytes expected;
+    for (int part = 0; part <= trial % 6; ++part) {
+      const std::size_t others = 1 + generator() % 70, zeros = generator() % 45;
+      for (std::size_t i = 0; i < others; ++i) x.insert(x.end(), {1, 0, 0, 0, 0});
+      expected.resize(expected.size() + others, std::byte{202});
+      x.resize(x.size() + 5 * zeros);
+      expected.resize(expected.size() + zeros / 14, std::byte{255});
+      if (zeros % 14 > 0)
+        expected.push_back(static_cast<std::byte>(zeros % 14 == 1 ? 121 : 241 + zeros % 14));
+    }
+    const Bytes payload = encode(*three_lc, x);
+    ASSERT_EQ(decode(*three_lc, payload, x.size()), x);
+    if (4 + expected.size() < x.size() / 5)
+      ASSERT_EQ(Bytes(payload.begin() + 24, payload.end()), expected) << trial;
+    else
+      ASSERT_EQ(payload.size(), 20 + x.size() / 5) << trial;
+  }
+}
+
 TEST(ThreeLc, SparsityMakesMoreZeros) {
   Floats x(10'000);
   for (std::size_t i = 0; i < x.size(); ++i) x[i] = static_cast<float>(i);

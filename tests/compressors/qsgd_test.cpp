@@ -32,7 +32,8 @@ TEST(Qsgd, GoldenPayloadInEliasCode) {
 
 TEST(Qsgd, CodingChangesBytesOnly) {
   const Floats x = gaussian(5000, 1);
-  for (const std::string spec : {"levels=1", "levels=16", "levels=127,norm=max,block=64"}) {
+  for (const std::string spec : {"levels=1", "levels=7", "levels=16", "levels=16,norm=max",
+                                 "levels=40", "levels=127", "levels=127,norm=max,block=64"}) {
     const auto elias = make_compressor("qsgd:" + spec);
     const auto fixed = make_compressor("qsgd:" + spec + ",coding=fixed");
     EXPECT_EQ(bits(round_trip(*elias, x)), bits(round_trip(*fixed, x)));

@@ -41,7 +41,7 @@ class Cast final : public DenseMethod {
   }
   bool encode_plain_sum(const PlainSum& from, std::span<float> sum, const SliceContext&,
                         std::byte* body, std::size_t, std::size_t first) const override {
-    if (dtype_ == DType::Float32) return false;
+    if (dtype_ == DType::Float32 || from.whole != nullptr) return false;
     sum_from_float(from.gradient, from.factor, from.residual, dtype_,
                    body + first * element_bytes(dtype_), from.next, sum.size(), from.past_cache);
     return true;

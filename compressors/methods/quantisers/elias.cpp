@@ -3,9 +3,11 @@
 #include <algorithm>
 #include <array>
 #include <bit>
+#include <cstring>
 #include <vector>
 
 #include "compressors/kernels/kernels.hpp"
+#include "compressors/kernels/words.hpp"
 #include "compressors/wire/bit_stream.hpp"
 
 namespace tersum::compressors {
@@ -13,12 +15,7 @@ namespace {
 
 constexpr int kMostLevels = 127;
 
-struct Word {
-  std::uint32_t bits = 0;  // first bit lowest
-  unsigned length = 0;
-
-  Word then(Word next) const { return {bits | next.bits << length, length + next.length}; }
-};
+using kernels::Word;
 
 // Groups of binary digits, each with its highest digit first, a 1; each group says how long the
 // next one is. A 0 ends the word.
@@ -28,8 +25,8 @@ constexpr Word omega(unsigned number) {
     const unsigned digits = static_cast<unsigned>(std::bit_width(number));
     std::uint32_t group = 0;
     for (unsigned i = 0; i < digits; ++i) group |= (number >> i & 1u) << (digits - 1 - i);
-    word.bits = word.bits << digits | group;
-    word.length += digits;
+    word = {static_cast<std::uint16_t>(unsigned{word.bits} << digits | group),
+            static_cast<std::uint16_t>(word.length + digits)};
     number = digits - 1;
   }
   return word;
@@ -37,66 +34,68 @@ constexpr Word omega(unsigned number) {
 
 // With the sign, by the byte of a code.
 constexpr auto kWords = [] {
-  std::array<Word, 256> words{};
+  kernels::Words words{};
   for (int code = -kMostLevels; code <= kMostLevels; ++code) {
     Word word = omega(static_cast<unsigned>(code < 0 ? -code : code) + 1);
-    if (code != 0) word.bits |= (code < 0 ? 1u : 0u) << word.length++;
+    if (code != 0) word.bits |= static_cast<std::uint16_t>((code < 0) << word.length++);
     words[static_cast<std::uint8_t>(code)] = word;
   }
   return words;
 }();
-// So many words fit into what is left of 8 bytes, wherever in the first one they begin.
-constexpr std::size_t kWordsAtOnce = 57 / kWords[kMostLevels].length;
+static_assert(kWords[kMostLevels].length <= kernels::kLongestWord);
+// So many of the longest words fit into what is left of 8 bytes, wherever in the first one they begin.
+constexpr std::size_t kLooksAtOnce = 57 / kWords[kMostLevels].length;
 
+/// The whole words that some bits begin with.
 struct Meaning {
-  std::int8_t code = 0;
-  std::uint8_t length = 0;  // 0: no word begins so
+  static constexpr std::size_t kMost = 6;
+  std::int8_t codes[kMost] = {};
+  std::uint8_t count = 0;  // 0: no word begins so
+  std::uint8_t length = 0;
 };
 
-// By as many of the next bits as the longest word has: a short table stays in the cache.
+// By the next bits, which hold any word. 11 are a few words, and their table stays in the cache.
 std::vector<Meaning> meanings(int levels) {
-  std::vector<Meaning> table(1u << kWords[static_cast<std::uint8_t>(levels)].length);
+  const unsigned width = std::max<unsigned>(11, kWords[static_cast<std::uint8_t>(levels)].length);
+  std::vector<Meaning> first(std::size_t{1} << width), table(first.size());
   for (int code = -levels; code <= levels; ++code) {
     const Word word = kWords[static_cast<std::uint8_t>(code)];
-    for (std::size_t bits = word.bits; bits < table.size(); bits += 1u << word.length)
-      table[bits] = {static_cast<std::int8_t>(code), static_cast<std::uint8_t>(word.length)};
+    for (std::size_t bits = word.bits; bits < first.size(); bits += 1u << word.length)
+      first[bits] = {{static_cast<std::int8_t>(code)}, 1, static_cast<std::uint8_t>(word.length)};
   }
+  for (std::size_t bits = 0; bits < table.size(); ++bits)
+    for (Meaning& all = table[bits]; all.count < Meaning::kMost;) {
+      const Meaning& next = first[bits >> all.length];
+      if (next.count == 0 || all.length + next.length > width) break;
+      all.codes[all.count++] = next.codes[0];
+      all.length += next.length;
+    }
   return table;
 }
 
 class EliasCode final : public BodyCode {
  public:
-  EliasCode(const BlockLayout& layout, int levels)
-      : layout_(layout), meanings_(meanings(levels)), pairs_(std::size_t{1} << 2 * layout.bits) {
-    for (std::size_t pair = 0; pair < pairs_.size(); ++pair)
-      pairs_[pair] = word_of(pair).then(word_of(pair >> layout_.bits));
-  }
+  EliasCode(const BlockLayout& layout, int levels) : layout_(layout), meanings_(meanings(levels)) {}
 
   std::size_t pack(std::span<const std::byte> body, std::size_t count,
                    std::span<std::byte> out) const override {
     const std::size_t scales = layout_.scale_bytes(count);
     if (out.size() < scales) return out.size() + 1;
     std::copy_n(body.data(), scales, out.data());
-    BitWriter writer(out.subspan(scales));
-    const auto codes = body.subspan(scales);
-    const std::size_t bits = layout_.bits, mask = pairs_.size() - 1;
-    const Word* const pairs = pairs_.data();
-    std::size_t i = 0;
-    for (; i + 4 <= count; i += 4) {  // most words are short
-      const std::uint64_t four = word_at(codes, i * bits / 8) >> i * bits % 8;
-      const Word a = pairs[four & mask], b = pairs[four >> 2 * bits & mask];
-      if (a.length + b.length <= 32) {
-        writer.put(a.then(b).bits, a.length + b.length);
-      } else {
-        writer.put(a.bits, a.length);
-        writer.put(b.bits, b.length);
-      }
+    alignas(64) std::array<std::int8_t, kChunk> codes;
+    std::array<std::byte, kChunk * kernels::kLongestWord / 8 + 9> staged;
+    std::size_t position = 8 * scales;
+    for (std::size_t first = 0; first < count; first += kChunk) {
+      const std::size_t size = std::min(kChunk, count - first), byte = position / 8;
+      kernels::unpack_codes(&body[scales + layout_.code_bytes(first)], bits(), codes.data(), size);
+      if (position % 8 != 0) staged[0] = out[byte];
+      const std::size_t end =
+          kernels::write_words(kWords, codes.data(), size, staged.data(), position % 8);
+      if (byte + (end + 7) / 8 > out.size()) return out.size() + 1;
+      std::copy_n(staged.data(), (end + 7) / 8, &out[byte]);
+      position = 8 * byte + end;
     }
-    for (; i < count; ++i) {
-      const Word word = word_of(word_at(codes, i * bits / 8) >> i * bits % 8);
-      writer.put(word.bits, word.length);
-    }
-    return scales + writer.finish();
+    return (position + 7) / 8;
   }
 
   bool unpack(std::span<const std::byte> in, std::size_t count,
@@ -107,35 +106,38 @@ class EliasCode final : public BodyCode {
     const Meaning* const table = meanings_.data();
     const std::size_t mask = meanings_.size() - 1;
     BitReader reader(in.subspan(scales));
-    std::array<std::int8_t, kChunk> codes;
+    alignas(64) std::array<std::int8_t, kChunk> codes;
     for (std::size_t first = 0; first < count; first += kChunk) {
       const std::size_t size = std::min(kChunk, count - first);
-      for (std::size_t i = 0; i < size;) {
+      std::size_t i = 0;
+      while (i + kLooksAtOnce * sizeof(Meaning) <= size) {
         std::uint64_t ahead = reader.ahead();
-        for (const std::size_t end = std::min(size, i + kWordsAtOnce); i < end; ++i) {
-          const Meaning meaning = table[ahead & mask];
-          if (meaning.length == 0) return false;
-          ahead >>= meaning.length;
-          reader.skip(meaning.length);
-          codes[i] = meaning.code;
+        for (std::size_t look = 0; look < kLooksAtOnce; ++look) {
+          const Meaning& meaning = table[ahead & mask];
+          const unsigned found = meaning.count, length = meaning.length;
+          if (found == 0) return false;
+          std::memcpy(&codes[i], &meaning, sizeof meaning);  // quicker than its codes alone
+          i += found;
+          ahead >>= length;
+          reader.skip(length);
         }
       }
-      kernels::pack_codes(codes.data(), static_cast<int>(layout_.bits),
-                          body.data() + scales + layout_.code_bytes(first), size);
+      for (; i < size; ++i) {
+        const Meaning& meaning = table[reader.ahead() & mask];
+        if (meaning.count == 0) return false;
+        codes[i] = meaning.codes[0];
+        reader.skip(kWords[static_cast<std::uint8_t>(codes[i])].length);
+      }
+      kernels::pack_codes(codes.data(), bits(), &body[scales + layout_.code_bytes(first)], size);
     }
     return reader.at_end();
   }
 
  private:
-  /// Of the code in the lowest bits.
-  Word word_of(std::uint64_t packed) const noexcept {
-    const auto highest = static_cast<std::int64_t>(packed << (64 - layout_.bits));
-    return kWords[static_cast<std::uint8_t>(highest >> (64 - layout_.bits))];
-  }
+  int bits() const noexcept { return static_cast<int>(layout_.bits); }
 
   BlockLayout layout_;
   std::vector<Meaning> meanings_;
-  std::vector<Word> pairs_;  // by two packed codes
 };
 
 }  // namespace

@@ -52,7 +52,7 @@ class Natural final : public DenseMethod {
               std::size_t count, std::size_t begin) const override {
     for (std::size_t done = 0; done < input.size(); done += kChunk)
       encode_chunk(input.subspan(done, std::min(kChunk, input.size() - done)), context, body, count,
-                   begin + done, {});
+                   begin + done, {}, {});
   }
 
   bool encode_plain_sum(const PlainSum& from, std::span<float> sum, const SliceContext& context,
@@ -61,15 +61,16 @@ class Natural final : public DenseMethod {
     if (kernels::add_and_measure(from.gradient, from.factor, from.residual, sum.data(),
                                  sum.size()) >= kMayOverflow)
       return false;
-    encode_chunk(sum, context, body, count, first, from.rest(kChunk));
+    encode_chunk(sum, context, body, count, first, from.rest(), from.ahead(kChunk));
     return true;
   }
 
   static void encode_chunk(std::span<const float> x, const SliceContext& context, std::byte* body,
-                           std::size_t count, std::size_t first, const kernels::Rest& rest) {
-    std::array<std::uint16_t, kChunk> draws;
+                           std::size_t count, std::size_t first, const kernels::Rest& rest,
+                           const kernels::Ahead& ahead) {
+    alignas(64) std::array<std::uint16_t, kChunk> draws;
     draw_16(draw_stream(context, Purpose::Rounding), context.offset + first,
-            std::span(draws).first(x.size()));
+            std::span(draws).first(x.size()), ahead);
     kernels::round_to_exponents(x.data(), draws.data(),
                                 reinterpret_cast<std::uint8_t*>(body) + first, x.size(), rest);
     kernels::pack_signs(x.data(), body + count + first / 8, x.size());

@@ -70,8 +70,7 @@ class OneBit final : public DenseMethod {
           input.subspan(first - begin, std::min(layout_.block, begin + input.size() - first));
       const std::size_t b = first / layout_.block;
       std::byte* out = bits + layout_.code_bytes(first);
-      kernels::pack_signs(block.data(), out, block.size());
-      const std::size_t negatives = set_bits(out, layout_.code_bytes(block.size()));
+      const std::size_t negatives = kernels::pack_signs(block.data(), out, block.size());
       const float others = mean(block, false, block.size() - negatives);
       const float negative = 0.0f - mean(block, true, negatives);
       const bool finite = std::isfinite(others) && std::isfinite(negative);
@@ -80,13 +79,18 @@ class OneBit final : public DenseMethod {
     }
   }
 
-  static std::size_t set_bits(const std::byte* bytes, std::size_t count) {
-    int total = 0;
-    for (std::size_t i = 0; i < count / 8; ++i)
-      total += std::popcount(load<std::uint64_t>(bytes, i));
-    for (std::size_t i = count / 8 * 8; i < count; ++i)
-      total += std::popcount(load<std::uint8_t>(bytes, i));
-    return static_cast<std::size_t>(total);
+  bool encode_plain_sum(const PlainSum& from, std::span<float> sum, const SliceContext& context,
+                        std::byte* body, std::size_t count, std::size_t first) const override {
+    if (kernels::add_and_measure(from.gradient, from.factor, from.residual, sum.data(),
+                                 sum.size()) >= kHuge)
+      return false;
+    encode(sum, context, body, count, first);
+    const std::size_t block = layout_.block;
+    for (std::size_t at = 0, b = first / block; at < sum.size(); at += block, ++b)
+      kernels::subtract_by_sign(&sum[at], load<float>(body, 2 * b), load<float>(body, 2 * b + 1),
+                                std::min(block, sum.size() - at),
+                                from.from(at).rest(std::max(kChunk, block)));
+    return true;
   }
 
   // Mean magnitude of the `members` elements of one sign.

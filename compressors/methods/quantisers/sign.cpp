@@ -70,6 +70,20 @@ class Sign final : public DenseMethod {
     }
   }
 
+  bool encode_plain_sum(const PlainSum& from, std::span<float> sum, const SliceContext& context,
+                        std::byte* body, std::size_t count, std::size_t first) const override {
+    if (kernels::add_and_measure(from.gradient, from.factor, from.residual, sum.data(),
+                                 sum.size()) >= kHuge)
+      return false;
+    encode(sum, context, body, count, first);
+    const std::size_t block = layout_.block;
+    for (std::size_t at = 0, b = first / block; at < sum.size(); at += block, ++b)
+      kernels::subtract_by_sign(&sum[at], load<float>(body, b), -load<float>(body, b),
+                                std::min(block, sum.size() - at),
+                                from.from(at).rest(std::max(kChunk, block)));
+    return true;
+  }
+
   void decode(const std::byte* body, std::size_t count, std::size_t first,
               std::span<float> output) const override {
     const std::byte* bits = body + layout_.scale_bytes(count);

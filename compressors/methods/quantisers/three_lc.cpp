@@ -23,14 +23,18 @@
 // Exchange   recompress
 #include <algorithm>
 #include <array>
+#include <bit>
 #include <cmath>
+#include <cstring>
 #include <limits>
+#include <vector>
 
 #include "compressors/dense_method.hpp"
 #include "compressors/kernels/kernels.hpp"
 #include "compressors/methods.hpp"
 #include "compressors/methods/coded.hpp"
 #include "compressors/text.hpp"
+#include "compressors/wire/bit_stream.hpp"
 #include "compressors/wire/block_scales.hpp"
 
 namespace tersum::compressors {
@@ -56,14 +60,6 @@ constexpr auto kCodes = [] {
   return all;
 }();
 
-/// What turns a byte of zeros into that of a run of so many.
-constexpr auto kRunBytes = [] {
-  std::array<std::byte, kMostRun + 1> all{};
-  for (std::size_t run = 2; run <= kMostRun; ++run)
-    all[run] = static_cast<std::byte>((kBytes - 2 + run) ^ kZeros);
-  return all;
-}();
-
 /// Runs of zeros in what is behind the scales.
 class ZeroRuns final : public BodyCode {
  public:
@@ -74,14 +70,28 @@ class ZeroRuns final : public BodyCode {
     std::size_t written = layout_.scale_bytes(count);
     if (out.size() < written) return out.size() + 1;
     std::copy_n(body.data(), written, out.data());
-    // Bytes of zeros that the last byte stands for. No jumps: they could not be foreseen.
-    std::size_t run = 0;
-    for (const std::byte byte : body.subspan(written)) {
-      const std::size_t is_zero = byte == std::byte{kZeros} ? ~std::size_t{0} : 0;
-      run = (run == kMostRun ? 1 : run + 1) & is_zero;
-      written -= run > 1;
-      if (written == out.size()) return written + 1;
-      out[written++] = byte ^ kRunBytes[run];
+    const auto bytes = body.subspan(written);
+    std::vector<std::byte> marks((bytes.size() + 7) / 8);
+    kernels::mark_bytes(bytes.data(), std::byte{kZeros}, marks.data(), bytes.size());
+    // Each turn takes some bytes as they are, and then a run. No jumps: they could not be foreseen.
+    constexpr std::size_t kMostPlain = 32;
+    for (std::size_t at = 0; at < bytes.size();) {
+      const std::uint64_t zeros = word_at(marks, at / 8) >> at % 8;
+      const std::uint64_t runs = (zeros & zeros >> 1) | std::uint64_t{1} << kMostPlain;
+      auto plain = static_cast<std::size_t>(std::countr_zero(runs));
+      auto run = static_cast<std::size_t>(std::countr_one(zeros >> plain & ((1u << kMostRun) - 1)));
+      run = run > 1 ? run : 0;
+      if (at + kMostPlain <= bytes.size() && written + kMostPlain < out.size()) {
+        std::memcpy(&out[written], &bytes[at], kMostPlain);
+      } else {
+        plain = std::min(plain, bytes.size() - at);
+        if (written + plain + (run > 0) > out.size()) return out.size() + 1;
+        std::copy_n(&bytes[at], plain, out.data() + written);
+      }
+      written += plain;
+      if (written < out.size()) out[written] = static_cast<std::byte>(kBytes - 2 + run);
+      written += run > 0;
+      at += plain + run;
     }
     return written;
   }
@@ -91,12 +101,13 @@ class ZeroRuns final : public BodyCode {
     const std::size_t scales = layout_.scale_bytes(count);
     if (in.size() < scales || body.size() != scales + bytes_of(count)) return false;
     std::copy_n(in.data(), scales, body.data());
+    std::ranges::fill(body.subspan(scales), std::byte{kZeros});
     std::size_t written = scales;
     for (const std::byte byte : in.subspan(scales)) {
       const auto value = std::to_integer<unsigned>(byte);
       const std::size_t run = value < kBytes ? 1 : value - kBytes + 2;
       if (run > body.size() - written) return false;
-      std::fill_n(body.data() + written, run, value < kBytes ? byte : std::byte{kZeros});
+      body[written] = value < kBytes ? byte : std::byte{kZeros};
       written += run;
     }
     return written == body.size();
@@ -134,10 +145,10 @@ class ThreeLc final : public DenseMethod {
       }
     }
     const std::byte* codes = body + layout_.scale_bytes(count);
-    if (std::any_of(codes, codes + bytes_of(count),
-                    [](std::byte byte) { return std::to_integer<unsigned>(byte) >= kBytes; })) {
-      refuse_payload(traits(), "a byte is not that of five codes");
-    }
+    std::uint8_t largest = 0;
+    for (const std::byte byte : std::span(codes, bytes_of(count)))
+      largest = std::max(largest, std::to_integer<std::uint8_t>(byte));
+    if (largest >= kBytes) refuse_payload(traits(), "a byte is not that of five codes");
     for (std::size_t i = count; i < kPerByte * bytes_of(count); ++i) {
       if (code_at(codes, i) != 0) refuse_payload(traits(), "a code behind the last one is not 0");
     }
@@ -158,13 +169,9 @@ class ThreeLc final : public DenseMethod {
                                     kWeights[digit] * codes[i++]);
     };
     while (i < codes.size() && (element + i) % kPerByte != 0) add_one();
-    // Five at once: their digits times the weights add up in one byte of a product.
-    for (std::byte* byte = out + (element + i) / kPerByte; i + 8 <= codes.size(); i += kPerByte) {
-      constexpr std::uint64_t kOnes = 0x0101010101;
-      const auto word = load<std::uint64_t>(std::as_bytes(codes).data() + i);
-      *byte++ =
-          static_cast<std::byte>((((word & 3 * kOnes) + kOnes) & 3 * kOnes) * 0x511b090301 >> 32);
-    }
+    const std::size_t whole = (codes.size() - i) / kPerByte;
+    kernels::pack_threes(codes.data() + i, out + (element + i) / kPerByte, whole);
+    i += whole * kPerByte;
     while (i < codes.size()) add_one();
   }
 
