@@ -39,6 +39,9 @@ class Router final : public JoinedTransports {
   Address address() const override;
   void connect(int rank, const std::vector<Address>& addresses, Listener& listener) override;
   std::string route(int peer) override { return carrier(peer, {}).route(peer); }
+  std::byte* room_to_send(int peer, std::size_t bytes) override {
+    return carrier(peer, {}).room_to_send(peer, bytes);
+  }
   void disconnect(int peer, const Status& cause) override {
     carrier(peer, {}).disconnect(peer, cause);
   }

@@ -13,6 +13,7 @@
 
 #include "compressors/kernels/streams.hpp"
 #include "src/collectives/reduce.hpp"
+#include "transport/base/copy.hpp"
 
 namespace tersum::runtime {
 namespace {
@@ -50,8 +51,11 @@ class Pipeline {
   std::span<Leg> behind(std::size_t step, std::size_t lag);
   void begin(std::size_t piece);
   void begin_sum(Leg& leg);
+  const std::byte* term_to_send(Leg& leg);
   Task<> add(Leg& leg);
-  void add_terms(Leg& leg, std::byte* to);
+  const std::byte* add_terms(Leg& leg, std::byte* to);
+  void sum_floats(const Leg& leg, std::span<const std::byte* const> terms, int divisor,
+                  std::byte* sum, std::byte* copy, std::byte* backup) const;
   void expect_result(Leg& leg);
   void spread(Leg& leg, const std::byte* result);
   Task<> pass_on(Leg& leg);
@@ -155,15 +159,34 @@ void Pipeline::begin(std::size_t piece) {
 }
 
 void Pipeline::begin_sum(Leg& leg) {
-  // In place, the copy of the output brings into the cache what is sent next.
-  if (leg.route.terms.empty() && leg.route.output == leg.route.input && !is_far_) writable(leg);
   if (leg.route.terms.empty())
-    leg.sends.push_back(op_.send(leg.route.sum_to, leg.hop, read_view(leg.input(), 0, leg.bytes)));
+    leg.sends.push_back(
+        op_.send(leg.route.sum_to, leg.hop, read_view(term_to_send(leg), 0, leg.bytes)));
   for (const auto& terms : leg.route.terms)
     for (const auto& [rank, is_sum] : terms)
       if (rank != op_.rank())
         leg.terms.push_back(op_.receive_to_read(
             rank, leg.hop, write_view(take_slot(leg), 0, bytes_of(leg, is_sum))));
+}
+
+/// In place and inside a host, one pass makes the copy of the output and the message.
+const std::byte* Pipeline::term_to_send(Leg& leg) {
+  if (leg.route.output != leg.route.input || is_far_ || flow_.call.may_spoil) return leg.input();
+  std::byte* const room =
+      element_ == sizeof(float) ? op_.room_to_send({&leg.route.sum_to, 1}, leg.bytes) : nullptr;
+  if (room == nullptr) return writable(leg);  // which brings into the cache what is sent next
+  const std::byte* const values[] = {leg.input()};
+  sum_floats(leg, values, 1, leg.output(), room, room_for_backup(leg));
+  return room;
+}
+
+void Pipeline::sum_floats(const Leg& leg, std::span<const std::byte* const> terms, int divisor,
+                          std::byte* sum, std::byte* copy, std::byte* backup) const {
+  const bool past_cache =
+      output_bytes_ > kCachedOutputBytes && !transport::prefers_fetching_ahead();
+  compressors::kernels::sum_floats(
+      terms, static_cast<float>(divisor), reinterpret_cast<float*>(sum), leg.bytes / sizeof(float),
+      {reinterpret_cast<float*>(copy), reinterpret_cast<float*>(backup), past_cache});
 }
 
 Task<> Pipeline::add(Leg& leg) {
@@ -179,18 +202,20 @@ Task<> Pipeline::add(Leg& leg) {
   const bool is_owner = route.sum_to == kNobody, is_output = is_owner && route.output != nullptr;
   std::byte* const sum = is_output ? leg.output() : take_slot(leg);
   // On this thread, whose cache has the terms: a piece takes less time than a trip to the pool.
-  auto adding = op_.compute(0, [&] { add_terms(leg, sum); });
-  co_await adding;
-  leg.terms.clear();  // their senders may go on
-  free_slots(leg, is_output ? 0 : 1);
+  const std::byte* result = nullptr;
+  auto adding = op_.compute(0, [&] { result = add_terms(leg, sum); });
+  co_await adding;  // it has run already
   if (is_owner)
-    spread(leg, sum);
+    spread(leg, result);
   else
     leg.sends.push_back(op_.send(route.sum_to, leg.hop, read_view(sum, 0, bytes_of(leg, true))));
+  leg.terms.clear();  // their senders may go on
+  free_slots(leg, is_output ? 0 : 1);
 }
 
 /// An owner writes results `to`, which may be where its values are; a deputy writes accumulators.
-void Pipeline::add_terms(Leg& leg, std::byte* to) {
+/// Returns from where they are best sent.
+const std::byte* Pipeline::add_terms(Leg& leg, std::byte* to) {
   const Reduction& call = flow_.call;
   std::vector<const std::byte*> values;
   std::size_t received = 0;
@@ -206,10 +231,9 @@ void Pipeline::add_terms(Leg& leg, std::byte* to) {
   if (call.dtype == DType::Float32 && (call.op == ReduceOp::Sum || call.op == ReduceOp::Average) &&
       call.pre_scale == 1 && call.post_scale == 1 && in_one_row) {  // as gradients are
     const int divisor = is_owner && call.op == ReduceOp::Average ? op_.size() : 1;
-    auto* const backup = reinterpret_cast<float*>(is_output ? room_for_backup(leg) : nullptr);
-    return compressors::kernels::sum_floats(values, static_cast<float>(divisor),
-                                            reinterpret_cast<float*>(to), leg.bytes / element_,
-                                            backup);
+    std::byte* const copy = is_owner ? op_.room_to_send(leg.route.result_to, leg.bytes) : nullptr;
+    sum_floats(leg, values, divisor, to, copy, is_output ? room_for_backup(leg) : nullptr);
+    return copy != nullptr ? copy : to;
   }
   if (is_output) writable(leg);
   alignas(64) std::array<std::byte, kAccumulatorBytes> all, host;
@@ -238,6 +262,7 @@ void Pipeline::add_terms(Leg& leg, std::byte* to) {
     else
       std::memcpy(to + done * wide, all.data(), n * wide);
   }
+  return to;
 }
 
 /// In place, a result comes after what lies there has been added to it.
@@ -245,7 +270,7 @@ void Pipeline::expect_result(Leg& leg) {
   const Route& route = leg.route;
   if (route.result_from == kNobody) {
     if (!flow_.adds && route.output != nullptr && route.output != route.input && leg.bytes > 0)
-      std::memcpy(writable(leg), leg.input(), leg.bytes);
+      transport::copy_cold(leg.input(), writable(leg), leg.bytes);
     return;
   }
   leg.result.emplace(
@@ -289,9 +314,9 @@ std::byte* Pipeline::room_for_backup(Leg& leg) {
 std::byte* Pipeline::writable(Leg& leg) {
   std::byte* const backup = room_for_backup(leg);
   if (backup != nullptr && output_bytes_ > kCachedOutputBytes)
-    compressors::kernels::copy_past_cache(leg.output(), backup, leg.bytes);
+    copy_to_backup(leg.output(), backup, leg.bytes);
   else if (backup != nullptr)
-    std::memcpy(backup, leg.output(), leg.bytes);
+    transport::copy_cold(leg.output(), backup, leg.bytes);
   return leg.output();
 }
 
@@ -326,6 +351,13 @@ Task<> run_flow(Operation& op, Flow flow, std::vector<Route> routes) {
   std::rotate(routes.begin(), behind, routes.end());
   Pipeline pipeline(op, flow, std::move(routes));
   co_await pipeline.run();
+}
+
+void copy_to_backup(const std::byte* from, std::byte* to, std::size_t bytes) noexcept {
+  if (transport::prefers_fetching_ahead())
+    transport::copy_cold(from, to, bytes);
+  else
+    compressors::kernels::copy_past_cache(from, to, bytes);
 }
 
 Hosts hosts_of(const Operation& op) {

@@ -31,6 +31,9 @@ struct Flow {
 /// Carries out this rank's `routes`. The same run of an input and an output may be the same memory.
 Task<> run_flow(Operation& op, Flow flow, std::vector<Route> routes);
 
+/// Copies a part of a large tensor to where only a failed call will read it.
+void copy_to_backup(const std::byte* from, std::byte* to, std::size_t bytes) noexcept;
+
 /// The hosts of the ranks that take part.
 Hosts hosts_of(const Operation& op);
 

@@ -183,6 +183,12 @@ Transfer Operation::send(int to, std::uint64_t hop, ConstBuffer buffer) {
   return Transfer(&request);
 }
 
+std::byte* Operation::room_to_send(std::span<const int> ranks, std::size_t bytes) const {
+  const auto room_for = [&](int to) { return engine_.transport().room_to_send(world(to), bytes); };
+  std::byte* const room = ranks.empty() ? nullptr : room_for(ranks.front());
+  return std::ranges::all_of(ranks, [&](int to) { return room_for(to) == room; }) ? room : nullptr;
+}
+
 Transfer Operation::receive(int from, std::uint64_t hop, Buffer buffer) {
   return receive(from, hop, buffer, false);
 }

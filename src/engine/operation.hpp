@@ -156,6 +156,10 @@ class Operation : public std::enable_shared_from_this<Operation> {
   /// reads them there, and it keeps them until the Transfer is gone.
   Transfer receive_to_read(int from, std::uint64_t hop, Buffer buffer);
 
+  /// Where a message for all these ranks may be written, to be sent from there before anything else is
+  /// sent or awaited. Null if that saves nothing.
+  std::byte* room_to_send(std::span<const int> ranks, std::size_t bytes) const;
+
   /// Runs `function`, which touches about `bytes`, without holding up the engine if that is much.
   Computation compute(std::size_t bytes, std::function<void()> function) {
     return Computation(*this, bytes, std::move(function));

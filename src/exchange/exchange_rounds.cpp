@@ -3,8 +3,8 @@
 #include <algorithm>
 #include <iterator>
 
-#include "compressors/kernels/streams.hpp"
 #include "src/base/config.hpp"
+#include "src/collectives/flow.hpp"
 
 namespace tersum {
 
@@ -320,7 +320,7 @@ Task<> ExchangeRounds::back_up(Operation& op, const SliceJob& job) {
   auto copy = op.compute(stays_here ? 0 : bytes, [&] {
     for (const runtime::SlicePart& part : job.parts) {
       const std::span<std::byte> backup = memory_->backup(part);
-      compressors::kernels::copy_past_cache(part.data, backup.data(), backup.size());
+      runtime::copy_to_backup(part.data, backup.data(), backup.size());
     }
   });
   co_await copy;

@@ -11,6 +11,7 @@
 
 #include "compressors/kernels/convert.hpp"
 #include "compressors/kernels/small_floats.hpp"
+#include "compressors/kernels/streams.hpp"
 #include "compressors/kernels/words.hpp"
 #include "compressors/wire/bit_stream.hpp"
 #include "compressors/wire/philox.hpp"
@@ -290,6 +291,27 @@ TEST_P(Kernels, WordsOfAnyLengthFollowEachOther) {
         expected.resize(writer.finish());
         out.resize(expected.size());
         ASSERT_EQ(out, expected) << n << " " << longest << " " << position;
+      }
+}
+
+TEST_P(Kernels, SumsInPlaceLeaveTheirCopies) {
+  for (const std::size_t n : kCounts)
+    for (const std::size_t number : {1u, 2u, 3u})
+      for (const bool past_cache : {false, true}) {
+        const Floats before = number == 1 ? mixed(n, 16) : gaussian(n, 16), other = gaussian(n, 17);
+        Floats out = before, expected = before;
+        std::vector terms(number, reinterpret_cast<const std::byte*>(other.data()));
+        terms[0] = reinterpret_cast<const std::byte*>(out.data());
+        for (std::size_t i = 0; i < n && number > 1; ++i)
+          expected[i] = number == 2 ? (out[i] + other[i]) / 2 : (out[i] + other[i] + other[i]) / 3;
+        alignas(64) std::array<float, 1024> copy, backup;
+        kernels::sum_floats(terms, static_cast<float>(number), out.data(), n,
+                            {copy.data(), backup.data(), past_cache});
+        ASSERT_EQ(bits(out), bits(expected));
+        ASSERT_EQ(bits(std::span(copy).first(n)), bits(expected));
+        ASSERT_EQ(bits(std::span(backup).first(n)), bits(before));
+        kernels::copy_past_cache(terms[0], reinterpret_cast<std::byte*>(backup.data()), 4 * n);
+        ASSERT_EQ(bits(std::span(backup).first(n)), bits(expected));
       }
 }
 

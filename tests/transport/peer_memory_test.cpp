@@ -9,6 +9,7 @@
 #include <cstring>
 #include <vector>
 
+#include "transport/base/copy.hpp"
 #include "transport/ucx/outbox.hpp"
 
 namespace tersum::transport {
@@ -36,6 +37,33 @@ TEST(Outbox, KeepsASlotUntilAllItsReadersAreDone) {
     EXPECT_EQ(outbox.put({}, other), slot);
     EXPECT_EQ(*seen.find(slot, 1), value);
   }
+}
+
+TEST(Outbox, SendsWhatWasWrittenIntoItsNextRoom) {
+  Outbox outbox;
+  const Slots seen = Slots::of(this_process().pid, outbox.address());
+  EXPECT_EQ(outbox.next_room(Slots::kBytes + 1), nullptr);
+  for (std::uint64_t hop = 0; hop < Slots::kCount; ++hop) {
+    const std::span room(outbox.next_room(100), 100);
+    room[99] = static_cast<std::byte>(hop);
+    const std::uint64_t slot = outbox.put({.hop = hop}, room);
+    EXPECT_EQ(outbox.put({.hop = hop}, room), slot);  // for a second rank
+    EXPECT_EQ(seen.find(slot, 100)[99], static_cast<std::byte>(hop));
+    EXPECT_NE(outbox.next_room(100), room.data());
+  }
+  EXPECT_EQ(outbox.next_room(100), nullptr);
+}
+
+TEST(ColdCopy, TakesAnyLengthAndPlace) {
+  std::vector<std::byte> from(400);
+  for (std::size_t i = 0; i < from.size(); ++i) from[i] = static_cast<std::byte>(i % 251 + 1);
+  for (std::size_t first = 0; first < 70; ++first)
+    for (const std::size_t bytes : {0u, 1u, 63u, 64u, 65u, 128u, 300u}) {
+      std::vector<std::byte> to(from.size()), expected(from.size());
+      std::copy_n(&from[3], bytes, &expected[first]);
+      copy_cold(&from[3], &to[first], bytes);
+      ASSERT_EQ(to, expected) << first << " " << bytes;
+    }
 }
 
 TEST(Outbox, CopiesABufferAnewThatItsOwnerHasGotBack) {

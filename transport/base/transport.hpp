@@ -117,6 +117,11 @@ class Transport {
   virtual void post_send(int peer, const Envelope& envelope, ConstBuffer buffer,
                          Request& request) = 0;
 
+  /// Where post_send() would copy the next message of so many bytes for `peer`, or null. Who has to
+  /// write the message anyway may write it there, and send it from there: that saves the copy. The room
+  /// is theirs until they make any other call; it serves all peers for whom it is the same.
+  virtual std::byte* room_to_send(int /*peer*/, std::size_t /*bytes*/) { return nullptr; }
+
   /// Starts to receive the message `key` from `peer`. A message longer than the buffer completes
   /// the receive with Mismatch and is dropped; a shorter one is fine.
   virtual void post_receive(int peer, const Key& key, Buffer buffer, Request& request) = 0;

@@ -6,8 +6,9 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include <cstring>
 #include <string>
+
+#include "transport/base/copy.hpp"
 
 namespace tersum::transport {
 namespace {
@@ -47,9 +48,9 @@ std::uint64_t Outbox::put(const Key& key, std::span<const std::byte> bytes) noex
   const bool is_there = readers_[last_.slot] > 0 && key == last_.key &&
                         bytes.data() == last_.bytes.data() && bytes.size() == last_.bytes.size();
   if (!is_there) {
-    std::byte* const room = free_.empty() ? nullptr : slots_.find(free_.back(), bytes.size());
+    std::byte* const room = next_room(bytes.size());
     if (room == nullptr) return 0;
-    std::memcpy(room, bytes.data(), bytes.size());
+    if (room != bytes.data()) copy_cold(bytes.data(), room, bytes.size());
     last_ = {key, bytes, free_.back()};
     free_.pop_back();
   }

@@ -52,7 +52,11 @@ class Outbox {
   Outbox();
   const OutboxAddress& address() const noexcept { return address_; }
 
-  /// Copies `bytes` into a slot, and returns its number. 0: they do not fit, or none is free.
+  /// Where put() would copy so many bytes. Null: they do not fit, or no slot is free.
+  std::byte* next_room(std::size_t bytes) const noexcept {
+    return free_.empty() ? nullptr : slots_.find(free_.back(), bytes);
+  }
+  /// Copies `bytes` into that slot, unless they lie there, and returns its number; 0 for none.
   /// The same message for several ranks in a row takes one slot.
   std::uint64_t put(const Key& key, std::span<const std::byte> bytes) noexcept;
   /// Once for each put(), when its reader is done.

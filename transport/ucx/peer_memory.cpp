@@ -7,6 +7,7 @@
 #include <cstring>
 #include <random>
 
+#include "transport/base/copy.hpp"
 #include "transport/ucx/ucx_transport_impl.hpp"
 
 namespace tersum::transport {
@@ -132,7 +133,7 @@ bool UcxTransport::read_on() {
   const std::size_t bytes = std::min(kReadBytes, left(*next));
   auto* const to = static_cast<std::byte*>(next->buffer) + next->done;
   if (const std::byte* copy = from.outbox.find(next->offer.slot, next->offer.bytes))
-    std::memcpy(to, copy + next->done, bytes);
+    copy_cold(copy + next->done, to, bytes);
   else
     next->stopped = !read_offered(from.process, next->offer, next->done, {to, bytes});
   if (next->stopped) return true;

@@ -134,6 +134,10 @@ std::string UcxTransport::route(int rank) {
   return lanes_of(to.endpoint) + (to.is_read ? " process_vm_readv" : "");
 }
 
+std::byte* UcxTransport::room_to_send(int rank, std::size_t bytes) {
+  return peer(rank).reads_us && bytes >= kOfferedBytes ? outbox_.next_room(bytes) : nullptr;
+}
+
 void UcxTransport::send(int rank, const Envelope& envelope, ConstBuffer buffer, Request& request) {
   Peer& to = peer(rank);
   if (to.reads_us && buffer.bytes >= kOfferedBytes && buffer.memory == MemoryType::Host)

@@ -26,6 +26,7 @@ class UcxTransport final : public BasicTransport {
   std::vector<std::byte> address() const override;
   void* register_memory(const Buffer& memory) override { return context_.map(memory); }
   std::string route(int peer) override;
+  std::byte* room_to_send(int peer, std::size_t bytes) override;
   int descriptor() const override { return processes_.descriptor(); }
   bool arm() override;
 
