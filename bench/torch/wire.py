@@ -3,8 +3,8 @@
     bench/netlab -H 4 -r 10gbit -m 1500 -- python3 bench/torch/wire.py
     bench/netlab -r 1gbit -- python3 bench/torch/wire.py --bytes 100000000 --compressors none qint:bits=4+ef
 
-Times are medians of the slowest rank's. All settings are the defaults, so Tersum keeps a copy from which a failed call restores
-the tensor. Gloo does not.
+Times are medians of the slowest rank's. By default Tersum keeps a copy from which a failed call restores the tensor. Gloo does
+not, and neither do the rows "may spoil" and "in place".
 """
 
 import argparse
@@ -27,9 +27,13 @@ def make_calls(communicator, tensor, compressors):
     def step_of(exchange):
         return lambda: (exchange.submit("gradient", array).wait(), exchange.commit())
 
-    calls = {"gloo": lambda: dist.all_reduce(tensor), "all_reduce": lambda: communicator.all_reduce(array)}
+    calls = {"gloo": lambda: dist.all_reduce(tensor), "all_reduce": lambda: communicator.all_reduce(array),
+             "all_reduce, may spoil": lambda: communicator.all_reduce(array, may_spoil=True)}
     for spec in compressors:
         calls[f"exchange {spec}"] = step_of(tersum.GradientExchange(communicator, {"gradient": array}, spec, op="sum"))
+    if "none" in compressors:
+        calls["exchange none, in place"] = step_of(
+            tersum.GradientExchange(communicator, {"gradient": array}, "none", op="sum", in_place=True))
     return calls
 
 

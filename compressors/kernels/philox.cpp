@@ -9,6 +9,7 @@
 #include <bit>
 #include <cstring>
 
+#include "compressors/kernels/kernels.hpp"
 #include "compressors/wire/philox.hpp"
 
 HWY_BEFORE_NAMESPACE();
@@ -149,6 +150,10 @@ DrawStream draw_stream(const SliceContext& context, Purpose purpose) noexcept {
 
 std::array<std::uint32_t, 4> draw(const DrawStream& stream, std::uint64_t group) noexcept {
   return philox({low_word(group), high_word(group), stream.rank, stream.purpose}, stream.key);
+}
+
+void draw_16(const DrawStream& stream, std::uint64_t first, std::span<std::uint16_t> out) noexcept {
+  draw_16(stream, first, out, {});
 }
 
 void draw_16(const DrawStream& stream, std::uint64_t first, std::span<std::uint16_t> out,

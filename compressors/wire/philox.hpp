@@ -17,10 +17,13 @@
 #include <cstdint>
 #include <span>
 
-#include "compressors/kernels/kernels.hpp"
 #include "tersum/compressor.hpp"
 
 namespace tersum::compressors {
+
+namespace kernels {
+struct Ahead;
+}
 
 /// What the draws are for: separates the streams of one gradient in one step.
 enum class Purpose : std::uint32_t {
@@ -48,7 +51,9 @@ DrawStream draw_stream(const SliceContext& context, Purpose purpose) noexcept;
 std::array<std::uint32_t, 4> draw(const DrawStream& stream, std::uint64_t group) noexcept;
 
 /// out[i] = the 16-bit draw of element `first` + i. SIMD; any thread.
+void draw_16(const DrawStream& stream, std::uint64_t first, std::span<std::uint16_t> out) noexcept;
+/// The same, while memory is fetched.
 void draw_16(const DrawStream& stream, std::uint64_t first, std::span<std::uint16_t> out,
-             const kernels::Ahead& ahead = {}) noexcept;
+             const kernels::Ahead& ahead) noexcept;
 
 }  // namespace tersum::compressors

@@ -47,7 +47,8 @@ class Communicator:
     async_op: True gives a Work at once. Otherwise the call blocks and returns the array that holds the result.
     timeout: seconds until the call fails; without it as TERSUM_TIMEOUT_MS says.
     stream: for arrays in GPU memory, the CUDA stream as a number; without it the default stream.
-    pre_scale, post_scale: factors of each input and each result of a reduction."""
+    pre_scale, post_scale: factors of each input and each result of a reduction.
+    may_spoil: True saves a copy of the output. If the call fails, the output then holds anything."""
 
     _handle = None
 
@@ -222,11 +223,11 @@ class Communicator:
         return work if async_op else work.wait()
 
 
-def _call_options(on_device, timeout=None, stream=None, pre_scale=1.0, post_scale=1.0, tag=0):
+def _call_options(on_device, timeout=None, stream=None, pre_scale=1.0, post_scale=1.0, tag=0, may_spoil=False):
     milliseconds = 0 if timeout is None else max(1, round(1000 * timeout))
     if on_device and not stream:
         stream = LEGACY_STREAM
-    return CallOptions(ctypes.sizeof(CallOptions), pre_scale, post_scale, milliseconds, stream, 0, tag)
+    return CallOptions(ctypes.sizeof(CallOptions), pre_scale, post_scale, milliseconds, stream, 0, tag, bool(may_spoil))
 
 
 def _same_count(source, target, source_times, target_times):

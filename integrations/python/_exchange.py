@@ -15,11 +15,12 @@ class GradientExchange:
     compressor: as "qint:bits=4+ef"; None: as the settings say. rules: {"*.bias": "none"}; they beat `compressor`.
     op: "average" or "sum".
     momentum: the optimizer's, which compressors with error feedback take over: see momentum().
+    in_place: saves a copy of each gradient in host memory. One whose exchange fails then holds anything.
 
     In each step submit() every gradient once, in any order, wait() for each where it is needed, then commit()."""
 
     def __init__(self, communicator, gradients, compressor=None, rules=None, op="average",
-                 momentum=0.0):
+                 momentum=0.0, in_place=False):
         self._handle = None
         arrays = {name: view(array, name) for name, array in gradients.items()}
         self._gradients = {name: (i, array.count, array.dtype) for i, (name, array) in enumerate(arrays.items())}
@@ -30,7 +31,7 @@ class GradientExchange:
         text = "; ".join(f"{pattern}={spec}" for pattern, spec in (rules or {}).items())
         options = ExchangeOptions(size=ctypes.sizeof(ExchangeOptions), compressor=(compressor or "").encode() or None,
                                   compressor_rules=text.encode() or None, op=choose("op", op, OPERATORS),
-                                  momentum=momentum)
+                                  momentum=momentum, in_place=bool(in_place))
         handle = ctypes.c_void_p()
         call("exchange_create", communicator.handle, described, len(described), ctypes.byref(options),
              ctypes.byref(handle))

@@ -42,6 +42,9 @@ class Collectives(unittest.TestCase):
     def test_scales(self):
         self.check(lambda comm: comm.all_reduce(array.array("f", [1, 2]), pre_scale=2, post_scale=3), [12, 24], [12, 24])
 
+    def test_a_call_that_may_spoil_has_the_same_result(self):
+        self.check(lambda comm: comm.all_reduce(array.array("f", [1, 2] * 100_000), may_spoil=True), *[[2, 4] * 100_000] * 2)
+
     def test_reduce_scatter(self):
         self.check(lambda comm: comm.reduce_scatter(self.data(comm, 4), array.array("i", [0, 0])), [10, 12], [14, 16])
 

@@ -74,6 +74,7 @@ TEST_P(Ending, DoesNotSleepOnItsOwnCompletions) {
   EXPECT_FALSE(job[0].arm()) << "an arrival waits to be shown";
   job[0].progress();
   job.fall_asleep(0);
+  job.settle();  // UCX 1.13 can abort if a peer closes while TCP connects: see transport/README.md
 }
 
 TEST_P(Ending, AnIdleTransportStaysAsleep) {
