@@ -147,6 +147,32 @@ void read_memory(Communicator& world) {
   EXPECT_TRUE(succeeds(world.barrier()));  // there is no way to a rank that has left
 }
 
+/// Sums in place, whose pieces are written straight into shared memory. Rank 1 aborts ever later.
+template <class T>
+void abort_sums(Communicator& world, DType dtype) {
+  constexpr int kTurns = 12;
+  std::vector<T> own((3 << 19) + 17), sum(own.size());
+  for (std::size_t i = 0; i < own.size(); ++i) {
+    own[i] = static_cast<T>(i + static_cast<std::size_t>(world.rank()));
+    sum[i] = static_cast<T>(3 * i + 3);
+  }
+  for (int turn = 0; turn <= kTurns; ++turn) {
+    Communicator group = world.split(0);
+    std::vector<T> values = own;
+    ASSERT_TRUE(succeeds(world.barrier()));
+    const Work work = group.all_reduce(values.data(), values.data(), values.size(), dtype);
+    if (world.rank() == 1 && turn < kTurns) {
+      (void)work.wait(std::chrono::microseconds(50 * turn * turn));
+      group.abort("now");
+    }
+    const Status status = outcome(work);
+    EXPECT_TRUE(status.is_ok() || (turn < kTurns && status.code() == Code::Aborted))
+        << status.to_string();
+    EXPECT_TRUE(values == (status.is_ok() ? sum : own)) << "turn " << turn;
+    ASSERT_TRUE(succeeds(world.barrier()));
+  }
+}
+
 TEST(Rank, Runs) {
   const std::string what = role();
   if (what.empty()) GTEST_SKIP() << "a rank of the tests below";
@@ -156,7 +182,16 @@ TEST(Rank, Runs) {
   if (what == "receive") return receive_much(world);
   if (what == "follow") return follow(world);
   if (what == "read") return read_memory(world);
+  if (what == "abort") {
+    abort_sums<float>(world, DType::Float32);
+    return abort_sums<std::int32_t>(world, DType::Int32);
+  }
   go_on(world, what);
+}
+
+TEST(SumsInsideAHost, ThatAreAbortedLeaveMemoryEitherWholeOrUntouched) {
+  Job job("aaa", "abort", {});
+  for (std::size_t rank : {0u, 1u, 2u}) EXPECT_EQ(job.status_of(rank), 0) << rank;
 }
 
 void go_on_over(const std::string& transport, const std::string& what) {
