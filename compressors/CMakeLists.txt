@@ -9,6 +9,9 @@ set(unused HWY_SSSE3)
 if(TERSUM_SANITIZE MATCHES thread)
   set(unused "HWY_SSSE3|HWY_SSE4|HWY_AVX3")
 endif()
+if(CMAKE_SYSTEM_PROCESSOR MATCHES "aarch64|arm64")  # the kernels need vectors whose size the compiler knows
+  set(unused "HWY_SVE|HWY_SVE2|HWY_SVE_256|HWY_SVE2_128")
+endif()
 target_compile_definitions(tersum_compressors PUBLIC "HWY_DISABLED_TARGETS=(${unused})")
 # Mixes the steps of vectors that go side by side; g++ would finish one after the other.
 set_source_files_properties(kernels/codes.cpp kernels/small_floats.cpp PROPERTIES
