@@ -43,6 +43,8 @@ HWY_FLATTEN void sum_of(const std::byte* const* all, std::size_t number, float d
   constexpr std::size_t kAhead = kAheadBytes / sizeof(float);
   const std::byte* const few[] = {all[0], all[number - 1]};
   const bool changes = number > 1 || divisor != 1 || few[0] != reinterpret_cast<std::byte*>(out);
+  const bool past_cache =
+      copies.past_cache && reinterpret_cast<std::uintptr_t>(copies.backup) % 64 == 0;
   for_each_vector(count, [=](auto d, std::size_t i) HWY_ATTR {
     const auto term = [&](std::size_t t) HWY_ATTR {
       const float* const at = reinterpret_cast<const float*>(kTerms != 0 ? few[t] : all[t]) + i;
@@ -56,14 +58,14 @@ HWY_FLATTEN void sum_of(const std::byte* const* all, std::size_t number, float d
     auto sum = term(0);
     for (std::size_t t = 1; t < (kTerms != 0 ? kTerms : number); ++t) sum = hn::Add(sum, term(t));
     if (divisor != 1) sum = hn::Div(sum, hn::Set(d, divisor));
-    if (copies.backup != nullptr && copies.past_cache && hn::Lanes(d) > 1)
+    if (copies.backup != nullptr && past_cache && hn::Lanes(d) > 1)
       hn::Stream(hn::LoadU(d, out + i), d, copies.backup + i);
     else if (copies.backup != nullptr)
       store(hn::LoadU(d, out + i), copies.backup);
     if (changes) hn::StoreU(sum, d, out + i);
     if (copies.of_result != nullptr) store(sum, copies.of_result);
   });
-  if (copies.past_cache) hwy::FlushStream();
+  if (past_cache) hwy::FlushStream();
 }
 
 void sum_terms(const std::byte* const* terms, std::size_t number, float divisor, float* out,

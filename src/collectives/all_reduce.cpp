@@ -58,7 +58,6 @@ Task<> two_shot(Operation& op, const Reduction& call, const Hosts& hosts) {
 }  // namespace
 
 Task<> all_reduce(Operation& op, Reduction call, Algorithm algorithm) {
-  if (op.size() == 1) return one_shot(op, call);
   const std::size_t bytes = call.count * element_bytes(call.dtype);
   const bool nested = algorithm == Algorithm::Auto && bytes > kByHostBytes && hosts_of(op).nested();
   algorithm = choose_algorithm(algorithm, op.size(), bytes, nested);
@@ -66,6 +65,13 @@ Task<> all_reduce(Operation& op, Reduction call, Algorithm algorithm) {
                            algorithm == Algorithm::Doubling;
   if (passes_sums && !Arithmetic(call.dtype, call.op).accumulates_in_place())
     algorithm = choose_algorithm(Algorithm::Direct, op.size(), bytes);
+  if (op.size() == 1) algorithm = Algorithm::OneShot;
+  const bool flows = algorithm == Algorithm::TwoShot || algorithm == Algorithm::ByHost;
+  if (call.backup != nullptr && !flows) {  // a flow makes it piece by piece
+    auto* const output = static_cast<std::byte*>(call.output);
+    copy_to_backup(output, call.backup, bytes);
+    op.restore_on_failure(output, {call.backup, bytes});
+  }
   switch (algorithm) {
     case Algorithm::Ring:
       return ring_all_reduce(op, call);

@@ -27,6 +27,9 @@ struct Reduction {
   ReduceOp op = ReduceOp::Sum;
   double pre_scale = 1.0, post_scale = 1.0;
   bool may_spoil = false;  ///< a failed call may leave anything in the output
+  /// For all_reduce(), unless it may spoil: room as large as the output, or null. After a call that
+  /// has succeeded it holds what the output held before.
+  std::byte* backup = nullptr;
 };
 
 /// `algorithm` is a wish: partial results that would lose precision on the wire (16-bit floats,

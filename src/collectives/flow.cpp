@@ -62,6 +62,10 @@ class Pipeline {
   Task<> end(Leg& leg);
 
   std::byte* room_for_backup(Leg& leg);
+  /// A caller's is a part of more.
+  bool is_backup_large() const noexcept {
+    return output_bytes_ > kCachedOutputBytes || flow_.call.backup != nullptr;
+  }
   std::byte* writable(Leg& leg);
   std::byte* take_slot(Leg& leg);
   void free_slots(Leg& leg, std::size_t keep);
@@ -182,8 +186,7 @@ const std::byte* Pipeline::term_to_send(Leg& leg) {
 
 void Pipeline::sum_floats(const Leg& leg, std::span<const std::byte* const> terms, int divisor,
                           std::byte* sum, std::byte* copy, std::byte* backup) const {
-  const bool past_cache =
-      output_bytes_ > kCachedOutputBytes && !transport::prefers_fetching_ahead();
+  const bool past_cache = is_backup_large() && !transport::prefers_fetching_ahead();
   compressors::kernels::sum_floats(
       terms, static_cast<float>(divisor), reinterpret_cast<float*>(sum), leg.bytes / sizeof(float),
       {reinterpret_cast<float*>(copy), reinterpret_cast<float*>(backup), past_cache});
@@ -300,7 +303,9 @@ Task<> Pipeline::end(Leg& leg) {
 std::byte* Pipeline::room_for_backup(Leg& leg) {
   constexpr std::size_t kLine = 64;
   if (flow_.call.may_spoil || leg.bytes == 0 || std::exchange(leg.has_backup, true)) return nullptr;
-  if (before_ == nullptr) {
+  if (flow_.call.backup != nullptr) {
+    before_ = flow_.call.backup + (leg.output() - static_cast<std::byte*>(flow_.call.output));
+  } else if (before_ == nullptr) {
     std::size_t bytes = 0;
     for (const Route& route : routes_)
       if (route.output != nullptr) bytes += (route.count * element_ + kLine - 1) / kLine * kLine;
@@ -313,7 +318,7 @@ std::byte* Pipeline::room_for_backup(Leg& leg) {
 /// The output, once there is a copy of it. That is made while other pieces travel.
 std::byte* Pipeline::writable(Leg& leg) {
   std::byte* const backup = room_for_backup(leg);
-  if (backup != nullptr && output_bytes_ > kCachedOutputBytes)
+  if (backup != nullptr && is_backup_large())
     copy_to_backup(leg.output(), backup, leg.bytes);
   else if (backup != nullptr)
     transport::copy_cold(leg.output(), backup, leg.bytes);

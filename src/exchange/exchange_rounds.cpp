@@ -281,9 +281,15 @@ void ExchangeRounds::set_stage(std::uint32_t slice, Stage stage) noexcept {
 Task<> ExchangeRounds::run_slice(Operation& op, std::shared_ptr<SliceJob> job) {
   op.set_stage(Stage::Granted);
   const bool gets_result = job->gives_result_to(op.rank());
-  if (job->device == nullptr && !plan_->in_place && gets_result) co_await back_up(op, *job);
+  if (job->device == nullptr && !plan_->in_place && gets_result) {
+    if (job->is_one_sum())  // which saves a pass over memory, and restores by itself if it fails
+      job->backup = memory_->backup(job->parts[0]).data();
+    else
+      co_await back_up(op, *job);
+  }
   Task<std::optional<bool>> exchange = exchange_slice(op, *job);
   const std::optional<bool> seen = co_await exchange;
+  if (job->backup != nullptr) gradients_[job->parts[0].gradient].backed_up.push_back(job->parts[0]);
   if (memory_->has_states() && job->device == nullptr) {
     Task<bool> look = all_finite(op, *job, seen);
     const bool finite = co_await look;

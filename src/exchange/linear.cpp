@@ -35,7 +35,8 @@ Task<> dense_exchange(Operation& op, const SliceJob& job, SliceCodec& codec) {
                        .count = job.count(),
                        .dtype = job.dtype,
                        .op = job.op,
-                       .may_spoil = true};
+                       .may_spoil = job.backup == nullptr,
+                       .backup = job.backup};
   Task<> sum = job.partial ? all_reduce_partial(op, call, op.size())
                            : sum_slice(op, job, call, Algorithm::Direct);
   co_await sum;

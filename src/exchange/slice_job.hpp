@@ -52,7 +52,14 @@ struct SliceJob {
   DeviceGradients* device = nullptr;  ///< where the parts' memory is; null: host memory
   /// If set, exchanges that scatter sums and then gather them await it in between.
   std::function<Task<>(Operation&)> halfway = {};
+  /// If set, it gets what the elements were before. Only where is_one_sum().
+  std::byte* backup = nullptr;
 
+  /// The exchange is an all-reduce in place, and nothing else.
+  bool is_one_sum() const {
+    return dense && !partial && !halfway && owner == kAll && device == nullptr && !has_rounds() &&
+           parts.size() == 1 && parts[0].data == parts[0].result;
+  }
   bool gives_result_to(int rank) const { return owner == kAll || owner == rank; }
   bool has_rounds() const { return compressor->traits().aggregation == Aggregation::Rounds; }
   std::size_t count() const {

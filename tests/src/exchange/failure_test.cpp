@@ -282,20 +282,40 @@ void await_sent(const GradientExchange& exchange, std::uint64_t bytes) {
 }
 
 TEST(ExchangeFailure, AGradientGetsBackWhatItsFirstSlicesHaveChanged) {
-  // The last slice of "large" waits for "late", which travels with it.
-  const Model model = {gradient("late", 1000), gradient("large", 19'000, DType::Float32, 1)};
-  World world = make_world(2);
+  for (const std::size_t scale : {1u, 101u}) {  // slices that are summed at once, and in pieces
+    // The last slice of "large" waits for "late", which travels with it.
+    const Model model = {gradient("late", 1000 * scale),
+                         gradient("large", 19'000 * scale, DType::Float32, 1)};
+    World world = make_world(2);
+    each_rank(2, [&](int rank) {
+      ExchangeOptions options;
+      options.slice_bytes = 8000 * scale;
+      options.credit_bytes = 1;
+      Tensors tensors = gradients_of(model, rank, 0);
+      GradientExchange exchange(world[static_cast<std::size_t>(rank)], model, options);
+      const Work work = exchange.submit(1, tensors[1].data());
+      await_sent(exchange, 9 * 8000 * scale);
+      world[static_cast<std::size_t>(rank)].barrier().wait();
+      exchange.rollback();
+      EXPECT_EQ(outcome(work).code(), Code::Aborted);
+      EXPECT_TRUE(tensors == gradients_of(model, rank, 0));
+    });
+  }
+}
+
+TEST(ExchangeFailure, ASliceThatFailsHalfWayGetsBackItsPieces) {
+  const Model model = {gradient("large", 3'000'001)};
+  std::vector<transport::FaultPlan> plans(2);
+  plans[0].drops = {{1, 30}};  // of 46 pieces
+  plans[1].drops = {{0, 30}};
+  World world =
+      make_faulty_world(plans, quiet(std::chrono::milliseconds(kSanitized ? 3000 : 1000)));
   each_rank(2, [&](int rank) {
     ExchangeOptions options;
-    options.slice_bytes = 8000;
-    options.credit_bytes = 1;
+    options.slice_bytes = 16 << 20;
     Tensors tensors = gradients_of(model, rank, 0);
     GradientExchange exchange(world[static_cast<std::size_t>(rank)], model, options);
-    const Work work = exchange.submit(1, tensors[1].data());
-    await_sent(exchange, 9 * 8000);
-    world[static_cast<std::size_t>(rank)].barrier().wait();
-    exchange.rollback();
-    EXPECT_EQ(outcome(work).code(), Code::Aborted);
+    EXPECT_FALSE(outcome(exchange.submit(0, tensors[0].data())).is_ok());
     EXPECT_TRUE(tensors == gradients_of(model, rank, 0));
   });
 }
