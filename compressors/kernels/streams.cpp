@@ -18,7 +18,7 @@ constexpr std::size_t kAheadBytes = 2048;
 // A line that another core has read is then taken from it at once, and not in a second step.
 HWY_INLINE void fetch_to_write(const float* line) {
 #if HWY_ARCH_X86_64  // compilers keep the instruction for newer targets than these; older ones ignore it
-  asm("prefetchw %a0" : : "p"(line));
+  asm("prefetchw (%0)" : : "r"(line));
 #else
   __builtin_prefetch(line, 1);
 #endif
