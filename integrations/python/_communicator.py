@@ -48,7 +48,7 @@ class Communicator:
     timeout: seconds until the call fails; without it as TERSUM_TIMEOUT_MS says.
     stream: for arrays in GPU memory, the CUDA stream as a number; without it the default stream.
     pre_scale, post_scale: factors of each input and each result of a reduction.
-    may_spoil: True saves a copy of the output. If the call fails, the output then holds anything."""
+    may_spoil: True skips the backup of the output, which is faster. If the call fails, the output then holds anything."""
 
     _handle = None
 
