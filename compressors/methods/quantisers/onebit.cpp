@@ -22,25 +22,24 @@
 #include <cmath>
 #include <cstring>
 
-#include "compressors/dense_method.hpp"
 #include "compressors/kernels/kernels.hpp"
 #include "compressors/methods.hpp"
+#include "compressors/methods/quantisers/sign_method.hpp"
 #include "compressors/wire/block_scales.hpp"
 
 namespace tersum::compressors {
 namespace {
 
-class OneBit final : public DenseMethod {
+class OneBit final : public SignMethod {
  public:
   explicit OneBit(std::size_t block)
-      : DenseMethod({.name = "onebit",
-                     .wire_id = wire_id::kOneBit,
-                     .wire_version = 1,
-                     .bias = Bias::Contractive,
-                     .aggregation = Aggregation::Recompress,
-                     .block_count = block},
-                    "onebit:block=" + std::to_string(block)),
-        layout_{block, 1} {}
+      : SignMethod({.name = "onebit",
+                    .wire_id = wire_id::kOneBit,
+                    .wire_version = 1,
+                    .bias = Bias::Contractive,
+                    .aggregation = Aggregation::Recompress,
+                    .block_count = block},
+                   "onebit:block=" + std::to_string(block)) {}
 
  private:
   std::size_t mean_bytes(std::size_t count) const { return 2 * layout_.scale_bytes(count); }
@@ -79,20 +78,6 @@ class OneBit final : public DenseMethod {
     }
   }
 
-  bool encode_plain_sum(const PlainSum& from, std::span<float> sum, const SliceContext& context,
-                        std::byte* body, std::size_t count, std::size_t first) const override {
-    if (kernels::add_and_measure(from.gradient, from.factor, from.residual, sum.data(),
-                                 sum.size()) >= kHuge)
-      return false;
-    encode(sum, context, body, count, first);
-    const std::size_t block = layout_.block;
-    for (std::size_t at = 0, b = first / block; at < sum.size(); at += block, ++b)
-      kernels::subtract_by_sign(&sum[at], load<float>(body, 2 * b), load<float>(body, 2 * b + 1),
-                                std::min(block, sum.size() - at),
-                                from.from(at).rest(std::max(kChunk, block)));
-    return true;
-  }
-
   // Mean magnitude of the `members` elements of one sign.
   static float mean(std::span<const float> block, bool negative, std::size_t members) {
     if (members == 0) return 0;
@@ -103,21 +88,9 @@ class OneBit final : public DenseMethod {
     return sum / static_cast<float>(members);
   }
 
-  void decode(const std::byte* body, std::size_t count, std::size_t first,
-              std::span<float> output) const override {
-    const std::byte* bits = body + mean_bytes(count);
-    for (std::size_t done = 0; done < output.size();) {
-      const std::size_t element = first + done;
-      const std::size_t b = element / layout_.block;
-      const std::size_t take =
-          std::min(layout_.block - element % layout_.block, output.size() - done);
-      kernels::unpack_choices(bits + layout_.code_bytes(element), load<float>(body, 2 * b),
-                              load<float>(body, 2 * b + 1), output.data() + done, take);
-      done += take;
-    }
+  std::pair<float, float> values_of(const std::byte* body, std::size_t block) const override {
+    return {load<float>(body, 2 * block), load<float>(body, 2 * block + 1)};
   }
-
-  BlockLayout layout_;
 };
 
 }  // namespace

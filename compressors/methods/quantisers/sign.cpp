@@ -19,29 +19,28 @@
 #include <algorithm>
 #include <cstring>
 
-#include "compressors/dense_method.hpp"
 #include "compressors/kernels/kernels.hpp"
 #include "compressors/methods.hpp"
+#include "compressors/methods/quantisers/sign_method.hpp"
 #include "compressors/wire/block_scales.hpp"
 
 namespace tersum::compressors {
 namespace {
 
-class Sign final : public DenseMethod {
+class Sign final : public SignMethod {
  public:
   explicit Sign(std::size_t block)
-      : DenseMethod({.name = "sign",
-                     .wire_id = wire_id::kSign,
-                     .wire_version = 1,
-                     .bias = Bias::Contractive,
-                     .aggregation = Aggregation::Recompress,
-                     .block_count = block,
-                     .fixed_size = true,
-                     .randomised = false,
-                     .sparse = false,
-                     .payload_dtype = DType::Float32},
-                    "sign:block=" + std::to_string(block)),
-        layout_{block, 1} {}
+      : SignMethod({.name = "sign",
+                    .wire_id = wire_id::kSign,
+                    .wire_version = 1,
+                    .bias = Bias::Contractive,
+                    .aggregation = Aggregation::Recompress,
+                    .block_count = block,
+                    .fixed_size = true,
+                    .randomised = false,
+                    .sparse = false,
+                    .payload_dtype = DType::Float32},
+                   "sign:block=" + std::to_string(block)) {}
 
  private:
   std::size_t body_bytes(std::size_t count) const override { return layout_.body_bytes(count); }
@@ -70,34 +69,9 @@ class Sign final : public DenseMethod {
     }
   }
 
-  bool encode_plain_sum(const PlainSum& from, std::span<float> sum, const SliceContext& context,
-                        std::byte* body, std::size_t count, std::size_t first) const override {
-    if (kernels::add_and_measure(from.gradient, from.factor, from.residual, sum.data(),
-                                 sum.size()) >= kHuge)
-      return false;
-    encode(sum, context, body, count, first);
-    const std::size_t block = layout_.block;
-    for (std::size_t at = 0, b = first / block; at < sum.size(); at += block, ++b)
-      kernels::subtract_by_sign(&sum[at], load<float>(body, b), -load<float>(body, b),
-                                std::min(block, sum.size() - at),
-                                from.from(at).rest(std::max(kChunk, block)));
-    return true;
+  std::pair<float, float> values_of(const std::byte* body, std::size_t block) const override {
+    return {load<float>(body, block), -load<float>(body, block)};
   }
-
-  void decode(const std::byte* body, std::size_t count, std::size_t first,
-              std::span<float> output) const override {
-    const std::byte* bits = body + layout_.scale_bytes(count);
-    for (std::size_t done = 0; done < output.size();) {
-      const std::size_t element = first + done;
-      const std::size_t take =
-          std::min(layout_.block - element % layout_.block, output.size() - done);
-      kernels::unpack_signs(bits + layout_.code_bytes(element),
-                            load<float>(body, element / layout_.block), output.data() + done, take);
-      done += take;
-    }
-  }
-
-  BlockLayout layout_;
 };
 
 }  // namespace
