@@ -75,7 +75,7 @@ void Router::connect(int rank, const std::vector<Address>& addresses, Listener& 
     const auto begin = address.begin() + sizeof(header), middle = begin + header.near_bytes;
     is_near.push_back(header.host == own_.host);
     near.push_back(is_near.back() ? Address(begin, middle) : Address());
-    far.emplace_back(middle, address.end());
+    far.push_back(is_near.back() && peer != rank ? Address() : Address(middle, address.end()));
   }
   const auto ranks_here = std::ranges::count(is_near, true);  // this one among them
   const bool has_near = ranks_here > 1, has_far = !has_near || ranks_here < std::ssize(is_near);

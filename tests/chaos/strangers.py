@@ -3,17 +3,19 @@
 
 usage: strangers.py BUILD [--connections 100000] [--ranks 2]
 
-BUILD is a build folder with tests. One job has a secret, the next has none. Strangers crowd the ranks while these look for
-each other, and then in every other half second. They are silent, send junk, stop in the middle of a greeting, send it byte
-by byte, or greet without knowing what a rank knows. Exit status 1 if a result is wrong or a rank fails.
+BUILD is a build folder with tests. One job has a secret, the next has none. Strangers crowd rank 0 while it waits for the
+others, all ranks while they connect, and then in every other half second. They are silent, send junk, stop in the middle of a
+greeting, send it byte by byte, or greet without knowing what a rank knows. Exit status 1 if a result is wrong or a rank fails.
+
+Ranks close their ports when their peers have connected. Strangers go on knocking there.
 
 It prints how long calls take with strangers and without. Strangers need processor time themselves. So they go on in between,
-but at a port of this script.
+but at a closed port of this script.
 """
 
 import argparse
 import collections
-import contextlib
+import itertools
 import os
 import random
 import socket
@@ -42,8 +44,9 @@ class Strangers:
         self.open = collections.deque()  # (socket, what it still says, byte by byte)
         self.made = 0                    # at ports of the job
         self.next = time.monotonic()
-        self.elsewhere = socket.create_server(("127.0.0.1", 0), backlog=MOST_OPEN)
-        self.elsewhere.settimeout(0.1)
+        self.ports = set()               # that the job has, or has had
+        self.elsewhere = socket.socket()
+        self.elsewhere.bind(("127.0.0.1", 0))
         self.kinds = [lambda: (b"", b""),                                     # silent
                       lambda: (HELLO + os.urandom(20), b""),                  # stops in the middle
                       lambda: (HELLO + os.urandom(64), b""),                  # does not know the secret
@@ -84,26 +87,19 @@ class Strangers:
                 except OSError:
                     self.open[i] = (stranger, b"")
 
-    def crowd(self, pids, until):
-        """Come to all ports of these processes."""
-        ports = []
-        while not until():
-            if self.made % 100 == 0 or not ports:
-                ports = listening_ports(pids)
+    def crowd(self, pids, until, at_job=True):
+        """Come to all ports of these processes, or to that of this script."""
+        for turn in itertools.count():
+            if until():
+                break
+            if turn % 100 == 0 or not self.made:
+                self.ports.update(listening_ports(pids))
                 self.go_on()
-            if ports:
-                self.come(self.dice.choice(ports))
+            if not at_job:
+                self.come(self.elsewhere.getsockname()[1])
+            elif self.ports:
+                self.come(self.dice.choice(sorted(self.ports)))
                 self.made += 1
-            else:
-                time.sleep(0.001)
-        self.leave()
-
-    def go_elsewhere(self, until):
-        """Come to the port of this script."""
-        while not until():
-            self.come(self.elsewhere.getsockname()[1])
-            with contextlib.suppress(TimeoutError):
-                self.elsewhere.accept()[0].close()
         self.leave()
 
     def leave(self):
@@ -113,16 +109,17 @@ class Strangers:
 
 
 def start(program, ranks, secret):
-    """The processes of a job."""
+    """The processes of a job. Each starts when it is asked for."""
     kept = {k: v for k, v in os.environ.items() if not k.startswith(("TERSUM_", "OMPI_", "PMI_", "SLURM_"))}
     job = {"TERSUM_SIZE": str(ranks), "TERSUM_ROOT": f"127.0.0.1:{free_ports(1, random.Random())}",
            "TERSUM_TRANSPORT": "tcp", "TERSUM_JOB": f"strangers-{os.getpid()}", "TERSUM_SECRET": secret}
-    return [subprocess.Popen([program], env={**kept, **job, "TERSUM_RANK": str(rank)}, stdin=subprocess.PIPE,
-                             stdout=subprocess.PIPE if rank == 0 else subprocess.DEVNULL) for rank in range(ranks)]
+    return (subprocess.Popen([program], env={**kept, **job, "TERSUM_RANK": str(rank)}, stdin=subprocess.PIPE,
+                             stdout=subprocess.PIPE if rank == 0 else subprocess.DEVNULL) for rank in range(ranks))
 
 
-def disturb(processes, connections):
-    """Times of calls, in microseconds: (without strangers, with them). Throws strangers at the job until there were enough."""
+def disturb(processes, late, connections):
+    """Times of calls, in microseconds: (without strangers, with them). Throws strangers at the job until there were enough.
+    The `late` processes join the others when a fifth of them have come."""
     os.set_blocking(processes[0].stdout.fileno(), False)
     strangers, said, calls, heard = Strangers(), b"", [], time.monotonic()
     pids = [process.pid for process in processes]
@@ -144,6 +141,10 @@ def disturb(processes, connections):
                 raise RuntimeError("the job hangs")
             yield
 
+    waits = wait(lambda: strangers.made >= connections / 5)
+    strangers.crowd(pids, lambda: next(waits, "enough") == "enough")
+    processes += late
+    pids = [process.pid for process in processes]
     joins = wait(lambda: calls)
     strangers.crowd(pids, lambda: next(joins, "joined") == "joined")
     times = {False: [], True: []}
@@ -155,10 +156,7 @@ def disturb(processes, connections):
             def over(window=window):
                 return next(window, "over") == "over"
 
-            if crowded:
-                strangers.crowd(pids, over)
-            else:
-                strangers.go_elsewhere(over)
+            strangers.crowd(pids, over, crowded)
             times[crowded] += [took for moment, took in calls if begin * 1e6 < moment]
             calls.clear()
     processes[0].stdin.close()
@@ -178,9 +176,10 @@ def main():
         sys.exit(f"{arguments.build} has no chaos_steady: build the tests first")
     failed = False
     for secret in (os.urandom(16).hex(), ""):
-        processes = start(program, arguments.ranks, secret)
+        late = start(program, arguments.ranks, secret)
+        processes = [next(late)]
         try:
-            made, quiet, crowded = disturb(processes, arguments.connections)
+            made, quiet, crowded = disturb(processes, late, arguments.connections)
             print(f"{'with a secret' if secret else 'without one'}: {made} strangers, {len(quiet) + len(crowded)} calls seen; "
                   f"a call takes {statistics.median(quiet):.0f} us, with strangers {statistics.median(crowded):.0f}",
                   flush=True)

@@ -14,6 +14,7 @@
 #include <optional>
 
 #include "transport/liar.hpp"
+#include "transport/router.hpp"
 #include "transport/sockets/page_pipe.hpp"
 #include "transport/sockets/stripes.hpp"
 #include "transport/support.hpp"
@@ -109,18 +110,30 @@ TEST(Sockets, StrangersThatTalkAreShownOut) {
   }
 }
 
-TEST(Sockets, NobodyIsGreetedWhenAllPeersHaveConnected) {
-  Job job(sockets(), 2);
-  expect_to_work(job);
-  const Descriptor stranger = connect_to(where(job[1]));
-  std::byte first;
-  ssize_t got = -1;
-  ASSERT_TRUE(job.pump([&] {
-    if (got < 0) got = ::recv(stranger.get(), &first, 1, MSG_DONTWAIT);
-    return got >= 0;
-  }));
-  EXPECT_EQ(got, 0);
-  expect_to_work(job);
+int open_ports() {
+  int ports = 0;
+  for (int descriptor = 0; descriptor < 1024; ++descriptor) {
+    int listens = 0;
+    socklen_t size = sizeof(listens);
+    if (::getsockopt(descriptor, SOL_SOCKET, SO_ACCEPTCONN, &listens, &size) == 0) ports += listens;
+  }
+  return ports;
+}
+
+TEST(Sockets, APortClosesWhenAllPeersOfOtherHostsHaveConnected) {
+  for (const auto link : {std::optional<EmulatedLink>(), std::optional(parse_link("20gbit"))}) {
+    const int others = open_ports();
+    const auto on_two_hosts = [&](int rank) {
+      return make_transport({.host = rank < 2 ? "here" : "there", .emulated = link});
+    };
+    Job job(factory_of("router", on_two_hosts), 3);
+    EXPECT_EQ(open_ports() - others, 3);
+    expect_delivery(job, 0, 2);
+    EXPECT_EQ(open_ports() - others, 2);  // ranks 1 and 2 wait for each other
+    expect_delivery(job, 1, 2);
+    EXPECT_EQ(open_ports() - others, 0);
+    expect_delivery(job, 2, 0);
+  }
 }
 
 TEST(Sockets, StrangersThatAreSilentAreShownOut) {

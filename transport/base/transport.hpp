@@ -100,8 +100,8 @@ class Transport {
   /// What other ranks need to reach this one; opaque.
   virtual std::vector<std::byte> address() const = 0;
 
-  /// Who is who: addresses[r] is rank r's, this rank's own included. Once, before any other call
-  /// below. Throws Error.
+  /// Who is who: addresses[r] is rank r's, this rank's own included. The router leaves those empty
+  /// that its other transport carries. Once, before any other call below. Throws Error.
   virtual void connect(int rank, const std::vector<std::vector<std::byte>>& addresses,
                        Listener& listener) = 0;
 

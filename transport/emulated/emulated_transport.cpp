@@ -48,10 +48,10 @@ BasicTransport::Peers EmulatedTransport::meet(
   std::vector<std::vector<std::byte>> carriers;
   for (const auto& address : addresses) {
     const auto magic = control::view_of(kMagic);
-    if (address.size() < magic.size() || !std::equal(magic.begin(), magic.end(), address.begin())) {
+    const auto [known, rest] = std::ranges::mismatch(magic, address);
+    if (known != magic.end() && !address.empty())
       refuse_address(static_cast<int>(peers.size()), address);
-    }
-    carriers.emplace_back(address.begin() + sizeof(kMagic), address.end());
+    carriers.emplace_back(rest, address.end());
     peers.push_back(std::make_unique<Peer>());
   }
   carrier_->connect(rank, carriers, *this);

@@ -128,7 +128,7 @@ bool SocketTransport::accept() {
     Descriptor socket(
         ::accept4(listening_.socket.get(), nullptr, nullptr, SOCK_NONBLOCK | SOCK_CLOEXEC));
     if (socket) {
-      if (expects_somebody()) greet(std::move(socket));
+      greet(std::move(socket));
       any = true;
     } else if (errno != EINTR && errno != ECONNABORTED &&
                !(out_of_descriptors(errno) && turn_one_away())) {
@@ -139,10 +139,12 @@ bool SocketTransport::accept() {
   return any;
 }
 
-/// When all peers have connected, whoever comes is a stranger, and is not worth a greeting.
-bool SocketTransport::expects_somebody() const {
-  return std::ranges::any_of(
-      all<Peer>(), [this](const Peer& peer) { return peer.rank != rank() && !peer.in.socket; });
+/// When all peers have connected, only strangers can come. The kernel refuses them from now on.
+void SocketTransport::close_port() {
+  hang_up(listening_);
+  listening_.readable = false;
+  spare_.close();
+  for (Stranger& stranger : strangers_) stranger.done = true;
 }
 
 /// With no descriptor left, the next in line is told so instead of waiting for ever.
@@ -222,15 +224,12 @@ std::unique_ptr<Encryption> SocketTransport::encryption(Encryption::Side side,
 /// A stranger that knows the secret and this very transport is the peer that it says it is.
 void SocketTransport::admit(Stranger& stranger) {
   const Hello& hello = stranger.hello;
-  if (hello.magic != Hello::kMagic || hello.rank >= size() ||
-      static_cast<int>(hello.rank) == rank()) {
-    return;
-  }
+  if (hello.magic != Hello::kMagic || hello.rank >= size()) return;
   Peer& peer = this->peer(static_cast<int>(hello.rank));
   Challenge challenge;
   challenge.nonce = stranger.nonce;
   const control::Digest proof = prove(key_, kHelloLabel, challenge, hello, peer.address, own_);
-  if (!control::equal_in_constant_time(proof, hello.proof) || peer.in.socket) return;
+  if (!control::equal_in_constant_time(proof, hello.proof) || !peer.is_expected) return;
   Welcome welcome;
   welcome.verdict = peer.alive ? Welcome::Verdict::Open : Welcome::Verdict::GivenUp;
   welcome.proof =
@@ -244,6 +243,8 @@ void SocketTransport::admit(Stranger& stranger) {
   (void)watch(peer.in, EPOLLIN | EPOLLRDHUP, true);  // only tells epoll whose it is now
   peer.wanted = true;                                // so that it hears of our death, too
   activate(peer);
+  peer.is_expected = false;
+  if (--expected_ == 0) close_port();
 }
 
 void SocketTransport::open(Peer& peer) {
@@ -354,7 +355,7 @@ bool SocketTransport::tick() {
   for (Stranger& stranger : strangers_) stranger.done |= now - stranger.since > kStrangerTimeout;
   (void)show_out();
   if (!strangers_.empty()) want_tick();
-  strangers_stir_ = listening_.readable = true;  // descriptors may be free again
+  strangers_stir_ = listening_.readable = expected_ > 0;  // descriptors may be free again
   for (Peer& peer : all<Peer>()) {
     if (!peer.alive || peer.broken) continue;
     if (peer.stage == Peer::Stage::Resting) {

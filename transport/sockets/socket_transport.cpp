@@ -17,7 +17,7 @@ SocketTransport::~SocketTransport() {
   close(std::chrono::milliseconds(0));
 }
 
-BasicTransport::Peers SocketTransport::meet(int /*rank*/,
+BasicTransport::Peers SocketTransport::meet(int rank,
                                             const std::vector<std::vector<std::byte>>& addresses) {
   Peers peers;
   for (const auto& address : addresses) {
@@ -25,12 +25,15 @@ BasicTransport::Peers SocketTransport::meet(int /*rank*/,
     SocketAddress& at = peer->address;
     at.magic = 0;
     if (address.size() == sizeof(at)) std::memcpy(&at, address.data(), sizeof(at));
-    if (at.magic != SocketAddress::kMagic || at.version != SocketAddress::kVersion) {
-      refuse_address(static_cast<int>(peers.size()), address);
-    }
+    const bool is_valid =
+        at.magic == SocketAddress::kMagic && at.version == SocketAddress::kVersion;
+    if (!is_valid && !address.empty()) refuse_address(static_cast<int>(peers.size()), address);
+    peer->is_expected = is_valid && std::ssize(peers) != rank;
     peer->in.peer = peer->out.peer = peer.get();
+    expected_ += peer->is_expected ? 1 : 0;
     peers.push_back(std::move(peer));
   }
+  if (expected_ == 0) close_port();
   return peers;
 }
 

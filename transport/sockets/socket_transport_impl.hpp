@@ -84,7 +84,8 @@ class SocketTransport final : public BasicTransport {
   };
   struct Peer : BasicTransport::Peer {
     SocketAddress address;
-    bool waiting = false;  // in active_
+    bool waiting = false;      // in active_
+    bool is_expected = false;  // at the port
 
     // What it says.
     Channel in;
@@ -146,7 +147,7 @@ class SocketTransport final : public BasicTransport {
   bool watch(Channel& channel, unsigned events, bool known = false);
   void hang_up(Channel& channel);
   bool accept();
-  bool expects_somebody() const;
+  void close_port();
   bool turn_one_away();
   void greet(Descriptor socket);
   bool hear_strangers();
@@ -206,6 +207,7 @@ class SocketTransport final : public BasicTransport {
   const bool is_stripe_;
   Descriptor epoll_;
   Channel listening_;
+  std::size_t expected_ = 0;  // peers
   Channel timer_;
   Descriptor spare_;  // given up for a moment to turn somebody away when there are no others
   PagePipe pages_;

@@ -26,10 +26,11 @@ class Stripes final : public JoinedTransports, private Listener {
 
   void connect(int rank, const std::vector<std::vector<std::byte>>& addresses,
                Listener& listener) override {
-    const std::size_t each = parts_.front()->address().size();
+    const std::size_t own = parts_.front()->address().size();
     for (std::size_t s = 0; s < parts_.size(); ++s) {
       std::vector<std::vector<std::byte>> its;
       for (const auto& all : addresses) {
+        const std::size_t each = all.empty() ? 0 : own;
         if (all.size() != each * parts_.size()) refuse_address(static_cast<int>(its.size()), all);
         its.emplace_back(all.data() + s * each, all.data() + (s + 1) * each);
       }
