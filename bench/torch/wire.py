@@ -14,6 +14,8 @@ import tersum
 import torch
 import torch.distributed as dist
 
+REST = 0.01  # seconds before each call: an emulated link saves up a burst, and all shall find the same
+
 
 def connect():
     ticket = [tersum.make_ticket() if dist.get_rank() == 0 else None]
@@ -47,6 +49,7 @@ def measure(communicator, size, options):
     for row in times:
         for cell, call in zip(row, calls.values()):
             tensor.copy_(original)
+            time.sleep(REST)
             communicator.barrier()
             clock, processor = time.perf_counter(), time.process_time()
             call()
