@@ -3,6 +3,7 @@
 
 #include <cstddef>
 #include <iterator>
+#include <memory>
 #include <stdexcept>
 #include <string>
 #include <string_view>
@@ -51,39 +52,44 @@ class [[nodiscard]] Status {
  public:
   Status() = default;
   Status(Code code, std::string message, std::string origin = {}, int rank = -1)
-      : code_(code), rank_(rank), message_(std::move(message)), origin_(std::move(origin)) {}
+      : code_(code), rank_(rank), words_(new Words{std::move(message), std::move(origin)}) {}
 
   static Status ok() { return {}; }
 
   bool is_ok() const noexcept { return code_ == Code::Ok; }
   Code code() const noexcept { return code_; }
   /// What happened, and what can be done about it.
-  const std::string& message() const noexcept { return message_; }
+  const std::string& message() const noexcept { return words().message; }
   /// Where it was noticed: "rank 0, all_reduce #12, Exchanging". May be empty.
-  const std::string& origin() const noexcept { return origin_; }
+  const std::string& origin() const noexcept { return words().origin; }
   /// World rank of the process at fault, or -1 when no single one is known.
   int rank() const noexcept { return rank_; }
 
   /// A copy with this origin; a status that has one keeps it.
   Status at(std::string origin) const {
-    Status copy = *this;
-    if (copy.origin_.empty()) copy.origin_ = std::move(origin);
-    return copy;
+    return words().origin.empty() ? Status(code_, message(), std::move(origin), rank_) : *this;
   }
 
   /// "PeerLost: rank 2 died (rank 0, all_reduce #12, Exchanging)".
   std::string to_string() const {
     std::string text(tersum::to_string(code_));
-    if (!message_.empty()) text += ": " + message_;
-    if (!origin_.empty()) text += " (" + origin_ + ")";
+    if (!message().empty()) text += ": " + message();
+    if (!origin().empty()) text += " (" + origin() + ")";
     return text;
   }
 
  private:
+  struct Words {
+    std::string message, origin;
+  };
+  const Words& words() const noexcept {
+    static const Words none;
+    return words_ ? *words_ : none;
+  }
+
   Code code_ = Code::Ok;
   int rank_ = -1;
-  std::string message_;
-  std::string origin_;
+  std::shared_ptr<const Words> words_;  // so a copy is cheap, and cannot throw
 };
 
 /// The only exception that Tersum throws. It is thrown in the thread that made the call.

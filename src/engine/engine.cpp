@@ -77,6 +77,7 @@ void Engine::loop() {
   int turns = 0;
   bool spin_pays = true;  // not between the packets of a slow link
   while (!stopped_) {
+    if (baton_->knocked.exchange(false)) lend(true);
     bool busy = turn();
     auto now = Clock::now();
     if (++turns == kPollTurns || !busy || now - polled >= kPollInterval) {

@@ -88,11 +88,12 @@ class Engine;
 /// that thread lends it out: then who waits drives the engine, as a guest, and no call takes a
 /// switch of threads. Works keep the baton, and may outlive the engine.
 struct Baton {
-  std::mutex mutex;                 ///< whose owner has the baton
-  Engine* engine = nullptr;         ///< while it runs; for who has the baton
-  std::atomic<bool> lent{false};    ///< the engine's thread just looks in from time to time
-  std::atomic<bool> wanted{false};  ///< by the engine's thread: guests let it go first
-  std::atomic<bool> asked{false};   ///< somebody has made a small call, and waited for it at once
+  std::mutex mutex;                  ///< whose owner has the baton
+  Engine* engine = nullptr;          ///< while it runs; for who has the baton
+  std::atomic<bool> lent{false};     ///< the engine's thread just looks in from time to time
+  std::atomic<bool> wanted{false};   ///< by the engine's thread: guests let it go first
+  std::atomic<bool> asked{false};    ///< somebody has made a small call, and waited for it at once
+  std::atomic<bool> knocked{false};  ///< such a caller is there now, and would start its call
 };
 
 /// Of a small call. Who waits for it drives the engine, if that is lent out, for a short time.
@@ -267,7 +268,7 @@ class Engine final : private transport::Listener, private transport::ControlList
   // engine_guests.cpp: who drives
   void take_baton() noexcept;
   void await_baton() noexcept;
-  bool lend();
+  bool lend(bool knocked = false);
   void host(const WorkState& work, Clock::time_point end) noexcept;
   bool is_quiet() const noexcept;
 
@@ -341,7 +342,7 @@ class Engine final : private transport::Listener, private transport::ControlList
   std::vector<std::shared_ptr<Operation>> retired_;
   std::unordered_map<std::uint32_t, std::shared_ptr<Group>> groups_;
   std::unordered_set<std::uint32_t> closed_groups_;
-  ByKey<std::vector<Early>> early_;
+  ByKey<boost::container::small_vector<Early, 3>> early_;
   std::vector<std::unique_ptr<NoticeReader>> notices_in_;
   std::vector<Question> questions_;
   std::unordered_map<int, Clock::time_point> unanswered_;  ///< since when, by world rank

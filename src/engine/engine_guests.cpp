@@ -38,6 +38,7 @@ struct Core {
   bool has_other_ranks = false;  ///< they need it to answer
   Clock::duration yield{};       ///< takes so long on average
   Clock::time_point yields_from{}, moves_from{};
+  Clock::time_point woken{};  ///< from its last sleep for a small call
 };
 constinit thread_local Core this_core;
 
@@ -58,6 +59,15 @@ void take_own_core(const std::vector<int>& hosts, int rank) noexcept {
   CPU_SET(core, &one);
   if (::sched_setaffinity(0, sizeof(one), &one) == 0)
     ::sched_setaffinity(0, sizeof(allowed), &allowed);
+}
+
+/// A caller that the engine's thread has woken may have taken that thread's core, before it could
+/// lend the engine. That would happen again with every call. So the caller knocks and steps aside.
+void knock(Baton& baton, const WorkState& work, Clock::time_point now) noexcept {
+  if (now - this_core.woken > kLendingTime || now < this_core.yields_from) return;
+  baton.knocked = true;
+  while (!baton.lent && !work.done() && Clock::now() - now < kHesitation) std::this_thread::yield();
+  baton.knocked = false;
 }
 
 /// While a guest drives, its thread takes no signals and cannot be cancelled: handlers may call
@@ -127,17 +137,17 @@ void Engine::await_baton() noexcept {
 }
 
 /// Lets guests drive for a moment if callers have waited lately and nothing is under way. False if
-/// not.
-bool Engine::lend() {
+/// not. One that has `knocked` sees to the commands that wait.
+bool Engine::lend(bool knocked) {
   const auto now = Clock::now();
   if (baton_->asked.exchange(false)) lends_until_ = now + kLendingTime;
-  if (now >= lends_until_ || !is_quiet()) {
+  if (now >= lends_until_ || !is_quiet() || !(knocked || commands_.empty())) {
     baton_->lent = false;
     return false;
   }
   sleeping_ = true;
   baton_->lent = true;
-  if (commands_.empty()) {
+  if (knocked || commands_.empty()) {
     baton_->mutex.unlock();
     await_baton();
   }
@@ -199,14 +209,14 @@ void Engine::host(const WorkState& work, Clock::time_point end) noexcept {
       take_own_core(options_.hosts, rank_);
     }
   }
-  if (!is_quiet()) wake();
+  if (!is_quiet() || !commands_.empty()) wake();
   has_guest_ = false;
   driven_ = nullptr;
 }
 
 bool Engine::is_quiet() const noexcept {
-  return active_.empty() && commands_.empty() && ready_.empty() && notices_in_.empty() &&
-         questions_.empty() && polled_.empty() && watched_.empty() && callbacks_.empty();
+  return active_.empty() && ready_.empty() && notices_in_.empty() && questions_.empty() &&
+         polled_.empty() && watched_.empty() && callbacks_.empty();
 }
 
 void Engine::call_back(std::function<void()> callback) {
@@ -224,11 +234,16 @@ bool SmallCallWork::wait_for(std::chrono::nanoseconds timeout) {
     return WorkState::wait_for(timeout);
   }
   const auto now = Clock::now();
-  if (now - handed_out_ < kAtOnce) baton_->asked = true;
+  const bool is_at_once = now - handed_out_ < kAtOnce;
+  if (is_at_once) baton_->asked = true;
   if (done()) return WorkState::wait_for(timeout);
   const auto end = now + std::min<std::chrono::nanoseconds>(timeout, kForever);
+  if (is_at_once && !baton_->lent && end - now > kHesitation) knock(*baton_, *this, now);
   Engine::drive_as_guest(*baton_, *this, end);
-  return WorkState::wait_for(timeout > kForever ? timeout : end - Clock::now());
+  if (done()) return WorkState::wait_for(timeout);
+  const bool ended = WorkState::wait_for(timeout > kForever ? timeout : end - Clock::now());
+  this_core.woken = Clock::now();
+  return ended;
 }
 
 void SmallCallWork::on_complete(std::function<void(const Status&)> callback) {

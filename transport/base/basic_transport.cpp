@@ -30,12 +30,11 @@ void BasicTransport::connect(int rank, const std::vector<std::vector<std::byte>>
   listener_ = &listener;
 }
 
-BasicTransport::Peer& BasicTransport::at(int rank) const {
+void BasicTransport::refuse_rank(int rank) const {
   if (listener_ == nullptr) {
     throw Error(Code::InvalidState, "the transport is not connected; call connect() first");
   }
-  check_peer(rank, static_cast<int>(peers_.size()));
-  return *peers_[static_cast<std::size_t>(rank)];
+  refuse_peer(rank, static_cast<int>(peers_.size()));
 }
 
 /// Queues the end of a request that cannot be posted. False if it can.

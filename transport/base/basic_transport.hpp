@@ -73,7 +73,10 @@ class BasicTransport : public Transport {
   // What it finds here.
 
   /// Throws Error unless connected and 0 <= rank < size.
-  Peer& at(int rank) const;
+  Peer& at(int rank) const {
+    if (static_cast<std::size_t>(rank) >= peers_.size()) refuse_rank(rank);
+    return *peers_[static_cast<std::size_t>(rank)];
+  }
   /// All peers as what they are.
   template <class Own>
   auto all() const {
@@ -110,6 +113,7 @@ class BasicTransport : public Transport {
     ConstBuffer buffer;
   };
 
+  [[noreturn]] void refuse_rank(int rank) const;
   bool refuse(const Peer& peer, MemoryType memory, Request& request);
   void take_own(SelfSend& sent, Buffer buffer, Request& request);
   void let_go(Arrival& kept, const Status& self_send_status);

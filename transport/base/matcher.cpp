@@ -151,8 +151,7 @@ void refuse_address(int rank, const std::vector<std::byte>& address) {
                                   "same TERSUM_TRANSPORT and version of Tersum");
 }
 
-void check_peer(int peer, int size) {
-  if (peer >= 0 && peer < size) return;
+void refuse_peer(int peer, int size) {
   throw Error(Code::InvalidArgument, "peer " + std::to_string(peer) +
                                          " is not a rank of this job (0 to " +
                                          std::to_string(size - 1) + ")");

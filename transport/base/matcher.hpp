@@ -209,7 +209,11 @@ Status peer_lost(int peer, const std::string& why);
 /// Throws Error Mismatch: what rank `rank` gave as its address is of another transport or version.
 [[noreturn]] void refuse_address(int rank, const std::vector<std::byte>& address);
 
+[[noreturn]] void refuse_peer(int peer, int size);
+
 /// Throws Error InvalidArgument unless 0 <= peer < size.
-void check_peer(int peer, int size);
+inline void check_peer(int peer, int size) {
+  if (peer < 0 || peer >= size) refuse_peer(peer, size);
+}
 
 }  // namespace tersum::transport
