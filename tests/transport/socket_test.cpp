@@ -16,6 +16,7 @@
 #include "transport/liar.hpp"
 #include "transport/router.hpp"
 #include "transport/sockets/page_pipe.hpp"
+#include "transport/sockets/send_queue.hpp"
 #include "transport/sockets/stripes.hpp"
 #include "transport/support.hpp"
 
@@ -96,6 +97,13 @@ TEST(Sockets, PagesForAClosedSocketRaiseNoSignalAndReachNoOtherOne) {
     char got = 0;
     EXPECT_TRUE(!far || (::read(far.get(), &got, 1) == 1 && got == letter));
   }
+}
+
+TEST(Sockets, NearPeersShareAShortQueueThatLetsEachProveFast) {
+  const std::size_t alone = SendQueue::short_bytes(1, 50);
+  EXPECT_EQ(SendQueue::short_bytes(2, 50), alone / 2);
+  EXPECT_EQ(SendQueue::short_bytes(1000, 50), 128u << 10);
+  EXPECT_GE(SendQueue::short_bytes(1000, 400) * 8 / 400, 8000u);  // Mbit/s
 }
 
 TEST(Sockets, StrangersThatTalkAreShownOut) {

@@ -36,14 +36,23 @@ class BestRate {
 
 class SendQueue {
  public:
-  /// For a socket that has just been connected. Loopback need prove nothing.
-  void begin(int socket, bool is_loopback) noexcept {
+  /// For a socket that has just been connected, to one of the rank's `peers`. Loopback need prove
+  /// nothing.
+  void begin(int socket, bool is_loopback, std::size_t peers) noexcept {
     is_fast_ = is_loopback;
     tcp_info info{};
     socklen_t size = sizeof(info);
-    if (!is_loopback && ::getsockopt(socket, IPPROTO_TCP, TCP_INFO, &info, &size) == 0 &&
-        info.tcpi_rtt < kNearMicroseconds && leave_to_kernel(socket))
-      (void)::setsockopt(socket, SOL_SOCKET, SO_SNDBUF, &kShortBytes, sizeof(int));
+    if (is_loopback || ::getsockopt(socket, IPPROTO_TCP, TCP_INFO, &info, &size) != 0 ||
+        info.tcpi_rtt >= kNearMicroseconds || !leave_to_kernel(socket))
+      return;
+    const int halved = static_cast<int>(short_bytes(peers, info.tcpi_rtt) / 2);  // it is doubled
+    (void)::setsockopt(socket, SOL_SOCKET, SO_SNDBUF, &halved, sizeof(halved));
+  }
+
+  /// Peers share a short queue. Each keeps enough for 8 Gbit/s, so that it can prove fast.
+  static std::size_t short_bytes(std::size_t peers, std::size_t round_trip_us) noexcept {
+    return std::clamp(std::max(kShortBytes / peers, round_trip_us * 1000), kShortestBytes,
+                      kShortBytes);
   }
 
   /// Whatever it holds is soon gone.
@@ -62,7 +71,7 @@ class SendQueue {
 
  private:
   static constexpr unsigned kNearMicroseconds = 500;  // of a round trip
-  static constexpr int kShortBytes = 208 << 10;       // the kernel doubles it
+  static constexpr std::size_t kShortBytes = 416 << 10, kShortestBytes = 128 << 10;
 
   /// False before Linux 5.14, where a short queue would stay short.
   static bool leave_to_kernel(int socket) noexcept {

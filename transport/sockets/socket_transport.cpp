@@ -30,9 +30,10 @@ BasicTransport::Peers SocketTransport::meet(int rank,
     if (!is_valid && !address.empty()) refuse_address(static_cast<int>(peers.size()), address);
     peer->is_expected = is_valid && std::ssize(peers) != rank;
     peer->in.peer = peer->out.peer = peer.get();
-    expected_ += peer->is_expected ? 1 : 0;
+    others_ += peer->is_expected ? 1 : 0;
     peers.push_back(std::move(peer));
   }
+  expected_ = others_;
   if (expected_ == 0) close_port();
   return peers;
 }

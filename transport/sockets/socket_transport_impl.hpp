@@ -207,7 +207,8 @@ class SocketTransport final : public BasicTransport {
   const bool is_stripe_;
   Descriptor epoll_;
   Channel listening_;
-  std::size_t expected_ = 0;  // peers
+  std::size_t others_ = 0;    // peers that this transport carries
+  std::size_t expected_ = 0;  // of these have not connected yet
   Channel timer_;
   Descriptor spare_;  // given up for a moment to turn somebody away when there are no others
   PagePipe pages_;
