@@ -82,9 +82,10 @@ class [[nodiscard]] Status {
   struct Words {
     std::string message, origin;
   };
-  const Words& words() const noexcept {
-    static const Words none;
-    return words_ ? *words_ : none;
+  const Words& words() const noexcept { return words_ ? *words_ : no_words(); }
+  [[gnu::visibility("hidden")]] static const Words& no_words() noexcept {
+    static const Words* const none = new Words;  // still there while the process exits
+    return *none;
   }
 
   Code code_ = Code::Ok;

@@ -39,6 +39,15 @@ struct Core {
   Clock::duration yield{};       ///< takes so long on average
   Clock::time_point yields_from{}, moves_from{};
   Clock::time_point woken{};  ///< from its last sleep for a small call
+
+  /// Yields, and returns when the core has come back.
+  Clock::time_point step_aside(Clock::time_point now) noexcept {
+    std::this_thread::yield();
+    const auto back = Clock::now();
+    yield += (back - now - yield) / kYields;
+    if (yield > kLongestYield) yields_from = back + kCrowdedTime;
+    return back;
+  }
 };
 constinit thread_local Core this_core;
 
@@ -66,7 +75,8 @@ void take_own_core(const std::vector<int>& hosts, int rank) noexcept {
 void knock(Baton& baton, const WorkState& work, Clock::time_point now) noexcept {
   if (now - this_core.woken > kLendingTime || now < this_core.yields_from) return;
   baton.knocked = true;
-  while (!baton.lent && !work.done() && Clock::now() - now < kHesitation) std::this_thread::yield();
+  for (const auto end = now + kHesitation; !baton.lent && !work.done() && now < end;)
+    now = this_core.step_aside(now);
   baton.knocked = false;
 }
 
@@ -199,11 +209,8 @@ void Engine::host(const WorkState& work, Clock::time_point end) noexcept {
       ::ppoll(news, std::size(news), &time, nullptr);
       continue;
     }
-    std::this_thread::yield();
-    const auto back = Clock::now();
+    const auto back = this_core.step_aside(now);
     this_core.has_other_ranks = back - now > kLoneYield && back - now <= kLongestYield;
-    this_core.yield += (back - now - this_core.yield) / kYields;
-    if (this_core.yield > kLongestYield) this_core.yields_from = back + kCrowdedTime;
     if (this_core.has_other_ranks && back >= this_core.moves_from) {
       this_core.moves_from = back + kMoveInterval;
       take_own_core(options_.hosts, rank_);

@@ -31,6 +31,7 @@ from job import free_ports, listening_ports
 WINDOW = 0.5       # seconds
 A_SECOND = 2000    # strangers
 MOST_OPEN = 400    # connections at the same time
+EARLY = 2000       # at most before all ranks are there: until then the kernel queues those at the data port
 CALLS_AT_LEAST = 20
 PATIENCE = 60      # seconds without a call
 HELLO = struct.pack("<II", 0x48435354, 1)  # as transport/sockets/wire.hpp has it; what follows cannot be right
@@ -100,6 +101,8 @@ class Strangers:
             elif self.ports:
                 self.come(self.dice.choice(sorted(self.ports)))
                 self.made += 1
+            else:
+                time.sleep(0.001)
         self.leave()
 
     def leave(self):
@@ -119,7 +122,7 @@ def start(program, ranks, secret):
 
 def disturb(processes, late, connections):
     """Times of calls, in microseconds: (without strangers, with them). Throws strangers at the job until there were enough.
-    The `late` processes join the others when a fifth of them have come."""
+    The `late` processes join the others when the first of them have come."""
     os.set_blocking(processes[0].stdout.fileno(), False)
     strangers, said, calls, heard = Strangers(), b"", [], time.monotonic()
     pids = [process.pid for process in processes]
@@ -141,7 +144,7 @@ def disturb(processes, late, connections):
                 raise RuntimeError("the job hangs")
             yield
 
-    waits = wait(lambda: strangers.made >= connections / 5)
+    waits = wait(lambda: strangers.made >= min(connections / 5, EARLY))
     strangers.crowd(pids, lambda: next(waits, "enough") == "enough")
     processes += late
     pids = [process.pid for process in processes]

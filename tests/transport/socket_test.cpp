@@ -108,7 +108,7 @@ TEST(Sockets, NearPeersShareAShortQueueThatLetsEachProveFast) {
 
 TEST(Sockets, StrangersThatTalkAreShownOut) {
   for (const std::size_t bytes : {std::size_t{72}, std::size_t{13}, std::size_t{100'000}}) {
-    Job job(sockets(), 2);
+    Job job(sockets(), 3);  // the last one never connects, so ports stay open
     const Descriptor stranger = connect_to(where(job[1]));
     const auto junk = pattern(bytes, bytes);
     ASSERT_EQ(::send(stranger.get(), junk.data(), junk.size(), MSG_NOSIGNAL),
@@ -145,7 +145,7 @@ TEST(Sockets, APortClosesWhenAllPeersOfOtherHostsHaveConnected) {
 }
 
 TEST(Sockets, StrangersThatAreSilentAreShownOut) {
-  Job job(sockets(), 2);
+  Job job(sockets(), 3);
   std::vector<Descriptor> strangers;
   for (int i = 0; i < 200; ++i) {
     strangers.push_back(connect_to(where(job[1])));
