@@ -1,4 +1,7 @@
 cmake_minimum_required(VERSION 3.25)
+if(POLICY CMP0177)  # pip installs to "."
+  cmake_policy(SET CMP0177 NEW)
+endif()
 project(tersum VERSION 0.1.0 LANGUAGES C CXX
   DESCRIPTION "Gradient compression and communication scheduling for distributed deep learning")
 

@@ -1,7 +1,8 @@
 # Libraries from the distribution (or from prefixes given by CMAKE_PREFIX_PATH, ucx_ROOT, ...). Nothing is downloaded.
 find_package(Threads REQUIRED)
 find_package(Boost 1.74 REQUIRED)        # Asio: headers only
-find_package(ucx CONFIG REQUIRED)        # 1.13 or newer: ucx::ucp, ucx::ucs
+list(APPEND CMAKE_MODULE_PATH ${CMAKE_CURRENT_LIST_DIR})
+find_package(ucx MODULE REQUIRED)        # 1.13 or newer: ucx::ucp, ucx::ucs
 find_package(OpenSSL REQUIRED)           # HMAC, TLS
 find_package(PkgConfig REQUIRED)
 pkg_check_modules(HWY REQUIRED IMPORTED_TARGET libhwy)  # portable SIMD
