@@ -1,7 +1,9 @@
 cmake_minimum_required(VERSION 3.25)
-if(POLICY CMP0177)  # pip installs to "."
-  cmake_policy(SET CMP0177 NEW)
-endif()
+foreach(policy CMP0167 CMP0177)  # Boost's own package file; pip installs to "."
+  if(POLICY ${policy})
+    cmake_policy(SET ${policy} NEW)
+  endif()
+endforeach()
 project(tersum VERSION 0.1.0 LANGUAGES C CXX
   DESCRIPTION "Gradient compression and communication scheduling for distributed deep learning")
 

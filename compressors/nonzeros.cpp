@@ -90,7 +90,7 @@ class Nonzeros final : public Compressor {
       if (!output.empty()) std::memcpy(output.data(), body.bytes, output.size_bytes());
       return;
     }
-    std::fill(output.begin(), output.end(), 0.0f);
+    std::ranges::fill(output, 0.0f);
     visit(body, [&](std::size_t index, float value) { output[index] = value; });
   }
 
