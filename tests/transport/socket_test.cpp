@@ -12,11 +12,12 @@
 #include <cerrno>
 #include <cstring>
 #include <optional>
+#include <ranges>
 
 #include "transport/liar.hpp"
 #include "transport/router.hpp"
 #include "transport/sockets/page_pipe.hpp"
-#include "transport/sockets/send_queue.hpp"
+#include "transport/sockets/receive_window.hpp"
 #include "transport/sockets/stripes.hpp"
 #include "transport/support.hpp"
 
@@ -99,11 +100,74 @@ TEST(Sockets, PagesForAClosedSocketRaiseNoSignalAndReachNoOtherOne) {
   }
 }
 
-TEST(Sockets, NearPeersShareAShortQueueThatLetsEachProveFast) {
-  const std::size_t alone = SendQueue::short_bytes(1, 50);
-  EXPECT_EQ(SendQueue::short_bytes(2, 50), alone / 2);
-  EXPECT_EQ(SendQueue::short_bytes(1000, 50), 128u << 10);
-  EXPECT_GE(SendQueue::short_bytes(1000, 400) * 8 / 400, 8000u);  // Mbit/s
+int option_of(int socket, int level, int name) {
+  int value = 0;
+  socklen_t size = sizeof(value);
+  return ::getsockopt(socket, level, name, &value, &size) == 0 ? value : 0;
+}
+
+int count_sockets(bool (*is_meant)(int socket)) {
+  return static_cast<int>(std::ranges::count_if(std::views::iota(0, 1024), is_meant));
+}
+
+bool is_corked(int socket) {
+  return option_of(socket, IPPROTO_TCP, TCP_CORK) != 0;
+}
+
+bool is_narrow_and_long(int socket) {
+  return option_of(socket, IPPROTO_TCP, TCP_WINDOW_CLAMP) == 64 << 10 &&
+         option_of(socket, SOL_SOCKET, SO_RCVBUF) >= 1 << 20;
+}
+
+TEST(Sockets, SeveralSendersGetANarrowWindowAndNoLastBytesAreHeldBack) {
+  const auto apart = [](int rank) {  // as on two hosts
+    return make_socket_transport({.root_host = rank == 1 ? "::1" : "127.0.0.1", .secret = kSecret});
+  };
+  try {
+    apart(1);
+  } catch (const Error&) {
+    GTEST_SKIP() << "this system has no IPv6";
+  }
+  for (const int ranks : {2, 3}) {
+    Job job(factory_of("sockets", apart), ranks);
+    const auto bytes = pattern(6 << 20, 1);  // too few to prove fast
+    std::vector<std::byte> got(bytes.size());
+    TestRequest send, receive;
+    job[1].post_receive(0, envelope(1).key, room(got), receive);
+    job[0].post_send(1, envelope(1), view(bytes), send);
+    bool was_corked = false;
+    ASSERT_TRUE(job.pump([&] {
+      was_corked |= count_sockets(is_corked) > 0;
+      return send.done();
+    }));
+    EXPECT_TRUE(was_corked);
+    EXPECT_EQ(count_sockets(is_corked), 0);
+    ASSERT_TRUE(job.pump([&] { return receive.done(); }));
+    EXPECT_TRUE(same(got, bytes));
+    EXPECT_EQ(count_sockets(is_narrow_and_long), ranks == 2 ? 0 : 1);
+  }
+}
+
+TEST(Sockets, ANarrowWindowLetsALinkProveFastAndOpensAgain) {
+  EXPECT_GE(ReceiveWindow::bytes_for(400) * 8 / 400, 8000u);  // Mbit/s
+  EXPECT_EQ(ReceiveWindow::bytes_for(20'000), ReceiveWindow::kWide);
+  const Descriptor socket(::socket(AF_INET, SOCK_STREAM, 0));
+  ReceiveWindow window;
+  for (const std::size_t bytes : {std::size_t{100'000}, ReceiveWindow::kWide}) {
+    window.set(socket.get(), bytes);
+    EXPECT_EQ(option_of(socket.get(), IPPROTO_TCP, TCP_WINDOW_CLAMP), static_cast<int>(bytes));
+  }
+}
+
+TEST(Sockets, BytesThatHaveWaitedForTheReaderProveNoFastLink) {
+  BestRate rate;
+  auto now = BestRate::Clock::now();
+  const auto read_in = [&](int ms) { rate.count(8 << 20, now += std::chrono::milliseconds(ms)); };
+  for (const int ms : {70, 120, 20, 70, 120, 20}) read_in(ms);
+  EXPECT_TRUE(rate.reaches(1.5));
+  EXPECT_FALSE(rate.keeps(1.5));
+  read_in(20);
+  EXPECT_TRUE(rate.keeps(1.5));
 }
 
 TEST(Sockets, StrangersThatTalkAreShownOut) {
@@ -119,13 +183,8 @@ TEST(Sockets, StrangersThatTalkAreShownOut) {
 }
 
 int open_ports() {
-  int ports = 0;
-  for (int descriptor = 0; descriptor < 1024; ++descriptor) {
-    int listens = 0;
-    socklen_t size = sizeof(listens);
-    if (::getsockopt(descriptor, SOL_SOCKET, SO_ACCEPTCONN, &listens, &size) == 0) ports += listens;
-  }
-  return ports;
+  return count_sockets(
+      [](int socket) { return option_of(socket, SOL_SOCKET, SO_ACCEPTCONN) != 0; });
 }
 
 TEST(Sockets, APortClosesWhenAllPeersOfOtherHostsHaveConnected) {

@@ -6,6 +6,7 @@
 #include <array>
 #include <cerrno>
 #include <cstring>
+#include <ranges>
 
 #include "transport/sockets/socket_transport_impl.hpp"
 
@@ -31,6 +32,7 @@ bool plausible(const FrameHeader& header) {
 /// Reads what is there: the payload of a large message into its receive's buffer, the rest into
 /// ours, in one call.
 void SocketTransport::read(Peer& peer) {
+  const bool expects_pieces = !peer.asked.empty();
   std::size_t turn = 0;
   while (peer.alive && !peer.broken && peer.in.readable && turn < kBytesPerTurn) {
     std::array<iovec, 2> parts;
@@ -84,6 +86,21 @@ void SocketTransport::read(Peer& peer) {
     sort_out(peer);
   }
   if (!peer.in.readable) await_piece(peer);
+  if (expects_pieces && peer.stage == Peer::Stage::Open) share_link(peer, turn);
+}
+
+/// So many bytes have come from `peer`. Sets its window: see receive_window.hpp.
+void SocketTransport::share_link(Peer& peer, std::size_t bytes) {
+  if (others_ < 2 || peer.address.ip == own_.ip) return;
+  heard_.count(bytes);
+  std::size_t window = ReceiveWindow::kWide;
+  if (!heard_.keeps(1.5)) {
+    peer.round_trip_us = std::min(shortest_round_trip(peer.in.socket.get()),
+                                  shortest_round_trip(peer.out.socket.get()));
+    window = ReceiveWindow::bytes_for(
+        std::ranges::max(all<Peer>() | std::views::transform(&Peer::round_trip_us)));
+  }
+  peer.window.set(peer.in.socket.get(), window);
 }
 
 /// The rest of a piece is sure to come. So not each of its packets has to wake this thread. On fast

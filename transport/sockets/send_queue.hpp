@@ -1,7 +1,7 @@
 // How fast a connection is, and how much the kernel holds for it.
 //
-// Left to itself it takes megabytes. On a slow link urgent messages and answers wait behind them, and
-// some peers get ahead of others. So a connection to a near peer has a short queue, until it proves fast.
+// Left to itself it takes megabytes. On a slow link urgent messages and answers wait behind them.
+// So a connection to a near peer has a short queue, until it proves fast.
 #pragma once
 
 #include <netinet/in.h>
@@ -15,44 +15,46 @@
 
 namespace tersum::transport {
 
-/// The highest rate at which bytes have been sent.
+/// A round trip to a near peer takes less.
+inline constexpr std::size_t kNearMicroseconds = 500;
+
+/// The highest rate at which bytes have been moved.
 class BestRate {
  public:
-  bool reaches(double gbit) const noexcept { return gbit_ >= gbit; }
-  void count(std::size_t bytes) noexcept {
+  using Clock = std::chrono::steady_clock;
+
+  bool reaches(double gbit) const noexcept { return best_ >= gbit; }
+  /// Twice in a row. For a reader, whom bytes that have waited for it reach faster than the link is.
+  bool keeps(double gbit) const noexcept { return kept_ >= gbit; }
+
+  void count(std::size_t bytes, Clock::time_point now = Clock::now()) noexcept {
     if ((counted_ += bytes) < kTimedBytes) return;
-    const auto now = std::chrono::steady_clock::now();
     const std::chrono::duration<double, std::nano> time = now - std::exchange(since_, now);
-    gbit_ = std::max(gbit_, 8 * static_cast<double>(std::exchange(counted_, 0)) / time.count());
+    const double gbit = 8 * static_cast<double>(std::exchange(counted_, 0)) / time.count();
+    best_ = std::max(best_, gbit);
+    kept_ = std::max(kept_, std::min(gbit, std::exchange(last_, gbit)));
   }
 
  private:
   static constexpr std::size_t kTimedBytes = 8 << 20;
 
-  double gbit_ = 0;
+  double best_ = 0, kept_ = 0, last_ = 0;  // Gbit/s
   std::size_t counted_ = 0;
-  std::chrono::steady_clock::time_point since_{};
+  Clock::time_point since_{};
 };
 
 class SendQueue {
  public:
-  /// For a socket that has just been connected, to one of the rank's `peers`. Loopback need prove
-  /// nothing.
-  void begin(int socket, bool is_loopback, std::size_t peers) noexcept {
+  /// For a socket that has just been connected. Loopback need prove nothing.
+  void begin(int socket, bool is_loopback) noexcept {
     is_fast_ = is_loopback;
     tcp_info info{};
     socklen_t size = sizeof(info);
     if (is_loopback || ::getsockopt(socket, IPPROTO_TCP, TCP_INFO, &info, &size) != 0 ||
         info.tcpi_rtt >= kNearMicroseconds || !leave_to_kernel(socket))
       return;
-    const int halved = static_cast<int>(short_bytes(peers, info.tcpi_rtt) / 2);  // it is doubled
+    const int halved = kShortBytes / 2;  // it is doubled
     (void)::setsockopt(socket, SOL_SOCKET, SO_SNDBUF, &halved, sizeof(halved));
-  }
-
-  /// Peers share a short queue. Each keeps enough for 8 Gbit/s, so that it can prove fast.
-  static std::size_t short_bytes(std::size_t peers, std::size_t round_trip_us) noexcept {
-    return std::clamp(std::max(kShortBytes / peers, round_trip_us * 1000), kShortestBytes,
-                      kShortBytes);
   }
 
   /// Whatever it holds is soon gone.
@@ -69,9 +71,16 @@ class SendQueue {
     if (is_fast_) (void)leave_to_kernel(socket);
   }
 
+  /// While `more` is to be written, a slow link gets full packets only. Else each end of a narrow
+  /// window would cost a header.
+  void fill_packets(int socket, bool more) noexcept {
+    const int corked = more && !is_fast_ ? 1 : 0;
+    if (std::exchange(corked_, corked) != corked)
+      (void)::setsockopt(socket, IPPROTO_TCP, TCP_CORK, &corked, sizeof(corked));
+  }
+
  private:
-  static constexpr unsigned kNearMicroseconds = 500;  // of a round trip
-  static constexpr std::size_t kShortBytes = 416 << 10, kShortestBytes = 128 << 10;
+  static constexpr int kShortBytes = 416 << 10;
 
   /// False before Linux 5.14, where a short queue would stay short.
   static bool leave_to_kernel(int socket) noexcept {
@@ -81,6 +90,7 @@ class SendQueue {
 
   BestRate own_;
   bool is_fast_ = false;
+  int corked_ = 0;
 };
 
 }  // namespace tersum::transport

@@ -16,6 +16,7 @@
 #include "transport/base/fork.hpp"
 #include "transport/sockets/encryption.hpp"
 #include "transport/sockets/page_pipe.hpp"
+#include "transport/sockets/receive_window.hpp"
 #include "transport/sockets/send_queue.hpp"
 #include "transport/sockets/socket_transport.hpp"
 #include "transport/sockets/wire.hpp"
@@ -96,6 +97,8 @@ class SocketTransport final : public BasicTransport {
     std::size_t piece_left = 0;
     int wakes_at = 1;              // bytes in the socket
     Incoming* unsealed = nullptr;  // all its bytes are there
+    ReceiveWindow window;
+    std::size_t round_trip_us = 0;  // 0: it has sent nothing large
     std::uint64_t next_heard = 0;
     std::unordered_map<std::uint64_t, Incoming*> asked;
 
@@ -181,6 +184,7 @@ class SocketTransport final : public BasicTransport {
   // receive.cpp
   void read(Peer& peer);
   static void await_piece(Peer& peer);
+  void share_link(Peer& peer, std::size_t bytes);
   void sort_out(Peer& peer);
   void take_piece(Peer& peer, std::size_t bytes);
   void end_incoming(Peer& peer, Incoming& incoming);
@@ -212,7 +216,7 @@ class SocketTransport final : public BasicTransport {
   Channel timer_;
   Descriptor spare_;  // given up for a moment to turn somebody away when there are no others
   PagePipe pages_;
-  BestRate sent_;
+  BestRate sent_, heard_;
   std::string lane_;
   SocketAddress own_;
   std::list<Stranger> strangers_;  // oldest first
