@@ -115,7 +115,7 @@ bool is_corked(int socket) {
 }
 
 bool is_narrow_and_long(int socket) {
-  return option_of(socket, IPPROTO_TCP, TCP_WINDOW_CLAMP) == 64 << 10 &&
+  return option_of(socket, IPPROTO_TCP, TCP_WINDOW_CLAMP) < 500'000 &&
          option_of(socket, SOL_SOCKET, SO_RCVBUF) >= 1 << 20;
 }
 
@@ -135,17 +135,21 @@ TEST(Sockets, SeveralSendersGetANarrowWindowAndNoLastBytesAreHeldBack) {
     TestRequest send, receive;
     job[1].post_receive(0, envelope(1).key, room(got), receive);
     job[0].post_send(1, envelope(1), view(bytes), send);
-    bool was_corked = false;
-    ASSERT_TRUE(job.pump([&] {
-      was_corked |= count_sockets(is_corked) > 0;
-      return send.done();
-    }));
-    EXPECT_TRUE(was_corked);
+    ASSERT_TRUE(job.pump([&] { return got.front() == bytes.front() && got[1] == bytes[1]; }));
+    for (int i = 0; i < 1000; ++i) job[0].progress();  // until its socket is full
+    EXPECT_TRUE(send.done() || count_sockets(is_corked) == 1);
+    ASSERT_TRUE(job.pump([&] { return send.done(); }));
     EXPECT_EQ(count_sockets(is_corked), 0);
     ASSERT_TRUE(job.pump([&] { return receive.done(); }));
     EXPECT_TRUE(same(got, bytes));
     EXPECT_EQ(count_sockets(is_narrow_and_long), ranks == 2 ? 0 : 1);
   }
+}
+
+TEST(Sockets, NearPeersShareAShortQueueThatLetsEachProveFast) {
+  EXPECT_EQ(SendQueue::shared_bytes(2, 50), SendQueue::shared_bytes(1, 50) / 2);
+  EXPECT_EQ(SendQueue::shared_bytes(1000, 50), 128u << 10);
+  EXPECT_GE(SendQueue::shared_bytes(1000, 400) * 8 / 400, 8000u);  // Mbit/s
 }
 
 TEST(Sockets, ANarrowWindowLetsALinkProveFastAndOpensAgain) {
@@ -159,13 +163,14 @@ TEST(Sockets, ANarrowWindowLetsALinkProveFastAndOpensAgain) {
   }
 }
 
-TEST(Sockets, BytesThatHaveWaitedForTheReaderProveNoFastLink) {
+TEST(Sockets, NeitherBytesThatHaveWaitedNorPausesDecideIfALinkIsFast) {
   BestRate rate;
   auto now = BestRate::Clock::now();
   const auto read_in = [&](int ms) { rate.count(8 << 20, now += std::chrono::milliseconds(ms)); };
   for (const int ms : {70, 120, 20, 70, 120, 20}) read_in(ms);
   EXPECT_TRUE(rate.reaches(1.5));
   EXPECT_FALSE(rate.keeps(1.5));
+  rate.skip_pause(now += std::chrono::seconds(1));
   read_in(20);
   EXPECT_TRUE(rate.keeps(1.5));
 }

@@ -295,7 +295,7 @@ void SocketTransport::shake_hands(Peer& peer) {
     socklen_t size = sizeof(error);
     (void)::getsockopt(peer.out.socket.get(), SOL_SOCKET, SO_ERROR, &error, &size);
     if (error != 0) return connection_failed(peer, error);
-    peer.queue.begin(peer.out.socket.get(), peer.address.ip == own_.ip);
+    peer.queue.begin(peer.out.socket.get(), peer.address.ip == own_.ip, others_);
     peer.stage = Stage::Greeted;
     peer.have = 0;
   }

@@ -96,6 +96,7 @@ void SocketTransport::say_goodbye(Clock::time_point until) {
     const bool half_said = peer.written > 0 || std::ranges::any_of(peer.sends, &Outgoing::lent);
     end_transfers(peer, {Code::Aborted, "the transport was closed"});
     peer.frames.clear();
+    peer.has_piece = false;
     if (half_said) {
       hang_up(peer.out);
       peer.stage = Peer::Stage::Ended;

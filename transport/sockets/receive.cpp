@@ -87,20 +87,17 @@ void SocketTransport::read(Peer& peer) {
   }
   if (!peer.in.readable) await_piece(peer);
   if (expects_pieces && peer.stage == Peer::Stage::Open) share_link(peer, turn);
+  if (heard_.keeps(kFastGbit)) peer.window.set(peer.in.socket.get(), ReceiveWindow::kWide);
 }
 
 /// So many bytes have come from `peer`. Sets its window: see receive_window.hpp.
 void SocketTransport::share_link(Peer& peer, std::size_t bytes) {
-  if (others_ < 2 || peer.address.ip == own_.ip) return;
+  if (others_ < 2 || peer.address.ip == own_.ip || heard_.keeps(kFastGbit)) return;
   heard_.count(bytes);
-  std::size_t window = ReceiveWindow::kWide;
-  if (!heard_.keeps(1.5)) {
-    peer.round_trip_us = std::min(shortest_round_trip(peer.in.socket.get()),
-                                  shortest_round_trip(peer.out.socket.get()));
-    window = ReceiveWindow::bytes_for(
-        std::ranges::max(all<Peer>() | std::views::transform(&Peer::round_trip_us)));
-  }
-  peer.window.set(peer.in.socket.get(), window);
+  peer.round_trip_us = std::min(shortest_round_trip(peer.in.socket.get()),
+                                shortest_round_trip(peer.out.socket.get()));
+  const auto round_trips = all<Peer>() | std::views::transform(&Peer::round_trip_us);
+  peer.window.set(peer.in.socket.get(), ReceiveWindow::bytes_for(std::ranges::max(round_trips)));
 }
 
 /// The rest of a piece is sure to come. So not each of its packets has to wake this thread. On fast
@@ -244,6 +241,8 @@ void SocketTransport::ask(Peer& peer, std::uint64_t number, const Key& key, std:
     completions_.push(request, too_long(peer.rank, key, bytes, buffer.bytes), 0);
     return say(peer, Kind::Release, number);
   }
+  if (std::ranges::all_of(all<Peer>(), [](const Peer& any) { return any.asked.empty(); }))
+    heard_.skip_pause();
   Incoming& incoming = incoming_.take();
   incoming.kind = Operation::Kind::Receive;
   incoming.request = &request;

@@ -10,24 +10,12 @@
 #include <sys/socket.h>
 
 #include <algorithm>
-#include <array>
 #include <cstddef>
-#include <cstdint>
 #include <utility>
 
 #include "transport/sockets/send_queue.hpp"
 
 namespace tersum::transport {
-
-/// The shortest one that a connection has had, in microseconds: a single one may have met a queue.
-/// Unknown counts as far.
-inline std::size_t shortest_round_trip(int socket) noexcept {
-  std::array<std::uint32_t, 38> info{};  // ends with tcpi_min_rtt, which glibc's tcp_info lacks
-  socklen_t size = sizeof(info);
-  if (::getsockopt(socket, IPPROTO_TCP, TCP_INFO, info.data(), &size) != 0 || size < sizeof(info))
-    return kNearMicroseconds;
-  return info.back();
-}
 
 class ReceiveWindow {
  public:

@@ -136,7 +136,8 @@ void SocketTransport::serve(Peer& peer) {
   }
   if (peer.out.readable) hear_end(peer);
   if (peer.stage == Stage::Open && peer.out.writable) write(peer);
-  if (peer.stage == Stage::Open) peer.queue.fill_packets(peer.out.socket.get(), peer.has_piece);
+  if (peer.stage == Stage::Open)
+    peer.queue.stream(peer.out.socket.get(), peer.has_piece || !peer.transfers.empty());
   const bool speaks = peer.stage == Stage::Open && peer.out.writable && has_more_to_say(peer);
   if (speaks || peer.in.readable) activate(peer);
 }
