@@ -97,7 +97,9 @@ TEST_P(Ending, AnIdleTransportStaysAsleep) {
     int wakeups = 0;
     for (int i = 0; i < 20; ++i) {
       job.fall_asleep(rank);
-      wakeups += readable(job[rank].descriptor(), 10) ? 1 : 0;
+      if (!readable(job[rank].descriptor(), 10)) continue;
+      ++wakeups;
+      job[rank].progress();  // UCX connects in a thread of its own, which may have been late
     }
     // A look at its peers now and then is fine; a descriptor that is always ready is not.
     EXPECT_LE(wakeups, 12);
