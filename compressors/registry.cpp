@@ -284,8 +284,9 @@ std::vector<CompressorEntry> compressor_entries() {
 }
 
 std::shared_ptr<const Compressor> make_compressor(std::string_view spec) {
-  ParsedSpec parsed = parse_spec(expand_preset(spec));
+  const std::string expanded = expand_preset(spec);
   try {
+    ParsedSpec parsed = parse_spec(expanded);
     Decorators decorators(std::move(parsed.decorators));
     auto coder = make_coder(parsed, decorators);
     return decorate(std::move(coder), decorators);

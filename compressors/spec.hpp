@@ -27,8 +27,8 @@ struct ParsedSpec {
   std::vector<Decorator> decorators;
 };
 
-/// Blanks around words do not count. Error InvalidArgument, naming the spec and the place, for bad
-/// syntax and for a key given twice.
+/// Blanks around words do not count. Error InvalidArgument, naming the place, for bad syntax and for
+/// a key given twice. The caller says whose spec it is: a compressor's, an optimizer's.
 ParsedSpec parse_spec(std::string_view spec);
 
 /// The decorators of a spec. Each is asked for by its name; then finish() refuses what nobody has asked

@@ -10,11 +10,10 @@ namespace tersum::parameters {
 
 using compressors::number_text;
 
-Optimizer::Optimizer(std::string_view spec) {
+Optimizer::Optimizer(std::string_view spec) try {
   const auto parsed = compressors::parse_spec(spec);
   if (parsed.quantiser || !parsed.decorators.empty())
-    throw Error(Code::InvalidArgument, "optimizer " + compressors::quoted(spec) +
-                                           ": an optimizer takes no '+' and no '|'");
+    throw Error(Code::InvalidArgument, "an optimizer takes no '+' and no '|'");
   SpecParameters given(parsed.method, parsed.values);
   if (parsed.method == "add") {
     rule_ = Rule::Add;
@@ -32,10 +31,13 @@ Optimizer::Optimizer(std::string_view spec) {
     decay_ = given.get_double("decay", 0, 0, 1e6);
   } else {
     throw Error(Code::InvalidArgument,
-                "unknown optimizer " + compressors::quoted(parsed.method) +
+                "there is no method " + compressors::quoted(parsed.method) +
                     compressors::suggestion(parsed.method, {"sgd", "adam", "add"}));
   }
   given.finish();
+} catch (const Error& error) {
+  throw Error(error.code(),
+              "optimizer " + compressors::quoted(spec) + ": " + error.status().message());
 }
 
 std::string Optimizer::spec() const {

@@ -72,7 +72,8 @@ TEST(Spec, BadSyntaxIsNamed) {
   EXPECT_THAT(refusal(""), HasSubstr("no method name"));
   EXPECT_THAT(refusal("+ef"), HasSubstr("no method name"));
   EXPECT_THAT(refusal("topk:"), HasSubstr("not key=value"));
-  EXPECT_THAT(refusal("topk:ratio"), HasSubstr("'ratio' is not key=value"));
+  EXPECT_THAT(refusal("topk:ratio"),
+              HasSubstr("compressor 'topk:ratio': 'ratio' is not key=value"));
   EXPECT_THAT(refusal("topk:ratio="), HasSubstr("no value"));
   EXPECT_THAT(refusal("topk:=3"), HasSubstr("not key=value"));
   EXPECT_THAT(refusal("topk:k=3,k=4"), HasSubstr("'k' is given twice"));

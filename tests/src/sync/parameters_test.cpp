@@ -152,6 +152,8 @@ TEST(Parameters, SayWhatIsWrong) {
   };
   EXPECT_THAT(attempt(config_of(0, 1, ""), {}), HasSubstr("TERSUM_SERVERS"));
   EXPECT_THAT(attempt(config, {.optimizer = "adm"}), HasSubstr("adam"));
+  EXPECT_THAT(attempt(config, {.optimizer = "sgd:lr"}),
+              HasSubstr("optimizer 'sgd:lr': 'lr' is not key=value"));
   EXPECT_THAT(attempt(config, {.pull_compressor = "sign+ef"}), HasSubstr("'+ef'"));
   EXPECT_THAT(attempt(config, {}, {{"w", 10}, {"w", 10}}), HasSubstr("two parameters"));
   EXPECT_THAT(attempt(config, {}, {{.key = "w", .count = 10, .compressor = "powersgd"}}),

@@ -114,6 +114,8 @@ TEST(ModelSync, ServersRefuseWhatTheyCannotDo) {
   EXPECT_EQ(thrown_by([&] { Trainee(world[0], plan); }).code(), Code::InvalidArgument);
   EXPECT_EQ(thrown_by([] { SyncPlan("asp:staleness=3"); }).code(), Code::InvalidArgument);
   EXPECT_EQ(thrown_by([] { SyncPlan("ssp:momentum=0.9"); }).code(), Code::InvalidArgument);
+  EXPECT_EQ(thrown_by([] { SyncPlan("ssp:staleness"); }).message(),
+            "synchronisation 'ssp:staleness': 'staleness' is not key=value");
   Trainee trainee(world[0], "ssp");
   EXPECT_EQ(thrown_by([&] { trainee.sync.save(); }).code(), Code::Unsupported);
 }
