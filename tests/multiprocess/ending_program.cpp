@@ -6,6 +6,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include <atomic>
 #include <cstdio>
 #include <cstdlib>
 #include <functional>
@@ -229,12 +230,20 @@ const std::map<std::string, std::function<int()>> kWays{
     {"fork-in-callback",
      [] {
        std::promise<pid_t> forked;
-       sum().on_complete([&](const Status&) {
+       auto pid = forked.get_future();
+       std::atomic<bool> is_still = false;  // ASan's locks stay taken in a child
+       const int peer = 1 - world.rank();
+       world.receive(&values[0], 1, DType::Float32, peer).on_complete([&](const Status&) {
+         while (!is_still) std::this_thread::yield();
          const pid_t child = ::fork();
          if (child != 0) forked.set_value(child);
        });
+       world.barrier().wait();  // a work that had ended already would call back on this thread
+       const Work sent = world.send(&values[1], 1, DType::Float32, peer);
+       is_still = true;
        int status = 0;
-       ::waitpid(forked.get_future().get(), &status, 0);
+       ::waitpid(pid.get(), &status, 0);
+       sent.wait();
        say("child " + std::to_string(status));
        sum().wait();
        return kStatus;
