@@ -1,33 +1,166 @@
-"""The private names of PyTorch that front ends without a compiled module need. Each has a test."""
+"""Every private name of PyTorch that the package uses. Each function has a test."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+import inspect
+import re
+import warnings
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import torch
-from torch.utils import _pytree
+import torch.distributed as dist
+from torch.utils import _python_dispatch, _pytree
+
+NEWEST_TESTED = (2, 16)
 
 
-def after_backward(callback: Callable[[], None]) -> None:
-    """Calls `callback` at the end of the running backward pass, after those queued before."""
-    torch.autograd.Variable._execution_engine.queue_callback(callback)
+def warn_if_untested(release: tuple[int, ...]) -> None:
+    """Warns if `release` of PyTorch is newer than all that the tests have run on."""
+    if release > NEWEST_TESTED:
+        warnings.warn(
+            "tersum.torch is tested with PyTorch up to {}.{}, and this is {}.{}. Compare a short "
+            "run with plain PyTorch, or update Tersum.".format(*NEWEST_TESTED, *release),
+            stacklevel=3,
+        )
 
 
-def backward_pass() -> int:
-    """A number that tells the running backward pass from all others."""
-    return int(torch._C._current_graph_task_id())
+# Process groups
 
 
-def without_subclasses() -> AbstractContextManager[None]:
-    """A context in which no __torch_function__ of a tensor subclass is called."""
-    return torch._C.DisableTorchFunctionSubclass()
+def backends_of(group: dist.ProcessGroup) -> list[Any]:
+    """The backends of a group, without the wrapper that TORCH_DISTRIBUTED_DEBUG=DETAIL adds."""
+    found = [group._get_backend(device) for device in group._device_types]
+    return [getattr(backend, "wrapped_pg", backend) for backend in found]
 
 
-def map_leaves(function: Callable[[Any], Any], tree: Any) -> Any:
-    """Nested lists, tuples and dictionaries with `function` applied to all that they hold."""
-    return _pytree.tree_map(function, tree)
+def timeout_of(group: dist.ProcessGroup) -> float:
+    """The timeout of a group in seconds; of its store if no backend tells."""
+    options = [getattr(backend, "options", None) for backend in backends_of(group)]
+    timeouts = [one._timeout for one in options if one is not None]
+    store: Any = group.get_group_store()
+    return float(max(timeouts, default=store.timeout).total_seconds())
+
+
+# DistributedDataParallel
+
+
+def uses_python_reducer(model: Any) -> bool:
+    """Whether DDP works without buckets, as it does for compiled autograd."""
+    return bool(model._use_python_reducer)
+
+
+def delayed_parameters(model: Any) -> list[torch.Tensor]:
+    """Those of delay_all_reduce_named_params, which DDP reduces past its communication hook."""
+    return list(model._delay_all_reduce_params)
+
+
+def is_under_join(model: Any) -> bool:
+    """Whether join() has been called. DDP does not notice the end of that context."""
+    return bool(model._join_config.enable)
+
+
+def divides_by_active_ranks(model: Any) -> bool:
+    """Whether join(divide_by_initial_world_size=False) holds. DDP does not apply it to hooks."""
+    config = model._join_config
+    return bool(
+        config.enable and config.is_first_joinable and not model._divide_by_initial_world_size
+    )
+
+
+def unreduced_parameters(model: Any) -> list[int]:
+    """If DDP still waits for gradients of the last backward pass, their indices in its reducer."""
+    try:
+        model.reducer._check_reducer_finalized()
+    except RuntimeError as error:
+        found = re.search(r"did not receive grad for rank \d+:((?: \d+)+)", str(error))
+        return [int(index) for index in found[1].split()] if found else []
+    return []
+
+
+# fully_shard()
+
+
+class ShardedUnit:
+    """The parameters that one call of fully_shard() reduces together. Does not keep them alive."""
+
+    def __init__(self, unit: Any) -> None:
+        self._unit: Any = weakref.proxy(unit)
+        self.identity = id(unit)
+        self.shard_group = getattr(unit.mesh_info, "shard_process_group", None)
+        self.replica_group = getattr(unit.mesh_info, "replicate_process_group", None)
+        self.all_gather = unit._all_gather_comm
+        self.reduce_scatter = unit._reduce_scatter_comm
+        self.all_reduce_hook = unit._all_reduce_hook
+        self.sizes = [one.padded_sharded_param_size.numel() for one in unit.fsdp_params]
+
+    def trainable(self) -> list[int]:
+        """The indices of the parameters that require gradients."""
+        parameters = self._unit.fsdp_params
+        return [i for i, one in enumerate(parameters) if one.sharded_param.requires_grad]
+
+    def dtype_of(self, index: int) -> torch.dtype:
+        """The type in which a parameter's gradient will probably be reduced."""
+        one = self._unit.fsdp_params[index]
+        policy = one.mp_policy
+        dtype: torch.dtype = policy.reduce_dtype or policy.param_dtype or one.sharded_param.dtype
+        return dtype
+
+    def divide_factor(self) -> float:
+        """What set_gradient_divide_factor() was given."""
+        return float(self._unit.gradient_divide_factor)
+
+    def being_reduced(self) -> list[int] | None:
+        """Inside a reduce-scatter, the indices of the parameters in its buffer; None if unknown.
+
+        FSDP packs only those with a gradient, and tells no hook which these are.
+        """
+        frame = inspect.currentframe()
+        while frame is not None and frame.f_code.co_name != "foreach_reduce":
+            frame = frame.f_back
+        packed = frame.f_locals.get("fsdp_params") if frame is not None else None
+        indices = {id(one): i for i, one in enumerate(self._unit.fsdp_params)}
+        return None if packed is None else [indices[id(one)] for one in packed]
+
+
+def sharded_units(module: Any) -> list[ShardedUnit]:
+    """Those of an FSDPModule itself, without those of its children."""
+    state = module._get_fsdp_state()
+    units = getattr(state, "_fsdp_param_groups", None)
+    return [ShardedUnit(unit) for unit in units or [state._fsdp_param_group] if unit is not None]
+
+
+# Optimizers
+
+
+def step_without_hooks(kind: type[torch.optim.Optimizer]) -> Callable[..., Any]:
+    """The step() of a class as its author wrote it."""
+    step: Any = kind.step
+    while getattr(step, "hooked", False):
+        step = step.__wrapped__
+    return step  # type: ignore[no-any-return]
+
+
+def step_with_hooks(step: Callable[..., Any]) -> Callable[..., Any]:
+    """`step` as a method that runs the step hooks, and tells schedulers that it was called."""
+
+    def noting(optimizer: Any, closure: Any = None) -> Any:
+        optimizer._opt_called = True
+        return step(optimizer, closure)
+
+    method: Any = torch.optim.Optimizer.profile_hook_step(noting)
+    method.hooked = method._wrapped_by_lr_sched = True
+    return method  # type: ignore[no-any-return]
+
+
+def remove_step_of_scheduler(optimizer: torch.optim.Optimizer) -> None:
+    """Removes the wrapper that a scheduler has put around the step() of the optimizer's class."""
+    step = vars(optimizer).get("step")
+    wrapped = getattr(step, "__wrapped__", None)
+    if hasattr(step, "_wrapped_by_lr_sched") and wrapped is type(optimizer).step:
+        del vars(optimizer)["step"]
 
 
 def mark_stepped(optimizer: Any) -> None:
@@ -38,3 +171,85 @@ def mark_stepped(optimizer: Any) -> None:
 def runs_step_hooks(step: Callable[..., Any]) -> None:
     """Says that `step` calls one with hooks, so that load_state_dict() adds none to it."""
     step.hooked = True  # type: ignore[attr-defined]
+
+
+def takes_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    """False for subclasses that have not called Optimizer.__init__()."""
+    return hasattr(optimizer, "_optimizer_step_post_hooks")
+
+
+# Autograd and tensors
+
+
+def is_in_backward() -> bool:
+    """Whether this thread runs a backward pass."""
+    return backward_pass() != -1
+
+
+def backward_pass() -> int:
+    """A number that tells the running backward pass from all others."""
+    return int(torch._C._current_graph_task_id())
+
+
+def version_of(tensor: torch.Tensor) -> int:
+    """Grows with each change in place, also with those of other views of the same base."""
+    return tensor._version
+
+
+def is_view(tensor: torch.Tensor) -> bool:
+    """Whether the tensor shares its version with a base."""
+    return tensor._base is not None
+
+
+def has_aliases(tensor: torch.Tensor) -> bool:
+    """Whether another tensor shares this one's storage."""
+    storage = tensor.untyped_storage()
+    return bool(torch._C._storage_Use_Count(storage._cdata) > 2)  # the tensor and `storage`
+
+
+@contextmanager
+def outside_of_transforms() -> Iterator[None]:
+    """A context whose operations no dispatch mode and no torch.func transform sees."""
+    with _python_dispatch._disable_current_modes(), torch._C._DisableFuncTorch():
+        yield
+
+
+def after_backward(callback: Callable[[], None]) -> None:
+    """Calls `callback` at the end of the running backward pass, after those queued before."""
+    torch.autograd.Variable._execution_engine.queue_callback(callback)
+
+
+def without_subclasses() -> AbstractContextManager[None]:
+    """A context in which no __torch_function__ of a tensor subclass is called."""
+    return torch._C.DisableTorchFunctionSubclass()
+
+
+def leaves(tree: Any) -> list[Any]:
+    """All that nested lists, tuples and dictionaries hold."""
+    return _pytree.tree_leaves(tree)
+
+
+def map_leaves(function: Callable[[Any], Any], tree: Any) -> Any:
+    """Nested lists, tuples and dictionaries with `function` applied to all that they hold."""
+    return _pytree.tree_map(function, tree)
+
+
+# GradScaler
+
+
+def before_scaled_steps(decide: Callable[[Any, Callable[[], bool]], bool]) -> None:
+    """Calls decide(optimizer, has_overflow) before any GradScaler steps or skips an optimizer.
+
+    If it returns True, the scaler acts as after an overflow. No hook tells of a skipped step.
+    """
+    kind: Any = torch.amp.GradScaler
+    original = kind._maybe_opt_step
+
+    def deciding(scaler: Any, optimizer: Any, state: Any, *arguments: Any, **keywords: Any) -> Any:
+        overflows = state["found_inf_per_device"].values()
+        if decide(optimizer, lambda: any(overflow.item() for overflow in overflows)):
+            for overflow in overflows:
+                overflow.fill_(1)
+        return original(scaler, optimizer, state, *arguments, **keywords)
+
+    kind._maybe_opt_step = deciding

@@ -18,7 +18,7 @@ import os
 import torch
 import torch.distributed as dist
 
-from . import _compat
+from .. import _torch_private
 from ._build import load, release
 from ._gradients import compress, load_state_dict, overlap, state_dict, statistics
 from ._groups import end_callbacks_at_exit
@@ -27,7 +27,7 @@ from ._sync import sync
 
 __all__ = ["compress", "load_state_dict", "overlap", "parameter_server", "state_dict", "statistics", "sync"]
 
-_compat.warn_if_untested(release())
+_torch_private.warn_if_untested(release())
 _extension = load()
 
 

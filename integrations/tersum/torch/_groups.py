@@ -16,7 +16,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from . import _compat
+from .. import _torch_private
 
 Backend = Any  # the class of the compiled module
 
@@ -50,7 +50,7 @@ def backend_of(group: dist.ProcessGroup | None = None) -> Backend:
         group = dist.group.WORLD
     if not isinstance(group, dist.ProcessGroup):
         raise ValueError("this rank is not a member of the process group that it has passed")
-    for backend in _compat.backends_of(group):
+    for backend in _torch_private.backends_of(group):
         if isinstance(backend, _extension.Backend):
             return backend
     if group not in _joined:
@@ -59,7 +59,7 @@ def backend_of(group: dist.ProcessGroup | None = None) -> Backend:
             dist.PrefixStore("tersum-beside", group.get_group_store()),
             group.rank(),
             group.size(),
-            _compat.timeout_of(group),
+            _torch_private.timeout_of(group),
             dist.get_process_group_ranks(group),
             f"beside {group.group_name}",
         )

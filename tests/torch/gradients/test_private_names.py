@@ -1,4 +1,4 @@
-"""Each private name of PyTorch in _compat.py still means what Tersum takes it for."""
+"""Each private name of PyTorch in _torch_private.py still means what Tersum takes it for."""
 
 import warnings
 
@@ -6,24 +6,25 @@ import pytest
 import torch
 import torch.distributed as dist
 from small_models import Branch, Side, mlp, sgd
-from tersum.torch import _compat, _extension
+from tersum import _torch_private
+from tersum.torch import _extension
 from torch.utils.flop_counter import FlopCounterMode
 
 
 def test_untested_releases_get_a_warning():
-    major, minor = _compat.NEWEST_TESTED
+    major, minor = _torch_private.NEWEST_TESTED
     with pytest.warns(UserWarning, match=f"this is {major}.{minor + 1}"):
-        _compat.warn_if_untested((major, minor + 1))
+        _torch_private.warn_if_untested((major, minor + 1))
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        _compat.warn_if_untested((major, minor))
+        _torch_private.warn_if_untested((major, minor))
 
 
 def groups(_):
     dist.set_debug_level(dist.DebugLevel.DETAIL)
-    assert isinstance(_compat.backends_of(dist.new_group())[0], _extension.Backend)
+    assert isinstance(_torch_private.backends_of(dist.new_group())[0], _extension.Backend)
     timeout = dist.distributed_c10d.timedelta(seconds=77)
-    assert _compat.timeout_of(dist.new_group(backend="gloo", timeout=timeout)) == 77
+    assert _torch_private.timeout_of(dist.new_group(backend="gloo", timeout=timeout)) == 77
 
 
 def test_backends_and_timeouts_of_groups(job):
@@ -33,17 +34,17 @@ def test_backends_and_timeouts_of_groups(job):
 def ddp(rank):
     side, net = Side(rank), Branch()
     model = side.ddp(net)
-    assert not _compat.uses_python_reducer(model)
-    assert not _compat.is_under_join(model)
-    assert not _compat.divides_by_active_ranks(model)
+    assert not _torch_private.uses_python_reducer(model)
+    assert not _torch_private.is_under_join(model)
+    assert not _torch_private.divides_by_active_ranks(model)
     for by_initial in True, False:
         with model.join(divide_by_initial_world_size=by_initial):
-            assert _compat.is_under_join(model)
-            assert _compat.divides_by_active_ranks(model) != by_initial
-    assert _compat.unreduced_parameters(model) == []
+            assert _torch_private.is_under_join(model)
+            assert _torch_private.divides_by_active_ranks(model) != by_initial
+    assert _torch_private.unreduced_parameters(model) == []
     net.with_extra = False
     side.loss(model, 0).backward()
-    assert _compat.unreduced_parameters(model) == [6, 7]
+    assert _torch_private.unreduced_parameters(model) == [6, 7]
     net = mlp()
     late = side.ddp(
         net,
@@ -51,9 +52,9 @@ def ddp(rank):
         param_to_hook_all_reduce=net[0].weight,
         bucket_cap_mb=25,
     )
-    assert [id(one) for one in _compat.delayed_parameters(late)] == [id(net[0].bias)]
+    assert [id(one) for one in _torch_private.delayed_parameters(late)] == [id(net[0].bias)]
     with torch._dynamo.config.patch(optimize_ddp="python_reducer"):
-        assert _compat.uses_python_reducer(side.ddp(mlp()))
+        assert _torch_private.uses_python_reducer(side.ddp(mlp()))
 
 
 def test_ddp(job):
@@ -66,7 +67,7 @@ def sharded(rank):
     model.with_extra = False
     model.body[2].requires_grad_(False)
     model.set_gradient_divide_factor(2.0)
-    (unit,) = _compat.sharded_units(model)
+    (unit,) = _torch_private.sharded_units(model)
 
     class Watching(type(unit.reduce_scatter)):
         def __call__(self, **arguments):
@@ -92,11 +93,11 @@ def test_steps_of_optimizers():
     optimizer, calls = sgd(mlp()), []
     optimizer.register_step_post_hook(lambda *_: calls.append("hook"))
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 1)
-    assert _compat.takes_step_hooks(optimizer)
-    assert not _compat.takes_step_hooks(object.__new__(torch.optim.SGD))
-    _compat.step_without_hooks(torch.optim.SGD)(optimizer)
-    _compat.remove_step_of_scheduler(optimizer)
-    step = _compat.step_with_hooks(lambda *_: calls.append("step"))
+    assert _torch_private.takes_step_hooks(optimizer)
+    assert not _torch_private.takes_step_hooks(object.__new__(torch.optim.SGD))
+    _torch_private.step_without_hooks(torch.optim.SGD)(optimizer)
+    _torch_private.remove_step_of_scheduler(optimizer)
+    step = _torch_private.step_with_hooks(lambda *_: calls.append("step"))
     optimizer.__class__ = type("Other", (torch.optim.SGD,), {"step": step})
     optimizer.load_state_dict(optimizer.state_dict())
     optimizer.step()
@@ -110,27 +111,29 @@ def test_callbacks_of_the_backward_pass():
     x, calls = torch.ones(1, requires_grad=True), []
 
     def hook(_):
-        calls.append(_compat.is_in_backward())
-        _compat.after_backward(lambda: _compat.after_backward(lambda: calls.append("last")))
-        _compat.after_backward(lambda: calls.append(x.grad.item()))
+        calls.append(_torch_private.is_in_backward())
+        _torch_private.after_backward(
+            lambda: _torch_private.after_backward(lambda: calls.append("last"))
+        )
+        _torch_private.after_backward(lambda: calls.append(x.grad.item()))
 
     x.register_hook(hook)
     (x * 2).sum().backward()
     assert calls == [True, 2, "last"]
-    assert not _compat.is_in_backward()
+    assert not _torch_private.is_in_backward()
 
 
 def test_views_and_versions():
     x = torch.nn.Parameter(torch.ones(4))
-    assert not _compat.has_aliases(x)
-    assert not _compat.has_aliases(x)
+    assert not _torch_private.has_aliases(x)
+    assert not _torch_private.has_aliases(x)
     view = x.detach()[:2]
-    assert _compat.has_aliases(x)
-    assert (_compat.is_view(view), _compat.is_view(view.data)) == (True, False)
-    version = _compat.version_of(view)
+    assert _torch_private.has_aliases(x)
+    assert (_torch_private.is_view(view), _torch_private.is_view(view.data)) == (True, False)
+    version = _torch_private.version_of(view)
     view.zero_()
-    assert _compat.version_of(view) > version
-    assert _compat.leaves(([1, (2,)], {"a": 3})) == [1, 2, 3]
+    assert _torch_private.version_of(view) > version
+    assert _torch_private.leaves(([1, (2,)], {"a": 3})) == [1, 2, 3]
 
 
 def test_contexts():
@@ -138,14 +141,14 @@ def test_contexts():
         pass
 
     x = torch.ones(2, 2)
-    with _compat.without_subclasses():
+    with _torch_private.without_subclasses():
         assert type(x.as_subclass(Subclass) + 1) is torch.Tensor
-    with FlopCounterMode(display=False) as counter, _compat.outside_of_transforms():
+    with FlopCounterMode(display=False) as counter, _torch_private.outside_of_transforms():
         x @ x
     assert counter.get_total_flops() == 0
 
     def changing(y):
-        with _compat.outside_of_transforms():
+        with _torch_private.outside_of_transforms():
             x.add_(1)
         return y.sum()
 

@@ -5,7 +5,6 @@ import warnings
 import torch
 from tersum import _torch_private
 from tersum._tensors import guard, release
-from tersum.torch import _compat
 
 
 def test_a_callback_runs_after_its_backward_pass_which_has_a_number():
@@ -51,7 +50,7 @@ def test_a_scaler_asks_before_it_steps(monkeypatch):
     kind = torch.amp.GradScaler
     monkeypatch.setattr(kind, "_maybe_opt_step", kind._maybe_opt_step)
     seen = []
-    _compat.before_scaled_steps(lambda optimizer, overflow: seen.append(overflow()) or True)
+    _torch_private.before_scaled_steps(lambda optimizer, overflow: seen.append(overflow()) or True)
     x, scaler = torch.ones(1, requires_grad=True), kind("cpu", 4.0)
     optimizer = torch.optim.SGD([x], lr=1)
     for factor in 1, torch.inf:

@@ -18,8 +18,8 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from ... import _momentum
-from .. import _compat, _groups
+from ... import _momentum, _torch_private
+from .. import _groups
 from .accumulation import AccumulationWatch
 from .average import Average, Part
 from .exchange import Choice, Exchange, Traffic, all_reduce_bytes
@@ -42,7 +42,7 @@ def _refuse_unsupported(model: DistributedDataParallel) -> None:
             "DistributedDataParallel(mixed_precision=...) has a communication hook of its own: use "
             "torch.autocast, or parameters of 16 bits"
         )
-    if _compat.uses_python_reducer(model) or not hasattr(model, "reducer"):
+    if _torch_private.uses_python_reducer(model) or not hasattr(model, "reducer"):
         raise ValueError(
             "compress() needs DDP's buckets: leave out optimize_ddp='python_reducer', and delay "
             "the all-reduce of some parameters at most"
@@ -73,7 +73,7 @@ class _Step:
     """What the hook remembers between the buckets of one backward pass."""
 
     def __init__(self) -> None:
-        self.is_active = _compat.is_in_backward()  # else this rank has run out of inputs
+        self.is_active = _torch_private.is_in_backward()  # else this rank has run out of inputs
         self.ends_in_hook = not self.is_active
         self.is_overlapped = False
         self.factor = 1.0
@@ -125,7 +125,7 @@ class Gradients:
 
     def _name_unused(self, model: DistributedDataParallel, _: Any) -> None:
         """DDP is about to raise the same error, with numbers in place of names."""
-        unused = _compat.unreduced_parameters(model) if torch.is_grad_enabled() else []
+        unused = _torch_private.unreduced_parameters(model) if torch.is_grad_enabled() else []
         if unused and max(unused) < len(self._reduced):
             names = [self._names[parameter] for parameter in self._reduced]
             raise RuntimeError(
@@ -152,7 +152,7 @@ class Gradients:
         if bucket.is_last() and step.ends_in_hook:
             self._end()
         elif bucket.is_last() and not self._model.skip_all_reduce_unused_params:
-            _compat.after_backward(self._end)
+            _torch_private.after_backward(self._end)
         future = torch.futures.Future[Tensor](devices=[] if buffer.is_cpu else [buffer.device])
         future.set_result(buffer)
         return future
@@ -165,10 +165,10 @@ class Gradients:
         if model.static_graph and not self._was_static:
             step.ends_in_hook = self._was_static = True
         # Ranks that have run out of inputs make our collectives before DDP's own, so all must.
-        if _compat.is_under_join(model) and not model.skip_all_reduce_unused_params:
+        if _torch_private.is_under_join(model) and not model.skip_all_reduce_unused_params:
             step.ends_in_hook = True
         if model.skip_all_reduce_unused_params and not step.ends_in_hook:
-            _compat.after_backward(self._end)  # the last bucket may never come
+            _torch_private.after_backward(self._end)  # the last bucket may never come
         self._average.wait()
         self._average.follow_scaler()
         if self._watch is not None and self._watch.has_seen():
@@ -176,7 +176,7 @@ class Gradients:
         if self._steps == 3 and self._backend.rank() == 0:
             for optimizer in self._optimizers:
                 _momentum.warn_if_too_coarse(optimizer, self.statistics())
-        if _compat.divides_by_active_ranks(model):
+        if _torch_private.divides_by_active_ranks(model):
             active = torch.tensor([int(step.is_active)], device="cpu")
             _groups.all_reduce(self._backend, active)
             step.factor = self._backend.size() / int(active)
@@ -251,12 +251,14 @@ class Gradients:
             self._submit(step, step.held)
         self._average.end_submits()
         self._steps += 1
-        delayed = sum(parameter.nbytes for parameter in _compat.delayed_parameters(self._model))
+        delayed = sum(
+            parameter.nbytes for parameter in _torch_private.delayed_parameters(self._model)
+        )
         self._traffic.bypassed += all_reduce_bytes(delayed, self._backend.size())
         for work in step.bypasses:
             work.wait()
         if self._overlap is not None and step.is_overlapped:
-            _compat.after_backward(self._overlap.hide)  # after DDP's own callback
+            _torch_private.after_backward(self._overlap.hide)  # after DDP's own callback
         else:
             self._average.wait()
         if self._watch is not None:

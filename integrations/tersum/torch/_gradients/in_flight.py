@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
 
-from .. import _compat
+from ... import _torch_private
 from .average import Arrival, Part
 from .forward import Hook, hookable_modules
 
@@ -69,11 +69,11 @@ class _Waiting(Parameter):
     ) -> Any:
         name, access = _name_of(function)
         if name == "grad" and access and isinstance(args[0], _Waiting):
-            with _compat.without_subclasses():
+            with _torch_private.without_subclasses():
                 return type(args[0]).overlap.access_gradient(function, access, *args)
         if name not in _WITHOUT_VALUES:
             _wait_for((args, kwargs))
-        with _compat.without_subclasses():
+        with _torch_private.without_subclasses():
             return function(*args, **(kwargs or {}))
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
@@ -96,12 +96,12 @@ class _UsedGradient(Tensor):
             return args[0]
         if name not in _WITHOUT_VALUES and name != "requires_grad_":
             _wait_for((args, kwargs))
-        with _compat.without_subclasses():
+        with _torch_private.without_subclasses():
             return function(*args, **(kwargs or {}))
 
 
 def _wait_for(arguments: Any) -> None:
-    for value in _compat.leaves(arguments):
+    for value in _torch_private.leaves(arguments):
         if isinstance(value, _UsedGradient):
             value.wait()
         elif isinstance(value, _Waiting):
@@ -112,7 +112,7 @@ def _wait_for(arguments: Any) -> None:
 def _outside_of_forward(device: torch.device) -> Iterator[None]:
     """An update must not depend on the modes of the code that happens to need it."""
     with contextlib.ExitStack() as modes:
-        modes.enter_context(_compat.outside_of_transforms())
+        modes.enter_context(_torch_private.outside_of_transforms())
         modes.enter_context(torch.inference_mode(False))
         modes.enter_context(torch.no_grad())
         if torch.is_autocast_enabled(device.type):
@@ -160,7 +160,7 @@ class Overlap:
         model = self._model
         if model.find_unused_parameters or model.static_graph:
             return "find_unused_parameters or static_graph"
-        if _compat.is_under_join(model):
+        if _torch_private.is_under_join(model):
             return "join()"
         if getattr(model, "require_manual_backward_finalization", False):
             return "manual finalization"
@@ -200,10 +200,10 @@ class Overlap:
     def defer(self, parameter: Tensor, update: Update) -> bool:
         """Leaves `update` until the parameter is needed, if nothing can read it unnoticed."""
         work = self.works.get(parameter)
-        with _compat.without_subclasses():
+        with _torch_private.without_subclasses():
             if work is None or work.update or parameter.grad is not None:
                 return False
-            if _compat.has_aliases(parameter):
+            if _torch_private.has_aliases(parameter):
                 return False
         work.update = update
         return True
@@ -285,9 +285,10 @@ class Overlap:
         for parameter in parameters:
             if isinstance(parameter, _Waiting) or (gradient := parameter.grad) is None:
                 continue
-            if _compat.is_view(gradient):  # of a bucket, whose other gradients change its version
+            # A bucket's other gradients change the version of a view.
+            if _torch_private.is_view(gradient):
                 gradient = parameter.grad = gradient.data
-            self._used[parameter] = (weakref.ref(gradient), _compat.version_of(gradient))
+            self._used[parameter] = (weakref.ref(gradient), _torch_private.version_of(gradient))
 
     def _clear_used(self) -> None:
         for work in self.works.values():
@@ -295,7 +296,7 @@ class Overlap:
         used, self._used = self._used, {}
         for parameter, (reference, version) in used.items():
             gradient = reference()
-            if gradient is None or _compat.version_of(gradient) != version:
+            if gradient is None or _torch_private.version_of(gradient) != version:
                 continue
             if isinstance(parameter, _Waiting) or parameter.grad is not gradient:
                 continue

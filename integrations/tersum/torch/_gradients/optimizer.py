@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from .. import _compat
+from ... import _torch_private
 from .._wrappers import parameters_of
 from .in_flight import Overlap, log
 
@@ -44,7 +44,7 @@ class _Update:
         twin = _blank(self._kind)  # shares the state, and leaves the optimizer's groups alone
         groups = [{**self._groups[index], "params": some} for index, some in chosen.items()]
         vars(twin).update(self._attributes, param_groups=groups)
-        _compat.step_without_hooks(self._kind)(twin)
+        _torch_private.step_without_hooks(self._kind)(twin)
 
 
 def _blank(kind: type[Optimizer]) -> Optimizer:
@@ -97,7 +97,7 @@ class _Deferring:
 
     _tersum_kind: type[Optimizer]
 
-    step = _compat.step_with_hooks(torch.compiler.disable(_step))
+    step = _torch_private.step_with_hooks(torch.compiler.disable(_step))
 
     @property
     def state(self) -> Any:
@@ -128,14 +128,14 @@ def attach(optimizer: Any, wrapper: Any, overlap: Overlap) -> None:
     if overlap in _overlaps(optimizer):
         raise ValueError("overlap() has been called for this optimizer and model")
     if not _overlaps(optimizer):
-        if not _compat.takes_step_hooks(optimizer):
+        if not _torch_private.takes_step_hooks(optimizer):
             raise ValueError(
                 f"{kind.__name__} takes no step hooks: call overlap() for each optimizer inside it"
             )
         optimizer.register_step_post_hook(_after_step)
         optimizer.register_load_state_dict_pre_hook(_finish)
         if kind in _SEPARABLE:
-            _compat.remove_step_of_scheduler(optimizer)
+            _torch_private.remove_step_of_scheduler(optimizer)
             optimizer.__class__ = _deferring(kind)
         else:
             optimizer.register_step_pre_hook(_receive_own)

@@ -15,7 +15,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from .. import _compat, _groups
+from ... import _torch_private
+from .. import _groups
 from .._wrappers import is_sharded
 from .exchange import Choice, Declared, Exchange, Header, Traffic, all_reduce_bytes
 
@@ -27,7 +28,7 @@ class _ReduceScatter:
     """Of one module: FSDP calls it in place of its own. In host memory, where residuals stay."""
 
     def __init__(
-        self, name: str, unit: _compat.ShardedUnit, choice: Choice, traffic: Traffic
+        self, name: str, unit: _torch_private.ShardedUnit, choice: Choice, traffic: Traffic
     ) -> None:
         self.name, self.steps = name, 0
         self._unit, self._choice, self._traffic = unit, choice, traffic
@@ -251,9 +252,10 @@ class Shards:
 
     def __init__(self, model: torch.nn.Module, choice: Choice) -> None:
         self._traffic = Traffic()
-        found: dict[int, tuple[str, Any, _compat.ShardedUnit]] = {}  # modules may share a unit
+        # By identity, because modules may share a unit.
+        found: dict[int, tuple[str, Any, _torch_private.ShardedUnit]] = {}
         for name, module in model.named_modules():
-            units = _compat.sharded_units(module) if is_sharded(module) else []
+            units = _torch_private.sharded_units(module) if is_sharded(module) else []
             if len(units) > 1:
                 raise ValueError(
                     f"compress() needs one mesh for the parameters of module '{name}': call "

@@ -13,7 +13,7 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from .. import _compat
+from ... import _torch_private
 from .._wrappers import parameters_of, unwrap_optimizer
 
 
@@ -162,4 +162,4 @@ def _before_scaled_step(given: Any, has_overflow: Callable[[], bool]) -> bool:
 def _watch_the_process() -> None:
     """Optimizers that have no parameter of a listener's model are left as they are."""
     register_optimizer_step_pre_hook(_notice)
-    _compat.before_scaled_steps(_before_scaled_step)
+    _torch_private.before_scaled_steps(_before_scaled_step)
