@@ -74,8 +74,8 @@ if(TERSUM_SANITIZE)
   add_compile_options(-fsanitize=${TERSUM_SANITIZE} -fno-omit-frame-pointer -fno-sanitize-recover=all)
   add_link_options(-fsanitize=${TERSUM_SANITIZE})
   if(TERSUM_SANITIZE MATCHES "address,undefined")
-    # Bad pointers stop the program without these checks, too. They would take as long to compile as all the rest.
-    add_compile_options(-fno-sanitize=null,vptr,object-size,alignment,return,nonnull-attribute,returns-nonnull-attribute)
+    # These checks would take as long to compile as all the rest; AddressSanitizer finds most of what they find.
+    add_compile_options(-fno-sanitize=vptr,object-size,return,nonnull-attribute,returns-nonnull-attribute)
   endif()
   if(TERSUM_SANITIZE MATCHES "thread")
     add_compile_options(-Wno-tsan)  # Asio has fences, which g++ only warns about

@@ -113,9 +113,8 @@ for i in "${!presets[@]}"; do
   echo "== $preset: test (waited $((built - started)) s for its build)"
   report=$PWD/build/$preset/tests.xml
   rm -f "$report"
-  # A shared machine stalls for seconds now and then: what fails runs once more, and is named.
   scripts/progress.sh "build/$preset/test.log" "${wrapper[@]}" ctest --test-dir "build/$preset" -j "$at_once" --output-on-failure --no-tests=error \
-    --repeat until-pass:2 --test-output-truncation head \
+    --test-output-truncation head \
     --output-junit "$report" "${select[@]}"
   status=$?
   counts=$(python3 scripts/count_tests.py "$report" "$status")
@@ -125,8 +124,6 @@ for i in "${!presets[@]}"; do
     grep -vE '^ *([0-9]+/[0-9]+ Test|Start) .*( Passed|: )' "build/$preset/test.log" | head -n 200
     echo "== $preset: all of it is in build/$preset/test.log"
   fi
-  sed -nE "s/^ *[0-9]+\/[0-9]+ Test +#[0-9]+: ([^ ]+).*\*\*\*(Failed|Timeout|Exception).*/== $preset: had to run again: \1/p" "build/$preset/test.log" |
-    sort -u
   echo "== $preset: $p passed, $f failed, $s skipped ($((SECONDS - built)) s)"
 done
 finish
