@@ -30,7 +30,7 @@ TEST(Launch, NeedsNoContextOnItsThread) {
   for (const StreamView stream :
        {own.view(), StreamView(cudaStreamPerThread), StreamView(cudaStreamLegacy)}) {
     for (int i = 0; i < 2; ++i) {
-      launch(add, {1, 1, 0, i == 1}, stream, sum.as<int>(), ++value);
+      launch(add, {1, 1, 0, i == 1 && can_launch_early()}, stream, sum.as<int>(), ++value);
       expected += value;
       take_context_off_this_thread();
     }

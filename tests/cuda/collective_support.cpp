@@ -84,7 +84,8 @@ Child start(const ProcessPlan& plan, int rank) {
   std::string role = std::string(kVariable) + "=" + std::to_string(rank) + " " +
                      std::to_string(plan.size) + " " + std::to_string(inherited);
   std::vector<char*> environment;
-  for (char** entry = environ; *entry != nullptr; ++entry) environment.push_back(*entry);
+  for (char** entry = environ; *entry != nullptr; ++entry)  // in another shard it would run no test
+    if (!std::string(*entry).starts_with("GTEST_")) environment.push_back(*entry);
   environment.push_back(role.data());
   environment.push_back(nullptr);
   Child child;

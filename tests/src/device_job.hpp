@@ -100,7 +100,8 @@ class Job {
     std::vector<char*> arguments{program.data(), filter.data(), nullptr}, environment;
     for (std::string& variable : variables) environment.push_back(variable.data());
     for (char** entry = ::environ; *entry != nullptr; ++entry)
-      if (!std::string_view(*entry).starts_with("CUDA_DEVICE_MAX_CONNECTIONS="))
+      if (!std::string_view(*entry).starts_with("CUDA_DEVICE_MAX_CONNECTIONS=") &&
+          !std::string_view(*entry).starts_with("GTEST_"))  // in another shard it would run no test
         environment.push_back(*entry);
     environment.push_back(nullptr);
     pid_t pid = -1;

@@ -225,6 +225,12 @@ void register_operators() {
       new Library(Library::IMPL, "aten", DispatchKey::SparsePrivateUse1, __FILE__, 0);
   register_like_cpu<DispatchKey::SparseCPU, &sparse_operator>(*sparse,
                                                               DispatchKey::SparsePrivateUse1);
+  // PyTorch hands sparse tensors to a backend only on CPUs and CUDA devices.
+  auto* const groups =
+      new Library(Library::IMPL, "c10d", DispatchKey::SparsePrivateUse1, __FILE__, 0);
+  groups->impl(
+      "allreduce_",
+      torch::CppFunction::makeFromBoxedFunction<&metadata_operator<DispatchKey::PrivateUse1>>());
 }
 
 /// Attention takes the kernel that it would take on the CPU.
