@@ -9,7 +9,7 @@ packages=(g++ cmake ninja-build ccache pkg-config python3-dev python3-venv
           libspdlog-dev nlohmann-json3-dev libcli11-dev libeigen3-dev zlib1g-dev
           libgtest-dev libgmock-dev libbenchmark-dev libboost-context-dev iproute2)
 [ "${1:-}" != tests ] ||
-  packages+=(python3-torch openmpi-bin mpich slurm-client slurmctld slurmd munge)
+  packages+=(python3-torch openmpi-bin mpich slurm-client slurmctld slurmd munge nftables)
 [ "${1:-}" != compare ] ||
   packages+=(python3-torch openmpi-bin libopenmpi-dev mpich libmpich-dev)
 [ "${1:-}" != plots ] || packages+=(python3-matplotlib)  # scripts/demo.sh asks for it if pip cannot get it

@@ -18,6 +18,14 @@ if(TARGET tersum_cuda)
 else()
   target_sources(tersum_runtime PRIVATE device/no_device.cpp)
 endif()
+# NVTX is a header of the CUDA toolkit, and needs no GPU.
+find_path(TERSUM_NVTX_INCLUDE_DIR nvtx3/nvToolsExt.h HINTS ${CUDAToolkit_INCLUDE_DIRS} PATHS /usr/local/cuda/include)
+set_source_files_properties(base/nvtx.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
+if(TERSUM_NVTX_INCLUDE_DIR)
+  set_source_files_properties(base/nvtx.cpp PROPERTIES COMPILE_DEFINITIONS TERSUM_HAS_NVTX=1
+    COMPILE_OPTIONS "-idirafter${TERSUM_NVTX_INCLUDE_DIR}")
+  target_link_libraries(tersum_runtime PUBLIC ${CMAKE_DL_LIBS})
+endif()
 tersum_unity_by_folder(tersum_runtime)
 target_include_directories(tersum_runtime PUBLIC $<BUILD_INTERFACE:${TERSUM_ROOMS_DIR}/src>)
 target_compile_definitions(tersum_runtime PRIVATE TERSUM_BUILD_TYPE="${CMAKE_BUILD_TYPE}"
@@ -41,7 +49,7 @@ endif()
 if(TARGET tersum_cuda)  # inside, so that users need no CUDA; the driver is found at run time
   list(APPEND private_libraries $<TARGET_LINKER_FILE:CUDA::cudart_static> dl rt)
 endif()
-target_link_libraries(tersum PUBLIC tersum_include PRIVATE ${private_libraries} Threads::Threads)
+target_link_libraries(tersum PUBLIC tersum_include PRIVATE ${private_libraries} Threads::Threads ${CMAKE_DL_LIBS})
 # What else is inside (parts of spdlog, say) must not meet a user's own version of it.
 target_link_options(tersum PRIVATE LINKER:--version-script=${CMAKE_CURRENT_SOURCE_DIR}/tersum.map)
 # Its threads run on after dlclose().

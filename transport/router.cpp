@@ -1,7 +1,9 @@
 #include "transport/router.hpp"
 
 #include <algorithm>
+#include <array>
 #include <cstring>
+#include <numeric>
 #include <utility>
 
 #include "transport/base/hmac.hpp"
@@ -10,28 +12,38 @@
 #include "transport/emulated/emulated_transport.hpp"
 #include "transport/sockets/socket_transport.hpp"
 #include "transport/sockets/stripes.hpp"
+#include "transport/ucx/rdma_ports.hpp"
 #include "transport/ucx/ucx_transport.hpp"
 
 namespace tersum::transport {
 
 namespace {
 
-/// In front of the two transports' addresses.
+/// The transports of a router, in the order in which they are closed. Sockets come last: what was
+/// said there arrives without our help.
+enum Way : std::size_t { kNear, kRdma, kSockets, kWays };
+
+/// In front of the transports' addresses.
 struct RouterAddress {
   std::uint32_t magic = 0x54525354;  // "TSRT"
-  std::uint32_t near_bytes = 0;
+  std::array<std::uint32_t, kWays> bytes{};
   control::Digest host{};  ///< of its name
 };
 
 using Address = std::vector<std::byte>;
 
-/// Two transports as one: the first for the ranks of this host, the second for all others. One that has
-/// no other rank to talk to is closed: even looking at idle sockets takes a system call.
+/// Several transports as one: shared memory for the ranks of this host, RDMA where paths say so,
+/// sockets for all others. One that has no other rank to talk to is closed: even looking at idle
+/// sockets takes a system call.
 class Router final : public JoinedTransports {
  public:
-  Router(std::vector<std::unique_ptr<Transport>> both, const std::string& host)
-      : JoinedTransports(std::move(both)) {
-    own_.host = control::hmac_sha256(control::as_bytes("host"), {control::as_bytes(host)});
+  /// `parts`: one for each Way, but for kRdma if no path takes it.
+  Router(std::vector<std::unique_ptr<Transport>> parts, const RouterOptions& options)
+      : JoinedTransports(std::move(parts)) {
+    own_.host = control::hmac_sha256(control::as_bytes("host"), {control::as_bytes(options.host)});
+    ways_ = {parts_.front().get(), parts_.size() == kWays ? parts_[kRdma].get() : nullptr,
+             parts_.back().get()};
+    for (const Path& path : options.paths) is_rdma_.push_back(path.is_rdma);
   }
   ~Router() override { close(std::chrono::milliseconds(0)); }
 
@@ -39,6 +51,7 @@ class Router final : public JoinedTransports {
   Address address() const override;
   void connect(int rank, const std::vector<Address>& addresses, Listener& listener) override;
   std::string route(int peer) override { return carrier(peer, {}).route(peer); }
+  LinkSpeed speed(int peer) override { return carrier(peer, {}).speed(peer); }
   std::byte* room_to_send(int peer, std::size_t bytes) override {
     return carrier(peer, {}).room_to_send(peer, bytes);
   }
@@ -50,41 +63,55 @@ class Router final : public JoinedTransports {
   Transport& carrier(int peer, const Key& key) const override;
 
   RouterAddress own_;
+  std::array<Transport*, kWays> ways_{};
+  std::vector<bool> is_rdma_;  // by rank, or empty
   std::vector<Transport*> carriers_;
 };
 
 Address Router::address() const {
-  const Address near = parts_.front()->address(), far = parts_.back()->address();
   RouterAddress header = own_;
-  header.near_bytes = static_cast<std::uint32_t>(near.size());
-  return control::joined({control::view_of(header), near, far});
+  std::array<Address, kWays> parts;
+  for (std::size_t way = 0; way < kWays; ++way) {
+    if (ways_[way] != nullptr) parts[way] = ways_[way]->address();
+    header.bytes[way] = static_cast<std::uint32_t>(parts[way].size());
+  }
+  return control::joined({control::view_of(header), parts[kNear], parts[kRdma], parts[kSockets]});
 }
 
 void Router::connect(int rank, const std::vector<Address>& addresses, Listener& listener) {
   check_peer(rank, static_cast<int>(addresses.size()));
-  std::vector<Address> near, far;
-  std::vector<bool> is_near;
+  const auto self = static_cast<std::size_t>(rank);
+  std::array<std::vector<Address>, kWays> by_way;
+  std::array<bool, kWays> is_used{};
+  std::vector<std::size_t> way_to;
   for (const Address& address : addresses) {
-    const int peer = static_cast<int>(is_near.size());
+    const std::size_t peer = way_to.size();
     RouterAddress header;
     header.magic = 0;
     if (address.size() > sizeof(header)) std::memcpy(&header, address.data(), sizeof(header));
-    if (header.magic != own_.magic || header.near_bytes > address.size() - sizeof(header)) {
-      refuse_address(peer, address);
+    if (header.magic != own_.magic ||
+        std::accumulate(header.bytes.begin(), header.bytes.end(), sizeof(header)) != address.size())
+      refuse_address(static_cast<int>(peer), address);
+    const bool is_rdma = peer < is_rdma_.size() && is_rdma_[peer];
+    way_to.push_back(header.host == own_.host ? kNear : is_rdma ? kRdma : kSockets);
+    is_used[way_to.back()] |= peer != self;
+    auto begin = address.begin() + sizeof(header);
+    for (std::size_t way = 0; way < kWays; begin += header.bytes[way++]) {
+      const bool is_needed = way == way_to.back() || peer == self;
+      by_way[way].push_back(is_needed ? Address(begin, begin + header.bytes[way]) : Address());
     }
-    const auto begin = address.begin() + sizeof(header), middle = begin + header.near_bytes;
-    is_near.push_back(header.host == own_.host);
-    near.push_back(is_near.back() ? Address(begin, middle) : Address());
-    far.push_back(is_near.back() && peer != rank ? Address() : Address(middle, address.end()));
   }
-  const auto ranks_here = std::ranges::count(is_near, true);  // this one among them
-  const bool has_near = ranks_here > 1, has_far = !has_near || ranks_here < std::ssize(is_near);
-  if (has_far) parts_.back()->connect(rank, far, listener);
-  if (has_near) parts_.front()->connect(rank, near, listener);
-  if (!has_far) parts_.pop_back();
-  if (!has_near) parts_.erase(parts_.begin());
-  for (const bool here : is_near)
-    carriers_.push_back((here ? parts_.front() : parts_.back()).get());
+  if (!is_used[kNear]) way_to[self] = is_used[kRdma] ? kRdma : kSockets;
+  is_used[way_to[self]] = true;
+  for (std::size_t way = kWays; way-- > 0;) {
+    if (is_used[way]) ways_[way]->connect(rank, by_way[way], listener);
+  }
+  for (std::size_t way = 0; way < kWays; ++way) {
+    if (is_used[way]) continue;
+    std::erase_if(parts_, [&](const auto& part) { return part.get() == ways_[way]; });
+    ways_[way] = nullptr;
+  }
+  for (const std::size_t way : way_to) carriers_.push_back(ways_[way]);
 }
 
 Transport& Router::carrier(int peer, const Key& /*key*/) const {
@@ -94,20 +121,29 @@ Transport& Router::carrier(int peer, const Key& /*key*/) const {
   return *carriers_[static_cast<std::size_t>(peer)];
 }
 
-/// True if UCX carries everything.
-bool all_by_ucx(const RouterOptions& options) {
-  return options.device_memory || options.transports == "ucx" || options.transports == "shm";
-}
-
 UcxOptions ucx_options(const RouterOptions& options) {
   std::string transports = options.transports == "ucx" ? "auto" : options.transports;
   if (!all_by_ucx(options)) transports = "shm";
-  return {transports, transports == "shm" ? "" : options.interface, options.host,
-          options.device_memory};
+  return {transports,
+          transports == "shm" ? "" : options.interface,
+          options.host,
+          options.device_memory,
+          options.sockets.tcp.traffic_class,
+          options.sockets.ports};
 }
 
 SocketOptions socket_options(const RouterOptions& options) {
-  return {options.interface, options.root_host, options.secret, options.job, options.encrypt};
+  return {options.interface, options.root_host, options.secret, options.job, options.encrypt, false,
+          options.sockets,   options.paths};
+}
+
+/// Empty if UCX has none.
+std::string rdma_lanes(const RouterOptions& options) {
+  try {
+    return ucx_lanes(rdma_options(options)).between_hosts;
+  } catch (const Error&) {
+    return {};
+  }
 }
 
 /// The transport between hosts, slowed down if that is asked for.
@@ -124,26 +160,70 @@ std::unique_ptr<Transport> emulated(const RouterOptions& options,
 
 }  // namespace
 
-std::unique_ptr<Transport> make_transport(const RouterOptions& options) {
+bool all_by_ucx(const RouterOptions& options) {
+  return options.device_memory || options.transports == "ucx" || options.transports == "shm";
+}
+
+std::string why_no_rdma(const RouterOptions& options) {
+  if (options.transports != "auto") return "TERSUM_TRANSPORT is " + options.transports;
+  if (rdma_ports("").empty()) return "this host has no active InfiniBand or RoCE port";
+  if (rdma_ports(options.interface).empty())
+    return "no active InfiniBand or RoCE port belongs to TERSUM_INTERFACE";
+  if (options.encrypt) return "RDMA is not encrypted, and TERSUM_ENCRYPT is set";
+  if (options.sockets.rate_limit) return "RDMA takes no TERSUM_RATE_LIMIT";
+  if (options.emulated) return "TERSUM_EMULATE is set";
+  return {};
+}
+
+UcxOptions rdma_options(const RouterOptions& options) {
+  return {"rdma", options.interface, options.host, false, options.sockets.tcp.traffic_class};
+}
+
+void check_options(const RouterOptions& options) {
+  if (options.sockets.rate_limit && all_by_ucx(options) && options.transports != "shm") {
+    throw Error(Code::Unsupported,
+                "UCX takes no TERSUM_RATE_LIMIT: leave TERSUM_TRANSPORT and TERSUM_DEVICE_STAGING "
+                "at auto, and UCX_TLS unset");
+  }
+  if (options.encrypt && options.secret.empty() && !all_by_ucx(options)) {
+    throw Error(
+        Code::InvalidArgument,
+        "encryption (TERSUM_ENCRYPT) needs a secret that all ranks know: set TERSUM_SECRET");
+  }
   if (options.encrypt && all_by_ucx(options) && options.transports != "shm") {
     throw Error(Code::Unsupported,
                 "UCX encrypts nothing: with TERSUM_ENCRYPT leave TERSUM_TRANSPORT and "
                 "TERSUM_DEVICE_STAGING at auto, and UCX_TLS unset");
   }
+}
+
+std::unique_ptr<Transport> make_transport(const RouterOptions& options) {
+  check_options(options);
   if (all_by_ucx(options)) return emulated(options, make_ucx_transport(ucx_options(options)));
   // An emulated link needs messages in their order, and has no window.
-  auto sockets = emulated(
-      options, make_stripes(socket_options(options), options.emulated ? 1 : options.connections));
+  auto sockets =
+      emulated(options, make_stripes(socket_options(options),
+                                     options.emulated ? 1 : std::max(options.connections, 1)));
   if (options.transports == "tcp") return sockets;
-  std::vector<std::unique_ptr<Transport>> both;
-  both.push_back(make_ucx_transport(ucx_options(options)));
-  both.push_back(std::move(sockets));  // closed last: what was said there arrives without our help
-  return std::make_unique<Router>(std::move(both), options.host);
+  std::vector<std::unique_ptr<Transport>> parts;
+  parts.push_back(make_ucx_transport(ucx_options(options)));
+  if (std::ranges::any_of(options.paths, &Path::is_rdma))
+    parts.push_back(make_ucx_transport(rdma_options(options)));
+  parts.push_back(std::move(sockets));
+  return std::make_unique<Router>(std::move(parts), options);
 }
 
 Lanes lanes(const RouterOptions& options) {
   Lanes found;
+  found.why = all_by_ucx(options) ? "the settings leave the choice to UCX" : why_no_rdma(options);
   if (!all_by_ucx(options)) found.between_hosts = socket_lane(socket_options(options));
+  if (found.why.empty()) {
+    const std::string rdma = rdma_lanes(options);
+    found.why = rdma.empty() ? "UCX cannot use this host's RDMA ports: see ucx_info -d"
+                             : "RDMA goes to the hosts that answer over it, " +
+                                   found.between_hosts + " to all others";
+    if (!rdma.empty()) found.between_hosts = rdma;
+  }
   if (!all_by_ucx(options) && options.transports == "tcp") {
     found.inside_host = found.between_hosts;
     return found;

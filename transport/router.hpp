@@ -7,11 +7,13 @@
 
 #include "transport/base/transport.hpp"
 #include "transport/emulated/link.hpp"
+#include "transport/sockets/socket_transport.hpp"
+#include "transport/ucx/ucx_transport.hpp"
 
 namespace tersum::transport {
 
 struct RouterOptions {
-  /// "auto": shared memory inside a host, sockets between hosts; "tcp": sockets everywhere; "shm":
+  /// "auto": shared memory inside a host, RDMA or sockets between hosts; "tcp": sockets everywhere; "shm":
   /// shared memory, inside one host only; "ucx": UCX for everything, with what it finds best.
   std::string transports = "auto";
   /// See SocketOptions and UcxOptions.
@@ -24,8 +26,22 @@ struct RouterOptions {
   bool encrypt = false;        ///< what sockets carry; with "ucx" Error Unsupported
   std::optional<EmulatedLink> emulated =
       {};               ///< this rank's link, if the network is an emulated one
-  int connections = 1;  ///< of sockets, to each peer; the same on all ranks
+  int connections = 1;  ///< of sockets, to each peer at most; the same on all ranks
+  SocketSettings sockets = {};
+  std::vector<Path> paths = {};  ///< see SocketOptions; they also say where RDMA is used
 };
+
+/// True if UCX carries everything.
+bool all_by_ucx(const RouterOptions& options);
+
+/// Error Unsupported or InvalidArgument if the options do not go together.
+void check_options(const RouterOptions& options);
+
+/// Why "auto" does not try RDMA with these options on this host; empty: it does.
+std::string why_no_rdma(const RouterOptions& options);
+
+/// Of the transport that carries RDMA under "auto".
+UcxOptions rdma_options(const RouterOptions& options);
 
 /// All ranks of a job must use equal `transports`. Throws as make_socket_transport() and
 /// make_ucx_transport().
@@ -35,6 +51,7 @@ std::unique_ptr<Transport> make_transport(const RouterOptions& options);
 struct Lanes {
   std::string inside_host;
   std::string between_hosts;
+  std::string why;  ///< that one between hosts
 };
 
 /// What ranks with these options would use here. Throws as make_transport().

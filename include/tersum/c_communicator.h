@@ -82,6 +82,9 @@ TERSUM_API int tersum_comm_set_timeout(tersum_comm_t* comm, int64_t timeout_ms);
 /** TERSUM_OK, or the code of the error that ended this group, which becomes the last error. */
 TERSUM_API int tersum_comm_status(const tersum_comm_t* comm);
 
+/** A work that fails with the job's first timeout or lost rank, in whichever rank's call. */
+TERSUM_API int tersum_comm_watch(const tersum_comm_t* comm, tersum_work_t** work);
+
 /** Bytes that this rank has sent to others, without headers. Peer-memory calls count the least they
  * must send; graph replays count nothing. */
 TERSUM_API int tersum_comm_sent_bytes(const tersum_comm_t* comm, uint64_t* bytes);

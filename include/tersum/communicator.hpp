@@ -55,8 +55,9 @@ struct CallOptions {
 
 /// A ticket: text of at most 127 characters that says where the ranks of a new job meet. Call this in
 /// the process that becomes rank 0; it listens on a free port from then on. Hand the text to the other
-/// ranks, and set Config::ticket to it on all of them. It holds a secret. Error System if the process
-/// cannot listen.
+/// ranks, and set Config::ticket to it on all of them. It holds a secret, which adds to Config::secret.
+/// The host of Config::root, if there is one, is tried as a further address of rank 0. Error System if
+/// the process cannot listen.
 std::string make_ticket(const Config& config = Config::from_environment());
 
 /// A fixed group of ranks and the collectives between them. A handle that is cheap to copy.

@@ -23,7 +23,7 @@ struct Config {
   int local_size = -1;  ///< TERSUM_LOCAL_SIZE: number of ranks on this host
   /// TERSUM_ROOT: where rank 0 listens, as "host:port" or "[::1]:5000"
   std::string root;
-  /// TERSUM_TICKET: what make_ticket() returned on rank 0. Stands for root and secret.
+  /// TERSUM_TICKET: what make_ticket() returned on rank 0. Stands for root; its secret adds to `secret`.
   std::string ticket;
   /// TERSUM_JOB: ranks of different jobs refuse each other
   std::string job = "default";
@@ -45,8 +45,9 @@ struct Config {
   std::string emulate;
   /// TERSUM_ENCRYPT: none | tls. Data between hosts; needs a secret
   std::string encrypt = "none";
-  /// TERSUM_CONNECTIONS: over TCP to each rank on another host; more fill a link with a long delay
-  int connections = 1;
+  /// TERSUM_CONNECTIONS: over TCP to each rank on another host; more fill a link with a long delay.
+  /// 0: by the delay and rate that the ranks measure when they join
+  int connections = 0;
   /// TERSUM_DEVICE_STAGING: auto | pinned | ucx. How GPU memory crosses hosts
   std::string device_staging = "auto";
   /// TERSUM_SPIN_US: how long the engine polls before it sleeps; -1: by cores per local rank
@@ -101,6 +102,28 @@ struct Config {
   std::string trace;
   /// TERSUM_LOG: trace | debug | info | warn | error | off
   std::string log = "warn";
+  /// TERSUM_STATUS_PORT: the first of 32 ports at which tersum-status finds the job; 0: none
+  int status_port = 28040;
+  /// TERSUM_METRICS: directory for each rank's metrics (Prometheus text files); empty: off
+  std::string metrics;
+  /// TERSUM_METRICS_INTERVAL_MS: between two versions of such a file
+  std::chrono::milliseconds metrics_interval{10'000};
+
+  // Firewalls, gateways and shared links.
+
+  /// TERSUM_PORT_RANGE: ports that ranks listen at, as "29500-29599"; empty: the 99 after
+  /// MASTER_PORT or that of `root`, or else any
+  std::string port_range;
+  /// TERSUM_ADVERTISE_ADDRESS: name or address of a gateway that forwards these ports to this host
+  std::string advertise_address;
+  /// TERSUM_KEEPALIVE_MS: between probes of an idle connection, rounded up to seconds; 0: none
+  std::chrono::milliseconds keepalive{5'000};
+  /// TERSUM_RATE_LIMIT: the most that this rank sends over TCP, as "500mbit"; empty: no limit
+  std::string rate_limit;
+  /// TERSUM_TRAFFIC_CLASS: TOS byte of the packets that carry data
+  int traffic_class = 0;
+  /// TERSUM_TCP_STEERING: on | off. Whether Tersum sizes the kernel's queues on slow, near links
+  std::string tcp_steering = "on";
 
   /// The defaults, with what the environment sets. Error InvalidArgument for an unknown TERSUM_*
   /// name or a bad value; the message says what is allowed.

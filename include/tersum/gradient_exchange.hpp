@@ -93,6 +93,8 @@ struct ExchangeOptions {
   /// The optimizer's momentum m, of v = m v + g. Compressors with error feedback take it over: see
   /// GradientExchange::momentum().
   double momentum = 0;
+  /// False if its rounds are no training steps: tersum-status and the metrics then do not count them.
+  bool counts_steps = true;
 };
 
 /// Counters since the exchange was made.

@@ -9,6 +9,7 @@
 
 #include "src/api/c_api.hpp"
 #include "src/engine/stream_wait.hpp"
+#include "src/session/session.hpp"
 
 namespace tersum::c_api {
 namespace {
@@ -135,6 +136,15 @@ int tersum_comm_status(const tersum_comm_t* comm) {
   const int failed =
       guarded([&] { code = remember(required(comm, "comm").communicator.status()); });
   return failed != TERSUM_OK ? failed : code;
+}
+
+int tersum_comm_watch(const tersum_comm_t* comm, tersum_work_t** work) {
+  return guarded([&] {
+    const tersum::Session& session = *required(comm, "comm").communicator.state()->session;
+    session.require_usable();
+    auto& result = required(work, "work");
+    result = new tersum_work{tersum::Work(session.engine().alarm()), {}};
+  });
 }
 
 int tersum_comm_sent_bytes(const tersum_comm_t* comm, uint64_t* bytes) {

@@ -8,7 +8,6 @@
 #include "src/parameters/client.hpp"
 #include "src/parameters/server.hpp"
 #include "src/session/session.hpp"
-#include "transport/base/network_interfaces.hpp"
 
 namespace tersum {
 
@@ -34,11 +33,7 @@ std::unique_ptr<parameters::Server> serve_among(Communicator communicator, Confi
   config.rank = communicator.rank();
   config.size = communicator.size();
   ServerOptions options;
-  if (!state.session->share_a_host(*state.group))
-    options.address =
-        config.interface.empty()
-            ? transport::control::outer_address().to_string()
-            : transport::control::interface_addresses(config.interface).front().to_string();
+  if (!state.session->share_a_host(*state.group)) options.address = state.session->address();
   if (options.address.find(':') != std::string::npos) options.address = "[" + options.address + "]";
   auto own = std::make_unique<parameters::Server>(options, config);
   constexpr std::size_t kRoom = 64;  // an address in brackets, and a port

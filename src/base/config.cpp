@@ -44,13 +44,17 @@ const std::vector<SettingRow>& table() {
       {"TERSUM_ROOT", Kind::Endpoint, &Config::root, false, 0, 300, {},
        "Where rank 0 listens; empty: from the launcher"},
       {"TERSUM_TICKET", Kind::Secret, &Config::ticket, false, 0, 300, {},
-       "Where the ranks meet, as a program got it from make_ticket(): in place of root and secret"},
+       "Where the ranks meet, as a program got it from make_ticket(); its secret adds to TERSUM_SECRET"},
       {"TERSUM_JOB", Kind::Text, &Config::job, false, 1, 256, {},
        "Name of the job; ranks of different jobs refuse each other"},
       {"TERSUM_SECRET", Kind::Secret, &Config::secret, false, 0, kTextLength, {},
        "Shared secret that joining needs; never printed"},
       {"TERSUM_INTERFACE", Kind::Text, &Config::interface, false, 0, 15, {},
        "Network interface for control and data; empty: chosen"},
+      {"TERSUM_PORT_RANGE", Kind::Ports, &Config::port_range, false, 0, 11, {},
+       "TCP ports that ranks listen at; empty: the 99 after MASTER_PORT or that of TERSUM_ROOT, or else any"},
+      {"TERSUM_ADVERTISE_ADDRESS", Kind::Host, &Config::advertise_address, false, 0, 253, {},
+       "Where other hosts reach this one, if a gateway forwards its ports; empty: at its own addresses"},
       {"TERSUM_HOST_ID", Kind::Text, &Config::host_id, false, 0, 256, {},
        "Ranks with the same id share a host; empty: the machine's own"},
       {"TERSUM_SERVERS", Kind::Text, &Config::servers, false, 0, kTextLength, {},
@@ -58,17 +62,25 @@ const std::vector<SettingRow>& table() {
 
       {"TERSUM_TRANSPORT", Kind::Choice, &Config::transport, true, 0, 0,
        {"auto", "tcp", "shm", "ucx"},
-       "How data moves; auto: shared memory inside a host, TCP between hosts; ucx: as UCX sees fit"},
+       "How data moves; auto: shared memory inside a host, InfiniBand or RoCE where both hosts have it, else TCP; ucx: as UCX sees fit"},
       {"TERSUM_EMULATE", Kind::Link, &Config::emulate, true, 0, 1000, {},
        "A slower network for a job on one machine: each rank's rate, in and out, and the delay "
        "between ranks; with 3=4x rank 3 computes four times slower; empty: none"},
       {"TERSUM_ENCRYPT", Kind::Choice, &Config::encrypt, true, 0, 0, {"none", "tls"},
        "Encryption of data between hosts; tls: TLS 1.3, with a key made of TERSUM_SECRET"},
-      {"TERSUM_CONNECTIONS", Kind::Integer, &Config::connections, true, 1, 16, {},
-       "TCP connections to each rank on another host; one for every 2 MB of rate times round trip"},
+      {"TERSUM_CONNECTIONS", Kind::Integer, &Config::connections, true, 0, 16, {},
+       "TCP connections to each rank on another host; 0: one for every 2 MB of measured rate times round trip"},
+      {"TERSUM_KEEPALIVE_MS", Kind::Milliseconds, &Config::keepalive, false, 0, 32'000'000, {},
+       "Time between probes that keep an idle connection alive in gateways, rounded up to seconds; 0: none"},
+      {"TERSUM_RATE_LIMIT", Kind::Rate, &Config::rate_limit, false, 0, 40, {},
+       "The most that this rank sends over TCP, without the packets' headers; empty: no limit"},
+      {"TERSUM_TRAFFIC_CLASS", Kind::Integer, &Config::traffic_class, false, 0, 255, {},
+       "TOS byte or traffic class of the packets that carry data: 4 times the DSCP"},
+      {"TERSUM_TCP_STEERING", Kind::Choice, &Config::tcp_steering, false, 0, 0, {"on", "off"},
+       "on: on slow links to near hosts Tersum sizes the kernel's socket queues; off: the kernel does"},
       {"TERSUM_DEVICE_STAGING", Kind::Choice, &Config::device_staging, true, 0, 0,
        {"auto", "pinned", "ucx"},
-       "How device memory crosses hosts: through pinned memory, or given to UCX; auto: pinned"},
+       "How device memory crosses hosts: through pinned memory, or given to UCX; auto: ucx where RDMA reaches the GPUs of all hosts"},
       {"TERSUM_SPIN_US", Kind::Microseconds, &Config::spin, false, -1, 1'000'000, {},
        "How long the engine polls before it sleeps; -1: by cores per local rank"},
       {"TERSUM_THREADS", Kind::Integer, &Config::threads, false, 0, 256, {},
@@ -114,6 +126,12 @@ const std::vector<SettingRow>& table() {
 
       {"TERSUM_TRACE", Kind::Text, &Config::trace, false, 0, kTextLength, {},
        "Directory for the timeline of all ranks (Chrome trace); empty: off"},
+      {"TERSUM_STATUS_PORT", Kind::Integer, &Config::status_port, false, 0, 65'535, {},
+       "The first of 32 ports at which tersum-status finds the job; 0: none"},
+      {"TERSUM_METRICS", Kind::Text, &Config::metrics, false, 0, kTextLength, {},
+       "Directory for each rank's metrics (Prometheus text files); empty: off"},
+      {"TERSUM_METRICS_INTERVAL_MS", Kind::Milliseconds, &Config::metrics_interval, false, 100, kDay,
+       {}, "Time between two versions of a metrics file"},
       {"TERSUM_LOG", Kind::Choice, &Config::log, false, 0, 0,
        {"trace", "debug", "info", "warn", "error", "off"}, "Messages of this level and above are logged"},
       // clang-format on
@@ -128,6 +146,17 @@ constexpr std::array<std::string_view, 3> kInternalPrefixes = {"TERSUM_BENCH_", 
 bool is_internal(std::string_view variable) {
   return std::any_of(kInternalPrefixes.begin(), kInternalPrefixes.end(),
                      [&](std::string_view prefix) { return variable.starts_with(prefix); });
+}
+
+/// Kubernetes gives each pod such variables for every Service, also for one called "tersum" or
+/// "tersum-status".
+bool is_of_a_service(std::string_view variable, std::string_view value) {
+  const auto has = [&](std::string_view part) { return variable.find(part) != variable.npos; };
+  const std::size_t port = variable.rfind("_PORT_");
+  const bool has_number = port != variable.npos && variable.size() > port + 6 &&
+                          variable[port + 6] >= '0' && variable[port + 6] <= '9';
+  return variable.ends_with("_SERVICE_HOST") || has("_SERVICE_PORT") || has_number ||
+         (variable.ends_with("_PORT") && value.find("://") != value.npos);
 }
 
 const SettingRow* find_row(std::string_view variable) {
@@ -203,7 +232,21 @@ transport::RouterOptions transport_options(const Config& config, const std::stri
           config.device_staging == "ucx",
           config.encrypt == "tls",
           transport::parse_emulation(config.emulate, rank, size).link,
-          config.connections};
+          config.connections,
+          socket_options(config).settings};
+}
+
+transport::SocketOptions socket_options(const Config& config) {
+  transport::SocketOptions options{
+      .secret = config.secret, .job = config.job, .encrypt = config.encrypt == "tls"};
+  options.settings = {
+      transport::parse_port_range(config.port_range),
+      {std::chrono::ceil<std::chrono::seconds>(config.keepalive), config.traffic_class},
+      config.rate_limit.empty()
+          ? nullptr
+          : std::make_shared<transport::RateLimit>(parse_rate(config.rate_limit)),
+      config.tcp_steering == "on"};
+  return options;
 }
 
 // Each rank gets a share of a slice, and small messages cost more for each byte. But a model needs
@@ -214,8 +257,8 @@ Config with_slice_sizes(Config config, std::size_t model_bytes, int ranks) {
     config.slice_bytes = std::clamp(std::bit_floor(model_bytes / 16), kUsual,
                                     ranks > 2 ? kLargestUsualSlice : kUsual);
   if (config.credit_bytes == 0)
-    config.credit_bytes =
-        std::max(8 * kUsual, 4 * config.slice_bytes) * static_cast<std::size_t>(config.connections);
+    config.credit_bytes = std::max(8 * kUsual, 4 * config.slice_bytes) *
+                          static_cast<std::size_t>(std::max(config.connections, 1));
   return config;
 }
 
@@ -241,6 +284,7 @@ SettingsEnvironment read_settings_environment() {
 std::vector<std::string> apply_environment(const SettingsEnvironment& environment, Config& config) {
   std::vector<std::string> problems;
   for (const auto& [variable, text] : environment) {
+    if (is_of_a_service(variable, text)) continue;
     const SettingRow* row = find_row(variable);
     if (row == nullptr) {
       if (!is_internal(variable)) problems.push_back(unknown_text(variable));

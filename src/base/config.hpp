@@ -35,6 +35,9 @@ SettingValue setting_value(const Config& config, const std::string& variable,
 transport::RouterOptions transport_options(const Config& config, const std::string& root_host,
                                            const std::string& host, int rank = 0, int size = 0);
 
+/// The same for sockets alone. Each call makes a rate limit of its own.
+transport::SocketOptions socket_options(const Config& config);
+
 inline constexpr std::size_t kLargestUsualSlice = 4 << 20;
 
 /// With slice_bytes and credit_bytes chosen where they are 0, for a model of so many bytes.
@@ -47,6 +50,9 @@ const char* cuda_connections();
 /// Bytes with an optional suffix: 4096, 64K, 1M, 8MiB, 1G (powers of 1024). False if `text` is none
 /// or too large.
 bool parse_bytes(const std::string& text, std::uint64_t& bytes) noexcept;
+
+/// "500mbit" in bytes a second. Error InvalidArgument.
+double parse_rate(const std::string& text);
 
 /// The shortest exact spelling: "64K", "25M", "1000".
 std::string format_bytes(std::uint64_t bytes);

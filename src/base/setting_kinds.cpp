@@ -61,6 +61,13 @@ std::int64_t number_of(const SettingRow& row, const Config& config) {
       row.member);
 }
 
+void check_host(const std::string& text) {
+  boost::system::error_code is_a_name;
+  (void)boost::asio::ip::make_address(text, is_a_name);
+  if (is_a_name && text.find_first_of(":/[], ") != std::string::npos)
+    throw Error(Code::InvalidArgument, "give one name or address, without a port");
+}
+
 /// Why a text that passed the common checks is still wrong for its kind; empty: it is fine.
 std::string kind_problem(SettingKind kind, const std::string& text) {
   try {
@@ -68,6 +75,9 @@ std::string kind_problem(SettingKind kind, const std::string& text) {
     if (kind == SettingKind::Rules) (void)compressors::CompressorRules("none", text, 0);
     if (kind == SettingKind::Endpoint && !text.empty()) (void)transport::parse_endpoint(text);
     if (kind == SettingKind::Link && !text.empty()) (void)transport::parse_emulation(text, 0);
+    if (kind == SettingKind::Ports) (void)transport::parse_port_range(text);
+    if (kind == SettingKind::Host) check_host(text);
+    if (kind == SettingKind::Rate && !text.empty()) (void)parse_rate(text);
     if (kind == SettingKind::Algorithm) (void)runtime::parse_algorithm(text, 0);
   } catch (const Error& error) {
     return error.status().message();
@@ -118,6 +128,12 @@ std::string_view to_string(SettingKind kind) noexcept {
       return "endpoint";
     case SettingKind::Link:
       return "link";
+    case SettingKind::Ports:
+      return "ports";
+    case SettingKind::Host:
+      return "host";
+    case SettingKind::Rate:
+      return "rate";
     case SettingKind::Algorithm:
       return "algorithm";
     case SettingKind::Spec:
@@ -141,6 +157,12 @@ std::string allowed_text(const SettingRow& row) {
       return "host:port or [address]:port";
     case SettingKind::Link:
       return "rates, delays, slow ranks: 1gbit,50us; 3=100mbit,4x";
+    case SettingKind::Ports:
+      return "first-last";
+    case SettingKind::Host:
+      return "a name, an IPv4 or an IPv6 address";
+    case SettingKind::Rate:
+      return "1kbit to 1000gbit";
     case SettingKind::Algorithm:
       return "auto, direct, oneshot, twoshot, byhost, ring, halving, doubling, or by size: "
              "64K:oneshot,twoshot";
@@ -215,6 +237,12 @@ std::string bad_value_text(const SettingRow& row, const std::string& text,
   return std::string(row.variable) + ": \"" + shown + "\" is not allowed" +
          (reason.empty() ? "" : " (" + reason + ")") +
          "; allowed: " + std::string(to_string(row.kind)) + ", " + allowed_text(row);
+}
+
+double parse_rate(const std::string& text) {
+  if (!text.ends_with("bit") || text.find_first_of(",;") != std::string::npos)
+    throw Error(Code::InvalidArgument, "write it as 500mbit or 2gbit");
+  return transport::parse_link(text).bytes_per_second;
 }
 
 bool parse_bytes(const std::string& text, std::uint64_t& bytes) noexcept {

@@ -25,6 +25,9 @@ enum class SettingKind {
   Secret,     ///< text that is never shown.
   Endpoint,   ///< host:port.
   Link,       ///< rate and delay of an emulated network.
+  Ports,      ///< a range of them.
+  Host,       ///< a name or an address.
+  Rate,       ///< of a network.
   Algorithm,  ///< of all-reduces, by size.
   Spec,       ///< of a compressor.
   Rules,      ///< compressors by name of the gradient.

@@ -38,6 +38,7 @@ Engine::Engine(const EngineOptions& options, std::unique_ptr<boost::asio::io_con
       ticker_(*context_),
       grace_(*context_),
       watcher_(*context_),
+      heard_(options.hosts.size()),
       pool_(options.threads),
       long_pool_(options.threads) {
   transport_->connect(rank, addresses, *this);
@@ -278,6 +279,9 @@ void Engine::activate(std::shared_ptr<Operation> operation) {
   started.due_ = agenda_.emplace_hint(agenda_.end(), started.started_ + pace(started), &started);
   schedule_tick();
   if (started.undecided_) return;
+  started.is_in_flight_ = true;
+  if (in_flight_++ == 0) busy_since_ = Clock::now();
+  if (NvtxRange::is_recorded()) started.range_.begin(started.described());
   started.drive();
   if (auto it = early_.find(started.key_); it != early_.end()) {
     const auto arrivals = std::move(it->second);
@@ -302,6 +306,8 @@ void Engine::retire(Operation& operation) noexcept {
   if (!operation.cause_.is_ok()) operation.restore_outputs();
   operation.scratch_.release();
   record_trace(operation);
+  operation.stage_range_.end();
+  operation.range_.end();
   if (operation.on_end) operation.on_end(operation.cause_);
   operation.work_->complete(operation.cause_);
   operation.body_ = nullptr;

@@ -23,6 +23,8 @@
 #include <boost/asio/posix/stream_descriptor.hpp>
 #include <boost/asio/steady_timer.hpp>
 
+#include "src/base/activity.hpp"
+#include "src/base/counters.hpp"
 #include "src/base/log.hpp"
 #include "src/base/trace.hpp"
 #include "src/engine/call_room.hpp"
@@ -56,6 +58,8 @@ struct EngineOptions {
   std::chrono::milliseconds shutdown_timeout{10'000};
   std::chrono::milliseconds heartbeat_timeout{5'000};
   std::chrono::milliseconds stall_warning{10'000};  ///< 0: none
+  bool relays = false;  ///< other ranks talk through this one, so it stays until they have left
+  std::optional<boost::asio::ip::address> outer_address;  ///< see ControlPlane
   std::string trace_directory;
   std::vector<int> hosts;  ///< by rank: equal for those that share one
 };
@@ -214,6 +218,13 @@ class Engine final : private transport::Listener, private transport::ControlList
   /// For a computation on so many bytes. Long ones have threads of their own, so that an urgent slice
   /// does not wait for a gradient that cannot be cut.
   WorkerPool& pool(std::size_t bytes) noexcept { return bytes > kLongBytes ? long_pool_ : pool_; }
+  boost::asio::io_context& context() noexcept { return *context_; }
+  /// [any thread]
+  Counters& counters() noexcept { return counters_; }
+  Activity activity() const;
+  /// Fails when a group first ends with Timeout or PeerLost, here or on another of its ranks. Done when
+  /// the engine ends without that. [any thread]
+  const std::shared_ptr<WorkState>& alarm() const noexcept { return alarm_; }
   ScratchCache& scratch() noexcept { return scratch_; }
   Trace& trace() const noexcept { return *trace_; }
   bool tracing() const noexcept { return trace_->enabled(); }
@@ -276,6 +287,7 @@ class Engine final : private transport::Listener, private transport::ControlList
   void look_later(Operation& operation, Clock::time_point when);
   void schedule_tick();
   void tick();
+  void make_up_for_pause(Clock::time_point from, Clock::time_point to);
   void look_at(Operation& operation, Clock::time_point now);
   void look_at_waiting(Operation& operation, Clock::duration waited);
   void let_go(Operation& operation);
@@ -347,6 +359,13 @@ class Engine final : private transport::Listener, private transport::ControlList
   std::vector<Question> questions_;
   std::unordered_map<int, Clock::time_point> unanswered_;  ///< since when, by world rank
   LastCall last_call_;
+  std::vector<std::pair<CallKind, std::uint64_t>> heard_;  ///< each rank's last message: its call
+  std::size_t in_flight_ = 0;                              ///< of active_, but for undecided ones
+  Clock::time_point busy_since_;
+  Clock::duration busy_{0};  ///< before that
+  std::uint64_t calls_ = 0;
+  Counters counters_;
+  const std::shared_ptr<WorkState> alarm_ = std::make_shared<WorkState>();
   Clock::time_point late_logged_;  ///< that others wait for this rank
   std::vector<std::pair<transport::Key, Status>> early_notices_;  ///< for groups not added yet
   std::uint32_t next_group_ = 2;                                  ///< the world is group 1

@@ -53,6 +53,7 @@ void Engine::forget(const transport::Key& key) {
 
 void Engine::fail_group(Group& group, const Status& status, bool tell_others) {
   if (!group.set_failure(status)) return;
+  if (status.code() == Code::Timeout || status.code() == Code::PeerLost) alarm_->complete(status);
   if (status.rank() != rank_ && !std::ranges::count(blamed_, status.rank(), &Status::rank))
     blamed_.push_back(status);
   std::vector<std::shared_ptr<Operation>> concerned;
@@ -204,6 +205,8 @@ transport::Listener::Verdict Engine::on_arrival(int peer, const transport::Envel
   key.hop = 0;
   if (closed_groups_.contains(key.communicator)) return Verdict::Drop;
   const Signature theirs = Signature::from_note(envelope.note);
+  if (static_cast<std::size_t>(peer) < heard_.size())
+    heard_[static_cast<std::size_t>(peer)] = {theirs.kind, key.operation};
   auto group = groups_.find(key.communicator);
   const int member = group == groups_.end() ? -1 : group->second->index_of(peer);
   if (group != groups_.end() && member < 0) return Verdict::Drop;

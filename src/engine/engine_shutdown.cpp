@@ -38,6 +38,7 @@ void Engine::join_before_exit() noexcept {
 void Engine::end(const Farewell& farewell) noexcept {
   if (stopped_) return;
   left_.try_emplace(rank_, Clock::now());
+  alarm_->complete(Status::ok());
   std::vector<std::uint32_t> ids;
   for (const auto& [id, group] : groups_) ids.push_back(id);
   for (std::uint32_t id : ids) remove_group(id, farewell.reason);
@@ -59,7 +60,7 @@ void Engine::end(const Farewell& farewell) noexcept {
   end_operations(farewell.process_ends);
   if (control_) {
     // Rank 0 is where the others' control connections lead to, and collects timelines.
-    const bool after_all = farewell.after_all || rank_ == 0 || tracing();
+    const bool after_all = farewell.after_all || rank_ == 0 || tracing() || options_.relays;
     const auto until = Clock::now() + options_.shutdown_timeout;
     while (!all_have_left && (after_all || !good_bye_heard_) && Clock::now() < until) {
       context_->restart();

@@ -18,6 +18,7 @@ constexpr Clock::duration kLeastPace = 5ms;
 // For peers to let go of a failed operation's buffers; a failed job has no time for that.
 constexpr Clock::duration kDrainGrace = 1s, kLastDrainGrace = 100ms;
 constexpr Clock::duration kLeaveGrace = 2s;  // for data of a rank that has left to arrive
+constexpr Clock::duration kPause = 2s;       // a timer that is so late: the process has stood still
 constexpr std::size_t kMostAnswers = 8;      // that are kept of one operation
 constexpr int kLastRounds = 100;             // of messages, before a rank is called hung
 
@@ -48,7 +49,8 @@ void Engine::schedule_tick() {
   ticker_.expires_at(tick_at_);
   ticker_.async_wait([this](const boost::system::error_code& error) {
     if (error) return;
-    tick_at_ = Clock::time_point::max();
+    const auto due = std::exchange(tick_at_, Clock::time_point::max()), now = Clock::now();
+    if (now - due > kPause) make_up_for_pause(due, now);
     tick();
   });
 }
@@ -58,6 +60,18 @@ void Engine::tick() {
   check_answers(now);
   while (!agenda_.empty() && agenda_.begin()->first <= now) look_at(*agenda_.begin()->second, now);
   schedule_tick();
+}
+
+/// A scheduler suspends all ranks of a job together: that time is nobody's fault.
+void Engine::make_up_for_pause(Clock::time_point from, Clock::time_point to) {
+  unanswered_.clear();
+  for (const auto& [key, operation] : active_) {
+    if (operation->started_ > from || operation->deadline_ > Clock::time_point::max() - (to - from))
+      continue;
+    operation->paused_ += to - from;
+    operation->deadline_ += to - from;
+    operation->moved_ = to;
+  }
 }
 
 /// Short enough that answers are there before a deadline or a warning.
@@ -100,7 +114,7 @@ void Engine::let_go(Operation& operation) {
 }
 
 void Engine::time_out(Operation& operation) {
-  const auto limit = in_milliseconds(operation.deadline_ - operation.started_);
+  const auto limit = in_milliseconds(operation.deadline_ - operation.paused_ - operation.started_);
   const std::string text = operation.name() + " did not end within the timeout of " +
                            std::to_string(limit.count()) + " ms" + reason_of(operation);
   fail_group(operation.group(),
@@ -161,6 +175,9 @@ void Engine::leave_line(Operation& operation) noexcept {
     line.warned = {};
   }
   line.moved = now;
+  ++calls_;
+  if (std::exchange(operation.is_in_flight_, false) && --in_flight_ == 0)
+    busy_ += now - busy_since_;
   last_call_ = {operation.signature_.kind, operation.key_.operation & ~kPointToPoint, now};
   agenda_.erase(operation.due_);
 }
@@ -239,6 +256,35 @@ std::string Engine::last_call() const {
   return std::string("; its last call, ") + to_string(last_call_.kind) + " #" +
          std::to_string(last_call_.number) + ", ended " +
          seconds_text(Clock::now() - last_call_.ended) + " ago";
+}
+
+Activity Engine::activity() const {
+  const auto now = Clock::now();
+  const auto seconds = [](Clock::duration time) {
+    return std::chrono::duration<double>(time).count();
+  };
+  Activity all{.calls = calls_, .failure = job_failure_};
+  all.busy_seconds = seconds(in_flight_ > 0 ? busy_ + (now - busy_since_) : busy_);
+  for (const auto& [rank, when] : left_) all.left.insert(rank);
+  if (last_call_.ended != Clock::time_point())
+    all.last_call = {to_string(last_call_.kind) + number_text(last_call_.number),
+                     seconds(now - last_call_.ended)};
+  const Operation* oldest = nullptr;
+  for (const auto& [key, operation] : active_) {
+    if (!operation->is_in_flight_) continue;
+    if (oldest == nullptr || operation->started_ < oldest->started_) oldest = operation.get();
+    if (operation->inquiry_)
+      for (const auto& [rank, answer] : operation->inquiry_->answers) all.late[rank] = answer.text;
+  }
+  if (oldest == nullptr) return all;
+  all.call = {oldest->described(), seconds(now - oldest->started_)};
+  for (const int member : oldest->awaited(false)) {
+    const int world = oldest->group().world(member);
+    all.awaited.insert(world);
+    if (const auto [kind, number] = heard_[static_cast<std::size_t>(world)]; kind != CallKind{})
+      all.heard[world] = {to_string(kind) + number_text(number), number};
+  }
+  return all;
 }
 
 /// Others wait for this rank, and have logged it. They ask one after another: one line is enough.

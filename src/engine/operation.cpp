@@ -20,7 +20,10 @@ void TransferRequest::on_complete(const Status& outcome, std::size_t moved) {
   ++owner.transfers_ended_;
   status = outcome;
   bytes = moved;
-  if (!receiving && outcome.is_ok()) owner.group_->count_sent(moved);
+  if (!receiving && outcome.is_ok()) {
+    owner.group_->count_sent(moved);
+    owner.engine_.counters().sent_bytes.fetch_add(moved, std::memory_order_relaxed);
+  }
   if (waiter) owner.engine_.resume_later(std::exchange(waiter, nullptr));
   if (abandoned) owner.release(*this);
 }
@@ -121,11 +124,20 @@ std::string Operation::call_name() const {
   return text;
 }
 
+std::string Operation::described() const {
+  constexpr std::size_t kLongest = 200;
+  if (trace_label.empty()) return call_name();
+  return call_name() + " (" + trace_label.substr(0, kLongest) +
+         (trace_label.size() > kLongest ? "...)" : ")");
+}
+
 void Operation::set_stage(Stage stage, std::string_view doing) noexcept {
   work_->set_stage(stage);
   if (on_stage) on_stage(stage);
   if (doing.empty()) doing = stage == Stage::Decompressed ? "decompressing" : kExchanging;
   note(doing_ = doing);
+  if (range_.is_open() && signature_.kind == CallKind::ExchangeSlice)
+    stage_range_.begin(std::string(doing) + " slice " + std::to_string(key_.slice));
 }
 
 void Operation::note(std::string_view doing, Clock::time_point begin) noexcept {

@@ -14,6 +14,7 @@
 #include <string>
 #include <vector>
 
+#include "src/base/nvtx.hpp"
 #include "src/engine/group.hpp"
 #include "src/engine/scratch.hpp"
 #include "src/engine/signature.hpp"
@@ -189,6 +190,8 @@ class Operation : public std::enable_shared_from_this<Operation> {
   /// "all_reduce #12", and with the rank in front: "rank 0, all_reduce #12".
   std::string call_name() const;
   std::string name() const;
+  /// call_name(), and the gradients of a slice.
+  std::string described() const;
 
   /// Called with the outcome just before the Work completes; for owners that have more to do.
   std::function<void(const Status&)> on_end;
@@ -238,6 +241,9 @@ class Operation : public std::enable_shared_from_this<Operation> {
   std::uint64_t transfers_ended_ = 0, transfers_seen_ = 0;
   Clock::time_point moved_{};  ///< when the engine last saw that transfers had ended
   Clock::time_point started_, deadline_;
+  Clock::duration paused_{0};  ///< this process, since then: the deadline has moved by so much
+  bool is_in_flight_ = false;
+  NvtxRange range_, stage_range_;
   Clock::time_point failed_at_{};
   Status cause_;            ///< first cause, when failed
   bool undecided_ = false;  ///< a receive that waits for its turn, and for whose message it takes

@@ -32,6 +32,12 @@ class DeviceGradients {
   /// Device memory that lives as long as this. Error OutOfMemory.
   virtual std::byte* allocate(std::size_t bytes) = 0;
 
+  /// The same of pinned host memory.
+  virtual std::byte* allocate_pinned(std::size_t bytes) = 0;
+  /// Puts a copy into that memory into `stream`. Does not block.
+  virtual void copy_to_pinned(std::byte* to, const void* from, std::size_t bytes,
+                              Stream stream) = 0;
+
   /// Error InvalidArgument, which begins with `name`, unless `data` is memory of this device.
   virtual void check_memory(const void* data, const std::string& name) const = 0;
 

@@ -95,6 +95,7 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
       options.compressor_rules.value_or(config.compressor_rules),
       options.compress_min_bytes.value_or(config.compress_min_bytes));
   seed = options.seed.value_or(config.seed);
+  counts_steps = options.counts_steps;
   std::vector<scheduler::PlanInput> inputs;
   std::vector<std::string> keys;
   const auto ranks = static_cast<std::uint64_t>(communicator.group->size());

@@ -361,7 +361,11 @@ void ExchangeRounds::on_slice_end(std::uint32_t slice, const Status& status) {
     scheduler_.on_done(slice);
     if (!slices_[slice].second_half) end_first_half();
   }
-  if (status.is_ok()) --slices_to_end_;
+  if (status.is_ok() && --slices_to_end_ == 0 && plan_->counts_steps) {
+    const std::uint64_t sent = group_->sent_bytes;
+    engine().counters().count_step(step_ + 1, sent - std::exchange(counted_bytes_, sent),
+                                   plan_->dense_bytes_per_step);
+  }
   for (std::size_t gradient : gradients) complete_if_ended(gradients_[gradient]);
   advance();
   pump();

@@ -108,6 +108,7 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   std::size_t slices_to_end_ = 0;        ///< in this round
   std::size_t first_halves_to_end_ = 0;  ///< a slice without halves counts as one
   std::map<std::uint64_t, std::vector<HandedOver>> later_;  ///< for the rounds after it
+  std::uint64_t counted_bytes_ = 0;                         ///< of those sent, in Counters
   Status failure_;                                          ///< of the round
   bool finite_ = true;                                      ///< all results of the round are
   bool granting_ = false;  ///< pump() is at it, or a later turn of the engine will be

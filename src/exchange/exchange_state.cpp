@@ -159,6 +159,8 @@ std::shared_ptr<ExchangeState> ExchangeState::open(const Communicator& communica
       plan->hash = runtime::mix(plan->hash, layout);
   }
   const std::shared_ptr<ExchangeState> state(new ExchangeState(members, plan, memory, id));
+  if (Session& session = *members->session; !session.config().metrics.empty())
+    state->sampler_ = QualitySampler::make(*plan, *memory, session.engine().counters());
   Jobs jobs;
   for (std::uint32_t slice = 0; slice < plan->slices.size(); ++slice)
     jobs.push_back(memory->make_job(slice, kAfterWarmup));
@@ -226,7 +228,7 @@ Work ExchangeState::submit(std::span<const Submission> bucket, Stream stream) {
       gradient.refuse(" and " + plan_->gradients[bucket[0].gradient].key +
                       " are not both in host memory or on the GPU: submit them apart");
   }
-  std::lock_guard lock(mutex_);
+  std::unique_lock lock(mutex_);
   if (submitted_count_ == works_.size()) {
     for (const auto& work : works_)
       if (Status status = work->status(); !status.is_ok())
@@ -235,6 +237,14 @@ Work ExchangeState::submit(std::span<const Submission> bucket, Stream stream) {
                                "): call rollback() before the next submit",
                            {}, status.rank()));
     begin_next_step();
+  }
+  if (sampler_ && submitted_count_ == 0 && sampler_->has_samples(round_) && all_done(earlier_) &&
+      !runtime::Engine::on_any_engine_thread()) {
+    // Committed states stay as they are until this bucket has been exchanged.
+    lock.unlock();
+    rounds_->settle();
+    lock.lock();
+    if (sampler_->has_samples(round_)) sampler_->evaluate();
   }
   Works works;
   std::vector<HandedOver> handed_over;
@@ -248,6 +258,7 @@ Work ExchangeState::submit(std::span<const Submission> bucket, Stream stream) {
       works_[gradient] = works.emplace_back(make_work(gradient));
       handed_over.push_back({gradient, data, false, works.back()});
     }
+    if (sampler_) sampler_->take(round_, bucket, stream);
     rounds_->submit(round_, std::move(handed_over), stream);
   } catch (...) {
     for (const Submission& given : bucket.first(works.size())) works_[given.gradient] = nullptr;

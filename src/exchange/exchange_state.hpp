@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "src/exchange/exchange_rounds.hpp"
+#include "src/exchange/quality.hpp"
 
 namespace tersum {
 
@@ -81,6 +82,7 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   mutable std::mutex mutex_;  // guards all below
   Works works_;               ///< of this round, by gradient; null: not submitted
   Works earlier_;             ///< of rounds before, which may still be under way
+  std::unique_ptr<QualitySampler> sampler_;  ///< null without TERSUM_METRICS
   std::size_t submitted_count_ = 0;
   std::uint64_t round_ = 0, step_ = 0, committed_steps_ = 0;
 };

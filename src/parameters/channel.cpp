@@ -16,12 +16,11 @@ using namespace std::chrono_literals;
 
 namespace {
 
-constexpr int kBeatsPerTimeout = 5;
 constexpr std::size_t kLargestFrame = std::size_t{4} << 30;  // what its length can say
+/// Loads are asked for while fewer bytes than this are on their way.
+constexpr std::size_t kAskedBytes = 64 << 20;
 /// Clocks that are further apart are those of two machines.
 constexpr auto kOneClock = 1min;
-
-constexpr std::uint64_t kHasLoad = 1, kHasTime = 2;  // flags in front of a letter
 
 }  // namespace
 
@@ -45,9 +44,11 @@ std::shared_ptr<EmulatedPort> make_port(const std::optional<transport::EmulatedL
 }
 
 Channel::Channel(boost::asio::io_context& context, std::shared_ptr<transport::control::Link> link,
-                 std::chrono::milliseconds heartbeat_timeout, std::shared_ptr<EmulatedPort> port)
+                 std::shared_ptr<Bulk> bulk, std::chrono::milliseconds heartbeat_timeout,
+                 std::shared_ptr<EmulatedPort> port)
     : context_(context),
       link_(std::move(link)),
+      bulk_(std::move(bulk)),
       heartbeat_timeout_(heartbeat_timeout),
       port_(std::move(port)),
       beat_timer_(context),
@@ -65,11 +66,12 @@ void Channel::start(Owner owner) {
                         [](Channel& channel, FrameType type, std::span<const std::byte> body) {
                           channel.on_frame(type, body);
                         }),
+            while_alive(self.shared_from_this(), std::mem_fn(&Channel::on_end)));
+        self.bulk_->start(
+            while_alive(self.shared_from_this(), std::mem_fn(&Channel::hand_over)),
             while_alive(self.shared_from_this(), [](Channel& channel, const Status& why) {
-              if (!channel.port_) return channel.end(why);
-              Held last{};
-              last.end = why;
-              channel.hold(std::move(last));
+              channel.link_->read_now();  // a letter may say why
+              channel.on_end(why);
             }));
       }));
   beat();
@@ -77,12 +79,15 @@ void Channel::start(Owner owner) {
 
 void Channel::beat() {
   if (link_->flushed()) link_->send(FrameType::Heartbeat);
-  beat_timer_.expires_after(heartbeat_timeout_ / kBeatsPerTimeout);
+  beat_timer_.expires_after(transport::control::beat_interval(heartbeat_timeout_));
   beat_timer_.async_wait(while_alive(shared_from_this(), [](Channel& self,
                                                             const error_code& error) {
     if (error || self.closed_) return;
+    const Time now = std::chrono::steady_clock::now();
+    if (transport::control::was_paused(now - self.beat_timer_.expiry(), self.heartbeat_timeout_))
+      self.awake_since_ = now;
     const auto is_silent = [&] {
-      return std::chrono::steady_clock::now() - self.link_->last_heard() > self.heartbeat_timeout_;
+      return now - std::max(self.link_->last_heard(), self.awake_since_) > self.heartbeat_timeout_;
     };
     if (is_silent()) self.link_->read_now();  // this process may have been held up itself
     if (self.closed_) return;
@@ -96,41 +101,68 @@ void Channel::send(LetterWriter letter, Load load) {
   if (closed_) return;
   LetterWriter front;
   const std::string text = letter.take();
-  front.number((load.bytes.empty() ? 0 : kHasLoad) | (port_ ? kHasTime : 0));
-  if (port_) {
-    const Time begin = port_->send(text.size() + load.bytes.size());
-    front.number(static_cast<std::uint64_t>(begin.time_since_epoch().count()));
-  }
+  front.number(load.bytes.size());
+  const Time begin = port_ ? port_->send(text.size() + load.bytes.size()) : Time();
+  front.number(static_cast<std::uint64_t>(begin.time_since_epoch().count()));
   const std::string head = front.take();
   link_->send(FrameType::Letter, transport::control::joined({std::as_bytes(std::span(head)),
                                                              std::as_bytes(std::span(text))}));
-  if (!load.bytes.empty()) link_->send(FrameType::Load, std::move(load));
+  if (!load.bytes.empty()) bulk_->send(std::move(load));
 }
 
 void Channel::on_frame(FrameType type, std::span<const std::byte> body) {
   if (type == FrameType::Heartbeat) return;
-  if (type == FrameType::Load && awaits_load_) {
-    awaits_load_ = false;
-    return arrive(body);
-  }
-  if (type != FrameType::Letter || awaits_load_)
+  if (type != FrameType::Letter)
     throw Error(Code::Protocol, "an unexpected message between worker and parameter server");
-  const std::string_view text(reinterpret_cast<const char*>(body.data()), body.size());
-  LetterReader reader(text);
-  const std::uint64_t flags = reader.below(4);
-  if (flags & kHasTime) sent_ = Time(Time::duration(static_cast<std::int64_t>(reader.number())));
-  letter_ = reader.rest();
-  awaits_load_ = (flags & kHasLoad) != 0;
-  if (!awaits_load_) arrive({});
+  LetterReader reader({reinterpret_cast<const char*>(body.data()), body.size()});
+  Arriving next;
+  next.bytes = reader.below(kLargestFrame);
+  next.sent = Time(Time::duration(static_cast<std::int64_t>(reader.number())));
+  next.letter = reader.rest();
+  next.is_whole = next.bytes == 0;
+  arriving_.push_back(std::move(next));
+  hand_over();
 }
 
-/// A letter is complete.
-void Channel::arrive(std::span<const std::byte> load) {
-  if (!port_) return owner_.on_letter(letter_, load);
-  hold({port_->receive(sent_, letter_.size() + load.size()),
-        std::move(letter_),
+/// Hands the letters that are whole to the owner, in their order, and asks for the next loads.
+void Channel::hand_over() {
+  while (!closed_) {
+    for (; asked_ < arriving_.size() && asked_bytes_ < kAskedBytes; ++asked_) {
+      Arriving& next = arriving_[asked_];
+      if (next.bytes == 0) continue;
+      next.load = std::make_unique_for_overwrite<std::byte[]>(next.bytes);
+      asked_bytes_ += next.bytes;
+      bulk_->receive({next.load.get(), next.bytes}, next.is_whole);
+    }
+    if (arriving_.empty() || !arriving_.front().is_whole) return;
+    Arriving whole = std::move(arriving_.front());
+    arriving_.pop_front();
+    --asked_;
+    asked_bytes_ -= whole.bytes;
+    try {
+      arrive(std::move(whole));
+    } catch (const Error& error) {
+      return end(error.status());
+    }
+  }
+}
+
+void Channel::arrive(Arriving whole) {
+  const std::span<const std::byte> load(whole.load.get(), whole.bytes);
+  if (!port_) return owner_.on_letter(whole.letter, load);
+  hold({port_->receive(whole.sent, whole.letter.size() + load.size()),
+        std::move(whole.letter),
         {load.begin(), load.end()},
         std::nullopt});
+}
+
+/// Letters whose loads have not come are lost with those behind them.
+void Channel::on_end(const Status& why) {
+  if (!port_) return end(why);
+  bulk_->close();
+  Held last{};
+  last.end = why;
+  hold(std::move(last));
 }
 
 void Channel::hold(Held held) {
@@ -173,6 +205,7 @@ void Channel::close() noexcept {
   beat_timer_.cancel(ignored);
   hold_timer_.cancel(ignored);
   link_->close();
+  bulk_->close();
 }
 
 }  // namespace tersum::parameters

@@ -1,4 +1,5 @@
-// A connection between a worker and a server: letters, and bulk data that belongs to them.
+// A connection between a worker and a server: letters on a control connection, and bulk data that
+// belongs to them.
 #pragma once
 
 #include <chrono>
@@ -17,6 +18,7 @@
 #include <boost/asio/steady_timer.hpp>
 
 #include "src/base/letter.hpp"
+#include "src/parameters/bulk.hpp"
 #include "transport/control/link.hpp"
 #include "transport/emulated/link.hpp"
 
@@ -55,7 +57,9 @@ class Channel : public std::enable_shared_from_this<Channel> {
 
   /// Takes over a link that is sealed and paused. `port` may be null.
   Channel(boost::asio::io_context& context, std::shared_ptr<transport::control::Link> link,
-          std::chrono::milliseconds heartbeat_timeout, std::shared_ptr<EmulatedPort> port);
+          std::shared_ptr<Bulk> bulk, std::chrono::milliseconds heartbeat_timeout,
+          std::shared_ptr<EmulatedPort> port);
+  ~Channel() { bulk_->close(); }
 
   /// Heartbeats go out, and letters come, but not before this returns.
   void start(Owner owner);
@@ -75,9 +79,19 @@ class Channel : public std::enable_shared_from_this<Channel> {
     std::vector<std::byte> load;
     std::optional<Status> end;
   };
+  /// A letter that waits for its load, or for those before it.
+  struct Arriving {
+    std::string letter;
+    Time sent{};
+    std::size_t bytes = 0;
+    std::unique_ptr<std::byte[]> load;  ///< null until it is asked for
+    bool is_whole = false;
+  };
 
   void on_frame(transport::control::FrameType type, std::span<const std::byte> body);
-  void arrive(std::span<const std::byte> load);
+  void hand_over();
+  void arrive(Arriving whole);
+  void on_end(const Status& why);
   void hold(Held held);
   void release();
   void end(const Status& why);
@@ -85,13 +99,14 @@ class Channel : public std::enable_shared_from_this<Channel> {
 
   boost::asio::io_context& context_;
   std::shared_ptr<transport::control::Link> link_;
+  const std::shared_ptr<Bulk> bulk_;
   const std::chrono::milliseconds heartbeat_timeout_;
   std::shared_ptr<EmulatedPort> port_;
   Owner owner_;
   boost::asio::steady_timer beat_timer_, hold_timer_;
-  std::string letter_;  ///< whose load is on its way
-  bool awaits_load_ = false;
-  Time sent_{};
+  Time awake_since_{};  ///< the end of this process's last pause
+  std::deque<Arriving> arriving_;
+  std::size_t asked_ = 0, asked_bytes_ = 0;  ///< so many of these have been looked at
   std::deque<Held> held_;
   bool closed_ = false;
 };

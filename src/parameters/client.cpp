@@ -10,6 +10,7 @@
 #include "compressors/rules.hpp"
 #include "compressors/text.hpp"
 #include "compressors/wire/hash.hpp"
+#include "src/base/config.hpp"
 #include "src/base/slow_thread.hpp"
 #include "src/engine/work_state.hpp"
 #include "transport/control/launch.hpp"
@@ -89,10 +90,8 @@ Client::Client(const std::vector<Parameter>& parameters, const ParameterOptions&
                Config config, std::unique_ptr<Server> own)
     : config_(std::move(config)), own_(std::move(own)) {
   config_.validate();
-  if (config_.encrypt != "none")
-    refuse(
-        "what parameter servers hear and say is not encrypted: unset TERSUM_ENCRYPT if that is all "
-        "right");
+  transport::check_options(
+      transport::RouterOptions{.secret = config_.secret, .encrypt = config_.encrypt == "tls"});
   for (const std::string_view server : compressors::split(config_.servers, ','))
     if (!server.empty()) servers_.emplace_back(server);
   if (servers_.empty())
@@ -143,6 +142,7 @@ void Client::connect(const std::vector<Agreement>& agreements) {
   slow_down_this_thread(emulated.slowness);
   const auto port = own_ ? own_->port() : make_port(emulated.link);
   const std::uint64_t process = random_number();
+  const transport::SocketOptions shared = own_ ? own_->sockets() : socket_options(config_);
   for (std::size_t i = 0; i < servers_.size(); ++i) {
     transport::JoinRequest request;
     request.rank = rank_;
@@ -155,15 +155,17 @@ void Client::connect(const std::vector<Agreement>& agreements) {
     request.interface = config_.interface;
     request.job = config_.job;
     request.secret = config_.secret;
-    request.settings = text_of(agreements[i]);
+    request.settings = text_of(agreements[i]) + encryption_setting(config_);
     request.join_timeout = config_.join_timeout;
     request.heartbeat_timeout = config_.heartbeat_timeout;
     LetterWriter opening;
     write(opening, agreements[i]);
     const bool is_own = own_ && servers_[i] == own_->address();  // they share a host
-    connections_.push_back(std::make_unique<Connection>(std::move(request), opening.take(), process,
-                                                        outbox_, is_own ? nullptr : port,
-                                                        Logger(config_.log, rank_)));
+    transport::SocketOptions sockets = shared;
+    if (is_own) sockets.settings.rate_limit = nullptr;
+    connections_.push_back(std::make_unique<Connection>(
+        std::move(request), std::move(sockets), opening.take(), process, outbox_,
+        is_own ? nullptr : port, Logger(config_.log, rank_)));
   }
   std::unique_lock lock(outbox_->mutex);
   // A little longer than connections wait for their servers: they know better what is wrong.

@@ -21,10 +21,11 @@ LetterWriter letter_of(Say what) {
 
 }  // namespace
 
-Connection::Connection(transport::JoinRequest request, std::string opening, std::uint64_t process,
-                       std::shared_ptr<Outbox> outbox, std::shared_ptr<EmulatedPort> port,
-                       Logger log)
+Connection::Connection(transport::JoinRequest request, transport::SocketOptions sockets,
+                       std::string opening, std::uint64_t process, std::shared_ptr<Outbox> outbox,
+                       std::shared_ptr<EmulatedPort> port, Logger log)
     : request_(std::move(request)),
+      sockets_(std::move(sockets)),
       opening_(std::move(opening)),
       process_(process),
       outbox_(std::move(outbox)),
@@ -64,15 +65,8 @@ void Connection::run() {
 void Connection::connect() {
   const auto until = std::chrono::steady_clock::now() + request_.join_timeout;
   while (true) {
-    transport::JoinRequest request = request_;
-    request.join_timeout = std::max(
-        std::chrono::milliseconds(1),
-        std::chrono::ceil<std::chrono::milliseconds>(until - std::chrono::steady_clock::now()));
     try {
-      auto enrolled = transport::control::enrol(context_, request);
-      channel_ = std::make_shared<Channel>(context_, std::move(enrolled.link),
-                                           request_.heartbeat_timeout, port_);
-      return;
+      return open_channel(until);
     } catch (const Error& error) {
       // A server that dies while one joins is as one that is not there yet.
       if (error.code() == Code::PeerLost && std::chrono::steady_clock::now() < until) continue;
@@ -80,6 +74,24 @@ void Connection::connect() {
       throw Error(Code::PeerLost, error.status().message());
     }
   }
+}
+
+/// The control connection comes last: the server begins to speak when it has all three.
+void Connection::open_channel(std::chrono::steady_clock::time_point until) {
+  const transport::control::Nonce name = transport::control::random_nonce();
+  transport::JoinRequest request = request_;
+  request.address.assign(name.begin(), name.end());
+  const auto enrol = [&](const char* purpose) {
+    request.host_id = purpose;
+    request.join_timeout = std::max(
+        std::chrono::milliseconds(1),
+        std::chrono::ceil<std::chrono::milliseconds>(until - std::chrono::steady_clock::now()));
+    return transport::control::enrol(context_, request).link;
+  };
+  Bulk::Sockets sockets{enrol(kBulkUp)->release(), enrol(kBulkDown)->release(), request.address};
+  auto bulk = std::make_shared<Bulk>(context_, sockets_, std::move(sockets), false);
+  channel_ = std::make_shared<Channel>(context_, enrol(""), std::move(bulk),
+                                       request_.heartbeat_timeout, port_);
 }
 
 /// Until the server is lost.

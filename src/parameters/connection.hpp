@@ -54,8 +54,9 @@ class Connection {
 
   /// `request` says where the server is and who this worker is; `opening` is the agreement as a
   /// letter.
-  Connection(transport::JoinRequest request, std::string opening, std::uint64_t process,
-             std::shared_ptr<Outbox> outbox, std::shared_ptr<EmulatedPort> port, Logger log);
+  Connection(transport::JoinRequest request, transport::SocketOptions sockets, std::string opening,
+             std::uint64_t process, std::shared_ptr<Outbox> outbox,
+             std::shared_ptr<EmulatedPort> port, Logger log);
   /// Says good-bye, unless the worker is abandoned. What has not been confirmed is lost.
   ~Connection();
 
@@ -83,6 +84,7 @@ class Connection {
 
   void run();
   void connect();
+  void open_channel(std::chrono::steady_clock::time_point until);
   void serve();
   void say();
   void on_letter(std::string_view text, std::span<const std::byte> load);
@@ -92,6 +94,7 @@ class Connection {
   void fail(const Status& why);
 
   const transport::JoinRequest request_;
+  const transport::SocketOptions sockets_;
   const std::string opening_;
   const std::uint64_t process_;
   const std::shared_ptr<Outbox> outbox_;

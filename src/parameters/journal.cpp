@@ -2,6 +2,7 @@
 
 #include <fcntl.h>
 #include <sys/file.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include <array>
@@ -84,6 +85,12 @@ std::string folder_of(const std::string& path) {
 /// Puts a file in the place of `path`: at any time there is the old one or the new one.
 std::uint64_t replace(const std::string& path, const std::function<void(std::ostream&)>& write) {
   const std::string fresh = path + ".new";
+  // The model is nobody else's business, unless its owner has opened the file to others.
+  struct stat before {};
+  const mode_t mode = ::stat(path.c_str(), &before) == 0 ? before.st_mode & 0777 : 0600;
+  const transport::Descriptor made(
+      ::open(fresh.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600));
+  if (!made || ::fchmod(made.get(), mode | S_IWUSR) != 0) fail(fresh);
   std::ofstream out(fresh, std::ios::binary | std::ios::trunc);
   if (out) write(out);
   const auto bytes = static_cast<std::uint64_t>(out.tellp());

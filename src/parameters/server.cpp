@@ -5,6 +5,7 @@
 
 #include <boost/asio/post.hpp>
 
+#include "src/base/config.hpp"
 #include "transport/base/network_interfaces.hpp"
 #include "transport/control/launch.hpp"
 #include "transport/control/text.hpp"
@@ -17,6 +18,7 @@ using transport::control::while_alive;
 
 Server::Server(const ServerOptions& options, const Config& config)
     : config_(config),
+      sockets_(socket_options(config)),
       log_(config.log),
       tick_timer_(context_),
       port_(make_port(transport::parse_emulation(config.emulate, config.rank).link)),
@@ -25,12 +27,19 @@ Server::Server(const ServerOptions& options, const Config& config)
   const bool has_port = address.rfind(':') != std::string::npos && !address.ends_with(']');
   const auto [host, port] = transport::parse_endpoint(has_port ? address : address + ":1");
   request_.root_host = host;
-  request_.root_ports = {has_port ? port : std::uint16_t{0}};
+  request_.root_ports = {has_port ? port : sockets_.settings.ports.last};
+  for (int i = 1; !has_port && i < sockets_.settings.ports.count(); ++i)
+    request_.root_ports.push_back(static_cast<std::uint16_t>(sockets_.settings.ports.last - i));
   request_.root_name = "the parameter server";
   request_.root_setting = "its address";
   request_.interface = config.interface;
   request_.job = config.job;
   request_.secret = config.secret;
+  transport::check_options({.secret = config.secret, .encrypt = sockets_.encrypt});
+  if (config.secret.empty() && !transport::control::is_loopback_host(host))
+    log_.warn("the parameter server listens at " + host +
+              " without a secret: whoever reaches it can read and change the model. Set "
+              "TERSUM_SECRET");
   restore();
   door_ = std::make_shared<Door>(
       context_, request_,
@@ -80,7 +89,8 @@ bool Server::wait(std::chrono::milliseconds timeout) {
 /// Looks at what only time tells.
 void Server::tick() {
   const auto now = Clock::now();
-  door_->expire();
+  std::erase_if(openings_,
+                [&](const auto& entry) { return now - entry.second.since > config_.join_timeout; });
   bool is_over = any_came_;
   for (std::size_t i = 0; i < workers_.size(); ++i) {
     if (workers_[i].session || now < workers_[i].until) {
@@ -171,23 +181,52 @@ void Server::on_hello(const Door::GuestPtr& guest, const transport::control::Hel
   if (hello.size < 1 || hello.rank < 0 || hello.rank >= hello.size)
     return refuse(Code::InvalidArgument, "there is no worker " + std::to_string(hello.rank) +
                                              " of " + std::to_string(hello.size));
-  if (store_) {
-    const std::string difference = transport::control::settings_difference(
-        text_of(store_->agreement()), hello.settings, hello.rank, "the parameter server");
-    if (!difference.empty())
-      return refuse(Code::Mismatch,
-                    difference + " (for another training give the server another state file)");
-  }
+  if (const std::string difference = difference_to(hello); !difference.empty())
+    return refuse(Code::Mismatch, difference);
+  const std::string& purpose = hello.member.host_id;
+  const std::string name(reinterpret_cast<const char*>(hello.member.address.data()),
+                         hello.member.address.size());
+  Bulk::Sockets& sockets = openings_[name].sockets;
+  if (purpose.empty() && !(sockets.up && sockets.down))  // it has met a server that has died since
+    return refuse(Code::PeerLost, "the parameter server has lost this worker's other connections");
   guest->rank = hello.rank;
   guest->link->send(FrameType::Accepted, transport::control::encode_count(0));
   guest->link->send(FrameType::Table, transport::control::encode(std::vector<transport::Member>(
                                           static_cast<std::size_t>(hello.size))));
   guest->link->pause();
+  if (purpose.empty()) {
+    sockets.name = hello.member.address;
+    return begin_session(guest, std::move(openings_.extract(name).mapped().sockets));
+  }
+  (purpose == kBulkUp ? sockets.up : sockets.down) = guest->link->release();
+  door_->hand_over(guest);
+}
+
+/// Between the worker's settings and this server's; empty if they agree.
+std::string Server::difference_to(const transport::control::Hello& hello) const {
+  const std::string own = encryption_setting(config_);
+  const std::size_t at = std::min(hello.settings.rfind("TERSUM_ENCRYPT="), hello.settings.size());
+  const auto between = [&](const std::string& mine, const std::string& theirs) {
+    return transport::control::settings_difference(mine, theirs, hello.rank,
+                                                   "the parameter server");
+  };
+  if (hello.settings.substr(at) != own) return between(own, hello.settings.substr(at));
+  if (!store_) return {};
+  const std::string difference =
+      between(text_of(store_->agreement()), hello.settings.substr(0, at));
+  if (difference.empty()) return {};
+  return difference + " (for another training give the server another state file)";
+}
+
+void Server::begin_session(const Door::GuestPtr& guest, Bulk::Sockets sockets) {
   const auto session = std::make_shared<Session>();
-  session->worker = static_cast<std::size_t>(hello.rank);
-  const bool is_own = hello.rank == config_.rank;  // they share a host
-  session->channel = std::make_shared<Channel>(context_, guest->link, config_.heartbeat_timeout,
-                                               is_own ? nullptr : port_);
+  session->worker = static_cast<std::size_t>(guest->rank);
+  const bool is_own = guest->rank == config_.rank;  // they share a host
+  transport::SocketOptions options = sockets_;
+  if (is_own) options.settings.rate_limit = nullptr;
+  session->channel = std::make_shared<Channel>(
+      context_, guest->link, std::make_shared<Bulk>(context_, options, std::move(sockets), true),
+      config_.heartbeat_timeout, is_own ? nullptr : port_);
   door_->hand_over(guest);
   sessions_.push_back(session);
   const std::weak_ptr weak = session;

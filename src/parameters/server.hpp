@@ -3,6 +3,7 @@
 
 #include <chrono>
 #include <condition_variable>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <optional>
@@ -25,6 +26,11 @@
 
 namespace tersum::parameters {
 
+/// What a worker says behind its agreement when it joins: that is not stored with the values.
+inline std::string encryption_setting(const Config& config) {
+  return "TERSUM_ENCRYPT=" + config.encrypt + "\n";
+}
+
 /// Everything but the constructor, the destructor and wait() runs on the server's thread.
 class Server {
  public:
@@ -34,6 +40,8 @@ class Server {
   const std::string& address() const noexcept { return address_; }
   /// The emulated link, which a worker in the same process uses, too.
   const std::shared_ptr<EmulatedPort>& port() const noexcept { return port_; }
+  /// Their rate limit is shared in the same way.
+  const transport::SocketOptions& sockets() const noexcept { return sockets_; }
   bool wait(std::chrono::milliseconds timeout);
 
  private:
@@ -53,6 +61,11 @@ class Server {
     std::vector<std::uint64_t> former;  ///< processes whose place another one has taken
     Clock::time_point until;            ///< without a connection it is expected until then
   };
+  /// The connections of a worker that has not opened all three yet.
+  struct Opening {
+    Bulk::Sockets sockets;
+    Clock::time_point since = Clock::now();
+  };
   /// A pull that waits for other workers.
   struct Question {
     SessionPtr session;
@@ -68,6 +81,8 @@ class Server {
 
   void on_hello(const transport::control::Door::GuestPtr& guest,
                 const transport::control::Hello& hello);
+  std::string difference_to(const transport::control::Hello& hello) const;
+  void begin_session(const transport::control::Door::GuestPtr& guest, Bulk::Sockets sockets);
   void on_letter(const SessionPtr& session, std::string_view letter,
                  std::span<const std::byte> load);
   void handle(const SessionPtr& session, std::string_view letter, std::span<const std::byte> load);
@@ -90,6 +105,7 @@ class Server {
   void save();
 
   const Config config_;
+  const transport::SocketOptions sockets_;
   Logger log_;
   transport::JoinRequest request_;
   std::string address_;
@@ -100,6 +116,7 @@ class Server {
   Journal journal_;
   std::optional<Store> store_;
   std::vector<Worker> workers_;
+  std::map<std::string, Opening> openings_;  ///< by their name
   std::vector<SessionPtr> sessions_;
   std::vector<Question> questions_;
   bool any_came_ = false;

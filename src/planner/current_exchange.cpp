@@ -141,7 +141,7 @@ void CurrentExchange::choose() {
     choice = {advice.compressor == "none", advice.sizes.plan.bucket_bytes,
               advice.sizes.plan.slice_bytes, advice.sizes.scheduler.credit_bytes};
     std::string text = "TERSUM_PLAN=auto has chosen " + advice.reason;
-    for (const std::string& setting : advice.settings) text += " " + setting;
+    text += planner::listed(advice.settings);
     planning.communicator.state()->session->engine().logger().warn(text);
   }
   planning.communicator.broadcast(&choice, sizeof(choice), DType::UInt8, 0).wait();

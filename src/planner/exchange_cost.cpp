@@ -41,14 +41,16 @@ StepCost measure_steps(Communicator& communicator, ExchangeOptions options, std:
   std::vector<Gradient> described;
   std::vector<Submission> all;
   for (std::size_t i = 0; i < gradients; ++i) {
-    described.push_back(
-        {.key = std::to_string(i), .count = count, .compressor = options.compressor});
+    described.push_back({.key = "planner's probe " + std::to_string(i),
+                         .count = count,
+                         .compressor = options.compressor});
     all.push_back({i, values.data() + i * count});
   }
   options.compressor_rules = "";
   options.bucket_bytes = 1;
   options.slice_bytes = kMeasuredSlice;
   options.plan = "off";
+  options.counts_steps = false;
   GradientExchange exchange(communicator, described, options);
   std::vector<double> times;
   for (int step = 0; step <= steps; ++step) {

@@ -1,6 +1,7 @@
 #include "src/planner/forecast.hpp"
 
 #include <algorithm>
+#include <cctype>
 #include <cstdio>
 #include <span>
 
@@ -45,13 +46,26 @@ std::vector<std::string> settings_for(const std::string& compressor,
   return settings;
 }
 
+}  // namespace
+
 std::string listed(const std::vector<std::string>& settings) {
+  const auto is_plain = [](unsigned char c) {
+    return std::isalnum(c) != 0 ||
+           std::string_view("_=:,.+-").find(static_cast<char>(c)) != std::string_view::npos;
+  };
   std::string text;
-  for (const std::string& setting : settings) text += " " + setting;
+  for (const std::string& setting : settings) {
+    if (std::ranges::all_of(setting, is_plain)) {
+      text += " " + setting;
+      continue;
+    }
+    const std::size_t value = setting.find('=') + 1;
+    text += " " + setting.substr(0, value) + "'";
+    for (const char c : setting.substr(value)) text += c == '\'' ? "'\\''" : std::string(1, c);
+    text += "'";
+  }
   return text;
 }
-
-}  // namespace
 
 double in_milliseconds(Time time) {
   return std::chrono::duration<double, std::milli>(time).count();

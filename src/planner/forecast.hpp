@@ -51,4 +51,7 @@ Advice advise(const std::vector<Forecast>& forecasts, const Config& config,
 
 double in_milliseconds(scheduler::Time time);
 
+/// " NAME=value NAME='a|b'": as a shell takes them.
+std::string listed(const std::vector<std::string>& settings);
+
 }  // namespace tersum::planner

@@ -1,9 +1,6 @@
 #include "src/session/session.hpp"
 
-#include <unistd.h>
-
 #include <algorithm>
-#include <fstream>
 #include <future>
 #include <map>
 #include <numeric>
@@ -12,9 +9,10 @@
 #include "src/base/config.hpp"
 #include "src/base/rethrow.hpp"
 #include "src/base/slow_thread.hpp"
-#include "transport/control/control.hpp"
-#include "transport/control/launch.hpp"
-#include "transport/control/ticket.hpp"
+#include "src/monitor/monitor.hpp"
+#include "src/session/host.hpp"
+#include "src/session/join.hpp"
+#include "transport/base/network_interfaces.hpp"
 #include "transport/loopback_transport.hpp"
 #include "transport/router.hpp"
 
@@ -31,15 +29,14 @@ using runtime::EngineOptions;
 /// takes the core from the very peer it waits for.
 std::chrono::microseconds spin_time(const Config& config, int local_size) {
   if (config.spin.count() >= 0) return config.spin;
-  const int cores = static_cast<int>(std::thread::hardware_concurrency());
-  return std::chrono::microseconds(cores >= 2 * local_size ? 30 : 0);
+  return std::chrono::microseconds(usable_cores() >= 2 * local_size ? 30 : 0);
 }
 
 EngineOptions engine_options(const Config& config, int local_size, std::vector<int> hosts) {
   EngineOptions options;
   options.hosts = std::move(hosts);
   options.spin = spin_time(config, local_size);
-  options.connections = config.connections;
+  options.connections = std::max(config.connections, 1);
   options.threads = config.threads;
   options.timeout = config.timeout;
   options.shutdown_timeout = config.shutdown_timeout;
@@ -47,21 +44,6 @@ EngineOptions engine_options(const Config& config, int local_size, std::vector<i
   options.stall_warning = config.stall_warning;
   options.trace_directory = config.trace;
   return options;
-}
-
-std::string this_host(const Config& config, int rank) {
-  if (!config.host_id.empty()) return config.host_id;
-  if (transport::parse_emulation(config.emulate, rank).link)
-    return "emulated-" + std::to_string(rank);
-  std::string id;
-  for (const char* file : {"/proc/sys/kernel/random/boot_id", "/etc/machine-id"}) {
-    std::string line;
-    std::ifstream in(file);
-    if (std::getline(in, line)) id += line + ":";
-  }
-  char name[256] = {};
-  ::gethostname(name, sizeof(name) - 1);
-  return id + name;
 }
 
 /// Numbers for host ids: equal ones get equal numbers.
@@ -95,7 +77,8 @@ void say_that_it_is_alone(const Config& config) {
   if (!log.enabled(LogLevel::Warn) || said.test_and_set()) return;
   log.warn(
       "this process is a job of its own, with one rank: no launcher has started it. Start several "
-      "ranks with tersum-run -n N, torchrun or mpirun. If one is meant, set TERSUM_RANK=0 and "
+      "ranks with tersum-run -n N, torchrun, mpirun or srun. If one is meant, set TERSUM_RANK=0 "
+      "and "
       "TERSUM_SIZE=1.");
 }
 
@@ -179,6 +162,12 @@ void Session::let_go(const runtime::DeviceCollectives& device) {
     if (entry.kept.get() == &device) last = std::exchange(entry.kept, nullptr);
 }
 
+std::string Session::address() const {
+  return transport::control::offered_addresses(config_.interface, engine_->options().outer_address)
+      .front()
+      .to_string();
+}
+
 bool Session::share_a_host(const runtime::Group& group) const {
   const auto& members = group.members();
   return std::ranges::all_of(
@@ -260,17 +249,6 @@ runtime::DeviceCollectives& CommunicatorState::device_messages() {
   return *messages_;
 }
 
-std::string make_ticket(const Config& config) try {
-  std::string root_host;
-  try {
-    root_host = transport::detect_launch({}, transport::process_environment()).root_host;
-  } catch (const Error&) {  // the launcher says too little: the ticket has to say it
-  }
-  return transport::open_ticket(config.interface, root_host);
-} catch (...) {
-  rethrow_as_error("make_ticket");
-}
-
 Communicator Communicator::connect(const Config& settings) try {
   runtime::Engine::require_may_block("connect()");
   if (process::exits()) {
@@ -279,50 +257,36 @@ Communicator Communicator::connect(const Config& settings) try {
   }
   settings.validate();
   Config config = settings;
-  if (!config.ticket.empty())
-    std::tie(config.root, config.secret) = transport::read_ticket(config.ticket);
-  const auto launch = transport::detect_launch(
-      {config.rank, config.size, config.local_rank, config.local_size, config.root},
-      transport::process_environment());
+  const Rendezvous rendezvous = find_rendezvous(config);
+  const transport::Launch& launch = rendezvous.launch;
   if (launch.source == "single") say_that_it_is_alone(config);
   slow_down_this_thread(
       transport::parse_emulation(config.emulate, launch.rank, launch.size).slowness);
-  if (launch.size == 1) return make_local_world(1, config).front();
+  if (!config.metrics.empty()) monitor::prepare_metrics_directory(config.metrics);
+  const auto watched = [&](Communicator world) {
+    const Session& session = *world.state()->session;
+    const monitor::Placement placement{launch.rank, settings.secret, launch.size > 1,
+                                       rendezvous.is_local};
+    if (launch.size > 1 || !config.metrics.empty())
+      session.run_on_engine([&] { monitor::start(session.engine(), config, placement); });
+    return world;
+  };
+  if (launch.size == 1) return watched(make_local_world(1, config).front());
 
-  const std::string host = this_host(config, launch.rank);
-  auto data = transport::make_transport(
-      transport_options(config, launch.root_host, host, launch.rank, launch.size));
-  transport::JoinRequest request;
-  request.rank = launch.rank;
-  request.size = launch.size;
-  request.root_host = launch.root_host;
-  request.root_ports = launch.root_ports;
-  request.run = launch.run;
-  request.interface = config.interface;
-  request.job = config.job;
-  request.secret = config.secret;
-  request.settings = agreement_text(config);
-  request.host_id = host;
-  request.address = data->address();
-  request.join_timeout = config.join_timeout;
-  request.heartbeat_timeout = config.heartbeat_timeout;
   auto trace = make_trace(config, launch.rank);
-  auto context = std::make_unique<boost::asio::io_context>();
-  auto control = transport::ControlPlane::join(*context, request);
-
-  std::vector<std::vector<std::byte>> addresses;
-  std::vector<std::string> hosts;
-  for (const auto& member : control->members()) {
-    addresses.push_back(member.address);
-    hosts.push_back(member.host_id);
-  }
+  JoinedJob job = join_job(config, rendezvous);
+  const auto& hosts = job.hosts;
   // Emulated hosts share the cores of one machine, and the launcher knows how many there are.
-  const auto local_size =
-      std::max(launch.local_size, static_cast<int>(std::count(hosts.begin(), hosts.end(), host)));
+  const auto local_size = std::max(
+      launch.local_size,
+      static_cast<int>(std::ranges::count(hosts, hosts[static_cast<std::size_t>(launch.rank)])));
+  EngineOptions options = engine_options(config, local_size, number_hosts(hosts));
+  options.relays = job.network.relays;
+  options.outer_address = job.control->outer_address();
   auto engine = std::make_unique<Engine>(
-      engine_options(config, local_size, number_hosts(hosts)), std::move(context), std::move(data),
-      std::move(control), launch.rank, addresses, Logger(config.log, launch.rank), trace);
-  return world_of(config, launch.rank, std::move(engine), std::move(trace));
+      options, std::move(job.context), std::move(job.network.transport), std::move(job.control),
+      launch.rank, job.network.addresses, Logger(config.log, launch.rank), trace);
+  return watched(world_of(config, launch.rank, std::move(engine), std::move(trace)));
 } catch (...) {
   rethrow_as_error("connect");
 }

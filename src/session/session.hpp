@@ -54,6 +54,8 @@ class Session {
   int host_of(int world_rank) const {
     return engine_->options().hosts[static_cast<std::size_t>(world_rank)];
   }
+  /// This rank's own address on the way to other hosts.
+  std::string address() const;
   /// True if all ranks of `group` are on one host.
   bool share_a_host(const runtime::Group& group) const;
 

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <cstring>
 
+#include "src/session/session.hpp"
 #include "src/sync/plan.hpp"
 
 namespace tersum {
@@ -93,10 +94,21 @@ void SyncState::before_update() {
 void SyncState::after_update() {
   ++step_;
   if (!method_ || step_ < plan().warmup) return;
-  if (step_ == plan().warmup)
-    begin();
-  else
-    method_->after_update(step_);
+  if (step_ == plan().warmup) return begin();
+  method_->after_update(step_);
+  count(1);
+}
+
+std::uint64_t SyncState::dense_bytes_per_step() const {
+  const auto ranks = static_cast<std::uint64_t>(scene_.ranks());
+  return 2 * (ranks - 1) * scene_.model.count() * 4 / ranks;
+}
+
+void SyncState::count(std::uint64_t steps) {
+  const std::uint64_t sent = method_->sent_bytes();
+  const std::uint64_t before = std::min(sent, std::exchange(counted_bytes_, sent));
+  scene_.communicator.state()->session->engine().counters().count_step(
+      step_, sent - before, steps * dense_bytes_per_step());
 }
 
 void SyncState::average() {
@@ -105,7 +117,9 @@ void SyncState::average() {
     return scene_.communicator.all_reduce(data.data, data.data, data.count, data.dtype,
                                           ReduceOp::Average);
   });
-  if (method_has_begun()) method_->averaged(step_);
+  if (!method_has_begun()) return;
+  method_->averaged(step_);
+  count(0);
 }
 
 bool SyncState::needs_parameters() const {
@@ -153,13 +167,12 @@ void SyncState::load(std::span<const std::byte> bytes) {
 }
 
 SyncStatistics SyncState::statistics() const {
-  const auto ranks = static_cast<std::uint64_t>(scene_.ranks());
   SyncStatistics now;
   now.steps = step_;
   now.meetings = scene_.meetings;
   if (gradients_) now.sent_bytes += gradients_->statistics().sent_bytes;
   if (method_) now.sent_bytes += method_->sent_bytes();
-  now.dense_bytes = step_ * (2 * (ranks - 1) * scene_.model.count() * 4 / ranks);
+  now.dense_bytes = step_ * dense_bytes_per_step();
   return now;
 }
 

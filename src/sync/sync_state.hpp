@@ -35,11 +35,15 @@ class SyncState {
   void with_all(const Call& call);
   /// The method takes over: everybody has the parameters of rank 0.
   void begin();
+  std::uint64_t dense_bytes_per_step() const;
+  /// For tersum-status and the metrics. `steps`: that the method has made since the last call.
+  void count(std::uint64_t steps);
 
   sync::Scene scene_;
   std::optional<GradientExchange> gradients_;
   std::unique_ptr<sync::Method> method_;  ///< null: gradients are all
   std::uint64_t step_ = 0;
+  std::uint64_t counted_bytes_ = 0;  ///< of the method's, in the session's Counters
 };
 
 }  // namespace tersum

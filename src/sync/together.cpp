@@ -139,6 +139,7 @@ class Together final : public Method {
     options.compressor_rules = "";
     options.plan = "off";
     options.in_place = true;
+    options.counts_steps = false;  // SyncState counts them
     const std::size_t offset = scene_.model.offset(first);
     const std::size_t count = scene_.model.offset(last) - offset;
     parts_.push_back(part);

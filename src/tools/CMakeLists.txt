@@ -31,6 +31,12 @@ add_executable(tersum-server tersum_server.cpp standard_streams.cpp)
 target_link_libraries(tersum-server PRIVATE tersum_runtime tersum_options CLI11::CLI11)
 install(TARGETS tersum-server RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR})
 
+# tersum-status
+add_executable(tersum-status tersum_status.cpp standard_streams.cpp)
+target_link_libraries(tersum-status PRIVATE tersum_runtime tersum_options CLI11::CLI11
+  nlohmann_json::nlohmann_json)
+install(TARGETS tersum-status RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR})
+
 # tersum-plan
 file(GLOB plan_sources CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/plan/*.cpp)
 add_executable(tersum-plan ${plan_sources} standard_streams.cpp)

@@ -26,6 +26,7 @@
 #include "tersum/version.hpp"
 #include "transport/control/launch.hpp"
 #include "transport/router.hpp"
+#include "transport/ucx/rdma_ports.hpp"
 #include "transport/ucx/ucx_transport.hpp"
 
 namespace {
@@ -127,7 +128,9 @@ ordered_json route_facts(const tersum::Config& config) {
     const auto lanes =
         tersum::transport::lanes(tersum::transport_options(config, root, "this host"));
     const std::string emulated = config.emulate.empty() ? "" : ", emulated: " + config.emulate;
-    return {{"inside_host", lanes.inside_host}, {"between_hosts", lanes.between_hosts + emulated}};
+    return {{"inside_host", lanes.inside_host},
+            {"between_hosts", lanes.between_hosts + emulated},
+            {"why", lanes.why}};
   } catch (const tersum::Error& error) {
     return {{"note", error.what()}};
   }
@@ -148,7 +151,10 @@ ordered_json algorithm_facts(const tersum::Config& config) {
 ordered_json device_routes(const tersum::Config& config, const ordered_json& ucx,
                            const ordered_json& routes) {
   const std::string network = routes.value("between_hosts", "");
-  const bool as_it_is = config.device_staging == "ucx";
+  const bool has_gpudirect = tersum::transport::rdma_reaches_gpus() && !network.empty() &&
+                             !network.starts_with("tcp/") && ucx.value("device_memory", false);
+  const bool as_it_is =
+      config.device_staging == "ucx" || (config.device_staging == "auto" && has_gpudirect);
   std::string between = as_it_is ? "given to UCX, over " : "through pinned memory, over ";
   between += network.empty() ? "no network" : network;
   if (as_it_is && !ucx.value("device_memory", false)) between = "not: this UCX is without CUDA";

@@ -82,7 +82,7 @@ def test_public_cpp_layouts_are_those_of_the_symbol_version():
 def test_planted_changes_of_cpp_layouts_are_noticed(tmp_path):
     shutil.copytree(ROOT / "include", tmp_path / "include")
     for header, old, new in [
-        ("config.hpp", "int connections = 1;", "int connections = 1, in_the_padding = 0;"),
+        ("config.hpp", "int connections = 0;", "int connections = 0, in_the_padding = 0;"),
         ("compressor.hpp", "virtual void commit()", "virtual void first();virtual void commit()"),
         ("error.hpp", "Timeout = 5,", "Timeout = 55,"),
         ("model_sync.hpp", "double keep = 0;", "std::int64_t keep = 0;"),

@@ -118,5 +118,10 @@ TEST(ExchangeCost, IsMeasuredWithTheBytesThatCompressorsSave) {
   }
 }
 
+TEST(Advice, QuotesWhatAShellWouldTakeApart) {
+  EXPECT_EQ(listed({"A=topk:ratio=0.01+ef", "B=topk|qint", "C=it's"}),
+            " A=topk:ratio=0.01+ef B='topk|qint' C='it'\\''s'");
+}
+
 }  // namespace
 }  // namespace tersum::planner

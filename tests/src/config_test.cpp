@@ -4,10 +4,13 @@
 #include <gtest/gtest.h>
 
 #include <cstdlib>
+#include <filesystem>
+#include <fstream>
 #include <functional>
 #include <set>
 
 #include "src/base/algorithm.hpp"
+#include "src/session/host.hpp"
 
 namespace tersum {
 namespace {
@@ -120,6 +123,35 @@ TEST(Config, ReportsAllProblemsAtOnce) {
 TEST(Config, LetsVariablesOfBenchmarksAndTestsPass) {
   EXPECT_NO_THROW((void)config_from(
       {{"TERSUM_BENCH_BYTES", "1"}, {"TERSUM_TEST_X", "3"}, {"TERSUM_TORCH_X", ""}}));
+}
+
+TEST(Config, LetsVariablesOfKubernetesServicesPass) {
+  const Config config = config_from({{"TERSUM_SERVER_SERVICE_HOST", "10.0.0.7"},
+                                     {"TERSUM_SERVICE_PORT_WEB", "80"},
+                                     {"TERSUM_STATUS_PORT", "tcp://10.0.0.7:80"},
+                                     {"TERSUM_PORT_80_TCP_PROTO", "tcp"}});
+  EXPECT_EQ(config.status_port, Config().status_port);
+  EXPECT_THAT(error_of({{"TERSUM_PORT", "80"}}), HasSubstr("unknown setting"));
+}
+
+TEST(Config, RefusesBadPortsRatesAndAddresses) {
+  EXPECT_THAT(error_of({{"TERSUM_PORT_RANGE", "9-8"}}), HasSubstr("the lower port comes first"));
+  for (const char* rate : {"500", "5ms", "1ms,1gbit", "0mbit"})
+    EXPECT_THAT(error_of({{"TERSUM_RATE_LIMIT", rate}}), HasSubstr("1kbit to 1000gbit"));
+  EXPECT_THAT(error_of({{"TERSUM_ADVERTISE_ADDRESS", "a:1"}}), HasSubstr("without a port"));
+  EXPECT_EQ(config_from({{"TERSUM_ADVERTISE_ADDRESS", "fd00::1"}}).advertise_address, "fd00::1");
+}
+
+TEST(UsableCores, FollowTheQuotaOfAContainer) {
+  const auto folder = std::filesystem::path(::testing::TempDir()) /
+                      ("tersum-cgroup-" + std::to_string(::getpid()));
+  std::filesystem::create_directories(folder);
+  const int all = usable_cores(folder);
+  std::ofstream(folder / "cpu.max") << "max 100000\n";
+  EXPECT_EQ(usable_cores(folder), all);
+  std::ofstream(folder / "cpu.max") << "150000 100000\n";
+  EXPECT_EQ(usable_cores(folder), 1);
+  std::filesystem::remove_all(folder);
 }
 
 TEST(Config, NamesVariableValueAndRangeOfABadNumber) {

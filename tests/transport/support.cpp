@@ -44,6 +44,21 @@ std::vector<std::unique_ptr<Transport>> make_emulated(int ranks) {
   return transports;
 }
 
+/// Each rank reaches the ranks before it, but not those after it.
+std::vector<std::unique_ptr<Transport>> make_one_way(int ranks) {
+  std::vector<std::unique_ptr<Transport>> transports;
+  for (int rank = 0; rank < ranks; ++rank) {
+    SocketOptions options{.interface = "lo"};
+    for (int peer = 0; peer < ranks; ++peer) {
+      Path& path = options.paths.emplace_back();
+      path.kind = peer < rank ? Path::Kind::DialsBoth : Path::Kind::IsDialled;
+      path.address = boost::asio::ip::address_v4::loopback();
+    }
+    transports.push_back(make_socket_transport(options));
+  }
+  return transports;
+}
+
 Factory ucx(const std::string& transports) {
   return factory_of("ucx_" + transports,
                     [=](int) { return make_ucx_transport({.transports = transports}); });
@@ -75,6 +90,7 @@ std::vector<Factory> all_factories() {
                  [](int) { return make_socket_transport({.secret = "s", .encrypt = true}); }),
       factory_of("stripes",
                  [](int) { return make_transport({.transports = "tcp", .connections = 3}); }),
+      {"one_way", make_one_way},
       factory_of("router", near_pairs),
       {"emulated_loopback", make_emulated},
       factory_of("emulated_sockets",

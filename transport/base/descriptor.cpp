@@ -45,16 +45,6 @@ void Descriptor::hang_up() noexcept {
   close();
 }
 
-Descriptor listen_at(const tcp::endpoint& at) {
-  Descriptor socket(
-      ::socket(at.protocol().family(), SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
-  if (!socket || ::bind(socket.get(), at.data(), static_cast<socklen_t>(at.size())) != 0 ||
-      ::listen(socket.get(), SOMAXCONN) != 0) {
-    fail("cannot listen for other ranks at " + at.address().to_string());
-  }
-  return socket;
-}
-
 tcp::endpoint local_endpoint(int socket) {
   return name_of(socket);
 }
@@ -81,6 +71,10 @@ int read_exactly(int socket, void* into, std::size_t size, std::size_t& have) no
     }
   }
   return 1;
+}
+
+bool out_of_descriptors(int error) noexcept {
+  return error == EMFILE || error == ENFILE || error == ENOBUFS || error == ENOMEM;
 }
 
 bool write_small(int socket, const void* bytes, std::size_t size) noexcept {

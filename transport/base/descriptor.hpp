@@ -34,9 +34,6 @@ class Descriptor {
   int value_ = -1;
 };
 
-/// A socket that listens at `at`; port 0: a free one. Throws Error System.
-Descriptor listen_at(const boost::asio::ip::tcp::endpoint& at);
-
 /// The endpoint that a socket is bound to.
 boost::asio::ip::tcp::endpoint local_endpoint(int socket);
 
@@ -46,6 +43,9 @@ boost::asio::ip::address address_towards(const boost::asio::ip::tcp::endpoint& t
 /// Reads the rest of a structure of `size` bytes, of which `have` are there: never more. 1: it is
 /// whole; 0: more has to come; -1: the connection has ended.
 int read_exactly(int socket, void* into, std::size_t size, std::size_t& have) noexcept;
+
+/// True for the errors of a process or host that can open no more sockets.
+bool out_of_descriptors(int error) noexcept;
 
 /// Writes a few bytes into a fresh connection, which has room for them. False if it has ended.
 bool write_small(int socket, const void* bytes, std::size_t size) noexcept;

@@ -8,10 +8,12 @@
 #include <sys/socket.h>
 
 #include <algorithm>
+#include <array>
 #include <cerrno>
 #include <cstring>
 #include <memory>
 #include <set>
+#include <string_view>
 
 #include "tersum/error.hpp"
 #include "transport/base/descriptor.hpp"
@@ -33,6 +35,12 @@ tcp::endpoint to_endpoint(const sockaddr* source) {
 
 bool is_internet(const sockaddr* source) {
   return source && (source->sa_family == AF_INET || source->sa_family == AF_INET6);
+}
+
+bool is_for_containers(std::string_view interface) {
+  constexpr std::array<std::string_view, 8> kPrefixes = {"docker",  "br-", "virbr",  "cni",
+                                                         "flannel", "lxc", "podman", "kube"};
+  return std::ranges::any_of(kPrefixes, [&](auto prefix) { return interface.starts_with(prefix); });
 }
 
 /// The addresses of all interfaces.
@@ -72,6 +80,8 @@ std::vector<address> interface_addresses(const std::string& interface) {
                     "' with an address: check TERSUM_INTERFACE (there are: " + known + ")");
   }
   std::ranges::stable_partition(found, [](const address& a) { return a.is_v4(); });
+  std::ranges::stable_partition(
+      found, [](const address& a) { return a.is_v4() || !a.to_v6().is_link_local(); });
   return found;
 }
 
@@ -122,6 +132,48 @@ address outer_address() {
     if (found.is_loopback()) found = own;
   }
   return found;
+}
+
+std::vector<address> offered_addresses(const std::string& interface,
+                                       const std::optional<address>& preferred) {
+  if (!interface.empty()) {
+    const std::vector<address> own = interface_addresses(interface);
+    return {preferred && std::ranges::count(own, *preferred) > 0 ? *preferred : own.front()};
+  }
+  std::vector<address> found;
+  const auto add = [&](const address& own) {
+    constexpr std::size_t kMost = 16;
+    const bool leaves_host = !own.is_loopback() && !(own.is_v6() && own.to_v6().is_link_local());
+    if (leaves_host && found.size() < kMost && std::ranges::count(found, own) == 0)
+      found.push_back(own);
+  };
+  if (preferred) add(*preferred);
+  if (const auto outer = address_on_the_way_to("192.0.2.1")) add(*outer);
+  const InterfaceList list;
+  for (const bool for_containers : {false, true}) {
+    for (const ifaddrs* entry = list.first(); entry; entry = entry->ifa_next) {
+      if (is_internet(entry->ifa_addr) && (entry->ifa_flags & IFF_UP) != 0 &&
+          is_for_containers(entry->ifa_name) == for_containers)
+        add(to_endpoint(entry->ifa_addr).address());
+    }
+  }
+  if (found.empty()) found.emplace_back(boost::asio::ip::address_v4::loopback());
+  return found;
+}
+
+std::optional<address> address_on_the_way_to(const std::string& host) {
+  try {
+    const std::vector<address> found = shared_addresses(host);
+    if (!found.empty()) return address_towards({found.front(), 1});
+  } catch (const Error&) {
+  }
+  return std::nullopt;
+}
+
+bool is_loopback_host(const std::string& host) {
+  boost::system::error_code error;
+  const address literal = boost::asio::ip::make_address(host, error);
+  return error ? host == "localhost" : literal.is_loopback();
 }
 
 std::string interface_with(const address& wanted) {

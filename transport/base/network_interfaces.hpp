@@ -1,6 +1,7 @@
 // Addresses of this machine's network interfaces, and of hosts.
 #pragma once
 
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -9,7 +10,7 @@
 
 namespace tersum::transport::control {
 
-/// All addresses of `interface`, IPv4 first. Error InvalidArgument if there is no such interface or
+/// All addresses of `interface`, IPv4 first, link-local last. Error InvalidArgument if there is no such interface or
 /// it has none; the message lists those that exist.
 std::vector<boost::asio::ip::address> interface_addresses(const std::string& interface);
 
@@ -25,6 +26,18 @@ std::vector<boost::asio::ip::address> shared_addresses(const std::string& host);
 /// This machine's address on the default route; without one, that of the first interface that is up
 /// and no loopback; a loopback address if there is none.
 boost::asio::ip::address outer_address();
+
+/// The addresses at which other hosts may reach this one, the most promising first: `preferred`, that
+/// on the default route, those of network cards, those of containers' bridges. With an `interface`,
+/// one address of it. A loopback address only if there is no other.
+std::vector<boost::asio::ip::address> offered_addresses(
+    const std::string& interface, const std::optional<boost::asio::ip::address>& preferred);
+
+/// This machine's address on the way to `host`; none if there is no way, or the name is not known.
+std::optional<boost::asio::ip::address> address_on_the_way_to(const std::string& host);
+
+/// True for "localhost" and for loopback addresses, but not for other names that stand for one.
+bool is_loopback_host(const std::string& host);
 
 /// The interface that has this address, or "".
 std::string interface_with(const boost::asio::ip::address& wanted);

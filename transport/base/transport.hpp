@@ -14,6 +14,7 @@
 
 #include "tersum/error.hpp"
 #include "tersum/types.hpp"
+#include "transport/base/link_speed.hpp"
 
 namespace tersum::transport {
 
@@ -112,6 +113,8 @@ class Transport {
 
   /// How messages travel to `peer`, in words for people; empty if it has not been decided.
   virtual std::string route(int peer) = 0;
+  /// What is known of the network to `peer`.
+  virtual LinkSpeed speed(int /*peer*/) { return {}; }
 
   /// Starts to send buffer to `peer`. The envelope is copied.
   virtual void post_send(int peer, const Envelope& envelope, ConstBuffer buffer,

@@ -1,6 +1,7 @@
 #include "transport/control/join.hpp"
 
 #include <algorithm>
+#include <map>
 #include <optional>
 #include <utility>
 
@@ -48,12 +49,15 @@ class Admission : public std::enable_shared_from_this<Admission> {
   }
   void on_hello(const GuestPtr& guest, Hello hello);
   void on_end(const GuestPtr& guest, const Status& why);
+  void on_refusal(int rank, Refusal refusal);
   void admit(const GuestPtr& guest, Hello hello);
   void complete();
   void fail(const Status& cause);
   void sweep();
   void expire();
   int missing_count() const;
+  std::vector<int> missing() const;
+  std::string absent(const std::string& when) const;
   Status timeout() const;
   void hand_out_table();
 
@@ -68,6 +72,8 @@ class Admission : public std::enable_shared_from_this<Admission> {
   std::optional<Status> failure_;
   Clock::time_point told_until_{};
   std::vector<bool> told_ = std::vector<bool>(links_.size());
+  std::map<int, Refusal> refused_;  // by the rank that they have claimed
+  std::chrono::milliseconds warn_after_ = 10s;
   bool finished_ = false;
 };
 
@@ -79,6 +85,9 @@ Admitted Admission::run() {
                   }),
                   while_running([](Admission& self, const GuestPtr& guest, const Status& why) {
                     self.on_end(guest, why);
+                  }),
+                  while_running([](Admission& self, int rank, Refusal refusal) {
+                    self.on_refusal(rank, refusal);
                   })});
   door_->open();
   sweep();
@@ -155,6 +164,13 @@ void Admission::on_end(const GuestPtr& guest, const Status& why) {
   }
 }
 
+/// It may be a stranger, who must not end the join.
+void Admission::on_refusal(int rank, Refusal refusal) {
+  if (rank < 1 || rank >= request_.size || links_[static_cast<std::size_t>(rank)]) return;
+  if (refused_.emplace(rank, refusal).second && request_.warn)
+    request_.warn("rank " + std::to_string(rank) + " was refused: " + to_string(refusal));
+}
+
 void Admission::complete() {
   finished_ = true;
   for (const auto& link : links_) {
@@ -181,7 +197,10 @@ void Admission::sweep() {
 }
 
 void Admission::expire() {
-  door_->expire();
+  if (!failure_ && request_.warn && Clock::now() - started_ >= warn_after_) {
+    request_.warn(absent("after " + duration_text(warn_after_)) + "; rank 0 keeps waiting");
+    warn_after_ *= 4;
+  }
   if (!failure_ && Clock::now() >= deadline_) fail(timeout());
   const bool all_told = std::ranges::count(told_, true) == std::ssize(told_) - 1;
   // At once after a Timeout: who has been told may come again, and meets the next join then.
@@ -192,20 +211,36 @@ int Admission::missing_count() const {
   return static_cast<int>(std::ranges::count(links_, nullptr)) - 1;  // rank 0 has no link
 }
 
-Status Admission::timeout() const {
-  std::vector<int> missing;
+std::vector<int> Admission::missing() const {
+  std::vector<int> ranks;
   for (int rank = 1; rank < request_.size; ++rank) {
-    if (!links_[static_cast<std::size_t>(rank)]) missing.push_back(rank);
+    if (!links_[static_cast<std::size_t>(rank)]) ranks.push_back(rank);
   }
-  auto waited = std::chrono::round<std::chrono::milliseconds>(deadline_ - started_);
-  if (waited > 2s) waited = std::chrono::round<std::chrono::seconds>(waited);
-  std::string message = name_ranks(missing, request_.size) +
-                        (missing.size() == 1 ? " has" : " have") + " not joined within " +
-                        duration_text(waited) + " at " +
+  return ranks;
+}
+
+std::string Admission::absent(const std::string& when) const {
+  const std::vector<int> ranks = missing();
+  std::string message = name_ranks(ranks, request_.size) + (ranks.size() == 1 ? " has" : " have") +
+                        " not joined " + when + " at " +
                         endpoint_text(request_.root_host, door_->port());
   if (!door_->accept_error().empty())
     message += " (accepting connections failed: " + door_->accept_error() + ")";
-  return {Code::Timeout, message, {}, missing.size() == 1 ? missing.front() : -1};
+  const auto refused = std::ranges::find_if(ranks, [&](int r) { return refused_.contains(r); });
+  if (refused == ranks.end())
+    return message + " (if a firewall blocks that port, open it, or set TERSUM_PORT_RANGE)";
+  return message + " (rank " + std::to_string(*refused) +
+         " was refused: " + to_string(refused_.at(*refused)) + ")";
+}
+
+Status Admission::timeout() const {
+  auto waited = std::chrono::round<std::chrono::milliseconds>(deadline_ - started_);
+  if (waited > 2s) waited = std::chrono::round<std::chrono::seconds>(waited);
+  const std::vector<int> ranks = missing();
+  return {Code::Timeout,
+          absent("within " + duration_text(waited)),
+          {},
+          ranks.size() == 1 ? ranks.front() : -1};
 }
 
 void Admission::hand_out_table() {

@@ -22,6 +22,12 @@ class Plane final : public ControlPlane {
   // A callback may destroy this object while a call is on its way through it: the core outlives it.
   const std::vector<Member>& members() const noexcept override { return core_->members(); }
   std::chrono::nanoseconds clock_offset() const noexcept override { return core_->clock_offset(); }
+  std::optional<boost::asio::ip::address> outer_address() const override {
+    return core_->outer_address();
+  }
+  std::vector<control::Bytes> all_gather(control::Bytes own) override {
+    return core_->all_gather(std::move(own));
+  }
   bool has_root() const noexcept override { return core_->has_root(); }
   void start(ControlListener& listener) override { core_->start(listener); }
   void report(const Status& cause) override {

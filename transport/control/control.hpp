@@ -7,10 +7,12 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <string>
 #include <vector>
 
 #include <boost/asio/io_context.hpp>
+#include <boost/asio/ip/address.hpp>
 
 #include "tersum/error.hpp"
 
@@ -21,6 +23,9 @@ struct JoinRequest {
   int rank = 0;
   int size = 1;
   std::string root_host;  ///< name, IPv4 or IPv6 address of rank 0
+  std::vector<std::string> other_root_hosts;  ///< where it may be, too
+  /// `root_host` may stand for a gateway, or be unknown yet: rank 0 then listens at all addresses.
+  bool root_may_be_forwarded = false;
   /// Rank 0 listens on the first that is free; the others look for it on all of them.
   std::vector<std::uint16_t> root_ports;
   std::uint64_t run = 0;  ///< ranks with another one belong to another job that uses the same ports
@@ -31,9 +36,11 @@ struct JoinRequest {
   std::string secret;    ///< empty: no protection, the job's name only prevents mix-ups
   std::string settings;  ///< "NAME=value" lines that must be equal on all ranks
   std::string host_id;
-  std::vector<std::byte> address;  ///< of the data transport
+  std::vector<std::byte> address;  ///< what the other ranks need to know first
   std::chrono::milliseconds join_timeout{60'000};
   std::chrono::milliseconds heartbeat_timeout{5'000};
+  /// Hears why the join takes long; may be empty.
+  std::function<void(const std::string&)> warn;
 };
 
 /// What everybody knows of a rank after the join.
@@ -71,6 +78,13 @@ class ControlPlane {
                                             const JoinRequest& request);
 
   virtual const std::vector<Member>& members() const noexcept = 0;
+
+  /// This rank's address on a control connection that leaves its host, if it has one.
+  virtual std::optional<boost::asio::ip::address> outer_address() const = 0;
+
+  /// Before start(): every rank gives up to 64 KiB, and gets what all have given, by rank. Runs the
+  /// io_context meanwhile. Throws Error: what a rank has given to report(), PeerLost, Timeout.
+  virtual std::vector<std::vector<std::byte>> all_gather(std::vector<std::byte> own) = 0;
 
   /// Offset to add to this process's steady clock to get rank 0's.
   virtual std::chrono::nanoseconds clock_offset() const noexcept = 0;

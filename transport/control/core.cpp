@@ -13,7 +13,7 @@ namespace {
 using boost::system::error_code;
 using namespace std::chrono_literals;
 
-constexpr int kBeatsPerTimeout = 5;
+constexpr auto kShortestGather = 30s;   // ranks probe the network in between
 constexpr auto kFarewellGrace = 200ms;  // for blobs still on their way after a failure
 
 }  // namespace
@@ -29,10 +29,24 @@ Core::Core(boost::asio::io_context& context, const JoinRequest& request,
       tick_timer_(context),
       grace_timer_(context) {}
 
+std::optional<boost::asio::ip::address> Core::outer_address() const {
+  for (const auto& link : links()) {
+    const auto own = link->local_address();
+    if (!own.is_loopback() && !own.is_unspecified()) return own;
+  }
+  return std::nullopt;
+}
+
+std::vector<Bytes> Core::all_gather(Bytes own) {
+  const auto limit = std::max<std::chrono::milliseconds>(start_timeout_, kShortestGather);
+  if (rank_ == 0) return gather_as_root(context_, links(), std::move(own), limit);
+  return gather_as_member(context_, links().front(), size(), std::move(own), limit);
+}
+
 void Core::start(ControlListener& listener) {
   if (listener_) throw Error(Code::InvalidState, "ControlPlane::start() was called already");
   listener_ = &listener;
-  started_ = Link::Clock::now();
+  awake_since_ = Link::Clock::now();
   if (failure_) later([this] { listener_->on_failure(*failure_); });
   on_start();
   for (const auto& link : links()) beat(*link);  // the peer counts silence from the first sign
@@ -41,10 +55,12 @@ void Core::start(ControlListener& listener) {
 
 void Core::schedule_tick() {
   if (closed_ || failure_ || complete_ || root_gone_) return;
-  tick_timer_.expires_after(std::max<Link::Clock::duration>(
-      Link::Clock::duration(heartbeat_timeout_) / kBeatsPerTimeout, 1ms));
+  tick_timer_.expires_after(beat_interval(heartbeat_timeout_));
   tick_timer_.async_wait(while_alive(shared_from_this(), [](Core& self, const error_code& error) {
     if (error || self.closed_ || self.failure_ || self.complete_) return;
+    const auto now = Link::Clock::now();
+    if (was_paused(now - self.tick_timer_.expiry(), self.heartbeat_timeout_))
+      self.awake_since_ = now;
     if (!self.root_gone_) self.on_tick();
     self.schedule_tick();
   }));
@@ -123,7 +139,7 @@ std::optional<Status> Core::silence(Link& link, int peer) const {
   // A peer that has not started yet may be busy with its start.
   const auto limit = [&] { return link.has_spoken() ? heartbeat_timeout_ : start_timeout_; };
   const auto silent = [&] {
-    return Link::Clock::now() - std::max(link.last_heard(), started_) > limit();
+    return Link::Clock::now() - std::max(link.last_heard(), awake_since_) > limit();
   };
   if (!silent()) return std::nullopt;
   link.read_now();  // if this process was held up, heartbeats are waiting in the socket

@@ -25,6 +25,8 @@ class Core : public ControlPlane, public std::enable_shared_from_this<Core> {
   const std::vector<Member>& members() const noexcept final { return members_; }
   std::chrono::nanoseconds clock_offset() const noexcept final { return clock_offset_; }
   bool has_root() const noexcept final { return !root_gone_; }
+  std::optional<boost::asio::ip::address> outer_address() const final;
+  std::vector<Bytes> all_gather(Bytes own) final;
   void start(ControlListener& listener) final;
   void leave(Bytes blob, Done done) final;
   void close() noexcept final;
@@ -80,7 +82,7 @@ class Core : public ControlPlane, public std::enable_shared_from_this<Core> {
   ControlListener* listener_ = nullptr;
   std::optional<Status> failure_;
   Done done_;
-  Link::Clock::time_point started_;
+  Link::Clock::time_point awake_since_;  ///< the start, or the end of this process's last pause
   bool leaving_ = false;
   bool grace_running_ = false;
   bool grace_over_ = false;

@@ -19,6 +19,7 @@ using boost::system::error_code;
 using namespace std::chrono_literals;
 
 constexpr auto kStrangerTimeout = 2s;
+constexpr auto kExpiryInterval = 250ms;
 constexpr std::size_t kStrangersBeyondSize = 256;
 constexpr auto kAcceptPause = 10ms;  // when the process is out of descriptors
 
@@ -30,14 +31,22 @@ Door::Door(boost::asio::io_context& context, const JoinRequest& request, Owner o
       owner_(std::move(owner)),
       key_(join_key(request.secret, request.job)),
       acceptor_(context),
-      accept_pause_(context) {}
+      accept_pause_(context),
+      expiry_(context) {}
 
 /// Where to listen: the first of these that works.
 std::vector<address> Door::own_addresses() const {
-  std::vector<address> found = shared_addresses(request_.root_host);
+  std::vector<address> found;
+  try {
+    found = shared_addresses(request_.root_host);
+  } catch (const Error&) {
+    if (!request_.root_may_be_forwarded) throw;
+  }
   if (request_.interface.empty()) {
-    if (!found.empty()) return found;
-    return {boost::asio::ip::address_v6::any(), boost::asio::ip::address_v4::any()};
+    if (found.empty() || request_.root_may_be_forwarded)
+      found.insert(found.end(),
+                   {boost::asio::ip::address_v6::any(), boost::asio::ip::address_v4::any()});
+    return found;
   }
   // The interface decides among the host's addresses. A loopback address means a job on one host,
   // whatever carries its data. If the host's name stands for something in front of this machine,
@@ -50,17 +59,18 @@ std::vector<address> Door::own_addresses() const {
 }
 
 void Door::open() {
+  port_ = request_.root_ports.front();
+  if (Descriptor opened = take_listener(port_)) {
+    const tcp protocol = local_endpoint(opened.get()).protocol();
+    acceptor_.assign(protocol, opened.release());
+    return begin_accepting();
+  }
   const auto addresses = own_addresses();
   error_code error;
   for (const std::uint16_t port : request_.root_ports) {
     port_ = port;
-    if (Descriptor opened = take_listener(port)) {
-      const tcp protocol = local_endpoint(opened.get()).protocol();
-      acceptor_.assign(protocol, opened.release());
-      return accept();
-    }
     for (const address& own : addresses) {
-      if (try_listen({own, port}, error)) return accept();
+      if (try_listen({own, port}, error)) return begin_accepting();
       if (error == boost::asio::error::address_in_use) break;
     }
     if (error != boost::asio::error::address_in_use) break;
@@ -72,7 +82,8 @@ void Door::open() {
   }
   throw Error(Code::System, request_.root_name + " cannot listen at " + root + ": " +
                                 error.message() + " (does " + request_.root_setting +
-                                " name its host? is TERSUM_INTERFACE right?)");
+                                " name its host? is TERSUM_INTERFACE right? if a gateway forwards "
+                                "that address, set TERSUM_ADVERTISE_ADDRESS to it)");
 }
 
 bool Door::try_listen(const tcp::endpoint& endpoint, error_code& error) {
@@ -87,6 +98,11 @@ bool Door::try_listen(const tcp::endpoint& endpoint, error_code& error) {
   if (!error) acceptor_.listen(tcp::acceptor::max_listen_connections, error);
   if (!error) port_ = acceptor_.local_endpoint(error).port();
   return !error;
+}
+
+void Door::begin_accepting() {
+  not_for_children_.emplace(acceptor_.native_handle());
+  accept();
 }
 
 void Door::accept() {
@@ -118,6 +134,7 @@ void Door::on_accept(tcp::socket socket) {
   guest->link = std::make_shared<Link>(std::move(socket), kHelloCap);
   guest->nonce = random_nonce();
   guests_.push_back(guest);
+  expire_later();
   const auto heard = [&](auto then) {
     return while_alive(shared_from_this(),
                        [then, of = std::weak_ptr(guest)](Door& self, const auto&... news) {
@@ -142,13 +159,14 @@ void Door::on_frame(const GuestPtr& guest, FrameType type, ByteView body) {
     return refuse(guest, Refusal::Malformed);
   }
   if (hello.version != kProtocolVersion) return refuse(guest, Refusal::Version);
-  if (hello.job != request_.job) return refuse(guest, Refusal::Job);
-  if (!is_authentic(body, key_, guest->nonce)) return refuse(guest, Refusal::Secret);
+  if (hello.job != request_.job) return refuse(guest, Refusal::Job, hello.rank);
+  if (!is_authentic(body, key_, guest->nonce)) return refuse(guest, Refusal::Secret, hello.rank);
   guest->link->seal(session_key(key_, guest->nonce, hello.nonce), true);
   if (!closed_) owner_.on_hello(guest, std::move(hello));
 }
 
-void Door::refuse(const GuestPtr& guest, Refusal refusal) {
+void Door::refuse(const GuestPtr& guest, Refusal refusal, int rank) {
+  if (owner_.on_refusal && !closed_) owner_.on_refusal(rank, refusal);
   guest->link->send(FrameType::Refused, encode(refusal));
   guest->link->close_after_flush();
 }
@@ -169,19 +187,28 @@ void Door::forget(const GuestPtr& guest) {
   guests_.remove(keep);
 }
 
-void Door::expire() {
-  const auto now = Clock::now();
-  for (auto it = guests_.begin(); it != guests_.end();) {
-    const GuestPtr guest = *it++;
-    if (guest->rank < 0 && now - guest->since > kStrangerTimeout) forget(guest);
-  }
+/// Whoever has been silent for too long goes.
+void Door::expire_later() {
+  if (std::exchange(expires_, true)) return;
+  expiry_.expires_after(kExpiryInterval);
+  expiry_.async_wait(while_open([](Door& self, const error_code&) {
+    self.expires_ = false;
+    const auto now = Clock::now();
+    for (auto it = self.guests_.begin(); it != self.guests_.end();) {
+      const GuestPtr guest = *it++;
+      if (guest->rank >= 0) continue;
+      now - guest->since > kStrangerTimeout ? self.forget(guest) : self.expire_later();
+    }
+  }));
 }
 
 void Door::close() noexcept {
   closed_ = true;
   error_code ignored;
+  not_for_children_.reset();
   acceptor_.close(ignored);
   accept_pause_.cancel(ignored);
+  expiry_.cancel(ignored);
 }
 
 }  // namespace tersum::transport::control

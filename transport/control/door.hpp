@@ -38,6 +38,8 @@ class Door : public std::enable_shared_from_this<Door> {
     std::function<void(const GuestPtr&, Hello)> on_hello;
     /// A guest that may stay has gone.
     std::function<void(const GuestPtr&, const Status& why)> on_end;
+    /// Somebody who claims to be `rank` was refused. May be empty.
+    std::function<void(int rank, Refusal)> on_refusal = {};
   };
 
   /// `request` outlives the door.
@@ -58,8 +60,6 @@ class Door : public std::enable_shared_from_this<Door> {
   void turn_away(const GuestPtr& guest, const Status& verdict);
   /// The guest's link belongs to somebody else now.
   void hand_over(const GuestPtr& guest) { guests_.remove(GuestPtr(guest)); }
-  /// Call it now and then: whoever has been silent for too long goes.
-  void expire();
 
  private:
   /// A handler for as long as the door is open.
@@ -71,19 +71,23 @@ class Door : public std::enable_shared_from_this<Door> {
   }
   std::vector<boost::asio::ip::address> own_addresses() const;
   bool try_listen(const boost::asio::ip::tcp::endpoint& endpoint, boost::system::error_code& error);
+  void begin_accepting();
   void accept();
   void on_accept(boost::asio::ip::tcp::socket socket);
   void on_frame(const GuestPtr& guest, FrameType type, ByteView body);
   void on_end(const GuestPtr& guest, const Status& why);
-  void refuse(const GuestPtr& guest, Refusal refusal);
+  void refuse(const GuestPtr& guest, Refusal refusal, int rank = -1);
   void forget(const GuestPtr& guest);
+  void expire_later();
 
   boost::asio::io_context& context_;
   const JoinRequest& request_;
   const Owner owner_;
   const Bytes key_;
   boost::asio::ip::tcp::acceptor acceptor_;
-  boost::asio::steady_timer accept_pause_;
+  std::optional<NotForChildren> not_for_children_;
+  boost::asio::steady_timer accept_pause_, expiry_;
+  bool expires_ = false;
   std::uint16_t port_ = 0;
   std::list<GuestPtr> guests_;
   std::string accept_error_;

@@ -280,7 +280,7 @@ Seal::Tag Seal::next(FrameType type, ByteView body) {
   Writer writer;
   writer.number(static_cast<std::uint8_t>(direction_)).number(counter_++);
   writer.number(static_cast<std::uint8_t>(type));
-  const Digest digest = hmac_sha256(key_, {writer.take(), signed_part(type, body)});
+  const Digest digest = hmac_sha256(key_, {writer.take(), body});
   Tag tag;
   std::copy_n(digest.begin(), tag.size(), tag.begin());
   return tag;

@@ -19,7 +19,7 @@
 
 namespace tersum::transport::control {
 
-inline constexpr std::uint16_t kProtocolVersion = 2;
+inline constexpr std::uint16_t kProtocolVersion = 3;
 
 // Limits on what a peer may send.
 inline constexpr std::size_t kMaxNameBytes = 1024;  ///< job name, host id
@@ -53,16 +53,12 @@ enum class FrameType : std::uint8_t {
   GoodBye = 0x17,    ///< client: leaves; bytes of its blob
   Left = 0x18,       ///< server: ranks that have said good-bye
   Farewell = 0x19,   ///< server: all have; close
+  Share = 0x1a,      ///< client, before the start: its part of an all-gather; a Table answers
   Letter = 0x20,     ///< both ways: what services that build on links say
-  Load = 0x21,       ///< bulk data that belongs to the letter before it
 };
 /// True for the types that carry a tag.
 constexpr bool is_sealed(FrameType type) noexcept {
   return static_cast<int>(type) >= 0x10;
-}
-/// What the tag covers of a body. Bulk data is not signed, like that of the data transports.
-constexpr ByteView signed_part(FrameType type, ByteView body) noexcept {
-  return type == FrameType::Load ? ByteView() : body;
 }
 
 struct Greeting {
@@ -116,7 +112,7 @@ std::vector<int> decode_ranks(ByteView body, int size);
 std::uint64_t decode_count(ByteView body);
 
 /// Tags the frames of one direction of one connection: HMAC over direction, running number, type
-/// and signed_part(), cut to 16 bytes. Frames cannot be changed, repeated, left out or swapped unseen.
+/// and body, cut to 16 bytes. Frames cannot be changed, repeated, left out or swapped unseen.
 class Seal {
  public:
   enum class Direction : std::uint8_t { FromServer = 0, FromClient = 1 };

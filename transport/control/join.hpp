@@ -1,4 +1,5 @@
-// The join: rank 0's side (admission.cpp) and that of the other ranks (enrolment.cpp).
+// The join: rank 0's side (admission.cpp), that of the other ranks (search.cpp, enrolment.cpp), and
+// what all tell each other afterwards (gather.cpp).
 #pragma once
 
 #include <chrono>
@@ -23,6 +24,17 @@ struct Admitted {
 /// all ranks that are in, or come within two seconds, have been told then.
 Admitted admit_all(boost::asio::io_context& context, const JoinRequest& request);
 
+struct FoundRoot {
+  std::shared_ptr<Link> link;  ///< paused
+  Greeting greeting;
+  std::string where;  ///< "10.0.0.1:29500"
+};
+
+/// Tries all addresses and ports of rank 0 until it greets. Runs `context`. Error Timeout at the
+/// `deadline` says what was tried; Protocol and Mismatch if somebody else answers.
+FoundRoot find_root(boost::asio::io_context& context, const JoinRequest& request,
+                    std::chrono::steady_clock::time_point deadline);
+
 struct Enrolled {
   std::shared_ptr<Link> link;  ///< to rank 0; paused
   std::vector<Member> members;
@@ -32,5 +44,13 @@ struct Enrolled {
 /// Connects to rank 0, retrying until it listens, says hello once and waits for the table. Runs
 /// `context`. Throws Error as ControlPlane::join() says.
 Enrolled enrol(boost::asio::io_context& context, const JoinRequest& request);
+
+/// ControlPlane::all_gather() on rank 0, whose `links` are those of ranks 1 and up, and on the others.
+std::vector<Bytes> gather_as_root(boost::asio::io_context& context,
+                                  const std::vector<std::shared_ptr<Link>>& links, Bytes own,
+                                  std::chrono::milliseconds limit);
+std::vector<Bytes> gather_as_member(boost::asio::io_context& context,
+                                    const std::shared_ptr<Link>& link, int size, Bytes own,
+                                    std::chrono::milliseconds limit);
 
 }  // namespace tersum::transport::control

@@ -204,20 +204,19 @@ std::uint64_t Detection::run_of(const std::string& source, const std::vector<con
 }
 
 bool Detection::slurm_is_complete() const {
-  // In an allocation without srun the numbers of tasks are set, but no process is one of them.
-  return has("SLURM_PROCID") && (has("SLURM_STEP_NUM_TASKS") || has("SLURM_NTASKS"));
+  // A batch script has SLURM_PROCID=0 and SLURM_NTASKS, too, but only srun starts the other tasks.
+  return has("SLURM_PROCID") && has("SLURM_STEP_NUM_TASKS");
 }
 
 bool Detection::slurm_says_the_same(const Launcher& launcher) const {
   if (!slurm_is_complete()) return false;
-  const std::string size = has("SLURM_STEP_NUM_TASKS") ? "SLURM_STEP_NUM_TASKS" : "SLURM_NTASKS";
-  return text("SLURM_PROCID") == text(launcher.rank) && text(size) == text(launcher.size) &&
-         has("SLURM_LOCALID") && !has(launcher.local_rank);
+  return text("SLURM_PROCID") == text(launcher.rank) &&
+         text("SLURM_STEP_NUM_TASKS") == text(launcher.size) && has("SLURM_LOCALID") &&
+         !has(launcher.local_rank);
 }
 
 Launch Detection::read_slurm() const {
-  const char* size = has("SLURM_STEP_NUM_TASKS") ? "SLURM_STEP_NUM_TASKS" : "SLURM_NTASKS";
-  Launch launch = read({"slurm", "SLURM_PROCID", size, "", "", {}});
+  Launch launch = read({"slurm", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "", "", {}});
   if (has("SLURM_LOCALID") && overrides_.local_rank < 0) {
     launch.local_rank = number("SLURM_LOCALID", 0, kMaxRanks - 1);
     launch.local_size = slurm_local_size(environment_, launch.size);
@@ -236,8 +235,8 @@ void Detection::reject_half_set() const {
   both_or_none(kTorchrun.rank, kTorchrun.size);
   both_or_none(kOpenMpi.rank, kOpenMpi.size);
   both_or_none(kMpich.rank, kMpich.size);
-  if (has("SLURM_PROCID")) {
-    refuse_launch("SLURM_PROCID is set but neither SLURM_STEP_NUM_TASKS nor SLURM_NTASKS is");
+  if (has("SLURM_PROCID") && text("SLURM_PROCID") != "0") {
+    refuse_launch("SLURM_PROCID is set but SLURM_STEP_NUM_TASKS is not: start the ranks with srun");
   }
 }
 
@@ -280,6 +279,15 @@ void Detection::check(const Launch& launch) const {
 
 Launch detect_launch(const LaunchOverrides& overrides, const Environment& environment) {
   return Detection(overrides, environment).run();
+}
+
+std::uint16_t master_port(const Environment& environment) {
+  try {
+    const std::string port = environment("MASTER_PORT").value_or("");
+    return static_cast<std::uint16_t>(parse_number("MASTER_PORT", port, 1, 65535));
+  } catch (const Error&) {
+    return 0;
+  }
 }
 
 Environment process_environment() {

@@ -39,6 +39,9 @@ struct LaunchOverrides {
 };
 Launch detect_launch(const LaunchOverrides& overrides, const Environment& environment);
 
+/// MASTER_PORT, or 0 if it holds no port.
+std::uint16_t master_port(const Environment& environment);
+
 /// The calling process's environment.
 Environment process_environment();
 

@@ -238,6 +238,24 @@ void Link::close() noexcept {
   socket_.close(ignored);
 }
 
+Descriptor Link::release() noexcept {
+  Descriptor socket;
+  if (!closed_ && flushed() && !splitter_.has_bytes()) {
+    not_for_children_.reset();
+    error_code ignored;
+    socket = Descriptor(socket_.release(ignored));
+  }
+  close();
+  return socket;
+}
+
+boost::asio::ip::address Link::local_address() const {
+  error_code ignored;
+  const auto own = socket_.local_endpoint(ignored).address();
+  if (own.is_v4() || !own.to_v6().is_v4_mapped()) return own;
+  return boost::asio::ip::make_address_v4(boost::asio::ip::v4_mapped, own.to_v6());
+}
+
 void Link::discard_input() noexcept {
   std::array<std::byte, kReadBytes> chunk;
   for (int i = 0; i < kReadsPerTurn; ++i) {

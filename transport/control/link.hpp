@@ -1,6 +1,7 @@
 // One TCP connection of the control plane: whole frames in and out, without blocking.
 #pragma once
 
+#include <algorithm>
 #include <array>
 #include <chrono>
 #include <deque>
@@ -12,6 +13,7 @@
 
 #include <boost/asio/ip/tcp.hpp>
 
+#include "transport/base/descriptor.hpp"
 #include "transport/base/fork.hpp"
 #include "transport/control/frames.hpp"
 
@@ -24,6 +26,19 @@ auto while_alive(const std::shared_ptr<Object>& object, Action action) {
   return [weak = std::weak_ptr(object), action = std::move(action)](auto&&... news) {
     if (const auto alive = weak.lock()) action(*alive, std::forward<decltype(news)>(news)...);
   };
+}
+
+/// Between heartbeats: a fifth of their timeout, and short enough that gateways remember the flow.
+inline std::chrono::steady_clock::duration beat_interval(std::chrono::milliseconds timeout) {
+  using namespace std::chrono_literals;
+  return std::clamp<std::chrono::steady_clock::duration>(timeout / 5, 1ms, 1s);
+}
+
+/// True if a timer is so `late` that this process has stood still. A scheduler suspends all ranks
+/// of a job together, so the silence of that time counts against nobody.
+inline bool was_paused(std::chrono::steady_clock::duration late,
+                       std::chrono::milliseconds timeout) {
+  return late > timeout / 3;
 }
 
 /// The body of a frame to send: `bytes`, kept alive by `owner` until they are out. Lets one table
@@ -77,6 +92,10 @@ class Link : public std::enable_shared_from_this<Link> {
   /// Closes at once; no call comes after it.
   void close() noexcept;
   bool closed() const noexcept { return closed_; }
+  /// Gives the socket away, and is closed. Invalid if frames are still under way.
+  Descriptor release() noexcept;
+  /// Of this end.
+  boost::asio::ip::address local_address() const;
 
   /// When bytes came in last.
   Clock::time_point last_heard() const noexcept { return last_heard_; }

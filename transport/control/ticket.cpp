@@ -1,7 +1,10 @@
 #include "transport/control/ticket.hpp"
 
+#include <algorithm>
+#include <cstring>
 #include <map>
 #include <mutex>
+#include <tuple>
 
 #include "transport/base/hmac.hpp"
 #include "transport/base/network_interfaces.hpp"
@@ -19,36 +22,76 @@ Listeners& listeners() {
   return *instance;
 }
 
-boost::asio::ip::address address_for(const std::string& interface, const std::string& root_host) {
-  if (!interface.empty()) return control::interface_addresses(interface).front();
-  if (root_host.empty()) return control::outer_address();
-  return address_towards(control::resolve(root_host, 1).front());
+constexpr std::size_t kLongestTicket = 127, kSecretBytes = 16;
+
+std::string random_secret() {
+  constexpr char kDigits[] = "0123456789abcdef";
+  const control::Nonce random = control::random_nonce();
+  std::string text;
+  for (const auto byte : std::span(random).first(kSecretBytes)) {
+    text += kDigits[static_cast<unsigned>(byte) >> 4];
+    text += kDigits[static_cast<unsigned>(byte) & 15];
+  }
+  return text;
 }
 
 }  // namespace
 
-std::string open_ticket(const std::string& interface, const std::string& root_host) {
-  const auto address = address_for(interface, root_host);
-  Descriptor socket = listen_at({address, 0});
-  const std::uint16_t port = local_endpoint(socket.get()).port();
-  std::string text = control::endpoint_text(address.to_string(), port) + "/";
-  constexpr char kDigits[] = "0123456789abcdef";
-  for (const auto byte : control::random_nonce()) {
-    text += kDigits[static_cast<unsigned>(byte) >> 4];
-    text += kDigits[static_cast<unsigned>(byte) & 15];
+std::uint64_t Ticket::run() const {
+  const control::Digest digest =
+      control::hmac_sha256(control::as_bytes(secret), {control::as_bytes("tersum run")});
+  std::uint64_t number = 0;
+  std::memcpy(&number, digest.data(), sizeof(number));
+  return number | 1;
+}
+
+std::string open_ticket(const TicketOptions& options) {
+  const bool stays_here = options.is_one_host && options.interface.empty();
+  std::vector<boost::asio::ip::address> addresses{boost::asio::ip::address_v4::loopback()};
+  if (!stays_here) {
+    addresses = control::offered_addresses(
+        options.interface, options.known_host.empty()
+                               ? std::nullopt
+                               : control::address_on_the_way_to(options.known_host));
   }
+  const bool everywhere = !stays_here && options.interface.empty();
+  const bool is_local = addresses.front().is_loopback() && !everywhere;
+  Descriptor socket = listen_in(everywhere ? std::nullopt : std::optional(addresses.front()),
+                                is_local ? PortRange() : options.ports);
+  const std::uint16_t port = local_endpoint(socket.get()).port();
+  const std::string end = ":" + std::to_string(port) + "/" + random_secret();
+  std::string hosts;
+  const auto add = [&](const std::string& host) {
+    const bool is_v6 = host.find(':') != std::string::npos;
+    const std::string part = (hosts.empty() ? "" : ",") + (is_v6 ? "[" + host + "]" : host);
+    if (hosts.size() + part.size() + end.size() <= kLongestTicket) hosts += part;
+  };
+  if (!options.advertised.empty() && !is_local) {
+    add(options.advertised);
+    if (hosts.empty())
+      refuse_launch("TERSUM_ADVERTISE_ADDRESS is too long for a ticket: give an IP address");
+  }
+  for (const auto& address : addresses) add(address.to_string());
   Listeners& all = listeners();
   const std::lock_guard lock(all.mutex);
   all.open[port] = std::move(socket);
-  return text;
+  return hosts + end;
 }
 
-std::pair<std::string, std::string> read_ticket(const std::string& text) {
-  const std::size_t end = text.find('/');
-  if (end == std::string::npos || end + 1 == text.size())
+Ticket read_ticket(const std::string& text) {
+  const std::size_t end = text.find('/'), colon = text.rfind(':', end);
+  if (end == std::string::npos || end + 1 == text.size() || colon == std::string::npos)
     refuse_launch("TERSUM_TICKET is not what make_ticket() gives: host:port/secret");
-  (void)parse_endpoint(text.substr(0, end));
-  return {text.substr(0, end), text.substr(end + 1)};
+  Ticket ticket;
+  ticket.secret = text.substr(end + 1);
+  const std::string port = text.substr(colon, end - colon);
+  for (std::size_t begin = 0; begin <= colon;) {
+    const std::size_t comma = std::min(text.find(',', begin), colon);
+    std::tie(ticket.hosts.emplace_back(), ticket.port) =
+        parse_endpoint(text.substr(begin, comma - begin) + port);
+    begin = comma + 1;
+  }
+  return ticket;
 }
 
 Descriptor take_listener(std::uint16_t port) noexcept {

@@ -5,6 +5,7 @@
 
 #include <algorithm>
 #include <cerrno>
+#include <cmath>
 #include <cstring>
 
 #include "transport/emulated/emulated_transport_impl.hpp"
@@ -60,6 +61,11 @@ BasicTransport::Peers EmulatedTransport::meet(
                                   std::string(carrier_->name()) + "': " + std::strerror(errno));
   }
   return peers;
+}
+
+LinkSpeed EmulatedTransport::speed(int /*peer*/) {
+  return {2 * std::chrono::duration<double>(link_.delay).count(),
+          std::isinf(link_.bytes_per_second) ? 0 : link_.bytes_per_second};
 }
 
 std::string EmulatedTransport::route(int peer) {

@@ -32,6 +32,7 @@ class EmulatedTransport final : public BasicTransport, private Listener {
   }
   void* register_memory(const Buffer& memory) override { return carrier_->register_memory(memory); }
   std::string route(int peer) override;
+  LinkSpeed speed(int peer) override;
   int descriptor() const override { return epoll_.get(); }
   bool arm() override;
 

@@ -48,6 +48,7 @@ void SocketTransport::part(int rank, const Status& cause, bool /*tell*/) {
   Peer& from = peer(rank);
   end_transfers(from, cause);
   from.frames.clear();
+  drop_calls(from);
   hang_up(from.in);
   hang_up(from.out);
   from.stage = Peer::Stage::Ended;
@@ -111,6 +112,7 @@ void SocketTransport::shut() noexcept {
   listening_.not_for_children.reset();
   listening_.socket.close();
   strangers_.clear();
+  calls_.clear();
 }
 
 }  // namespace tersum::transport

@@ -85,7 +85,9 @@ void SocketTransport::read(Peer& peer) {
     if (bytes > direct) peer.end += bytes - direct;
     sort_out(peer);
   }
+  if (!settings_.steering) return;
   if (!peer.in.readable) await_piece(peer);
+  if (std::getenv("NOWINDOW")) return;
   if (expects_pieces && peer.stage == Peer::Stage::Open) share_link(peer, turn);
   if (heard_.keeps(kFastGbit)) peer.window.set(peer.in.socket.get(), ReceiveWindow::kWide);
 }

@@ -1,5 +1,6 @@
 // What this rank says: frames in order, and between them pieces of large messages in turn.
 #include <sys/socket.h>
+#include <sys/timerfd.h>
 #include <sys/uio.h>
 
 #include <algorithm>
@@ -39,7 +40,8 @@ void SocketTransport::cut_piece(Peer& peer) {
   const std::size_t most = peer.queue.is_fast() ? kLongPieceBytes : kPieceBytes;
   const std::size_t bytes = std::min(most - sent.cut % most, sent.bytes - sent.cut);
   // A loan cannot be cancelled. On a slow link a failed call would wait too long for its end.
-  if (sent.cut == 0 && sent.bytes >= kSmallestLent && !encrypts_ && peer.queue.drains_soon()) {
+  if (sent.cut == 0 && sent.bytes >= kSmallestLent && !encrypts_ && !settings_.rate_limit &&
+      peer.queue.drains_soon()) {
     if (!peer.seal) peer.seal = make_seal();
     sent.lent = peer.seal != nullptr;
   }
@@ -123,6 +125,7 @@ void SocketTransport::write(Peer& peer) {
     if (!peer.has_piece && !peer.transfers.empty()) cut_piece(peer);
     if (!has_more_to_say(peer)) return;
     Batch batch = next_batch(peer);
+    if (settings_.rate_limit && !fit_to_rate(peer, batch)) return;
     const ssize_t n = write(peer, batch);
     if (n < 0) {
       if (errno == EINTR) continue;
@@ -132,9 +135,50 @@ void SocketTransport::write(Peer& peer) {
     }
     const auto bytes = static_cast<std::size_t>(n);
     turn += bytes;
+    peer.allowed -= std::min(peer.allowed, bytes);
     peer.queue.count(peer.out.socket.get(), bytes, sent_);
     written(peer, bytes);
   }
+}
+
+/// Cuts the batch to what the rate limit lets go now. False: the peer has to wait for its turn.
+bool SocketTransport::fit_to_rate(Peer& peer, Batch& batch) {
+  if (batch.bytes == 0) return true;  // TLS has something left to say
+  RateLimit& limit = *settings_.rate_limit;
+  if (peer.allowed == 0) {
+    peer.allowed = std::min(batch.bytes, limit.turn_bytes());
+    peer.allowed_at = limit.reserve(peer.allowed);
+  }
+  peer.is_paced = Clock::now() < peer.allowed_at;
+  if (peer.is_paced) {
+    wake_at(peer.allowed_at);
+    return false;
+  }
+  std::size_t left = batch.bytes = std::min(batch.bytes, peer.allowed);
+  for (batch.count = 0; left > 0; ++batch.count) {
+    std::size_t& length = batch.parts[batch.count].iov_len;
+    left -= length = std::min(length, left);
+  }
+  batch.more = false;
+  return true;
+}
+
+void SocketTransport::wake_at(Clock::time_point when) {
+  if (when >= pacer_at_) return;
+  pacer_at_ = when;
+  const std::int64_t nanoseconds = std::chrono::nanoseconds(when.time_since_epoch()).count();
+  itimerspec time{};
+  time.it_value = {.tv_sec = nanoseconds / 1'000'000'000, .tv_nsec = nanoseconds % 1'000'000'000};
+  (void)::timerfd_settime(pacer_.socket.get(), TFD_TIMER_ABSTIME, &time, nullptr);
+}
+
+bool SocketTransport::resume_paced() {
+  pacer_.readable = false;
+  pacer_at_ = Clock::time_point::max();
+  for (Peer& peer : all<Peer>()) {
+    if (std::exchange(peer.is_paced, false)) activate(peer);
+  }
+  return true;
 }
 
 /// Ends the frames that have gone out, and the messages that end with them.

@@ -67,8 +67,9 @@ class BestRate {
 class SendQueue {
  public:
   /// For a socket that has just been connected, to one of the rank's `peers`. Loopback need prove
-  /// nothing.
-  void begin(int socket, bool is_loopback, std::size_t peers) noexcept {
+  /// nothing. Unless it `steers`, it only measures.
+  void begin(int socket, bool is_loopback, std::size_t peers, bool steers) noexcept {
+    steers_ = steers;
     is_fast_ = is_loopback;
     peers_ = peers;
     if (!is_fast_) shorten_if_near(socket);
@@ -99,7 +100,7 @@ class SendQueue {
   /// Whether more of a large message is to be written. Its receiver sets the pace, so it gets a whole
   /// short queue. And its packets leave full, or each end of a narrow window would cost a header.
   void stream(int socket, bool more) noexcept {
-    const int corked = more && !is_fast_ ? 1 : 0;
+    const int corked = more && steers_ && !is_fast_ ? 1 : 0;
     if (std::exchange(corked_, corked) == corked) return;
     (void)::setsockopt(socket, IPPROTO_TCP, TCP_CORK, &corked, sizeof(corked));
     if (share_ > 0 && !is_fast_) set_length(socket);
@@ -109,6 +110,7 @@ class SendQueue {
   static constexpr std::size_t kShortBytes = 416 << 10, kShortestBytes = 128 << 10;
 
   void shorten_if_near(int socket) noexcept {
+    if (!steers_) return;
     const std::size_t round_trip_us = shortest_round_trip(socket);
     if (round_trip_us >= kNearMicroseconds || !leave_to_kernel(socket)) return;
     share_ = shared_bytes(peers_, round_trip_us);
@@ -128,7 +130,7 @@ class SendQueue {
   }
 
   BestRate own_;
-  bool is_fast_ = false;
+  bool is_fast_ = false, steers_ = true;
   int corked_ = 0;
   std::size_t peers_ = 1, writes_ = 0;
   std::size_t share_ = 0;  // 0: the queue is left to the kernel

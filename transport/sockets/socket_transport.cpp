@@ -9,8 +9,31 @@
 
 namespace tersum::transport {
 
+namespace {
+
+boost::asio::ip::address ip_of(const SocketAddress& at) {
+  if (at.is_v6 != 0) return boost::asio::ip::address_v6(at.ip);
+  return boost::asio::ip::address_v4({at.ip[0], at.ip[1], at.ip[2], at.ip[3]});
+}
+
+}  // namespace
+
 std::unique_ptr<Transport> make_socket_transport(const SocketOptions& options) {
   return std::make_unique<SocketTransport>(options);
+}
+
+std::unique_ptr<Transport> make_socket_transport(const SocketOptions& options, SocketPair sockets,
+                                                 Listener& listener) {
+  auto transport = std::make_unique<SocketTransport>(options, false);
+  transport->connect_by(std::move(sockets), listener);
+  return transport;
+}
+
+void SocketTransport::connect_by(SocketPair sockets, Listener& listener) {
+  connect(0, {{}, {}}, listener);
+  others_ = 1;
+  take_over(peer(1), std::move(sockets.in), false, sockets.in_key);
+  take_over(peer(1), std::move(sockets.out), true, sockets.out_key);
 }
 
 SocketTransport::~SocketTransport() {
@@ -28,18 +51,37 @@ BasicTransport::Peers SocketTransport::meet(int rank,
     const bool is_valid =
         at.magic == SocketAddress::kMagic && at.version == SocketAddress::kVersion;
     if (!is_valid && !address.empty()) refuse_address(static_cast<int>(peers.size()), address);
-    peer->is_expected = is_valid && std::ssize(peers) != rank;
     peer->in.peer = peer->out.peer = peer.get();
-    others_ += peer->is_expected ? 1 : 0;
+    peer->path.address = ip_of(at);
+    if (peers.size() < paths_.size()) peer->path = paths_[peers.size()];
+    if (is_valid && std::ssize(peers) != rank) {
+      const Path::Kind kind = peer->path.kind;
+      peer->is_expected = kind != Path::Kind::DialsBoth;
+      peer->calls_back = kind == Path::Kind::IsDialled;
+      // A peer that cannot connect cannot ask for a connection either: it gets one now.
+      peer->wanted = kind == Path::Kind::DialsBoth || kind == Path::Kind::Relayed;
+      expected_ += (peer->is_expected ? 1u : 0u) + (peer->calls_back ? 1u : 0u);
+      ++others_;
+    }
     peers.push_back(std::move(peer));
   }
-  expected_ = others_;
+  paths_.clear();
+  for (const auto& peer : peers) {
+    if (static_cast<Peer&>(*peer).wanted) activate(static_cast<Peer&>(*peer));
+  }
   if (expected_ == 0) close_port();
   return peers;
 }
 
 std::string SocketTransport::route(int rank) {
-  return peer(rank).stage == Peer::Stage::Open ? lane_ : std::string();
+  const Peer& to = peer(rank);
+  if (to.stage != Peer::Stage::Open) return {};
+  return to.path.lane.empty() ? lane_ : to.path.lane;
+}
+
+LinkSpeed SocketTransport::speed(int rank) {
+  const Peer& to = peer(rank);
+  return to.stage == Peer::Stage::Open ? speed_of(to.out.socket.get()) : LinkSpeed();
 }
 
 void SocketTransport::send(int rank, const Envelope& envelope, ConstBuffer buffer,
@@ -107,7 +149,8 @@ bool SocketTransport::look() {
 
 bool SocketTransport::move_on() {
   bool any = look();
-  if (strangers_stir_) any |= accept() | hear_strangers();
+  if (strangers_stir_) any |= move_calls() | accept() | hear_strangers();
+  if (pacer_.readable) any |= resume_paced();
   any |= progress_self();
   if (!active_.empty()) {
     std::vector<Peer*> active;
@@ -129,7 +172,6 @@ void SocketTransport::serve(Peer& peer) {
   if (peer.in.readable) read(peer);
   if (!peer.alive || peer.broken) return;
   if (peer.stage == Stage::None && peer.wanted) open(peer);
-  if (peer.stage >= Stage::Connecting && peer.stage < Stage::Open) shake_hands(peer);
   if (peer.stage != Stage::Open) {
     if (peer.in.readable) activate(peer);
     return;
@@ -138,7 +180,8 @@ void SocketTransport::serve(Peer& peer) {
   if (peer.stage == Stage::Open && peer.out.writable) write(peer);
   if (peer.stage == Stage::Open)
     peer.queue.stream(peer.out.socket.get(), peer.has_piece || !peer.transfers.empty());
-  const bool speaks = peer.stage == Stage::Open && peer.out.writable && has_more_to_say(peer);
+  const bool speaks =
+      peer.stage == Stage::Open && peer.out.writable && !peer.is_paced && has_more_to_say(peer);
   if (speaks || peer.in.readable) activate(peer);
 }
 

@@ -1,5 +1,5 @@
 // The class behind make_socket_transport(). socket_transport.cpp: the interface and progress;
-// connect.cpp: how connections come to be; send.cpp: what this rank says;
+// dial.cpp: connections that it opens; connect.cpp: those that it accepts; send.cpp: what this rank says;
 // receive.cpp: what it hears; peer.cpp: failures, and the end.
 #pragma once
 
@@ -25,14 +25,18 @@ namespace tersum::transport {
 
 class SocketTransport final : public BasicTransport {
  public:
-  explicit SocketTransport(const SocketOptions& options);
+  explicit SocketTransport(const SocketOptions& options, bool listens = true);
   ~SocketTransport() override;
+
+  /// In place of connect().
+  void connect_by(SocketPair sockets, Listener& listener);
 
   std::string_view name() const noexcept override { return "sockets"; }
   std::vector<std::byte> address() const override {
     return control::joined({control::view_of(own_)});
   }
   std::string route(int peer) override;
+  LinkSpeed speed(int peer) override;
   int descriptor() const override { return epoll_.get(); }
   bool arm() override;
 
@@ -85,8 +89,10 @@ class SocketTransport final : public BasicTransport {
   };
   struct Peer : BasicTransport::Peer {
     SocketAddress address;
+    Path path;
     bool waiting = false;      // in active_
-    bool is_expected = false;  // at the port
+    bool is_expected = false;  // at the port, to speak
+    bool calls_back = false;   // it is expected there, to listen
 
     // What it says.
     Channel in;
@@ -103,16 +109,14 @@ class SocketTransport final : public BasicTransport {
     std::unordered_map<std::uint64_t, Incoming*> asked;
 
     // What this rank says.
-    enum class Stage { None, Resting, Connecting, Greeted, Answered, Open, Ended };
+    enum class Stage { None, Connecting, Open, Ended };
     Channel out;
     SendQueue queue;
     Stage stage = Stage::None;
     bool wanted = false;  // a connection is
-    int attempts = 0;
-    Challenge challenge;
-    Hello hello;
-    Welcome welcome;
-    std::size_t have = 0;  // bytes of `challenge` or `welcome`
+    std::size_t allowed = 0;  // bytes, by the rate limit, from `allowed_at` on
+    Clock::time_point allowed_at{};
+    bool is_paced = false;  // it waits for that time
     std::uint64_t next_said = 0;
     std::deque<Frame> frames;
     std::size_t written = 0;  // of the first frame
@@ -133,6 +137,21 @@ class SocketTransport final : public BasicTransport {
     std::size_t have = 0;
     Clock::time_point since = Clock::now();
     bool done = false;
+    Peer* relayed = nullptr;  ///< whom a relay has put at the other end
+  };
+  /// A connection that this rank opens, until the greeting is over.
+  struct Call {
+    enum class Stage { Resting, Connecting, Greeted, Answered, Done };
+    Channel channel;
+    Peer* peer = nullptr;
+    bool speaks = true;     ///< this rank will, there
+    bool at_relay = false;  ///< the greeting is that of the relay
+    Stage stage = Stage::Resting;
+    int attempts = 0;
+    Challenge challenge;
+    Hello hello;
+    Welcome welcome;
+    std::size_t have = 0;  ///< bytes of `challenge` or `welcome`
   };
 
   // socket_transport.cpp
@@ -147,25 +166,34 @@ class SocketTransport final : public BasicTransport {
   void serve(Peer& peer);
 
   // connect.cpp
-  bool watch(Channel& channel, unsigned events, bool known = false);
+  bool watch(Channel& channel, unsigned events);
   void hang_up(Channel& channel);
+  Descriptor unwatch(Channel& channel);
+  void prepare(int socket) const;
+  void take_over(Peer& peer, Descriptor socket, bool speaks, const control::Digest& key);
   bool accept();
   void close_port();
   bool turn_one_away();
-  void greet(Descriptor socket);
+  void greet(Descriptor socket, Peer* relayed = nullptr);
   bool hear_strangers();
   void hear(Stranger& stranger);
   bool show_out();
   void admit(Stranger& stranger);
-  void open(Peer& peer);
-  void connection_failed(Peer& peer, int error);
-  void shake_hands(Peer& peer);
-  std::unique_ptr<Encryption> encryption(Encryption::Side side, const Challenge& challenge,
-                                         const Hello& hello, const SocketAddress& from,
-                                         const SocketAddress& to) const;
-  void rest(Peer& peer);
   void want_tick();
   bool tick();
+
+  // dial.cpp
+  void open(Peer& peer);
+  void call(Peer& peer, bool speaks);
+  void dial(Call& call);
+  void call_failed(Call& call, int error);
+  void end_call(Call& call, const std::string& why);
+  void rest(Call& call);
+  void drop_calls(const Peer& peer);
+  bool move_calls();
+  bool move_call(Call& call);
+  void answer_challenge(Call& call);
+  void hear_welcome(Call& call);
 
   // send.cpp
   void say(Peer& peer, Kind kind, std::uint64_t number, std::size_t bytes = 0,
@@ -174,6 +202,9 @@ class SocketTransport final : public BasicTransport {
   static Batch next_batch(const Peer& peer);
   ssize_t write(Peer& peer, Batch& batch);
   void write(Peer& peer);
+  bool fit_to_rate(Peer& peer, Batch& batch);
+  void wake_at(Clock::time_point when);
+  bool resume_paced();
   static bool has_more_to_say(const Peer& peer);
   void cut_piece(Peer& peer);
   void written(Peer& peer, std::size_t bytes);
@@ -209,18 +240,22 @@ class SocketTransport final : public BasicTransport {
   control::Bytes key_;
   const bool encrypts_;
   const bool is_stripe_;
+  const SocketSettings settings_;
+  std::vector<Path> paths_;  // until connect()
   Descriptor epoll_;
   Channel listening_;
   std::size_t others_ = 0;    // peers that this transport carries
-  std::size_t expected_ = 0;  // of these have not connected yet
-  Channel timer_;
+  std::size_t expected_ = 0;  // connections that these have yet to make
+  Channel timer_, pacer_;
+  Clock::time_point pacer_at_ = Clock::time_point::max();
   Descriptor spare_;  // given up for a moment to turn somebody away when there are no others
   PagePipe pages_;
   BestRate sent_, heard_;
   std::string lane_;
   SocketAddress own_;
   std::list<Stranger> strangers_;  // oldest first
-  bool strangers_stir_ = false;
+  std::list<Call> calls_;
+  bool strangers_stir_ = false;  // or calls
   bool ticking_ = false;
   std::vector<Peer*> active_;  // have something to do
   Pool<Outgoing> outgoing_;

@@ -13,7 +13,10 @@ namespace {
 /// Its listener hears once of a peer's end, from the stripe that notices first.
 class Stripes final : public JoinedTransports, private Listener {
  public:
-  using JoinedTransports::JoinedTransports;
+  Stripes(std::vector<std::unique_ptr<Transport>> stripes, const std::vector<Path>& paths)
+      : JoinedTransports(std::move(stripes)) {
+    for (const Path& path : paths) counts_.push_back(static_cast<std::size_t>(path.connections));
+  }
   ~Stripes() override { close(std::chrono::milliseconds(0)); }
 
   std::string_view name() const noexcept override { return parts_.front()->name(); }
@@ -32,7 +35,10 @@ class Stripes final : public JoinedTransports, private Listener {
       for (const auto& all : addresses) {
         const std::size_t each = all.empty() ? 0 : own;
         if (all.size() != each * parts_.size()) refuse_address(static_cast<int>(its.size()), all);
-        its.emplace_back(all.data() + s * each, all.data() + (s + 1) * each);
+        const int peer = static_cast<int>(its.size());
+        its.emplace_back();
+        if (s < count_for(peer) || peer == rank)
+          its.back().assign(all.data() + s * each, all.data() + (s + 1) * each);
       }
       parts_[s]->connect(rank, its, *this);
     }
@@ -43,6 +49,16 @@ class Stripes final : public JoinedTransports, private Listener {
     for (const auto& stripe : parts_)
       if (std::string lane = stripe->route(peer); !lane.empty()) return lane;
     return {};
+  }
+
+  LinkSpeed speed(int peer) override {
+    LinkSpeed all;
+    for (const auto& stripe : parts_) {
+      const LinkSpeed one = stripe->speed(peer);
+      all.bytes_per_second += one.bytes_per_second;
+      all.round_trip_seconds = std::max(all.round_trip_seconds, one.round_trip_seconds);
+    }
+    return all;
   }
 
   bool progress() override {
@@ -60,11 +76,16 @@ class Stripes final : public JoinedTransports, private Listener {
   }
 
  private:
-  Transport& carrier(int /*peer*/, const Key& key) const override {
+  std::size_t count_for(int peer) const {
+    const auto index = static_cast<std::size_t>(peer);
+    return index < counts_.size() ? std::min(counts_[index], parts_.size()) : parts_.size();
+  }
+
+  Transport& carrier(int peer, const Key& key) const override {
     // The highest hops tell of failures. They take the stripe that is flushed before any good-bye.
     if (key.hop >> 63 != 0) return *parts_.front();
     const std::uint64_t mixed = std::hash<Key>{}(key)*0x9e3779b97f4a7c15u;
-    return *parts_[(mixed >> 32) % parts_.size()];
+    return *parts_[(mixed >> 32) % count_for(peer)];
   }
 
   Verdict on_arrival(int peer, const Envelope& envelope, std::size_t bytes) override {
@@ -83,6 +104,7 @@ class Stripes final : public JoinedTransports, private Listener {
       listener_->on_peer_left(peer);
   }
 
+  std::vector<std::size_t> counts_;  // by peer; empty: all stripes for all
   Listener* listener_ = nullptr;
   Transport* moving_ = nullptr;
   std::map<int, Status> gone_;
@@ -96,7 +118,7 @@ std::unique_ptr<Transport> make_stripes(SocketOptions options, int count) {
   options.is_stripe = true;
   std::vector<std::unique_ptr<Transport>> stripes;
   for (int i = 0; i < count; ++i) stripes.push_back(make_socket_transport(options));
-  return std::make_unique<Stripes>(std::move(stripes));
+  return std::make_unique<Stripes>(std::move(stripes), options.paths);
 }
 
 }  // namespace tersum::transport

@@ -9,7 +9,8 @@
 namespace tersum::transport {
 
 /// One transport of `count` socket transports. A message's key chooses its stripe: messages with
-/// equal keys keep their order, the pieces of a tensor travel side by side.
+/// equal keys keep their order, the pieces of a tensor travel side by side. A peer gets as many
+/// stripes as its path says.
 std::unique_ptr<Transport> make_stripes(SocketOptions options, int count);
 
 }  // namespace tersum::transport

@@ -1,12 +1,17 @@
 // What the socket transport puts on the wire, in the byte order of the hosts (all are little
 // endian).
 //
-// Each rank opens one connection to each peer that it has to do with, and only it speaks there
-// once the connection is open. Before that both sides prove that they know the job's secret:
+// A rank has one connection to each peer that it has to do with, and only it speaks there once the
+// connection is open. It opens that connection itself if it can (path.hpp). Before that both sides
+// prove that they know the job's secret:
 //
 //   the rank that accepts:   Challenge
 //   the rank that connects:  Hello       proves itself
 //   the rank that accepts:   Welcome     proves itself
+//
+// A relay challenges both ranks in the same way. Their Hellos carry the same relay_token() as their
+// nonce, and the Welcome says that they are joined. Then the one that will listen plays the rank that
+// accepts.
 //
 // Then come frames: a FrameHeader, and bytes after some kinds. If the job asks for it, they are
 // encrypted (encryption.hpp).
@@ -31,7 +36,7 @@ namespace tersum::transport {
 /// How others reach a rank.
 struct SocketAddress {
   static constexpr std::uint32_t kMagic = 0x434f5354;  // "TSOC"
-  static constexpr std::uint16_t kVersion = 2;
+  static constexpr std::uint16_t kVersion = 3;
 
   std::uint32_t magic = kMagic;
   std::uint16_t version = kVersion;
@@ -57,6 +62,8 @@ static_assert(sizeof(Challenge) == 40);
 
 struct Hello {
   static constexpr std::uint32_t kMagic = 0x48435354;  // "TSCH"
+  /// Of who connects in order to listen.
+  static constexpr std::uint32_t kListenerMagic = 0x4c435354;  // "TSCL"
   std::uint32_t magic = kMagic;
   std::uint32_t rank = 0;
   control::Nonce nonce{};
@@ -80,10 +87,21 @@ static_assert(sizeof(Welcome) == 40);
 control::Digest prove(control::ByteView key, std::string_view label, const Challenge& challenge,
                       const Hello& hello, const SocketAddress& from, const SocketAddress& to);
 inline constexpr std::string_view kHelloLabel = "tersum socket hello";
+inline constexpr std::string_view kListenerLabel = "tersum socket listener";
 inline constexpr std::string_view kOpenLabel = "tersum socket open";
 inline constexpr std::string_view kGivenUpLabel = "tersum socket given up";
 /// The same makes the key of an encrypted connection.
 inline constexpr std::string_view kEncryptionLabel = "tersum socket encryption";
+
+/// Names a connection at a relay.
+inline control::Nonce relay_token(const SocketAddress& speaker, const SocketAddress& listener) {
+  return control::hmac_sha256(speaker.identity, {listener.identity});
+}
+inline control::Digest prove_to_relay(control::ByteView key, const Challenge& challenge,
+                                      const Hello& hello) {
+  return control::hmac_sha256(key, {control::as_bytes("tersum relay"), challenge.nonce, hello.nonce,
+                                    control::view_of(hello.magic)});
+}
 
 /// What stands before everything that is said on an open connection.
 ///

@@ -18,6 +18,7 @@
 
 #include "transport/base/descriptor.hpp"
 #include "transport/base/network_interfaces.hpp"
+#include "transport/ucx/rdma_ports.hpp"
 
 // UCX's process-wide options and signal handlers have no public setter. These two functions are
 // exported by every version from 1.13 to 1.22, but their headers are not always installed; weak, so
@@ -71,7 +72,9 @@ std::string transport_list(const UcxOptions& options) {
   const std::string cuda = options.device_memory ? ",cuda" : "";
   if (options.transports == "tcp") return "tcp" + cuda;
   if (options.transports == "shm") return "posix,cma" + cuda;
-  if (options.transports == "auto") return "posix,cma,tcp" + cuda;
+  if (options.transports == "rdma") return "ib";
+  if (options.transports == "auto")
+    return (rdma_ports(options.interface).empty() ? "posix,cma,tcp" : "posix,cma,ib,tcp") + cuda;
   return options.transports;
 }
 
@@ -88,12 +91,12 @@ class Config {
   Config(const Config&) = delete;
   Config& operator=(const Config&) = delete;
 
-  /// The same for a setting of UCX's TCP: ucp_config_modify() wants its name without the "TCP_" of
-  /// the environment, later versions with it.
-  void prefer_for_tcp(const std::string& key, const char* value) {
-    if (user_has_set("TCP_" + key)) return;
+  /// The same for a setting of one of UCX's transports: ucp_config_modify() wants its name without the
+  /// prefix of the environment, later versions with it.
+  void prefer_for(const std::string& prefix, const std::string& key, const char* value) {
+    if (user_has_set(prefix + key)) return;
     (void)ucp_config_modify(config_, key.c_str(), value);
-    (void)ucp_config_modify(config_, ("TCP_" + key).c_str(), value);
+    (void)ucp_config_modify(config_, (prefix + key).c_str(), value);
   }
 
   const ucp_config_t* get() const noexcept { return config_; }
@@ -115,17 +118,35 @@ class Config {
   ucp_config_t* config_ = nullptr;
 };
 
+/// For NET_DEVICES; empty: they are left to UCX, or to the user's variables.
+std::string device_list(const UcxOptions& options) {
+  const bool automatic = options.transports == "auto";
+  if (!automatic && options.transports != "tcp" && options.transports != "rdma")
+    return options.interface;
+  const std::vector<std::string> ports =
+      options.transports == "tcp" ? std::vector<std::string>() : rdma_ports(options.interface);
+  // An interface names no RDMA port as well as the user's own list does.
+  if (user_has_set("NET_DEVICES") && (options.interface.empty() || !ports.empty())) return {};
+  if (options.interface.empty() && automatic && user_has_set("TLS")) return {};
+  // One for TCP: with several (the loopback among them) versions before 1.18 may pick a pair that
+  // cannot reach each other.
+  std::string list = options.interface;
+  if (list.empty()) list = control::interface_with(control::outer_address());
+  for (const std::string& port : ports) list += (list.empty() ? "" : ",") + port;
+  return list;
+}
+
 void configure(Config& config, const UcxOptions& options) {
   const bool automatic = options.transports == "auto";
   if (!automatic || !user_has_set("TLS")) config.set("TLS", transport_list(options));
-  if (!options.interface.empty()) {
-    config.set("NET_DEVICES", options.interface);
-  } else if ((automatic || options.transports == "tcp") && !user_has_set("NET_DEVICES") &&
-             !(automatic && user_has_set("TLS"))) {
-    // One: with several (the loopback among them) versions before 1.18 may pick a pair that cannot
-    // reach each other.
-    const std::string interface = control::interface_with(control::outer_address());
-    if (!interface.empty()) config.set("NET_DEVICES", interface);
+  if (const std::string devices = device_list(options); !devices.empty())
+    config.set("NET_DEVICES", devices);
+  if (options.traffic_class != 0)
+    config.prefer_for("IB_", "TRAFFIC_CLASS", std::to_string(options.traffic_class).c_str());
+  if (options.ports.is_required) {
+    const std::string range =
+        std::to_string(options.ports.first) + "-" + std::to_string(options.ports.last);
+    config.prefer_for("TCP_", "PORT_RANGE", range.c_str());
   }
   // Shared memory offers itself to endpoints with error handling only if told to.
   if (!user_has_set("POSIX_ERROR_HANDLING")) config.prefer("MM_ERROR_HANDLING", "y");
@@ -135,9 +156,9 @@ void configure(Config& config, const UcxOptions& options) {
   config.prefer("KEEPALIVE_INTERVAL", "inf");
   // When a peer is lost, 1.13 runs into assertions of its own, which end the process, if it has
   // zero-copy sends under way over TCP. One vector element leaves no room for them.
-  config.prefer_for_tcp("MAX_IOV", "1");
+  config.prefer_for("TCP_", "MAX_IOV", "1");
   // Otherwise a host that does not answer blocks the engine in connect(), for minutes.
-  config.prefer_for_tcp("CONN_NB", "y");
+  config.prefer_for("TCP_", "CONN_NB", "y");
 }
 
 ucs_status_t open(const Config& config, ucp_context_h& context) {

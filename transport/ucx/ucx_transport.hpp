@@ -5,16 +5,18 @@
 #include <string>
 #include <vector>
 
+#include "transport/base/tcp_settings.hpp"
 #include "transport/base/transport.hpp"
 
 namespace tersum::transport {
 
 struct UcxOptions {
-  /// "tcp"; "shm" (inside one host only); "auto": shared memory inside a host and TCP between
-  /// hosts, unless UCX_TLS says otherwise; or a list in UCX's own words ("rc,sm,cuda").
+  /// "tcp"; "shm" (inside one host only); "rdma"; "auto": shared memory inside a host, and RDMA or
+  /// else TCP between hosts, unless UCX_TLS says otherwise; or a list in UCX's own words ("rc,sm,cuda").
   std::string transports = "auto";
-  /// Network device in UCX's words ("eth0", "mlx5_0:1"). Empty: UCX_NET_DEVICES if set, else (for
-  /// "tcp" and "auto") the interface of the default route, else the first one that is up.
+  /// A network interface, which stands for its RDMA port, too, or a device in UCX's words
+  /// ("mlx5_0:1"). Empty: UCX_NET_DEVICES if set; else all RDMA ports, and for TCP the interface of the
+  /// default route, or the first one that is up.
   std::string interface = {};
   /// Which host this is; ranks with equal names share one. Between others only networks are used,
   /// and no process is watched, even if they run on one machine.
@@ -23,6 +25,8 @@ struct UcxOptions {
   /// and "auto". UCX then calls CUDA for host memory as well, and there waits for other threads of
   /// the process that wait inside CUDA; without, it calls none once it is open.
   bool device_memory = false;
+  int traffic_class = 0;  ///< of RoCE's packets
+  PortRange ports = {};   ///< of its TCP, if they are required
 };
 
 /// Opens UCX. Any two ranks need a transport in common: if two have none, connect() throws Error

@@ -21,7 +21,7 @@ import torch.distributed as dist
 from .. import _torch_private
 from ._build import load, release
 from ._gradients import compress, load_state_dict, overlap, state_dict, statistics
-from ._groups import end_callbacks_at_exit
+from ._groups import create_backend
 from ._parameters import parameter_server
 from ._sync import sync
 
@@ -33,13 +33,12 @@ _extension = load()
 
 def _create(options, _):
     """What torch.distributed calls for each process group."""
-    end_callbacks_at_exit(os.getpid())
     _extension.set_blocking_wait(os.environ.get("TORCH_NCCL_BLOCKING_WAIT", "0").lower() in ("1", "y", "yes", "t", "true"))
     timeout = options.timeout
     if isinstance(timeout, datetime.timedelta):
         timeout = timeout.total_seconds()
-    return _extension.Backend(options.store, options.group_rank, options.group_size, timeout,
-                              options.global_ranks_in_group, options.group_id)
+    return create_backend(options.store, options.group_rank, options.group_size, timeout,
+                          options.global_ranks_in_group, options.group_id)
 
 
 _GPUS = ["cuda", "simgpu"] if hasattr(torch, "simgpu") else ["cuda"]  # Tersum's tests have a simulated one

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 from .. import _torch_private
+from ._rendezvous import meet
 
 Backend = Any  # the class of the compiled module
 
@@ -34,6 +35,19 @@ def end_callbacks_at_exit(process: int) -> None:
 def _shut_down(backend: Backend, process: int) -> None:
     if os.getpid() == process:
         backend.shutdown()
+
+
+def create_backend(
+    store: dist.Store, rank: int, size: int, timeout: float, ranks: list[int], name: str
+) -> Backend:
+    """Collective. ranks: of the members in the default group, which has none itself."""
+    from . import _extension
+
+    end_callbacks_at_exit(os.getpid())
+    is_part = bool(ranks) and dist.is_initialized() and size < dist.get_world_size()
+    subgroup = f"{name}-from-{ranks[0]}" if is_part else ""
+    join = functools.partial(meet, store, rank, size, timeout, subgroup)
+    return _extension.Backend(join, rank, size, timeout, ranks, name)
 
 
 def backend_of(group: dist.ProcessGroup | None = None) -> Backend:
@@ -54,8 +68,7 @@ def backend_of(group: dist.ProcessGroup | None = None) -> Backend:
         if isinstance(backend, _extension.Backend):
             return backend
     if group not in _joined:
-        end_callbacks_at_exit(os.getpid())
-        _joined[group] = _extension.Backend(
+        _joined[group] = create_backend(
             dist.PrefixStore("tersum-beside", group.get_group_store()),
             group.rank(),
             group.size(),

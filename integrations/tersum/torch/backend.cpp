@@ -15,7 +15,6 @@ namespace {
 using c10d::OpType;
 using Tensors = std::vector<at::Tensor>;
 
-constexpr char kTicket[] = "tersum/ticket";
 constexpr std::chrono::milliseconds kLongestJoin = std::chrono::hours(24);
 constexpr int kMonitorTag = std::numeric_limits<int>::max();  // of monitoredBarrier()'s messages
 
@@ -36,28 +35,19 @@ Way way_of(const Tensors& tensors, const c10d::ReduceOp& op) {
 /// The back end of the default group.
 std::atomic<Backend*> world{nullptr};
 
-tersum_comm_t* connect(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
-                       std::chrono::milliseconds timeout) {
+auto config_with(const Backend::Settings& settings) {
   tersum_config_t* config = nullptr;
   check(tersum_config_create(&config));
-  const std::unique_ptr<tersum_config_t, int (*)(tersum_config_t*)> owner(config,
-                                                                          tersum_config_destroy);
-  const auto set = [&](const char* name, const std::string& value) {
-    check(tersum_config_set(config, name, value.c_str()));
-  };
-  set("TERSUM_RANK", std::to_string(rank));
-  set("TERSUM_SIZE", std::to_string(size));
-  set("TERSUM_JOIN_TIMEOUT_MS", std::to_string(std::min(timeout, kLongestJoin).count()));
-  if (size > 1) {
-    if (rank == 0) {
-      char ticket[TERSUM_TICKET_BYTES];
-      check(tersum_ticket_create(config, ticket));
-      store->set(kTicket, std::string(ticket));
-    }
-    set("TERSUM_TICKET", store->get_to_str(kTicket));
-  }
+  std::unique_ptr<tersum_config_t, int (*)(tersum_config_t*)> owner(config, tersum_config_destroy);
+  for (const auto& [name, value] : settings)
+    check(tersum_config_set(config, name.c_str(), value.c_str()));
+  return owner;
+}
+
+tersum_comm_t* connect(const Backend::Settings& settings) {
   tersum_comm_t* communicator = nullptr;
-  check(tersum_connect(config, &communicator));
+  check(tersum_connect(config_with(settings).get(), &communicator));
+  run_abort_hooks_on_failure(communicator);
   return communicator;
 }
 
@@ -74,12 +64,28 @@ tersum_comm_t* create_group(tersum_comm_t* parent, const std::vector<int>& ranks
 
 }  // namespace
 
-Backend::Backend(tersum_comm_t* communicator, int rank, int size, std::chrono::milliseconds timeout)
-    : c10d::Backend(rank, size),
+std::string Backend::make_ticket(const Settings& settings) {
+  char ticket[TERSUM_TICKET_BYTES];
+  check(tersum_ticket_create(config_with(settings).get(), ticket));
+  return ticket;
+}
+
+Backend::Backend(tersum_comm_t* communicator, int rank, int size, std::chrono::milliseconds timeout,
+                 std::vector<int> ranks, std::string name)
+    : HookedBackend(rank, size),
       options_(c10::make_intrusive<Options>("tersum", timeout)),
-      communicator_(communicator) {
+      communicator_(communicator),
+      ranks_(std::move(ranks)),
+      name_(std::move(name)) {
+  while (std::ssize(ranks_) < size) ranks_.push_back(static_cast<int>(ranks_.size()));
   init();
   setTimeout(timeout);
+}
+
+const std::shared_ptr<FlightLog>& Backend::flight_log() {
+  if (!flight_log_)
+    flight_log_ = std::make_shared<FlightLog>(getRank(), ranks_, name_, options_->timeout);
+  return flight_log_;
 }
 
 void Backend::setTimeout(std::chrono::milliseconds timeout) {
@@ -88,13 +94,13 @@ void Backend::setTimeout(std::chrono::milliseconds timeout) {
     check(tersum_comm_set_timeout(communicator_, timeout.count()));
 }
 
-Backend::Backend(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
+Backend::Backend(const std::function<Settings()>& meet, int rank, int size,
                  std::chrono::milliseconds timeout, const std::vector<int>& ranks,
                  const std::string& name)
     : Backend(ranks.empty() || world == nullptr
-                  ? connect(store, rank, size, timeout)
+                  ? connect(meet())
                   : create_group(world.load()->communicator_, ranks, timeout, name),
-              rank, size, timeout) {
+              rank, size, timeout, ranks, name) {
   if (ranks.empty()) world = this;
 }
 
@@ -105,9 +111,11 @@ c10::intrusive_ptr<c10d::Backend> Backend::split(const c10::intrusive_ptr<c10d::
   if (own == ranks.end()) return {};
   const auto timeout = options ? options->timeout : options_->timeout;
   const std::string name = options ? options->group_name : std::string();
-  return c10::intrusive_ptr<Backend>::unsafe_steal_from_new(
-      new Backend(create_group(communicator_, ranks, timeout, name),
-                  static_cast<int>(own - ranks.begin()), static_cast<int>(ranks.size()), timeout));
+  std::vector<int> in_world;
+  for (const int rank : ranks) in_world.push_back(ranks_.at(static_cast<std::size_t>(rank)));
+  return c10::intrusive_ptr<Backend>::unsafe_steal_from_new(new Backend(
+      create_group(communicator_, ranks, timeout, name), static_cast<int>(own - ranks.begin()),
+      static_cast<int>(ranks.size()), timeout, in_world, name));
 }
 
 Backend::Ptr Backend::endCoalescing() {

@@ -7,22 +7,31 @@
 
 #include <atomic>
 #include <chrono>
+#include <functional>
+#include <map>
+#include <memory>
 #include <optional>
 #include <string>
 #include <vector>
 
 #include "device.hpp"
+#include "flight_recorder.hpp"
 
 namespace tersum::torch {
 
 /// One process group, with a communicator of its own. Tensors may have any dtype and strides. What
 /// is not contiguous goes through a copy.
-class Backend final : public c10d::Backend {
+class Backend final : public HookedBackend {
  public:
+  /// TERSUM_* variables and their values, which replace those of the environment.
+  using Settings = std::map<std::string, std::string>;
+  /// tersum_ticket_create().
+  static std::string make_ticket(const Settings& settings);
+
   /// Collective over the members. `ranks` are theirs in the default group; the default group has
   /// none. Groups are made of the default group's communicator. If that is of another back end,
-  /// the members meet through `store`. `timeout` is that of all operations.
-  Backend(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
+  /// the members `meet`, and join with its settings. `timeout` is that of all operations.
+  Backend(const std::function<Settings()>& meet, int rank, int size,
           std::chrono::milliseconds timeout, const std::vector<int>& ranks,
           const std::string& name);
   ~Backend() override;
@@ -48,6 +57,8 @@ class Backend final : public c10d::Backend {
   tersum_comm_t* communicator() const noexcept { return communicator_; }
   std::uint64_t next_sequence() noexcept { return ++sequence_; }
   Streams& streams() noexcept { return streams_; }
+  /// For this group's exchanges and sync rounds.
+  const std::shared_ptr<FlightLog>& flight_log();
   /// Called with each operation that starts.
   void started(const c10::intrusive_ptr<c10d::Work>& work) {
     if (batch_) batch_->push_back(work);
@@ -90,7 +101,8 @@ class Backend final : public c10d::Backend {
   void monitoredBarrier(const c10d::BarrierOptions& options, bool all_ranks) override;
 
  private:
-  Backend(tersum_comm_t* communicator, int rank, int size, std::chrono::milliseconds timeout);
+  Backend(tersum_comm_t* communicator, int rank, int size, std::chrono::milliseconds timeout,
+          std::vector<int> ranks, std::string name);
   Ptr all_reduce(c10d::OpType type, const Tensors& tensors, const c10d::ReduceOp& op,
                  std::chrono::milliseconds timeout);
   Ptr all_gather(c10d::OpType type, const std::vector<Tensors>& outputs, const Tensors& inputs,
@@ -101,6 +113,9 @@ class Backend final : public c10d::Backend {
 
   c10::intrusive_ptr<Options> options_;
   tersum_comm_t* communicator_ = nullptr;
+  std::vector<int> ranks_;  // in the world
+  const std::string name_;
+  std::shared_ptr<FlightLog> flight_log_;
   Streams streams_;
   std::atomic<std::uint64_t> sequence_{0};
   std::optional<std::vector<Ptr>> batch_;  // between startCoalescing() and endCoalescing()

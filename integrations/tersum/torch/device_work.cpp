@@ -13,6 +13,7 @@
 #include <utility>
 
 #include "device.hpp"
+#include "flight_recorder.hpp"
 
 namespace tersum::torch {
 
@@ -56,12 +57,31 @@ void on_part_end(void* context, int code, const char* message) {
       static_cast<std::shared_ptr<Outcome>*>(context));
   Outcome& outcome = **shared;
   PendingCalls& calls = pending_calls();
-  const std::lock_guard lock(calls.mutex);
+  std::unique_lock lock(calls.mutex);
   if (code != TERSUM_OK && outcome.failure.empty()) outcome.failure = message;
-  if (code != TERSUM_OK && outcome.is_relied_on) end_process(outcome);
+  if (code != TERSUM_OK && outcome.is_relied_on) {
+    lock.unlock();
+    run_abort_hooks(code);
+    end_process(outcome);
+  }
   if (--outcome.pending_parts == 0) calls.outcomes.erase(*shared);
   calls.changed.notify_all();
 }
+
+/// Completes a future when the last of a call's parts has ended.
+struct PartsLeft {
+  std::atomic<std::size_t> count;
+  std::atomic<int> code{TERSUM_OK};
+  c10::intrusive_ptr<c10::ivalue::Future> future;
+
+  static void end_one(void* context, int code, const char* /*message*/) {
+    auto* const left = static_cast<PartsLeft*>(context);
+    if (code != TERSUM_OK) left->code = code;
+    if (--left->count > 0 || is_python_ending()) return;
+    left->future->markCompleted(work_result(left->code));
+    delete left;
+  }
+};
 
 bool belongs_to(const Outcome& outcome, const tersum_comm_t* group) {
   return group == nullptr || outcome.group == group;
@@ -158,6 +178,17 @@ bool DeviceWork::wait(std::chrono::milliseconds timeout) {
 c10::intrusive_ptr<c10::ivalue::Future> DeviceWork::getFuture() {
   rely_on_results(kNoTimeout);
   return future_;
+}
+
+c10::intrusive_ptr<c10::ivalue::Future> DeviceWork::getFutureResult() {
+  if (outcome_is_asked_for_.exchange(true)) return outcome_future_;
+  auto* const left = new PartsLeft{parts_.size() + 1, TERSUM_OK, outcome_future_};
+  for (const tersum_work_t* part : parts_) {
+    const int code = tersum_work_then(part, PartsLeft::end_one, left);
+    if (code != TERSUM_OK) PartsLeft::end_one(left, code, "");
+  }
+  PartsLeft::end_one(left, TERSUM_OK, "");
+  return outcome_future_;
 }
 
 }  // namespace tersum::torch

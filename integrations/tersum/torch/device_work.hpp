@@ -42,6 +42,7 @@ class DeviceWork final : public Work {
   bool isSuccess() const override;
   bool wait(std::chrono::milliseconds timeout = kNoTimeout) override;
   c10::intrusive_ptr<c10::ivalue::Future> getFuture() override;
+  c10::intrusive_ptr<c10::ivalue::Future> getFutureResult() override;
 
  private:
   /// Before the results are handed to the program. Throws if the call has failed.
@@ -54,6 +55,7 @@ class DeviceWork final : public Work {
   std::unique_ptr<Place> place_;
   std::shared_ptr<Outcome> outcome_;
   bool home_has_waited_ = false;
+  std::atomic<bool> outcome_is_asked_for_{false};
 };
 
 }  // namespace tersum::torch

@@ -20,6 +20,7 @@ Exchange::Exchange(Backend& backend, const std::vector<Gradient>& gradients, c10
                    const std::string& compressor, const std::string& rules, bool sum,
                    double momentum)
     : rank_(backend.getRank()),
+      flight_log_(backend.flight_log()),
       device_(device),
       timeout_(backend.getBackendOptions()->timeout),
       gradients_(gradients) {
@@ -94,6 +95,7 @@ c10::intrusive_ptr<c10d::Work> Exchange::submit(const std::vector<std::size_t>& 
   std::vector<tersum_work_t*> parts(1);
   check(tersum_exchange_submit_bucket(exchange_, bucket.data(), bucket.size(), stream, &parts[0]));
   Work::start(work, std::move(parts));
+  flight_log_->record(results, work);
   return work;
 }
 

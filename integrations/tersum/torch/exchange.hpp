@@ -50,6 +50,7 @@ class Exchange final : public ::torch::CustomClassHolder {
   void check_gradient(std::size_t index, const at::Tensor& tensor) const;
 
   const int rank_;
+  const std::shared_ptr<FlightLog> flight_log_;
   const c10::Device device_;
   const std::chrono::milliseconds timeout_;
   const std::vector<Gradient> gradients_;

@@ -22,16 +22,26 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, module) {
   const auto apart = py::call_guard<py::gil_scoped_release>();
 
   Held<Backend, c10d::Backend>(module, "Backend")
-      .def(py::init([](const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
-                       double seconds, const std::vector<int>& ranks, const std::string& name) {
+      .def(py::init([](const py::function& meet, int rank, int size, double seconds,
+                       const std::vector<int>& ranks, const std::string& name) {
+             const auto settings = [&] {
+               const py::gil_scoped_acquire python;
+               return meet().cast<Backend::Settings>();
+             };
+             const py::gil_scoped_release others_run;
              return c10::make_intrusive<Backend>(
-                 store, rank, size,
+                 settings, rank, size,
                  std::chrono::milliseconds(static_cast<std::int64_t>(seconds * 1e3)), ranks, name);
            }),
-           py::arg("store"), py::arg("rank"), py::arg("size"), py::arg("timeout"), py::arg("ranks"),
-           py::arg("name"), apart)
+           py::arg("meet"), py::arg("rank"), py::arg("size"), py::arg("timeout"), py::arg("ranks"),
+           py::arg("name"))
+      .def("begin_flight_entry",
+           [](Backend& backend) {
+             return py::cpp_function([end = backend.flight_log()->begin_entry()] { end(); });
+           })
       // With device_id=, PyTorch calls it on the ranks that a new group leaves out.
       .def("perform_nocolor_split", [](const Backend&, c10::Device) {});
+  module.def("make_ticket", &Backend::make_ticket, apart);
   module.def("set_blocking_wait", &tersum::torch::set_blocking_wait);
 
   Held<Exchange>(module, "Exchange")

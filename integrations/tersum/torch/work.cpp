@@ -8,6 +8,7 @@
 
 #include "device.hpp"
 #include "device_work.hpp"
+#include "flight_recorder.hpp"
 
 namespace tersum::torch {
 namespace {
@@ -57,6 +58,10 @@ void finish_callbacks(std::chrono::milliseconds timeout) {
   tersum_finish_callbacks(timeout.count());
 }
 
+bool is_python_ending() noexcept {
+  return python_ends;
+}
+
 c10::intrusive_ptr<c10d::Work> as_one_work(std::vector<c10::intrusive_ptr<c10d::Work>> works) {
   return c10::make_intrusive<Batch>(std::move(works));
 }
@@ -92,9 +97,15 @@ void Work::on_part(void* context, int code, const char* message) {
   Work& work = *static_cast<Work*>(context);
   if (code != TERSUM_OK) {
     const std::lock_guard lock(work.mutex_);
-    if (work.failure_.empty()) work.failure_ = message;
+    if (work.failure_.empty()) {
+      work.failure_ = message;
+      work.code_ = code;
+    }
   }
   if (work.pending_.fetch_sub(1) > 1) return;
+  work.milliseconds_ =
+      std::chrono::duration<float, std::milli>(std::chrono::steady_clock::now() - work.begun_)
+          .count();
   if (!work.parts_.empty()) tersum_work_source(work.parts_.front(), &work.source_);
   if (!work.finish_ && work.failure_.empty()) work.finish();
   if (work.parts_.empty() ||
@@ -108,6 +119,7 @@ void Work::after_parts(void* context, int /*code*/, const char* /*message*/) {
   Work& work = *static_cast<Work*>(context);
   const auto self = std::exchange(work.self_, {});
   for (tersum_work_t* part : work.parts_) tersum_work_free(part);
+  run_abort_hooks(work.code_);  // before the program hears of it, and ends
   std::exception_ptr error;
   try {
     if (!work.failure_.empty()) C10_THROW_ERROR(DistBackendError, work.failure_);
@@ -122,6 +134,12 @@ void Work::after_parts(void* context, int /*code*/, const char* /*message*/) {
   }
   work.complete_future();  // before anything that may want Python's lock: its holder may be waiting
   work.kept_.clear();
+  work.outcome_future_->markCompleted(work_result(work.code_));
+}
+
+float Work::getDuration() const {
+  TORCH_CHECK(milliseconds_ >= 0, "getDuration(): the call has not ended, or was made on a GPU");
+  return milliseconds_;
 }
 
 void Work::complete_future() {

@@ -22,6 +22,8 @@ inline void check(int code) {
 /// Before Python ends: waits for callbacks, and lets no other ones begin.
 void finish_callbacks(std::chrono::milliseconds timeout);
 
+bool is_python_ending() noexcept;
+
 /// One call, or several that end together. Ends without being asked: whoever drops it loses
 /// nothing.
 class Work : public c10d::Work {
@@ -44,6 +46,11 @@ class Work : public c10d::Work {
   std::vector<at::Tensor> result() override { return results_; }
   int sourceRank() const override { return source_; }
   c10::intrusive_ptr<c10::ivalue::Future> getFuture() override;
+  c10::intrusive_ptr<c10::ivalue::Future> getFutureResult() override { return outcome_future_; }
+  // Overrides only from PyTorch 2.16 on.
+  bool hasFutureResult() const { return true; }
+  /// Milliseconds from the call to its end.
+  float getDuration() const override;
   std::uint64_t getSequencenumber() const override { return sequence_; }
   // Overrides only where PyTorch asks for it, from 2.12 on.
   std::chrono::milliseconds getTimeout() const { return timeout_; }
@@ -55,6 +62,8 @@ class Work : public c10d::Work {
   std::vector<at::Tensor> results_, kept_;
   std::vector<tersum_work_t*> parts_;
   c10::intrusive_ptr<c10::ivalue::Future> future_;
+  const c10::intrusive_ptr<c10::ivalue::Future> outcome_future_ =
+      c10::make_intrusive<c10::ivalue::Future>(c10::IntType::get());
 
  private:
   static void on_part(void* context, int code, const char* message);
@@ -66,6 +75,9 @@ class Work : public c10d::Work {
   const std::uint64_t sequence_;
   const std::chrono::milliseconds timeout_;
   int source_ = -1;
+  int code_ = TERSUM_OK;  // of failure_
+  const std::chrono::steady_clock::time_point begun_ = std::chrono::steady_clock::now();
+  std::atomic<float> milliseconds_{-1};
   std::atomic<std::size_t> pending_{0};
   std::atomic<bool> completes_future_{false};
   bool future_is_out_ = false;     // getFuture() has been called; guarded by mutex_

@@ -160,6 +160,19 @@ std::byte* ExchangeDevice::allocate(std::size_t bytes) {
   return results_.back().data();
 }
 
+std::byte* ExchangeDevice::allocate_pinned(std::size_t bytes) {
+  const gpu::DeviceGuard guard(device_);
+  return samples_.emplace_back(bytes).data();
+}
+
+void ExchangeDevice::copy_to_pinned(std::byte* to, const void* from, std::size_t bytes,
+                                    Stream stream) {
+  const gpu::DeviceGuard guard(device_);
+  gpu::check(
+      cudaMemcpyAsync(to, from, bytes, cudaMemcpyDeviceToHost, gpu::StreamView(stream).get()),
+      "cudaMemcpyAsync");
+}
+
 void ExchangeDevice::check_memory(const void* data, const std::string& name) const {
   cudaPointerAttributes attributes{};
   gpu::check(cudaPointerGetAttributes(&attributes, data), "cudaPointerGetAttributes");
@@ -196,9 +209,9 @@ void ExchangeDevice::connect(Session& session, const std::shared_ptr<Group>& gro
                           "to 32");
   if (engine_.transport().takes_device_memory())
     engine_.logger().warn(
-        "UCX uses CUDA here (TERSUM_DEVICE_STAGING=ucx, or a UCX_TLS that lets it): what makes a "
+        "UCX uses CUDA here (GPUDirect RDMA, or a UCX_TLS that lets it): what makes a "
         "thread wait inside CUDA behind Work::wait_on() may then keep the exchange from going on; "
-        "wait() first, or leave CUDA out of UCX");
+        "wait() first, or set TERSUM_DEVICE_STAGING=pinned and leave CUDA out of UCX_TLS");
   const gpu::DeviceGuard guard(device_);
   peers_ = PeerExchange::open(session, group);
   if (!peers_) three_steps_ = ThreeStepExchange::open(session, group);

@@ -38,6 +38,8 @@ class ExchangeDevice final : public DeviceGradients {
   std::unique_ptr<CompressorState> make_state(const Compressor& compressor,
                                               std::span<const std::size_t> shape) override;
   std::byte* allocate(std::size_t bytes) override;
+  std::byte* allocate_pinned(std::size_t bytes) override;
+  void copy_to_pinned(std::byte* to, const void* from, std::size_t bytes, Stream stream) override;
   void check_memory(const void* data, const std::string& name) const override;
   void when_reached(Stream stream, std::function<void(const Status&)> function) override;
   void connect(Session& session, const std::shared_ptr<Group>& group) override;
@@ -104,6 +106,7 @@ class ExchangeDevice final : public DeviceGradients {
   std::unordered_map<const Compressor*, std::unique_ptr<gpu::twins::RoundsTwin>> twins_;
   gpu::PinnedBuffer nonfinite_{sizeof(std::uint32_t)};  // a word that kernels set
   std::vector<gpu::DeviceBuffer> results_;
+  std::vector<gpu::PinnedBuffer> samples_;
   std::vector<SliceTables> tables_;
   std::vector<StatusWord> statuses_;
   Session* session_ = nullptr;

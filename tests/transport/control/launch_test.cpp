@@ -174,7 +174,7 @@ TEST(Launch, ReadsSlurm) {
 
 TEST(Launch, OfSlurmFallsBackOnTheJobsVariables) {
   const Launch launch = detect({{"SLURM_PROCID", "0"},
-                                {"SLURM_NTASKS", "4"},
+                                {"SLURM_STEP_NUM_TASKS", "4"},
                                 {"SLURM_LOCALID", "0"},
                                 {"SLURM_NTASKS_PER_NODE", "2"},
                                 {"SLURM_JOB_NODELIST", "a,b"}});
@@ -186,6 +186,11 @@ TEST(Launch, InAnAllocationWithoutSrunIsAJobOfOne) {
   Variables allocation = kSlurm;
   allocation.erase("SLURM_PROCID");
   EXPECT_EQ(detect(allocation).source, "single");
+}
+
+TEST(Launch, InABatchScriptWithoutSrunIsAJobOfOne) {
+  EXPECT_EQ(detect({{"SLURM_PROCID", "0"}, {"SLURM_LOCALID", "0"}}).source, "single");
+  EXPECT_EQ(detect({{"SLURM_PROCID", "0"}, {"SLURM_NTASKS", "4"}}).source, "single");
 }
 
 TEST(Launch, UnderSrunWithPmiIsThatOfSlurm) {
@@ -232,7 +237,7 @@ TEST(Launch, NamesVariablesThatAreHalfSet) {
   EXPECT_THAT(rejection({{"WORLD_SIZE", "2"}}), HasSubstr("RANK is not"));
   EXPECT_THAT(rejection({{"OMPI_COMM_WORLD_SIZE", "2"}}), HasSubstr("OMPI_COMM_WORLD_RANK"));
   EXPECT_THAT(rejection({{"PMI_RANK", "2"}}), HasSubstr("PMI_SIZE"));
-  EXPECT_THAT(rejection({{"SLURM_PROCID", "2"}}), HasSubstr("SLURM_NTASKS"));
+  EXPECT_THAT(rejection({{"SLURM_PROCID", "2"}}), HasSubstr("SLURM_STEP_NUM_TASKS"));
   EXPECT_THAT(rejection({}, tersum(1, -1)), HasSubstr("TERSUM_SIZE"));
   EXPECT_THAT(rejection({}, tersum(-1, 2)), HasSubstr("TERSUM_RANK"));
   LaunchOverrides local;

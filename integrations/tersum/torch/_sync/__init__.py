@@ -65,7 +65,7 @@ class Sync:
         _replicas.require_whole(model, "sync()")
         communicator = Communicator.beside(_extension.communicator_of(self._backend))
         _replicas.require_alike(communicator, dict(model.named_parameters()))
-        self._rounds = Rounds(communicator, method)
+        self._rounds = Rounds(communicator, method, self._backend.begin_flight_entry)
         self._ddps, self._loads = Ddps(model, cast(Any, self.group)), Loads(self)
         self._steps: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
         self._equal: set[torch.Tensor] = set(model.parameters())  # all ranks began with the same

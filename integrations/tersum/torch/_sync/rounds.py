@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import collections
 import concurrent.futures
+import contextlib
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -14,12 +16,16 @@ from .roll_call import Answer, Event, RollCall
 
 _OWN_PACE = ("adpsgd", "asp", "ssp")  # their ranks have no rounds in common
 
+# Makes an entry in PyTorch's flight recorder, and returns what ends it.
+BeginEntry = Callable[[], Callable[[], None]]
+
 
 class Rounds:
     """The parts of one model, and the order in which all ranks work on them."""
 
-    def __init__(self, communicator: Any, method: str) -> None:
+    def __init__(self, communicator: Any, method: str, begin_entry: BeginEntry) -> None:
         self.communicator, self.method = communicator, method
+        self._begin_entry = begin_entry
         self.parts: list[Part] = []
         self.steps_of_round: int | None = None  # of set_steps()
         self._calls = RollCall(communicator)
@@ -62,6 +68,14 @@ class Rounds:
     def _announce(self, event: Event, part: Part, flag: bool) -> None:
         self._calls.announce(event, self.parts.index(part), part.steps, flag)
 
+    @contextlib.contextmanager
+    def _recorded(self) -> Iterator[None]:
+        """Around what all ranks do together. If it fails, the entry stays open."""
+        end = None if self._is_own_pace else self._begin_entry()
+        yield
+        if end is not None:
+            end()
+
     # ---- a step ----
 
     def begin(self, part: Part) -> None:
@@ -87,7 +101,8 @@ class Rounds:
         if not part.needs_gradients():
             return has_overflow
         self._announce(Event.GRADIENTS, part, has_overflow)
-        census = self._calls.maximum(part.census(has_gradients=True))
+        with self._recorded():
+            census = self._calls.maximum(part.census(has_gradients=True))
         if self._calls.answer().any_flag:
             return True
         part.average_gradients(census, self._calls, has_gradients=True)
@@ -111,7 +126,8 @@ class Rounds:
                 part.restart()
                 part.skip_to_round(past_warmup=True)
                 self._apply_steps(part)
-        part.meet()
+        with self._recorded():
+            part.meet()
 
     # ---- average() ----
 
@@ -149,9 +165,11 @@ class Rounds:
             elif answer.event == Event.ROUND:
                 part.skip_to_round(past_warmup=False)
                 part.steps = answer.steps
-                part.meet()
+                with self._recorded():
+                    part.meet()
             else:
-                census = self._calls.maximum(part.census(has_gradients=False))
+                with self._recorded():
+                    census = self._calls.maximum(part.census(has_gradients=False))
                 if not answer.any_flag:
                     part.average_gradients(census, self._calls, has_gradients=False)
                     stale[self.communicator.rank] = 1

@@ -1,0 +1,116 @@
+"""How the ranks of a process group get Tersum's ticket through PyTorch's store.
+
+The store outlives a job: torchrun keeps it over restarts, and so does a second
+init_process_group(). So a rank takes only a ticket that repeats its own fresh random number.
+
+1. Rank 0 writes a fresh number under CALL.
+2. Each other rank writes that number and its own under HERE, and again if CALL changes.
+3. When all have answered the present call, rank 0 writes the ticket and their numbers under CALL.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import time
+from collections.abc import Callable, Iterator
+
+import torch.distributed as dist
+
+Settings = dict[str, str]
+
+_CALL, _HERE = "tersum/call", "tersum/here/{}"
+_DAY = 86_400.0  # seconds: the most that a setting takes
+_JOIN_SECONDS = 20.0  # once all ranks are known to be there
+
+
+class _Roll:
+    """One rank's part in the three steps."""
+
+    def __init__(self, store: dist.Store, size: int, timeout: float) -> None:
+        self._store, self._size, self._timeout = store, size, timeout
+        self._deadline = time.monotonic() + timeout
+
+    def _values(self, key: str, of_rank: int) -> Iterator[str]:
+        """The key's value, again and again. Raises when the time is up."""
+        late = (
+            f"rank {of_rank} of {self._size} has not joined the process group within "
+            f"{self._timeout:g} s"
+        )
+        pause = 0.001
+        while True:
+            try:
+                value = self._store.get(key)
+            except dist.DistStoreError as error:
+                raise dist.DistBackendError(f"{late}: {error}") from error
+            yield value.decode(errors="replace")
+            if time.monotonic() > self._deadline:
+                raise dist.DistBackendError(late + (", or waits for another" * (of_rank == 0)))
+            time.sleep(pause)
+            pause = min(1.5 * pause, 0.02 + self._size / 2000)
+
+    def call(self, make_ticket: Callable[[], str]) -> str:
+        """On rank 0."""
+        call = secrets.token_hex(8)
+        self._store.set(_CALL, call)
+        numbers = []
+        for rank in range(1, self._size):
+            answers = self._values(_HERE.format(rank), rank)
+            numbers.append(next(a for a in answers if a.startswith(call))[len(call) :])
+        ticket = make_ticket()
+        self._store.set(_CALL, " ".join([ticket, *numbers]))
+        return ticket
+
+    def answer(self, rank: int) -> str:
+        """On all other ranks."""
+        own, answered = secrets.token_hex(8), None
+        for value in self._values(_CALL, 0):
+            first, *numbers = value.split(" ")
+            if own in numbers:
+                break
+            if first != answered:
+                self._store.set(_HERE.format(rank), first + own)
+                answered = first
+        return first
+
+
+def _address_of(store: dist.Store) -> str | None:
+    """Where this rank reaches a TCPStore. Rank 0 is usually on that host."""
+    while isinstance(store, dist.PrefixStore):
+        store = store.underlying_store
+    if not isinstance(store, dist.TCPStore) or not store.host or not store.port:
+        return None
+    host = store.host.strip("[]")
+    return f"[{host}]:{store.port}" if ":" in host else f"{host}:{store.port}"
+
+
+def meet(store: dist.Store, rank: int, size: int, timeout: float, subgroup: str) -> Settings:
+    """The settings with which this rank joins the group's job. Collective.
+
+    subgroup: the group's name, unless it has all ranks.
+    """
+    from . import _extension
+
+    def milliseconds(seconds: float) -> str:
+        return str(max(1, int(1000 * min(seconds, _DAY))))
+
+    defaults = {
+        "TERSUM_JOIN_TIMEOUT_MS": milliseconds(min(timeout, _JOIN_SECONDS + size / 20)),
+        # A rank in a debugger is given up when a call would have given it up, as with Gloo.
+        "TERSUM_HEARTBEAT_TIMEOUT_MS": milliseconds(max(timeout, 5)),
+        "TERSUM_ROOT": _address_of(store),
+    }
+    settings = {name: v for name, v in defaults.items() if v and not os.environ.get(name)}
+    settings.update(TERSUM_RANK=str(rank), TERSUM_SIZE=str(size))
+    if subgroup:  # its metrics get files of their own
+        settings["TERSUM_JOB"] = f"{os.environ.get('TERSUM_JOB') or 'default'}-{subgroup}"[-256:]
+    if size == 1:
+        return settings
+    if os.environ.get("TERSUM_ENCRYPT") == "tls" and not os.environ.get("TERSUM_SECRET"):
+        raise dist.DistBackendError(
+            "TERSUM_ENCRYPT=tls needs TERSUM_SECRET on all ranks: without it the key would lie in "
+            "PyTorch's store, which anybody can read"
+        )
+    roll = _Roll(store, size, timeout)
+    ticket = roll.answer(rank) if rank else roll.call(lambda: _extension.make_ticket(settings))
+    return {**settings, "TERSUM_TICKET": ticket}

@@ -1,0 +1,23 @@
+// The JSON documents of tersum-status. docs/monitoring.md describes their fields.
+#pragma once
+
+#include <set>
+#include <string>
+#include <vector>
+
+#include "src/engine/engine.hpp"
+
+namespace tersum::monitor {
+
+/// What one rank says of itself. On the engine's thread.
+std::string rank_report(runtime::Engine& engine, int rank);
+
+/// All `reports` by rank, and what follows from them. One that is empty, or makes no sense, is that
+/// of a silent rank, unless the rank has `left`.
+std::string job_report(const std::string& job, const std::vector<std::string>& reports,
+                       const std::set<int>& left);
+
+/// `text` with U+FFFD for bytes that are no UTF-8.
+std::string valid_utf8(const std::string& text);
+
+}  // namespace tersum::monitor

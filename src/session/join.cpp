@@ -1,0 +1,162 @@
+#include "src/session/join.hpp"
+
+#include <algorithm>
+
+#include "src/base/config.hpp"
+#include "src/base/log.hpp"
+#include "src/base/rethrow.hpp"
+#include "src/collectives/device_collectives.hpp"
+#include "src/session/host.hpp"
+#include "tersum/communicator.hpp"
+#include "transport/base/network_interfaces.hpp"
+#include "transport/control/ticket.hpp"
+
+namespace tersum {
+namespace {
+
+/// TERSUM_PORT_RANGE; or else the ports after the one that the user has had to open already.
+transport::PortRange ports_to_listen_at(const Config& config) {
+  if (!config.port_range.empty()) return transport::parse_port_range(config.port_range);
+  std::uint16_t known = transport::master_port(transport::process_environment());
+  if (known == 0 && !config.root.empty()) known = transport::parse_endpoint(config.root).second;
+  return transport::ports_after(known);
+}
+
+/// Where ranks look for rank 0 if nobody has named its port.
+std::vector<std::uint16_t> first_ports_of(const transport::PortRange& range) {
+  constexpr std::size_t kPorts = 8;  // several jobs may share the range
+  const std::uint16_t launchers = transport::master_port(transport::process_environment());
+  std::vector<std::uint16_t> ports;
+  for (int port = range.first; port <= range.last && ports.size() < kPorts; ++port) {
+    if (port != launchers || range.count() == 1) ports.push_back(static_cast<std::uint16_t>(port));
+  }
+  return ports;
+}
+
+std::string host_id_of(const Config& config, int rank) {
+  if (!config.host_id.empty()) return config.host_id;
+  if (transport::parse_emulation(config.emulate, rank).link) {
+    return "emulated-" + std::to_string(rank);
+  }
+  return machine_id();
+}
+
+/// UCX chooses by itself, so rank 0 says what came of it where that may be a surprise.
+void say_what_ucx_does(const Config& config, const transport::RouterOptions& router,
+                       const Logger& log) {
+  if (router.transports != "ucx") return;
+  if (config.transport == "auto") {
+    log.warn(
+        "UCX_TLS is set, so UCX carries all data, and TERSUM_SECRET guards only the join. Unset it "
+        "to let Tersum choose, or set TERSUM_TRANSPORT=ucx if this is meant");
+  }
+  if (log.enabled(LogLevel::Warn) && transport::lanes(router).between_hosts.starts_with("tcp/")) {
+    log.warn(
+        "UCX finds no InfiniBand or RoCE on this host, and takes TCP between hosts: tersum-info "
+        "shows what it has");
+  }
+}
+
+}  // namespace
+
+std::string make_ticket(const Config& config) try {
+  transport::TicketOptions options;
+  try {
+    const auto launch = transport::detect_launch({}, transport::process_environment());
+    options.known_host = launch.root_host;
+    options.is_one_host = launch.size > 1 && launch.local_size == launch.size;
+  } catch (const Error&) {  // the launcher says too little: the ticket has to say it
+  }
+  if (!config.root.empty()) options.known_host = transport::parse_endpoint(config.root).first;
+  options.interface = config.interface;
+  options.advertised = config.advertise_address;
+  options.ports = ports_to_listen_at(config);
+  return transport::open_ticket(options);
+} catch (...) {
+  rethrow_as_error("make_ticket");
+}
+
+Rendezvous find_rendezvous(Config& config) {
+  Rendezvous found;
+  transport::JoinRequest& request = found.request;
+  std::string root = config.root;
+  if (!config.ticket.empty()) {
+    const transport::Ticket ticket = transport::read_ticket(config.ticket);
+    root = transport::control::endpoint_text(ticket.hosts.front(), ticket.port);
+    request.other_root_hosts.assign(ticket.hosts.begin() + 1, ticket.hosts.end());
+    request.run = ticket.run();
+    // A ticket may lie where others can read it, as in PyTorch's store.
+    config.secret = ticket.secret + config.secret;
+  }
+  const transport::Launch& launch = found.launch = transport::detect_launch(
+      {config.rank, config.size, config.local_rank, config.local_size, root},
+      transport::process_environment());
+  request.root_host = launch.root_host;
+  request.root_ports = launch.root_ports;
+  found.is_local = transport::control::is_loopback_host(launch.root_host);
+  if (!config.ticket.empty() && !config.root.empty() && !found.is_local) {
+    const std::string known = transport::parse_endpoint(config.root).first;
+    auto& others = request.other_root_hosts;
+    if (known != launch.root_host && std::ranges::count(others, known) == 0) {
+      others.insert(others.begin(), known);
+    }
+  }
+  if (root.empty()) {
+    request.run = launch.run;
+    if (!config.port_range.empty() && !found.is_local) {
+      request.root_ports = first_ports_of(transport::parse_port_range(config.port_range));
+    }
+  }
+  boost::system::error_code is_a_name;
+  (void)boost::asio::ip::make_address(launch.root_host, is_a_name);
+  request.root_may_be_forwarded =
+      !found.is_local && (is_a_name || root.empty() || !config.advertise_address.empty());
+  return found;
+}
+
+JoinedJob join_job(Config& config, const Rendezvous& rendezvous) {
+  const transport::Launch& launch = rendezvous.launch;
+  const Logger log(config.log, launch.rank);
+  const std::string host = host_id_of(config, launch.rank);
+  transport::SurveyOptions survey;
+  survey.router = transport_options(config, launch.root_host, host, launch.rank, launch.size);
+  survey.router.sockets.ports = ports_to_listen_at(config);
+  survey.advertised = config.advertise_address;
+  survey.is_local = rendezvous.is_local;
+  survey.may_carry_device_memory =
+      config.device_staging == "auto" && runtime::make_device_pools() != nullptr;
+  transport::check_options(survey.router);
+  if (!config.interface.empty() && !transport::all_by_ucx(survey.router)) {
+    (void)transport::control::interface_addresses(config.interface);  // before anybody waits
+  }
+
+  transport::JoinRequest request = rendezvous.request;
+  request.rank = launch.rank;
+  request.size = launch.size;
+  request.interface = config.interface;
+  request.job = config.job;
+  request.secret = config.secret;
+  request.settings = agreement_text(config);
+  request.host_id = host;
+  request.address = transport::survey_wish(survey);
+  request.join_timeout = config.join_timeout;
+  request.heartbeat_timeout = config.heartbeat_timeout;
+  request.warn = [log](const std::string& text) { log.warn(text); };
+
+  JoinedJob job;
+  job.control = transport::ControlPlane::join(*job.context, request);
+  for (const transport::Member& member : job.control->members()) {
+    job.hosts.push_back(member.host_id);
+  }
+  job.network = transport::survey_network(*job.context, *job.control, launch.rank, survey);
+  for (const std::string& note : job.network.notes) log.info(note);
+  for (const std::string& warning : job.network.warnings) log.warn(warning);
+  if (launch.rank == 0 && std::ranges::count(job.hosts, host) < launch.size) {
+    say_what_ucx_does(config, survey.router, log);
+  }
+  config.connections = job.network.connections;
+  if (job.network.carries_device_memory) config.device_staging = "ucx";
+  return job;
+}
+
+}  // namespace tersum

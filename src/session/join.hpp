@@ -1,0 +1,35 @@
+// From settings and a launcher's variables to a joined job with a transport.
+#pragma once
+
+#include <memory>
+#include <string>
+#include <vector>
+
+#include <boost/asio/io_context.hpp>
+
+#include "tersum/config.hpp"
+#include "transport/control/launch.hpp"
+#include "transport/survey.hpp"
+
+namespace tersum {
+
+/// Who this process is, and where rank 0 may be. A ticket's secret becomes a part of config.secret.
+struct Rendezvous {
+  transport::Launch launch;
+  transport::JoinRequest request;  ///< but for what join_job() adds
+  bool is_local = false;           ///< rank 0 listens at a loopback address alone
+};
+Rendezvous find_rendezvous(Config& config);
+
+struct JoinedJob {
+  std::unique_ptr<boost::asio::io_context> context = std::make_unique<boost::asio::io_context>();
+  std::unique_ptr<transport::ControlPlane> control;
+  transport::Network network;
+  std::vector<std::string> hosts;  ///< ids, by rank
+};
+
+/// Blocks until all ranks have joined and found their ways to each other. `config` gets what was
+/// chosen for its automatic settings.
+JoinedJob join_job(Config& config, const Rendezvous& rendezvous);
+
+}  // namespace tersum

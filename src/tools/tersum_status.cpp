@@ -1,0 +1,235 @@
+// tersum-status: asks running jobs what their ranks do.
+#include <CLI/CLI.hpp>
+#include <cstdio>
+#include <exception>
+#include <future>
+#include <map>
+#include <nlohmann/json.hpp>
+#include <optional>
+#include <set>
+#include <string>
+#include <vector>
+
+#include "src/monitor/monitor.hpp"
+#include "src/tools/standard_streams.hpp"
+#include "transport/base/network_interfaces.hpp"
+#include "transport/control/join.hpp"
+#include "transport/control/launch.hpp"
+
+namespace {
+
+namespace control = tersum::transport::control;
+using Json = nlohmann::ordered_json;
+using namespace std::chrono_literals;
+
+constexpr auto kGreetingTime = 2s, kReportTime = 10s;
+constexpr std::size_t kLargestReport = 256 << 20;
+
+/// What one port has said.
+struct Answer {
+  Json report;
+  bool was_refused = false;
+};
+
+bool is_open(boost::asio::io_context& context, const std::string& host, std::uint16_t port) {
+  for (const auto& endpoint : control::resolve(host, port)) {
+    boost::asio::ip::tcp::socket socket(context);
+    bool connected = false;
+    socket.async_connect(endpoint, [&](const auto& error) { connected = !error; });
+    context.restart();
+    context.run_for(kGreetingTime);
+    socket.close();
+    context.restart();
+    context.run();
+    if (connected) return true;
+  }
+  return false;
+}
+
+Json read_report(boost::asio::io_context& context, control::Link& link) {
+  std::optional<Json> report;
+  link.set_cap(kLargestReport);
+  link.read(
+      [&](control::FrameType, control::ByteView body) {
+        const auto* const text = reinterpret_cast<const char*>(body.data());
+        report = Json::parse(text, text + body.size(), nullptr, false);
+      },
+      [&](const tersum::Status&) { report = report.value_or(Json()); });
+  const auto until = std::chrono::steady_clock::now() + kReportTime;
+  context.restart();
+  while (!report && context.run_one_until(until) > 0) {
+  }
+  link.close();
+  return report && report->is_object() ? *report : Json();
+}
+
+Answer ask(const std::string& host, std::uint16_t port, const std::string& secret) {
+  boost::asio::io_context context;
+  if (!is_open(context, host, port)) return {};
+  tersum::transport::JoinRequest request;
+  request.root_host = host;
+  request.root_ports = {port};
+  request.job = tersum::monitor::kStatusJob;
+  request.secret = secret;
+  request.join_timeout = kGreetingTime;
+  try {
+    const control::Enrolled enrolled = control::enrol(context, request);
+    return {read_report(context, *enrolled.link)};
+  } catch (const tersum::Error& error) {  // a stopped rank, another job, or another program
+    const std::string refusal = to_string(control::Refusal::Secret);
+    return {{}, error.status().message().find(refusal) != std::string::npos};
+  }
+}
+
+/// The reports of all jobs at the place, each once. Throws Error if there is none.
+Json ask_all(const std::string& place, const tersum::Config& config) {
+  boost::system::error_code is_no_address;
+  (void)boost::asio::ip::make_address(place, is_no_address);
+  const bool has_port = is_no_address && place.find(':') != std::string::npos;
+  const auto [host, first] = has_port
+                                 ? tersum::transport::parse_endpoint(place)
+                                 : std::pair(place, static_cast<std::uint16_t>(config.status_port));
+  if (first == 0) throw tersum::Error(tersum::Code::InvalidArgument, "TERSUM_STATUS_PORT is 0");
+  const int last = std::min(first + tersum::monitor::kStatusPorts - 1, 65535);
+  std::vector<std::future<Answer>> answers;
+  for (int port = first; port <= last; ++port) {
+    answers.push_back(
+        std::async(std::launch::async, ask, host, static_cast<std::uint16_t>(port), config.secret));
+  }
+  Json jobs = Json::array();
+  std::set<std::string> seen;  // processes: a job answers at several ports
+  bool was_refused = false;
+  for (auto& future : answers) {
+    Answer answer = future.get();
+    was_refused |= answer.was_refused;
+    if (answer.report.is_null()) continue;
+    bool is_new = true;
+    for (const Json& rank : answer.report.at("ranks")) {
+      if (!rank.contains("pid")) continue;
+      const Json who = {answer.report.at("job"), rank.at("rank"), rank.at("host"), rank.at("pid")};
+      is_new &= seen.insert(who.dump()).second;
+    }
+    if (is_new) jobs.push_back(std::move(answer.report));
+  }
+  if (!jobs.empty()) return jobs;
+  throw tersum::Error(
+      tersum::Code::System,
+      was_refused ? "a job at " + host + " refuses the secret: set TERSUM_SECRET to the job's"
+                  : "no job answers at " + host + ", ports " + std::to_string(first) + " to " +
+                        std::to_string(last) +
+                        ": name a host with one of its ranks. A job on one host, or without "
+                        "TERSUM_SECRET, answers only there");
+}
+
+/// Names come from programs: they must not steer the terminal, or begin a line of their own.
+std::string printable(const Json& value) {
+  const std::string text = value.is_string() ? value.get<std::string>() : value.dump();
+  std::string clean;
+  for (std::size_t i = 0; i < text.size(); ++i) {
+    const auto c = static_cast<unsigned char>(text[i]);
+    const bool is_c1 =
+        c == 0xc2 && i + 1 < text.size() && static_cast<unsigned char>(text[i + 1]) < 0xa0;
+    clean += c < ' ' || c == 0x7f || is_c1 ? '?' : text[i];
+    if (is_c1) ++i;
+  }
+  return clean;
+}
+
+std::string decimal(double value, const char* unit) {
+  std::array<char, 64> text{};
+  (void)std::snprintf(text.data(), text.size(), "%.1f %s", value, unit);
+  return text.data();
+}
+
+std::string doing(const Json& rank) {
+  if (!rank.contains("call")) return printable(rank.at("state"));
+  if (!rank.at("failure").is_null()) return "failed: " + printable(rank.at("failure"));
+  if (const Json& call = rank.at("call"); !call.is_null()) {
+    std::string text =
+        "in " + printable(call.at("name")) + " for " + decimal(call.at("seconds"), "s");
+    const char* before = ", waits for rank ";
+    for (const Json& peer : rank.at("waits_for")) text += std::exchange(before, ", ") + peer.dump();
+    return text;
+  }
+  const Json& last = rank.at("last_call");
+  if (last.is_null()) return "has made no call yet";
+  return "between calls; " + printable(last.at("name")) + " ended " +
+         decimal(last.at("seconds_ago"), "s") + " ago";
+}
+
+void print_summary(const Json& job) {
+  for (const Json& stuck : job.at("stuck")) {
+    const Json& last = stuck.at("last_call");
+    std::printf("STUCK: rank %d %s; %s\n", stuck.at("rank").get<int>(),
+                printable(stuck.at("reason")).c_str(),
+                last.is_null() ? "no call of it is known"
+                               : ("its last call is " + printable(last)).c_str());
+  }
+  if (const Json& rank = job.at("slowest_rank"); !rank.is_null()) {
+    std::printf("slowest rank: %d; others have waited up to %s longer\n",
+                rank.at("rank").get<int>(), decimal(rank.at("seconds_behind"), "s").c_str());
+  }
+  if (const Json& link = job.at("slowest_link"); !link.is_null()) {
+    const double rate = link.at("bytes_per_second");
+    std::printf("slowest link: rank %d to rank %d over %s; %sround trip %s\n",
+                link.at("from").get<int>(), link.at("to").get<int>(),
+                printable(link.at("route")).c_str(),
+                rate > 0 ? decimal(rate * 8e-6, "Mbit/s, ").c_str() : "",
+                decimal(link.at("round_trip_seconds").get<double>() * 1e3, "ms").c_str());
+  }
+  const auto megabytes = [&](const char* name) {
+    return decimal(job.at("bytes").at(name).get<double>() * 1e-6, "MB");
+  };
+  std::printf("bytes saved: %s; training steps have sent %s in place of %s\n",
+              megabytes("saved").c_str(), megabytes("sent").c_str(), megabytes("dense").c_str());
+}
+
+void print_job(const Json& job) {
+  std::printf("job %s, %d ranks\n%5s  %-20s %8s %8s  %s\n", printable(job.at("job")).c_str(),
+              job.at("size").get<int>(), "rank", "host", "pid", "step", "doing");
+  for (const Json& rank : job.at("ranks")) {
+    const auto cell = [&](const char* name) { return printable(rank.value(name, Json("-"))); };
+    std::printf("%5s  %-20s %8s %8s  %s\n", cell("rank").c_str(), cell("host").c_str(),
+                cell("pid").c_str(), cell("step").c_str(), doing(rank).c_str());
+  }
+  print_summary(job);
+}
+
+int run(int count, char** arguments) {
+  CLI::App app("Asks running jobs what their ranks do, and who waits for whom.", "tersum-status");
+  app.footer(
+      "TERSUM_SECRET must be that of the job. Exit status: 0 if a job has answered, 1 if none "
+      "has,\n"
+      "2 for wrong arguments.");
+  std::string place = "127.0.0.1";
+  bool as_json = false;
+  app.add_option("host", place,
+                 "any host of the job; host:port if the job has its own TERSUM_STATUS_PORT")
+      ->capture_default_str();
+  app.add_flag("--json", as_json, "print one JSON document");
+  try {
+    app.parse(count, arguments);
+  } catch (const CLI::ParseError& error) {
+    return app.exit(error) == 0 ? 0 : 2;
+  }
+  const Json jobs = ask_all(place, tersum::Config::from_environment());
+  if (as_json) {
+    std::printf("%s\n", Json{{"jobs", jobs}}.dump(2, ' ', true).c_str());
+    return 0;
+  }
+  for (const Json& job : jobs) print_job(job);
+  return 0;
+}
+
+}  // namespace
+
+int main(int count, char** arguments) {
+  int code = 1;
+  try {
+    tersum::tools::open_standard_streams();
+    code = run(count, arguments);
+  } catch (const std::exception& error) {
+    (void)std::fprintf(stderr, "tersum-status: %s\n", error.what());
+  }
+  return tersum::tools::exit_code_after_output("tersum-status", code);
+}

@@ -1,0 +1,118 @@
+"""What operators see: tersum-status, metrics, PyTorch's flight recorder, NVTX."""
+
+import json
+import re
+
+import pytest
+from namespaces import PYTHON, all_is_well, start_job, wait_until
+from programs.rank import NAMES
+from prometheus_client.parser import text_string_to_metric_families
+
+from tersum._paths import library, program
+
+SECRET = {"TERSUM_SECRET": "known to the job and its operator"}
+
+
+def status(host, *arguments, passes=True, **variables):
+    return host.start(program("tersum-status"), *arguments, **variables).end(passes)
+
+
+@pytest.mark.parametrize(("stuck", "how"), [(5, "sleep"), (5, "stop"), (0, "stop")])
+def test_status_names_the_one_of_eight_ranks_that_is_stuck(cluster, stuck, how):
+    *nodes, desk = cluster.lan(3)
+    own = {**SECRET, "TERSUM_HEARTBEAT_TIMEOUT_MS": 200_000}
+    job = start_job(nodes * 4, "rank.py", f"steps:4:{stuck}:{how}", **own)
+    for rank in job:
+        rank.wait_for("is before the last step")
+
+    def report():
+        (answer,) = json.loads(status(desk, "10.9.0.1", "--json", **SECRET))["jobs"]
+        return [one["rank"] for one in answer["stuck"]] == [stuck] and answer
+
+    answer = wait_until(report)
+    assert re.fullmatch(r"barrier #\d+", answer["stuck"][0]["last_call"])
+    others = [rank for rank in answer["ranks"] if rank["rank"] != stuck]
+    assert len(others) == 7 and all(rank["step"] == 3 for rank in others)
+    assert any(stuck in rank["waits_for"] for rank in others)
+    assert all(name in others[0]["call"]["name"] for name in NAMES)
+    assert answer["slowest_link"]["route"] == "tcp/eth0"
+    assert answer["bytes"]["saved"] > 5 * answer["bytes"]["sent"] > 0
+    if how == "sleep":
+        assert answer["slowest_rank"]["rank"] == stuck
+    text = status(desk, "10.9.0.1", **SECRET)
+    assert re.search(rf"(?m)^STUCK: rank {stuck} .*its last call is barrier #\d+$", text)
+    assert "\x1b" not in text and "\nlines" not in text
+    (cluster.folder / "go").touch()
+    nodes[stuck % 2].run("kill -CONT -1")
+    job[stuck].child.send_signal(18)  # nsenter stops with its child
+    all_is_well(job)
+
+
+def test_status_needs_the_secret_and_without_one_answers_on_its_host_alone(cluster):
+    nodes = cluster.lan(2)
+    guarded = start_job(nodes, "rank.py", "until_go", TERSUM_JOB="guarded", **SECRET)
+    open_one = start_job(nodes, "rank.py", "until_go", root="10.9.0.1:29700", TERSUM_JOB="open")
+    for rank in guarded + open_one:
+        rank.wait_for("is running")
+    for wrong in {}, {"TERSUM_SECRET": "a guess"}:
+        assert "refuses the secret" in status(nodes[1], "10.9.0.1", passes=False, **wrong)
+    assert re.findall(r"(?m)^job (\w+), 2 ranks", status(nodes[1], **SECRET)) == ["guarded"]
+    assert re.findall(r"(?m)^job (\w+), 2 ranks", status(nodes[1])) == ["open"]
+    (cluster.folder / "go").touch()
+    all_is_well(guarded)
+    all_is_well(open_one)
+    assert "no job answers" in status(nodes[0], passes=False)
+
+
+def read_metrics(file):
+    """Values by name, and by the label `gradient`."""
+    families = text_string_to_metric_families(file.read_text())
+    return {(s.name, s.labels.get("gradient")): s.value for f in families for s in f.samples}
+
+
+def test_metrics_have_the_error_and_the_residual_of_each_gradient(cluster):
+    own = {"TERSUM_METRICS": "metrics", "TERSUM_JOB": 'a/"job"'}
+    all_is_well(start_job(cluster.lan(2), "rank.py", "steps:5", **own))
+    files = sorted((cluster.folder / "metrics").iterdir())
+    assert [file.name for file in files] == [f"tersum-a__job_-rank-{r}.prom" for r in range(2)]
+    metrics = read_metrics(files[1])
+    assert metrics["tersum_step", None] == 5
+    assert metrics["tersum_dense_bytes_total", None] == 5 * 3 * 20_000 * 4
+    assert 0.12 < metrics["tersum_step_bytes_total", None] / (5 * 3 * 20_000 * 4) < 0.16
+    for name in NAMES:  # 4 bits leave about a tenth of normal values
+        error = metrics["tersum_compression_error_ratio", name]
+        assert 0.05 < error < 0.25
+        assert metrics["tersum_residual_norm", name] == pytest.approx(error * 20_000**0.5, rel=0.3)
+
+
+def test_metrics_in_a_place_that_cannot_be_written_are_refused(cluster):
+    (rank,) = start_job(cluster.lan(1), "rank.py", TERSUM_METRICS="/proc/metrics")
+    assert "TERSUM_METRICS: no file can be written in /proc/metrics" in rank.end(passes=False)
+
+
+@pytest.mark.parametrize("way", [("--backend=gloo",), ("--diloco=0",)], ids=["compress", "sync"])
+def test_torchfrtrace_names_the_rank_that_did_not_come(cluster, way):
+    (node,) = cluster.lan(1)
+    own = {"TORCH_FR_DUMP_TEMP_FILE": cluster.folder / "dumps/trace_", "GLOO_SOCKET_IFNAME": "eth0"}
+    (cluster.folder / "dumps").mkdir()
+    job = start_job([node] * 2, "train.py", *way, "--stuck=1", "--timeout=20", **own)
+    assert "did not end within the timeout" in job[0].end(passes=False)
+    dump = cluster.folder / "dumps/trace_1"
+    wait_until(lambda: dump.exists() and dump.stat().st_size > 0, lambda: job[1].output)
+    tool = (*PYTHON, "-m", "torch.distributed.flight_recorder.fr_trace")
+    analysis = node.start(*tool, "dumps", "--prefix=trace_").end()
+    assert re.search(r"(?i)missing ranks: \{1\}", analysis), analysis
+    assert "compress() and sync()" in analysis
+
+
+def test_nvtx_has_ranges_for_slices_and_their_stages(cluster):
+    tools = list(library().parents[1].glob("tests/cluster/libcluster_nvtx_tool.so"))
+    if not tools:
+        pytest.skip("this build has not found NVTX's header")
+    job = start_job(cluster.lan(2), "rank.py", "steps:2", NVTX_INJECTION64_PATH=tools[0])
+    all_is_well(job)
+    begun = dict(re.findall(r"(?m)^nvtx begin (\d+) (.*)", job[0].output))
+    assert "nvtx domain tersum" in job[0].output
+    assert sorted(re.findall(r"(?m)^nvtx end (\d+)", job[0].output)) == sorted(begun)
+    assert any(re.match(r".* #1 slice 0 \(.*plain", name) for name in begun.values())
+    assert {"compressing slice 0", "decompressing slice 0"} <= set(begun.values())

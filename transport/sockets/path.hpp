@@ -1,0 +1,27 @@
+// How this rank gets connections with one peer.
+#pragma once
+
+#include <cstdint>
+#include <string>
+
+#include <boost/asio/ip/address.hpp>
+
+namespace tersum::transport {
+
+struct Path {
+  enum class Kind : std::uint8_t {
+    Direct,     ///< each of the two connects to the other
+    DialsBoth,  ///< the peer cannot reach this rank, which therefore opens both connections
+    IsDialled,  ///< the other end of that
+    Relayed,    ///< neither reaches the other: both connect to a relay
+  };
+
+  Kind kind = Kind::Direct;
+  boost::asio::ip::address address;  ///< of the peer or the relay; unused if Kind::IsDialled
+  std::uint16_t relay_port = 0;
+  int connections = 1;   ///< the same at both ends
+  bool is_rdma = false;  ///< UCX carries the messages, and no socket is needed
+  std::string lane;      ///< for people: "tcp/eth0 through rank 0"
+};
+
+}  // namespace tersum::transport
