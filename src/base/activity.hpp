@@ -16,17 +16,12 @@ struct Activity {
     std::string name;
     double seconds = 0;  ///< since it began; of one that is over, since it ended
   };
-  /// The last message of a peer.
-  struct Heard {
-    std::string call;
-    std::uint64_t number = 0;  ///< of that call
-  };
 
   std::optional<Call> call{};         ///< the oldest one in flight
   std::optional<Call> last_call{};    ///< that has ended
   std::set<int> awaited{};            ///< by `call`
   std::map<int, std::string> late{};  ///< whom it finally waits for: "has not called barrier #3"
-  std::map<int, Heard> heard{};       ///< of the awaited ranks
+  std::map<int, Call> heard{};        ///< the call of each peer's last message
   std::set<int> left{};               ///< have said good-bye
   std::uint64_t calls = 0;            ///< that have ended; each slice of an exchange is one
   double busy_seconds = 0;            ///< with a call in flight

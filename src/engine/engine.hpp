@@ -359,7 +359,7 @@ class Engine final : private transport::Listener, private transport::ControlList
   std::vector<Question> questions_;
   std::unordered_map<int, Clock::time_point> unanswered_;  ///< since when, by world rank
   LastCall last_call_;
-  std::vector<std::pair<CallKind, std::uint64_t>> heard_;  ///< each rank's last message: its call
+  std::vector<LastCall> heard_;  ///< of each rank's last message
   std::size_t in_flight_ = 0;                              ///< of active_, but for undecided ones
   Clock::time_point busy_since_;
   Clock::duration busy_{0};  ///< before that

@@ -206,7 +206,7 @@ transport::Listener::Verdict Engine::on_arrival(int peer, const transport::Envel
   if (closed_groups_.contains(key.communicator)) return Verdict::Drop;
   const Signature theirs = Signature::from_note(envelope.note);
   if (static_cast<std::size_t>(peer) < heard_.size())
-    heard_[static_cast<std::size_t>(peer)] = {theirs.kind, key.operation};
+    heard_[static_cast<std::size_t>(peer)] = {theirs.kind, key.operation, Clock::now()};
   auto group = groups_.find(key.communicator);
   const int member = group == groups_.end() ? -1 : group->second->index_of(peer);
   if (group != groups_.end() && member < 0) return Verdict::Drop;

@@ -266,9 +266,13 @@ Activity Engine::activity() const {
   Activity all{.calls = calls_, .failure = job_failure_};
   all.busy_seconds = seconds(in_flight_ > 0 ? busy_ + (now - busy_since_) : busy_);
   for (const auto& [rank, when] : left_) all.left.insert(rank);
-  if (last_call_.ended != Clock::time_point())
-    all.last_call = {to_string(last_call_.kind) + number_text(last_call_.number),
-                     seconds(now - last_call_.ended)};
+  const auto past = [&](const LastCall& call) {
+    return Activity::Call{to_string(call.kind) + number_text(call.number), seconds(now - call.ended)};
+  };
+  if (last_call_.ended != Clock::time_point()) all.last_call = past(last_call_);
+  for (std::size_t peer = 0; peer < heard_.size(); ++peer)
+    if (heard_[peer].ended != Clock::time_point())
+      all.heard[static_cast<int>(peer)] = past(heard_[peer]);
   const Operation* oldest = nullptr;
   for (const auto& [key, operation] : active_) {
     if (!operation->is_in_flight_) continue;
@@ -278,12 +282,7 @@ Activity Engine::activity() const {
   }
   if (oldest == nullptr) return all;
   all.call = {oldest->described(), seconds(now - oldest->started_)};
-  for (const int member : oldest->awaited(false)) {
-    const int world = oldest->group().world(member);
-    all.awaited.insert(world);
-    if (const auto [kind, number] = heard_[static_cast<std::size_t>(world)]; kind != CallKind{})
-      all.heard[world] = {to_string(kind) + number_text(number), number};
-  }
+  for (const int member : oldest->awaited(false)) all.awaited.insert(oldest->group().world(member));
   return all;
 }
 

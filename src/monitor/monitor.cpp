@@ -32,7 +32,9 @@ std::vector<int> all_ranks(const runtime::Engine& engine) {
 }
 
 /// A group of all ranks, which write each other letters: who is asked by tersum-status asks the
-/// others. A question is a number; its answer is that number and the rank's report.
+/// others. If some are silent, it asks the rest once more, for what they have last heard of these.
+///
+/// A question is a number, 0, and the silent ranks. Its answer is that number, 1, and a report.
 class Monitor final : public runtime::Group, public std::enable_shared_from_this<Monitor> {
  public:
   Monitor(runtime::Engine& engine, const Config& config, int rank)
@@ -59,10 +61,12 @@ class Monitor final : public runtime::Group, public std::enable_shared_from_this
     std::uint64_t number = 0;
     Door::GuestPtr guest;
     std::vector<std::string> reports;  ///< by rank
+    std::set<int> silent;  ///< in the round before
     int missing = 0;
   };
 
-  void ask_all(const Door::GuestPtr& guest);
+  void let_in(const Door::GuestPtr& guest);
+  void ask_all(Question& question);
   void read(int member, std::string_view text);
   void reply(std::uint64_t number);
 
@@ -88,7 +92,7 @@ void Monitor::listen(const Config& config, const Placement& placement) {
   request_.secret = placement.secret;
   door_ = std::make_shared<Door>(
       engine_.context(), request_,
-      Door::Owner{[this](const Door::GuestPtr& guest, const auto&) { ask_all(guest); },
+      Door::Owner{[this](const Door::GuestPtr& guest, const auto&) { let_in(guest); },
                   [](const Door::GuestPtr&, const Status&) {}});
   try {
     door_->open();
@@ -98,35 +102,48 @@ void Monitor::listen(const Config& config, const Placement& placement) {
   }
 }
 
-void Monitor::ask_all(const Door::GuestPtr& guest) {
+void Monitor::let_in(const Door::GuestPtr& guest) {
   guest->rank = 0;
   guest->link->send(FrameType::Accepted, transport::control::encode_count(0));
   guest->link->send(FrameType::Table,
                     transport::control::encode(std::vector<transport::Member>(1)));
   Question& question = questions_.emplace_back();
-  question.number = ++last_number_;
   question.guest = guest;
   question.reports.resize(members().size());
-  question.reports[static_cast<std::size_t>(rank())] = rank_report(engine_, rank());
+  ask_all(question);
+}
+
+void Monitor::ask_all(Question& question) {
+  question.number = ++last_number_;
+  question.missing = 0;
+  question.reports[static_cast<std::size_t>(rank())] = rank_report(engine_, rank(), question.silent);
+  LetterWriter letter;
+  letter.number(question.number);
+  letter.number(0);
+  for (const int silent : question.silent) letter.number(static_cast<std::uint64_t>(silent));
+  const std::string text = letter.take();
   const std::set<int> left = engine_.activity().left;
   for (const int member : members()) {
-    if (member == rank() || left.contains(member)) continue;
-    LetterWriter letter;
-    letter.number(question.number);
-    engine_.send_letter(*this, member, letter.take());
+    if (member == rank() || left.contains(member) || question.silent.contains(member)) continue;
+    engine_.send_letter(*this, member, text);
     ++question.missing;
   }
   engine_.call_later(question.missing > 0 ? kAnswerTime : std::chrono::seconds(0),
-                     while_alive(shared_from_this(), [number = question.number](Monitor& self) {
-                       self.reply(number);
-                     }));
+                     while_alive(shared_from_this(),
+                                 [number = question.number](Monitor& self) { self.reply(number); }));
 }
 
 void Monitor::read(int member, std::string_view text) try {
   LetterReader letter(text);
   const std::uint64_t number = letter.number();
-  if (letter.at_end()) {
-    return engine_.send_letter(*this, member, std::string(text) + rank_report(engine_, rank()));
+  if (letter.below(2) == 0) {
+    std::set<int> silent;
+    while (!letter.at_end()) silent.insert(static_cast<int>(letter.below(members().size())));
+    LetterWriter answer;
+    answer.number(number);
+    answer.number(1);
+    answer.raw(rank_report(engine_, rank(), silent));
+    return engine_.send_letter(*this, member, answer.take());
   }
   const auto question = std::ranges::find(questions_, number, &Question::number);
   if (question == questions_.end()) return;
@@ -138,6 +155,12 @@ void Monitor::read(int member, std::string_view text) try {
 void Monitor::reply(std::uint64_t number) {
   const auto question = std::ranges::find(questions_, number, &Question::number);
   if (question == questions_.end()) return;
+  if (question->missing > 0 && question->silent.empty()) {
+    for (const int member : members()) {
+      if (question->reports[static_cast<std::size_t>(member)].empty()) question->silent.insert(member);
+    }
+    return ask_all(*question);
+  }
   const std::string report = job_report(job_, question->reports, engine_.activity().left);
   question->guest->link->send(FrameType::Letter,
                               transport::control::joined({transport::control::as_bytes(report)}));

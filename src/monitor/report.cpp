@@ -55,8 +55,7 @@ class Summary {
     const int rank = report.at("rank");
     for (const Json& late : report.at("late")) late_[late.at("rank")] = late.at("reason");
     for (const Json& heard : report.at("heard")) {
-      auto& latest = heard_[heard.at("rank")];
-      latest = std::max(latest, {heard.at("number"), heard.at("call")});
+      heard_[heard.at("rank")].emplace(heard.at("seconds_ago"), heard.at("call"));
     }
     report.erase("late");
     report.erase("heard");
@@ -78,7 +77,7 @@ class Summary {
       std::string reason;
       if (report.at("state") == "silent") {
         reason = "does not answer: its process is stopped, or the network to it is down";
-        if (heard_.contains(rank)) last_call = heard_.at(rank).second;
+        if (heard_.contains(rank)) last_call = heard_.at(rank).begin()->second;
       } else if (late_.contains(rank) && report.contains("last_call")) {
         reason = late_.at(rank).substr(0, late_.at(rank).rfind("; it"));
         if (!report.at("last_call").is_null()) last_call = report.at("last_call").at("name");
@@ -102,7 +101,7 @@ class Summary {
 
  private:
   std::map<int, std::string> late_;
-  std::map<int, std::pair<std::uint64_t, std::string>> heard_;
+  std::map<int, std::map<double, std::string>> heard_;  // calls, by their age
   std::multimap<double, int> waits_;
   std::multimap<std::pair<double, double>, Json> links_;
   std::int64_t step_bytes_ = 0, dense_bytes_ = 0;
@@ -110,7 +109,7 @@ class Summary {
 
 }  // namespace
 
-std::string rank_report(runtime::Engine& engine, int rank) {
+std::string rank_report(runtime::Engine& engine, int rank, const std::set<int>& silent) {
   const Activity now = engine.activity();
   const Counters& counters = engine.counters();
   std::array<char, 256> host{};
@@ -118,7 +117,8 @@ std::string rank_report(runtime::Engine& engine, int rank) {
   Json late = Json::array(), heard = Json::array();
   for (const auto& [peer, reason] : now.late) late.push_back({{"rank", peer}, {"reason", reason}});
   for (const auto& [peer, last] : now.heard) {
-    heard.push_back({{"rank", peer}, {"call", last.call}, {"number", last.number}});
+    if (!silent.contains(peer)) continue;
+    heard.push_back({{"rank", peer}, {"call", last.name}, {"seconds_ago", last.seconds}});
   }
   const auto size = static_cast<int>(engine.options().hosts.size());
   const char* const state = now.call ? "in a call" : "between calls";

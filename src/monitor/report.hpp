@@ -9,8 +9,9 @@
 
 namespace tersum::monitor {
 
-/// What one rank says of itself. On the engine's thread.
-std::string rank_report(runtime::Engine& engine, int rank);
+/// What one rank says of itself, and what it has last heard of the `silent` ones. On the engine's
+/// thread.
+std::string rank_report(runtime::Engine& engine, int rank, const std::set<int>& silent);
 
 /// All `reports` by rank, and what follows from them. One that is empty, or makes no sense, is that
 /// of a silent rank, unless the rank has `left`.

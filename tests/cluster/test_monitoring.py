@@ -106,7 +106,7 @@ def test_torchfrtrace_names_the_rank_that_did_not_come(cluster, way):
 
 
 def test_nvtx_has_ranges_for_slices_and_their_stages(cluster):
-    tools = list(library().parents[1].glob("tests/cluster/libcluster_nvtx_tool.so"))
+    tools = list(library().resolve().parents[1].glob("tests/cluster/*nvtx_tool.so"))
     if not tools:
         pytest.skip("this build has not found NVTX's header")
     job = start_job(cluster.lan(2), "rank.py", "steps:2", NVTX_INJECTION64_PATH=tools[0])

@@ -80,7 +80,10 @@ TEST(Relay, CarriesEncryptedMessagesAndShowsStrangersOut) {
   EXPECT_EQ(::recv(stranger.get(), heard.data(), heard.size(), MSG_WAITALL), sizeof(Challenge));
 
   const Path path{Path::Kind::Relayed, kLoopback, relay.port, 1, false, "relayed"};
-  const SocketOptions options{.secret = kSecret, .encrypt = true, .paths = {path, path}};
+  SocketOptions options;
+  options.secret = kSecret;
+  options.encrypt = true;
+  options.paths.assign(2, path);
   Job job(factory_of("relayed", [&](int) { return make_socket_transport(options); }), 2);
   expect_delivery(job, 0, 1);
   expect_delivery(job, 1, 0);
@@ -101,7 +104,9 @@ TEST(RateLimit, GivesTurnsAtItsRateAndSavesUpLittle) {
 
 TEST(RateLimit, LosesNothingOfWhatItCuts) {
   for (const bool encrypt : {false, true}) {
-    SocketOptions options{.secret = kSecret, .encrypt = encrypt};
+    SocketOptions options;
+    options.secret = kSecret;
+    options.encrypt = encrypt;
     options.settings.rate_limit = std::make_shared<RateLimit>(10e6);
     Job job(factory_of("limited", [&](int) { return make_socket_transport(options); }), 2);
     expect_delivery(job);

@@ -1,5 +1,6 @@
 """A rank without PyTorch, which starts quickly. Its arguments are what it does, in that order."""
 
+import contextlib
 import os
 import signal
 import sys
@@ -55,7 +56,7 @@ def steps(world, count, stuck="-1", how="sleep"):
     """Exchanges gradients. Rank `stuck` stands still before the last step, until `go` exists."""
     random = numpy.random.default_rng(world.rank)
     gradients = {name: numpy.empty(20_000, "float32") for name in NAMES}
-    with tersum.GradientExchange(world, gradients, compressor="qint:bits=4+ef") as exchange:
+    with contextlib.closing(tersum.GradientExchange(world, gradients, "qint:bits=4+ef")) as exchange:
         for step in range(int(count)):
             if step == int(count) - 1 and int(stuck) >= 0:
                 world.barrier()

@@ -1,5 +1,6 @@
 """A worker of parameter servers, whose first values are easy to find in a packet."""
 
+import contextlib
 import os
 
 import numpy
@@ -8,7 +9,7 @@ from rank import MARK
 import tersum
 
 first = numpy.frombuffer(MARK * 10_000, "float32").copy()
-with tersum.ParameterClient({"weights": first}, optimizer="sgd:lr=1") as client:
+with contextlib.closing(tersum.ParameterClient({"weights": first}, optimizer="sgd:lr=1")) as client:
     client.push("weights", numpy.zeros_like(first))
     pulled = numpy.empty_like(first)
     client.pull("weights", pulled).wait()
