@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs a job of two ranks on two emulated hosts that are far apart. Needs root and iproute2.
 
-    TERSUM_CONNECTIONS=4 bench/long_link.py 80 tersum-perf allreduce -b 256M -e 256M -w 1 -i 3
+    bench/long_link.py 80 tersum-perf allreduce -b 256M -e 256M -w 1 -i 3
 
 The first argument is the round trip in milliseconds. Packets wait for half of it in this program, so the kernel's own TCP sees the
 delay; TERSUM_EMULATE delays messages above TCP. The rate is what this machine can copy.

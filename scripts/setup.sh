@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs what building Tersum needs, on Debian 12, Ubuntu 24.04 and newer ones. Does nothing, quickly, when everything
 # is there. `scripts/setup.sh tests` installs the launchers that the tests start, too: some 200 MB; `scripts/setup.sh compare`
-# what bench/compare.py measures beside Tersum.
+# what bench/compare.py measures beside Tersum; `scripts/setup.sh rdma` what scripts/test_soft_roce.sh needs.
 set -euo pipefail
 
 packages=(g++ cmake ninja-build ccache pkg-config python3-dev python3-venv
@@ -12,6 +12,7 @@ packages=(g++ cmake ninja-build ccache pkg-config python3-dev python3-venv
   packages+=(python3-torch openmpi-bin mpich slurm-client slurmctld slurmd munge nftables)
 [ "${1:-}" != compare ] ||
   packages+=(python3-torch openmpi-bin libopenmpi-dev mpich libmpich-dev)
+[ "${1:-}" != rdma ] || packages+=(qemu-system-x86 busybox-static ibverbs-providers kmod)
 [ "${1:-}" != plots ] || packages+=(python3-matplotlib)  # scripts/demo.sh asks for it if pip cannot get it
 
 if ! command -v dpkg-query > /dev/null || ! command -v apt-get > /dev/null; then
