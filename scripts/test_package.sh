@@ -67,7 +67,7 @@ export PATH TORCH_EXTENSIONS_DIR=$build/extensions
 step tools python -m pip install scikit-build-core pytest numpy
 install=(python -m pip install -v --no-build-isolation -C "build-dir=$build/cmake")
 for option in "${options[@]}"; do install+=(-C "cmake.define.${option#-D}"); done
-cp -r tests/python tests/install/test_package.py tests/rank_processes.py "$outside"
+cp -r tests/python tests/install/test_package.py tests/rank_processes.py tests/ports.py "$outside"
 
 echo "== pip install ."
 step installed "${install[@]}" ".[compare]"

@@ -10,10 +10,11 @@ import multiprocessing
 import multiprocessing.connection
 import os
 import pickle
-import socket
 import time
 import traceback
 import warnings
+
+from ports import free_port
 
 # Counting GPUs through CUDA would leave it unusable in forked processes.
 os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
@@ -30,12 +31,6 @@ class Rank:
     rank: int
     size: int
     device: object  # torch.device
-
-
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
 
 
 def _rank_main(pipe, function, arguments, environment, device_type, backend, timeouts):

@@ -18,7 +18,7 @@ from pathlib import Path
 HERE = Path(__file__).parent
 PYTHON = (sys.executable, "-B")
 TORCHRUN = (*PYTHON, "-m", "torch.distributed.run")
-PATIENCE = int(os.environ.get("PAT", 240))  # seconds; never reached by a job that works
+PATIENCE = 240  # seconds; never reached by a job that works
 ENVIRONMENT = {name: v for name, v in os.environ.items() if not name.startswith("TERSUM_")}
 ENVIRONMENT.update(PYTHONUNBUFFERED="1", OMP_NUM_THREADS="1")
 

@@ -2,6 +2,7 @@
 
 import os
 import re
+import signal
 import time
 
 import pytest
@@ -158,7 +159,7 @@ def test_ranks_that_are_suspended_go_on(cluster, program, argument, stopped):
             nodes[rank].run(f"kill -{signal} -1")
         time.sleep(seconds)
     for rank in job:  # nsenter stops with its child
-        rank.child.send_signal(18)
+        rank.child.send_signal(signal.SIGCONT)
     (cluster.folder / "go").touch()
     all_is_well(job)
 

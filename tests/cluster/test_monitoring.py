@@ -2,6 +2,7 @@
 
 import json
 import re
+import signal
 
 import pytest
 from namespaces import PYTHON, all_is_well, start_job, wait_until
@@ -44,7 +45,7 @@ def test_status_names_the_one_of_eight_ranks_that_is_stuck(cluster, stuck, how):
     assert "\x1b" not in text and "\nlines" not in text
     (cluster.folder / "go").touch()
     nodes[stuck % 2].run("kill -CONT -1")
-    job[stuck].child.send_signal(18)  # nsenter stops with its child
+    job[stuck].child.send_signal(signal.SIGCONT)  # nsenter stops with its child
     all_is_well(job)
 
 
@@ -114,5 +115,5 @@ def test_nvtx_has_ranges_for_slices_and_their_stages(cluster):
     begun = dict(re.findall(r"(?m)^nvtx begin (\d+) (.*)", job[0].output))
     assert "nvtx domain tersum" in job[0].output
     assert sorted(re.findall(r"(?m)^nvtx end (\d+)", job[0].output)) == sorted(begun)
-    assert any(re.match(r".* #1 slice 0 \(.*plain", name) for name in begun.values())
+    assert any(name.startswith("gradient exchange #1 slice 0 (two") for name in begun.values())
     assert {"compressing slice 0", "decompressing slice 0"} <= set(begun.values())

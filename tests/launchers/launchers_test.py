@@ -6,6 +6,7 @@ PROGRAM is examples/quick_start: it fits a line and prints it. Exit status 77 wh
 """
 
 import os
+import runpy
 import shutil
 import signal
 import socket
@@ -17,15 +18,11 @@ import unittest
 from pathlib import Path
 
 LAUNCHER, PROGRAM = sys.argv[1:3]
+free_port = runpy.run_path(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "ports.py"))["free_port"]
+
 SKIPPED = 77
 PATIENCE = 100  # seconds; never reached by a job that works
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("TERSUM_")}
-
-
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
 
 
 def start(command, **variables):

@@ -26,16 +26,21 @@ inline std::string role() {
   return value != nullptr ? value : "";
 }
 
-/// A port that was free just now.
+/// A port in TIME_WAIT: for a minute, only those get it who ask for it with SO_REUSEADDR.
 inline int free_port() {
   const int socket = ::socket(AF_INET, SOCK_STREAM, 0);
   sockaddr_in address{};
   address.sin_family = AF_INET;
   address.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
   socklen_t length = sizeof(address);
+  const int on = 1;
+  EXPECT_EQ(::setsockopt(socket, SOL_SOCKET, SO_REUSEADDR, &on, sizeof(on)), 0);
   EXPECT_EQ(::bind(socket, reinterpret_cast<sockaddr*>(&address), length), 0);
   EXPECT_EQ(::getsockname(socket, reinterpret_cast<sockaddr*>(&address), &length), 0);
-  ::close(socket);
+  const int client = ::socket(AF_INET, SOCK_STREAM, 0);
+  EXPECT_EQ(::listen(socket, 1), 0);
+  EXPECT_EQ(::connect(client, reinterpret_cast<sockaddr*>(&address), length), 0);
+  for (const int end : {::accept(socket, nullptr, nullptr), client, socket}) ::close(end);
   return ntohs(address.sin_port);
 }
 

@@ -1,9 +1,11 @@
 """What tests of tersum.torch share."""
 
 import os
-import socket
+import runpy
 import sys
 from pathlib import Path
+
+free_port = runpy.run_path(str(Path(__file__).resolve().parents[1] / "ports.py"))["free_port"]
 
 SKIPPED = 77  # exit status
 
@@ -36,12 +38,6 @@ def stand_apart(rank):
     """With HOSTS in the environment each rank counts as a host. So ranks can share a GPU without CUDA's multi-process service."""
     if os.environ.get("HOSTS"):
         os.environ["TERSUM_HOST_ID"] = f"host-{rank}"
-
-
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
 
 
 if __name__ == "__main__":

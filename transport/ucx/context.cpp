@@ -136,6 +136,15 @@ std::string device_list(const UcxOptions& options) {
   return list;
 }
 
+/// Before 1.18 UCX misreads the address in RoCE datagrams of other drivers than Mellanox's, such as
+/// Intel's and Soft-RoCE, and drops them all.
+bool misreads_datagrams(const UcxOptions& options) {
+  unsigned major = 0, minor = 0, release = 0;
+  ucp_get_version(&major, &minor, &release);
+  const auto is_other = [](const std::string& port) { return !port.starts_with("mlx"); };
+  return major == 1 && minor < 18 && std::ranges::any_of(rdma_ports(options.interface), is_other);
+}
+
 void configure(Config& config, const UcxOptions& options) {
   const bool automatic = options.transports == "auto";
   if (!automatic || !user_has_set("TLS")) config.set("TLS", transport_list(options));
@@ -143,6 +152,7 @@ void configure(Config& config, const UcxOptions& options) {
     config.set("NET_DEVICES", devices);
   if (options.traffic_class != 0)
     config.prefer_for("IB_", "TRAFFIC_CLASS", std::to_string(options.traffic_class).c_str());
+  if (misreads_datagrams(options)) config.prefer_for("UD_VERBS_", "ETH_DGID_CHECK", "n");
   if (options.ports.is_required) {
     const std::string range =
         std::to_string(options.ports.first) + "-" + std::to_string(options.ports.last);

@@ -86,7 +86,7 @@ TEST(Waits, ATimeoutSaysWhoHasNotCalledWhateverWayMessagesTake) {
 TEST(Waits, AProcessThatNoLauncherHasStartedHearsOnceThatItIsAlone) {
   const ErrorOutput errors;
   for (int i = 0; i < 2; ++i) EXPECT_EQ(Communicator::connect(loud(milliseconds(0))).size(), 1);
-  EXPECT_EQ(errors.count("Start several ranks with tersum-run -n N, torchrun or mpirun"), 1)
+  EXPECT_EQ(errors.count("Start several ranks with tersum-run -n N, torchrun, mpirun"), 1)
       << errors.text();
 }
 
