@@ -17,7 +17,7 @@
 #include "transport/liar.hpp"
 #include "transport/router.hpp"
 #include "transport/sockets/page_pipe.hpp"
-#include "transport/sockets/receive_window.hpp"
+#include "transport/sockets/send_queue.hpp"
 #include "transport/sockets/stripes.hpp"
 #include "transport/support.hpp"
 
@@ -114,22 +114,16 @@ bool is_corked(int socket) {
   return option_of(socket, IPPROTO_TCP, TCP_CORK) != 0;
 }
 
-bool is_narrow_and_long(int socket) {
-  return option_of(socket, IPPROTO_TCP, TCP_WINDOW_CLAMP) < 500'000 &&
-         option_of(socket, SOL_SOCKET, SO_RCVBUF) >= 1 << 20;
-}
-
-TEST(Sockets, SeveralSendersGetANarrowWindowAndNoLastBytesAreHeldBack) {
-  const auto apart = [](int rank) {  // as on two hosts
-    return make_socket_transport({.root_host = rank == 1 ? "::1" : "127.0.0.1", .secret = kSecret});
-  };
-  try {
-    apart(1);
-  } catch (const Error&) {
-    GTEST_SKIP() << "this system has no IPv6";
-  }
-  for (const int ranks : {2, 3}) {
-    Job job(factory_of("sockets", apart), ranks);
+TEST(Sockets, SteeringSendsFullPacketsAndHoldsNoLastBytesBack) {
+  for (const bool steering : {true, false}) {
+    const auto apart = [=](int) {  // as on two hosts
+      SocketOptions options{.secret = kSecret};
+      options.paths.resize(2);
+      for (Path& path : options.paths) path.address = boost::asio::ip::make_address("127.0.0.2");
+      options.settings.steering = steering;
+      return make_socket_transport(options);
+    };
+    Job job(factory_of("sockets", apart), 2);
     const auto bytes = pattern(6 << 20, 1);  // too few to prove fast
     std::vector<std::byte> got(bytes.size());
     TestRequest send, receive;
@@ -137,12 +131,11 @@ TEST(Sockets, SeveralSendersGetANarrowWindowAndNoLastBytesAreHeldBack) {
     job[0].post_send(1, envelope(1), view(bytes), send);
     ASSERT_TRUE(job.pump([&] { return got.front() == bytes.front() && got[1] == bytes[1]; }));
     for (int i = 0; i < 1000; ++i) job[0].progress();  // until its socket is full
-    EXPECT_TRUE(send.done() || count_sockets(is_corked) == 1);
+    EXPECT_TRUE(send.done() || count_sockets(is_corked) == (steering ? 1 : 0));
     ASSERT_TRUE(job.pump([&] { return send.done(); }));
     EXPECT_EQ(count_sockets(is_corked), 0);
     ASSERT_TRUE(job.pump([&] { return receive.done(); }));
     EXPECT_TRUE(same(got, bytes));
-    EXPECT_EQ(count_sockets(is_narrow_and_long), ranks == 2 ? 0 : 1);
   }
 }
 
@@ -152,27 +145,14 @@ TEST(Sockets, NearPeersShareAShortQueueThatLetsEachProveFast) {
   EXPECT_GE(SendQueue::shared_bytes(1000, 400) * 8 / 400, 8000u);  // Mbit/s
 }
 
-TEST(Sockets, ANarrowWindowLetsALinkProveFastAndOpensAgain) {
-  EXPECT_GE(ReceiveWindow::bytes_for(400) * 8 / 400, 8000u);  // Mbit/s
-  EXPECT_EQ(ReceiveWindow::bytes_for(20'000), ReceiveWindow::kWide);
-  const Descriptor socket(::socket(AF_INET, SOCK_STREAM, 0));
-  ReceiveWindow window;
-  for (const std::size_t bytes : {std::size_t{100'000}, ReceiveWindow::kWide}) {
-    window.set(socket.get(), bytes);
-    EXPECT_EQ(option_of(socket.get(), IPPROTO_TCP, TCP_WINDOW_CLAMP), static_cast<int>(bytes));
-  }
-}
-
-TEST(Sockets, NeitherBytesThatHaveWaitedNorPausesDecideIfALinkIsFast) {
+TEST(Sockets, ALinkIsAsFastAsItsBestRate) {
   BestRate rate;
   auto now = BestRate::Clock::now();
-  const auto read_in = [&](int ms) { rate.count(8 << 20, now += std::chrono::milliseconds(ms)); };
-  for (const int ms : {70, 120, 20, 70, 120, 20}) read_in(ms);
+  const auto send_in = [&](int ms) { rate.count(8 << 20, now += std::chrono::milliseconds(ms)); };
+  for (const int ms : {70, 120}) send_in(ms);
+  EXPECT_FALSE(rate.reaches(1.5));
+  for (const int ms : {20, 120}) send_in(ms);
   EXPECT_TRUE(rate.reaches(1.5));
-  EXPECT_FALSE(rate.keeps(1.5));
-  rate.skip_pause(now += std::chrono::seconds(1));
-  read_in(20);
-  EXPECT_TRUE(rate.keeps(1.5));
 }
 
 TEST(Sockets, StrangersThatTalkAreShownOut) {

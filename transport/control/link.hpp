@@ -30,8 +30,8 @@ auto while_alive(const std::shared_ptr<Object>& object, Action action) {
 
 /// Between heartbeats: a fifth of their timeout, and short enough that gateways remember the flow.
 inline std::chrono::steady_clock::duration beat_interval(std::chrono::milliseconds timeout) {
-  using namespace std::chrono_literals;
-  return std::clamp<std::chrono::steady_clock::duration>(timeout / 5, 1ms, 1s);
+  return std::clamp<std::chrono::steady_clock::duration>(timeout / 5, std::chrono::milliseconds(1),
+                                                         std::chrono::seconds(1));
 }
 
 /// True if a timer is so `late` that this process has stood still. A scheduler suspends all ranks

@@ -32,7 +32,6 @@ bool plausible(const FrameHeader& header) {
 /// Reads what is there: the payload of a large message into its receive's buffer, the rest into
 /// ours, in one call.
 void SocketTransport::read(Peer& peer) {
-  const bool expects_pieces = !peer.asked.empty();
   std::size_t turn = 0;
   while (peer.alive && !peer.broken && peer.in.readable && turn < kBytesPerTurn) {
     std::array<iovec, 2> parts;
@@ -85,21 +84,7 @@ void SocketTransport::read(Peer& peer) {
     if (bytes > direct) peer.end += bytes - direct;
     sort_out(peer);
   }
-  if (!settings_.steering) return;
-  if (!peer.in.readable) await_piece(peer);
-  if (std::getenv("NOWINDOW")) return;
-  if (expects_pieces && peer.stage == Peer::Stage::Open) share_link(peer, turn);
-  if (heard_.keeps(kFastGbit)) peer.window.set(peer.in.socket.get(), ReceiveWindow::kWide);
-}
-
-/// So many bytes have come from `peer`. Sets its window: see receive_window.hpp.
-void SocketTransport::share_link(Peer& peer, std::size_t bytes) {
-  if (others_ < 2 || peer.address.ip == own_.ip || heard_.keeps(kFastGbit)) return;
-  heard_.count(bytes);
-  peer.round_trip_us = std::min(shortest_round_trip(peer.in.socket.get()),
-                                shortest_round_trip(peer.out.socket.get()));
-  const auto round_trips = all<Peer>() | std::views::transform(&Peer::round_trip_us);
-  peer.window.set(peer.in.socket.get(), ReceiveWindow::bytes_for(std::ranges::max(round_trips)));
+  if (settings_.steering && !peer.in.readable) await_piece(peer);
 }
 
 /// The rest of a piece is sure to come. So not each of its packets has to wake this thread. On fast
@@ -243,8 +228,6 @@ void SocketTransport::ask(Peer& peer, std::uint64_t number, const Key& key, std:
     completions_.push(request, too_long(peer.rank, key, bytes, buffer.bytes), 0);
     return say(peer, Kind::Release, number);
   }
-  if (std::ranges::all_of(all<Peer>(), [](const Peer& any) { return any.asked.empty(); }))
-    heard_.skip_pause();
   Incoming& incoming = incoming_.take();
   incoming.kind = Operation::Kind::Receive;
   incoming.request = &request;

@@ -39,29 +39,20 @@ class BestRate {
   using Clock = std::chrono::steady_clock;
 
   bool reaches(double gbit) const noexcept { return best_ >= gbit; }
-  /// Twice in a row. For a reader, whom bytes that have waited for it reach faster than the link is.
-  bool keeps(double gbit) const noexcept { return kept_ >= gbit; }
-
-  /// Since the last count there was nothing to move.
-  void skip_pause(Clock::time_point now = Clock::now()) noexcept {
-    since_ += now - std::exchange(counted_at_, now);
-  }
 
   void count(std::size_t bytes, Clock::time_point now = Clock::now()) noexcept {
-    counted_at_ = now;
     if ((counted_ += bytes) < kTimedBytes) return;
     const std::chrono::duration<double, std::nano> time = now - std::exchange(since_, now);
     const double gbit = 8 * static_cast<double>(std::exchange(counted_, 0)) / time.count();
     best_ = std::max(best_, gbit);
-    kept_ = std::max(kept_, std::min(gbit, std::exchange(last_, gbit)));
   }
 
  private:
   static constexpr std::size_t kTimedBytes = 8 << 20;
 
-  double best_ = 0, kept_ = 0, last_ = 0;  // Gbit/s
+  double best_ = 0;  // Gbit/s
   std::size_t counted_ = 0;
-  Clock::time_point since_{}, counted_at_{};
+  Clock::time_point since_{};
 };
 
 class SendQueue {
@@ -98,7 +89,7 @@ class SendQueue {
   }
 
   /// Whether more of a large message is to be written. Its receiver sets the pace, so it gets a whole
-  /// short queue. And its packets leave full, or each end of a narrow window would cost a header.
+  /// short queue. And its packets leave full.
   void stream(int socket, bool more) noexcept {
     const int corked = more && steers_ && !is_fast_ ? 1 : 0;
     if (std::exchange(corked_, corked) == corked) return;

@@ -16,7 +16,6 @@
 #include "transport/base/fork.hpp"
 #include "transport/sockets/encryption.hpp"
 #include "transport/sockets/page_pipe.hpp"
-#include "transport/sockets/receive_window.hpp"
 #include "transport/sockets/send_queue.hpp"
 #include "transport/sockets/socket_transport.hpp"
 #include "transport/sockets/wire.hpp"
@@ -103,8 +102,6 @@ class SocketTransport final : public BasicTransport {
     std::size_t piece_left = 0;
     int wakes_at = 1;              // bytes in the socket
     Incoming* unsealed = nullptr;  // all its bytes are there
-    ReceiveWindow window;
-    std::size_t round_trip_us = 0;  // 0: it has sent nothing large
     std::uint64_t next_heard = 0;
     std::unordered_map<std::uint64_t, Incoming*> asked;
 
@@ -215,7 +212,6 @@ class SocketTransport final : public BasicTransport {
   // receive.cpp
   void read(Peer& peer);
   static void await_piece(Peer& peer);
-  void share_link(Peer& peer, std::size_t bytes);
   void sort_out(Peer& peer);
   void take_piece(Peer& peer, std::size_t bytes);
   void end_incoming(Peer& peer, Incoming& incoming);
@@ -250,7 +246,7 @@ class SocketTransport final : public BasicTransport {
   Clock::time_point pacer_at_ = Clock::time_point::max();
   Descriptor spare_;  // given up for a moment to turn somebody away when there are no others
   PagePipe pages_;
-  BestRate sent_, heard_;
+  BestRate sent_;
   std::string lane_;
   SocketAddress own_;
   std::list<Stranger> strangers_;  // oldest first
