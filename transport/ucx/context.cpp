@@ -152,7 +152,8 @@ void configure(Config& config, const UcxOptions& options) {
     config.set("NET_DEVICES", devices);
   if (options.traffic_class != 0)
     config.prefer_for("IB_", "TRAFFIC_CLASS", std::to_string(options.traffic_class).c_str());
-  if (misreads_datagrams(options)) config.prefer_for("UD_VERBS_", "ETH_DGID_CHECK", "n");
+  if (misreads_datagrams(options) && !user_has_set("UD_VERBS_ETH_DGID_CHECK"))
+    config.prefer_for("UD_", "ETH_DGID_CHECK", "n");
   if (options.ports.is_required) {
     const std::string range =
         std::to_string(options.ports.first) + "-" + std::to_string(options.ports.last);
