@@ -63,7 +63,7 @@ MetricsFile::MetricsFile(runtime::Engine& engine, const Config& config, int rank
 MetricsFile::~MetricsFile() {
   try {
     writer_.run([this, last = text()] { store(last); });
-  } catch (const std::exception&) {  // out of memory: the file before stays
+  } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): the file before stays
   }
 }
 

@@ -61,7 +61,7 @@ class Monitor final : public runtime::Group, public std::enable_shared_from_this
     std::uint64_t number = 0;
     Door::GuestPtr guest;
     std::vector<std::string> reports;  ///< by rank
-    std::set<int> silent;  ///< in the round before
+    std::set<int> silent;              ///< in the round before
     int missing = 0;
   };
 
@@ -116,7 +116,8 @@ void Monitor::let_in(const Door::GuestPtr& guest) {
 void Monitor::ask_all(Question& question) {
   question.number = ++last_number_;
   question.missing = 0;
-  question.reports[static_cast<std::size_t>(rank())] = rank_report(engine_, rank(), question.silent);
+  question.reports[static_cast<std::size_t>(rank())] =
+      rank_report(engine_, rank(), question.silent);
   LetterWriter letter;
   letter.number(question.number);
   letter.number(0);
@@ -129,8 +130,9 @@ void Monitor::ask_all(Question& question) {
     ++question.missing;
   }
   engine_.call_later(question.missing > 0 ? kAnswerTime : std::chrono::seconds(0),
-                     while_alive(shared_from_this(),
-                                 [number = question.number](Monitor& self) { self.reply(number); }));
+                     while_alive(shared_from_this(), [number = question.number](Monitor& self) {
+                       self.reply(number);
+                     }));
 }
 
 void Monitor::read(int member, std::string_view text) try {
@@ -149,7 +151,7 @@ void Monitor::read(int member, std::string_view text) try {
   if (question == questions_.end()) return;
   question->reports[static_cast<std::size_t>(member)] = letter.rest();
   if (--question->missing == 0) reply(number);
-} catch (const Error&) {  // that rank counts as silent
+} catch (const Error&) {  // NOLINT(bugprone-empty-catch): that rank counts as silent
 }
 
 void Monitor::reply(std::uint64_t number) {
@@ -157,7 +159,8 @@ void Monitor::reply(std::uint64_t number) {
   if (question == questions_.end()) return;
   if (question->missing > 0 && question->silent.empty()) {
     for (const int member : members()) {
-      if (question->reports[static_cast<std::size_t>(member)].empty()) question->silent.insert(member);
+      if (question->reports[static_cast<std::size_t>(member)].empty())
+        question->silent.insert(member);
     }
     return ask_all(*question);
   }

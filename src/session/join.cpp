@@ -65,7 +65,7 @@ std::string make_ticket(const Config& config) try {
     const auto launch = transport::detect_launch({}, transport::process_environment());
     options.known_host = launch.root_host;
     options.is_one_host = launch.size > 1 && launch.local_size == launch.size;
-  } catch (const Error&) {  // the launcher says too little: the ticket has to say it
+  } catch (const Error&) {  // NOLINT(bugprone-empty-catch): the ticket says what the launcher omits
   }
   if (!config.root.empty()) options.known_host = transport::parse_endpoint(config.root).first;
   options.interface = config.interface;

@@ -50,7 +50,9 @@ class Process:
         return self.log.read_text(errors="replace")
 
     def wait_for(self, words):
-        wait_until(lambda: words in self.output or self.child.poll() is not None, self.log.read_text)
+        wait_until(
+            lambda: words in self.output or self.child.poll() is not None, self.log.read_text
+        )
         assert words in self.output
 
     def end(self, passes=True):
@@ -124,8 +126,12 @@ class Internet(threading.Thread):
         name = f"wan{host.pid}"
         link = open("/dev/net/tun", "r+b", buffering=0)
         set_interface, tunnel_without_header = 0x400454CA, 0x1001  # linux/if_tun.h
-        fcntl.ioctl(link, set_interface, struct.pack("16sH22x", name.encode(), tunnel_without_header))
-        subprocess.run(["ip", "link", "set", name, "netns", str(host.pid), "name", "wan"], check=True)
+        fcntl.ioctl(
+            link, set_interface, struct.pack("16sH22x", name.encode(), tunnel_without_header)
+        )
+        subprocess.run(
+            ["ip", "link", "set", name, "netns", str(host.pid), "name", "wan"], check=True
+        )
         host.run(f"ip address add {address}/24 dev wan; ip link set wan txqueuelen 10000 up")
         self.links = {**self.links, socket.inet_aton(address): link}
 
@@ -165,7 +171,9 @@ class Cluster:
         for number, node in enumerate(nodes, 1):
             node.plug("eth0", switch, f"port{number}")
             switch.run(f"ip link set port{number} master switch")
-            node.run(f"ip address add {address.format(number)} dev eth0{' nodad' * (':' in address)}")
+            node.run(
+                f"ip address add {address.format(number)} dev eth0{' nodad' * (':' in address)}"
+            )
         return nodes
 
     def internet(self, round_trip):

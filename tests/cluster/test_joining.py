@@ -77,7 +77,9 @@ def test_two_containers_with_one_host_name(cluster):
     (node,) = cluster.lan(1)
     container = ("unshare", "--pid", "--ipc", "--mount", "--fork", "--mount-proc")
     own = {"TERSUM_SIZE": 2, "TERSUM_ROOT": "10.9.0.1:29500"}
-    all_is_well([node.start(*container, *PYTHON, RANK, "sums", TERSUM_RANK=r, **own) for r in (0, 1)])
+    all_is_well(
+        [node.start(*container, *PYTHON, RANK, "sums", TERSUM_RANK=r, **own) for r in (0, 1)]
+    )
 
 
 def test_pods_whose_names_come_late_beside_services_called_tersum(cluster):
@@ -154,9 +156,9 @@ def test_ranks_that_are_suspended_go_on(cluster, program, argument, stopped):
     job = start_job(nodes, program, argument, **short)
     for rank in job:
         rank.wait_for("is running")
-    for signal, seconds in ("STOP", 7), ("CONT", 0):
+    for name, seconds in ("STOP", 7), ("CONT", 0):
         for rank in stopped:
-            nodes[rank].run(f"kill -{signal} -1")
+            nodes[rank].run(f"kill -{name} -1")
         time.sleep(seconds)
     for rank in job:  # nsenter stops with its child
         rank.child.send_signal(signal.SIGCONT)
@@ -177,7 +179,9 @@ def test_a_firewall_with_a_range_of_ports(cluster):
     all_is_well(start_job(nodes * 2, "rank.py", "pairs", root="10.9.0.1:7000", **cure))
     launcher = {"TERSUM_ROOT": "", "TERSUM_RANK": "", "TERSUM_SIZE": "", "WORLD_SIZE": 2}
     launcher.update(MASTER_ADDR="10.9.0.1", MASTER_PORT=7000, **cure)
-    all_is_well(start_job(nodes, "rank.py", "sums", by_rank={r: {"RANK": r} for r in (0, 1)}, **launcher))
+    all_is_well(
+        start_job(nodes, "rank.py", "sums", by_rank={r: {"RANK": r} for r in (0, 1)}, **launcher)
+    )
     for rank in start_job(nodes * 2, "rank.py", root="10.9.0.1:7000", TERSUM_PORT_RANGE="41000"):
         assert "widen TERSUM_PORT_RANGE" in rank.end(passes=False)
 

@@ -8,7 +8,6 @@ import pytest
 from namespaces import PYTHON, all_is_well, start_job, wait_until
 from programs.rank import NAMES
 from prometheus_client.parser import text_string_to_metric_families
-
 from tersum._paths import library, program
 
 SECRET = {"TERSUM_SECRET": "known to the job and its operator"}

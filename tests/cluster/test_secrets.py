@@ -5,7 +5,6 @@ import stat
 import pytest
 from namespaces import PYTHON, all_is_well, start_job, wait_until
 from programs.rank import MARK
-
 from tersum._paths import program
 
 HUB = "198.51.100.1"

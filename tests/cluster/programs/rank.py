@@ -8,7 +8,6 @@ import time
 from pathlib import Path
 
 import numpy
-
 import tersum
 
 MARK = b"the weights of a secret model..."
@@ -56,7 +55,9 @@ def steps(world, count, stuck="-1", how="sleep"):
     """Exchanges gradients. Rank `stuck` stands still before the last step, until `go` exists."""
     random = numpy.random.default_rng(world.rank)
     gradients = {name: numpy.empty(20_000, "float32") for name in NAMES}
-    with contextlib.closing(tersum.GradientExchange(world, gradients, "qint:bits=4+ef")) as exchange:
+    with contextlib.closing(
+        tersum.GradientExchange(world, gradients, "qint:bits=4+ef")
+    ) as exchange:
         for step in range(int(count)):
             if step == int(count) - 1 and int(stuck) >= 0:
                 world.barrier()

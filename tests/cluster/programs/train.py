@@ -7,10 +7,9 @@ import sys
 import time
 from pathlib import Path
 
+import tersum.torch
 import torch
 import torch.distributed as dist
-
-import tersum.torch
 
 
 def parse_arguments():

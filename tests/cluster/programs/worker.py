@@ -4,9 +4,8 @@ import contextlib
 import os
 
 import numpy
-from rank import MARK
-
 import tersum
+from rank import MARK
 
 first = numpy.frombuffer(MARK * 10_000, "float32").copy()
 with contextlib.closing(tersum.ParameterClient({"weights": first}, optimizer="sgd:lr=1")) as client:
