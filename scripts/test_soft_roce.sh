@@ -48,7 +48,8 @@ for rank in 0 1; do
     -initrd "$work/initrd.cpio" -append "console=ttyS0 quiet panic=-1 rank=$rank" \
     -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap \
     -virtfs "local,path=$work/out,mount_tag=out,security_model=none" \
-    -netdev "dgram,id=cable,$ends" -device "virtio-net-pci,netdev=cable,mac=52:54:00:00:00:1$rank" &
+    -netdev "dgram,id=cable,$ends" -device "virtio-net-pci,netdev=cable,mac=52:54:00:00:00:1$rank" \
+    -netdev hubport,id=none,hubid=0 -device "virtio-net-pci,netdev=none,mac=52:54:00:00:00:2$rank" &
 done
 wait
 

@@ -63,7 +63,10 @@ std::int64_t number_of(const SettingRow& row, const Config& config) {
 
 void check_host(const std::string& text) {
   boost::system::error_code is_a_name;
-  (void)boost::asio::ip::make_address(text, is_a_name);
+  const bool is_unspecified = boost::asio::ip::make_address(text, is_a_name).is_unspecified();
+  const bool is_numeric = !text.empty() && text.find_first_not_of("0123456789.") == text.npos;
+  if (is_a_name ? is_numeric : is_unspecified)
+    throw Error(Code::InvalidArgument, "that is not the address of a host");
   if (is_a_name && text.find_first_of(":/[], ") != std::string::npos)
     throw Error(Code::InvalidArgument, "give one name or address, without a port");
 }
@@ -240,8 +243,10 @@ std::string bad_value_text(const SettingRow& row, const std::string& text,
 }
 
 double parse_rate(const std::string& text) {
-  if (!text.ends_with("bit") || text.find_first_of(",;") != std::string::npos)
-    throw Error(Code::InvalidArgument, "write it as 500mbit or 2gbit");
+  const std::string unit =
+      text.substr(std::min(text.find_first_not_of("0123456789."), text.size()));
+  if (unit == text || (unit != "kbit" && unit != "mbit" && unit != "gbit"))
+    throw Error(Code::InvalidArgument, "write it as 500mbit or 2gbit, in lower case");
   return transport::parse_link(text).bytes_per_second;
 }
 

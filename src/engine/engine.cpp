@@ -309,6 +309,7 @@ void Engine::retire(Operation& operation) noexcept {
   operation.stage_range_.end();
   operation.range_.end();
   if (operation.on_end) operation.on_end(operation.cause_);
+  if (!operation.cause_.is_ok()) ++counters().failed_calls;
   operation.work_->complete(operation.cause_);
   operation.body_ = nullptr;
   operation.on_end = nullptr;

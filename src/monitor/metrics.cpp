@@ -103,6 +103,8 @@ std::string MetricsFile::text() const {
   add("tersum_failed", "1 if the job has lost a rank.", one(!now.failure.is_ok()));
   add("tersum_step", "Training steps that are done.", one(counters.step.load()));
   add("tersum_calls_total", "Calls and slices that have ended.", one(now.calls));
+  add("tersum_failed_calls_total", "Those that have ended with an error, such as a timeout.",
+      one(counters.failed_calls.load()));
   add("tersum_sent_bytes_total", "Bytes that all calls have sent.",
       one(counters.sent_bytes.load()));
   add("tersum_step_bytes_total", "Bytes that training steps have sent.",

@@ -81,6 +81,7 @@ void Connection::open_channel(std::chrono::steady_clock::time_point until) {
   const transport::control::Nonce name = transport::control::random_nonce();
   transport::JoinRequest request = request_;
   request.address.assign(name.begin(), name.end());
+  request.warn = [this](const std::string& text) { log_.warn(text); };
   const auto enrol = [&](const char* purpose) {
     request.host_id = purpose;
     request.join_timeout = std::max(

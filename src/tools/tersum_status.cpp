@@ -117,7 +117,8 @@ Json ask_all(const std::string& place, const tersum::Config& config) {
       was_refused ? "a job at " + host + " refuses the secret: set TERSUM_SECRET to the job's"
                   : "no job answers at " + host + ", ports " + std::to_string(first) + " to " +
                         std::to_string(last) +
-                        ": name a host with one of its ranks. A job on one host, or without "
+                        ": name a host with one of its ranks, and let these ports through its "
+                        "firewall. A job on one host, or without "
                         "TERSUM_SECRET, answers only there");
 }
 
@@ -165,7 +166,7 @@ void print_summary(const Json& job) {
                 last.is_null() ? "no call of it is known"
                                : ("its last call is " + printable(last)).c_str());
   }
-  if (const Json& rank = job.at("slowest_rank"); !rank.is_null()) {
+  if (const Json& rank = job.at("slowest_rank"); !rank.is_null() && job.at("stuck").empty()) {
     std::printf("slowest rank: %d; others have waited up to %s longer\n",
                 rank.at("rank").get<int>(), decimal(rank.at("seconds_behind"), "s").c_str());
   }

@@ -77,12 +77,21 @@ def test_metrics_have_the_error_and_the_residual_of_each_gradient(cluster):
     assert [file.name for file in files] == [f"tersum-a__job_-rank-{r}.prom" for r in range(2)]
     metrics = read_metrics(files[1])
     assert metrics["tersum_step", None] == 5
+    assert metrics["tersum_failed_calls_total", None] == 0
     assert metrics["tersum_dense_bytes_total", None] == 5 * 3 * 20_000 * 4
     assert 0.12 < metrics["tersum_step_bytes_total", None] / (5 * 3 * 20_000 * 4) < 0.16
     for name in NAMES:  # 4 bits leave about a tenth of normal values
         error = metrics["tersum_compression_error_ratio", name]
         assert 0.05 < error < 0.25
         assert metrics["tersum_residual_norm", name] == pytest.approx(error * 20_000**0.5, rel=0.3)
+
+
+def test_metrics_count_a_call_that_times_out(cluster):
+    own = {"TERSUM_METRICS": "metrics", "TERSUM_TIMEOUT_MS": 3000}
+    job = start_job(cluster.lan(2), "rank.py", "steps:2:1", **own)
+    assert "Timeout" in job[0].end(passes=False)
+    metrics = read_metrics(cluster.folder / "metrics/tersum-default-rank-0.prom")
+    assert metrics["tersum_failed_calls_total", None] > 0
 
 
 def test_metrics_in_a_place_that_cannot_be_written_are_refused(cluster):

@@ -44,9 +44,17 @@ def test_a_ticket_alone_opens_no_job_that_has_a_secret(cluster):
     assert "joined" in root.end()
 
 
-def test_tls_under_pytorch_asks_for_the_users_secret(cluster):
-    for rank in start_job(cluster.lan(2), "train.py", TERSUM_ENCRYPT="tls"):
-        assert "TERSUM_ENCRYPT=tls needs TERSUM_SECRET" in rank.end(passes=False)
+@pytest.mark.parametrize(
+    ("wrong", "setting", "words"),
+    [
+        (1, {"TERSUM_ENCRYPT": "tls"}, "TERSUM_ENCRYPT=tls needs TERSUM_SECRET"),
+        (0, {"TERSUM_RATE_LIMIT": "200Mbit"}, "TERSUM_RATE_LIMIT"),
+    ],
+)
+def test_under_pytorch_all_hear_of_one_ranks_wrong_setting(cluster, wrong, setting, words):
+    for rank in start_job(cluster.lan(2), "train.py", by_rank={wrong: setting}):
+        output = rank.end(passes=False).partition(f"DistBackendError: rank {wrong}: ")
+        assert words in output[2], output
 
 
 @pytest.mark.parametrize("encrypt", ["none", "tls"])

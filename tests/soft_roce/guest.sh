@@ -69,7 +69,12 @@ TERSUM_TRANSPORT=ucx check ucx sums_go_over rdma
 TERSUM_TRANSPORT=tcp check tcp sums_go_over tcp
 TERSUM_ENCRYPT=tls check tls sums_go_over tcp
 check killed-peer peer_is_killed
-# Both have a port, but RoCE's packets are routed nowhere.
-ip rule add ipproto udp blackhole
+# Both have a port, but one of these is on a card without a cable.
+if [ "$rank" = 1 ]; then
+  ip address add 10.0.1.2/24 dev eth1
+  ip link set eth1 up
+  rdma link delete rxe0
+  rdma link add rxe0 type rxe netdev eth1
+fi
 check ports-that-do-not-meet falls_back
 touch "$out/done-$rank"

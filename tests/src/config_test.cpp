@@ -139,6 +139,9 @@ TEST(Config, RefusesBadPortsRatesAndAddresses) {
   for (const char* rate : {"500", "5ms", "1ms,1gbit", "0mbit"})
     EXPECT_THAT(error_of({{"TERSUM_RATE_LIMIT", rate}}), HasSubstr("1kbit to 1000gbit"));
   EXPECT_THAT(error_of({{"TERSUM_ADVERTISE_ADDRESS", "a:1"}}), HasSubstr("without a port"));
+  for (const char* address : {"10.0.0.999", "0.0.0.0", "::"})
+    EXPECT_THAT(error_of({{"TERSUM_ADVERTISE_ADDRESS", address}}), HasSubstr("not the address"));
+  EXPECT_THAT(error_of({{"TERSUM_RATE_LIMIT", "200Mbit"}}), HasSubstr("in lower case"));
   EXPECT_EQ(config_from({{"TERSUM_ADVERTISE_ADDRESS", "fd00::1"}}).advertise_address, "fd00::1");
 }
 

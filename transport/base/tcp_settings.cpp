@@ -74,7 +74,8 @@ PortRange ports_after(std::uint16_t port) {
 Descriptor listen_in(const std::optional<boost::asio::ip::address>& address,
                      const PortRange& ports) {
   const boost::asio::ip::address at = address ? *address : any_address();
-  const std::string what = "cannot listen for other ranks at " + at.to_string() + ": ";
+  const std::string what =
+      "cannot listen for other ranks" + (address ? " at " + at.to_string() : "") + ": ";
   for (int i = 0; i < ports.count(); ++i) {
     Descriptor socket = try_listening({at, static_cast<std::uint16_t>(ports.last - i)});
     if (socket) return socket;

@@ -218,11 +218,14 @@ std::string Search::complaint(const std::string& when) const {
   for (const auto& [endpoint, place] : places_) {
     tried += (tried.empty() ? "" : "; ") + place.name + ": " + place.error;
   }
+  // A server's port is part of its address.
+  const std::string other_ports = request_.root_setting == "TERSUM_SERVERS"
+                                      ? ""
+                                      : ", or choose open ones with TERSUM_PORT_RANGE";
   return "rank " + std::to_string(request_.rank) + " cannot reach " + request_.root_name + " at " +
          root_text(request_) + " " + when + ": " + tried +
-         ". Check that it runs. If a firewall is in the way, open the port, or choose open ones "
-         "with TERSUM_PORT_RANGE. If its host has another address, set " +
-         request_.root_setting + " or TERSUM_INTERFACE";
+         ". Check that it runs. If a firewall is in the way, open the port" + other_ports +
+         ". If its host has another address, set " + request_.root_setting + " or TERSUM_INTERFACE";
 }
 
 }  // namespace

@@ -6,6 +6,9 @@ init_process_group(). So a rank takes only a ticket that repeats its own fresh r
 1. Rank 0 writes a fresh number under CALL.
 2. Each other rank writes that number and its own under HERE, and again if CALL changes.
 3. When all have answered the present call, rank 0 writes the ticket and their numbers under CALL.
+
+A rank that cannot join adds its problem to its answer. Then that stands in the ticket's place, and
+all ranks raise it.
 """
 
 from __future__ import annotations
@@ -14,12 +17,17 @@ import os
 import secrets
 import time
 from collections.abc import Callable, Iterator
+from urllib.parse import quote, unquote
 
 import torch.distributed as dist
+
+from .._communicator import _configuration
+from .._library import Error
 
 Settings = dict[str, str]
 
 _CALL, _HERE = "tersum/call", "tersum/here/{}"
+_PROBLEM = "!"  # begins one
 _DAY = 86_400.0  # seconds: the most that a setting takes
 _JOIN_SECONDS = 20.0  # once all ranks are known to be there
 
@@ -49,19 +57,21 @@ class _Roll:
             time.sleep(pause)
             pause = min(1.5 * pause, 0.02 + self._size / 2000)
 
-    def call(self, make_ticket: Callable[[], str]) -> str:
+    def call(self, make_ticket: Callable[[], str], problem: str) -> str:
         """On rank 0."""
         call = secrets.token_hex(8)
         self._store.set(_CALL, call)
         numbers = []
         for rank in range(1, self._size):
             answers = self._values(_HERE.format(rank), rank)
-            numbers.append(next(a for a in answers if a.startswith(call))[len(call) :])
-        ticket = make_ticket()
+            number, _, theirs = next(a for a in answers if a.startswith(call)).partition(" ")
+            numbers.append(number[len(call) :])
+            problem = problem or theirs
+        ticket = problem or make_ticket()
         self._store.set(_CALL, " ".join([ticket, *numbers]))
         return ticket
 
-    def answer(self, rank: int) -> str:
+    def answer(self, rank: int, problem: str) -> str:
         """On all other ranks."""
         own, answered = secrets.token_hex(8), None
         for value in self._values(_CALL, 0):
@@ -69,7 +79,7 @@ class _Roll:
             if own in numbers:
                 break
             if first != answered:
-                self._store.set(_HERE.format(rank), first + own)
+                self._store.set(_HERE.format(rank), f"{first}{own} {problem}")
                 answered = first
         return first
 
@@ -82,6 +92,20 @@ def _address_of(store: dist.Store) -> str | None:
         return None
     host = store.host.strip("[]")
     return f"[{host}]:{store.port}" if ":" in host else f"{host}:{store.port}"
+
+
+def _problem_with_settings() -> str | None:
+    try:
+        with _configuration({}):
+            pass
+    except Error as error:
+        return str(error)
+    if os.environ.get("TERSUM_ENCRYPT") == "tls" and not os.environ.get("TERSUM_SECRET"):
+        return (
+            "TERSUM_ENCRYPT=tls needs TERSUM_SECRET on all ranks: without it the key would lie in "
+            "PyTorch's store, which anybody can read"
+        )
+    return None
 
 
 def meet(store: dist.Store, rank: int, size: int, timeout: float, subgroup: str) -> Settings:
@@ -106,11 +130,18 @@ def meet(store: dist.Store, rank: int, size: int, timeout: float, subgroup: str)
         settings["TERSUM_JOB"] = f"{os.environ.get('TERSUM_JOB') or 'default'}-{subgroup}"[-256:]
     if size == 1:
         return settings
-    if os.environ.get("TERSUM_ENCRYPT") == "tls" and not os.environ.get("TERSUM_SECRET"):
-        raise dist.DistBackendError(
-            "TERSUM_ENCRYPT=tls needs TERSUM_SECRET on all ranks: without it the key would lie in "
-            "PyTorch's store, which anybody can read"
-        )
+    problem = _problem_with_settings()
+    word = _PROBLEM + quote(f"rank {rank}: {problem}", errors="replace") if problem else ""
     roll = _Roll(store, size, timeout)
-    ticket = roll.answer(rank) if rank else roll.call(lambda: _extension.make_ticket(settings))
+    try:
+        if rank == 0:
+            ticket = roll.call(lambda: _extension.make_ticket(settings), word)
+        else:
+            ticket = roll.answer(rank, word)
+    except dist.DistError:
+        if not word:
+            raise
+        ticket = word
+    if ticket.startswith(_PROBLEM):
+        raise dist.DistBackendError(unquote((word or ticket).removeprefix(_PROBLEM)))
     return {**settings, "TERSUM_TICKET": ticket}
