@@ -21,7 +21,7 @@ class Counters {
  public:
   std::atomic<std::uint64_t> sent_bytes{0};  ///< of all calls and exchanges
   std::atomic<std::uint64_t> failed_calls{0};
-  std::atomic<std::uint64_t> step{0};        ///< training steps that are done
+  std::atomic<std::uint64_t> step{0};  ///< training steps that are done
   /// What these steps have sent, and what dense fp32 all-reduces would have.
   std::atomic<std::uint64_t> step_bytes{0}, dense_bytes{0};
 
