@@ -57,6 +57,16 @@ def delayed_parameters(model: Any) -> list[torch.Tensor]:
     return list(model._delay_all_reduce_params)
 
 
+def first_bucket_count(model: Any) -> int:
+    """How many buckets DDP has before it rebuilds them. In a hook this would deadlock."""
+    return len(model._get_ddp_logging_data()["bucket_sizes"].split(","))
+
+
+def has_rebuilt_buckets(model: Any) -> bool:
+    """Whether DDP has put its buckets into the order of the backward pass."""
+    return bool(model._has_rebuilt_buckets)
+
+
 def is_under_join(model: Any) -> bool:
     """Whether join() has been called. DDP does not notice the end of that context."""
     return bool(model._join_config.enable)

@@ -153,13 +153,22 @@ class ByHand(Entry):
 
 
 class Horovod(ByHand):
-    readings = ("zeros", "none")  # Horovod itself gives unused parameters zeros
+    # Horovod itself gives unused parameters zeros. They also change how clipping rounds its norm.
+    readings = ("zeros", "none", "zeros until the update")
 
     def connect(self, training):
         self.start_from_rank_0(training.net)
 
     def after_backward(self, training):
         self.average_gradients(training)
+        self.unused = [p for p in training.net.parameters() if p.requires_grad and p.grad is None]
+        if self.reading == "zeros until the update":
+            for parameter in self.unused:
+                parameter.grad = torch.zeros_like(parameter)
+
+    def before_update(self, training):
+        for parameter in self.unused:
+            parameter.grad = None
 
     def finish(self, training):
         if self.program.uneven:
@@ -195,6 +204,10 @@ class Sync(ByHand):
     def connect(self, training):
         self.start_from_rank_0(training.net)
         self.steps, self.common, self.velocity = 0, {}, {}
+
+    def attach(self, training):  # each call of sync() starts from the buffers of rank 0
+        if buffers := list(training.net.buffers()):
+            self.combine(buffers, lambda stack: stack[0])
 
     def after_loading(self, training):
         self.common = {}

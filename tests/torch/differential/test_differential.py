@@ -3,10 +3,14 @@
 from . import runner
 
 PROGRAMS = 175
+# Rare combinations: a static graph with two dtypes; an empty gradient in one of Horovod's groups.
+RARE = ((900523, "compress"), (900523, "overlap"), (900507, "horovod"))
 
 
 def test_generated_programs_give_what_pytorch_gives(device):
     programs = runner.choose(PROGRAMS, seed=0, rotate=True, device=device)
+    for seed, entry in RARE:
+        programs += runner.choose(1, seed, [entry], device=device)
     outcomes, failures = [], []
     for outcome in runner.run(programs, device, limit=60):
         outcomes.append(outcome)

@@ -36,6 +36,8 @@ def ddp(rank):
     model = side.ddp(net)
     assert not _torch_private.uses_python_reducer(model)
     assert not _torch_private.is_under_join(model)
+    assert _torch_private.first_bucket_count(model) == 1
+    assert not _torch_private.has_rebuilt_buckets(model)
     assert not _torch_private.divides_by_active_ranks(model)
     for by_initial in True, False:
         with model.join(divide_by_initial_world_size=by_initial):

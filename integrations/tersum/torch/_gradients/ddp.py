@@ -77,6 +77,7 @@ class _Step:
         self.ends_in_hook = not self.is_active
         self.is_overlapped = False
         self.factor = 1.0
+        self.buckets_left: int | None = None  # where DDP does not say which is the last
         self.held: list[Part] = []  # until there is a plan
         self.bypasses: list[dist.Work] = []
 
@@ -100,6 +101,7 @@ class Gradients:
         self._optimizers, self._clip, self._check_every = optimizers, clip, check_every
         self._names: dict[Tensor, str] = {p: name for name, p in model.module.named_parameters()}
         self._reduced = _reduced_parameters(model)
+        self._first_buckets = _torch_private.first_bucket_count(model)
         self._average = Average(
             Exchange(self._backend, choice, model.device),
             self._names,
@@ -149,7 +151,9 @@ class Gradients:
                     self._submit(step, parts)
                 else:
                     step.held += parts
-        if bucket.is_last() and step.ends_in_hook:
+        if step.buckets_left is not None:
+            step.buckets_left -= 1
+        if step.buckets_left == 0 or (bucket.is_last() and step.ends_in_hook):
             self._end()
         elif bucket.is_last() and not self._model.skip_all_reduce_unused_params:
             _torch_private.after_backward(self._end)
@@ -161,8 +165,11 @@ class Gradients:
         model, step = self._model, _Step()
         if self._overlap is not None:
             step.is_overlapped = self._overlap.begin() and self._order is None
-        # The first step of a static graph reads the buckets right after their hooks.
+        # The first step of a static graph reads the buckets right after their hooks, and gives
+        # all of them the index 0.
         if model.static_graph and not self._was_static:
+            if step.is_active and not _torch_private.has_rebuilt_buckets(model):
+                step.buckets_left = self._first_buckets
             step.ends_in_hook = self._was_static = True
         # Ranks that have run out of inputs make our collectives before DDP's own, so all must.
         if _torch_private.is_under_join(model) and not model.skip_all_reduce_unused_params:
