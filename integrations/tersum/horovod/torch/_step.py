@@ -308,7 +308,8 @@ class Step:
     def _send_rest(self, census: dict[torch.Tensor, list[int]], dense: set[torch.Tensor]) -> None:
         for group in dict.fromkeys(self._reducer.group_of[p] for p in self._parameters):
             rest = tuple(p for p in group if p in dense and p not in self._sent)
-            if rest == group and not self._exchanged and all(census[p][0] for p in group):
+            is_whole = len(rest) == len(group)
+            if is_whole and not self._exchanged and all(census[p][0] for p in group):
                 self._send_named(group)  # as another rank may have sent it
             else:
                 for parameter in rest:
