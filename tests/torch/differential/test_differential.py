@@ -1,6 +1,8 @@
 """The quick run: the same programs in each run, so that a failure is the change's."""
 
-from . import runner
+import gc
+
+from . import entries, runner
 
 PROGRAMS = 175
 # Rare combinations: a static graph with two dtypes; an empty gradient in one of Horovod's groups.
@@ -21,3 +23,17 @@ def test_generated_programs_give_what_pytorch_gives(device):
     report = "\n".join([*failures, runner.summary(outcomes)])
     print(report)
     assert runner.has_passed(outcomes), report
+
+
+class CollectsOnOneRank(entries.Sync):
+    def attach(self, training):
+        if self.rank == 0:
+            gc.collect()
+        super().attach(training)
+
+
+def test_a_new_sync_does_not_depend_on_when_the_old_optimizer_is_collected():
+    programs = runner.choose(1, 177832, ["sync"])
+    assert programs[0].change == "new_optimizer"
+    (outcome,) = runner.run(programs, limit=60, products={"sync": CollectsOnOneRank})
+    assert outcome.verdict == "equal", outcome.log

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import gc
 import itertools
 import warnings
 import weakref
@@ -71,6 +72,7 @@ class Sync:
         self._equal: set[torch.Tensor] = set(model.parameters())  # all ranks began with the same
         self._first = [name for name, p in model.named_parameters() if p.requires_grad]
         self._ceded: set[torch.Tensor] = set()  # another Sync sees to these
+        self._taken: set[torch.Tensor] = set()  # by its optimizers, also by those that are gone
         self._ignored: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._touched: list[Part] = []  # by the step that is being made
         self._may_have_ended = False  # average() was the last call
@@ -106,7 +108,7 @@ class Sync:
 
     def can_take(self, optimizers: list[Optimizer]) -> bool:
         """Whether these optimizers train other parameters than those that it has."""
-        taken = self._held() | self._ceded
+        taken = self._taken | self._held() | self._ceded
         return all(taken.isdisjoint(parameters_of(optimizer)) for optimizer in optimizers)
 
     def _held(self) -> set[torch.Tensor]:
@@ -121,6 +123,7 @@ class Sync:
 
     def _hook(self, optimizer: Optimizer) -> None:
         self._steps[optimizer] = max((part.steps for part in self._parts_of(optimizer)), default=0)
+        self._taken.update(parameters_of(optimizer))
         StepHooks(self, optimizer)
 
     def _parts_of(self, optimizer: Optimizer) -> list[Part]:
@@ -335,6 +338,8 @@ def sync(
     optimizers = list(dict.fromkeys(unwrap_optimizer(one) for one in given))
     if not optimizers:
         raise ValueError("sync() needs an optimizer, whose steps it counts")
+    if listeners:  # which of them and of their optimizers live must not differ between ranks
+        gc.collect()
     same = model, method, group or dist.group.WORLD
     earlier = [one for one in listeners if (one.model, one.method, one.group) == same]
     result = next((one for one in earlier if one.can_take(optimizers)), None)
