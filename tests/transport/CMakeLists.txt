@@ -6,7 +6,7 @@ target_include_directories(tersum_transport_support PUBLIC ${PROJECT_SOURCE_DIR}
 set(large_message_test_LABELS slow)
 set(large_message_test_TIMEOUT 600)
 set(peer_death_test_LABELS multiprocess)
-# Alone: it looks for files that UCX has left behind, and others make such files while they run.
+# Alone: it counts the turns of an idle transport.
 set(peer_death_test_PROCESSES 1000)
 # Alone: it counts wake-ups.
 set(ending_test_PROCESSES 1000)

@@ -145,6 +145,19 @@ std::set<std::string> traces() {
   return found;
 }
 
+/// Those that are new, and stay. Other processes of this machine have such files for a moment.
+std::set<std::string> traces_since(const std::set<std::string>& before) {
+  std::set<std::string> left = traces();
+  const auto until = std::chrono::steady_clock::now() + std::chrono::seconds(10);
+  while (true) {
+    std::erase_if(left, [&](const std::string& file) {
+      return before.contains(file) || !std::filesystem::exists(file);
+    });
+    if (left.empty() || std::chrono::steady_clock::now() > until) return left;
+    usleep(1000);
+  }
+}
+
 /// Rank 0, in this process, with a rank 1 to be killed.
 class PeerDeath : public ::testing::TestWithParam<std::string> {
  protected:
@@ -200,7 +213,7 @@ class PeerDeath : public ::testing::TestWithParam<std::string> {
     transport_->close(std::chrono::seconds(1));
     transport_.reset();
     child_.reset();
-    EXPECT_EQ(traces(), before_) << "UCX left files behind";
+    EXPECT_EQ(traces_since(before_), std::set<std::string>()) << "UCX left files behind";
   }
 
   std::set<std::string> before_;
@@ -363,7 +376,7 @@ TEST_P(PeerDeath, CloseReturnsWhenThePeerIsDead) {
   EXPECT_EQ(receive.status.code(), Code::Aborted);
   transport_.reset();
   child_.reset();
-  EXPECT_EQ(traces(), before_);
+  EXPECT_EQ(traces_since(before_), std::set<std::string>());
 }
 
 TEST_P(PeerDeath, AProcessThatLeavesInGoodOrderIsNoFailure) {
