@@ -5,8 +5,9 @@ import gc
 from . import entries, runner
 
 PROGRAMS = 175
-# Rare combinations: a static graph with two dtypes; an empty gradient in one of Horovod's groups.
-RARE = ((900523, "compress"), (900523, "overlap"), (900507, "horovod"))
+# Rare combinations: a static graph with two dtypes; an empty gradient in one of Horovod's groups;
+# a second optimizer's layer that is unfrozen in the last step of a warm-up.
+RARE = ((900523, "compress"), (900523, "overlap"), (900507, "horovod"), (415790, "sync"))
 
 
 def test_generated_programs_give_what_pytorch_gives(device):

@@ -37,6 +37,7 @@ class Part:
         self.is_provisional = False  # no optimizer is known to have these parameters
         self.is_waiting = False  # its first round comes with the next one of the first part
         self.has_just_met = False
+        self.has_just_averaged = False  # its gradients, in its last step
         self.steps_of_first = -1  # of the first part, at the last step of this one
         self.was_loaded = False  # the copies hold weights that the library does not know yet
         self.values = {name: _replicas.on_host(p).clone() for name, p in named.items()}

@@ -39,7 +39,8 @@ class Rounds:
         part = Part(self.communicator, named, self.method)
         part.steps = steps
         if steps and self.parts:
-            if self.parts[0].needs_gradients():
+            first = self.parts[0]  # its optimizer may have made this step already
+            if first.needs_gradients() or (first.steps > steps and first.has_just_averaged):
                 part.skip(steps)
             else:
                 part.skip_to_round(past_warmup=True)
@@ -111,6 +112,7 @@ class Rounds:
     def end_step(self, part: Part) -> None:
         """Counts a step, also one that was skipped, and makes a sync round if one is due."""
         part.count_step()
+        part.has_just_averaged = part.needs_gradients()
         first = self.parts[0]
         first_goes_on, part.steps_of_first = first.steps != part.steps_of_first, first.steps
         if part.is_waiting and part is not first and first_goes_on and not first.has_just_met:
