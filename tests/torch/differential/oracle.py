@@ -31,6 +31,7 @@ def difference(result, expected, initial, share):
     """The first thing in which a result differs from the expected one, as a text; or None."""
     moved = {name: _norm(w - initial.get(name, w)) for name, w in expected[0].items()}
     farthest = max(moved.values())
+    moved.update({name: farthest for name in moved if name not in initial})  # added later
     for got, right in zip(result, expected):
         if got.keys() != right.keys():
             return f"only one run has {sorted(got.keys() ^ right.keys())}"
