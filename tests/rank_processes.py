@@ -3,6 +3,7 @@
 The processes are forked from a server that has imported PyTorch, so a job starts in milliseconds.
 """
 
+import ctypes
 import dataclasses
 import datetime
 import faulthandler
@@ -35,6 +36,9 @@ class Rank:
 
 def _rank_main(pipe, function, arguments, environment, device_type, backend, timeouts):
     os.environ.update(environment)
+    if "NETWORK_NAMESPACE" in environment:
+        with open(environment["NETWORK_NAMESPACE"]) as namespace:
+            assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
     group_timeout, timeout = timeouts
     faulthandler.enable()
     faulthandler.dump_traceback_later(timeout - 1)  # says where a rank hangs
@@ -95,6 +99,7 @@ def run_ranks(
     device="cpu",
     backend="tersum",
     hosts=None,
+    networks=None,
     environment=None,
     may_die=(),
     group_timeout=120,
@@ -106,6 +111,7 @@ def run_ranks(
     device: "cpu", "cuda" or "simgpu"; rank r gets GPU r modulo their number.
     backend: of the default process group; None: the function makes one itself.
     hosts: a letter for each rank's host, like "aabb"; None: all share one, unless they share a GPU.
+    networks: the file of each host's network namespace, by its letter: see linked_hosts.py.
     may_die: ranks that may end without a result. Their exit status stands in its place.
     Raises AssertionError if a rank fails, crashes or takes more than `timeout` seconds.
     """
@@ -129,6 +135,8 @@ def run_ranks(
             own = {**common, "RANK": str(rank), **(environment or {})}
             if hosts is not None:
                 own["TERSUM_HOST_ID"] = hosts[rank]
+            if networks is not None:
+                own["NETWORK_NAMESPACE"] = networks[hosts[rank]]
             reader, writer = _context.Pipe(duplex=False)
             work = (writer, function, arguments, own, device, backend, (group_timeout, timeout))
             processes.append(_context.Process(target=_rank_main, args=work))
