@@ -58,10 +58,11 @@ typedef struct tersum_call_options {
                        * different tags do not wait for each other. */
   int may_spoil;      /**< 1: a failed call may leave anything in the output, which saves large
                        * calls in host memory a copy. 0: it is as it was. */
+  const char* compressor; /**< spec for all-gathers and messages, or NULL: see c_compressed.h */
 } tersum_call_options_t;
 
 #define TERSUM_CALL_OPTIONS_INIT \
-  { sizeof(tersum_call_options_t), 1.0, 1.0, 0, NULL, 0, 0, 0 }
+  { sizeof(tersum_call_options_t), 1.0, 1.0, 0, NULL, 0, 0, 0, NULL }
 
 /** Makes a new group of `count` ranks of this one, in their order. These ranks alone call it, with the
  * same list; it blocks. Groups can be made at the same time in several threads if their members or

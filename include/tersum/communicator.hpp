@@ -6,6 +6,7 @@
 #include <memory>
 #include <span>
 #include <string>
+#include <string_view>
 
 #include "tersum/config.hpp"
 #include "tersum/types.hpp"
@@ -51,7 +52,21 @@ struct CallOptions {
   /// A failed call may leave anything in the output. That saves large calls in host memory a
   /// copy. By default the output is as it was.
   bool may_spoil = false;
+  /// Spec of the compressor with which all_gather(), send(), receive() or send_receive() move
+  /// fp32, bf16 or fp16: "qint:bits=8". Empty and "none": elements travel as they are.
+  /// - All ranks of the call give the same method and parameters; else they get Mismatch.
+  /// - Methods with state, rounds or a warm-up, other dtypes and other calls: InvalidArgument.
+  /// - All ranks of an all-gather get the same bits: each decodes its own part, too. What
+  ///   send_receive() sends to this rank itself is copied as it is.
+  /// - Random draws depend on TERSUM_SEED, the sender, the number of the call and the element.
+  /// - GPU memory passes through host memory, in the stream's order; the CPU compresses it.
+  std::string compressor{};
 };
+
+/// The bytes in which `count` elements travel to one rank under CallOptions::compressor. For
+/// methods whose size depends on the values it is the upper bound. Error InvalidArgument for a spec
+/// or dtype that the call would refuse.
+std::size_t compressed_bytes(std::string_view compressor, std::size_t count, DType dtype);
 
 /// A ticket: text of at most 127 characters that says where the ranks of a new job meet. Call this in
 /// the process that becomes rank 0; it listens on a free port from then on. Hand the text to the other

@@ -48,7 +48,8 @@ class Communicator:
     timeout: seconds until the call fails; without it as TERSUM_TIMEOUT_MS says.
     stream: for arrays in GPU memory, the CUDA stream as a number; without it the default stream.
     pre_scale, post_scale: factors of each input and each result of a reduction.
-    may_spoil: True skips the backup of the output, which is faster. If the call fails, the output then holds anything."""
+    may_spoil: True skips the backup of the output, which is faster. If the call fails, the output then holds anything.
+    compressor: for all_gather() without counts, send() and receive(), a spec without state, like "qint:bits=8"."""
 
     _handle = None
 
@@ -232,11 +233,13 @@ class Communicator:
         return work if async_op else work.wait()
 
 
-def _call_options(on_device, timeout=None, stream=None, pre_scale=1.0, post_scale=1.0, tag=0, may_spoil=False):
+def _call_options(on_device, timeout=None, stream=None, pre_scale=1.0, post_scale=1.0, tag=0, may_spoil=False,
+                  compressor=None):
     milliseconds = 0 if timeout is None else max(1, round(1000 * timeout))
     if on_device and not stream:
         stream = LEGACY_STREAM
-    return CallOptions(ctypes.sizeof(CallOptions), pre_scale, post_scale, milliseconds, stream, 0, tag, bool(may_spoil))
+    return CallOptions(ctypes.sizeof(CallOptions), pre_scale, post_scale, milliseconds, stream, 0, tag, bool(may_spoil),
+                       compressor.encode() if compressor else None)
 
 
 def _same_count(source, target, source_times, target_times):

@@ -53,7 +53,8 @@ class CallOptions(ctypes.Structure):
     """tersum_call_options_t"""
 
     _fields_ = [("size", c_size_t), ("pre_scale", c_double), ("post_scale", c_double), ("timeout_ms", c_int64),
-                ("stream", c_void_p), ("stream_ordered", c_int), ("tag", c_int), ("may_spoil", c_int)]
+                ("stream", c_void_p), ("stream_ordered", c_int), ("tag", c_int), ("may_spoil", c_int),
+                ("compressor", c_char_p)]
 
 
 class Gradient(ctypes.Structure):

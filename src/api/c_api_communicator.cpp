@@ -28,6 +28,7 @@ CallOptions options_of(const tersum_call_options_t* options) {
   result.stream_ordered = given.stream_ordered != 0;
   result.tag = given.tag;
   result.may_spoil = given.may_spoil != 0;
+  if (given.compressor != nullptr) result.compressor = given.compressor;
   return result;
 }
 
@@ -229,6 +230,14 @@ int tersum_all_to_all_v(tersum_comm_t* comm, const void* input, const size_t* se
     return group.all_to_all_v(input, counts_of(send_counts, group, "send_counts"), output,
                               counts_of(receive_counts, group, "receive_counts"), dtype_of(dtype),
                               call);
+  });
+}
+
+int tersum_compressed_bytes(const char* compressor, size_t count, tersum_dtype_t dtype,
+                            size_t* bytes) {
+  return guarded([&] {
+    required(bytes, "bytes") =
+        tersum::compressed_bytes(compressor != nullptr ? compressor : "", count, dtype_of(dtype));
   });
 }
 

@@ -104,6 +104,15 @@ std::size_t sum(const std::vector<std::size_t>& counts) {
   return std::accumulate(counts.begin(), counts.end(), std::size_t{0});
 }
 
+runtime::Coding coding_of(CallKind kind, DType dtype, const std::string& spec) {
+  if (kind == CallKind::AllGather || kind == CallKind::PointToPoint)
+    return runtime::Coding::of(spec, dtype);
+  if (!spec.empty() && spec != "none")
+    refuse(kind,
+           "only all_gather() and messages take a compressor; GradientExchange compresses sums");
+  return {};
+}
+
 CollectiveCall make_call(CallKind kind, const void* input, void* output, std::size_t count,
                          DType dtype, const CallOptions& options) {
   return {.kind = kind,
@@ -115,6 +124,7 @@ CollectiveCall make_call(CallKind kind, const void* input, void* output, std::si
           .post_scale = options.post_scale,
           .tag = options.tag,
           .may_spoil = options.may_spoil,
+          .coding = coding_of(kind, dtype, options.compressor),
           .timeout = options.timeout,
           .stream = options.stream,
           .stream_ordered = options.stream_ordered};
@@ -143,7 +153,7 @@ void fit_for_device(CollectiveCall& call) {
 constexpr std::chrono::milliseconds kForever = std::chrono::hours(24 * 365);
 
 /// What holds for every call, wherever its tensors are.
-void prepare(CollectiveCall& call, bool on_device) {
+void prepare(const CommunicatorState& state, CollectiveCall& call, bool on_device) {
   // Without elements there is nothing that would have to come in a stream's order.
   const bool has_tensors = call.count > 0 || call.kind == CallKind::AllToAllV;
   if (!on_device && call.stream.handle != nullptr && has_tensors)
@@ -153,6 +163,7 @@ void prepare(CollectiveCall& call, bool on_device) {
   if (call.tag < 0) refuse(call.kind, "a tag is not negative");
   call.timeout = std::min(call.timeout, kForever);
   call.on_device = on_device;
+  if (call.coding) call.coding.seed = state.session->config().seed;
   if (on_device) fit_for_device(call);
 }
 
@@ -194,10 +205,10 @@ std::shared_ptr<WorkState> start_on_host(CommunicatorState& state, CollectiveCal
 
 /// Starts a checked call where its tensors are.
 Work start(CommunicatorState& state, CollectiveCall& call, bool on_device) {
-  prepare(call, on_device);
+  prepare(state, call, on_device);
   if (!on_device) return Work(start_on_host(state, call));
-  return Work(call.kind == CallKind::PointToPoint ? state.device_messages().send_receive({&call, 1})
-                                                  : state.device().start(call));
+  auto& way = state.device_for(call);
+  return Work(call.kind == CallKind::PointToPoint ? way.send_receive({&call, 1}) : way.start(call));
 }
 
 /// One end of a message, with what every such call checks.
@@ -239,6 +250,14 @@ void copy_to_itself(const std::vector<CollectiveCall>& calls, int rank) {
 }
 
 }  // namespace
+
+std::size_t compressed_bytes(std::string_view compressor, std::size_t count, DType dtype) {
+  if (element_bytes(dtype) == 0 || count > (std::size_t{1} << 48))
+    throw Error(Code::InvalidArgument,
+                "compressed_bytes: the dtype is unknown, or the count is beyond any memory");
+  const auto coding = runtime::Coding::of(compressor, dtype);
+  return coding ? coding.room(count) : count * element_bytes(dtype);
+}
 
 int Communicator::rank() const {
   return checked(state_).group->rank();
@@ -417,7 +436,7 @@ Work Communicator::send_receive(std::span<const Message> messages, const CallOpt
     return call.count > 0 && runtime::is_device_memory(call.sending ? call.input : call.output);
   };
   for (CollectiveCall& call : calls) {
-    prepare(call, is_device(call));
+    prepare(state, call, is_device(call));
     if (call.on_device) on_device.push_back(call);
   }
   for (const CollectiveCall& call : calls)
@@ -426,7 +445,7 @@ Work Communicator::send_receive(std::span<const Message> messages, const CallOpt
 
   std::vector<std::shared_ptr<WorkState>> works;
   if (on_device.empty()) copy_to_itself(calls, rank);
-  if (!on_device.empty()) works.push_back(state.device_messages().send_receive(on_device));
+  if (!on_device.empty()) works.push_back(state.device_for(on_device[0]).send_receive(on_device));
   for (CollectiveCall& call : calls)
     if (!call.on_device && call.peer != rank) works.push_back(start_on_host(state, call));
   if (works.empty()) {

@@ -27,6 +27,13 @@ Runs travelling_runs(const std::vector<std::size_t>& counts, std::size_t own) {
   return runs;
 }
 
+Task<> run_compressed(Operation& op, const CollectiveCall& call) {
+  const CodedRun run{call.coding, call.input, call.output, call.count, call.first, call.may_spoil};
+  if (call.kind == CallKind::AllGather) return compressed_all_gather(op, run);
+  return call.sending ? compressed_send(op, run, call.peer)
+                      : compressed_receive(op, run, op.sender());
+}
+
 }  // namespace
 
 std::size_t input_element_bytes(const CollectiveCall& call) noexcept {
@@ -45,11 +52,13 @@ Signature signature_of(const CollectiveCall& call) noexcept {
   if (reduces(call.kind))
     signature.detail = mix(mix(signature.detail, std::bit_cast<std::uint64_t>(call.pre_scale)),
                            std::bit_cast<std::uint64_t>(call.post_scale));
+  if (call.coding) signature.detail = call.coding.digest;
   signature.step = call.on_device ? kDeviceMemory : 0;
   return signature;
 }
 
 Task<> run_on_host(Operation& op, const CollectiveCall& call) {
+  if (call.coding) return run_compressed(op, call);
   const std::size_t bytes = call.count * element_bytes(call.dtype);
   const auto even_counts = [&] {
     return std::vector<std::size_t>(static_cast<std::size_t>(op.size()), call.count);

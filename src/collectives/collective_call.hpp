@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "src/collectives/collectives.hpp"
+#include "src/collectives/compressed.hpp"
 #include "src/engine/signature.hpp"
 #include "tersum/types.hpp"
 
@@ -36,6 +37,8 @@ struct CollectiveCall {
   /// AllGatherV, AllToAllV: what comes from each rank. ReduceScatterV: what each rank gets.
   std::vector<std::size_t> receive_counts{};
   std::vector<std::size_t> send_counts{};  ///< AllToAllV: what goes to each rank
+  Coding coding{};                         ///< AllGather, PointToPoint: their compressor, if any
+  std::size_t first = 0;                   ///< of a slice: as CodedRun::first
 
   std::chrono::milliseconds timeout{0};  ///< 0: TERSUM_TIMEOUT_MS. Peer memory has its own
   Stream stream{};

@@ -22,6 +22,9 @@ class DeviceCollectives {
   /// True if messages go this way, too; otherwise they have another one, from open_device_messages().
   virtual bool carries_messages() const noexcept = 0;
 
+  /// True if calls with a compressor can go this way; otherwise see open_device_compressed().
+  virtual bool compresses() const noexcept { return false; }
+
   /// Puts messages into their stream, which is the same for all. They are under way at once: none
   /// waits for another one, but for those before it from the same rank to the same rank.
   virtual std::shared_ptr<WorkState> send_receive(std::span<const CollectiveCall> messages) = 0;
@@ -63,6 +66,9 @@ std::shared_ptr<DeviceCollectives> open_device_collectives(CommunicatorState& co
 
 /// A way for messages alone. Asks no other rank, so that a message can be a communicator's first call.
 std::shared_ptr<DeviceCollectives> open_device_messages(CommunicatorState& communicator);
+
+/// A way for collectives with a compressor, through host memory. Collective.
+std::shared_ptr<DeviceCollectives> open_device_compressed(CommunicatorState& communicator);
 
 }  // namespace runtime
 }  // namespace tersum

@@ -35,6 +35,10 @@ std::shared_ptr<DeviceCollectives> open_device_messages(CommunicatorState&) {
   refuse_device_memory();
 }
 
+std::shared_ptr<DeviceCollectives> open_device_compressed(CommunicatorState&) {
+  refuse_device_memory();
+}
+
 void hold_until(Stream, WorkState&) {
   refuse_device_memory();
 }

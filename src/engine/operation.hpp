@@ -138,6 +138,10 @@ class Operation : public std::enable_shared_from_this<Operation> {
   Group& group() const noexcept { return *group_; }
   /// Of a message: the group rank that sends it.
   int sender() const noexcept { return static_cast<int>(key_.slice >> 16); }
+  /// Of a message: both its ends in one number.
+  std::uint32_t pair() const noexcept { return key_.slice; }
+  /// Its number among the group's collectives, or the pair's messages. Equal on all its ranks.
+  std::uint64_t number() const noexcept { return key_.operation; }
   const Signature& signature() const noexcept { return signature_; }
 
   /// What the body does from now on is done among these group ranks alone, this one among them, as

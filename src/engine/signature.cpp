@@ -1,6 +1,15 @@
 #include "src/engine/signature.hpp"
 
 namespace tersum::runtime {
+namespace {
+
+/// The detail of such a call is the digest of its compressor.
+bool is_compressed(const Signature& call) noexcept {
+  return (call.kind == CallKind::AllGather || call.kind == CallKind::PointToPoint) &&
+         call.detail != 0;
+}
+
+}  // namespace
 
 const char* to_string(CallKind kind) noexcept {
   switch (kind) {
@@ -81,6 +90,7 @@ std::string Signature::describe() const {
   if (kind == CallKind::Barrier || kind == CallKind::Split) return text;
   text += " of " + std::to_string(count) + " " + std::string(tersum::to_string(dtype));
   if (reduces(kind)) text += ", " + std::string(tersum::to_string(op));
+  if (is_compressed(*this)) text += ", compressed";
   if (root >= 0) text += ", root " + std::to_string(root);
   if (kind == CallKind::ExchangeSlice)
     text += ", step " + std::to_string(step);
@@ -94,6 +104,7 @@ std::string describe_difference(int rank_a, const Signature& a, int rank_b, cons
                      std::to_string(rank_b) + " called " + b.describe();
   if (a.describe() == b.describe())
     text += a.kind == CallKind::ExchangeSlice ? " (the plans differ)"
+            : is_compressed(a)                ? " (the compressors differ)"
                                               : " (scales or per-rank counts differ)";
   return text;
 }

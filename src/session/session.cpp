@@ -194,9 +194,12 @@ CommunicatorState::~CommunicatorState() {
   if (!session->usable()) {
     process::keep(std::move(device_));
     process::keep(std::move(messages_));
+    process::keep(std::move(compressed_));
+    process::keep(std::move(compressed_messages_));
     return;
   }
-  for (const Way& way : {device_, messages_ == device_ ? nullptr : messages_})
+  for (const Way& way :
+       {device_, messages_ == device_ ? nullptr : messages_, compressed_, compressed_messages_})
     if (way && way->drain()) session->let_go(*way);
   session->engine().submit(runtime::make_command(
       [engine = &session->engine(), id = group->id()] { engine->remove_group(id); }));
@@ -247,6 +250,21 @@ runtime::DeviceCollectives& CommunicatorState::device_messages() {
     keep(messages_);
   }
   return *messages_;
+}
+
+runtime::DeviceCollectives& CommunicatorState::device_for(const runtime::CollectiveCall& call) {
+  const bool is_message = call.kind == runtime::CallKind::PointToPoint;
+  auto& usual = is_message ? device_messages() : device();
+  if (!call.coding || usual.compresses()) return usual;
+  const std::lock_guard lock(mutex_);
+  Way& way = is_message ? compressed_messages_ : compressed_;
+  if (!way) {
+    Engine::require_may_block("the first compressed call on device memory");
+    way =
+        is_message ? runtime::open_device_messages(*this) : runtime::open_device_compressed(*this);
+    session->keep(way);  // it has no kernels that a failure would have to end
+  }
+  return *way;
 }
 
 Communicator Communicator::connect(const Config& settings) try {

@@ -110,6 +110,8 @@ class CommunicatorState {
   runtime::DeviceCollectives& device();
   /// The same for messages: that of the collectives if it was there before the first message.
   runtime::DeviceCollectives& device_messages();
+  /// The way of `call`: one of those, unless that cannot take its compressor.
+  runtime::DeviceCollectives& device_for(const runtime::CollectiveCall& call);
 
   /// Why the communicator has ended, or Ok.
   Status status();
@@ -122,6 +124,7 @@ class CommunicatorState {
 
   std::mutex mutex_;
   Way device_, messages_;  // may be the same
+  Way compressed_, compressed_messages_;  // only where those take no compressor
 };
 
 namespace runtime {

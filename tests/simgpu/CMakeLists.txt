@@ -55,6 +55,7 @@ endfunction()
 
 simgpu_pytest(device "gpu;choice" test_simgpu_device.py)
 simgpu_pytest(torch "gpu;choice" ${tests}/torch/gpu)
+simgpu_pytest(compressed "gpu;choice" ${tests}/torch/compressed)
 simgpu_pytest(horovod "gpu;choice" ${tests}/horovod/gpu)
 simgpu_pytest(planted_faults "gpu;choice" test_planted_faults.py)
 set_property(TEST simgpu.planted_faults PROPERTY FIXTURES_REQUIRED)

@@ -15,8 +15,8 @@ else:  # as a program, see below
     from _paths import library, prefix
 
 HERE = Path(__file__).absolute().parent
-SOURCES = ["backend.cpp", "call.cpp", "device.cpp", "device_work.cpp", "exchange.cpp", "flight_recorder.cpp",
-           "reduction.cpp", "work.cpp"]
+SOURCES = ["backend.cpp", "call.cpp", "device.cpp", "device_work.cpp", "exchange.cpp",
+           "flight_recorder.cpp", "reduction.cpp", "work.cpp", "_compressed/calls.cpp"]
 OLDEST = (2, 11)
 
 

@@ -2,6 +2,7 @@
 #include <torch/python.h>
 #include <torch/csrc/distributed/c10d/Backend.hpp>
 
+#include "_compressed/calls.hpp"
 #include "backend.hpp"
 #include "device_work.hpp"
 #include "exchange.hpp"
@@ -43,6 +44,9 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, module) {
       .def("perform_nocolor_split", [](const Backend&, c10::Device) {});
   module.def("make_ticket", &Backend::make_ticket, apart);
   module.def("set_blocking_wait", &tersum::torch::set_blocking_wait);
+  module.def("compressed_all_gather", &tersum::torch::compressed_all_gather, apart);
+  module.def("compressed_send", &tersum::torch::compressed_send, apart);
+  module.def("compressed_receive", &tersum::torch::compressed_receive, apart);
 
   Held<Exchange>(module, "Exchange")
       .def(py::init<Backend&, const std::vector<Exchange::Gradient>&, c10::Device,

@@ -55,4 +55,8 @@ std::shared_ptr<DeviceCollectives> open_device_messages(CommunicatorState& commu
   return open_staged_collectives(communicator, StagedUse::Messages);
 }
 
+std::shared_ptr<DeviceCollectives> open_device_compressed(CommunicatorState& communicator) {
+  return open_staged_collectives(communicator, StagedUse::Compressed);
+}
+
 }  // namespace tersum::runtime

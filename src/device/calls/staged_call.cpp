@@ -53,7 +53,14 @@ void StagedCall::cut() {
   const std::size_t wanted =
       uneven ? kUnevenSlice / element
              : std::max(runs_.longest / kSlicesWanted, kSmallestSlice / element);
-  const std::size_t most = std::min(fits, wanted);
+  std::size_t most = std::min(fits, wanted);
+  if (call_.coding) {  // whole pieces, so that the payloads are those of host memory
+    call_.coding.limit_piece(fits);
+    most = std::max<std::size_t>(1, most / call_.coding.piece) * call_.coding.piece;
+    for (std::size_t begin = 0; begin < call_.count; begin += most)
+      add_slice(begin, std::min(most, call_.count - begin));
+    return;
+  }
   const std::size_t count = std::max<std::size_t>(1, (runs_.longest + most - 1) / most);
   if (uneven) {
     for (std::size_t i = 0; i < count; ++i) add_slice(i * most, most);
@@ -244,6 +251,7 @@ Task<> StagedCall::collective(Operation& op, StagedSlice& slice) {
   part.input = slice.out.slot;
   part.output = slice.in.slot;
   part.count = slice.count;
+  part.first = slice.begin;
   part.may_spoil = true;
   return run_on_host(op, part);
 }
@@ -277,30 +285,59 @@ Task<> StagedCall::trade(Operation& op, StagedSlice& slice) {
   for (auto& transfer : transfers) co_await transfer;
 }
 
+Task<> StagedCall::start_message(Operation& op, StagedSlice& slice, std::uint64_t hop,
+                                 UnderWay& under_way) {
+  const Coding& coding = call_.coding;
+  Buffer buffer = call_.sending ? owner_.out_lane().part(slice.out, 0, run_bytes(slice))
+                                : owner_.in_lane().part(slice.in, 0, run_bytes(slice));
+  if (coding) {
+    slice.payloads = op.scratch(coding.room(slice.count));
+    std::size_t bytes = slice.payloads.size();
+    if (call_.sending) {
+      const SliceContext context = coding.context(op, op.rank(), slice.begin);
+      auto encoding = op.compute(run_bytes(slice), [&] {
+        bytes = coding.encode(slice.out.slot, slice.count, context, slice.payloads);
+      });
+      co_await encoding;
+    }
+    buffer = write_view(slice.payloads.data(), 0, bytes);
+  }
+  under_way.emplace_back(
+      call_.sending ? op.send(call_.peer, hop, buffer) : op.receive(call_.peer, hop, buffer),
+      &slice);
+}
+
+Task<> StagedCall::end_message(Operation& op, StagedSlice& slice, Transfer& message) {
+  const std::size_t bytes = co_await message;
+  if (!call_.coding || call_.sending) co_return;
+  const SliceContext context = call_.coding.context(op, call_.peer, slice.begin);
+  auto decoding = op.compute(run_bytes(slice), [&] {
+    call_.coding.decode(slice.payloads.first(bytes), context, slice.in.slot, slice.count);
+  });
+  co_await decoding;
+}
+
 /// As the host's send and receive: done when the receiver has it all and agrees about what it is.
 Task<> StagedCall::pass(Operation& op) {
   const bool sending = call_.sending;
   std::vector<Transfer> matched;
   if (sending) matched.push_back(op.receive(call_.peer, kMatchedHop, {}));
-  std::deque<std::pair<Transfer, StagedSlice*>> under_way;
+  UnderWay under_way;
   std::uint64_t hop = kFirstDataHop;
   for (StagedSlice& slice : slices_) {
     auto ready = (sending ? slice.arrived : slice.vacant).in(op);
     co_await ready;
-    const std::size_t bytes = run_bytes(slice);
-    under_way.emplace_back(
-        sending ? op.send(call_.peer, hop, owner_.out_lane().part(slice.out, 0, bytes))
-                : op.receive(call_.peer, hop, owner_.in_lane().part(slice.in, 0, bytes)),
-        &slice);
+    Task<> starting = start_message(op, slice, hop, under_way);
+    co_await starting;
     ++hop;
     if (under_way.size() < kWindow) continue;
-    Transfer& oldest = under_way.front().first;
+    Task<> oldest = end_message(op, *under_way.front().second, under_way.front().first);
     co_await oldest;
     release(*under_way.front().second);
     under_way.pop_front();
   }
-  for (auto& [transfer, slice] : under_way) {
-    Transfer& next = transfer;
+  for (auto& message : under_way) {
+    Task<> next = end_message(op, *message.second, message.first);
     co_await next;
   }
   if (!sending) matched.push_back(op.send(call_.peer, kMatchedHop, {}));

@@ -4,6 +4,7 @@
 
 #include <atomic>
 #include <cstddef>
+#include <deque>
 #include <functional>
 #include <memory>
 #include <span>
@@ -23,6 +24,7 @@ struct StagedSlice {
   std::size_t begin = 0, count = 0;  ///< elements of each run, as far as it has them
   Passage out, in;                   ///< slots are null where this rank has none
   ExternalEvent arrived, vacant;     ///< the out slot is full; the in slot is free
+  std::span<std::byte> payloads;     ///< of a message with a compressor
 
   /// Tells the call what a stream has done with the slice.
   struct Notice final : StreamListener {
@@ -96,12 +98,15 @@ class StagedCall {
 
  private:
   friend struct StagedSlice::Notice;
+  using UnderWay = std::deque<std::pair<Transfer, StagedSlice*>>;
 
   Task<> exchange(Operation& op, StagedSlice& slice);
   Task<> confirm(Operation& op);
   Task<> collective(Operation& op, StagedSlice& slice);
   Task<> trade(Operation& op, StagedSlice& slice);
   Task<> pass(Operation& op);
+  Task<> start_message(Operation& op, StagedSlice& slice, std::uint64_t hop, UnderWay& under_way);
+  Task<> end_message(Operation& op, StagedSlice& slice, Transfer& message);
   template <class Enqueue>
   void expect_notice(const Enqueue& enqueue);
   std::vector<Run> runs_in(const CallRuns::Runs& runs, const StagedSlice& slice,
@@ -114,7 +119,7 @@ class StagedCall {
 
   StagingOwner& owner_;
   const std::shared_ptr<Group> group_, witnesses_;
-  const CollectiveCall call_;
+  CollectiveCall call_;  // cut() fits its coding to the slots
   const CallRuns runs_;
   const std::shared_ptr<WorkState> work_ = std::make_shared<WorkState>();
   std::vector<StagedSlice> slices_;

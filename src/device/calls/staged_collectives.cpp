@@ -87,7 +87,7 @@ class StagedCollectives final : public DeviceCollectives, public StagingOwner {
         room_(take_room(session, slot_memory(session, use))),
         out_(room_->out),
         in_(room_->in),
-        three_steps_(use == StagedUse::Messages
+        three_steps_(use != StagedUse::Collectives
                          ? nullptr
                          : ThreeStepAllReduce::open(session, group_, *room_)) {
     if (use == StagedUse::Messages) return;
@@ -102,6 +102,7 @@ class StagedCollectives final : public DeviceCollectives, public StagingOwner {
   ~StagedCollectives() override;
 
   bool carries_messages() const noexcept override { return false; }
+  bool compresses() const noexcept override { return room_->memory == SlotMemory::Pinned; }
   std::shared_ptr<WorkState> start(const CollectiveCall& call) override {
     return start_all({&call, 1});
   }

@@ -1,6 +1,7 @@
 // The two ways of collectives on device memory.
 #pragma once
 
+#include <cstdint>
 #include <memory>
 
 #include "src/collectives/device_collectives.hpp"
@@ -13,8 +14,9 @@ namespace tersum::runtime {
 std::shared_ptr<DeviceCollectives> open_peer_collectives(CommunicatorState& communicator,
                                                          bool wants_messages);
 
-/// What a staged way is for. Messages do not wait for collectives, nor these for them.
-enum class StagedUse : bool { Collectives, Messages };
+/// What a staged way is for. Messages do not wait for collectives, nor these for them. Compressed:
+/// collectives with a compressor, where the others do not pass through pinned memory.
+enum class StagedUse : std::uint8_t { Collectives, Messages, Compressed };
 
 /// The same for any ranks, through pinned host memory: copied out in slices, exchanged by the engine
 /// as tensors in host memory are, copied in; all three at once. Between hosts with equally many
