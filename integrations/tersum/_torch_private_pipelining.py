@@ -1,0 +1,84 @@
+"""What the package uses of torch.distributed.pipelining beyond its documented interface.
+
+A schedule asks a stage for lists of P2POp, and starts each with isend() or irecv() on the op's
+group. Both only call that group's send() or recv(). So an op whose group is replaced takes another
+way, and nothing changes for other stages or for the process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Protocol
+
+import torch
+import torch.distributed as dist
+
+_FORWARD = ("get_fwd_send_ops", "get_fwd_recv_ops")
+_BACKWARD = ("get_bwd_send_ops", "get_bwd_recv_ops")
+
+
+class Carrier(Protocol):
+    """What schedules, isend() and irecv() use of a process group. `peer` is a rank of the group."""
+
+    group_name: str
+
+    def send(self, tensors: list[torch.Tensor], peer: int, tag: int) -> dist.Work: ...
+
+    def recv(self, tensors: list[torch.Tensor], peer: int, tag: int) -> dist.Work: ...
+
+
+class _CarriedOp(dist.P2POp):
+    def __repr__(self) -> str:  # for PyTorch's log; that of P2POp needs a real group
+        return f"P2POp({self.op.__name__} through Tersum, peer={self.peer}, {self.tensor.shape})"
+
+
+def is_stage(value: Any) -> bool:
+    """Whether `value` is a PipelineStage, or what build_stage() gives."""
+    return all(callable(getattr(value, name, None)) for name in _FORWARD + _BACKWARD)
+
+
+def group_of(stage: Any) -> dist.ProcessGroup:
+    """The ranks of the stage's pipeline."""
+    group: dist.ProcessGroup = dist.group.WORLD if stage.group is None else stage.group
+    return group
+
+
+def place_of(stage: Any) -> tuple[int, int]:
+    """The index of a stage, and the number of stages on all ranks."""
+    return stage.stage_index, stage.num_stages
+
+
+def is_diverted(stage: Any) -> bool:
+    """Whether divert() is in effect."""
+    return hasattr(getattr(stage, _FORWARD[0]), "carrier")
+
+
+def divert(stage: Any, carrier: Carrier, forward_tag: int, backward_tag: int) -> None:
+    """Hands the activations and gradients of a stage to `carrier`, each with its tag.
+
+    Shapes and other metadata keep using the stage's group. All stages of a schedule need the same
+    carrier, because a batch of ops has one group.
+    """
+    group = group_of(stage)
+
+    def carried(op: dist.P2POp, tag: int) -> dist.P2POp:
+        result: Any = _CarriedOp(op.op, op.tensor, op.peer, group, tag)
+        result.group = carrier
+        return result  # type: ignore[no-any-return]
+
+    def diverted(make_ops: Callable[..., list[dist.P2POp]], tag: int) -> Any:
+        def make_carried_ops(*args: Any, **kwargs: Any) -> list[dist.P2POp]:
+            return [carried(op, tag) for op in make_ops(*args, **kwargs)]
+
+        vars(make_carried_ops).update(carrier=carrier, original=make_ops)
+        return make_carried_ops
+
+    for names, tag in ((_FORWARD, forward_tag), (_BACKWARD, backward_tag)):
+        for name in names:
+            setattr(stage, name, diverted(getattr(stage, name), tag))
+
+
+def restore(stage: Any) -> None:
+    """Undoes divert()."""
+    for name in _FORWARD + _BACKWARD:
+        setattr(stage, name, getattr(stage, name).original)

@@ -1,0 +1,157 @@
+"""Compressed activations and gradients between the stages of torch.distributed.pipelining."""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from ... import _torch_private
+from ... import _torch_private_pipelining as _stages
+from .. import _compressed
+from .._groups import Backend, all_gather_json, create_backend
+
+_ACTIVATIONS, _GRADIENTS = 0, 1
+_MIN_BYTES = 4096
+
+_made: weakref.WeakKeyDictionary[dist.ProcessGroup, int] = weakref.WeakKeyDictionary()
+
+
+class _Link:
+    """Carries the tensors of this rank's stages. A tag says which spec a tensor gets."""
+
+    def __init__(
+        self, group: dist.ProcessGroup, specs: list[str], only: Callable[[torch.Tensor], bool]
+    ) -> None:
+        """Collective. The backend is the link's own, so its counter has nothing else in it."""
+        _made[group] = _made.get(group, 0) + 1
+        self.group_name = f"pipeline {_made[group]} beside {group.group_name}"
+        self.backend = create_backend(
+            dist.PrefixStore(f"tersum-pipeline-{_made[group]}", group.get_group_store()),
+            group.rank(),
+            group.size(),
+            _torch_private.timeout_of(group),
+            dist.get_process_group_ranks(group),
+            self.group_name,
+        )
+        weakref.finalize(group, _shut_down, self.backend, os.getpid())
+        self.specs, self.only = specs, only
+        self.dense_bytes = self.bypassed_bytes = 0
+
+    def spec_of(self, tensor: torch.Tensor, tag: int) -> str:
+        is_chosen = tensor.dtype in _compressed.COMPRESSIBLE and self.only(tensor)
+        return self.specs[tag] if is_chosen else "none"
+
+    def send(self, tensors: list[torch.Tensor], peer: int, tag: int) -> dist.Work:
+        (tensor,) = tensors
+        spec = self.spec_of(tensor, tag)
+        work = _compressed.compressed_send(self.backend, tensor, peer, spec)
+        self.dense_bytes += tensor.nbytes
+        self.bypassed_bytes += tensor.nbytes if spec == "none" else 0
+        return work
+
+    def recv(self, tensors: list[torch.Tensor], peer: int, tag: int) -> dist.Work:
+        (tensor,) = tensors
+        return _compressed.compressed_receive(self.backend, tensor, peer, self.spec_of(tensor, tag))
+
+
+def _shut_down(backend: Backend, process: int) -> None:
+    if os.getpid() == process:
+        backend.shutdown()
+
+
+class CompressedPipeline:
+    """What compress_pipeline() returns. Compression goes on if you drop it."""
+
+    def __init__(self, stages: list[Any], link: _Link) -> None:
+        self._stages, self._link = stages, link
+        self._sent_before = _compressed.sent_bytes(link.backend)
+
+    def statistics(self) -> dict[str, int]:
+        """Counters of this rank's stages. Read them between steps; on GPUs, synchronize first.
+
+        sent_bytes: what they have sent of activations and gradients, compressed or not.
+        dense_bytes: what they would have sent without compress_pipeline().
+        bypassed_bytes: the part of both that no compressor gets, such as integers.
+        """
+        return {
+            "sent_bytes": _compressed.sent_bytes(self._link.backend) - self._sent_before,
+            "dense_bytes": self._link.dense_bytes,
+            "bypassed_bytes": self._link.bypassed_bytes,
+        }
+
+    def remove(self) -> None:
+        """Gives the stages back to their process group. Call it on all ranks, between steps."""
+        while self._stages:
+            _stages.restore(self._stages.pop())
+
+
+def _is_large(tensor: torch.Tensor) -> bool:
+    return tensor.nbytes >= _MIN_BYTES
+
+
+def _listed(stages: Any) -> list[Any]:
+    listed = list(stages) if isinstance(stages, Iterable) else [stages]
+    if not listed or not all(_stages.is_stage(stage) for stage in listed):
+        raise TypeError(
+            "compress_pipeline() takes this rank's PipelineStage, or a list of all its stages; "
+            f"not {', '.join(type(stage).__name__ for stage in listed) or 'an empty list'}"
+        )
+    if any(_stages.group_of(stage) is not _stages.group_of(listed[0]) for stage in listed):
+        raise ValueError("these stages have different process groups: make a call for each group")
+    if any(_stages.is_diverted(stage) for stage in listed):
+        raise ValueError(
+            "this stage is compressed already: call remove() on what compress_pipeline() returned"
+        )
+    return listed
+
+
+def _require_whole_pipeline(link: _Link, stages: list[Any]) -> None:
+    """A stage that is left out would wait for its neighbour on another connection."""
+    places = [_stages.place_of(stage) for stage in stages]
+    said = all_gather_json(link.backend, {"places": places, "specs": link.specs})
+    places = [place for rank in said for place in rank["places"]]
+    indices, count = sorted(index for index, _ in places), max(count for _, count in places)
+    if indices != list(range(count)):
+        raise ValueError(
+            f"the pipeline has {count} stages, and the ranks have given compress_pipeline() the "
+            f"stages {indices}: on each rank give all its stages in one call, as a list"
+        )
+    for rank, other in enumerate(said):
+        if other["specs"] != said[0]["specs"]:
+            raise ValueError(
+                f"compress_pipeline() has the specs {said[0]['specs']} on rank 0 of the group, and "
+                f"{other['specs']} on rank {rank}: give all ranks the same"
+            )
+
+
+def compress_pipeline(
+    stages: Any,
+    activations: str,
+    gradients: str | None = None,
+    *,
+    only: Callable[[torch.Tensor], bool] | None = None,
+) -> CompressedPipeline:
+    """Compresses what pipeline stages send each other. Call it on all their ranks, between steps.
+
+    stages: this rank's PipelineStage, or a list of all its stages. Their group may be of any
+        backend.
+    activations: spec of a compressor without state, like "qint:bits=4,block=64", or "none".
+    gradients: the same for the backward pass. By default that of the activations.
+    only: says which float32, bfloat16 and float16 tensors are compressed. The receiver asks it
+        about an empty buffer, so it may look at shape and dtype alone. By default: those of 4 KiB
+        or more. All other tensors arrive as they were sent.
+    """
+    listed = _listed(stages)
+    specs = [activations, activations if gradients is None else gradients]
+    for spec in specs:
+        _compressed.compressed_bytes(spec, torch.empty(0, dtype=torch.float32, device="cpu"))
+    link = _Link(_stages.group_of(listed[0]), specs, only or _is_large)
+    _require_whole_pipeline(link, listed)
+    for stage in listed:
+        _stages.divert(stage, link, _ACTIVATIONS, _GRADIENTS)
+    return CompressedPipeline(listed, link)
