@@ -50,8 +50,10 @@ set(TERSUM_PYTHON_DIR ${CMAKE_INSTALL_LIBDIR}/python/tersum CACHE STRING "Where 
 if(TARGET tersum-run)
   target_compile_definitions(tersum-run PRIVATE TERSUM_PYTHON_DIR="${TERSUM_PYTHON_DIR}")
 endif()
-if(SKBUILD)  # pip takes the Python files itself. But tersum-run looks for this one beside itself, also after `pip install -e`.
+if(SKBUILD)  # pip takes the Python files itself. But tersum-run looks for these beside itself, also after `pip install -e`.
   install(FILES ${PROJECT_SOURCE_DIR}/integrations/tersum/horovod/alias/horovod.py DESTINATION ${TERSUM_PYTHON_DIR}/horovod/alias)
+  install(FILES ${PROJECT_SOURCE_DIR}/integrations/tersum/torch/_launcher/site/sitecustomize.py
+    DESTINATION ${TERSUM_PYTHON_DIR}/torch/_launcher/site)
 else()
   install(DIRECTORY ${PROJECT_SOURCE_DIR}/integrations/tersum/ DESTINATION ${TERSUM_PYTHON_DIR}
     PATTERN __pycache__ EXCLUDE)

@@ -20,9 +20,16 @@ from ports import free_port
 # Counting GPUs through CUDA would leave it unusable in forked processes.
 os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
 _context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(
-    ["torch", "torch._dynamo", "torch.distributed.fsdp", "tersum.torch", "pytest"]
-)
+_preloaded = []
+
+
+def preload(*modules):
+    """The ranks begin with these modules imported. Call it before the first job."""
+    _preloaded.extend(modules)
+    _context.set_forkserver_preload(_preloaded)
+
+
+preload("torch", "torch._dynamo", "torch.distributed.fsdp", "tersum.torch", "pytest")
 
 
 @dataclasses.dataclass(frozen=True)

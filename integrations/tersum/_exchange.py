@@ -5,6 +5,7 @@ import ctypes
 from ._arrays import view
 from ._communicator import LEGACY_STREAM
 from ._library import OPERATORS, ExchangeOptions, ExchangeStatistics, Gradient, InvalidArgument, call, choose, get
+from ._unused import note_exchange
 from ._work import Work
 
 
@@ -36,6 +37,7 @@ class GradientExchange:
         call("exchange_create", communicator.handle, described, len(described), ctypes.byref(options),
              ctypes.byref(handle))
         self._handle = handle
+        note_exchange(compressor, rules)
 
     def submit(self, name, array, stream=None):
         """Hands a gradient over. Once its Work is done, the array holds the average. Never blocks."""

@@ -238,6 +238,8 @@ void Job::start(int rank, const std::string& job, const std::string& secret) {
     child.environment.emplace_back("HOROVOD_CROSS_RANK", "0");
     child.environment.emplace_back("HOROVOD_CROSS_SIZE", "1");
   }
+  if (!options_.torch.empty())
+    child.python_path.append(child.python_path.empty() ? "" : ":").append(options_.torch);
   if (!shared_memory_.path().empty()) child.defaults = {{"UCX_POSIX_DIR", shared_memory_.path()}};
   // Ranks run in the background of a terminal, where reading from it would stop them.
   child.inherit_stdin = rank == 0 && ::isatty(STDIN_FILENO) != 1;

@@ -15,6 +15,8 @@ struct JobOptions {
   std::vector<std::pair<std::string, std::string>> environment;  ///< for all ranks
   /// If not empty: ranks get HOROVOD_RANK and so on, and Python finds modules in this folder first.
   std::string horovod;
+  /// If not empty: Python finds modules in this folder, too, and so starts Tersum's launcher.
+  std::string torch;
   bool prefix = true;
   /// From the first failure until the others are ended; sooner if none of them does anything.
   std::chrono::milliseconds grace{10'000};

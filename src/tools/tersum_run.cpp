@@ -33,14 +33,14 @@ std::pair<std::string, std::string> parse_variable(const std::string& text) {
   return {name, text.substr(equals + 1)};
 }
 
-/// Where Python finds a module horovod that is Tersum's: beside this program, as installed or as built.
-std::string horovod_folder() {
+/// The folder of a file of Tersum's Python package: beside this program, as installed or as built.
+std::string folder_of(const char* module, const char* option) {
   const auto here = std::filesystem::read_symlink("/proc/self/exe").parent_path();
   for (const char* package : {"../" TERSUM_PYTHON_DIR, "../../python/tersum"}) {
-    const auto folder = (here / package / "horovod/alias").lexically_normal();
-    if (std::filesystem::exists(folder / "horovod.py")) return folder.string();
+    const auto file = (here / package / module).lexically_normal();
+    if (std::filesystem::exists(file)) return file.parent_path().string();
   }
-  throw CLI::ValidationError("--horovod",
+  throw CLI::ValidationError(option,
                              "Tersum's Python package is not installed beside " + here.string());
 }
 
@@ -61,7 +61,7 @@ int parse(int count, char** arguments, tersum::tools::JobOptions& options) {
       "128 + signal if it was killed, 127 if there is no such program.");
   std::vector<std::string> variables;
   long grace_ms = options.grace.count();
-  bool no_prefix = false, horovod = false;
+  bool no_prefix = false, horovod = false, torch = false;
   app.set_version_flag("--version", kVersion);
   app.add_option("-n,--ranks", options.ranks, "number of ranks")
       ->required()
@@ -75,6 +75,8 @@ int parse(int count, char** arguments, tersum::tools::JobOptions& options) {
       ->allow_extra_args(false);
   app.add_flag("--horovod", horovod,
                "'import horovod' in Python means Tersum's interface of that name");
+  app.add_flag("--torch", torch,
+               "compresses the gradients of an unchanged PyTorch program, as TERSUM_COMPRESSOR says");
   app.prefix_command();
 
   try {
@@ -89,7 +91,8 @@ int parse(int count, char** arguments, tersum::tools::JobOptions& options) {
     for (const std::string& variable : variables) {
       options.environment.push_back(parse_variable(variable));
     }
-    if (horovod) options.horovod = horovod_folder();
+    if (horovod) options.horovod = folder_of("horovod/alias/horovod.py", "--horovod");
+    if (torch) options.torch = folder_of("torch/_launcher/site/sitecustomize.py", "--torch");
   } catch (const CLI::ParseError& error) {
     const int code = app.exit(error);
     return code == 0 ? 0 : kUsageError;

@@ -7,6 +7,8 @@
     tersum.torch.compress(model, "qint:bits=4+ef")      # optional
     tersum.torch.overlap(optimizer, model)              # optional
 
+A program that stays unchanged gets the same from `torchrun -m tersum.torch train.py`.
+
 Or, without DistributedDataParallel, with rarer meetings than one in every step:
 
     sync = tersum.torch.sync(model, optimizer, "diloco:steps=100")
@@ -18,7 +20,7 @@ import os
 import torch
 import torch.distributed as dist
 
-from .. import _torch_private
+from .. import _torch_private, _unused
 from ._build import load, release
 from ._gradients import compress, load_state_dict, overlap, state_dict, statistics
 from ._groups import create_backend
@@ -43,3 +45,8 @@ def _create(options, _):
 
 _GPUS = ["cuda", "simgpu"] if hasattr(torch, "simgpu") else ["cuda"]  # Tersum's tests have a simulated one
 dist.Backend.register_backend("tersum", _create, extended_api=True, devices=["cpu", *_GPUS])
+_unused.watch()
+
+
+def _register():
+    """The entry point of torch.distributed.backends: importing this module has done it."""

@@ -9,6 +9,7 @@ import torch
 
 from tersum import Error, _torch_private
 from tersum._tensors import as_real, store
+from tersum._unused import is_lossy, watch
 
 from .. import _job
 from ._exchanges import RESIDUALS
@@ -235,13 +236,14 @@ def DistributedOptimizer(optimizer, named_parameters=None, compression=Compressi
 
     named_parameters: usually model.named_parameters().
     compression: Compression.none, .fp16, one of your own, or a compressor of Tersum, as
-        Compression.spec("topk:ratio=0.01+ef").
+        Compression.spec("topk:ratio=0.01+ef"). TERSUM_COMPRESSOR takes the place of Compression.none.
     backward_passes_per_step: gradients of so many passes are added up first.
     op: Average, Sum or Adasum.
     gradient_predivide_factor: of an average: gradients are divided by it before they are added, and the rest after.
     groups: number of groups of gradients that travel together, or a list of lists of parameters.
     sparse_as_dense: sends sparse gradients as dense ones.
     process_set: the ranks that take part."""
+    watch()
     if gradient_predivide_factor != 1.0 and op != Average:
         raise ValueError("gradient_predivide_factor is for op=hvd.Average")
     if num_groups != 0:
@@ -255,6 +257,9 @@ def DistributedOptimizer(optimizer, named_parameters=None, compression=Compressi
         result = _made_of(optimizer, _AdasumOptimizer)
         result._begin(named_parameters, compression, backward_passes_per_step)
     else:
+        is_asked = is_lossy("TERSUM_COMPRESSOR") or is_lossy("TERSUM_COMPRESSOR_RULES")
+        if is_asked and compression is Compression.none and op in (Average, Sum):
+            compression = Spec("")
         result = _made_of(optimizer, _DistributedOptimizer)
         result._begin(named_parameters, compression, backward_passes_per_step, op, gradient_predivide_factor, groups,
                       sparse_as_dense, process_set)

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ... import _momentum
+from ... import _momentum, _waits
 from ..._velocity import Velocities
 from .._wrappers import parameters_of
 from .exchange import Declared, Exchange
@@ -31,7 +31,8 @@ class Arrival:
 
     def wait(self) -> None:
         """Blocks the host until they are the average. May be called again."""
-        self._work.wait()
+        with _waits.counted():
+            self._work.wait()
         with torch.no_grad():
             while self._results:
                 self._velocities.arrive(*self._results.popitem())
@@ -161,9 +162,13 @@ class Average:
             return
         scale = self._scaler.get_scale()
         if self.scale is not None and scale != self.scale:
-            self.exchange.scale_residuals(scale / self.scale)
-            self._velocities.scale(scale / self.scale)
+            self.scale_residuals(scale / self.scale)
         self.scale = scale
+
+    def scale_residuals(self, factor: float) -> None:
+        """Multiplies what is left over. After wait()."""
+        self.exchange.scale_residuals(factor)
+        self._velocities.scale(factor)
 
     def save(self) -> tuple[Tensor, dict[str, Tensor]]:
         """This rank's residuals, and the velocities that all ranks have. In host memory."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import warnings
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -118,6 +118,7 @@ class Gradients:
         self._watch: AccumulationWatch | None = None
         self._step: _Step | None = None
         self._steps, self._was_static, self._traffic = 0, False, Traffic()
+        self.before_step: Callable[[], None] = lambda: None  # before a step changes the residuals
 
     def overlapped(self) -> Overlap:
         """From now on gradients stay in flight beyond the backward pass."""
@@ -162,6 +163,7 @@ class Gradients:
         return future
 
     def _begin(self) -> _Step:
+        self.before_step()
         model, step = self._model, _Step()
         if self._overlap is not None:
             step.is_overlapped = self._overlap.begin() and self._order is None
@@ -294,6 +296,20 @@ class Gradients:
         if self._step is None:
             self._average.wait()
         return self._traffic.statistics(self._steps, [self._average.exchange])
+
+    @property
+    def steps(self) -> int:
+        """Backward passes whose gradients have all been handed over."""
+        return self._steps
+
+    def scale_residuals(self, factor: float) -> None:
+        """Multiplies what is left over. Between steps."""
+        self._average.wait()
+        self._average.scale_residuals(factor)
+
+    def residuals(self) -> Tensor:
+        """The bytes of save(). Another thread may call it between steps."""
+        return self._average.exchange.save()
 
     def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """This rank's state as bytes by name, and the velocities."""

@@ -1,0 +1,60 @@
+"""The warning for a compressor that the environment names and nothing uses."""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import logging
+import os
+from typing import Any
+
+_log = logging.getLogger("tersum")
+_settled: set[str] = set()  # used, or warned of
+
+
+def is_lossy(name: str) -> bool:
+    """Whether the variable names anything but dense gradients."""
+    return os.environ.get(name, "").strip() not in ("", "none")
+
+
+def note_exchange(compressor: str | None, rules: object) -> None:
+    """An exchange was made. What it was not given comes from the variables."""
+    if not compressor:
+        _settled.add("TERSUM_COMPRESSOR")
+    if not rules:
+        _settled.add("TERSUM_COMPRESSOR_RULES")
+
+
+def _warn() -> None:
+    for name in "TERSUM_COMPRESSOR", "TERSUM_COMPRESSOR_RULES":
+        if is_lossy(name) and name not in _settled:
+            _settled.add(name)
+            _log.warning(
+                "tersum: %s=%s is set, but no model uses it. Start the program with `python -m "
+                "tersum.torch`, or call tersum.torch.compress(model) without a compressor.",
+                name,
+                os.environ[name],
+            )
+
+
+def _is_first_rank() -> bool:
+    import torch.distributed as dist
+
+    if dist.is_initialized():
+        return dist.get_rank() == 0
+    return os.environ.get("RANK", os.environ.get("TERSUM_RANK")) == "0"
+
+
+def _after_step(*_: Any) -> None:
+    if len(_settled) < 2 and _is_first_rank():
+        _warn()
+
+
+@functools.cache
+def watch() -> None:
+    """If a variable is set: warns at the first optimizer step that goes without it, or at exit."""
+    if is_lossy("TERSUM_COMPRESSOR") or is_lossy("TERSUM_COMPRESSOR_RULES"):
+        from torch.optim.optimizer import register_optimizer_step_post_hook
+
+        register_optimizer_step_post_hook(_after_step)
+        atexit.register(_after_step)

@@ -1,0 +1,189 @@
+"""One model with compress() or sync(), as the launcher and the frameworks' adapters set it up."""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Optional
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from .. import _gradients, _groups, _sync
+from .._gradients.forward import Hook
+from .._wrappers import parameters_of, unwrap_model, unwrap_optimizer
+from . import own as _own
+from .options import Options
+from .scales import Scales
+
+FORMAT = 1  # of what Attachment.save() gives
+State = dict[str, Any]
+Attach = Callable[[Any, Sequence[Any], Options], Optional["Attachment"]]
+
+log = logging.getLogger("tersum.torch")
+observers: list[Callable[[Attachment], None]] = []  # are told of each new one
+_attachments: weakref.WeakKeyDictionary[Any, weakref.ref[Attachment]] = weakref.WeakKeyDictionary()
+
+
+def _keeps_own_checkpoints(model: Any) -> bool:
+    return any(kind.__name__ == "DeepSpeedEngine" for kind in type(model).__mro__)
+
+
+def optimizers_of(model: Any, optimizers: Iterable[Any]) -> list[Any]:
+    """Those that update a parameter of the model, and are not inside another one."""
+    own = set(model.parameters())
+    found = [one for one in optimizers if not own.isdisjoint(parameters_of(one))]
+    inside = {id(value) for one in found for value in vars(one).values()}
+    return [one for one in found if id(one) not in inside]
+
+
+class Attachment:
+    """The model keeps it alive, and is not kept alive by it."""
+
+    def __init__(self, model: Any, optimizers: Sequence[Any], options: Options) -> None:
+        """Collective."""
+        self.options, self.model = options, weakref.ref(model)
+        self.is_ddp = isinstance(model, DistributedDataParallel)
+        self.is_in_checkpoints = _keeps_own_checkpoints(model)
+        self.group = model.process_group if self.is_ddp else None
+        self.backend = _groups.backend_of(self.group)  # its ranks' states make up a checkpoint
+        self.optimizers = [] if self.is_in_checkpoints else list(map(unwrap_optimizer, optimizers))
+        self.before_change: Callable[[], None] = lambda: None  # of the residuals
+        self.source: Any = self._start_sync(model) if options.sync else self._start_exchange(model)
+        self._scales: Scales | None = None
+        if not (options.sync or options.is_dense or self.is_in_checkpoints):
+            self._scales = Scales(model.parameters(), self._rescale)
+        self._later: list[State] = []
+        hook = Hook(torch.compiler.disable(self.before_forward))
+        model.register_forward_pre_hook(hook, prepend=True)
+
+    def _start_exchange(self, model: Any) -> Any:
+        options = self.options
+        more: dict[str, Any] = {"weights": options.weights} if options.weights else {}
+        if self.is_ddp:
+            more["optimizer"] = self.optimizers
+        _gradients.compress(model, options.compressor, options.rules, **more)
+        if options.overlap and self.is_ddp:  # the others overlap by themselves
+            for optimizer in self.optimizers:
+                _gradients.overlap(optimizer, model)
+        return _gradients.exchange_of(model)
+
+    def _start_sync(self, model: Any) -> Any:
+        if self.is_in_checkpoints:
+            raise ValueError("sync() does not work with DeepSpeed: use a compressor")
+        if not self.optimizers:
+            raise ValueError("sync() counts an optimizer's steps: make it before the forward pass")
+        self._silence_ddp()
+        inner = model.module if self.is_ddp else model
+        return _sync.sync(inner, self.optimizers, self.options.sync, self.group)
+
+    def _silence_ddp(self) -> None:
+        """Programs turn its exchange on again, to end an accumulation."""
+        if self.is_ddp and (model := self.model()) is not None:
+            model.require_backward_grad_sync = model.require_forward_param_sync = False
+
+    def _rescale(self, factor: float) -> None:
+        self.before_change()
+        self.source.scale_residuals(factor)
+
+    def take(self, optimizers: Sequence[Any]) -> None:
+        """The model is trained again, perhaps by other optimizers. Collective."""
+        given = [] if self.is_in_checkpoints else list(map(unwrap_optimizer, optimizers))
+        new = [optimizer for optimizer in given if optimizer not in self.optimizers]
+        self.optimizers = given
+        if new and self.options.sync:
+            self.source = self._start_sync(self.model())
+        elif self.options.overlap and self.is_ddp:
+            for optimizer in new:
+                _gradients.overlap(optimizer, self.model())
+
+    def before_forward(self, *_: Any) -> None:
+        """May be called more than once for a forward pass."""
+        if not torch.is_grad_enabled():  # one rank may evaluate alone
+            return
+        if self._later:
+            self.load(self._later)
+        if self.options.sync:
+            self._silence_ddp()
+        if self._scales is not None:
+            self._scales.follow()
+
+    def finish(self) -> None:
+        """Ends what is under way, and leaves the same model on all ranks. Call it on all."""
+        if self.options.sync:
+            self.source.average()
+        elif self.options.overlap and self.is_ddp:
+            self.source.overlapped().finish()
+
+    def statistics(self) -> dict[str, int]:
+        """The counters of tersum.torch.statistics(), or those of sync()."""
+        counters: dict[str, int] = self.source.statistics()
+        return counters
+
+    # ---- checkpoints ----
+
+    def save(self, with_optimizers: bool = True) -> State:
+        """What this rank needs beside the framework's checkpoint. Between steps."""
+        rank, size = self.backend.rank(), self.backend.size()
+        if self._later:
+            return self._later[rank % len(self._later)]
+        state: State = {"format": FORMAT, "rank": rank, "size": size, "sync": self.options.sync}
+        if self.options.sync:
+            state["rounds"] = self.source.state_dict()
+            state["own"] = _own.save(self.source.model, self.optimizers if with_optimizers else [])
+        else:
+            state["exchange"], state["velocities"] = self.source.save()
+            state["scales"] = self._scales.save() if self._scales else None
+        return state
+
+    def load_later(self, states: list[State]) -> None:
+        """load(), at the next forward pass that needs gradients."""
+        self._later = states
+
+    def load(self, states: list[State]) -> None:
+        """Restores what save() gave on this rank, or on all ranks. Call it on all."""
+        self._later, first = [], states[0]
+        if first["format"] > FORMAT:
+            raise ValueError("this checkpoint is of a newer Tersum: update Tersum")
+        is_same_job = first["size"] == self.backend.size()
+        if is_same_job and len(states) > 1:
+            states = [states[self.backend.rank()]]
+        if first["sync"] != self.options.sync:
+            self.go_on_without(f"it was made with {first['sync'] or 'compressed gradients'}")
+        elif self.options.sync and not is_same_job:
+            self.go_on_without(f"it is of {first['size']} ranks")
+        elif self.options.sync:
+            _own.load(self.source.model, self.optimizers, states[0]["own"])
+            self.source.load_state_dict(states[0]["rounds"])
+        else:
+            self.source.load([state["exchange"] for state in states], first["velocities"])
+            if self._scales is not None and first["scales"] is not None:
+                self._scales.load(first["scales"])
+
+    def go_on_without(self, reason: str) -> None:
+        """Says that a checkpoint brings no state of Tersum."""
+        if self.backend.rank() == 0 and not self.options.is_dense:
+            lost = "the state of sync()" if self.options.sync else "the residuals of compression"
+            log.warning("tersum: the run resumes without %s: %s", lost, reason)
+
+
+def attachment_of(model: Any) -> Attachment | None:
+    """What attach() has made for this model."""
+    reference = _attachments.get(unwrap_model(model))
+    return reference and reference()
+
+
+def attach(model: Any, optimizers: Sequence[Any], options: Options) -> Attachment:
+    """Sets a wrapped model up, or goes on with one that is. Collective."""
+    model = unwrap_model(model)
+    if found := attachment_of(model):
+        if found.options != options:
+            raise ValueError(f"this model has {found.options} already: wrap it anew for {options}")
+        found.take(optimizers)
+        return found
+    made = Attachment(model, optimizers, options)
+    _attachments[model] = weakref.ref(made)
+    for observer in observers:
+        observer(made)
+    return made

@@ -1,0 +1,93 @@
+"""The ranks' states in a framework's checkpoint: a file for each, or all in one list."""
+
+from __future__ import annotations
+
+import io
+import os
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from .. import _groups
+from . import Attachment, State
+
+
+def to_bytes(value: Any) -> Tensor:
+    """For the way to another rank."""
+    file = io.BytesIO()
+    torch.save(value, file)
+    return torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
+
+
+def from_bytes(data: Tensor) -> Any:
+    """What to_bytes() was given."""
+    copy = bytearray(data.numel())
+    torch.frombuffer(copy, dtype=torch.uint8).copy_(data)
+    return torch.load(io.BytesIO(copy), map_location="cpu", weights_only=True)
+
+
+def send(backend: _groups.Backend, data: Tensor, rank: int) -> None:
+    """Sends bytes whose number the receiver does not know."""
+    backend.send([torch.tensor([data.numel()], device="cpu")], rank, 0).wait()
+    backend.send([data], rank, 0).wait()
+
+
+def receive(backend: _groups.Backend, rank: int) -> Tensor:
+    """What send() has sent."""
+    size = torch.zeros(1, dtype=torch.int64, device="cpu")
+    backend.recv([size], rank, 0).wait()
+    data = torch.empty(int(size), dtype=torch.uint8, device="cpu")
+    backend.recv([data], rank, 0).wait()
+    return data
+
+
+def gather(attachment: Attachment) -> list[State]:
+    """Rank 0 gets the states of all ranks, the others their own. Collective."""
+    backend, own = attachment.backend, attachment.save()
+    if backend.rank() != 0:
+        send(backend, to_bytes(own), 0)
+        return [own]
+    return [own, *(from_bytes(receive(backend, rank)) for rank in range(1, backend.size()))]
+
+
+def _file(folder: str | os.PathLike[str], index: int, rank: int) -> Path:
+    return Path(folder, f"tersum{index or ''}_state_{rank}.pt")
+
+
+def save_file(attachment: Attachment, folder: str | os.PathLike[str], index: int = 0) -> None:
+    """Writes this rank's state. `index` tells the models of one checkpoint apart."""
+    path = _file(folder, index, dist.get_rank())
+    path.parent.mkdir(parents=True, exist_ok=True)
+    partial = path.with_suffix(".partial")
+    torch.save(attachment.save(), partial)
+    partial.replace(path)
+
+
+def _read(path: Path) -> State | None:
+    if not path.exists():
+        return None
+    state: State = torch.load(path, map_location="cpu", weights_only=True)
+    return state
+
+
+def read_files(
+    attachment: Attachment, folder: str | os.PathLike[str], index: int = 0
+) -> list[State]:
+    """The states for Attachment.load(); none, on all ranks, if one lacks its files. Collective."""
+    backend, own = attachment.backend, _read(_file(folder, index, dist.get_rank()))
+    size = _groups.all_gather_json(backend, own and own["size"])[0]
+    ranks = [dist.get_rank()] if size in (None, backend.size()) else list(range(size))
+    found = [own if r == dist.get_rank() else _read(_file(folder, index, r)) for r in ranks]
+    missing = [
+        _file(folder, index, rank).name
+        for rank, state in zip(ranks, found)
+        if state is None or state["size"] != size
+    ]
+    for rank, names in enumerate(_groups.all_gather_json(backend, missing)):
+        if names:
+            attachment.go_on_without(f"rank {rank} finds no {names[0]} in {folder}")
+            return []
+    return [state for state in found if state is not None]

@@ -1,0 +1,78 @@
+"""What the launcher and the frameworks' adapters are asked to do with a model."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Mapping
+
+from ... import _unused
+
+# The library leaves these to the Python package. The last one is of the tests.
+_VARIABLES = [f"TERSUM_TORCH_{name}" for name in ("SYNC", "OVERLAP", "WEIGHTS", "ALL_CALLS")]
+_TOLERATED = "TERSUM_TORCH_PYTHON"
+
+
+def is_on(name: str) -> bool:
+    """The value of a variable that is a switch."""
+    value = os.environ.get(name, "").strip().lower()
+    if value not in ("", "0", "1", "off", "on", "false", "true", "no", "yes"):
+        raise ValueError(f"{name}={value} is neither on nor off: use 1 or 0")
+    return value in ("1", "on", "true", "yes")
+
+
+def check_variables() -> None:
+    """ValueError for a TERSUM_TORCH_* that means nothing."""
+    for name in os.environ:
+        if name.startswith("TERSUM_TORCH_") and name not in (*_VARIABLES, _TOLERATED):
+            raise ValueError(f"{name} is no setting: there are {', '.join(_VARIABLES)}")
+
+
+@dataclasses.dataclass(frozen=True)
+class Options:
+    """The arguments of compress(), or the method of sync()."""
+
+    compressor: str
+    rules: Mapping[str, str]
+    sync: str
+    overlap: bool
+    weights: str
+
+    @classmethod
+    def of(
+        cls,
+        compressor: str = "",
+        rules: Mapping[str, str] | None = None,
+        sync: str = "",
+        overlap: bool | None = None,
+        weights: str = "",
+    ) -> Options:
+        """What is not given comes from the variables."""
+        check_variables()
+        if not (sync or compressor or rules):
+            sync = os.environ.get("TERSUM_TORCH_SYNC", "").strip()
+        if overlap is None:
+            overlap = not sync and is_on("TERSUM_TORCH_OVERLAP")
+        if sync and (compressor or rules or overlap or weights):
+            raise ValueError(
+                "sync= takes the place of the gradient exchange, so it goes with no other option. "
+                'Its compressor is part of the method: "local:steps=16|qint:bits=4+ef"'
+            )
+        return cls(compressor, dict(rules or {}), sync, overlap, weights)
+
+    @property
+    def is_dense(self) -> bool:
+        """Whether every gradient travels as it is."""
+        if self.sync or self.rules or _unused.is_lossy("TERSUM_COMPRESSOR_RULES"):
+            return False
+        if self.compressor:
+            return self.compressor == "none"
+        return not _unused.is_lossy("TERSUM_COMPRESSOR")
+
+    def __str__(self) -> str:
+        if self.sync:
+            return f"sync {self.sync}"
+        words = self.compressor or os.environ.get("TERSUM_COMPRESSOR") or "no compressor"
+        if self.rules or os.environ.get("TERSUM_COMPRESSOR_RULES"):
+            words += " and rules"
+        return words + ", overlapped" * self.overlap

@@ -1,0 +1,58 @@
+"""Under sync() each rank has weights and optimizer state of its own, and frameworks save one's."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+from torch.optim import Optimizer
+
+from .._wrappers import is_sharded, parameters_of
+
+
+def _local(tensor: Any) -> Any:
+    return tensor.to_local() if hasattr(tensor, "to_local") else tensor
+
+
+def _copy(value: Any) -> Any:
+    return _local(value).detach().to("cpu", copy=True) if isinstance(value, Tensor) else value
+
+
+def _changing(model: Module) -> dict[str, Tensor]:
+    for module in filter(is_sharded, model.modules()):
+        module.reshard()  # type: ignore[operator]
+    trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
+    stored = model.state_dict(keep_vars=True)
+    return {**trained, **{name: b for name, b in model.named_buffers() if name in stored}}
+
+
+def save(model: Module, optimizers: Sequence[Optimizer]) -> dict[str, Any]:
+    """This rank's trained parameters, buffers and optimizer state, in host memory."""
+    return {
+        "weights": {name: _copy(tensor) for name, tensor in _changing(model).items()},
+        "optimizers": [
+            [{key: _copy(v) for key, v in one.state.get(p, {}).items()} for p in parameters_of(one)]
+            for one in optimizers
+        ],
+    }
+
+
+@torch.no_grad()
+def load(model: Module, optimizers: Sequence[Optimizer], state: dict[str, Any]) -> None:
+    """Puts them in place of what the framework has loaded."""
+    for name, tensor in _changing(model).items():
+        if name in state["weights"]:
+            _local(tensor).copy_(state["weights"][name])
+    for optimizer, saved in zip(optimizers, state["optimizers"]):
+        for parameter, own in zip(parameters_of(optimizer), saved):
+            loaded = optimizer.state.pop(parameter, {})
+            for key, value in own.items():
+                if isinstance(value, Tensor) and isinstance(loaded.get(key), Tensor):
+                    _local(loaded[key]).copy_(value)
+                    value = loaded[key]
+                elif isinstance(value, Tensor):
+                    value = value.to(parameter.device if value.dim() else "cpu", copy=True)
+                optimizer.state[parameter][key] = value

@@ -1,0 +1,25 @@
+"""Takes over the models of a program that knows nothing of Tersum."""
+
+from __future__ import annotations
+
+import functools
+from pathlib import Path
+
+from .. import _attach
+from .._attach.options import is_on
+from . import backends, ending, frameworks, models
+
+__all__ = ["SITE", "ending", "install"]
+
+SITE = Path(__file__).absolute().parent / "site"  # in PYTHONPATH, it makes Python call install()
+
+
+@functools.cache
+def install() -> None:
+    """For the whole process, as the TERSUM_* variables say."""
+    options = _attach.Options.of()
+    if is_on("TERSUM_TORCH_ALL_CALLS"):
+        backends.replace()
+    _attach.observers.append(ending.note_start)
+    models.watch(options)
+    frameworks.watch(options)

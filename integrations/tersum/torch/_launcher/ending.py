@@ -1,0 +1,101 @@
+"""The launcher's lines at the start and at the end, and what else it does at exit."""
+
+from __future__ import annotations
+
+import atexit
+import collections
+import contextlib
+import functools
+import multiprocessing.util
+import os
+import sys
+import time
+import weakref
+from typing import Any
+
+import torch.distributed as dist
+
+from ... import _waits
+from .._attach import Attachment
+
+collectors: list[Any] = []
+
+_totals: collections.Counter[str] = collections.Counter()
+_counts: list[Any] = []  # each adds a model's counters to the totals, once
+_failures: list[bool] = []
+
+
+def _say(line: str) -> None:
+    print(f"tersum: {line}", file=sys.stderr, flush=True)
+
+
+def _amount(size: float) -> str:
+    for unit, name in (1e9, "GB"), (1e6, "MB"):
+        if size >= unit:
+            return f"{size / unit:.1f} {name}"
+    return f"{size / 1e3:.1f} kB"
+
+
+def _count(source: Any) -> None:
+    with contextlib.suppress(dist.DistError):
+        _totals.update(source.statistics())
+
+
+def note_start(attachment: Attachment) -> None:
+    """A model has been taken over."""
+    _at_exit(os.getpid())
+    if dist.get_rank() != 0:
+        return
+    model: Any = attachment.model()
+    _counts.append(weakref.finalize(model, _count, attachment.source))
+    _counts[-1].atexit = False
+    inner = getattr(model, "module", model)
+    names = dict.fromkeys(type(one).__name__ for one in (model, inner))
+    trained = sum(p.numel() for p in model.parameters() if p.requires_grad)
+    _say(
+        f"takes over {' of '.join(names)} ({trained:,} trained parameters, "
+        f"{attachment.backend.size()} ranks) with {attachment.options}; all other calls go through "
+        f"{dist.get_backend(attachment.group)}"
+    )
+
+
+def note_fetched(size: int) -> None:
+    """Rank 0 has received so many bytes for a checkpoint."""
+    _totals["fetched"] += size
+
+
+def note_failure() -> None:
+    """The program ends with an error: nobody waits for it."""
+    _failures.append(True)
+
+
+def _report(seconds: float) -> None:
+    for count in _counts:
+        count()
+    sent, dense = _totals["sent_bytes"], _totals["dense_bytes"]
+    share = f" ({100 * sent / dense:.1f} %)" if dense else ""
+    fetched = f"; it fetched {_amount(_totals['fetched'])} for checkpoints" * bool(
+        _totals["fetched"]
+    )
+    _say(
+        f"rank 0 sent {_amount(sent)} in place of {_amount(dense)}{share}, and waited "
+        f"{_waits.seconds:.1f} of {seconds:.1f} s for that{fetched}"
+    )
+
+
+@functools.cache
+def _at_exit(process: int) -> None:
+    start = time.monotonic()
+
+    @functools.cache
+    def end() -> None:
+        if os.getpid() != process:
+            return
+        has_failed = bool(_failures) or hasattr(sys, "last_value") or sys.exc_info()[0] is not None
+        if _counts and not has_failed:
+            _report(time.monotonic() - start)
+        for collector in collectors:
+            collector.close(True, has_failed)
+
+    atexit.register(end)
+    multiprocessing.util.Finalize(None, end, exitpriority=100)  # its children may skip atexit

@@ -1,0 +1,52 @@
+"""Acts when a module has been imported, without importing it. It needs no other part of Tersum."""
+
+from __future__ import annotations
+
+import importlib.util
+import sys
+from collections.abc import Callable
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+
+class _Watch:
+    """A finder and a loader that let the real ones do the work."""
+
+    def __init__(self, name: str, call: Callable[[], object]) -> None:
+        self._name, self._call = name, call
+        self._loader: Any = None
+        self._is_searching = False
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        """Programs also call it only to learn whether the module is installed."""
+        if name != self._name or self._is_searching:
+            return None
+        self._is_searching = True
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            self._is_searching = False
+        if spec is not None and spec.loader is not None:
+            self._loader, spec.loader = spec.loader, self  # type: ignore[assignment]
+        return spec
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        """The module sees its real loader."""
+        if module.__spec__ is not None:
+            module.__spec__.loader = module.__loader__ = self._loader
+        self._loader.exec_module(module)
+        if self in sys.meta_path:
+            sys.meta_path.remove(self)
+            self._call()
+
+
+def after_import(name: str, call: Callable[[], object]) -> None:
+    """Calls `call` as soon as the module is imported; at once if it is."""
+    if name in sys.modules:
+        call()
+    else:
+        sys.meta_path.insert(0, _Watch(name, call))

@@ -1,0 +1,38 @@
+"""Python runs this at its start when the folder is in PYTHONPATH, as the launchers arrange.
+
+Nothing happens until the program imports PyTorch.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.machinery
+import importlib.util
+import os
+import sys
+
+
+def _install() -> None:
+    if "tersum" not in sys.modules and importlib.util.find_spec("tersum") is None:
+        sys.path.append(os.path.normpath(os.path.join(__file__, "../../../../..")))
+    importlib.import_module("tersum.torch._launcher").install()
+
+
+def _run_the_hidden_one() -> None:
+    """A system or an environment may have a module of this name, too."""
+    others = [path for path in sys.path if not os.path.normpath(path).endswith("_launcher/site")]
+    spec = importlib.machinery.PathFinder.find_spec("sitecustomize", others)
+    if spec is not None and spec.loader is not None:
+        spec.loader.exec_module(importlib.util.module_from_spec(spec))
+
+
+def _import_torch_first() -> None:
+    """A module of Tersum that is halfway through `import torch` could not serve the launcher."""
+    if importlib.util.find_spec("torch") is not None:
+        importlib.import_module("torch")
+
+
+_after_import = importlib.import_module("_tersum_imports").after_import
+_after_import("torch", _install)
+_after_import("tersum", _import_torch_first)
+_run_the_hidden_one()

@@ -1,0 +1,101 @@
+"""Tersum for Hugging Face's Trainer.
+
+Trainer(model, arguments, ..., callbacks=[TersumCallback("preset:small")])
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from typing import Any
+
+import torch.distributed as dist
+from transformers import Trainer, TrainerCallback
+
+from .torch._attach import Attach, Attachment, Options, attach, checkpoints, log
+
+__all__ = ["TersumCallback"]
+
+
+def _locals_of_training() -> dict[str, Any]:
+    """Callbacks are told neither the Trainer nor the checkpoint that it resumes from."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        found = frame.f_locals
+        if isinstance(found.get("self"), Trainer) and "resume_from_checkpoint" in found:
+            return dict(found)
+        frame = frame.f_back
+    raise RuntimeError("TersumCallback works only inside Trainer.train()")
+
+
+def _skip_unlogged_norms(trainer: Any) -> None:
+    """Without clipping the Trainer reads all gradients in each step, only to log their norm."""
+    read = getattr(type(trainer), "_get_grad_norm", None)
+
+    def norm(model: Any, grad_norm: Any = None) -> Any:
+        step, every = trainer.state.global_step + 1, trainer.state.logging_steps
+        if read is None or (grad_norm is None and step > 1 and (not every or step % every)):
+            return None
+        return read(trainer, model, grad_norm)
+
+    trainer._get_grad_norm = norm
+
+
+class TersumCallback(TrainerCallback):
+    """Compresses the gradients of a Trainer, and keeps the residuals in its checkpoints.
+
+    compressor, rules, weights: as for tersum.torch.compress().
+    sync: a method of tersum.torch.sync(), in place of all other options.
+    overlap: as tersum.torch.overlap(). It gains only with max_grad_norm=0 and
+        ddp_find_unused_parameters=False.
+    What is not given comes from the TERSUM_* variables.
+    """
+
+    def __init__(
+        self,
+        compressor: str = "",
+        rules: Mapping[str, str] | None = None,
+        *,
+        sync: str = "",
+        overlap: bool | None = None,
+        weights: str = "",
+    ) -> None:
+        self._options = Options.of(compressor, rules, sync, overlap, weights)
+        self._attachment: Attachment | None = None
+        self._folder = ""
+        self.attach: Attach = attach  # the launcher has its own
+
+    def statistics(self) -> dict[str, int]:
+        """The counters of tersum.torch.statistics(), or those of sync()."""
+        if self._attachment is None:
+            raise ValueError("no distributed training has begun with this callback")
+        return self._attachment.statistics()
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """The Trainer has wrapped the model, and loaded its checkpoint."""
+        if not dist.is_initialized() or dist.get_world_size() == 1:
+            log.warning("tersum: one process trains alone, so there is nothing to compress")
+            return
+        training = _locals_of_training()
+        trainer, resumed = training["self"], training["resume_from_checkpoint"]
+        self._folder = trainer._get_output_dir(training.get("trial"))
+        attachment = self.attach(trainer.model_wrapped, [trainer.optimizer], self._options)
+        self._attachment = attachment
+        if attachment is None:
+            return
+        if self._options.overlap and attachment.is_ddp and not args.max_grad_norm:
+            _skip_unlogged_norms(trainer)
+        if resumed and not attachment.is_in_checkpoints:
+            if states := checkpoints.read_files(attachment, resumed):
+                attachment.load(states)
+
+    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Each rank adds its file to the checkpoint."""
+        attachment = self._attachment
+        if attachment and not (attachment.is_in_checkpoints or args.save_only_model):
+            checkpoints.save_file(attachment, f"{self._folder}/checkpoint-{state.global_step}")
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Leaves the same model on all ranks."""
+        if self._attachment is not None:
+            self._attachment.finish()

@@ -1,0 +1,109 @@
+"""Trainer, Accelerate, Lightning and Fabric: unchanged under the launcher, and with adapters."""
+
+import functools
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from launching import SHARED, launch, reported_bytes, results_in
+from ports import free_port
+
+PROGRAMS = Path(__file__).parent / "programs"
+SMALL, DILOCO = "preset:small", "diloco:steps=3"
+FRAMEWORKS = ["trainer", "accelerate", "lightning", "fabric"]
+
+
+def runner(tmp_path, name):
+    program, *words = name.split()
+    return functools.partial(launch, PROGRAMS / f"with_{program}.py", tmp_path, *words)
+
+
+def adapter(**keywords):
+    return "--adapter", json.dumps(keywords)
+
+
+@pytest.mark.parametrize("name", [*FRAMEWORKS, "trainer --lora"])
+def test_an_unchanged_program(tmp_path, name):
+    run = functools.partial(runner(tmp_path, name), on_hosts=True)
+    gloo = run(plain=True)
+    assert run(compressor="none").hashes == gloo.hashes
+
+    small = run(compressor=SMALL)
+    assert len(set(small.hashes)) == 1
+    assert small.output.count("tersum: ") == 2
+    dense_steps = gloo.link - run("--steps", 2, plain=True).link
+    small_steps = small.link - run("--steps", 2, compressor=SMALL).link
+    assert small_steps <= dense_steps / 6
+    assert reported_bytes(small.output) * 6 / 8 == pytest.approx(small_steps, rel=0.05)
+
+    assert run("--save", compressor=SMALL).hashes == small.hashes
+    resumed = run("--resume", compressor=SMALL)
+    assert resumed.hashes == small.hashes
+    assert "resumes without" not in resumed.output
+
+
+@pytest.mark.parametrize("name", FRAMEWORKS)
+def test_the_adapter_does_what_the_launcher_does(tmp_path, name):
+    run = runner(tmp_path, name)
+    whole = run(*adapter(compressor=SMALL, overlap=True), "--save", plain=True)
+    assert whole.hashes == run(compressor=SMALL).hashes
+    assert run(*adapter(compressor=SMALL), "--resume", plain=True).hashes == whole.hashes
+
+
+@pytest.mark.parametrize("name", FRAMEWORKS)
+def test_sync_resumes_in_the_middle_of_a_round(tmp_path, name):
+    run = functools.partial(runner(tmp_path, name), *adapter(sync=DILOCO), plain=True)
+    whole = run("--save")
+    assert len(set(whole.hashes)) == 1
+    assert run("--resume").hashes == whole.hashes
+
+
+@pytest.mark.parametrize("name", FRAMEWORKS[:3])
+def test_a_variable_chooses_sync(tmp_path, name):
+    run = functools.partial(runner(tmp_path, name), "--steps", 9, torch_sync=DILOCO)
+    whole = run("--save")
+    assert f"with sync {DILOCO}" in whole.output
+    assert reported_bytes(whole.output) < 16e6  # four times the model
+    assert run("--resume").hashes == whole.hashes
+
+
+def test_the_programs_own_adapter_wins_over_the_launcher(tmp_path):
+    run = runner(tmp_path, "trainer")
+    assert run(*adapter(compressor="none"), compressor=SMALL).hashes == run(plain=True).hashes
+
+
+def test_accelerate_may_save_on_one_rank(tmp_path):
+    run = functools.partial(runner(tmp_path, "accelerate --main-saves"), compressor=SMALL)
+    assert run("--save").hashes == run("--resume").hashes
+
+
+def test_trainer_overlaps_when_it_does_not_clip(tmp_path):
+    run = runner(tmp_path, "trainer --unclipped")
+    overlapped = run(*adapter(compressor=SMALL, overlap=True), plain=True)
+    assert overlapped.first["in_flight"] > 10
+    assert overlapped.hashes == run(compressor=SMALL).hashes
+
+
+def test_trainer_resumes_on_other_ranks_and_without_residuals(tmp_path):
+    run = functools.partial(runner(tmp_path, "trainer"), compressor=SMALL)
+    run("--save")
+    assert "resumes without" not in run("--resume", ranks=3).output
+    (tmp_path / "checkpoint-4/tersum_state_1.pt").unlink()
+    assert run("--resume").output.count("rank 1 finds no tersum_state_1.pt") == 1
+
+
+def test_processes_that_lightning_starts_get_the_launcher(tmp_path):
+    expected = runner(tmp_path, "lightning")(compressor=SMALL).hashes
+    variables = {
+        **os.environ,
+        "TERSUM_COMPRESSOR": SMALL,
+        "MASTER_PORT": str(free_port()),
+        "OMP_NUM_THREADS": "1",
+        "PYTHONPATH": f"{os.environ.get('PYTHONPATH', '')}:{SHARED}",
+    }
+    command = [sys.executable, "-B", "-m", "tersum.torch", PROGRAMS / "with_lightning.py", tmp_path]
+    subprocess.run(command, env=variables, check=True, timeout=180)
+    assert [result["hash"] for result in results_in(tmp_path)] == expected

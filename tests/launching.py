@@ -1,0 +1,72 @@
+"""Runs a program as the ranks of a job, under Tersum's launcher or without it."""
+
+import json
+import multiprocessing.util
+import os
+import runpy
+import sys
+import tempfile
+from pathlib import Path
+from typing import NamedTuple
+
+from linked_hosts import link_bytes, run_on_hosts
+from rank_processes import run_ranks
+
+SHARED = Path(__file__).parent / "torch/launcher/programs"
+
+
+class Result(NamedTuple):
+    hashes: list  # of each rank's weights
+    first: dict  # all that rank 0 has reported
+    output: str  # of all ranks
+    link: int  # bytes that rank 0's host has sent
+
+
+def _rank(rank, words, is_launched, log, on_hosts):
+    """The launcher's own code, in a process that has imported PyTorch already."""
+    with open(log, "a") as file:
+        os.dup2(file.fileno(), 2)
+    os.environ.update(LOCAL_RANK=str(rank.rank), LOCAL_WORLD_SIZE=str(rank.size))
+    os.environ.update(TORCHELASTIC_RUN_ID="test", GROUP_RANK="0", OMP_NUM_THREADS="1")
+    sys.path += [str(SHARED), os.path.dirname(words[0])]
+    if is_launched:
+        sys.argv = ["tersum.torch", *words]
+        runpy.run_module("tersum.torch", run_name="__main__")
+    else:
+        sys.argv = words
+        runpy.run_path(words[0], run_name="__main__")
+    multiprocessing.util._run_finalizers(100)  # the launcher's end
+    return link_bytes() if on_hosts else 0
+
+
+def results_in(folder, ranks=2):
+    return [json.loads(Path(folder, f"result-{rank}.json").read_text()) for rank in range(ranks)]
+
+
+def launch(
+    program, folder, *words, plain=False, on_hosts=False, ranks=2, device="cpu", **variables
+):
+    """`program folder words...`. Variables are named without TERSUM_, in small letters."""
+    environment = {f"TERSUM_{name.upper()}": value for name, value in variables.items()}
+    for old in Path(folder).glob("result-*"):
+        old.unlink()
+    with tempfile.NamedTemporaryFile("r") as log:
+        words = [str(word) for word in (program, folder, *words)]
+        call = _rank, words, not plain, log.name, on_hosts
+        options = {"backend": None, "environment": environment, "device": device}
+        try:
+            links = (
+                run_on_hosts(*call, **options)
+                if on_hosts
+                else run_ranks(*call, ranks=ranks, **options)
+            )
+        finally:
+            print(output := log.read())
+    results = results_in(folder, ranks)
+    return Result([result["hash"] for result in results], results[0], output, links[0])
+
+
+def reported_bytes(output):
+    """What the launcher's last line says that rank 0 has sent."""
+    amount, unit = output.partition("rank 0 sent ")[2].split()[:2]
+    return float(amount) * {"kB": 1e3, "MB": 1e6, "GB": 1e9}[unit]

@@ -1,0 +1,1 @@
+tersum_pytest(torch.launcher .)

@@ -1,0 +1,80 @@
+"""The launcher's command lines, and what the variables do without it."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import tersum.torch
+import torch
+import torch.distributed as dist
+from launching import launch, results_in
+from ports import free_port
+from rank_processes import run_ranks
+from tersum._paths import program
+
+LOOP = Path(__file__).parent / "programs/loop.py"
+SMALL = {"TERSUM_COMPRESSOR": "preset:small"}
+
+
+def run(*command):
+    variables = {**os.environ, **SMALL, "OMP_NUM_THREADS": "1"}
+    done = subprocess.run(list(map(str, command)), env=variables, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return done.stderr
+
+
+def test_torchrun_and_tersum_run_compress_alike(tmp_path):
+    expected = launch(LOOP, tmp_path, compressor="preset:small").hashes
+    torchrun = sys.executable, "-m", "torch.distributed.run", f"--master_port={free_port()}"
+    for command in (
+        [*torchrun, "--nproc_per_node=2", "-m", "tersum.torch"],
+        [program("tersum-run"), "-n", 2, "--torch", "--", sys.executable],
+    ):
+        output = run(*command, LOOP, tmp_path, "--save", 8)
+        assert [result["hash"] for result in results_in(tmp_path)] == expected
+        assert output.count("tersum: ") == 2, output
+        assert "fetched" in output
+
+
+def _train(rank, how):
+    torch.manual_seed(0)
+    model = torch.nn.Linear(128, 128)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    from tersum import _unused
+
+    _unused.watch.cache_clear()  # the process was forked before the variable was set
+    _unused.watch()
+    if how == "horovod":
+        import tersum.horovod.torch as hvd
+
+        hvd.init()
+        optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
+    else:
+        model = torch.nn.parallel.DistributedDataParallel(model)
+    if how == "compress":
+        tersum.torch.compress(model)
+    said = []
+    _unused._log.addFilter(lambda record: said.append(record.getMessage()))
+    for _ in range(2):
+        optimizer.zero_grad()
+        model(torch.arange(128.0).cos() * (dist.get_rank() + 1)).square().mean().backward()
+        optimizer.step()
+    return said, next(model.parameters()).detach()
+
+
+def test_a_compressor_that_nothing_uses_gets_one_warning():
+    (first, _), (second, _) = run_ranks(_train, "plain", environment=SMALL)
+    assert len(first) == 1
+    assert "TERSUM_COMPRESSOR=preset:small is set, but no model uses it" in first[0]
+    assert second == []
+    assert run_ranks(_train, "compress", environment=SMALL)[0][0] == []
+
+
+def test_horovods_optimizer_follows_the_variable():
+    root = {"TERSUM_ROOT": f"127.0.0.1:{free_port()}", "TERSUM_SECRET": "of this test"}
+    said, compressed = run_ranks(_train, "horovod", environment={**SMALL, **root})[0]
+    dense = run_ranks(_train, "plain")[0][1]
+    assert said == []
+    assert not torch.equal(compressed, dense)
+    assert (compressed - dense).norm() < 0.1 * dense.norm()

@@ -1,0 +1,140 @@
+"""An unchanged training loop under the launcher."""
+
+import functools
+from pathlib import Path
+
+import pytest
+import torch
+from launching import launch, reported_bytes
+
+LOOP = Path(__file__).parent / "programs/loop.py"
+SMALL, DILOCO = "preset:small", "diloco:steps=3"
+
+
+@pytest.fixture
+def loop(tmp_path, device):
+    if device == "cpu":
+        return functools.partial(launch, LOOP, tmp_path)
+
+    def on_gpus(*words, plain=False, **more):
+        if plain:  # Gloo does not take the simulated GPU, whose bits are the CPU's
+            return launch(LOOP, tmp_path, *words, plain=True)
+        words = "--device", device, "--backend", "nccl", *words
+        return launch(LOOP, tmp_path, *words, device=device, torch_all_calls="1", **more)
+
+    return on_gpus
+
+
+def test_without_loss_it_gives_the_bits_of_gloo(loop):
+    gloo, dense = loop(plain=True), loop(compressor="none")
+    assert dense.hashes == gloo.hashes
+    assert dense.output.count("tersum: takes over DistributedDataParallel of SmallGpt") == 1
+    assert dense.output.count("tersum: rank 0 sent") == 1
+
+
+def test_the_programs_backend_stays_unless_all_calls_are_handed_over(tmp_path):
+    kept = launch(LOOP, tmp_path, compressor=SMALL)
+    handed = launch(LOOP, tmp_path, "--backend", "nccl", compressor=SMALL, torch_all_calls="1")
+    assert (kept.first["backend"], handed.first["backend"]) == ("gloo", "tersum")
+    assert kept.hashes == handed.hashes
+    assert "no model uses it" not in kept.output
+
+
+def test_the_link_carries_a_sixth_and_the_last_line_tells_it(tmp_path):
+    def per_step(**how):
+        runs = [launch(LOOP, tmp_path, "--steps", n, on_hosts=True, **how) for n in (2, 12)]
+        return (runs[1].link - runs[0].link) / 10, runs[1].output
+
+    (dense, _), (small, output) = per_step(plain=True), per_step(compressor=SMALL)
+    assert small <= dense / 6
+    assert reported_bytes(output) / 12 == pytest.approx(small, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("compressor", "words"),
+    [
+        (SMALL, []),
+        (SMALL, ["--barrier", "--scaler", "--spike", 3]),
+        (SMALL, ["--each-rank"]),
+        ("topk:ratio=0.01+ef", ["--sgd"]),
+        (SMALL, ["--each-rank", "--sharded", "fully_shard", "--spike", 3]),
+    ],
+)
+def test_a_resumed_run_gives_the_same_bits(loop, compressor, words):
+    whole = loop(*words, "--save", 4, compressor=compressor)
+    resumed = loop(*words, "--resume", 4, compressor=compressor)
+    assert resumed.hashes == whole.hashes
+    assert "resumes without" not in resumed.output
+
+
+def test_a_checkpoint_after_the_others_have_ended_is_whole(loop):
+    whole = loop(compressor=SMALL)
+    loop("--steps", 5, "--save", 5, compressor=SMALL)
+    assert loop("--resume", 5, compressor=SMALL).hashes == whole.hashes
+
+
+def test_overlap_changes_no_bit(loop):
+    whole = loop("--save", 4, compressor=SMALL, torch_overlap="1")
+    assert loop("--resume", 4, compressor=SMALL).hashes == whole.hashes
+
+
+def test_checkpoints_serve_with_and_without_the_launcher(tmp_path):
+    launch(LOOP, tmp_path, "--save", 4, compressor=SMALL)
+    assert len(torch.load(tmp_path / "4-0.pt")["optimizer"]["tersum"]["0"]) == 2
+    three = launch(LOOP, tmp_path, "--resume", 4, ranks=3, compressor=SMALL)
+    assert len(set(three.hashes)) == 1
+    assert "resumes without" not in three.output
+    launch(LOOP, tmp_path, "--resume", 4, "--save", 6, plain=True)
+    output = launch(LOOP, tmp_path, "--resume", 6, compressor=SMALL).output
+    assert output.count("resumes without the residuals of compression") == 1
+
+
+def test_a_clipped_spike_does_not_come_back_through_error_feedback(tmp_path):
+    words = "--steps", 24, "--spike", 4
+    dense = launch(LOOP, tmp_path, *words, plain=True).first["loss"]
+    coarse = launch(LOOP, tmp_path, *words, compressor="topk:ratio=0.2+ef").first["loss"]
+    assert coarse == pytest.approx(dense, rel=0.05)
+
+
+def test_a_variable_chooses_sync(loop):
+    whole = loop("--each-rank", "--save", 4, "--steps", 9, torch_sync=DILOCO)
+    assert len(set(whole.hashes)) == 1
+    assert "(33.3 %)" in whole.output
+    resumed = loop("--each-rank", "--resume", 4, "--steps", 9, torch_sync=DILOCO)
+    assert resumed.hashes == whole.hashes
+
+
+def test_sync_says_when_only_one_rank_has_saved(tmp_path):
+    launch(LOOP, tmp_path, "--save", 4, torch_sync=DILOCO)
+    resumed = launch(LOOP, tmp_path, "--resume", 4, "--steps", 7, torch_sync=DILOCO)
+    assert "resumes without the state of sync()" in resumed.output
+    assert len(set(resumed.hashes)) == 1
+
+
+@pytest.mark.parametrize("kind", ["fully_shard", "fsdp1"])
+def test_sharded_models_are_taken_over(tmp_path, kind):
+    gloo = launch(LOOP, tmp_path, "--sharded", kind, plain=True)
+    assert launch(LOOP, tmp_path, "--sharded", kind, compressor="none").hashes == gloo.hashes
+    small = launch(LOOP, tmp_path, "--sharded", kind, compressor=SMALL)
+    assert small.hashes != gloo.hashes
+    assert small.first["loss"] == pytest.approx(gloo.first["loss"], rel=0.02)
+    assert small.output.count("tersum: takes over") == 1
+
+
+def test_a_compressor_replaces_pytorchs_own_hook(tmp_path):
+    hooked = launch(LOOP, tmp_path, "--fp16-hook", compressor=SMALL)
+    assert "takes the place of the program's fp16_compress_hook" in hooked.output
+    assert hooked.hashes == launch(LOOP, tmp_path, compressor=SMALL).hashes
+
+
+@pytest.mark.parametrize(
+    ("variables", "words"),
+    [
+        ({"compressor": "preset:smal"}, "smal"),
+        ({"torch_synk": DILOCO}, "TERSUM_TORCH_SYNK is no setting"),
+        ({"torch_overlap": "maybe"}, "neither on nor off"),
+    ],
+)
+def test_a_wrong_variable_is_refused(tmp_path, variables, words):
+    with pytest.raises(AssertionError, match=words):
+        launch(LOOP, tmp_path, **variables)
