@@ -1,7 +1,7 @@
 """Loss and bytes of a small transformer whose pipeline stages send compressed tensors.
 
     torchrun --nproc_per_node 2 bench/torch/pipeline.py
-    torchrun --nproc_per_node 4 bench/torch/pipeline.py --specs none qint:bits=4,block=64/qint:bits=8
+    torchrun --nproc_per_node 4 bench/torch/pipeline.py --specs none qint:bits=4/qint:bits=8
 
 Each rank has one layer. A spec is ACTIVATIONS or ACTIVATIONS/GRADIENTS; the first one is the
 baseline. The loss is that on held-out text, without compression, as a trained model is used.
@@ -28,7 +28,8 @@ class Part(nn.Module):
     def __init__(self, model: Model, index: int, count: int) -> None:
         super().__init__()
         self.layer, self.future = model.layers.layers[index], model.future
-        self.letters, self.places = (model.letters, model.places) if index == 0 else (None, None)
+        self.letters: nn.Embedding | None = model.letters if index == 0 else None
+        self.places: nn.Embedding | None = model.places if index == 0 else None
         self.output = model.output if index == count - 1 else nn.Identity()
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:

@@ -39,7 +39,9 @@ def is_stage(value: Any) -> bool:
 
 def group_of(stage: Any) -> dist.ProcessGroup:
     """The ranks of the stage's pipeline."""
-    group: dist.ProcessGroup = dist.group.WORLD if stage.group is None else stage.group
+    group: dist.ProcessGroup | None = dist.group.WORLD if stage.group is None else stage.group
+    if group is None:
+        raise ValueError("there is no process group: call dist.init_process_group() first")
     return group
 
 

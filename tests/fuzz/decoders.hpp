@@ -28,6 +28,8 @@ std::vector<Decoder> decoders();
 
 /// Payloads of all compressors, with headers that fit.
 std::vector<Decoder> payload_decoders();
+/// Several of them, as compressed all-gathers and messages have them.
+Decoder coded_decoder();
 /// What ranks say in the rounds of methods that have some.
 std::vector<Decoder> rounds_decoders();
 /// Messages of the control plane, of named calls, and of the socket transport.

@@ -135,6 +135,7 @@ std::vector<Decoder> decoders() {
   for (auto&& some :
        {rounds_decoders(), state_decoders(), message_decoders(), saved_decoders(), text_decoders()})
     all.insert(all.end(), some.begin(), some.end());
+  all.push_back(coded_decoder());
   return all;
 }
 

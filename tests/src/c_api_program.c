@@ -20,6 +20,7 @@
 
 int c_settings(void);
 int c_collectives(void);
+int c_compressed(void);
 int c_work(void);
 int c_exchange(void);
 int c_exchange_checkpoint(void);
@@ -388,6 +389,29 @@ int c_wrong_arguments(void) {
   CHECK(strcmp(tersum_error_name(TERSUM_PEER_LOST), "PeerLost") == 0);
   CHECK(strcmp(tersum_error_name(99), "Unknown") == 0);
   CHECK(strchr(tersum_version(), '.') != NULL);
+  OK(tersum_comm_destroy(comm));
+  return 0;
+}
+
+int c_compressed(void) {
+  tersum_comm_t* comm = connect_alone();
+  tersum_call_options_t options = TERSUM_CALL_OPTIONS_INIT;
+  const float input[3] = {4.0f, -3.0f, 1.0f};
+  float output[3];
+  size_t bytes = 0;
+  CHECK(comm != NULL);
+  options.compressor = "qint:bits=2"; /* -1, 0 or 1 times the largest magnitude */
+  OK(tersum_all_gather(comm, input, output, 3, TERSUM_FLOAT32, &options, NULL));
+  CHECK(output[0] == 4 && output[1] == -4 && output[2] == 0);
+  OK(tersum_compressed_bytes(options.compressor, 512, TERSUM_FLOAT32, &bytes));
+  CHECK(bytes == 16 + 4 + 128 + 4); /* header, scale, codes, padding */
+  FAILS(TERSUM_INVALID_ARGUMENT, "error feedback",
+        tersum_compressed_bytes("qint+ef", 512, TERSUM_FLOAT32, &bytes));
+  FAILS(TERSUM_INVALID_ARGUMENT, "take a compressor", tersum_barrier(comm, &options, NULL));
+  /* The struct of an earlier program ends before the compressor. */
+  options.size = offsetof(tersum_call_options_t, compressor);
+  OK(tersum_all_gather(comm, input, output, 3, TERSUM_FLOAT32, &options, NULL));
+  CHECK(memcmp(input, output, sizeof(input)) == 0);
   OK(tersum_comm_destroy(comm));
   return 0;
 }

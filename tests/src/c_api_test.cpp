@@ -15,6 +15,7 @@
 extern "C" {
 int c_settings(void);
 int c_collectives(void);
+int c_compressed(void);
 int c_work(void);
 int c_exchange(void);
 int c_exchange_checkpoint(void);
@@ -35,6 +36,9 @@ TEST(CInterface, TakesSettingsByTheirVariables) {
 }
 TEST(CInterface, MakesEveryCollective) {
   EXPECT_ALL_LINES_RIGHT(c_collectives());
+}
+TEST(CInterface, CompressesAnAllGather) {
+  EXPECT_ALL_LINES_RIGHT(c_compressed());
 }
 TEST(CInterface, GivesWorkThatCanBeAwaited) {
   EXPECT_ALL_LINES_RIGHT(c_work());

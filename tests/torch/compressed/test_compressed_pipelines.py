@@ -1,6 +1,11 @@
 """compress_pipeline() under PyTorch's schedules."""
 
+import os
+import re
+from pathlib import Path
+
 import pytest
+import tersum.torch
 import torch
 from linked_hosts import link_bytes, run_on_hosts
 from tersum.torch._compressed.pipeline import compress_pipeline
@@ -122,6 +127,38 @@ def refuse(me):
 
 def test_mistakes_are_refused_on_all_ranks(job):
     job(refuse)
+
+
+def compress_again_and_again(me):
+    pipeline, descriptors, results = Pipeline(me, "GPipe"), [], []
+    for _ in range(4):
+        results.append(compress_pipeline(pipeline.stages, "qint"))
+        pipeline.step()
+        results[-1].remove()
+        descriptors.append(len(os.listdir("/proc/self/fd")))
+    return descriptors, [result.statistics() for result in results]
+
+
+def test_compressing_again_opens_no_connections_and_counts_anew(job, device):
+    if device != "cpu":
+        pytest.skip("needs Gloo")
+    for descriptors, counters in job(compress_again_and_again, backend="gloo", hosts="ab"):
+        assert descriptors[-1] <= descriptors[0]
+        assert counters == [counters[0]] * 4 and counters[0]["sent_bytes"] > 0
+
+
+def run_the_manual(me):
+    page = (Path(__file__).parents[3] / "docs/pipelines.md").read_text()
+    vars(tersum.torch).setdefault("compress_pipeline", compress_pipeline)
+    names = {}
+    exec(re.search(r"```python\n(.*?)```", page, re.S)[1], names)
+    return names["counters"]["dense_bytes"]
+
+
+def test_the_example_of_the_manual_runs(job, device):
+    if device != "cpu":
+        pytest.skip("it is for CPUs")
+    assert job(run_the_manual, backend=None) == [64 * 256 * 4] * 2
 
 
 def count_on_the_link(me, spec):

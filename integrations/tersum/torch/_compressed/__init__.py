@@ -77,7 +77,7 @@ def compressed_bytes(spec: str, tensor: torch.Tensor) -> int:
 
 
 def sent_bytes(backend: Backend) -> int:
-    """What all calls on `backend` have sent to other ranks so far, without the network's headers."""
+    """What all calls on `backend` have sent to other ranks so far, without headers."""
     from .. import _extension
 
     communicator = ctypes.c_void_p(_extension.communicator_of(backend))

@@ -18,7 +18,37 @@ from .._groups import Backend, all_gather_json, create_backend
 _ACTIVATIONS, _GRADIENTS = 0, 1
 _MIN_BYTES = 4096
 
-_made: weakref.WeakKeyDictionary[dist.ProcessGroup, int] = weakref.WeakKeyDictionary()
+
+def _shut_down(backend: Backend, process: int) -> None:
+    if os.getpid() == process:
+        backend.shutdown()
+
+
+class _Backends:
+    """Those of one group's pipelines. Each pipeline has its own, which counts only its bytes."""
+
+    def __init__(self) -> None:
+        self.made = 0
+        self.idle: list[Backend] = []
+
+    def take(self, group: dist.ProcessGroup) -> Backend:
+        """Collective. The backend ends with the group object, or at exit."""
+        if self.idle:
+            return self.idle.pop()
+        self.made += 1
+        backend = create_backend(
+            dist.PrefixStore(f"tersum-pipeline-{self.made}", group.get_group_store()),
+            group.rank(),
+            group.size(),
+            _torch_private.timeout_of(group),
+            dist.get_process_group_ranks(group),
+            f"pipeline {self.made} beside {group.group_name}",
+        )
+        weakref.finalize(group, _shut_down, backend, os.getpid())
+        return backend
+
+
+_backends: weakref.WeakKeyDictionary[dist.ProcessGroup, _Backends] = weakref.WeakKeyDictionary()
 
 
 class _Link:
@@ -27,20 +57,16 @@ class _Link:
     def __init__(
         self, group: dist.ProcessGroup, specs: list[str], only: Callable[[torch.Tensor], bool]
     ) -> None:
-        """Collective. The backend is the link's own, so its counter has nothing else in it."""
-        _made[group] = _made.get(group, 0) + 1
-        self.group_name = f"pipeline {_made[group]} beside {group.group_name}"
-        self.backend = create_backend(
-            dist.PrefixStore(f"tersum-pipeline-{_made[group]}", group.get_group_store()),
-            group.rank(),
-            group.size(),
-            _torch_private.timeout_of(group),
-            dist.get_process_group_ranks(group),
-            self.group_name,
-        )
-        weakref.finalize(group, _shut_down, self.backend, os.getpid())
+        """Collective."""
+        self._backends = _backends.setdefault(group, _Backends())
+        self.backend = self._backends.take(group)
+        self.group_name = f"tersum beside {group.group_name}"
         self.specs, self.only = specs, only
         self.dense_bytes = self.bypassed_bytes = 0
+
+    def close(self) -> None:
+        """Leaves the backend to the group's next pipeline. Once, on all ranks."""
+        self._backends.idle.append(self.backend)
 
     def spec_of(self, tensor: torch.Tensor, tag: int) -> str:
         is_chosen = tensor.dtype in _compressed.COMPRESSIBLE and self.only(tensor)
@@ -59,17 +85,13 @@ class _Link:
         return _compressed.compressed_receive(self.backend, tensor, peer, self.spec_of(tensor, tag))
 
 
-def _shut_down(backend: Backend, process: int) -> None:
-    if os.getpid() == process:
-        backend.shutdown()
-
-
 class CompressedPipeline:
     """What compress_pipeline() returns. Compression goes on if you drop it."""
 
     def __init__(self, stages: list[Any], link: _Link) -> None:
         self._stages, self._link = stages, link
         self._sent_before = _compressed.sent_bytes(link.backend)
+        self._last: dict[str, int] | None = None
 
     def statistics(self) -> dict[str, int]:
         """Counters of this rank's stages. Read them between steps; on GPUs, synchronize first.
@@ -78,6 +100,8 @@ class CompressedPipeline:
         dense_bytes: what they would have sent without compress_pipeline().
         bypassed_bytes: the part of both that no compressor gets, such as integers.
         """
+        if self._last is not None:
+            return dict(self._last)
         return {
             "sent_bytes": _compressed.sent_bytes(self._link.backend) - self._sent_before,
             "dense_bytes": self._link.dense_bytes,
@@ -86,8 +110,12 @@ class CompressedPipeline:
 
     def remove(self) -> None:
         """Gives the stages back to their process group. Call it on all ranks, between steps."""
-        while self._stages:
-            _stages.restore(self._stages.pop())
+        if self._last is not None:
+            return
+        self._last = self.statistics()
+        for stage in self._stages:
+            _stages.restore(stage)
+        self._link.close()
 
 
 def _is_large(tensor: torch.Tensor) -> bool:
@@ -151,7 +179,11 @@ def compress_pipeline(
     for spec in specs:
         _compressed.compressed_bytes(spec, torch.empty(0, dtype=torch.float32, device="cpu"))
     link = _Link(_stages.group_of(listed[0]), specs, only or _is_large)
-    _require_whole_pipeline(link, listed)
+    try:
+        _require_whole_pipeline(link, listed)
+    except ValueError:
+        link.close()
+        raise
     for stage in listed:
         _stages.divert(stage, link, _ACTIVATIONS, _GRADIENTS)
     return CompressedPipeline(listed, link)
