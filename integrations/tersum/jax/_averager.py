@@ -1,0 +1,179 @@
+"""Residuals live on the host, and an optimizer's state is a value. A stamp ties them together.
+
+Each step gives the optimizer's state a new stamp, and stays provisional. If the next call brings
+that stamp, the program has kept the step. If it brings the one before, the program has dropped the
+step, as optax.MultiSteps does with all but each k-th, and so do the residuals.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import threading
+import warnings
+import zlib
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from .._communicator import Communicator
+from .._library import InvalidArgument
+from . import _job
+from ._exchange import Exchange
+from ._private import Arrays
+from ._trees import Leaf, byte_count
+
+FIRST_STAMP = 0
+COUNTERS = ("steps", "dropped_steps", "sent_bytes", "dense_bytes", "slices", "overdrawn_slices")
+_STAMPED_BYTES = 16384  # of each leaf
+
+
+class Saved(NamedTuple):
+    """The exchanges of one rank or of all, and the velocities, which are equal on all."""
+
+    exchanges: list[bytes]
+    velocities: dict[str, NDArray[Any]]
+
+
+def _next_stamp(stamp: int, results: Arrays) -> int:
+    """Follows from the results, so it is the same on all ranks and in a resumed run."""
+    mixed = stamp
+    for result in results:
+        mixed = zlib.crc32(result.reshape(-1).view(np.uint8)[:_STAMPED_BYTES].data, mixed)
+    while mixed in (stamp, FIRST_STAMP):
+        mixed = (mixed + 1) % 2**32
+    return mixed
+
+
+class Averager:
+    """The host's side of one average_gradients(). Its exchange is made in the first step."""
+
+    def __init__(
+        self, compressor: str | None, rules: Mapping[str, str], momentum: float | None
+    ) -> None:
+        self._choice = (compressor, dict(rules), momentum)
+        self._lock = threading.Lock()
+        self._exchange: Exchange | None = None
+        self._loaded: Saved | None = None  # waits for the next step
+        self._kept = FIRST_STAMP
+        self._provisional: int | None = None
+        self._counters: Counter[str] = Counter()
+
+    def step(self, leaves: Sequence[Leaf], arrays: Arrays, stamp: int, skipped: int) -> int:
+        """Replaces `arrays` by their averages, and returns the new stamp. Collective."""
+        world = _job.world()
+        with self._lock:
+            self._counters["sent_bytes"] += _job.agree(world, self._lines(leaves, stamp, skipped))
+            if not leaves:
+                return stamp
+            exchange = self._exchange_for(world, leaves, stamp)
+            self._kept = stamp
+            before = exchange.counters()
+            exchange.average(arrays)
+            self._provisional = _next_stamp(stamp, arrays)
+            self._count(exchange, before)
+            return self._provisional
+
+    def _lines(self, leaves: Sequence[Leaf], stamp: int, skipped: int) -> list[str]:
+        """What all ranks must agree on."""
+        return [
+            f"average_gradients{self._choice}",
+            *map(str, leaves),
+            f"skipped {skipped} steps (put apply_if_finite() after average_gradients())",
+            f"an optimizer's state with the stamp {stamp}",
+            "no loaded state" if self._loaded is None else "a state of load_state_dict()",
+        ]
+
+    def _count(self, exchange: Exchange, before: Mapping[str, int]) -> None:
+        after, ranks = exchange.counters(), exchange.world.size
+        for name in ("sent_bytes", "slices", "overdrawn_slices"):
+            self._counters[name] += after[name] - before[name]
+        self._counters["steps"] += 1
+        self._counters["dense_bytes"] += 2 * (ranks - 1) * byte_count(exchange.leaves) // ranks
+
+    def _settle(self, exchange: Exchange, stamps: Sequence[int]) -> bool:
+        """Keeps or drops the provisional step. False if the residuals are of none of `stamps`."""
+        if self._provisional is not None and self._provisional in stamps:
+            exchange.commit()
+            self._kept, self._provisional = self._provisional, None
+        elif self._kept in stamps and self._provisional is not None:
+            exchange.rollback()
+            self._provisional = None
+            self._counters["dropped_steps"] += 1
+        if self._kept in stamps:
+            return True
+        if exchange.has_state and list(stamps) != [FIRST_STAMP]:
+            raise InvalidArgument(
+                "this optimizer's state is not the one that the residuals of average_gradients() "
+                "belong to: make one average_gradients() for each state, and call "
+                "load_state_dict() when you go back to an earlier one"
+            )
+        return False
+
+    def _exchange_for(self, world: Communicator, leaves: Sequence[Leaf], stamp: int) -> Exchange:
+        present, saved = self._exchange, self._loaded
+        if present is not None:
+            goes_on = self._settle(present, [stamp])
+            fits = present.world is world and present.leaves == leaves
+            if fits and (goes_on or stamp != FIRST_STAMP):  # or there is nothing to mix up
+                return present
+            if goes_on and stamp != FIRST_STAMP:
+                saved = Saved([present.save()], present.velocities)
+        self._exchange = self._provisional = present = None  # two may not fit into memory
+        self._loaded = saved
+        made = Exchange(world, leaves, *self._choice)
+        if saved is not None:
+            _load_on_all(made, saved)
+        elif made.has_state and stamp != FIRST_STAMP:
+            warnings.warn(
+                "tersum.jax: this run goes on from an optimizer's state without its residuals, so "
+                "what error feedback has held back is lost. Use state_dict() and load_state_dict()",
+                stacklevel=1,
+            )
+        self._exchange, self._loaded = made, None
+        return made
+
+    def save(self, stamps: Sequence[int]) -> Saved:
+        """What belongs to the optimizer's state that has one of these stamps."""
+        with self._lock:
+            if self._exchange is None:
+                return self._loaded or Saved([], {})
+            if not self._settle(self._exchange, stamps):
+                return Saved([], {})
+            return Saved([self._exchange.save()], dict(self._exchange.velocities))
+
+    def load(self, saved: Saved) -> None:
+        """The next step begins with `saved`, whatever its stamp."""
+        with self._lock:
+            self._exchange, self._provisional, self._loaded = None, None, saved
+
+    def statistics(self) -> dict[str, int]:
+        """Counters over all exchanges."""
+        with self._lock:
+            return {name: self._counters[name] for name in COUNTERS}
+
+
+def _load_on_all(exchange: Exchange, saved: Saved) -> None:
+    """A rank whose state does not fit must not leave the others waiting in the step."""
+    try:
+        exchange.load(*saved)
+        problem = ""
+    except ValueError as error:
+        problem = str(error)
+    for rank, text in enumerate(_job.gather_bytes(exchange.world, problem.encode())):
+        if text:
+            raise InvalidArgument(f"rank {rank} cannot load its state: {text.decode()}")
+
+
+@dataclasses.dataclass(frozen=True)
+class Step:
+    """The function of a HostCall whose arrays are the gradients, the stamp and skipped steps."""
+
+    averager: Averager
+    leaves: tuple[Leaf, ...]
+
+    def __call__(self, _inputs: Arrays, outputs: Arrays) -> None:
+        *gradients, stamp, skipped = outputs
+        stamp[...] = self.averager.step(self.leaves, gradients, int(stamp), int(skipped))

@@ -1,0 +1,97 @@
+"""This process as a rank: its communicator, and the check that all ranks make the same call."""
+
+from __future__ import annotations
+
+import atexit
+import hashlib
+import itertools
+import threading
+from collections.abc import Sequence
+
+import numpy as np
+
+from .._communicator import Communicator
+from .._library import InvalidArgument, Mismatch
+from ._private import wait_for_calls
+
+_lock = threading.Lock()
+_world: Communicator | None = None
+_has_left = False
+
+
+def init(**settings: object) -> None:
+    """Joins the job that the launcher describes, with settings as `tersum.Communicator` takes them.
+
+    Blocks until all ranks have come. Without it, the first call that needs the job joins it.
+    """
+    global _world, _has_left
+    with _lock:
+        if _world is not None:
+            raise InvalidArgument(
+                "this process has joined its job already: call tersum.jax.init() before all else "
+                "of tersum.jax, or after shutdown()"
+            )
+        _world, _has_left = Communicator(**settings), False
+
+
+def world() -> Communicator:
+    """The communicator of all ranks."""
+    global _world
+    with _lock:
+        if _has_left:
+            raise InvalidArgument("this process has left its job: call tersum.jax.init() again")
+        if _world is None:
+            _world = Communicator()
+        return _world
+
+
+@atexit.register
+def shutdown() -> None:
+    """Waits for the calls that were dispatched, and leaves the job. Python's exit does it, too."""
+    global _world, _has_left
+    if _world is None:
+        return
+    wait_for_calls()
+    with _lock:
+        leaving, _world, _has_left = _world, None, True
+    leaving.close()
+
+
+def rank() -> int:
+    """This process's number in the job, from 0."""
+    return int(world().rank)
+
+
+def size() -> int:
+    """The number of processes in the job."""
+    return int(world().size)
+
+
+def gather_bytes(group: Communicator, own: bytes) -> list[bytes]:
+    """What each rank passes, of any length."""
+    lengths = group.all_gather(np.array([len(own)]), np.empty(group.size, np.int64))
+    joined = np.empty(lengths.sum(), np.uint8)
+    group.all_gather(np.frombuffer(own, np.uint8), joined, counts=lengths.tolist())
+    return [part.tobytes() for part in np.split(joined, np.cumsum(lengths)[:-1])]
+
+
+def agree(group: Communicator, lines: Sequence[str]) -> int:
+    """Raises Mismatch on all ranks, with the first line that differs, unless all pass the same.
+
+    Every call begins with it. So ranks whose programs take different turns meet here, instead of
+    waiting for each other in different calls. Returns the bytes that this rank has sent.
+    """
+    text = "\0".join(lines).encode()
+    digest = np.frombuffer(hashlib.blake2b(text, digest_size=8).digest(), np.uint64)
+    if (group.all_gather(digest, np.empty(group.size, np.uint64)) == digest).all():
+        return int(digest.nbytes * (group.size - 1))
+    texts = [part.decode().split("\0") for part in gather_bytes(group, text)]
+    rows = itertools.zip_longest(*texts, fillvalue="nothing more")
+    row = next(row for row in rows if len(set(row)) > 1)
+    other = next(r for r, line in enumerate(row) if line != row[0])
+    error = Mismatch(
+        f"the ranks disagree in tersum.jax: rank 0 has {row[0]}; rank {other} has {row[other]}. "
+        "All ranks must make the same calls in the same order, with the same trees"
+    )
+    error.code = "Mismatch"
+    raise error

@@ -1,0 +1,220 @@
+"""An ordered call from a compiled program to the host. All private names of JAX and optax are here.
+
+The call is a custom call of XLA's FFI that takes and gives a token, so XLA neither drops nor
+reorders it. Its handlers are jaxlib's own, so nothing needs a compiler. On one CPU device the host
+works in XLA's buffers. Elsewhere JAX copies them to host memory and back, as for io_callback().
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from .._library import InvalidArgument
+
+OLDEST = (0, 10)
+IN_PLACE_PLATFORMS = {"cpu"}
+
+try:
+    import jax
+
+    if jax.__version_info__ < OLDEST:
+        raise ImportError(f"this is JAX {jax.__version__}")
+    from jax._src.callback import _callback_op_sharding, emit_python_callback
+    from jax._src.core import abstract_token
+    from jax._src.dispatch import (
+        apply_primitive,
+        prim_requires_devices_during_lowering,
+        runtime_tokens,
+    )
+    from jax._src.effects import (
+        Effect,
+        control_flow_allowed_effects,
+        lowerable_effects,
+        ordered_effects,
+        shardable_ordered_effects,
+    )
+    from jax._src.ffi import build_ffi_lowering_function
+    from jax._src.interpreters.mlir import TokenSet, register_lowering
+    from jax._src.sharding_impls import SPMDAxisContext
+    from jax.experimental.buffer_callback import Buffer  # noqa: F401  (it comes with the handler)
+    from jax.extend.core import Primitive
+    from jax.interpreters import ad, batching
+except ImportError as error:
+    raise ImportError(
+        f"tersum.jax needs JAX {OLDEST[0]}.{OLDEST[1]} or newer with ordered calls of XLA's FFI "
+        f'({error}): pip install "jax>=0.10,<0.13"'
+    ) from error
+
+Arrays = Sequence[NDArray[Any]]
+
+
+@dataclasses.dataclass(frozen=True)
+class HostCall:
+    """Equal calls share a compiled program, so `function` must be hashable by its value.
+
+    name: of the public function, for errors.
+    function: gets inputs and outputs in host memory, and must not keep them.
+    shapes: of the outputs, whose types are the inputs'. None: outputs begin as copies of the
+        inputs, and `function` gets them in the place of both.
+    """
+
+    name: str
+    function: Callable[[Arrays, Arrays], None]
+    shapes: tuple[tuple[int, ...], ...] | None = None
+
+    def __call__(self, arrays: Sequence[Any]) -> list[jax.Array]:
+        return list(_primitive.bind(*arrays, call=self))
+
+
+class _Communication(Effect):
+    def __str__(self) -> str:
+        return "Tersum"
+
+
+_EFFECT = _Communication()
+for _kinds in (
+    lowerable_effects,
+    control_flow_allowed_effects,
+    ordered_effects,
+    shardable_ordered_effects,
+):
+    _kinds.add_type(_Communication)
+
+
+def _result_types(*types: Any, call: HostCall) -> tuple[Sequence[Any], set[Effect]]:
+    if call.shapes is not None:
+        types = tuple(jax.core.ShapedArray(s, t.dtype) for s, t in zip(call.shapes, types))
+    return types, {_EFFECT}
+
+
+def _refuse_derivative(*_: Any, call: HostCall) -> None:
+    raise InvalidArgument(
+        f"tersum.jax.{call.name} has no derivative: call it after jax.grad(), or on "
+        "jax.lax.stop_gradient(...)"
+    )
+
+
+def _refuse_batch(*_: Any, call: HostCall) -> None:
+    raise InvalidArgument(
+        f"tersum.jax.{call.name} cannot run under jax.vmap(): call it outside, on the stacked "
+        "arrays"
+    )
+
+
+def _refuse_mesh(context: Any, name: str) -> None:
+    if isinstance(context, SPMDAxisContext):
+        if context.mesh.size > 1:
+            raise InvalidArgument(
+                f"tersum.jax.{name} would run once for each device of shard_map() or pmap(): use "
+                "jax.lax.pmean() inside, and call Tersum outside"
+            )
+        return
+    processes = {device.process_index for device in context.device_assignment}
+    if len(processes) > 1:
+        raise InvalidArgument(
+            f"tersum.jax.{name} is in a program whose mesh spans {len(processes)} processes. XLA "
+            "has then summed the gradients already, uncompressed: give each process a mesh of its "
+            "own jax.local_devices(), and its own part of the batch"
+        )
+
+
+def _lower_in_place(ctx: Any, token: Any, operands: Any, call: HostCall) -> tuple[Any, Any]:
+    count = len(operands)
+
+    def handle(_context: Any, *buffers: Any) -> tuple[()]:
+        outputs = [np.asarray(buffer) for buffer in buffers[count + 2 :]]
+        inputs = buffers[1 : count + 1]
+        call.function(outputs if call.shapes is None else list(map(np.asarray, inputs)), outputs)
+        return ()
+
+    module = ctx.module_context
+    module.add_host_callback(handle)
+    aliases = {i: i for i in range(1, count + 1)} if call.shapes is None else {}
+    ctx = ctx.replace(
+        avals_in=[abstract_token, *ctx.avals_in], avals_out=[abstract_token, *ctx.avals_out]
+    )
+    operation = build_ffi_lowering_function(
+        "xla_buffer_python_cpu_callback", has_side_effect=True, operand_output_aliases=aliases
+    )(ctx, token, *operands, index=np.uint64(len(module.host_callbacks) - 1))
+    token, *results = operation.results
+    return results, token
+
+
+def _lower_with_copies(ctx: Any, token: Any, operands: Any, call: HostCall) -> tuple[Any, Any]:
+    def handle(*arrays: Any) -> Arrays:
+        inputs = outputs = [np.array(array, order="C") for array in arrays]
+        if call.shapes is not None:
+            outputs = [np.empty(shape, one.dtype) for shape, one in zip(call.shapes, inputs)]
+        call.function(inputs, outputs)
+        return outputs
+
+    results, token, _ = emit_python_callback(
+        ctx,
+        handle,
+        token,
+        list(operands),
+        ctx.avals_in,
+        ctx.avals_out,
+        has_side_effect=True,
+        sharding=_callback_op_sharding(ctx.module_context.axis_context, None, ctx.avals_out),
+    )
+    return results, token
+
+
+def _lower(ctx: Any, *operands: Any, call: HostCall) -> Any:
+    """With several devices in a process, XLA gathers the arrays on the first, which calls."""
+    context = ctx.module_context.axis_context
+    _refuse_mesh(context, call.name)
+    # XLA's partitioner takes a token only in the handler that copies.
+    is_alone = not isinstance(context, SPMDAxisContext) and context.num_devices == 1
+    in_place = is_alone and IN_PLACE_PLATFORMS.issuperset(ctx.module_context.platforms)
+    lower = _lower_in_place if in_place else _lower_with_copies
+    results, token = lower(ctx, ctx.tokens_in.get(_EFFECT), operands, call)
+    ctx.set_tokens_out(ctx.tokens_in.update_tokens(TokenSet({_EFFECT: token})))
+    return results
+
+
+def _call_eagerly(*arrays: Any, call: HostCall) -> Any:
+    wait_for_calls()
+    return apply_primitive(_primitive, *arrays, call=call)
+
+
+_primitive = Primitive("tersum")
+_primitive.multiple_results = True
+_primitive.def_impl(_call_eagerly)
+_primitive.def_effectful_abstract_eval(_result_types)
+ad.primitive_jvps[_primitive] = _refuse_derivative
+batching.primitive_batchers[_primitive] = _refuse_batch
+prim_requires_devices_during_lowering.add(_primitive)
+register_lowering(_primitive, _lower, cacheable=False)
+
+
+def wait_for_calls() -> None:
+    """Blocks until the calls that this thread has dispatched have ended, in whatever way."""
+    token = runtime_tokens.current_tokens.get(_EFFECT)
+    try:
+        if token is not None:
+            token.block_until_ready()
+    except jax.errors.JaxRuntimeError:
+        # The failed call's results raise it. The token would pass it on to all later calls.
+        del runtime_tokens.current_tokens[_EFFECT]
+
+
+def steps_skipped_by_caller() -> Any | None:
+    """The count of skipped steps of an optax.apply_if_finite() that the caller is traced in.
+
+    It decides by this rank's gradients whether the caller runs, and tells it nothing.
+    """
+    frame = inspect.currentframe()
+    while frame is not None:
+        is_optax = frame.f_globals.get("__name__", "").startswith("optax.")
+        if is_optax and frame.f_code.co_qualname == "apply_if_finite.<locals>.update":
+            return getattr(frame.f_locals.get("state"), "total_notfinite", None)
+        frame = frame.f_back
+    return None

@@ -1,0 +1,169 @@
+"""The optax transformation, its counters and its checkpoints."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from .._library import InvalidArgument
+from . import _job
+from ._averager import FIRST_STAMP, Averager, Saved, Step
+from ._exchange import rank_and_size
+from ._private import HostCall, jax, steps_skipped_by_caller, wait_for_calls
+from ._trees import Flat
+
+try:
+    import optax  # type: ignore[import-untyped]
+except ImportError as error:
+    raise ImportError(f"tersum.jax needs optax ({error}): pip install optax") from error
+
+
+class AverageState(NamedTuple):
+    """The state of average_gradients(): a number that names the last step, equal on all ranks."""
+
+    stamp: jax.Array
+
+
+def _init(_params: Any) -> AverageState:
+    return AverageState(jax.numpy.full((), FIRST_STAMP, np.uint32))
+
+
+class _Update:
+    def __init__(self, averager: Averager) -> None:
+        self.averager = averager
+
+    def __deepcopy__(self, _memo: Any) -> _Update:
+        """Like the function that other transformations have in its place."""
+        return self
+
+    def __call__(self, updates: Any, state: Any, params: Any = None) -> tuple[Any, AverageState]:
+        flat = Flat(updates)
+        for leaf in flat.leaves:
+            if "float" not in leaf.dtype:
+                raise InvalidArgument(
+                    f"{leaf} is no gradient: put None in its place, or use optax.masked()"
+                )
+        skipped = steps_skipped_by_caller()
+        if skipped is not None:
+            warnings.warn(
+                "tersum.jax: apply_if_finite() around average_gradients() sees only this rank's "
+                "gradients, so an overflow on some ranks ends the job. Use "
+                "optax.chain(average_gradients(...), optax.apply_if_finite(...))",
+                stacklevel=1,
+            )
+        _job.world()  # a bad setting shows here, and not as an error of XLA
+        call = HostCall("average_gradients", Step(self.averager, tuple(flat.leaves)))
+        stamp = jax.numpy.asarray(state.stamp, np.uint32)
+        *results, stamp, _ = call(
+            [*flat.arrays, stamp, np.int32(0) if skipped is None else skipped]
+        )
+        return flat.tree_of(results), AverageState(stamp)
+
+
+def average_gradients(
+    compressor: str | None = None,
+    rules: Mapping[str, str] | None = None,
+    *,
+    momentum: float | None = None,
+) -> optax.GradientTransformation:
+    """A transformation that replaces gradients by their average over all ranks.
+
+    Put it after clipping and before all else of the chain. Make one for each optimizer's state,
+    outside `jit`: it owns the residuals of error feedback, in host memory.
+
+    compressor: a spec like "preset:small"; None: as TERSUM_COMPRESSOR says, or dense.
+    rules: specs by the path of a leaf, {"*.bias": "none"}; they beat `compressor`. None: as
+        TERSUM_COMPRESSOR_RULES says.
+    momentum: that of the optax.sgd() behind it. Compressors that send very little work better if
+        they know it, and those that apply a momentum of their own need it.
+    """
+    if not isinstance(compressor, (str, type(None))):
+        raise InvalidArgument(
+            f'the compressor is a {type(compressor).__name__}: pass a spec like "preset:small", '
+            "and join transformations with optax.chain()"
+        )
+    if momentum is not None and not 0 <= momentum < 1:
+        raise InvalidArgument(f"momentum is {momentum}: take one from 0 to below 1, or None")
+    momentum = None if momentum is None else float(momentum)
+    return optax.GradientTransformation(_init, _Update(Averager(compressor, rules or {}, momentum)))
+
+
+def _averager(average: optax.GradientTransformation) -> Averager:
+    """Once the steps that were dispatched have ended."""
+    update = getattr(average, "update", None)
+    if not isinstance(update, _Update):
+        raise InvalidArgument("pass what average_gradients() has returned, not a chain around it")
+    wait_for_calls()
+    return update.averager
+
+
+def statistics(average: optax.GradientTransformation) -> dict[str, int]:
+    """This rank's counters: steps, sent_bytes, dense_bytes and others. Call it outside `jit`."""
+    return _averager(average).statistics()
+
+
+def _parts(saved: bytes) -> dict[str, Any]:
+    return {"": np.frombuffer(saved, np.uint8).copy()}
+
+
+def state_dict(
+    average: optax.GradientTransformation, opt_state: Any, all_ranks: bool = False
+) -> dict[str, Any]:
+    """What error feedback has held back, in NumPy arrays, laid out as tersum.torch has it.
+
+    opt_state: the optimizer's state that goes into the same checkpoint.
+    all_ranks: gathers the state of all ranks, which then all call it. A job with any number of
+        ranks can load that.
+    """
+    averager, world = _averager(average), _job.world()
+    nodes = jax.tree.leaves(opt_state, is_leaf=lambda node: isinstance(node, AverageState))
+    stamps = [int(node.stamp) for node in nodes if isinstance(node, AverageState)]
+    if not stamps:
+        raise InvalidArgument("opt_state has no state of average_gradients(): pass the optimizer's")
+    exchanges, velocities = averager.save(stamps)
+    state: dict[str, Any] = {}
+    if velocities:
+        state["velocities"] = {name: one.copy() for name, one in velocities.items()}
+    if all_ranks:
+        _job.agree(world, ["state_dict(all_ranks=True)", f"the stamps {stamps}"])
+    if list(map(rank_and_size, exchanges)) not in ([], [(world.rank, world.size)]):
+        return {"exchanges": list(map(_parts, exchanges)), **state}  # loaded, and not yet used
+    own = b"".join(exchanges)
+    if all_ranks:
+        return {"exchanges": list(map(_parts, _job.gather_bytes(world, own))), **state}
+    return {"exchange": {f"rank {world.rank} of {world.size}": _parts(own)}, **state}
+
+
+def _exchanges_in(state: Any) -> list[bytes]:
+    try:
+        found = state["exchanges"] if "exchanges" in state else state["exchange"].values()
+        return [np.asarray(parts[""], np.uint8).tobytes() for parts in found]
+    except (TypeError, KeyError, IndexError, AttributeError, ValueError):
+        raise InvalidArgument("this is no state of tersum.jax.state_dict()") from None
+
+
+def load_state_dict(
+    average: optax.GradientTransformation, state: Mapping[str, Any] | Sequence[Mapping[str, Any]]
+) -> None:
+    """Restores what state_dict() gave on this rank, or for all ranks, or a list of each rank's.
+
+    Call it on all ranks. The next step checks that the state fits the gradients.
+    """
+    averager, world = _averager(average), _job.world()
+    states = list(state) if isinstance(state, Sequence) else [state]
+    if not states:
+        raise InvalidArgument("the list of states is empty: pass that of each rank")
+    exchanges = [saved for one in states for saved in _exchanges_in(one) if saved]
+    owners = sorted(map(rank_and_size, exchanges))
+    are_all = owners == [(rank, len(owners)) for rank in range(len(owners))]
+    if not are_all and owners != [(world.rank, world.size)]:
+        whose = ", ".join(f"rank {rank} of {size}" for rank, size in owners)
+        raise InvalidArgument(
+            f"this state is of {whose}, and this is rank {world.rank} of {world.size}: load this "
+            "rank's own, or one of state_dict(..., all_ranks=True)"
+        )
+    velocities = states[0].get("velocities", {})
+    averager.load(Saved(exchanges, {k: np.array(v, np.float32) for k, v in velocities.items()}))

@@ -1,0 +1,101 @@
+"""Trees as lists of named arrays, and these as the library takes them."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from .._arrays import Array
+from .._library import DTYPES, InvalidArgument
+from ._private import jax
+
+
+class Leaf(NamedTuple):
+    """An array as it travels."""
+
+    name: str
+    shape: tuple[int, ...]
+    dtype: str
+
+    def __str__(self) -> str:
+        return f"the leaf '{self.name}' of {self.dtype}{list(self.shape)}"
+
+
+def _names(paths: Sequence[Any]) -> list[str]:
+    """As "layers.0.bias". Paths that would get the same name get their place in the tree, too."""
+    names = [jax.tree_util.keystr(path, simple=True, separator=".") or "array" for path in paths]
+    uses = Counter(names)
+    return [name if uses[name] == 1 else f"{place}:{name}" for place, name in enumerate(names)]
+
+
+def _is_key(array: Any) -> bool:
+    return bool(jax.dtypes.issubdtype(array.dtype, jax.dtypes.prng_key))
+
+
+def _to_numbers(array: Any) -> Any:
+    if _is_key(array):
+        return jax.random.key_data(array)
+    if array.dtype.kind == "c":
+        return jax.numpy.stack([array.real, array.imag], axis=-1)
+    return array
+
+
+def _from_numbers(numbers: Any, like: Any) -> Any:
+    if _is_key(like):
+        return jax.random.wrap_key_data(numbers, impl=jax.random.key_impl(like))
+    if like.dtype.kind == "c":
+        return jax.lax.complex(numbers[..., 0], numbers[..., 1])
+    return numbers
+
+
+class Flat:
+    """A tree as `arrays` of real numbers, which `leaves` describe.
+
+    Complex numbers get a last axis of two. Random keys are their bits. The gradients of integers
+    (float0) have no values, and stay out.
+    """
+
+    def __init__(self, tree: Any) -> None:
+        pairs, self._structure = jax.tree_util.tree_flatten_with_path(tree)
+        self._all = [leaf for _, leaf in pairs]
+        self.originals: dict[int, Any] = {}
+        self.arrays: list[Any] = []
+        self.leaves: list[Leaf] = []
+        for place, name in enumerate(_names([path for path, _ in pairs])):
+            leaf = self._all[place]
+            if getattr(leaf, "dtype", None) == jax.dtypes.float0:
+                continue
+            if not isinstance(leaf, (jax.Array, np.ndarray, np.generic, int, float, complex)):
+                raise InvalidArgument(
+                    f"the leaf '{name}' is a {type(leaf).__name__}: pass arrays, numbers or None"
+                )
+            self.originals[place] = jax.numpy.asarray(leaf)
+            array = _to_numbers(self.originals[place])
+            self.arrays.append(array)
+            self.leaves.append(Leaf(name, tuple(array.shape), array.dtype.name))
+            if array.dtype.name not in DTYPES:
+                raise InvalidArgument(
+                    f"{self.leaves[-1]} cannot be exchanged: cast it to one of {', '.join(DTYPES)}"
+                )
+
+    def tree_of(self, results: Sequence[Any]) -> Any:
+        """The tree with `results` in the place of `arrays`."""
+        leaves = list(self._all)
+        for (place, original), result in zip(self.originals.items(), results):
+            leaves[place] = _from_numbers(result, original)
+        return jax.tree.unflatten(self._structure, leaves)
+
+
+def memory(array: NDArray[Any]) -> Array:
+    """NumPy itself hands out no buffer of bfloat16."""
+    return Array(array.ctypes.data, array.size, DTYPES[array.dtype.name], False, array, array.shape)
+
+
+def byte_count(leaves: Sequence[Leaf]) -> int:
+    """Of all these arrays."""
+    return sum(math.prod(leaf.shape) * jax.numpy.dtype(leaf.dtype).itemsize for leaf in leaves)
