@@ -47,14 +47,32 @@ def is_sharded(module: object) -> bool:
     return fsdp is not None and isinstance(module, fsdp.FSDPModule)
 
 
+def is_fsdp1(module: object) -> bool:
+    """Whether this is a FullyShardedDataParallel."""
+    fsdp = sys.modules.get("torch.distributed.fsdp")
+    return fsdp is not None and isinstance(module, fsdp.FullyShardedDataParallel)
+
+
+def is_deepspeed(module: object) -> bool:
+    """Whether this is a DeepSpeedEngine."""
+    kind = getattr(sys.modules.get("deepspeed.runtime.engine"), "DeepSpeedEngine", None)
+    return kind is not None and isinstance(module, kind)
+
+
+def is_data_parallel(module: object) -> bool:
+    """Whether this is of a kind that compress() takes."""
+    kinds = (is_sharded, is_fsdp1, is_deepspeed)
+    return isinstance(module, DistributedDataParallel) or any(is_it(module) for is_it in kinds)
+
+
 def unwrap_model(model: Any) -> Any:
-    """The DDP or fully_shard() module that has all parameters of `model`; else `model` itself.
+    """The DDP, FSDP or DeepSpeed module that has all parameters of `model`; else `model` itself.
 
     torch.compile() and Fabric put a module of their own around it.
     """
     if isinstance(model, torch.nn.Module):
         for module in model.modules():
-            if not (isinstance(module, DistributedDataParallel) or is_sharded(module)):
+            if not is_data_parallel(module):
                 continue
             if module is model or set(module.parameters()) == set(model.parameters()):
                 return module

@@ -1,4 +1,4 @@
-"""compress(), overlap() and their counters and state, for DDP and fully_shard()."""
+"""compress(), overlap() and their counters and state, for DDP, FSDP and DeepSpeed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from typing import Any, TypeVar
 from torch.nn.parallel import DistributedDataParallel
 
 from .._groups import backend_of
-from .._wrappers import is_sharded, unwrap_model, unwrap_optimizer
+from .._wrappers import is_data_parallel, is_deepspeed, is_fsdp1, unwrap_model, unwrap_optimizer
+from . import fsdp1, zero
 from . import state as _state
 from .ddp import Gradients
 from .exchange import Choice
@@ -29,7 +30,15 @@ __all__ = [
 ]
 
 _Optimizer = TypeVar("_Optimizer")
-_exchanges: weakref.WeakKeyDictionary[Any, Gradients | Shards] = weakref.WeakKeyDictionary()
+# Gradients, Shards or Partitions
+_exchanges: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+
+
+def _refuse(kind: str, **options: Any) -> None:
+    for name, value in options.items():
+        if value is not None:
+            own = ". Tersum follows its own" if name in ("scaler", "clip") else ""
+            raise ValueError(f"compress() takes no {name}= for {kind}: leave it out{own}")
 
 
 def compress(
@@ -45,8 +54,9 @@ def compress(
 ) -> None:
     """Averages the gradients of `model` with Tersum's exchange. Call it on all ranks.
 
-    model: a DistributedDataParallel, or one that has gone through fully_shard(), or a wrapper of
-        either. Its process group may be of any backend.
+    model: a DistributedDataParallel, a FullyShardedDataParallel, a DeepSpeedEngine, a module that
+        has gone through fully_shard(), or a wrapper of one. Its process group may be of any
+        backend.
     compressor: a spec like "preset:small"; empty: as TERSUM_COMPRESSOR says, or dense.
     rules: specs by name of parameter, {"*.bias": "none"}; they beat `compressor`. With
         fully_shard() the names are those of the modules that it was called for.
@@ -68,10 +78,11 @@ def compress(
         compressor = ""
     choice = Choice(compressor, "; ".join(f"{name}={spec}" for name, spec in (rules or {}).items()))
     model = unwrap_model(model)
-    if not (isinstance(model, DistributedDataParallel) or is_sharded(model)):
+    if not is_data_parallel(model):
         raise ValueError(
             f"{type(model).__name__} is neither a DistributedDataParallel nor sharded with "
-            "fully_shard(): wrap the model in one of them first"
+            "fully_shard(), FullyShardedDataParallel or DeepSpeed: wrap the model in one of them "
+            "first"
         )
     if model in _exchanges:
         raise ValueError("compress() has been called for this model")
@@ -79,6 +90,12 @@ def compress(
         given = optimizer if isinstance(optimizer, (list, tuple)) else [optimizer]
         optimizers = [unwrap_optimizer(one) for one in given if one is not None]
         _exchanges[model] = Gradients(model, choice, optimizers, scaler, clip, check_every)
+    elif is_deepspeed(model):
+        _refuse("a DeepSpeedEngine", scaler=scaler, clip=clip, check_every=check_every)
+        _exchanges[model] = zero.attach(model, choice)
+    elif is_fsdp1(model):
+        _refuse("a FullyShardedDataParallel", clip=clip, check_every=check_every)
+        _exchanges[model] = fsdp1.attach(model, choice, scaler)
     elif scaler is None and clip is None and check_every is None:
         _exchanges[model] = Shards(model, choice)
     else:
@@ -88,7 +105,7 @@ def compress(
         )
 
 
-def exchange_of(model: Any) -> Gradients | Shards:
+def exchange_of(model: Any) -> Any:
     """What compress() has made for this model."""
     model = unwrap_model(model)
     if model not in _exchanges:
@@ -104,7 +121,8 @@ def statistics(model: Any) -> dict[str, int]:
     dense_bytes: what it would have sent without compress().
     bypassed_bytes: the part of both that no compressor gets, such as sparse gradients.
     """
-    return exchange_of(model).statistics()
+    counters: dict[str, int] = exchange_of(model).statistics()
+    return counters
 
 
 def state_dict(model: Any, all_ranks: bool = False) -> dict[str, Any]:
@@ -120,7 +138,7 @@ def load_state_dict(model: Any, state: Any) -> None:
     """Restores what state_dict() gave, by names of parameters. Call it on all ranks.
 
     state: this rank's; or that of all ranks, as state_dict(all_ranks=True) or a list of all ranks'
-        states. With DDP the latter also serve another number of ranks.
+        states. The latter also serve another number of ranks.
     """
     _state.load(exchange_of(model), state)
 

@@ -1,0 +1,66 @@
+"""The counters and the state of an FSDP1 model or a DeepSpeed engine."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping, Sequence
+
+import torch.distributed as dist
+from torch import Tensor
+
+from .clipping import Clipping
+from .exchange import Traffic
+from .pieces import PieceSums
+
+_CLIPPING = "clipping"
+
+
+class Partitions:
+    """What compress() makes for them. It keeps neither the model nor a parameter alive."""
+
+    def __init__(
+        self, sums: Sequence[PieceSums], clipping: Clipping, group: dist.ProcessGroup | None
+    ) -> None:
+        """group: of all ranks of the model; None is the default group."""
+        self.sums, self.clipping, self.group, self.traffic = sums, clipping, group, Traffic()
+
+    def follow_clipping(self, longest: float, norm: float | None = None) -> None:
+        """Call it after the framework has clipped to clipping.limit(longest)."""
+        factor = self.clipping.factor_of_residuals(longest, norm)
+        if factor != 1:
+            for one in self.sums:
+                one.exchange.scale_residuals(factor)
+
+    def statistics(self) -> dict[str, int]:
+        """What tersum.torch.statistics() gives."""
+        steps = max((one.steps for one in self.sums), default=0)
+        return self.traffic.statistics(steps, [one.exchange for one in self.sums])
+
+    def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+        """This rank's state as bytes by name, and no velocities."""
+        state = {name: saved for one in self.sums for name, saved in one.save().items()}
+        return {**state, _CLIPPING: self.clipping.save()}, {}
+
+    def reset(self) -> None:
+        """Drops the residuals. Collective."""
+        self.clipping.load(None)
+        for one in self.sums:
+            one.reset()
+
+    def load(self, states: Sequence[Mapping[str, Tensor]], _: object = None) -> None:
+        """Restores what save() gave on this rank, or on all ranks of any job."""
+        if not all(_CLIPPING in state for state in states):
+            raise ValueError(
+                "this state is not that of a FullyShardedDataParallel or a DeepSpeedEngine with "
+                "compress()"
+            )
+        if lost := [one.name for one in self.sums if f"{one.name}:pieces" not in states[0]]:
+            warnings.warn(
+                f"tersum: the state has no residuals of {', '.join(lost)}. Wrap the same modules "
+                "as the run that saved it.",
+                stacklevel=4,
+            )
+        for one in self.sums:
+            one.load(states)
+        is_of_all = len(states) == dist.get_world_size(self.group)
+        self.clipping.load(states[dist.get_rank(self.group) if is_of_all else 0][_CLIPPING])

@@ -1,0 +1,283 @@
+"""Sums gradients that are cut into pieces, each of which may go to one rank only.
+
+FSDP1 and ZeRO both cut flat vectors of parameters into a partition for each rank. A piece is what
+one partition has of one parameter. So rules and saved residuals still go by names of parameters.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import os
+import re
+import warnings
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from .._groups import Backend
+from .clipping import Lengths
+from .exchange import Choice, Declared, Exchange, Header
+
+EVERY_RANK = -1
+_HOST = torch.device("cpu")
+_SMALL = 4096  # bytes; what is smaller stays dense, unless TERSUM_COMPRESS_MIN_BYTES is set
+
+
+class Piece(NamedTuple):
+    """Elements of a parameter from `start` on, and the rank that gets their sum."""
+
+    parameter: str
+    start: int
+    shape: tuple[int, ...]
+    dtype: torch.dtype
+    owner: int = EVERY_RANK
+
+    @property
+    def size(self) -> int:
+        """The number of elements."""
+        return math.prod(self.shape)
+
+
+def cut(whole: Piece, ranges: Iterable[tuple[int, int, int]]) -> list[Piece]:
+    """The pieces of `whole` in these ranges of (start, stop, owner), which may reach beyond it."""
+    pieces = []
+    for start, stop, owner in ranges:
+        size = min(stop, whole.size) - max(start, 0)
+        if size > 0:
+            shape = whole.shape if size == whole.size else (size,)
+            pieces.append(whole._replace(start=max(start, 0), shape=shape, owner=owner))
+    return pieces
+
+
+def choice_for(choice: Choice, names: Collection[str], all_names: Collection[str]) -> Choice:
+    """Turns rules for parameters into rules for the pieces of `names`.
+
+    The library warns of a rule that matches nothing, so those for other parameters are left out.
+    """
+    rules = []
+    for rule in (choice.rules or os.environ.get("TERSUM_COMPRESSOR_RULES", "")).split(";"):
+        glob, equals, spec = rule.partition("=")
+        pattern = re.escape(glob.strip()).replace(r"\*", ".*").replace(r"\?", ".")
+        matches = re.compile(pattern).fullmatch
+        if not (equals and pattern):
+            rules.append(rule)
+        elif any(map(matches, names)) or not any(map(matches, all_names)):
+            rules.append(f"{glob.strip()}@*={spec}")
+    return Choice(choice.compressor, ";".join(rules) + ";")
+
+
+def _declared(pieces: Sequence[Piece]) -> list[Declared]:
+    """Only neighbours with one compressor and owner share messages: small pieces stand together."""
+    return [
+        Declared(
+            f"{one.parameter}@{one.start}",
+            one.shape,
+            one.dtype,
+            one.owner + 1 if one.size * one.dtype.itemsize < _SMALL else len(pieces) * 2 + place,
+            one.owner,
+        )
+        for place, one in enumerate(pieces)
+    ]
+
+
+def _layout(pieces: Iterable[Piece]) -> str:
+    return json.dumps([[one.parameter, one.start, one.size] for one in pieces])
+
+
+def _pieces_of(layout: str) -> list[Piece]:
+    return [Piece(name, start, (size,), torch.float32) for name, start, size in json.loads(layout)]
+
+
+@contextlib.contextmanager
+def _losing_shared_residuals() -> Iterator[None]:
+    try:
+        yield
+    except dist.DistBackendError as error:
+        if "share their residuals" not in str(error):
+            raise
+        warnings.warn(f"tersum: training goes on without residuals. {error}", stacklevel=1)
+
+
+class PieceSums:
+    """One exchange. A step is any number of submit(), then wait()."""
+
+    def __init__(
+        self,
+        name: str,
+        backend: Backend,
+        choice: Choice,
+        pieces: Sequence[Piece],
+        trainable: Collection[str],
+        device: torch.device,
+    ) -> None:
+        """Collective. pieces: also of frozen parameters; those of a parameter are in a row."""
+        self.name, self.backend, self.steps = name, backend, 0
+        # The library takes pieces with an owner only in host memory.
+        self.device = device if all(one.owner == EVERY_RANK for one in pieces) else _HOST
+        self.exchange = Exchange(backend, choice, self.device)
+        self._all = list(pieces)
+        self._planned: list[Piece] = []
+        self._indices: dict[str, list[int]] = {}
+        self._unit = 0.0  # of the residuals; 0: there are none yet
+        self._works: list[Any] = []
+        self._submitted: dict[int, Tensor] = {}
+        self._lengths: Lengths | None = None
+        self._plan(trainable)
+
+    def _plan(self, names: Collection[str]) -> None:
+        self._planned = [one for one in self._all if one.parameter in names]
+        self._indices = {}
+        for index, piece in enumerate(self._planned):
+            self._indices.setdefault(piece.parameter, []).append(index)
+        with _losing_shared_residuals():
+            self.exchange.plan(_declared(self._planned), sums=True)
+        if any(self.exchange.momenta().values()):
+            raise ValueError(
+                "with FullyShardedDataParallel and DeepSpeed the optimizer applies momentum: use a "
+                "compressor that does not"
+            )
+
+    def expect(self, names: Collection[str], dtype: torch.dtype | None = None) -> None:
+        """Makes room for parameters that were unfrozen, or for another dtype. Between steps."""
+        is_other_dtype = dtype is not None and any(one.dtype != dtype for one in self._all)
+        if dtype is not None and is_other_dtype:
+            self._all = [one._replace(dtype=dtype) for one in self._all]
+        if is_other_dtype or not all(name in self._indices for name in names):
+            self._plan({*self._indices, *names})
+
+    def submit(
+        self, gradients: Mapping[str, Tensor], unit: float, lengths: Lengths | None = None
+    ) -> None:
+        """Starts to replace this rank's pieces by their sums. The others keep their values.
+
+        gradients: for each parameter a vector of all its pieces, on `device`.
+        unit: by how much the sums exceed the true gradient: the loss scale, for one.
+        lengths: gets those of the gradients before and after.
+        """
+        if not self._submitted:
+            if self._unit not in (0, unit):
+                self.exchange.scale_residuals(unit / self._unit)
+            self._unit, self._lengths = unit, lengths
+        new: dict[int, Tensor] = {}
+        for name, values in gradients.items():
+            indices = self._indices[name]
+            new.update(zip(indices, values.split([self._planned[i].size for i in indices])))
+            if self._lengths is not None:
+                self._lengths.add_sent(values, self.backend.size() / unit**2)
+        if new:
+            self._works.append(self.exchange.submit(list(new), list(new.values())))
+            self._submitted.update(new)
+
+    def wait(self) -> None:
+        """Blocks the host until the sums are there. Other parameters have no gradient this time."""
+        submitted, works, self._submitted, self._works = self._submitted, self._works, {}, []
+        if not submitted:
+            return
+        rest = [index for index in range(len(self._planned)) if index not in submitted]
+        if rest and self.device == _HOST:
+            self.exchange.skip_rest()
+        elif rest:
+            pieces = [self._planned[index] for index in rest]
+            zeros = [torch.zeros(one.size, dtype=one.dtype, device=self.device) for one in pieces]
+            works.append(self.exchange.submit(rest, zeros))
+        for work in works:
+            work.wait()
+        self.steps += 1
+        if self._lengths is not None:
+            shares = {self.backend.rank(): 1, EVERY_RANK: 1 / self.backend.size()}
+            for index, values in sorted(submitted.items()):
+                if share := shares.get(self._planned[index].owner):
+                    self._lengths.add_arrived(values, share / self._unit**2)
+
+    def save(self) -> dict[str, Tensor]:
+        """This rank's state as bytes by name. Their sizes do not change with the steps."""
+        layout = bytearray(_layout(self._planned).encode())
+        unit = torch.tensor([self._unit], dtype=torch.float64, device="cpu")
+        state = {
+            f"{self.name}:pieces": torch.frombuffer(layout, dtype=torch.uint8).clone(),
+            f"{self.name}:unit": unit.view(torch.uint8),
+        }
+        if self._planned:
+            state[f"{self.name}:residuals"] = self.exchange.save()
+        return state
+
+    def _saved_layout(self, state: Mapping[str, Tensor]) -> str:
+        return bytes(state[f"{self.name}:pieces"].tolist()).decode()
+
+    def fits(self, state: Mapping[str, Tensor]) -> bool:
+        """Whether the parameters were cut as they are now, when one rank saved `state`."""
+        layout = self._saved_layout(state)
+        names = {one.parameter for one in _pieces_of(layout)}
+        return layout == _layout(one for one in self._all if one.parameter in names)
+
+    def reset(self, names: Collection[str] = ()) -> None:
+        """Drops the residuals, and makes room for `names`. Collective."""
+        self.exchange.forget()
+        self.exchange.plan([])
+        self._unit = 0.0
+        self._plan({*self._indices, *names})
+
+    def load(self, states: Sequence[Mapping[str, Tensor]]) -> None:
+        """Restores what save() gave on this rank, or on all ranks of any job. Collective."""
+        key = f"{self.name}:residuals"
+        states = [state for state in states if key in state]
+        fitting = [state for state in states if self.fits(state)]
+        saved: dict[str, list[Tensor]] = {}  # replicas of a shard have the same layout
+        for state in fitting or states:
+            saved.setdefault(self._saved_layout(state), []).append(state[key])
+        for same in saved.values():
+            if len(same) == 1 and Header.of(same[0]).size == 1:
+                same *= 2  # the library takes a single state for the loading rank's own
+            elif len(same) == 1 and not fitting:
+                raise ValueError(
+                    "the parameters were partitioned in another way when this state was saved: "
+                    "load that of all ranks, as state_dict(model, all_ranks=True) gives it"
+                )
+        self.reset({one.parameter for layout in saved for one in _pieces_of(layout)})
+        if saved and self._planned:
+            unit = states[0][f"{self.name}:unit"].to("cpu", copy=True).view(torch.float64)
+            with _losing_shared_residuals():
+                self.exchange.load(next(iter(saved.values())) if fitting else [self._recut(saved)])
+            self._unit = float(unit)
+
+    def _recut(self, saved: Mapping[str, list[Tensor]]) -> Tensor:
+        """A state of the present pieces, in which the ranks share what they owed of other ones."""
+        owed = [torch.zeros(one.size, dtype=torch.float32, device="cpu") for one in self._planned]
+        for layout, same in saved.items():
+            pieces = _pieces_of(layout)
+            for old, values in zip(pieces, _drain(self.backend, pieces, same)):
+                for index in self._indices.get(old.parameter, []):
+                    new = self._planned[index]
+                    start = max(old.start, new.start)
+                    size = min(old.start + old.size, new.start + new.size) - start
+                    if size > 0:
+                        part = values.narrow(0, start - old.start, size) / self.backend.size()
+                        owed[index].narrow(0, start - new.start, size).add_(part)
+        # No element passes this threshold, so all become residuals.
+        keeper = _auxiliary(self.backend, "threshold:tau=1e30+ef", self._planned)
+        keeper.submit(range(len(owed)), owed).wait()
+        return keeper.save()
+
+
+def _auxiliary(backend: Backend, spec: str, pieces: Sequence[Piece]) -> Exchange:
+    exchange = Exchange(backend, Choice(spec, ";"), _HOST)
+    exchange.plan(_declared([one._replace(dtype=torch.float32) for one in pieces]), sums=True)
+    return exchange
+
+
+def _drain(backend: Backend, pieces: Sequence[Piece], saved: list[Tensor]) -> list[Tensor]:
+    """The sums of the residuals in `saved`: what an exchange with that state delivers for zeros."""
+    exchange = _auxiliary(backend, "bf16+ef", pieces)
+    exchange.load(saved)
+    sums = [torch.zeros(one.size, dtype=torch.float32, device="cpu") for one in pieces]
+    for _ in range(3):  # each step delivers 8 more bits
+        arrived = [torch.zeros_like(one) for one in sums]
+        exchange.submit(range(len(pieces)), arrived).wait()
+        for total, more in zip(sums, arrived):
+            total += more
+    return sums

@@ -1,0 +1,106 @@
+"""Residuals in the checkpoints of a DeepSpeed engine.
+
+Each rank writes a file into the checkpoint's folder, and the client state gets a note about them.
+The note survives ds_to_universal.py, which leaves the files behind in the first folder.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+import warnings
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from .. import _groups
+from .partitions import Partitions
+
+_NOTE = "tersum_residuals"
+
+
+def _file(folder: Path, rank: int) -> Path:
+    return folder / f"tersum_residuals_rank_{rank}.pt"
+
+
+def _on_all_ranks(backend: _groups.Backend, is_true: bool) -> bool:
+    count = torch.tensor([int(is_true)], device="cpu")
+    _groups.all_reduce(backend, count)
+    return bool(count == backend.size())
+
+
+def _write(partitions: Partitions, folder: Path) -> dict[str, Any]:
+    """Returns the note. Its number tells these files from those of a later save in their place."""
+    backend = _groups.backend_of(partitions.group)
+    number = torch.tensor([int.from_bytes(os.urandom(7), "little")], device="cpu")
+    _groups.broadcast(backend, number)
+    folder.mkdir(parents=True, exist_ok=True)
+    torch.save(
+        {"number": int(number), "parts": partitions.save()[0]}, _file(folder, backend.rank())
+    )
+    return {"number": int(number), "ranks": backend.size(), "folder": str(folder.absolute())}
+
+
+def _read(note: dict[str, Any], folder: Path, rank: int) -> Any:
+    """The state of this rank of the run that saved; None if it is not there."""
+    first = Path(note["folder"])
+    for file in (_file(one, rank) for one in (folder, folder.parent / first.name, first)):
+        if file.is_file():
+            saved = torch.load(file, map_location="cpu", weights_only=True, mmap=True)
+            if saved["number"] == note["number"]:
+                return saved["parts"]
+    return None
+
+
+def _restore(partitions: Partitions, note: dict[str, Any], folder: Path) -> bool:
+    """False on all ranks if one of them lacks a file."""
+    backend = _groups.backend_of(partitions.group)
+    own = _read(note, folder, backend.rank()) if note["ranks"] == backend.size() else None
+    if own is not None and all(one.fits(own) for one in partitions.sums):
+        states = [{name: part.clone() for name, part in own.items()}]  # the file may change
+    else:
+        states = [_read(note, folder, rank) for rank in range(note["ranks"])]
+    if not _on_all_ranks(backend, all(state is not None for state in states)):
+        return False
+    partitions.load(states)
+    return True
+
+
+def attach(engine: Any, partitions: Partitions) -> None:
+    """Extends save_checkpoint() and load_checkpoint() of this engine."""
+    save: Callable[..., Any] = engine.save_checkpoint
+    load: Callable[..., Any] = engine.load_checkpoint
+
+    @functools.wraps(save)
+    def save_checkpoint(
+        save_dir: Any, tag: Any = None, client_state: Any = None, *more: Any, **keywords: Any
+    ) -> Any:
+        client_state = dict(client_state or {})
+        if save_dir:  # else DeepSpeed refuses
+            name = f"global_step{engine.global_steps}" if tag is None else str(tag)
+            # First, so that they are complete when DeepSpeed calls this checkpoint the latest.
+            client_state[_NOTE] = _write(partitions, Path(save_dir, name))
+        return save(save_dir, tag, client_state, *more, **keywords)
+
+    @functools.wraps(load)
+    def load_checkpoint(*arguments: Any, **keywords: Any) -> Any:
+        path, client_state = load(*arguments, **keywords)
+        if path is None:
+            return path, client_state
+        note, folder = client_state.pop(_NOTE, None), Path(path).parent
+        if inspect.signature(load).bind(*arguments, **keywords).arguments.get("load_module_only"):
+            partitions.reset()
+        elif note is None or not _restore(partitions, note, folder):
+            partitions.reset()
+            remedy = f" All ranks need the files {_file(folder, 0).name} and so on." if note else ""
+            warnings.warn(
+                f"tersum: the checkpoint {folder} has no residuals, so error feedback starts "
+                f"anew.{remedy}",
+                stacklevel=2,
+            )
+        return path, client_state
+
+    engine.save_checkpoint, engine.load_checkpoint = save_checkpoint, load_checkpoint

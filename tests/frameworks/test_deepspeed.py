@@ -1,0 +1,408 @@
+"""compress() for DeepSpeed's engines. Importing DeepSpeed is slow, so a job runs many cases."""
+
+import functools
+import gc
+import importlib.util
+import logging
+import re
+import shutil
+import sys
+import traceback
+import warnings
+import weakref
+from pathlib import Path
+
+import pytest
+import tersum.torch
+import torch
+import torch.distributed as dist
+from linked_hosts import link_bytes, run_on_hosts
+from rank_processes import run_ranks
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+pytestmark = pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed")
+
+ENVIRONMENT = {"DS_ACCELERATOR": "cpu", "LOCAL_RANK": "0", "TERSUM_SPIN_US": "0"}
+BF16 = {"bf16": {"enabled": True}}
+FP16 = {
+    "fp16": {"enabled": True, "initial_scale_power": 19, "loss_scale_window": 2, "hysteresis": 1}
+}
+WIDE_SUMS = {**BF16, "data_types": {"grad_accum_dtype": "fp32"}}
+OFFLOAD = {"offload_optimizer": {"device": "cpu"}}
+SIZE = 4096
+
+
+@functools.cache
+def deepspeed():
+    import deepspeed
+
+    sys.modules["deepspeed.comm.torch"].build_shm_op = lambda: None  # no all-reduce of its own
+    # These only print, but collect garbage first.
+    for module in "engine", "zero.stage_1_and_2", "bf16_optimizer":
+        sys.modules[f"deepspeed.runtime.{module}"].see_memory_usage = lambda *_, **__: None
+    deepspeed.get_accelerator().is_fp16_supported = lambda: True  # slowly, on any CPU
+    deepspeed.utils.logger.setLevel(logging.ERROR)
+    deepspeed.init_distributed(dist.get_backend(), auto_mpi_discovery=False)
+    return deepspeed
+
+
+class Net(nn.Module):
+    """One layer is used in some steps only, and one is frozen."""
+
+    def __init__(self, width=48, recomputes=False):
+        super().__init__()
+        torch.manual_seed(0)
+        self.first, self.rare, self.frozen, self.middle = (nn.Linear(width, width) for _ in "1234")
+        self.last, self.recomputes = nn.Linear(width, 5), recomputes
+        self.frozen.requires_grad_(False)
+
+    def forward(self, step):
+        generator = torch.Generator().manual_seed(100 * step + dist.get_rank())
+        x = torch.randn(8, self.first.in_features, generator=generator).to(self.first.weight.dtype)
+        y = self.frozen(self.first(x).tanh())
+        y = self.rare(y) if step % 3 else y
+        y = checkpoint(self.middle, y, use_reentrant=True) if self.recomputes else self.middle(y)
+        return (self.last(y.tanh()) - x[:, :5].sin()).float().square().mean()
+
+
+class Vectors(nn.Module):
+    """The gradient is what forward() gets."""
+
+    def __init__(self):
+        super().__init__()
+        self.a, self.b = nn.Parameter(torch.zeros(3 * SIZE)), nn.Parameter(torch.zeros(SIZE))
+
+    def forward(self, gradient):
+        return (torch.cat([self.a, self.b]).float() * gradient).sum()
+
+
+def engine_of(net, stage, spec=None, zero=None, rules=None, **config):
+    if isinstance(net, Vectors):
+        optimizer = torch.optim.SGD(net.parameters(), 1.0)
+    else:
+        groups = [[p for p in net.parameters() if (p.dim() == 2) == flag] for flag in (True, False)]
+        optimizer = torch.optim.AdamW([{"params": group} for group in groups], 3e-3)
+    config = {
+        "train_micro_batch_size_per_gpu": 8,
+        "gradient_clipping": 0.0,
+        "zero_allow_untested_optimizer": True,
+        "zero_force_ds_cpu_optimizer": False,
+        "zero_optimization": {"stage": stage, "reduce_bucket_size": 100_000, **(zero or {})},
+        **config,
+    }
+    if "optimizer" in config:
+        optimizer = None
+    engine, *_ = deepspeed().initialize(model=net, optimizer=optimizer, config=config)
+    if spec is not None:
+        tersum.torch.compress(engine, spec, rules)
+    return engine
+
+
+def weights(engine):
+    return torch.cat([one.detach().float().flatten() for one in engine.module.parameters()])
+
+
+def train(engine, inputs):
+    for one in inputs:
+        engine.backward(engine(one))
+        engine.step()
+    return weights(engine)
+
+
+def noise(seed):
+    return torch.randn(4 * SIZE, generator=torch.Generator().manual_seed(seed)) / 128  # length 1
+
+
+def each(_, cases):
+    """The tracebacks of those that fail."""
+    failures = {}
+    for name, (function, *arguments) in cases.items():
+        try:
+            function(*arguments)
+        except (Exception, pytest.fail.Exception):
+            failures[name] = traceback.format_exc()
+    return failures
+
+
+def has_the_bits_of_gloo(stage, zero, config):
+    config = {"gradient_accumulation_steps": 2, "gradient_clipping": 0.3, **config}
+    recomputes = config.pop("recomputes", False)
+    plain, ours = (
+        engine_of(Net(recomputes=recomputes), stage, spec, zero, **config)
+        for spec in (None, "none")
+    )
+    start = weights(plain)
+    assert torch.equal(train(ours, range(12)), train(plain, range(12)))
+    assert not torch.equal(weights(plain), start)
+    assert ours.skipped_steps == plain.skipped_steps
+    assert (plain.skipped_steps > 0) == ("fp16" in config and stage > 0)
+    assert tersum.torch.statistics(ours)["steps"] >= (12 if stage == 2 else 6)
+
+
+def resumes_with_the_same_bits(folder, stage, config):
+    config = {"gradient_accumulation_steps": 2, "gradient_clipping": 0.1, **config}
+    first, second, third = (engine_of(Net(), stage, "preset:small", **config) for _ in range(3))
+    train(first, range(8))
+    first.save_checkpoint(folder, client_state={"mine": 7})
+    state = tersum.torch.state_dict(first, all_ranks=True)
+    right = train(first, range(8, 16))
+    _, client_state = second.load_checkpoint(folder)
+    assert client_state["mine"] == 7 and not any("tersum" in key for key in client_state)
+    assert torch.equal(train(second, range(8, 16)), right)
+
+    dist.barrier()
+    if dist.get_rank() == 0:
+        next(Path(folder).glob("*/tersum_residuals_rank_1.pt")).unlink()
+    dist.barrier()
+    with pytest.warns(UserWarning, match="has no residuals.*need the files"):
+        third.load_checkpoint(folder)
+    assert not torch.equal(train(third, range(8, 16)), right)
+    with pytest.warns(UserWarning, match="has no residuals"):
+        third.load_checkpoint(folder)
+    tersum.torch.load_state_dict(third, state)
+    assert torch.equal(train(third, range(8, 16)), right)
+
+
+def checkpoints_go_both_ways(folder):
+    plain, ours = engine_of(Vectors(), 1), engine_of(Vectors(), 1, "topk:ratio=0.01+ef")
+    assert ours.load_checkpoint(folder) == (None, None)
+    saved = train(ours, [noise(0)])
+    ours.save_checkpoint(folder, "ours")
+    plain.load_checkpoint(folder, "ours")
+    plain.save_checkpoint(folder, "plain")
+    with pytest.warns(UserWarning, match="has no residuals"):
+        ours.load_checkpoint(folder, "plain")
+    assert torch.equal(train(ours, [0 * noise(0)]), saved)  # its own residuals are gone, too
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", "tersum")
+        ours.load_checkpoint(folder, "ours", load_module_only=True)
+    assert torch.equal(train(ours, [0 * noise(0)]), saved)
+
+
+def clipping_loses_nothing(stage, length):
+    """Top-k delivers a steady gradient in bursts that are several times as long."""
+    engine = engine_of(Vectors(), stage, "topk:ratio=0.1+ef", gradient_clipping=1.0)
+    direction = noise(0).sign() / 128
+    way = -train(engine, [length * direction] * 80) @ direction
+    assert 0.88 < way / (80 * min(length, 1)) < 1.05
+    assert engine.gradient_clipping() == getattr(engine.optimizer, "clip_grad", 1.0) == 1.0
+
+
+def a_clipped_spike_leaves_no_tail(stage, spikes, error):
+    inputs = [noise(10 * step + dist.get_rank()) / 2 for step in range(20)]
+    inputs[6 : 6 + spikes] = [1e4 * one for one in inputs[6 : 6 + spikes]]
+    plain, ours = (
+        train(engine_of(Vectors(), stage, spec, gradient_clipping=1.0), inputs)
+        for spec in (None, "preset:small")
+    )
+    assert (ours - plain).norm() < error * plain.norm()
+
+
+def long_gradients_of_earlier_steps_stay_clipped():
+    inputs = [noise(step) * max(1000 / 1.5**step, 0.1) for step in range(60)]
+    plain, ours = (
+        train(engine_of(Vectors(), 1, spec, gradient_clipping=1.0), inputs)
+        for spec in (None, "topk:ratio=0.02+ef")
+    )
+    assert (ours - plain).norm() < plain.norm()
+
+
+def residuals_follow_the_loss_scale():
+    scale = {"enabled": True, "initial_scale_power": 6, "hysteresis": 1}
+    engine = engine_of(Vectors(), 2, "topk:ratio=0.25+ef", fp16=scale)
+    overflow = noise(1) / (dist.get_rank() == 0)
+    arrived = -train(engine, [noise(0), overflow] + [0 * noise(0)] * 6)
+    assert engine.skipped_steps == 1 and engine.optimizer.loss_scale == 32
+    torch.testing.assert_close(arrived, noise(0), rtol=3e-3, atol=1e-6)
+
+
+def rules_name_parameters():
+    engine = engine_of(Vectors(), 2, "topk:ratio=0.01", rules={"a": "none"})
+    arrived = -train(engine, [noise(0)])
+    assert torch.equal(arrived[: 3 * SIZE], noise(0)[: 3 * SIZE])
+    assert 0 < arrived[3 * SIZE :].count_nonzero() < 50
+
+
+def takes_sparse_and_unfrozen_parameters():
+    class Table(Net):
+        def __init__(self):
+            super().__init__()
+            self.table = nn.Embedding(9, 4, sparse=True)
+
+        def forward(self, step):
+            return super().forward(step) * self.table(torch.tensor(dist.get_rank())).square().sum()
+
+    results = []
+    for spec in None, "none":
+        net = Table()
+        config = {"train_micro_batch_size_per_gpu": 8, "gradient_clipping": 0.0}
+        optimizer = torch.optim.SGD(net.parameters(), 0.01)
+        engine, *_ = deepspeed().initialize(model=net, optimizer=optimizer, config=config)
+        if spec:
+            tersum.torch.compress(engine, spec)
+        train(engine, range(2))
+        net.frozen.requires_grad_(True)
+        results.append(train(engine, range(2, 4)))
+    assert torch.equal(*results)
+    assert tersum.torch.statistics(engine)["bypassed_bytes"] == 4 * (8 + 16)
+
+
+def refuses_and_changes_nothing():
+    engine = engine_of(Net(), 2)
+    before = set(vars(engine)), set(vars(engine.optimizer))
+    for options in {"clip": 1.0}, {"scaler": object()}, {"check_every": 2}:
+        with pytest.raises(ValueError, match="leave it out"):
+            tersum.torch.compress(engine, "none", **options)
+    with pytest.raises(ValueError, match="applies momentum"):
+        tersum.torch.compress(engine, "topk:ratio=0.01+ef+momentum=0.9")
+    with pytest.raises(dist.DistBackendError, match="nonsense"):
+        tersum.torch.compress(engine, "nonsense")
+    assert (set(vars(engine)), set(vars(engine.optimizer))) == before
+    tersum.torch.compress(nn.Sequential(engine), "none")
+    with pytest.raises(ValueError, match="has been called"):
+        tersum.torch.compress(engine)
+    with pytest.raises(ValueError, match="ZeRO 3: use stage 2"):
+        tersum.torch.compress(engine_of(Net(), 3))
+    pipeline = deepspeed().PipelineModule([nn.Linear(4, 4)], num_stages=1, loss_fn=nn.MSELoss())
+    with pytest.raises(ValueError, match="a pipeline engine"):
+        tersum.torch.compress(engine_of(pipeline, 0))
+    deepspeed().utils.groups.mpu = None
+
+
+def lets_the_engine_go():
+    engine = engine_of(Net(), 0, "preset:small")
+    train(engine, range(1))
+    gone = weakref.ref(engine)
+    del engine
+    gc.collect()
+    assert gone() is None
+
+
+def the_manual_runs(folder):
+    page = (Path(__file__).parents[2] / "docs/deepspeed.md").read_text()
+    blocks = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    assert len(blocks) == 3
+    deepspeed()
+    for code in "".join(blocks[:2]), blocks[2]:
+        net = Net()
+        names = {"model": net, "batches": range(4), "folder": folder, "device": torch.device("cpu")}
+        exec(code, names)
+        counters = tersum.torch.statistics(names.get("engine", names["model"]))
+        assert counters["steps"] == 4 and counters["sent_bytes"] < counters["dense_bytes"]
+
+
+def leaves_residuals(folder, stage):
+    engine = engine_of(Vectors(), stage, "topk:ratio=0.25+ef", {"elastic_checkpoint": True})
+    train(engine, [noise(dist.get_rank())])
+    engine.save_checkpoint(folder)
+
+
+def delivers_what_two_ranks_left(folder, stage):
+    engine = engine_of(Vectors(), stage, "topk:ratio=0.25+ef", {"elastic_checkpoint": True})
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", "tersum")
+        engine.load_checkpoint(folder, load_optimizer_states=stage == 0)
+    right = (noise(0) + noise(1)) / 2
+    assert (weights(engine) + right).norm() > 0.3
+    torch.testing.assert_close(-train(engine, [0 * right] * 8), right, rtol=0, atol=1e-7)
+
+
+LIKE_GLOO = {
+    **{
+        f"{stage} {name}": (stage, {}, config)
+        for stage in range(3)
+        for name, config in {"fp32": {}, "bf16": BF16, "fp16": FP16}.items()
+    },
+    "0 predivided": (0, {}, {"gradient_predivide_factor": 3.0}),
+    "0 prescaled": (0, {}, {"prescale_gradients": True, "communication_data_type": "fp16"}),
+    "1 overlapped": (1, {"overlap_comm": True, "reduce_bucket_size": 1000}, {}),
+    "1 scattered": (1, {"contiguous_gradients": False}, FP16),
+    "1 wide sums": (1, {}, WIDE_SUMS),
+    "1 offloaded": (1, OFFLOAD, {}),
+    "2 overlapped": (2, {"overlap_comm": True, "contiguous_gradients": False}, BF16),
+    "2 all-reduce": (2, {"reduce_scatter": False, "reduce_bucket_size": 3000}, FP16),
+    "2 reduce": (2, {"use_multi_rank_bucket_allreduce": False, "round_robin_gradients": True}, {}),
+    "2 wide sums": (2, {}, WIDE_SUMS),
+    "2 wide messages": (2, {}, {**WIDE_SUMS, "communication_data_type": "fp32"}),
+    "2 offloaded": (2, OFFLOAD, FP16),
+    "2 recomputed": (2, {}, {"recomputes": True}),
+    "2 autocast": (2, {}, {"torch_autocast": {"enabled": True, "dtype": "bfloat16"}}),
+}
+
+
+def cases_of_two_ranks(folder):
+    return {
+        **{f"bits of Gloo: {name}": (has_the_bits_of_gloo, *of) for name, of in LIKE_GLOO.items()},
+        "resumes 0": (resumes_with_the_same_bits, f"{folder}/0", 0, {}),
+        "resumes 1": (resumes_with_the_same_bits, f"{folder}/1", 1, BF16),
+        "resumes 2": (resumes_with_the_same_bits, f"{folder}/2", 2, FP16),
+        "both ways": (checkpoints_go_both_ways, f"{folder}/both"),
+        "bursts 0": (clipping_loses_nothing, 0, 0.9),
+        "bursts 2": (clipping_loses_nothing, 2, 0.9),
+        "steady clipping": (clipping_loses_nothing, 1, 20),
+        "one spike 0": (a_clipped_spike_leaves_no_tail, 0, 1, 0.15),
+        "one spike 2": (a_clipped_spike_leaves_no_tail, 2, 1, 0.15),
+        "many spikes": (a_clipped_spike_leaves_no_tail, 1, 6, 0.3),
+        "shrinking gradients": (long_gradients_of_earlier_steps_stay_clipped,),
+        "loss scale": (residuals_follow_the_loss_scale,),
+        "rules": (rules_name_parameters,),
+        "sparse and unfrozen": (takes_sparse_and_unfrozen_parameters,),
+        "lifetime": (lets_the_engine_go,),
+        "manual": (the_manual_runs, f"{folder}/manual"),
+        "saves 0": (leaves_residuals, f"{folder}/left 0", 0),
+        "saves 2": (leaves_residuals, f"{folder}/left 2", 2),
+        "refusals": (refuses_and_changes_nothing,),
+    }
+
+
+def failures_of(cases, **options):
+    ranks = run_ranks(each, cases, environment=ENVIRONMENT, timeout=600, **options)
+    return {name: text for failures in ranks for name, text in failures.items()}
+
+
+@pytest.fixture(scope="module")
+def two_ranks(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("checkpoints")
+    yield folder, failures_of(cases_of_two_ranks(folder), backend="gloo")
+    shutil.rmtree(folder)
+
+
+@pytest.mark.parametrize("name", cases_of_two_ranks(""))
+def test_two_ranks(two_ranks, name):
+    _, failures = two_ranks
+    assert name not in failures, failures[name]
+
+
+def test_three_ranks_take_over_the_residuals_of_two(two_ranks):
+    folder, _ = two_ranks
+    cases = {n: (delivers_what_two_ranks_left, f"{folder}/left {n}", n) for n in (0, 2)}
+    failures = failures_of(cases, ranks=3, backend="tersum")
+    assert not failures, "\n".join(failures.values())
+
+
+def traffic(_):
+    results = {}
+    for name, stage, config in ("0", 0, {}), ("1", 1, {}), ("2", 2, {}), ("2 bf16", 2, BF16):
+        for spec in None, "none", "preset:small":
+            engine = engine_of(Net(320), stage, spec, gradient_clipping=1.0, **config)
+            dist.barrier()
+            before = link_bytes()
+            train(engine, range(6))
+            dist.barrier()
+            results[name, spec] = link_bytes() - before, spec and tersum.torch.statistics(engine)
+    return results
+
+
+def test_the_link_carries_a_sixth_of_the_gradients_and_the_counters_say_so():
+    hosts = run_on_hosts(traffic, backend="gloo", environment=ENVIRONMENT, timeout=600)
+    for (name, spec), (link, counters) in (item for host in hosts for item in host.items()):
+        if spec is not None:
+            assert counters["sent_bytes"] == pytest.approx(link, rel=0.05), (name, spec)
+    for name in "0", "1", "2", "2 bf16":
+        dense = sum(host[name, None][0] for host in hosts)
+        links, counters = zip(*(host[name, "preset:small"] for host in hosts))
+        gathered = sum(one["bypassed_bytes"] for one in counters)
+        assert sum(one["dense_bytes"] for one in counters) == pytest.approx(dense, rel=0.05)
+        assert (gathered > 0) == (name != "0")
+        assert sum(links) - gathered < (dense - gathered) / 6, name
