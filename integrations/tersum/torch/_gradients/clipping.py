@@ -63,6 +63,8 @@ class Clipping:
     """Call limit() before the framework clips, and factor_of_residuals() after it."""
 
     lengths: Lengths
+    _bound: float  # of the length of this step's gradient
+    _arrived: float
     _to_norm: float  # the framework's lengths over ours
     _lowest: float  # of the usual factors, since the residuals have last followed them
     _factors: list[float]  # of the last steps
@@ -70,7 +72,7 @@ class Clipping:
     def __init__(self, backends: Sequence[_groups.Backend]) -> None:
         """backends: all-reduces on one after the other reach all ranks of the model."""
         self._backends = backends
-        self._bound = self._arrived = 0.0  # lengths of this step
+        self._bound = self._arrived = 0.0
         self.load(None)
 
     def _factor(self, longest: float) -> float:
@@ -86,7 +88,7 @@ class Clipping:
         self.lengths.squares = [0.0, 0.0]
         for backend in self._backends:
             _groups.all_reduce(backend, squares)
-        self._bound, self._arrived = squares.sqrt().tolist()
+        self._bound, self._arrived = map(float, squares.sqrt())
         if not 0 < self._bound * _ROUNDING < self._arrived < math.inf:
             return longest
         if self._factor(longest) > self._usual() * _UNUSUAL:  # a row of spikes has left this
