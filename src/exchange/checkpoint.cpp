@@ -184,9 +184,9 @@ void ExchangeState::load(std::span<const View> given, Source source) {
     refuse("it is of an exchange with another operator");
   const double before = static_cast<double>(header.size), now = communicator_->group->size();
   const bool sums = header.sums != 0;
-  const double weight = survives             ? (sums ? 1 : now / before)
-                        : chosen.size() == 1 ? 1
-                                             : 1 / (sums ? now : before);
+  const double weight = survives        ? (sums ? 1 : now / before)
+                        : before == now ? 1
+                                        : 1 / (sums ? now : before);
   const double reducer_weight = sums ? weight : weight * before;
 
   std::vector<std::pair<CompressorState*, Bytes>> states;  // all are made before any is changed

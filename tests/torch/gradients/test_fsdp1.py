@@ -128,8 +128,9 @@ def leave_residuals(rank):
     model = wrap(side, Sums(), spec=TOP_K)
     arrived = descend(side, model, [noise(rank.rank)])
     own = tersum.torch.state_dict(model)
-    with pytest.raises(ValueError, match="all_ranks=True"):
-        tersum.torch.load_state_dict(wrap(side, Sums(), spec=TOP_K), shifted(own))
+    if rank.size > 1:
+        with pytest.raises(ValueError, match="all_ranks=True"):
+            tersum.torch.load_state_dict(wrap(side, Sums(), spec=TOP_K), shifted(own))
     return arrived, tersum.torch.state_dict(model, all_ranks=True)
 
 
@@ -152,9 +153,10 @@ def take_residuals(rank, state):
     return [*results, descend(side, model, [0 * noise(0)] * 8)]
 
 
-def test_other_ranks_and_strategies_deliver_what_was_left_over(job):
-    (arrived, state), _ = job(leave_residuals, device="cpu")
-    owed = (noise(0) + noise(1)) / 2 - arrived
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_other_ranks_and_strategies_deliver_what_was_left_over(job, ranks):
+    arrived, state = job(leave_residuals, ranks=ranks, device="cpu")[0]
+    owed = sum(map(noise, range(ranks))) / ranks - arrived
     assert owed.norm() > 0.3
     for rest in job(take_residuals, state, ranks=4, device="cpu")[0]:
         torch.testing.assert_close(rest, owed, rtol=0, atol=1e-7)
