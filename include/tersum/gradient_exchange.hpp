@@ -32,7 +32,7 @@ struct Gradient {
   /// included. Empty: the settings decide. Integer and fp64 gradients take only "none".
   std::optional<std::string> compressor = {};
   /// Only this rank gets the result; the others' elements stay as they are. So a bucket of one
-  /// gradient for each rank is a reduce-scatter. Floats of up to 32 bits in host memory.
+  /// gradient for each rank is a reduce-scatter. Floats of up to 32 bits.
   std::optional<int> owner = {};
   /// The tensor's sizes, {rows, columns} of a matrix, for compressors that look at them, as powersgd
   /// does. Empty: a vector of `count` elements.

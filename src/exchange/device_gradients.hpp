@@ -45,8 +45,10 @@ class DeviceGradients {
   /// went wrong if something did. Does not block. One call at a time.
   virtual void when_reached(Stream stream, std::function<void(const Status&)> function) = 0;
 
-  /// Opens the ways that need all ranks. Collective over `group`, blocks.
-  virtual void connect(Session& session, const std::shared_ptr<Group>& group) = 0;
+  /// Opens the ways that need all ranks. Collective over `group`, blocks. `only_messages`: all
+  /// gradients have owners, so no way from GPU to GPU is needed.
+  virtual void connect(Session& session, const std::shared_ptr<Group>& group,
+                       bool only_messages) = 0;
 
   /// Makes what each slice will need of its own: all of the exchange's slices in device memory,
   /// once, after connect() and before any exchange; and memory for the messages of those that

@@ -51,10 +51,9 @@ void check(PlannedGradient& gradient, bool allow_integers, std::uint64_t& taken)
                     ", and gradients are floats: set its dtype, or allow_integers in the options "
                     "of the exchange if integers are meant");
   if (gradient.position < 0) gradient.refuse(" has a negative forward position");
-  if (gradient.owner && (gradient.on_device() || !is_floating(gradient.dtype) ||
-                         element_bytes(gradient.dtype) > sizeof(float)))
-    gradient.refuse(" has an owner: that needs floats of up to 32 bits in host memory",
-                    Code::Unsupported);
+  if (gradient.owner &&
+      (!is_floating(gradient.dtype) || element_bytes(gradient.dtype) > sizeof(float)))
+    gradient.refuse(" has an owner: that needs floats of up to 32 bits", Code::Unsupported);
   if (gradient.shape.empty()) gradient.shape = {gradient.count};
   std::size_t elements = 1;
   for (const std::size_t size : gradient.shape)
@@ -243,12 +242,17 @@ ExchangeMemory::ExchangeMemory(const CommunicatorState& communicator,
     };
     const CompressorTraits& traits = gradient.method->traits();
     if (traits.name != "none") place.state = make_state(*gradient.method);
+    if (gradient.on_device() && gradient.owner)  // its dense elements travel as payloads, too
+      device_->make_state(traits.name == "none" ? *gradient.method : *plan_->none, {});
     if (traits.aggregation == Aggregation::Recompress && !gradient.owner)
       place.reducer_state = make_state(*gradient.reducer);
     release_zeros(place.reducer_state);
-    if (gradient.on_device())
+    const int rank = communicator.group->rank();
+    const bool writes_result =
+        gradient.owner.value_or(rank) == rank || traits.aggregation == Aggregation::Rounds;
+    if (gradient.on_device() && writes_result)
       place.result = device_->allocate(gradient.bytes());
-    else if (!plan_->in_place)
+    else if (!gradient.on_device() && !plan_->in_place)
       place.backup = backups_.emplace_back(gradient.bytes()).data();
   }
 }

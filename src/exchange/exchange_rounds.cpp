@@ -296,7 +296,13 @@ Task<> ExchangeRounds::run_slice(Operation& op, std::shared_ptr<SliceJob> job) {
     const bool finite = co_await look;
     finite_ = finite_ && finite;
   }
-  if (job->device != nullptr) co_await deliver_on_device(op, *job);
+  if (job->device == nullptr) co_return;
+  if (gets_result) co_await deliver_on_device(op, *job);
+  if (memory_->has_states() && job->owner != SliceJob::kAll) {
+    Task<bool> verdict = all_finite(op, *job, finite_);
+    const bool finite = co_await verdict;
+    finite_ = finite_ && finite;
+  }
 }
 
 /// Gives the slice's credit back, and waits for its second grant.

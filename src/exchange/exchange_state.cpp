@@ -154,7 +154,9 @@ std::shared_ptr<ExchangeState> ExchangeState::open(const Communicator& communica
   const std::uint32_t id = agree(communicator, *plan);
   runtime::DeviceGradients* const device = memory->device();
   if (device != nullptr) {
-    device->connect(*members->session, members->group);
+    const auto has_owner = [](const Gradient& gradient) { return gradient.owner.has_value(); };
+    device->connect(*members->session, members->group,
+                    std::ranges::all_of(plan->gradients, has_owner));
     if (const auto layout = device->layout_digest(); layout != 0)
       plan->hash = runtime::mix(plan->hash, layout);
   }

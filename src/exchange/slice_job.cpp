@@ -11,9 +11,11 @@ static Task<> exchange_on_host(Operation& op, const SliceJob& job) {
   Task<std::span<const std::byte>> gathering = codec->gather();
   const std::span<const std::byte> elements = co_await gathering;
   SliceJob packed = packed_job(job, job.dtype, elements, codec->sums());
-  packed.dense = job.has_rounds() || job.compressor->traits().name == "none";
+  packed.dense =
+      job.has_rounds() || (job.compressor->traits().name == "none" && job.owner == SliceJob::kAll);
   Task<std::optional<bool>> exchange = exchange_slice(op, packed);
   co_await exchange;
+  if (!job.gives_result_to(op.rank())) co_return;
   Task<> scatter = codec->scatter();
   co_await scatter;
 }

@@ -73,7 +73,7 @@ struct SliceJob {
 class SliceCodec;
 
 /// Work on the results that this rank gets: true unless one of them is infinite or NaN. The same on
-/// all ranks. Host memory. `seen`: what exchange_slice() has returned.
+/// all ranks. `seen`: what exchange_slice() has returned; without it the slice is in host memory.
 Task<bool> all_finite(Operation& op, const SliceJob& job, std::optional<bool> seen);
 
 /// Runs the exchange of the compressor's aggregation class. At the end every part's result holds

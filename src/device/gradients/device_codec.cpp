@@ -274,6 +274,7 @@ void DeviceCodec::decode(const Compressor& compressor, std::span<const Piece> pi
 }
 
 Task<> DeviceCodec::store_sum(std::span<const PayloadMessage> payloads) {
+  for (const PayloadMessage& payload : payloads) co_await unpack(parts(), payload);
   {
     const gpu::DeviceGuard guard(device_.device());
     gpu::check(cudaMemsetAsync(slice_.values(), 0, count() * sizeof(float), stream_.get()),
@@ -281,7 +282,7 @@ Task<> DeviceCodec::store_sum(std::span<const PayloadMessage> payloads) {
     for (const PayloadMessage& payload : payloads) decode(*job_.compressor, parts(), payload, true);
     for (const Piece& piece : parts()) slice_.average(piece);
   }
-  return deliver();
+  co_await deliver();
 }
 
 Task<> DeviceCodec::store(std::span<const Pieces> shares,

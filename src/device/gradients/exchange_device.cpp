@@ -199,7 +199,8 @@ void ExchangeDevice::when_reached(Stream stream, std::function<void(const Status
   told.release();
 }
 
-void ExchangeDevice::connect(Session& session, const std::shared_ptr<Group>& group) {
+void ExchangeDevice::connect(Session& session, const std::shared_ptr<Group>& group,
+                             bool only_messages) {
   session_ = &session;
   group_ = group;
   if (const char* connections = cuda_connections(); most_held_streams(connections) == 0)
@@ -212,6 +213,7 @@ void ExchangeDevice::connect(Session& session, const std::shared_ptr<Group>& gro
         "UCX uses CUDA here (GPUDirect RDMA, or a UCX_TLS that lets it): what makes a "
         "thread wait inside CUDA behind Work::wait_on() may then keep the exchange from going on; "
         "wait() first, or set TERSUM_DEVICE_STAGING=pinned and leave CUDA out of UCX_TLS");
+  if (only_messages) return;
   const gpu::DeviceGuard guard(device_);
   peers_ = PeerExchange::open(session, group);
   if (!peers_) three_steps_ = ThreeStepExchange::open(session, group);
@@ -292,7 +294,7 @@ void ExchangeDevice::make_room_for_messages(std::span<const std::shared_ptr<cons
 std::size_t ExchangeDevice::bytes_of_messages(const SliceJob& job) const {
   if (job.on_host) return message_bytes(job, group_->size(), group_->rank());
   if (job.has_rounds()) return room_for_rounds(job).host;
-  if (peers_) return 0;
+  if (peers_ && job.owner == SliceJob::kAll) return 0;
   return pinned_for(job, three_steps_ && ThreeStepExchange::suits(job)
                              ? three_steps_->bytes_of_messages(job)
                              : message_bytes(job, group_->size(), group_->rank()));
@@ -373,7 +375,7 @@ Task<> ExchangeDevice::exchange(Operation& op, const SliceJob& job) {
   if (job.has_rounds()) {
     Task<> exchange = exchange_in_rounds(op, job);
     co_await exchange;
-  } else if (peers_) {
+  } else if (peers_ && job.owner == SliceJob::kAll) {
     DeviceSlice slice(*this, op, job);
     Task<> exchange = peers_->exchange(slice);
     co_await exchange;

@@ -42,7 +42,7 @@ class ExchangeDevice final : public DeviceGradients {
   void copy_to_pinned(std::byte* to, const void* from, std::size_t bytes, Stream stream) override;
   void check_memory(const void* data, const std::string& name) const override;
   void when_reached(Stream stream, std::function<void(const Status&)> function) override;
-  void connect(Session& session, const std::shared_ptr<Group>& group) override;
+  void connect(Session& session, const std::shared_ptr<Group>& group, bool only_messages) override;
   void prepare(std::span<const std::shared_ptr<const SliceJob>> jobs,
                std::size_t credit_bytes) override;
   std::uint64_t layout_digest() const noexcept override;

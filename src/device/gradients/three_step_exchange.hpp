@@ -26,7 +26,9 @@ class ThreeStepExchange {
                                                  const std::shared_ptr<Group>& group);
   ~ThreeStepExchange();
 
-  static bool suits(const SliceJob& job) noexcept { return ThreeSteps::suits(job.dtype, job.op); }
+  static bool suits(const SliceJob& job) noexcept {
+    return job.owner == SliceJob::kAll && ThreeSteps::suits(job.dtype, job.op);
+  }
 
   /// Of the middle step, as message_bytes().
   std::size_t bytes_of_messages(const SliceJob& job) const;

@@ -97,6 +97,18 @@ INSTANTIATE_TEST_SUITE_P(All, DeviceGradientMethods, testing::ValuesIn(gradient_
                                   (test.param.one_host ? "_one_host" : "");
                          });
 
+TEST_P(DeviceGradients, OwnersAloneGetTheBitsOfTheHost) {
+  for (const char* spec : {"none", "qint:bits=4+ef", "topk:ratio=0.1+ef", "thc+ef", "dgc"})
+    for (const DType dtype : {DType::Float32, DType::BFloat16}) {
+      SCOPED_TRACE(spec);
+      Model model = odd_model(dtype);
+      for (std::size_t g = 1; g < model.size(); ++g) model[g].owner = static_cast<int>(g % 2);
+      World world = make_emulated_hosts(2, GetParam());
+      const auto expected = train(world, model, compressing(spec), 3);
+      EXPECT_TRUE(train_on_devices(world, on_device(model), compressing(spec), 3) == expected);
+    }
+}
+
 TEST_P(DeviceGradients, AStepWithAnInfinityLeavesNoTraceAndACheckpointAllOfIt) {
   constexpr float kInfinity = std::numeric_limits<float>::infinity();
   Model shaped = on_device(odd_model());
