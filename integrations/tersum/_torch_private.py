@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import copy
+import importlib
 import inspect
 import re
+import types
 import warnings
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -93,18 +96,81 @@ def unreduced_parameters(model: Any) -> list[int]:
 # fully_shard()
 
 
+class Divisors(NamedTuple):
+    """By what FSDP divides the gradients of a unit, in this order."""
+
+    scatter: float  # the sum of a replica's shards
+    reduce: float  # the sum of the replicas
+    after: float  # what the collectives have given
+
+
+def _locals_of(function: str) -> dict[str, Any]:
+    """The variables of the innermost running function of this name; none if there is none."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_name != function:
+        frame = frame.f_back
+    return {} if frame is None else frame.f_locals
+
+
+class _GroupOfAllReduce:
+    """What torch.distributed.all_reduce() takes for a process group."""
+
+    def __init__(self, group: dist.ProcessGroup, all_reduce: Callable[..., Any]) -> None:
+        self.group, self.all_reduce = group, all_reduce
+        self.size, self.rank = group.size, group.rank
+
+    def allreduce(self, tensors: list[torch.Tensor], options: Any) -> None:
+        self.all_reduce(tensor=tensors[0], group=self.group, op=options.reduceOp)
+
+
 class ShardedUnit:
     """The parameters that one call of fully_shard() reduces together. Does not keep them alive."""
 
     def __init__(self, unit: Any) -> None:
         self._unit: Any = weakref.proxy(unit)
         self.identity = id(unit)
-        self.shard_group = getattr(unit.mesh_info, "shard_process_group", None)
-        self.replica_group = getattr(unit.mesh_info, "replicate_process_group", None)
+        self.device: torch.device = unit.device
+        self.shard_group: Any = getattr(unit.mesh_info, "shard_process_group", None)
+        replicas: Any = getattr(unit.mesh_info, "replicate_process_group", None)
+        self.replica_group: Any = getattr(replicas, "group", replicas)
+        self.shards: int = self.shard_group.size() if self.shard_group else 1
+        self.shard: int = self.shard_group.rank() if self.shard_group else 0
+        self.replicas: int = replicas.size() if replicas else 1
         self.all_gather = unit._all_gather_comm
         self.reduce_scatter = unit._reduce_scatter_comm
-        self.all_reduce_hook = unit._all_reduce_hook
         self.sizes = [one.padded_sharded_param_size.numel() for one in unit.fsdp_params]
+        self.shapes = [tuple(one._orig_size) for one in unit.fsdp_params]  # of all shards together
+        self.dimensions = [one.fsdp_placement.dim for one in unit.fsdp_params]  # that are cut
+        self.offloads = any(one.offload_to_cpu for one in unit.fsdp_params)
+
+    @property
+    def all_reduce_hook(self) -> Any:
+        """What set_all_reduce_hook() was given, or None."""
+        return self._unit._all_reduce_hook
+
+    @all_reduce_hook.setter
+    def all_reduce_hook(self, hook: Any) -> None:
+        self._unit._all_reduce_hook = hook
+
+    @property
+    def all_reduce(self) -> Any:
+        """What FSDP calls between replicas, as all_reduce(tensor=, group=, op=)."""
+        group = self._unit.mesh_info.replicate_process_group
+        return getattr(
+            group, "all_reduce", getattr(self._unit, "_all_reduce_comm", dist.all_reduce)
+        )
+
+    @all_reduce.setter
+    def all_reduce(self, all_reduce: Any) -> None:
+        if hasattr(self._unit, "_all_reduce_comm"):
+            self._unit._all_reduce_comm = all_reduce
+        else:
+            self.stand_in_for_replica_group(all_reduce)
+
+    def stand_in_for_replica_group(self, all_reduce: Any) -> None:
+        """For releases without set_custom_all_reduce()."""
+        info = self._unit.mesh_info = copy.copy(self._unit.mesh_info)
+        info.replicate_process_group = _GroupOfAllReduce(self.replica_group, all_reduce)
 
     def trainable(self) -> list[int]:
         """The indices of the parameters that require gradients."""
@@ -122,17 +188,66 @@ class ShardedUnit:
         """What set_gradient_divide_factor() was given."""
         return float(self._unit.gradient_divide_factor)
 
+    def divisors(self, dtype: torch.dtype, shards: int, replicas: int) -> Divisors:
+        """Those of this unit on a mesh of such a shape."""
+        collectives = importlib.import_module(
+            "torch.distributed.fsdp._fully_shard._fsdp_collectives"
+        )
+        _, after, *ops = collectives._get_gradient_divide_factors(
+            types.SimpleNamespace(size=lambda: shards),
+            types.SimpleNamespace(size=lambda: replicas),
+            dtype,
+            self.device.type,
+            self._unit.gradient_divide_factor,
+            self._unit.force_sum_reduction_for_comms,
+        )
+
+        def divisor(op: Any, ranks: int) -> float:
+            if op == dist.ReduceOp.AVG:
+                return float(ranks)
+            return 1.0 if op == dist.ReduceOp.SUM else self.divide_factor()
+
+        return Divisors(divisor(ops[0], shards), divisor(ops[1], replicas), after or 1.0)
+
     def being_reduced(self) -> list[int] | None:
-        """Inside a reduce-scatter, the indices of the parameters in its buffer; None if unknown.
+        """Inside a reduction, the indices of the parameters in its buffer; None if unknown.
 
         FSDP packs only those with a gradient, and tells no hook which these are.
         """
-        frame = inspect.currentframe()
-        while frame is not None and frame.f_code.co_name != "foreach_reduce":
-            frame = frame.f_back
-        packed = frame.f_locals.get("fsdp_params") if frame is not None else None
+        packed = _locals_of("foreach_reduce").get("fsdp_params")
         indices = {id(one): i for i, one in enumerate(self._unit.fsdp_params)}
         return None if packed is None else [indices[id(one)] for one in packed]
+
+    def being_gathered(self) -> list[tuple[torch.dtype, int]]:
+        """Inside an all-gather, the types and lengths of the tensors in its buffer, if known."""
+        found = _locals_of("foreach_all_gather")
+        dtypes, lengths = (found.get(f"param_all_gather_input_{n}") for n in ("dtypes", "numels"))
+        return [pair for lists in zip(dtypes or (), lengths or ()) for pair in zip(*lists)]
+
+    def reads_gradients_at_once(self) -> bool:
+        """Whether a hook or a copy to the host needs the gradients right after their reduction."""
+        return (
+            self.offloads
+            or self.all_reduce_hook is not None
+            or any(one.sharded_param._post_accumulate_grad_hooks for one in self._unit.fsdp_params)
+        )
+
+    def add_to_gradient(self, index: int, padded: torch.Tensor) -> None:
+        """Adds a parameter's part of a reduced buffer to the gradient that FSDP has given it."""
+        one, dimension = self._unit.fsdp_params[index], self.dimensions[index]
+        if one.sharded_param.grad is not None and one.sharded_size.numel() > 0:
+            gradient = one.sharded_param.grad._local_tensor
+            piece = padded.view(one.padded_sharded_param_size)
+            gradient += piece.narrow(dimension, 0, one.sharded_size[dimension]).to(gradient.dtype)
+
+    def sharded_parameters(self) -> dict[torch.Tensor, torch.Tensor]:
+        """Those that optimizers have, by those that modules show around a forward pass."""
+        return {
+            shown: one.sharded_param
+            for one in self._unit.fsdp_params
+            for name in ("_unsharded_param", "_sharded_post_forward_param")
+            if (shown := getattr(one, name, None)) is not None
+        }
 
 
 def sharded_units(module: Any) -> list[ShardedUnit]:

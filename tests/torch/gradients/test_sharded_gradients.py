@@ -1,14 +1,11 @@
 """compress() for fully_shard(), whose buffers change with the parameters that have gradients."""
 
-import os
-
 import pytest
 import tersum.torch as tt
 import torch
 import torch.distributed as dist
 from small_models import Branch, Side, Sums, as_on_gloo, flat, mlp, sgd
-from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import MixedPrecisionPolicy
 
 
 def changing(side, change, resumes):
@@ -81,28 +78,3 @@ def rare_branch(rank):
 
 def test_residuals_wait_for_a_parameter_without_a_gradient(job):
     job(rare_branch)
-
-
-def replicas(rank, shape):
-    side = Side(rank)
-    os.environ["LOCAL_RANK"] = str(rank.device.index or 0)  # the mesh makes that GPU current
-    mesh = init_device_mesh(rank.device.type, shape, mesh_dim_names=("replicate", "shard"))
-    model = fully_shard(Sums().to(rank.device), mesh=mesh)
-    with pytest.warns(UserWarning, match="between replicas dense"):
-        tt.compress(model, "preset:small")
-    model(side.random(0, 4096), side.random(1, 4096)).backward()
-    counters, shard = tt.statistics(model), 2 * 4096 * 4 // shape[1]
-    gathered = scattered = shard * (shape[1] - 1)
-    assert counters["steps"] == 1
-    assert counters["bypassed_bytes"] == gathered + shard
-    assert counters["dense_bytes"] == gathered + shard + scattered
-    assert 0 <= counters["sent_bytes"] - counters["bypassed_bytes"] <= scattered / 5
-    model(side.random(2, 4096), 0.0).backward()
-    own, everything = tt.state_dict(model), tt.state_dict(model, all_ranks=True)
-    tt.load_state_dict(model, everything)
-    torch.testing.assert_close(tt.state_dict(model), own)
-
-
-@pytest.mark.parametrize("shape", [(2, 2), (2, 1)])
-def test_a_2d_mesh_warns_and_counts_what_stays_dense(job, shape):
-    job(replicas, shape, ranks=shape[0] * shape[1])

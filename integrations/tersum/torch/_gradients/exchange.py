@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import struct
+import sys
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
@@ -45,6 +46,38 @@ class Header(NamedTuple):
         start = saved.cpu().flatten()[: layout.size].view(torch.uint8).tolist()
         rank, size, sums = layout.unpack_from(bytes(start).ljust(layout.size, b"\0"))
         return cls(rank, size, bool(sums))
+
+
+def residuals_in(saved: torch.Tensor, length: int) -> dict[str, torch.Tensor]:
+    """What a rank had yet to add to the sums of its gradients of this length, by their names.
+
+    It reads formats 3 and 4 of src/exchange/checkpoint_format.hpp; Exchange.check() finds damage.
+    """
+    saved, header = saved.cpu(), Header.of(saved)
+
+    def word(data: torch.Tensor, at: int) -> int:
+        return int.from_bytes(bytes(data[at : at + 8].tolist()), sys.byteorder)
+
+    fields = {b"tersumc3": 3, b"tersumc4": 4}.get(bytes(saved[:8].tolist()))
+    if fields is None:
+        raise ValueError("this is no state that this release can read: update Tersum")
+    if word(saved, 40):
+        raise ValueError(
+            "the GPUs of a host shared their residuals when the state was saved: go on with the "
+            "same ranks on each host, or without this state"
+        )
+    parts, at = [], 64
+    while at < len(saved):
+        parts.append(saved[at + 8 : at + 8 + word(saved, at)])
+        at += 8 + word(saved, at)
+    found: dict[str, torch.Tensor] = {}
+    for name, own, of_sums in zip(*(parts[field::fields] for field in range(3))):
+        for part, weight in (own, 1), (of_sums, 1 if header.sums else header.size):
+            if (word(part, 0), word(part, 8)) == (1, length):  # other states are no residuals
+                values = part[16 : 16 + 4 * length].clone().view(torch.float32)
+                key = bytes(name.tolist()).decode()
+                found[key] = values.mul_(weight).add_(found.get(key, 0.0))
+    return found
 
 
 class Exchange:
@@ -130,6 +163,16 @@ class Exchange:
             if not (is_provisional and "share their residuals" in str(error)):
                 raise
         self._loaded = saved
+
+    def check(self, saved: torch.Tensor) -> None:
+        """Raises if what any exchange has saved is damaged. Loads nothing."""
+        if not self._native:
+            return
+        try:  # the library looks at one after the other, before it loads any
+            self._native.load([saved, torch.zeros(64, dtype=torch.uint8, device="cpu")])
+        except dist.DistBackendError as error:
+            if "no checkpoint of an exchange" not in str(error):
+                raise
 
     def counters(self) -> Counter[str]:
         """Those of the library, over all plans."""

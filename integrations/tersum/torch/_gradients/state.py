@@ -6,10 +6,12 @@
 
 `parts` are tensors of bytes by name. Beside them may stand "velocities", equal on all ranks. The
 rank is a key because torch.distributed.checkpoint saves only one of all tensors with equal keys.
+Its folders have the keys of all ranks, with the levels joined by dots. load() takes these, too.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -22,6 +24,9 @@ from .ddp import Gradients
 from .shards import Shards
 
 Parts = dict[str, Tensor]
+
+_JOINED_PART = re.compile(r"(?:^|\.)(?:exchange\.rank (\d+) of \d+|exchanges\.(\d+))\.(.*)")
+_JOINED_VELOCITY = re.compile(r"(?:^|\.)velocities\.(.*)")
 
 
 def _gather(backend: _groups.Backend, own: Parts) -> list[Parts]:
@@ -47,25 +52,40 @@ def save(source: Gradients | Shards, all_ranks: bool) -> dict[str, Any]:
     return {"exchange": {f"rank {dist.get_rank()} of {dist.get_world_size()}": own}, **state}
 
 
-def _rank_and_parts(state: Any) -> tuple[int, Parts]:
+def _ranks_and_parts(state: Any) -> list[tuple[int, Parts]]:
     """The rank is 0 if the state does not tell."""
     if not isinstance(state, Mapping) or not isinstance(state.get("exchange"), Mapping):
         raise ValueError("this is no state of tersum.torch.state_dict(): it has no 'exchange'")
-    for key, value in state["exchange"].items():
-        if isinstance(value, Mapping):
-            return int(key.split()[1]), dict(value)
-    return 0, dict(state["exchange"])
+    levels = state["exchange"].items()
+    found = [(int(key.split()[1]), dict(own)) for key, own in levels if isinstance(own, Mapping)]
+    return found or [(0, dict(state["exchange"]))]
+
+
+def _with_levels(state: Any) -> Any:
+    """The state of all ranks, if `state` has the keys of a folder; else `state`."""
+    by_rank: dict[int, Parts] = {}
+    velocities: Parts = {}
+    for key, value in state.items() if isinstance(state, Mapping) else ():
+        if found := _JOINED_PART.search(str(key)):
+            by_rank.setdefault(int(found[1] or found[2]), {})[found[3]] = value
+        elif found := _JOINED_VELOCITY.search(str(key)):
+            velocities[found[1]] = value
+    if not by_rank:
+        return state
+    return {"exchanges": [by_rank[rank] for rank in sorted(by_rank)], "velocities": velocities}
 
 
 def load(target: Gradients | Shards, state: Any) -> None:
     """What tersum.torch.load_state_dict() does."""
+    state = _with_levels(state)
     states = list(state) if isinstance(state, (list, tuple)) else [state]
     if not states:
         raise ValueError("the list of states is empty: pass that of each rank")
     if isinstance(state, Mapping) and "exchanges" in state:
         parts = list(state["exchanges"])
     else:
-        parts = [own for _, own in sorted(map(_rank_and_parts, states), key=lambda pair: pair[0])]
+        pairs = [pair for one in states for pair in _ranks_and_parts(one)]
+        parts = [own for _, own in sorted(pairs, key=lambda pair: pair[0])]
     try:
         target.load(parts, states[0].get("velocities", {}))
     except dist.DistBackendError as error:

@@ -1,0 +1,113 @@
+"""compress() for fully_shard(): which collectives of which module are compressed."""
+
+from __future__ import annotations
+
+import collections
+import warnings
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from ...._torch_private import ShardedUnit, sharded_units
+from ..._wrappers import is_sharded
+from ..exchange import Choice
+from . import resharding
+from .counters import Counters, Hosts
+from .flight import Flight
+from .reductions import AllReduce, DenseReduceScatter, NoAllReduce, ReduceScatter
+from .stage import Stage
+from .weights import AllGather, spec_of
+
+
+class _Module(NamedTuple):
+    name: str
+    unit: ShardedUnit
+    stages: list[Stage]  # in the order in which a gradient passes them
+    remainder: resharding.Remainder
+
+
+def _units_of(model: torch.nn.Module) -> list[tuple[str, Any, ShardedUnit]]:
+    found = {}  # by identity, because modules may share a unit
+    for name, module in model.named_modules():
+        units = sharded_units(module) if is_sharded(module) else []
+        if len(units) > 1:
+            raise ValueError(
+                f"compress() needs one mesh for the parameters of module '{name}': call "
+                "fully_shard() for each of its parts"
+            )
+        found.update({unit.identity: (name, module, unit) for unit in units})
+    return list(found.values())
+
+
+class Shards:
+    """What compress() makes for a model of fully_shard(). It does not keep that alive.
+
+    weights: the spec of the all-gathers; None or empty: as TERSUM_TORCH_WEIGHTS says, or dense.
+    """
+
+    group = None  # the state of all ranks is that of the default group
+
+    def __init__(self, model: torch.nn.Module, choice: Choice, weights: str | None = None) -> None:
+        spec, found = spec_of(weights), _units_of(model)
+        self._counters, self._hosts = Counters(), Hosts()
+        self._flights: dict[str, Flight] = collections.defaultdict(Flight)  # by process group
+        self._modules = [
+            _Module(name, unit, self._stages(name, unit, choice), resharding.Remainder(name, unit))
+            for name, _, unit in found
+        ]
+        for (_, module, unit), own in zip(found, self._modules):  # nothing is refused any more
+            self._install(module, unit, own.stages, spec)
+
+    def _stages(self, name: str, unit: ShardedUnit, choice: Choice) -> list[Stage]:
+        spreads = {}
+        if unit.shards > 1:
+            spread = self._hosts.ask(unit.shard_group)
+            if unit.replicas == 1 or spread.at_least > 0:  # else it would lose twice for no gain
+                spreads[True] = spread
+        if unit.replicas > 1 and not isinstance(unit.all_reduce, NoAllReduce):
+            spreads[False] = self._hosts.ask(unit.replica_group)
+        return [
+            Stage(name, unit, is_scatter, choice, spread, self._counters)
+            for is_scatter, spread in spreads.items()
+        ]
+
+    def _install(self, module: Any, unit: ShardedUnit, stages: list[Stage], spec: str) -> None:
+        if unit.shards > 1:
+            spread = self._hosts.spread(unit.shard_group)
+            module.set_custom_all_gather(AllGather(unit, spec, self._hosts, self._counters))
+            module.set_custom_reduce_scatter(
+                DenseReduceScatter(unit.reduce_scatter, spread, self._counters)
+            )
+        for stage in stages:
+            if stage.is_scatter:
+                flight = self._flights[unit.shard_group.group_name]
+                module.set_custom_reduce_scatter(ReduceScatter(stage, flight))
+            else:
+                unit.all_reduce = AllReduce(stage, self._flights[unit.replica_group.group_name])
+
+    def _settled_stages(self) -> list[Stage]:
+        for flight in self._flights.values():
+            flight.finish()
+        return [stage for module in self._modules for stage in module.stages]
+
+    def statistics(self) -> dict[str, int]:
+        """What tersum.torch.statistics() gives."""
+        stages = self._settled_stages()
+        counters = self._counters.read((stage.spread, stage.exchanges()) for stage in stages)
+        return {"steps": max((stage.steps for stage in stages), default=0), **counters}
+
+    def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+        """This rank's state as bytes by name, and no velocities."""
+        parts = [stage.save() for stage in self._settled_stages()]
+        parts += [module.remainder.save() for module in self._modules]
+        return {key: saved for part in parts for key, saved in part.items()}, {}
+
+    def load(self, states: list[dict[str, Tensor]], _: dict[str, Tensor]) -> None:
+        """Restores what save() gave on this rank, or on all ranks of any mesh."""
+        names = {key.partition(":")[0] for state in states for key in state}
+        stages = self._settled_stages()
+        if stages and not any(stage.name in names for stage in stages):
+            warnings.warn("tersum: the state has no residuals of this model", stacklevel=4)
+        for module in self._modules:
+            resharding.load(states, *module)

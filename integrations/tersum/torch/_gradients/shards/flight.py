@@ -1,0 +1,70 @@
+"""Collectives that go on beside the backward pass.
+
+FSDP reads the result of a collective at once, and no GPU stream may wait for an exchange. So FSDP
+gets zeros, and makes or keeps `.grad` with them. The result is added there later, in the stream
+that FSDP has used. The host waits for it at places that are the same on all ranks.
+"""
+
+from __future__ import annotations
+
+import collections
+import functools
+import weakref
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+
+from .... import _torch_private
+from .saved import pieces
+from .stage import Stage, Started
+
+
+class _Pending(NamedTuple):
+    stage: Stage
+    started: Started
+    after: float  # by what FSDP would have divided the result
+    stream: Any
+    callback: Callable[[], object]  # a weak reference: a failed backward pass drops its callbacks
+
+
+class Flight:
+    """What is under way in one process group, the oldest first."""
+
+    def __init__(self) -> None:
+        self._pending: collections.deque[_Pending] = collections.deque()
+
+    def make_room(self, stage: Stage) -> None:
+        """Before `stage` starts. A reduce-scatter holds whole gradients, so one is enough."""
+        is_alone = stage.is_scatter or stage.has_kernels_that_wait
+        while self._pending and (is_alone or any(one.stage is stage for one in self._pending)):
+            self._finish_oldest()
+
+    def add(self, stage: Stage, started: Started, after: float) -> None:
+        """Inside a backward pass, at whose end the gradients are complete."""
+        stream = torch.get_device_module(stage.unit.device).current_stream()
+        if not started.whole.is_cpu:
+            started.whole.record_stream(stream)
+        callback = functools.partial(self._end_backward, stage.unit.device, stream)
+        self._pending.append(_Pending(stage, started, after, stream, weakref.ref(callback)))
+        _torch_private.after_backward(callback)
+
+    def finish(self) -> None:
+        """Waits for all."""
+        while self._pending:
+            self._finish_oldest()
+
+    def _end_backward(self, device: torch.device, stream: Any) -> None:
+        self.finish()
+        torch.get_device_module(device).current_stream(device).wait_stream(stream)
+
+    def _finish_oldest(self) -> None:
+        stage, started, after, stream, callback = self._pending.popleft()
+        with torch.no_grad(), torch.get_device_module(stage.unit.device).stream(stream):
+            result = stage.finish(started)
+            if callback() is None:
+                return
+            if after != 1:
+                result.div_(after)
+            for index, piece in pieces(result, started.present, stage.unit.sizes).items():
+                stage.unit.add_to_gradient(index, piece)

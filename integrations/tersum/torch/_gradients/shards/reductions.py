@@ -1,0 +1,114 @@
+"""What FSDP calls in place of its reduce-scatter and its all-reduce."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from .... import _torch_private
+from ..exchange import all_reduce_bytes
+from .counters import Counters, Spread
+from .flight import Flight
+from .stage import COMPRESSIBLE, Stage
+
+
+class DenseReduceScatter:
+    """FSDP's own, counted."""
+
+    def __init__(self, reduce_scatter: Any, spread: Spread, counters: Counters) -> None:
+        self._reduce_scatter, self._spread, self._counters = reduce_scatter, spread, counters
+        self.allocate = reduce_scatter.allocate
+
+    def __call__(
+        self,
+        output_tensor: Tensor,
+        input_tensor: Tensor,
+        group: Any,
+        op: Any,
+        async_op: bool = False,
+    ) -> Any:
+        self._counters.count_dense(self._spread, input_tensor.nbytes - output_tensor.nbytes)
+        return self._reduce_scatter(output_tensor, input_tensor, group, op, async_op)
+
+
+class _Compressed:
+    """What both collectives share."""
+
+    def __init__(self, stage: Stage, flight: Flight) -> None:
+        self._stage, self._unit, self._flight = stage, stage.unit, flight
+
+    def allocate(self, size: Any, *, dtype: torch.dtype, device: torch.device) -> Tensor:
+        """FSDP's buffers. They are new, because an exchange may keep them."""
+        return torch.empty(size, dtype=dtype, device=device)
+
+    def _begin(self, output: Tensor, size: float) -> list[int] | None:
+        """Counts a call of `size` dense bytes. Returns its parameters; None if it stays dense."""
+        stage, present = self._stage, self._unit.being_reduced()
+        stage.steps += 1
+        if (
+            present is None
+            or sum(self._unit.sizes[index] for index in present) != output.numel()
+            or output.dtype not in COMPRESSIBLE
+        ):
+            stage.counters.count_dense(stage.spread, size)
+            return None
+        stage.counters.count_replaced(stage.spread, size)
+        return present
+
+    def _reduce(self, output: Tensor, whole: Tensor, present: list[int]) -> None:
+        stage, unit = self._stage, self._unit
+        divisors = unit.divisors(whole.dtype, unit.shards, unit.replicas)
+        self._flight.make_room(stage)
+        started = stage.start(
+            whole, present, divisors.scatter if stage.is_scatter else divisors.reduce
+        )
+        is_last = not stage.is_scatter or unit.replica_group is None
+        if is_last and _torch_private.is_in_backward() and not unit.reads_gradients_at_once():
+            self._flight.add(stage, started, divisors.after)
+            output.fill_(-0.0)  # changes no bit of what it is added to
+        else:
+            output.copy_(stage.finish(started))
+
+
+class ReduceScatter(_Compressed):
+    """Between the shards of a replica."""
+
+    def __call__(
+        self,
+        output_tensor: Tensor,
+        input_tensor: Tensor,
+        group: dist.ProcessGroup,
+        op: Any,
+        async_op: bool = False,
+    ) -> Any:
+        present = self._begin(output_tensor, input_tensor.nbytes - output_tensor.nbytes)
+        if present is None:
+            return self._unit.reduce_scatter(output_tensor, input_tensor, group, op, async_op)
+        self._reduce(output_tensor, input_tensor.view(group.size(), output_tensor.numel()), present)
+        return None
+
+
+class AllReduce(_Compressed):
+    """Between replicas."""
+
+    def __init__(self, stage: Stage, flight: Flight) -> None:
+        super().__init__(stage, flight)
+        self._dense = stage.unit.all_reduce
+
+    def __call__(self, tensor: Tensor, group: dist.ProcessGroup, op: Any) -> None:
+        present = self._begin(tensor, all_reduce_bytes(tensor.nbytes, group.size()))
+        if present is None:
+            self._dense(tensor=tensor, group=group, op=op)
+        else:
+            self._reduce(tensor, tensor.clone().unsqueeze(0), present)
+
+
+class NoAllReduce:
+    """Leaves each replica its own gradients, in the scale of the average."""
+
+    def __call__(self, tensor: Tensor, group: dist.ProcessGroup, op: Any) -> None:
+        if op == dist.ReduceOp.SUM:
+            tensor.mul_(group.size())

@@ -1,0 +1,233 @@
+"""Residuals of another mesh.
+
+All that the ranks owed of a parameter is put together as the gradient that it would have become,
+and cut into the new shards. The new ranks add their shard to its next gradient, before the last
+compressed collective. Error feedback keeps what that does not send.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Iterator
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from ...._torch_private import ShardedUnit
+from ... import _groups
+from ..exchange import Header, residuals_in
+from .saved import CARRIED, PACKED, Keys, Parts, Place, floats, pieces
+from .stage import COMPRESSIBLE, Stage
+
+_REMEDY = "pass the states of all ranks, as state_dict(model, all_ranks=True) gives them"
+
+
+def _exchanges_in(state: Parts, keys: Keys, unit: ShardedUnit) -> dict[int | None, Tensor]:
+    indices = [None, *range(len(unit.sizes))]
+    return {i: state[keys.exchange(i)] for i in indices if keys.exchange(i) in state}
+
+
+def _place_in(state: Parts, name: str, unit: ShardedUnit) -> Place | None:
+    """None if the state has nothing of this module. A reduce-scatter knows no replicas: 0."""
+    if (key := Keys(name, is_scatter=False).place) in state:
+        return Place.from_bytes(state[key])
+    for saved in _exchanges_in(state, Keys(name, is_scatter=True), unit).values():
+        return Place(*Header.of(saved)[:2], replicas=0)
+    return None
+
+
+def _fits(state: Parts, name: str, unit: ShardedUnit, stages: list[Stage]) -> bool:
+    """Whether the stages can load it as it is."""
+    place, kinds = _place_in(state, name, unit), [stage.is_scatter for stage in stages]
+    if place is None:
+        return True
+    has_scatter = bool(_exchanges_in(state, Keys(name, is_scatter=True), unit))
+    if (has_scatter and True not in kinds) or (place.replicas and False not in kinds):
+        return False
+    if place.shards != unit.shards or place.replicas not in (0, unit.replicas):
+        return False
+    if place.replicas and place.shard != unit.shard:
+        raise ValueError(
+            f"the state is of shard {place.shard}, and this rank has shard {unit.shard}: each rank "
+            "loads its own. If one rank saves for all, use state_dict(model, all_ranks=True)"
+        )
+    return True
+
+
+class _Owed:
+    """Of one module, as its gradients in the shards of the old mesh."""
+
+    def __init__(self, name: str, unit: ShardedUnit, shards: int, replicas: int) -> None:
+        self._name, self._unit, self._shards, self._replicas = name, unit, shards, replicas
+        self._shapes = [
+            (*shape[:cut], -(-shape[cut] // shards), *shape[cut + 1 :])
+            for shape, cut in zip(unit.shapes, unit.dimensions)
+        ]
+        self._sizes = [math.prod(shape) for shape in self._shapes]
+        self.values = torch.zeros(shards, sum(self._sizes), dtype=torch.float32, device="cpu")
+        self._columns = pieces(self.values, range(len(self._sizes)), self._sizes)
+
+    def add(self, state: Parts, shard: int, is_scatter: bool) -> None:
+        """What one rank owed in one collective."""
+        for row, index, values, is_result in self._read(state, shard, is_scatter):
+            dtype = self._unit.dtype_of(index)
+            scatter, reduce, after = self._unit.divisors(dtype, self._shards, self._replicas)
+            if is_scatter:
+                divisor = reduce if is_result else scatter * reduce
+            else:  # all replicas had the same results
+                divisor = self._replicas if is_result else reduce
+            self._columns[index][row].add_(values, alpha=1 / (divisor * after))
+
+    def _read(
+        self, state: Parts, shard: int, is_scatter: bool
+    ) -> Iterator[tuple[int, int, Tensor, bool]]:
+        """Shard, parameter, values, and whether these are a result instead of a term of the sum."""
+        keys, unit = Keys(self._name, is_scatter), self._unit
+        if keys.layout in state:
+            layout = keys.read_layout(state, unit)
+        else:  # of earlier releases
+            trained = [i for i in unit.trainable() if unit.dtype_of(i) in COMPRESSIBLE]
+            layout = [PACKED * (index in trained) for index in range(len(unit.sizes))]
+        packed = [index for index, bits in enumerate(layout) if bits & PACKED]
+        for alone, members in [(None, packed), *((i, [i]) for i in range(len(layout)))]:
+            length = sum(self._sizes[index] for index in members)
+            if keys.owed(alone) in state:
+                owed = floats(state[keys.owed(alone)])
+                if len(owed) != length:
+                    raise ValueError(
+                        f"the parameters of module '{self._name}' had other shapes when the state "
+                        "was saved: load it into the same model"
+                    )
+                for index, values in pieces(owed, members, self._sizes).items():
+                    yield shard, index, values, not layout[index] & CARRIED
+            if (saved := state.get(keys.exchange(alone))) is not None:
+                found = residuals_in(saved, length)
+                if not found and keys.layout not in state and len(saved) > length:
+                    warnings.warn(
+                        f"tersum: the state does not say which parameters of module '{self._name}' "
+                        "had gradients, so their residuals are lost on another mesh.",
+                        stacklevel=1,
+                    )
+                for key, residual in found.items():
+                    for index, values in pieces(residual, members, self._sizes).items():
+                        yield int(key.rpartition("[")[2][:-1]), index, values, False
+
+    def own_shards(self) -> dict[int, Tensor]:
+        """This rank's in the new mesh, with their padding. All ranks get the same parameters."""
+        unit, found = self._unit, {}
+        for index, column in self._columns.items():
+            if not column.any():
+                continue
+            cut = unit.dimensions[index]
+            length = unit.shapes[index][cut]
+            whole = torch.cat([row.view(self._shapes[index]) for row in column], dim=cut)
+            each = -(-length // unit.shards)
+            begin, end = min(length, each * unit.shard), min(length, each * (unit.shard + 1))
+            own = whole.new_zeros(*whole.shape[:cut], each, *whole.shape[cut + 1 :])
+            own.narrow(cut, 0, end - begin).copy_(whole.narrow(cut, begin, end - begin))
+            found[index] = own.flatten()
+        return found
+
+
+def _add_up(unit: ShardedUnit, tensor: Tensor) -> None:
+    for group in unit.shard_group, unit.replica_group:
+        if group is not None and group.size() > 1:
+            _groups.all_reduce(_groups.backend_of(group), tensor)
+
+
+def _gradients_owed(states: list[Parts], name: str, unit: ShardedUnit) -> dict[int, Tensor]:
+    """Of the states of all old ranks; or collective, if each rank brings one of them."""
+    places = [place for state in states if (place := _place_in(state, name, unit)) is not None]
+    if not places:
+        return {}
+    _, shards, replicas = places[0]
+    is_whole = len(states) > 1 or (shards, replicas) == (1, 1)
+    ranks = len(states) if is_whole else unit.shards * unit.replicas
+    if len(states) > 1 and unit.shards * unit.replicas != dist.get_world_size():
+        raise ValueError(
+            f"the mesh of module '{name}' has only some ranks of the job, so its residuals cannot "
+            "move to another one: go on with the same mesh, or without this state"
+        )
+    census = torch.tensor([place.shard for place in places], device="cpu").bincount(
+        minlength=shards
+    )
+    if not is_whole:
+        _add_up(unit, census)
+    if census.tolist() != [replicas or ranks / shards] * shards or len(places) != len(states):
+        raise ValueError(
+            f"the state is of {ranks} ranks, which are not all of a mesh with {shards} shards to a "
+            f"replica: {_REMEDY}"
+        )
+    owed = _Owed(name, unit, shards, ranks // shards)
+    for state, place in zip(states, places):
+        for is_scatter in True, False:
+            owed.add(state, place.shard, is_scatter)
+    if not is_whole:
+        _add_up(unit, owed.values)
+    return owed.own_shards()
+
+
+class Remainder:
+    """Delivers residuals where no collective is compressed, as on one rank. FSDP's hook."""
+
+    def __init__(self, name: str, unit: ShardedUnit) -> None:
+        self._keys, self._unit = Keys(name, is_scatter=False), unit
+        self._carried: dict[int, Tensor] = {}  # as terms of an all-reduce
+        self._hook = None
+
+    def restart(self, carried: dict[int, Tensor]) -> None:
+        """Adds `carried` to the next gradients."""
+        self._carried = carried
+        if carried and self._unit.all_reduce_hook is not self:
+            self._hook, self._unit.all_reduce_hook = self._unit.all_reduce_hook, self
+
+    def __call__(self, reduced: Tensor) -> None:
+        unit, present = self._unit, self._unit.being_reduced()
+        if present and not self._carried.keys().isdisjoint(present) and reduced.isfinite().all():
+            weight = unit.replicas / unit.divisors(reduced.dtype, unit.shards, unit.replicas).reduce
+            for index, piece in pieces(reduced, present, unit.sizes).items():
+                if index in self._carried:
+                    piece.add_(self._carried.pop(index).to(piece.device), alpha=weight)
+        if self._hook is not None:
+            self._hook(reduced)
+
+    def save(self) -> Parts:
+        """What has not been delivered yet."""
+        if not self._carried:
+            return {}
+        layout = torch.zeros(len(self._unit.sizes), dtype=torch.uint8, device="cpu")
+        layout[list(self._carried)] = CARRIED
+        state = {
+            self._keys.owed(i): one.clone().view(torch.uint8) for i, one in self._carried.items()
+        }
+        return {
+            **state,
+            self._keys.layout: layout,
+            self._keys.place: Place.of(self._unit).to_bytes(),
+        }
+
+
+def load(
+    states: list[Parts], name: str, unit: ShardedUnit, stages: list[Stage], remainder: Remainder
+) -> None:
+    """Gives one module what this rank has saved, or what the ranks of any mesh have."""
+    own = states[dist.get_rank() % len(states)]
+    if len(states) in (1, dist.get_world_size()) and _fits(own, name, unit, stages):
+        remainder.restart({})
+        for stage in stages:
+            stage.load(own)
+        return
+    for stage in stages[:1]:
+        for state, is_scatter in ((state, kind) for state in states for kind in (True, False)):
+            for saved in _exchanges_in(state, Keys(name, is_scatter), unit).values():
+                stage.exchanges()[0].check(saved)
+    carried = _gradients_owed(states, name, unit)
+    for index, values in carried.items():
+        scatter, reduce, after = unit.divisors(unit.dtype_of(index), unit.shards, unit.replicas)
+        enters_scatter = bool(stages) and stages[-1].is_scatter
+        values.mul_(after * reduce / unit.replicas * (scatter if enters_scatter else 1))
+    for stage in stages[:-1]:
+        stage.restart({})
+    (stages[-1] if stages else remainder).restart(carried)

@@ -1,0 +1,102 @@
+"""What FSDP calls in place of its all-gather of the weights."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from ...._library import InvalidArgument
+from ...._torch_private import ShardedUnit
+from ... import _groups
+from ..._compressed import COMPRESSIBLE, compressed_all_gather, compressed_bytes
+from .counters import Counters, Hosts
+
+VARIABLE = "TERSUM_TORCH_WEIGHTS"
+_USUAL_BLOCK = 512  # elements with one scale
+
+
+def spec_of(weights: str | None) -> str:
+    """What the argument or else the variable asks for; empty for dense. ValueError if it is bad."""
+    spec = (weights or os.environ.get(VARIABLE, "")).strip()
+    if spec in ("", "none"):
+        return ""
+    try:
+        compressed_bytes(spec, torch.empty(1, dtype=torch.float32, device="cpu"))
+    except InvalidArgument as error:
+        source = "weights" if weights else VARIABLE
+        raise ValueError(f'{source}="{spec}": {error}. "qint:bits=8" suits weights') from None
+    return spec
+
+
+class AllGather:
+    """Quantised if there is a spec, and counted. The shards themselves stay as they are."""
+
+    def __init__(self, unit: ShardedUnit, spec: str, hosts: Hosts, counters: Counters) -> None:
+        self._unit, self._spec, self._hosts, self._counters = unit, spec, hosts, counters
+        self._backend = _groups.backend_of(unit.shard_group)
+        named = re.search(r"block=(\d+)", spec)
+        self._block = max(1, int(named[1])) if named else _USUAL_BLOCK
+        self.allocate = unit.all_gather.allocate
+
+    def __call__(
+        self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False
+    ) -> dist.Work | None:
+        # In a smaller group the backward pass gathers weights that have been quantised already.
+        if not self._spec or group.size() != self._unit.shards:
+            return self._dense(output_tensor, input_tensor, group, async_op)
+        tensors = self._unit.being_gathered()
+        if any(dtype != input_tensor.dtype or length % self._block for dtype, length in tensors):
+            self._gather_apart(output_tensor, input_tensor, group, tensors)
+            return None
+        return self._gather(output_tensor, input_tensor, group, async_op, input_tensor.nbytes)
+
+    def _dense(self, output: Tensor, own: Tensor, group: Any, async_op: bool) -> dist.Work | None:
+        if group.size() > 1:
+            self._counters.count_dense(self._hosts.spread(group), output.nbytes - own.nbytes)
+        work: dist.Work | None = self._unit.all_gather(
+            output_tensor=output, input_tensor=own, group=group, async_op=async_op
+        )
+        return work
+
+    def _gather(
+        self, output: Tensor, own: Tensor, group: Any, async_op: bool, dense_bytes: int
+    ) -> dist.Work | None:
+        if own.dtype not in COMPRESSIBLE:
+            return self._dense(output, own, group, async_op)
+        spread, peers = self._hosts.spread(group), group.size() - 1
+        self._counters.count_replaced(spread, dense_bytes * peers)
+        self._counters.count_sent(compressed_bytes(self._spec, own) * peers, spread.at_least)
+        work = compressed_all_gather(self._backend, output, own, self._spec)
+        if async_op:
+            return work
+        work.wait()
+        return None
+
+    def _gather_apart(
+        self, output: Tensor, own: Tensor, group: Any, tensors: list[tuple[torch.dtype, int]]
+    ) -> None:
+        """One all-gather for each type, in which no two tensors share the scale of a block."""
+        sizes = [dtype.itemsize * length for dtype, length in tensors]
+        sources = own.view(torch.uint8).split_with_sizes(sizes)
+        targets = output.view(torch.uint8).view(group.size(), sum(sizes)).split_with_sizes(sizes, 1)
+        kinds = [  # bytes stay exact
+            dtype if dtype in COMPRESSIBLE and length >= self._block else torch.uint8
+            for dtype, length in tensors
+        ]
+        for kind in dict.fromkeys(kinds):
+            members = [index for index, one in enumerate(kinds) if one == kind]
+            block = self._block * kind.itemsize if kind in COMPRESSIBLE else 1
+            zeros = own.new_zeros(block, dtype=torch.uint8)
+            parts = [part for i in members for part in (sources[i], zeros[: -sizes[i] % block])]
+            packed = torch.cat(parts)
+            gathered = packed.new_empty(group.size(), len(packed))
+            size = sum(sizes[index] for index in members)
+            self._gather(gathered.view(-1).view(kind), packed.view(kind), group, False, size)
+            columns = gathered.split_with_sizes([len(part) for part in parts], dim=1)
+            for index, column in zip(members, columns[::2]):
+                targets[index].copy_(column)
