@@ -1,4 +1,4 @@
-"""Models that are whole on each rank, as sync() and parameter_server() need them."""
+"""Replicas of a model, as sync() and parameter_server() need them."""
 
 from __future__ import annotations
 
@@ -30,12 +30,26 @@ def wrappers_around(model: Module, kind: type[Module]) -> list[Any]:
     return [one for one in found if "module" in dir(one) and not own.isdisjoint(one.parameters())]
 
 
+def is_spread(tensor: torch.Tensor) -> bool:
+    """Whether it is a DTensor, as fully_shard() and tensor parallelism make them."""
+    return hasattr(tensor, "full_tensor")
+
+
+def local(tensor: Any) -> torch.Tensor:
+    """This rank's part of a DTensor, in the same memory; any other tensor as it is."""
+    own: torch.Tensor = tensor.detach().to_local() if is_spread(tensor) else tensor
+    return own
+
+
+def has_flat_shards(model: Module) -> bool:
+    """Whether the older FullyShardedDataParallel is inside the model or around it."""
+    fsdp = sys.modules.get("torch.distributed.fsdp")  # importing it takes a second
+    return fsdp is not None and bool(wrappers_around(model, fsdp.FullyShardedDataParallel))
+
+
 def require_whole(model: Module, caller: str) -> None:
     """ValueError if FSDP or tensor parallelism has spread the parameters over ranks."""
-    fsdp = sys.modules.get("torch.distributed.fsdp")  # importing it takes a second
-    if any(hasattr(parameter, "full_tensor") for parameter in model.parameters()) or (
-        fsdp is not None and wrappers_around(model, fsdp.FullyShardedDataParallel)
-    ):
+    if any(map(is_spread, model.parameters())) or has_flat_shards(model):
         raise ValueError(
             f"{caller} keeps whole models together, and the parameters of this one are spread "
             "over ranks: leave FSDP out, or use fully_shard() with compress()"
@@ -43,8 +57,8 @@ def require_whole(model: Module, caller: str) -> None:
 
 
 def on_host(tensor: torch.Tensor) -> torch.Tensor:
-    """Real, contiguous and in host memory: the tensor itself, or a copy."""
-    return as_real(tensor).cpu().contiguous()
+    """Real, contiguous and in host memory: the tensor or this rank's part of it, or a copy."""
+    return as_real(local(tensor)).cpu().contiguous()
 
 
 def _bytes_of(host: torch.Tensor) -> torch.Tensor:
@@ -84,7 +98,7 @@ def differing(communicator: Any, named: Mapping[str, torch.Tensor]) -> list[str]
     """The tensors whose values differ between ranks. Those that differ in shape are left out."""
     own = {
         name: [str(tensor.dtype), list(tensor.shape), digest(tensor)]
-        for name, tensor in named.items()
+        for name, tensor in zip(named, map(local, named.values()))
         if tensor.layout == torch.strided and tensor.numel() and not tensor.is_meta
     }
     first, *others = gather(communicator, own)
@@ -110,4 +124,4 @@ def make_equal(
         started.append((name, host, work))
     for name, host, work in started:
         work.wait()
-        store(named[name], host)
+        store(local(named[name]), host)

@@ -20,6 +20,7 @@ from ..._library import Error, InvalidArgument
 from .. import _replicas
 from .._groups import all_gather_bytes, backend_of
 from .._wrappers import parameters_of, unwrap_optimizer
+from . import shards as _shards
 from . import state as _state
 from .hooks import StepHooks, hooks_of, listeners
 from .part import Part
@@ -63,14 +64,24 @@ class Sync:
         self.number = next(_numbers)
         self.model, self.method, self.group = model, method, group or dist.group.WORLD
         self._backend = backend_of(group)
-        _replicas.require_whole(model, "sync()")
+        if _replicas.has_flat_shards(model):
+            raise ValueError(
+                "sync() cannot follow parameters that FullyShardedDataParallel has spread over "
+                "ranks: use fully_shard()"
+            )
         communicator = Communicator.beside(_extension.communicator_of(self._backend))
-        _replicas.require_alike(communicator, dict(model.named_parameters()))
+        named = self._named()
+        _shards.require_same_shards(communicator, named)
+        _replicas.require_alike(communicator, named)
+        # The ranks of one replica have the same number in their groups, and different states.
+        self._is_sharded = any(map(_replicas.is_spread, named.values()))
+        self._key = f"rank{dist.get_rank() if self._is_sharded else communicator.rank}"
+        self._all_reduces = _shards.AllReduces(model, cast(Any, self.group))
         self._rounds = Rounds(communicator, method, self._backend.begin_flight_entry)
         self._ddps, self._loads = Ddps(model, cast(Any, self.group)), Loads(self)
         self._steps: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
-        self._equal: set[torch.Tensor] = set(model.parameters())  # all ranks began with the same
-        self._first = [name for name, p in model.named_parameters() if p.requires_grad]
+        self._equal: set[torch.Tensor] = set(named.values())  # all ranks began with the same
+        self._first = [name for name, p in named.items() if p.requires_grad]
         self._ceded: set[torch.Tensor] = set()  # another Sync sees to these
         self._taken: set[torch.Tensor] = set()  # by its optimizers, also by those that are gone
         self._ignored: weakref.WeakSet[Optimizer] = weakref.WeakSet()
@@ -93,7 +104,7 @@ class Sync:
         before = self._rounds.communicator.sent_bytes
         if not self._steps:
             parts = {p for part in self._rounds.parts for p in part.named.values()}
-            rest = {n: p for n, p in self.model.named_parameters() if p not in parts}
+            rest = {n: p for n, p in self._named().items() if p not in parts}
             _replicas.make_equal(self._rounds.communicator, {**rest, **self._buffers()})
         self._setup_bytes += self._rounds.communicator.sent_bytes - before
         for part in self._rounds.parts:
@@ -103,6 +114,8 @@ class Sync:
         for optimizer in optimizers:
             _given.add(optimizer)
             self._hook(optimizer)
+        self._all_reduces.turn_off()
+        _shards.reshard(self.model)
         self._loads.watch(self.model)
         listeners.add(self)
 
@@ -116,7 +129,7 @@ class Sync:
 
     def _cede(self, parameters: set[torch.Tensor]) -> None:
         self._ceded |= parameters
-        trained = [p for p in self.model.parameters() if p.requires_grad]
+        trained = [p for p in self._named().values() if p.requires_grad]
         if self._ceded.issuperset(trained):  # it lives on only with its own optimizers
             self._loads.end()
             listeners.discard(self)
@@ -129,6 +142,9 @@ class Sync:
     def _parts_of(self, optimizer: Optimizer) -> list[Part]:
         return [part for part in self._rounds.parts if part.owner() is optimizer]
 
+    def _named(self) -> dict[str, torch.Tensor]:
+        return _shards.named_parameters(self.model, _shards.units_of(self.model))
+
     def _buffers(self) -> dict[str, torch.Tensor]:
         return dict(self.model.named_buffers())
 
@@ -139,7 +155,7 @@ class Sync:
         if any(hooks.is_stepping() for known in self._steps for hooks in hooks_of(known)):
             return  # it is inside one of them
         own = set(parameters_of(optimizer)) - self._ceded
-        if own.isdisjoint(self.model.parameters()) or not dist.is_initialized():
+        if own.isdisjoint(self._named().values()) or not dist.is_initialized():
             return
         parts = [part for part in self._rounds.parts if not part.is_provisional]
         takes_over = any(not own.isdisjoint(part.named.values()) for part in parts)
@@ -158,7 +174,7 @@ class Sync:
 
     def _make_parts(self, optimizer: Optimizer) -> None:
         """Follows the model: the optimizer's steps count for all that it trains now."""
-        named, own = dict(self.model.named_parameters()), set(parameters_of(optimizer))
+        named, own = self._named(), set(parameters_of(optimizer))
         present = set(named.values())
         for part in list(self._rounds.parts):
             parameters, owner = set(part.named.values()), part.owner()
@@ -215,6 +231,7 @@ class Sync:
         """Returns whether the step needs combine()."""
         self._may_have_ended = False
         self._ddps.check()
+        self._all_reduces.check()
         self._check_optimizer(optimizer)
         self._note_loads()
         for part in self._parts_of(optimizer):
@@ -258,9 +275,10 @@ class Sync:
         """
         self._note_loads()
         covered = {p for part in self._rounds.parts for p in part.named.values()}
-        named = self.model.named_parameters()
+        named = self._named().items()
         rest = {name: p for name, p in named if p.requires_grad and p not in covered}
         self._rounds.average({**rest, **self._buffers()})
+        _shards.reshard(self.model)
         self._may_have_ended = True
 
     def close(self) -> None:
@@ -298,17 +316,18 @@ class Sync:
         all_ranks=True on all ranks, and save what one of them gets.
         """
         self._note_loads()
-        own = _state.save(self._rounds)
+        own = _state.save(self._rounds, self._key)
         if all_ranks:
-            return _state.merge(all_gather_bytes(self._backend, _state.to_bytes(own)))
+            backend = backend_of() if self._is_sharded else self._backend
+            return _state.merge(all_gather_bytes(backend, _state.to_bytes(own)))
         return own
 
     @_as_in_pytorch
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Brings back what state_dict() gave, when the model is that of then. On all ranks."""
-        _state.load(self._rounds, state, dict(self.model.named_parameters()), self._first)
+        _state.load(self._rounds, state, self._key, self._named(), self._first)
         self._loads.take()
-        self._equal.update(self.model.parameters())
+        self._equal.update(self._named().values())
         optimizers = list(self._steps)
         for part in self._rounds.parts:
             own = set(part.named.values())
@@ -328,11 +347,13 @@ def sync(
     Call it on all ranks, before the first step. Parameters and buffers become those of the first
     rank.
 
-    model: any that is whole on each rank. The exchange of a DistributedDataParallel is turned off.
+    model: whole on each rank, or sharded inside each replica: see docs/sharding.md. The exchange
+        of a DistributedDataParallel is turned off, and so is the all-reduce of HSDP.
     optimizer: an optimizer, a wrapper of one, or a list of these. Other optimizers of the model
         are found at their first step.
     method: as "diloco:steps=100" or "local:steps=16|qint:bits=4+ef"; see docs/synchronisation.md.
-    group: a process group of any backend; None: the default one.
+    group: a process group of any backend; None: the default one, or the replicas of HSDP. All its
+        ranks have the same shards.
     """
     given = optimizer if isinstance(optimizer, (list, tuple)) else [optimizer]
     optimizers = list(dict.fromkeys(unwrap_optimizer(one) for one in given))
@@ -340,6 +361,7 @@ def sync(
         raise ValueError("sync() needs an optimizer, whose steps it counts")
     if listeners:  # which of them and of their optimizers live must not differ between ranks
         gc.collect()
+    group = _shards.group_of(model, group)
     same = model, method, group or dist.group.WORLD
     earlier = [one for one in listeners if (one.model, one.method, one.group) == same]
     result = next((one for one in earlier if one.can_take(optimizers)), None)

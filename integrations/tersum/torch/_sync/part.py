@@ -18,6 +18,7 @@ from ..._tensors import (
     writable,
 )
 from .. import _replicas
+from .._replicas import local
 from .roll_call import RollCall
 
 
@@ -60,7 +61,7 @@ class Part:
         """ValueError if a parameter no longer fits its copy."""
         for name, parameter in self.named.items():
             copy, pairs = self.values[name], parameter.is_complex()
-            shape = (*parameter.shape, 2) if pairs else parameter.shape
+            shape = (*local(parameter).shape, *[2] * pairs)
             if shape != copy.shape or parameter.element_size() > copy.element_size() * (1 + pairs):
                 raise ValueError(
                     f"{name} has become {parameter.dtype} {list(parameter.shape)} since sync(), "
@@ -71,12 +72,12 @@ class Part:
         """Copies the parameters to host memory."""
         self.check()
         for name, parameter in self.named.items():
-            self.values[name].copy_(as_real(parameter))
+            self.values[name].copy_(as_real(local(parameter)))
 
     def write(self) -> None:
         """Copies them back."""
         for name, parameter in self.named.items():
-            store(parameter, self.values[name])
+            store(local(parameter), self.values[name])
 
     def note_loaded(self, loaded: set[torch.Tensor]) -> None:
         """Remembers the weights from which the next round measures changes."""
@@ -140,7 +141,7 @@ class Part:
             if parameter.grad is None or not has_gradients:
                 self._gradients[name].zero_()
             else:
-                self._gradients[name].copy_(as_real(parameter.grad.to_dense()))
+                self._gradients[name].copy_(as_real(local(parameter.grad).to_dense()))
         while self._held:
             name, held = self._held.popitem()
             self._gradients[name].add_(held.cpu())
@@ -158,7 +159,7 @@ class Part:
                 if own is None or own.is_sparse:
                     own = torch.empty_like(parameter, dtype=gradient_type(parameter))
                 parameter.grad = writable(own)
-                store(parameter.grad, result)
+                store(local(parameter.grad), result)
 
     # ---- state and counters ----
 

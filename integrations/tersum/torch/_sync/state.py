@@ -17,15 +17,15 @@ from .rounds import Rounds
 
 
 def _checksum(parameters: Iterable[torch.Tensor]) -> int:
-    hosts = (_replicas.on_host(p).flatten() for p in parameters if p.numel())
-    return sum(int(host.view(torch.int16).sum()) for host in hosts)
+    hosts = (_replicas.on_host(p).flatten() for p in parameters)
+    return sum(int(host.view(torch.int16).sum()) for host in hosts if host.numel())
 
 
-def save(rounds: Rounds) -> dict[str, Any]:
+def save(rounds: Rounds, key: str) -> dict[str, Any]:
     """This rank's."""
     checksum = _checksum(p for part in rounds.parts for p in part.named.values())
     parts = [part.save() for part in rounds.parts]
-    return {f"rank{rounds.communicator.rank}": (parts, checksum, rounds.steps_of_round)}
+    return {key: (parts, checksum, rounds.steps_of_round)}
 
 
 def to_bytes(state: dict[str, Any]) -> torch.Tensor:
@@ -46,10 +46,13 @@ def merge(states: list[torch.Tensor]) -> dict[str, Any]:
 
 
 def load(
-    rounds: Rounds, state: dict[str, Any], named: dict[str, torch.Tensor], first: list[str]
+    rounds: Rounds,
+    state: dict[str, Any],
+    key: str,
+    named: dict[str, torch.Tensor],
+    first: list[str],
 ) -> None:
     """Makes the parts as they were. `first`: the parameters that were trainable at sync()."""
-    key = f"rank{rounds.communicator.rank}"
     if "sync" in state:  # of Tersum 0.1: one part with all parameters
         saved = [{"names": first, "library": state["sync"]}]
         checksum, steps = state.get("checksum"), rounds.steps_of_round

@@ -12,8 +12,10 @@ import torch.distributed as dist
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
+from ..._torch_private import ShardedUnit
 from .. import _replicas
 from .._gradients.forward import Hook, hookable_modules
+from .shards import named_parameters, units_of
 
 _log = logging.getLogger("tersum.torch")
 
@@ -23,17 +25,19 @@ class Loads:
 
     def __init__(self, keep_alive: object) -> None:
         self._keep_alive = keep_alive  # as long as the model, whose hooks have this object
+        self._units: list[ShardedUnit] = []
         self._before: dict[torch.Tensor, int] = {}
         self._hooks: weakref.WeakKeyDictionary[Module, Any] = weakref.WeakKeyDictionary()
 
     def watch(self, model: Module) -> None:
         """Hooks the modules that are new."""
+        self._units = units_of(model)
         for module in hookable_modules(model):
             if module not in self._hooks and next(module.parameters(), None) is not None:
                 self._hooks[module] = module.register_load_state_dict_pre_hook(Hook(self._on_load))
 
     def _on_load(self, module: Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
-        for name, parameter in module.named_parameters():
+        for name, parameter in named_parameters(module, self._units).items():
             if parameter.requires_grad and prefix + name in state and parameter not in self._before:
                 self._before[parameter] = _replicas.digest(parameter)
 

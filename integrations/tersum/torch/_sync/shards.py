@@ -1,0 +1,106 @@
+"""Replicas that are sharded inside. Each rank meets the ranks that have the same shards."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.nn import Module
+
+from ..._torch_private import ShardedUnit, sharded_units
+from .. import _replicas
+from .._gradients.shards.reductions import NoAllReduce
+from .._wrappers import is_sharded
+
+_REMEDY = (
+    "make a mesh of replicas and shards, as init_device_mesh(device, (replicas, shards)) does. "
+    "Give fully_shard() that mesh; or only its shards, and sync() the group of its replicas. For "
+    "a single replica use compress()"
+)
+
+
+def units_of(model: Module) -> list[ShardedUnit]:
+    """Of all calls of fully_shard() inside the model."""
+    return [unit for one in model.modules() if is_sharded(one) for unit in sharded_units(one)]
+
+
+def named_parameters(model: Module, units: list[ShardedUnit]) -> dict[str, torch.Tensor]:
+    """Those that optimizers have. After a forward pass FSDP may show whole ones in their place."""
+    shards: dict[torch.Tensor, torch.Tensor] = {}
+    for unit in units:
+        shards.update(unit.sharded_parameters())
+    return {name: shards.get(one, one) for name, one in model.named_parameters()}
+
+
+def reshard(model: Module) -> None:
+    """Drops whole parameters that FSDP has kept, and that would miss a change of the shards."""
+    modules: list[Any] = [module for module in model.modules() if is_sharded(module)]
+    for module in modules:
+        module.reshard()
+
+
+def group_of(model: Module, group: dist.ProcessGroup | None) -> dist.ProcessGroup | None:
+    """`group`. In place of all ranks, the replicas of a model whose mesh has all ranks."""
+    if group is None or group is dist.group.WORLD:
+        units = units_of(model)
+        parameters: Any = named_parameters(model, units).values()
+        sizes = [one.device_mesh.size() for one in parameters if _replicas.is_spread(one)]
+        for unit in units:
+            if unit.replicas > 1 and dist.get_world_size() in sizes:
+                replicas: dist.ProcessGroup = unit.replica_group
+                return replicas
+    return group
+
+
+def _shard_of(parameter: Any) -> list[int]:
+    """Its coordinates in the dimensions of its mesh that cut it."""
+    if not _replicas.is_spread(parameter):
+        return []
+    mesh = parameter.device_mesh
+    places = zip(mesh.get_coordinate(), mesh.shape, parameter.placements)
+    return [place for place, size, cut in places if size > 1 and not cut.is_replicate()]
+
+
+def require_same_shards(communicator: Any, named: dict[str, torch.Tensor]) -> None:
+    """ValueError on all ranks unless each is of another replica."""
+    first, *others = _replicas.gather(communicator, {n: _shard_of(p) for n, p in named.items()})
+    for name, shard in first.items():
+        if any(other.get(name, shard) != shard for other in others):
+            raise ValueError(
+                f"sync() keeps replicas together, and {name} is spread over ranks of its group: "
+                f"{_REMEDY}"
+            )
+
+
+class AllReduces:
+    """HSDP would all-reduce in every step what sync() is meant to save."""
+
+    def __init__(self, model: Module, group: dist.ProcessGroup) -> None:
+        ranks = set(dist.get_process_group_ranks(group))
+        self._units: list[ShardedUnit] = []
+        for unit in units_of(model):
+            replicas = set(
+                dist.get_process_group_ranks(unit.replica_group) if unit.replicas > 1 else ()
+            )
+            if len(replicas & ranks) <= 1:  # among other ranks it adds to sync()
+                continue
+            if not replicas <= ranks:
+                raise ValueError(
+                    "the group of sync() has only some of the replicas in the model's mesh, so "
+                    "nothing would keep the others together: leave group= out"
+                )
+            self._units.append(unit)
+
+    def turn_off(self) -> None:
+        """From now on each replica has its own gradients."""
+        for unit in self._units:
+            unit.all_reduce = NoAllReduce()
+
+    def check(self) -> None:
+        """Before each step."""
+        if not all(isinstance(unit.all_reduce, NoAllReduce) for unit in self._units):
+            raise ValueError(
+                "the model all-reduces its gradients between replicas in every step, so sync() "
+                "would save nothing: leave set_custom_all_reduce() out"
+            )
