@@ -21,13 +21,13 @@ fi
   accelerate deepspeed jax lightning optax peft transformers ||
   fail "$python lacks a framework: $python -m pip install -r tests/frameworks/requirements.txt"
 
-rm -f "$build/frameworks.xml"
 export PYTHONPATH=$build/python TORCH_EXTENSIONS_DIR=$build/tests/torch/extensions
 "$python" -c 'import tersum.torch' || fail "tersum.torch cannot be imported"
-scripts/progress.sh "$build/frameworks.log" "$python" -B -m pytest -q --durations=5 \
-  --junit-xml "$build/frameworks.xml" tests/frameworks "$@"
+scripts/progress.sh "$build/frameworks.log" "$python" -B -m pytest -q -rpfEs --durations=5 tests/frameworks "$@"
 status=$?
-read -r passed failed skipped < <(python3 scripts/count_tests.py "$build/frameworks.xml" $status)
+count() { grep -cE "^($1) " "$build/frameworks.log"; }
+passed=$(count PASSED) failed=$(count 'FAILED|ERROR') skipped=$(count SKIPPED)
+((status == 0 || failed > 0)) || failed=1
 [ "$failed" -eq 0 ] || tail -n 200 "$build/frameworks.log"
 echo "$passed passed, $failed failed, $skipped skipped"
 [ "$failed" -eq 0 ]

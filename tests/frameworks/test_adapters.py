@@ -66,7 +66,7 @@ def test_a_variable_chooses_sync(tmp_path, name):
     run = functools.partial(runner(tmp_path, name), "--steps", 9, torch_sync=DILOCO)
     whole = run("--save")
     assert f"with sync {DILOCO}" in whole.output
-    assert reported_bytes(whole.output) < 16e6  # four times the model
+    assert reported_bytes(whole.output) < 18e6  # five times the model
     assert run("--resume").hashes == whole.hashes
 
 

@@ -71,6 +71,16 @@ def test_tersum_torch_compiles_and_averages_gradients():
     assert run_ranks(compressed_gradient) == [[1.5], [1.5]]
 
 
+def test_torch_finds_the_backend_by_its_name_alone():
+    code = "import torch.distributed as d; d.init_process_group('tersum'); print(d.get_backend())"
+    assert output_of("tersum-run", "-n", "1", "--", sys.executable, "-c", code).endswith("tersum\n")
+
+
+def test_tersum_run_starts_the_launcher_with_torch():
+    code = "import sys, torch; print('tersum.torch._launcher' in sys.modules)"
+    assert "True" in output_of("tersum-run", "-n", "1", "--torch", "--", sys.executable, "-c", code)
+
+
 def test_compare_finds_its_data_and_draws(tmp_path):
     options = "none --ranks 2 --seeds 1 --steps 6 --tasks digits".split()
     assert "| `none` |" in output_of("tersum-compare", *options, "--output", tmp_path)

@@ -22,12 +22,14 @@ import torch.distributed as dist
 
 from .. import _torch_private, _unused
 from ._build import load, release
+from ._compressed.pipeline import compress_pipeline
 from ._gradients import compress, load_state_dict, overlap, state_dict, statistics
 from ._groups import create_backend
 from ._parameters import parameter_server
 from ._sync import sync
 
-__all__ = ["compress", "load_state_dict", "overlap", "parameter_server", "state_dict", "statistics", "sync"]
+__all__ = ["compress", "compress_pipeline", "load_state_dict", "overlap", "parameter_server", "state_dict", "statistics",
+           "sync"]
 
 _torch_private.warn_if_untested(release())
 _extension = load()

@@ -1,12 +1,9 @@
-"""Lightning's Trainer, with clipping and accumulation. An epoch has 4 steps."""
-
-import os
+"""Lightning's Trainer, with clipping and accumulation. The steps make two epochs."""
 
 import lightning
 import torch
 from options import parse
 from small_gpt import TEXT, SmallGpt, write_result
-from torch.utils.data import DataLoader, DistributedSampler
 
 
 class Module(lightning.LightningModule):
@@ -27,13 +24,12 @@ if options.adapter is not None:
 
     strategy = TersumStrategy(**options.adapter)
 saver = lightning.pytorch.callbacks.ModelCheckpoint(options.folder, "{epoch}", save_top_k=-1)
-module, rank = Module(), int(os.environ.get("LOCAL_RANK", 0))
-# With shuffling, Lightning itself resumes with other batches.
+module = Module()
 lightning.Trainer(
     accelerator="cpu",
     devices=2,
     strategy=strategy,
-    max_steps=options.steps,
+    max_epochs=2,
     accumulate_grad_batches=2,
     gradient_clip_val=1.0,
     callbacks=[saver] if options.save else [],
@@ -43,7 +39,7 @@ lightning.Trainer(
     enable_model_summary=False,
 ).fit(
     module,
-    DataLoader(TEXT[:32], 2, sampler=DistributedSampler(TEXT[:32], 2, rank, shuffle=False)),
+    torch.utils.data.DataLoader(TEXT[: 4 * options.steps], 2),
     ckpt_path=f"{options.folder}/epoch=0.ckpt" if options.resume else None,
 )
 write_result(options.folder, module)

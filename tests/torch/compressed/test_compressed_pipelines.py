@@ -5,7 +5,6 @@ import re
 from pathlib import Path
 
 import pytest
-import tersum.torch
 import torch
 from linked_hosts import link_bytes, run_on_hosts
 from tersum.torch._compressed.pipeline import compress_pipeline
@@ -149,7 +148,6 @@ def test_compressing_again_opens_no_connections_and_counts_anew(job, device):
 
 def run_the_manual(me):
     page = (Path(__file__).parents[3] / "docs/pipelines.md").read_text()
-    vars(tersum.torch).setdefault("compress_pipeline", compress_pipeline)
     names = {}
     exec(re.search(r"```python\n(.*?)```", page, re.S)[1], names)
     return names["counters"]["dense_bytes"]

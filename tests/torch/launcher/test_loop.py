@@ -25,6 +25,7 @@ def loop(tmp_path, device):
     return on_gpus
 
 
+@pytest.mark.on_gpus
 def test_without_loss_it_gives_the_bits_of_gloo(loop):
     gloo, dense = loop(plain=True), loop(compressor="none")
     assert dense.hashes == gloo.hashes
@@ -60,6 +61,7 @@ def test_the_link_carries_a_sixth_and_the_last_line_tells_it(tmp_path):
         (SMALL, ["--each-rank", "--sharded", "fully_shard", "--spike", 3]),
     ],
 )
+@pytest.mark.on_gpus
 def test_a_resumed_run_gives_the_same_bits(loop, compressor, words):
     whole = loop(*words, "--save", 4, compressor=compressor)
     resumed = loop(*words, "--resume", 4, compressor=compressor)
@@ -67,12 +69,14 @@ def test_a_resumed_run_gives_the_same_bits(loop, compressor, words):
     assert "resumes without" not in resumed.output
 
 
+@pytest.mark.on_gpus
 def test_a_checkpoint_after_the_others_have_ended_is_whole(loop):
     whole = loop(compressor=SMALL)
     loop("--steps", 5, "--save", 5, compressor=SMALL)
     assert loop("--resume", 5, compressor=SMALL).hashes == whole.hashes
 
 
+@pytest.mark.on_gpus
 def test_overlap_changes_no_bit(loop):
     whole = loop("--save", 4, compressor=SMALL, torch_overlap="1")
     assert loop("--resume", 4, compressor=SMALL).hashes == whole.hashes
@@ -96,6 +100,16 @@ def test_a_clipped_spike_does_not_come_back_through_error_feedback(tmp_path):
     assert coarse == pytest.approx(dense, rel=0.05)
 
 
+def test_clipping_does_not_cut_what_error_feedback_delivers_late(tmp_path):
+    """Top-k delivers bursts that are longer than the limit. The gradients are shorter."""
+    run = functools.partial(launch, LOOP, tmp_path, "--steps", 24, "--constant", "--clip")
+    assert run(1.3, plain=True).hashes == run(1e9, plain=True).hashes
+    clipped, free = (run(limit, compressor="topk:ratio=0.05+ef").first for limit in (1.3, 1e9))
+    assert clipped["longest"] > 2
+    assert clipped["loss"] == pytest.approx(free["loss"], rel=1e-4)
+
+
+@pytest.mark.on_gpus
 def test_a_variable_chooses_sync(loop):
     whole = loop("--each-rank", "--save", 4, "--steps", 9, torch_sync=DILOCO)
     assert len(set(whole.hashes)) == 1

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from .. import _gradients, _groups, _sync
 from .._gradients.forward import Hook
-from .._wrappers import parameters_of, unwrap_model, unwrap_optimizer
+from .._wrappers import is_deepspeed, is_sharded, parameters_of, unwrap_model, unwrap_optimizer
 from . import own as _own
 from .options import Options
 from .scales import Scales
@@ -24,10 +24,6 @@ Attach = Callable[[Any, Sequence[Any], Options], Optional["Attachment"]]
 log = logging.getLogger("tersum.torch")
 observers: list[Callable[[Attachment], None]] = []  # are told of each new one
 _attachments: weakref.WeakKeyDictionary[Any, weakref.ref[Attachment]] = weakref.WeakKeyDictionary()
-
-
-def _keeps_own_checkpoints(model: Any) -> bool:
-    return any(kind.__name__ == "DeepSpeedEngine" for kind in type(model).__mro__)
 
 
 def optimizers_of(model: Any, optimizers: Iterable[Any]) -> list[Any]:
@@ -45,15 +41,16 @@ class Attachment:
         """Collective."""
         self.options, self.model = options, weakref.ref(model)
         self.is_ddp = isinstance(model, DistributedDataParallel)
-        self.is_in_checkpoints = _keeps_own_checkpoints(model)
+        self.is_in_checkpoints = is_deepspeed(model)
         self.group = model.process_group if self.is_ddp else None
         self.backend = _groups.backend_of(self.group)  # its ranks' states make up a checkpoint
         self.optimizers = [] if self.is_in_checkpoints else list(map(unwrap_optimizer, optimizers))
         self.before_change: Callable[[], None] = lambda: None  # of the residuals
         self.source: Any = self._start_sync(model) if options.sync else self._start_exchange(model)
         self._scales: Scales | None = None
-        if not (options.sync or options.is_dense or self.is_in_checkpoints):
-            self._scales = Scales(model.parameters(), self._rescale)
+        if not (options.sync or options.is_dense) and (self.is_ddp or is_sharded(model)):
+            self._scales = Scales(model, self.backend, self._rescale)  # the others have their own
+            self.source.lengths_of_pass = self._scales.lengths_of_pass
         self._later: list[State] = []
         hook = Hook(torch.compiler.disable(self.before_forward))
         model.register_forward_pre_hook(hook, prepend=True)

@@ -52,16 +52,15 @@ def uncompiled(function: Callable[..., Any]) -> Callable[..., Any]:
     return result
 
 
-def on_clipping(call: Callable[[list[Tensor], float, Tensor], None]) -> None:
-    """call(parameters, max_norm, total_norm) whenever gradients are clipped by their norm."""
+def choose_limits(choose: Callable[[list[Tensor], float, Tensor], float]) -> None:
+    """From now on gradients are clipped to choose(parameters, max_norm, total_norm)."""
     original = clip_grad._clip_grads_with_norm_
 
     @functools.wraps(original)
     def clipping(parameters: Any, max_norm: Any, total_norm: Any, *more: Any, **named: Any) -> Any:
         listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-        if not torch.compiler.is_compiling():
-            call(listed, float(max_norm), total_norm)
-        return original(listed, max_norm, total_norm, *more, **named)
+        limit = choose(listed, float(max_norm), total_norm)
+        return original(listed, limit, total_norm, *more, **named)
 
     replace_everywhere(original, clipping, "torch.nn.utils")
 

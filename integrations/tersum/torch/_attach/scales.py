@@ -1,51 +1,60 @@
-"""Keeps residuals on the scale of the gradients that they will be added to.
-
-Two things change that scale. A GradScaler multiplies all gradients. And clipping shortens a
-gradient after the exchange, but not what error feedback has held back of it: that would arrive in
-the next steps, and drown their gradients.
-
-Clipping that shortens every step alike needs no care, because it shortens the residuals when they
-arrive. So only a step that is clipped much more than the recent ones has its residuals shortened.
-"""
+"""Lets error feedback follow what a program does to its gradients: loss scales and clipping."""
 
 from __future__ import annotations
 
 import functools
-import math
-import statistics
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from ... import _torch_private
+from .._gradients.clipping import Clipping, Lengths
+from .._groups import Backend
 from . import private
 
-_RECENT_STEPS = 9
-_OUTLIER = 0.5  # of the usual clipping factor
+_PATIENCE = 64  # backward passes without clipping, after which no lengths are measured
+_NO_LIMIT = 1e4  # with a limit like this a program only reads the norm, perhaps on one rank
 
 _all: weakref.WeakKeyDictionary[Scales, None] = weakref.WeakKeyDictionary()  # in a fixed order
 
 
 class Scales:
-    """Of one model. All ranks see the same norms and loss scales, so they decide alike."""
+    """Of one model. All ranks see the same lengths and loss scales, so they decide alike."""
 
-    def __init__(self, parameters: Iterable[Tensor], rescale: Callable[[float], None]) -> None:
-        """`rescale` multiplies the residuals."""
+    def __init__(self, model: Any, backend: Backend, rescale: Callable[[float], None]) -> None:
+        """`rescale` is a method that multiplies the residuals."""
         _watch_the_process()
-        self._parameters, self._rescale = set(parameters), weakref.WeakMethod(rescale)
+        self._model, self._rescale = weakref.ref(model), weakref.WeakMethod(rescale)
         self._scaler: Any = None
         self._loss_scale: float | None = None  # that of the residuals
-        self._recent = [1.0]
-        self._clipped: tuple[float, Tensor] | None = None  # read late: the norm may be on a GPU
-        self._due = 1.0
+        self._clipping = Clipping([backend])
+        self._unclipped = 0
+        self._stretch = 1.0  # of this step's limits
+        self._due = 1.0  # the residuals' next factor
         _all[self] = None
 
-    def note_clipping(self, parameters: list[Tensor], max_norm: float, norm: Tensor) -> None:
-        """These parameters' gradients are being clipped."""
-        if math.isfinite(max_norm) and not self._parameters.isdisjoint(parameters):
-            self._clipped = max_norm, norm.detach()
+    def lengths_of_pass(self) -> Lengths | None:
+        """A backward pass begins. Returns where it adds its lengths up, if they are wanted."""
+        self._unclipped += 1
+        self._clipping.lengths = Lengths()
+        return self._clipping.lengths if self._unclipped <= _PATIENCE else None
+
+    def limit(self, parameters: list[Tensor], max_norm: float, norm: Any) -> float:
+        """The length to which these gradients are clipped. The first call of a step is collective."""
+        model = self._model()
+        if model is None or max_norm >= _NO_LIMIT or set(parameters).isdisjoint(model.parameters()):
+            return max_norm
+        if hasattr(model, "join_hook") and _torch_private.is_under_join(model):
+            return max_norm  # ranks that have run out of inputs do not clip
+        if self._unclipped and max_norm > 0:
+            self._unclipped = 0
+            self._stretch = self._clipping.limit(max_norm) / max_norm
+            length = float(norm.full_tensor() if hasattr(norm, "full_tensor") else norm)
+            self._due *= self._clipping.factor_of_residuals(max_norm, length)
+        return max_norm * self._stretch
 
     def note_scaler(self, scaler: Any) -> None:
         """A loss is being scaled."""
@@ -53,21 +62,8 @@ class Scales:
             self._scaler = scaler
             self.follow()
 
-    def _read_clipping(self) -> None:
-        if self._clipped is None:
-            return
-        (max_norm, tensor), self._clipped = self._clipped, None
-        norm = float(tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor)
-        if math.isfinite(norm) and max_norm > 0:
-            factor = max_norm / max(norm, max_norm)
-            relative = factor / statistics.median_low(self._recent)
-            if relative < _OUTLIER:
-                self._due *= relative
-            self._recent = [*self._recent, factor][-_RECENT_STEPS:]
-
     def follow(self) -> None:
         """Before a backward pass."""
-        self._read_clipping()
         factor, self._due = self._due, 1.0
         if self._scaler is not None:
             scale = self._scaler.get_scale()
@@ -78,18 +74,24 @@ class Scales:
 
     def save(self) -> dict[str, Any]:
         """What belongs to the residuals as they are now."""
-        self._read_clipping()
-        return {"loss_scale": self._loss_scale, "recent": list(self._recent), "due": self._due}
+        return {
+            "loss_scale": self._loss_scale,
+            "clipping": self._clipping.save(),
+            "unclipped": self._unclipped,
+            "due": self._due,
+        }
 
     def load(self, state: dict[str, Any]) -> None:
         """Restores what save() gave."""
-        self._loss_scale, self._recent = state["loss_scale"], list(state["recent"])
-        self._due, self._clipped = state["due"], None
+        self._loss_scale, self._due = state["loss_scale"], state["due"]
+        self._clipping.load(state["clipping"])
+        self._unclipped = state["unclipped"]
 
 
-def _on_clipping(parameters: list[Tensor], max_norm: float, norm: Tensor) -> None:
+def _limit(parameters: list[Tensor], max_norm: float, norm: Tensor) -> float:
     for scales in list(_all):
-        scales.note_clipping(parameters, max_norm, norm)
+        max_norm = scales.limit(parameters, max_norm, norm)
+    return max_norm
 
 
 def _on_scaling(scaler: Any, *_: Any, **__: Any) -> None:
@@ -99,5 +101,5 @@ def _on_scaling(scaler: Any, *_: Any, **__: Any) -> None:
 
 @functools.cache
 def _watch_the_process() -> None:
-    private.on_clipping(_on_clipping)
+    private.choose_limits(private.uncompiled(_limit))
     private.before(torch.amp.GradScaler, "scale", private.uncompiled(_on_scaling))

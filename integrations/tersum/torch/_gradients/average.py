@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from ... import _momentum, _waits
 from ..._velocity import Velocities
 from .._wrappers import parameters_of
+from .clipping import Lengths
 from .exchange import Declared, Exchange
 
 
@@ -26,8 +27,10 @@ class Part(NamedTuple):
 class Arrival:
     """Gradients in flight."""
 
-    def __init__(self, work: Any, velocities: Velocities, results: dict[str, Tensor]) -> None:
-        self._work, self._velocities, self._results = work, velocities, results
+    def __init__(
+        self, work: Any, arrive: Callable[[str, Tensor], None], results: dict[str, Tensor]
+    ) -> None:
+        self._work, self._arrive, self._results = work, arrive, results
 
     def wait(self) -> None:
         """Blocks the host until they are the average. May be called again."""
@@ -35,7 +38,7 @@ class Arrival:
             self._work.wait()
         with torch.no_grad():
             while self._results:
-                self._velocities.arrive(*self._results.popitem())
+                self._arrive(*self._results.popitem())
 
 
 def _common_momentum(optimizers: Sequence[Optimizer], parameters: Sequence[Tensor]) -> float:
@@ -63,6 +66,7 @@ class Average:
         """Makes a provisional plan for the gradients of `dtypes`. Collective."""
         self.exchange = exchange
         self.scale: float | None = None
+        self.lengths: Lengths | None = None  # of this step, if somebody wants them
         self._names, self._scaler = names, scaler
         self._momentum = _common_momentum(optimizers, list(dtypes))
         self._declared: list[Declared] = []
@@ -133,11 +137,19 @@ class Average:
         return self._submit(indices, [part.values for part in parts])
 
     def _submit(self, indices: list[int], values: list[Tensor]) -> Arrival:
+        if self.lengths is not None:
+            for one in values:
+                self.lengths.add_sent(one, 1)
         work = self.exchange.submit(indices, values)
         self._submitted.update(indices)
         results = {self._declared[index].name: one for index, one in zip(indices, values)}
-        self._arrivals.append(Arrival(work, self._velocities, results))
+        self._arrivals.append(Arrival(work, self._arrive, results))
         return self._arrivals[-1]
+
+    def _arrive(self, name: str, result: Tensor) -> None:
+        self._velocities.arrive(name, result)
+        if self.lengths is not None:
+            self.lengths.add_arrived(result, 1)
 
     def end_submits(self) -> None:
         """The other gradients have no values in this step, on any rank."""

@@ -22,6 +22,7 @@ from ... import _momentum, _torch_private
 from .. import _groups
 from .accumulation import AccumulationWatch
 from .average import Average, Part
+from .clipping import Lengths
 from .exchange import Choice, Exchange, Traffic, all_reduce_bytes
 from .forward import Hook, Order
 from .in_flight import Overlap
@@ -119,6 +120,7 @@ class Gradients:
         self._step: _Step | None = None
         self._steps, self._was_static, self._traffic = 0, False, Traffic()
         self.before_step: Callable[[], None] = lambda: None  # before a step changes the residuals
+        self.lengths_of_pass: Callable[[], Lengths | None] = lambda: None
 
     def overlapped(self) -> Overlap:
         """From now on gradients stay in flight beyond the backward pass."""
@@ -180,6 +182,7 @@ class Gradients:
             _torch_private.after_backward(self._end)  # the last bucket may never come
         self._average.wait()
         self._average.follow_scaler()
+        self._average.lengths = self.lengths_of_pass()
         if self._watch is not None and self._watch.has_seen():
             self._leave_momentum(self._watch)
         if self._steps == 3 and self._backend.rank() == 0:

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from .._attach import Attachment, Options, private
 from .._attach.lightning import Events
-from .._wrappers import unwrap_model
+from .._wrappers import is_data_parallel, unwrap_model
 from . import models
 from .site._tersum_imports import after_import
 
@@ -40,7 +40,7 @@ def _watch_accelerate(options: Options) -> None:
     def prepared(accelerator: Any, result: Any) -> None:
         for model in map(unwrap_model, result if isinstance(result, tuple) else [result]):
             is_replicated = isinstance(model, DistributedDataParallel) and not options.sync
-            if is_replicated or not models.is_wrapped(model) or model in models.saved_by_framework:
+            if is_replicated or not is_data_parallel(model) or model in models.saved_by_framework:
                 continue
             models.saved_by_framework.add(model)
             if accelerator not in in_files:

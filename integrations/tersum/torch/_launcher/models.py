@@ -46,12 +46,6 @@ def _is_the_programs(model: Any) -> bool:
     return True
 
 
-def is_wrapped(model: Any) -> bool:
-    """Whether it exchanges gradients by DDP or FSDP."""
-    kinds = {kind.__name__ for kind in type(model).__mro__}
-    return bool(kinds & {"DistributedDataParallel", "FSDPModule", "FullyShardedDataParallel"})
-
-
 def _optimizers_of(model: Any) -> list[Any]:
     if len(optimizers_of(model, _optimizers)) > 1:
         gc.collect()

@@ -16,8 +16,9 @@ parser.add_argument("--device", default="cpu")
 parser.add_argument("--steps", type=int, default=8)
 parser.add_argument("--save", type=int, nargs="*", default=[], help="before these steps")
 parser.add_argument("--resume", type=int)
+parser.add_argument("--clip", type=float, default=1.0)
 parser.add_argument("--spike", type=int, help="the step whose gradient is huge")
-for switch in "each-rank", "barrier", "scaler", "sgd", "fp16-hook":
+for switch in "each-rank", "barrier", "scaler", "sgd", "fp16-hook", "constant":
     parser.add_argument(f"--{switch}", action="store_true")
 parser.add_argument("--sharded", choices=["fully_shard", "fsdp1"])
 options = parser.parse_args()
@@ -35,7 +36,9 @@ elif options.sharded == "fsdp1":
     from torch.distributed.fsdp import FullyShardedDataParallel
 
     model = FullyShardedDataParallel(raw, device_id=device)
-if options.sgd:
+if options.constant:  # so that the gradient hardly changes
+    optimizer = torch.optim.SGD(model.parameters(), 1e-3)
+elif options.sgd:
     optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
 else:
     optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
@@ -64,6 +67,7 @@ if not options.sharded:
 if options.fp16_hook:
     model.register_comm_hook(None, default_hooks.fp16_compress_hook)
 
+norms = []
 for step in range(options.resume or 0, options.steps):
     if step % 4 == 0 and (rank == 0 or options.sharded):
         with torch.no_grad():
@@ -71,11 +75,12 @@ for step in range(options.resume or 0, options.steps):
     save(step)
     for micro in range(2):
         model.require_backward_grad_sync = micro == 1
-        loss = model(batch(2 * step + micro).to(device)) * (1e4 if step == options.spike else 0.5)
+        loss = model((TEXT[:8] if options.constant else batch(2 * step + micro)).to(device))
+        loss = loss * (1e4 if step == options.spike else 0.5)
         scaler.scale(loss).backward()
     scaler.unscale_(optimizer)
     if options.sharded != "fsdp1":
-        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        norms.append(torch.nn.utils.clip_grad_norm_(model.parameters(), options.clip))
     scaler.step(optimizer)
     scaler.update()
     optimizer.zero_grad()
@@ -85,6 +90,7 @@ with torch.no_grad():
     loss = model(TEXT[-32:].to(device)).item()
 if options.sharded == "fully_shard":
     raw.reshard()
-write_result(options.folder, model, loss=loss, backend=str(dist.get_backend()))
+longest = 0 if options.sharded else max(norms).item()
+write_result(options.folder, model, loss=loss, longest=longest, backend=str(dist.get_backend()))
 dist.destroy_process_group()
 save(options.steps)
