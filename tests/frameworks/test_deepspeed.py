@@ -16,6 +16,7 @@ import pytest
 import tersum.torch
 import torch
 import torch.distributed as dist
+from launching import launch
 from linked_hosts import link_bytes, run_on_hosts
 from rank_processes import run_ranks
 from torch import nn
@@ -379,6 +380,14 @@ def test_three_ranks_take_over_the_residuals_of_two(two_ranks):
     cases = {n: (delivers_what_two_ranks_left, f"{folder}/left {n}", n) for n in (0, 2)}
     failures = failures_of(cases, ranks=3, backend="tersum")
     assert not failures, "\n".join(failures.values())
+
+
+def test_an_unchanged_program_resumes_under_the_launcher(tmp_path):
+    run = functools.partial(launch, Path(__file__).parent / "programs/with_deepspeed.py", tmp_path)
+    whole = run("--save", compressor="preset:small")
+    assert whole.hashes != run(plain=True).hashes
+    assert run("--resume", compressor="preset:small").hashes == whole.hashes
+    assert "no model uses it" not in whole.output
 
 
 def traffic(_):

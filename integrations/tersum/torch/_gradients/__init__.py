@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from torch.nn.parallel import DistributedDataParallel
 
+from ... import _unused
 from .._groups import backend_of
 from .._wrappers import is_data_parallel, is_deepspeed, is_fsdp1, unwrap_model, unwrap_optimizer
 from . import fsdp1, zero
@@ -103,6 +104,7 @@ def compress(
             "compress() works with neither scaler= nor clip= nor check_every= for models of "
             "fully_shard(): leave them out"
         )
+    _unused.note_exchange(compressor, rules)
 
 
 def exchange_of(model: Any) -> Any:

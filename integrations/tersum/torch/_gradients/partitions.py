@@ -28,8 +28,12 @@ class Partitions:
         """Call it after the framework has clipped to clipping.limit(longest)."""
         factor = self.clipping.factor_of_residuals(longest, norm)
         if factor != 1:
-            for one in self.sums:
-                one.exchange.scale_residuals(factor)
+            self.scale_residuals(factor)
+
+    def scale_residuals(self, factor: float) -> None:
+        """Multiplies what is left over. Between steps."""
+        for one in self.sums:
+            one.exchange.scale_residuals(factor)
 
     def statistics(self) -> dict[str, int]:
         """What tersum.torch.statistics() gives."""

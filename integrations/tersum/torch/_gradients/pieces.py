@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from ... import _waits
 from .._groups import Backend
 from .clipping import Lengths
 from .exchange import Choice, Declared, Exchange, Header
@@ -185,8 +186,9 @@ class PieceSums:
             pieces = [self._planned[index] for index in rest]
             zeros = [torch.zeros(one.size, dtype=one.dtype, device=self.device) for one in pieces]
             works.append(self.exchange.submit(rest, zeros))
-        for work in works:
-            work.wait()
+        with _waits.counted():
+            for work in works:
+                work.wait()
         self.steps += 1
         if self._lengths is not None:
             shares = {self.backend.rank(): 1, EVERY_RANK: 1 / self.backend.size()}

@@ -23,7 +23,7 @@ from .partitions import Partitions
 from .pieces import EVERY_RANK, Piece, PieceSums, choice_for, cut
 
 _TESTED = (0, 20)
-_OF_ENGINE = ["_take_model_step", "_get_gradients_for_reduction", "_reduce_non_expert_gradients"]
+_OF_ENGINE = ["_get_gradients_for_reduction", "_load_checkpoint", "_take_model_step"]
 _OF_OPTIMIZER = [
     "_get_compact_grad_partition_slice",
     "allreduce_bucket",
@@ -341,5 +341,7 @@ def attach(engine: Any, choice: Choice) -> Partitions:
     partitions = (_Partitioned if _has_partitions(engine) else _AllReduce)(
         engine, choice
     ).partitions
-    zero_checkpoints.attach(engine, partitions)
+    engine.save_checkpoint = zero_checkpoints.saving(engine, partitions)
+    # Not load_checkpoint(), which has begun already when the launcher calls compress().
+    engine._load_checkpoint = zero_checkpoints.loading(engine._load_checkpoint, partitions)
     return partitions

@@ -7,7 +7,6 @@ The note survives ds_to_universal.py, which leaves the files behind in the first
 from __future__ import annotations
 
 import functools
-import inspect
 import os
 import warnings
 from collections.abc import Callable
@@ -69,10 +68,9 @@ def _restore(partitions: Partitions, note: dict[str, Any], folder: Path) -> bool
     return True
 
 
-def attach(engine: Any, partitions: Partitions) -> None:
-    """Extends save_checkpoint() and load_checkpoint() of this engine."""
-    save: Callable[..., Any] = engine.save_checkpoint
-    load: Callable[..., Any] = engine.load_checkpoint
+def saving(engine: Any, partitions: Partitions) -> Callable[..., Any]:
+    """The engine's save_checkpoint(), with the residuals."""
+    save = engine.save_checkpoint
 
     @functools.wraps(save)
     def save_checkpoint(
@@ -85,13 +83,18 @@ def attach(engine: Any, partitions: Partitions) -> None:
             client_state[_NOTE] = _write(partitions, Path(save_dir, name))
         return save(save_dir, tag, client_state, *more, **keywords)
 
-    @functools.wraps(load)
-    def load_checkpoint(*arguments: Any, **keywords: Any) -> Any:
+    return save_checkpoint
+
+
+def loading(load: Callable[..., Any], partitions: Partitions) -> Callable[..., Any]:
+    """`load`, which returns the model's file and the client state, with the residuals."""
+
+    def load_with_residuals(*arguments: Any, **keywords: Any) -> Any:
         path, client_state = load(*arguments, **keywords)
         if path is None:
             return path, client_state
         note, folder = client_state.pop(_NOTE, None), Path(path).parent
-        if inspect.signature(load).bind(*arguments, **keywords).arguments.get("load_module_only"):
+        if keywords.get("load_module_only"):
             partitions.reset()
         elif note is None or not _restore(partitions, note, folder):
             partitions.reset()
@@ -99,8 +102,8 @@ def attach(engine: Any, partitions: Partitions) -> None:
             warnings.warn(
                 f"tersum: the checkpoint {folder} has no residuals, so error feedback starts "
                 f"anew.{remedy}",
-                stacklevel=2,
+                stacklevel=3,
             )
         return path, client_state
 
-    engine.save_checkpoint, engine.load_checkpoint = save_checkpoint, load_checkpoint
+    return load_with_residuals
