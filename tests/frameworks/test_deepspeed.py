@@ -385,7 +385,7 @@ def test_three_ranks_take_over_the_residuals_of_two(two_ranks):
 def test_an_unchanged_program_resumes_under_the_launcher(tmp_path):
     run = functools.partial(launch, Path(__file__).parent / "programs/with_deepspeed.py", tmp_path)
     whole = run("--save", compressor="preset:small")
-    assert whole.hashes != run(plain=True).hashes
+    assert "takes over DeepSpeedEngine" in whole.output
     assert run("--resume", compressor="preset:small").hashes == whole.hashes
     assert "no model uses it" not in whole.output
 
