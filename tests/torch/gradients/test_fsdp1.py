@@ -198,6 +198,10 @@ def refusals(rank):
     model = wrap(side, mlp())
     with pytest.raises(ValueError, match="takes no clip="):
         tersum.torch.compress(model, clip=1.0)
+    with pytest.raises(ValueError, match="weights= is for models of fully_shard"):
+        tersum.torch.compress(model, weights="qint:bits=8")
+    with pytest.raises(ValueError, match='weights="nonsense"'):
+        tersum.torch.compress(side.shard(mlp()), weights="nonsense")
     with pytest.raises(ValueError, match="applies momentum"):
         tersum.torch.compress(model, "none", {"2.*": "topk:ratio=0.01+ef+momentum=0.9"})
     train(side, model, range(1))

@@ -10,7 +10,14 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ... import _unused
 from .._groups import backend_of
-from .._wrappers import is_data_parallel, is_deepspeed, is_fsdp1, unwrap_model, unwrap_optimizer
+from .._wrappers import (
+    is_data_parallel,
+    is_deepspeed,
+    is_fsdp1,
+    is_sharded,
+    unwrap_model,
+    unwrap_optimizer,
+)
 from . import fsdp1, zero
 from . import state as _state
 from .ddp import Gradients
@@ -42,6 +49,21 @@ def _refuse(kind: str, **options: Any) -> None:
             raise ValueError(f"compress() takes no {name}= for {kind}: leave it out{own}")
 
 
+def _check_model(model: Any, weights: str) -> None:
+    if not is_data_parallel(model):
+        raise ValueError(
+            f"{type(model).__name__} is neither a DistributedDataParallel nor sharded with "
+            "fully_shard(), FullyShardedDataParallel or DeepSpeed: wrap the model in one of them "
+            "first"
+        )
+    if model in _exchanges:
+        raise ValueError("compress() has been called for this model")
+    if weights and not is_sharded(model):
+        raise ValueError(
+            f"weights= is for models of fully_shard(): leave it out for a {type(model).__name__}"
+        )
+
+
 def compress(
     model: Any,
     compressor: str | Mapping[str, str] = "",
@@ -52,6 +74,7 @@ def compress(
     clip: float | None = None,
     keep_memory: bool = True,
     check_every: int | None = None,
+    weights: str = "",
 ) -> None:
     """Averages the gradients of `model` with Tersum's exchange. Call it on all ranks.
 
@@ -69,6 +92,8 @@ def compress(
     keep_memory: has no effect. DDP's buckets keep the memory of gradients.
     check_every: compares hashes of the replicas every so many steps. A RuntimeError names the first
         parameter that differs.
+    weights: for fully_shard() only: a spec like "qint:bits=8" for the all-gathers of weights;
+        empty: as TERSUM_TORCH_WEIGHTS says, or dense.
     """
     if clip is not None and not clip > 0:
         raise ValueError(f"clip={clip} is no length: take a positive number, or None")
@@ -79,14 +104,7 @@ def compress(
         compressor = ""
     choice = Choice(compressor, "; ".join(f"{name}={spec}" for name, spec in (rules or {}).items()))
     model = unwrap_model(model)
-    if not is_data_parallel(model):
-        raise ValueError(
-            f"{type(model).__name__} is neither a DistributedDataParallel nor sharded with "
-            "fully_shard(), FullyShardedDataParallel or DeepSpeed: wrap the model in one of them "
-            "first"
-        )
-    if model in _exchanges:
-        raise ValueError("compress() has been called for this model")
+    _check_model(model, weights)
     if isinstance(model, DistributedDataParallel):
         given = optimizer if isinstance(optimizer, (list, tuple)) else [optimizer]
         optimizers = [unwrap_optimizer(one) for one in given if one is not None]
@@ -98,7 +116,7 @@ def compress(
         _refuse("a FullyShardedDataParallel", clip=clip, check_every=check_every)
         _exchanges[model] = fsdp1.attach(model, choice, scaler)
     elif scaler is None and clip is None and check_every is None:
-        _exchanges[model] = Shards(model, choice)
+        _exchanges[model] = Shards(model, choice, weights)
     else:
         raise ValueError(
             "compress() works with neither scaler= nor clip= nor check_every= for models of "
