@@ -42,6 +42,8 @@ class _Unit:
         self.shards = module.process_group.size() if self.handle.uses_sharded_strategy else 1
         self.replicas = _replica_group(module)
         self.group = module.process_group if self.replicas is None else self.replicas
+        is_offloaded = module.cpu_offload.offload_params  # then so are the residuals
+        self.device = torch.device("cpu") if is_offloaded else module.compute_device
         flat = self.handle.flat_param
         self.names = [_without_wrappers(f"{name}.{inner}") for inner in flat._fqns]
         self.places: dict[str, slice] = {}  # in the vector that the exchange gets
@@ -176,7 +178,7 @@ def attach(model: Any, choice: Choice, scaler: Any) -> Partitions:
             choice_for(choice, unit.places, names),
             unit.pieces,
             unit.trainable(),
-            unit.module.compute_device,
+            unit.device,
         )
         for unit in units
     ]

@@ -117,9 +117,7 @@ class PieceSums:
         device: torch.device,
     ) -> None:
         """Collective. pieces: also of frozen parameters; those of a parameter are in a row."""
-        self.name, self.backend, self.steps = name, backend, 0
-        # The library takes pieces with an owner only in host memory.
-        self.device = device if all(one.owner == EVERY_RANK for one in pieces) else _HOST
+        self.name, self.backend, self.device, self.steps = name, backend, device, 0
         self.exchange = Exchange(backend, choice, self.device)
         self._all = list(pieces)
         self._planned: list[Piece] = []
@@ -180,7 +178,7 @@ class PieceSums:
         if not submitted:
             return
         rest = [index for index in range(len(self._planned)) if index not in submitted]
-        if rest and self.device == _HOST:
+        if rest and self.device.type == "cpu":
             self.exchange.skip_rest()
         elif rest:
             pieces = [self._planned[index] for index in rest]

@@ -136,7 +136,8 @@ class _Engine:
         self._backend = _groups.backend_of(group)
         names = {piece.parameter for piece in pieces}
         choice = choice_for(choice, names, names)
-        device = torch.device(engine.device)
+        is_offloaded = getattr(self._optimizer, "cpu_offload", False)  # then so are the residuals
+        device = torch.device("cpu" if is_offloaded else engine.device)
         self._sums = PieceSums("engine", self._backend, choice, pieces, trainable, device)
         self.partitions = Partitions([self._sums], Clipping([self._backend]), group)
         self._take_step, engine._take_model_step = engine._take_model_step, self._step
