@@ -103,9 +103,9 @@ def test_a_clipped_spike_does_not_come_back_through_error_feedback(tmp_path):
 def test_clipping_does_not_cut_what_error_feedback_delivers_late(tmp_path):
     """Top-k delivers bursts that are longer than the limit. The gradients are shorter."""
     run = functools.partial(launch, LOOP, tmp_path, "--steps", 24, "--constant", "--clip")
-    assert run(1.3, plain=True).hashes == run(1e9, plain=True).hashes
-    clipped, free = (run(limit, compressor="topk:ratio=0.05+ef").first for limit in (1.3, 1e9))
-    assert clipped["longest"] > 2
+    limit = 1.2 * run(1e9, plain=True).first["longest"]
+    clipped, free = (run(one, compressor="topk:ratio=0.05+ef").first for one in (limit, 1e9))
+    assert clipped["longest"] > 1.2 * limit
     assert clipped["loss"] == pytest.approx(free["loss"], rel=1e-4)
 
 

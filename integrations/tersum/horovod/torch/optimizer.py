@@ -15,7 +15,7 @@ from .. import _job
 from ._exchanges import RESIDUALS
 from ._reducer import Reducer
 from .compression import Compression, Spec
-from .mpi_ops import Adasum, Average, allreduce, allreduce_async_, global_process_set, size, synchronize
+from .mpi_ops import Adasum, Average, Sum, allreduce, allreduce_async_, global_process_set, size, synchronize
 
 
 class _Distributed:

@@ -8,11 +8,13 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Optional
 
 import torch
+import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from .. import _gradients, _groups, _sync
 from .._gradients.forward import Hook
-from .._wrappers import is_deepspeed, is_sharded, parameters_of, unwrap_model, unwrap_optimizer
+from .._gradients.fsdp1 import replica_group
+from .._wrappers import is_data_parallel, is_deepspeed, is_fsdp1, is_sharded, parameters_of, unwrap_model, unwrap_optimizer
 from . import own as _own
 from .options import Options
 from .scales import Scales
@@ -34,23 +36,43 @@ def optimizers_of(model: Any, optimizers: Iterable[Any]) -> list[Any]:
     return [one for one in found if id(one) not in inside]
 
 
+def _groups_of(model: Any) -> list[dist.ProcessGroup]:
+    """One after the other they reach the model's ranks. In a pipeline these are not all ranks."""
+    if is_sharded(model):
+        for module in filter(is_sharded, model.modules()):
+            module.reshard()
+        meshes = [p.device_mesh for p in model.parameters() if hasattr(p, "device_mesh")]
+        return list(max(meshes, key=lambda mesh: mesh.size()).get_all_groups()) if meshes else []
+    if is_fsdp1(model):
+        return [group for group in (model.process_group, replica_group(model)) if group]
+    return [] if is_deepspeed(model) else [model.process_group]
+
+
 class Attachment:
     """The model keeps it alive, and is not kept alive by it."""
 
     def __init__(self, model: Any, optimizers: Sequence[Any], options: Options) -> None:
         """Collective."""
         self.options, self.model = options, weakref.ref(model)
+        if not is_data_parallel(model):
+            raise ValueError(
+                f"{type(model).__name__} is not wrapped in DDP, FSDP or DeepSpeed: pass the model "
+                "that the framework has prepared, with one of these strategies"
+            )
         self.is_ddp = isinstance(model, DistributedDataParallel)
         self.is_in_checkpoints = is_deepspeed(model)
         self.group = model.process_group if self.is_ddp else None
-        self.backend = _groups.backend_of(self.group)  # its ranks' states make up a checkpoint
+        # The ranks whose states make up a checkpoint.
+        self.rank, self.size = dist.get_rank(self.group), dist.get_world_size(self.group)
+        self._backends = [_groups.backend_of(group) for group in _groups_of(model)]
         self.optimizers = [] if self.is_in_checkpoints else list(map(unwrap_optimizer, optimizers))
         self.before_change: Callable[[], None] = lambda: None  # of the residuals
         self.source: Any = self._start_sync(model) if options.sync else self._start_exchange(model)
         self._scales: Scales | None = None
-        if not (options.sync or options.is_dense) and (self.is_ddp or is_sharded(model)):
-            self._scales = Scales(model, self.backend, self._rescale)  # the others have their own
-            self.source.lengths_of_pass = self._scales.lengths_of_pass
+        if not (options.sync or options.is_dense or is_deepspeed(model)):
+            self._scales = Scales(model, self._backends, self._rescale)
+            if not is_fsdp1(model):  # which clips by a method of its own
+                self.source.lengths_of_pass = self._scales.lengths_of_pass
         self._later: list[State] = []
         hook = Hook(torch.compiler.disable(self.before_forward))
         model.register_forward_pre_hook(hook, prepend=True)
@@ -120,9 +142,16 @@ class Attachment:
 
     # ---- checkpoints ----
 
+    def ask_all(self, value: Any) -> list[Any]:
+        """The values of the model's ranks, the first rank's first. Collective."""
+        values = [value]
+        for backend in self._backends:
+            values = [one for some in _groups.all_gather_json(backend, values) for one in some]
+        return values
+
     def save(self, with_optimizers: bool = True) -> State:
         """What this rank needs beside the framework's checkpoint. Between steps."""
-        rank, size = self.backend.rank(), self.backend.size()
+        rank, size = self.rank, self.size
         if self._later:
             return self._later[rank % len(self._later)]
         state: State = {"format": FORMAT, "rank": rank, "size": size, "sync": self.options.sync}
@@ -143,9 +172,9 @@ class Attachment:
         self._later, first = [], states[0]
         if first["format"] > FORMAT:
             raise ValueError("this checkpoint is of a newer Tersum: update Tersum")
-        is_same_job = first["size"] == self.backend.size()
+        is_same_job = first["size"] == self.size
         if is_same_job and len(states) > 1:
-            states = [states[self.backend.rank()]]
+            states = [states[self.rank]]
         if first["sync"] != self.options.sync:
             self.go_on_without(f"it was made with {first['sync'] or 'compressed gradients'}")
         elif self.options.sync and not is_same_job:
@@ -160,7 +189,7 @@ class Attachment:
 
     def go_on_without(self, reason: str) -> None:
         """Says that a checkpoint brings no state of Tersum."""
-        if self.backend.rank() == 0 and not self.options.is_dense:
+        if self.rank == 0 and not self.options.is_dense:
             lost = "the state of sync()" if self.options.sync else "the residuals of compression"
             log.warning("tersum: the run resumes without %s: %s", lost, reason)
 

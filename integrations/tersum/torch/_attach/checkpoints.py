@@ -46,7 +46,7 @@ def receive(backend: _groups.Backend, rank: int) -> Tensor:
 
 def gather(attachment: Attachment) -> list[State]:
     """Rank 0 gets the states of all ranks, the others their own. Collective."""
-    backend, own = attachment.backend, attachment.save()
+    backend, own = _groups.backend_of(attachment.group), attachment.save()
     if backend.rank() != 0:
         send(backend, to_bytes(own), 0)
         return [own]
@@ -77,16 +77,16 @@ def read_files(
     attachment: Attachment, folder: str | os.PathLike[str], index: int = 0
 ) -> list[State]:
     """The states for Attachment.load(); none, on all ranks, if one lacks its files. Collective."""
-    backend, own = attachment.backend, _read(_file(folder, index, dist.get_rank()))
-    size = _groups.all_gather_json(backend, own and own["size"])[0]
-    ranks = [dist.get_rank()] if size in (None, backend.size()) else list(range(size))
+    own = _read(_file(folder, index, dist.get_rank()))
+    size = attachment.ask_all(own and own["size"])[0]
+    ranks = [dist.get_rank()] if size in (None, attachment.size) else list(range(size))
     found = [own if r == dist.get_rank() else _read(_file(folder, index, r)) for r in ranks]
     missing = [
         _file(folder, index, rank).name
         for rank, state in zip(ranks, found)
         if state is None or state["size"] != size
     ]
-    for rank, names in enumerate(_groups.all_gather_json(backend, missing)):
+    for rank, names in attachment.ask_all([dist.get_rank(), missing]):
         if names:
             attachment.go_on_without(f"rank {rank} finds no {names[0]} in {folder}")
             return []

@@ -24,13 +24,16 @@ _all: weakref.WeakKeyDictionary[Scales, None] = weakref.WeakKeyDictionary()  # i
 class Scales:
     """Of one model. All ranks see the same lengths and loss scales, so they decide alike."""
 
-    def __init__(self, model: Any, backend: Backend, rescale: Callable[[float], None]) -> None:
+    def __init__(self, model: Any, backends: list[Backend], rescale: Callable[[float], None]) -> None:
         """`rescale` is a method that multiplies the residuals."""
         _watch_the_process()
+        for kind in torch.amp.GradScaler, *torch.amp.GradScaler.__subclasses__():
+            if "scale" in vars(kind):
+                _watch_scalers(kind)
         self._model, self._rescale = weakref.ref(model), weakref.WeakMethod(rescale)
         self._scaler: Any = None
         self._loss_scale: float | None = None  # that of the residuals
-        self._clipping = Clipping([backend])
+        self._clipping = Clipping(backends)
         self._unclipped = 0
         self._stretch = 1.0  # of this step's limits
         self._due = 1.0  # the residuals' next factor
@@ -102,4 +105,8 @@ def _on_scaling(scaler: Any, *_: Any, **__: Any) -> None:
 @functools.cache
 def _watch_the_process() -> None:
     private.choose_limits(private.uncompiled(_limit))
-    private.before(torch.amp.GradScaler, "scale", private.uncompiled(_on_scaling))
+
+
+@functools.cache
+def _watch_scalers(kind: type) -> None:
+    private.before(kind, "scale", private.uncompiled(_on_scaling))

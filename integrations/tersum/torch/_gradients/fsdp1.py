@@ -27,7 +27,7 @@ def _without_wrappers(name: str) -> str:
     return ".".join(word for word in name.split(".") if word not in wrappers)
 
 
-def _replica_group(module: Any) -> dist.ProcessGroup | None:
+def replica_group(module: Any) -> dist.ProcessGroup | None:
     """That of a hybrid strategy, if there are several replicas."""
     group = module._inter_node_pg if "HYBRID" in module.sharding_strategy.name else None
     return group if group is not None and group.size() > 1 else None
@@ -40,7 +40,7 @@ class _Unit:
         self.name, self.module = _without_wrappers(name) or "root", module
         self.handle: Any = module._handle
         self.shards = module.process_group.size() if self.handle.uses_sharded_strategy else 1
-        self.replicas = _replica_group(module)
+        self.replicas = replica_group(module)
         self.group = module.process_group if self.replicas is None else self.replicas
         is_offloaded = module.cpu_offload.offload_params  # then so are the residuals
         self.device = torch.device("cpu") if is_offloaded else module.compute_device
@@ -182,7 +182,7 @@ def attach(model: Any, choice: Choice, scaler: Any) -> Partitions:
         )
         for unit in units
     ]
-    groups = [group for group in (model.process_group, _replica_group(model)) if group is not None]
+    groups = [group for group in (model.process_group, replica_group(model)) if group is not None]
     clipping = Clipping([_groups.backend_of(group) for group in groups if group.size() > 1])
     partitions = Partitions(sums, clipping, groups[0] if len(groups) == 1 else None)
     for unit, one in zip(units, sums):  # only now, when nothing is refused any more

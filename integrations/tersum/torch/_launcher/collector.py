@@ -34,7 +34,7 @@ class Collector:
         """Collective."""
         group = attachment.group
         self._attachment, self._gradients = weakref.proxy(attachment), attachment.source
-        name = _groups.all_gather_json(attachment.backend, secrets.token_hex(8))[0]
+        name = attachment.ask_all(secrets.token_hex(8))[0]
         self._store = dist.PrefixStore(f"tersum-collector-{name}", group.get_group_store().clone())
         self._rank, self._size = group.rank(), group.size()
         timeout, ranks = _torch_private.timeout_of(group), dist.get_process_group_ranks(group)

@@ -54,7 +54,7 @@ def note_start(attachment: Attachment) -> None:
     trained = sum(p.numel() for p in model.parameters() if p.requires_grad)
     _say(
         f"takes over {' of '.join(names)} ({trained:,} trained parameters, "
-        f"{attachment.backend.size()} ranks) with {attachment.options}; all other calls go through "
+        f"{attachment.size} ranks) with {attachment.options}; all other calls go through "
         f"{dist.get_backend(attachment.group)}"
     )
 

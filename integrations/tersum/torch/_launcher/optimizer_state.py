@@ -89,16 +89,17 @@ class Carrier:
 
     def _agree(self, states: list[State] | None) -> list[State] | str:
         """What this rank loads, or why none does. Empty if no rank has loaded a checkpoint."""
-        backend = self._attachment.backend
+        attachment = self._attachment
         places = [(state["rank"], state["size"]) for state in states or ()]
-        is_own = places == [(backend.rank(), backend.size())]
+        is_own = places == [(attachment.rank, attachment.size)]
         is_whole = bool(places) and len(places) == places[0][1]
-        found = _groups.all_gather_json(backend, [states is not None, is_own, is_whole])
+        found = attachment.ask_all([states is not None, is_own, is_whole])
         if not any(has_loaded for has_loaded, _, _ in found):
             return []
         if all(own or whole for _, own, whole in found):
             return states or []
-        if found[0][2]:
+        if found[0][2] and attachment.is_ddp:
+            backend = _groups.backend_of(attachment.group)
             empty = torch.empty(0, dtype=torch.uint8, device="cpu")
             data = checkpoints.to_bytes(states) if backend.rank() == 0 else empty
             shared: list[State] = checkpoints.from_bytes(_groups.all_gather_bytes(backend, data)[0])
