@@ -132,7 +132,9 @@ class ShardedUnit:
         self.device: torch.device = unit.device
         self.shard_group: Any = getattr(unit.mesh_info, "shard_process_group", None)
         replicas: Any = getattr(unit.mesh_info, "replicate_process_group", None)
-        self.replica_group: Any = getattr(replicas, "group", replicas)
+        self.replica_group: Any = (
+            replicas.group if isinstance(replicas, _GroupOfAllReduce) else replicas
+        )
         self.shards: int = self.shard_group.size() if self.shard_group else 1
         self.shard: int = self.shard_group.rank() if self.shard_group else 0
         self.replicas: int = replicas.size() if replicas else 1
@@ -156,9 +158,9 @@ class ShardedUnit:
     def all_reduce(self) -> Any:
         """What FSDP calls between replicas, as all_reduce(tensor=, group=, op=)."""
         group = self._unit.mesh_info.replicate_process_group
-        return getattr(
-            group, "all_reduce", getattr(self._unit, "_all_reduce_comm", dist.all_reduce)
-        )
+        if isinstance(group, _GroupOfAllReduce):
+            return group.all_reduce
+        return getattr(self._unit, "_all_reduce_comm", dist.all_reduce)
 
     @all_reduce.setter
     def all_reduce(self, all_reduce: Any) -> None:

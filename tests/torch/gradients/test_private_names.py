@@ -85,6 +85,19 @@ def sharded(rank):
     assert (unit.dtype_of(0), unit.divide_factor()) == (torch.float32, 2.0)
     assert (unit.shard_group.size(), unit.replica_group, unit.all_reduce_hook) == (2, None, None)
     assert callable(unit.all_gather.allocate)
+    assert (unit.shapes[4], unit.dimensions[4], unit.offloads) == ((4, 48), 0, False)
+    assert unit.divisors(torch.float32, 4, 2) == (2, 1, 1)
+    model.set_gradient_divide_factor(None)
+    assert unit.divisors(torch.float32, 4, 2) == (4, 2, 1)
+    assert unit.divisors(torch.float16, 4, 2) == (1, 1, 2)  # and by 4 before the collectives
+    assert unit.being_gathered() == []
+    assert not unit.reads_gradients_at_once()
+    bias = model.body[4].bias
+    before = bias.grad.to_local().clone()
+    unit.add_to_gradient(5, torch.ones_like(before))
+    assert torch.equal(bias.grad.to_local(), before + 1)
+    model.unshard()
+    assert unit.sharded_parameters()[model.body[4].bias] is bias
 
 
 def test_fully_shard(job):

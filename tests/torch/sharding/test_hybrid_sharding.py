@@ -99,6 +99,18 @@ def test_error_feedback_delivers_all_that_it_has_held_back(job, shape, hosts):
     assert (counters["bypassed_bytes"] > gathered) == (hosts == "aabb")  # its reduce-scatter
 
 
+def replicas_differ(rank):
+    model = shard(Net().to(rank.device), mesh_of(rank.device.type, (2, 1)))
+    tt.compress(model, "none")
+    model.last.bias.requires_grad_(rank.rank == 0)
+    with pytest.raises(RuntimeError, match="different parameters of module ''"):
+        loss_of(model, 0).backward()
+
+
+def test_replicas_with_different_gradients_are_refused(job):
+    job(replicas_differ)
+
+
 def on_the_link(rank, shape):
     results = []
     for spec, weights in (

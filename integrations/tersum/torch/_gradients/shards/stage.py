@@ -8,6 +8,7 @@ exchange, with zeros for those without a gradient. Every other parameter gets it
 from __future__ import annotations
 
 import warnings
+import zlib
 from typing import NamedTuple
 
 import torch
@@ -37,6 +38,7 @@ class Started(NamedTuple):
     present: list[int]
     divisor: float
     jobs: list[_Job]
+    roll_call: tuple[Tensor, dist.Work] | None
 
 
 class Stage:
@@ -53,9 +55,12 @@ class Stage:
     ) -> None:
         self.name, self.unit, self.is_scatter, self.steps = name, unit, is_scatter, 0
         self.keys = Keys(name, is_scatter)
-        self.spread, self.counters, self._choice = spread, counters, choice
+        self.counters, self._choice = counters, choice
         self._backend = _groups.backend_of(unit.shard_group if is_scatter else unit.replica_group)
         self._device = torch.device("cpu") if unit.offloads else unit.device
+        self.spread = spread
+        if self.has_kernels_that_wait and spread.at_least > 0:
+            self.spread = spread._replace(in_pairs=1.0)  # only sums of hosts are sent and counted
         self._own = unit.shard if is_scatter else 0  # the row with this rank's result
         self._packed = self._compressible()
         self._exchange = Exchange(self._backend, choice, self._device)
@@ -114,6 +119,7 @@ class Stage:
         if self._unplaced is not None:
             saved, self._unplaced, self._packed = self._unplaced, None, present
             self._load(self._exchange, present, saved)
+        roll_call = None if self.is_scatter else self._call_roll(present)
         whole = whole.to(self._device)
         columns = pieces(whole, present, self.unit.sizes)
         packed = [index for index in self._packed if index in columns]
@@ -131,7 +137,14 @@ class Stage:
                 self._add_carried(rows[self._own], members)
             work = exchange.submit(range(len(rows)), rows.unbind())
             jobs.append(_Job(exchange, members, rows, work))
-        return Started(whole, present, divisor, jobs)
+        return Started(whole, present, divisor, jobs, roll_call)
+
+    def _call_roll(self, present: list[int]) -> tuple[Tensor, dist.Work]:
+        """Replicas whose gradients are of different parameters would drift apart unnoticed."""
+        digest = zlib.crc32(repr((self.name, present)).encode())
+        bounds, options = torch.tensor([digest, -digest], device="cpu"), dist.AllreduceOptions()
+        options.reduceOp = dist.ReduceOp.MAX  # type: ignore[assignment]
+        return bounds, self._backend.allreduce([bounds], options)
 
     def _pack(self, whole: Tensor, columns: dict[int, Tensor], members: list[int]) -> Tensor:
         sizes = self.unit.sizes
@@ -148,6 +161,15 @@ class Stage:
 
     def finish(self, started: Started) -> Tensor:
         """Waits, and returns this rank's row of the result."""
+        if started.roll_call is not None:
+            bounds, work = started.roll_call
+            work.wait()
+            if bounds.sum() != 0:
+                raise RuntimeError(
+                    f"the replicas have gradients for different parameters of module '{self.name}': "
+                    "use and freeze the same ones in all of them, or call "
+                    "set_reduce_scatter_unused_params(True)"
+                )
         own = started.whole[self._own]
         targets = pieces(own, started.present, self.unit.sizes)
         for exchange, members, rows, work in started.jobs:
@@ -161,7 +183,8 @@ class Stage:
                 for index in results.keys() & targets.keys():
                     targets[index].copy_(results[index])
             absent = results.keys() - targets.keys()
-            if (absent or results.keys() & self._carried.keys()) and self._is_kept(result):
+            has_carried = not self._carried.keys().isdisjoint(members)
+            if (absent or has_carried) and self._is_kept(result, asks_all=has_carried):
                 self._carried = {i: one for i, one in self._carried.items() if i not in results}
                 for index in absent:
                     self._owed[index] = results[index].float() + self._owed.get(index, 0.0)
@@ -169,10 +192,10 @@ class Stage:
             targets[index] += self._owed.pop(index)
         return own
 
-    def _is_kept(self, result: Tensor) -> bool:
+    def _is_kept(self, result: Tensor, asks_all: bool) -> bool:
         """The exchange takes a step back if the result of any rank is not finite."""
         is_finite = result.isfinite().all().to("cpu", torch.uint8).view(1)
-        if self.is_scatter:
+        if self.is_scatter and asks_all:
             _groups.all_reduce(self._backend, is_finite, dist.ReduceOp.MIN)
         return bool(is_finite)
 
