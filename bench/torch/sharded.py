@@ -10,7 +10,6 @@ exact shards on held-out text, as a trained model is used.
 from __future__ import annotations
 
 import argparse
-import os
 from statistics import fmean
 from typing import Any
 
@@ -41,8 +40,8 @@ def train(
     model = Model(letters)
     for module in (*model.layers.layers, model):
         fully_shard(module, mesh=mesh)
-    gradients, _, os.environ["TERSUM_TORCH_WEIGHTS"] = spec.partition("/")
-    tersum.torch.compress(model, gradients)
+    gradients, _, weights = spec.partition("/")
+    tersum.torch.compress(model, gradients, weights=weights or "none")
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     schedule = torch.optim.lr_scheduler.OneCycleLR(
         optimizer, 3e-3, total_steps=options.steps, pct_start=0.1, cycle_momentum=False

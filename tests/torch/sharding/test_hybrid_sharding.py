@@ -114,13 +114,11 @@ def test_replicas_with_different_gradients_are_refused(job):
 def on_the_link(rank, shape):
     results = []
     for spec, weights in (
-        ("none", None),
-        ("preset:small", "qint:bits=8" if len(shape) == 1 else None),
+        ("none", ""),
+        ("preset:small", "qint:bits=8" if len(shape) == 1 else ""),
     ):
         model = shard(Net(1000), mesh_of("cpu", shape))
-        tt._gradients._exchanges[model] = tt._gradients.Shards(
-            model, tt._gradients.Choice(spec, ""), weights
-        )
+        tt.compress(model, spec, weights=weights)
         dist.barrier()
         before = link_bytes()
         dist.barrier()

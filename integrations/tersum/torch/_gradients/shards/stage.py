@@ -143,7 +143,7 @@ class Stage:
         """Replicas whose gradients are of different parameters would drift apart unnoticed."""
         digest = zlib.crc32(repr((self.name, present)).encode())
         bounds, options = torch.tensor([digest, -digest], device="cpu"), dist.AllreduceOptions()
-        options.reduceOp = dist.ReduceOp.MAX  # type: ignore[assignment]
+        options.reduceOp = dist.ReduceOp.MAX
         return bounds, self._backend.allreduce([bounds], options)
 
     def _pack(self, whole: Tensor, columns: dict[int, Tensor], members: list[int]) -> Tensor:
@@ -166,7 +166,7 @@ class Stage:
             work.wait()
             if bounds.sum() != 0:
                 raise RuntimeError(
-                    f"the replicas have gradients for different parameters of module '{self.name}': "
+                    f"replicas have gradients for different parameters of module '{self.name}': "
                     "use and freeze the same ones in all of them, or call "
                     "set_reduce_scatter_unused_params(True)"
                 )
