@@ -40,6 +40,7 @@ def main() -> None:
         per_device_train_batch_size=options.batch,
         per_device_eval_batch_size=4,
         learning_rate=1e-4,
+        eval_on_start=True,
         save_strategy="no",
         report_to="none",
         disable_tqdm=True,
@@ -51,8 +52,8 @@ def main() -> None:
         train_dataset=[sample for i, sample in enumerate(data) if i % 32],
         eval_dataset=data[::32],
     )
-    before = trainer.evaluate()["eval_loss"]
     trainer.train()
+    before = trainer.state.log_history[0]["eval_loss"]
     after = trainer.evaluate()["eval_loss"]
     if trainer.is_world_process_zero():
         print(f"held-out loss: {before:.4f} before, {after:.4f} after")

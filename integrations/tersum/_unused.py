@@ -6,6 +6,7 @@ import atexit
 import functools
 import logging
 import os
+import sys
 from typing import Any
 
 _log = logging.getLogger("tersum")
@@ -46,7 +47,8 @@ def _is_first_rank() -> bool:
 
 
 def _after_step(*_: Any) -> None:
-    if len(_settled) < 2 and _is_first_rank():
+    has_failed = hasattr(sys, "last_value")
+    if len(_settled) < 2 and not has_failed and _is_first_rank():
         _warn()
 
 

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from transformers import Trainer, TrainerCallback
 
 from .torch._attach import Attach, Attachment, Options, attach, checkpoints, log
+from .torch._wrappers import is_data_parallel, unwrap_model
 
 __all__ = ["TersumCallback"]
 
@@ -78,6 +79,11 @@ class TersumCallback(TrainerCallback):
             return
         training = _locals_of_training()
         trainer, resumed = training["self"], training["resume_from_checkpoint"]
+        if not is_data_parallel(unwrap_model(trainer.model_wrapped)):
+            raise ValueError(
+                "the Trainer has not wrapped its model in DDP, FSDP or DeepSpeed, so the ranks "
+                "would train apart. evaluate() before train() can cause that: use eval_on_start=True"
+            )
         self._folder = trainer._get_output_dir(training.get("trial"))
         attachment = self.attach(trainer.model_wrapped, [trainer.optimizer], self._options)
         self._attachment = attachment

@@ -100,9 +100,10 @@ def test_a_clipped_spike_does_not_come_back_through_error_feedback(tmp_path):
     assert coarse == pytest.approx(dense, rel=0.05)
 
 
-def test_clipping_does_not_cut_what_error_feedback_delivers_late(tmp_path):
+@pytest.mark.parametrize("words", [[], ["--sharded", "fully_shard"]])
+def test_clipping_does_not_cut_what_error_feedback_delivers_late(tmp_path, words):
     """Top-k delivers bursts that are longer than the limit. The gradients are shorter."""
-    run = functools.partial(launch, LOOP, tmp_path, "--steps", 24, "--constant", "--clip")
+    run = functools.partial(launch, LOOP, tmp_path, *words, "--steps", 24, "--constant", "--clip")
     limit = 1.2 * run(1e9, plain=True).first["longest"]
     clipped, free = (run(one, compressor="topk:ratio=0.05+ef").first for one in (limit, 1e9))
     assert clipped["longest"] > 1.2 * limit

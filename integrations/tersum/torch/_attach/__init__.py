@@ -11,10 +11,20 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from ... import _torch_private
 from .. import _gradients, _groups, _sync
 from .._gradients.forward import Hook
 from .._gradients.fsdp1 import replica_group
-from .._wrappers import is_data_parallel, is_deepspeed, is_fsdp1, is_sharded, parameters_of, unwrap_model, unwrap_optimizer
+from .._gradients.shards import Shards
+from .._wrappers import (
+    is_data_parallel,
+    is_deepspeed,
+    is_fsdp1,
+    is_sharded,
+    parameters_of,
+    unwrap_model,
+    unwrap_optimizer,
+)
 from . import own as _own
 from .options import Options
 from .scales import Scales
@@ -71,7 +81,7 @@ class Attachment:
         self._scales: Scales | None = None
         if not (options.sync or options.is_dense or is_deepspeed(model)):
             self._scales = Scales(model, self._backends, self._rescale)
-            if not is_fsdp1(model):  # which clips by a method of its own
+            if self.is_ddp:  # FullyShardedDataParallel clips by a method of its own
                 self.source.lengths_of_pass = self._scales.lengths_of_pass
         self._later: list[State] = []
         hook = Hook(torch.compiler.disable(self.before_forward))
@@ -127,6 +137,8 @@ class Attachment:
             self._silence_ddp()
         if self._scales is not None:
             self._scales.follow()
+            if isinstance(self.source, Shards) and not _torch_private.is_in_backward():
+                self.source.measure(self._scales.lengths_of_pass(adds_up=True))
 
     def finish(self) -> None:
         """Ends what is under way, and leaves the same model on all ranks. Call it on all."""

@@ -24,7 +24,9 @@ _all: weakref.WeakKeyDictionary[Scales, None] = weakref.WeakKeyDictionary()  # i
 class Scales:
     """Of one model. All ranks see the same lengths and loss scales, so they decide alike."""
 
-    def __init__(self, model: Any, backends: list[Backend], rescale: Callable[[float], None]) -> None:
+    def __init__(
+        self, model: Any, backends: list[Backend], rescale: Callable[[float], None]
+    ) -> None:
         """`rescale` is a method that multiplies the residuals."""
         _watch_the_process()
         for kind in torch.amp.GradScaler, *torch.amp.GradScaler.__subclasses__():
@@ -39,10 +41,14 @@ class Scales:
         self._due = 1.0  # the residuals' next factor
         _all[self] = None
 
-    def lengths_of_pass(self) -> Lengths | None:
-        """A backward pass begins. Returns where it adds its lengths up, if they are wanted."""
+    def lengths_of_pass(self, adds_up: bool = False) -> Lengths | None:
+        """A pass begins. Returns where it adds its lengths, if they are wanted.
+
+        adds_up: its result is added to the earlier ones, as with FSDP. With DDP it includes them.
+        """
         self._unclipped += 1
-        self._clipping.lengths = Lengths()
+        if not adds_up:
+            self._clipping.lengths = Lengths()
         return self._clipping.lengths if self._unclipped <= _PATIENCE else None
 
     def limit(self, parameters: list[Tensor], max_norm: float, norm: Any) -> float:

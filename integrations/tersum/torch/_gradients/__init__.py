@@ -140,6 +140,7 @@ def statistics(model: Any) -> dict[str, int]:
     sent_bytes: what this rank has sent of gradients and sharded weights, compressed or not.
     dense_bytes: what it would have sent without compress().
     bypassed_bytes: the part of both that no compressor gets, such as sparse gradients.
+    link_sent_bytes, link_dense_bytes: with fully_shard(), the parts that go to other hosts.
     """
     counters: dict[str, int] = exchange_of(model).statistics()
     return counters

@@ -38,7 +38,9 @@ def _amount(size: float) -> str:
 
 def _count(source: Any) -> None:
     with contextlib.suppress(dist.DistError):
-        _totals.update(source.statistics())
+        counters = source.statistics()
+        for name in "sent_bytes", "dense_bytes":  # between hosts, where a model tells them apart
+            _totals[name] += counters[f"link_{name}" if counters.get("link_dense_bytes") else name]
 
 
 def note_start(attachment: Attachment) -> None:

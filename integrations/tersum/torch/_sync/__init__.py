@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch.nn import Module
 from torch.optim import Optimizer
 
+from ... import _waits
 from ..._communicator import Communicator
 from ..._library import Error, InvalidArgument
 from .. import _replicas
@@ -42,7 +43,8 @@ def _as_in_pytorch(function: _Function) -> _Function:
     @functools.wraps(function)
     def call(*arguments: Any, **keywords: Any) -> Any:
         try:
-            return function(*arguments, **keywords)
+            with _waits.counted():
+                return function(*arguments, **keywords)
         except InvalidArgument as error:
             raise _Invalid(str(error)) from None
         except Error as error:

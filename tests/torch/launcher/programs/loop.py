@@ -90,7 +90,7 @@ with torch.no_grad():
     loss = model(TEXT[-32:].to(device)).item()
 if options.sharded == "fully_shard":
     raw.reshard()
-longest = 0 if options.sharded else max(norms).item()
+longest = max((float(getattr(n, "full_tensor", n.clone)()) for n in norms), default=0)
 write_result(options.folder, model, loss=loss, longest=longest, backend=str(dist.get_backend()))
 dist.destroy_process_group()
 save(options.steps)

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from ...._torch_private import ShardedUnit, sharded_units
 from ..._wrappers import is_sharded
+from ..clipping import Lengths
 from ..exchange import Choice
 from . import resharding
 from .counters import Counters, Hosts
@@ -90,6 +91,17 @@ class Shards:
         for flight in self._flights.values():
             flight.finish()
         return [stage for module in self._modules for stage in module.stages]
+
+    def measure(self, lengths: Lengths | None) -> None:
+        """From now on each module's last compressed collective adds its lengths to these."""
+        for module in self._modules:
+            for stage in module.stages[-1:]:
+                stage.lengths = lengths
+
+    def scale_residuals(self, factor: float) -> None:
+        """Multiplies what is left over. Between steps."""
+        for stage in self._settled_stages():
+            stage.scale_residuals(factor)
 
     def statistics(self) -> dict[str, int]:
         """What tersum.torch.statistics() gives."""

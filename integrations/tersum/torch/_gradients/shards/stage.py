@@ -15,8 +15,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from .... import _waits
 from ...._torch_private import ShardedUnit
 from ... import _groups
+from ..clipping import Lengths
 from ..exchange import Choice, Declared, Exchange, Header
 from .counters import Counters, Spread
 from .saved import ALONE, CARRIED, PACKED, Keys, Parts, Place, floats, pieces
@@ -55,6 +57,7 @@ class Stage:
     ) -> None:
         self.name, self.unit, self.is_scatter, self.steps = name, unit, is_scatter, 0
         self.keys = Keys(name, is_scatter)
+        self.lengths: Lengths | None = None  # of this step, if somebody wants them
         self.counters, self._choice = counters, choice
         self._backend = _groups.backend_of(unit.shard_group if is_scatter else unit.replica_group)
         self._device = torch.device("cpu") if unit.offloads else unit.device
@@ -121,6 +124,8 @@ class Stage:
             self._load(self._exchange, present, saved)
         roll_call = None if self.is_scatter else self._call_roll(present)
         whole = whole.to(self._device)
+        if self.lengths is not None:
+            self.lengths.add_sent(whole, self._backend.size() / divisor**2)
         columns = pieces(whole, present, self.unit.sizes)
         packed = [index for index in self._packed if index in columns]
         if 2 * self._length(packed) < self._length(self._packed):
@@ -173,7 +178,8 @@ class Stage:
         own = started.whole[self._own]
         targets = pieces(own, started.present, self.unit.sizes)
         for exchange, members, rows, work in started.jobs:
-            work.wait()
+            with _waits.counted():
+                work.wait()
             result = rows[self._own]
             factor = (1 if exchange.sums else self._backend.size()) / started.divisor
             if factor != 1:
@@ -190,6 +196,8 @@ class Stage:
                     self._owed[index] = results[index].float() + self._owed.get(index, 0.0)
         for index in self._owed.keys() & targets.keys():
             targets[index] += self._owed.pop(index)
+        if self.lengths is not None:
+            self.lengths.add_arrived(own, 1 if self.is_scatter else 1 / self._backend.size())
         return own
 
     def _is_kept(self, result: Tensor, asks_all: bool) -> bool:
@@ -200,6 +208,13 @@ class Stage:
         return bool(is_finite)
 
     # ---- state ----
+
+    def scale_residuals(self, factor: float) -> None:
+        """Multiplies all that is left over. Between steps."""
+        for exchange in self.exchanges():
+            exchange.scale_residuals(factor)
+        for held in self._owed, self._carried:
+            held.update({index: values * factor for index, values in held.items()})
 
     def save(self) -> Parts:
         """Has the same keys and sizes before the first step and after it."""
