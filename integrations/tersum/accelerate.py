@@ -77,7 +77,7 @@ def attach(
     optimizers = optimizer if isinstance(optimizer, (list, tuple)) else [optimizer]
     attachment = _attach.attach(model, optimizers, options)
     if accelerator not in _attached:
-        _attached[accelerator] = attachments = []
+        attachments = _attached.setdefault(accelerator, [])
         keep_in_checkpoints(accelerator, lambda: attachments)
     if attachment not in _attached[accelerator]:
         _attached[accelerator].append(attachment)

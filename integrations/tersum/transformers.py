@@ -82,7 +82,7 @@ class TersumCallback(TrainerCallback):
         if not is_data_parallel(unwrap_model(trainer.model_wrapped)):
             raise ValueError(
                 "the Trainer has not wrapped its model in DDP, FSDP or DeepSpeed, so the ranks "
-                "would train apart. evaluate() before train() can cause that: use eval_on_start=True"
+                "would train apart. evaluate() before train() causes that: use eval_on_start=True"
             )
         self._folder = trainer._get_output_dir(training.get("trial"))
         attachment = self.attach(trainer.model_wrapped, [trainer.optimizer], self._options)

@@ -71,7 +71,7 @@ class Attachment:
             )
         self.is_ddp = isinstance(model, DistributedDataParallel)
         self.is_in_checkpoints = is_deepspeed(model)
-        self.group = model.process_group if self.is_ddp else None
+        self.group: Any = model.process_group if self.is_ddp else None
         # The ranks whose states make up a checkpoint.
         self.rank, self.size = dist.get_rank(self.group), dist.get_world_size(self.group)
         self._backends = [_groups.backend_of(group) for group in _groups_of(model)]
@@ -209,7 +209,7 @@ class Attachment:
 def attachment_of(model: Any) -> Attachment | None:
     """What attach() has made for this model."""
     reference = _attachments.get(unwrap_model(model))
-    return reference and reference()
+    return None if reference is None else reference()
 
 
 def attach(model: Any, optimizers: Sequence[Any], options: Options) -> Attachment:

@@ -52,7 +52,7 @@ class Scales:
         return self._clipping.lengths if self._unclipped <= _PATIENCE else None
 
     def limit(self, parameters: list[Tensor], max_norm: float, norm: Any) -> float:
-        """The length to which these gradients are clipped. The first call of a step is collective."""
+        """The length to clip these gradients to. A step's first call is collective."""
         model = self._model()
         if model is None or max_norm >= _NO_LIMIT or set(parameters).isdisjoint(model.parameters()):
             return max_norm
