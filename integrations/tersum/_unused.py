@@ -11,6 +11,7 @@ from typing import Any
 
 _log = logging.getLogger("tersum")
 _settled: set[str] = set()  # used, or warned of
+_hooks: list[Any] = []
 
 
 def is_lossy(name: str) -> bool:
@@ -31,8 +32,8 @@ def _warn() -> None:
         if is_lossy(name) and name not in _settled:
             _settled.add(name)
             _log.warning(
-                "tersum: %s=%s is set, but no model uses it. Start the program with `python -m "
-                "tersum.torch`, or call tersum.torch.compress(model) without a compressor.",
+                "tersum: %s=%s is set, but no model uses it. It applies to DDP, FSDP and DeepSpeed "
+                "under `python -m tersum.torch`, and to compress(model) without a compressor.",
                 name,
                 os.environ[name],
             )
@@ -58,5 +59,11 @@ def watch() -> None:
     if is_lossy("TERSUM_COMPRESSOR") or is_lossy("TERSUM_COMPRESSOR_RULES"):
         from torch.optim.optimizer import register_optimizer_step_post_hook
 
-        register_optimizer_step_post_hook(_after_step)
+        _hooks.append(register_optimizer_step_post_hook(_after_step))
         atexit.register(_after_step)
+
+
+def wait_for_exit() -> None:
+    """Under the launcher any later model will use the variables, so a step says nothing."""
+    while _hooks:
+        _hooks.pop().remove()

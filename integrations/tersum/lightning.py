@@ -109,7 +109,7 @@ class TersumFabricStrategy(FabricDDPStrategy):
 
     def _attachment(self, model: Any) -> Attachment:
         if model not in self._attachments:
-            optimizers = optimizers_of(model, self._optimizers)
+            optimizers = optimizers_of(model.parameters(), self._optimizers)
             self._attachments[model] = attach(model, optimizers, self._options)
         return self._attachments[model]
 
@@ -120,7 +120,7 @@ class TersumFabricStrategy(FabricDDPStrategy):
         return {
             str(index): self._attachment(model)
             for index, model in enumerate(self._models)
-            if optimizers_of(model, optimizers)
+            if optimizers_of(model.parameters(), optimizers)
         }
 
     def save_checkpoint(self, path: Any, state: Any, *arguments: Any, **keywords: Any) -> None:

@@ -37,10 +37,15 @@ data = [{"input_ids": row, "labels": row} for row in TEXT]
     "Accelerate": ("accelerator = Accelerator(cpu=True)", LOOP.format("accelerator"), "attached"),
     "Lightning": (
         """
-module, loader = lightning.LightningModule(), torch.utils.data.DataLoader(TEXT, 2)
+class Module(lightning.LightningModule):
+    def training_step(self, text, _):
+        return self.net(text)
+
+    def configure_optimizers(self):
+        return optimizer
+
+module, loader = Module(), torch.utils.data.DataLoader(TEXT, 2)
 module.net = model
-module.training_step = lambda text, _: model(text)
-module.configure_optimizers = lambda: optimizer
 """,
         "",
         "strategy",

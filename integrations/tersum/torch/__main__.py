@@ -49,8 +49,7 @@ def main() -> None:
             sys.path[0] = os.fspath(Path(options.program).resolve().parent)
             runpy.run_path(options.program, run_name="__main__")
     except SystemExit as end:
-        if end.code:
-            _launcher.ending.note_failure()
+        _launcher.ending.note_exit(end.code)
         raise
 
 

@@ -37,6 +37,21 @@ def test_torchrun_and_tersum_run_compress_alike(tmp_path):
         assert "fetched" in output
 
 
+def test_a_rank_that_fails_does_not_wait_for_a_checkpoint(tmp_path):
+    """With its patience, it would wait until rank 0's barrier has timed out."""
+    code = (
+        "import runpy, sys, tersum.torch._launcher.collector as c; c._PATIENCE = 3600; "
+        "sys.argv.pop(0); runpy.run_path(sys.argv[0])"
+    )
+    command = program("tersum-run"), "-n", "2", "--torch", "--", sys.executable, "-c", code
+    variables = {**os.environ, **SMALL}
+    variables["PYTHONPATH"] += f":{LOOP.parent}"
+    words = LOOP.with_name("habits.py"), tmp_path, "failure"
+    done = subprocess.run([*command, *words], env=variables, capture_output=True, timeout=300)
+    assert done.returncode in (1, 3), done.stderr
+    assert (tmp_path / "result-1.json").exists()
+
+
 def _train(rank, how):
     torch.manual_seed(0)
     model = torch.nn.Linear(128, 128)

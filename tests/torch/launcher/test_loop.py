@@ -93,6 +93,14 @@ def test_checkpoints_serve_with_and_without_the_launcher(tmp_path):
     assert output.count("resumes without the residuals of compression") == 1
 
 
+@pytest.mark.parametrize("habit", ["returned", "new optimizer", "rollback", "stale"])
+def test_a_state_has_the_residuals_of_its_step_or_a_warning(tmp_path, habit):
+    output = launch(LOOP.with_name("habits.py"), tmp_path, habit, compressor=SMALL).output
+    (states,) = torch.load(tmp_path / "saved.pt")["tersum"].values()
+    assert len(states) == (0 if habit == "stale" else 2)
+    assert ("this checkpoint lacks" in output) == (habit == "stale")
+
+
 def test_a_clipped_spike_does_not_come_back_through_error_feedback(tmp_path):
     words = "--steps", 24, "--spike", 4
     dense = launch(LOOP, tmp_path, *words, plain=True).first["loss"]

@@ -38,9 +38,9 @@ observers: list[Callable[[Attachment], None]] = []  # are told of each new one
 _attachments: weakref.WeakKeyDictionary[Any, weakref.ref[Attachment]] = weakref.WeakKeyDictionary()
 
 
-def optimizers_of(model: Any, optimizers: Iterable[Any]) -> list[Any]:
-    """Those that update a parameter of the model, and are not inside another one."""
-    own = set(model.parameters())
+def optimizers_of(parameters: Iterable[torch.Tensor], optimizers: Iterable[Any]) -> list[Any]:
+    """Those that update one of the parameters, and are not inside another one."""
+    own = set(parameters)
     found = [one for one in optimizers if not own.isdisjoint(parameters_of(one))]
     inside = {id(value) for one in found for value in vars(one).values()}
     return [one for one in found if id(one) not in inside]
@@ -199,11 +199,18 @@ class Attachment:
             if self._scales is not None and first["scales"] is not None:
                 self._scales.load(first["scales"])
 
+    def warn_of_checkpoint(self, reason: str) -> None:
+        """Says that a checkpoint gets no state of Tersum."""
+        if self.rank == 0:
+            log.warning("tersum: this checkpoint lacks %s: %s", self._state_in_words(), reason)
+
+    def _state_in_words(self) -> str:
+        return "the state of sync()" if self.options.sync else "the residuals of compression"
+
     def go_on_without(self, reason: str) -> None:
         """Says that a checkpoint brings no state of Tersum."""
         if self.rank == 0 and not self.options.is_dense:
-            lost = "the state of sync()" if self.options.sync else "the residuals of compression"
-            log.warning("tersum: the run resumes without %s: %s", lost, reason)
+            log.warning("tersum: the run resumes without %s: %s", self._state_in_words(), reason)
 
 
 def attachment_of(model: Any) -> Attachment | None:

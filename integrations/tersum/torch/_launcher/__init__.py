@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import functools
+import sys
 from pathlib import Path
 
+from ... import _unused
 from .. import _attach
+from .._attach import private
 from .._attach.options import is_on
 from . import backends, ending, frameworks, models
 
@@ -21,5 +24,7 @@ def install() -> None:
     if is_on("TERSUM_TORCH_ALL_CALLS"):
         backends.replace()
     _attach.observers.append(ending.note_start)
+    private.before(sys, "exit", ending.note_exit)  # atexit is not told the status
+    _unused.wait_for_exit()
     models.watch(options)
     frameworks.watch(options)

@@ -13,6 +13,7 @@ import itertools
 import os
 import secrets
 import threading
+import time
 import weakref
 
 import torch
@@ -20,7 +21,7 @@ import torch.distributed as dist
 
 from ... import _torch_private
 from .. import _groups
-from .._attach import Attachment, State, checkpoints, log
+from .._attach import Attachment, State, checkpoints
 from . import ending
 
 _END = b"end"
@@ -50,7 +51,7 @@ class Collector:
         attachment.before_change = self._gradients.before_step = self._wait_for_rank_0
         ending.collectors.append(self)
         if self._rank == 0:
-            weakref.finalize(attachment.model(), self.close, False).atexit = False
+            weakref.finalize(attachment, self.close, False).atexit = False
         else:
             self._server.start()
 
@@ -77,8 +78,10 @@ class Collector:
 
     def _fetch(self) -> list[State] | str:
         """The states, or what is in the way."""
-        if self._has_begun() or threading.current_thread() is not self._trainer:
-            return "it is saved during a step, or by another thread"
+        if self._has_begun():
+            return "a forward pass waits for its backward pass: evaluate under torch.no_grad()"
+        if threading.current_thread() is not self._trainer:
+            return "another thread saves it: give that a copy.deepcopy() of the optimizer's state"
         own = self._attachment.save()
         size = self._size * len(own["exchange"][""])
         if 2 * size > os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"):
@@ -100,7 +103,7 @@ class Collector:
         except dist.DistError as error:
             result = str(error)
         if isinstance(result, str):
-            log.warning("tersum: this checkpoint lacks the residuals of compression: %s", result)
+            self._attachment.warn_of_checkpoint(result)
             return []
         return result
 
@@ -135,8 +138,8 @@ class Collector:
             if not self._is_closed:
                 self._store.set(str(next(self._requests)), _END.decode())
                 self._release()
-            for _ in range(40 if is_exit else 0):  # the store may end with this process
-                if self._store.add("ended", 0) == self._size - 1 or self._stop.wait(
-                    self._pause / 4
-                ):
+            for _ in range(20 if is_exit else 0):  # the store may end with this process
+                have_ended = self._store.add("ended", 0) == self._size - 1
+                time.sleep(self._pause / 2)  # the last one still waits for the store's answer
+                if have_ended:
                     break

@@ -17,6 +17,7 @@ import torch.distributed as dist
 
 from ... import _waits
 from .._attach import Attachment
+from .._wrappers import is_fsdp1
 
 collectors: list[Any] = []
 
@@ -54,8 +55,9 @@ def note_start(attachment: Attachment) -> None:
     inner = getattr(model, "module", model)
     names = dict.fromkeys(type(one).__name__ for one in (model, inner))
     trained = sum(p.numel() for p in model.parameters() if p.requires_grad)
+    whose = " on this rank" if is_fsdp1(model) else ""
     _say(
-        f"takes over {' of '.join(names)} ({trained:,} trained parameters, "
+        f"takes over {' of '.join(names)} ({trained:,} trained parameters{whose}, "
         f"{attachment.size} ranks) with {attachment.options}; all other calls go through "
         f"{dist.get_backend(attachment.group)}"
     )
@@ -66,9 +68,10 @@ def note_fetched(size: int) -> None:
     _totals["fetched"] += size
 
 
-def note_failure() -> None:
-    """The program ends with an error: nobody waits for it."""
-    _failures.append(True)
+def note_exit(status: object = None) -> None:
+    """The program ends with this status. After an error it waits for nobody."""
+    if status:
+        _failures.append(True)
 
 
 def _report(seconds: float) -> None:

@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from .. import _gradients
 from .._attach import Attachment, Options, attach, attachment_of, log, optimizers_of, private
 from .._sync.hooks import listeners
-from .._wrappers import unwrap_model
+from .._wrappers import is_sharded, unwrap_model
 from . import optimizer_state
 from .site._tersum_imports import after_import
 
@@ -47,9 +47,11 @@ def _is_the_programs(model: Any) -> bool:
 
 
 def _optimizers_of(model: Any) -> list[Any]:
-    if len(optimizers_of(model, _optimizers)) > 1:
+    for module in filter(is_sharded, model.modules()):
+        module.reshard()  # after an evaluation the root has other parameters than its optimizer
+    if len(optimizers_of(model.parameters(), _optimizers)) > 1:
         gc.collect()
-    return optimizers_of(model, _optimizers)
+    return optimizers_of(model.parameters(), _optimizers)
 
 
 def take_over(model: Any, optimizers: Any, options: Options) -> Attachment | None:
@@ -81,7 +83,7 @@ def _before_forward(options: Options, model: Any) -> None:
         return
     if model not in _taken and (attachment := take_over(model, None, options)):
         if model not in saved_by_framework:
-            _carriers[model] = optimizer_state.Carrier(attachment)
+            _carriers[model] = optimizer_state.Carrier(attachment, _optimizers)
     if model in _carriers:
         _carriers[model].before_forward()
 

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import collections
 import weakref
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
 from torch.optim import Optimizer
 
 from .. import _groups
-from .._attach import Attachment, State, checkpoints
+from .._attach import Attachment, State, checkpoints, optimizers_of
 from .._wrappers import parameters_of
 from .collector import Collector
 
@@ -25,34 +26,35 @@ _carriers: weakref.WeakKeyDictionary[Carrier, None] = weakref.WeakKeyDictionary(
 _loaded: weakref.WeakKeyDictionary[Optimizer, dict[str, list[State]]] = weakref.WeakKeyDictionary()
 
 
-class _Promise:
-    """Becomes the states of an optimizer's models when it is pickled or copied."""
+class _Promise(dict[str, Any]):
+    """Becomes the states of an optimizer's models when it is pickled or copied.
 
-    def __init__(self, optimizer: Optimizer) -> None:
-        self._optimizer = optimizer
+    Until then it is empty, so that torch.distributed.checkpoint neither saves nor expects it.
+    """
 
-    def __repr__(self) -> str:
-        return "<residuals of Tersum, fetched when saved>"
+    loaded: Mapping[str, list[State]] = {}
+    carriers: Mapping[str, tuple[Carrier, int]] = {}  # by place, with the passes that each had made
 
     def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
-        states = dict(_loaded.get(self._optimizer, {}))
-        for carrier in list(_carriers):
-            place = carrier.place_in(self._optimizer)
-            if place is not None and place not in states:
-                states[place] = carrier.save()
-        return collections.OrderedDict, (), None, None, iter(states.items())
+        states = {place: carrier.save(passes) for place, (carrier, passes) in self.carriers.items()}
+        return collections.OrderedDict, (), None, None, iter({**states, **self.loaded}.items())
 
 
 def _on_save(optimizer: Optimizer, state: dict[str, Any]) -> None:
-    if _loaded.get(optimizer) or any(c.place_in(optimizer) is not None for c in list(_carriers)):
-        state[KEY] = _Promise(optimizer)
+    promise = _Promise()
+    promise.loaded = dict(_loaded.get(optimizer, {}))
+    promise.carriers = {
+        place: (carrier, carrier.passes)
+        for carrier in list(_carriers)
+        if (place := carrier.place_in(optimizer)) is not None and place not in promise.loaded
+    }
+    if promise.loaded or promise.carriers:
+        state[KEY] = promise
 
 
 def _on_load(optimizer: Optimizer, state: dict[str, Any]) -> None:
     saved = state.get(KEY)
-    if isinstance(saved, _Promise):
-        return
-    if saved is not None or state.get("state"):
+    if not isinstance(saved, _Promise) and (saved is not None or state.get("state")):
         _loaded[optimizer] = dict(saved or {})
 
 
@@ -63,12 +65,12 @@ def watch(optimizer: Optimizer) -> None:
 
 
 class Carrier:
-    """Keeps the state of one attachment in that of its first optimizer."""
+    """Keeps the state of one attachment in that of an optimizer."""
 
-    def __init__(self, attachment: Attachment) -> None:
-        """Collective."""
-        self._attachment, self._is_new = attachment, True
-        self._parameters = set(attachment.model().parameters())  # type: ignore[union-attr]
+    def __init__(self, attachment: Attachment, optimizers: Iterable[Optimizer]) -> None:
+        """Collective. optimizers: those of the process, also later ones."""
+        self._attachment, self._optimizers, self.passes = attachment, optimizers, 0
+        self._parameters = list(attachment.model().parameters())  # type: ignore[union-attr]
         is_replicated = attachment.is_ddp and not attachment.options.sync
         needs_others = is_replicated and not attachment.options.is_dense
         self._collector = Collector(attachment) if needs_others else None
@@ -76,16 +78,36 @@ class Carrier:
             _carriers[self] = None
 
     def place_in(self, optimizer: Optimizer) -> str | None:
-        """What tells it from other models of the optimizer; None if that does not carry it."""
-        if not any(optimizer is first for first in self._attachment.optimizers[:1]):
-            return None
-        return str(next(i for i, p in enumerate(parameters_of(optimizer)) if p in self._parameters))
+        """What tells it from other models of the optimizer; None if that does not carry it.
 
-    def save(self) -> list[State]:
+        Of several optimizers that share a model, it is the one with the first trained parameter.
+        """
+        outer = optimizers_of(self._parameters, self._optimizers)
+        held = {parameter for one in outer for parameter in parameters_of(one)}
+        first = next((p for p in self._parameters if p.requires_grad and p in held), None)
+        own = parameters_of(optimizer) if optimizer in outer else []
+        return next((str(i) for i, parameter in enumerate(own) if parameter is first), None)
+
+    def save(self, passes: int) -> list[State]:
         """With DDP, rank 0 has the states of all ranks, the others none. Else each has its own."""
+        if passes != self.passes:
+            self._attachment.warn_of_checkpoint(
+                "training has gone on since optimizer.state_dict(): save it at once, or keep it "
+                "with copy.deepcopy()"
+            )
+            return []
         if self._collector is not None:
             return self._collector.collect()
         return [self._attachment.save(with_optimizers=False)]
+
+    def _take_loaded(self) -> list[State] | None:
+        """Empty: a state without them was loaded. After the first pass that no longer counts."""
+        found = None
+        for optimizer, loaded in list(_loaded.items()):
+            place = self.place_in(optimizer) if loaded or not self.passes else None
+            if place is not None and (place in loaded or not self.passes):
+                found = loaded.pop(place, []) or found or []
+        return found
 
     def _agree(self, states: list[State] | None) -> list[State] | str:
         """What this rank loads, or why none does. Empty if no rank has loaded a checkpoint."""
@@ -109,17 +131,15 @@ class Carrier:
     def before_forward(self) -> None:
         """Of a pass with gradients, on all ranks."""
         attachment = self._attachment
-        optimizer = next(iter(attachment.optimizers), None)
-        place = None if optimizer is None else self.place_in(optimizer)
-        loaded = None if optimizer is None else _loaded.get(optimizer)
-        if self in _carriers and (self._is_new or (loaded and place in loaded)):
-            chosen = self._agree(None if loaded is None else loaded.pop(place or "", []))
+        loaded = self._take_loaded() if self in _carriers else None
+        if self in _carriers and (loaded is not None or not self.passes):
+            chosen = self._agree(loaded)
             if isinstance(chosen, str):
                 attachment.go_on_without(chosen)
             elif chosen:
                 attachment.load(chosen)
-        if self._is_new:
-            self._is_new = False
+        if not self.passes:
             attachment.before_forward()  # its hook has come too late for this pass
+        self.passes += 1
         if self._collector is not None:
             self._collector.before_forward()
