@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 import torch
 from rank_processes import run_ranks
-
 from tersum.torch._attach import FORMAT, Options, attach, checkpoints
 
 STORED = Path(__file__).parent / "stored"
