@@ -108,7 +108,7 @@ class Collector:
         return result
 
     def _serve(self) -> None:
-        with contextlib.suppress(dist.DistError):  # the job is ending, and rank 0 says why
+        with contextlib.suppress(dist.DistError):  # rank 0 will notice; training needs no store
             for key in map(str, self._requests):
                 while not self._store.check([key]):
                     if self._stop.wait(self._pause):
@@ -116,12 +116,12 @@ class Collector:
                 request = self._store.get(key)
                 if request == _END:
                     self._store.add("ended", 1)
-                    break
+                    self._release()
+                    return
                 while self._gradients.steps < int(request):
                     if self._stop.wait(0.01):
                         return
                 checkpoints.send(self._backend, self._gradients.residuals(), 0)
-        self._release()
 
     def _release(self) -> None:
         self._is_closed, self._gradients = True, None
