@@ -89,7 +89,7 @@ class Sync:
         self._ignored: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._touched: list[Part] = []  # by the step that is being made
         self._may_have_ended = False  # average() was the last call
-        self._setup_bytes = 0
+        self._setup_bytes = communicator.sent_bytes  # of the checks above
 
     # ---- optimizers and their parts ----
 
