@@ -43,5 +43,6 @@ class Compressed(unittest.TestCase):
                 comm.all_gather(own, out, counts=[4, 4], compressor=SPEC)
             with self.assertRaisesRegex(tersum.Mismatch, "the compressors differ"):
                 comm.all_gather(own, out, compressor=["qint", "fp8"][comm.rank])
+            comm.barrier()  # a rank that has left would be the other one's error
 
         ranks.run(2, refuse)
