@@ -105,6 +105,7 @@ def replicas_differ(rank):
     model.last.bias.requires_grad_(rank.rank == 0)
     with pytest.raises(RuntimeError, match="different parameters of module ''"):
         loss_of(model, 0).backward()
+    dist.barrier()  # a rank that has left would be the other one's error
 
 
 def test_replicas_with_different_gradients_are_refused(job):
