@@ -61,10 +61,14 @@ def main():
     rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     if options.url:
         del os.environ["MASTER_ADDR"], os.environ["MASTER_PORT"]
+    # Else a rank may join the store of the last group just before rank 0 closes it, and PyTorch
+    # waits for that rank in the next one.
+    stores = []
     for _ in range(options.groups):
         time.sleep(options.root_is_late * (rank == 0))
         timeout = datetime.timedelta(seconds=options.timeout)
         dist.init_process_group(options.backend, options.url, timeout, size, rank)
+        stores.append(dist.group.WORLD.get_group_store())
         if rank == 1 and int(os.environ.get("TORCHELASTIC_RESTART_COUNT", 0)) < options.crashes:
             sys.exit("rank 1 crashes")
         print(f"pid {os.getpid()} is running")
