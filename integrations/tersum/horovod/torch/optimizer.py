@@ -12,6 +12,7 @@ from tersum._tensors import as_real, store
 from tersum._unused import is_lossy, watch
 
 from .. import _job
+from ..common.exceptions import HorovodInternalError
 from ._exchanges import RESIDUALS
 from ._reducer import Reducer
 from .compression import Compression, Spec
@@ -189,13 +190,20 @@ class _AdasumOptimizer(_Distributed):
             changes = [parameter - start for parameter, start in zip(parameters, before)]
             for parameter, start in zip(parameters, before):  # if the exchange fails, no rank has moved alone
                 parameter.copy_(start)
-            sent = []
-            for parameter, change in zip(parameters, changes):
-                tensor, context = self._compression.compress(as_real(change))
-                name = self._parameter_names.setdefault(parameter, f"allreduce.noname.added.{len(self._parameter_names)}")
-                sent.append((allreduce_async_(tensor.contiguous(), name=name, op=Adasum), context))
-            for change, (handle, context) in zip(changes, sent):
-                store(change, self._compression.decompress(synchronize(handle), context))
+            sent = collections.deque()
+            try:
+                for parameter, change in zip(parameters, changes):
+                    tensor, context = self._compression.compress(as_real(change))
+                    name = self._parameter_names.setdefault(parameter, f"allreduce.noname.added.{len(self._parameter_names)}")
+                    sent.append((allreduce_async_(tensor.contiguous(), name=name, op=Adasum), context))
+                for change in changes:
+                    handle, context = sent.popleft()
+                    store(change, self._compression.decompress(synchronize(handle), context))
+            except HorovodInternalError:
+                for handle, _ in sent:  # or the next step would find their names taken
+                    with contextlib.suppress(HorovodInternalError):
+                        synchronize(handle)
+                raise
             for parameter, change in zip(parameters, changes):
                 parameter.add_(change)
         return loss
