@@ -1,12 +1,33 @@
 """Ports for servers that tests start."""
 
+import fcntl
+import os
 import socket
+import tempfile
+from pathlib import Path
+
+# Below the ports that the kernel gives out, and below those that Tersum derives from a job's name.
+_PORTS = range(10000, 20000)
+
+
+def _is_free(port):
+    try:
+        socket.create_server(("", port)).close()
+    except OSError:
+        return False
+    return True
 
 
 def free_port():
-    """A port in TIME_WAIT: for a minute, only those get it who ask for it with SO_REUSEADDR."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        address = server.getsockname()
-        with socket.create_connection(address):
-            server.accept()[0].close()
-    return address[1]
+    """All tests of a user take the ports in turn, so nobody gets this one before it is bound."""
+    with (Path(tempfile.gettempdir()) / f"tersum-test-ports-{os.getuid()}").open("a+") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        file.seek(0)
+        last = int(file.read() or 0)
+        for turn in range(last + 1, last + 1 + len(_PORTS)):
+            port = _PORTS[turn % len(_PORTS)]
+            if _is_free(port):
+                file.truncate(0)
+                file.write(str(turn))
+                return port
+    raise OSError(f"no port from {_PORTS[0]} to {_PORTS[-1]} is free")
