@@ -1,0 +1,1 @@
+"""Optimizers for training over slow links."""
