@@ -24,6 +24,7 @@ std::shared_ptr<const Compressor> make_qsgd(SpecParameters& parameters);
 std::shared_ptr<const Compressor> make_natural(SpecParameters& parameters);
 std::shared_ptr<const Compressor> make_nuqsgd(SpecParameters& parameters);
 std::shared_ptr<const Compressor> make_onebit(SpecParameters& parameters);
+std::shared_ptr<const Compressor> make_twobit(SpecParameters& parameters);
 std::shared_ptr<const Compressor> make_ecq(SpecParameters& parameters);
 std::shared_ptr<const Compressor> make_three_lc(SpecParameters& parameters);
 std::shared_ptr<const Compressor> make_threshold(SpecParameters& parameters);

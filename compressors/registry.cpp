@@ -47,8 +47,8 @@ std::string_view needs_of(std::string_view method) {
   };
   static const std::vector<Need> all{
       {"+ef",
-       {"topk", "sign", "onebit", "qint", "3lc", "mxfp4", "nvfp4", "dryden", "sbc", "sidco",
-        "gaussiank", "chunkedtopk", "sketchml", "cltk", "gtopk", "oktopk", "thc"}},
+       {"topk", "sign", "onebit", "twobit", "qint", "3lc", "mxfp4", "nvfp4", "dryden", "sbc",
+        "sidco", "gaussiank", "chunkedtopk", "sketchml", "cltk", "gtopk", "oktopk", "thc"}},
       {"+ef, the gradients' shapes", {"powersgd", "acpsgd"}},
       {"the gradients' shapes", {"atomo"}},
       {"the optimizer's momentum", {"dgc"}},
@@ -94,6 +94,8 @@ std::vector<CompressorEntry> built_in() {
       {"nuqsgd", wire_id::kNuqsgd,
        "random powers of two times a block's norm; bits=2..6 (4), block (512)", make_nuqsgd},
       {"onebit", wire_id::kOneBit, "the mean of either sign per block; block (512)", make_onebit},
+      {"twobit", wire_id::kTwoBit, "four levels that are fitted to each block; block (64)",
+       make_twobit},
       {"ecq", wire_id::kEcq,
        "qsgd with decaying error feedback of its own; alpha (0.2), beta (0.9), and those of qsgd",
        make_ecq},

@@ -171,6 +171,20 @@ float squared_sum(const float* x, float factor, std::size_t count) {
   });
 }
 
+float fit_four_levels(const float* x, float factor, float border, std::size_t count) {
+  const auto size = [x, factor](auto d, std::size_t i) HWY_ATTR {
+    return hn::Mul(hn::Abs(hn::LoadU(d, x + i)), hn::Set(d, factor));
+  };
+  const auto level = [size, border](auto d, std::size_t i) HWY_ATTR {
+    return hn::IfThenElse(hn::Gt(size(d, i), hn::Set(d, border)), hn::Set(d, 3), hn::Set(d, 1));
+  };
+  const auto with_size = [=](auto d, std::size_t i)
+                             HWY_ATTR { return hn::Mul(level(d, i), size(d, i)); };
+  const auto square = [=](auto d, std::size_t i)
+                          HWY_ATTR { return hn::Mul(level(d, i), level(d, i)); };
+  return sum_in_lanes(count, with_size) / sum_in_lanes(count, square);
+}
+
 }  // namespace HWY_NAMESPACE
 }  // namespace tersum::compressors
 HWY_AFTER_NAMESPACE();
@@ -189,6 +203,7 @@ HWY_EXPORT(absolute_sum_of);
 HWY_EXPORT(largest_of_runs);
 HWY_EXPORT(dot);
 HWY_EXPORT(squared_sum);
+HWY_EXPORT(fit_four_levels);
 }  // namespace
 
 void add(const float* a, float factor, const float* b, float* out, std::size_t count) {
@@ -239,6 +254,10 @@ float dot(const float* a, const float* b, std::size_t count) {
 
 float squared_sum(const float* x, float factor, std::size_t count) {
   return HWY_DYNAMIC_DISPATCH(squared_sum)(x, factor, count);
+}
+
+float fit_four_levels(const float* x, float factor, float border, std::size_t count) {
+  return HWY_DYNAMIC_DISPATCH(fit_four_levels)(x, factor, border, count);
 }
 
 }  // namespace tersum::compressors::kernels

@@ -56,6 +56,30 @@ void dequantise(const std::int8_t* codes, float scale, int levels, float* out, s
   });
 }
 
+void quantise_four_levels(const float* x, float unit, std::int8_t* codes, std::size_t count,
+                          const kernels::Rest& rest) {
+  round_vectors(
+      x, codes, count, rest, [=](auto d, std::size_t, auto value, auto& arrived) HWY_ATTR {
+        const hn::RebindToSigned<decltype(d)> di;
+        const auto outer = hn::Gt(hn::Abs(value), hn::Set(d, 2 * unit));
+        arrived =
+            hn::CopySignToAbs(hn::IfThenElse(outer, hn::Set(d, 3 * unit), hn::Set(d, unit)), value);
+        return hn::Xor(hn::IfThenElseZero(hn::RebindMask(di, outer), hn::Set(di, 1)),
+                       hn::BroadcastSignBit(hn::BitCast(di, value)));
+      });
+}
+
+void dequantise_four_levels(const std::int8_t* codes, float unit, float* out, std::size_t count) {
+  for_each_vector(count, [=](auto d, std::size_t i) HWY_ATTR {
+    const hn::RebindToSigned<decltype(d)> di;
+    const hn::Rebind<std::int8_t, decltype(d)> d8;
+    const auto code = hn::PromoteTo(di, hn::LoadU(d8, codes + i));
+    const auto level = hn::ConvertTo(d, hn::Add(hn::Add(code, code), hn::Set(di, 1)));
+    prepare_next_page(out + i);
+    hn::StoreU(hn::Mul(level, hn::Set(d, unit)), d, out + i);
+  });
+}
+
 // Eight codes are a word. Each lane takes its code where it is, as a multiple of a power of 16, which the
 // first product takes away exactly.
 void dequantise_nibbles(const std::byte* in, float scale, float* out, std::size_t count) {
@@ -282,6 +306,8 @@ namespace {
 
 HWY_EXPORT(quantise);
 HWY_EXPORT(dequantise);
+HWY_EXPORT(quantise_four_levels);
+HWY_EXPORT(dequantise_four_levels);
 HWY_EXPORT(dequantise_nibbles);
 HWY_EXPORT(pack_nibbles);
 HWY_EXPORT(unpack_nibbles);
@@ -305,6 +331,15 @@ void dequantise(const std::int8_t* codes, float scale, int levels, float* out, s
 
 void dequantise_nibbles(const std::byte* in, float scale, float* out, std::size_t count) {
   HWY_DYNAMIC_DISPATCH(dequantise_nibbles)(in, scale, out, count);
+}
+
+void quantise_four_levels(const float* x, float unit, std::int8_t* codes, std::size_t count,
+                          const Rest& rest) {
+  HWY_DYNAMIC_DISPATCH(quantise_four_levels)(x, unit, codes, count, rest);
+}
+
+void dequantise_four_levels(const std::int8_t* codes, float unit, float* out, std::size_t count) {
+  HWY_DYNAMIC_DISPATCH(dequantise_four_levels)(codes, unit, out, count);
 }
 
 void pack_codes(const std::int8_t* codes, int bits, std::byte* out, std::size_t count) {

@@ -53,6 +53,10 @@ float dot(const float* a, const float* b, std::size_t count);
 /// Sum of (x * factor)^2 in the same shape.
 float squared_sum(const float* x, float factor, std::size_t count);
 
+/// With y = |x| * factor, and l = 3 where y > border and 1 elsewhere: the sum of l * y, divided by that of
+/// l * l. Both have the same shape.
+float fit_four_levels(const float* x, float factor, float border, std::size_t count);
+
 /// Numbers that are needed soon. A kernel that has much to compute fetches as many of them into the cache
 /// as it has elements. Nothing happens where an array has ended.
 struct Ahead {
@@ -87,6 +91,13 @@ void quantise(const float* x, float scale, int levels, const std::uint16_t* draw
 
 /// out = (codes * (1 / levels)) * scale, rounded after each product.
 void dequantise(const std::int8_t* codes, float scale, int levels, float* out, std::size_t count);
+
+/// codes = 1 where |x| > 2 * unit, and 0 elsewhere; inverted where the sign bit of x is set.
+void quantise_four_levels(const float* x, float unit, std::int8_t* codes, std::size_t count,
+                          const Rest& rest = {});
+
+/// out = (2 * codes + 1) * unit.
+void dequantise_four_levels(const std::int8_t* codes, float unit, float* out, std::size_t count);
 
 /// unpack_codes() of 4 bits, and dequantise() with 7 levels.
 void dequantise_nibbles(const std::byte* in, float scale, float* out, std::size_t count);

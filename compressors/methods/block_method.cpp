@@ -14,8 +14,10 @@ namespace tersum::compressors {
 namespace {
 
 void store_scale(const BlockLayout& layout, std::byte* body, std::size_t block, float scale) {
-  if (layout.power_of_two_scales) {
+  if (layout.scales == ScaleFormat::PowerOfTwo) {
     body[block] = static_cast<std::byte>(std::bit_cast<std::uint32_t>(scale) >> 23 & 0xffu);
+  } else if (layout.scales == ScaleFormat::BFloat16) {
+    store(body, block, static_cast<std::uint16_t>(std::bit_cast<std::uint32_t>(scale) >> 16));
   } else {
     store(body, block, scale);
   }
@@ -123,9 +125,7 @@ void BlockMethod::decode(const std::byte* body, std::size_t count, std::size_t f
 }
 
 float norm_of(std::span<const float> block, float largest) {
-  // Squares of numbers between 2^-62 and 2 fit; a factor that is a power of two changes no bit.
-  const std::uint32_t exponent = std::bit_cast<std::uint32_t>(largest) >> 23;
-  const float factor = std::bit_cast<float>(std::clamp(254u - exponent, 1u, 253u) << 23);
+  const auto factor = std::bit_cast<float>(normalising_bits(std::bit_cast<std::uint32_t>(largest)));
   const float sum = kernels::squared_sum(block.data(), factor, block.size());
   return std::clamp(std::sqrt(sum) / factor, largest, std::numeric_limits<float>::max());
 }

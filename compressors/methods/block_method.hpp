@@ -36,7 +36,9 @@ class BlockMethod : public DenseMethod {
   void encode(std::span<const float> input, const SliceContext& context, std::byte* body,
               std::size_t count, std::size_t begin) const override;
   float scale_at(const std::byte* body, std::size_t block) const {
-    if (!layout_.power_of_two_scales) return load<float>(body, block);
+    if (layout_.scales == ScaleFormat::Float32) return load<float>(body, block);
+    if (layout_.scales == ScaleFormat::BFloat16)
+      return std::bit_cast<float>(std::uint32_t{load<std::uint16_t>(body, block)} << 16);
     const auto exponent = std::to_integer<std::uint32_t>(body[block]);
     return exponent == 0xffu ? kPoisonedScale : std::bit_cast<float>(exponent << 23);
   }

@@ -38,6 +38,7 @@ inline constexpr std::uint16_t kValues = 28;
 inline constexpr std::uint16_t kHadamard = 29;
 inline constexpr std::uint16_t kCountSketch = 30;
 inline constexpr std::uint16_t kSketchMl = 31;
+inline constexpr std::uint16_t kTwoBit = 32;
 // Methods with rounds:
 inline constexpr std::uint16_t kPowerSgd = 64;
 inline constexpr std::uint16_t kAcpSgd = 65;
@@ -51,6 +52,7 @@ inline constexpr std::uint16_t kIntSgd = 72;
 inline constexpr std::uint16_t kThc = 73;
 inline constexpr std::uint16_t kAtomo = 74;
 inline constexpr std::uint16_t kGradiVeq = 75;
+inline constexpr std::uint16_t kDemo = 76;
 inline constexpr std::uint16_t kFirstOutOfTree = 0x8000;
 }  // namespace wire_id
 

@@ -6,6 +6,7 @@
 #include <cfloat>
 
 #include "compressors/kernels/small_floats.hpp"
+#include "compressors/wire/block_scales.hpp"
 #include "compressors/wire/wire_ids.hpp"
 #include "cuda/twins/numbers.cuh"
 
@@ -104,7 +105,7 @@ struct Scaled : FloatScales {
     const std::uint32_t largest = largest_magnitude(warp, b.x, b.size);
     float scale = factor * float_of(largest);
     if (euclidean) {  // as norm_of()
-      const float unit = float_of(clamped(254u - (largest >> 23), 1u, 253u) << 23);
+      const float unit = float_of(compressors::normalising_bits(largest));
       scale = sqrtf(warp.sum(b.size,
                              [&](std::size_t i) { return (b.x[i] * unit) * (b.x[i] * unit); })) /
               unit;
@@ -170,6 +171,43 @@ struct OneBit {
   TERSUM_PASS bool is_valid(const Byte* body, std::size_t count, std::size_t i) const {
     const float others = value(body, count, i, 0), negative = value(body, count, i, 1);
     return !(others < 0 || negative > 0 || others > FLT_MAX || negative < -FLT_MAX);
+  }
+};
+
+struct TwoBit {
+  std::size_t block;
+
+  constexpr std::size_t scale_bytes(std::size_t count) const { return 2 * groups_of(count, block); }
+  TERSUM_PASS std::uint32_t stored_at(const Byte* body, std::size_t i) const {
+    return reinterpret_cast<const std::uint16_t*>(body)[i / block];
+  }
+  TERSUM_PASS void measure(Warp warp, const Block& b, Draws, Byte* body) const {
+    const std::uint32_t largest = largest_magnitude(warp, b.x, b.size);
+    const float factor = float_of(compressors::normalising_bits(largest));
+    const auto size = [&](std::size_t i) { return fabsf(b.x[i]) * factor; };
+    const float squares = warp.sum(b.size, [&](std::size_t i) { return size(i) * size(i); });
+    const float border = sqrtf(squares / static_cast<float>(b.size));
+    const auto level = [&](std::size_t i) { return size(i) > border ? 3.0f : 1.0f; };
+    const float with_size = warp.sum(b.size, [&](std::size_t i) { return level(i) * size(i); });
+    const float fit =
+        with_size / warp.sum(b.size, [&](std::size_t i) { return level(i) * level(i); });
+    const std::uint32_t unit =
+        largest < kInfinity ? compressors::two_bit_unit(bits_of(fit / factor)) : kNan;
+    warp.once([&] {
+      reinterpret_cast<std::uint16_t*>(body)[b.index] = static_cast<std::uint16_t>(unit >> 16);
+    });
+  }
+  TERSUM_PASS std::uint32_t code(const Byte* body, std::size_t, std::size_t i, float x,
+                                 Draws&) const {
+    const float unit = float_of(stored_at(body, i) << 16);
+    return unit > 0 ? std::uint32_t{fabsf(x) > 2 * unit} ^ 3 * sign_of(x) : 0;
+  }
+  TERSUM_PASS float value(const Byte* body, std::size_t, std::size_t i, std::uint32_t code) const {
+    return static_cast<float>(2 * (static_cast<int>(code) ^ 2) - 3) *
+           float_of(stored_at(body, i) << 16);
+  }
+  TERSUM_PASS bool is_valid(const Byte* body, std::size_t, std::size_t i) const {
+    return compressors::is_two_bit_unit(stored_at(body, i));
   }
 };
 
@@ -366,6 +404,7 @@ inline std::unique_ptr<Coder> make_quantiser(const Recipe& recipe) {
   const compressors::SmallFloat byte = wide ? compressors::kE5M2 : compressors::kE4M3;
   if (method == "sign") return quantiser(id::kSign, 0, 1, Sign{blocks});
   if (method == "onebit") return quantiser(id::kOneBit, 0, 1, OneBit{blocks.block});
+  if (method == "twobit") return quantiser(id::kTwoBit, 0, 2, TwoBit{blocks.block});
   if (method == "natural") return quantiser(id::kNatural, 0, 1, Natural{});
   if (method == "fp8")
     return quantiser(id::kFp8, wide, 8, Scaled<Floats>{blocks, {byte, byte.largest, false}});

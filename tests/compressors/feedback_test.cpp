@@ -93,9 +93,9 @@ TEST(ErrorFeedback, ResidualIsSentMinusDecodedToTheBit) {
 TEST(ErrorFeedback, ResidualsAreExactForZerosAndHugeNumbersToo) {
   const std::size_t count = 40'001;
   for (const std::string spec :
-       {"sign+ef", "sign:block=4096+ef", "onebit:block=96+ef", "natural+ef", "3lc:block=2048+ef",
-        "nuqsgd+ef", "qint:block=32+ef", "qsgd:block=96+ef", "ecq:alpha=0,beta=0.5",
-        "ecq:alpha=0.25,beta=0.5,block=3200,levels=100"}) {
+       {"sign+ef", "sign:block=4096+ef", "onebit:block=96+ef", "twobit+ef", "natural+ef",
+        "3lc:block=2048+ef", "nuqsgd+ef", "qint:block=32+ef", "qsgd:block=96+ef",
+        "ecq:alpha=0,beta=0.5", "ecq:alpha=0.25,beta=0.5,block=3200,levels=100"}) {
     const auto compressor = make_compressor(spec);
     const auto state = compressor->make_state(count);
     for (unsigned step = 0; step < 3; ++step) {

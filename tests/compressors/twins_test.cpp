@@ -43,7 +43,7 @@ twins::Arrays arrays_in(compressors::StepBuffers& state, std::size_t arrays, std
 
 TEST(Twins, AreThereForAllQuantisersPowerSgdAndChunkedTopK) {
   for (const char* spec : {"fp8", "mxfp8", "mxfp4", "nvfp4", "qsgd", "natural", "nuqsgd", "onebit",
-                           "ecq", "3lc", "chunkedtopk", "sign+hadamard"})
+                           "twobit", "ecq", "3lc", "chunkedtopk", "sign+hadamard"})
     EXPECT_TRUE(coder_of(*make_compressor(spec))) << spec;
   for (const char* spec : {"terngrad", "signsgd", "intsgd", "thc+ef", "powersgd+ef"})
     EXPECT_TRUE(twins::RoundsTwin::make(*make_compressor(spec))) << spec;

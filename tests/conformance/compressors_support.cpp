@@ -29,6 +29,7 @@ const char* const kVariants[] = {
     "qint:bits=8,block=1504,rounding=stochastic",
     "sign:block=32",
     "sign:block=4096",
+    "twobit:block=2080",
     "fp8:format=e5m2,block=96",
     "nvfp4:rounding=stochastic",
     "qsgd:levels=127,norm=max,coding=fixed",

@@ -36,7 +36,8 @@ class Microscaling final : public SmallFloatMethod {
                           .bias = Bias::Contractive,
                           .aggregation = Aggregation::Recompress,
                           .block_count = kMxBlock},
-                         std::move(spec), {kMxBlock, static_cast<std::size_t>(format.bits), true},
+                         std::move(spec),
+                         {kMxBlock, static_cast<std::size_t>(format.bits), ScaleFormat::PowerOfTwo},
                          flags, format, 1.0f) {}
 
  private:
