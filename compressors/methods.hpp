@@ -52,5 +52,6 @@ std::shared_ptr<const Compressor> make_intsgd(SpecParameters& parameters);
 std::shared_ptr<const Compressor> make_thc(SpecParameters& parameters);
 std::shared_ptr<const Compressor> make_atomo(SpecParameters& parameters);
 std::shared_ptr<const Compressor> make_gradiveq(SpecParameters& parameters);
+std::shared_ptr<const Compressor> make_demo(SpecParameters& parameters);
 
 }  // namespace tersum::compressors

@@ -50,7 +50,7 @@ std::string_view needs_of(std::string_view method) {
        {"topk", "sign", "onebit", "twobit", "qint", "3lc", "mxfp4", "nvfp4", "dryden", "sbc",
         "sidco", "gaussiank", "chunkedtopk", "sketchml", "cltk", "gtopk", "oktopk", "thc"}},
       {"+ef, the gradients' shapes", {"powersgd", "acpsgd"}},
-      {"the gradients' shapes", {"atomo"}},
+      {"the gradients' shapes", {"atomo", "demo"}},
       {"the optimizer's momentum", {"dgc"}},
       {"a small learning rate", {"signsgd", "wangni"}},
   };
@@ -160,6 +160,10 @@ std::vector<CompressorEntry> built_in() {
       {"gradiveq", wire_id::kGradiVeq,
        "projections on principal components; slice (256), kept (32), learn (10) and use (90) steps",
        make_gradiveq},
+      {"demo", wire_id::kDemo,
+       "strongest frequencies of a momentum; k (32) of a tile of 64 x 64, beta (0.999), alpha (1), "
+       "average=senders|all",
+       make_demo},
   };
 }
 

@@ -11,7 +11,9 @@
 #include "compressors/rounds/low_rank.hpp"
 #include "compressors/rounds/thc.hpp"
 #include "compressors/wire/partition.hpp"
+#include "cuda/twins/demo.hpp"
 #include "cuda/twins/passes.cuh"
+#include "cuda/twins/room.hpp"
 #include "cuda/twins/round_passes.hpp"
 
 namespace tersum::gpu::twins {
@@ -25,33 +27,6 @@ using Shape = std::span<const std::size_t>;
 /// A round in which nothing travels: after it the host can read what it has fetched.
 constexpr Messages kWait{};
 constexpr float kNoNumber = std::numeric_limits<float>::quiet_NaN();
-
-constexpr std::size_t aligned(std::size_t bytes) {
-  return groups_of(bytes, 16) * 16;
-}
-
-template <class T>
-T* take(std::span<std::byte>& room, std::size_t count) {
-  const std::size_t bytes = aligned(count * sizeof(T));
-  if (bytes > room.size())
-    throw Error(Code::Internal, "a compressor takes more memory on a GPU than it has asked for");
-  return reinterpret_cast<T*>(std::exchange(room, room.subspan(bytes)).data());
-}
-
-/// Numbers on the device, and their copy on the host.
-template <class T>
-struct Mirror {
-  Mirror(Part& part, std::size_t count)
-      : stream(part.stream),
-        device(take<T>(part.device_room, count)),
-        host(take<T>(part.host_room, count), count) {}
-  void fetch() const { copy(stream, host.data(), device, host.size_bytes()); }
-  void send() const { copy(stream, device, host.data(), host.size_bytes()); }
-
-  tersum::Stream stream;
-  T* device;
-  std::span<T> host;
-};
 
 /// Of an array on the device; known after the next round.
 class Measure {
@@ -456,6 +431,7 @@ std::unique_ptr<RoundsTwin> make_method(const Recipe& recipe) {
   if (recipe.method == "terngrad") return std::make_unique<TernGrad>(recipe.number("clip"));
   if (recipe.method == "signsgd") return std::make_unique<SignSgd>(recipe.number("momentum"));
   if (recipe.method == "thc") return std::make_unique<Thc>();
+  if (recipe.method == "demo") return make_demo(recipe);
   if (recipe.method != "intsgd") return nullptr;
   if (recipe.is("bits", "8")) return std::make_unique<IntSgd<std::int8_t>>();
   return std::make_unique<IntSgd<std::int32_t>>();

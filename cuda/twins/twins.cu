@@ -1,5 +1,6 @@
 // All passes of twins, as one module for load_kernels(); and those that every twin needs.
 #include "cuda/twins/chunked_topk.cuh"
+#include "cuda/twins/demo.cuh"
 #include "cuda/twins/hadamard.cuh"
 #include "cuda/twins/quantisers.cuh"
 #include "cuda/twins/round_passes.cuh"

@@ -161,6 +161,7 @@ _FUNCTIONS = """
     exchange_rollback      pointer
     exchange_save          pointer pointer size pointer
     exchange_load          pointer pointer size
+    exchange_load_all      pointer pointer pointer size
     exchange_take_over     pointer pointer size
     exchange_momentum      pointer size pointer
     exchange_get_statistics pointer pointer

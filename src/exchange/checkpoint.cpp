@@ -1,5 +1,6 @@
 // Checkpoints of an exchange: a header that says whose they are, then what is remembered of each
 // gradient, under its name.
+#include <algorithm>
 #include <cmath>
 #include <cstring>
 #include <map>
@@ -117,6 +118,14 @@ std::vector<const Saved*> choose(const std::vector<Saved>& saved, const runtime:
   return chosen;
 }
 
+/// Which GPUs share their residuals, or 0. Methods with rounds keep theirs on each rank.
+std::uint64_t sharing_of(const ExchangePlan& plan, const ExchangeMemory& memory) {
+  const bool all_in_rounds = std::ranges::all_of(plan.gradients, [](const PlannedGradient& one) {
+    return one.method->traits().aggregation == Aggregation::Rounds;
+  });
+  return memory.device() == nullptr || all_in_rounds ? 0 : memory.device()->layout_digest();
+}
+
 }  // namespace
 
 void seal_checkpoint(std::span<std::byte> checkpoint) {
@@ -142,7 +151,7 @@ std::vector<std::byte> ExchangeState::save() {
   header.step = step_;
   header.rank = static_cast<std::uint64_t>(communicator_->group->rank());
   header.size = static_cast<std::uint64_t>(communicator_->group->size());
-  if (memory_->device() != nullptr) header.hosts = memory_->device()->layout_digest();
+  header.hosts = sharing_of(*plan_, *memory_);
   header.sums = plan_->op == ReduceOp::Sum ? 1 : 0;
   Bytes bytes(sizeof(header));
   const auto append = [&](View part) { checkpoint::append_part(bytes, part); };
@@ -174,7 +183,7 @@ void ExchangeState::load(std::span<const View> given, Source source) {
       survives ? std::vector<const Saved*>{&saved.front()}
                : choose(saved, *communicator_->group, source == Source::All);
   const Header& header = chosen.front()->header;
-  const std::uint64_t hosts = memory_->device() != nullptr ? memory_->device()->layout_digest() : 0;
+  const std::uint64_t hosts = sharing_of(*plan_, *memory_);
   const bool same = header.plan_hash == plan_->hash && chosen.size() == 1 && !survives;
   if (!same && (header.hosts != 0 || hosts != 0))
     refuse(

@@ -36,7 +36,8 @@ std::string main_compressor(const ExchangePlan& plan) {
 /// Optimizers have left their momentum to these compressors.
 bool has_momentum(const ExchangePlan& plan) {
   return std::ranges::any_of(plan.gradients, [](const PlannedGradient& gradient) {
-    return compressors::momentum_of(*gradient.method) != 0;
+    return compressors::momentum_of(*gradient.method) != 0 ||
+           gradient.method->traits().name == "demo";
   });
 }
 

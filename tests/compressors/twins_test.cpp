@@ -45,7 +45,7 @@ TEST(Twins, AreThereForAllQuantisersPowerSgdAndChunkedTopK) {
   for (const char* spec : {"fp8", "mxfp8", "mxfp4", "nvfp4", "qsgd", "natural", "nuqsgd", "onebit",
                            "twobit", "ecq", "3lc", "chunkedtopk", "sign+hadamard"})
     EXPECT_TRUE(coder_of(*make_compressor(spec))) << spec;
-  for (const char* spec : {"terngrad", "signsgd", "intsgd", "thc+ef", "powersgd+ef"})
+  for (const char* spec : {"terngrad", "signsgd", "intsgd", "thc+ef", "powersgd+ef", "demo"})
     EXPECT_TRUE(twins::RoundsTwin::make(*make_compressor(spec))) << spec;
   for (const char* spec :
        {"fp8+ef21", "fp8+ef=int8", "fp8+lossless", "qsgd+hadamard", "topk|fp8", "thc+warmup=3"})

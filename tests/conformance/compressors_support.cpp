@@ -60,6 +60,7 @@ const char* const kVariants[] = {
     "cltk:k=1",
     "gtopk:ratio=0.2",
     "dgc:ratio=0.1,clip=1,warmup=10",
+    "demo:k=700,beta=0.9,alpha=0.2,average=all",
 };
 
 bool accepted(const std::string& spec) {

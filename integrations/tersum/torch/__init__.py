@@ -25,12 +25,13 @@ from ._build import load, release
 from ._compressed.pipeline import compress_pipeline
 from ._gradients import compress, load_state_dict, overlap, state_dict, statistics
 from ._groups import create_backend
+from ._optim.demo import DeMo
 from ._optim.muon import MuonAdamW, split_for_muon
 from ._parameters import parameter_server
 from ._sync import sync
 
 __all__ = ["compress", "compress_pipeline", "load_state_dict", "overlap", "parameter_server", "state_dict", "statistics",
-           "sync", "MuonAdamW", "split_for_muon"]
+           "sync", "DeMo", "MuonAdamW", "split_for_muon"]
 
 _torch_private.warn_if_untested(release())
 _extension = load()

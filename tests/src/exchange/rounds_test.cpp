@@ -28,7 +28,7 @@ TEST(ExchangeInRounds, GradientsWithAShapeEqualTheSerialReference) {
     World world = make_world(ranks);
     for (const DType dtype : {ranks == 2 ? DType::BFloat16 : DType::Float32})
       for (const std::string spec :
-           {"powersgd:rank=2+ef", "acpsgd:rank=2+ef+momentum=0.9", "atomo:rank=2"}) {
+           {"powersgd:rank=2+ef", "acpsgd:rank=2+ef+momentum=0.9", "atomo:rank=2", "demo:k=100"}) {
         const Model model = shaped_model(dtype);
         ExchangeOptions options = compressing(spec);
         options.slice_bytes = 1 << 20;  // all in one

@@ -12,7 +12,7 @@ from tersum._library import DTYPES
 
 from .. import _job, _timeline
 from ..common.exceptions import HorovodInternalError
-from ._devices import check_device
+from ..._devices import check_device
 
 _DTYPES = {getattr(torch, name): number for name, number in DTYPES.items() if hasattr(torch, name)}
 

@@ -14,8 +14,8 @@ from tersum._momentum import momenta_to_undo, momentum_of
 from tersum._tensors import ELEMENT_TYPES, array_of, as_real, gradient_type
 from tersum._velocity import Velocities
 
+from ... import _devices
 from .. import _job
-from . import _devices
 from .compression import FP16Compressor, Spec
 from .mpi_ops import Average, allgather, broadcast_
 

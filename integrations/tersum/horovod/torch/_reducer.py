@@ -15,9 +15,10 @@ import tersum
 from tersum import _torch_private
 from tersum._tensors import StandIns, can_be_trained, on_gradient, release, writable
 
+from ... import _devices
 from .. import _environment, _job
 from ..common.exceptions import HorovodInternalError
-from . import _calls, _devices
+from . import _calls
 from ._exchanges import NOTHING, RESIDUALS, Exchanges, Residuals
 from ._step import Group, Step
 from .compression import FP16Compressor, NoneCompressor, Spec

@@ -21,9 +21,10 @@ from tersum._tensors import (
     zero_gradient,
 )
 
+from ... import _devices
 from .. import _job, _timeline
 from ..common.exceptions import HorovodInternalError
-from . import _calls, _devices
+from . import _calls
 from .compression import Compression, Spec
 from .mpi_ops import Sum, allreduce_async_, sparse_allreduce_async, start_allreduce
 

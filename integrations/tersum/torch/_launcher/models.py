@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 
 from .. import _gradients
 from .._attach import Attachment, Options, attach, attachment_of, log, optimizers_of, private
+from .._optim import demo
 from .._sync.hooks import listeners
 from .._wrappers import is_sharded, unwrap_model
 from . import optimizer_state
@@ -34,13 +35,15 @@ saved_by_framework: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def _is_the_programs(model: Any) -> bool:
-    """Whether the program has called compress() or sync() itself."""
+    """Whether the program has called compress() or sync() itself, or trains with DeMo."""
     try:
         _gradients.exchange_of(model)
     except ValueError:
         own = set(model.parameters())
-        if listeners:
+        if listeners or demo.living:
             gc.collect()  # all ranks must see the same ones
+        if optimizers_of(own, demo.living):
+            return True
         synced = [one for one in listeners if one not in _syncs]
         return any(not own.isdisjoint(one.model.parameters()) for one in synced)
     return True

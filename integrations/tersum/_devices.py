@@ -11,9 +11,14 @@ _GPUS = ("cuda", "simgpu")  # the second is the simulated GPU of Tersum's tests
 _IS_GENERIC = hasattr(torch.Stream, "native_handle")  # older releases tell it for CUDA alone
 
 
+def is_gpu(device: torch.device) -> bool:
+    """Whether the library can work there."""
+    return device.type in _GPUS
+
+
 def check_device(tensor: torch.Tensor) -> None:
     """ValueError unless the tensor is on the CPU or a GPU."""
-    if not tensor.is_cpu and tensor.device.type not in _GPUS:
+    if not tensor.is_cpu and not is_gpu(tensor.device):
         raise ValueError(
             f'a tensor is on the device "{tensor.device.type}": Tersum takes tensors on the CPU '
             "and on CUDA GPUs"

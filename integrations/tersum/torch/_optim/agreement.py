@@ -1,0 +1,107 @@
+"""Replicas that make the same steps stay identical, if the program changes none by itself.
+
+So in each step ranks compare a hash of their weights and settings. It travels beside the exchange.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import zlib
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from ..._tensors import as_real
+from .. import _replicas
+
+_WORDS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+def _checksums(tensors: list[Tensor]) -> list[int]:
+    """Sums of the tensors' bits, made on their devices, which are waited for once each."""
+    sums = []
+    for real in map(as_real, tensors):
+        words = real.view(_WORDS.get(real.itemsize, torch.int8))
+        sums.append(words.sum(dtype=words.dtype).long())
+    if len({one.device for one in sums}) == 1:
+        return list(torch.stack(sums).tolist())
+    return [int(one) for one in sums]
+
+
+class Agreement:
+    """Gives all ranks the model of the first one, and notices if they part."""
+
+    def __init__(self, communicator: Any, model: nn.Module, parameters: Iterable[Tensor]) -> None:
+        """Collective. parameters: the optimizer's."""
+        self._communicator, self._model = communicator, model
+        self._names: dict[Tensor, str] = {}  # of the parameters that were made equal
+        self.sent_bytes = self.setup_bytes = 0
+        self.take_on(parameters, dict(model.named_buffers()))
+
+    def take_on(
+        self, parameters: Iterable[Tensor], buffers: Mapping[str, Tensor] | None = None
+    ) -> None:
+        """Parameters that are new become those of the first rank. Collective."""
+        before = self._communicator.sent_bytes
+        names: dict[Tensor, str] = {p: f"parameter {i}" for i, p in enumerate(parameters)}
+        names.update((p, name) for name, p in self._model.named_parameters())
+        new = {name: p for p, name in names.items() if p not in self._names}
+        _replicas.require_alike(self._communicator, new)
+        _replicas.make_equal(self._communicator, {**new, **(buffers or {})})
+        self._names = names
+        self.setup_bytes += self._communicator.sent_bytes - before
+
+    def _gather(self, own: int) -> Callable[[], list[int]]:
+        """Starts to gather a number of each rank."""
+        numbers = (ctypes.c_uint32 * self._communicator.size)()
+        work = self._communicator.all_gather((ctypes.c_uint32 * 1)(own), numbers, async_op=True)
+        self.sent_bytes += ctypes.sizeof(numbers) - ctypes.sizeof(ctypes.c_uint32)
+        return lambda: list(work.wait())
+
+    def any_rank(self, holds: bool) -> bool:
+        """Collective."""
+        return any(self._gather(holds)())
+
+    def start(self, has_plan: bool, settings: Mapping[Tensor, str]) -> Callable[[], None]:
+        """Returns what waits for the others, and raises ValueError on all ranks if one differs.
+
+        settings: by which each trained parameter is stepped.
+        """
+        watched = [p for p in self._names if p.requires_grad]
+        own = {
+            "has_plan": has_plan,
+            "settings": [[self._names.get(p, "a new parameter"), s] for p, s in settings.items()],
+            "weights": dict(zip(map(self._names.get, watched), _checksums(watched))),
+        }
+        hashes = self._gather(zlib.crc32(repr(own).encode()))
+
+        @functools.cache
+        def require() -> None:
+            if len(set(hashes())) > 1:
+                raise ValueError(_difference(_replicas.gather(self._communicator, own)))
+
+        return require
+
+
+def _difference(ranks: list[dict[str, Any]]) -> str:
+    first = ranks[0]
+    rank, other = next((r, one) for r, one in enumerate(ranks) if one != first)
+    end = [["nothing more", "DeMo"]]
+    for ours, theirs in zip(first["settings"] + end, other["settings"] + end):
+        if ours != theirs:
+            return (
+                f"rank 0 steps {ours[0]} by {ours[1]}, and rank {rank} {theirs[0]} by {theirs[1]}: "
+                "all ranks need the same rates and groups, and freeze the same parameters"
+            )
+    if first["has_plan"] != other["has_plan"]:
+        return f"only one of the ranks 0 and {rank} has loaded a state of DeMo: load it on all"
+    ours, theirs = first["weights"], other["weights"]
+    name = next(name for name in {**ours, **theirs} if ours.get(name) != theirs.get(name))
+    return (
+        f"{name} differs between the ranks 0 and {rank}. DeMo needs identical replicas: load the "
+        "same weights on all ranks, let no other optimizer step the model, and use "
+        'update="orthogonal" only where all ranks compute matrix products alike'
+    )

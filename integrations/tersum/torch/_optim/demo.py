@@ -1,0 +1,287 @@
+"""DeMo: ranks exchange the strongest frequencies of their momenta, and all make the same step.
+
+Source: Peng, Quesnelle and Kingma, "DeMo: decoupled momentum optimization" (arXiv 2411.19870).
+Momentum, transform and selection are the compressor "demo"; the step is made here.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import math
+import warnings
+import weakref
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from ... import _devices, _torch_private
+from ..._communicator import Communicator
+from .._groups import all_gather_bytes, backend_of
+from .._sync import _as_in_pytorch
+from .._sync import state as _state
+from .._wrappers import parameters_of, unwrap_optimizer
+from .agreement import Agreement
+from .momenta import Entry, Momenta
+from .muon import orthogonalized
+from .wrappers import Wrappers
+
+_MOMENTA = "momenta of rank "
+_CHOICES = {"update": ("sign", "orthogonal"), "average": ("senders", "all")}
+_LIMITS = {"lr": math.inf, "weight_decay": math.inf, "beta": 1, "alpha": 1}
+
+living: weakref.WeakSet[DeMo] = weakref.WeakSet()
+
+
+class _Trained(NamedTuple):
+    parameter: Tensor
+    group: dict[str, Any]
+    entry: Entry
+
+    def settings(self) -> str:
+        lr, decay = float(self.group["lr"]), float(self.group["weight_decay"])
+        return f"lr={lr!r}, weight_decay={decay!r}, {self.group['update']}, {self.entry.spec}"
+
+
+def _check(group: dict[str, Any]) -> None:
+    for name, most in _LIMITS.items():
+        if not (0 <= group[name] <= most and math.isfinite(group[name])):
+            allowed = "a number of 0 or more" if most == math.inf else "from 0 to 1"
+            raise ValueError(f"{name} is {group[name]}: it must be {allowed}")
+    if not (isinstance(group["k"], int) and 1 <= group["k"] <= 4096):
+        raise ValueError(f"k is {group['k']!r}: it counts 1 to 4096 coefficients of a tile")
+    for name, (one, other) in _CHOICES.items():
+        if group[name] not in (one, other):
+            raise ValueError(f"{name} is {group[name]!r}: take {one!r} or {other!r}")
+
+
+def _gradient_of(parameter: Tensor) -> Tensor:
+    """A copy for the exchange to overwrite. Zeros mean that this rank has nothing to add."""
+    if parameter.grad is None:
+        return torch.zeros(parameter.shape, dtype=torch.float32, device=parameter.device)
+    values = torch.empty(parameter.shape, dtype=torch.float32, device=parameter.device)
+    return values.copy_(parameter.grad.to_dense())
+
+
+def _update(parameter: Tensor, group: dict[str, Any], direction: Tensor) -> None:
+    rate = float(group["lr"])
+    if group["weight_decay"]:
+        parameter.mul_(1 - rate * group["weight_decay"])
+    sizes = [size for size in parameter.shape if size > 1]
+    if group["update"] == "orthogonal" and len(sizes) > 1:
+        matrix = direction.view(sizes[0], -1)
+        rate *= 0.2 * math.sqrt(max(matrix.shape))
+        parameter.add_(orthogonalized(matrix).reshape(parameter.shape), alpha=-rate)
+    else:
+        parameter.add_(direction.sign_(), alpha=-rate)
+
+
+class DeMo(torch.optim.Optimizer):
+    """Trains `model` on all ranks of `group`, which hold the same weights after every step.
+
+    Make it on all ranks: parameters and buffers become those of the first one. step() exchanges
+    what is needed, so DistributedDataParallel is not; if it is there, its exchange is turned off.
+
+    k: coefficients that are sent of each tile of 64 x 64. beta: what a step keeps of the momentum.
+    alpha: how much of what was sent leaves the momentum. weight_decay: decoupled, as AdamW's.
+    update: "sign", or "orthogonal" for Muon's step in matrices.
+    average: each coefficient over its "senders", or over "all" ranks.
+    params: parameters or groups of them, as other optimizers take; None: those of the model.
+    group: a process group of any backend; None: the default one.
+    """
+
+    def __init__(  # noqa: PLR0913
+        self,
+        model: nn.Module,
+        lr: float = 1e-3,
+        *,
+        k: int = 32,
+        beta: float = 0.999,
+        alpha: float = 1.0,
+        weight_decay: float = 0.0,
+        update: str = "sign",
+        average: str = "senders",
+        params: Iterable[Any] | None = None,
+        group: dist.ProcessGroup | None = None,
+    ) -> None:
+        if not isinstance(model, nn.Module):
+            raise TypeError(
+                f"DeMo keeps a model's replicas together: pass the model, not a "
+                f"{type(model).__name__}, and groups of its parameters as params="
+            )
+        defaults = {"lr": lr, "k": k, "beta": beta, "alpha": alpha, "weight_decay": weight_decay}
+        defaults_with_choices = {**defaults, "update": update, "average": average}
+        super().__init__(model.parameters() if params is None else params, defaults_with_choices)
+        self._counts = {"steps": 0, "skipped_steps": 0}
+        self._connect(model, group)
+        living.add(self)
+        _watch_scalers()
+
+    @_as_in_pytorch
+    def _connect(self, model: nn.Module, group: dist.ProcessGroup | None) -> None:
+        from .. import _extension
+
+        self._backend = backend_of(group)
+        self._wrappers = Wrappers(model, group)
+        self._communicator = Communicator.beside(_extension.communicator_of(self._backend))
+        self._momenta = Momenta(self._communicator)
+        self._agreement = Agreement(self._communicator, model, parameters_of(self))
+
+    def __getstate__(self) -> dict[str, Any]:
+        raise TypeError("DeMo holds connections to other ranks: save or copy its state_dict()")
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """On all ranks. At the next step new parameters become those of the first rank."""
+        _check({**self.defaults, **param_group})
+        super().add_param_group(param_group)
+        for parameter in self.param_groups[-1]["params"]:
+            self.state[parameter]["step"] = 0
+
+    # ---- a step ----
+
+    def _trained(self) -> list[_Trained]:
+        found, numbers = [], itertools.count()
+        for group in self.param_groups:
+            _check(group)
+            spec = "demo:k={:d},beta={!r},alpha={!r},average={}".format(
+                group["k"], float(group["beta"]), float(group["alpha"]), group["average"]
+            )
+            found += [
+                _Trained(p, group, Entry(str(number), tuple(p.shape), p.device, spec))
+                for p, number in zip(group["params"], numbers)
+                if p.requires_grad and p.numel()
+            ]
+        for one in found:
+            _devices.check_device(one.parameter)
+            if one.parameter.is_complex():
+                raise ValueError("DeMo steps real numbers: keep complex parameters as their pairs")
+            if one.entry.device != found[0].entry.device:
+                raise ValueError(
+                    f"this DeMo has parameters on {found[0].entry.device} and on "
+                    f"{one.entry.device}: make one for each device, with params="
+                )
+        return found
+
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        """Exchanges, and updates the parameters. Call it on all ranks.
+
+        A parameter is left alone if no rank has a gradient for it that is not all zeros. If a rank
+        has an infinity or a NaN, all ranks skip the step.
+        """
+        with torch.enable_grad():
+            loss = closure() if closure is not None else None
+        self._wrappers.check(self)
+        trained = self._trained()
+        with torch.no_grad():
+            directions = [_gradient_of(one.parameter) for one in trained]
+            peaks = self._exchange(trained, directions)
+            if peaks is None:
+                self._counts["skipped_steps"] += 1
+                warnings.warn(
+                    "DeMo skips a step on all ranks, because a gradient has an infinity or a NaN",
+                    RuntimeWarning,
+                    stacklevel=3,
+                )
+                return loss
+            for one, direction, peak in zip(trained, directions, peaks):
+                if peak:
+                    _update(one.parameter, one.group, direction)
+                    state = self.state[one.parameter]
+                    state["step"] = state.get("step", 0) + 1
+        self._counts["steps"] += 1
+        return loss
+
+    @_as_in_pytorch
+    def _exchange(self, trained: list[_Trained], values: list[Tensor]) -> list[float] | None:
+        """Returns the largest magnitude of each result; None unless all are finite."""
+        entries = [one.entry for one in trained]
+        has_plan = self._momenta.has_plan(entries)
+        settings = {one.parameter: one.settings() for one in trained}
+        end_entry = self._backend.begin_flight_entry()
+        require_agreement = self._agreement.start(has_plan, settings)
+        peaks = None
+        try:
+            if not has_plan:
+                require_agreement()
+                self._agreement.take_on(parameters_of(self))
+            self._momenta.start(entries, values)
+            require_agreement()
+            self._momenta.wait()
+            found = torch.stack([one.abs().max() for one in values]).tolist() if values else []
+            peaks = found if all(map(math.isfinite, found)) else None
+        finally:
+            self._momenta.end(counts=peaks is not None)
+        end_entry()
+        return peaks
+
+    @_as_in_pytorch
+    def _skips_for_scaler(self, has_overflow: bool) -> bool:
+        skips: bool = self._agreement.any_rank(has_overflow)
+        self._counts["skipped_steps"] += skips
+        return skips
+
+    # ---- what else users call ----
+
+    def statistics(self) -> dict[str, int]:
+        """Counters of this rank, since the optimizer was made.
+
+        steps, skipped_steps; sent_bytes: all that was sent for them; dense_bytes: what an
+        all-reduce in fp32 would have sent; setup_bytes: sent to give all ranks the same start.
+        """
+        counters, agreement = self._momenta.counters(), self._agreement
+        sent = counters["sent_bytes"] + agreement.sent_bytes + self._wrappers.bypassed_bytes
+        dense, setup = counters["dense_bytes"], agreement.setup_bytes
+        return {**self._counts, "sent_bytes": sent, "dense_bytes": dense, "setup_bytes": setup}
+
+    @_as_in_pytorch
+    def state_dict(self, all_ranks: bool = False) -> dict[str, Any]:
+        """As of other optimizers, with this rank's momenta. So each rank saves its own.
+
+        With all_ranks=True, called on all ranks, each gets the momenta of all. Then one file is
+        enough, which also serves another number of ranks.
+        """
+        # torch.distributed.checkpoint keeps one value of a key that several ranks have, takes a
+        # tuple as one item of any size, and knows only states of parameters that are trained.
+        momenta = {f"{_MOMENTA}{dist.get_rank()}": tuple(self._momenta.save())}
+        if all_ranks:
+            momenta = _state.merge(all_gather_bytes(self._backend, _state.to_bytes(momenta)))
+        state = super().state_dict()
+        first = next((i for i, p in enumerate(parameters_of(self)) if p.requires_grad), 0)
+        state["state"][first] = {**state["state"].get(first, {}), **momenta}
+        return state
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restores what state_dict() gave. Call it on all ranks, and load the model on all."""
+        states = state_dict["state"]
+        found = [v for one in states.values() for k, v in one.items() if k.startswith(_MOMENTA)]
+        if not found:
+            raise ValueError("this is no state of DeMo: load only the model, and start DeMo anew")
+        saved = [one for some in found for one in some]
+        chosen = self._momenta.choose(saved)
+        steps = {key: {"step": int(one.get("step", 0))} for key, one in states.items()}
+        super().load_state_dict({**state_dict, "state": steps})
+        self._momenta.load(chosen)
+        if saved and not chosen:
+            warnings.warn(
+                f"DeMo's momenta start from zero on rank {self._communicator.rank} of "
+                f"{self._communicator.size}: this state has those of rank {saved[0][0]} of "
+                f"{saved[0][1]}. Save on each rank, or save state_dict(all_ranks=True).",
+                stacklevel=3,
+            )
+
+
+def _before_scaled_step(given: Any, has_overflow: Callable[[], bool]) -> bool:
+    """A GradScaler knows only its own rank's gradients, and all ranks must step or skip."""
+    try:
+        optimizer = unwrap_optimizer(given)
+    except ValueError:
+        return False
+    return isinstance(optimizer, DeMo) and optimizer._skips_for_scaler(has_overflow())
+
+
+@functools.cache
+def _watch_scalers() -> None:
+    _torch_private.before_scaled_steps(_before_scaled_step)
