@@ -35,6 +35,11 @@ std::string expand_preset(std::string_view spec) {
   }
   std::string list;
   for (const std::string& known : names) list += (list.empty() ? "" : ", ") + known;
+  if (name.starts_with("hundredth") || name.starts_with("thousandth"))
+    throw Error(Code::InvalidArgument,
+                quoted(spec) +
+                    " is a method of sync(), not a compressor: pass it to tersum.torch.sync() or "
+                    "ModelSync, or set TERSUM_TORCH_SYNC for the launcher");
   throw Error(Code::InvalidArgument, "compressor " + quoted(spec) + ": there is no preset " +
                                          quoted(name) + suggestion(name, names) + "; there are " +
                                          list);

@@ -63,10 +63,15 @@ std::shared_ptr<const Compressor> CompressorRules::choose(
     return chosen;
   }
   if (!compressible(dtype) || count * element_bytes(dtype) < min_bytes_) return none_;
+  const auto ruled = matching(key);
+  return ruled ? ruled : default_;
+}
+
+std::shared_ptr<const Compressor> CompressorRules::matching(std::string_view key) const {
   for (const Rule& rule : rules_) {
     if (glob_match(rule.glob, key)) return rule.compressor;
   }
-  return default_;
+  return nullptr;
 }
 
 std::vector<std::string> CompressorRules::without_match(

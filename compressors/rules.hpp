@@ -28,6 +28,9 @@ class CompressorRules {
   std::shared_ptr<const Compressor> choose(std::string_view key, std::size_t count, DType dtype,
                                            const std::optional<std::string>& explicit_spec) const;
 
+  /// That of the first rule that matches `key`, or null.
+  std::shared_ptr<const Compressor> matching(std::string_view key) const;
+
   /// A sentence for each rule that matches none of `keys`, with the rule and the nearest key.
   std::vector<std::string> without_match(const std::vector<std::string>& keys) const;
 

@@ -68,6 +68,8 @@ def _rank_main(pipe, function, arguments, environment, device_type, backend, tim
     except BaseException:  # pytest's failures are no Exceptions
         result = (False, traceback.format_exc())
     pipe.send(result)
+    if result[0]:  # it ends without Python's exit handlers, which a slower rank takes for a death
+        pipe.poll(20)
 
 
 def _collect(pipes, processes, may_die, timeout):
@@ -144,13 +146,15 @@ def run_ranks(
                 own["TERSUM_HOST_ID"] = hosts[rank]
             if networks is not None:
                 own["NETWORK_NAMESPACE"] = networks[hosts[rank]]
-            reader, writer = _context.Pipe(duplex=False)
+            reader, writer = _context.Pipe()
             work = (writer, function, arguments, own, device, backend, (group_timeout, timeout))
             processes.append(_context.Process(target=_rank_main, args=work))
             processes[-1].start()
             writer.close()
             pipes.append(reader)
         results = _collect(pipes, processes, may_die, timeout)
+        for pipe in pipes:
+            pipe.close()
         for rank, process in enumerate(processes):
             process.join(timeout)
             assert rank in may_die or process.exitcode == 0, f"rank {rank}: {process.exitcode=}"

@@ -45,6 +45,35 @@ void widen(const void* input, float* output, std::size_t count, StreamView strea
   transform_values(stream, static_cast<const T*>(input), output, count, Widen<T>{});
 }
 
+struct AddSender {
+  float *values, *sums, *senders;
+  bool is_last;
+
+  __device__ void operator()(std::size_t i) const {
+    sums[i] += values[i];
+    if (values[i] != 0) senders[i] += 1;
+    if (is_last) values[i] = __fdiv_rn(sums[i], fmaxf(senders[i], 1));
+  }
+};
+
+template <class T>
+struct OuterPass {
+  compressors::OuterStep step;
+  T* own;
+
+  __device__ void operator()(std::size_t i) const {
+    const std::size_t place = step.tiles.place(i / step.tiles.columns, i % step.tiles.columns);
+    const float value = step(i, place, static_cast<float>(own[i]));
+    if (step.pass == compressors::OuterStep::Pass::Follow) own[i] = static_cast<T>(value);
+  }
+};
+
+template <class T>
+void run_outer_pass(StreamView stream, const compressors::OuterStep& step, void* parameter) {
+  for_each_index(stream, step.tiles.rows * step.tiles.columns,
+                 OuterPass<T>{step, static_cast<T*>(parameter)});
+}
+
 __global__ void stand_for_elementwise() {}
 
 }  // namespace
@@ -67,6 +96,18 @@ void widen_halves(const void* input, DType dtype, float* output, std::size_t cou
   if (dtype == DType::Float16) return widen<__half>(input, output, count, stream);
   if (dtype == DType::BFloat16) return widen<__nv_bfloat16>(input, output, count, stream);
   throw Error(Code::InvalidArgument, std::string(to_string(dtype)) + " is no 16-bit float");
+}
+
+void add_sender(StreamView stream, float* values, float* sums, float* senders, std::size_t count,
+                bool is_last) {
+  for_each_index(stream, count, AddSender{values, sums, senders, is_last});
+}
+
+void run_outer_step(StreamView stream, const compressors::OuterStep& step, void* parameter,
+                    DType dtype) {
+  if (dtype == DType::Float16) return run_outer_pass<__half>(stream, step, parameter);
+  if (dtype == DType::BFloat16) return run_outer_pass<__nv_bfloat16>(stream, step, parameter);
+  run_outer_pass<float>(stream, step, parameter);
 }
 
 void load_elementwise() {

@@ -5,6 +5,7 @@
 #include <cstddef>
 #include <cstdint>
 
+#include "compressors/wire/outer_step.hpp"
 #include "cuda/core/stream.hpp"
 #include "tersum/types.hpp"
 
@@ -23,6 +24,15 @@ void fill_words(StreamView stream, std::uint32_t* words, std::size_t count, std:
 /// dtypes.
 void widen_halves(const void* input, DType dtype, float* output, std::size_t count,
                   StreamView stream);
+
+/// sums[i] += values[i], and senders[i] counts those that are not 0. With `is_last` values[i] then
+/// becomes their mean, or 0.
+void add_sender(StreamView stream, float* values, float* sums, float* senders, std::size_t count,
+                bool is_last);
+
+/// A pass of a sync round over `parameter`, of fp32, fp16 or bf16.
+void run_outer_step(StreamView stream, const compressors::OuterStep& step, void* parameter,
+                    DType dtype);
 
 /// Loads the kernels of these functions, which may wait for all that runs on the device.
 void load_elementwise();

@@ -16,7 +16,8 @@ extern "C" {
  * calls. After a failure go on from a checkpoint. */
 typedef struct tersum_sync tersum_sync_t;
 
-/** One tensor of the model, in host memory that stays where it is. Start from zeros. */
+/** One tensor of the model, in memory that stays where it is: that of the host, or, if
+ * tersum_sync_takes() says so, for all tensors that of the current GPU. Start from zeros. */
 typedef struct tersum_sync_parameter {
   const char* key; /**< unique name: "conv1.weight". Copied */
   void* data;
@@ -35,6 +36,10 @@ typedef struct tersum_sync_statistics {
   uint64_t sent_bytes;  /**< bytes that this rank has sent */
   uint64_t dense_bytes; /**< what a dense fp32 all-reduce in every step would have sent */
 } tersum_sync_statistics_t;
+
+/** *gpu_memory = 1 if `method` takes parameters on a GPU in this build; *gradients = 1 if it averages
+ * gradients in some steps; else 0. */
+TERSUM_API int tersum_sync_takes(const char* method, int* gpu_memory, int* gradients);
 
 /** Keeps parameters[count] together by `method`: "diloco:steps=100|qint:bits=4+ef".
  * docs/synchronisation.md has all methods. Blocks until all ranks have called it; their parameters
@@ -60,6 +65,10 @@ TERSUM_API int tersum_sync_needs(const tersum_sync_t* sync, int* gradients, int*
 
 /** Changes the steps between meetings, from the next one on. All ranks call it in the same step. */
 TERSUM_API int tersum_sync_set_steps(tersum_sync_t* sync, uint64_t steps);
+
+/** For parameters on a GPU: later calls work on them after what `stream`, a cudaStream_t, has; at first
+ * that is CUDA's default stream. When a call returns, that work has ended. */
+TERSUM_API int tersum_sync_set_stream(tersum_sync_t* sync, void* stream);
 
 /** Copies what this rank needs beside its parameters to go on from a checkpoint to buffer[capacity].
  * *bytes is its size; with `buffer` NULL that is all. Between steps. TERSUM_INVALID_ARGUMENT if the

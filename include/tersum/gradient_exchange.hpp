@@ -95,6 +95,9 @@ struct ExchangeOptions {
   double momentum = 0;
   /// False if its rounds are no training steps: tersum-status and the metrics then do not count them.
   bool counts_steps = true;
+  /// With sparse compressors that send their own choice of elements, as topk and chunkedtopk do: an
+  /// element is averaged over the ranks that have sent it, not over all. Needs Average.
+  bool over_senders = false;
 };
 
 /// Counters since the exchange was made.

@@ -5,6 +5,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <span>
 #include <string>
 #include <string_view>
@@ -52,10 +53,17 @@ enum class SyncMixing : std::uint8_t {
   Replicas,
 };
 
+/// What of a model on a GPU is in host memory.
+enum class SyncOffload : std::uint8_t {
+  None,   ///< nothing
+  Outer,  ///< the common model and its momentum; the GPU encodes the changes
+  All,    ///< everything: ModelSync gets copies of the parameters in host memory
+};
+
 /// How models are kept together: a named method, whose values may be changed.
 struct SyncPlan {
-  /// "method:key=value,...|compressor", as "diloco:steps=100|qint:bits=4+ef". Error InvalidArgument
-  /// says what is wrong, and names the nearest right word.
+  /// "method:key=value,...|compressor;rules", as "diloco:steps=100|qint:bits=4+ef", or a preset, as
+  /// "preset:hundredth". Error InvalidArgument says what is wrong, and names the nearest right word.
   SyncPlan(std::string_view spec);                                  // NOLINT: meant to convert
   SyncPlan(const char* spec) : SyncPlan(std::string_view(spec)) {}  // NOLINT
   SyncPlan(const std::string& spec) : SyncPlan(std::string_view(spec)) {}  // NOLINT
@@ -89,6 +97,20 @@ struct SyncPlan {
   /// Spec for deltas, or for gradients of "bsp". Empty: deltas travel as they are, gradients as
   /// TERSUM_COMPRESSOR says.
   std::string compressor;
+
+  // The rest is for meetings of all ranks.
+  /// Other compressors for some parameters: "*.embed*=qint:bits=8+ef; *.bias=none".
+  std::string rules;
+  /// Smaller parameters travel as they are. Empty: TERSUM_COMPRESS_MIN_BYTES.
+  std::optional<std::size_t> min_bytes;
+  /// The deltas of a matrix reach the compressor in square tiles with this side. 0: row by row.
+  std::size_t tile = 0;
+  /// See ExchangeOptions::over_senders.
+  bool over_senders = false;
+  /// In place of `keep`: what a rank has done during the delay comes on top of the common model.
+  bool carry = false;
+  /// Changes no result, and no checkpoint.
+  SyncOffload offload = SyncOffload::All;
 };
 
 /// A named method, for lists.
@@ -109,13 +131,14 @@ struct Neighbours {
 /// average of all models stays. Error InvalidArgument for Pairs and Server, which have no such order.
 Neighbours neighbours(SyncGraph graph, int rank, int ranks, std::uint64_t meeting);
 
-/// One tensor of the model, in host memory.
+/// One tensor of the model, in host memory. Unless SyncPlan::offload is All, all of them may instead
+/// be on the GPU that is current.
 struct SyncParameter {
   /// Unique name: "conv1.weight".
   std::string key;
   /// fp32, fp16 or bf16; for "bsp" all that gradients may be.
   Elements data;
-  /// Its gradient, of the same type and size. Only for plans that average gradients.
+  /// Its gradient, of the same type, size and memory. Only for plans that average gradients.
   void* gradient = nullptr;
   /// The tensor's sizes, for compressors that look at them.
   std::vector<std::size_t> shape = {};
@@ -172,6 +195,10 @@ class ModelSync {
   /// Changes SyncPlan::steps from the next meeting on: for schedules. All ranks call it in the same
   /// step.
   void set_steps(std::uint64_t steps);
+
+  /// For parameters on a GPU: later calls work on them after what this stream has, at first CUDA's
+  /// default stream. When a call returns, that work has ended.
+  void set_stream(Stream stream);
 
   /// What this rank needs beside its parameters to go on from a checkpoint, between steps. Not with
   /// Pairs or a Server: call average() and begin anew.

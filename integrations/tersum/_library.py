@@ -184,6 +184,8 @@ _FUNCTIONS = """
     parameters_lead        pointer size pointer
     parameters_flush       pointer
     parameters_destroy     pointer
+    sync_takes             text pointer pointer
+    sync_set_stream        pointer pointer
     sync_create            pointer pointer size text pointer
     sync_before_update     pointer
     sync_after_update      pointer

@@ -2,6 +2,7 @@
 #include <memory>
 
 #include "src/api/c_api.hpp"
+#include "src/sync/model_memory.hpp"
 #include "tersum/model_sync.hpp"
 
 struct tersum_sync {
@@ -39,6 +40,16 @@ int with_sync(Sync* sync, Function&& function) noexcept {
 using namespace tersum::c_api;  // NOLINT: the functions below are this file's purpose
 using tersum::ModelSync;
 
+int tersum_sync_takes(const char* method, int* gpu_memory, int* gradients) {
+  return guarded([&] {
+    const tersum::SyncPlan plan(&required(method, "method"));
+    required(gradients, "gradients") =
+        plan.content == tersum::SyncContent::Gradients || plan.warmup > 0;
+    required(gpu_memory, "gpu_memory") =
+        plan.offload != tersum::SyncOffload::All && tersum::sync::has_device_memory();
+  });
+}
+
 int tersum_sync_create(tersum_comm_t* comm, const tersum_sync_parameter_t* parameters, size_t count,
                        const char* method, tersum_sync_t** sync) {
   return guarded([&] {
@@ -71,6 +82,10 @@ int tersum_sync_needs(const tersum_sync_t* sync, int* gradients, int* parameters
 
 int tersum_sync_set_steps(tersum_sync_t* sync, uint64_t steps) {
   return with_sync(sync, [&](ModelSync& model) { model.set_steps(steps); });
+}
+
+int tersum_sync_set_stream(tersum_sync_t* sync, void* stream) {
+  return with_sync(sync, [&](ModelSync& model) { model.set_stream({stream}); });
 }
 
 int tersum_sync_save(const tersum_sync_t* sync, void* buffer, size_t capacity, size_t* bytes) {

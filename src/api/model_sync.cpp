@@ -32,6 +32,9 @@ bool ModelSync::needs_parameters() const {
 void ModelSync::set_steps(std::uint64_t steps) {
   state_->set_steps(steps);
 }
+void ModelSync::set_stream(Stream stream) {
+  state_->set_stream(stream);
+}
 std::vector<std::byte> ModelSync::save() const try { return state_->save(); } catch (...) {
   rethrow_as_error("save");
 }

@@ -2,6 +2,7 @@
 #include "src/collectives/device_collectives.hpp"
 #include "src/engine/stream_wait.hpp"
 #include "src/exchange/device_gradients.hpp"
+#include "src/sync/model_memory.hpp"
 
 namespace tersum::runtime {
 namespace {
@@ -60,3 +61,11 @@ std::unique_ptr<DeviceGradients> open_device_gradients(Engine&, std::size_t) {
 }
 
 }  // namespace tersum::runtime
+
+bool tersum::sync::has_device_memory() noexcept {
+  return false;
+}
+
+auto tersum::sync::make_device_memory(std::span<const void* const>) -> std::unique_ptr<ModelMemory> {
+  runtime::refuse_device_memory();
+}

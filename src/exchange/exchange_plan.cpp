@@ -95,6 +95,9 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
       options.compress_min_bytes.value_or(config.compress_min_bytes));
   seed = options.seed.value_or(config.seed);
   counts_steps = options.counts_steps;
+  over_senders = options.over_senders;
+  if (over_senders && op != ReduceOp::Average)
+    throw Error(Code::InvalidArgument, "over_senders averages, and this exchange sums");
   std::vector<scheduler::PlanInput> inputs;
   std::vector<std::string> keys;
   const auto ranks = static_cast<std::uint64_t>(communicator.group->size());
@@ -138,6 +141,7 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
     if (gradient.method->traits().aggregation == Aggregation::Rounds)
       description += "gradient " + gradient.key + " shape=" + gradient.shape_text() + "\n";
   if (schedule.policy == scheduler::Policy::Dear) description += "policy dear\n";  // other messages
+  if (over_senders) description += "average over the senders\n";
   hash = runtime::mix(plan.hash, compressors::key_hash(description));
 
   for (scheduler::Slice& planned : plan.slices) {
@@ -272,6 +276,7 @@ std::shared_ptr<runtime::SliceJob> ExchangeMemory::make_job(std::uint32_t slice,
   const CompressorTraits& traits = job->compressor->traits();
   job->dense = (traits.name == "none" && !first.owner) || job->on_host ||
                (job->has_rounds() && !first.on_device());
+  job->over_senders = plan_->over_senders && traits.aggregation == Aggregation::SparseMerge;
   job->slice = slice;
   job->device = first.on_device() ? device_.get() : nullptr;
   for (const auto& [gradient, offset, count] : planned.segments) {

@@ -76,6 +76,7 @@ struct ExchangePlan {
   ReduceOp op;
   bool in_place;
   bool counts_steps = true;
+  bool over_senders = false;
   std::uint64_t seed = 0;
   std::vector<PlannedGradient> gradients;
   std::vector<PlannedSlice> slices;

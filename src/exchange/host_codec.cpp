@@ -54,6 +54,21 @@ class Payloads {
           compressor_.decompress(payloads_[m], context(m), values);
       });
   }
+  /// `values` become the mean of those that are not 0.
+  void decode_mean(std::span<float> values) const {
+    std::vector<float> term(values.size());
+    std::vector<std::uint32_t> senders(values.size());
+    std::ranges::fill(values, 0.0f);
+    for (std::size_t m = 0; m < messages_.size(); ++m) {
+      naming(messages_[m].sender, [&] { compressor_.decompress(payloads_[m], context(m), term); });
+      for (std::size_t i = 0; i < values.size(); ++i) {
+        values[i] += term[i];
+        senders[i] += term[i] != 0;
+      }
+    }
+    for (std::size_t i = 0; i < values.size(); ++i)
+      values[i] /= static_cast<float>(std::max(senders[i], 1u));
+  }
   /// Empty unless all of them can be decoded run by run.
   std::vector<std::unique_ptr<compressors::RunDecoder>> open_runs() const {
     std::vector<std::unique_ptr<compressors::RunDecoder>> decoders;
@@ -200,6 +215,11 @@ void HostCodec::deliver(std::span<const Piece> pieces, Payloads payloads, bool a
   alignas(64) std::array<float, kRun> room;
   for (const Piece& piece : pieces) {
     payloads.go_to(piece);
+    if (job_.over_senders) {
+      payloads.decode_mean(values_of(piece));
+      deliver(piece);
+      continue;
+    }
     const auto decoders = payloads.open_runs();
     const std::size_t step = decoders.empty() ? piece.count : kRun;
     const bool in_room = !decoders.empty() && !results_are_values_;

@@ -79,6 +79,7 @@ std::size_t room_for(const Compressor& compressor, std::span<const Piece> pieces
 }
 
 bool merges_payloads(const SliceJob& job, int ranks) {
+  if (job.over_senders) return true;  // sums do not tell who has sent what
   return compressors::merges_payloads(bodies_of(*job.compressor, whole_parts(job)), job.count(),
                                       static_cast<std::size_t>(ranks));
 }

@@ -49,6 +49,7 @@ struct SliceJob {
   bool on_host = false;               ///< on a device: dense up to host memory, compressed there
   bool partial = false;               ///< dense: data are accumulators of dtype, sums of hosts
   bool of_hosts = false;              ///< each rank stands for its host, and brings its sums
+  bool over_senders = false;          ///< sparse merge: divides by the payloads that have an element
   std::uint32_t slice = 0;            ///< its index in the exchange
   DeviceGradients* device = nullptr;  ///< where the parts' memory is; null: host memory
   /// If set, exchanges that scatter sums and then gather them await it in between.
@@ -61,6 +62,8 @@ struct SliceJob {
     return dense && !partial && !halfway && owner == kAll && device == nullptr && !has_rounds() &&
            parts.size() == 1 && parts[0].data == parts[0].result;
   }
+  /// Ranks on one host may add their elements up among themselves.
+  bool may_sum_locally() const { return owner == kAll && !over_senders; }
   bool gives_result_to(int rank) const { return owner == kAll || owner == rank; }
   bool has_rounds() const { return compressor->traits().aggregation == Aggregation::Rounds; }
   std::size_t count() const {

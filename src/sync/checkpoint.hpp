@@ -21,6 +21,14 @@ class Writer {
     bytes_.insert(bytes_.end(), head.begin(), head.end());
     bytes_.insert(bytes_.end(), part.begin(), part.end());
   }
+  /// A part that the caller fills, before the next call.
+  std::byte* make_room(std::size_t length) {
+    put({});
+    const std::uint64_t head = length;
+    std::memcpy(bytes_.data() + bytes_.size() - sizeof(head), &head, sizeof(head));
+    bytes_.resize(bytes_.size() + length);
+    return bytes_.data() + bytes_.size() - length;
+  }
   template <class T>
   void put_all(const std::vector<T>& values) {
     put(std::as_bytes(std::span(values)));
@@ -51,11 +59,15 @@ class Reader {
     rest_ = rest_.subspan(length);
     return part;
   }
+  std::span<const std::byte> get(std::size_t length) {
+    const auto part = get();
+    if (part.size() != length) refuse();
+    return part;
+  }
   /// As many as `values` has.
   template <class T>
   void get_all(std::vector<T>& values) {
-    const auto part = get();
-    if (part.size() != values.size() * sizeof(T)) refuse();
+    const auto part = get(values.size() * sizeof(T));
     if (!part.empty()) std::memcpy(values.data(), part.data(), part.size());
   }
   std::uint64_t get_number() {

@@ -1,12 +1,14 @@
 #include "src/sync/flat_model.hpp"
 
 #include "compressors/kernels/convert.hpp"
+#include "src/collectives/device_collectives.hpp"
 
 namespace tersum::sync {
 
 FlatModel::FlatModel(std::vector<SyncParameter> parameters, const SyncPlan& plan)
     : parameters_(std::move(parameters)), offsets_{0} {
   const bool only_gradients = plan.content == SyncContent::Gradients;
+  std::vector<const void*> on_device;
   for (const SyncParameter& parameter : parameters_) {
     const auto& [data, count, dtype] = parameter.data;
     const auto refuse = [&](const std::string& what) {
@@ -20,8 +22,19 @@ FlatModel::FlatModel(std::vector<SyncParameter> parameters, const SyncPlan& plan
              (dtype == DType::Float64 ? ", or the method bsp" : ""));
     if ((only_gradients || plan.warmup > 0) && count > 0 && parameter.gradient == nullptr)
       refuse("has no gradient, and the plan averages gradients: set SyncParameter::gradient");
+    if (count > 0) {
+      const bool is_on_device = runtime::is_device_memory(data);
+      if (is_on_device && plan.offload == SyncOffload::All)
+        refuse(
+            "is on a GPU, and this method takes copies in host memory: give those, or add "
+            "offload=outer to diloco, streaming-diloco, sparseloco or muloco");
+      if (offsets_.back() > 0 && is_on_device == on_device.empty())
+        refuse("is not where those before it are: put all into host memory, or all on one GPU");
+      if (is_on_device) on_device.push_back(data);
+    }
     offsets_.push_back(offsets_.back() + count);
   }
+  memory_ = on_device.empty() ? make_host_memory() : make_device_memory(on_device);
 }
 
 void FlatModel::read(std::span<float> values, std::size_t first) const {

@@ -5,6 +5,7 @@
 #include <span>
 #include <vector>
 
+#include "src/sync/model_memory.hpp"
 #include "tersum/model_sync.hpp"
 
 namespace tersum::sync {
@@ -20,14 +21,17 @@ class FlatModel {
   /// Where a parameter begins; with the number of parameters: the number of all elements.
   std::size_t offset(std::size_t parameter) const { return offsets_[parameter]; }
   std::size_t count() const noexcept { return offsets_.back(); }
+  ModelMemory& memory() const noexcept { return *memory_; }
 
-  /// Copies all elements, or those from parameter `first` on, as many as `values` has.
+  /// Of a model in host memory. Copies all elements, or those from parameter `first` on, as many
+  /// as `values` has.
   void read(std::span<float> values, std::size_t first = 0) const;
   void write(std::span<const float> values, std::size_t first = 0) const;
 
  private:
   std::vector<SyncParameter> parameters_;
   std::vector<std::size_t> offsets_;
+  std::unique_ptr<ModelMemory> memory_;
 };
 
 }  // namespace tersum::sync

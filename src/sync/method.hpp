@@ -16,6 +16,7 @@ struct Scene {
   SyncPlan plan;
   FlatModel model;
   std::uint64_t meetings = 0;
+  Stream stream = {};  ///< of a model on a GPU
 
   int rank() const { return communicator.rank(); }
   int ranks() const { return communicator.size(); }

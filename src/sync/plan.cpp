@@ -2,6 +2,7 @@
 #include <algorithm>
 #include <functional>
 
+#include "compressors/rules.hpp"
 #include "compressors/spec.hpp"
 #include "compressors/text.hpp"
 #include "src/sync/plan.hpp"
@@ -53,14 +54,15 @@ const std::vector<NamedPlan>& named_plans() {
        }},
       {{"diloco",
         "every `steps` steps an outer optimizer moves a common model by the average of all ways",
-        {"steps", "outer", "rate", "momentum", "warmup"}},
+        {"steps", "outer", "rate", "momentum", "warmup", "min_bytes", "offload"}},
        [](SyncPlan& plan) {
          plan.steps = 100;
          set_outer(plan, 0.7, 0.9);
        }},
       {{"streaming-diloco",
         "diloco for one part of the model at a time, in 4 bits and beside the computation",
-        {"steps", "fragments", "delay", "keep", "outer", "rate", "momentum", "warmup"}},
+        {"steps", "fragments", "delay", "keep", "outer", "rate", "momentum", "warmup", "min_bytes",
+         "offload"}},
        [](SyncPlan& plan) {
          plan.steps = 100;
          plan.fragments = 4;
@@ -72,12 +74,24 @@ const std::vector<NamedPlan>& named_plans() {
       {{"sparseloco",
         "diloco without momentum, of the largest changes in 2 bits, with error feedback that "
         "decays",
-        {"steps", "rate", "memory", "warmup"}},
+        {"steps", "rate", "memory", "warmup", "fragments", "delay", "tile", "average", "min_bytes",
+         "offload"}},
        [](SyncPlan& plan) {
          plan.steps = 30;
          set_outer(plan, 1, 0);
          plan.memory = 0.95;
          plan.compressor = "chunkedtopk+ef";
+       }},
+      {{"muloco",
+        "diloco for ranks that train with Muon, in 2 bits, with error feedback that decays",
+        {"steps", "outer", "rate", "momentum", "memory", "warmup", "fragments", "delay", "tile",
+         "average", "min_bytes", "offload"}},
+       [](SyncPlan& plan) {
+         plan.steps = 30;
+         set_outer(plan, 0.8, 0.9);
+         plan.memory = 0.9;
+         plan.compressor = "twobit+ef";
+         plan.offload = SyncOffload::Outer;
        }},
       {{"easgd",
         "every `steps` steps all models and a common one draw each other nearer",
@@ -155,6 +169,18 @@ void take_parameter(const std::string& name, SpecParameters& given, SyncPlan& pl
                          {"ring", "torus", "exponential", "onepeer", "groups"});
     plan.graph = static_cast<SyncGraph>(std::ranges::find(kGraphs, chosen) - std::begin(kGraphs));
   }
+  if (name == "tile") plan.tile = static_cast<std::size_t>(given.get_integer(name, 0, 0, 256));
+  if (name == "average") plan.over_senders = given.get_choice(name, "all", {"all", "senders"}) != "all";
+  if (name == "min_bytes") {
+    const bool is_given = given.has(name);
+    const auto bytes = static_cast<std::size_t>(given.get_integer(name, 0, 0, kMost));
+    if (is_given) plan.min_bytes = bytes;
+  }
+  if (name == "offload") {
+    const std::vector<std::string> all{"none", "outer", "all"};
+    const std::string chosen = given.get_choice(name, all[static_cast<std::size_t>(plan.offload)], all);
+    plan.offload = static_cast<SyncOffload>(std::ranges::find(all, chosen) - all.begin());
+  }
   if (name == "outer") {
     const std::string outer = given.get_choice(name, "nesterov", {"nesterov", "momentum", "sgd"});
     plan.nesterov = outer == "nesterov";
@@ -162,11 +188,56 @@ void take_parameter(const std::string& name, SpecParameters& given, SyncPlan& pl
   }
 }
 
+/// "method:key=value,...|compressor;rules", taken apart.
+struct SyncSpec {
+  compressors::ParsedSpec method;
+  std::optional<std::string_view> compressor;
+  std::string_view rules;
+};
+
+/// What a spec gives beside a preset's name takes the place of the preset's own.
+SyncSpec take_apart(std::string_view spec) {
+  constexpr std::string_view kPreset = "preset:";
+  const std::size_t end = std::min(spec.find(';'), spec.size());
+  const std::size_t bar = std::min(spec.find('|'), end);
+  const std::string_view method = compressors::trim(spec.substr(0, bar));
+  SyncSpec parts;
+  if (method.starts_with(kPreset)) {
+    const std::size_t comma = std::min(method.find(','), method.size());
+    const std::string name(compressors::trim(method.substr(0, comma).substr(kPreset.size())));
+    const auto preset = std::ranges::find(sync::presets(), name, &compressors::Preset::name);
+    if (preset == sync::presets().end())
+      throw Error(Code::InvalidArgument,
+                  "its presets are preset:hundredth and preset:thousandth. That of a compressor "
+                  "stands behind a method: bsp|preset:small");
+    parts = take_apart(preset->spec);
+    if (comma < method.size()) {
+      const auto changes = compressors::parse_spec(name + ":" + std::string(method.substr(comma + 1)));
+      for (const auto& [key, value] : changes.values) parts.method.values[key] = value;
+      parts.method.decorators = changes.decorators;
+    }
+  } else {
+    parts.method = compressors::parse_spec(spec.substr(0, bar));
+  }
+  if (bar < end) parts.compressor = spec.substr(bar + 1, end - bar - 1);
+  if (end < spec.size()) parts.rules = spec.substr(end + 1);
+  return parts;
+}
+
+/// Whether SyncPlan::over_senders means anything to the plan's compressors.
+bool has_senders(const SyncPlan& plan) {
+  std::vector<std::string_view> specs{plan.compressor};
+  for (const std::string_view rule : compressors::split(plan.rules, ';'))
+    specs.push_back(rule.substr(rule.find('=') + 1));
+  return std::ranges::any_of(specs, [](std::string_view spec) {
+    return !spec.empty() && make_compressor(spec)->traits().aggregation == Aggregation::SparseMerge;
+  });
+}
+
 }  // namespace
 
 SyncPlan::SyncPlan(std::string_view spec) try {
-  const std::size_t bar = spec.find('|');
-  const compressors::ParsedSpec parsed = compressors::parse_spec(spec.substr(0, bar));
+  const auto [parsed, its_compressor, its_rules] = take_apart(spec);
   if (!parsed.decorators.empty())
     throw Error(Code::InvalidArgument,
                 "'+" + parsed.decorators.front().name +
@@ -182,8 +253,10 @@ SyncPlan::SyncPlan(std::string_view spec) try {
   SpecParameters given(parsed.method, parsed.values);
   for (const std::string& name : named.entry.parameters) take_parameter(name, given, *this);
   given.finish();
-  if (bar != std::string_view::npos) {
-    compressor = make_compressor(spec.substr(bar + 1))->spec();
+  carry = delay > 0 && (parsed.method == "muloco" || parsed.method == "sparseloco");
+  rules = compressors::CompressorRules("none", std::string(its_rules), 0).rules();
+  if (its_compressor || !rules.empty()) {
+    if (its_compressor) compressor = make_compressor(*its_compressor)->spec();
     // Models cannot be compressed, but what has changed of them can.
     if (content == SyncContent::Parameters && graph == SyncGraph::All)
       content = SyncContent::Deltas;
@@ -224,6 +297,15 @@ void check(const SyncPlan& plan) {
   if (plan.graph != SyncGraph::Server && plan.staleness > 0)
     refuse("staleness is for meetings with a server");
   if (!all && plan.fragments > 1) refuse("fragments are for meetings of all ranks");
+  if (!plan.rules.empty() && (!all || plan.content == SyncContent::Parameters))
+    refuse("compressor rules are for gradients or deltas of all ranks");
+  if ((!all || !deltas) && (plan.min_bytes || plan.tile > 0 || plan.over_senders || plan.carry ||
+                            plan.offload != SyncOffload::All))
+    refuse("min_bytes, tile, over_senders, carry and offload are for deltas of all ranks");
+  if (plan.carry && (plan.keep > 0 || plan.mixing != SyncMixing::Average))
+    refuse("carry takes the place of keep, and needs plain averages");
+  if (plan.over_senders && !has_senders(plan))
+    refuse("average=senders needs a compressor that sends some elements, as chunkedtopk+ef");
   switch (plan.mixing) {
     case SyncMixing::Average:
       if (deltas && !all && plan.graph != SyncGraph::Server)
@@ -263,7 +345,13 @@ std::string describe(const SyncPlan& plan) {
           ", momentum=" + number(plan.momentum) + (plan.nesterov ? " (nesterov)" : "") +
           ", keep=" + number(plan.keep) + ", gamma=" + number(plan.gamma) +
           ", memory=" + number(plan.memory);
-  return text + ", compressor=" + (plan.compressor.empty() ? "none" : plan.compressor);
+  // Checkpoints hold this text: what earlier releases lack is in it only if it is set.
+  if (plan.min_bytes) text += ", min_bytes=" + number(*plan.min_bytes);
+  if (plan.tile > 0) text += ", tile=" + number(plan.tile);
+  if (plan.over_senders) text += ", average=senders";
+  if (plan.carry) text += ", carry";
+  text += ", compressor=" + (plan.compressor.empty() ? "none" : plan.compressor);
+  return plan.rules.empty() ? text : text + "; " + plan.rules;
 }
 
 }  // namespace sync

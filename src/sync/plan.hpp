@@ -3,9 +3,13 @@
 
 #include <string>
 
+#include "compressors/spec.hpp"
 #include "tersum/model_sync.hpp"
 
 namespace tersum::sync {
+
+/// What "preset:name" stands for.
+const std::vector<compressors::Preset>& presets();
 
 /// Error InvalidArgument if its values do not go together.
 void check(const SyncPlan& plan);

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <cstring>
 
+#include "compressors/rules.hpp"
 #include "src/session/session.hpp"
 #include "src/sync/plan.hpp"
 
@@ -33,13 +34,25 @@ GradientExchange exchange_of_gradients(const sync::Scene& scene) {
     gradient.key = parameter.key;
     gradient.count = parameter.data.count;
     gradient.dtype = parameter.data.dtype;
+    gradient.memory = scene.model.memory().type();
     gradient.shape = parameter.shape;
     gradient.position = static_cast<int>(gradients.size());
   }
   ExchangeOptions options;
   if (scene.plan.content == SyncContent::Gradients && !scene.plan.compressor.empty())
     options.compressor = scene.plan.compressor;
+  if (scene.plan.content == SyncContent::Gradients && !scene.plan.rules.empty())
+    options.compressor_rules = scene.plan.rules;
   return GradientExchange(scene.communicator, std::move(gradients), options);
+}
+
+void warn_of_idle_rules(const sync::Scene& scene) {
+  if (scene.rank() != 0 || scene.plan.content == SyncContent::Gradients) return;
+  std::vector<std::string> keys;
+  for (const SyncParameter& parameter : scene.model.parameters()) keys.push_back(parameter.key);
+  for (const std::string& note :
+       compressors::CompressorRules("none", scene.plan.rules, 0).without_match(keys))
+    scene.communicator.state()->session->engine().logger().warn(note);
 }
 
 std::unique_ptr<sync::Method> choose_method(sync::Scene& scene) {
@@ -57,17 +70,27 @@ SyncState::SyncState(const Communicator& communicator, std::vector<SyncParameter
                      const SyncPlan& given)
     : scene_{communicator, given, sync::FlatModel(std::move(parameters), given)} {
   sync::check(plan());
+  const bool on_host = scene_.model.memory().type() == MemoryType::Host;
   agree_on(communicator, std::to_string(scene_.model.parameters().size()) + " tensors with " +
-                             std::to_string(scene_.model.count()) + " elements, " +
+                             std::to_string(scene_.model.count()) + " elements" +
+                             (on_host ? ", " : " on a GPU (offload=all goes with CPUs), ") +
                              sync::describe(plan()));
-  if (plan().content == SyncContent::Gradients || plan().warmup > 0)
-    gradients_ = exchange_of_gradients(scene_);
-  method_ = choose_method(scene_);
+  warn_of_idle_rules(scene_);
+  try {
+    if (plan().content == SyncContent::Gradients || plan().warmup > 0)
+      gradients_ = exchange_of_gradients(scene_);
+    method_ = choose_method(scene_);
+  } catch (const Error& error) {
+    if (error.code() != Code::OutOfMemory || on_host) throw;
+    throw Error(error.code(), error.status().message() +
+                                  "; with offload=all the method takes no memory of the GPU");
+  }
   begin();
 }
 
 template <class Call>
 void SyncState::with_all(const Call& call) {
+  scene_.model.memory().wait(scene_.stream);
   std::vector<Work> works;
   for (const SyncParameter& parameter : scene_.model.parameters())
     works.push_back(call(parameter.data));
@@ -86,7 +109,7 @@ void SyncState::before_update() {
   std::vector<Submission> all;
   for (const SyncParameter& parameter : scene_.model.parameters())
     all.push_back({all.size(), parameter.gradient});
-  gradients_->submit(all);
+  gradients_->submit(all, scene_.stream);
   gradients_->wait_all();
   gradients_->commit();
 }

@@ -23,6 +23,7 @@ class SyncState {
   }
   bool needs_parameters() const;
   void set_steps(std::uint64_t steps);
+  void set_stream(Stream stream) noexcept { scene_.stream = stream; }
   std::vector<std::byte> save();
   void load(std::span<const std::byte> bytes);
   SyncStatistics statistics() const;

@@ -2,25 +2,29 @@
 //
 //   parameters          x = average of x; what the ranks did meanwhile comes on top
 //   deltas, average     v = momentum v + D;  c -= rate v  (nesterov: rate (D + momentum v))
-//                       x = keep x + (1 - keep) c
+//                       x = keep x + (1 - keep) c;  with carry: c + what x did meanwhile
 //   deltas, elastic     x -= rate / ranks (x - c);  c -= rate D
 //
 // Sources: Stich, ICLR 2019 (arXiv 1805.09767); Zhou et al. 2020 (DaSGD, 2006.00441); Douillard et al.
 // 2023 (DiLoCo, 2311.08105) and 2025 (Streaming DiLoCo, 2501.18512); Zhang et al., NeurIPS 2015
-// (EASGD, 1412.6651).
+// (EASGD, 1412.6651); Therien et al. 2025 (MuLoCo, 2505.23725); Sarfi et al. 2025 (SparseLoCo,
+// 2508.15706).
 #include <algorithm>
 
+#include "compressors/rules.hpp"
 #include "src/sync/method.hpp"
 
 namespace tersum::sync {
 namespace {
 
+using compressors::OuterStep;
+
 /// A part of the model that meets at a time.
 struct Fragment {
   std::size_t first, parameters;  ///< from this one on so many
   std::size_t offset;             ///< of its first element in the model
-  Floats values;                  ///< what travels, and what has come
-  Floats before;                  ///< with a delay: the parameters that were sent
+  FloatArray values;              ///< what travels, and what has come
+  FloatArray before;              ///< with a delay: the parameters that were sent
   GradientExchange exchange;      // goes before the memory that it uses
   std::uint64_t next = 0;         ///< step of the next meeting
   std::uint64_t due = kNone;      ///< step in which the result counts
@@ -50,14 +54,14 @@ class Together final : public Method {
       if (last > first) add(part, first, last);
       first = last;
     }
+    if (!deltas()) return;
+    common_ = allocate_outer(model.count());
+    velocity_ = allocate_outer(plan().momentum > 0 ? model.count() : 0);
   }
 
   void begin(std::uint64_t step) override {
-    if (deltas()) {
-      common_.resize(scene_.model.count());
-      scene_.model.read(common_);
-      velocity_.assign(plan().momentum > 0 ? common_.size() : 0, 0.0f);
-    }
+    if (deltas())
+      for (const Fragment& fragment : fragments_) run(OuterStep::Pass::Keep, fragment);
     for (std::size_t f = 0; f < fragments_.size(); ++f)
       fragments_[f].next = step + parts_[f] * plan().steps / plan().fragments;
   }
@@ -85,30 +89,30 @@ class Together final : public Method {
   void averaged(std::uint64_t) override {}  // the common model stays where it is
 
   void save(Writer& to) override {
-    to.put_all(common_);
-    to.put_all(velocity_);
+    put(to, common_);
+    put(to, velocity_);
     for (Fragment& fragment : fragments_) {
       fragment.arrive();
       to.put_number(fragment.next);
       to.put_number(fragment.due);
       if (fragment.due != Fragment::kNone) {
-        to.put_all(fragment.values);
-        to.put_all(fragment.before);
+        put(to, fragment.values);
+        put(to, fragment.before);
       }
       to.put_all(fragment.exchange.save());
     }
   }
 
   void load(Reader& from) override {
-    from.get_all(common_);
-    from.get_all(velocity_);
+    get(from, common_);
+    get(from, velocity_);
     for (Fragment& fragment : fragments_) {
       fragment.arrive();
       fragment.next = from.get_number();
       fragment.due = from.get_number();
       if (fragment.due != Fragment::kNone) {
-        from.get_all(fragment.values);
-        from.get_all(fragment.before);
+        get(from, fragment.values);
+        get(from, fragment.before);
       }
       fragment.exchange.load(from.get());
     }
@@ -123,45 +127,54 @@ class Together final : public Method {
  private:
   const SyncPlan& plan() const noexcept { return scene_.plan; }
   bool deltas() const noexcept { return plan().content == SyncContent::Deltas; }
+  ModelMemory& memory() const noexcept { return scene_.model.memory(); }
+  FloatArray allocate_outer(std::size_t count) const {
+    return memory().allocate(count, plan().offload != SyncOffload::None);
+  }
 
   void add(std::uint64_t part, std::size_t first, std::size_t last) {
+    // The rules are applied here: an exchange would warn of those that are for other fragments.
+    const compressors::CompressorRules rules("none", plan().rules, 0);
     std::vector<Gradient> gradients;
     for (std::size_t p = first; p < last; ++p) {
       const SyncParameter& parameter = scene_.model.parameters()[p];
       Gradient& gradient = gradients.emplace_back();
       gradient.key = parameter.key;
       gradient.count = parameter.data.count;
+      gradient.memory = memory().type();
       gradient.shape = parameter.shape;
+      if (const auto ruled = rules.matching(parameter.key)) gradient.compressor = ruled->spec();
       gradient.position = static_cast<int>(p - first);
     }
     ExchangeOptions options;
     options.compressor = plan().compressor.empty() ? "none" : plan().compressor;
     options.compressor_rules = "";
+    options.compress_min_bytes = plan().min_bytes;
+    options.over_senders = plan().over_senders;
     options.plan = "off";
     options.in_place = true;
     options.counts_steps = false;  // SyncState counts them
     const std::size_t offset = scene_.model.offset(first);
     const std::size_t count = scene_.model.offset(last) - offset;
     parts_.push_back(part);
-    fragments_.push_back({first, last - first, offset, Floats(count),
-                          Floats(!deltas() && plan().delay > 0 ? count : 0),
+    fragments_.push_back({first, last - first, offset, memory().allocate(count, false),
+                          allocate_outer((!deltas() || plan().carry) && plan().delay > 0 ? count : 0),
                           GradientExchange(scene_.communicator, std::move(gradients), options)});
   }
 
   void start(Fragment& fragment, std::uint64_t step) {
-    Floats& values = fragment.values;
-    scene_.model.read(values, fragment.first);
+    const std::span<float> values = fragment.values.values;
     if (deltas()) {
-      const float* const common = common_.data() + fragment.offset;
-      for (std::size_t i = 0; i < values.size(); ++i) values[i] = common[i] - values[i];
-    } else if (plan().delay > 0) {
-      fragment.before = values;
+      run(OuterStep::Pass::Measure, fragment);
+    } else {
+      scene_.model.read(values, fragment.first);
+      if (plan().delay > 0) std::ranges::copy(values, fragment.before.values.begin());
     }
     if (plan().memory < 1) fragment.exchange.scale_residuals(plan().memory);
     std::vector<Submission> all;
     for (std::size_t p = 0; p < fragment.parameters; ++p)
       all.push_back({p, values.data() + scene_.model.offset(fragment.first + p) - fragment.offset});
-    fragment.exchange.submit(all);
+    fragment.exchange.submit(all, scene_.stream);
     fragment.next = step + plan().steps;
     fragment.due = step + plan().delay;
   }
@@ -170,43 +183,54 @@ class Together final : public Method {
     fragment.arrive();
     fragment.due = Fragment::kNone;
     ++scene_.meetings;
-    Floats& came = fragment.values;
-    if (deltas() || plan().delay > 0) {
+    if (deltas()) return run(OuterStep::Pass::Follow, fragment);
+    const std::span<float> came = fragment.values.values, before = fragment.before.values;
+    if (!before.empty()) {
       Floats own(came.size());
       scene_.model.read(own, fragment.first);
-      if (deltas())
-        move_common(fragment, own);
-      else
-        for (std::size_t i = 0; i < own.size(); ++i) own[i] += came[i] - fragment.before[i];
-      came.swap(own);
+      for (std::size_t i = 0; i < own.size(); ++i) came[i] = own[i] + (came[i] - before[i]);
     }
     scene_.model.write(came, fragment.first);
   }
 
-  /// By the average delta in `fragment`; `own` parameters follow.
-  void move_common(const Fragment& fragment, Floats& own) {
-    const auto rate = static_cast<float>(plan().rate),
-               momentum = static_cast<float>(plan().momentum);
+  /// Over the fragment's parameters.
+  void run(OuterStep::Pass pass, const Fragment& fragment) {
     const bool elastic = plan().mixing == SyncMixing::Elastic;
-    const auto pull = static_cast<float>(elastic ? plan().rate / scene_.ranks() : 1 - plan().keep);
-    float* const common = common_.data() + fragment.offset;
-    float* const velocity = velocity_.empty() ? nullptr : velocity_.data() + fragment.offset;
-    for (std::size_t i = 0; i < own.size(); ++i) {
-      float way = fragment.values[i];
-      if (velocity != nullptr) {
-        velocity[i] = momentum * velocity[i] + way;
-        way = plan().nesterov ? way + momentum * velocity[i] : velocity[i];
-      }
-      const float moved = common[i] - rate * way;
-      own[i] = pull == 1 ? moved : own[i] + pull * ((elastic ? common[i] : moved) - own[i]);
-      common[i] = moved;
+    const double pull = elastic ? plan().rate / scene_.ranks() : 1 - plan().keep;
+    for (std::size_t p = fragment.first; p < fragment.first + fragment.parameters; ++p) {
+      const SyncParameter& parameter = scene_.model.parameters()[p];
+      const std::size_t count = parameter.data.count, offset = scene_.model.offset(p);
+      if (count == 0) continue;
+      const std::size_t rows = parameter.shape.size() > 1 ? parameter.shape[0] : 1;
+      memory().run({.pass = pass,
+                    .tiles = {rows, count / rows, plan().tile},
+                    .common = common_.at(offset),
+                    .velocity = velocity_.at(offset),
+                    .before = fragment.before.at(offset - fragment.offset),
+                    .change = fragment.values.at(offset - fragment.offset),
+                    .rate = static_cast<float>(plan().rate),
+                    .momentum = static_cast<float>(plan().momentum),
+                    .pull = static_cast<float>(pull),
+                    .nesterov = plan().nesterov,
+                    .elastic = elastic},
+                   parameter.data, scene_.stream);
     }
+    memory().wait(scene_.stream);
+  }
+
+  void put(Writer& to, const FloatArray& array) {
+    const std::size_t bytes = array.values.size_bytes();
+    memory().copy(to.make_room(bytes), array.at(0), bytes, scene_.stream);
+  }
+  void get(Reader& from, const FloatArray& array) {
+    const std::size_t bytes = array.values.size_bytes();
+    memory().copy(array.at(0), from.get(bytes).data(), bytes, scene_.stream);
   }
 
   Scene& scene_;
   std::vector<Fragment> fragments_;
   std::vector<std::uint64_t> parts_;  ///< which one each fragment is: 1, 2, ...
-  Floats common_, velocity_;
+  FloatArray common_, velocity_;
 };
 
 }  // namespace

@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "compressors/methods/coded.hpp"
+#include "cuda/compressors/elementwise.hpp"
 #include "cuda/core/error.hpp"
 #include "cuda/core/kernel_copy.hpp"
 #include "src/collectives/reduce.hpp"
@@ -45,6 +46,7 @@ class DeviceCodec final : public SliceCodec {
                    std::span<std::byte> out);
   void decode(const Compressor& compressor, std::span<const Piece> pieces,
               const PayloadMessage& message, bool add);
+  void decode_mean(std::span<const PayloadMessage> payloads);
   // A lossless second stage of payloads is the host's work.
   bool is_coded() const { return !job_.compressor->traits().fixed_size; }
   Task<> pack(std::span<const Piece> pieces, std::span<std::byte>& message);
@@ -273,9 +275,25 @@ void DeviceCodec::decode(const Compressor& compressor, std::span<const Piece> pi
   slice_.decode(compressor, pieces, {payloads.data(), room}, message.encoder, add);
 }
 
+/// Values become the mean of the payloads that are not 0 there.
+void DeviceCodec::decode_mean(std::span<const PayloadMessage> payloads) {
+  const auto room = device_.memory().acquire(2 * count() * sizeof(float), stream_);
+  gpu::check(cudaMemsetAsync(room.data(), 0, 2 * count() * sizeof(float), stream_.get()),
+             "cudaMemsetAsync");
+  float* const sums = room.as<float>();
+  for (const PayloadMessage& payload : payloads) {
+    decode(*job_.compressor, parts(), payload, false);
+    gpu::add_sender(stream_, slice_.values(), sums, sums + count(), count(),
+                    &payload == &payloads.back());
+  }
+}
+
 Task<> DeviceCodec::store_sum(std::span<const PayloadMessage> payloads) {
   for (const PayloadMessage& payload : payloads) co_await unpack(parts(), payload);
-  {
+  if (job_.over_senders) {
+    const gpu::DeviceGuard guard(device_.device());
+    decode_mean(payloads);
+  } else {
     const gpu::DeviceGuard guard(device_.device());
     gpu::check(cudaMemsetAsync(slice_.values(), 0, count() * sizeof(float), stream_.get()),
                "cudaMemsetAsync");

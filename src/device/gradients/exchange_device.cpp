@@ -294,7 +294,7 @@ void ExchangeDevice::make_room_for_messages(std::span<const std::shared_ptr<cons
 std::size_t ExchangeDevice::bytes_of_messages(const SliceJob& job) const {
   if (job.on_host) return message_bytes(job, group_->size(), group_->rank());
   if (job.has_rounds()) return room_for_rounds(job).host;
-  if (peers_ && job.owner == SliceJob::kAll) return 0;
+  if (peers_ && job.may_sum_locally()) return 0;
   return pinned_for(job, three_steps_ && ThreeStepExchange::suits(job)
                              ? three_steps_->bytes_of_messages(job)
                              : message_bytes(job, group_->size(), group_->rank()));
@@ -375,7 +375,7 @@ Task<> ExchangeDevice::exchange(Operation& op, const SliceJob& job) {
   if (job.has_rounds()) {
     Task<> exchange = exchange_in_rounds(op, job);
     co_await exchange;
-  } else if (peers_ && job.owner == SliceJob::kAll) {
+  } else if (peers_ && job.may_sum_locally()) {
     DeviceSlice slice(*this, op, job);
     Task<> exchange = peers_->exchange(slice);
     co_await exchange;

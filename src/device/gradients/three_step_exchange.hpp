@@ -27,7 +27,7 @@ class ThreeStepExchange {
   ~ThreeStepExchange();
 
   static bool suits(const SliceJob& job) noexcept {
-    return job.owner == SliceJob::kAll && ThreeSteps::suits(job.dtype, job.op);
+    return job.may_sum_locally() && ThreeSteps::suits(job.dtype, job.op);
   }
 
   /// Of the middle step, as message_bytes().

@@ -127,6 +127,15 @@ def test_a_variable_chooses_sync(loop):
     assert resumed.hashes == whole.hashes
 
 
+@pytest.mark.parametrize("preset", ["preset:hundredth,steps=3", "preset:thousandth,steps=3"])
+@pytest.mark.on_gpus
+def test_the_presets_of_sync_work_with_muon(loop, preset):
+    words = "--muon", "--each-rank", "--steps", 9
+    whole = loop(*words, "--save", 4, torch_sync=preset)
+    assert len(set(whole.hashes)) == 1
+    assert loop(*words, "--resume", 4, torch_sync=preset).hashes == whole.hashes
+
+
 def test_sync_says_when_only_one_rank_has_saved(tmp_path):
     launch(LOOP, tmp_path, "--save", 4, torch_sync=DILOCO)
     resumed = launch(LOOP, tmp_path, "--resume", 4, "--steps", 7, torch_sync=DILOCO)

@@ -123,3 +123,25 @@ def refusals(rank):
 
 def test_groups_that_are_no_replicas_are_refused(job):
     job(refusals, hosts="aabb")
+
+
+def with_muon(rank):
+    """Compressors see other blocks in shards, so only dense changes can be compared."""
+    results = []
+    for is_sharded, method in (
+        (False, "muloco:steps=2|none"),
+        (True, "muloco:steps=2|none"),
+        (True, "preset:thousandth,steps=2"),
+    ):
+        mesh, model = mesh_of(rank.device.type, (2, 2)), Net().to(rank.device)
+        model = shard(model, mesh) if is_sharded else model
+        optimizer = tt.MuonAdamW(model, 0.01)
+        tt.sync(model, optimizer, method, group=mesh["replicate"].get_group())
+        results.append(train(model, optimizer, range(4), rank.rank // 2))
+    torch.testing.assert_close(results[1], results[0], rtol=0, atol=1e-4)
+    return results[2]
+
+
+def test_muon_takes_sharded_matrices(job):
+    first, *others = job(with_muon, hosts="aabb")
+    assert all(torch.equal(first, other) for other in others)

@@ -17,6 +17,7 @@ import torch
 from torch import nn
 from torch.optim.adamw import adamw as adamw_step
 
+from .._replicas import is_spread
 from .._wrappers import is_fsdp1
 
 _TABLE = re.compile(r"embed|(^|_)(emb|pos|positions?|wte|wpe)($|_)")
@@ -26,7 +27,8 @@ _HEADS = frozenset({"lm_head", "classifier", "score", "unembed"})
 def _tables_and_heads(model: nn.Module) -> set[torch.Tensor]:
     """The matrices that map tokens to vectors, and vectors to scores."""
     modules = dict(model.named_modules())
-    chosen = [m for m in modules.values() if isinstance(m, (nn.Embedding, nn.EmbeddingBag))]
+    tables = nn.Embedding, nn.EmbeddingBag
+    chosen: list[nn.Module] = [m for m in modules.values() if isinstance(m, tables)]
     chosen += [m for name, m in modules.items() if name.rpartition(".")[2] in _HEADS]
     heads = (getattr(m, "get_output_embeddings", lambda: None)() for m in modules.values())
     chosen += [m for m in heads if isinstance(m, nn.Module)]
@@ -76,6 +78,12 @@ def _is_matrix(parameter: torch.Tensor) -> bool:
 
 def orthogonalized(matrix: torch.Tensor) -> torch.Tensor:
     """Five Newton-Schulz steps bring the singular values near 1. A GPU computes them in bf16."""
+    if is_spread(matrix):  # each rank gathers it, and keeps its own part of the result
+        from torch.distributed.tensor import distribute_tensor
+
+        spread: Any = matrix
+        whole = orthogonalized(spread.full_tensor()).contiguous()
+        return distribute_tensor(whole, spread.device_mesh, spread.placements, src_data_rank=None)
     is_tall = matrix.shape[0] > matrix.shape[1]
     x = (matrix.T if is_tall else matrix).float()
     x = x / x.norm().clamp(min=1e-20)

@@ -7,7 +7,7 @@ import gc
 import itertools
 import warnings
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar, cast
 
 import torch
@@ -21,6 +21,7 @@ from ..._library import Error, InvalidArgument
 from .. import _replicas
 from .._groups import all_gather_bytes, backend_of
 from .._wrappers import parameters_of, unwrap_optimizer
+from . import rules as _rules
 from . import shards as _shards
 from . import state as _state
 from .hooks import StepHooks, hooks_of, listeners
@@ -73,6 +74,7 @@ class Sync:
             )
         communicator = Communicator.beside(_extension.communicator_of(self._backend))
         named = self._named()
+        _rules.check(method, named)
         _shards.require_same_shards(communicator, named)
         _replicas.require_alike(communicator, named)
         # The ranks of one replica have the same number in their groups, and different states.
@@ -342,7 +344,11 @@ class Sync:
 
 @_as_in_pytorch
 def sync(
-    model: Module, optimizer: Any, method: str, group: dist.ProcessGroup | None = None
+    model: Module,
+    optimizer: Any,
+    method: str,
+    group: dist.ProcessGroup | None = None,
+    rules: Mapping[str, str] | None = None,
 ) -> Sync:
     """Keeps the models of all ranks together by `method`. optimizer.step() does the rest.
 
@@ -353,10 +359,12 @@ def sync(
         of a DistributedDataParallel is turned off, and so is the all-reduce of HSDP.
     optimizer: an optimizer, a wrapper of one, or a list of these. Other optimizers of the model
         are found at their first step.
-    method: as "diloco:steps=100" or "local:steps=16|qint:bits=4+ef"; see docs/synchronisation.md.
+    method: as "preset:hundredth" or "local:steps=16|qint:bits=4+ef"; see docs/synchronisation.md.
     group: a process group of any backend; None: the default one, or the replicas of HSDP. All its
         ranks have the same shards.
+    rules: other compressors for the parameters that match, as {"*embed*": "qint:bits=8+ef"}.
     """
+    method = _rules.with_rules(method, rules)
     given = optimizer if isinstance(optimizer, (list, tuple)) else [optimizer]
     optimizers = list(dict.fromkeys(unwrap_optimizer(one) for one in given))
     if not optimizers:

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import collections
+import contextlib
+import functools
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
 
-from ..._model_sync import ModelSync
+from ... import _devices
+from ..._model_sync import ModelSync, takes
 from ..._tensors import (
     array_of,
     as_real,
@@ -19,11 +23,25 @@ from ..._tensors import (
 )
 from .. import _replicas
 from .._replicas import local
+from . import rules
 from .roll_call import RollCall
 
 
+def _device_for(parameters: Iterable[torch.Tensor]) -> torch.device:
+    """The GPU that has all of them; else the CPU."""
+    devices = {parameter.device for parameter in parameters}
+    is_one_gpu = len(devices) == 1 and _devices.is_gpu(*devices)
+    return devices.pop() if is_one_gpu else torch.device("cpu")
+
+
+@contextlib.contextmanager
+def _working_on(device: torch.device) -> Iterator[int | None]:
+    with _devices.on_device(device):
+        yield _devices.handle_of(_devices.current_stream(device))
+
+
 class Part:
-    """The library works on copies in host memory, which only this class writes.
+    """The library works on copies, on the CPU or their GPU, which only this class writes.
 
     So no change of the model can give it a wrong count, type, layout or device. Creating a part is
     collective, and leaves the parameters as they are.
@@ -31,7 +49,9 @@ class Part:
 
     def __init__(self, communicator: Any, named: dict[str, torch.Tensor], method: str) -> None:
         _replicas.require_alike(communicator, named)
-        self.named, self._method = named, method
+        self.named, self._method = named, rules.for_part(method, named)
+        takes_gpu, takes_gradients = takes(self._method)
+        self._device = _device_for(named.values() if takes_gpu else ())
         self.owner: Any = lambda: None  # a weak reference to the optimizer whose steps count
         self.steps = 0
         self.is_fresh = False  # made before its first step, so weights may have been loaded since
@@ -41,17 +61,27 @@ class Part:
         self.has_just_averaged = False  # its gradients, in its last step
         self.steps_of_first = -1  # of the first part, at the last step of this one
         self.was_loaded = False  # the copies hold weights that the library does not know yet
-        self.values = {name: _replicas.on_host(p).clone() for name, p in named.items()}
-        self._gradients = {name: torch.empty_like(v) for name, v in self.values.items()}
+        self.values = {name: self._copy_of(p) for name, p in named.items()}
+        self._gradients = {
+            n: torch.empty_like(v) for n, v in self.values.items() if takes_gradients
+        }
         self._held: dict[str, torch.Tensor] = {}  # residuals that came when no rank had a gradient
         self._communicator = communicator.split(0, communicator.rank)
         self._counters: collections.Counter[str] = collections.Counter()
         self.library = self._create()
 
+    def _copy_of(self, parameter: torch.Tensor) -> torch.Tensor:
+        own = as_real(local(parameter))
+        return torch.empty(own.shape, dtype=own.dtype, device=self._device).copy_(own)
+
     def _create(self) -> ModelSync:
-        arrays = {n: (array_of(v), array_of(self._gradients[n])) for n, v in self.values.items()}
+        gradients = {name: array_of(gradient) for name, gradient in self._gradients.items()}
+        arrays = {name: (array_of(v), gradients.get(name)) for name, v in self.values.items()}
+        if stream := _devices.current_stream(self._device):
+            stream.synchronize()
         before = self._communicator.sent_bytes
-        library = ModelSync(self._communicator, arrays, self._method)
+        on_gpu = functools.partial(_working_on, self._device)
+        library = ModelSync(self._communicator, arrays, self._method, on_gpu)
         self._counters["setup_bytes"] += self._communicator.sent_bytes - before
         return library
 
@@ -69,7 +99,7 @@ class Part:
                 )
 
     def read(self) -> None:
-        """Copies the parameters to host memory."""
+        """Makes the copies."""
         self.check()
         for name, parameter in self.named.items():
             self.values[name].copy_(as_real(local(parameter)))
@@ -144,17 +174,17 @@ class Part:
                 self._gradients[name].copy_(as_real(local(parameter.grad).to_dense()))
         while self._held:
             name, held = self._held.popitem()
-            self._gradients[name].add_(held.cpu())
+            self._gradients[name].add_(held.to(self._device))
         self.library.before_update()
         for (name, parameter), (dense, sparse) in zip(self.named.items(), census.tolist()):
             result, own = self._gradients[name], parameter.grad if has_gradients else None
             if sparse and not dense:
-                result = _sparse(parameter, own, result, sparse - 1, calls)
+                result = _sparse(parameter, own, result.cpu(), sparse - 1, calls)
                 if has_gradients:
                     parameter.grad = result
             elif not dense:
                 if result.any() and result.isfinite().all():
-                    self._held[name] = result.clone()
+                    self._held[name] = result.cpu().clone()
             elif has_gradients:
                 if own is None or own.is_sparse:
                     own = torch.empty_like(parameter, dtype=gradient_type(parameter))
@@ -172,7 +202,7 @@ class Part:
             "steps": self.steps,
             "flags": flags,
             "held": dict(self._held),
-            "loaded": [v.clone() for v in self.values.values()] if self.was_loaded else [],
+            "loaded": [v.cpu().clone() for v in self.values.values()] if self.was_loaded else [],
         }
 
     def load(self, state: dict[str, Any]) -> None:

@@ -1,6 +1,7 @@
 """A training loop as nanoGPT has it. Rank 0 alone evaluates and saves, and nobody waits for it."""
 
 import argparse
+import importlib
 import os
 
 import torch
@@ -18,7 +19,7 @@ parser.add_argument("--save", type=int, nargs="*", default=[], help="before thes
 parser.add_argument("--resume", type=int)
 parser.add_argument("--clip", type=float, default=1.0)
 parser.add_argument("--spike", type=int, help="the step whose gradient is huge")
-for switch in "each-rank", "barrier", "scaler", "sgd", "fp16-hook", "constant":
+for switch in "each-rank", "barrier", "scaler", "sgd", "muon", "fp16-hook", "constant":
     parser.add_argument(f"--{switch}", action="store_true")
 parser.add_argument("--sharded", choices=["fully_shard", "fsdp1"])
 options = parser.parse_args()
@@ -38,6 +39,8 @@ elif options.sharded == "fsdp1":
     model = FullyShardedDataParallel(raw, device_id=device)
 if options.constant:  # so that the gradient hardly changes
     optimizer = torch.optim.SGD(model.parameters(), 1e-3)
+elif options.muon:
+    optimizer = importlib.import_module("tersum.torch").MuonAdamW(model, 1e-3)
 elif options.sgd:
     optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
 else:

@@ -1,0 +1,34 @@
+"""Compressors for single parameters, which stand behind the first ";" of a method."""
+
+from __future__ import annotations
+
+import fnmatch
+from collections.abc import Collection, Mapping
+
+
+def with_rules(method: str, rules: Mapping[str, str] | None) -> str:
+    """The method as the library takes it."""
+    return ";".join([method, *(f"{pattern}={spec}" for pattern, spec in (rules or {}).items())])
+
+
+def _applies(rule: str, names: Collection[str]) -> bool:
+    """Also true of what is no rule: the library says what is wrong with it."""
+    pattern, equals, _ = rule.partition("=")
+    pattern = pattern.strip().replace("[", "[[]")
+    return not (equals and pattern) or any(fnmatch.fnmatchcase(name, pattern) for name in names)
+
+
+def check(method: str, names: Collection[str]) -> None:
+    """ValueError for a rule that matches none of the model's parameters."""
+    for rule in method.split(";")[1:]:
+        if not _applies(rule, names):
+            raise ValueError(
+                f'the rule "{rule.strip()}" matches no parameter. Their names are like '
+                f"{', '.join(list(names)[:3])}; * stands for any text"
+            )
+
+
+def for_part(method: str, names: Collection[str]) -> str:
+    """Without the rules that are for other parts of the model."""
+    head, *rules = method.split(";")
+    return ";".join([head, *(rule for rule in rules if _applies(rule, names))])

@@ -1,0 +1,144 @@
+"""MuLoCo, SparseLoCo and their presets."""
+
+import copy
+
+import pytest
+import tersum.torch as tt
+import torch
+import torch.distributed as dist
+from loco_reference import Loco, four_levels, largest_of_chunks, network, optimizer_of
+from sync_support import flat, train
+
+SMALL = ("0.bias", "2.bias", "4.weight", "4.bias")  # below 4096 bytes
+HALVES = (("0.",), ("2.", "4."))
+MULOCO = {"code": four_levels, "rate": 0.8, "momentum": 0.9, "memory": 0.9}
+CASES = {
+    "muloco:steps=4": Loco(**MULOCO, dense=SMALL),
+    "muloco:steps=4,min_bytes=0,offload=none;0.*=none": Loco(
+        **MULOCO, dense=("0.weight", "0.bias")
+    ),
+    "muloco:steps=4,fragments=2,delay=3": Loco(**MULOCO, dense=SMALL, fragments=HALVES, delay=3),
+    "sparseloco:steps=4": Loco(largest_of_chunks, dense=SMALL),
+    "sparseloco:steps=4,tile=64,average=senders,min_bytes=0,rate=0.5,delay=1,offload=outer": Loco(
+        largest_of_chunks, tile=64, senders=True, rate=0.5, delay=1
+    ),
+}
+PRESETS = ["preset:hundredth,steps=4", "preset:thousandth,steps=4"]
+
+
+def start(rank, method, seed=0, **options):
+    model = network(rank.device, seed)
+    optimizer = optimizer_of(model)
+    return model, optimizer, tt.sync(model, optimizer, method, **options)
+
+
+def trained(rank, methods):
+    return [train(*start(rank, method)[:2], rank.rank, range(13)) for method in methods]
+
+
+def equals_the_reference(rank):
+    for (method, reference), own in zip(CASES.items(), trained(rank, CASES)):
+        difference = (own - reference.run(rank.size, 13)[rank.rank]).abs()
+        assert difference.max() < 1e-6, (method, difference.max(), (difference > 1e-6).sum())
+
+
+def test_each_method_is_its_mathematics(job):
+    job(equals_the_reference, ranks=3)
+
+
+def resumes(rank):
+    for method in [*CASES, *PRESETS]:
+        model, optimizer, sync = start(rank, method)
+        train(model, optimizer, rank.rank, range(4 if "delay=1" in method else 6))  # one in flight
+        saved = copy.deepcopy([one.state_dict() for one in (model, optimizer, sync)])
+        expected = train(model, optimizer, rank.rank, range(6, 13))
+        elsewhere = method.replace("offload=none", "offload=outer")
+        model, optimizer, sync = start(rank, elsewhere, seed=1)
+        for one, state in zip((model, optimizer, sync), saved):
+            one.load_state_dict(state)
+        assert torch.equal(train(model, optimizer, rank.rank, range(6, 13)), expected), method
+
+
+def test_a_run_resumes_bit_for_bit_within_a_round(job):
+    job(resumes)
+
+
+def in_each_place(rank, dtype):
+    results = []
+    for offload in ("none", "outer", "all"):
+        for preset in PRESETS:
+            model = network(rank.device).to(dtype)
+            optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+            sync = tt.sync(model, optimizer, f"{preset},warmup=1,offload={offload}")
+            for step in range(10):
+                torch.manual_seed(10 * step + rank.rank)
+                for parameter in model.parameters():
+                    parameter.grad = torch.randn(parameter.shape).to(parameter)
+                optimizer.step()
+            (copied, *_) = sync._rounds.parts[0].values.values()
+            assert copied.device == (torch.device("cpu") if offload == "all" else rank.device)
+            sync.average()
+            results.append(flat(model))
+    return torch.stack(results).view(3, -1)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_the_place_of_the_state_changes_no_bit(job, dtype):
+    first, second = job(in_each_place, dtype)
+    assert torch.equal(first, second)
+    assert all(torch.equal(one, first[0]) for one in first)
+
+
+def with_two_optimizers(rank):
+    rules = {"2.weight": "qint:bits=8+ef", "*.bias": "bf16"}
+    one = train(*start(rank, PRESETS[0], rules=rules)[:2], rank.rank, range(8))
+    model = network(rank.device)
+    two = [optimizer_of(model), optimizer_of(model)]
+    del two[0].param_groups[1], two[1].param_groups[0]
+    tt.sync(model, two, PRESETS[0], rules=rules)
+    assert torch.equal(train(model, two, rank.rank, range(8)), one)
+    assert not torch.equal(trained(rank, PRESETS[:1])[0], one)
+
+
+def test_muon_beside_adamw_takes_rules_for_both(job, capfd):
+    job(with_two_optimizers)
+    assert "matches no" not in capfd.readouterr().err
+
+
+def savings(rank):
+    for method, least in ("preset:hundredth", 100), ("preset:thousandth", 1000):
+        model = torch.nn.Linear(512, 512, device=rank.device)
+        optimizer = torch.optim.SGD(model.parameters())
+        sync = tt.sync(model, optimizer, method)
+        while sync.statistics()["meetings"] < 2:
+            model.weight.grad = torch.randn(512, 512).to(rank.device)
+            optimizer.step()
+        counters = sync.statistics()
+        assert counters["dense_bytes"] >= least * counters["sent_bytes"] > 0
+
+
+def test_the_presets_save_what_their_names_say(job):
+    job(savings, ranks=4)
+
+
+def refusals(rank):
+    for method, words in {
+        "preset:small": "bsp|preset:small",
+        "preset:hundredth,stepz=3": "steps",
+        "preset:hundredth+ef": "presets are",
+        "muloco:average=senders": "sends some elements",
+        "muloco:offload=disk": "outer",
+        "muloco:steps=4,delay=5": "longer than steps",
+        "muloco;embed*=none": "matches no parameter",
+        "muloco;*.bias": "name=compressor",
+        "asp;*.bias=bf16": "of all ranks",
+    }.items():
+        with pytest.raises(ValueError, match=words.replace("|", r"\|")):
+            start(rank, method)
+    model = torch.nn.parallel.DistributedDataParallel(network(rank.device))
+    with pytest.raises((ValueError, dist.DistBackendError), match=r"a method of sync\(\)"):
+        tt.compress(model, "preset:hundredth")
+
+
+def test_wrong_specs_name_the_remedy(job):
+    job(refusals)
