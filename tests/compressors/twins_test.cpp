@@ -24,9 +24,9 @@ std::vector<std::string> specs_with_twins(bool rounds) {
   std::vector<std::string> specs = all_specs();
   specs.insert(specs.end(),
                {"mxfp8:format=e5m2", "nuqsgd:bits=2", "nuqsgd:bits=6", "onebit:block=2080",
-                "qint+ef+decay=0.5", "natural+hadamard", "chunkedtopk:chunk=16,k=16",
-                "chunkedtopk:chunk=65536,k=900+ef+decay=0.9", "intsgd:bits=32",
-                "powersgd:rank=1+ef+decay=0.5"});
+                "qint+ef+decay=0.5", "natural+hadamard", "twobit+hadamard",
+                "chunkedtopk:chunk=16,k=16", "chunkedtopk:chunk=65536,k=900+ef+decay=0.9",
+                "intsgd:bits=32", "powersgd:rank=1+ef+decay=0.5"});
   std::erase_if(specs, [&](const std::string& spec) {
     const auto compressor = make_compressor(spec);
     return rounds ? !twins::RoundsTwin::make(*compressor) : !coder_of(*compressor);

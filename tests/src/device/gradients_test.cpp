@@ -66,9 +66,8 @@ std::vector<GradientCase> gradient_cases() {
     all.push_back({"none", dtype, 2});
   for (int ranks : {1, 2, 4}) all.push_back({"qint:bits=4,block=64+ef", DType::Float32, ranks});
   all.push_back({"topk:ratio=0.05+ef", DType::Float16, 2});
-  for (const char* spec :
-       {"thc+ef", "powersgd:rank=2+ef+momentum=0.9", "terngrad", "intsgd", "signsgd:momentum=0.9",
-        "sign+hadamard=nearest+ef", "demo:k=100", "twobit+ef"})
+  for (const char* spec : {"thc+ef", "powersgd:rank=2+ef+momentum=0.9", "terngrad", "intsgd",
+                           "signsgd:momentum=0.9", "sign+hadamard=nearest+ef", "demo:k=100"})
     all.insert(all.end(), {{spec, DType::Float32, 3}, {spec, DType::BFloat16, 2}});
   for (const char* spec : {"dgc", "onebit+ef21", "sign+ef+warmup=2"})  // on the host
     all.push_back({spec, DType::BFloat16, 2});
