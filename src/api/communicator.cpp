@@ -180,7 +180,7 @@ std::shared_ptr<WorkState> start_on_host(CommunicatorState& state, CollectiveCal
   auto& engine = state.session->engine();
   runtime::Engine::on_any_engine_thread() ? engine.room().enter_now() : engine.room().enter();
   const bool small = is_small(call);
-  const auto work = small ? std::make_shared<runtime::SmallCallWork>(engine.baton())
+  const auto work = small ? std::make_shared<runtime::SmallCallWork>(engine.progress())
                           : std::make_shared<WorkState>();
   const auto signature = signature_of(call);
   const bool is_pair = call.kind == CallKind::PointToPoint;

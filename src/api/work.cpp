@@ -3,7 +3,7 @@
 #include <cstdlib>
 #include <utility>
 
-#include "src/engine/callbacks.hpp"
+#include "src/engine/threads/callbacks.hpp"
 #include "src/engine/engine.hpp"
 #include "src/engine/stream_wait.hpp"
 #include "src/engine/work_state.hpp"
@@ -27,7 +27,7 @@ void WorkState::complete(const Status& status) noexcept {
     ended_.notify_all();
   }
   if (callbacks.empty()) return;
-  runtime::Engine::call_back([callbacks = std::move(callbacks), status]() mutable {
+  runtime::CallerProgress::call_back([callbacks = std::move(callbacks), status]() mutable {
     // What callbacks use may be gone when the process exits, and so may be what they own.
     if (process::exits())
       return process::keep(std::make_shared<const decltype(callbacks)>(std::move(callbacks)));

@@ -1,5 +1,6 @@
 #include "src/engine/engine.hpp"
 
+#include <poll.h>
 #include <sys/eventfd.h>
 #include <unistd.h>
 
@@ -7,7 +8,9 @@
 #include <cerrno>
 #include <cstring>
 
+#include "src/engine/failure_propagator.hpp"
 #include "src/engine/notice.hpp"
+#include "src/engine/stall_monitor.hpp"
 
 namespace tersum::runtime {
 namespace {
@@ -35,10 +38,9 @@ Engine::Engine(const EngineOptions& options, std::unique_ptr<boost::asio::io_con
       control_(std::move(control)),
       transport_descriptor_(*context_),
       wake_descriptor_(*context_),
-      ticker_(*context_),
-      grace_(*context_),
       watcher_(*context_),
-      heard_(options.hosts.size()),
+      failures_(std::make_unique<FailurePropagator>(*this, tables_, control_.get(), rank)),
+      stalls_(std::make_unique<StallMonitor>(*this, tables_, *failures_, rank)),
       pool_(options.threads),
       long_pool_(options.threads) {
   transport_->connect(rank, addresses, *this);
@@ -58,7 +60,7 @@ Engine::~Engine() {
 void Engine::submit(std::unique_ptr<Command> command) noexcept {
   const bool is_small_call = command->is_small_call;
   const bool is_alone = commands_.push(std::move(command));
-  if (!(is_small_call && is_alone && baton_->lent)) wake();
+  if (!(is_small_call && is_alone && progress_->is_handed_off())) wake();
 }
 
 void Engine::wake() noexcept {
@@ -68,17 +70,24 @@ void Engine::wake() noexcept {
   }
 }
 
+void Engine::require_may_block(std::string_view call) {
+  if (!on_any_engine_thread()) return;
+  throw Error(Code::InvalidState,
+              std::string(call) +
+                  " would block in a completion callback, whose thread moves everything on: use "
+                  "on_complete() there, or let another thread wait");
+}
+
 // ---- the loop ----
 
 void Engine::loop() {
-  take_baton();
-  baton_->engine = driven_ = this;
+  progress_->attach(*this);
   if (control_) control_->start(*this);
   auto idle_since = Clock::now(), polled = idle_since;
   int turns = 0;
   bool spin_pays = true;  // not between the packets of a slow link
   while (!stopped_) {
-    if (baton_->knocked.exchange(false)) lend(true);
+    progress_->hand_off_if_requested();
     bool busy = turn();
     auto now = Clock::now();
     if (++turns == kPollTurns || !busy || now - polled >= kPollInterval) {
@@ -87,7 +96,7 @@ void Engine::loop() {
       now = polled = Clock::now();
       turns = 0;
     }
-    if (!busy && !lend()) {
+    if (!busy && !progress_->hand_off()) {
       if (spin_pays && now - idle_since < options_.spin) {
         std::this_thread::yield();  // who has work for this core goes first
         continue;
@@ -98,8 +107,7 @@ void Engine::loop() {
     idle_since = busy ? now : Clock::now();
   }
   retired_.clear();
-  baton_->engine = nullptr;
-  baton_->mutex.unlock();
+  progress_->detach();
 }
 
 /// One round over everything that can have work, and not much longer than kPollInterval, however
@@ -185,18 +193,71 @@ void Engine::look_at_watched() {
   });
 }
 
+// ---- for callers that drive ----
+
+bool Engine::advance() noexcept {
+  bool busy = run_ready();
+  busy |= transport_->progress();
+  busy |= run_ready();
+  retired_.clear();
+  return busy;
+}
+
+bool Engine::has_one_call_at_most() const noexcept {
+  return tables_.active.size() <= 1 && notices_in_.empty() && !stalls_->has_questions() &&
+         polled_.empty();
+}
+
+bool Engine::is_quiet() const noexcept {
+  return has_one_call_at_most() && tables_.active.empty() && ready_.empty() && watched_.empty();
+}
+
+bool Engine::nap(std::chrono::nanoseconds time) noexcept {
+  pollfd call{wake_descriptor_.native_handle(), POLLIN, 0};
+  const timespec limit{0, time.count()};
+  return ::ppoll(&call, 1, &limit, nullptr) > 0;
+}
+
+// ---- failures and stalls ----
+
+void Engine::fail_operation(Group& group, const transport::Key& key, const Status& status,
+                            bool tell) {
+  failures_->fail_operation(group, key, status, tell);
+}
+
+void Engine::fail_group(Group& group, const Status& status, bool tell) {
+  failures_->fail_group(group, status, tell);
+}
+
+void Engine::on_peer_failure(int peer, const Status& status) {
+  failures_->on_peer_failure(peer, status);
+}
+
+void Engine::on_failure(const Status& cause) {
+  failures_->fail_job(cause);
+}
+
+void Engine::on_leave(int rank) {
+  stalls_->on_sign_of_life(rank);
+  failures_->on_leave(rank);
+}
+
+const std::shared_ptr<WorkState>& Engine::alarm() const noexcept {
+  return failures_->alarm();
+}
+
+Activity Engine::activity() const {
+  return stalls_->activity();
+}
+
 // ---- groups and operations ----
 
 void Engine::add_group(std::shared_ptr<Group> group) {
   Group& added = *group;
-  if (!job_failure_.is_ok()) added.set_failure(job_failure_);
-  // Without a root its members hear of a lost peer only from each other.
-  if (job_failure_.code() == Code::PeerLost && !has_root() && !stopped_)
-    tell(added, {added.id(), 0, kWholeGroup, 0}, job_failure_);
-  groups_.emplace(added.id(), std::move(group));
-  for (const auto& [key, arrivals] : of_group(early_, added.id())) added.on_early(key);
-  const auto notices = std::exchange(early_notices_, {});
-  for (const auto& [key, status] : notices) apply_notice(key, status);
+  failures_->pass_job_failure(added, !stopped_);
+  tables_.groups.emplace(added.id(), std::move(group));
+  for (const auto& [key, arrivals] : of_group(tables_.early, added.id())) added.on_early(key);
+  failures_->apply_early_notices();
 }
 
 namespace {
@@ -213,25 +274,18 @@ std::uint32_t Engine::meeting_id(std::uint64_t digest) noexcept {
 }
 
 void Engine::remove_group(std::uint32_t id, const std::string& reason) {
-  auto it = groups_.find(id);
-  if (it == groups_.end()) return;
+  auto it = tables_.groups.find(id);
+  if (it == tables_.groups.end()) return;
   auto group = it->second;
-  Status status(Code::Aborted, "rank " + std::to_string(group->world()) + " " + reason, {},
-                group->world());
-  // What another rank ended, and then left the job, has made this one end the rest: the others
-  // shall hear of that, and its own news may come later.
-  const auto first = std::ranges::find_if(blamed_, [&](const Status& blamed) {
-    return left_.contains(blamed.rank()) && group->index_of(blamed.rank()) >= 0;
-  });
-  if (first != blamed_.end()) status = *first;
+  const Status status = failures_->cause_of_removal(*group, reason);
   std::vector<std::uint64_t> unread;
-  for (const auto& [key, arrivals] : of_group(early_, id)) unread.push_back(key.operation);
+  for (const auto& [key, arrivals] : of_group(tables_.early, id)) unread.push_back(key.operation);
   // Here, or on a peer that waits for a call that will not come.
-  const bool pending = !of_group(active_, id).empty() || !unread.empty();
+  const bool pending = !of_group(tables_.active, id).empty() || !unread.empty();
   fail_group(*group, status, pending);
   for (std::uint64_t operation : unread) forget(id, operation);
-  groups_.erase(id);
-  if (!(id & kMeetingBit)) closed_groups_.insert(id);  // those ids may come again
+  tables_.groups.erase(id);
+  if (!(id & kMeetingBit)) tables_.closed_groups.insert(id);  // those ids may come again
 }
 
 void Engine::start(std::shared_ptr<Operation> operation) {
@@ -274,22 +328,19 @@ void Engine::start(std::shared_ptr<Operation> operation, std::uint64_t number,
 
 void Engine::activate(std::shared_ptr<Operation> operation) {
   Operation& started = *operation;
-  active_.emplace(started.key_, std::move(operation));
-  started.line_ = &started.group().line_of(started.key_);
-  started.due_ = agenda_.emplace_hint(agenda_.end(), started.started_ + pace(started), &started);
-  schedule_tick();
+  tables_.active.emplace(started.key_, std::move(operation));
+  stalls_->watch(started);
   if (started.undecided_) return;
-  started.is_in_flight_ = true;
-  if (in_flight_++ == 0) busy_since_ = Clock::now();
+  stalls_->on_start(started);
   if (NvtxRange::is_recorded()) started.range_.begin(started.described());
   started.drive();
-  if (auto it = early_.find(started.key_); it != early_.end()) {
+  if (auto it = tables_.early.find(started.key_); it != tables_.early.end()) {
     const auto arrivals = std::move(it->second);
-    early_.erase(it);
-    for (const Early& early : arrivals) {
+    tables_.early.erase(it);
+    for (const EarlyMessage& early : arrivals) {
       const int member = started.group().index_of(early.peer);
       if (member < 0 || early.signature == started.signature_) continue;
-      mismatch(started, member, early.signature);
+      failures_->mismatch(started, member, early.signature);
       break;
     }
   }
@@ -298,8 +349,8 @@ void Engine::activate(std::shared_ptr<Operation> operation) {
 /// Called when nothing of the operation is in use any more: its Work completes.
 void Engine::retire(Operation& operation) noexcept {
   auto self = operation.shared_from_this();
-  if (operation.line_ != nullptr && active_.erase(operation.key_) > 0) {
-    leave_line(operation);
+  if (operation.line_ != nullptr && tables_.active.erase(operation.key_) > 0) {
+    stalls_->on_end(operation);
     if (!operation.cause_.is_ok()) forget(operation.key_);
   }
   if (operation.takes_room) room_.leave();

@@ -27,13 +27,15 @@
 #include "src/base/counters.hpp"
 #include "src/base/log.hpp"
 #include "src/base/trace.hpp"
-#include "src/engine/call_room.hpp"
-#include "src/engine/command_queue.hpp"
+#include "src/engine/caller_progress.hpp"
 #include "src/engine/group.hpp"
 #include "src/engine/operation.hpp"
 #include "src/engine/scratch.hpp"
+#include "src/engine/tables.hpp"
+#include "src/engine/threads/call_room.hpp"
+#include "src/engine/threads/command_queue.hpp"
+#include "src/engine/threads/worker_pool.hpp"
 #include "src/engine/work_state.hpp"
-#include "src/engine/worker_pool.hpp"
 #include "transport/base/transport.hpp"
 #include "transport/control/control.hpp"
 
@@ -64,64 +66,18 @@ struct EngineOptions {
   std::vector<int> hosts;  ///< by rank: equal for those that share one
 };
 
-/// Brings the operations of a group together, and among them those of one number.
-struct KeyOrder {
-  bool operator()(const transport::Key& a, const transport::Key& b) const noexcept {
-    return std::tie(a.communicator, a.operation, a.slice, a.hop) <
-           std::tie(b.communicator, b.operation, b.slice, b.hop);
-  }
-};
-template <class Value>
-using ByKey = std::map<transport::Key, Value, KeyOrder>;
-
-/// The entries of one group, and of one operation of it.
-template <class Value>
-auto of_group(const ByKey<Value>& map, std::uint32_t group) {
-  return std::ranges::subrange(map.lower_bound({group, 0, 0, 0}),
-                               map.upper_bound({group, ~0u, kWholeGroup, ~std::uint64_t{0}}));
-}
-template <class Value>
-auto of_operation(const ByKey<Value>& map, std::uint32_t group, std::uint64_t number) {
-  return std::ranges::subrange(map.lower_bound({group, 0, number, 0}),
-                               map.upper_bound({group, ~0u, number, ~std::uint64_t{0}}));
-}
-
-class Engine;
-
-/// The engine's thread has it. While callers make one small call after the other and wait for each,
-/// that thread lends it out: then who waits drives the engine, as a guest, and no call takes a
-/// switch of threads. Works keep the baton, and may outlive the engine.
-struct Baton {
-  std::mutex mutex;                  ///< whose owner has the baton
-  Engine* engine = nullptr;          ///< while it runs; for who has the baton
-  std::atomic<bool> lent{false};     ///< the engine's thread just looks in from time to time
-  std::atomic<bool> wanted{false};   ///< by the engine's thread: guests let it go first
-  std::atomic<bool> asked{false};    ///< somebody has made a small call, and waited for it at once
-  std::atomic<bool> knocked{false};  ///< such a caller is there now, and would start its call
-};
-
-/// Of a small call. Who waits for it drives the engine, if that is lent out, for a short time.
-class SmallCallWork final : public WorkState {
- public:
-  explicit SmallCallWork(std::shared_ptr<Baton> baton) : baton_(std::move(baton)) {}
-
-  /// The call returns now. The engine's thread may have had the core since it began.
-  void hand_out() noexcept { handed_out_ = Clock::now(); }
-
-  bool wait_for(std::chrono::nanoseconds timeout) override;
-  void on_complete(std::function<void(const Status&)> callback) override;
-
- private:
-  const std::shared_ptr<Baton> baton_;
-  Clock::time_point handed_out_{};
-  std::atomic<bool> has_callbacks_{false};  ///< which belong on the engine's thread
-};
+class FailurePropagator;
+class StallMonitor;
+struct NoticeReader;
 
 /// An event loop on Boost.Asio: commands from any thread, transport progress, resumed coroutines,
 /// control news and timers; it spins a little, then sleeps on descriptors. Calls marked [any
 /// thread] may come from anywhere; the others belong to who drives it: the engine's thread, or for
-/// a moment a guest (Baton).
-class Engine final : private transport::Listener, private transport::ControlListener {
+/// a moment a caller (CallerProgress). Failures are the FailurePropagator's, and deadlines and
+/// stall reports the StallMonitor's.
+class Engine final : private transport::Listener,
+                     private transport::ControlListener,
+                     private CallerProgress::Loop {
  public:
   /// Takes over a connected context. `control` is null for worlds inside one process.
   Engine(const EngineOptions& options, std::unique_ptr<boost::asio::io_context> context,
@@ -131,20 +87,12 @@ class Engine final : private transport::Listener, private transport::ControlList
          std::shared_ptr<Trace> trace);
   ~Engine() override;
 
-  /// Runs `command` on the engine's thread, soon. While the engine is lent out, who makes a small
-  /// call is expected to wait for it, and so to start it; if not, it starts a little later. [any
-  /// thread]
+  /// Runs `command` on the engine's thread, soon. While the progress lock is handed off, who makes
+  /// a small call is expected to wait for it, and so to start it; if not, it starts a little later.
+  /// [any thread]
   void submit(std::unique_ptr<Command> command) noexcept;
   /// For the works of small calls. [any thread]
-  const std::shared_ptr<Baton>& baton() const noexcept { return baton_; }
-  /// Drives the engine of `baton`, if that is lent out, until `work` is done or needs the engine's
-  /// thread, at most until `end`. [any thread]
-  static void drive_as_guest(Baton& baton, const WorkState& work, Clock::time_point end) noexcept;
-  /// Has the engine's thread look for work now, if it has lent the engine out. [any thread]
-  static void call_thread(Baton& baton) noexcept;
-  /// Runs a callback of the program's: now, but if a guest drives here, soon on the engine's thread.
-  /// [any thread]
-  static void call_back(std::function<void()> callback);
+  const std::shared_ptr<CallerProgress>& progress() const noexcept { return progress_; }
 
   /// Ends what is pending with Aborted, says good-bye, closes everything and stops the thread.
   /// Bounded by options.shutdown_timeout. Once; any thread. On the engine's own it has happened
@@ -224,39 +172,26 @@ class Engine final : private transport::Listener, private transport::ControlList
   Activity activity() const;
   /// Fails when a group first ends with Timeout or PeerLost, here or on another of its ranks. Done when
   /// the engine ends without that. [any thread]
-  const std::shared_ptr<WorkState>& alarm() const noexcept { return alarm_; }
+  const std::shared_ptr<WorkState>& alarm() const noexcept;
+  FailurePropagator& failures() noexcept { return *failures_; }
+  StallMonitor& stalls() noexcept { return *stalls_; }
+  /// Notices of other engines have arrived, and have not been read to their ends.
+  bool has_unread_notices() const noexcept { return !notices_in_.empty(); }
   ScratchCache& scratch() noexcept { return scratch_; }
   Trace& trace() const noexcept { return *trace_; }
   bool tracing() const noexcept { return trace_->enabled(); }
   const Logger& logger() const noexcept { return logger_; }
   const EngineOptions& options() const noexcept { return options_; }
-  bool on_engine_thread() const noexcept { return driven_ == this; }
+  bool on_engine_thread() const noexcept { return progress_->is_driven_here(); }
   /// True in the thread of any engine, which must not block.
-  static bool on_any_engine_thread() noexcept;
+  static bool on_any_engine_thread() noexcept { return CallerProgress::drives_any(); }
   /// Error InvalidState there: `call` would block it.
   static void require_may_block(std::string_view call);
   /// In a forked child, whose only thread may be a copy of an engine's, but is none.
-  static void forget_engine_thread() noexcept;
+  static void forget_engine_thread() noexcept { CallerProgress::forget_thread(); }
 
  private:
   friend class Operation;
-  struct Notice;        // to another engine
-  struct NoticeReader;  // from another engine
-  struct Early {
-    int peer;
-    Signature signature;
-  };
-  struct Question {  // "what have you done for this operation?"
-    int peer;
-    transport::Key key;
-    CallKind kind;
-    std::chrono::milliseconds waited;  // by the peer, which has logged it; or 0
-  };
-  struct LastCall {  // that has ended
-    CallKind kind{};
-    std::uint64_t number = 0;
-    Clock::time_point ended{};
-  };
 
   // transport::Listener
   Verdict on_arrival(int peer, const transport::Envelope& envelope, std::size_t bytes) override;
@@ -266,66 +201,38 @@ class Engine final : private transport::Listener, private transport::ControlList
   void on_failure(const Status& cause) override;
   void on_leave(int rank) override;
   void on_good_bye_heard() override { good_bye_heard_ = true; }
+  // CallerProgress::Loop
+  bool start_small_calls() noexcept override { return commands_.run_small_calls(); }
+  bool advance() noexcept override;
+  bool has_one_call_at_most() const noexcept override;
+  bool is_quiet() const noexcept override;
+  bool has_commands() const noexcept override { return !commands_.empty(); }
+  void wake() noexcept override;
+  void lie_down() noexcept override { sleeping_ = true; }
+  void get_up() noexcept override;
+  bool nap(std::chrono::nanoseconds time) noexcept override;
 
   void loop();
   bool turn();
   void sleep();
-  void wake() noexcept;
-  void get_up() noexcept;
   bool run_ready(Clock::time_point end = Clock::time_point::max());
   void look_at_polled();
   void watch_descriptor(boost::asio::posix::stream_descriptor& descriptor, bool& waiting);
-
-  // engine_guests.cpp: who drives
-  void take_baton() noexcept;
-  void await_baton() noexcept;
-  bool lend(bool knocked = false);
-  void host(const WorkState& work, Clock::time_point end) noexcept;
-  bool is_quiet() const noexcept;
-
-  // engine_waits.cpp: time, and who is waited for
-  void look_later(Operation& operation, Clock::time_point when);
-  void schedule_tick();
-  void tick();
-  void make_up_for_pause(Clock::time_point from, Clock::time_point to);
-  void look_at(Operation& operation, Clock::time_point now);
-  void look_at_waiting(Operation& operation, Clock::duration waited);
-  void let_go(Operation& operation);
-  void time_out(Operation& operation);
-  void leave_line(Operation& operation) noexcept;
-  Clock::duration pace(const Operation& operation) const;
-  Clock::duration drain_grace() const;
-  std::string reason_of(const Operation& operation) const;
-  std::string last_call() const;
-  void ask(Operation& operation, std::chrono::milliseconds waited = {});
-  void answer(const Question& question);
-  void log_late(const Question& question, const std::string& text);
-  void learn(const transport::Key& key, int peer, int about, std::string text);
-  void check_answers(Clock::time_point now);
-
-  void forget(const transport::Key& key);
   void activate(std::shared_ptr<Operation> operation);
+  void retire(Operation& operation) noexcept;
+
+  // engine_messages.cpp
   void start_message(std::shared_ptr<Operation> operation, int peer, bool sending,
                      std::uint32_t tag);
   void decide_receives(Group& group, std::uint32_t tag);
   int next_source(const Group& group, std::uint32_t tag) const;
-  void on_body_failed(Operation& operation);
-  void retire(Operation& operation) noexcept;
-  void record_trace(const Operation& operation) noexcept;
-  void fail_everything(const Status& cause);
-  void tell(const Group& group, const transport::Key& key, const Status& status);
-  void send_notice(int peer, const transport::Key& key, std::uint64_t hop,
-                   const std::array<std::uint64_t, 4>& note, std::string text);
-  bool has_root() const { return control_ && control_->has_root(); }
-  Status has_left(const Group& group, const transport::Key& key, int rank) const;
   void read_notices();
-  void apply_notice(const transport::Key& key, const Status& status);
-  void lose_peer(const Status& cause);
-  void confirm_suspicion();
-  void miss_peer(std::shared_ptr<Group> group, const transport::Key& key, int rank);
-  void mismatch(Operation& operation, int peer, const Signature& theirs);
+  void forget(const transport::Key& key);
+
+  // engine_shutdown.cpp
   void end(const Farewell& farewell) noexcept;
   void end_operations(bool process_ends) noexcept;
+  void record_trace(const Operation& operation) noexcept;
   void write_trace(std::vector<std::vector<std::byte>>& blobs) noexcept;
 
   const EngineOptions options_;
@@ -338,8 +245,7 @@ class Engine final : private transport::Listener, private transport::ControlList
   std::unique_ptr<transport::ControlPlane> control_;
   boost::asio::posix::stream_descriptor transport_descriptor_, wake_descriptor_;
   bool transport_waiting_ = false, wake_waiting_ = false;
-  boost::asio::steady_timer ticker_, grace_, watcher_;
-  Clock::time_point tick_at_ = Clock::time_point::max();  ///< of ticker_; max: it is not set
+  boost::asio::steady_timer watcher_;
   bool watching_ = false;
   std::vector<std::shared_ptr<WorkState>> watched_;
 
@@ -349,42 +255,21 @@ class Engine final : private transport::Listener, private transport::ControlList
 
   std::deque<std::coroutine_handle<>> ready_;
   std::vector<Polled*> polled_;
-  ByKey<std::shared_ptr<Operation>> active_;
-  Agenda agenda_;  ///< all of active_, by when they are looked at next
+  Tables tables_;
   std::vector<std::shared_ptr<Operation>> retired_;
-  std::unordered_map<std::uint32_t, std::shared_ptr<Group>> groups_;
-  std::unordered_set<std::uint32_t> closed_groups_;
-  ByKey<boost::container::small_vector<Early, 3>> early_;
   std::vector<std::unique_ptr<NoticeReader>> notices_in_;
-  std::vector<Question> questions_;
-  std::unordered_map<int, Clock::time_point> unanswered_;  ///< since when, by world rank
-  LastCall last_call_;
-  std::vector<LastCall> heard_;  ///< of each rank's last message
-  std::size_t in_flight_ = 0;                              ///< of active_, but for undecided ones
-  Clock::time_point busy_since_;
-  Clock::duration busy_{0};  ///< before that
-  std::uint64_t calls_ = 0;
   Counters counters_;
-  const std::shared_ptr<WorkState> alarm_ = std::make_shared<WorkState>();
-  Clock::time_point late_logged_;  ///< that others wait for this rank
-  std::vector<std::pair<transport::Key, Status>> early_notices_;  ///< for groups not added yet
-  std::uint32_t next_group_ = 2;                                  ///< the world is group 1
-  std::unordered_map<int, Clock::time_point> left_;
-  std::vector<Status> blamed_;  ///< why groups have failed here, the first time by each other rank
-  Status job_failure_;
-  Status suspicion_;  ///< a lost peer that the control plane has not confirmed yet
+  std::uint32_t next_group_ = 2;  ///< the world is group 1
   bool good_bye_heard_ = false, stopped_ = false;
   bool timeline_given_ = false;  ///< to rank 0
+
+  const std::unique_ptr<FailurePropagator> failures_;
+  const std::unique_ptr<StallMonitor> stalls_;
+  const std::shared_ptr<CallerProgress> progress_ = std::make_shared<CallerProgress>();
 
   static constexpr std::size_t kLongBytes = 12 << 20;
   WorkerPool pool_, long_pool_;
   std::thread thread_;
-
-  static thread_local Engine* driven_;  ///< by this thread
-  const std::shared_ptr<Baton> baton_ = std::make_shared<Baton>();
-  Clock::time_point lends_until_{};
-  bool has_guest_ = false;
-  std::vector<std::function<void()>> callbacks_;  ///< from guests, for the engine's thread
 };
 
 }  // namespace tersum::runtime

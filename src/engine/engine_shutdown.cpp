@@ -5,7 +5,8 @@
 #include <algorithm>
 #include <chrono>
 
-#include "src/engine/notice.hpp"
+#include "src/engine/failure_propagator.hpp"
+#include "src/engine/stall_monitor.hpp"
 
 namespace tersum::runtime {
 namespace {
@@ -37,13 +38,12 @@ void Engine::join_before_exit() noexcept {
 /// of the program's, so it relies on none of the engine's loops coming to their ends.
 void Engine::end(const Farewell& farewell) noexcept {
   if (stopped_) return;
-  left_.try_emplace(rank_, Clock::now());
-  alarm_->complete(Status::ok());
+  failures_->begin_to_leave();
   std::vector<std::uint32_t> ids;
-  for (const auto& [id, group] : groups_) ids.push_back(id);
+  for (const auto& [id, group] : tables_.groups) ids.push_back(id);
   for (std::uint32_t id : ids) remove_group(id, farewell.reason);
-  grace_.cancel();
-  ticker_.cancel();
+  failures_->stop();
+  stalls_->stop();
   std::vector<std::vector<std::byte>> blobs;
   bool all_have_left = false;
   // First the control plane, so that nobody takes the end of a connection for a failure.
@@ -56,7 +56,7 @@ void Engine::end(const Farewell& farewell) noexcept {
   }
   // Operations that failed just now still hold buffers: let the transport go, then nothing is in
   // use.
-  transport_->close(job_failure_.is_ok() ? kCloseDeadline : kLastCloseDeadline);
+  transport_->close(failures_->job_failure().is_ok() ? kCloseDeadline : kLastCloseDeadline);
   end_operations(farewell.process_ends);
   if (control_) {
     // Rank 0 is where the others' control connections lead to, and collects timelines.
@@ -78,17 +78,17 @@ void Engine::end_operations(bool process_ends) noexcept {
   const auto outside = [](const auto& entry) { return entry.second->outside_ > 0; };
   // The pool and devices will soon be done, but for a thread that is in exit().
   const auto until = process_ends ? Clock::now() + kLastCloseDeadline : Clock::time_point::max();
-  while (std::any_of(active_.begin(), active_.end(), outside) && Clock::now() < until) {
+  while (std::ranges::any_of(tables_.active, outside) && Clock::now() < until) {
     if (!commands_.run_all()) std::this_thread::yield();
     run_ready();
     look_at_polled();
   }
-  if (std::any_of(active_.begin(), active_.end(), outside)) return;
-  while (!active_.empty()) {
-    auto operation = active_.begin()->second;
+  if (std::ranges::any_of(tables_.active, outside)) return;
+  while (!tables_.active.empty()) {
+    auto operation = tables_.active.begin()->second;
     operation->awaits_verdict_ = false;
     operation->finish_if_quiet();
-    if (active_.contains(operation->key_)) retire(*operation);
+    if (tables_.active.contains(operation->key_)) retire(*operation);
   }
 }
 
@@ -127,7 +127,7 @@ void Engine::write_trace(std::vector<std::vector<std::byte>>& blobs) noexcept {
     if (!control_ && rank_ == 0) blobs.push_back(trace_->serialise({}));
     if (!blobs.empty())
       write_merged_trace(options_.trace_directory, blobs);
-    else if (!timeline_given_ || !job_failure_.is_ok() || rank_ == 0)
+    else if (!timeline_given_ || !failures_->job_failure().is_ok() || rank_ == 0)
       write_rank_trace(options_.trace_directory, rank_, trace_->serialise({}));
   } catch (const std::exception& error) {
     logger_.error(error.what());

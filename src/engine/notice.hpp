@@ -4,10 +4,12 @@
 
 #include <algorithm>
 #include <array>
+#include <chrono>
 #include <string>
 #include <vector>
 
-#include "src/engine/engine.hpp"
+#include "tersum/error.hpp"
+#include "transport/base/transport.hpp"
 
 namespace tersum::runtime {
 
@@ -16,12 +18,23 @@ inline constexpr std::size_t kLargestNotice = 16 * 1024, kLargestAnswer = 1024,
 inline constexpr std::chrono::milliseconds kLongestWait = std::chrono::hours(24 * 365);
 
 /// On its way out. Belongs to itself until it is there.
-struct Engine::Notice final : transport::Request {
+struct Notice final : transport::Request {
   explicit Notice(std::string content) : text(std::move(content)) {}
   void on_complete(const Status&, std::size_t) override { delete this; }
 
   const std::string text;
 };
+
+inline void send_notice(transport::Transport& transport, int peer, const transport::Key& key,
+                        std::uint64_t hop, const std::array<std::uint64_t, 4>& note,
+                        std::string text) {
+  auto* const notice = new Notice(std::move(text));  // deletes itself
+  transport::Envelope envelope{key, note};
+  envelope.key.hop = hop;
+  transport.post_send(peer, envelope,
+                      {notice->text.data(), notice->text.size(), MemoryType::Host, nullptr},
+                      *notice);
+}
 
 /// A failure: message and origin as text; in the note its code, its rank, and whether that one has
 /// left the job.
@@ -35,7 +48,7 @@ inline std::array<std::uint64_t, 4> notice_note(const Status& status, bool has_l
 }
 
 /// On its way in.
-struct Engine::NoticeReader final : transport::Request {
+struct NoticeReader final : transport::Request {
   NoticeReader(int sender, const transport::Envelope& head, std::size_t bytes)
       : peer(sender), envelope(head), text(bytes, '\0') {}
   void on_complete(const Status& outcome, std::size_t) override {

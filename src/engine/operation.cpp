@@ -6,6 +6,8 @@
 #include <set>
 
 #include "src/engine/engine.hpp"
+#include "src/engine/failure_propagator.hpp"
+#include "src/engine/stall_monitor.hpp"
 
 namespace tersum::runtime {
 namespace {
@@ -237,7 +239,7 @@ Detached Operation::drive() {
 void Operation::set_cause(const Status& status) {
   cause_ = status.at(name() + ", " + std::string(to_string(stage())));
   failed_at_ = Clock::now();
-  engine_.look_later(*this, failed_at_ + engine_.drain_grace());
+  engine_.stalls().drain(*this);
 }
 
 void Operation::fail(const Status& status) {
@@ -261,7 +263,7 @@ void Operation::body_ended(const Status& status) noexcept {
   } else if (cause_.is_ok()) {
     set_cause(status);
     engine_.forget(key_.communicator, key_.operation);
-    engine_.on_body_failed(*this);
+    engine_.failures().on_body_failed(*this);
   }
   finish_if_quiet();
 }

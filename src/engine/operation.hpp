@@ -211,6 +211,8 @@ class Operation : public std::enable_shared_from_this<Operation> {
 
  private:
   friend class Engine;
+  friend class FailurePropagator;
+  friend class StallMonitor;
   friend class TransferRequest;
   friend class Transfer;
   friend class Computation;

@@ -16,7 +16,7 @@ class Command {
   virtual ~Command() = default;
   virtual void run() noexcept = 0;
 
-  /// It starts a call that is over soon. Guests of the engine (Baton) run these alone.
+  /// It starts a call that is over soon. Callers that drive the engine run only these.
   bool is_small_call = false;
 
  private:

@@ -1,4 +1,4 @@
-#include "src/engine/worker_pool.hpp"
+#include "src/engine/threads/worker_pool.hpp"
 
 #include <utility>
 

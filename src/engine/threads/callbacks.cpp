@@ -1,4 +1,4 @@
-#include "src/engine/callbacks.hpp"
+#include "src/engine/threads/callbacks.hpp"
 
 #include <atomic>
 #include <cstdlib>

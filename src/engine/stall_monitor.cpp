@@ -1,11 +1,10 @@
-// What the engine does with time: deadlines, and operations that wait for a rank that does not
-// come. It asks the ranks that it waits for what they have done; who waits as well asks on, and
-// passes on what it hears. So every rank can name the one that is late, whatever way the messages
-// take.
+#include "src/engine/stall_monitor.hpp"
+
 #include <algorithm>
 #include <cstdio>
 
 #include "src/engine/engine.hpp"
+#include "src/engine/failure_propagator.hpp"
 #include "src/engine/notice.hpp"
 
 namespace tersum::runtime {
@@ -34,16 +33,47 @@ std::chrono::milliseconds in_milliseconds(Clock::duration duration) {
 
 }  // namespace
 
+StallMonitor::StallMonitor(Engine& engine, const Tables& tables, FailurePropagator& failures,
+                           int rank)
+    : engine_(engine),
+      tables_(tables),
+      failures_(failures),
+      rank_(rank),
+      stall_warning_(engine.options().stall_warning),
+      ticker_(engine.context()),
+      heard_(engine.options().hosts.size()) {}
+
 // ---- when to look ----
 
-void Engine::look_later(Operation& operation, Clock::time_point when) {
+void StallMonitor::watch(Operation& operation) {
+  operation.line_ = &operation.group().line_of(operation.key_);
+  operation.due_ =
+      agenda_.emplace_hint(agenda_.end(), operation.started_ + pace(operation), &operation);
+  schedule_tick();
+}
+
+void StallMonitor::on_start(Operation& operation) {
+  operation.is_in_flight_ = true;
+  if (in_flight_++ == 0) busy_since_ = Clock::now();
+}
+
+void StallMonitor::unwatch(Operation& operation) {
+  agenda_.erase(operation.due_);
+  if (operation.line_->front == &operation) operation.line_->front = nullptr;
+}
+
+void StallMonitor::drain(Operation& operation) {
+  look_later(operation, Clock::now() + drain_grace());
+}
+
+void StallMonitor::look_later(Operation& operation, Clock::time_point when) {
   auto entry = agenda_.extract(operation.due_);
   entry.key() = when;
   operation.due_ = agenda_.insert(agenda_.end(), std::move(entry));
   schedule_tick();
 }
 
-void Engine::schedule_tick() {
+void StallMonitor::schedule_tick() {
   if (agenda_.empty() || agenda_.begin()->first >= tick_at_) return;
   tick_at_ = agenda_.begin()->first;
   ticker_.expires_at(tick_at_);
@@ -55,7 +85,7 @@ void Engine::schedule_tick() {
   });
 }
 
-void Engine::tick() {
+void StallMonitor::tick() {
   const auto now = Clock::now();
   check_answers(now);
   while (!agenda_.empty() && agenda_.begin()->first <= now) look_at(*agenda_.begin()->second, now);
@@ -63,9 +93,9 @@ void Engine::tick() {
 }
 
 /// A scheduler suspends all ranks of a job together: that time is nobody's fault.
-void Engine::make_up_for_pause(Clock::time_point from, Clock::time_point to) {
+void StallMonitor::make_up_for_pause(Clock::time_point from, Clock::time_point to) {
   unanswered_.clear();
-  for (const auto& [key, operation] : active_) {
+  for (const auto& [key, operation] : tables_.active) {
     if (operation->started_ > from || operation->deadline_ > Clock::time_point::max() - (to - from))
       continue;
     operation->paused_ += to - from;
@@ -75,18 +105,18 @@ void Engine::make_up_for_pause(Clock::time_point from, Clock::time_point to) {
 }
 
 /// Short enough that answers are there before a deadline or a warning.
-Clock::duration Engine::pace(const Operation& operation) const {
+Clock::duration StallMonitor::pace(const Operation& operation) const {
   Clock::duration pace = std::min(kPace, (operation.deadline_ - operation.started_) / 2);
-  if (options_.stall_warning.count() > 0)
-    pace = std::min<Clock::duration>(pace, Clock::duration(options_.stall_warning) / 2);
+  if (stall_warning_.count() > 0)
+    pace = std::min<Clock::duration>(pace, Clock::duration(stall_warning_) / 2);
   return std::max(pace, kLeastPace);
 }
 
-Clock::duration Engine::drain_grace() const {
-  return job_failure_.is_ok() ? kDrainGrace : kLastDrainGrace;
+Clock::duration StallMonitor::drain_grace() const {
+  return failures_.job_failure().is_ok() ? kDrainGrace : kLastDrainGrace;
 }
 
-void Engine::look_at(Operation& operation, Clock::time_point now) {
+void StallMonitor::look_at(Operation& operation, Clock::time_point now) {
   const auto self = operation.shared_from_this();
   const auto step = pace(operation);
   if (!operation.cause_.is_ok()) {
@@ -105,23 +135,24 @@ void Engine::look_at(Operation& operation, Clock::time_point now) {
 }
 
 /// Failed, and its peers still hold its buffers.
-void Engine::let_go(Operation& operation) {
+void StallMonitor::let_go(Operation& operation) {
   if (operation.awaits_verdict_) return;
   const auto requests = operation.in_flight_;
   for (const TransferRequest* request : requests)
     if (!request->complete)
-      transport_->disconnect(operation.group().world(request->peer), operation.cause_);
+      engine_.transport().disconnect(operation.group().world(request->peer), operation.cause_);
 }
 
-void Engine::time_out(Operation& operation) {
+void StallMonitor::time_out(Operation& operation) {
   const auto limit = in_milliseconds(operation.deadline_ - operation.paused_ - operation.started_);
   const std::string text = operation.name() + " did not end within the timeout of " +
                            std::to_string(limit.count()) + " ms" + reason_of(operation);
-  fail_group(operation.group(),
-             Status(Code::Timeout, text, std::string(to_string(operation.stage()))), true);
+  failures_.fail_group(operation.group(),
+                       Status(Code::Timeout, text, std::string(to_string(operation.stage()))),
+                       true);
 }
 
-void Engine::look_at_waiting(Operation& operation, Clock::duration waited) {
+void StallMonitor::look_at_waiting(Operation& operation, Clock::duration waited) {
   Line& line = *operation.line_;
   if (line.front == nullptr || operation.key_.operation < line.front->key_.operation)
     line.front = &operation;
@@ -130,45 +161,47 @@ void Engine::look_at_waiting(Operation& operation, Clock::duration waited) {
   Group& group = operation.group();
   if (operation.undecided_) {  // anybody who is still there can end that
     const auto gone = [&](int world) {
-      const auto left = left_.find(world);
-      return world == rank_ || (left != left_.end() && now - left->second >= kLeaveGrace);
+      const auto left = failures_.left().find(world);
+      return world == rank_ ||
+             (left != failures_.left().end() && now - left->second >= kLeaveGrace);
     };
     if (group.size() > 1 && std::ranges::all_of(group.members(), gone))
-      fail_group(group, has_left(group, operation.key_, group.world(group.rank() == 0 ? 1 : 0)),
-                 true);
+      failures_.fail_group(
+          group, failures_.has_left(group, operation.key_, group.world(group.rank() == 0 ? 1 : 0)),
+          true);
     return;
   }
   for (const int member : operation.awaited(false)) {
-    const auto left = left_.find(group.world(member));
-    if (left == left_.end()) continue;
+    const auto left = failures_.left().find(group.world(member));
+    if (left == failures_.left().end()) continue;
     if (now - std::max(left->second, operation.started_) < kLeaveGrace) continue;
-    return fail_group(group, has_left(group, operation.key_, left->first), true);
+    return failures_.fail_group(group, failures_.has_left(group, operation.key_, left->first),
+                                true);
   }
   // Slow is not stalled.
   if (std::exchange(operation.transfers_seen_, operation.transfers_ended_) !=
       operation.transfers_ended_)
     operation.moved_ = now;
   waited = std::min(waited, now - operation.moved_);
-  const Clock::duration warning = options_.stall_warning;
+  const Clock::duration warning = stall_warning_;
   const bool warn = warning.count() > 0 && waited >= std::max(warning, 2 * line.warned);
   if (warn) {
     line.warned = waited;
-    logger_.warn(operation.call_name() + " has waited for " + seconds_text(waited) +
-                 reason_of(operation));
+    engine_.logger().warn(operation.call_name() + " has waited for " + seconds_text(waited) +
+                          reason_of(operation));
   }
   ask(operation, warn ? in_milliseconds(waited) : 0ms);
 }
 
-/// It has ended.
-void Engine::leave_line(Operation& operation) noexcept {
+void StallMonitor::on_end(Operation& operation) noexcept {
   const auto now = Clock::now();
   Line& line = *operation.line_;
   if (line.front == &operation) {
     if (line.warned.count() > 0 && operation.cause_.is_ok()) {
       try {
-        logger_.warn(operation.call_name() + " goes on after " +
-                     seconds_text(now - std::max(operation.started_, line.moved)));
-      } catch (const std::bad_alloc&) {  // a lost log line must not end a job
+        engine_.logger().warn(operation.call_name() + " goes on after " +
+                              seconds_text(now - std::max(operation.started_, line.moved)));
+      } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): only a log line is lost
       }
     }
     line.front = nullptr;
@@ -184,8 +217,25 @@ void Engine::leave_line(Operation& operation) noexcept {
 
 // ---- questions and answers ----
 
+void StallMonitor::on_message(int peer, CallKind kind, std::uint64_t number) {
+  if (static_cast<std::size_t>(peer) < heard_.size())
+    heard_[static_cast<std::size_t>(peer)] = {kind, number, Clock::now()};
+}
+
+void StallMonitor::on_question(int peer, const transport::Envelope& envelope) {
+  transport::Key key = envelope.key;
+  key.hop = 0;
+  const auto waited = std::min<std::uint64_t>(envelope.note[1], kLongestWait.count());
+  questions_.push_back({peer, key, static_cast<CallKind>(envelope.note[0] & 0xff),
+                        std::chrono::milliseconds(waited)});
+}
+
+void StallMonitor::answer_questions() {
+  for (const Question& question : std::exchange(questions_, {})) answer(question);
+}
+
 /// Why it waits, as the end of a sentence.
-std::string Engine::reason_of(const Operation& operation) const {
+std::string StallMonitor::reason_of(const Operation& operation) {
   if (operation.undecided_) return "; it waits for a message of any rank";
   const Group& group = operation.group();
   std::string text;
@@ -199,7 +249,7 @@ std::string Engine::reason_of(const Operation& operation) const {
 }
 
 /// Asks the ranks that it waits for. `waited`: that has been logged here, so they log it, too.
-void Engine::ask(Operation& operation, std::chrono::milliseconds waited) {
+void StallMonitor::ask(Operation& operation, std::chrono::milliseconds waited) {
   const auto now = Clock::now();
   const auto step = pace(operation);
   if (!operation.inquiry_) operation.inquiry_ = std::make_unique<Inquiry>();
@@ -210,22 +260,22 @@ void Engine::ask(Operation& operation, std::chrono::milliseconds waited) {
                 [&](const auto& entry) { return now - entry.second.heard > 2 * step; });
   for (const int member : operation.awaited(false)) {
     const int world = operation.group().world(member);
-    if (world == rank_ || left_.contains(world)) continue;
+    if (world == rank_ || failures_.left().contains(world)) continue;
     unanswered_.try_emplace(world, now);
-    send_notice(world, operation.key_, kQuestionHop,
+    send_notice(engine_.transport(), world, operation.key_, kQuestionHop,
                 {static_cast<std::uint64_t>(operation.signature_.kind),
                  static_cast<std::uint64_t>(waited.count())},
                 {});
   }
 }
 
-void Engine::answer(const Question& question) {
+void StallMonitor::answer(const Question& question) {
   const auto say = [&](int about, const std::string& text) {
-    send_notice(question.peer, question.key, kAnswerHop, {static_cast<std::uint64_t>(about)},
-                text.substr(0, kLargestAnswer));
+    send_notice(engine_.transport(), question.peer, question.key, kAnswerHop,
+                {static_cast<std::uint64_t>(about)}, text.substr(0, kLargestAnswer));
   };
-  const auto it = active_.find(question.key);
-  if (it != active_.end() && it->second->cause_.is_ok()) {
+  const auto it = tables_.active.find(question.key);
+  if (it != tables_.active.end() && it->second->cause_.is_ok()) {
     Operation& operation = *it->second;
     say(rank_, {});
     ask(operation);
@@ -234,9 +284,10 @@ void Engine::answer(const Question& question) {
       if (about != question.peer) say(about, answer.text);
     return;
   }
-  const auto group = groups_.find(question.key.communicator);
-  std::string text = group != groups_.end() ? group->second->missing(question.key, question.kind)
-                     : closed_groups_.contains(question.key.communicator)
+  const auto group = tables_.groups.find(question.key.communicator);
+  std::string text = group != tables_.groups.end()
+                         ? group->second->missing(question.key, question.kind)
+                     : tables_.closed_groups.contains(question.key.communicator)
                          ? "has destroyed the communicator"
                          : "has not made the communicator yet";
   if (!text.empty()) {
@@ -246,9 +297,9 @@ void Engine::answer(const Question& question) {
   say(rank_, text);
 }
 
-std::string Engine::last_call() const {
-  if (!active_.empty()) {
-    const Operation& oldest = *active_.begin()->second;
+std::string StallMonitor::last_call() const {
+  if (!tables_.active.empty()) {
+    const Operation& oldest = *tables_.active.begin()->second;
     return "; it is in " + oldest.call_name() + " since " +
            seconds_text(Clock::now() - oldest.started_);
   }
@@ -258,23 +309,24 @@ std::string Engine::last_call() const {
          seconds_text(Clock::now() - last_call_.ended) + " ago";
 }
 
-Activity Engine::activity() const {
+Activity StallMonitor::activity() const {
   const auto now = Clock::now();
   const auto seconds = [](Clock::duration time) {
     return std::chrono::duration<double>(time).count();
   };
-  Activity all{.calls = calls_, .failure = job_failure_};
+  Activity all{.calls = calls_, .failure = failures_.job_failure()};
   all.busy_seconds = seconds(in_flight_ > 0 ? busy_ + (now - busy_since_) : busy_);
-  for (const auto& [rank, when] : left_) all.left.insert(rank);
+  for (const auto& [rank, when] : failures_.left()) all.left.insert(rank);
   const auto past = [&](const LastCall& call) {
-    return Activity::Call{to_string(call.kind) + number_text(call.number), seconds(now - call.ended)};
+    return Activity::Call{to_string(call.kind) + number_text(call.number),
+                          seconds(now - call.ended)};
   };
   if (last_call_.ended != Clock::time_point()) all.last_call = past(last_call_);
   for (std::size_t peer = 0; peer < heard_.size(); ++peer)
     if (heard_[peer].ended != Clock::time_point())
       all.heard[static_cast<int>(peer)] = past(heard_[peer]);
   const Operation* oldest = nullptr;
-  for (const auto& [key, operation] : active_) {
+  for (const auto& [key, operation] : tables_.active) {
     if (!operation->is_in_flight_) continue;
     if (oldest == nullptr || operation->started_ < oldest->started_) oldest = operation.get();
     if (operation->inquiry_)
@@ -287,19 +339,19 @@ Activity Engine::activity() const {
 }
 
 /// Others wait for this rank, and have logged it. They ask one after another: one line is enough.
-void Engine::log_late(const Question& question, const std::string& text) {
+void StallMonitor::log_late(const Question& question, const std::string& text) {
   const auto now = Clock::now();
-  if (options_.stall_warning.count() == 0 || now - late_logged_ < options_.stall_warning / 2)
-    return;
+  if (stall_warning_.count() == 0 || now - late_logged_ < stall_warning_ / 2) return;
   late_logged_ = now;
-  logger_.warn("others have waited for " + seconds_text(question.waited) + ": this rank " + text);
+  engine_.logger().warn("others have waited for " + seconds_text(question.waited) + ": this rank " +
+                        text);
 }
 
 /// Rank `about` of the world has not done what the operation waits for, says `peer`; nothing is
 /// missing there if `text` is empty.
-void Engine::learn(const transport::Key& key, int peer, int about, std::string text) {
-  const auto it = active_.find(key);
-  if (it == active_.end() || !it->second->inquiry_) return;
+void StallMonitor::on_answer(const transport::Key& key, int peer, int about, std::string text) {
+  const auto it = tables_.active.find(key);
+  if (it == tables_.active.end() || !it->second->inquiry_) return;
   Operation& operation = *it->second;
   auto& answers = operation.inquiry_->answers;
   if (text.empty()) {
@@ -315,29 +367,30 @@ void Engine::learn(const transport::Key& key, int peer, int about, std::string t
   if (!is_news) return;
   for (const int asker : operation.inquiry_->askers)
     if (asker != peer && asker != about)
-      send_notice(asker, key, kAnswerHop, {static_cast<std::uint64_t>(about)}, answer.text);
+      send_notice(engine_.transport(), asker, key, kAnswerHop, {static_cast<std::uint64_t>(about)},
+                  answer.text);
 }
 
 /// While rank 0 counts heartbeats, it says who hangs. Without it, who does not answer does.
-void Engine::check_answers(Clock::time_point now) {
-  if (has_root()) return unanswered_.clear();
+void StallMonitor::check_answers(Clock::time_point now) {
+  if (failures_.has_root()) return unanswered_.clear();
   const auto silent = [&] {
     return std::ranges::find_if(unanswered_, [&](const auto& entry) {
-      return now - entry.second > options_.heartbeat_timeout;
+      return now - entry.second > engine_.options().heartbeat_timeout;
     });
   };
   if (silent() == unanswered_.end()) return;
   // If this process was held up, answers are waiting.
-  for (int round = 0; round < kLastRounds && transport_->progress(); ++round) {
+  for (int round = 0; round < kLastRounds && engine_.transport().progress(); ++round) {
   }
   const auto hung = silent();
   if (hung == unanswered_.end()) return;
   const int rank = hung->first;
   unanswered_.erase(hung);
-  lose_peer(Status(Code::PeerLost,
-                   "rank " + std::to_string(rank) + " hangs (no sign of life for " +
-                       seconds_text(options_.heartbeat_timeout) + ")",
-                   {}, rank));
+  failures_.lose_peer(Status(Code::PeerLost,
+                             "rank " + std::to_string(rank) + " hangs (no sign of life for " +
+                                 seconds_text(engine_.options().heartbeat_timeout) + ")",
+                             {}, rank));
 }
 
 }  // namespace tersum::runtime
