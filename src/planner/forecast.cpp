@@ -14,14 +14,6 @@ using scheduler::Gating;
 using scheduler::LayerCost;
 using scheduler::Time;
 
-constexpr double kWorthIt = 0.95;
-
-std::string in_ms(double ms) {
-  char text[32];
-  std::snprintf(text, sizeof text, ms < 10 ? "%.1f" : "%.0f", ms);
-  return text;
-}
-
 /// 4194304 is 4M.
 std::string in_bytes(std::size_t bytes) {
   if (bytes % (1u << 20) == 0) return std::to_string(bytes >> 20) + "M";
@@ -64,6 +56,12 @@ std::string listed(const std::vector<std::string>& settings) {
     for (const char c : setting.substr(value)) text += c == '\'' ? "'\\''" : std::string(1, c);
     text += "'";
   }
+  return text;
+}
+
+std::string in_ms(double ms) {
+  char text[32];
+  std::snprintf(text, sizeof text, ms < 10 ? "%.1f" : "%.0f", ms);
   return text;
 }
 
@@ -115,11 +113,12 @@ Advice advise(const std::vector<Forecast>& forecasts, const Config& config, bool
   const auto step_ms = [](const Forecast& f) {
     return in_milliseconds(f.barrier.prediction.iteration);
   };
+  const auto weighed_ms = [&](const Forecast& f) { return step_ms(f) * f.relative_steps; };
   const Forecast& dense = forecasts.front();
   const auto allowed = std::span(forecasts).subspan(may_be_dense || forecasts.size() == 1 ? 0 : 1);
-  const Forecast& fastest = *std::ranges::min_element(allowed, {}, step_ms);
+  const Forecast& fastest = *std::ranges::min_element(allowed, {}, weighed_ms);
   const Forecast& chosen = *std::ranges::find_if(
-      allowed, [&](const Forecast& f) { return step_ms(f) * kWorthIt <= step_ms(fastest); });
+      allowed, [&](const Forecast& f) { return weighed_ms(f) * kWorthIt <= weighed_ms(fastest); });
 
   Advice advice{.compressor = chosen.cost.compressor,
                 .step_ms = step_ms(chosen),
@@ -130,7 +129,7 @@ Advice advise(const std::vector<Forecast>& forecasts, const Config& config, bool
     advice.reason =
         "dense: no compressor is allowed, and a step takes " + in_ms(step_ms(dense)) + " ms.";
   } else if (&chosen == &dense) {
-    advice.reason = "dense: compression would save " + in_ms(step_ms(dense) - step_ms(fastest)) +
+    advice.reason = "dense: compression would save " + in_ms(step_ms(dense) - weighed_ms(fastest)) +
                     " ms of " + in_ms(step_ms(dense)) + ".";
   } else {
     advice.reason = chosen.cost.compressor + ": a step takes " + in_ms(step_ms(chosen)) +

@@ -22,6 +22,8 @@ struct Forecast {
   double replayed_ms = 0, replayed_by_layer_ms = 0;
   /// No schedule is faster.
   scheduler::Time bound{};
+  /// Steps that a training needs with it, for each step of a dense one.
+  double relative_steps = 1;
 };
 
 /// Forward order, as the simulator has them.
@@ -44,12 +46,17 @@ struct Advice {
   scheduler::SimulationOptions sizes = {};
 };
 
-/// Takes the first compressor that comes within 5 % of the fastest one, so list mild ones first; and
-/// "none" unless one saves as much, or it `may_be_dense` not.
+/// A change must shorten a training to this share of its time.
+inline constexpr double kWorthIt = 0.95;
+
+/// Takes the first compressor whose training comes within 5 % of the fastest one, so list mild ones
+/// first; and "none" unless one saves as much, or it `may_be_dense` not.
 Advice advise(const std::vector<Forecast>& forecasts, const Config& config,
               bool may_be_dense = true);
 
 double in_milliseconds(scheduler::Time time);
+/// "375", "2.5"
+std::string in_ms(double ms);
 
 /// " NAME=value NAME='a|b'": as a shell takes them.
 std::string listed(const std::vector<std::string>& settings);

@@ -39,7 +39,14 @@ install(TARGETS tersum-status RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR})
 
 # tersum-plan
 file(GLOB plan_sources CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/plan/*.cpp)
-add_executable(tersum-plan ${plan_sources} standard_streams.cpp)
+set(short_tasks_path bench/results/short_tasks.csv)
+set(language_path bench/results/language/evidence.csv)
+foreach(table short_tasks language)  # its evidence is built in
+  file(READ ${PROJECT_SOURCE_DIR}/${${table}_path} ${table}_text)
+  set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/${${table}_path})
+endforeach()
+configure_file(plan/built_in_tables.cpp.in built_in_tables.cpp @ONLY)
+add_executable(tersum-plan ${plan_sources} ${CMAKE_CURRENT_BINARY_DIR}/built_in_tables.cpp standard_streams.cpp)
 target_link_libraries(tersum-plan PRIVATE tersum_runtime tersum_options CLI11::CLI11
   nlohmann_json::nlohmann_json)
 install(TARGETS tersum-plan RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR})

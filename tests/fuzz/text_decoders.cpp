@@ -4,6 +4,7 @@
 #include "compressors/rules.hpp"
 #include "fuzz/decoders.hpp"
 #include "src/parameters/optimizer.hpp"
+#include "src/tools/plan/evidence.hpp"
 #include "src/tools/plan/trace_file.hpp"
 #include "tersum/model_sync.hpp"
 
@@ -75,6 +76,11 @@ std::vector<Decoder> text_decoders() {
           "timeline",
           [](const std::string& text) { require_times(tools::parse_timeline(text, "timeline")); },
           {kTimeline}),
+      text_reader("evidence",
+                  [](const std::string& text) { tools::parse_evidence(text, "evidence", "task"); },
+                  {"optimizer,kind,spec,ranks,seeds,steps,loss,dense_loss,steps_to_dense_loss\n"
+                   "adam,compressor,none,4,3,100,1.5,1.5,80\n"
+                   "adam,sync,\"diloco:steps=5,rate=1|fp16\",4,1,100,inf,1.5,\n"}),
   };
 }
 

@@ -2,8 +2,9 @@
 if(TERSUM_TOOLS)
   set(plan ${PROJECT_SOURCE_DIR}/src/tools/plan)
   tersum_test(plan_test
-    SOURCES trace_file_test.cpp forecast_test.cpp saved_tables_test.cpp
+    SOURCES trace_file_test.cpp forecast_test.cpp saved_tables_test.cpp sync_forecast_test.cpp
             ${plan}/trace_file.cpp ${plan}/timeline_file.cpp ${plan}/csv.cpp ${plan}/table.cpp ${plan}/text_file.cpp
+            ${plan}/sync_forecast.cpp ${plan}/assumed_cost.cpp
     LIBS tersum_runtime nlohmann_json::nlohmann_json)
 
   find_package(Python3 3.9 REQUIRED COMPONENTS Interpreter)
@@ -12,4 +13,8 @@ if(TERSUM_TOOLS)
   set_tests_properties(plan.tersum_plan PROPERTIES LABELS "cpu;multiprocess" TIMEOUT 300)
   tersum_pytest(plan.repeats test_plan_repeats.py)
   set_property(TEST plan.repeats APPEND PROPERTY ENVIRONMENT BUILD_UNDER_TEST=${PROJECT_BINARY_DIR})
+  if(NOT TERSUM_SANITIZE)  # it starts the planner more than a hundred times
+    tersum_pytest(plan.evidence test_plan_evidence.py)
+    set_property(TEST plan.evidence APPEND PROPERTY ENVIRONMENT BUILD_UNDER_TEST=${PROJECT_BINARY_DIR})
+  endif()
 endif()

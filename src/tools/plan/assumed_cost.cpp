@@ -20,12 +20,12 @@ constexpr int kStartUpsAtOnce = 2;
 /// CPU time for a byte of gradients. The table has the milliseconds in which one core encodes
 /// 100 MB (docs/performance.md). An exchange makes three such passes: encode, combine, decode.
 double cpu_ns_per_byte(const Compressor& method) {
-  constexpr double kCopyMs = 34, kSlowestMs = 82, kPasses = 3;
+  constexpr double kSlowestMs = 82, kPasses = 3;
   constexpr std::pair<std::string_view, double> kEncodeMs[] = {
       {"fp16", 38},  {"bf16", 38}, {"qint", 38},  {"fp8", 38},    {"mxfp8", 38},
       {"mxfp4", 38}, {"sign", 38}, {"topk", 44},  {"onebit", 47}, {"natural", 47},
       {"nvfp4", 47}, {"3lc", 47},  {"nuqsgd", 54}};
-  if (method.traits().name == "none") return kCopyMs / 100;
+  if (method.traits().name == "none") return kCopyNsPerByte;
   for (const auto& [name, ms] : kEncodeMs)
     if (name == method.traits().name) return kPasses * ms / 100;
   return kPasses * kSlowestMs / 100;

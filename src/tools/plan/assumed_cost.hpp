@@ -8,6 +8,9 @@
 
 namespace tersum::tools {
 
+/// The time in which the reference CPU copies a byte (docs/performance.md).
+inline constexpr double kCopyNsPerByte = 0.34;
+
 /// What planner::measure_here() gives, with the times of a reference CPU. The bytes are counted in
 /// real exchanges between two ranks of this process. Error InvalidArgument for a wrong spec.
 std::vector<planner::ExchangeCost> assumed_costs(const Config& config,

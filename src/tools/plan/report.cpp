@@ -4,6 +4,7 @@
 #include <cstdio>
 #include <fstream>
 #include <nlohmann/json.hpp>
+#include <sstream>
 
 #include "tersum/error.hpp"
 
@@ -46,6 +47,66 @@ double megabytes(const Report& report) {
   return bytes / 1e6;
 }
 
+// ---- ranking ----
+
+const char* name_of(Verdict verdict) {
+  constexpr const char* kNames[] = {"trains", "no evidence", "falls short", "loses"};
+  return kNames[static_cast<std::size_t>(verdict)];
+}
+
+template <class Value>
+ordered_json or_null(const std::optional<Value>& value) {
+  return value ? ordered_json(*value) : ordered_json();
+}
+
+ordered_json or_null(const std::string& text) {
+  return text.empty() ? ordered_json() : ordered_json(text);
+}
+
+void print_ranking(const Ranking& ranking) {
+  int width = 16;
+  for (const Candidate& one : ranking.candidates)
+    width = std::max(width, static_cast<int>(one.spec.size()) + 2);
+  std::printf("#\n# Steps and time until a training %s is as good as the dense one:\n",
+              with_optimizer(ranking.optimizer).c_str());
+  std::printf("# %-*s%-12s%10s%7s%7s  evidence\n", width, "method", "kind", "ms a step", "steps",
+              "time");
+  for (const Candidate& one : ranking.candidates) {
+    std::printf("# %-*s%-12s%10.1f", width, one.spec.c_str(),
+                one.kind == MethodKind::Sync ? "sync" : "compressor", one.step_ms);
+    if (one.relative_time)
+      std::printf("%7.2f%7.3f", *one.finding.relative_steps, *one.relative_time);
+    else
+      std::printf("%7s%7s", "-", "-");
+    const std::string evidence = describe_evidence(one.finding, ranking.optimizer);
+    std::printf("%s%s\n", evidence.empty() ? "" : "  ", evidence.c_str());
+  }
+}
+
+ordered_json json_of(const Ranking& ranking) {
+  ordered_json methods = ordered_json::array();
+  for (const Candidate& one : ranking.candidates) {
+    ordered_json evidence = ordered_json::array();
+    for (const Training& training : one.finding.trainings)
+      evidence.push_back({{"task", training.task},
+                          {"optimizer", training.optimizer},
+                          {"ranks", training.ranks},
+                          {"seeds", training.seeds},
+                          {"steps", training.steps},
+                          {"loses_percent", training.loses_percent}});  // null: it has diverged
+    methods.push_back({{"spec", one.spec},
+                       {"kind", one.kind == MethodKind::Sync ? "sync" : "compressor"},
+                       {"step_ms", one.step_ms},
+                       {"sent_ratio", one.sent_ratio},
+                       {"verdict", name_of(one.finding.verdict)},
+                       {"relative_steps",
+                        one.relative_time ? or_null(one.finding.relative_steps) : ordered_json()},
+                       {"relative_time", or_null(one.relative_time)},
+                       {"evidence", std::move(evidence)}});
+  }
+  return methods;
+}
+
 // ---- picture ----
 
 constexpr const char* kColours[] = {"#666666", "#56b4e9", "#0072b2", "#7a5195",
@@ -64,6 +125,15 @@ std::string escaped(const std::string& text) {
       safe += c;
   }
   return safe;
+}
+
+/// `text` broken at blanks into lines of about `width` letters.
+std::vector<std::string> lines_of(const std::string& text, std::size_t width) {
+  std::vector<std::string> lines(1);
+  std::istringstream words(text);
+  for (std::string word; words >> word; lines.back() += word + " ")
+    if (!lines.back().empty() && lines.back().size() + word.size() > width) lines.emplace_back();
+  return lines;
 }
 
 class Picture {
@@ -129,7 +199,9 @@ void print_text(const Report& report) {
     print_row("# ... by layer",
               [&](std::size_t i) { return report.forecasts[i].replayed_by_layer_ms; });
   }
-  std::printf("\n%s\n", report.advice.text.c_str());
+  std::printf("\n");
+  print_ranking(report.ranking);
+  std::printf("%s\n", report.ranking.advice.text.c_str());
 }
 
 void print_json(const Report& report) {
@@ -157,15 +229,18 @@ void print_json(const Report& report) {
       compressors.back()["replayed_ms"] = {{"tersum", forecast.replayed_ms},
                                            {"tersum by layer", forecast.replayed_by_layer_ms}};
   }
-  const Advice& advice = report.advice;
+  const Advice& advice = report.ranking.advice;
   const ordered_json document = {{"trace", report.trace},
                                  {"network", report.network},
                                  {"gradients", report.layers.size()},
                                  {"megabytes", megabytes(report)},
                                  {"compute_ms", compute_ms(report)},
                                  {"compressors", std::move(compressors)},
+                                 {"optimizer", or_null(report.ranking.optimizer)},
+                                 {"ranking", json_of(report.ranking)},
                                  {"advice",
                                   {{"text", advice.text},
+                                   {"sync", or_null(report.ranking.sync)},
                                    {"compressor", advice.compressor},
                                    {"settings", advice.settings},
                                    {"step_ms", advice.step_ms},
@@ -182,7 +257,8 @@ void write_svg(const Report& report, const std::string& path) {
   const double right = kLeft + group * static_cast<double>(report.forecasts.size());
   const double base = kTop + kPlotHeight, scale = kPlotHeight / std::max(longest, 1e-9);
 
-  Picture picture(right + 140, base + 70);
+  const auto advice = lines_of(report.ranking.advice.text, static_cast<std::size_t>(right / 6));
+  Picture picture(right + 140, base + 54 + 16 * static_cast<double>(advice.size()));
   picture.text(kLeft, 24, "Milliseconds a step: " + report.trace, 16);
   picture.text(kLeft, 42,
                report.network + ". Grey line: computing alone. Black: no schedule is faster.");
@@ -211,7 +287,8 @@ void write_svg(const Report& report, const std::string& path) {
     picture.rectangle(right + 12, y - 9, 12, 10, kColours[r % std::size(kColours)]);
     picture.text(right + 30, y, rows[r].name);
   }
-  picture.text(kLeft, base + 46, report.advice.text, 12);
+  for (std::size_t i = 0; i < advice.size(); ++i)
+    picture.text(kLeft, base + 46 + 16 * static_cast<double>(i), advice[i], 12);
   std::ofstream file(path);
   file << picture.finish();
   file.close();

@@ -3,7 +3,7 @@
 
 #include <string>
 
-#include "src/planner/forecast.hpp"
+#include "src/tools/plan/ranking.hpp"
 
 namespace tersum::tools {
 
@@ -16,7 +16,7 @@ struct Report {
   std::string network = {};
   std::vector<scheduler::LayerCost> layers;
   std::vector<Forecast> forecasts = {};
-  Advice advice = {};
+  Ranking ranking = {};
 };
 
 void print_text(const Report& report);

@@ -9,8 +9,10 @@
 
 #include "src/base/config.hpp"
 #include "src/tools/plan/assumed_cost.hpp"
+#include "src/tools/plan/candidates.hpp"
 #include "src/tools/plan/replay.hpp"
 #include "src/tools/plan/report.hpp"
+#include "src/tools/plan/sync_forecast.hpp"
 #include "src/tools/standard_streams.hpp"
 #include "tersum/compressor.hpp"
 
@@ -21,8 +23,7 @@ using namespace planner;  // NOLINT: this program is its front end
 
 struct Options {
   std::string trace, svg;
-  std::vector<std::string> compressors{"fp16", "qint:bits=8+ef", "qint:bits=4+ef",
-                                       "topk:ratio=0.01+ef"};
+  Wishes wishes;
   double compute_ms = 0, start_up_us = -1;
   Network network{.ranks = 0};
   bool json = false, replay = false, measure = false;
@@ -45,13 +46,25 @@ CLI::Validator between(double least, double most) {
 /// An exit code, or -1 to go on.
 int parse(int count, char** arguments, Options& options) {
   CLI::App app(
-      "Predicts the time of a training step for compressors and schedules, and says what to set.");
+      "Predicts the time of a training step for compressors, schedules and sync(), and says what "
+      "reaches the loss of dense training soonest.");
   app.add_option("trace", options.trace,
                  "what TERSUM_TRACE has recorded (directory or file), or a table (CSV)")
       ->required();
-  app.add_option("-c,--compressors", options.compressors,
-                 "specs to compare with 'none', separated by ';', the mildest first")
+  app.add_option("--optimizer", options.wishes.optimizer,
+                 "sgd, adamw, muon or other. Without it, only what trains with both SGD and AdamW "
+                 "is advised");
+  app.add_option("-c,--compressors", options.wishes.compressors,
+                 "specs to compare with 'none', separated by ';', the mildest first. These may be "
+                 "advised without evidence")
       ->delimiter(';')
+      ->allow_extra_args(false);
+  app.add_option("--sync", options.wishes.syncs,
+                 "the same for a spec of sync(), in place of its presets; repeatable. 'none' "
+                 "weighs none")
+      ->allow_extra_args(false);
+  app.add_option("--evidence", options.wishes.evidence,
+                 "results of your own trainings (CSV) in place of the built-in ones; repeatable")
       ->allow_extra_args(false);
   auto* gbit = app.add_option("--gbit", options.network.gbit, "rate of each rank's link in Gbit/s")
                    ->check(between(1e-6, 1e6));
@@ -81,7 +94,7 @@ int parse(int count, char** arguments, Options& options) {
       "The network is measured between the ranks that run this program, in a few seconds:\n"
       "  tersum-run -n 4 -- tersum-plan timeline       (or mpirun, torchrun, srun)\n"
       "or given, and then one process is enough:\n"
-      "  tersum-plan timeline --ranks 16 --gbit 10");
+      "  tersum-plan timeline --ranks 16 --gbit 10 --optimizer adamw");
   try {
     app.parse(count, arguments);
   } catch (const CLI::ParseError& error) {
@@ -104,13 +117,36 @@ std::string describe(int ranks, const scheduler::LinkCost& dense) {
   return text;
 }
 
-/// "none", and the others that are given.
-std::vector<std::string> specs_of(const Options& options) {
-  std::vector<std::string> specs{"none"};
-  for (const std::string& given : options.compressors) {
-    if (make_compressor(given)->spec() != "none") specs.push_back(given);
+/// The candidates' compressors, and then those that only plans for sync() have.
+std::vector<std::string> specs_of(const Shortlist& list, const Config& config) {
+  std::vector<std::string> specs, complete;
+  for (const Candidate& candidate : list.candidates) {
+    if (candidate.kind == MethodKind::Compressor) {
+      specs.push_back(candidate.spec);
+      complete.push_back(make_compressor(candidate.spec)->spec());
+      continue;
+    }
+    for (const std::string& spec : compressors_of(candidate.spec, config)) {
+      if (std::ranges::count(complete, spec) > 0) continue;
+      specs.push_back(spec);
+      complete.push_back(spec);
+    }
   }
   return specs;
+}
+
+/// Enters the times of plans for sync(). Some of them encode on CPUs wherever the model is.
+void time_syncs(Shortlist& list, const std::vector<TracedGradient>& gradients,
+                const std::vector<ExchangeCost>& costs, const std::vector<ExchangeCost>& on_cpus,
+                const Config& config, bool on_gpus) {
+  for (Candidate& candidate : list.candidates) {
+    if (candidate.kind != MethodKind::Sync) continue;
+    const SyncPlan plan(candidate.spec);
+    const SyncForecast made = forecast_sync(
+        plan, gradients, plan.offload == SyncOffload::All ? on_cpus : costs, config, on_gpus);
+    candidate.step_ms = made.step_ms;
+    candidate.sent_ratio = made.sent_ratio;
+  }
 }
 
 /// Between the ranks of this job, or those inside this process if a network is given.
@@ -138,8 +174,11 @@ Forecast replay_last(const Communicator& communicator, const std::vector<TracedG
 
 /// All ranks take part; rank 0 prints.
 void run(const Options& options) {
-  const std::vector<std::string> specs = specs_of(options);
+  Shortlist list = shortlist(options.wishes);
+  const auto compressors =
+      std::ranges::count(list.candidates, MethodKind::Compressor, &Candidate::kind);
   Config config = Config::from_environment();
+  const std::vector<std::string> specs = specs_of(list, config);
   config.trace.clear();
   config.log = "error";  // one rank alone is no mistake here
   const Communicator communicator = Communicator::connect(config);
@@ -159,6 +198,7 @@ void run(const Options& options) {
   Probe probe;
   if (options.replay)
     probe.after_each = [&](const std::vector<ExchangeCost>& known) {
+      if (std::ssize(known) > compressors) return;
       replayed.push_back(replay_last(communicator, gradients, config, known));
     };
   const bool assumes = options.network.gbit > 0 && !options.measure;
@@ -170,6 +210,7 @@ void run(const Options& options) {
   Report report{.trace = std::filesystem::path(options.trace).filename().string(),
                 .layers = layers_of(gradients)};
   const int ranks = std::max(communicator.size(), 2);
+  std::vector<ExchangeCost> on_cpus = costs;
   if (options.network.gbit > 0) {
     Network network = options.network;
     if (network.ranks == 0) network.ranks = ranks;
@@ -177,12 +218,18 @@ void run(const Options& options) {
     for (ExchangeCost& cost : costs) cost = on_network(cost, assumes ? 2 : ranks, network);
     report.network = describe(network);
     if (assumes && !network.on_gpus) report.network += ", assumed CPU speed (see --measure)";
+    network.on_gpus = false;
+    for (ExchangeCost& cost : on_cpus) cost = on_network(cost, assumes ? 2 : ranks, network);
   } else {
     report.network = describe(ranks, costs.front().link);
   }
-  report.forecasts = options.replay ? replayed : forecast(report.layers, costs, config);
-  report.advice = advise(report.forecasts, config);
+  const std::vector<ExchangeCost> compared(costs.begin(), costs.begin() + compressors);
+  report.forecasts = options.replay ? replayed : forecast(report.layers, compared, config);
+  time_syncs(list, gradients, costs, on_cpus, config, options.network.on_gpus);
+  report.ranking = rank_methods(list.candidates, report.forecasts, list.optimizer, config);
   if (!speaks) return;
+  for (const std::string& row : list.left_out)
+    std::fprintf(stderr, "tersum-plan: left out of the evidence: %s\n", row.c_str());
   options.json ? print_json(report) : print_text(report);
   if (!options.svg.empty()) write_svg(report, options.svg);
 }
