@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Tests Tersum under Trainer, Accelerate, Lightning, DeepSpeed and JAX, which it installs beside
-# PyTorch (see scripts/test.sh). Further arguments are for pytest. The last line counts the tests.
+# Tests Tersum under Trainer, Accelerate, Lightning, DeepSpeed, JAX and torchft, which it installs
+# beside PyTorch (see scripts/test.sh). Further arguments are for pytest. The last line counts the tests.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 python=${TERSUM_TORCH_PYTHON:-$PWD/build/torch/bin/python}

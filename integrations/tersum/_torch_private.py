@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import datetime
 import importlib
 import inspect
 import re
@@ -11,7 +12,7 @@ import warnings
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -45,6 +46,23 @@ def timeout_of(group: dist.ProcessGroup) -> float:
     timeouts = [one._timeout for one in options if one is not None]
     store: Any = group.get_group_store()
     return float(max(timeouts, default=store.timeout).total_seconds())
+
+
+def set_timeout(backend: Any, timeout: datetime.timedelta) -> None:
+    """Of the backend's later calls."""
+    backend.set_timeout(timeout)
+
+
+def process_group_of(
+    backend: Any, store: dist.Store, devices: list[torch.device]
+) -> dist.ProcessGroup:
+    """A group with this backend, of which torch.distributed's tables know nothing."""
+    group: Any = dist.ProcessGroup(store, backend.rank(), backend.size())
+    kind = dist.ProcessGroup.BackendType.CUSTOM
+    group._set_default_backend(kind)
+    for device in devices:
+        group._register_backend(device, kind, backend)
+    return cast(dist.ProcessGroup, group)
 
 
 # DistributedDataParallel

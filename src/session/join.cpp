@@ -67,6 +67,7 @@ std::string make_ticket(const Config& config) try {
     options.is_one_host = launch.size > 1 && launch.local_size == launch.size;
   } catch (const Error&) {  // NOLINT(bugprone-empty-catch): the ticket says what the launcher omits
   }
+  if (config.local_size == 1) options.is_one_host = false;  // whatever the launcher has started
   if (!config.root.empty()) options.known_host = transport::parse_endpoint(config.root).first;
   options.interface = config.interface;
   options.advertised = config.advertise_address;

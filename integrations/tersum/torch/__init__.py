@@ -24,7 +24,7 @@ from .. import _torch_private, _unused
 from ._build import load, release
 from ._compressed.pipeline import compress_pipeline
 from ._gradients import compress, load_state_dict, overlap, state_dict, statistics
-from ._groups import create_backend
+from ._groups import create_backend, create_reconfigurable
 from ._optim.demo import DeMo
 from ._optim.muon import MuonAdamW, split_for_muon
 from ._parameters import parameter_server
@@ -43,6 +43,8 @@ def _create(options, _):
     timeout = options.timeout
     if isinstance(timeout, datetime.timedelta):
         timeout = timeout.total_seconds()
+    if getattr(options, "enable_reconfigure", False):
+        return create_reconfigurable(options.store, options.group_rank, options.group_size, timeout, options.group_id)
     return create_backend(options.store, options.group_rank, options.group_size, timeout,
                           options.global_ranks_in_group, options.group_id)
 

@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 from .. import _torch_private
-from ._rendezvous import meet
+from ._rendezvous import meet, reconfigure_settings
 
 Backend = Any  # the class of the compiled module
 
@@ -47,7 +47,48 @@ def create_backend(
     is_part = bool(ranks) and dist.is_initialized() and size < dist.get_world_size()
     subgroup = f"{name}-from-{ranks[0]}" if is_part else ""
     join = functools.partial(meet, store, rank, size, timeout, subgroup)
-    return _extension.Backend(join, rank, size, timeout, ranks, name)
+    return _extension.Backend(join, rank, size, timeout, ranks, name, store)
+
+
+def create_reconfigurable(
+    store: dist.Store, rank: int, size: int, timeout: float, name: str
+) -> Backend:
+    """The default group's backend, without members until reconfigure(). Not collective."""
+    from . import _extension
+
+    end_callbacks_at_exit(os.getpid())
+    settings = reconfigure_settings(store, size, timeout)
+    return _extension.Backend.reconfigurable(settings, rank, size, timeout, name, store)
+
+
+def _require_fixed_members(group: dist.ProcessGroup) -> None:
+    """Tersum does not hear when a group of another backend is reconfigured."""
+    own = _joined.get(group)
+    has_changed = own is not None and (own.rank(), own.size()) != (group.rank(), group.size())
+    options = [getattr(one, "options", None) for one in _torch_private.backends_of(group)]
+    if has_changed or any(getattr(one, "enable_reconfigure", False) for one in options):
+        raise ValueError(
+            "Tersum cannot follow reconfigure() of another backend's process group: use "
+            'init_process_group("tersum", enable_reconfigure=True)'
+        )
+
+
+class Members:
+    """Notices that a backend's ranks are no longer those that it had when this was made."""
+
+    def __init__(self, backend: Backend, remedy: str) -> None:
+        self._backend, self._remedy = backend, remedy
+        self._groups = [weakref.ref(group) for group, own in _joined.items() if own is backend]
+        self._epoch = backend.epoch
+
+    def require_same(self) -> None:
+        """Raises after reconfigure() or shrink_group()."""
+        groups = [group for group in (ref() for ref in self._groups) if group is not None]
+        place = self._backend.rank(), self._backend.size()
+        if self._backend.epoch != self._epoch or any(
+            (one.rank(), one.size()) != place for one in groups
+        ):
+            raise RuntimeError(f"the process group has been reconfigured or shrunk: {self._remedy}")
 
 
 def backend_of(group: dist.ProcessGroup | None = None) -> Backend:
@@ -67,6 +108,7 @@ def backend_of(group: dist.ProcessGroup | None = None) -> Backend:
     for backend in _torch_private.backends_of(group):
         if isinstance(backend, _extension.Backend):
             return backend
+    _require_fixed_members(group)
     if group not in _joined:
         _joined[group] = create_backend(
             dist.PrefixStore("tersum-beside", group.get_group_store()),

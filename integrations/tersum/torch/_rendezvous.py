@@ -30,6 +30,8 @@ _CALL, _HERE = "tersum/call", "tersum/here/{}"
 _PROBLEM = "!"  # begins one
 _DAY = 86_400.0  # seconds: the most that a setting takes
 _JOIN_SECONDS = 20.0  # once all ranks are known to be there
+# For members that the launcher knows nothing of: they may be on other hosts.
+_ANYWHERE = {"TERSUM_LOCAL_RANK": "0", "TERSUM_LOCAL_SIZE": "1"}
 
 
 class _Roll:
@@ -108,13 +110,7 @@ def _problem_with_settings() -> str | None:
     return None
 
 
-def meet(store: dist.Store, rank: int, size: int, timeout: float, subgroup: str) -> Settings:
-    """The settings with which this rank joins the group's job. Collective.
-
-    subgroup: the group's name, unless it has all ranks.
-    """
-    from . import _extension
-
+def _defaults(store: dist.Store, size: int, timeout: float) -> Settings:
     def milliseconds(seconds: float) -> str:
         return str(max(1, int(1000 * min(seconds, _DAY))))
 
@@ -124,7 +120,39 @@ def meet(store: dist.Store, rank: int, size: int, timeout: float, subgroup: str)
         "TERSUM_HEARTBEAT_TIMEOUT_MS": milliseconds(max(timeout, 5)),
         "TERSUM_ROOT": _address_of(store),
     }
-    settings = {name: v for name, v in defaults.items() if v and not os.environ.get(name)}
+    return {name: v for name, v in defaults.items() if v and not os.environ.get(name)}
+
+
+def reconfigure_settings(store: dist.Store, size: int, timeout: float) -> Settings:
+    """What all jobs of a group with enable_reconfigure=True have in common. Not collective."""
+    if problem := _problem_with_settings():
+        raise dist.DistBackendError(problem)
+    return {**_defaults(store, size, timeout), **_ANYWHERE}
+
+
+def meet_anywhere(
+    store: dist.Store, rank: int, size: int, timeout: float, subgroup: str
+) -> Settings:
+    """meet() for a group whose members are not those that the launcher has started."""
+    return meet(store, rank, size, timeout, subgroup, _ANYWHERE)
+
+
+def meet(
+    store: dist.Store,
+    rank: int,
+    size: int,
+    timeout: float,
+    subgroup: str,
+    more: Settings | None = None,
+) -> Settings:
+    """The settings with which this rank joins the group's job. Collective.
+
+    subgroup: the group's name, unless it has all ranks.
+    more: further settings.
+    """
+    from . import _extension
+
+    settings = {**_defaults(store, size, timeout), **(more or {})}
     settings.update(TERSUM_RANK=str(rank), TERSUM_SIZE=str(size))
     if subgroup:  # its metrics get files of their own
         settings["TERSUM_JOB"] = f"{os.environ.get('TERSUM_JOB') or 'default'}-{subgroup}"[-256:]

@@ -15,7 +15,6 @@ namespace {
 using c10d::OpType;
 using Tensors = std::vector<at::Tensor>;
 
-constexpr std::chrono::milliseconds kLongestJoin = std::chrono::hours(24);
 constexpr int kMonitorTag = std::numeric_limits<int>::max();  // of monitoredBarrier()'s messages
 
 const at::Tensor& only(const Tensors& tensors) {
@@ -32,129 +31,11 @@ Way way_of(const Tensors& tensors, const c10d::ReduceOp& op) {
   return {.through_host = !tensors.empty() && !is_on_gpus(tensors.front().scalar_type(), op)};
 }
 
-/// The back end of the default group.
-std::atomic<Backend*> world{nullptr};
-
-auto config_with(const Backend::Settings& settings) {
-  tersum_config_t* config = nullptr;
-  check(tersum_config_create(&config));
-  std::unique_ptr<tersum_config_t, int (*)(tersum_config_t*)> owner(config, tersum_config_destroy);
-  for (const auto& [name, value] : settings)
-    check(tersum_config_set(config, name.c_str(), value.c_str()));
-  return owner;
-}
-
-tersum_comm_t* connect(const Backend::Settings& settings) {
-  tersum_comm_t* communicator = nullptr;
-  check(tersum_connect(config_with(settings).get(), &communicator));
-  run_abort_hooks_on_failure(communicator);
-  return communicator;
-}
-
-/// `ranks` of `parent`, which make a group of this name.
-tersum_comm_t* create_group(tersum_comm_t* parent, const std::vector<int>& ranks,
-                            std::chrono::milliseconds timeout, const std::string& name) {
-  tersum_call_options_t options = TERSUM_CALL_OPTIONS_INIT;
-  options.timeout_ms = timeout.count();
-  options.tag = static_cast<int>(std::hash<std::string>()(name) >> 33);
-  tersum_comm_t* group = nullptr;
-  check(tersum_comm_create_group(parent, ranks.data(), ranks.size(), &options, &group));
-  return group;
-}
-
 }  // namespace
-
-std::string Backend::make_ticket(const Settings& settings) {
-  char ticket[TERSUM_TICKET_BYTES];
-  check(tersum_ticket_create(config_with(settings).get(), ticket));
-  return ticket;
-}
-
-Backend::Backend(tersum_comm_t* communicator, int rank, int size, std::chrono::milliseconds timeout,
-                 std::vector<int> ranks, std::string name)
-    : HookedBackend(rank, size),
-      options_(c10::make_intrusive<Options>("tersum", timeout)),
-      communicator_(communicator),
-      ranks_(std::move(ranks)),
-      name_(std::move(name)) {
-  while (std::ssize(ranks_) < size) ranks_.push_back(static_cast<int>(ranks_.size()));
-  init();
-  setTimeout(timeout);
-}
-
-const std::shared_ptr<FlightLog>& Backend::flight_log() {
-  if (!flight_log_)
-    flight_log_ = std::make_shared<FlightLog>(getRank(), ranks_, name_, options_->timeout);
-  return flight_log_;
-}
-
-void Backend::setTimeout(std::chrono::milliseconds timeout) {
-  options_->timeout = timeout;
-  if (communicator_ != nullptr && timeout.count() > 0)
-    check(tersum_comm_set_timeout(communicator_, timeout.count()));
-}
-
-Backend::Backend(const std::function<Settings()>& meet, int rank, int size,
-                 std::chrono::milliseconds timeout, const std::vector<int>& ranks,
-                 const std::string& name)
-    : Backend(ranks.empty() || world == nullptr
-                  ? connect(meet())
-                  : create_group(world.load()->communicator_, ranks, timeout, name),
-              rank, size, timeout, ranks, name) {
-  if (ranks.empty()) world = this;
-}
-
-c10::intrusive_ptr<c10d::Backend> Backend::split(const c10::intrusive_ptr<c10d::Store>& /*store*/,
-                                                 const std::vector<int>& ranks,
-                                                 const c10::intrusive_ptr<Options>& options) {
-  const auto own = std::ranges::find(ranks, getRank());
-  if (own == ranks.end()) return {};
-  const auto timeout = options ? options->timeout : options_->timeout;
-  const std::string name = options ? options->group_name : std::string();
-  std::vector<int> in_world;
-  for (const int rank : ranks) in_world.push_back(ranks_.at(static_cast<std::size_t>(rank)));
-  return c10::intrusive_ptr<Backend>::unsafe_steal_from_new(new Backend(
-      create_group(communicator_, ranks, timeout, name), static_cast<int>(own - ranks.begin()),
-      static_cast<int>(ranks.size()), timeout, in_world, name));
-}
 
 Backend::Ptr Backend::endCoalescing() {
   TORCH_CHECK(batch_, "endCoalescing() without startCoalescing()");
   return as_one_work(*std::exchange(batch_, std::nullopt));
-}
-
-Backend::~Backend() {
-  shutdown();
-}
-
-void Backend::shutdown() {
-  Backend* self = this;
-  world.compare_exchange_strong(self, nullptr);
-  if (communicator_ == nullptr) return;
-  // The host runs ahead of its GPU. What it has waited for must end, and a failure must be seen.
-  if (tersum_comm_status(communicator_) != TERSUM_INVALID_STATE)  // as in a forked child
-    await_device_calls(communicator_, kLongestJoin);  // each has a deadline of its own
-  abandon_device_calls(communicator_);
-  tersum_comm_destroy(std::exchange(communicator_, nullptr));
-}
-
-void Backend::abort() {
-  if (communicator_ == nullptr) return;
-  abandon_device_calls(communicator_);
-  check(tersum_comm_abort(communicator_, "abort() was called"));
-}
-
-c10d::ErrorType Backend::getError() {
-  switch (communicator_ == nullptr ? TERSUM_OK : tersum_comm_status(communicator_)) {
-    case TERSUM_OK:
-      return c10d::ErrorType::SUCCESS;
-    case TERSUM_TIMEOUT:
-      return c10d::ErrorType::TIMEOUT;
-    case TERSUM_PEER_LOST:
-      return c10d::ErrorType::REMOTE_ERROR;
-    default:
-      return c10d::ErrorType::COMM_ERROR;
-  }
 }
 
 // ---- everybody has the same ----

@@ -8,12 +8,13 @@
 #include <atomic>
 #include <chrono>
 #include <functional>
-#include <map>
 #include <memory>
+#include <mutex>
 #include <optional>
 #include <string>
 #include <vector>
 
+#include "_membership/join.hpp"
 #include "device.hpp"
 #include "flight_recorder.hpp"
 
@@ -23,17 +24,29 @@ namespace tersum::torch {
 /// is not contiguous goes through a copy.
 class Backend final : public HookedBackend {
  public:
-  /// TERSUM_* variables and their values, which replace those of the environment.
-  using Settings = std::map<std::string, std::string>;
-  /// tersum_ticket_create().
-  static std::string make_ticket(const Settings& settings);
+  using StorePtr = c10::intrusive_ptr<c10d::Store>;
+  /// The settings with which a rank joins the others after shrink(): of store, rank, size, timeout,
+  /// and the group's name unless it is the default group.
+  using MeetSurvivors = std::function<Settings(const StorePtr&, int, int, std::chrono::milliseconds,
+                                               const std::string&)>;
+  /// Once, before the first group.
+  static void meet_survivors_with(MeetSurvivors function);
 
   /// Collective over the members. `ranks` are theirs in the default group; the default group has
   /// none. Groups are made of the default group's communicator. If that is of another back end,
   /// the members `meet`, and join with its settings. `timeout` is that of all operations.
+  /// `store` is for shrink(), and may be null.
   Backend(const std::function<Settings()>& meet, int rank, int size,
           std::chrono::milliseconds timeout, const std::vector<int>& ranks,
-          const std::string& name);
+          const std::string& name, StorePtr store = {});
+  /// A default group that has no members until reconfigure(), whose jobs all get `settings`.
+  static c10::intrusive_ptr<Backend> reconfigurable(Settings settings, int rank, int size,
+                                                    std::chrono::milliseconds timeout,
+                                                    const std::string& name, StorePtr store);
+  /// A job of its own, which has nothing to do with the default group. Collective.
+  static c10::intrusive_ptr<Backend> standalone(const Settings& settings, int rank, int size,
+                                                std::chrono::milliseconds timeout,
+                                                const std::string& name);
   ~Backend() override;
 
   const std::string getBackendName() const override { return "tersum"; }
@@ -47,14 +60,31 @@ class Backend final : public HookedBackend {
   c10::intrusive_ptr<c10d::Backend> split(const c10::intrusive_ptr<c10d::Store>& store,
                                           const std::vector<int>& ranks,
                                           const c10::intrusive_ptr<Options>& options) override;
+  bool supportsShrinking() const override { return true; }
+  /// The other ranks join a new job, so this one may have failed. Only they call it.
+  c10::intrusive_ptr<c10d::Backend> shrink(const std::vector<std::int64_t>& excluded, int flags,
+                                           const c10::intrusive_ptr<Options>& options) override;
+#ifdef C10D_BACKEND_HAS_RECONFIGURE
+  bool supportsReconfigure() const override { return reconfiguration_.has_value(); }
+  c10d::ReconfigureHandle get_reconfigure_handle() const override;
+  /// Blocks. If it throws, the group is as it was.
+  c10::intrusive_ptr<c10d::Work> reconfigure(const c10d::ReconfigureOptions& options) override;
+#endif
+  /// Grows with each reconfigure() and shrink(). What was made of the group before has the old
+  /// members.
+  std::uint64_t epoch() const noexcept { return epoch_; }
+  /// The program goes on after a failed call, so waits for GPU calls block the host, and throw.
+  bool survives_failures() const noexcept { return survives_failures_; }
   void setTimeout(std::chrono::milliseconds timeout) override;
   void setSequenceNumberForGroup() override {}
   std::uint64_t getSequenceNumberForGroup() override { return sequence_; }
   void abort() override;
   void shutdown() override;
   c10d::ErrorType getError() override;
-  /// Null after shutdown().
+  /// Null after shutdown(), and before the first reconfigure().
   tersum_comm_t* communicator() const noexcept { return communicator_; }
+  /// The same, but throws in place of null.
+  tersum_comm_t* connected() const;
   std::uint64_t next_sequence() noexcept { return ++sequence_; }
   Streams& streams() noexcept { return streams_; }
   /// For this group's exchanges and sync rounds.
@@ -102,7 +132,11 @@ class Backend final : public HookedBackend {
 
  private:
   Backend(tersum_comm_t* communicator, int rank, int size, std::chrono::milliseconds timeout,
-          std::vector<int> ranks, std::string name);
+          std::vector<int> ranks, std::string name, StorePtr store);
+  static c10::intrusive_ptr<Backend> make(tersum_comm_t* communicator, int rank, int size,
+                                          std::chrono::milliseconds timeout, std::vector<int> ranks,
+                                          std::string name, StorePtr store);
+  Reconfiguration& reconfiguration() const;
   Ptr all_reduce(c10d::OpType type, const Tensors& tensors, const c10d::ReduceOp& op,
                  std::chrono::milliseconds timeout);
   Ptr all_gather(c10d::OpType type, const std::vector<Tensors>& outputs, const Tensors& inputs,
@@ -115,6 +149,12 @@ class Backend final : public HookedBackend {
   tersum_comm_t* communicator_ = nullptr;
   std::vector<int> ranks_;  // in the world
   const std::string name_;
+  const StorePtr store_;
+  mutable std::optional<Reconfiguration> reconfiguration_;  // PyTorch asks a const one for handles
+  std::atomic<std::uint64_t> epoch_{0};
+  std::mutex mutex_;  // a watchdog may abort() or getError() while communicator_ is replaced
+  bool was_aborted_ = false, is_shut_down_ = false;
+  bool survives_failures_ = false, leaves_in_background_ = false;
   std::shared_ptr<FlightLog> flight_log_;
   Streams streams_;
   std::atomic<std::uint64_t> sequence_{0};

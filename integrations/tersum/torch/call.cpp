@@ -40,7 +40,7 @@ void write(const at::Tensor& tensor, const at::Tensor& result) {
 Call::Call(Backend& backend, c10d::OpType type, const char* title, const Tensors& inputs,
            Tensors results, std::chrono::milliseconds timeout, Way way)
     : backend_(backend), device_(device_of(type, title, inputs, results)) {
-  TORCH_CHECK(backend.communicator() != nullptr, "the process group has been shut down");
+  (void)backend.connected();
   if (!device_.is_cpu() &&
       (way.through_host || way.tag != 0 || type == c10d::OpType::RECVANYSOURCE)) {
     current_stream(device_).synchronize();
@@ -129,6 +129,7 @@ c10::intrusive_ptr<c10d::Work> Call::start() {
   if (lane_) {
     auto& work = static_cast<DeviceWork&>(*work_);
     work.guard(backend_.communicator(), std::move(parts_), lane_->home());
+    if (backend_.survives_failures()) work.block_in_wait();
     if (is_exchanging() && !c10d::isP2POp(work_->retrieveOpType()))
       current_stream(device_).synchronize();
     finish();  // in the stream's order

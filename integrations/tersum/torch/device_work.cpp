@@ -150,7 +150,7 @@ void DeviceWork::rely_on_results(std::chrono::milliseconds timeout) {
   const auto has_ended = [this] { return outcome_->pending_parts == 0; };
   if (timeout != kNoTimeout) {
     if (!calls.changed.wait_for(lock, timeout, has_ended)) throw_late(timeout);
-  } else if (waits_block) {
+  } else if (waits_block || blocks_) {
     calls.changed.wait(lock, has_ended);
   }
   if (!outcome_->failure.empty()) C10_THROW_ERROR(DistBackendError, outcome_->failure);

@@ -37,6 +37,8 @@ class DeviceWork final : public Work {
              const c10::Stream& home);
   /// The call ends with what is in its stream now.
   void mark_end();
+  /// As set_blocking_wait(true), for this call.
+  void block_in_wait() noexcept { blocks_ = true; }
 
   bool isCompleted() override;
   bool isSuccess() const override;
@@ -54,6 +56,7 @@ class DeviceWork final : public Work {
   };
   std::unique_ptr<Place> place_;
   std::shared_ptr<Outcome> outcome_;
+  bool blocks_ = false;
   bool home_has_waited_ = false;
   std::atomic<bool> outcome_is_asked_for_{false};
 };

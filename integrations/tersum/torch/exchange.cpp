@@ -45,7 +45,7 @@ Exchange::Exchange(Backend& backend, const std::vector<Gradient>& gradients, c10
   options.in_place = 1;
   options.momentum = momentum;
   const c10::DeviceGuard guard(device);
-  check(tersum_exchange_create(backend.communicator(), list.data(), list.size(), &options,
+  check(tersum_exchange_create(backend.connected(), list.data(), list.size(), &options,
                                &exchange_));
 }
 

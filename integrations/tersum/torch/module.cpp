@@ -14,35 +14,66 @@ namespace {
 template <class Class, class... Bases>
 using Held = py::class_<Class, Bases..., c10::intrusive_ptr<Class>>;
 
+std::chrono::milliseconds in_milliseconds(double seconds) {
+  return std::chrono::milliseconds(static_cast<std::int64_t>(seconds * 1e3));
+}
+
 }  // namespace
 
 PYBIND11_MODULE(TORCH_EXTENSION_NAME, module) {
   using tersum::torch::Backend;
   using tersum::torch::Exchange;
+  using tersum::torch::Settings;
   py::module_::import("torch.distributed");  // knows the classes below
   const auto apart = py::call_guard<py::gil_scoped_release>();
 
   Held<Backend, c10d::Backend>(module, "Backend")
       .def(py::init([](const py::function& meet, int rank, int size, double seconds,
-                       const std::vector<int>& ranks, const std::string& name) {
+                       const std::vector<int>& ranks, const std::string& name,
+                       const std::optional<Backend::StorePtr>& store) {
              const auto settings = [&] {
                const py::gil_scoped_acquire python;
-               return meet().cast<Backend::Settings>();
+               return meet().cast<Settings>();
              };
              const py::gil_scoped_release others_run;
-             return c10::make_intrusive<Backend>(
-                 settings, rank, size,
-                 std::chrono::milliseconds(static_cast<std::int64_t>(seconds * 1e3)), ranks, name);
+             return c10::make_intrusive<Backend>(settings, rank, size, in_milliseconds(seconds),
+                                                 ranks, name, store.value_or(Backend::StorePtr()));
            }),
            py::arg("meet"), py::arg("rank"), py::arg("size"), py::arg("timeout"), py::arg("ranks"),
-           py::arg("name"))
+           py::arg("name"), py::arg("store") = py::none())
+      .def_static(
+          "reconfigurable",
+          [](const Settings& settings, int rank, int size, double seconds, const std::string& name,
+             const Backend::StorePtr& store) {
+            return Backend::reconfigurable(settings, rank, size, in_milliseconds(seconds), name,
+                                           store);
+          })
+      .def_static(
+          "standalone",
+          [](const Settings& settings, int rank, int size, double seconds,
+             const std::string& name) {
+            const py::gil_scoped_release others_run;
+            return Backend::standalone(settings, rank, size, in_milliseconds(seconds), name);
+          })
+      .def_property_readonly("epoch", &Backend::epoch)
+      // PyTorch binds get_error() for all backends only in its later releases.
+      .def("has_failed",
+           [](Backend& backend) { return backend.getError() != c10d::ErrorType::SUCCESS; })
       .def("begin_flight_entry",
            [](Backend& backend) {
              return py::cpp_function([end = backend.flight_log()->begin_entry()] { end(); });
            })
       // With device_id=, PyTorch calls it on the ranks that a new group leaves out.
       .def("perform_nocolor_split", [](const Backend&, c10::Device) {});
-  module.def("make_ticket", &Backend::make_ticket, apart);
+  Backend::meet_survivors_with([](const Backend::StorePtr& store, int rank, int size,
+                                  std::chrono::milliseconds timeout, const std::string& subgroup) {
+    const py::gil_scoped_acquire python;
+    const double seconds = std::chrono::duration<double>(timeout).count();
+    return py::module_::import("tersum.torch._rendezvous")
+        .attr("meet_anywhere")(store, rank, size, seconds, subgroup)
+        .cast<Settings>();
+  });
+  module.def("make_ticket", &tersum::torch::make_ticket, apart);
   module.def("set_blocking_wait", &tersum::torch::set_blocking_wait);
   module.def("compressed_all_gather", &tersum::torch::compressed_all_gather, apart);
   module.def("compressed_send", &tersum::torch::compressed_send, apart);
@@ -66,7 +97,7 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, module) {
 
   // For the ctypes layer, on which sync() is built. Valid until the backend shuts down.
   module.def("communicator_of", [](const Backend& backend) {
-    return reinterpret_cast<std::uintptr_t>(backend.communicator());
+    return reinterpret_cast<std::uintptr_t>(backend.connected());
   });
 
   module.def(

@@ -98,7 +98,8 @@ void Work::on_part(void* context, int code, const char* message) {
   if (code != TERSUM_OK) {
     const std::lock_guard lock(work.mutex_);
     if (work.failure_.empty()) {
-      work.failure_ = message;
+      // Programs look for the words that Gloo and NCCL use.
+      work.failure_ = (code == TERSUM_TIMEOUT ? "Timed out: " : "") + std::string(message);
       work.code_ = code;
     }
   }

@@ -165,6 +165,7 @@ class Gradients:
         return future
 
     def _begin(self) -> _Step:
+        self._average.exchange.members.require_same()
         self.before_step()
         model, step = self._model, _Step()
         if self._overlap is not None:

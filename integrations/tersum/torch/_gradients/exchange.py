@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
-from .._groups import Backend
+from .._groups import Backend, Members
 
 
 class Choice(NamedTuple):
@@ -85,6 +85,7 @@ class Exchange:
 
     def __init__(self, backend: Backend, choice: Choice, device: torch.device) -> None:
         self._backend, self._choice, self.device = backend, choice, device
+        self.members = Members(backend, "wrap the model anew, and call compress() for the new one")
         self._plan: tuple[list[Declared], bool, float] = ([], False, 0.0)
         self._native: Any = None
         self._loaded: list[torch.Tensor] = []  # until the next step, for a new plan
@@ -105,6 +106,7 @@ class Exchange:
         """Collective, unless the plan is the present one. Between steps."""
         from .. import _extension
 
+        self.members.require_same()
         if (gradients, sums, momentum) == self._plan:
             return
         saved = self._loaded or ([self._native.save()] if self._has_run else [])
@@ -130,6 +132,7 @@ class Exchange:
 
     def submit(self, indices: Sequence[int], gradients: Sequence[torch.Tensor]) -> dist.Work:
         """Starts to replace contiguous `gradients` by their results."""
+        self.members.require_same()
         self._loaded, self._has_run = [], True
         work: dist.Work = self._native.submit(indices, gradients, gradients[0])
         return work

@@ -19,7 +19,7 @@ from ... import _waits
 from ..._communicator import Communicator
 from ..._library import Error, InvalidArgument
 from .. import _replicas
-from .._groups import all_gather_bytes, backend_of
+from .._groups import Members, all_gather_bytes, backend_of
 from .._wrappers import parameters_of, unwrap_optimizer
 from . import rules as _rules
 from . import shards as _shards
@@ -67,6 +67,7 @@ class Sync:
         self.number = next(_numbers)
         self.model, self.method, self.group = model, method, group or dist.group.WORLD
         self._backend = backend_of(group)
+        self._members = Members(self._backend, "close() this sync(), and call sync() anew")
         if _replicas.has_flat_shards(model):
             raise ValueError(
                 "sync() cannot follow parameters that FullyShardedDataParallel has spread over "
@@ -233,6 +234,7 @@ class Sync:
     @_as_in_pytorch
     def before_step(self, optimizer: Optimizer) -> bool:
         """Returns whether the step needs combine()."""
+        self._members.require_same()
         self._may_have_ended = False
         self._ddps.check()
         self._all_reduces.check()
@@ -277,6 +279,7 @@ class Sync:
 
         Call it on all of them before you evaluate or save the model. Training can go on afterwards.
         """
+        self._members.require_same()
         self._note_loads()
         covered = {p for part in self._rounds.parts for p in part.named.values()}
         named = self._named().items()
