@@ -20,6 +20,7 @@
 #include "src/base/algorithm.hpp"
 #include "src/base/config.hpp"
 #include "src/exchange/device_gradients.hpp"
+#include "src/sync/plan.hpp"
 #include "src/tools/standard_streams.hpp"
 #include "tersum/compressor.hpp"
 #include "tersum/config.hpp"
@@ -214,9 +215,9 @@ ordered_json compressor_facts() {
   return compressors;
 }
 
-ordered_json preset_facts() {
+ordered_json preset_facts(const std::vector<tersum::compressors::Preset>& all) {
   ordered_json presets = ordered_json::array();
-  for (const auto& [name, spec, help] : tersum::compressors::presets())
+  for (const auto& [name, spec, help] : all)
     presets.push_back({{"name", name}, {"spec", spec}, {"help", help}});
   return presets;
 }
@@ -251,7 +252,8 @@ ordered_json gather(const tersum::Config& config, const tersum::SettingsEnvironm
           {"ucx", ucx},
           {"devices", devices},
           {"interfaces", interface_facts()},
-          {"presets", preset_facts()},
+          {"presets", preset_facts(tersum::compressors::presets())},
+          {"sync_presets", preset_facts(tersum::sync::presets())},
           {"compressors", compressor_facts()},
           {"settings", setting_facts(config, environment)},
           {"problems", problems}};
@@ -301,6 +303,11 @@ void print_text(const ordered_json& info) {
   std::printf("Presets of compressors\n");
   for (const ordered_json& p : info["presets"]) {
     std::printf("  preset:%-7s %s: %s\n", text_of(p["name"]).c_str(), text_of(p["spec"]).c_str(),
+                text_of(p["help"]).c_str());
+  }
+  std::printf("Presets of sync()\n");
+  for (const ordered_json& p : info["sync_presets"]) {
+    std::printf("  preset:%s %s: %s\n", text_of(p["name"]).c_str(), text_of(p["spec"]).c_str(),
                 text_of(p["help"]).c_str());
   }
   std::printf("Compressors\n");

@@ -66,5 +66,6 @@ set_property(TEST simgpu.planted_faults PROPERTY ENVIRONMENT
 simgpu_pytest(gradients gpu ${tests}/torch/gradients)
 simgpu_pytest(sharding gpu ${tests}/torch/sharding)
 simgpu_pytest(launcher gpu ${tests}/torch/launcher/test_loop.py -m on_gpus)
+simgpu_pytest(language gpu ${tests}/torch/language -m on_gpus)
 simgpu_pytest(sync gpu ${tests}/torch/sync)
 simgpu_pytest(differential gpu ${tests}/torch/differential)

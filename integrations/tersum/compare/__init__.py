@@ -4,6 +4,7 @@
     tersum-compare none sign+ef topk:ratio=0.01+ef  these; dense is always there
     tersum-compare --all --report report.html       every method; takes hours
     tersum-compare --sync local:steps=16,asp        fewer meetings, on emulated networks and with a slow rank
+    tersum-compare --tasks language                 a language model on a hundredth of the bytes, beside dense AdamW and Muon
 """
 
 import argparse
@@ -19,6 +20,7 @@ from ._job import Failure, run_all
 from . import _meetings
 from ._page import page
 from ._summary import Summary, markdown
+from .language import _command as _language
 
 TASKS = ("digits", "text")
 
@@ -53,14 +55,15 @@ def parse(arguments):
     parser.add_argument("specs", nargs="*", metavar="SPEC", help="compressors, as qint:bits=4+ef")
     parser.add_argument("--all", action="store_true", help="every method; with and without feedback if it needs that")
     parser.add_argument("--quick", action="store_true", help="a first look in 5 minutes: 1 seed, 2 ranks, short trainings")
-    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS),
-                        help="digits: a convolutional network on MNIST; text: a transformer learns English, letter by letter")
-    parser.add_argument("-n", "--ranks", type=int, help="processes that train together (4)")
+    parser.add_argument("--tasks", nargs="+", choices=[*TASKS, "language"], default=list(TASKS),
+                        help="digits: a convolutional network on MNIST; text: a transformer learns English, letter by letter; "
+                             "language: a long training of a transformer, with a learning rate tuned for each method")
+    parser.add_argument("-n", "--ranks", type=int, help="processes that train together (4; language: 4, then 8)")
     parser.add_argument("--seeds", type=int, help="trainings with each compressor (3)")
-    parser.add_argument("--steps", type=int, help="of each training (digits 500, text 400)")
+    parser.add_argument("--steps", type=int, help="of each training (digits 500, text 400, language 2000)")
     parser.add_argument("--sync", type=_meetings.methods_of, metavar="METHODS",
                         help="compares ways to synchronise instead: bsp,diloco:steps=100,ssp:staleness=3")
-    parser.add_argument("--gbit", nargs="+", type=float, default=[0.1, 1, 10], help="with --sync: rates of each rank's link (0.1 1 10)")
+    parser.add_argument("--gbit", nargs="+", type=float, default=[0.1, 1, 10], help="with --sync or language: rates of each rank's link (0.1 1 10)")
     parser.add_argument("--slow", type=float, default=4, metavar="TIMES",
                         help="with --sync: how much slower one rank is, in a second round (4)")
     parser.add_argument("--turns", action="store_true", help="with --sync: the ranks take turns at being slower, step by step")
@@ -68,9 +71,11 @@ def parse(arguments):
     parser.add_argument("--output", type=Path, default=Path("tersum-compare"), metavar="FOLDER",
                         help="for results.json, results.md and plots (tersum-compare)")
     parser.add_argument("--report", type=Path, metavar="FILE.html", help="also writes all of it as one page")
+    _language.add_options(parser)
     options = parser.parse_args(arguments)
+    _language.check_options(parser, options)
     quick = {"ranks": 2, "seeds": 1, "steps": 150}
-    usual = {"ranks": 4, "seeds": 3, "steps": None}
+    usual = {"ranks": None if "language" in options.tasks else 4, "seeds": 3, "steps": None}
     for name, value in (quick if options.quick else usual).items():
         if getattr(options, name) is None:
             setattr(options, name, value)
@@ -78,7 +83,7 @@ def parse(arguments):
         parser.error("--sync compares ways to synchronise: give their compressors behind '|', as in local:steps=16|qint:bits=4+ef")
     if min(options.gbit) <= 0 or options.slow < 1 or options.step_ms < 0:
         parser.error("--gbit is above 0, --slow at least 1, and --step-ms not negative")
-    if min(options.ranks, options.seeds, options.steps or 1) < 1:
+    if min(1 if options.ranks is None else options.ranks, options.seeds, options.steps or 1) < 1:
         parser.error("--ranks, --seeds and --steps are at least 1")
     return options
 
@@ -90,15 +95,18 @@ def main(arguments=None):
               file=sys.stderr)
     try:
         options.output.mkdir(parents=True, exist_ok=True)
-        results = run_all(options, _meetings.trainings(options) if options.sync else trainings(options))
+        if "language" in options.tasks:
+            summaries = [_language.compare(options, registry())]
+            options.output /= "language"
+        elif options.sync:
+            summaries = [_meetings.Summary(run_all(options, _meetings.trainings(options)))]
+        else:
+            results = run_all(options, trainings(options))
+            summaries = [Summary(task, results) for task in options.tasks]
     except (Failure, OSError) as error:
         sys.exit(f"tersum-compare: {error}")
     except KeyboardInterrupt:
         sys.exit("\ntersum-compare: interrupted; the same command goes on where it was")
-    if options.sync:
-        summaries = [_meetings.Summary(results)]
-    else:
-        summaries = [Summary(task, results) for task in options.tasks]
     for summary in summaries if can_draw() else ():
         for name, picture in summary.plots().items():
             (options.output / f"{summary.task}-{name}.svg").write_text(picture, encoding="utf-8")

@@ -157,6 +157,7 @@ def scatter_chart(
     y_title: str,
     x_title: str,
     points: Sequence[tuple[str, float, float]],
+    marks: Sequence[Mark] = (),
 ) -> str | None:
     """Points (name, x, y) over two logarithmic axes.
 
@@ -166,6 +167,8 @@ def scatter_chart(
     def draw(axes: Axes) -> None:
         for i, (_, x, y) in enumerate(lowest_first):
             axes.plot(x, y, "o", color=COLOURS[0], gid=f"point-{i}")
+        for mark, colour in zip(marks, COLOURS[1:]):
+            axes.axhline(mark.value, color=colour, lw=1, linestyle="--", label=mark.name)
         axes.set(xscale="log", yscale="log", xlabel=x_title)
         _name_logarithmic_ticks(axes.xaxis)
         _name_logarithmic_ticks(axes.yaxis)

@@ -49,35 +49,52 @@ def emulation(run):
     return {"TERSUM_EMULATE": f"{1000 * run['gbit']:g}mbit,50us"} if "gbit" in run else {}
 
 
+class Ranks:
+    """A job of so many processes `python -m module argument`. What they write to stderr goes to `log`."""
+
+    def __init__(self, count, module, argument, log, variables):
+        package = Path(tersum.__file__).absolute().parent.parent
+        self._environment = {"TERSUM_SPIN_US": "0",  # processor time is then time of work
+                             **os.environ, **variables, "PYTHONPATH": os.pathsep.join([str(package), os.environ.get("PYTHONPATH", "")])}
+        self._command = [program("tersum-run"), "-n", str(count), "--no-prefix", "--", sys.executable, "-m", module, argument]
+        self.log, self._status = log, None
+
+    def events(self):
+        """Runs the job, and yields what its ranks tell."""
+        with self.log.open("w", encoding="utf-8") as errors, \
+                subprocess.Popen(self._command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors,
+                                 env=self._environment, text=True, errors="replace") as job:
+            try:
+                yield from (json.loads(line.removeprefix(MARK)) for line in job.stdout if line.startswith(MARK))
+            except BaseException:
+                job.terminate()
+                job.wait()
+                raise
+        self._status = job.returncode
+
+    def last_words(self):
+        """Of a job that has ended."""
+        return (self.log.read_text(encoding="utf-8", errors="replace").strip().splitlines() or [f"exit status {self._status}"])[-1]
+
+
 def _run_ranks(runs, options, bar):
     """Yields each of `runs` with its results, until all are done or one has ended the job."""
-    log = options.output / "ranks.log"
-    package = Path(tersum.__file__).absolute().parent.parent
-    environment = {"TERSUM_SPIN_US": "0",  # processor time is then time of work
-                   **os.environ, **emulation(runs[0]), "PYTHONPATH": os.pathsep.join([str(package), os.environ.get("PYTHONPATH", "")])}
-    command = [program("tersum-run"), "-n", str(options.ranks), "--no-prefix", "--", sys.executable, "-m", "tersum.compare._rank",
-               json.dumps({"runs": runs, "steps": options.steps})]
+    ranks = Ranks(options.ranks, "tersum.compare._rank", json.dumps({"runs": runs, "steps": options.steps}),
+                  options.output / "ranks.log", emulation(runs[0]))
     waiting = iter(runs)
     current = next(waiting)
     started = False
-    with log.open("w", encoding="utf-8") as errors, \
-            subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors, env=environment,
-                             text=True) as job:
-        for line in job.stdout:
-            if not line.startswith(MARK):
-                continue
-            event = json.loads(line.removeprefix(MARK))
-            started = True
-            if "part" in event:
-                bar.show(current, event["part"])
-                continue
-            bar.finish(current, event.get("error") or event["text"])
-            yield {**current, **event}
-            current = next(waiting, None)
+    for event in ranks.events():
+        started = True
+        if "part" in event:
+            bar.show(current, event["part"])
+            continue
+        bar.finish(current, event.get("error") or event["text"])
+        yield {**current, **event}
+        current = next(waiting, None)
     if current is None:
         return
-    lines = log.read_text(encoding="utf-8", errors="replace").strip().splitlines() or [f"exit status {job.returncode}"]
     if not started:
-        raise Failure(f"the ranks do not start: {lines[-1]} (all they said is in {log})")
-    bar.finish(current, f"failed: {lines[-1]}")
-    yield {**current, "error": lines[-1]}
+        raise Failure(f"the ranks do not start: {ranks.last_words()} (all they said is in {ranks.log})")
+    bar.finish(current, f"failed: {ranks.last_words()}")
+    yield {**current, "error": ranks.last_words()}

@@ -27,6 +27,12 @@ class Bar:
         layout = "{percentage:3.0f}%|{bar:20}| {remaining} left  {desc}"
         self._bar = tqdm(initial=done, total=total, bar_format=layout, smoothing=0, leave=False)
 
+    def expect(self, left: int) -> None:
+        """So many trainings have not ended yet."""
+        self._total = self._done + left
+        if self._bar is not None:
+            self._bar.total = self._total
+
     def show(self, run: dict[str, Any], part: float) -> None:
         """part: how far this training is, from 0 to 1."""
         if self._bar is not None:

@@ -1,0 +1,169 @@
+"""`tersum-compare --tasks language`: its options, and the jobs that it starts."""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import json
+import platform
+from pathlib import Path
+from typing import Any
+
+import tersum
+
+from .._job import Failure, Ranks
+from .._progress import Bar
+from ._folder import Folder
+from ._methods import DENSE_ADAMW, DENSE_MUON, Names, Plan, Request, Run, Training
+from ._report import Report
+
+STEPS = 2000
+RANKS = (4, 8)
+FIRST_RATES = {"small": 0.008, "large": 0.002}  # by --model
+FIRST_RATE = 0.001  # for a user's model
+USUAL = ("muon/preset:hundredth", "muon/preset:thousandth")
+OTHERS = (
+    *("bf16", "preset:small", "preset:tiny", "diloco", "preset:hundredth", "preset:thousandth"),
+    *("muon/preset:small", "demo"),
+)
+VARIABLES = {
+    "TERSUM_TRANSPORT": "tcp",
+    "TERSUM_EMULATE": "",
+    "TORCH_FR_BUFFER_SIZE": "0",  # the flight recorder would fill at the first method's expense
+    # malloc keeps what a step frees, which saves a tenth of a small step's time.
+    "MALLOC_TRIM_THRESHOLD_": str(1 << 30),
+    "MALLOC_MMAP_THRESHOLD_": str(1 << 25),
+}
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group(
+        "with --tasks language",
+        "A SPEC is [adamw/ or muon/] and a compressor or a method of sync(), or demo[/k=16,...]. "
+        "Its learning rate is searched for, or is the best of those behind '@': "
+        "muon/diloco@0.004,0.008. Results collect in FOLDER/language.",
+    )
+    group.add_argument(
+        "--model",
+        metavar="small|large|FILE.py",
+        help="a transformer of 0.1 or 11 million parameters (small), or a file that defines "
+        "model(), batch(generator), held_out(split) and loss(model, batch)",
+    )
+    group.add_argument(
+        "--data", type=Path, metavar="FILE", help="text for small or large (Python's sources)"
+    )
+    group.add_argument("--device", help="where the ranks train: cpu or cuda (cpu)")
+
+
+def check_options(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
+    if "language" not in options.tasks:
+        if options.model or options.data or options.device:
+            parser.error("--model, --data and --device are for --tasks language")
+        return
+    if len(set(options.tasks)) > 1:
+        parser.error("--tasks language has methods of its own: run the other tasks separately")
+    if options.sync:
+        parser.error("--tasks language takes methods of sync() as SPEC: leave out --sync")
+    if options.ranks == 1:
+        parser.error("--tasks language counts bytes between ranks: give at least 2")
+    options.model, options.device = options.model or "small", options.device or "cpu"
+    if options.model not in FIRST_RATES:
+        if not (options.model.endswith(".py") and Path(options.model).is_file()):
+            parser.error(
+                f"--model {options.model}: give small, large, or a Python file that exists"
+            )
+        if options.data:
+            parser.error(f"--data is for small and large; {options.model} reads its own data")
+    if options.data and not options.data.is_file():
+        parser.error(f"--data {options.data}: there is no such file")
+
+
+def _fingerprint(path: Path) -> str:
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        while block := file.read(1 << 20):
+            digest.update(block)
+    return f"{path.name} ({digest.hexdigest()[:8]})"
+
+
+def _settings(options: argparse.Namespace) -> dict[str, Any]:
+    """Trainings compare if these are equal."""
+    model, data = options.model, f"the sources of Python {platform.python_version()}"
+    if model not in FIRST_RATES:
+        model, data = _fingerprint(Path(model)), "its own data"
+    return {
+        "version": tersum.__version__,
+        "model": model,
+        "data": _fingerprint(options.data) if options.data else data,
+        "device": options.device,
+        "steps": options.steps or STEPS,
+    }
+
+
+def _requests(options: argparse.Namespace, names: Names, first_rate: float) -> list[Request]:
+    """Both baselines come first."""
+    specs = [*USUAL * (options.all or not options.specs), *options.specs, *OTHERS * options.all]
+    by_method: dict[Any, list[float]] = {DENSE_ADAMW: [], DENSE_MUON: []}
+    try:
+        for request in map(names.request, specs):
+            by_method.setdefault(request.method, []).extend(request.rates)
+    except ValueError as error:
+        raise Failure(error) from None
+    unsearched = [first_rate] * options.quick
+    return [Request(method, rates or unsearched) for method, rates in by_method.items()]
+
+
+def compare(options: argparse.Namespace, registry: dict[str, Any]) -> Report:
+    """Trains what the folder lacks, and reports all that it has then."""
+    names, first_rate = Names(registry), FIRST_RATES.get(options.model, FIRST_RATE)
+    requests = _requests(options, names, first_rate)
+    folder = Folder(options.output / "language", _settings(options))
+    with folder.locked():
+        runs = folder.runs()
+        for ranks in [options.ranks] if options.ranks else RANKS:
+            plan = Plan(requests, ranks, options.seeds, first_rate)
+            while next(plan.missing(runs), None):
+                _run_job(plan, runs, folder, options, names)
+        report = Report(runs, folder.settings, names, options.gbit)
+        (folder.path / "evidence.csv").write_text(report.evidence(), encoding="utf-8")
+    return report
+
+
+def _run_job(
+    plan: Plan, runs: list[Run], folder: Folder, options: argparse.Namespace, names: Names
+) -> None:
+    """Adds to `runs` until the plan is done, or a training has ended the job."""
+
+    def about(training: Training) -> dict[str, Any]:
+        spec = f"{training.method.optimizer}/{names.spec(training.method)}"
+        numbers = {name: getattr(training, name) for name in ("ranks", "seed", "rate")}
+        return {"task": "language", "spec": spec, **numbers}
+
+    def finish(run: Run) -> None:
+        runs.append(run)
+        if "error" not in run:  # errors are not kept, so the next command tries again
+            folder.add(run)
+        loss = "diverges" if run.get("validation") is None else f"loss {run['progress'][-1][1]:.3f}"
+        bar.expect(1 + len(list(plan.missing(runs))))
+        bar.finish(about(Training.of(run)), run.get("error", loss))
+
+    path = folder.path / "job.json"
+    job = {"settings": folder.settings, "plan": plan, "runs": runs, "model": options.model}
+    path.write_text(json.dumps({**job, "data": options.data}, default=str), encoding="utf-8")
+    bar = Bar(0, len(list(plan.missing(runs))))
+    ranks = Ranks(plan.ranks, f"{__package__}._rank", path, folder.path / "ranks.log", VARIABLES)
+    has_started, failure = False, None
+    for event in ranks.events():
+        if "failure" in event:
+            failure = failure or event["failure"].splitlines()[0]
+        elif "run" in event:
+            finish(event["run"])
+        else:
+            has_started = True
+            bar.show(about(next(plan.missing(runs))), event["part"])
+    path.unlink()
+    if training := next(plan.missing(runs), None):
+        failure = failure or ranks.last_words()
+        if not has_started:
+            raise Failure(f"the ranks do not start: {failure} (all they said is in {ranks.log})")
+        finish({**training.fields(), "error": f"failed: {failure}"})

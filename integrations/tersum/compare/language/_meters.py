@@ -1,0 +1,89 @@
+"""What a rank uses: bytes on its sockets as the kernel counts them, memory, and time."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import gc
+import os
+import socket
+import struct
+import time
+from pathlib import Path
+
+import torch
+
+HEADERS = 66  # of a segment: Ethernet, IPv4, and TCP with time stamps
+_TCP_INFO = struct.Struct("136xI60xQ")  # tcpi_segs_out and tcpi_bytes_sent of linux/tcp.h
+
+
+def _sent_by_socket() -> dict[int, int]:
+    """By inode, for the TCP sockets of this process."""
+    sent = {}
+    for name in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(OSError):  # it has been closed, or is no TCP socket
+            if os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
+                with socket.fromfd(int(name), socket.AF_INET, socket.SOCK_STREAM) as copy:
+                    info = copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+                    segments, payload = _TCP_INFO.unpack(info)
+                    sent[os.fstat(copy.fileno()).st_ino] = payload + HEADERS * segments
+    return sent
+
+
+class Link:
+    """Counts what this process sends over the connections that it opens from now on.
+
+    That includes headers, acknowledgements, heartbeats and what TCP sends again.
+    """
+
+    def __init__(self) -> None:
+        self._others = set(_sent_by_socket())
+        self._sent: dict[int, int] = {}  # also of sockets that have been closed since
+
+    def sent_bytes(self) -> int:
+        self._sent.update(_sent_by_socket())
+        return sum(count for inode, count in self._sent.items() if inode not in self._others)
+
+
+class _Mallinfo(ctypes.Structure):
+    _fields_ = [("sizes", ctypes.c_size_t * 10)]
+
+
+def _host_bytes() -> int:
+    """What malloc has handed out; before glibc 2.33, and less exactly, what is resident."""
+    gc.collect()
+    mallinfo = getattr(ctypes.CDLL(None), "mallinfo2", None)
+    if mallinfo is None:
+        resident = Path("/proc/self/statm").read_text(encoding="ascii").split()[1]
+        return int(resident) * os.sysconf("SC_PAGE_SIZE")
+    mallinfo.restype = _Mallinfo
+    sizes = mallinfo().sizes
+    return int(sizes[4] + sizes[7])  # hblkhd and uordblks
+
+
+class Memory:
+    """Counts what this process takes from now on."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device, self._host = device, _host_bytes()
+        if device.type != "cpu":
+            torch.accelerator.reset_peak_memory_stats(device)
+            self._allocated = torch.accelerator.memory_allocated(device)
+
+    def host_bytes(self) -> int:
+        """What it holds now."""
+        return max(0, _host_bytes() - self._host)
+
+    def device_bytes(self) -> int:
+        """The most that PyTorch's allocator has handed out."""
+        if self._device.type == "cpu":
+            return 0
+        return torch.accelerator.max_memory_allocated(self._device) - self._allocated
+
+
+def seconds(device: torch.device) -> float:
+    """On CPUs the time of all threads, so that ranks may share cores; on a GPU the clock's."""
+    if device.type == "cpu":
+        return time.process_time()
+    torch.accelerator.synchronize(device)
+    return time.perf_counter()

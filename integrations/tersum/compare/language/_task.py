@@ -1,0 +1,88 @@
+"""The built-in task or a user's, and its loss on held-out data."""
+
+from __future__ import annotations
+
+import importlib.util
+import itertools
+import math
+import sys
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any, Protocol, cast
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from .text import SIZES, Text
+
+
+class Task(Protocol):
+    """Text explains these."""
+
+    def model(self) -> nn.Module: ...
+    def batch(self, generator: torch.Generator) -> Any: ...
+    def held_out(self, split: str) -> Iterable[Any]: ...
+    def loss(self, model: nn.Module, batch: Any) -> torch.Tensor: ...
+
+
+def load_task(model: str, data: str | None) -> Task:
+    """As --model and --data say."""
+    if model in SIZES:
+        return Text(model, Path(data).read_bytes() if data else None)
+    sys.path.insert(0, str(Path(model).parent))  # it may import its neighbours, as a script does
+    spec = importlib.util.spec_from_file_location("tersum_compare_task", model)
+    assert spec is not None and spec.loader is not None
+    module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    calls = ["model()", "batch(generator)", "held_out(split)", "loss(model, batch)"]
+    missing = [call for call in calls if not callable(getattr(module, call.split("(")[0], None))]
+    if missing:
+        raise ValueError(f"{model} must define {' and '.join(missing)}")
+    return cast(Task, module)
+
+
+def to_device(batch: Any, device: torch.device) -> Any:
+    """A tensor, or tuples, lists and dictionaries of them."""
+    if hasattr(batch, "to"):
+        return batch.to(device)
+    if isinstance(batch, Mapping):
+        return {name: to_device(part, device) for name, part in batch.items()}
+    if isinstance(batch, (tuple, list)):
+        parts = [to_device(part, device) for part in batch]
+        return type(batch)(*parts) if hasattr(batch, "_fields") else type(batch)(parts)
+    return batch
+
+
+class Evaluator:
+    """Works on a model of its own and on the default group, so no training notices it."""
+
+    def __init__(self, task: Task, device: torch.device) -> None:
+        self._task, self._device = task, device
+        self._model = task.model().to(device).eval()
+        self.parameters = sum(parameter.numel() for parameter in self._model.parameters())
+
+    def take_average(self, model: nn.Module) -> None:
+        """Of all ranks' models, which is what sync.average() would give. Collective."""
+        own = self._model.state_dict()
+        for name, value in model.state_dict().items():
+            if isinstance(value, torch.Tensor):
+                if value.is_floating_point():
+                    value = value.to("cpu", torch.float32, copy=True).contiguous()
+                    dist.all_reduce(value)
+                    value /= dist.get_world_size()
+                own[name].copy_(value)
+
+    def loss(self, split: str) -> float | None:
+        """The mean over all batches; None if it is not finite. Collective."""
+        total = torch.zeros(2, dtype=torch.float64)
+        with torch.no_grad(), torch.random.fork_rng(devices=[]):
+            batches = self._task.held_out(split)
+            for batch in itertools.islice(batches, dist.get_rank(), None, dist.get_world_size()):
+                total[0] += self._task.loss(self._model, to_device(batch, self._device)).item()
+                total[1] += 1
+        dist.all_reduce(total)
+        if not total[1]:
+            raise ValueError(f"held_out({split!r}) gives no batch")
+        loss = (total[0] / total[1]).item()
+        return loss if math.isfinite(loss) else None

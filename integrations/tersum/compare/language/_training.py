@@ -1,0 +1,184 @@
+"""One training, on one of its ranks."""
+
+from __future__ import annotations
+
+import functools
+import os
+import random
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import tersum.torch
+
+from ._checkpoints import Checkpoints
+from ._meters import Link, Memory, seconds
+from ._methods import DENSE_ADAMW, DENSE_MUON, Method, Run, Training, demo_arguments
+from ._task import Evaluator, Task, to_device
+
+TESTS = 20  # in each training
+WARM_UP = 0.05  # share of the steps
+WEIGHT_DECAY = 0.1
+
+
+def schedule(step: int, steps: int) -> float:
+    """Share of the learning rate in a step that counts from 0: it rises, then falls to 0."""
+    return min((step + 1) / (WARM_UP * steps), (1 - step / steps) / (1 - WARM_UP), 1)
+
+
+class Replica:
+    """A rank's model, trained by one method as a user's program would do it."""
+
+    def __init__(self, model: nn.Module, method: Method, group: Any) -> None:
+        self.model = self.wrapped = model
+        self.optimizer = self._optimizer(method, group)
+        self._parts: dict[str, tuple[Callable[[], Any], Callable[[Any], Any]]] = {
+            "model": (model.state_dict, model.load_state_dict),
+            "optimizer": (self.optimizer.state_dict, self.optimizer.load_state_dict),
+        }
+        self.finish: Callable[[], None] = lambda: None
+        self.statistics: Callable[[], dict[str, int]]
+        if method.kind == "compressor":
+            self.wrapped = ddp = DistributedDataParallel(model, process_group=group)
+            tersum.torch.compress(ddp, method.spec, optimizer=self.optimizer)
+            self.statistics = functools.partial(tersum.torch.statistics, ddp)
+            self._parts["exchange"] = (
+                functools.partial(tersum.torch.state_dict, ddp),
+                functools.partial(tersum.torch.load_state_dict, ddp),
+            )
+        elif method.kind == "sync":
+            sync = tersum.torch.sync(model, self.optimizer, method.spec, group)
+            self.statistics, self.finish = sync.statistics, sync.average
+            self._parts["sync"] = (sync.state_dict, sync.load_state_dict)
+        else:
+            self.statistics = self.optimizer.statistics
+
+    def _optimizer(self, method: Method, group: Any) -> Any:
+        if method.optimizer == "muon":
+            return tersum.torch.MuonAdamW(self.model, weight_decay=WEIGHT_DECAY)
+        if method.optimizer == "demo":
+            arguments = demo_arguments(method.spec)
+            return tersum.torch.DeMo(
+                self.model, lr=1e-3, weight_decay=WEIGHT_DECAY, group=group, **arguments
+            )
+        parameters = [p for p in self.model.parameters() if p.requires_grad]
+        is_fused = all(p.device.type in ("cpu", "cuda") for p in parameters)
+        return torch.optim.AdamW(
+            parameters, betas=(0.9, 0.95), weight_decay=WEIGHT_DECAY, fused=is_fused
+        )
+
+    def state_dict(self) -> dict[str, Any]:
+        return {name: save() for name, (save, _) in self._parts.items()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        for name, (_, load) in self._parts.items():
+            load(state[name])
+
+
+class Trainer:
+    """Trains on a process group of its own, whose sockets carry nothing else."""
+
+    def __init__(self, task: Task, device: torch.device, steps: int) -> None:
+        self._task, self._device, self._steps = task, device, steps
+        self._evaluator = Evaluator(task, device)
+
+    def warm_up(self) -> None:
+        """A few steps, so that no method is charged with what PyTorch loads at its first use."""
+        group = dist.new_group(backend="tersum")
+        for method in (DENSE_ADAMW, DENSE_MUON):
+            replica = Replica(self._task.model().to(self._device), method, group)
+            for step in range(2):
+                self._step(replica, Training(method, dist.get_world_size(), 0, 0.0), step)
+        self._evaluator.take_average(replica.model)
+        self._evaluator.loss("test")
+        torch.save(replica.state_dict(), os.devnull)
+        dist.destroy_process_group(group)
+
+    def train(
+        self, training: Training, checkpoints: Checkpoints, report: Callable[[float], None]
+    ) -> Run:
+        """The results, alike on all ranks. report: is told how far it is, from 0 to 1."""
+        link = Link()
+        group = dist.new_group(backend="tersum")
+        memory = Memory(self._device)
+        torch.manual_seed(training.seed)
+        model = self._task.model().to(self._device)
+        result: Run
+        try:
+            replica = Replica(model, training.method, group)
+        except ValueError as error:  # the same on all ranks
+            result = {"error": str(error).splitlines()[0]}
+        else:
+            result = self._run(replica, training, checkpoints, report, link)
+            sizes = _mean_of_ranks([memory.host_bytes(), memory.device_bytes()])
+            result.update(host_bytes=round(sizes[0]), device_bytes=round(sizes[1]))
+            replica.finish()
+        dist.barrier()
+        dist.destroy_process_group(group)
+        return result
+
+    def _run(
+        self,
+        replica: Replica,
+        training: Training,
+        checkpoints: Checkpoints,
+        report: Callable[[float], None],
+        link: Link,
+    ) -> Run:
+        def counters() -> torch.Tensor:
+            sent = [replica.statistics()["sent_bytes"], link.sent_bytes()]
+            return torch.tensor(sent, dtype=torch.float64)
+
+        state = checkpoints.load() or {"step": 0, "progress": [], "seconds": 0.0, "sent": 0}
+        if state["step"]:
+            replica.load_state_dict(state.pop("replica"))
+        dist.barrier()
+        start = counters() - state["sent"]
+        ends = sorted({self._steps * test // TESTS for test in range(1, TESTS + 1)})
+        for end in (end for end in ends if end > state["step"]):
+            begin = seconds(self._device)
+            for step in range(state["step"], end):
+                self._step(replica, training, step)
+            state.update(step=end, seconds=state["seconds"] + seconds(self._device) - begin)
+            self._evaluator.take_average(replica.model)
+            loss = self._evaluator.loss("test")
+            state["progress"].append([end, loss])
+            state["sent"] = counters() - start
+            if loss is None:
+                break
+            if end < self._steps and checkpoints.is_due():
+                checkpoints.save(end, {**state, "replica": replica.state_dict()})
+            report(end / self._steps)
+        totals = _mean_of_ranks([1000 * state["seconds"], *state["sent"].tolist()])
+        step_ms, payload_bytes, link_bytes = (total / state["step"] for total in totals)
+        return {
+            "progress": state["progress"],
+            "validation": self._evaluator.loss("validation"),
+            "step_ms": round(step_ms, 3),
+            "payload_bytes": round(payload_bytes, 1),
+            "link_bytes": round(link_bytes, 1),
+            "parameters": self._evaluator.parameters,
+        }
+
+    def _step(self, replica: Replica, training: Training, step: int) -> None:
+        """All random draws follow from seed, rank and step, so no checkpoint needs their state."""
+        seeds = random.Random(f"{training.seed} {dist.get_rank()} {step}")
+        batch = self._task.batch(torch.Generator().manual_seed(seeds.getrandbits(63)))
+        torch.default_generator.manual_seed(seeds.getrandbits(63))
+        if self._device.type == "cuda":
+            torch.cuda.manual_seed(seeds.getrandbits(63))
+        for group in replica.optimizer.param_groups:
+            group["lr"] = training.rate * schedule(step, self._steps)
+        replica.optimizer.zero_grad()
+        self._task.loss(replica.wrapped, to_device(batch, self._device)).backward()
+        replica.optimizer.step()
+
+
+def _mean_of_ranks(numbers: list[float]) -> list[float]:
+    total = torch.tensor(numbers, dtype=torch.float64)
+    dist.all_reduce(total)
+    return [number / dist.get_world_size() for number in total.tolist()]

@@ -1,0 +1,2 @@
+# tersum-compare --tasks language, and the example that shares its model.
+tersum_pytest(torch.language .)
