@@ -16,14 +16,14 @@ TEST(ModelSync, SspWithoutStalenessAveragesParameters) {
 /// Rank 0 makes as many steps as it may before the others begin. Then all go on in any order.
 void expect_bound(const std::string& spec, std::uint64_t ahead, std::uint64_t limit) {
   constexpr int kRanks = 3, kSteps = 30;
-  std::array<std::atomic<std::uint64_t>, kRanks> begun{}, done{};
+  std::array<std::atomic<std::uint64_t>, kRanks> begun{};
+  std::latch is_ahead(1);
   World world = make_world(kRanks);
   Models updates(kRanks), found = updates;
   each_rank(kRanks, [&](int rank) {
     const auto r = static_cast<std::size_t>(rank);
     Trainee trainee(world[r], spec);
-    if (rank > 0)
-      while (done[0] < ahead) done[0].wait(done[0]);
+    if (rank > 0) is_ahead.wait();
     updates[r].resize(trainee.x.size());
     for (std::uint64_t step = 1; step <= kSteps; ++step) {
       for (std::size_t i = 0; i < trainee.x.size(); ++i) {
@@ -33,8 +33,7 @@ void expect_bound(const std::string& spec, std::uint64_t ahead, std::uint64_t li
       }
       begun[r] = step;
       trainee.sync.after_update();
-      done[r] = step;
-      done[r].notify_all();
+      if (rank == 0 && step == ahead) is_ahead.count_down();
       for (const auto& other : begun)
         EXPECT_LE(step, std::max(limit, limit + other)) << spec;  // the largest limit has no sum
     }
