@@ -102,9 +102,9 @@ class Loco:
         for x, was in zip(own, before):
             x.copy_(common + (x - was))
 
-    def run(self, ranks, last):
+    def run(self, ranks, last, device):
         """The ranks' parameters after so many steps."""
-        models = [network() for _ in range(ranks)]
+        models = [network(device) for _ in range(ranks)]
         optimizers = [optimizer_of(model) for model in models]
         common, flying = copy.deepcopy(models[0].state_dict()), {}
         for step in range(1, last + 1):
@@ -114,7 +114,7 @@ class Loco:
                 own = [model.state_dict()[name] for model in models]
                 (part,) = (i + 1 for i, one in enumerate(self.fragments) if name.startswith(one))
                 if (step - part * self.steps // len(self.fragments)) % self.steps == 0:
-                    way = self.average(name, [common[name] - x for x in own])
+                    way = self.average(name, [(common[name] - x).cpu() for x in own]).to(device)
                     flying[name, step + self.delay] = [x.clone() for x in own], way
                 if (name, step) in flying:
                     self.follow(name, common[name], own, *flying.pop((name, step)))

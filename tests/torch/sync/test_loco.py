@@ -3,11 +3,15 @@
 import copy
 
 import pytest
+import tersum
 import tersum.torch as tt
 import torch
 import torch.distributed as dist
 from loco_reference import Loco, four_levels, largest_of_chunks, network, optimizer_of
 from sync_support import flat, train
+from tersum._model_sync import ModelSync
+from tersum._tensors import array_of
+from tersum.torch._groups import backend_of
 
 SMALL = ("0.bias", "2.bias", "4.weight", "4.bias")  # below 4096 bytes
 HALVES = (("0.",), ("2.", "4."))
@@ -36,14 +40,17 @@ def trained(rank, methods):
     return [train(*start(rank, method)[:2], rank.rank, range(13)) for method in methods]
 
 
-def equals_the_reference(rank):
-    for (method, reference), own in zip(CASES.items(), trained(rank, CASES)):
-        difference = (own - reference.run(rank.size, 13)[rank.rank]).abs()
-        assert difference.max() < 1e-6, (method, difference.max(), (difference > 1e-6).sum())
+def beside_the_reference(rank):
+    device = rank.device if rank.device.type == "cuda" else "cpu"  # for the same inner steps
+    expected = [one.run(rank.size, 13, device) for one in CASES.values() if rank.rank == 0]
+    return trained(rank, CASES), expected
 
 
 def test_each_method_is_its_mathematics(job):
-    job(equals_the_reference, ranks=3)
+    results = job(beside_the_reference, ranks=3)
+    for rank, (found, _) in enumerate(results):
+        for method, own, expected in zip(CASES, found, results[0][1], strict=True):
+            assert (own - expected[rank]).abs().max() < 1e-6, method
 
 
 def resumes(rank):
@@ -142,3 +149,23 @@ def refusals(rank):
 
 def test_wrong_specs_name_the_remedy(job):
     job(refusals)
+
+
+def in_wrong_memory(rank):
+    def create(method, *devices):
+        arrays = {str(one): (array_of(torch.ones(8, device=one)), None) for one in devices}
+        ModelSync(world, arrays, method)
+
+    world = tersum.Communicator.beside(tt._extension.communicator_of(backend_of()))
+    with pytest.raises(tersum.InvalidArgument, match="add offload=outer"):
+        create("diloco", rank.device)
+    with pytest.raises(tersum.InvalidArgument, match="all on one GPU"):
+        create("muloco", "cpu", rank.device)
+    with pytest.raises(tersum.Mismatch, match="offload=all goes with CPUs"):
+        create("muloco", rank.device if rank.rank else "cpu")
+
+
+def test_the_library_refuses_memory_that_does_not_suit(job, device):
+    if device == "cpu":
+        pytest.skip("needs a GPU")
+    job(in_wrong_memory)
