@@ -171,8 +171,11 @@ def part_ways(rank):
         with pytest.raises(ValueError, match=words):
             train(model, optimizer, rank, [1])
         assert torch.equal(weights(model), before)
-        if change is change_rate:  # nothing is lost by the refusal
+        if change is not change_weight:  # nothing is lost by the refusal
             optimizer.param_groups[0]["lr"] = 0.01
+            model.requires_grad_(True)
+            if "load" in words:
+                optimizer.load_state_dict(optimizer.state_dict())
             train(model, optimizer, rank, [1, 2])
             assert torch.equal(weights(model), plainly(rank, range(3)))
 

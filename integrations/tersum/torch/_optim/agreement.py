@@ -20,6 +20,10 @@ from .. import _replicas
 _WORDS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
+class DisagreementError(ValueError):
+    """All ranks raise it in the same step."""
+
+
 def _checksums(tensors: list[Tensor]) -> list[int]:
     """Sums of the tensors' bits, made on their devices, which are waited for once each."""
     sums = []
@@ -66,7 +70,7 @@ class Agreement:
         return any(self._gather(holds)())
 
     def start(self, has_plan: bool, settings: Mapping[Tensor, str]) -> Callable[[], None]:
-        """Returns what waits for the others, and raises ValueError on all ranks if one differs.
+        """Returns what waits for the others, and raises DisagreementError if one differs.
 
         settings: by which each trained parameter is stepped.
         """
@@ -81,7 +85,7 @@ class Agreement:
         @functools.cache
         def require() -> None:
             if len(set(hashes())) > 1:
-                raise ValueError(_difference(_replicas.gather(self._communicator, own)))
+                raise DisagreementError(_difference(_replicas.gather(self._communicator, own)))
 
         return require
 

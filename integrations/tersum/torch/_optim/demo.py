@@ -24,7 +24,7 @@ from .._groups import all_gather_bytes, backend_of
 from .._sync import _as_in_pytorch
 from .._sync import state as _state
 from .._wrappers import parameters_of, unwrap_optimizer
-from .agreement import Agreement
+from .agreement import Agreement, DisagreementError
 from .momenta import Entry, Momenta
 from .muon import orthogonalized
 from .wrappers import Wrappers
@@ -212,6 +212,10 @@ class DeMo(torch.optim.Optimizer):
             self._momenta.wait()
             found = torch.stack([one.abs().max() for one in values]).tolist() if values else []
             peaks = found if all(map(math.isfinite, found)) else None
+        except DisagreementError:
+            self._momenta.wait_in_vain()
+            end_entry()
+            raise
         finally:
             self._momenta.end(counts=peaks is not None)
         end_entry()

@@ -28,6 +28,10 @@ class Entry(NamedTuple):
     spec: str
 
 
+def _zeros(entry: Entry) -> Tensor:
+    return torch.zeros(entry.shape, dtype=torch.float32, device=entry.device)
+
+
 class _Exchange(GradientExchange):
     """Each gradient has a spec of its own, which beats all settings."""
 
@@ -56,35 +60,54 @@ class Momenta:
         self._communicator = communicator
         self._entries: list[Entry] = []
         self._exchange: _Exchange | None = None
-        self._waiting: list[Saved] = []  # for the next exchange
+        self._loaded: list[Saved] | None = []  # for the next exchange; None: this one has them
         self._works: list[Any] = []
         self._earlier: Counter[str] = Counter()
 
     def has_plan(self, entries: list[Entry]) -> bool:
         """Whether start() can go on with the exchange that there is."""
-        return entries == self._entries
+        return entries == self._entries and self._loaded is None
 
     def start(self, entries: list[Entry], gradients: list[Tensor]) -> None:
         """Starts to replace contiguous fp32 `gradients` by the ranks' common direction."""
+        if not self.has_plan(entries):
+            self._plan(entries, gradients)
+        self._submit(gradients)
+
+    def _plan(self, entries: list[Entry], gradients: list[Tensor]) -> None:
+        self._loaded, self._earlier = self.save(), self.counters()
+        if self._exchange is not None:
+            self._exchange.close()  # the momenta of two plans may not fit into a GPU
+        self._exchange, self._entries = None, []
         if not entries:
-            return self.load(self.save())
+            return
         with _devices.on_device(entries[0].device):
-            if self._exchange is None or not self.has_plan(entries):
-                self.load(self.save())  # the momenta of two plans may not fit into a GPU
-                exchange = _Exchange(self._communicator, entries, gradients)
-                if self._waiting:
-                    exchange.load_saved(self._waiting, self._communicator.size)
-                self._exchange, self._entries, self._waiting = exchange, entries, []
-            stream = _devices.handle_of(_devices.current_stream(entries[0].device))
+            exchange = _Exchange(self._communicator, entries, gradients)
+        if self._loaded:
+            exchange.load_saved(self._loaded, self._communicator.size)
+        self._exchange, self._entries, self._loaded = exchange, entries, None
+
+    def _submit(self, gradients: list[Tensor]) -> None:
+        if self._exchange is None:
+            return
+        device = self._entries[0].device
+        stream = _devices.handle_of(_devices.current_stream(device))
+        with _devices.on_device(device):
             self._works = [
                 self._exchange.submit(entry.key, array_of(gradient), stream)
-                for entry, gradient in zip(entries, gradients)
+                for entry, gradient in zip(self._entries, gradients)
             ]
 
     def wait(self) -> None:
         """Blocks the host until the results are there."""
-        while self._works:
-            self._works.pop().wait()
+        for work in self._works:
+            work.wait()
+
+    def wait_in_vain(self) -> None:
+        """Ends a step that all ranks refuse. Some may have started it, and wait for the others."""
+        if not self._works:
+            self._submit([_zeros(entry) for entry in self._entries])
+        self.wait()
 
     def end(self, counts: bool) -> None:
         """Keeps the step's momenta, or goes back to those before it."""
@@ -94,17 +117,14 @@ class Momenta:
 
     def save(self) -> list[Saved]:
         """This rank's momenta; before the next step, those that were loaded."""
-        if self._exchange is None:
-            return self._waiting
+        if self._loaded is not None or self._exchange is None:
+            return self._loaded or []
         data = torch.frombuffer(bytearray(self._exchange.save()), dtype=torch.uint8)
         return [(self._communicator.rank, self._communicator.size, data)]
 
     def load(self, saved: list[Saved]) -> None:
         """The next step goes on from these momenta; from zeros if there are none."""
-        self._earlier = self.counters()
-        if self._exchange is not None:
-            self._exchange.close()
-        self._exchange, self._entries, self._waiting = None, [], saved
+        self._loaded = saved
 
     def choose(self, saved: Sequence[Saved]) -> list[Saved]:
         """This rank's own of `saved`; else those of a whole job; else none."""
