@@ -232,3 +232,20 @@ def lose_a_rank(rank):
 
 def test_a_dead_rank_is_an_error_and_the_state_can_still_be_saved(job):
     job(lose_a_rank, may_die=[1])
+
+
+def shrink(rank):
+    model, optimizer = make(rank)
+    train(model, optimizer, rank, [0])
+    dist.barrier()
+    if rank.rank == 2:
+        os._exit(0)
+    dist.shrink_group([2])
+    with pytest.raises(RuntimeError, match="make DeMo anew"):
+        train(model, optimizer, rank, [1])
+    train(model, tt.DeMo(model), rank, [1, 2])
+    return weights(model)
+
+
+def test_a_group_that_has_shrunk_needs_a_new_optimizer(job):
+    assert torch.equal(*job(shrink, ranks=3, may_die=[2])[:2])

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from ... import _devices, _torch_private
 from ..._communicator import Communicator
-from .._groups import all_gather_bytes, backend_of
+from .._groups import Members, all_gather_bytes, backend_of
 from .._sync import _as_in_pytorch
 from .._sync import state as _state
 from .._wrappers import parameters_of, unwrap_optimizer
@@ -125,6 +125,7 @@ class DeMo(torch.optim.Optimizer):
         from .. import _extension
 
         self._backend = backend_of(group)
+        self._members = Members(self._backend, "make DeMo anew")
         self._wrappers = Wrappers(model, group)
         self._communicator = Communicator.beside(_extension.communicator_of(self._backend))
         self._momenta = Momenta(self._communicator)
@@ -173,6 +174,7 @@ class DeMo(torch.optim.Optimizer):
         """
         with torch.enable_grad():
             loss = closure() if closure is not None else None
+        self._members.require_same()
         self._wrappers.check(self)
         trained = self._trained()
         with torch.no_grad():
@@ -223,6 +225,7 @@ class DeMo(torch.optim.Optimizer):
 
     @_as_in_pytorch
     def _skips_for_scaler(self, has_overflow: bool) -> bool:
+        self._members.require_same()
         skips: bool = self._agreement.any_rank(has_overflow)
         self._counts["skipped_steps"] += skips
         return skips
