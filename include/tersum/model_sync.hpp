@@ -155,6 +155,7 @@ struct SyncStatistics {
   std::uint64_t dense_bytes = 0;
 };
 
+class ElasticJob;
 class SyncState;
 
 /// Keeps the models of all ranks together. A handle that is cheap to copy; one thread at a time.
@@ -176,6 +177,12 @@ class ModelSync {
   /// those of rank 0. Blocks. The parameters' memory stays where it is while the handle lives.
   ModelSync(const Communicator& communicator, std::vector<SyncParameter> parameters,
             const SyncPlan& plan);
+  /// In an elastic job, before its first step. Each sync round is a step of the job, and so is
+  /// average(): call ElasticJob::begin_step() at the start, and when finished_step() says so. The
+  /// state for newcomers must hold the parameters and save(). A round blocks where it starts, also
+  /// with a delay; SyncStatistics::dense_bytes stays 0. Error Unsupported unless all ranks average
+  /// parameters or deltas in host memory, without a warm-up.
+  ModelSync(const ElasticJob& job, std::vector<SyncParameter> parameters, const SyncPlan& plan);
 
   /// When the gradients are there, before the optimizer uses them: averages them, if the plan says so.
   void before_update();

@@ -19,6 +19,7 @@
 #include "tersum/c_base.h"
 #include "tersum/c_communicator.h"
 #include "tersum/c_compressed.h"
+#include "tersum/c_elastic.h"
 #include "tersum/c_exchange.h"
 #include "tersum/c_named.h"
 #include "tersum/c_parameters.h"

@@ -4,6 +4,7 @@
 #include "tersum/communicator.hpp"
 #include "tersum/compressor.hpp"
 #include "tersum/config.hpp"
+#include "tersum/elastic_job.hpp"
 #include "tersum/error.hpp"
 #include "tersum/gradient_exchange.hpp"
 #include "tersum/model_sync.hpp"

@@ -122,6 +122,24 @@ class SyncStatistics(ctypes.Structure):
                 ("dense_bytes", c_uint64)]
 
 
+SaveState = ctypes.CFUNCTYPE(c_int, c_void_p, POINTER(c_void_p), POINTER(c_size_t))
+LoadState = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p, c_size_t)
+
+
+class ElasticOptions(ctypes.Structure):
+    """tersum_elastic_options_t"""
+
+    _fields_ = [("size", c_size_t), ("listen", c_char_p), ("join", c_char_p), ("min_ranks", c_int), ("save", SaveState),
+                ("load", LoadState), ("user", c_void_p)]
+
+
+class ElasticStep(ctypes.Structure):
+    """tersum_elastic_step_t"""
+
+    _fields_ = [("number", c_uint64), ("epoch", c_uint64), ("id", c_uint64), ("members", POINTER(c_uint64)),
+                ("member_count", c_size_t)]
+
+
 _TYPES = {"pointer": c_void_p, "text": c_char_p, "size": c_size_t, "int": c_int, "int64": c_int64, "real": c_double,
           "uint64": c_uint64}
 _FUNCTIONS = """
@@ -196,6 +214,20 @@ _FUNCTIONS = """
     sync_load              pointer pointer size
     sync_get_statistics    pointer pointer
     sync_destroy           pointer
+    elastic_create         pointer pointer pointer
+    elastic_address        pointer pointer
+    elastic_add_exchange   pointer pointer size pointer pointer
+    elastic_begin_step     pointer pointer
+    elastic_set_check      pointer uint64
+    elastic_submit         pointer size size pointer
+    elastic_skip           pointer size
+    elastic_finish_step    pointer pointer
+    elastic_finished_step  pointer pointer
+    sync_create_elastic    pointer pointer size text pointer
+    elastic_leave          pointer
+    elastic_abort          pointer
+    elastic_get_statistics pointer pointer
+    elastic_destroy        pointer
 """
 
 

@@ -23,6 +23,7 @@ class ModelSync:
 
     arrays: the values and the gradient of each parameter, by name. They are kept alive.
     on_gpu: for arrays on a GPU, a context that makes it the current one, and gives their stream.
+    create: "sync_create_elastic" takes an elastic job in place of the communicator.
     """
 
     _handle: Any = None
@@ -33,6 +34,7 @@ class ModelSync:
         arrays: Mapping[str, tuple[Array, Array | None]],
         method: str,
         on_gpu: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext,
+        create: str = "sync_create",
     ) -> None:
         described = []
         for name, (values, gradient) in arrays.items():
@@ -46,7 +48,7 @@ class ModelSync:
         handle, table = ctypes.c_void_p(), (SyncParameter * len(described))(*described)
         arguments = table, len(table), method.encode(), ctypes.byref(handle)
         with on_gpu():
-            call("sync_create", communicator.handle, *arguments)
+            call(create, communicator.handle, *arguments)
         self._handle = handle
 
     def _work(self, name: str, *arguments: Any) -> None:

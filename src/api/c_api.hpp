@@ -10,6 +10,7 @@
 
 #include "src/base/config.hpp"
 #include "tersum/communicator.hpp"
+#include "tersum/elastic_job.hpp"
 #include "tersum/error.hpp"
 #include "tersum/gradient_exchange.hpp"
 #include "tersum/named_calls.hpp"
@@ -28,6 +29,11 @@ struct tersum_work {
 struct tersum_exchange {
   tersum::GradientExchange exchange;
   std::unordered_map<std::string, std::size_t> index;
+};
+struct tersum_elastic {
+  tersum::ElasticJob job;
+  std::string address;
+  std::vector<std::uint64_t> members;  // of the last step that was given out
 };
 
 namespace tersum::c_api {
@@ -85,6 +91,12 @@ std::vector<std::size_t> shape_of(const Given& given, const std::string& name) {
   const std::size_t* const shape = &required(given.shape, (name + ".shape").c_str());
   return {shape, shape + given.dimensions};
 }
+
+/// What the caller has described, for the C++ interface. `options` may be null.
+std::vector<Gradient> gradients_of(const tersum_gradient_t* gradients, std::size_t count);
+ExchangeOptions exchange_options_of(const tersum_exchange_options_t* options);
+/// Error InvalidArgument if result.size is too small.
+void copy_statistics(const ExchangeStatistics& now, tersum_exchange_statistics_t& result);
 
 /// Copies what was saved to buffer[capacity], if there is one, and says how long it is. Error
 /// InvalidArgument if the capacity is too small.

@@ -15,7 +15,9 @@ std::optional<std::size_t> number_or_none(std::size_t number) {
   return number != 0 ? std::optional<std::size_t>(number) : std::nullopt;
 }
 
-ExchangeOptions options_of(const tersum_exchange_options_t* options) {
+}  // namespace
+
+ExchangeOptions exchange_options_of(const tersum_exchange_options_t* options) {
   const tersum_exchange_options_t defaults = TERSUM_EXCHANGE_OPTIONS_INIT;
   constexpr std::size_t kFirst = offsetof(tersum_exchange_options_t, in_place);
   const auto given =
@@ -62,6 +64,20 @@ std::vector<Gradient> gradients_of(const tersum_gradient_t* gradients, std::size
   return result;
 }
 
+void copy_statistics(const ExchangeStatistics& now, tersum_exchange_statistics_t& result) {
+  if (result.size < sizeof(result)) {
+    throw Error(Code::InvalidArgument, "statistics.size is " + std::to_string(result.size) +
+                                           ": set it to sizeof(tersum_exchange_statistics_t)");
+  }
+  result.steps = now.steps;
+  result.sent_bytes = now.sent_bytes;
+  result.dense_bytes = now.dense_bytes;
+  result.slices = now.slices;
+  result.overdrawn_slices = now.overdrawn_slices;
+}
+
+namespace {
+
 /// Calls a function of an exchange.
 template <class Exchange, class Function>
 int with(Exchange* exchange, Function&& function) noexcept {
@@ -83,7 +99,7 @@ int tersum_exchange_create(tersum_comm_t* comm, const tersum_gradient_t* gradien
     std::unordered_map<std::string, std::size_t> index;
     for (std::size_t i = 0; i < list.size(); ++i) index.emplace(list[i].key, i);
     GradientExchange made(required(comm, "comm").communicator, std::move(list),
-                          options_of(options));
+                          exchange_options_of(options));
     result = new tersum_exchange{std::move(made), std::move(index)};
   });
 }
@@ -185,18 +201,7 @@ int tersum_exchange_momentum(const tersum_exchange_t* exchange, size_t index, do
 int tersum_exchange_get_statistics(const tersum_exchange_t* exchange,
                                    tersum_exchange_statistics_t* statistics) {
   return with(exchange, [&](const GradientExchange& gradients) {
-    auto& result = required(statistics, "statistics");
-    if (result.size < sizeof(result)) {
-      throw tersum::Error(tersum::Code::InvalidArgument,
-                          "statistics.size is " + std::to_string(result.size) +
-                              ": set it to sizeof(tersum_exchange_statistics_t)");
-    }
-    const tersum::ExchangeStatistics now = gradients.statistics();
-    result.steps = now.steps;
-    result.sent_bytes = now.sent_bytes;
-    result.dense_bytes = now.dense_bytes;
-    result.slices = now.slices;
-    result.overdrawn_slices = now.overdrawn_slices;
+    copy_statistics(gradients.statistics(), required(statistics, "statistics"));
   });
 }
 

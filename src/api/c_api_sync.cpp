@@ -60,6 +60,16 @@ int tersum_sync_create(tersum_comm_t* comm, const tersum_sync_parameter_t* param
   });
 }
 
+int tersum_sync_create_elastic(tersum_elastic_t* job, const tersum_sync_parameter_t* parameters,
+                               size_t count, const char* method, tersum_sync_t** sync) {
+  return guarded([&] {
+    auto& result = required(sync, "sync");
+    const tersum::SyncPlan plan(&required(method, "method"));
+    result = new tersum_sync{
+        ModelSync(required(job, "job").job, sync_parameters_of(parameters, count), plan)};
+  });
+}
+
 int tersum_sync_before_update(tersum_sync_t* sync) {
   return with_sync(sync, [](ModelSync& model) { model.before_update(); });
 }

@@ -1,6 +1,7 @@
 #include "tersum/model_sync.hpp"
 
 #include "src/base/rethrow.hpp"
+#include "src/elastic/model_sync.hpp"
 #include "src/sync/sync_state.hpp"
 
 namespace tersum {
@@ -10,6 +11,13 @@ ModelSync::ModelSync(const Communicator& communicator, std::vector<SyncParameter
   if (!communicator.valid())
     throw Error(Code::InvalidState, "a model sync needs a connected communicator");
   state_ = std::make_shared<SyncState>(communicator, std::move(parameters), plan);
+} catch (...) {
+  rethrow_as_error("a model sync cannot be made");
+}
+
+ModelSync::ModelSync(const ElasticJob& job, std::vector<SyncParameter> parameters,
+                     const SyncPlan& plan) try
+    : state_(elastic::make_model_sync(job.state(), std::move(parameters), plan)) {
 } catch (...) {
   rethrow_as_error("a model sync cannot be made");
 }

@@ -179,9 +179,12 @@ void ExchangeState::load(std::span<const View> given, Source source) {
     saved.emplace_back(newer ? View(upgraded.emplace_back(std::move(*newer))) : bytes);
   }
   const bool survives = source == Source::Survivor;
-  const std::vector<const Saved*> chosen =
-      survives ? std::vector<const Saved*>{&saved.front()}
-               : choose(saved, *communicator_->group, source == Source::All);
+  std::vector<const Saved*> chosen;
+  if (survives) {
+    for (const Saved& one : saved) chosen.push_back(&one);
+  } else {
+    chosen = choose(saved, *communicator_->group, source == Source::All);
+  }
   const Header& header = chosen.front()->header;
   const std::uint64_t hosts = sharing_of(*plan_, *memory_);
   const bool same = header.plan_hash == plan_->hash && chosen.size() == 1 && !survives;

@@ -353,7 +353,7 @@ void ExchangeState::commit() {
   begin_next_step();
 }
 
-void ExchangeState::rollback() {
+void ExchangeState::abandon() {
   std::unique_lock lock(mutex_);
   const Works earlier = earlier_;
   lock.unlock();
@@ -365,10 +365,27 @@ void ExchangeState::rollback() {
     rounds_->abandon(Status(Code::Aborted, "rank " + std::to_string(communicator_->group->world()) +
                                                " has rolled the step back"));
   for (const auto& work : pending) work->wait_for(std::chrono::nanoseconds::max());
+}
+
+void ExchangeState::keep_abandoned_step() {
+  communicator_->session->run_on_engine([this] {
+    for (const auto& state : memory_->states()) state->commit();
+  });
+}
+
+void ExchangeState::set_step(std::uint64_t step) {
+  const std::lock_guard lock(mutex_);
+  require_between_steps("set_step");
+  step_ = step;
+  rounds_->change_step(step);
+}
+
+void ExchangeState::rollback() {
+  abandon();
   if (memory_->device() != nullptr && communicator_->group->failure().is_ok())
     memory_->device()->recover();
   const auto [round, step] = rounds_->restart();
-  lock.lock();
+  const std::lock_guard lock(mutex_);
   std::ranges::fill(works_, nullptr);
   earlier_.clear();
   submitted_count_ = 0;

@@ -38,9 +38,16 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   void wait_all();
   void commit();
   void rollback();
+  /// Ends what is pending, as rollback() does first, but leaves open whether the step counts.
+  void abandon();
+  /// After abandon(): the step counts, because another rank has its result. Keeps the residuals
+  /// that this rank has made for it. Call rollback() next.
+  void keep_abandoned_step();
+  /// Between steps, on all ranks: the next step has this number, for warm-ups and random draws.
+  void set_step(std::uint64_t step);
   std::vector<std::byte> save();
   /// What is loaded: what this rank has saved; or what all have; or, in the job of those that are
-  /// left, what each of them has, who do it alone.
+  /// left, what each of them has, who do it alone, and what it has inherited.
   enum class Source { Own, All, Survivor };
   void load(std::span<const std::span<const std::byte>> saved, Source source);
   void scale_residuals(double factor);

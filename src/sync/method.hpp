@@ -5,6 +5,7 @@
 #include <cstdint>
 #include <memory>
 
+#include "src/sync/averaging.hpp"
 #include "src/sync/checkpoint.hpp"
 #include "src/sync/flat_model.hpp"
 
@@ -17,6 +18,8 @@ struct Scene {
   FlatModel model;
   std::uint64_t meetings = 0;
   Stream stream = {};  ///< of a model on a GPU
+  /// In an elastic job: where all ranks meet. The communicator has this rank alone then.
+  MakeAveraging elsewhere = {};
 
   int rank() const { return communicator.rank(); }
   int ranks() const { return communicator.size(); }

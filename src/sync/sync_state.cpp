@@ -27,7 +27,7 @@ void agree_on(Communicator communicator, const std::string& text) {
   }
 }
 
-GradientExchange exchange_of_gradients(const sync::Scene& scene) {
+std::vector<Gradient> like_the_model(const sync::Scene& scene) {
   std::vector<Gradient> gradients;
   for (const SyncParameter& parameter : scene.model.parameters()) {
     Gradient& gradient = gradients.emplace_back();
@@ -38,12 +38,16 @@ GradientExchange exchange_of_gradients(const sync::Scene& scene) {
     gradient.shape = parameter.shape;
     gradient.position = static_cast<int>(gradients.size());
   }
+  return gradients;
+}
+
+GradientExchange exchange_of_gradients(const sync::Scene& scene) {
   ExchangeOptions options;
   if (scene.plan.content == SyncContent::Gradients && !scene.plan.compressor.empty())
     options.compressor = scene.plan.compressor;
   if (scene.plan.content == SyncContent::Gradients && !scene.plan.rules.empty())
     options.compressor_rules = scene.plan.rules;
-  return GradientExchange(scene.communicator, std::move(gradients), options);
+  return GradientExchange(scene.communicator, like_the_model(scene), options);
 }
 
 void warn_of_idle_rules(const sync::Scene& scene) {
@@ -67,9 +71,10 @@ std::unique_ptr<sync::Method> choose_method(sync::Scene& scene) {
 }  // namespace
 
 SyncState::SyncState(const Communicator& communicator, std::vector<SyncParameter> parameters,
-                     const SyncPlan& given)
+                     const SyncPlan& given, sync::MakeAveraging elsewhere)
     : scene_{communicator, given, sync::FlatModel(std::move(parameters), given)} {
   sync::check(plan());
+  scene_.elsewhere = std::move(elsewhere);
   const bool on_host = scene_.model.memory().type() == MemoryType::Host;
   agree_on(communicator, std::to_string(scene_.model.parameters().size()) + " tensors with " +
                              std::to_string(scene_.model.count()) + " elements" +
@@ -80,6 +85,13 @@ SyncState::SyncState(const Communicator& communicator, std::vector<SyncParameter
     if (plan().content == SyncContent::Gradients || plan().warmup > 0)
       gradients_ = exchange_of_gradients(scene_);
     method_ = choose_method(scene_);
+    if (scene_.elsewhere) {
+      ExchangeOptions dense;
+      dense.compressor = "none";
+      dense.compressor_rules = "";
+      dense.counts_steps = false;
+      mean_ = scene_.elsewhere(like_the_model(scene_), dense);
+    }
   } catch (const Error& error) {
     if (error.code() != Code::OutOfMemory || on_host) throw;
     throw Error(error.code(), error.status().message() +
@@ -136,10 +148,18 @@ void SyncState::count(std::uint64_t steps) {
 
 void SyncState::average() {
   if (method_has_begun()) method_->settle();
-  with_all([&](const Elements& data) {
-    return scene_.communicator.all_reduce(data.data, data.data, data.count, data.dtype,
-                                          ReduceOp::Average);
-  });
+  if (mean_) {
+    std::vector<Submission> all;
+    for (const SyncParameter& parameter : scene_.model.parameters())
+      all.push_back({all.size(), parameter.data.data});
+    mean_->start(all, 1, scene_.stream);
+    mean_->arrive();
+  } else {
+    with_all([&](const Elements& data) {
+      return scene_.communicator.all_reduce(data.data, data.data, data.count, data.dtype,
+                                            ReduceOp::Average);
+    });
+  }
   if (!method_has_begun()) return;
   method_->averaged(step_);
   count(0);

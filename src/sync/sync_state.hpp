@@ -13,7 +13,7 @@ namespace tersum {
 class SyncState {
  public:
   SyncState(const Communicator& communicator, std::vector<SyncParameter> parameters,
-            const SyncPlan& plan);
+            const SyncPlan& plan, sync::MakeAveraging elsewhere = {});
 
   void before_update();
   void after_update();
@@ -43,6 +43,7 @@ class SyncState {
   sync::Scene scene_;
   std::optional<GradientExchange> gradients_;
   std::unique_ptr<sync::Method> method_;  ///< null: gradients are all
+  std::unique_ptr<sync::Averaging> mean_;  ///< for average(), if ranks meet elsewhere
   std::uint64_t step_ = 0;
   std::uint64_t counted_bytes_ = 0;  ///< of the method's, in the session's Counters
 };

@@ -19,22 +19,40 @@ namespace {
 
 using compressors::OuterStep;
 
+class GroupAveraging final : public Averaging {
+ public:
+  explicit GroupAveraging(GradientExchange exchange) : exchange_(std::move(exchange)) {}
+
+  void start(std::span<const Submission> all, double memory, Stream stream) override {
+    if (memory < 1) exchange_.scale_residuals(memory);
+    exchange_.submit(all, stream);
+  }
+  void arrive() override {
+    exchange_.wait_all();
+    exchange_.commit();
+  }
+  std::vector<std::byte> save() override { return exchange_.save(); }
+  void load(std::span<const std::byte> bytes) override { exchange_.load(bytes); }
+  std::uint64_t sent_bytes() const override { return exchange_.statistics().sent_bytes; }
+
+ private:
+  GradientExchange exchange_;
+};
+
 /// A part of the model that meets at a time.
 struct Fragment {
   std::size_t first, parameters;  ///< from this one on so many
   std::size_t offset;             ///< of its first element in the model
   FloatArray values;              ///< what travels, and what has come
   FloatArray before;              ///< with a delay: the parameters that were sent
-  GradientExchange exchange;      // goes before the memory that it uses
+  std::unique_ptr<Averaging> exchange;  // goes before the memory that it uses
   std::uint64_t next = 0;         ///< step of the next meeting
   std::uint64_t due = kNone;      ///< step in which the result counts
 
   static constexpr std::uint64_t kNone = ~std::uint64_t{0};
 
   void arrive() {
-    if (due == kNone) return;
-    exchange.wait_all();
-    exchange.commit();
+    if (due != kNone) exchange->arrive();
   }
 };
 
@@ -99,7 +117,7 @@ class Together final : public Method {
         put(to, fragment.values);
         put(to, fragment.before);
       }
-      to.put_all(fragment.exchange.save());
+      to.put_all(fragment.exchange->save());
     }
   }
 
@@ -114,13 +132,13 @@ class Together final : public Method {
         get(from, fragment.values);
         get(from, fragment.before);
       }
-      fragment.exchange.load(from.get());
+      fragment.exchange->load(from.get());
     }
   }
 
   std::uint64_t sent_bytes() const override {
     std::uint64_t bytes = 0;
-    for (const Fragment& fragment : fragments_) bytes += fragment.exchange.statistics().sent_bytes;
+    for (const Fragment& fragment : fragments_) bytes += fragment.exchange->sent_bytes();
     return bytes;
   }
 
@@ -159,7 +177,14 @@ class Together final : public Method {
     parts_.push_back(part);
     fragments_.push_back({first, last - first, offset, memory().allocate(count, false),
                           allocate_outer((!deltas() || plan().carry) && plan().delay > 0 ? count : 0),
-                          GradientExchange(scene_.communicator, std::move(gradients), options)});
+                          make_averaging(std::move(gradients), options)});
+  }
+
+  std::unique_ptr<Averaging> make_averaging(std::vector<Gradient> gradients,
+                                            const ExchangeOptions& options) const {
+    if (scene_.elsewhere) return scene_.elsewhere(std::move(gradients), options);
+    return std::make_unique<GroupAveraging>(
+        GradientExchange(scene_.communicator, std::move(gradients), options));
   }
 
   void start(Fragment& fragment, std::uint64_t step) {
@@ -170,11 +195,10 @@ class Together final : public Method {
       scene_.model.read(values, fragment.first);
       if (plan().delay > 0) std::ranges::copy(values, fragment.before.values.begin());
     }
-    if (plan().memory < 1) fragment.exchange.scale_residuals(plan().memory);
     std::vector<Submission> all;
     for (std::size_t p = 0; p < fragment.parameters; ++p)
       all.push_back({p, values.data() + scene_.model.offset(fragment.first + p) - fragment.offset});
-    fragment.exchange.submit(all, scene_.stream);
+    fragment.exchange->start(all, plan().memory, scene_.stream);
     fragment.next = step + plan().steps;
     fragment.due = step + plan().delay;
   }

@@ -12,3 +12,8 @@ set_tests_properties(chaos.short PROPERTIES LABELS "multiprocess;slow" TIMEOUT 3
 add_test(NAME chaos.strangers
   COMMAND Python3::Interpreter -B ${CMAKE_CURRENT_SOURCE_DIR}/strangers.py $<TARGET_FILE_DIR:chaos_steady> --connections 1000)
 set_tests_properties(chaos.strangers PROPERTIES LABELS "multiprocess" TIMEOUT 300 PROCESSORS 2)
+if(NOT TERSUM_SANITIZE)  # its ranks are in Python
+  add_test(NAME chaos.elastic COMMAND Python3::Interpreter -B ${CMAKE_CURRENT_SOURCE_DIR}/elastic.py ${PROJECT_BINARY_DIR}
+    --events 30 --seed 3 --heartbeat-ms 2500)
+  set_tests_properties(chaos.elastic PROPERTIES LABELS "multiprocess;slow" TIMEOUT 400 PROCESSORS 2)
+endif()

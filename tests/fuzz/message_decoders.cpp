@@ -1,4 +1,5 @@
 #include "fuzz/decoders.hpp"
+#include "src/elastic/agreement.hpp"
 #include "src/named/coordinator.hpp"
 #include "transport/control/frames.hpp"
 
@@ -97,6 +98,13 @@ Bytes order(NamedKind kind) {
   return bytes_of(letter.take());
 }
 
+elastic::Report founder() {
+  elastic::Report own;
+  own.id = 7;
+  own.address = "host:1";
+  return elastic::Agreement(own, true).report();
+}
+
 }  // namespace
 
 std::vector<Decoder> message_decoders() {
@@ -122,6 +130,10 @@ std::vector<Decoder> message_decoders() {
       {"named calls", coordinate, {}},
       {"named orders", obey, {}},
       socket_decoder(),
+      frame(
+          "report of an elastic job",
+          [](ByteView body) { return elastic::decode_report(text_of(body)); },
+          bytes_of(encode(founder()))),
   };
   for (const NamedKind kind : {NamedKind::AllReduce, NamedKind::AllGather, NamedKind::AllToAll}) {
     decoders[8].examples.push_back(calls(kind));

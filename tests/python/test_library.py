@@ -14,7 +14,7 @@ TEXT = re.sub(r"/\*.*?\*/", "", HEADERS, flags=re.S)
 def declared(type_):
     """The ctypes type of a C type."""
     if "*" in type_ or "[" in type_:
-        return ctypes.c_char_p if re.match(r"const char\s*\*", type_) else ctypes.c_void_p
+        return ctypes.c_char_p if re.match(r"const char\s*\*(?!\*)", type_) else ctypes.c_void_p
     return {"size_t": ctypes.c_size_t, "int": ctypes.c_int, "int64_t": ctypes.c_int64, "uint64_t": ctypes.c_uint64,
             "double": ctypes.c_double, "tersum_dtype_t": ctypes.c_int, "tersum_op_t": ctypes.c_int,
             "tersum_named_kind_t": ctypes.c_int}[type_]
@@ -36,6 +36,7 @@ class Headers(unittest.TestCase):
                                 (_library.ExchangeStatistics, "exchange_statistics"),
                                 (_library.NamedTensor, "named_tensor"), (_library.NamedCall, "named_call"),
                                 (_library.Parameter, "parameter"), (_library.ParameterOptions, "parameter_options"),
+                                (_library.ElasticStep, "elastic_step"),
                                 (_library.SyncParameter, "sync_parameter"), (_library.SyncStatistics, "sync_statistics")):
             body = re.search(rf"struct tersum_{name} \{{(.*?)\}}", TEXT, re.S).group(1)
             members = [re.match(r"\s*(.*?)(\w+)$", member, re.S).groups() for member in body.split(";") if member.strip()]

@@ -58,6 +58,7 @@ simgpu_pytest(torch "gpu;choice" ${tests}/torch/gpu)
 simgpu_pytest(compressed "gpu;choice" ${tests}/torch/compressed)
 simgpu_pytest(sync_rounds "gpu;choice" ${tests}/torch/sync/test_loco.py -k "not save and not rules and not specs")
 simgpu_pytest(horovod "gpu;choice" ${tests}/horovod/gpu)
+simgpu_pytest(elastic "gpu;choice" ${tests}/elastic -k "one_process or hundredth")
 simgpu_pytest(planted_faults "gpu;choice" test_planted_faults.py)
 set_property(TEST simgpu.planted_faults PROPERTY FIXTURES_REQUIRED)
 set_property(TEST simgpu.planted_faults PROPERTY ENVIRONMENT

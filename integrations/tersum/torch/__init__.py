@@ -23,6 +23,7 @@ import torch.distributed as dist
 from .. import _torch_private, _unused
 from ._build import load, release
 from ._compressed.pipeline import compress_pipeline
+from ._elastic import elastic
 from ._gradients import compress, load_state_dict, overlap, state_dict, statistics
 from ._groups import create_backend, create_reconfigurable
 from ._optim.demo import DeMo
@@ -31,7 +32,7 @@ from ._parameters import parameter_server
 from ._sync import sync
 
 __all__ = ["compress", "compress_pipeline", "load_state_dict", "overlap", "parameter_server", "state_dict", "statistics",
-           "sync", "DeMo", "MuonAdamW", "split_for_muon"]
+           "sync", "elastic", "DeMo", "MuonAdamW", "split_for_muon"]
 
 _torch_private.warn_if_untested(release())
 _extension = load()

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 from torch.nn.parallel import DistributedDataParallel
 
 from ... import _unused
+from .._elastic import job_of
 from .._groups import backend_of
 from .._wrappers import (
     is_data_parallel,
@@ -45,7 +46,8 @@ _exchanges: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 def _refuse(kind: str, **options: Any) -> None:
     for name, value in options.items():
         if value is not None:
-            own = ". Tersum follows its own" if name in ("scaler", "clip") else ""
+            has_own = name in ("scaler", "clip") and kind != "an elastic job"
+            own = ". Tersum follows its own" if has_own else ""
             raise ValueError(f"compress() takes no {name}= for {kind}: leave it out{own}")
 
 
@@ -54,7 +56,7 @@ def _check_model(model: Any, weights: str) -> None:
         raise ValueError(
             f"{type(model).__name__} is neither a DistributedDataParallel nor sharded with "
             "fully_shard(), FullyShardedDataParallel or DeepSpeed: wrap the model in one of them "
-            "first"
+            "first, or call tersum.torch.elastic() first"
         )
     if model in _exchanges:
         raise ValueError("compress() has been called for this model")
@@ -80,7 +82,7 @@ def compress(
 
     model: a DistributedDataParallel, a FullyShardedDataParallel, a DeepSpeedEngine, a module that
         has gone through fully_shard(), or a wrapper of one. Its process group may be of any
-        backend.
+        backend. Or the model of elastic().
     compressor: a spec like "preset:small"; empty: as TERSUM_COMPRESSOR says, or dense.
     rules: specs by name of parameter, {"*.bias": "none"}; they beat `compressor`. With
         fully_shard() the names are those of the modules that it was called for.
@@ -103,6 +105,10 @@ def compress(
         rules = {**compressor, **(rules or {})}
         compressor = ""
     choice = Choice(compressor, "; ".join(f"{name}={spec}" for name, spec in (rules or {}).items()))
+    if job := job_of(model):
+        _refuse("an elastic job", scaler=scaler, clip=clip, weights=weights or None)
+        job._compress(*choice, check_every)
+        return
     model = unwrap_model(model)
     _check_model(model, weights)
     if isinstance(model, DistributedDataParallel):
@@ -127,6 +133,8 @@ def compress(
 
 def exchange_of(model: Any) -> Any:
     """What compress() has made for this model."""
+    if job_of(model):
+        raise ValueError("an elastic job saves no residuals: save the model and the optimizer")
     model = unwrap_model(model)
     if model not in _exchanges:
         raise ValueError("tersum.torch.compress() has not been called for this model")
@@ -142,6 +150,8 @@ def statistics(model: Any) -> dict[str, int]:
     bypassed_bytes: the part of both that no compressor gets, such as sparse gradients.
     link_sent_bytes, link_dense_bytes: with fully_shard(), the parts that go to other hosts.
     """
+    if job := job_of(model):
+        return {**job._native.statistics(), "bypassed_bytes": 0}
     counters: dict[str, int] = exchange_of(model).statistics()
     return counters
 

@@ -19,6 +19,7 @@ from ... import _waits
 from ..._communicator import Communicator
 from ..._library import Error, InvalidArgument
 from .. import _replicas
+from .._elastic import job_of
 from .._groups import Members, all_gather_bytes, backend_of
 from .._wrappers import parameters_of, unwrap_optimizer
 from . import rules as _rules
@@ -372,6 +373,11 @@ def sync(
     optimizers = list(dict.fromkeys(unwrap_optimizer(one) for one in given))
     if not optimizers:
         raise ValueError("sync() needs an optimizer, whose steps it counts")
+    if job := job_of(model):
+        if group is not None:
+            raise ValueError("the ranks of an elastic job are in no process group: leave group out")
+        _rules.check(method, dict(job._state.model.named_parameters()))
+        return cast(Sync, job._sync(optimizers, method))
     if listeners:  # which of them and of their optimizers live must not differ between ranks
         gc.collect()
     group = _shards.group_of(model, group)

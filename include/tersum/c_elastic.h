@@ -1,0 +1,100 @@
+/* Part of the C interface: jobs whose ranks may be started and killed at any time. ElasticJob in
+ * tersum/elastic_job.hpp describes each call and its errors. Include tersum/tersum.h, which says what
+ * holds for all functions. */
+#pragma once
+
+#include "tersum/c_exchange.h"
+#include "tersum/c_sync.h"
+
+#ifdef __cplusplus
+extern "C" {
+#endif
+
+/** Averages gradients over whichever ranks are there. One thread at a time, but for
+ * tersum_elastic_abort(). In every step:
+ *   tersum_elastic_begin_step(job, &step);
+ *   tersum_elastic_submit(job, 0, index, gradient);    for each gradient
+ *   tersum_elastic_finish_step(job, &step);            if step.member_count > 0: the update */
+typedef struct tersum_elastic tersum_elastic_t;
+
+/** How a process gets into the job. Start from zeros, and set `size`. Texts are copied. */
+typedef struct tersum_elastic_options {
+  size_t size;        /**< sizeof(tersum_elastic_options_t): lets the struct grow */
+  const char* listen; /**< "host:port" of this process; NULL: a free port */
+  const char* join;   /**< addresses of members, comma-separated; NULL: TERSUM_ROOT, or a new job */
+  int min_ranks;      /**< with fewer the job waits for more; 0: 1 */
+  /** Points *data to the program's state, of *bytes bytes, for a newcomer. It is copied before the
+   * call on the job returns. Returns 0, or else this rank leaves the job with TERSUM_ABORTED. */
+  int (*save)(void* user, const void** data, size_t* bytes);
+  /** Replaces the program's state by what `save` has given on a member. Returns the same. */
+  int (*load)(void* user, const void* data, size_t bytes);
+  void* user;
+} tersum_elastic_options_t;
+
+/** Who makes a step, or has made it. */
+typedef struct tersum_elastic_step {
+  uint64_t number; /**< how many steps of the job have counted before it */
+  uint64_t epoch;  /**< grows when the members change */
+  uint64_t id;     /**< of this process; another one after it was refused */
+  /** Ids by rank, the oldest first. Valid until the next step is begun or finished. */
+  const uint64_t* members;
+  size_t member_count;
+} tersum_elastic_step_t;
+
+/** Listens; the first tersum_elastic_begin_step() joins. `config` may be NULL. Free the job with
+ * tersum_elastic_destroy(). */
+TERSUM_API int tersum_elastic_create(const tersum_elastic_options_t* options,
+                                     const tersum_config_t* config, tersum_elastic_t** job);
+
+/** Where this process listens, as "host:port". Valid as long as the job. */
+TERSUM_API int tersum_elastic_address(const tersum_elastic_t* job, const char** address);
+
+/** Declares gradients[count] in host memory that are averaged together, before the first step.
+ * *exchange is their number: 0, 1, ... `options` may be NULL. */
+TERSUM_API int tersum_elastic_add_exchange(tersum_elastic_t* job,
+                                           const tersum_gradient_t* gradients, size_t count,
+                                           const tersum_exchange_options_t* options,
+                                           size_t* exchange);
+
+/** Between steps, when the program's state is whole. Lets newcomers in. All ranks get the same
+ * members, among which to divide the step's work. */
+TERSUM_API int tersum_elastic_begin_step(tersum_elastic_t* job, tersum_elastic_step_t* step);
+
+/** A hash of what must be equal on all ranks. Who differs from most gets TERSUM_MISMATCH. */
+TERSUM_API int tersum_elastic_set_check(tersum_elastic_t* job, uint64_t hash);
+
+/** Hands a gradient over, until the step is finished. Never blocks. */
+TERSUM_API int tersum_elastic_submit(tersum_elastic_t* job, size_t exchange, size_t index,
+                                     void* data);
+
+/** In place of all submits: this rank has nothing for the step, and makes no update. */
+TERSUM_API int tersum_elastic_skip(tersum_elastic_t* job, size_t exchange);
+
+/** Blocks until the gradients hold the average of step->members. If there are none, the step has not
+ * counted here, and the gradients are unchanged. */
+TERSUM_API int tersum_elastic_finish_step(tersum_elastic_t* job, tersum_elastic_step_t* step);
+
+/** As tersum_sync_create(), before the job's first step. Each sync round is a step of the job. */
+TERSUM_API int tersum_sync_create_elastic(tersum_elastic_t* job,
+                                          const tersum_sync_parameter_t* parameters, size_t count,
+                                          const char* method, tersum_sync_t** sync);
+
+/** The step that was finished last, as a sync round does it. All zeros if another one has begun. */
+TERSUM_API int tersum_elastic_finished_step(tersum_elastic_t* job, tersum_elastic_step_t* step);
+
+/** Between steps: hands this rank's residuals to one that stays, and leaves. */
+TERSUM_API int tersum_elastic_leave(tersum_elastic_t* job);
+
+/** Ends a call that waits with TERSUM_ABORTED, and all later ones. Any thread. */
+TERSUM_API int tersum_elastic_abort(tersum_elastic_t* job);
+
+/** Counters of this rank, over all exchanges and epochs. Set statistics->size first. */
+TERSUM_API int tersum_elastic_get_statistics(const tersum_elastic_t* job,
+                                             tersum_exchange_statistics_t* statistics);
+
+/** Frees it; NULL is allowed. If it has not left, the others go on as if its process had died. */
+TERSUM_API int tersum_elastic_destroy(tersum_elastic_t* job);
+
+#ifdef __cplusplus
+}
+#endif

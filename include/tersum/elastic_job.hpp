@@ -1,0 +1,128 @@
+// ElasticJob: a job whose ranks may be started and killed at any time. docs/elastic.md says what holds.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <memory>
+#include <optional>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "tersum/config.hpp"
+#include "tersum/gradient_exchange.hpp"
+
+namespace tersum {
+
+/// How a process gets into an elastic job.
+struct ElasticOptions {
+  /// Where this process listens, as "host:port". Empty: at a free port.
+  std::string listen;
+  /// Addresses of members, comma-separated: one that answers is enough. Empty: TERSUM_ROOT. A
+  /// process that has neither founds a new job. So does rank 0 of a launcher, and its other ranks
+  /// join that one.
+  std::string join;
+  /// With fewer ranks the job waits for more, between two steps. The same on all ranks.
+  int min_ranks = 1;
+  /// The program's state between two steps, for a newcomer. Parts of it come from several members,
+  /// where their bytes are equal. Called inside begin_step() and leave().
+  std::function<std::vector<std::byte>()> save;
+  /// Replaces the program's state by what save() has given on a member. Called in the same places.
+  std::function<void(std::span<const std::byte>)> load;
+};
+
+/// Who makes a step, or has made it.
+struct ElasticStep {
+  /// How many steps of the job have counted before it.
+  std::uint64_t number = 0;
+  /// Grows when the members change.
+  std::uint64_t epoch = 0;
+  /// Of this process. It changes if the process is refused, and joins anew.
+  std::uint64_t id = 0;
+  /// Ids by rank, the oldest first.
+  std::vector<std::uint64_t> members;
+};
+
+namespace elastic {
+class Job;
+}
+
+/// Averages gradients over whichever ranks are there. There is no special rank and no server. A
+/// handle that is cheap to copy; one thread at a time, but for abort().
+///
+///   tersum::ElasticJob job({.join = "node1:29500", .save = save, .load = load});
+///   job.add_exchange({{"weight", count}});
+///   while (job.begin_step().number < steps) {
+///     ...                                        // this rank's gradient
+///     job.submit(0, 0, gradient);
+///     if (!job.finish_step().members.empty()) ...  // the update
+///   }
+///   job.leave();
+///
+/// A step counts once or not at all, for all ranks that go on. It is final when the next one has
+/// counted: the last step of a rank that dies or is refused may be repeated without it.
+///
+/// Ranks that die, hang or leave are no errors. After any Error but InvalidArgument and
+/// InvalidState this rank is out of the job, and later calls throw it again:
+/// - Timeout: no majority, or fewer than min_ranks, for twice TERSUM_TIMEOUT_MS; or a newcomer has
+///   found no member within TERSUM_JOIN_TIMEOUT_MS.
+/// - Mismatch or Protocol: a newcomer has other exchanges or settings, or another secret.
+/// - PeerLost: no rank is left that has the state.
+class ElasticJob {
+ public:
+  /// Listens. The first begin_step() joins. Error InvalidArgument names a wrong option, and System a
+  /// port that is taken.
+  explicit ElasticJob(ElasticOptions options, const Config& config = Config::from_environment());
+
+  /// Where this process listens: newcomers can join it there once it is a member.
+  std::string address() const;
+
+  /// Declares gradients that are averaged together, and returns their number: 0, 1, ... Each step
+  /// uses one such exchange. Call it before the first step, alike on all ranks. Error Unsupported
+  /// for GPU memory, owners, integers, sums, and compressors that apply momentum.
+  std::size_t add_exchange(std::vector<Gradient> gradients, const ExchangeOptions& options = {});
+
+  /// Call it between steps, when the program's state is whole. Newcomers are let in here; else it
+  /// does not communicate. All ranks get the same members, among which to divide the step's work.
+  /// Until that step has been finished, it gives the same again.
+  ///
+  /// All ranks may leave it out before the same step. That one is made by who is there.
+  ElasticStep begin_step();
+
+  /// A hash of what must be equal on all ranks, for the following steps. A rank whose hash differs
+  /// from that of most gets Mismatch from finish_step(), and the others go on without it.
+  void set_check(std::uint64_t hash);
+
+  /// Hands gradient `index` of an exchange over: data[count] in host memory, as it was declared.
+  /// Leave it alone until finish_step() has returned. Never blocks.
+  void submit(std::size_t exchange, std::size_t index, void* data);
+  /// In place of all submit(): this rank has nothing for the step, and makes no update. It gets
+  /// the state of the others in the next begin_step().
+  void skip(std::size_t exchange);
+
+  /// When all gradients of the exchange have been submitted. Blocks until they hold the average of
+  /// the members that it returns. If there are none, the gradients are unchanged and the step has
+  /// not counted here: all have skipped it, or the job has gone on without this rank. The next
+  /// begin_step() then joins anew.
+  ElasticStep finish_step();
+  /// What finish_step() has returned, until another step begins. For a ModelSync's rounds.
+  std::optional<ElasticStep> finished_step() const;
+
+  /// Between steps: hands this rank's residuals to one that stays, and leaves. Blocks until the
+  /// others have submitted a gradient, or leave as well. Does nothing if this rank is out. Without
+  /// this call the last handle leaves as if the process had died.
+  void leave();
+  /// Ends a call that waits with Aborted, and all later ones. Any thread.
+  void abort();
+
+  /// Of this rank, over all exchanges and epochs, without the state for newcomers.
+  ExchangeStatistics statistics() const;
+
+  const std::shared_ptr<elastic::Job>& state() const noexcept { return job_; }
+
+ private:
+  std::shared_ptr<elastic::Job> job_;
+};
+
+}  // namespace tersum

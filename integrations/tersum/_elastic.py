@@ -1,0 +1,173 @@
+"""ElasticJob of the C interface, for front ends."""
+
+from __future__ import annotations
+
+import ctypes
+import math
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from . import _library
+from ._communicator import _configuration
+from ._library import call, get
+from ._unused import note_exchange
+
+
+class Step(NamedTuple):
+    """Who makes a step, or has made it."""
+
+    number: int
+    epoch: int
+    id: int
+    members: tuple[int, ...]
+
+
+class ElasticJob:
+    """Averages arrays in host memory over the ranks that are there.
+
+    tersum/elastic_job.hpp describes each call. What `save` or `load` raise reaches the caller.
+    """
+
+    handle: Any = None
+
+    def __init__(
+        self,
+        save: Callable[[], bytes],
+        load: Callable[[bytes], None],
+        listen: str = "",
+        join: str = "",
+        min_ranks: int = 1,
+        **settings: Any,
+    ) -> None:
+        if min_ranks < 1:
+            raise _library.InvalidArgument(f"min_ranks is {min_ranks}: it must be at least 1")
+        self._saved: list[bytes] = []
+        self._raised: list[BaseException] = []
+        self._options = _library.ElasticOptions(
+            ctypes.sizeof(_library.ElasticOptions),
+            listen.encode(),
+            join.encode(),
+            min_ranks,
+            *_callbacks(save, load, self._saved, self._raised),
+        )
+        handle, address = ctypes.c_void_p(), ctypes.c_char_p()
+        with _configuration(settings) as config:
+            call("elastic_create", ctypes.byref(self._options), config, ctypes.byref(handle))
+        self.handle = handle
+        call("elastic_address", handle, ctypes.byref(address))
+        self.address = (address.value or b"").decode()
+
+    def add_exchange(
+        self,
+        gradients: Mapping[str, tuple[tuple[int, ...], int]],
+        compressor: str = "",
+        rules: str = "",
+    ) -> int:
+        """`gradients`: shape and number of the element type, by name, in the forward order.
+
+        Those with a name in parentheses are the front end's own, and are never compressed.
+        """
+        described = (_library.Gradient * len(gradients))()
+        for position, (name, (shape, dtype)) in enumerate(gradients.items()):
+            one, count = described[position], math.prod(shape)
+            one.key, one.count, one.dtype, one.position = name.encode(), count, dtype, position
+            one.shape, one.dimensions = (ctypes.c_size_t * len(shape))(*shape), len(shape)
+            one.compressor = b"none" if name.startswith("(") else None
+        options = _library.ExchangeOptions(
+            size=ctypes.sizeof(_library.ExchangeOptions),
+            compressor=compressor.encode() or None,
+            compressor_rules=rules.encode() or None,
+        )
+        arguments = described, len(described), ctypes.byref(options)
+        number: int = get("elastic_add_exchange", self.handle, ctypes.c_size_t, *arguments)
+        note_exchange(compressor, rules)
+        return number
+
+    def _call(self, name: str, *arguments: Any) -> None:
+        try:
+            call(name, self.handle, *arguments)
+        except _library.Error:
+            if self._raised:
+                raise self._raised.pop() from None
+            raise
+        finally:
+            self._saved.clear()
+
+    def _step(self, name: str) -> Step:
+        step = _library.ElasticStep()
+        self._call(name, ctypes.byref(step))
+        return Step(step.number, step.epoch, step.id, tuple(step.members[: step.member_count]))
+
+    def begin_step(self) -> Step:
+        """Lets newcomers in, and says among whom the step's work is divided."""
+        return self._step("elastic_begin_step")
+
+    def set_check(self, number: int) -> None:
+        """A hash of what must be equal on all ranks."""
+        call("elastic_set_check", self.handle, number % 2**64)
+
+    def submit(self, exchange: int, index: int, pointer: int) -> None:
+        """Hands memory over that is as it was declared, and lives until finish_step()."""
+        call("elastic_submit", self.handle, exchange, index, pointer)
+
+    def skip(self, exchange: int) -> None:
+        """This rank has nothing for the step."""
+        call("elastic_skip", self.handle, exchange)
+
+    def finish_step(self) -> Step:
+        """Waits for the average. Without members the step has not counted here."""
+        return self._step("elastic_finish_step")
+
+    def finished_step(self) -> Step | None:
+        """The last one, as a sync round has finished it; None if another one has begun."""
+        step = self._step("elastic_finished_step")
+        return step if step.id else None
+
+    def leave(self) -> None:
+        """Hands the residuals over, and leaves."""
+        self._call("elastic_leave")
+
+    def abort(self) -> None:
+        """Ends a call that waits in another thread."""
+        call("elastic_abort", self.handle)
+
+    def statistics(self) -> dict[str, int]:
+        """Counters: steps, sent_bytes, dense_bytes, slices, overdrawn_slices."""
+        counters = _library.ExchangeStatistics(size=ctypes.sizeof(_library.ExchangeStatistics))
+        call("elastic_get_statistics", self.handle, ctypes.byref(counters))
+        return {field[0]: getattr(counters, field[0]) for field in counters._fields_[1:]}
+
+    def close(self) -> None:
+        """Frees it."""
+        handle, self.handle = self.handle, None
+        if handle:
+            call("elastic_destroy", handle)
+
+    def __del__(self) -> None:
+        self.close()
+
+
+def _callbacks(
+    save: Callable[[], bytes],
+    load: Callable[[bytes], None],
+    saved: list[bytes],
+    raised: list[BaseException],
+) -> tuple[Any, Any]:
+    def on_save(_: int, data: Any, size: Any) -> int:
+        try:
+            saved[:] = [save()]
+        except BaseException as error:
+            raised.append(error)
+            return 1
+        data[0], size[0] = ctypes.cast(ctypes.c_char_p(saved[0]), ctypes.c_void_p), len(saved[0])
+        return 0
+
+    def on_load(_: int, data: int, size: int) -> int:
+        try:
+            load(bytes((ctypes.c_char * size).from_address(data)) if size else b"")
+        except BaseException as error:
+            raised.append(error)
+            return 1
+        return 0
+
+    return _library.SaveState(on_save), _library.LoadState(on_load)

@@ -1,0 +1,57 @@
+#include "tersum/elastic_job.hpp"
+
+#include "src/base/process.hpp"
+#include "src/base/rethrow.hpp"
+#include "src/elastic/job.hpp"
+
+namespace tersum {
+
+ElasticJob::ElasticJob(ElasticOptions options, const Config& config) try {
+  config.validate();
+  // A forked child has none of the job's threads, and exit() has ended its communicators.
+  const auto end = [generation = process::generation()](elastic::Job* job) {
+    if (generation == process::generation() && !process::exits()) delete job;
+  };
+  job_ = std::shared_ptr<elastic::Job>(new elastic::Job(std::move(options), config), end);
+} catch (...) {
+  rethrow_as_error("an elastic job cannot be made");
+}
+
+std::string ElasticJob::address() const {
+  return job_->address();
+}
+std::size_t ElasticJob::add_exchange(std::vector<Gradient> gradients,
+                                     const ExchangeOptions& options) try {
+  return job_->add_exchange(std::move(gradients), options);
+} catch (...) {
+  rethrow_as_error("add_exchange");
+}
+ElasticStep ElasticJob::begin_step() {
+  return job_->begin_step();
+}
+void ElasticJob::set_check(std::uint64_t hash) {
+  job_->set_check(hash);
+}
+void ElasticJob::submit(std::size_t exchange, std::size_t index, void* data) {
+  job_->submit(exchange, index, data);
+}
+void ElasticJob::skip(std::size_t exchange) {
+  job_->skip(exchange);
+}
+ElasticStep ElasticJob::finish_step() {
+  return job_->finish_step();
+}
+std::optional<ElasticStep> ElasticJob::finished_step() const {
+  return job_->finished_step();
+}
+void ElasticJob::leave() {
+  job_->leave();
+}
+void ElasticJob::abort() {
+  job_->abort();
+}
+ExchangeStatistics ElasticJob::statistics() const {
+  return job_->statistics();
+}
+
+}  // namespace tersum

@@ -1,0 +1,68 @@
+// Crew: the communicators of an elastic job, a new one for each epoch.
+#pragma once
+
+#include <cstdint>
+#include <future>
+#include <list>
+#include <span>
+#include <vector>
+
+#include "src/elastic/membership.hpp"
+#include "tersum/communicator.hpp"
+
+namespace tersum::elastic {
+
+/// Whether another epoch may do better: a rank is lost, or has given up.
+bool is_transient(const Error& error);
+
+/// No call waits much longer than the membership takes to notice a failure. They throw Error then.
+class Crew {
+ public:
+  Crew(const Membership& membership, Config config);
+
+  /// Gives up the communicator of the last epoch, if there is one.
+  void connect(const Epoch& epoch);
+  /// Ends all calls on the communicator, on all ranks.
+  void abort() noexcept;
+  /// Lets a communicator say good-bye in the background.
+  void dismiss(Communicator communicator);
+  /// Returns when all of them have.
+  void close() noexcept;
+
+  bool is_whole() const;
+  Communicator& communicator() noexcept { return communicator_; }
+  std::size_t rank() const { return static_cast<std::size_t>(communicator_.rank()); }
+  std::size_t size() const { return static_cast<std::size_t>(communicator_.size()); }
+
+  /// Returns when the work has ended, or else throws while it may go on: the epoch is broken.
+  void watch(const Work& work) const;
+  /// For calls on the communicator. Also after an Error none of them is pending.
+  void await(std::span<const Work> works);
+  void await(const Work& work) { await({&work, 1}); }
+
+  template <class T>
+  std::vector<T> gather(std::span<const T> own) {
+    std::vector<T> all(own.size() * size());
+    await(communicator_.all_gather(own.data(), all.data(), own.size_bytes(), DType::UInt8));
+    return all;
+  }
+  /// All get the numbers of `root`.
+  void broadcast(std::vector<std::uint64_t>& numbers, std::size_t root);
+
+ private:
+  void require_unbroken() const;
+
+  const Membership& membership_;
+  const Config config_;
+  Communicator communicator_;
+  std::list<std::future<void>> farewells_;
+};
+
+/// Copies the program's state from `donors` to `takers`, in pieces. A piece comes from any of the
+/// first donors whose hash of it is that of the very first. All ranks call it; takers get the state.
+/// Error Protocol if a piece arrives with another hash.
+std::vector<std::byte> copy_state(Crew& crew, std::span<const std::size_t> donors,
+                                  std::span<const std::size_t> takers,
+                                  const std::function<std::vector<std::byte>()>& save);
+
+}  // namespace tersum::elastic

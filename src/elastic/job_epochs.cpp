@@ -1,0 +1,168 @@
+// From one epoch to the next.
+#include <algorithm>
+#include <thread>
+
+#include "src/elastic/job.hpp"
+
+namespace tersum::elastic {
+namespace {
+
+using namespace std::chrono_literals;
+
+constexpr int kQuickAttempts = 3;  // at a new epoch; then it is no dead rank that is in the way
+constexpr auto kPauseBetweenAttempts = 100ms;
+
+template <class Function>
+auto call_program(const Function& function) try {
+  return function();
+} catch (...) {
+  throw ProgramFailure{std::current_exception()};
+}
+
+}  // namespace
+
+std::string Job::terms() const {
+  std::string text = agreement_text(config_) + more_terms_;
+  text += "min_ranks=" + std::to_string(options_.min_ranks);
+  text += "\nThe hash of the gradients' names, shapes and compressors=";
+  std::uint64_t hash = 0;
+  for (const LastingExchange& exchange : exchanges_) hash = hash * 31 + exchange.hash();
+  return text + std::to_string(hash) + "\n";
+}
+
+/// Afterwards nothing is pending. Whether the step counts is still open.
+void Job::give_up_epoch() noexcept try {
+  crew_.abort();
+  if (step_) step_->is_running = false;
+  for (LastingExchange& exchange : exchanges_) exchange.abandon();
+  if (const Work call = std::exchange(roll_call_, {}); call.valid()) call.wait();
+} catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): that is how the roll call ends
+}
+
+/// Returns in a new epoch; or when this rank has got the result of its step, or has been refused.
+void Job::regroup(Clock::time_point deadline) {
+  const bool was_in_step = is_in_step_;
+  give_up_epoch();
+  for (int attempts = 1;; ++attempts) {
+    const Stance between = is_short_ ? Stance::WantsMore : Stance::BetweenSteps;
+    epoch_ = membership_.seek(is_in_step_ ? Stance::InStep : between, deadline);
+    if (!epoch_) return forget();
+    if (attempt([this] { settle(); }) || was_in_step != is_in_step_) return;
+    // The members wait meanwhile, so a newcomer that may be the cause gives up first.
+    if (attempts == kQuickAttempts && holding_ == Holding::Nothing)
+      deadline = std::min(deadline, Clock::now() + std::min(config_.join_timeout, config_.timeout));
+    if (Clock::now() >= deadline) {
+      throw Error(Code::Timeout, "the ranks hear each other, but cannot form a group: " +
+                                     last_failure_.to_string());
+    }
+    if (attempts == kQuickAttempts + 1)
+      log_.warn("the ranks cannot form a group, and keep trying: " + last_failure_.to_string());
+    if (attempts > kQuickAttempts) std::this_thread::sleep_for(kPauseBetweenAttempts);
+  }
+}
+
+void Job::settle() {
+  is_short_ = false;
+  crew_.connect(*epoch_);
+  const Standing own{position_.results, holding_, is_in_step_ ? 1u : 0u};
+  const std::optional<Recovery> plan = plan_recovery(crew_.gather<Standing>({&own, 1}));
+  membership_.confirm();
+  if (!plan) {
+    throw ProgramFailure{std::make_exception_ptr(Error(
+        Code::PeerLost, "all members of the job were lost before this rank had got their state"))};
+  }
+  plan->is_between_steps ? reseat(*plan) : repair(*plan);
+  for (std::size_t e = 0; e < exchanges_.size(); ++e)
+    exchanges_[e].open(crew_.communicator(), position_.by_exchange.at(e));
+  if (plan->is_between_steps) {
+    // Whoever begins a step with the new members knows that all of them have the state.
+    crew_.await(crew_.communicator().barrier());
+    position_.seats.clear();
+    for (const Seat& seat : epoch_->seats) position_.seats.push_back(seat.id);
+    position_.epoch = epoch_->number;
+    is_short_ = std::ssize(position_.seats) < options_.min_ranks;
+    position_.wants_change = is_short_ ? 1 : 0;
+  }
+  if (crew_.rank() != 0) return;
+  log_.info("epoch " + std::to_string(epoch_->number) + " of the elastic job begins at step " +
+            std::to_string(position_.steps) + ", with " + std::to_string(crew_.size()) +
+            " ranks; newcomers may join " + address());
+}
+
+Position Job::position_of(std::size_t rank) {
+  Position position = position_;
+  std::vector<std::uint64_t> all;
+  const auto numbers = {&position.results, &position.steps, &position.epoch,
+                        &position.wants_change};
+  const auto lists = {&position.seats, &position.took_part, &position.by_exchange};
+  for (const std::uint64_t* number : numbers) all.push_back(*number);
+  for (const std::vector<std::uint64_t>* list : lists) {
+    all.push_back(list->size());
+    all.insert(all.end(), list->begin(), list->end());
+  }
+  crew_.broadcast(all, rank);
+  std::size_t at = 0;
+  for (std::uint64_t* number : numbers) *number = all.at(at++);
+  for (std::vector<std::uint64_t>* list : lists) {
+    list->clear();
+    for (std::uint64_t left = all.at(at++); left > 0; --left) list->push_back(all.at(at++));
+  }
+  return position;
+}
+
+/// Some rank is in a step. Who has its result hands it on; else all repeat its exchange.
+void Job::repair(const Recovery& plan) {
+  Position position = position_of(plan.guide);
+  Communicator& all = crew_.communicator();
+  const bool takes = std::ranges::count(plan.takers, crew_.rank()) > 0;
+  if (takes && (!step_ || position.results != position_.results + 1))
+    throw Error(Code::Internal, "this rank has missed a step of the elastic job");
+  if (takes) {
+    buffer_.resize(exchanges_[step_->exchange].bytes());
+    crew_.await(
+        all.receive(buffer_.data(), buffer_.size(), DType::UInt8, static_cast<int>(plan.guide)));
+    buffer_.swap(result_);
+    is_in_step_ = false;
+    log_.info("this rank has got the result of step " + std::to_string(position_.steps) +
+              " from another one");
+  }
+  position_ = std::move(position);
+  for (LastingExchange& exchange : exchanges_)
+    crew_.dismiss(exchange.close(takes ? std::span(result_) : std::span<std::byte>()));
+  if (crew_.rank() != plan.guide) return;
+  std::vector<Message> messages;
+  for (const std::size_t taker : plan.takers)
+    messages.push_back(
+        {result_.data(), result_.size(), DType::UInt8, static_cast<int>(taker), true});
+  if (!messages.empty()) crew_.await(all.send_receive(messages));
+}
+
+/// All are between the same two steps. Who lacks the state gets it.
+void Job::reseat(const Recovery& plan) {
+  position_.wants_change = 1;  // until all know of the new members
+  for (LastingExchange& exchange : exchanges_) crew_.dismiss(exchange.close({}));
+  if (holding_ == Holding::Behind && std::ranges::count(plan.donors, crew_.rank()) > 0) {
+    --position_.steps;  // all that have made the last step are lost
+    holding_ = Holding::All;
+  }
+  if (plan.takers.empty()) return;
+  Position position = position_of(plan.guide);
+  const std::vector<std::byte> state =
+      copy_state(crew_, plan.donors, plan.takers, [this] { return call_program(options_.save); });
+  if (holding_ == Holding::All) return;
+  call_program([&] { options_.load(state); });
+  position_ = std::move(position);
+  holding_ = Holding::All;
+}
+
+/// The job has gone on without this rank, which is a newcomer now.
+void Job::forget() {
+  log_.warn("the elastic job has gone on without this rank, which was paused or cut off");
+  for (LastingExchange& exchange : exchanges_) crew_.dismiss(exchange.drop());
+  position_.took_part.clear();
+  position_.wants_change = 1;
+  holding_ = Holding::Nothing;
+  is_in_step_ = is_short_ = false;
+}
+
+}  // namespace tersum::elastic

@@ -1,0 +1,74 @@
+// LastingExchange: a gradient exchange whose residuals and counters outlast its communicators.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "src/elastic/crew.hpp"
+#include "src/exchange/exchange_state.hpp"
+
+namespace tersum::elastic {
+
+/// It works on a copy of all gradients in one buffer, so that a step can be repeated, and its result
+/// be handed on.
+class LastingExchange {
+ public:
+  /// Error InvalidArgument or Unsupported for what it cannot take. `alone` has one rank.
+  LastingExchange(const Communicator& alone, std::vector<Gradient> gradients,
+                  ExchangeOptions options);
+
+  std::size_t gradients() const noexcept { return gradients_.size(); }
+  const Gradient& gradient(std::size_t index) const { return gradients_[index]; }
+  /// Of the buffer.
+  std::size_t bytes() const noexcept { return offsets_.back(); }
+  /// Equal where gradients and options are.
+  std::uint64_t hash() const noexcept { return hash_; }
+
+  /// Collective. `step`: how many results it has had in the job.
+  void open(const Communicator& communicator, std::uint64_t step);
+  /// Keeps the residuals, and returns the communicator, if it is open. `result`: another rank's, of
+  /// the step that has failed here; empty if that step is repeated, or there is none.
+  Communicator close(std::span<const std::byte> result);
+
+  /// Copies a gradient into the buffer, or zeros for null, and starts its exchange.
+  void submit(std::size_t index, const void* data, std::span<std::byte> buffer);
+  /// Returns when the buffer has the result.
+  void finish(const Crew& crew);
+  /// Ends what is pending. Nothing touches the buffer afterwards.
+  void abandon();
+  /// data = factor * a gradient of the result.
+  void deliver(std::size_t index, std::span<const std::byte> result, double factor,
+               void* data) const;
+
+  /// Between steps, while it is open.
+  std::vector<std::byte> residuals() const { return state_->save(); }
+  /// They count from the next open() on.
+  void inherit(std::vector<std::byte> residuals) { saved_.push_back(std::move(residuals)); }
+  /// Between steps, also while it is closed.
+  void scale_residuals(double factor);
+  /// As close(), but the residuals are lost.
+  Communicator drop() noexcept;
+
+  void count(ExchangeStatistics& sum) const;
+
+ private:
+  std::size_t bytes_of(std::size_t index) const;
+
+  std::vector<Gradient> gradients_;
+  ExchangeOptions options_;
+  std::vector<std::size_t> offsets_{0};
+  std::uint64_t hash_ = 0;
+
+  Communicator communicator_;
+  std::shared_ptr<ExchangeState> state_;
+  std::vector<Work> works_;
+  std::vector<std::vector<std::byte>> saved_;  ///< residuals that `state_` does not have
+  double saved_factor_ = 1;
+  ExchangeStatistics earlier_;
+};
+
+}  // namespace tersum::elastic

@@ -1,0 +1,93 @@
+// Membership: a process's place in an elastic job. A thread of its own runs the agreement over the
+// mesh, also while the program computes.
+#pragma once
+
+#include <atomic>
+#include <chrono>
+#include <condition_variable>
+#include <functional>
+#include <memory>
+#include <mutex>
+#include <string>
+#include <thread>
+#include <vector>
+
+#include <boost/asio/io_context.hpp>
+
+#include "src/base/log.hpp"
+#include "src/elastic/agreement.hpp"
+#include "src/elastic/mesh.hpp"
+#include "tersum/config.hpp"
+#include "transport/control/ticket.hpp"
+
+namespace tersum::elastic {
+
+/// One thread at a time, but for interrupt().
+class Membership {
+ public:
+  using Clock = std::chrono::steady_clock;
+
+  /// Listens. `listen` and `join` are those of ElasticOptions. Error InvalidArgument or System.
+  Membership(const std::string& listen, const std::string& join, const Config& config);
+  ~Membership();
+  Membership(const Membership&) = delete;
+  Membership& operator=(const Membership&) = delete;
+
+  const std::string& address() const noexcept { return own_.address; }
+  bool founds() const noexcept { return seeds_.empty(); }
+  Id id() const noexcept { return own_.id; }
+
+  /// From now on it talks to those who have the same `terms`, "NAME=value" lines.
+  void start(std::string terms);
+  /// Gives up its epoch, and blocks until it has accepted another one. Null if the job has gone on
+  /// without it: it is a newcomer with another id then. Error Timeout at the `deadline`; and
+  /// PeerLost, Mismatch or Protocol for a newcomer that cannot get in.
+  EpochPtr seek(Stance stance, Clock::time_point deadline);
+  /// All members have accepted that epoch.
+  void confirm();
+  /// Tells all that it has gone, and ends the thread.
+  void quit() noexcept;
+
+  bool is_broken() const noexcept { return is_broken_; }
+  bool has_guests() const noexcept { return has_guests_; }
+
+  /// Makes seek() end with Aborted, now and later. Any thread.
+  void interrupt();
+  bool is_interrupted() const noexcept { return is_interrupted_; }
+
+ private:
+  /// What the program's thread may know.
+  struct View {
+    EpochPtr epoch;
+    bool is_refused = false, has_job_ended = false, knows_job = false;
+    Status failure;
+  };
+
+  void run() noexcept;
+  void digest();
+  /// Runs `function` on the thread, and returns when what it has changed is published.
+  void execute(const std::function<void()>& function);
+  void begin_anew();
+  std::string obstacle();
+
+  const Config config_;
+  const Logger log_;
+  std::vector<std::string> seeds_;
+  Report own_;  ///< id and address
+  transport::TicketOptions ticket_options_;
+  std::thread thread_;
+
+  // Of the thread, while it runs.
+  boost::asio::io_context context_;
+  std::shared_ptr<Mesh> mesh_;
+  std::unique_ptr<Agreement> agreement_;
+  std::uint64_t published_ = 0;
+  bool has_news_ = true, is_impatient_ = false, has_been_in_ = false, is_over_ = false;
+
+  std::mutex mutex_;
+  std::condition_variable changed_;
+  View view_;
+  std::atomic<bool> is_broken_{false}, has_guests_{false}, is_interrupted_{false};
+};
+
+}  // namespace tersum::elastic
