@@ -1,4 +1,4 @@
-"""A small transformer trains on four emulated hosts, 100 Mbit/s and 50 ms apart, in five ways.
+"""A small transformer trains on four emulated hosts, 100 Mbit/s and 50 ms apart, in six ways.
 
     tersum-run -n 4 -- python3 examples/torch/language_model.py
     tersum-run -n 4 -- python3 examples/torch/language_model.py --steps 200 --link 1gbit,5ms
@@ -26,14 +26,16 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 Curve = list[tuple[float, float]]  # seconds, test loss
 
-# The best learning rates that `tersum-compare --tasks language` has found.
+# The learning rates are those of docs/language-models.md.
 RATES = {
-    "dense": 0.008,
-    "fp16 hook": 0.008,
-    "preset:small": 0.008,
-    "preset:hundredth": 0.008,
+    "dense": 0.006,
+    "fp16 hook": 0.006,
+    "preset:small": 0.006,
+    "preset:hundredth": 0.012,
+    "preset:hundredth,delay=3": 0.012,  # a round travels beside the next three steps
     "preset:thousandth": 0.008,
 }
+WITH_MUON = ("preset:hundredth", "preset:thousandth")
 TESTS = 40
 AS_GOOD = 1.01  # a loss up to so many times dense AdamW's has reached it
 
@@ -41,7 +43,7 @@ AS_GOOD = 1.01  # a loss up to so many times dense AdamW's has reached it
 def prepare(way: str, model: nn.Module) -> tuple[nn.Module, torch.optim.Optimizer, Any]:
     """The model to call, its optimizer, and what sync() gives."""
     optimizer: torch.optim.Optimizer
-    if way in ("preset:hundredth", "preset:thousandth"):
+    if way.startswith(WITH_MUON):
         optimizer = tersum.torch.MuonAdamW(model, lr=RATES[way], weight_decay=0.1)
         return model, optimizer, tersum.torch.sync(model, optimizer, way)
     ddp = DistributedDataParallel(model)
@@ -76,7 +78,7 @@ def train(way: str, task: Text, steps: int) -> list[tuple[float, torch.Tensor]]:
         if step * TESTS // steps > (step - 1) * TESTS // steps:
             parameters = parameters_to_vector(model.parameters()).detach()
             copies.append((time.perf_counter() - begin, parameters))
-            say(f"\r{way:18} step {step} of {steps}", end="\n" * (step == steps))
+            say(f"\r{way:24} step {step} of {steps}", end="\n" * (step == steps))
     return copies
 
 
@@ -102,7 +104,7 @@ def say(text: str, end: str = "\n") -> None:
 
 
 def label(way: str) -> str:
-    return way + (", Muon" if way.endswith("th") else ", AdamW")
+    return way + (", Muon" if way.startswith(WITH_MUON) else ", AdamW")
 
 
 def print_table(curves: dict[str, Curve]) -> None:

@@ -135,7 +135,7 @@ def test_the_command_trains_a_users_task_and_keeps_what_has_ended(tmp_path):
     result = compare(tmp_path, *arguments)
     assert result.returncode == 0, result.stderr
     assert "| `preset:hundredth` | Muon | 2 | 1 | 0.01† |" in result.stdout
-    assert "there is no method 'topkk'" in result.stdout
+    assert "did you mean 'topk'" in result.stdout
     folder = tmp_path / "language"
     kept = (folder / "runs.jsonl").read_text()
     dense, _, _, preset = map(json.loads, kept.splitlines())
@@ -156,11 +156,11 @@ def test_a_file_that_is_no_task_is_refused(tmp_path):
     assert "must define batch(generator) and held_out(split)" in result.stderr
 
 
-def test_the_example_trains_in_five_ways(tmp_path):
+def test_the_example_trains_in_six_ways(tmp_path):
     example = HERE.parents[2] / "examples/torch/language_model.py"
     command = [program("tersum-run"), "-n", "2", "--no-prefix", "--", sys.executable, "-B", example]
     options = ["--steps", "4", "--link", "1gbit,1ms", "--plot", tmp_path / "loss.svg"]
     output = subprocess.check_output([*command, *options], text=True, timeout=600)
     losses = [float(line.split("|")[2]) for line in output.splitlines() if " s |" in line]
-    assert len(losses) == 5 and max(losses) < 4.7  # guessing has ln 128 = 4.85
+    assert len(losses) == 6 and max(losses) < 4.7  # guessing has ln 128 = 4.85
     assert losses[1] == pytest.approx(losses[0], abs=0.01)

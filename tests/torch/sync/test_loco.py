@@ -27,7 +27,10 @@ CASES = {
         largest_of_chunks, tile=64, senders=True, rate=0.5, delay=1
     ),
 }
-PRESETS = ["preset:hundredth,steps=4", "preset:thousandth,steps=4"]
+BOTH_KINDS = [
+    "preset:hundredth,steps=4",
+    "sparseloco:steps=4,tile=64,average=senders,min_bytes=0",
+]
 
 
 def start(rank, method, seed=0, **options):
@@ -54,7 +57,7 @@ def test_each_method_is_its_mathematics(job):
 
 
 def resumes(rank):
-    for method in [*CASES, *PRESETS]:
+    for method in [*CASES, *BOTH_KINDS]:
         model, optimizer, sync = start(rank, method)
         train(model, optimizer, rank.rank, range(4 if "delay=1" in method else 6))  # one in flight
         saved = copy.deepcopy([one.state_dict() for one in (model, optimizer, sync)])
@@ -73,10 +76,10 @@ def test_a_run_resumes_bit_for_bit_within_a_round(job):
 def in_each_place(rank, dtype):
     results = []
     for offload in ("none", "outer", "all"):
-        for preset in PRESETS:
+        for method in BOTH_KINDS:
             model = network(rank.device).to(dtype)
             optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-            sync = tt.sync(model, optimizer, f"{preset},warmup=1,offload={offload}")
+            sync = tt.sync(model, optimizer, f"{method},warmup=1,offload={offload}")
             for step in range(10):
                 torch.manual_seed(10 * step + rank.rank)
                 for parameter in model.parameters():
@@ -98,13 +101,13 @@ def test_the_place_of_the_state_changes_no_bit(job, dtype):
 
 def with_two_optimizers(rank):
     rules = {"2.weight": "qint:bits=8+ef", "*.bias": "bf16"}
-    one = train(*start(rank, PRESETS[0], rules=rules)[:2], rank.rank, range(8))
+    one = train(*start(rank, BOTH_KINDS[0], rules=rules)[:2], rank.rank, range(8))
     model = network(rank.device)
     two = [optimizer_of(model), optimizer_of(model)]
     del two[0].param_groups[1], two[1].param_groups[0]
-    tt.sync(model, two, PRESETS[0], rules=rules)
+    tt.sync(model, two, BOTH_KINDS[0], rules=rules)
     assert torch.equal(train(model, two, rank.rank, range(8)), one)
-    assert not torch.equal(trained(rank, PRESETS[:1])[0], one)
+    assert not torch.equal(trained(rank, BOTH_KINDS[:1])[0], one)
 
 
 def test_muon_beside_adamw_takes_rules_for_both(job, capfd):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 import math
 import re
 from collections.abc import Iterator, Sequence
@@ -81,11 +82,17 @@ class Names:
                     f"{spec} lets ranks go at their own pace, and this task tests all at the same "
                     "step: compare it with --sync, without --tasks"
                 )
-            kind = "compressor" if re.split(r"[:|+]", spec)[0] in self._compressors else "sync"
-            if any(spec.startswith(n) and k == "compressor" for n, (k, _) in self._presets.items()):
-                kind = "compressor"
-            method = Method(optimizer, *self._presets.get(spec, (kind, spec)))
+            method = Method(optimizer, *self._presets.get(spec, (self._kind(spec), spec)))
         return Request(method, _rates(text, rates) if has_rates else ())
+
+    def _kind(self, spec: str) -> str:
+        """A misspelt compressor counts as one, so that its error names the right word."""
+        for name, (kind, _) in self._presets.items():
+            if spec.startswith(name):
+                return kind
+        name = re.split(r"[:|+]", spec)[0]
+        is_compressor = difflib.get_close_matches(name, self._compressors, cutoff=0.85)
+        return "compressor" if is_compressor else "sync"
 
     def spec(self, method: Method) -> str:
         """As a program has it."""
