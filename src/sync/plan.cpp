@@ -208,8 +208,9 @@ SyncSpec take_apart(std::string_view spec) {
     const auto preset = std::ranges::find(sync::presets(), name, &compressors::Preset::name);
     if (preset == sync::presets().end())
       throw Error(Code::InvalidArgument,
-                  "its presets are preset:hundredth and preset:thousandth. That of a compressor "
-                  "stands behind a method: bsp|preset:small");
+                  "its presets are preset:hundredth and preset:thousandth, with changes behind a "
+                  "comma: preset:hundredth,steps=20. That of a compressor stands behind a method: "
+                  "bsp|preset:small");
     parts = take_apart(preset->spec);
     if (comma < method.size()) {
       const auto changes = compressors::parse_spec(name + ":" + std::string(method.substr(comma + 1)));
@@ -244,6 +245,8 @@ SyncPlan::SyncPlan(std::string_view spec) try {
                     "' belongs to a compressor, which stands behind '|': diloco|qint:bits=4+ef");
   std::vector<std::string> names;
   for (const NamedPlan& named : named_plans()) names.push_back(named.entry.name);
+  if (std::ranges::count(sync::presets(), parsed.method, &compressors::Preset::name) > 0)
+    throw Error(Code::InvalidArgument, "that is a preset: write preset:" + parsed.method);
   const auto found = std::ranges::find(names, parsed.method);
   if (found == names.end())
     throw Error(Code::InvalidArgument, "there is no method '" + parsed.method + "'" +

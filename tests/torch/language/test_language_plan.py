@@ -71,6 +71,8 @@ def test_results_are_kept_under_the_values_of_a_preset():
         ("bf16@fast --tasks language", "learning rates above 0"),
         ("bf16@0 --tasks language", "learning rates above 0"),
         ("demo/q=1 --tasks language", "DeMo takes k, beta"),
+        ("muon/preset:hundreth --tasks language", "preset:hundredth"),
+        ("qint:bitz=4 --tasks language", "bits"),
         ("asp --tasks language", "at their own pace"),
     ],
 )

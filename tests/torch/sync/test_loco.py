@@ -135,6 +135,7 @@ def refusals(rank):
     for method, words in {
         "preset:small": "bsp|preset:small",
         "preset:hundredth,stepz=3": "steps",
+        "hundredth": "write preset:hundredth",
         "preset:hundredth+ef": "presets are",
         "muloco:average=senders": "sends some elements",
         "muloco:offload=disk": "outer",

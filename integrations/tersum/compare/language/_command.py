@@ -11,6 +11,7 @@ from typing import Any
 
 import tersum
 
+from ..._model_sync import takes
 from .._job import Failure, Ranks
 from .._progress import Bar
 from ._folder import Folder
@@ -106,6 +107,11 @@ def _requests(options: argparse.Namespace, names: Names, first_rate: float) -> l
     by_method: dict[Any, list[float]] = {DENSE_ADAMW: [], DENSE_MUON: []}
     try:
         for request in map(names.request, specs):
+            _, kind, spec = request.method
+            if kind == "sync":  # a typo is not to wait for the baselines
+                takes(spec)
+            elif kind == "compressor":
+                takes(f"bsp|{spec}")
             by_method.setdefault(request.method, []).extend(request.rates)
     except ValueError as error:
         raise Failure(error) from None

@@ -61,10 +61,12 @@ def split_for_muon(
     named = dict(model.named_parameters())
     others = _tables_and_heads(model)
     for pattern in [adamw] if isinstance(adamw, str) else adamw:
-        matched = [p for name, p in named.items() if fnmatch.fnmatchcase(name, pattern)]
+        every_name = model.named_parameters(remove_duplicate=False)
+        matched = [p for name, p in every_name if fnmatch.fnmatchcase(name, pattern)]
         if not matched:
             raise ValueError(
-                f"adamw={pattern!r} matches no parameter; names are like {list(named)[-1:]}"
+                f"adamw={pattern!r} matches no parameter. Their names are like "
+                f"{', '.join(list(named)[:3])}; * stands for any text"
             )
         others.update(matched)
     trained = {name: p for name, p in named.items() if p.requires_grad}
