@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 
 try:
-    from torchft import process_group  # type: ignore[import-not-found, unused-ignore]
+    from torchft import process_group  # type: ignore[import-not-found, import-untyped, unused-ignore]
 except ModuleNotFoundError as error:
     raise ImportError(f"tersum.torchft needs torchft (pip install torchft): {error}") from error
 

@@ -130,12 +130,19 @@ def compare(folder, *arguments):
     )
 
 
+def test_a_misspelt_method_is_refused_before_anything_trains(tmp_path):
+    result = compare(tmp_path, "topkk")
+    assert result.returncode == 1
+    assert "did you mean 'topk'" in result.stderr and "bsp" not in result.stderr
+    assert not (tmp_path / "language").exists()
+
+
 def test_the_command_trains_a_users_task_and_keeps_what_has_ended(tmp_path):
-    arguments = "muon/preset:hundredth@0.001,0.01", "topkk", "--model", OWN_TASK
+    arguments = "muon/preset:hundredth@0.001,0.01", "demo/k=-1", "--model", OWN_TASK
     result = compare(tmp_path, *arguments)
     assert result.returncode == 0, result.stderr
     assert "| `preset:hundredth` | Muon | 2 | 1 | 0.01† |" in result.stdout
-    assert "did you mean 'topk'" in result.stdout
+    assert "k is -1" in result.stdout
     folder = tmp_path / "language"
     kept = (folder / "runs.jsonl").read_text()
     dense, _, _, preset = map(json.loads, kept.splitlines())

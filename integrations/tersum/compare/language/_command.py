@@ -15,7 +15,7 @@ from ..._model_sync import takes
 from .._job import Failure, Ranks
 from .._progress import Bar
 from ._folder import Folder
-from ._methods import DENSE_ADAMW, DENSE_MUON, Names, Plan, Request, Run, Training
+from ._methods import DENSE_ADAMW, DENSE_MUON, Method, Names, Plan, Request, Run, Training
 from ._report import Report
 
 STEPS = 2000
@@ -101,17 +101,23 @@ def _settings(options: argparse.Namespace) -> dict[str, Any]:
     }
 
 
+def _check(method: Method) -> None:
+    """Refuses a typo before the baselines train."""
+    as_sync = {"sync": method.spec, "compressor": f"bsp|{method.spec}"}.get(method.kind)
+    try:
+        if as_sync:
+            takes(as_sync)
+    except ValueError as error:
+        raise Failure(str(error).split(f"'bsp|{method.spec}': ")[-1]) from None
+
+
 def _requests(options: argparse.Namespace, names: Names, first_rate: float) -> list[Request]:
     """Both baselines come first."""
     specs = [*USUAL * (options.all or not options.specs), *options.specs, *OTHERS * options.all]
     by_method: dict[Any, list[float]] = {DENSE_ADAMW: [], DENSE_MUON: []}
     try:
         for request in map(names.request, specs):
-            _, kind, spec = request.method
-            if kind == "sync":  # a typo is not to wait for the baselines
-                takes(spec)
-            elif kind == "compressor":
-                takes(f"bsp|{spec}")
+            _check(request.method)
             by_method.setdefault(request.method, []).extend(request.rates)
     except ValueError as error:
         raise Failure(error) from None
