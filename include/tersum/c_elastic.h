@@ -29,6 +29,9 @@ typedef struct tersum_elastic_options {
   /** Replaces the program's state by what `save` has given on a member. Returns the same. */
   int (*load)(void* user, const void* data, size_t bytes);
   void* user;
+  /** NULL, or it gives a hash of the state, and returns the same. Then the program replays steps. */
+  int (*hash)(void* user, uint64_t* hash);
+  int64_t grace_ms; /**< after so long a step goes on without the slowest ranks; 0: never */
 } tersum_elastic_options_t;
 
 /** Who makes a step, or has made it. */
@@ -39,6 +42,9 @@ typedef struct tersum_elastic_step {
   /** Ids by rank, the oldest first. Valid until the next step is begun or finished. */
   const uint64_t* members;
   size_t member_count;
+  const uint64_t* late; /**< after the step: whose gradients count in a later one. Valid as long */
+  size_t late_count;
+  int is_over; /**< before the step: it is only replayed here. Submit zeros, and make the update */
 } tersum_elastic_step_t;
 
 /** Listens; the first tersum_elastic_begin_step() joins. `config` may be NULL. Free the job with
@@ -62,6 +68,9 @@ TERSUM_API int tersum_elastic_begin_step(tersum_elastic_t* job, tersum_elastic_s
 
 /** A hash of what must be equal on all ranks. Who differs from most gets TERSUM_MISMATCH. */
 TERSUM_API int tersum_elastic_set_check(tersum_elastic_t* job, uint64_t hash);
+
+/** The next step to be finished waits for ranks that are slow or behind, too. */
+TERSUM_API int tersum_elastic_wait_for_all(tersum_elastic_t* job);
 
 /** Hands a gradient over, until the step is finished. Never blocks. */
 TERSUM_API int tersum_elastic_submit(tersum_elastic_t* job, size_t exchange, size_t index,

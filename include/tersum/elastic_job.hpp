@@ -1,6 +1,7 @@
 // ElasticJob: a job whose ranks may be started and killed at any time. docs/elastic.md says what holds.
 #pragma once
 
+#include <chrono>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
@@ -30,6 +31,14 @@ struct ElasticOptions {
   std::function<std::vector<std::byte>()> save;
   /// Replaces the program's state by what save() has given on a member. Called in the same places.
   std::function<void(std::span<const std::byte>)> load;
+  /// Optional: a hash of the state, equal on all members. Called inside begin_step() while a rank is
+  /// behind. With it, members go on stepping while a newcomer gets the state, and the program must
+  /// replay steps: see ElasticStep::is_over. A rank whose hash differs afterwards gets the state again.
+  std::function<std::uint64_t()> hash{};
+  /// If above 0: a step goes on without the others when half of the members, and min_ranks, have waited
+  /// so long in finish_step(). Late gradients count in a later step. Nothing is sent before
+  /// finish_step() then. It needs `hash`, and is the same on all ranks.
+  std::chrono::milliseconds grace{0};
 };
 
 /// Who makes a step, or has made it.
@@ -42,6 +51,12 @@ struct ElasticStep {
   std::uint64_t id = 0;
   /// Ids by rank, the oldest first.
   std::vector<std::uint64_t> members;
+  /// After the step: who was too late for it. Their work is done, and counts in a later step. That of
+  /// ranks that are in neither list has to be done again.
+  std::vector<std::uint64_t> late{};
+  /// Before the step: it has gone on without this rank, which only replays it. Compute nothing,
+  /// submit zeros, and make the update with what finish_step() gives.
+  bool is_over = false;
 };
 
 namespace elastic {
@@ -94,6 +109,10 @@ class ElasticJob {
   /// from that of most gets Mismatch from finish_step(), and the others go on without it.
   void set_check(std::uint64_t hash);
 
+  /// The next finish_step() waits for ranks that are slow or behind, too. All ranks call it alike: for a last step, and for
+  /// one that a rank may skip.
+  void wait_for_all();
+
   /// Hands gradient `index` of an exchange over: data[count] in host memory, as it was declared.
   /// Leave it alone until finish_step() has returned. Never blocks.
   void submit(std::size_t exchange, std::size_t index, void* data);
@@ -102,7 +121,7 @@ class ElasticJob {
   void skip(std::size_t exchange);
 
   /// When all gradients of the exchange have been submitted. Blocks until they hold the average of
-  /// the members that it returns. If there are none, the gradients are unchanged and the step has
+  /// the members that it returns, and of late gradients of earlier steps. If there are none, the gradients are unchanged and the step has
   /// not counted here: all have skipped it, or the job has gone on without this rank. The next
   /// begin_step() then joins anew.
   ElasticStep finish_step();

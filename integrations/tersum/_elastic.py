@@ -20,12 +20,14 @@ class Step(NamedTuple):
     epoch: int
     id: int
     members: tuple[int, ...]
+    late: tuple[int, ...] = ()
+    is_over: bool = False
 
 
 class ElasticJob:
     """Averages arrays in host memory over the ranks that are there.
 
-    tersum/elastic_job.hpp describes each call. What `save` or `load` raise reaches the caller.
+    tersum/elastic_job.hpp describes each call. What the callbacks raise reaches the caller.
     """
 
     handle: Any = None
@@ -37,6 +39,8 @@ class ElasticJob:
         listen: str = "",
         join: str = "",
         min_ranks: int = 1,
+        hash_state: Callable[[], int] | None = None,
+        grace_ms: int = 0,
         **settings: Any,
     ) -> None:
         if min_ranks < 1:
@@ -49,6 +53,9 @@ class ElasticJob:
             join.encode(),
             min_ranks,
             *_callbacks(save, load, self._saved, self._raised),
+            None,
+            _hash_callback(hash_state, self._raised) if hash_state else _library.HashState(),
+            grace_ms,
         )
         handle, address = ctypes.c_void_p(), ctypes.c_char_p()
         with _configuration(settings) as config:
@@ -96,7 +103,8 @@ class ElasticJob:
     def _step(self, name: str) -> Step:
         step = _library.ElasticStep()
         self._call(name, ctypes.byref(step))
-        return Step(step.number, step.epoch, step.id, tuple(step.members[: step.member_count]))
+        members, late = step.members[: step.member_count], step.late[: step.late_count]
+        return Step(step.number, step.epoch, step.id, (*members,), (*late,), bool(step.is_over))
 
     def begin_step(self) -> Step:
         """Lets newcomers in, and says among whom the step's work is divided."""
@@ -105,6 +113,10 @@ class ElasticJob:
     def set_check(self, number: int) -> None:
         """A hash of what must be equal on all ranks."""
         call("elastic_set_check", self.handle, number % 2**64)
+
+    def wait_for_all(self) -> None:
+        """The next step to be finished waits for ranks that are slow or behind, too."""
+        call("elastic_wait_for_all", self.handle)
 
     def submit(self, exchange: int, index: int, pointer: int) -> None:
         """Hands memory over that is as it was declared, and lives until finish_step()."""
@@ -145,6 +157,18 @@ class ElasticJob:
 
     def __del__(self) -> None:
         self.close()
+
+
+def _hash_callback(hash_state: Callable[[], int], raised: list[BaseException]) -> Any:
+    def on_hash(_: int, result: Any) -> int:
+        try:
+            result[0] = hash_state() % 2**64
+        except BaseException as error:
+            raised.append(error)
+            return 1
+        return 0
+
+    return _library.HashState(on_hash)
 
 
 def _callbacks(

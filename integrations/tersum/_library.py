@@ -124,20 +124,21 @@ class SyncStatistics(ctypes.Structure):
 
 SaveState = ctypes.CFUNCTYPE(c_int, c_void_p, POINTER(c_void_p), POINTER(c_size_t))
 LoadState = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p, c_size_t)
+HashState = ctypes.CFUNCTYPE(c_int, c_void_p, POINTER(c_uint64))
 
 
 class ElasticOptions(ctypes.Structure):
     """tersum_elastic_options_t"""
 
     _fields_ = [("size", c_size_t), ("listen", c_char_p), ("join", c_char_p), ("min_ranks", c_int), ("save", SaveState),
-                ("load", LoadState), ("user", c_void_p)]
+                ("load", LoadState), ("user", c_void_p), ("hash", HashState), ("grace_ms", ctypes.c_int64)]
 
 
 class ElasticStep(ctypes.Structure):
     """tersum_elastic_step_t"""
 
     _fields_ = [("number", c_uint64), ("epoch", c_uint64), ("id", c_uint64), ("members", POINTER(c_uint64)),
-                ("member_count", c_size_t)]
+                ("member_count", c_size_t), ("late", POINTER(c_uint64)), ("late_count", c_size_t), ("is_over", c_int)]
 
 
 _TYPES = {"pointer": c_void_p, "text": c_char_p, "size": c_size_t, "int": c_int, "int64": c_int64, "real": c_double,
@@ -219,6 +220,7 @@ _FUNCTIONS = """
     elastic_add_exchange   pointer pointer size pointer pointer
     elastic_begin_step     pointer pointer
     elastic_set_check      pointer uint64
+    elastic_wait_for_all   pointer
     elastic_submit         pointer size size pointer
     elastic_skip           pointer size
     elastic_finish_step    pointer pointer

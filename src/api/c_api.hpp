@@ -33,7 +33,7 @@ struct tersum_exchange {
 struct tersum_elastic {
   tersum::ElasticJob job;
   std::string address;
-  std::vector<std::uint64_t> members;  // of the last step that was given out
+  std::vector<std::uint64_t> members, late;  // of the last step that was given out
 };
 
 namespace tersum::c_api {

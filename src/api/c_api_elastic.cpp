@@ -30,6 +30,15 @@ ElasticOptions elastic_options_of(const tersum_elastic_options_t& options) {
         throw Error(Code::Aborted, "the program could not load the job's state");
     };
   }
+  if (given.hash != nullptr) {
+    result.hash = [given] {
+      std::uint64_t hash = 0;
+      if (given.hash(given.user, &hash) != 0)
+        throw Error(Code::Aborted, "the program could not give a hash of its state");
+      return hash;
+    };
+  }
+  result.grace = std::chrono::milliseconds(given.grace_ms);
   return result;
 }
 
@@ -39,7 +48,9 @@ int give_step(tersum_elastic_t* job, tersum_elastic_step_t* step, const Call& ca
     auto& result = required(step, "step");
     ElasticStep made = std::invoke(call, required(job, "job").job);
     job->members = std::move(made.members);
-    result = {made.number, made.epoch, made.id, job->members.data(), job->members.size()};
+    job->late = std::move(made.late);
+    result = {made.number,         made.epoch,       made.id,          job->members.data(),
+              job->members.size(), job->late.data(), job->late.size(), made.is_over ? 1 : 0};
   });
 }
 
@@ -56,7 +67,7 @@ int tersum_elastic_create(const tersum_elastic_options_t* options, const tersum_
     const ElasticJob made(elastic_options_of(required(options, "options")),
                           config != nullptr ? tersum::config_from(config->settings)
                                             : tersum::Config::from_environment());
-    result = new tersum_elastic{made, made.address(), {}};
+    result = new tersum_elastic{made, made.address(), {}, {}};
   });
 }
 
@@ -80,6 +91,10 @@ int tersum_elastic_begin_step(tersum_elastic_t* job, tersum_elastic_step_t* step
 
 int tersum_elastic_set_check(tersum_elastic_t* job, uint64_t hash) {
   return guarded([&] { required(job, "job").job.set_check(hash); });
+}
+
+int tersum_elastic_wait_for_all(tersum_elastic_t* job) {
+  return guarded([&] { required(job, "job").job.wait_for_all(); });
 }
 
 int tersum_elastic_submit(tersum_elastic_t* job, size_t exchange, size_t index, void* data) {

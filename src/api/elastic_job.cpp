@@ -32,6 +32,9 @@ ElasticStep ElasticJob::begin_step() {
 void ElasticJob::set_check(std::uint64_t hash) {
   job_->set_check(hash);
 }
+void ElasticJob::wait_for_all() {
+  job_->wait_for_all();
+}
 void ElasticJob::submit(std::size_t exchange, std::size_t index, void* data) {
   job_->submit(exchange, index, data);
 }

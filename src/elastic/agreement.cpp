@@ -129,6 +129,11 @@ void Agreement::quit() {
   ++own_.serial;
 }
 
+void Agreement::call(const Call& call) {
+  own_.call = call;
+  ++own_.serial;
+}
+
 void Agreement::advance(const std::function<std::string(const Epoch&)>& make_ticket,
                         bool impatient) {
   if (!own_.seeks() || !latest_ || is_refused()) return;
@@ -274,6 +279,14 @@ bool Agreement::has_guests() const {
   const std::size_t members = group.size();
   admit(group);
   return group.size() > members;
+}
+
+std::vector<Call> Agreement::calls() const {
+  std::vector<Call> all;
+  for (const auto& [id, peer] : peers_)
+    if (const std::optional<Call>& call = peer.report->call; call && !peer.has_ended)
+      all.push_back(*call);
+  return all;
 }
 
 std::vector<std::string> Agreement::addresses() const {

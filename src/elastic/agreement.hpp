@@ -19,6 +19,7 @@
 #include <functional>
 #include <map>
 #include <memory>
+#include <optional>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -52,6 +53,13 @@ enum class Stance : std::uint8_t {
   Gone,          ///< for ever
 };
 
+/// A member waits for the others' parts of a step. That has no bearing on epochs.
+struct Call {
+  std::uint64_t epoch = 0, results = 0;  ///< which step
+  std::uint64_t exchange = 0;
+  bool is_due = false;  ///< the grace time is over
+};
+
 struct Report {
   Id id = 0;
   Id job = 0;  ///< its founder; 0: not known yet
@@ -64,6 +72,7 @@ struct Report {
   std::vector<EpochPtr> attempts;   ///< since `formed`, the latest last
   std::vector<Id> hears;            ///< sorted
   std::vector<std::string> guests;  ///< addresses of the newcomers among these
+  std::optional<Call> call;         ///< its last one
 
   bool seeks() const { return stance != Stance::Bound && stance != Stance::Gone; }
   /// What it is bound to, or null.
@@ -100,6 +109,7 @@ class Agreement {
   /// All members of the attempt have accepted it.
   void confirm();
   void quit();
+  void call(const Call& call);
 
   /// A member of the epoch that it is bound to is lost, or has given it up.
   bool is_broken() const;
@@ -111,6 +121,8 @@ class Agreement {
   bool has_guests() const;
   /// The last epoch that is known to have been formed, or null.
   const EpochPtr& latest() const noexcept { return latest_; }
+  /// The last one of each process that is heard.
+  std::vector<Call> calls() const;
   /// Where the report has to go.
   std::vector<std::string> addresses() const;
   /// Why there is no new epoch, for people.

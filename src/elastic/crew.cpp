@@ -7,7 +7,6 @@ namespace {
 
 using namespace std::chrono_literals;
 
-constexpr auto kLookInterval = 10ms;  // at the membership, while a call is pending
 constexpr auto kFarewell = 1000ms;
 
 }  // namespace
@@ -16,6 +15,15 @@ bool is_transient(const Error& error) {
   const Code code = error.code();
   return code == Code::PeerLost || code == Code::Timeout || code == Code::Aborted ||
          code == Code::Protocol || code == Code::System;
+}
+
+void outwait(std::span<const Work> works) {
+  for (const Work& work : works) {
+    try {
+      work.wait();
+    } catch (const Error&) {  // NOLINT(bugprone-empty-catch): the first one counts
+    }
+  }
 }
 
 Crew::Crew(const Membership& membership, Config config)
@@ -77,16 +85,19 @@ void Crew::watch(const Work& work) const {
   while (!work.wait(kLookInterval)) require_unbroken();
 }
 
+bool Crew::watch(const Work& work, std::chrono::milliseconds timeout) const {
+  for (; timeout > 0ms; timeout -= kLookInterval) {
+    if (work.wait(std::min(timeout, kLookInterval))) return true;
+    require_unbroken();
+  }
+  return false;
+}
+
 void Crew::await(std::span<const Work> works) try {
   for (const Work& work : works) watch(work);
 } catch (const Error&) {
   abort();
-  for (const Work& work : works) {
-    try {
-      work.wait();
-    } catch (const Error&) {  // NOLINT(bugprone-empty-catch): the first one counts
-    }
-  }
+  outwait(works);
   throw;
 }
 

@@ -1,6 +1,7 @@
 // Crew: the communicators of an elastic job, a new one for each epoch.
 #pragma once
 
+#include <chrono>
 #include <cstdint>
 #include <future>
 #include <list>
@@ -12,8 +13,14 @@
 
 namespace tersum::elastic {
 
+/// How often a rank looks at the membership while a call is pending.
+inline constexpr std::chrono::milliseconds kLookInterval{10};
+
 /// Whether another epoch may do better: a rank is lost, or has given up.
 bool is_transient(const Error& error);
+
+/// Returns when all have ended, in success or not.
+void outwait(std::span<const Work> works);
 
 /// No call waits much longer than the membership takes to notice a failure. They throw Error then.
 class Crew {
@@ -36,6 +43,8 @@ class Crew {
 
   /// Returns when the work has ended, or else throws while it may go on: the epoch is broken.
   void watch(const Work& work) const;
+  /// The same for at most `timeout`. Returns whether it has ended.
+  bool watch(const Work& work, std::chrono::milliseconds timeout) const;
   /// For calls on the communicator. Also after an Error none of them is pending.
   void await(std::span<const Work> works);
   void await(const Work& work) { await({&work, 1}); }
@@ -49,20 +58,14 @@ class Crew {
   /// All get the numbers of `root`.
   void broadcast(std::vector<std::uint64_t>& numbers, std::size_t root);
 
- private:
+  /// Error PeerLost if the epoch is broken.
   void require_unbroken() const;
 
+ private:
   const Membership& membership_;
   const Config config_;
   Communicator communicator_;
   std::list<std::future<void>> farewells_;
 };
-
-/// Copies the program's state from `donors` to `takers`, in pieces. A piece comes from any of the
-/// first donors whose hash of it is that of the very first. All ranks call it; takers get the state.
-/// Error Protocol if a piece arrives with another hash.
-std::vector<std::byte> copy_state(Crew& crew, std::span<const std::size_t> donors,
-                                  std::span<const std::size_t> takers,
-                                  const std::function<std::vector<std::byte>()>& save);
 
 }  // namespace tersum::elastic

@@ -1,322 +1,302 @@
 #include "src/elastic/job.hpp"
 
 #include <algorithm>
-#include <map>
+#include <utility>
 
 #include "src/base/process.hpp"
-#include "src/base/rethrow.hpp"
-#include "src/session/session.hpp"
 
 namespace tersum::elastic {
 namespace {
 
-ElasticOptions checked(ElasticOptions options) {
-  if (options.min_ranks < 1) {
-    throw Error(Code::InvalidArgument,
-                "min_ranks is " + std::to_string(options.min_ranks) + ": it must be at least 1");
-  }
-  if (!options.save || !options.load)
-    throw Error(Code::InvalidArgument, "newcomers need the program's state: give save and load");
-  return options;
-}
+using namespace std::chrono_literals;
+
+constexpr auto kStandInLook = 5ms;
+// So many results wait for the program, and more while they fit into the bytes.
+constexpr std::size_t kFewResults = 4, kMostResults = 10'000, kMostBytes = std::size_t{2} << 30;
 
 }  // namespace
 
-Job::Job(ElasticOptions options, const Config& config)
-    : options_(checked(std::move(options))),
-      config_(config),
-      log_(config.log),
-      generation_(process::generation()),
-      membership_(options_.listen, options_.join, config),
-      crew_(membership_, config),
-      holding_(membership_.founds() ? Holding::All : Holding::Nothing) {}
-
-Communicator Job::alone() const {
-  Config config = config_;
-  config.trace.clear();
-  return make_local_world(1, config).front();
-}
-
-void Job::require_usable() const {
-  if (generation_ != process::generation())
-    throw Error(Code::InvalidState, "this process was forked from a rank of the elastic job");
-  if (!end_.is_ok()) throw Error(end_);
-}
-
-/// Whatever `function` throws takes this rank out of the job.
-template <class Function>
-auto Job::or_close(const Function& function) {
-  try {
-    try {
-      if (membership_.is_interrupted())
-        throw Error(Code::Aborted, "the elastic job was aborted on this rank");
-      return function();
-    } catch (const ProgramFailure& failure) {
-      std::rethrow_exception(failure.cause);
-    }
-  } catch (...) {
-    close();
-    try {
-      rethrow_as_error("the elastic job");
-    } catch (const Error& error) {
-      end_ = error.status();
-      throw;
+/// The program's right to use the member.
+class Job::Turn {
+ public:
+  /// Waits for the stand-in; or, `unless_missed`, until there is a step that the program has missed.
+  explicit Turn(Job& job, bool unless_missed = true) : job_(job) {
+    std::unique_lock lock(job.mutex_);
+    const auto has_missed = [&] { return unless_missed && !job.missed_.empty(); };
+    job.changed_.wait(lock, [&] { return !job.is_taken_ || has_missed(); });
+    if (has_missed()) {
+      missed_ = &job.missed_.front();
+    } else {
+      job.is_taken_ = true;
     }
   }
+  ~Turn() {
+    const std::lock_guard lock(job_.mutex_);
+    if (missed_ == nullptr) job_.is_taken_ = false;
+  }
+  Turn(const Turn&) = delete;
+  Turn& operator=(const Turn&) = delete;
+
+  /// If there is one, the member is not the program's.
+  const Missed* missed() const noexcept { return missed_; }
+
+ private:
+  Job& job_;
+  const Missed* missed_ = nullptr;
+};
+
+Job::Job(ElasticOptions options, const Config& config)
+    : member_(std::move(options), config), generation_(process::generation()) {}
+
+Job::~Job() {
+  member_.abort();
+  end_stand_in();
 }
 
-void Job::close() noexcept {
-  membership_.quit();
-  if (roll_call_.valid() || step_) give_up_epoch();
-  for (LastingExchange& exchange : exchanges_) exchange.drop();
-  crew_.close();
+void Job::require_own_process() const {
+  if (generation_ != process::generation())
+    throw Error(Code::InvalidState, "this process was forked from a rank of the elastic job");
 }
 
 std::size_t Job::add_exchange(std::vector<Gradient> gradients, const ExchangeOptions& options) {
-  require_usable();
+  require_own_process();
   if (has_started_)
     throw Error(Code::InvalidState, "declare all gradients before the elastic job's first step");
-  exchanges_.emplace_back(alone(), std::move(gradients), options);
-  position_.by_exchange.push_back(0);
-  return exchanges_.size() - 1;
+  const std::size_t exchange = member_.add_exchange(std::move(gradients), options);
+  factors_.push_back(1);
+  return exchange;
 }
 
-ExchangeStatistics Job::statistics() const {
+ExchangeStatistics Job::statistics(std::optional<std::size_t> exchange) const {
+  const std::lock_guard lock(mutex_);
+  const std::vector<ExchangeStatistics> all = is_taken_ ? statistics_ : member_.statistics();
   ExchangeStatistics sum;
-  sum.steps = steps_here_;
-  for (const LastingExchange& exchange : exchanges_) exchange.count(sum);
+  for (std::size_t e = 0; e < all.size(); ++e) {
+    if (exchange.value_or(e) != e) continue;
+    sum.steps += all[e].steps;
+    sum.sent_bytes += all[e].sent_bytes;
+    sum.dense_bytes += all[e].dense_bytes;
+    sum.slices += all[e].slices;
+    sum.overdrawn_slices += all[e].overdrawn_slices;
+  }
   return sum;
 }
 
 void Job::scale_residuals(std::size_t exchange, double factor) {
-  require_usable();
-  exchanges_.at(exchange).scale_residuals(factor);
+  require_own_process();
+  const std::lock_guard lock(mutex_);
+  factors_.at(exchange) *= factor;
+}
+
+void Job::apply_factor(std::size_t exchange) {
+  std::unique_lock lock(mutex_);
+  const double factor = std::exchange(factors_[exchange], 1);
+  lock.unlock();
+  if (factor != 1) member_.scale_residuals(exchange, factor);
 }
 
 // ---- between steps ----
 
 ElasticStep Job::begin_step() {
-  require_usable();
-  if (exchanges_.empty())
+  require_own_process();
+  if (member_.exchanges() == 0)
     throw Error(Code::InvalidState, "begin_step: declare gradients with add_exchange() first");
   finished_.reset();
-  return or_close([this] {
-    if (!std::exchange(has_started_, true)) membership_.start(terms());
-    const auto deadline = Clock::now() + 2 * config_.timeout;
-    while (!is_in_step_ && !step_ && (!crew_.is_whole() || position_.wants_change != 0)) {
-      if (crew_.is_whole()) {  // so nobody is torn out of the step before
-        attempt([this] {
-          start_roll_call({});
-          end_roll_call();
-        });
-      }
-      regroup(deadline);
+  if (!std::exchange(has_started_, true) && member_.options().hash)
+    stand_in_ = std::thread([this] { stand_in(); });
+  for (;; await_state()) {
+    const Turn turn(*this);
+    if (turn.missed() != nullptr) return turn.missed()->begun;
+    ElasticStep step = member_.begin_step();
+    if (!member_.awaits_state()) return step;
+  }
+}
+
+/// Returns when the program has it, or when this rank must join anew.
+void Job::await_state() {
+  const auto set_loading = [this](bool is_loading, bool forgets) {
+    const std::lock_guard lock(mutex_);
+    is_loading_ = is_loading;
+    if (forgets) missed_.clear(), missed_bytes_ = 0;
+    changed_.notify_all();
+  };
+  set_loading(true, false);
+  try {
+    std::optional<std::vector<std::byte>> state;
+    for (; !state; std::this_thread::sleep_for(kStandInLook)) {
+      const Turn turn(*this, false);
+      state = member_.take_state();
+      if (!state && !member_.awaits_state()) return set_loading(false, true);
     }
-    is_in_step_ = holding_ != Holding::Nothing;
-    return ElasticStep{position_.steps, position_.epoch, membership_.id(), position_.seats};
-  });
+    member_.options().load(*state);
+  } catch (...) {
+    end_stand_in();
+    set_loading(false, true);
+    member_.fail();
+  }
+  set_loading(false, false);
 }
 
 void Job::leave() {
-  if (!end_.is_ok()) return;
-  require_usable();
-  or_close([this] {
-    // It may have a result that others lack. But it does not wait long for them.
-    const auto deadline = Clock::now() + config_.shutdown_timeout;
-    const auto say_so = [this] {
-      start_roll_call({.leaves = 1});
-      crew_.await(roll_call_);
-    };
-    try {
-      while (has_started_ && !step_ && holding_ != Holding::Nothing) {
-        if (crew_.is_whole() && attempt(say_so)) return (void)attempt([this] { end_roll_call(); });
-        regroup(deadline);
-      }
-    } catch (const Error& error) {
-      if (!is_transient(error)) throw;
-    }
-  });
-  close();
-  end_ = {Code::InvalidState, "this rank has left the elastic job"};
+  require_own_process();
+  end_stand_in();
+  const bool is_current = missed_.empty();
+  missed_.clear();
+  member_.leave(is_current);
 }
 
-// ---- roll calls ----
+// ---- the program's step ----
 
-void Job::start_roll_call(const Answer& answer) {
-  answer_ = answer;
-  answers_.resize(crew_.size());
-  roll_call_ =
-      crew_.communicator().all_gather(&answer_, answers_.data(), sizeof(Answer), DType::UInt8);
-}
-
-/// Returns whether all ranks stay. If not, the epoch is of no more use.
-bool Job::end_roll_call() {
-  crew_.await(std::exchange(roll_call_, {}));
-  using Claim = std::pair<std::uint64_t, std::uint64_t>;
-  const auto claim = [](const Answer& one) { return Claim(one.check, one.exchange); };
-  std::map<Claim, std::size_t> votes;
-  for (const Answer& one : answers_) votes[claim(one)] += one.leaves == 0 ? 1 : 0;
-  const auto usual = std::ranges::max_element(
-      answers_, {}, [&](const Answer& one) { return one.leaves == 0 ? votes[claim(one)] : 0; });
-  if (answer_.leaves == 0 && claim(answer_) != claim(*usual)) {
-    throw Error(Code::Mismatch,
-                "in step " + std::to_string(position_.steps) + " this rank has another " +
-                    (answer_.exchange != usual->exchange ? "exchange" : "state") +
-                    " than the others, which go on without it: all ranks must run the same "
-                    "program, and all that it changes must be in the state that newcomers get");
-  }
-  const auto leavers = static_cast<std::size_t>(std::ranges::count(answers_, 1, &Answer::leaves));
-  if (leavers > 0 && leavers < answers_.size()) pass_residuals();
-  return votes[claim(*usual)] == answers_.size();
-}
-
-/// Each rank that leaves has one heir.
-void Job::pass_residuals() {
-  std::vector<int> leavers, heirs;
-  for (std::size_t rank = 0; rank < answers_.size(); ++rank)
-    (answers_[rank].leaves != 0 ? leavers : heirs).push_back(static_cast<int>(rank));
-  Communicator& all = crew_.communicator();
-  for (std::size_t i = 0; i < leavers.size(); ++i) {
-    const int leaver = leavers[i], heir = heirs[i % heirs.size()];
-    for (LastingExchange& exchange : exchanges_) {
-      std::vector<std::byte> residuals;
-      std::uint64_t bytes = 0;
-      if (all.rank() == leaver) {
-        residuals = exchange.residuals();
-        bytes = residuals.size();
-        crew_.await(all.send(&bytes, 1, DType::UInt64, heir));
-        crew_.await(all.send(residuals.data(), bytes, DType::UInt8, heir));
-      } else if (all.rank() == heir) {
-        crew_.await(all.receive(&bytes, 1, DType::UInt64, leaver));
-        residuals.resize(bytes);
-        crew_.await(all.receive(residuals.data(), bytes, DType::UInt8, leaver));
-        exchange.inherit(std::move(residuals));
-      }
-    }
-  }
-  crew_.await(all.barrier());  // or who is done first would end the others' messages
-}
-
-// ---- a step ----
-
-Job::Step& Job::step_of(std::size_t exchange) {
-  require_usable();
+void Job::require_step(std::size_t exchange) const {
+  require_own_process();
   if (!has_started_) throw Error(Code::InvalidState, "call begin_step() first");
-  if (exchange >= exchanges_.size()) {
+  if (exchange >= member_.exchanges()) {
     throw Error(Code::InvalidArgument, "there is no exchange " + std::to_string(exchange) +
                                            ": add_exchange() has made " +
-                                           std::to_string(exchanges_.size()));
+                                           std::to_string(member_.exchanges()));
   }
   if (step_ && step_->exchange != exchange)
     throw Error(Code::InvalidState, "a step has one exchange: call finish_step() first");
-  if (holding_ == Holding::Behind)
-    throw Error(Code::InvalidState, "this rank has skipped a step: call begin_step() first");
-  if (step_) return *step_;
-  is_in_step_ = holding_ != Holding::Nothing;
-  finished_.reset();
-  step_ = Step{exchange, false, {}, false};
-  step_->data.resize(exchanges_[exchange].gradients());
-  return *step_;
 }
 
 void Job::submit(std::size_t exchange, std::size_t index, void* data) {
-  if (exchange < exchanges_.size()) {
-    const LastingExchange& known = exchanges_[exchange];
-    if (index >= known.gradients())
-      throw Error(Code::InvalidArgument, "there is no gradient " + std::to_string(index));
-    if (data == nullptr && known.gradient(index).count > 0)
-      throw Error(Code::InvalidArgument, "gradient " + known.gradient(index).key + " is null");
+  require_step(exchange);
+  const LastingExchange& known = member_.exchange(exchange);
+  if (index >= known.gradients())
+    throw Error(Code::InvalidArgument, "there is no gradient " + std::to_string(index));
+  const std::string& key = known.gradient(index).key;
+  if (data == nullptr && known.gradient(index).count > 0)
+    throw Error(Code::InvalidArgument, "gradient " + key + " is null");
+  if (step_ && step_->data[index])
+    throw Error(Code::InvalidState, "gradient " + key + " has been submitted in this step");
+  // Nobody can stand in for a rank that has sent a part. So with a grace time all parts go together.
+  bool is_passed_on = false;
+  if (member_.options().grace == 0ms) {
+    const Turn turn(*this);
+    is_passed_on = turn.missed() == nullptr;
+    if (is_passed_on && !step_) pass_on({exchange, false, {}, false});
+    if (is_passed_on) member_.submit(index, data);
   }
-  Step& step = step_of(exchange);
-  if (step.data[index]) {
-    throw Error(Code::InvalidState, "gradient " + exchanges_[exchange].gradient(index).key +
-                                        " has been submitted in this step");
-  }
-  step.data[index] = data;
-  or_close([&] {
-    if (step.is_running) {
-      attempt([&] { exchanges_[exchange].submit(index, data, buffer_); });
-    } else if (crew_.is_whole()) {
-      attempt([this] { run_step(); });
-    }
-  });
+  finished_.reset();
+  if (!step_) step_ = Step{exchange, false, {known.gradients(), std::nullopt}, is_passed_on};
+  step_->data[index] = data;
 }
 
 void Job::skip(std::size_t exchange) {
   if (step_) throw Error(Code::InvalidState, "skip: gradients have been submitted in this step");
-  Step& step = step_of(exchange);
-  step.skips = true;
-  std::ranges::fill(step.data, std::optional<void*>(nullptr));
+  require_step(exchange);
+  finished_.reset();
+  step_ = Step{exchange, true, {member_.exchange(exchange).gradients(), nullptr}, false};
 }
 
-/// Starts the step in this epoch, with the gradients that are there.
-void Job::run_step() {
-  Step& step = *step_;
-  LastingExchange& exchange = exchanges_[step.exchange];
-  step.is_running = true;
-  start_roll_call({.check = check_,
-                   .exchange = step.exchange,
-                   .skips = step.skips,
-                   .sees_guests = membership_.has_guests()});
-  buffer_.resize(exchange.bytes());
-  for (std::size_t g = 0; g < step.data.size(); ++g)
-    if (const std::optional<void*>& data = step.data[g]) exchange.submit(g, *data, buffer_);
-}
-
-void Job::complete_step() {
-  if (!step_->is_running) run_step();
-  if (!end_roll_call()) return give_up_epoch();
-  exchanges_[step_->exchange].finish(crew_);
-  buffer_.swap(result_);
-  position_.seats.clear();
-  position_.took_part.clear();
-  bool wants_change = position_.wants_change != 0 || std::ssize(answers_) < options_.min_ranks;
-  for (std::size_t rank = 0; rank < answers_.size(); ++rank) {
-    const Answer& answer = answers_[rank];
-    position_.seats.push_back(epoch_->seats[rank].id);
-    if (answer.skips == 0) position_.took_part.push_back(position_.seats.back());
-    wants_change |= answer.sees_guests != 0;
-  }
-  const std::size_t givers = position_.took_part.size();
-  position_.wants_change = wants_change || (givers > 0 && givers < answers_.size()) ? 1 : 0;
-  position_.epoch = epoch_->number;
-  position_.steps += givers > 0 ? 1 : 0;
-  ++position_.by_exchange[step_->exchange];
-  ++position_.results;
-  is_in_step_ = false;
+void Job::pass_on(const Step& step) {
+  apply_factor(step.exchange);
+  member_.open_step(step.exchange, step.skips ? Role::Skips : Role::Gives, check_);
+  for (std::size_t g = 0; g < step.data.size() && !step.skips; ++g)
+    member_.submit(g, step.data[g].value_or(nullptr));
 }
 
 ElasticStep Job::finish_step() {
-  require_usable();
+  require_own_process();
   if (!step_) throw Error(Code::InvalidState, "finish_step: no gradient has been submitted");
-  const LastingExchange& exchange = exchanges_[step_->exchange];
+  const LastingExchange& exchange = member_.exchange(step_->exchange);
   for (std::size_t g = 0; g < step_->data.size(); ++g) {
     if (!step_->data[g]) {
       throw Error(Code::InvalidState,
                   "finish_step: gradient " + exchange.gradient(g).key + " has not been submitted");
     }
   }
-  return or_close([&] {
-    const std::uint64_t number = position_.steps;
-    std::optional<Clock::time_point> deadline;
-    while (is_in_step_) {
-      if (step_->is_running || crew_.is_whole()) attempt([this] { complete_step(); });
-      if (!is_in_step_) break;
-      if (!deadline) deadline = Clock::now() + 2 * config_.timeout;
-      regroup(*deadline);
+  const Step step = *std::exchange(step_, std::nullopt);
+  const bool waits_for_all = std::exchange(waits_for_all_, false);
+  const Turn turn(*this);
+  if (turn.missed() != nullptr) return finished_.emplace(take_missed(step));
+  if (!step.is_passed_on) pass_on(step);
+  const Outcome outcome = member_.finish_step(waits_for_all);
+  for (std::size_t g = 0; g < step.data.size() && outcome.has_result; ++g)
+    exchange.deliver(g, member_.result(), outcome.factor, step.data[g].value_or(nullptr));
+  return finished_.emplace(outcome.step);
+}
+
+ElasticStep Job::take_missed(const Step& step) {
+  std::unique_lock lock(mutex_);
+  const Missed& missed = missed_.front();
+  lock.unlock();
+  if (step.skips || step.exchange != missed.exchange) {
+    end_stand_in();
+    missed_.clear();
+    try {
+      throw Error(Code::Mismatch,
+                  step.skips ? "this rank skips a step that has gone on without it: all ranks must "
+                               "call wait_for_all() in steps that one of them may skip"
+                             : "this rank has another exchange than the step that it has missed: "
+                               "all ranks must run the same program");
+    } catch (const Error&) {
+      member_.fail();
     }
-    const Step step = *std::exchange(step_, std::nullopt);
-    ElasticStep done{number, position_.epoch, membership_.id(), position_.took_part};
-    finished_ = done;
-    if (done.members.empty()) return done;
-    ++steps_here_;
-    if (step.skips) holding_ = Holding::Behind;
-    const double factor =
-        static_cast<double>(position_.seats.size()) / static_cast<double>(done.members.size());
-    for (std::size_t g = 0; g < step.data.size() && !step.skips; ++g)
-      exchange.deliver(g, result_, factor, step.data[g].value_or(nullptr));
-    return done;
-  });
+  }
+  if (missed.outcome.has_result) {
+    member_.late_gradients(step.exchange).add(step.data);
+    for (std::size_t g = 0; g < step.data.size(); ++g) {
+      member_.exchange(step.exchange)
+          .deliver(g, missed.result, missed.outcome.factor, step.data[g].value_or(nullptr));
+    }
+  }
+  ElasticStep done = missed.outcome.step;
+  lock.lock();
+  missed_bytes_ -= missed.result.size();
+  missed_.pop_front();
+  return done;
+}
+
+// ---- the stand-in ----
+
+bool Job::has_room() const {
+  return missed_.size() < kFewResults ||
+         (missed_.size() < kMostResults && missed_bytes_ < kMostBytes);
+}
+
+void Job::stand_in() noexcept try {
+  std::uint64_t news = 0;
+  for (;; member_.await_calls(news, kStandInLook)) {
+    process::hold_if_it_exits();
+    std::unique_lock lock(mutex_);
+    changed_.wait(lock,
+                  [this] { return is_over_ || is_behind() || member_.options().grace > 0ms; });
+    if (is_over_) return;
+    if (is_taken_ || !has_room()) continue;
+    const std::optional<std::size_t> exchange = member_.called_for(is_behind());
+    if (!exchange) continue;
+    statistics_ = member_.statistics();
+    is_taken_ = true;
+    lock.unlock();
+    make_step(*exchange);
+  }
+} catch (const std::exception&) {  // the member has ended, and tells the program why
+  const std::lock_guard lock(mutex_);
+  is_taken_ = false;
+  changed_.notify_all();
+}
+
+void Job::make_step(std::size_t exchange) {
+  Missed missed{member_.present_step(), exchange, {}, {}};
+  missed.begun.is_over = !member_.is_in_step();
+  apply_factor(exchange);
+  member_.open_step(exchange, missed.begun.is_over ? Role::Absent : Role::Late, 0);
+  missed.outcome = member_.finish_step(true);
+  if (missed.outcome.has_result) missed.result = member_.result();
+  const std::lock_guard lock(mutex_);
+  missed_bytes_ += missed.result.size();
+  missed_.push_back(std::move(missed));
+  is_taken_ = false;
+  changed_.notify_all();
+}
+
+void Job::end_stand_in() noexcept {
+  std::unique_lock lock(mutex_);
+  is_over_ = true;
+  changed_.notify_all();
+  lock.unlock();
+  if (stand_in_.joinable()) stand_in_.join();
 }
 
 }  // namespace tersum::elastic

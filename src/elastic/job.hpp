@@ -1,143 +1,98 @@
-// The state behind ElasticJob: its steps (job.cpp), and the way from one epoch to the next
-// (job_epochs.cpp).
+// Job: the state behind ElasticJob. It lets the program fall behind the job's steps.
 //
-// A step is a roll call and an exchange, which run side by side. The roll call tells all ranks who
-// skips the step, who leaves, and whether newcomers wait.
+// Every step needs every member. So where the others call for a step that the program is not ready
+// for, a thread stands in: it gives zeros, and keeps the result. The program finds these results
+// later, in their order, and what it submits for them travels with a later step.
 #pragma once
 
+#include <condition_variable>
 #include <cstddef>
 #include <cstdint>
+#include <deque>
+#include <mutex>
 #include <optional>
+#include <thread>
 #include <vector>
 
-#include "src/elastic/crew.hpp"
-#include "src/elastic/lasting_exchange.hpp"
-#include "src/elastic/membership.hpp"
-#include "src/elastic/recovery.hpp"
-#include "tersum/elastic_job.hpp"
+#include "src/elastic/member.hpp"
 
 namespace tersum::elastic {
-
-/// What all members know alike after a step.
-struct Position {
-  std::uint64_t results = 0;  ///< exchanges that were completed
-  std::uint64_t steps = 0;    ///< those of them that not all ranks have skipped
-  std::uint64_t epoch = 0;
-  std::uint64_t wants_change = 0;          ///< of the members, before the next step
-  std::vector<std::uint64_t> seats;        ///< among whom the next step's work is divided
-  std::vector<std::uint64_t> took_part;    ///< in the last step
-  std::vector<std::uint64_t> by_exchange;  ///< results
-};
 
 /// The calls are those of ElasticJob.
 class Job {
  public:
   Job(ElasticOptions options, const Config& config);
-  ~Job() { close(); }
+  ~Job();
   Job(const Job&) = delete;
   Job& operator=(const Job&) = delete;
 
-  const std::string& address() const noexcept { return membership_.address(); }
+  const std::string& address() const noexcept { return member_.address(); }
   std::size_t add_exchange(std::vector<Gradient> gradients, const ExchangeOptions& options);
   ElasticStep begin_step();
   void set_check(std::uint64_t hash) noexcept { check_ = hash; }
+  void wait_for_all() noexcept { waits_for_all_ = true; }
   void submit(std::size_t exchange, std::size_t index, void* data);
   void skip(std::size_t exchange);
   ElasticStep finish_step();
   const std::optional<ElasticStep>& finished_step() const noexcept { return finished_; }
   void leave();
-  void abort() { membership_.interrupt(); }
-  ExchangeStatistics statistics() const;
+  void abort() { member_.abort(); }
+  /// Of one exchange, or of all.
+  ExchangeStatistics statistics(std::optional<std::size_t> exchange = {}) const;
 
   // For sync methods.
-  /// A communicator of this rank alone.
-  Communicator alone() const;
-  /// "NAME=value", which newcomers must have alike. Before the first step.
-  void add_term(const std::string& line) { more_terms_ += line + "\n"; }
+  Communicator alone() const { return member_.alone(); }
+  void add_term(const std::string& line) { member_.add_term(line); }
+  /// Takes effect before the exchange's next step.
   void scale_residuals(std::size_t exchange, double factor);
 
  private:
-  using Clock = Membership::Clock;
-  /// What a rank says in a roll call.
-  struct Answer {
-    std::uint64_t check = 0, exchange = 0;
-    std::uint8_t skips = 0, leaves = 0, sees_guests = 0, unused[5] = {};
-  };
-  /// From its first gradient on.
+  class Turn;
+  /// The program's, from its first gradient on.
   struct Step {
     std::size_t exchange = 0;
     bool skips = false;
     std::vector<std::optional<void*>> data;  ///< by gradient
-    bool is_running = false;                 ///< in this epoch
+    bool is_passed_on = false;               ///< to the member
+  };
+  /// A step that the stand-in has made.
+  struct Missed {
+    ElasticStep begun;
+    std::size_t exchange = 0;
+    Outcome outcome;
+    std::vector<std::byte> result;
   };
 
-  template <class Function>
-  auto or_close(const Function& function);
-  template <class Function>
-  bool attempt(const Function& function);
-  void require_usable() const;
-  void close() noexcept;
+  void require_own_process() const;
+  void require_step(std::size_t exchange) const;
+  void await_state();
+  void pass_on(const Step& step);
+  void apply_factor(std::size_t exchange);
+  ElasticStep take_missed(const Step& step);
 
-  // Steps.
-  Step& step_of(std::size_t exchange);
-  void start_roll_call(const Answer& answer);
-  bool end_roll_call();
-  void pass_residuals();
-  void run_step();
-  void complete_step();
+  void stand_in() noexcept;
+  void make_step(std::size_t exchange);
+  bool is_behind() const { return is_loading_ || !missed_.empty(); }
+  bool has_room() const;
+  void end_stand_in() noexcept;
 
-  // Epochs.
-  std::string terms() const;
-  void give_up_epoch() noexcept;
-  void regroup(Clock::time_point deadline);
-  void settle();
-  void repair(const Recovery& plan);
-  void reseat(const Recovery& plan);
-  Position position_of(std::size_t rank);
-  void forget();
-
-  const ElasticOptions options_;
-  const Config config_;
-  const Logger log_;
+  Member member_;  ///< of whoever has the turn
   const unsigned generation_;
-  Membership membership_;
-  Crew crew_;
-  std::vector<std::byte> buffer_, result_;  ///< of this step, and of the last one
-  std::vector<LastingExchange> exchanges_;
+  std::thread stand_in_;
 
-  EpochPtr epoch_;
-  Position position_;
-  Holding holding_;
-  bool has_started_ = false, is_in_step_ = false, is_short_ = false;
+  // Of the program.
+  bool has_started_ = false, waits_for_all_ = false;
+  std::uint64_t check_ = 0;
   std::optional<Step> step_;
   std::optional<ElasticStep> finished_;
-  std::string more_terms_;
-  std::uint64_t check_ = 0, steps_here_ = 0;
-  Answer answer_;
-  std::vector<Answer> answers_;
-  Work roll_call_;
-  Status last_failure_;
-  Status end_;  ///< why this rank is out
-};
 
-/// A failure of the program's own, which no other epoch mends.
-struct ProgramFailure {
-  std::exception_ptr cause;
+  mutable std::mutex mutex_;
+  std::condition_variable changed_;
+  bool is_taken_ = false, is_loading_ = false, is_over_ = false;
+  std::deque<Missed> missed_;  ///< only the program removes
+  std::size_t missed_bytes_ = 0;
+  std::vector<double> factors_;                 ///< of the residuals, by exchange
+  std::vector<ExchangeStatistics> statistics_;  ///< from before the stand-in's turn
 };
-
-/// False if the epoch has failed meanwhile. It has been given up then.
-template <class Function>
-bool Job::attempt(const Function& function) {
-  try {
-    function();
-    return true;
-  } catch (const Error& error) {
-    if (!is_transient(error)) throw;
-    last_failure_ = error.status();
-    log_.debug("the epoch has failed: " + last_failure_.to_string());
-  }
-  give_up_epoch();
-  return false;
-}
 
 }  // namespace tersum::elastic

@@ -188,6 +188,8 @@ void Membership::digest() {
   const std::lock_guard lock(mutex_);
   view_ = {report.epoch(), agreement_->is_refused(), agreement_->has_job_ended(),
            !report.hears.empty() || report.formed, view_.failure};
+  calls_ = agreement_->calls();
+  ++news_;
   changed_.notify_all();
 }
 
@@ -223,7 +225,7 @@ EpochPtr Membership::seek(Stance stance, Clock::time_point deadline) {
     if (!view.failure.is_ok()) throw Error(view.failure);
     if (view.epoch) return view.epoch;
     if (view.is_refused) {
-      execute([this] { begin_anew(); });
+      rejoin();
       return nullptr;
     }
     if (view.has_job_ended)
@@ -269,6 +271,25 @@ std::string Membership::obstacle() {
 
 void Membership::confirm() {
   execute([this] { agreement_->confirm(); });
+}
+
+void Membership::rejoin() {
+  execute([this] { begin_anew(); });
+}
+
+void Membership::call(const Call& call) {
+  execute([&] { agreement_->call(call); });
+}
+
+std::vector<Call> Membership::calls() const {
+  const std::lock_guard lock(mutex_);
+  return calls_;
+}
+
+void Membership::await_news(std::uint64_t& news, std::chrono::milliseconds timeout) {
+  std::unique_lock lock(mutex_);
+  changed_.wait_for(lock, timeout, [&] { return news_ != news; });
+  news = news_;
 }
 
 void Membership::interrupt() {

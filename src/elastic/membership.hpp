@@ -45,11 +45,20 @@ class Membership {
   EpochPtr seek(Stance stance, Clock::time_point deadline);
   /// All members have accepted that epoch.
   void confirm();
+  /// Leaves, and is a newcomer with another id.
+  void rejoin();
   /// Tells all that it has gone, and ends the thread.
   void quit() noexcept;
 
   bool is_broken() const noexcept { return is_broken_; }
   bool has_guests() const noexcept { return has_guests_; }
+
+  /// Tells all that this member waits for their parts of a step.
+  void call(const Call& call);
+  /// The last one of each other process.
+  std::vector<Call> calls() const;
+  /// Waits for at most `timeout` unless something has happened since `news`, and sets it. Any thread.
+  void await_news(std::uint64_t& news, std::chrono::milliseconds timeout);
 
   /// Makes seek() end with Aborted, now and later. Any thread.
   void interrupt();
@@ -84,9 +93,11 @@ class Membership {
   std::uint64_t published_ = 0;
   bool has_news_ = true, is_impatient_ = false, has_been_in_ = false, is_over_ = false;
 
-  std::mutex mutex_;
+  mutable std::mutex mutex_;
   std::condition_variable changed_;
   View view_;
+  std::vector<Call> calls_;
+  std::uint64_t news_ = 0;
   std::atomic<bool> is_broken_{false}, has_guests_{false}, is_interrupted_{false};
 };
 

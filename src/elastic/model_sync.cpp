@@ -13,21 +13,18 @@ class JobAveraging final : public sync::Averaging {
 
   void start(std::span<const Submission> all, double memory, Stream /*stream*/) override {
     if (memory < 1) job_->scale_residuals(exchange_, memory);
-    const std::uint64_t before = job_->statistics().sent_bytes;
     for (const Submission& one : all) job_->submit(exchange_, one.gradient, one.data);
     job_->finish_step();
-    sent_bytes_ += job_->statistics().sent_bytes - before;
   }
   void arrive() override {}
 
   std::vector<std::byte> save() override { return {}; }  // residuals stay with their ranks
   void load(std::span<const std::byte> /*bytes*/) override {}
-  std::uint64_t sent_bytes() const override { return sent_bytes_; }
+  std::uint64_t sent_bytes() const override { return job_->statistics(exchange_).sent_bytes; }
 
  private:
   const std::shared_ptr<Job> job_;
   const std::size_t exchange_;
-  std::uint64_t sent_bytes_ = 0;
 };
 
 }  // namespace

@@ -16,7 +16,9 @@ namespace tersum::elastic {
 /// How much of the program's state a rank has.
 enum class Holding : std::uint32_t {
   Nothing,
-  Behind,  ///< all but the last step, which it has skipped
+  Coming,    ///< it is on its way, while the job steps. Such a rank takes no part in a recovery
+  Behind,    ///< all but the last step, which it has skipped
+  Replayed,  ///< all, but it has missed steps, and what it has made of their results is unchecked
   All,
 };
 
@@ -52,7 +54,9 @@ inline std::optional<Recovery> plan_recovery(std::span<const Standing> all) {
   plan.guide = static_cast<std::size_t>(best - all.begin());
   for (std::size_t rank = 0; rank < all.size(); ++rank) {
     if (plan.is_between_steps) {
-      (all[rank].holding == best->holding ? plan.donors : plan.takers).push_back(rank);
+      const bool is_alike =
+          all[rank].holding == best->holding && best->holding != Holding::Replayed;
+      (is_alike || rank == plan.guide ? plan.donors : plan.takers).push_back(rank);
     } else if (all[rank].results < best->results) {
       plan.takers.push_back(rank);
     }

@@ -45,6 +45,12 @@ std::string encode(const Report& report) {
   for (const Id id : report.hears) to.number(id);
   to.number(report.guests.size());
   for (const std::string& guest : report.guests) to.text(guest);
+  to.number(report.call ? 1 : 0);
+  if (const std::optional<Call>& call = report.call) {
+    for (const std::uint64_t number : {call->epoch, call->results, call->exchange})
+      to.number(number);
+    to.number(call->is_due ? 1 : 0);
+  }
   return to.take();
 }
 
@@ -62,6 +68,8 @@ Report decode_report(std::string_view bytes) {
     report.attempts.push_back(read_epoch(from));
   for (std::size_t left = from.count(); left > 0; --left) report.hears.push_back(from.number());
   for (std::size_t left = from.count(); left > 0; --left) report.guests.emplace_back(from.text());
+  if (from.below(2) == 1)
+    report.call = Call{from.number(), from.number(), from.number(), from.below(2) == 1};
   if (!from.at_end() || report.id == 0 || !std::ranges::is_sorted(report.hears))
     LetterReader::refuse();
   return report;

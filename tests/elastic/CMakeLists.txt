@@ -1,5 +1,5 @@
 # Jobs whose ranks come and go. tests/chaos/elastic.py throws faults at them.
-tersum_test(elastic_test MANY SOURCES agreement_test.cpp job_test.cpp world.cpp LIBS tersum_runtime)
+tersum_test(elastic_test MANY SOURCES agreement_test.cpp job_test.cpp laggards_test.cpp world.cpp LIBS tersum_runtime)
 if(NOT TERSUM_SANITIZE)
   tersum_pytest(torch.elastic .)
 endif()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import math
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -16,6 +17,7 @@ from torch.utils.data import IterableDataset, default_collate
 from ..._elastic import ElasticJob
 from .._wrappers import is_data_parallel, parameters_of, unwrap_model, unwrap_optimizer
 from .gradients import Gradients
+from .replay import Replay
 from .signals import Signals
 from .state import State
 from .steps import Method, Steps
@@ -30,12 +32,12 @@ class Job:
     address: where this process listens, for the `join` of others.
     """
 
-    def __init__(self, state: State, listen: str, join: str, min_ranks: int) -> None:
+    def __init__(self, state: State, replay: Replay, **options: Any) -> None:
         self._state, self._pid = state, os.getpid()
-        self._native = ElasticJob(state.save, state.load, listen, join, min_ranks)
+        self._native = ElasticJob(state.save, state.load, hash_state=self._hash_state, **options)
         self.address = self._native.address
         self._signals = Signals(self._native.abort)
-        self._steps = Steps(self._native, state, self._signals)
+        self._steps = Steps(self._native, state, self._signals, replay)
         self._method: Method | None = None
 
     @property
@@ -57,6 +59,10 @@ class Job:
     def size(self) -> int:
         """Among how many ranks the present step's samples were divided."""
         return len(self._steps.members)
+
+    def _hash_state(self) -> int:
+        assert self._method is not None
+        return self._method.hash_state()
 
     def _choose(self, make: Callable[[], Any]) -> Any:
         if self._method is not None:
@@ -197,6 +203,8 @@ def elastic(
     listen: str = "",
     join: str | Sequence[str] = "",
     state: Mapping[str, Any] | None = None,
+    grace: float = 0,
+    update: Callable[[], object] | None = None,
 ) -> Job:
     """Makes this process a rank of a job whose ranks may be started and killed at any time.
 
@@ -210,7 +218,15 @@ def elastic(
     join: addresses of members; empty: TERSUM_ROOT. A process that has neither founds a new job. So
         does rank 0 of a launcher, and its other ranks join that one.
     state: by name, what else newcomers need: objects with state_dict() and load_state_dict().
+    grace: seconds. When half of the ranks have waited so long, a step or a sync round goes on
+        without the others, whose gradients count later. 0: it waits for all.
+    update: what the loop does after its backward pass, if that is more than stepping optimizers
+        and schedulers. A rank calls it for the steps that it has missed, but not with sync().
     """
+    if not (isinstance(grace, (int, float)) and 0 <= grace < 1e9):
+        raise ValueError(f"grace is {grace!r}: it must be a number of seconds, 0 or more")
+    if update is not None and not callable(update):
+        raise ValueError(f"update is {update!r}: it must be a function without arguments")
     model = getattr(model, "_orig_mod", model)
     if is_data_parallel(unwrap_model(model)):
         raise ValueError(
@@ -225,5 +241,7 @@ def elastic(
     if not trained or not trained <= set(model.parameters()):
         raise ValueError("elastic() needs an optimizer whose parameters are all in the model")
     addresses = join if isinstance(join, str) else ",".join(join)
-    _jobs.append(Job(State(model, optimizers, dict(state or {})), listen, addresses, min_ranks))
+    shared = State(model, optimizers, dict(state or {}))
+    options = {"listen": listen, "join": addresses, "min_ranks": min_ranks}
+    _jobs.append(Job(shared, Replay(shared, update), grace_ms=math.ceil(1000 * grace), **options))
     return _jobs[-1]

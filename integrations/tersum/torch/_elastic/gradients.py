@@ -159,6 +159,22 @@ class Gradients:
         self._steps.native.skip(self._exchange)
         self._steps.finish()
 
+    def replay_batch(self) -> None:
+        """Makes the step's update, with the average of the others."""
+        steps = self._steps
+        steps.state.model.zero_grad()
+        self._finish()
+        steps.is_in_batch = True
+        try:
+            steps.replay.update()
+        finally:
+            steps.is_in_batch = False
+        steps.state.model.zero_grad()
+
+    def hash_state(self) -> int:
+        """Replicas are identical."""
+        return self._steps.replay.hash()
+
     def end_pass(self) -> None:
         """Each step has told whose samples count."""
 

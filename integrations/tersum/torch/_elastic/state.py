@@ -24,6 +24,7 @@ class Place:
     call: int = 0  # of batches()
     epoch: int = -1
     last_epoch: int = -1  # of that call
+    batch_schedulers: list[str] = dataclasses.field(default_factory=list)  # step for each batch
 
 
 def _to_bytes(state: dict[str, Any]) -> bytes:
@@ -86,7 +87,7 @@ class State:
                 ) from error
         self._is_complete = True
 
-    def _wait_for_gpus(self) -> None:
+    def wait_for_gpus(self) -> None:
         """This thread may have other streams than the program's."""
         for device in {parameter.device for parameter in self.model.parameters()}:
             if device.type != "cpu":
@@ -94,7 +95,7 @@ class State:
 
     def save(self) -> bytes:
         """Between two steps."""
-        self._wait_for_gpus()
+        self.wait_for_gpus()
         return _to_bytes(
             {
                 "place": dataclasses.asdict(self.place),
@@ -114,13 +115,13 @@ class State:
                 f"the job's ranks have {theirs[0]} optimizers and the state {theirs[1]}; this one "
                 f"has {own[0]} and {own[1]}: run the same program on all ranks"
             )
-        self._wait_for_gpus()
+        self.wait_for_gpus()
         self.model.load_state_dict(state["model"])
         for optimizer, part in zip(self.optimizers, state["optimizers"]):
             optimizer.load_state_dict(part)
         for name, part in state["others"].items():
             self.others[name].load_state_dict(part)
         self.model.zero_grad()
-        self._wait_for_gpus()
+        self.wait_for_gpus()
         self.place, self.dealer = Place(**state["place"]), Dealer(state["left"])
         self.for_later = saved if self.place.call > self.calls else None

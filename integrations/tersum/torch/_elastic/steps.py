@@ -8,6 +8,7 @@ from typing import Protocol
 from ... import _waits
 from ..._dealer import Dealer
 from ..._elastic import ElasticJob, Step
+from .replay import Replay
 from .signals import Signals
 from .state import State
 
@@ -24,6 +25,12 @@ class Method(Protocol):
     def skip_batch(self) -> None:
         """There is no sample left for this rank, in a step of the others."""
 
+    def replay_batch(self) -> None:
+        """The others have made the step without this rank."""
+
+    def hash_state(self) -> int:
+        """Of what replayed steps must leave equal to the others'."""
+
     def end_pass(self) -> None:
         """Finds out whose samples have counted, if that is still open."""
 
@@ -34,12 +41,13 @@ class Method(Protocol):
 class Steps:
     """All members go through the same states."""
 
-    def __init__(self, native: ElasticJob, state: State, signals: Signals) -> None:
-        self.native, self.state, self.signals = native, state, signals
+    def __init__(self, native: ElasticJob, state: State, signals: Signals, replay: Replay) -> None:
+        self.native, self.state, self.signals, self.replay = native, state, signals, replay
         self.members: tuple[int, ...] = ()
         self.is_in_batch = False
         self._id = 0
         self._is_between = True  # two of the library's steps
+        self._is_over = False  # the library's step: it has gone on without this rank
         self._must_begin = True  # even at the end of the data: some rank lacks the state
 
     @property
@@ -54,14 +62,14 @@ class Steps:
 
     def note(self, done: Step) -> bool:
         """The library has finished a step."""
-        self.state.dealer.settle(done.members)
-        self._is_between = True
+        self.state.dealer.settle(done.members + done.late)
+        self._is_between, self._is_over = True, False
         self._must_begin |= done.members != self.members
         return bool(done.members)
 
     def _begin(self) -> None:
         step = self.signals.wait(self.native.begin_step, may_give_up=True)
-        self._id, self.members = step.id, step.members
+        self._id, self.members, self._is_over = step.id, step.members, step.is_over
         self._is_between = self._must_begin = False
         self.signals.listen()
 
@@ -97,8 +105,14 @@ class Steps:
     def _step(self, method: Method, order: tuple[int, ...]) -> Iterator[list[int]]:
         place, dealer = self.state.place, self.state.dealer
         self.native.set_check(hash((place.step, place.epoch, *order, *method.begin_batch())))
-        if positions := dealer.deal(self.members, order[1], self._id):
-            yield positions
+        positions = dealer.deal(self.members, order[1], self._id)
+        if not dealer.left:  # all end a pass together, and no gradient is left waiting
+            self.native.wait_for_all()
+        if self._is_over:
+            method.replay_batch()
+        elif positions:
+            with self.replay.watch_batch():
+                yield positions
             method.end_batch()
         else:
             method.skip_batch()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import warnings
 from typing import Any
 
 import torch
@@ -43,6 +44,7 @@ class Sync:
         if steps.state.for_later is not None or not steps.members:
             return  # it is not where the members are yet, and has trained nothing
         steps.native.set_check(steps.state.place.step)
+        steps.native.wait_for_all()
         if not self._meet(self._library.average) and not steps.is_in_batch:
             raise RuntimeError("average(): the elastic job has gone on without this rank")
 
@@ -99,11 +101,23 @@ class Sync:
         if not self._has_counted:
             self._count_step()
 
-    skip_batch = end_batch
+    def replay_batch(self) -> None:
+        """No local step, but its schedule goes on. The round brings the others' average."""
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # that the optimizer has not stepped
+            self._steps.replay.step_schedulers()
+        self._count_step()
+
+    skip_batch = replay_batch
+
+    def hash_state(self) -> int:
+        """The library alone computes what is common."""
+        return 0
 
     def end_pass(self) -> None:
         """The samples of ranks that were lost since the last round are dealt again."""
         self._steps.native.set_check(self._steps.state.place.step)
+        self._steps.native.wait_for_all()
         self._steps.native.submit(self._roll_call, 0, ctypes.addressof(self._present))
         self._steps.finish()
 

@@ -2,7 +2,7 @@
 #include <algorithm>
 #include <thread>
 
-#include "src/elastic/job.hpp"
+#include "src/elastic/member.hpp"
 
 namespace tersum::elastic {
 namespace {
@@ -11,19 +11,15 @@ using namespace std::chrono_literals;
 
 constexpr int kQuickAttempts = 3;  // at a new epoch; then it is no dead rank that is in the way
 constexpr auto kPauseBetweenAttempts = 100ms;
-
-template <class Function>
-auto call_program(const Function& function) try {
-  return function();
-} catch (...) {
-  throw ProgramFailure{std::current_exception()};
-}
+constexpr auto kShortCopy = 100ms;  // of the state: not worth the steps that a newcomer would miss
 
 }  // namespace
 
-std::string Job::terms() const {
+std::string Member::terms() const {
   std::string text = agreement_text(config_) + more_terms_;
   text += "min_ranks=" + std::to_string(options_.min_ranks);
+  text += "\ngrace=" + std::to_string(options_.grace.count()) + " ms";
+  text += std::string("\nReplaying steps=") + (options_.hash ? "yes" : "no");
   text += "\nThe hash of the gradients' names, shapes and compressors=";
   std::uint64_t hash = 0;
   for (const LastingExchange& exchange : exchanges_) hash = hash * 31 + exchange.hash();
@@ -31,8 +27,9 @@ std::string Job::terms() const {
 }
 
 /// Afterwards nothing is pending. Whether the step counts is still open.
-void Job::give_up_epoch() noexcept try {
+void Member::give_up_epoch() noexcept try {
   crew_.abort();
+  copy_.reset();
   if (step_) step_->is_running = false;
   for (LastingExchange& exchange : exchanges_) exchange.abandon();
   if (const Work call = std::exchange(roll_call_, {}); call.valid()) call.wait();
@@ -40,13 +37,21 @@ void Job::give_up_epoch() noexcept try {
 }
 
 /// Returns in a new epoch; or when this rank has got the result of its step, or has been refused.
-void Job::regroup(Clock::time_point deadline) {
+void Member::regroup(Clock::time_point deadline) {
   const bool was_in_step = is_in_step_;
   give_up_epoch();
   for (int attempts = 1;; ++attempts) {
+    if (awaits_state() || is_spoilt_) {  // the others may be in a step, and have no time for it
+      log_.info("this rank lacks the job's state, and joins anew");
+      membership_.rejoin();
+      return forget();
+    }
     const Stance between = is_short_ ? Stance::WantsMore : Stance::BetweenSteps;
     epoch_ = membership_.seek(is_in_step_ ? Stance::InStep : between, deadline);
-    if (!epoch_) return forget();
+    if (!epoch_) {
+      log_.warn("the elastic job has gone on without this rank, which was paused or cut off");
+      return forget();
+    }
     if (attempt([this] { settle(); }) || was_in_step != is_in_step_) return;
     // The members wait meanwhile, so a newcomer that may be the cause gives up first.
     if (attempts == kQuickAttempts && holding_ == Holding::Nothing)
@@ -61,27 +66,33 @@ void Job::regroup(Clock::time_point deadline) {
   }
 }
 
-void Job::settle() {
+void Member::settle() {
   is_short_ = false;
   crew_.connect(*epoch_);
   const Standing own{position_.results, holding_, is_in_step_ ? 1u : 0u};
-  const std::optional<Recovery> plan = plan_recovery(crew_.gather<Standing>({&own, 1}));
+  const std::vector<Standing> all = crew_.gather<Standing>({&own, 1});
+  const std::optional<Recovery> plan = plan_recovery(all);
   membership_.confirm();
   if (!plan) {
     throw ProgramFailure{std::make_exception_ptr(Error(
         Code::PeerLost, "all members of the job were lost before this rank had got their state"))};
   }
-  plan->is_between_steps ? reseat(*plan) : repair(*plan);
+  const auto is_new = [&](std::size_t rank) { return all[rank].holding == Holding::Nothing; };
+  const bool copies_on =
+      plan->is_between_steps && reseat(*plan, std::ranges::all_of(plan->takers, is_new));
+  if (!plan->is_between_steps) repair(*plan);
   for (std::size_t e = 0; e < exchanges_.size(); ++e)
     exchanges_[e].open(crew_.communicator(), position_.by_exchange.at(e));
   if (plan->is_between_steps) {
-    // Whoever begins a step with the new members knows that all of them have the state.
+    // Whoever begins a step with the new members knows that all of them have the state, or will
+    // leave if it does not come.
     crew_.await(crew_.communicator().barrier());
     position_.seats.clear();
     for (const Seat& seat : epoch_->seats) position_.seats.push_back(seat.id);
     position_.epoch = epoch_->number;
     is_short_ = std::ssize(position_.seats) < options_.min_ranks;
     position_.wants_change = is_short_ ? 1 : 0;
+    position_.has_laggards = copies_on ? 1 : 0;
   }
   if (crew_.rank() != 0) return;
   log_.info("epoch " + std::to_string(epoch_->number) + " of the elastic job begins at step " +
@@ -89,12 +100,14 @@ void Job::settle() {
             " ranks; newcomers may join " + address());
 }
 
-Position Job::position_of(std::size_t rank) {
+Position Member::position_of(std::size_t rank) {
   Position position = position_;
   std::vector<std::uint64_t> all;
-  const auto numbers = {&position.results, &position.steps, &position.epoch,
-                        &position.wants_change};
-  const auto lists = {&position.seats, &position.took_part, &position.by_exchange};
+  const auto numbers = {&position.results,      &position.steps,        &position.epoch,
+                        &position.wants_change, &position.has_laggards, &position.replays_fail,
+                        &position.weight};
+  const auto lists = {&position.seats, &position.took_part, &position.late, &position.caught_up,
+                      &position.by_exchange};
   for (const std::uint64_t* number : numbers) all.push_back(*number);
   for (const std::vector<std::uint64_t>* list : lists) {
     all.push_back(list->size());
@@ -111,7 +124,7 @@ Position Job::position_of(std::size_t rank) {
 }
 
 /// Some rank is in a step. Who has its result hands it on; else all repeat its exchange.
-void Job::repair(const Recovery& plan) {
+void Member::repair(const Recovery& plan) {
   Position position = position_of(plan.guide);
   Communicator& all = crew_.communicator();
   const bool takes = std::ranges::count(plan.takers, crew_.rank()) > 0;
@@ -137,32 +150,63 @@ void Job::repair(const Recovery& plan) {
   if (!messages.empty()) crew_.await(all.send_receive(messages));
 }
 
-/// All are between the same two steps. Who lacks the state gets it.
-void Job::reseat(const Recovery& plan) {
+/// All are between the same two steps. Who lacks the state gets it. Returns whether that goes on
+/// beside the next steps.
+bool Member::reseat(const Recovery& plan, bool are_takers_new) {
   position_.wants_change = 1;  // until all know of the new members
   for (LastingExchange& exchange : exchanges_) crew_.dismiss(exchange.close({}));
-  if (holding_ == Holding::Behind && std::ranges::count(plan.donors, crew_.rank()) > 0) {
-    --position_.steps;  // all that have made the last step are lost
-    holding_ = Holding::All;
-  }
-  if (plan.takers.empty()) return;
+  const bool gives = std::ranges::count(plan.donors, crew_.rank()) > 0;
+  if (gives && holding_ == Holding::Behind) --position_.steps;  // all that made the last are lost
+  if (gives) holding_ = Holding::All;
+  if (plan.takers.empty()) return false;
   Position position = position_of(plan.guide);
-  const std::vector<std::byte> state =
-      copy_state(crew_, plan.donors, plan.takers, [this] { return call_program(options_.save); });
-  if (holding_ == Holding::All) return;
-  call_program([&] { options_.load(state); });
+  std::uint8_t goes_on = options_.hash && are_takers_new && position.steps > 0 &&
+                         position.replays_fail == 0 && plan.donors.size() >= enough();
+  const auto save = [this] { return call_program(options_.save); };
+  StateCopy& copy = copy_.emplace(crew_, plan.donors, plan.takers, save, goes_on != 0);
+  if (goes_on != 0) {
+    goes_on = copy.wait(kShortCopy) ? 0 : 1;
+    goes_on = std::ranges::max(crew_.gather<std::uint8_t>({&goes_on, 1}));
+  }
+  const std::vector<std::byte> state = goes_on != 0 ? std::vector<std::byte>() : await_copy();
+  if (gives) return goes_on != 0;
+  if (goes_on == 0) call_program([&] { options_.load(state); });
+  if (holding_ == Holding::Nothing)
+    for (LateGradients& late : late_) late.take();  // from before it was refused
   position_ = std::move(position);
-  holding_ = Holding::All;
+  holding_ = goes_on != 0 ? Holding::Coming : Holding::All;
+  is_new_ = goes_on != 0;
+  return is_new_;
+}
+
+std::vector<std::byte> Member::await_copy() {
+  while (!copy_.value().wait(kLookInterval)) crew_.require_unbroken();
+  return std::exchange(copy_, std::nullopt).value().take();
+}
+
+std::optional<std::vector<std::byte>> Member::take_state() {
+  require_usable();
+  return or_close([this] {
+    std::optional<std::vector<std::byte>> state;
+    if (!awaits_state()) return state;
+    if (copy_ && copy_->wait({})) attempt([&] { state = await_copy(); });
+    if (state) {
+      holding_ = Holding::Replayed;
+    } else if (!crew_.is_whole()) {
+      regroup(Clock::now());
+    }
+    return state;
+  });
 }
 
 /// The job has gone on without this rank, which is a newcomer now.
-void Job::forget() {
-  log_.warn("the elastic job has gone on without this rank, which was paused or cut off");
+void Member::forget() {
   for (LastingExchange& exchange : exchanges_) crew_.dismiss(exchange.drop());
   position_.took_part.clear();
   position_.wants_change = 1;
   holding_ = Holding::Nothing;
-  is_in_step_ = is_short_ = false;
+  is_in_step_ = is_short_ = is_new_ = is_spoilt_ = false;
+  hash_.reset();
 }
 
 }  // namespace tersum::elastic

@@ -1,0 +1,76 @@
+"""The steps that a rank has missed: it makes their updates without the program's loop."""
+
+from __future__ import annotations
+
+import contextlib
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from .._replicas import digest
+from .state import State
+
+_SAMPLE = 1024  # elements of a tensor: another update changes nearly all of them
+
+
+class Replay:
+    """Does what a plain loop does after its backward pass. A hash tells whether that was all."""
+
+    def __init__(self, state: State, update: Callable[[], object] | None) -> None:
+        self._state, self._update = state, update
+
+    def _schedulers(self) -> dict[str, LRScheduler]:
+        return {
+            name: one
+            for name, one in self._state.others.items()
+            if isinstance(one, LRScheduler) and not isinstance(one, ReduceLROnPlateau)
+        }
+
+    @contextlib.contextmanager
+    def watch_batch(self) -> Iterator[None]:
+        """Notes which schedulers the program steps for a batch."""
+        before = {name: one.last_epoch for name, one in self._schedulers().items()}
+        yield
+        moved = [name for name, one in self._schedulers().items() if one.last_epoch != before[name]]
+        self._state.place.batch_schedulers = moved
+
+    def step_schedulers(self) -> None:
+        """As the last batch has."""
+        for name in self._state.place.batch_schedulers:
+            self._state.others[name].step()
+
+    def update(self) -> None:
+        """The gradients hold a step's average."""
+        if self._update is not None:
+            self._update()
+            return
+        with contextlib.suppress(TypeError):  # it needs a closure: the hash will differ
+            for optimizer in self._state.optimizers:
+                optimizer.step()
+            self.step_schedulers()
+
+    def hash(self) -> int:
+        """Of all that an update may change. Buffers are each rank's own."""
+        state = self._state
+        state.wait_for_gpus()
+        parts = {
+            "model": list(state.model.parameters()),
+            "optimizers": [optimizer.state_dict() for optimizer in state.optimizers],
+            "others": {name: one.state_dict() for name, one in state.others.items()},
+        }
+        return zlib.crc32(repr(_sampled(parts)).encode())
+
+
+def _sampled(value: Any) -> Any:
+    """The same before and after it has been saved and loaded."""
+    if isinstance(value, torch.Tensor):
+        flat = (value.to_dense() if value.is_sparse else value).detach().flatten()
+        return digest(flat[:: (len(flat) // _SAMPLE) | 1].contiguous())
+    if isinstance(value, Mapping):
+        return sorted((repr(key), repr(_sampled(one))) for key, one in value.items())
+    if isinstance(value, (list, tuple)):
+        return [_sampled(one) for one in value]
+    return value if isinstance(value, (int, float, str)) else None
