@@ -54,7 +54,8 @@ void Store::initialise(std::size_t worker, std::uint64_t number, std::size_t par
 void Store::come(std::size_t worker, std::uint64_t process) {
   Worker& who = workers_.at(worker);
   if (who.process != process) who.last = 0;
-  if (!who.here || who.process != process) {
+  // One that the others still wait for begins at the start, like them.
+  if (!who.here || (who.process != process && who.process != 0)) {
     who.here = false;
     for (Shard& shard : shards_) {
       const std::uint64_t others = slowest(shard);

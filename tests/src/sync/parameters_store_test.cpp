@@ -113,6 +113,20 @@ TEST(ParameterStore, LetsNobodyGetFurtherAheadThanItMay) {
   EXPECT_EQ(store.pull(1, 0)->lead, 1u);
 }
 
+TEST(ParameterStore, CountsNoPushesForAWorkerThatStartsLate) {
+  Store store(agree(2, 1, "add"));
+  store.come(0, 1);
+  store.initialise(0, 1, 0, {});
+  push(store, 0, {1, 0, 0, 0});
+  store.come(1, 2);
+  push(store, 0, {1, 0, 0, 0});
+  EXPECT_FALSE(store.pull(0, 0).has_value());
+  push(store, 1, {0, 1, 0, 0});
+  EXPECT_EQ(store.pull(0, 0)->lead, 1u);
+  push(store, 1, {0, 1, 0, 0});
+  EXPECT_EQ(store.pull(1, 0)->lead, 0u);
+}
+
 TEST(ParameterStore, ComparesWithAdamByHand) {
   Store store = open(agree(1, 0, "adam:lr=0.1,beta1=0.9,beta2=0.99"));
   double mean = 0, square = 0, value = 0;
