@@ -156,6 +156,8 @@ class Gradients:
 
     def skip_batch(self) -> None:
         """The next step begins with the state of the others."""
+        # If all who make this step are lost, the job goes on from this rank's state, without it.
+        self._steps.state.dealer.settle(())
         self._steps.native.skip(self._exchange)
         self._steps.finish()
 
