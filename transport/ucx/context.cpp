@@ -19,6 +19,7 @@
 #include "transport/base/descriptor.hpp"
 #include "transport/base/network_interfaces.hpp"
 #include "transport/ucx/rdma_ports.hpp"
+#include "transport/ucx/unnamed_segments.hpp"
 
 // UCX's process-wide options and signal handlers have no public setter. These two functions are
 // exported by every version from 1.13 to 1.22, but their headers are not always installed; weak, so
@@ -94,7 +95,9 @@ class Config {
   /// The same for a setting of one of UCX's transports: ucp_config_modify() wants its name without the
   /// prefix of the environment, later versions with it.
   void prefer_for(const std::string& prefix, const std::string& key, const char* value) {
-    if (user_has_set(prefix + key)) return;
+    if (!user_has_set(prefix + key)) set_for(prefix, key, value);
+  }
+  void set_for(const std::string& prefix, const std::string& key, const char* value) {
     (void)ucp_config_modify(config_, key.c_str(), value);
     (void)ucp_config_modify(config_, (prefix + key).c_str(), value);
   }
@@ -161,6 +164,8 @@ void configure(Config& config, const UcxOptions& options) {
   }
   // Shared memory offers itself to endpoints with error handling only if told to.
   if (!user_has_set("POSIX_ERROR_HANDLING")) config.prefer("MM_ERROR_HANDLING", "y");
+  if (const std::string folder = folder_for_unnamed_segments(); !folder.empty())
+    config.set_for("POSIX_", "DIR", folder.c_str());
   // Dead processes are noticed by ProcessWatch or a broken socket, hung ones by the job's
   // heartbeats. UCX's own probes would wake an idle job, and over a full queue in shared
   // memory 1.13 repeats them without pause.
