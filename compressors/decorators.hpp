@@ -1,6 +1,7 @@
 // Compressors around other compressors; error feedback has a header of its own.
 #pragma once
 
+#include <cstddef>
 #include <cstdint>
 #include <memory>
 #include <string>
@@ -25,6 +26,11 @@ std::shared_ptr<const Compressor> with_lossless(std::shared_ptr<const Compressor
 
 /// `base` on the changes of gradients: "+ef21". Error InvalidArgument if it has rounds, or no feedback.
 std::shared_ptr<const Compressor> with_changes(std::shared_ptr<const Compressor> base);
+
+/// The arrays of its state: this rank's estimate of its gradient, and the common sum.
+namespace ef21 {
+inline constexpr std::size_t kSent = 0, kResult = 1;
+}
 
 /// `base` after `steps` steps without compression: "+warmup=100".
 std::shared_ptr<const Compressor> with_warmup(std::shared_ptr<const Compressor> base,

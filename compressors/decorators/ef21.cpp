@@ -21,9 +21,8 @@
 namespace tersum::compressors {
 namespace {
 
-// Arrays of the state.
-constexpr std::size_t kSent = 0;
-constexpr std::size_t kResult = 1;
+using ef21::kResult;
+using ef21::kSent;
 
 class Ef21 final : public AroundMethod {
  public:

@@ -15,6 +15,7 @@
 #include "compressors/methods.hpp"
 #include "compressors/rounds/low_rank.hpp"
 #include "compressors/rounds/method.hpp"
+#include "compressors/state/common_state.hpp"
 
 namespace tersum::compressors {
 namespace {
@@ -36,7 +37,7 @@ class GradiVeq final : public RoundsMethod {
   std::unique_ptr<CompressorState> make_shaped_state(
       std::span<const std::size_t> shape) const override {
     if (element_count(shape) < options_.slice) return nullptr;
-    return std::make_unique<StepBuffers>(1, state_count(), nullptr);
+    return make_common_state(state_count());
   }
 
   Rounds exchange(Contribution part) const override {

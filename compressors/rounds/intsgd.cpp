@@ -18,6 +18,7 @@
 #include "compressors/methods.hpp"
 #include "compressors/rounds/method.hpp"
 #include "compressors/rounds/moments.hpp"
+#include "compressors/state/common_state.hpp"
 #include "compressors/wire/philox.hpp"
 
 namespace tersum::compressors {
@@ -35,7 +36,7 @@ class IntSgd final : public RoundsMethod {
         bits_(bits) {}
 
   std::unique_ptr<CompressorState> make_shaped_state(std::span<const std::size_t>) const override {
-    return std::make_unique<StepBuffers>(1, 1, nullptr);  // r
+    return make_common_state(1);  // r
   }
 
   Rounds exchange(Contribution part) const override {

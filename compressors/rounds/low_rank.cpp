@@ -6,6 +6,7 @@
 #include <limits>
 
 #include "compressors/kernels/kernels.hpp"
+#include "compressors/state/common_state.hpp"
 #include "compressors/wire/philox.hpp"
 
 namespace tersum::compressors {
@@ -105,7 +106,7 @@ std::unique_ptr<CompressorState> LowRankMethod::make_shaped_state(
     std::span<const std::size_t> shape) const {
   const MatrixShape matrix(shape, rank_);
   if (matrix.rank == 0) return nullptr;
-  return std::make_unique<StepBuffers>(1, matrix.factors(), nullptr);
+  return make_common_state(matrix.factors());
 }
 
 Rounds LowRankMethod::exchange(Contribution part) const {

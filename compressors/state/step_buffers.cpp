@@ -49,6 +49,8 @@ void StepBuffers::release_zeros() noexcept {
 }
 
 void StepBuffers::commit() noexcept {
+  if (inner_) inner_->commit();
+  if (written_.begin() == written_.end()) return;  // next_ may hold half of an abandoned step
   behind_.visit_without(written_, [this](std::size_t begin, std::size_t end) {
     for (std::size_t a = 0; a < current_.size(); ++a)
       std::copy(current_[a].data() + begin, current_[a].data() + end, next_[a].data() + begin);
@@ -56,7 +58,6 @@ void StepBuffers::commit() noexcept {
   current_.swap(next_);
   std::swap(behind_, written_);
   written_.clear();
-  if (inner_) inner_->commit();
 }
 
 void StepBuffers::rollback() noexcept {

@@ -24,6 +24,9 @@ class StepBuffers final : public CompressorState {
 
   std::size_t count() const noexcept { return count_; }
   CompressorState* inner() const noexcept { return inner_.get(); }
+  /// See common_state.hpp.
+  void mark_common() noexcept { is_common_ = true; }
+  bool is_common() const noexcept { return is_common_; }
 
   /// Elements from `offset` on of array `index`.
   const float* current(std::size_t index, std::size_t offset) const noexcept {
@@ -53,6 +56,7 @@ class StepBuffers final : public CompressorState {
   std::vector<Array> current_;
   std::vector<Array> next_;
   std::unique_ptr<CompressorState> inner_;
+  bool is_common_ = false;
   std::mutex mutex_;
   WrittenRanges written_;
   WrittenRanges behind_;  // where next_ lacks values of current_, unless this step writes them

@@ -48,9 +48,10 @@ void LastingExchange::open(const Communicator& communicator, std::uint64_t step)
   auto state = ExchangeState::open(communicator, gradients_, options_);
   if (!saved_.empty()) {
     const std::vector<std::span<const std::byte>> views(saved_.begin(), saved_.end());
-    state->load(views, ExchangeState::Source::Survivor);
+    state->load(views, ExchangeState::Source::Member);
     if (saved_factor_ != 1) state->scale_residuals(saved_factor_);
   }
+  state->share_common_state(communicator, !saved_.empty());
   state->set_step(step);
   state_ = std::move(state);
   communicator_ = communicator;

@@ -1,4 +1,4 @@
-// LastingExchange: a gradient exchange whose residuals and counters outlast its communicators.
+// LastingExchange: a gradient exchange whose compressors' state and counters outlast its communicators.
 #pragma once
 
 #include <cstddef>
@@ -28,7 +28,8 @@ class LastingExchange {
   /// Equal where gradients and options are.
   std::uint64_t hash() const noexcept { return hash_; }
 
-  /// Collective. `step`: how many results it has had in the job.
+  /// Collective. `step`: how many results it has had in the job. All ranks get the common state
+  /// of the compressors. After an Error nothing is lost, and it may be called again.
   void open(const Communicator& communicator, std::uint64_t step);
   /// Keeps the residuals, and returns the communicator, if it is open. `result`: another rank's, of
   /// the step that has failed here; empty if that step is repeated, or there is none.
@@ -66,7 +67,7 @@ class LastingExchange {
   Communicator communicator_;
   std::shared_ptr<ExchangeState> state_;
   std::vector<Work> works_;
-  std::vector<std::vector<std::byte>> saved_;  ///< residuals that `state_` does not have
+  std::vector<std::vector<std::byte>> saved_;  ///< what `state_` lacks; this rank's own first
   double saved_factor_ = 1;
   ExchangeStatistics earlier_;
 };

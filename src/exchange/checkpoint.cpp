@@ -7,6 +7,7 @@
 #include <string_view>
 
 #include "compressors/kernels/kernels.hpp"
+#include "compressors/state/common_state.hpp"
 #include "compressors/state/step_buffers.hpp"
 #include "src/exchange/checkpoint_format.hpp"
 #include "src/exchange/exchange_state.hpp"
@@ -178,7 +179,7 @@ void ExchangeState::load(std::span<const View> given, Source source) {
     std::optional<Bytes> newer = checkpoint::upgrade(bytes, *plan_, *memory_);
     saved.emplace_back(newer ? View(upgraded.emplace_back(std::move(*newer))) : bytes);
   }
-  const bool survives = source == Source::Survivor;
+  const bool survives = source == Source::Survivor || source == Source::Member;
   std::vector<const Saved*> chosen;
   if (survives) {
     for (const Saved& one : saved) chosen.push_back(&one);
@@ -206,15 +207,24 @@ void ExchangeState::load(std::span<const View> given, Source source) {
     const PlannedGradient& gradient = plan_->gradients[g];
     CompressorState *const state = memory_->state(g), *const reducer = memory_->reducer_state(g);
     const auto found = chosen.front()->gradients.find(gradient.key);
-    if (same && found != chosen.front()->gradients.end()) {
+    const bool is_saved = found != chosen.front()->gradients.end();
+    const CompressorTraits& traits = gradient.method->traits();
+    const bool is_residual = traits.keeps_gradients && !traits.sends_changes;
+    Bytes kept;
+    if (source == Source::Member && is_saved &&
+        (compressors::common_part(state) || compressors::state_of_changes(traits, state)))
+      kept.assign(found->second.state.begin(), found->second.state.end());
+    if (same && is_saved) {
       const auto& [own, shard, is_owed] = found->second;
       if (state != nullptr) states.emplace_back(state, Bytes(own.begin(), own.end()));
       if (reducer != nullptr) states.emplace_back(reducer, Bytes(shard.begin(), shard.end()));
-    } else if (state != nullptr && gradient.method->traits().keeps_gradients) {
-      Gathering sum(gradient, state->save());
+    } else if (!kept.empty() && !is_residual) {
+      states.emplace_back(state, std::move(kept));
+    } else if (state != nullptr && traits.keeps_gradients) {
+      Gathering sum(gradient, kept.empty() ? state->save() : std::move(kept));
       for (const Saved* one : chosen)
         if (const auto there = one->gradients.find(gradient.key);
-            there != one->gradients.end() && !gradient.method->traits().sends_changes)
+            there != one->gradients.end() && is_residual)
           sum.add(there->second, weight, reducer_weight);
       states.emplace_back(state, sum.bytes());
       if (reducer != nullptr)
@@ -231,7 +241,8 @@ void ExchangeState::load(std::span<const View> given, Source source) {
     for (std::size_t i = 0; i < old.size(); ++i) states[i].first->load(old[i]);
     throw;
   }
-  if (survives) return;  // steps are counted anew: ranks that are new know no other number
+  // Steps are counted anew: ranks that are new know no other number.
+  if (source == Source::Survivor) return;
   step_ = header.step;
   rounds_->change_step(step_);
 }

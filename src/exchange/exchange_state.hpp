@@ -47,9 +47,13 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   void set_step(std::uint64_t step);
   std::vector<std::byte> save();
   /// What is loaded: what this rank has saved; or what all have; or, in the job of those that are
-  /// left, what each of them has, who do it alone, and what it has inherited.
-  enum class Source { Own, All, Survivor };
+  /// left, what each of them has, who do it alone, and what it has inherited. Member: the same,
+  /// its own first, of which it also keeps what share_common_state() needs.
+  enum class Source { Own, All, Survivor, Member };
   void load(std::span<const std::span<const std::byte>> saved, Source source);
+  /// Collective, in host memory, before the first step and set_step(). The compressors of all ranks
+  /// get the same common state, from those that have loaded theirs as members.
+  void share_common_state(Communicator communicator, bool is_member);
   void scale_residuals(double factor);
   ExchangeStatistics statistics() const;
   /// How many steps there have been, if the next submit() begins another one.

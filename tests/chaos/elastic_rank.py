@@ -32,7 +32,9 @@ class Rank:
         self.job = ElasticJob(self.save, self.load, join=join, listen=os.environ.get("LISTEN", ""))
         sizes = {"(exact)": WIDE, "(samples)": SAMPLES, "lossy": WIDE}
         declared = {name: ((size,), FLOAT32) for name, size in sizes.items()}
-        self.job.add_exchange(declared, "preset:small")
+        declared |= {"low_rank": ((100, WIDE // 100), FLOAT32), "changes": ((WIDE,), FLOAT32)}
+        rules = "low_rank=powersgd:rank=2+ef; changes=qint:bits=4+ef21"
+        self.job.add_exchange(declared, "preset:small", rules)
         self.noise = array.array("f", [random.random() for _ in range(WIDE // 100)]) * 100
         self.leaves = self.dies = False
 
@@ -53,7 +55,7 @@ class Rank:
         gradients = [
             array.array("f", [value_of(begun.id, begun.number)]) * WIDE,
             array.array("f", [batch.count(sample) for sample in range(SAMPLES)]),
-            array.array("f", self.noise),
+            *(array.array("f", self.noise) for _ in range(3)),
         ]
         for index, gradient in enumerate(gradients if batch else ()):
             self.job.submit(0, index, gradient.buffer_info()[0])
@@ -70,7 +72,7 @@ class Rank:
             os.kill(os.getpid(), signal.SIGKILL)
 
     def update(self, begun, done, gradients):
-        exact, samples, _ = gradients
+        exact, samples, *_ = gradients
         ranks = len(done.members)
         expected = sum(value_of(member, done.number) for member in done.members) / ranks
         assert done.number == begun.number

@@ -3,3 +3,4 @@ tersum_test(elastic_test MANY SOURCES agreement_test.cpp job_test.cpp laggards_t
 if(NOT TERSUM_SANITIZE)
   tersum_pytest(torch.elastic .)
 endif()
+tersum_test(elastic_common_state_test SOURCES common_state_test.cpp LIBS tersum_runtime)
