@@ -6,6 +6,7 @@ tests/chaos/elastic.py build/release --events 2000
 
 import argparse
 import collections
+import functools
 import json
 import os
 import random
@@ -23,6 +24,7 @@ import network
 HOSTS, FEWEST, MOST = 4, 2, 8
 PATIENCE = 120  # seconds until all ranks must step together again
 MOST_FILES, MOST_THREADS = 400, 60  # of a rank, however many epochs it has seen
+GOOD_ENDS = 0, -signal.SIGKILL, 128 + signal.SIGTERM
 Line = collections.namedtuple("Line", "step id before after rank size time files threads")
 
 
@@ -49,11 +51,11 @@ class Hosts(network.Hosts):
 class Rank:
     """A process, and what it has written."""
 
-    def __init__(self, command, environment, path, host):
+    def __init__(self, launch, environment, path, host):
         self.path, self.host = path, host
         self.address, self.lines, self.may_end = None, [], False
         with path.open("w") as out, path.with_suffix(".err").open("w") as errors:
-            self.process = subprocess.Popen(command, env=environment, stdout=out, stderr=errors)
+            self.process = launch(env=environment, stdout=out, stderr=errors)
         self._read = 0
 
     def read(self):
@@ -67,7 +69,7 @@ class Rank:
             else:
                 self.lines.append(Line(*json.loads(line)))
         status = self.process.poll()
-        if status is not None and not (self.may_end and status in (0, -signal.SIGKILL)):
+        if status is not None and not (self.may_end and status in GOOD_ENDS):
             errors = self.path.with_suffix(".err").read_text()[-2000:]
             raise Failure(f"{self.path.name} has ended with status {status}:\n{errors}")
 
@@ -98,10 +100,18 @@ class Chaos:
         }
         if not self.hosts and not members:
             environment |= {"LISTEN": f"127.0.0.1:{free_port()}"}
-        command = [sys.executable, "-BS", str(Path(__file__).with_name("elastic_rank.py"))]
-        command = [*(self.hosts.command(host) if self.hosts else ()), *command, ",".join(members)]
         path = self.folder / f"rank{len(self.ranks) + len(self.gone)}.out"
-        self.ranks.append(Rank(command, environment, path, host))
+        self.ranks.append(Rank(self.launcher(host, ",".join(members)), environment, path, host))
+
+    def launcher(self, host, join):
+        if self.options.device:
+            from elastic_torch_rank import Process
+
+            space = self.hosts and self.hosts.spaces[host]
+            return functools.partial(Process, self.options.device, join, space)
+        command = [sys.executable, "-BS", str(Path(__file__).with_name("elastic_rank.py")), join]
+        prefix = self.hosts.command(host) if self.hosts else ()
+        return functools.partial(subprocess.Popen, [*prefix, *command])
 
     def wait_for(self, condition, what):
         deadline = time.monotonic() + PATIENCE
@@ -128,9 +138,9 @@ class Chaos:
 
         self.wait_for(lambda: all(map(is_in, self.ranks)), "not all ranks step together")
 
-    def victim(self, among):
+    def victim(self, among, chance_of_oldest=0.3):
         oldest = min(among, key=lambda rank: rank.lines[-1].rank)
-        victim = oldest if self.random.random() < 0.3 else self.random.choice(among)
+        victim = oldest if self.random.random() < chance_of_oldest else self.random.choice(among)
         self.counts["of them rank 0"] += victim.lines[-1].rank == 0
         among.remove(victim)
         return victim
@@ -141,39 +151,44 @@ class Chaos:
         They leave the job a way to go on: a rank that has the state, and that knows of all deaths
         or has a majority.
         """
-        draw, spared = self.random, list(self.ranks)
+        draw = self.random
         cut = draw.choices(["", "pause", "partition" if self.hosts else "pause"], [12, 1, 1])[0]
-        ends = min(draw.choice([0, 1, 1, 2, 3]), len(spared) - 1)
+        ends = min(draw.choice([0, 1, 1, 2, 3]), len(self.ranks) - 1)
         if cut:
-            ends = min(ends, int(len(spared) >= 4))
-        left = len(spared) - ends
+            ends = min(ends, int(len(self.ranks) >= 4))
+        left = len(self.ranks) - ends
         joins = min(max(draw.choice([0, 1, 1, 2, 3]), FEWEST - left), MOST - left)
         events = draw.choices(["kill", "kill in an exchange", "SIGTERM"], [2, 2, 1], k=ends)
         events += ["join"] * joins + [cut] * bool(cut)
         draw.shuffle(events)
+        return self.throw(events)
+
+    def throw(self, events, shortest_cut=0.5, **choice):
+        draw, spared = self.random, list(self.ranks)
         begin, paused, apart = time.monotonic(), None, []
         for event in events:
             self.counts[event] += 1
             if event == "join":
                 self.start()
             elif event == "pause":
-                paused = self.victim(spared)
+                paused = self.victim(spared, **choice)
                 paused.process.send_signal(signal.SIGSTOP)
             elif event == "partition":
                 apart = draw.sample(range(HOSTS), draw.choice([1, 2]))
                 self.hosts.split(apart)
             else:
                 signals = {"kill": signal.SIGKILL, "SIGTERM": signal.SIGTERM}
-                self.victim(spared).end(signals.get(event, signal.SIGUSR1))
+                self.victim(spared, **choice).end(signals.get(event, signal.SIGUSR1))
             time.sleep(draw.choice([0, 0.01, 0.03, 0.1]) * draw.random())
-        if cut:
-            time.sleep(draw.uniform(0.5, 2.5) * self.options.heartbeat_ms / 1000)
+        if paused or apart:
+            time.sleep(draw.uniform(shortest_cut, 2.5) * self.options.heartbeat_ms / 1000)
         if paused:
             paused.process.send_signal(signal.SIGCONT)
         if apart:
             self.hosts.join(apart)
         self.settle()
         if events == ["kill"]:
+            left = len(spared)
             later = [line for line in spared[0].lines if line.time > begin and line.size == left]
             self.recoveries.append(later[0].time - begin)
         return len(events)
@@ -184,7 +199,9 @@ class Chaos:
         for _ in range(3):
             self.start()
         self.settle()
-        events = 0
+        # Even the shortest run has these. The pause is so long that the job goes on without it.
+        events = self.throw(["kill", "join"], chance_of_oldest=1)
+        events += self.throw(["pause"], shortest_cut=1.5, chance_of_oldest=1)
         while events < self.options.events:
             events += self.burst()
         for rank in self.ranks:
@@ -217,10 +234,8 @@ class Chaos:
         return len(history)
 
     def judge_shared_memory(self):
-        """UCX removes its files just after it has made them, and a kill may come in between."""
         left = [*os.listdir("/dev/shm"), *Path("/proc/sysvipc/shm").read_text().splitlines()[1:]]
-        of_ucx = self.counts["files of UCX left"] = sum("ucx_shm_posix_" in one for one in left)
-        if len(left) > min(of_ucx, 2 + self.counts["kill"] // 50):
+        if left:
             raise Failure(f"shared memory is left: {left}")
 
 
@@ -237,6 +252,7 @@ def main():
     parser.add_argument("--events", type=int, default=2000)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--heartbeat-ms", type=int, default=1000)
+    parser.add_argument("--device", help="ranks train with PyTorch on it: cpu, simgpu or cuda")
     parser.add_argument("--log", default="info", help="TERSUM_LOG of the ranks")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()

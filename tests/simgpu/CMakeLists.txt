@@ -64,6 +64,11 @@ set_property(TEST simgpu.planted_faults PROPERTY FIXTURES_REQUIRED)
 set_property(TEST simgpu.planted_faults PROPERTY ENVIRONMENT
   PYTHONPATH=${planted}/python:${tests}/torch/gpu TORCH_EXTENSIONS_DIR=${planted}/extensions)
 
+add_test(NAME simgpu.chaos COMMAND ${TERSUM_TORCH_PYTHON} -B ${tests}/chaos/elastic.py ${PROJECT_BINARY_DIR}
+  --device simgpu --events 15 --seed 3 --heartbeat-ms 2500)
+set_tests_properties(simgpu.chaos PROPERTIES LABELS "gpu;choice" TIMEOUT 400 PROCESSORS 2 FIXTURES_REQUIRED torch_module
+  ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;TORCH_EXTENSIONS_DIR=${PROJECT_BINARY_DIR}/tests/torch/extensions;TERSUM_SPIN_US=0")
+
 # The tests that the release preset runs on CPUs.
 simgpu_pytest(gradients gpu ${tests}/torch/gradients)
 simgpu_pytest(sharding gpu ${tests}/torch/sharding)
