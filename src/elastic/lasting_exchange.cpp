@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cstring>
+#include <limits>
 
 #include "compressors/feedback.hpp"
 #include "compressors/kernels/convert.hpp"
@@ -34,8 +35,12 @@ LastingExchange::LastingExchange(const Communicator& alone, std::vector<Gradient
   const ExchangePlan plan(*alone.state(), gradients_, options_);
   hash_ = plan.hash;
   for (std::size_t g = 0; g < gradients_.size(); ++g) {
-    if (const Compressor& method = *plan.gradients[g].method; compressors::momentum_of(method) != 0)
+    const Compressor& method = *plan.gradients[g].method;
+    if (compressors::momentum_of(method) != 0)
       refuse_unsupported(method.spec() + ", which applies momentum", "leave that to the optimizer");
+    first_step_with_estimates_.push_back(method.spec().find("+ef21") != std::string::npos
+                                             ? method.traits().dense_steps
+                                             : std::numeric_limits<std::uint64_t>::max());
     offsets_.push_back(offsets_.back() + (bytes_of(g) + kAlignment - 1) / kAlignment * kAlignment);
   }
 }
@@ -53,6 +58,7 @@ void LastingExchange::open(const Communicator& communicator, std::uint64_t step)
   }
   state->share_common_state(communicator, !saved_.empty());
   state->set_step(step);
+  step_ = step;
   state_ = std::move(state);
   communicator_ = communicator;
   saved_.clear();
@@ -87,11 +93,17 @@ Communicator LastingExchange::drop() noexcept {
 
 void LastingExchange::submit(std::size_t index, const void* data, std::span<std::byte> buffer) {
   const auto copy = buffer.subspan(offsets_[index], bytes_of(index));
-  if (data == nullptr) {
+  const bool is_estimate = is_mean_of_estimates(index, step_);
+  if (data != nullptr) {
+    const double weight = is_estimate && weight_ > 1 ? static_cast<double>(weight_) : 1;
+    copy_scaled(index, data, 1 / weight, copy.data());
+  } else if (is_estimate && !copy.empty()) {  // this estimate follows those of the others
+    const std::span<const float> mean = state_->common_sum(index);
+    compressors::from_float(mean.data(), gradients_[index].dtype, copy.data(), mean.size());
+  } else {
     std::ranges::fill(copy, std::byte{0});
-  } else if (!copy.empty()) {
-    std::memcpy(copy.data(), data, copy.size());
   }
+  std::memcpy(&buffer[offsets_.back()], &step_, sizeof(step_));
   const Submission one{index, copy.data()};
   works_.push_back(state_->submit({&one, 1}, {}));
 }
@@ -99,6 +111,7 @@ void LastingExchange::submit(std::size_t index, const void* data, std::span<std:
 void LastingExchange::finish(const Crew& crew) {
   for (const Work& work : works_) crew.watch(work);
   state_->commit();
+  ++step_;
   works_.clear();
 }
 
@@ -108,15 +121,21 @@ void LastingExchange::abandon() {
 
 void LastingExchange::deliver(std::size_t index, std::span<const std::byte> result, double factor,
                               void* data) const {
-  const auto values = result.subspan(offsets_[index], bytes_of(index));
-  if (values.empty()) return;
-  if (factor == 1 || options_.over_senders)
-    return static_cast<void>(std::memcpy(data, values.data(), values.size()));
+  std::uint64_t step = 0;
+  std::memcpy(&step, &result[offsets_.back()], sizeof(step));
+  const bool is_mean = options_.over_senders || is_mean_of_estimates(index, step);
+  copy_scaled(index, &result[offsets_[index]], is_mean ? 1 : factor, data);
+}
+
+void LastingExchange::copy_scaled(std::size_t index, const void* from, double factor,
+                                  void* to) const {
   const Gradient& gradient = gradients_[index];
+  if (gradient.count == 0) return;
+  if (factor == 1) return static_cast<void>(std::memcpy(to, from, bytes_of(index)));
   const runtime::Arithmetic arithmetic(gradient.dtype, ReduceOp::Sum);
   std::vector<std::byte> wide(gradient.count * arithmetic.accumulator_bytes());
-  arithmetic.load(wide.data(), values.data(), gradient.count, factor);
-  arithmetic.store(wide.data(), data, gradient.count, 1, 1);
+  arithmetic.load(wide.data(), from, gradient.count, factor);
+  arithmetic.store(wide.data(), to, gradient.count, 1, 1);
 }
 
 void LastingExchange::scale_residuals(double factor) {

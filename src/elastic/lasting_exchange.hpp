@@ -23,8 +23,8 @@ class LastingExchange {
 
   std::size_t gradients() const noexcept { return gradients_.size(); }
   const Gradient& gradient(std::size_t index) const { return gradients_[index]; }
-  /// Of the buffer.
-  std::size_t bytes() const noexcept { return offsets_.back(); }
+  /// Of the buffer, which ends with the number of its step.
+  std::size_t bytes() const noexcept { return offsets_.back() + sizeof(step_); }
   /// Equal where gradients and options are.
   std::uint64_t hash() const noexcept { return hash_; }
 
@@ -35,13 +35,15 @@ class LastingExchange {
   /// the step that has failed here; empty if that step is repeated, or there is none.
   Communicator close(std::span<const std::byte> result);
 
-  /// Copies a gradient into the buffer, or zeros for null, and starts its exchange.
+  /// What is submitted from now on is the sum of so many gradients.
+  void set_weight(std::uint64_t weight) noexcept { weight_ = weight; }
+  /// Copies a gradient into the buffer, and starts its exchange. Null: this rank has none.
   void submit(std::size_t index, const void* data, std::span<std::byte> buffer);
   /// Returns when the buffer has the result.
   void finish(const Crew& crew);
   /// Ends what is pending. Nothing touches the buffer afterwards.
   void abandon();
-  /// data = factor * a gradient of the result.
+  /// data = a gradient of the result. `factor`: the number of ranks over that of their gradients.
   void deliver(std::size_t index, std::span<const std::byte> result, double factor,
                void* data) const;
 
@@ -58,11 +60,18 @@ class LastingExchange {
 
  private:
   std::size_t bytes_of(std::size_t index) const;
+  void copy_scaled(std::size_t index, const void* from, double factor, void* to) const;
+  /// With +ef21 the result is the mean of what the ranks remember, which no single step's zeros or
+  /// sums replace. So each rank submits the like of one gradient, and the result needs no factor.
+  bool is_mean_of_estimates(std::size_t index, std::uint64_t step) const {
+    return step >= first_step_with_estimates_[index];
+  }
 
   std::vector<Gradient> gradients_;
   ExchangeOptions options_;
   std::vector<std::size_t> offsets_{0};
-  std::uint64_t hash_ = 0;
+  std::vector<std::uint64_t> first_step_with_estimates_;
+  std::uint64_t hash_ = 0, step_ = 0, weight_ = 1;
 
   Communicator communicator_;
   std::shared_ptr<ExchangeState> state_;

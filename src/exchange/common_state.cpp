@@ -99,4 +99,10 @@ void ExchangeState::share_common_state(Communicator communicator, bool is_member
   renew_sums(communicator, of_changes, holders, is_member);
 }
 
+std::span<const float> ExchangeState::common_sum(std::size_t gradient) {
+  rounds_->settle();
+  const auto& state = dynamic_cast<const StepBuffers&>(*memory_->state(gradient));
+  return {state.current(compressors::ef21::kResult, 0), state.count()};
+}
+
 }  // namespace tersum

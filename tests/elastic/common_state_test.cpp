@@ -52,9 +52,15 @@ class Members {
                    {{.key = "w", .count = kCount, .compressor = spec, .shape = {kRows, kColumns}}},
                    {}) {}
 
-    std::uint64_t id;
+    std::uint64_t id, weight = 1;
     LastingExchange exchange;
-    Values buffer = Values(kCount);
+    std::vector<std::byte> buffer = std::vector<std::byte>(exchange.bytes());
+
+    Values result(double factor = 1) const {
+      Values values(kCount);
+      exchange.deliver(0, buffer, factor, values.data());
+      return values;
+    }
   };
   using GradientOf = std::function<Values(std::uint64_t id)>;
 
@@ -75,7 +81,9 @@ class Members {
     for (Member& member : all_) member.exchange.finish(crew_);
     for (const Member& member : all_) EXPECT_TRUE(member.buffer == all_.front().buffer);
     ++steps_;
-    return all_.front().buffer;
+    std::uint64_t gradients = 0;
+    for (const Member& member : all_) gradients += member.weight;
+    return all_.front().result(static_cast<double>(all_.size()) / static_cast<double>(gradients));
   }
   /// A step that only `guide` ends. It counts if hand_on() follows.
   Values end_only_on(std::uint64_t guide, const GradientOf& gradient) {
@@ -83,12 +91,17 @@ class Members {
     Member& first = *std::ranges::find(all_, guide, &Member::id);
     first.exchange.finish(crew_);
     for (Member& member : all_) member.exchange.abandon();
-    return first.buffer;
+    result_ = first.buffer;
+    return first.result();
   }
-  /// Without a result, the others keep nothing of the step, as if its last round had not come.
-  void hand_on(const Values& result) {
-    for (Member& member : all_) member.exchange.close(std::as_bytes(std::span(result)));
+  /// Unless they `keep` it, the others have nothing of the step, as if its last round had not come.
+  void hand_on(bool keep) {
+    for (Member& member : all_) member.exchange.close(keep ? result_ : std::vector<std::byte>());
     ++steps_;
+  }
+  /// From now on a member submits the sum of so many equal gradients, or none.
+  void weigh(std::uint64_t id, std::uint64_t weight) {
+    std::ranges::find(all_, id, &Member::id)->weight = weight;
   }
 
   /// An epoch that ends while the ranks share their state: its last rank does not get so far.
@@ -130,8 +143,10 @@ class Members {
 
   void submit(const GradientOf& gradient) {
     for (Member& member : all_) {
-      member.exchange.submit(0, gradient(member.id).data(),
-                             std::as_writable_bytes(std::span(member.buffer)));
+      Values sum(kCount);
+      add(sum, static_cast<float>(member.weight), gradient(member.id));
+      member.exchange.set_weight(member.weight);
+      member.exchange.submit(0, member.weight > 0 ? sum.data() : nullptr, member.buffer);
     }
   }
 
@@ -139,6 +154,7 @@ class Members {
   const elastic::Crew crew_{nobody_, quiet()};
   std::string spec_;
   std::list<Member> all_;
+  std::vector<std::byte> result_;
   std::uint64_t ids_ = 0, steps_ = 0;
 };
 
@@ -198,7 +214,8 @@ TEST(CommonState, TheResultOfEf21StaysTheMeanOfTheMembersEstimates) {
   reference.estimates.erase(1);
   compare("a step that is repeated");
 
-  members.hand_on(members.end_only_on(2, of_step(steps)));
+  members.end_only_on(2, of_step(steps));
+  members.hand_on(true);
   reference.step(of_step(steps++));
   members.change({3}, 1);
   reference.estimates.erase(3);
@@ -223,6 +240,26 @@ TEST(CommonState, Ef21ReachesTheMeanOfThoseWhoAreLeftWhenOwnersOfShardsChange) {
   EXPECT_THAT(members.step(noise), Pointwise(FloatNear(1e-5f), mean_of({0, 1, 3, 4, 5})));
   members.change({0, 4}, 0);
   EXPECT_THAT(members.step(noise), Pointwise(FloatNear(1e-5f), mean_of({1, 3, 5})));
+}
+
+TEST(CommonState, Ef21KeepsItsScaleWhileRanksHaveNoGradientOrSeveral) {
+  const auto same = [](std::uint64_t) { return noise(0); };
+  Members members("topk:ratio=0.25+ef21+warmup=1", 2);
+  members.weigh(1, 0);
+  EXPECT_THAT(members.step(same), Pointwise(FloatNear(1e-5f), noise(0))) << "in the warm-up";
+  members.weigh(1, 1);
+  for (int step = 0; step < 4; ++step) members.step(same);
+  members.change({}, 2);
+  members.weigh(2, 0);
+  members.weigh(3, 0);
+  for (const std::uint64_t weight : {0u, 3u, 1u}) {
+    members.weigh(1, weight);
+    EXPECT_THAT(members.step(same), Pointwise(FloatNear(1e-5f), noise(0))) << weight;
+  }
+  // What those without a gradient remember does not stay in the result.
+  const auto other = [](std::uint64_t) { return noise(1); };
+  for (int step = 0; step < 80; ++step) members.step(other);
+  EXPECT_THAT(members.step(other), Pointwise(FloatNear(1e-4f), noise(1)));
 }
 
 // ---- methods with rounds ----
@@ -261,7 +298,7 @@ TEST(CommonState, PowerSgdGoesOnFromTheFactorOfTheLastStepThatHasCounted) {
   compare({2, 3, 4, 5, 6}, "a step that is repeated");
 
   last = members.end_only_on(3, of_step(steps++));
-  members.hand_on({});
+  members.hand_on(false);
   members.change({2}, 0);
   compare({3, 4, 5, 6}, "a result that was handed on");
 
