@@ -38,7 +38,7 @@ class Model(torch.nn.Module):
         lossy = torch.stack([self.low_rank, self.changes, self.lossy])
         return known + (lossy - noise).square().mean()
 
-    def count(self, batch, epoch):
+    def check(self, batch, epoch):
         """Checks the averages of a step, and that no sample is in a pass twice, or missing."""
         shares, exact = self.samples.grad.cpu(), self.exact.grad.cpu()
         counted = shares.nonzero()[:, 0]
@@ -46,7 +46,6 @@ class Model(torch.nn.Module):
         assert shares[batch].all()
         assert torch.allclose(shares[counted], shares.max())
         assert torch.allclose(exact, shares.max() * counted.sum()), f"{exact} is not the average"
-        self.seen += (shares != 0).to(self.seen)
         seen = self.seen.tolist()
         assert set(seen) <= {epoch, epoch + 1}, f"pass {epoch} has seen its samples {seen} times"
 
@@ -63,7 +62,15 @@ def train(device, join):
     torch.manual_seed(os.getpid())
     model = Model().to(device)
     optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.5)
-    job = tersum.torch.elastic(model, optimizer, join=join, listen=os.environ.get("LISTEN", ""))
+
+    def update():
+        optimizer.step()
+        model.seen += model.samples.grad != 0
+
+    # This often takes so long to copy that the members train on, and the newcomer replays.
+    ballast = {"ballast": torch.nn.Linear(2000, 2000)}
+    where = {"join": join, "listen": os.environ.get("LISTEN", "")}
+    job = tersum.torch.elastic(model, optimizer, state=ballast, update=update, **where)
     tersum.torch.compress(model, "none", RULES)
     told_to_die = threading.Event()
     signal.signal(signal.SIGUSR1, lambda *_: told_to_die.set())
@@ -75,9 +82,9 @@ def train(device, join):
         if dies := told_to_die.is_set():
             threading.Timer(random.uniform(0, 0.05), os.kill, (os.getpid(), signal.SIGKILL)).start()
         loss.backward()
-        optimizer.step()
+        update()
         if job.step > step:  # else this rank was refused
-            model.count(batch, job.epoch)
+            model.check(batch, job.epoch)
             held = [len(os.listdir(f"/proc/self/{kind}")) for kind in ("fd", "task")]
             line = step, job._steps._id, before, hash_of(model, optimizer), job.rank, job.size
             print(json.dumps([*line, time.monotonic(), *held]), flush=True)
