@@ -13,7 +13,8 @@ set(repeated "*OfOneGibibyte*:*_1:*_2:*_5:*_8:*_9:*/1Ranks:*/5Ranks:*/8Ranks")
 if(TERSUM_SANITIZE MATCHES thread)
   # Long tests of arithmetic or of how much is sent. They have one thread, or threads that do what they do in other tests.
   string(JOIN : no_races *LargeCounts* *ForSmallCounts* *MayHaveVeryMany* With/CompressedExchange*_4 */ReduceOfType.* *ConvertsSixteenBit*
-    *NeverSendsMore* *CrossEachLink* *ManySlicesThatEndAtOnce* *SmallMessagesPassLargeOnes* *KeepsTheOrderOfMessages*)
+    *NeverSendsMore* *CrossEachLink* *ManySlicesThatEndAtOnce* *SmallMessagesPassLargeOnes* *KeepsTheOrderOfMessages*
+    ElasticSimulation* ElasticAgreement*)
   set(environment "UCX_MEM_EVENTS=n" "GTEST_FILTER=-*/ucx_auto*:${no_races}:${repeated}")
 elseif(TERSUM_SANITIZE MATCHES address)
   set(environment "LSAN_OPTIONS=suppressions=${PROJECT_SOURCE_DIR}/cmake/sanitizers/lsan.supp"
@@ -102,7 +103,7 @@ endfunction()
 file(GLOB parts CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/*/CMakeLists.txt)
 foreach(part IN LISTS parts)
   get_filename_component(folder ${part} DIRECTORY)
-  if(TERSUM_SANITIZE MATCHES thread AND NOT folder MATCHES "/(src|transport)$")
+  if(TERSUM_SANITIZE MATCHES thread AND NOT folder MATCHES "/(elastic|src|transport)$")
     continue()  # one thread only, or processes: TSan has nothing to see
   endif()
   add_subdirectory(${folder})

@@ -278,6 +278,7 @@ void Member::run_step() {
   LastingExchange& exchange = exchanges_[step.exchange];
   step.is_running = true;
   const std::uint64_t weight = step.late.count + (step.role == Role::Gives ? 1 : 0);
+  exchange.set_weight(weight);
   start_roll_call({.check = step.check,
                    .exchange = step.exchange,
                    .hash = hash_.value_or(0),

@@ -25,7 +25,9 @@ HOSTS, FEWEST, MOST = 4, 2, 8
 PATIENCE = 120  # seconds until all ranks must step together again
 MOST_FILES, MOST_THREADS = 400, 60  # of a rank, however many epochs it has seen
 GOOD_ENDS = 0, -signal.SIGKILL, 128 + signal.SIGTERM
-Line = collections.namedtuple("Line", "step id before after rank size time files threads")
+Line = collections.namedtuple(
+    "Line", "step id before after rank size time files threads late over", defaults=[False, False]
+)
 
 
 class Failure(Exception):
@@ -97,6 +99,7 @@ class Chaos:
             "TERSUM_HEARTBEAT_TIMEOUT_MS": str(self.options.heartbeat_ms),
             "TERSUM_STATUS_PORT": "0",
             "TERSUM_LOG": self.options.log,
+            "GRACE_MS": str(self.options.grace_ms),
         }
         if not self.hosts and not members:
             environment |= {"LISTEN": f"127.0.0.1:{free_port()}"}
@@ -229,6 +232,8 @@ class Chaos:
         if unknown or len(history) <= max(history):
             raise Failure(f"steps are lost: no rank has made the states before {unknown}")
         self.counts["refused"] = len(by_id) - sum(bool(rank.lines) for rank in self.gone)
+        self.counts["late parts"] = sum(line.late for rank in self.gone for line in rank.lines)
+        self.counts["steps replayed"] = sum(line.over for rank in self.gone for line in rank.lines)
         logs = "".join(path.read_text() for path in self.folder.glob("*.err"))
         self.counts["results handed on"] = logs.count("has got the result")
         return len(history)
@@ -255,6 +260,7 @@ def main():
     parser.add_argument("--device", help="ranks train with PyTorch on it: cpu, simgpu or cuda")
     parser.add_argument("--log", default="info", help="TERSUM_LOG of the ranks")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--grace-ms", type=int, default=0, help="ranks straggle and replay steps")
     options = parser.parse_args()
     if not options.inside and network.allowed():  # with shared memory and hosts of its own
         script = (

@@ -19,6 +19,9 @@ from tersum._elastic import ElasticJob
 SAMPLES, BATCH = 53, 2  # the ends of passes leave some ranks without a batch
 WIDE = 30_000
 FLOAT32 = 0
+GRACE_MS = int(os.environ.get("GRACE_MS", "0"))
+BALLAST = 2 << 20  # with a grace time, so that the members step while a newcomer gets the state
+PASSES = 4  # that are told apart: a late gradient may count in the next one
 
 
 def value_of(member, step):
@@ -28,9 +31,13 @@ def value_of(member, step):
 
 class Rank:
     def __init__(self, join):
-        self.hash, self.seen, self.dealer = "start", [1] * SAMPLES, Dealer()
-        self.job = ElasticJob(self.save, self.load, join=join, listen=os.environ.get("LISTEN", ""))
-        sizes = {"(exact)": WIDE, "(samples)": SAMPLES, "lossy": WIDE}
+        self.hash, self.dealer, self.passes = "start", Dealer(), 0
+        # By pass and sample: how often it has counted, or -1 while its gradient is late.
+        self.seen = [1] * SAMPLES * PASSES
+        options = {"hash_state": lambda: int(self.hash_of([]), 16), "grace_ms": GRACE_MS}
+        options = {"listen": os.environ.get("LISTEN", ""), **(options if GRACE_MS else {})}
+        self.job = ElasticJob(self.save, self.load, join=join, **options)
+        sizes = {"(exact)": WIDE, "(samples)": len(self.seen), "lossy": WIDE, "(one)": 1}
         declared = {name: ((size,), FLOAT32) for name, size in sizes.items()}
         declared |= {"low_rank": ((100, WIDE // 100), FLOAT32), "changes": ((WIDE,), FLOAT32)}
         rules = "low_rank=powersgd:rank=2+ef; changes=qint:bits=4+ef21"
@@ -39,24 +46,49 @@ class Rank:
         self.leaves = self.dies = False
 
     def save(self):
-        return json.dumps([self.hash, self.seen, self.dealer.left]).encode()
+        state = json.dumps([self.hash, self.seen, self.passes, self.dealer.left]).encode()
+        return state + b" " * (BALLAST if GRACE_MS else 0)
 
     def load(self, state):
-        self.hash, self.seen, left = json.loads(state)
+        self.hash, self.seen, self.passes, left = json.loads(state)
         self.dealer = Dealer(left)
+
+    def hash_of(self, gradients):
+        return hashlib.sha1(b"".join([self.hash.encode(), *gradients])).hexdigest()[:16]
+
+    def place(self, sample):
+        return self.passes % PASSES * SAMPLES + sample
+
+    def begin_pass(self):
+        seen = self.seen[self.place(0) : self.place(SAMPLES)]
+        assert set(seen) <= {1, -1}, f"a pass has seen its samples {seen} times"
+        self.passes += 1
+        self.seen[self.place(0) : self.place(SAMPLES)] = [0] * SAMPLES
+        self.dealer = Dealer([(0, SAMPLES)])
+
+    def gradients(self, begun, batch):
+        places = {self.place(sample) for sample in batch}
+        gradients = [
+            array.array("f", [value_of(begun.id, begun.number)]) * WIDE,
+            array.array("f", [place in places for place in range(len(self.seen))]),
+            array.array("f", self.noise),
+            array.array("f", [1]),
+            *(array.array("f", self.noise) for _ in range(2)),
+        ]
+        if begun.is_over:
+            return [array.array("f", [0]) * len(one) for one in gradients]
+        straggles = GRACE_MS and random.random() < 0.03
+        time.sleep(random.uniform(0.01, 0.03) * (10 if straggles else 1))
+        return gradients
 
     def step(self):
         begun = self.job.begin_step()
         if not self.dealer.left:
-            assert self.seen == [1] * SAMPLES, f"a pass has seen its samples {self.seen} times"
-            self.seen, self.dealer = [0] * SAMPLES, Dealer([(0, SAMPLES)])
+            self.begin_pass()
         batch = self.dealer.deal(begun.members, BATCH, begun.id)
-        time.sleep(random.uniform(0.01, 0.03))
-        gradients = [
-            array.array("f", [value_of(begun.id, begun.number)]) * WIDE,
-            array.array("f", [batch.count(sample) for sample in range(SAMPLES)]),
-            *(array.array("f", self.noise) for _ in range(3)),
-        ]
+        if not self.dealer.left:
+            self.job.wait_for_all()
+        gradients = self.gradients(begun, batch)
         for index, gradient in enumerate(gradients if batch else ()):
             self.job.submit(0, index, gradient.buffer_info()[0])
         if not batch:
@@ -65,27 +97,31 @@ class Rank:
             delay = random.uniform(0, 0.05)
             threading.Timer(delay, os.kill, (os.getpid(), signal.SIGKILL)).start()
         done = self.job.finish_step()
-        self.dealer.settle(done.members)
         if batch and done.members:
             self.update(begun, done, gradients)
+        self.dealer.settle(done.members + done.late if batch else ())
         if dies:  # others may still wait for the result
             os.kill(os.getpid(), signal.SIGKILL)
 
     def update(self, begun, done, gradients):
-        exact, samples, *_ = gradients
-        ranks = len(done.members)
-        expected = sum(value_of(member, done.number) for member in done.members) / ranks
+        exact, samples, _, one, *_ = gradients
         assert done.number == begun.number
-        assert done.id in done.members
-        assert abs(exact[0] - expected) < 0.1, f"{exact[0]} is not the average {expected}"
+        assert (done.id in done.members + done.late) != begun.is_over
+        assert abs(one[0] - 1) < 1e-5, f"the average of ones is {one[0]}"
         assert exact.tobytes() == exact[:1].tobytes() * WIDE
-        self.seen = [seen + round(share * ranks) for seen, share in zip(self.seen, samples)]
-        before = self.hash
-        self.hash = hashlib.sha1(b"".join([before.encode(), *gradients])).hexdigest()[:16]
+        ranks = len(done.members)
+        if not any(share and seen == -1 for seen, share in zip(self.seen, samples)):
+            expected = sum(value_of(member, done.number) for member in done.members) / ranks
+            assert abs(exact[0] - expected) < 0.1, f"{exact[0]} is not the average {expected}"
+            assert all(round(share * ranks, 3) in (0, 1) for share in samples)
+        self.seen = [max(seen, 0) + 1 if new else seen for seen, new in zip(self.seen, samples)]
+        for start, stop in (held for member in done.late for held in self.dealer.held[member]):
+            self.seen[self.place(start) : self.place(stop)] = [-1] * (stop - start)
+        before, self.hash = self.hash, self.hash_of(gradients)
         held = [len(os.listdir(f"/proc/self/{kind}")) for kind in ("fd", "task")]
         rank, size = begun.members.index(done.id), len(begun.members)
         line = done.number, done.id, before, self.hash, rank, size, time.monotonic(), *held
-        print(json.dumps(line), flush=True)
+        print(json.dumps([*line, done.id in done.late, begun.is_over]), flush=True)
 
 
 def main():
