@@ -75,6 +75,13 @@ def train(epochs, pause):
         print(f"accuracy {100 * (model(images).argmax(1) == labels).float().mean():.2f} %", flush=True)
 
 
+def children_of(pid):
+    try:
+        return Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    except OSError:  # it has ended
+        return []
+
+
 def job(options, kills):
     """Runs a whole training; returns its accuracy."""
     command = [sys.executable, "-m", "tersum.horovod.elastic_run", "-n", str(options.ranks), "--", sys.executable, __file__,
@@ -86,7 +93,9 @@ def job(options, kills):
         end = time.monotonic() + options.seconds
         while process.poll() is None and time.monotonic() < end:
             time.sleep(options.every)
-            children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+            children = [process.pid]
+            while len(children) == 1:  # the launcher is a line of processes
+                children = children_of(children[0])
             if lines and len(children) > 1:
                 killed.append(int(random.choice(children)))
                 os.kill(killed[-1], signal.SIGKILL)

@@ -1,5 +1,6 @@
-/* Part of the C interface: collectives that meet by name. Include tersum/tersum.h, which says what holds
- * for all functions, and see tersum/named_calls.hpp for what these calls do. */
+/* Part of the C interface: what Horovod's interface stands on. Collectives that meet by name, which
+ * tersum/named_calls.hpp describes, and ranks that come and go. Include tersum/tersum.h, which says
+ * what holds for all functions. */
 #pragma once
 
 #include "tersum/c_communicator.h"
@@ -75,6 +76,39 @@ TERSUM_API int tersum_named_sent_bytes(const tersum_named_t* named, uint64_t* by
 
 /** Frees it; NULL is allowed. Pending calls end with TERSUM_ABORTED. */
 TERSUM_API int tersum_named_destroy(tersum_named_t* named);
+
+/* ---- ranks that come and go ---- */
+
+/** A process's place in an elastic job whose program recovers by itself. It gets a new communicator
+ * for each epoch; only one group of ranks ever does. Unlike tersum_elastic_t it neither copies state
+ * nor agrees on steps: a call that fails on one rank may have succeeded on another. One thread at a
+ * time, but for tersum_membership_abort(). */
+typedef struct tersum_membership tersum_membership_t;
+
+/** Listens. `listen` and `join` are those of tersum_elastic_options_t; NULL or "" stand for
+ * TERSUM_ELASTIC_LISTEN and TERSUM_ELASTIC_JOIN, which tersum-run --elastic sets. `config` may be
+ * NULL. Free it with tersum_membership_destroy(). */
+TERSUM_API int tersum_membership_create(const char* listen, const char* join, int min_ranks,
+                                        const tersum_config_t* config,
+                                        tersum_membership_t** membership);
+
+/** Gives the communicator of the next epoch, in which older members have lower ranks. Destroy the last
+ * one first. It blocks until the living members have called it, and are at least the largest
+ * `min_ranks` of any; at the job's start until all ranks of its tersum-run are there. If that one
+ * runs all ranks of the job, it ends those that wait in vain, and newcomers wait without limit. After
+ * any error but TERSUM_INVALID_ARGUMENT this process has left the job. */
+TERSUM_API int tersum_membership_next(tersum_membership_t* membership, int64_t timeout_ms,
+                                      tersum_comm_t** comm);
+
+/** *has_news is 1 if newcomers wait or a member is lost, else 0. Ranks learn that at different times:
+ * let one of them tell all to call tersum_membership_next(). */
+TERSUM_API int tersum_membership_has_news(tersum_membership_t* membership, int* has_news);
+
+/** Ends tersum_membership_next() with TERSUM_ABORTED, now and later. Any thread. */
+TERSUM_API int tersum_membership_abort(tersum_membership_t* membership);
+
+/** Leaves the job, and frees it; NULL is allowed. */
+TERSUM_API int tersum_membership_destroy(tersum_membership_t* membership);
 
 #ifdef __cplusplus
 }

@@ -192,6 +192,11 @@ _FUNCTIONS = """
     named_last_joined      pointer pointer
     named_sent_bytes       pointer pointer
     named_destroy          pointer
+    membership_create      text text int pointer pointer
+    membership_next        pointer int64 pointer
+    membership_has_news    pointer pointer
+    membership_abort       pointer
+    membership_destroy     pointer
     server_create          pointer text text pointer
     server_address         pointer pointer
     server_wait            pointer int64 pointer

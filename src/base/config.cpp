@@ -13,6 +13,7 @@
 #include <string_view>
 
 #include "compressors/text.hpp"
+#include "src/base/launcher_board.hpp"
 #include "src/base/rethrow.hpp"
 #include "src/base/setting_kinds.hpp"
 
@@ -139,9 +140,10 @@ const std::vector<SettingRow>& table() {
   return rows;
 }
 
-/// Variables of benchmarks, tests and tersum.torch, which are no settings of the core.
-constexpr std::array<std::string_view, 3> kInternalPrefixes = {"TERSUM_BENCH_", "TERSUM_TEST_",
-                                                               "TERSUM_TORCH_"};
+/// Variables of benchmarks, tests, tersum.torch and tersum-run, which are no settings of the core.
+constexpr std::array<std::string_view, 6> kInternalPrefixes = {
+    "TERSUM_BENCH_",        "TERSUM_TEST_",       "TERSUM_TORCH_",
+    board::kListenVariable, board::kJoinVariable, board::kVariable};
 
 bool is_internal(std::string_view variable) {
   return std::any_of(kInternalPrefixes.begin(), kInternalPrefixes.end(),

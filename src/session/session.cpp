@@ -10,6 +10,7 @@
 #include "src/base/rethrow.hpp"
 #include "src/base/slow_thread.hpp"
 #include "src/monitor/monitor.hpp"
+#include "src/session/elastic_launcher.hpp"
 #include "src/session/host.hpp"
 #include "src/session/join.hpp"
 #include "transport/base/network_interfaces.hpp"
@@ -274,6 +275,7 @@ Communicator Communicator::connect(const Config& settings) try {
     throw Error(Code::InvalidState, "the process is ending");
   }
   settings.validate();
+  ElasticLauncher().before_connect(settings);
   Config config = settings;
   const Rendezvous rendezvous = find_rendezvous(config);
   const transport::Launch& launch = rendezvous.launch;

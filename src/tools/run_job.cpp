@@ -1,12 +1,9 @@
 #include "src/tools/run_job.hpp"
 
-#include <arpa/inet.h>
-#include <netinet/in.h>
 #include <poll.h>
 #include <signal.h>
 #include <sys/random.h>
 #include <sys/signalfd.h>
-#include <sys/socket.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -19,9 +16,11 @@
 #include <system_error>
 
 #include "src/tools/run_child.hpp"
+#include "src/tools/run_elastic.hpp"
 #include "src/tools/run_family.hpp"
 #include "src/tools/run_guard.hpp"
 #include "src/tools/run_output.hpp"
+#include "src/tools/run_port.hpp"
 #include "src/tools/run_shared_memory.hpp"
 
 namespace tersum::tools {
@@ -66,33 +65,6 @@ std::string random_hex(std::size_t bytes) {
   return text;
 }
 
-/// A free port of 127.0.0.1, kept free for rank 0: the socket is bound but never listens, so the
-/// kernel gives the port to nobody else, while rank 0, who binds with SO_REUSEADDR, may listen.
-class ReservedPort {
- public:
-  ReservedPort() : socket_(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0)) {
-    const int on = 1;
-    sockaddr_in address{};
-    address.sin_family = AF_INET;
-    address.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
-    auto* generic = reinterpret_cast<sockaddr*>(&address);
-    socklen_t length = sizeof(address);
-    if (socket_ < 0 || ::setsockopt(socket_, SOL_SOCKET, SO_REUSEADDR, &on, sizeof(on)) != 0 ||
-        ::bind(socket_, generic, length) != 0 || ::getsockname(socket_, generic, &length) != 0) {
-      fail("cannot reserve a port of 127.0.0.1");
-    }
-    port_ = ntohs(address.sin_port);
-  }
-  ~ReservedPort() { ::close(socket_); }
-  ReservedPort(const ReservedPort&) = delete;
-  ReservedPort& operator=(const ReservedPort&) = delete;
-  int port() const noexcept { return port_; }
-
- private:
-  int socket_;
-  int port_ = 0;
-};
-
 /// One end of a rank's pipe and the lines that come out of it.
 struct Stream {
   int descriptor;
@@ -101,8 +73,8 @@ struct Stream {
 };
 
 struct Rank {
-  pid_t pid;
-  bool running = true;
+  pid_t pid = -1;
+  bool running = false;
 };
 
 class Job {
@@ -123,7 +95,11 @@ class Job {
 
   void take_over_signals();
   void start_all();
-  void start(int rank, const std::string& job, const std::string& secret);
+  bool try_start(int rank);
+  void start(int rank);
+  void place(int rank, ChildOptions& child) const;
+  bool replaces() const { return slots_ && stage_ == Stage::Running; }
+  bool tend();
   void turn();
   int poll_timeout() const;
   void read_stream(Stream& stream);
@@ -146,6 +122,8 @@ class Job {
   OutputSink output_{STDOUT_FILENO};
   OutputSink error_{STDERR_FILENO};
   int signals_ = -1;
+  std::string name_, secret_;
+  std::optional<ElasticSlots> slots_;
   std::vector<Rank> ranks_;
   std::vector<Stream> streams_;
   Stage stage_ = Stage::Running;
@@ -165,10 +143,12 @@ int Job::run() {
   take_over_signals();
   adopt_orphans();
   direct_ = options_.ranks == 1 && ::isatty(STDOUT_FILENO) == 1;
+  direct_ |= options_.elastic && !options_.prefix;
   start_all();
-  while (reap()) {
+  while (tend()) {
     // What the ranks have left behind ends with them.
-    if (!any_running() && stage_ < Stage::Terminated) enter(Stage::Terminated, kTermToKill);
+    if (!any_running() && !replaces() && stage_ < Stage::Terminated)
+      enter(Stage::Terminated, kTermToKill);
     advance();
     if (stage_ == Stage::Killed && !any_running() && !next_stage_) break;
     turn();
@@ -201,36 +181,52 @@ void Job::take_over_signals() {
 
 void Job::start_all() {
   // Given ones are those of parameter servers, which are no ranks.
-  const std::string job = inherited("TERSUM_JOB", "tersum-run-" + random_hex(8));
-  const std::string secret = inherited("TERSUM_SECRET", random_hex(32));
-  for (int rank = 0; rank < options_.ranks; ++rank) {
-    try {
-      start(rank, job, secret);
-    } catch (const std::system_error& error) {
-      const int code = error.code().value();
-      say(code == ENOENT ? "program not found: " + options_.command.front()
-                         : "cannot start rank " + std::to_string(rank) + ": " + error.what());
-      exit_code_ = code == ENOENT ? 127 : 126;
-      enter(Stage::Killed, kTermToKill);
-      return;
-    }
-  }
+  const bool is_open = options_.elastic && !options_.elastic->host.empty();  // to other hosts
+  name_ = inherited("TERSUM_JOB", is_open ? "default" : "tersum-run-" + random_hex(8));
+  secret_ = inherited("TERSUM_SECRET", random_hex(32));
+  ranks_.resize(static_cast<std::size_t>(options_.ranks));
+  if (options_.elastic) slots_.emplace(options_, [this](const std::string& text) { say(text); });
+  for (int rank = 0; !slots_ && rank < options_.ranks && try_start(rank);) ++rank;
 }
 
-void Job::start(int rank, const std::string& job, const std::string& secret) {
-  ChildOptions child;
-  child.command = options_.command;
-  child.environment = options_.environment;
+/// False if no process of the job is left, and none is to come.
+bool Job::tend() {
+  const bool left = reap();
+  if (!replaces()) return left;
+  slots_->look();
+  while (const auto slot = slots_->due()) {
+    if (!try_start(*slot)) return reap();
+  }
+  const auto outcome = slots_->outcome();
+  if (!outcome) return true;
+  exit_code_ = *outcome;
+  enter(Stage::Terminated, kTermToKill);
+  return reap();
+}
+
+bool Job::try_start(int rank) try {
+  start(rank);
+  return true;
+} catch (const std::system_error& error) {
+  const int code = error.code().value();
+  say(code == ENOENT ? "program not found: " + options_.command.front()
+                     : "cannot start rank " + std::to_string(rank) + ": " + error.what());
+  exit_code_ = code == ENOENT ? 127 : 126;
+  enter(Stage::Killed, kTermToKill);
+  return false;
+}
+
+/// Tells a rank of a fixed group who it is.
+void Job::place(int rank, ChildOptions& child) const {
   const std::string host = "127.0.0.1";
   const std::array<std::string, kJobVariables.size()> values = {
-      host + ":" + std::to_string(port_), secret, job, host, std::to_string(torch_port_)};
+      host + ":" + std::to_string(port_), secret_, name_, host, std::to_string(torch_port_)};
   for (const auto name : kRankVariables) child.environment.emplace_back(name, std::to_string(rank));
   for (const auto name : kSizeVariables)
     child.environment.emplace_back(name, std::to_string(options_.ranks));
   for (std::size_t i = 0; i < values.size(); ++i)
     child.environment.emplace_back(kJobVariables[i], values[i]);
   if (!options_.horovod.empty()) {
-    child.python_path = options_.horovod;
     for (const auto name : kHorovodRanks)
       child.environment.emplace_back(name, std::to_string(rank));
     for (const auto name : kHorovodSizes)
@@ -238,14 +234,29 @@ void Job::start(int rank, const std::string& job, const std::string& secret) {
     child.environment.emplace_back("HOROVOD_CROSS_RANK", "0");
     child.environment.emplace_back("HOROVOD_CROSS_SIZE", "1");
   }
+}
+
+void Job::start(int rank) {
+  ChildOptions child;
+  child.command = options_.command;
+  child.environment = options_.environment;
+  if (slots_) {
+    child.environment.emplace_back("TERSUM_JOB", name_);
+    child.environment.emplace_back("TERSUM_SECRET", secret_);
+    slots_->prepare(rank, child);
+  } else {
+    place(rank, child);
+  }
+  child.python_path = options_.horovod;
   if (!options_.torch.empty())
     child.python_path.append(child.python_path.empty() ? "" : ":").append(options_.torch);
   if (!shared_memory_.path().empty()) child.defaults = {{"UCX_POSIX_DIR", shared_memory_.path()}};
   // Ranks run in the background of a terminal, where reading from it would stop them.
-  child.inherit_stdin = rank == 0 && ::isatty(STDIN_FILENO) != 1;
+  child.inherit_stdin = (rank == 0 || slots_) && ::isatty(STDIN_FILENO) != 1;
   child.inherit_output = direct_;
   const Child started = start_child(child);
-  ranks_.push_back({started.pid});
+  ranks_[static_cast<std::size_t>(rank)] = {started.pid, true};
+  if (slots_) slots_->on_start(rank, started.pid);
   if (direct_) return;
   std::string prefix;  // in steps: g++ 12 warns of "[" + a temporary
   if (options_.prefix) prefix.append("[").append(std::to_string(rank)).append("] ");
@@ -254,7 +265,7 @@ void Job::start(int rank, const std::string& job, const std::string& secret) {
 }
 
 int Job::poll_timeout() const {
-  if (!next_stage_) return -1;
+  if (!next_stage_) return replaces() ? static_cast<int>(kBetweenLooks.count()) : -1;
   auto left = std::chrono::ceil<std::chrono::milliseconds>(*next_stage_ - Clock::now());
   if (stage_ == Stage::Grace) left = std::min<std::chrono::milliseconds>(left, kBetweenLooks);
   if (stage_ == Stage::Killed) left = std::min<std::chrono::milliseconds>(left, kBetweenKills);
@@ -320,6 +331,11 @@ void Job::on_signal() {
 }
 
 void Job::forward(int signal) {
+  if (replaces() && signal != SIGUSR1 && signal != SIGUSR2) {
+    exit_code_ = 128 + signal;
+    last_active_ = Clock::now();
+    enter(Stage::Grace, options_.grace);
+  }
   if (!any_running()) {
     // Only the reader of our output keeps us.
     output_.drop();
@@ -343,8 +359,8 @@ bool Job::reap() {
   pid_t pid;
   while ((pid = ::waitpid(-1, &wait_status, WNOHANG)) > 0) {
     const auto found = std::ranges::find(ranks_, pid, &Rank::pid);
-    if (found == ranks_.end() || !found->running) continue;  // an orphan
-    found->running = false;
+    if (found == ranks_.end()) continue;  // an orphan
+    *found = {};
     exits.emplace_back(found - ranks_.begin(), wait_status);
   }
   const bool left = pid == 0;
@@ -356,12 +372,13 @@ bool Job::reap() {
 void Job::on_exit(int rank, int wait_status) {
   const bool killed = WIFSIGNALED(wait_status);
   const int code = killed ? 128 + WTERMSIG(wait_status) : WEXITSTATUS(wait_status);
-  if (code == 0 || !is_first_failure(killed)) return;
-  exit_code_ = code;
-  first_was_killed_ = killed;
   const std::string how = killed ? "was killed by signal " + std::to_string(WTERMSIG(wait_status)) +
                                        " (" + ::strsignal(WTERMSIG(wait_status)) + ")"
                                  : "exited with code " + std::to_string(code);
+  if (slots_) return replaces() ? slots_->on_exit(rank, wait_status, how) : void();
+  if (code == 0 || !is_first_failure(killed)) return;
+  exit_code_ = code;
+  first_was_killed_ = killed;
   const bool ending = any_running() && stage_ == Stage::Running;
   say("rank " + std::to_string(rank) + " " + how +
       (ending ? "; the others have " + std::to_string(options_.grace.count()) + " ms to finish"

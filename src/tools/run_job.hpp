@@ -2,12 +2,22 @@
 #pragma once
 
 #include <chrono>
+#include <optional>
 #include <string>
 #include <string_view>
 #include <utility>
 #include <vector>
 
 namespace tersum::tools {
+
+struct ElasticOptions {
+  std::string host;  ///< at which other hosts reach the ranks; empty: the job stays on this one
+  int port = 0;      ///< of the first rank there
+  std::vector<std::string> join;
+  long max_restarts = 100;
+  std::chrono::milliseconds restart_delay{1000};
+  std::chrono::milliseconds hang_timeout{600'000};
+};
 
 struct JobOptions {
   int ranks = 1;
@@ -20,6 +30,8 @@ struct JobOptions {
   bool prefix = true;
   /// From the first failure until the others are ended; sooner if none of them does anything.
   std::chrono::milliseconds grace{10'000};
+  /// If set: the others go on when a rank fails, and it is replaced.
+  std::optional<ElasticOptions> elastic;
 };
 
 /// True if run_job() gives every rank a value of its own making for this variable.
@@ -27,7 +39,8 @@ bool is_set_by_job(std::string_view variable) noexcept;
 
 /// Runs the job and returns the exit code of tersum-run: 0, or the code of the first rank that
 /// failed (128 + signal if one ended it), or 127 (126) if the program does not exist (cannot be
-/// run); 1 if all went well but output of the ranks could not be written. When it returns no
+/// run); 1 if all went well but output of the ranks could not be written. An elastic job
+/// gives 0 if a rank has finished, 128 + signal if it was interrupted, and else 1. When it returns no
 /// process of the job is left. Call it once in a process without threads: it takes over its signals
 /// and its children.
 int run_job(const JobOptions& options);

@@ -1,12 +1,15 @@
 // tersum-run: starts the ranks of a job on this host.
+#include <charconv>
 #include <exception>
 #include <filesystem>
 #include <iostream>
+#include <limits>
 #include <string>
 #include <vector>
 
 #include <CLI/CLI.hpp>
 
+#include "src/tools/run_child.hpp"
 #include "src/tools/run_job.hpp"
 #include "src/tools/standard_streams.hpp"
 #include "tersum/version.hpp"
@@ -44,6 +47,73 @@ std::string folder_of(const char* module, const char* option) {
                              "Tersum's Python package is not installed beside " + here.string());
 }
 
+/// The port of "host:port", which leaves room for `count` ports.
+int port_of(const std::string& address, int count, const char* option) {
+  const std::size_t colon = address.rfind(':');
+  const char* const end = address.data() + address.size();
+  const bool has_host = colon != std::string::npos && colon > 0 &&
+                        (address.find(':') == colon || address[colon - 1] == ']');
+  const int last = 65536 - count;
+  int port = 0;
+  if (!has_host || std::from_chars(address.data() + colon + 1, end, port).ptr != end || port < 1 ||
+      port > last) {
+    throw CLI::ValidationError(option, "'" + address + "' is not HOST:PORT with a port from 1 to " +
+                                           std::to_string(last));
+  }
+  return port;
+}
+
+/// --elastic and the options that go with it.
+class ElasticFlags {
+ public:
+  explicit ElasticFlags(CLI::App& app) {
+    const auto year = CLI::Range(0l, 365 * 86'400'000l);
+    auto* const flag = app.add_flag("--elastic", is_on_,
+                                    "the others go on when a rank fails, and it is replaced; for "
+                                    "tersum.torch.elastic() and, with --horovod, hvd.elastic.run()");
+    const auto add = [&](const char* name, auto& value, const char* text) {
+      return app.add_option(name, value, text)->needs(flag);
+    };
+    auto* const listen = add("--listen", listen_,
+                             "HOST:PORT at which other hosts reach the first rank here; the other "
+                             "ranks take the next ports. Needs TERSUM_SECRET");
+    add("--join", options_.join,
+        "HOST:PORT,... of ranks on other hosts. The job is founded here without it, or if the first "
+        "one is that of --listen")
+        ->needs(listen)->delimiter(',')->allow_extra_args(false);
+    add("--max-restarts", options_.max_restarts, "how many ranks are replaced; -1: all")
+        ->check(CLI::Range(-1l, std::numeric_limits<long>::max()))->capture_default_str();
+    add("--restart-delay", delay_ms_, "milliseconds until a rank is replaced")
+        ->check(year)->capture_default_str();
+    add("--timeout-hang", hang_ms_,
+        "milliseconds until a Horovod rank is ended that does not follow a change of members")
+        ->check(year)->capture_default_str();
+  }
+
+  void apply(tersum::tools::JobOptions& job) {
+    if (!is_on_) return;
+    if (!job.torch.empty())
+      throw CLI::ValidationError("--torch", "is for a fixed group of ranks, not for --elastic");
+    for (const std::string& address : options_.join) port_of(address, 1, "--join");
+    if (!listen_.empty()) {
+      options_.port = port_of(listen_, job.ranks, "--listen");
+      options_.host = listen_.substr(0, listen_.rfind(':'));
+      if (tersum::tools::inherited("TERSUM_SECRET", "").empty())
+        throw CLI::ValidationError("--listen", "set TERSUM_SECRET to the same text on all hosts");
+    }
+    if (options_.max_restarts < 0) options_.max_restarts = std::numeric_limits<long>::max();
+    options_.restart_delay = std::chrono::milliseconds(delay_ms_);
+    options_.hang_timeout = std::chrono::milliseconds(hang_ms_);
+    job.elastic = options_;
+  }
+
+ private:
+  tersum::tools::ElasticOptions options_;
+  bool is_on_ = false;
+  std::string listen_;
+  long delay_ms_ = options_.restart_delay.count(), hang_ms_ = options_.hang_timeout.count();
+};
+
 /// Fills `options`, or says what is wrong (or what was asked for) and returns the exit code.
 int parse(int count, char** arguments, tersum::tools::JobOptions& options) {
   CLI::App app(
@@ -58,7 +128,9 @@ int parse(int count, char** arguments, tersum::tools::JobOptions& options) {
       "ended when it is over (--timeout-kill), or when none of them has done anything for 4 s: no\n"
       "main thread ran, no processor time was used, none waited for a disk. Whatever ranks have\n"
       "started and left behind ends with the job. Exit code: that of the first rank that failed,\n"
-      "128 + signal if it was killed, 127 if there is no such program.");
+      "128 + signal if it was killed, 127 if there is no such program.\n"
+      "With --elastic ranks get their places from the job, and only LOCAL_RANK from here. Exit code:\n"
+      "0 if a rank has finished, 128 + signal if tersum-run was interrupted, and else 1.");
   std::vector<std::string> variables;
   long grace_ms = options.grace.count();
   bool no_prefix = false, horovod = false, torch = false;
@@ -77,6 +149,7 @@ int parse(int count, char** arguments, tersum::tools::JobOptions& options) {
                "'import horovod' in Python means Tersum's interface of that name");
   app.add_flag("--torch", torch,
                "compresses the gradients of an unchanged PyTorch program, as TERSUM_COMPRESSOR says");
+  ElasticFlags elastic(app);
   app.prefix_command();
 
   try {
@@ -93,6 +166,7 @@ int parse(int count, char** arguments, tersum::tools::JobOptions& options) {
     }
     if (horovod) options.horovod = folder_of("horovod/alias/horovod.py", "--horovod");
     if (torch) options.torch = folder_of("torch/_launcher/site/sitecustomize.py", "--torch");
+    elastic.apply(options);
   } catch (const CLI::ParseError& error) {
     const int code = app.exit(error);
     return code == 0 ? 0 : kUsageError;

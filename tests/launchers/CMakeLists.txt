@@ -9,3 +9,8 @@ if(TERSUM_EXAMPLES AND NOT TERSUM_SANITIZE)
       SKIP_RETURN_CODE 77)
   endforeach()
 endif()
+
+# tersum-run --elastic, and the membership under Horovod's elastic programs.
+if(TARGET tersum-run AND NOT TERSUM_SANITIZE)
+  tersum_pytest(launchers.elastic elastic)
+endif()

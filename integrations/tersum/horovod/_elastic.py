@@ -1,60 +1,112 @@
-"""A rank's side of an elastic job: it asks the launcher (elastic_run.py) who the ranks are, at the start and after each
-change. They write lines of JSON to each other."""
+"""A rank's side of an elastic job: the library's membership gives it a communicator for each group
+of ranks."""
 
-import json
+from __future__ import annotations
+
+import atexit
+import concurrent.futures
+import ctypes
 import os
-import select
-import socket
+import sys
+import threading
+from typing import Any
 
 import tersum
+from tersum._communicator import _configuration
+from tersum._library import call, get
 
-_connection = None  # to the launcher, as long as this process lives
-has_state = False   # this process has trained, or has got the state of one that has
-
-
-class _Connection:
-    def __init__(self):
-        address = os.environ["HOROVOD_GLOO_RENDEZVOUS_ADDR"], int(os.environ["HOROVOD_GLOO_RENDEZVOUS_PORT"])
-        self.socket = socket.create_connection(address)
-        self.lines = self.socket.makefile("rb", buffering=0)  # select() sees all that has not been read
-        self.tell(key=os.environ["HOROVOD_SECRET_KEY"])
-        self.news = False
-
-    def tell(self, **message):
-        self.socket.sendall((json.dumps(message) + "\n").encode())
-
-    def hear(self):
-        line = self.lines.readline()
-        if not line:
-            raise SystemExit("the launcher of this elastic job has ended")
-        return json.loads(line)
+has_state = False  # this process has trained, or has got the state of one that has
+_NEW, _PLACED, _TRAINED = range(3)
+_membership = ctypes.c_void_p()  # as long as this process lives
+_has_had_place = False
 
 
-def is_elastic():
-    """True under the launcher of elastic jobs."""
-    return "HOROVOD_ELASTIC_WORKER" in os.environ
+def is_elastic() -> bool:
+    """True under tersum-run --elastic, and with the variables that it would set."""
+    return any(os.environ.get(f"TERSUM_ELASTIC_{name}") for name in ("LISTEN", "JOIN"))
 
 
-def place():
-    """Waits until the launcher gives this process a place among the ranks, as settings of tersum.Communicator."""
-    global _connection
-    if _connection is None:
-        _connection = _Connection()
-    _connection.tell(wants="place", worker=os.environ["HOROVOD_ELASTIC_WORKER"], has_state=has_state)
-    answer = _connection.hear()
-    while "ticket" not in answer:
-        if answer.get("wants") == "ticket":
-            _connection.tell(ticket=tersum.make_ticket())
-        answer = _connection.hear()
-    _connection.news = False  # what has been said before was about the last group
-    os.environ.update(HOROVOD_RANK=str(answer["rank"]), HOROVOD_SIZE=str(answer["size"]))
-    return answer
+def _number(name: str, default: float) -> float:
+    text = os.environ.get(name) or default
+    try:
+        if float(text) >= 0:
+            return min(float(text), 1e9)
+    except ValueError:
+        pass
+    raise ValueError(f"{name}={text} is no number from 0 up")
 
 
-def has_news():
-    """True if processes wait for a place."""
-    if _connection is None:
-        return False
-    while not _connection.news and select.select([_connection.socket], [], [], 0)[0]:
-        _connection.news = _connection.hear().get("news", False)
-    return _connection.news
+def _create(settings: dict[str, Any]) -> None:
+    min_ranks = int(_number("HOROVOD_ELASTIC_MIN_RANKS", 1))
+    with _configuration(settings) as config:
+        call("membership_create", None, None, min_ranks, config, ctypes.byref(_membership))
+    os.environ["HOROVOD_ELASTIC"] = "1"
+
+
+def _leave() -> None:
+    call("membership_destroy", _membership)
+    _membership.value = None
+
+
+atexit.register(_leave)  # before hvd.shutdown() is registered, and so runs after it
+
+
+def _next() -> tersum.Communicator:
+    """Another thread waits, so that this one sees Ctrl-C."""
+    timeout_ms = 1 + round(1000 * _number("HOROVOD_ELASTIC_TIMEOUT", 600))
+    result: concurrent.futures.Future[tersum.Communicator] = concurrent.futures.Future()
+
+    def wait() -> None:
+        try:
+            handle = ctypes.c_void_p()
+            call("membership_next", _membership, timeout_ms, ctypes.byref(handle))
+            communicator = tersum.Communicator.__new__(tersum.Communicator)
+            communicator._own(handle)
+            result.set_result(communicator)
+        except Exception as error:
+            result.set_exception(error)
+
+    thread = threading.Thread(target=wait, name="tersum-membership", daemon=True)
+    thread.start()
+    try:
+        concurrent.futures.wait([result])
+    except BaseException:
+        call("membership_abort", _membership)
+        thread.join()
+        raise
+    return result.result()
+
+
+def _with_state_first(communicator: tersum.Communicator) -> tersum.Communicator:
+    """All take over the state of rank 0. The oldest rank lacks it if it was cut short in sync()."""
+    own = _TRAINED if has_state else _PLACED if _has_had_place else _NEW
+    standings = communicator.all_gather(bytes([own]), out=bytearray(communicator.size))
+    if max(standings) == _PLACED and _NEW in standings and communicator.rank == 0:
+        print("tersum: no rank has a state of training yet, or any more", file=sys.stderr)
+    if standings[0] == _TRAINED or _TRAINED not in standings:
+        return communicator
+    with communicator:
+        ordered: tersum.Communicator = communicator.split(0, key=int(own != _TRAINED))
+    return ordered
+
+
+def place(settings: dict[str, Any]) -> tersum.Communicator:
+    """Waits for the next group of ranks. `settings` are those of tersum.Communicator."""
+    global _has_had_place
+    if not _membership:
+        _create(settings)
+    while True:
+        communicator = _next()
+        try:
+            communicator = _with_state_first(communicator)
+        except (tersum.PeerLost, tersum.Timeout, tersum.Aborted):
+            communicator.close()
+            continue
+        _has_had_place = True
+        os.environ.update(HOROVOD_RANK=str(communicator.rank), HOROVOD_SIZE=str(communicator.size))
+        return communicator
+
+
+def has_news() -> bool:
+    """True if processes wait for a place, or a rank is lost."""
+    return bool(_membership and get("membership_has_news", _membership, ctypes.c_int))

@@ -1,7 +1,6 @@
 """This process as a rank of its job: who it is, its process sets, and its calls by name."""
 
 import collections
-import contextlib
 import ctypes
 import os
 import socket
@@ -72,8 +71,7 @@ class _Set:
 class _Job:
     """Between init() and shutdown()."""
 
-    def __init__(self, settings):
-        communicator = tersum.Communicator(**settings)
+    def __init__(self, communicator):
         self.rank, self.size = communicator.rank, communicator.size
         _environment.check_size(self.size)
         self.sets = {0: _Set(list(range(self.size)), communicator)}
@@ -127,9 +125,12 @@ def start_job():
             return False
         settings = _environment.settings()
         while _elastic.is_elastic() and _job is None:
-            with contextlib.suppress(tersum.PeerLost, tersum.Timeout):  # one of them died before all had met: once more
-                _job = _Job({**settings, **_elastic.place()})
-        _job = _job or _Job(settings)
+            communicator = _elastic.place(settings)
+            try:
+                _job = _Job(communicator)
+            except (tersum.PeerLost, tersum.Timeout, tersum.Aborted):  # one of them died before all had met: once more
+                communicator.close()
+        _job = _job or _Job(tersum.Communicator(**settings))
     return True
 
 
