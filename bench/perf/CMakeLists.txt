@@ -12,10 +12,6 @@ target_compile_options(tersum_perf_core PRIVATE "${TERSUM_QUICK_BUILD}")
 set_source_files_properties(buffers.cpp values.cpp PROPERTIES COMPILE_OPTIONS $<$<CONFIG:Release>:-O2>)  # loops over tensors
 
 # With -n it starts its own ranks, as tersum-run does.
-set(launcher ${PROJECT_SOURCE_DIR}/src/tools)
-add_executable(tersum-perf main.cpp
-  ${launcher}/run_job.cpp ${launcher}/run_child.cpp ${launcher}/run_output.cpp
-  ${launcher}/run_family.cpp ${launcher}/run_guard.cpp ${launcher}/run_shared_memory.cpp
-  ${launcher}/standard_streams.cpp)
-target_link_libraries(tersum-perf PRIVATE tersum_perf_core tersum_options)
+add_executable(tersum-perf main.cpp)
+target_link_libraries(tersum-perf PRIVATE tersum_perf_core tersum_launcher tersum_options)
 install(TARGETS tersum-perf RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR})

@@ -20,10 +20,12 @@ target_compile_definitions(tersum-info PRIVATE
 install(TARGETS tersum-info RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR})
 
 # tersum-run: starts processes and knows nothing else of Tersum, so it links none of its libraries.
-add_executable(tersum-run tersum_run.cpp run_job.cpp run_elastic.cpp run_child.cpp run_output.cpp
+add_library(tersum_launcher STATIC run_job.cpp run_elastic.cpp run_child.cpp run_output.cpp
   run_family.cpp run_guard.cpp run_shared_memory.cpp standard_streams.cpp)
-target_link_libraries(tersum-run PRIVATE tersum_include tersum_options CLI11::CLI11)
-target_include_directories(tersum-run PRIVATE ${TERSUM_ROOMS_DIR}/src)
+target_link_libraries(tersum_launcher PUBLIC tersum_include PRIVATE tersum_options CLI11::CLI11)
+target_include_directories(tersum_launcher PUBLIC ${TERSUM_ROOMS_DIR}/src)
+add_executable(tersum-run tersum_run.cpp)
+target_link_libraries(tersum-run PRIVATE tersum_launcher tersum_options CLI11::CLI11)
 install(TARGETS tersum-run RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR})
 
 # tersum-server
