@@ -231,7 +231,7 @@ TERSUM_API int tersum_work_then(const tersum_work_t* work,
                                 void (*callback)(void* context, int code, const char* message),
                                 void* context);
 
-/** Blocks until all callbacks given to tersum_work_then() so far have returned, at most timeout_ms;
+/** Blocks until the tersum_work_then() callbacks of all ended works have returned, at most timeout_ms;
  * TERSUM_TIMEOUT if they have not. For programs that take away what these use before they exit. */
 TERSUM_API int tersum_finish_callbacks(int64_t timeout_ms);
 

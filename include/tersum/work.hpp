@@ -83,8 +83,8 @@ class Work {
   std::shared_ptr<WorkState> state_;
 };
 
-/// Blocks until all callbacks given to Work::then() so far have returned, at most `timeout`. True if
-/// they have. For programs that take away what these use before they exit.
+/// Blocks until the then() callbacks of all works that have ended have returned, at most `timeout`.
+/// True if they have. For programs that take away what these use before they exit.
 bool finish_callbacks(std::chrono::milliseconds timeout);
 
 }  // namespace tersum

@@ -17,9 +17,11 @@ Status WorkState::status() const {
 
 void WorkState::complete(const Status& status) noexcept {
   std::vector<std::function<void(const Status&)>> callbacks;
+  std::shared_ptr<void> announced;  // who sees the end may call finish_callbacks() at once
   {
     std::lock_guard lock(mutex_);
     if (done_.load(std::memory_order_relaxed)) return;
+    if (has_then_) announced = runtime::Callbacks::instance().announce();
     status_ = status;
     set_stage(status.is_ok() ? Stage::Done : Stage::Failed);
     done_.store(true, std::memory_order_release);
@@ -27,7 +29,8 @@ void WorkState::complete(const Status& status) noexcept {
     ended_.notify_all();
   }
   if (callbacks.empty()) return;
-  runtime::CallerProgress::call_back([callbacks = std::move(callbacks), status]() mutable {
+  runtime::CallerProgress::call_back([callbacks = std::move(callbacks), status,
+                                      announced = std::move(announced)]() mutable {
     // What callbacks use may be gone when the process exits, and so may be what they own.
     if (process::exits())
       return process::keep(std::make_shared<const decltype(callbacks)>(std::move(callbacks)));
@@ -61,6 +64,14 @@ void WorkState::on_complete(std::function<void(const Status&)> callback) {
     }
   }
   callback(status());
+}
+
+void WorkState::then(std::function<void(const Status&)> callback) {
+  has_then_ = true;
+  on_complete([callback = std::move(callback)](const Status& status) mutable {
+    runtime::Callbacks::instance().run(
+        [callback = std::move(callback), status] { callback(status); });
+  });
 }
 
 void WorkState::wait_on(Stream stream) {
@@ -166,10 +177,7 @@ void Work::on_complete(std::function<void(const Status&)> callback) const {
 void Work::then(std::function<void(const Status&)> callback) const {
   const auto state = checked(state_);
   if (!callback) throw Error(Code::InvalidArgument, "then: the callback is empty");
-  state->on_complete([callback = std::move(callback)](const Status& status) mutable {
-    runtime::Callbacks::instance().run(
-        [callback = std::move(callback), status] { callback(status); });
-  });
+  state->then(std::move(callback));
 }
 
 bool finish_callbacks(std::chrono::milliseconds timeout) {

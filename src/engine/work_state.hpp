@@ -50,6 +50,9 @@ class WorkState {
 
   virtual void on_complete(std::function<void(const Status&)> callback);
 
+  /// See Work::then().
+  void then(std::function<void(const Status&)> callback);
+
   /// See Work::wait_on(). For work that is not done yet.
   virtual void wait_on(Stream stream);
 
@@ -57,6 +60,7 @@ class WorkState {
   mutable std::mutex mutex_;
   mutable std::condition_variable ended_;
   std::atomic<bool> done_{false};
+  std::atomic<bool> has_then_{false};
   std::atomic<Stage> stage_{Stage::Submitted};
   std::atomic<int> source_{-1};
   Status status_;

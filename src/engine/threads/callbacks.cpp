@@ -39,6 +39,17 @@ void Callbacks::run(std::function<void()> callback) {
     std::thread([this] { work(); }).detach();
 }
 
+std::shared_ptr<void> Callbacks::announce() {
+  {
+    const std::lock_guard lock(mutex_);
+    ++open_;
+  }
+  return {this, [](Callbacks* self) {
+            const std::lock_guard lock(self->mutex_);
+            if (--self->open_ == 0) self->ended_.notify_all();
+          }};
+}
+
 bool Callbacks::finish(std::chrono::milliseconds timeout) {
   std::unique_lock lock(mutex_);
   return ended_.wait_for(lock, timeout, [this] { return open_ == 0; });

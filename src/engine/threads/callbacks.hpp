@@ -6,6 +6,7 @@
 #include <cstddef>
 #include <deque>
 #include <functional>
+#include <memory>
 #include <mutex>
 
 namespace tersum::runtime {
@@ -19,6 +20,8 @@ class Callbacks {
 
   /// Not any more once the process exits: what callbacks use may be gone then.
   void run(std::function<void()> callback);
+  /// A callback is about to be given: finish() waits while the result lives.
+  std::shared_ptr<void> announce();
   /// True when all that have been given have returned, false after `timeout`.
   bool finish(std::chrono::milliseconds timeout);
 

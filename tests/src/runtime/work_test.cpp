@@ -244,6 +244,23 @@ TEST(WorkCallbacks, OfThenCanBeWaitedFor) {
   EXPECT_TRUE(ended);
 }
 
+TEST(WorkCallbacks, OfThenAreWaitedForAsSoonAsTheWorkHasEnded) {
+  World world = make_world(2);
+  float values[2] = {1, 2};
+  std::promise<void> go_on;
+  std::atomic<bool> ended{false};
+  const Work work = start(world[0], values[0]);
+  work.on_complete([held = go_on.get_future().share()](const Status&) { held.wait(); });
+  work.then([&](const Status&) { ended = true; });
+  const Work other = start(world[1], values[1]);
+  EXPECT_TRUE(succeeds(work));
+  EXPECT_FALSE(finish_callbacks(std::chrono::milliseconds(20)));
+  go_on.set_value();
+  EXPECT_TRUE(finish_callbacks(kHang));
+  EXPECT_TRUE(ended);
+  EXPECT_TRUE(succeeds(other));
+}
+
 /// So that the engines are lent out to those who wait.
 void make_small_calls(World& world, int count = 50) {
   each_rank(static_cast<int>(world.size()), [&](int rank) {
