@@ -158,7 +158,8 @@ bool Member::end_roll_call() {
     log_.warn(
         "this rank has replayed steps that it had missed, and its state differs from that of the "
         "others. It joins anew, and from now on they wait for whoever is behind. If the loop does "
-        "more than step optimizers and schedulers, give that to elastic() as update=");
+        "more than step optimizers and schedulers, give that to elastic() as update=. Objects in "
+        "state= must change alike on all ranks. With sync(), call average() between passes");
     is_spoilt_ = true;
   }
   const auto leavers = std::ranges::count(answers_, Role::Leaves, &Answer::role);

@@ -16,7 +16,8 @@ constexpr auto kShortCopy = 100ms;  // of the state: not worth the steps that a 
 }  // namespace
 
 std::string Member::terms() const {
-  std::string text = agreement_text(config_) + more_terms_;
+  std::string text = agreement_text(config_);
+  text += more_terms_.empty() ? "The sync method=none\n" : more_terms_;
   text += "min_ranks=" + std::to_string(options_.min_ranks);
   text += "\ngrace=" + std::to_string(options_.grace.count()) + " ms";
   text += std::string("\nReplaying steps=") + (options_.hash ? "yes" : "no");

@@ -126,6 +126,53 @@ def test_members_train_on_while_a_newcomer_gets_the_state(job, tmp_path, method)
     assert newcomer[4] == 1
 
 
+def joining_with_scaler_and_average(rank, folder, port):
+    """Rank 1 replays before it has scaled a loss. BatchNorm's buffers differ between the ranks."""
+    torch.manual_seed(rank.rank)
+    model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 1))
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    scaler = torch.amp.GradScaler("cpu", init_scale=16, growth_interval=50)
+    average = torch.optim.swa_utils.AveragedModel(model)
+    state = {"scaler": scaler, "average": average, "ballast": nn.Linear(1024, 1024)}
+    updates, loads, batches = [], [], 0
+
+    def update():
+        scaler.step(optimizer)
+        scaler.update()
+        average.update_parameters(model)
+        updates.append(batches)
+
+    if rank.rank == 1:
+        wait_until((folder / "trained").exists)
+    where = {"join" if rank.rank else "listen": f"127.0.0.1:{port}"}
+    job = tersum.torch.elastic(model, optimizer, state=state, update=update, **where)
+    model.register_load_state_dict_post_hook(lambda *_: loads.append(job.step))
+    for _ in job.batches(range(10**6), 2, shuffle=False):
+        batches += 1
+        if job.step == 4:
+            (folder / "trained").touch()
+        if rank.rank == 1 and batches == 1:
+            (folder / "new").write_text(str(job.step + 3))
+            (folder / "new").rename(folder / "end")
+        optimizer.zero_grad()
+        scaler.scale(model(torch.randn(8, 4)).square().mean()).backward()
+        update()
+        if (folder / "end").exists() and job.step >= int((folder / "end").read_text()):
+            break
+    job.close()
+    return weights(average), scaler.state_dict(), updates.count(0), len(loads)
+
+
+def test_a_newcomer_replays_a_scaler_and_an_averaged_model(job, tmp_path):
+    environment = {**PATIENT, "TERSUM_EMULATE": "32mbit,1ms"}
+    options = {"hosts": "ab", "backend": None, "environment": environment}
+    member, newcomer = job(joining_with_scaler_and_average, tmp_path, free_port(), **options)
+    assert torch.equal(member[0], newcomer[0])
+    assert member[1] == newcomer[1]
+    assert newcomer[2] > 0
+    assert newcomer[3] == 1
+
+
 def misuse(rank):
     model, optimizer, _ = make(rank.device)
     for wrong in [{"grace": -1}, {"grace": float("nan")}, {"grace": "1s"}, {"update": 3}]:

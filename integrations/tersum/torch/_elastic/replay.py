@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
+from torch.amp.grad_scaler import GradScaler
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from .._replicas import digest
@@ -45,6 +46,7 @@ class Replay:
     def update(self) -> None:
         """The gradients hold a step's average."""
         if self._update is not None:
+            self._start_scalers()
             self._update()
             return
         with contextlib.suppress(TypeError):  # it needs a closure: the hash will differ
@@ -52,16 +54,26 @@ class Replay:
                 optimizer.step()
             self.step_schedulers()
 
+    def _start_scalers(self) -> None:
+        """A GradScaler cannot step before it has scaled a loss, as a newcomer's has not."""
+        for one in self._state.others.values():
+            if isinstance(one, GradScaler):
+                one.scale(torch.zeros((), device=next(self._state.model.parameters()).device))
+
     def hash(self) -> int:
         """Of all that an update may change. Buffers are each rank's own."""
         state = self._state
         state.wait_for_gpus()
         parts = {
-            "model": list(state.model.parameters()),
+            "model": _common_part(state.model),
             "optimizers": [optimizer.state_dict() for optimizer in state.optimizers],
-            "others": {name: one.state_dict() for name, one in state.others.items()},
+            "others": {name: _common_part(one) for name, one in state.others.items()},
         }
         return zlib.crc32(repr(_sampled(parts)).encode())
+
+
+def _common_part(one: Any) -> Any:
+    return list(one.parameters()) if isinstance(one, torch.nn.Module) else one.state_dict()
 
 
 def _sampled(value: Any) -> Any:
