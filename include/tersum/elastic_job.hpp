@@ -16,7 +16,7 @@
 
 namespace tersum {
 
-/// How a process gets into an elastic job.
+/// How a process gets into an elastic job. `tersum-run --elastic` gives `listen` and `join`.
 struct ElasticOptions {
   /// Where this process listens, as "host:port". Empty: at a free port.
   std::string listen;

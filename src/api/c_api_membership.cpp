@@ -12,7 +12,6 @@
 #include "src/elastic/crew.hpp"
 #include "src/elastic/membership.hpp"
 #include "src/session/elastic_launcher.hpp"
-#include "transport/control/launch.hpp"
 
 namespace tersum::c_api {
 namespace {
@@ -24,11 +23,6 @@ constexpr auto kBetweenLooks = 10ms;
 constexpr auto kBetweenAttempts = 100ms;
 constexpr int kQuickAttempts = 3;  // at a new epoch; then it is no dead rank that is in the way
 constexpr std::chrono::milliseconds kLongestWait = 24h * 365;
-
-std::string given_or_variable(const char* given, const char* variable) {
-  if (given != nullptr && *given != '\0') return given;
-  return transport::process_environment()(variable).value_or("");
-}
 
 /// Under one launcher no network can split, and a silent rank is waited for until it is ended. Only
 /// so are the others told of its end, and need no majority.
@@ -42,8 +36,7 @@ class Epochs {
   Epochs(const char* listen, const char* join, int min_ranks, const Config& config)
       : min_ranks_(min_ranks),
         log_(config.log),
-        membership_(given_or_variable(listen, board::kListenVariable),
-                    given_or_variable(join, board::kJoinVariable),
+        membership_(listen != nullptr ? listen : "", join != nullptr ? join : "",
                     for_membership(config, launcher_)),
         crew_(membership_, config),
         terms_(agreement_text(config) + "The kind of job=tersum_membership_t\n") {}

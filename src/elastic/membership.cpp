@@ -8,6 +8,7 @@
 #include <boost/asio/executor_work_guard.hpp>
 #include <boost/asio/post.hpp>
 
+#include "src/base/launcher_board.hpp"
 #include "src/base/process.hpp"
 #include "transport/base/network_interfaces.hpp"
 #include "transport/control/launch.hpp"
@@ -43,6 +44,10 @@ std::vector<std::string> split_addresses(const std::string& list) {
     addresses.push_back(std::move(address));
   }
   return addresses;
+}
+
+std::string given_or_variable(const std::string& given, const char* variable) {
+  return given.empty() ? transport::process_environment()(variable).value_or("") : given;
 }
 
 Places find_places(const std::string& listen, const std::string& join, const Config& config) {
@@ -94,7 +99,8 @@ std::vector<std::uint16_t> ports_in(const transport::PortRange& range) {
 
 Membership::Membership(const std::string& listen, const std::string& join, const Config& config)
     : config_(config), log_(config.log) {
-  const Places places = find_places(listen, join, config);
+  const Places places = find_places(given_or_variable(listen, board::kListenVariable),
+                                    given_or_variable(join, board::kJoinVariable), config);
   seeds_ = places.seeds;
   transport::JoinRequest request;
   request.root_host = own_host(places, config);

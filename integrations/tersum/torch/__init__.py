@@ -23,9 +23,9 @@ import torch.distributed as dist
 from .. import _torch_private, _unused
 from ._build import load, release
 from ._compressed.pipeline import compress_pipeline
+from ._elastic import elastic
 from ._gradients import compress, load_state_dict, overlap, state_dict, statistics
 from ._groups import create_backend, create_reconfigurable
-from ._launcher.elastic import elastic
 from ._optim.demo import DeMo
 from ._optim.muon import MuonAdamW, split_for_muon
 from ._parameters import parameter_server
