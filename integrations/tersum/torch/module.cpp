@@ -61,7 +61,11 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, module) {
            [](Backend& backend) { return backend.getError() != c10d::ErrorType::SUCCESS; })
       .def("begin_flight_entry",
            [](Backend& backend) {
-             return py::cpp_function([end = backend.flight_log()->begin_entry()] { end(); });
+             return py::cpp_function([end = backend.flight_log()->begin_entry()](bool has_failed) {
+               if (!has_failed) return end();
+               const py::gil_scoped_release others_run;
+               tersum::torch::run_abort_hooks(TERSUM_TIMEOUT);
+             });
            })
       // With device_id=, PyTorch calls it on the ranks that a new group leaves out.
       .def("perform_nocolor_split", [](const Backend&, c10::Device) {});

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 from ... import _devices, _torch_private
 from ..._communicator import Communicator
+from ..._library import PeerLost, Timeout
 from .._groups import Members, all_gather_bytes, backend_of
 from .._sync import _as_in_pytorch
 from .._sync import state as _state
@@ -216,11 +217,14 @@ class DeMo(torch.optim.Optimizer):
             peaks = found if all(map(math.isfinite, found)) else None
         except DisagreementError:
             self._momenta.wait_in_vain()
-            end_entry()
+            end_entry(False)
+            raise
+        except (PeerLost, Timeout):
+            end_entry(True)  # dumps the flight recorder
             raise
         finally:
             self._momenta.end(counts=peaks is not None)
-        end_entry()
+        end_entry(False)
         return peaks
 
     @_as_in_pytorch

@@ -10,14 +10,15 @@ from typing import Any
 
 import torch
 
+from ..._library import PeerLost, Timeout
 from .. import _replicas
 from .part import Part
 from .roll_call import Answer, Event, RollCall
 
 _OWN_PACE = ("adpsgd", "asp", "ssp")  # their ranks have no rounds in common
 
-# Makes an entry in PyTorch's flight recorder, and returns what ends it.
-BeginEntry = Callable[[], Callable[[], None]]
+# Makes an entry in PyTorch's flight recorder, and returns what ends it; or, given True, dumps it.
+BeginEntry = Callable[[], Callable[[bool], None]]
 
 
 class Rounds:
@@ -73,9 +74,14 @@ class Rounds:
     def _recorded(self) -> Iterator[None]:
         """Around what all ranks do together. If it fails, the entry stays open."""
         end = None if self._is_own_pace else self._begin_entry()
-        yield
+        try:
+            yield
+        except (PeerLost, Timeout):
+            if end is not None:
+                end(True)  # before the program hears of it, and ends
+            raise
         if end is not None:
-            end()
+            end(False)
 
     # ---- a step ----
 
