@@ -41,6 +41,8 @@ ElasticSlots::ElasticSlots(const JobOptions& options, std::function<void(const s
     std::erase(elsewhere_, slot.address);
   }
   may_found_ = elastic_.join.empty() || elastic_.join.front() == slots_.front().address;
+  if (may_found_ && !elsewhere_.empty())
+    say_("a new job is founded here. To join one that runs, put another host first in --join");
   board_ = ::memfd_create("tersum-run", MFD_CLOEXEC);
   write_board(board::kAloneCell, is_alone() ? elastic_.hang_timeout.count() + 1 : 0);
   tell_ranks();
