@@ -10,6 +10,8 @@ from cluster.namespaces import Cluster
 from rank_processes import run_ranks
 
 FIRST_HOST = "10.9.0.1"
+NETWORK = Path("/proc/thread-self/net")
+SEGMENT_BYTES = 1448  # of data, with an MTU of 1500
 
 
 @contextlib.contextmanager
@@ -37,7 +39,17 @@ def run_on_hosts(function, *arguments, hosts="ab", environment=None, **options):
         )
 
 
-def link_bytes(process="thread-self"):
-    """What the host of a process has sent to the other hosts so far, with all headers."""
-    lines = Path(f"/proc/{process}/net/dev").read_text().splitlines()
+def interface_bytes():
+    """What this thread's host has sent to the other hosts so far, with all headers."""
+    lines = (NETWORK / "dev").read_text().splitlines()
     return next(int(line.split()[9]) for line in lines if line.split()[0] == "eth0:")
+
+
+def link_bytes():
+    """The same, without what TCP has sent again.
+
+    Packets overtake each other between cores, and TCP may then repeat hundreds of kilobytes.
+    """
+    lines = (NETWORK / "snmp").read_text().splitlines()
+    names, counts = (line.split() for line in lines if line.startswith("Tcp:"))
+    return interface_bytes() - int(counts[names.index("RetransSegs")]) * SEGMENT_BYTES

@@ -9,7 +9,7 @@ import pytest
 import tersum.torch
 import torch
 import torch.distributed as dist
-from linked_hosts import link_bytes, run_on_hosts
+from linked_hosts import interface_bytes, run_on_hosts
 from rank_processes import run_ranks
 from tersum._paths import program
 from tersum.compare.language import _training
@@ -75,10 +75,10 @@ def count_both_ways(rank):
     link = Link()
     group = dist.new_group(backend="tersum")
     dist.barrier()
-    ours, kernels = link.sent_bytes(), link_bytes()
+    ours, kernels = link.sent_bytes(), interface_bytes()
     for _ in range(300):
         dist.all_reduce(torch.ones(50), group=group)
-    ours, kernels = link.sent_bytes() - ours, link_bytes() - kernels
+    ours, kernels = link.sent_bytes() - ours, interface_bytes() - kernels
     before = link.sent_bytes()
     dist.all_reduce(torch.ones(1 << 20))
     return ours, kernels, link.sent_bytes() - before
