@@ -141,9 +141,10 @@ const std::vector<SettingRow>& table() {
 }
 
 /// Variables of benchmarks, tests, tersum.torch and tersum-run, which are no settings of the core.
-constexpr std::array<std::string_view, 6> kInternalPrefixes = {
+constexpr std::array<std::string_view, 7> kInternalPrefixes = {
     "TERSUM_BENCH_",        "TERSUM_TEST_",       "TERSUM_TORCH_",
-    board::kListenVariable, board::kJoinVariable, board::kVariable};
+    board::kListenVariable, board::kJoinVariable, board::kVariable,
+    board::kMayFoundVariable};
 
 bool is_internal(std::string_view variable) {
   return std::any_of(kInternalPrefixes.begin(), kInternalPrefixes.end(),

@@ -12,6 +12,8 @@ namespace tersum::board {
 /// Where a rank listens, and whom it asks to be let in. Without the second it founds the job.
 inline constexpr const char* kListenVariable = "TERSUM_ELASTIC_LISTEN";
 inline constexpr const char* kJoinVariable = "TERSUM_ELASTIC_JOIN";
+/// 1: the rank founds the job all the same, if none of those that it asks knows of one.
+inline constexpr const char* kMayFoundVariable = "TERSUM_ELASTIC_MAY_FOUND";
 /// "CELL:PATH": the rank's own cell, and the file.
 inline constexpr const char* kVariable = "TERSUM_ELASTIC_BOARD";
 

@@ -33,9 +33,7 @@ EpochPtr Report::epoch() const {
 
 Agreement::Agreement(Report own, bool founds) : own_(std::move(own)) {
   own_.serial = 1;
-  if (!founds) return;
-  own_.job = own_.id;
-  latest_ = own_.formed = std::make_shared<Epoch>(Epoch{0, {{own_.id, 0, own_.address}}, {}});
+  if (founds) found();
 }
 
 // ---- what is known of the others ----
@@ -98,6 +96,12 @@ bool Agreement::has_ended(Id id) const {
 }
 
 // ---- this process's moves ----
+
+void Agreement::found() {
+  own_.job = own_.id;
+  latest_ = own_.formed = std::make_shared<Epoch>(Epoch{0, {{own_.id, 0, own_.address}}, {}});
+  ++own_.serial;
+}
 
 void Agreement::seek(Stance stance) {
   own_.stance = stance;

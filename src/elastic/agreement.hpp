@@ -101,6 +101,8 @@ class Agreement {
   /// Its process has ended, and `last` is the last report that it has made.
   void bury(const ReportPtr& last);
 
+  /// Becomes the only member of a new job. It must not have heard of one.
+  void found();
   /// Gives up the epoch, and takes a new turn.
   void seek(Stance stance);
   /// Accepts or makes a proposal, if it seeks and there is one. Who is `impatient` leaves out the

@@ -30,8 +30,7 @@ Member::Member(ElasticOptions options, const Config& config)
       config_(config),
       log_(config.log),
       membership_(options_.listen, options_.join, config),
-      crew_(membership_, config),
-      holding_(membership_.founds() ? Holding::All : Holding::Nothing) {}
+      crew_(membership_, config) {}
 
 Communicator Member::alone() const {
   Config config = config_;

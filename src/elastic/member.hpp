@@ -153,7 +153,7 @@ class Member {
 
   EpochPtr epoch_;
   Position position_;
-  Holding holding_;
+  Holding holding_ = Holding::Nothing;
   bool has_started_ = false, is_in_step_ = false, is_short_ = false;
   std::optional<Step> step_;
   bool is_new_ = false;                ///< as in Answer

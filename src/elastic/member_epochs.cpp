@@ -53,6 +53,7 @@ void Member::regroup(Clock::time_point deadline) {
       log_.warn("the elastic job has gone on without this rank, which was paused or cut off");
       return forget();
     }
+    if (membership_.take_founding()) holding_ = Holding::All;
     if (attempt([this] { settle(); }) || was_in_step != is_in_step_) return;
     // The members wait meanwhile, so a newcomer that may be the cause gives up first.
     if (attempts == kQuickAttempts && holding_ == Holding::Nothing)

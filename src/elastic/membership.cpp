@@ -50,6 +50,11 @@ std::string given_or_variable(const std::string& given, const char* variable) {
   return given.empty() ? transport::process_environment()(variable).value_or("") : given;
 }
 
+bool is_allowed_to_found() {
+  const std::string text = given_or_variable({}, board::kMayFoundVariable);
+  return !text.empty() && transport::parse_number(board::kMayFoundVariable, text, 0, 1) == 1;
+}
+
 Places find_places(const std::string& listen, const std::string& join, const Config& config) {
   Places places;
   places.seeds = split_addresses(join);
@@ -102,6 +107,8 @@ Membership::Membership(const std::string& listen, const std::string& join, const
   const Places places = find_places(given_or_variable(listen, board::kListenVariable),
                                     given_or_variable(join, board::kJoinVariable), config);
   seeds_ = places.seeds;
+  has_founded_ = seeds_.empty();
+  may_found_ = is_allowed_to_found();
   transport::JoinRequest request;
   request.root_host = own_host(places, config);
   ticket_options_ = {.interface = config.interface,
@@ -130,6 +137,7 @@ Membership::Membership(const std::string& listen, const std::string& join, const
   };
   const auto on_refusal = [this](const Status& why) {
     if (has_been_in_ || agreement_->latest()) return;  // another job has an old address now
+    may_found_ = false;
     const std::lock_guard lock(mutex_);
     view_.failure = why;
     changed_.notify_all();
@@ -139,7 +147,7 @@ Membership::Membership(const std::string& listen, const std::string& join, const
                                              news(&Agreement::bury), on_refusal});
   own_.address = control::endpoint_text(host, mesh_->listen());
   own_.id = random_id();
-  agreement_ = std::make_unique<Agreement>(own_, founds());
+  agreement_ = std::make_unique<Agreement>(own_, has_founded_);
 }
 
 Membership::~Membership() {
@@ -159,6 +167,7 @@ void Membership::run() noexcept {
     try {
       digest();
       const auto due = mesh_->tick();
+      if (may_found_) found_if_no_job();
       if (has_news_) continue;
       context_.run_one_until(due);
       process::hold_if_it_exits();
@@ -197,6 +206,15 @@ void Membership::digest() {
   calls_ = agreement_->calls();
   ++news_;
   changed_.notify_all();
+}
+
+void Membership::found_if_no_job() {
+  may_found_ = agreement_->report().job == 0;
+  if (!may_found_ || !mesh_->finds_no_job()) return;
+  log_.info("no other rank knows of an elastic job: this one founds it");
+  agreement_->found();
+  has_founded_ = true;
+  has_news_ = true;
 }
 
 void Membership::execute(const std::function<void()>& function) {

@@ -34,7 +34,6 @@ class Membership {
   Membership& operator=(const Membership&) = delete;
 
   const std::string& address() const noexcept { return own_.address; }
-  bool founds() const noexcept { return seeds_.empty(); }
   Id id() const noexcept { return own_.id; }
 
   /// From now on it talks to those who have the same `terms`, "NAME=value" lines.
@@ -43,6 +42,8 @@ class Membership {
   /// without it: it is a newcomer with another id then. Error Timeout at the `deadline`; and
   /// PeerLost, Mismatch or Protocol for a newcomer that cannot get in.
   EpochPtr seek(Stance stance, Clock::time_point deadline);
+  /// True once, after seek(), if this process has founded the job.
+  bool take_founding() noexcept { return has_founded_.exchange(false); }
   /// All members have accepted that epoch.
   void confirm();
   /// Leaves, and is a newcomer with another id.
@@ -74,6 +75,7 @@ class Membership {
 
   void run() noexcept;
   void digest();
+  void found_if_no_job();
   /// Runs `function` on the thread, and returns when what it has changed is published.
   void execute(const std::function<void()>& function);
   void begin_anew();
@@ -92,6 +94,7 @@ class Membership {
   std::unique_ptr<Agreement> agreement_;
   std::uint64_t published_ = 0;
   bool has_news_ = true, is_impatient_ = false, has_been_in_ = false, is_over_ = false;
+  bool may_found_ = false;  // until it has asked its seeds
 
   mutable std::mutex mutex_;
   std::condition_variable changed_;
@@ -99,6 +102,7 @@ class Membership {
   std::vector<Call> calls_;
   std::uint64_t news_ = 0;
   std::atomic<bool> is_broken_{false}, has_guests_{false}, is_interrupted_{false};
+  std::atomic<bool> has_founded_{false};
 };
 
 }  // namespace tersum::elastic

@@ -149,6 +149,8 @@ void Mesh::on_answer(Call& call, FrameType type, std::span<const std::byte> body
     call.is_accepted = true;
     Line& line = lines_.at(call.address);
     line.pause = {};
+    line.is_untried = false;
+    knows_of_job_ |= control::decode_count(body) != 0;
     return write_report(line);
   }
   if (type != FrameType::Greeting) throw Error(Code::Protocol, "an unexpected message");
@@ -172,11 +174,13 @@ void Mesh::hang_up(Line& line, std::string error) {
     if (call->link) call->link->close();
   }
   line.error = std::move(error);
+  line.is_untried = false;
   line.next = Clock::now() + line.pause;
   line.pause = std::clamp(line.pause * 2, kShortestPause, kLongestPause);
 }
 
 void Mesh::publish(const Report& report) {
+  knows_of_job_ |= report.job != 0;
   report_ =
       std::make_shared<const control::Bytes>(control::joined({control::as_bytes(encode(report))}));
   for (auto& [address, line] : lines_)
@@ -188,6 +192,11 @@ void Mesh::write_report(Line& line) {
   line.call->link->send(FrameType::Letter, report_);
   // Else an older report would pass for the last one, if this process died now.
   if (!line.call->link->flushed()) hang_up(line, "it does not read");
+}
+
+bool Mesh::finds_no_job() const {
+  return !knows_of_job_ &&
+         std::ranges::none_of(lines_, [](const auto& entry) { return entry.second.is_untried; });
 }
 
 std::string Mesh::complaints() const {
@@ -214,7 +223,7 @@ void Mesh::on_hello(const control::Door::GuestPtr& guest, const control::Hello& 
   door_->hand_over(guest);
   caller->link->pause();
   caller->link->set_cap(kLargestReport);
-  caller->link->send(FrameType::Accepted, control::encode_count(0));
+  caller->link->send(FrameType::Accepted, control::encode_count(knows_of_job_ ? 1 : 0));
   const auto handler = [self = weak_from_this(), of = std::weak_ptr(caller)](const auto& action) {
     return [self, of, action](const auto&... news) {
       const auto mesh = self.lock();

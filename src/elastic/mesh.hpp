@@ -53,6 +53,8 @@ class Mesh : public std::enable_shared_from_this<Mesh> {
   Clock::time_point tick();
   /// Tells again what all that are heard have said last.
   void replay();
+  /// It knows of no job, and each address that it dials has failed or has said the same.
+  bool finds_no_job() const;
   /// Why connections could not be made, for people.
   std::string complaints() const;
   /// After a last report.
@@ -67,6 +69,7 @@ class Mesh : public std::enable_shared_from_this<Mesh> {
     Clock::time_point next{};
     std::chrono::milliseconds pause{0};
     std::string error = "no answer";
+    bool is_untried = true;  ///< no call has failed or been accepted yet
   };
   /// A connection that another process has dialled.
   struct Caller {
@@ -103,6 +106,7 @@ class Mesh : public std::enable_shared_from_this<Mesh> {
   /// nobody listens there, or somebody else does.
   std::map<std::string, ReportPtr> missing_;
   std::shared_ptr<const transport::control::Bytes> report_;
+  bool knows_of_job_ = false;
   Clock::time_point next_beat_ = Clock::now(), awake_since_ = Clock::now();
 };
 

@@ -41,8 +41,6 @@ ElasticSlots::ElasticSlots(const JobOptions& options, std::function<void(const s
     std::erase(elsewhere_, slot.address);
   }
   may_found_ = elastic_.join.empty() || elastic_.join.front() == slots_.front().address;
-  if (may_found_ && !elsewhere_.empty())
-    say_("a new job is founded here. To join one that runs, put another host first in --join");
   board_ = ::memfd_create("tersum-run", MFD_CLOEXEC);
   write_board(board::kAloneCell, is_alone() ? elastic_.hang_timeout.count() + 1 : 0);
   tell_ranks();
@@ -101,7 +99,7 @@ void ElasticSlots::prepare(int slot, ChildOptions& child) {
   }
   seeds.resize(std::min(seeds.size(), kLocalSeeds));
   seeds.insert(has_member() ? seeds.end() : seeds.begin(), elsewhere_.begin(), elsewhere_.end());
-  if (own.founds) seeds.clear();
+  if (own.founds) seeds = elsewhere_;  // the job may have outlived an earlier launcher here
   std::string join;
   for (const std::string& seed : seeds) join.append(join.empty() ? "" : ",").append(seed);
 
@@ -112,9 +110,10 @@ void ElasticSlots::prepare(int slot, ChildOptions& child) {
   set(board::kVariable, std::to_string(cell_of(index)) + ":" + path.string());
   set(board::kListenVariable, own.address);
   set(board::kJoinVariable, join);
-  set("TERSUM_ROOT", own.founds ? own.address : seeds.at(0));
-  set("TERSUM_RANK", own.founds ? "0" : "");  // whatever has started tersum-run
-  set("TERSUM_SIZE", own.founds ? "1" : "");
+  set(board::kMayFoundVariable, own.founds && !seeds.empty() ? "1" : "0");
+  set("TERSUM_ROOT", seeds.empty() ? own.address : seeds.front());
+  set("TERSUM_RANK", seeds.empty() ? "0" : "");  // whatever has started tersum-run
+  set("TERSUM_SIZE", seeds.empty() ? "1" : "");
   set("LOCAL_RANK", std::to_string(slot));
   if (options_.horovod.empty()) return;
   set("HOROVOD_ELASTIC", "1");

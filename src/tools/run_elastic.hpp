@@ -71,7 +71,7 @@ class ElasticSlots {
   int board_ = -1;
   long starts_ = 0, restarts_ = 0;
   int strikes_ = 0;         // failures that have left no member here
-  bool may_found_ = false;  // the job does not exist, and is to begin here
+  bool may_found_ = false;  // the job is to begin here, unless it runs elsewhere
   bool has_finished_ = false, has_given_up_ = false;
 };
 

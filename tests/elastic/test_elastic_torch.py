@@ -121,6 +121,27 @@ def test_it_trains_as_one_process_would_on_the_same_batches(job, tmp_path):
     torch.testing.assert_close(result, weights(model), atol=1e-4, rtol=1e-4)
 
 
+def asks_first(rank, ports):
+    if rank.rank == 0:
+        os.environ["TERSUM_ELASTIC_MAY_FOUND"] = "1"
+    model, optimizer, _ = make(rank.device, rank.rank)
+    own, other = (f"127.0.0.1:{ports[index]}" for index in (rank.rank, 1 - rank.rank))
+    job = tersum.torch.elastic(model, optimizer, min_ranks=2, listen=own, join=other)
+    for indices in job.batches(range(SAMPLES), BATCH):
+        optimizer.zero_grad()
+        loss_of(model, indices).backward()
+        optimizer.param_groups[0]["lr"] = 0
+        optimizer.step()
+    job.close()
+    return weights(model)
+
+
+def test_a_rank_that_founds_after_asking_gives_its_state(job):
+    options = {"hosts": "ab", "backend": None, "environment": PATIENT}
+    for result in job(asks_first, [free_port(), free_port()], **options):
+        assert torch.equal(result, weights(make("cpu")[0]))
+
+
 def loss_with(result):
     model = make("cpu")[0]
     nn.utils.vector_to_parameters(result, model.parameters())

@@ -4,6 +4,7 @@ import ctypes
 import os
 import re
 import signal
+import socket
 import subprocess
 from pathlib import Path
 
@@ -19,6 +20,7 @@ RANK = (*PYTHON, Path(__file__).with_name("counting_rank.py"))
 RUN = (program("tersum-run"), "--elastic", "--horovod")
 HOROVOD = (*PYTHON, "-m", "tersum.horovod.elastic_run")
 SECRET = {"TERSUM_SECRET": "of this test"}
+ADDRESSES = ["10.9.0.1:29500", "10.9.0.2:29500"]
 
 
 @pytest.fixture
@@ -35,6 +37,13 @@ def start(tmp_path, monkeypatch):
     for process in started:
         process.child.kill()
         process.child.wait()
+
+
+@pytest.fixture
+def silent():
+    """An address that takes connections, and never answers."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
 def seen(job, worker, what):
@@ -193,15 +202,14 @@ def test_ctrl_c_ends_a_rank_that_waits(start):
     assert "KeyboardInterrupt" in rank.end(passes=False)
 
 
+def launch_on(host, own):
+    options = "-n2", "--restart-delay=0", f"--listen={own}", f"--join={','.join(ADDRESSES)}"
+    return host.start(*RUN, *options, "--", *RANK, **SECRET)
+
+
 def test_a_host_is_lost_and_comes_back():
     with linked_hosts(2) as (one, two):
-        addresses = ["10.9.0.1:29500", "10.9.0.2:29500"]
-
-        def launch(host, own, join):
-            options = "-n2", "--restart-delay=0", f"--listen={own}", f"--join={','.join(join)}"
-            return host.start(*RUN, *options, "--", *RANK, **SECRET)
-
-        first, second = launch(one, addresses[0], addresses), launch(two, addresses[1], addresses)
+        first, second = launch_on(one, ADDRESSES[0]), launch_on(two, ADDRESSES[1])
         for worker in (0, 1):
             seen(second, worker, r"is rank \d of 4")
         pids = [str(seen(first, worker, "starts")[0]) for worker in (0, 1)]
@@ -210,6 +218,44 @@ def test_a_host_is_lost_and_comes_back():
             assert seen(first, worker, r"is rank [23] of 4 from step (\d+)")[1] > 0
         seen(second, "[01]", "is rank 0 of 4")
         assert "anew" not in finish(first, second, folder=one.cluster.folder)
+
+
+def test_the_founding_launcher_is_started_again_and_joins():
+    with linked_hosts(2) as (one, two):
+        first, second = launch_on(one, ADDRESSES[0]), launch_on(two, ADDRESSES[1])
+        for worker in (0, 1):
+            seen(second, worker, r"is rank \d of 4")
+        one.run("kill -9 $(grep -lx tersum-run /proc/[0-9]*/comm | cut -d/ -f3) || true")
+        first.end(passes=False)
+        seen(second, "[01]", "is rank 0 of 2")
+        again = launch_on(one, ADDRESSES[0])
+        for worker in (0, 1):
+            assert seen(again, worker, r"is rank [23] of 4 from step (\d+)")[1] > 0
+        finish(again, second, folder=one.cluster.folder)
+        assert "from step 0" not in again.output
+
+
+def test_a_rank_that_may_found_does_so_only_if_nobody_knows_of_a_job(start, silent):
+    first, second, nobody = (f"127.0.0.1:{free_port()}" for _ in range(3))
+    variables = {"TERSUM_HEARTBEAT_TIMEOUT_MS": 2000, "TERSUM_LOG": "info", **SECRET}
+    heir = start(*RANK, TERSUM_ELASTIC_LISTEN=second, TERSUM_ELASTIC_JOIN=first, **variables)
+    heir.wait_for("starts")
+    variables.update(
+        TERSUM_ELASTIC_LISTEN=first,
+        TERSUM_ELASTIC_JOIN=f"{nobody},{silent},{second}",
+        TERSUM_ELASTIC_MAY_FOUND=1,
+    )
+    founder = start(*RANK, **variables)
+    heir.wait_for("is rank 1 of 2")
+    assert "this one founds it" in founder.output
+    founder.child.kill()
+    heir.wait_for("is rank 0 of 1")
+    stranger = start(*RANK, **{**variables, "TERSUM_SECRET": "another"})
+    assert "refuses this one" in stranger.end(passes=False)
+    assert "founds it" not in stranger.output
+    again = start(*RANK, **variables)
+    assert seen(again, "by-hand", r"is rank 1 of 2 from step (\d+)")[1] > 0
+    finish(heir, again)
 
 
 @pytest.mark.parametrize(
