@@ -1,11 +1,11 @@
 #include "src/tools/run_shared_memory.hpp"
 
-#include <signal.h>
+#include <fcntl.h>
+#include <sys/file.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include <cerrno>
-#include <charconv>
+#include <cstdlib>
 #include <filesystem>
 #include <string_view>
 #include <system_error>
@@ -16,36 +16,52 @@ namespace {
 namespace fs = std::filesystem;
 
 constexpr const char* kRoot = "/dev/shm";
-constexpr std::string_view kPrefix = "tersum-run-";
+constexpr std::string_view kPrefix = "tersum-run-job-";
+constexpr int kAttempts = 100;
 
-/// True for a folder of this user whose tersum-run is no more.
-bool is_stale(const fs::path& folder) {
-  const std::string name = folder.filename();
-  if (!name.starts_with(kPrefix)) return false;
-  pid_t owner = 0;
-  const char* end = name.data() + name.size();
-  const auto [rest, error] = std::from_chars(name.data() + kPrefix.size(), end, owner);
-  if (error != std::errc() || rest != end || owner <= 0) return false;
+/// A descriptor that holds the lock of a folder of this user; -1 if somebody else has the lock, or
+/// has removed the folder.
+int lock(const char* folder) {
+  const int descriptor = ::open(folder, O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
+  if (descriptor < 0) return -1;
   struct stat facts {};
-  if (::lstat(folder.c_str(), &facts) != 0 || !S_ISDIR(facts.st_mode)) return false;
-  return facts.st_uid == ::geteuid() && ::kill(owner, 0) != 0 && errno == ESRCH;
+  if (::flock(descriptor, LOCK_EX | LOCK_NB) == 0 && ::fstat(descriptor, &facts) == 0 &&
+      facts.st_uid == ::geteuid() && facts.st_nlink > 0)
+    return descriptor;
+  ::close(descriptor);
+  return -1;
+}
+
+void remove_stale_folders() {
+  std::error_code ignored;
+  for (const auto& entry : fs::directory_iterator(kRoot, ignored)) {
+    if (!entry.path().filename().string().starts_with(kPrefix)) continue;
+    if (const int held = lock(entry.path().c_str()); held >= 0) {
+      fs::remove_all(entry.path(), ignored);
+      ::close(held);
+    }
+  }
 }
 
 }  // namespace
 
 SharedMemoryFolder::SharedMemoryFolder() {
-  std::error_code ignored;
-  for (const auto& entry : fs::directory_iterator(kRoot, ignored)) {
-    if (is_stale(entry.path())) fs::remove_all(entry.path(), ignored);
+  remove_stale_folders();
+  // Until it is locked, another launcher may take the new folder for a stale one.
+  for (int i = 0; i < kAttempts && lock_ < 0; ++i) {
+    std::string path = std::string(kRoot) + "/" + std::string(kPrefix) + "XXXXXX";
+    if (::mkdtemp(path.data()) == nullptr) return;
+    lock_ = lock(path.c_str());
+    if (lock_ >= 0) path_ = path;
+    if (lock_ < 0) ::rmdir(path.c_str());
   }
-  const std::string path =
-      std::string(kRoot) + "/" + std::string(kPrefix) + std::to_string(::getpid());
-  if (::mkdir(path.c_str(), 0700) == 0) path_ = path;
 }
 
 SharedMemoryFolder::~SharedMemoryFolder() {
+  if (lock_ < 0) return;
   std::error_code ignored;
-  if (!path_.empty()) fs::remove_all(path_, ignored);
+  fs::remove_all(path_, ignored);
+  ::close(lock_);
 }
 
 }  // namespace tersum::tools

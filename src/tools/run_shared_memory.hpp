@@ -7,7 +7,8 @@ namespace tersum::tools {
 
 /// A folder in /dev/shm for one job. UCX removes a segment's name as soon as it has made it, but a
 /// rank that is killed in between leaves it behind; so the whole folder goes with the job. Folders
-/// whose tersum-run was killed itself go when the next one starts.
+/// whose tersum-run was killed itself go when the next one starts. A lock tells which are in use:
+/// process ids mean nothing between containers that share /dev/shm.
 class SharedMemoryFolder {
  public:
   /// Makes the folder, for this user only. Without /dev/shm there is none.
@@ -21,6 +22,7 @@ class SharedMemoryFolder {
 
  private:
   std::string path_;
+  int lock_ = -1;  ///< of the folder; forked processes share it
 };
 
 }  // namespace tersum::tools

@@ -70,17 +70,11 @@ TEST(TersumRun, SharedMemoryOfKilledRanksGoesWithTheJob) {
 
 TEST(TersumRun, SharedMemoryOfAJobWhoseLauncherWasKilledGoesWithTheNext) {
   if (access("/dev/shm", W_OK) != 0) GTEST_SKIP() << "no /dev/shm";
-  const pid_t gone = fork();
-  if (gone == 0) _exit(0);
-  waitpid(gone, nullptr, 0);
-  const std::string stale = "/dev/shm/tersum-run-" + std::to_string(gone);
-  const std::string alive = "/dev/shm/tersum-run-" + std::to_string(getpid());
-  for (const std::string& folder : {stale, alive}) ASSERT_EQ(mkdir(folder.c_str(), 0700), 0);
+  std::string stale = "/dev/shm/tersum-run-job-XXXXXX";  // without a lock
+  ASSERT_NE(mkdtemp(stale.data()), nullptr);
   Process run(sh(1, "true"));
   EXPECT_EQ(run.finish(), 0);
   EXPECT_NE(access(stale.c_str(), F_OK), 0);
-  EXPECT_EQ(access(alive.c_str(), F_OK), 0);
-  rmdir(alive.c_str());
 }
 
 TEST(TersumRun, LetsTheOthersFinishWithinTheGracePeriod) {

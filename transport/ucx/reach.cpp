@@ -34,6 +34,12 @@ bool can_talk(const UcxReach& one, const UcxReach& other) {
 [[noreturn]] void refuse(const std::vector<UcxReach>& reach, std::size_t one, std::size_t other) {
   const std::string a = "rank " + std::to_string(one), b = "rank " + std::to_string(other);
   const bool together = reach[one].host == reach[other].host;
+  if (together && reach[one].choice == reach[other].choice) {
+    throw Error(Code::Mismatch,
+                a + " and " + b + " have no transport in common, though both have " +
+                    reach[one].choice +
+                    ": check /dev/shm and UCX's variables, or set TERSUM_TRANSPORT=tcp");
+  }
   throw Error(Code::Mismatch,
               a + " and " + b + (together ? "" : ", on different hosts,") +
                   " have no transport in common: " + a + " has " + reach[one].choice + ", " + b +

@@ -235,6 +235,15 @@ def test_the_founding_launcher_is_started_again_and_joins():
         assert "from step 0" not in again.output
 
 
+def test_launchers_that_share_dev_shm_but_not_their_processes_keep_their_folders(start):
+    script = "echo has started; until [ -e stop ]; do sleep 0.05; done; test -d $UCX_POSIX_DIR"
+    with linked_hosts(1) as (container,):
+        job = start(RUN[0], "-n1", "--", "sh", "-c", script)
+        job.wait_for("has started")
+        container.start(RUN[0], "-n1", "--", "sh", "-c", "test -d ${UCX_POSIX_DIR:?}").end()
+    finish(job)
+
+
 def test_a_rank_that_may_found_does_so_only_if_nobody_knows_of_a_job(start, silent):
     first, second, nobody = (f"127.0.0.1:{free_port()}" for _ in range(3))
     variables = {"TERSUM_HEARTBEAT_TIMEOUT_MS": 2000, "TERSUM_LOG": "info", **SECRET}
