@@ -314,13 +314,16 @@ std::vector<std::string> Agreement::addresses() const {
 std::string Agreement::obstacle() const {
   if (!latest_) return "no member of the job answers";
   std::string silent, deaf, busy;
+  bool has_predecessor = false;
   const auto add = [](std::string& list, const Seat& seat) {
     if (list.size() < 200) list += (list.empty() ? "" : ", ") + seat.address;
   };
   for (const Seat& seat : latest_->seats) {
     if (seat.id == own_.id || has_ended(seat.id)) continue;
     const Report* const report = heard(seat.id);
-    if (report == nullptr) {
+    if (report == nullptr && seat.address == own_.address) {
+      has_predecessor = true;
+    } else if (report == nullptr) {
       add(silent, seat);
     } else if (!hear_each_other(own_, *report)) {
       add(deaf, seat);
@@ -336,6 +339,10 @@ std::string Agreement::obstacle() const {
   }
   if (!deaf.empty()) return of + "those at " + deaf + " do not hear this rank";
   if (!busy.empty()) return of + "those at " + busy + " have not come to the end of a step";
+  if (has_predecessor) {
+    return of + "the one that had this rank's address has vanished, and no minority goes on: " +
+           "start the job again from a checkpoint";
+  }
   if (own_.stance == Stance::WantsMore) {
     return "the job has " + std::to_string(latest_->seats.size()) +
            " ranks, fewer than min_ranks: start more, and let them join " + own_.address;

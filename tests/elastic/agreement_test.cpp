@@ -48,6 +48,21 @@ TEST(ElasticSimulation, KeepsOneHistoryInAnyOrderOfFailures) {
   EXPECT_GT(std::min({handed_on, repeated, refused}), kSeeds / 50);
 }
 
+TEST(ElasticAgreement, SaysThatThePredecessorOfANewcomerIsMissing) {
+  Report survivor, newcomer;
+  survivor.id = 2;
+  survivor.job = 1;
+  survivor.address = "second:1";
+  survivor.stance = Stance::InStep;
+  survivor.hears = {3};
+  survivor.formed = std::make_shared<Epoch>(Epoch{1, {{1, 0, "first:1"}, {2, 0, "second:1"}}, {}});
+  newcomer.id = 3;
+  newcomer.address = "first:1";
+  Agreement agreement(newcomer, false);
+  agreement.receive(std::make_shared<Report>(survivor));
+  EXPECT_NE(agreement.obstacle().find("had this rank's address has vanished"), std::string::npos);
+}
+
 /// Processes whose messages all take one round.
 class Lockstep {
  public:
