@@ -41,18 +41,21 @@ typedef struct tersum_exchange_options {
   const uint64_t* seed;      /**< TERSUM_SEED. Copied */
   tersum_op_t op;            /**< TERSUM_AVERAGE, which is 0, or TERSUM_SUM */
   int allow_integers;        /**< 1: gradients may be integers, which are refused otherwise */
-  int in_place; /**< 1: results in host memory get no copy; a gradient that fails holds anything */
+  int in_place;              /**< 1: results get no copy; a gradient that fails holds anything */
   double momentum; /**< the optimizer's, which compressors take over: tersum_exchange_momentum() */
   /** In place of bucket_bytes: how many gradients each of bucket_count buckets has, from the last in
    * the forward pass to the first. Copied. */
   const size_t* buckets;
   size_t bucket_count;
+  /** 1: in host memory, too, the ranks of a host add their gradients up before a compressor with
+   * residuals gets them. Loading is then collective, and tersum_exchange_take_over() is refused. */
+  uint64_t residuals_by_host;
 } tersum_exchange_options_t;
 
 #define TERSUM_EXCHANGE_OPTIONS_INIT                                                             \
   {                                                                                              \
     sizeof(tersum_exchange_options_t), NULL, NULL, NULL, 0, 0, 0, 0, NULL, TERSUM_AVERAGE, 0, 0, \
-        0, NULL, 0                                                                               \
+        0, NULL, 0, 0                                                                            \
   }
 
 /** One gradient of a bucket that is handed over. */
@@ -69,6 +72,7 @@ typedef struct tersum_exchange_statistics {
   uint64_t dense_bytes;      /**< what a dense fp32 all-reduce would have sent */
   uint64_t slices;           /**< slices exchanged */
   uint64_t overdrawn_slices; /**< started beyond the credit, because another rank had started */
+  uint64_t link_sent_bytes;  /**< the part of sent_bytes that has gone to other hosts */
 } tersum_exchange_statistics_t;
 
 /** Makes an exchange of gradients[gradient_count]. Blocks until all ranks have called it. They give
@@ -127,7 +131,7 @@ TERSUM_API int tersum_exchange_save(const tersum_exchange_t* exchange, void* buf
 
 /** Restores what tersum_exchange_save() gave on the same rank. Gradients are known by their names:
  * all else may be different now. Call it between steps. TERSUM_INVALID_ARGUMENT, and no change, if the
- * bytes do not fit. */
+ * bytes do not fit. Where hosts keep the residuals, it blocks until all ranks have called it. */
 TERSUM_API int tersum_exchange_load(tersum_exchange_t* exchange, const void* data, size_t bytes);
 
 /** The same from what all ranks have saved: data[count] of bytes[count], in any order. Now there may
@@ -143,6 +147,14 @@ TERSUM_API int tersum_exchange_take_over(tersum_exchange_t* exchange, const void
 /** Multiplies all that error feedback owes: with the new scale of the gradients over the old one,
  * when that changes. Between steps, on all ranks. */
 TERSUM_API int tersum_exchange_scale_residuals(tersum_exchange_t* exchange, double factor);
+
+/** *has_state is 0 if no compressor remembers anything. A checkpoint then needs no
+ * tersum_exchange_save(): with tersum_exchange_set_step() the run goes on with the same bits. */
+TERSUM_API int tersum_exchange_has_state(const tersum_exchange_t* exchange, int* has_state);
+
+/** The next step has this number, which random draws and warm-ups depend on. Between steps, with the
+ * same number on all ranks. */
+TERSUM_API int tersum_exchange_set_step(tersum_exchange_t* exchange, uint64_t step);
 
 /** Momentum that a gradient's compressor applies. If it is not 0, the optimizer must not apply its
  * own. */

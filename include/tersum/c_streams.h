@@ -12,6 +12,11 @@ extern "C" {
  * process, so keep it and use it again. TERSUM_UNSUPPORTED without a GPU. */
 TERSUM_API int tersum_stream_create(void** stream);
 
+/** Says that kernels of another library, such as NCCL, wait for other ranks on this GPU. Gradient
+ * exchanges that are made afterwards, in any group of this job, then launch no kernel that waits.
+ * One rank's word is enough. Never blocks. */
+TERSUM_API int tersum_comm_share_device(tersum_comm_t* comm);
+
 /** Holds `stream` (a cudaStream_t of the current device) until the operation has ended and
  * `callback` has returned. So the callback can end the process before any kernel has read the
  * result of a failed operation. It is called as by tersum_work_on_complete(). Never blocks.

@@ -230,6 +230,11 @@ class Communicator {
   /// count the least they must send; graph replays count nothing.
   std::uint64_t sent_bytes() const;
 
+  /// Says that kernels of another library, such as NCCL, wait for other ranks on this GPU. Gradient
+  /// exchanges that are made afterwards, in any group of this job, then launch no kernel that waits.
+  /// One rank's word is enough. Never blocks.
+  void share_device();
+
   const std::shared_ptr<CommunicatorState>& state() const noexcept { return state_; }
 
  private:

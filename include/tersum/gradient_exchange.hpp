@@ -87,8 +87,8 @@ struct ExchangeOptions {
   ReduceOp op = ReduceOp::Average;
   /// Accepts gradients of integer dtypes, which are refused otherwise.
   bool allow_integers = false;
-  /// Results in host memory are written where the gradients are, without a copy of their own. A
-  /// gradient whose exchange fails then holds anything.
+  /// Results are written where the gradients are, without a copy of their own. A gradient whose
+  /// exchange fails then holds anything.
   bool in_place = false;
   /// The optimizer's momentum m, of v = m v + g. Compressors with error feedback take it over: see
   /// GradientExchange::momentum().
@@ -98,6 +98,10 @@ struct ExchangeOptions {
   /// With sparse compressors that send their own choice of elements, as topk and chunkedtopk do: an
   /// element is averaged over the ranks that have sent it, not over all. Needs Average.
   bool over_senders = false;
+  /// The ranks of a host add their gradients up before they compress them, so a link carries one
+  /// copy. With this they also do so in host memory where the compressor keeps residuals. These are
+  /// then the host's: load() is collective, and take_over() is refused.
+  bool residuals_by_host = false;
 };
 
 /// Counters since the exchange was made.
@@ -110,6 +114,8 @@ struct ExchangeStatistics {
   std::uint64_t slices = 0;
   /// Slices that started beyond the credit, because another rank had started them.
   std::uint64_t overdrawn_slices = 0;
+  /// The part of sent_bytes that has gone to other hosts.
+  std::uint64_t link_sent_bytes = 0;
 };
 
 /// One slice of the plan: what travels together.
@@ -198,6 +204,9 @@ class GradientExchange {
   /// Gradients are known by their names. So priorities, compressors and sizes of slices may be
   /// others now. Gradients that are new begin without residuals, and what is saved of others is left
   /// out. With the same plan the run goes on with the same bits.
+  ///
+  /// Where hosts keep the residuals (ExchangeOptions::residuals_by_host, or several GPUs in each of
+  /// several hosts), it blocks until all ranks have called it.
   void load(std::span<const std::byte> bytes);
   /// The same from what all ranks have saved, in any order; now there may be more ranks or fewer.
   /// Nothing of what is owed is lost: each rank takes on the average.
@@ -208,6 +217,12 @@ class GradientExchange {
   /// Multiplies all that is owed. Call it between steps, on all ranks, when the gradients' scale
   /// changes: with the new scale over the old one. Error InvalidArgument unless it is positive.
   void scale_residuals(double factor);
+  /// False if no compressor remembers anything. A checkpoint then needs no save(): with set_step() the
+  /// run goes on with the same bits.
+  bool has_state() const;
+  /// The next step has this number, which random draws and warm-ups depend on. Call it between steps,
+  /// with the same number on all ranks.
+  void set_step(std::uint64_t step);
 
   /// Spec of the compressor that a gradient has got, with all parameters.
   std::string compressor(std::size_t index) const;

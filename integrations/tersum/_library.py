@@ -71,7 +71,8 @@ class ExchangeOptions(ctypes.Structure):
     _fields_ = [("size", c_size_t), ("compressor", c_char_p), ("compressor_rules", c_char_p), ("policy", c_char_p),
                 ("compress_min_bytes", c_size_t), ("bucket_bytes", c_size_t), ("slice_bytes", c_size_t),
                 ("credit_bytes", c_size_t), ("seed", POINTER(c_uint64)), ("op", c_int), ("allow_integers", c_int),
-                ("in_place", c_int), ("momentum", c_double), ("buckets", POINTER(c_size_t)), ("bucket_count", c_size_t)]
+                ("in_place", c_int), ("momentum", c_double), ("buckets", POINTER(c_size_t)), ("bucket_count", c_size_t),
+                ("residuals_by_host", c_uint64)]
 
 
 class ExchangeStatistics(ctypes.Structure):

@@ -35,6 +35,7 @@ ExchangeOptions exchange_options_of(const tersum_exchange_options_t* options) {
   result.allow_integers = given.allow_integers != 0;
   result.in_place = given.in_place != 0;
   result.momentum = given.momentum;
+  result.residuals_by_host = given.residuals_by_host != 0;
   if (given.bucket_count > 0) {
     const std::size_t* const first = &required(given.buckets, "options.buckets");
     result.buckets.assign(first, first + given.bucket_count);
@@ -65,7 +66,7 @@ std::vector<Gradient> gradients_of(const tersum_gradient_t* gradients, std::size
 }
 
 void copy_statistics(const ExchangeStatistics& now, tersum_exchange_statistics_t& result) {
-  if (result.size < sizeof(result)) {
+  if (result.size < offsetof(tersum_exchange_statistics_t, link_sent_bytes)) {
     throw Error(Code::InvalidArgument, "statistics.size is " + std::to_string(result.size) +
                                            ": set it to sizeof(tersum_exchange_statistics_t)");
   }
@@ -74,6 +75,7 @@ void copy_statistics(const ExchangeStatistics& now, tersum_exchange_statistics_t
   result.dense_bytes = now.dense_bytes;
   result.slices = now.slices;
   result.overdrawn_slices = now.overdrawn_slices;
+  if (result.size >= sizeof(result)) result.link_sent_bytes = now.link_sent_bytes;
 }
 
 namespace {
@@ -190,6 +192,16 @@ int tersum_exchange_load_all(tersum_exchange_t* exchange, const void* const* dat
 
 int tersum_exchange_scale_residuals(tersum_exchange_t* exchange, double factor) {
   return with(exchange, [&](GradientExchange& gradients) { gradients.scale_residuals(factor); });
+}
+
+int tersum_exchange_has_state(const tersum_exchange_t* exchange, int* has_state) {
+  return with(exchange, [&](const GradientExchange& gradients) {
+    required(has_state, "has_state") = gradients.has_state() ? 1 : 0;
+  });
+}
+
+int tersum_exchange_set_step(tersum_exchange_t* exchange, uint64_t step) {
+  return with(exchange, [&](GradientExchange& gradients) { gradients.set_step(step); });
 }
 
 int tersum_exchange_momentum(const tersum_exchange_t* exchange, size_t index, double* momentum) {

@@ -271,6 +271,10 @@ const Config& Communicator::config() const {
 Status Communicator::status() const {
   return checked(state_).status();
 }
+void Communicator::share_device() {
+  checked(state_).session->share_device();
+}
+
 std::uint64_t Communicator::sent_bytes() const {
   return checked(state_).group->sent_bytes.load();
 }

@@ -117,6 +117,14 @@ void GradientExchange::scale_residuals(double factor) try {
 } catch (...) {
   rethrow_as_error("scale_residuals");
 }
+bool GradientExchange::has_state() const {
+  return exchange_->has_state();
+}
+void GradientExchange::set_step(std::uint64_t step) try {
+  now(exchange_)->set_step(step);
+} catch (...) {
+  rethrow_as_error("set_step");
+}
 std::string GradientExchange::compressor(std::size_t index) const {
   return exchange_->now()->plan().gradient(index).method->spec();
 }

@@ -75,6 +75,7 @@ ExchangeStatistics Job::statistics(std::optional<std::size_t> exchange) const {
     if (exchange.value_or(e) != e) continue;
     sum.steps += all[e].steps;
     sum.sent_bytes += all[e].sent_bytes;
+    sum.link_sent_bytes += all[e].link_sent_bytes;
     sum.dense_bytes += all[e].dense_bytes;
     sum.slices += all[e].slices;
     sum.overdrawn_slices += all[e].overdrawn_slices;

@@ -147,6 +147,7 @@ void LastingExchange::count(ExchangeStatistics& sum) const {
   for (const ExchangeStatistics& one :
        {earlier_, state_ ? state_->statistics() : ExchangeStatistics()}) {
     sum.sent_bytes += one.sent_bytes;
+    sum.link_sent_bytes += one.link_sent_bytes;
     sum.dense_bytes += one.dense_bytes;
     sum.slices += one.slices;
     sum.overdrawn_slices += one.overdrawn_slices;

@@ -189,6 +189,7 @@ class Group {
   std::unordered_map<std::uint64_t, std::uint32_t> groups_made;
   std::unordered_map<transport::Key, Status> doomed;  ///< failed elsewhere before they started here
   std::atomic<std::uint64_t> sent_bytes{0};           ///< readable from any thread
+  std::atomic<std::uint64_t> link_sent_bytes{0};      ///< those of its messages to other hosts
   /// Of Communicator::set_timeout(); 0: the session's. Any thread.
   std::atomic<std::chrono::milliseconds> timeout{std::chrono::milliseconds(0)};
 

@@ -24,6 +24,10 @@ void TransferRequest::on_complete(const Status& outcome, std::size_t moved) {
   bytes = moved;
   if (!receiving && outcome.is_ok()) {
     owner.group_->count_sent(moved);
+    const std::vector<int>& hosts = owner.engine_.options().hosts;
+    const auto host_of = [&](int world) { return hosts[static_cast<std::size_t>(world)]; };
+    if (host_of(owner.group_->world(peer)) != host_of(owner.group_->world()))
+      owner.group_->link_sent_bytes.fetch_add(moved, std::memory_order_relaxed);
     owner.engine_.counters().sent_bytes.fetch_add(moved, std::memory_order_relaxed);
   }
   if (waiter) owner.engine_.resume_later(std::exchange(waiter, nullptr));

@@ -131,6 +131,7 @@ void ExchangeRounds::change_step(std::uint64_t step) {
 
 void ExchangeRounds::count(ExchangeStatistics& statistics) const noexcept {
   statistics.sent_bytes = group_->sent_bytes.load();
+  statistics.link_sent_bytes = group_->link_sent_bytes.load();
   statistics.slices = slice_count_.load();
   statistics.overdrawn_slices = overdrawn_count_.load();
 }

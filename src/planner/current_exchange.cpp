@@ -59,10 +59,12 @@ CurrentExchange::CurrentExchange(Communicator communicator, std::vector<Gradient
     : may_change_(may_plan(communicator, gradients, options)), plans_(may_change_) {
   if (!may_change_) {
     exchange_ = ExchangeState::open(communicator, std::move(gradients), options);
+    has_state_ = exchange_->has_state();
     return;
   }
   const Communicator own = communicator.split(0);
   exchange_ = ExchangeState::open(own, gradients, options);
+  has_state_ = exchange_->has_state();
   const ExchangePlan& plan = exchange_->plan();
   planning_ = std::make_unique<Planning>(
       Planning{own, std::move(gradients), options, main_compressor(plan), !has_momentum(plan),
@@ -173,6 +175,7 @@ void CurrentExchange::replace(bool dense) {
   exchange_ = std::move(next);
   earlier_.steps += counted.steps;
   earlier_.sent_bytes += counted.sent_bytes;
+  earlier_.link_sent_bytes += counted.link_sent_bytes;
   earlier_.dense_bytes += counted.dense_bytes;
   earlier_.slices += counted.slices;
   earlier_.overdrawn_slices += counted.overdrawn_slices;
@@ -195,6 +198,7 @@ ExchangeStatistics CurrentExchange::statistics() const {
   ExchangeStatistics all = earlier_;
   all.steps += latest.steps;
   all.sent_bytes += latest.sent_bytes;
+  all.link_sent_bytes += latest.link_sent_bytes;
   all.dense_bytes += latest.dense_bytes;
   all.slices += latest.slices;
   all.overdrawn_slices += latest.overdrawn_slices;

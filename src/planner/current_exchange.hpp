@@ -32,6 +32,8 @@ class CurrentExchange {
   Work submit(std::span<const Submission> bucket, Stream stream);
   void load(std::span<const std::span<const std::byte>> saved, ExchangeState::Source source);
   ExchangeStatistics statistics() const;
+  /// With the compressors that were asked for, also while dense steps are watched.
+  bool has_state() const noexcept { return has_state_; }
 
  private:
   struct Planning;
@@ -43,6 +45,7 @@ class CurrentExchange {
   void replace(bool dense);
 
   const bool may_change_;
+  bool has_state_ = false;
   std::atomic<bool> plans_;
   std::mutex planning_mutex_;  // guards planning_
   std::unique_ptr<Planning> planning_;

@@ -67,6 +67,10 @@ class Session {
   /// Peers' GPUs may write into this rank's memory from now on, until all have left.
   void lend_device_memory() noexcept { lends_device_memory_ = true; }
 
+  /// Another library's kernels may wait for peers on this rank's GPU: Communicator::share_device().
+  void share_device() noexcept { shares_device_ = true; }
+  bool shares_device() const noexcept { return shares_device_; }
+
   /// For src/device. Null in builds without CUDA.
   const std::shared_ptr<runtime::DevicePools>& device_pools() const noexcept { return pools_; }
 
@@ -83,7 +87,7 @@ class Session {
 
   process::Entry entry_;  // first: it goes when all else has gone
   std::atomic<State> state_{State::Usable};
-  std::atomic<bool> lends_device_memory_{false};
+  std::atomic<bool> lends_device_memory_{false}, shares_device_{false};
   const Config config_;
   const int rank_;
   std::shared_ptr<Trace> trace_;
