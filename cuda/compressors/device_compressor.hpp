@@ -22,9 +22,11 @@ class DecodeStatus {
  public:
   /// Clear (in `stream`). Allocates.
   explicit DecodeStatus(StreamView stream);
+  /// In the caller's memory: a word on the device, and a pinned one. Call clear() first.
+  DecodeStatus(std::uint32_t* word, std::uint32_t* copy) noexcept : word_(word), copy_(copy) {}
 
   /// For kernels: 0, or a Fault below.
-  std::uint32_t* device() const noexcept { return word_.as<std::uint32_t>(); }
+  std::uint32_t* device() const noexcept { return word_; }
   /// Forgets what was found, in the order of `stream`.
   void clear(StreamView stream) const;
   /// Copies the word to the host. Does not block: status() is right when `stream` is done.
@@ -36,8 +38,9 @@ class DecodeStatus {
   using enum twins::Fault;
 
  private:
-  DeviceBuffer word_;
-  PinnedBuffer copy_;
+  DeviceBuffer own_word_;
+  PinnedBuffer own_copy_;
+  std::uint32_t *word_, *copy_;
 };
 
 /// The device form of one compressor with its parameters: immutable, shared, re-entrant. All calls

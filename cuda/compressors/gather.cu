@@ -1,10 +1,9 @@
 #include "cuda/compressors/gather.hpp"
 
-#include <cstring>
+#include <cstdint>
 #include <string>
 
 #include "cuda/compressors/codec.cuh"
-#include "cuda/core/kernel_copy.hpp"
 #include "cuda/core/kernels.hpp"
 #include "tersum/error.hpp"
 
@@ -33,9 +32,6 @@ __device__ double widen(float x) {
   if (magnitude_of(x) <= kInfinityBits) return static_cast<double>(x);
   return __longlong_as_double(static_cast<long long>(
       (bits & 0x80000000u) << 32 | 0x7ff8000000000000ull | (bits & 0x3fffffu) << 29));
-}
-__device__ float quiet(float x) {
-  return keep_nan(x, x);
 }
 
 struct alignas(16) Floats {
@@ -108,130 +104,79 @@ __device__ void write8(std::byte* data, DType dtype, std::size_t i, const float 
   }
 }
 
-/// The row that a tile belongs to: the last one that starts at or before it.
-__device__ std::uint32_t row_of(const GatherPlan::Row* rows, std::uint32_t count,
-                                std::uint32_t tile) {
-  std::uint32_t low = 0;
-  std::uint32_t high = count;
-  while (high - low > 1) {
-    const std::uint32_t middle = (low + high) / 2;
-    if (rows[middle].first_tile <= tile) {
-      low = middle;
-    } else {
-      high = middle;
-    }
-  }
-  return low;
+struct Terms {
+  const std::byte* data[kMostTerms];
+  int count;
+};
+
+__device__ float divided(float sum, float divisor) {
+  return divisor == 1 ? sum : __fdiv_rn(sum, divisor);
 }
 
-/// One tile of one tensor per block, to the bucket or from it.
-template <bool kGather>
-__global__ __launch_bounds__(kThreads) void move_tiles(const GatherPlan::Row* rows,
-                                                       std::uint32_t row_count, float* bucket) {
-  const GatherPlan::Row row = rows[row_of(rows, row_count, blockIdx.x)];
-  float* place = bucket + row.offset;
-  const std::size_t start = (blockIdx.x - row.first_tile) * kTile;
-  const bool aligned =
-      (reinterpret_cast<std::uintptr_t>(row.data) | reinterpret_cast<std::uintptr_t>(place)) % 16 ==
-      0;
-  if (aligned && start + kTile <= row.count) {
-    const std::size_t i = start + threadIdx.x * kEach;
-    auto* side = reinterpret_cast<std::byte*>(place);
-    float x[kEach];
-    read8(kGather ? row.data : side, kGather ? row.dtype : DType::Float32, i, x);
+/// One tile per block.
+__global__ __launch_bounds__(kThreads) void gather_tiles(const __grid_constant__ Terms terms,
+                                                         DType dtype, float divisor,
+                                                         std::byte* output, DType output_dtype,
+                                                         std::size_t count, bool aligned) {
+  const std::size_t tile = std::size_t{blockIdx.x} * kTile;
+  if (aligned && count - tile >= kTile) {
+    const std::size_t i = tile + std::size_t{threadIdx.x} * kEach;
+    float sums[kEach], x[kEach];
+    read8(terms.data[0], dtype, i, sums);
+    for (int t = 1; t < terms.count; ++t) {
+      read8(terms.data[t], dtype, i, x);
 #pragma unroll
-    for (int c = 0; c < kEach; ++c) x[c] = quiet(x[c]);
-    write8(kGather ? side : row.data, kGather ? DType::Float32 : row.dtype, i, x);
+      for (int c = 0; c < kEach; ++c) sums[c] += x[c];
+    }
+#pragma unroll
+    for (int c = 0; c < kEach; ++c) sums[c] = divided(sums[c], divisor);
+    write8(output, output_dtype, i, sums);
     return;
   }
-  float x[kEach];
-#pragma unroll
-  for (int c = 0; c < kEach; ++c) {
-    const std::size_t i = start + c * kThreads + threadIdx.x;
-    x[c] = i >= row.count ? 0.0f : kGather ? read(row.data, row.dtype, i) : place[i];
-  }
-#pragma unroll
-  for (int c = 0; c < kEach; ++c) {
-    const std::size_t i = start + c * kThreads + threadIdx.x;
-    if (i >= row.count) continue;
-    if constexpr (kGather) place[i] = quiet(x[c]);
-    if constexpr (!kGather) write(row.data, row.dtype, i, quiet(x[c]));
+  for (std::size_t i = tile + threadIdx.x; i < count && i < tile + kTile; i += kThreads) {
+    float sum = read(terms.data[0], dtype, i);
+    for (int t = 1; t < terms.count; ++t) sum += read(terms.data[t], dtype, i);
+    write(output, output_dtype, i, divided(sum, divisor));
   }
 }
 
-void check_tensor(const BucketTensor& tensor) {
-  if (!is_floating(tensor.dtype)) {
+/// Returns whether `data` is aligned for wide accesses.
+bool check_elements(const void* data, DType dtype) {
+  if (!is_floating(dtype)) {
     throw Error(Code::InvalidArgument,
-                "a bucket takes floating tensors, not " + std::string(to_string(tensor.dtype)));
+                "gather: " + std::string(to_string(dtype)) + " is no floating type");
   }
-  if (reinterpret_cast<std::uintptr_t>(tensor.data) % element_bytes(tensor.dtype) != 0) {
-    throw Error(Code::InvalidArgument, "a tensor is not aligned to its elements of " +
-                                           std::string(to_string(tensor.dtype)));
+  const auto address = reinterpret_cast<std::uintptr_t>(data);
+  if (address % element_bytes(dtype) != 0) {
+    throw Error(Code::InvalidArgument,
+                "gather: data is not aligned to " + std::string(to_string(dtype)));
   }
+  return address % 16 == 0;
 }
 
 }  // namespace
 
-GatherPlan::GatherPlan(std::span<const BucketTensor> tensors, StreamView stream) {
-  std::size_t tiles = 0;
-  for (const BucketTensor& tensor : tensors) {
-    check_tensor(tensor);
-    if (tensor.count == 0) continue;
-    rows_.push_back({static_cast<std::byte*>(tensor.data), tensor.count, tensor.offset,
-                     static_cast<std::uint32_t>(tiles), tensor.dtype});
-    tiles += (tensor.count + kTile - 1) / kTile;
+void gather(StreamView stream, std::span<const void* const> terms, DType dtype, float divisor,
+            void* output, DType output_dtype, std::size_t count) {
+  if (terms.empty() || terms.size() > kMostTerms) {
+    throw Error(Code::InvalidArgument, "gather: " + std::to_string(terms.size()) +
+                                           " terms; it takes 1 to " + std::to_string(kMostTerms));
   }
-  if (tiles >= std::size_t{1} << 31) {
-    throw Error(Code::Unsupported,
-                "a bucket of " + std::to_string(tiles) + " tiles is too large for one launch");
+  bool aligned = check_elements(output, output_dtype);
+  Terms all{};
+  for (const void* const term : terms) {
+    aligned = check_elements(term, dtype) && aligned;
+    all.data[all.count++] = static_cast<const std::byte*>(term);
   }
-  tiles_ = static_cast<std::uint32_t>(tiles);
-  const std::size_t bytes = rows_.size() * sizeof(Row);
-  table_ = DeviceBuffer(bytes);
-  for (PinnedBuffer& staging : staging_) staging = PinnedBuffer(bytes);
-  upload(stream);
-}
-
-void GatherPlan::rebind(std::span<void* const> data, StreamView stream) {
-  std::size_t row = 0;
-  if (data.size() != rows_.size()) {
-    throw Error(Code::InvalidArgument, std::to_string(data.size()) + " addresses for " +
-                                           std::to_string(rows_.size()) +
-                                           " tensors that are not empty");
-  }
-  for (void* address : data) {
-    const BucketTensor tensor{address, rows_[row].count, rows_[row].dtype, rows_[row].offset};
-    check_tensor(tensor);
-    rows_[row++].data = static_cast<std::byte*>(address);
-  }
-  upload(stream);
-}
-
-void GatherPlan::upload(StreamView stream) {
-  if (rows_.empty()) return;
-  uploaded_[turn_].synchronize();
-  std::memcpy(staging_[turn_].data(), rows_.data(), staging_[turn_].bytes());
-  copy_by_kernel(stream, table_.data(), staging_[turn_].data(), table_.bytes());
-  uploaded_[turn_].record(stream);
-  turn_ = 1 - turn_;
-}
-
-void GatherPlan::gather(StreamView stream, float* bucket) const {
-  if (tiles_ == 0) return;
-  move_tiles<true><<<tiles_, kThreads, 0, stream.get()>>>(
-      table_.as<Row>(), static_cast<std::uint32_t>(rows_.size()), bucket);
+  if (count == 0) return;
+  const auto tiles = static_cast<unsigned>((count + kTile - 1) / kTile);
+  gather_tiles<<<tiles, kThreads, 0, stream.get()>>>(
+      all, dtype, divisor, static_cast<std::byte*>(output), output_dtype, count, aligned);
   check_launch("gather");
 }
 
-void GatherPlan::scatter(StreamView stream, const float* bucket) const {
-  if (tiles_ == 0) return;
-  move_tiles<false><<<tiles_, kThreads, 0, stream.get()>>>(
-      table_.as<Row>(), static_cast<std::uint32_t>(rows_.size()), const_cast<float*>(bucket));
-  check_launch("scatter");
-}
-
 const void* gather_kernel() {
-  return reinterpret_cast<const void*>(move_tiles<true>);
+  return reinterpret_cast<const void*>(gather_tiles);
 }
 
 }  // namespace tersum::gpu

@@ -1,65 +1,30 @@
-// Gradients into their bucket and back, all of a bucket in one launch.
+// Elements of one or several tensors into one: converted, or added up on the way.
 #pragma once
 
 #include <cstddef>
-#include <cstdint>
 #include <span>
-#include <vector>
 
-#include "cuda/core/buffer.hpp"
-#include "cuda/core/event.hpp"
 #include "cuda/core/stream.hpp"
 #include "tersum/types.hpp"
 
 namespace tersum::gpu {
 
-/// One tensor of a bucket: `count` contiguous elements of a floating `dtype` at `data` on the
-/// device, aligned to their size, which are the fp32 elements from `offset` on of the bucket.
-struct BucketTensor {
-  void* data = nullptr;
-  std::size_t count = 0;
-  DType dtype = DType::Float32;
-  std::size_t offset = 0;
-};
+/// output[i] = (terms[0][i] + terms[1][i] + ...) / divisor for all i < count: in fp32, in this order,
+/// and rounded to nearest even. The bits are the CPU's, but for the payloads of NaNs that were added.
+///
+/// Terms are of `dtype`, and lie wherever the current device can read: on peers, or in pinned memory.
+/// `output` may be one of them if it has their type. Accesses are 16 bytes wide where all pointers are
+/// aligned so. Puts one kernel into `stream`, and does not allocate. Error InvalidArgument for a type
+/// that is not floating, for misaligned elements, and for no terms or more than kMostTerms.
+void gather(StreamView stream, std::span<const void* const> terms, DType dtype, float divisor,
+            void* output, DType output_dtype, std::size_t count);
 
-/// Where the tensors of one bucket lie, kept in device memory so that a step needs one launch for
-/// hundreds of them. Tensors do not overlap in the bucket; what lies between them is not touched.
-/// Accesses are 16 bytes wide where a tensor and its place in the bucket are aligned to 16 bytes,
-/// element by element elsewhere. Used by one thread at a time.
-class GatherPlan {
- public:
-  /// Uploads the table in `stream`; later calls are in this stream or ordered after it. Allocates.
-  /// Error InvalidArgument for a dtype that is not floating and for misaligned data.
-  GatherPlan(std::span<const BucketTensor> tensors, StreamView stream);
+inline constexpr std::size_t kMostTerms = 128;
 
-  /// The tensors are at other addresses from now on (in the order of `stream`): one for each
-  /// that is not empty, with the same counts and dtypes. Does not allocate, and blocks the host
-  /// only if the last but one rebind() has not been carried out yet.
-  void rebind(std::span<void* const> data, StreamView stream);
-
-  /// bucket[offset + i] = fp32(tensor[i]). `bucket` is 4-byte aligned; 16 is faster.
-  void gather(StreamView stream, float* bucket) const;
-  /// tensor[i] = dtype(bucket[offset + i]), rounded to nearest even.
-  void scatter(StreamView stream, const float* bucket) const;
-
-  /// A row of the device table.
-  struct Row {
-    std::byte* data;
-    std::size_t count;
-    std::size_t offset;
-    std::uint32_t first_tile;
-    DType dtype;
-  };
-
- private:
-  void upload(StreamView stream);
-
-  std::vector<Row> rows_;
-  std::uint32_t tiles_ = 0;
-  DeviceBuffer table_;
-  PinnedBuffer staging_[2];
-  Event uploaded_[2];
-  int turn_ = 0;
-};
+/// The same of a single term: a conversion.
+inline void convert(StreamView stream, const void* input, DType dtype, void* output,
+                    DType output_dtype, std::size_t count) {
+  gather(stream, {&input, 1}, dtype, 1, output, output_dtype, count);
+}
 
 }  // namespace tersum::gpu

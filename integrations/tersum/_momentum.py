@@ -33,7 +33,9 @@ def momenta_to_undo(optimizer, momenta):
 
 def warn_if_too_coarse(optimizer, counters):
     """Adam divides by the size of past gradients. What arrives seldom and in bursts looks large to it, and learns slowly."""
-    if "betas" in optimizer.defaults and 12 * counters["sent_bytes"] < counters["dense_bytes"]:
+    link = "link_" if counters.get("link_dense_bytes") else ""  # inside a host gradients are dense
+    sent, dense = counters[link + "sent_bytes"], counters[link + "dense_bytes"]
+    if "betas" in optimizer.defaults and 12 * sent < dense:
         warnings.warn(f"tersum: {type(optimizer).__name__} learns more slowly from gradients that are compressed "
-                      f"{counters['dense_bytes'] / max(1, counters['sent_bytes']):.0f} times. Compare the loss with that of "
-                      '"preset:small"; see docs/comparison.md', stacklevel=2)
+                      f"{dense / max(1, sent):.0f} times. Compare the loss with that of "
+                      '"preset:lean"; see docs/comparison.md', stacklevel=2)

@@ -1,7 +1,7 @@
 """Tersum for Accelerate.
 
 model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
-tersum.accelerate.attach(accelerator, model, optimizer, "preset:small")
+tersum.accelerate.attach(accelerator, model, optimizer, "preset:lean")
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Tersum for Lightning's Trainer and for Fabric.
 
-lightning.Trainer(strategy=TersumStrategy("preset:small"))
-lightning.Fabric(strategy=TersumFabricStrategy("preset:small"))
+lightning.Trainer(strategy=TersumStrategy("preset:lean"))
+lightning.Fabric(strategy=TersumFabricStrategy("preset:lean"))
 """
 
 from __future__ import annotations

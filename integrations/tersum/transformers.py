@@ -1,6 +1,6 @@
 """Tersum for Hugging Face's Trainer.
 
-Trainer(model, arguments, ..., callbacks=[TersumCallback("preset:small")])
+Trainer(model, arguments, ..., callbacks=[TersumCallback("preset:lean")])
 """
 
 from __future__ import annotations
@@ -94,6 +94,8 @@ class TersumCallback(TrainerCallback):
         if resumed and not attachment.is_in_checkpoints:
             if states := checkpoints.read_files(attachment, resumed):
                 attachment.load(states)
+            elif not attachment.has_state:
+                attachment.set_step(state.global_step)
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Each rank adds its file to the checkpoint."""

@@ -56,7 +56,7 @@ bool has_device_form(const Compressor&) {
   return false;
 }
 
-std::unique_ptr<DeviceGradients> open_device_gradients(Engine&, std::size_t) {
+std::unique_ptr<DeviceGradients> open_device_gradients(Session&, std::shared_ptr<Group>) {
   refuse_device_memory();
 }
 

@@ -16,7 +16,7 @@ class Session;
 
 namespace runtime {
 
-/// Memory, streams, device compressors and their states, of one exchange on one device.
+/// Device compressors and their states, of one exchange on one device.
 /// Compression happens on the device, before bytes leave it. Between GPUs of one host slices go
 /// from memory to memory, otherwise as messages through pinned host memory.
 class DeviceGradients {
@@ -45,10 +45,17 @@ class DeviceGradients {
   /// went wrong if something did. Does not block. One call at a time.
   virtual void when_reached(Stream stream, std::function<void(const Status&)> function) = 0;
 
-  /// Opens the ways that need all ranks. Collective over `group`, blocks. `only_messages`: all
-  /// gradients have owners, so no way from GPU to GPU is needed.
-  virtual void connect(Session& session, const std::shared_ptr<Group>& group,
-                       bool only_messages) = 0;
+  /// What the exchange's gradients on the device could make use of.
+  struct Needs {
+    bool all_reduces = false;  ///< some have no owner
+    bool host_sums = false;    ///< some could be added up inside their hosts
+    bool looks_at_results = false;  ///< copy() will be asked to
+    std::size_t credit_bytes = 0;
+  };
+
+  /// Opens the ways that need all ranks. Collective, blocks. Returns, on all ranks alike, whether
+  /// slices that go by host get their peers' elements without a detour through host memory.
+  virtual bool connect(const HostLayout& hosts, const Needs& needs) = 0;
 
   /// Makes what each slice will need of its own: all of the exchange's slices in device memory,
   /// once, after connect() and before any exchange; and memory for the messages of those that
@@ -56,10 +63,6 @@ class DeviceGradients {
   /// then lets nobody allocate. Collective, as connect(): throws on all ranks if it fails on one.
   virtual void prepare(std::span<const std::shared_ptr<const SliceJob>> jobs,
                        std::size_t credit_bytes) = 0;
-
-  /// 0 if each rank has the residuals of its own gradients. Else they are shared by host, and this
-  /// says by which, on all ranks alike: states are for the same hosts only.
-  virtual std::uint64_t layout_digest() const noexcept = 0;
 
   /// Combines one slice over all ranks. [engine]
   virtual Task<> exchange(Operation& op, const SliceJob& job) = 0;
@@ -72,8 +75,8 @@ class DeviceGradients {
   /// runs here any more.
   virtual void recover() = 0;
 
-  /// Copies `count` elements of device memory. With `look`: false if it has seen an infinity or a NaN,
-  /// here or in another copy of this step. [engine]
+  /// Copies `count` elements of device memory, unless `to` is `from`. With `look`: false if it has
+  /// seen an infinity or a NaN, here or in another copy of this step. [engine]
   virtual Task<bool> copy(Operation& op, void* to, const void* from, std::size_t count, DType dtype,
                           bool look) = 0;
 };
@@ -82,9 +85,10 @@ class DeviceGradients {
 /// host (SliceJob::on_host).
 bool has_device_form(const Compressor& compressor);
 
-/// For the calling thread's current device. `slices` of the exchange. Error Unsupported in builds
-/// without CUDA, and without a GPU.
-std::unique_ptr<DeviceGradients> open_device_gradients(Engine& engine, std::size_t slices);
+/// For the calling thread's current device. Error Unsupported in builds without CUDA, and without a
+/// GPU.
+std::unique_ptr<DeviceGradients> open_device_gradients(Session& session,
+                                                       std::shared_ptr<Group> group);
 
 }  // namespace runtime
 }  // namespace tersum

@@ -73,11 +73,27 @@ void check(PlannedGradient& gradient, bool allow_integers, std::uint64_t& taken)
   taken += gradient.bytes();
 }
 
+runtime::HostLayout layout_of(const CommunicatorState& communicator) {
+  std::vector<int> ids;
+  for (const int member : communicator.group->members())
+    ids.push_back(communicator.session->host_of(member));
+  return {ids, communicator.group->rank()};
+}
+
+bool remembers(const Compressor& compressor) {
+  const CompressorTraits& traits = compressor.traits();
+  return traits.aggregation == Aggregation::Rounds || traits.dense_steps > 0 ||
+         compressor.make_state(1) != nullptr;
+}
+
 }  // namespace
 
 ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gradient> list,
                            const ExchangeOptions& options)
-    : op(options.op), in_place(options.in_place) {
+    : op(options.op),
+      in_place(options.in_place),
+      residuals_by_host(options.residuals_by_host),
+      hosts(layout_of(communicator)) {
   if (op != ReduceOp::Average && op != ReduceOp::Sum)
     throw Error(Code::InvalidArgument,
                 "a gradient exchange averages or sums, not " + std::string(to_string(op)));
@@ -113,6 +129,8 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
         rules.choose(gradient.key, gradient.count, gradient.dtype, gradient.compressor);
     gradient.method = compressors::with_momentum_of_optimizer(gradient.method, options.momentum);
     gradient.reducer = gradient.method->reducer() ? gradient.method->reducer() : gradient.method;
+    gradient.has_state = remembers(*gradient.method) || remembers(*gradient.reducer);
+    has_state = has_state || gradient.has_state;
     gradient.name_hash = compressors::key_hash(gradient.key);
     const CompressorTraits& traits = gradient.method->traits();
     inputs.push_back({gradient.key, gradient.count, element_bytes(gradient.dtype),
@@ -142,7 +160,7 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
       description += "gradient " + gradient.key + " shape=" + gradient.shape_text() + "\n";
   if (schedule.policy == scheduler::Policy::Dear) description += "policy dear\n";  // other messages
   if (over_senders) description += "average over the senders\n";
-  hash = runtime::mix(plan.hash, compressors::key_hash(description));
+  hash = hash_without_hosts = runtime::mix(plan.hash, compressors::key_hash(description));
 
   for (scheduler::Slice& planned : plan.slices) {
     const auto number = static_cast<std::uint32_t>(slices.size());
@@ -165,6 +183,35 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
   for (const std::string& rule : rules.without_match(keys)) session.engine().logger().warn(rule);
 }
 
+bool ExchangePlan::may_go_by_host(const PlannedGradient& gradient) const {
+  const CompressorTraits& traits = gradient.method->traits();
+  const bool counts_senders = over_senders && traits.aggregation == Aggregation::SparseMerge;
+  return is_floating(gradient.dtype) && element_bytes(gradient.dtype) <= sizeof(float) &&
+         traits.aggregation != Aggregation::Rounds && !traits.sends_changes && !counts_senders;
+}
+
+bool ExchangePlan::is_summed_by_gpus(const PlannedGradient& gradient) const {
+  return may_go_by_host(gradient) && hosts.is_nested() && hosts.is_even() && !gradient.owner &&
+         gradient.on_device() && runtime::has_device_form(*gradient.method);
+}
+
+void ExchangePlan::choose_paths(bool maps_peers) {
+  for (PlannedGradient& gradient : gradients) {
+    if (!may_go_by_host(gradient)) continue;
+    // A dense all-reduce in host memory adds up by host anyway.
+    gradient.dense_by_host = gradient.owner ? hosts.is_nested()
+                                            : maps_peers && gradient.on_device() &&
+                                                  runtime::has_device_form(*gradient.method);
+    if (gradient.method->traits().name == "none")
+      gradient.by_host = gradient.dense_by_host;
+    else
+      gradient.by_host = hosts.is_nested() && (!gradient.has_state || residuals_by_host ||
+                                               (maps_peers && is_summed_by_gpus(gradient)));
+    hosts_keep_state = hosts_keep_state || (gradient.by_host && gradient.has_state);
+  }
+  if (hosts_keep_state) hash = runtime::mix(hash, hosts.digest());
+}
+
 std::size_t ExchangePlan::index_of(std::string_view key) const {
   const auto found = index.find(std::string(key));
   if (found != index.end()) return found->second;
@@ -180,10 +227,10 @@ const PlannedGradient& ExchangePlan::gradient(std::size_t number) const {
 
 std::uint32_t agree(Communicator communicator, const ExchangePlan& plan) {
   struct Entry {
-    std::uint64_t hash, id;
+    std::uint64_t hash, id, residuals_by_host;
   };
   const Session& session = *communicator.state()->session;
-  Entry mine{plan.hash, 0};
+  Entry mine{plan.hash, 0, plan.residuals_by_host ? 1u : 0u};
   session.run_on_engine([&] { mine.id = session.engine().new_group_id(); });
   std::vector<Entry> all(static_cast<std::size_t>(communicator.size()));
   communicator.all_gather(&mine, all.data(), sizeof(Entry), DType::UInt8).wait();
@@ -205,6 +252,10 @@ std::uint32_t agree(Communicator communicator, const ExchangePlan& plan) {
                                     std::to_string(rank) +
                                     " (theirs): " + scheduler::first_difference(first, second));
   }
+  if (std::ranges::count(all, mine.residuals_by_host, &Entry::residuals_by_host) != std::ssize(all))
+    throw Error(Code::Mismatch,
+                "the gradient exchange differs between the ranks: set residuals_by_host on all "
+                "of them, or on none");
   if (all.front().id == 0)
     throw Error(Code::Unsupported,
                 "rank " + std::to_string(communicator.state()->group->world(0)) +
@@ -227,20 +278,33 @@ static void release_zeros(CompressorState* state) {
   if (auto* const small = dynamic_cast<compressors::SmallResidual*>(state)) small->release_zeros();
 }
 
+static std::unique_ptr<CompressorState> state_on_device(runtime::DeviceGradients& device,
+                                                        const Compressor& compressor,
+                                                        const PlannedGradient& gradient) try {
+  return device.make_state(compressor, gradient.shape);
+} catch (const Error& error) {
+  if (error.code() != Code::OutOfMemory || !gradient.has_state) throw;
+  gradient.refuse(": the GPU has no room for the residuals of " + compressor.spec() +
+                      ", which take 8 bytes or more for each element of the whole model. Use "
+                      "preset:lean, which keeps none (" +
+                      error.status().message() + ")",
+                  Code::OutOfMemory);
+}
+
 ExchangeMemory::ExchangeMemory(const CommunicatorState& communicator,
                                std::shared_ptr<const ExchangePlan> plan)
     : plan_(std::move(plan)), rank_(static_cast<std::uint32_t>(communicator.group->world())) {
   Session& session = *communicator.session;
   if (std::ranges::any_of(plan_->gradients, &PlannedGradient::on_device)) {
     session.lend_device_memory();
-    device_ = runtime::open_device_gradients(session.engine(), plan_->slices.size());
+    device_ = runtime::open_device_gradients(session, communicator.group);
   }
   for (const PlannedGradient& gradient : plan_->gradients) {
     Place& place = places_.emplace_back();
     place.on_host = gradient.on_device() && !runtime::has_device_form(*gradient.method);
     const auto make_state = [&](const Compressor& compressor) {
       auto state = gradient.on_device() && !place.on_host
-                       ? device_->make_state(compressor, gradient.shape)
+                       ? state_on_device(*device_, compressor, gradient)
                        : state_on_host(compressor, gradient);
       return state ? states_.emplace_back(std::move(state)).get() : nullptr;
     };
@@ -251,10 +315,12 @@ ExchangeMemory::ExchangeMemory(const CommunicatorState& communicator,
     if (traits.aggregation == Aggregation::Recompress && !gradient.owner)
       place.reducer_state = make_state(*gradient.reducer);
     release_zeros(place.reducer_state);
+    if (plan_->residuals_by_host && plan_->hosts.is_nested() && plan_->may_go_by_host(gradient))
+      release_zeros(place.state);
     const int rank = communicator.group->rank();
-    const bool writes_result =
-        gradient.owner.value_or(rank) == rank || traits.aggregation == Aggregation::Rounds;
-    if (gradient.on_device() && writes_result)
+    const bool stages_result = (gradient.owner.value_or(rank) == rank && !plan_->in_place) ||
+                               traits.aggregation == Aggregation::Rounds;
+    if (gradient.on_device() && stages_result)
       place.result = device_->allocate(gradient.bytes());
     else if (!gradient.on_device() && !plan_->in_place)
       place.backup = backups_.emplace_back(gradient.bytes()).data();
@@ -292,6 +358,7 @@ std::shared_ptr<runtime::SliceJob> ExchangeMemory::make_job(std::uint32_t slice,
          {plan_->seed, step, plan_->gradients[gradient].name_hash, offset, rank_},
          plan_->gradients[gradient].shape});
   }
+  if ((begins ? first.dense_by_host : first.by_host) && job->count() > 0) plan_->hosts.cut(*job);
   return job;
 }
 

@@ -13,6 +13,7 @@
 #include "scheduler/plan.hpp"
 #include "scheduler/scheduler.hpp"
 #include "src/exchange/device_gradients.hpp"
+#include "src/exchange/host_layout.hpp"
 #include "src/exchange/slice_job.hpp"
 #include "src/session/session.hpp"
 #include "tersum/gradient_exchange.hpp"
@@ -39,6 +40,9 @@ struct PlannedGradient : Gradient {
   std::shared_ptr<const Compressor> method, reducer;
   std::uint64_t name_hash = 0;
   std::vector<std::uint32_t> slices;
+  bool has_state = false;  ///< its compressor remembers something between steps
+  bool by_host = false;    ///< the ranks of each host add it up first: ExchangePlan::choose_paths()
+  bool dense_by_host = false;  ///< the same of its steps without compression
 };
 
 struct PlannedSlice : scheduler::Slice {
@@ -53,6 +57,14 @@ struct ExchangePlan {
   /// that this machine has no room for.
   ExchangePlan(const CommunicatorState& communicator, std::vector<Gradient> list,
                const ExchangeOptions& options);
+
+  /// Decides which gradients go by host. `maps_peers`: the GPUs of each host read each other's
+  /// memory. All ranks call it alike, before the plan is used.
+  void choose_paths(bool maps_peers);
+  /// The ranks of a host could add this gradient up first, whatever it remembers.
+  bool may_go_by_host(const PlannedGradient& gradient) const;
+  /// It goes by host on GPUs that read each other's memory, even if it has residuals.
+  bool is_summed_by_gpus(const PlannedGradient& gradient) const;
 
   /// Error InvalidArgument if there is no such gradient.
   std::size_t index_of(std::string_view key) const;
@@ -77,6 +89,10 @@ struct ExchangePlan {
   bool in_place;
   bool counts_steps = true;
   bool over_senders = false;
+  bool residuals_by_host;
+  bool has_state = false;            ///< some gradient has
+  bool hosts_keep_state = false;     ///< some gradient that has goes by host
+  runtime::HostLayout hosts;
   std::uint64_t seed = 0;
   std::vector<PlannedGradient> gradients;
   std::vector<PlannedSlice> slices;
@@ -87,6 +103,7 @@ struct ExchangePlan {
   std::uint64_t dense_bytes_per_step = 0;
   std::string description;  ///< what ranks compare
   std::uint64_t hash = 0;
+  std::uint64_t hash_without_hosts = 0;  ///< what it is unless hosts keep state
 };
 
 /// Compares the plans of all ranks. Error Mismatch says where they differ, on all ranks alike.
@@ -103,16 +120,18 @@ class ExchangeMemory {
 
   /// Of all gradients, in their order.
   const std::vector<std::unique_ptr<CompressorState>>& states() noexcept { return states_; }
-  bool has_states() const noexcept { return !states_.empty(); }
   /// What a gradient's compressor remembers, and its reducer, where this rank owns a shard; or null.
   CompressorState* state(std::size_t gradient) noexcept { return places_[gradient].state; }
   CompressorState* reducer_state(std::size_t gradient) noexcept {
     return places_[gradient].reducer_state;
   }
 
+  /// A step in which no compressor warms up any more.
+  static constexpr std::uint64_t kAfterWarmup = ~std::uint64_t{0};
   /// For a slice in step `step`. Where the gradients are is not in it yet.
   std::shared_ptr<runtime::SliceJob> make_job(std::uint32_t slice, std::uint64_t step) const;
-  /// Where slices write the results of a gradient on a GPU, so that a failure spoils nothing.
+  /// Where slices write the results of a gradient on a GPU, so that a failure spoils nothing. Null
+  /// if they write them in place.
   std::byte* result(std::size_t gradient) const noexcept { return places_[gradient].result; }
   /// Room for a copy of a part in host memory, for the same purpose. Not if the plan is in place.
   std::span<std::byte> backup(const runtime::SlicePart& part) const noexcept {

@@ -252,7 +252,8 @@ void ExchangeRounds::start_slice(std::uint32_t slice) {
   if (plan_->schedule.policy == scheduler::Policy::Dear && job->device == nullptr)
     job->halfway = [this, slice](Operation& op) { return halfway(op, slice); };
   std::uint64_t detail = runtime::mix(plan_->hash, slice);
-  if (job->parts.size() < plan_->slices[slice].segments.size())
+  const auto is_skipped = [&](std::size_t gradient) { return gradients_[gradient].skipped; };
+  if (std::ranges::any_of(plan_->slices[slice].gradients, is_skipped))
     for (const runtime::SlicePart& part : job->parts) detail = runtime::mix(detail, part.gradient);
   const runtime::Signature signature{.kind = runtime::CallKind::ExchangeSlice,
                                      .dtype = job->dtype,
@@ -292,14 +293,14 @@ Task<> ExchangeRounds::run_slice(Operation& op, std::shared_ptr<SliceJob> job) {
   Task<std::optional<bool>> exchange = exchange_slice(op, *job);
   const std::optional<bool> seen = co_await exchange;
   if (job->backup != nullptr) gradients_[job->parts[0].gradient].backed_up.push_back(job->parts[0]);
-  if (memory_->has_states() && job->device == nullptr) {
+  if (plan_->has_state && job->device == nullptr) {
     Task<bool> look = all_finite(op, *job, seen);
     const bool finite = co_await look;
     finite_ = finite_ && finite;
   }
   if (job->device == nullptr) co_return;
   if (gets_result) co_await deliver_on_device(op, *job);
-  if (memory_->has_states() && job->owner != SliceJob::kAll) {
+  if (plan_->has_state && job->owner != SliceJob::kAll) {
     Task<bool> verdict = all_finite(op, *job, finite_);
     const bool finite = co_await verdict;
     finite_ = finite_ && finite;
@@ -342,15 +343,17 @@ Task<> ExchangeRounds::back_up(Operation& op, const SliceJob& job) {
     gradients_[part.gradient].backed_up.push_back(part);
 }
 
-/// Gradients whose last slice this is: their results are whole, and only now the user's memory
-/// changes.
+/// Gradients whose last slice this is: their results are whole. Unless they were written in place,
+/// only now the user's memory changes.
 Task<> ExchangeRounds::deliver_on_device(Operation& op, const SliceJob& job) {
   for (std::size_t gradient : plan_->slices[job.slice].gradients) {
     const std::size_t count = plan_->gradients[gradient].count;
     if (--gradients_[gradient].slices_to_deliver > 0 || count == 0) continue;
+    void *const data = gradients_[gradient].data, *const staged = memory_->result(gradient);
+    if (staged == nullptr && !plan_->has_state) continue;
     op.set_stage(Stage::Decompressed, "copying");
-    Task<bool> copy = job.device->copy(op, gradients_[gradient].data, memory_->result(gradient),
-                                       count, job.dtype, memory_->has_states());
+    Task<bool> copy = job.device->copy(op, data, staged != nullptr ? staged : data, count,
+                                       job.dtype, plan_->has_state);
     const bool finite = co_await copy;
     finite_ = finite_ && finite;
   }
@@ -369,9 +372,14 @@ void ExchangeRounds::on_slice_end(std::uint32_t slice, const Status& status) {
     if (!slices_[slice].second_half) end_first_half();
   }
   if (status.is_ok() && --slices_to_end_ == 0 && plan_->counts_steps) {
-    const std::uint64_t sent = group_->sent_bytes;
-    engine().counters().count_step(step_ + 1, sent - std::exchange(counted_bytes_, sent),
-                                   plan_->dense_bytes_per_step);
+    // Where hosts have several ranks, what these hand each other is dense, and costs next to nothing.
+    const runtime::HostLayout& hosts = plan_->hosts;
+    const std::uint64_t sent = hosts.is_nested() ? group_->link_sent_bytes : group_->sent_bytes;
+    std::uint64_t dense = plan_->dense_bytes_per_step;
+    if (hosts.is_nested())
+      dense = dense * static_cast<std::uint64_t>(hosts.hosts() - 1) /
+              static_cast<std::uint64_t>(hosts.ranks() - 1);
+    engine().counters().count_step(step_ + 1, sent - std::exchange(counted_bytes_, sent), dense);
   }
   for (std::size_t gradient : gradients) complete_if_ended(gradients_[gradient]);
   advance();

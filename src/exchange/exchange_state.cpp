@@ -12,8 +12,6 @@ namespace tersum {
 
 namespace {
 
-constexpr std::uint64_t kAfterWarmup = ~std::uint64_t{0};
-
 bool all_done(const std::vector<std::shared_ptr<WorkState>>& works) {
   return std::ranges::all_of(works, [](const auto& work) { return work->done(); });
 }
@@ -28,12 +26,8 @@ using Jobs = std::vector<std::shared_ptr<const runtime::SliceJob>>;
 /// Says once if a sparse method sends so much that sums travel in place of payloads.
 void report_sums(const CommunicatorState& communicator, const ExchangePlan& plan,
                  const Jobs& jobs) {
-  std::set<int> hosts;
-  for (const int member : communicator.group->members())
-    hosts.insert(communicator.session->host_of(member));
   for (const auto& job : jobs) {
-    const bool by_host = job->device != nullptr && job->device->layout_digest() != 0;
-    const int ranks = by_host ? static_cast<int>(hosts.size()) : communicator.group->size();
+    const int ranks = job->hosts != nullptr ? plan.hosts.hosts() : plan.hosts.ranks();
     if (const std::string note = runtime::note_on_sums(*job, ranks); !note.empty())
       return communicator.session->engine().logger().warn(
           "gradient " + plan.slices[job->slice].keys + ": " + note);
@@ -48,6 +42,18 @@ void report_hosts(const CommunicatorState& communicator, const ExchangePlan& pla
       return communicator.session->engine().logger().warn(
           "gradient " + plan.slices[job->slice].keys + ": " + job->compressor->spec() +
           " has no GPU form, so gradients are copied to host memory and compressed there");
+}
+
+runtime::DeviceGradients::Needs needs_of(const ExchangePlan& plan) {
+  runtime::DeviceGradients::Needs needs{.looks_at_results = plan.has_state,
+                                        .credit_bytes = plan.schedule.credit_bytes};
+  for (const PlannedGradient& gradient : plan.gradients) {
+    if (!gradient.on_device()) continue;
+    needs.all_reduces = needs.all_reduces || !gradient.owner;
+    needs.host_sums = needs.host_sums || (plan.may_go_by_host(gradient) &&
+                                          (plan.hosts.is_nested() || !gradient.owner));
+  }
+  return needs;
 }
 
 }  // namespace
@@ -153,19 +159,13 @@ std::shared_ptr<ExchangeState> ExchangeState::open(const Communicator& communica
   const auto memory = std::make_shared<ExchangeMemory>(*members, plan);
   const std::uint32_t id = agree(communicator, *plan);
   runtime::DeviceGradients* const device = memory->device();
-  if (device != nullptr) {
-    const auto has_owner = [](const Gradient& gradient) { return gradient.owner.has_value(); };
-    device->connect(*members->session, members->group,
-                    std::ranges::all_of(plan->gradients, has_owner));
-    if (const auto layout = device->layout_digest(); layout != 0)
-      plan->hash = runtime::mix(plan->hash, layout);
-  }
+  plan->choose_paths(device != nullptr && device->connect(plan->hosts, needs_of(*plan)));
   const std::shared_ptr<ExchangeState> state(new ExchangeState(members, plan, memory, id));
   if (Session& session = *members->session; !session.config().metrics.empty())
     state->sampler_ = QualitySampler::make(*plan, *memory, session.engine().counters());
   Jobs jobs;
   for (std::uint32_t slice = 0; slice < plan->slices.size(); ++slice)
-    jobs.push_back(memory->make_job(slice, kAfterWarmup));
+    jobs.push_back(memory->make_job(slice, ExchangeMemory::kAfterWarmup));
   if (communicator.rank() == 0) {
     report_sums(*members, *plan, jobs);
     report_hosts(*members, *plan, jobs);

@@ -32,7 +32,7 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   void require_usable() const { communicator_->session->require_usable(); }
 
   const ExchangePlan& plan() const noexcept { return *plan_; }
-  bool has_state() const noexcept { return memory_->has_states(); }
+  bool has_state() const noexcept { return plan_->has_state; }
   Work submit(std::span<const Submission> bucket, Stream stream);
   void skip_rest();
   void wait(std::size_t index);

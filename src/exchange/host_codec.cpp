@@ -178,16 +178,16 @@ class HostCodec final : public SliceCodec {
 
 /// The piece's elements as fp32: the user's own memory if it is fp32, else converted to its values.
 std::span<const float> HostCodec::input_of(const Piece& piece) const {
-  const std::byte* data = piece.part->data + piece.begin * element();
+  const DType dtype = job_.input_dtype();
+  const std::byte* data = piece.part->data + piece.begin * element_bytes(dtype);
   const CompressorTraits& traits = job_.compressor->traits();
   // A method that looks at some elements only would keep an infinity to itself.
-  if (traits.sparse && traits.randomised &&
-      !compressors::all_finite(job_.dtype, data, piece.count)) {
+  if (traits.sparse && traits.randomised && !compressors::all_finite(dtype, data, piece.count)) {
     std::ranges::fill(values_of(piece), std::numeric_limits<float>::quiet_NaN());
     return values_of(piece);
   }
-  if (job_.dtype == DType::Float32) return {reinterpret_cast<const float*>(data), piece.count};
-  compressors::to_float(job_.dtype, data, values_of(piece).data(), piece.count);
+  if (dtype == DType::Float32) return {reinterpret_cast<const float*>(data), piece.count};
+  compressors::to_float(dtype, data, values_of(piece).data(), piece.count);
   return values_of(piece);
 }
 

@@ -8,7 +8,6 @@
 
 #include "compressors/wire/payload.hpp"
 #include "src/collectives/collectives.hpp"
-#include "src/collectives/reduce.hpp"
 
 namespace tersum::runtime {
 
@@ -104,9 +103,7 @@ std::string note_on_sums(const SliceJob& job, int ranks) {
 std::size_t message_bytes(const SliceJob& job, int ranks, int rank) {
   const auto of_all = static_cast<std::size_t>(ranks);
   if (job.dense) {
-    const std::size_t gathered =
-        job.partial ? Arithmetic(job.dtype, job.op).accumulator_bytes() : element_bytes(job.dtype);
-    return message_stride(job.count() * gathered) +
+    return message_stride(job.count() * element_bytes(job.input_dtype())) +
            message_stride(job.count() * element_bytes(job.dtype));
   }
   const auto parts = whole_parts(job);

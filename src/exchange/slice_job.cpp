@@ -1,5 +1,6 @@
 #include "src/exchange/slice_job.hpp"
 
+#include "src/exchange/by_host.hpp"
 #include "src/exchange/device_gradients.hpp"
 #include "src/exchange/slice_codec.hpp"
 
@@ -23,6 +24,13 @@ static Task<> exchange_on_host(Operation& op, const SliceJob& job) {
 Task<std::optional<bool>> exchange_slice(Operation& op, const SliceJob& job) {
   if (job.device != nullptr) {
     Task<> task = job.on_host ? exchange_on_host(op, job) : job.device->exchange(op, job);
+    co_await task;
+    co_return std::nullopt;
+  }
+  if (job.hosts != nullptr && !job.parts.empty()) {
+    const SliceShares shares(job);
+    const std::unique_ptr<InsideHost> inside = inside_host(op, job, shares);
+    Task<> task = exchange_by_host(op, job, shares, *inside);
     co_await task;
     co_return std::nullopt;
   }

@@ -28,6 +28,7 @@ struct SlicePart {
       nullptr;                         ///< of the gradient at the owner of its shards, or null
   SliceContext context;                ///< of the part: offset is that of its first element
   std::span<const std::size_t> shape;  ///< of the gradient
+  std::size_t share = 0;               ///< of a slice that goes by host
 };
 
 /// Bytes that a slice takes of the credit at least: the cost of a message does not fall with its
@@ -35,6 +36,7 @@ struct SlicePart {
 constexpr std::size_t kSmallestCharge = 4096;
 
 class DeviceGradients;
+class HostLayout;
 
 /// What an exchange needs to know. Lives as long as the operation.
 struct SliceJob {
@@ -47,7 +49,7 @@ struct SliceJob {
   int owner = kAll;                   ///< who gets the result
   bool dense = false;                 ///< elements travel as they are
   bool on_host = false;               ///< on a device: dense up to host memory, compressed there
-  bool partial = false;               ///< dense: data are accumulators of dtype, sums of hosts
+  bool partial = false;               ///< data are fp32 sums of hosts, and dtype is narrower
   bool of_hosts = false;              ///< each rank stands for its host, and brings its sums
   bool over_senders = false;          ///< sparse merge: divides by the payloads that have an element
   std::uint32_t slice = 0;            ///< its index in the exchange
@@ -56,7 +58,11 @@ struct SliceJob {
   std::function<Task<>(Operation&)> halfway = {};
   /// If set, it gets what the elements were before. Only where is_one_sum().
   std::byte* backup = nullptr;
+  /// If set, the ranks of each host add their elements up first: by_host.hpp.
+  const HostLayout* hosts = nullptr;
 
+  /// Of the parts' data.
+  DType input_dtype() const { return partial ? DType::Float32 : dtype; }
   /// The exchange is an all-reduce in place, and nothing else.
   bool is_one_sum() const {
     return dense && !partial && !halfway && owner == kAll && device == nullptr && !has_rounds() &&

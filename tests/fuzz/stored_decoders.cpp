@@ -7,7 +7,7 @@
 #include <memory>
 
 #include "fuzz/decoders.hpp"
-#include "src/exchange/checkpoint_format.hpp"
+#include "src/exchange/checkpoints/checkpoint_format.hpp"
 #include "src/parameters/journal.hpp"
 #include "src/session/session.hpp"
 #include "tersum/gradient_exchange.hpp"

@@ -1,6 +1,6 @@
 """Tersum for JAX: collectives and compressed gradients between processes, inside `jit`.
 
-    optimizer = optax.chain(tersum.jax.average_gradients("preset:small"), optax.adamw(1e-3))
+    optimizer = optax.chain(tersum.jax.average_gradients("preset:lean"), optax.adamw(1e-3))
 
 Each process is a JAX program of its own, with its own devices. See docs/jax.md.
 """

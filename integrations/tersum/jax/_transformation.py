@@ -74,7 +74,7 @@ def average_gradients(
     Put it after clipping and before all else of the chain. Make one for each optimizer's state,
     outside `jit`: it owns the residuals of error feedback, in host memory.
 
-    compressor: a spec like "preset:small"; None: as TERSUM_COMPRESSOR says, or dense.
+    compressor: a spec like "preset:lean"; None: as TERSUM_COMPRESSOR says, or dense.
     rules: specs by the path of a leaf, {"*.bias": "none"}; they beat `compressor`. None: as
         TERSUM_COMPRESSOR_RULES says.
     momentum: that of the optax.sgd() behind it. Compressors that send very little work better if
@@ -82,7 +82,7 @@ def average_gradients(
     """
     if not isinstance(compressor, (str, type(None))):
         raise InvalidArgument(
-            f'the compressor is a {type(compressor).__name__}: pass a spec like "preset:small", '
+            f'the compressor is a {type(compressor).__name__}: pass a spec like "preset:lean", '
             "and join transformations with optax.chain()"
         )
     if momentum is not None and not 0 <= momentum < 1:

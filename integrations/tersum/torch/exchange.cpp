@@ -18,7 +18,7 @@ std::size_t count_of(const std::vector<std::size_t>& shape) {
 
 Exchange::Exchange(Backend& backend, const std::vector<Gradient>& gradients, c10::Device device,
                    const std::string& compressor, const std::string& rules, bool sum,
-                   double momentum)
+                   double momentum, bool by_host)
     : rank_(backend.getRank()),
       flight_log_(backend.flight_log()),
       device_(device),
@@ -44,6 +44,7 @@ Exchange::Exchange(Backend& backend, const std::vector<Gradient>& gradients, c10
   options.op = sum ? TERSUM_SUM : TERSUM_AVERAGE;
   options.in_place = 1;
   options.momentum = momentum;
+  options.residuals_by_host = by_host;
   const c10::DeviceGuard guard(device);
   check(tersum_exchange_create(backend.connected(), list.data(), list.size(), &options,
                                &exchange_));
@@ -143,6 +144,17 @@ void Exchange::scale_residuals(double factor) {
   check(tersum_exchange_scale_residuals(exchange_, factor));
 }
 
+void Exchange::set_step(std::uint64_t step) {
+  commit();
+  check(tersum_exchange_set_step(exchange_, step));
+}
+
+bool Exchange::has_state() const {
+  int has = 0;
+  check(tersum_exchange_has_state(exchange_, &has));
+  return has != 0;
+}
+
 std::vector<double> Exchange::momenta() const {
   std::vector<double> momenta(gradients_.size());
   for (std::size_t i = 0; i < momenta.size(); ++i)
@@ -156,6 +168,7 @@ std::map<std::string, std::uint64_t> Exchange::statistics() const {
   check(tersum_exchange_get_statistics(exchange_, &counters));
   return {{"steps", counters.steps},
           {"sent_bytes", counters.sent_bytes},
+          {"link_sent_bytes", counters.link_sent_bytes},
           {"dense_bytes", counters.dense_bytes},
           {"slices", counters.slices},
           {"overdrawn_slices", counters.overdrawn_slices}};

@@ -22,9 +22,11 @@ class Exchange final : public ::torch::CustomClassHolder {
   using Gradient = std::tuple<std::string, std::vector<std::size_t>, at::ScalarType, int, int>;
 
   /// Collective over the group of `backend`. `device`: where the gradients are. `sum`: instead of
-  /// the average. `momentum`: the optimizer's, which compressors may take over.
+  /// the average. `momentum`: the optimizer's, which compressors may take over. `by_host`: hosts keep
+  /// the residuals.
   Exchange(Backend& backend, const std::vector<Gradient>& gradients, c10::Device device,
-           const std::string& compressor, const std::string& rules, bool sum, double momentum);
+           const std::string& compressor, const std::string& rules, bool sum, double momentum,
+           bool by_host);
   ~Exchange() override;
 
   /// Hands gradients over. Its result is `result`, when all of them hold what they should.
@@ -36,11 +38,13 @@ class Exchange final : public ::torch::CustomClassHolder {
   void skip_rest();
   void commit();
   void rollback();
-  // These three end the step first.
+  // These four end the step first.
   at::Tensor save();
   /// What this rank has saved, or what all ranks have.
   void load(const std::vector<at::Tensor>& saved);
   void scale_residuals(double factor);
+  void set_step(std::uint64_t step);
+  bool has_state() const;
   /// What each gradient's compressor applies.
   std::vector<double> momenta() const;
   std::map<std::string, std::uint64_t> statistics() const;

@@ -85,9 +85,9 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, module) {
 
   Held<Exchange>(module, "Exchange")
       .def(py::init<Backend&, const std::vector<Exchange::Gradient>&, c10::Device,
-                    const std::string&, const std::string&, bool, double>(),
+                    const std::string&, const std::string&, bool, double, bool>(),
            py::arg("backend"), py::arg("gradients"), py::arg("device"), py::arg("compressor"),
-           py::arg("rules"), py::arg("sum"), py::arg("momentum"), apart)
+           py::arg("rules"), py::arg("sum"), py::arg("momentum"), py::arg("by_host") = false, apart)
       .def("submit", &Exchange::submit, py::arg("indices"), py::arg("gradients"), py::arg("result"),
            apart)
       .def("skip_rest", &Exchange::skip_rest, apart)
@@ -96,6 +96,8 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, module) {
       .def("save", &Exchange::save, apart)
       .def("load", &Exchange::load, py::arg("saved"), apart)
       .def("scale_residuals", &Exchange::scale_residuals, py::arg("factor"), apart)
+      .def("set_step", &Exchange::set_step, py::arg("step"), apart)
+      .def("has_state", &Exchange::has_state)
       .def("momenta", &Exchange::momenta)
       .def("statistics", &Exchange::statistics, apart);
 

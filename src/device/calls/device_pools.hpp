@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "src/device/calls/peer_links.hpp"
+#include "src/device/calls/peer_outbox.hpp"
 #include "src/device/calls/staging_room.hpp"
 
 namespace tersum::runtime {
@@ -45,6 +46,8 @@ struct DevicePools {
   Shelf<PeerLinks> links;
   Shelf<StagingRoom> rooms;
   std::atomic<std::uint32_t> links_made{0};
+  std::mutex outbox_mutex;
+  std::vector<std::shared_ptr<PeerOutbox>> outboxes;
 };
 
 }  // namespace tersum::runtime

@@ -14,7 +14,6 @@ constexpr std::size_t kWholeBytes = 32 * 1024;      // up to here shares are not
 constexpr std::size_t kSmallestShare = 256 * 1024;  // bytes
 constexpr std::size_t kSharesWanted = 16;
 constexpr std::size_t kAhead = 6;  // slices reduced before the first is gathered; fewer than slots
-constexpr auto kMeeting = ThreeSteps::Meeting::AtOnce;
 
 }  // namespace
 
@@ -115,7 +114,7 @@ void ThreeStepAllReduce::enqueue(StagingOwner& owner, const CollectiveCall& call
       if (step >= kAhead) {
         stream_.wait(brought_in_[(step - kAhead) % brought_in_.size()]);
         const StagedSlice& slice = slices[step - kAhead];
-        ThreeSteps::gather(peers_, shares_of(call, slice), kMeeting, output + slice.begin * element,
+        ThreeSteps::gather(peers_, shares_of(call, slice), output + slice.begin * element,
                            call.dtype, stream_);
       }
     }
@@ -141,7 +140,7 @@ void ThreeStepAllReduce::reduce(const CollectiveCall& call, const StagedSlice& s
     dtype = DType::Float32;
   }
   const ReduceOp op = call.op == ReduceOp::Average ? ReduceOp::Sum : call.op;
-  ThreeSteps::reduce(peers_, shares, kMeeting, input, sums, dtype, op, stream_,
+  ThreeSteps::reduce(peers_, shares, input, sums, dtype, op, stream_,
                      {call.pre_scale, 1.0});
 }
 

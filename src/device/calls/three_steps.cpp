@@ -14,11 +14,11 @@ bool each_is_whole(ThreeSteps::Shares shares) {
 }
 
 /// True if one collective does for all shares.
-bool go_at_once(ThreeSteps::Shares shares, ThreeSteps::Meeting meeting) {
+bool go_at_once(ThreeSteps::Shares shares) {
   const std::size_t count = shares[0].count;
   for (std::size_t r = 0; r < shares.size(); ++r)
     if (shares[r] != ThreeSteps::Share{r * count, count}) return false;
-  return meeting == ThreeSteps::Meeting::AtOnce;
+  return true;
 }
 
 }  // namespace
@@ -56,12 +56,11 @@ bool ThreeSteps::suits(DType dtype, ReduceOp op) noexcept {
   return is_floating(dtype) || op != ReduceOp::Average;
 }
 
-void ThreeSteps::reduce(gpu::PeerCommunicator& peers, Shares shares, Meeting meeting,
-                        const void* input, void* own, DType dtype, ReduceOp op,
-                        gpu::StreamView stream, gpu::Scales scales) {
+void ThreeSteps::reduce(gpu::PeerCommunicator& peers, Shares shares, const void* input, void* own,
+                        DType dtype, ReduceOp op, gpu::StreamView stream, gpu::Scales scales) {
   if (each_is_whole(shares))
     return peers.all_reduce(input, own, shares[0].count, dtype, op, stream, scales);
-  if (go_at_once(shares, meeting))
+  if (go_at_once(shares))
     return peers.reduce_scatter(input, own, shares[0].count, dtype, op, stream, scales);
   for (int owner = 0; const Share& share : shares) {
     const auto* from = static_cast<const std::byte*>(input) + share.begin * element_bytes(dtype);
@@ -69,13 +68,13 @@ void ThreeSteps::reduce(gpu::PeerCommunicator& peers, Shares shares, Meeting mee
   }
 }
 
-void ThreeSteps::gather(gpu::PeerCommunicator& peers, Shares shares, Meeting meeting,
-                        void* elements, DType dtype, gpu::StreamView stream) {
+void ThreeSteps::gather(gpu::PeerCommunicator& peers, Shares shares, void* elements, DType dtype,
+                        gpu::StreamView stream) {
   if (each_is_whole(shares)) return;
   const auto place_of = [&](const Share& share) {
     return static_cast<std::byte*>(elements) + share.begin * element_bytes(dtype);
   };
-  if (go_at_once(shares, meeting)) {
+  if (go_at_once(shares)) {
     const Share& own = shares[static_cast<std::size_t>(peers.rank())];
     return peers.all_gather(place_of(own), elements, own.count, dtype, stream);
   }

@@ -20,8 +20,7 @@ namespace tersum::runtime {
 /// So a host sends as many bytes as one rank alone would. Sums are taken in rank order inside a
 /// host, then over the hosts in the order of their first ranks. All ranks get the same bits.
 ///
-/// This class has the groups, and steps 1 and 3. Its users cut the shares and do step 2: a call
-/// stages it (ThreeStepAllReduce), and a gradient compresses it (ThreeStepExchange).
+/// This class has the groups, and steps 1 and 3. ThreeStepAllReduce cuts the shares and stages step 2.
 class ThreeSteps {
  public:
   /// Kernels are faster if shares begin at a multiple of so many elements.
@@ -34,10 +33,6 @@ class ThreeSteps {
   };
   /// One for each rank of the host. They cover all elements once, or each is the whole.
   using Shares = std::span<const Share>;
-
-  /// How kernels meet. `InTurn`: one owner after the other, so that no kernel needs the peer's to
-  /// run at the same time. Shares that are not equal always go in turn.
-  enum class Meeting { AtOnce, InTurn };
 
   /// Makes the groups and calls `connect`, which maps the memory of the host's GPUs. Returns false
   /// on all ranks if that is not supported on some host. Also, without calling it, unless there are
@@ -55,12 +50,11 @@ class ThreeSteps {
   const std::vector<int>& counterpart_ranks() const noexcept { return counterpart_ranks_; }
 
   /// Step 1: `own` gets this rank's share of the host's `input`, reduced.
-  static void reduce(gpu::PeerCommunicator& peers, Shares shares, Meeting meeting,
-                     const void* input, void* own, DType dtype, ReduceOp op, gpu::StreamView stream,
-                     gpu::Scales scales = {});
+  static void reduce(gpu::PeerCommunicator& peers, Shares shares, const void* input, void* own,
+                     DType dtype, ReduceOp op, gpu::StreamView stream, gpu::Scales scales = {});
   /// Step 3: `elements` has this rank's share in its place, and gets the others.
-  static void gather(gpu::PeerCommunicator& peers, Shares shares, Meeting meeting, void* elements,
-                     DType dtype, gpu::StreamView stream);
+  static void gather(gpu::PeerCommunicator& peers, Shares shares, void* elements, DType dtype,
+                     gpu::StreamView stream);
 
   /// Fails what is under way in the groups, and what comes. Engine's thread.
   void fail(Engine& engine, const Status& status) const;

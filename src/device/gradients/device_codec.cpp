@@ -9,7 +9,6 @@
 #include "cuda/compressors/elementwise.hpp"
 #include "cuda/core/error.hpp"
 #include "cuda/core/kernel_copy.hpp"
-#include "src/collectives/reduce.hpp"
 #include "src/device/gradients/device_slice.hpp"
 #include "src/device/streams/stream_event.hpp"
 
@@ -79,11 +78,11 @@ DeviceCodec::DeviceCodec(ExchangeDevice& device, Operation& op, const SliceJob& 
       stream_(slice_.stream()),
       plan_(job, op.size(), op.rank()) {
   const gpu::DeviceGuard guard(device_.device());
-  messages_ = device_.pinned().acquire(pinned_for(job, plan_.bytes()));
+  messages_ = device_.shared()->pinned().acquire(pinned_for(job, plan_.bytes()));
 }
 
 DeviceCodec::~DeviceCodec() {
-  if (pending_) device_.keep(std::move(messages_));  // after a failure
+  if (pending_) device_.shared()->keep(std::move(messages_));  // after a failure
 }
 
 std::span<std::byte> DeviceCodec::message(std::size_t bytes) {
@@ -100,8 +99,7 @@ void DeviceCodec::copy(void* to, const void* from, std::size_t bytes) {
 // ---- dense ----
 
 Task<std::span<const std::byte>> DeviceCodec::gather() {
-  const std::size_t bytes =
-      job_.partial ? Arithmetic(job_.dtype, job_.op).accumulator_bytes() : element();
+  const std::size_t bytes = element_bytes(job_.input_dtype());
   const auto gathered = message(count() * bytes);
   {
     const gpu::DeviceGuard guard(device_.device());

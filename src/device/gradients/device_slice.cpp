@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "cuda/compressors/elementwise.hpp"
+#include "cuda/compressors/gather.hpp"
 #include "cuda/core/error.hpp"
 
 namespace tersum::runtime {
@@ -12,19 +13,16 @@ namespace tersum::runtime {
 DeviceSlice::DeviceSlice(ExchangeDevice& device, Operation& op, const SliceJob& job)
     : device_(device), op_(op), job_(job), count_(job.count()), parts_(whole_parts(job)) {
   const gpu::DeviceGuard guard(device_.device());
-  stream_ = device_.stream(job.slice);
-  if (!job.dense) status_ = device_.take_status(stream_);
+  stream_ = device_.shared()->stream(job.slice);
+  if (!job.dense) status_ = device_.shared()->take_status(stream_);
 }
 
 DeviceSlice::~DeviceSlice() {
-  if (status_) device_.give_status(std::move(status_));
+  if (status_) device_.shared()->give_status(std::move(status_));
 }
 
-bool inputs_are_gathered(const SliceJob& job) {
-  return job.dtype != DType::Float32 || job.parts.size() > 1;
-}
-
-bool results_are_values(const SliceJob& job) {
+/// True if its results are fp32 and lie one after the other.
+static bool results_are_values(const SliceJob& job) {
   if (job.dtype != DType::Float32) return false;
   const std::byte* next = job.parts[0].result;
   for (const SlicePart& part : job.parts) {
@@ -47,22 +45,13 @@ std::span<std::byte> DeviceSlice::workspace(std::size_t bytes) {
 }
 
 const float* DeviceSlice::input_of(const Piece& piece) {
-  if (job_.dtype == DType::Float32)
+  if (job_.input_dtype() == DType::Float32)
     return reinterpret_cast<const float*>(piece.part->data) + piece.begin;
-  return inputs() + piece.at;
-}
-
-const float* DeviceSlice::inputs() {
-  if (!inputs_are_gathered(job_)) return reinterpret_cast<const float*>(job_.parts[0].data);
-  if (!std::exchange(inputs_read_, true)) {
-    gpu::GatherPlan& table = *device_.tables(job_.slice).inputs;
-    std::vector<void*> data;
-    for (const auto& part : job_.parts)
-      if (part.count > 0) data.push_back(const_cast<std::byte*>(part.data));
-    table.rebind(data, stream_);
-    table.gather(stream_, values());
-  }
-  return values();
+  if (!std::exchange(inputs_read_, true))
+    for (const Piece& whole : parts_)
+      gpu::convert(stream_, whole.part->data, job_.dtype, values_of(whole), DType::Float32,
+                   whole.count);
+  return values_of(piece);
 }
 
 std::byte* DeviceSlice::elements() {
@@ -125,7 +114,9 @@ void DeviceSlice::decode(const Compressor& compressor, std::span<const Piece> pi
 
 void DeviceSlice::store() {
   if (!values_lease_.data()) return;  // they are there
-  device_.tables(job_.slice).results->scatter(stream_, values_);
+  for (const Piece& whole : parts_)
+    gpu::convert(stream_, values_ + whole.at, DType::Float32, whole.part->result, job_.dtype,
+                 whole.count);
 }
 
 }  // namespace tersum::runtime

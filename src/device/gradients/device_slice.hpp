@@ -9,11 +9,6 @@
 
 namespace tersum::runtime {
 
-/// True if the slice's elements have to be brought together to be fp32 values.
-bool inputs_are_gathered(const SliceJob& job);
-/// True if its results are fp32 and lie one after the other.
-bool results_are_values(const SliceJob& job);
-
 /// Puts work into the stream of a slice; each call needs the exchange's device to be current.
 /// Engine's thread.
 class DeviceSlice {
@@ -39,9 +34,6 @@ class DeviceSlice {
   float* values_of(const Piece& piece) { return values() + piece.at; }
   /// The piece's elements as fp32: the user's own memory if it is fp32, else converted to values.
   const float* input_of(const Piece& piece);
-  /// All elements as fp32, one after the other: the user's own memory if it is one fp32 gradient,
-  /// else gathered to values.
-  const float* inputs();
 
   // Dense slices of several parts: the elements of all, one part after the other.
   std::byte* elements();
@@ -71,7 +63,7 @@ class DeviceSlice {
   const std::size_t count_;
   const std::vector<Piece> parts_;
   gpu::StreamView stream_;
-  ExchangeDevice::StatusWord status_;
+  SharedDevice::StatusWord status_;
   gpu::BufferLease values_lease_, elements_, workspace_;
   float* values_ = nullptr;
   bool inputs_read_ = false;  // gathered to values

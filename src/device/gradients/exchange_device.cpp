@@ -12,11 +12,9 @@
 #include "cuda/core/kernels.hpp"
 #include "cuda/core/virtual_memory.hpp"
 #include "src/base/config.hpp"
-#include "src/collectives/reduce.hpp"
 #include "src/device/calls/set_up.hpp"
 #include "src/device/gradients/device_slice.hpp"
 #include "src/device/gradients/peer_exchange.hpp"
-#include "src/device/gradients/three_step_exchange.hpp"
 #include "src/device/streams/card.hpp"
 #include "src/device/streams/stream_mark.hpp"
 #include "src/engine/stream_wait.hpp"
@@ -25,9 +23,6 @@
 
 namespace tersum::runtime {
 namespace {
-
-/// More slices than are ever exchanged at once: as many of the smallest as the default credit lets.
-constexpr std::size_t kMostUnderWay = 16'384;
 
 /// Credits for whose slices messages are pinned where CUDA gives no virtual memory on the host, as
 /// in some containers: slices beyond the credit are common while one rank is late.
@@ -38,36 +33,45 @@ int device_for_gradients() {
   return gpu::current_device();
 }
 
+/// The outbox has room for the slices of one credit, and for some that peers have started.
+std::size_t outbox_bytes(std::size_t credit_bytes) {
+  constexpr std::size_t kLeast = std::size_t{1} << 16, kMost = std::size_t{256} << 20;
+  return std::clamp(credit_bytes, kLeast, kMost) / 2 * 3;
+}
+
 /// A device compressor's state as the exchange keeps it.
 class DeviceState final : public CompressorState {
  public:
-  /// `on_host`: what else a method remembers, or null.
-  DeviceState(ExchangeDevice& device, std::unique_ptr<gpu::DeviceCompressorState> state,
+  /// `state`: null if the device keeps nothing. `on_host`: what else a method remembers, or null.
+  DeviceState(SharedDevice& device, std::unique_ptr<gpu::DeviceCompressorState> state,
               std::unique_ptr<CompressorState> on_host = nullptr)
       : device_(device), state_(std::move(state)), on_host_(std::move(on_host)) {
-    device_.states_changed();
+    if (state_) device_.states_changed();
   }
 
-  gpu::DeviceCompressorState& state() noexcept { return *state_; }
+  gpu::DeviceCompressorState* state() noexcept { return state_.get(); }
   CompressorState* on_host() const noexcept { return on_host_.get(); }
 
   void commit() noexcept override {
+    if (!state_) return;
     const gpu::DeviceGuard guard(device_.device());
     state_->commit(device_.states_stream());
     device_.states_changed();
     if (on_host_) on_host_->commit();
   }
   void rollback() noexcept override {
-    state_->rollback();
+    if (state_) state_->rollback();
     if (on_host_) on_host_->rollback();
   }
   std::vector<std::byte> save() const override {
+    if (!state_) return {};
     const gpu::DeviceGuard guard(device_.device());
     std::vector<std::byte> bytes = state_->save(device_.states_stream());
     if (on_host_) std::ranges::copy(on_host_->save(), std::back_inserter(bytes));
     return bytes;
   }
   void load(std::span<const std::byte> bytes) override {
+    if (!state_) return;
     const gpu::DeviceGuard guard(device_.device());
     const std::size_t own = on_host_ ? std::min(bytes.size(), state_->saved_bytes()) : bytes.size();
     state_->load(bytes.first(own), device_.states_stream());
@@ -75,7 +79,7 @@ class DeviceState final : public CompressorState {
   }
 
  private:
-  ExchangeDevice& device_;
+  SharedDevice& device_;
   std::unique_ptr<gpu::DeviceCompressorState> state_;
   std::unique_ptr<CompressorState> on_host_;
 };
@@ -106,44 +110,41 @@ class Told final : public StreamListener {
 }  // namespace
 
 gpu::DeviceCompressorState* device_state_of(CompressorState* state) noexcept {
-  return state != nullptr ? &static_cast<DeviceState*>(state)->state() : nullptr;
+  return state != nullptr ? static_cast<DeviceState*>(state)->state() : nullptr;
 }
 
 /// What slices take is made here and in prepare(): later streams wait for them, and then CUDA may
 /// let nobody load kernels, allocate or make events until they go on. Virtual memory is the
 /// exception (gpu::VirtualBuffer).
-ExchangeDevice::ExchangeDevice(Engine& engine, std::size_t slices)
-    : engine_(engine), device_(device_for_gradients()), tables_(slices) {
-  report_card(engine.logger());
+ExchangeDevice::ExchangeDevice(Session& session, std::shared_ptr<Group> group)
+    : session_(session),
+      group_(std::move(group)),
+      engine_(session.engine()),
+      device_(device_for_gradients()),
+      shared_(SharedDevice::of(group_)) {
+  report_card(engine_.logger());
   gpu::load_kernels();
   StreamMark::prepare();
-  *nonfinite_.as<std::uint32_t>() = 0;
-  memory_.acquire(1, states_stream_);  // the driver's functions for it are looked up the first time
 }
 
 ExchangeDevice::~ExchangeDevice() {
   try {
-    synchronize();
+    shared_->synchronize();
   } catch (const Error&) {  // the device is lost: nothing runs there
   }
-}
-
-void ExchangeDevice::synchronize() const {
-  const gpu::DeviceGuard guard(device_);
-  for (const auto& stream : streams_) cudaStreamSynchronize(stream.get());
-  cudaStreamSynchronize(states_stream_.get());
 }
 
 std::unique_ptr<CompressorState> ExchangeDevice::make_state(const Compressor& compressor,
                                                             std::span<const std::size_t> shape) {
   const gpu::DeviceGuard guard(device_);
   const std::size_t count = compressors::element_count(shape);
+  const gpu::StreamView stream = shared_->states_stream();
   auto& twin = twins_[&compressor];
   if (!twin) twin = gpu::twins::RoundsTwin::make(compressor);
   if (twin) {
     auto arrays =
-        std::make_unique<gpu::DeviceCompressorState>(twin->arrays(), count, states_stream_);
-    return std::make_unique<DeviceState>(*this, std::move(arrays), twin->make_host_state(shape));
+        std::make_unique<gpu::DeviceCompressorState>(twin->arrays(), count, stream);
+    return std::make_unique<DeviceState>(*shared_, std::move(arrays), twin->make_host_state(shape));
   }
   auto& coder = coders_[&compressor];
   if (!coder) coder = gpu::DeviceCompressor::make(compressor);
@@ -151,7 +152,10 @@ std::unique_ptr<CompressorState> ExchangeDevice::make_state(const Compressor& co
     throw Error(Code::Unsupported, "the compressor " + compressor.spec() +
                                        " has no GPU form: keep its gradients in host memory, or "
                                        "choose another compressor");
-  return std::make_unique<DeviceState>(*this, coder->make_state(count, states_stream_));
+  // Sparse methods without residuals still keep hints.
+  const bool keeps_nothing = coder->state_arrays() == 0 && !compressor.traits().sparse;
+  return std::make_unique<DeviceState>(*shared_,
+                                       keeps_nothing ? nullptr : coder->make_state(count, stream));
 }
 
 std::byte* ExchangeDevice::allocate(std::size_t bytes) {
@@ -192,17 +196,13 @@ void ExchangeDevice::when_reached(Stream stream, std::function<void(const Status
     throw Error(Code::Unsupported,
                 "a gradient exchange cannot be captured into a CUDA graph: submit outside of it");
   // Not in the caller's stream: what follows there would wait for the function.
-  ready_.record(theirs);
-  ready_stream_.wait(ready_);
+  const gpu::StreamView ready = shared_->follow(theirs);
   auto told = std::make_unique<Told>(engine_, std::move(function));
-  notify(ready_stream_, *told);
+  notify(ready, *told);
   told.release();
 }
 
-void ExchangeDevice::connect(Session& session, const std::shared_ptr<Group>& group,
-                             bool only_messages) {
-  session_ = &session;
-  group_ = group;
+bool ExchangeDevice::connect(const HostLayout& hosts, const Needs& needs) {
   if (const char* connections = cuda_connections(); most_held_streams(connections) == 0)
     engine_.logger().warn("CUDA_DEVICE_MAX_CONNECTIONS=" + std::string(connections) +
                           " leaves no queue for a stream that waits for a work: "
@@ -213,10 +213,20 @@ void ExchangeDevice::connect(Session& session, const std::shared_ptr<Group>& gro
         "UCX uses CUDA here (GPUDirect RDMA, or a UCX_TLS that lets it): what makes a "
         "thread wait inside CUDA behind Work::wait_on() may then keep the exchange from going on; "
         "wait() first, or set TERSUM_DEVICE_STAGING=pinned and leave CUDA out of UCX_TLS");
-  if (only_messages) return;
   const gpu::DeviceGuard guard(device_);
-  peers_ = PeerExchange::open(session, group);
-  if (!peers_) three_steps_ = ThreeStepExchange::open(session, group);
+  if (needs.looks_at_results) nonfinite_ = gpu::PinnedBuffer(sizeof(std::uint32_t));
+  if (hosts.hosts() == 1 && needs.all_reduces) {
+    // Kernels that wait for peers need one order on all ranks. Only one exchange can keep to it, and
+    // only while no other library has such kernels.
+    std::weak_ptr<PeerExchange>& waiting = shared_->waiting_exchange();
+    if (agree(session_, group_, !session_.shares_device() && waiting.expired())) {
+      waiting = peers_ = PeerExchange::open(session_, group_);
+      return false;
+    }
+  }
+  if (needs.host_sums && hosts.hosts() < hosts.ranks())
+    outbox_ = PeerOutbox::open(session_, group_, outbox_bytes(needs.credit_bytes));
+  return outbox_ != nullptr;
 }
 
 void ExchangeDevice::prepare(std::span<const std::shared_ptr<const SliceJob>> jobs,
@@ -224,38 +234,17 @@ void ExchangeDevice::prepare(std::span<const std::shared_ptr<const SliceJob>> jo
   const gpu::DeviceGuard guard(device_);
   std::exception_ptr error;
   try {
-    for (const auto& job : jobs) make_room(*job);
     make_room_for_messages(jobs, credit_bytes);
-    const std::size_t under_way = std::min(jobs.size(), kMostUnderWay);
-    // Each buffer has an event: values, elements, workspace, payloads, in the slice and in its share.
-    memory_.reserve(8 * under_way);
-    states_changed();
+    // Each buffer has an event: sums, values, elements, workspace and payloads.
+    memory().reserve(8 * std::min(jobs.size(), SharedDevice::kMostUnderWay));
   } catch (...) {
     error = std::current_exception();
   }
-  const bool agreed = agree(*session_, group_, !error);
+  const bool agreed = agree(session_, group_, !error);
   if (error) std::rethrow_exception(error);
   if (!agreed)
     throw Error(Code::OutOfMemory,
                 "another rank could not prepare its gradient exchange on its GPU; it says why");
-}
-
-void ExchangeDevice::make_room(const SliceJob& job) {
-  SliceTables& tables = tables_[job.slice];
-  const auto table_of = [&](auto place) {
-    std::vector<gpu::BucketTensor> tensors;
-    for (const Piece& whole : whole_parts(job))
-      tensors.push_back({place(*whole.part), whole.count, job.dtype, whole.at});
-    return std::make_unique<gpu::GatherPlan>(tensors, states_stream_);
-  };
-  // Dense elements stay what they are, but for 16-bit floats that a host sums.
-  if (inputs_are_gathered(job) && (!job.dense || (three_steps_ && is_half(job.dtype))))
-    tables.inputs = table_of([](const SlicePart&) { return nullptr; });  // known at each exchange
-  if (!results_are_values(job) && !job.dense)
-    tables.results = table_of([](const SlicePart& part) { return part.result; });
-  // A slice has one, and in three steps its share has another.
-  for (int i = 0; !job.dense && i < (three_steps_ ? 2 : 1); ++i)
-    statuses_.push_back(std::make_unique<gpu::DecodeStatus>(states_stream_));
 }
 
 /// Of each size as much as is needed when as many slices as the credit lets be under way have
@@ -264,40 +253,51 @@ void ExchangeDevice::make_room_for_messages(std::span<const std::shared_ptr<cons
                                             std::size_t credit_bytes) {
   std::map<std::size_t, std::vector<std::size_t>> slices;  // their own bytes, by their messages'
   for (const auto& job : jobs)
-    if (const std::size_t bytes = bytes_of_messages(*job); bytes > 0)
-      slices[gpu::BufferPool::class_bytes(bytes)].push_back(
-          std::max(job->count() * element_bytes(job->dtype), kSmallestCharge));
+    for (const std::size_t bytes : pinned_of(*job))
+      if (bytes > 0)
+        slices[gpu::BufferPool::class_bytes(bytes)].push_back(
+            std::max(job->count() * element_bytes(job->dtype), kSmallestCharge));
   const bool can_grow = gpu::VirtualBuffer(gpu::Place::Host, 1).is_virtual();
   const std::size_t credits = can_grow ? 1 : kCreditsIfNotVirtual;
-  std::vector<std::size_t> requests;
+  std::map<std::size_t, std::size_t> counts;
+  std::size_t requests = 0;
   for (auto& [bytes, sizes] : slices) {
     std::ranges::sort(sizes);
     std::size_t under_way = 0;  // a slice may start whenever less than the credit is
     for (auto size = sizes.begin(); size != sizes.end() && under_way / credits < credit_bytes;
          ++size) {
-      requests.push_back(bytes);
+      ++counts[bytes];
+      ++requests;
       under_way += *size;
     }
   }
   try {
-    pinned_.reserve(requests);
+    shared_->reserve_pinned(counts);
   } catch (const Error& error) {
     if (error.code() != Code::OutOfMemory) throw;
     throw Error(Code::OutOfMemory,
-                "no room to pin the memory of messages of " + std::to_string(requests.size()) +
+                "no room to pin the memory of messages of " + std::to_string(requests) +
                     " slices; a smaller credit takes less (TERSUM_DEVICE_CREDIT_BYTES, with "
                     "gradients on the host as well TERSUM_CREDIT_BYTES, or "
                     "ExchangeOptions::credit_bytes)");
   }
 }
 
-std::size_t ExchangeDevice::bytes_of_messages(const SliceJob& job) const {
-  if (job.on_host) return message_bytes(job, group_->size(), group_->rank());
-  if (job.has_rounds()) return room_for_rounds(job).host;
-  if (peers_ && job.may_sum_locally()) return 0;
-  return pinned_for(job, three_steps_ && ThreeStepExchange::suits(job)
-                             ? three_steps_->bytes_of_messages(job)
-                             : message_bytes(job, group_->size(), group_->rank()));
+/// The sizes of the pinned buffers that a slice takes.
+std::vector<std::size_t> ExchangeDevice::pinned_of(const SliceJob& job) const {
+  if (job.on_host) return {message_bytes(job, group_->size(), group_->rank())};
+  if (job.has_rounds()) return {room_for_rounds(job).host};
+  if (peers_ && job.may_sum_locally()) return {};
+  if (job.hosts == nullptr)
+    return {pinned_for(job, message_bytes(job, group_->size(), group_->rank()))};
+  const SliceShares shares(job);
+  std::vector<std::size_t> sizes;
+  if (!outbox_) sizes.push_back(pinned_inside_host(job, shares));
+  if (const int hosts = job.hosts->hosts(); hosts > 1 && shares.own && shares.own->count > 0) {
+    const SliceJob between = job_between_hosts(job, shares, nullptr);
+    sizes.push_back(pinned_for(job, message_bytes(between, hosts, job.hosts->host())));
+  }
+  return sizes;
 }
 
 gpu::twins::RoomSize ExchangeDevice::room_for_rounds(const SliceJob& job) const {
@@ -319,7 +319,7 @@ Task<> ExchangeDevice::exchange_in_rounds(Operation& op, const SliceJob& job) {
   std::vector<Rounds> methods;
   {
     const gpu::DeviceGuard guard(device_);
-    pinned = pinned_.acquire(all.host);
+    pinned = shared_->pinned().acquire(all.host);
     std::byte *device = slice.workspace(all.device).data(), *host = pinned.data();
     for (const Piece& piece : slice.parts()) {
       Contribution part =
@@ -329,7 +329,7 @@ Task<> ExchangeDevice::exchange_in_rounds(Operation& op, const SliceJob& job) {
       const gpu::twins::RoomSize own = twin.room(part.shape, part.ranks);
       methods.push_back(twin.exchange({part,
                                        slice.stream(),
-                                       arrays_of(state.state()),
+                                       arrays_of(*state.state()),
                                        {device, own.device},
                                        {host, own.host}}));
       device += own.device;
@@ -349,7 +349,7 @@ Task<> ExchangeDevice::exchange_in_rounds(Operation& op, const SliceJob& job) {
     Task<> rounds = run_rounds(op, methods, in_stream);
     co_await rounds;
   } catch (...) {
-    keep(std::move(pinned));
+    shared_->keep(std::move(pinned));
     throw;
   }
   op.set_stage(Stage::Decompressed);
@@ -363,14 +363,6 @@ Task<> ExchangeDevice::exchange_in_rounds(Operation& op, const SliceJob& job) {
   co_await store;
 }
 
-std::uint64_t ExchangeDevice::layout_digest() const noexcept {
-  if (!three_steps_) return 0;
-  std::uint64_t digest = 1;
-  for (const int member : group_->members())
-    digest = mix(digest, static_cast<std::uint64_t>(session_->host_of(member)));
-  return digest;
-}
-
 Task<> ExchangeDevice::exchange(Operation& op, const SliceJob& job) {
   if (job.has_rounds()) {
     Task<> exchange = exchange_in_rounds(op, job);
@@ -379,8 +371,10 @@ Task<> ExchangeDevice::exchange(Operation& op, const SliceJob& job) {
     DeviceSlice slice(*this, op, job);
     Task<> exchange = peers_->exchange(slice);
     co_await exchange;
-  } else if (three_steps_ && ThreeStepExchange::suits(job)) {
-    Task<> exchange = three_steps_->exchange(*this, op, job);
+  } else if (job.hosts != nullptr) {
+    const SliceShares shares(job);
+    const std::unique_ptr<InsideHost> inside = inside_host(*this, op, job, shares);
+    Task<> exchange = exchange_by_host(op, job, shares, *inside);
     co_await exchange;
   } else {
     const std::unique_ptr<SliceCodec> codec = make_device_codec(*this, op, job);
@@ -395,59 +389,43 @@ std::unique_ptr<SliceCodec> ExchangeDevice::codec(Operation& op, const SliceJob&
 
 void ExchangeDevice::abort() noexcept {
   if (peers_) peers_->abort();
-  if (three_steps_) three_steps_->abort();
 }
 
 void ExchangeDevice::recover() {
-  synchronize();
-  *nonfinite_.as<std::uint32_t>() = 0;
-  {
-    const std::lock_guard lock(kept_mutex_);
-    kept_.clear();
-  }
-  if (peers_ && !agree(*session_, group_, !peers_->aborted())) peers_->renew();
-  if (three_steps_ && !agree(*session_, group_, !three_steps_->aborted())) three_steps_->renew();
+  shared_->synchronize();
+  if (nonfinite_.data() != nullptr) *nonfinite_.as<std::uint32_t>() = 0;
+  if (peers_ && !agree(session_, group_, !peers_->aborted())) peers_->renew();
+  if (outbox_ && agree(session_, group_, true)) outbox_->reclaim();
 }
 
 Task<bool> ExchangeDevice::copy(Operation& op, void* to, const void* from, std::size_t count,
                                 DType dtype, bool look) {
-  const gpu::StreamView stream = streams_[0].view();
+  gpu::StreamView stream;
   {
     const gpu::DeviceGuard guard(device_);
+    stream = shared_->stream(0);
     if (look)
       gpu::twins::find_nonfinite(stream, from, count, dtype, nonfinite_.as<std::uint32_t>());
-    gpu::check(cudaMemcpyAsync(to, from, count * element_bytes(dtype), cudaMemcpyDeviceToDevice,
-                               stream.get()),
-               "cudaMemcpyAsync");
+    if (to != from)
+      gpu::check(cudaMemcpyAsync(to, from, count * element_bytes(dtype), cudaMemcpyDeviceToDevice,
+                                 stream.get()),
+                 "cudaMemcpyAsync");
   }
   StreamEvent copied(engine_, device_, stream);
   co_await copied.in(op);
   auto* const found = nonfinite_.as<volatile std::uint32_t>();
-  if (*found == 0) co_return true;
+  if (!look || *found == 0) co_return true;
   *found = 0;
   co_return false;
-}
-
-gpu::StreamView ExchangeDevice::stream(std::uint32_t slice) {
-  const gpu::Stream& stream = streams_[slice % kStreams];
-  stream.wait(states_changed_);
-  return stream.view();
-}
-
-ExchangeDevice::StatusWord ExchangeDevice::take_status(gpu::StreamView stream) {
-  if (statuses_.empty()) return std::make_unique<gpu::DecodeStatus>(stream);
-  StatusWord status = std::move(statuses_.back());
-  statuses_.pop_back();
-  status->clear(stream);
-  return status;
 }
 
 bool has_device_form(const Compressor& compressor) {
   return gpu::DeviceCompressor::make(compressor) || gpu::twins::RoundsTwin::make(compressor);
 }
 
-std::unique_ptr<DeviceGradients> open_device_gradients(Engine& engine, std::size_t slices) {
-  return std::make_unique<ExchangeDevice>(engine, slices);
+std::unique_ptr<DeviceGradients> open_device_gradients(Session& session,
+                                                       std::shared_ptr<Group> group) {
+  return std::make_unique<ExchangeDevice>(session, std::move(group));
 }
 
 }  // namespace tersum::runtime

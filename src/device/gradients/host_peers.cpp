@@ -1,19 +1,15 @@
 #include "src/device/gradients/host_peers.hpp"
 
-#include <string>
 #include <utility>
 
 #include "src/session/session.hpp"
 
 namespace tersum::runtime {
 
-HostPeers::HostPeers(Session& session, std::shared_ptr<Group> group, std::vector<int> ranks)
-    : session_(session),
-      group_(std::move(group)),
-      ranks_(std::move(ranks)),
-      device_(gpu::current_device()) {}
+HostPeers::HostPeers(Session& session, std::shared_ptr<Group> group)
+    : session_(session), group_(std::move(group)), device_(gpu::current_device()) {}
 
-void HostPeers::connect(bool compressed) {
+void HostPeers::connect() {
   const gpu::DeviceGuard guard(device_);
   std::shared_ptr<PeerLinks> former;
   session_.run_on_engine([&] {
@@ -23,7 +19,7 @@ void HostPeers::connect(bool compressed) {
   });
   former.reset();  // given back first: it may be what comes again
   auto links = take_peer_links(session_, group_, LinkUse::Slices);
-  if (compressed) links->open_compressed(session_, group_);
+  links->open_compressed(session_, group_);
   session_.run_on_engine([&] {
     links_ = std::move(links);
     if (ended_meanwhile_)
@@ -44,17 +40,7 @@ Task<> HostPeers::end_turn(DeviceSlice& slice) {
   StreamEvent done(device.engine(), device_, slice.stream());
   turns_.pass();
   co_await done.in(slice.operation());
-  if (const Status status = outcome(); !status.is_ok()) throw Error(status);
-}
-
-Status HostPeers::outcome() {
-  const Status status = peers().status();
-  if (status.is_ok() || status.rank() < 0 || ranks_.empty()) return status;
-  const int rank = ranks_[static_cast<std::size_t>(status.rank())];
-  return {status.code(),
-          "rank " + std::to_string(rank) + " did not take its part inside the host in time",
-          {},
-          rank};
+  if (const Status status = peers().status(); !status.is_ok()) throw Error(status);
 }
 
 }  // namespace tersum::runtime

@@ -3,7 +3,6 @@
 
 #include <exception>
 #include <memory>
-#include <vector>
 
 #include "cuda/core/event.hpp"
 #include "src/device/calls/peer_links.hpp"
@@ -16,13 +15,12 @@ namespace tersum::runtime {
 /// connect again.
 class HostPeers {
  public:
-  /// For the device that is current now. `ranks`: the group's members as the exchange numbers them,
-  /// if it has others, too.
-  HostPeers(Session& session, std::shared_ptr<Group> group, std::vector<int> ranks = {});
+  /// For the device that is current now.
+  HostPeers(Session& session, std::shared_ptr<Group> group);
 
   /// Collective over the group, blocks: links for the kernels, and turns from the first one on.
   /// Nothing of this exchange runs any more. Errors of PeerCommunicator; it stays aborted then.
-  void connect(bool compressed);
+  void connect();
 
   /// Ends all that runs and waits, now and later, until it is connected again. [engine]
   void abort() noexcept;
@@ -53,12 +51,8 @@ class HostPeers {
   Task<> end_turn(DeviceSlice& slice);
 
  private:
-  /// Of the kernels so far.
-  Status outcome();
-
   Session& session_;
   const std::shared_ptr<Group> group_;
-  const std::vector<int> ranks_;
   const int device_;
   gpu::Event done_;  // by the slice whose turn was last: kernels of all follow each other
   std::shared_ptr<PeerLinks> links_;  // engine's thread; null while it is being connected

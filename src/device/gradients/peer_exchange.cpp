@@ -36,7 +36,7 @@ std::uint64_t sent_bytes(const SliceJob& job, std::uint64_t ranks) {
 
 PeerExchange::PeerExchange(Session& session, std::shared_ptr<Group> group)
     : group_(std::move(group)), device_(gpu::current_device()), peers_(session, group_) {
-  peers_.connect(true);
+  peers_.connect();
 }
 
 std::unique_ptr<PeerExchange> PeerExchange::open(Session& session,

@@ -28,7 +28,7 @@ class PeerExchange {
 
   /// Collective, as open(): a new group in place of one that some rank has aborted. Nothing runs in
   /// it here any more.
-  void renew() { peers_.connect(true); }
+  void renew() { peers_.connect(); }
 
  private:
   PeerExchange(Session& session, std::shared_ptr<Group> group);

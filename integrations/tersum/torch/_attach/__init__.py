@@ -13,6 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ... import _torch_private
 from .. import _gradients, _groups, _sync
+from .._gradients.exchange import any_remembers
 from .._gradients.forward import Hook
 from .._gradients.fsdp1 import replica_group
 from .._gradients.shards import Shards
@@ -29,7 +30,7 @@ from . import own as _own
 from .options import Options
 from .scales import Scales
 
-FORMAT = 1  # of what Attachment.save() gives
+FORMAT = 2  # of what Attachment.save() gives; 1 always had the bytes of the exchanges
 State = dict[str, Any]
 Attach = Callable[[Any, Sequence[Any], Options], Optional["Attachment"]]
 
@@ -44,6 +45,12 @@ def optimizers_of(parameters: Iterable[torch.Tensor], optimizers: Iterable[Any])
     found = [one for one in optimizers if not own.isdisjoint(parameters_of(one))]
     inside = {id(value) for one in found for value in vars(one).values()}
     return [one for one in found if id(one) not in inside]
+
+
+def _steps_of(optimizers: Iterable[Any]) -> int:
+    """As Adam and its kin count them; 0 for optimizers that do not."""
+    states = [state for optimizer in optimizers for state in optimizer.state.values()]
+    return max((int(state["step"]) for state in states if "step" in state), default=0)
 
 
 def _groups_of(model: Any) -> list[dist.ProcessGroup]:
@@ -79,13 +86,23 @@ class Attachment:
         self.before_change: Callable[[], None] = lambda: None  # of the residuals
         self.source: Any = self._start_sync(model) if options.sync else self._start_exchange(model)
         self._scales: Scales | None = None
-        if not (options.sync or options.is_dense or is_deepspeed(model)):
+        self._remembers = bool(options.sync) or any_remembers(
+            self.source.exchanges(), self._backends
+        )
+        self._first_step = 0  # of the random draws, when the source had made no step
+        self._lacks_step = False  # a checkpoint has not said how many steps were made
+        if self._remembers and not (options.sync or is_deepspeed(model)):
             self._scales = Scales(model, self._backends, self._rescale)
             if self.is_ddp:  # FullyShardedDataParallel clips by a method of its own
                 self.source.lengths_of_pass = self._scales.lengths_of_pass
         self._later: list[State] = []
         hook = Hook(torch.compiler.disable(self.before_forward))
         model.register_forward_pre_hook(hook, prepend=True)
+
+    @property
+    def has_state(self) -> bool:
+        """False if a checkpoint needs nothing but the number of steps, as with preset:lean."""
+        return self._remembers or any(one.remembers for one in self.source.exchanges())
 
     def _start_exchange(self, model: Any) -> Any:
         options = self.options
@@ -133,6 +150,8 @@ class Attachment:
             return
         if self._later:
             self.load(self._later)
+        if self._lacks_step:
+            self.set_step(max(self.ask_all(_steps_of(self.optimizers))))
         if self.options.sync:
             self._silence_ddp()
         if self._scales is not None:
@@ -170,10 +189,22 @@ class Attachment:
         if self.options.sync:
             state["rounds"] = self.source.state_dict()
             state["own"] = _own.save(self.source.model, self.optimizers if with_optimizers else [])
+        elif not self.has_state:
+            state["step"] = self._first_step + self._passes()
         else:
             state["exchange"], state["velocities"] = self.source.save()
             state["scales"] = self._scales.save() if self._scales else None
         return state
+
+    def _passes(self) -> int:
+        passes: int = self.source.steps if self.is_ddp else self.statistics()["steps"]
+        return passes
+
+    def set_step(self, step: int) -> None:
+        """Goes on with the random draws of a run that has made so many steps. On all ranks."""
+        self._first_step, self._lacks_step = step - self._passes(), False
+        for exchange in self.source.exchanges():
+            exchange.set_step(step)
 
     def load_later(self, states: list[State]) -> None:
         """load(), at the next forward pass that needs gradients."""
@@ -194,6 +225,10 @@ class Attachment:
         elif self.options.sync:
             _own.load(self.source.model, self.optimizers, states[0]["own"])
             self.source.load_state_dict(states[0]["rounds"])
+        elif "step" in first and self.has_state:
+            self.go_on_without("it was made with a compressor that keeps none")
+        elif "step" in first:
+            self.set_step(first["step"])
         else:
             self.source.load([state["exchange"] for state in states], first["velocities"])
             if self._scales is not None and first["scales"] is not None:
@@ -201,15 +236,19 @@ class Attachment:
 
     def warn_of_checkpoint(self, reason: str) -> None:
         """Says that a checkpoint gets no state of Tersum."""
-        if self.rank == 0:
+        if self.rank == 0 and self.has_state:
             log.warning("tersum: this checkpoint lacks %s: %s", self._state_in_words(), reason)
 
     def _state_in_words(self) -> str:
         return "the state of sync()" if self.options.sync else "the residuals of compression"
 
     def go_on_without(self, reason: str) -> None:
-        """Says that a checkpoint brings no state of Tersum."""
-        if self.rank == 0 and not self.options.is_dense:
+        """Says that a checkpoint brings no state of Tersum. On all ranks.
+
+        If none is needed, the optimizers will say how many steps there have been.
+        """
+        self._lacks_step = not (self._remembers or self.options.is_dense)
+        if self.rank == 0 and self.has_state:
             log.warning("tersum: the run resumes without %s: %s", self._state_in_words(), reason)
 
 

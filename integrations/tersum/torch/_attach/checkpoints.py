@@ -58,8 +58,11 @@ def _file(folder: str | os.PathLike[str], index: int, rank: int) -> Path:
 
 
 def save_file(attachment: Attachment, folder: str | os.PathLike[str], index: int = 0) -> None:
-    """Writes this rank's state. `index` tells the models of one checkpoint apart."""
+    """Writes this rank's state, if it has any. `index` tells the models of one checkpoint apart."""
     path = _file(folder, index, dist.get_rank())
+    if not attachment.has_state:
+        path.unlink(missing_ok=True)  # of an earlier run in this folder
+        return
     path.parent.mkdir(parents=True, exist_ok=True)
     partial = path.with_suffix(".partial")
     torch.save(attachment.save(), partial)

@@ -83,7 +83,7 @@ def compress(
     model: a DistributedDataParallel, a FullyShardedDataParallel, a DeepSpeedEngine, a module that
         has gone through fully_shard(), or a wrapper of one. Its process group may be of any
         backend. Or the model of elastic().
-    compressor: a spec like "preset:small"; empty: as TERSUM_COMPRESSOR says, or dense.
+    compressor: a spec like "preset:lean"; empty: as TERSUM_COMPRESSOR says, or dense.
     rules: specs by name of parameter, {"*.bias": "none"}; they beat `compressor`. With
         fully_shard() the names are those of the modules that it was called for.
     optimizer: one, or a list. Compressors that send very little work better if they know the
@@ -148,7 +148,8 @@ def statistics(model: Any) -> dict[str, int]:
     sent_bytes: what this rank has sent of gradients and sharded weights, compressed or not.
     dense_bytes: what it would have sent without compress().
     bypassed_bytes: the part of both that no compressor gets, such as sparse gradients.
-    link_sent_bytes, link_dense_bytes: with fully_shard(), the parts that go to other hosts.
+    link_sent_bytes, link_dense_bytes: the parts of both that go to other hosts. Compare these where
+        hosts have several ranks: inside a host gradients are added up dense.
     """
     if job := job_of(model):
         return {**job._native.statistics(), "bypassed_bytes": 0}

@@ -170,7 +170,7 @@ class Average:
 
     def follow_scaler(self) -> None:
         """Gives what is left over the scaler's present scale. After wait()."""
-        if self._scaler is None:
+        if self._scaler is None or not self.exchange.remembers:
             return
         scale = self._scaler.get_scale()
         if self.scale is not None and scale != self.scale:
@@ -190,11 +190,9 @@ class Average:
         last = self._velocities.last
         return self.exchange.save(), {name: one.to("cpu", copy=True) for name, one in last.items()}
 
-    def load(
-        self, saved: list[Tensor], velocities: Mapping[str, Tensor], is_provisional: bool
-    ) -> None:
+    def load(self, saved: list[Tensor], velocities: Mapping[str, Tensor]) -> None:
         """Restores what save() gave. The scaler is expected to get its own state of then."""
         self.wait()
-        self.exchange.load(saved, is_provisional)
+        self.exchange.load(saved)
         self._velocities.load(velocities)
         self.scale = None

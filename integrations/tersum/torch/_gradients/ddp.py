@@ -23,7 +23,8 @@ from .. import _groups
 from .accumulation import AccumulationWatch
 from .average import Average, Part
 from .clipping import Lengths
-from .exchange import Choice, Exchange, Traffic, all_reduce_bytes
+from .counters import Counters, Hosts, all_reduce_bytes
+from .exchange import Choice, Exchange
 from .forward import Hook, Order
 from .in_flight import Overlap
 from .replicas import compare_replicas
@@ -118,7 +119,8 @@ class Gradients:
         self._overlap: Overlap | None = None
         self._watch: AccumulationWatch | None = None
         self._step: _Step | None = None
-        self._steps, self._was_static, self._traffic = 0, False, Traffic()
+        self._steps, self._was_static, self._counters = 0, False, Counters()
+        self._spread = Hosts().ask(self.group)
         self.before_step: Callable[[], None] = lambda: None  # before a step changes the residuals
         self.lengths_of_pass: Callable[[], Lengths | None] = lambda: None
 
@@ -221,18 +223,19 @@ class Gradients:
         ranks = self._backend.size()
         if buffer.is_sparse:
             rows = buffer.coalesce()
-            self._traffic.bypassed += (rows.indices().nbytes + rows.values().nbytes) * (ranks - 1)
+            size = (rows.indices().nbytes + rows.values().nbytes) * (ranks - 1)
+            self._counters.count_dense(self._spread, size)
             self._weigh(step, rows.values())
             if rows is not buffer:
                 buffer.copy_(rows)
         else:
-            self._traffic.bypassed += all_reduce_bytes(buffer.nbytes, ranks)
+            self._counters.count_dense(self._spread, all_reduce_bytes(buffer.nbytes, ranks))
             self._weigh(step, buffer)
         step.bypasses.append(self._backend.allreduce([buffer.div_(ranks)]))
 
     def _submit(self, step: _Step, parts: list[Part]) -> None:
         size = sum(part.values.nbytes for part in parts)
-        self._traffic.replaced += all_reduce_bytes(size, self._backend.size())
+        self._counters.count_replaced(self._spread, all_reduce_bytes(size, self._backend.size()))
         if self._overlap is not None and step.is_overlapped:
             for part in parts:
                 self._overlap.started(part, self._average.submit([part]))
@@ -267,7 +270,7 @@ class Gradients:
         delayed = sum(
             parameter.nbytes for parameter in _torch_private.delayed_parameters(self._model)
         )
-        self._traffic.bypassed += all_reduce_bytes(delayed, self._backend.size())
+        self._counters.count_dense(self._spread, all_reduce_bytes(delayed, self._backend.size()))
         for work in step.bypasses:
             work.wait()
         if self._overlap is not None and step.is_overlapped:
@@ -299,7 +302,11 @@ class Gradients:
         """What tersum.torch.statistics() gives."""
         if self._step is None:
             self._average.wait()
-        return self._traffic.statistics(self._steps, [self._average.exchange])
+        return self._counters.read(self._steps, self.exchanges())
+
+    def exchanges(self) -> list[Exchange]:
+        """It has one."""
+        return [self._average.exchange]
 
     @property
     def steps(self) -> int:
@@ -324,4 +331,4 @@ class Gradients:
         """Restores what save() gave on this rank, or on all ranks."""
         if not all("" in state for state in states):
             raise ValueError("this state is not that of a DistributedDataParallel with compress()")
-        self._average.load([state[""] for state in states], velocities, self._order is not None)
+        self._average.load([state[""] for state in states], velocities)

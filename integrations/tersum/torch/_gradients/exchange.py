@@ -1,18 +1,17 @@
-"""The library's exchange, with a plan that may change, and the bytes that go past it."""
+"""The library's exchange, with a plan that may change."""
 
 from __future__ import annotations
 
-import dataclasses
 import struct
 import sys
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 
-from .._groups import Backend, Members
+from .._groups import Backend, Members, all_reduce
 
 
 class Choice(NamedTuple):
@@ -37,42 +36,49 @@ class Header(NamedTuple):
 
     rank: int
     size: int
+    hosts: int  # how many, if they kept the residuals
     sums: bool
 
     @classmethod
     def of(cls, saved: torch.Tensor) -> Header:
         """Reads the start of `saved`, without checking it: loading does that."""
-        layout = struct.Struct("=24xQQ8xQ")
+        layout = struct.Struct("=24xQQQQ")
         start = saved.cpu().flatten()[: layout.size].view(torch.uint8).tolist()
-        rank, size, sums = layout.unpack_from(bytes(start).ljust(layout.size, b"\0"))
-        return cls(rank, size, bool(sums))
+        rank, size, hosts, sums = layout.unpack_from(bytes(start).ljust(layout.size, b"\0"))
+        return cls(rank, size, hosts, bool(sums))
 
 
 def residuals_in(saved: torch.Tensor, length: int) -> dict[str, torch.Tensor]:
     """What a rank had yet to add to the sums of its gradients of this length, by their names.
 
-    It reads formats 3 and 4 of src/exchange/checkpoint_format.hpp; Exchange.check() finds damage.
+    It reads formats 3 to 5 of checkpoint_format.hpp; Exchange.check() finds damage.
     """
     saved, header = saved.cpu(), Header.of(saved)
 
     def word(data: torch.Tensor, at: int) -> int:
         return int.from_bytes(bytes(data[at : at + 8].tolist()), sys.byteorder)
 
-    fields = {b"tersumc3": 3, b"tersumc4": 4}.get(bytes(saved[:8].tolist()))
+    magic = bytes(saved[:8].tolist())
+    fields = {b"tersumc3": 3, b"tersumc4": 4, b"tersumc5": 4}.get(magic)
     if fields is None:
         raise ValueError("this is no state that this release can read: update Tersum")
-    if word(saved, 40):
+    if header.hosts and magic != b"tersumc5":
         raise ValueError(
             "the GPUs of a host shared their residuals when the state was saved: go on with the "
             "same ranks on each host, or without this state"
         )
-    parts, at = [], 64
+    parts: list[torch.Tensor] = []
+    of_hosts, at = set(), 64
     while at < len(saved):
-        parts.append(saved[at + 8 : at + 8 + word(saved, at)])
-        at += 8 + word(saved, at)
+        is_of_host, size = divmod(word(saved, at), 1 << 63)
+        if is_of_host:
+            of_hosts.add(len(parts) // fields)
+        parts.append(saved[at + 8 : at + 8 + size])
+        at += 8 + size
     found: dict[str, torch.Tensor] = {}
-    for name, own, of_sums in zip(*(parts[field::fields] for field in range(3))):
-        for part, weight in (own, 1), (of_sums, 1 if header.sums else header.size):
+    for i, (name, own, of_sums) in enumerate(zip(*(parts[field::fields] for field in range(3)))):
+        ranks = header.size / header.hosts if i in of_hosts and not header.sums else 1
+        for part, weight in (own, ranks), (of_sums, 1 if header.sums else header.size):
             if (word(part, 0), word(part, 8)) == (1, length):  # other states are no residuals
                 values = part[16 : 16 + 4 * length].clone().view(torch.float32)
                 key = bytes(name.tolist()).decode()
@@ -80,10 +86,21 @@ def residuals_in(saved: torch.Tensor, length: int) -> dict[str, torch.Tensor]:
     return found
 
 
+def _release_cached_memory(device: torch.device) -> None:
+    """The library takes its memory from CUDA, which does not see what PyTorch keeps unused."""
+    if device.type != "cpu" and hasattr(torch.get_device_module(device), "empty_cache"):
+        torch.get_device_module(device).empty_cache()
+
+
 class Exchange:
     """Keeps residuals and counters when the gradients turn out to be other than expected."""
 
-    def __init__(self, backend: Backend, choice: Choice, device: torch.device) -> None:
+    def __init__(
+        self, backend: Backend, choice: Choice, device: torch.device, by_host: bool = True
+    ) -> None:
+        """by_host: False keeps each rank's residuals apart from those of its host's others."""
+        self._by_host = by_host
+        self._next_step: int | None = None  # of set_step(), until the library has it
         self._backend, self._choice, self.device = backend, choice, device
         self.members = Members(backend, "wrap the model anew, and call compress() for the new one")
         self._plan: tuple[list[Declared], bool, float] = ([], False, 0.0)
@@ -102,6 +119,19 @@ class Exchange:
         """Whether a step or load() has left something that a new plan must take over."""
         return self._has_run or bool(self._loaded)
 
+    @property
+    def remembers(self) -> bool:
+        """Whether a compressor of the plan keeps something between steps, such as residuals."""
+        return bool(self._native and self._native.has_state())
+
+    def set_step(self, step: int) -> None:
+        """The next step draws the random numbers of this one. Between steps."""
+        self._next_step = step
+
+    def _pass_step_on(self) -> None:
+        if self._next_step is not None and self._native:
+            self._native.set_step(self._next_step)
+
     def plan(self, gradients: list[Declared], sums: bool = False, momentum: float = 0.0) -> None:
         """Collective, unless the plan is the present one. Between steps."""
         from .. import _extension
@@ -114,8 +144,9 @@ class Exchange:
         self._native = None  # the residuals of two plans may not fit into a GPU
         self._plan, self._loaded, self._has_run = (gradients, sums, momentum), [], False
         if gradients:
+            _release_cached_memory(self.device)
             self._native = _extension.Exchange(
-                self._backend, gradients, self.device, *self._choice, sums, momentum
+                self._backend, gradients, self.device, *self._choice, sums, momentum, self._by_host
             )
             if saved:
                 self._native.load(saved)
@@ -133,7 +164,8 @@ class Exchange:
     def submit(self, indices: Sequence[int], gradients: Sequence[torch.Tensor]) -> dist.Work:
         """Starts to replace contiguous `gradients` by their results."""
         self.members.require_same()
-        self._loaded, self._has_run = [], True
+        self._pass_step_on()
+        self._loaded, self._has_run, self._next_step = [], True, None
         work: dist.Work = self._native.submit(indices, gradients, gradients[0])
         return work
 
@@ -153,19 +185,15 @@ class Exchange:
             header = Header.of(saved)
             if (header.rank, header.size) == (self._backend.rank(), self._backend.size()):
                 return saved.clone()
+        self._pass_step_on()
         return self._native.save() if self._native else torch.empty(0, dtype=torch.uint8)
 
-    def load(self, saved: list[torch.Tensor], is_provisional: bool = False) -> None:
-        """Loads what this rank has saved, or what all ranks have."""
+    def load(self, saved: list[torch.Tensor]) -> None:
+        """Loads what this rank has saved, or what all ranks have. Collective."""
         if not self._native:
             return
-        try:
-            self._native.load(saved)
-        except dist.DistBackendError as error:
-            # GPUs of a host can take their residuals only in the plan that the first step makes.
-            if not (is_provisional and "share their residuals" in str(error)):
-                raise
-        self._loaded = saved
+        self._native.load(saved)
+        self._loaded, self._next_step = saved, None
 
     def check(self, saved: torch.Tensor) -> None:
         """Raises if what any exchange has saved is damaged. Loads nothing."""
@@ -182,28 +210,12 @@ class Exchange:
         return self._earlier + Counter(self._native.statistics() if self._native else {})
 
 
-@dataclasses.dataclass
-class Traffic:
-    """Bytes of this rank, as a collective with the least traffic would send them."""
+def any_remembers(exchanges: Sequence[Exchange], backends: Sequence[Backend]) -> bool:
+    """Whether an exchange of some rank keeps something between steps. Collective.
 
-    replaced: float = 0  # by PyTorch, for the gradients that went through an exchange instead
-    bypassed: float = 0  # past all exchanges
-    of_ended_exchanges: Counter[str] = dataclasses.field(default_factory=Counter)
-
-    def statistics(self, steps: int, exchanges: Iterable[Exchange]) -> dict[str, int]:
-        """What tersum.torch.statistics() gives."""
-        counters = sum((exchange.counters() for exchange in exchanges), self.of_ended_exchanges)
-        bypassed = round(self.bypassed)
-        return {
-            "steps": steps,
-            "sent_bytes": counters["sent_bytes"] + bypassed,
-            "dense_bytes": round(self.replaced) + bypassed,
-            "bypassed_bytes": bypassed,
-            "slices": counters["slices"],
-            "overdrawn_slices": counters["overdrawn_slices"],
-        }
-
-
-def all_reduce_bytes(size: int, ranks: int) -> float:
-    """What each rank sends in an all-reduce of `size` bytes."""
-    return 2 * size * (ranks - 1) / ranks
+    backends: all-reduces on one after the other reach all ranks of the model.
+    """
+    count = torch.tensor([sum(exchange.remembers for exchange in exchanges)], device="cpu")
+    for backend in backends:
+        all_reduce(backend, count)
+    return bool(count)

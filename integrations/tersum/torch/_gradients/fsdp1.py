@@ -17,7 +17,8 @@ from torch import Tensor
 
 from .. import _groups
 from .clipping import Clipping
-from .exchange import Choice, Traffic, all_reduce_bytes
+from .counters import Counters, Hosts, all_reduce_bytes
+from .exchange import Choice, any_remembers
 from .partitions import Partitions
 from .pieces import EVERY_RANK, Piece, PieceSums, choice_for, cut
 
@@ -36,12 +37,13 @@ def replica_group(module: Any) -> dist.ProcessGroup | None:
 class _Unit:
     """A wrapped module with parameters."""
 
-    def __init__(self, name: str, module: Any) -> None:
+    def __init__(self, name: str, module: Any, hosts: Hosts) -> None:
         self.name, self.module = _without_wrappers(name) or "root", module
         self.handle: Any = module._handle
         self.shards = module.process_group.size() if self.handle.uses_sharded_strategy else 1
         self.replicas = replica_group(module)
         self.group = module.process_group if self.replicas is None else self.replicas
+        self.spread, self.shard_spread = hosts.ask(self.group), hosts.ask(module.process_group)
         is_offloaded = module.cpu_offload.offload_params  # then so are the residuals
         self.device = torch.device("cpu") if is_offloaded else module.compute_device
         flat = self.handle.flat_param
@@ -86,7 +88,7 @@ class _Hook:
         self._unit, self._sums, self._partitions, self._scaler = unit, sums, partitions, scaler
 
     def __call__(self, _: None, gradient: Tensor, shard: Tensor | None = None) -> None:
-        unit, module, traffic = self._unit, self._unit.module, self._partitions.traffic
+        unit, module, counters = self._unit, self._unit.module, self._partitions.counters
         if module._gradient_predivide_factor > 1:
             gradient.div_(module._gradient_predivide_factor)
         if shard is None:
@@ -94,13 +96,13 @@ class _Hook:
         elif unit.replicas is not None:
             scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
             scatter(shard, gradient, group=module.process_group)
-            traffic.bypassed += gradient.nbytes - shard.nbytes
+            counters.count_dense(unit.shard_spread, gradient.nbytes - shard.nbytes)
             gradient = shard
         values = self._sum(gradient)
         if gradient is shard:
-            traffic.replaced += all_reduce_bytes(shard.nbytes, unit.group.size())
+            counters.count_replaced(unit.spread, all_reduce_bytes(shard.nbytes, unit.group.size()))
         else:
-            traffic.replaced += gradient.nbytes - shard.nbytes
+            counters.count_replaced(unit.spread, gradient.nbytes - shard.nbytes)
             values = values.view(unit.shards, -1)[unit.group.rank()]
         shard.copy_(values)
         if module._gradient_postdivide_factor > 1:
@@ -114,7 +116,7 @@ class _Hook:
         self._sums.submit(
             {name: values[places[name]] for name in names},
             scale * self._unit.module._gradient_postdivide_factor,
-            self._partitions.clipping.lengths,
+            self._partitions.clipping.lengths if self._sums.exchange.remembers else None,
         )
         for frozen in places.keys() - names:
             values[places[frozen]].zero_()
@@ -122,11 +124,11 @@ class _Hook:
         return values
 
 
-def _count_all_gathers(unit: _Unit, traffic: Traffic) -> None:
+def _count_all_gathers(unit: _Unit, counters: Counters) -> None:
     all_gather = unit.handle._all_gather_flat_param
 
     def counted(whole: Tensor) -> Any:
-        traffic.bypassed += whole.nbytes * (unit.shards - 1) / unit.shards
+        counters.count_dense(unit.shard_spread, whole.nbytes * (unit.shards - 1) / unit.shards)
         return all_gather(whole)
 
     unit.handle._all_gather_flat_param = counted
@@ -164,9 +166,9 @@ def _refuse_unsupported(model: Any) -> None:
 def attach(model: Any, choice: Choice, scaler: Any) -> Partitions:
     """Compresses the gradients of `model` and of the wrapped modules in it. Collective."""
     _refuse_unsupported(model)
-    wrapped = set(model.fsdp_modules(model))
+    wrapped, hosts = set(model.fsdp_modules(model)), Hosts()
     units = [
-        _Unit(name, module)
+        _Unit(name, module, hosts)
         for name, module in model.named_modules()
         if module in wrapped and module._handle is not None
     ]
@@ -183,10 +185,11 @@ def attach(model: Any, choice: Choice, scaler: Any) -> Partitions:
         for unit in units
     ]
     groups = [group for group in (model.process_group, replica_group(model)) if group is not None]
-    clipping = Clipping([_groups.backend_of(group) for group in groups if group.size() > 1])
-    partitions = Partitions(sums, clipping, groups[0] if len(groups) == 1 else None)
+    backends = [_groups.backend_of(group) for group in groups if group.size() > 1]
+    partitions = Partitions(sums, Clipping(backends), groups[0] if len(groups) == 1 else None)
     for unit, one in zip(units, sums):  # only now, when nothing is refused any more
         unit.module._comm_hook = _Hook(unit, one, partitions, scaler)
-        _count_all_gathers(unit, partitions.traffic)
-    model.clip_grad_norm_ = _clipping_with(partitions, model.clip_grad_norm_)
+        _count_all_gathers(unit, partitions.counters)
+    if any_remembers(partitions.exchanges(), backends):
+        model.clip_grad_norm_ = _clipping_with(partitions, model.clip_grad_norm_)
     return partitions

@@ -9,7 +9,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from .clipping import Clipping
-from .exchange import Traffic
+from .counters import Counters
+from .exchange import Exchange
 from .pieces import PieceSums
 
 _CLIPPING = "clipping"
@@ -22,7 +23,8 @@ class Partitions:
         self, sums: Sequence[PieceSums], clipping: Clipping, group: dist.ProcessGroup | None
     ) -> None:
         """group: of all ranks of the model; None is the default group."""
-        self.sums, self.clipping, self.group, self.traffic = sums, clipping, group, Traffic()
+        self.sums, self.clipping, self.group, self.counters = sums, clipping, group, Counters()
+        self._first_step = 0
 
     def follow_clipping(self, longest: float, norm: float | None = None) -> None:
         """Call it after the framework has clipped to clipping.limit(longest)."""
@@ -38,7 +40,22 @@ class Partitions:
     def statistics(self) -> dict[str, int]:
         """What tersum.torch.statistics() gives."""
         steps = max((one.steps for one in self.sums), default=0)
-        return self.traffic.statistics(steps, [one.exchange for one in self.sums])
+        return self.counters.read(steps, self.exchanges())
+
+    def exchanges(self) -> list[Exchange]:
+        """One for each flat parameter, or one for the engine."""
+        return [one.exchange for one in self.sums]
+
+    @property
+    def next_step(self) -> int:
+        """The number that the random draws of the next step depend on."""
+        return self._first_step + max((one.steps for one in self.sums), default=0)
+
+    def set_step(self, step: int) -> None:
+        """Goes on with the random draws of a run that has made so many steps. Between steps."""
+        self._first_step += step - self.next_step
+        for exchange in self.exchanges():
+            exchange.set_step(step)
 
     def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """This rank's state as bytes by name, and no velocities."""

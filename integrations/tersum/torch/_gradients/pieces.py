@@ -133,8 +133,7 @@ class PieceSums:
         self._indices = {}
         for index, piece in enumerate(self._planned):
             self._indices.setdefault(piece.parameter, []).append(index)
-        with _losing_shared_residuals():
-            self.exchange.plan(_declared(self._planned), sums=True)
+        self.exchange.plan(_declared(self._planned), sums=True)
         if any(self.exchange.momenta().values()):
             raise ValueError(
                 "with FullyShardedDataParallel and DeepSpeed the optimizer applies momentum: use a "
@@ -265,7 +264,7 @@ class PieceSums:
 
 
 def _auxiliary(backend: Backend, spec: str, pieces: Sequence[Piece]) -> Exchange:
-    exchange = Exchange(backend, Choice(spec, ";"), _HOST)
+    exchange = Exchange(backend, Choice(spec, ";"), _HOST, by_host=False)
     exchange.plan(_declared([one._replace(dtype=torch.float32) for one in pieces]), sums=True)
     return exchange
 

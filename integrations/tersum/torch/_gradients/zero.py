@@ -18,7 +18,8 @@ from torch import Tensor
 from .. import _groups
 from . import zero_checkpoints
 from .clipping import Clipping
-from .exchange import Choice, all_reduce_bytes
+from .counters import Hosts, all_reduce_bytes
+from .exchange import Choice
 from .partitions import Partitions
 from .pieces import EVERY_RANK, Piece, PieceSums, choice_for, cut
 
@@ -133,7 +134,7 @@ class _Engine:
         self._names: dict[Tensor, str] = {p: name for name, p in engine.module.named_parameters()}
         pieces, trainable = self._pieces()
         group = engine.seq_data_parallel_group
-        self._backend = _groups.backend_of(group)
+        self._backend, self._spread = _groups.backend_of(group), Hosts().ask(group)
         names = {piece.parameter for piece in pieces}
         choice = choice_for(choice, names, names)
         is_offloaded = getattr(self._optimizer, "cpu_offload", False)  # then so are the residuals
@@ -151,6 +152,9 @@ class _Engine:
         return self._names.setdefault(parameter, f"parameter {len(self._names)}")
 
     def _longest(self) -> float:
+        """What gradients are clipped to; 0 if they are not, or if no residual has to follow."""
+        if not self._sums.exchange.remembers:
+            return 0.0
         return float(getattr(self._optimizer, "clip_grad", self._engine.gradient_clipping()))
 
     def _submit(self, gradients: dict[str, Tensor]) -> None:
@@ -168,13 +172,13 @@ class _Engine:
             clipping = _replaced(optimizer, clip_grad=limit)
         else:
             clipping = _replaced(engine._config, gradient_clipping=limit)
-        with clipping:
+        with clipping if longest > 0 else contextlib.nullcontext():
             self._take_step(*arguments, **keywords)
         self.partitions.follow_clipping(longest)
         if engine.zero_optimization() and engine.was_step_applied():  # with an all-gather
             flat = getattr(optimizer, "bit16_groups_flat", None) or optimizer.bf16_groups_flat
             size, ranks = sum(weights.nbytes for weights in flat), self._backend.size()
-            self.partitions.traffic.bypassed += size * (ranks - 1) / ranks
+            self.partitions.counters.count_dense(self._spread, size * (ranks - 1) / ranks)
 
 
 class _AllReduce(_Engine):
@@ -215,12 +219,13 @@ class _AllReduce(_Engine):
         return ours, others
 
     def _bypass(self, gradients: list[Any], elements_per_buffer: int) -> None:
-        ranks, traffic = self._backend.size(), self.partitions.traffic
+        ranks = self._backend.size()
         for one in gradients:
             if isinstance(one, Tensor):
-                traffic.bypassed += all_reduce_bytes(one.numel() * self._dtype.itemsize, ranks)
+                size = all_reduce_bytes(one.numel() * self._dtype.itemsize, ranks)
             else:
-                traffic.bypassed += (one.indices.nbytes + one.values.nbytes) * (ranks - 1)
+                size = (one.indices.nbytes + one.values.nbytes) * (ranks - 1)
+            self.partitions.counters.count_dense(self._spread, size)
         self._dense(gradients, elements_per_buffer)
 
     @torch.no_grad()
@@ -233,8 +238,8 @@ class _AllReduce(_Engine):
             name: self._division.begin(gradient, self._dtype, self._sums.device)
             for name, gradient in gradients.items()
         }
-        size = sum(one.nbytes for one in values.values())
-        self.partitions.traffic.replaced += all_reduce_bytes(size, self._backend.size())
+        size = all_reduce_bytes(sum(one.nbytes for one in values.values()), self._backend.size())
+        self.partitions.counters.count_replaced(self._spread, size)
         self._submit(values)
         self._sums.wait()
         for name, gradient in gradients.items():
@@ -300,7 +305,7 @@ class _Partitioned(_Engine):
             and not optimizer.use_multi_rank_bucket_allreduce
         )
         size = all_reduce_bytes(values.nbytes, self._backend.size())
-        self.partitions.traffic.replaced += size / 2 if is_scattered else size
+        self.partitions.counters.count_replaced(self._spread, size / 2 if is_scattered else size)
         if optimizer.partition_gradients and not self._is_own(parameter):
             optimizer.clear_grad_attribute(parameter)
 

@@ -2,6 +2,7 @@
 
 Each rank writes a file into the checkpoint's folder, and the client state gets a note about them.
 The note survives ds_to_universal.py, which leaves the files behind in the first folder.
+Without residuals there are no files, and the note has the number of the step for random draws.
 """
 
 from __future__ import annotations
@@ -31,8 +32,14 @@ def _on_all_ranks(backend: _groups.Backend, is_true: bool) -> bool:
     return bool(count == backend.size())
 
 
+def _remembers(partitions: Partitions) -> bool:
+    return any(exchange.remembers for exchange in partitions.exchanges())
+
+
 def _write(partitions: Partitions, folder: Path) -> dict[str, Any]:
     """Returns the note. Its number tells these files from those of a later save in their place."""
+    if not _remembers(partitions):
+        return {"step": partitions.next_step}
     backend = _groups.backend_of(partitions.group)
     number = torch.tensor([int.from_bytes(os.urandom(7), "little")], device="cpu")
     _groups.broadcast(backend, number)
@@ -94,11 +101,14 @@ def loading(load: Callable[..., Any], partitions: Partitions) -> Callable[..., A
         if path is None:
             return path, client_state
         note, folder = client_state.pop(_NOTE, None), Path(path).parent
+        has_files = note is not None and "step" not in note
         if keywords.get("load_module_only"):
             partitions.reset()
-        elif note is None or not _restore(partitions, note, folder):
+        elif not _remembers(partitions) and not has_files:
+            partitions.set_step(note["step"] if note else 0)
+        elif not (has_files and _restore(partitions, note, folder)):
             partitions.reset()
-            remedy = f" All ranks need the files {_file(folder, 0).name} and so on." if note else ""
+            remedy = f" All ranks need the files {_file(folder, 0).name} and so on." * has_files
             warnings.warn(
                 f"tersum: the checkpoint {folder} has no residuals, so error feedback starts "
                 f"anew.{remedy}",

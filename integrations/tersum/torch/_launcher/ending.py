@@ -40,8 +40,8 @@ def _amount(size: float) -> str:
 def _count(source: Any) -> None:
     with contextlib.suppress(dist.DistError):
         counters = source.statistics()
-        for name in "sent_bytes", "dense_bytes":  # between hosts, where a model tells them apart
-            _totals[name] += counters[f"link_{name}" if counters.get("link_dense_bytes") else name]
+        for name in "sent_bytes", "dense_bytes", "link_sent_bytes", "link_dense_bytes":
+            _totals[name] += counters.get(name, 0)
 
 
 def note_start(attachment: Attachment) -> None:
@@ -77,14 +77,16 @@ def note_exit(status: object = None) -> None:
 def _report(seconds: float) -> None:
     for count in _counts:
         count()
-    sent, dense = _totals["sent_bytes"], _totals["dense_bytes"]
+    link = "link_" if _totals["link_dense_bytes"] else ""
+    sent, dense = _totals[f"{link}sent_bytes"], _totals[f"{link}dense_bytes"]
+    which = "; these are the bytes between hosts, against a ring's" * bool(link)
     share = f" ({100 * sent / dense:.1f} %)" if dense else ""
     fetched = f"; it fetched {_amount(_totals['fetched'])} for checkpoints" * bool(
         _totals["fetched"]
     )
     _say(
         f"rank 0 sent {_amount(sent)} in place of {_amount(dense)}{share}, and waited "
-        f"{_waits.seconds:.1f} of {seconds:.1f} s for that{fetched}"
+        f"{_waits.seconds:.1f} of {seconds:.1f} s for that{which}{fetched}"
     )
 
 

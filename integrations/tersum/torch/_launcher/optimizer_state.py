@@ -72,7 +72,7 @@ class Carrier:
         self._attachment, self._optimizers, self.passes = attachment, optimizers, 0
         self._parameters = list(attachment.model().parameters())  # type: ignore[union-attr]
         is_replicated = attachment.is_ddp and not attachment.options.sync
-        needs_others = is_replicated and not attachment.options.is_dense
+        needs_others = is_replicated and attachment.has_state
         self._collector = Collector(attachment) if needs_others else None
         if not attachment.options.is_dense:
             _carriers[self] = None
@@ -114,7 +114,9 @@ class Carrier:
         attachment = self._attachment
         places = [(state["rank"], state["size"]) for state in states or ()]
         is_own = places == [(attachment.rank, attachment.size)]
-        is_whole = bool(places) and len(places) == places[0][1]
+        is_whole = bool(places) and (
+            len(places) == places[0][1] or all("step" in s for s in states or ())
+        )
         found = attachment.ask_all([states is not None, is_own, is_whole])
         if not any(has_loaded for has_loaded, _, _ in found):
             return []

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 
 from .. import _replicas
 from .._gradients import _exchanges
-from .._gradients.exchange import all_reduce_bytes
+from .._gradients.counters import all_reduce_bytes
 from .._sync.hooks import hooks_of
 
 _log = logging.getLogger("tersum.torch")

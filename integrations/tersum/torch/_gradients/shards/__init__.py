@@ -12,9 +12,9 @@ from torch import Tensor
 from ...._torch_private import ShardedUnit, sharded_units
 from ..._wrappers import is_sharded
 from ..clipping import Lengths
-from ..exchange import Choice
+from ..counters import Counters, Hosts
+from ..exchange import Choice, Exchange
 from . import resharding
-from .counters import Counters, Hosts
 from .flight import Flight
 from .reductions import AllReduce, DenseReduceScatter, NoAllReduce, ReduceScatter
 from .stage import Stage
@@ -64,7 +64,7 @@ class Shards:
         spreads = {}
         if unit.shards > 1:
             spread = self._hosts.ask(unit.shard_group)
-            if unit.replicas == 1 or spread.at_least > 0:  # else it would lose twice for no gain
+            if unit.replicas == 1 or spread > 0:  # else it would lose twice for no gain
                 spreads[True] = spread
         if unit.replicas > 1 and not isinstance(unit.all_reduce, NoAllReduce):
             spreads[False] = self._hosts.ask(unit.replica_group)
@@ -106,8 +106,13 @@ class Shards:
     def statistics(self) -> dict[str, int]:
         """What tersum.torch.statistics() gives."""
         stages = self._settled_stages()
-        counters = self._counters.read((stage.spread, stage.exchanges()) for stage in stages)
-        return {"steps": max((stage.steps for stage in stages), default=0), **counters}
+        steps = max((stage.steps for stage in stages), default=0)
+        return self._counters.read(steps, self.exchanges())
+
+    def exchanges(self) -> list[Exchange]:
+        """Of all modules."""
+        stages = [stage for module in self._modules for stage in module.stages]
+        return [exchange for stage in stages for exchange in stage.exchanges()]
 
     def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """This rank's state as bytes by name, and no velocities."""

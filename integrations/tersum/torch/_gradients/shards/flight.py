@@ -36,7 +36,7 @@ class Flight:
 
     def make_room(self, stage: Stage) -> None:
         """Before `stage` starts. A reduce-scatter holds whole gradients, so one is enough."""
-        is_alone = stage.is_scatter or stage.has_kernels_that_wait
+        is_alone = stage.is_scatter
         while self._pending and (is_alone or any(one.stage is stage for one in self._pending)):
             self._finish_oldest()
 

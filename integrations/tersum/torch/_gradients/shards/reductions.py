@@ -9,8 +9,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from .... import _torch_private
-from ..exchange import all_reduce_bytes
-from .counters import Counters, Spread
+from ..counters import Counters, Spread, all_reduce_bytes
 from .flight import Flight
 from .stage import COMPRESSIBLE, Stage
 

@@ -19,8 +19,8 @@ from .... import _waits
 from ...._torch_private import ShardedUnit
 from ... import _groups
 from ..clipping import Lengths
+from ..counters import Counters, Spread
 from ..exchange import Choice, Declared, Exchange, Header
-from .counters import Counters, Spread
 from .saved import ALONE, CARRIED, PACKED, Keys, Parts, Place, floats, pieces
 
 COMPRESSIBLE = (torch.float32, torch.bfloat16, torch.float16)
@@ -62,8 +62,6 @@ class Stage:
         self._backend = _groups.backend_of(unit.shard_group if is_scatter else unit.replica_group)
         self._device = torch.device("cpu") if unit.offloads else unit.device
         self.spread = spread
-        if self.has_kernels_that_wait and spread.at_least > 0:
-            self.spread = spread._replace(in_pairs=1.0)  # only sums of hosts are sent and counted
         self._own = unit.shard if is_scatter else 0  # the row with this rank's result
         self._packed = self._compressible()
         self._exchange = Exchange(self._backend, choice, self._device)
@@ -73,11 +71,6 @@ class Stage:
         self._carried: dict[int, Tensor] = {}  # residuals of another mesh, for its next gradient
         self._unplaced: Tensor | None = None  # saved without a layout, for other parameters
         self._plan(self._exchange, self._packed)
-
-    @property
-    def has_kernels_that_wait(self) -> bool:
-        """Between GPUs of one host. All ranks must start those in one order."""
-        return self._device.type != "cpu" and not self.is_scatter and self.spread.at_least < 1
 
     def exchanges(self) -> list[Exchange]:
         """All that it has."""
@@ -134,8 +127,6 @@ class Stage:
         tasks += [(self._exchange_of(index), [index]) for index in present if index not in packed]
         jobs: list[_Job] = []
         for exchange, members in tasks:
-            if jobs and self.has_kernels_that_wait:
-                jobs[-1].work.wait()
             self._plan(exchange, members, whole.dtype, sums=divisor != self._backend.size())
             rows = whole if members == present else self._pack(whole, columns, members)
             if self._carried:
@@ -249,7 +240,7 @@ class Stage:
         exchange.load([saved])
 
     def _clear(self) -> None:
-        self.counters.count_ended(self.spread, self._alone.values())
+        self.counters.count_ended(self._alone.values())
         self._alone, self._owed, self._carried, self._unplaced = {}, {}, {}, None
 
     def restart(self, carried: dict[int, Tensor]) -> None:

@@ -14,7 +14,7 @@ from ...._library import InvalidArgument
 from ...._torch_private import ShardedUnit
 from ... import _groups
 from ..._compressed import COMPRESSIBLE, compressed_all_gather, compressed_bytes
-from .counters import Counters, Hosts
+from ..counters import Counters, Hosts
 
 VARIABLE = "TERSUM_TORCH_WEIGHTS"
 _USUAL_BLOCK = 512  # elements with one scale
@@ -70,7 +70,7 @@ class AllGather:
             return self._dense(output, own, group, async_op)
         spread, peers = self._hosts.spread(group), group.size() - 1
         self._counters.count_replaced(spread, dense_bytes * peers)
-        self._counters.count_sent(compressed_bytes(self._spec, own) * peers, spread.at_least)
+        self._counters.count_sent(spread, compressed_bytes(self._spec, own) * peers)
         work = compressed_all_gather(self._backend, output, own, self._spec)
         if async_op:
             return work

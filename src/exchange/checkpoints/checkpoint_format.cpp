@@ -1,7 +1,8 @@
-#include "src/exchange/checkpoint_format.hpp"
+#include "src/exchange/checkpoints/checkpoint_format.hpp"
 
 #include <algorithm>
 #include <cstring>
+#include <utility>
 
 #include "compressors/state/step_buffers.hpp"
 #include "compressors/wire/hash.hpp"
@@ -11,6 +12,7 @@ namespace tersum::checkpoint {
 namespace {
 
 constexpr std::size_t kWord = sizeof(std::uint64_t);
+constexpr std::uint64_t kOfHost = std::uint64_t{1} << 63;
 
 /// The header of formats 1 and 2 is this much of today's; format 2 adds a check.
 constexpr std::size_t kFirstHeaderBytes = offsetof(Header, hosts);
@@ -73,12 +75,15 @@ bool gained_reducer_state(const Compressor& method) {
 
 Bytes from_unnamed_states(Header header, View rest, const ExchangePlan& plan,
                           ExchangeMemory& memory) {
-  if (header.plan_hash != plan.hash && header.plan_hash != hash_with_old_default_slices(plan))
+  const bool by_host =
+      header.plan_hash == runtime::mix(plan.hash_without_hosts, plan.hosts.digest());
+  if (!by_host && header.plan_hash != plan.hash_without_hosts &&
+      header.plan_hash != hash_with_old_default_slices(plan))
     refuse(
         "the checkpoint has an early format that names no gradients, and it is of another plan. "
         "Load it with the gradients, compressors, slices and seed of the run that saved it, then "
         "save it again");
-  header.hosts = memory.device() != nullptr ? memory.device()->layout_digest() : 0;
+  header.hosts = by_host ? plan.hosts.digest() : 0;
   header.sums = plan.op == ReduceOp::Sum ? 1 : 0;
   std::size_t parts = 0;
   for (View counted = rest; !counted.empty(); ++parts) take_part(counted);
@@ -118,6 +123,32 @@ Bytes from_format_3(const Header& header, View rest, const ExchangePlan& plan) {
   return sealed(header, std::move(bytes));
 }
 
+/// Format 4 says neither how many hosts kept residuals, nor of which gradients. The same hosts know.
+Bytes from_format_4(View saved, const ExchangePlan& plan) {
+  Header header = header_from(saved, sizeof(Header));
+  const std::uint64_t digest = std::exchange(header.hosts, 0);
+  Bytes bytes(sizeof(header));
+  for (View rest = saved.subspan(sizeof(header)); !rest.empty();) {
+    const View key = take_part(rest), state = take_part(rest), reducer = take_part(rest);
+    const View known = take_part(rest);
+    for (const View part : {key, state, reducer}) append_part(bytes, part);
+    const auto found = plan.index.find({reinterpret_cast<const char*>(key.data()), key.size()});
+    const bool may_be_shared = digest != 0 && known.empty() && !state.empty();
+    if (may_be_shared && digest != plan.hosts.digest())
+      refuse(
+          "the GPUs of a host share their residuals, and this checkpoint is of an earlier release. "
+          "Load it with the same ranks on each host, then save it again");
+    if (may_be_shared && found != plan.index.end() &&
+        plan.is_summed_by_gpus(plan.gradients[found->second])) {
+      header.hosts = static_cast<std::uint64_t>(plan.hosts.hosts());
+      append_kind(bytes, Kind::HostResidual);
+    } else {
+      append_kind(bytes, known.empty() ? Kind::RankResidual : Kind::NoResidual);
+    }
+  }
+  return sealed(header, std::move(bytes));
+}
+
 }  // namespace
 
 void refuse(const std::string& what) {
@@ -152,20 +183,36 @@ void append_part(Bytes& to, View part) {
   to.insert(to.end(), part.begin(), part.end());
 }
 
+Kind take_kind(View& rest) {
+  if (rest.size() < kWord || word_at(rest) != kOfHost)
+    return take_part(rest).empty() ? Kind::RankResidual : Kind::NoResidual;
+  rest = rest.subspan(kWord);
+  return Kind::HostResidual;
+}
+
+void append_kind(Bytes& to, Kind kind) {
+  if (kind != Kind::HostResidual) return append_part(to, Bytes(kind == Kind::NoResidual ? 1 : 0));
+  const View word = std::as_bytes(std::span(&kOfHost, 1));
+  to.insert(to.end(), word.begin(), word.end());
+}
+
 std::optional<Bytes> upgrade(View bytes, const ExchangePlan& plan, ExchangeMemory& memory) {
   stored::require_within_limit("load: the checkpoint", bytes.size());
   const auto format = stored::version_of(bytes, "tersumc", kFormat, "load: the checkpoint");
   if (bytes.size() < kFirstHeaderBytes) refuse("the checkpoint is cut off");
   if (!format) refuse("this is no checkpoint of an exchange");
   if (*format == kFormat) return std::nullopt;
+  if (*format >= 3) require_intact(bytes, sizeof(Header));
+  if (*format == 4) return from_format_4(bytes, plan);
   if (*format == 3) {
-    require_intact(bytes, sizeof(Header));
-    return from_format_3(header_from(bytes, sizeof(Header)), bytes.subspan(sizeof(Header)), plan);
+    const Header header = header_from(bytes, sizeof(Header));
+    return from_format_4(from_format_3(header, bytes.subspan(sizeof(Header)), plan), plan);
   }
   const std::size_t header_bytes = kFirstHeaderBytes + (*format == 2 ? kWord : 0);
   if (*format == 2) require_intact(bytes, header_bytes);
-  return from_unnamed_states(header_from(bytes, kFirstHeaderBytes), bytes.subspan(header_bytes),
-                             plan, memory);
+  const Header header = header_from(bytes, kFirstHeaderBytes);
+  return from_format_4(from_unnamed_states(header, bytes.subspan(header_bytes), plan, memory),
+                       plan);
 }
 
 }  // namespace tersum::checkpoint

@@ -7,6 +7,10 @@
 //   2        no hosts and sums           as 1
 //   3        Header                      for each gradient: name, state, reducer's state
 //   4        Header                      as 3, and one byte if the state holds no residual
+//   5        Header, with other hosts    as 4; the last part is a Kind
+//
+// A plan's checkpoints have the same length in formats 4 and 5: torch.distributed.checkpoint loads
+// only into tensors of the saved length.
 //
 // A new format gets the next number, a step in upgrade(), and files in tests/compatibility/stored.
 #pragma once
@@ -25,12 +29,13 @@ namespace tersum::checkpoint {
 using Bytes = std::vector<std::byte>;
 using View = std::span<const std::byte>;
 
-inline constexpr int kFormat = 4;
+inline constexpr int kFormat = 5;
 
 struct Header {
   char magic[8] = {'t', 'e', 'r', 's', 'u', 'm', 'c', '0' + kFormat};
   std::uint64_t plan_hash = 0, step = 0, rank = 0, size = 0;
-  std::uint64_t hosts = 0;  ///< not 0: hosts share residuals, and this says which
+  /// How many hosts there were, if they kept residuals; else 0. Before format 5: HostLayout::digest().
+  std::uint64_t hosts = 0;
   std::uint64_t sums = 0;   ///< 1: of sums, 0: of averages
   std::uint64_t check = 0;  ///< hash of all bytes, with 0 in this place
 };
@@ -47,6 +52,17 @@ void require_intact(View bytes, std::size_t header_bytes);
 /// Takes the first part off `rest`, or refuses.
 View take_part(View& rest);
 void append_part(Bytes& to, View part);
+
+/// What a gradient's state is.
+enum class Kind : std::uint8_t {
+  RankResidual,  ///< an empty part
+  NoResidual,    ///< a part of one byte
+  /// Of the host's sums, or of its averages; zeros outside the shares that this rank holds. An empty
+  /// part whose length has the highest bit set.
+  HostResidual,
+};
+Kind take_kind(View& rest);
+void append_kind(Bytes& to, Kind kind);
 
 /// An earlier format in today's; none if `bytes` have today's format. Refuses newer formats, and
 /// bytes that are no checkpoint. Formats 1 and 2 name no gradients, so they must be of `plan`.

@@ -1,4 +1,4 @@
-"""The bytes of a sharded model's collectives, and the part of them that leaves the host."""
+"""The bytes of a model's collectives, and the part of them that leaves the host."""
 
 from __future__ import annotations
 
@@ -6,12 +6,11 @@ import os
 import socket
 from collections.abc import Iterable
 from pathlib import Path
-from typing import NamedTuple
 
 import torch.distributed as dist
 
-from ... import _groups
-from ..exchange import Exchange, Traffic
+from .. import _groups
+from .exchange import Exchange
 
 NAMES = (
     "sent_bytes",
@@ -23,12 +22,13 @@ NAMES = (
     "overdrawn_slices",
 )
 
+# Which part of a rank's bytes in a ring goes to other hosts, if each host gets them once.
+Spread = float
 
-class Spread(NamedTuple):
-    """Which part of a rank's bytes in a group goes to other hosts."""
 
-    in_pairs: float  # if it sends the same to each other rank, as exchanges do
-    at_least: float  # if each host gets the bytes once, as in all other collectives
+def all_reduce_bytes(size: int, ranks: int) -> float:
+    """What each rank sends in an all-reduce of `size` bytes."""
+    return 2 * size * (ranks - 1) / ranks
 
 
 def _own_host() -> str:
@@ -57,8 +57,7 @@ class Hosts:
         """Of a group that has been asked, or of a part of one."""
         if group.group_name not in self._spreads:
             hosts = [self._of_rank[rank] for rank in dist.get_process_group_ranks(group)]
-            peers, remote = len(hosts) - 1, len(hosts) - hosts.count(hosts[group.rank()])
-            self._spreads[group.group_name] = Spread(remote / peers, (len(set(hosts)) - 1) / peers)
+            self._spreads[group.group_name] = (len(set(hosts)) - 1) / max(1, len(hosts) - 1)
         return self._spreads[group.group_name]
 
 
@@ -71,30 +70,29 @@ class Counters:
     def count_dense(self, spread: Spread, size: float) -> None:
         """Bytes that no compressor gets."""
         self._sums["bypassed_bytes"] += size
-        self.count_sent(size, spread.at_least)
+        self.count_sent(spread, size)
         self.count_replaced(spread, size)
 
     def count_replaced(self, spread: Spread, size: float) -> None:
         """Bytes that PyTorch would have sent."""
         self._sums["dense_bytes"] += size
-        self._sums["link_dense_bytes"] += size * spread.at_least
+        self._sums["link_dense_bytes"] += size * spread
 
-    def count_sent(self, size: float, to_other_hosts: float) -> None:
+    def count_sent(self, spread: Spread, size: float) -> None:
         """Bytes that were sent in their place, unless an exchange counts them."""
         self._sums["sent_bytes"] += size
-        self._sums["link_sent_bytes"] += size * to_other_hosts
+        self._sums["link_sent_bytes"] += size * spread
 
-    def count_ended(self, spread: Spread, exchanges: Iterable[Exchange]) -> None:
+    def count_ended(self, exchanges: Iterable[Exchange]) -> None:
         """What exchanges have sent that will not be asked again."""
-        counters = Traffic().statistics(0, exchanges)
-        self.count_sent(counters["sent_bytes"], spread.in_pairs)
-        for name in "slices", "overdrawn_slices":
-            self._sums[name] += counters[name]
+        for exchange in exchanges:
+            counters = exchange.counters()
+            for name in "sent_bytes", "link_sent_bytes", "slices", "overdrawn_slices":
+                self._sums[name] += counters[name]
 
-    def read(self, live: Iterable[tuple[Spread, list[Exchange]]]) -> dict[str, int]:
-        """With what these exchanges have sent so far."""
+    def read(self, steps: int, live: Iterable[Exchange]) -> dict[str, int]:
+        """What tersum.torch.statistics() gives, with what these exchanges have sent so far."""
         total = Counters()
         total._sums = dict(self._sums)
-        for spread, exchanges in live:
-            total.count_ended(spread, exchanges)
-        return {name: round(value) for name, value in total._sums.items()}
+        total.count_ended(live)
+        return {"steps": steps, **{name: round(value) for name, value in total._sums.items()}}

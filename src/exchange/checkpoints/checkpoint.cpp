@@ -9,7 +9,8 @@
 #include "compressors/kernels/kernels.hpp"
 #include "compressors/state/common_state.hpp"
 #include "compressors/state/step_buffers.hpp"
-#include "src/exchange/checkpoint_format.hpp"
+#include "src/exchange/checkpoints/checkpoint_format.hpp"
+#include "src/exchange/checkpoints/host_residuals.hpp"
 #include "src/exchange/exchange_state.hpp"
 
 namespace tersum {
@@ -18,6 +19,7 @@ namespace {
 using Bytes = std::vector<std::byte>;
 using View = std::span<const std::byte>;
 using checkpoint::Header;
+using checkpoint::Kind;
 using checkpoint::refuse;
 using compressors::SavedBuffers;
 
@@ -25,6 +27,7 @@ using compressors::SavedBuffers;
 struct Remembered {
   View state, reducer;
   bool is_owed = true;  ///< it is yet to be sent, so others can send it
+  bool of_host = false;
 };
 
 /// One rank's checkpoint, in today's format.
@@ -35,9 +38,13 @@ struct Saved {
     View rest = bytes.subspan(sizeof(header));
     const auto next = [&] { return checkpoint::take_part(rest); };
     while (!rest.empty()) {
-      const View key = next(), state = next(), reducer = next(), known = next();
-      gradients[{reinterpret_cast<const char*>(key.data()), key.size()}] = {state, reducer,
-                                                                            known.empty()};
+      const View key = next(), state = next(), reducer = next();
+      const Kind kind = checkpoint::take_kind(rest);
+      const bool of_host = kind == Kind::HostResidual;
+      if (of_host && (header.hosts == 0 || header.hosts > header.size))
+        refuse("the checkpoint has residuals of hosts, but no such number of hosts");
+      gradients[{reinterpret_cast<const char*>(key.data()), key.size()}] = {
+          state, reducer, kind != Kind::NoResidual, of_host};
     }
   }
 
@@ -119,12 +126,19 @@ std::vector<const Saved*> choose(const std::vector<Saved>& saved, const runtime:
   return chosen;
 }
 
-/// Which GPUs share their residuals, or 0. Methods with rounds keep theirs on each rank.
-std::uint64_t sharing_of(const ExchangePlan& plan, const ExchangeMemory& memory) {
-  const bool all_in_rounds = std::ranges::all_of(plan.gradients, [](const PlannedGradient& one) {
-    return one.method->traits().aggregation == Aggregation::Rounds;
-  });
-  return memory.device() == nullptr || all_in_rounds ? 0 : memory.device()->layout_digest();
+Kind kind_of(const PlannedGradient& gradient) {
+  if (gradient.method->traits().sends_changes) return Kind::NoResidual;
+  return gradient.by_host && gradient.has_state ? Kind::HostResidual : Kind::RankResidual;
+}
+
+/// True if every saved state can be taken as it is.
+bool is_of_plan(const Saved& saved, const ExchangePlan& plan) {
+  return saved.header.plan_hash == plan.hash &&
+         std::ranges::all_of(plan.gradients, [&](const PlannedGradient& gradient) {
+           const auto found = saved.gradients.find(gradient.key);
+           return found == saved.gradients.end() ||
+                  found->second.of_host == (gradient.by_host && gradient.has_state);
+         });
 }
 
 }  // namespace
@@ -152,7 +166,7 @@ std::vector<std::byte> ExchangeState::save() {
   header.step = step_;
   header.rank = static_cast<std::uint64_t>(communicator_->group->rank());
   header.size = static_cast<std::uint64_t>(communicator_->group->size());
-  header.hosts = sharing_of(*plan_, *memory_);
+  header.hosts = plan_->hosts_keep_state ? static_cast<std::uint64_t>(plan_->hosts.hosts()) : 0;
   header.sums = plan_->op == ReduceOp::Sum ? 1 : 0;
   Bytes bytes(sizeof(header));
   const auto append = [&](View part) { checkpoint::append_part(bytes, part); };
@@ -162,7 +176,7 @@ std::vector<std::byte> ExchangeState::save() {
     append(std::as_bytes(std::span(plan_->gradients[g].key)));
     append(state != nullptr ? state->save() : Bytes());
     append(reducer != nullptr ? reducer->save() : Bytes());
-    append(Bytes(plan_->gradients[g].method->traits().sends_changes ? 1 : 0));
+    checkpoint::append_kind(bytes, kind_of(plan_->gradients[g]));
   }
   std::memcpy(bytes.data(), &header, sizeof(header));
   seal_checkpoint(bytes);
@@ -187,12 +201,11 @@ void ExchangeState::load(std::span<const View> given, Source source) {
     chosen = choose(saved, *communicator_->group, source == Source::All);
   }
   const Header& header = chosen.front()->header;
-  const std::uint64_t hosts = sharing_of(*plan_, *memory_);
-  const bool same = header.plan_hash == plan_->hash && chosen.size() == 1 && !survives;
-  if (!same && (header.hosts != 0 || hosts != 0))
+  const bool same = chosen.size() == 1 && !survives && is_of_plan(*chosen.front(), *plan_);
+  if (survives && plan_->hosts_keep_state)
     refuse(
-        "the GPUs of a host share their residuals: gradients, compressors, slices, seed and the "
-        "ranks of each host must be as they were");
+        "the ranks of a host share their residuals, so none can take its own along: load what all "
+        "ranks have saved, or use a compressor without residuals, as preset:lean");
   if ((header.sums != 0) != (plan_->op == ReduceOp::Sum))
     refuse("it is of an exchange with another operator");
   const double before = static_cast<double>(header.size), now = communicator_->group->size();
@@ -203,6 +216,7 @@ void ExchangeState::load(std::span<const View> given, Source source) {
   const double reducer_weight = sums ? weight : weight * before;
 
   std::vector<std::pair<CompressorState*, Bytes>> states;  // all are made before any is changed
+  std::vector<std::pair<std::size_t, std::size_t>> shared;  // gradient, and its place in `states`
   for (std::size_t g = 0; g < plan_->gradients.size(); ++g) {
     const PlannedGradient& gradient = plan_->gradients[g];
     CompressorState *const state = memory_->state(g), *const reducer = memory_->reducer_state(g);
@@ -215,21 +229,32 @@ void ExchangeState::load(std::span<const View> given, Source source) {
         (compressors::common_part(state) || compressors::state_of_changes(traits, state)))
       kept.assign(found->second.state.begin(), found->second.state.end());
     if (same && is_saved) {
-      const auto& [own, shard, is_owed] = found->second;
+      const View own = found->second.state, shard = found->second.reducer;
       if (state != nullptr) states.emplace_back(state, Bytes(own.begin(), own.end()));
       if (reducer != nullptr) states.emplace_back(reducer, Bytes(shard.begin(), shard.end()));
     } else if (!kept.empty() && !is_residual) {
       states.emplace_back(state, std::move(kept));
     } else if (state != nullptr && traits.keeps_gradients) {
       Gathering sum(gradient, kept.empty() ? state->save() : std::move(kept));
-      for (const Saved* one : chosen)
-        if (const auto there = one->gradients.find(gradient.key);
-            there != one->gradients.end() && is_residual)
-          sum.add(there->second, weight, reducer_weight);
+      // A host's average weighs as much as the gradients of all its ranks.
+      const double unit = gradient.by_host && !sums ? plan_->hosts.hosts() / now : 1;
+      for (const Saved* one : chosen) {
+        const auto there = one->gradients.find(gradient.key);
+        if (there == one->gradients.end() || !is_residual) continue;
+        const bool is_average = there->second.of_host && !sums;
+        const double ranks = is_average ? before / static_cast<double>(one->header.hosts) : 1;
+        sum.add(there->second, weight * ranks * unit, reducer_weight * unit);
+      }
+      if (gradient.by_host) shared.push_back({g, states.size()});
       states.emplace_back(state, sum.bytes());
       if (reducer != nullptr)
         states.emplace_back(reducer, Gathering(gradient, reducer->save()).bytes());
     }
+  }
+  if (!same && plan_->hosts_keep_state) {
+    HostResiduals host(Communicator(communicator_), *plan_, *memory_);
+    for (const auto& [gradient, place] : shared)
+      states[place].second = host.held_sums(gradient, std::move(states[place].second));
   }
   std::vector<Bytes> old;
   try {

@@ -1,0 +1,151 @@
+#include "src/device/calls/peer_outbox.hpp"
+
+#include <algorithm>
+#include <cstring>
+#include <string>
+#include <utility>
+
+#include "src/device/calls/device_pools.hpp"
+#include "src/device/calls/set_up.hpp"
+#include "src/session/session.hpp"
+
+namespace tersum::runtime {
+namespace {
+
+constexpr std::size_t kSlotAlignment = 256;
+
+std::vector<int> local_members(const Session& session, const Group& group) {
+  std::vector<int> members = group.members();
+  std::erase_if(members, [&](int member) {
+    return session.host_of(member) != session.host_of(group.world());
+  });
+  return members;
+}
+
+std::vector<std::uint64_t> numbers_of_all(const Session& session,
+                                          const std::shared_ptr<Group>& group, std::uint64_t own) {
+  std::vector<std::uint64_t> numbers;
+  for (const auto& blob : exchange_blobs(session, group, std::as_bytes(std::span(&own, 1))))
+    std::memcpy(&numbers.emplace_back(), blob.data(), sizeof(own));
+  return numbers;
+}
+
+/// True if the ranks of each host have the same number, which is not 0.
+bool hosts_agree(const Session& session, const Group& group,
+                 const std::vector<std::uint64_t>& numbers) {
+  std::map<int, std::uint64_t> of_host;
+  for (int rank = 0; const std::uint64_t number : numbers) {
+    const int host = session.host_of(group.world(rank++));
+    if (number == 0 || of_host.emplace(host, number).first->second != number) return false;
+  }
+  return true;
+}
+
+}  // namespace
+
+PeerOutbox::PeerOutbox(std::vector<int> members, std::uint64_t number)
+    : members_(std::move(members)), device_(gpu::current_device()), number_(number) {}
+
+std::shared_ptr<PeerOutbox> PeerOutbox::open(const Session& session,
+                                             const std::shared_ptr<Group>& group,
+                                             std::size_t bytes) {
+  DevicePools& pools = *session.device_pools();
+  const std::vector<int> members = local_members(session, *group);
+  const int device = gpu::current_device();
+  std::shared_ptr<PeerOutbox> outbox;
+  {
+    const std::lock_guard lock(pools.outbox_mutex);
+    for (const auto& known : pools.outboxes)
+      if (known->members_ == members && known->device_ == device) outbox = known;
+  }
+  if (!hosts_agree(session, *group, numbers_of_all(session, group, outbox ? outbox->number_ : 0)))
+    outbox = make(session, group, bytes);
+  if (!agree(session, group, outbox->is_mapped_)) return nullptr;
+  outbox->reclaim();
+  return outbox;
+}
+
+std::shared_ptr<PeerOutbox> PeerOutbox::make(const Session& session,
+                                             const std::shared_ptr<Group>& group,
+                                             std::size_t bytes) {
+  DevicePools& pools = *session.device_pools();
+  const auto host = split_group(session, group, session.host_of(group->world()), group->rank());
+  Engine& engine = session.engine();
+  session.run_on_engine([&] { engine.add_group(host); });
+  const std::uint64_t fresh =
+      std::uint64_t{static_cast<std::uint32_t>(group->world())} << 32 | ++pools.links_made;
+  const std::shared_ptr<PeerOutbox> made(
+      new PeerOutbox(host->members(), numbers_of_all(session, host, fresh).front()));
+  {
+    const std::lock_guard lock(pools.outbox_mutex);
+    pools.outboxes.push_back(made);
+  }
+  made->is_mapped_ = host->size() == 1 ||
+                     is_supported(engine.logger(), [&] { made->map(session, host, bytes); });
+  agree(session, group, true);  // no rank has a call in `host` any more
+  session.run_on_engine([&] { engine.remove_group(host->id()); });
+  return made;
+}
+
+void PeerOutbox::map(const Session& session, const std::shared_ptr<Group>& host,
+                     std::size_t bytes) {
+  map_.emplace(host->rank(), host->size(), blobs_of(session, host));
+  const auto sizes = numbers_of_all(session, host, bytes);
+  try {
+    memory_ = gpu::DeviceBuffer(std::ranges::min(sizes));
+  } catch (const Error& error) {
+    if (error.code() != Code::OutOfMemory) throw;
+  }
+  try {
+    if (!map_->agree(memory_.bytes() > 0))
+      throw Error(Code::Unsupported, "a GPU has no room for the " + std::to_string(bytes >> 20) +
+                                         " MiB through which it hands gradients to its peers");
+    buffers_ = map_->map_on_all(memory_).data;
+  } catch (const Error& error) {
+    if (error.code() == Code::Unsupported) memory_ = {};  // nobody has it mapped
+    throw;
+  }
+}
+
+std::optional<std::size_t> PeerOutbox::take(std::size_t bytes) {
+  bytes = std::max<std::size_t>(1, (bytes + kSlotAlignment - 1) / kSlotAlignment) * kSlotAlignment;
+  const std::lock_guard lock(mutex_);
+  std::size_t begin = 0;
+  for (const auto& [offset, slot] : taken_) {
+    if (offset - begin >= bytes) break;
+    begin = offset + slot.bytes;
+  }
+  if (memory_.bytes() - begin < bytes) return std::nullopt;
+  taken_.emplace(begin, Slot{bytes, false});
+  return begin;
+}
+
+void PeerOutbox::give_back(std::size_t offset) noexcept {
+  const std::lock_guard lock(mutex_);
+  taken_.erase(offset);
+}
+
+void PeerOutbox::abandon(std::size_t offset) noexcept {
+  const std::lock_guard lock(mutex_);
+  if (const auto found = taken_.find(offset); found != taken_.end())
+    found->second.is_abandoned = true;
+}
+
+void PeerOutbox::reclaim() noexcept {
+  const std::lock_guard lock(mutex_);
+  std::erase_if(taken_, [](const auto& entry) { return entry.second.is_abandoned; });
+}
+
+std::byte* PeerOutbox::at(int world_rank, std::uint64_t offset, std::size_t bytes) const {
+  const auto member =
+      static_cast<std::size_t>(std::ranges::find(members_, world_rank) - members_.begin());
+  if (member >= buffers_.size() || offset % sizeof(std::uint16_t) != 0 ||
+      offset > memory_.bytes() || bytes > memory_.bytes() - offset)
+    throw Error(Status(Code::Protocol,
+                       "rank " + std::to_string(world_rank) + " names " + std::to_string(bytes) +
+                           " bytes at " + std::to_string(offset) + ", which its GPU does not share",
+                       {}, world_rank));
+  return buffers_[member] + offset;
+}
+
+}  // namespace tersum::runtime

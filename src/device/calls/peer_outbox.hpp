@@ -1,0 +1,69 @@
+// Device memory in which a rank leaves elements for the other ranks of its host to read.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <optional>
+#include <vector>
+
+#include "cuda/collectives/peer_map.hpp"
+#include "cuda/core/buffer.hpp"
+#include "src/engine/group.hpp"
+
+namespace tersum {
+
+class Session;
+
+namespace runtime {
+
+/// One buffer of fixed size on each GPU of a host, mapped by all of them. No kernel waits for it: the
+/// engines tell each other in messages what lies where, and when it has been read.
+///
+/// A session has one for each device and set of local ranks, and keeps it to its end: peers have it
+/// mapped until then. Thread-safe.
+class PeerOutbox {
+ public:
+  /// Collective over `group`, blocks; for the device that is current. Null on all ranks unless the
+  /// GPUs of every host can map each other's memory. `bytes` counts if there is none yet.
+  static std::shared_ptr<PeerOutbox> open(const Session& session,
+                                          const std::shared_ptr<Group>& group, std::size_t bytes);
+
+  /// The offset of `bytes` in this rank's buffer; none if there is no room now. Never waits.
+  std::optional<std::size_t> take(std::size_t bytes);
+  /// No peer reads it any more.
+  void give_back(std::size_t offset) noexcept;
+  /// A peer that has not heard of a failure may still read it. It is kept until reclaim().
+  void abandon(std::size_t offset) noexcept;
+  /// All ranks have met since the failure.
+  void reclaim() noexcept;
+
+  /// These bytes of the buffer of a world rank of this host. Error Protocol if it has no such.
+  std::byte* at(int world_rank, std::uint64_t offset, std::size_t bytes) const;
+
+ private:
+  struct Slot {
+    std::size_t bytes;
+    bool is_abandoned;
+  };
+
+  PeerOutbox(std::vector<int> members, std::uint64_t number);
+  static std::shared_ptr<PeerOutbox> make(const Session& session,
+                                          const std::shared_ptr<Group>& group, std::size_t bytes);
+  void map(const Session& session, const std::shared_ptr<Group>& host, std::size_t bytes);
+
+  const std::vector<int> members_;  // world ranks
+  const int device_;
+  const std::uint64_t number_;  // the same on all members, and given once in the job
+  bool is_mapped_ = false;
+  gpu::DeviceBuffer memory_;
+  std::optional<gpu::PeerMap> map_;
+  std::vector<std::byte*> buffers_;  // by member
+  std::mutex mutex_;
+  std::map<std::size_t, Slot> taken_;  // by offset
+};
+
+}  // namespace runtime
+}  // namespace tersum
