@@ -10,7 +10,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 compressors=("$@")
-[ $# -gt 0 ] || compressors=(none qint:bits=4+ef)
+[ $# -gt 0 ] || compressors=(none preset:lean)
 export TERSUM_EMULATE=70mbit,50us
 build=build/demo  # of its own: without tests and without the code for GPUs
 

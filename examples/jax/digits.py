@@ -1,6 +1,6 @@
 """A perceptron learns to read digits with JAX, on any number of ranks.
 
-tersum-run -n 2 -- python3 examples/jax/digits.py --compressor preset:small
+tersum-run -n 2 -- python3 examples/jax/digits.py --compressor preset:lean
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def loss_of(params: Params, images: Any, labels: Any) -> Any:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--compressor", default="preset:small", help="a spec (preset:small)")
+    parser.add_argument("--compressor", default="preset:lean", help="a spec (preset:lean)")
     parser.add_argument("--steps", type=int, default=1000, help="of 32 images a rank (1000)")
     options = parser.parse_args()
 

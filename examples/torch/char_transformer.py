@@ -2,7 +2,7 @@
 compressed. Needs PyTorch and tersum; the text is Python's own language reference, which every machine has.
 
     torchrun --nproc_per_node 2 examples/torch/char_transformer.py
-    torchrun --nproc_per_node 2 examples/torch/char_transformer.py --device cuda --compressors none preset:small
+    torchrun --nproc_per_node 2 examples/torch/char_transformer.py --device cuda --compressors none preset:lean
     tersum-run -n 2 -- python3 examples/torch/char_transformer.py --steps 100 --compressors none sign+ef
     tersum-run -n 2 -- python3 examples/torch/char_transformer.py --compressors none --sync local:steps=16 diloco:steps=50
 

@@ -1,6 +1,6 @@
 """A transformer trains while its ranks are killed and replaced, until none of the first is left.
 
-    python3 examples/torch/elastic_transformer.py --compressor preset:small
+    python3 examples/torch/elastic_transformer.py --compressor preset:lean
     python3 examples/torch/elastic_transformer.py --sync diloco:steps=10
 
 train() is the program of each rank. The rest starts and kills ranks, and writes
@@ -121,7 +121,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--compressor", default="preset:small")
+    parser.add_argument("--compressor", default="preset:lean")
     parser.add_argument("--sync", default="", help="in place of a compressor, as diloco:steps=10")
     parser.add_argument("--ranks", type=int, default=3, choices=range(2, 65), metavar="2..64")
     parser.add_argument("--every", type=float, default=5, help="seconds between kills (5)")

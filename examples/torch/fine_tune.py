@@ -2,7 +2,7 @@
 
 The program knows nothing of Tersum. Its launcher compresses the gradients:
 
-    TERSUM_COMPRESSOR=preset:small torchrun --nproc_per_node=2 -m tersum.torch fine_tune.py
+    TERSUM_COMPRESSOR=preset:lean torchrun --nproc_per_node=2 -m tersum.torch fine_tune.py
 """
 
 import argparse

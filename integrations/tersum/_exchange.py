@@ -16,7 +16,7 @@ class GradientExchange:
     compressor: as "qint:bits=4+ef"; None: as the settings say. rules: {"*.bias": "none"}; they beat `compressor`.
     op: "average" or "sum".
     momentum: the optimizer's, which compressors with error feedback take over: see momentum().
-    in_place: True skips the backup of gradients in host memory, which is faster. One whose exchange fails then holds anything.
+    in_place: True skips the second copy of the gradients, which is faster. One whose exchange fails then holds anything.
 
     In each step submit() every gradient once, in any order, wait() for each where it is needed, then commit()."""
 

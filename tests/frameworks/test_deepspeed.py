@@ -390,6 +390,38 @@ def test_an_unchanged_program_resumes_under_the_launcher(tmp_path):
     assert "no model uses it" not in whole.output
 
 
+def lean_gradients(_, folder):
+    """Returns the link's bytes in a backward pass, and the size of the gradients."""
+    engine = engine_of(Net(640), 2, "preset:lean", gradient_clipping=1.0, **BF16)
+    train(engine, [1])
+    loss = engine(2)
+    dist.barrier()
+    before = link_bytes()
+    dist.barrier()
+    engine.backward(loss)
+    dist.barrier()
+    link = link_bytes() - before
+    dist.barrier()
+    engine.step()
+    engine.save_checkpoint(folder)
+    train(engine, [4])
+    resumed = engine_of(Net(640), 2, "preset:lean", gradient_clipping=1.0, **BF16)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", "tersum")
+        resumed.load_checkpoint(folder)
+    train(resumed, [4])
+    assert torch.equal(weights(resumed), weights(engine))
+    return link, sum(one.nbytes for one in engine.module.parameters() if one.requires_grad)
+
+
+@pytest.mark.parametrize("hosts", ["aaaabbbb", "aabbccdd"])
+def test_lean_puts_a_third_of_a_ring_on_a_link_and_no_file_into_a_checkpoint(hosts, tmp_path):
+    options = {"hosts": hosts, "backend": "gloo", "environment": ENVIRONMENT, "timeout": 600}
+    links, sizes = zip(*run_on_hosts(lean_gradients, str(tmp_path), **options))
+    assert max(links) < sizes[0] * (len(hosts) - 1) / len(hosts) / 3
+    assert not list(tmp_path.rglob("*tersum*"))
+
+
 def traffic(_):
     results = {}
     for name, stage, config in ("0", 0, {}), ("1", 1, {}), ("2", 2, {}), ("2 bf16", 2, BF16):

@@ -44,7 +44,7 @@ simgpu_choice(turing cuda_test "SIMGPU_DEVICES=2;SIMGPU_CAPABILITY=75;SIMGPU_NVL
 simgpu_choice(calls src_device_test SIMGPU_DEVICES=4
   Device.* DeviceContext.* HostPair.* DevicePieces.* StreamMarks.* *DeviceLoss.* *CollectivesWork/* *DeviceMessages.*/0)
 simgpu_choice(exchanges src_device_test SIMGPU_DEVICES=4
-  *DeviceGradients.* *GivesTheBitsOfTheHost/*_fp32_3 *GivesTheBitsOfTheHost/qint* DeviceThreeSteps.ThreeHosts Few/*/0)
+  *DeviceGradients.* *GivesTheBitsOfTheHost/*_fp32_3 *GivesTheBitsOfTheHost/qint* DeviceThreeSteps.ThreeHosts DeviceByHost.* Few/*/0)
 
 # simgpu_pytest(<name> <labels> <arguments of pytest>...)
 function(simgpu_pytest name labels)

@@ -131,8 +131,8 @@ class Rank {
     submit(exchange, model, tensors, 0, model.size());
     exchange.wait_all();
     exchange.commit();
-    EXPECT_GE(exchange.statistics().sent_bytes, bytes / 2);
-    EXPECT_LE(exchange.statistics().sent_bytes, bytes / 2 + bytes / 50);  // headers of slices
+    EXPECT_GE(exchange.statistics().link_sent_bytes, bytes / 2);
+    EXPECT_LE(exchange.statistics().link_sent_bytes, bytes / 2 + bytes / 50);  // headers of slices
   }
 
   void sends_its_share_once() {

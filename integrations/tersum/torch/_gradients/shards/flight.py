@@ -36,8 +36,7 @@ class Flight:
 
     def make_room(self, stage: Stage) -> None:
         """Before `stage` starts. A reduce-scatter holds whole gradients, so one is enough."""
-        is_alone = stage.is_scatter
-        while self._pending and (is_alone or any(one.stage is stage for one in self._pending)):
+        while any(stage.is_scatter or one.stage is stage for one in self._pending):
             self._finish_oldest()
 
     def add(self, stage: Stage, started: Started, after: float) -> None:
