@@ -11,7 +11,7 @@ endfunction()
 
 if(TARGET tersum_cuda)
   src_test(device ^device/ MANY LABELS gpu)  # they skip where there is no GPU
-  set_source_files_properties(device/by_host_test.cpp PROPERTIES COMPILE_DEFINITIONS TERSUM_STORED_FOLDER="${PROJECT_SOURCE_DIR}/tests/compatibility/stored")
+  set_source_files_properties(device/by_host_test.cpp PROPERTIES COMPILE_DEFINITIONS TERSUM_STORED_FOLDER="${CMAKE_CURRENT_SOURCE_DIR}/device/stored")
 endif()
 list(FILTER left EXCLUDE REGEX ^device/)
 src_test(collectives ^collectives/ MANY)

@@ -24,7 +24,7 @@ std::size_t free_on_device() {
 }
 
 Bytes stored_by_f07fd35(const std::string& name) {
-  std::ifstream file(TERSUM_STORED_FOLDER "/f07fd35-gpus/" + name, std::ios::binary);
+  std::ifstream file(TERSUM_STORED_FOLDER "/f07fd35/" + name, std::ios::binary);
   const std::vector<char> chars(std::istreambuf_iterator<char>(file), {});
   const auto bytes = std::as_bytes(std::span(chars));
   return {bytes.begin(), bytes.end()};
@@ -38,12 +38,12 @@ class RankOfHost {
   }
 
   void gets_the_bits_of_the_cpu() {
-    for (const char* spec : {kWithoutState, "qint:bits=4+ef"}) {
+    for (const char* spec : {kWithoutState, "qint:bits=4+ef", "none"}) {
       for (const DType dtype : {DType::Float32, DType::BFloat16}) {
         ExchangeOptions options = compressing(spec);
         options.residuals_by_host = true;
         options.in_place = dtype == DType::BFloat16;
-        expect_results(odd_model(dtype), options);
+        if (options.compressor != "none") expect_results(odd_model(dtype), options);
         expect_results(with_owners(odd_model(dtype), communicator_.size()), options);
       }
     }

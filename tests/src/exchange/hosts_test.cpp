@@ -36,6 +36,7 @@ TEST_P(ByHost, WithoutStateHostsExchangeTheirSums) {
   for (const DType dtype : {DType::Float32, DType::BFloat16}) {
     expect_results_of_hosts(odd_model(dtype), compressing(kLean));
     expect_results_of_hosts(with_owners(odd_model(dtype), ranks()), compressing(kLean));
+    expect_results_of_hosts(with_owners(odd_model(dtype), ranks()), compressing("none"));
   }
 }
 

@@ -1,9 +1,9 @@
 // Records the residuals of hosts with several GPUs. It runs on 4 ranks, whose hosts are a, b, a, b.
 //
-//   gpu_hosts FOLDER
+//   record FOLDER
 //
 // After one step it writes FOLDER/RANK.checkpoint. Then steps of zeros bring out what was owed, and
-// rank 1 writes its sum to FOLDER/owed. tests/src/device/by_host_test.cpp loads these files.
+// rank 1 writes its sum to FOLDER/owed. Build it against the release that names the folder.
 #include <cuda_runtime_api.h>
 
 #include <cstdint>
