@@ -175,6 +175,8 @@ class Operation : public std::enable_shared_from_this<Operation> {
 
   /// Host memory that lives as long as the operation.
   std::span<std::byte> scratch(std::size_t bytes) { return scratch_.take(bytes); }
+  /// Ends the life of one scratch() early. No message or computation may use it any more.
+  void give_back(std::span<std::byte> scratch) noexcept { scratch_.release(scratch); }
 
   /// If the operation fails, the caller's `output` gets back what it had `before`, a copy in scratch().
   void restore_on_failure(std::byte* output, std::span<const std::byte> before) {

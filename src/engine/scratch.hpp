@@ -2,6 +2,7 @@
 // limit.
 #pragma once
 
+#include <algorithm>
 #include <array>
 #include <cstddef>
 #include <mutex>
@@ -46,6 +47,13 @@ class ScratchArena {
     if (bytes == 0) return {};
     blocks_.push_back(cache_.take(bytes));
     return blocks_.back().first(bytes);
+  }
+  /// Gives back what take() has returned, before the others.
+  void release(std::span<std::byte> taken) noexcept {
+    const auto block = std::ranges::find(blocks_, taken.data(), &std::span<std::byte>::data);
+    if (block == blocks_.end()) return;
+    cache_.give_back(*block);
+    blocks_.erase(block);
   }
   void release() noexcept {
     for (auto block : blocks_) cache_.give_back(block);

@@ -1,5 +1,6 @@
 // Steps 1 and 3 of the hierarchical exchange for slices in host memory: messages between the ranks.
 #include <algorithm>
+#include <array>
 
 #include "src/collectives/collectives.hpp"
 #include "src/collectives/reduce.hpp"
@@ -49,6 +50,7 @@ class InsideHostMemory final : public InsideHost {
     co_return read_view(room, 0, bytes);
   }
 
+  float* room_for_sums();
   void add_up(const std::byte* inbox, float* sums) const;
 
   Operation& op_;
@@ -57,12 +59,23 @@ class InsideHostMemory final : public InsideHost {
   const std::size_t element_;
 };
 
-/// `inbox`: the peers' elements of this rank's share, one peer after the other.
+/// The share's own results, if these can hold them.
+float* InsideHostMemory::room_for_sums() {
+  const SliceShare& own = *shares_.own;
+  std::byte* room = nullptr;
+  if (job_.dtype == DType::Float32 && job_.gives_result_to(op_.rank()))
+    room = one_run(own, &SlicePart::result);
+  if (room == nullptr) room = op_.scratch(own.count * sizeof(float)).data();
+  return reinterpret_cast<float*>(room);
+}
+
+/// `sums` may lie where this rank's elements are. `inbox`: the peers' elements of this rank's share, one peer after the other.
 void InsideHostMemory::add_up(const std::byte* inbox, float* sums) const {
   constexpr std::size_t kRun = 4096;  // its sums stay in the cache
   const Arithmetic arithmetic(job_.dtype, ReduceOp::Sum);
   const std::size_t stride = shares_.own->count * element_;
   const std::vector<int>& local = job_.hosts->local();
+  alignas(64) std::array<float, kRun> run;
   std::size_t at = 0;
   for (const SlicePart& part : shares_.own->parts) {
     for (std::size_t done = 0, count = 0; done < part.count; done += count, at += count) {
@@ -72,12 +85,12 @@ void InsideHostMemory::add_up(const std::byte* inbox, float* sums) const {
         const std::byte* const term = rank == op_.rank() ? part.data + done * element_
                                                          : inbox + peer++ * stride + at * element_;
         if (rank == local.front())
-          arithmetic.load(sums + at, term, count, 1);
+          arithmetic.load(run.data(), term, count, 1);
         else
-          arithmetic.combine(sums + at, term, count, 1);
+          arithmetic.combine(run.data(), term, count, 1);
       }
-      if (const float divisor = shares_.divisor; divisor != 1)
-        for (float& sum : std::span(sums + at, count)) sum /= divisor;
+      const float divisor = shares_.divisor;
+      for (std::size_t i = 0; i < count; ++i) sums[at + i] = run[i] / divisor;
     }
   }
 }
@@ -85,11 +98,11 @@ void InsideHostMemory::add_up(const std::byte* inbox, float* sums) const {
 Task<const float*> InsideHostMemory::reduce() {
   const SliceShare* const own = shares_.own;
   const std::size_t bytes = own != nullptr ? own->count * element_ : 0;
-  std::byte* const inbox = op_.scratch(bytes * shares_.peers.size()).data();
+  const std::span<std::byte> inbox = op_.scratch(bytes * shares_.peers.size());
   std::vector<Transfer> arrivals, sends;
   for (std::size_t i = 0; own != nullptr && i < shares_.peers.size(); ++i)
     arrivals.push_back(
-        op_.receive(shares_.peers[i], kReduceHop, write_view(inbox, i * bytes, bytes)));
+        op_.receive(shares_.peers[i], kReduceHop, write_view(inbox.data(), i * bytes, bytes)));
   for (const SliceShare& share : shares_.all) {
     if (&share == own) continue;
     Task<ConstBuffer> packing = packed(share, &SlicePart::data);
@@ -103,10 +116,11 @@ Task<const float*> InsideHostMemory::reduce() {
   }
   float* sums = nullptr;
   if (own != nullptr) {
-    sums = reinterpret_cast<float*>(op_.scratch(own->count * sizeof(float)).data());
-    auto sum = op_.compute(bytes * job_.hosts->local().size(), [&] { add_up(inbox, sums); });
+    sums = room_for_sums();
+    auto sum = op_.compute(bytes * job_.hosts->local().size(), [&] { add_up(inbox.data(), sums); });
     co_await sum;
   }
+  op_.give_back(inbox);
   for (Transfer& sending : sends) co_await sending;
   co_return sums;
 }
