@@ -11,6 +11,7 @@ if(TERSUM_TOOLS)
 endif()
 if(TERSUM_BENCH OR TERSUM_TESTS)
   add_subdirectory(components)
+  add_subdirectory(loss)
 endif()
 
 # Benchmarks of the GPU room: one program per file.

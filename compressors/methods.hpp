@@ -15,6 +15,7 @@ std::shared_ptr<const Compressor> make_bfloat16(SpecParameters& parameters);
 std::shared_ptr<const Compressor> make_topk(SpecParameters& parameters);
 std::shared_ptr<const Compressor> make_randomk(SpecParameters& parameters);
 std::shared_ptr<const Compressor> make_qint(SpecParameters& parameters);
+std::shared_ptr<const Compressor> make_lean(SpecParameters& parameters);
 std::shared_ptr<const Compressor> make_sign(SpecParameters& parameters);
 std::shared_ptr<const Compressor> make_fp8(SpecParameters& parameters);
 std::shared_ptr<const Compressor> make_mxfp8(SpecParameters& parameters);

@@ -106,7 +106,9 @@ std::vector<std::string> compressor_specs() {
 }
 
 void add_compressors() {
-  for (const std::string& spec : compressor_specs()) {
+  std::vector<std::string> specs = compressor_specs();
+  specs.emplace_back("qint:bits=4,block=64");  // what lean is held against
+  for (const std::string& spec : specs) {
     const auto compressor = make_compressor(spec);
     add("compressors/encode/" + spec,
         [=] { return [coder = Coder(compressor)]() mutable { coder.encode(); }; });

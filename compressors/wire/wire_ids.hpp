@@ -39,6 +39,7 @@ inline constexpr std::uint16_t kHadamard = 29;
 inline constexpr std::uint16_t kCountSketch = 30;
 inline constexpr std::uint16_t kSketchMl = 31;
 inline constexpr std::uint16_t kTwoBit = 32;
+inline constexpr std::uint16_t kLean = 33;
 // Methods with rounds:
 inline constexpr std::uint16_t kPowerSgd = 64;
 inline constexpr std::uint16_t kAcpSgd = 65;

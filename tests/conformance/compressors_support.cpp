@@ -27,6 +27,7 @@ const char* const kVariants[] = {
     "qint:bits=2,block=64,rounding=stochastic",
     "qint:bits=4,rounding=stochastic",
     "qint:bits=8,block=1504,rounding=stochastic",
+    "lean:bits=3",
     "sign:block=32",
     "sign:block=4096",
     "twobit:block=2080",

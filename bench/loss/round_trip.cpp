@@ -1,0 +1,32 @@
+// The library's compressors for stateless.py, which plays all ranks in one process.
+#include <cstdio>
+#include <vector>
+
+#include "tersum/compressor.hpp"
+
+/// Encodes `input` as `rank` would, and decodes it to `output`, or adds it there. Returns 0, or 1
+/// after it has printed why not.
+extern "C" __attribute__((visibility("default"))) int tersum_round_trip(
+    const char* spec, const float* input, float* output, std::size_t count, std::uint64_t seed,
+    std::uint64_t step, std::uint64_t key, std::uint32_t rank, int add) {
+  using namespace tersum;
+  try {
+    const auto compressor = make_compressor(spec);
+    if (compressor->make_state(1) || compressor->traits().aggregation != Aggregation::Recompress)
+      throw Error(Code::InvalidArgument, "give a quantiser without state, such as preset:lean");
+    thread_local std::vector<std::byte> room;
+    if (room.size() < compressor->max_payload_bytes(count))
+      room.resize(compressor->max_payload_bytes(count));
+    const SliceContext context{.seed = seed, .step = step, .key = key, .rank = rank};
+    const std::span payload(room.data(),
+                            compressor->compress({input, count}, context, nullptr, room));
+    if (add != 0)
+      compressor->decompress_add(payload, context, 1, {output, count});
+    else
+      compressor->decompress(payload, context, {output, count});
+    return 0;
+  } catch (const std::exception& error) {
+    std::fprintf(stderr, "%s: %s\n", spec, error.what());
+    return 1;
+  }
+}

@@ -1,0 +1,309 @@
+#include "compressors/kernels/lean.hpp"
+
+#include <algorithm>
+#include <array>
+#include <bit>
+#include <cstdint>
+#include <limits>
+
+#include "compressors/wire/payload.hpp"
+
+#undef HWY_TARGET_INCLUDE
+#define HWY_TARGET_INCLUDE "compressors/kernels/lean.cpp"
+#include <hwy/foreach_target.h>  // IWYU pragma: keep
+// This one must come second.
+#include <hwy/highway.h>
+
+HWY_BEFORE_NAMESPACE();
+namespace tersum::compressors::HWY_NAMESPACE {
+namespace hn = hwy::HWY_NAMESPACE;
+namespace {
+
+using lean::kBlock;
+using lean::kWords;
+using Floats = hn::CappedTag<float, kWords>;
+using Words = hn::RebindToUnsigned<Floats>;
+using Integers = hn::RebindToSigned<Floats>;
+constexpr Floats kF;
+constexpr Words kU;
+constexpr Integers kI;
+constexpr std::size_t kLanes = hn::MaxLanes(kF), kVectors = kBlock / kLanes;
+/// Blocks that go through each phase together. A step is a long chain of operations that wait for
+/// each other, and so those of several blocks go side by side.
+constexpr std::size_t kBatch = 8;
+
+using Block = std::array<hn::Vec<Floats>, kVectors>;
+using BlockWords = std::array<std::uint32_t, kWords>;
+
+/// What all blocks of a payload share.
+struct Places {
+  explicit Places(lean::Seed seed) {
+    for (std::uint32_t i = 0; i < kBlock; ++i) draws[i] = seed.of_place(i);
+    for (std::size_t i = 0; i < kBlock; ++i) signs[i] = draws[i] & 0x80000000U;
+  }
+  HWY_INLINE hn::Vec<Floats> with_sign(hn::Vec<Floats> value, std::size_t place) const {
+    return hn::Xor(value, hn::BitCast(kF, hn::Load(kU, &signs[place])));
+  }
+  /// From 1 to below 2.
+  HWY_INLINE hn::Vec<Floats> dither(hn::Vec<Words> of_block, std::size_t place) const {
+    const auto sum = hn::Add(hn::Load(kU, &draws[place]), of_block);
+    return hn::BitCast(kF, hn::OrAnd(hn::Set(kU, lean::kOne), sum, hn::Set(kU, lean::kFraction)));
+  }
+
+  alignas(64) std::array<std::uint32_t, kBlock> draws{}, signs{};
+};
+
+/// The butterflies between a vector's lanes. Products with 1 and -1 are exact, so fusing is harmless.
+template <class D>
+HWY_INLINE hn::Vec<D> mix_lanes([[maybe_unused]] D d, hn::Vec<D> v) {
+#if HWY_TARGET != HWY_SCALAR
+  alignas(32) static constexpr std::array<float, 3 * kWords> kSigns{
+      1, -1, 1, -1, 1, -1, 1, -1, 1, 1, -1, -1, 1, 1, -1, -1, 1, 1, 1, 1, -1, -1, -1, -1};
+  v = hn::MulAdd(v, hn::Load(d, kSigns.data()), hn::Shuffle2301(v));
+  v = hn::MulAdd(v, hn::Load(d, &kSigns[kWords]), hn::Shuffle1032(v));
+  if constexpr (hn::MaxLanes(D()) == 8)
+    v = hn::MulAdd(v, hn::Load(d, &kSigns[2 * kWords]), hn::ConcatLowerUpper(d, v, v));
+#endif
+  return v;
+}
+
+template <std::size_t kDistance = 1>
+HWY_INLINE void mix_vectors(Block& v) {
+  if constexpr (kDistance < kVectors) {
+#pragma GCC unroll 8
+    for (std::size_t pair = 0; pair < kVectors / 2; ++pair) {
+      const std::size_t low = pair / kDistance * 2 * kDistance + pair % kDistance;
+      const auto a = v[low], b = v[low + kDistance];
+      v[low] = hn::Add(a, b);
+      v[low + kDistance] = hn::Sub(a, b);
+    }
+    mix_vectors<2 * kDistance>(v);
+  }
+}
+
+/// Rotates a block to `y`, and returns the bits of the largest magnitude there.
+HWY_INLINE std::uint32_t rotate(const float* x, const Places& places, float* y, bool& has_zeros) {
+  Block v;
+  auto zeros = hn::FirstN(kF, 0);
+#pragma GCC unroll 16
+  for (std::size_t i = 0; i < kVectors; ++i) {
+    const auto value = hn::LoadU(kF, x + i * kLanes);
+    zeros = hn::Or(zeros, hn::Eq(value, hn::Zero(kF)));
+    v[i] = mix_lanes(kF, places.with_sign(hn::Mul(value, hn::Set(kF, 1.0F / kBlock)), i * kLanes));
+  }
+  has_zeros = !hn::AllFalse(kF, zeros);
+  mix_vectors(v);
+  auto largest = hn::Zero(kI);
+#pragma GCC unroll 16
+  for (std::size_t i = 0; i < kVectors; ++i) {
+    hn::Store(v[i], kF, y + i * kLanes);
+    largest = hn::Max(largest, hn::BitCast(kI, hn::Abs(v[i])));
+  }
+  return static_cast<std::uint32_t>(hn::GetLane(hn::MaxOfLanes(kI, largest)));
+}
+
+HWY_INLINE std::uint32_t step_of(std::uint32_t largest, bool masked, int bits) {
+  if (largest == 0) return 0;
+  if (largest >= lean::kNotFinite << 16) return lean::kPoisoned;
+  const float exact = std::bit_cast<float>(largest) * lean::inverse_reach(masked ? bits - 1 : bits);
+  return lean::step_above(std::bit_cast<std::uint32_t>(exact)) | (masked ? lean::kMasked : 0);
+}
+
+/// The words of the rotated block `y`; with kMask also the zeros of `x`.
+template <int kWidth, bool kMask>
+HWY_INLINE void quantise(const float* x, const float* y, float inverse, const Places& places,
+                         std::uint32_t of_block, BlockWords& words) {
+  const auto rounder = hn::Set(kF, lean::kRounder + lean::centre(kWidth));
+  for (std::size_t j = 0; j < kWords; j += kLanes) {
+    auto word = hn::Zero(kU);
+    if constexpr (kMask) {
+#pragma GCC unroll 8
+      for (std::size_t k = 0; k < 8; ++k) {
+        const auto zero = hn::Eq(hn::LoadU(kF, x + k * kWords + j), hn::Zero(kF));
+        word = hn::Or(word, hn::IfThenElseZero(hn::RebindMask(kU, zero), hn::Set(kU, 1U << k)));
+      }
+    }
+#pragma GCC unroll 8
+    for (std::size_t k = 0; k < 8; ++k) {
+      const std::size_t place = (7 - k) * kWords + j;
+      const auto steps = hn::Mul(hn::Load(kF, y + place), hn::Set(kF, inverse));
+      const auto code =
+          hn::Add(hn::Add(steps, places.dither(hn::Set(kU, of_block), place)), rounder);
+      word = hn::OrAnd(hn::ShiftLeft<kWidth>(word), hn::BitCast(kU, code),
+                       hn::Set(kU, (1U << kWidth) - 1));
+    }
+    hn::StoreU(word, kU, &words[j]);
+  }
+}
+
+/// Words of 24 bits lie as their eight low halves, and then their eight top bytes.
+template <int kBits>
+HWY_INLINE void store_words(const BlockWords& words, std::byte* out) {
+  if constexpr (kBits == 4) {
+    store(out, 0, words);
+  } else {
+    for (std::size_t j = 0; j < kWords; ++j) store(out, j, static_cast<std::uint16_t>(words[j]));
+    for (std::size_t j = 0; j < kWords; ++j)
+      out[2 * kWords + j] = static_cast<std::byte>(words[j] >> 16);
+  }
+}
+
+template <int kBits>
+HWY_INLINE hn::Vec<Words> load_words(const std::byte* in, std::size_t j) {
+  if constexpr (kBits == 4) {
+#if HWY_TARGET == HWY_SCALAR
+    return hn::Set(kU, load<std::uint32_t>(in, j));
+#else
+    const hn::Repartition<std::uint8_t, Words> bytes;
+    return hn::BitCast(kU, hn::LoadU(bytes, reinterpret_cast<const std::uint8_t*>(in) + 4 * j));
+#endif
+  } else {
+    alignas(16) std::array<std::uint16_t, kLanes> low;
+    alignas(16) std::array<std::uint8_t, kLanes> top;
+    hwy::CopyBytes<sizeof(low)>(in + 2 * j, low.data());
+    hwy::CopyBytes<sizeof(top)>(in + 2 * kWords + j, top.data());
+    const auto tops = hn::PromoteTo(kU, hn::Load(hn::Rebind<std::uint8_t, Words>(), top.data()));
+    return hn::Or(hn::PromoteTo(kU, hn::Load(hn::Rebind<std::uint16_t, Words>(), low.data())),
+                  hn::ShiftLeft<16>(tops));
+  }
+}
+
+/// At most kBatch blocks, from the payload's block `block` on. `filled` elements of each are real.
+template <int kBits>
+void encode_batch(const float* x, std::size_t blocks, std::size_t filled, const Places& places,
+                  const lean::Layout& layout, lean::Seed seed, std::size_t block, std::byte* body) {
+  alignas(64) std::array<float, kBatch * kBlock> y;
+  std::array<std::uint32_t, kBatch> steps;
+  std::array<float, kBatch> inverses;
+  for (std::size_t b = 0; b < blocks; ++b) {
+    const float* const from = x + b * kBlock;
+    bool masked = false;
+    const std::uint32_t largest = rotate(from, places, &y[b * kBlock], masked);
+    if (filled < kBlock) masked = std::find(from, from + filled, 0.0F) != from + filled;
+    steps[b] = step_of(largest, masked, kBits);
+    inverses[b] =
+        1 / std::bit_cast<float>(std::max(steps[b] & ~lean::kMasked, lean::kSmallestStep) << 16);
+  }
+  std::byte* const words_at = body + block * kWords * kBits;
+  std::byte* const steps_at = body + layout.steps_at() + 2 * block;
+  for (std::size_t b = 0; b < blocks; ++b) {
+    BlockWords words{};
+    const std::size_t at = b * kBlock;
+    const std::uint32_t of_block = seed.of_block(block + b);
+    if ((steps[b] & lean::kMasked) != 0)
+      quantise<kBits - 1, true>(x + at, &y[at], inverses[b], places, of_block, words);
+    else if (steps[b] != 0 && steps[b] != lean::kPoisoned)
+      quantise<kBits, false>(x + at, &y[at], inverses[b], places, of_block, words);
+    store_words<kBits>(words, words_at + b * kWords * kBits);
+    store(steps_at, b, static_cast<std::uint16_t>(steps[b]));
+  }
+}
+
+template <int kBits, bool kMask>
+HWY_INLINE void dequantise(const std::byte* words, float step, const Places& places,
+                           std::uint32_t of_block, float* out) {
+  constexpr int kWidth = kMask ? kBits - 1 : kBits;
+  Block v;
+  std::array<hn::Vec<Words>, kWords / kLanes> rest;
+  for (std::size_t j = 0; j < rest.size(); ++j) rest[j] = load_words<kBits>(words, j * kLanes);
+#pragma GCC unroll 16
+  for (std::size_t i = 0; i < kVectors; ++i) {
+    auto& word = rest[i % rest.size()];
+    const auto code = hn::BitCast(kI, hn::And(word, hn::Set(kU, (1U << kWidth) - 1)));
+    word = hn::ShiftRight<kWidth>(word);
+    const auto level = hn::ConvertTo(kF, hn::Sub(code, hn::Set(kI, lean::centre(kWidth))));
+    v[i] = mix_lanes(kF, hn::Sub(level, places.dither(hn::Set(kU, of_block), i * kLanes)));
+  }
+  mix_vectors(v);
+#pragma GCC unroll 16
+  for (std::size_t i = 0; i < kVectors; ++i) {
+    auto value = places.with_sign(hn::Mul(v[i], hn::Set(kF, step)), i * kLanes);
+    if constexpr (kMask) {
+      const auto zero = hn::TestBit(rest[i % rest.size()], hn::Set(kU, 1U << (i / rest.size())));
+      value = hn::IfThenZeroElse(hn::RebindMask(kF, zero), value);
+    }
+    hn::StoreU(value, kF, out + i * kLanes);
+  }
+}
+
+template <int kBits>
+HWY_INLINE void decode_block(const std::byte* words, std::uint32_t stored, const Places& places,
+                             std::uint32_t of_block, float* out) {
+  const std::uint32_t step = stored & ~lean::kMasked;
+  if (step == 0 || step >= lean::kNotFinite) {
+    std::fill_n(out, kBlock, step == 0 ? 0.0F : std::numeric_limits<float>::quiet_NaN());
+    return;
+  }
+  if (step == stored)
+    dequantise<kBits, false>(words, std::bit_cast<float>(step << 16), places, of_block, out);
+  else
+    dequantise<kBits, true>(words, std::bit_cast<float>(step << 16), places, of_block, out);
+  if (step < lean::kHugeStep) return;
+  constexpr float kMost = std::numeric_limits<float>::max();
+  for (std::size_t i = 0; i < kBlock; ++i) out[i] = std::clamp(out[i], -kMost, kMost);
+}
+
+template <int kBits>
+void encode_blocks(std::span<const float> input, const lean::Layout& layout, lean::Seed seed,
+                   std::size_t block, std::byte* body) {
+  const Places places(seed);
+  const std::size_t whole = input.size() / kBlock, filled = input.size() % kBlock;
+  for (std::size_t b = 0; b < whole; b += kBatch)
+    encode_batch<kBits>(&input[b * kBlock], std::min(kBatch, whole - b), kBlock, places, layout,
+                        seed, block + b, body);
+  if (filled == 0) return;
+  std::array<float, kBlock> last{};
+  std::ranges::copy(input.last(filled), last.begin());
+  encode_batch<kBits>(last.data(), 1, filled, places, layout, seed, block + whole, body);
+}
+
+template <int kBits>
+void decode_blocks(const std::byte* body, const lean::Layout& layout, lean::Seed seed,
+                   std::size_t block, std::span<float> output) {
+  const Places places(seed);
+  const std::byte* const steps = body + layout.steps_at();
+  std::array<float, kBlock> last;
+  for (std::size_t at = 0; at < output.size(); at += kBlock, ++block) {
+    const bool is_short = output.size() - at < kBlock;
+    decode_block<kBits>(body + block * kWords * kBits, load<std::uint16_t>(steps, block), places,
+                        seed.of_block(block), is_short ? last.data() : &output[at]);
+    if (is_short) std::copy_n(last.begin(), output.size() - at, &output[at]);
+  }
+}
+
+}  // namespace
+
+void encode_lean(std::span<const float> input, const lean::Layout& layout, lean::Seed seed,
+                 std::size_t first, std::byte* body) {
+  (layout.bits == 4 ? encode_blocks<4> : encode_blocks<3>)(input, layout, seed, first / kBlock,
+                                                           body);
+}
+
+void decode_lean(const std::byte* body, const lean::Layout& layout, lean::Seed seed,
+                 std::size_t first, std::span<float> output) {
+  (layout.bits == 4 ? decode_blocks<4> : decode_blocks<3>)(body, layout, seed, first / kBlock,
+                                                           output);
+}
+
+}  // namespace tersum::compressors::HWY_NAMESPACE
+HWY_AFTER_NAMESPACE();
+
+#if HWY_ONCE
+namespace tersum::compressors::kernels {
+namespace {
+HWY_EXPORT(encode_lean);
+HWY_EXPORT(decode_lean);
+}  // namespace
+
+void encode_lean(std::span<const float> input, const lean::Layout& layout, lean::Seed seed,
+                 std::size_t first, std::byte* body) {
+  HWY_DYNAMIC_DISPATCH(encode_lean)(input, layout, seed, first, body);
+}
+
+void decode_lean(const std::byte* body, const lean::Layout& layout, lean::Seed seed,
+                 std::size_t first, std::span<float> output) {
+  HWY_DYNAMIC_DISPATCH(decode_lean)(body, layout, seed, first, output);
+}
+
+}  // namespace tersum::compressors::kernels
+#endif

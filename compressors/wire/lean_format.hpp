@@ -1,0 +1,84 @@
+// The layout and the numbers of `lean`, which CPUs and GPUs share. methods/quantisers/lean.cpp
+// describes the method.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+
+#include "compressors/wire/hash.hpp"
+#include "compressors/wire/philox.hpp"
+
+namespace tersum::compressors::lean {
+
+/// Elements that are rotated together, and share a step.
+inline constexpr std::size_t kBlock = 64;
+/// Words of a block. Word j has the codes of places j, j + 8, ..., the first in its lowest bits.
+inline constexpr std::size_t kWords = 8;
+
+/// In a step's 16 bits: the block has zeros, and each word's top byte tells its eight.
+inline constexpr std::uint32_t kMasked = 0x8000;
+/// The step of a block with an infinity or a NaN. All from kNotFinite on decode to NaN.
+inline constexpr std::uint32_t kPoisoned = 0x7fc0, kNotFinite = 0x7f80;
+/// 2^-126, whose inverse is finite.
+inline constexpr std::uint32_t kSmallestStep = 0x0080;
+/// 2^117. With smaller steps no decoded element overflows: it is at most 64 * 8 steps.
+inline constexpr std::uint32_t kHugeStep = (127 + 117) << 7;
+/// Adding it rounds a small number to a whole one, which then stands in the lowest bits.
+inline constexpr float kRounder = 0x1.8p23F;
+/// The bits of 1, and those of a mantissa.
+inline constexpr std::uint32_t kOne = 0x3f800000, kFraction = 0x007fffff;
+
+/// All that a decoder needs to repeat the draws.
+struct Seed {
+  std::uint32_t places;
+  std::uint32_t blocks;
+
+  /// Bit 31: the sign that element `place` of each block gets. Low 23 bits: its share of the dither.
+  constexpr std::uint32_t of_place(std::uint32_t place) const noexcept {
+    return mix_bits(places + place * 0x9e3779b9U);
+  }
+  /// Low 23 bits: the share of the dither of the payload's block `block`.
+  constexpr std::uint32_t of_block(std::size_t block) const noexcept {
+    return mix_bits(blocks + static_cast<std::uint32_t>(block));
+  }
+};
+
+/// It counts blocks from the gradient's first one, so cuts change no draw.
+inline Seed seed_of(const SliceContext& context) noexcept {
+  const auto words = draw(draw_stream(context, Purpose::Rounding), 0);
+  return {words[0], words[1] + static_cast<std::uint32_t>(context.offset / kBlock)};
+}
+
+/// Where the parts of a body are, in bytes from its start. The words come first.
+struct Layout {
+  std::size_t count;
+  int bits;
+
+  constexpr std::size_t blocks() const noexcept { return (count + kBlock - 1) / kBlock; }
+  constexpr std::size_t block_bytes() const noexcept {
+    return kWords * static_cast<std::size_t>(bits);
+  }
+  constexpr std::size_t steps_at() const noexcept { return blocks() * block_bytes(); }
+  constexpr std::size_t seed_at() const noexcept { return steps_at() + 2 * blocks(); }
+  constexpr std::size_t body_bytes() const noexcept {
+    return count == 0 ? 0 : seed_at() + sizeof(Seed);
+  }
+};
+
+/// Steps in the largest magnitude that codes of `width` bits reach, inverted.
+constexpr float inverse_reach(int width) noexcept {
+  return width == 4 ? 1 / 7.5F : width == 3 ? 1 / 3.5F : 1 / 1.5F;
+}
+
+/// What centres the codes of `width` bits, beside a dither from 1 to 2.
+constexpr int centre(int width) noexcept {
+  return (1 << (width - 1)) - 2;
+}
+
+/// The bf16 above the fp32 with these bits, by a margin that no later rounding can use up.
+constexpr std::uint32_t step_above(std::uint32_t bits) noexcept {
+  const std::uint32_t step = (bits + 0x100ffU) >> 16;
+  return step < kSmallestStep ? kSmallestStep : step;
+}
+
+}  // namespace tersum::compressors::lean
