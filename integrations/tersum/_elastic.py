@@ -144,7 +144,7 @@ class ElasticJob:
         call("elastic_abort", self.handle)
 
     def statistics(self) -> dict[str, int]:
-        """Counters: steps, sent_bytes, dense_bytes, slices, overdrawn_slices."""
+        """Counters: steps, sent_bytes, dense_bytes, slices, overdrawn_slices, link_sent_bytes."""
         counters = _library.ExchangeStatistics(size=ctypes.sizeof(_library.ExchangeStatistics))
         call("elastic_get_statistics", self.handle, ctypes.byref(counters))
         return {field[0]: getattr(counters, field[0]) for field in counters._fields_[1:]}

@@ -79,7 +79,7 @@ class ExchangeStatistics(ctypes.Structure):
     """tersum_exchange_statistics_t"""
 
     _fields_ = [("size", c_size_t), ("steps", c_uint64), ("sent_bytes", c_uint64), ("dense_bytes", c_uint64),
-                ("slices", c_uint64), ("overdrawn_slices", c_uint64)]
+                ("slices", c_uint64), ("overdrawn_slices", c_uint64), ("link_sent_bytes", c_uint64)]
 
 
 class NamedTensor(ctypes.Structure):

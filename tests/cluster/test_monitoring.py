@@ -21,7 +21,7 @@ def status(host, *arguments, passes=True, **variables):
 def test_status_names_the_one_of_eight_ranks_that_is_stuck(cluster, stuck, how):
     *nodes, desk = cluster.lan(3)
     own = {**SECRET, "TERSUM_HEARTBEAT_TIMEOUT_MS": 200_000}
-    job = start_job(nodes * 4, "rank.py", f"steps:4:{stuck}:{how}", **own)
+    job = start_job(nodes * 4, "rank.py", f"steps:4:{stuck}:{how}:lean", **own)
     for rank in job:
         rank.wait_for("is before the last step")
 

@@ -51,12 +51,12 @@ def timed(world, megabytes):
     print(f"took {time.monotonic() - begin} s")
 
 
-def steps(world, count, stuck="-1", how="sleep"):
+def steps(world, count, stuck="-1", how="sleep", compressor="qint:bits=4+ef"):
     """Exchanges gradients. Rank `stuck` stands still before the last step, until `go` exists."""
     random = numpy.random.default_rng(world.rank)
     gradients = {name: numpy.empty(20_000, "float32") for name in NAMES}
     with contextlib.closing(
-        tersum.GradientExchange(world, gradients, "qint:bits=4+ef")
+        tersum.GradientExchange(world, gradients, compressor)
     ) as exchange:
         for step in range(int(count)):
             if step == int(count) - 1 and int(stuck) >= 0:

@@ -10,7 +10,7 @@
 namespace tersum::test {
 namespace {
 
-constexpr const char* kLean = "qint:bits=4,block=64,rounding=stochastic";
+constexpr const char* kLean = "preset:lean";
 
 ExchangeOptions with_host_residuals(const std::string& spec) {
   ExchangeOptions options = compressing(spec);
