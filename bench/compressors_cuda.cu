@@ -14,6 +14,9 @@
 // With --shift the gradients of successive steps are distributed differently: normal; four times
 // that; a quarter; cubes of normal numbers. "slowest" is then the slowest step, and "missed" counts
 // the steps in which topk's guess from the step before was of no use.
+//
+// Methods with fused kernels also get lines for fp32 and bf16 with the bytes that they read and write
+// in a second, and the share that this is of the memory's nominal bandwidth.
 #include <cuda_runtime.h>
 
 #include <algorithm>
@@ -73,6 +76,22 @@ __global__ void add_at(float* sums, const std::uint32_t* indices, const float* v
                        std::size_t kept) {
   const std::size_t j = blockIdx.x * std::size_t{256} + threadIdx.x;
   if (j < kept) sums[indices[j]] += 0.5f * values[j];
+}
+
+/// The upper halves of fp32 numbers.
+__global__ void cut_to_bfloat(const float* in, std::uint16_t* out, std::size_t count) {
+  const std::size_t i = blockIdx.x * std::size_t{256} + threadIdx.x;
+  if (i < count) out[i] = static_cast<std::uint16_t>(__float_as_uint(in[i]) >> 16);
+}
+
+/// What the data sheet says of the current device's memory.
+double nominal_bytes_per_us() {
+  int kilohertz = 0, bits = 0;
+  check(cudaDeviceGetAttribute(&kilohertz, cudaDevAttrMemoryClockRate, current_device()),
+        "cudaDeviceGetAttribute");
+  check(cudaDeviceGetAttribute(&bits, cudaDevAttrGlobalMemoryBusWidth, current_device()),
+        "cudaDeviceGetAttribute");
+  return 2 * (kilohertz * 1e-3) * (bits / 8.0);
 }
 
 unsigned blocks_of_256(std::size_t count) {
@@ -183,16 +202,63 @@ class Workbench {
         time_of(stream_, repeat_, in_graph_, [&](int i) {
           coder->decompress(stream_, sent(i), context, gradient(i), count_, space, status);
         }).median_us;
-    row.add_us = time_of(stream_, repeat_, in_graph_, [&](int i) {
-                   coder->decompress(stream_, sent(i), context, gradient(i), count_, space, status,
-                                     true);
-                 }).median_us;
+    row.add_us =
+        time_of(stream_, repeat_, in_graph_, [&](int i) {
+          coder->decompress(stream_, sent(i), context, gradient(i), count_, space, status, true);
+        }).median_us;
     status.fetch(stream_);
     stream_.synchronize();
     if (!status.status().is_ok()) throw Error(status.status());
     add_floors(row, *compressor, static_cast<double>(coder->state_arrays()));
     restore();
     return row;
+  }
+
+  /// Prints the bandwidth of the fused calls, if `spec` has them.
+  void print_fused(const std::string& spec, DType dtype) {
+    const auto coder = DeviceCompressor::make(*make_compressor(spec));
+    if (!coder->is_fused()) return;
+    constexpr std::size_t kRanks = 4;
+    const std::size_t payload = coder->payload_bytes(count_), stride = (payload + 255) / 256 * 256;
+    const std::size_t array = count_ * element_bytes(dtype);
+    std::vector<DeviceBuffer> inboxes;
+    for (int t = 0; t < turns_; ++t) {
+      inboxes.emplace_back(kRanks * stride);
+      for (std::uint32_t rank = 0; rank < kRanks; ++rank)
+        coder->compress(stream_, gradient(t), DType::Float32, count_, {.rank = rank},
+                        inboxes.back().data() + rank * stride);
+    }
+    const auto inbox = [&](int i) { return inboxes[static_cast<std::size_t>(i % turns_)].data(); };
+    // Each gradient's memory takes the next one's numbers as bf16. The last has no next one.
+    const int arrays = dtype == DType::Float32 ? turns_ : turns_ - 1;
+    for (int t = 0; t < arrays && dtype == DType::BFloat16; ++t) {
+      cut_to_bfloat<<<blocks_of_256(count_), 256, 0, stream_.get()>>>(
+          gradient(t + 1), reinterpret_cast<std::uint16_t*>(gradient(t)), count_);
+    }
+    const DecodeStatus status(stream_);
+    std::printf("#   %s, %s:", spec.c_str(), std::string(to_string(dtype)).c_str());
+    const auto print = [&](const char* name, std::size_t bytes,
+                           const std::function<void(int)>& work) {
+      const double rate =
+          static_cast<double>(bytes) / time_of(stream_, repeat_, in_graph_, work).median_us;
+      std::printf("  %s %.0f GB/s (%.0f %%)", name, rate * 1e-3,
+                  100 * rate / nominal_bytes_per_us());
+    };
+    print("encode", array + payload, [&](int i) {
+      coder->compress(stream_, gradient(i % arrays), dtype, count_, {}, inbox(i));
+    });
+    print("decode", array + payload, [&](int i) {
+      coder->decompress_to(stream_, {inbox(i)}, gradient(i), dtype, count_, status);
+    });
+    print("mean of 4", array + kRanks * payload, [&](int i) {
+      coder->decompress_to(stream_, {inbox(i), kRanks, stride, kRanks}, gradient(i), dtype, count_,
+                           status);
+    });
+    std::printf("\n");
+    status.fetch(stream_);
+    stream_.synchronize();
+    if (!status.status().is_ok()) throw Error(status.status());
+    restore();
   }
 
  private:
@@ -368,6 +434,7 @@ int run(const Options& options) {
     for (const std::string& spec : options.specs) {
       rows.push_back(bench.measure(spec));
       print_row(rows.back(), options.shift);
+      for (const DType dtype : {DType::Float32, DType::BFloat16}) bench.print_fused(spec, dtype);
     }
   }
   if (!options.json.empty()) write_json(options, found[0].name, rows);

@@ -159,10 +159,8 @@ def compare_noise(task: Any, options: argparse.Namespace) -> None:
             x, y = (both.flatten(1)[:, ::101].double() for both in (sent, got))
             noises.append(((y - x).square().sum(0) / x.square().sum(0))[x.any(0)])
         median, high = torch.cat(noises).quantile(torch.tensor([0.5, 0.95]).double()).tolist()
-        print(
-            f"  {spec:42} noise {median:.3f}, 95th percentile {high:.3f}; starved {starved / live:.3%}",
-            flush=True,
-        )
+        noise = f"noise {median:.3f}, 95th percentile {high:.3f}"
+        print(f"  {spec:42} {noise}; starved {starved / live:.3%}", flush=True)
 
 
 def main() -> None:

@@ -54,15 +54,29 @@ void DeviceCompressor::check_workspace(std::size_t count, std::span<std::byte> w
   }
 }
 
-void DeviceCompressor::compress(StreamView stream, const float* input, std::size_t count,
-                                const SliceContext& context, DeviceCompressorState* state,
-                                std::byte* payload, std::span<std::byte> workspace) const {
+void DeviceCompressor::check_count(std::size_t count) const {
   if (payload_bytes(count) - compressors::kHeaderBytes >
       std::numeric_limits<std::uint32_t>::max()) {
     throw Error(Code::Unsupported, spec_ + ": " + std::to_string(count) +
                                        " elements make a payload beyond 4 GiB; cut the gradient "
                                        "into smaller slices");
   }
+}
+
+void DeviceCompressor::compress(StreamView, const void*, DType, std::size_t, const SliceContext&,
+                                std::byte*) const {
+  throw Error(Code::Unsupported, spec_ + " has no fused kernels; give compress() fp32");
+}
+
+void DeviceCompressor::decompress_to(StreamView, const Sum&, void*, DType, std::size_t,
+                                     const DecodeStatus&) const {
+  throw Error(Code::Unsupported, spec_ + " has no fused kernels; call decompress()");
+}
+
+void DeviceCompressor::compress(StreamView stream, const float* input, std::size_t count,
+                                const SliceContext& context, DeviceCompressorState* state,
+                                std::byte* payload, std::span<std::byte> workspace) const {
+  check_count(count);
   check_workspace(count, workspace);
   Input in{input, count, nullptr, nullptr, nullptr, nullptr, momentum_, nullptr, nullptr, nullptr};
   if (state != nullptr && state->arrays() == arrays_) in.hint = state->hint();

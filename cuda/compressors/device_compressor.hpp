@@ -87,6 +87,34 @@ class DeviceCompressor {
                   std::span<std::byte> workspace, const DecodeStatus& status,
                   bool add = false) const;
 
+  /// True if the two calls below work; otherwise they throw Error Unsupported. Each is then one kernel
+  /// that reads or writes fp32, fp16 or bf16 itself, and needs neither state nor workspace. Arrays
+  /// are aligned to their element; 16 bytes is faster. Error InvalidArgument for other dtypes.
+  virtual bool is_fused() const { return false; }
+
+  /// Writes the payload that compress() above writes for `input` [count], widened to fp32.
+  virtual void compress(StreamView stream, const void* input, DType dtype, std::size_t count,
+                        const SliceContext& context, std::byte* payload) const;
+
+  /// What decompress_to() adds up.
+  struct Sum {
+    /// `payloads` payloads of payload_bytes(count) each. Each begins `stride` bytes after the one
+    /// before, which is a multiple of 16.
+    const std::byte* first = nullptr;
+    std::size_t payloads = 1;
+    std::size_t stride = 0;
+    /// The number of ranks, for an average.
+    float divisor = 1;
+    /// The sum begins with what the output holds.
+    bool add = false;
+  };
+  /// output [count] = (first payload + second + ...) / divisor, in this order and in fp32, then
+  /// rounded to `dtype`. These are the bits of decompress() for each payload, divide() and a cast,
+  /// but for which NaN it is. It needs no context. If any payload is bad, `status` is set and the
+  /// output stays as it was.
+  virtual void decompress_to(StreamView stream, const Sum& sum, void* output, DType dtype,
+                             std::size_t count, const DecodeStatus& status) const;
+
  protected:
   /// What compress() works on. residual and velocity are null where the method has none.
   struct Input {
@@ -113,6 +141,8 @@ class DeviceCompressor {
   DeviceCompressor(std::string spec, std::size_t arrays, float momentum)
       : spec_(std::move(spec)), arrays_(arrays), momentum_(momentum) {}
 
+  /// Error Unsupported if the payload of `count` elements is beyond the format's limit.
+  void check_count(std::size_t count) const;
   /// True for methods whose states have masks: they always work on whole gradients.
   virtual bool masks_sent() const { return false; }
   virtual void encode(StreamView stream, const Input& input, const SliceContext& context,

@@ -19,7 +19,7 @@ struct MethodParameters {
   bool has_kernels = false;    // of its own, in this folder
   compressors::KeepRule keep;  // sparse methods
   bool unbiased = false;       // randomk
-  int bits = 0;                // qint
+  int bits = 0;                // qint, lean
   std::size_t block = 0;       // quantisers
   bool stochastic = false;     // qint
   std::size_t arrays = 0;      // 1: +ef, 2: +momentum
@@ -31,6 +31,7 @@ std::optional<MethodParameters> read_parameters(const Compressor& compressor);
 
 std::unique_ptr<DeviceCompressor> make_device_cast(const MethodParameters& parameters, DType dtype);
 std::unique_ptr<DeviceCompressor> make_device_qint(const MethodParameters& parameters);
+std::unique_ptr<DeviceCompressor> make_device_lean(const MethodParameters& parameters);
 std::unique_ptr<DeviceCompressor> make_device_sign(const MethodParameters& parameters);
 std::unique_ptr<DeviceCompressor> make_device_topk(const MethodParameters& parameters);
 std::unique_ptr<DeviceCompressor> make_device_randomk(const MethodParameters& parameters);

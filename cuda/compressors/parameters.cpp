@@ -62,6 +62,8 @@ std::unique_ptr<DeviceCompressor> DeviceCompressor::make(const Compressor& compr
   namespace wire_id = compressors::wire_id;
   const auto parameters = read_parameters(compressor);
   if (!parameters) return nullptr;
+  if (parameters->wire_id == wire_id::kLean)
+    return parameters->arrays == 0 ? make_device_lean(*parameters) : nullptr;
   if (!parameters->has_kernels) {
     const twins::Recipe recipe = *twins::Recipe::of(compressor);
     auto coder = twins::Coder::make(recipe);

@@ -33,7 +33,8 @@ TEST(DeviceCompressorRegistry, KnowsTheMethodsThatHaveADeviceForm) {
     const auto compressor = make_compressor(entry.name);
     const auto coder = DeviceCompressor::make(*compressor);
     ASSERT_EQ(coder != nullptr, entry.wire_id <= compressors::wire_id::kThreeLc ||
-                                    entry.name == "chunkedtopk" || entry.name == "twobit")
+                                    entry.name == "chunkedtopk" || entry.name == "twobit" ||
+                                    entry.name == "lean")
         << entry.name;
     if (coder == nullptr) continue;
     EXPECT_EQ(coder->state_arrays(), entry.name == "ecq" ? 1u : 0u);

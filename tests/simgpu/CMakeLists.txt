@@ -35,7 +35,8 @@ endfunction()
 
 simgpu_choice(compressors cuda_test SIMGPU_DEVICES=1
   Cards.* Foundation.* *Gather* DeviceCompressor* Random.DeviceCompressors* *AnyAlignment/* *StepAfterStep/qint_ef
-  *StepAfterStep/topk_ef *StepAfterStep/sign_ef *DecodesWhatTheCpuEncoded/*_ef_momentum_0_9)
+  *StepAfterStep/topk_ef *StepAfterStep/sign_ef *DecodesWhatTheCpuEncoded/*_ef_momentum_0_9 *DeviceLean*
+  *DeviceCompressorBytes*/lean)
 simgpu_choice(collectives cuda_test SIMGPU_DEVICES=4
   *InPackets/2 *InLines/3 *ThroughQueues/4 *Alternate/* *AGraph* *EndsWhatRuns *ASilentRank* *NaNAndInfinity* PeerTest.Maps*
   *eager_killed *PeerDeath* *ForEveryMethod/2 Random.Collectives*)

@@ -7,9 +7,8 @@
 //            q = y * (1 / s) + d + c, rounded to nearest even;  C(x) = r s H (q - c - d).
 //            Zeros decode to zeros, a block with an infinity or a NaN to NaN, all else to finite
 //            numbers.
-// Source     the rotation: Suresh et al., ICML 2017 (arXiv 1611.00429). Subtractive dither:
-//            Roberts, IRE Transactions on Information Theory, 1962.
-// Deviation  all blocks of a gradient share their signs in a step. A dither is the sum of a draw for
+// Source     the rotation is that of +hadamard, on fewer elements; the dither is the textbook's.
+// Draws      all blocks of a gradient share their signs in a step. A dither is the sum of a draw for
 //            its place and one for its block, modulo 1: any two are independent.
 // Wire       byte 0                PayloadHeader (16 bytes), flags = bits
 //            byte 16               B = ceil(count / 64) blocks of 8 words of `bits` bytes

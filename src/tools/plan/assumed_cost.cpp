@@ -22,9 +22,9 @@ constexpr int kStartUpsAtOnce = 2;
 double cpu_ns_per_byte(const Compressor& method) {
   constexpr double kSlowestMs = 82, kPasses = 3;
   constexpr std::pair<std::string_view, double> kEncodeMs[] = {
-      {"fp16", 38},  {"bf16", 38}, {"qint", 38},  {"fp8", 38},    {"mxfp8", 38},
-      {"mxfp4", 38}, {"sign", 38}, {"topk", 44},  {"onebit", 47}, {"natural", 47},
-      {"nvfp4", 47}, {"3lc", 47},  {"nuqsgd", 54}};
+      {"fp16", 38},  {"bf16", 38}, {"qint", 38},   {"fp8", 38},    {"mxfp8", 38},
+      {"mxfp4", 38}, {"sign", 38}, {"topk", 44},   {"onebit", 47}, {"natural", 47},
+      {"nvfp4", 47}, {"3lc", 47},  {"nuqsgd", 54}, {"lean", 38}};
   if (method.traits().name == "none") return kCopyNsPerByte;
   for (const auto& [name, ms] : kEncodeMs)
     if (name == method.traits().name) return kPasses * ms / 100;

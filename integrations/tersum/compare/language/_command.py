@@ -24,8 +24,9 @@ FIRST_RATES = {"small": 0.008, "large": 0.002}  # by --model
 FIRST_RATE = 0.001  # for a user's model
 USUAL = ("muon/preset:hundredth", "muon/preset:thousandth")
 OTHERS = (
-    *("bf16", "preset:small", "preset:tiny", "diloco", "preset:hundredth", "preset:thousandth"),
-    *("muon/preset:small", "demo"),
+    *("bf16", "preset:lean", "preset:small", "preset:tiny"),
+    *("diloco", "preset:hundredth", "preset:thousandth"),
+    *("muon/preset:lean", "muon/preset:small", "demo"),
 )
 VARIABLES = {
     "TERSUM_TRANSPORT": "tcp",

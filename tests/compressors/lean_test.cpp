@@ -1,0 +1,201 @@
+#include <gtest/gtest.h>
+#include <hwy/highway.h>
+
+#include <array>
+#include <bit>
+#include <cmath>
+#include <limits>
+
+#include "compressors/wire/lean_format.hpp"
+#include "conformance/compressors_support.hpp"
+
+namespace tersum::test {
+namespace {
+
+namespace lean = compressors::lean;
+
+constexpr std::array kLeanSpecs{"lean:bits=4", "lean:bits=3"};
+
+float lean_step(const Bytes& payload, const lean::Layout& layout, std::size_t block) {
+  const auto stored = std::to_integer<std::uint32_t>(payload[16 + layout.steps_at() + 2 * block]) |
+                      std::to_integer<std::uint32_t>(payload[17 + layout.steps_at() + 2 * block])
+                          << 8;
+  return std::bit_cast<float>(stored << 16);
+}
+
+// Rotated, 15 becomes 64 times 15 / 64, with its sign. That is 7.5 steps of 2^-5, so the step is the
+// next bf16, 0x3d01. All codes are at the same end: 7.44 + 6 + a dither from 1 to 2 gives 14 or 15.
+TEST(Lean, GoldenPayload) {
+  const auto compressor = make_compressor("preset:lean");
+  const Bytes payload =
+      encode(*compressor, Floats{15}, {.seed = 1, .step = 2, .key = 3, .rank = 4});
+  // clang-format off
+  EXPECT_EQ(payload, bytes({33, 0, 1, 4, 42, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0,
+      0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xef, 0xff, 0xff, 0xee, 0xff, 0xff,
+      0xff, 0xff, 0xff, 0xff, 0xff, 0xfe, 0xef, 0xff, 0xff, 0xfe, 0xff, 0xff, 0xff, 0xff, 0xef, 0xff,
+      0x01, 0x3d,
+      0x6c, 0xd3, 0x22, 0xb2, 0x7c, 0xfd, 0x17, 0xd3}));
+  // clang-format on
+  EXPECT_NEAR(decode(*compressor, payload, 1)[0], 15, 0.2);
+  EXPECT_EQ(compressor->max_payload_bytes(6400), 16U + 3200 + 200 + 8);
+  EXPECT_EQ(compressor->make_state(6400), nullptr);
+}
+
+// From the definition, with the matrix itself, and in double precision.
+TEST(Lean, DecodesWhatTheDocumentationSays) {
+  Floats x = gaussian(128, 1);
+  x[64 + 10] = 0;
+  const SliceContext context{.seed = 7, .offset = 640};
+  const lean::Seed seed = lean::seed_of(context);
+  const auto compressor = make_compressor("lean");
+  const Bytes payload = encode(*compressor, x, context);
+  const Floats found = decode(*compressor, payload, x.size());
+  for (std::size_t block = 0; block < 2; ++block) {
+    const double step = lean_step(payload, {128, 4}, block);
+    const unsigned width = block == 0 ? 4 : 3;
+    EXPECT_EQ(step < 0, block == 1);
+    std::array<std::uint32_t, 8> words{};
+    std::memcpy(words.data(), &payload[16 + 32 * block], sizeof(words));
+    for (unsigned i = 0; i < 64; ++i) {
+      double sum = 0;
+      for (unsigned j = 0; j < 64; ++j) {
+        const unsigned code = words[j % 8] >> (j / 8 * width) & ((1U << width) - 1);
+        const double dither =
+            1 + ((seed.of_place(j) + seed.of_block(block)) % (1U << 23)) * 0x1p-23;
+        sum +=
+            (std::popcount(i & j) % 2 == 0 ? 1 : -1) * (code - (width == 4 ? 6.0 : 2.0) - dither);
+      }
+      const bool is_zero = width == 3 && (words[i % 8] >> (24 + i / 8) & 1) != 0;
+      const double sign = seed.of_place(i) >> 31 == 0 ? 1 : -1;
+      EXPECT_NEAR(found[64 * block + i], is_zero ? 0 : sign * std::abs(step) * sum, 1e-5) << i;
+    }
+  }
+}
+
+TEST(Lean, EveryInstructionSetGivesTheSameBits) {
+  const auto use = [](std::int64_t target) {
+    hwy::SetSupportedTargetsForTest(target);
+    hwy::GetChosenTarget().Update(hwy::SupportedTargets());
+  };
+  for (const char* spec : kLeanSpecs) {
+    const auto compressor = make_compressor(spec);
+    for (const std::string& kind : input_kinds()) {
+      const Floats x = make_input(kind, 1500, 1);
+      const Bytes payload = encode(*compressor, x);
+      const auto decoded = bits(decode(*compressor, payload, x.size()));
+      for (const std::int64_t target : hwy::SupportedAndGeneratedTargets()) {
+        use(target);
+        EXPECT_TRUE(encode(*compressor, x) == payload) << spec << kind << hwy::TargetName(target);
+        EXPECT_TRUE(bits(decode(*compressor, payload, x.size())) == decoded)
+            << spec << kind << hwy::TargetName(target);
+      }
+      use(0);
+    }
+  }
+}
+
+// Also the small neighbours of an outlier, and those of a zero; in a whole block and a short one.
+TEST(Lean, EachElementIsRightOnAverageWithTheStatedVariance) {
+  constexpr std::uint64_t kTrials = 20000;
+  Floats x = gaussian(150, 2);
+  x[5] = 100;
+  x[70] = 0;
+  for (const int bits : {3, 4}) {
+    const auto compressor = make_compressor("lean:bits=" + std::to_string(bits));
+    std::vector<double> errors(x.size()), squares(x.size()), stated(x.size());
+    for (std::uint64_t step = 0; step < kTrials; ++step) {
+      const Bytes payload = encode(*compressor, x, {.step = step});
+      const Floats found = decode(*compressor, payload, x.size());
+      for (std::size_t i = 0; i < x.size(); ++i) {
+        const double error = found[i] - x[i], size = lean_step(payload, {x.size(), bits}, i / 64);
+        errors[i] += error;
+        squares[i] += error * error;
+        stated[i] += x[i] == 0 ? 0 : 64 * size * size / 12;
+      }
+    }
+    for (std::size_t i = 0; i < x.size(); ++i) {
+      EXPECT_LE(std::abs(errors[i]), 4.5 * std::sqrt(stated[i])) << i;
+      EXPECT_NEAR(squares[i], stated[i], 0.06 * stated[i]) << i;
+    }
+  }
+}
+
+TEST(Lean, LosesAHundredthOfNormalNumbersOfAnySize) {
+  for (const float size : {1e-35F, 1e-8F, 1.0F, 1e20F, 5e37F}) {
+    const Floats x = gaussian(64000, 1, size);
+    const auto lost = [&](const char* spec) {
+      return squared_distance(round_trip(*make_compressor(spec), x), x) / squared_norm(x);
+    };
+    EXPECT_NEAR(lost("lean"), 0.0103, 0.0005) << size;
+    EXPECT_NEAR(lost("lean:bits=3"), 0.047, 0.002) << size;
+  }
+}
+
+// Else an average of ranks with like gradients would be as noisy as one of them.
+TEST(Lean, TheNoiseOfRanksAveragesOut) {
+  const auto compressor = make_compressor("lean");
+  const Floats x = gaussian(64000, 1);
+  Floats mean(x.size());
+  for (std::uint32_t rank = 0; rank < 16; ++rank)
+    compressor->decompress_add(encode(*compressor, x, {.rank = rank}), {}, 1.0F / 16, mean);
+  EXPECT_NEAR(squared_distance(mean, x) / squared_norm(x), 0.0103 / 16, 0.0001);
+}
+
+TEST(Lean, RowsThatNoRankUsedStayZeroThroughBothEncodings) {
+  constexpr std::size_t kRows = 40;
+  for (const char* spec : kLeanSpecs) {
+    const auto compressor = make_compressor(spec);
+    for (const std::size_t width : {1U, 10U, 64U, 100U}) {
+      Floats sum(kRows * width);
+      for (std::uint32_t rank = 0; rank < 2; ++rank) {
+        Floats x = gaussian(sum.size(), rank);
+        for (std::size_t i = 0; i < x.size(); ++i)
+          if (i / width % 5 != 2 * std::size_t{rank}) x[i] = i % 2 == 0 ? 0.0F : -0.0F;
+        compressor->decompress_add(encode(*compressor, x, {.rank = rank}), {}, 1, sum);
+      }
+      const Floats result = round_trip(*compressor, sum, {.rank = kReducerRank});
+      for (std::size_t i = 0; i < result.size(); ++i)
+        ASSERT_EQ(result[i] != 0, i / width % 5 == 0 || i / width % 5 == 2)
+            << spec << width << " " << i;
+    }
+  }
+}
+
+TEST(Lean, WhatIsNotFiniteSpoilsItsBlockAndNoOther) {
+  for (const float odd : {kInfinity, -kInfinity, kNan}) {
+    for (std::size_t place = 64; place < 128; ++place) {
+      Floats x = place % 2 == 0 ? gaussian(150, 1) : Floats(150);
+      x[place] = odd;
+      const Floats found = round_trip(*make_compressor("lean"), x);
+      for (std::size_t i = 0; i < x.size(); ++i)
+        ASSERT_EQ(std::isnan(found[i]), i / 64 == 1) << place;
+    }
+  }
+}
+
+TEST(Lean, TheLargestNumbersStayFinite) {
+  constexpr float kMost = std::numeric_limits<float>::max();
+  for (const char* spec : kLeanSpecs) {
+    for (std::uint64_t step = 0; step < 50; ++step) {
+      Floats x(128, step % 2 == 0 ? kMost : -kMost);
+      x[100] = 0;
+      const Floats found = round_trip(*make_compressor(spec), x, {.step = step});
+      EXPECT_TRUE(std::ranges::all_of(found, [](float value) { return std::isfinite(value); }));
+      EXPECT_LT(squared_distance(found, x), 0.5 * squared_norm(x));
+    }
+  }
+}
+
+TEST(Lean, RefusesOtherBitsAndSizesAndTakesABrokenStepForNaN) {
+  const auto compressor = make_compressor("lean");
+  Bytes payload = encode(*compressor, gaussian(64, 1));
+  EXPECT_THROW(decode(*make_compressor("lean:bits=3"), payload, 64), Error);
+  EXPECT_THROW(decode(*compressor, std::span(payload).first(payload.size() - 1), 64), Error);
+  EXPECT_THROW(make_compressor("lean:bits=2"), Error);
+  payload[48] = std::byte{0x80};
+  payload[49] = std::byte{0xff};
+  EXPECT_TRUE(std::isnan(decode(*compressor, payload, 64)[63]));
+}
+
+}  // namespace
+}  // namespace tersum::test

@@ -1,0 +1,159 @@
+// The fused calls of lean against the CPU: 16-bit floats in and out, and sums of payloads.
+#include <gtest/gtest.h>
+
+#include <cstring>
+#include <tuple>
+
+#include "compressors/kernels/convert.hpp"
+#include "cuda/compressor_support.hpp"
+#include "cuda/copies.hpp"
+#include "cuda/core/error.hpp"
+
+namespace tersum::gpu::test {
+namespace {
+
+class DeviceLean : public testing::TestWithParam<std::tuple<int, DType>> {
+ protected:
+  void SetUp() override {
+    if (!has_device()) GTEST_SKIP() << "no GPU";
+    cpu_ = make_compressor("lean:bits=" + std::to_string(std::get<0>(GetParam())));
+    coder_ = DeviceCompressor::make(*cpu_);
+    ASSERT_TRUE(coder_->is_fused());
+  }
+
+  static DType dtype() { return std::get<1>(GetParam()); }
+  static Bytes narrowed(const Floats& x) {
+    Bytes bytes(x.size() * element_bytes(dtype()));
+    compressors::from_float(x.data(), dtype(), bytes.data(), x.size());
+    return bytes;
+  }
+  static Floats widened(const Bytes& bytes) {
+    Floats x(bytes.size() / element_bytes(dtype()));
+    compressors::to_float(dtype(), bytes.data(), x.data(), x.size());
+    return x;
+  }
+  /// A copy on the device, behind `shift` bytes.
+  static DeviceBuffer uploaded(const Bytes& bytes, std::size_t shift = 0) {
+    DeviceBuffer buffer(shift + bytes.size());
+    copy_now(buffer.data() + shift, bytes.data(), bytes.size());
+    return buffer;
+  }
+  static Bytes downloaded(const DeviceBuffer& buffer, std::size_t shift = 0) {
+    Bytes bytes(buffer.bytes() - shift);
+    copy_now(bytes.data(), buffer.data() + shift, bytes.size());
+    return bytes;
+  }
+
+  std::size_t stride(std::size_t count) const {
+    return (coder_->payload_bytes(count) + 15) / 16 * 16;
+  }
+  /// Appends the payload of `x`, and adds what it decodes to.
+  void send(const Floats& x, Bytes& payloads, Floats& sum, bool add) const {
+    const auto rank = static_cast<std::uint32_t>(payloads.size());
+    Bytes payload = tersum::test::encode(*cpu_, x, {.rank = rank});
+    if (add)
+      cpu_->decompress_add(payload, {}, 1, sum);
+    else
+      cpu_->decompress(payload, {}, sum);
+    payload.resize(stride(x.size()));
+    payloads.insert(payloads.end(), payload.begin(), payload.end());
+  }
+  /// What `output` becomes. It may be longer than `count` elements.
+  Bytes decoded(const Bytes& payloads, DeviceCompressor::Sum sum, const Bytes& output,
+                std::size_t count, std::size_t shift = 0, Code expected = Code::Ok) const {
+    const Stream stream;
+    const DecodeStatus status(stream);
+    const DeviceBuffer from = uploaded(payloads), to = uploaded(output, shift);
+    sum.first = from.data();
+    sum.stride = stride(count);
+    coder_->decompress_to(stream, sum, to.data() + shift, dtype(), count, status);
+    status.fetch(stream);
+    stream.synchronize();
+    EXPECT_EQ(status.status().code(), expected);
+    return downloaded(to, shift);
+  }
+
+  /// Compares both directions, with arrays that begin `shift` bytes after an aligned address.
+  void compare(const Floats& values, std::size_t shift) const {
+    const Stream stream;
+    const std::size_t count = values.size();
+    const SliceContext context{.seed = 1, .step = 2, .key = 3, .offset = 640, .rank = 4};
+    const Bytes input = narrowed(values);
+    const Bytes expected = tersum::test::encode(*cpu_, widened(input), context);
+    const DeviceBuffer from = uploaded(input, shift), payload(expected.size());
+    coder_->compress(stream, from.data() + shift, dtype(), count, context, payload.data());
+    stream.synchronize();
+    ASSERT_TRUE(downloaded(payload) == expected);
+    Floats arrived = tersum::test::decode(*cpu_, expected, count);
+    arrived.resize(count + 9, 7);  // these stay
+    const Bytes found = decoded(expected, {}, narrowed(Floats(count + 9, 7)), count, shift);
+    ASSERT_TRUE(bits_of_sums(widened(found)) == bits_of_sums(widened(narrowed(arrived))));
+  }
+
+  std::shared_ptr<const Compressor> cpu_;
+  std::unique_ptr<DeviceCompressor> coder_;
+};
+
+TEST_P(DeviceLean, ReadsAndWritesTheTypeWithTheBitsOfTheCpu) {
+  for (const std::string& kind : input_kinds()) {
+    for (const std::size_t count : {1U, 63U, 2048U, 8192U + 2048 + 77}) {
+      SCOPED_TRACE(kind + ", " + std::to_string(count));
+      compare(make_input(kind, count, 1), 0);
+      compare(make_input(kind, count, 2), element_bytes(dtype()));
+    }
+  }
+}
+
+TEST_P(DeviceLean, AddsPayloadsInTheirOrderAndDivides) {
+  constexpr std::size_t kCount = 4096 + 131;
+  for (const bool add : {false, true}) {
+    for (const unsigned ranks : {1U, 3U, 4U}) {
+      const Bytes before = narrowed(make_input("gaussian", kCount, 9));
+      Floats sum = widened(before);
+      Bytes payloads;
+      for (unsigned rank = 0; rank < ranks; ++rank)
+        send(make_input(rank == 2 ? "nonfinite" : "ties", kCount, rank), payloads, sum,
+             add || rank > 0);
+      const auto divisor = static_cast<float>(ranks);
+      for (float& value : sum) value /= divisor;
+      const Bytes found =
+          decoded(payloads, {.payloads = ranks, .divisor = divisor, .add = add}, before, kCount);
+      EXPECT_TRUE(bits_of_sums(widened(found)) == bits_of_sums(widened(narrowed(sum))))
+          << ranks << " " << add;
+    }
+  }
+}
+
+TEST_P(DeviceLean, OneBadHeaderAmongSeveralLeavesTheOutputAlone) {
+  constexpr std::size_t kCount = 9000;
+  Floats sum(kCount);
+  Bytes payloads;
+  for (unsigned rank = 0; rank < 3; ++rank)
+    send(make_input("gaussian", kCount, rank), payloads, sum, true);
+  payloads[stride(kCount) + 3] ^= std::byte{1};
+  const Bytes before = narrowed(Floats(kCount, 7));
+  EXPECT_TRUE(decoded(payloads, {.payloads = 3}, before, kCount, 0, Code::Protocol) == before);
+}
+
+TEST_P(DeviceLean, RefusesWhatItCannotDo) {
+  const Stream stream;
+  const DecodeStatus status(stream);
+  const DeviceBuffer room(4096);
+  std::byte* const at = room.data();
+  EXPECT_THROW(coder_->compress(stream, at, DType::Int32, 64, {}, at), Error);
+  EXPECT_THROW(coder_->decompress_to(stream, {at, 0}, at, dtype(), 64, status), Error);
+  EXPECT_THROW(coder_->decompress_to(stream, {at, 2, 32}, at, dtype(), 64, status), Error);
+  EXPECT_THROW(coder_->decompress_to(stream, {at, 2, 72}, at, dtype(), 64, status), Error);
+  const auto other = DeviceCompressor::make(*make_compressor("qint"));
+  EXPECT_FALSE(other->is_fused());
+  EXPECT_THROW(other->compress(stream, at, dtype(), 64, {}, at), Error);
+  EXPECT_THROW(other->decompress_to(stream, {at}, at, dtype(), 64, status), Error);
+}
+
+INSTANTIATE_TEST_SUITE_P(All, DeviceLean,
+                         testing::Combine(testing::Values(3, 4),
+                                          testing::Values(DType::Float32, DType::Float16,
+                                                          DType::BFloat16)));
+
+}  // namespace
+}  // namespace tersum::gpu::test
