@@ -57,6 +57,11 @@ if(SKBUILD)  # pip takes the Python files itself. But tersum-run looks for these
 else()
   install(DIRECTORY ${PROJECT_SOURCE_DIR}/integrations/tersum/ DESTINATION ${TERSUM_PYTHON_DIR}
     PATTERN __pycache__ EXCLUDE)
+  # tersum-check finds the package from its own place, so the prefix may be moved.
+  cmake_path(ABSOLUTE_PATH TERSUM_PYTHON_DIR BASE_DIRECTORY ${CMAKE_INSTALL_PREFIX} OUTPUT_VARIABLE python_from_bin)
+  cmake_path(RELATIVE_PATH python_from_bin BASE_DIRECTORY ${CMAKE_INSTALL_FULL_BINDIR})
+  configure_file(${CMAKE_CURRENT_LIST_DIR}/tersum-check.in ${PROJECT_BINARY_DIR}/for_install/tersum-check @ONLY)
+  install(PROGRAMS ${PROJECT_BINARY_DIR}/for_install/tersum-check DESTINATION ${CMAKE_INSTALL_BINDIR})
 endif()
 if(SKBUILD)  # a wheel cannot hold links: one file, without a version in its name
   set_property(TARGET tersum PROPERTY VERSION)

@@ -1,7 +1,7 @@
 """Tries Tersum on a real GPU in 9 minutes, the build included: scripts/gpu.sh --quick [directory]
 
-The most telling steps come first: training on two emulated hosts, the benchmark beside NCCL, the
-tests of PyTorch and Horovod, the tests in C++. Each step has a time limit and a log of its own.
+The most telling steps come first: training on two emulated hosts, also beside NCCL, tersum-check,
+the benchmark, the tests of PyTorch and Horovod, the tests in C++. Each has a time limit and a log.
 quick.md in the directory is written anew after every step.
 
 It needs nvcc, the packages of scripts/setup.sh, and pytest and PyTorch in python3. The times suit
@@ -28,7 +28,15 @@ TRAININGS = {
     "dense": ("--compressors", "none", "--no-overlap"),
     "small": ("--compressors", "preset:small", "--no-overlap"),
     "overlap": ("--compressors", "preset:small"),
+    "lean": ("--compressors", "preset:lean"),  # beside NCCL; on CPUs beside Gloo
 }
+# NCCL refuses two ranks of a host on one GPU, so it is told of the emulated hosts.
+FOR_NCCL = (
+    "sh",
+    "-c",
+    'NCCL_HOSTID=$TERSUM_HOST_ID NCCL_SOCKET_IFNAME=$TERSUM_INTERFACE NCCL_NET=Socket exec "$@"',
+    "sh",
+)
 LOSS_TOLERANCE = 0.01
 TEST_PROGRAMS = {"cuda_test": "tests/cuda", "src_device_test": "tests/src"}
 SHARDS = 3
@@ -142,7 +150,8 @@ def build(run: Run, folder: Path) -> bool:
         library.touch()
         code = "import runpy, sys; runpy.run_path(sys.argv[1])['build']()"
         ahead = run.start("compile_ahead", 0.6, *PYTHON, "-c", code, builder)
-    built = run.finish(run.start("build", 0.9, "cmake", "--build", folder, "--target", "tersum"))
+    targets = ("--target", "tersum", "tersum-info", "tersum-plan")
+    built = run.finish(run.start("build", 0.9, "cmake", "--build", folder, *targets))
     if ahead is not None:
         ahead.wait()
         for module in Path(os.environ["TORCH_EXTENSIONS_DIR"]).glob("*/*.so"):
@@ -157,21 +166,29 @@ def final_loss(step: Step) -> float | None:
     return float(found[-1]) if found and step.wait() else None
 
 
-def train(run: Run, device: str) -> None:
-    """Trains on the GPU and on CPUs, all ways side by side, and compares the losses."""
+def two_hosts(run: Run) -> tuple[object, ...]:
+    """What starts a command as the ranks of two emulated hosts."""
     hosts: tuple[object, ...] = (ROOT / "bench/netlab", "-M", "-r", "none", "--")
     if not run.start("namespaces", 0.02, *hosts, "true").wait():
         run.sections.append("Network namespaces are not available: the ranks train over loopback.")
         hosts = (ROOT / "bench/loopback", "--")
+    return (*hosts, *FOR_NCCL)
+
+
+def train(run: Run, hosts: Sequence[object], device: str) -> None:
+    """Trains on the GPU and on CPUs, all ways side by side, and compares the losses."""
 
     def start(way: str, name: str, where: str) -> Step:
         example = ("examples/torch/char_transformer.py", "--device", where, *TRAININGS[way])
+        if way == "lean":
+            example += ("--backend", "gloo" if where == "cpu" else "nccl")
         return run.start(
             name, 0.17, *hosts, *PYTHON, *example, "--plot", run.folder / f"{name}.svg"
         )
 
     on_gpu = {way: start(way, f"train_{way}", device) for way in TRAININGS}
-    on_cpu = {way: start(way, f"train_{way}_reference", "cpu") for way in ("dense", "small")}
+    references = ("dense", "small", "lean")
+    on_cpu = {way: start(way, f"train_{way}_reference", "cpu") for way in references}
     for way, step in on_gpu.items():
         run.finish(step)
         reference = on_cpu.get(way, on_cpu["small"])  # overlap() changes no result
@@ -184,6 +201,14 @@ def train(run: Run, device: str) -> None:
         close = abs(loss - wanted) <= LOSS_TOLERANCE * wanted
         text = f"{loss} on {device}, {wanted} on CPUs ({loss / wanted - 1:+.2%})"
         run.record(f"loss_{way}", close, f"{'passed' if close else 'FAILED'}: {text}")
+
+
+def check(run: Run, hosts: Sequence[object], device: str) -> None:
+    command = ("-m", "tersum.check", "--device", device, "--limit", 30, "--megabytes", 64)
+    step = run.start("check", 0.15, *hosts, *PYTHON, *command)
+    run.finish(step)
+    run.sections.append(f"## tersum-check\n\n```text\n{step.output().strip()}\n```")
+    run.save()
 
 
 def benchmark(run: Run, device: str) -> None:
@@ -234,7 +259,9 @@ def run_all(run: Run, folder: Path, options: argparse.Namespace) -> None:
         test_build = run.start("build_tests", 1, *command)
     has_module = run.finish(run.start("import", 0.3, *PYTHON, "-c", "import tersum.torch"))
     if has_module:
-        train(run, options.device)
+        hosts = two_hosts(run)
+        train(run, hosts, options.device)
+        check(run, hosts, options.device)
     if test_build is not None:
         test_build.signal(signal.SIGSTOP)  # compilers would spoil the benchmark's times
     benchmark(run, options.device)

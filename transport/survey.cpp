@@ -34,7 +34,7 @@ class Survey {
   bool is_leader() const { return leaders_[host_] == rank_; }
   std::string name_of(std::size_t host) const { return "rank " + std::to_string(leaders_[host]); }
   HostOffer open_port();
-  void open_rdma(HostOffer& offer);
+  void open_rdma();
   void exchange_offers();
   void exchange_findings();
   HostPath path(std::size_t from, std::size_t to);
@@ -99,7 +99,6 @@ Network Survey::run() {
     if (!options_.is_local) router.root_host = "127.0.0.1";
   }
   router.connections = network_.connections;
-  network_.carries_device_memory = router.device_memory;
   network_.transport = make_transport(router);
   network_.addresses = control_.all_gather(network_.transport->address());
   return std::move(network_);
@@ -140,15 +139,11 @@ HostOffer Survey::open_port() {
   return offer;
 }
 
-void Survey::open_rdma(HostOffer& offer) {
+void Survey::open_rdma() {
   if (!is_leader() || !why_no_rdma(options_.router).empty()) return;
   try {
-    UcxOptions ucx = rdma_options(options_.router);
-    rdma_ = std::make_shared<RdmaProbe>(context_, make_ucx_transport(ucx));
-    if (!options_.may_carry_device_memory || !rdma_reaches_gpus()) return;
-    ucx.transports = "auto";
-    ucx.device_memory = true;
-    offer.reaches_gpus = make_ucx_transport(ucx)->takes_device_memory() ? 1 : 0;
+    rdma_ =
+        std::make_shared<RdmaProbe>(context_, make_ucx_transport(rdma_options(options_.router)));
   } catch (const Error& error) {
     network_.warnings.push_back("UCX cannot use this host's RDMA ports: " +
                                 error.status().message());
@@ -157,7 +152,7 @@ void Survey::open_rdma(HostOffer& offer) {
 
 void Survey::exchange_offers() {
   HostOffer own = open_port();
-  open_rdma(own);
+  open_rdma();
   const Bytes rdma = rdma_ ? rdma_->address() : Bytes();
   for (const Bytes& bytes : control_.all_gather(control::joined({control::view_of(own), rdma}))) {
     const std::size_t rank = offers_.size();
@@ -334,9 +329,6 @@ Path Survey::path_to(std::size_t peer) {
 
 void Survey::make_paths() {
   RouterOptions& router = options_.router;
-  const auto reaches_gpus = [&](std::size_t leader) { return offers_[leader].reaches_gpus != 0; };
-  router.device_memory =
-      leaders_.size() > 1 && is_all_rdma_ && std::ranges::all_of(leaders_, reaches_gpus);
   for (std::size_t peer = 0; peer < offers_.size(); ++peer) {
     const Path& chosen = router.paths.emplace_back(path_to(peer));
     if (!is_leader() || host_of_[peer] == host_ || leaders_[host_of_[peer]] != peer) continue;

@@ -17,14 +17,12 @@ struct SurveyOptions {
   RouterOptions router;    ///< without paths; 0 connections: as many as the network needs
   std::string advertised;  ///< a name or address that other hosts should try first
   bool is_local = false;   ///< all ranks are on this machine: there is nothing to find out
-  bool may_carry_device_memory = false;  ///< where RDMA reaches the GPUs of all hosts
 };
 
 struct Network {
   std::unique_ptr<Transport> transport;           ///< not connected yet
   std::vector<std::vector<std::byte>> addresses;  ///< by rank, for Transport::connect()
   int connections = 1;                            ///< to the farthest peers
-  bool carries_device_memory = false;
   bool relays = false;                       ///< other ranks talk through this one
   std::vector<std::string> notes, warnings;  ///< for the log
 };

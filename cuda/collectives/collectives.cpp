@@ -244,7 +244,7 @@ PeerCommunicator::PeerCommunicator(int rank, int size, AllGatherBlobs all_gather
                                    PeerSettings settings) {
   if (size > kMaxPeers) {
     throw Error(
-        Code::InvalidArgument,
+        Code::Unsupported,  // callers then take another way
         std::to_string(size) + " ranks: a group of peers has at most " + std::to_string(kMaxPeers));
   }
   state_ = std::make_unique<State>(rank, size, std::move(all_gather), settings);

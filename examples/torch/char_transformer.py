@@ -80,7 +80,7 @@ def train(spec, prepare, text, letters, options):
             done = 30 * step // options.steps
             print(f"\r{spec:24} [{'#' * done:30}] {step}/{options.steps}  loss {loss:.3f}", end="", flush=True)
     finish()
-    losses = torch.tensor([loss for _, loss in curve])
+    losses = torch.tensor([loss for _, loss in curve], device="cpu" if options.backend == "tersum" else options.device)
     dist.all_reduce(losses, op=dist.ReduceOp.AVG)
     curve = [(seconds, loss) for (seconds, _), loss in zip(curve, losses.tolist())]
     torch.manual_seed(0)
@@ -119,6 +119,7 @@ def main():
     parser.add_argument("--steps", type=int, default=300)
     parser.add_argument("--batch", type=int, default=16, help="lines of text on each rank (16)")
     parser.add_argument("--device", default="cpu", help="where the model trains: cpu or cuda")
+    parser.add_argument("--backend", default="tersum", help="of the process group; with nccl or gloo Tersum takes only the gradients")
     parser.add_argument("--overlap", action=argparse.BooleanOptionalAction, default=True,
                         help="the next forward pass begins while gradients are in flight")
     parser.add_argument("--plot", default="char_transformer.svg")
@@ -126,7 +127,7 @@ def main():
 
     torch.set_num_threads(1)
     options.device = own_device(options.device)
-    dist.init_process_group("tersum")
+    dist.init_process_group(options.backend)
     text, letters = read_text()
     ways = (functools.partial(compressed, overlap=options.overlap), options.compressors), (synchronised, options.sync)
     curves = {spec: train(spec, prepare, text, letters, options) for prepare, specs in ways for spec in specs}

@@ -180,6 +180,11 @@ class Communicator:
         """The rank in the whole job of this group's `rank`."""
         return get("comm_world_rank", self.handle, ctypes.c_int, rank)
 
+    def share_device(self):
+        """Says that kernels of another library, such as NCCL, wait for peers on this GPU. Gradient exchanges that are
+        made afterwards launch no kernel that waits."""
+        call("comm_share_device", self.handle)
+
     def abort(self, reason):
         """Ends all calls on this group, pending and later ones, on all ranks, with Aborted and `reason`."""
         call("comm_abort", self.handle, reason.encode())

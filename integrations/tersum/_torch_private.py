@@ -7,6 +7,7 @@ import datetime
 import importlib
 import inspect
 import re
+import sys
 import types
 import warnings
 import weakref
@@ -38,6 +39,28 @@ def backends_of(group: dist.ProcessGroup) -> list[Any]:
     """The backends of a group, without the wrapper that TORCH_DISTRIBUTED_DEBUG=DETAIL adds."""
     found = [group._get_backend(device) for device in group._device_types]
     return [getattr(backend, "wrapped_pg", backend) for backend in found]
+
+
+def all_groups() -> list[dist.ProcessGroup]:
+    """Those of which this rank is a member."""
+    return list(dist.distributed_c10d._world.pg_map)
+
+
+def backend_names(group: dist.ProcessGroup) -> dict[torch.device, str]:
+    """The names of a group's backends, by the type of device."""
+    return {device: one.name() for device, one in zip(group._device_types, backends_of(group))}
+
+
+def after_new_groups(notice: Callable[[dist.ProcessGroup], None]) -> None:
+    """Calls `notice` with each group that is made from now on, before its first call."""
+    module: Any = dist.distributed_c10d
+    original = module._register_process_group
+
+    def registering(name: str, group: dist.ProcessGroup) -> None:
+        original(name, group)
+        notice(group)
+
+    module._register_process_group = registering
 
 
 def timeout_of(group: dist.ProcessGroup) -> float:
@@ -339,6 +362,11 @@ def backward_pass() -> int:
 def version_of(tensor: torch.Tensor) -> int:
     """Grows with each change in place, also with those of other views of the same base."""
     return tensor._version
+
+
+def uses_graph_trees() -> bool:
+    """Whether torch.compile() may have made CUDA graphs, which own the memory of gradients."""
+    return "torch._inductor.cudagraph_trees" in sys.modules
 
 
 def is_view(tensor: torch.Tensor) -> bool:

@@ -81,7 +81,7 @@ const std::vector<SettingRow>& table() {
        "on: on slow links to near hosts Tersum sizes the kernel's socket queues; off: the kernel does"},
       {"TERSUM_DEVICE_STAGING", Kind::Choice, &Config::device_staging, true, 0, 0,
        {"auto", "pinned", "ucx"},
-       "How device memory crosses hosts: through pinned memory, or given to UCX; auto: ucx where RDMA reaches the GPUs of all hosts"},
+       "How device memory crosses hosts: through pinned memory, or given to UCX; auto: pinned"},
       {"TERSUM_SPIN_US", Kind::Microseconds, &Config::spin, false, -1, 1'000'000, {},
        "How long the engine polls before it sleeps; -1: by cores per local rank"},
       {"TERSUM_THREADS", Kind::Integer, &Config::threads, false, 0, 256, {},

@@ -124,8 +124,6 @@ JoinedJob join_job(Config& config, const Rendezvous& rendezvous) {
   survey.router.sockets.ports = ports_to_listen_at(config);
   survey.advertised = config.advertise_address;
   survey.is_local = rendezvous.is_local;
-  survey.may_carry_device_memory =
-      config.device_staging == "auto" && runtime::make_device_pools() != nullptr;
   transport::check_options(survey.router);
   if (!config.interface.empty() && !transport::all_by_ucx(survey.router)) {
     (void)transport::control::interface_addresses(config.interface);  // before anybody waits
@@ -156,7 +154,6 @@ JoinedJob join_job(Config& config, const Rendezvous& rendezvous) {
     say_what_ucx_does(config, survey.router, log);
   }
   config.connections = job.network.connections;
-  if (job.network.carries_device_memory) config.device_staging = "ucx";
   return job;
 }
 

@@ -154,10 +154,10 @@ ordered_json device_routes(const tersum::Config& config, const ordered_json& ucx
   const std::string network = routes.value("between_hosts", "");
   const bool has_gpudirect = tersum::transport::rdma_reaches_gpus() && !network.empty() &&
                              !network.starts_with("tcp/") && ucx.value("device_memory", false);
-  const bool as_it_is =
-      config.device_staging == "ucx" || (config.device_staging == "auto" && has_gpudirect);
+  const bool as_it_is = config.device_staging == "ucx";
   std::string between = as_it_is ? "given to UCX, over " : "through pinned memory, over ";
   between += network.empty() ? "no network" : network;
+  if (!as_it_is && has_gpudirect) between += "; TERSUM_DEVICE_STAGING=ucx would use GPUDirect RDMA";
   if (as_it_is && !ucx.value("device_memory", false)) between = "not: this UCX is without CUDA";
   return {{"inside_host", "peer memory, where GPUs are peers; else as between hosts"},
           {"between_hosts", between}};

@@ -130,6 +130,8 @@ def tools(options):
     call([folder / "tersum-info"])
     call([folder / "tersum-plan", "--help"])
     call([folder / "tersum-server", "--help"])
+    if not options.sanitize:  # Python cannot load such a library
+        call([folder / "tersum-check", "--help"])
     output = call([folder / "tersum-run", "-n", "2", "--no-prefix", "--", folder / "tersum-perf", "allreduce",
                    "--max", "1K", "--iterations", "2"])
     if "# Out of bounds values : 0 OK" not in output:

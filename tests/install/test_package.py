@@ -44,7 +44,7 @@ def test_metadata_has_the_version_and_the_extras():
     assert set(metadata.get_all("Provides-Extra")) >= {"torch", "compare", "dev"}
 
 
-@pytest.mark.parametrize("name", ["run", "info", "perf", "plan", "server", "compare"])
+@pytest.mark.parametrize("name", ["run", "info", "perf", "plan", "server", "compare", "check"])
 def test_each_command_starts(name):
     assert f"tersum-{name}" in output_of(ENVIRONMENT / f"bin/tersum-{name}", "--help")
 

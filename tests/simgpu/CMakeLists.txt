@@ -24,7 +24,8 @@ target_link_options(tersum_planted PRIVATE LINKER:--version-script=${PROJECT_SOU
 set_target_properties(tersum_planted PROPERTIES OUTPUT_NAME tersum LIBRARY_OUTPUT_DIRECTORY ${planted}/lib UNITY_BUILD OFF)
 
 add_custom_target(simgpu_tests)
-add_dependencies(simgpu_tests simulator_test cuda_test src_device_test simgpu_torch tersum tersum_planted tersum-run tersum-server)
+add_dependencies(simgpu_tests simulator_test cuda_test src_device_test simgpu_torch tersum tersum_planted tersum-run tersum-server
+  tersum-info tersum-plan)
 
 # simgpu_choice(<name> <program> <variables> <filter>...): some tests of a program that the label gpu runs whole.
 function(simgpu_choice name program variables)
@@ -55,6 +56,7 @@ endfunction()
 
 simgpu_pytest(device "gpu;choice" test_simgpu_device.py)
 simgpu_pytest(torch "gpu;choice" ${tests}/torch/gpu)
+simgpu_pytest(check "gpu;choice" ${tests}/check/test_check.py)
 simgpu_pytest(compressed "gpu;choice" ${tests}/torch/compressed)
 simgpu_pytest(sync_rounds "gpu;choice" ${tests}/torch/sync/test_loco.py -k "not save and not rules and not specs")
 simgpu_pytest(horovod "gpu;choice" ${tests}/horovod/gpu)

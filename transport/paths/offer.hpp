@@ -23,7 +23,7 @@ struct HostOffer {
   std::uint16_t ports_in_range = 0;  ///< 0: it may take any
   std::uint16_t address_count = 0;
   std::uint16_t first_own = 0;     ///< the addresses before this one are those of a gateway
-  std::uint32_t reaches_gpus = 0;  ///< its RDMA can read and write GPU memory
+  std::uint32_t reaches_gpus = 0;  ///< always 0, so that no earlier release gives UCX GPU memory
   std::array<std::array<std::uint8_t, 16>, kMostAddresses> ips{};  ///< IPv4 as mapped IPv6
 
   void add(const boost::asio::ip::address& address) {

@@ -6,6 +6,7 @@ Each process is a JAX program of its own, with its own devices. See docs/jax.md.
 """
 
 from ._collectives import all_gather, all_reduce, all_to_all, barrier, broadcast, reduce_scatter
+from ._devices import take_own_gpus as _take_own_gpus
 from ._job import init, rank, shutdown, size
 from ._transformation import (
     AverageState,
@@ -32,3 +33,5 @@ __all__ = [
     "state_dict",
     "statistics",
 ]
+
+_take_own_gpus()

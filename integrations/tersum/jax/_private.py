@@ -42,6 +42,7 @@ try:
     from jax._src.ffi import build_ffi_lowering_function
     from jax._src.interpreters.mlir import TokenSet, register_lowering
     from jax._src.sharding_impls import SPMDAxisContext
+    from jax._src.xla_bridge import backends_are_initialized
     from jax.experimental.buffer_callback import Buffer  # noqa: F401  (it comes with the handler)
     from jax.extend.core import Primitive
     from jax.interpreters import ad, batching
@@ -204,6 +205,21 @@ def wait_for_calls() -> None:
     except jax.errors.JaxRuntimeError:
         # The failed call's results raise it. The token would pass it on to all later calls.
         del runtime_tokens.current_tokens[_EFFECT]
+
+
+def has_started() -> bool:
+    """Whether JAX has taken its devices."""
+    return bool(backends_are_initialized())
+
+
+def has_chosen_gpus() -> bool:
+    """Whether the program, or jax.distributed.initialize(), has said which GPUs JAX takes."""
+    return bool(jax.config.read("jax_cuda_visible_devices") != "all")
+
+
+def choose_gpus(indices: Sequence[int]) -> None:
+    """Of the visible ones. Before JAX has started."""
+    jax.config.update("jax_cuda_visible_devices", ",".join(map(str, indices)))
 
 
 def steps_skipped_by_caller() -> Any | None:

@@ -17,7 +17,7 @@ else:  # as a program, see below
 HERE = Path(__file__).absolute().parent
 SOURCES = ["backend.cpp", "call.cpp", "device.cpp", "device_work.cpp", "exchange.cpp",
            "flight_recorder.cpp", "reduction.cpp", "work.cpp", "_compressed/calls.cpp",
-           "_membership/backend_life.cpp", "_membership/join.cpp"]
+           "_membership/backend_life.cpp", "_membership/join.cpp", "_messages/batch.cpp"]
 OLDEST = (2, 11)
 
 

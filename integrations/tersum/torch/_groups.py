@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import functools
 import json
+import logging
 import os
 import weakref
 from typing import Any
@@ -16,12 +17,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from .. import _torch_private
+from .. import _beside, _torch_private
 from ._rendezvous import meet, reconfigure_settings
 
 Backend = Any  # the class of the compiled module
 
 _joined: weakref.WeakKeyDictionary[dist.ProcessGroup, Backend] = weakref.WeakKeyDictionary()
+_alone: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()  # used before another library came
 
 
 @functools.cache
@@ -96,6 +98,7 @@ def backend_of(group: dist.ProcessGroup | None = None) -> Backend:
 
     For a group of another backend the first call is collective: the ranks join through the group's
     store. That backend has the group's timeout, and ends with the group object or at exit.
+    Beside another library on the GPUs, its exchanges launch no kernel that waits for a peer.
     """
     from . import _extension
 
@@ -105,6 +108,33 @@ def backend_of(group: dist.ProcessGroup | None = None) -> Backend:
         group = dist.group.WORLD
     if not isinstance(group, dist.ProcessGroup):
         raise ValueError("this rank is not a member of the process group that it has passed")
+    backend = _find_or_join(group)
+    if _beside.has_other_library():
+        _beside.share_device(_extension.communicator_of(backend))
+    elif torch.accelerator.current_accelerator() is not None:
+        _alone.add(group)
+        _watch_for_other_library()
+    return backend
+
+
+@functools.cache
+def _watch_for_other_library() -> None:
+    def notice(group: dist.ProcessGroup) -> None:
+        if _beside.is_of_other_library(group) and not _alone.isdisjoint(
+            _torch_private.all_groups()
+        ):
+            _alone.clear()
+            logging.getLogger("tersum.torch").warning(
+                "tersum: a group of NCCL is made after compress() or sync(). Inside one host "
+                "their kernels may then wait for each other for ever: make such groups first"
+            )
+
+    _torch_private.after_new_groups(notice)
+
+
+def _find_or_join(group: dist.ProcessGroup) -> Backend:
+    from . import _extension
+
     for backend in _torch_private.backends_of(group):
         if isinstance(backend, _extension.Backend):
             return backend

@@ -33,11 +33,6 @@ Way way_of(const Tensors& tensors, const c10d::ReduceOp& op) {
 
 }  // namespace
 
-Backend::Ptr Backend::endCoalescing() {
-  TORCH_CHECK(batch_, "endCoalescing() without startCoalescing()");
-  return as_one_work(*std::exchange(batch_, std::nullopt));
-}
-
 // ---- everybody has the same ----
 
 Backend::Ptr Backend::broadcast(Tensors& tensors, const c10d::BroadcastOptions& options) {
@@ -303,6 +298,7 @@ Backend::Ptr Backend::alltoall(Tensors& outputs, Tensors& inputs,
 // ---- pairs ----
 
 Backend::Ptr Backend::send(Tensors& tensors, int peer, int tag) {
+  if (Ptr held = hold_for_batch(only(tensors), peer, tag, true)) return held;
   Call call(*this, OpType::SEND, "tersum:send", tensors, {}, c10d::kUnsetTimeout, {peer, tag});
   const at::Tensor data = call.input(only(tensors));
   call.add(tersum_send, data.data_ptr(), data.nbytes(), TERSUM_UINT8, peer);
@@ -310,6 +306,7 @@ Backend::Ptr Backend::send(Tensors& tensors, int peer, int tag) {
 }
 
 Backend::Ptr Backend::recv(Tensors& tensors, int peer, int tag) {
+  if (Ptr held = hold_for_batch(only(tensors), peer, tag, false)) return held;
   const bool any = peer == TERSUM_ANY_RANK;
   Call call(*this, any ? OpType::RECVANYSOURCE : OpType::RECV,
             any ? "tersum:recvAnySource" : "tersum:recv", tensors, tensors, c10d::kUnsetTimeout,

@@ -20,6 +20,8 @@
 
 namespace tersum::torch {
 
+class HeldMessages;
+
 /// One process group, with a communicator of its own. Tensors may have any dtype and strides. What
 /// is not contiguous goes through a copy.
 class Backend final : public HookedBackend {
@@ -51,9 +53,11 @@ class Backend final : public HookedBackend {
 
   const std::string getBackendName() const override { return "tersum"; }
   c10::intrusive_ptr<Options> getBackendOptions() override { return options_; }
-  /// False: batches of messages need no start and end. Those who call them get one Work for all.
-  bool supportsCoalescing() const override { return false; }
-  void startCoalescing() override { batch_.emplace(); }
+  /// True once the process uses a GPU, where the messages of a batch must start together. Other
+  /// programs get a Work for each message from batch_isend_irecv(), as with Gloo.
+  bool supportsCoalescing() const override;
+  void startCoalescing() override;
+  /// One Work for all calls since startCoalescing().
   c10::intrusive_ptr<c10d::Work> endCoalescing() override;
   bool supportsSplitting() const override { return true; }
   /// A group of `ranks` of this one; null if this rank is not among them.
@@ -137,6 +141,8 @@ class Backend final : public HookedBackend {
                                           std::chrono::milliseconds timeout, std::vector<int> ranks,
                                           std::string name, StorePtr store);
   Reconfiguration& reconfiguration() const;
+  /// Keeps a message on a GPU until the end of the batch. Null if it is to start now.
+  Ptr hold_for_batch(const at::Tensor& tensor, int peer, int tag, bool sending);
   Ptr all_reduce(c10d::OpType type, const Tensors& tensors, const c10d::ReduceOp& op,
                  std::chrono::milliseconds timeout);
   Ptr all_gather(c10d::OpType type, const std::vector<Tensors>& outputs, const Tensors& inputs,
@@ -159,6 +165,7 @@ class Backend final : public HookedBackend {
   Streams streams_;
   std::atomic<std::uint64_t> sequence_{0};
   std::optional<std::vector<Ptr>> batch_;  // between startCoalescing() and endCoalescing()
+  std::shared_ptr<HeldMessages> held_;     // of that batch
 };
 
 }  // namespace tersum::torch

@@ -119,6 +119,9 @@ void Work::after_parts(void* context, int /*code*/, const char* /*message*/) {
   if (python_ends) return;  // it is never destroyed: that could want Python's lock
   Work& work = *static_cast<Work*>(context);
   const auto self = std::exchange(work.self_, {});
+  // The future may end here. PyTorch 2.11 then returns to this thread's GPU, and makes a context.
+  if (const auto& devices = work.future_->devices(); !devices.empty())
+    c10::impl::VirtualGuardImpl(devices.front().type()).uncheckedSetDevice(devices.front());
   for (tersum_work_t* part : work.parts_) tersum_work_free(part);
   run_abort_hooks(work.code_);  // before the program hears of it, and ends
   std::exception_ptr error;

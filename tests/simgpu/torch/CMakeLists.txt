@@ -16,5 +16,7 @@ set_target_properties(simgpu_torch PROPERTIES LIBRARY_OUTPUT_DIRECTORY ${python_
 
 file(MAKE_DIRECTORY ${python_dir}/simgpu_torch)
 file(CREATE_LINK ${CMAKE_CURRENT_SOURCE_DIR}/simgpu_torch.py ${python_dir}/simgpu_torch/__init__.py SYMBOLIC)
+file(CREATE_LINK ${CMAKE_CURRENT_SOURCE_DIR}/simnccl.py ${python_dir}/simgpu_torch/simnccl.py SYMBOLIC)
 file(WRITE ${python_dir}/simgpu_torch-0.dist-info/METADATA "Metadata-Version: 2.1\nName: simgpu_torch\nVersion: 0\n")
-file(WRITE ${python_dir}/simgpu_torch-0.dist-info/entry_points.txt "[torch.backends]\nsimgpu = simgpu_torch:register\n")
+file(WRITE ${python_dir}/simgpu_torch-0.dist-info/entry_points.txt "[torch.backends]\nsimgpu = simgpu_torch:register\n"
+  "[torch.distributed.backends]\nsimnccl = simgpu_torch.simnccl:register\n")

@@ -36,6 +36,16 @@ int runtime_device() {
   return device;
 }
 
+/// PyTorch 2.11 returns to the thread's device after some calls, and so makes a context there.
+void visit_as_old_releases(c10::DeviceIndex index) {
+  static const bool is_old = setting("SIMGPU_OLD_TORCH", 0) != 0;
+  if (!is_old) return;
+  int before = 0;
+  cudaGetDevice(&before);
+  cudaSetDevice(index);
+  cudaSetDevice(before);
+}
+
 c10::Device device_numbered(int index) {
   return {kDeviceType, static_cast<c10::DeviceIndex>(index)};
 }
@@ -101,6 +111,7 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
     if (deferred_device < 0) cudaSetDevice(device.index());
   }
   void synchronizeDevice(c10::DeviceIndex index) const override {
+    visit_as_old_releases(index);
     const c10::DeviceGuard guard(device_numbered(index));
     check(cudaDeviceSynchronize());
   }
@@ -159,8 +170,10 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
                                static_cast<cudaEvent_t>(to)));
     return milliseconds;
   }
-  void destroyEvent(void* event, c10::DeviceIndex) const noexcept override {
-    if (event != nullptr) cudaEventDestroy(static_cast<cudaEvent_t>(event));
+  void destroyEvent(void* event, c10::DeviceIndex index) const noexcept override {
+    if (event == nullptr) return;
+    visit_as_old_releases(index);
+    cudaEventDestroy(static_cast<cudaEvent_t>(event));
   }
 };
 C10_REGISTER_GUARD_IMPL(PrivateUse1, Guard);

@@ -14,7 +14,7 @@ from tersum._momentum import momenta_to_undo, momentum_of
 from tersum._tensors import ELEMENT_TYPES, array_of, as_real, gradient_type
 from tersum._velocity import Velocities
 
-from ... import _devices
+from ... import _beside, _devices
 from .. import _job
 from .compression import FP16Compressor, Spec
 from .mpi_ops import Average, allgather, broadcast_
@@ -92,9 +92,12 @@ class Exchanges:
                 0, shape.numel(), ELEMENT_TYPES[dtype], not parameter.is_cpu, None, tuple(shape)
             )
         is_spec = isinstance(self._compression, Spec)
+        communicator = _job.process_set(self._process_set).communicator
+        if _beside.has_other_library():
+            communicator.share_device()
         with _devices.on_device(device):
             return tersum.GradientExchange(
-                _job.process_set(self._process_set).communicator,
+                communicator,
                 described,
                 self._compression.text if is_spec else "none",
                 None if is_spec else {"*": "none"},

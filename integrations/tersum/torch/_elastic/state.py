@@ -91,6 +91,8 @@ class State:
         """This thread may have other streams than the program's."""
         for device in {parameter.device for parameter in self.model.parameters()}:
             if device.type != "cpu":
+                # Else PyTorch 2.11 returns to a new thread's GPU 0, and makes a context there.
+                torch.accelerator.set_device_index(device)
                 torch.accelerator.synchronize(device)
 
     def save(self) -> bytes:

@@ -18,13 +18,15 @@ import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
 
-from ... import _torch_private
+from ... import _beside, _torch_private
 from .average import Arrival, Part
 from .forward import Hook, hookable_modules
 
 log = logging.getLogger("tersum.torch")
 
 Update = Callable[[list[Tensor]], None]  # an optimizer's step for some of its parameters
+
+_STEPS_UNTIL_ADVICE = 10  # fewer may be those with a checkpoint
 
 # What can be asked of a tensor without its values.
 _WITHOUT_VALUES = frozenset(
@@ -45,7 +47,7 @@ class _Fate(enum.Enum):
 class _InFlight:
     arrival: Arrival
     values: Tensor  # in DDP's bucket
-    gradient: Tensor  # what DDP made the parameter's .grad
+    gradient: Tensor  # what becomes the parameter's .grad
     update: Update | None = None
     fate: _Fate = _Fate.KEPT
 
@@ -154,6 +156,23 @@ class Overlap:
             model.module.register_forward_pre_hook(Hook(self._before_inner), prepend=True)
             model.module.register_forward_hook(Hook(self._after_inner))
         self._root = model.module
+        self._under_way: list[Arrival] = []  # of the last backward pass
+        self._held_steps = 0  # in which a call of another library has waited for them
+        if self._device.type != "cpu":
+            _beside.before_calls(self._before_other_library)
+
+    def _before_other_library(self) -> None:
+        """Its kernel could hold up the exchange here, while a peer waits for that and not for it."""
+        if self.works and self._under_way:
+            self._held_steps += 1
+            if self._held_steps == _STEPS_UNTIL_ADVICE and self.rank == 0:
+                log.warning(
+                    "tersum: overlap() gains little: calls of NCCL wait for gradients in flight. "
+                    "Give DDP broadcast_buffers=False, and reduce the loss before backward()"
+                )
+        for arrival in self._under_way:
+            arrival._work.wait()  # not wait(): this may be any thread, and any stream
+        self._under_way = []
 
     def _obstacle(self) -> str:
         """Why DDP itself must finish the gradients of this step; empty if it need not."""
@@ -166,6 +185,9 @@ class Overlap:
             return "manual finalization"
         if any(p.stride() != strides for p, (strides, _) in self._strides.items()):
             return "a memory format that has changed since"
+        is_unordered = self._device.type != "cpu" and not _beside.can_precede_calls()
+        if is_unordered and _beside.has_other_library():
+            return "NCCL in this release of PyTorch, whose process groups have no hooks"
         return ""
 
     def begin(self) -> bool:
@@ -174,6 +196,7 @@ class Overlap:
             raise RuntimeError(
                 "overlap() has missed a forward pass: call model(...), not model.forward(...)"
             )
+        self._under_way = []
         obstacle = self._obstacle()
         if obstacle and not self._has_said and self.rank == 0:
             log.warning("tersum: overlap() gains nothing with %s: backward() waits", obstacle)
@@ -187,9 +210,13 @@ class Overlap:
     def hide(self) -> None:
         """At the end of the backward pass: takes the unfinished gradients from their parameters."""
         started, self._started, others = self._started, [], []
+        self._under_way = [arrival for _, arrival in started]
+        # A CUDA graph takes the memory of its gradients back when the next forward pass begins.
+        are_lent = self._device.type != "cpu" and _torch_private.uses_graph_trees()
         for (parameter, values), arrival in started:
             assert parameter.grad is not None
-            self.works[parameter] = _InFlight(arrival, values, parameter.grad)
+            gradient = self._in_bucket(parameter, values) if are_lent else parameter.grad
+            self.works[parameter] = _InFlight(arrival, values, gradient)
             parameter.grad = None
             if type(parameter) is Parameter:
                 parameter.__class__ = self._waiting
@@ -239,9 +266,12 @@ class Overlap:
         work.arrival.wait()
         values = work.values
         if values.numel() > 0 and values.data_ptr() != work.gradient.data_ptr():
-            if parameter.is_complex():
-                values = torch.view_as_complex(values.view(-1, 2))
-            work.gradient.copy_(values.as_strided(parameter.shape, self._strides[parameter][1]))
+            work.gradient.copy_(self._in_bucket(parameter, values))
+
+    def _in_bucket(self, parameter: Tensor, values: Tensor) -> Tensor:
+        if parameter.is_complex():
+            values = torch.view_as_complex(values.view(-1, 2))
+        return values.as_strided(parameter.shape, self._strides[parameter][1])
 
     def arrive(self, parameters: Iterable[Tensor]) -> None:
         """Waits for the gradients of `parameters`, and applies the updates that are due."""

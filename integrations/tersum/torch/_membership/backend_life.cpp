@@ -197,6 +197,7 @@ Backend::Ptr Backend::reconfigure(const c10d::ReconfigureOptions& options) {
   std::iota(ranks_.begin(), ranks_.end(), 0);
   flight_log_.reset();
   batch_.reset();
+  held_.reset();
   sequence_ = 0;
   ++epoch_;
   if (old != nullptr) {

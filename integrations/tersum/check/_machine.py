@@ -1,0 +1,81 @@
+"""What Tersum's programs know: tersum-info of the machine, and tersum-plan of the gain."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import platform
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from typing import Any
+
+from .._paths import program
+
+# They name a job or its hosts.
+_PRIVATE = ("SECRET", "TICKET", "JOB", "ROOT", "HOST", "ADDR", "ELASTIC", "SERVERS", "COMM_ID")
+_OF_OTHERS = ("NCCL_", "TORCH_NCCL_", "GLOO_", "UCX_", "CUDA_VISIBLE", "CUDA_DEVICE", "CUDA_MODULE")
+_LAYERS = 24
+
+
+class WrongError(Exception):
+    """A part's finding, after which the ranks are still in step."""
+
+
+def _ask(name: str, *arguments: object, environment: dict[str, str] | None = None) -> Any:
+    command = [str(program(name)), *map(str, arguments), "--json"]
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    try:
+        return json.loads(result.stdout)
+    except ValueError:
+        raise WrongError(f"{name} has failed: {result.stderr.strip()}") from None
+
+
+def _pairs(facts: dict[str, Any]) -> str:
+    return ", ".join(f"{name}: {value}" for name, value in facts.items() if value != "")
+
+
+def describe() -> Iterator[str]:
+    """The build, the devices and the settings of rank 0."""
+    if os.environ["RANK"] != "0":
+        return
+    info = _ask("tersum-info")
+    yield f"Tersum {_pairs(info['build'])}"
+    yield f"{platform.platform()}, Python {platform.python_version()}, {_pairs(info['cpu'])}"
+    yield f"UCX {info['ucx'].get('version')}; routes {_pairs(info['routes'])}"
+    yield f"devices: {info['devices']['note']}"
+    for device in info["devices"]["list"]:
+        yield f"  {_pairs(device)}"
+    names = [one["variable"] for one in info["settings"] if one["variable"] in os.environ]
+    for name in names + sorted(name for name in os.environ if name.startswith(_OF_OTHERS)):
+        yield f"{name}={'***' if any(word in name for word in _PRIVATE) else os.environ[name]}"
+    if info["problems"]:
+        raise WrongError("; ".join(info["problems"]))
+
+
+def load_pytorch() -> Iterator[str]:
+    """The first import of tersum.torch compiles it."""
+    import torch
+
+    nccl = torch.cuda.nccl.version() if torch.distributed.is_nccl_available() else ["none"]
+    version = ".".join(map(str, nccl))
+    yield f"PyTorch {torch.__version__}, CUDA {torch.version.cuda or 'none'}, NCCL {version}"
+    importlib.import_module("._parts", __package__)
+
+
+def predict(
+    spec: str, parameters: float, compute_ms: float, links: int, gbit: float, on_gpus: bool
+) -> tuple[float, float]:
+    """Milliseconds of a step, dense and compressed, for a model of equal layers."""
+    with tempfile.NamedTemporaryFile("w", suffix=".csv", encoding="utf-8") as table:
+        rows = [f"layer{i},{max(1, round(parameters / _LAYERS))},1000\n" for i in range(_LAYERS)]
+        table.writelines(["name,numel,gap_us\n", *rows])
+        table.flush()
+        arguments = [table.name, "--ranks", links, "--gbit", gbit, "--compute-ms", compute_ms]
+        arguments += ["-c", spec, "--sync", "none", *["--gpu"] * on_gpus]
+        # Without the launcher's variables: with them it would wait for the other ranks.
+        alone = {name: os.environ[name] for name in ("LD_LIBRARY_PATH",) if name in os.environ}
+        rows_of_plan = _ask("tersum-plan", *arguments, environment=alone)["compressors"]
+    dense, compressed = (rows_of_plan[i]["schedules"]["tersum"]["step_ms"] for i in (0, -1))
+    return dense, compressed

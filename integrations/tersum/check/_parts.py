@@ -1,0 +1,219 @@
+"""The parts that all ranks run together. Each gives the lines of its section in the report."""
+
+from __future__ import annotations
+
+import argparse
+import collections
+import itertools
+import math
+import os
+import socket
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
+
+from .. import __version__, _devices
+from ..compare.text import Model, batch_of, read_text
+from ..torch import _groups, compress, overlap, statistics
+from ..torch._gradients.counters import _own_host
+from ..torch._gradients.exchange import Choice, Declared, Exchange
+from ..torch._replicas import digest
+from ._machine import WrongError, predict
+
+_CPU = torch.device("cpu")
+_SHAPES = ((256, 384), (67, 1001), (70_001,))
+_LOSS_TOLERANCE = 0.05
+_LONG_ENOUGH = 0.2  # seconds of a transfer whose start-up no longer counts
+
+
+def _gradients_of(rank: int, dtype: torch.dtype) -> list[Tensor]:
+    """Few bits in each, so that their sums do not depend on the order."""
+    generator = torch.Generator().manual_seed(rank)
+    whole = [torch.randn(shape, generator=generator).mul(30).round() for shape in _SHAPES]
+    return [one.mul(2.0 ** -(torch.arange(one.shape[-1]) % 5)).to(dtype) for one in whole]
+
+
+class Job:
+    """One rank of the check."""
+
+    def __init__(self, options: argparse.Namespace) -> None:
+        self._options, self._spec = options, options.compressor
+        self._device, self._backend_name, self._hosts = _CPU, "", 1
+        self._own: Any = None  # Tersum's backend
+        self._gbit = self._speed_up = 0.0
+
+    def _ask_all(self, value: Any) -> list[Any]:
+        return _groups.all_gather_json(self._own, value)
+
+    def _require(self, problems: list[str]) -> None:
+        """Raises on all ranks if one has a problem."""
+        found = [(r, one) for r, all_ in enumerate(self._ask_all(problems)) for one in all_]
+        if found:
+            raise WrongError(f"{found[0][1]}, on rank {found[0][0]} (findings: {len(found)})")
+
+    def _take_device(self) -> Iterator[str]:
+        gpu = torch.accelerator.current_accelerator(check_available=True)
+        usual = gpu.type if gpu is not None and _devices.is_gpu(gpu) else "cpu"
+        kind = self._options.device or usual
+        if kind == "cpu":
+            return
+        if kind != usual:
+            raise ValueError(f"PyTorch finds no device {kind} here: use --device {usual}")
+        count, local = torch.accelerator.device_count(), int(os.environ.get("LOCAL_RANK", 0))
+        if int(os.environ.get("LOCAL_WORLD_SIZE", 1)) > count:
+            os.environ.setdefault("TERSUM_HOST_ID", f"{socket.gethostname()}-{local}")
+            yield "ranks share GPUs, so each counts as a host of its own"
+        if "TERSUM_HOST_ID" in os.environ:  # NCCL refuses two ranks of a host on one GPU
+            os.environ.setdefault("NCCL_HOSTID", os.environ["TERSUM_HOST_ID"])
+        self._device = torch.device(kind, local % count)
+        torch.accelerator.set_device_index(self._device.index)
+
+    def join(self) -> Iterator[str]:
+        """Makes the user's process group, and Tersum's beside it."""
+        yield from self._take_device()
+        self._backend_name = self._options.backend or ("gloo" if self._device == _CPU else "nccl")
+        dist.init_process_group(self._backend_name)
+        dist.all_reduce(torch.ones(1, device=self._device))
+        self._own = _groups.backend_of()
+        self._hosts = len(set(self._ask_all(_own_host())))
+        yield f"{self._own.size()} ranks, hosts: {self._hosts}, backend {self._backend_name}"
+        name = torch.cuda.get_device_name() if self._device.type == "cuda" else self._device.type
+        kinds = self._ask_all(f"{name}, Tersum {__version__}, PyTorch {torch.__version__}")
+        for kind, count in collections.Counter(kinds).items():
+            yield f"{count} x {kind}"
+
+    def _exchange(self, spec: str, gradients: list[Tensor]) -> Callable[[], object]:
+        """A function that averages `gradients` in place."""
+        exchange = Exchange(self._own, Choice(spec, ";"), gradients[0].device)
+        exchange.plan([Declared(f"g{i}", g.shape, g.dtype, i) for i, g in enumerate(gradients)])
+        flat = [gradient.view(-1) for gradient in gradients]
+        return lambda: exchange.submit(range(len(flat)), flat).wait()
+
+    def _average(self, spec: str, dtype: torch.dtype, device: torch.device) -> Tensor:
+        gradients = [one.to(device) for one in _gradients_of(self._own.rank(), dtype)]
+        self._exchange(spec, gradients)()
+        return torch.cat([gradient.cpu().flatten() for gradient in gradients])
+
+    def bits(self) -> Iterator[str]:
+        """Averages known gradients: all ranks get the same bits, and GPUs those of CPUs."""
+        problems = []
+        for dtype, spec in itertools.product((torch.float32, torch.bfloat16), ("none", self._spec)):
+            own = torch.cat([g.flatten() for g in _gradients_of(self._own.rank(), dtype)])
+            exact = own.float().to(self._device)
+            dist.all_reduce(exact)
+            exact = exact.cpu() / self._own.size()
+            found, case = self._average(spec, dtype, self._device), f"{spec} in {dtype}"
+            error = float((found.float() - exact).norm() / exact.norm())
+            line = f"{case}: {error:.1%} from the average of {self._backend_name}"
+            if not error < (0.02 if spec == "none" else math.inf):
+                problems.append(line)
+            if len(set(self._ask_all(digest(found)))) > 1:
+                problems.append(f"{case} gives the ranks different bits")
+            if self._device != _CPU:
+                expected = self._average(spec, dtype, _CPU)
+                differing = int((found != expected).sum())
+                line += f"; {differing} of {found.numel()} elements differ from the CPU's"
+                problems += [f"{case} has other bits on the GPU than on the CPU"] * bool(differing)
+            yield line
+        self._require(problems)
+
+    def _train(self, is_compressed: bool) -> tuple[list[float], DistributedDataParallel]:
+        text, letters = read_text()
+        torch.manual_seed(0)
+        model = DistributedDataParallel(Model(letters).to(self._device))
+        optimizer: Any = torch.optim.AdamW(model.parameters(), lr=2e-3)
+        steps = math.ceil(self._options.steps)
+        if is_compressed:
+            compress(model, self._spec)
+            optimizer = overlap(optimizer, model)
+        generator, losses = torch.Generator().manual_seed(self._own.rank()), []
+        for _ in range(steps):
+            pieces, following = (part.to(self._device) for part in batch_of(text, 4, generator))
+            scores = model(pieces).flatten(0, 1)
+            loss = torch.nn.functional.cross_entropy(scores, following.flatten())
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+            dist.all_reduce(total := loss.detach().clone())  # beside the gradients in flight
+            losses.append(total.item() / self._own.size())
+        return losses, model
+
+    def train(self) -> Iterator[str]:
+        """A small transformer under DDP: with the user's backend alone, and compressed."""
+        dense, _ = self._train(False)
+        losses, model = self._train(True)
+        weights = torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
+        counters = statistics(model)
+        yield f"loss {dense[0]:.3f} at first; after {len(dense)} steps:"
+        yield f"  {dense[-1]:.3f} with {self._backend_name} alone"
+        share = counters["sent_bytes"] / counters["dense_bytes"]
+        yield f"  {losses[-1]:.3f} with {self._spec} and overlap(), on {share:.0%} of the bytes"
+        problems = []
+        if not abs(losses[-1] - dense[-1]) <= _LOSS_TOLERANCE * dense[-1]:
+            problems.append(f"the losses differ by more than {_LOSS_TOLERANCE:.0%}")
+        if len(set(self._ask_all(digest(weights)))) > 1:
+            problems.append("the replicas have different weights")
+        self._require(problems)
+
+    def _seconds(self, function: Callable[[], object]) -> float:
+        """Of the slowest rank, in the best of three turns."""
+        times = []
+        for _ in range(3):
+            self._ask_all(None)
+            begin = time.perf_counter()
+            function()
+            if self._device != _CPU:
+                torch.accelerator.synchronize()
+            times.append(max(self._ask_all(time.perf_counter() - begin)))
+        return float(min(times))
+
+    def _time_ways(self, size: int) -> list[float]:
+        values = torch.randn(math.ceil(size / 4096), 1024, device=self._device)
+        copy = values.clone()
+        seconds = [self._seconds(lambda: dist.all_reduce(copy))]
+        return seconds + [self._seconds(self._exchange(s, [values])) for s in ("none", self._spec)]
+
+    def link(self) -> Iterator[str]:
+        """Times averages of growing size."""
+        most = math.ceil(self._options.megabytes * 2**20)
+        size = min(2**20, most)
+        while max(seconds := self._time_ways(size)) < _LONG_ENOUGH and size < most:
+            size = min(4 * size, most)
+        links = self._links()
+        gigabits = 8e-9 * size * 2 * (links - 1) / links  # that a ring puts on each link
+        between = "hosts" if self._hosts > 1 else "the ranks of one host"
+        yield f"an average of {size / 2**20:.3g} MiB in float32, between {between}:"
+        for way, time_ in zip((self._backend_name, "Tersum, dense"), seconds):
+            yield f"  {1e3 * time_:.1f} ms with {way}: {gigabits / time_:.3g} Gbit/s"
+        yield f"  {1e3 * seconds[2]:.1f} ms with Tersum, {self._spec}"
+        self._gbit, self._speed_up = gigabits / seconds[0], seconds[0] / seconds[2]
+
+    def _links(self) -> int:
+        return self._hosts if self._hosts > 1 else int(self._own.size())
+
+    def gain(self) -> Iterator[str]:
+        """What the link's times mean for a model."""
+        if self._own.rank() != 0:
+            return
+        yield f"{self._spec} averages {self._speed_up:.2g} times as fast as {self._backend_name}"
+        if self._speed_up <= 1:
+            yield "compression would gain nothing here"
+            return
+        model = self._options.parameters, self._options.compute_ms
+        network = self._links(), self._gbit, self._device != _CPU
+        dense, compressed = predict(self._spec, *model, *network)
+        # The planner does not know what compression costs on these devices, and the link does.
+        compressed = max(compressed, dense / self._speed_up)
+        yield f"for {model[0] / 1e6:g} million parameters and {model[1]:g} ms of computing:"
+        yield f"  a step would take about {compressed:.0f} ms in place of {dense:.0f}"
+
+    def leave(self) -> Iterator[str]:
+        """Ends the process groups."""
+        self._ask_all(None)
+        dist.destroy_process_group()
+        yield from ()

@@ -1,0 +1,61 @@
+"""The child process of a rank: runs the parts, and tells the supervisor through a pipe."""
+
+from __future__ import annotations
+
+import argparse
+import faulthandler
+import json
+import os
+import signal
+import sys
+import traceback
+from collections.abc import Callable, Iterator
+from typing import IO, Any
+
+from . import _machine
+
+
+def _tell(pipe: IO[str], **event: Any) -> None:
+    print(json.dumps(event), file=pipe, flush=True)
+
+
+def _parts(options: argparse.Namespace) -> Iterator[tuple[str, Callable[[], Iterator[str]]]]:
+    """Each gives the lines of its section in the report."""
+    yield "machine", _machine.describe
+    yield "start", _machine.load_pytorch
+    from ._parts import Job
+
+    job = Job(options)
+    for part in (job.join, job.bits, job.train, job.link, job.gain, job.leave):
+        yield part.__name__, part
+
+
+def run(pipe: IO[str], options: argparse.Namespace) -> None:
+    """After an error the ranks are out of step, so that part is the last."""
+    for name, part in _parts(options):
+        _tell(pipe, begin=name)
+        failure, is_last = "", name == "leave"
+        try:
+            for line in part():
+                _tell(pipe, line=line)
+        except _machine.WrongError as error:
+            failure = str(error)
+        except Exception as error:
+            traceback.print_exc()
+            failure, is_last = f"{type(error).__name__}: {error}", True
+        _tell(pipe, failure=failure, is_last=is_last)
+        if is_last:
+            return
+
+
+def main() -> None:
+    """Arguments: the pipe's descriptor, and the options as JSON."""
+    pipe = os.fdopen(int(sys.argv[1]), "w", encoding="utf-8")
+    os.set_inheritable(pipe.fileno(), False)
+    faulthandler.enable(pipe, all_threads=False)
+    faulthandler.register(signal.SIGUSR1, pipe, all_threads=False)
+    run(pipe, argparse.Namespace(**json.loads(sys.argv[2])))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,52 @@
+"""Gives each rank of a host GPUs of its own, as jax.distributed.initialize() would."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Mapping
+from pathlib import Path
+
+from ._private import choose_gpus, has_chosen_gpus, has_started
+
+# What launchers call a rank's number in its host, and the number of ranks there.
+_LOCAL = (
+    ("TERSUM_LOCAL_RANK", "TERSUM_LOCAL_SIZE"),
+    ("LOCAL_RANK", "LOCAL_WORLD_SIZE"),
+    ("OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"),
+    ("MPI_LOCALRANKID", "MPI_LOCALNRANKS"),
+    ("SLURM_LOCALID", "SLURM_NTASKS_PER_NODE"),
+)
+
+
+def own_gpus(environment: Mapping[str, str], installed: int) -> list[int]:
+    """This rank's among the visible GPUs, of which the host has `installed`. Empty: all of them."""
+    for names in _LOCAL:
+        texts = [environment.get(name, "") for name in names]
+        if all(text.isdigit() for text in texts):
+            rank, ranks = map(int, texts)
+            break
+    else:
+        return []
+    if ranks < 2 or rank >= ranks or installed < 2:
+        return []
+    if (visible := environment.get("CUDA_VISIBLE_DEVICES")) is not None:
+        # A list of another length is taken for this rank's own.
+        return [rank] if len(visible.split(",")) == ranks else []
+    share = max(1, installed // ranks)
+    return [(rank * share + i) % installed for i in range(share)]
+
+
+def take_own_gpus(devices: Path = Path("/dev")) -> None:
+    """Does nothing if the program has chosen its GPUs."""
+    own = own_gpus(os.environ, len(list(devices.glob("nvidia[0-9]*"))))
+    if not own or has_chosen_gpus():
+        return
+    if has_started():
+        warnings.warn(
+            "tersum.jax: JAX has started with all GPUs of this host, in each of its ranks: import "
+            "tersum.jax before the first array is made, or set CUDA_VISIBLE_DEVICES for each rank",
+            stacklevel=2,
+        )
+    else:
+        choose_gpus(own)
