@@ -10,7 +10,7 @@ import pytest
 from ports import free_port
 from tersum.check import _machine, _parts, main
 
-SPEC = "qint:bits=4,block=64"
+SPEC = "preset:lean"
 SECRET = "the-secret-of-this-test"
 LOOPBACK = {"TERSUM_INTERFACE": "lo", "GLOO_SOCKET_IFNAME": "lo"}
 

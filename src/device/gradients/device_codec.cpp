@@ -43,6 +43,9 @@ class DeviceCodec final : public SliceCodec {
   void copy(void* to, const void* from, std::size_t bytes);
   void encode_with(const Compressor& compressor, std::span<const Piece> pieces, bool reducing,
                    std::span<std::byte> out);
+  /// Checks the messages, and copies them to the device, one after the other.
+  gpu::BufferLease upload(const Compressor& compressor, std::span<const Piece> pieces,
+                          std::span<const PayloadMessage> messages);
   void decode(const Compressor& compressor, std::span<const Piece> pieces,
               const PayloadMessage& message, bool add);
   void decode_mean(std::span<const PayloadMessage> payloads);
@@ -258,19 +261,30 @@ void DeviceCodec::check_payloads(std::span<const Piece> pieces,
   }
 }
 
+gpu::BufferLease DeviceCodec::upload(const Compressor& compressor, std::span<const Piece> pieces,
+                                     std::span<const PayloadMessage> messages) {
+  const std::size_t room = room_for(compressor, pieces);
+  auto payloads = device_.memory().acquire(messages.size() * room, stream_);
+  std::byte* to = payloads.data();
+  for (const PayloadMessage& message : messages) {
+    check_payloads(pieces, message);
+    if (!is_coded() && message.bytes.size() != room)
+      throw Error(Status(Code::Protocol,
+                         "payloads of rank " + std::to_string(message.sender) + " have " +
+                             std::to_string(message.bytes.size()) + " bytes, not " +
+                             std::to_string(room),
+                         {}, message.sender));
+    if (room > 0) copy(to, is_coded() ? unpacked(message) : message.bytes.data(), room);
+    to += room;
+  }
+  return payloads;
+}
+
 void DeviceCodec::decode(const Compressor& compressor, std::span<const Piece> pieces,
                          const PayloadMessage& message, bool add) {
-  check_payloads(pieces, message);
-  const std::size_t room = room_for(compressor, pieces);
-  if (!is_coded() && message.bytes.size() != room)
-    throw Error(Status(Code::Protocol,
-                       "payloads of rank " + std::to_string(message.sender) + " have " +
-                           std::to_string(message.bytes.size()) + " bytes, not " +
-                           std::to_string(room),
-                       {}, message.sender));
-  const auto payloads = device_.memory().acquire(room, stream_);
-  if (room > 0) copy(payloads.data(), is_coded() ? unpacked(message) : message.bytes.data(), room);
-  slice_.decode(compressor, pieces, {payloads.data(), room}, message.encoder, add);
+  const auto payloads = upload(compressor, pieces, {&message, 1});
+  slice_.decode(compressor, pieces, {payloads.data(), room_for(compressor, pieces)},
+                message.encoder, add);
 }
 
 /// Values become the mean of the payloads that are not 0 there.
@@ -291,6 +305,10 @@ Task<> DeviceCodec::store_sum(std::span<const PayloadMessage> payloads) {
   if (job_.over_senders) {
     const gpu::DeviceGuard guard(device_.device());
     decode_mean(payloads);
+  } else if (slice_.is_fused(*job_.compressor)) {
+    const gpu::DeviceGuard guard(device_.device());
+    const auto all = upload(*job_.compressor, parts(), payloads);
+    slice_.decode_results(*job_.compressor, parts(), all.data(), payloads.size(), true);
   } else {
     const gpu::DeviceGuard guard(device_.device());
     gpu::check(cudaMemsetAsync(slice_.values(), 0, count() * sizeof(float), stream_.get()),
@@ -306,8 +324,14 @@ Task<> DeviceCodec::store(std::span<const Pieces> shares,
   for (std::size_t i = 0; i < shares.size(); ++i) co_await unpack(shares[i], payloads[i]);
   {
     const gpu::DeviceGuard guard(device_.device());
-    for (std::size_t i = 0; i < shares.size(); ++i)
-      decode(*job_.reducer, shares[i], payloads[i], false);
+    for (std::size_t i = 0; i < shares.size(); ++i) {
+      if (slice_.is_fused(*job_.reducer)) {
+        const auto one = upload(*job_.reducer, shares[i], payloads.subspan(i, 1));
+        slice_.decode_results(*job_.reducer, shares[i], one.data(), 1, false);
+      } else {
+        decode(*job_.reducer, shares[i], payloads[i], false);
+      }
+    }
   }
   co_await deliver();
 }

@@ -91,9 +91,15 @@ void DeviceSlice::encode(const Compressor& compressor, std::span<const Piece> pi
   for (const Piece& piece : pieces) {
     CompressorState* state = reducing ? piece.part->reducer_state : piece.part->state;
     if (reducing) average(piece);
-    coder.compress(stream_, reducing ? values_of(piece) : input_of(piece), piece.count,
-                   context_of(piece, reducing ? kReducerRank : me), device_state_of(state), out,
-                   workspace(coder.workspace_bytes(piece.count)));
+    const SliceContext context = context_of(piece, reducing ? kReducerRank : me);
+    if (!reducing && is_fused(compressor)) {
+      const DType dtype = job_.input_dtype();
+      coder.compress(stream_, piece.part->data + piece.begin * element_bytes(dtype), dtype,
+                     piece.count, context, out);
+    } else {
+      coder.compress(stream_, reducing ? values_of(piece) : input_of(piece), piece.count, context,
+                     device_state_of(state), out, workspace(coder.workspace_bytes(piece.count)));
+    }
     out += payload_stride(coder.payload_bytes(piece.count));
   }
 }
@@ -112,8 +118,25 @@ void DeviceSlice::decode(const Compressor& compressor, std::span<const Piece> pi
   }
 }
 
+bool DeviceSlice::is_fused(const Compressor& compressor) const {
+  return job_.dtype != DType::Float64 && device_.coder(compressor).is_fused();
+}
+
+void DeviceSlice::decode_results(const Compressor& compressor, std::span<const Piece> pieces,
+                                 const std::byte* payloads, std::size_t senders, bool averages) {
+  const gpu::DeviceCompressor& coder = device_.coder(compressor);
+  gpu::DeviceCompressor::Sum sum{payloads, senders, room_for(compressor, pieces)};
+  if (averages && job_.op == ReduceOp::Average) sum.divisor = static_cast<float>(op_.size());
+  for (const Piece& piece : pieces) {
+    coder.decompress_to(stream_, sum, piece.part->result + piece.begin * element(), job_.dtype,
+                        piece.count, *status_);
+    sum.first += payload_stride(coder.payload_bytes(piece.count));
+  }
+  has_results_ = true;
+}
+
 void DeviceSlice::store() {
-  if (!values_lease_.data()) return;  // they are there
+  if (has_results_ || !values_lease_.data()) return;  // they are there
   for (const Piece& whole : parts_)
     gpu::convert(stream_, values_ + whole.at, DType::Float32, whole.part->result, job_.dtype,
                  whole.count);

@@ -48,8 +48,15 @@ class DeviceSlice {
   /// `payloads` are in device memory.
   void decode(const Compressor& compressor, std::span<const Piece> pieces,
               std::span<const std::byte> payloads, std::uint32_t encoder, bool add);
-  /// From values to the parts' results.
+  /// From values to the parts' results, unless decode_results() has written these.
   void store();
+
+  /// Whether the compressor's kernels read and write the gradients' own type.
+  bool is_fused(const Compressor& compressor) const;
+  /// For such a compressor: the results of `pieces` become the sum of `senders` messages, which lie
+  /// one after the other at `payloads`. With `averages`, as the job asks.
+  void decode_results(const Compressor& compressor, std::span<const Piece> pieces,
+                      const std::byte* payloads, std::size_t senders, bool averages);
 
   /// At least `bytes` of scratch, for what follows in the stream.
   std::span<std::byte> workspace(std::size_t bytes);
@@ -67,6 +74,7 @@ class DeviceSlice {
   gpu::BufferLease values_lease_, elements_, workspace_;
   float* values_ = nullptr;
   bool inputs_read_ = false;  // gathered to values
+  bool has_results_ = false;
 };
 
 }  // namespace tersum::runtime

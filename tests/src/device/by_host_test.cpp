@@ -15,7 +15,7 @@
 namespace tersum::test {
 namespace {
 
-constexpr const char* kWithoutState = "qint:bits=4,block=64,rounding=stochastic";
+constexpr const char* kWithoutState = "preset:lean";
 
 std::size_t free_on_device() {
   std::size_t free = 0, total = 0;

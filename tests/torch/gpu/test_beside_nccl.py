@@ -21,7 +21,7 @@ from gpu_support import (
 from tersum import _beside
 from torch.nn.parallel import DistributedDataParallel
 
-SPEC = "qint:bits=4,block=64"
+SPEC = "preset:lean"
 ONE_QUEUE = {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}
 
 
