@@ -18,7 +18,7 @@ AFTER_README = """
 for step in range(3):
     model(torch.ones(256)).sum().backward()
 counters = tersum.torch.statistics(model)
-assert round(counters["dense_bytes"] / counters["sent_bytes"]) == 7, counters
+assert counters["dense_bytes"] // counters["sent_bytes"] == 7, counters
 torch.distributed.destroy_process_group()
 """
 

@@ -70,7 +70,8 @@ def test_a_link_carries_under_a_third_of_a_rings_bytes(device, hosts):
 def near_the_mean(rank, kind):
     side, gradients = Side(rank), []
     for spec in None, LEAN:
-        model = wrap(side, mlp(), kind)
+        torch.manual_seed(0)
+        model = wrap(side, nn.Sequential(nn.Linear(48, 200), nn.Linear(200, 4)), kind)
         if spec:
             tt.compress(model, spec)
         side.loss(model, 0).backward()

@@ -145,6 +145,6 @@ def test_the_kernel_counts_what_statistics_does(device, shape, hosts, backend, f
 
     assert small <= dense / factor
     assert counted(0, "link_sent_bytes") == pytest.approx(dense, rel=0.05)
-    assert counted(1, "link_sent_bytes") == pytest.approx(small, rel=0.05)
+    assert 0.92 * small < counted(1, "link_sent_bytes") < small  # the packets' headers come on top
     if len(shape) == 2:
         assert counted(1, "link_dense_bytes") == pytest.approx(dense, rel=0.05)

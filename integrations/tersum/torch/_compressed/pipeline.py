@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 from ... import _torch_private
-from ... import _torch_private_pipelining as _stages
+from . import private_stages as _stages
 from .. import _compressed
 from .._groups import Backend, all_gather_json, create_backend
 
