@@ -145,7 +145,14 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
   }
   Config asked = config;
   asked.slice_bytes = options.slice_bytes.value_or(config.slice_bytes);
-  const Config sizes = sizes_for(gradients, with_slice_sizes(asked, taken, static_cast<int>(ranks)),
+  // A holder needs room for its host's dense elements. Without residuals that is most of the memory.
+  const bool is_frugal =
+      hosts.is_nested() && !has_state && std::ranges::any_of(gradients, [](const auto& one) {
+        return one.method->traits().name != "none";
+      });
+  const std::size_t sized_for = is_frugal ? taken / 4 : taken;
+  const Config sizes =
+      sizes_for(gradients, with_slice_sizes(asked, sized_for, static_cast<int>(ranks)),
                                  session.share_a_host(*communicator.group));
   scheduler::Plan plan = scheduler::make_plan(
       inputs, {options.bucket_bytes.value_or(sizes.bucket_bytes),

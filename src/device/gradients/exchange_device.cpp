@@ -203,12 +203,13 @@ void ExchangeDevice::when_reached(Stream stream, std::function<void(const Status
 }
 
 bool ExchangeDevice::connect(const HostLayout& hosts, const Needs& needs) {
-  if (const char* connections = cuda_connections(); most_held_streams(connections) == 0)
+  const bool is_first = shared_.use_count() == 1;  // FSDP has an exchange for each module
+  if (const char* connections = cuda_connections(); is_first && most_held_streams(connections) == 0)
     engine_.logger().warn("CUDA_DEVICE_MAX_CONNECTIONS=" + std::string(connections) +
                           " leaves no queue for a stream that waits for a work: "
                           "Work::wait_on() will block its caller. Leave it unset, or let it be 8 "
                           "to 32");
-  if (engine_.transport().takes_device_memory())
+  if (is_first && engine_.transport().takes_device_memory())
     engine_.logger().warn(
         "UCX uses CUDA here (GPUDirect RDMA, or a UCX_TLS that lets it): what makes a "
         "thread wait inside CUDA behind Work::wait_on() may then keep the exchange from going on; "

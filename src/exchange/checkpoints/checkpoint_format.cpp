@@ -45,8 +45,8 @@ Bytes sealed(const Header& header, Bytes bytes) {
   return bytes;
 }
 
-/// The hash that the plan had in the releases of format 2, whose default slices were 1 MiB.
-std::uint64_t hash_with_old_default_slices(const ExchangePlan& plan) {
+/// The hash that the plan had in a release whose default slices were of this size.
+std::uint64_t hash_with_slices(const ExchangePlan& plan, std::size_t mebibytes) {
   std::vector<scheduler::PlanInput> inputs;
   for (const PlannedGradient& gradient : plan.gradients) {
     const CompressorTraits& traits = gradient.method->traits();
@@ -56,7 +56,7 @@ std::uint64_t hash_with_old_default_slices(const ExchangePlan& plan) {
                           (gradient.on_device() ? "|cuda" : ""),
                       traits.name == "none" ? 1 : traits.block_count});
   }
-  scheduler::PlanOptions options{.slice_bytes = std::size_t{1} << 20};
+  scheduler::PlanOptions options{.slice_bytes = mebibytes << 20};
   options.buckets.resize(static_cast<std::size_t>(plan.slices.back().bucket) + 1);
   for (const PlannedGradient& gradient : plan.gradients)
     ++options.buckets[static_cast<std::size_t>(plan.slices[gradient.slices.front()].bucket)];
@@ -77,8 +77,11 @@ Bytes from_unnamed_states(Header header, View rest, const ExchangePlan& plan,
                           ExchangeMemory& memory) {
   const bool by_host =
       header.plan_hash == runtime::mix(plan.hash_without_hosts, plan.hosts.digest());
-  if (!by_host && header.plan_hash != plan.hash_without_hosts &&
-      header.plan_hash != hash_with_old_default_slices(plan))
+  const auto had = [&](std::size_t slices) {
+    return header.plan_hash == hash_with_slices(plan, slices);
+  };
+  if (!by_host && header.plan_hash != plan.hash_without_hosts && !had(1) &&
+      (plan.has_state || !(had(2) || had(4))))
     refuse(
         "the checkpoint has an early format that names no gradients, and it is of another plan. "
         "Load it with the gradients, compressors, slices and seed of the run that saved it, then "

@@ -8,6 +8,7 @@
 #include <atomic>
 #include <chrono>
 #include <cstring>
+#include <span>
 #include <stdexcept>
 #include <string>
 #include <thread>
@@ -21,13 +22,14 @@ namespace {
 struct Board {
   static constexpr std::size_t kHeaderBytes = 64;
 
-  at::Tensor file;
+  /// No tensor: the stream's thread could release one only with Python's lock.
+  std::span<std::byte> file;
   std::int64_t rank, ranks;
   std::chrono::milliseconds timeout;
 
-  std::size_t stride() const { return file.nbytes() / static_cast<std::size_t>(ranks); }
+  std::size_t stride() const { return file.size() / static_cast<std::size_t>(ranks); }
   std::byte* place(std::int64_t of) const {
-    return static_cast<std::byte*>(file.data_ptr()) + static_cast<std::size_t>(of) * stride();
+    return file.data() + static_cast<std::size_t>(of) * stride();
   }
   std::atomic_ref<std::uint64_t> counter(std::int64_t of) const {
     return std::atomic_ref(*reinterpret_cast<std::uint64_t*>(place(of)));
@@ -75,8 +77,9 @@ void collective(const at::Tensor& file, std::int64_t rank, std::int64_t ranks,
                 const std::string& how, std::int64_t first) {
   TORCH_CHECK(input.is_contiguous() && output.is_contiguous(), "simnccl takes contiguous tensors");
   static const char kernel = 0;
+  const std::span mapped(static_cast<std::byte*>(file.data_ptr()), file.nbytes());
   launch_operator(&kernel, "simnccl",
-                  [board = Board{file, rank, ranks, std::chrono::milliseconds(timeout_ms)},
+                  [board = Board{mapped, rank, ranks, std::chrono::milliseconds(timeout_ms)},
                    from = static_cast<const std::byte*>(input.data_ptr()), count = input.numel(),
                    dtype = input.scalar_type(), to = static_cast<std::byte*>(output.data_ptr()),
                    bytes = output.nbytes(), how, first] {

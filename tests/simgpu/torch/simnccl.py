@@ -13,6 +13,7 @@ from torch._C._distributed_c10d import Backend
 
 SLOT_BYTES = 1 << 18
 OPERATORS = {"SUM": "sum", "AVG": "average", "MIN": "min", "MAX": "max"}
+BOARDS = []  # kernels may outlive their group
 
 
 class Work(dist.Work):
@@ -47,6 +48,7 @@ def _board(store, rank, size):
     board = torch.from_file(path, shared=True, size=size * SLOT_BYTES, dtype=torch.uint8)
     if store.add("mapped", 1) == size:
         os.unlink(path)
+    BOARDS.append(board)
     return board
 
 
@@ -92,6 +94,9 @@ class SimNccl(Backend):
 
     def all_gather_single(self, output, own, options):
         return self._launch(own, [output], "gather")
+
+    def all_gather_single_coalesced(self, outputs, inputs, options):
+        return [self._launch(own, [to], "gather") for to, own in zip(outputs, inputs)][-1]
 
     def reduce_scatter_single(self, output, whole, options):
         how = OPERATORS[options.reduceOp.op.name]
