@@ -3,6 +3,7 @@
 import datetime
 import logging
 import os
+import time
 
 import pytest
 import tersum.torch
@@ -22,7 +23,9 @@ from tersum import _beside
 from torch.nn.parallel import DistributedDataParallel
 
 SPEC = "preset:lean"
-ONE_QUEUE = {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}
+SMALL_SLICES = {"TERSUM_DEVICE_SLICE_BYTES": "16K", "TERSUM_BUCKET_BYTES": "16K"}
+ONE_QUEUE = {"CUDA_DEVICE_MAX_CONNECTIONS": "1", **SMALL_SLICES}
+PATIENCE = 4  # seconds, where a hang is expected
 
 
 def other_library(rank):
@@ -33,6 +36,18 @@ def join(rank, backend=None, seconds=60):
     os.environ["NCCL_HOSTID"] = os.environ["TERSUM_HOST_ID"]
     timeout = datetime.timedelta(seconds=seconds)
     dist.init_process_group(backend or other_library(rank), timeout=timeout)
+
+
+def late_on_rank_0(rank, calls):
+    """A hook in the backward pass. It `calls` the other library, as SyncBatchNorm does."""
+    word = torch.zeros(1, device=rank.device)
+
+    def hook(_):
+        time.sleep(0.15 if rank.rank == 0 else 0)  # its first slices get under way
+        if calls:
+            dist.all_reduce(word)
+
+    return hook
 
 
 def start(rank, way):
@@ -46,6 +61,8 @@ def start(rank, way):
             model.register_buffer("seen", torch.zeros(3, device=rank.device))
         if way == "unused":
             model.unused = torch.nn.Parameter(torch.ones(5000, device=rank.device))
+        if way in ("unused", "inside"):
+            model[0].weight.register_hook(late_on_rank_0(rank, calls=way == "inside"))
         model = DistributedDataParallel(
             model, bucket_cap_mb=0.02, find_unused_parameters=way == "unused"
         )
@@ -78,13 +95,13 @@ def train_out_of_step(rank, way, group=None):
 
 def train_in_all_ways(rank):
     join(rank)
-    ways = ("plain", "unused", "buffers", "loss", "fully_shard", "sync")
+    ways = ("plain", "unused", "inside", "buffers", "loss", "fully_shard", "sync")
     return {way: train_out_of_step(rank, way) for way in ways}
 
 
 @pytest.mark.parametrize(
     ("hosts", "environment"),
-    [(ONE_HOST, {}), (ONE_HOST, ONE_QUEUE), (TWO_HOSTS_OF_TWO, ONE_QUEUE)],
+    [(ONE_HOST, SMALL_SLICES), (ONE_HOST, ONE_QUEUE), (TWO_HOSTS_OF_TWO, ONE_QUEUE)],
     ids=["one_host", "one_host_one_queue", "two_hosts_one_queue"],
 )
 def test_no_way_of_training_hangs(job, hosts, environment):
@@ -115,23 +132,22 @@ def test_overlap_is_safe_with_later_groups_and_without_hooks(job, function):
     assert torch.equal(first, second)
 
 
-def call_during_the_exchange(rank, cure_that_is_off):
+def call_during_the_exchange(rank, cure_that_is_off, way):
     """Rank 0's gradients are ready before its call, and those of rank 1 come after it."""
     setattr(_beside, cure_that_is_off, lambda *_: None)
     join(rank, seconds=PATIENCE)
-    train_out_of_step(rank, "loss")
+    train_out_of_step(rank, way)
 
 
-PATIENCE = 4
-
-
-@pytest.mark.parametrize("cure", ["before_calls"])
-def test_without_a_cure_the_libraries_wait_for_each_other(job, device, cure):
+@pytest.mark.parametrize(("cure", "way"), [("share_device", "inside"), ("before_calls", "loss")])
+def test_without_a_cure_the_libraries_wait_for_each_other(job, device, cure, way):
     if device != "simgpu":
         pytest.skip("it would leave a card hanging")
     require_gpus(ONE_HOST)
     with pytest.raises(AssertionError, match="has not come|Timed out"):
-        job(call_during_the_exchange, cure, hosts=ONE_HOST, backend=None, environment=ONE_QUEUE)
+        job(
+            call_during_the_exchange, cure, way, hosts=ONE_HOST, backend=None, environment=ONE_QUEUE
+        )
 
 
 def make_a_group_too_late(rank):
