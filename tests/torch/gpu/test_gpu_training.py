@@ -179,12 +179,13 @@ def run_example(rank, arguments):
 
 @pytest.mark.parametrize("overlap", ["--no-overlap", "--overlap"])
 def test_the_transformer_of_the_example_trains_on_two_hosts(job, device, overlap, tmp_path):
-    arguments = ["--compressors", "none", "preset:small", overlap, f"--plot={tmp_path}/loss.svg"]
+    specs = ["none", "preset:small", "preset:lean"]
+    arguments = ["--compressors", *specs, overlap, f"--plot={tmp_path}/loss.svg"]
     found, expected = (
         job(run_example, arguments, hosts=TWO_HOSTS, backend=None, device=where)[0]
         for where in (device, "cpu")
     )
-    assert len(set(found)) == len(expected) == 2
+    assert len(set(found)) == len(expected) == len(specs)
     if device == "simgpu":
         assert found == expected
     for (loss, _), (loss_on_cpu, _) in zip(found, expected):

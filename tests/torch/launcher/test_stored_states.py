@@ -51,6 +51,23 @@ def test_it_goes_on_as_the_run_that_saved_it(method, format):
     torch.testing.assert_close(resumed, run_ranks(train, method), rtol=1e-6, atol=1e-5)
 
 
+def keep_the_step(rank, stored):
+    """Frameworks keep this state in their own files."""
+    model = torch.nn.parallel.DistributedDataParallel(Model())
+    attachment = attach(model, [], Options.of(compressor="preset:lean"))
+    if stored:
+        attachment.load([{**stored, "rank": rank.rank}])
+    for _ in range(1 if stored else 4):
+        model.zero_grad()
+        model(torch.arange(1024.0) + rank.rank).backward()
+    return model.module.weight.grad.tolist(), attachment.save()["step"]
+
+
+def test_a_method_without_state_goes_on_with_its_draws():
+    stored = {"format": 2, "size": 2, "sync": "", "step": 3}
+    assert run_ranks(keep_the_step, stored) == run_ranks(keep_the_step, None)
+
+
 def test_a_newer_format_is_refused():
     with pytest.raises(AssertionError, match="of a newer Tersum"):
         run_ranks(train, "compress", None, STORED / "compress-1", FORMAT + 1)
