@@ -23,8 +23,8 @@ struct Network {
   std::unique_ptr<Transport> transport;           ///< not connected yet
   std::vector<std::vector<std::byte>> addresses;  ///< by rank, for Transport::connect()
   int connections = 1;                            ///< to the farthest peers
-  bool relays = false;                       ///< other ranks talk through this one
-  std::vector<std::string> notes, warnings;  ///< for the log
+  bool relays = false;                            ///< other ranks talk through this one
+  std::vector<std::string> notes, warnings;       ///< for the log
 };
 
 /// What a rank gives as JoinRequest::address.

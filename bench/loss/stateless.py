@@ -42,7 +42,7 @@ class Codec:
         if not library.exists():
             sys.exit(f"{library} is missing: cmake --build {build} --target tersum_round_trip")
         self._call = ctypes.CDLL(str(library)).tersum_round_trip
-        pointers = [ctypes.c_char_p, ctypes.c_void_p, ctypes.c_void_p]
+        pointers: list[Any] = [ctypes.c_char_p, ctypes.c_void_p, ctypes.c_void_p]
         self._call.argtypes = [*pointers, *[ctypes.c_uint64] * 4, ctypes.c_uint32, ctypes.c_int]
         self._spec, self._seed = spec, seed
 

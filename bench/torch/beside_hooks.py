@@ -1,11 +1,12 @@
 """Times a training step of a transformer with Tersum, with Gloo, or with Gloo's fp16 hook.
 
-bench/netlab -r 1gbit -- python3 bench/torch/beside_hooks.py preset:small
+bench/netlab -r 1gbit -- python3 bench/torch/beside_hooks.py preset:lean
 """
 
 from __future__ import annotations
 
 import argparse
+import resource
 import statistics
 import time
 
@@ -67,7 +68,8 @@ def main() -> None:
         optimizer = tersum.torch.overlap(optimizer, model)
     step_ms = median_step_ms(model, optimizer, options.steps)
     if dist.get_rank() == 0:
-        print(f"{options.way}: a step takes {step_ms:.0f} ms")
+        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
+        print(f"{options.way}: a step takes {step_ms:.0f} ms; peak memory {peak} MiB")
     dist.barrier()
     dist.destroy_process_group()
 

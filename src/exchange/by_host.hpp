@@ -37,8 +37,8 @@ struct SliceShares {
 
   std::vector<SliceShare> all;
   const SliceShare* own = nullptr;  ///< null if this rank holds none
-  std::vector<int> peers;      ///< the other ranks of this host, ascending
-  float divisor = 1;           ///< of the host's sums
+  std::vector<int> peers;           ///< the other ranks of this host, ascending
+  float divisor = 1;                ///< of the host's sums
 };
 
 /// Steps 1 and 3 of one slice, for memory of one kind. Ranks are those of the whole group.
@@ -63,7 +63,8 @@ class InsideHost {
 };
 
 /// For slices in host memory. `job` and `shares` outlive it.
-std::unique_ptr<InsideHost> inside_host(Operation& op, const SliceJob& job, const SliceShares& shares);
+std::unique_ptr<InsideHost> inside_host(Operation& op, const SliceJob& job,
+                                        const SliceShares& shares);
 
 /// Step 2 for this rank's share, whose `sums` are fp32 values.
 SliceJob job_between_hosts(const SliceJob& job, const SliceShares& shares, const float* sums);

@@ -165,7 +165,8 @@ Task<> InsideHostMemory::spread() {
 
 }  // namespace
 
-std::unique_ptr<InsideHost> inside_host(Operation& op, const SliceJob& job, const SliceShares& shares) {
+std::unique_ptr<InsideHost> inside_host(Operation& op, const SliceJob& job,
+                                        const SliceShares& shares) {
   return std::make_unique<InsideHostMemory>(op, job, shares);
 }
 

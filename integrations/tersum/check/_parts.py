@@ -204,12 +204,13 @@ class Job:
         if self._speed_up <= 1:
             yield "compression would gain nothing here"
             return
-        model = self._options.parameters, self._options.compute_ms
-        network = self._links(), self._gbit, self._device != _CPU
-        dense, compressed = predict(self._spec, *model, *network)
+        parameters, milliseconds = self._options.parameters, self._options.compute_ms
+        dense, compressed = predict(
+            self._spec, parameters, milliseconds, self._links(), self._gbit, self._device != _CPU
+        )
         # The planner does not know what compression costs on these devices, and the link does.
         compressed = max(compressed, dense / self._speed_up)
-        yield f"for {model[0] / 1e6:g} million parameters and {model[1]:g} ms of computing:"
+        yield f"for {parameters / 1e6:g} million parameters and {milliseconds:g} ms of computing:"
         yield f"  a step would take about {compressed:.0f} ms in place of {dense:.0f}"
 
     def leave(self) -> Iterator[str]:

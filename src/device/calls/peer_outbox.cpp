@@ -80,8 +80,8 @@ std::shared_ptr<PeerOutbox> PeerOutbox::make(const Session& session,
     const std::lock_guard lock(pools.outbox_mutex);
     pools.outboxes.push_back(made);
   }
-  made->is_mapped_ = host->size() == 1 ||
-                     is_supported(engine.logger(), [&] { made->map(session, host, bytes); });
+  made->is_mapped_ =
+      host->size() == 1 || is_supported(engine.logger(), [&] { made->map(session, host, bytes); });
   agree(session, group, true);  // no rank has a call in `host` any more
   session.run_on_engine([&] { engine.remove_group(host->id()); });
   return made;

@@ -51,7 +51,8 @@ std::size_t packed_bytes(const SliceJob& job, const SliceShares& shares) {
 
 class InsideHostGpus final : public InsideHost {
  public:
-  InsideHostGpus(ExchangeDevice& device, Operation& op, const SliceJob& job, const SliceShares& shares)
+  InsideHostGpus(ExchangeDevice& device, Operation& op, const SliceJob& job,
+                 const SliceShares& shares)
       : device_(device),
         op_(op),
         job_(job),
@@ -112,9 +113,11 @@ Task<> InsideHostGpus::offer(std::uint64_t hop, const std::vector<Parcel>& out,
   std::map<const SliceShare*, std::size_t> places;
   std::size_t bytes = 0;
   for (const Parcel& parcel : out)
-    if (places.emplace(parcel.share, bytes).second) bytes += message_stride(bytes_of(*parcel.share));
+    if (places.emplace(parcel.share, bytes).second)
+      bytes += message_stride(bytes_of(*parcel.share));
   PeerOutbox* const outbox = device_.outbox().get();
-  const auto slot = rooms_->slot = outbox != nullptr && bytes > 0 ? outbox->take(bytes) : std::nullopt;
+  const auto slot = rooms_->slot =
+      outbox != nullptr && bytes > 0 ? outbox->take(bytes) : std::nullopt;
   std::byte* room = nullptr;
   if (bytes > 0) {
     room = slot ? outbox->at(op_.group().world(), *slot, bytes) : pinned();
@@ -131,7 +134,8 @@ Task<> InsideHostGpus::offer(std::uint64_t hop, const std::vector<Parcel>& out,
     }
     co_await drain();
   }
-  auto* where = reinterpret_cast<std::uint64_t*>(op_.scratch(out.size() * sizeof(kInMessage)).data());
+  auto* where =
+      reinterpret_cast<std::uint64_t*>(op_.scratch(out.size() * sizeof(kInMessage)).data());
   for (const auto& [rank, share] : out) {
     *where = slot ? *slot + places[share] : kInMessage;
     pending.push_back(op_.send(rank, hop, read_view(where++, 0, sizeof(kInMessage))));

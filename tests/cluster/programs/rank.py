@@ -55,9 +55,7 @@ def steps(world, count, stuck="-1", how="sleep", compressor="qint:bits=4+ef"):
     """Exchanges gradients. Rank `stuck` stands still before the last step, until `go` exists."""
     random = numpy.random.default_rng(world.rank)
     gradients = {name: numpy.empty(20_000, "float32") for name in NAMES}
-    with contextlib.closing(
-        tersum.GradientExchange(world, gradients, compressor)
-    ) as exchange:
+    with contextlib.closing(tersum.GradientExchange(world, gradients, compressor)) as exchange:
         for step in range(int(count)):
             if step == int(count) - 1 and int(stuck) >= 0:
                 world.barrier()

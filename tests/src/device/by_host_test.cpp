@@ -54,7 +54,8 @@ class RankOfHost {
     ExchangeOptions options = compressing(kWithoutState);
     options.credit_bytes = 1;
     options.slice_bytes = std::size_t{1} << 18;
-    expect_results({gradient("large", 150'000), gradient("small", 999, DType::Float32, 1)}, options);
+    expect_results({gradient("large", 150'000), gradient("small", 999, DType::Float32, 1)},
+                   options);
   }
 
   /// One host: sums are exact, in fp32 and in rank order.

@@ -110,7 +110,8 @@ TEST(HostLinks, CarryOneCopyHoweverManyRanksAHostHas) {
     const auto ranks = static_cast<int>(hosts.size());
     Model shards;
     for (int rank = 0; rank < ranks; ++rank)
-      shards.push_back(gradient(std::to_string(rank), kCount / hosts.size(), DType::BFloat16, rank));
+      shards.push_back(
+          gradient(std::to_string(rank), kCount / hosts.size(), DType::BFloat16, rank));
     World world = make_hosts(hosts);
     const auto sent_by_a_host = [&](const Model& model) {
       std::atomic<std::uint64_t> sent = 0;

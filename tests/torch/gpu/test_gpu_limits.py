@@ -2,7 +2,6 @@
 
 import importlib
 
-import pytest
 import tersum.torch
 import torch
 import torch.distributed as dist

@@ -11,9 +11,9 @@ import torch
 import torch.distributed as dist
 
 from ... import _torch_private
-from . import private_stages as _stages
 from .. import _compressed
 from .._groups import Backend, all_gather_json, create_backend
+from . import private_stages as _stages
 
 _ACTIVATIONS, _GRADIENTS = 0, 1
 _MIN_BYTES = 4096

@@ -162,7 +162,7 @@ class Overlap:
             _beside.before_calls(self._before_other_library)
 
     def _before_other_library(self) -> None:
-        """Its kernel could hold up the exchange here, while a peer waits for that and not for it."""
+        """Its kernel could hold up the exchange here, for which a peer waits first."""
         if self.works and self._under_way:
             self._held_steps += 1
             if self._held_steps == _STEPS_UNTIL_ADVICE and self.rank == 0:

@@ -36,9 +36,9 @@ int main(int count, char** arguments) {
     return 1;
   const auto type = tersum::DType::Float32;
   const char* const spec = "qint:bits=4,block=64+ef";
-  tersum::GradientExchange exchange(communicator,
-                                    {{"shared", kCount, type, tersum::MemoryType::Cuda, 0, spec},
-                                     {"owned", kCount, type, tersum::MemoryType::Cuda, 1, spec, 1}});
+  tersum::GradientExchange exchange(
+      communicator, {{"shared", kCount, type, tersum::MemoryType::Cuda, 0, spec},
+                     {"owned", kCount, type, tersum::MemoryType::Cuda, 1, spec, 1}});
   const auto step = [&](std::vector<float> values) {
     cudaMemcpy(memory, values.data(), kBytes, cudaMemcpyHostToDevice);
     exchange.submit("shared", static_cast<float*>(memory));
