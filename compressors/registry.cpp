@@ -205,6 +205,8 @@ std::shared_ptr<const Compressor> make_method(const std::string& name,
     }
     return method;
   }
+  if (std::ranges::find(presets(), name, &Preset::name) != presets().end())
+    throw Error(Code::InvalidArgument, "there is no method '" + name + "'; write preset:" + name);
   throw Error(Code::InvalidArgument, "there is no method '" + name + "'" + suggestion(name, names));
 }
 

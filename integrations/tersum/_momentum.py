@@ -33,8 +33,7 @@ def momenta_to_undo(optimizer, momenta):
 
 def warn_if_too_coarse(optimizer, counters):
     """Adam divides by the size of past gradients. What arrives seldom and in bursts looks large to it, and learns slowly."""
-    link = "link_" if counters.get("link_dense_bytes") else ""  # inside a host gradients are dense
-    sent, dense = counters[link + "sent_bytes"], counters[link + "dense_bytes"]
+    sent, dense = counters["sent_bytes"], counters["dense_bytes"]
     if "betas" in optimizer.defaults and 12 * sent < dense:
         warnings.warn(f"tersum: {type(optimizer).__name__} learns more slowly from gradients that are compressed "
                       f"{dense / max(1, sent):.0f} times. Compare the loss with that of "

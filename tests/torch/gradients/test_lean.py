@@ -1,5 +1,6 @@
 """preset:lean on hosts with several ranks: one copy on a link, no patches, and no files."""
 
+import logging
 import warnings
 
 import pytest
@@ -67,6 +68,36 @@ def test_a_link_carries_under_a_third_of_a_rings_bytes(device, hosts):
             assert sum(counted for _, counted, _ in own) == pytest.approx(link, rel=0.15), kind
 
 
+def counted_beside_gloo(rank):
+    """The kernel's and the rank's counts of whole steps: with Gloo alone, and with preset:lean."""
+    side, results = Side(rank), []
+    for kind in "ddp", "fsdp2":
+        links = []
+        for spec in None, LEAN:
+            model = wrap(side, nn.Sequential(nn.Linear(768, 768)), kind)
+            if spec:
+                tt.compress(model, spec)
+            dist.barrier()
+            before = link_bytes()
+            dist.barrier()
+            model(side.random(0, 2, 768)).sum().backward()
+            counters = spec and tt.statistics(model)
+            dist.barrier()
+            links.append(link_bytes() - before)
+        results.append((*links, counters))
+    return results
+
+
+def test_the_counters_of_a_link_are_those_of_a_ring(device):
+    if device != "cpu":
+        pytest.skip("is of Gloo")
+    first, second, *_ = run_on_hosts(counted_beside_gloo, hosts="aabb", backend="gloo")
+    for (_, link, one), (*_, other) in zip(first, second):
+        assert one["link_sent_bytes"] + other["link_sent_bytes"] == pytest.approx(link, rel=0.1)
+    ring, _, counters = first[0]  # Gloo's reduce-scatter is no ring
+    assert 2 * counters["link_dense_bytes"] == pytest.approx(ring, rel=0.1)
+
+
 def near_the_mean(rank, kind):
     side, gradients = Side(rank), []
     for spec in None, LEAN:
@@ -125,6 +156,24 @@ def resume(rank, kind, folder):
 def test_a_run_resumes_with_the_same_bits_without_files_or_patches(job, kind, tmp_path):
     job(resume, kind, tmp_path, hosts="aabb")
     assert not list(tmp_path.iterdir())
+
+
+def change_the_compressor(rank):
+    said, side = [], Side(rank)
+    logging.getLogger("tersum.torch").addFilter(said.append)
+    for spec in LEAN, "preset:small":
+        old, new = side.ddp(mlp()), side.ddp(mlp())
+        tt.compress(old, spec)
+        tt.compress(new, LEAN)
+        side.loss(old, 0).backward()
+        assert not said
+        tt.load_state_dict(new, tt.state_dict(old))
+    return [record.getMessage() for record in said]
+
+
+def test_residuals_that_lean_cannot_take_get_a_warning(job):
+    (message,), others = job(change_the_compressor)
+    assert "resumes without those of the checkpoint" in message and not others
 
 
 def descend(rank, kind, states, steps):

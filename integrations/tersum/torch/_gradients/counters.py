@@ -6,9 +6,11 @@ import os
 import socket
 from collections.abc import Iterable
 from pathlib import Path
+from typing import NamedTuple
 
 import torch.distributed as dist
 
+from ... import _torch_private
 from .. import _groups
 from .exchange import Exchange
 
@@ -22,8 +24,17 @@ NAMES = (
     "overdrawn_slices",
 )
 
-# Which part of a rank's bytes in a ring goes to other hosts, if each host gets them once.
-Spread = float
+
+class Spread(NamedTuple):
+    """Which part of the bytes that ranks send in a collective goes to other hosts."""
+
+    ring: float  # in a ring over all ranks
+    once: float  # if each host gets them once, as with Tersum
+    of_group: float  # the one that holds for the group's own backend
+
+    def by_tersum(self) -> Spread:
+        """For calls that Tersum makes beside the group's backend."""
+        return self._replace(of_group=self.once)
 
 
 def all_reduce_bytes(size: int, ranks: int) -> float:
@@ -57,7 +68,10 @@ class Hosts:
         """Of a group that has been asked, or of a part of one."""
         if group.group_name not in self._spreads:
             hosts = [self._of_rank[rank] for rank in dist.get_process_group_ranks(group)]
-            self._spreads[group.group_name] = (len(set(hosts)) - 1) / max(1, len(hosts) - 1)
+            count = len(set(hosts))
+            ring, once = count / len(hosts) * (count > 1), (count - 1) / max(1, len(hosts) - 1)
+            is_ours = set(_torch_private.backend_names(group).values()) == {"tersum"}
+            self._spreads[group.group_name] = Spread(ring, once, once if is_ours else ring)
         return self._spreads[group.group_name]
 
 
@@ -70,18 +84,19 @@ class Counters:
     def count_dense(self, spread: Spread, size: float) -> None:
         """Bytes that no compressor gets."""
         self._sums["bypassed_bytes"] += size
-        self.count_sent(spread, size)
+        self._sums["sent_bytes"] += size
+        self._sums["link_sent_bytes"] += size * spread.of_group
         self.count_replaced(spread, size)
 
     def count_replaced(self, spread: Spread, size: float) -> None:
         """Bytes that PyTorch would have sent."""
         self._sums["dense_bytes"] += size
-        self._sums["link_dense_bytes"] += size * spread
+        self._sums["link_dense_bytes"] += size * spread.ring
 
     def count_sent(self, spread: Spread, size: float) -> None:
-        """Bytes that were sent in their place, unless an exchange counts them."""
+        """Bytes that Tersum has sent in their place, unless an exchange counts them."""
         self._sums["sent_bytes"] += size
-        self._sums["link_sent_bytes"] += size * spread
+        self._sums["link_sent_bytes"] += size * spread.once
 
     def count_ended(self, exchanges: Iterable[Exchange]) -> None:
         """What exchanges have sent that will not be asked again."""

@@ -189,8 +189,7 @@ class Gradients:
         if self._watch is not None and self._watch.has_seen():
             self._leave_momentum(self._watch)
         if self._steps == 3 and self._backend.rank() == 0:
-            for optimizer in self._optimizers:
-                _momentum.warn_if_too_coarse(optimizer, self.statistics())
+            self._warn_if_too_coarse()
         if _torch_private.divides_by_active_ranks(model):
             active = torch.tensor([int(step.is_active)], device="cpu")
             _groups.all_reduce(self._backend, active)
@@ -218,18 +217,27 @@ class Gradients:
         if step.factor != 1:
             values.mul_(step.factor)
 
+    def _warn_if_too_coarse(self) -> None:
+        """Of the bytes between hosts, only those that the compressor has saved count."""
+        counters = self.statistics()
+        if self._spread.ring > 0:
+            dense = counters["dense_bytes"] * self._spread.once
+            counters = {"sent_bytes": counters["link_sent_bytes"], "dense_bytes": round(dense)}
+        for optimizer in self._optimizers:
+            _momentum.warn_if_too_coarse(optimizer, counters)
+
     def _bypass(self, step: _Step, buffer: Tensor) -> None:
         """An ordinary all-reduce, for what no compressor takes."""
-        ranks = self._backend.size()
+        ranks, spread = self._backend.size(), self._spread.by_tersum()
         if buffer.is_sparse:
             rows = buffer.coalesce()
             size = (rows.indices().nbytes + rows.values().nbytes) * (ranks - 1)
-            self._counters.count_dense(self._spread, size)
+            self._counters.count_dense(spread, size)
             self._weigh(step, rows.values())
             if rows is not buffer:
                 buffer.copy_(rows)
         else:
-            self._counters.count_dense(self._spread, all_reduce_bytes(buffer.nbytes, ranks))
+            self._counters.count_dense(spread, all_reduce_bytes(buffer.nbytes, ranks))
             self._weigh(step, buffer)
         step.bypasses.append(self._backend.allreduce([buffer.div_(ranks)]))
 

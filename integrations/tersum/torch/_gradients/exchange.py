@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import logging
 import struct
 import sys
 from collections import Counter
@@ -12,6 +14,8 @@ import torch
 import torch.distributed as dist
 
 from .._groups import Backend, Members, all_reduce
+
+_HEADER_BYTES = 64  # of a checkpoint
 
 
 class Choice(NamedTuple):
@@ -68,7 +72,7 @@ def residuals_in(saved: torch.Tensor, length: int) -> dict[str, torch.Tensor]:
             "same ranks on each host, or without this state"
         )
     parts: list[torch.Tensor] = []
-    of_hosts, at = set(), 64
+    of_hosts, at = set(), _HEADER_BYTES
     while at < len(saved):
         is_of_host, size = divmod(word(saved, at), 1 << 63)
         if is_of_host:
@@ -84,6 +88,14 @@ def residuals_in(saved: torch.Tensor, length: int) -> dict[str, torch.Tensor]:
                 key = bytes(name.tolist()).decode()
                 found[key] = values.mul_(weight).add_(found.get(key, 0.0))
     return found
+
+
+@functools.cache  # a sharded model has many exchanges
+def _warn_of_dropped_residuals() -> None:
+    logging.getLogger("tersum.torch").warning(
+        "tersum: this compressor keeps no residuals, so the run resumes without those of the "
+        "checkpoint. They are what compression had held back of the last steps' gradients"
+    )
 
 
 def _release_cached_memory(device: torch.device) -> None:
@@ -194,6 +206,9 @@ class Exchange:
             return
         self._native.load(saved)
         self._loaded, self._next_step = saved, None
+        has_residuals = any(one.numel() > _HEADER_BYTES for one in saved)
+        if has_residuals and not self.remembers and self._backend.rank() == 0:
+            _warn_of_dropped_residuals()
 
     def check(self, saved: torch.Tensor) -> None:
         """Raises if what any exchange has saved is damaged. Loads nothing."""

@@ -64,7 +64,7 @@ class Shards:
         spreads = {}
         if unit.shards > 1:
             spread = self._hosts.ask(unit.shard_group)
-            if unit.replicas == 1 or spread > 0:  # else it would lose twice for no gain
+            if unit.replicas == 1 or spread.ring > 0:  # else it would lose twice for no gain
                 spreads[True] = spread
         if unit.replicas > 1 and not isinstance(unit.all_reduce, NoAllReduce):
             spreads[False] = self._hosts.ask(unit.replica_group)
