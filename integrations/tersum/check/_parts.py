@@ -110,6 +110,7 @@ class Job:
             found, case = self._average(spec, dtype, self._device), f"{spec} in {dtype}"
             error = float((found.float() - exact).norm() / exact.norm())
             line = f"{case}: {error:.1%} from the average of {self._backend_name}"
+            line += "" if spec == "none" else ", which is its noise"
             if not error < (0.02 if spec == "none" else math.inf):
                 problems.append(line)
             if len(set(self._ask_all(digest(found)))) > 1:
@@ -151,8 +152,11 @@ class Job:
         counters = statistics(model)
         yield f"loss {dense[0]:.3f} at first; after {len(dense)} steps:"
         yield f"  {dense[-1]:.3f} with {self._backend_name} alone"
-        share = counters["sent_bytes"] / counters["dense_bytes"]
-        yield f"  {losses[-1]:.3f} with {self._spec} and overlap(), on {share:.0%} of the bytes"
+        link = "link_" * (self._hosts > 1)
+        sent = sum(self._ask_all(counters[f"{link}sent_bytes"]))
+        share = sent / sum(self._ask_all(counters[f"{link}dense_bytes"]))
+        which = "a ring's bytes between hosts" if link else "the bytes"
+        yield f"  {losses[-1]:.3f} with {self._spec} and overlap(), on {share:.0%} of {which}"
         problems = []
         if not abs(losses[-1] - dense[-1]) <= _LOSS_TOLERANCE * dense[-1]:
             problems.append(f"the losses differ by more than {_LOSS_TOLERANCE:.0%}")

@@ -19,6 +19,7 @@ from typing import IO, Any
 _COMPILE_SECONDS = 600  # for the part that imports tersum.torch
 _GRACE_SECONDS = 1.0  # for the child to say where it is
 _MOST_FRAMES = 12
+_STOPPED = "it was stopped from outside; if another rank has failed, its output says why"
 _SECRET_NAME = re.compile("SECRET|TICKET|TOKEN|PASSW|_KEY")
 
 
@@ -108,7 +109,7 @@ def supervise(options: dict[str, Any], rank: str) -> int:
     """Returns the exit status."""
     events: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
     for number in (signal.SIGTERM, signal.SIGINT):  # as torchrun does when another rank has failed
-        signal.signal(number, lambda *_: events.put({"stop": "it was stopped from outside"}))
+        signal.signal(number, lambda *_: events.put({"stop": _STOPPED}))
     reading, writing = os.pipe()
     command = [sys.executable, "-m", "tersum.check._rank", str(writing), json.dumps(options)]
     child = subprocess.Popen(command, pass_fds=[writing], stdin=subprocess.DEVNULL)

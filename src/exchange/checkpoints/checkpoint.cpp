@@ -195,7 +195,10 @@ void ExchangeState::load(std::span<const View> given, Source source) {
   }
   const bool survives = source == Source::Survivor || source == Source::Member;
   std::vector<const Saved*> chosen;
-  if (survives) {
+  // Without state a checkpoint is the number of the step, which is the same on all ranks.
+  const bool is_step = !plan_->has_state && saved.size() == 1 && saved[0].gradients.empty() &&
+                       source != Source::All;
+  if (survives || is_step) {
     for (const Saved& one : saved) chosen.push_back(&one);
   } else {
     chosen = choose(saved, *communicator_->group, source == Source::All);

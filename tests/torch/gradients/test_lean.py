@@ -158,6 +158,25 @@ def test_a_run_resumes_with_the_same_bits_without_files_or_patches(job, kind, tm
     assert not list(tmp_path.iterdir())
 
 
+def load_that_of_rank_0(rank):
+    side = Side(rank)
+    old, new = side.ddp(mlp()), side.ddp(mlp())
+    for model in old, new:
+        tt.compress(model, LEAN)
+    side.loss(old, 0).backward()
+    states = [pickled(tt.state_dict(old))]
+    dist.broadcast_object_list(states, 0)
+    tt.load_state_dict(new, states[0])
+    for model in old, new:
+        model.zero_grad()
+        side.loss(model, 1).backward()
+    assert torch.equal(*(flat(p.grad for p in model.parameters()) for model in (old, new)))
+
+
+def test_the_state_of_one_rank_serves_all(job):
+    job(load_that_of_rank_0)
+
+
 def change_the_compressor(rank):
     said, side = [], Side(rank)
     logging.getLogger("tersum.torch").addFilter(said.append)
