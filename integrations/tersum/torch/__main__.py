@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import argparse
 import os
+import pkgutil
 import runpy
 import sys
+import types
+import zipfile
 from pathlib import Path
 
 from . import _launcher
@@ -24,6 +27,8 @@ def _parse() -> argparse.Namespace:
         action="store_true",
         help='the backend "tersum" also takes the place of "nccl" and "gloo"',
     )
+    # DeepSpeed's launcher and torch.distributed.launch put it before all other arguments.
+    parser.add_argument("--local_rank", "--local-rank", help=argparse.SUPPRESS)
     parser.add_argument("-m", dest="is_module", action="store_true", help="runs a module")
     parser.add_argument("program", help="a Python file, or the name of a module")
     parser.add_argument("arguments", nargs=argparse.REMAINDER, help="for the program")
@@ -31,6 +36,23 @@ def _parse() -> argparse.Namespace:
     if not options.is_module and not Path(options.program).exists():
         parser.error(f"there is no file {options.program}")
     return options
+
+
+def _run(program: str, is_module: bool) -> None:
+    """Like Python itself. The program stays __main__, where threads and atexit look for classes."""
+    module = sys.modules["__main__"] = types.ModuleType("__main__")
+    run_module = runpy._run_module_as_main  # type: ignore[attr-defined]
+    path = Path(program).absolute()
+    if is_module:
+        run_module(program)
+    elif path.is_dir() or zipfile.is_zipfile(path):
+        sys.path[0] = os.fspath(path)
+        run_module("__main__", False)
+    else:
+        sys.path[0], module.__file__ = os.fspath(path.resolve().parent), os.fspath(path)
+        with path.open("rb") as file:
+            compiled = pkgutil.read_code(file)
+        exec(compiled or compile(path.read_bytes(), path, "exec", dont_inherit=True), vars(module))
 
 
 def main() -> None:
@@ -41,13 +63,11 @@ def main() -> None:
     paths = [os.fspath(_launcher.SITE), *filter(None, [os.environ.get("PYTHONPATH")])]
     os.environ["PYTHONPATH"] = os.pathsep.join(paths)
     _launcher.install()
-    sys.argv = sys.argv[sys.argv.index(options.program, 1) :]
+    at = sys.argv.index(options.program, 1)
+    for_rank = [one for one in sys.argv[1:at] if one.startswith("--local") and "=" in one]
+    sys.argv = [options.program, *for_rank, *sys.argv[at + 1 :]]
     try:
-        if options.is_module:
-            runpy.run_module(options.program, run_name="__main__", alter_sys=True)
-        else:
-            sys.path[0] = os.fspath(Path(options.program).resolve().parent)
-            runpy.run_path(options.program, run_name="__main__")
+        _run(options.program, options.is_module)
     except SystemExit as end:
         _launcher.ending.note_exit(end.code)
         raise

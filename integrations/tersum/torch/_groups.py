@@ -24,6 +24,7 @@ Backend = Any  # the class of the compiled module
 
 _joined: weakref.WeakKeyDictionary[dist.ProcessGroup, Backend] = weakref.WeakKeyDictionary()
 _alone: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()  # used before another library came
+_with_first_job: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()  # default groups
 
 
 @functools.cache
@@ -39,6 +40,20 @@ def _shut_down(backend: Backend, process: int) -> None:
         backend.shutdown()
 
 
+def _needs_name(size: int) -> bool:
+    """Jobs write metrics by their names. Only the first one of all ranks goes without."""
+    from . import _extension
+
+    world = dist.group.WORLD
+    if world is None:
+        return False
+    is_ours = any(isinstance(one, _extension.Backend) for one in _torch_private.backends_of(world))
+    if is_ours or size < world.size() or world in _with_first_job:
+        return True
+    _with_first_job.add(world)
+    return False
+
+
 def create_backend(
     store: dist.Store, rank: int, size: int, timeout: float, ranks: list[int], name: str
 ) -> Backend:
@@ -46,8 +61,7 @@ def create_backend(
     from . import _extension
 
     end_callbacks_at_exit(os.getpid())
-    is_part = bool(ranks) and dist.is_initialized() and size < dist.get_world_size()
-    subgroup = f"{name}-from-{ranks[0]}" if is_part else ""
+    subgroup = f"{name}-from-{ranks[0]}" if ranks and _needs_name(size) else ""
     join = functools.partial(meet, store, rank, size, timeout, subgroup)
     return _extension.Backend(join, rank, size, timeout, ranks, name, store)
 

@@ -147,7 +147,7 @@ def meet(
 ) -> Settings:
     """The settings with which this rank joins the group's job. Collective.
 
-    subgroup: the group's name, unless it has all ranks.
+    subgroup: the group's name, unless it is the first job of all ranks.
     more: further settings.
     """
     from . import _extension

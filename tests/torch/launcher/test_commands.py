@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 import tersum.torch
 import torch
 import torch.distributed as dist
@@ -35,6 +36,35 @@ def test_torchrun_and_tersum_run_compress_alike(tmp_path):
         assert [result["hash"] for result in results_in(tmp_path)] == expected
         assert output.count("tersum: ") == 2, output
         assert "fetched" in output
+
+
+SAVES_AT_EXIT = """
+import atexit, json, pickle, sys
+class Config: pass
+def save(file=__file__):
+    pickle.dumps(Config())
+    print(json.dumps([sys.argv[1:], file, __spec__ and __spec__.name]), file=sys.stderr)
+atexit.register(save)
+"""
+
+
+@pytest.mark.parametrize("words", [["script.py"], ["-m", "script"], ["folder"]])
+def test_a_program_stays_the_main_module_and_gets_its_local_rank(tmp_path, monkeypatch, words):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "folder").mkdir()
+    for name in "script.py", "folder/__main__.py":
+        (tmp_path / name).write_text(SAVES_AT_EXIT)
+    expected = run(sys.executable, *words, "--local_rank=1", "-x")
+    assert expected in run(sys.executable, "-m", "tersum.torch", "--local_rank=1", *words, "-x")
+
+
+def test_checkpoints_do_not_write_over_the_metrics_of_the_gradients(tmp_path):
+    metrics = tmp_path / "metrics"
+    launch(LOOP, tmp_path, compressor="preset:small", metrics=str(metrics))
+    assert sorted(path.name for path in metrics.glob("*rank-0.prom")) == [
+        "tersum-default-checkpoints_0-from-0-rank-0.prom",
+        "tersum-default-rank-0.prom",
+    ]
 
 
 def test_a_rank_that_fails_does_not_wait_for_a_checkpoint(tmp_path):
