@@ -80,6 +80,21 @@ def test_accelerate_may_save_on_one_rank(tmp_path):
     assert run("--save").hashes == run("--resume").hashes
 
 
+def test_the_callback_resumes_deepspeed_with_its_residuals(tmp_path):
+    run = functools.partial(runner(tmp_path, "trainer --zero"), *adapter(compressor=SMALL))
+    assert run("--save", plain=True).hashes == run("--resume", plain=True).hashes
+
+
+def test_accelerate_resumes_fsdp2_with_its_residuals(tmp_path):
+    run = functools.partial(runner(tmp_path, "accelerate --fsdp"), compressor=SMALL)
+    assert run("--save").hashes == run("--resume").hashes
+
+
+def test_engines_that_never_train_are_left_alone(tmp_path):
+    result = runner(tmp_path, "deepspeed --teachers")("--steps", 1, compressor=SMALL)
+    assert result.output.count("takes over") == 1
+
+
 def test_trainer_overlaps_when_it_does_not_clip(tmp_path):
     run = runner(tmp_path, "trainer --unclipped")
     overlapped = run(*adapter(compressor=SMALL, overlap=True), plain=True)

@@ -2,6 +2,21 @@
 
 import argparse
 import json
+import os
+import sys
+
+
+def take_cpus_for_gpus():
+    """Accelerate shards nothing otherwise."""
+    import accelerate
+    import deepspeed  # noqa: F401
+    import torch.distributed as dist
+
+    os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"
+    state = accelerate.state.PartialState
+    state._prepare_backend = lambda *_: ("gloo", accelerate.DistributedType.MULTI_GPU)
+    state.wait_for_everyone = lambda _: dist.barrier()
+    sys.modules["deepspeed.comm.torch"].build_shm_op = lambda: None
 
 
 def parse(*switches):

@@ -1,12 +1,16 @@
 """Accelerate's usual loop."""
 
 import torch
-from accelerate import Accelerator
-from options import parse
+from accelerate import Accelerator, FullyShardedDataParallelPlugin
+from options import parse, take_cpus_for_gpus
 from small_gpt import SmallGpt, batch, write_result
 
-options = parse("main-saves")
-accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
+options = parse("main-saves", "fsdp")
+sharding = {"cpu": True}
+if options.fsdp:
+    take_cpus_for_gpus()
+    sharding = {"fsdp_plugin": FullyShardedDataParallelPlugin(fsdp_version=2)}
+accelerator = Accelerator(**sharding, gradient_accumulation_steps=2)
 model = SmallGpt()
 optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
 schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 48)

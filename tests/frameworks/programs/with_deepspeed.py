@@ -7,7 +7,7 @@ import torch
 from options import parse
 from small_gpt import SmallGpt, batch, write_result
 
-options = parse()
+options = parse("teachers")
 sys.modules["deepspeed.comm.torch"].build_shm_op = lambda: None  # no all-reduce of its own
 deepspeed.init_distributed("gloo", auto_mpi_discovery=False)
 model = SmallGpt()
@@ -18,6 +18,11 @@ config = {
 }
 optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
 engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config)
+for stage in (0, 3) if options.teachers else ():
+    frozen = {**config, "bf16": {"enabled": True}, "zero_optimization": {"stage": stage}}
+    teacher, *_ = deepspeed.initialize(model=torch.nn.Linear(64, 64), config=frozen)
+    with torch.no_grad():
+        teacher(torch.ones(1, 64, dtype=torch.bfloat16))
 if options.resume:
     engine.load_checkpoint(f"{options.folder}/state")
 for number in range(engine.global_steps, options.steps):

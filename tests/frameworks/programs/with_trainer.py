@@ -1,11 +1,17 @@
 """Hugging Face's Trainer with its defaults, accumulation and a cosine schedule."""
 
 import torch
-from options import parse
+from options import parse, take_cpus_for_gpus
 from small_gpt import TEXT, write_result
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 
-options = parse("lora", "unclipped")
+options = parse("lora", "unclipped", "zero")
+sharding = {"use_cpu": True}
+if options.zero:
+    take_cpus_for_gpus()
+    zero = {"stage": 2, "reduce_bucket_size": 10**5, "allgather_bucket_size": 10**5}
+    auto = dict.fromkeys(["train_batch_size", "gradient_accumulation_steps"], "auto")
+    sharding = {"deepspeed": {"zero_optimization": zero, **auto}, "optim": "adamw_torch"}
 torch.manual_seed(0)
 sizes = {"vocab_size": 128, "n_positions": 16, "n_embd": 192, "n_layer": 2, "n_head": 2}
 model = GPT2LMHeadModel(GPT2Config(**sizes, bos_token_id=0, eos_token_id=0))
@@ -22,7 +28,6 @@ if options.adapter is not None:
 unclipped = {"max_grad_norm": 0, "ddp_find_unused_parameters": False}
 arguments = TrainingArguments(
     options.folder,
-    use_cpu=True,
     max_steps=options.steps,
     per_device_train_batch_size=2,
     gradient_accumulation_steps=2,
@@ -32,6 +37,7 @@ arguments = TrainingArguments(
     save_steps=4,
     report_to="none",
     disable_tqdm=True,
+    **sharding,
     **(unclipped if options.unclipped else {}),
 )
 data = [{"input_ids": row, "labels": row} for row in TEXT]

@@ -6,6 +6,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from .._gradients.zero_checkpoints import catch_up
 from . import Attach, Attachment, Options, State, attach, checkpoints, log
 
 KEY = "tersum"  # in a checkpoint
@@ -52,9 +53,11 @@ class Events:
             return
         attachment = self._attach(trainer.strategy.model, trainer.optimizers, self._options)
         self._attachment = attachment
-        if attachment is None or attachment.is_in_checkpoints or loaded is None:
+        if attachment is None or loaded is None:
             return
-        if loaded:
+        if attachment.is_in_checkpoints:
+            catch_up(attachment.source, trainer.ckpt_path)
+        elif loaded:
             attachment.load(loaded)
         else:
             attachment.go_on_without("the checkpoint has none")

@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import os
 import warnings
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from .. import _groups
 from .partitions import Partitions
 
 _NOTE = "tersum_residuals"
+_loaded: weakref.WeakSet[Partitions] = weakref.WeakSet()
 
 
 def _file(folder: Path, rank: int) -> Path:
@@ -100,6 +102,7 @@ def loading(load: Callable[..., Any], partitions: Partitions) -> Callable[..., A
         path, client_state = load(*arguments, **keywords)
         if path is None:
             return path, client_state
+        _loaded.add(partitions)
         note, folder = client_state.pop(_NOTE, None), Path(path).parent
         has_files = note is not None and "step" not in note
         if keywords.get("load_module_only"):
@@ -117,3 +120,16 @@ def loading(load: Callable[..., Any], partitions: Partitions) -> Callable[..., A
         return path, client_state
 
     return load_with_residuals
+
+
+def catch_up(partitions: Partitions, checkpoint: str | os.PathLike[str]) -> None:
+    """For an engine that has loaded this checkpoint, perhaps before compress(). Collective."""
+    if partitions in _loaded:
+        return
+    latest = Path(checkpoint, "latest")
+    tag = latest.read_text(encoding="utf-8").strip() if latest.is_file() else ""
+    file = Path(checkpoint, tag, "mp_rank_00_model_states.pt")
+    saved = {}
+    if file.is_file():  # DeepSpeed has just unpickled it, too
+        saved = torch.load(file, map_location="cpu", weights_only=False, mmap=True)
+    loading(lambda: (file, {_NOTE: saved.get(_NOTE)}), partitions)()

@@ -38,7 +38,7 @@ def _watch_accelerate(options: Options) -> None:
         return [found for model in alive if (found := models.take_over(model, None, options))]
 
     def prepared(accelerator: Any, result: Any) -> None:
-        for model in map(unwrap_model, result if isinstance(result, tuple) else [result]):
+        for model in map(unwrap_model, result if isinstance(result, (tuple, list)) else [result]):
             is_replicated = isinstance(model, DistributedDataParallel) and not options.sync
             if is_replicated or not is_data_parallel(model) or model in models.saved_by_framework:
                 continue

@@ -116,7 +116,9 @@ def _watch_deepspeed(options: Options) -> None:
     kind = sys.modules["deepspeed.runtime.engine"].DeepSpeedEngine
 
     def start(engine: Any, /, *_: Any, **__: Any) -> None:
-        if engine.optimizer is not None and engine not in _taken and engine not in _left:
+        # A teacher or a reference model has no optimizer, but may get a stand-in from DeepSpeed.
+        trains = getattr(engine, "basic_optimizer", engine.optimizer) is not None
+        if trains and engine not in _taken and engine not in _left:
             take_over(engine, [], options)
 
     for name in "forward", "load_checkpoint":
