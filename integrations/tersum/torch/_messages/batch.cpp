@@ -2,6 +2,7 @@
 //
 // A large send on a GPU waits for its receive, and holds up a hardware queue meanwhile. If two ranks
 // both send first, their receives may lie behind that. So a batch's messages start as one call.
+#include <ATen/Context.h>
 #include <ATen/DeviceAccelerator.h>
 
 #include <memory>
@@ -82,6 +83,8 @@ class HeldWork final : public c10d::Work {
 bool Backend::supportsCoalescing() const {
   const std::optional<c10::DeviceType> type = at::accelerator::getAccelerator(false);
   if (!type || !is_gpu(c10::Device(*type))) return false;
+  // Fake tensors make PyTorch count a GPU where there is none.
+  if (*type == c10::DeviceType::CUDA && !at::hasCUDA()) return false;
   const auto& hooks = at::globalContext().getAcceleratorHooksInterface(type);
   for (c10::DeviceIndex index = 0; index < at::accelerator::deviceCount(); ++index)
     if (hooks.hasPrimaryContext(index)) return true;
