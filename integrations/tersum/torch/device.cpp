@@ -21,6 +21,9 @@ AllStreams& all_streams = *new AllStreams;
 
 c10::Stream make_stream(c10::Device device) {
   const c10::DeviceGuard guard(device);
+  // PyTorch makes its whole pool of streams at the first use. Behind a pending receive, CUDA would
+  // block that until the receive has ended.
+  c10::impl::VirtualGuardImpl(device.type()).getNewStream(device);
   void* handle = nullptr;
   check(tersum_stream_create(&handle));
   // The id of an external stream is its handle, as in c10::cuda::getStreamFromExternal().
