@@ -57,6 +57,11 @@ class DeviceGradients {
   /// slices that go by host get their peers' elements without a detour through host memory.
   virtual bool connect(const HostLayout& hosts, const Needs& needs) = 0;
 
+  /// SliceJob::share_unit for a compressor whose sums have residuals. A rank keeps these for its own
+  /// share, and a checkpoint must fit whichever way the GPUs of a host take. After connect(); the
+  /// first call for a compressor comes before any exchange.
+  virtual std::size_t share_unit(const std::shared_ptr<const Compressor>& compressor) = 0;
+
   /// Makes what each slice will need of its own: all of the exchange's slices in device memory,
   /// once, after connect() and before any exchange; and memory for the messages of those that
   /// `credit_bytes` lets be under way at a time. From then on streams may wait for slices, and CUDA

@@ -352,6 +352,9 @@ std::shared_ptr<runtime::SliceJob> ExchangeMemory::make_job(std::uint32_t slice,
   job->over_senders = plan_->over_senders && traits.aggregation == Aggregation::SparseMerge;
   job->slice = slice;
   job->device = first.on_device() ? device_.get() : nullptr;
+  if (job->device != nullptr && !job->dense && !begins && first.has_state && !first.owner &&
+      traits.aggregation == Aggregation::Recompress)
+    job->share_unit = device_->share_unit(first.method);
   for (const auto& [gradient, offset, count] : planned.segments) {
     const Place& place = places_[gradient];
     job->parts.push_back(

@@ -11,7 +11,23 @@
 
 namespace tersum::runtime {
 
+static std::vector<Pieces> share_out_each_part(const SliceJob& job, int ranks) {
+  std::vector<Pieces> owned(static_cast<std::size_t>(ranks));
+  const std::size_t unit = job.share_unit;
+  for (const Piece& whole : whole_parts(job)) {
+    const Partition shares{(whole.count + unit - 1) / unit, ranks};
+    for (int r = 0; r < ranks; ++r) {
+      const std::size_t from = shares.offset(r) * unit,
+                        to = std::min(whole.count, shares.offset(r + 1) * unit);
+      if (from < to)
+        owned[static_cast<std::size_t>(r)].push_back({whole.part, from, to - from, whole.at + from});
+    }
+  }
+  return owned;
+}
+
 std::vector<Pieces> share_out(const SliceJob& job, int ranks) {
+  if (job.share_unit != 0) return share_out_each_part(job, ranks);
   return share_out(job, ranks, std::max<std::size_t>(1, job.compressor->traits().block_count));
 }
 

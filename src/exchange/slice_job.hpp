@@ -52,6 +52,8 @@ struct SliceJob {
   bool partial = false;               ///< data are fp32 sums of hosts, and dtype is narrower
   bool of_hosts = false;              ///< each rank stands for its host, and brings its sums
   bool over_senders = false;          ///< sparse merge: divides by the payloads that have an element
+  /// If not 0, each part is shared out among the ranks by itself, in runs of so many elements.
+  std::size_t share_unit = 0;
   std::uint32_t slice = 0;            ///< its index in the exchange
   DeviceGradients* device = nullptr;  ///< where the parts' memory is; null: host memory
   /// If set, exchanges that scatter sums and then gather them await it in between.

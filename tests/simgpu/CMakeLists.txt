@@ -57,6 +57,7 @@ endfunction()
 
 simgpu_pytest(device "gpu;choice" test_simgpu_device.py)
 simgpu_pytest(torch "gpu;choice" ${tests}/torch/gpu)
+simgpu_pytest(lean "gpu;choice" ${tests}/torch/gradients/test_lean.py -k "not link and not residuals_move")
 simgpu_pytest(check "gpu;choice" ${tests}/check/test_check.py)
 simgpu_pytest(compressed "gpu;choice" ${tests}/torch/compressed)
 simgpu_pytest(sync_rounds "gpu;choice" ${tests}/torch/sync/test_loco.py -k "not save and not rules and not specs")

@@ -8,6 +8,7 @@
 #include <string>
 
 #include "compressors/rounds/method.hpp"
+#include "cuda/compressed/plan.hpp"
 #include "cuda/core/error.hpp"
 #include "cuda/core/kernels.hpp"
 #include "cuda/core/virtual_memory.hpp"
@@ -227,7 +228,15 @@ bool ExchangeDevice::connect(const HostLayout& hosts, const Needs& needs) {
   }
   if (needs.host_sums && hosts.hosts() < hosts.ranks())
     outbox_ = PeerOutbox::open(session_, group_, outbox_bytes(needs.credit_bytes));
+  stands_in_for_peers_ = outbox_ != nullptr && hosts.hosts() == 1 && hosts.ranks() <= gpu::kMaxPeers;
   return outbox_ != nullptr;
+}
+
+std::size_t ExchangeDevice::share_unit(const std::shared_ptr<const Compressor>& compressor) {
+  if (!stands_in_for_peers_) return 0;
+  if (const auto found = share_units_.find(compressor.get()); found != share_units_.end())
+    return found->second;
+  return share_units_[compressor.get()] = gpu::share_unit(gpu::CompressedMethod(compressor));
 }
 
 void ExchangeDevice::prepare(std::span<const std::shared_ptr<const SliceJob>> jobs,

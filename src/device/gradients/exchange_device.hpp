@@ -29,6 +29,7 @@ class ExchangeDevice final : public DeviceGradients {
   void check_memory(const void* data, const std::string& name) const override;
   void when_reached(Stream stream, std::function<void(const Status&)> function) override;
   bool connect(const HostLayout& hosts, const Needs& needs) override;
+  std::size_t share_unit(const std::shared_ptr<const Compressor>& compressor) override;
   void prepare(std::span<const std::shared_ptr<const SliceJob>> jobs,
                std::size_t credit_bytes) override;
   Task<> exchange(Operation& op, const SliceJob& job) override;
@@ -67,6 +68,8 @@ class ExchangeDevice final : public DeviceGradients {
   std::vector<gpu::PinnedBuffer> samples_;
   // Null where slices do not go that way; without both, through pinned memory and messages.
   std::shared_ptr<PeerExchange> peers_;
+  bool stands_in_for_peers_ = false;  // it could have had peers_
+  std::map<const Compressor*, std::size_t> share_units_;
   std::shared_ptr<PeerOutbox> outbox_;
 };
 

@@ -172,7 +172,8 @@ std::vector<std::byte> ExchangeState::save() {
   const auto append = [&](View part) { checkpoint::append_part(bytes, part); };
   for (std::size_t g = 0; g < plan_->gradients.size(); ++g) {
     CompressorState *const state = memory_->state(g), *const reducer = memory_->reducer_state(g);
-    if (state == nullptr && reducer == nullptr) continue;
+    // On a GPU even a compressor that remembers nothing has a state, with hints for its kernels.
+    if (!plan_->gradients[g].has_state || (state == nullptr && reducer == nullptr)) continue;
     append(std::as_bytes(std::span(plan_->gradients[g].key)));
     append(state != nullptr ? state->save() : Bytes());
     append(reducer != nullptr ? reducer->save() : Bytes());

@@ -113,7 +113,7 @@ TEST_P(DeviceGradients, AStepWithAnInfinityLeavesNoTraceAndACheckpointAllOfIt) {
   constexpr float kInfinity = std::numeric_limits<float>::infinity();
   Model shaped = on_device(odd_model());
   shaped[0].shape = {60, 50};
-  for (const char* spec : {"fp8+ef", "powersgd+ef", "qint+ef"}) {
+  for (const char* spec : {"fp8+ef", "powersgd+ef", "qint+ef", "bf16+ef"}) {
     SCOPED_TRACE(spec);
     World world = make_emulated_hosts(2, GetParam());
     const auto expected = train_on_devices(world, shaped, compressing(spec), 2);
