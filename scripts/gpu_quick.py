@@ -40,6 +40,7 @@ FOR_NCCL = (
 LOSS_TOLERANCE = 0.01
 TEST_PROGRAMS = {"cuda_test": "tests/cuda", "src_device_test": "tests/src"}
 SHARDS = 3
+ALONE = "*LeaveNoMemoryTaken*:*MemoryDoesNotGrow*"  # they read the free memory of the whole card
 
 
 class Step:
@@ -229,11 +230,14 @@ def test(run: Run, folder: Path, device: str, test_build: Step | None) -> None:
     run.finish(run.start("pytest", 0.2, *PYTHON, *pytest))
     if test_build is not None and not run.finish(test_build):
         return
+    program = folder / TEST_PROGRAMS["src_device_test"] / "src_device_test"
+    run.finish(run.start("memory", 0.05, program, f"--gtest_filter={ALONE}"))
     shards = [
         run.start(
             f"{name}_{shard}",
             1,
             folder / place / name,
+            f"--gtest_filter=-{ALONE}",
             GTEST_TOTAL_SHARDS=str(SHARDS),
             GTEST_SHARD_INDEX=str(shard),
         )

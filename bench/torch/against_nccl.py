@@ -343,7 +343,7 @@ def parse_options() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("--links", nargs="+", type=link_name, default=["10gbit", "none", "1gbit"])
-    add("--compressor", default="preset:small", help="Tersum's spec (preset:small)")
+    add("--compressor", default="preset:lean", help="Tersum's spec (preset:lean)")
     add("--only", default="", metavar="REGEX", help="contenders whose names match")
     add("--rounds", type=int, default=3, help="turns of each contender on each link (3)")
     add("--steps", type=int, default=8, help="timed steps of a turn, at most (8)")
