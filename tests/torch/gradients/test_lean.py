@@ -44,6 +44,7 @@ def bytes_of_gradients(rank):
         tt.compress(model, LEAN)
         for step in range(2):
             loss = model(side.random(step, 2, 768).bfloat16()).sum()
+            loss.item()  # on a GPU the weights may still be under way
             dist.barrier()
             before = link_bytes(), tt.statistics(model)["link_sent_bytes"]
             dist.barrier()

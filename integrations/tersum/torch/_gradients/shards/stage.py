@@ -26,6 +26,13 @@ from .saved import ALONE, CARRIED, PACKED, Keys, Parts, Place, floats, pieces
 COMPRESSIBLE = (torch.float32, torch.bfloat16, torch.float16)
 
 
+def _in_this_stream(values: Tensor) -> Tensor:
+    """load() makes them in the program's stream, which must not reuse them while FSDP's reads."""
+    if not values.is_cpu:
+        values.record_stream(torch.get_device_module(values.device).current_stream(values.device))
+    return values
+
+
 class _Job(NamedTuple):
     exchange: Exchange
     members: list[int]
@@ -153,7 +160,7 @@ class Stage:
         most = torch.finfo(row.dtype).max / 2  # or no loss scale would ever let a step succeed
         for index, piece in pieces(row, members, self.unit.sizes).items():
             if index in self._carried:
-                piece += self._carried[index].clamp(-most, most)
+                piece += _in_this_stream(self._carried[index]).clamp(-most, most)
 
     def finish(self, started: Started) -> Tensor:
         """Waits, and returns this rank's row of the result."""
@@ -184,9 +191,11 @@ class Stage:
             if (absent or has_carried) and self._is_kept(result, asks_all=has_carried):
                 self._carried = {i: one for i, one in self._carried.items() if i not in results}
                 for index in absent:
-                    self._owed[index] = results[index].float() + self._owed.get(index, 0.0)
+                    self._owed[index] = results[index].float() + (
+                        _in_this_stream(self._owed[index]) if index in self._owed else 0.0
+                    )
         for index in self._owed.keys() & targets.keys():
-            targets[index] += self._owed.pop(index)
+            targets[index] += _in_this_stream(self._owed.pop(index))
         if self.lengths is not None:
             self.lengths.add_arrived(own, 1 if self.is_scatter else 1 / self._backend.size())
         return own
