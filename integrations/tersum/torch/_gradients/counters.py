@@ -50,6 +50,13 @@ def _own_host() -> str:
     return socket.gethostname() + Path("/proc/sys/kernel/random/boot_id").read_text()
 
 
+def _spread_over(hosts: list[str], group: dist.ProcessGroup) -> Spread:
+    count = len(set(hosts))
+    ring, once = count / len(hosts) * (count > 1), (count - 1) / max(1, len(hosts) - 1)
+    is_ours = set(_torch_private.backend_names(group).values()) == {"tersum"}
+    return Spread(ring, once, once if is_ours else ring)
+
+
 class Hosts:
     """The hosts of the ranks."""
 
@@ -62,16 +69,15 @@ class Hosts:
         if group.group_name not in self._spreads:
             hosts = _groups.all_gather_json(_groups.backend_of(group), _own_host())
             self._of_rank.update(zip(dist.get_process_group_ranks(group), hosts))
-        return self.spread(group)
+            # From the answers: after reconfigure(), PyTorch may still list the earlier ranks.
+            self._spreads[group.group_name] = _spread_over(hosts, group)
+        return self._spreads[group.group_name]
 
     def spread(self, group: dist.ProcessGroup) -> Spread:
         """Of a group that has been asked, or of a part of one."""
         if group.group_name not in self._spreads:
             hosts = [self._of_rank[rank] for rank in dist.get_process_group_ranks(group)]
-            count = len(set(hosts))
-            ring, once = count / len(hosts) * (count > 1), (count - 1) / max(1, len(hosts) - 1)
-            is_ours = set(_torch_private.backend_names(group).values()) == {"tersum"}
-            self._spreads[group.group_name] = Spread(ring, once, once if is_ours else ring)
+            self._spreads[group.group_name] = _spread_over(hosts, group)
         return self._spreads[group.group_name]
 
 
