@@ -4,7 +4,12 @@ foreach(policy CMP0167 CMP0177)  # Boost's own package file; pip installs to "."
     cmake_policy(SET ${policy} NEW)
   endif()
 endforeach()
-project(tersum VERSION 0.1.0 LANGUAGES C CXX
+set(version_header ${CMAKE_CURRENT_SOURCE_DIR}/include/tersum/version.hpp)
+set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS ${version_header})
+file(STRINGS ${version_header} numbers REGEX "^#define TERSUM_VERSION_")
+string(REGEX MATCHALL "[0-9]+" numbers "${numbers}")
+list(JOIN numbers . numbers)
+project(tersum VERSION ${numbers} LANGUAGES C CXX
   DESCRIPTION "Gradient compression and communication scheduling for distributed deep learning")
 
 option(TERSUM_TESTS "Build the tests" ${PROJECT_IS_TOP_LEVEL})
@@ -14,6 +19,7 @@ option(TERSUM_TOOLS "Build tersum-run, tersum-info and tersum-perf" ON)
 option(TERSUM_WARNINGS_AS_ERRORS "Fail on warnings (for developers)" OFF)
 option(TERSUM_QUICK "Hardly optimise code without loops over tensors (for developers)" OFF)
 option(TERSUM_SIMGPU "Run the GPU code on the simulated GPU of tests/simgpu (for tests only)" OFF)
+option(TERSUM_SPDLOG_HEADER_ONLY "Compile spdlog and fmt in, and need neither at run time" OFF)
 set(TERSUM_CUDA AUTO CACHE STRING "Build the GPU room: AUTO (if nvcc is found), ON or OFF")
 set(TERSUM_SANITIZE "" CACHE STRING "Sanitizers, as for -fsanitize=: address,undefined or thread")
 
@@ -22,7 +28,7 @@ include(GNUInstallDirs)
 include(TersumOptions)
 include(TersumDependencies)
 
-# One target per room; each links only what docs/architecture.md allows it to include.
+# One target per room; each links only what docs/design/architecture.md allows it to include.
 add_library(tersum_include INTERFACE)
 target_include_directories(tersum_include INTERFACE
   $<BUILD_INTERFACE:${CMAKE_CURRENT_SOURCE_DIR}/include>

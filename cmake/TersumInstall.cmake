@@ -12,8 +12,8 @@ install(DIRECTORY ${PROJECT_SOURCE_DIR}/include/tersum DESTINATION ${CMAKE_INSTA
 configure_package_config_file(${PROJECT_SOURCE_DIR}/cmake/tersumConfig.cmake.in
   ${PROJECT_BINARY_DIR}/tersumConfig.cmake INSTALL_DESTINATION ${package_dir}
   NO_SET_AND_CHECK_MACRO)
-# Before 1.0 a new minor version may break programs.
-write_basic_package_version_file(${PROJECT_BINARY_DIR}/tersumConfigVersion.cmake COMPATIBILITY SameMinorVersion)
+# Programs that were written for an earlier version compile as they are.
+write_basic_package_version_file(${PROJECT_BINARY_DIR}/tersumConfigVersion.cmake COMPATIBILITY AnyNewerVersion)
 install(FILES ${PROJECT_BINARY_DIR}/tersumConfig.cmake ${PROJECT_BINARY_DIR}/tersumConfigVersion.cmake
   DESTINATION ${package_dir})
 
@@ -38,10 +38,12 @@ install(FILES ${PROJECT_BINARY_DIR}/tersum.pc DESTINATION ${pkgconfig_dir})
 install(FILES ${PROJECT_SOURCE_DIR}/LICENSE ${PROJECT_SOURCE_DIR}/README.md DESTINATION ${CMAKE_INSTALL_DOCDIR})
 install(DIRECTORY ${PROJECT_SOURCE_DIR}/docs DESTINATION ${CMAKE_INSTALL_DOCDIR} FILES_MATCHING PATTERN "*.md")
 
-# Libraries outside the system's folders (an UCX of one's own) are found where they were at build time.
-foreach(target tersum tersum-info tersum-perf tersum-plan tersum-server)
+# Libraries outside the system's folders (an UCX of one's own) are found where they were at build time. That is a RUNPATH,
+# whatever the linker's default: LD_LIBRARY_PATH goes first, so a UCX that PyTorch needs from there is not hidden.
+foreach(target tersum tersum-info tersum-perf tersum-plan tersum-server tersum-status)
   if(TARGET ${target})
     set_target_properties(${target} PROPERTIES INSTALL_RPATH_USE_LINK_PATH ON)
+    target_link_options(${target} PRIVATE LINKER:--enable-new-dtags)
   endif()
 endforeach()
 
@@ -70,6 +72,12 @@ endif()
 
 # The same package in the build folder, as links, for tests and for work on it: PYTHONPATH=build/release/python.
 set(package ${PROJECT_BINARY_DIR}/python/tersum)
+file(GLOB links ${package}/*)
+foreach(link IN LISTS links)
+  if(NOT EXISTS ${link})  # its module is gone
+    file(REMOVE ${link})
+  endif()
+endforeach()
 file(MAKE_DIRECTORY ${package})
 file(GLOB modules CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/integrations/tersum/*)
 list(FILTER modules EXCLUDE REGEX "/__pycache__$")

@@ -61,7 +61,7 @@ struct Preset {
   /// One line for tersum-info.
   std::string_view help;
 };
-/// docs/comparison.md shows how well each of them learns, with SGD and with Adam.
+/// bench/results/short_tasks.md shows how well each of them learns, with SGD and with Adam.
 const std::vector<Preset>& presets();
 
 /// What a training must have to learn with this method: "+ef". Empty: nothing.

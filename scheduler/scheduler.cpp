@@ -67,11 +67,8 @@ struct Scheduler::State {
 };
 
 Scheduler::Scheduler(const SchedulerOptions& options) : state_(std::make_unique<State>()) {
-  if (options.credit_bytes == 0) {
-    throw Error(Code::InvalidArgument,
-                "credit_bytes is 0, so nothing could be sent; give at least 1");
-  }
   state_->options = options;
+  set_credit(options.credit_bytes);
 }
 
 Scheduler::~Scheduler() = default;
@@ -134,6 +131,14 @@ void Scheduler::on_done(SliceId slice) {
   }
   s.in_flight_bytes -= found->second.bytes;
   s.records.erase(found);
+}
+
+void Scheduler::set_credit(std::size_t bytes) {
+  if (bytes == 0) {
+    throw Error(Code::InvalidArgument,
+                "credit_bytes is 0, so nothing could be sent; give at least 1");
+  }
+  state_->options.credit_bytes = bytes;
 }
 
 void Scheduler::reset() {

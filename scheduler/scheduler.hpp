@@ -68,6 +68,9 @@ class Scheduler {
   /// A granted slice has ended; its credit returns. Error InvalidState if it is not in flight.
   void on_done(SliceId slice);
 
+  /// For the grants to come: what is in flight stays there. Error InvalidArgument for 0 bytes.
+  void set_credit(std::size_t bytes);
+
   /// Forgets everything waiting and in flight, and all arrivals (after a failure).
   void reset();
 

@@ -16,7 +16,7 @@ struct Schedule {
 
 /// All of them with their published sizes, for these layers on this link. They exchange one bucket
 /// after the other, but for those that cut gradients: these have four parts starting up at a time.
-/// docs/scheduling.md has a table with the sources. Errors as simulate().
+/// docs/design/scheduling.md has a table with the sources. Errors as simulate().
 std::vector<Schedule> known_schedules(const std::vector<LayerCost>& layers, const LinkCost& link);
 
 }  // namespace tersum::scheduler

@@ -7,7 +7,8 @@ tersum_control_code(tersum_runtime)
 add_library(tersum::runtime ALIAS tersum_runtime)
 target_link_libraries(tersum_runtime
   PUBLIC tersum_include tersum_compressors tersum_scheduler tersum_transport Boost::headers Threads::Threads
-  PRIVATE tersum_options nlohmann_json::nlohmann_json spdlog::spdlog)
+    ${CMAKE_DL_LIBS} rt  # apart from libc before glibc 2.34
+  PRIVATE tersum_options nlohmann_json::nlohmann_json ${tersum_spdlog})
 if(TARGET tersum_cuda)
   file(GLOB_RECURSE device_sources CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/device/*.cpp)
   list(FILTER device_sources EXCLUDE REGEX "/no_device.cpp$")
@@ -24,8 +25,9 @@ set_source_files_properties(base/nvtx.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION 
 if(TERSUM_NVTX_INCLUDE_DIR)
   set_source_files_properties(base/nvtx.cpp PROPERTIES COMPILE_DEFINITIONS TERSUM_HAS_NVTX=1
     COMPILE_OPTIONS "-idirafter${TERSUM_NVTX_INCLUDE_DIR}")
-  target_link_libraries(tersum_runtime PUBLIC ${CMAKE_DL_LIBS})
 endif()
+# Highway compiles it once for every instruction set.
+set_source_files_properties(delta/differences.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 tersum_unity_by_folder(tersum_runtime)
 target_include_directories(tersum_runtime PUBLIC $<BUILD_INTERFACE:${TERSUM_ROOMS_DIR}/src>)
 target_compile_definitions(tersum_runtime PRIVATE TERSUM_BUILD_TYPE="${CMAKE_BUILD_TYPE}"
@@ -42,19 +44,17 @@ add_library(tersum::tersum ALIAS tersum)
 # As files, not as targets: who uses the installed library need not have these packages.
 set(private_libraries $<TARGET_LINKER_FILE:ucx::ucp> $<TARGET_LINKER_FILE:ucx::ucs>
   $<TARGET_LINKER_FILE:OpenSSL::SSL> $<TARGET_LINKER_FILE:OpenSSL::Crypto> ${HWY_LINK_LIBRARIES} ${ZSTD_LINK_LIBRARIES}
-  $<TARGET_LINKER_FILE:spdlog::spdlog>)
-if(TARGET fmt::fmt)  # under spdlog, in most distributions
-  list(APPEND private_libraries $<TARGET_LINKER_FILE:fmt::fmt>)
-endif()
+  ${tersum_spdlog_files})
 if(TARGET tersum_cuda)  # inside, so that users need no CUDA; the driver is found at run time
-  list(APPEND private_libraries $<TARGET_LINKER_FILE:CUDA::cudart_static> dl rt)
+  list(APPEND private_libraries $<TARGET_LINKER_FILE:CUDA::cudart_static>)
 endif()
-target_link_libraries(tersum PUBLIC tersum_include PRIVATE ${private_libraries} Threads::Threads ${CMAKE_DL_LIBS})
+target_link_libraries(tersum PUBLIC tersum_include PRIVATE ${private_libraries} Threads::Threads ${CMAKE_DL_LIBS} rt)
 # What else is inside (parts of spdlog, say) must not meet a user's own version of it.
 target_link_options(tersum PRIVATE LINKER:--version-script=${CMAKE_CURRENT_SOURCE_DIR}/tersum.map)
 # Its threads run on after dlclose().
 target_link_options(tersum PRIVATE LINKER:-z,nodelete)
-set_target_properties(tersum PROPERTIES VERSION ${PROJECT_VERSION} SOVERSION ${PROJECT_VERSION_MAJOR}
+# Programs that were linked before ask for libtersum.so.0, so the soname stays. tersum.map says what fits.
+set_target_properties(tersum PROPERTIES VERSION ${PROJECT_VERSION} SOVERSION 0
   LINK_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/tersum.map)
 
 if(TERSUM_TOOLS)

@@ -1,7 +1,7 @@
 # tersum-bench: every component by itself.
 find_package(benchmark REQUIRED)
 add_executable(tersum-bench
-  main.cpp compressors.cpp exchange.cpp join.cpp matcher.cpp reductions.cpp scheduler.cpp)
+  main.cpp changes.cpp compressors.cpp exchange.cpp join.cpp matcher.cpp reductions.cpp scheduler.cpp)
 target_link_libraries(tersum-bench
   PRIVATE tersum_runtime tersum_options benchmark::benchmark nlohmann_json::nlohmann_json CLI11::CLI11
   ${CMAKE_DL_LIBS})

@@ -40,6 +40,7 @@ void add(const std::string& name, Make make, std::size_t items = 0) {
 // One function for each component; each registers its benchmarks.
 void add_compressors();
 void add_reductions();
+void add_changes();
 void add_scheduler();
 void add_matcher();
 void add_exchange();

@@ -114,6 +114,7 @@ int run(int count, char** arguments) {
   });
   add_compressors();
   add_reductions();
+  add_changes();
   add_exchange();
   add_scheduler();
   add_matcher();

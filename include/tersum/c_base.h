@@ -43,7 +43,20 @@ TERSUM_API const char* tersum_last_error(void);
 /** World rank of the process at fault in that failure, or -1 if none is known. */
 TERSUM_API int tersum_last_error_rank(void);
 
-/** "0.1.0": version of the library at run time. Static memory. */
+/** A finer reason beside the code, where a program may want to go on. Values never change. */
+enum {
+  TERSUM_REASON_NONE = 0,
+  TERSUM_REASON_NO_CHECKPOINT = 1,   /**< these bytes were not saved by an exchange */
+  TERSUM_REASON_DAMAGED = 2,         /**< the checkpoint is cut off, or not as it was saved */
+  TERSUM_REASON_OTHER_RANK = 3,      /**< another rank has saved it, or a job of another size */
+  TERSUM_REASON_OTHER_SHAPE = 4,     /**< a gradient had another number of elements */
+  TERSUM_REASON_SHARED_RESIDUALS = 5 /**< the ranks of a host share their residuals */
+};
+
+/** The reason of that failure: one of the values above. */
+TERSUM_API int tersum_last_error_reason(void);
+
+/** The version of the library at run time, as "1.2.3". Static memory. */
 TERSUM_API const char* tersum_version(void);
 
 /* ---- elements and operators ---- */

@@ -75,14 +75,11 @@ TERSUM_API int tersum_comm_create_group(tersum_comm_t* comm, const int* ranks, s
 /** Ends all pending calls on this group, on all ranks, with TERSUM_ABORTED and `reason`. Later
  * calls fail the same way. Does not block. */
 TERSUM_API int tersum_comm_abort(tersum_comm_t* comm, const char* reason);
-
 /** Replaces TERSUM_TIMEOUT_MS for this group on this rank: for later calls, for the steps of its
  * exchanges, and for groups that are made of it later. More than a year counts as a year. */
 TERSUM_API int tersum_comm_set_timeout(tersum_comm_t* comm, int64_t timeout_ms);
-
 /** TERSUM_OK, or the code of the error that ended this group, which becomes the last error. */
 TERSUM_API int tersum_comm_status(const tersum_comm_t* comm);
-
 /** A work that fails with the job's first timeout or lost rank, in whichever rank's call. */
 TERSUM_API int tersum_comm_watch(const tersum_comm_t* comm, tersum_work_t** work);
 
@@ -94,6 +91,9 @@ TERSUM_API int tersum_comm_sent_bytes(const tersum_comm_t* comm, uint64_t* bytes
  * error. The last communicator of a job says good-bye to the other ranks, which takes at most
  * TERSUM_SHUTDOWN_TIMEOUT_MS. */
 TERSUM_API int tersum_comm_destroy(tersum_comm_t* comm);
+/** From now on the job says that good-bye on a thread of its own, for which only exit() waits: freeing
+ * its last communicator or exchange does not block. Wait for pending work before you free them. */
+TERSUM_API int tersum_comm_leave_in_background(tersum_comm_t* comm);
 
 /* ---- collectives ---- */
 

@@ -2,10 +2,10 @@
  *
  * tersum_all_gather(), tersum_send(), tersum_receive() and tersum_send_receive() take a spec in
  * tersum_call_options_t::compressor. CallOptions::compressor in tersum/communicator.hpp has the
- * rules. */
+ * rules. tersum_delta_all_gather() loses nothing: it sends what has changed. */
 #pragma once
 
-#include "tersum/c_base.h"
+#include "tersum/c_communicator.h"
 
 #ifdef __cplusplus
 extern "C" {
@@ -16,6 +16,37 @@ extern "C" {
  * sent. TERSUM_INVALID_ARGUMENT for a spec or dtype that such a call would refuse. */
 TERSUM_API int tersum_compressed_bytes(const char* compressor, size_t count, tersum_dtype_t dtype,
                                        size_t* bytes);
+
+/** An all-gather that remembers. DeltaGather in tersum/named_calls.hpp has the rules. */
+typedef struct tersum_delta tersum_delta_t;
+
+/** Of one rank, so far. */
+typedef struct tersum_delta_statistics {
+  size_t size;               /**< set it to sizeof(tersum_delta_statistics_t) */
+  uint64_t sent_bytes;       /**< to other ranks, without the transport's headers */
+  uint64_t link_sent_bytes;  /**< those of them that went to other hosts */
+  uint64_t capacity_bytes;   /**< what each host may keep; 0 inside one host */
+  uint64_t remembered_bytes; /**< what each host keeps */
+  uint64_t mended_pieces;    /**< failed their hash here, and came again whole */
+} tersum_delta_statistics_t;
+
+/** All ranks call it; it blocks. keys[count] get their memory now: bytes[count] are the sizes of
+ * their whole results. Both may be NULL if count is 0. `local_ranks`: the processes on this host that
+ * keep such copies; 0: those of this job. Give it back with tersum_delta_destroy(). */
+TERSUM_API int tersum_delta_create(tersum_comm_t* comm, const char* const* keys,
+                                   const size_t* bytes, size_t count, int local_ranks,
+                                   tersum_delta_t** delta);
+
+/** Collects input[bytes] of all ranks in output[bytes * ranks], in host memory. Between hosts only
+ * travels what has changed since the last call with this key. With `work` NULL it blocks. */
+TERSUM_API int tersum_delta_all_gather(tersum_delta_t* delta, const char* key, const void* input,
+                                       void* output, size_t bytes, tersum_work_t** work);
+
+TERSUM_API int tersum_delta_get_statistics(const tersum_delta_t* delta,
+                                           tersum_delta_statistics_t* statistics);
+
+/** Frees the copies. Pending calls end with TERSUM_ABORTED. NULL is allowed. */
+TERSUM_API int tersum_delta_destroy(tersum_delta_t* delta);
 
 #ifdef __cplusplus
 }

@@ -52,15 +52,24 @@ typedef struct tersum_elastic_step {
 TERSUM_API int tersum_elastic_create(const tersum_elastic_options_t* options,
                                      const tersum_config_t* config, tersum_elastic_t** job);
 
+/** The same for a member of several ranks: those of `member`, which all call it. */
+TERSUM_API int tersum_elastic_create_member(const tersum_elastic_options_t* options,
+                                            tersum_comm_t* member, const tersum_config_t* config,
+                                            tersum_elastic_t** job);
+
 /** Where this process listens, as "host:port". Valid as long as the job. */
 TERSUM_API int tersum_elastic_address(const tersum_elastic_t* job, const char** address);
 
-/** Declares gradients[count] in host memory that are averaged together, before the first step.
+/** Declares gradients[count] that are averaged together, before the first step.
  * *exchange is their number: 0, 1, ... `options` may be NULL. */
 TERSUM_API int tersum_elastic_add_exchange(tersum_elastic_t* job,
                                            const tersum_gradient_t* gradients, size_t count,
                                            const tersum_exchange_options_t* options,
                                            size_t* exchange);
+
+/** As tersum_exchange_momentum(), for gradient `index` of an exchange. */
+TERSUM_API int tersum_elastic_momentum(const tersum_elastic_t* job, size_t exchange, size_t index,
+                                       double* momentum);
 
 /** Between steps, when the program's state is whole. Lets newcomers in. All ranks get the same
  * members, among which to divide the step's work. */
@@ -76,6 +85,10 @@ TERSUM_API int tersum_elastic_wait_for_all(tersum_elastic_t* job);
 TERSUM_API int tersum_elastic_submit(tersum_elastic_t* job, size_t exchange, size_t index,
                                      void* data);
 
+/** The same for GPU memory, which is read once the present work of `stream` is done. */
+TERSUM_API int tersum_elastic_submit_on(tersum_elastic_t* job, size_t exchange, size_t index,
+                                        void* data, void* stream);
+
 /** In place of all submits: this rank has nothing for the step, and makes no update. */
 TERSUM_API int tersum_elastic_skip(tersum_elastic_t* job, size_t exchange);
 
@@ -90,6 +103,26 @@ TERSUM_API int tersum_sync_create_elastic(tersum_elastic_t* job,
 
 /** The step that was finished last, as a sync round does it. All zeros if another one has begun. */
 TERSUM_API int tersum_elastic_finished_step(tersum_elastic_t* job, tersum_elastic_step_t* step);
+
+/** Multiplies the residuals of an exchange before its next step. */
+TERSUM_API int tersum_elastic_scale_residuals(tersum_elastic_t* job, size_t exchange,
+                                              double factor);
+
+/** *has_state is 0 if no compressor remembers anything between steps. */
+TERSUM_API int tersum_elastic_has_state(const tersum_elastic_t* job, int* has_state);
+
+/** Between steps: points *data to this rank's residuals and step numbers, of *bytes bytes. They are
+ * valid until the next call that takes the job. */
+TERSUM_API int tersum_elastic_save(tersum_elastic_t* job, const void** data, size_t* bytes);
+
+/** Restores `count` results of tersum_elastic_save(): data[i], of bytes[i] bytes. */
+TERSUM_API int tersum_elastic_load(tersum_elastic_t* job, const void* const* data,
+                                   const size_t* bytes, size_t count, int of_this_rank);
+
+/** Between steps: gives own[own_bytes] to all members that call it. It gets *count parts:
+ * (*data)[i], of (*bytes)[i] bytes. They are valid until the next call that takes the job. */
+TERSUM_API int tersum_elastic_gather(tersum_elastic_t* job, const void* own, size_t own_bytes,
+                                     const void* const** data, const size_t** bytes, size_t* count);
 
 /** Between steps: hands this rank's residuals to one that stays, and leaves. */
 TERSUM_API int tersum_elastic_leave(tersum_elastic_t* job);

@@ -103,8 +103,8 @@ TERSUM_API int tersum_exchange_submit_bucket(tersum_exchange_t* exchange,
                                              void* stream, tersum_work_t** work);
 
 /** Says that the gradients which have not been submitted have no values in this step: parameters that
- * were not used. All ranks must skip the same ones, or the step ends with TERSUM_MISMATCH. Never
- * blocks. TERSUM_UNSUPPORTED for gradients in GPU memory: submit zeros. */
+ * were not used. All ranks must skip the same ones, or the step ends with TERSUM_MISMATCH. A
+ * residual waits for its parameter's next gradient. Never blocks. */
 TERSUM_API int tersum_exchange_skip_rest(tersum_exchange_t* exchange);
 
 /** Waits for one gradient of this step and returns its outcome. TERSUM_INVALID_STATE if it was not
@@ -171,6 +171,54 @@ TERSUM_API int tersum_exchange_plan_hash(const tersum_exchange_t* exchange, uint
 /** Frees an exchange; NULL is allowed. Call tersum_exchange_wait_all() first. No thread may use the
  * exchange any more. */
 TERSUM_API int tersum_exchange_destroy(tersum_exchange_t* exchange);
+
+/* ---- checkpoints, and residuals by name ---- */
+
+/** A view of one rank's checkpoint of an exchange, of any release. Any thread may use it. */
+typedef struct tersum_checkpoint tersum_checkpoint_t;
+
+/** What a checkpoint says about itself. */
+typedef struct tersum_checkpoint_info {
+  size_t size;   /**< sizeof(tersum_checkpoint_info_t), set by the caller */
+  uint64_t step; /**< the number of the next step */
+  int rank;      /**< who has saved it */
+  int ranks;     /**< among how many */
+  int sums;      /**< 1: the exchange summed. 0: it averaged, or the format (1 or 2) does not say */
+  int has_state; /**< 0: no compressor remembered anything */
+} tersum_checkpoint_info_t;
+
+/** What error feedback has yet to send of one gradient, as an addend to one rank's next gradient. */
+typedef struct tersum_residual {
+  const char* key;     /**< the gradient's name */
+  const float* values; /**< in host memory */
+  size_t count;        /**< of the values */
+} tersum_residual_t;
+
+/** Reads data[bytes], which must stay until tersum_checkpoint_destroy(). TERSUM_INVALID_ARGUMENT
+ * unless they are intact: see tersum_last_error_reason(). */
+TERSUM_API int tersum_checkpoint_open(const void* data, size_t bytes,
+                                      tersum_checkpoint_t** checkpoint);
+
+/** Set info->size first. */
+TERSUM_API int tersum_checkpoint_get_info(const tersum_checkpoint_t* checkpoint,
+                                          tersum_checkpoint_info_t* info);
+
+/** (*residuals)[*count], in memory of the checkpoint: those of the gradients whose state is one
+ * array. Over all ranks' checkpoints they add up to all that was owed. TERSUM_INVALID_ARGUMENT for
+ * formats 1 and 2, which name no gradients. */
+TERSUM_API int tersum_checkpoint_residuals(tersum_checkpoint_t* checkpoint,
+                                           const tersum_residual_t** residuals, size_t* count);
+
+/** Frees the view; NULL is allowed. */
+TERSUM_API int tersum_checkpoint_destroy(tersum_checkpoint_t* checkpoint);
+
+/** This rank's residuals become residuals[count], and those of other gradients zero. Compressors
+ * without error feedback take none. Otherwise as tersum_exchange_load(); the step's number stays. */
+TERSUM_API int tersum_exchange_set_residuals(tersum_exchange_t* exchange,
+                                             const tersum_residual_t* residuals, size_t count);
+
+/** Drops all that compressors remember, and counts the steps from 0. Between steps, on all ranks. */
+TERSUM_API int tersum_exchange_reset(tersum_exchange_t* exchange);
 
 #ifdef __cplusplus
 }

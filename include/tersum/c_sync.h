@@ -42,7 +42,7 @@ typedef struct tersum_sync_statistics {
 TERSUM_API int tersum_sync_takes(const char* method, int* gpu_memory, int* gradients);
 
 /** Keeps parameters[count] together by `method`: "diloco:steps=100|qint:bits=4+ef".
- * docs/synchronisation.md has all methods. Blocks until all ranks have called it; their parameters
+ * docs/reference/sync.md has all methods. Blocks until all ranks have called it; their parameters
  * become those of rank 0. Free it with tersum_sync_destroy(). */
 TERSUM_API int tersum_sync_create(tersum_comm_t* comm, const tersum_sync_parameter_t* parameters,
                                   size_t count, const char* method, tersum_sync_t** sync);

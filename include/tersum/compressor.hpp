@@ -1,4 +1,4 @@
-// Compressor: the interface of a compression method. docs/adding-a-compressor.md shows a whole one.
+// Compressor: the interface of a compression method. See docs/design/adding-a-compressor.md.
 #pragma once
 
 #include <cstddef>

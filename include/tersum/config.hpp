@@ -13,7 +13,7 @@
 namespace tersum {
 
 /// All settings. A member that the program sets beats the environment variable, which beats the
-/// default. `tersum-info` and README.md list ranges and meanings.
+/// default. `tersum-info` and docs/reference/settings.md list ranges and meanings.
 struct Config {
   // Who this process is. -1 and empty: the launcher says (tersum-run, torchrun, Open MPI, MPICH,
   // Slurm). Without a launcher the job has one rank.
@@ -81,13 +81,13 @@ struct Config {
   /// for large models on three ranks or more
   std::size_t slice_bytes = 0;
   /// TERSUM_CREDIT_BYTES: bytes of slices in flight at once; 0: four slices, at least 8 MiB, for each
-  /// connection
+  /// connection, and less on a slow link
   std::size_t credit_bytes = 0;
   /// TERSUM_DEVICE_SLICE_BYTES: slice_bytes when all gradients are on GPUs; 0: 32 MiB inside a
   /// host, 16 MiB between hosts
   std::size_t device_slice_bytes = 0;
   /// TERSUM_DEVICE_CREDIT_BYTES: credit_bytes when all gradients are on GPUs; 0: 256 MiB inside a
-  /// host, 64 MiB between hosts
+  /// host, 64 MiB between hosts, and less on a slow link
   std::size_t device_credit_bytes = 0;
   /// TERSUM_POLICY: priority | fifo | dear. Which slice goes first
   std::string policy = "priority";
@@ -124,6 +124,9 @@ struct Config {
   int traffic_class = 0;
   /// TERSUM_TCP_STEERING: on | off. Whether Tersum sizes the kernel's queues on slow, near links
   std::string tcp_steering = "on";
+
+  /// TERSUM_DELTA_BYTES: the most that a DeltaGather keeps on each host; 0: half of the free memory
+  std::size_t delta_bytes = 0;
 
   /// The defaults, with what the environment sets. Error InvalidArgument for an unknown TERSUM_*
   /// name or a bad value; the message says what is allowed.

@@ -1,4 +1,4 @@
-// ElasticJob: a job whose ranks may be started and killed at any time. docs/elastic.md says what holds.
+// ElasticJob: a job whose ranks may be started and killed at any time. See docs/reference/elastic.md.
 #pragma once
 
 #include <chrono>
@@ -89,14 +89,27 @@ class ElasticJob {
   /// Listens. The first begin_step() joins. Error InvalidArgument names a wrong option, and System a
   /// port that is taken.
   explicit ElasticJob(ElasticOptions options, const Config& config = Config::from_environment());
+  /// The ranks of `member` are one member together, as those of a host with a sharded model. All of
+  /// them call this, and then all other functions alike. Each exchanges with the same rank of the
+  /// other members, which have equally many. Only rank 0 listens; min_ranks counts all ranks.
+  ///
+  /// All ranks get the same steps, and a step counts for all of them or for none. When one is lost,
+  /// the member leaves the job, and its other ranks get PeerLost. Members of several ranks replay no
+  /// steps: `hash` is not used, and `grace` is Unsupported.
+  ElasticJob(ElasticOptions options, const Communicator& member,
+             const Config& config = Config::from_environment());
 
   /// Where this process listens: newcomers can join it there once it is a member.
   std::string address() const;
 
   /// Declares gradients that are averaged together, and returns their number: 0, 1, ... Each step
   /// uses one such exchange. Call it before the first step, alike on all ranks. Error Unsupported
-  /// for GPU memory, owners, integers, sums, and compressors that apply momentum.
+  /// for owners, integers and sums. Gradients in GPU memory are on the current GPU, where the job
+  /// keeps two more copies of them.
   std::size_t add_exchange(std::vector<Gradient> gradients, const ExchangeOptions& options = {});
+  /// As GradientExchange::momentum(). If it is not 0, the gradient's result is the velocity of all
+  /// members, so it also divides by those that skip the step or are late.
+  double momentum(std::size_t exchange, std::size_t index) const;
 
   /// Call it between steps, when the program's state is whole. Newcomers are let in here; else it
   /// does not communicate. All ranks get the same members, among which to divide the step's work.
@@ -113,9 +126,11 @@ class ElasticJob {
   /// one that a rank may skip.
   void wait_for_all();
 
-  /// Hands gradient `index` of an exchange over: data[count] in host memory, as it was declared.
-  /// Leave it alone until finish_step() has returned. Never blocks.
+  /// Hands gradient `index` of an exchange over: data[count], as it was declared.
+  /// Leave it alone until finish_step() has returned. Never waits for other ranks.
   void submit(std::size_t exchange, std::size_t index, void* data);
+  /// The same for GPU memory, which is read once the present work of `stream` is done.
+  void submit(std::size_t exchange, std::size_t index, void* data, Stream stream);
   /// In place of all submit(): this rank has nothing for the step, and makes no update. It gets
   /// the state of the others in the next begin_step().
   void skip(std::size_t exchange);
@@ -127,6 +142,24 @@ class ElasticJob {
   ElasticStep finish_step();
   /// What finish_step() has returned, until another step begins. For a ModelSync's rounds.
   std::optional<ElasticStep> finished_step() const;
+
+  /// Multiplies the residuals of an exchange before its next step, as when a loss scale changes.
+  void scale_residuals(std::size_t exchange, double factor);
+  /// False if no compressor remembers anything between steps.
+  bool has_state() const;
+
+  /// Between steps: this rank's residuals, and the step numbers that random draws depend on.
+  std::vector<std::byte> save();
+  /// Restores what save() gave in an earlier job. Error InvalidArgument if the bytes do not fit.
+  /// - Before the first begin_step() it takes the step numbers. Those of the founder count.
+  /// - After it, and before a submit(), this rank's residuals become the sum of the given ones. All
+  ///   members call it then, with the same `of_this_rank`. That says that each has exactly what the
+  ///   member of its rank saved, in a job of this size: the job then goes on with the same bits.
+  void load(std::span<const std::span<const std::byte>> saved, bool of_this_rank);
+  /// Between steps: the bytes of all members that call it, in no certain order. It waits until each
+  /// of the others has called it or has submitted a gradient. If the members change meanwhile, it
+  /// may give only this rank's own.
+  std::vector<std::vector<std::byte>> gather(std::span<const std::byte> own);
 
   /// Between steps: hands this rank's residuals to one that stays, and leaves. Blocks until the
   /// others have submitted a gradient, or leave as well. Does nothing if this rank is out. Without

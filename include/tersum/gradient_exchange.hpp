@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "tersum/communicator.hpp"
+#include "tersum/exchange/checkpoint.hpp"
 
 namespace tersum {
 
@@ -176,8 +177,7 @@ class GradientExchange {
 
   /// Says that the gradients which have not been submitted have no values in this step: parameters
   /// that were not used. All ranks must skip the same ones, or the step ends with Error Mismatch.
-  /// Their residuals wait. Never blocks. Error Unsupported for gradients in GPU memory: submit
-  /// zeros.
+  /// A residual waits for its parameter's next gradient. Never blocks.
   void skip_rest();
 
   /// Waits for one gradient of this step and throws its Error. InvalidState if it was not
@@ -214,6 +214,11 @@ class GradientExchange {
   /// For jobs that ranks leave and join: what this process has saved, in a job of whatever size, as
   /// whatever rank. Call it before the first step. What the ranks owed that have left is lost.
   void take_over(std::span<const std::byte> bytes);
+  /// This rank's residuals become these, and those of other gradients zero. Compressors without
+  /// error feedback take none. Otherwise as load(); the step's number stays.
+  void set_residuals(std::span<const Residual> residuals);
+  /// Drops all that compressors remember, and counts the steps from 0. Between steps, on all ranks.
+  void reset();
   /// Multiplies all that is owed. Call it between steps, on all ranks, when the gradients' scale
   /// changes: with the new scale over the old one. Error InvalidArgument unless it is positive.
   void scale_residuals(double factor);

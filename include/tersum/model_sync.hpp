@@ -1,5 +1,5 @@
 // ModelSync: keeps the models of all ranks together with rarer, later or smaller meetings than one
-// all-reduce in every step. docs/synchronisation.md says which method suits whom.
+// all-reduce in every step. docs/reference/sync.md says which method suits whom.
 #pragma once
 
 #include <cstddef>
@@ -180,8 +180,9 @@ class ModelSync {
   /// In an elastic job, before its first step. Each sync round is a step of the job, and so is
   /// average(): call ElasticJob::begin_step() at the start, and when finished_step() says so. The
   /// state for newcomers must hold the parameters and save(). A round blocks where it starts, also
-  /// with a delay; SyncStatistics::dense_bytes stays 0. Error Unsupported unless all ranks average
-  /// parameters or deltas in host memory, without a warm-up.
+  /// with a delay; SyncStatistics::dense_bytes stays 0. Error Unsupported unless all ranks meet.
+  /// While needs_gradients(), as in a warm-up, the program averages them by an exchange of the job
+  /// in place of before_update(), and so keeps the ranks' parameters equal.
   ModelSync(const ElasticJob& job, std::vector<SyncParameter> parameters, const SyncPlan& plan);
 
   /// When the gradients are there, before the optimizer uses them: averages them, if the plan says so.

@@ -1,10 +1,12 @@
-// NamedCalls: collectives that meet by their names, in whatever order the ranks make them.
+// Collectives with names. NamedCalls meet by them, in whatever order the ranks make them. A
+// DeltaGather remembers the last result of each name, and sends only what has changed.
 #pragma once
 
 #include <cstddef>
 #include <cstdint>
 #include <memory>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "tersum/communicator.hpp"
@@ -13,6 +15,7 @@
 
 namespace tersum {
 
+class DeltaMemory;
 class NamedState;
 class NamedWorkState;
 
@@ -119,6 +122,60 @@ class NamedCalls {
 
  private:
   std::shared_ptr<NamedState> state_;
+};
+
+/// A result that a DeltaGather will be asked for.
+struct DeltaKey {
+  std::string key;
+  std::size_t bytes = 0;  ///< of all ranks together
+};
+
+/// Of one rank of a DeltaGather, so far.
+struct DeltaStatistics {
+  std::uint64_t sent_bytes = 0;        ///< to other ranks, without the transport's headers
+  std::uint64_t link_sent_bytes = 0;   ///< those of them that went to other hosts
+  std::uint64_t capacity_bytes = 0;    ///< what each host may keep; 0 inside one host
+  std::uint64_t remembered_bytes = 0;  ///< what each host keeps
+  std::uint64_t mended_pieces = 0;     ///< failed their hash here, and came again whole
+};
+
+/// An all-gather that remembers: between hosts only the bytes travel that have changed since the
+/// last call with the same key. The result is always that of Communicator::all_gather().
+///
+/// - Each host keeps one copy of each key's last result in host memory, divided among its ranks.
+///   Changes cross a link once for each host. What they would not shrink travels as it is.
+/// - Each piece of 1 MiB that is made from a copy is checked against a hash of the owner's input.
+///   If either copy was damaged, the piece is sent again whole, and the log says so.
+/// - Copies may take half of the free memory, or as much of it as TERSUM_DELTA_BYTES says. The host
+///   with the least decides. Keys that do not fit travel whole; the log says so, with the sizes.
+/// - Inside one host nothing is kept.
+///
+/// A handle that is cheap to copy. With the last one pending calls end with Aborted.
+class DeltaGather {
+ public:
+  DeltaGather() = default;
+  /// All ranks of the communicator call it; it blocks. Its calls meet none of the communicator's.
+  /// `planned` keys get their memory now, in this order; Error Mismatch unless all ranks give the
+  /// same. Other keys get what is left. `local_ranks`: the processes on this host that keep such
+  /// copies, in whatever group; they share the free memory. At least those of this job count.
+  explicit DeltaGather(const Communicator& communicator, const std::vector<DeltaKey>& planned = {},
+                       int local_ranks = 0);
+
+  /// Collects input[bytes] of all ranks in output[bytes * ranks], both in host memory. The input is
+  /// this rank's part of the output, or lies outside of it. Any thread; all ranks make the same
+  /// calls in the same order, and several may be pending. A key may change its length.
+  ///
+  /// Errors are those of a Communicator's calls; different keys are a Mismatch. A failed call
+  /// leaves the input unchanged, and anything in the rest of the output.
+  Work all_gather(std::string_view key, const void* input, void* output, std::size_t bytes) const;
+
+  DeltaStatistics statistics() const;
+
+  const std::shared_ptr<DeltaMemory>& memory() const noexcept { return memory_; }
+
+ private:
+  Communicator communicator_;
+  std::shared_ptr<DeltaMemory> memory_;
 };
 
 }  // namespace tersum

@@ -1,5 +1,5 @@
 // Parameter server: a model's values live on servers. Workers push gradients there and pull values,
-// each at its own pace. Workers and servers may die and come back. docs/parameter-server.md
+// each at its own pace. Workers and servers may die and come back. docs/reference/parameter-server.md
 #pragma once
 
 #include <chrono>

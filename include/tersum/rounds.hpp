@@ -1,6 +1,6 @@
 // RoundsCompressor: the interface of methods whose ranks talk several times in a step. PowerSGD
 // sums one factor before it computes the other; others need a common scale, or indices that a
-// leader chooses. docs/adding-a-compressor.md shows a whole one.
+// leader chooses. See docs/design/adding-a-compressor.md.
 #pragma once
 
 #include <coroutine>

@@ -6,6 +6,7 @@
 #include "tersum/config.hpp"
 #include "tersum/elastic_job.hpp"
 #include "tersum/error.hpp"
+#include "tersum/exchange/checkpoint.hpp"
 #include "tersum/gradient_exchange.hpp"
 #include "tersum/model_sync.hpp"
 #include "tersum/named_calls.hpp"

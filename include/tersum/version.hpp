@@ -1,13 +1,14 @@
 // The version of these headers, and of the library at run time.
 #pragma once
 
-#define TERSUM_VERSION_MAJOR 0
-#define TERSUM_VERSION_MINOR 1
+// The only place where it stands: CMakeLists.txt and pyproject.toml read these three lines.
+#define TERSUM_VERSION_MAJOR 1
+#define TERSUM_VERSION_MINOR 0
 #define TERSUM_VERSION_PATCH 0
 
 namespace tersum {
 
-/// "0.1.0": the library's own version.
+/// The library's own version, as "MAJOR.MINOR.PATCH".
 const char* version() noexcept;
 
 }  // namespace tersum

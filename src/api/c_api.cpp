@@ -13,6 +13,7 @@ struct LastError {
   std::string text;
   const char* fixed_text = nullptr;  // stands in when there was no memory for `text`
   int rank = -1;
+  Reason reason = Reason::None;
 };
 thread_local LastError last_error;
 
@@ -29,6 +30,12 @@ static_assert(TERSUM_OK == value(Code::Ok) &&
               TERSUM_MISMATCH == value(Code::Mismatch) &&
               TERSUM_PROTOCOL == value(Code::Protocol) && TERSUM_ABORTED == value(Code::Aborted) &&
               TERSUM_SYSTEM == value(Code::System) && TERSUM_INTERNAL == value(Code::Internal));
+static_assert(TERSUM_REASON_NONE == value(Reason::None) &&
+              TERSUM_REASON_NO_CHECKPOINT == value(Reason::NoCheckpoint) &&
+              TERSUM_REASON_DAMAGED == value(Reason::Damaged) &&
+              TERSUM_REASON_OTHER_RANK == value(Reason::OtherRank) &&
+              TERSUM_REASON_OTHER_SHAPE == value(Reason::OtherShape) &&
+              TERSUM_REASON_SHARED_RESIDUALS == value(Reason::SharedResiduals));
 static_assert(TERSUM_INT8 == value(DType::Int8) && TERSUM_UINT8 == value(DType::UInt8) &&
               TERSUM_INT16 == value(DType::Int16) && TERSUM_INT32 == value(DType::Int32) &&
               TERSUM_INT64 == value(DType::Int64) && TERSUM_BOOL == value(DType::Bool) &&
@@ -56,6 +63,7 @@ static_assert(TERSUM_STAGE_PLANNED == value(Stage::Planned) &&
 int remember_fixed(Code code, const char* text) noexcept {
   last_error.fixed_text = text;
   last_error.rank = -1;
+  last_error.reason = Reason::None;
   return value(code);
 }
 
@@ -67,6 +75,7 @@ int remember(const Status& status) noexcept {
     last_error.text = status.to_string();
     last_error.fixed_text = nullptr;
     last_error.rank = status.rank();
+    last_error.reason = Reason::None;
     return value(status.code());
   } catch (...) {
     return remember_fixed(status.code(), "an error occurred, but no memory is left to describe it");
@@ -76,6 +85,10 @@ int remember(const Status& status) noexcept {
 int remember_current() noexcept {
   try {
     throw;
+  } catch (const CheckpointError& error) {
+    const int code = remember(error.status());
+    last_error.reason = error.reason();
+    return code;
   } catch (const Error& error) {
     return remember(error.status());
   } catch (const std::bad_alloc&) {
@@ -130,6 +143,10 @@ const char* tersum_last_error(void) {
 
 int tersum_last_error_rank(void) {
   return tersum::c_api::last_error.rank;
+}
+
+int tersum_last_error_reason(void) {
+  return static_cast<int>(tersum::c_api::last_error.reason);
 }
 
 const char* tersum_version(void) {

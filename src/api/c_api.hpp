@@ -33,7 +33,10 @@ struct tersum_exchange {
 struct tersum_elastic {
   tersum::ElasticJob job;
   std::string address;
-  std::vector<std::uint64_t> members, late;  // of the last step that was given out
+  std::vector<std::uint64_t> members{}, late{};  // of the last step that was given out
+  std::vector<std::vector<std::byte>> parts{};   // that were saved or gathered last
+  std::vector<const void*> pointers{};           // to these
+  std::vector<std::size_t> sizes{};
 };
 
 namespace tersum::c_api {

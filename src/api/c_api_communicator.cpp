@@ -152,6 +152,11 @@ int tersum_comm_share_device(tersum_comm_t* comm) {
   return guarded([&] { required(comm, "comm").communicator.share_device(); });
 }
 
+int tersum_comm_leave_in_background(tersum_comm_t* comm) {
+  return guarded(
+      [&] { required(comm, "comm").communicator.state()->session->leave_in_background(); });
+}
+
 int tersum_comm_sent_bytes(const tersum_comm_t* comm, uint64_t* bytes) {
   return guarded(
       [&] { required(bytes, "bytes") = required(comm, "comm").communicator.sent_bytes(); });

@@ -1,5 +1,6 @@
 // C interface: elastic jobs.
 #include <string>
+#include <tuple>
 #include <vector>
 
 #include "src/api/c_api.hpp"
@@ -47,6 +48,7 @@ int give_step(tersum_elastic_t* job, tersum_elastic_step_t* step, const Call& ca
   return guarded([&] {
     auto& result = required(step, "step");
     ElasticStep made = std::invoke(call, required(job, "job").job);
+    job->parts.clear();
     job->members = std::move(made.members);
     job->late = std::move(made.late);
     result = {made.number,         made.epoch,       made.id,          job->members.data(),
@@ -62,12 +64,19 @@ using tersum::ElasticJob;
 
 int tersum_elastic_create(const tersum_elastic_options_t* options, const tersum_config_t* config,
                           tersum_elastic_t** job) {
+  tersum_comm alone;
+  return tersum_elastic_create_member(options, &alone, config, job);
+}
+
+int tersum_elastic_create_member(const tersum_elastic_options_t* options, tersum_comm_t* member,
+                                 const tersum_config_t* config, tersum_elastic_t** job) {
   return guarded([&] {
     auto& result = required(job, "job");
     const ElasticJob made(elastic_options_of(required(options, "options")),
+                          required(member, "member").communicator,
                           config != nullptr ? tersum::config_from(config->settings)
                                             : tersum::Config::from_environment());
-    result = new tersum_elastic{made, made.address(), {}, {}};
+    result = new tersum_elastic{made, made.address()};
   });
 }
 
@@ -83,6 +92,12 @@ int tersum_elastic_add_exchange(tersum_elastic_t* job, const tersum_gradient_t* 
     result = required(job, "job")
                  .job.add_exchange(gradients_of(gradients, count), exchange_options_of(options));
   });
+}
+
+int tersum_elastic_momentum(const tersum_elastic_t* job, size_t exchange, size_t index,
+                            double* momentum) {
+  return guarded(
+      [&] { required(momentum, "momentum") = required(job, "job").job.momentum(exchange, index); });
 }
 
 int tersum_elastic_begin_step(tersum_elastic_t* job, tersum_elastic_step_t* step) {
@@ -101,6 +116,11 @@ int tersum_elastic_submit(tersum_elastic_t* job, size_t exchange, size_t index, 
   return guarded([&] { required(job, "job").job.submit(exchange, index, data); });
 }
 
+int tersum_elastic_submit_on(tersum_elastic_t* job, size_t exchange, size_t index, void* data,
+                             void* stream) {
+  return guarded([&] { required(job, "job").job.submit(exchange, index, data, {stream}); });
+}
+
 int tersum_elastic_skip(tersum_elastic_t* job, size_t exchange) {
   return guarded([&] { required(job, "job").job.skip(exchange); });
 }
@@ -112,6 +132,57 @@ int tersum_elastic_finish_step(tersum_elastic_t* job, tersum_elastic_step_t* ste
 int tersum_elastic_finished_step(tersum_elastic_t* job, tersum_elastic_step_t* step) {
   return give_step(job, step, [](const ElasticJob& elastic) {
     return elastic.finished_step().value_or(tersum::ElasticStep());
+  });
+}
+
+int tersum_elastic_scale_residuals(tersum_elastic_t* job, size_t exchange, double factor) {
+  return guarded([&] { required(job, "job").job.scale_residuals(exchange, factor); });
+}
+
+int tersum_elastic_has_state(const tersum_elastic_t* job, int* has_state) {
+  return guarded(
+      [&] { required(has_state, "has_state") = required(job, "job").job.has_state() ? 1 : 0; });
+}
+
+int tersum_elastic_save(tersum_elastic_t* job, const void** data, size_t* bytes) {
+  return guarded([&] {
+    required(job, "job").parts.clear();
+    const auto& saved = job->parts.emplace_back(job->job.save());
+    required(data, "data") = saved.data();
+    required(bytes, "bytes") = saved.size();
+  });
+}
+
+int tersum_elastic_load(tersum_elastic_t* job, const void* const* data, const size_t* bytes,
+                        size_t count, int of_this_rank) {
+  return guarded([&] {
+    std::vector<std::span<const std::byte>> saved;
+    for (std::size_t i = 0; i < count; ++i) {
+      const auto* const first = static_cast<const std::byte*>((&required(data, "data"))[i]);
+      saved.emplace_back(&required(first, "data[i]"), (&required(bytes, "bytes"))[i]);
+    }
+    required(job, "job").job.load(saved, of_this_rank != 0);
+  });
+}
+
+int tersum_elastic_gather(tersum_elastic_t* job, const void* own, size_t own_bytes,
+                          const void* const** data, const size_t** bytes, size_t* count) {
+  return guarded([&] {
+    auto [pointers, sizes, number] =
+        std::tie(required(data, "data"), required(bytes, "bytes"), required(count, "count"));
+    const auto* const first = static_cast<const std::byte*>(own);
+    if (own_bytes > 0) required(first, "own");
+    auto& handle = required(job, "job");
+    handle.parts = handle.job.gather({first, own_bytes});
+    handle.pointers.clear();
+    handle.sizes.clear();
+    for (const auto& part : handle.parts) {
+      handle.pointers.push_back(part.data());
+      handle.sizes.push_back(part.size());
+    }
+    pointers = handle.pointers.data();
+    sizes = handle.sizes.data();
+    number = handle.parts.size();
   });
 }
 

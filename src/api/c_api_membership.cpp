@@ -10,7 +10,7 @@
 #include "src/api/c_api.hpp"
 #include "src/base/process.hpp"
 #include "src/elastic/crew.hpp"
-#include "src/elastic/membership.hpp"
+#include "src/elastic/membership/membership.hpp"
 #include "src/session/elastic_launcher.hpp"
 
 namespace tersum::c_api {
@@ -37,8 +37,9 @@ class Epochs {
       : min_ranks_(min_ranks),
         log_(config.log),
         membership_(listen != nullptr ? listen : "", join != nullptr ? join : "",
-                    for_membership(config, launcher_)),
-        crew_(membership_, config),
+                    for_membership(config, launcher_), true),
+        alone_({}, config),
+        crew_(membership_, alone_, config),
         terms_(agreement_text(config) + "The kind of job=tersum_membership_t\n") {}
 
   elastic::Membership& membership() noexcept { return membership_; }
@@ -100,7 +101,7 @@ class Epochs {
   elastic::EpochPtr seek(std::chrono::milliseconds timeout) {
     if (epoch_) launcher_.tell(board::after_epoch(*epoch_));
     try {
-      if (auto epoch = membership_.seek(elastic::Stance::BetweenSteps, deadline_)) return epoch;
+      if (auto epoch = membership_.seek(elastic::Stance::BetweenSteps, deadline_, "")) return epoch;
       log_.warn("the elastic job has gone on without this rank, which was paused or cut off");
       epoch_.reset();
     } catch (const Error& error) {
@@ -115,7 +116,7 @@ class Epochs {
 
   /// Returns how many ranks the program needs.
   std::int64_t settle(const elastic::Epoch& epoch, std::int64_t launched) {
-    crew_.connect(epoch);
+    crew_.connect(epoch, membership_.id());
     const Wish own{has_begun_ ? 1 : 0, min_ranks_, launched};
     Wish most = own;
     for (const Wish& wish : crew_.gather<Wish>({&own, 1})) {
@@ -158,6 +159,7 @@ class Epochs {
   const Logger log_;
   const ElasticLauncher launcher_;
   elastic::Membership membership_;
+  elastic::Team alone_;
   elastic::Crew crew_;
   std::string terms_;                   // until the membership has started
   std::optional<std::uint64_t> epoch_;  // the last one, while it is a member

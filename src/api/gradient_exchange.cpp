@@ -112,6 +112,14 @@ void GradientExchange::take_over(std::span<const std::byte> bytes) try {
 } catch (...) {
   rethrow_as_error("take_over");
 }
+void GradientExchange::set_residuals(std::span<const Residual> residuals) try {
+  load(now(exchange_)->checkpoint_of(residuals));
+} catch (...) {
+  rethrow_as_error("set_residuals");
+}
+void GradientExchange::reset() try { now(exchange_)->reset(); } catch (...) {
+  rethrow_as_error("reset");
+}
 void GradientExchange::scale_residuals(double factor) try {
   now(exchange_)->scale_residuals(factor);
 } catch (...) {

@@ -1,6 +1,7 @@
 #include "src/base/slow_thread.hpp"
 
 #include <signal.h>
+#include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -65,7 +66,7 @@ void slow_down_this_thread(double factor) {
     sigevent event{};
     event.sigev_notify = SIGEV_THREAD_ID;
     event.sigev_signo = signal;
-    event._sigev_un._tid = ::gettid();
+    event._sigev_un._tid = static_cast<pid_t>(::syscall(SYS_gettid));  // gettid() needs glibc 2.30
     if (::sigaction(signal, &action, nullptr) != 0 ||
         ::timer_create(CLOCK_THREAD_CPUTIME_ID, &event, &brake.timer) != 0)
       fail();

@@ -26,17 +26,18 @@ void outwait(std::span<const Work> works) {
   }
 }
 
-Crew::Crew(const Membership& membership, Config config)
-    : membership_(membership), config_(std::move(config)) {}
+Crew::Crew(const Membership& membership, const Team& team, Config config)
+    : membership_(membership), team_(team), config_(std::move(config)) {}
 
-void Crew::connect(const Epoch& epoch) {
+void Crew::connect(const Epoch& epoch, Id id) {
   dismiss(std::exchange(communicator_, {}));
   Config config = config_;
-  config.rank = epoch.rank_of(membership_.id());
+  config.rank = epoch.rank_of(id);
   config.size = static_cast<int>(epoch.seats.size());
   config.local_rank = config.local_size = -1;
   config.root.clear();
   config.ticket = epoch.ticket;
+  if (!team_.leads()) config.job += "-shard" + std::to_string(team_.rank());
   // All ranks wait for the ticket already. A connect that was given up lasts this long.
   config.join_timeout = std::min(config.join_timeout, 2 * config.heartbeat_timeout);
   config.shutdown_timeout = std::min<std::chrono::milliseconds>(config.shutdown_timeout, kFarewell);
@@ -73,11 +74,12 @@ void Crew::close() noexcept {
 }
 
 bool Crew::is_whole() const {
-  return communicator_.valid() && !membership_.is_broken() && communicator_.status().is_ok();
+  return communicator_.valid() && !membership_.is_broken() && !team_.objects() &&
+         communicator_.status().is_ok();
 }
 
 void Crew::require_unbroken() const {
-  if (membership_.is_broken() || membership_.is_interrupted())
+  if (membership_.is_broken() || membership_.is_interrupted() || team_.objects())
     throw Error(Code::PeerLost, "a member is lost, or has given the epoch up");
 }
 

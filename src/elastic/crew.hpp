@@ -1,4 +1,5 @@
-// Crew: the communicators of an elastic job, a new one for each epoch.
+// Crew: the communicators of an elastic job, a new one for each epoch. Each has one rank of every
+// member: that with the same rank in its team.
 #pragma once
 
 #include <chrono>
@@ -8,7 +9,8 @@
 #include <span>
 #include <vector>
 
-#include "src/elastic/membership.hpp"
+#include "src/elastic/membership/membership.hpp"
+#include "src/elastic/team.hpp"
 #include "tersum/communicator.hpp"
 
 namespace tersum::elastic {
@@ -25,10 +27,10 @@ void outwait(std::span<const Work> works);
 /// No call waits much longer than the membership takes to notice a failure. They throw Error then.
 class Crew {
  public:
-  Crew(const Membership& membership, Config config);
+  Crew(const Membership& membership, const Team& team, Config config);
 
   /// Gives up the communicator of the last epoch, if there is one.
-  void connect(const Epoch& epoch);
+  void connect(const Epoch& epoch, Id id);
   /// Ends all calls on the communicator, on all ranks.
   void abort() noexcept;
   /// Lets a communicator say good-bye in the background.
@@ -63,6 +65,7 @@ class Crew {
 
  private:
   const Membership& membership_;
+  const Team& team_;
   const Config config_;
   Communicator communicator_;
   std::list<std::future<void>> farewells_;

@@ -1,9 +1,11 @@
 #include "src/elastic/job.hpp"
 
 #include <algorithm>
+#include <cmath>
 #include <utility>
 
 #include "src/base/process.hpp"
+#include "src/collectives/device_collectives.hpp"
 
 namespace tersum::elastic {
 namespace {
@@ -45,11 +47,11 @@ class Job::Turn {
   const Missed* missed_ = nullptr;
 };
 
-Job::Job(ElasticOptions options, const Config& config)
-    : member_(std::move(options), config), generation_(process::generation()) {}
+Job::Job(ElasticOptions options, const Communicator& team, const Config& config)
+    : member_(std::move(options), team, config), generation_(process::generation()) {}
 
 Job::~Job() {
-  member_.abort();
+  if (stand_in_.joinable()) member_.abort();
   end_stand_in();
 }
 
@@ -85,8 +87,12 @@ ExchangeStatistics Job::statistics(std::optional<std::size_t> exchange) const {
 
 void Job::scale_residuals(std::size_t exchange, double factor) {
   require_own_process();
+  if (exchange >= factors_.size() || !(factor > 0) || !std::isfinite(factor)) {
+    throw Error(Code::InvalidArgument,
+                "scale_residuals needs an exchange of add_exchange(), and a positive factor");
+  }
   const std::lock_guard lock(mutex_);
-  factors_.at(exchange) *= factor;
+  factors_[exchange] *= factor;
 }
 
 void Job::apply_factor(std::size_t exchange) {
@@ -138,6 +144,43 @@ void Job::await_state() {
   set_loading(false, false);
 }
 
+void Job::require_between_steps(const char* call) const {
+  require_own_process();
+  if (step_) throw Error(Code::InvalidState, std::string(call) + ": call finish_step() first");
+}
+
+std::vector<std::vector<std::byte>> Job::gather(std::span<const std::byte> own) {
+  require_between_steps("gather");
+  const Turn turn(*this);
+  if (turn.missed() != nullptr) return {{own.begin(), own.end()}};
+  return member_.gather(own);
+}
+
+std::vector<std::byte> Job::save() {
+  require_between_steps("save");
+  const Turn turn(*this, false);
+  for (std::size_t e = 0; e < factors_.size() && member_.is_usable(); ++e) apply_factor(e);
+  return member_.save();
+}
+
+void Job::load(std::span<const std::span<const std::byte>> saved, bool of_this_rank) {
+  require_between_steps("load");
+  const Turn turn(*this, false);
+  member_.load(saved, of_this_rank);
+}
+
+bool Job::has_state() const {
+  for (std::size_t e = 0; e < member_.exchanges(); ++e)
+    if (member_.exchange(e).has_state()) return true;
+  return false;
+}
+
+double Job::momentum(std::size_t exchange, std::size_t index) const {
+  if (exchange >= member_.exchanges() || index >= member_.exchange(exchange).gradients())
+    throw Error(Code::InvalidArgument, "momentum needs a gradient that add_exchange() has got");
+  return member_.exchange(exchange).momentum(index);
+}
+
 void Job::leave() {
   require_own_process();
   end_stand_in();
@@ -160,7 +203,7 @@ void Job::require_step(std::size_t exchange) const {
     throw Error(Code::InvalidState, "a step has one exchange: call finish_step() first");
 }
 
-void Job::submit(std::size_t exchange, std::size_t index, void* data) {
+void Job::submit(std::size_t exchange, std::size_t index, void* data, Stream stream) {
   require_step(exchange);
   const LastingExchange& known = member_.exchange(exchange);
   if (index >= known.gradients())
@@ -168,6 +211,9 @@ void Job::submit(std::size_t exchange, std::size_t index, void* data) {
   const std::string& key = known.gradient(index).key;
   if (data == nullptr && known.gradient(index).count > 0)
     throw Error(Code::InvalidArgument, "gradient " + key + " is null");
+  const Submitted given{data, stream, known.is_on_device(index)};
+  if (given.is_on_device && !runtime::is_device_memory(data))
+    throw Error(Code::InvalidArgument, "gradient " + key + " was declared in GPU memory");
   if (step_ && step_->data[index])
     throw Error(Code::InvalidState, "gradient " + key + " has been submitted in this step");
   // Nobody can stand in for a rank that has sent a part. So with a grace time all parts go together.
@@ -176,25 +222,25 @@ void Job::submit(std::size_t exchange, std::size_t index, void* data) {
     const Turn turn(*this);
     is_passed_on = turn.missed() == nullptr;
     if (is_passed_on && !step_) pass_on({exchange, false, {}, false});
-    if (is_passed_on) member_.submit(index, data);
+    if (is_passed_on) member_.submit(index, given);
   }
   finished_.reset();
   if (!step_) step_ = Step{exchange, false, {known.gradients(), std::nullopt}, is_passed_on};
-  step_->data[index] = data;
+  step_->data[index] = given;
 }
 
 void Job::skip(std::size_t exchange) {
   if (step_) throw Error(Code::InvalidState, "skip: gradients have been submitted in this step");
   require_step(exchange);
   finished_.reset();
-  step_ = Step{exchange, true, {member_.exchange(exchange).gradients(), nullptr}, false};
+  step_ = Step{exchange, true, {member_.exchange(exchange).gradients(), Submitted()}, false};
 }
 
 void Job::pass_on(const Step& step) {
   apply_factor(step.exchange);
   member_.open_step(step.exchange, step.skips ? Role::Skips : Role::Gives, check_);
   for (std::size_t g = 0; g < step.data.size() && !step.skips; ++g)
-    member_.submit(g, step.data[g].value_or(nullptr));
+    member_.submit(g, step.data[g].value_or(Submitted()));
 }
 
 ElasticStep Job::finish_step() {
@@ -213,8 +259,7 @@ ElasticStep Job::finish_step() {
   if (turn.missed() != nullptr) return finished_.emplace(take_missed(step));
   if (!step.is_passed_on) pass_on(step);
   const Outcome outcome = member_.finish_step(waits_for_all);
-  for (std::size_t g = 0; g < step.data.size() && outcome.has_result; ++g)
-    exchange.deliver(g, member_.result(), outcome.factor, step.data[g].value_or(nullptr));
+  if (outcome.has_result) exchange.deliver(member_.result(), outcome.factor, step.data);
   return finished_.emplace(outcome.step);
 }
 
@@ -237,14 +282,11 @@ ElasticStep Job::take_missed(const Step& step) {
   }
   if (missed.outcome.has_result) {
     member_.late_gradients(step.exchange).add(step.data);
-    for (std::size_t g = 0; g < step.data.size(); ++g) {
-      member_.exchange(step.exchange)
-          .deliver(g, missed.result, missed.outcome.factor, step.data[g].value_or(nullptr));
-    }
+    member_.exchange(step.exchange).deliver(missed.result, missed.outcome.factor, step.data);
   }
   ElasticStep done = missed.outcome.step;
   lock.lock();
-  missed_bytes_ -= missed.result.size();
+  missed_bytes_ -= missed.result.host.size();
   missed_.pop_front();
   return done;
 }
@@ -284,9 +326,10 @@ void Job::make_step(std::size_t exchange) {
   apply_factor(exchange);
   member_.open_step(exchange, missed.begun.is_over ? Role::Absent : Role::Late, 0);
   missed.outcome = member_.finish_step(true);
-  if (missed.outcome.has_result) missed.result = member_.result();
+  if (missed.outcome.has_result)
+    missed.result.host = member_.exchange(exchange).on_host(member_.result());
   const std::lock_guard lock(mutex_);
-  missed_bytes_ += missed.result.size();
+  missed_bytes_ += missed.result.host.size();
   missed_.push_back(std::move(missed));
   is_taken_ = false;
   changed_.notify_all();

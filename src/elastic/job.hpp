@@ -21,7 +21,7 @@ namespace tersum::elastic {
 /// The calls are those of ElasticJob.
 class Job {
  public:
-  Job(ElasticOptions options, const Config& config);
+  Job(ElasticOptions options, const Communicator& team, const Config& config);
   ~Job();
   Job(const Job&) = delete;
   Job& operator=(const Job&) = delete;
@@ -31,10 +31,17 @@ class Job {
   ElasticStep begin_step();
   void set_check(std::uint64_t hash) noexcept { check_ = hash; }
   void wait_for_all() noexcept { waits_for_all_ = true; }
-  void submit(std::size_t exchange, std::size_t index, void* data);
+  void submit(std::size_t exchange, std::size_t index, void* data, Stream stream);
   void skip(std::size_t exchange);
   ElasticStep finish_step();
   const std::optional<ElasticStep>& finished_step() const noexcept { return finished_; }
+  std::vector<std::vector<std::byte>> gather(std::span<const std::byte> own);
+  std::vector<std::byte> save();
+  void load(std::span<const std::span<const std::byte>> saved, bool of_this_rank);
+  bool has_state() const;
+  double momentum(std::size_t exchange, std::size_t index) const;
+  /// Takes effect before the exchange's next step.
+  void scale_residuals(std::size_t exchange, double factor);
   void leave();
   void abort() { member_.abort(); }
   /// Of one exchange, or of all.
@@ -43,8 +50,6 @@ class Job {
   // For sync methods.
   Communicator alone() const { return member_.alone(); }
   void add_term(const std::string& line) { member_.add_term(line); }
-  /// Takes effect before the exchange's next step.
-  void scale_residuals(std::size_t exchange, double factor);
 
  private:
   class Turn;
@@ -52,19 +57,20 @@ class Job {
   struct Step {
     std::size_t exchange = 0;
     bool skips = false;
-    std::vector<std::optional<void*>> data;  ///< by gradient
-    bool is_passed_on = false;               ///< to the member
+    std::vector<std::optional<Submitted>> data;  ///< by gradient
+    bool is_passed_on = false;                   ///< to the member
   };
   /// A step that the stand-in has made.
   struct Missed {
     ElasticStep begun;
     std::size_t exchange = 0;
     Outcome outcome;
-    std::vector<std::byte> result;
+    StepBuffer result;
   };
 
   void require_own_process() const;
   void require_step(std::size_t exchange) const;
+  void require_between_steps(const char* call) const;
   void await_state();
   void pass_on(const Step& step);
   void apply_factor(std::size_t exchange);

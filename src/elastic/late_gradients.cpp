@@ -7,7 +7,7 @@
 
 namespace tersum::elastic {
 
-LateGradients::LateGradients(const LastingExchange& exchange) {
+LateGradients::LateGradients(const LastingExchange& exchange) : exchange_(exchange) {
   constexpr std::size_t kAlignment = sizeof(double);
   for (std::size_t g = 0; g < exchange.gradients(); ++g) {
     const Gradient& gradient = exchange.gradient(g);
@@ -17,10 +17,12 @@ LateGradients::LateGradients(const LastingExchange& exchange) {
   }
 }
 
-void LateGradients::add(std::span<const std::optional<void*>> gradients) {
+void LateGradients::add(std::span<const std::optional<Submitted>> gradients) {
   bool is_zero = true;
+  std::vector<std::byte> copy;
   for (std::size_t g = 0; g < parts_.size() && is_zero; ++g) {
-    const auto* const data = static_cast<const std::byte*>(gradients[g].value_or(nullptr));
+    const auto* const data = static_cast<const std::byte*>(
+        exchange_.on_host(g, gradients[g].value_or(Submitted()), copy));
     const std::size_t bytes =
         data == nullptr ? 0 : parts_[g].count * element_bytes(parts_[g].dtype);
     is_zero = std::all_of(data, data + bytes, [](std::byte one) { return one == std::byte{0}; });
@@ -28,7 +30,8 @@ void LateGradients::add(std::span<const std::optional<void*>> gradients) {
   if (is_zero) return;
   const std::lock_guard lock(mutex_);
   ++sum_.count;
-  for (std::size_t g = 0; g < parts_.size(); ++g) add_to(sum_, g, gradients[g].value_or(nullptr));
+  for (std::size_t g = 0; g < parts_.size(); ++g)
+    add_to(sum_, g, gradients[g].value_or(Submitted()));
 }
 
 void LateGradients::add(const Sum& other) {
@@ -44,6 +47,11 @@ void LateGradients::add(const Sum& other) {
 LateGradients::Sum LateGradients::take() {
   const std::lock_guard lock(mutex_);
   return std::exchange(sum_, {});
+}
+
+Submitted LateGradients::add_to(Sum& sum, std::size_t index, const Submitted& given) const {
+  std::vector<std::byte> copy;
+  return {add_to(sum, index, exchange_.on_host(index, given, copy)), {}, false};
 }
 
 void* LateGradients::add_to(Sum& sum, std::size_t index, const void* data) const {

@@ -23,12 +23,12 @@ class LateGradients {
   explicit LateGradients(const LastingExchange& exchange);
 
   /// One step's, by gradient. Zeros alone do not count as a step.
-  void add(std::span<const std::optional<void*>> gradients);
+  void add(std::span<const std::optional<Submitted>> gradients);
   /// Another rank's.
   void add(const Sum& other);
   Sum take();
-  /// Adds `data`, unless it is null, to a gradient of a sum that was taken. Returns where that is.
-  void* add_to(Sum& sum, std::size_t index, const void* data) const;
+  /// Adds `given`, if it has data, to a gradient of a sum that was taken. Returns where that is.
+  Submitted add_to(Sum& sum, std::size_t index, const Submitted& given) const;
 
  private:
   struct Part {
@@ -36,6 +36,9 @@ class LateGradients {
     std::size_t count, offset;
   };
 
+  void* add_to(Sum& sum, std::size_t index, const void* data) const;
+
+  const LastingExchange& exchange_;
   std::vector<Part> parts_;
   std::size_t bytes_ = 0;
   std::mutex mutex_;

@@ -10,7 +10,7 @@
 namespace tersum::elastic {
 namespace {
 
-ElasticOptions checked(ElasticOptions options) {
+ElasticOptions checked(ElasticOptions options, int team) {
   if (options.min_ranks < 1) {
     throw Error(Code::InvalidArgument,
                 "min_ranks is " + std::to_string(options.min_ranks) + ": it must be at least 1");
@@ -20,17 +20,30 @@ ElasticOptions checked(ElasticOptions options) {
   if (options.grace.count() < 0) throw Error(Code::InvalidArgument, "grace must not be negative");
   if (options.grace.count() > 0 && !options.hash)
     throw Error(Code::InvalidArgument, "with a grace time ranks replay steps: give hash, too");
+  if (team == 1) return options;
+  if (options.grace.count() > 0) {
+    throw Error(Code::Unsupported,
+                "members of several ranks replay no steps, so none goes on without them: leave "
+                "grace out");
+  }
+  options.hash = {};
+  options.min_ranks = (options.min_ranks - 1) / team + 1;
   return options;
 }
 
 }  // namespace
 
-Member::Member(ElasticOptions options, const Config& config)
-    : options_(checked(std::move(options))),
+Member::Member(ElasticOptions options, const Communicator& team, const Config& config) try
+    : options_(checked(std::move(options), team.valid() ? team.size() : 1)),
       config_(config),
       log_(config.log),
-      membership_(options_.listen, options_.join, config),
-      crew_(membership_, config) {}
+      team_(team, config),
+      membership_(options_.listen, options_.join, config, team_.leads()),
+      crew_(membership_, team_, config),
+      address_(team_.broadcast(membership_.address())) {
+} catch (const ProgramFailure& failure) {
+  std::rethrow_exception(failure.cause);
+}
 
 Communicator Member::alone() const {
   Config config = config_;
@@ -42,17 +55,28 @@ void Member::require_usable() const {
   if (!end_.is_ok()) throw Error(end_);
 }
 
+void Member::require_whole() const {
+  if (!crew_.is_whole()) throw Error(Code::PeerLost, "the epoch is broken");
+}
+
 void Member::fail() {
-  close();
   try {
     rethrow_as_error("the elastic job");
   } catch (const Error& error) {
+    close(error.status().message());
     end_ = error.status();
     throw;
   }
 }
 
-void Member::close() noexcept {
+void Member::abort() {
+  membership_.interrupt();
+  team_.abort("the elastic job was aborted there");
+}
+
+void Member::close(const std::string& reason) noexcept {
+  if (!reason.empty()) team_.abort(reason);
+  team_.close();
   membership_.quit();
   if (roll_call_.valid() || step_ || (copy_ && !copy_->wait({}))) give_up_epoch();
   copy_.reset();
@@ -62,7 +86,9 @@ void Member::close() noexcept {
 
 std::size_t Member::add_exchange(std::vector<Gradient> gradients, const ExchangeOptions& options) {
   require_usable();
-  late_.emplace_back(exchanges_.emplace_back(alone(), std::move(gradients), options));
+  LastingExchange exchange(alone(), std::move(gradients), options);
+  for (StepBuffer* buffer : {&buffer_, &result_}) exchange.fit(*buffer);
+  late_.emplace_back(exchanges_.emplace_back(std::move(exchange)));
   position_.by_exchange.push_back(0);
   steps_here_.push_back(0);
   return exchanges_.size() - 1;
@@ -85,17 +111,19 @@ void Member::scale_residuals(std::size_t exchange, double factor) {
 // ---- between steps ----
 
 ElasticStep Member::present_step() const {
-  return {position_.steps, position_.epoch, membership_.id(), position_.seats, {}, false};
+  return {position_.steps, position_.epoch, id_, position_.seats, {}, false};
 }
 
 ElasticStep Member::begin_step() {
   require_usable();
   return or_close([this] {
-    if (!std::exchange(has_started_, true)) membership_.start(terms());
+    if (!std::exchange(has_started_, true)) start();
     const auto deadline = Clock::now() + 2 * config_.timeout;
-    while (!is_in_step_ && !step_ && (!crew_.is_whole() || position_.wants_change != 0)) {
-      if (crew_.is_whole()) {  // so nobody is torn out of the step before
-        attempt([this] {
+    while (!is_in_step_ && !step_) {
+      const bool is_whole = team_.all(crew_.is_whole());
+      if (is_whole && position_.wants_change == 0) break;
+      if (is_whole) {  // so nobody is torn out of the step before
+        attempt_together([this] {
           start_roll_call({});
           end_roll_call();
         });
@@ -111,24 +139,32 @@ ElasticStep Member::begin_step() {
 
 void Member::leave(bool is_current) {
   if (!end_.is_ok()) return;
-  or_close([&] {
+  bool is_in_order = team_.meet_to_leave(config_.shutdown_timeout);
+  const auto say_so = [this] {
+    require_whole();
+    start_roll_call({.role = Role::Leaves});
+    crew_.await(roll_call_);
+  };
+  const auto hand_over = [&] {
     // It may have a result that others lack. But it does not wait long for them.
     const auto deadline = Clock::now() + config_.shutdown_timeout;
-    const auto say_so = [this] {
-      start_roll_call({.role = Role::Leaves});
-      crew_.await(roll_call_);
-    };
+    while (has_started_ && !step_ && holding_ > Holding::Coming) {
+      if (attempt_together(say_so)) return (void)attempt_together([this] { end_roll_call(); });
+      if (!is_current) break;  // its state is of no use to anybody
+      regroup(deadline);
+    }
+  };
+  or_close([&] {
     try {
-      while (has_started_ && !step_ && holding_ > Holding::Coming) {
-        if (crew_.is_whole() && attempt(say_so)) return (void)attempt([this] { end_roll_call(); });
-        if (!is_current) break;  // its state is of no use to anybody
-        regroup(deadline);
-      }
+      if (is_in_order) hand_over();
     } catch (const Error& error) {
       if (!is_transient(error)) throw;
+      is_in_order = false;
+    } catch (const ProgramFailure&) {
+      if (!team_.objects()) throw;
     }
   });
-  close();
+  close(is_in_order ? "" : "it has left alone. All ranks of a member must leave together");
   end_ = {Code::InvalidState, "this rank has left the elastic job"};
 }
 
@@ -162,7 +198,10 @@ bool Member::end_roll_call() {
     is_spoilt_ = true;
   }
   const auto leavers = std::ranges::count(answers_, Role::Leaves, &Answer::role);
-  if (leavers == 0 && !verdict.objects()) return true;
+  const auto gatherers = std::ranges::count(answers_, Role::Gathers, &Answer::role);
+  if (answer_.role == Role::Gathers) pass_gathered();
+  if (gatherers == std::ssize(answers_)) return true;
+  if (leavers == 0 && gatherers == 0 && !verdict.objects()) return true;
   if (leavers < std::ssize(answers_)) {
     pass_residuals();
     // Or who is done first would end the others' messages, and their roll call.
@@ -201,11 +240,11 @@ void Member::pass_residuals() {
   }
 }
 
-void Member::pass_bytes(std::vector<std::byte>& bytes, int leaver, int heir) {
+void Member::pass_bytes(std::vector<std::byte>& bytes, int from, int to) {
   Communicator& all = crew_.communicator();
-  const bool sends = all.rank() == leaver;
+  const bool sends = all.rank() == from;
   const auto pass = [&](void* data, std::size_t count, DType dtype) {
-    const Message message{data, count, dtype, sends ? heir : leaver, sends};
+    const Message message{data, count, dtype, sends ? to : from, sends};
     if (count > 0) crew_.await(all.send_receive({&message, 1}));
   };
   std::uint64_t size = bytes.size();
@@ -255,17 +294,18 @@ void Member::open_step(std::size_t exchange, Role role, std::uint64_t check) {
   step.data.resize(exchanges_[exchange].gradients());
   if (role != Role::Skips) step.late = late_[exchange].take();
   for (std::size_t g = 0; g < step.data.size() && role != Role::Gives; ++g)
-    step.data[g] = step.late.count > 0 ? late_[exchange].add_to(step.late, g, nullptr) : nullptr;
+    step.data[g] =
+        step.late.count > 0 ? late_[exchange].add_to(step.late, g, Submitted()) : Submitted();
 }
 
-void Member::submit(std::size_t index, const void* data) {
+void Member::submit(std::size_t index, Submitted given) {
   require_usable();
   or_close([&] {
     Step& step = step_.value();
-    if (step.late.count > 0) data = late_[step.exchange].add_to(step.late, index, data);
-    step.data[index] = data;
+    if (step.late.count > 0) given = late_[step.exchange].add_to(step.late, index, given);
+    step.data[index] = given;
     if (step.is_running) {
-      attempt([&] { exchanges_[step.exchange].submit(index, data, buffer_); });
+      attempt([&] { exchanges_[step.exchange].submit(index, given, buffer_); });
     } else if (crew_.is_whole()) {
       attempt([this] { run_step(); });
     }
@@ -288,18 +328,27 @@ void Member::run_step() {
                    .has_replayed = holding_ == Holding::Replayed,
                    .is_new = is_new_,
                    .sees_guests = membership_.has_guests()});
-  buffer_.resize(exchange.bytes());
+  exchange.fit(buffer_);
   for (std::size_t g = 0; g < step.data.size(); ++g)
     if (const auto& data = step.data[g]) exchange.submit(g, *data, buffer_);
 }
 
-void Member::complete_step(bool waits_for_all) {
+void Member::await_result(bool waits_for_all) {
   Step& step = step_.value();
-  if (!step.is_running) run_step();
-  if (!waits_for_all && step.role == Role::Gives) call_for_step();
-  if (!end_roll_call()) return give_up_epoch();
-  exchanges_[step.exchange].finish(crew_);
-  buffer_.swap(result_);
+  if (!step.is_running) {
+    require_whole();
+    run_step();
+  }
+  if (!waits_for_all && step.role == Role::Gives && team_.size() == 1) call_for_step();
+  if (!end_roll_call()) throw Error(Code::Aborted, "the members change in this step");
+  exchanges_[step.exchange].await(crew_);
+}
+
+void Member::complete_step() {
+  const Step& step = step_.value();
+  exchanges_[step.exchange].commit();
+  std::swap(buffer_, result_);
+  last_exchange_ = step.exchange;
   count_step();
   ++position_.by_exchange[step.exchange];
   is_in_step_ = false;
@@ -328,7 +377,7 @@ void Member::count_step() {
   // Guests wait for newcomers that are catching up, since a new epoch would end that.
   const bool wants_change = std::ssize(answers_) < options_.min_ranks || is_unchecked ||
                             (sees_guests && !has_newcomers) || (has_skips && !at.took_part.empty());
-  at.wants_change |= wants_change ? 1 : 0;
+  at.wants_change |= team_.all(!wants_change) ? 0 : 1;  // only its rank 0 sees guests
   at.epoch = epoch_->number;
   at.steps += at.took_part.empty() ? 0 : 1;
   ++at.results;
@@ -341,8 +390,7 @@ Outcome Member::finish_step(bool waits_for_all) {
     outcome.step.number = position_.steps;
     std::optional<Clock::time_point> deadline;
     while (is_in_step_) {
-      if (step_.value().is_running || crew_.is_whole())
-        attempt([&] { complete_step(waits_for_all); });
+      if (attempt_together([&] { await_result(waits_for_all); })) complete_step();
       if (!is_in_step_) break;
       if (!deadline) deadline = Clock::now() + 2 * config_.timeout;
       regroup(*deadline);
@@ -350,12 +398,12 @@ Outcome Member::finish_step(bool waits_for_all) {
     const Step step = std::exchange(step_, std::nullopt).value();
     hash_.reset();
     outcome.step.epoch = position_.epoch;
-    outcome.step.id = membership_.id();
+    outcome.step.id = id_;
     if (position_.took_part.empty()) return outcome;
     outcome.step.members = position_.took_part;
     outcome.step.late = position_.late;
     ++steps_here_[step.exchange];
-    if (std::ranges::count(position_.caught_up, membership_.id()) > 0) holding_ = Holding::All;
+    if (std::ranges::count(position_.caught_up, id_) > 0) holding_ = Holding::All;
     if (step.role == Role::Skips) holding_ = Holding::Behind;
     if (step.role == Role::Absent && !awaits_state()) holding_ = Holding::Replayed;
     is_new_ &= step.role == Role::Absent;

@@ -1,5 +1,5 @@
 // Member: a process's part in an elastic job: its steps (member.cpp), and the way from one epoch to
-// the next (member_epochs.cpp).
+// the next (member_epochs.cpp). The ranks of a team go that way together: see team.hpp.
 //
 // A step is a roll call and an exchange, which run side by side.
 #pragma once
@@ -13,7 +13,7 @@
 #include "src/elastic/crew.hpp"
 #include "src/elastic/lasting_exchange.hpp"
 #include "src/elastic/late_gradients.hpp"
-#include "src/elastic/membership.hpp"
+#include "src/elastic/membership/membership.hpp"
 #include "src/elastic/recovery.hpp"
 #include "src/elastic/roll_call.hpp"
 #include "src/elastic/state_copy.hpp"
@@ -47,14 +47,14 @@ struct Outcome {
 /// One thread at a time. What is fixed after the first step may be read by any.
 class Member {
  public:
-  Member(ElasticOptions options, const Config& config);
-  ~Member() { close(); }
+  Member(ElasticOptions options, const Communicator& team, const Config& config);
+  ~Member() { close("it has left the elastic job"); }
   Member(const Member&) = delete;
   Member& operator=(const Member&) = delete;
 
   // Fixed.
   const ElasticOptions& options() const noexcept { return options_; }
-  const std::string& address() const noexcept { return membership_.address(); }
+  const std::string& address() const noexcept { return address_; }
   std::size_t exchanges() const noexcept { return exchanges_.size(); }
   const LastingExchange& exchange(std::size_t index) const { return exchanges_[index]; }
   LateGradients& late_gradients(std::size_t exchange) { return late_[exchange]; }
@@ -76,11 +76,18 @@ class Member {
 
   /// Only who gives has gradients to submit, each one once.
   void open_step(std::size_t exchange, Role role, std::uint64_t check);
-  void submit(std::size_t index, const void* data);
+  void submit(std::size_t index, Submitted given);
   Outcome finish_step(bool waits_for_all);
   /// Of the last step.
-  const std::vector<std::byte>& result() const noexcept { return result_; }
+  const StepBuffer& result() const noexcept { return result_; }
   void scale_residuals(std::size_t exchange, double factor);
+
+  bool is_usable() const noexcept { return end_.is_ok(); }
+
+  // Between steps, as ElasticJob's: member_checkpoints.cpp.
+  std::vector<std::vector<std::byte>> gather(std::span<const std::byte> own);
+  std::vector<std::byte> save();
+  void load(std::span<const std::span<const std::byte>> saved, bool of_this_rank);
 
   /// The exchange of a step that the others would make without the program. They grant it a grace
   /// time, unless it `is_behind`.
@@ -95,7 +102,7 @@ class Member {
   /// The exception that is being handled takes this rank out of the job, and is thrown as an Error.
   [[noreturn]] void fail();
   /// Any thread.
-  void abort() { membership_.interrupt(); }
+  void abort();
   /// By exchange.
   std::vector<ExchangeStatistics> statistics() const;
 
@@ -105,34 +112,42 @@ class Member {
     std::size_t exchange = 0;
     Role role = Role::Gives;
     std::uint64_t check = 0;
-    std::vector<std::optional<const void*>> data;  ///< by gradient
-    LateGradients::Sum late;                       ///< that travel with it
-    bool is_running = false;                       ///< in this epoch
+    std::vector<std::optional<Submitted>> data;  ///< by gradient
+    LateGradients::Sum late;                     ///< that travel with it
+    bool is_running = false;                     ///< in this epoch
   };
 
   template <class Function>
   auto or_close(const Function& function);
   template <class Function>
   bool attempt(const Function& function);
+  template <class Function>
+  bool attempt_together(const Function& function);
   void require_usable() const;
-  void close() noexcept;
+  void require_whole() const;
+  /// The rest of the team fails with a `reason`.
+  void close(const std::string& reason) noexcept;
 
   // Steps.
   void start_roll_call(const Answer& answer);
   bool end_roll_call();
+  void pass_gathered();
   void pass_residuals();
-  void pass_bytes(std::vector<std::byte>& bytes, int leaver, int heir);
+  void pass_bytes(std::vector<std::byte>& bytes, int from, int to);
   void run_step();
   void call_for_step();
-  void complete_step(bool waits_for_all);
+  void await_result(bool waits_for_all);
+  void complete_step();
   void count_step();
   /// So many ranks must be ready for a step that goes on without the others.
   std::size_t enough() const;
 
   // Epochs.
+  void start();
   std::string terms() const;
   void give_up_epoch() noexcept;
   void regroup(Clock::time_point deadline);
+  EpochPtr seek(Clock::time_point deadline);
   void settle();
   void repair(const Recovery& plan);
   bool reseat(const Recovery& plan, bool are_takers_new);
@@ -140,13 +155,18 @@ class Member {
   Position position_of(std::size_t rank);
   void forget();
 
-  const ElasticOptions options_;
+  ElasticOptions options_;  ///< min_ranks counts members
   const Config config_;
   const Logger log_;
-  Membership membership_;
+  Team team_;
+  Membership membership_;  ///< takes part for the team, on its rank 0
   Crew crew_;
-  std::vector<std::byte> buffer_, result_;  ///< of this step, and of the last one
-  std::vector<LastingExchange> exchanges_;
+  std::string address_;
+  std::string spare_ticket_;       ///< for an epoch that this rank's team proposes
+  Id id_ = 0;                      ///< of the team
+  StepBuffer buffer_, result_;     ///< of this step, and of the last one
+  std::size_t last_exchange_ = 0;  ///< of that result
+  std::deque<LastingExchange> exchanges_;
   std::deque<LateGradients> late_;         ///< by exchange
   std::vector<std::uint64_t> steps_here_;  ///< by exchange
   std::optional<StateCopy> copy_;
@@ -163,13 +183,9 @@ class Member {
   Answer answer_;
   std::vector<Answer> answers_;
   Work roll_call_;
+  std::vector<std::vector<std::byte>> gathered_;  ///< by rank
   Status last_failure_;
   Status end_;  ///< why this rank is out
-};
-
-/// A failure of the program's own, which no other epoch mends.
-struct ProgramFailure {
-  std::exception_ptr cause;
 };
 
 template <class Function>
@@ -205,6 +221,17 @@ bool Member::attempt(const Function& function) {
     log_.debug("the epoch has failed: " + last_failure_.to_string());
   }
   give_up_epoch();
+  return false;
+}
+
+/// The same, with one result for the whole team. `function` calls Team::agree() before it changes
+/// what the ranks must have alike.
+template <class Function>
+bool Member::attempt_together(const Function& function) {
+  team_.open_vote();
+  const bool has_worked = attempt(function);
+  if (team_.is_voting() && team_.vote(has_worked)) return true;
+  if (has_worked) give_up_epoch();
   return false;
 }
 

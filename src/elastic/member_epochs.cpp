@@ -1,5 +1,6 @@
 // From one epoch to the next.
 #include <algorithm>
+#include <sstream>
 #include <thread>
 
 #include "src/elastic/member.hpp"
@@ -15,16 +16,25 @@ constexpr auto kShortCopy = 100ms;  // of the state: not worth the steps that a 
 
 }  // namespace
 
+void Member::start() {
+  std::uint64_t hash = 0;
+  for (const LastingExchange& exchange : exchanges_) hash = hash * 31 + exchange.hash();
+  std::string text = terms() + "\nThe hash of the gradients' names, shapes and compressors=";
+  for (const std::string& one : team_.gather(std::to_string(hash))) text += one + " ";
+  text.back() = '\n';
+  if (!team_.leads()) return;
+  membership_.start(std::move(text));
+  team_.watch([this](const Status& why) { membership_.withdraw(why); });
+}
+
 std::string Member::terms() const {
   std::string text = agreement_text(config_);
   text += more_terms_.empty() ? "The sync method=none\n" : more_terms_;
-  text += "min_ranks=" + std::to_string(options_.min_ranks);
+  text += "The number of a member's ranks=" + std::to_string(team_.size());
+  text +=
+      "\nmin_ranks=" + std::to_string(static_cast<std::size_t>(options_.min_ranks) * team_.size());
   text += "\ngrace=" + std::to_string(options_.grace.count()) + " ms";
-  text += std::string("\nReplaying steps=") + (options_.hash ? "yes" : "no");
-  text += "\nThe hash of the gradients' names, shapes and compressors=";
-  std::uint64_t hash = 0;
-  for (const LastingExchange& exchange : exchanges_) hash = hash * 31 + exchange.hash();
-  return text + std::to_string(hash) + "\n";
+  return text + "\nReplaying steps=" + (options_.hash ? "yes" : "no");
 }
 
 /// Afterwards nothing is pending. Whether the step counts is still open.
@@ -45,16 +55,15 @@ void Member::regroup(Clock::time_point deadline) {
     if (awaits_state() || is_spoilt_) {  // the others may be in a step, and have no time for it
       log_.info("this rank lacks the job's state, and joins anew");
       membership_.rejoin();
+      id_ = membership_.id();
       return forget();
     }
-    const Stance between = is_short_ ? Stance::WantsMore : Stance::BetweenSteps;
-    epoch_ = membership_.seek(is_in_step_ ? Stance::InStep : between, deadline);
+    epoch_ = seek(deadline);
     if (!epoch_) {
       log_.warn("the elastic job has gone on without this rank, which was paused or cut off");
       return forget();
     }
-    if (membership_.take_founding()) holding_ = Holding::All;
-    if (attempt([this] { settle(); }) || was_in_step != is_in_step_) return;
+    if (attempt_together([this] { settle(); }) || was_in_step != is_in_step_) return;
     // The members wait meanwhile, so a newcomer that may be the cause gives up first.
     if (attempts == kQuickAttempts && holding_ == Holding::Nothing)
       deadline = std::min(deadline, Clock::now() + std::min(config_.join_timeout, config_.timeout));
@@ -68,13 +77,44 @@ void Member::regroup(Clock::time_point deadline) {
   }
 }
 
+/// Rank 0 of the team seeks, and tells the others. Each gets the ticket of its own communicator.
+EpochPtr Member::seek(Clock::time_point deadline) {
+  if (!team_.leads() && spare_ticket_.empty()) spare_ticket_ = membership_.open_ticket();
+  std::string more_tickets;
+  for (const std::string& ticket : team_.gather(spare_ticket_))
+    if (!ticket.empty()) more_tickets += " " + ticket;
+  std::ostringstream told;
+  if (team_.leads()) {
+    const Stance between = is_short_ ? Stance::WantsMore : Stance::BetweenSteps;
+    const EpochPtr found =
+        membership_.seek(is_in_step_ ? Stance::InStep : between, deadline, more_tickets);
+    const Epoch& epoch = found ? *found : Epoch();
+    told << membership_.id() << ' ' << (found && membership_.take_founding()) << ' ' << epoch.number
+         << ' ' << epoch.seats.size();
+    for (const Seat& seat : epoch.seats) told << ' ' << seat.id;
+    told << ' ' << epoch.ticket;
+  }
+  std::istringstream heard(team_.broadcast(told.str()));
+  const auto epoch = std::make_shared<Epoch>();
+  bool has_founded = false;
+  std::size_t seats = 0;
+  heard >> id_ >> has_founded >> epoch->number >> seats;
+  if (seats == 0) return nullptr;
+  while (epoch->seats.size() < seats) heard >> epoch->seats.emplace_back().id;
+  for (std::size_t rank = 0; rank <= team_.rank(); ++rank) heard >> epoch->ticket;
+  if (epoch->ticket == spare_ticket_) spare_ticket_.clear();
+  if (has_founded) holding_ = Holding::All;
+  return epoch;
+}
+
 void Member::settle() {
   is_short_ = false;
-  crew_.connect(*epoch_);
+  crew_.connect(*epoch_, id_);
   const Standing own{position_.results, holding_, is_in_step_ ? 1u : 0u};
   const std::vector<Standing> all = crew_.gather<Standing>({&own, 1});
   const std::optional<Recovery> plan = plan_recovery(all);
-  membership_.confirm();
+  if (team_.leads()) membership_.confirm();
+  team_.agree();
   if (!plan) {
     throw ProgramFailure{std::make_exception_ptr(Error(
         Code::PeerLost, "all members of the job were lost before this rank had got their state"))};
@@ -89,6 +129,7 @@ void Member::settle() {
     // Whoever begins a step with the new members knows that all of them have the state, or will
     // leave if it does not come.
     crew_.await(crew_.communicator().barrier());
+    team_.agree();
     position_.seats.clear();
     for (const Seat& seat : epoch_->seats) position_.seats.push_back(seat.id);
     position_.epoch = epoch_->number;
@@ -96,10 +137,11 @@ void Member::settle() {
     position_.wants_change = is_short_ ? 1 : 0;
     position_.has_laggards = copies_on ? 1 : 0;
   }
-  if (crew_.rank() != 0) return;
+  if (crew_.rank() != 0 || !team_.leads()) return;
   log_.info("epoch " + std::to_string(epoch_->number) + " of the elastic job begins at step " +
-            std::to_string(position_.steps) + ", with " + std::to_string(crew_.size()) +
-            " ranks; newcomers may join " + address());
+            std::to_string(position_.steps) + ", with " +
+            std::to_string(crew_.size() * team_.size()) + " ranks; newcomers may join " +
+            address());
 }
 
 Position Member::position_of(std::size_t rank) {
@@ -133,23 +175,27 @@ void Member::repair(const Recovery& plan) {
   if (takes && (!step_ || position.results != position_.results + 1))
     throw Error(Code::Internal, "this rank has missed a step of the elastic job");
   if (takes) {
-    buffer_.resize(exchanges_[step_->exchange].bytes());
-    crew_.await(
-        all.receive(buffer_.data(), buffer_.size(), DType::UInt8, static_cast<int>(plan.guide)));
-    buffer_.swap(result_);
+    buffer_.host.resize(exchanges_[step_->exchange].bytes());
+    crew_.await(all.receive(buffer_.host.data(), buffer_.host.size(), DType::UInt8,
+                            static_cast<int>(plan.guide)));
+  }
+  team_.agree();
+  if (takes) {
+    std::swap(buffer_, result_);
+    last_exchange_ = step_->exchange;
     is_in_step_ = false;
     log_.info("this rank has got the result of step " + std::to_string(position_.steps) +
               " from another one");
   }
   position_ = std::move(position);
   for (LastingExchange& exchange : exchanges_)
-    crew_.dismiss(exchange.close(takes ? std::span(result_) : std::span<std::byte>()));
-  if (crew_.rank() != plan.guide) return;
+    crew_.dismiss(exchange.close(takes ? std::span(result_.host) : std::span<std::byte>()));
+  if (crew_.rank() != plan.guide || plan.takers.empty()) return;
+  std::vector<std::byte> result = exchanges_[last_exchange_].on_host(result_);
   std::vector<Message> messages;
   for (const std::size_t taker : plan.takers)
-    messages.push_back(
-        {result_.data(), result_.size(), DType::UInt8, static_cast<int>(taker), true});
-  if (!messages.empty()) crew_.await(all.send_receive(messages));
+    messages.push_back({result.data(), result.size(), DType::UInt8, static_cast<int>(taker), true});
+  crew_.await(all.send_receive(messages));
 }
 
 /// All are between the same two steps. Who lacks the state gets it. Returns whether that goes on
@@ -172,6 +218,7 @@ bool Member::reseat(const Recovery& plan, bool are_takers_new) {
   }
   const std::vector<std::byte> state = goes_on != 0 ? std::vector<std::byte>() : await_copy();
   if (gives) return goes_on != 0;
+  team_.agree();
   if (goes_on == 0) call_program([&] { options_.load(state); });
   if (holding_ == Holding::Nothing)
     for (LateGradients& late : late_) late.take();  // from before it was refused

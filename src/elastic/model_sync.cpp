@@ -1,5 +1,7 @@
 #include "src/elastic/model_sync.hpp"
 
+#include <algorithm>
+
 #include "src/sync/plan.hpp"
 
 namespace tersum::elastic {
@@ -11,12 +13,13 @@ class JobAveraging final : public sync::Averaging {
   JobAveraging(std::shared_ptr<Job> job, std::size_t exchange)
       : job_(std::move(job)), exchange_(exchange) {}
 
-  void start(std::span<const Submission> all, double memory, Stream /*stream*/) override {
+  void start(std::span<const Submission> all, double memory, Stream stream) override {
     if (memory < 1) job_->scale_residuals(exchange_, memory);
-    for (const Submission& one : all) job_->submit(exchange_, one.gradient, one.data);
-    job_->finish_step();
+    for (const Submission& one : all) job_->submit(exchange_, one.gradient, one.data, stream);
+    ranks_ = std::max(1, static_cast<int>(job_->finish_step().members.size()));
   }
   void arrive() override {}
+  int ranks() const override { return ranks_; }
 
   std::vector<std::byte> save() override { return {}; }  // residuals stay with their ranks
   void load(std::span<const std::byte> /*bytes*/) override {}
@@ -25,6 +28,7 @@ class JobAveraging final : public sync::Averaging {
  private:
   const std::shared_ptr<Job> job_;
   const std::size_t exchange_;
+  int ranks_ = 1;
 };
 
 }  // namespace
@@ -32,21 +36,21 @@ class JobAveraging final : public sync::Averaging {
 std::shared_ptr<SyncState> make_model_sync(const std::shared_ptr<Job>& job,
                                            std::vector<SyncParameter> parameters,
                                            const SyncPlan& plan) {
-  if (plan.content == SyncContent::Gradients || plan.warmup > 0) {
-    throw Error(Code::Unsupported,
-                "sync methods of an elastic job average no gradients: leave warmup out; and in "
-                "place of bsp use compress(), or the job's own exchanges");
-  }
-  if (plan.graph != SyncGraph::All || plan.mixing != SyncMixing::Average) {
+  if (plan.graph != SyncGraph::All) {
     throw Error(Code::Unsupported,
                 "this sync method needs a fixed number of ranks: an elastic job takes those in "
-                "which all ranks average, as local, diloco and the presets");
+                "which all ranks meet, as local, diloco and the presets");
   }
   auto state = std::make_shared<SyncState>(
       job->alone(), std::move(parameters), plan,
-      [job](std::vector<Gradient> gradients, const ExchangeOptions& options) {
-        return std::make_unique<JobAveraging>(job,
-                                              job->add_exchange(std::move(gradients), options));
+      [job, outer = plan.momentum](std::vector<Gradient> gradients,
+                                   const ExchangeOptions& options) {
+        const std::size_t count = gradients.size();
+        const std::size_t exchange = job->add_exchange(std::move(gradients), options);
+        for (std::size_t index = 0; index < count && outer > 0; ++index)
+          if (job->momentum(exchange, index) != 0)
+            throw Error(Code::Unsupported, sync::kTwoOuterMomenta);
+        return std::make_unique<JobAveraging>(job, exchange);
       });
   job->add_term("The sync method=" + sync::describe(plan));
   return state;

@@ -15,6 +15,7 @@ enum class Role : std::uint8_t {
   Late,    ///< a stand-in answers: the program computes this step's gradients
   Absent,  ///< a stand-in answers: the program has not come to this step, and will replay it
   Leaves,
+  Gathers,  ///< in place of a step
 };
 
 struct Answer {

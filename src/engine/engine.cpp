@@ -282,10 +282,12 @@ void Engine::remove_group(std::uint32_t id, const std::string& reason) {
   for (const auto& [key, arrivals] : of_group(tables_.early, id)) unread.push_back(key.operation);
   // Here, or on a peer that waits for a call that will not come.
   const bool pending = !of_group(tables_.active, id).empty() || !unread.empty();
+  const bool is_news = !pending && group->failure().is_ok();
   fail_group(*group, status, pending);
   for (std::uint64_t operation : unread) forget(id, operation);
   tables_.groups.erase(id);
-  if (!(id & kMeetingBit)) tables_.closed_groups.insert(id);  // those ids may come again
+  if (id & kMeetingBit) return;  // those ids may come again
+  tables_.closed_groups.emplace(id, is_news ? status : Status::ok());
 }
 
 void Engine::start(std::shared_ptr<Operation> operation) {

@@ -110,7 +110,10 @@ transport::Listener::Verdict Engine::on_arrival(int peer, const transport::Envel
     return Verdict::Keep;
   }
   key.hop = 0;
-  if (tables_.closed_groups.contains(key.communicator)) return Verdict::Drop;
+  if (tables_.closed_groups.contains(key.communicator)) {
+    submit(make_command([this, peer, key] { failures_->refuse(peer, key); }));
+    return Verdict::Drop;
+  }
   const Signature theirs = Signature::from_note(envelope.note);
   stalls_->on_message(peer, theirs.kind, key.operation);
   auto group = tables_.groups.find(key.communicator);
@@ -161,6 +164,7 @@ void Engine::read_notices() {
     if (!reader->good) continue;
     transport::Key key = reader->envelope.key;
     if (std::exchange(key.hop, 0) == kFailureHop) {
+      if (reader->is_refusal()) failures_->pass_on(key, reader->status());
       failures_->on_notice(key, reader->status(), reader->names_leaver());
     } else if (is_letter) {
       const auto group = tables_.groups.find(key.communicator);

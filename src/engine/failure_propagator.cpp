@@ -204,6 +204,20 @@ void FailurePropagator::on_notice(const transport::Key& key, const Status& statu
   apply_notice(key, status);
 }
 
+void FailurePropagator::refuse(int peer, const transport::Key& key) {
+  const Status& status = tables_.closed_groups.at(key.communicator);
+  if (status.is_ok() || !job_failure_.is_ok() || left_.contains(rank_) || left_.contains(peer))
+    return;
+  send_notice(engine_.transport(), peer, key, kFailureHop,
+              notice_note(status, left_.contains(status.rank()), true), notice_text(status));
+}
+
+void FailurePropagator::pass_on(const transport::Key& key, const Status& status) {
+  const auto it = tables_.active.find(key);
+  if (it != tables_.active.end() && it->second->cause_.is_ok())
+    tell(it->second->group(), key, status);
+}
+
 void FailurePropagator::apply_notice(const transport::Key& key, const Status& status) {
   auto it = tables_.groups.find(key.communicator);
   if (it == tables_.groups.end()) {

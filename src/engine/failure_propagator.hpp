@@ -41,6 +41,11 @@ class FailurePropagator {
   void on_leave(int rank);
   /// Another rank says that `key` has failed; with `names_leaver`, because status.rank() has left.
   void on_notice(const transport::Key& key, const Status& status, bool names_leaver);
+  /// `peer` has sent a message of `key`, whose group is closed here. Tells it why the call cannot
+  /// end, unless the members have heard of a failure.
+  void refuse(int peer, const transport::Key& key);
+  /// Tells all who take part in `key` of a refusal: the rank that gave it no longer knows them.
+  void pass_on(const transport::Key& key, const Status& status);
 
   /// A new group begins with the job's failure, if there is one.
   void pass_job_failure(Group& group, bool may_send);

@@ -36,15 +36,17 @@ inline void send_notice(transport::Transport& transport, int peer, const transpo
                       *notice);
 }
 
-/// A failure: message and origin as text; in the note its code, its rank, and whether that one has
-/// left the job.
+/// A failure: message and origin as text; in the note its code, its rank, whether that one has left
+/// the job, and whether it is a refusal, which only the sender of a message gets.
 inline std::string notice_text(const Status& status) {
   return status.message().substr(0, kLargestNotice / 2) + '\0' +
          status.origin().substr(0, kLargestNotice / 4);
 }
-inline std::array<std::uint64_t, 4> notice_note(const Status& status, bool has_left) {
+inline std::array<std::uint64_t, 4> notice_note(const Status& status, bool has_left,
+                                                bool is_refusal = false) {
   return {static_cast<std::uint64_t>(status.code()),
-          static_cast<std::uint64_t>(static_cast<std::int64_t>(status.rank())), has_left};
+          static_cast<std::uint64_t>(static_cast<std::int64_t>(status.rank())), has_left,
+          is_refusal};
 }
 
 /// On its way in.
@@ -65,6 +67,7 @@ struct NoticeReader final : transport::Request {
                   static_cast<int>(static_cast<std::int64_t>(envelope.note[1])));
   }
   bool names_leaver() const { return envelope.note[2] != 0; }
+  bool is_refusal() const { return envelope.note[3] != 0; }
 
   /// An answer, fit to be printed.
   std::string line() const {

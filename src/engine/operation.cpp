@@ -51,11 +51,14 @@ bool Transfer::await_ready() const noexcept {
 void Transfer::await_suspend(std::coroutine_handle<> waiter) noexcept {
   request_->waiter = waiter;
   request_->owner.note(kExchanging);
+  if (request_->owner.message_time != nullptr) awaited_ = Clock::now();
 }
 
 std::size_t Transfer::await_resume() {
   Operation& owner = request_->owner;
   owner.note(owner.doing_);
+  if (awaited_ != Clock::time_point{})
+    *owner.message_time += Clock::now() - std::exchange(awaited_, {});
   if (!owner.cause_.is_ok()) throw Error(owner.cause_);
   if (!request_->status.is_ok()) throw Error(request_->status);
   return request_->bytes;

@@ -85,6 +85,7 @@ class [[nodiscard]] Transfer {
 
  private:
   TransferRequest* request_;
+  Clock::time_point awaited_{};  ///< since when, if the operation times its messages
 };
 
 /// A computation: runs on the pool if it is large, at once if it is small. Rethrows what it threw.
@@ -207,6 +208,9 @@ class Operation : public std::enable_shared_from_this<Operation> {
 
   /// What timelines call it, if not by its name.
   std::string trace_label;
+
+  /// If set, the time for which the body waits for messages is added to it.
+  Clock::duration* message_time = nullptr;
 
   /// It takes a caller's place in the engine's CallRoom.
   bool takes_room = false;

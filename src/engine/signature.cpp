@@ -6,7 +6,7 @@ namespace {
 /// The detail of such a call is the digest of its compressor.
 bool is_compressed(const Signature& call) noexcept {
   return (call.kind == CallKind::AllGather || call.kind == CallKind::PointToPoint) &&
-         call.detail != 0;
+         call.detail != 0 && call.step != kOfChanges;
 }
 
 }  // namespace
@@ -96,6 +96,8 @@ std::string Signature::describe() const {
     text += ", step " + std::to_string(step);
   else if (step == kDeviceMemory)
     text += ", in device memory";
+  else if (step == kOfChanges)
+    text += ", by its changes";
   return text;
 }
 
@@ -104,6 +106,7 @@ std::string describe_difference(int rank_a, const Signature& a, int rank_b, cons
                      std::to_string(rank_b) + " called " + b.describe();
   if (a.describe() == b.describe())
     text += a.kind == CallKind::ExchangeSlice ? " (the plans differ)"
+            : a.step == kOfChanges            ? " (the keys differ)"
             : is_compressed(a)                ? " (the compressors differ)"
                                               : " (scales or per-rank counts differ)";
   return text;

@@ -34,6 +34,8 @@ bool reduces(CallKind kind) noexcept;
 
 /// Signature::step of a collective on tensors in device memory.
 inline constexpr std::uint64_t kDeviceMemory = 1;
+/// That of an all-gather that sends changes. Its detail is the digest of its key.
+inline constexpr std::uint64_t kOfChanges = 2;
 
 /// The parts of a call that must agree on all ranks of its group.
 struct Signature {
@@ -43,7 +45,7 @@ struct Signature {
   std::int32_t root = -1;
   std::uint64_t count = 0;
   std::uint64_t detail = 0;  ///< hash of what is longer: per-rank counts, scales, the plan
-  std::uint64_t step = 0;    ///< exchanges: the training step; collectives: kDeviceMemory or 0
+  std::uint64_t step = 0;    ///< exchanges: the training step; collectives: one of the above, or 0
 
   friend bool operator==(const Signature&, const Signature&) = default;
 

@@ -21,7 +21,7 @@ Stream create_stream();
 /// Streams of a device that may be held at a time. Each one that waits keeps one of the queues busy
 /// through which CUDA starts kernels, and so does each that waits for such a stream; up to about
 /// half of them CUDA finds a free queue for what the works need that are waited for
-/// (docs/gpu-design.md). `connections` is what CUDA_DEVICE_MAX_CONNECTIONS says, null if it
+/// (docs/design/gpu.md). `connections` is what CUDA_DEVICE_MAX_CONNECTIONS says, null if it
 /// is not set: CUDA has 8 then.
 std::size_t most_held_streams(const char* connections) noexcept;
 

@@ -8,7 +8,6 @@
 #include <ranges>
 #include <tuple>
 #include <unordered_map>
-#include <unordered_set>
 
 #include <boost/container/small_vector.hpp>
 
@@ -50,7 +49,8 @@ struct EarlyMessage {
 struct Tables {
   ByKey<std::shared_ptr<Operation>> active;
   std::unordered_map<std::uint32_t, std::shared_ptr<Group>> groups;
-  std::unordered_set<std::uint32_t> closed_groups;
+  /// Each with what ends the calls that peers still make in it; Ok if they have been told.
+  std::unordered_map<std::uint32_t, Status> closed_groups;
   ByKey<boost::container::small_vector<EarlyMessage, 3>> early;
 };
 

@@ -32,11 +32,11 @@ std::vector<Transfer> give_notice(Operation& op, const SliceJob& job, const Slic
   }
   for (const int peer : shares.peers)
     if (std::ranges::find(shares.all, peer, &SliceShare::holder) == shares.all.end()) tell(peer);
-  const bool is_empty = shares.own->count == 0;
+  if (shares.own->count > 0) return notices;
   for (const int holder : own_holders(job, shares)) {
     if (holder == op.rank()) continue;
-    if (is_empty || job.owner == op.rank()) tell(holder);
-    if (is_empty || job.owner == holder) hear(holder);
+    tell(holder);
+    hear(holder);
   }
   return notices;
 }

@@ -4,6 +4,8 @@
 
 #include <algorithm>
 #include <limits>
+#include <map>
+#include <tuple>
 
 #include "compressors/feedback.hpp"
 #include "compressors/rules.hpp"
@@ -86,6 +88,31 @@ bool remembers(const Compressor& compressor) {
          compressor.make_state(1) != nullptr;
 }
 
+/// All hosts send a slice with an owner over one link: that into the owner's host. So owners take
+/// turns by bytes, host after host, and priorities only order the slices of each.
+void let_owners_take_turns(ExchangePlan& plan) {
+  if (plan.hosts.hosts() == 1 ||
+      std::ranges::none_of(plan.gradients, [](const auto& one) { return one.owner.has_value(); }))
+    return;
+  // Bytes of its slices so far, its place on its host, and that host.
+  using Progress = std::tuple<std::size_t, std::size_t, std::size_t>;
+  std::map<std::optional<int>, Progress> owners;
+  const auto& members = plan.hosts.members();
+  for (std::size_t host = 0; host < members.size(); ++host)
+    for (std::size_t seat = 0; seat < members[host].size(); ++seat)
+      owners[members[host][seat]] = {0, seat, host};
+  std::multimap<int, PlannedSlice*> by_priority;
+  for (PlannedSlice& slice : plan.slices) by_priority.emplace(slice.priority, &slice);
+  std::multimap<Progress, PlannedSlice*> by_turn;
+  for (const auto& [priority, slice] : by_priority) {
+    Progress& progress = owners[plan.gradients[slice->gradients.front()].owner];
+    by_turn.emplace(progress, slice);
+    std::get<0>(progress) += slice->bytes;
+  }
+  int turn = 0;
+  for (const auto& [progress, slice] : by_turn) slice->turn = turn++;
+}
+
 }  // namespace
 
 ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gradient> list,
@@ -160,6 +187,14 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
   schedule.policy = scheduler::parse_policy(options.policy.value_or(config.policy));
   schedule.credit_bytes = options.credit_bytes.value_or(sizes.credit_bytes);
   scheduler::Scheduler{schedule};  // refuses what is wrong with it
+  const std::size_t usual = options.slice_bytes.value_or(sizes.slice_bytes);
+  const bool on_devices = std::ranges::all_of(gradients, &PlannedGradient::on_device);
+  const bool has_credit =
+      options.credit_bytes || (on_devices ? config.device_credit_bytes : config.credit_bytes) != 0;
+  // In a fifo nothing overtakes. Several connections need all their credit, to have a slice each.
+  if (!has_credit && hosts.hosts() > 1 && schedule.policy != scheduler::Policy::Fifo &&
+      config.connections <= 1)
+    link_credit.emplace(schedule.credit_bytes, usual);
   description = "operator " + std::string(to_string(op)) + ", seed " + std::to_string(seed) + "\n" +
                 scheduler::describe(inputs, plan);
   for (const PlannedGradient& gradient : gradients)  // nobody else looks at shapes
@@ -181,10 +216,11 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
     // A gradient that its compressor cannot cut would take all credit for a small payload.
     const PlannedGradient& first = gradients[slice.gradients.front()];
     const bool is_whole = inputs[slice.gradients.front()].block_count == 0 && !first.on_device();
-    const std::size_t usual = options.slice_bytes.value_or(sizes.slice_bytes);
     slice.charge =
         std::max(is_whole ? std::min(slice.bytes, usual) : slice.bytes, runtime::kSmallestCharge);
+    slice.turn = slice.priority;
   }
+  let_owners_take_turns(*this);
   dense_bytes_per_step = (ranks - 1) * elements * 4 / ranks;
   if (communicator.group->rank() != 0) return;
   for (const std::string& rule : rules.without_match(keys)) session.engine().logger().warn(rule);
@@ -331,6 +367,18 @@ ExchangeMemory::ExchangeMemory(const CommunicatorState& communicator,
       place.result = device_->allocate(gradient.bytes());
     else if (!gradient.on_device() && !plan_->in_place)
       place.backup = backups_.emplace_back(gradient.bytes()).data();
+  }
+}
+
+void ExchangeMemory::reset() {
+  for (std::size_t g = 0; g < places_.size(); ++g) {
+    const PlannedGradient& gradient = plan_->gradients[g];
+    const auto renew = [&](CompressorState* state, const Compressor& compressor) {
+      if (state == nullptr) return;
+      if (const auto fresh = state_on_host(compressor, gradient)) state->load(fresh->save());
+    };
+    renew(places_[g].state, *gradient.method);
+    renew(places_[g].reducer_state, *gradient.reducer);
   }
 }
 

@@ -4,12 +4,14 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <string>
 #include <string_view>
 #include <unordered_map>
 #include <vector>
 
 #include "compressors/state/huge_pages.hpp"
+#include "scheduler/link_credit.hpp"
 #include "scheduler/plan.hpp"
 #include "scheduler/scheduler.hpp"
 #include "src/exchange/device_gradients.hpp"
@@ -49,6 +51,7 @@ struct PlannedSlice : scheduler::Slice {
   std::vector<std::size_t> gradients;
   std::string keys;        ///< of its gradients, comma-separated
   std::size_t charge = 0;  ///< what it takes of the credit
+  int turn = 0;            ///< its priority in the ready queue, where owners take turns
 };
 
 /// Once the ranks have agreed on it, there are only pointers to const: any thread may read it.
@@ -100,6 +103,8 @@ struct ExchangePlan {
   std::shared_ptr<const Compressor> none = make_compressor("none");
   std::unordered_map<std::string, std::size_t> index;  ///< of gradients, by key
   scheduler::SchedulerOptions schedule;
+  /// As it begins, if the credit follows the link. It never exceeds that of `schedule`.
+  std::optional<scheduler::LinkCredit> link_credit;
   std::uint64_t dense_bytes_per_step = 0;
   std::string description;  ///< what ranks compare
   std::uint64_t hash = 0;
@@ -125,6 +130,9 @@ class ExchangeMemory {
   CompressorState* reducer_state(std::size_t gradient) noexcept {
     return places_[gradient].reducer_state;
   }
+
+  /// All states become as they were before the first step.
+  void reset();
 
   /// A step in which no compressor warms up any more.
   static constexpr std::uint64_t kAfterWarmup = ~std::uint64_t{0};

@@ -24,6 +24,23 @@ void trace_made(Trace& trace, const PlannedGradient& gradient) {
              {gradient.key, -1, static_cast<std::int64_t>(gradient.bytes())});
 }
 
+/// To the farthest rank on another host; nothing if the transport knows of none.
+std::optional<scheduler::Time> round_trip(transport::Transport& transport,
+                                          const runtime::Group& group,
+                                          const runtime::HostLayout& hosts) {
+  std::optional<double> seconds;
+  for (const std::vector<int>& host : hosts.members()) {
+    if (&host == &hosts.local()) continue;
+    for (const int rank : host) {
+      const transport::LinkSpeed speed = transport.speed(group.world(rank));
+      if (speed.round_trip_seconds > 0 || speed.bytes_per_second > 0)
+        seconds = std::max(seconds.value_or(0), speed.round_trip_seconds);
+    }
+  }
+  if (!seconds) return std::nullopt;
+  return std::chrono::duration_cast<scheduler::Time>(std::chrono::duration<double>(*seconds));
+}
+
 }  // namespace
 
 /// Tells the rounds what their peers have started and what has failed. Operations are rounds; all
@@ -69,6 +86,7 @@ ExchangeRounds::ExchangeRounds(std::shared_ptr<CommunicatorState> communicator,
       memory_(std::move(memory)),
       group_(std::make_shared<RoundGroup>(*this, id, *communicator_->group)),
       scheduler_(plan_->schedule),
+      link_credit_(plan_->link_credit),
       gradients_(plan_->gradients.size()),
       slices_(plan_->slices.size()) {}
 
@@ -96,7 +114,8 @@ void ExchangeRounds::begin(std::uint64_t round) {
 }
 
 void ExchangeRounds::submit(std::uint64_t round, std::vector<HandedOver> bucket, Stream stream) {
-  const bool on_device = plan_->gradients[bucket.front().gradient].on_device();
+  const bool on_device =
+      !bucket.front().skipped && plan_->gradients[bucket.front().gradient].on_device();
   auto take = [self = shared_from_this(), round, bucket = std::move(bucket)](
                   const Status& ready) mutable { self->take(round, std::move(bucket), ready); };
   if (on_device)
@@ -146,6 +165,8 @@ void ExchangeRounds::begin_round(std::uint64_t round, std::uint64_t step) {
   failure_ = Status::ok();
   finite_ = true;
   scheduler_.reset();
+  if (link_credit_) link_credit_->begin_round();
+  link_bytes_before_ = group_->link_sent_bytes;
   slices_to_end_ = first_halves_to_end_ = slices_.size();
   for (std::size_t s = 0; s < slices_.size(); ++s)
     slices_[s] = {.gradients_to_come = plan_->slices[s].gradients.size()};
@@ -203,7 +224,7 @@ void ExchangeRounds::take(std::uint64_t round, std::vector<HandedOver> bucket,
 
 void ExchangeRounds::enqueue(std::uint32_t slice) {
   const PlannedSlice& planned = plan_->slices[slice];
-  scheduler_.on_ready(slice, planned.priority, planned.charge);
+  scheduler_.on_ready(slice, planned.turn, planned.charge);
 }
 
 void ExchangeRounds::pump_later() {
@@ -220,6 +241,10 @@ void ExchangeRounds::pump() {
       return;
     }
     if (grant->overdrawn) overdrawn_count_.fetch_add(1, std::memory_order_relaxed);
+    if (link_credit_) {
+      slices_[grant->slice].granted = runtime::Clock::now();
+      link_credit_->on_start(slices_[grant->slice].granted.time_since_epoch());
+    }
     if (const auto second_half = slices_[grant->slice].second_half)
       second_half->happen();
     else
@@ -231,11 +256,33 @@ void ExchangeRounds::pump() {
   }));
 }
 
+void ExchangeRounds::give_credit_back(std::uint32_t slice) {
+  scheduler_.on_done(slice);
+  if (!link_credit_) return;
+  const auto now = runtime::Clock::now();
+  SliceTrack& track = slices_[slice];
+  link_credit_->on_done(now.time_since_epoch(), plan_->slices[slice].charge,
+                        now - track.granted - std::exchange(track.message_time, {}));
+}
+
+/// When all slices of a round have ended. Each rank decides alone: any credit gives the same bits.
+void ExchangeRounds::fit_credit() {
+  const runtime::HostLayout& hosts = plan_->hosts;
+  if (!round_trip_) round_trip_ = round_trip(engine().transport(), *group_, hosts);
+  const std::size_t before = link_credit_->bytes();
+  const std::uint64_t sent = group_->link_sent_bytes - link_bytes_before_;
+  link_credit_->end_round({sent * hosts.local().size(), round_trip_});
+  if (link_credit_->bytes() == before) return;
+  scheduler_.set_credit(link_credit_->bytes());
+  engine().logger().debug("a gradient exchange has a credit of " +
+                          std::to_string(link_credit_->bytes()) + " bytes now");
+}
+
 /// Without the gradients that are skipped.
 std::shared_ptr<SliceJob> ExchangeRounds::job_of(std::uint32_t slice) const {
   auto job = memory_->make_job(slice, step_);
-  std::erase_if(job->parts,
-                [&](const runtime::SlicePart& part) { return gradients_[part.gradient].skipped; });
+  job->leave_out([this](std::size_t gradient) { return gradients_[gradient].skipped; });
+  if (job->parts.empty()) job->device = nullptr;  // the ranks only compare what they have skipped
   for (runtime::SlicePart& part : job->parts) {
     std::byte* const data = static_cast<std::byte*>(gradients_[part.gradient].data) +
                             part.offset * element_bytes(job->dtype);
@@ -268,6 +315,7 @@ void ExchangeRounds::start_slice(std::uint32_t slice) {
       communicator_->session->timeout_of(*communicator_->group),
       [self = shared_from_this(), job](Operation& op) { return self->run_slice(op, job); });
   operation->trace_label = planned.keys;
+  if (link_credit_) operation->message_time = &slices_[slice].message_time;
   operation->note("waiting for a grant", slices_[slice].ready);
   operation->on_stage = [this, slice](Stage stage) { set_stage(slice, stage); };
   operation->on_end = [self = shared_from_this(), slice](const Status& status) {
@@ -311,7 +359,7 @@ Task<> ExchangeRounds::run_slice(Operation& op, std::shared_ptr<SliceJob> job) {
 Task<> ExchangeRounds::halfway(Operation& op, std::uint32_t slice) {
   if (!failure_.is_ok()) throw Error(failure_);
   const auto grant = slices_[slice].second_half = std::make_shared<runtime::ExternalEvent>();
-  scheduler_.on_done(slice);
+  give_credit_back(slice);
   end_first_half();
   pump_later();
   op.note("waiting for a grant");
@@ -349,6 +397,7 @@ Task<> ExchangeRounds::deliver_on_device(Operation& op, const SliceJob& job) {
   for (std::size_t gradient : plan_->slices[job.slice].gradients) {
     const std::size_t count = plan_->gradients[gradient].count;
     if (--gradients_[gradient].slices_to_deliver > 0 || count == 0) continue;
+    if (gradients_[gradient].skipped) continue;
     void *const data = gradients_[gradient].data, *const staged = memory_->result(gradient);
     if (staged == nullptr && !plan_->has_state) continue;
     op.set_stage(Stage::Decompressed, "copying");
@@ -368,8 +417,9 @@ void ExchangeRounds::on_slice_end(std::uint32_t slice, const Status& status) {
   if (!status.is_ok()) {
     fail_round(round_, status);
   } else if (failure_.is_ok()) {
-    scheduler_.on_done(slice);
+    give_credit_back(slice);
     if (!slices_[slice].second_half) end_first_half();
+    if (link_credit_ && slices_to_end_ == 1) fit_credit();
   }
   if (status.is_ok() && --slices_to_end_ == 0 && plan_->counts_steps) {
     // Where hosts have several ranks, what these hand each other is dense, and costs next to nothing.

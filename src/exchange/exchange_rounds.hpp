@@ -5,6 +5,7 @@
 #include <cstdint>
 #include <map>
 #include <memory>
+#include <optional>
 #include <set>
 #include <utility>
 #include <vector>
@@ -72,6 +73,8 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
     std::size_t gradients_to_come = 0;
     bool started = false;
     runtime::Clock::time_point ready{};
+    runtime::Clock::time_point granted{};      ///< if the credit follows the link
+    runtime::Clock::duration message_time{0};  ///< since then
     std::shared_ptr<runtime::ExternalEvent> second_half =
         {};  ///< its grant, once the first has ended
   };
@@ -83,6 +86,8 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   void enqueue(std::uint32_t slice);
   void pump();
   void pump_later();
+  void give_credit_back(std::uint32_t slice);
+  void fit_credit();
   void start_slice(std::uint32_t slice);
   std::shared_ptr<runtime::SliceJob> job_of(std::uint32_t slice) const;
   runtime::Task<> run_slice(runtime::Operation& op, std::shared_ptr<runtime::SliceJob> job);
@@ -101,6 +106,9 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   const std::shared_ptr<ExchangeMemory> memory_;
   const std::shared_ptr<runtime::Group> group_;
   scheduler::Scheduler scheduler_;
+  std::optional<scheduler::LinkCredit> link_credit_;
+  std::optional<scheduler::Time> round_trip_;  ///< for it, once the transport knows
+  std::uint64_t link_bytes_before_ = 0;        ///< sent to other hosts before this round
   std::vector<GradientTrack> gradients_;
   std::vector<SliceTrack> slices_;
   std::uint64_t round_ = 0, step_ = 0;

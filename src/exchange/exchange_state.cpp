@@ -153,13 +153,15 @@ ExchangeState::ExchangeState(std::shared_ptr<CommunicatorState> communicator,
 
 std::shared_ptr<ExchangeState> ExchangeState::open(const Communicator& communicator,
                                                    std::vector<Gradient> gradients,
-                                                   const ExchangeOptions& options) {
+                                                   const ExchangeOptions& options,
+                                                   bool ranks_keep_state) {
   const auto& members = communicator.state();
   const auto plan = std::make_shared<ExchangePlan>(*members, std::move(gradients), options);
   const auto memory = std::make_shared<ExchangeMemory>(*members, plan);
   const std::uint32_t id = agree(communicator, *plan);
   runtime::DeviceGradients* const device = memory->device();
-  plan->choose_paths(device != nullptr && device->connect(plan->hosts, needs_of(*plan)));
+  const bool maps_peers = device != nullptr && device->connect(plan->hosts, needs_of(*plan));
+  plan->choose_paths(maps_peers && !(ranks_keep_state && plan->has_state));
   const std::shared_ptr<ExchangeState> state(new ExchangeState(members, plan, memory, id));
   if (Session& session = *members->session; !session.config().metrics.empty())
     state->sampler_ = QualitySampler::make(*plan, *memory, session.engine().counters());
@@ -274,13 +276,8 @@ Work ExchangeState::submit(std::span<const Submission> bucket, Stream stream) {
 void ExchangeState::skip_rest() {
   std::lock_guard lock(mutex_);
   std::vector<HandedOver> rest;
-  for (std::size_t gradient = 0; gradient < works_.size(); ++gradient) {
-    if (works_[gradient]) continue;
-    if (plan_->gradients[gradient].on_device())
-      plan_->gradients[gradient].refuse(
-          " is in GPU memory, where none can be skipped: submit zeros", Code::Unsupported);
-    rest.push_back({gradient, nullptr, true, make_work(gradient)});
-  }
+  for (std::size_t gradient = 0; gradient < works_.size(); ++gradient)
+    if (!works_[gradient]) rest.push_back({gradient, nullptr, true, make_work(gradient)});
   if (rest.empty()) return;
   for (const HandedOver& skipped : rest) works_[skipped.gradient] = skipped.work;
   submitted_count_ = works_.size();

@@ -15,13 +15,19 @@
 
 namespace tersum {
 
+namespace checkpoint {
+struct Header;
+}
+
 /// Knows which gradients of the step have been submitted, and ends steps. Any thread.
 class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
  public:
-  /// Collective: compares the plans of all ranks and opens the exchange; blocks.
+  /// Collective: compares the plans of all ranks and opens the exchange; blocks. If
+  /// `ranks_keep_state`, the GPUs of a host share no residuals.
   static std::shared_ptr<ExchangeState> open(const Communicator& communicator,
                                              std::vector<Gradient> gradients,
-                                             const ExchangeOptions& options);
+                                             const ExchangeOptions& options,
+                                             bool ranks_keep_state = false);
   ~ExchangeState() { close(); }
 
   /// Ends what is pending with Aborted, here and on all ranks that wait for it, and returns when
@@ -47,6 +53,9 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   /// Between steps, on all ranks: the next step has this number, for warm-ups and random draws.
   void set_step(std::uint64_t step);
   std::vector<std::byte> save();
+  /// What this rank would save now if it had these residuals, and no other state, in another plan.
+  std::vector<std::byte> checkpoint_of(std::span<const Residual> residuals) const;
+  void reset();
   /// What is loaded: what this rank has saved; or what all have; or, in the job of those that are
   /// left, what each of them has, who do it alone, and what it has inherited. Member: the same,
   /// its own first, of which it also keeps what share_common_state() needs.
@@ -80,6 +89,7 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   // With the lock held:
   bool all_submitted_and_done() const;
   void require_between_steps(const char* call) const;
+  checkpoint::Header header() const;
   void begin_next_step();
   std::string what_is_missing() const;
 

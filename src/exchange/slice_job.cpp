@@ -1,10 +1,28 @@
 #include "src/exchange/slice_job.hpp"
 
+#include <algorithm>
+#include <map>
+
 #include "src/exchange/by_host.hpp"
 #include "src/exchange/device_gradients.hpp"
 #include "src/exchange/slice_codec.hpp"
 
 namespace tersum::runtime {
+
+void SliceJob::leave_out(const std::function<bool(std::size_t)>& is_skipped) {
+  if (std::ranges::none_of(parts, is_skipped, &SlicePart::gradient)) return;
+  if (compressor->traits().aggregation == Aggregation::Recompress) {
+    const std::size_t block = std::max<std::size_t>(1, compressor->traits().block_count);
+    std::map<std::size_t, std::size_t> blocks;  // by share
+    for (SlicePart& part : parts) {
+      part.blocks_before = blocks[part.share];
+      blocks[part.share] += (part.count + block - 1) / block;
+    }
+    for (SlicePart& part : parts) part.planned_blocks = blocks[part.share];
+  }
+  std::erase_if(parts, [&](const SlicePart& part) { return is_skipped(part.gradient); });
+  lacks_parts = true;
+}
 
 /// A slice on a device whose compressor has no GPU form.
 static Task<> exchange_on_host(Operation& op, const SliceJob& job) {

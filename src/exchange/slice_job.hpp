@@ -29,6 +29,8 @@ struct SlicePart {
   SliceContext context;                ///< of the part: offset is that of its first element
   std::span<const std::size_t> shape;  ///< of the gradient
   std::size_t share = 0;               ///< of a slice that goes by host
+  /// After SliceJob::leave_out(): the blocks of its share that the plan has before it, and in all.
+  std::size_t blocks_before = 0, planned_blocks = 0;
 };
 
 /// Bytes that a slice takes of the credit at least: the cost of a message does not fall with its
@@ -62,6 +64,12 @@ struct SliceJob {
   std::byte* backup = nullptr;
   /// If set, the ranks of each host add their elements up first: by_host.hpp.
   const HostLayout* hosts = nullptr;
+
+  bool lacks_parts = false;  ///< leave_out() has taken some
+
+  /// Takes the parts of skipped gradients out. The others' blocks stay with the ranks that add them
+  /// up in other steps, because the residuals of their sums are there.
+  void leave_out(const std::function<bool(std::size_t gradient)>& is_skipped);
 
   /// Of the parts' data.
   DType input_dtype() const { return partial ? DType::Float32 : dtype; }

@@ -4,6 +4,19 @@
 
 namespace tersum::runtime {
 
+/// An owner has no payload to send, so it sends empty messages. They start the slice on the other
+/// ranks even beyond their credit, which may be held by slices that wait for this owner.
+static std::vector<Transfer> announce_owner(Operation& op, const SliceJob& job) {
+  std::vector<Transfer> notices;
+  if (job.owner == op.rank()) {
+    for (int to = 0; to < op.size(); ++to)
+      if (to != job.owner) notices.push_back(op.send(to, 0, read_view(nullptr, 0, 0)));
+  } else if (job.owner != SliceJob::kAll) {
+    notices.push_back(op.receive(job.owner, 0, write_view(nullptr, 0, 0)));
+  }
+  return notices;
+}
+
 Task<> exchange_payloads(Operation& op, const SliceJob& job, SliceCodec& codec) {
   const int ranks = op.size(), rank = op.rank();
   const auto parts = whole_parts(job);
@@ -14,6 +27,7 @@ Task<> exchange_payloads(Operation& op, const SliceJob& job, SliceCodec& codec) 
   const auto slot = [&](int r) {
     return inbox.subspan(room * static_cast<std::size_t>(receives_all ? r : 0), room);
   };
+  std::vector<Transfer> notices = announce_owner(op, job);
   std::span<std::byte> own = slot(rank);
   Task<> encode = codec.encode({&parts, 1}, {&own, 1});
   co_await encode;
@@ -42,6 +56,7 @@ Task<> exchange_payloads(Operation& op, const SliceJob& job, SliceCodec& codec) 
     co_await store;
   }
   for (auto& transfer : sends) co_await transfer;
+  for (auto& transfer : notices) co_await transfer;
 }
 
 namespace {

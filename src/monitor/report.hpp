@@ -1,4 +1,4 @@
-// The JSON documents of tersum-status. docs/monitoring.md describes their fields.
+// The JSON documents of tersum-status. docs/reference/monitoring.md describes their fields.
 #pragma once
 
 #include <set>

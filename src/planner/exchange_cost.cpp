@@ -5,6 +5,7 @@
 #include <future>
 #include <random>
 
+#include "src/base/config.hpp"
 #include "src/session/session.hpp"
 #include "tersum/compressor.hpp"
 #include "tersum/gradient_exchange.hpp"
@@ -49,6 +50,9 @@ StepCost measure_steps(Communicator& communicator, ExchangeOptions options, std:
   options.compressor_rules = "";
   options.bucket_bytes = 1;
   options.slice_bytes = kMeasuredSlice;
+  Config sizes = communicator.config();
+  sizes.slice_bytes = kMeasuredSlice;
+  options.credit_bytes = with_slice_sizes(sizes, 0, 1).credit_bytes;  // the same in every step
   options.plan = "off";
   options.counts_steps = false;
   GradientExchange exchange(communicator, described, options);

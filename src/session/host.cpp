@@ -5,9 +5,42 @@
 #include <algorithm>
 #include <array>
 #include <fstream>
+#include <limits>
+#include <optional>
+#include <sstream>
 #include <thread>
 
 namespace tersum {
+namespace {
+
+constexpr std::uint64_t kNoLimit = std::numeric_limits<std::uint64_t>::max();
+
+/// The number behind `name` in a file of such lines; without a name, the file's first word.
+std::optional<std::uint64_t> number_in(const std::filesystem::path& file,
+                                       const std::string& name = {}) {
+  std::ifstream in(file);
+  for (std::string line; std::getline(in, line);) {
+    std::uint64_t number = 0;
+    if (!name.empty() && !line.starts_with(name + " ")) continue;
+    if (std::istringstream(line.substr(name.size())) >> number) return number;
+  }
+  return std::nullopt;
+}
+
+/// What the limit of one control group leaves, in either version of them.
+std::uint64_t room_in(const std::filesystem::path& group, bool is_second) {
+  const auto limit = number_in(group / (is_second ? "memory.max" : "memory.limit_in_bytes"));
+  if (!limit) return kNoLimit;
+  std::uint64_t used =
+      number_in(group / (is_second ? "memory.current" : "memory.usage_in_bytes")).value_or(0);
+  for (const std::string files : {"active_file", "inactive_file"}) {
+    const auto cached = number_in(group / "memory.stat", is_second ? files : "total_" + files);
+    used -= std::min(used, cached.value_or(0));
+  }
+  return *limit - std::min(*limit, used);
+}
+
+}  // namespace
 
 std::string machine_id() {
   std::string id;
@@ -36,6 +69,25 @@ int usable_cores(const std::filesystem::path& cgroup) {
   }
   if (quota <= 0 || period <= 0) return static_cast<int>(cores);
   return static_cast<int>(std::min(cores, std::max(1L, quota / period)));
+}
+
+std::uint64_t free_memory(const std::filesystem::path& cgroup, const std::filesystem::path& proc) {
+  const auto available = number_in(proc / "meminfo", "MemAvailable:");
+  std::uint64_t room = available ? *available * 1024
+                                 : static_cast<std::uint64_t>(::sysconf(_SC_AVPHYS_PAGES)) *
+                                       static_cast<std::uint64_t>(::getpagesize());
+  std::ifstream groups(proc / "self/cgroup");
+  for (std::string line; std::getline(groups, line);) {
+    const bool is_second = line.starts_with("0::");
+    if (!is_second && line.find(":memory:") == std::string::npos) continue;
+    // A container may see its own group at the top, under the name that it has outside.
+    std::filesystem::path group = is_second ? cgroup : cgroup / "memory";
+    room = std::min(room, room_in(group, is_second));
+    const std::filesystem::path own = line.substr(line.find(':', line.find(':') + 1) + 1);
+    for (const auto& part : own.relative_path())
+      room = std::min(room, room_in(group /= part, is_second));
+  }
+  return room;
 }
 
 }  // namespace tersum

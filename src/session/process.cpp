@@ -8,6 +8,7 @@
 #include <cstdlib>
 #include <map>
 #include <mutex>
+#include <set>
 #include <thread>
 #include <vector>
 
@@ -51,9 +52,11 @@ struct Pause {
 };
 
 struct State {
+  std::mutex teardown;  // taken before `mutex`
   std::mutex mutex;
   std::condition_variable changed;
   std::map<std::uint64_t, std::weak_ptr<Session>> sessions;  // by the keys of their entries
+  std::set<runtime::Engine*> leaving;                        // of sessions that are gone
   std::uint64_t last_key = 0;
   std::vector<std::shared_ptr<const void>> kept;
   std::atomic<bool> exits{false};
@@ -100,14 +103,16 @@ void on_exit() {
 
 void before_fork() {
   State& all = state();
+  all.teardown.lock();
   all.mutex.lock();
   all.present = living(all);
-  for (const auto& session : all.present) {
-    if (session->engine().on_engine_thread()) continue;
+  const auto stop = [&](runtime::Engine& engine) {
+    if (engine.on_engine_thread()) return;
     all.pauses.push_back(std::make_shared<Pause>());
-    session->engine().submit(
-        runtime::make_command([pause = all.pauses.back()] { pause->stand(); }));
-  }
+    engine.submit(runtime::make_command([pause = all.pauses.back()] { pause->stand(); }));
+  };
+  for (const auto& session : all.present) stop(session->engine());
+  for (runtime::Engine* const engine : all.leaving) stop(*engine);
   const auto limit = Clock::now() + kLongestPause;
   for (const auto& pause : all.pauses) pause->wait_until(limit);
   transport::before_fork();
@@ -120,6 +125,7 @@ void after_fork_in_parent() {
   all.pauses.clear();
   const auto present = std::exchange(all.present, {});
   all.mutex.unlock();
+  all.teardown.unlock();
 }  // a session may end here whose last handle went meanwhile
 
 void after_fork_in_child() {
@@ -136,7 +142,9 @@ void after_fork_in_child() {
   all.pauses.clear();
   all.present.clear();
   all.sessions.clear();
+  all.leaving.clear();
   all.mutex.unlock();
+  all.teardown.unlock();
 }
 
 void install() {
@@ -170,6 +178,22 @@ Entry::~Entry() {
   const std::lock_guard lock(all.mutex);
   all.sessions.erase(key_);
   all.changed.notify_all();
+}
+
+void begin_to_leave(runtime::Engine& engine) {
+  State& all = state();
+  const std::lock_guard lock(all.mutex);
+  all.leaving.insert(&engine);
+}
+
+void finish_leaving(runtime::Engine& engine, const std::function<void()>& destroy) {
+  State& all = state();
+  const std::lock_guard no_fork(all.teardown);
+  {
+    const std::lock_guard lock(all.mutex);
+    all.leaving.erase(&engine);
+  }
+  destroy();
 }
 
 bool exits() noexcept {

@@ -107,18 +107,21 @@ Session::~Session() {
       if (const auto open = device.known.lock()) open->close();
     is_ending_one = false;
   };
-  if (!engine_->on_engine_thread()) {
+  // If the last handle went in a completion callback, the engine cannot join itself.
+  if (!engine_->on_engine_thread() && (!leaves_in_background_ || process::exits())) {
     end(*engine_, devices_);
     return;
   }
-  // The last handle went in a completion callback: the engine cannot join itself.
+  process::begin_to_leave(*engine_);
   std::thread([end, entry = std::make_shared<process::Entry>(std::move(entry_)),
                engine = std::shared_ptr<Engine>(std::move(engine_)), trace = trace_,
                devices = std::move(devices_), pools = std::move(pools_)]() mutable {
     end(*engine, devices);
-    engine.reset();
-    devices.clear();
-    pools.reset();
+    process::finish_leaving(*engine, [&] {
+      engine.reset();
+      devices.clear();
+      pools.reset();
+    });
     entry.reset();  // now the process may exit
   }).detach();
 }

@@ -71,6 +71,9 @@ class Session {
   void share_device() noexcept { shares_device_ = true; }
   bool shares_device() const noexcept { return shares_device_; }
 
+  /// The last handle does not wait for the good-bye: tersum_comm_leave_in_background().
+  void leave_in_background() noexcept { leaves_in_background_ = true; }
+
   /// For src/device. Null in builds without CUDA.
   const std::shared_ptr<runtime::DevicePools>& device_pools() const noexcept { return pools_; }
 
@@ -88,6 +91,7 @@ class Session {
   process::Entry entry_;  // first: it goes when all else has gone
   std::atomic<State> state_{State::Usable};
   std::atomic<bool> lends_device_memory_{false}, shares_device_{false};
+  std::atomic<bool> leaves_in_background_{false};
   const Config config_;
   const int rank_;
   std::shared_ptr<Trace> trace_;
@@ -99,6 +103,13 @@ class Session {
 
 /// For exit(): ends them as their last handles would, all at once, but keeps the objects.
 void end_with_process(const std::vector<std::shared_ptr<Session>>& sessions) noexcept;
+
+namespace process {
+/// Its session is gone, and another thread ends this engine. fork() still lets it stand still.
+void begin_to_leave(runtime::Engine& engine);
+/// Calls `destroy`, which frees that engine, while the process does not fork.
+void finish_leaving(runtime::Engine& engine, const std::function<void()>& destroy);
+}  // namespace process
 
 /// The state behind Communicator.
 class CommunicatorState {

@@ -11,6 +11,10 @@
 
 namespace tersum::sync {
 
+inline constexpr const char* kTwoOuterMomenta =
+    "both the compressor and the outer optimizer of the sync method apply momentum, which learns "
+    "badly: give the method outer=sgd, or take a compressor without momentum";
+
 class Averaging {
  public:
   virtual ~Averaging() = default;
@@ -19,6 +23,8 @@ class Averaging {
   virtual void start(std::span<const Submission> all, double memory, Stream stream) = 0;
   /// Returns when the values are the average. May be called again.
   virtual void arrive() = 0;
+  /// Of how many ranks that average is.
+  virtual int ranks() const = 0;
 
   /// What belongs into ModelSync::save(), between rounds.
   virtual std::vector<std::byte> save() = 0;

@@ -5,7 +5,8 @@
 
 namespace tersum::sync {
 
-FlatModel::FlatModel(std::vector<SyncParameter> parameters, const SyncPlan& plan)
+FlatModel::FlatModel(std::vector<SyncParameter> parameters, const SyncPlan& plan,
+                     bool needs_gradients)
     : parameters_(std::move(parameters)), offsets_{0} {
   const bool only_gradients = plan.content == SyncContent::Gradients;
   std::vector<const void*> on_device;
@@ -20,7 +21,7 @@ FlatModel::FlatModel(std::vector<SyncParameter> parameters, const SyncPlan& plan
     if (!is_floating(dtype) || (dtype == DType::Float64 && !only_gradients))
       refuse("is " + std::string(to_string(dtype)) + ": use fp32, fp16 or bf16" +
              (dtype == DType::Float64 ? ", or the method bsp" : ""));
-    if ((only_gradients || plan.warmup > 0) && count > 0 && parameter.gradient == nullptr)
+    if (needs_gradients && count > 0 && parameter.gradient == nullptr)
       refuse("has no gradient, and the plan averages gradients: set SyncParameter::gradient");
     if (count > 0) {
       const bool is_on_device = runtime::is_device_memory(data);

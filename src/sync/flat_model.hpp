@@ -15,7 +15,7 @@ using Floats = std::vector<float>;
 class FlatModel {
  public:
   /// Error InvalidArgument names a parameter that does not suit the plan.
-  FlatModel(std::vector<SyncParameter> parameters, const SyncPlan& plan);
+  FlatModel(std::vector<SyncParameter> parameters, const SyncPlan& plan, bool needs_gradients);
 
   const std::vector<SyncParameter>& parameters() const noexcept { return parameters_; }
   /// Where a parameter begins; with the number of parameters: the number of all elements.

@@ -23,6 +23,9 @@ struct Scene {
 
   int rank() const { return communicator.rank(); }
   int ranks() const { return communicator.size(); }
+  /// Rank 0 logs `text` if a compressor of one of the first `gradients` applies momentum.
+  void warn_of_momentum(const GradientExchange& exchange, std::size_t gradients,
+                        const char* text) const;
 };
 
 class Method {

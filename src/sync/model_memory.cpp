@@ -53,6 +53,11 @@ class HostMemory final : public ModelMemory {
   void copy(void* to, const void* from, std::size_t bytes, Stream /*stream*/) override {
     if (bytes > 0) std::memcpy(to, from, bytes);
   }
+  void start_copy(void* to, const void* from, std::size_t bytes, Stream stream) override {
+    copy(to, from, bytes, stream);
+  }
+  Stream own_stream() const noexcept override { return {}; }
+  std::shared_ptr<void> make_current() const override { return nullptr; }
 };
 
 }  // namespace

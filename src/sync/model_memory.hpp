@@ -33,6 +33,12 @@ class ModelMemory {
   virtual void wait(Stream stream) = 0;
   /// Between such an array and host memory. Blocks.
   virtual void copy(void* to, const void* from, std::size_t bytes, Stream stream) = 0;
+  /// The same, but it ends with the work of `stream`.
+  virtual void start_copy(void* to, const void* from, std::size_t bytes, Stream stream) = 0;
+  /// One in which nothing of the program waits.
+  virtual Stream own_stream() const noexcept = 0;
+  /// Its GPU is the current one of this thread while the result lives.
+  virtual std::shared_ptr<void> make_current() const = 0;
 };
 
 std::unique_ptr<ModelMemory> make_host_memory();

@@ -1,4 +1,4 @@
-// Methods with values that have trained a transformer: docs/language-models.md has the figures.
+// Methods with values that have trained a transformer: see docs/reference/performance.md.
 #include "src/sync/plan.hpp"
 
 namespace tersum::sync {

@@ -47,7 +47,15 @@ GradientExchange exchange_of_gradients(const sync::Scene& scene) {
     options.compressor = scene.plan.compressor;
   if (scene.plan.content == SyncContent::Gradients && !scene.plan.rules.empty())
     options.compressor_rules = scene.plan.rules;
-  return GradientExchange(scene.communicator, like_the_model(scene), options);
+  GradientExchange exchange(scene.communicator, like_the_model(scene), options);
+  scene.warn_of_momentum(exchange, scene.model.parameters().size(),
+                         "the compressor of the sync method's gradients applies momentum, and nothing "
+                         "undoes it: use SGD with momentum=0, or a compressor without momentum");
+  return exchange;
+}
+
+bool averages_gradients(const SyncPlan& plan) {
+  return plan.content == SyncContent::Gradients || plan.warmup > 0;
 }
 
 void warn_of_idle_rules(const sync::Scene& scene) {
@@ -70,9 +78,18 @@ std::unique_ptr<sync::Method> choose_method(sync::Scene& scene) {
 
 }  // namespace
 
+void sync::Scene::warn_of_momentum(const GradientExchange& exchange, std::size_t gradients,
+                                   const char* text) const {
+  for (std::size_t index = 0; index < gradients && rank() == 0; ++index)
+    if (exchange.momentum(index) != 0)
+      return communicator.state()->session->engine().logger().warn(text);
+}
+
 SyncState::SyncState(const Communicator& communicator, std::vector<SyncParameter> parameters,
                      const SyncPlan& given, sync::MakeAveraging elsewhere)
-    : scene_{communicator, given, sync::FlatModel(std::move(parameters), given)} {
+    : scene_{communicator, given,
+             sync::FlatModel(std::move(parameters), given,
+                             averages_gradients(given) && !elsewhere)} {
   sync::check(plan());
   scene_.elsewhere = std::move(elsewhere);
   const bool on_host = scene_.model.memory().type() == MemoryType::Host;
@@ -82,7 +99,7 @@ SyncState::SyncState(const Communicator& communicator, std::vector<SyncParameter
                              sync::describe(plan()));
   warn_of_idle_rules(scene_);
   try {
-    if (plan().content == SyncContent::Gradients || plan().warmup > 0)
+    if (averages_gradients(plan()) && !scene_.elsewhere)
       gradients_ = exchange_of_gradients(scene_);
     method_ = choose_method(scene_);
     if (scene_.elsewhere) {
@@ -118,6 +135,11 @@ void SyncState::begin() {
 
 void SyncState::before_update() {
   if (!needs_gradients()) return;
+  if (!gradients_) {
+    throw Error(Code::Unsupported,
+                "in an elastic job the program averages gradients itself: while needs_gradients(), "
+                "make a step with an exchange of ElasticJob::add_exchange() in place of this call");
+  }
   std::vector<Submission> all;
   for (const SyncParameter& parameter : scene_.model.parameters())
     all.push_back({all.size(), parameter.gradient});

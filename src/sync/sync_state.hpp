@@ -18,9 +18,7 @@ class SyncState {
   void before_update();
   void after_update();
   void average();
-  bool needs_gradients() const noexcept {
-    return gradients_ && (!method_ || step_ < plan().warmup);
-  }
+  bool needs_gradients() const noexcept { return !method_ || step_ < plan().warmup; }
   bool needs_parameters() const;
   void set_steps(std::uint64_t steps);
   void set_stream(Stream stream) noexcept { scene_.stream = stream; }
@@ -41,7 +39,7 @@ class SyncState {
   void count(std::uint64_t steps);
 
   sync::Scene scene_;
-  std::optional<GradientExchange> gradients_;
+  std::optional<GradientExchange> gradients_;  ///< not if ranks meet elsewhere
   std::unique_ptr<sync::Method> method_;  ///< null: gradients are all
   std::unique_ptr<sync::Averaging> mean_;  ///< for average(), if ranks meet elsewhere
   std::uint64_t step_ = 0;

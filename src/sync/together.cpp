@@ -21,7 +21,8 @@ using compressors::OuterStep;
 
 class GroupAveraging final : public Averaging {
  public:
-  explicit GroupAveraging(GradientExchange exchange) : exchange_(std::move(exchange)) {}
+  GroupAveraging(GradientExchange exchange, int ranks)
+      : exchange_(std::move(exchange)), ranks_(ranks) {}
 
   void start(std::span<const Submission> all, double memory, Stream stream) override {
     if (memory < 1) exchange_.scale_residuals(memory);
@@ -31,12 +32,14 @@ class GroupAveraging final : public Averaging {
     exchange_.wait_all();
     exchange_.commit();
   }
+  int ranks() const override { return ranks_; }
   std::vector<std::byte> save() override { return exchange_.save(); }
   void load(std::span<const std::byte> bytes) override { exchange_.load(bytes); }
   std::uint64_t sent_bytes() const override { return exchange_.statistics().sent_bytes; }
 
  private:
   GradientExchange exchange_;
+  int ranks_;
 };
 
 /// A part of the model that meets at a time.
@@ -183,8 +186,10 @@ class Together final : public Method {
   std::unique_ptr<Averaging> make_averaging(std::vector<Gradient> gradients,
                                             const ExchangeOptions& options) const {
     if (scene_.elsewhere) return scene_.elsewhere(std::move(gradients), options);
-    return std::make_unique<GroupAveraging>(
-        GradientExchange(scene_.communicator, std::move(gradients), options));
+    const std::size_t count = gradients.size();
+    GradientExchange exchange(scene_.communicator, std::move(gradients), options);
+    if (plan().momentum > 0) scene_.warn_of_momentum(exchange, count, kTwoOuterMomenta);
+    return std::make_unique<GroupAveraging>(std::move(exchange), scene_.ranks());
   }
 
   void start(Fragment& fragment, std::uint64_t step) {
@@ -220,7 +225,7 @@ class Together final : public Method {
   /// Over the fragment's parameters.
   void run(OuterStep::Pass pass, const Fragment& fragment) {
     const bool elastic = plan().mixing == SyncMixing::Elastic;
-    const double pull = elastic ? plan().rate / scene_.ranks() : 1 - plan().keep;
+    const double pull = elastic ? plan().rate / fragment.exchange->ranks() : 1 - plan().keep;
     for (std::size_t p = fragment.first; p < fragment.first + fragment.parameters; ++p) {
       const SyncParameter& parameter = scene_.model.parameters()[p];
       const std::size_t count = parameter.data.count, offset = scene_.model.offset(p);

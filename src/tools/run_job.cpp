@@ -36,6 +36,7 @@ constexpr auto kHangs = 4s;  // without a sign of activity: a pause of a few sec
 constexpr auto kMoment = 200ms;
 constexpr std::size_t kMaxBacklogBytes = 1u << 20;  // then ranks wait for the reader of our output
 constexpr int kInterruptsToKill = 3;
+constexpr auto kOneRequest = 1s;
 constexpr std::size_t kReadBytes = 16384;
 constexpr int kReadsToEmptyPipe = 64;  // a pipe holds 1 MiB at most, unless made larger
 // What tells a rank who it is: Tersum's variables, and PyTorch's.
@@ -122,6 +123,7 @@ class Job {
   OutputSink output_{STDOUT_FILENO};
   OutputSink error_{STDERR_FILENO};
   int signals_ = -1;
+  std::optional<Clock::time_point> terminated_at_;
   std::string name_, secret_;
   std::optional<ElasticSlots> slots_;
   std::vector<Rank> ranks_;
@@ -331,6 +333,11 @@ void Job::on_signal() {
 }
 
 void Job::forward(int signal) {
+  // A service manager signals every process, and the guards pass theirs on: that is one request.
+  if (signal == SIGTERM) {
+    if (terminated_at_ && Clock::now() - *terminated_at_ < kOneRequest) return;
+    terminated_at_ = Clock::now();
+  }
   if (replaces() && signal != SIGUSR1 && signal != SIGUSR2) {
     exit_code_ = 128 + signal;
     last_active_ = Clock::now();

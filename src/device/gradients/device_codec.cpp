@@ -81,7 +81,7 @@ DeviceCodec::DeviceCodec(ExchangeDevice& device, Operation& op, const SliceJob& 
       stream_(slice_.stream()),
       plan_(job, op.size(), op.rank()) {
   const gpu::DeviceGuard guard(device_.device());
-  messages_ = device_.shared()->pinned().acquire(pinned_for(job, plan_.bytes()));
+  messages_ = device_.shared()->pinned().acquire(pinned_for(job, plan_.bytes()), job.lacks_parts);
 }
 
 DeviceCodec::~DeviceCodec() {

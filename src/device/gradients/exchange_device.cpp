@@ -329,7 +329,7 @@ Task<> ExchangeDevice::exchange_in_rounds(Operation& op, const SliceJob& job) {
   std::vector<Rounds> methods;
   {
     const gpu::DeviceGuard guard(device_);
-    pinned = shared_->pinned().acquire(all.host);
+    pinned = shared_->pinned().acquire(all.host, job.lacks_parts);
     std::byte *device = slice.workspace(all.device).data(), *host = pinned.data();
     for (const Piece& piece : slice.parts()) {
       Contribution part =

@@ -99,7 +99,8 @@ class InsideHostGpus final : public InsideHost {
 std::byte* InsideHostGpus::pinned() {
   const gpu::DeviceGuard guard(device_.device());
   if (rooms_->pinned.data() == nullptr)
-    rooms_->pinned = device_.shared()->pinned().acquire(pinned_inside_host(job_, shares_));
+    rooms_->pinned =
+        device_.shared()->pinned().acquire(pinned_inside_host(job_, shares_), job_.lacks_parts);
   return rooms_->pinned.data();
 }
 

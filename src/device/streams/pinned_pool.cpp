@@ -30,16 +30,18 @@ void PinnedPool::reserve(std::span<const std::size_t> sizes) {
   }
 }
 
-PinnedLease PinnedPool::acquire(std::size_t bytes) {
+PinnedLease PinnedPool::acquire(std::size_t bytes, bool or_larger) {
   if (bytes == 0) return {};
   const std::size_t size = gpu::BufferPool::class_bytes(bytes);
   {
     const std::lock_guard lock(mutex_);
-    auto& buffers = free_[size];
-    if (!buffers.empty()) {
+    for (auto kind = free_.lower_bound(size); kind != free_.end(); ++kind) {
+      auto& [room, buffers] = *kind;
+      if (room > size && !or_larger) break;
+      if (buffers.empty()) continue;
       std::byte* const data = buffers.back();
       buffers.pop_back();
-      return lend(data, size);
+      return lend(data, room);
     }
     ++allocations_;
   }

@@ -49,8 +49,8 @@ class PinnedPool {
   void reserve(std::span<const std::size_t> sizes);
 
   /// For the device that is current. Contents are undefined. 0 bytes: an empty lease. Error
-  /// OutOfMemory.
-  PinnedLease acquire(std::size_t bytes);
+  /// OutOfMemory. `or_larger`: for who needs less than was reserved for it.
+  PinnedLease acquire(std::size_t bytes, bool or_larger = false);
 
   /// How often acquire() had to allocate: stays the same in a steady state.
   std::size_t allocations() const;

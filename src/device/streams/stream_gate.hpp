@@ -17,7 +17,7 @@ namespace tersum::runtime {
 ///
 /// Other streams go on while one is held. But cudaFree() waits for it, and so do copies from or to
 /// pageable memory while another thread of the process is in one that waits: who opens the gate
-/// must do neither. See docs/gpu-design.md.
+/// must do neither. See docs/design/gpu.md.
 ///
 /// Any thread. After a moment without waiters the gate may be destroyed; that opens everything.
 class StreamGate {

@@ -7,6 +7,7 @@
 #include "cuda/core/buffer.hpp"
 #include "cuda/core/error.hpp"
 #include "cuda/core/kernels.hpp"
+#include "cuda/core/stream.hpp"
 #include "src/sync/model_memory.hpp"
 
 namespace tersum::sync {
@@ -23,10 +24,9 @@ class DeviceMemory final : public ModelMemory {
     const gpu::DeviceGuard guard(device_);
     if (on_host) return array<gpu::PinnedBuffer>(count);
     FloatArray zeros = array<gpu::DeviceBuffer>(count);
-    const gpu::Stream stream;
-    gpu::check(cudaMemsetAsync(zeros.at(0), 0, count * sizeof(float), stream.get()),
+    gpu::check(cudaMemsetAsync(zeros.at(0), 0, count * sizeof(float), own_.get()),
                "cudaMemsetAsync");
-    stream.synchronize();
+    own_.synchronize();
     return zeros;
   }
 
@@ -42,10 +42,20 @@ class DeviceMemory final : public ModelMemory {
 
   void copy(void* to, const void* from, std::size_t bytes, Stream stream) override {
     if (bytes == 0) return;
+    start_copy(to, from, bytes, stream);
+    wait(stream);
+  }
+
+  void start_copy(void* to, const void* from, std::size_t bytes, Stream stream) override {
     const gpu::DeviceGuard guard(device_);
     gpu::check(cudaMemcpyAsync(to, from, bytes, cudaMemcpyDefault, gpu::StreamView(stream).get()),
                "cudaMemcpyAsync");
-    wait(stream);
+  }
+
+  Stream own_stream() const noexcept override { return own_.view(); }
+
+  std::shared_ptr<void> make_current() const override {
+    return std::make_shared<gpu::DeviceGuard>(device_);
   }
 
  private:
@@ -56,6 +66,7 @@ class DeviceMemory final : public ModelMemory {
   }
 
   const int device_ = gpu::current_device();
+  const gpu::Stream own_;
 };
 
 }  // namespace

@@ -4,6 +4,7 @@
 #include <cmath>
 #include <cstring>
 #include <map>
+#include <set>
 #include <string_view>
 
 #include "compressors/kernels/kernels.hpp"
@@ -21,40 +22,9 @@ using View = std::span<const std::byte>;
 using checkpoint::Header;
 using checkpoint::Kind;
 using checkpoint::refuse;
+using checkpoint::Remembered;
+using checkpoint::Saved;
 using compressors::SavedBuffers;
-
-/// What is remembered of one gradient. No bytes: nothing.
-struct Remembered {
-  View state, reducer;
-  bool is_owed = true;  ///< it is yet to be sent, so others can send it
-  bool of_host = false;
-};
-
-/// One rank's checkpoint, in today's format.
-struct Saved {
-  explicit Saved(View bytes) {
-    checkpoint::require_intact(bytes, sizeof(header));
-    std::memcpy(&header, bytes.data(), sizeof(header));
-    View rest = bytes.subspan(sizeof(header));
-    const auto next = [&] { return checkpoint::take_part(rest); };
-    while (!rest.empty()) {
-      const View key = next(), state = next(), reducer = next();
-      const Kind kind = checkpoint::take_kind(rest);
-      const bool of_host = kind == Kind::HostResidual;
-      if (of_host && (header.hosts == 0 || header.hosts > header.size))
-        refuse("the checkpoint has residuals of hosts, but no such number of hosts");
-      gradients[{reinterpret_cast<const char*>(key.data()), key.size()}] = {
-          state, reducer, kind != Kind::NoResidual, of_host};
-    }
-  }
-
-  std::string whose() const {
-    return "rank " + std::to_string(header.rank) + " of " + std::to_string(header.size);
-  }
-
-  Header header;
-  std::map<std::string_view, Remembered> gradients;
-};
 
 SavedBuffers copy_of(View bytes) {
   return SavedBuffers(Bytes(bytes.begin(), bytes.end()));
@@ -81,8 +51,9 @@ class Gathering {
   void add(SavedBuffers from, double weight) {
     if (from.count() != gradient_.count)
       refuse("gradient " + gradient_.key + " had " + std::to_string(from.count()) +
-             " elements when the checkpoint was made, and has " + std::to_string(gradient_.count) +
-             " now");
+                 " elements when the checkpoint was made, and has " +
+                 std::to_string(gradient_.count) + " now",
+             Reason::OtherShape);
     for (std::size_t a = 0; a < std::min(from.arrays(), into_.arrays()); ++a)
       compressors::kernels::add_scaled(into_.array(a).data(), static_cast<float>(weight),
                                        from.array(a).data(), from.count());
@@ -113,9 +84,11 @@ std::vector<const Saved*> choose(const std::vector<Saved>& saved, const runtime:
   }
   const std::string now = "rank " + std::to_string(rank) + " of " + std::to_string(size);
   if (!all || before == size)
-    refuse("it is of " + saved.front().whose() + ", not of " + now +
-           (before == size ? ": each rank loads its own"
-                           : ": with another number of ranks hand over what all ranks have saved"));
+    refuse(
+        "it is of " + saved.front().whose() + ", not of " + now +
+            (before == size ? ": each rank loads its own"
+                            : ": with another number of ranks hand over what all ranks have saved"),
+        Reason::OtherRank);
   std::vector<const Saved*> chosen;
   for (std::uint64_t r = 0; r < before; ++r) {
     if (!by_rank.contains(r))
@@ -157,17 +130,56 @@ void ExchangeState::require_between_steps(const char* call) const {
                 std::string(call) + ": a step is under way; commit() or rollback() first");
 }
 
+/// Of no plan, and without hosts.
+Header ExchangeState::header() const {
+  Header header;
+  header.step = step_;
+  header.rank = static_cast<std::uint64_t>(communicator_->group->rank());
+  header.size = static_cast<std::uint64_t>(communicator_->group->size());
+  header.sums = plan_->op == ReduceOp::Sum ? 1 : 0;
+  return header;
+}
+
+std::vector<std::byte> ExchangeState::checkpoint_of(std::span<const Residual> residuals) const {
+  const std::lock_guard lock(mutex_);
+  require_between_steps("set_residuals");
+  const Header own = header();
+  Bytes bytes(sizeof(own));
+  std::memcpy(bytes.data(), &own, sizeof(own));
+  std::set<std::string_view> keys;
+  for (const auto& [key, values] : residuals) {
+    const PlannedGradient& gradient = plan_->gradient(plan_->index_of(key));
+    if (!keys.insert(key).second) gradient.refuse(" is given two residuals: add them up");
+    if (values.size() != gradient.count)
+      gradient.refuse(" has " + std::to_string(gradient.count) + " elements, but its residual " +
+                      std::to_string(values.size()));
+    SavedBuffers state(1, values.size());
+    std::ranges::copy(values, state.array(0).begin());
+    checkpoint::append_part(bytes, std::as_bytes(std::span(key)));
+    checkpoint::append_part(bytes, state.bytes());
+    checkpoint::append_part(bytes, {});
+    checkpoint::append_kind(bytes, Kind::RankResidual);
+  }
+  seal_checkpoint(bytes);
+  return bytes;
+}
+
+void ExchangeState::reset() {
+  rounds_->settle();
+  const std::lock_guard lock(mutex_);
+  require_between_steps("reset");
+  memory_->reset();
+  step_ = 0;
+  rounds_->change_step(step_);
+}
+
 std::vector<std::byte> ExchangeState::save() {
   rounds_->settle();
   std::lock_guard lock(mutex_);
   require_between_steps("save");
-  Header header;
+  Header header = this->header();
   header.plan_hash = plan_->hash;
-  header.step = step_;
-  header.rank = static_cast<std::uint64_t>(communicator_->group->rank());
-  header.size = static_cast<std::uint64_t>(communicator_->group->size());
   header.hosts = plan_->hosts_keep_state ? static_cast<std::uint64_t>(plan_->hosts.hosts()) : 0;
-  header.sums = plan_->op == ReduceOp::Sum ? 1 : 0;
   Bytes bytes(sizeof(header));
   const auto append = [&](View part) { checkpoint::append_part(bytes, part); };
   for (std::size_t g = 0; g < plan_->gradients.size(); ++g) {
@@ -209,7 +221,8 @@ void ExchangeState::load(std::span<const View> given, Source source) {
   if (survives && plan_->hosts_keep_state)
     refuse(
         "the ranks of a host share their residuals, so none can take its own along: load what all "
-        "ranks have saved, or use a compressor without residuals, as preset:lean");
+        "ranks have saved, or use a compressor without residuals, as preset:lean",
+        Reason::SharedResiduals);
   if ((header.sums != 0) != (plan_->op == ReduceOp::Sum))
     refuse("it is of an exchange with another operator");
   const double before = static_cast<double>(header.size), now = communicator_->group->size();

@@ -106,7 +106,7 @@ Bytes from_unnamed_states(Header header, View rest, const ExchangePlan& plan,
       append_part(bytes, compressors::SavedBuffers(1, gradient.count).bytes());
     append_part(bytes, {});
   }
-  if (!rest.empty()) refuse("the checkpoint is longer than it should be");
+  if (!rest.empty()) refuse("the checkpoint is longer than it should be", Reason::Damaged);
   return sealed(header, std::move(bytes));
 }
 
@@ -140,7 +140,8 @@ Bytes from_format_4(View saved, const ExchangePlan& plan) {
     if (may_be_shared && digest != plan.hosts.digest())
       refuse(
           "the GPUs of a host share their residuals, and this checkpoint is of an earlier release. "
-          "Load it with the same ranks on each host, then save it again");
+          "Load it with the same ranks on each host, then save it again",
+          Reason::SharedResiduals);
     if (may_be_shared && found != plan.index.end() &&
         plan.is_summed_by_gpus(plan.gradients[found->second])) {
       header.hosts = static_cast<std::uint64_t>(plan.hosts.hosts());
@@ -152,10 +153,27 @@ Bytes from_format_4(View saved, const ExchangePlan& plan) {
   return sealed(header, std::move(bytes));
 }
 
+[[noreturn]] void refuse_cut_off() {
+  refuse("the checkpoint is cut off", Reason::Damaged);
+}
+
+/// Refuses newer formats, and bytes that are no checkpoint.
+int format_of(View bytes) {
+  stored::require_within_limit("load: the checkpoint", bytes.size());
+  const auto format = stored::version_of(bytes, "tersumc", kFormat, "load: the checkpoint");
+  if (bytes.size() < kFirstHeaderBytes) refuse_cut_off();
+  if (!format) refuse("this is no checkpoint of an exchange", Reason::NoCheckpoint);
+  return *format;
+}
+
+std::size_t header_bytes_of(int format) {
+  return format >= 3 ? sizeof(Header) : kFirstHeaderBytes + (format == 2 ? kWord : 0);
+}
+
 }  // namespace
 
-void refuse(const std::string& what) {
-  throw Error(Code::InvalidArgument, "load: " + what);
+void refuse(const std::string& what, Reason reason) {
+  throw CheckpointError(reason, "load: " + what);
 }
 
 std::uint64_t check_of(View bytes, std::size_t header_bytes) {
@@ -166,14 +184,13 @@ std::uint64_t check_of(View bytes, std::size_t header_bytes) {
 }
 
 void require_intact(View bytes, std::size_t header_bytes) {
-  if (bytes.size() < header_bytes) refuse("the checkpoint is cut off");
+  if (bytes.size() < header_bytes) refuse_cut_off();
   if (word_at(bytes.subspan(header_bytes - kWord)) != check_of(bytes, header_bytes))
-    refuse("the checkpoint is damaged: its bytes are not those that were saved");
+    refuse("the checkpoint is damaged: its bytes are not those that were saved", Reason::Damaged);
 }
 
 View take_part(View& rest) {
-  if (rest.size() < kWord || rest.size() - kWord < word_at(rest))
-    refuse("the checkpoint is cut off");
+  if (rest.size() < kWord || rest.size() - kWord < word_at(rest)) refuse_cut_off();
   const View part = rest.subspan(kWord, word_at(rest));
   rest = rest.subspan(kWord + part.size());
   return part;
@@ -199,23 +216,34 @@ void append_kind(Bytes& to, Kind kind) {
   to.insert(to.end(), word.begin(), word.end());
 }
 
-std::optional<Bytes> upgrade(View bytes, const ExchangePlan& plan, ExchangeMemory& memory) {
-  stored::require_within_limit("load: the checkpoint", bytes.size());
-  const auto format = stored::version_of(bytes, "tersumc", kFormat, "load: the checkpoint");
-  if (bytes.size() < kFirstHeaderBytes) refuse("the checkpoint is cut off");
-  if (!format) refuse("this is no checkpoint of an exchange");
-  if (*format == kFormat) return std::nullopt;
-  if (*format >= 3) require_intact(bytes, sizeof(Header));
-  if (*format == 4) return from_format_4(bytes, plan);
-  if (*format == 3) {
-    const Header header = header_from(bytes, sizeof(Header));
-    return from_format_4(from_format_3(header, bytes.subspan(sizeof(Header)), plan), plan);
+Saved::Saved(View bytes) : format(format_of(bytes)) {
+  const std::size_t header_bytes = header_bytes_of(format);
+  if (format >= 2) require_intact(bytes, header_bytes);
+  header = header_from(bytes, format >= 3 ? sizeof(Header) : kFirstHeaderBytes);
+  for (View rest = bytes.subspan(header_bytes); !rest.empty();) {
+    if (format < 3) {
+      has_state = !take_part(rest).empty() || has_state;
+      continue;
+    }
+    const View key = take_part(rest), state = take_part(rest), reducer = take_part(rest);
+    const Kind kind = format == 3 ? Kind::RankResidual : take_kind(rest);
+    const bool of_host = kind == Kind::HostResidual;
+    if (of_host && (header.hosts == 0 || header.hosts > header.size))
+      refuse("the checkpoint has residuals of hosts, but no such number of hosts", Reason::Damaged);
+    has_state = has_state || !state.empty() || !reducer.empty();
+    gradients[{reinterpret_cast<const char*>(key.data()), key.size()}] = {
+        state, reducer, kind != Kind::NoResidual, of_host};
   }
-  const std::size_t header_bytes = kFirstHeaderBytes + (*format == 2 ? kWord : 0);
-  if (*format == 2) require_intact(bytes, header_bytes);
-  const Header header = header_from(bytes, kFirstHeaderBytes);
-  return from_format_4(from_unnamed_states(header, bytes.subspan(header_bytes), plan, memory),
-                       plan);
+}
+
+std::optional<Bytes> upgrade(View bytes, const ExchangePlan& plan, ExchangeMemory& memory) {
+  const int format = format_of(bytes);
+  if (format == kFormat) return std::nullopt;
+  const Header header = Saved(bytes).header;
+  const View parts = bytes.subspan(header_bytes_of(format));
+  if (format == 4) return from_format_4(bytes, plan);
+  if (format == 3) return from_format_4(from_format_3(header, parts, plan), plan);
+  return from_format_4(from_unnamed_states(header, parts, plan, memory), plan);
 }
 
 }  // namespace tersum::checkpoint

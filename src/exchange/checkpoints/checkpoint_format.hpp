@@ -17,9 +17,11 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <map>
 #include <optional>
 #include <span>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "src/exchange/exchange_plan.hpp"
@@ -40,8 +42,8 @@ struct Header {
   std::uint64_t check = 0;  ///< hash of all bytes, with 0 in this place
 };
 
-/// Throws Error InvalidArgument, as load() does for bytes that do not fit.
-[[noreturn]] void refuse(const std::string& what);
+/// Throws CheckpointError, as load() does for bytes that do not fit.
+[[noreturn]] void refuse(const std::string& what, Reason reason = Reason::None);
 
 /// The hash that belongs into the last 8 of the `header_bytes` at the start of `bytes`.
 std::uint64_t check_of(View bytes, std::size_t header_bytes);
@@ -63,6 +65,28 @@ enum class Kind : std::uint8_t {
 };
 Kind take_kind(View& rest);
 void append_kind(Bytes& to, Kind kind);
+
+/// What is remembered of one gradient. No bytes: nothing.
+struct Remembered {
+  View state, reducer;
+  bool is_owed = true;  ///< it is yet to be sent, so others can send it
+  bool of_host = false;
+};
+
+/// One rank's checkpoint, in any format, as far as it can be read without a plan.
+struct Saved {
+  /// Refuses newer formats, and bytes that are no intact checkpoint.
+  explicit Saved(View bytes);
+
+  std::string whose() const {
+    return "rank " + std::to_string(header.rank) + " of " + std::to_string(header.size);
+  }
+
+  int format = kFormat;
+  Header header;
+  bool has_state = false;
+  std::map<std::string_view, Remembered> gradients;  ///< none in formats 1 and 2
+};
 
 /// An earlier format in today's; none if `bytes` have today's format. Refuses newer formats, and
 /// bytes that are no checkpoint. Formats 1 and 2 name no gradients, so they must be of `plan`.

@@ -8,7 +8,7 @@
 
 namespace tersum::tools {
 
-/// The time in which the reference CPU copies a byte (docs/performance.md).
+/// The time in which the reference CPU copies a byte (bench/results/cpu.md).
 inline constexpr double kCopyNsPerByte = 0.34;
 
 /// What planner::measure_here() gives, with the times of a reference CPU. The bytes are counted in

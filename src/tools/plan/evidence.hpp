@@ -36,7 +36,7 @@ struct Training {
 /// The same text for all spellings of a method. Error InvalidArgument for a wrong spec.
 std::string identity_of(MethodKind kind, const std::string& spec);
 
-/// The trainings, but for dense ones, in a CSV file with the columns that docs/tools.md lists. `task`
+/// The trainings, but for dense ones, in a CSV file as docs/reference/tools.md says. `task`
 /// stands in for a missing column of that name. Error InvalidArgument names `path` and the line; with `left_out`, a
 /// wrong row adds its message there instead.
 std::vector<Training> parse_evidence(std::string bytes, const std::string& path,

@@ -2,7 +2,7 @@
 #include <algorithm>
 
 #include "src/base/letter.hpp"
-#include "src/elastic/agreement.hpp"
+#include "src/elastic/membership/agreement.hpp"
 
 namespace tersum::elastic {
 namespace {

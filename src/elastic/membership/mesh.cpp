@@ -1,4 +1,4 @@
-#include "src/elastic/mesh.hpp"
+#include "src/elastic/membership/mesh.hpp"
 
 #include <sys/socket.h>
 

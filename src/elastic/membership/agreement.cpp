@@ -1,4 +1,4 @@
-#include "src/elastic/agreement.hpp"
+#include "src/elastic/membership/agreement.hpp"
 
 #include <algorithm>
 #include <set>

@@ -1,4 +1,4 @@
-#include "src/elastic/membership.hpp"
+#include "src/elastic/membership/membership.hpp"
 
 #include <algorithm>
 #include <cstring>
@@ -102,10 +102,14 @@ std::vector<std::uint16_t> ports_in(const transport::PortRange& range) {
 
 }  // namespace
 
-Membership::Membership(const std::string& listen, const std::string& join, const Config& config)
+Membership::Membership(const std::string& listen, const std::string& join, const Config& config,
+                       bool takes_part)
     : config_(config), log_(config.log) {
-  const Places places = find_places(given_or_variable(listen, board::kListenVariable),
-                                    given_or_variable(join, board::kJoinVariable), config);
+  Places places = find_places(given_or_variable(listen, board::kListenVariable),
+                              given_or_variable(join, board::kJoinVariable), config);
+  // A member may span hosts, so the address of its first rank only tells the way.
+  if (!takes_part && !places.host.empty())
+    places = {{}, {}, {control::endpoint_text(places.host, 1)}};
   seeds_ = places.seeds;
   has_founded_ = seeds_.empty();
   may_found_ = is_allowed_to_found();
@@ -117,6 +121,7 @@ Membership::Membership(const std::string& listen, const std::string& join, const
                      .is_one_host = control::is_loopback_host(request.root_host),
                      .ports = transport::parse_port_range(config.port_range)};
   if (ticket_options_.is_one_host) ticket_options_.interface.clear();
+  if (!takes_part) return;
   request.root_ports = places.ports.empty() ? ports_in(ticket_options_.ports) : places.ports;
   own_.is_forwarded = !config.advertise_address.empty() && !ticket_options_.is_one_host;
   const std::string host = own_.is_forwarded ? config.advertise_address : request.root_host;
@@ -186,7 +191,7 @@ void Membership::digest() {
   if (!std::exchange(has_news_, false)) return;
   agreement_->advance(
       [this](const Epoch& epoch) {
-        return epoch.seats.size() > 1 ? transport::open_ticket(ticket_options_) : std::string();
+        return epoch.seats.size() > 1 ? open_ticket() + more_tickets_ : std::string();
       },
       is_impatient_);
   const Report& report = agreement_->report();
@@ -230,10 +235,12 @@ void Membership::execute(const std::function<void()>& function) {
 
 // ---- the program's side ----
 
-EpochPtr Membership::seek(Stance stance, Clock::time_point deadline) {
+EpochPtr Membership::seek(Stance stance, Clock::time_point deadline,
+                          const std::string& more_tickets) {
   execute([&] {
     is_impatient_ = false;
-    agreement_->seek(stance);
+    more_tickets_ = more_tickets;
+    if (agreement_->report().stance != Stance::Gone) agreement_->seek(stance);
   });
   const auto begin = Clock::now();
   auto last_contact = begin;
@@ -322,7 +329,17 @@ void Membership::interrupt() {
   changed_.notify_all();
 }
 
+void Membership::withdraw(const Status& why) {
+  boost::asio::post(context_, [this, why] {
+    agreement_->quit();
+    has_news_ = true;
+    const std::lock_guard lock(mutex_);
+    view_.failure = why;
+  });
+}
+
 void Membership::quit() noexcept try {
+  if (!mesh_) return;
   if (!thread_.joinable()) return mesh_->close();
   boost::asio::post(context_, [this] {
     is_over_ = true;

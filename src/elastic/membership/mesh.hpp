@@ -15,7 +15,7 @@
 
 #include <boost/asio/io_context.hpp>
 
-#include "src/elastic/agreement.hpp"
+#include "src/elastic/membership/agreement.hpp"
 #include "transport/control/door.hpp"
 
 namespace tersum::elastic {

@@ -15,8 +15,8 @@
 #include <boost/asio/io_context.hpp>
 
 #include "src/base/log.hpp"
-#include "src/elastic/agreement.hpp"
-#include "src/elastic/mesh.hpp"
+#include "src/elastic/membership/agreement.hpp"
+#include "src/elastic/membership/mesh.hpp"
 #include "tersum/config.hpp"
 #include "transport/control/ticket.hpp"
 
@@ -27,8 +27,10 @@ class Membership {
  public:
   using Clock = std::chrono::steady_clock;
 
-  /// Listens. `listen` and `join` are those of ElasticOptions. Error InvalidArgument or System.
-  Membership(const std::string& listen, const std::string& join, const Config& config);
+  /// Listens, if it `takes_part`; else it is only good for open_ticket(). `listen` and `join` are
+  /// those of ElasticOptions. Error InvalidArgument or System.
+  Membership(const std::string& listen, const std::string& join, const Config& config,
+             bool takes_part);
   ~Membership();
   Membership(const Membership&) = delete;
   Membership& operator=(const Membership&) = delete;
@@ -41,7 +43,10 @@ class Membership {
   /// Gives up its epoch, and blocks until it has accepted another one. Null if the job has gone on
   /// without it: it is a newcomer with another id then. Error Timeout at the `deadline`; and
   /// PeerLost, Mismatch or Protocol for a newcomer that cannot get in.
-  EpochPtr seek(Stance stance, Clock::time_point deadline);
+  /// The ticket of an epoch that it proposes ends with `more_tickets`.
+  EpochPtr seek(Stance stance, Clock::time_point deadline, const std::string& more_tickets);
+  /// For a communicator whose rank 0 is this process.
+  std::string open_ticket() const { return transport::open_ticket(ticket_options_); }
   /// True once, after seek(), if this process has founded the job.
   bool take_founding() noexcept { return has_founded_.exchange(false); }
   /// All members have accepted that epoch.
@@ -50,6 +55,8 @@ class Membership {
   void rejoin();
   /// Tells all that it has gone, and ends the thread.
   void quit() noexcept;
+  /// Tells all that it has gone. seek() then ends with `why`. Any thread.
+  void withdraw(const Status& why);
 
   bool is_broken() const noexcept { return is_broken_; }
   bool has_guests() const noexcept { return has_guests_; }
@@ -93,6 +100,7 @@ class Membership {
   std::shared_ptr<Mesh> mesh_;
   std::unique_ptr<Agreement> agreement_;
   std::uint64_t published_ = 0;
+  std::string more_tickets_;
   bool has_news_ = true, is_impatient_ = false, has_been_in_ = false, is_over_ = false;
   bool may_found_ = false;  // until it has asked its seeds
 

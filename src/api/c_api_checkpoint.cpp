@@ -1,0 +1,81 @@
+// C interface: checkpoints of exchanges, and residuals by name.
+#include <mutex>
+#include <vector>
+
+#include "src/api/c_api.hpp"
+
+struct tersum_checkpoint {
+  explicit tersum_checkpoint(std::span<const std::byte> bytes) : checkpoint(bytes) {}
+
+  const tersum::Checkpoint checkpoint;
+  std::mutex mutex;  // guards the residuals
+  std::vector<tersum_residual_t> residuals;
+};
+
+using namespace tersum::c_api;  // NOLINT: the functions below are this file's purpose
+
+int tersum_checkpoint_open(const void* data, size_t bytes, tersum_checkpoint_t** checkpoint) {
+  return guarded([&] {
+    auto& result = required(checkpoint, "checkpoint");
+    const auto* const first = static_cast<const std::byte*>(data);
+    if (bytes > 0) required(first, "data");
+    result = new tersum_checkpoint({first, bytes});
+  });
+}
+
+int tersum_checkpoint_get_info(const tersum_checkpoint_t* checkpoint,
+                               tersum_checkpoint_info_t* info) {
+  return guarded([&] {
+    const tersum::Checkpoint& saved = required(checkpoint, "checkpoint").checkpoint;
+    auto& result = required(info, "info");
+    if (result.size < sizeof(result))
+      throw tersum::Error(tersum::Code::InvalidArgument,
+                          "info.size is " + std::to_string(result.size) +
+                              ": set it to sizeof(tersum_checkpoint_info_t)");
+    result.step = saved.step();
+    result.rank = saved.rank();
+    result.ranks = saved.size();
+    result.sums = saved.sums() ? 1 : 0;
+    result.has_state = saved.has_state() ? 1 : 0;
+  });
+}
+
+int tersum_checkpoint_residuals(tersum_checkpoint_t* checkpoint,
+                                const tersum_residual_t** residuals, size_t* count) {
+  return guarded([&] {
+    auto& own = required(checkpoint, "checkpoint");
+    auto& first = required(residuals, "residuals");
+    auto& number = required(count, "count");
+    const auto& found = own.checkpoint.residuals();
+    const std::lock_guard lock(own.mutex);
+    if (own.residuals.empty()) {
+      own.residuals.reserve(found.size());
+      for (const auto& [key, values] : found)
+        own.residuals.push_back({key.c_str(), values.data(), values.size()});
+    }
+    first = own.residuals.data();
+    number = own.residuals.size();
+  });
+}
+
+int tersum_checkpoint_destroy(tersum_checkpoint_t* checkpoint) {
+  delete checkpoint;
+  return TERSUM_OK;
+}
+
+int tersum_exchange_set_residuals(tersum_exchange_t* exchange, const tersum_residual_t* residuals,
+                                  size_t count) {
+  return guarded([&] {
+    if (count > 0) required(residuals, "residuals");
+    std::vector<tersum::Residual> list;
+    for (const tersum_residual_t& given : std::span(residuals, count)) {
+      if (given.count > 0) required(given.values, "a residual's values");
+      list.push_back({&required(given.key, "a residual's key"), {given.values, given.count}});
+    }
+    required(exchange, "exchange").exchange.set_residuals(list);
+  });
+}
+
+int tersum_exchange_reset(tersum_exchange_t* exchange) {
+  return guarded([&] { required(exchange, "exchange").exchange.reset(); });
+}

@@ -1,0 +1,174 @@
+// DeltaGather, in C++ and C.
+#include <algorithm>
+#include <cstdint>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "compressors/wire/hash.hpp"
+#include "src/api/c_api.hpp"
+#include "src/base/rethrow.hpp"
+#include "src/delta/gather.hpp"
+#include "src/session/host.hpp"
+#include "src/session/session.hpp"
+
+struct tersum_delta {
+  tersum::DeltaGather gather;
+};
+
+namespace tersum {
+namespace {
+
+constexpr std::size_t kMostDeltaBytes = std::size_t{1} << 48;
+
+/// What a rank tells the others at the start.
+struct DeltaOffer {
+  std::uint64_t capacity = 0, plan = 0;
+};
+
+std::vector<int> host_ids_of(const CommunicatorState& state) {
+  std::vector<int> ids;
+  for (const int member : state.group->members()) ids.push_back(state.session->host_of(member));
+  return ids;
+}
+
+DeltaOffer offer_of(const CommunicatorState& state, const std::vector<DeltaKey>& planned,
+                    int local_ranks) {
+  const Session& session = *state.session;
+  const int host = session.host_of(session.rank());
+  const auto members = static_cast<std::uint64_t>(std::ranges::count(host_ids_of(state), host));
+  const auto all = static_cast<std::uint64_t>(std::max<std::ptrdiff_t>(
+      local_ranks, std::ranges::count(session.engine().options().hosts, host)));
+  const std::uint64_t share = free_memory() / all * members, wish = session.config().delta_bytes;
+  DeltaOffer offer{wish > 0 ? std::min(wish, share) : share / 2};
+  for (const auto& [key, bytes] : planned) {
+    if (bytes > kMostDeltaBytes)
+      throw Error(Code::InvalidArgument, "DeltaGather: '" + key + "' is beyond any memory");
+    offer.plan = runtime::mix(runtime::mix(offer.plan, compressors::key_hash(key)), bytes);
+  }
+  return offer;
+}
+
+void check_delta_call(const delta::Call& call, const runtime::Group& group) {
+  const auto refuse = [&](const std::string& what) {
+    throw Error(Code::InvalidArgument, "all_gather of '" + call.key + "': " + what);
+  };
+  if (call.bytes == 0) return;
+  const auto ranks = static_cast<std::size_t>(group.size());
+  if (call.bytes > kMostDeltaBytes / ranks) refuse("its size is beyond any memory");
+  if (call.input == nullptr || call.output == nullptr) refuse("the input or the output is null");
+  if (runtime::is_device_memory(call.input) || runtime::is_device_memory(call.output))
+    refuse("a DeltaGather takes host memory: copy the tensors there");
+  const auto input = reinterpret_cast<std::uintptr_t>(call.input),
+             output = reinterpret_cast<std::uintptr_t>(call.output);
+  if (input != output + static_cast<std::size_t>(group.rank()) * call.bytes &&
+      input < output + ranks * call.bytes && output < input + call.bytes)
+    refuse("the input overlaps the output, and is not this rank's part of it");
+}
+
+const CommunicatorState& delta_state(const Communicator& communicator) {
+  if (!communicator.valid())
+    throw Error(Code::InvalidState, "this DeltaGather is empty: make one of a Communicator");
+  return *communicator.state();
+}
+
+}  // namespace
+
+DeltaGather::DeltaGather(const Communicator& communicator, const std::vector<DeltaKey>& planned,
+                         int local_ranks) try
+    : communicator_(Communicator(communicator).split(0)) {
+  const CommunicatorState& state = *communicator_.state();
+  const DeltaOffer own = offer_of(state, planned, local_ranks);
+  std::vector<DeltaOffer> offers(static_cast<std::size_t>(communicator_.size()));
+  // In the other group: this one counts only the bytes of its calls.
+  Communicator(communicator).all_gather(&own, offers.data(), sizeof(own), DType::UInt8).wait();
+  if (std::ranges::count(offers, own.plan, &DeltaOffer::plan) != std::ssize(offers))
+    throw Error(Code::Mismatch,
+                "DeltaGather: the ranks plan different keys or sizes: give all the same list");
+  memory_ =
+      std::make_shared<DeltaMemory>(host_ids_of(state), communicator_.rank(),
+                                    std::ranges::min(offers, {}, &DeltaOffer::capacity).capacity,
+                                    state.session->engine().logger());
+  memory_->plan(planned);
+} catch (...) {
+  rethrow_as_error("DeltaGather");
+}
+
+Work DeltaGather::all_gather(std::string_view key, const void* input, void* output,
+                             std::size_t bytes) const {
+  const CommunicatorState& state = delta_state(communicator_);
+  state.session->require_usable();
+  delta::Call call{std::string(key), static_cast<const std::byte*>(input),
+                   static_cast<std::byte*>(output), bytes};
+  check_delta_call(call, *state.group);
+  const runtime::Signature signature{.kind = runtime::CallKind::AllGather,
+                                     .count = bytes,
+                                     .detail = compressors::key_hash(key),
+                                     .step = runtime::kOfChanges};
+  auto& engine = state.session->engine();
+  const auto work = std::make_shared<WorkState>();
+  auto operation = std::make_shared<runtime::Operation>(
+      engine, state.group, signature, work, state.session->timeout_of(*state.group),
+      [memory = memory_, call = std::move(call)](runtime::Operation& op) {
+        return delta::gather_changes(op, *memory, call);
+      });
+  operation->trace_label = key;
+  engine.submit(runtime::make_command(
+      [&engine, operation]() mutable { engine.start(std::move(operation)); }));
+  return Work(work);
+}
+
+DeltaStatistics DeltaGather::statistics() const {
+  const runtime::Group& group = *delta_state(communicator_).group;
+  DeltaStatistics now = memory_->statistics();
+  now.sent_bytes = group.sent_bytes;
+  now.link_sent_bytes = group.link_sent_bytes;
+  return now;
+}
+
+}  // namespace tersum
+
+int tersum_delta_create(tersum_comm_t* comm, const char* const* keys, const size_t* bytes,
+                        size_t count, int local_ranks, tersum_delta_t** delta) {
+  using tersum::c_api::required;
+  return tersum::c_api::guarded([&] {
+    auto& result = required(delta, "delta");
+    std::vector<tersum::DeltaKey> planned;
+    for (std::size_t i = 0; i < count; ++i)
+      planned.push_back(
+          {&required((&required(keys, "keys"))[i], "a key"), (&required(bytes, "bytes"))[i]});
+    result = new tersum_delta{
+        tersum::DeltaGather(required(comm, "comm").communicator, planned, local_ranks)};
+  });
+}
+
+int tersum_delta_all_gather(tersum_delta_t* delta, const char* key, const void* input, void* output,
+                            size_t bytes, tersum_work_t** work) {
+  using tersum::c_api::required;
+  return tersum::c_api::guarded([&] {
+    auto handle = std::make_unique<tersum_work>();  // before the call: afterwards nothing may fail
+    handle->work =
+        required(delta, "delta").gather.all_gather(&required(key, "key"), input, output, bytes);
+    if (work == nullptr) return handle->work.wait();
+    *work = handle.release();
+  });
+}
+
+int tersum_delta_get_statistics(const tersum_delta_t* delta,
+                                tersum_delta_statistics_t* statistics) {
+  using tersum::c_api::required;
+  return tersum::c_api::guarded([&] {
+    auto& result = required(statistics, "statistics");
+    const tersum::DeltaStatistics now = required(delta, "delta").gather.statistics();
+    if (result.size < sizeof(result))
+      throw tersum::Error(tersum::Code::InvalidArgument,
+                          "statistics.size is " + std::to_string(result.size) +
+                              ": set it to sizeof(tersum_delta_statistics_t)");
+    result = {result.size,        now.sent_bytes,       now.link_sent_bytes,
+              now.capacity_bytes, now.remembered_bytes, now.mended_pieces};
+  });
+}
+
+int tersum_delta_destroy(tersum_delta_t* delta) {
+  return tersum::c_api::guarded([&] { delete delta; });
+}
