@@ -26,7 +26,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 Curve = list[tuple[float, float]]  # seconds, test loss
 
-# The learning rates are those of docs/language-models.md.
+# The learning rates are those of bench/results/language/results.md.
 RATES = {
     "dense": 0.006,
     "fp16 hook": 0.006,

@@ -8,12 +8,12 @@
 For PyTorch see tersum.torch.
 """
 
-from ._communicator import Communicator, make_ticket
+from ._communicator import Communicator, DeltaGather, make_ticket
 from ._exchange import GradientExchange
 from ._library import Aborted, Error, InvalidArgument, Mismatch, PeerLost, Timeout, version
 from ._parameters import ParameterClient, ParameterServer
 from ._work import Work
 
-__all__ = ["Aborted", "Communicator", "Error", "GradientExchange", "InvalidArgument", "Mismatch",
+__all__ = ["Aborted", "Communicator", "DeltaGather", "Error", "GradientExchange", "InvalidArgument", "Mismatch",
            "ParameterClient", "ParameterServer", "PeerLost", "Timeout", "Work", "make_ticket"]
 __version__ = version()

@@ -12,7 +12,6 @@ Two rules keep that from ending in a deadlock:
 from __future__ import annotations
 
 import atexit
-import ctypes
 import functools
 import weakref
 from collections.abc import Callable
@@ -20,8 +19,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from . import _devices, _torch_private
-from ._library import call
+from . import _devices, _patches, _torch_private
 
 _WITHOUT_WAITING_KERNELS = ("tersum", "gloo", "fake")
 
@@ -43,9 +41,9 @@ def has_other_library() -> bool:
     return dist.is_available() and any(map(is_of_other_library, _torch_private.all_groups()))
 
 
-def share_device(communicator: int) -> None:
-    """Tells the tersum_comm_t at this address of the other library, for its later exchanges."""
-    call("comm_share_device", ctypes.c_void_p(communicator))
+def share_device(communicator: Any) -> None:
+    """Tells a Communicator of the other library, for its later exchanges."""
+    communicator.share_device()
 
 
 def can_precede_calls() -> bool:
@@ -64,7 +62,7 @@ def before_calls(wait: Callable[[], None]) -> None:
 def _hook_all_groups() -> None:
     for group in _torch_private.all_groups():
         _hook(group)
-    _torch_private.after_new_groups(_hook)
+    _patches.NEW_GROUP.add(lambda _, name, group: _hook(group))
     atexit.register(_unhook)
 
 

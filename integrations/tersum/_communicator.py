@@ -1,16 +1,18 @@
-"""Communicator: collectives between processes."""
+"""Communicator: collectives between processes. DeltaGather: an all-gather that remembers."""
 
 import atexit
 import contextlib
 import ctypes
+import string
 import weakref
 
 from ._arrays import view
-from ._library import DTYPES, OPERATORS, CallOptions, InvalidArgument, call, choose, get
+from ._library import DTYPES, OPERATORS, CallOptions, DeltaStatistics, InvalidArgument, call, choose, get
 from ._work import Work
 
 _TICKET_BYTES = 128
 LEGACY_STREAM = 1  # CUDA's name for the default stream
+_ELEMENT_BYTES = {number: int(name.lstrip(string.ascii_letters) or 8) // 8 for name, number in DTYPES.items()}
 
 
 @contextlib.contextmanager
@@ -207,6 +209,12 @@ class Communicator:
             raise InvalidArgument("this communicator is closed")
         return self._handle
 
+    def _watch(self):
+        """A Work that fails with the job's first timeout or lost rank."""
+        handle = ctypes.c_void_p()
+        call("comm_watch", self.handle, ctypes.byref(handle))
+        return Work(handle, None, ())
+
     @staticmethod
     def _pair(array, out, options):
         """Input and output, which are one if `out` is None, and the object that holds the result."""
@@ -236,6 +244,65 @@ class Communicator:
         call(name, self.handle, *arguments, ctypes.byref(settings), ctypes.byref(handle))
         work = Work(handle, result, arrays)
         return work if async_op else work.wait()
+
+
+class DeltaGather:
+    """An all-gather that remembers: between hosts only the bytes travel that have changed since the last call with the
+    same key. Each host keeps one copy of the results, as far as half of its free memory or TERSUM_DELTA_BYTES allows.
+
+    All ranks make it together. planned: {key: bytes of the whole result}, the same on all ranks; these keys get their
+    memory at once. local_ranks: the processes on this host that keep such copies, if they are more than this job's."""
+
+    _handle = None
+
+    def __init__(self, communicator, planned=None, local_ranks=0):
+        planned = dict(planned or {})
+        if any(size < 0 for size in planned.values()):
+            raise InvalidArgument(f"planned is {planned}: sizes are not negative")
+        keys = (ctypes.c_char_p * len(planned))(*(key.encode() for key in planned))
+        sizes = (ctypes.c_size_t * len(planned))(*planned.values())
+        handle = ctypes.c_void_p()
+        call("delta_create", communicator.handle, keys, sizes, len(planned), local_ranks, ctypes.byref(handle))
+        self._handle, self.size = handle, communicator.size
+        _open.add(self)
+
+    def all_gather(self, key, array, out, async_op=False):
+        """As Communicator.all_gather(), in host memory. A key may change its length. If the call fails, `out` holds
+        anything."""
+        source, target, result = Communicator._pair(array, out, {})
+        _same_count(source, target, self.size, 1)
+        handle = ctypes.c_void_p()
+        call("delta_all_gather", self.handle, key.encode(), source.pointer, target.pointer,
+             source.count * _ELEMENT_BYTES[source.dtype], ctypes.byref(handle))
+        work = Work(handle, result, (source, target))
+        return work if async_op else work.wait()
+
+    def statistics(self):
+        """Of this rank: sent_bytes, and link_sent_bytes of them to other hosts; capacity_bytes and remembered_bytes of each
+        host; mended_pieces, which failed their hash and came again."""
+        counters = DeltaStatistics(ctypes.sizeof(DeltaStatistics))
+        call("delta_get_statistics", self.handle, ctypes.byref(counters))
+        return {name: getattr(counters, name) for name, _ in counters._fields_[1:]}
+
+    @property
+    def handle(self):
+        """tersum_delta_t*"""
+        if not self._handle:
+            raise InvalidArgument("this DeltaGather is closed")
+        return self._handle
+
+    def close(self):
+        """Frees the copies. Pending calls fail."""
+        handle, self._handle = self._handle, None
+        call("delta_destroy", handle)
+
+    __del__ = close
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.close()
 
 
 def _call_options(on_device, timeout=None, stream=None, pre_scale=1.0, post_scale=1.0, tag=0, may_spoil=False,

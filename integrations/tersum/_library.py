@@ -6,7 +6,7 @@ A test holds the lists below against the headers.
 import ctypes
 from ctypes import POINTER, c_char_p, c_double, c_int, c_int64, c_size_t, c_uint64, c_void_p
 
-from ._paths import library, prefix  # noqa: F401
+from ._paths import library, load_ucx, prefix  # noqa: F401
 
 DTYPES = {"float32": 0, "float64": 1, "float16": 2, "bfloat16": 3, "int8": 4, "uint8": 5, "int16": 6, "int32": 7,
           "int64": 8, "bool": 9, "uint16": 10, "uint32": 11, "uint64": 12}
@@ -14,15 +14,18 @@ NAMED_KINDS = {"all_reduce": 0, "adasum": 1, "all_gather": 2, "broadcast": 3, "a
                "barrier": 6}
 OPERATORS = {"average": 0, "sum": 1, "min": 2, "max": 3, "product": 4, "bit_and": 5, "bit_or": 6,
              "bit_xor": 7}
+REASONS = [None, "NoCheckpoint", "Damaged", "OtherRank", "OtherShape", "SharedResiduals"]
 STAGES = ["planned", "submitted", "ready", "granted", "compressed", "exchanging", "decompressed", "done", "failed"]
 
 
 class Error(Exception):
     """Something went wrong; the text says what, and the remedy.
 
-    code: its kind, as "PeerLost". rank: the process at fault, as its rank in the whole job, or None."""
+    code: its kind, as "PeerLost". rank: the process at fault, as its rank in the whole job, or None.
+    reason: why a checkpoint is refused, as "OtherRank", or None."""
 
     code = "Internal"
+    reason = None
     rank = None
 
 
@@ -80,6 +83,26 @@ class ExchangeStatistics(ctypes.Structure):
 
     _fields_ = [("size", c_size_t), ("steps", c_uint64), ("sent_bytes", c_uint64), ("dense_bytes", c_uint64),
                 ("slices", c_uint64), ("overdrawn_slices", c_uint64), ("link_sent_bytes", c_uint64)]
+
+
+class DeltaStatistics(ctypes.Structure):
+    """tersum_delta_statistics_t"""
+
+    _fields_ = [("size", c_size_t), ("sent_bytes", c_uint64), ("link_sent_bytes", c_uint64), ("capacity_bytes", c_uint64),
+                ("remembered_bytes", c_uint64), ("mended_pieces", c_uint64)]
+
+
+class CheckpointInfo(ctypes.Structure):
+    """tersum_checkpoint_info_t"""
+
+    _fields_ = [("size", c_size_t), ("step", c_uint64), ("rank", c_int), ("ranks", c_int), ("sums", c_int),
+                ("has_state", c_int)]
+
+
+class Residual(ctypes.Structure):
+    """tersum_residual_t"""
+
+    _fields_ = [("key", c_char_p), ("values", c_void_p), ("count", c_size_t)]
 
 
 class NamedTensor(ctypes.Structure):
@@ -156,8 +179,11 @@ _FUNCTIONS = """
     comm_split             pointer int int pointer
     comm_abort             pointer text
     comm_status            pointer
+    comm_set_timeout       pointer int64
+    comm_watch             pointer pointer
     comm_sent_bytes        pointer pointer
     comm_destroy           pointer
+    comm_leave_in_background pointer
     all_reduce             pointer pointer pointer size int int pointer pointer
     reduce_scatter         pointer pointer pointer size int int pointer pointer
     all_gather             pointer pointer pointer size int pointer pointer
@@ -175,6 +201,8 @@ _FUNCTIONS = """
     work_free              pointer
     exchange_create        pointer pointer size pointer pointer
     exchange_submit        pointer size pointer pointer pointer
+    exchange_submit_bucket pointer pointer size pointer pointer
+    exchange_skip_rest     pointer
     exchange_wait          pointer size
     exchange_wait_all      pointer
     exchange_commit        pointer
@@ -183,9 +211,18 @@ _FUNCTIONS = """
     exchange_load          pointer pointer size
     exchange_load_all      pointer pointer pointer size
     exchange_take_over     pointer pointer size
+    exchange_scale_residuals pointer real
+    exchange_has_state     pointer pointer
+    exchange_set_step      pointer uint64
     exchange_momentum      pointer size pointer
     exchange_get_statistics pointer pointer
     exchange_destroy       pointer
+    exchange_set_residuals pointer pointer size
+    exchange_reset         pointer
+    checkpoint_open        pointer size pointer
+    checkpoint_get_info    pointer pointer
+    checkpoint_residuals   pointer pointer pointer
+    checkpoint_destroy     pointer
     named_create           pointer pointer
     named_start            pointer pointer pointer
     named_join             pointer int pointer
@@ -193,6 +230,10 @@ _FUNCTIONS = """
     named_last_joined      pointer pointer
     named_sent_bytes       pointer pointer
     named_destroy          pointer
+    delta_create           pointer pointer pointer size int pointer
+    delta_all_gather       pointer text pointer pointer size pointer
+    delta_get_statistics   pointer pointer
+    delta_destroy          pointer
     membership_create      text text int pointer pointer
     membership_next        pointer int64 pointer
     membership_has_news    pointer pointer
@@ -222,16 +263,23 @@ _FUNCTIONS = """
     sync_get_statistics    pointer pointer
     sync_destroy           pointer
     elastic_create         pointer pointer pointer
+    elastic_create_member  pointer pointer pointer pointer
     elastic_address        pointer pointer
     elastic_add_exchange   pointer pointer size pointer pointer
+    elastic_momentum       pointer size size pointer
     elastic_begin_step     pointer pointer
     elastic_set_check      pointer uint64
     elastic_wait_for_all   pointer
-    elastic_submit         pointer size size pointer
+    elastic_submit_on      pointer size size pointer pointer
     elastic_skip           pointer size
     elastic_finish_step    pointer pointer
     elastic_finished_step  pointer pointer
     sync_create_elastic    pointer pointer size text pointer
+    elastic_scale_residuals pointer size real
+    elastic_has_state      pointer pointer
+    elastic_save           pointer pointer pointer
+    elastic_load           pointer pointer pointer size int
+    elastic_gather         pointer pointer size pointer pointer pointer
     elastic_leave          pointer
     elastic_abort          pointer
     elastic_get_statistics pointer pointer
@@ -240,6 +288,7 @@ _FUNCTIONS = """
 
 
 def _load():
+    load_ucx()
     functions = ctypes.CDLL(str(library()))  # its calls run without Python's lock
     for name in ("version", "last_error", "error_name"):
         getattr(functions, f"tersum_{name}").restype = c_char_p
@@ -264,6 +313,7 @@ def call(name, *arguments):
         kind = _functions.tersum_error_name(code).decode()
         error = _KINDS.get(kind, Error)(_functions.tersum_last_error().decode(errors="replace"))
         error.code = kind
+        error.reason = REASONS[_functions.tersum_last_error_reason()]
         rank = _functions.tersum_last_error_rank()
         error.rank = rank if rank >= 0 else None
         raise error

@@ -8,9 +8,14 @@ def _is_plain(group):
     return "dampening" in group and not (group["dampening"] or group.get("nesterov") or group.get("maximize"))
 
 
+def _first(group):
+    """OneCycleLR and CyclicLR begin at their largest momentum. A resumed job must take that, not the one that it has loaded."""
+    return group.get("momentum", 0) and group.get("max_momentum", group["momentum"])
+
+
 def momentum_of(optimizer):
     """What compressors can take over: the momentum that SGD has for all parameters; or 0."""
-    found = {group["momentum"] if _is_plain(group) else 0 for group in optimizer.param_groups}
+    found = {_first(group) if _is_plain(group) else 0 for group in optimizer.param_groups}
     return float(found.pop()) if len(found) == 1 else 0.0
 
 
@@ -24,7 +29,7 @@ def momenta_to_undo(optimizer, momenta):
             if "dampening" not in group:
                 raise ValueError(f"the compressor applies momentum, which does not go with {type(optimizer).__name__}: use SGD, or "
                                  "another compressor")
-            if group["momentum"] and not (_is_plain(group) and group["momentum"] == momentum):
+            if group.get("momentum") and not (_is_plain(group) and momentum in (group["momentum"], _first(group))):
                 raise ValueError(f"the compressor applies a momentum of {momentum:g} in place of the optimizer's, which is "
                                  f"{group['momentum']:g}: make them equal, without nesterov, dampening and maximize")
     left = {parameter for group in optimizer.param_groups if not group.get("momentum") for parameter in group["params"]}
@@ -37,4 +42,4 @@ def warn_if_too_coarse(optimizer, counters):
     if "betas" in optimizer.defaults and 12 * sent < dense:
         warnings.warn(f"tersum: {type(optimizer).__name__} learns more slowly from gradients that are compressed "
                       f"{dense / max(1, sent):.0f} times. Compare the loss with that of "
-                      '"preset:lean"; see docs/comparison.md', stacklevel=2)
+                      '"preset:lean"; see docs/reference/compressors.md', stacklevel=2)

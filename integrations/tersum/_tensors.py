@@ -78,7 +78,7 @@ def on_gradient(parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -
 
     Returns what has remove().
     """
-    with _trainable(parameter):
+    with trainable(parameter):
         return parameter.register_post_accumulate_grad_hook(hook)
 
 
@@ -88,7 +88,8 @@ def can_be_trained(parameter: torch.Tensor) -> bool:
 
 
 @contextlib.contextmanager
-def _trainable(parameter: torch.Tensor) -> Iterator[None]:
+def trainable(parameter: torch.Tensor) -> Iterator[None]:
+    """A context in which a frozen parameter takes hooks."""
     before = parameter.requires_grad
     parameter.requires_grad_(True)
     try:
@@ -149,7 +150,7 @@ class StandIns:
         """Gives the parameter zeros, which go when a backward pass comes to it."""
         self.remove(parameter)
         parameter.grad = zeros = zero_gradient(parameter)
-        with _trainable(parameter):
+        with trainable(parameter):
             hook = parameter.register_hook(lambda _: self.remove(parameter))
         self._placed[parameter] = zeros, hook
         return zeros

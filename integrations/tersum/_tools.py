@@ -4,10 +4,10 @@ import os
 import sys
 from pathlib import Path
 
-from ._paths import program
+from ._paths import environment_for, program
 
 
 def run():
     """Becomes the program of the same name."""
     name = Path(sys.argv[0]).name
-    os.execv(program(name), [name, *sys.argv[1:]])
+    os.execve(program(name), [name, *sys.argv[1:]], environment_for(name))

@@ -6,13 +6,14 @@ import copy
 import datetime
 import importlib
 import inspect
+import os
 import re
 import sys
 import types
 import warnings
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -51,18 +52,6 @@ def backend_names(group: dist.ProcessGroup) -> dict[torch.device, str]:
     return {device: one.name() for device, one in zip(group._device_types, backends_of(group))}
 
 
-def after_new_groups(notice: Callable[[dist.ProcessGroup], None]) -> None:
-    """Calls `notice` with each group that is made from now on, before its first call."""
-    module: Any = dist.distributed_c10d
-    original = module._register_process_group
-
-    def registering(name: str, group: dist.ProcessGroup) -> None:
-        original(name, group)
-        notice(group)
-
-    module._register_process_group = registering
-
-
 def timeout_of(group: dist.ProcessGroup) -> float:
     """The timeout of a group in seconds; of its store if no backend tells."""
     options = [getattr(backend, "options", None) for backend in backends_of(group)]
@@ -76,9 +65,7 @@ def set_timeout(backend: Any, timeout: datetime.timedelta) -> None:
     backend.set_timeout(timeout)
 
 
-def process_group_of(
-    backend: Any, store: dist.Store, devices: list[torch.device]
-) -> dist.ProcessGroup:
+def process_group_of(backend: Any, store: Any, devices: list[torch.device]) -> dist.ProcessGroup:
     """A group with this backend, of which torch.distributed's tables know nothing."""
     group: Any = dist.ProcessGroup(store, backend.rank(), backend.size())
     kind = dist.ProcessGroup.BackendType.CUSTOM
@@ -86,6 +73,29 @@ def process_group_of(
     for device in devices:
         group._register_backend(device, kind, backend)
     return cast(dist.ProcessGroup, group)
+
+
+_C10D: Any = torch._C._distributed_c10d
+BACKEND = _C10D.Backend
+HAS_FLIGHT_RECORDER = hasattr(_C10D, "FlightRecorderHook") and hasattr(
+    BACKEND, "register_abort_hook"
+)
+
+
+def record_calls(group: Any, name: str, description: str, ranks: list[int]) -> Any:
+    """Lets the flight recorder see a group of process_group_of(). Returns what has remove()."""
+    group._set_group_name(name)
+    group._set_group_desc(description)
+    return _C10D.FlightRecorderHook.attach(group, ranks)
+
+
+def write_recorded_calls(rank: int) -> None:
+    """Writes the flight recorder's file after a failure, unless PyTorch's setting forbids it."""
+    setting = os.environ.get(
+        "TORCH_FR_DUMP_ON_TIMEOUT", os.getenv("TORCH_NCCL_DUMP_ON_TIMEOUT", "")
+    )
+    if setting.lower() not in ("0", "n", "no", "f", "false"):
+        _C10D._dump_fr_trace_file(rank, includeStackTraces=True, backend="tersum")
 
 
 # DistributedDataParallel
@@ -134,7 +144,32 @@ def unreduced_parameters(model: Any) -> list[int]:
     return []
 
 
+def communication_hooks(model: Any) -> list[Any]:
+    """Those that were registered with a DDP."""
+    return [hook for hook, _ in getattr(model, "_comm_hooks", ())]
+
+
+def may_copy_early(model: Any) -> bool:
+    """Whether a gradient can be in its bucket right after DDP's hook on it, and stays there."""
+    options = ("find_unused_parameters", "static_graph", "skip_all_reduce_unused_params")
+    options += ("batched_grad_copy", "require_manual_backward_finalization")  # type: ignore[assignment]
+    return not (any(getattr(model, name, False) for name in options) or is_under_join(model))
+
+
+# FullyShardedDataParallel
+
+
+def is_flattened(parameter: torch.Tensor) -> bool:
+    """Whether it is a flat parameter, or a part of one."""
+    return bool(getattr(parameter, "_fsdp_flattened", False))
+
+
 # fully_shard()
+
+FSDP_IS_UNKNOWN = (
+    "compress() does not know how this release of PyTorch packs the buffers of fully_shard(): "
+    "update Tersum, or install a release that docs/guide/install.md names"
+)
 
 
 class Divisors(NamedTuple):
@@ -215,6 +250,12 @@ class ShardedUnit:
         info = self._unit.mesh_info = copy.copy(self._unit.mesh_info)
         info.replicate_process_group = _GroupOfAllReduce(self.replica_group, all_reduce)
 
+    def restore_collectives(self) -> None:
+        """Gives FSDP the all-gather and the reduce-scatter that it had when this was made."""
+        with suppress(ReferenceError):
+            self._unit._all_gather_comm = self.all_gather
+            self._unit._reduce_scatter_comm = self.reduce_scatter
+
     def trainable(self) -> list[int]:
         """The indices of the parameters that require gradients."""
         parameters = self._unit.fsdp_params
@@ -226,6 +267,12 @@ class ShardedUnit:
         policy = one.mp_policy
         dtype: torch.dtype = policy.reduce_dtype or policy.param_dtype or one.sharded_param.dtype
         return dtype
+
+    def gathered_bytes(self) -> int:
+        """Of all shards together, in the types in which they will probably be gathered."""
+        parameters = self._unit.fsdp_params
+        dtypes = [one.mp_policy.param_dtype or one.sharded_param.dtype for one in parameters]
+        return self.shards * sum(size * dtype.itemsize for size, dtype in zip(self.sizes, dtypes))
 
     def divide_factor(self) -> float:
         """What set_gradient_divide_factor() was given."""
@@ -252,20 +299,24 @@ class ShardedUnit:
 
         return Divisors(divisor(ops[0], shards), divisor(ops[1], replicas), after or 1.0)
 
-    def being_reduced(self) -> list[int] | None:
-        """Inside a reduction, the indices of the parameters in its buffer; None if unknown.
+    def being_reduced(self) -> list[int]:
+        """Inside a reduction, the indices of the parameters in its buffer.
 
         FSDP packs only those with a gradient, and tells no hook which these are.
         """
         packed = _locals_of("foreach_reduce").get("fsdp_params")
         indices = {id(one): i for i, one in enumerate(self._unit.fsdp_params)}
-        return None if packed is None else [indices[id(one)] for one in packed]
+        if packed is None:
+            raise RuntimeError(FSDP_IS_UNKNOWN)
+        return [indices[id(one)] for one in packed]
 
     def being_gathered(self) -> list[tuple[torch.dtype, int]]:
-        """Inside an all-gather, the types and lengths of the tensors in its buffer, if known."""
+        """Inside an all-gather, the types and lengths of the tensors in its buffer."""
         found = _locals_of("foreach_all_gather")
         dtypes, lengths = (found.get(f"param_all_gather_input_{n}") for n in ("dtypes", "numels"))
-        return [pair for lists in zip(dtypes or (), lengths or ()) for pair in zip(*lists)]
+        if dtypes is None or lengths is None:
+            raise RuntimeError(FSDP_IS_UNKNOWN)
+        return [pair for lists in zip(dtypes, lengths) for pair in zip(*lists)]
 
     def reads_gradients_at_once(self) -> bool:
         """Whether a hook or a copy to the host needs the gradients right after their reduction."""
@@ -300,6 +351,12 @@ def sharded_units(module: Any) -> list[ShardedUnit]:
     return [ShardedUnit(unit) for unit in units or [state._fsdp_param_group] if unit is not None]
 
 
+def root_about_to_run(state: Any) -> Any:
+    """The module of an FSDPState whose hook begins a forward pass of the whole model; or None."""
+    is_first = state._is_root is not False and state._state_ctx.iter_forward_root is None
+    return state._modules[0] if is_first else None
+
+
 # Optimizers
 
 
@@ -309,6 +366,17 @@ def step_without_hooks(kind: type[torch.optim.Optimizer]) -> Callable[..., Any]:
     while getattr(step, "hooked", False):
         step = step.__wrapped__
     return step  # type: ignore[no-any-return]
+
+
+def steps_with_hooks(kind: type[torch.optim.Optimizer]) -> int:
+    """How many step() of the class and its bases run the hooks: so deep their calls can nest."""
+    count = 0
+    for base in kind.__mro__:
+        step = vars(base).get("step")
+        while step is not None:  # PyTorch may have wrapped what the class has inherited
+            count += getattr(step, "hooked", False)
+            step = getattr(step, "__wrapped__", None)
+    return count
 
 
 def step_with_hooks(step: Callable[..., Any]) -> Callable[..., Any]:
@@ -374,6 +442,11 @@ def is_view(tensor: torch.Tensor) -> bool:
     return tensor._base is not None
 
 
+def base_of(tensor: torch.Tensor) -> torch.Tensor:
+    """The tensor that this one is a view of, or itself."""
+    return tensor if tensor._base is None else tensor._base
+
+
 def has_aliases(tensor: torch.Tensor) -> bool:
     """Whether another tensor shares this one's storage."""
     storage = tensor.untyped_storage()
@@ -405,24 +478,3 @@ def leaves(tree: Any) -> list[Any]:
 def map_leaves(function: Callable[[Any], Any], tree: Any) -> Any:
     """Nested lists, tuples and dictionaries with `function` applied to all that they hold."""
     return _pytree.tree_map(function, tree)
-
-
-# GradScaler
-
-
-def before_scaled_steps(decide: Callable[[Any, Callable[[], bool]], bool]) -> None:
-    """Calls decide(optimizer, has_overflow) before any GradScaler steps or skips an optimizer.
-
-    If it returns True, the scaler acts as after an overflow. No hook tells of a skipped step.
-    """
-    kind: Any = torch.amp.GradScaler
-    original = kind._maybe_opt_step
-
-    def deciding(scaler: Any, optimizer: Any, state: Any, *arguments: Any, **keywords: Any) -> Any:
-        overflows = state["found_inf_per_device"].values()
-        if decide(optimizer, lambda: any(overflow.item() for overflow in overflows)):
-            for overflow in overflows:
-                overflow.fill_(1)
-        return original(scaler, optimizer, state, *arguments, **keywords)
-
-    kind._maybe_opt_step = deciding

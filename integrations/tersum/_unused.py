@@ -57,13 +57,13 @@ def _after_step(*_: Any) -> None:
 def watch() -> None:
     """If a variable is set: warns at the first optimizer step that goes without it, or at exit."""
     if is_lossy("TERSUM_COMPRESSOR") or is_lossy("TERSUM_COMPRESSOR_RULES"):
-        from torch.optim.optimizer import register_optimizer_step_post_hook
+        from . import _patches
 
-        _hooks.append(register_optimizer_step_post_hook(_after_step))
+        _hooks.append(_patches.AFTER_STEP.add(_after_step))
         atexit.register(_after_step)
 
 
 def wait_for_exit() -> None:
     """Under the launcher any later model will use the variables, so a step says nothing."""
     while _hooks:
-        _hooks.pop().remove()
+        _hooks.pop()()

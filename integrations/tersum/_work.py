@@ -15,7 +15,8 @@ class Work:
         self._handle = handle
         self._result = result
         self._arrays = arrays
-        _unfinished.add(self)
+        if arrays:
+            _unfinished.add(self)
 
     @property
     def done(self):
@@ -39,6 +40,10 @@ class Work:
                 raise TimeoutError(f"still {self.stage} after {timeout} s")
         self._arrays = None
         return self._result
+
+    def block(self):
+        """wait() for a thread that needs no Ctrl-C: it sleeps until the end."""
+        call("work_wait", self._handle, -1, None)
 
     def __del__(self):
         call("work_free", self._handle)

@@ -15,8 +15,10 @@ from lightning.pytorch import Callback
 from lightning.pytorch.strategies import DDPStrategy
 
 from .torch._attach import Attachment, Options, attach, checkpoints, optimizers_of
+from .torch._attach.first_pass import start_in_backward
 from .torch._attach.lightning import KEY, Events
 from .torch._gradients.forward import Hook
+from .torch._gradients.tap import trained_parameters
 
 __all__ = ["TersumCallback", "TersumFabricStrategy", "TersumStrategy"]
 
@@ -92,9 +94,10 @@ class TersumFabricStrategy(FabricDDPStrategy):
         self._attachments: dict[Any, Attachment] = {}
 
     def setup_module(self, module: Any) -> Any:
-        """Tersum starts at the first forward pass, when the optimizers are known."""
+        """Tersum starts in the first backward pass, when the optimizers are known."""
         model = super().setup_module(module)
         self._models.append(model)
+        trained_parameters(model)
         model.register_forward_pre_hook(Hook(torch.compiler.disable(self._before_forward)))
         return model
 
@@ -105,7 +108,7 @@ class TersumFabricStrategy(FabricDDPStrategy):
 
     def _before_forward(self, model: Any, _: Any) -> None:
         if torch.is_grad_enabled() and model not in self._attachments:
-            self._attachment(model)
+            start_in_backward(model, self._attachment, bool(self._options.sync))
 
     def _attachment(self, model: Any) -> Attachment:
         if model not in self._attachments:

@@ -1,72 +1,309 @@
 """A process group for torchft, whose collectives run on Tersum.
 
-    from tersum.torchft import ProcessGroupTersum
-    manager = torchft.Manager(pg=ProcessGroupTersum(), ...)
-
-torchft sums whole buckets and divides by itself, so they are not compressed.
+from tersum.torchft import ProcessGroupTersum
+manager = torchft.Manager(pg=ProcessGroupTersum(compressor="preset:lean"), ...)
 """
 
 from __future__ import annotations
 
+import contextlib
 import datetime
+import functools
+import hashlib
+import inspect
+import logging
 import os
+from collections import Counter
+from collections.abc import Iterator
+from types import ModuleType
+from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
 try:
-    from torchft import process_group  # type: ignore[import-not-found, import-untyped, unused-ignore]
+    from torchft import (  # type: ignore[import-not-found, import-untyped, unused-ignore]
+        ddp,
+        local_sgd,
+        process_group,
+    )
 except ModuleNotFoundError as error:
     raise ImportError(f"tersum.torchft needs torchft (pip install torchft): {error}") from error
 
 from . import _torch_private
-from .torch import _GPUS, _extension
-from .torch._groups import Backend, end_callbacks_at_exit
+from ._library import InvalidArgument
+from .torch import _GPUS
+from .torch._backend import end_callbacks_at_exit, extension
+from .torch._compressed import COMPRESSIBLE, compressed_bytes
+from .torch._compressed.all_reduce import CompressedAllReduce
+from .torch._gradients.counters import all_reduce_bytes
+from .torch._groups import Pending, _Borrowed
 from .torch._rendezvous import meet_anywhere
 
 __all__ = ["ProcessGroupTersum"]
+
+_FEWEST_ELEMENTS = 1024  # smaller tensors are losses, counts and flags, or save no packet
+_COUNTERS = "compressed_calls", "bypassed_calls", "sent_bytes", "dense_bytes", "bypassed_bytes"
+_log = logging.getLogger("tersum.torch")
+
+
+def _checked(compressor: str | None) -> str | None:
+    """None if nothing is to be compressed."""
+    if compressor is not None and not isinstance(compressor, str):
+        raise TypeError(f'compressor is {compressor!r}: give a spec, such as "preset:lean"')
+    if compressor is None or compressor.strip() in ("", "none"):
+        return None
+    try:
+        compressed_bytes(compressor, torch.empty(1, dtype=torch.float32, device="cpu"))
+    except InvalidArgument as error:
+        problem = str(error).partition(", which an all-gather")[0]
+        raise InvalidArgument(
+            f"{problem}. Under torchft, steps are dropped and replicas change, so use a "
+            'compressor without state: "preset:lean". tersum.torch.elastic() takes the others'
+        ) from None
+    return compressor
+
+
+def _is_called_by(module: ModuleType, function: str) -> bool:
+    """torchft tells a group nothing about a tensor, so only the caller shows what it is."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_globals is vars(module) and frame.f_code.co_name == function:
+            return True
+        frame = frame.f_back
+    return False
+
+
+@functools.cache
+def _warn_of_local_sgd() -> None:
+    _log.warning(
+        "tersum: torchft's LocalSGD averages weights, which compression would damage, so they "
+        "travel uncompressed. DiLoCo averages their changes, which are compressed"
+    )
+
+
+def _text_of(error: Exception) -> str:
+    """Never empty. Programs look for the words that Gloo and NCCL use."""
+    return "Timed out: " * isinstance(error, TimeoutError) + (str(error) or repr(error))
+
+
+class _Quorum:
+    """The job of the replicas between two calls of configure()."""
+
+    def __init__(self, backend: Any, compressor: str | None, ticket: str) -> None:
+        self.backend: Any = backend  # None once this rank has left
+        self.size: int = backend.size()
+        self.failure = ""  # not the exception, whose traceback would keep tensors alive
+        self.compressed: CompressedAllReduce | None = None
+        if compressor is not None and self.size > 1:
+            salt = hashlib.sha256(ticket.encode()).hexdigest()[:12]  # each ticket is a new one
+            self.compressed = CompressedAllReduce(_Borrowed(backend), compressor, salt)
+
+    def fail(self, error: Exception) -> None:
+        """Ends the other calls on all ranks, so that none waits for its timeout."""
+        self.failure = self.failure or _text_of(error)
+        if (backend := self.backend) is not None:
+            backend.abort()
+        if self.compressed is not None:
+            self.compressed.close()
+
+    def leave(self) -> Any:
+        """Returns the backend, which is the last to hold the job."""
+        if self.compressed is not None:
+            self.compressed.close()
+        backend, self.backend = self.backend, None
+        return backend
+
+    def sent_bytes(self) -> int:
+        """Of compressed calls."""
+        return 0 if self.compressed is None else self.compressed.sent_bytes()
+
+
+class _Work(dist.Work):
+    """Of an all-reduce. Without `call` it has ended."""
+
+    def __init__(self, tensors: list[Tensor], call: tuple[Pending, _Quorum] | None = None) -> None:
+        super().__init__()
+        self._tensors, self._call = tensors, call
+        self._failure = ""
+
+    def _end(self, timeout: datetime.timedelta | None = None) -> None:
+        if self._call is not None:
+            pending, quorum = self._call
+            try:
+                pending.wait(timeout)
+            except Exception as error:
+                self._failure = _text_of(error)
+                quorum.fail(error)
+            self._call = None
+
+    def wait(self, timeout: datetime.timedelta | None = None) -> bool:
+        """Blocks the host. A call that outlasts `timeout` has failed."""
+        self._end(timeout)
+        if self._failure:
+            raise dist.DistBackendError(self._failure)
+        return True
+
+    def is_completed(self) -> bool:
+        """Whether wait() would return or raise at once."""
+        if self._call is not None and self._call[0].is_completed():
+            self._end()
+        return self._call is None
+
+    def get_future(self) -> torch.futures.Future[Any]:
+        """Blocks the host. The future holds the tensors, or the error."""
+        self._end()
+        future: torch.futures.Future[Any] = torch.futures.Future()
+        if self._failure:
+            future.set_exception(dist.DistBackendError(self._failure))
+        else:
+            future.set_result(self._tensors)
+        return future
+
+    def block_current_stream(self) -> None:
+        """Blocks the host. An error is left to the future."""
+        self._end()
+
+    def synchronize(self) -> None:
+        """As wait()."""
+        self.wait()
 
 
 class ProcessGroupTersum(process_group.ProcessGroupWrapper):
     """Takes the place of torchft's ProcessGroupGloo or ProcessGroupNCCL.
 
     timeout: of each configure() and each collective. A dead rank is noticed at once.
+    compressor: a spec without state, such as "preset:lean"; the same on all replicas. It gets the
+    sums and averages of allreduce() over 1024 or more elements of float32, bfloat16 or float16,
+    but for parameters and LocalSGD. See also uncompressed().
 
     It takes tensors on CPUs and GPUs. Waits block the host also for GPU tensors, so that a failure
     is an exception.
     """
 
-    def __init__(self, timeout: datetime.timedelta = datetime.timedelta(seconds=60)) -> None:
+    def __init__(
+        self,
+        timeout: datetime.timedelta = datetime.timedelta(seconds=60),
+        compressor: str | None = None,
+    ) -> None:
+        if isinstance(timeout, str):
+            raise TypeError(f'the first argument is the timeout: write compressor="{timeout}"')
         super().__init__(timeout)
-        self._tersum: Backend | None = None  # of the present quorum
+        self._compressor = _checked(compressor)
+        self._quorum: _Quorum | None = None
         self._was_aborted = False
+        self._exact_contexts = 0
+        self._counters: Counter[str] = Counter()
 
     def _create_pg(self, store: dist.Store, rank: int, world_size: int) -> dist.ProcessGroup:
         end_callbacks_at_exit(os.getpid())
         seconds = self._timeout.total_seconds()
         name = f"torchft-{self._group_rank or 0}"
         settings = meet_anywhere(store, rank, world_size, seconds, name)
-        backend = _extension.Backend.standalone(settings, rank, world_size, seconds, name)
-        self._tersum, self._was_aborted = backend, False
+        backend = extension.Backend.standalone(settings, rank, world_size, seconds, name)
+        self._quorum = _Quorum(backend, self._compressor, settings.get("TERSUM_TICKET", ""))
+        self._was_aborted = False
         devices = [torch.device(one) for one in ("cpu", *_GPUS)]
         return _torch_private.process_group_of(backend, store, devices)
+
+    def allreduce(self, tensors: list[Tensor], opts: object) -> dist.Work:
+        """In place. The first compressed call of a size blocks until all replicas have made it."""
+        if not _is_called_by(ddp, "_comm_hook") or not (self._quorum or self._was_aborted):
+            return self._start_all_reduce(tensors, opts)
+        # In torchft 0.2 an error here ends the replica. The Manager asks errored() before a commit.
+        quorum = self._quorum
+        if quorum is not None and not quorum.failure:
+            try:
+                self._start_all_reduce(tensors, opts).wait()
+            except Exception as error:
+                _log.warning("tersum: an all-reduce has failed, so this step is dropped: %s", error)
+                quorum.fail(error)
+        return _Work(tensors)
+
+    def _start_all_reduce(self, tensors: Any, options: Any) -> dist.Work:
+        quorum = self._quorum
+        if quorum is None:
+            raise dist.DistBackendError("the process group has no members: configure() it first")
+        listed = [tensors] if isinstance(tensors, Tensor) else tensors
+        dense = all_reduce_bytes(sum(one.numel() * one.itemsize for one in listed), quorum.size)
+        operator = getattr(options, "reduceOp", options)  # or else the options are an operator
+        sums, averages = operator == dist.ReduceOp.SUM, operator == dist.ReduceOp.AVG
+        if quorum.compressed is None or not (sums or averages) or not self._are_gradients(listed):
+            work: dist.Work = super().allreduce(tensors, options)
+            self._counters.update(bypassed_calls=1, bypassed_bytes=round(dense))
+        else:
+            try:
+                pending = quorum.compressed.start(listed[0], sums)
+            except Exception as error:
+                quorum.fail(error)
+                raise
+            work = _Work(listed, (pending, quorum))
+            self._counters.update(compressed_calls=1)
+        self._counters.update(dense_bytes=round(dense))
+        return work
+
+    def _are_gradients(self, tensors: list[Tensor]) -> bool:
+        """As far as one can tell. The answer is the same on all replicas."""
+        if len(tensors) != 1:
+            return False
+        tensor = tensors[0]
+        is_plain = type(tensor) is Tensor and tensor.layout == torch.strided
+        if not is_plain or tensor.requires_grad or tensor.dtype not in COMPRESSIBLE:
+            return False
+        if tensor.numel() < _FEWEST_ELEMENTS or self._exact_contexts:
+            return False
+        if _is_called_by(local_sgd, "sync"):
+            _warn_of_local_sgd()
+            return False
+        return True
+
+    @contextlib.contextmanager
+    def uncompressed(self) -> Iterator[None]:
+        """All-reduces that any thread starts in this context are exact. Use it on all replicas."""
+        self._exact_contexts += 1
+        try:
+            yield
+        finally:
+            self._exact_contexts -= 1
+
+    def statistics(self) -> dict[str, int]:
+        """Of this rank's allreduce() calls in all quorums so far. Bytes are without headers.
+
+        compressed_calls, bypassed_calls: those that the compressor has got, and the others.
+        sent_bytes: of both. bypassed_bytes: of the others. dense_bytes: without a compressor.
+        """
+        counters = {name: self._counters[name] for name in _COUNTERS}
+        present = 0 if (quorum := self._quorum) is None else quorum.sent_bytes()
+        counters["sent_bytes"] += present + counters["bypassed_bytes"]
+        return counters
+
+    def _leave(self) -> Any:
+        quorum, self._quorum = self._quorum, None
+        if quorum is None:
+            return None
+        backend = quorum.leave()
+        self._counters.update(sent_bytes=quorum.sent_bytes())
+        return backend
 
     def abort(self, errored: bool = True) -> None:
         """Ends the pending calls on all ranks. configure() makes the group usable again."""
         self._was_aborted = True
         super().abort(errored)
-        self._tersum = None
+        self._leave()
 
     def shutdown(self) -> None:
         """Leaves the present quorum's job, without waiting for the other ranks."""
-        backend, self._tersum = self._tersum, None
-        if backend is not None:
+        if (backend := self._leave()) is not None:
             backend.shutdown()
         super().shutdown()
 
     def errored(self) -> Exception | None:
         """An error if the group needs configure() before its next call."""
-        backend = self._tersum
+        quorum = self._quorum
+        if quorum is not None and quorum.failure:
+            return dist.DistBackendError(quorum.failure)
+        backend = None if quorum is None else quorum.backend
         if self._was_aborted or (backend is not None and backend.has_failed()):
             return RuntimeError("the process group has failed or was aborted: configure() it anew")
         return None
@@ -74,8 +311,10 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
     def set_timeout(self, timeout: datetime.timedelta) -> None:
         """For later calls, also those of the present quorum."""
         super().set_timeout(timeout)
-        if (backend := self._tersum) is not None:
+        quorum = self._quorum
+        if quorum is not None and (backend := quorum.backend) is not None:
             _torch_private.set_timeout(backend, timeout)
 
     def getBackendName(self) -> str:
+        """The name under which torchft registers the group."""
         return "torchft-tersum"

@@ -13,7 +13,6 @@ import torch.distributed as dist
 from transformers import Trainer, TrainerCallback
 
 from .torch._attach import Attach, Attachment, Options, attach, checkpoints, log
-from .torch._gradients.zero_checkpoints import catch_up
 from .torch._wrappers import is_data_parallel, unwrap_model
 
 __all__ = ["TersumCallback"]
@@ -93,7 +92,7 @@ class TersumCallback(TrainerCallback):
         if self._options.overlap and attachment.is_ddp and not args.max_grad_norm:
             _skip_unlogged_norms(trainer)
         if resumed and attachment.is_in_checkpoints:
-            catch_up(attachment.source, resumed)
+            attachment.catch_up(resumed)
         elif resumed:
             if states := checkpoints.read_files(attachment, resumed):
                 attachment.load(states)

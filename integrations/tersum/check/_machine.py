@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import Iterator
 from typing import Any
 
-from .._paths import program
+from .._paths import environment_for, program
 
 # They name a job or its hosts.
 _PRIVATE = ("SECRET", "TICKET", "JOB", "ROOT", "HOST", "ADDR", "ELASTIC", "SERVERS", "COMM_ID")
@@ -25,6 +25,8 @@ class WrongError(Exception):
 
 def _ask(name: str, *arguments: object, environment: dict[str, str] | None = None) -> Any:
     command = [str(program(name)), *map(str, arguments), "--json"]
+    if environment is None:
+        environment = environment_for(name)
     result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     try:
         return json.loads(result.stdout)
@@ -54,14 +56,16 @@ def describe() -> Iterator[str]:
         raise WrongError("; ".join(info["problems"]))
 
 
-def load_pytorch() -> Iterator[str]:
-    """The first import of tersum.torch compiles it."""
+def load_pytorch(backend: str | None) -> Iterator[str]:
+    """The backend "tersum" is compiled at its first use."""
     import torch
 
     nccl = torch.cuda.nccl.version() if torch.distributed.is_nccl_available() else ["none"]
     version = ".".join(map(str, nccl))
     yield f"PyTorch {torch.__version__}, CUDA {torch.version.cuda or 'none'}, NCCL {version}"
     importlib.import_module("._parts", __package__)
+    if backend == "tersum":
+        importlib.import_module("tersum.torch._backend")
 
 
 def predict(

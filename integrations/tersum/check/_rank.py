@@ -22,7 +22,7 @@ def _tell(pipe: IO[str], **event: Any) -> None:
 def _parts(options: argparse.Namespace) -> Iterator[tuple[str, Callable[[], Iterator[str]]]]:
     """Each gives the lines of its section in the report."""
     yield "machine", _machine.describe
-    yield "start", _machine.load_pytorch
+    yield "start", lambda: _machine.load_pytorch(options.backend)
     from ._parts import Job
 
     job = Job(options)

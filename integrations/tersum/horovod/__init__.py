@@ -3,7 +3,7 @@
     import tersum.horovod.torch as hvd          # in place of: import horovod.torch as hvd
 
 To leave a program as it is, start it with `tersum-run --horovod` or `python -m tersum.horovod train.py`: then
-`import horovod.torch` means this package. docs/horovod.md has the rest.
+`import horovod.torch` means this package. docs/reference/horovod.md has the rest.
 """
 
 from ._run import run

@@ -77,7 +77,7 @@ def settings():
             except ValueError:
                 raise ValueError(f"{name}={value} is no number") from None
         elif name not in _NEEDLESS or is_on(name):
-            reason = _NEEDLESS.get(name, "README.md lists Tersum's settings")
+            reason = _NEEDLESS.get(name, "docs/reference/settings.md lists Tersum's settings")
             warnings.warn(f"{name} has no meaning here: {reason}. Unset it.", stacklevel=4)
     if is_on("HOROVOD_STALL_CHECK_DISABLE") and "TERSUM_STALL_WARNING_MS" not in os.environ:
         result["stall_warning_ms"] = 0

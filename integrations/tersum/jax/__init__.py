@@ -2,7 +2,7 @@
 
     optimizer = optax.chain(tersum.jax.average_gradients("preset:lean"), optax.adamw(1e-3))
 
-Each process is a JAX program of its own, with its own devices. See docs/jax.md.
+Each process is a JAX program of its own, with its own devices. See docs/reference/jax.md.
 """
 
 from ._collectives import all_gather, all_reduce, all_to_all, barrier, broadcast, reduce_scatter

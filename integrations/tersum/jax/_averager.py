@@ -19,6 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .._communicator import Communicator
+from .._exchange.kept import KeptExchange
 from .._library import InvalidArgument
 from . import _job
 from ._exchange import Exchange
@@ -28,13 +29,14 @@ from ._trees import Leaf, byte_count
 FIRST_STAMP = 0
 COUNTERS = ("steps", "dropped_steps", "sent_bytes", "dense_bytes", "slices", "overdrawn_slices")
 _STAMPED_BYTES = 16384  # of each leaf
+_Velocities = dict[str, NDArray[Any]]
 
 
 class Saved(NamedTuple):
     """The exchanges of one rank or of all, and the velocities, which are equal on all."""
 
     exchanges: list[bytes]
-    velocities: dict[str, NDArray[Any]]
+    velocities: _Velocities
 
 
 def _next_stamp(stamp: int, results: Arrays) -> int:
@@ -56,7 +58,8 @@ class Averager:
         self._choice = (compressor, dict(rules), momentum)
         self._lock = threading.Lock()
         self._exchange: Exchange | None = None
-        self._loaded: Saved | None = None  # waits for the next step
+        self._residuals = KeptExchange()
+        self._loaded: _Velocities | None = None  # they and the residuals wait for the next step
         self._kept = FIRST_STAMP
         self._provisional: int | None = None
         self._counters: Counter[str] = Counter()
@@ -70,10 +73,10 @@ class Averager:
                 return stamp
             exchange = self._exchange_for(world, leaves, stamp)
             self._kept = stamp
-            before = exchange.counters()
             exchange.average(arrays)
             self._provisional = _next_stamp(stamp, arrays)
-            self._count(exchange, before)
+            self._counters["steps"] += 1
+            self._counters["dense_bytes"] += 2 * (world.size - 1) * byte_count(leaves) // world.size
             return self._provisional
 
     def _lines(self, leaves: Sequence[Leaf], stamp: int, skipped: int) -> list[str]:
@@ -85,13 +88,6 @@ class Averager:
             f"an optimizer's state with the stamp {stamp}",
             "no loaded state" if self._loaded is None else "a state of load_state_dict()",
         ]
-
-    def _count(self, exchange: Exchange, before: Mapping[str, int]) -> None:
-        after, ranks = exchange.counters(), exchange.world.size
-        for name in ("sent_bytes", "slices", "overdrawn_slices"):
-            self._counters[name] += after[name] - before[name]
-        self._counters["steps"] += 1
-        self._counters["dense_bytes"] += 2 * (ranks - 1) * byte_count(exchange.leaves) // ranks
 
     def _settle(self, exchange: Exchange, stamps: Sequence[int]) -> bool:
         """Keeps or drops the provisional step. False if the residuals are of none of `stamps`."""
@@ -113,19 +109,20 @@ class Averager:
         return False
 
     def _exchange_for(self, world: Communicator, leaves: Sequence[Leaf], stamp: int) -> Exchange:
-        present, saved = self._exchange, self._loaded
+        present = self._exchange
         if present is not None:
             goes_on = self._settle(present, [stamp])
             fits = present.world is world and present.leaves == leaves
             if fits and (goes_on or stamp != FIRST_STAMP):  # or there is nothing to mix up
                 return present
             if goes_on and stamp != FIRST_STAMP:
-                saved = Saved([present.save()], present.velocities)
-        self._exchange = self._provisional = present = None  # two may not fit into memory
-        self._loaded = saved
-        made = Exchange(world, leaves, *self._choice)
-        if saved is not None:
-            _load_on_all(made, saved)
+                self._loaded = present.velocities
+            else:
+                self._residuals.forget()
+        self._exchange = self._provisional = None
+        made = Exchange(self._residuals, world, leaves, *self._choice)
+        if self._loaded is not None:
+            _restore_on_all(made, self._loaded)
         elif made.has_state and stamp != FIRST_STAMP:
             warnings.warn(
                 "tersum.jax: this run goes on from an optimizer's state without its residuals, so "
@@ -139,26 +136,30 @@ class Averager:
         """What belongs to the optimizer's state that has one of these stamps."""
         with self._lock:
             if self._exchange is None:
-                return self._loaded or Saved([], {})
+                return Saved(list(map(bytes, self._residuals.waiting)), self._loaded or {})
             if not self._settle(self._exchange, stamps):
                 return Saved([], {})
-            return Saved([self._exchange.save()], dict(self._exchange.velocities))
+            return Saved([bytes(self._residuals.save())], dict(self._exchange.velocities))
 
     def load(self, saved: Saved) -> None:
         """The next step begins with `saved`, whatever its stamp."""
         with self._lock:
-            self._exchange, self._provisional, self._loaded = None, None, saved
+            self._exchange, self._provisional = None, None
+            self._residuals.close()
+            self._residuals.waiting, self._loaded = saved
 
     def statistics(self) -> dict[str, int]:
         """Counters over all exchanges."""
         with self._lock:
-            return {name: self._counters[name] for name in COUNTERS}
+            sent = self._residuals.counters()
+            del sent["steps"], sent["dense_bytes"]  # the library counts kept steps, in fp32
+            return {name: self._counters[name] + sent[name] for name in COUNTERS}
 
 
-def _load_on_all(exchange: Exchange, saved: Saved) -> None:
+def _restore_on_all(exchange: Exchange, velocities: _Velocities) -> None:
     """A rank whose state does not fit must not leave the others waiting in the step."""
     try:
-        exchange.load(*saved)
+        exchange.restore(velocities)
         problem = ""
     except ValueError as error:
         problem = str(error)

@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from .._exchange.checkpoint import about
 from .._library import InvalidArgument
 from . import _job
 from ._averager import FIRST_STAMP, Averager, Saved, Step
-from ._exchange import rank_and_size
 from ._private import HostCall, jax, steps_skipped_by_caller, wait_for_calls
 from ._trees import Flat
 
@@ -129,7 +129,7 @@ def state_dict(
         state["velocities"] = {name: one.copy() for name, one in velocities.items()}
     if all_ranks:
         _job.agree(world, ["state_dict(all_ranks=True)", f"the stamps {stamps}"])
-    if list(map(rank_and_size, exchanges)) not in ([], [(world.rank, world.size)]):
+    if [about(one)[:2] for one in exchanges] not in ([], [(world.rank, world.size)]):
         return {"exchanges": list(map(_parts, exchanges)), **state}  # loaded, and not yet used
     own = b"".join(exchanges)
     if all_ranks:
@@ -145,19 +145,14 @@ def _exchanges_in(state: Any) -> list[bytes]:
         raise InvalidArgument("this is no state of tersum.jax.state_dict()") from None
 
 
-def load_state_dict(
-    average: optax.GradientTransformation, state: Mapping[str, Any] | Sequence[Mapping[str, Any]]
-) -> None:
-    """Restores what state_dict() gave on this rank, or for all ranks, or a list of each rank's.
-
-    Call it on all ranks. The next step checks that the state fits the gradients.
-    """
-    averager, world = _averager(average), _job.world()
-    states = list(state) if isinstance(state, Sequence) else [state]
-    if not states:
-        raise InvalidArgument("the list of states is empty: pass that of each rank")
-    exchanges = [saved for one in states for saved in _exchanges_in(one) if saved]
-    owners = sorted(map(rank_and_size, exchanges))
+def _require_own_or_all(exchanges: list[bytes]) -> None:
+    world = _job.world()
+    try:
+        owners = sorted(about(one)[:2] for one in exchanges)
+    except InvalidArgument as error:
+        if error.reason != "Damaged":
+            raise
+        return  # the next step says so on all ranks
     are_all = owners == [(rank, len(owners)) for rank in range(len(owners))]
     if not are_all and owners != [(world.rank, world.size)]:
         whose = ", ".join(f"rank {rank} of {size}" for rank, size in owners)
@@ -165,5 +160,20 @@ def load_state_dict(
             f"this state is of {whose}, and this is rank {world.rank} of {world.size}: load this "
             "rank's own, or one of state_dict(..., all_ranks=True)"
         )
+
+
+def load_state_dict(
+    average: optax.GradientTransformation, state: Mapping[str, Any] | Sequence[Mapping[str, Any]]
+) -> None:
+    """Restores what state_dict() gave on this rank, or for all ranks, or a list of each rank's.
+
+    Call it on all ranks. The next step checks that the state fits the gradients.
+    """
+    averager = _averager(average)
+    states = list(state) if isinstance(state, Sequence) else [state]
+    if not states:
+        raise InvalidArgument("the list of states is empty: pass that of each rank")
+    exchanges = [saved for one in states for saved in _exchanges_in(one) if saved]
+    _require_own_or_all(exchanges)
     velocities = states[0].get("velocities", {})
     averager.load(Saved(exchanges, {k: np.array(v, np.float32) for k, v in velocities.items()}))

@@ -14,40 +14,32 @@ Or, without DistributedDataParallel, with rarer meetings than one in every step:
     sync = tersum.torch.sync(model, optimizer, "diloco:steps=100")
 """
 
-import datetime
-import os
-
 import torch
 import torch.distributed as dist
 
 from .. import _torch_private, _unused
-from ._build import load, release
+from .._patches import active as patches
+from .._patches import undo as unpatch
+from ._build import check_release, release
 from ._compressed.pipeline import compress_pipeline
 from ._elastic import elastic
-from ._gradients import compress, load_state_dict, overlap, state_dict, statistics
-from ._groups import create_backend, create_reconfigurable
+from ._gradients import Reducer, compress, load_state_dict, overlap, state_dict, statistics
 from ._optim.demo import DeMo
 from ._optim.muon import MuonAdamW, split_for_muon
 from ._parameters import parameter_server
 from ._sync import sync
 
 __all__ = ["compress", "compress_pipeline", "load_state_dict", "overlap", "parameter_server", "state_dict", "statistics",
-           "sync", "elastic", "DeMo", "MuonAdamW", "split_for_muon"]
+           "sync", "elastic", "DeMo", "MuonAdamW", "split_for_muon", "Reducer", "patches", "unpatch"]
 
+check_release()
 _torch_private.warn_if_untested(release())
-_extension = load()
 
 
 def _create(options, _):
     """What torch.distributed calls for each process group."""
-    _extension.set_blocking_wait(os.environ.get("TORCH_NCCL_BLOCKING_WAIT", "0").lower() in ("1", "y", "yes", "t", "true"))
-    timeout = options.timeout
-    if isinstance(timeout, datetime.timedelta):
-        timeout = timeout.total_seconds()
-    if getattr(options, "enable_reconfigure", False):
-        return create_reconfigurable(options.store, options.group_rank, options.group_size, timeout, options.group_id)
-    return create_backend(options.store, options.group_rank, options.group_size, timeout,
-                          options.global_ranks_in_group, options.group_id)
+    from ._backend import create
+    return create(options)
 
 
 _GPUS = ["cuda", "simgpu"] if hasattr(torch, "simgpu") else ["cuda"]  # Tersum's tests have a simulated one

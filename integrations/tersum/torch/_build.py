@@ -1,6 +1,7 @@
-"""The C++ part: built for each minor release of PyTorch, whose interface for back ends changes with it."""
+"""The C++ part of the backend "tersum": built for each minor release of PyTorch, whose interface for back ends changes with it."""
 
-import importlib
+import importlib.machinery
+import importlib.util
 import os
 import shutil
 import sys
@@ -14,9 +15,9 @@ else:  # as a program, see below
     sys.path.append(str(Path(__file__).absolute().parents[1]))
     from _paths import library, prefix
 
-HERE = Path(__file__).absolute().parent
-SOURCES = ["backend.cpp", "call.cpp", "device.cpp", "device_work.cpp", "exchange.cpp",
-           "flight_recorder.cpp", "reduction.cpp", "work.cpp", "_compressed/calls.cpp",
+HERE = Path(__file__).absolute().parent / "_backend"
+SOURCES = ["backend.cpp", "call.cpp", "device.cpp", "device_work.cpp",
+           "flight_recorder.cpp", "reduction.cpp", "work.cpp",
            "_membership/backend_life.cpp", "_membership/join.cpp", "_messages/batch.cpp"]
 OLDEST = (2, 11)
 
@@ -30,6 +31,11 @@ def name():
     return "_torch_{}_{}".format(*release())
 
 
+def ready_file():
+    """Where a wheel has the module for exactly this PyTorch and this Python."""
+    return HERE.parent / "_ready" / torch.__version__ / (name() + importlib.machinery.EXTENSION_SUFFIXES[0])
+
+
 def build(folder=None):
     """Compiles the module, unless that has been done, and loads it. folder: for its files; None: PyTorch's cache."""
     from torch.utils import cpp_extension
@@ -37,8 +43,9 @@ def build(folder=None):
     if not (folder / f"{name()}.so").exists():
         missing = [tool for tool in (os.environ.get("CXX", "g++"), "ninja") if shutil.which(tool) is None]
         if missing:
-            raise ImportError(f"tersum.torch: there is no ready module for PyTorch {torch.__version__}, and to compile it, "
-                              f"{' and '.join(missing)} is missing: install g++ 12 or newer, and ninja (pip install ninja)")
+            raise ImportError(f'tersum.torch: the backend "tersum" has no ready module for PyTorch {torch.__version__}, and to compile it, '
+                              f"{' and '.join(missing)} is missing: install g++ 12 or newer, and ninja (pip install ninja). "
+                              'Or use "nccl" or "gloo": compress() and all other functions need no compiler beside them')
         print(f"tersum.torch: compiling for PyTorch {torch.__version__}, once; this takes a minute", file=sys.stderr,
               flush=True)
     # PyTorch's headers take most of the time, so the sources share them. Those of Python are for the module alone.
@@ -55,15 +62,22 @@ def build(folder=None):
         extra_ldflags=[f"-L{libraries}", "-ltersum", f"-Wl,-rpath,{libraries}", r"-Wl,-rpath,\$$ORIGIN/../lib"])
 
 
-def load():
-    """The module: a ready one that lies here, or else compiled now."""
+def check_release():
     if release() < OLDEST:
         raise ImportError("tersum.torch needs PyTorch {}.{} or newer, and this is {}".format(*OLDEST, torch.__version__))
-    try:
-        return importlib.import_module(f".{name()}", __package__)
-    except ModuleNotFoundError:
+
+
+def load():
+    """The module: a ready one that lies here, or else compiled now."""
+    folders = [os.fspath(ready_file().parent), os.fspath(HERE.parent)]
+    spec = importlib.machinery.PathFinder.find_spec(f"{__package__}.{name()}", folders)
+    if spec is None:
         return build()
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
 
 
-if __name__ == "__main__":  # python3 _build.py FOLDER
+if __name__ == "__main__":  # python3 _build.py FOLDER; prints where a wheel has that module
     build(sys.argv[1])
+    print(ready_file())

@@ -1,80 +1,167 @@
-"""A Tersum backend for any process group, and small collectives on it.
+"""The ranks of any process group as a job of Tersum, and small collectives among them.
 
-Control data goes through this backend, never through the user's group, which may take GPU tensors
-only.
+Control data goes this way, never through the user's group, which may take GPU tensors only.
 """
 
 from __future__ import annotations
 
-import atexit
+import ctypes
 import functools
 import json
 import logging
 import os
+import sys
 import weakref
+from collections.abc import Callable
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
-from .. import _beside, _torch_private
-from ._rendezvous import meet, reconfigure_settings
-
-Backend = Any  # the class of the compiled module
+from .. import _beside, _patches, _torch_private
+from .._communicator import Communicator
+from .._library import call
+from .._tensors import array_of, as_real, store
+from .._work import Work
+from ._errors import translated
+from ._recorder import Recorder
+from ._rendezvous import keywords_of, meet
 
 _joined: weakref.WeakKeyDictionary[dist.ProcessGroup, Backend] = weakref.WeakKeyDictionary()
 _alone: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()  # used before another library came
 _with_first_job: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()  # default groups
 
 
-@functools.cache
-def end_callbacks_at_exit(process: int) -> None:
-    """Callbacks take the GIL, which is gone soon after. A forked child has no callback threads."""
-    from . import _extension
-
-    atexit.register(lambda: os.getpid() == process and _extension.finish(5.0))
+def compiled() -> Any:
+    """The module of the backend "tersum", if the program uses that; else None."""
+    return getattr(sys.modules.get(f"{__package__}._backend"), "extension", None)
 
 
-def _shut_down(backend: Backend, process: int) -> None:
-    if os.getpid() == process:
-        backend.shutdown()
+def _compiled_backend_of(group: dist.ProcessGroup) -> Any:
+    kind = getattr(compiled(), "Backend", ())
+    return next((one for one in _torch_private.backends_of(group) if isinstance(one, kind)), None)
 
 
-def _needs_name(size: int) -> bool:
-    """Jobs write metrics by their names. Only the first one of all ranks goes without."""
-    from . import _extension
+class _Borrowed(Communicator):
+    """That of a backend "tersum", which may get other members."""
 
-    world = dist.group.WORLD
-    if world is None:
-        return False
-    is_ours = any(isinstance(one, _extension.Backend) for one in _torch_private.backends_of(world))
-    if is_ours or size < world.size() or world in _with_first_job:
+    def __init__(self, owner: Any) -> None:
+        self.owner = owner
+
+    @property
+    def handle(self) -> ctypes.c_void_p:
+        return ctypes.c_void_p(compiled().communicator_of(self.owner))
+
+    @property
+    def rank(self) -> int:
+        return int(self.owner.rank())
+
+    @property
+    def size(self) -> int:
+        return int(self.owner.size())
+
+
+class Pending(dist.Work):
+    """A call in flight. Waiting blocks the host, so no GPU stream ever waits for a peer."""
+
+    def __init__(self, work: Work, then: Callable[[], object] | None = None) -> None:
+        """then: finishes the results, in the thread that waits first."""
+        super().__init__()
+        self.work, self._then = work, then
+
+    def is_completed(self) -> bool:
+        """Whether wait() would return at once."""
+        return bool(self.work.done)
+
+    def wait(self, timeout: Any = None) -> bool:
+        """timeout: a timedelta; without one the call's own deadline holds."""
+        with translated():
+            self.work.wait(timeout.total_seconds() if timeout else None)
+        then, self._then = self._then, None
+        if then is not None:
+            then()
         return True
+
+
+class Backend:
+    """Tersum's side of a process group."""
+
+    def __init__(
+        self, communicator: Communicator, ranks: list[int], name: str, timeout: float
+    ) -> None:
+        """ranks: the members in the default group."""
+        self.communicator, self.timeout = communicator, timeout
+        self._ranks, self._name, self._process = ranks, name, os.getpid()
+        self._recorder: tuple[int, Recorder] | None = None
+
+    def rank(self) -> int:
+        """In the group."""
+        return int(self.communicator.rank)
+
+    def size(self) -> int:
+        """Of the group."""
+        return int(self.communicator.size)
+
+    @property
+    def is_borrowed(self) -> bool:
+        """Whether the group's own backend is "tersum"."""
+        return isinstance(self.communicator, _Borrowed)
+
+    @property
+    def epoch(self) -> int:
+        """Grows with each reconfigure() and shrink_group()."""
+        return self.communicator.owner.epoch if isinstance(self.communicator, _Borrowed) else 0
+
+    def split(self) -> Communicator:
+        """The same ranks, for calls that meet none of this one's. Collective."""
+        with translated():
+            communicator: Communicator = self.communicator.split(0, self.rank())
+        return communicator
+
+    def apart(self) -> Backend:
+        """split(), for the functions of this module."""
+        return Backend(self.split(), self._ranks, self._name, self.timeout)
+
+    def begin_flight_entry(self) -> Callable[[bool], None]:
+        """Recorder.begin() of the present members."""
+        if self._recorder is None or self._recorder[0] != self.epoch:
+            ranks = self._ranks if len(self._ranks) == self.size() else list(range(self.size()))
+            write = compiled().write_flight_recorder if self.is_borrowed else None
+            recorder = Recorder(self.communicator, ranks, self._name, self.timeout, write)
+            self._recorder = self.epoch, recorder
+        return self._recorder[1].begin()
+
+    def shutdown(self) -> None:
+        """Leaves the job. A forked child has no part in it."""
+        if os.getpid() == self._process:
+            self.communicator.close()
+
+
+def job_name(name: str, ranks: list[int]) -> str:
+    """Jobs write metrics by their names. Only the first one of all ranks goes without."""
+    world = dist.group.WORLD
+    if world is None or not ranks:
+        return ""
+    if _compiled_backend_of(world) or len(ranks) < world.size() or world in _with_first_job:
+        return f"{name}-from-{ranks[0]}"
     _with_first_job.add(world)
-    return False
+    return ""
 
 
-def create_backend(
-    store: dist.Store, rank: int, size: int, timeout: float, ranks: list[int], name: str
-) -> Backend:
-    """Collective. ranks: of the members in the default group, which has none itself."""
-    from . import _extension
-
-    end_callbacks_at_exit(os.getpid())
-    subgroup = f"{name}-from-{ranks[0]}" if ranks and _needs_name(size) else ""
-    join = functools.partial(meet, store, rank, size, timeout, subgroup)
-    return _extension.Backend(join, rank, size, timeout, ranks, name, store)
-
-
-def create_reconfigurable(
-    store: dist.Store, rank: int, size: int, timeout: float, name: str
-) -> Backend:
-    """The default group's backend, without members until reconfigure(). Not collective."""
-    from . import _extension
-
-    end_callbacks_at_exit(os.getpid())
-    settings = reconfigure_settings(store, size, timeout)
-    return _extension.Backend.reconfigurable(settings, rank, size, timeout, name, store)
+def join(group: dist.ProcessGroup, purpose: str) -> Backend:
+    """A new job of the group's ranks, which ends with the group object or at exit. Collective."""
+    name, timeout = f"{purpose} {group.group_name}", _torch_private.timeout_of(group)
+    ranks = dist.get_process_group_ranks(group)
+    keys = dist.PrefixStore(f"tersum-{purpose}", group.get_group_store())
+    settings = meet(keys, group.rank(), group.size(), timeout, job_name(name, ranks))
+    with translated():
+        communicator = Communicator(**keywords_of(settings))
+        call("comm_set_timeout", communicator.handle, max(1, round(1000 * timeout)))
+        call("comm_leave_in_background", communicator.handle)  # ranks free models at any time
+    backend = Backend(communicator, ranks, name, timeout)
+    weakref.finalize(group, backend.shutdown)
+    return backend
 
 
 def _require_fixed_members(group: dist.ProcessGroup) -> None:
@@ -93,9 +180,9 @@ class Members:
     """Notices that a backend's ranks are no longer those that it had when this was made."""
 
     def __init__(self, backend: Backend, remedy: str) -> None:
-        self._backend, self._remedy = backend, remedy
-        self._groups = [weakref.ref(group) for group, own in _joined.items() if own is backend]
-        self._epoch = backend.epoch
+        self._backend, self._remedy, self._epoch = backend, remedy, backend.epoch
+        joined = () if backend.is_borrowed else _joined.items()
+        self._groups = [weakref.ref(group) for group, own in joined if own is backend]
 
     def require_same(self) -> None:
         """Raises after reconfigure() or shrink_group()."""
@@ -108,14 +195,11 @@ class Members:
 
 
 def backend_of(group: dist.ProcessGroup | None = None) -> Backend:
-    """Tersum's backend for `group`; None is the default group.
+    """Tersum's side of `group`; None is the default group.
 
     For a group of another backend the first call is collective: the ranks join through the group's
-    store. That backend has the group's timeout, and ends with the group object or at exit.
-    Beside another library on the GPUs, its exchanges launch no kernel that waits for a peer.
+    store. Beside another library on the GPUs, its exchanges launch no kernel that waits for a peer.
     """
-    from . import _extension
-
     if group is None:
         if not dist.is_initialized():
             raise ValueError("there is no process group: call dist.init_process_group() first")
@@ -124,8 +208,8 @@ def backend_of(group: dist.ProcessGroup | None = None) -> Backend:
         raise ValueError("this rank is not a member of the process group that it has passed")
     backend = _find_or_join(group)
     if _beside.has_other_library():
-        _beside.share_device(_extension.communicator_of(backend))
-    elif torch.accelerator.current_accelerator() is not None:
+        _beside.share_device(backend.communicator)
+    elif torch.accelerator.current_accelerator(check_available=True) is not None:
         _alone.add(group)
         _watch_for_other_library()
     return backend
@@ -133,7 +217,7 @@ def backend_of(group: dist.ProcessGroup | None = None) -> Backend:
 
 @functools.cache
 def _watch_for_other_library() -> None:
-    def notice(group: dist.ProcessGroup) -> None:
+    def notice(_: None, name: str, group: dist.ProcessGroup) -> None:
         if _beside.is_of_other_library(group) and not _alone.isdisjoint(
             _torch_private.all_groups()
         ):
@@ -143,56 +227,48 @@ def _watch_for_other_library() -> None:
                 "their kernels may then wait for each other for ever: make such groups first"
             )
 
-    _torch_private.after_new_groups(notice)
+    _patches.NEW_GROUP.add(notice)
 
 
 def _find_or_join(group: dist.ProcessGroup) -> Backend:
-    from . import _extension
-
-    for backend in _torch_private.backends_of(group):
-        if isinstance(backend, _extension.Backend):
-            return backend
-    _require_fixed_members(group)
-    if group not in _joined:
-        _joined[group] = create_backend(
-            dist.PrefixStore("tersum-beside", group.get_group_store()),
-            group.rank(),
-            group.size(),
-            _torch_private.timeout_of(group),
-            dist.get_process_group_ranks(group),
-            f"beside {group.group_name}",
-        )
-        weakref.finalize(group, _shut_down, _joined[group], os.getpid())
+    owner = _compiled_backend_of(group)
+    if owner is None:
+        _require_fixed_members(group)
+    if group not in _joined and owner is None:
+        _joined[group] = join(group, "beside")
+    elif group not in _joined:
+        ranks, timeout = compiled().ranks_of(owner), _torch_private.timeout_of(group)
+        _joined[group] = Backend(_Borrowed(owner), ranks, group.group_name, timeout)
     return _joined[group]
 
 
-def broadcast(backend: Backend, tensor: torch.Tensor, root: int = 0) -> None:
+def start(backend: Backend, name: str, tensor: Tensor, *arguments: Any, **options: Any) -> Pending:
+    """Starts the Communicator's call `name` in place. Tensors on a GPU go through the host."""
+    host = as_real(tensor).cpu().contiguous()
+    with translated():
+        function = getattr(backend.communicator, name)
+        work = function(array_of(host), *arguments, async_op=True, **options)
+    return Pending(work, None if name == "send" else lambda: store(tensor, host))
+
+
+def broadcast(backend: Backend, tensor: Tensor, root: int = 0) -> None:
     """Gives all ranks the values of `root`, a rank of the group. In place."""
-    options = dist.BroadcastOptions()
-    options.rootRank = root
-    backend.broadcast([tensor], options).wait()
+    start(backend, "broadcast", tensor, root).wait()
 
 
-def all_reduce(backend: Backend, tensor: torch.Tensor, op: Any = dist.ReduceOp.SUM) -> None:
+def all_reduce(backend: Backend, tensor: Tensor, op: str = "sum") -> None:
     """Reduces `tensor` over all ranks. In place."""
-    options = dist.AllreduceOptions()
-    options.reduceOp = op
-    backend.allreduce([tensor], options).wait()
+    start(backend, "all_reduce", tensor, op=op).wait()
 
 
-def all_gather(backend: Backend, tensor: torch.Tensor) -> list[torch.Tensor]:
-    """The tensors of all ranks, which are of one shape."""
-    gathered = [torch.empty_like(tensor) for _ in range(backend.size())]
-    backend.allgather([gathered], [tensor]).wait()
-    return gathered
-
-
-def all_gather_bytes(backend: Backend, data: torch.Tensor) -> list[torch.Tensor]:
+def all_gather_bytes(backend: Backend, data: Tensor) -> list[Tensor]:
     """The byte vectors of all ranks, which may differ in length. In host memory."""
-    lengths = all_gather(backend, torch.tensor([data.numel()], device="cpu"))
+    lengths = torch.zeros(backend.size(), dtype=torch.int64, device="cpu")
+    lengths[backend.rank()] = data.numel()
+    all_reduce(backend, lengths)
     gathered = []
-    for rank, length in enumerate(lengths):
-        gathered.append(data if rank == backend.rank() else data.new_empty(int(length)))
+    for rank, length in enumerate(lengths.tolist()):
+        gathered.append(data if rank == backend.rank() else data.new_empty(length))
         broadcast(backend, gathered[-1], rank)
     return gathered
 
@@ -201,3 +277,24 @@ def all_gather_json(backend: Backend, value: Any) -> list[Any]:
     """The values of all ranks, as JSON carries them."""
     data = torch.frombuffer(bytearray(json.dumps(value).encode()), dtype=torch.uint8)
     return [json.loads(bytes(one.tolist())) for one in all_gather_bytes(backend, data)]
+
+
+def sum_sparse(backend: Backend, tensor: Tensor) -> None:
+    """Adds the sparse tensors of all ranks up, in the order of ranks. In place."""
+    own = tensor.cpu().coalesce()
+    indices, values = (
+        [one.view(part.dtype) for one in all_gather_bytes(backend, _bytes_of(part))]
+        for part in (own.indices(), own.values())
+    )
+    total = torch.sparse_coo_tensor(
+        torch.cat([one.view(own.sparse_dim(), len(one) // own.sparse_dim()) for one in indices], 1),
+        torch.cat(values).view(sum(map(len, indices)) // own.sparse_dim(), *own.values().shape[1:]),
+        own.shape,
+        device="cpu",
+        check_invariants=False,
+    )
+    tensor.copy_(total.coalesce().to(tensor.device))
+
+
+def _bytes_of(tensor: Tensor) -> Tensor:
+    return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)

@@ -21,8 +21,9 @@ from urllib.parse import quote, unquote
 
 import torch.distributed as dist
 
-from .._communicator import _configuration
+from .._communicator import _configuration, make_ticket
 from .._library import Error
+from ._errors import translated
 
 Settings = dict[str, str]
 
@@ -110,6 +111,16 @@ def _problem_with_settings() -> str | None:
     return None
 
 
+def keywords_of(settings: Settings) -> dict[str, str]:
+    """As Communicator() takes them."""
+    return {name.removeprefix("TERSUM_").lower(): value for name, value in settings.items()}
+
+
+@translated()
+def _make_ticket(settings: Settings) -> str:
+    return str(make_ticket(**keywords_of(settings)))
+
+
 def _defaults(store: dist.Store, size: int, timeout: float) -> Settings:
     def milliseconds(seconds: float) -> str:
         return str(max(1, int(1000 * min(seconds, _DAY))))
@@ -150,8 +161,6 @@ def meet(
     subgroup: the group's name, unless it is the first job of all ranks.
     more: further settings.
     """
-    from . import _extension
-
     settings = {**_defaults(store, size, timeout), **(more or {})}
     settings.update(TERSUM_RANK=str(rank), TERSUM_SIZE=str(size))
     if subgroup:  # its metrics get files of their own
@@ -163,7 +172,7 @@ def meet(
     roll = _Roll(store, size, timeout)
     try:
         if rank == 0:
-            ticket = roll.call(lambda: _extension.make_ticket(settings), word)
+            ticket = roll.call(lambda: _make_ticket(settings), word)
         else:
             ticket = roll.answer(rank, word)
     except dist.DistError:

@@ -1,33 +1,22 @@
-"""Replicas of a model, as sync() and parameter_server() need them."""
+"""Replicas of a model, and the hash by which ranks compare them."""
 
 from __future__ import annotations
 
 import ctypes
-import gc
+import functools
 import json
-import sys
-import zlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
 from torch.nn import Module
 
 from .._tensors import array_of, as_real, store
+from .._torch_private import is_flattened
 
-
-def wrappers_around(model: Module, kind: type[Module]) -> list[Any]:
-    """The modules of this kind that share parameters with `model`, inside it or around it.
-
-    A module does not know what holds it, and frameworks hand out the inner one.
-    """
-    kinds = [kind]
-    for known in kinds:
-        kinds.extend(known.__subclasses__())
-    own = set(model.parameters())
-    found = [one for one in gc.get_referrers(*kinds) if type(one) in kinds]
-    found += [one for one in model.modules() if isinstance(one, kind) and one not in found]
-    return [one for one in found if "module" in dir(one) and not own.isdisjoint(one.parameters())]
+_WORDS = {1: torch.uint8, 2: torch.int16}  # wider elements are cut into int32
+_ROWS = 1024  # that are widened at a time
+_COLUMNS = 4099  # a prime, so that a matrix's rows begin in different ones
 
 
 def is_spread(tensor: torch.Tensor) -> bool:
@@ -43,8 +32,7 @@ def local(tensor: Any) -> torch.Tensor:
 
 def has_flat_shards(model: Module) -> bool:
     """Whether the older FullyShardedDataParallel is inside the model or around it."""
-    fsdp = sys.modules.get("torch.distributed.fsdp")  # importing it takes a second
-    return fsdp is not None and bool(wrappers_around(model, fsdp.FullyShardedDataParallel))
+    return any(map(is_flattened, model.parameters()))
 
 
 def require_whole(model: Module, caller: str) -> None:
@@ -65,10 +53,49 @@ def _bytes_of(host: torch.Tensor) -> torch.Tensor:
     return host.as_strided((host.numel(),), (1,)).view(torch.uint8)
 
 
+@functools.cache
+def _weights(device: torch.device) -> torch.Tensor:
+    """Odd, so that no bit is lost."""
+    generator = torch.Generator().manual_seed(0)
+    return (torch.randint(1 << 62, (_COLUMNS,), generator=generator, device="cpu") * 2 + 1).to(
+        device
+    )
+
+
+def _hash(tensor: torch.Tensor) -> torch.Tensor:
+    """The bits are added up in columns, which takes one pass and little memory; those by weight."""
+    flat = as_real(local(tensor)).resolve_neg().contiguous()
+    words = flat.as_strided((flat.numel(),), (1,)).view(_WORDS.get(flat.itemsize, torch.int32))
+    if len(words) > _COLUMNS:
+        rest = len(words) % _COLUMNS
+        first, *others = (rows.sum(0) for rows in words[rest:].view(-1, _COLUMNS).split(_ROWS))
+        first[:rest] += words[:rest]
+        words = sum(others, first)
+    return (words * _weights(words.device)[: len(words)]).sum()
+
+
+def digests(tensors: Iterable[torch.Tensor]) -> list[int]:
+    """Hashes of their bits, the same on any device. One that has all is waited for once."""
+    hashes = list(map(_hash, tensors))
+    if len({one.device for one in hashes}) == 1:
+        return list(torch.stack(hashes).tolist())
+    return list(map(int, hashes))
+
+
 def digest(tensor: torch.Tensor) -> int:
-    """A hash of the tensor's bits."""
-    host = on_host(tensor)
-    return zlib.crc32((ctypes.c_char * host.nbytes).from_address(host.data_ptr()))
+    """digests() of one."""
+    return int(_hash(tensor))
+
+
+def are_equal(one: torch.Tensor, other: torch.Tensor) -> bool:
+    """Whether they have the same bits, NaN included, once `one` has the type of `other`."""
+    return digest(as_real(local(one)).to(other.dtype)) == digest(other)
+
+
+def sample(tensor: torch.Tensor, count: int) -> torch.Tensor:
+    """A copy of about so many elements, from all over this rank's part of the tensor."""
+    flat = as_real(local(tensor)).flatten()
+    return flat[:: (len(flat) // count) | 1].clone()
 
 
 def gather(communicator: Any, value: Any) -> list[Any]:

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import sys
+import weakref
 from typing import Any
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
+
+# DDPs whose exchange a sync() or DeMo has turned off, and that has been closed since.
+left_off: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def parameters_of(optimizer: Any) -> list[torch.Tensor]:

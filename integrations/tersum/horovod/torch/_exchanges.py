@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import torch
 
 import tersum
-from tersum._arrays import Array
+from tersum._exchange.kept import KeptExchange, Options, Planned
 from tersum._momentum import momenta_to_undo, momentum_of
 from tersum._tensors import ELEMENT_TYPES, array_of, as_real, gradient_type
 from tersum._velocity import Velocities
@@ -36,17 +36,23 @@ class Residuals(NamedTuple):
 NOTHING = Residuals(0, 0, 0.0, [], {}, {})
 
 
+class _Member(NamedTuple):
+    name: str
+    exchange: KeptExchange
+    place: int  # in its plan
+
+
 class Exchanges:
     """build() and the steps are collective over the process set."""
 
     def __init__(self, compression: Any, op: int, process_set: Any) -> None:
         self._compression, self._op, self._process_set = compression, op, process_set
-        self._exchanges: list[Any] = []
+        self._kept: dict[torch.device, KeptExchange] = collections.defaultdict(KeptExchange)
+        self._exchanges: list[KeptExchange] = []  # those of them that have a plan
         self._job: Any = None
         self._size, self._steps, self._momentum = 0, 0, 0.0
         self._velocities = Velocities({}, {})
-        self._retired: collections.Counter[str] = collections.Counter()
-        self.members: dict[torch.Tensor, tuple[str, Any]] = {}  # name and exchange
+        self.members: dict[torch.Tensor, _Member] = {}
         self.held: dict[str, torch.Tensor] = {}  # see hold()
         self.loaded: Residuals | None = None  # for the next build()
 
@@ -68,8 +74,7 @@ class Exchanges:
         self._momentum = own.momentum if is_exact else self._momentum_of(optimizer)
         for device in dict.fromkeys(parameter.device for parameter in names):
             here = {p: name for p, name in names.items() if p.device == device}
-            self._exchanges.append(self._make(here, device))
-            self.members.update({p: (name, self._exchanges[-1]) for p, name in here.items()})
+            self._plan(here, device)
         self._find_momenta(optimizer)
         self.held = dict(own.held)
         self._steps = own.steps if is_exact else 0
@@ -82,32 +87,28 @@ class Exchanges:
         is_spec = isinstance(self._compression, Spec)
         return float(momentum_of(optimizer)) if is_spec else 0.0
 
-    def _make(self, names: dict[torch.Tensor, str], device: torch.device) -> Any:
-        described = {}
-        for parameter, name in names.items():
+    def _plan(self, names: dict[torch.Tensor, str], device: torch.device) -> None:
+        exchange, planned = self._kept[device], []
+        for place, (parameter, name) in enumerate(names.items()):
             like = as_real(torch.empty(0, dtype=gradient_type(parameter), device="cpu"))
             dtype = torch.float16 if self._compression is FP16Compressor else like.dtype
-            shape = torch.Size((*parameter.shape, *like.shape[1:]))
-            described[name] = Array(
-                0, shape.numel(), ELEMENT_TYPES[dtype], not parameter.is_cpu, None, tuple(shape)
-            )
+            shape = (*parameter.shape, *like.shape[1:])
+            planned.append(Planned(name, shape, ELEMENT_TYPES[dtype], place, not parameter.is_cpu))
         is_spec = isinstance(self._compression, Spec)
+        spec, rules = (self._compression.text, "") if is_spec else ("none", "*=none")
+        options = Options(spec, rules, self._op != Average, self._momentum)
         communicator = _job.process_set(self._process_set).communicator
         if _beside.has_other_library():
             communicator.share_device()
         with _devices.on_device(device):
-            return tersum.GradientExchange(
-                communicator,
-                described,
-                self._compression.text if is_spec else "none",
-                None if is_spec else {"*": "none"},
-                op="average" if self._op == Average else "sum",
-                momentum=self._momentum,
-                in_place=True,
-            )
+            exchange.replan(communicator, planned, options)
+        self._exchanges.append(exchange)
+        for place, (parameter, name) in enumerate(names.items()):
+            self.members[parameter] = _Member(name, exchange, place)
 
     def _find_momenta(self, optimizer: Any) -> None:
-        momenta = {p: exchange.momentum(name) for p, (name, exchange) in self.members.items()}
+        by_name = {k: v for exchange in self._exchanges for k, v in exchange.momenta().items()}
+        momenta = {p: by_name[member.name] for p, member in self.members.items()}
         if not self._momentum:  # or else a schedule may have changed the optimizer's since
             momenta = momenta_to_undo(optimizer, momenta)
         undone = {self.members[p][0]: (p, momentum) for p, momentum in momenta.items() if momentum}
@@ -122,19 +123,18 @@ class Exchanges:
             for name, velocity in self._velocities.last.items():
                 broadcast_(velocity, holder, f"{key}.velocity.{name}", self._process_set)
         for exchange, saved in zip(self._exchanges, own.exchanges):
-            data = bytearray(saved.numel())
-            torch.frombuffer(data, dtype=torch.uint8).copy_(saved)
+            data = array_of(saved.to("cpu", torch.uint8).contiguous())
             try:
-                (exchange.load if is_exact else exchange.take_over)(bytes(data))
+                exchange.load([data], takes_over=not is_exact)
             except tersum.InvalidArgument as error:
                 warnings.warn(f"compression goes on without residuals: {error}", stacklevel=2)
                 self._steps = 0
 
     def submit(self, parameter: torch.Tensor, tensor: torch.Tensor, stream: Any) -> Any:
         """Hands a gradient over, which is read when `stream` has come so far. Returns its Work."""
-        name, exchange = self.members[parameter]
+        _, exchange, place = self.members[parameter]
         with _devices.on_device(tensor.device):
-            return exchange.submit(name, array_of(tensor), _devices.handle_of(stream))
+            return exchange.submit({place: array_of(tensor)}, _devices.handle_of(stream))
 
     def commit(self, results: dict[torch.Tensor, torch.Tensor]) -> None:
         """Ends the step, when all results have come. Velocities among them become gradients."""
@@ -161,22 +161,19 @@ class Exchanges:
             self._size,
             self._steps,
             self._momentum,
-            [torch.frombuffer(bytearray(e.save()), dtype=torch.uint8) for e in self._exchanges],
+            [torch.frombuffer(e.save(), dtype=torch.uint8) for e in self._exchanges],
             {name: v.to("cpu", copy=True) for name, v in self._velocities.last.items()},
             {name: held.to("cpu", copy=True) for name, held in self.held.items()},
         )
 
     def close(self) -> None:
         """Frees the exchanges with their residuals. Waits until they have let go of gradients."""
-        self._retired = self.statistics()
         for exchange in self._exchanges:
+            exchange.forget()
             exchange.close()
         self._exchanges, self.members, self._job = [], {}, None
         self._velocities, self.held = Velocities({}, {}), {}
 
     def statistics(self) -> collections.Counter[str]:
         """The counters of all exchanges so far."""
-        total = self._retired.copy()
-        for exchange in self._exchanges:
-            total.update(exchange.statistics())
-        return total
+        return sum((one.counters() for one in self._kept.values()), collections.Counter())

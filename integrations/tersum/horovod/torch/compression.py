@@ -58,5 +58,5 @@ class Compression:
 
     @staticmethod
     def spec(text):
-        """A compressor of Tersum, as "topk:ratio=0.01+ef"; docs/compressors.md lists them."""
+        """A compressor of Tersum, as "topk:ratio=0.01+ef"; docs/reference/compressors.md lists them."""
         return Spec(text)

@@ -7,7 +7,7 @@ import weakref
 
 import torch
 
-from tersum import Error, _torch_private
+from tersum import Error, _patches, _torch_private
 from tersum._tensors import as_real, store
 from tersum._unused import is_lossy, watch
 
@@ -107,6 +107,7 @@ class _DistributedOptimizer(_Distributed):
         finally:
             self._skips = False
 
+    @_patches.uncompiled  # Dynamo cannot follow gradients that wait for other ranks
     def step(self, closure=None, *arguments, **options):
         reducer = self._reducer
         if self._told_to_synchronize and reducer.is_combined and not self._skips:
@@ -182,6 +183,7 @@ class _AdasumOptimizer(_Distributed):
     def skip_synchronize(self):
         raise AssertionError("skip_synchronize() has no meaning with op=hvd.Adasum: step() combines what it has changed")
 
+    @_patches.uncompiled  # Dynamo cannot follow gradients that wait for other ranks
     def step(self, closure=None, *arguments, **options):
         parameters = [parameter for group in self.param_groups for parameter in group["params"] if parameter.requires_grad]
         before = [parameter.detach().clone() for parameter in parameters]

@@ -11,24 +11,19 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from ... import _torch_private
 from .. import _gradients, _groups, _sync
-from .._gradients.exchange import any_remembers
 from .._gradients.forward import Hook
-from .._gradients.fsdp1 import replica_group
-from .._gradients.shards import Shards
+from .._gradients.rollback import steps_of
+from .._gradients.zero.checkpoints import catch_up
 from .._wrappers import (
     is_data_parallel,
     is_deepspeed,
-    is_fsdp1,
-    is_sharded,
     parameters_of,
     unwrap_model,
     unwrap_optimizer,
 )
 from . import own as _own
 from .options import Options
-from .scales import Scales
 
 FORMAT = 2  # of what Attachment.save() gives; 1 always had the bytes of the exchanges
 State = dict[str, Any]
@@ -47,24 +42,6 @@ def optimizers_of(parameters: Iterable[torch.Tensor], optimizers: Iterable[Any])
     return [one for one in found if id(one) not in inside]
 
 
-def _steps_of(optimizers: Iterable[Any]) -> int:
-    """As Adam and its kin count them; 0 for optimizers that do not."""
-    states = [state for optimizer in optimizers for state in optimizer.state.values()]
-    return max((int(state["step"]) for state in states if "step" in state), default=0)
-
-
-def _groups_of(model: Any) -> list[dist.ProcessGroup]:
-    """One after the other they reach the model's ranks. In a pipeline these are not all ranks."""
-    if is_sharded(model):
-        for module in filter(is_sharded, model.modules()):
-            module.reshard()
-        meshes = [p.device_mesh for p in model.parameters() if hasattr(p, "device_mesh")]
-        return list(max(meshes, key=lambda mesh: mesh.size()).get_all_groups()) if meshes else []
-    if is_fsdp1(model):
-        return [group for group in (model.process_group, replica_group(model)) if group]
-    return [] if is_deepspeed(model) else [model.process_group]
-
-
 class Attachment:
     """The model keeps it alive, and is not kept alive by it."""
 
@@ -81,20 +58,11 @@ class Attachment:
         self.group: Any = model.process_group if self.is_ddp else None
         # The ranks whose states make up a checkpoint.
         self.rank, self.size = dist.get_rank(self.group), dist.get_world_size(self.group)
-        self._backends = [_groups.backend_of(group) for group in _groups_of(model)]
+        self._backends = [_groups.backend_of(group) for group in _gradients.groups_of(model)]
         self.optimizers = [] if self.is_in_checkpoints else list(map(unwrap_optimizer, optimizers))
-        self.before_change: Callable[[], None] = lambda: None  # of the residuals
+        # What compress() or sync() has returned.
         self.source: Any = self._start_sync(model) if options.sync else self._start_exchange(model)
-        self._scales: Scales | None = None
-        self._remembers = bool(options.sync) or any_remembers(
-            self.source.exchanges(), self._backends
-        )
-        self._first_step = 0  # of the random draws, when the source had made no step
         self._lacks_step = False  # a checkpoint has not said how many steps were made
-        if self._remembers and not (options.sync or is_deepspeed(model)):
-            self._scales = Scales(model, self._backends, self._rescale)
-            if self.is_ddp:  # FullyShardedDataParallel clips by a method of its own
-                self.source.lengths_of_pass = self._scales.lengths_of_pass
         self._later: list[State] = []
         hook = Hook(torch.compiler.disable(self.before_forward))
         model.register_forward_pre_hook(hook, prepend=True)
@@ -102,36 +70,32 @@ class Attachment:
     @property
     def has_state(self) -> bool:
         """False if a checkpoint needs nothing but the number of steps, as with preset:lean."""
-        return self._remembers or any(one.remembers for one in self.source.exchanges())
+        return bool(self.options.sync or self.source.has_state)
 
-    def _start_exchange(self, model: Any) -> Any:
+    def _start_exchange(self, model: Any) -> _gradients.Reducer:
         options = self.options
-        more: dict[str, Any] = {"weights": options.weights} if options.weights else {}
-        if self.is_ddp:
-            more["optimizer"] = self.optimizers
-        _gradients.compress(model, options.compressor, options.rules, **more)
+        reducer = _gradients.compress(
+            model,
+            options.compressor,
+            options.rules,
+            optimizer=self.optimizers,
+            weights=options.weights,
+        )
         if options.overlap and self.is_ddp:  # the others overlap by themselves
             for optimizer in self.optimizers:
                 _gradients.overlap(optimizer, model)
-        return _gradients.exchange_of(model)
+        return reducer
 
     def _start_sync(self, model: Any) -> Any:
         if self.is_in_checkpoints:
             raise ValueError("sync() does not work with DeepSpeed: use a compressor")
         if not self.optimizers:
             raise ValueError("sync() counts an optimizer's steps: make it before the forward pass")
-        self._silence_ddp()
         inner = model.module if self.is_ddp else model
-        return _sync.sync(inner, self.optimizers, self.options.sync, self.group)
-
-    def _silence_ddp(self) -> None:
-        """Programs turn its exchange on again, to end an accumulation."""
-        if self.is_ddp and (model := self.model()) is not None:
-            model.require_backward_grad_sync = model.require_forward_param_sync = False
-
-    def _rescale(self, factor: float) -> None:
-        self.before_change()
-        self.source.scale_residuals(factor)
+        rounds: Any = _sync.sync(inner, self.optimizers, self.options.sync, self.group)
+        if self.is_ddp:
+            rounds.local_gradients.turn_off(model)
+        return rounds
 
     def take(self, optimizers: Sequence[Any]) -> None:
         """The model is trained again, perhaps by other optimizers. Collective."""
@@ -151,20 +115,15 @@ class Attachment:
         if self._later:
             self.load(self._later)
         if self._lacks_step:
-            self.set_step(max(self.ask_all(_steps_of(self.optimizers))))
-        if self.options.sync:
-            self._silence_ddp()
-        if self._scales is not None:
-            self._scales.follow()
-            if isinstance(self.source, Shards) and not _torch_private.is_in_backward():
-                self.source.measure(self._scales.lengths_of_pass(adds_up=True))
+            self.set_step(max(self.ask_all(steps_of(self.optimizers))))
 
     def finish(self) -> None:
         """Ends what is under way, and leaves the same model on all ranks. Call it on all."""
         if self.options.sync:
             self.source.average()
         elif self.options.overlap and self.is_ddp:
-            self.source.overlapped().finish()
+            for optimizer in self.optimizers:
+                optimizer.finish()  # type: ignore[attr-defined]
 
     def statistics(self) -> dict[str, int]:
         """The counters of tersum.torch.statistics(), or those of sync()."""
@@ -190,21 +149,18 @@ class Attachment:
             state["rounds"] = self.source.state_dict()
             state["own"] = _own.save(self.source.model, self.optimizers if with_optimizers else [])
         elif not self.has_state:
-            state["step"] = self._first_step + self._passes()
+            state["step"] = self.source.step
         else:
-            state["exchange"], state["velocities"] = self.source.save()
-            state["scales"] = self._scales.save() if self._scales else None
+            state.update(self.source._save_own())
         return state
-
-    def _passes(self) -> int:
-        passes: int = self.source.steps if self.is_ddp else self.statistics()["steps"]
-        return passes
 
     def set_step(self, step: int) -> None:
         """Goes on with the random draws of a run that has made so many steps. On all ranks."""
-        self._first_step, self._lacks_step = step - self._passes(), False
-        for exchange in self.source.exchanges():
-            exchange.set_step(step)
+        self.source.step, self._lacks_step = step, False
+
+    def catch_up(self, checkpoint: Any) -> None:
+        """For a DeepSpeed engine that has loaded this checkpoint before it was set up."""
+        catch_up(self.source._source, checkpoint)
 
     def load_later(self, states: list[State]) -> None:
         """load(), at the next forward pass that needs gradients."""
@@ -230,9 +186,7 @@ class Attachment:
         elif "step" in first:
             self.set_step(first["step"])
         else:
-            self.source.load([state["exchange"] for state in states], first["velocities"])
-            if self._scales is not None and first["scales"] is not None:
-                self._scales.load(first["scales"])
+            self.source._load_own(states)
 
     def warn_of_checkpoint(self, reason: str) -> None:
         """Says that a checkpoint gets no state of Tersum."""
@@ -247,7 +201,7 @@ class Attachment:
 
         If none is needed, the optimizers will say how many steps there have been.
         """
-        self._lacks_step = not (self._remembers or self.options.is_dense)
+        self._lacks_step = not (self.has_state or self.options.is_dense)
         if self.rank == 0 and self.has_state:
             log.warning("tersum: the run resumes without %s: %s", self._state_in_words(), reason)
 

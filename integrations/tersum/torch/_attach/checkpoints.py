@@ -31,16 +31,16 @@ def from_bytes(data: Tensor) -> Any:
 
 def send(backend: _groups.Backend, data: Tensor, rank: int) -> None:
     """Sends bytes whose number the receiver does not know."""
-    backend.send([torch.tensor([data.numel()], device="cpu")], rank, 0).wait()
-    backend.send([data], rank, 0).wait()
+    _groups.start(backend, "send", torch.tensor([data.numel()], device="cpu"), rank).wait()
+    _groups.start(backend, "send", data, rank).wait()
 
 
 def receive(backend: _groups.Backend, rank: int) -> Tensor:
     """What send() has sent."""
     size = torch.zeros(1, dtype=torch.int64, device="cpu")
-    backend.recv([size], rank, 0).wait()
+    _groups.start(backend, "receive", size, rank).wait()
     data = torch.empty(int(size), dtype=torch.uint8, device="cpu")
-    backend.recv([data], rank, 0).wait()
+    _groups.start(backend, "receive", data, rank).wait()
     return data
 
 

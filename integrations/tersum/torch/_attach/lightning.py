@@ -6,7 +6,6 @@ from typing import Any
 
 import torch.distributed as dist
 
-from .._gradients.zero_checkpoints import catch_up
 from . import Attach, Attachment, Options, State, attach, checkpoints, log
 
 KEY = "tersum"  # in a checkpoint
@@ -56,7 +55,7 @@ class Events:
         if attachment is None or loaded is None:
             return
         if attachment.is_in_checkpoints:
-            catch_up(attachment.source, trainer.ckpt_path)
+            attachment.catch_up(trainer.ckpt_path)
         elif loaded:
             attachment.load(loaded)
         else:

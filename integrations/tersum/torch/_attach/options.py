@@ -6,7 +6,7 @@ import dataclasses
 import os
 from collections.abc import Mapping
 
-from ... import _unused
+from .._gradients.exchange import Choice
 
 # The library leaves these to the Python package. The last one is of the tests.
 _VARIABLES = [f"TERSUM_TORCH_{name}" for name in ("SYNC", "OVERLAP", "WEIGHTS", "ALL_CALLS")]
@@ -63,11 +63,7 @@ class Options:
     @property
     def is_dense(self) -> bool:
         """Whether every gradient travels as it is."""
-        if self.sync or self.rules or _unused.is_lossy("TERSUM_COMPRESSOR_RULES"):
-            return False
-        if self.compressor:
-            return self.compressor == "none"
-        return not _unused.is_lossy("TERSUM_COMPRESSOR")
+        return not (self.sync or self.rules) and Choice(self.compressor, "").is_dense
 
     def __str__(self) -> str:
         if self.sync:

@@ -21,10 +21,10 @@ def _copy(value: Any) -> Any:
     return _local(value).detach().to("cpu", copy=True) if isinstance(value, Tensor) else value
 
 
-def _changing(model: Module) -> dict[str, Tensor]:
+def _changing(model: Module, with_frozen: bool = False) -> dict[str, Tensor]:
     for module in filter(is_sharded, model.modules()):
         module.reshard()  # type: ignore[operator]
-    trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
+    trained = {name: p for name, p in model.named_parameters() if p.requires_grad or with_frozen}
     stored = model.state_dict(keep_vars=True)
     return {**trained, **{name: b for name, b in model.named_buffers() if name in stored}}
 
@@ -43,7 +43,7 @@ def save(model: Module, optimizers: Sequence[Optimizer]) -> dict[str, Any]:
 @torch.no_grad()
 def load(model: Module, optimizers: Sequence[Optimizer], state: dict[str, Any]) -> None:
     """Puts them in place of what the framework has loaded."""
-    for name, tensor in _changing(model).items():
+    for name, tensor in _changing(model, with_frozen=True).items():  # they may be frozen in turns
         if name in state["weights"]:
             _local(tensor).copy_(state["weights"][name])
     for optimizer, saved in zip(optimizers, state["optimizers"]):

@@ -4,54 +4,97 @@
 "qint:bits=8", for float32, bfloat16 or float16. With "none" any tensor travels as it is. All ranks
 of a call give the same spec.
 
-The works are like those of the backend's other calls. GPU tensors are ordered by streams, and
-`wait()` makes the current stream wait. They pass through pinned host memory, where the CPU encodes
-and decodes them.
+GPU tensors pass through host memory, where the CPU encodes and decodes them. A call waits for the
+current stream, and its wait() blocks the host: no stream ever waits for a peer.
 """
 
 from __future__ import annotations
 
 import ctypes
+from typing import Any
 
 import torch
-import torch.distributed as dist
+from torch import Tensor
 
-from ..._library import DTYPES, InvalidArgument, call, get
-from .._groups import Backend
+from ..._arrays import Array
+from ..._library import InvalidArgument, call
+from ..._tensors import ELEMENT_TYPES, array_of
+from ..._work import Work
+from .._errors import translated
+from .._groups import Backend, Pending
 
 COMPRESSIBLE = (torch.float32, torch.bfloat16, torch.float16)
 
 
-def compressed_all_gather(
-    backend: Backend, output: torch.Tensor, input: torch.Tensor, spec: str
-) -> dist.Work:
+def _on_host(tensor: Tensor, is_read: bool = True) -> Tensor:
+    """Contiguous: the tensor itself, or a copy."""
+    tensor = tensor.detach()
+    if tensor.is_cpu and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg()):
+        return tensor
+    host = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=tensor.is_cuda)
+    return host.copy_(tensor) if is_read else host
+
+
+def _elements(host: Tensor, spec: str) -> Array:
+    if spec == "none":
+        return array_of(host.as_strided((host.numel(),), (1,)).view(torch.uint8))
+    _require_compressible(spec, host)
+    return array_of(host)
+
+
+def _require_compressible(spec: str, tensor: Tensor) -> None:
+    if tensor.dtype not in COMPRESSIBLE:
+        raise InvalidArgument(
+            f'compressor "{spec}" takes float32, bfloat16 and float16, not {tensor.dtype}: '
+            'use "none"'
+        )
+
+
+def _options(spec: str) -> dict[str, Any]:
+    return {"async_op": True, "may_spoil": True, "compressor": None if spec == "none" else spec}
+
+
+def _into(tensor: Tensor, host: Tensor, work: Work) -> Pending:
+    def copy() -> None:
+        if not tensor.is_cpu or tensor.data_ptr() != host.data_ptr():
+            with torch.inference_mode(tensor.is_inference()):
+                tensor.data.copy_(host, non_blocking=tensor.is_cuda)
+
+    return Pending(work, copy)
+
+
+@translated()
+def compressed_all_gather(backend: Backend, output: Tensor, input: Tensor, spec: str) -> Pending:
     """Collects the inputs of all ranks in `output`, which has ranks times their elements.
 
     All ranks get the same bits: this rank's own part is decoded, too. `input` may be that part.
     """
-    from .. import _extension
+    if (output.numel(), output.dtype) != (input.numel() * backend.size(), input.dtype):
+        raise ValueError(
+            f"all_gather: the output has {output.numel()} elements of {output.dtype}, needed are "
+            f"{input.numel() * backend.size()} of {input.dtype}"
+        )
+    host = _on_host(output, is_read=False)
+    arrays = _elements(_on_host(input), spec), _elements(host, spec)
+    return _into(output, host, backend.communicator.all_gather(*arrays, **_options(spec)))
 
-    work: dist.Work = _extension.compressed_all_gather(backend, output, input, spec)
-    return work
 
-
-def compressed_send(backend: Backend, tensor: torch.Tensor, peer: int, spec: str) -> dist.Work:
+@translated()
+def compressed_send(backend: Backend, tensor: Tensor, peer: int, spec: str) -> Pending:
     """Sends `tensor` to `peer`, a rank of the backend's group."""
-    from .. import _extension
-
-    work: dist.Work = _extension.compressed_send(backend, tensor, peer, spec)
-    return work
+    array = _elements(_on_host(tensor), spec)
+    return Pending(backend.communicator.send(array, peer, **_options(spec)))
 
 
-def compressed_receive(backend: Backend, tensor: torch.Tensor, peer: int, spec: str) -> dist.Work:
+@translated()
+def compressed_receive(backend: Backend, tensor: Tensor, peer: int, spec: str) -> Pending:
     """Receives into `tensor` the next message of `peer`."""
-    from .. import _extension
+    host = _on_host(tensor, is_read=False)
+    work = backend.communicator.receive(_elements(host, spec), peer, **_options(spec))
+    return _into(tensor, host, work)
 
-    work: dist.Work = _extension.compressed_receive(backend, tensor, peer, spec)
-    return work
 
-
-def compressed_bytes(spec: str, tensor: torch.Tensor) -> int:
+def compressed_bytes(spec: str, tensor: Tensor) -> int:
     """The bytes in which `tensor` travels to one rank; an all-gather has ranks - 1 times as many.
 
     For methods whose size depends on the values, like "+lossless", it is the upper bound, and
@@ -59,12 +102,8 @@ def compressed_bytes(spec: str, tensor: torch.Tensor) -> int:
     """
     if spec == "none":
         return tensor.nbytes
-    if tensor.dtype not in COMPRESSIBLE:
-        raise InvalidArgument(
-            f'compressor "{spec}" takes float32, bfloat16 and float16, not {tensor.dtype}: '
-            'use "none"'
-        )
-    dtype = DTYPES[str(tensor.dtype).removeprefix("torch.")]
+    _require_compressible(spec, tensor)
+    dtype = ELEMENT_TYPES[tensor.dtype]
     size = ctypes.c_size_t()
     call(
         "compressed_bytes",
@@ -78,7 +117,4 @@ def compressed_bytes(spec: str, tensor: torch.Tensor) -> int:
 
 def sent_bytes(backend: Backend) -> int:
     """What all calls on `backend` have sent to other ranks so far, without headers."""
-    from .. import _extension
-
-    communicator = ctypes.c_void_p(_extension.communicator_of(backend))
-    return int(get("comm_sent_bytes", communicator, ctypes.c_uint64))
+    return int(backend.communicator.sent_bytes)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import weakref
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -10,18 +9,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ... import _torch_private
 from .. import _compressed
-from .._groups import Backend, all_gather_json, create_backend
+from .._groups import Backend, all_gather_json, join
 from . import private_stages as _stages
 
 _ACTIVATIONS, _GRADIENTS = 0, 1
 _MIN_BYTES = 4096
-
-
-def _shut_down(backend: Backend, process: int) -> None:
-    if os.getpid() == process:
-        backend.shutdown()
 
 
 class _Backends:
@@ -36,16 +29,7 @@ class _Backends:
         if self.idle:
             return self.idle.pop()
         self.made += 1
-        backend = create_backend(
-            dist.PrefixStore(f"tersum-pipeline-{self.made}", group.get_group_store()),
-            group.rank(),
-            group.size(),
-            _torch_private.timeout_of(group),
-            dist.get_process_group_ranks(group),
-            f"pipeline {self.made} beside {group.group_name}",
-        )
-        weakref.finalize(group, _shut_down, backend, os.getpid())
-        return backend
+        return join(group, f"pipeline {self.made} beside")
 
 
 _backends: weakref.WeakKeyDictionary[dist.ProcessGroup, _Backends] = weakref.WeakKeyDictionary()

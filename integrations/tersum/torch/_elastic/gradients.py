@@ -3,28 +3,31 @@
 from __future__ import annotations
 
 import array
+import collections
 import contextlib
+import dataclasses
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from ... import _torch_private
-from ..._tensors import (
-    ELEMENT_TYPES,
-    array_of,
-    as_real,
-    gradient_type,
-    store,
-    writable,
-    zero_gradient,
-)
-from .._replicas import digest, on_host
+from .._replicas import digests
+from .average import Average
+from .state import Place
 from .steps import Steps
 
-OUTSIDE = "an elastic job steps only on the batches of job.batches(): call job.close() first"
+_FIRST_STEPS = 3  # show how much a compressor sends
+_WAITING_STEPS = 256  # after an accumulation, in which no step is replayed
+
+OUTSIDE = "an elastic job steps only on the batches of job.batches() or job.steps(): close() it"
+
+
+def has_no_rate(optimizer: Any) -> bool:
+    """As in the step by which torch.distributed.checkpoint lets an optimizer make its state."""
+    return all(group.get("lr", 1) == 0 for group in optimizer.param_groups)
 
 
 class Trained:
@@ -45,29 +48,43 @@ class Trained:
 
 
 class Gradients:
-    """The library works on gradients in host memory: those on a GPU are copied."""
+    """The source of an elastic job's reducer."""
 
-    def __init__(self, steps: Steps, compressor: str, rules: str, check_every: int | None) -> None:
-        self._steps, self._check_every = steps, check_every
-        self._trained = Trained(steps.state.model)
-        named = self._trained.named
-        self._index: dict[Tensor, int] = {p: index for index, p in enumerate(named.values())}
-        declared = {
-            name: (tuple(as_real(p).shape), ELEMENT_TYPES[gradient_type(p).to_real()])
-            for name, p in named.items()
-        }
-        self._types = [dtype for _, dtype in declared.values()]
-        self._counts = [as_real(p).numel() for p in named.values()]
-        # Which gradients any rank has: optimizers leave parameters without one alone.
-        self._used = torch.zeros(len(named), dtype=torch.float32, device="cpu")
-        declared["(used)"] = (len(named),), ELEMENT_TYPES[torch.float32]
-        self._exchange = steps.native.add_exchange(declared, compressor, rules)
-        self._in_flight: dict[Tensor, Tensor] = {}
+    def __init__(
+        self,
+        steps: Steps,
+        choice: tuple[str, str],
+        clip: float | None,
+        check_every: int | None,
+    ) -> None:
+        """choice: as for Average."""
+        self._steps, self._clip, self._check_every = steps, clip, check_every
+        member = self._member = steps.member
+        member.reshard()
+        self._trained = Trained(member.module)
+        # Its note is the mean of the ranks' squared lengths.
+        self._average = Average(steps, self._trained.named, choice, notes=1)
+        self._average.undo_momentum()
+        self._names, self.scale_residuals = self._average.names, self._average.scale_residuals
+        self.before_pass: Callable[[], Any] = lambda: None  # gives the Lengths, if they are wanted
+        self.after_first_steps: Callable[[], None] = lambda: None
+        self._arrivals: collections.Counter[Tensor] = collections.Counter()  # in this pass
+        # Those that leave during the backward pass. DDP has its averages only afterwards. FSDP adds
+        # to a gradient each time that its module has run, so the first pass shows which are final.
+        self._early = set() if member.is_ddp or member.is_sharded else set(self._names)
         self._lock = threading.Lock()
-        self._is_averaged = self._accumulates = False
-        self._hooks = [p.register_post_accumulate_grad_hook(self._on_gradient) for p in self._index]
+        self._is_averaged = self._accumulates = self._has_accumulated = self._has_stepped = False
+        self._silent_batches = 0  # since the last exchange
+        self._is_ddp_silent = False  # under its own no_sync()
+        self._scale = 1.0  # of the loss, when the batch began
+        self._hooks = [p.register_post_accumulate_grad_hook(self._on_gradient) for p in self._names]
         self._hooks += [o.register_step_pre_hook(self._on_step) for o in steps.state.optimizers]
         self._hooks += [o.register_step_post_hook(self._stepped) for o in steps.state.optimizers]
+
+    @property
+    def dense_bytes(self) -> int:
+        """That this rank would have sent without compression."""
+        return self._average.dense_bytes
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -78,87 +95,128 @@ class Gradients:
         finally:
             self._accumulates = before
 
+    def before_forward(self, model: Any, _: Any) -> None:
+        """The hook of a DDP."""
+        if torch.is_grad_enabled():
+            self._is_ddp_silent = not model.require_backward_grad_sync
+
     def _on_gradient(self, parameter: Tensor) -> None:
-        if self._accumulates or not self._steps.is_in_batch:
+        if self._is_ddp_silent or not self._steps.is_in_batch:
             return
-        if self._is_averaged or parameter in self._in_flight:
+        if self._accumulates:
+            self._has_accumulated = True
+            return
+        if self._is_averaged or parameter in self._average.in_flight:
             raise RuntimeError(
                 "an elastic job averages the gradients once for each batch: put all backward "
                 "passes but the last into `with job.no_sync():`, and give checkpoint() "
                 "use_reentrant=False"
             )
         with self._lock:  # autograd has a thread for each device
-            if not self._in_flight:
-                _torch_private.after_backward(self._finish)
-            self._submit(parameter)
+            if not self._arrivals:  # twice, to come after DDP and FSDP
+                _torch_private.after_backward(lambda: _torch_private.after_backward(self._finish))
+            self._arrivals[parameter] += 1
+            if parameter in self._early:
+                self._submit(parameter)
 
     def _submit(self, parameter: Tensor) -> None:
-        index, gradient = self._index[parameter], parameter.grad
-        if gradient is not None and gradient.is_sparse:
-            name = list(self._trained.named)[index]
-            raise RuntimeError(f"an elastic job takes no sparse gradient, as {name} has: use dense")
-        host = on_host(zero_gradient(parameter) if gradient is None else gradient)
-        memory = array_of(host)
-        if (memory.count, memory.dtype) != (self._counts[index], self._types[index]):
-            name = list(self._trained.named)[index]
-            raise RuntimeError(f"{name} has changed its type or size: call elastic() after that")
-        self._in_flight[parameter] = host
-        self._steps.native.submit(self._exchange, index, memory.pointer)
+        if not self._average.in_flight:
+            self._average.lengths = self.before_pass()
+        ranks = len(self._steps.members)
+        longest = self._clip and self._clip / ranks**0.5 * self._loss_scale()
+        self._average.submit(parameter, longest)
+
+    def _loss_scale(self) -> float:
+        scaler = self._steps.state.scaler
+        return 1.0 if scaler is None else scaler.get_scale()
 
     @torch.no_grad()
-    def _finish(self) -> None:
-        for parameter in self._index:
-            if parameter not in self._in_flight:
+    def _exchange(self) -> bool:
+        """Returns whether that has counted."""
+        for parameter in reversed(self._names):
+            if parameter not in self._average.in_flight:
                 self._submit(parameter)
-        self._used.copy_(torch.tensor([p.grad is not None for p in self._index], device="cpu"))
-        self._steps.native.submit(self._exchange, len(self._index), self._used.data_ptr())
-        has_counted = self._steps.finish()
-        results, self._in_flight, self._is_averaged = self._in_flight, {}, True
-        if not has_counted:  # the step goes on, and the job's state replaces what it does
-            return
-        self._steps.state.place.step += 1
-        for parameter, is_used in zip(self._index, self._used.tolist()):
-            result = results[parameter]
-            if parameter.grad is None and (is_used or result.any()):  # or residuals have come
-                parameter.grad = zero_gradient(parameter)
-            if parameter.grad is not None:
-                parameter.grad = writable(parameter.grad)
-                store(parameter.grad, result)
+        if self._member.is_sharded and not self._early:
+            self._early = {one for one, count in self._arrivals.items() if count == 1}
+        lengths = self._average.lengths
+        notes = self._average.finish(0.0 if lengths is None else lengths.settle()[0])
+        self._is_averaged, self._silent_batches = True, 0
+        self._arrivals.clear()
+        if notes and lengths is not None:
+            lengths.squares[0] = notes[0]
+        return notes is not None
 
-    def _on_step(self, *_: Any) -> None:
-        if not self._steps.is_in_batch:
+    def _finish(self) -> None:
+        self._steps.state.place.step += self._exchange()
+
+    def _on_step(self, optimizer: Any, *_: Any) -> None:
+        if not self._steps.is_in_batch and not has_no_rate(optimizer):
             raise RuntimeError(OUTSIDE)
 
-    def _stepped(self, *_: Any) -> None:
+    def _stepped(self, optimizer: Any, *_: Any) -> None:
+        if not (self._steps.is_in_batch and self._is_averaged) and has_no_rate(optimizer):
+            return
+        self._has_stepped = True
         if not self._is_averaged:
             raise RuntimeError(
                 "the optimizer has stepped with gradients that were not averaged: make the last "
                 "backward pass of a batch outside job.no_sync()"
             )
 
+    def _note_update(self, place: Place) -> None:
+        """Without one the gradients accumulate, unless they are gone or have overflowed."""
+        has_gradients = not self._has_stepped and any(p.grad is not None for p in self._names)
+        if has_gradients and self._loss_scale() >= self._scale:
+            place.accumulated, place.waits_until = (
+                place.accumulated + 1,
+                place.step + _WAITING_STEPS,
+            )
+        else:
+            place.accumulated = 0
+
+    def share_gradients(self) -> bool:
+        """Those of batches inside no_sync()."""
+        if not self._silent_batches:
+            return False
+        self._steps.native.wait_for_all()
+        self._exchange()
+        return True
+
     def begin_batch(self) -> tuple[int, ...]:
         """Returns the learning rates; and hashes of the parameters, if check_every says so."""
         self._trained.check()
-        self._is_averaged = False
-        state = self._steps.state
+        if self._steps.state.place.step == _FIRST_STEPS:
+            self.after_first_steps()
+        self._is_averaged = self._has_accumulated = self._has_stepped = False
+        self._scale, state = self._loss_scale(), self._steps.state
+        if not self._silent_batches:
+            self._average.keep(state.place.accumulated > 0)
         groups = [group for optimizer in state.optimizers for group in optimizer.param_groups]
         rates = array.array("f", [float(group.get("lr") or 0) for group in groups])
         is_due = self._check_every is not None and state.place.step % self._check_every == 0
-        return *array.array("I", rates.tobytes()), *map(digest, self._index if is_due else ())
+        hashes = digests(self._names if is_due else ())
+        return state.place.accumulated, *array.array("I", rates.tobytes()), *hashes
 
     def end_batch(self) -> None:
         """RuntimeError if there was no backward pass."""
-        if not self._is_averaged:
+        if not self._is_averaged and not self._has_accumulated:
             raise RuntimeError(
                 "each batch of an elastic job needs a backward pass, for which the other ranks "
-                "wait: to ignore a batch, multiply its loss by 0"
+                "wait: to ignore a batch, multiply its loss by 0. To accumulate over batches, use "
+                "job.no_sync() in place of DDP's and FSDP's own ways"
             )
+        if not self._is_averaged and self._steps.is_last:  # its samples must count in this pass
+            self._finish()
+        elif not self._is_averaged:
+            self._steps.state.place.step += 1
+            self._silent_batches += 1
+        self._note_update(self._steps.state.place)
 
     def skip_batch(self) -> None:
         """The next step begins with the state of the others."""
         # If all who make this step are lost, the job goes on from this rank's state, without it.
         self._steps.state.dealer.settle(())
-        self._steps.native.skip(self._exchange)
+        self._steps.native.skip(self._average.exchange)
         self._steps.finish()
 
     def replay_batch(self) -> None:
@@ -171,7 +229,22 @@ class Gradients:
             steps.replay.update()
         finally:
             steps.is_in_batch = False
+        self._note_update(steps.state.place)
         steps.state.model.zero_grad()
+
+    def counted_place(self) -> Place:
+        """Averaged gradients go into the checkpoint. Batches of no_sync() are made again."""
+        place = dataclasses.replace(self._steps.state.place)
+        if self._steps.is_in_batch and self._is_averaged:
+            self._note_update(place)
+        elif self._silent_batches or (self._steps.is_in_batch and self._has_accumulated):
+            if place.accumulated > self._silent_batches:
+                raise RuntimeError(
+                    "the gradients hold batches from inside and outside job.no_sync(): call "
+                    "job.state_dict() after the next update"
+                )
+            place.step, place.accumulated = place.step - self._silent_batches, 0
+        return place
 
     def hash_state(self) -> int:
         """Replicas are identical."""

@@ -11,7 +11,7 @@ import torch
 from torch.amp.grad_scaler import GradScaler
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from .._replicas import digest
+from .._replicas import digest, sample
 from .state import State
 
 _SAMPLE = 1024  # elements of a tensor: another update changes nearly all of them
@@ -66,6 +66,8 @@ class Replay:
         state.wait_for_gpus()
         parts = {
             "model": _common_part(state.model),
+            "held": state.held,
+            "method": {name: one.state_dict() for name, one in state.of_method.items()},
             "optimizers": [optimizer.state_dict() for optimizer in state.optimizers],
             "others": {name: _common_part(one) for name, one in state.others.items()},
         }
@@ -79,8 +81,7 @@ def _common_part(one: Any) -> Any:
 def _sampled(value: Any) -> Any:
     """The same before and after it has been saved and loaded."""
     if isinstance(value, torch.Tensor):
-        flat = (value.to_dense() if value.is_sparse else value).detach().flatten()
-        return digest(flat[:: (len(flat) // _SAMPLE) | 1].contiguous())
+        return digest(sample(value.to_dense() if value.is_sparse else value, _SAMPLE))
     if isinstance(value, Mapping):
         return sorted((repr(key), repr(_sampled(one))) for key, one in value.items())
     if isinstance(value, (list, tuple)):

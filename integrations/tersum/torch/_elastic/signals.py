@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import concurrent.futures
+import ctypes
 import os
 import signal
 import threading
@@ -12,11 +13,24 @@ from typing import Any, TypeVar
 
 _Result = TypeVar("_Result")
 _PATIENCE = 5.0  # seconds after SIGTERM, for a rank that waits for others to come
+_ONE_REQUEST = 2.0  # seconds: a service manager and a launcher both send SIGTERM
 _EXIT_STATUS = 128 + signal.SIGTERM
 
 
 def _is_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()
+
+
+def on_brief_thread(call: Callable[..., _Result]) -> Callable[..., _Result]:
+    """A thread that has used DTensors must end: a child that is forked beside it crashes."""
+
+    def run(*arguments: Any) -> _Result:
+        if _is_main_thread():
+            return call(*arguments)
+        with concurrent.futures.ThreadPoolExecutor(1) as pool:
+            return pool.submit(call, *arguments).result()
+
+    return run
 
 
 class Signals:
@@ -33,19 +47,34 @@ class Signals:
             signal.signal(signal.SIGTERM, self._on_signal)
 
     def _on_signal(self, *_: Any) -> None:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        self._terminated_at = time.monotonic()
         if os.getpid() != self._pid:  # a forked child
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)
+        if self._terminated_at is not None:
+            return
+        self._terminated_at = time.monotonic()
+        # A later one ends the process, also if this thread is stuck outside of Python by then.
+        timer = threading.Timer(_ONE_REQUEST, ctypes.pythonapi.PyOS_setsig, (signal.SIGTERM, None))
+        timer.daemon = True
+        timer.start()
+        # A DataLoader would raise in the middle of the step, when its workers get the signal too.
+        if getattr(signal.getsignal(signal.SIGCHLD), "__module__", "").startswith("torch.utils"):
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
-    def obey(self) -> None:
-        """SystemExit if SIGTERM has come, and the program is not ending anyway."""
-        if self._terminated_at is not None and threading.main_thread().is_alive():
+    @property
+    def is_terminated(self) -> bool:
+        """Whether SIGTERM has come."""
+        return self._terminated_at is not None
+
+    def obey(self, is_terminated: bool) -> None:
+        """SystemExit if the member `is_terminated`, and the program is not ending anyway."""
+        if is_terminated and threading.main_thread().is_alive():
             raise SystemExit(_EXIT_STATUS)
 
     def restore(self) -> None:
         """SIGTERM ends the process again."""
-        if _is_main_thread() and signal.getsignal(signal.SIGTERM) == self._on_signal:
+        is_ours = _is_main_thread() and signal.getsignal(signal.SIGTERM) == self._on_signal
+        if is_ours and not self.is_terminated:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._pool.shutdown()
 

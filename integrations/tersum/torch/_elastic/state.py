@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import dataclasses
 import gc
-import io
-import pickle
 from typing import Any
 
 import torch
-from torch.nn import Module
+from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from ..._dealer import Dealer
+from ..._elastic.dealer import Dealer
+from .member import Member
+from .packing import as_bytes, as_tensor, pack, require_portable, unpack
 
 
 @dataclasses.dataclass
@@ -22,70 +22,78 @@ class Place:
 
     step: int = 0
     call: int = 0  # of batches()
+    is_in_call: bool = False  # that has not come to its end
     epoch: int = -1
-    last_epoch: int = -1  # of that call
+    first_epoch: int = 0  # of that call
+    last_epoch: int = -1
+    order: tuple[int, ...] = ()  # of this pass: the number of samples, shuffle and seed
+    last_step: int = 0  # of the present call of steps(); 0: there is none
     batch_schedulers: list[str] = dataclasses.field(default_factory=list)  # step for each batch
+    accumulated: int = 0  # batches whose gradients wait for an update
+    waits_until: int = 0  # before this step none may be replayed, as the loop has accumulated
+    resumes: dict[str, Any] | None = None  # from a checkpoint, whose parts have yet to be dealt
 
 
-def _to_bytes(state: dict[str, Any]) -> bytes:
-    file = io.BytesIO()
-    torch.save(state, file)
-    return file.getvalue()
+def _found_on_the_heap(optimizers: list[Optimizer]) -> tuple[list[Any], list[GradScaler]]:
+    """The schedulers of these optimizers, but those inside another one; and the loss scalers.
 
-
-def _from_bytes(saved: bytes) -> Any:
-    """They come from the network, so they may hold no code."""
-    return torch.load(io.BytesIO(saved), map_location="cpu", weights_only=True)
-
-
-def _schedulers_of(optimizers: list[Optimizer]) -> list[Any]:
-    """An optimizer does not know them. Those inside another one are left out."""
-    kinds = LRScheduler, ReduceLROnPlateau
-    found = [
-        one
-        for one in gc.get_objects()
-        if issubclass(type(one), kinds) and getattr(one, "optimizer", None) in optimizers
-    ]
-    inner = [part for one in found for part in getattr(one, "_schedulers", ())]
-    return [one for one in found if one not in inner]
+    This is Tersum's one search of the heap. An optimizer knows neither, programs make them before
+    elastic(), and a newcomer needs them before any has stepped: no hook sees them.
+    """
+    gc.collect()
+    kinds = LRScheduler, ReduceLROnPlateau, GradScaler
+    found: list[Any] = [one for one in gc.get_objects() if issubclass(type(one), kinds)]
+    scalers = [one for one in found if isinstance(one, GradScaler) and one.is_enabled()]
+    schedulers = [one for one in found if getattr(one, "optimizer", None) in optimizers]
+    inner = [part for one in schedulers for part in getattr(one, "_schedulers", ())]
+    return [one for one in schedulers if one not in inner], scalers
 
 
 class State:
     """Model, optimizers, further objects, and the place in the data."""
 
-    def __init__(self, model: Module, optimizers: list[Optimizer], others: dict[str, Any]) -> None:
+    def __init__(self, member: Member, optimizers: list[Optimizer], others: dict[str, Any]) -> None:
         for name, one in others.items():
             if not (hasattr(one, "state_dict") and hasattr(one, "load_state_dict")):
                 raise ValueError(f"state[{name!r}] needs state_dict() and load_state_dict()")
-        self.model, self.optimizers, self.others = model, optimizers, others
+        self.member, self.model = member, member.model
+        self.optimizers, self.others = optimizers, others
+        self.of_method: dict[str, Any] = {}  # like `others`, but for this rank's part of the model
         self.place, self.dealer = Place(), Dealer()
+        self.held: dict[str, torch.Tensor] = {}  # results that wait for their parameter's next use
         self.calls = 0  # of batches(), in this process
-        self.for_later: bytes | None = (
-            None  # the job is in a call that this process has yet to make
-        )
+        self.last_step = 0  # as in Place, in this process
+        self.for_later: tuple[bytes, bytes] | None = None  # the job is in a later call than it
         self._is_complete = False
 
+    @property
+    def scaler(self) -> GradScaler | None:
+        """The program's, if it has one."""
+        scalers = [one for one in self.others.values() if isinstance(one, GradScaler)]
+        return next((one for one in scalers if one.is_enabled()), None)
+
     def complete(self) -> None:
-        """Adds the schedulers, and refuses what a newcomer could not load."""
+        """Adds the schedulers and the loss scaler, and refuses what a newcomer could not load."""
         if self._is_complete:
             return
-        gc.collect()
-        for scheduler in _schedulers_of(self.optimizers):
+        schedulers, scalers = _found_on_the_heap(self.optimizers)
+        for scheduler in schedulers:
             if any(scheduler is one for one in self.others.values()):
                 continue
             kind = type(scheduler).__name__
             name = f"{kind} of optimizer {self.optimizers.index(scheduler.optimizer)}"
             if self.others.setdefault(name, scheduler) is not scheduler:
                 raise ValueError(f"there are two of {name}: name them in elastic(state={{...}})")
-        for name, one in self.others.items():
-            try:
-                _from_bytes(_to_bytes({name: one.state_dict()}))
-            except (pickle.PickleError, AttributeError, TypeError) as error:
-                raise ValueError(
-                    f"newcomers could not load the state of {name}: it may hold only what "
-                    "torch.load(weights_only=True) takes"
-                ) from error
+        if self.scaler is None and len(scalers) == 1:
+            self.others["GradScaler"] = scalers[0]
+        self.require_portable()
         self._is_complete = True
+
+    def require_portable(self) -> None:
+        """ValueError names what a newcomer could not load."""
+        optimizers = {f"the optimizer {type(one).__name__}": one for one in self.optimizers}
+        for name, one in {"the model": self.model, **optimizers, **self.others}.items():
+            require_portable(name, one.state_dict)
 
     def wait_for_gpus(self) -> None:
         """This thread may have other streams than the program's."""
@@ -95,35 +103,73 @@ class State:
                 torch.accelerator.set_device_index(device)
                 torch.accelerator.synchronize(device)
 
-    def save(self) -> bytes:
-        """Between two steps."""
-        self.wait_for_gpus()
-        return _to_bytes(
-            {
-                "place": dataclasses.asdict(self.place),
-                "left": self.dealer.left,
-                "model": self.model.state_dict(),
-                "optimizers": [optimizer.state_dict() for optimizer in self.optimizers],
-                "others": {name: self.others[name].state_dict() for name in sorted(self.others)},
-            }
-        )
+    def accumulated_gradients(self, place: Place) -> dict[str, torch.Tensor]:
+        """The averages that wait for the loop's next update."""
+        named = self.model.named_parameters() if place.accumulated else ()
+        return {name: one.grad for name, one in named if one.grad is not None}
 
-    def load(self, saved: bytes) -> None:
-        """Restores what save() gave on a member."""
-        state = _from_bytes(saved)
+    def set_gradients(self, gradients: dict[str, torch.Tensor]) -> None:
+        """Restores what accumulated_gradients() gave."""
+        for name, one in self.model.named_parameters():
+            one.grad = gradients[name].to(one.device) if name in gradients else None
+
+    def of_program(self) -> dict[str, Any]:
+        """The state of the program's own objects."""
+        return {
+            "model": self.model.state_dict(),
+            "optimizers": [optimizer.state_dict() for optimizer in self.optimizers],
+            "others": {name: self.others[name].state_dict() for name in sorted(self.others)},
+        }
+
+    def set_program(self, state: dict[str, Any]) -> None:
+        """Restores what of_program() gave."""
         theirs = len(state["optimizers"]), sorted(state["others"])
         if theirs != (own := (len(self.optimizers), sorted(self.others))):
             raise ValueError(
                 f"the job's ranks have {theirs[0]} optimizers and the state {theirs[1]}; this one "
                 f"has {own[0]} and {own[1]}: run the same program on all ranks"
             )
-        self.wait_for_gpus()
         self.model.load_state_dict(state["model"])
         for optimizer, part in zip(self.optimizers, state["optimizers"]):
             optimizer.load_state_dict(part)
         for name, part in state["others"].items():
             self.others[name].load_state_dict(part)
-        self.model.zero_grad()
+
+    def save(self) -> bytes:
+        """Between two steps. What the ranks of a DDP have alike comes from the first one only."""
         self.wait_for_gpus()
-        self.place, self.dealer = Place(**state["place"]), Dealer(state["left"])
-        self.for_later = saved if self.place.call > self.calls else None
+        state = {"method": {name: one.state_dict() for name, one in self.of_method.items()}}
+        if not self.member.is_ddp or self.member.rank == 0:
+            state["whole"] = {
+                "place": dataclasses.asdict(self.place),
+                "held": self.held,
+                "left": self.dealer.left,
+                **self.of_program(),
+                "gradients": self.accumulated_gradients(self.place),
+            }
+        return pack(state)
+
+    def load(self, saved: bytes) -> None:
+        """Restores what save() gave on another member. Collective in this one."""
+        whole = saved
+        if self.member.is_ddp and self.member.size > 1:
+            whole = as_bytes(self.member.gather(as_tensor(b"" if self.member.rank else saved))[0])
+        self.load_parts(whole, saved)
+
+    def load_parts(self, whole: bytes, own: bytes) -> None:
+        """Of `own` only the method's state counts."""
+        self.wait_for_gpus()
+        first = unpack(whole, self.model)
+        state = first["whole"]
+        method = (first if own is whole else unpack(own, self.model))["method"]
+        self.set_program(state)
+        for name, one in self.of_method.items():
+            if name in method:
+                one.load_state_dict(method[name])
+        self.held = state["held"]
+        self.set_gradients(state["gradients"])
+        self.wait_for_gpus()
+        place = self.place = Place(**state["place"])
+        self.dealer = Dealer(state["left"])
+        is_past = place.last_step != self.last_step and 0 < self.last_step <= place.step
+        self.for_later = (whole, own) if place.call > self.calls or is_past else None

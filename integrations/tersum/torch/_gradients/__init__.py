@@ -6,6 +6,7 @@ import weakref
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
+import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from ... import _unused
@@ -16,20 +17,24 @@ from .._wrappers import (
     is_deepspeed,
     is_fsdp1,
     is_sharded,
+    left_off,
     unwrap_model,
     unwrap_optimizer,
 )
-from . import fsdp1, zero
-from . import state as _state
+from . import elastic, fsdp1, zero
 from .ddp import Gradients
+from .elastic import ElasticReducer
 from .exchange import Choice
 from .forward import Hook
 from .optimizer import attach
+from .reducer import Reducer, Source
 from .shards import Shards
+from .weights import DELTA, spec_of
 
 # Pickled models name Hook as a member of this module.
 __all__ = [
     "Hook",
+    "Reducer",
     "backend_of",
     "compress",
     "load_state_dict",
@@ -39,14 +44,13 @@ __all__ = [
 ]
 
 _Optimizer = TypeVar("_Optimizer")
-# Gradients, Shards or Partitions
-_exchanges: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+_reducers: weakref.WeakKeyDictionary[Any, Reducer] = weakref.WeakKeyDictionary()
 
 
 def _refuse(kind: str, **options: Any) -> None:
     for name, value in options.items():
         if value is not None:
-            has_own = name in ("scaler", "clip") and kind != "an elastic job"
+            has_own = name in ("scaler", "clip")
             own = ". Tersum follows its own" if has_own else ""
             raise ValueError(f"compress() takes no {name}= for {kind}: leave it out{own}")
 
@@ -56,14 +60,32 @@ def _check_model(model: Any, weights: str) -> None:
         raise ValueError(
             f"{type(model).__name__} is neither a DistributedDataParallel nor sharded with "
             "fully_shard(), FullyShardedDataParallel or DeepSpeed: wrap the model in one of them "
-            "first, or call tersum.torch.elastic() first"
+            "before compress(), or call tersum.torch.elastic() first"
         )
-    if model in _exchanges:
-        raise ValueError("compress() has been called for this model")
-    if weights and not is_sharded(model):
+    if is_compressed(model):
         raise ValueError(
-            f"weights= is for models of fully_shard(): leave it out for a {type(model).__name__}"
+            "compress() has been called for this model, perhaps by overlap(): call it before "
+            "overlap(), or close() what it has returned"
         )
+    kind = type(model).__name__
+    if weights and isinstance(model, DistributedDataParallel):
+        raise ValueError(f"weights= is for models of FSDP or DeepSpeed: leave it out for a {kind}")
+    if weights and not is_sharded(model) and spec_of(weights) not in ("", DELTA):
+        raise ValueError(
+            f'weights="{weights}" is for models of fully_shard(): a {kind} takes "{DELTA}"'
+        )
+
+
+def groups_of(model: Any) -> list[dist.ProcessGroup]:
+    """One after the other they reach the model's ranks. In a pipeline these are not all ranks."""
+    if is_sharded(model):
+        for module in filter(is_sharded, model.modules()):
+            module.reshard()
+        meshes = [p.device_mesh for p in model.parameters() if hasattr(p, "device_mesh")]
+        return list(max(meshes, key=lambda mesh: mesh.size()).get_all_groups()) if meshes else []
+    if is_fsdp1(model):
+        return [group for group in (model.process_group, fsdp1.replica_group(model)) if group]
+    return [] if is_deepspeed(model) else [model.process_group]
 
 
 def compress(
@@ -77,7 +99,8 @@ def compress(
     keep_memory: bool = True,
     check_every: int | None = None,
     weights: str = "",
-) -> None:
+    follow: bool = True,
+) -> Reducer:
     """Averages the gradients of `model` with Tersum's exchange. Call it on all ranks.
 
     model: a DistributedDataParallel, a FullyShardedDataParallel, a DeepSpeedEngine, a module that
@@ -94,9 +117,19 @@ def compress(
     keep_memory: has no effect. DDP's buckets keep the memory of gradients.
     check_every: compares hashes of the replicas every so many steps. A RuntimeError names the first
         parameter that differs.
-    weights: for fully_shard() only: a spec like "qint:bits=8" for the all-gathers of weights;
-        empty: as TERSUM_TORCH_WEIGHTS says, or dense.
+    weights: how sharded models gather their weights. "delta" sends only what has changed, without
+        loss; fully_shard() also takes a spec like "qint:bits=8". Empty: as TERSUM_TORCH_WEIGHTS
+        says, or dense.
+    follow: residuals follow clip_grad_norm_(), any GradScaler, and a rollback of model and
+        optimizer. False leaves these alone and patches nothing, as version 0.1.0 did.
+
+    The result has state_dict(), load_state_dict(), statistics() and close().
     """
+    if not isinstance(compressor, (str, Mapping)) or not isinstance(rules or {}, Mapping):
+        raise TypeError(
+            'compress() takes a spec like "preset:lean" and then rules like {"*.bias": "none"}, '
+            f"not a {type(compressor).__name__} and a {type(rules).__name__}"
+        )
     if clip is not None and not clip > 0:
         raise ValueError(f"clip={clip} is no length: take a positive number, or None")
     if check_every is not None and not (isinstance(check_every, int) and check_every > 0):
@@ -105,74 +138,73 @@ def compress(
         rules = {**compressor, **(rules or {})}
         compressor = ""
     choice = Choice(compressor, "; ".join(f"{name}={spec}" for name, spec in (rules or {}).items()))
+    if not (scaler is None or hasattr(scaler, "get_scale") or is_deepspeed(unwrap_model(model))):
+        raise TypeError(f"scaler={scaler!r}: pass the GradScaler itself")
+    given = optimizer if isinstance(optimizer, (list, tuple)) else [optimizer]
+    optimizers = [one for one in given if one is not None]
     if job := job_of(model):
-        _refuse("an elastic job", scaler=scaler, clip=clip, weights=weights or None)
-        job._compress(*choice, check_every)
-        return
+        if job._member.is_sharded:
+            _refuse("a model of fully_shard()", clip=clip)
+        elif weights:
+            raise ValueError(
+                f"weights= is for members of fully_shard(): leave it out for {job._member.kind}"
+            )
+        spec = spec_of(weights) if job._member.is_sharded else ""
+        gradients = elastic.attach(job, choice, bool(optimizers), clip, check_every)
+        return ElasticReducer(job, gradients, scaler, follow, spec)
     model = unwrap_model(model)
     _check_model(model, weights)
+    source: Source
     if isinstance(model, DistributedDataParallel):
-        given = optimizer if isinstance(optimizer, (list, tuple)) else [optimizer]
-        optimizers = [unwrap_optimizer(one) for one in given if one is not None]
-        _exchanges[model] = Gradients(model, choice, optimizers, scaler, clip, check_every)
+        optimizers = list(map(unwrap_optimizer, optimizers))
+        source = Gradients(model, choice, optimizers, scaler, clip, check_every, follow)
+        if model in left_off:
+            left_off.discard(model)
+            model.require_backward_grad_sync = model.require_forward_param_sync = True
     elif is_deepspeed(model):
         _refuse("a DeepSpeedEngine", scaler=scaler, clip=clip, check_every=check_every)
-        _exchanges[model] = zero.attach(model, choice)
+        source = zero.attach(model, choice, spec_of(weights) == DELTA)
     elif is_fsdp1(model):
         _refuse("a FullyShardedDataParallel", clip=clip, check_every=check_every)
-        _exchanges[model] = fsdp1.attach(model, choice, scaler)
-    elif scaler is None and clip is None and check_every is None:
-        _exchanges[model] = Shards(model, choice, weights)
+        source = fsdp1.attach(model, choice, scaler, weights)
     else:
-        raise ValueError(
-            "compress() works with neither scaler= nor clip= nor check_every= for models of "
-            "fully_shard(): leave them out"
-        )
+        _refuse("a model of fully_shard()", clip=clip, check_every=check_every)
+        source = Shards(model, choice, weights)
     _unused.note_exchange(compressor, rules)
+    backends = [] if choice.is_dense else list(map(backend_of, groups_of(model)))
+    reducer = _reducers[model] = Reducer(model, source, backends)
+    reducer._follow(optimizers, scaler, watches=follow and not choice.is_dense)
+    return reducer
 
 
-def exchange_of(model: Any) -> Any:
-    """What compress() has made for this model."""
-    if job_of(model):
-        raise ValueError("an elastic job saves no residuals: save the model and the optimizer")
+def is_compressed(model: Any) -> bool:
+    """Whether a DDP, FSDP or DeepSpeed model has a reducer that is not closed."""
+    return model in _reducers and not _reducers[model].is_closed
+
+
+def reducer_of(model: Any) -> Reducer:
+    """What compress() has returned for this model."""
+    if job := job_of(model):
+        return job._reducer or ElasticReducer(job)
     model = unwrap_model(model)
-    if model not in _exchanges:
+    if model not in _reducers:
         raise ValueError("tersum.torch.compress() has not been called for this model")
-    return _exchanges[model]
+    return _reducers[model]
 
 
 def statistics(model: Any) -> dict[str, int]:
-    """Counters of this rank. Waits for gradients in flight.
-
-    steps: backward passes whose gradients were exchanged.
-    sent_bytes: what this rank has sent of gradients and sharded weights, compressed or not.
-    dense_bytes: what it would have sent without compress().
-    bypassed_bytes: the part of both that no compressor gets, such as sparse gradients.
-    link_sent_bytes, link_dense_bytes: the parts of both that go to other hosts. Compare these where
-        hosts have several ranks: inside a host gradients are added up dense.
-    """
-    if job := job_of(model):
-        return {**job._native.statistics(), "bypassed_bytes": 0}
-    counters: dict[str, int] = exchange_of(model).statistics()
-    return counters
+    """statistics() of the model's reducer, also of one that the launcher has made."""
+    return reducer_of(model).statistics()
 
 
 def state_dict(model: Any, all_ranks: bool = False) -> dict[str, Any]:
-    """What compression has left over for later steps. Call it on all ranks, between steps.
-
-    Each rank has its own: save all of them, as torch.distributed.checkpoint does. With
-    all_ranks=True every rank gets the state of all, so one file is enough.
-    """
-    return _state.save(exchange_of(model), all_ranks)
+    """state_dict() of the model's reducer. It has no key for clipping until that has happened."""
+    return reducer_of(model)._state_dict(all_ranks, has_fixed_keys=False)
 
 
 def load_state_dict(model: Any, state: Any) -> None:
-    """Restores what state_dict() gave, by names of parameters. Call it on all ranks.
-
-    state: this rank's; or that of all ranks, as state_dict(all_ranks=True) or a list of all ranks'
-        states. The latter also serve another number of ranks.
-    """
-    _state.load(exchange_of(model), state)
+    """load_state_dict() of the model's reducer."""
+    reducer_of(model).load_state_dict(state)
 
 
 def overlap(optimizer: _Optimizer, model: Any) -> _Optimizer:
@@ -186,12 +218,19 @@ def overlap(optimizer: _Optimizer, model: Any) -> _Optimizer:
         optimizers, with overlap() or without.
     """
     model = unwrap_model(model)
+    if job_of(model):
+        raise ValueError(
+            "overlap() updates layers one by one, and a step of an elastic job counts whole or not "
+            "at all: leave overlap() out"
+        )
     if not isinstance(model, DistributedDataParallel):
-        raise ValueError(f"overlap() needs a DistributedDataParallel, not a {type(model).__name__}")
+        raise ValueError(
+            f"overlap() needs a DistributedDataParallel, not a {type(model).__name__}: wrap a "
+            "plain model with fixed ranks in one, or leave overlap() out"
+        )
     inner = unwrap_optimizer(optimizer)
-    if model not in _exchanges:
-        compress(model, optimizer=inner)
-    gradients = _exchanges[model]
+    reducer = _reducers[model] if is_compressed(model) else compress(model, optimizer=inner)
+    gradients = reducer._source
     assert isinstance(gradients, Gradients)
     attach(inner, optimizer, gradients.overlapped())
     return optimizer

@@ -53,7 +53,7 @@ def _common_momentum(optimizers: Sequence[Optimizer], parameters: Sequence[Tenso
 
 
 class Average:
-    """The exchange of a model, and what belongs to its residuals: momentum and the loss scale."""
+    """The exchange of a model, and what belongs to its residuals: momentum."""
 
     def __init__(
         self,
@@ -61,13 +61,11 @@ class Average:
         names: Mapping[Tensor, str],
         dtypes: Mapping[Tensor, torch.dtype],
         optimizers: Sequence[Optimizer],
-        scaler: Any,
     ) -> None:
         """Makes a provisional plan for the gradients of `dtypes`. Collective."""
         self.exchange = exchange
-        self.scale: float | None = None
         self.lengths: Lengths | None = None  # of this step, if somebody wants them
-        self._names, self._scaler = names, scaler
+        self._names = names
         self._momentum = _common_momentum(optimizers, list(dtypes))
         self._declared: list[Declared] = []
         self._arrivals: list[Arrival] = []
@@ -113,6 +111,12 @@ class Average:
         like = {one.name: self._zeros(one) for one in self._declared if one.name in momenta}
         return Velocities(momenta, like)
 
+    def follow_cycle(self, optimizers: Sequence[Optimizer]) -> None:
+        """Before plan(). OneCycleLR or CyclicLR may have set another momentum by now."""
+        groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+        if self._momentum and any("max_momentum" in group for group in groups):
+            self._momentum = _common_momentum(optimizers, list(self.index)) or self._momentum
+
     def plan(self, dtypes: Mapping[Tensor, torch.dtype], places: Mapping[Tensor, int]) -> None:
         """Replaces the provisional plan, before the first submit(). Collective."""
         self._plan(dtypes, places)
@@ -127,8 +131,13 @@ class Average:
     def leave_momentum(self) -> None:
         """Starts anew, with the momentum that specs name and no other. Collective."""
         self._momentum = 0.0
+        self.reset()
+
+    def reset(self) -> None:
+        """Drops residuals and velocities. Collective."""
         self.exchange.forget()
-        self.exchange.plan(self._declared)
+        self.exchange.plan([])
+        self.exchange.plan(self._declared, momentum=self._momentum)
         self._velocities = self._make_velocities()
 
     def submit(self, parts: Sequence[Part]) -> Arrival:
@@ -154,11 +163,7 @@ class Average:
     def end_submits(self) -> None:
         """The other gradients have no values in this step, on any rank."""
         if 0 < len(self._submitted) < len(self._declared):
-            if self.exchange.device.type == "cpu":
-                self.exchange.skip_rest()
-            else:
-                rest = [i for i in range(len(self._declared)) if i not in self._submitted]
-                self._submit(rest, [self._zeros(self._declared[i]) for i in rest])
+            self.exchange.skip_rest()
         self._submitted = set()
 
     def wait(self) -> None:
@@ -168,15 +173,6 @@ class Average:
         self._arrivals = []
         self._velocities.end_step()
 
-    def follow_scaler(self) -> None:
-        """Gives what is left over the scaler's present scale. After wait()."""
-        if self._scaler is None or not self.exchange.remembers:
-            return
-        scale = self._scaler.get_scale()
-        if self.scale is not None and scale != self.scale:
-            self.scale_residuals(scale / self.scale)
-        self.scale = scale
-
     def scale_residuals(self, factor: float) -> None:
         """Multiplies what is left over. After wait()."""
         self.exchange.scale_residuals(factor)
@@ -185,14 +181,11 @@ class Average:
     def save(self) -> tuple[Tensor, dict[str, Tensor]]:
         """This rank's residuals, and the velocities that all ranks have. In host memory."""
         self.wait()
-        if self.scale is not None:
-            self.follow_scaler()
         last = self._velocities.last
         return self.exchange.save(), {name: one.to("cpu", copy=True) for name, one in last.items()}
 
     def load(self, saved: list[Tensor], velocities: Mapping[str, Tensor]) -> None:
-        """Restores what save() gave. The scaler is expected to get its own state of then."""
+        """Restores what save() gave."""
         self.wait()
         self.exchange.load(saved)
         self._velocities.load(velocities)
-        self.scale = None

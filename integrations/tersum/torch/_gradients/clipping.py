@@ -63,6 +63,7 @@ class Clipping:
     """Call limit() before the framework clips, and factor_of_residuals() after it."""
 
     lengths: Lengths
+    is_resumed = False  # without what save() gives: the next step counts as a usual one
     _bound: float  # of the length of this step's gradient
     _arrived: float
     _to_norm: float  # the framework's lengths over ours
@@ -74,6 +75,11 @@ class Clipping:
         self._backends = backends
         self._bound = self._arrived = 0.0
         self.load(None)
+
+    @property
+    def has_history(self) -> bool:
+        """Whether it knows of a step that the framework has clipped, or left as it was."""
+        return bool(self._factors)
 
     def _factor(self, longest: float) -> float:
         """By which this step's gradient has to be shortened."""
@@ -101,6 +107,8 @@ class Clipping:
         if not all(0 < one < math.inf for one in (self._bound, self._arrived, norm, longest)):
             return 1.0
         self._to_norm = norm / self._arrived
+        if self.is_resumed and not self._factors:
+            self._factors, self._lowest = [self._factor(longest)], self._factor(longest)
         factor, usual = self._factor(longest), self._usual()
         earlier = [] if factor > usual * _UNUSUAL else self._factors
         self._factors = [*earlier, factor][-_REMEMBERED:]

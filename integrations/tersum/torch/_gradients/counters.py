@@ -86,6 +86,7 @@ class Counters:
 
     def __init__(self) -> None:
         self._sums: dict[str, float] = dict.fromkeys(NAMES, 0.0)
+        self.link_weight_bytes = 0.0  # those of link_sent_bytes that were dense weights
 
     def count_dense(self, spread: Spread, size: float) -> None:
         """Bytes that no compressor gets."""
@@ -94,6 +95,11 @@ class Counters:
         self._sums["link_sent_bytes"] += size * spread.of_group
         self.count_replaced(spread, size)
 
+    def count_dense_weights(self, spread: Spread, size: float) -> None:
+        """count_dense() for an all-gather of weights."""
+        self.count_dense(spread, size)
+        self.link_weight_bytes += size * spread.of_group
+
     def count_replaced(self, spread: Spread, size: float) -> None:
         """Bytes that PyTorch would have sent."""
         self._sums["dense_bytes"] += size
@@ -101,8 +107,12 @@ class Counters:
 
     def count_sent(self, spread: Spread, size: float) -> None:
         """Bytes that Tersum has sent in their place, unless an exchange counts them."""
+        self.count_measured(size, size * spread.once)
+
+    def count_measured(self, size: float, on_link: float) -> None:
+        """The same, where the part that has left the host is known."""
         self._sums["sent_bytes"] += size
-        self._sums["link_sent_bytes"] += size * spread.once
+        self._sums["link_sent_bytes"] += on_link
 
     def count_ended(self, exchanges: Iterable[Exchange]) -> None:
         """What exchanges have sent that will not be asked again."""

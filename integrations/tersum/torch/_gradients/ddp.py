@@ -7,6 +7,7 @@ on Tersum's threads, no GPU stream waits, and errors reach the caller of backwar
 
 from __future__ import annotations
 
+import contextlib
 import warnings
 import weakref
 from collections.abc import Callable, Sequence
@@ -20,7 +21,7 @@ from torch.optim import Optimizer
 
 from ... import _momentum, _torch_private
 from .. import _groups
-from .accumulation import AccumulationWatch
+from .accumulation import AccumulationWatch, DiscardWatch
 from .average import Average, Part
 from .clipping import Lengths
 from .counters import Counters, Hosts, all_reduce_bytes
@@ -28,38 +29,19 @@ from .exchange import Choice, Exchange
 from .forward import Hook, Order
 from .in_flight import Overlap
 from .replicas import compare_replicas
+from .tap import Early, communicate, refuse_unsupported, tap_of, trained_parameters
 
-
-def _communicate(state: Hook, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
-    future: torch.futures.Future[Tensor] = state(bucket)
-    return future
-
-
-_communicate.__annotations__ = {}  # DDP compares them with classes, and these are strings
-
-
-def _refuse_unsupported(model: DistributedDataParallel) -> None:
-    if model.mixed_precision is not None:
-        raise ValueError(
-            "DistributedDataParallel(mixed_precision=...) has a communication hook of its own: use "
-            "torch.autocast, or parameters of 16 bits"
-        )
-    if _torch_private.uses_python_reducer(model) or not hasattr(model, "reducer"):
-        raise ValueError(
-            "compress() needs DDP's buckets: leave out optimize_ddp='python_reducer', and delay "
-            "the all-reduce of some parameters at most"
-        )
-    if model.is_multi_device_module:
-        raise ValueError("compress() needs a model on one device: use a process for each GPU")
+_communicate = communicate  # pickled models name it as a member of this module
 
 
 def _reduced_parameters(model: DistributedDataParallel) -> dict[Tensor, bool]:
     """Those that DDP reduces, unless some were frozen since. True: the gradient is sparse."""
     found: dict[Tensor, bool] = {}
+    trained = trained_parameters(model)
     for prefix, module in model.module.named_modules():
         has_table = isinstance(module, (torch.nn.Embedding, torch.nn.EmbeddingBag))
         for name, parameter in module.named_parameters(recurse=False):
-            if parameter.requires_grad and f"{prefix}.{name}" not in model.parameters_to_ignore:
+            if parameter in trained and f"{prefix}.{name}" not in model.parameters_to_ignore:
                 found.setdefault(parameter, has_table and bool(module.sparse))
     return found
 
@@ -80,12 +62,15 @@ class _Step:
         self.is_overlapped = False
         self.factor = 1.0
         self.buckets_left: int | None = None  # where DDP does not say which is the last
-        self.held: list[Part] = []  # until there is a plan
+        self.longest: float | None = None  # of a parameter's gradient
+        self.held: list[Part] = []  # until there is a plan, or it is known that a rank uses them
+        self.early: set[Tensor] = set()  # handed over before their buckets
+        self.rebuilt: list[Part] | None = None  # all parts, if their places will stay
         self.bypasses: list[dist.Work] = []
 
 
 class Gradients:
-    """What compress() makes for a DistributedDataParallel. It does not keep that alive."""
+    """The Source of a DistributedDataParallel. It does not keep that alive."""
 
     def __init__(
         self,
@@ -95,34 +80,45 @@ class Gradients:
         scaler: Any,
         clip: float | None,
         check_every: int | None,
+        follows: bool,
     ) -> None:
-        _refuse_unsupported(model)
+        refuse_unsupported(model)
         self.group = model.process_group
         self._model: Any = weakref.proxy(model)
         self._backend = _groups.backend_of(self.group)
-        self._optimizers, self._clip, self._check_every = optimizers, clip, check_every
+        self._optimizers, self._check_every = optimizers, check_every
+        self._scaler, self._clip, self._follows = scaler, clip, follows
         self._names: dict[Tensor, str] = {p: name for name, p in model.module.named_parameters()}
         self._reduced = _reduced_parameters(model)
-        self._first_buckets = _torch_private.first_bucket_count(model)
         self._average = Average(
             Exchange(self._backend, choice, model.device),
             self._names,
             {p: p.dtype.to_real() for p, is_sparse in self._reduced.items() if not is_sparse},
             optimizers,
-            scaler,
         )
-        model.register_comm_hook(Hook(self._on_bucket), _communicate)
-        model.register_forward_pre_hook(Hook(torch.compiler.disable(self._name_unused)))
-        self._order: Order | None = Order(model.module)  # None once there is a plan
+        tap = tap_of(model)
+        self._tap: Any = weakref.proxy(tap)
+        tap.on_bucket = self._on_bucket
+        self._hooks = [
+            model.register_forward_pre_hook(Hook(torch.compiler.disable(self._name_unused))),
+            model.register_forward_hook(Hook(torch.compiler.disable(self._after_forward))),
+        ]
+        self._order: Order | None = tap.watch_order()  # None once there is a plan
+        self._usage = tap.watch_usage() if self._average.exchange.remembers else None
+        if self._usage is None:
+            tap.end_usage()
         self._needed: dict[torch.nn.Module, list[Tensor]] = {}
-        self._frozen = [p for p in self._names if not p.requires_grad]
+        self._frozen = [p for p in self._names if p not in trained_parameters(model)]
         self._overlap: Overlap | None = None
+        self._early: Early | None = None
         self._watch: AccumulationWatch | None = None
+        self._discards: DiscardWatch | None = None
         self._step: _Step | None = None
         self._steps, self._was_static, self._counters = 0, False, Counters()
         self._spread = Hosts().ask(self.group)
-        self.before_step: Callable[[], None] = lambda: None  # before a step changes the residuals
-        self.lengths_of_pass: Callable[[], Lengths | None] = lambda: None
+        self.has_scaler = scaler is not None
+        # Before a backward pass changes the residuals. It says where to add its lengths.
+        self.before_pass: Callable[[], Lengths | None] = lambda: None
 
     def overlapped(self) -> Overlap:
         """From now on gradients stay in flight beyond the backward pass."""
@@ -141,21 +137,42 @@ class Gradients:
                 "each step: DistributedDataParallel(..., find_unused_parameters=True)"
             )
 
+    def _after_forward(self, model: DistributedDataParallel, *_: Any) -> None:
+        if self._early is None or self._step is not None or not torch.is_grad_enabled():
+            return
+        self._early.stop()
+        if model.require_backward_grad_sync and _torch_private.may_copy_early(model):
+            self._early.start()
+
+    def _on_early(self, parts: list[Part]) -> None:
+        step = self._step or self._begin()
+        step.early.update(part.parameter for part in parts)
+        self._take(step, parts)
+
+    @torch.no_grad()
+    def _take(self, step: _Step, parts: list[Part]) -> None:
+        size = sum(part.values.nbytes for part in parts)
+        self._counters.count_replaced(self._spread, all_reduce_bytes(size, self._backend.size()))
+        ready: list[Part] = []
+        for part in parts:
+            self._weigh(step, part.values)
+            is_used = self._usage is None or part.parameter in self._usage.used
+            (ready if is_used and self._order is None else step.held).append(part)
+        self._submit(step, ready)
+
     def _on_bucket(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
         step = self._step or self._begin()
         buffer, parameters = bucket.buffer(), bucket.parameters()
         known = self._average.index if self._order is None else self._names
-        with torch.no_grad():
-            if buffer.is_sparse or not all(parameter in known for parameter in parameters):
-                self._bypass(step, buffer)
-            else:
-                parts = _split(buffer, parameters)
-                for part in parts:
-                    self._weigh(step, part.values)
-                if self._order is None:
-                    self._submit(step, parts)
-                else:
-                    step.held += parts
+        if buffer.is_sparse or not all(parameter in known for parameter in parameters):
+            self._bypass(step, buffer)
+        else:
+            parts = _split(buffer, parameters)
+            if self._early is not None:
+                self._early.leave(parts[0])
+            if step.rebuilt is not None:
+                step.rebuilt += parts
+            self._take(step, [part for part in parts if part.parameter not in step.early])
         if step.buckets_left is not None:
             step.buckets_left -= 1
         if step.buckets_left == 0 or (bucket.is_last() and step.ends_in_hook):
@@ -168,7 +185,6 @@ class Gradients:
 
     def _begin(self) -> _Step:
         self._average.exchange.members.require_same()
-        self.before_step()
         model, step = self._model, _Step()
         if self._overlap is not None:
             step.is_overlapped = self._overlap.begin() and self._order is None
@@ -176,7 +192,7 @@ class Gradients:
         # all of them the index 0.
         if model.static_graph and not self._was_static:
             if step.is_active and not _torch_private.has_rebuilt_buckets(model):
-                step.buckets_left = self._first_buckets
+                step.buckets_left = self._tap.first_buckets
             step.ends_in_hook = self._was_static = True
         # Ranks that have run out of inputs make our collectives before DDP's own, so all must.
         if _torch_private.is_under_join(model) and not model.skip_all_reduce_unused_params:
@@ -184,10 +200,14 @@ class Gradients:
         if model.skip_all_reduce_unused_params and not step.ends_in_hook:
             _torch_private.after_backward(self._end)  # the last bucket may never come
         self._average.wait()
-        self._average.follow_scaler()
-        self._average.lengths = self.lengths_of_pass()
+        self._average.lengths = self.before_pass()
+        if self._clip is not None:
+            scale = 1 if self._scaler is None else self._scaler.get_scale()
+            step.longest = self._clip / self._backend.size() ** 0.5 * scale
+        if self._early is None and _torch_private.has_rebuilt_buckets(model):
+            step.rebuilt = [] if _torch_private.may_copy_early(model) else None
         if self._watch is not None and self._watch.has_seen():
-            self._leave_momentum(self._watch)
+            self._leave_momentum()
         if self._steps == 3 and self._backend.rank() == 0:
             self._warn_if_too_coarse()
         if _torch_private.divides_by_active_ranks(model):
@@ -197,8 +217,7 @@ class Gradients:
         self._step = step
         return step
 
-    def _leave_momentum(self, watch: AccumulationWatch) -> None:
-        watch.remove()
+    def _leave_momentum(self) -> None:
         self._watch = None
         self._average.leave_momentum()
         warnings.warn(
@@ -210,10 +229,9 @@ class Gradients:
 
     def _weigh(self, step: _Step, values: Tensor) -> None:
         """Clips before error feedback: what that holds back must not be cut off when it arrives."""
-        if self._clip is not None:
-            longest = self._clip / self._backend.size() ** 0.5 * (self._average.scale or 1)
+        if step.longest is not None:
             wide = torch.promote_types(values.dtype, torch.float32)
-            values.mul_((longest / torch.linalg.vector_norm(values, dtype=wide)).clamp(max=1))
+            values.mul_((step.longest / torch.linalg.vector_norm(values, dtype=wide)).clamp(max=1))
         if step.factor != 1:
             values.mul_(step.factor)
 
@@ -226,6 +244,7 @@ class Gradients:
         for optimizer in self._optimizers:
             _momentum.warn_if_too_coarse(optimizer, counters)
 
+    @torch.no_grad()
     def _bypass(self, step: _Step, buffer: Tensor) -> None:
         """An ordinary all-reduce, for what no compressor takes."""
         ranks, spread = self._backend.size(), self._spread.by_tersum()
@@ -236,14 +255,13 @@ class Gradients:
             self._weigh(step, rows.values())
             if rows is not buffer:
                 buffer.copy_(rows)
+            _groups.sum_sparse(self._backend, buffer.div_(ranks))
         else:
             self._counters.count_dense(spread, all_reduce_bytes(buffer.nbytes, ranks))
             self._weigh(step, buffer)
-        step.bypasses.append(self._backend.allreduce([buffer.div_(ranks)]))
+            step.bypasses.append(_groups.start(self._backend, "all_reduce", buffer.div_(ranks)))
 
     def _submit(self, step: _Step, parts: list[Part]) -> None:
-        size = sum(part.values.nbytes for part in parts)
-        self._counters.count_replaced(self._spread, all_reduce_bytes(size, self._backend.size()))
         if self._overlap is not None and step.is_overlapped:
             for part in parts:
                 self._overlap.started(part, self._average.submit([part]))
@@ -260,11 +278,24 @@ class Gradients:
         own = {parameter: place for place, parameter in enumerate(forward)}
         places = torch.tensor([own.get(parameter, 0) for parameter in self._names], device="cpu")
         _groups.broadcast(self._backend, places)
+        if self._follows:
+            self._average.follow_cycle(self._optimizers)
         self._average.plan(dtypes, dict(zip(self._names, places.tolist())))
         self._frozen = [parameter for parameter in self._frozen if parameter not in dtypes]
         if parameters := self._average.with_momentum():
             self._watch = AccumulationWatch(self._backend, parameters)
-            weakref.finalize(self, self._watch.remove)
+        if self._average.exchange.remembers and dtypes and self._backend.rank() == 0:
+            self._discards = DiscardWatch(next(iter(dtypes)))
+
+    def _used_by_any(self, parts: list[Part]) -> list[Part]:
+        """DDP ignores the results of the others. So these stay out, and their residuals wait."""
+        if self._usage is None:
+            return parts
+        flags = torch.tensor([p in self._usage.used for p in self._names], device="cpu")
+        self._usage.used.clear()
+        _groups.all_reduce(self._backend, flags, "max")
+        used = {parameter for parameter, flag in zip(self._names, flags.tolist()) if flag}
+        return [part for part in parts if part.parameter in used]
 
     def _end(self) -> None:
         step, self._step = self._step, None
@@ -272,8 +303,12 @@ class Gradients:
         if self._order is not None:
             order, self._order = self._order, None
             self._plan(order, step.held)
-            self._submit(step, step.held)
+        self._submit(step, self._used_by_any(step.held))
         self._average.end_submits()
+        if self._early is not None:
+            self._early.stop()
+        elif step.rebuilt:
+            self._early = Early(step.rebuilt, self._on_early)
         self._steps += 1
         delayed = sum(
             parameter.nbytes for parameter in _torch_private.delayed_parameters(self._model)
@@ -287,6 +322,8 @@ class Gradients:
             self._average.wait()
         if self._watch is not None:
             self._watch.end_step()
+        if self._discards is not None:
+            self._discards.end_step(step.is_overlapped or self.has_scaler)
         self._check(step)
 
     def _check(self, step: _Step) -> None:
@@ -325,6 +362,24 @@ class Gradients:
         """Multiplies what is left over. Between steps."""
         self._average.wait()
         self._average.scale_residuals(factor)
+
+    def reset(self) -> None:
+        """Drops what is left over. Collective."""
+        self._average.wait()
+        self._average.reset()
+
+    def close(self) -> None:
+        """Leaves the buckets to DDP's process group."""
+        if self._overlap is not None:
+            self._overlap.close()
+        if self._order is not None:
+            self._order.end()
+        for hook in self._hooks:
+            hook.remove()
+        self._early = self._usage = self._watch = self._discards = None
+        with contextlib.suppress(ReferenceError):
+            self._tap.on_bucket = None
+            self._tap.end_usage()
 
     def residuals(self) -> Tensor:
         """The bytes of save(). Another thread may call it between steps."""

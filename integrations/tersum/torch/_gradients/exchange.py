@@ -1,21 +1,24 @@
-"""The library's exchange, with a plan that may change."""
+"""The library's exchange for tensors, with a plan that may change."""
 
 from __future__ import annotations
 
 import functools
 import logging
-import struct
-import sys
+import math
 from collections import Counter
-from collections.abc import Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 import torch
-import torch.distributed as dist
+from torch import Tensor
 
-from .._groups import Backend, Members, all_reduce
-
-_HEADER_BYTES = 64  # of a checkpoint
+from ... import _devices, _unused
+from ..._arrays import Array
+from ..._exchange import checkpoint as _checkpoint
+from ..._exchange.kept import KeptExchange, Options, Planned
+from ..._tensors import ELEMENT_TYPES, array_of
+from .._errors import translated
+from .._groups import Backend, Members, Pending, all_reduce, compiled
 
 
 class Choice(NamedTuple):
@@ -23,6 +26,15 @@ class Choice(NamedTuple):
 
     compressor: str
     rules: str
+
+    @property
+    def is_dense(self) -> bool:
+        """Whether every gradient travels as it is."""
+        if self.rules or _unused.is_lossy("TERSUM_COMPRESSOR_RULES"):
+            return False
+        if self.compressor:
+            return self.compressor == "none"
+        return not _unused.is_lossy("TERSUM_COMPRESSOR")
 
 
 class Declared(NamedTuple):
@@ -35,59 +47,23 @@ class Declared(NamedTuple):
     owner: int = -1  # the only rank that gets the result; -1: all do
 
 
-class Header(NamedTuple):
-    """What a saved exchange says about itself."""
-
-    rank: int
-    size: int
-    hosts: int  # how many, if they kept the residuals
-    sums: bool
-
-    @classmethod
-    def of(cls, saved: torch.Tensor) -> Header:
-        """Reads the start of `saved`, without checking it: loading does that."""
-        layout = struct.Struct("=24xQQQQ")
-        start = saved.cpu().flatten()[: layout.size].view(torch.uint8).tolist()
-        rank, size, hosts, sums = layout.unpack_from(bytes(start).ljust(layout.size, b"\0"))
-        return cls(rank, size, hosts, bool(sums))
+def _bytes_of(saved: Tensor) -> Array:
+    if saved.layout != torch.strided or saved.dtype != torch.uint8:
+        raise ValueError("the saved state of an exchange is a dense tensor of uint8")
+    return array_of(saved.cpu().contiguous())
 
 
-def residuals_in(saved: torch.Tensor, length: int) -> dict[str, torch.Tensor]:
-    """What a rank had yet to add to the sums of its gradients of this length, by their names.
+@translated()
+def about(saved: Tensor) -> _checkpoint.About:
+    """What a saved exchange says about itself. Raises if it is damaged."""
+    return _checkpoint.about(_bytes_of(saved))
 
-    It reads formats 3 to 5 of checkpoint_format.hpp; Exchange.check() finds damage.
-    """
-    saved, header = saved.cpu(), Header.of(saved)
 
-    def word(data: torch.Tensor, at: int) -> int:
-        return int.from_bytes(bytes(data[at : at + 8].tolist()), sys.byteorder)
-
-    magic = bytes(saved[:8].tolist())
-    fields = {b"tersumc3": 3, b"tersumc4": 4, b"tersumc5": 4}.get(magic)
-    if fields is None:
-        raise ValueError("this is no state that this release can read: update Tersum")
-    if header.hosts and magic != b"tersumc5":
-        raise ValueError(
-            "the GPUs of a host shared their residuals when the state was saved: go on with the "
-            "same ranks on each host, or without this state"
-        )
-    parts: list[torch.Tensor] = []
-    of_hosts, at = set(), _HEADER_BYTES
-    while at < len(saved):
-        is_of_host, size = divmod(word(saved, at), 1 << 63)
-        if is_of_host:
-            of_hosts.add(len(parts) // fields)
-        parts.append(saved[at + 8 : at + 8 + size])
-        at += 8 + size
-    found: dict[str, torch.Tensor] = {}
-    for i, (name, own, of_sums) in enumerate(zip(*(parts[field::fields] for field in range(3)))):
-        ranks = header.size / header.hosts if i in of_hosts and not header.sums else 1
-        for part, weight in (own, ranks), (of_sums, 1 if header.sums else header.size):
-            if (word(part, 0), word(part, 8)) == (1, length):  # other states are no residuals
-                values = part[16 : 16 + 4 * length].clone().view(torch.float32)
-                key = bytes(name.tolist()).decode()
-                found[key] = values.mul_(weight).add_(found.get(key, 0.0))
-    return found
+@translated()
+def residuals_in(saved: Tensor) -> dict[str, Tensor]:
+    """What a rank had yet to add to its gradients, by their names. In host memory."""
+    found = _checkpoint.residuals_in(_bytes_of(saved))
+    return {name: torch.frombuffer(one, dtype=torch.float32) for name, one in found.items()}
 
 
 @functools.cache  # a sharded model has many exchanges
@@ -104,22 +80,66 @@ def _release_cached_memory(device: torch.device) -> None:
         torch.get_device_module(device).empty_cache()
 
 
-class Exchange:
-    """Keeps residuals and counters when the gradients turn out to be other than expected."""
+def _planned(one: Declared, device: torch.device) -> Planned:
+    if not one.dtype.is_floating_point or one.dtype not in ELEMENT_TYPES:
+        raise ValueError(f"{one.name}: gradients of {one.dtype} are not supported")
+    kind = tuple(one.shape), ELEMENT_TYPES[one.dtype], one.position
+    return Planned(one.name, *kind, device.type != "cpu", one.owner)
 
-    def __init__(
-        self, backend: Backend, choice: Choice, device: torch.device, by_host: bool = True
-    ) -> None:
-        """by_host: False keeps each rank's residuals apart from those of its host's others."""
-        self._by_host = by_host
+
+def _memory_of(tensor: Tensor, declared: Declared, device: torch.device) -> Array:
+    """ValueError unless `tensor` is what was declared."""
+    name, count, dtype = declared.name, math.prod(declared.shape), declared.dtype
+    if (tensor.device, tensor.dtype, tensor.numel()) != (device, dtype, count):
+        raise ValueError(
+            f"gradient {name} has {tensor.numel()} elements of {tensor.dtype} on "
+            f"{tensor.device}, but the exchange was made for {count} of {dtype} on {device}"
+        )
+    if tensor.layout != torch.strided or not tensor.is_contiguous() or tensor.is_neg():
+        raise ValueError(f"gradient {name} is not a dense, contiguous tensor")
+    end = (int(tensor.storage_offset()) + count) * dtype.itemsize
+    if count and not (tensor.data_ptr() and end <= tensor.untyped_storage().nbytes()):
+        raise ValueError(f"gradient {name} has no memory for its elements")
+    return array_of(tensor)
+
+
+class _FlightEntry:
+    """Of the present step, in the flight recorder."""
+
+    def __init__(self, backend: Backend, gradients: int) -> None:
+        self._backend, self._gradients = backend, gradients
+        self._end: Callable[[bool], None] | None = None
+        self.unsubmitted = self._unfinished = 0
+
+    def count_submitted(self, gradients: int) -> None:
+        if not self.unsubmitted:
+            self._finish()
+            self._end, self.unsubmitted = self._backend.begin_flight_entry(), self._gradients
+        self.unsubmitted -= gradients
+        self._unfinished += 1
+
+    def count_finished(self) -> None:
+        self._unfinished -= 1
+        if not (self.unsubmitted or self._unfinished):
+            self._finish()
+
+    def _finish(self) -> None:
+        end, self._end = self._end, None
+        if end is not None:
+            end(False)
+
+
+class Exchange:
+    """A KeptExchange of a process group. What reads or changes state ends the step first."""
+
+    def __init__(self, backend: Backend, choice: Choice, device: torch.device) -> None:
         self._next_step: int | None = None  # of set_step(), until the library has it
         self._backend, self._choice, self.device = backend, choice, device
         self.members = Members(backend, "wrap the model anew, and call compress() for the new one")
         self._plan: tuple[list[Declared], bool, float] = ([], False, 0.0)
-        self._native: Any = None
-        self._loaded: list[torch.Tensor] = []  # until the next step, for a new plan
-        self._has_run = False
-        self._earlier: Counter[str] = Counter()
+        self._kept = KeptExchange()
+        self.loaded_step = 0  # that of the state which load() got last
+        self._entry = _FlightEntry(backend, 0)
 
     @property
     def sums(self) -> bool:
@@ -129,100 +149,115 @@ class Exchange:
     @property
     def has_state(self) -> bool:
         """Whether a step or load() has left something that a new plan must take over."""
-        return self._has_run or bool(self._loaded)
+        return self._kept.has_state
 
     @property
     def remembers(self) -> bool:
         """Whether a compressor of the plan keeps something between steps, such as residuals."""
-        return bool(self._native and self._native.has_state())
+        return self._kept.remembers
 
     def set_step(self, step: int) -> None:
         """The next step draws the random numbers of this one. Between steps."""
         self._next_step = step
 
     def _pass_step_on(self) -> None:
-        if self._next_step is not None and self._native:
-            self._native.set_step(self._next_step)
+        if self._next_step is not None and self._kept.gradients:
+            self._kept.set_step(self._next_step)
 
+    @translated()
     def plan(self, gradients: list[Declared], sums: bool = False, momentum: float = 0.0) -> None:
         """Collective, unless the plan is the present one. Between steps."""
-        from .. import _extension
-
         self.members.require_same()
         if (gradients, sums, momentum) == self._plan:
             return
-        saved = self._loaded or ([self._native.save()] if self._has_run else [])
-        self._earlier = self.counters()
-        self._native = None  # the residuals of two plans may not fit into a GPU
-        self._plan, self._loaded, self._has_run = (gradients, sums, momentum), [], False
-        if gradients:
+        planned = [_planned(one, self.device) for one in gradients]
+        if planned:
+            _devices.check_device(torch.empty(0, device=self.device))
             _release_cached_memory(self.device)
-            self._native = _extension.Exchange(
-                self._backend, gradients, self.device, *self._choice, sums, momentum, self._by_host
-            )
-            if saved:
-                self._native.load(saved)
-                self._loaded = saved
+        else:
+            self.forget()
+        self._kept.release()
+        self._plan, self._entry = ([], sums, momentum), _FlightEntry(self._backend, len(planned))
+        options = Options(*self._choice, sums, momentum, by_host=True)
+        with _devices.on_device(self.device):
+            self._kept.replan(self._backend.communicator, planned, options)
+        self._kept.restore()
+        self._plan = gradients, sums, momentum
 
     def forget(self) -> None:
         """Lets the next plan start without residuals."""
-        self._loaded, self._has_run = [], False
+        self._kept.forget()
+
+    @translated()
+    def reset(self) -> None:
+        """Drops all that compressors remember, and counts the steps from 0. On all ranks."""
+        self._kept.reset()
 
     def momenta(self) -> dict[str, float]:
         """The momentum that each gradient's compressor applies."""
-        momenta = self._native.momenta() if self._native else []
-        return {gradient.name: momentum for gradient, momentum in zip(self._plan[0], momenta)}
+        return self._kept.momenta()
 
-    def submit(self, indices: Sequence[int], gradients: Sequence[torch.Tensor]) -> dist.Work:
+    def submit(self, indices: Sequence[int], gradients: Sequence[Tensor]) -> Pending:
         """Starts to replace contiguous `gradients` by their results."""
         self.members.require_same()
-        self._pass_step_on()
-        self._loaded, self._has_run, self._next_step = [], True, None
-        work: dist.Work = self._native.submit(indices, gradients, gradients[0])
-        return work
+        bucket = {
+            index: _memory_of(one, self._plan[0][index], self.device)
+            for index, one in zip(indices, gradients, strict=True)
+        }
+        stream = mark = None
+        if self.device.type != "cpu":
+            stream = _devices.handle_of(_devices.current_stream(self.device))
+            mark = compiled() and compiled().mark_exchange()
+        with translated():
+            self._pass_step_on()
+            work = self._kept.submit(bucket, stream)
+        self._next_step = None
+        if mark:
+            mark.keep_until(work._handle.value)
+        self._entry.count_submitted(len(bucket))
+        return Pending(work, self._entry.count_finished)
 
+    @translated()
     def skip_rest(self) -> None:
-        """The other gradients have no values in this step. In host memory only."""
-        self._native.skip_rest()
+        """The other gradients have no values in this step. Their residuals wait."""
+        self._kept.skip_rest()
+        self._entry.unsubmitted = 0
 
+    @translated()
     def scale_residuals(self, factor: float) -> None:
         """Multiplies what is left over. Between steps."""
-        if self._native:
-            self._native.scale_residuals(factor)
-            self._loaded, self._has_run = [], True
+        self._kept.scale_residuals(factor)
 
-    def save(self) -> torch.Tensor:
+    @translated()
+    def save(self) -> Tensor:
         """This rank's residuals as bytes, whose number does not change with the steps."""
-        for saved in self._loaded:  # as they came: a provisional plan merges some residuals
-            header = Header.of(saved)
-            if (header.rank, header.size) == (self._backend.rank(), self._backend.size()):
-                return saved.clone()
+        if not self._kept.gradients:
+            return torch.empty(0, dtype=torch.uint8, device="cpu")
         self._pass_step_on()
-        return self._native.save() if self._native else torch.empty(0, dtype=torch.uint8)
+        return torch.frombuffer(self._kept.save(), dtype=torch.uint8).clone()
 
-    def load(self, saved: list[torch.Tensor]) -> None:
+    @translated()
+    def load(self, saved: list[Tensor]) -> None:
         """Loads what this rank has saved, or what all ranks have. Collective."""
-        if not self._native:
-            return
-        self._native.load(saved)
-        self._loaded, self._next_step = saved, None
-        has_residuals = any(one.numel() > _HEADER_BYTES for one in saved)
-        if has_residuals and not self.remembers and self._backend.rank() == 0:
-            _warn_of_dropped_residuals()
+        if self._kept.gradients:
+            self._kept.load([_bytes_of(one) for one in saved])
+            self._next_step, self.loaded_step = None, about(saved[0]).step
+            self._warn_if_dropped(lambda: any(about(one).has_state for one in saved))
 
-    def check(self, saved: torch.Tensor) -> None:
-        """Raises if what any exchange has saved is damaged. Loads nothing."""
-        if not self._native:
-            return
-        try:  # the library looks at one after the other, before it loads any
-            self._native.load([saved, torch.zeros(64, dtype=torch.uint8, device="cpu")])
-        except dist.DistBackendError as error:
-            if "no checkpoint of an exchange" not in str(error):
-                raise
+    @translated()
+    def set_residuals(self, residuals: Mapping[str, Tensor]) -> None:
+        """This rank's become these, by the names of gradients, and all others zero. Collective."""
+        floats = {name: one.to("cpu", torch.float32) for name, one in residuals.items()}
+        self._kept.set_residuals({name: array_of(one.contiguous()) for name, one in floats.items()})
+        self._warn_if_dropped(lambda: any(one.any() for one in floats.values()))
+
+    def _warn_if_dropped(self, has_residuals: Callable[[], bool]) -> None:
+        if not self.remembers and self._backend.rank() == 0 and has_residuals():
+            _warn_of_dropped_residuals()
 
     def counters(self) -> Counter[str]:
         """Those of the library, over all plans."""
-        return self._earlier + Counter(self._native.statistics() if self._native else {})
+        return self._kept.counters()
 
 
 def any_remembers(exchanges: Sequence[Exchange], backends: Sequence[Backend]) -> bool:

@@ -32,7 +32,7 @@ class Order:
     """Watches a forward pass: which module needs which parameters, and in which order."""
 
     def __init__(self, root: Module) -> None:
-        self._root = root
+        self._root, self.has_ended = root, False
         self._places = {root: 0}
         self._hooks = [
             module.register_forward_pre_hook(Hook(self._call)) for module in hookable_modules(root)
@@ -44,6 +44,7 @@ class Order:
 
     def end(self) -> dict[Module, list[torch.Tensor]]:
         """The parameters by module. A module that was not called leaves its own to its parent."""
+        self.has_ended = True
         for hook in self._hooks:
             hook.remove()
         first: dict[torch.Tensor, int] = {}

@@ -7,6 +7,7 @@ gradient it gets, and would make the model a root before its time.
 
 from __future__ import annotations
 
+import collections
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -21,6 +22,8 @@ from .counters import Counters, Hosts, all_reduce_bytes
 from .exchange import Choice, any_remembers
 from .partitions import Partitions
 from .pieces import EVERY_RANK, Piece, PieceSums, choice_for, cut
+from .weights import DELTA, require_same, spec_of
+from .weights.delta import Deltas
 
 
 def _without_wrappers(name: str) -> str:
@@ -124,14 +127,29 @@ class _Hook:
         return values
 
 
-def _count_all_gathers(unit: _Unit, counters: Counters) -> None:
-    all_gather = unit.handle._all_gather_flat_param
+def _deltas_by_group(units: list[_Unit], hosts: Hosts, counters: Counters) -> dict[Any, Deltas]:
+    planned: dict[Any, dict[str, int]] = collections.defaultdict(dict)
+    for unit in units:
+        if unit.shards > 1:
+            size = unit.shards * unit.shard_size * unit.handle._fwd_bwd_param_dtype.itemsize
+            planned[unit.module.process_group][unit.name] = size
+    made = {group: Deltas(group, hosts, counters, sizes) for group, sizes in planned.items()}
+    return {group: deltas for group, deltas in made.items() if deltas.is_useful}
 
-    def counted(whole: Tensor) -> Any:
-        counters.count_dense(unit.shard_spread, whole.nbytes * (unit.shards - 1) / unit.shards)
-        return all_gather(whole)
 
-    unit.handle._all_gather_flat_param = counted
+def _all_gather(unit: _Unit, counters: Counters, deltas: Deltas | None) -> Callable[[Tensor], Any]:
+    handle, dense = unit.handle, unit.handle._all_gather_flat_param
+
+    def all_gather(whole: Tensor) -> Any:
+        # Full precision, as for a checkpoint, would displace the copy that training needs.
+        if deltas is None or whole.dtype != handle._fwd_bwd_param_dtype:
+            size = whole.nbytes * (unit.shards - 1) / unit.shards
+            counters.count_dense_weights(unit.shard_spread, size)
+            return dense(whole)
+        deltas.all_gather(unit.name, whole, handle.flat_param.data).wait()
+        return whole
+
+    return all_gather
 
 
 def _clipping_with(partitions: Partitions, clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
@@ -163,15 +181,18 @@ def _refuse_unsupported(model: Any) -> None:
             )
 
 
-def attach(model: Any, choice: Choice, scaler: Any) -> Partitions:
+def attach(model: Any, choice: Choice, scaler: Any, weights: str) -> Partitions:
     """Compresses the gradients of `model` and of the wrapped modules in it. Collective."""
     _refuse_unsupported(model)
+    sends_changes = spec_of(weights) == DELTA
     wrapped, hosts = set(model.fsdp_modules(model)), Hosts()
     units = [
         _Unit(name, module, hosts)
         for name, module in model.named_modules()
         if module in wrapped and module._handle is not None
     ]
+    sharded = [unit.module.process_group for unit in units if unit.shards > 1]
+    require_same(DELTA if sends_changes else "", sharded)
     names = [name for unit in units for name in unit.names]
     sums = [
         PieceSums(
@@ -187,9 +208,12 @@ def attach(model: Any, choice: Choice, scaler: Any) -> Partitions:
     groups = [group for group in (model.process_group, replica_group(model)) if group is not None]
     backends = [_groups.backend_of(group) for group in groups if group.size() > 1]
     partitions = Partitions(sums, Clipping(backends), groups[0] if len(groups) == 1 else None)
+    deltas = _deltas_by_group(units, hosts, partitions.counters) if sends_changes else {}
+    partitions.deltas += deltas.values()
     for unit, one in zip(units, sums):  # only now, when nothing is refused any more
-        unit.module._comm_hook = _Hook(unit, one, partitions, scaler)
-        _count_all_gathers(unit, partitions.counters)
+        partitions.replace(unit.module, _comm_hook=_Hook(unit, one, partitions, scaler))
+        all_gather = _all_gather(unit, partitions.counters, deltas.get(unit.module.process_group))
+        partitions.replace(unit.handle, _all_gather_flat_param=all_gather)
     if any_remembers(partitions.exchanges(), backends):
-        model.clip_grad_norm_ = _clipping_with(partitions, model.clip_grad_norm_)
+        partitions.replace(model, clip_grad_norm_=_clipping_with(partitions, model.clip_grad_norm_))
     return partitions

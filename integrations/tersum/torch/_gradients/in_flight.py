@@ -146,20 +146,32 @@ class Overlap:
         self._keeps_zeros, self._has_said = bool(model.find_unused_parameters), False
         self._waiting = type("Parameter", (_Waiting,), {"overlap": self})
         modules = hookable_modules(model.module)
-        for module in modules:  # one update for all its parameters, and C++ sees no class of ours
+        self._hooks = [  # one update for all of a module's parameters; C++ sees no class of ours
             module.register_forward_pre_hook(Hook(self._before_layer), prepend=True)
+            for module in modules
+        ]
         # Hooks of the inner module may be compiled away, and model.forward() skips the outer ones.
         before, after = map(torch.compiler.disable, (self._before_model, self._after_model))
-        model.register_forward_pre_hook(Hook(before), prepend=True)
-        model.register_forward_hook(Hook(after))
-        if model.module in modules:
-            model.module.register_forward_pre_hook(Hook(self._before_inner), prepend=True)
-            model.module.register_forward_hook(Hook(self._after_inner))
+        pairs = [(model, before, after), (model.module, self._before_inner, self._after_inner)]
+        for module, first, last in pairs[: 1 + (model.module in modules)]:
+            self._hooks.append(module.register_forward_pre_hook(Hook(first), prepend=True))
+            self._hooks.append(module.register_forward_hook(Hook(last)))
         self._root = model.module
         self._under_way: list[Arrival] = []  # of the last backward pass
         self._held_steps = 0  # in which a call of another library has waited for them
         if self._device.type != "cpu":
             _beside.before_calls(self._before_other_library)
+
+    def close(self) -> None:
+        """Finishes what is in flight, and takes the hooks off. Optimizers then step at once."""
+        self.arrive(self.works)
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether close() has been called."""
+        return not self._hooks
 
     def _before_other_library(self) -> None:
         """Its kernel could hold up the exchange here, for which a peer waits first."""

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ... import _torch_private
+from ... import _patches, _torch_private
 from .._wrappers import parameters_of
 from .in_flight import Overlap, log
 
@@ -52,7 +52,7 @@ def _blank(kind: type[Optimizer]) -> Optimizer:
 
 
 def _overlaps(optimizer: Optimizer) -> list[Overlap]:
-    return getattr(optimizer, "_tersum_overlaps", [])
+    return [one for one in getattr(optimizer, "_tersum_overlaps", []) if not one.is_closed]
 
 
 def _finish(optimizer: Optimizer, *_: Any) -> None:
@@ -97,7 +97,7 @@ class _Deferring:
 
     _tersum_kind: type[Optimizer]
 
-    step = _torch_private.step_with_hooks(torch.compiler.disable(_step))
+    step = _torch_private.step_with_hooks(_patches.uncompiled(_step))
 
     @property
     def state(self) -> Any:
@@ -127,7 +127,7 @@ def attach(optimizer: Any, wrapper: Any, overlap: Overlap) -> None:
     kind: Any = type(optimizer)
     if overlap in _overlaps(optimizer):
         raise ValueError("overlap() has been called for this optimizer and model")
-    if not _overlaps(optimizer):
+    if not hasattr(optimizer, "_tersum_overlaps"):
         if not _torch_private.takes_step_hooks(optimizer):
             raise ValueError(
                 f"{kind.__name__} takes no step hooks: call overlap() for each optimizer inside it"

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import warnings
+import weakref
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import torch.distributed as dist
 from torch import Tensor
@@ -12,8 +15,10 @@ from .clipping import Clipping
 from .counters import Counters
 from .exchange import Exchange
 from .pieces import PieceSums
+from .weights.delta import Deltas
 
 _CLIPPING = "clipping"
+_BEFORE, _ABSENT = "_before_tersum_", ...
 
 
 class Partitions:
@@ -24,7 +29,34 @@ class Partitions:
     ) -> None:
         """group: of all ranks of the model; None is the default group."""
         self.sums, self.clipping, self.group, self.counters = sums, clipping, group, Counters()
+        self.deltas: list[Deltas] = []  # closed with it
+        self.at_close = contextlib.ExitStack()
         self._first_step = 0
+        self._replaced: list[tuple[weakref.ref[Any], str]] = []
+
+    def replace(self, target: Any, **attributes: Any) -> None:
+        """Sets attributes of one of the framework's objects, until close()."""
+        for name, value in attributes.items():
+            # The object keeps its own, which may keep it alive.
+            vars(target).setdefault(_BEFORE + name, vars(target).get(name, _ABSENT))
+            vars(target)[name] = value
+            self._replaced.append((weakref.ref(target), name))
+
+    def close(self) -> None:
+        """Gives the framework its own methods back."""
+        self.at_close.close()
+        for deltas in self.deltas:
+            deltas.close()
+        for reference, name in self._replaced:
+            if (target := reference()) is not None and _BEFORE + name in vars(target):
+                vars(target)[name] = vars(target).pop(_BEFORE + name)
+                if vars(target)[name] is _ABSENT:
+                    del vars(target)[name]
+
+    @property
+    def steps(self) -> int:
+        """Those of the exchange that has made the most."""
+        return max((one.steps for one in self.sums), default=0)
 
     def follow_clipping(self, longest: float, norm: float | None = None) -> None:
         """Call it after the framework has clipped to clipping.limit(longest)."""
@@ -39,8 +71,7 @@ class Partitions:
 
     def statistics(self) -> dict[str, int]:
         """What tersum.torch.statistics() gives."""
-        steps = max((one.steps for one in self.sums), default=0)
-        return self.counters.read(steps, self.exchanges())
+        return self.counters.read(self.steps, self.exchanges())
 
     def exchanges(self) -> list[Exchange]:
         """One for each flat parameter, or one for the engine."""
@@ -49,7 +80,7 @@ class Partitions:
     @property
     def next_step(self) -> int:
         """The number that the random draws of the next step depend on."""
-        return self._first_step + max((one.steps for one in self.sums), default=0)
+        return self._first_step + self.steps
 
     def set_step(self, step: int) -> None:
         """Goes on with the random draws of a run that has made so many steps. Between steps."""

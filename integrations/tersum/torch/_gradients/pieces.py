@@ -16,16 +16,15 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
 from ... import _waits
+from .._errors import BackendError
 from .._groups import Backend
 from .clipping import Lengths
-from .exchange import Choice, Declared, Exchange, Header
+from .exchange import Choice, Declared, Exchange, about, residuals_in
 
 EVERY_RANK = -1
-_HOST = torch.device("cpu")
 _SMALL = 4096  # bytes; what is smaller stays dense, unless TERSUM_COMPRESS_MIN_BYTES is set
 
 
@@ -42,6 +41,11 @@ class Piece(NamedTuple):
     def size(self) -> int:
         """The number of elements."""
         return math.prod(self.shape)
+
+    @property
+    def name(self) -> str:
+        """In the exchange."""
+        return f"{self.parameter}@{self.start}"
 
 
 def cut(whole: Piece, ranges: Iterable[tuple[int, int, int]]) -> list[Piece]:
@@ -76,7 +80,7 @@ def _declared(pieces: Sequence[Piece]) -> list[Declared]:
     """Only neighbours with one compressor and owner share messages: small pieces stand together."""
     return [
         Declared(
-            f"{one.parameter}@{one.start}",
+            one.name,
             one.shape,
             one.dtype,
             one.owner + 1 if one.size * one.dtype.itemsize < _SMALL else len(pieces) * 2 + place,
@@ -84,6 +88,14 @@ def _declared(pieces: Sequence[Piece]) -> list[Declared]:
         )
         for place, one in enumerate(pieces)
     ]
+
+
+def _sharing_messages(pieces: Sequence[Piece]) -> set[str]:
+    """The parameters that may travel only when another one has been submitted, too."""
+    places = [one.position for one in _declared(pieces)]
+    ordered = [one for _, one in sorted(zip(places, pieces), key=lambda pair: pair[0])]
+    pairs = [pair for pair in zip(ordered, ordered[1:]) if pair[0].owner == pair[1].owner]
+    return {one.parameter for pair in pairs for one in pair}
 
 
 def _layout(pieces: Iterable[Piece]) -> str:
@@ -98,8 +110,8 @@ def _pieces_of(layout: str) -> list[Piece]:
 def _losing_shared_residuals() -> Iterator[None]:
     try:
         yield
-    except dist.DistBackendError as error:
-        if "share their residuals" not in str(error):
+    except BackendError as error:
+        if error.reason != "SharedResiduals":
             raise
         warnings.warn(f"tersum: training goes on without residuals. {error}", stacklevel=1)
 
@@ -123,7 +135,7 @@ class PieceSums:
         self._planned: list[Piece] = []
         self._indices: dict[str, list[int]] = {}
         self._unit = 0.0  # of the residuals; 0: there are none yet
-        self._works: list[Any] = []
+        self._works: dict[str, Any] = {}  # by parameter; None once it has been waited for
         self._submitted: dict[int, Tensor] = {}
         self._lengths: Lengths | None = None
         self._plan(trainable)
@@ -133,6 +145,7 @@ class PieceSums:
         self._indices = {}
         for index, piece in enumerate(self._planned):
             self._indices.setdefault(piece.parameter, []).append(index)
+        self._sharing = _sharing_messages(self._planned)
         self.exchange.plan(_declared(self._planned), sums=True)
         if any(self.exchange.momenta().values()):
             raise ValueError(
@@ -157,7 +170,7 @@ class PieceSums:
         unit: by how much the sums exceed the true gradient: the loss scale, for one.
         lengths: gets those of the gradients before and after.
         """
-        if not self._submitted:
+        if not self._works:
             if self._unit not in (0, unit):
                 self.exchange.scale_residuals(unit / self._unit)
             self._unit, self._lengths = unit, lengths
@@ -168,28 +181,41 @@ class PieceSums:
             if self._lengths is not None:
                 self._lengths.add_sent(values, self.backend.size() / unit**2)
         if new:
-            self._works.append(self.exchange.submit(list(new), list(new.values())))
+            work = self.exchange.submit(list(new), list(new.values()))
+            self._works.update(dict.fromkeys(gradients, work))
             self._submitted.update(new)
+
+    def has(self, name: str) -> bool:
+        """Whether this parameter has been submitted in the present step."""
+        return name in self._works
+
+    def travels_alone(self, name: str) -> bool:
+        """Whether its sums arrive whatever else is submitted."""
+        return name not in self._sharing
+
+    def wait_for(self, name: str) -> None:
+        """Blocks the host for one parameter that travels alone, and lets go of its memory."""
+        work, self._works[name] = self._works[name], None
+        with _waits.counted():
+            work.wait()
+        self._measure({index: self._submitted.pop(index) for index in self._indices[name]})
 
     def wait(self) -> None:
         """Blocks the host until the sums are there. Other parameters have no gradient this time."""
-        submitted, works, self._submitted, self._works = self._submitted, self._works, {}, []
-        if not submitted:
+        submitted, works, self._submitted, self._works = self._submitted, self._works, {}, {}
+        if not works:
             return
-        rest = [index for index in range(len(self._planned)) if index not in submitted]
-        if rest and self.device.type == "cpu":
-            self.exchange.skip_rest()
-        elif rest:
-            pieces = [self._planned[index] for index in rest]
-            zeros = [torch.zeros(one.size, dtype=one.dtype, device=self.device) for one in pieces]
-            works.append(self.exchange.submit(rest, zeros))
+        self.exchange.skip_rest()
         with _waits.counted():
-            for work in works:
+            for work in dict.fromkeys(filter(None, works.values())):
                 work.wait()
         self.steps += 1
+        self._measure(submitted)
+
+    def _measure(self, arrived: Mapping[int, Tensor]) -> None:
         if self._lengths is not None:
             shares = {self.backend.rank(): 1, EVERY_RANK: 1 / self.backend.size()}
-            for index, values in sorted(submitted.items()):
+            for index, values in sorted(arrived.items()):
                 if share := shares.get(self._planned[index].owner):
                     self._lengths.add_arrived(values, share / self._unit**2)
 
@@ -216,8 +242,7 @@ class PieceSums:
 
     def reset(self, names: Collection[str] = ()) -> None:
         """Drops the residuals, and makes room for `names`. Collective."""
-        self.exchange.forget()
-        self.exchange.plan([])
+        self.exchange.reset()
         self._unit = 0.0
         self._plan({*self._indices, *names})
 
@@ -229,54 +254,45 @@ class PieceSums:
         saved: dict[str, list[Tensor]] = {}  # replicas of a shard have the same layout
         for state in fitting or states:
             saved.setdefault(self._saved_layout(state), []).append(state[key])
-        for same in saved.values():
-            if len(same) == 1 and Header.of(same[0]).size == 1:
-                same *= 2  # the library takes a single state for the loading rank's own
-            elif len(same) == 1 and not fitting:
-                raise ValueError(
-                    "the parameters were partitioned in another way when this state was saved: "
-                    "load that of all ranks, as state_dict(model, all_ranks=True) gives it"
-                )
+        recut = {} if fitting else {layout: _of_each_rank(same) for layout, same in saved.items()}
         self.reset({one.parameter for layout in saved for one in _pieces_of(layout)})
         if saved and self._planned:
             unit = states[0][f"{self.name}:unit"].to("cpu", copy=True).view(torch.float64)
             with _losing_shared_residuals():
-                self.exchange.load(next(iter(saved.values())) if fitting else [self._recut(saved)])
+                if fitting:
+                    self.exchange.load(next(iter(saved.values())))
+                else:
+                    self.exchange.set_residuals(self._recut(recut))
+                    self.exchange.set_step(about(states[0][key]).step)
             self._unit = float(unit)
 
-    def _recut(self, saved: Mapping[str, list[Tensor]]) -> Tensor:
-        """A state of the present pieces, in which the ranks share what they owed of other ones."""
+    def _recut(self, saved: Mapping[str, list[Tensor]]) -> dict[str, Tensor]:
+        """Residuals of the present pieces: the ranks share what they owed of other ones."""
         owed = [torch.zeros(one.size, dtype=torch.float32, device="cpu") for one in self._planned]
         for layout, same in saved.items():
-            pieces = _pieces_of(layout)
-            for old, values in zip(pieces, _drain(self.backend, pieces, same)):
-                for index in self._indices.get(old.parameter, []):
-                    new = self._planned[index]
-                    start = max(old.start, new.start)
-                    size = min(old.start + old.size, new.start + new.size) - start
-                    if size > 0:
-                        part = values.narrow(0, start - old.start, size) / self.backend.size()
-                        owed[index].narrow(0, start - new.start, size).add_(part)
-        # No element passes this threshold, so all become residuals.
-        keeper = _auxiliary(self.backend, "threshold:tau=1e30+ef", self._planned)
-        keeper.submit(range(len(owed)), owed).wait()
-        return keeper.save()
+            for residuals in map(residuals_in, same):
+                for old in _pieces_of(layout):
+                    if old.name in residuals and len(residuals[old.name]) == old.size:
+                        self._add_overlaps(old, residuals[old.name], owed)
+        return {one.name: sums / self.backend.size() for one, sums in zip(self._planned, owed)}
+
+    def _add_overlaps(self, old: Piece, values: Tensor, owed: list[Tensor]) -> None:
+        for index in self._indices.get(old.parameter, []):
+            new = self._planned[index]
+            start = max(old.start, new.start)
+            size = min(old.start + old.size, new.start + new.size) - start
+            if size > 0:
+                part = values.narrow(0, start - old.start, size)
+                owed[index].narrow(0, start - new.start, size).add_(part)
 
 
-def _auxiliary(backend: Backend, spec: str, pieces: Sequence[Piece]) -> Exchange:
-    exchange = Exchange(backend, Choice(spec, ";"), _HOST, by_host=False)
-    exchange.plan(_declared([one._replace(dtype=torch.float32) for one in pieces]), sums=True)
-    return exchange
-
-
-def _drain(backend: Backend, pieces: Sequence[Piece], saved: list[Tensor]) -> list[Tensor]:
-    """The sums of the residuals in `saved`: what an exchange with that state delivers for zeros."""
-    exchange = _auxiliary(backend, "bf16+ef", pieces)
-    exchange.load(saved)
-    sums = [torch.zeros(one.size, dtype=torch.float32, device="cpu") for one in pieces]
-    for _ in range(3):  # each step delivers 8 more bits
-        arrived = [torch.zeros_like(one) for one in sums]
-        exchange.submit(range(len(pieces)), arrived).wait()
-        for total, more in zip(sums, arrived):
-            total += more
-    return sums
+def _of_each_rank(saved: list[Tensor]) -> list[Tensor]:
+    """One state for each rank of their exchange. ValueError unless all are there, of one step."""
+    found = {about(one)[:3]: one for one in saved}
+    _, size, step = next(iter(found))
+    if sorted(found) != [(rank, size, step) for rank in range(size)]:
+        raise ValueError(
+            "the parameters were partitioned in another way when this state was saved: load that "
+            "of all ranks and one step, as state_dict(model, all_ranks=True) gives it"
+        )
+    return [found[place] for place in sorted(found)]

@@ -2,33 +2,11 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Iterable
 
-import torch
 from torch import Tensor
 
-from .. import _groups
-
-_CHUNK = 1 << 18
-_MULTIPLIER = 6364136223846793005  # odd, so that no bit is lost
-
-
-@functools.cache
-def _weights(device: torch.device) -> Tensor:
-    generator = torch.Generator().manual_seed(0)
-    return (torch.randint(1 << 62, (_CHUNK,), generator=generator, device="cpu") * 2 + 1).to(device)
-
-
-def _hash(tensor: Tensor) -> Tensor:
-    """A weighted sum of the bits, modulo 2**64, computed where the tensor is."""
-    values = tensor.detach().resolve_conj().contiguous().view(-1)
-    result = torch.zeros((), dtype=torch.int64, device=tensor.device)
-    if values.numel() > 0:
-        words = values.view(torch.int16 if values.itemsize > 1 else torch.uint8)
-        for chunk in words.split(_CHUNK):
-            result = result * _MULTIPLIER + (chunk * _weights(tensor.device)[: len(chunk)]).sum()
-    return result
+from .. import _groups, _replicas
 
 
 def compare_replicas(
@@ -38,7 +16,8 @@ def compare_replicas(
 
     A rank that has run out of inputs under join() does not take part: it lags on purpose.
     """
-    own = {name: int(_hash(tensor)) for name, tensor in named} if takes_part else None
+    tensors = dict(named)
+    own = dict(zip(tensors, _replicas.digests(tensors.values()))) if takes_part else None
     gathered = _groups.all_gather_json(backend, own)
     replicas = [(rank, hashes) for rank, hashes in enumerate(gathered) if hashes is not None]
     first, expected = replicas[0]

@@ -4,9 +4,10 @@
     {"exchanges": [parts, parts]}           that of all ranks
     {"exchange": parts}                     one rank's, of earlier releases
 
-`parts` are tensors of bytes by name. Beside them may stand "velocities", equal on all ranks. The
-rank is a key because torch.distributed.checkpoint saves only one of all tensors with equal keys.
-Its folders have the keys of all ranks, with the levels joined by dots. load() takes these, too.
+`parts` are tensors of bytes by name. Beside them may stand "velocities" and "clipping_history",
+equal on all ranks. The rank is a key because torch.distributed.checkpoint saves only one of all
+tensors with equal keys. Its folders have the keys of all ranks, with the levels joined by dots.
+load() takes these, too.
 """
 
 from __future__ import annotations
@@ -20,10 +21,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from .. import _groups
-from .ddp import Gradients
-from .shards import Shards
+from .._errors import BackendError
 
 Parts = dict[str, Tensor]
+
+CLIPPING = "clipping_history"
 
 _JOINED_PART = re.compile(r"(?:^|\.)(?:exchange\.rank (\d+) of \d+|exchanges\.(\d+))\.(.*)")
 _JOINED_VELOCITY = re.compile(r"(?:^|\.)velocities\.(.*)")
@@ -43,7 +45,7 @@ def _gather(backend: _groups.Backend, own: Parts) -> list[Parts]:
     return everything
 
 
-def save(source: Gradients | Shards, all_ranks: bool) -> dict[str, Any]:
+def save(source: Any, all_ranks: bool) -> dict[str, Any]:
     """What tersum.torch.state_dict() gives."""
     own, velocities = source.save()
     state: dict[str, Any] = {"velocities": velocities} if velocities else {}
@@ -65,18 +67,22 @@ def _with_levels(state: Any) -> Any:
     """The state of all ranks, if `state` has the keys of a folder; else `state`."""
     by_rank: dict[int, Parts] = {}
     velocities: Parts = {}
+    clipping = None
     for key, value in state.items() if isinstance(state, Mapping) else ():
         if found := _JOINED_PART.search(str(key)):
             by_rank.setdefault(int(found[1] or found[2]), {})[found[3]] = value
         elif found := _JOINED_VELOCITY.search(str(key)):
             velocities[found[1]] = value
+        elif str(key).rpartition(".")[2] == CLIPPING:
+            clipping = value
     if not by_rank:
         return state
-    return {"exchanges": [by_rank[rank] for rank in sorted(by_rank)], "velocities": velocities}
+    parts = [by_rank[rank] for rank in sorted(by_rank)]
+    return {"exchanges": parts, "velocities": velocities, CLIPPING: clipping}
 
 
-def load(target: Gradients | Shards, state: Any) -> None:
-    """What tersum.torch.load_state_dict() does."""
+def load(target: Any, state: Any) -> Tensor | None:
+    """Gives a Source its part of the state. Returns that of clipping."""
     state = _with_levels(state)
     states = list(state) if isinstance(state, (list, tuple)) else [state]
     if not states:
@@ -88,9 +94,10 @@ def load(target: Gradients | Shards, state: Any) -> None:
         parts = [own for _, own in sorted(pairs, key=lambda pair: pair[0])]
     try:
         target.load(parts, states[0].get("velocities", {}))
-    except dist.DistBackendError as error:
-        if len(parts) > 1 or ", not of rank" not in str(error):
-            raise
-        raise dist.DistBackendError(
-            f"{error}. If one rank saves for all, use state_dict(model, all_ranks=True)"
-        ) from None
+    except BackendError as error:
+        if len(parts) == 1 and error.reason == "OtherRank":
+            remedy = "If one rank saves for all, use state_dict(model, all_ranks=True)"
+            error.args = (f"{error}. {remedy}",)
+        raise
+    clipping: Tensor | None = states[0].get(CLIPPING)
+    return clipping

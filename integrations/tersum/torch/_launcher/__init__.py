@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import functools
-import sys
 from pathlib import Path
 
-from ... import _unused
+from ... import _patches, _unused
 from .. import _attach
-from .._attach import private
 from .._attach.options import is_on
 from . import backends, ending, frameworks, models
 
@@ -17,14 +14,15 @@ __all__ = ["SITE", "ending", "install"]
 SITE = Path(__file__).absolute().parent / "site"  # in PYTHONPATH, it makes Python call install()
 
 
-@functools.cache
 def install() -> None:
     """For the whole process, as the TERSUM_* variables say."""
+    if _patches.EXIT.is_active:
+        return
     options = _attach.Options.of()
     if is_on("TERSUM_TORCH_ALL_CALLS"):
         backends.replace()
-    _attach.observers.append(ending.note_start)
-    private.before(sys, "exit", ending.note_exit)  # atexit is not told the status
+    _attach.observers[:] = [ending.note_start]
+    _patches.EXIT.add(ending.note_exit)  # atexit is not told the status
     _unused.wait_for_exit()
     models.watch(options)
     frameworks.watch(options)

@@ -7,9 +7,7 @@ import inspect
 import re
 from typing import Any
 
-import torch.distributed as dist
-
-from .._attach import private
+from ... import _patches
 
 
 def _is_replaced(backend: Any) -> bool:
@@ -17,24 +15,16 @@ def _is_replaced(backend: Any) -> bool:
     return set(re.sub(r"\w+:", "", str(backend).lower()).split(",")) <= {"nccl", "gloo"}
 
 
-def _with_tersum(function: Any, is_default: bool) -> Any:
-    signature = inspect.signature(function)
-
-    @functools.wraps(function)
-    def call(*arguments: Any, **keywords: Any) -> Any:
-        bound = signature.bind(*arguments, **keywords)
-        backend = bound.arguments.get("backend")
-        if _is_replaced(backend) if backend else is_default:
-            bound.arguments["backend"] = "tersum"
-            bound.arguments.pop("pg_options", None)  # they are NCCL's or Gloo's
-        return function(*bound.args, **bound.kwargs)
-
-    return call
+def _with_tersum(is_default: bool, function: Any, /, *arguments: Any, **keywords: Any) -> Any:
+    bound = inspect.signature(function).bind(*arguments, **keywords)
+    backend = bound.arguments.get("backend")
+    if _is_replaced(backend) if backend else is_default:
+        bound.arguments["backend"] = "tersum"
+        bound.arguments.pop("pg_options", None)  # they are NCCL's or Gloo's
+    return function(*bound.args, **bound.kwargs)
 
 
 def replace() -> None:
     """For all process groups that are made from now on."""
-    for function, is_default in (dist.init_process_group, True), (dist.new_group, False):
-        private.replace_everywhere(
-            function, _with_tersum(function, is_default), "torch.distributed"
-        )
+    _patches.DEFAULT_GROUP.add(functools.partial(_with_tersum, True))
+    _patches.SUBGROUP.add(functools.partial(_with_tersum, False))

@@ -15,11 +15,11 @@ import secrets
 import threading
 import time
 import weakref
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from ... import _torch_private
 from .. import _groups
 from .._attach import Attachment, State, checkpoints
 from . import ending
@@ -29,29 +29,27 @@ _PATIENCE = 60.0  # seconds for which a rank that has ended stays for a last che
 
 
 class Collector:
-    """Of one DistributedDataParallel with compress(). It has a backend of its own."""
+    """Of one DistributedDataParallel with compress(). It has a communicator of its own."""
 
     def __init__(self, attachment: Attachment) -> None:
         """Collective."""
         group = attachment.group
-        self._attachment, self._gradients = weakref.proxy(attachment), attachment.source
+        self._attachment, self._gradients = weakref.proxy(attachment), attachment.source._source
         name = attachment.ask_all(secrets.token_hex(8))[0]
-        self._store = dist.PrefixStore(f"tersum-collector-{name}", group.get_group_store().clone())
-        self._rank, self._size = group.rank(), group.size()
-        timeout, ranks = _torch_private.timeout_of(group), dist.get_process_group_ranks(group)
-        self._backend = _groups.create_backend(
-            self._store, self._rank, self._size, timeout, ranks, f"checkpoints {group.group_name}"
+        self._store: Any = dist.PrefixStore(
+            f"tersum-collector-{name}", group.get_group_store().clone()
         )
+        self._rank, self._size = group.rank(), group.size()
+        self._backend = _groups.backend_of(group).apart()
         self._pause = 0.2 + self._size / 500
         self._requests = itertools.count()
         self._word: tuple[int, dist.Work] | None = None  # the step, and its broadcast
         self._trainer = threading.current_thread()
         self._stop, self._is_closed = threading.Event(), False
         self._server = threading.Thread(target=self._serve, name="tersum-checkpoints", daemon=True)
-        attachment.before_change = self._gradients.before_step = self._wait_for_rank_0
         ending.collectors.append(self)
         if self._rank == 0:
-            weakref.finalize(attachment, self.close, False).atexit = False
+            weakref.finalize(attachment, self.close).atexit = False
         else:
             self._server.start()
 
@@ -61,17 +59,18 @@ class Collector:
     def _begin(self) -> dist.Work:
         if self._word is None or not self._has_begun():
             word = torch.zeros(1, device="cpu")
-            work = self._backend.broadcast([word], dist.BroadcastOptions())
+            work = _groups.start(self._backend, "broadcast", word)
             self._word = self._gradients.steps, work
         return self._word[1]
 
-    def before_forward(self) -> None:
+    def before_forward(self, trainer: threading.Thread) -> None:
         """Of a pass with gradients."""
-        self._trainer = threading.current_thread()
+        self._trainer = trainer
         if self._attachment.model().require_backward_grad_sync:
             self._begin()
 
-    def _wait_for_rank_0(self) -> None:
+    def wait_for_rank_0(self) -> None:
+        """Before a step changes the residuals."""
         work = self._begin()
         if self._rank != 0:
             work.wait()
@@ -116,6 +115,7 @@ class Collector:
                 request = self._store.get(key)
                 if request == _END:
                     self._store.add("ended", 1)
+                    self._store = None
                     self._release()
                     return
                 while self._gradients.steps < int(request):
@@ -126,20 +126,22 @@ class Collector:
     def _release(self) -> None:
         self._is_closed, self._gradients = True, None
         self._backend.shutdown()
+        ending.collectors.remove(self)
 
-    def close(self, is_exit: bool, has_failed: bool = False) -> None:
+    def close(self, has_failed: bool = False) -> None:
         """Rank 0 will ask no more; or another rank's program has ended."""
         if self._rank != 0:
             self._server.join(0 if has_failed else _PATIENCE)
             self._stop.set()
             self._server.join(1)
             return
-        with contextlib.suppress(dist.DistError):
-            if not self._is_closed:
-                self._store.set(str(next(self._requests)), _END.decode())
-                self._release()
-            for _ in range(20 if is_exit else 0):  # the store may end with this process
-                have_ended = self._store.add("ended", 0) == self._size - 1
-                time.sleep(self._pause / 2)  # the last one still waits for the store's answer
-                if have_ended:
-                    break
+        if self._is_closed:
+            return
+        self._release()
+        store, self._store = self._store, None
+        with contextlib.suppress(dist.DistError):  # the store may end with the model or the process
+            store.set(str(next(self._requests)), _END.decode())
+            deadline = time.monotonic() + 5 * self._pause
+            while store.add("ended", 0) < self._size - 1 and time.monotonic() < deadline:
+                time.sleep(self._pause / 10)
+            time.sleep(self._pause / 4)  # the last one still waits for the store's answer

@@ -15,8 +15,10 @@ from typing import Any
 
 import torch.distributed as dist
 
-from ... import _waits
+from ... import _patches, _waits
 from .._attach import Attachment
+from .._gradients import Reducer
+from .._gradients.weights import DELTA, VARIABLE, spec_of
 from .._wrappers import is_fsdp1
 
 collectors: list[Any] = []
@@ -37,24 +39,28 @@ def _amount(size: float) -> str:
     return f"{size / 1e3:.1f} kB"
 
 
-def _count(source: Any) -> None:
+def _count(source: Any, weights: str) -> None:
     with contextlib.suppress(dist.DistError):
         counters = source.statistics()
         for name in "sent_bytes", "dense_bytes", "link_sent_bytes", "link_dense_bytes":
             _totals[name] += counters.get(name, 0)
+        if isinstance(source, Reducer) and source._counters and spec_of(weights) != DELTA:
+            _totals["link_weight_bytes"] += round(source._counters.link_weight_bytes)
 
 
 def note_start(attachment: Attachment) -> None:
     """A model has been taken over."""
+    if not _patches.EXIT.is_active:  # the launcher has been taken out
+        return
     _at_exit(os.getpid())
     if dist.get_rank() != 0:
         return
     model: Any = attachment.model()
-    _counts.append(weakref.finalize(model, _count, attachment.source))
+    _counts.append(weakref.finalize(model, _count, attachment.source, attachment.options.weights))
     _counts[-1].atexit = False
     inner = getattr(model, "module", model)
     names = dict.fromkeys(type(one).__name__ for one in (model, inner))
-    trained = sum(p.numel() for p in model.parameters() if p.requires_grad)
+    trained = sum(getattr(p, "ds_numel", p.numel()) for p in model.parameters() if p.requires_grad)
     whose = " on this rank" if is_fsdp1(model) else ""
     _say(
         f"takes over {' of '.join(names)} ({trained:,} trained parameters{whose}, "
@@ -84,9 +90,13 @@ def _report(seconds: float) -> None:
     fetched = f"; it fetched {_amount(_totals['fetched'])} for checkpoints" * bool(
         _totals["fetched"]
     )
+    weights = _totals["link_weight_bytes"]
+    advice = f". {_amount(weights)} were weights: {VARIABLE}={DELTA} sends only their changes"
     _say(
         f"rank 0 sent {_amount(sent)} in place of {_amount(dense)}{share}, and waited "
         f"{_waits.seconds:.1f} of {seconds:.1f} s for that{which}{fetched}"
+        + advice
+        * (2 * weights > sent)
     )
 
 
@@ -101,8 +111,8 @@ def _at_exit(process: int) -> None:
         has_failed = bool(_failures) or hasattr(sys, "last_value") or sys.exc_info()[0] is not None
         if _counts and not has_failed:
             _report(time.monotonic() - start)
-        for collector in collectors:
-            collector.close(True, has_failed)
+        for collector in list(collectors):
+            collector.close(has_failed)
 
     atexit.register(end)
     multiprocessing.util.Finalize(None, end, exitpriority=100)  # its children may skip atexit

@@ -1,14 +1,15 @@
 """Finds the wrapped models of a program, and their optimizers.
 
-A model is taken over at its first forward pass with gradients. By then its optimizers exist, and
-the program has done with it what it does itself: its own call of compress() or sync() wins.
+A model is taken over in its first pass with gradients. By then its optimizers exist, and the
+program has done with it what it does itself: its own call of compress() or sync() wins.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import gc
-import sys
+import threading
 import weakref
 from typing import Any
 
@@ -16,17 +17,24 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from ... import _patches, _torch_private
+from ..._tensors import trainable
 from .. import _gradients
-from .._attach import Attachment, Options, attach, attachment_of, log, optimizers_of, private
+from .._attach import Attachment, Options, attach, attachment_of, log, optimizers_of
+from .._attach.first_pass import start_after_passes, start_in_backward
+from .._gradients.tap import communicate, trained_parameters
+from .._gradients.weights import DELTA, spec_of
+from .._gradients.zero.support import is_stage3, trains
 from .._optim import demo
 from .._sync.hooks import listeners
-from .._wrappers import is_sharded, unwrap_model
+from .._wrappers import is_sharded, parameters_of, unwrap_model
 from . import optimizer_state
-from .site._tersum_imports import after_import
 
 _COMPRESSING_HOOKS = ("default_hooks", "powerSGD_hook", "quantization_hooks")
 
-_optimizers: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDictionary()  # in order
+# In order, with the parameters that were trainable when each was made.
+_optimizers: weakref.WeakKeyDictionary[Optimizer, list[torch.Tensor]] = weakref.WeakKeyDictionary()
+_ddps: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()  # True: it has run
 _taken: weakref.WeakSet[Any] = weakref.WeakSet()
 _left: weakref.WeakSet[Any] = weakref.WeakSet()  # to the program
 _syncs: weakref.WeakSet[Any] = weakref.WeakSet()  # those that the launcher has made
@@ -37,7 +45,7 @@ saved_by_framework: weakref.WeakSet[Any] = weakref.WeakSet()
 def _is_the_programs(model: Any) -> bool:
     """Whether the program has called compress() or sync() itself, or trains with DeMo."""
     try:
-        _gradients.exchange_of(model)
+        _gradients.reducer_of(model)
     except ValueError:
         own = set(model.parameters())
         if listeners or demo.living:
@@ -57,6 +65,26 @@ def _optimizers_of(model: Any) -> list[Any]:
     return optimizers_of(model.parameters(), _optimizers)
 
 
+def _resting(optimizers: Any) -> list[torch.Tensor]:
+    """The parameters of optimizers that are frozen whole while others step, as in a GAN."""
+    lists = [_optimizers.get(optimizer, []) for optimizer in optimizers]
+    return [p for own in lists if not any(one.requires_grad for one in own) for p in own]
+
+
+def _is_left(model: Any, options: Options) -> bool:
+    """Whether the program sees to the model itself."""
+    hooks = [] if options.sync else _torch_private.communication_hooks(model)
+    hooks = [hook for hook in hooks if hook is not communicate]
+    if model in _left or _is_the_programs(model) or (hooks and options.is_dense):
+        _left.add(model)
+    elif hooks:
+        raise ValueError(
+            f"the program gives its model the communication hook {hooks[0].__name__}, and DDP has "
+            "room for one: take it out, or start the program without Tersum's launcher"
+        )
+    return model in _left
+
+
 def take_over(model: Any, optimizers: Any, options: Options) -> Attachment | None:
     """None if the program sees to the model itself. Collective, the first time.
 
@@ -65,72 +93,124 @@ def take_over(model: Any, optimizers: Any, options: Options) -> Attachment | Non
     model = unwrap_model(model)
     if model in _taken:
         return attachment_of(model) if optimizers is None else attach(model, optimizers, options)
-    hooks = [] if options.sync else private.communication_hooks(model)
-    if model in _left or _is_the_programs(model) or (hooks and options.is_dense):
-        _left.add(model)
+    if _is_left(model, options):
         return None
-    if hooks:
-        raise ValueError(
-            f"the program gives its model the communication hook {hooks[0].__name__}, and DDP has "
-            "room for one: take it out, or start the program without Tersum's launcher"
-        )
-    made = attach(model, _optimizers_of(model) if optimizers is None else optimizers, options)
+    optimizers = _optimizers_of(model) if optimizers is None else optimizers
+    with contextlib.ExitStack() as thawed:
+        for parameter in () if options.sync else _resting(optimizers):
+            thawed.enter_context(trainable(parameter))
+        made = attach(model, optimizers, options)
     _taken.add(model)
     if options.sync:
         _syncs.add(made.source)
     return made
 
 
-def _before_forward(options: Options, model: Any) -> None:
-    if not torch.is_grad_enabled() or model in _left:
+def _start(options: Options, trainer: threading.Thread, model: Any) -> None:
+    """In the model's first pass, for which the hooks that it gets now come too late."""
+    if model in _taken or (attachment := take_over(model, None, options)) is None:
         return
-    if model not in _taken and (attachment := take_over(model, None, options)):
-        if model not in saved_by_framework:
-            _carriers[model] = optimizer_state.Carrier(attachment, _optimizers)
+    if model not in saved_by_framework:
+        _carriers[model] = optimizer_state.Carrier(attachment, _optimizers)
+        _carriers[model].before_forward(trainer)
+    attachment.before_forward()
+    if not options.sync:
+        attachment.source._before_forward()
+
+
+def _before_forward(options: Options, model: Any, /, *_: Any, **__: Any) -> None:
+    if model is None or not torch.is_grad_enabled() or model in _left:
+        return
     if model in _carriers:
-        _carriers[model].before_forward()
+        _carriers[model].before_forward(threading.current_thread())
+    if model in _taken or _is_left(model, options):
+        return
+    start = functools.partial(_start, options, threading.current_thread())
+    if not isinstance(model, DistributedDataParallel):
+        start(model)
+        return
+    _note_pass(options, model)
+    # A pass under no_sync() may be one rank's own. Else the optimizer's step starts sync().
+    if model.require_backward_grad_sync or not options.sync:
+        start_in_backward(model, start, bool(options.sync))
 
 
-def _on_optimizer(optimizer: Optimizer, _: None) -> None:
+def _note_pass(options: Options, model: Any) -> None:
+    if not _ddps.get(model) and options.sync:
+        optimizer_state.load_own_weights(model, options.sync)
+    _ddps[model] = True
+
+
+def _before_join(options: Options, model: Any, /, *_: Any, **__: Any) -> None:
+    """A rank without a batch makes no forward pass."""
+    if model not in _taken:
+        _before_forward(options, model)
+
+
+def _before_fsdp1(options: Options, model: Any, /, *_: Any, **__: Any) -> None:
+    _before_forward(options, model if model._is_root is not False else None)
+
+
+def _before_fsdp2(options: Options, state: Any, /, *_: Any, **__: Any) -> None:
+    _before_forward(options, _torch_private.root_about_to_run(state))
+
+
+def _before_deepspeed(options: Options, engine: Any, /, *_: Any, **__: Any) -> None:
+    if engine in _taken or engine in _left:
+        return
+    if trains(engine) or (is_stage3(engine) and spec_of(options.weights) == DELTA):
+        take_over(engine, [], options)
+
+
+def _on_ddp(_: None, model: Any, *__: Any) -> None:
+    _ddps[model] = False
+    trained_parameters(model)
+
+
+def _before_step(options: Options, optimizer: Any, arguments: Any, keywords: Any) -> None:
+    """sync() must see the start of a step, and a closure makes its passes after that."""
+    has_closure = any(arguments[1:2]) or keywords.get("closure")
+    for model, has_run in list(_ddps.items()):
+        is_due = (has_run or has_closure) and model not in _taken and model not in _left
+        if is_due and optimizers_of(model.parameters(), [optimizer]):
+            if not _is_left(model, options):
+                _note_pass(options, model)
+                model.require_backward_grad_sync = False
+                start = functools.partial(_start, options, threading.current_thread())
+                start_after_passes(model, start)
+
+
+def _on_optimizer(_: None, optimizer: Optimizer, *__: Any) -> None:
     if optimizer not in _optimizers:
-        _optimizers[optimizer] = None
+        _optimizers[optimizer] = [one for one in parameters_of(optimizer) if one.requires_grad]
         optimizer_state.watch(optimizer)
 
 
-def _drop_compressing_hooks() -> None:
-    """PyTorch's own hooks do the job that the user now gives to Tersum."""
-    register = DistributedDataParallel.register_comm_hook
-
-    @functools.wraps(register)
-    def register_others(model: Any, state: Any, hook: Any) -> None:
-        package, _, module = getattr(hook, "__module__", "").rpartition(".")
-        if not (package.startswith("torch.") and module in _COMPRESSING_HOOKS):
-            register(model, state, hook)
-        elif model.process_group.rank() == 0:
-            log.warning("tersum: takes the place of the program's %s", hook.__name__)
-
-    DistributedDataParallel.register_comm_hook = register_others  # type: ignore[assignment]
-
-
-def _watch_deepspeed(options: Options) -> None:
-    kind = sys.modules["deepspeed.runtime.engine"].DeepSpeedEngine
-
-    def start(engine: Any, /, *_: Any, **__: Any) -> None:
-        # A teacher or a reference model has no optimizer, but may get a stand-in from DeepSpeed.
-        trains = getattr(engine, "basic_optimizer", engine.optimizer) is not None
-        if trains and engine not in _taken and engine not in _left:
-            take_over(engine, [], options)
-
-    for name in "forward", "load_checkpoint":
-        private.before(kind, name, private.uncompiled(start))
+def _register_other_hook(register: Any, model: Any, state: Any, hook: Any) -> None:
+    """PyTorch's compressing hooks do the job that the user now gives to Tersum."""
+    package, _, module = getattr(hook, "__module__", "").rpartition(".")
+    if not (package.startswith("torch.") and module in _COMPRESSING_HOOKS):
+        register(model, state, hook)
+    elif model.process_group.rank() == 0:
+        log.warning("tersum: takes the place of the program's %s", hook.__name__)
 
 
 def watch(options: Options) -> None:
     """For the whole process."""
-    start = functools.partial(_before_forward, options)
-    private.after(Optimizer, "__init__", _on_optimizer)
-    private.before_ddp_forward(start)
-    after_import("torch.distributed.fsdp", lambda: private.before_sharded_forward(start))
-    after_import("deepspeed.runtime.engine", lambda: _watch_deepspeed(options))
+    fsdp = _patches.FSDP1_FORWARD.module
+    _patches.NEW_OPTIMIZER.add(_on_optimizer)
+    _patches.NEW_DDP.add(_on_ddp)
+    if options.sync:
+        _patches.BEFORE_STEP.add(functools.partial(_before_step, options))
+    else:
+        _patches.DDP_JOIN.add(functools.partial(_before_join, options))
+    _patches.DDP_FORWARD.add(functools.partial(_before_forward, options))
+    _patches.when_imported(_patches.FSDP1_FORWARD, functools.partial(_before_fsdp1, options))
+    _patches.when_imported(_patches.FSDP2_FORWARD, functools.partial(_before_fsdp2, options), fsdp)
+    # In scaler.scale(model(x)), Python looks scale() up before the model is taken over.
+    for patch in _patches.LOSS_SCALE, _patches.SHARDED_LOSS_SCALE:
+        _patches.when_imported(patch, lambda *_, **__: None)
+    for patch in _patches.DEEPSPEED:
+        _patches.when_imported(patch, functools.partial(_before_deepspeed, options))
     if not options.is_dense:
-        _drop_compressing_hooks()
+        _patches.DDP_HOOK.add(_register_other_hook)

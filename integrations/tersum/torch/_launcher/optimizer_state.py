@@ -7,15 +7,18 @@ step, to read the learning rate. PyTorch ignores the key, so the checkpoint load
 from __future__ import annotations
 
 import collections
+import threading
 import weakref
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
 from torch.optim import Optimizer
+from torch.utils.weak import WeakIdKeyDictionary
 
 from .. import _groups
-from .._attach import Attachment, State, checkpoints, optimizers_of
+from .._attach import Attachment, State, checkpoints, optimizers_of, own
+from .._gradients.reducer import weakly
 from .._wrappers import parameters_of
 from .collector import Collector
 
@@ -23,7 +26,9 @@ KEY = "tersum"
 
 _carriers: weakref.WeakKeyDictionary[Carrier, None] = weakref.WeakKeyDictionary()  # in order
 # What load_state_dict() has brought, until the forward pass of each model takes its part.
-_loaded: weakref.WeakKeyDictionary[Optimizer, dict[str, list[State]]] = weakref.WeakKeyDictionary()
+# It is kept by a parameter of the model, since the program may replace the optimizer first.
+_loaded = WeakIdKeyDictionary()
+_loaded_without: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # perhaps without any of ours
 
 
 class _Promise(dict[str, Any]):
@@ -42,7 +47,8 @@ class _Promise(dict[str, Any]):
 
 def _on_save(optimizer: Optimizer, state: dict[str, Any]) -> None:
     promise = _Promise()
-    promise.loaded = dict(_loaded.get(optimizer, {}))
+    places = enumerate(parameters_of(optimizer) if _loaded else ())
+    promise.loaded = {str(place): _loaded[one] for place, one in places if one in _loaded}
     promise.carriers = {
         place: (carrier, carrier.passes)
         for carrier in list(_carriers)
@@ -54,14 +60,29 @@ def _on_save(optimizer: Optimizer, state: dict[str, Any]) -> None:
 
 def _on_load(optimizer: Optimizer, state: dict[str, Any]) -> None:
     saved = state.get(KEY)
-    if not isinstance(saved, _Promise) and (saved is not None or state.get("state")):
-        _loaded[optimizer] = dict(saved or {})
+    if isinstance(saved, _Promise) or (saved is None and not state.get("state")):
+        return
+    _loaded_without.add(optimizer)
+    saved = saved or {}
+    for place, parameter in enumerate(parameters_of(optimizer)):
+        _loaded.pop(parameter, None)
+        if str(place) in saved:
+            _loaded[parameter] = saved[str(place)]
 
 
 def watch(optimizer: Optimizer) -> None:
     """Scripts may load an optimizer's state before they wrap its model."""
     optimizer.register_state_dict_post_hook(_on_save)
     optimizer.register_load_state_dict_pre_hook(_on_load)
+
+
+def load_own_weights(model: Any, method: str) -> None:
+    """Under sync() a checkpoint brings each rank its own weights, which DDP's first pass needs."""
+    place = model.process_group.rank(), model.process_group.size(), method
+    for parameter in model.parameters() if _loaded else ():
+        for state in _loaded.get(parameter, ()):
+            if (state["rank"], state["size"], state["sync"]) == place:
+                own.load(model.module, [], state["own"])
 
 
 class Carrier:
@@ -71,8 +92,10 @@ class Carrier:
         """Collective. optimizers: those of the process, also later ones."""
         self._attachment, self._optimizers, self.passes = attachment, optimizers, 0
         self._parameters = list(attachment.model().parameters())  # type: ignore[union-attr]
-        is_replicated = attachment.is_ddp and not attachment.options.sync
-        needs_others = is_replicated and attachment.has_state
+        self._is_replicated = attachment.is_ddp and not attachment.options.sync
+        needs_others = self._is_replicated and attachment.has_state
+        if not attachment.options.sync:
+            attachment.source._before_change = weakly(self._before_exchange)
         self._collector = Collector(attachment) if needs_others else None
         if not attachment.options.is_dense:
             _carriers[self] = None
@@ -85,8 +108,8 @@ class Carrier:
         outer = optimizers_of(self._parameters, self._optimizers)
         held = {parameter for one in outer for parameter in parameters_of(one)}
         first = next((p for p in self._parameters if p.requires_grad and p in held), None)
-        own = parameters_of(optimizer) if optimizer in outer else []
-        return next((str(i) for i, parameter in enumerate(own) if parameter is first), None)
+        its = parameters_of(optimizer) if optimizer in outer else []
+        return next((str(i) for i, parameter in enumerate(its) if parameter is first), None)
 
     def save(self, passes: int) -> list[State]:
         """With DDP, rank 0 has the states of all ranks, the others none. Else each has its own."""
@@ -102,12 +125,14 @@ class Carrier:
 
     def _take_loaded(self) -> list[State] | None:
         """Empty: a state without them was loaded. After the first pass that no longer counts."""
-        found = None
-        for optimizer, loaded in list(_loaded.items()):
-            place = self.place_in(optimizer) if loaded or not self.passes else None
-            if place is not None and (place in loaded or not self.passes):
-                found = loaded.pop(place, []) or found or []
-        return found
+        found = [
+            _loaded.pop(one) for one in (self._parameters if _loaded else ()) if one in _loaded
+        ]
+        if found:
+            return next(filter(None, found), [])
+        if not self.passes and optimizers_of(self._parameters, _loaded_without):
+            return []
+        return None
 
     def _agree(self, states: list[State] | None) -> list[State] | str:
         """What this rank loads, or why none does. Empty if no rank has loaded a checkpoint."""
@@ -120,7 +145,7 @@ class Carrier:
         found = attachment.ask_all([states is not None, is_own, is_whole])
         if not any(has_loaded for has_loaded, _, _ in found):
             return []
-        if all(own or whole for _, own, whole in found):
+        if all(its or whole for _, its, whole in found):
             return states or []
         if found[0][2] and attachment.is_ddp:
             backend = _groups.backend_of(attachment.group)
@@ -130,8 +155,8 @@ class Carrier:
             return shared
         return "the optimizer's state that was loaded does not have them for all ranks"
 
-    def before_forward(self) -> None:
-        """Of a pass with gradients, on all ranks."""
+    def _restore(self) -> None:
+        """Takes what optimizers have loaded. Collective, if there is any or in the first pass."""
         attachment = self._attachment
         loaded = self._take_loaded() if self in _carriers else None
         if self in _carriers and (loaded is not None or not self.passes):
@@ -140,8 +165,18 @@ class Carrier:
                 attachment.go_on_without(chosen)
             elif chosen:
                 attachment.load(chosen)
-        if not self.passes:
-            attachment.before_forward()  # its hook has come too late for this pass
+            with torch.enable_grad():
+                attachment.before_forward()
+
+    def _before_exchange(self) -> None:
+        if self._collector is not None:
+            self._collector.wait_for_rank_0()
+        self._restore()
+
+    def before_forward(self, trainer: threading.Thread) -> None:
+        """Of a pass with gradients. trainer: the thread that makes it."""
+        if not (self._is_replicated and self.passes):  # else one rank may make it alone
+            self._restore()
         self.passes += 1
         if self._collector is not None:
-            self._collector.before_forward()
+            self._collector.before_forward(trainer)

@@ -11,28 +11,13 @@ import zlib
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
-from ..._tensors import as_real
 from .. import _replicas
-
-_WORDS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class DisagreementError(ValueError):
     """All ranks raise it in the same step."""
-
-
-def _checksums(tensors: list[Tensor]) -> list[int]:
-    """Sums of the tensors' bits, made on their devices, which are waited for once each."""
-    sums = []
-    for real in map(as_real, tensors):
-        words = real.view(_WORDS.get(real.itemsize, torch.int8))
-        sums.append(words.sum(dtype=words.dtype).long())
-    if len({one.device for one in sums}) == 1:
-        return list(torch.stack(sums).tolist())
-    return [int(one) for one in sums]
 
 
 class Agreement:
@@ -78,7 +63,7 @@ class Agreement:
         own = {
             "has_plan": has_plan,
             "settings": [[self._names.get(p, "a new parameter"), s] for p, s in settings.items()],
-            "weights": dict(zip(map(self._names.get, watched), _checksums(watched))),
+            "weights": dict(zip(map(self._names.get, watched), _replicas.digests(watched))),
         }
         hashes = self._gather(zlib.crc32(repr(own).encode()))
 

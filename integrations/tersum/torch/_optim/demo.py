@@ -6,7 +6,6 @@ Momentum, transform and selection are the compressor "demo"; the step is made he
 
 from __future__ import annotations
 
-import functools
 import itertools
 import math
 import warnings
@@ -18,17 +17,20 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from ... import _devices, _torch_private
-from ..._communicator import Communicator
+from ... import _devices, _patches
 from ..._library import PeerLost, Timeout
+from .. import _replicas
+from .._elastic import refuse_demo
+from .._gradients import is_compressed
 from .._groups import Members, all_gather_bytes, backend_of
 from .._sync import _as_in_pytorch
 from .._sync import state as _state
+from .._sync.hooks import hooks_of
+from .._sync.local_gradients import LocalGradients
 from .._wrappers import parameters_of, unwrap_optimizer
 from .agreement import Agreement, DisagreementError
 from .momenta import Entry, Momenta
 from .muon import orthogonalized
-from .wrappers import Wrappers
 
 _MOMENTA = "momenta of rank "
 _CHOICES = {"update": ("sign", "orthogonal"), "average": ("senders", "all")}
@@ -57,6 +59,13 @@ def _check(group: dict[str, Any]) -> None:
     for name, (one, other) in _CHOICES.items():
         if group[name] not in (one, other):
             raise ValueError(f"{name} is {group[name]!r}: take {one!r} or {other!r}")
+
+
+def _refuse_compressed(modules: Iterable[nn.Module]) -> None:
+    if any(map(is_compressed, modules)):
+        raise ValueError(
+            "DeMo compresses and exchanges by itself: leave compress() and overlap() out"
+        )
 
 
 def _gradient_of(parameter: Tensor) -> Tensor:
@@ -117,18 +126,22 @@ class DeMo(torch.optim.Optimizer):
         defaults_with_choices = {**defaults, "update": update, "average": average}
         super().__init__(model.parameters() if params is None else params, defaults_with_choices)
         self._counts = {"steps": 0, "skipped_steps": 0}
+        refuse_demo(parameters_of(self))
+        _replicas.require_whole(model, "DeMo")
+        _refuse_compressed(model.modules())
         self._connect(model, group)
         living.add(self)
-        _watch_scalers()
+        self._patches = [
+            _patches.SCALED_STEP.add_method(self._before_scaled_step),
+            _patches.BEFORE_STEP.add_method(self._before_any_step),
+        ]
 
     @_as_in_pytorch
     def _connect(self, model: nn.Module, group: dist.ProcessGroup | None) -> None:
-        from .. import _extension
-
         self._backend = backend_of(group)
         self._members = Members(self._backend, "make DeMo anew")
-        self._wrappers = Wrappers(model, group)
-        self._communicator = Communicator.beside(_extension.communicator_of(self._backend))
+        self._model, self._local = model, LocalGradients(model, group, "DeMo")
+        self._communicator = self._backend.split()
         self._momenta = Momenta(self._communicator)
         self._agreement = Agreement(self._communicator, model, parameters_of(self))
 
@@ -143,6 +156,34 @@ class DeMo(torch.optim.Optimizer):
             self.state[parameter]["step"] = 0
 
     # ---- a step ----
+
+    def _check_step(self) -> None:
+        if self not in living:
+            raise RuntimeError(
+                "this DeMo has been closed: make a new one, and load this one's state"
+            )
+        self._members.require_same()
+        if not self._counts["steps"]:  # a framework may wrap the model after its optimizer is made
+            _replicas.require_whole(self._model, "DeMo")
+        if hooks_of(self):
+            raise ValueError("DeMo keeps the replicas identical by itself: leave sync() out")
+        _refuse_compressed(self._local.turned_off)
+        self._local.after_step()
+
+    def _before_any_step(self, other: torch.optim.Optimizer, *_: Any) -> None:
+        """The program may go on with DDP and another optimizer."""
+        own = set(parameters_of(self)) if other is not self and not hooks_of(other) else ()
+        is_of_model = bool(own) and any(p in own for p in parameters_of(other))
+        if is_of_model and not isinstance(unwrap_optimizer(other), DeMo):
+            self._local.hand_back()
+
+    def _before_scaled_step(self, given: Any, has_overflow: Callable[[], bool]) -> bool:
+        """A GradScaler knows only its own rank's gradients, and all ranks must step or skip."""
+        try:
+            optimizer = unwrap_optimizer(given)
+        except ValueError:
+            return False
+        return optimizer is self and self._skips_for_scaler(has_overflow())
 
     def _trained(self) -> list[_Trained]:
         found, numbers = [], itertools.count()
@@ -175,8 +216,12 @@ class DeMo(torch.optim.Optimizer):
         """
         with torch.enable_grad():
             loss = closure() if closure is not None else None
-        self._members.require_same()
-        self._wrappers.check(self)
+        self._step()
+        return loss
+
+    @_patches.uncompiled
+    def _step(self) -> None:
+        self._check_step()
         trained = self._trained()
         with torch.no_grad():
             directions = [_gradient_of(one.parameter) for one in trained]
@@ -186,16 +231,15 @@ class DeMo(torch.optim.Optimizer):
                 warnings.warn(
                     "DeMo skips a step on all ranks, because a gradient has an infinity or a NaN",
                     RuntimeWarning,
-                    stacklevel=3,
+                    stacklevel=2,
                 )
-                return loss
+                return
             for one, direction, peak in zip(trained, directions, peaks):
                 if peak:
                     _update(one.parameter, one.group, direction)
                     state = self.state[one.parameter]
                     state["step"] = state.get("step", 0) + 1
         self._counts["steps"] += 1
-        return loss
 
     @_as_in_pytorch
     def _exchange(self, trained: list[_Trained], values: list[Tensor]) -> list[float] | None:
@@ -236,6 +280,13 @@ class DeMo(torch.optim.Optimizer):
 
     # ---- what else users call ----
 
+    def close(self) -> None:
+        """Ends it: it makes no further step, and leaves DDP and the process alone."""
+        living.discard(self)
+        self._local.close()
+        while self._patches:
+            self._patches.pop()()
+
     def statistics(self) -> dict[str, int]:
         """Counters of this rank, since the optimizer was made.
 
@@ -243,7 +294,7 @@ class DeMo(torch.optim.Optimizer):
         all-reduce in fp32 would have sent; setup_bytes: sent to give all ranks the same start.
         """
         counters, agreement = self._momenta.counters(), self._agreement
-        sent = counters["sent_bytes"] + agreement.sent_bytes + self._wrappers.bypassed_bytes
+        sent = counters["sent_bytes"] + agreement.sent_bytes
         dense, setup = counters["dense_bytes"], agreement.setup_bytes
         return {**self._counts, "sent_bytes": sent, "dense_bytes": dense, "setup_bytes": setup}
 
@@ -282,17 +333,3 @@ class DeMo(torch.optim.Optimizer):
                 f"{saved[0][1]}. Save on each rank, or save state_dict(all_ranks=True).",
                 stacklevel=3,
             )
-
-
-def _before_scaled_step(given: Any, has_overflow: Callable[[], bool]) -> bool:
-    """A GradScaler knows only its own rank's gradients, and all ranks must step or skip."""
-    try:
-        optimizer = unwrap_optimizer(given)
-    except ValueError:
-        return False
-    return isinstance(optimizer, DeMo) and optimizer._skips_for_scaler(has_overflow())
-
-
-@functools.cache
-def _watch_scalers() -> None:
-    _torch_private.before_scaled_steps(_before_scaled_step)

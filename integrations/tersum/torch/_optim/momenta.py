@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -11,8 +10,9 @@ import torch
 from torch import Tensor
 
 from ... import _devices
-from ..._exchange import GradientExchange
-from ..._library import call
+from ..._exchange.checkpoint import about
+from ..._exchange.kept import KeptExchange, Options, Planned
+from ..._library import DTYPES
 from ..._tensors import array_of
 
 # What a rank has saved: its number, the number of ranks, and the bytes of its exchange.
@@ -32,71 +32,51 @@ def _zeros(entry: Entry) -> Tensor:
     return torch.zeros(entry.shape, dtype=torch.float32, device=entry.device)
 
 
-class _Exchange(GradientExchange):
-    """Each gradient has a spec of its own, which beats all settings."""
-
-    def __init__(self, communicator: Any, entries: Sequence[Entry], values: list[Tensor]) -> None:
-        self._specs = {entry.key: entry.spec.encode() for entry in entries}
-        arrays = {entry.key: array_of(one) for entry, one in zip(entries, values)}
-        super().__init__(communicator, arrays, "none", {"*": "none"}, in_place=True)
-
-    def _spec_of(self, name: str) -> bytes:
-        return self._specs[name]
-
-    def load_saved(self, saved: Sequence[Saved], ranks: int) -> None:
-        """This rank's own, or those of all ranks of a job that had not `ranks`."""
-        data = (ctypes.c_void_p * len(saved))(*(one.data_ptr() for _, _, one in saved))
-        sizes = (ctypes.c_size_t * len(saved))(*(one.nbytes for _, _, one in saved))
-        if saved[0][1] == ranks:  # counts the steps anew, as ranks do that have nothing to load
-            call("exchange_take_over", self._handle, data[0], sizes[0])
-        else:
-            call("exchange_load_all", self._handle, data, sizes, len(saved))
-
-
 class Momenta:
     """Only start() is collective, so that one rank can save or load by itself."""
 
     def __init__(self, communicator: Any) -> None:
         self._communicator = communicator
         self._entries: list[Entry] = []
-        self._exchange: _Exchange | None = None
-        self._loaded: list[Saved] | None = []  # for the next exchange; None: this one has them
+        self._kept = KeptExchange()
+        self._loaded: list[Saved] | None = None  # of load(), until the next start()
         self._works: list[Any] = []
-        self._earlier: Counter[str] = Counter()
 
     def has_plan(self, entries: list[Entry]) -> bool:
         """Whether start() can go on with the exchange that there is."""
-        return entries == self._entries and self._loaded is None
+        return bool(entries) and entries == self._entries and self._loaded is None
 
     def start(self, entries: list[Entry], gradients: list[Tensor]) -> None:
         """Starts to replace contiguous fp32 `gradients` by the ranks' common direction."""
         if not self.has_plan(entries):
-            self._plan(entries, gradients)
+            self._plan(entries)
         self._submit(gradients)
 
-    def _plan(self, entries: list[Entry], gradients: list[Tensor]) -> None:
-        self._loaded, self._earlier = self.save(), self.counters()
-        if self._exchange is not None:
-            self._exchange.close()  # the momenta of two plans may not fit into a GPU
-        self._exchange, self._entries = None, []
+    def _plan(self, entries: list[Entry]) -> None:
+        kept, self._entries = self._kept, []
+        if self._loaded is not None:
+            kept.forget()
+            kept.waiting = [array_of(data) for _, _, data in self._loaded]
+        kept.release()
         if not entries:
             return
+        planned = [
+            Planned(key, shape, DTYPES["float32"], place, device.type != "cpu", compressor=spec)
+            for place, (key, shape, device, spec) in enumerate(entries)
+        ]
         with _devices.on_device(entries[0].device):
-            exchange = _Exchange(self._communicator, entries, gradients)
-        if self._loaded:
-            exchange.load_saved(self._loaded, self._communicator.size)
-        self._exchange, self._entries, self._loaded = exchange, entries, None
+            kept.replan(self._communicator, planned, Options("none", "*=none"))
+        if kept.waiting:  # its own count the steps anew, as ranks do that have nothing to load
+            kept.restore(takes_over=about(kept.waiting[0]).size == self._communicator.size)
+        self._entries, self._loaded = entries, None
 
     def _submit(self, gradients: list[Tensor]) -> None:
-        if self._exchange is None:
+        if not self._entries:
             return
         device = self._entries[0].device
         stream = _devices.handle_of(_devices.current_stream(device))
         with _devices.on_device(device):
-            self._works = [
-                self._exchange.submit(entry.key, array_of(gradient), stream)
-                for entry, gradient in zip(self._entries, gradients)
-            ]
+            self._works = [self._kept.submit(dict(enumerate(map(array_of, gradients))), stream)]
 
     def wait(self) -> None:
         """Blocks the host until the results are there."""
@@ -112,14 +92,14 @@ class Momenta:
     def end(self, counts: bool) -> None:
         """Keeps the step's momenta, or goes back to those before it."""
         self._works = []
-        if self._exchange is not None:
-            (self._exchange.commit if counts else self._exchange.rollback)()
+        if self._entries:
+            (self._kept.commit if counts else self._kept.rollback)()
 
     def save(self) -> list[Saved]:
         """This rank's momenta; before the next step, those that were loaded."""
-        if self._loaded is not None or self._exchange is None:
+        if self._loaded is not None or not self._kept.has_state:
             return self._loaded or []
-        data = torch.frombuffer(bytearray(self._exchange.save()), dtype=torch.uint8)
+        data = torch.frombuffer(self._kept.save(), dtype=torch.uint8)
         return [(self._communicator.rank, self._communicator.size, data)]
 
     def load(self, saved: list[Saved]) -> None:
@@ -142,4 +122,4 @@ class Momenta:
 
     def counters(self) -> Counter[str]:
         """Those of the library, over all plans."""
-        return self._earlier + Counter(self._exchange.statistics() if self._exchange else {})
+        return self._kept.counters()

@@ -16,27 +16,24 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from ... import _waits
-from ..._communicator import Communicator
-from ..._library import Error, InvalidArgument
 from .. import _replicas
 from .._elastic import job_of
+from .._errors import translated
 from .._groups import Members, all_gather_bytes, backend_of
 from .._wrappers import parameters_of, unwrap_optimizer
 from . import rules as _rules
 from . import shards as _shards
 from . import state as _state
-from .hooks import StepHooks, hooks_of, listeners
+from .elastic import Sync as ElasticSync
+from .hooks import ProcessHooks, StepHooks, hooks_of, listeners
+from .local_gradients import LocalGradients
 from .part import Part
 from .rounds import Rounds
-from .watch import Ddps, Loads
+from .watch import Loads
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 _numbers = itertools.count()
 _given: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # to any call of sync()
-
-
-class _Invalid(ValueError, dist.DistBackendError):
-    """A wrong argument that the library has found."""
 
 
 def _as_in_pytorch(function: _Function) -> _Function:
@@ -44,13 +41,8 @@ def _as_in_pytorch(function: _Function) -> _Function:
 
     @functools.wraps(function)
     def call(*arguments: Any, **keywords: Any) -> Any:
-        try:
-            with _waits.counted():
-                return function(*arguments, **keywords)
-        except InvalidArgument as error:
-            raise _Invalid(str(error)) from None
-        except Error as error:
-            raise dist.DistBackendError(str(error)) from error
+        with translated(), _waits.counted():
+            return function(*arguments, **keywords)
 
     return cast(_Function, call)
 
@@ -63,8 +55,6 @@ class Sync:
     """
 
     def __init__(self, model: Module, method: str, group: dist.ProcessGroup | None) -> None:
-        from .. import _extension
-
         self.number = next(_numbers)
         self.model, self.method, self.group = model, method, group or dist.group.WORLD
         self._backend = backend_of(group)
@@ -74,7 +64,7 @@ class Sync:
                 "sync() cannot follow parameters that FullyShardedDataParallel has spread over "
                 "ranks: use fully_shard()"
             )
-        communicator = Communicator.beside(_extension.communicator_of(self._backend))
+        communicator = self._backend.split()
         named = self._named()
         _rules.check(method, named)
         _shards.require_same_shards(communicator, named)
@@ -84,7 +74,9 @@ class Sync:
         self._key = f"rank{dist.get_rank() if self._is_sharded else communicator.rank}"
         self._all_reduces = _shards.AllReduces(model, cast(Any, self.group))
         self._rounds = Rounds(communicator, method, self._backend.begin_flight_entry)
-        self._ddps, self._loads = Ddps(model, cast(Any, self.group)), Loads(self)
+        self.local_gradients = LocalGradients(model, self.group, "sync()")
+        self._process_hooks, self._loads = ProcessHooks(self), Loads(self)
+        self._earlier_steps = 0  # before the first weights were loaded again
         self._steps: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
         self._equal: set[torch.Tensor] = set(named.values())  # all ranks began with the same
         self._first = [name for name, p in named.items() if p.requires_grad]
@@ -123,6 +115,7 @@ class Sync:
         self._all_reduces.turn_off()
         _shards.reshard(self.model)
         self._loads.watch(self.model)
+        self._mark(self._rounds.parts)
         listeners.add(self)
 
     def can_take(self, optimizers: list[Optimizer]) -> bool:
@@ -165,7 +158,8 @@ class Sync:
             return
         parts = [part for part in self._rounds.parts if not part.is_provisional]
         takes_over = any(not own.isdisjoint(part.named.values()) for part in parts)
-        if takes_over and self._ddps.have_taken_over():
+        local = self.local_gradients
+        if takes_over and (local.has_successor() or (self._may_have_ended and local.hand_back())):
             self._ignored.add(optimizer)
         elif takes_over and self._may_have_ended:  # perhaps one rank goes on alone
             self._ignored.add(optimizer)
@@ -192,6 +186,9 @@ class Sync:
                     part.owner = weakref.ref(optimizer)
         covered = {p for part in self._rounds.parts for p in part.named.values()}
         loose = {n: p for n, p in named.items() if p.requires_grad and p not in covered}
+        for part in self._parts_of(optimizer) if loose else ():
+            part.revive(set(loose.values()))
+            loose = {n: p for n, p in loose.items() if part.named.get(n) is not p}
         self._add({n: p for n, p in loose.items() if p in own}, optimizer)
         if optimizer in self._steps and self._steps[optimizer] == max(self._steps.values()):
             # Another optimizer may yet step these. If none does, the program updates them by hand.
@@ -210,6 +207,7 @@ class Sync:
         new = {name: p for name, p in named.items() if p not in self._equal}
         _replicas.make_equal(self._rounds.communicator, new)
         self._equal.update(new.values())
+        part.start = part.digests() if part.steps else None  # else at its first step
         self._loads.watch(self.model)
         return part
 
@@ -223,12 +221,24 @@ class Sync:
                     f'"{self.method}" gives each its own: use "bsp", or a plain optimizer'
                 )
 
-    def _note_loads(self) -> None:
-        loaded = self._loads.take()
+    def _mark(self, parts: list[Part]) -> None:
+        self._loads.mark(p for part in parts for p in part.named.values())
+
+    def _take_loads(self, optimizer: Optimizer) -> None:
+        """The step goes on from what has been loaded since the last one."""
+        loaded = self._loads.changed()
+        self._loads.clear()
         for part in self._rounds.parts:
-            if loaded or part.is_fresh:
-                part.check()
-                part.note_loaded(loaded)
+            part.note_loaded(loaded)
+        (hooks,) = (one for one in hooks_of(optimizer) if one.listener is self)
+        is_new, hooks.has_new_state = hooks.has_new_state, False
+        steps = self._count_steps() if loaded and is_new else 0
+        if steps and self._rounds.rewind_if_at_start():  # as after a range test
+            self._earlier_steps += steps
+            self._steps.update(dict.fromkeys(self._steps, 0))
+
+    def _count_steps(self) -> int:
+        return self._rounds.statistics()["steps"] or max(self._steps.values(), default=0)
 
     # ---- a step ----
 
@@ -237,10 +247,9 @@ class Sync:
         """Returns whether the step needs combine()."""
         self._members.require_same()
         self._may_have_ended = False
-        self._ddps.check()
         self._all_reduces.check()
         self._check_optimizer(optimizer)
-        self._note_loads()
+        self._take_loads(optimizer)
         for part in self._parts_of(optimizer):
             if part.is_provisional:  # no other optimizer has stepped it since
                 part.is_provisional = False
@@ -271,6 +280,8 @@ class Sync:
         for part in self._parts_of(optimizer):
             if not part.is_provisional:
                 self._rounds.end_step(part)
+        self._mark(self._touched)
+        self.local_gradients.after_step()
 
     # ---- what users call ----
 
@@ -281,18 +292,23 @@ class Sync:
         Call it on all of them before you evaluate or save the model. Training can go on afterwards.
         """
         self._members.require_same()
-        self._note_loads()
+        self._loads.changed()  # forgets those that were put back, before they change
+        for part in self._rounds.parts:
+            part.note_loaded(set())
         covered = {p for part in self._rounds.parts for p in part.named.values()}
         named = self._named().items()
         rest = {name: p for name, p in named if p.requires_grad and p not in covered}
         self._rounds.average({**rest, **self._buffers()})
         _shards.reshard(self.model)
+        self._mark(self._rounds.parts)
         self._may_have_ended = True
 
     def close(self) -> None:
         """Ends it: from now on each rank trains its own model. Call average() first."""
         listeners.discard(self)
         self._loads.end()
+        self._process_hooks.close()
+        self.local_gradients.close()
         for optimizer in self._steps:
             for hooks in hooks_of(optimizer):
                 if hooks.listener is self:
@@ -313,6 +329,7 @@ class Sync:
         """
         counters = self._rounds.statistics()
         counters.update(sent_bytes=-self._setup_bytes, setup_bytes=self._setup_bytes)
+        counters["steps"] = self._earlier_steps + self._count_steps()
         names = "steps", "meetings", "sent_bytes", "dense_bytes", "setup_bytes"
         return {name: counters[name] for name in names}
 
@@ -323,8 +340,7 @@ class Sync:
         Each rank saves its own, in a file or with torch.distributed.checkpoint. Or call it with
         all_ranks=True on all ranks, and save what one of them gets.
         """
-        self._note_loads()
-        own = _state.save(self._rounds, self._key)
+        own = _state.save(self._rounds, self._key, self._loads.changed())
         if all_ranks:
             backend = backend_of() if self._is_sharded else self._backend
             return _state.merge(all_gather_bytes(backend, _state.to_bytes(own)))
@@ -334,7 +350,8 @@ class Sync:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Brings back what state_dict() gave, when the model is that of then. On all ranks."""
         _state.load(self._rounds, state, self._key, self._named(), self._first)
-        self._loads.take()
+        self._loads.clear()
+        self._mark(self._rounds.parts)
         self._equal.update(self._named().values())
         optimizers = list(self._steps)
         for part in self._rounds.parts:
@@ -353,17 +370,17 @@ def sync(
     method: str,
     group: dist.ProcessGroup | None = None,
     rules: Mapping[str, str] | None = None,
-) -> Sync:
+) -> Sync | ElasticSync:
     """Keeps the models of all ranks together by `method`. optimizer.step() does the rest.
 
     Call it on all ranks, before the first step. Parameters and buffers become those of the first
     rank.
 
-    model: whole on each rank, or sharded inside each replica: see docs/sharding.md. The exchange
+    model: whole on each rank, or sharded inside each replica: see docs/guide/fsdp.md. The exchange
         of a DistributedDataParallel is turned off, and so is the all-reduce of HSDP.
     optimizer: an optimizer, a wrapper of one, or a list of these. Other optimizers of the model
         are found at their first step.
-    method: as "preset:hundredth" or "local:steps=16|qint:bits=4+ef"; see docs/synchronisation.md.
+    method: as "preset:hundredth" or "local:steps=16|qint:bits=4+ef"; see docs/reference/sync.md.
     group: a process group of any backend; None: the default one, or the replicas of HSDP. All its
         ranks have the same shards.
     rules: other compressors for the parameters that match, as {"*embed*": "qint:bits=8+ef"}.
@@ -375,15 +392,24 @@ def sync(
         raise ValueError("sync() needs an optimizer, whose steps it counts")
     if job := job_of(model):
         if group is not None:
-            raise ValueError("the ranks of an elastic job are in no process group: leave group out")
-        _rules.check(method, dict(job._state.model.named_parameters()))
-        return cast(Sync, job._sync(optimizers, method))
+            raise ValueError(
+                "the members of an elastic job are in no process group: leave group out"
+            )
+        _rules.check(method, dict(job._member.module.named_parameters()))
+        if set(optimizers) != set(job._state.optimizers):
+            raise ValueError("sync() needs the optimizers that elastic() has got")
+        return job._choose(lambda steps: ElasticSync(steps, method, job))
     if listeners:  # which of them and of their optimizers live must not differ between ranks
         gc.collect()
     group = _shards.group_of(model, group)
     same = model, method, group or dist.group.WORLD
     earlier = [one for one in listeners if (one.model, one.method, one.group) == same]
     result = next((one for one in earlier if one.can_take(optimizers)), None)
-    result = result or Sync(model, method, group)
-    result.start(optimizers)
-    return cast(Sync, result)
+    made: Sync = result or Sync(model, method, group)
+    try:
+        made.start(optimizers)
+    except Exception:
+        if result is None:
+            made.close()
+        raise
+    return made

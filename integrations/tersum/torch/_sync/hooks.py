@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import functools
-import inspect
 import weakref
 from collections.abc import Callable
-from types import FrameType
 from typing import Any, Protocol
 
 import torch
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from ... import _torch_private
+from ... import _patches, _torch_private
 from .._wrappers import parameters_of, unwrap_optimizer
 
 
@@ -44,30 +40,23 @@ def hooks_of(optimizer: Optimizer) -> list[StepHooks]:
     return [hooks for reference in _hooks.get(optimizer, ()) if (hooks := reference())]
 
 
-def _caller() -> FrameType | None:
-    """The frame of PyTorch that calls a hook."""
-    frame = inspect.currentframe()
-    return frame and frame.f_back and frame.f_back.f_back
-
-
-def _is_inside(outer: FrameType | None) -> bool:
-    frame = inspect.currentframe() if outer is not None else None
-    while frame is not None and frame is not outer:
-        frame = frame.f_back
-    return frame is not None
+class _Keywords(dict[str, Any]):
+    """Those of a call of step(). They die with that call, also if it ends with an exception."""
 
 
 class StepHooks:
     """The hooks of one listener on one optimizer, which keeps them alive."""
 
     def __init__(self, listener: Listener, optimizer: Optimizer) -> None:
-        _watch_the_process()
         self.listener = listener
         self.is_combined = False  # a GradScaler has seen to it
-        self._step: FrameType | None = None  # a step() may call another one, which has hooks too
+        self.has_new_state = True  # the optimizer is new, or has been loaded, since its last step
+        self._depth = 0  # a step() may call that of its base class, which runs the hooks too
+        self._call: Callable[[], _Keywords | None] = lambda: None  # the outermost one
         self._handles = [
             optimizer.register_step_pre_hook(self._before),
             optimizer.register_step_post_hook(self._after),
+            optimizer.register_load_state_dict_post_hook(self._on_load),
         ]
         _hooks.setdefault(optimizer, []).append(weakref.ref(self))
 
@@ -78,25 +67,33 @@ class StepHooks:
         _hooks[optimizer].remove(weakref.ref(self))
 
     def is_stepping(self) -> bool:
-        """Whether this thread is inside the optimizer's step()."""
-        return _is_inside(self._step)
+        """Whether the optimizer's step() is running."""
+        return self._depth > 0 and self._call() is not None
 
+    def _on_load(self, _: Optimizer) -> None:
+        self.has_new_state = True
+
+    @_patches.uncompiled
     def _before(self, optimizer: Optimizer, arguments: Any, keywords: Any) -> Any:
-        if self.is_stepping():
+        # A traceback may keep a call alive that has failed.
+        if self.is_stepping() and self._depth < _torch_private.steps_with_hooks(type(optimizer)):
+            self._depth += 1
             return None
-        self._step = _caller()
+        self._depth = 0
+        keywords = keywords if isinstance(keywords, _Keywords) else _Keywords(keywords)
         is_combined, self.is_combined = self.is_combined, False
-        if is_combined or not self.listener.before_step(optimizer):
-            return None
-        closure = arguments[1] if len(arguments) > 1 else keywords.get("closure")
-        if not callable(closure):
-            self._combine(optimizer)
-            return None
-        closure = self._with_combine(optimizer, closure)
-        if len(arguments) > 1:
-            return (optimizer, closure, *arguments[2:]), keywords
-        return arguments, {**keywords, "closure": closure}
+        if not is_combined and self.listener.before_step(optimizer):
+            closure = arguments[1] if len(arguments) > 1 else keywords.get("closure")
+            if not callable(closure):
+                self._combine(optimizer)
+            elif len(arguments) > 1:
+                arguments = optimizer, self._with_combine(optimizer, closure), *arguments[2:]
+            else:
+                keywords["closure"] = self._with_combine(optimizer, closure)
+        self._depth, self._call = 1, weakref.ref(keywords)
+        return arguments, keywords
 
+    @_patches.uncompiled
     def _combine(self, optimizer: Any) -> None:
         """A fused optimizer gets scaled gradients from a GradScaler, and skips by itself."""
         overflow = getattr(optimizer, "found_inf", None)
@@ -126,40 +123,53 @@ class StepHooks:
 
         return combining
 
+    @_patches.uncompiled
     def _after(self, optimizer: Optimizer, *_: Any) -> None:
-        if _caller() is self._step:
-            self._step = None
+        self._depth -= 1
+        if self._depth == 0:
             self.listener.after_step(optimizer)
 
 
-def _notice(optimizer: Optimizer, *_: Any) -> None:
+def _notice(optimizer: Optimizer) -> None:
     for listener in sorted(listeners, key=lambda one: one.number):  # the same on all ranks
         listener.notice(optimizer)
 
 
-def _before_scaled_step(given: Any, has_overflow: Callable[[], bool]) -> bool:
-    """Returns whether the scaler is to skip the step. Then it is counted here."""
-    if not listeners:
-        return False
-    try:
-        optimizer = unwrap_optimizer(given)
-    except ValueError:
-        return False
-    _notice(optimizer)
-    all_hooks = hooks_of(optimizer)
-    skips = bool(all_hooks) and has_overflow()
-    for hooks in all_hooks:
-        if hooks.listener.before_step(optimizer):
-            skips = hooks.listener.combine(optimizer, skips)
-    for hooks in all_hooks:
-        hooks.is_combined = not skips
-        if skips:
-            hooks.listener.after_step(optimizer)
-    return skips
+class ProcessHooks:
+    """Tell a listener of further optimizers, and of skipped steps. They end with this object."""
 
+    def __init__(self, listener: Listener) -> None:
+        self._listener = weakref.ref(listener)
+        self._patches = [
+            _patches.BEFORE_STEP.add_method(self._before_any_step),
+            _patches.SCALED_STEP.add_method(self._before_scaled_step),
+        ]
 
-@functools.cache
-def _watch_the_process() -> None:
-    """Optimizers that have no parameter of a listener's model are left as they are."""
-    register_optimizer_step_pre_hook(_notice)
-    _torch_private.before_scaled_steps(_before_scaled_step)
+    def close(self) -> None:
+        """Ends them now."""
+        while self._patches:
+            self._patches.pop()()
+
+    def _before_any_step(self, optimizer: Optimizer, *_: Any) -> None:
+        if (listener := self._listener()) is not None and listener in listeners:
+            listener.notice(optimizer)
+
+    def _before_scaled_step(self, given: Any, has_overflow: Callable[[], bool]) -> bool:
+        """Returns whether the scaler is to skip the step. Then it is counted here."""
+        try:
+            optimizer = unwrap_optimizer(given)
+        except ValueError:
+            return False
+        _notice(optimizer)
+        all_hooks = hooks_of(optimizer)
+        if not all_hooks or all_hooks[0].listener is not self._listener():  # one acts for all
+            return False
+        skips = has_overflow()
+        for hooks in all_hooks:
+            if hooks.listener.before_step(optimizer):
+                skips = hooks.listener.combine(optimizer, skips)
+        for hooks in all_hooks:
+            hooks.is_combined = not skips
+            if skips:
+                hooks.listener.after_step(optimizer)
+        return skips

@@ -45,11 +45,15 @@ class Part:
 
     So no change of the model can give it a wrong count, type, layout or device. Creating a part is
     collective, and leaves the parameters as they are.
+
+    A parameter that has been frozen is parked: it leaves `named`. The library cannot drop it
+    without the state of the others, so outer momentum and residuals run out on its copy.
     """
 
     def __init__(self, communicator: Any, named: dict[str, torch.Tensor], method: str) -> None:
         _replicas.require_alike(communicator, named)
-        self.named, self._method = named, rules.for_part(method, named)
+        self.declared, self.named = named, dict(named)
+        self._method = rules.for_part(method, named)
         takes_gpu, takes_gradients = takes(self._method)
         self._device = _device_for(named.values() if takes_gpu else ())
         self.owner: Any = lambda: None  # a weak reference to the optimizer whose steps count
@@ -62,8 +66,10 @@ class Part:
         self.steps_of_first = -1  # of the first part, at the last step of this one
         self.was_loaded = False  # the copies hold weights that the library does not know yet
         self.values = {name: self._copy_of(p) for name, p in named.items()}
+        self._moved: set[str] = set()  # since their last round, before a checkpoint was loaded
+        self.start: list[int] | None = None  # digests of the weights before the first step
         self._gradients = {
-            n: torch.empty_like(v) for n, v in self.values.items() if takes_gradients
+            n: torch.zeros_like(v) for n, v in self.values.items() if takes_gradients
         }
         self._held: dict[str, torch.Tensor] = {}  # residuals that came when no rank had a gradient
         self._communicator = communicator.split(0, communicator.rank)
@@ -103,27 +109,74 @@ class Part:
         self.check()
         for name, parameter in self.named.items():
             self.values[name].copy_(as_real(local(parameter)))
+        self._moved.clear()
 
     def write(self) -> None:
         """Copies them back."""
         for name, parameter in self.named.items():
             store(local(parameter), self.values[name])
 
+    def _changed(self, names: Iterable[str]) -> list[str]:
+        """Those of these parameters that differ from their copies."""
+        return [n for n in names if not _replicas.are_equal(self.declared[n], self.values[n])]
+
+    def _loaded(self, loaded: set[torch.Tensor]) -> list[str]:
+        return self._changed(n for n, p in self.named.items() if self.is_fresh or p in loaded)
+
     def note_loaded(self, loaded: set[torch.Tensor]) -> None:
         """Remembers the weights from which the next round measures changes."""
-        for name, parameter in self.named.items():
-            if self.is_fresh or parameter in loaded:
-                now = _replicas.on_host(parameter).to(self.values[name].dtype)
-                if _replicas.digest(now) != _replicas.digest(self.values[name]):
-                    self.values[name].copy_(now)
-                    self.was_loaded = True
+        if loaded or self.is_fresh:
+            self.check()
+            for name in self._loaded(loaded):
+                self.values[name].copy_(as_real(local(self.named[name])))
+                self.was_loaded = True
+
+    def digests(self) -> list[int]:
+        """Of the model's weights."""
+        return _replicas.digests(self.declared.values())
+
+    def has_stepped(self) -> bool:
+        """Whether the library has."""
+        return self.library.statistics()["steps"] > 0
 
     def restart(self) -> None:
         """The method begins anew from the loaded weights. Collective."""
+        for name in self.declared.keys() - self.named.keys():
+            self.values[name].copy_(as_real(local(self.declared[name])))
         _replicas.make_equal(self._communicator, self.values, average=True)
         self._counters.update(self._library_counters())
         self.library.close()
+        self._held.clear()
+        for gradient in self._gradients.values():
+            gradient.zero_()
         self.library = self._create()
+
+    def rewind(self) -> None:
+        """Its next step is a first one again, from the weights of now."""
+        self.read()
+        self.steps, self.steps_of_first = 0, -1
+        self.is_fresh = self.was_loaded = True
+        self.is_waiting = self.has_just_met = self.has_just_averaged = False
+
+    # ---- frozen parameters ----
+
+    def resting(self) -> list[str]:
+        """The parameters that are frozen, and that nothing has changed since the last round."""
+        frozen = [n for n, p in self.named.items() if not p.requires_grad and n not in self._moved]
+        changed = self._changed(frozen)
+        return [name for name in frozen if name not in changed]
+
+    def park(self, names: list[str]) -> None:
+        """Gives all ranks their average, and leaves them alone from now on. Collective."""
+        parked = {name: self.named.pop(name) for name in names}
+        _replicas.make_equal(self._communicator, parked, average=True)
+
+    def revive(self, loose: set[torch.Tensor]) -> None:
+        """Takes parked ones of these back, if the method has not moved their copies. Collective."""
+        if names := [n for n, p in self.declared.items() if p in loose]:
+            answers = _replicas.gather(self._communicator, self._changed(names))
+            back = set(names).difference(*answers).union(self.named)
+            self.named = {name: p for name, p in self.declared.items() if name in back}
 
     # ---- steps ----
 
@@ -193,16 +246,25 @@ class Part:
 
     # ---- state and counters ----
 
-    def save(self) -> dict[str, Any]:
-        """All that load() needs."""
+    def save(self, loaded: set[torch.Tensor]) -> dict[str, Any]:
+        """All that load() needs. `loaded`: as for note_loaded(), but the part stays as it is."""
+        self.check()
+        news = {name: as_real(local(self.named[name])) for name in self._loaded(loaded)}
+        copies = {
+            n: news.get(n, v).to("cpu", v.dtype, copy=True)
+            for n, v in self.values.items()
+            if news or self.was_loaded or n not in self.named
+        }
         flags = self.is_fresh, self.is_provisional, self.is_waiting, self.has_just_met
         return {
-            "names": list(self.named),
+            "names": list(self.declared),
             "library": torch.frombuffer(self.library.save(), dtype=torch.uint8),
             "steps": self.steps,
             "flags": flags,
             "held": dict(self._held),
-            "loaded": [v.cpu().clone() for v in self.values.values()] if self.was_loaded else [],
+            "loaded": list(copies.values()) if news or self.was_loaded else [],
+            "parked": {name: copies[name] for name in self.declared if name not in self.named},
+            "moved": sorted(self._moved.union(self._changed(self.named)).difference(news)),
         }
 
     def load(self, state: dict[str, Any]) -> None:
@@ -215,7 +277,12 @@ class Part:
         self._held = dict(state.get("held", {}))
         flags = state.get("flags", (False,) * 4)
         self.is_fresh, self.is_provisional, self.is_waiting, self.has_just_met = flags
+        parked = state.get("parked", {})
+        self.named = {name: p for name, p in self.declared.items() if name not in parked}
         self.read()
+        self._moved = set(state.get("moved", self.named))
+        for name, values in parked.items():
+            self.values[name].copy_(values)
         self.was_loaded = bool(state.get("loaded"))
         for values, loaded in zip(self.values.values(), state.get("loaded", ())):
             values.copy_(loaded)

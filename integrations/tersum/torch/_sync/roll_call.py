@@ -34,6 +34,7 @@ class Answer(NamedTuple):
     steps: int
     any_flag: bool
     all_flags: bool
+    have_same_tag: bool = False
 
 
 class RollCall:
@@ -43,13 +44,13 @@ class RollCall:
         self.communicator = communicator
         self._pending: collections.deque[tuple[Any, torch.Tensor]] = collections.deque()
 
-    def announce(self, event: Event, part: int, steps: int, flag: bool) -> None:
+    def announce(self, event: Event, part: int, steps: int, flag: bool, tag: int = 0) -> None:
         """Says what this rank does now. Does not wait: gossip and delayed rounds must not."""
         while self._pending and self._pending[0][0].done:
             with contextlib.suppress(Error):  # a rank far away may have ended already
                 self._read()
         code = part * len(Event) + event
-        self._start([code, -code, steps, flag, not flag])
+        self._start([code, -code, steps, flag, not flag, tag, -tag])
 
     def answer(self) -> Answer:
         """Waits until all ranks have come to the last announcement."""
@@ -59,7 +60,7 @@ class RollCall:
 
     def listen(self) -> Answer:
         """For a rank without further steps: waits for what the others do next."""
-        self._start([_NONE, _NONE, 0, False, True])
+        self._start([_NONE, _NONE, 0, False, True, 0, 0])
         return self.answer()
 
     def maximum(self, numbers: torch.Tensor) -> torch.Tensor:
@@ -75,7 +76,7 @@ class RollCall:
     def _read(self) -> Answer:
         work, numbers = self._pending.popleft()
         work.wait()
-        code, negative, steps, any_flag, any_without = numbers.tolist()
+        code, negative, steps, any_flag, any_without, tag, negative_tag = numbers.tolist()
         if code == _NONE:
             return Answer(None, 0, 0, False, False)
         if code != -negative:
@@ -84,4 +85,5 @@ class RollCall:
                 "step them in the same order on all ranks"
             )
         part, event = divmod(code, len(Event))
-        return Answer(Event(event), part, steps, bool(any_flag), not any_without)
+        flags = bool(any_flag), not any_without, tag == -negative_tag
+        return Answer(Event(event), part, steps, *flags)

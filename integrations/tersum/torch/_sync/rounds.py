@@ -5,6 +5,8 @@ from __future__ import annotations
 import collections
 import concurrent.futures
 import contextlib
+import warnings
+import zlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -54,6 +56,8 @@ class Rounds:
         """All ranks remove the same part in the same step."""
         counters = part.statistics()
         self._retired.update({name: n for name, n in counters.items() if name != "meetings"})
+        if len(self.parts) == 1:
+            self._retired["meetings"] += counters["meetings"]
         self.parts.remove(part)
         part.library.close()
 
@@ -67,8 +71,8 @@ class Rounds:
         if self.steps_of_round is not None:
             part.library.set_steps(self.steps_of_round)
 
-    def _announce(self, event: Event, part: Part, flag: bool) -> None:
-        self._calls.announce(event, self.parts.index(part), part.steps, flag)
+    def _announce(self, event: Event, part: Part, flag: bool, tag: int = 0) -> None:
+        self._calls.announce(event, self.parts.index(part), part.steps, flag, tag)
 
     @contextlib.contextmanager
     def _recorded(self) -> Iterator[None]:
@@ -98,18 +102,43 @@ class Rounds:
                     f"{name} was changed after sync(), and differs between the ranks: load the "
                     "same weights on all ranks, or load them before sync()"
                 )
-        elif answer.any_flag:
-            part.restart()
-            self._apply_steps(part)
+        if answer.any_flag and (part.has_stepped() or not part.needs_gradients()):
+            self._restart(part)
         part.is_fresh = part.was_loaded = False
+        part.start = part.digests()
+
+    def _restart(self, part: Part) -> None:
+        part.restart()
+        self._apply_steps(part)
+
+    def rewind_if_at_start(self) -> bool:
+        """If the model has its first weights again, all is as before the first step."""
+        if not all(part.start == part.digests() for part in self.parts):
+            return False
+        if self._is_own_pace:  # other ranks may still need this one
+            self._average_copies()
+        for part in self.parts:
+            part.rewind()
+        return True
+
+    def _census(self, part: Part, has_gradients: bool) -> torch.Tensor:
+        """Of all ranks. If all have loaded weights, the residuals of the old ones are dropped."""
+        goes_on = torch.tensor([[not part.was_loaded, 0]], dtype=torch.uint8, device="cpu")
+        with self._recorded():
+            census = self._calls.maximum(torch.cat([part.census(has_gradients), goes_on]))
+        if not census[-1, 0]:
+            steps = part.library.statistics()["steps"]
+            self._restart(part)
+            part.skip(steps)
+        part.was_loaded = False
+        return census[:-1]
 
     def average_gradients(self, part: Part, has_overflow: bool) -> bool:
         """Averages them if the method says so, unless a rank has an overflow. Returns that."""
         if not part.needs_gradients():
             return has_overflow
         self._announce(Event.GRADIENTS, part, has_overflow)
-        with self._recorded():
-            census = self._calls.maximum(part.census(has_gradients=True))
+        census = self._census(part, has_gradients=True)
         if self._calls.answer().any_flag:
             return True
         part.average_gradients(census, self._calls, has_gradients=True)
@@ -121,7 +150,9 @@ class Rounds:
         part.has_just_averaged = part.needs_gradients()
         first = self.parts[0]
         first_goes_on, part.steps_of_first = first.steps != part.steps_of_first, first.steps
-        if part.is_waiting and part is not first and first_goes_on and not first.has_just_met:
+        # The first part's optimizer may have this step before it.
+        is_due = first.needs_parameters() if part.steps == first.steps + 1 else first.has_just_met
+        if part.is_waiting and part is not first and first_goes_on and not is_due:
             return
         part.was_loaded &= not part.needs_gradients()  # the method has not begun
         part.has_just_met = part.needs_parameters()
@@ -129,13 +160,31 @@ class Rounds:
             part.library.after_update()
             return
         if not self._is_own_pace:
-            self._announce(Event.ROUND, part, part.was_loaded)
-            if part.was_loaded and self._calls.answer().all_flags:
-                part.restart()
-                part.skip_to_round(past_warmup=True)
-                self._apply_steps(part)
+            self._open_round(part)
+        elif part.was_loaded:
+            warnings.warn(
+                f'"{self.method}" takes loaded weights for a step, and mixes them with the old '
+                "ones: call average() and close(), load them, and call sync() anew",
+                stacklevel=2,
+            )
         with self._recorded():
             part.meet()
+        if not part.named:
+            self.remove(part)
+
+    def _open_round(self, part: Part) -> None:
+        """Waits for the others only if this rank has loaded weights, or frozen some."""
+        resting = part.resting()
+        tag = 1 + zlib.crc32(repr(resting).encode()) if resting else 0
+        self._announce(Event.ROUND, part, part.was_loaded, tag)
+        if not (part.was_loaded or resting):
+            return
+        answer = self._calls.answer()
+        if resting and answer.have_same_tag:
+            part.park(resting)
+        if answer.all_flags:
+            self._restart(part)
+            part.skip_to_round(past_warmup=True)
 
     # ---- average() ----
 
@@ -147,15 +196,18 @@ class Rounds:
             _replicas.make_equal(self.communicator, everything, root=stale.index(0))
         for part in self.parts:
             part.read()
+        self._average_copies()
+        for part in self.parts:
+            part.write()
+        _replicas.make_equal(self.communicator, others, average=True)
+
+    def _average_copies(self) -> None:
         if len(self.parts) > 1 and self._is_own_pace:  # each goes on serving slower ranks
             with concurrent.futures.ThreadPoolExecutor(len(self.parts)) as pool:
                 list(pool.map(lambda part: part.library.average(), self.parts))
         else:
             for part in self.parts:
                 part.library.average()
-        for part in self.parts:
-            part.write()
-        _replicas.make_equal(self.communicator, others, average=True)
 
     def _follow_the_others(self) -> list[int]:
         """Takes part in what ranks with more steps still do, until all are in average().
@@ -176,8 +228,7 @@ class Rounds:
                 with self._recorded():
                     part.meet()
             else:
-                with self._recorded():
-                    census = self._calls.maximum(part.census(has_gradients=False))
+                census = self._census(part, has_gradients=False)
                 if not answer.any_flag:
                     part.average_gradients(census, self._calls, has_gradients=False)
                     stale[self.communicator.rank] = 1
@@ -200,7 +251,8 @@ class Rounds:
         counters = [part.statistics() for part in self.parts]
         for one in counters:
             total.update(one)
-        total["meetings"] = max((one["meetings"] for one in counters), default=0)
+        meetings = max((one["meetings"] for one in counters), default=0)
+        total["meetings"] = self._retired["meetings"] + meetings
         total["steps"] = max((part.steps for part in self.parts), default=0)
         total["sent_bytes"] += self.communicator.sent_bytes
         return total

@@ -17,14 +17,15 @@ from .rounds import Rounds
 
 
 def _checksum(parameters: Iterable[torch.Tensor]) -> int:
+    """A part of the stored format."""
     hosts = (_replicas.on_host(p).flatten() for p in parameters)
     return sum(int(host.view(torch.int16).sum()) for host in hosts if host.numel())
 
 
-def save(rounds: Rounds, key: str) -> dict[str, Any]:
-    """This rank's."""
-    checksum = _checksum(p for part in rounds.parts for p in part.named.values())
-    parts = [part.save() for part in rounds.parts]
+def save(rounds: Rounds, key: str, loaded: set[torch.Tensor]) -> dict[str, Any]:
+    """This rank's. `loaded`: the parameters that were loaded since the last step."""
+    checksum = _checksum(p for part in rounds.parts for p in part.declared.values())
+    parts = [part.save(loaded) for part in rounds.parts]
     return {key: (parts, checksum, rounds.steps_of_round)}
 
 
@@ -72,7 +73,7 @@ def load(
             "load this rank's own model, then this state"
         )
     wanted = [[(name, id(named[name])) for name in part] for part in names]
-    if wanted != [[(n, id(p)) for n, p in part.named.items()] for part in rounds.parts]:
+    if wanted != [[(n, id(p)) for n, p in part.declared.items()] for part in rounds.parts]:
         for part in list(rounds.parts):
             rounds.remove(part)
         for part_names in names:

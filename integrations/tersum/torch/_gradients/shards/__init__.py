@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import warnings
 from typing import Any, NamedTuple
 
@@ -14,11 +15,13 @@ from ..._wrappers import is_sharded
 from ..clipping import Lengths
 from ..counters import Counters, Hosts
 from ..exchange import Choice, Exchange
+from ..weights import DELTA, require_same, spec_of
+from ..weights.delta import Deltas
+from ..weights.fsdp2 import AllGather, DeltaAllGather
 from . import resharding
 from .flight import Flight
 from .reductions import AllReduce, DenseReduceScatter, NoAllReduce, ReduceScatter
 from .stage import Stage
-from .weights import AllGather, spec_of
 
 
 class _Module(NamedTuple):
@@ -44,23 +47,39 @@ def _units_of(model: torch.nn.Module) -> list[tuple[str, Any, ShardedUnit]]:
 class Shards:
     """What compress() makes for a model of fully_shard(). It does not keep that alive.
 
+    choice: None leaves the gradients to FSDP.
     weights: the spec of the all-gathers; None or empty: as TERSUM_TORCH_WEIGHTS says, or dense.
     """
 
-    group = None  # the state of all ranks is that of the default group
+    group: Any = None  # the state of all ranks is that of the default group
 
-    def __init__(self, model: torch.nn.Module, choice: Choice, weights: str | None = None) -> None:
+    def __init__(
+        self, model: torch.nn.Module, choice: Choice | None, weights: str | None = None
+    ) -> None:
         spec, found = spec_of(weights), _units_of(model)
-        self._counters, self._hosts = Counters(), Hosts()
+        require_same(spec, [unit.shard_group for _, _, unit in found if unit.shards > 1])
+        self.counters, self._hosts = Counters(), Hosts()
         self._flights: dict[str, Flight] = collections.defaultdict(Flight)  # by process group
         self._modules = [
             _Module(name, unit, self._stages(name, unit, choice), resharding.Remainder(name, unit))
             for name, _, unit in found
         ]
-        for (_, module, unit), own in zip(found, self._modules):  # nothing is refused any more
-            self._install(module, unit, own.stages, spec)
+        self._deltas = self._deltas_by_group() if spec == DELTA else {}
+        for (_, module, _), own in zip(found, self._modules):  # nothing is refused any more
+            self._install(module, own, "" if spec == DELTA else spec)
 
-    def _stages(self, name: str, unit: ShardedUnit, choice: Choice) -> list[Stage]:
+    def _deltas_by_group(self) -> dict[str, Deltas]:
+        planned: dict[Any, dict[str, int]] = collections.defaultdict(dict)
+        for name, unit, *_ in self._modules:
+            if unit.shards > 1:
+                planned[unit.shard_group][name or "root"] = unit.gathered_bytes()
+        made = {
+            group.group_name: Deltas(group, self._hosts, self.counters, sizes)
+            for group, sizes in planned.items()
+        }
+        return {name: deltas for name, deltas in made.items() if deltas.is_useful}
+
+    def _stages(self, name: str, unit: ShardedUnit, choice: Choice | None) -> list[Stage]:
         spreads = {}
         if unit.shards > 1:
             spread = self._hosts.ask(unit.shard_group)
@@ -69,16 +88,23 @@ class Shards:
         if unit.replicas > 1 and not isinstance(unit.all_reduce, NoAllReduce):
             spreads[False] = self._hosts.ask(unit.replica_group)
         return [
-            Stage(name, unit, is_scatter, choice, spread, self._counters)
+            Stage(name, unit, is_scatter, choice, spread, self.counters)
             for is_scatter, spread in spreads.items()
+            if choice is not None
         ]
 
-    def _install(self, module: Any, unit: ShardedUnit, stages: list[Stage], spec: str) -> None:
+    def _all_gather(self, name: str, unit: ShardedUnit, spec: str) -> AllGather:
+        if deltas := self._deltas.get(unit.shard_group.group_name):
+            return DeltaAllGather(unit, name or "root", deltas, self._hosts, self.counters)
+        return AllGather(unit, spec, self._hosts, self.counters)
+
+    def _install(self, module: Any, own: _Module, spec: str) -> None:
+        name, unit, stages, _ = own
         if unit.shards > 1:
             spread = self._hosts.spread(unit.shard_group)
-            module.set_custom_all_gather(AllGather(unit, spec, self._hosts, self._counters))
+            module.set_custom_all_gather(self._all_gather(name, unit, spec))
             module.set_custom_reduce_scatter(
-                DenseReduceScatter(unit.reduce_scatter, spread, self._counters)
+                DenseReduceScatter(unit.reduce_scatter, spread, self.counters)
             )
         for stage in stages:
             if stage.is_scatter:
@@ -105,9 +131,32 @@ class Shards:
 
     def statistics(self) -> dict[str, int]:
         """What tersum.torch.statistics() gives."""
-        stages = self._settled_stages()
-        steps = max((stage.steps for stage in stages), default=0)
-        return self._counters.read(steps, self.exchanges())
+        self._settled_stages()
+        return self.counters.read(self.steps, self.exchanges())
+
+    @property
+    def steps(self) -> int:
+        """Those of the module that has made the most."""
+        return max((stage.steps for module in self._modules for stage in module.stages), default=0)
+
+    def reset(self) -> None:
+        """Drops the residuals. Collective."""
+        for stage in self._settled_stages():
+            stage.restart({})
+        for module in self._modules:
+            module.remainder.restart({})
+
+    def close(self) -> None:
+        """Gives FSDP its own collectives back."""
+        self._settled_stages()
+        for deltas in self._deltas.values():
+            deltas.close()
+        for module in self._modules:
+            module.remainder.restart({})
+            module.unit.restore_collectives()
+            with contextlib.suppress(ReferenceError):
+                if module.unit.replicas > 1 and isinstance(module.unit.all_reduce, AllReduce):
+                    module.unit.all_reduce = module.unit.all_reduce.dense
 
     def exchanges(self) -> list[Exchange]:
         """Of all modules."""

@@ -47,13 +47,11 @@ class _Compressed:
         """Counts a call of `size` dense bytes. Returns its parameters; None if it stays dense."""
         stage, present = self._stage, self._unit.being_reduced()
         stage.steps += 1
-        if (
-            present is None
-            or sum(self._unit.sizes[index] for index in present) != output.numel()
-            or output.dtype not in COMPRESSIBLE
-        ):
+        if output.dtype not in COMPRESSIBLE:
             stage.counters.count_dense(stage.spread, size)
             return None
+        if sum(self._unit.sizes[index] for index in present) != output.numel():
+            raise RuntimeError(_torch_private.FSDP_IS_UNKNOWN)
         stage.counters.count_replaced(stage.spread, size)
         return present
 
@@ -95,12 +93,12 @@ class AllReduce(_Compressed):
 
     def __init__(self, stage: Stage, flight: Flight) -> None:
         super().__init__(stage, flight)
-        self._dense = stage.unit.all_reduce
+        self.dense = stage.unit.all_reduce
 
     def __call__(self, tensor: Tensor, group: dist.ProcessGroup, op: Any) -> None:
         present = self._begin(tensor, all_reduce_bytes(tensor.nbytes, group.size()))
         if present is None:
-            self._dense(tensor=tensor, group=group, op=op)
+            self.dense(tensor=tensor, group=group, op=op)
         else:
             self._reduce(tensor, tensor.clone().unsqueeze(0), present)
 

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from ...._torch_private import ShardedUnit
 from ... import _groups
-from ..exchange import Header, residuals_in
+from ..exchange import about, residuals_in
 from .saved import CARRIED, PACKED, Keys, Parts, Place, floats, pieces
 from .stage import COMPRESSIBLE, Stage
 
@@ -34,7 +34,7 @@ def _place_in(state: Parts, name: str, unit: ShardedUnit) -> Place | None:
     if (key := Keys(name, is_scatter=False).place) in state:
         return Place.from_bytes(state[key])
     for saved in _exchanges_in(state, Keys(name, is_scatter=True), unit).values():
-        return Place(*Header.of(saved)[:2], replicas=0)
+        return Place(*about(saved)[:2], replicas=0)
     return None
 
 
@@ -103,7 +103,7 @@ class _Owed:
                 for index, values in pieces(owed, members, self._sizes).items():
                     yield shard, index, values, not layout[index] & CARRIED
             if (saved := state.get(keys.exchange(alone))) is not None:
-                found = residuals_in(saved, length)
+                found = {k: one for k, one in residuals_in(saved).items() if len(one) == length}
                 if not found and keys.layout not in state and len(saved) > length:
                     warnings.warn(
                         f"tersum: the state does not say which parameters of module '{self._name}' "
@@ -219,10 +219,6 @@ def load(
         for stage in stages:
             stage.load(own)
         return
-    for stage in stages[:1]:
-        for state, is_scatter in ((state, kind) for state in states for kind in (True, False)):
-            for saved in _exchanges_in(state, Keys(name, is_scatter), unit).values():
-                stage.exchanges()[0].check(saved)
     carried = _gradients_owed(states, name, unit)
     for index, values in carried.items():
         scatter, reduce, after = unit.divisors(unit.dtype_of(index), unit.shards, unit.replicas)

@@ -18,9 +18,10 @@ from torch import Tensor
 from .... import _waits
 from ...._torch_private import ShardedUnit
 from ... import _groups
+from ..._errors import BackendError
 from ..clipping import Lengths
 from ..counters import Counters, Spread
-from ..exchange import Choice, Declared, Exchange, Header
+from ..exchange import Choice, Declared, Exchange, about
 from .saved import ALONE, CARRIED, PACKED, Keys, Parts, Place, floats, pieces
 
 COMPRESSIBLE = (torch.float32, torch.bfloat16, torch.float16)
@@ -145,9 +146,8 @@ class Stage:
     def _call_roll(self, present: list[int]) -> tuple[Tensor, dist.Work]:
         """Replicas whose gradients are of different parameters would drift apart unnoticed."""
         digest = zlib.crc32(repr((self.name, present)).encode())
-        bounds, options = torch.tensor([digest, -digest], device="cpu"), dist.AllreduceOptions()
-        options.reduceOp = dist.ReduceOp.MAX
-        return bounds, self._backend.allreduce([bounds], options)
+        bounds = torch.tensor([digest, -digest], device="cpu")
+        return bounds, _groups.start(self._backend, "all_reduce", bounds, op="max")
 
     def _pack(self, whole: Tensor, columns: dict[int, Tensor], members: list[int]) -> Tensor:
         sizes = self.unit.sizes
@@ -204,7 +204,7 @@ class Stage:
         """The exchange takes a step back if the result of any rank is not finite."""
         is_finite = result.isfinite().all().to("cpu", torch.uint8).view(1)
         if self.is_scatter and asks_all:
-            _groups.all_reduce(self._backend, is_finite, dist.ReduceOp.MIN)
+            _groups.all_reduce(self._backend, is_finite, "min")
         return bool(is_finite)
 
     # ---- state ----
@@ -245,7 +245,7 @@ class Stage:
 
     def _load(self, exchange: Exchange, members: list[int], saved: Tensor) -> None:
         exchange.forget()
-        self._plan(exchange, members, sums=Header.of(saved).sums)
+        self._plan(exchange, members, sums=about(saved).sums)
         exchange.load([saved])
 
     def _clear(self) -> None:
@@ -255,8 +255,7 @@ class Stage:
     def restart(self, carried: dict[int, Tensor]) -> None:
         """Drops all residuals. This rank adds `carried` to its row of the next gradients."""
         self._clear()
-        self._exchange.forget()
-        self._exchange.plan([])
+        self._exchange.reset()
         self._plan(self._exchange, self._packed)
         self._carried = {index: values.to(self._device) for index, values in carried.items()}
 
@@ -294,7 +293,7 @@ class Stage:
         self._owed, self._carried, self._unplaced = {}, {}, None
         try:
             self._load(self._exchange, self._packed, saved)
-        except dist.DistBackendError as error:
-            if "elements when the checkpoint was made" not in str(error):
+        except BackendError as error:
+            if error.reason != "OtherShape":
                 raise
             self._unplaced = saved

@@ -44,9 +44,11 @@ class _Watch:
             self._call()
 
 
-def after_import(name: str, call: Callable[[], object]) -> None:
-    """Calls `call` as soon as the module is imported; at once if it is."""
+def after_import(name: str, call: Callable[[], object]) -> Callable[[], None]:
+    """Calls `call` as soon as the module is imported; at once if it is. Returns what cancels it."""
+    watch = _Watch(name, call)
     if name in sys.modules:
         call()
     else:
-        sys.meta_path.insert(0, _Watch(name, call))
+        sys.meta_path.insert(0, watch)
+    return lambda: sys.meta_path.remove(watch) if watch in sys.meta_path else None

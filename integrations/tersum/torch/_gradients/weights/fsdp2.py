@@ -1,8 +1,7 @@
-"""What FSDP calls in place of its all-gather of the weights."""
+"""What fully_shard() calls in place of its all-gather of the weights."""
 
 from __future__ import annotations
 
-import os
 import re
 from typing import Any
 
@@ -10,27 +9,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ...._library import InvalidArgument
 from ...._torch_private import ShardedUnit
 from ... import _groups
 from ..._compressed import COMPRESSIBLE, compressed_all_gather, compressed_bytes
 from ..counters import Counters, Hosts
+from .delta import Deltas
 
-VARIABLE = "TERSUM_TORCH_WEIGHTS"
 _USUAL_BLOCK = 512  # elements with one scale
-
-
-def spec_of(weights: str | None) -> str:
-    """What the argument or else the variable asks for; empty for dense. ValueError if it is bad."""
-    spec = (weights or os.environ.get(VARIABLE, "")).strip()
-    if spec in ("", "none"):
-        return ""
-    try:
-        compressed_bytes(spec, torch.empty(1, dtype=torch.float32, device="cpu"))
-    except InvalidArgument as error:
-        source = "weights" if weights else VARIABLE
-        raise ValueError(f'{source}="{spec}": {error}. "qint:bits=8" suits weights') from None
-    return spec
 
 
 class AllGather:
@@ -53,11 +38,15 @@ class AllGather:
         if any(dtype != input_tensor.dtype or length % self._block for dtype, length in tensors):
             self._gather_apart(output_tensor, input_tensor, group, tensors)
             return None
-        return self._gather(output_tensor, input_tensor, group, async_op, input_tensor.nbytes)
+        # FSDP waits for a work where it reads the output. A GPU computes meanwhile.
+        waits_later = async_op or not input_tensor.is_cpu
+        return self._gather(output_tensor, input_tensor, group, waits_later, input_tensor.nbytes)
 
     def _dense(self, output: Tensor, own: Tensor, group: Any, async_op: bool) -> dist.Work | None:
         if group.size() > 1:
-            self._counters.count_dense(self._hosts.spread(group), output.nbytes - own.nbytes)
+            self._counters.count_dense_weights(
+                self._hosts.spread(group), output.nbytes - own.nbytes
+            )
         work: dist.Work | None = self._unit.all_gather(
             output_tensor=output, input_tensor=own, group=group, async_op=async_op
         )
@@ -100,3 +89,21 @@ class AllGather:
             columns = gathered.split_with_sizes([len(part) for part in parts], dim=1)
             for index, column in zip(members, columns[::2]):
                 targets[index].copy_(column)
+
+
+class DeltaAllGather(AllGather):
+    """By the changes since the last call. In a smaller group, as inside a host, it is dense."""
+
+    def __init__(
+        self, unit: ShardedUnit, key: str, deltas: Deltas, hosts: Hosts, counters: Counters
+    ) -> None:
+        super().__init__(unit, "", hosts, counters)
+        self._key, self._deltas = key, deltas
+
+    def __call__(
+        self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False
+    ) -> dist.Work | None:
+        if group.size() != self._unit.shards:
+            return self._dense(output_tensor, input_tensor, group, async_op)
+        # FSDP waits for a work where it reads the output: so it prefetches on CPUs, too.
+        return self._deltas.all_gather(self._key, output_tensor, input_tensor)

@@ -2,11 +2,11 @@
 
 import ctypes
 
-from ._arrays import view
-from ._communicator import LEGACY_STREAM
-from ._library import OPERATORS, ExchangeOptions, ExchangeStatistics, Gradient, InvalidArgument, call, choose, get
-from ._unused import note_exchange
-from ._work import Work
+from .._arrays import view
+from .._communicator import LEGACY_STREAM
+from .._library import OPERATORS, ExchangeOptions, ExchangeStatistics, Gradient, InvalidArgument, call, choose, get
+from .._unused import note_exchange
+from .._work import Work
 
 
 class GradientExchange:
@@ -26,7 +26,7 @@ class GradientExchange:
         arrays = {name: view(array, name) for name, array in gradients.items()}
         self._gradients = {name: (i, array.count, array.dtype) for i, (name, array) in enumerate(arrays.items())}
         described = (Gradient * len(arrays))(*(
-            Gradient(name.encode(), array.count, array.dtype, i, self._spec_of(name), array.on_device, 0,
+            Gradient(name.encode(), array.count, array.dtype, i, None, array.on_device, 0,
                      (ctypes.c_size_t * len(array.shape))(*array.shape), len(array.shape))
             for i, (name, array) in enumerate(arrays.items())))
         text = "; ".join(f"{pattern}={spec}" for pattern, spec in (rules or {}).items())
@@ -90,10 +90,6 @@ class GradientExchange:
         counters = ExchangeStatistics(size=ctypes.sizeof(ExchangeStatistics))
         call("exchange_get_statistics", self._handle, ctypes.byref(counters))
         return {name: getattr(counters, name) for name, _ in counters._fields_[1:]}
-
-    def _spec_of(self, name):
-        """A gradient's own spec, as bytes. None: the options and settings decide."""
-        return None
 
     def _find(self, name):
         if name not in self._gradients:

@@ -1,5 +1,5 @@
 // PyTorch's flight recorder, from 2.16 on. It sees the calls that pass PyTorch's dispatcher by
-// itself. Here are the exchanges and sync rounds, which do not, and the dump after a failure.
+// itself. Here is the dump after a failure.
 #pragma once
 
 #include <ATen/ATen.h>
@@ -7,12 +7,7 @@
 #include <torch/version.h>
 #include <torch/csrc/distributed/c10d/Backend.hpp>
 
-#include <chrono>
 #include <cstdint>
-#include <functional>
-#include <memory>
-#include <string>
-#include <vector>
 
 #define TERSUM_HAS_FLIGHT_RECORDER (TORCH_VERSION_MAJOR * 100 + TORCH_VERSION_MINOR >= 216)
 
@@ -43,28 +38,5 @@ void run_abort_hooks_on_failure(const tersum_comm_t* communicator);
 
 /// The value of c10d::Work::getFutureResult() for one of Tersum's codes.
 c10::IValue work_result(int code);
-
-/// Enters calls as all-reduces of a process group of their own, "<group>:tersum".
-class FlightLog {
- public:
-  using WorkPtr = c10::intrusive_ptr<c10d::Work>;
-
-  /// `ranks`: the group's members in the world.
-  FlightLog(int rank, const std::vector<int>& ranks, const std::string& group,
-            std::chrono::milliseconds timeout);
-  ~FlightLog();
-  FlightLog(const FlightLog&) = delete;
-  FlightLog& operator=(const FlightLog&) = delete;
-
-  /// The entry ends with `work`.
-  void record(const std::vector<at::Tensor>& tensors, const WorkPtr& work);
-
-  /// For a call that blocks. The entry ends when the function that this returns is called.
-  std::function<void()> begin_entry();
-
- private:
-  struct Recorder;
-  std::unique_ptr<Recorder> recorder_;
-};
 
 }  // namespace tersum::torch

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import ctypes
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from . import _library
-from ._communicator import _configuration
-from ._library import call, get
-from ._unused import note_exchange
+from .. import _library
+from .._communicator import _configuration
+from .._library import call, get
+from .._unused import note_exchange
 
 
 class Step(NamedTuple):
@@ -25,9 +25,10 @@ class Step(NamedTuple):
 
 
 class ElasticJob:
-    """Averages arrays in host memory over the ranks that are there.
+    """Averages arrays over the ranks that are there.
 
     tersum/elastic_job.hpp describes each call. What the callbacks raise reaches the caller.
+    `member` is a Communicator of the ranks that are one member together.
     """
 
     handle: Any = None
@@ -41,6 +42,7 @@ class ElasticJob:
         min_ranks: int = 1,
         hash_state: Callable[[], int] | None = None,
         grace_ms: int = 0,
+        member: Any = None,
         **settings: Any,
     ) -> None:
         if min_ranks < 1:
@@ -59,7 +61,11 @@ class ElasticJob:
         )
         handle, address = ctypes.c_void_p(), ctypes.c_char_p()
         with _configuration(settings) as config:
-            call("elastic_create", ctypes.byref(self._options), config, ctypes.byref(handle))
+            options, made = ctypes.byref(self._options), ctypes.byref(handle)
+            if member is None:
+                call("elastic_create", options, config, made)
+            else:
+                call("elastic_create_member", options, member.handle, config, made)
         self.handle = handle
         call("elastic_address", handle, ctypes.byref(address))
         self.address = (address.value or b"").decode()
@@ -69,10 +75,12 @@ class ElasticJob:
         gradients: Mapping[str, tuple[tuple[int, ...], int]],
         compressor: str = "",
         rules: str = "",
+        on_device: bool = False,
     ) -> int:
         """`gradients`: shape and number of the element type, by name, in the forward order.
 
-        Those with a name in parentheses are the front end's own, and are never compressed.
+        Those with a name in parentheses are the front end's own: never compressed, and in
+        host memory. With `on_device` the others are on the current GPU.
         """
         described = (_library.Gradient * len(gradients))()
         for position, (name, (shape, dtype)) in enumerate(gradients.items()):
@@ -80,6 +88,7 @@ class ElasticJob:
             one.key, one.count, one.dtype, one.position = name.encode(), count, dtype, position
             one.shape, one.dimensions = (ctypes.c_size_t * len(shape))(*shape), len(shape)
             one.compressor = b"none" if name.startswith("(") else None
+            one.on_device = on_device and not name.startswith("(")
         options = _library.ExchangeOptions(
             size=ctypes.sizeof(_library.ExchangeOptions),
             compressor=compressor.encode() or None,
@@ -89,6 +98,10 @@ class ElasticJob:
         number: int = get("elastic_add_exchange", self.handle, ctypes.c_size_t, *arguments)
         note_exchange(compressor, rules)
         return number
+
+    def momentum(self, exchange: int, index: int) -> float:
+        """That the compressor of a gradient applies."""
+        return float(get("elastic_momentum", self.handle, ctypes.c_double, exchange, index))
 
     def _call(self, name: str, *arguments: Any) -> None:
         try:
@@ -118,9 +131,9 @@ class ElasticJob:
         """The next step to be finished waits for ranks that are slow or behind, too."""
         call("elastic_wait_for_all", self.handle)
 
-    def submit(self, exchange: int, index: int, pointer: int) -> None:
+    def submit(self, exchange: int, index: int, pointer: int, stream: int | None = None) -> None:
         """Hands memory over that is as it was declared, and lives until finish_step()."""
-        call("elastic_submit", self.handle, exchange, index, pointer)
+        call("elastic_submit_on", self.handle, exchange, index, pointer, stream)
 
     def skip(self, exchange: int) -> None:
         """This rank has nothing for the step."""
@@ -134,6 +147,35 @@ class ElasticJob:
         """The last one, as a sync round has finished it; None if another one has begun."""
         step = self._step("elastic_finished_step")
         return step if step.id else None
+
+    def scale_residuals(self, exchange: int, factor: float) -> None:
+        """Before the exchange's next step."""
+        call("elastic_scale_residuals", self.handle, exchange, factor)
+
+    @property
+    def has_state(self) -> bool:
+        """Whether a compressor remembers anything between steps."""
+        return bool(get("elastic_has_state", self.handle, ctypes.c_int))
+
+    def save(self) -> bytes:
+        """This rank's residuals and step numbers."""
+        data, size = ctypes.c_void_p(), ctypes.c_size_t()
+        call("elastic_save", self.handle, ctypes.byref(data), ctypes.byref(size))
+        return _bytes_at(data.value, size.value)
+
+    def load(self, saved: Sequence[bytes], of_this_rank: bool) -> None:
+        """Before the first step it takes the step numbers, and in it the residuals."""
+        data = (ctypes.c_char_p * len(saved))(*saved)
+        sizes = (ctypes.c_size_t * len(saved))(*map(len, saved))
+        self._call("elastic_load", data, sizes, len(saved), of_this_rank)
+
+    def gather(self, own: bytes) -> list[bytes]:
+        """The bytes of all members that call it."""
+        data, sizes = ctypes.POINTER(ctypes.c_void_p)(), ctypes.POINTER(ctypes.c_size_t)()
+        count = ctypes.c_size_t()
+        results = ctypes.byref(data), ctypes.byref(sizes), ctypes.byref(count)
+        self._call("elastic_gather", own, len(own), *results)
+        return [_bytes_at(data[i], sizes[i]) for i in range(count.value)]
 
     def leave(self) -> None:
         """Hands the residuals over, and leaves."""
@@ -157,6 +199,10 @@ class ElasticJob:
 
     def __del__(self) -> None:
         self.close()
+
+
+def _bytes_at(address: int | None, size: int) -> bytes:
+    return bytes((ctypes.c_char * size).from_address(address)) if address and size else b""
 
 
 def _hash_callback(hash_state: Callable[[], int], raised: list[BaseException]) -> Any:
@@ -188,7 +234,7 @@ def _callbacks(
 
     def on_load(_: int, data: int, size: int) -> int:
         try:
-            load(bytes((ctypes.c_char * size).from_address(data)) if size else b"")
+            load(_bytes_at(data, size))
         except BaseException as error:
             raised.append(error)
             return 1

@@ -52,8 +52,6 @@ class Call {
   void finish(std::function<void()> step) { steps_.push_back(std::move(step)); }
   const tersum_call_options_t* options() const { return &options_; }
 
-  /// The calls that are added use this compressor. `spec` outlives them being added.
-  void compress(const std::string& spec) { options_.compressor = spec.c_str(); }
 
   /// Starts one of the C interface's calls.
   template <class Function, class... Arguments>

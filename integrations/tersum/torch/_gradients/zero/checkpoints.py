@@ -17,8 +17,8 @@ from typing import Any
 
 import torch
 
-from .. import _groups
-from .partitions import Partitions
+from ... import _groups
+from ..partitions import Partitions
 
 _NOTE = "tersum_residuals"
 _loaded: weakref.WeakSet[Partitions] = weakref.WeakSet()
@@ -128,7 +128,8 @@ def catch_up(partitions: Partitions, checkpoint: str | os.PathLike[str]) -> None
         return
     latest = Path(checkpoint, "latest")
     tag = latest.read_text(encoding="utf-8").strip() if latest.is_file() else ""
-    file = Path(checkpoint, tag, "mp_rank_00_model_states.pt")
+    folder, name = Path(checkpoint, tag), "mp_rank_00_model_states.pt"
+    file = min(folder.glob(f"*{name}"), default=folder / name)  # with ZeRO 3 each rank has one
     saved = {}
     if file.is_file():  # DeepSpeed has just unpickled it, too
         saved = torch.load(file, map_location="cpu", weights_only=False, mmap=True)

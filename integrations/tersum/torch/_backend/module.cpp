@@ -1,11 +1,9 @@
-// The Python module behind tersum.torch.
+// The Python module behind the backend "tersum".
 #include <torch/python.h>
 #include <torch/csrc/distributed/c10d/Backend.hpp>
 
-#include "_compressed/calls.hpp"
 #include "backend.hpp"
 #include "device_work.hpp"
-#include "exchange.hpp"
 
 namespace py = pybind11;
 
@@ -18,11 +16,24 @@ std::chrono::milliseconds in_milliseconds(double seconds) {
   return std::chrono::milliseconds(static_cast<std::int64_t>(seconds * 1e3));
 }
 
+/// What mark_exchange() gives.
+struct ExchangeMark {
+  std::shared_ptr<const void> mark;
+
+  /// A copy lives until the tersum_work_t at this address has ended.
+  void keep_until(std::uintptr_t work) const {
+    const auto drop = [](void* copy, int, const char*) { delete static_cast<ExchangeMark*>(copy); };
+    auto copy = std::make_unique<ExchangeMark>(*this);
+    tersum::torch::check(
+        tersum_work_on_complete(reinterpret_cast<tersum_work_t*>(work), drop, copy.get()));
+    (void)copy.release();
+  }
+};
+
 }  // namespace
 
 PYBIND11_MODULE(TORCH_EXTENSION_NAME, module) {
   using tersum::torch::Backend;
-  using tersum::torch::Exchange;
   using tersum::torch::Settings;
   py::module_::import("torch.distributed");  // knows the classes below
   const auto apart = py::call_guard<py::gil_scoped_release>();
@@ -59,14 +70,6 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, module) {
       // PyTorch binds get_error() for all backends only in its later releases.
       .def("has_failed",
            [](Backend& backend) { return backend.getError() != c10d::ErrorType::SUCCESS; })
-      .def("begin_flight_entry",
-           [](Backend& backend) {
-             return py::cpp_function([end = backend.flight_log()->begin_entry()](bool has_failed) {
-               if (!has_failed) return end();
-               const py::gil_scoped_release others_run;
-               tersum::torch::run_abort_hooks(TERSUM_TIMEOUT);
-             });
-           })
       // With device_id=, PyTorch calls it on the ranks that a new group leaves out.
       .def("perform_nocolor_split", [](const Backend&, c10::Device) {});
   Backend::meet_survivors_with([](const Backend::StorePtr& store, int rank, int size,
@@ -77,34 +80,20 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, module) {
         .attr("meet_anywhere")(store, rank, size, seconds, subgroup)
         .cast<Settings>();
   });
-  module.def("make_ticket", &tersum::torch::make_ticket, apart);
   module.def("set_blocking_wait", &tersum::torch::set_blocking_wait);
-  module.def("compressed_all_gather", &tersum::torch::compressed_all_gather, apart);
-  module.def("compressed_send", &tersum::torch::compressed_send, apart);
-  module.def("compressed_receive", &tersum::torch::compressed_receive, apart);
 
-  Held<Exchange>(module, "Exchange")
-      .def(py::init<Backend&, const std::vector<Exchange::Gradient>&, c10::Device,
-                    const std::string&, const std::string&, bool, double, bool>(),
-           py::arg("backend"), py::arg("gradients"), py::arg("device"), py::arg("compressor"),
-           py::arg("rules"), py::arg("sum"), py::arg("momentum"), py::arg("by_host") = false, apart)
-      .def("submit", &Exchange::submit, py::arg("indices"), py::arg("gradients"), py::arg("result"),
-           apart)
-      .def("skip_rest", &Exchange::skip_rest, apart)
-      .def("commit", &Exchange::commit, apart)
-      .def("rollback", &Exchange::rollback, apart)
-      .def("save", &Exchange::save, apart)
-      .def("load", &Exchange::load, py::arg("saved"), apart)
-      .def("scale_residuals", &Exchange::scale_residuals, py::arg("factor"), apart)
-      .def("set_step", &Exchange::set_step, py::arg("step"), apart)
-      .def("has_state", &Exchange::has_state)
-      .def("momenta", &Exchange::momenta)
-      .def("statistics", &Exchange::statistics, apart);
+  py::class_<ExchangeMark>(module, "ExchangeMark").def("keep_until", &ExchangeMark::keep_until);
+  module.def(
+      "mark_exchange", [] { return ExchangeMark{tersum::torch::mark_exchange()}; }, apart);
 
-  // For the ctypes layer, on which sync() is built. Valid until the backend shuts down.
+  // For the ctypes layer, on which all else is built. Valid until the backend shuts down.
   module.def("communicator_of", [](const Backend& backend) {
     return reinterpret_cast<std::uintptr_t>(backend.connected());
   });
+
+  module.def("ranks_of", &Backend::ranks);
+  module.def(
+      "write_flight_recorder", [] { tersum::torch::run_abort_hooks(TERSUM_TIMEOUT); }, apart);
 
   module.def(
       "finish",

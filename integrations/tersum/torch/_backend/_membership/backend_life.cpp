@@ -50,12 +50,6 @@ Backend::Backend(tersum_comm_t* communicator, int rank, int size, std::chrono::m
   setTimeout(timeout);
 }
 
-const std::shared_ptr<FlightLog>& Backend::flight_log() {
-  if (!flight_log_)
-    flight_log_ = std::make_shared<FlightLog>(getRank(), ranks_, name_, options_->timeout);
-  return flight_log_;
-}
-
 void Backend::setTimeout(std::chrono::milliseconds timeout) {
   options_->timeout = timeout;
   if (communicator_ != nullptr && timeout.count() > 0)
@@ -195,7 +189,6 @@ Backend::Ptr Backend::reconfigure(const c10d::ReconfigureOptions& options) {
   lock.unlock();
   ranks_.resize(handles.size());
   std::iota(ranks_.begin(), ranks_.end(), 0);
-  flight_log_.reset();
   batch_.reset();
   held_.reset();
   sequence_ = 0;

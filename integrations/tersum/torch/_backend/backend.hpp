@@ -91,8 +91,8 @@ class Backend final : public HookedBackend {
   tersum_comm_t* connected() const;
   std::uint64_t next_sequence() noexcept { return ++sequence_; }
   Streams& streams() noexcept { return streams_; }
-  /// For this group's exchanges and sync rounds.
-  const std::shared_ptr<FlightLog>& flight_log();
+  /// The members in the default group.
+  const std::vector<int>& ranks() const noexcept { return ranks_; }
   /// Called with each operation that starts.
   void started(const c10::intrusive_ptr<c10d::Work>& work) {
     if (batch_) batch_->push_back(work);
@@ -161,7 +161,6 @@ class Backend final : public HookedBackend {
   std::mutex mutex_;  // a watchdog may abort() or getError() while communicator_ is replaced
   bool was_aborted_ = false, is_shut_down_ = false;
   bool survives_failures_ = false, leaves_in_background_ = false;
-  std::shared_ptr<FlightLog> flight_log_;
   Streams streams_;
   std::atomic<std::uint64_t> sequence_{0};
   std::optional<std::vector<Ptr>> batch_;  // between startCoalescing() and endCoalescing()

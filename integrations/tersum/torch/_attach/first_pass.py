@@ -1,0 +1,82 @@
+"""Sets a DistributedDataParallel up in its first backward pass.
+
+That is the first moment at which all ranks take part. A forward pass may be one rank's own, as for
+a summary of the model, and the others may wait in a barrier meanwhile.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from ... import _patches, _torch_private
+from .._gradients import is_compressed, reducer_of
+from .._gradients.tap import tap_of
+
+Start = Callable[[Any], object]
+
+_awaited: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+def _at_first_bucket(model: Any, start: Start) -> None:
+    tap, reference, scalers = tap_of(model), weakref.ref(model), []
+    tap.watch_order()
+    tap.watch_usage()
+    remove = _patches.LOSS_SCALE.add(lambda scaler, *_, **__: scalers.append(scaler))
+    stop_listening = weakref.finalize(model, remove)
+
+    def first(bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+        model = reference()
+        assert model is not None
+        with torch.enable_grad():
+            start(model)
+        stop_listening()
+        if not is_compressed(model):
+            tap.on_bucket = None
+        elif scalers:
+            reducer_of(model)._note_scaler(scalers[-1])
+        return tap(bucket)
+
+    tap.on_bucket = first
+
+
+def start_after_passes(model: Any, start: Start) -> None:
+    """Leaves each rank the buffers of its own passes. DDP has made them equal before those."""
+    buffers = [(buffer, buffer.clone()) for buffer in model.buffers()]
+    with torch.enable_grad():
+        start(model)
+    for buffer, own in buffers:
+        buffer.data.copy_(own)
+
+
+def _after_first_gradients(model: Any, start: Start) -> None:
+    reference = weakref.ref(model)
+
+    def at_end() -> None:
+        if (model := reference()) is not None:
+            start_after_passes(model, start)
+
+    def first(_: torch.Tensor) -> None:
+        if hooks:
+            _torch_private.after_backward(at_end)
+        while hooks:
+            hooks.pop().remove()
+
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    hooks = [parameter.register_post_accumulate_grad_hook(first) for parameter in trained]
+
+
+def start_in_backward(model: Any, start: Start, is_sync: bool) -> None:
+    """Call it before each forward pass with gradients, until start(model) has been called.
+
+    is_sync: `start` calls sync(), which takes the place of DDP's exchange; else compress().
+    """
+    if is_sync:
+        model.require_backward_grad_sync = model.require_forward_param_sync = False
+    if model not in _awaited:
+        (_after_first_gradients if is_sync else _at_first_bucket)(model, start)
+        _awaited.add(model)

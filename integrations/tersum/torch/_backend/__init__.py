@@ -1,0 +1,36 @@
+"""The backend "tersum" of torch.distributed. Importing this may compile it; nothing else does."""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import os
+from typing import Any
+
+from .._build import load
+from .._groups import job_name
+from .._rendezvous import meet, reconfigure_settings
+
+extension: Any = load()
+
+
+@functools.cache
+def end_callbacks_at_exit(process: int) -> None:
+    """Callbacks take the GIL, which is gone soon after. A forked child has no callback threads."""
+    # PyTorch gives a dump of its flight recorder 15 s.
+    atexit.register(lambda: os.getpid() == process and extension.finish(16.0))
+
+
+def create(options: Any) -> Any:
+    """For a process group that torch.distributed makes. Collective, unless it is reconfigurable."""
+    blocks = os.environ.get("TORCH_NCCL_BLOCKING_WAIT", "0").lower()
+    extension.set_blocking_wait(blocks in ("1", "y", "yes", "t", "true"))
+    end_callbacks_at_exit(os.getpid())
+    store, rank, size = options.store, options.group_rank, options.group_size
+    name, ranks, timeout = options.group_id, options.global_ranks_in_group, options.timeout
+    seconds = timeout.total_seconds() if hasattr(timeout, "total_seconds") else timeout
+    if getattr(options, "enable_reconfigure", False):
+        settings = reconfigure_settings(store, size, seconds)
+        return extension.Backend.reconfigurable(settings, rank, size, seconds, name, store)
+    join = functools.partial(meet, store, rank, size, seconds, job_name(name, ranks))
+    return extension.Backend(join, rank, size, seconds, ranks, name, store)

@@ -1,0 +1,115 @@
+"""Compressed all-reduces of gradients that nobody has declared: each size gets an exchange.
+
+GPU tensors are compressed on their GPU. Waiting blocks the host, so no stream waits for a peer.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter, OrderedDict
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from ... import _devices
+from ..._communicator import Communicator
+from ..._exchange.kept import KeptExchange, Options, Planned
+from ..._library import Mismatch
+from ..._tensors import ELEMENT_TYPES, array_of
+from .._errors import BackendError, translated
+from .._groups import Pending, compiled
+
+MOST_EXCHANGES = 256  # a model has some dozen sizes
+_NO_RULES = ";"  # an empty text would stand for TERSUM_COMPRESSOR_RULES
+
+
+class _Kind(NamedTuple):
+    """What the tensors of one exchange have in common."""
+
+    elements: int
+    dtype: torch.dtype
+    device: torch.device
+    sums: bool
+
+
+def _copy_back(tensor: Tensor, result: Tensor) -> None:
+    with torch.inference_mode(tensor.is_inference()):
+        tensor.detach().copy_(result)
+    if not tensor.is_cpu:  # `result` is freed next, and may belong to another stream
+        _devices.current_stream(tensor.device).synchronize()
+
+
+class CompressedAllReduce:
+    """All ranks make the same calls in the same order, and get the same bits.
+
+    spec: a compressor without state.
+    salt: the same on all ranks. Objects with different ones draw different random numbers.
+
+    The first call of a size blocks until all ranks have made it. After a failure, close() it.
+    """
+
+    def __init__(self, communicator: Communicator, spec: str, salt: str) -> None:
+        self._communicator: Communicator | None = communicator
+        self._spec, self._salt, self._made = spec, salt, 0
+        self._exchanges: OrderedDict[_Kind, KeptExchange] = OrderedDict()  # the last used is last
+        self._ended: Counter[str] = Counter()
+        self._lock = threading.Lock()
+
+    @translated()
+    def start(self, tensor: Tensor, sums: bool) -> Pending:
+        """Starts to replace `tensor` by its sum or average over all ranks."""
+        packed = tensor.detach().resolve_neg().contiguous()
+        stream = _devices.handle_of(_devices.current_stream(tensor.device))
+        with self._lock, _devices.on_device(tensor.device):
+            exchange = self._exchange_for(_Kind(tensor.numel(), tensor.dtype, tensor.device, sums))
+            mark = not tensor.is_cpu and compiled() and compiled().mark_exchange()
+            work = exchange.submit({0: array_of(packed)}, stream)
+        if mark:
+            mark.keep_until(work._handle.value)
+        if packed.data_ptr() == tensor.data_ptr():
+            return Pending(work)
+        return Pending(work, lambda: _copy_back(tensor, packed))
+
+    def _exchange_for(self, kind: _Kind) -> KeptExchange:
+        if self._communicator is None:
+            raise BackendError("the process group has been aborted or shut down")
+        if kind in self._exchanges:
+            self._exchanges.move_to_end(kind)
+            return self._exchanges[kind]
+        if len(self._exchanges) >= MOST_EXCHANGES:
+            next(iter(self._exchanges.values())).commit()  # waits for its calls
+            self._end_oldest()
+        if kind.device.type != "cpu":
+            self._communicator.share_device()  # a kernel that waits might wait for a dead rank
+        # Draws depend on the name, and on the step, which each exchange counts from 0.
+        self._made += 1
+        name = f"all-reduce-{self._salt}-{self._made}"
+        layout = (kind.elements,), ELEMENT_TYPES[kind.dtype], 0, kind.device.type != "cpu"
+        exchange, planned = KeptExchange(), Planned(name, *layout, compressor=self._spec)
+        options = Options(self._spec, _NO_RULES, kind.sums)
+        try:
+            exchange.replan(self._communicator, [planned], options)
+        except Mismatch as error:
+            error.args = (f"{error}. All ranks need the same compressor, and the same tensors",)
+            raise
+        self._exchanges[kind] = exchange
+        return exchange
+
+    def _end_oldest(self) -> None:
+        _, exchange = self._exchanges.popitem(last=False)
+        exchange.close()
+        self._ended += exchange.counters()
+
+    def sent_bytes(self) -> int:
+        """To other ranks so far, without headers."""
+        with self._lock:
+            counters = [self._ended, *(one.counters() for one in self._exchanges.values())]
+        return sum(one["sent_bytes"] for one in counters)
+
+    def close(self) -> None:
+        """Pending calls fail on all ranks. When it returns, their tensors are free. Any thread."""
+        with self._lock:
+            self._communicator = None
+            while self._exchanges:
+                self._end_oldest()

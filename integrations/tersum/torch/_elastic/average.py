@@ -1,0 +1,187 @@
+"""One exchange of an elastic job: it averages the gradients of some parameters over the members."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ... import _devices, _momentum
+from ..._tensors import (
+    ELEMENT_TYPES,
+    array_of,
+    as_real,
+    gradient_type,
+    store,
+    writable,
+    zero_gradient,
+)
+from ..._velocity import Velocities
+from .._replicas import local
+from .steps import Steps
+
+VELOCITIES = "velocities"  # in the state of the method
+
+
+class Average:
+    """Gradients on a GPU stay there. Each call of finish() is a step of the library."""
+
+    def __init__(
+        self,
+        steps: Steps,
+        named: Mapping[str, torch.nn.Parameter],
+        choice: tuple[str, str],
+        notes: int,
+    ) -> None:
+        """Declares the exchange, before the job's first step.
+
+        choice: the compressor and the rules.
+        notes: so many numbers travel beside the gradients.
+        """
+        self._steps, self._member, self._device = steps, steps.member, steps.member.device_for()
+        self.names: dict[Tensor, str] = {p: name for name, p in named.items()}
+        parts = {p: self._member.part(p) for p in self.names}
+        self._kinds = {
+            p: (part.numel(), ELEMENT_TYPES[gradient_type(p).to_real()])
+            for p, part in parts.items()
+        }
+        own = [p for p in self.names if self._kinds[p][0]]
+        self._index: dict[Tensor, int] = {p: index for index, p in enumerate(own)}
+        declared = {self.names[p]: (tuple(parts[p].shape), self._kinds[p][1]) for p in own}
+        # They begin with which gradients any rank has, as optimizers leave the others alone.
+        self._notes = torch.zeros(len(named) + notes, dtype=torch.float32, device="cpu")
+        kind = (len(self._notes),), ELEMENT_TYPES[torch.float32]
+        declared[f"(notes of {self._member.kind})"] = kind
+        with _devices.on_device(self._device):
+            self.exchange = steps.native.add_exchange(declared, *choice, self._device.type != "cpu")
+        self._momenta = {p: steps.native.momentum(self.exchange, i) for p, i in self._index.items()}
+        self._velocities = Velocities({}, {})
+        self._kept: dict[Tensor, Tensor] = {}  # averages that the present gradients include
+        self.in_flight: dict[Tensor, Tensor] = {}
+        self.lengths: Any = None  # of this step, if somebody wants them
+        self.dense_bytes = 0
+
+    # ---- compressors with momentum ----
+
+    def leave_momentum(self, optimizer: torch.optim.Optimizer) -> None:
+        """ValueError unless the optimizer leaves momentum to the compressors that apply it."""
+        if _momentum.momenta_to_undo(optimizer, self._momenta):
+            raise ValueError(
+                "under sync() both the compressor and the optimizer would apply momentum: "
+                "give SGD momentum=0, or take a compressor without it"
+            )
+
+    def undo_momentum(self) -> None:
+        """Optimizers with a momentum of their own get gradients. ValueError if it does not fit."""
+        undone = self._momenta
+        for optimizer in self._steps.state.optimizers:
+            undone = _momentum.momenta_to_undo(optimizer, undone)
+        like = {
+            self.names[p]: self._member.part(p).to(self._device, gradient_type(p).to_real())
+            for p in undone
+        }
+        self._velocities = Velocities({self.names[p]: one for p, one in undone.items()}, like)
+        if undone:
+            self._steps.state.of_method[VELOCITIES] = _SharedVelocities(self._velocities)
+
+    @torch.no_grad()
+    def keep(self, has_averages: bool) -> None:
+        """Whether the gradients are averages, to which the program goes on adding.
+
+        A compressor with momentum would amplify its own error if it got them again.
+        """
+        self._kept = {
+            p: self._member.part(p.grad).to(self._device).nan_to_num(0, 0, 0)
+            for p, momentum in (self._momenta.items() if has_averages else ())
+            if momentum and p.grad is not None
+        }
+
+    def scale_residuals(self, factor: float) -> None:
+        """Multiplies what is left over."""
+        self._steps.native.scale_residuals(self.exchange, factor)
+        self._velocities.scale(factor)
+        for held in self._steps.state.held.values():
+            held.mul_(factor)
+
+    # ---- a step ----
+
+    @torch.no_grad()
+    def submit(self, parameter: Tensor, longest: float | None = None) -> None:
+        """Starts to average its gradient, or zeros. A longer one is shortened to `longest`."""
+        name, gradient = self.names[parameter], parameter.grad
+        if gradient is not None and gradient.is_sparse:
+            raise RuntimeError(f"an elastic job takes no sparse gradient, as {name} has: use dense")
+        values = as_real(local(zero_gradient(parameter) if gradient is None else gradient))
+        values = values.to(self._device).contiguous()
+        own = self._member.part(values)
+        memory = array_of(own)
+        if (memory.count, memory.dtype) != self._kinds[parameter]:
+            raise RuntimeError(f"{name} has changed its type or size: call elastic() after that")
+        if longest is not None:
+            wide = torch.promote_types(values.dtype, torch.float32)
+            values.mul_((longest / torch.linalg.vector_norm(values, dtype=wide)).clamp(max=1))
+        self.in_flight[parameter] = values
+        if parameter not in self._index:
+            return
+        if self.lengths is not None:
+            self.lengths.add_sent(own, 1)
+        if parameter in self._kept:
+            own.sub_(self._kept[parameter])
+        stream = _devices.handle_of(_devices.current_stream(self._device))
+        self._steps.native.submit(self.exchange, self._index[parameter], memory.pointer, stream)
+
+    @torch.no_grad()
+    def finish(self, *notes: float) -> list[float] | None:
+        """After all submits: the gradients become their averages. Returns those of the notes.
+
+        None: the step has not counted here, and the job's state replaces what the program does.
+        """
+        used = [p.grad is not None for p in self.names]
+        self._notes.copy_(torch.tensor([*used, *notes], dtype=torch.float32, device="cpu"))
+        self._steps.native.submit(self.exchange, len(self._index), self._notes.data_ptr())
+        has_counted = self._steps.finish()
+        results = [self.in_flight[p] for p in self.names]
+        kept, self._kept, self.in_flight = self._kept, {}, {}
+        if not has_counted:
+            return None
+        parts = list(map(self._member.part, results))
+        ranks, size = len(self._steps.members), sum(one.nbytes for one in parts)
+        self.dense_bytes += 2 * size * (ranks - 1) // ranks
+        for (parameter, name), part in zip(self.names.items(), parts):
+            self._velocities.arrive(name, part)
+            if parameter in kept:
+                part.add_(kept[parameter])
+            if self.lengths is not None:
+                self.lengths.add_arrived(part, 1)
+        self._velocities.end_step()
+        if self._member.is_ddp:
+            results = [one.to(p.device) for p, one in zip(self.names, results)]
+            self._member.complete(results)
+        means: list[float] = self._notes.tolist()
+        for (parameter, name), result, is_used in zip(self.names.items(), results, means):
+            self._deliver(name, parameter, result, bool(is_used))
+        return means[len(used) :]
+
+    def _deliver(self, name: str, parameter: Tensor, result: Tensor, is_used: bool) -> None:
+        """Residuals that come for a parameter that no rank has used wait for its next gradient."""
+        held = self._steps.state.held
+        if not is_used:
+            if result.any() and result.isfinite().all():
+                held[name] = held.get(name, 0) + result.cpu()
+            return
+        if name in held:
+            result.add_(held.pop(name).to(result.device))
+        if parameter.grad is None:
+            parameter.grad = zero_gradient(parameter)
+        if 0 in parameter.grad.stride():
+            parameter.grad = writable(parameter.grad)
+        store(local(parameter.grad), result)
+
+
+class _SharedVelocities:
+    """All members have the same, so newcomers and checkpoints need them."""
+
+    def __init__(self, velocities: Velocities) -> None:
+        self.state_dict, self.load_state_dict = lambda: velocities.last, velocities.load

@@ -1,0 +1,273 @@
+"""job.state_dict(): what a job needs beside model and optimizer, to go on after it was lost whole.
+
+    {"job": (bytes,), "shard 0": (bytes,), ...}
+
+"job" has the format's number and the place in the data. A shard is of one rank in its member. It
+has what all members have alike, and a part for each member that has given one: its residuals,
+random generators and buffers. The bytes stand in tuples because torch.distributed.checkpoint loads
+tensors only into others of their size.
+
+Who is which member of the new job depends on who comes first. So the parts are dealt anew then.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import random
+import sys
+import warnings
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from ..._elastic import Step
+from ..._elastic.dealer import Dealer
+from .average import VELOCITIES
+from .packing import as_bytes, as_tensor, pack, unpack
+from .state import Place
+from .steps import Steps
+
+FORMAT = 1
+_Parts = dict[int, dict[str, Any]]  # by member
+
+
+def _gpu_generators(model: torch.nn.Module) -> list[tuple[Any, torch.device]]:
+    devices = sorted({one.device for one in model.parameters() if not one.is_cpu}, key=str)
+    modules = [(torch.get_device_module(device), device) for device in devices]
+    return [(module, device) for module, device in modules if hasattr(module, "get_rng_state")]
+
+
+def _save_generators(model: torch.nn.Module) -> dict[str, Any]:
+    numpy = sys.modules.get("numpy")
+    return {
+        "python": random.getstate(),
+        "numpy": numpy and numpy.random.get_state(),
+        "cpu": torch.get_rng_state(),
+        "gpus": [module.get_rng_state(device) for module, device in _gpu_generators(model)],
+    }
+
+
+def _load_generators(model: torch.nn.Module, saved: dict[str, Any]) -> None:
+    random.setstate(saved["python"])
+    if saved["numpy"] and (numpy := sys.modules.get("numpy")):
+        numpy.random.set_state(saved["numpy"])
+    torch.set_rng_state(saved["cpu"])
+    for (module, device), state in zip(_gpu_generators(model), saved["gpus"]):
+        module.set_rng_state(state, device)
+
+
+def _warn(text: str) -> None:
+    warnings.warn(text, stacklevel=2)
+
+
+class Checkpoints:
+    """Of one job."""
+
+    def __init__(self, steps: Steps) -> None:
+        self._steps, self._state, self._member = steps, steps.state, steps.member
+        self._loaded: Mapping[str, Any] | None = None  # until this rank is in the job
+        self._parts: _Parts = {}
+        self._step = 0  # of what was loaded
+        steps.after_begin = self._after_begin
+
+    @property
+    def _is_sync(self) -> bool:
+        return "sync()" in self._state.of_method
+
+    def _opened(self, value: Any) -> Any:
+        try:
+            return unpack(as_bytes(value[0]), self._state.model)
+        except (RuntimeError, EOFError, OSError) as error:
+            raise ValueError("the job's state is damaged: load an earlier checkpoint") from error
+
+    def _gather(self, data: bytes) -> list[bytes]:
+        return self._steps.signals.wait(lambda: self._steps.native.gather(data))
+
+    def _gather_parts(self, own: _Parts) -> _Parts:
+        found = [unpack(one, self._state.model) for one in self._gather(pack(own))]
+        return {index: part for parts in found for index, part in parts.items()}
+
+    # ---- saving ----
+
+    def save(self, place: Place, all_ranks: bool, is_closed: bool) -> dict[str, Any]:
+        """What job.state_dict() gives."""
+        if self._loaded is not None:
+            return dict(self._loaded)
+        steps, state = self._steps, self._state
+        index, dealer = max(0, steps.index), steps.counted_dealer
+        if is_closed and steps.native.has_state:
+            _warn("the residuals have left with job.close(): call job.state_dict() before it")
+        self._member.reshard()
+        parts = {index: self._own_part(with_program=all_ranks and self._is_sync)}
+        if all_ranks and steps.members and state.for_later is None and not is_closed:
+            parts = self._gather_parts(parts)
+            if len(parts) < len(steps.members):
+                _warn(
+                    f"state_dict(all_ranks=True) has the residuals of {len(parts)} of "
+                    f"{len(steps.members)} members: the others were lost, or have not called it"
+                )
+        shard = {
+            "parts": parts,
+            "held": state.held,
+            "gradients": state.accumulated_gradients(place),
+            "method": {name: one.state_dict() for name, one in state.of_method.items()},
+        }
+        job = {
+            "format": FORMAT,
+            "place": dataclasses.asdict(place),
+            "has_residuals": steps.native.has_state,
+            "left": dealer.left,
+            "dealt": [dealer.held.get(one, []) for one in steps.members] or [[]],
+            "member": index,
+            "ranks": self._member.size,
+        }
+        own = as_tensor(pack(shard))
+        shards = enumerate(self._member.gather(own)) if all_ranks else [(self._member.rank, own)]
+        return {"job": (as_tensor(pack(job)),), **{f"shard {n}": (one,) for n, one in shards}}
+
+    def _own_part(self, with_program: bool) -> dict[str, Any]:
+        model = self._state.model
+        stored = model.state_dict().keys()
+        part = {
+            "library": as_tensor(self._steps.native.save()),
+            "generators": _save_generators(model),
+            "buffers": {name: one for name, one in model.named_buffers() if name in stored},
+        }
+        if with_program:
+            part["program"] = as_tensor(pack(self._state.of_program()))
+        return part
+
+    # ---- loading ----
+
+    def load(self, saved: Mapping[str, Any]) -> None:
+        """The place counts at once. The rest waits until the method is known."""
+        if self._steps.members:
+            raise RuntimeError(
+                "this rank is in the elastic job, whose members share one state: call "
+                "load_state_dict() before the first job.batches() or job.steps()"
+            )
+        if not (isinstance(saved, Mapping) and "job" in saved and len(saved) > 1):
+            raise ValueError("this is no state of an elastic job: give what job.state_dict() gave")
+        job = self._opened(saved["job"])
+        if job["format"] > FORMAT:
+            raise ValueError(
+                f"the job's state has format {job['format']}, and this version reads formats up to "
+                f"{FORMAT}: upgrade Tersum"
+            )
+        state, place = self._state, Place(**job["place"])
+        place.resumes = {"dealt": job["dealt"], "member": job["member"]}
+        state.place, state.dealer = place, Dealer(job["left"])
+        state.calls = place.call - place.is_in_call
+        self._loaded, self._step = saved, place.step
+
+    @property
+    def is_before_pass(self) -> bool:
+        """Whether it has loaded the end of a call of batches(), and the next one has not begun."""
+        return self._loaded is not None and not self._state.place.is_in_call
+
+    def prepare(self) -> None:
+        """Before this rank joins: takes from the loaded state what the founder gives to all."""
+        saved, self._loaded = self._loaded, None
+        if self._steps.members:
+            return
+        if len(set(self._member.numbers(self._step if saved else -1))) > 1:
+            self._state.place.resumes, self._step = None, 0  # a running job's state mends that
+            return
+        if saved is None:
+            return
+        state, job = self._state, self._opened(saved["job"])
+        key = f"shard {self._member.rank}"
+        is_own = key in saved and job["ranks"] == self._member.size
+        shard = self._opened(saved[key if is_own else max(saved)])
+        if self._is_sync != ("sync()" in shard["method"]):
+            _warn("the checkpoint is of another method: the job keeps only its place in the data")
+            return
+        if job["has_residuals"] and not self._steps.native.has_state:
+            _warn("this compressor keeps no residuals, so the job drops those of the checkpoint")
+        self._steps.native.load([as_bytes([*shard["parts"].values()][0]["library"])], False)
+        if self._is_sync and self._member.any(not is_own):
+            raise ValueError(
+                f"sync() needs what each of a member's {job['ranks']} ranks has saved: start "
+                "members of that size, and let each rank load its own job.state_dict(), or one of "
+                "all_ranks=True"
+            )
+        if is_own or not self._member.is_sharded:
+            state.held = shard["held"]
+            state.set_gradients(shard["gradients"])
+        for name in state.of_method.keys() & shard["method"].keys():
+            if is_own or name != VELOCITIES:  # they go with the residuals
+                state.of_method[name].load_state_dict(shard["method"][name])
+        self._parts = shard["parts"] if is_own else {}
+        if self._is_sync and "program" not in self._parts[job["member"]]:
+            self._parts[job["member"]]["program"] = as_tensor(pack(state.of_program()))
+
+    def _after_begin(self, step: Step) -> None:
+        place, parts, self._parts = self._state.place, self._parts, {}
+        if step.number == 0 and len(set(found := self._member.numbers(place.step))) > 1:
+            raise ValueError(
+                f"the ranks of the job's first member have loaded different steps, {found}: load "
+                "the same one on all ranks, and keep a checkpoint until all have written the next"
+            )
+        if step.number == 0 and self._step > place.step:
+            _warn(
+                f"this rank has loaded step {self._step}, but the job begins at step {place.step}, "
+                "as its first member has it: load the same checkpoint on all ranks"
+            )
+        resumes, place.resumes = place.resumes, None
+        if resumes is not None and step.number == 0:
+            self._resume(resumes, parts if self._step == place.step else {})
+        self._step = 0
+
+    def _resume(self, resumes: dict[str, Any], parts: _Parts) -> None:
+        """All members of the first step call it."""
+        steps, dealer, dealt = self._steps, self._state.dealer, resumes["dealt"]
+        offers = dict(map(json.loads, self._gather(json.dumps([steps.index, [*parts]]).encode())))
+        holders = [sorted(who for who in offers if n in offers[who]) for n in range(len(dealt))]
+        fits = all(holders) and len(offers) == len(steps.members) == len(dealt)
+        if self._member.any(not fits):
+            own = [n for n, who in enumerate(holders) if who and who[n % len(who)] == steps.index]
+            self._take_residuals([parts[n] for n in own], sum(map(bool, holders)), len(dealt))
+            counted = {resumes["member"]: steps.members[0]}  # the founder's model is everybody's
+        else:
+            self._take_own_part(parts, holders)
+            counted = dict(enumerate(steps.members))
+        for index, ranges in enumerate(dealt):
+            if index in counted and ranges and self._is_sync:
+                dealer.held[counted[index]] = ranges
+            else:
+                dealer.left = sorted(dealer.left + ranges)
+
+    def _take_residuals(self, own: list[dict[str, Any]], found: int, saved: int) -> None:
+        native = self._steps.native
+        if not self._member.any(native.has_state):
+            return
+        residuals = [as_bytes(part["library"]) for part in own]
+        self._steps.signals.wait(lambda: native.load(residuals, False))
+        if self._member.any(found < saved) and self._steps.index == self._member.rank == 0:
+            _warn(
+                "the elastic job resumes without some residuals. To keep all, save "
+                "job.state_dict(all_ranks=True), or let each rank save and load its own. Then "
+                "start members of the same size"
+            )
+
+    def _take_own_part(self, parts: _Parts, holders: list[list[int]]) -> None:
+        state, index = self._state, self._steps.index
+        asked = [n for n, who in enumerate(holders) if n not in who]
+        if self._member.any(bool(asked)):
+            parts = parts | self._gather_parts(
+                {n: parts[n] for n in asked if holders[n][0] == index}
+            )
+        if self._member.any(index not in parts):
+            raise RuntimeError("a member was lost while the elastic job resumed: start again")
+        part = parts[index]
+        self._steps.native.load([as_bytes(part["library"])], True)
+        if "program" in part and self._is_sync:
+            state.set_program(unpack(as_bytes(part["program"]), state.model))
+        with torch.no_grad():
+            for name, buffer in state.model.named_buffers():
+                with contextlib.suppress(KeyError):
+                    buffer.copy_(part["buffers"][name])
+        _load_generators(state.model, part["generators"])

@@ -1,0 +1,113 @@
+"""The samples behind job.batches(), and the workers that load them."""
+
+from __future__ import annotations
+
+import collections
+import functools
+import itertools
+import os
+import random
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch.utils.data import DataLoader, Dataset, get_worker_info
+
+
+class Request(NamedTuple):
+    """One batch."""
+
+    seed: int  # of the random numbers that a worker draws for it
+    indices: list[int]
+
+
+class Samples(Dataset[Any]):
+    """A data set in the order of each pass. Its items are whole batches."""
+
+    def __init__(
+        self, dataset: Any, shuffle: bool, seed: int, collate: Callable[[list[Any]], Any]
+    ) -> None:
+        self.dataset, self.shuffle, self.seed, self._collate = dataset, shuffle, seed, collate
+        self._epoch, self._order = -1, torch.empty(0, device="cpu")
+
+    def request(self, epoch: int, positions: list[int]) -> Request:
+        """For these positions of a pass."""
+        if self.shuffle and epoch != self._epoch:
+            generator = torch.Generator().manual_seed(hash((self.seed, epoch)) % 2**63)
+            self._order = torch.randperm(len(self.dataset), generator=generator, device="cpu")
+            self._epoch = epoch
+        indices = self._order[positions].tolist() if self.shuffle else positions
+        return Request(hash((self.seed, epoch, positions[0])) % 2**32, indices)
+
+    def __getitem__(self, request: Request) -> Any:
+        if get_worker_info() is not None:  # so a batch does not depend on who loads it, or when
+            torch.default_generator.manual_seed(request.seed)
+            random.seed(request.seed)
+            if numpy := sys.modules.get("numpy"):
+                numpy.random.seed(request.seed)
+        return self._collate([self.dataset[index] for index in request.indices])
+
+
+def _as_it_is(batch: Any) -> Any:
+    return batch
+
+
+def _start_worker(owner: int, then: Callable[[int], object] | None, worker: int) -> None:
+    """Only its rank may end it by SIGTERM: that rank needs its last batch to leave in order."""
+
+    def wait_for_owner() -> None:
+        while signal.sigwaitinfo([signal.SIGTERM]).si_pid != owner:
+            pass
+        os._exit(0)
+
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    threading.Thread(target=wait_for_owner, daemon=True).start()
+    if then is not None:
+        then(worker)
+
+
+class _Requests:
+    """The loader's sampler, which notes what the loader has taken."""
+
+    def __init__(self) -> None:
+        self.coming: Iterator[Request] = iter(())
+        self.taken: collections.deque[Request] = collections.deque()
+
+    def __iter__(self) -> Iterator[Request]:
+        for request in self.coming:
+            self.taken.append(request)
+            yield request
+
+
+class Loader:
+    """Workers load the batches that this rank gets if the members stay, and else begin anew."""
+
+    def __init__(self, samples: Samples, options: dict[str, Any]) -> None:
+        """options: of a DataLoader."""
+        self._requests = _Requests()
+        self._batches: Iterator[Any] = iter(())
+        start = functools.partial(_start_worker, os.getpid(), options.pop("worker_init_fn"))
+        self._loader = DataLoader(
+            samples,
+            batch_size=None,
+            sampler=self._requests,
+            collate_fn=_as_it_is,
+            worker_init_fn=start,
+            persistent_workers=options["num_workers"] > 0,
+            generator=torch.Generator(),  # else it would draw from the program's
+            **options,
+        )
+
+    def load(self, request: Request, forecast: Callable[[], Iterator[Request]]) -> Any:
+        """forecast: gives the requests that are likely to follow."""
+        taken = self._requests.taken
+        if not taken or taken[0] != request:
+            taken.clear()
+            self._requests.coming = itertools.chain([request], forecast())
+            self._batches = iter(self._loader)
+        batch = next(self._batches)
+        taken.popleft()
+        return batch

@@ -1,0 +1,143 @@
+"""The ranks that are one member of an elastic job: one process, or those of a DDP or FSDP."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.nn import Module
+from torch.nn.parallel import DistributedDataParallel
+
+from ... import _devices
+from ..._model_sync import takes
+from ..._tensors import as_real
+from .. import _groups
+from .._replicas import has_flat_shards, is_spread, local
+from .._wrappers import is_deepspeed, is_sharded
+
+_BUCKET_BYTES = 1 << 25  # of an all-gather inside the member
+_ON_ANY_GPU = "diloco:offload=none"  # a sync method that works on the GPU if the build can
+
+
+def _group_of_shards(model: Module) -> dist.ProcessGroup | None:
+    """ValueError unless fully_shard() alone has spread all parameters, over one mesh."""
+    parameters: dict[str, Any] = dict(model.named_parameters())
+    for name, parameter in parameters.items():
+        if parameter.requires_grad and not is_spread(parameter):
+            raise ValueError(f"elastic() takes no trained parameter that FSDP ignores, as {name}")
+    mesh, *others = {one.device_mesh for one in parameters.values() if is_spread(one)}
+    placements = {one.placements[:-1] for one in parameters.values() if is_spread(one)}
+    if others or any(not one.is_replicate() for outer in placements for one in outer):
+        raise ValueError(
+            "elastic() takes a model that fully_shard() has spread over one mesh: leave tensor "
+            "parallelism and further meshes out"
+        )
+    if mesh.ndim > 1 and mesh.size() != dist.get_world_size():
+        raise ValueError(
+            "in an elastic job an HSDP mesh must have all ranks of the default group: start each "
+            "member with a torchrun of its own"
+        )
+    group: dist.ProcessGroup | None = mesh.get_group() if mesh.ndim == 1 else dist.group.WORLD
+    return group
+
+
+def _group_of(model: Module) -> dist.ProcessGroup | None:
+    if isinstance(model, DistributedDataParallel):
+        group: dist.ProcessGroup = model.process_group
+        return group
+    if is_deepspeed(model) or has_flat_shards(model):
+        kind = "DeepSpeed" if is_deepspeed(model) else "FullyShardedDataParallel"
+        raise ValueError(
+            f"elastic() does not take a model of {kind}: use fully_shard(), DDP or the plain model"
+        )
+    if is_sharded(model):
+        return _group_of_shards(model)
+    if any(map(is_spread, model.parameters())):
+        raise ValueError(
+            "elastic() cannot tell who has the other parts of this model: call fully_shard() for "
+            "the whole model, too, and leave tensor parallelism out"
+        )
+    return None
+
+
+class Member:
+    """Each rank has a part of every tensor, which it exchanges with its like in the other members.
+
+    That is its shard under FSDP, and some rows under DDP. So one copy leaves the member.
+    """
+
+    def __init__(self, model: Module) -> None:
+        """Collective."""
+        self.model, self.is_sharded = model, is_sharded(model)
+        self.is_ddp = isinstance(model, DistributedDataParallel)
+        self.module: Module = model.module if isinstance(model, DistributedDataParallel) else model
+        self.kind = "DDP" if self.is_ddp else "FSDP" if self.is_sharded else "a plain model"
+        self.reshard()
+        self._group = _group_of(model)
+        self.rank, self.size = (self._group.rank(), self._group.size()) if self._group else (0, 1)
+        self.backends = [_groups.backend_of(self._group).apart()] if self.size > 1 else []
+
+    def reshard(self) -> None:
+        """After a forward pass without a backward pass FSDP still holds whole parameters."""
+        for module in filter(is_sharded, self.model.modules() if self.is_sharded else ()):
+            module.reshard()  # type: ignore[operator]
+
+    def device_for(self, method: str = _ON_ANY_GPU) -> torch.device:
+        """The GPU that has all trained parameters, if the library works there; else the CPU."""
+        devices = {one.device for one in self.module.parameters() if one.requires_grad}
+        is_one_gpu = len(devices) == 1 and _devices.is_gpu(*devices) and takes(method)[0]
+        return devices.pop() if is_one_gpu else torch.device("cpu")
+
+    def part(self, tensor: Tensor) -> Tensor:
+        """This rank's part, real and in the same memory."""
+        own = as_real(local(tensor))
+        return self._rows(own)[self.rank] if self.is_ddp else own
+
+    def _rows(self, whole: Tensor) -> Sequence[Tensor]:
+        return (whole if whole.dim() else whole.view(1)).tensor_split(self.size)
+
+    def complete(self, tensors: Sequence[Tensor]) -> None:
+        """Under DDP, gives these real tensors the parts of the other ranks. Collective."""
+        for bucket in _buckets(tensors) if self.is_ddp and self.size > 1 else ():
+            parts = list(zip(*map(self._rows, bucket)))  # by rank; the first has the most
+            own = torch.cat([one.reshape(-1) for one in parts[self.rank]])
+            longest = sum(one.numel() for one in parts[0])
+            gathered = own.new_empty(self.size, longest)
+            padded = torch.cat([own, own.new_zeros(longest - len(own))])
+            dist.all_gather(list(gathered), padded, self._group)
+            for flat, theirs in zip(gathered, parts):
+                sizes = [one.numel() for one in theirs]
+                for values, one in zip(flat[: sum(sizes)].split(sizes), theirs):
+                    one.copy_(values.view(one.shape))
+
+    def any(self, is_so: bool) -> bool:
+        """Whether it is so on any rank. Collective."""
+        if not self.backends:
+            return is_so
+        count = torch.tensor([int(is_so)], device="cpu")
+        _groups.all_reduce(self.backends[0], count)
+        return bool(count)
+
+    def numbers(self, own: int) -> list[int]:
+        """Of all ranks. Collective."""
+        return _groups.all_gather_json(self.backends[0], own) if self.backends else [own]
+
+    def gather(self, data: Tensor) -> list[Tensor]:
+        """The bytes of all ranks. Collective."""
+        return _groups.all_gather_bytes(self.backends[0], data) if self.backends else [data]
+
+
+def _buckets(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+    bucket: list[Tensor] = []
+    size = 0
+    for one in tensors:
+        if bucket and (size >= _BUCKET_BYTES or one.dtype != bucket[0].dtype):
+            yield bucket
+            bucket, size = [], 0
+        bucket.append(one)
+        size += one.nbytes
+    if bucket:
+        yield bucket

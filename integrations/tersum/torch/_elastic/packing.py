@@ -1,0 +1,116 @@
+"""State as bytes that hold no code, for the network and for checkpoints."""
+
+from __future__ import annotations
+
+import copy
+import io
+import pickle
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+
+from .._replicas import is_spread, local
+
+_NUMPY, _SHARD = "(tersum: NumPy)", "(tersum: shard)"
+
+
+def _is_tagged(value: Any) -> bool:
+    is_tuple = type(value) is tuple and len(value) > 0
+    return is_tuple and isinstance(value[0], str) and value[0] in (_NUMPY, _SHARD)
+
+
+def _mapped(function: Callable[[Any], Any], value: Any) -> Any:
+    """Containers keep their types, and a module's state its metadata."""
+    if isinstance(value, dict):
+        result = copy.copy(value)
+        for key, one in value.items():
+            result[key] = _mapped(function, one)
+        return result
+    if type(value) in (list, tuple) and not _is_tagged(value):
+        return type(value)(_mapped(function, one) for one in value)
+    return function(value)
+
+
+def _plain(value: Any) -> Any:
+    numpy = sys.modules.get("numpy")
+    if numpy and isinstance(value, (numpy.generic, numpy.ndarray)):
+        if value.dtype.kind in "biufcSU":
+            data = torch.from_numpy(numpy.frombuffer(value.tobytes(), numpy.uint8).copy())
+            return _NUMPY, value.dtype.str, value.shape, isinstance(value, numpy.generic), data
+    if isinstance(value, Tensor) and is_spread(value):
+        spread: Any = value
+        return _SHARD, local(value), spread.placements, tuple(value.shape), value.stride()
+    return value
+
+
+def _restored(value: Any, model: Module) -> Any:
+    if not _is_tagged(value):
+        return value
+    if value[0] == _NUMPY:
+        _, dtype, shape, is_scalar, data = value
+        array = data.numpy().view(dtype).reshape(shape)
+        return array[()] if is_scalar else array
+    from torch.distributed.tensor import DTensor
+
+    _, own, placements, shape, stride = value
+    spread: Any = next(filter(is_spread, model.parameters()))
+    size = torch.Size(shape)
+    return DTensor.from_local(own, spread.device_mesh, placements, shape=size, stride=stride)
+
+
+def pack(state: Any) -> bytes:
+    """Of a DTensor it takes this rank's part."""
+    file = io.BytesIO()
+    torch.save(_mapped(_plain, state), file)
+    return file.getvalue()
+
+
+def _loaded(saved: bytes) -> Any:
+    try:
+        return torch.load(io.BytesIO(saved), map_location="cpu", weights_only=True)
+    except pickle.UnpicklingError as error:
+        raise ValueError(
+            "the elastic job's state holds an object that is not safe to load: keep tensors, "
+            "numbers, texts and NumPy's arrays in the model, the optimizers and state=, or name "
+            "the class to torch.serialization.add_safe_globals()"
+        ) from error
+
+
+def unpack(saved: bytes, model: Module) -> Any:
+    """DTensors get the mesh of the model."""
+    return _mapped(lambda value: _restored(value, model), _loaded(saved))
+
+
+def as_tensor(data: bytes) -> Tensor:
+    """A copy."""
+    if not data:
+        return torch.empty(0, dtype=torch.uint8, device="cpu")
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
+
+
+def as_bytes(data: Tensor) -> bytes:
+    """The other way."""
+    copied = bytearray(data.numel())
+    if copied:
+        torch.frombuffer(copied, dtype=torch.uint8).copy_(data)
+    return bytes(copied)
+
+
+def require_portable(name: str, state_dict: Callable[[], Any]) -> None:
+    """ValueError unless another process could load this. Plain tensors are not copied for it."""
+
+    def hollow(value: Any) -> Any:
+        is_plain = type(value) in (Tensor, torch.nn.Parameter) or is_spread(value)
+        return None if is_plain else value
+
+    try:
+        _loaded(pack(_mapped(hollow, state_dict())))
+    except (pickle.PickleError, AttributeError, RuntimeError, TypeError, ValueError) as error:
+        raise ValueError(
+            f"newcomers could not get the state of {name}: it may hold only what "
+            "torch.load(weights_only=True) takes, and NumPy's numbers and arrays"
+        ) from error

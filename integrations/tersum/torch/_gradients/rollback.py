@@ -1,0 +1,73 @@
+"""Notices that a program has gone back to other weights, as after a range test of the rate.
+
+Residuals belong to the steps that it has discarded. A rollback is a load_state_dict() of the model,
+together with one of its optimizer or with a new optimizer, on all ranks. Weights alone are loaded
+for other reasons, such as an evaluation of their moving average.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from .. import _groups, _replicas
+from .._wrappers import parameters_of
+
+
+def steps_of(optimizers: Iterable[Any]) -> int:
+    """As Adam and its kin count them; 0 for optimizers that do not."""
+    states = [state for optimizer in optimizers for state in optimizer.state.values()]
+    return max((int(state["step"]) for state in states if "step" in state), default=0)
+
+
+class Rollback:
+    """Of one model."""
+
+    def __init__(
+        self, backends: list[_groups.Backend], parameters: list[Tensor], is_replicated: bool
+    ) -> None:
+        """Collective. is_replicated: each rank has whole weights, which it may also load alone."""
+        self._parameters, self._is_replicated = parameters, is_replicated
+        # Ranks may begin a step at different places among the program's own collectives.
+        self._backends = [one.apart() for one in backends] if is_replicated else backends
+        self.forget()
+
+    def forget(self) -> None:
+        """The residuals are those of whatever is loaded until the next step."""
+        self._has_stepped = False
+        self._before: list[int] | None = None  # the weights' hashes, if they were loaded
+        self._step: int | None = None  # of the optimizer, if it was loaded or is new
+
+    def _hashes(self) -> list[int]:
+        trained = [p for p in self._parameters if self._is_replicated and p.requires_grad]
+        return list(map(_replicas.digest, trained))
+
+    def before_load(self, *_: Any) -> None:
+        """Of the model."""
+        if self._has_stepped and self._before is None:
+            self._before = self._hashes()
+
+    def note_optimizer(self, optimizer: Any) -> None:
+        """It is new, or has loaded a state."""
+        if self._has_stepped and not set(self._parameters).isdisjoint(parameters_of(optimizer)):
+            self._step = steps_of([optimizer])
+
+    def check(self) -> int | None:
+        """Before each step, on all ranks. Returns the step that the program has gone back to.
+
+        Only a rank that has loaded waits for the word of the others.
+        """
+        has_loaded = self._before is not None and self._step is not None
+        has_changed = has_loaded and not (self._is_replicated and self._before == self._hashes())
+        word = torch.tensor([not has_loaded, has_changed, self._step or 0], device="cpu")
+        self._has_stepped, self._before, self._step = True, None, None
+        if has_loaded:
+            for backend in self._backends:
+                _groups.all_reduce(backend, word, "max")
+        elif self._is_replicated:
+            _groups.start(self._backends[0], "all_reduce", word, op="max")
+        has_stayed, has_changed, step = word.tolist() if has_loaded else (True, False, 0)
+        return step if has_changed and not has_stayed else None

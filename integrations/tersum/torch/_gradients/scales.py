@@ -1,0 +1,91 @@
+"""Lets error feedback follow what a program does to its gradients: loss scales and clipping."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from .._groups import Backend
+from .clipping import Clipping, Lengths
+
+# Lengths cost two passes over the gradients. They are measured until so many have gone unclipped:
+_PATIENCE = 64  # backward passes
+_FIRST_UPDATES = 2  # updates of the weights, if the program has never clipped
+_NO_LIMIT = 1e4  # with a limit like this a program only reads the norm, perhaps on one rank
+
+
+class Scales:
+    """Of one model. All ranks see the same lengths and loss scales, so they decide alike."""
+
+    _loss_scale: float | None  # that of the residuals
+    _due: float  # the residuals' next factor
+    _unclipped: int  # backward passes
+
+    def __init__(self, backends: Sequence[Backend], rescale: Callable[[float], None]) -> None:
+        """`rescale` multiplies the residuals."""
+        self.scaler: Any = None
+        self._rescale, self._clipping = rescale, Clipping(backends)
+        self._versions: set[int] = set()  # that a weight has had
+        self._has_clipped = False
+        self.load(None)
+
+    def lengths_of_pass(self, version: int, adds_up: bool = False) -> Lengths | None:
+        """A pass begins. Returns where it adds its lengths, if they are wanted.
+
+        version: of a trained weight.
+        adds_up: its result is added to the earlier ones, as with FSDP. With DDP it includes them.
+        """
+        self._unclipped += 1
+        if not adds_up:
+            self._clipping.lengths = Lengths()
+        if len(self._versions) <= _FIRST_UPDATES:
+            self._versions.add(version)
+        may_clip = self._has_clipped or len(self._versions) <= _FIRST_UPDATES
+        return self._clipping.lengths if may_clip and self._unclipped <= _PATIENCE else None
+
+    def limit(self, max_norm: float, norm: Any) -> float:
+        """The length to clip the gradients to. A step's first call is collective."""
+        if max_norm >= _NO_LIMIT:
+            return max_norm
+        if self._unclipped and max_norm > 0:
+            self._unclipped, self._has_clipped = 0, True
+            self._stretch = self._clipping.limit(max_norm) / max_norm
+            length = float(norm.full_tensor() if hasattr(norm, "full_tensor") else norm)
+            self._due *= self._clipping.factor_of_residuals(max_norm, length)
+        return max_norm * self._stretch
+
+    @property
+    def has_clipped(self) -> bool:
+        """Whether save() has more than a run without clipping needs."""
+        return self._has_clipped
+
+    def follow(self) -> None:
+        """Brings the residuals up to date. Between backward passes."""
+        factor, self._due = self._due, 1.0
+        if self.scaler is not None:
+            scale = self.scaler.get_scale()
+            factor *= scale / (self._loss_scale or scale)
+            self._loss_scale = scale
+        if factor != 1:
+            self._rescale(factor)
+
+    def save(self) -> dict[str, Any]:
+        """What belongs to the residuals as they are now."""
+        return {
+            "loss_scale": self._loss_scale,
+            "clipping": self._clipping.save(),
+            "unclipped": self._unclipped,
+            "due": self._due,
+        }
+
+    def load(self, state: dict[str, Any] | None) -> None:
+        """Restores what save() gave, or a part of it; with None it starts anew."""
+        saved = state or {}
+        self._loss_scale = saved.get("loss_scale")
+        self._due = saved.get("due", 1.0)
+        self._unclipped = saved.get("unclipped", 0)
+        self._stretch = 1.0  # of this step's limits
+        self._clipping.load(saved.get("clipping"))
+        self._clipping.is_resumed = state is not None and "clipping" not in saved
+        self._has_clipped = self._has_clipped or self._clipping.has_history
+        self._versions.clear()

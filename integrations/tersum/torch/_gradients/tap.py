@@ -1,0 +1,201 @@
+"""Where gradients leave a DistributedDataParallel: its communication hook, and earlier.
+
+Nothing here is collective. So the launcher can tap a model at a forward pass that one rank makes
+alone, and compress it at the first bucket.
+"""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.nn.parallel import DistributedDataParallel
+
+from ... import _torch_private
+from ..._tensors import can_be_trained, trainable
+from .average import Part
+from .forward import Hook, Order
+
+OnBucket = Callable[[dist.GradBucket], "torch.futures.Future[Tensor]"]
+
+_taps: weakref.WeakKeyDictionary[Any, Tap] = weakref.WeakKeyDictionary()
+_trained: weakref.WeakKeyDictionary[Any, set[Tensor]] = weakref.WeakKeyDictionary()
+
+
+def trained_parameters(model: DistributedDataParallel) -> set[Tensor]:
+    """As of the first call, which is best made with the DDP: programs freeze halves in turns."""
+    if model not in _trained:
+        _trained[model] = {one for one in model.module.parameters() if one.requires_grad}
+    return _trained[model]
+
+
+def communicate(state: Hook, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+    """The hook that DDP gets."""
+    future: torch.futures.Future[Tensor] = state(bucket)
+    return future
+
+
+communicate.__annotations__ = {}  # DDP compares them with classes, and these are strings
+
+
+def refuse_unsupported(model: DistributedDataParallel) -> None:
+    """ValueError for a DDP that takes no hook of ours."""
+    if model.mixed_precision is not None:
+        raise ValueError(
+            "DistributedDataParallel(mixed_precision=...) has a communication hook of its own: use "
+            "torch.autocast, or parameters of 16 bits"
+        )
+    if _torch_private.uses_python_reducer(model) or not hasattr(model, "reducer"):
+        raise ValueError(
+            "compress() needs DDP's buckets: leave out optimize_ddp='python_reducer', and delay "
+            "the all-reduce of some parameters at most"
+        )
+    if model.is_multi_device_module:
+        raise ValueError("compress() needs a model on one device: use a process for each GPU")
+
+
+class Tap:
+    """DDP takes one hook in its life, so this stays. Without `on_bucket` it all-reduces."""
+
+    def __init__(self, model: DistributedDataParallel) -> None:
+        refuse_unsupported(model)
+        self.on_bucket: OnBucket | None = None
+        self.first_buckets = _torch_private.first_bucket_count(model)
+        self._model: Any = weakref.proxy(model)
+        self._order: Order | None = None
+        self._usage: Usage | None = None
+        model.register_comm_hook(Hook(self), communicate)
+
+    def __call__(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+        if self.on_bucket is not None:
+            return self.on_bucket(bucket)
+        group = self._model.process_group
+        if _torch_private.divides_by_active_ranks(self._model):
+            active = torch.tensor(int(_torch_private.is_in_backward()), device=self._model.device)
+            dist.all_reduce(active, group=group)
+            bucket.buffer().mul_(group.size() / int(active))
+        return allreduce_hook(group, bucket)
+
+    def watch_order(self) -> Order:
+        """From the first call on, until its end()."""
+        if self._order is None or self._order.has_ended:
+            self._order = Order(self._model.module)
+        return self._order
+
+    def watch_usage(self) -> Usage | None:
+        """From the first call on. None if DDP finds no parameter unused that was used before."""
+        model = self._model
+        if self._usage is None and model.find_unused_parameters and not model.static_graph:
+            self._usage = Usage(filter(can_be_trained, model.module.parameters()))
+        return self._usage
+
+    def end_usage(self) -> None:
+        """Takes its hooks off."""
+        self._usage = None
+
+
+def tap_of(model: DistributedDataParallel) -> Tap:
+    """The first call registers it."""
+    if model not in _taps:
+        _taps[model] = Tap(model)
+    return _taps[model]
+
+
+def _accumulator_of(parameter: Tensor) -> Any:
+    with trainable(parameter), torch.enable_grad():
+        return torch.autograd.graph.get_gradient_edge(parameter).node
+
+
+def _remove(hooks: list[Any]) -> None:
+    for hook in hooks:
+        hook.remove()
+
+
+class AccumulatorHooks:
+    """On the autograd nodes that give parameters their gradients, while this object lives."""
+
+    def __init__(self, parameters: Iterable[Tensor], register: str) -> None:
+        reference = weakref.ref(self)
+
+        def call(parameter: Tensor, gradients: Any, *_: Any) -> None:
+            if (own := reference()) is not None:
+                own._on_node(parameter, gradients)
+
+        self._nodes = {parameter: _accumulator_of(parameter) for parameter in parameters}
+        hooks = [
+            getattr(node, register)(functools.partial(call, parameter))
+            for parameter, node in self._nodes.items()
+        ]
+        weakref.finalize(self, _remove, hooks).atexit = False
+
+    def _on_node(self, parameter: Tensor, gradients: Any) -> None:
+        raise NotImplementedError
+
+
+class Usage(AccumulatorHooks):
+    """The parameters that count as used for DDP's find_unused_parameters."""
+
+    def __init__(self, parameters: Iterable[Tensor]) -> None:
+        super().__init__(parameters, "register_prehook")
+        self.used: set[Tensor] = set()
+
+    def _on_node(self, parameter: Tensor, gradients: Any) -> None:
+        if gradients[0] is not None or parameter.grad is not None:
+            self.used.add(parameter)
+
+
+class Early(AccumulatorHooks):
+    """Hands a gradient over as soon as DDP has put it into its bucket, not when that is full."""
+
+    def __init__(self, parts: Iterable[Part], hand_over: Callable[[list[Part]], None]) -> None:
+        """parts: in DDP's rebuilt buckets. hand_over: a method, whose object keeps this one."""
+        self._parts = {part.parameter: part for part in parts}
+        self._bucket_of = {
+            p: id(_torch_private.base_of(one.values)) for p, one in self._parts.items()
+        }
+        self._views = {self._bucket_of[p]: one.values for p, one in self._parts.items()}
+        super().__init__(self._parts, "register_hook")  # DDP's own hooks run before these
+        self._hand_over = weakref.WeakMethod(hand_over)
+        is_on_cpu = all(view.is_cpu for view in self._views.values())
+        self._enough = (1 if is_on_cpu else 4) << 20  # bytes that are worth a call
+        self.stop()
+
+    def start(self) -> None:
+        """DDP expects a backward pass."""
+        self._versions = {key: _torch_private.version_of(v) for key, v in self._views.items()}
+
+    def stop(self) -> None:
+        """Leaves the rest of the pass to the buckets."""
+        self._versions = {}
+        self._ready: list[Part] = []
+        self._bytes = 0
+
+    def leave(self, part: Part) -> None:
+        """The part has come with its bucket, and so have the others of that."""
+        bucket = self._bucket_of.get(part.parameter, 0)
+        self._versions.pop(bucket, None)
+        self._ready = [one for one in self._ready if self._bucket_of[one.parameter] != bucket]
+
+    def _on_node(self, parameter: Tensor, _: Any) -> None:
+        bucket, part, gradient = self._bucket_of[parameter], self._parts[parameter], parameter.grad
+        if bucket not in self._versions:
+            return
+        is_copied = _torch_private.version_of(part.values) != self._versions[bucket]
+        if gradient is None or not (is_copied or gradient.data_ptr() == part.values.data_ptr()):
+            self.stop()  # this DDP copies later, or into other buckets
+            return
+        self._ready.append(part)
+        self._bytes += part.values.nbytes
+        changed = {bucket}
+        if self._bytes >= self._enough and (hand_over := self._hand_over()) is not None:
+            ready, self._ready, self._bytes = self._ready, [], 0
+            hand_over(ready)
+            changed = set(self._versions)
+        for key in changed:
+            self._versions[key] = _torch_private.version_of(self._views[key])

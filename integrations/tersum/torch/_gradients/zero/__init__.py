@@ -1,0 +1,38 @@
+"""DeepSpeed's ZeRO with compressed gradients. Every private name of it is used in this package.
+
+DeepSpeed has no communication hook, so methods of one engine and its optimizer are replaced. The
+whole model has one exchange, and a step of it is a backward pass whose gradients DeepSpeed reduces.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ..exchange import Choice
+from ..partitions import Partitions
+from ..weights import DELTA, require_same
+from . import checkpoints
+from .all_reduce import AllReduce
+from .partitioned import Partitioned
+from .stage3 import Stage3, Untrained
+from .support import has_partitions, is_stage3, refuse_unsupported, trains
+
+
+def attach(engine: Any, choice: Choice, is_delta: bool) -> Partitions:
+    """Compresses the gradients of `engine`, and puts residuals into its checkpoints. Collective.
+
+    is_delta: only the changes of weights travel.
+    """
+    refuse_unsupported(engine)
+    require_same(DELTA if is_delta else "", [engine.seq_data_parallel_group])
+    kind: Any = Partitioned if has_partitions(engine) else AllReduce
+    if is_stage3(engine):
+        kind = Stage3 if trains(engine) else Untrained
+    partitions: Partitions = kind(engine, choice, is_delta).partitions
+    partitions.replace(
+        engine,
+        save_checkpoint=checkpoints.saving(engine, partitions),
+        # Not load_checkpoint(), which has begun already when the launcher calls compress().
+        _load_checkpoint=checkpoints.loading(engine._load_checkpoint, partitions),
+    )
+    return partitions

@@ -1,0 +1,131 @@
+"""What all stages of ZeRO have in common."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from ... import _groups
+from ..clipping import Clipping
+from ..counters import Hosts
+from ..exchange import Choice
+from ..partitions import Partitions
+from ..pieces import Piece, PieceSums, choice_for
+from . import weights
+from .support import has_partitions, is_stage3
+
+
+@contextlib.contextmanager
+def replaced(target: Any, **attributes: Any) -> Iterator[None]:
+    """Gives `target` these attributes for the time of a block."""
+    before = {name: getattr(target, name) for name in attributes}
+    vars(target).update(attributes)
+    try:
+        yield
+    finally:
+        vars(target).update(before)
+
+
+class Division(NamedTuple):
+    """How DeepSpeed averages. With the same operations, 16-bit floats round and overflow alike."""
+
+    early: float = 1  # divides before the cast to the dtype of communication
+    late: float = 1  # divides after it
+    later: float = 1  # divides once more
+    before: float = 1  # multiplies after the cast
+    after: float = 1  # multiplies the sum
+
+    @classmethod
+    def of(cls, engine: Any) -> Division:
+        """As the engine is configured."""
+        ranks, optimizer = engine.seq_dp_world_size, engine.optimizer
+        if is_stage3(engine):
+            factor = engine.gradient_predivide_factor() if engine.postscale_gradients() else 1
+            return cls(late=factor, later=ranks, after=factor)
+        if not getattr(engine, "gradient_average", True):
+            return cls()
+        if has_partitions(engine) and not optimizer.contiguous_gradients:
+            return cls(late=ranks)
+        if has_partitions(engine) and optimizer.reduce_scatter:
+            return cls(early=ranks)
+        if engine.postscale_gradients():
+            factor = engine.gradient_predivide_factor()
+            return cls(before=1 / factor, after=factor / ranks)
+        return cls(late=ranks) if has_partitions(engine) else cls(before=1 / ranks)
+
+    def begin(self, gradient: Tensor, dtype: torch.dtype, device: torch.device) -> Tensor:
+        """The vector to be summed, in the gradient's memory if that can be."""
+        if self.early != 1:
+            gradient.div_(self.early)
+        values = gradient.to(device, dtype).contiguous().view(-1)
+        for divisor in self.late, self.later:
+            if divisor != 1:
+                values.div_(divisor)
+        return values if self.before == 1 else values.mul_(self.before)
+
+    def end(self, values: Tensor, gradient: Tensor) -> None:
+        """Makes `gradient` the average."""
+        if self.after != 1:
+            values.mul_(self.after)
+        if values.data_ptr() != gradient.data_ptr():
+            gradient.copy_(values.view(gradient.shape))
+
+
+class Engine:
+    """The exchange, the loss scale and the optimizer's step. The engine keeps it alive."""
+
+    def __init__(self, engine: Any, choice: Choice, is_delta: bool) -> None:
+        """Collective. is_delta: only the changes of weights travel."""
+        self._engine, self._optimizer = engine, engine.optimizer
+        self._division = Division.of(engine)
+        self._names: dict[Tensor, str] = {p: name for name, p in engine.module.named_parameters()}
+        pieces, trainable = self._pieces()
+        group, hosts = engine.seq_data_parallel_group, Hosts()
+        self._backend, self._spread = _groups.backend_of(group), hosts.ask(group)
+        names = {piece.parameter for piece in pieces}
+        choice = choice_for(choice, names, names)
+        switch = "offload_optimizer" if is_stage3(engine) else "cpu_offload"
+        is_offloaded = getattr(self._optimizer, switch, False)  # then so are the residuals
+        device = torch.device("cpu" if is_offloaded else engine.device)
+        self._sums = PieceSums("engine", self._backend, choice, pieces, trainable, device)
+        self.partitions = Partitions([self._sums], Clipping([self._backend]), group)
+        self._weights = weights.attach(engine, self.partitions, hosts, is_delta)
+        self._take_step = engine._take_model_step
+        self.partitions.replace(engine, _take_model_step=self._step)
+
+    def _pieces(self) -> tuple[list[Piece], set[str]]:
+        """All pieces, and the parameters that are expected to get gradients."""
+        raise NotImplementedError
+
+    def _name(self, parameter: Tensor) -> str:
+        """An optimizer may have parameters that are not the module's."""
+        return self._names.setdefault(parameter, f"parameter {len(self._names)}")
+
+    def _longest(self) -> float:
+        """What gradients are clipped to; 0 if they are not, or if no residual has to follow."""
+        if not self._sums.exchange.remembers:
+            return 0.0
+        return float(getattr(self._optimizer, "clip_grad", self._engine.gradient_clipping()))
+
+    def _submit(self, gradients: dict[str, Tensor]) -> None:
+        scaler = getattr(self._optimizer, "torch_autocast_gradscaler", None) or getattr(
+            self._engine, "torch_autocast_z0_gradscaler", None
+        )
+        scale = scaler.get_scale() if scaler else getattr(self._optimizer, "loss_scale", 1)
+        lengths = self.partitions.clipping.lengths if self._longest() > 0 else None
+        self._sums.submit(gradients, float(scale) / self._division.after, lengths)
+
+    def _step(self, *arguments: Any, **keywords: Any) -> None:
+        engine, optimizer, longest = self._engine, self._optimizer, self._longest()
+        limit = self.partitions.clipping.limit(longest) if longest > 0 else longest
+        if hasattr(optimizer, "clip_grad"):
+            clipping = replaced(optimizer, clip_grad=limit)
+        else:
+            clipping = replaced(engine._config, gradient_clipping=limit)
+        with clipping if longest > 0 else contextlib.nullcontext():
+            self._take_step(*arguments, **keywords)
+        self.partitions.follow_clipping(longest)

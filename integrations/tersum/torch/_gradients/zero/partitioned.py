@@ -1,0 +1,111 @@
+"""The gradients of ZeRO 1 and 2."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..counters import all_reduce_bytes
+from ..exchange import Choice
+from ..pieces import EVERY_RANK, Piece, cut
+from .engine import Engine, replaced
+
+
+class Partitioned(Engine):
+    """Each piece goes only to the rank whose partition has it.
+
+    A gradient is submitted when DeepSpeed would put it into a bucket. After the backward pass
+    DeepSpeed gets the averages for its buckets, and treats them as ever, but for the collectives.
+    """
+
+    def __init__(self, engine: Any, choice: Choice, is_delta: bool) -> None:
+        super().__init__(engine, choice, is_delta)
+        optimizer = self._optimizer
+        self._taken: dict[Tensor, tuple[int, Tensor]] = {}  # the parameter's group, and values
+        self._put_into_bucket = optimizer.reduce_independent_p_g_buckets_and_remove_grads
+        self._epilogue = optimizer.independent_gradient_partition_epilogue
+        self.partitions.replace(
+            optimizer,
+            reduce_independent_p_g_buckets_and_remove_grads=self._take,
+            independent_gradient_partition_epilogue=self._deliver,
+        )
+
+    def _pieces(self) -> tuple[list[Piece], set[str]]:
+        optimizer, cuts = self._optimizer, {}
+        has_muon = "muon" in type(optimizer.optimizer).__name__.lower()
+        for group, parameters in enumerate(optimizer.bit16_groups):
+            for one in parameters:
+                key = optimizer.get_param_id(one)
+                owners = sorted(optimizer.param_to_partition_ids[group].get(key, []))
+                starts = [optimizer.grad_start_offset[group][rank][key] for rank in owners]
+                if len(owners) > 1 and has_muon and getattr(one, "use_muon", False):
+                    owners, starts = [EVERY_RANK], [0]  # each of them needs the whole matrix
+                whole = Piece(
+                    self._name(one), 0, tuple(one.shape), optimizer.get_param_comm_dtype(one)
+                )
+                cuts[one] = cut(whole, zip(starts, [*starts[1:], one.numel()], owners))
+        pieces = [piece for one in self._names for piece in cuts.get(one, [])]
+        return pieces, {piece.parameter for piece in pieces}
+
+    def _is_own(self, parameter: Tensor) -> bool:
+        optimizer = self._optimizer
+        return bool(optimizer.is_param_in_current_partition[optimizer.get_param_id(parameter)])
+
+    @torch.no_grad()
+    def _take(self, parameter: Tensor, group: int) -> None:
+        optimizer = self._optimizer
+        gradient = optimizer.get_gradient_for_reduction(parameter)
+        is_ready = getattr(parameter, "ds_grad_is_ready", True)
+        if gradient is None or parameter.numel() == 0 or not is_ready:
+            return
+        if parameter in self._taken:
+            raise RuntimeError(
+                f"{self._names[parameter]} got two gradients in one backward pass, and ZeRO takes "
+                "one. With activation checkpointing, pass use_reentrant=False"
+            )
+        dtype = optimizer.get_param_comm_dtype(parameter)
+        values = self._division.begin(gradient, dtype, self._sums.device)
+        self._taken[parameter] = (group, values)
+        self._submit({self._names[parameter]: values})
+        is_scattered = (  # else DeepSpeed all-reduces
+            optimizer.contiguous_gradients
+            and optimizer.reduce_scatter
+            and not optimizer.use_multi_rank_bucket_allreduce
+        )
+        size = all_reduce_bytes(values.nbytes, self._backend.size())
+        self.partitions.counters.count_replaced(self._spread, size / 2 if is_scattered else size)
+        if optimizer.partition_gradients and not self._is_own(parameter):
+            optimizer.clear_grad_attribute(parameter)
+
+    @torch.no_grad()
+    def _deliver(self) -> None:
+        optimizer, taken, self._taken = self._optimizer, self._taken, {}
+        self._sums.wait()
+        with replaced(
+            optimizer,
+            gradient_average=False,
+            allreduce_bucket=lambda bucket, dtype, *_, **__: optimizer.flatten(bucket).to(dtype),
+            gradient_reduction_w_predivide=lambda bucket, dtype: bucket.to(dtype),
+        ):
+            for parameter in list(taken):
+                group, values = taken.pop(parameter)
+                if self._is_own(parameter):
+                    self._give_back(parameter, group, values)
+            self._epilogue()
+
+    def _give_back(self, parameter: Tensor, group: int, values: Tensor) -> None:
+        optimizer, rank = self._optimizer, self._backend.rank()
+        gradient = optimizer.get_gradient_for_reduction(parameter)
+        self._division.end(values, gradient)
+        if values.dtype != gradient.dtype and optimizer._use_compact_grad_partition_buffer(group):
+            # DeepSpeed accumulates in fp32, and without rounding to the gradient's dtype first.
+            key = optimizer.get_param_id(parameter)
+            start = int(optimizer.grad_start_offset[group][rank][key])
+            place = int(optimizer.grad_partition_insertion_offset[group][rank][key])
+            own = values[start : start + int(optimizer.partition_size[group]) - place]
+            total = optimizer._get_compact_grad_partition_slice(group, rank, key, len(own))
+            total.add_(own.to(total))
+            gradient.zero_()
+        self._put_into_bucket(parameter, group)

@@ -1,0 +1,115 @@
+"""The gradients of ZeRO 3, where each rank owns an equal part of every parameter."""
+
+from __future__ import annotations
+
+import math
+import sys
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..counters import all_reduce_bytes
+from ..exchange import Choice
+from ..pieces import Piece, cut
+from .engine import Engine
+
+
+def _with_rows(piece: Piece, whole: Piece) -> Piece:
+    """Whole rows stay a matrix, for low-rank compressors."""
+    row = math.prod(whole.shape[1:])
+    if piece.start % row or piece.size % row:
+        return piece
+    return piece._replace(shape=(piece.size // row, *whole.shape[1:]))
+
+
+class Untrained(Engine):
+    """An engine without an optimizer only gathers weights."""
+
+    def _pieces(self) -> tuple[list[Piece], set[str]]:
+        return [], set()
+
+
+class Stage3(Engine):
+    """A gradient is submitted when DeepSpeed would put it into a bucket.
+
+    A rank has no room for all gradients. So when more elements are under way than a bucket has, it
+    waits for the oldest ones, and hands DeepSpeed its part of them.
+    """
+
+    def __init__(self, engine: Any, choice: Choice, is_delta: bool) -> None:
+        super().__init__(engine, choice, is_delta)
+        optimizer = self._optimizer
+        self._alone: dict[Tensor, Tensor] = {}  # by parameter, the oldest first
+        self._small: dict[Tensor, Tensor] = {}  # they share messages, and wait for the pass's end
+        self._elements = 0  # in `_alone`
+        self._epilogue = optimizer.independent_gradient_partition_epilogue
+        self.partitions.replace(
+            optimizer,
+            _add_grad_to_ipg_bucket=self._take,
+            independent_gradient_partition_epilogue=self._end_pass,
+        )
+
+    def _pieces(self) -> tuple[list[Piece], set[str]]:
+        optimizer, ranks, cuts = self._optimizer, range(self._engine.seq_dp_world_size), {}
+        for one in (one for group in optimizer.fp16_groups for one in group):
+            size, dtype = one.ds_tensor.ds_numel, optimizer.get_param_comm_dtype(one)
+            whole = Piece(self._name(one), 0, tuple(one.ds_shape), dtype)
+            ranges = [(rank * size, (rank + 1) * size, rank) for rank in ranks]
+            cuts[one] = [_with_rows(piece, whole) for piece in cut(whole, ranges)]
+        pieces = [piece for one in self._names for piece in cuts.get(one, [])]
+        return pieces, {piece.parameter for piece in pieces}
+
+    @torch.no_grad()
+    def _take(self, parameter: Any) -> None:
+        optimizer, name = self._optimizer, self._names[parameter]
+        gradient, parameter.grad = parameter.grad, None
+        if gradient.numel() == 0:
+            return
+        if self._sums.has(name):  # reentrant checkpointing gives a shared parameter several
+            self._deliver_all()
+        dtype = optimizer.get_param_comm_dtype(parameter)
+        values = self._division.begin(gradient, dtype, self._sums.device)
+        self._submit({name: values})
+        size = all_reduce_bytes(values.nbytes, self._backend.size())
+        is_scattered = optimizer.reduce_scatter or not optimizer.contiguous_gradients
+        self.partitions.counters.count_replaced(self._spread, size / 2 if is_scattered else size)
+        if self._sums.travels_alone(name):
+            self._make_room(len(values))
+            self._alone[parameter] = values
+            self._elements += len(values)
+        else:
+            self._small[parameter] = values
+
+    def _make_room(self, elements: int) -> None:
+        while self._alone and self._elements + elements > self._optimizer.reduce_bucket_size:
+            oldest = next(iter(self._alone))
+            if oldest.grad is not None:  # tiles are adding up its next one, which DeepSpeed frees
+                return
+            self._sums.wait_for(self._names[oldest])
+            self._elements -= len(self._alone[oldest])
+            self._deliver({oldest: self._alone.pop(oldest)})
+
+    def _deliver(self, sums: dict[Any, Tensor]) -> None:
+        optimizer, rank, averages = self._optimizer, self._backend.rank(), []
+        for parameter, values in sums.items():
+            size = parameter.ds_tensor.ds_numel
+            own = values[rank * size : (rank + 1) * size]
+            self._division.end(own, own)
+            dtype = optimizer._grad_accumulation_dtype(parameter)
+            averages.append(own.to(self._engine.device, dtype))
+        optimizer.partition_grads(list(sums), averages)
+
+    def _deliver_all(self) -> None:
+        sums = {**self._alone, **self._small}
+        self._alone, self._small, self._elements = {}, {}, 0
+        self._sums.wait()
+        self._deliver(sums)
+
+    @torch.no_grad()
+    def _end_pass(self) -> None:
+        self._deliver_all()
+        stream = self._optimizer.reduce_and_partition_stream  # on which DeepSpeed reads them
+        if stream is not None:
+            stream.wait_stream(sys.modules["deepspeed"].get_accelerator().current_stream())
+        self._epilogue()

@@ -1,0 +1,160 @@
+"""Which kind of engine this is, and what compress() does not work with."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from typing import Any
+
+import torch.distributed as dist
+
+_TESTED = (0, 20)
+_OF_ENGINE = ["_get_gradients_for_reduction", "_load_checkpoint", "_take_model_step"]
+_OF_STAGES_1_AND_2 = [
+    "_get_compact_grad_partition_slice",
+    "allreduce_bucket",
+    "bit16_groups_flat",
+    "get_param_comm_dtype",
+    "grad_start_offset",
+    "gradient_average",
+    "gradient_reduction_w_predivide",
+    "independent_gradient_partition_epilogue",
+    "reduce_independent_p_g_buckets_and_remove_grads",
+]
+_OF_STAGE_3 = [
+    "_add_grad_to_ipg_bucket",
+    "_grad_accumulation_dtype",
+    "fp16_groups",
+    "get_param_comm_dtype",
+    "independent_gradient_partition_epilogue",
+    "offload_optimizer",
+    "partition_grads",
+    "reduce_and_partition_stream",
+    "reduce_bucket_size",
+]
+_OF_SHARDED_PARAMETER = [
+    "all_gather",
+    "all_gather_coalesced",
+    "ds_numel",
+    "ds_persist",
+    "ds_process_group",
+    "ds_shape",
+    "ds_status",
+    "ds_tensor",
+]
+_OF_SHARDING = ["ZeroParamStatus", "get_allgather_dtype", "is_quantized_partition"]
+_OF_CONTEXT = ["_exit", "_params_to_partition", "_partition_params", "_record_deferred_updates"]
+_SWITCHES_OF_STAGE_3 = {
+    "zero_quantized_weights": "zero_quantized_weights",
+    "zero_quantized_nontrainable_weights": "zero_quantized_nontrainable_weights",
+    "zero_quantized_gradients": "zero_quantized_gradients",
+    "use_all_reduce_for_fetch_params": "stage3_use_all_reduce_for_fetch_params",
+}
+
+
+def is_a(value: Any, name: str) -> bool:
+    """isinstance(), by the name of a class."""
+    return any(kind.__name__ == name for kind in type(value).__mro__)
+
+
+def has_partitions(engine: Any) -> bool:
+    """True for ZeRO 1 and 2, but not with bf16 weights and fp32 gradients in ZeRO 1."""
+    return is_a(engine.optimizer, "DeepSpeedZeroOptimizer")
+
+
+def is_stage3(engine: Any) -> bool:
+    """Whether each rank keeps only its part of the weights."""
+    return bool(engine.zero_optimization_stage() == 3)
+
+
+def trains(engine: Any) -> bool:
+    """A teacher or a reference model has no optimizer, but may get a stand-in from DeepSpeed."""
+    return getattr(engine, "basic_optimizer", engine.optimizer) is not None
+
+
+def sharding() -> Any:
+    """The module in which ZeRO 3 partitions and gathers parameters."""
+    return sys.modules.get("deepspeed.runtime.zero.partition_parameters")
+
+
+def sharded_parameters(engine: Any) -> dict[str, Any]:
+    """Those of ZeRO 3, by name."""
+    return {name: one for name, one in engine.module.named_parameters() if hasattr(one, "ds_id")}
+
+
+def _missing_name(engine: Any) -> str | None:
+    needed = [(engine, _OF_ENGINE)]
+    if is_stage3(engine):
+        needed.append((sharding(), _OF_SHARDING))
+        needed.append((getattr(sharding(), "GatheredParameters", None), _OF_CONTEXT))
+        needed.append((engine.optimizer, _OF_STAGE_3 if trains(engine) else []))
+        needed += [(one, _OF_SHARDED_PARAMETER) for one in sharded_parameters(engine).values()]
+    elif has_partitions(engine):
+        needed.append((engine.optimizer, _OF_STAGES_1_AND_2))
+    elif is_a(engine.optimizer, "BF16_Optimizer"):
+        needed.append((engine.optimizer, ["bf16_groups_flat"]))
+    return next((name for one, names in needed for name in names if not hasattr(one, name)), None)
+
+
+def _remedies_of_stage3(engine: Any) -> dict[str, Any]:
+    """zero.Init() has a configuration of its own, so the parameters are asked as well."""
+    config, parameters = engine._config.zero_config, sharded_parameters(engine).values()
+    offloads = config.offload_param, config.offload_optimizer
+    ranks = dist.get_process_group_ranks(engine.seq_data_parallel_group)
+    groups = {one.ds_process_group for one in parameters}
+    return {
+        **{
+            f"{key}: set it to false": getattr(config, name, False)
+            for name, key in _SWITCHES_OF_STAGE_3.items()
+        },
+        "quantized partitions: remove weight quantization from the configuration": any(
+            sharding().is_quantized_partition(one.ds_tensor) for one in parameters
+        ),
+        "zero_hpz_partition_size: set it to 1, and use weights='delta'": (
+            config.zero_hpz_partition_size > 1
+            or any(getattr(one, "ds_zero_param_process_group", None) for one in parameters)
+        ),
+        "offloading to NVMe: set its device to cpu": (
+            any(one is not None and one.device == "nvme" for one in offloads)
+            or any(getattr(one, "nvme_swapper", None) for one in parameters)
+        ),
+        "SuperOffload: set super_offload to false": getattr(offloads[1], "super_offload", False),
+        "Reflow: remove reflow from the configuration": getattr(config, "reflow", None),
+        "Muon in ZeRO 3: use stage 2": getattr(engine.optimizer, "use_muon", False),
+        "parameters that are sharded over other ranks than the engine's, as by MiCS: shard them "
+        "over all": any(dist.get_process_group_ranks(one) != ranks for one in groups),
+    }
+
+
+def _refuse(remedies: dict[str, Any]) -> None:
+    for remedy, applies in remedies.items():
+        if applies:
+            raise ValueError(f"compress() does not work with {remedy}")
+
+
+def refuse_unsupported(engine: Any) -> None:
+    """ValueError that names the thing and the remedy. Warns of a release that is not tested."""
+    version, tested = sys.modules["deepspeed"].__version__, "{}.{}".format(*_TESTED)
+    missing = _missing_name(engine)
+    _refuse(
+        {
+            "a pipeline engine: use a model that is no PipelineModule": engine.pipeline_parallelism,
+            "mixture-of-experts layers: train this model without compress()": engine.has_moe_layers,
+            "tensor or sequence parallelism: use data parallelism alone": (
+                engine.mp_world_size > 1 or engine.sequence_parallel_size > 1
+            ),
+            "ZenFlow: remove zenflow from the configuration": getattr(engine, "zenflow", False),
+            "DeepCompile: set compile.deepcompile to false": (
+                hasattr(engine, "is_deepcompile_enabled") and engine.is_deepcompile_enabled()
+            ),
+            f"DeepSpeed {version}, which lacks {missing}: install {tested}": missing,
+        }
+    )
+    if is_stage3(engine):
+        _refuse(_remedies_of_stage3(engine))
+    if not version.startswith(f"{tested}."):
+        warnings.warn(
+            f"tersum.torch is tested with DeepSpeed {tested}, and this is {version}. Compare a "
+            "short run with the compressor 'none' to one without compress().",
+            stacklevel=4,
+        )

@@ -1,0 +1,213 @@
+"""DeepSpeed's all-gathers of weights: counted, and with weights="delta" replaced."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from .... import _patches
+from ... import _groups
+from ..counters import Hosts
+from ..partitions import Partitions
+from ..weights.delta import Deltas
+from .support import is_stage3, sharded_parameters, sharding
+
+
+class _Weights:
+    """What all stages need."""
+
+    def __init__(
+        self, partitions: Partitions, hosts: Hosts, planned: Mapping[str, int] | None
+    ) -> None:
+        """Collective. planned: the bytes of each key; None keeps DeepSpeed's own all-gathers."""
+        group: Any = partitions.group
+        self._counters, self._spread = partitions.counters, hosts.ask(group)
+        self._backend = _groups.backend_of(group)
+        self._rank, self._ranks = group.rank(), group.size()
+        self._deltas: Deltas | None = None
+        if planned is not None:
+            deltas = Deltas(group, hosts, partitions.counters, planned)
+            partitions.deltas.append(deltas)
+            self._deltas = deltas if deltas.is_useful else None
+
+    def _count_dense(self, size: int) -> None:
+        """size: the bytes of a whole result."""
+        self._counters.count_dense_weights(self._spread, size * (self._ranks - 1) / self._ranks)
+
+
+class _Flat(_Weights):
+    """ZeRO 1 and 2 gather one vector for each of the optimizer's groups, after a step."""
+
+    def __init__(
+        self, optimizer: Any, name: str, partitions: Partitions, hosts: Hosts, is_delta: bool
+    ) -> None:
+        """name: of the optimizer's list of these vectors."""
+        self._vectors = functools.partial(getattr, optimizer, name)
+        planned = {f"group {index}": one.nbytes for index, one in enumerate(self._vectors())}
+        super().__init__(partitions, hosts, planned if is_delta else None)
+        partitions.at_close.callback(_patches.ZERO_WEIGHTS.add_method(self._gather))
+
+    def _gather(
+        self,
+        dense: Callable[..., None],
+        groups_flat: list[Tensor],
+        partitioned_param_groups: list[list[Tensor]],
+        *more: Any,
+        **named: Any,
+    ) -> None:
+        is_ours = groups_flat is self._vectors()
+        if not is_ours or self._deltas is None:
+            self._count_dense(sum(one.nbytes for one in groups_flat) if is_ours else 0)
+            dense(groups_flat, partitioned_param_groups, *more, **named)
+            return
+        works = [
+            self._deltas.all_gather(f"group {index}", whole.detach(), parts[self._rank].detach())
+            for index, (whole, parts) in enumerate(zip(groups_flat, partitioned_param_groups))
+        ]
+        for work in works:
+            work.wait()
+
+
+def _own_dtype(parameter: Any) -> torch.dtype:
+    dtype: torch.dtype = parameter.ds_tensor.dtype
+    return dtype
+
+
+def _dtype_in_passes(parameter: Any) -> torch.dtype:
+    """Under autocast, forward and backward passes gather fewer bits."""
+    dtype: torch.dtype = sharding().get_allgather_dtype(parameter, parameter.ds_tensor)
+    return dtype
+
+
+def _is_absent(parameter: Any) -> bool:
+    return bool(parameter.ds_status == sharding().ZeroParamStatus.NOT_AVAILABLE)
+
+
+class _Handle:
+    """Of parameters in flight, as ZeRO 3 waits for them."""
+
+    def __init__(self, flights: list[tuple[Any, Tensor, dist.Work]], other: Any = None) -> None:
+        """other: DeepSpeed's own handle, for the parameters of other models."""
+        self._flights, self._other = flights, other
+        for parameter, _, _ in flights:
+            parameter.ds_status = sharding().ZeroParamStatus.INFLIGHT
+
+    def wait(self, handle_dependency: bool = True) -> None:
+        """Gives the parameters their values. Further calls do nothing."""
+        while self._flights:
+            parameter, whole, work = self._flights[0]
+            work.wait()
+            values = whole[: parameter.ds_numel].view(parameter.ds_shape)
+            parameter.data = values.to(_own_dtype(parameter))
+            parameter.ds_status = sharding().ZeroParamStatus.AVAILABLE
+            del self._flights[0]
+        if self._other is not None:
+            self._other.wait(handle_dependency=handle_dependency)
+
+
+class _Sharded(_Weights):
+    """ZeRO 3 gathers through two functions that each parameter has, for any list of parameters.
+
+    These lists differ from call to call, so every parameter has a key and an all-gather of its own.
+    """
+
+    def __init__(self, engine: Any, partitions: Partitions, hosts: Hosts, is_delta: bool) -> None:
+        parameters = {name: p for name, p in sharded_parameters(engine).items() if p.ds_numel}
+        self._keys = {one.ds_id: name for name, one in parameters.items()}
+        self._device, self._ranks = engine.device, engine.seq_dp_world_size
+        planned = {
+            name: self._size(one, _own_dtype if one.ds_persist else _dtype_in_passes)
+            for name, one in parameters.items()
+        }
+        super().__init__(partitions, hosts, planned if is_delta else None)
+        partitions.at_close.callback(_patches.ZERO_MODIFIED.add_method(self._leave))
+        for one in sharded_parameters(engine).values():
+            partitions.replace(
+                one,
+                all_gather=functools.partial(self._gather, one, one.all_gather),
+                all_gather_coalesced=functools.partial(self._fetch, one.all_gather_coalesced),
+            )
+
+    def _size(self, parameter: Any, dtype_of: Callable[[Any], torch.dtype]) -> int:
+        return int(parameter.ds_tensor.ds_numel * self._ranks * dtype_of(parameter).itemsize)
+
+    def _start(
+        self, parameters: Iterable[Any], dtype_of: Callable[[Any], torch.dtype]
+    ) -> tuple[list[tuple[Any, Tensor, dist.Work]], list[Any]]:
+        """Returns what it has started, and the parameters that are left to DeepSpeed."""
+        flights, left = [], []
+        for one in dict.fromkeys(parameters):
+            if one.ds_id not in self._keys or not _is_absent(one):
+                left.append(one)
+            elif self._deltas is None:
+                self._count_dense(self._size(one, dtype_of))
+                left.append(one)
+            else:
+                own = one.ds_tensor.detach().to(self._device).to(dtype_of(one))
+                whole = own.new_empty(len(own) * self._ranks)
+                work = self._deltas.all_gather(self._keys[one.ds_id], whole, own)
+                flights.append((one, whole, work))
+        return flights, left
+
+    def _fetch(self, dense: Any, params: Iterable[Any], *more: Any, **named: Any) -> Any:
+        """In forward and backward passes, and ahead of them. A set's order differs by rank."""
+        flights, left = self._start(sorted(params, key=lambda one: one.ds_id), _dtype_in_passes)
+        other = dense(left, *more, **named) if left or not flights else None
+        return _Handle(flights, other) if flights else other
+
+    def _gather(
+        self,
+        parameter: Any,
+        dense: Any,
+        param_list: list[Any] | None = None,
+        async_op: bool = False,
+        hierarchy: int = 0,
+    ) -> list[Any] | None:
+        """For GatheredParameters, and for persistent parameters after a step."""
+        flights, left = self._start([parameter] if param_list is None else param_list, _own_dtype)
+        handle = _Handle(flights)
+        others = dense(left, async_op=async_op, hierarchy=hierarchy)
+        if async_op:
+            return [*others, *[handle] * len(flights)]
+        handle.wait()
+        return None
+
+    def _leave(self, dense: Callable[..., None], context: Any, *error: Any) -> None:
+        """GatheredParameters(modifier_rank=...) ends with a broadcast, even if it has only read.
+
+        DeepSpeed saves a model in that way, so all weights would travel for each checkpoint.
+        """
+        ours = [one for one in context.params if one.ds_id in self._keys]
+        if context.src_rank is None or not ours:
+            dense(context, *error)
+        elif self._deltas and len(ours) == len(context.params) and self._are_alike(ours):
+            parameters = context._params_to_partition()
+            context._record_deferred_updates(parameters)
+            context._partition_params(parameters, has_been_updated=True)
+        else:
+            root = dist.get_group_rank(ours[0].ds_process_group, context.src_rank)
+            if (self._rank + 1) % self._ranks != root:  # in a chain the last rank sends nothing
+                self._counters.count_dense(self._spread, sum(one.nbytes for one in ours))
+            dense(context, *error)
+
+    def _are_alike(self, parameters: list[Any]) -> bool:
+        own = hashlib.sha256()  # sums, as _replicas.py has them, miss rows that change places
+        for one in parameters:
+            own.update(one.data.reshape(-1).view(torch.uint8).cpu().numpy().data)
+        return len(set(_groups.all_gather_json(self._backend, own.hexdigest()))) == 1
+
+
+def attach(engine: Any, partitions: Partitions, hosts: Hosts, is_delta: bool) -> object:
+    """Collective. Keep the result as long as the engine. ZeRO 0 gathers nothing."""
+    if is_stage3(engine):
+        return _Sharded(engine, partitions, hosts, is_delta)
+    for name in "bit16_groups_flat", "bf16_groups_flat":
+        if hasattr(engine.optimizer, name):
+            return _Flat(engine.optimizer, name, partitions, hosts, is_delta)
+    return None

@@ -1,0 +1,128 @@
+"""Exchanges and sync rounds in PyTorch's flight recorder, from PyTorch 2.16 on.
+
+The recorder sees only calls of process groups. So each entry is an empty all-reduce of a group
+"<name>:tersum", whose backend does nothing.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import datetime
+import functools
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from .. import _torch_private
+from .._communicator import Communicator
+from .._library import Error, PeerLost, Timeout
+from .._work import Work
+
+_writing = threading.Lock()
+_writers: list[Callable[[], None]] = []  # none until there are entries
+_has_written = threading.Event()
+
+
+class _Entry(dist.Work):
+    def __init__(self) -> None:
+        super().__init__()
+        self.result_code = torch.futures.Future[int]()
+
+    def get_future_result(self) -> torch.futures.Future[int]:
+        return self.result_code
+
+
+class _Idle(_torch_private.BACKEND):
+    def __init__(self, rank: int, size: int, timeout: float) -> None:
+        super().__init__(rank, size)
+        self._options = self.Options("tersum", datetime.timedelta(seconds=timeout))
+        self.entry: _Entry | None = None
+
+    @property
+    def options(self) -> Any:
+        return self._options
+
+    def getBackendName(self) -> str:
+        return "tersum"
+
+    def allreduce(self, *_: Any) -> _Entry:
+        self.entry = _Entry()
+        return self.entry
+
+
+def dump() -> None:
+    """Writes the recorder's file. The first failure tells most, so it does that once."""
+    with _writing:
+        if _writers and not _has_written.is_set():
+            _has_written.set()
+            _writers[0]()
+
+
+@atexit.register
+def _end_dumps() -> None:
+    """A thread that writes needs the GIL, which is gone soon after."""
+    _has_written.set()
+    if _writing.acquire(timeout=20):  # in a forked child nobody may release it
+        _writing.release()
+
+
+def _dump_on_failure(alarm: Work) -> None:
+    with contextlib.suppress(Error):
+        try:
+            alarm.block()
+        except (PeerLost, Timeout):
+            dump()
+
+
+class Recorder:
+    """Of one group."""
+
+    def __init__(
+        self,
+        communicator: Communicator,
+        ranks: list[int],
+        name: str,
+        timeout: float,
+        write: Callable[[], None] | None,
+    ) -> None:
+        """ranks: the members in the default group. write: of a backend that watches for itself."""
+        self._group: Any = None
+        if not _torch_private.HAS_FLIGHT_RECORDER:
+            return
+        self._backend = _Idle(communicator.rank, communicator.size, timeout)
+        self._group = _torch_private.process_group_of(self._backend, None, [torch.device("cpu")])
+        hook = _torch_private.record_calls(
+            self._group, f"{name}:tersum", "compress() and sync()", ranks
+        )
+        weakref.finalize(self, hook.remove)
+        self._nothing = [torch.empty(0, device="cpu")]
+        rank = ranks[communicator.rank]
+        _writers[:] = [write or functools.partial(_torch_private.write_recorded_calls, rank)]
+        if write is not None:
+            return
+        # The rank that does not come is in no call, and its file is needed most.
+        watch = threading.Thread(target=_dump_on_failure, args=(communicator._watch(),))
+        watch.name, watch.daemon = "tersum-flight-recorder", True
+        watch.start()
+
+    def begin(self) -> Callable[[bool], None]:
+        """Makes an entry. Returns what ends it; or, given True, leaves it open and dumps."""
+        if self._group is None:
+            return lambda has_failed: None
+        with _torch_private.outside_of_transforms():
+            self._group.allreduce(self._nothing)
+        entry = self._backend.entry
+        assert entry is not None
+
+        def end(has_failed: bool) -> None:
+            if has_failed:
+                dump()
+            elif not entry.result_code.done():
+                entry.result_code.set_result(0)
+
+        return end

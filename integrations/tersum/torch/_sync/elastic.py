@@ -1,0 +1,273 @@
+"""sync() in an elastic job: each sync round is a step of the library."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import warnings
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+
+from ... import _devices, _patches, _waits
+from ..._model_sync import ModelSync
+from ..._tensors import ELEMENT_TYPES, array_of, as_real
+from .._elastic.gradients import OUTSIDE, Trained, has_no_rate
+from .._elastic.packing import pack, unpack
+from .._elastic.state import Place
+from .._elastic.steps import Steps
+from .._replicas import are_equal, digest, digests, local
+from .warm_up import WarmUp
+
+
+class Sync:
+    """What sync() gives for the model of an elastic job."""
+
+    def __init__(self, steps: Steps, method: str, job: Any) -> None:
+        self._job, self._steps, self._member = job, steps, steps.member
+        self._member.reshard()
+        self._trained, self._device = Trained(self._member.module), self._member.device_for(method)
+        self._values = {
+            name: torch.empty(one.shape, dtype=one.dtype, device=self._device).copy_(one)
+            for name, one in self._parts().items()
+        }
+        arrays = {name: (array_of(values), None) for name, values in self._values.items()}
+        self._stream = _devices.current_stream(self._device)  # the program's, at the last round
+        self._library = ModelSync(steps.native, arrays, method, self._on_gpu, "sync_create_elastic")
+        roll_call = {f"(present with {self._member.kind})": ((1,), ELEMENT_TYPES[torch.float32])}
+        self._roll_call = steps.native.add_exchange(roll_call, "none")
+        self._present = ctypes.c_float()
+        self._counters = dict.fromkeys(("steps", "meetings", "setup_bytes"), 0)
+        self.dense_bytes, self._has_warned = 0, False
+        self._stepped: set[Any] = set()
+        self._has_counted = self._has_skipped = False
+        optimizers = steps.state.optimizers
+        self._hooks = [one.register_step_pre_hook(self._before_step) for one in optimizers]
+        self._hooks += [one.register_step_post_hook(self._after_step) for one in optimizers]
+        self._warm_up: WarmUp | None = None
+        if self._needs_gradients():
+            self._warm_up = WarmUp(steps, self._trained, method, self._needs_gradients)
+        self._common = steps.state.of_method["sync()"] = _Common(self._library)
+
+    def _needs_gradients(self) -> bool:
+        return self._library.needs()[0]
+
+    def _parts(self) -> dict[str, torch.Tensor]:
+        parts = {name: self._member.part(p) for name, p in self._trained.named.items()}
+        return {name: one for name, one in parts.items() if one.numel()}
+
+    @contextlib.contextmanager
+    def _on_gpu(self) -> Iterator[int | None]:
+        with _devices.on_device(self._device):
+            yield _devices.handle_of(self._stream)
+
+    def average(self) -> None:
+        """Gives all ranks the average of their parameters and buffers.
+
+        Call it on all of them before you evaluate or save the model. Training can go on afterwards.
+        """
+        steps = self._steps
+        if steps.state.for_later is not None or not steps.members:
+            return  # it is not where the members are yet, and has trained nothing
+        steps.native.set_check(steps.state.place.step)
+        steps.native.wait_for_all()
+        if self._meet(self._library.average):
+            self._average_buffers()
+        elif not steps.is_in_batch:
+            raise RuntimeError("average(): the elastic job has gone on without this rank")
+
+    def _gather(self, own: Any) -> list[Any]:
+        """Of all members, the oldest first."""
+        steps = self._steps
+        found = steps.signals.wait(lambda: steps.native.gather(pack([steps.index, own])))
+        pairs = [unpack(one, self._member.model) for one in found]
+        return [one for _, one in sorted(pairs, key=lambda pair: pair[0])]
+
+    @torch.no_grad()
+    def _average_buffers(self) -> None:
+        """Those that differ. Whole numbers become those of the oldest member."""
+        buffers = [local(one) for one in self._member.module.buffers()]
+        if not buffers:
+            return
+        by_buffer = zip(buffers, *self._gather(digests(buffers)))
+        differing = [buffer for buffer, *found in by_buffer if len(set(found)) > 1]
+        if not self._member.any(bool(differing)):
+            return
+        for buffer, *found in zip(differing, *self._gather(differing)):
+            is_float = buffer.is_floating_point()
+            buffer.copy_(torch.stack(found).double().mean(0) if is_float else found[0])
+
+    def statistics(self) -> dict[str, int]:
+        """Counters of this rank.
+
+        steps; meetings: sync rounds; sent_bytes: all that was sent for steps and average();
+        dense_bytes: what an all-reduce in fp32 would have sent in these steps; setup_bytes: 0, as
+        the state for newcomers is not counted.
+        """
+        sent = self._steps.native.statistics()["sent_bytes"]
+        return {**self._counters, "sent_bytes": sent, "dense_bytes": self.dense_bytes}
+
+    def close(self) -> None:
+        """Leaves the job, as its close() does. Call average() first."""
+        self._job.close()
+
+    def set_steps(self, steps: int) -> None:
+        """Changes the steps between sync rounds. Call it on all ranks, between passes."""
+        self._common.set_steps(steps)
+
+    def state_dict(self, all_ranks: bool = False) -> dict[str, Any]:
+        """That of the job, which has the rounds."""
+        state: dict[str, Any] = self._job.state_dict(all_ranks)
+        return state
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """That of the job."""
+        self._job.load_state_dict(state)
+
+    @torch.no_grad()
+    def _meet(self, call: Any) -> bool:
+        """A call of the library that needs the parameters. False if this rank was refused."""
+        self._member.reshard()
+        parts, self._stream = self._parts(), _devices.current_stream(self._device)
+        for name, part in parts.items():
+            self._values[name].copy_(part)
+        with _waits.counted():
+            self._steps.signals.wait(call)
+        for name, part in parts.items():
+            part.copy_(self._values[name])
+        self._member.complete(list(map(as_real, self._trained.named.values())))
+        done = self._steps.native.finished_step()
+        return done is None or self._steps.note(done)
+
+    def _count_step(self) -> None:
+        self._has_counted = True
+        self._steps.state.place.step += 1
+        ranks, elements = len(self._steps.members), sum(v.numel() for v in self._values.values())
+        self._counters["steps"] += 1
+        self.dense_bytes += 8 * elements * (ranks - 1) // ranks
+        is_warming_up, needs_parameters = self._library.needs()
+        if is_warming_up and needs_parameters:
+            self._end_warm_up()
+        elif needs_parameters:
+            named, parts = self._trained.named, self._parts()
+            frozen = [] if self._has_warned else [n for n in parts if not named[n].requires_grad]
+            resting = {n: digest(parts[n]) for n in frozen if are_equal(parts[n], self._values[n])}
+            self._meet(self._library.after_update)
+            self._warn_of_moved([n for n, before in resting.items() if digest(parts[n]) != before])
+            self._counters["meetings"] = self._library.statistics()["meetings"]
+        else:
+            self._library.after_update()
+
+    def _end_warm_up(self) -> None:
+        """The common model must be the same on all members, also if their hardware differs."""
+        if not self._steps.has_left_out:  # else one has missed this update, and gets the state
+            self._steps.native.wait_for_all()
+            self._meet(self._library.average)
+        self._meet(self._library.after_update)
+
+    def _warn_of_moved(self, names: list[str]) -> None:
+        """A rank that replays steps does not see what the others freeze, so none may hold it."""
+        if names:
+            self._has_warned = True
+            warnings.warn(
+                f"{names[0]} is frozen, and in an elastic job sync() goes on moving it by outer "
+                "momentum or residuals: freeze it before sync(), or start a new job with it frozen",
+                stacklevel=2,
+            )
+
+    def _before_step(self, optimizer: Any, *_: Any) -> None:
+        if not self._steps.is_in_batch and not has_no_rate(optimizer):
+            raise RuntimeError(OUTSIDE)
+
+    @_patches.uncompiled
+    def _after_step(self, optimizer: Any, *_: Any) -> None:
+        if not self._steps.is_in_batch:
+            return
+        self._stepped.add(optimizer)
+        if len(self._stepped) == len(self._steps.state.optimizers) and not self._has_counted:
+            self._count_step()
+
+    # ---- what Steps calls ----
+
+    def share_gradients(self) -> bool:
+        """After a warm-up they stay each rank's own."""
+        return self._warm_up is not None and self._warm_up.share_gradients()
+
+    def begin_batch(self) -> tuple[int, ...]:
+        """Ranks have models of their own, so nothing more must be equal."""
+        self._trained.check()
+        self._stepped, self._has_counted = set(), False
+        if self._warm_up is not None:
+            self._warm_up.begin_batch()
+        return ()
+
+    def end_batch(self) -> None:
+        """A step that the program has skipped counts, too."""
+        if self._warm_up is not None:
+            self._warm_up.end_batch()
+        if not self._has_counted:
+            self._has_skipped = True
+            self._count_step()
+
+    def counted_place(self) -> Place:
+        """Gradients are each rank's own, and in no checkpoint."""
+        named = self._trained.named.values()
+        if self._has_skipped and not self._stepped and any(p.grad is not None for p in named):
+            warnings.warn(
+                "under sync() a checkpoint lacks gradients that wait for an update: call "
+                "job.state_dict() right after one",
+                stacklevel=3,
+            )
+        return self._steps.state.place
+
+    def replay_batch(self) -> None:
+        """No local step, but its schedule goes on. The round brings the others' average."""
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # that the optimizer has not stepped
+            self._steps.replay.step_schedulers()
+        self._count_step()
+
+    def skip_batch(self) -> None:
+        """As a step that is replayed."""
+        if self._warm_up is not None:
+            self._warm_up.skip_batch()
+        self.replay_batch()
+
+    def hash_state(self) -> int:
+        """The library alone computes what is common."""
+        return 0
+
+    def end_pass(self) -> None:
+        """The samples of ranks that were lost since the last round are dealt again."""
+        self._steps.native.set_check(self._steps.state.place.step)
+        self._steps.native.wait_for_all()
+        self._steps.native.submit(self._roll_call, 0, ctypes.addressof(self._present))
+        self._steps.finish()
+
+    def remove_hooks(self) -> None:
+        """Leaves model and optimizer alone from now on."""
+        for hook in self._hooks:
+            hook.remove()
+        if self._warm_up is not None:
+            self._warm_up.remove_hooks()
+
+
+class _Common:
+    """The common model, its momentum and the schedule of rounds, for newcomers."""
+
+    def __init__(self, library: ModelSync) -> None:
+        self._library, self._steps = library, 0
+
+    def set_steps(self, steps: int) -> None:
+        self._library.set_steps(steps)
+        self._steps = steps
+
+    def state_dict(self) -> dict[str, Any]:
+        library = torch.frombuffer(self._library.save(), dtype=torch.uint8)
+        return {"library": library, "steps": self._steps}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if state["steps"]:
+            self.set_steps(state["steps"])
+        self._library.load(array_of(state["library"]))

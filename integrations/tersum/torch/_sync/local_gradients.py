@@ -1,0 +1,179 @@
+"""sync() and DeMo need each rank's own gradients, so no wrapper of the model may exchange them."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import weakref
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.nn import Module
+from torch.nn.parallel import DistributedDataParallel
+
+from ... import _patches
+from .._wrappers import is_deepspeed, left_off
+
+_log = logging.getLogger("tersum.torch")
+
+
+class _IdleReducer:
+    """Stands in for DDP's. Lightning and Accelerate also start that one past the flags."""
+
+    def __init__(self, reducer: Any) -> None:
+        self.reducer = reducer
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.reducer, name)
+
+    def prepare_for_backward(self, *_: Any) -> None:
+        """Without this call the reducer ignores the backward pass."""
+
+
+class LocalGradients:
+    """Keeps the exchange of DistributedDataParallel off, and refuses DeepSpeed's.
+
+    A module does not know what holds it, so wrappers are found at their forward pass. Each pass
+    turns the exchange off anew, since programs and frameworks set DDP's flags themselves. Two kinds
+    of DDP stay on: one among other ranks, as those of a host, which adds to the method; and one
+    that is made after the first step, with which the program goes on to another phase.
+    """
+
+    def __init__(self, model: Module, group: dist.ProcessGroup | None, method: str) -> None:
+        """method: its name in messages."""
+        self._model, self._method = model, method
+        self._ranks = set(dist.get_process_group_ranks(group or dist.group.WORLD))
+        self.turned_off: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._overruled: weakref.WeakSet[Any] = weakref.WeakSet()  # since the last step
+        self._later: weakref.WeakSet[Any] = weakref.WeakSet()  # of another phase
+        self._unrelated: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._has_stepped = self._has_warned = False
+        for module in model.modules():
+            if isinstance(module, DistributedDataParallel):
+                self._see(module)
+            elif is_deepspeed(module):
+                self._on_engine(module)
+        self._patches = [
+            _patches.DDP_FORWARD.add_method(self._on_forward),
+            _patches.NEW_DDP.add_method(self._on_new),
+        ]
+        if "deepspeed.runtime.engine" in sys.modules:
+            self._patches.append(_patches.DEEPSPEED[0].add_method(self._on_engine))
+
+    def _wraps_model(self, wrapper: Module) -> bool:
+        return not set(self._model.parameters()).isdisjoint(wrapper.parameters())
+
+    def _shares_ranks(self, group: dist.ProcessGroup | None) -> bool:
+        return len(self._ranks & set(dist.get_process_group_ranks(group or dist.group.WORLD))) > 1
+
+    def _concerns(self, ddp: Any) -> bool:
+        return self._wraps_model(ddp) and self._shares_ranks(ddp.process_group)
+
+    def turn_off(self, ddp: DistributedDataParallel) -> None:
+        """For callers that know the wrapper. It stays off."""
+        if ddp.static_graph:
+            raise ValueError(
+                f"{self._method} takes the place of DistributedDataParallel, whose exchange cannot "
+                "be turned off with static_graph=True: leave that option or the wrapper out"
+            )
+        ddp.require_backward_grad_sync = ddp.require_forward_param_sync = False
+        self.turned_off.add(ddp)
+        self._later.discard(ddp)
+
+    def _see(self, ddp: Any) -> bool:
+        """Turns it off, unless it is to stay on. Returns whether it is off."""
+        if ddp in self._unrelated or ddp in self._later:
+            return False
+        if ddp not in self.turned_off:
+            if not self._concerns(ddp):
+                self._unrelated.add(ddp)
+                return False
+            if ddp.require_backward_grad_sync and ddp.process_group.rank() == 0:
+                _log.warning(
+                    "%s turns the gradient exchange of DistributedDataParallel off", self._method
+                )
+        self.turn_off(ddp)
+        return True
+
+    def _on_forward(self, ddp: Any, /, *_: Any, **__: Any) -> None:
+        was_on = ddp.require_backward_grad_sync
+        if not self._see(ddp):
+            return
+        if was_on:
+            self._overruled.add(ddp)
+        reducer = getattr(ddp, "reducer", None)
+        if torch.is_grad_enabled() and reducer and not isinstance(reducer, _IdleReducer):
+            ddp.reducer = _IdleReducer(reducer)
+
+    def _on_new(self, _: None, ddp: Any, *__: Any) -> None:
+        if self._has_stepped and self._concerns(ddp):
+            self._later.add(ddp)
+
+    def _on_engine(self, engine: Any, /, *_: Any, **__: Any) -> None:
+        if self._has_stepped or not self._wraps_model(engine):
+            return
+        if engine.zero_optimization() or self._shares_ranks(engine.data_parallel_group):
+            raise ValueError(
+                f"DeepSpeed exchanges gradients in every step, and {self._method} needs each "
+                "rank's own: leave DeepSpeed out, or use compress()"
+            )
+
+    def _restore_reducers(self) -> None:
+        """Between steps a program may hand one to C++, as register_comm_hook() does."""
+        for ddp in self.turned_off:
+            if isinstance(getattr(ddp, "reducer", None), _IdleReducer):
+                ddp.reducer = ddp.reducer.reducer
+
+    def after_step(self) -> None:
+        """The method has made a step, or skipped one."""
+        self._has_stepped = True
+        self._overruled.clear()
+        self._restore_reducers()
+        if self.has_successor() and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "tersum: a new DistributedDataParallel exchanges gradients in every step, so %s "
+                "saves nothing: wrap the model before its first step",
+                self._method,
+            )
+
+    def has_successor(self) -> bool:
+        """Whether the program has wrapped the model anew, to train it with DDP."""
+        return any(ddp.require_backward_grad_sync for ddp in self._later)
+
+    def hand_back(self) -> bool:
+        """Another optimizer steps the model. False unless the program has asked DDP to exchange.
+
+        Then that is made up for, and DDP stays on. So all ranks are here.
+        """
+        asked = list(self._overruled)
+        if not asked:
+            return False
+        self._restore_reducers()
+        self._overruled.clear()
+        for ddp in asked:
+            ddp.require_backward_grad_sync = ddp.require_forward_param_sync = True
+            self.turned_off.discard(ddp)
+            self._later.add(ddp)
+        _average_gradients(asked[0])
+        return True
+
+    def close(self) -> None:
+        """The flags stay as they are, and are the program's again. compress() turns them on."""
+        left_off.update(self.turned_off)
+        self._restore_reducers()
+        while self._patches:
+            self._patches.pop()()
+
+
+@torch.no_grad()
+def _average_gradients(ddp: Any) -> None:
+    group, trained = ddp.process_group, [p for p in ddp.parameters() if p.requires_grad]
+    used = torch.tensor([p.grad is not None for p in trained], dtype=torch.int32, device=ddp.device)
+    dist.all_reduce(used, group=group)
+    for parameter, is_used in zip(trained, used.tolist()):
+        if is_used:
+            if parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
+            dist.all_reduce(parameter.grad.div_(group.size()), group=group)

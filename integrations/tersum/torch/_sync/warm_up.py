@@ -1,0 +1,161 @@
+"""The steps in which sync() averages gradients in an elastic job: a warm-up, or all of "bsp"."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+
+from ..._tensors import ELEMENT_TYPES
+from .._elastic.average import Average
+from .._elastic.gradients import Trained
+from .._elastic.steps import Steps
+from .._wrappers import parameters_of
+from . import rules
+from .hooks import ProcessHooks, StepHooks
+
+
+def _choice_of(method: str) -> tuple[str, str]:
+    """The compressor and the rules for gradients. A warm-up has those of the settings."""
+    head, _, own_rules = method.partition(";")
+    name, _, compressor = head.partition("|")
+    return (compressor.strip(), own_rules) if name.strip().startswith("bsp") else ("", "")
+
+
+class WarmUp:
+    """Averages the gradients of each optimizer right before its step, as on fixed members.
+
+    Only the program knows which optimizers step in a batch. So the members wait for each other,
+    and none replays these steps. A member without a batch is told of each exchange, and gives
+    zeros. Then it gets the state of the others.
+    """
+
+    def __init__(
+        self, steps: Steps, trained: Trained, method: str, is_on: Callable[[], bool]
+    ) -> None:
+        """is_on: whether the present step averages gradients."""
+        self._steps, self._trained, self._is_on = steps, set(trained.named.values()), is_on
+        self._optimizers = optimizers = steps.state.optimizers
+        self._averages = []
+        for optimizer in optimizers:
+            own = set(parameters_of(optimizer))
+            named = {name: p for name, p in trained.named.items() if p in own}
+            choice = _choice_of(rules.for_part(method, named))
+            self._averages.append(Average(steps, named, choice, notes=2))
+            self._averages[-1].leave_momentum(optimizer)
+        self._told = torch.zeros(len(optimizers), dtype=torch.float32, device="cpu")
+        declared = {"(optimizer)": (tuple(self._told.shape), ELEMENT_TYPES[torch.float32])}
+        self._telling = steps.native.add_exchange(declared, "none")
+        self._waiting: list[int] = []  # the optimizers that have not stepped in the last batch
+        self._has_listeners = self._has_told = False  # in this batch
+        self._hooks = [StepHooks(self, optimizer) for optimizer in optimizers]
+        self._process_hooks = ProcessHooks(self)
+        steps.state.of_method["warm-up"] = self
+
+    def state_dict(self) -> dict[str, Any]:
+        """What all members must know alike."""
+        return {"waiting": self._waiting}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restores it."""
+        self._waiting = state["waiting"]
+
+    def _average(self, index: int, has_batch: bool = True, has_overflow: bool = False) -> bool:
+        """Returns whether any rank has an overflow."""
+        average = self._averages[index]
+        for parameter in reversed(average.names):
+            average.submit(parameter)
+        self._steps.native.wait_for_all()
+        share, overflow = average.finish(has_batch, has_overflow) or (0, has_overflow)
+        if self._has_listeners and share:
+            self._multiply(index, 1 / share)
+        return bool(overflow)
+
+    def _multiply(self, index: int, factor: float) -> None:
+        for parameter in self._averages[index].names:
+            if parameter.grad is not None:
+                parameter.grad.detach().mul_(factor)
+
+    def _tell(self, indices: Sequence[int] = ()) -> list[int]:
+        """Returns the optimizers that any member has named. No sample counts by this."""
+        native = self._steps.native
+        self._told.zero_()[list(indices)] = 1
+        native.wait_for_all()
+        native.submit(self._telling, 0, self._told.data_ptr())
+        self._steps.signals.wait(native.finish_step)
+        return [index for index, one in enumerate(self._told.tolist()) if one]
+
+    # ---- what the hooks call ----
+
+    def notice(self, optimizer: Optimizer) -> None:
+        """The job has only the optimizers of elastic()."""
+
+    def before_step(self, optimizer: Optimizer) -> bool:
+        """Returns whether the step needs combine()."""
+        return self._steps.is_in_batch and self._is_on()
+
+    def combine(self, optimizer: Optimizer, has_overflow: bool) -> bool:
+        """Averages the gradients. Returns whether the step is to be skipped."""
+        index = self._optimizers.index(optimizer)
+        if self._trained.intersection(parameters_of(optimizer)).difference(
+            self._averages[index].names
+        ):
+            raise RuntimeError(
+                f"{type(optimizer).__name__} has got parameters since sync(), whose gradients the "
+                "elastic job does not average: give it all of them from the start, with a rate of 0"
+            )
+        self._waiting = [one for one in self._waiting if one != index]
+        if self._has_listeners:
+            self._has_told = True
+            self._tell([index])
+        return self._average(index, has_overflow=has_overflow)
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Sync counts the steps."""
+
+    # ---- what Sync calls ----
+
+    def share_gradients(self) -> bool:
+        """Averages those that wait for an update. Returns whether there were any."""
+        waiting, self._waiting = self._waiting if self._is_on() else [], []
+        scaler = self._steps.state.scaler
+        scale = 1.0 if scaler is None else scaler.get_scale()  # each rank has its own
+        for index in waiting:
+            self._multiply(index, 1 / scale)
+            self._average(index)
+            self._multiply(index, scale)
+        return bool(waiting)
+
+    def begin_batch(self) -> None:
+        """On all members."""
+        self._waiting = list(range(len(self._optimizers)))
+        self._has_listeners, self._has_told = self._steps.has_left_out and self._is_on(), False
+
+    def end_batch(self) -> None:
+        """On the members that have had one."""
+        if self._has_listeners:
+            self._has_listeners = False
+            self._tell()
+            if self._has_told:
+                self._steps.native.wait_for_all()
+                self._steps.native.submit(self._telling, 0, self._told.data_ptr())
+                self._steps.finish()
+
+    def skip_batch(self) -> None:
+        """On the others."""
+        while self._has_listeners and (told := self._tell()):
+            self._has_told = True
+            self._optimizers[told[0]].zero_grad()
+            self._average(told[0], has_batch=False)
+        self._has_listeners = False
+        if self._has_told:
+            self._steps.native.skip(self._telling)
+            self._steps.finish()
+
+    def remove_hooks(self) -> None:
+        """Leaves the optimizers alone from now on."""
+        self._process_hooks.close()
+        for hooks, optimizer in zip(self._hooks, self._optimizers):
+            hooks.remove(optimizer)
