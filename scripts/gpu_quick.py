@@ -261,7 +261,7 @@ def run_all(run: Run, folder: Path, options: argparse.Namespace) -> None:
             return
         command = ("nice", "cmake", "--build", folder, "--target", *TEST_PROGRAMS)
         test_build = run.start("build_tests", 1, *command)
-    has_module = run.finish(run.start("import", 0.3, *PYTHON, "-c", "import tersum.torch"))
+    has_module = run.finish(run.start("import", 0.3, *PYTHON, "-c", "import tersum.torch._backend"))
     if has_module:
         hosts = two_hosts(run)
         train(run, hosts, options.device)

@@ -1,7 +1,8 @@
 """Checks format, lint and types of every file that scripts/lint-exempt.txt does not list.
 
 C and C++ get clang-format and clang-tidy, CUDA gets clang-format, Python ruff, shell shellcheck.
-Python outside tests/ also gets mypy. One run of a tool counts as one check.
+Python outside tests/ also gets mypy, and GitHub's workflows get actionlint.
+One run of a tool counts as one check.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from compile_flags import CompileFlags, includes
 ROOT = Path(__file__).resolve().parent.parent
 EXEMPT = "scripts/lint-exempt.txt"
 TOOLS = ("clang-format", "clang-tidy", "ruff", "mypy", "shellcheck")
+ACTIONLINT = "actionlint=1.7.12"  # of conda-forge; its makers publish none on PyPI
 HEADERS = {".h", ".hpp", ".cuh"}
 SOURCES = {".c", ".cpp", ".cu"}
 NEED_PYTORCH = ("integrations/tersum/torch/", "tests/simgpu/torch/")
@@ -58,7 +60,8 @@ def files_of_tree() -> Iterator[str]:
             folders.clear()
             continue
         ignored = ("build", "dist", "shared") if Path(folder) == ROOT else ()
-        folders[:] = [f for f in folders if f == ".ci" or not (f.startswith(".") or f in ignored)]
+        hidden = {name for name in folders if name.startswith(".")} - {".ci", ".github"}
+        folders[:] = [name for name in folders if name not in hidden and name not in ignored]
         yield from (Path(folder, name).relative_to(ROOT).as_posix() for name in names)
 
 
@@ -118,6 +121,20 @@ def tidy_checks(tool: str, files: list[str], python: str, builds: list[Path]) ->
             yield Check(name, [tool, *options, file, "--", *flags])
 
 
+def workflow_check(files: list[str], shellcheck: str) -> Check:
+    """With an actionlint in PATH, or else with one that micromamba installs below build/."""
+    prefix = ROOT / "build" / ACTIONLINT.replace("=", "-")
+    tool = shutil.which("actionlint") or os.fspath(prefix / "bin/actionlint")
+    if not os.access(tool, os.X_OK):
+        if not shutil.which("micromamba"):
+            return Check("actionlint", problem="put actionlint or micromamba into PATH")
+        options = ["--quiet", "--yes", "--override-channels", "--channel", "conda-forge"]
+        install = ["micromamba", "create", *options, "--prefix", os.fspath(prefix), ACTIONLINT]
+        if problem := Check("micromamba", install).run():
+            return Check("actionlint", problem=problem)
+    return Check("actionlint", [tool, f"-shellcheck={shellcheck}", "-pyflakes=", *files])
+
+
 def checks(files: list[str], python: str, builds: list[Path]) -> Iterator[Check]:
     """The checks of `files`, with the tools that lie beside `python`."""
     folder = Path(shutil.which(python) or python).absolute().parent
@@ -140,6 +157,8 @@ def checks(files: list[str], python: str, builds: list[Path]) -> Iterator[Check]
         if group:
             program, *words = name.split()
             yield Check(name, [tool[program], *words, *options, *group])
+    if workflows := [file for file in files if file.startswith(".github/workflows/")]:
+        yield workflow_check(workflows, tool["shellcheck"])
     if cpp:
         yield from tidy_checks(tool["clang-tidy"], cpp, python, builds)
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Tests Tersum under Trainer, Accelerate, Lightning, DeepSpeed, JAX and torchft, which it installs
-# beside PyTorch (see scripts/test.sh). Further arguments are for pytest. The last line counts the tests.
+# Tests Tersum under Trainer, Accelerate, Lightning, DeepSpeed, JAX and torchft: the part of
+# `scripts/test.sh --all` that needs them. Further arguments are for pytest. The last line counts the tests.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 python=${TERSUM_TORCH_PYTHON:-$PWD/build/torch/bin/python}
@@ -13,17 +13,11 @@ fail() {
 }
 
 scripts/test.sh --build release || fail "Tersum does not build"
-if [ -z "${TERSUM_TORCH_PYTHON:-}" ]; then
-  scripts/progress.sh "$build/frameworks-install.log" "$python" -m pip install -r tests/frameworks/requirements.txt ||
-    fail "pip has failed; all that it said is in $build/frameworks-install.log"
-fi
-"$python" -c 'import importlib.util as u, sys; sys.exit(not all(map(u.find_spec, sys.argv[1:])))' \
-  accelerate deepspeed jax lightning optax peft transformers ||
-  fail "$python lacks a framework: $python -m pip install -r tests/frameworks/requirements.txt"
 
-export PYTHONPATH=$build/python TORCH_EXTENSIONS_DIR=$build/tests/torch/extensions
-"$python" -c 'import tersum.torch' || fail "tersum.torch cannot be imported"
-scripts/progress.sh "$build/frameworks.log" "$python" -B -m pytest -q -rpfEs --durations=5 tests/frameworks "$@"
+export PYTHONPATH=$build/python:$PWD/tests/startup TORCH_EXTENSIONS_DIR=$build/tests/torch/extensions
+"$python" -c 'import tersum.torch._backend' || fail "tersum.torch or its backend cannot be imported"
+scripts/progress.sh "$build/frameworks.log" "$python" -B -m pytest -q -rpfEs --durations=5 \
+  tests/frameworks tests/compatibility/test_old_frameworks.py "$@"
 status=$?
 count() { grep -cE "^($1) " "$build/frameworks.log"; }
 passed=$(count PASSED) failed=$(count 'FAILED|ERROR') skipped=$(count SKIPPED)

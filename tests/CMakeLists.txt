@@ -35,7 +35,7 @@ target_link_libraries(tersum_test_numbers PRIVATE tersum_include tersum_options)
 target_include_directories(tersum_test_numbers PRIVATE ${CMAKE_CURRENT_SOURCE_DIR})
 target_compile_options(tersum_test_numbers PRIVATE -O2 -fno-sanitize=all)
 
-# tersum_test(<name> SOURCES ... LIBS ... [LABELS cpu|gpu|multiprocess|slow ...] [PROCESSES n] [TIMEOUT seconds]):
+# tersum_test(<name> SOURCES ... LIBS ... [LABELS cpu|gpu|multiprocess|slow|soak ...] [PROCESSES n] [TIMEOUT seconds]):
 # one GoogleTest binary, every test of it a CTest test (discovered when tests run, so that building stays cheap).
 # MANY: so many small tests in one thread that starting a process for each would take longer than they do. They run in a few
 # processes. So do all tests under sanitizers, which take long to start.
@@ -69,7 +69,7 @@ function(tersum_test name)
     foreach(index RANGE 1 ${processes})
       math(EXPR shard "${index} - 1")
       add_test(NAME ${name}.${index} COMMAND ${name})
-      set_tests_properties(${name}.${index} PROPERTIES LABELS "${TEST_LABELS}" TIMEOUT ${timeout} PROCESSORS ${TEST_PROCESSES}
+      set_tests_properties(${name}.${index} PROPERTIES LABELS "${TEST_LABELS}" TIMEOUT ${timeout} PROCESSORS ${TEST_PROCESSES} COST 10
         ENVIRONMENT "${environment};GTEST_TOTAL_SHARDS=${processes};GTEST_SHARD_INDEX=${shard}")
     endforeach()
     return()
@@ -92,11 +92,36 @@ if(DEFINED ENV{TERSUM_TORCH_PYTHON})
 endif()
 set(TERSUM_TORCH_PYTHON ${python} CACHE FILEPATH "A Python that has PyTorch; what needs that is skipped without")
 
-# tersum_pytest(<name> <arguments of pytest>...): tests in Python that need PyTorch, with the package of this build.
+# tersum_soak(<test>...): soak tests and exhaustive variants, which only `scripts/test.sh --all` runs.
+function(tersum_soak)
+  set_property(TEST ${ARGN} APPEND PROPERTY LABELS soak)
+endfunction()
+
+# tersum_pytest(<name> <arguments of pytest>... [SOAK <expression>] [LONG]): tests in Python that need PyTorch, with the
+# package of this build. SOAK: those that `pytest -k` finds with it are a soak test of their own, <name>.soak.
+# LONG: it takes minutes, so it starts first.
+set(python_startup ${CMAKE_CURRENT_SOURCE_DIR}/startup)
 function(tersum_pytest name)
-  add_test(NAME ${name} COMMAND ${TERSUM_TORCH_PYTHON} -B -m pytest -q ${ARGN} WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR})
-  set_tests_properties(${name} PROPERTIES LABELS "cpu;multiprocess" TIMEOUT 1200 PROCESSORS 2 FIXTURES_REQUIRED torch_module
-    ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;TORCH_EXTENSIONS_DIR=${PROJECT_BINARY_DIR}/tests/torch/extensions")
+  cmake_parse_arguments(TEST "LONG" "SOAK" "" ${ARGN})
+  set(pytest ${TERSUM_TORCH_PYTHON} -B -m pytest -q ${TEST_UNPARSED_ARGUMENTS})
+  set(names ${name})
+  if(TEST_SOAK)
+    add_test(NAME ${name} COMMAND ${pytest} -k "not (${TEST_SOAK})")
+    add_test(NAME ${name}.soak COMMAND ${pytest} -k "${TEST_SOAK}")
+    list(APPEND names ${name}.soak)
+  else()
+    add_test(NAME ${name} COMMAND ${pytest})
+  endif()
+  set(variables PYTHONPATH=${PROJECT_BINARY_DIR}/python:${python_startup} BUILD_UNDER_TEST=${PROJECT_BINARY_DIR}
+    TORCH_EXTENSIONS_DIR=${PROJECT_BINARY_DIR}/tests/torch/extensions)
+  set_tests_properties(${names} PROPERTIES LABELS "cpu;multiprocess" TIMEOUT 1200 PROCESSORS 2 FIXTURES_REQUIRED torch_module
+    COST 50 ENVIRONMENT "${variables}" WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR})
+  if(TEST_LONG)
+    set_tests_properties(${names} PROPERTIES COST 200)
+  endif()
+  if(TEST_SOAK)
+    tersum_soak(${name}.soak)
+  endif()
 endfunction()
 
 # Every folder with a CMakeLists.txt is a part of the suite.

@@ -1,6 +1,8 @@
 """Fixtures of the tests that pytest runs. The package `tersum` must be on Python's path."""
 
 import functools
+import os
+from pathlib import Path
 
 import pytest
 from rank_processes import run_ranks
@@ -13,6 +15,21 @@ def pytest_addoption(parser):
         choices=["cpu", "simgpu", "cuda"],
         help="where the ranks keep their tensors",
     )
+
+
+def _tell_progress(words):
+    """scripts/progress.sh prints what stands in the files of its folder."""
+    folder = Path(os.environ.get("PROGRESS_FOLDER", os.devnull))
+    if folder.is_dir():
+        (folder / str(os.getpid())).write_text(words)
+
+
+def pytest_runtest_logstart(nodeid):
+    _tell_progress(nodeid.rpartition("tests/")[2])
+
+
+def pytest_unconfigure():
+    _tell_progress("")
 
 
 @pytest.fixture(scope="session")

@@ -7,13 +7,16 @@ import ctypes
 import dataclasses
 import datetime
 import faulthandler
+import gc
 import multiprocessing
 import multiprocessing.connection
+import multiprocessing.forkserver
 import os
 import pickle
 import time
 import traceback
 import warnings
+from unittest import mock
 
 from ports import free_port
 
@@ -29,7 +32,15 @@ def preload(*modules):
     _context.set_forkserver_preload(_preloaded)
 
 
-preload("torch", "torch._dynamo", "torch.distributed.fsdp", "tersum.torch", "pytest")
+preload("rank_server", "rank_processes", "pytest", "torch", "torch._dynamo")
+preload("torch.distributed.fsdp", "torch.distributed.checkpoint", "tersum.torch._backend")
+
+
+def _start_server():
+    """Unless it runs. Older Pythons do not hand it their path, which it needs for this folder."""
+    folders = os.environ.get("PYTHONPATH"), os.path.dirname(os.path.abspath(__file__))
+    with mock.patch.dict(os.environ, PYTHONPATH=os.pathsep.join(filter(None, folders))):
+        multiprocessing.forkserver.ensure_running()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -41,7 +52,12 @@ class Rank:
     device: object  # torch.device
 
 
-def _rank_main(pipe, function, arguments, environment, device_type, backend, timeouts):
+def _rank_main(pipes, function, arguments, environment, device_type, backend, timeouts):
+    pipe, errors = pipes
+    with errors:  # the present test's, for capfd; the server has that of the first test
+        os.dup2(errors.fileno(), 2)
+    gc.freeze()  # or each full collection copies all pages with the server's objects
+    gc.enable()
     os.environ.update(environment)
     if "NETWORK_NAMESPACE" in environment:
         with open(environment["NETWORK_NAMESPACE"]) as namespace:
@@ -138,6 +154,7 @@ def run_ranks(
         "TERSUM_INTERFACE": "lo",
         "GLOO_SOCKET_IFNAME": "lo",
     }
+    _start_server()
     pipes, processes = [], []
     try:
         for rank in range(ranks):
@@ -147,10 +164,12 @@ def run_ranks(
             if networks is not None:
                 own["NETWORK_NAMESPACE"] = networks[hosts[rank]]
             reader, writer = _context.Pipe()
-            work = (writer, function, arguments, own, device, backend, (group_timeout, timeout))
-            processes.append(_context.Process(target=_rank_main, args=work))
-            processes[-1].start()
-            writer.close()
+            with writer, multiprocessing.connection.Connection(os.dup(2)) as errors:
+                work = (function, arguments, own, device, backend, (group_timeout, timeout))
+                processes.append(
+                    _context.Process(target=_rank_main, args=((writer, errors), *work))
+                )
+                processes[-1].start()
             pipes.append(reader)
         results = _collect(pipes, processes, may_die, timeout)
         for pipe in pipes:

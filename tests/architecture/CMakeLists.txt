@@ -1,4 +1,4 @@
-# The tree against docs/architecture.md, and the manual against the tree.
+# The tree against docs/design/architecture.md, and the manual against the tree.
 find_package(Python3 3.9 REQUIRED COMPONENTS Interpreter)
 
 function(python_test name)

@@ -1,4 +1,4 @@
-"""Holds the tree against the rules of docs/architecture.md, which it reads from there.
+"""Holds the tree against the rules of docs/design/architecture.md, which it reads from there.
 
 usage: architecture.py ROOT
 
@@ -56,7 +56,7 @@ class Violation(NamedTuple):
 
 
 class Rules(NamedTuple):
-    """What docs/architecture.md allows."""
+    """What docs/design/architecture.md allows."""
 
     rooms: dict      # room -> {other room -> globs of headers that may be included, or ["*"]}
     folders: dict    # room -> its folders in their order; "." is the room itself
@@ -68,15 +68,15 @@ def table(text, name):
     """Rows (lists of cells, title row left out) of the table between <!-- name:begin --> and <!-- name:end -->."""
     match = re.search(rf"<!-- {name}:begin -->\n(.*?)<!-- {name}:end -->", text, re.S)
     if not match:
-        raise SystemExit(f"docs/architecture.md has no table between <!-- {name}:begin --> and <!-- {name}:end -->")
+        raise SystemExit(f"docs/design/architecture.md has no table between <!-- {name}:begin --> and <!-- {name}:end -->")
     rows = [[cell.strip() for cell in line.strip().strip("|").split("|")]
             for line in match.group(1).splitlines() if line.startswith("|")]
     return [rows[0]] + rows[2:]
 
 
 def read_rules(root):
-    """The rules as docs/architecture.md states them."""
-    text = (root / "docs/architecture.md").read_text(encoding="utf-8")
+    """The rules as docs/design/architecture.md states them."""
+    text = (root / "docs/design/architecture.md").read_text(encoding="utf-8")
     title, *rows = table(text, "rooms")
     columns = [CODE_SPAN.findall(cell)[0] for cell in title[1:]]
     rooms = {}
@@ -106,7 +106,7 @@ def check_order(rules, room, file, header):
     for path in (file, header):
         folder = (Path(path).parent.relative_to(room)).as_posix()
         if folder not in order:
-            return f"folder {room}/{folder} is not in the table of folders in docs/architecture.md"
+            return f"folder {room}/{folder} is not in the table of folders in docs/design/architecture.md"
         places.append(order.index(folder))
     if places[1] > places[0]:
         return f'"{header}" is in a folder that builds on this one: {room} has the order {", ".join(order)}'
@@ -135,7 +135,7 @@ def check_include(rules, root, file, quote, header):
                 return None
             return f"<{header}> belongs to {name}, which only {', '.join(places)} may include"
     if quote == "<":
-        return f"<{header}> is neither of the standard library nor of a library that docs/architecture.md lists"
+        return f"<{header}> is neither of the standard library nor of a library that docs/design/architecture.md lists"
     if room not in ("include", "src", *ROOM_NAMESPACES):
         return None  # a path below the folder's own root
     return f'"{header}" is not relative to a room: write "{room}/{Path(header).name}"'
@@ -238,7 +238,7 @@ def main():
     violations = check_tree(root, read_rules(root))
     for violation in violations:
         print(violation)
-    print(f"{len(violations)} violations of docs/architecture.md")
+    print(f"{len(violations)} violations of docs/design/architecture.md")
     return 1 if violations else 0
 
 

@@ -31,7 +31,8 @@ def problems(root, page):
     for target in re.findall(r"\]\(([^):\s]+)\)", prose(page)):
         name, _, anchor = target.partition("#")
         file = page.parent / name if name else page
-        if not file.exists() or (anchor and anchor not in anchors(file)):
+        is_generated = anchor.startswith("tersum.")  # of the API: scripts/docs.sh checks these
+        if not file.exists() or (anchor and not is_generated and anchor not in anchors(file)):
             yield f"links to {target}, which does not exist"
     for path in PATH.findall(page.read_text(encoding="utf-8")):
         if not any((base / path).exists() for base in (root, page.parent, root / "cuda")):

@@ -1,5 +1,5 @@
-"""Checks that the manual tells the truth: the example of docs/cpp.md is a part of examples/quick_start.cpp, tables of settings
-and compressors are those of tersum-info, and docs/methods.md has every compressor.
+"""Checks that the manual tells the truth: the example of docs/reference/cpp.md is a part of examples/quick_start.cpp, tables of settings
+and compressors are those of tersum-info, and docs/reference/methods.md has every compressor.
 
 usage: readme.py ROOT TERSUM_INFO [--update]     --update writes the tables
 """
@@ -11,7 +11,7 @@ import sys
 import textwrap
 from pathlib import Path
 
-TABLES = {"settings": "docs/settings.md", "presets": "README.md", "compressors": "docs/compressors.md"}
+TABLES = {"settings": "docs/reference/settings.md", "presets": "docs/guide/choosing.md", "compressors": "docs/reference/compressors.md"}
 
 
 def block(text, name):
@@ -35,7 +35,7 @@ def code(text):
 
 def problems(root, tool):
     """What the manual says and is not so."""
-    page = (root / "docs/cpp.md").read_text(encoding="utf-8")
+    page = (root / "docs/reference/cpp.md").read_text(encoding="utf-8")
     printed = tables(tool)
     for name, path in TABLES.items():
         if block((root / path).read_text(encoding="utf-8"), name) != block(printed, name):
@@ -45,11 +45,11 @@ def problems(root, tool):
     plain = [line.strip() for line in source.splitlines()]
     wanted = [line.strip() for line in code(example.group(1)).splitlines()]
     if not any(plain[i:i + len(wanted)] == wanted for i in range(len(plain))):
-        yield "the example in docs/cpp.md is not a part of examples/quick_start.cpp"
-    methods = (root / "docs/methods.md").read_text(encoding="utf-8")
+        yield "the example in docs/reference/cpp.md is not a part of examples/quick_start.cpp"
+    methods = (root / "docs/reference/methods.md").read_text(encoding="utf-8")
     for name in re.findall(r"^\| (`[^`]+`)", block(printed, "compressors"), re.M):
         if name not in "".join(re.findall(r"^\|[^|]*", methods, re.M)):
-            yield f"docs/methods.md has no row for {name}"
+            yield f"docs/reference/methods.md has no row for {name}"
 
 
 def update(root, tool):

@@ -1,4 +1,4 @@
-"""The code in the manual runs."""
+"""The code in the README and the reference runs. tests/manual runs that of the guide."""
 
 import os
 import re
@@ -7,19 +7,10 @@ import sys
 import pytest
 from compatibility.compatibility_support import BUILD, ROOT, run
 
-# What the README's lines take for granted, and what they promise.
-BEFORE_README = """
-import torch, tersum.torch
-from torch.nn.parallel import DistributedDataParallel
-torch.distributed.init_process_group("gloo")
-model = torch.nn.Linear(256, 256, bias=False)
-"""
+# What the README's example promises.
 AFTER_README = """
-for step in range(3):
-    model(torch.ones(256)).sum().backward()
-counters = tersum.torch.statistics(model)
+counters = reducer.statistics()
 assert counters["dense_bytes"] // counters["sent_bytes"] == 7, counters
-torch.distributed.destroy_process_group()
 """
 
 
@@ -30,12 +21,12 @@ def blocks(page, language):
 
 
 @pytest.mark.parametrize(
-    ("page", "before", "after"),
-    [("README.md", BEFORE_README, AFTER_README), ("docs/python-api.md", "", "")],
-    ids=["README.md", "python-api.md"],
+    ("page", "after"),
+    [("README.md", AFTER_README), ("docs/reference/python.md", "")],
+    ids=["README.md", "python.md"],
 )
-def test_python(tmp_path, page, before, after):
-    (tmp_path / "program.py").write_text("\n".join([before, *blocks(page, "python"), after]))
+def test_python(tmp_path, page, after):
+    (tmp_path / "program.py").write_text("\n".join([*blocks(page, "python"), after]))
     run(sys.executable, tmp_path / "program.py", ranks=2)
 
 
@@ -44,7 +35,9 @@ def test_python(tmp_path, page, before, after):
 )
 def test_cpp_and_c(tmp_path, language, compiler):
     """The one part without main() is held to examples/quick_start.cpp by readme.py."""
-    (program,) = (block for block in blocks("docs/cpp.md", language) if "int main(" in block)
+    (program,) = (
+        block for block in blocks("docs/reference/cpp.md", language) if "int main(" in block
+    )
     source = tmp_path / f"program.{language}"
     source.write_text(program)
     linking = [f"-L{BUILD}/src", "-ltersum", "-o", tmp_path / "program"]
@@ -52,7 +45,7 @@ def test_cpp_and_c(tmp_path, language, compiler):
     run(tmp_path / "program", ranks=2, LD_LIBRARY_PATH=BUILD / "src")
 
 
-@pytest.mark.parametrize("page", ["docs/tools.md", "docs/settings.md"])
+@pytest.mark.parametrize("page", ["docs/reference/tools.md", "docs/reference/settings.md"])
 def test_commands(tmp_path, page):
     folders = [BUILD / "src/tools", BUILD / "bench/perf", os.path.dirname(sys.executable)]
     path = os.pathsep.join([*map(str, folders), os.environ["PATH"]])

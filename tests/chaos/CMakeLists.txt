@@ -18,4 +18,5 @@ if(NOT TERSUM_SANITIZE)  # its ranks are in Python
   add_test(NAME chaos.stragglers COMMAND Python3::Interpreter -B ${CMAKE_CURRENT_SOURCE_DIR}/elastic.py ${PROJECT_BINARY_DIR}
     --events 20 --seed 4 --heartbeat-ms 2500 --grace-ms 40)
   set_tests_properties(chaos.elastic chaos.stragglers PROPERTIES LABELS "multiprocess;slow" TIMEOUT 400 PROCESSORS 2)
+  tersum_soak(chaos.elastic chaos.stragglers)
 endif()

@@ -13,8 +13,8 @@ import sys
 import threading
 import time
 
-from tersum._dealer import Dealer
 from tersum._elastic import ElasticJob
+from tersum._elastic.dealer import Dealer
 
 SAMPLES, BATCH = 53, 2  # the ends of passes leave some ranks without a batch
 WIDE = 30_000

@@ -1,4 +1,4 @@
-"""Programs that were written against 0343c3a keep working, and every name that it offered stays."""
+"""Programs that were written against 0343c3a keep working, and the names of releases stay."""
 
 import json
 import sys
@@ -7,7 +7,10 @@ import interface
 import pytest
 from compatibility_support import BUILD, HERE, run
 
-OFFERED = json.loads((HERE / "interface-0343c3a.json").read_text())
+OFFERED = {
+    commit: json.loads((HERE / f"interface-{commit}.json").read_text())
+    for commit in ("0343c3a", "f07fd35")
+}
 
 
 @pytest.mark.parametrize(
@@ -22,22 +25,18 @@ def test_an_old_program_gives_its_results(command):
     assert run(*command, ranks=2).stdout.count("all is well") == 2
 
 
-def test_python_keeps_its_functions_classes_and_arguments():
-    now = interface.python_names()
-    old = {name: words for name, words in OFFERED.items() if name.startswith("tersum.")}
-    assert "tersum.torch.compress" in old
-    assert sorted(old.keys() - now.keys()) == []
-    changed = {
-        name: (words, now[name])
-        for name, words in old.items()
-        if words is not None and not interface.accepts(now[name], words)
-    }
-    assert changed == {}
+@pytest.mark.parametrize("commit", OFFERED)
+def test_python_keeps_its_functions_classes_and_arguments(commit):
+    assert "tersum.torch.compress" in OFFERED[commit]
+    assert interface.broken_names(OFFERED[commit]) == {}
 
 
 def test_flags_variables_and_compressors_stay():
-    for owner, names in interface.other_names([BUILD / "src/tools", BUILD / "bench/perf"]).items():
-        assert OFFERED[owner] and set(OFFERED[owner]) <= set(names), owner
+    now = interface.other_names([BUILD / "src/tools", BUILD / "bench/perf"])
+    for offered in OFFERED.values():
+        for owner, names in offered.items():
+            if not owner.startswith("tersum."):
+                assert names and set(names) <= set(now[owner]), owner
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-// Unbiased methods have exactly the variance that docs/compressors.md states; grids are met again;
+// Unbiased methods have exactly the variance that their source files state; grids are met again;
 // and no method is another one by a second name.
 #include <gtest/gtest.h>
 

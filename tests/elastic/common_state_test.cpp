@@ -50,15 +50,18 @@ class Members {
         : id(its_id),
           exchange(make_local_world(1, quiet()).front(),
                    {{.key = "w", .count = kCount, .compressor = spec, .shape = {kRows, kColumns}}},
-                   {}) {}
+                   {}) {
+      exchange.fit(buffer);
+    }
 
     std::uint64_t id, weight = 1;
     LastingExchange exchange;
-    std::vector<std::byte> buffer = std::vector<std::byte>(exchange.bytes());
+    elastic::StepBuffer buffer;
 
     Values result(double factor = 1) const {
       Values values(kCount);
-      exchange.deliver(0, buffer, factor, values.data());
+      const std::optional<elastic::Submitted> to = elastic::Submitted{values.data()};
+      exchange.deliver(buffer, factor, {&to, 1});
       return values;
     }
   };
@@ -78,8 +81,8 @@ class Members {
   /// The result, which must have the same bits on all ranks.
   Values step(const GradientOf& gradient) {
     submit(gradient);
-    for (Member& member : all_) member.exchange.finish(crew_);
-    for (const Member& member : all_) EXPECT_TRUE(member.buffer == all_.front().buffer);
+    for (Member& member : all_) finish(member);
+    for (const Member& member : all_) EXPECT_TRUE(member.buffer.host == all_.front().buffer.host);
     ++steps_;
     std::uint64_t gradients = 0;
     for (const Member& member : all_) gradients += member.weight;
@@ -89,9 +92,9 @@ class Members {
   Values end_only_on(std::uint64_t guide, const GradientOf& gradient) {
     submit(gradient);
     Member& first = *std::ranges::find(all_, guide, &Member::id);
-    first.exchange.finish(crew_);
+    finish(first);
     for (Member& member : all_) member.exchange.abandon();
-    result_ = first.buffer;
+    result_ = first.buffer.host;
     return first.result();
   }
   /// Unless they `keep` it, the others have nothing of the step, as if its last round had not come.
@@ -146,12 +149,18 @@ class Members {
       Values sum(kCount);
       add(sum, static_cast<float>(member.weight), gradient(member.id));
       member.exchange.set_weight(member.weight);
-      member.exchange.submit(0, member.weight > 0 ? sum.data() : nullptr, member.buffer);
+      member.exchange.submit(0, {member.weight > 0 ? sum.data() : nullptr}, member.buffer);
     }
   }
 
-  const elastic::Membership nobody_{"", "", quiet()};
-  const elastic::Crew crew_{nobody_, quiet()};
+  void finish(Member& member) {
+    member.exchange.await(crew_);
+    member.exchange.commit();
+  }
+
+  const elastic::Membership nobody_{"", "", quiet(), true};
+  const elastic::Team alone_{{}, quiet()};
+  const elastic::Crew crew_{nobody_, alone_, quiet()};
   std::string spec_;
   std::list<Member> all_;
   std::vector<std::byte> result_;

@@ -11,7 +11,7 @@ import pytest
 import tersum.torch
 import torch
 from ports import free_port
-from tersum._dealer import Dealer
+from tersum._elastic.dealer import Dealer
 from torch import nn
 
 SAMPLES, BATCH, EPOCHS = 41, 3, 4
@@ -148,7 +148,9 @@ def loss_with(result):
     return loss_of(model, list(range(SAMPLES)))
 
 
-@pytest.mark.parametrize("spec", ["preset:small", "powersgd:rank=2+ef", "topk:ratio=0.2+ef21"])
+@pytest.mark.parametrize(
+    "spec", ["preset:small", "powersgd:rank=2+ef", "topk:ratio=0.2+ef21", "dgc:ratio=0.05"]
+)
 def test_replicas_stay_equal_with_compression(job, tmp_path, spec):
     result, _ = run_replaced(job, tmp_path, spec)
     assert loss_with(result) < 0.5 * loss_with(weights(make("cpu")[0]))
@@ -158,6 +160,7 @@ def test_replicas_stay_equal_with_compression(job, tmp_path, spec):
     "method",
     [
         "streaming-diloco:steps=4,fragments=2,delay=1,momentum=0.5",
+        "diloco:steps=2,warmup=7,momentum=0.5",
         "preset:hundredth",
         "preset:thousandth",
     ],
@@ -273,11 +276,23 @@ def misuse(rank):
     with refused(RuntimeError, "steps only on the batches") as (model, optimizer, _):
         tersum.torch.compress(model)
         optimizer.step()
-    with refused(ValueError, "scaler=") as (model, _, _):
+    with refused(TypeError, "scaler=") as (model, _, _):
         tersum.torch.compress(model, scaler=object())
-    with refused(tersum.Error, "applies momentum") as (model, _, _):
-        tersum.torch.compress(model, "dgc")
-    with refused(ValueError, "needs a DistributedDataParallel") as (model, optimizer, _):
+    with refused(ValueError, "momentum of 0.5 in place of the optimizer's") as (
+        model,
+        optimizer,
+        _,
+    ):
+        tersum.torch.compress(model, "dgc:momentum=0.5", optimizer=optimizer)
+    with refused(ValueError, "members of fully_shard") as (model, _, _):
+        tersum.torch.compress(model, weights="delta")
+    with refused(RuntimeError, "has got parameters since") as (model, optimizer, job):
+        later = optimizer.param_groups[0]["params"].pop()
+        tersum.torch.sync(model, optimizer, "bsp")
+        optimizer.add_param_group({"params": [later]})
+        for _ in job.steps():
+            optimizer.step()
+    with refused(ValueError, "whole or not at all") as (model, optimizer, _):
         tersum.torch.overlap(optimizer, model)
     with refused(Exception, "fixed number of ranks") as (model, optimizer, _):
         tersum.torch.sync(model, optimizer, "dpsgd")

@@ -24,7 +24,7 @@ def updater(model, optimizer, schedule, clips):
 def straggling(rank, folder, method, clips=False, names_update=False):
     """Rank 2 is stuck in step 2, until another rank has come to step 8."""
     model, optimizer, schedule = make(rank.device, rank.rank)
-    schedule.gamma = 0.99
+    schedule.gamma, optimizer.param_groups[0]["lr"] = 0.99, 0.005  # batches of one must not diverge
     update = updater(model, optimizer, schedule, clips)
     options = {"update": update} if names_update else {}
     job = tersum.torch.elastic(model, optimizer, min_ranks=2, grace=0.05, **options)
@@ -70,7 +70,7 @@ def run_straggling(job, *arguments):
     return collections.Counter(index for result in results for index in result[2])
 
 
-@pytest.mark.parametrize("method", ["none", "preset:small", "diloco:steps=2"])
+@pytest.mark.parametrize("method", ["none", "preset:small", "dgc:ratio=0.05", "diloco:steps=2"])
 def test_steps_go_on_without_a_straggler(job, tmp_path, method):
     assert run_straggling(job, tmp_path, method) == dict.fromkeys(range(SAMPLES), 1)
 

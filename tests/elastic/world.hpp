@@ -11,7 +11,7 @@
 #include <string>
 #include <vector>
 
-#include "src/elastic/agreement.hpp"
+#include "src/elastic/membership/agreement.hpp"
 #include "src/elastic/recovery.hpp"
 
 namespace tersum::test {

@@ -1,6 +1,22 @@
 """Ranks are forked from a process that has imported the frameworks, which takes seconds."""
 
+import importlib.util
+import sys
+
+import pytest
 import rank_processes
 
+NEEDED = "accelerate", "deepspeed", "jax", "lightning", "optax", "peft", "transformers"
+SKIPPED = 77  # exit status
+
 rank_processes.preload("accelerate", "deepspeed", "lightning", "peft", "transformers.trainer")
-rank_processes.preload("transformers.models.gpt2.modeling_gpt2")
+rank_processes.preload("transformers.models.gpt2.modeling_gpt2", "frameworks.warm_up")
+rank_processes.preload("deepspeed.runtime.zero.muon.muon_optimizer")  # every engine imports it
+rank_processes.preload("deepspeed.runtime.zero.stage3", "deepspeed.module_inject.auto_ep_layer")
+
+
+def pytest_collection():
+    missing = [name for name in NEEDED if importlib.util.find_spec(name) is None]
+    if missing:
+        remedy = f"{sys.executable} -m pip install -r tests/frameworks/requirements.txt"
+        pytest.exit(f"this Python lacks {', '.join(missing)}: {remedy}", SKIPPED)

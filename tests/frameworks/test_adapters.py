@@ -81,18 +81,19 @@ def test_accelerate_may_save_on_one_rank(tmp_path):
 
 
 def test_the_callback_resumes_deepspeed_with_its_residuals(tmp_path):
-    run = functools.partial(runner(tmp_path, "trainer --zero"), *adapter(compressor=SMALL))
+    run = functools.partial(runner(tmp_path, "trainer --shard zero2"), *adapter(compressor=SMALL))
     assert run("--save", plain=True).hashes == run("--resume", plain=True).hashes
 
 
 def test_accelerate_resumes_fsdp2_with_its_residuals(tmp_path):
-    run = functools.partial(runner(tmp_path, "accelerate --fsdp"), compressor=SMALL)
+    run = functools.partial(runner(tmp_path, "accelerate --shard fsdp2"), compressor=SMALL)
     assert run("--save").hashes == run("--resume").hashes
 
 
 def test_engines_that_never_train_are_left_alone(tmp_path):
-    result = runner(tmp_path, "deepspeed --teachers")("--steps", 1, compressor=SMALL)
-    assert result.output.count("takes over") == 1
+    run = functools.partial(runner(tmp_path, "deepspeed --teachers"), "--steps", 1)
+    assert run(compressor=SMALL).output.count("takes over") == 1
+    assert run(torch_weights="delta").output.count("takes over") == 2  # one gathers its weights
 
 
 def test_trainer_overlaps_when_it_does_not_clip(tmp_path):

@@ -3,11 +3,8 @@
 import functools
 import gc
 import importlib.util
-import logging
 import re
 import shutil
-import sys
-import traceback
 import warnings
 import weakref
 from pathlib import Path
@@ -16,134 +13,50 @@ import pytest
 import tersum.torch
 import torch
 import torch.distributed as dist
+from engines import (
+    BF16,
+    ENVIRONMENT,
+    FP16,
+    OFFLOAD,
+    SIZE,
+    WIDE_SUMS,
+    Net,
+    Vectors,
+    deepspeed,
+    engine_of,
+    failures_of,
+    noise,
+    train,
+    weights,
+)
 from launching import launch
 from linked_hosts import link_bytes, run_on_hosts
-from rank_processes import run_ranks
 from torch import nn
-from torch.utils.checkpoint import checkpoint
 
 pytestmark = pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed")
-
-ENVIRONMENT = {"DS_ACCELERATOR": "cpu", "LOCAL_RANK": "0", "TERSUM_SPIN_US": "0"}
-BF16 = {"bf16": {"enabled": True}}
-FP16 = {
-    "fp16": {"enabled": True, "initial_scale_power": 19, "loss_scale_window": 2, "hysteresis": 1}
-}
-WIDE_SUMS = {**BF16, "data_types": {"grad_accum_dtype": "fp32"}}
-OFFLOAD = {"offload_optimizer": {"device": "cpu"}}
-SIZE = 4096
-
-
-@functools.cache
-def deepspeed():
-    import deepspeed
-
-    sys.modules["deepspeed.comm.torch"].build_shm_op = lambda: None  # no all-reduce of its own
-    # These only print, but collect garbage first.
-    for module in "engine", "zero.stage_1_and_2", "bf16_optimizer":
-        sys.modules[f"deepspeed.runtime.{module}"].see_memory_usage = lambda *_, **__: None
-    deepspeed.get_accelerator().is_fp16_supported = lambda: True  # slowly, on any CPU
-    deepspeed.utils.logger.setLevel(logging.ERROR)
-    deepspeed.init_distributed(dist.get_backend(), auto_mpi_discovery=False)
-    return deepspeed
-
-
-class Net(nn.Module):
-    """One layer is used in some steps only, and one is frozen."""
-
-    def __init__(self, width=48, recomputes=False):
-        super().__init__()
-        torch.manual_seed(0)
-        self.first, self.rare, self.frozen, self.middle = (nn.Linear(width, width) for _ in "1234")
-        self.last, self.recomputes = nn.Linear(width, 5), recomputes
-        self.frozen.requires_grad_(False)
-
-    def forward(self, step):
-        generator = torch.Generator().manual_seed(100 * step + dist.get_rank())
-        x = torch.randn(8, self.first.in_features, generator=generator).to(self.first.weight.dtype)
-        y = self.frozen(self.first(x).tanh())
-        y = self.rare(y) if step % 3 else y
-        y = checkpoint(self.middle, y, use_reentrant=True) if self.recomputes else self.middle(y)
-        return (self.last(y.tanh()) - x[:, :5].sin()).float().square().mean()
-
-
-class Vectors(nn.Module):
-    """The gradient is what forward() gets."""
-
-    def __init__(self):
-        super().__init__()
-        self.a, self.b = nn.Parameter(torch.zeros(3 * SIZE)), nn.Parameter(torch.zeros(SIZE))
-
-    def forward(self, gradient):
-        return (torch.cat([self.a, self.b]).float() * gradient).sum()
-
-
-def engine_of(net, stage, spec=None, zero=None, rules=None, **config):
-    if isinstance(net, Vectors):
-        optimizer = torch.optim.SGD(net.parameters(), 1.0)
-    else:
-        groups = [[p for p in net.parameters() if (p.dim() == 2) == flag] for flag in (True, False)]
-        optimizer = torch.optim.AdamW([{"params": group} for group in groups], 3e-3)
-    config = {
-        "train_micro_batch_size_per_gpu": 8,
-        "gradient_clipping": 0.0,
-        "zero_allow_untested_optimizer": True,
-        "zero_force_ds_cpu_optimizer": False,
-        "zero_optimization": {"stage": stage, "reduce_bucket_size": 100_000, **(zero or {})},
-        **config,
-    }
-    if "optimizer" in config:
-        optimizer = None
-    engine, *_ = deepspeed().initialize(model=net, optimizer=optimizer, config=config)
-    if spec is not None:
-        tersum.torch.compress(engine, spec, rules)
-    return engine
-
-
-def weights(engine):
-    return torch.cat([one.detach().float().flatten() for one in engine.module.parameters()])
-
-
-def train(engine, inputs):
-    for one in inputs:
-        engine.backward(engine(one))
-        engine.step()
-    return weights(engine)
-
-
-def noise(seed):
-    return torch.randn(4 * SIZE, generator=torch.Generator().manual_seed(seed)) / 128  # length 1
-
-
-def each(_, cases):
-    """The tracebacks of those that fail."""
-    failures = {}
-    for name, (function, *arguments) in cases.items():
-        try:
-            function(*arguments)
-        except (Exception, pytest.fail.Exception):
-            failures[name] = traceback.format_exc()
-    return failures
 
 
 def has_the_bits_of_gloo(stage, zero, config):
     config = {"gradient_accumulation_steps": 2, "gradient_clipping": 0.3, **config}
     recomputes = config.pop("recomputes", False)
+    width = config.pop("width", 97 if stage == 3 else 48)  # its parts are uneven, and not small
     plain, ours = (
-        engine_of(Net(recomputes=recomputes), stage, spec, zero, **config)
-        for spec in (None, "none")
+        engine_of(Net(width, recomputes), stage, spec, zero, **config) for spec in (None, "none")
     )
     start = weights(plain)
     assert torch.equal(train(ours, range(12)), train(plain, range(12)))
     assert not torch.equal(weights(plain), start)
     assert ours.skipped_steps == plain.skipped_steps
     assert (plain.skipped_steps > 0) == ("fp16" in config and stage > 0)
-    assert tersum.torch.statistics(ours)["steps"] >= (12 if stage == 2 else 6)
+    assert tersum.torch.statistics(ours)["steps"] >= (12 if stage >= 2 else 6)
 
 
 def resumes_with_the_same_bits(folder, stage, config):
     config = {"gradient_accumulation_steps": 2, "gradient_clipping": 0.1, **config}
-    first, second, third = (engine_of(Net(), stage, "preset:small", **config) for _ in range(3))
+    width = 97 if stage == 3 else 48
+    first, second, third = (
+        engine_of(Net(width), stage, "preset:small", **config) for _ in range(3)
+    )
     train(first, range(8))
     first.save_checkpoint(folder, client_state={"mine": 7})
     state = tersum.torch.state_dict(first, all_ranks=True)
@@ -209,17 +122,17 @@ def long_gradients_of_earlier_steps_stay_clipped():
     assert (ours - plain).norm() < plain.norm()
 
 
-def residuals_follow_the_loss_scale():
+def residuals_follow_the_loss_scale(stage):
     scale = {"enabled": True, "initial_scale_power": 6, "hysteresis": 1}
-    engine = engine_of(Vectors(), 2, "topk:ratio=0.25+ef", fp16=scale)
+    engine = engine_of(Vectors(), stage, "topk:ratio=0.25+ef", fp16=scale)
     overflow = noise(1) / (dist.get_rank() == 0)
     arrived = -train(engine, [noise(0), overflow] + [0 * noise(0)] * 6)
     assert engine.skipped_steps == 1 and engine.optimizer.loss_scale == 32
     torch.testing.assert_close(arrived, noise(0), rtol=3e-3, atol=1e-6)
 
 
-def rules_name_parameters():
-    engine = engine_of(Vectors(), 2, "topk:ratio=0.01", rules={"a": "none"})
+def rules_name_parameters(stage):
+    engine = engine_of(Vectors(), stage, "topk:ratio=0.01", rules={"a": "none"})
     arrived = -train(engine, [noise(0)])
     assert torch.equal(arrived[: 3 * SIZE], noise(0)[: 3 * SIZE])
     assert 0 < arrived[3 * SIZE :].count_nonzero() < 50
@@ -263,8 +176,6 @@ def refuses_and_changes_nothing():
     tersum.torch.compress(nn.Sequential(engine), "none")
     with pytest.raises(ValueError, match="has been called"):
         tersum.torch.compress(engine)
-    with pytest.raises(ValueError, match="ZeRO 3: use stage 2"):
-        tersum.torch.compress(engine_of(Net(), 3))
     pipeline = deepspeed().PipelineModule([nn.Linear(4, 4)], num_stages=1, loss_fn=nn.MSELoss())
     with pytest.raises(ValueError, match="a pipeline engine"):
         tersum.torch.compress(engine_of(pipeline, 0))
@@ -281,11 +192,13 @@ def lets_the_engine_go():
 
 
 def the_manual_runs(folder):
-    page = (Path(__file__).parents[2] / "docs/deepspeed.md").read_text()
-    blocks = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
-    assert len(blocks) == 3
     deepspeed()
-    for code in "".join(blocks[:2]), blocks[2]:
+    for name, heading in (
+        ("docs/guide/fsdp.md", "Your own loop with DeepSpeed"),
+        ("docs/reference/sharding.md", "FullyShardedDataParallel"),
+    ):
+        page = (Path(__file__).parents[2] / name).read_text()
+        code = re.search(rf"## {heading}\n.*?```python\n(.*?)```", page, re.DOTALL)[1]
         net = Net()
         names = {"model": net, "batches": range(4), "folder": folder, "device": torch.device("cpu")}
         exec(code, names)
@@ -312,7 +225,7 @@ def delivers_what_two_ranks_left(folder, stage):
 LIKE_GLOO = {
     **{
         f"{stage} {name}": (stage, {}, config)
-        for stage in range(3)
+        for stage in range(4)
         for name, config in {"fp32": {}, "bf16": BF16, "fp16": FP16}.items()
     },
     "0 predivided": (0, {}, {"gradient_predivide_factor": 3.0}),
@@ -329,6 +242,12 @@ LIKE_GLOO = {
     "2 offloaded": (2, OFFLOAD, FP16),
     "2 recomputed": (2, {}, {"recomputes": True}),
     "2 autocast": (2, {}, {"torch_autocast": {"enabled": True, "dtype": "bfloat16"}}),
+    "3 small buckets": (3, {"reduce_bucket_size": 1000}, BF16),
+    "3 all-reduce": (3, {"reduce_scatter": False}, {"gradient_predivide_factor": 3.0, **BF16}),
+    "3 wide messages": (3, {}, {**WIDE_SUMS, "communication_data_type": "fp32"}),
+    "3 offloaded": (3, {**OFFLOAD, "offload_param": {"device": "cpu"}}, FP16),
+    "3 recomputed": (3, {"reduce_bucket_size": 1000}, {"recomputes": True}),
+    "3 autocast": (3, {}, {"torch_autocast": {"enabled": True, "dtype": "bfloat16"}}),
 }
 
 
@@ -338,16 +257,19 @@ def cases_of_two_ranks(folder):
         "resumes 0": (resumes_with_the_same_bits, f"{folder}/0", 0, {}),
         "resumes 1": (resumes_with_the_same_bits, f"{folder}/1", 1, BF16),
         "resumes 2": (resumes_with_the_same_bits, f"{folder}/2", 2, FP16),
+        "resumes 3": (resumes_with_the_same_bits, f"{folder}/3", 3, FP16),
         "both ways": (checkpoints_go_both_ways, f"{folder}/both"),
         "bursts 0": (clipping_loses_nothing, 0, 0.9),
         "bursts 2": (clipping_loses_nothing, 2, 0.9),
+        "bursts 3": (clipping_loses_nothing, 3, 0.9),
         "steady clipping": (clipping_loses_nothing, 1, 20),
         "one spike 0": (a_clipped_spike_leaves_no_tail, 0, 1, 0.15),
         "one spike 2": (a_clipped_spike_leaves_no_tail, 2, 1, 0.15),
+        "one spike 3": (a_clipped_spike_leaves_no_tail, 3, 1, 0.15),
         "many spikes": (a_clipped_spike_leaves_no_tail, 1, 6, 0.3),
         "shrinking gradients": (long_gradients_of_earlier_steps_stay_clipped,),
-        "loss scale": (residuals_follow_the_loss_scale,),
-        "rules": (rules_name_parameters,),
+        **{f"loss scale {stage}": (residuals_follow_the_loss_scale, stage) for stage in (2, 3)},
+        **{f"rules {stage}": (rules_name_parameters, stage) for stage in (2, 3)},
         "sparse and unfrozen": (takes_sparse_and_unfrozen_parameters,),
         "lifetime": (lets_the_engine_go,),
         "manual": (the_manual_runs, f"{folder}/manual"),
@@ -355,11 +277,6 @@ def cases_of_two_ranks(folder):
         "saves 2": (leaves_residuals, f"{folder}/left 2", 2),
         "refusals": (refuses_and_changes_nothing,),
     }
-
-
-def failures_of(cases, **options):
-    ranks = run_ranks(each, cases, environment=ENVIRONMENT, timeout=600, **options)
-    return {name: text for failures in ranks for name, text in failures.items()}
 
 
 @pytest.fixture(scope="module")

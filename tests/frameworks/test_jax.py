@@ -19,6 +19,7 @@ from jax.sharding import PartitionSpec as P
 from linked_hosts import link_bytes, run_on_hosts
 from ports import free_port
 from rank_processes import run_ranks
+from tersum._exchange.kept import KeptExchange
 from tersum._paths import program
 
 ROOT = Path(__file__).parents[2]
@@ -267,7 +268,7 @@ def failures(me):
     _, state = jax.block_until_ready(update(noise(0), state))
     tj.barrier()
     if me.rank == 1:  # between the check of the call and the exchange
-        tersum.GradientExchange.submit = lambda *_: os._exit(3)
+        KeptExchange.submit = lambda *_: os._exit(3)
     with fails(match="PeerLost.*rank 1"):
         jax.block_until_ready(update(noise(1), state))
     with fails(match="PeerLost.*rank 1"):
@@ -370,7 +371,9 @@ def launch(*arguments):
 
 
 def test_the_manual_runs():
-    blocks = re.findall(r"^```python\n(.*?)^```", (ROOT / "docs/jax.md").read_text(), re.S | re.M)
+    blocks = re.findall(
+        r"^```python\n(.*?)^```", (ROOT / "docs/reference/jax.md").read_text(), re.S | re.M
+    )
     assert len(blocks) == 4
     launch("-c", "\n".join(blocks))
 

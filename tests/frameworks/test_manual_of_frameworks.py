@@ -1,4 +1,4 @@
-"""The code of docs/frameworks.md runs."""
+"""The code of docs/guide/frameworks.md runs."""
 
 import re
 from pathlib import Path
@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from launching import launch
 
-PAGE = (Path(__file__).parents[2] / "docs/frameworks.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/guide/frameworks.md").read_text()
 BEFORE = """
 import os, sys, lightning, torch
 from accelerate import Accelerator

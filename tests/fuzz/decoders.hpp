@@ -30,6 +30,8 @@ std::vector<Decoder> decoders();
 std::vector<Decoder> payload_decoders();
 /// Several of them, as compressed all-gathers and messages have them.
 Decoder coded_decoder();
+/// The changes of a piece of weights.
+Decoder changes_decoder();
 /// What ranks say in the rounds of methods that have some.
 std::vector<Decoder> rounds_decoders();
 /// Messages of the control plane, of named calls, and of the socket transport.

@@ -1,4 +1,4 @@
-// Every reader has a limit of size (docs/troubleshooting.md), and refuses beyond it without reading.
+// Every reader has a limit of size (docs/reference/formats.md), and refuses beyond it unread.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 #include <sys/mman.h>

@@ -1,5 +1,5 @@
 #include "fuzz/decoders.hpp"
-#include "src/elastic/agreement.hpp"
+#include "src/elastic/membership/agreement.hpp"
 #include "src/named/coordinator.hpp"
 #include "transport/control/frames.hpp"
 
@@ -148,6 +148,7 @@ std::vector<Decoder> decoders() {
        {rounds_decoders(), state_decoders(), message_decoders(), saved_decoders(), text_decoders()})
     all.insert(all.end(), some.begin(), some.end());
   all.push_back(coded_decoder());
+  all.push_back(changes_decoder());
   return all;
 }
 

@@ -90,7 +90,7 @@ def layout(options):
                  f"{options.libdir}/cmake/tersum/tersumConfig.cmake",
                  f"{options.libdir}/cmake/tersum/tersumConfigVersion.cmake",
                  f"{options.libdir}/python/tersum/torch/__init__.py",
-                 "share/doc/tersum/LICENSE", "share/doc/tersum/docs/architecture.md"):
+                 "share/doc/tersum/LICENSE", "share/doc/tersum/docs/design/architecture.md"):
         if not (prefix / path).is_file():
             sys.exit(f"{path} is not installed")
     stage = str(options.work / "stage")

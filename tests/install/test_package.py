@@ -67,7 +67,7 @@ def compressed_gradient(rank):
 
 
 def test_tersum_torch_compiles_and_averages_gradients():
-    output_of(sys.executable, "-c", "import tersum.torch")
+    output_of(sys.executable, "-c", "import tersum.torch._backend")
     assert run_ranks(compressed_gradient) == [[1.5], [1.5]]
 
 

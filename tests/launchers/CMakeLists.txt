@@ -12,5 +12,5 @@ endif()
 
 # tersum-run --elastic, and the membership under Horovod's elastic programs.
 if(TARGET tersum-run AND NOT TERSUM_SANITIZE)
-  tersum_pytest(launchers.elastic elastic)
+  tersum_pytest(launchers.elastic elastic SOAK "test_elastic_training.py or hangs or fails_everywhere or may_found")
 endif()

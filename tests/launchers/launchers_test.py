@@ -1,4 +1,4 @@
-"""A real launcher starts a job of Tersum ranks, as docs/tools.md says: they find each other by its variables alone.
+"""A real launcher starts a job of Tersum ranks, as docs/reference/tools.md says: they find each other by its variables alone.
 
 usage: launchers_test.py torchrun|openmpi|mpich|slurm PROGRAM
 

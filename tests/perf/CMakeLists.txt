@@ -51,6 +51,9 @@ foreach(dtype int8 uint8 int16 int32 int64 bool fp16 bf16 fp32 fp64)
     list(REMOVE_ITEM ops average)
   endif()
   perf_run(allreduce.${dtype} 3 shm allreduce --dtype ${dtype} --each-op ${ops} -- ${tiny})
+  if(NOT dtype STREQUAL bf16)
+    tersum_soak(perf.allreduce.${dtype}.shm.3)
+  endif()
 endforeach()
 
 # A library as users build it, with a compressor from outside.

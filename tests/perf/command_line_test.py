@@ -148,7 +148,7 @@ class CommandLine(unittest.TestCase):
         self.assertEqual(row.split()[12], "N/A")
 
     def test_help_and_version(self):
-        for option, text in (("--help", "busbw"), ("--version", "tersum-perf 0.")):
+        for option, text in (("--help", "busbw"), ("--version", "tersum-perf 1.")):
             process = run(TERSUM_PERF, option)
             self.assertEqual(process.returncode, 0)
             self.assertIn(text, process.stdout)

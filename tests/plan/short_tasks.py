@@ -1,4 +1,4 @@
-"""The tables of docs/comparison.md as evidence for tersum-plan.
+"""The tables of bench/results/short_tasks.md as evidence for tersum-plan.
 
 `python3 tests/plan/short_tasks.py` writes bench/results/short_tasks.csv from them.
 """
@@ -27,7 +27,7 @@ TABLES = [
 
 def find(pattern, page):
     found = re.search(pattern, page, re.M)
-    assert found, f"docs/comparison.md has no '{pattern}' any more: change TABLES in {__file__}"
+    assert found, f"short_tasks.md has no '{pattern}' any more: change TABLES in {__file__}"
     return found
 
 
@@ -53,7 +53,7 @@ def rows_of(page, heading, command, task):
 
 
 def evidence():
-    page = (ROOT / "docs/comparison.md").read_text(encoding="utf-8")
+    page = (ROOT / "bench/results/short_tasks.md").read_text(encoding="utf-8")
     text = io.StringIO()
     writer = csv.DictWriter(text, COLUMNS, lineterminator="\n")
     writer.writeheader()

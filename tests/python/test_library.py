@@ -14,7 +14,7 @@ TEXT = re.sub(r"/\*.*?\*/", "", HEADERS, flags=re.S)
 def declared(type_):
     """The ctypes type of a C type."""
     if "*" in type_ or "[" in type_:
-        return ctypes.c_char_p if re.match(r"const char\s*\*(?!\*)", type_) else ctypes.c_void_p
+        return ctypes.c_char_p if re.match(r"const char\s*\*[^*]*$", type_) else ctypes.c_void_p
     return {"size_t": ctypes.c_size_t, "int": ctypes.c_int, "int64_t": ctypes.c_int64, "uint64_t": ctypes.c_uint64,
             "double": ctypes.c_double, "tersum_dtype_t": ctypes.c_int, "tersum_op_t": ctypes.c_int,
             "tersum_named_kind_t": ctypes.c_int}[type_]
@@ -34,9 +34,10 @@ class Headers(unittest.TestCase):
         for structure, name in ((_library.CallOptions, "call_options"), (_library.Gradient, "gradient"),
                                 (_library.ExchangeOptions, "exchange_options"),
                                 (_library.ExchangeStatistics, "exchange_statistics"),
+                                (_library.CheckpointInfo, "checkpoint_info"), (_library.Residual, "residual"),
                                 (_library.NamedTensor, "named_tensor"), (_library.NamedCall, "named_call"),
                                 (_library.Parameter, "parameter"), (_library.ParameterOptions, "parameter_options"),
-                                (_library.ElasticStep, "elastic_step"),
+                                (_library.ElasticStep, "elastic_step"), (_library.DeltaStatistics, "delta_statistics"),
                                 (_library.SyncParameter, "sync_parameter"), (_library.SyncStatistics, "sync_statistics")):
             body = re.search(rf"struct tersum_{name} \{{(.*?)\}}", TEXT, re.S).group(1)
             members = [re.match(r"\s*(.*?)(\w+)$", member, re.S).groups() for member in body.split(";") if member.strip()]
@@ -51,6 +52,9 @@ class Headers(unittest.TestCase):
             return {name.lower(): int(value) for name, value in re.findall(r"TERSUM_(\w+) = (\d+)", part)}
         self.assertEqual(_library.DTYPES, values("TERSUM_FLOAT32 =", "tersum_op_t;"))
         self.assertEqual(_library.OPERATORS, values("TERSUM_AVERAGE =", "tersum_stage_t;"))
+        reasons = values("TERSUM_REASON_NONE =", "tersum_last_error_reason(void")
+        self.assertEqual({name.replace("_", ""): number for name, number in reasons.items()},
+                         {f"reason{name}".lower(): i for i, name in enumerate(_library.REASONS)})
         kinds = {f"named_{name}": number for name, number in _library.NAMED_KINDS.items()}
         self.assertEqual(kinds, {name: int(value) for name, value in
                                  re.findall(r"TERSUM_(\w+) = (\d+)", TEXT.lower().replace("tersum_named", "TERSUM_named"))})

@@ -72,6 +72,21 @@ TEST(Scheduler, StopsWhenTheCreditIsSpentAndGoesOnWhenItReturns) {
   EXPECT_THAT(grants(scheduler), ElementsAre(2));
 }
 
+TEST(Scheduler, ANewCreditHoldsForLaterGrantsAndRounds) {
+  Scheduler scheduler(with_credit(20));
+  for (SliceId slice = 0; slice < 4; ++slice) scheduler.on_ready(slice, 0, 10);
+  ASSERT_TRUE(scheduler.next() && scheduler.next());
+  scheduler.set_credit(10);
+  scheduler.on_done(0);
+  EXPECT_FALSE(scheduler.next());
+  scheduler.set_credit(30);
+  scheduler.reset();
+  for (SliceId slice = 0; slice < 4; ++slice) scheduler.on_ready(slice, 0, 10);
+  while (scheduler.next()) {
+  }
+  EXPECT_EQ(scheduler.in_flight_bytes(), 30u);
+}
+
 TEST(Scheduler, GrantsALargeSliceWhileAnyCreditIsLeft) {
   Scheduler scheduler(with_credit(20));
   scheduler.on_ready(0, 0, 19);

@@ -75,6 +75,17 @@ def test_a_planted_finding_fails(tree, name, text, check):
     assert lint(tree, {name: text})[0] == [check]
 
 
+@pytest.mark.skipif(
+    not (shutil.which("actionlint") or shutil.which("micromamba")),
+    reason="needs actionlint or micromamba",
+)
+def test_a_workflow_without_a_runner_fails(tree):
+    (tree / ".github/workflows").mkdir(parents=True)
+    name, job = ".github/workflows/new.yml", "on: push\njobs:\n  a:\n    steps:\n      - run: ls\n"
+    assert lint(tree, {name: job + "    runs-on: ubuntu-24.04\n"}) == ([], 1)
+    assert lint(tree, {name: job}) == (["actionlint"], 0)
+
+
 def test_a_finding_in_a_new_header_fails_the_source_that_includes_it(tree):
     files = {"src/new.cpp": CLEAN["src/new.cpp"], "src/new.hpp": INTEGER_DIVISION}
     assert lint(tree, files)[0] == ["clang-tidy src/new.cpp"]

@@ -31,7 +31,8 @@ add_dependencies(simgpu_tests simulator_test cuda_test src_device_test simgpu_to
 function(simgpu_choice name program variables)
   string(JOIN : filter ${ARGN})
   add_test(NAME simgpu.${name} COMMAND ${program} --gtest_filter=${filter})
-  set_tests_properties(simgpu.${name} PROPERTIES LABELS choice TIMEOUT 600 ENVIRONMENT "TERSUM_SPIN_US=0;${variables}")
+  set_tests_properties(simgpu.${name} PROPERTIES LABELS choice TIMEOUT 600 COST 40
+    ENVIRONMENT "TERSUM_SPIN_US=0;${variables}")
 endfunction()
 
 simgpu_choice(compressors cuda_test SIMGPU_DEVICES=1
@@ -46,7 +47,8 @@ simgpu_choice(turing cuda_test "SIMGPU_DEVICES=2;SIMGPU_CAPABILITY=75;SIMGPU_NVL
 simgpu_choice(calls src_device_test SIMGPU_DEVICES=4
   Device.* DeviceContext.* HostPair.* DevicePieces.* StreamMarks.* *DeviceLoss.* *CollectivesWork/* *DeviceMessages.*/0)
 simgpu_choice(exchanges src_device_test SIMGPU_DEVICES=4
-  *DeviceGradients.* *GivesTheBitsOfTheHost/*_fp32_3 *GivesTheBitsOfTheHost/qint* DeviceThreeSteps.ThreeHosts DeviceByHost.* Few/*/0)
+  *DeviceGradients.* *GivesTheBitsOfTheHost/*_fp32_3 *GivesTheBitsOfTheHost/qint* DeviceThreeSteps.ThreeHosts DeviceByHost.* *DeviceSkip.*
+  Few/*/0)
 
 # simgpu_pytest(<name> <labels> <arguments of pytest>...)
 function(simgpu_pytest name labels)
@@ -56,22 +58,26 @@ function(simgpu_pytest name labels)
 endfunction()
 
 simgpu_pytest(device "gpu;choice" test_simgpu_device.py)
-simgpu_pytest(torch "gpu;choice" ${tests}/torch/gpu)
+simgpu_pytest(torch "gpu;choice" ${tests}/torch/gpu LONG)
 simgpu_pytest(lean "gpu;choice" ${tests}/torch/gradients/test_lean.py -k "not link and not residuals_move")
+simgpu_pytest(reducer "gpu;choice" ${tests}/torch/gradients/test_reducer.py LONG)
 simgpu_pytest(resume "gpu;choice" ${tests}/torch/sharding/test_other_meshes.py -k hsdp_goes_on)
+simgpu_pytest(delta "gpu;choice" ${tests}/torch/sharding/test_delta_weights.py -k "prefetching or plain_fsdp")
 simgpu_pytest(check "gpu;choice" ${tests}/check/test_check.py)
 simgpu_pytest(compressed "gpu;choice" ${tests}/torch/compressed)
 simgpu_pytest(sync_rounds "gpu;choice" ${tests}/torch/sync/test_loco.py -k "not save and not rules and not specs")
+simgpu_pytest(combinations "gpu;choice" ${tests}/torch/combinations)
 simgpu_pytest(horovod "gpu;choice" ${tests}/horovod/gpu)
-simgpu_pytest(elastic "gpu;choice" ${tests}/elastic -k "one_process or hundredth")
-simgpu_pytest(planted_faults "gpu;choice" test_planted_faults.py)
+simgpu_pytest(elastic "gpu;choice" ${tests}/elastic LONG
+  -k "one_process or hundredth or unused_parameter or test_hosts or stay_on_the_gpu or (other_members and ef21)")
+simgpu_pytest(planted_faults "gpu;choice" test_planted_faults.py LONG)
 set_property(TEST simgpu.planted_faults PROPERTY FIXTURES_REQUIRED)
 set_property(TEST simgpu.planted_faults PROPERTY ENVIRONMENT
-  PYTHONPATH=${planted}/python:${tests}/torch/gpu TORCH_EXTENSIONS_DIR=${planted}/extensions)
+  PYTHONPATH=${planted}/python:${tests}/torch/gpu:${python_startup} TORCH_EXTENSIONS_DIR=${planted}/extensions)
 
 add_test(NAME simgpu.chaos COMMAND ${TERSUM_TORCH_PYTHON} -B ${tests}/chaos/elastic.py ${PROJECT_BINARY_DIR}
   --device simgpu --events 15 --seed 3 --heartbeat-ms 2500)
-set_tests_properties(simgpu.chaos PROPERTIES LABELS "gpu;choice" TIMEOUT 400 PROCESSORS 2 FIXTURES_REQUIRED torch_module
+set_tests_properties(simgpu.chaos PROPERTIES LABELS "gpu;choice" TIMEOUT 400 PROCESSORS 2 COST 50 FIXTURES_REQUIRED torch_module
   ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;TORCH_EXTENSIONS_DIR=${PROJECT_BINARY_DIR}/tests/torch/extensions;TERSUM_SPIN_US=0")
 
 # The tests that the release preset runs on CPUs.

@@ -8,7 +8,7 @@ FOLDER/python is the copy. FOLDER/stream_mark.cpp is for the library in FOLDER/l
 import sys
 from pathlib import Path
 
-TORCH = "integrations/tersum/torch"
+TORCH = "integrations/tersum/torch/_backend"
 STREAM_MARK = "src/device/streams/stream_mark.cpp"
 
 # Name: file, the right code, and what stands in its place. PLANTED is true if the fault is on.
@@ -76,11 +76,12 @@ def main():
     changed = {Path(file).name for file, *_ in FAULTS.values() if file.startswith(TORCH)}
     link_all(built, package.parent, but={"tersum"})
     link_all(built / "tersum", package, but={"torch", "lib"})
-    link_all(root / TORCH, package / "torch", but={"_build.py", *changed})
+    link_all((root / TORCH).parent, package / "torch", but={"_build.py", "_backend"})
+    link_all(root / TORCH, package / "torch/_backend", but=changed)
     (package / "lib").symlink_to(folder / "lib")
     for name in changed:
-        write_if_new(package / "torch" / name, with_faults(root, f"{TORCH}/{name}"))
-    build = (root / TORCH / "_build.py").read_text(encoding="utf-8")
+        write_if_new(package / "torch/_backend" / name, with_faults(root, f"{TORCH}/{name}"))
+    build = ((root / TORCH).parent / "_build.py").read_text(encoding="utf-8")
     write_if_new(package / "torch/_build.py", build.replace('"-O2"', '"-O0"'))
     write_if_new(folder / "stream_mark.cpp", with_faults(root, STREAM_MARK))
 

@@ -35,6 +35,10 @@ using World = std::vector<Communicator>;
 /// works.
 inline constexpr std::chrono::seconds kHang{60};
 
+/// A timeout that a test waits out. Even on a busy machine, the other ranks have time within it to
+/// make their calls and to say what they wait for. Set it only once the ranks are set up.
+inline constexpr std::chrono::milliseconds kShortTimeout{2000};
+
 /// Settings of test worlds: nothing on stderr.
 inline Config quiet(std::chrono::milliseconds timeout = Config().timeout) {
   Config config;

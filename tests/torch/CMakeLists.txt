@@ -8,7 +8,7 @@ function(torch_test name)
   add_test(NAME torch.${name} COMMAND ${TERSUM_TORCH_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/${name}.py
     ${PROJECT_SOURCE_DIR} $<TARGET_FILE_DIR:tersum> ${CMAKE_CURRENT_BINARY_DIR} ${ARGN})
   set_tests_properties(torch.${name} PROPERTIES LABELS "cpu;multiprocess" TIMEOUT 900 PROCESSORS 2 SKIP_RETURN_CODE 77
-    FIXTURES_REQUIRED torch_module)
+    FIXTURES_REQUIRED torch_module COST 60 ENVIRONMENT PYTHONPATH=${python_startup})
 endfunction()
 
 torch_test(support)
@@ -19,7 +19,9 @@ torch_test(users)
 torch_test(leaving)
 torch_test(compare)
 torch_test(torch_suite --ranks 2)
+tersum_soak(torch.train torch.users torch.leaving torch.torch_suite)
 add_subdirectory(sync)
+add_subdirectory(combinations)
 add_subdirectory(differential)
 add_subdirectory(gradients)
 add_subdirectory(sharding)

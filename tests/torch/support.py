@@ -29,9 +29,10 @@ def prepare(arguments):
     _, library, folder = (Path(argument).resolve() for argument in arguments)
     packages = library.parent / "python"
     sys.path.insert(0, str(packages))
-    os.environ["PYTHONPATH"] = os.pathsep.join((str(packages), str(Path(__file__).parent)))
+    here = Path(__file__).absolute().parent
+    os.environ["PYTHONPATH"] = os.pathsep.join(map(str, (packages, here, here.parent / "startup")))
     os.environ["TORCH_EXTENSIONS_DIR"] = str(folder / "extensions")
-    import tersum.torch  # noqa: F401
+    import tersum.torch._backend  # noqa: F401
 
 
 def stand_apart(rank):

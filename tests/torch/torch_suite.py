@@ -6,8 +6,10 @@ Prints a line for each test, then what was skipped and why. The output of a test
 """
 
 import argparse
+import atexit
 import collections
 import contextlib
+import gc
 import importlib.util
 import os
 import re
@@ -106,6 +108,8 @@ def run(ranks, folder, only, cuda):
     """All tests on so many ranks. Returns whether some have passed, and none has failed."""
     folder.mkdir(parents=True, exist_ok=True)
     case = make_case(load())
+    gc.freeze()  # or each full collection in a forked rank copies all of PyTorch's objects
+    atexit.register(gc.unfreeze)  # or Triton reports leaks
     skipped = collections.defaultdict(list)
     passed, failed = 0, []
     for name in unittest.defaultTestLoader.getTestCaseNames(case):

@@ -4,6 +4,8 @@ hooks, checkpoints, optimizers.
 usage: users.py SOURCE_ROOT FOLDER_OF_LIBTERSUM WORK_FOLDER [NAME]
 """
 
+import atexit
+import gc
 import sys
 import tempfile
 
@@ -166,10 +168,15 @@ def run(rank, port, backend, folder, only):
 def main():
     support.prepare(sys.argv[1:4])
     import torch
+    import torch._dynamo  # the ranks are forked, so this is imported once and not eight times
+    import torch.distributed.checkpoint
+    import torch.distributed.fsdp
+    gc.freeze()
+    atexit.register(gc.unfreeze)  # or Triton reports leaks
     only = sys.argv[4] if len(sys.argv) > 4 else ""
     with tempfile.TemporaryDirectory() as folder:
         for backend in ("gloo", "tersum"):
-            torch.multiprocessing.spawn(run, args=(support.free_port(), backend, folder, only), nprocs=RANKS)
+            torch.multiprocessing.start_processes(run, (support.free_port(), backend, folder, only), RANKS, start_method="fork")
         for rank in range(RANKS):
             wanted, got = (torch.load(f"{folder}/{backend}{rank}") for backend in ("gloo", "tersum"))
             for name, tensors in wanted.items():

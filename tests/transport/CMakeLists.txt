@@ -3,7 +3,7 @@ target_link_libraries(tersum_transport_support PUBLIC tersum_transport PRIVATE t
 target_include_directories(tersum_transport_support PUBLIC ${PROJECT_SOURCE_DIR}/tests)
 
 # One program, and one more for each *_test.cpp that has labels, a timeout or a number of processes of its own.
-set(large_message_test_LABELS slow)
+set(large_message_test_LABELS slow soak)
 set(large_message_test_TIMEOUT 600)
 set(peer_death_test_LABELS multiprocess)
 # Alone: it counts the turns of an idle transport.

@@ -2,21 +2,34 @@
 
 import argparse
 import json
-import os
 import sys
+from pathlib import Path
+
+SHARDED = "fsdp1", "fsdp2", "zero2", "zero3"
 
 
 def take_cpus_for_gpus():
     """Accelerate shards nothing otherwise."""
-    import accelerate
-    import deepspeed  # noqa: F401
-    import torch.distributed as dist
+    sys.path.append(str(Path(__file__).parents[3] / "bench/torch"))
+    import as_on_gpus
 
-    os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"
-    state = accelerate.state.PartialState
-    state._prepare_backend = lambda *_: ("gloo", accelerate.DistributedType.MULTI_GPU)
-    state.wait_for_everyone = lambda _: dist.barrier()
-    sys.modules["deepspeed.comm.torch"].build_shm_op = lambda: None
+    as_on_gpus.take_cpus_for_gpus()
+    as_on_gpus.multiply_in_fp32()
+
+
+def zero_config(shard):
+    sizes = {"reduce_bucket_size": 10**5, "allgather_bucket_size": 10**5}
+    return {
+        "zero_optimization": {
+            "stage": int(shard[-1]),
+            "stage3_param_persistence_threshold": 1000,
+            **sizes,
+        },
+        "train_micro_batch_size_per_gpu": 2,
+        "gradient_accumulation_steps": 2,
+        "gradient_clipping": 1.0,
+        "bf16": {"enabled": True},
+    }
 
 
 def parse(*switches):
@@ -26,6 +39,7 @@ def parse(*switches):
     parser.add_argument("--save", action="store_true", help="after 4 steps")
     parser.add_argument("--resume", action="store_true", help="from there")
     parser.add_argument("--adapter", type=json.loads, help="the keywords of Tersum's adapter")
+    parser.add_argument("--shard", choices=SHARDED)
     for switch in switches:
         parser.add_argument(f"--{switch}", action="store_true")
     return parser.parse_args()

@@ -1,17 +1,27 @@
 """Accelerate's usual loop."""
 
 import torch
-from accelerate import Accelerator, FullyShardedDataParallelPlugin
-from options import parse, take_cpus_for_gpus
+from accelerate import Accelerator, DeepSpeedPlugin, FullyShardedDataParallelPlugin
+from options import parse, take_cpus_for_gpus, zero_config
 from small_gpt import SmallGpt, batch, write_result
 
-options = parse("main-saves", "fsdp")
+options = parse("main-saves", "lora")
 sharding = {"cpu": True}
-if options.fsdp:
+if options.shard:
     take_cpus_for_gpus()
-    sharding = {"fsdp_plugin": FullyShardedDataParallelPlugin(fsdp_version=2)}
+    if options.shard.startswith("zero"):
+        sharding = {"deepspeed_plugin": DeepSpeedPlugin(zero_config(options.shard))}
+    else:
+        version = int(options.shard[-1])
+        more = {"use_orig_params": True, "sync_module_states": False} if version == 1 else {}
+        sharding = {"fsdp_plugin": FullyShardedDataParallelPlugin(fsdp_version=version, **more)}
+    sharding["mixed_precision"] = "bf16"
 accelerator = Accelerator(**sharding, gradient_accumulation_steps=2)
 model = SmallGpt()
+if options.lora:
+    from peft import LoraConfig, get_peft_model
+
+    model = get_peft_model(model, LoraConfig(r=16, target_modules=["mix", "up"]))
 optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
 schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 48)
 model, optimizer, schedule = accelerator.prepare(model, optimizer, schedule)

@@ -1,17 +1,19 @@
 """Hugging Face's Trainer with its defaults, accumulation and a cosine schedule."""
 
 import torch
-from options import parse, take_cpus_for_gpus
+from options import parse, take_cpus_for_gpus, zero_config
 from small_gpt import TEXT, write_result
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 
-options = parse("lora", "unclipped", "zero")
+options = parse("lora", "unclipped")
 sharding = {"use_cpu": True}
-if options.zero:
+if options.shard:
     take_cpus_for_gpus()
-    zero = {"stage": 2, "reduce_bucket_size": 10**5, "allgather_bucket_size": 10**5}
-    auto = dict.fromkeys(["train_batch_size", "gradient_accumulation_steps"], "auto")
-    sharding = {"deepspeed": {"zero_optimization": zero, **auto}, "optim": "adamw_torch"}
+    fsdp = {"version": int(options.shard[-1]), "sync_module_states": False}
+    sharding = {"fsdp": True, "fsdp_config": fsdp}
+    if options.shard.startswith("zero"):
+        sharding = {"deepspeed": zero_config(options.shard)}
+    sharding.update(bf16=True, optim="adamw_torch")
 torch.manual_seed(0)
 sizes = {"vocab_size": 128, "n_positions": 16, "n_embd": 192, "n_layer": 2, "n_head": 2}
 model = GPT2LMHeadModel(GPT2Config(**sizes, bos_token_id=0, eos_token_id=0))
@@ -50,7 +52,8 @@ def count_in_flight(optimizer, *_):
         in_flight.append(len(optimizer.overlap.works))
 
 
-trainer.create_optimizer()
-trainer.optimizer.register_step_post_hook(count_in_flight)
+if options.unclipped:
+    trainer.create_optimizer()
+    trainer.optimizer.register_step_post_hook(count_in_flight)
 trainer.train(f"{options.folder}/checkpoint-4" if options.resume else None)
 write_result(options.folder, model, in_flight=max(in_flight))

@@ -77,7 +77,7 @@ TEST_F(Device, StreamOrderedCallsAreKnownByTheirStreamAlone) {
 
 TEST_F(Device, AStreamOrderedCallThatFailsShowsInTheCommunicator) {
   if (ranks_ < 2) GTEST_SKIP() << "one GPU only";
-  World world = make_world(ranks_, quiet(std::chrono::milliseconds(500)));
+  World world = make_world(ranks_);
   each_rank(ranks_, [&](int rank) {
     gpu::check(cudaSetDevice(rank), "cudaSetDevice");
     const gpu::Stream stream;
@@ -91,6 +91,7 @@ TEST_F(Device, AStreamOrderedCallThatFailsShowsInTheCommunicator) {
     call();
     stream.synchronize();
     if (rank != 0) return;  // they do not come again
+    communicator.set_timeout(std::chrono::milliseconds(500));
     call();
     stream.synchronize();
     EXPECT_EQ(communicator.status().code(), Code::Timeout);

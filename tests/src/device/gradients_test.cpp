@@ -285,12 +285,13 @@ TEST_P(DeviceGradients, ARankThatRollsBackEndsTheStepOfAll) {
 TEST(DeviceGradientWaits, GradientsThatAreNeverSubmittedAreATimeoutThatNamesThem) {
   if (gpus() == 0) GTEST_SKIP() << "no GPU here";
   const Model model = on_device({gradient("first", 100), gradient("second", 100)});  // one bucket
-  World world = make_local_world(std::vector<Config>{quiet(std::chrono::milliseconds(300))});
+  World world = make_local_world(std::vector<Config>{quiet()});
   GradientExchange exchange(world[0], model, compressing("none"));
   const gpu::Stream stream;
   const DeviceTensors tensors(model);
   const Tensors inputs = gradients_of(model, 0, 0);
   tensors.write(inputs, stream);
+  world[0].set_timeout(std::chrono::milliseconds(300));
   const Work work = exchange.submit("second", tensors[1], stream.view());
   const std::vector<gpu::Stream> nexts(32);
   std::size_t held = 0;
@@ -299,6 +300,7 @@ TEST(DeviceGradientWaits, GradientsThatAreNeverSubmittedAreATimeoutThatNamesThem
     status = thrown_by([&] { work.wait_on(nexts[held++].view()); });
   EXPECT_EQ(status.code(), Code::Timeout) << status.to_string();
   EXPECT_NE(status.message().find("first"), std::string::npos) << status.message();
+  world[0].set_timeout(kHang);
   exchange.submit("first", tensors[0], stream.view());
   exchange.wait_all();
   for (const gpu::Stream& next : nexts) next.synchronize();

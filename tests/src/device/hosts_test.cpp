@@ -260,7 +260,7 @@ TEST_F(HostPair, RanksThatDisagreeAboutCountsGetMismatchAndGoOn) {
 }
 
 TEST_F(HostPair, ASilentPeerEndsInATimeoutAndTheStreamGoesOn) {
-  World world = make_hosts("ab", quiet(std::chrono::milliseconds(300)));
+  World world = make_hosts("ab");
   on_each_gpu(world, [&](int rank, Communicator& communicator, gpu::StreamView stream) {
     Tensor tensor(values_of(rank, 1'000'000), stream);
     communicator  // all ranks open the way together
@@ -268,6 +268,7 @@ TEST_F(HostPair, ASilentPeerEndsInATimeoutAndTheStreamGoesOn) {
                     {.stream = stream})
         .wait();
     if (rank == 0) {
+      communicator.set_timeout(std::chrono::milliseconds(300));
       const Work work = communicator.all_reduce(tensor.data(), tensor.data(), 1'000'000,
                                                 DType::Float32, ReduceOp::Sum, {.stream = stream});
       EXPECT_EQ(outcome(work).code(), Code::Timeout);

@@ -18,9 +18,8 @@ bool is_skipped(std::size_t g) {
 }
 
 /// The residual of a gradient that is skipped waits; all else goes on.
-TEST(SkippedGradients, AreAsIfTheStepHadNotBeen) {
+void expect_that_residuals_wait(const std::string& spec) {
   const Model model = odd_model();
-  const std::string spec = "topk:ratio=0.1+ef";
   World world = make_world(kAll);
   std::vector<SerialExchange> expected;
   for (const Gradient& gradient : model) expected.emplace_back(spec, gradient, kAll, 42);
@@ -49,6 +48,14 @@ TEST(SkippedGradients, AreAsIfTheStepHadNotBeen) {
         EXPECT_EQ(tensors[g], wanted) << "step " << step << ", gradient " << g;
     }
   }
+}
+
+TEST(SkippedGradients, AreAsIfTheStepHadNotBeen) {
+  expect_that_residuals_wait("topk:ratio=0.1+ef");
+}
+
+TEST(SkippedGradients, LeaveTheSumsOfTheOthersWithTheRanksThatHaveTheirResiduals) {
+  expect_that_residuals_wait("qint:bits=4,block=64+ef");
 }
 
 TEST(SkippedGradients, MustBeTheSameOnAllRanks) {

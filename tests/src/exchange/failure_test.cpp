@@ -5,6 +5,7 @@
 #include <barrier>
 #include <functional>
 #include <latch>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -161,11 +162,12 @@ TEST(ExchangeFailure, DestructionInTheMiddleOfAStepEndsItsWorks) {
 TEST(ExchangeFailure, AGradientThatARankNeverSubmitsIsATimeoutThatNamesIt) {
   const Model model{gradient("first", 100, DType::Float32, 0),
                     gradient("second", 100, DType::Float32, 1)};
-  World world = make_world(2, quiet(std::chrono::milliseconds(300)));
+  World world = make_world(2);
   std::barrier both(2);
   each_rank(2, [&](int rank) {
     const auto r = static_cast<std::size_t>(rank);
     GradientExchange exchange(world[r], model);  // both in one bucket
+    world[r].set_timeout(std::chrono::milliseconds(300));
     Tensors tensors = gradients_of(model, rank, 0);
     const Tensors before = tensors;
     const Work work = exchange.submit("second", tensors[1].data());
@@ -185,7 +187,7 @@ TEST(ExchangeFailure, AGradientThatARankNeverSubmitsIsATimeoutThatNamesIt) {
 
 TEST(ExchangeFailure, AWaitNamesWhoIsLateAndNotGradientsThatHoldNothingUp) {
   const Model model{gradient("first", 100), gradient("second", 100)};
-  World world = make_world(2, quiet(std::chrono::milliseconds(300)));
+  World world = make_world(2);
   std::latch over(1);
   each_rank(2, [&](int rank) {
     const auto r = static_cast<std::size_t>(rank);
@@ -194,6 +196,7 @@ TEST(ExchangeFailure, AWaitNamesWhoIsLateAndNotGradientsThatHoldNothingUp) {
     GradientExchange exchange(world[r], model, options);
     Tensors tensors = gradients_of(model, rank, 0);
     if (rank == 1) return over.wait();  // there, but silent
+    world[r].set_timeout(kShortTimeout);
     const Work work = exchange.submit("second", tensors[1].data());
     const Status status = thrown_by([&] { work.wait(); });
     EXPECT_EQ(status.code(), Code::Timeout) << status.to_string();
@@ -206,7 +209,7 @@ TEST(ExchangeFailure, AWaitNamesWhoIsLateAndNotGradientsThatHoldNothingUp) {
 TEST(ExchangeFailure, AnExchangeMayGoInTheMiddleOfAStepThatTakesLong) {
   const std::size_t millions = kSanitized ? 6 : 30;
   const Model model{gradient("large", millions * 1'000'000), gradient("never", 100)};
-  World world = make_world(1, quiet(std::chrono::milliseconds(10)));  // compressing takes longer
+  World world = make_world(1);
   std::vector<float> large(model[0].count, 1.0f);
   Work work;
   {
@@ -214,6 +217,7 @@ TEST(ExchangeFailure, AnExchangeMayGoInTheMiddleOfAStepThatTakesLong) {
     options.bucket_bytes = 1 << 30;  // the last slice has a part of both
     options.slice_bytes = (millions * 10 / 3) << 20;
     GradientExchange exchange(world[0], model, options);
+    world[0].set_timeout(std::chrono::milliseconds(10));  // compressing takes longer
     work = exchange.submit("large", large.data());
   }
   EXPECT_TRUE(work.done());
@@ -222,9 +226,28 @@ TEST(ExchangeFailure, AnExchangeMayGoInTheMiddleOfAStepThatTakesLong) {
       << status.to_string();
 }
 
+TEST(ExchangeFailure, AStepFailsThatBeginsAfterAnotherRankHasDestroyedItsExchange) {
+  const Model model{gradient("only", 100'000)};
+  World world = make_world(3);
+  each_rank(3, [&](int rank) {
+    Communicator& communicator = world[static_cast<std::size_t>(rank)];
+    Tensors tensors = gradients_of(model, rank, 0);
+    std::optional<GradientExchange> exchange(std::in_place, communicator, model);
+    if (rank == 0) exchange.reset();
+    communicator.barrier().wait();
+    if (exchange) {
+      const Status status = outcome(exchange->submit("only", tensors[0].data()));
+      EXPECT_EQ(status.code(), Code::Aborted) << status.to_string();
+      EXPECT_EQ(status.message(), "rank 0 has destroyed the gradient exchange");
+      EXPECT_EQ(tensors, gradients_of(model, rank, 0));
+    }
+    EXPECT_TRUE(succeeds(communicator.barrier()));
+  });
+}
+
 TEST(ExchangeFailure, ARankThatNeverSubmitsIsNamedByATimeout) {
   const Model model{gradient("only", 100)};
-  World world = make_world(3, quiet(std::chrono::milliseconds(300)));
+  World world = make_world(3);
   std::latch others(2);
   each_rank(3, [&](int rank) {
     const auto r = static_cast<std::size_t>(rank);
@@ -232,6 +255,7 @@ TEST(ExchangeFailure, ARankThatNeverSubmitsIsNamedByATimeout) {
     Tensors tensors = gradients_of(model, rank, 0);
     const Tensors before = tensors;
     if (rank != 1) {
+      world[r].set_timeout(kShortTimeout);
       const Status status = outcome(exchange.submit("only", tensors[0].data()));
       EXPECT_EQ(status.code(), Code::Timeout) << status.to_string();
       EXPECT_NE(status.message().find("rank 1"), std::string::npos) << status.message();
@@ -247,10 +271,11 @@ TEST(ExchangeFailure, ALostMessageFailsTheStepAndLeavesTheGradients) {
   const Model model = odd_model();
   std::vector<transport::FaultPlan> plans(2);
   plans[0].drops = {{1, 25}};
-  World world = make_faulty_world(plans, quiet(std::chrono::milliseconds(500)));
+  World world = make_faulty_world(plans);
   each_rank(2, [&](int rank) {
     const auto r = static_cast<std::size_t>(rank);
     GradientExchange exchange(world[r], model, compressing("qint:bits=4+ef"));
+    world[r].set_timeout(kShortTimeout);
     for (std::uint64_t step = 0;; ++step) {
       Tensors tensors = gradients_of(model, rank, step);
       const Tensors before = tensors;
@@ -308,13 +333,13 @@ TEST(ExchangeFailure, ASliceThatFailsHalfWayGetsBackItsPieces) {
   std::vector<transport::FaultPlan> plans(2);
   plans[0].drops = {{1, 30}};  // of 46 pieces
   plans[1].drops = {{0, 30}};
-  World world =
-      make_faulty_world(plans, quiet(std::chrono::milliseconds(kSanitized ? 3000 : 1000)));
+  World world = make_faulty_world(plans);
   each_rank(2, [&](int rank) {
     ExchangeOptions options;
     options.slice_bytes = 16 << 20;
     Tensors tensors = gradients_of(model, rank, 0);
     GradientExchange exchange(world[static_cast<std::size_t>(rank)], model, options);
+    world[static_cast<std::size_t>(rank)].set_timeout((kSanitized ? 2 : 1) * kShortTimeout);
     EXPECT_FALSE(outcome(exchange.submit(0, tensors[0].data())).is_ok());
     EXPECT_TRUE(tensors == gradients_of(model, rank, 0));
   });

@@ -30,7 +30,7 @@ Status call_again(Communicator& c) {
 }
 
 TEST(Timeout, NamesTheOperationTheLimitAndWhoIsMissing) {
-  World world = make_world(3, quiet(milliseconds(300)));
+  World world = make_world(3, quiet(kShortTimeout));
   Values values;
   values.reduce(world[0]);
   values.reduce(world[2]);
@@ -38,19 +38,20 @@ TEST(Timeout, NamesTheOperationTheLimitAndWhoIsMissing) {
     const Status status = outcome(work);
     EXPECT_EQ(status.code(), Code::Timeout) << status.to_string();
     EXPECT_NE(status.message().find("all_reduce #0"), std::string::npos) << status.message();
-    EXPECT_NE(status.message().find("300 ms"), std::string::npos) << status.message();
+    EXPECT_NE(status.message().find("2000 ms"), std::string::npos) << status.message();
     EXPECT_NE(status.message().find("rank 1"), std::string::npos) << status.message();
   }
   EXPECT_EQ(values.values[0], 1.0f);
 }
 
 TEST(Timeout, InAGroupNamesRanksOfTheJob) {
-  World world = make_world(3, quiet(milliseconds(300)));
+  World world = make_world(3);
   std::vector<Communicator> group(3);
   each_rank(3, [&](int rank) {
     const auto r = static_cast<std::size_t>(rank);
     group[r] = world[r].split(rank == 0 ? -1 : 0);
   });
+  group[2].set_timeout(milliseconds(300));
   Values values;
   values.reduce(group[2]);
   const std::string message = outcome(values.works[0]).message();
@@ -216,6 +217,28 @@ TEST(Destruction, EndsPendingWorksWithAborted) {
     EXPECT_NE(status.message().find("destroyed"), std::string::npos);
   }
   for (float value : values.values) EXPECT_EQ(value, 1.0f);
+}
+
+TEST(Destruction, OfAGroupEndsLaterCallsInItOnAllRanks) {
+  for (const char* algorithm : {"oneshot", "ring"}) {
+    Config config = quiet();
+    config.algorithm = algorithm;
+    World world = make_world(4, config);
+    each_rank(4, [&](int rank) {
+      Communicator& all = world[static_cast<std::size_t>(rank)];
+      Communicator group = all.split(0);
+      if (rank == 2) group = Communicator();
+      all.barrier().wait();
+      if (rank != 2) {
+        std::vector<float> values(400, 1.0f);
+        const Status status =
+            outcome(group.all_reduce(values.data(), values.data(), 400, DType::Float32));
+        EXPECT_EQ(status.code(), Code::Aborted) << algorithm << ": " << status.to_string();
+        EXPECT_EQ(status.rank(), 2);
+      }
+      EXPECT_TRUE(succeeds(all.barrier()));
+    });
+  }
 }
 
 TEST(Destruction, TellsRanksThatWait) {

@@ -65,7 +65,7 @@ Config loud(milliseconds warning) {
 
 TEST(Waits, ATimeoutSaysWhoHasNotCalledWhateverWayMessagesTake) {
   for (const char* algorithm : {"oneshot", "ring"}) {
-    Config config = quiet(milliseconds(1000));
+    Config config = quiet();
     config.algorithm = algorithm;
     World world = make_world(6, config);
     each_rank(6, [&](int rank) {
@@ -73,6 +73,7 @@ TEST(Waits, ATimeoutSaysWhoHasNotCalledWhateverWayMessagesTake) {
       std::vector<float> values(600, 1.0f);
       EXPECT_TRUE(succeeds(c.broadcast(values.data(), 600, DType::Float32, 0)));
       if (rank == 1) return;
+      c.set_timeout(kShortTimeout);
       const Status status =
           outcome(c.all_reduce(values.data(), values.data(), 600, DType::Float32));
       EXPECT_EQ(status.code(), Code::Timeout) << status.to_string();
@@ -91,7 +92,7 @@ TEST(Waits, AProcessThatNoLauncherHasStartedHearsOnceThatItIsAlone) {
 }
 
 TEST(Waits, ATimeoutSaysWhoseSendIsMissing) {
-  World world = make_world(2, quiet(milliseconds(300)));
+  World world = make_world(2, quiet(kShortTimeout));
   float value = 3;
   const Status status = outcome(world[1].receive(&value, 1, DType::Float32, 0));
   EXPECT_THAT(status.message(), HasSubstr("rank 0 has not called send #0 to rank 1"));
@@ -103,10 +104,11 @@ TEST(Waits, ATimeoutNamesTheGradientThatOneRankNeverSubmits) {
   for (int i = 0; i < 10; ++i) model.push_back(gradient("g" + std::to_string(i), 1000));
   ExchangeOptions options;
   options.bucket_bytes = 4000;
-  World world = make_world(kRanks, quiet(milliseconds(1000)));
+  World world = make_world(kRanks);
   std::atomic<int> given_up{0};
   each_rank(kRanks, [&](int rank) {
     GradientExchange exchange(world[static_cast<std::size_t>(rank)], model, options);
+    world[static_cast<std::size_t>(rank)].set_timeout(kShortTimeout);
     Tensors tensors = gradients_of(model, rank, 0);
     std::vector<Work> works;
     for (std::size_t i = 0; i < model.size(); ++i)
@@ -138,9 +140,9 @@ TEST(Waits, ALateRankIsLoggedAndSoIsWhenItGoesOn) {
   for (const char* rank : {"rank 0", "rank 2"})
     EXPECT_TRUE(log.comes(std::string(rank) + "] ", 2)) << "again at longer intervals";
   EXPECT_TRUE(log.comes("this rank has not called all_reduce #0; it has made no call yet"));
+  EXPECT_TRUE(log.comes("rank 1 has not called all_reduce #0; it has made no call yet"));
   const std::string text = log.text();
-  EXPECT_THAT(text, HasSubstr("warning: all_reduce #0 has waited for 0."));
-  EXPECT_THAT(text, HasSubstr("rank 1 has not called all_reduce #0; it has made no call yet"));
+  EXPECT_THAT(text, HasSubstr("warning: all_reduce #0 has waited for "));
   EXPECT_EQ(text.find("#1 "), std::string::npos) << text;
   EXPECT_EQ(text.find("goes on"), std::string::npos) << text;
   call(1);

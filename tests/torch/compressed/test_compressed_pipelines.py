@@ -147,7 +147,7 @@ def test_compressing_again_opens_no_connections_and_counts_anew(job, device):
 
 
 def run_the_manual(me):
-    page = (Path(__file__).parents[3] / "docs/pipelines.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/pipelines.md").read_text()
     names = {}
     exec(re.search(r"```python\n(.*?)```", page, re.S)[1], names)
     return names["counters"]["dense_bytes"]

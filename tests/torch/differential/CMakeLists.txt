@@ -1,1 +1,2 @@
-tersum_pytest(torch.differential .)
+tersum_pytest(torch.differential . LONG)
+tersum_soak(torch.differential)

@@ -1,8 +1,15 @@
 """The lines that a user adds to a program for each entry point of Tersum."""
 
 import contextlib
+import functools
+import os
+from unittest import mock
 
+import pytest
 import tersum.torch as tt
+import torch
+import torch.distributed as dist
+from tersum.torch import _launcher
 
 from . import references
 from .optimizers import inner
@@ -16,18 +23,26 @@ def _one_or_all(optimizers):
 class Compressed:
     """compress(), for DDP and fully_shard(). Without a compressor the backend works alone."""
 
+    is_closed = False
+
     def connect(self, training):
         program, hints = self.program, {}
-        if program.compressor is None:
+        if program.compressor is None or self.is_closed:
             return
         if program.hints or program.compressor == SIGN:
             hints["optimizer"] = _one_or_all(training.optimizers)
         if training.scaler and (program.hints or "+ef" in program.compressor):
             hints["scaler"] = training.scaler
-        tt.compress(training.model, program.compressor, **hints)
+        if program.weights:
+            hints["weights"] = program.weights
+        self.reducer = tt.compress(training.model, program.compressor, **hints)
+
+    def close(self, training):
+        self.reducer.close()
+        self.is_closed = True
 
     def state_dict(self, training):
-        if self.program.compressor is None:
+        if self.program.compressor is None or self.is_closed:
             return None
         return tt.state_dict(training.model, all_ranks=self.program.all_ranks_state)
 
@@ -40,28 +55,121 @@ class Ddp(Compressed, references.Ddp):
     pass
 
 
+@functools.cache
+def _group_of_two_hosts(backend):
+    return dist.new_group(backend=backend)
+
+
 class Fsdp(Compressed, references.Fsdp):
-    pass
+    @contextlib.contextmanager
+    def process(self):
+        """Only between hosts do weights travel by their changes."""
+        variables = {"TERSUM_HOST_ID": "ab"[self.rank % 2]} if self.program.weights else {}
+        with mock.patch.dict(os.environ, variables):
+            if self.program.weights:
+                self.group = _group_of_two_hosts(self.program.group)
+            yield
+
+    def after_update(self, training):
+        if not self.program.weights or self.is_closed:
+            return
+        (deltas,) = self.reducer._source._deltas.values()
+        if self.program.failed_gather and training.step == 1:
+            output = torch.ones(self.program.ranks, 64, device=self.device)
+            with pytest.raises(dist.DistBackendError, match="the keys differ"):
+                deltas.all_gather("last" if self.rank else "root", output, output[self.rank]).wait()
 
 
 class Overlap(Ddp):
     def attach(self, training):
+        if self.is_closed:
+            return
         for i in range(len(training.optimizers) if self.program.overlap_all else 1):
             training.optimizers[i] = tt.overlap(training.optimizers[i], training.model)
 
 
+class Lossy(Compressed):
+    """The call that must give the launcher's bits."""
+
+    carries_state = False  # as under the launcher
+    options = {}
+
+    def connect(self, training):
+        optimizer = _one_or_all(training.optimizers)
+        tt.compress(training.model, self.program.compressor, optimizer=optimizer, **self.options)
+
+    def attach(self, training):
+        if self.program.overlapped:
+            training.optimizers = [tt.overlap(one, training.model) for one in training.optimizers]
+
+
+class LossyDdp(Lossy, references.Ddp):
+    pass
+
+
+class LossyFsdp(Lossy, references.Fsdp):
+    pass
+
+
+@functools.cache
+def _group_with(backend, compressor):
+    """Tersum reads its variables once for each process group."""
+    return dist.new_group(backend=backend)
+
+
+class Launched:
+    """No line at all: the program runs under the launcher."""
+
+    def variables(self):
+        overlap = str(int(self.program.overlapped))
+        return {"TERSUM_COMPRESSOR": self.program.compressor, "TERSUM_TORCH_OVERLAP": overlap}
+
+    @contextlib.contextmanager
+    def process(self):
+        variables = {name: value for name, value in self.variables().items() if value}
+        with mock.patch.dict(os.environ, variables):
+            self.group = _group_with(self.program.group, variables.get("TERSUM_COMPRESSOR"))
+            _launcher.install()
+            try:
+                yield
+            finally:
+                tt.unpatch()
+
+    def finish(self, training):
+        if self.program.compressor not in (None, "none"):
+            assert tt.statistics(training.model)["steps"] > 0, "the launcher has left the model"
+
+
+class LaunchedDdp(Launched, references.Ddp):
+    pass
+
+
+class LaunchedFsdp(Launched, references.Fsdp):
+    pass
+
+
+def _method(program):
+    method = program.method
+    if method != "bsp":
+        method += f":steps={program.period}"
+    if program.method == "postlocal":
+        method += f",warmup={references.warmup_steps(program)}"
+    if program.method == "diloco" and not references.outer_momentum(program):
+        method += ",outer=sgd,rate=0.7"
+    return f"{method}|{program.compressor}" if program.compressor else method
+
+
+class LaunchedSync(Launched, references.Ddp, references.ByHand):
+    has_fixed_parameters = False  # DDP exchanges nothing
+    before_evaluation, finish = references.Sync.before_evaluation, references.Sync.finish
+
+    def variables(self):
+        return {"TERSUM_TORCH_SYNC": _method(self.program)}
+
+
 class Sync(references.Entry):
     def attach(self, training):
-        program = self.program
-        method = program.method
-        if method != "bsp":
-            method += f":steps={program.period}"
-        if program.method == "postlocal":
-            method += f",warmup={references.warmup_steps(program)}"
-        if program.method == "diloco" and not references.outer_momentum(program):
-            method += ",outer=sgd,rate=0.7"
-        if program.compressor:
-            method += f"|{program.compressor}"
+        method = _method(self.program)
         self.sync = tt.sync(training.model, _one_or_all(training.optimizers), method, self.group)
 
     def before_evaluation(self, training):
@@ -76,6 +184,10 @@ class Sync(references.Entry):
 
     def load_state_dict(self, training, state):
         self.sync.load_state_dict(state)
+
+
+class SyncInDdp(Sync, references.Ddp):
+    has_fixed_parameters = False  # DDP exchanges nothing
 
 
 class _Served:
@@ -150,12 +262,27 @@ class Horovod(references.Entry):
             self.connect(training)
 
 
+def _launched(program, *arguments):
+    return (LaunchedFsdp if program.sharded else LaunchedDdp)(program, *arguments)
+
+
+def _lossy(program, *arguments):
+    return (LossyFsdp if program.sharded else LossyDdp)(program, *arguments)
+
+
+def _synced(program, *arguments):
+    kind = {None: Sync, "ddp": SyncInDdp, "launcher": LaunchedSync}[program.sync_in]
+    return kind(program, *arguments)
+
+
 PRODUCTS = {
     "backend": Ddp,
     "compress": Ddp,
     "overlap": Overlap,
     "fsdp": Fsdp,
-    "sync": Sync,
+    "sync": _synced,
     "server": Server,
     "horovod": Horovod,
+    "launcher": _launched,
+    "lossy": _lossy,  # beside the launcher
 }

@@ -34,5 +34,11 @@ class Planted(entries.Ddp):
             threading.Event().wait()
 
 
+class Unfollowing(entries.LossyDdp):
+    """Its residuals ignore clipping and loss scales, which those of the launcher follow."""
+
+    options = {"follow": False}
+
+
 class Forgetful(references.Entry):
     """Ranks that never exchange anything."""

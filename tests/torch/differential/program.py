@@ -8,8 +8,18 @@ from __future__ import annotations
 import dataclasses
 import random
 
-ENTRIES = ("backend", "compress", "fsdp", "overlap", "sync", "server", "horovod")
-DDP_ENTRIES = ("backend", "compress", "overlap")
+ENTRIES = (
+    "backend",
+    "compress",
+    "fsdp",
+    "overlap",
+    "sync",
+    "server",
+    "horovod",
+    "launcher",
+    "lossy",
+)
+LAUNCHED = ("launcher", "lossy")
 SIGN = "sign+ef"  # lossless on the model that it gets, and takes the momentum of SGD over
 TOP_ALL = "topk:ratio=1+ef"
 
@@ -26,7 +36,7 @@ class Program:
     ranks: int = habit(2, 0.2, 3)
     steps: int = habit(4, 0.5, 5, 6)
     # How Tersum is called
-    group: str = habit("tersum", 0.3, "gloo")
+    group: str = habit("gloo", 0.2, "tersum")
     compressor: str | None = habit("none", 0.45, SIGN, SIGN, SIGN, TOP_ALL, TOP_ALL, None)
     hints: bool = habit(True, 0.3, False)  # compress() is given the optimizer and the scaler
     overlap_all: bool = habit(True, 0.4, False)  # or only the first optimizer
@@ -82,6 +92,29 @@ class Program:
     all_ranks_state: bool = habit(False, 0.4, True)
     evaluate: str | None = habit(None, 0.2, "no_grad", "inference_mode")
     uneven: str | None = habit(None, 0.07, "initial_size", "current_size")
+    # What frameworks and longer scripts do
+    toggled: bool = habit(False, 0.1, True)  # optimizers take turns, and the others' layers freeze
+    flags: str | None = habit(None, 0.15, "by_hand", "manual_backward")  # those of DDP
+    compiled: str | None = habit(None, 0.015, "always", "later")  # optimizer.step()
+    closes_at: int | None = habit(None, 0.1, 1, 2, 3)  # what compress() has returned
+    # Detours, which must leave no trace in the training
+    range_test: str | None = habit(None, 0.1, "first", "first", "later")
+    swap: str | None = habit(None, 0.15, "copied", "loaded", "loaded", "copied_and_loaded")
+    swaps_alone: bool = habit(False, 0.4, True)
+    alone: str | None = habit(None, 0.2, "module", "backward", "wrapper", "wrapper_with_grad")
+    alone_at: int = habit(2, 0.5, 0)
+    earlier_model: str | None = habit(None, 0.08, "freed", "kept", "freed_by_one")
+    # The launcher
+    sharded: bool = habit(False, 0.25, True)  # fully_shard() in place of DDP
+    overlapped: bool = habit(False, 0.2, True)
+    sync_in: str | None = habit(None, 0.4, "ddp", "launcher")  # sync() of a model in DDP
+    lossy: str = habit("topk:ratio=0.1+ef", 0.6, "preset:small", "preset:tiny", "qint:bits=3+ef")
+    detours_in: str = habit("launcher", 0.5, "compress")  # the other of the two runs makes none
+    spike: bool = habit(False, 0.35, True)  # one step's gradient is far too long, and is clipped
+    # Sharded weights
+    weights: str | None = habit(None, 0.6, "delta")
+    edit: str | None = habit(None, 0.6, "data", "merged", "generation", "specials")
+    failed_gather: bool = habit(False, 0.3, True)  # ranks disagree about one, and go on
 
     def reset(self, *names):
         for name in names:
@@ -95,6 +128,24 @@ class Program:
         """Those that differ from the plainest program."""
         return {k: getattr(self, k) for k, v in _DEFAULTS.items() if getattr(self, k) != v}
 
+    def without_detours(self):
+        program = dataclasses.replace(self)
+        program.reset("range_test", "swap", "alone", "earlier_model")
+        # Else a new model differs in PyTorch; or its first pass shows other layers, and so gives
+        # the exchange another plan.
+        if not self.buffers and self.zero_grad != "to_zero" and self.branch in (None, "never"):
+            program.avoid("restore", "resume")
+        return program
+
+    @property
+    def is_fsdp(self):
+        return self.entry == "fsdp" or self.sharded
+
+    @property
+    def is_ddp(self):
+        """Whether DDP averages the gradients in plain PyTorch."""
+        return self.entry in ("backend", "compress", "overlap", *LAUNCHED) and not self.sharded
+
     @property
     def sparse(self):
         return self.embedding in ("sparse", "sparse_adam")
@@ -106,6 +157,7 @@ class Program:
             self.ranks == 2
             and self.compressor != SIGN
             and self.entry != "server"
+            and not self.compiled
             and self.method == "bsp"
             and not self.sparse  # rows that occur twice are added in any order
             and (self.passes == 1 or self.no_sync)
@@ -123,31 +175,59 @@ _DDP_OPTIONS = ("graph", "bucket_views", "small_buckets", "broadcast_buffers")
 
 def _fit_entry(p):
     """Drops the habits that the entry point has no counterpart of."""
-    if p.entry not in DDP_ENTRIES:
+    if p.entry not in LAUNCHED:
+        p.reset("sharded", "overlapped")
+    if not p.is_ddp:
         p.reset(*_DDP_OPTIONS, "lbfgs")
         p.avoid("wrapper", "zero")
     if p.entry != "sync":
-        p.reset("method", "period")
+        p.reset("method", "period", "sync_in")
     if p.entry != "horovod":
         p.reset("synchronize", "horovod_groups")
     if p.entry != "overlap":
         p.reset("overlap_all")
-    if p.entry != "fsdp":
+    if not p.is_fsdp:
         p.reset("reshard")
+    if p.entry != "fsdp":
+        p.reset("edit")
+    if p.entry != "fsdp" or p.compressor is None:
+        p.reset("weights")
+    if not p.weights:
+        p.reset("failed_gather")
     if p.entry == "compress":
         p.avoid("compressor", None)
     if p.entry == "backend":
         p.compressor = None
         p.reset("hints", "all_ranks_state")
-    if p.entry in ("backend", "server", "horovod") or (p.entry, p.compressor) == ("fsdp", None):
+    if p.entry == "backend" or (p.entry, p.compressor) == ("fsdp", None):
+        p.group = "tersum"
+    if p.entry in ("server", "horovod"):
         p.reset("group")
+    if p.entry == "lossy":
+        p.compressor = p.lossy
+        p.clip = "norm" if p.spike else p.clip
+        if p.change in ("unfreeze", "add") and p.restore_at == p.change_at:
+            p.restore_at -= 1  # it is open whether a checkpoint is for the old wrapper or the new
+        p.reset("lbfgs")  # its line search has no meaning with such gradients
+    else:
+        p.reset("detours_in")
+    p.reset("lossy")
+    if p.entry in LAUNCHED:
+        p.reset("hints")
+    if p.entry not in ("compress", "overlap", "fsdp") or p.compressor is None:
+        p.reset("closes_at")
+    if not (p.is_ddp or p.sync_in):
+        p.reset("flags")
     if p.entry in ("sync", "server", "horovod"):
         p.reset("no_sync", "hints", "all_ranks_state")
-    if p.entry in ("fsdp", "sync") and p.compressor == SIGN:
+    if (p.is_fsdp or p.entry == "sync") and p.compressor == SIGN:
         p.compressor = TOP_ALL  # they may code several parameters as one tensor
 
-    if p.entry == "fsdp":
-        p.reset("own_seeds", "odd", "uneven")
+
+def _fit_method(p):
+    """The same for the ways in which ranks work together without DDP."""
+    if p.is_fsdp:
+        p.reset("own_seeds", "odd", "uneven", "alone", "swaps_alone", "overlapped")
         p.avoid("embedding", "sparse", "sparse_adam")
         p.avoid("convolution", "channels_last")
         p.avoid("branch", "by_rank")
@@ -160,13 +240,19 @@ def _fit_entry(p):
             p.reset("period")
         else:
             p.avoid("change", "new_optimizer")  # a new sync() counts its steps anew
+        if p.sync_in == "launcher" and p.change == "new_optimizer":
+            p.reset("buffers")  # no new call of sync() gives all ranks those of rank 0
+        if p.method == "postlocal" and p.range_test:
+            p.range_test = (
+                "later"  # without the state of sync() it is open whether it warms up again
+            )
         if p.method == "diloco" and p.restore == "weights":
             p.restore_at = 0  # later it is open what becomes of the outer momentum
     elif p.entry == "server":  # the servers are the optimizer
         p.optimizer = {"sgd": "sgd", "adamw": "adamw", "adam": "adamw"}.get(p.optimizer, "momentum")
         p.schedule = p.schedule and "by_hand"
         p.reset("own_seeds", "split", "foreach", "wrapper", "step_hook", "closure", "scaler")
-        p.reset("uneven", "schedule_first")
+        p.reset("uneven", "schedule_first", "toggled", "compiled", "range_test")
         p.avoid("embedding", "sparse_adam")
         p.avoid("zero_grad", "to_zero")
         p.avoid("change", "new_optimizer")
@@ -174,8 +260,42 @@ def _fit_entry(p):
     elif p.entry == "horovod":
         p.reset("schedule_first")  # DistributedOptimizer() makes a new optimizer
         p.uneven = p.uneven and "initial_size"
+        p.avoid("alone", "backward")  # in Horovod each backward pass is a collective call
         if p.sparse:
             p.reset("horovod_groups")
+
+
+def _fit_frameworks(p):
+    """What PyTorch asks of toggled optimizers, compiled steps, DDP's flags and detours."""
+    if p.toggled:
+        p.split = "two_optimizers"
+        p.reset("change", "lbfgs", "uneven")
+        if p.is_ddp:
+            p.avoid("embedding", "sparse", "sparse_adam")  # DDP wants their gradient in each pass
+        p.avoid("wrapper", "zero")
+    if p.compiled:
+        p.reset("closure", "scaler", "lbfgs", "step_hook")
+        p.avoid("wrapper", "zero")
+    if p.range_test:
+        p.avoid("wrapper", "zero")  # only one rank has its state
+    if p.range_test or p.flags or p.alone:
+        p.reset("uneven")
+    if p.flags == "manual_backward" or p.alone not in (None, "module"):
+        p.avoid("graph", "static")  # it counts the passes
+    is_plain_ddp = p.is_ddp or p.sync_in == "launcher"
+    if p.alone in ("wrapper", "wrapper_with_grad") and is_plain_ddp and p.buffers:
+        p.broadcast_buffers = False
+    is_wrapped_anew = (p.restore, p.restore_at) == ("resume", 1) or (
+        p.change in ("unfreeze", "add") and p.change_at == 1
+    )
+    if p.alone == "wrapper_with_grad" and p.is_ddp and p.passes > 1 and p.no_sync:
+        p.alone = "wrapper"  # DDP would exchange the next pass of that rank, in spite of no_sync()
+    if p.alone == "wrapper_with_grad" and is_wrapped_anew:
+        p.alone_at = 0  # in its second pass DDP makes new buckets, with all ranks
+    if not p.alone:
+        p.reset("alone_at")
+    if not p.swap:
+        p.reset("swaps_alone")
 
 
 def _fit_pytorch(p):
@@ -214,10 +334,11 @@ def _fit_pytorch(p):
         p.schedule = p.schedule and "by_hand"
     if p.uneven:  # whatever all ranks must do together
         p.reset("evaluate", "restore", "change")
+        p.closes_at = p.closes_at and min(p.closes_at, p.steps - 3)
         p.avoid("reads", "mean_loss")
         p.avoid("graph", "static")
-    if p.entry in DDP_ENTRIES:
-        if p.change in ("freeze", "thaw") or p.branch not in (None, "never"):
+    if p.is_ddp:
+        if p.toggled or p.change in ("freeze", "thaw") or p.branch not in (None, "never"):
             p.graph = "find_unused"
         elif p.branch and not p.graph:
             p.graph = "find_unused"
@@ -227,6 +348,8 @@ def _fit_pytorch(p):
             p.reset("bucket_views")
     if p.checkpoint == "reentrant" and (p.tied or p.graph == "find_unused"):
         p.checkpoint = "non_reentrant"
+    if p.clip != "norm" or p.autocast == "float16":
+        p.reset("spike")
     if p.passes == 1:
         p.reset("no_sync")
     if p.change in (None, "frozen"):
@@ -253,8 +376,8 @@ def compose(seed, entry, device="cpu", without=()):
     if device != "cpu":
         program.reset("lbfgs")  # both need the reference's bits
         program.avoid("last_dtype", "bfloat16")
-    if device == "simgpu" and entry != "sync":
-        program.reset("group")  # DDP and FSDP use the group themselves, and Gloo lacks the device
-    _fit_entry(program)
-    _fit_pytorch(program)
+    for fit in _fit_entry, _fit_method, _fit_frameworks, _fit_pytorch:
+        fit(program)
+    if device == "simgpu" and (entry != "sync" or program.sync_in):
+        program.group = "tersum"  # DDP and FSDP use the group themselves, and Gloo lacks the device
     return program

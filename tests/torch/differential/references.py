@@ -18,18 +18,33 @@ class Entry:
     """What the training loop asks of a way to work together."""
 
     has_fixed_parameters = False  # the model must be wrapped anew to train more of them
+    carries_state = True  # from the old wrapper to the new one
     readings = (None,)  # where the documentation allows several results, a name for each
 
     def __init__(self, program, rank, device, group=None, reading=None):
         self.program, self.rank, self.device = program, rank, device
         self.group, self.reading = group, reading
 
-    connect = attach = finish = state_dict = after_loading = _nothing
+    connect = attach = finish = state_dict = after_loading = after_rollback = close = _nothing
     after_backward = before_update = after_update = _nothing
     before_evaluation = after_evaluation = _nothing
 
+    def another(self, program):
+        """For another model of the same process."""
+        return type(self)(program, self.rank, self.device, self.group, self.reading)
+
+    def process(self):
+        """The context of the whole program."""
+        return contextlib.nullcontext()
+
     def wrap(self, net):
         return net
+
+    def run_step(self, training, step):
+        step()
+
+    def before_backward(self, training, loss):
+        pass
 
     def distribute(self, optimizer, training):
         return optimizer
@@ -67,8 +82,41 @@ class Ddp(Entry):
             broadcast_buffers=program.broadcast_buffers,
         )
 
+    @contextlib.contextmanager
     def no_sync(self, training):
-        return training.wrapped.no_sync()
+        if self.program.flags == "by_hand":
+            training.wrapped.require_backward_grad_sync = False
+            yield
+            training.wrapped.require_backward_grad_sync = True
+        else:
+            with training.wrapped.no_sync():
+                yield
+
+    def run_step(self, training, step):
+        """Lightning's manual optimisation makes the whole step inside DDP's forward pass."""
+        ddp, net = training.wrapped, training.net
+        if self.program.flags:
+            ddp.require_backward_grad_sync = True
+        if self.program.flags != "manual_backward":
+            return step()
+
+        def forward():
+            del net.forward
+            step()
+            ddp.require_backward_grad_sync = False
+
+        net.forward = forward
+        training.model()
+        ddp.require_backward_grad_sync = True
+
+    def before_backward(self, training, loss):
+        """What Lightning's manual_backward() does in DDP's place."""
+        ddp = training.wrapped
+        if self.program.flags == "manual_backward":
+            ddp.require_forward_param_sync = ddp.require_backward_grad_sync
+            if ddp.require_backward_grad_sync:
+                ddp.reducer._rebuild_buckets()
+                ddp.reducer.prepare_for_backward([loss] if ddp.find_unused_parameters else [])
 
     def loop(self, training):
         if not self.program.uneven:
@@ -82,7 +130,7 @@ def _mesh(group, device_type):
     from torch.distributed.device_mesh import DeviceMesh
 
     # DTensor's caches tell meshes apart by the names of their dimensions, not by their groups.
-    return DeviceMesh.from_group(group, device_type, mesh_dim_names=(dist.get_backend(group),))
+    return DeviceMesh.from_group(group, device_type, mesh_dim_names=(f"of {group.group_name}",))
 
 
 class Fsdp(Entry):
@@ -185,17 +233,18 @@ class Server(ByHand):
 
 
 def outer_momentum(program):
-    """Of DiLoCo. With momentum it would be open whether a frozen parameter goes on moving."""
-    return 0.0 if program.change else 0.9
+    """Of DiLoCo."""
+    return 0.9 if program.seed % 4 else 0.0
 
 
 def warmup_steps(program):
-    return {"bsp": program.steps, "postlocal": program.period}.get(program.method, 0)
+    return {"bsp": 1000, "postlocal": program.period}.get(program.method, 0)
 
 
 def averages_before_evaluation(training):
     """Between rounds it is open whether average() makes the count of steps begin anew."""
-    return training.step % training.program.period == 0 and not training.program.scaler
+    program = training.program
+    return training.step % (program.period * (1 + program.toggled)) == 0 and not program.scaler
 
 
 class Sync(ByHand):
@@ -203,7 +252,10 @@ class Sync(ByHand):
 
     def connect(self, training):
         self.start_from_rank_0(training.net)
-        self.steps, self.common, self.velocity = 0, {}, {}
+        self.after_rollback(training)
+
+    def after_rollback(self, training):
+        self.steps, self.common, self.velocity = [0, 0], {}, {}  # steps: of each turn
 
     def attach(self, training):  # each call of sync() starts from the buffers of rank 0
         if buffers := list(training.net.buffers()):
@@ -216,7 +268,7 @@ class Sync(ByHand):
         for name, parameter in training.net.named_parameters():
             if name not in self.common:
                 self.common[name] = parameter.detach().clone()
-        if self.steps < warmup_steps(self.program):
+        if self.steps[training.turn] < warmup_steps(self.program):
             self.average_gradients(training)
 
     @torch.no_grad()
@@ -225,17 +277,24 @@ class Sync(ByHand):
         skipped = program.scaler == "all_overflow" and training.step == OVERFLOW_STEP
         if skipped and self.reading == "a skipped step does not count":
             return
-        self.steps += 1
-        if self.steps <= warmup_steps(program) or self.steps % program.period:
+        steps = self.steps[training.turn] = self.steps[training.turn] + 1
+        if steps <= warmup_steps(program) or steps % program.period:
             return
-        self.combine(list(training.net.parameters()), lambda stack: stack.mean(0))
-        if program.method == "diloco":
-            momentum = outer_momentum(program)
-            for name, parameter in training.net.named_parameters():
-                change = self.common[name] - parameter
-                self.velocity[name] = momentum * self.velocity.get(name, 0) + change
-                self.common[name] -= 0.7 * (change + momentum * self.velocity[name])
-                parameter.copy_(self.common[name])
+        resting = set(training.resting_parameters())
+        named = {n: p for n, p in training.net.named_parameters() if p not in resting}
+        self.combine(list(named.values()), lambda stack: stack.mean(0))
+        for name, parameter in named.items() if program.method == "diloco" else ():
+            self.outer_step(name, parameter)
+
+    def outer_step(self, name, parameter):
+        """A frozen parameter makes one only if it has changed since the last."""
+        momentum, change = outer_momentum(self.program), self.common[name] - parameter
+        if parameter.requires_grad or change.any():
+            self.velocity[name] = momentum * self.velocity.get(name, 0) + change
+            parameter.copy_(self.common[name] - 0.7 * (change + momentum * self.velocity[name]))
+        else:
+            self.velocity[name] = 0
+        self.common[name] = parameter.detach().clone()
 
     def before_evaluation(self, training):
         if averages_before_evaluation(training):
@@ -259,4 +318,10 @@ REFERENCES = {
     "sync": Sync,
     "server": Server,
     "horovod": Horovod,
+    "launcher": Ddp,
+    "lossy": Ddp,
 }
+
+
+def reference_of(program):
+    return Fsdp if program.is_fsdp else REFERENCES[program.entry]

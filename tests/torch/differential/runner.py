@@ -47,14 +47,15 @@ def _verdict(records, statuses, logs):
     """From each rank's last record about a program, and its exit status if it has ended there."""
     errors = sorted((r for r in records if "raised" in r), key=lambda r: r["raised"])
     ended = {rank: status for rank, status in enumerate(statuses) if status}
+    where = " in the reference" * any(r.get("stage") == "reference" for r in records)
     for rank, status in ended.items():  # also in the reference: an earlier program may be to blame
         if status < 0:
-            return "crash", f"rank {rank} died of {signal.Signals(-status).name}"
+            return "crash", f"rank {rank} died of {signal.Signals(-status).name}{where}"
     if errors and errors[0]["verdict"] != "refused":
         return errors[0]["verdict"], errors[0]["reason"]
     for rank, status in ended.items():
         if "Timeout (" in logs[rank]:  # as faulthandler says it
-            return "hang", f"rank {rank} has not ended"
+            return "hang", f"rank {rank} has not ended{where}"
         return "crash", f"rank {rank} has ended with status {status}"
     if errors:
         late = any(error["verdict"] == "late" for error in errors)

@@ -1,19 +1,35 @@
 """The quick run: the same programs in each run, so that a failure is the change's."""
 
+import dataclasses
 import gc
 
 from . import entries, runner
+from .program import Program
 
-PROGRAMS = 175
+PROGRAMS = 198
 # Rare combinations: a static graph with two dtypes; an empty gradient in one of Horovod's groups;
 # a second optimizer's layer that is unfrozen in the last step of a warm-up.
 RARE = ((900523, "compress"), (900523, "overlap"), (900507, "horovod"), (415790, "sync"))
+# Toggled halves, closures, and resumes with another loss scale or a new optimizer.
+UNDER_THE_LAUNCHER = [(3029, "lossy"), (3220, "lossy"), (3196, "lossy"), (7018, "lossy")]
+UNDER_THE_LAUNCHER += [
+    (3340, "sync"),
+    (3215, "sync"),
+    (1225, "sync"),
+    (11065, "sync"),
+    (10336, "sync"),
+]
+_NAMES = [field.name for field in dataclasses.fields(Program)]
+LATER_HABITS = _NAMES[_NAMES.index("uneven") + 1 :]  # the seeds in this file are meant without them
 
 
 def test_generated_programs_give_what_pytorch_gives(device):
     programs = runner.choose(PROGRAMS, seed=0, rotate=True, device=device)
-    for seed, entry in RARE:
+    for seed, entry in UNDER_THE_LAUNCHER:
         programs += runner.choose(1, seed, [entry], device=device)
+    programs += runner.choose(1, 10846, ["compress"], device=device)  # close() under join()
+    for seed, entry in RARE:
+        programs += runner.choose(1, seed, [entry], device=device, without=LATER_HABITS)
     outcomes, failures = [], []
     for outcome in runner.run(programs, device, limit=60):
         outcomes.append(outcome)
@@ -34,7 +50,7 @@ class CollectsOnOneRank(entries.Sync):
 
 
 def test_a_new_sync_does_not_depend_on_when_the_old_optimizer_is_collected():
-    programs = runner.choose(1, 177832, ["sync"])
+    programs = runner.choose(1, 177832, ["sync"], without=LATER_HABITS)
     assert programs[0].change == "new_optimizer"
     (outcome,) = runner.run(programs, limit=60, products={"sync": CollectsOnOneRank})
     assert outcome.verdict == "equal", outcome.log

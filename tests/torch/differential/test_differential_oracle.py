@@ -3,7 +3,7 @@
 import dataclasses
 
 from . import runner
-from .planted import FAULTS, Forgetful, Planted
+from .planted import FAULTS, Forgetful, Planted, Unfollowing
 from .program import ENTRIES, Program, compose
 
 
@@ -38,6 +38,13 @@ def test_each_reference_differs_from_training_alone():
     assert [outcome.verdict for outcome in outcomes] == ["wrong"] * len(programs)
 
 
+def test_residuals_that_ignore_clipping_or_a_scaler_are_found():
+    habits = [{}, {"clip": "norm", "spike": True}, {"scaler": "finite"}]
+    programs = [Program(0, "lossy", compressor="topk:ratio=0.1+ef", **one) for one in habits]
+    outcomes = runner.run(programs, limit=60, products={"lossy": Unfollowing})
+    assert [outcome.verdict for outcome in outcomes] == ["equal", "wrong", "wrong"]
+
+
 def test_a_run_fails_for_one_failure_or_too_many_refusals():
     def passes(**counts):
         found = [verdict for verdict, count in counts.items() for _ in range(count)]
@@ -51,8 +58,9 @@ def test_a_run_fails_for_one_failure_or_too_many_refusals():
 
 
 def test_every_value_of_every_habit_occurs():
-    programs = runner.choose(300, seed=0)
-    assert programs[-1] == compose(299, ENTRIES[-1])
+    programs = runner.choose(600, seed=0)
+    assert programs[-1] == compose(599, ENTRIES[-1])
     for field in dataclasses.fields(Program):
-        found = {getattr(program, field.name) for program in programs}
+        name = "compressor" if field.name == "lossy" else field.name
+        found = {getattr(program, name) for program in programs}
         assert found >= set(field.metadata.get("others", ())), field.name

@@ -6,10 +6,11 @@ import io
 
 import torch
 
+from . import detours
 from .model import Holder, Net, batch, layer
 from .optimizers import Accumulating, added_group, inner, make_optimizers, make_schedule
 
-OVERFLOW_STEP = 1
+OVERFLOW_STEP, SPIKE_STEP = 1, 2
 
 
 def local(tensor):
@@ -31,6 +32,8 @@ class Training:
         self.initial = {}  # weights after the set-up
         self.observed = {}  # what the program computes beside its weights
         self.hook_calls = 0
+        self.averages = {}  # of the weights, for detours.evaluate_averages()
+        self.earlier = None  # a finished Training that the program still holds
 
     # ---- set-up ----
 
@@ -50,9 +53,12 @@ class Training:
             self.scaler = torch.amp.GradScaler(self.device.type, 256.0, growth_interval=2)
         self._wrap()
         self._make_optimizers()
+        freezes = program.change == ("freeze" if changed else "thaw")
+        if freezes and program.sharded:  # compress() packs what the launcher will find trainable
+            self._freeze(True)
         self.entry.connect(self)
         self._attach_optimizers()
-        if program.change == ("freeze" if changed else "thaw"):
+        if freezes:
             self._freeze(True)
 
     def _wrap(self):
@@ -69,6 +75,7 @@ class Training:
 
     def _attach_optimizers(self):
         self.entry.attach(self)
+        self.compiled_steps = {}
         first = inner(self.optimizers[0])
         if not self.program.schedule_first:
             self.schedule = make_schedule(self.program, first)
@@ -101,26 +108,26 @@ class Training:
             self._make_optimizers()
             self._attach_optimizers()
         if change in ("unfreeze", "add") and self.entry.has_fixed_parameters:
-            state = self.entry.state_dict(self)
+            state = self.entry.state_dict(self) if self.entry.carries_state else None
             self._wrap()
             self.entry.connect(self)
             self.entry.attach(self)
             self.entry.load_state_dict(self, state)
 
-    def _parts(self):
+    def parts(self):
         return [part for part in (self.net, *self.optimizers, self.schedule, self.scaler) if part]
 
     def _resume(self):
         """Saves all, and goes on with new objects, as a new job would."""
-        saved = [part.state_dict() for part in self._parts()], self.entry.state_dict(self)
-        if self.program.entry == "fsdp":
+        saved = [part.state_dict() for part in self.parts()], self.entry.state_dict(self)
+        if self.program.is_fsdp:
             states, own = copy.deepcopy(saved)
         else:
             file = io.BytesIO()
             torch.save(saved, file)
             states, own = torch.load(io.BytesIO(file.getvalue()), weights_only=False)
         self._build(resuming=True)
-        for part, state in zip(self._parts(), states):
+        for part, state in zip(self.parts(), states):
             part.load_state_dict(state)
         self.entry.load_state_dict(self, own)
 
@@ -134,6 +141,29 @@ class Training:
         self.entry.after_evaluation(self)
 
     # ---- a step ----
+
+    @property
+    def turn(self):
+        """Which half of the optimizers steps."""
+        return self.step % 2 if self.program.toggled else 0
+
+    @property
+    def stepping(self):
+        return self.optimizers[self.turn :: 2] if self.program.toggled else self.optimizers
+
+    def resting_parameters(self):
+        resting = [one for one in self.optimizers if one not in self.stepping]
+        return [p for one in resting for group in one.param_groups for p in group["params"]]
+
+    @contextlib.contextmanager
+    def _toggled(self):
+        """As Lightning's toggle_optimizer()."""
+        resting = self.resting_parameters()
+        for parameter in resting:
+            parameter.requires_grad_(False)
+        yield
+        for parameter in resting:
+            parameter.requires_grad_(True)
 
     def _zero_grad(self):
         if self.program.zero_grad == "model":
@@ -149,12 +179,15 @@ class Training:
         if program.autocast:
             precision = torch.autocast(self.device.type, getattr(torch, program.autocast))
         with precision:
-            output = self.model(*arguments)
+            output = (self.net if program.flags == "manual_backward" else self.model)(*arguments)
         loss = (output - target).square().mean() / program.passes
         scaled = self.scaler.scale(loss) if self.scaler else loss
+        if program.spike and self.step == SPIKE_STEP:
+            scaled = scaled * 32
         overflows = {"all_overflow": True, "one_overflows": self.rank == 1}.get(program.scaler)
         if overflows and self.step == OVERFLOW_STEP:
             scaled = scaled * float("inf")
+        self.entry.before_backward(self, scaled)
         scaled.backward()
         return loss.detach()
 
@@ -179,13 +212,14 @@ class Training:
         self.entry.after_backward(self)
         dense = [p for name, p in self.net.named_parameters() if name != "table.weight"]
         if program.clip and self.scaler:
-            for optimizer in self.optimizers:
+            for optimizer in self.stepping:
                 self.scaler.unscale_(optimizer)
         if program.clip == "norm":
             torch.nn.utils.clip_grad_norm_(dense, 0.3)
         elif program.clip == "value":
             torch.nn.utils.clip_grad_value_(dense, 0.01, foreach=False)
-        if program.reads == "gradient_norm" and not (self.scaler and self.step == OVERFLOW_STEP):
+        overflows = self.scaler and self.step == OVERFLOW_STEP
+        if program.reads == "gradient_norm" and not overflows and self.turn == 0:
             norm = local(self.net.last.weight.grad).float().norm()
             self.observed[f"the norm of a gradient in step {self.step}"] = norm
         if program.reads == "mean_loss" or program.lbfgs:
@@ -194,30 +228,50 @@ class Training:
         self.entry.before_update(self)
         return loss
 
-    def _train_step(self):
+    def _plain_step(self, optimizer):
+        if self.program.compiled == "always" or (self.program.compiled and self.step > 0):
+            if optimizer not in self.compiled_steps:
+                step = torch.compile(lambda: optimizer.step(), backend="eager")
+                self.compiled_steps[optimizer] = step
+            self.compiled_steps[optimizer]()
+        else:
+            optimizer.step()
+
+    def _update(self):
         program = self.program
-        if program.schedule == "by_hand":
-            for group in self.optimizers[0].param_groups:
-                group["lr"] = self.optimizers[0].defaults["lr"] * 0.8**self.step
         if not program.closure:
             self._compute_gradients()
-        for optimizer in self.optimizers:
+        for optimizer in self.stepping:
             with self.entry.stepping(inner(optimizer)):
-                if program.closure and optimizer is self.optimizers[0]:
+                if program.closure and optimizer is self.stepping[0]:
                     loss = optimizer.step(self._compute_gradients)
                     self.observed[f"what step {self.step} has returned"] = loss
                 elif self.scaler:
                     self.scaler.step(optimizer)
                 else:
-                    optimizer.step()
+                    self._plain_step(optimizer)
             self.stepped = True
         if self.scaler:
             self.scaler.update()
         self.entry.after_update(self)
-        if self.schedule:
-            self.schedule.step()
         if program.zero_grad == "after":
             self._zero_grad()
+
+    def update(self):
+        """A step without its schedule."""
+        with self._toggled():
+            if self.program.alone and self.step == self.program.alone_at:
+                detours.run_alone(self)
+            self.entry.run_step(self, self._update)
+
+    def _train_step(self):
+        program = self.program
+        if program.schedule == "by_hand":
+            for group in self.optimizers[0].param_groups:
+                group["lr"] = self.optimizers[0].defaults["lr"] * 0.8**self.step
+        self.update()
+        if self.schedule:
+            self.schedule.step()
         if program.reads == "weight_average":
             average = self.observed.get("the average of a weight", 0)
             self.observed["the average of a weight"] = (average + local(self.net.first.weight)) / 2
@@ -228,6 +282,8 @@ class Training:
     def run(self):
         """Returns the weights at the end, and all else that the program has seen."""
         program = self.program
+        if program.earlier_model:
+            detours.train_an_earlier_model(self)
         self._build()
         self.initial = self.weights()
         self.started = True
@@ -236,6 +292,8 @@ class Training:
         short = program.uneven and self.rank == program.ranks - 1
         with self.entry.loop(self):
             for self.step in range(program.steps - 2 if short else program.steps):
+                if self.step == program.closes_at:
+                    self.entry.close(self)
                 if program.restore == "resume" and self.step == program.restore_at:
                     self._resume()
                 if self.step == program.change_at:
@@ -247,6 +305,7 @@ class Training:
                         self.initial = self.weights()
                 if program.evaluate and self.step % 2 == 0:
                     self._evaluate()
+                detours.between_steps(self)
                 self._train_step()
         self.entry.finish(self)
         weights = self.weights()

@@ -15,7 +15,7 @@ import torch.distributed as dist
 
 from . import oracle
 from .entries import PRODUCTS
-from .references import REFERENCES
+from .references import reference_of
 from .training import Training
 
 CPU = torch.device("cpu")
@@ -43,7 +43,7 @@ class Worker:
         self.rank, self.limit, self.products = rank, limit, products
         self.journal = os.open(f"{folder}/{rank.rank}.journal", os.O_WRONLY | os.O_CREAT)
         self.store = dist.FileStore(f"{folder}/store", rank.size)
-        self.groups = {"gloo": None, "tersum": dist.new_group(backend="tersum")}
+        self.groups = {"gloo": None}
         self.stage = self.training = None
 
     def write(self, index, **record):
@@ -58,24 +58,46 @@ class Worker:
     def reference(self, index, program, reading):
         self.begin(index, "reference")
         device = self.rank.device
-        if program.entry == "fsdp" or device.type != "cuda":
+        if program.is_fsdp or device.type != "cuda":
             device = CPU  # Gloo does not take the device
-        entry = REFERENCES[program.entry](program, self.rank.rank, device, None, reading)
+        entry = reference_of(program)(program, self.rank.rank, device, None, reading)
         training = Training(program, entry)
         return training.run(), training.initial
 
+    def product(self, index, program, name):
+        self.begin(index, "product")
+        group = self.groups[program.group]
+        entry = self.products[name](program, self.rank.rank, self.rank.device, group)
+        self.training = Training(program, entry)
+        with entry.process():
+            return self.training.run()
+
+    def judge_lossy(self, index, program, initial):
+        """compress() and the launcher give the same bits, though only one makes the detours."""
+        results = []
+        for way, name in ("compress", "lossy"), ("launcher", "launcher"):
+            own = program if way == program.detours_in else program.without_detours()
+            weights, observed = self.product(index, own, name)
+            results.append((weights, {k: v for k, v in observed.items() if "detour" not in k}))
+            if apart := not program.is_fsdp and _differing_replica(weights):
+                return "wrong", f"with {way} the ranks end with different values of {apart}"
+        if not all(_of_all_ranks(oracle.is_finite(results[0]))):
+            return "wrong", "the result of compress() is not finite"
+        for rank, reason in enumerate(_of_all_ranks(oracle.difference(*results, initial, 0.0))):
+            if reason:
+                return "wrong", f"rank {rank}: between compress() and the launcher, {reason}"
+        return "equal", "the same bits"
+
     def judge(self, index, program):
         """The verdict on a program that no rank ends with an error, and its reason."""
-        readings = REFERENCES[program.entry].readings
+        readings = reference_of(program).readings
         expected, initial = self.reference(index, program, readings[0])
         if not all(_of_all_ranks(oracle.is_finite(expected))):
             return "invalid", "the reference is not finite"
-        self.begin(index, "product")
-        group = self.groups[program.group]
-        entry = self.products[program.entry](program, self.rank.rank, self.rank.device, group)
-        self.training = Training(program, entry)
-        result = self.training.run()
-        apart = program.entry != "fsdp" and _differing_replica(result[0])
+        if program.entry == "lossy":
+            return self.judge_lossy(index, program, initial)
+        result = self.product(index, program, program.entry)
+        apart = not program.is_fsdp and _differing_replica(result[0])
         share = oracle.tolerance(program, self.rank.device)
         if (program.entry, program.scaler) == ("sync", "one_overflows"):
             share = 1.0  # it is open whether the others skip the step, too: ranks must only agree
@@ -127,10 +149,14 @@ class Worker:
         return all(self.store.get(key).decode() == reason for key in keys)
 
     def run(self, programs):
+        if any(program.group == "tersum" for _, program in programs):
+            self.groups["tersum"] = dist.new_group(backend="tersum")
         for index, program in programs:
             try:
                 verdict, reason = self.judge(index, program)
                 self.training = None
+                if program.compiled:
+                    torch.compiler.reset()
                 gc.collect()  # a crash in a destructor is this program's
                 self.write(index, verdict=verdict, reason=reason)
             except Exception as error:

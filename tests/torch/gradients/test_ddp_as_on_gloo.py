@@ -9,6 +9,7 @@ import tersum.torch as tt
 import torch
 import torch.distributed as dist
 from small_models import Branch, Side, as_on_gloo, flat, mlp, pickled, sgd
+from tersum.torch._gradients.exchange import Choice, Declared, Exchange
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -181,25 +182,24 @@ def test_copies_are_plain_and_nothing_keeps_a_model_alive(job):
 
 def wrong_tensors(rank):
     backend = tt._groups.backend_of()
-    declared = [("weight", (2, 4), torch.float32, 0, -1)]
-    exchange = tt._extension.Exchange(backend, declared, rank.device, "none", "", False, 0.0)
+    exchange = Exchange(backend, Choice("none", ""), rank.device)
+    exchange.plan([Declared("weight", (2, 4), torch.float32, 0)])
     good, freed = (torch.full((8,), float(rank.rank), device=rank.device) for _ in range(2))
     freed.untyped_storage().resize_(0)
     for indices, tensors, words in (
         ([0], [good[:7]], "weight has 7 elements"),
-        ([0], [good.double()], "weight is Double"),
+        ([0], [good.double()], "of torch.float64"),
         ([0], [good.repeat(2)[::2]], "not a dense, contiguous"),
-        ([0], [good.to("meta")], "is on meta"),
+        ([0], [good.to("meta")], "on meta"),
         ([0], [freed], "no memory"),
-        ([1], [good], "no gradient 1"),
-        ([0, 0], [good], "2 indices"),
-        ([0], [good.cpu().to_sparse()], "weight is (not a dense|on cpu)"),
+        ([0, 0], [good], "shorter"),
+        ([0], [good.cpu().to_sparse()], "weight is not a dense|on cpu"),
     ):
         with pytest.raises(ValueError, match=words):
-            exchange.submit(indices, tensors, good)
+            exchange.submit(indices, tensors)
     with pytest.raises(ValueError, match="uint8"):
         exchange.load([good])
-    exchange.submit([0], [good], good).wait()
+    exchange.submit([0], [good]).wait()
     assert good.tolist() == [0.5] * 8
 
 

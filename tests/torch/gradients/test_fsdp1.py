@@ -198,7 +198,7 @@ def refusals(rank):
     model = wrap(side, mlp())
     with pytest.raises(ValueError, match="takes no clip="):
         tersum.torch.compress(model, clip=1.0)
-    with pytest.raises(ValueError, match="weights= is for models of fully_shard"):
+    with pytest.raises(ValueError, match=r"fully_shard\(\): a Fully.* takes .delta"):
         tersum.torch.compress(model, weights="qint:bits=8")
     with pytest.raises(ValueError, match='weights="nonsense"'):
         tersum.torch.compress(side.shard(mlp()), weights="nonsense")

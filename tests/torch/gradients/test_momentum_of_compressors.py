@@ -7,6 +7,7 @@ import pytest
 import tersum.torch as tt
 import torch
 from small_models import Side, Sums, as_on_gloo, flat, mlp, sgd
+from tersum import _momentum
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
 HABITS = [
@@ -122,3 +123,37 @@ def learning(rank):
 
 def test_accumulation_without_no_sync_leaves_the_momentum_to_the_optimizer(job):
     job(learning)
+
+
+def in_a_cycle(rank):
+    def trained(schedule_first, follow):
+        model = Side(rank).ddp(mlp())
+        optimizer = sgd(model, momentum=0.5)
+        if schedule_first:
+            torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, 10)
+        tt.compress(model, "", {"*": "topk:ratio=0.01+ef"}, optimizer=optimizer, follow=follow)
+        if not schedule_first:
+            torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, 10)
+        for step in range(4):
+            optimizer.zero_grad()
+            model(torch.arange(48.0, device=rank.device).sin() + step).square().sum().backward()
+            optimizer.step()
+        return flat(model.parameters())
+
+    assert torch.equal(trained(False, True), trained(True, True))
+    assert not torch.equal(trained(False, False), trained(True, False))
+
+
+def test_a_cycle_may_be_made_before_or_after_compress(job):
+    job(in_a_cycle)
+
+
+def test_a_job_that_resumes_in_a_cycle_takes_the_momentum_with_which_it_began():
+    optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], 0.1, 0.9)
+    schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, 10, max_momentum=0.95)
+    optimizer.step()
+    schedule.step()
+    assert optimizer.param_groups[0]["momentum"] < 0.95
+    assert _momentum.momentum_of(optimizer) == 0.95
+    momenta = dict.fromkeys(optimizer.param_groups[0]["params"], 0.95)
+    assert _momentum.momenta_to_undo(optimizer, momenta) == momenta

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from small_models import Branch, Side, mlp, sgd
 from tersum import _torch_private
-from tersum.torch import _extension
+from tersum.torch._backend import extension
 from torch.utils.flop_counter import FlopCounterMode
 
 
@@ -22,7 +22,7 @@ def test_untested_releases_get_a_warning():
 
 def groups(_):
     dist.set_debug_level(dist.DebugLevel.DETAIL)
-    assert isinstance(_torch_private.backends_of(dist.new_group())[0], _extension.Backend)
+    assert isinstance(_torch_private.backends_of(dist.new_group())[0], extension.Backend)
     timeout = dist.distributed_c10d.timedelta(seconds=77)
     assert _torch_private.timeout_of(dist.new_group(backend="gloo", timeout=timeout)) == 77
 
@@ -79,7 +79,8 @@ def sharded(rank):
     model.set_custom_reduce_scatter(Watching())
     side.loss(model, 0).backward()
     assert seen == [[0, 1, 4, 5]]
-    assert unit.being_reduced() is None
+    with pytest.raises(RuntimeError, match="release of PyTorch"):
+        unit.being_reduced()
     assert unit.sizes == [1152, 24, 1152, 24, 96, 2, 1152, 24]
     assert unit.trainable() == [0, 1, 4, 5, 6, 7]
     assert (unit.dtype_of(0), unit.divide_factor()) == (torch.float32, 2.0)
@@ -90,7 +91,8 @@ def sharded(rank):
     model.set_gradient_divide_factor(None)
     assert unit.divisors(torch.float32, 4, 2) == (4, 2, 1)
     assert unit.divisors(torch.float16, 4, 2) == (1, 1, 2)  # and by 4 before the collectives
-    assert unit.being_gathered() == []
+    with pytest.raises(RuntimeError, match="release of PyTorch"):
+        unit.being_gathered()
     assert not unit.reads_gradients_at_once()
     bias = model.body[4].bias
     before = bias.grad.to_local().clone()

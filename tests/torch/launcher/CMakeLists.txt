@@ -1,1 +1,2 @@
-tersum_pytest(torch.launcher .)
+tersum_pytest(torch.launcher . LONG
+  SOAK "compress_alike or a_rank_that_fails or without_a_compiler or test_clipping or test_habits or presets_of_sync or suggests_delta")

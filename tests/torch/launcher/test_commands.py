@@ -61,10 +61,8 @@ def test_a_program_stays_the_main_module_and_gets_its_local_rank(tmp_path, monke
 def test_checkpoints_do_not_write_over_the_metrics_of_the_gradients(tmp_path):
     metrics = tmp_path / "metrics"
     launch(LOOP, tmp_path, compressor="preset:small", metrics=str(metrics))
-    assert sorted(path.name for path in metrics.glob("*rank-0.prom")) == [
-        "tersum-default-checkpoints_0-from-0-rank-0.prom",
-        "tersum-default-rank-0.prom",
-    ]
+    (file,) = metrics.glob("*rank-0.prom")
+    assert file.name == "tersum-default-rank-0.prom"
 
 
 def test_a_rank_that_fails_does_not_wait_for_a_checkpoint(tmp_path):

@@ -170,3 +170,13 @@ def test_a_compressor_replaces_pytorchs_own_hook(tmp_path):
 def test_a_wrong_variable_is_refused(tmp_path, variables, words):
     with pytest.raises(AssertionError, match=words):
         launch(LOOP, tmp_path, **variables)
+
+
+@pytest.mark.parametrize("kind", ["fully_shard", "fsdp1"])
+def test_the_last_line_suggests_delta_which_changes_no_bit(tmp_path, kind):
+    run = functools.partial(launch, LOOP, tmp_path, "--sharded", kind, compressor=SMALL)
+    dense, delta = run(emulate="100gbit"), run(emulate="100gbit", torch_weights="delta")
+    assert "were weights: TERSUM_TORCH_WEIGHTS=delta" in dense.output
+    assert "were weights" not in delta.output
+    assert delta.hashes == dense.hashes
+    assert reported_bytes(delta.output) < reported_bytes(dense.output)

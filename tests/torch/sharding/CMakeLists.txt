@@ -1,2 +1,2 @@
 # fully_shard(): HSDP, overlap, other meshes, sync() between replicas, quantised weights.
-tersum_pytest(torch.sharding .)
+tersum_pytest(torch.sharding . LONG)

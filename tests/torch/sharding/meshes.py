@@ -1,7 +1,6 @@
 """Meshes, and small models whose parameters no number of shards divides."""
 
 import functools
-import gc
 import io
 import os
 
@@ -15,7 +14,6 @@ from torch.distributed.fsdp import fully_shard
 @functools.cache
 def mesh_of(device_type, shape, backend=None):
     """With one number a mesh of shards; with two, of replicas and shards."""
-    gc.freeze()  # or each collection in a forked rank copies all of PyTorch's objects
     if device_type != "cpu":
         os.environ["LOCAL_RANK"] = str(torch.accelerator.current_device_index())
     names = ("replicate", "shard")[-len(shape) :]

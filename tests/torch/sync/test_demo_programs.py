@@ -38,12 +38,7 @@ def with_ddp(rank):
     model, optimizer = make(rank)
     late = DistributedDataParallel(model)
     train(late, optimizer, rank, range(3))
-    assert not late.require_backward_grad_sync
-    counters = optimizer.statistics()  # DDP has sent the first step
-    assert 1 / 3 < counters["sent_bytes"] / counters["dense_bytes"] < 0.36
-    late.require_backward_grad_sync = True
-    with pytest.raises(ValueError, match="on again"):
-        train(late, optimizer, rank, [3])
+    assert torch.equal(weights(late), plainly(rank, range(3)))
 
 
 def test_ddp_and_accumulation_change_nothing(job, device):

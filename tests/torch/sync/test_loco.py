@@ -115,6 +115,18 @@ def test_muon_beside_adamw_takes_rules_for_both(job, capfd):
     assert "matches no" not in capfd.readouterr().err
 
 
+def with_momentum_twice(rank):
+    for method in "bsp|dgc", "diloco|dgc", "diloco:outer=sgd|dgc", "diloco|topk+ef", "bsp|topk+ef":
+        model = torch.nn.Linear(512, 512, device=rank.device)
+        tt.sync(model, torch.optim.SGD(model.parameters(), momentum=0.9), method).close()
+
+
+def test_a_compressor_with_a_second_momentum_gets_a_warning(job, capfd):
+    job(with_momentum_twice)
+    said = capfd.readouterr().err
+    assert (said.count("SGD with momentum=0"), said.count("outer=sgd")) == (1, 1)
+
+
 def savings(rank):
     for method, least in ("preset:hundredth", 100), ("preset:thousandth", 1000):
         model = torch.nn.Linear(512, 512, device=rank.device)
@@ -160,7 +172,7 @@ def in_wrong_memory(rank):
         arrays = {str(one): (array_of(torch.ones(8, device=one)), None) for one in devices}
         ModelSync(world, arrays, method)
 
-    world = tersum.Communicator.beside(tt._extension.communicator_of(backend_of()))
+    world = backend_of().split()
     with pytest.raises(tersum.InvalidArgument, match="add offload=outer"):
         create("diloco", rank.device)
     with pytest.raises(tersum.InvalidArgument, match="all on one GPU"):

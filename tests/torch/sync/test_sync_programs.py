@@ -310,9 +310,9 @@ def in_ddp(rank):
     model = mlp(rank.device)
     optimizer = sgd(model)
     tt.sync(model, optimizer, "local:steps=4")
-    with pytest.raises(ValueError, match="after the model is wrapped"):
-        train(DistributedDataParallel(model), optimizer, rank.rank, [0])
-    return results
+    late = DistributedDataParallel(model)
+    late.register_comm_hook(None, count)
+    return [*results, train(late, optimizer, rank.rank, range(8))]
 
 
 def test_the_exchange_of_ddp_is_turned_off(job):

@@ -3,7 +3,7 @@
 import warnings
 
 import torch
-from tersum import _torch_private
+from tersum import _patches, _torch_private
 from tersum._tensors import guard, release
 
 
@@ -46,11 +46,25 @@ def test_a_step_that_runs_hooks_gets_no_more():
     assert Own.step is step
 
 
-def test_a_scaler_asks_before_it_steps(monkeypatch):
-    kind = torch.amp.GradScaler
-    monkeypatch.setattr(kind, "_maybe_opt_step", kind._maybe_opt_step)
-    seen = []
-    _torch_private.before_scaled_steps(lambda optimizer, overflow: seen.append(overflow()) or True)
+def test_steps_with_hooks_are_counted_along_the_bases():
+    class Base(torch.optim.Optimizer):
+        def step(self):
+            pass
+
+    class Own(Base):
+        def step(self):
+            return super().step()
+
+    Own([torch.ones(1, requires_grad=True)], {})
+    assert _torch_private.steps_with_hooks(Own) == 1
+    Base([torch.ones(1, requires_grad=True)], {})
+    assert _torch_private.steps_with_hooks(Own) == 2
+
+
+def test_a_scaler_asks_before_it_steps(request):
+    kind, seen = torch.amp.GradScaler, []
+    patch = _patches.SCALED_STEP
+    request.addfinalizer(patch.add(lambda optimizer, overflow: seen.append(overflow()) or True))
     x, scaler = torch.ones(1, requires_grad=True), kind("cpu", 4.0)
     optimizer = torch.optim.SGD([x], lr=1)
     for factor in 1, torch.inf:

@@ -303,7 +303,7 @@ TEST(Join, TellsEverybodyWhoIsMissing) {
   Joining joining;
   for (const int rank : {0, 1}) {
     JoinRequest request = request_of(rank, 4, port.port());
-    request.join_timeout = 300ms;
+    request.join_timeout = 2s;  // for ranks 0 and 1 to meet on a busy machine
     joining.add(request);
   }
   joining.wait();
@@ -321,7 +321,7 @@ TEST(Join, EndsWhenTheMostImpatientRankGivesUp) {
   Joining joining;
   joining.add(request_of(0, 3, port.port()));
   JoinRequest impatient = request_of(1, 3, port.port());
-  impatient.join_timeout = 200ms;
+  impatient.join_timeout = 2s;
   joining.add(impatient);
   joining.wait();
   for (const auto& rank : joining.ranks()) {

@@ -22,7 +22,7 @@ class Block(nn.Module):
 
     def forward(self, x):
         query, key, value = self.mix(self.norm(x)).chunk(3, -1)
-        scores = query @ key.mT / 16 + torch.full((x.shape[1],) * 2, -1e9).triu(1).to(x.device)
+        scores = query @ key.mT / 16 + torch.full((x.shape[1],) * 2, -1e9).triu(1).to(x)
         x = x + scores.softmax(-1) @ value
         return x + self.down(self.up(x).relu())
 
@@ -52,6 +52,7 @@ def batch(number, size=2):
 def write_result(folder, model, **more):
     """A hash of this rank's weights."""
     local = [p.to_local() if hasattr(p, "to_local") else p for p in model.parameters()]
+    local = [getattr(p, "ds_tensor", p) for p in local]  # of ZeRO 3
     flat = torch.cat([p.detach().cpu().float().flatten() for p in local])
     result = {"hash": hashlib.sha1(flat.numpy().tobytes()).hexdigest(), **more}
     rank = os.environ.get("RANK", os.environ.get("LOCAL_RANK", "0"))

@@ -1,0 +1,28 @@
+"""As test_old_trainings.py, for what needs frameworks. scripts/test_frameworks.sh runs it."""
+
+import importlib.util
+import json
+
+import interface
+import pytest
+from compatibility_support import HERE
+from training_jobs import JOBS, cases, check
+
+
+def need(*packages):
+    for package in packages:
+        if importlib.util.find_spec(package) is None:
+            pytest.skip(f"{package} is not installed")
+
+
+@pytest.mark.parametrize(("job", "program", "resumes"), cases(with_frameworks=True))
+def test_it_gives_the_recorded_weights(job, program, resumes):
+    need(*JOBS[job].needs)
+    check("f07fd35", job, program, resumes)
+
+
+@pytest.mark.parametrize("module", interface.ADAPTERS)
+def test_an_adapter_keeps_its_functions_classes_and_arguments(module):
+    need(module.removeprefix("tersum."))
+    offered = json.loads((HERE / "interface-f07fd35.json").read_text())
+    assert interface.broken_names(offered, [module]) == {}

@@ -1,0 +1,162 @@
+"""Runs the programs of `trainings/`, many in one job.
+
+usage: training_jobs.py COMMIT [JOB...]     records them into stored/trainings/COMMIT.zip
+
+To record, that commit's package and tests/ must be on PYTHONPATH, and the frameworks installed.
+"""
+
+import ast
+import dataclasses
+import functools
+import gc
+import importlib
+import os
+import sys
+import tempfile
+import traceback
+import zipfile
+from pathlib import Path
+
+import rank_processes
+import torch
+import torch.distributed as dist
+from compatibility_support import HERE
+from trainings.common import SIGN, TOPK, Run
+
+FRAMEWORKS = ("accelerate", "deepspeed", "lightning", "transformers")
+# Files that the frameworks write, and can resume without
+NOT_KEPT = ("checkpoint-10/*", "rng_state*", "random_states*", "training_args.bin", "*.py")
+
+
+@dataclasses.dataclass
+class Job:
+    module: str
+    only: tuple = ()  # names of programs; by default all
+    launcher: dict = dataclasses.field(default_factory=dict)  # its variables, if it is used
+    hosts: str = "ab"
+    backend: object = "gloo"
+    needs: tuple = ()
+    saves: bool = True
+    since: str = "f07fd35"  # the first archive that has it
+
+    def programs(self):
+        source = ast.parse((HERE / f"trainings/{self.module}.py").read_text())
+        names = [node.name for node in source.body if isinstance(node, ast.FunctionDef)]
+        if self.module == "frameworks":
+            names = [name for name in names if name.endswith("_unchanged") == bool(self.launcher)]
+        return list(self.only) or [name for name in names if not name.startswith("_")]
+
+
+DILOCO = {"TERSUM_TORCH_SYNC": f"diloco:steps=3,min_bytes=512|{TOPK}"}
+OVERLAP = {"TERSUM_COMPRESSOR": SIGN, "TERSUM_TORCH_OVERLAP": "1"}
+JOBS = {
+    "plain": Job("plain"),
+    "replicas_inside_hosts": Job("hybrid", hosts="aabb"),
+    "replicas_across_hosts": Job("hybrid", ("hsdp_folder",), hosts="abcd"),
+    "launcher": Job("launched", launcher={"TERSUM_COMPRESSOR": TOPK}),
+    "launcher_overlap": Job("launched", ("rank_0_saves",), OVERLAP),
+    "launcher_diloco": Job("launched", ("each_rank_saves",), DILOCO),
+    "elastic": Job("elastic", ("compressed",), backend=None, saves=False),
+    "elastic_sync": Job("elastic", ("diloco",), backend=None, saves=False),
+    "adapters": Job("frameworks", needs=FRAMEWORKS),
+    "launcher_frameworks": Job("frameworks", (), {"TERSUM_COMPRESSOR": TOPK}, needs=FRAMEWORKS),
+    "jax": Job("with_jax", backend=None, needs=("jax", "optax")),
+    "elastic_residuals": Job("elastic_state", ("residuals",), backend=None, since="0dd7c2f"),
+    "elastic_rounds": Job("elastic_state", ("between_rounds",), backend=None, since="0dd7c2f"),
+    "elastic_shards": Job("elastic_state", ("shards_that_accumulate",), since="0dd7c2f"),
+}
+
+
+def cases(with_frameworks):
+    """Of f07fd35: (job, program, whether it resumes)"""
+    return [
+        (name, program, resumes)
+        for name, job in JOBS.items()
+        if bool(job.needs) == with_frameworks and job.since == "f07fd35"
+        for program in job.programs()
+        for resumes in (False, True)[: 1 + job.saves]
+    ]
+
+
+def _rank_main(rank, job, folder, resumes, old_numbers):
+    if job.needs:
+        os.environ.update(LOCAL_RANK=str(rank.rank), LOCAL_WORLD_SIZE=str(rank.size))
+    if job.launcher:
+        importlib.import_module("tersum.torch._launcher").install()
+    module, results = importlib.import_module(f"trainings.{job.module}"), {}
+    gc.freeze()
+    for name in job.programs():
+        (folder / name).mkdir(parents=True, exist_ok=True)
+        try:
+            run = Run(rank.rank, folder / name, resumes, old_numbers)
+            results[name] = getattr(module, name)(run)
+        except Exception:
+            results[name] = traceback.format_exc()
+        if dist.is_initialized():
+            dist.barrier()
+        gc.collect()
+    return results
+
+
+def run_job(name, folder, resumes, old_numbers):
+    """For each program, the weights or the traceback of each rank."""
+    job = JOBS[name]
+    variables = {"TERSUM_COMPRESS_MIN_BYTES": "512", "DS_ACCELERATOR": "cpu", **job.launcher}
+    results = rank_processes.run_ranks(
+        _rank_main,
+        *(job, folder / name, resumes, old_numbers),
+        hosts="aa" if job.needs else job.hosts,
+        backend=job.backend,
+        environment=variables,
+        timeout=600,
+    )
+    return {program: [own[program] for own in results] for program in job.programs()}
+
+
+@functools.cache
+def _repeated(commit, name, resumes):
+    with tempfile.TemporaryDirectory() as folder:
+        with zipfile.ZipFile(HERE / f"stored/trainings/{commit}.zip") as archive:
+            archive.extractall(folder, None if resumes else [f"{name}/weights.pt"])
+        recorded = torch.load(Path(folder, name, "weights.pt"))
+        try:
+            return run_job(name, Path(folder), resumes, {"follow": False}), recorded
+        except AssertionError as error:  # once is enough
+            return dict.fromkeys(recorded, [str(error)]), recorded
+
+
+def check(commit, name, program, resumes):
+    """Today's weights are the recorded ones. Lost state would move some by 0.01 or more."""
+    results, recorded = _repeated(commit, name, resumes)
+    errors = [result for result in results[program] if isinstance(result, str)]
+    assert not errors, "\n".join(errors)
+    torch.testing.assert_close(results[program], recorded[program], rtol=1e-5, atol=1e-5)
+
+
+def _record(name, folder):
+    whole = run_job(name, folder, False, {})
+    resumed = run_job(name, folder, True, {}) if JOBS[name].saves else whole
+    for program, weights in whole.items():
+        for result in *weights, *resumed[program]:
+            assert not isinstance(result, str), result
+        torch.testing.assert_close(resumed[program], weights, rtol=0, atol=0, msg=program)
+        if all(torch.equal(own, weights[0]) for own in weights):
+            weights[1:] = [weights[0]] * (len(weights) - 1)  # stored once
+    torch.save(whole, folder / name / "weights.pt")
+
+
+def main(commit, *names):
+    if any(JOBS[name].needs for name in names or JOBS):
+        rank_processes.preload("accelerate", "deepspeed", "lightning", "transformers.trainer")
+    with tempfile.TemporaryDirectory() as temporary:
+        folder, path = Path(temporary), HERE / f"stored/trainings/{commit}.zip"
+        for name in names or JOBS:
+            _record(name, folder)
+        with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED, compresslevel=9) as archive:
+            for file in sorted(folder.rglob("*")):
+                if file.is_file() and not any(map(file.match, NOT_KEPT)):
+                    archive.write(file, file.relative_to(folder))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,10 @@
+# One short training for each adapter; all the rest is a soak test. They skip where the frameworks are not installed.
+if(TERSUM_SANITIZE OR NOT TERSUM_TOOLS)
+  return()
+endif()
+string(JOIN " or " one_of_each test_the_adapter_does_what_the_launcher_does test_an_adapter_resumes_zero3
+  test_results_are_exact_in_place test_jax_devices.py test_training_outlives)
+tersum_pytest(frameworks ${CMAKE_CURRENT_SOURCE_DIR} ${PROJECT_SOURCE_DIR}/tests/compatibility/test_old_frameworks.py
+  SOAK "not (${one_of_each})")
+set_tests_properties(frameworks frameworks.soak PROPERTIES SKIP_RETURN_CODE 77 WORKING_DIRECTORY ${PROJECT_SOURCE_DIR})
+set_tests_properties(frameworks.soak PROPERTIES COST 500 TIMEOUT 2400)

@@ -1,0 +1,92 @@
+"""The guide's code runs, and prints what the guide says. CONTRIBUTING.md has the conventions."""
+
+import json
+import os
+import re
+import sys
+from pathlib import Path
+
+import pytest
+from compatibility.compatibility_support import BUILD, ROOT, run
+
+PAGES = {path.name: path.read_text(encoding="utf-8") for path in ROOT.glob("docs/guide/*.md")}
+FILE = re.compile(r"# (\w+\.py)\n")
+# scripts/test_frameworks.sh runs these blocks, and scripts/test_package.sh installs Tersum.
+ELSEWHERE = ("frameworks.md", "fsdp.md: Your own loop with DeepSpeed", "install.md")
+
+
+def blocks(text, language):
+    return re.findall(rf"^```{language}\n(.*?)^```", text, re.S | re.M)
+
+
+def shell(script, folder):
+    folders = [Path(sys.executable).parent, BUILD / "src/tools", os.environ["PATH"]]
+    path = os.pathsep.join(map(str, folders))
+    variables = {"PATH": path, "OMP_NUM_THREADS": 1, "CUDA_VISIBLE_DEVICES": ""}
+    return run("bash", "-eu", "-c", script, cwd=folder, **variables).stdout
+
+
+def check_the_plan(output):
+    assert re.search(r"^tersum +[\d.]+ +[\d.]+$", output, re.M), output
+    assert "TERSUM_COMPRESSOR=preset:lean" in output.splitlines()[-1]
+
+
+def check_ddp(output):
+    assert output.count(re.search(r"Each rank prints `(.*?)`", PAGES["ddp.md"])[1]) == 2, output
+
+
+def check_the_trainer(output):
+    """It has run twice, the second time from its checkpoint."""
+    assert len(re.findall(r"tersum: takes over FSDP.* with preset:lean", output)) == 2, output
+    shares = re.findall(r"in place of .* \(([\d.]+) %\)", output)
+    assert len(shares) == 2 and all(float(share) < 90 for share in shares), output
+    assert output.count("# step 6:") == 2 * output.count("# step 4:") == 4
+    weights = re.findall(r"# weights: ([0-9a-f]{16})", output)
+    assert len(weights) == 4 and sorted(weights[:2]) == sorted(weights[2:]), output
+
+
+def check_failures(output):
+    assert sorted(re.findall(r"rank (\d) of 4 ends after step 16", output)) == list("0123"), output
+
+
+CHECKS = {
+    "will-it-pay.md": check_the_plan,
+    "ddp.md": check_ddp,
+    "fsdp.md": check_the_trainer,
+    "failures.md": check_failures,
+}
+
+
+@pytest.mark.parametrize(
+    "page",
+    sorted(CHECKS.keys() | {n for n in PAGES if blocks(PAGES[n], "sh") and n not in ELSEWHERE}),
+)
+def test_the_commands_run(tmp_path, page):
+    for block in blocks(PAGES[page], "python"):
+        if file := FILE.match(block):
+            (tmp_path / file[1]).write_text(block)
+    script = "".join(blocks(PAGES[page], "sh"))
+    if page == "fsdp.md":  # as that page says for CPUs
+        script = script.replace("train.py", f"{ROOT}/bench/torch/as_on_gpus.py train.py")
+    output = shell(script, tmp_path)
+    assert output
+    if page in CHECKS:
+        CHECKS[page](output)
+
+
+def test_the_fragments_run(tmp_path):
+    sections = {}
+    for page, text in sorted(PAGES.items()):
+        for part in re.split(r"^## ", text, flags=re.M):
+            name = f"{page}: {part.splitlines()[0]}"
+            code = "".join(block for block in blocks(part, "python") if not FILE.match(block))
+            if code and not name.startswith(ELSEWHERE):
+                sections[name] = code
+    (tmp_path / "sections.json").write_text(json.dumps(sections))
+    program = Path(__file__).with_name("fragments.py")
+    output = shell(f"tersum-run -n 2 -- {sys.executable} {program} sections.json", tmp_path)
+    assert sections and all(output.count(f"ran {name}\n") == 2 for name in sections), output
+
+
+def test_the_guide_is_short():
+    assert len([word for word in " ".join(PAGES.values()).split() if word != "|"]) <= 8000

@@ -1,0 +1,92 @@
+"""scripts/test.sh, scripts/progress.sh and .ci/run, in a tree whose tools only note their calls."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+COUNTS = 'echo "${0##*/}" >> calls; echo "1 passed, 0 failed"'
+TOOLS = {
+    "bin/cmake": '[ "$3" != "${BROKEN:-}" ] || { echo "error: in $3"; exit 1; }',
+    "bin/ctest": """
+        echo "$2 ${*:11}" >> calls
+        echo '<testsuite><testcase status="run"/></testsuite>' > "${10}"
+    """,
+    "bin/python": "",
+    "bin/chrt": "",  # or the test would wait for idle cores
+    "bin/renice": "",
+    "scripts/setup.sh": "",
+    "scripts/docs.sh": COUNTS,
+    "scripts/lint.sh": COUNTS,
+    "scripts/test_package.sh": COUNTS,
+}
+QUICK, SOAK = "build/release -LE soak", "build/release -L soak"
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Returns exit status, last line, and what has been tested."""
+    for folder in "bin", "scripts", ".ci":
+        (tmp_path / folder).mkdir()
+    for name in "scripts/test.sh", "scripts/progress.sh", "scripts/count_tests.py", ".ci/run":
+        shutil.copy(ROOT / name, tmp_path / name)
+    for name, text in TOOLS.items():
+        (tmp_path / name).write_text(f"#!/usr/bin/env bash\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    (tmp_path / "calls").touch()
+    own = {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}", "TERSUM_TORCH_PYTHON": "bin/python"}
+
+    def finished(script, *words, **variables):
+        options = {"env": {**os.environ, **own, **variables}, "text": True, "timeout": 600}
+        done = subprocess.run([tmp_path / script, *words], stdout=subprocess.PIPE, **options)
+        calls = [line.strip() for line in (tmp_path / "calls").read_text().splitlines()]
+        return done.returncode, done.stdout.strip().rpartition("\n")[2], calls
+
+    return finished
+
+
+@pytest.mark.parametrize(
+    ("words", "calls"),
+    [
+        ([], [QUICK]),
+        (["--all"], ["build/release"]),
+        (["--soak"], [SOAK]),
+        (["dev", "simgpu", "--all"], ["build/dev", "build/simgpu -L choice"]),
+    ],
+)
+def test_options_choose_the_tests(run, words, calls):
+    assert run("scripts/test.sh", *words) == (0, f"{len(calls)} passed, 0 failed", calls)
+
+
+def test_a_preset_that_does_not_build_fails_and_the_others_are_tested(run):
+    assert run("scripts/test.sh", "--build", "release", "tsan", BROKEN="tsan")[::2] == (1, [])
+    found = run("scripts/test.sh", "tsan", "release", BROKEN="tsan")
+    assert found == (1, "1 passed, 1 failed", [QUICK])
+
+
+def test_ci_runs_everything_once_and_counts_a_build_that_fails_in_the_background(run):
+    status, counts, calls = run(".ci/run", BROKEN="cuda")
+    assert (status, counts) == (1, f"{len(calls)} passed, 1 failed, 0 skipped")
+    assert calls[0] == QUICK and len(set(calls)) == len(calls)
+    assert {SOAK, "docs.sh", "lint.sh", "test_package.sh"} < set(calls)
+    tested = {call.split()[0] for call in calls}
+    assert {"build/simgpu", "build/asan-ubsan", "build/tsan"} < tested
+
+
+def test_progress_names_what_is_running(tmp_path):
+    ctest = """
+        echo "tests/test_a.py::test_b" > "$PROGRESS_FOLDER/$$"
+        printf '%s\n' '    Start  7: ended' '    Start 12: torch.sync' ' 1/20 Test  #7: ended ...'
+        read -r; exit 3
+    """
+    command = ROOT / "scripts/progress.sh", tmp_path / "log", "bash", "-c", ctest
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, text=True, **pipes) as progress:
+        line = next(line for line in progress.stdout if "1 of 20" in line)
+        assert line.endswith(" s: 1 of 20; running torch.sync\n")
+        assert next(progress.stdout).strip() == "tests/test_a.py::test_b"
+        progress.communicate("\n")
+    assert progress.returncode == 3

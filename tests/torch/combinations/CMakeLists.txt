@@ -1,0 +1,2 @@
+tersum_pytest(torch.combinations . LONG)
+tersum_soak(torch.combinations)
