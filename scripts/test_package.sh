@@ -67,11 +67,11 @@ export PATH TORCH_EXTENSIONS_DIR=$build/extensions
 step tools python -m pip install scikit-build-core pytest numpy
 install=(python -m pip install -v --no-build-isolation -C "build-dir=$build/cmake")
 for option in "${options[@]}"; do install+=(-C "cmake.define.${option#-D}"); done
-cp -r tests/python tests/install/test_package.py tests/rank_processes.py tests/ports.py "$outside"
+cp -r tests/python tests/install/test_{package,ucx}.py tests/rank_processes.py tests/ports.py "$outside"
 
 echo "== pip install ."
 step installed "${install[@]}" ".[compare]"
-check installed test_package.py python
+check installed test_package.py test_ucx.py python
 
 echo "== pip install -e ."
 step editable "${install[@]}" -e ".[compare]"

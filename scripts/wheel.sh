@@ -1,23 +1,25 @@
 #!/usr/bin/env bash
-# Makes a wheel in dist/ that needs no system packages, for this machine's glibc and newer ones:
+# Makes a manylinux_2_28 wheel in dist/, for every Python and PyTorch. It needs micromamba, and no root:
 #
-#   scripts/wheel.sh                           tersum.torch is compiled where it is first imported
-#   scripts/wheel.sh --torch ~/venv/bin/python    ready for the PyTorch of this Python, too; repeatable
-#   scripts/wheel.sh -- -DTERSUM_CUDA=OFF      options for CMake
+#   scripts/wheel.sh                              the backend "tersum" is compiled where it is first used
+#   scripts/wheel.sh --torch ~/venv/bin/python    ready for this Python and its PyTorch, too; repeatable
+#   scripts/wheel.sh -- -DTERSUM_CUDA=OFF         options for CMake
 #
-# UCX comes from PyPI with it. Its GPU code serves all cards from 7.5 to 12.0, unless CUDAARCHS names fewer.
+# Its GPU code serves all cards from 7.5 to 12.0, unless CUDAARCHS names fewer. Compilers and libraries come from
+# conda-forge into build/wheel, and a later run compiles only what has changed.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-torches=() defines=()
+torches=() options=()
 while [ $# -gt 0 ]; do
   case $1 in
     --torch)
-      torches+=("${2:?wheel.sh: --torch needs a Python that has PyTorch}")
+      python=${2:?wheel.sh: --torch needs a Python that has PyTorch}
+      torches+=("$(command -v "$python" || echo "$python")")  # before PATH changes
       shift 2
       ;;
     --)
       shift
-      for option; do defines+=(-C "cmake.define.${option#-D}"); done
+      for option; do options+=("-D${option#-D}"); done
       break
       ;;
     *)
@@ -27,32 +29,89 @@ while [ $# -gt 0 ]; do
   esac
 done
 
-export CUDAARCHS=${CUDAARCHS:-all}
-scripts/setup.sh
-work=build/wheel
-rm -rf "$work"
-mkdir -p "$work" dist
-python3 -m venv "$work/tools"
-bin=$PWD/$work/tools/bin
-"$bin/pip" install -q auditwheel patchelf wheel
-PATH=$bin:$PATH
+fail() {
+  echo "wheel.sh: $*" >&2
+  exit 1
+}
 
-scripts/progress.sh "$work/build.log" pip wheel -v --no-deps -w "$work/built" "${defines[@]}" .
-grep -E "Tersum(: GPU code for| cannot build its GPU code)" "$work/build.log" || true
-auditwheel repair --exclude 'libuc*.so.0' --exclude 'libcuda.so.1' -w "$work/repaired" "$work"/built/tersum-*.whl
-wheel unpack -d "$work/unpacked" "$work"/repaired/tersum-*.whl
-package=$(echo "$work"/unpacked/tersum-*)
-
-ucx=libucx-cu12
-if command -v nvcc > /dev/null && nvcc --version | grep -q 'release 13'; then ucx=libucx-cu13; fi
-sed -i "0,/^$/s//Requires-Dist: $ucx\n/" "$package"/tersum-*.dist-info/METADATA
-for file in "$package"/tersum/lib/libtersum.so "$package"/tersum/bin/*; do
-  patchelf --set-rpath '$ORIGIN/../../tersum.libs:$ORIGIN/../../libucx/lib' "$file"
-done
+machine=$(uname -m)
+case $machine in
+  x86_64) platform=linux-64 cuda_target=x86_64-linux ;;
+  aarch64) platform=linux-aarch64 cuda_target=sbsa-linux ;;
+  *) fail "there is no CUDA for $machine. Build for this machine alone: pip install ." ;;
+esac
 for python in "${torches[@]}"; do
-  mkdir -p "$work/module"
-  LD_LIBRARY_PATH=$("$bin/pip" install -q "$ucx" && "$bin/python" -c 'import libucx; print(libucx.__path__[0])')/lib \
-    "$python" "$package/tersum/torch/_build.py" "$PWD/$work/module"
-  cp "$work"/module/_torch_*.so "$package/tersum/torch/"
+  "$python" -c 'import torch' || fail "--torch needs a Python that has PyTorch, and $python has none"
 done
-wheel pack -d dist "$package"
+
+# CUDA 12 runs on drivers from 550 on, beside any build of PyTorch. CUDA 13 would need 580.
+packages=("gxx_impl_$platform=12" "sysroot_$platform=2.28"
+  cuda-version=12.9 cuda-nvcc-impl cuda-cudart-static cuda-nvtx-dev cuda-driver-dev
+  libboost-devel=1.84 libhwy=1.2 zstd spdlog=1.15 nlohmann_json cli11 openssl=3
+  cmake ninja pkg-config ccache python=3.12 pip scikit-build-core auditwheel patchelf wheel)
+# The wheel is linked against the oldest that it may meet, and so runs with all newer ones.
+oldest_libstdcxx=libstdcxx-ng=7.5 oldest_ucx=ucx=1.13.1
+
+work=$PWD/build/wheel
+tools=$work/tools oldest=$work/oldest
+compiler=$tools/bin/$machine-conda-linux-gnu
+mkdir -p "$work" dist
+
+# is_new NAME TEXT: whether TEXT differs from what the last run has written into the file NAME.
+is_new() { [ "$(cat "$work/$1" 2> /dev/null)" != "$2" ]; }
+
+wanted="${packages[*]} $oldest_libstdcxx $oldest_ucx"
+if is_new packages.txt "$wanted"; then
+  command -v micromamba > /dev/null ||
+    fail "micromamba is not in PATH; it is one file, and needs no root. Or build for this machine alone: pip install ."
+  echo "== Fetching compilers and libraries"
+  rm -rf "$tools" "$oldest" "$work/cmake" "$work/packages.txt"
+  from=(--quiet --yes --override-channels --channel conda-forge)
+  micromamba create "${from[@]}" --prefix "$tools" "${packages[@]}"
+  micromamba create "${from[@]}" --prefix "$oldest" "$oldest_libstdcxx"
+  micromamba install "${from[@]}" --prefix "$oldest" --no-deps "$oldest_ucx"  # without its CUDA 11
+  echo "$wanted" > "$work/packages.txt"
+fi
+
+# Random123 is headers only. Debian and Ubuntu have it, and give it to any user.
+random123=$work/random123
+if [ ! -d "$random123/usr/include/Random123" ]; then
+  mkdir -p "$random123"
+  if [ -f /usr/share/doc/librandom123-dev/copyright ]; then
+    cp -r --parents /usr/share/doc/librandom123-dev/copyright /usr/include/Random123 "$random123"
+  else
+    (cd "$random123" && apt-get download -q librandom123-dev && dpkg-deb -x ./*.deb .) ||
+      fail "Random123 is missing: run apt-get update, or unpack Debian's librandom123-dev into $random123"
+  fi
+fi
+
+# What the old libstdc++ has, comes from the user's system, so a process has one runtime for exceptions and locales.
+# Only what is newer is copied in.
+mkdir -p "$work/link"
+echo "GROUP(\"$oldest/lib/libstdc++.so.6\" \"$("$compiler-g++" -print-file-name=libstdc++.a)\" -lgcc)" \
+  > "$work/link/libstdc++.so"
+
+unset CFLAGS CXXFLAGS CUDAFLAGS CPATH LIBRARY_PATH PKG_CONFIG_PATH CUDA_PATH
+export CC=$compiler-gcc CXX=$compiler-g++ CUDAHOSTCXX=$compiler-g++ CUDAARCHS=${CUDAARCHS:-all}
+export LDFLAGS="-L$work/link -Wl,--as-needed,--allow-shlib-undefined" PKG_CONFIG_LIBDIR=$tools/lib/pkgconfig
+options=(-DTERSUM_CUDA=ON -DTERSUM_SPDLOG_HEADER_ONLY=ON
+  "-DCMAKE_PREFIX_PATH=$tools" -DCMAKE_FIND_USE_CMAKE_SYSTEM_PATH=OFF "-Ducx_ROOT=$oldest"
+  "-DCUDAToolkit_ROOT=$tools/targets/$cuda_target" "-DCMAKE_CUDA_COMPILER=$tools/bin/nvcc" -DCUDAToolkit_rt_LIBRARY=rt
+  "-DCMAKE_CUDA_FLAGS=-Xfatbin=-compress-all --compress-mode=size"
+  "-DRANDOM123_INCLUDE_DIR=$random123/usr/include" "${options[@]}")
+if is_new options.txt "$CUDAARCHS ${options[*]}"; then  # CMake would remember the old ones
+  rm -rf "$work/cmake"
+  echo "$CUDAARCHS ${options[*]}" > "$work/options.txt"
+fi
+
+echo "== Building"
+rm -rf "$work/built" "$work/modules"
+if ! PATH=$tools/bin:$PATH scripts/progress.sh "$work/build.log" pip wheel -v --no-deps --no-build-isolation \
+  -w "$work/built" -C "build-dir=$work/cmake" "${options[@]/#/-Ccmake.args=}" .; then
+  tail -n 30 "$work/build.log" >&2
+  fail "the build has failed; all that it said is in $work/build.log"
+fi
+grep -E "Tersum(: GPU code for| is built without GPU code)" "$work/build.log" || true
+
+echo "== Packing"
+PATH=$tools/bin:$PATH "$tools/bin/python" -B scripts/wheel/pack.py "$work" dist "${torches[@]}"
