@@ -161,8 +161,9 @@ const std::map<std::string, std::function<int()>> kWays{
          return 1;
        }
        try {
-         for (;;) sum().wait();
-       } catch (const Error&) {
+         never().wait();  // a collective would fail earlier, as soon as the group has gone
+       } catch (const Error& error) {
+         if (error.status().code() != Code::PeerLost) say(error.status().to_string());
          ::kill(pids[0], SIGUSR1);
        }
        while (::kill(pids[0], 0) == 0) ::usleep(1000);
