@@ -3,7 +3,7 @@
 import pytest
 from training_jobs import JOBS, check
 
-COMMIT = "0dd7c2f"
+COMMIT = "23b371c"
 
 
 @pytest.mark.parametrize("job", [name for name, job in JOBS.items() if job.since == COMMIT])

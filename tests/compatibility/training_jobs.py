@@ -61,9 +61,9 @@ JOBS = {
     "adapters": Job("frameworks", needs=FRAMEWORKS),
     "launcher_frameworks": Job("frameworks", (), {"TERSUM_COMPRESSOR": TOPK}, needs=FRAMEWORKS),
     "jax": Job("with_jax", backend=None, needs=("jax", "optax")),
-    "elastic_residuals": Job("elastic_state", ("residuals",), backend=None, since="0dd7c2f"),
-    "elastic_rounds": Job("elastic_state", ("between_rounds",), backend=None, since="0dd7c2f"),
-    "elastic_shards": Job("elastic_state", ("shards_that_accumulate",), since="0dd7c2f"),
+    "elastic_residuals": Job("elastic_state", ("residuals",), backend=None, since="23b371c"),
+    "elastic_rounds": Job("elastic_state", ("between_rounds",), backend=None, since="23b371c"),
+    "elastic_shards": Job("elastic_state", ("shards_that_accumulate",), since="23b371c"),
 }
 
 
