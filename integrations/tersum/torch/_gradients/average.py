@@ -66,7 +66,8 @@ class Average:
         self.exchange = exchange
         self.lengths: Lengths | None = None  # of this step, if somebody wants them
         self._names = names
-        self._momentum = _common_momentum(optimizers, list(dtypes))
+        self._offered = _common_momentum(optimizers, list(dtypes))
+        self.has_left_momentum = False
         self._declared: list[Declared] = []
         self._arrivals: list[Arrival] = []
         self._submitted: set[int] = set()
@@ -83,6 +84,10 @@ class Average:
             undone = _momentum.momenta_to_undo(optimizer, undone)
         self._left_to_compressor = {names[p] for p in dtypes if momenta[p] and p not in undone}
         self._velocities = self._make_velocities()
+
+    @property
+    def _momentum(self) -> float:
+        return 0.0 if self.has_left_momentum else self._offered
 
     def _plan(self, dtypes: Mapping[Tensor, torch.dtype], places: Mapping[Tensor, int]) -> None:
         parameters = [parameter for parameter in self._names if parameter in dtypes]
@@ -114,8 +119,8 @@ class Average:
     def follow_cycle(self, optimizers: Sequence[Optimizer]) -> None:
         """Before plan(). OneCycleLR or CyclicLR may have set another momentum by now."""
         groups = [group for optimizer in optimizers for group in optimizer.param_groups]
-        if self._momentum and any("max_momentum" in group for group in groups):
-            self._momentum = _common_momentum(optimizers, list(self.index)) or self._momentum
+        if self._offered and any("max_momentum" in group for group in groups):
+            self._offered = _common_momentum(optimizers, list(self.index)) or self._offered
 
     def plan(self, dtypes: Mapping[Tensor, torch.dtype], places: Mapping[Tensor, int]) -> None:
         """Replaces the provisional plan, before the first submit(). Collective."""
@@ -128,13 +133,12 @@ class Average:
         taken = self._velocities.last if self._momentum else {}
         return [parameter for parameter in self.index if self._names[parameter] in taken]
 
-    def leave_momentum(self) -> None:
-        """Starts anew, with the momentum that specs name and no other. Collective."""
-        self._momentum = 0.0
-        self.reset()
+    def reset(self, leaves_momentum: bool) -> None:
+        """Drops residuals and velocities. Collective.
 
-    def reset(self) -> None:
-        """Drops residuals and velocities. Collective."""
+        leaves_momentum: from now on compressors apply the momentum that specs name, and no other.
+        """
+        self.has_left_momentum = leaves_momentum
         self.exchange.forget()
         self.exchange.plan([])
         self.exchange.plan(self._declared, momentum=self._momentum)

@@ -32,6 +32,8 @@ from .replicas import compare_replicas
 from .tap import Early, communicate, refuse_unsupported, tap_of, trained_parameters
 
 _communicate = communicate  # pickled models name it as a member of this module
+# A part of the state once accumulation was seen. 1: the residuals are those without momentum.
+_ACCUMULATES = "accumulates"
 
 
 def _reduced_parameters(model: DistributedDataParallel) -> dict[Tensor, bool]:
@@ -206,7 +208,7 @@ class Gradients:
             step.longest = self._clip / self._backend.size() ** 0.5 * scale
         if self._early is None and _torch_private.has_rebuilt_buckets(model):
             step.rebuilt = [] if _torch_private.may_copy_early(model) else None
-        if self._watch is not None and self._watch.has_seen():
+        if self._has_seen_accumulation():
             self._leave_momentum()
         if self._steps == 3 and self._backend.rank() == 0:
             self._warn_if_too_coarse()
@@ -217,9 +219,17 @@ class Gradients:
         self._step = step
         return step
 
+    def _watch_accumulation(self) -> None:
+        self._has_seen_accumulation()  # ends the vote of an earlier watch
+        parameters = self._average.with_momentum() if self._order is None else []
+        self._watch = AccumulationWatch(self._backend, parameters) if parameters else None
+
+    def _has_seen_accumulation(self) -> bool:
+        return self._watch is not None and self._watch.has_seen()
+
     def _leave_momentum(self) -> None:
         self._watch = None
-        self._average.leave_momentum()
+        self._average.reset(leaves_momentum=True)
         warnings.warn(
             "tersum: gradients are accumulated without model.no_sync(), which does not go with "
             "momentum in the compressor. It stays with the optimizer, unless the spec names it. "
@@ -282,8 +292,7 @@ class Gradients:
             self._average.follow_cycle(self._optimizers)
         self._average.plan(dtypes, dict(zip(self._names, places.tolist())))
         self._frozen = [parameter for parameter in self._frozen if parameter not in dtypes]
-        if parameters := self._average.with_momentum():
-            self._watch = AccumulationWatch(self._backend, parameters)
+        self._watch_accumulation()
         if self._average.exchange.remembers and dtypes and self._backend.rank() == 0:
             self._discards = DiscardWatch(next(iter(dtypes)))
 
@@ -364,9 +373,10 @@ class Gradients:
         self._average.scale_residuals(factor)
 
     def reset(self) -> None:
-        """Drops what is left over. Collective."""
+        """Drops what is left over, and what it has seen of accumulation. Collective."""
         self._average.wait()
-        self._average.reset()
+        self._average.reset(leaves_momentum=False)
+        self._watch_accumulation()
 
     def close(self) -> None:
         """Leaves the buckets to DDP's process group."""
@@ -388,10 +398,29 @@ class Gradients:
     def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """This rank's state as bytes by name, and the velocities."""
         saved, velocities = self._average.save()
-        return {"": saved}, velocities
+        parts, has_left = {"": saved}, self._average.has_left_momentum
+        if has_left or self._has_seen_accumulation():
+            parts[_ACCUMULATES] = torch.tensor([has_left], dtype=torch.uint8, device="cpu")
+        return parts, velocities
 
     def load(self, states: list[dict[str, Tensor]], velocities: dict[str, Tensor]) -> None:
         """Restores what save() gave on this rank, or on all ranks."""
         if not all("" in state for state in states):
             raise ValueError("this state is not that of a DistributedDataParallel with compress()")
-        self._average.load([state[""] for state in states], velocities)
+        average, mark = self._average, states[0].get(_ACCUMULATES)
+        has_left = mark is not None and bool(mark)
+        average.wait()
+        took_momentum = bool(average.with_momentum())
+        if has_left != average.has_left_momentum:
+            average.reset(leaves_momentum=has_left)
+        average.load([state[""] for state in states], velocities)
+        if mark is not None and not has_left:  # the saved run would do so in its next pass
+            average.reset(leaves_momentum=True)
+        self._watch_accumulation()
+        if mark is not None and took_momentum:
+            warnings.warn(
+                "tersum: this checkpoint is of a run that accumulated gradients without "
+                "model.no_sync(), so the momentum stays with the optimizer. If the loop uses "
+                "no_sync() now, resume once without the residuals.",
+                stacklevel=1,
+            )

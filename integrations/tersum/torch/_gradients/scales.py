@@ -40,6 +40,8 @@ class Scales:
             self._clipping.lengths = Lengths()
         if len(self._versions) <= _FIRST_UPDATES:
             self._versions.add(version)
+        if len(self._versions) > 1 and not self._has_clipped:
+            self._clipping.is_resumed = False  # it has no history because it has not clipped
         may_clip = self._has_clipped or len(self._versions) <= _FIRST_UPDATES
         return self._clipping.lengths if may_clip and self._unclipped <= _PATIENCE else None
 

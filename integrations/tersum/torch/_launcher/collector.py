@@ -90,7 +90,7 @@ class Collector:
         for rank in range(1, self._size):
             residuals = checkpoints.receive(self._backend, rank)
             ending.note_fetched(len(residuals))
-            states.append({**own, "rank": rank, "exchange": {"": residuals}})
+            states.append({**own, "rank": rank, "exchange": {**own["exchange"], "": residuals}})
         return states
 
     def collect(self) -> list[State]:
