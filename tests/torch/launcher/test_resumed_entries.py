@@ -18,7 +18,8 @@ TINY, STEPS = "preset:tiny", 7
 class Run:
     """spec: for compress(); None under the launcher."""
 
-    def __init__(self, rank, spec, passes=1, clips_from=STEPS):
+    def __init__(self, rank, spec, passes=1, clips_from=STEPS, by_function=False):
+        self.by_function = by_function
         self.rank, self.spec, self.passes, self.clips_from = rank, spec, passes, clips_from
         self.build()
 
@@ -28,7 +29,7 @@ class Run:
         self.model = DistributedDataParallel(net)
         self.optimizer = torch.optim.SGD(net.parameters(), 0.05, momentum=0.9)
         if self.spec:
-            tt.compress(self.model, self.spec, optimizer=self.optimizer)
+            self.reducer = tt.compress(self.model, self.spec, optimizer=self.optimizer)
 
     def train(self, steps):
         for step in steps:
@@ -45,7 +46,9 @@ class Run:
         return torch.cat([one.detach().flatten() for one in self.model.parameters()])
 
     def save(self):
-        own = tt.state_dict(self.model) if self.spec else None
+        own = None
+        if self.spec:
+            own = tt.state_dict(self.model) if self.by_function else self.reducer.state_dict()
         return pickle.dumps((self.model.state_dict(), self.optimizer.state_dict(), own))
 
     def load(self, saved):
@@ -63,8 +66,8 @@ def resumed(rank, spec, habits, places):
         run = Run(rank, spec, **habits)
         run.train(range(place))
         saved = run.save()
-        if place and run.clips_from == STEPS:
-            run.train(range(20, 23))
+        if place and not run.by_function:
+            run.train(range(place, STEPS))
             run.load(saved)
             assert torch.equal(run.train(range(place, STEPS)), right), f"back to step {place}"
         run.build()
@@ -94,8 +97,10 @@ def both(function, *arguments):
     [
         ({"passes": 2}, (0, 1, 3)),  # after step 0 accumulation is seen, but not yet acted on
         ({"passes": 3}, (1,)),
-        ({"clips_from": 0}, (0, 2)),
-        ({"clips_from": 4}, (1,)),
+        ({"clips_from": 1}, (0, 1, 2)),
+        ({"clips_from": 4}, (1, 3, 4, 5)),
+        ({"clips_from": 0, "by_function": True}, (0, 2)),
+        ({"clips_from": 4, "by_function": True}, (1,)),
     ],
 )
 def test_a_resume_changes_no_bit(habits, places):

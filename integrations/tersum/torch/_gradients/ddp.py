@@ -421,6 +421,7 @@ class Gradients:
             warnings.warn(
                 "tersum: this checkpoint is of a run that accumulated gradients without "
                 "model.no_sync(), so the momentum stays with the optimizer. If the loop uses "
-                "no_sync() now, resume once without the residuals.",
+                "no_sync() now, resume once without Tersum's state: docs/guide/checkpoints.md "
+                "says where that is.",
                 stacklevel=1,
             )

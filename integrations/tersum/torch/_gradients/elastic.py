@@ -79,7 +79,7 @@ class ElasticReducer(Reducer):
         assert self._scales is not None
         self._scales.scaler = self._job._state.scaler
         self._scales.follow()
-        return self._scales.lengths_of_pass(0)  # weights have other versions on a newcomer
+        return self._scales.lengths_of_pass(None)  # weights have other versions on a newcomer
 
     def statistics(self) -> dict[str, int]:
         """As with fixed members. With weights=, FSDP's collectives in the member count, too."""

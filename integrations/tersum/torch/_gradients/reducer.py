@@ -21,7 +21,7 @@ from .counters import Counters
 from .exchange import Exchange, any_remembers
 from .forward import Hook, hookable_modules
 from .rollback import Rollback
-from .scales import Scales
+from .scales import Scales, state_of
 
 log = logging.getLogger("tersum.torch")
 
@@ -118,7 +118,7 @@ class Reducer:
             ranks' states. The latter also serve another number of ranks.
         """
         clipping = _state.load(self._open_source(), state)
-        self._after_load({} if clipping is None else {"clipping": clipping})
+        self._after_load({} if clipping is None else state_of(clipping))
 
     def close(self) -> None:
         """Ends compression, and drops the residuals. Call it on all ranks, between steps.
@@ -171,7 +171,7 @@ class Reducer:
             scales.follow()
         state = _state.save(source, all_ranks)
         if scales is not None and (has_fixed_keys or scales.has_clipped):
-            state[_state.CLIPPING] = scales.save()["clipping"]
+            state[_state.CLIPPING] = scales.history()
         return state
 
     def _save_own(self) -> dict[str, Any]:

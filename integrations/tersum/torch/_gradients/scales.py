@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import torch
+from torch import Tensor
+
 from .._groups import Backend
 from .clipping import Clipping, Lengths
 
@@ -12,6 +15,7 @@ from .clipping import Clipping, Lengths
 _PATIENCE = 64  # backward passes
 _FIRST_UPDATES = 2  # updates of the weights, if the program has never clipped
 _NO_LIMIT = 1e4  # with a limit like this a program only reads the norm, perhaps on one rank
+_COUNTS = ("unclipped", "versions", "has_clipped")  # they decide whether lengths are measured
 
 
 class Scales:
@@ -20,29 +24,30 @@ class Scales:
     _loss_scale: float | None  # that of the residuals
     _due: float  # the residuals' next factor
     _unclipped: int  # backward passes
+    _versions: int  # that a weight has had in backward passes
+    _version: int | None  # its last one in this process
 
     def __init__(self, backends: Sequence[Backend], rescale: Callable[[float], None]) -> None:
         """`rescale` multiplies the residuals."""
         self.scaler: Any = None
         self._rescale, self._clipping = rescale, Clipping(backends)
-        self._versions: set[int] = set()  # that a weight has had
         self._has_clipped = False
         self.load(None)
 
-    def lengths_of_pass(self, version: int, adds_up: bool = False) -> Lengths | None:
+    def lengths_of_pass(self, version: int | None, adds_up: bool = False) -> Lengths | None:
         """A pass begins. Returns where it adds its lengths, if they are wanted.
 
-        version: of a trained weight.
+        version: of a trained weight; None if ranks may disagree on when it changes.
         adds_up: its result is added to the earlier ones, as with FSDP. With DDP it includes them.
         """
         self._unclipped += 1
         if not adds_up:
             self._clipping.lengths = Lengths()
-        if len(self._versions) <= _FIRST_UPDATES:
-            self._versions.add(version)
-        if len(self._versions) > 1 and not self._has_clipped:
+        self._versions += version != self._version
+        self._version = version
+        if self._versions > 1 and not self._has_clipped:
             self._clipping.is_resumed = False  # it has no history because it has not clipped
-        may_clip = self._has_clipped or len(self._versions) <= _FIRST_UPDATES
+        may_clip = self._has_clipped or self._versions <= _FIRST_UPDATES
         return self._clipping.lengths if may_clip and self._unclipped <= _PATIENCE else None
 
     def limit(self, max_norm: float, norm: Any) -> float:
@@ -77,8 +82,16 @@ class Scales:
             "loss_scale": self._loss_scale,
             "clipping": self._clipping.save(),
             "unclipped": self._unclipped,
+            "versions": self._versions,
+            "has_clipped": self._has_clipped,
             "due": self._due,
         }
+
+    def history(self) -> Tensor:
+        """What save() gives right after follow(), as bytes that are always equally many."""
+        saved = self.save()
+        counts = torch.tensor([saved[name] for name in _COUNTS], dtype=torch.int64, device="cpu")
+        return torch.cat([counts.view(torch.uint8), saved["clipping"]])
 
     def load(self, state: dict[str, Any] | None) -> None:
         """Restores what save() gave, or a part of it; with None it starts anew."""
@@ -89,5 +102,13 @@ class Scales:
         self._stretch = 1.0  # of this step's limits
         self._clipping.load(saved.get("clipping"))
         self._clipping.is_resumed = state is not None and "clipping" not in saved
-        self._has_clipped = self._has_clipped or self._clipping.has_history
-        self._versions.clear()
+        has_clipped = self._has_clipped or self._clipping.has_history
+        self._has_clipped = bool(saved.get("has_clipped", has_clipped))
+        self._versions, self._version = saved.get("versions", 0), None
+
+
+def state_of(history: Tensor) -> dict[str, Any]:
+    """What Scales.load() takes, from Scales.history()."""
+    size = 8 * len(_COUNTS)
+    counts = history[:size].to("cpu", copy=True).view(torch.int64).tolist()
+    return {**dict(zip(_COUNTS, counts, strict=True)), "clipping": history[size:]}
