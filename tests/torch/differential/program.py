@@ -130,7 +130,9 @@ class Program:
 
     def without_detours(self):
         program = dataclasses.replace(self)
-        program.reset("range_test", "swap", "alone", "earlier_model")
+        program.reset("range_test", "alone", "earlier_model")
+        if (self.swap, self.change) != ("copied_and_loaded", "new_optimizer"):  # that is a rollback
+            program.reset("swap")
         # Else a new model differs in PyTorch; or its first pass shows other layers, and so gives
         # the exchange another plan.
         if not self.buffers and self.zero_grad != "to_zero" and self.branch in (None, "never"):

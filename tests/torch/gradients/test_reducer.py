@@ -103,6 +103,11 @@ def range_test(rank, kind, spec, how):
             first = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
             optimizer.param_groups[0]["lr"] = 3.0
             side.train(model, optimizer, range(50, 54))
+            if how == "in place":  # as dcp.load() does
+                own = model.state_dict()
+                for name, value in first[0].items():
+                    own[name].copy_(value)
+                first = own, first[1]
             model.load_state_dict(first[0])
             if how == "new optimizer":
                 optimizer = sgd(model, momentum=0.9)
@@ -118,17 +123,19 @@ def range_test(rank, kind, spec, how):
         ("ddp", SMALL, "loaded"),
         ("ddp", "preset:tiny", "new optimizer"),
         ("ddp", "preset:lean", "loaded"),
+        ("ddp", SMALL, "in place"),
         ("fsdp2", SMALL, "loaded"),
+        ("fsdp2", SMALL, "in place"),
     ],
 )
 def test_a_range_test_leaves_no_trace(job, kind, spec, how):
     job(range_test, kind, spec, how)
 
 
-def no_rollback(rank):
+def no_rollback(rank, kind, habits):
     side, results = Side(rank), []
-    for habit in "none", "swap", "round trip", "alone", "probe":
-        model = side.ddp(mlp())
+    for habit in "none", *habits:
+        model = wrapped(side, kind)
         optimizer = sgd(model, momentum=0.9)
         tt.compress(model, SMALL)
         side.train(model, optimizer, range(3))
@@ -149,7 +156,8 @@ def no_rollback(rank):
 
 
 def test_weights_that_are_put_back_keep_their_residuals(job):
-    job(no_rollback)
+    job(no_rollback, "ddp", ["swap", "round trip", "alone", "probe"])
+    job(no_rollback, "fsdp2", ["round trip"])
 
 
 def rarely_used(rank, options):

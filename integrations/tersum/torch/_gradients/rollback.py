@@ -7,7 +7,7 @@ for other reasons, such as an evaluation of their moving average.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
@@ -23,6 +23,16 @@ def steps_of(optimizers: Iterable[Any]) -> int:
     return max((int(state["step"]) for state in states if "step" in state), default=0)
 
 
+def _is_plain(value: Any) -> bool:
+    """Whether it is a tensor with memory of its own, or a DTensor of such."""
+    own = _replicas.local(value) if isinstance(value, Tensor) else None
+    return type(own) in (Tensor, torch.nn.Parameter) and value.layout == torch.strided
+
+
+def _addresses(values: Iterable[Any]) -> set[int]:
+    return {_replicas.local(one).data_ptr() for one in values if _is_plain(one)} - {0}
+
+
 class Rollback:
     """Of one model."""
 
@@ -31,6 +41,10 @@ class Rollback:
     ) -> None:
         """Collective. is_replicated: each rank has whole weights, which it may also load alone."""
         self._parameters, self._is_replicated = parameters, is_replicated
+        # The older FSDP's parameters change their memory, so each of its loads counts as a change.
+        self._can_compare = is_replicated or all(
+            _replicas.is_spread(one) and _is_plain(one) for one in parameters
+        )
         # Ranks may begin a step at different places among the program's own collectives.
         self._backends = [one.apart() for one in backends] if is_replicated else backends
         self.forget()
@@ -38,17 +52,22 @@ class Rollback:
     def forget(self) -> None:
         """The residuals are those of whatever is loaded until the next step."""
         self._has_stepped = False
-        self._before: list[int] | None = None  # the weights' hashes, if they were loaded
+        self._before: list[int] | None = None  # the weights' hashes, if they were loaded; or []
         self._step: int | None = None  # of the optimizer, if it was loaded or is new
 
     def _hashes(self) -> list[int]:
-        trained = [p for p in self._parameters if self._is_replicated and p.requires_grad]
-        return list(map(_replicas.digest, trained))
+        return _replicas.digests(p for p in self._parameters if p.requires_grad)
 
-    def before_load(self, *_: Any) -> None:
+    def _is_loaded_in_place(self, state: Mapping[str, Any]) -> bool:
+        """torch.distributed.checkpoint overwrites the weights before it calls load_state_dict()."""
+        trained = _addresses(p for p in self._parameters if p.requires_grad)
+        return not trained.isdisjoint(_addresses(state.values()))
+
+    def before_load(self, _: Any, state: Mapping[str, Any], *__: Any) -> None:
         """Of the model."""
         if self._has_stepped and self._before is None:
-            self._before = self._hashes()
+            is_known = self._can_compare and not self._is_loaded_in_place(state)
+            self._before = self._hashes() if is_known else []
 
     def note_optimizer(self, optimizer: Any) -> None:
         """It is new, or has loaded a state."""
@@ -61,7 +80,7 @@ class Rollback:
         Only a rank that has loaded waits for the word of the others.
         """
         has_loaded = self._before is not None and self._step is not None
-        has_changed = has_loaded and not (self._is_replicated and self._before == self._hashes())
+        has_changed = has_loaded and not (self._before and self._before == self._hashes())
         word = torch.tensor([not has_loaded, has_changed, self._step or 0], device="cpu")
         self._has_stepped, self._before, self._step = True, None, None
         if has_loaded:
