@@ -55,6 +55,7 @@ def _overlaps(optimizer: Optimizer) -> list[Overlap]:
     return [one for one in getattr(optimizer, "_tersum_overlaps", []) if not one.is_closed]
 
 
+@_patches.uncompiled
 def _finish(optimizer: Optimizer, *_: Any) -> None:
     """Does what is left of the last step."""
     for overlap in _overlaps(optimizer):
@@ -67,11 +68,13 @@ def _synchronize(optimizer: Optimizer) -> None:
         overlap.arrive(overlap.works)
 
 
+@_patches.uncompiled
 def _receive_own(optimizer: Optimizer, *_: Any) -> None:
     for overlap in _overlaps(optimizer):
         overlap.arrive(parameters_of(optimizer))
 
 
+@_patches.uncompiled
 def _after_step(optimizer: Optimizer, *_: Any) -> None:
     if not isinstance(optimizer, _Deferring):
         _receive_own(optimizer)  # it may have left some gradients of its closure unread
