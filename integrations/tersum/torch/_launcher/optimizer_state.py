@@ -83,6 +83,7 @@ def load_own_weights(model: Any, method: str) -> None:
         for state in _loaded.get(parameter, ()):
             if (state["rank"], state["size"], state["sync"]) == place:
                 own.load(model.module, [], state["own"])
+                model.require_forward_param_sync = False  # or DDP gives all rank 0's buffers
 
 
 class Carrier:
