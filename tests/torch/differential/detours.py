@@ -15,7 +15,7 @@ def train_an_earlier_model(training):
     """As for folds or trials. Nothing is closed, and ranks may free it at different times."""
     program, entry = training.program, training.entry
     short = dataclasses.replace(program.without_detours(), steps=2)
-    short.reset("uneven", "restore", "compiled")
+    short.reset("uneven", "restore", "compiled", "range_test", "swap")
     training.earlier = type(training)(short, entry.another(short))
     training.earlier.run()
     if program.earlier_model == "freed" or (program.earlier_model != "kept" and entry.rank == 0):

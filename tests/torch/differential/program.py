@@ -130,13 +130,16 @@ class Program:
 
     def without_detours(self):
         program = dataclasses.replace(self)
-        program.reset("range_test", "alone", "earlier_model")
+        program.reset("alone", "earlier_model")
         if (self.swap, self.change) != ("copied_and_loaded", "new_optimizer"):  # that is a rollback
             program.reset("swap")
         # Else a new model differs in PyTorch; or its first pass shows other layers, and so gives
         # the exchange another plan.
-        if not self.buffers and self.zero_grad != "to_zero" and self.branch in (None, "never"):
+        has_one_plan = self.branch in (None, "never")
+        if not self.buffers and self.zero_grad != "to_zero" and has_one_plan:
             program.avoid("restore", "resume")
+        if has_one_plan or self.restore != "resume":  # the first pass may be the range test's
+            program.reset("range_test")
         return program
 
     @property

@@ -168,7 +168,7 @@ class Reducer:
         """Without fixed keys it fits checkpoints of releases that did not follow clipping."""
         source, scales = self._open_source(), self._scales
         if scales is not None:
-            scales.follow()
+            scales.follow(with_clipping=False)  # that comes after a load, as under the launcher
         state = _state.save(source, all_ranks)
         if scales is not None and (has_fixed_keys or scales.has_clipped):
             state[_state.CLIPPING] = scales.history()

@@ -15,7 +15,7 @@ from .clipping import Clipping, Lengths
 _PATIENCE = 64  # backward passes
 _FIRST_UPDATES = 2  # updates of the weights, if the program has never clipped
 _NO_LIMIT = 1e4  # with a limit like this a program only reads the norm, perhaps on one rank
-_COUNTS = ("unclipped", "versions", "has_clipped")  # they decide whether lengths are measured
+_NUMBERS = ("unclipped", "versions", "has_clipped", "due")  # in history(), before "clipping"
 
 
 class Scales:
@@ -66,9 +66,11 @@ class Scales:
         """Whether save() has more than a run without clipping needs."""
         return self._has_clipped
 
-    def follow(self) -> None:
+    def follow(self, with_clipping: bool = True) -> None:
         """Brings the residuals up to date. Between backward passes."""
-        factor, self._due = self._due, 1.0
+        factor = 1.0
+        if with_clipping:
+            factor, self._due = self._due, 1.0
         if self.scaler is not None:
             scale = self.scaler.get_scale()
             factor *= scale / (self._loss_scale or scale)
@@ -88,27 +90,27 @@ class Scales:
         }
 
     def history(self) -> Tensor:
-        """What save() gives right after follow(), as bytes that are always equally many."""
+        """What save() gives but the loss scale, as bytes that are always equally many."""
         saved = self.save()
-        counts = torch.tensor([saved[name] for name in _COUNTS], dtype=torch.int64, device="cpu")
-        return torch.cat([counts.view(torch.uint8), saved["clipping"]])
+        own = torch.tensor([saved[name] for name in _NUMBERS], dtype=torch.float64, device="cpu")
+        return torch.cat([own.view(torch.uint8), saved["clipping"]])
 
     def load(self, state: dict[str, Any] | None) -> None:
         """Restores what save() gave, or a part of it; with None it starts anew."""
         saved = state or {}
         self._loss_scale = saved.get("loss_scale")
         self._due = saved.get("due", 1.0)
-        self._unclipped = saved.get("unclipped", 0)
+        self._unclipped = int(saved.get("unclipped", 0))
         self._stretch = 1.0  # of this step's limits
         self._clipping.load(saved.get("clipping"))
         self._clipping.is_resumed = state is not None and "clipping" not in saved
         has_clipped = self._has_clipped or self._clipping.has_history
         self._has_clipped = bool(saved.get("has_clipped", has_clipped))
-        self._versions, self._version = saved.get("versions", 0), None
+        self._versions, self._version = int(saved.get("versions", 0)), None
 
 
 def state_of(history: Tensor) -> dict[str, Any]:
     """What Scales.load() takes, from Scales.history()."""
-    size = 8 * len(_COUNTS)
-    counts = history[:size].to("cpu", copy=True).view(torch.int64).tolist()
-    return {**dict(zip(_COUNTS, counts, strict=True)), "clipping": history[size:]}
+    size = 8 * len(_NUMBERS)
+    numbers = history[:size].to("cpu", copy=True).view(torch.float64).tolist()
+    return {**dict(zip(_NUMBERS, numbers, strict=True)), "clipping": history[size:]}
