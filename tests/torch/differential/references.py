@@ -251,14 +251,15 @@ class Sync(ByHand):
     readings = ("a skipped step counts", "a skipped step does not count")
 
     def connect(self, training):
-        self.start_from_rank_0(training.net)
+        self.combine(list(training.net.parameters()), lambda stack: stack[0])
         self.after_rollback(training)
 
     def after_rollback(self, training):
         self.steps, self.common, self.velocity = [0, 0], {}, {}  # steps: of each turn
 
     def attach(self, training):  # each call of sync() starts from the buffers of rank 0
-        if buffers := list(training.net.buffers()):
+        are_own = self.program.sync_in == "launcher" and not self.program.broadcast_buffers
+        if (buffers := list(training.net.buffers())) and not are_own:  # else as DDP leaves them
             self.combine(buffers, lambda stack: stack[0])
 
     def after_loading(self, training):

@@ -22,6 +22,7 @@ UNDER_THE_LAUNCHER += [
 # A resume with a rank's own buffers and no_sync(), and one right after a spike; averaged weights
 # before a new optimizer under fully_shard(); a compiled step with overlap().
 UNDER_THE_LAUNCHER += [(61006, "sync"), (104354, "lossy"), (105054, "lossy"), (107927, "lossy")]
+UNDER_THE_LAUNCHER += [(308131, "lossy")]  # an evaluation calls other layers than the first step
 _NAMES = [field.name for field in dataclasses.fields(Program)]
 LATER_HABITS = _NAMES[_NAMES.index("uneven") + 1 :]  # the seeds in this file are meant without them
 

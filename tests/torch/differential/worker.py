@@ -69,6 +69,8 @@ class Worker:
         group = self.groups[program.group]
         entry = self.products[name](program, self.rank.rank, self.rank.device, group)
         self.training = Training(program, entry)
+        if program.compiled:  # what Dynamo traces, and so how it rounds, depends on its cache
+            torch.compiler.reset()
         with entry.process():
             return self.training.run()
 

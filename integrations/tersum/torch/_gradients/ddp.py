@@ -102,7 +102,7 @@ class Gradients:
         self._tap: Any = weakref.proxy(tap)
         tap.on_bucket = self._on_bucket
         self._hooks = [
-            model.register_forward_pre_hook(Hook(torch.compiler.disable(self._name_unused))),
+            model.register_forward_pre_hook(Hook(torch.compiler.disable(self._before_forward))),
             model.register_forward_hook(Hook(torch.compiler.disable(self._after_forward))),
         ]
         self._order: Order | None = tap.watch_order()  # None once there is a plan
@@ -128,9 +128,16 @@ class Gradients:
             self._overlap = Overlap(self._model, self._needed, self._reduced)
         return self._overlap
 
-    def _name_unused(self, model: DistributedDataParallel, _: Any) -> None:
+    def _before_forward(self, model: DistributedDataParallel, _: Any) -> None:
+        if not torch.is_grad_enabled():
+            return
+        if self._order is not None:
+            self._order.begin_training()
+        self._name_unused(model)
+
+    def _name_unused(self, model: DistributedDataParallel) -> None:
         """DDP is about to raise the same error, with numbers in place of names."""
-        unused = _torch_private.unreduced_parameters(model) if torch.is_grad_enabled() else []
+        unused = _torch_private.unreduced_parameters(model)
         if unused and max(unused) < len(self._reduced):
             names = [self._names[parameter] for parameter in self._reduced]
             raise RuntimeError(

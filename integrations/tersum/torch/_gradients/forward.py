@@ -32,7 +32,7 @@ class Order:
     """Watches a forward pass: which module needs which parameters, and in which order."""
 
     def __init__(self, root: Module) -> None:
-        self._root, self.has_ended = root, False
+        self._root, self.has_ended, self._has_begun = root, False, False
         self._places = {root: 0}
         self._hooks = [
             module.register_forward_pre_hook(Hook(self._call)) for module in hookable_modules(root)
@@ -41,6 +41,11 @@ class Order:
     def _call(self, module: Module, _: Any) -> None:
         if not torch.compiler.is_compiling():  # compiled modules are part of the one around them
             self._places.setdefault(module, len(self._places))
+
+    def begin_training(self) -> None:
+        """Before a pass with gradients. The first call forgets the evaluations before it."""
+        if not self._has_begun:
+            self._has_begun, self._places = True, {self._root: 0}
 
     def end(self) -> dict[Module, list[torch.Tensor]]:
         """The parameters by module. A module that was not called leaves its own to its parent."""
