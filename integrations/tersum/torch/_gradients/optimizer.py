@@ -107,12 +107,12 @@ class _Deferring:
         """Whoever reads the state waits for the last step."""
         if "state" not in vars(self):  # a wrapper has copied the class, and delegates
             raise AttributeError("state")
-        _finish(self)  # type: ignore[arg-type]
+        _finish(self)
         return vars(self)["state"]
 
     @state.setter
     def state(self, value: Any) -> None:
-        _finish(self)  # type: ignore[arg-type]
+        _finish(self)
         vars(self)["state"] = value
 
     def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
