@@ -18,11 +18,12 @@ def need(*packages):
 @pytest.mark.parametrize(("job", "program", "resumes"), cases(with_frameworks=True))
 def test_it_gives_the_recorded_weights(job, program, resumes):
     need(*JOBS[job].needs)
-    check("f07fd35", job, program, resumes)
+    check(JOBS[job].since, job, program, resumes)
 
 
+@pytest.mark.parametrize("commit", ["f07fd35", "8793d78"])
 @pytest.mark.parametrize("module", interface.ADAPTERS)
-def test_an_adapter_keeps_its_functions_classes_and_arguments(module):
+def test_an_adapter_keeps_its_functions_classes_and_arguments(module, commit):
     need(module.removeprefix("tersum."))
-    offered = json.loads((HERE / "interface-f07fd35.json").read_text())
+    offered = json.loads((HERE / f"interface-{commit}.json").read_text())
     assert interface.broken_names(offered, [module]) == {}

@@ -49,6 +49,8 @@ class Job:
 
 DILOCO = {"TERSUM_TORCH_SYNC": f"diloco:steps=3,min_bytes=512|{TOPK}"}
 OVERLAP = {"TERSUM_COMPRESSOR": SIGN, "TERSUM_TORCH_OVERLAP": "1"}
+FSDP = ("fsdp2", "fsdp2_lean_delta", "fsdp1", "fsdp1_lean_delta")
+ZERO = ("zero2", "zero2_lean_delta", "zero3", "zero3_lean_delta")
 JOBS = {
     "plain": Job("plain"),
     "replicas_inside_hosts": Job("hybrid", hosts="aabb"),
@@ -58,21 +60,27 @@ JOBS = {
     "launcher_diloco": Job("launched", ("each_rank_saves",), DILOCO),
     "elastic": Job("elastic", ("compressed",), backend=None, saves=False),
     "elastic_sync": Job("elastic", ("diloco",), backend=None, saves=False),
-    "adapters": Job("frameworks", needs=FRAMEWORKS),
-    "launcher_frameworks": Job("frameworks", (), {"TERSUM_COMPRESSOR": TOPK}, needs=FRAMEWORKS),
-    "jax": Job("with_jax", backend=None, needs=("jax", "optax")),
+    "adapters": Job("frameworks", hosts="aa", needs=FRAMEWORKS),
+    "launcher_frameworks": Job(
+        "frameworks", launcher={"TERSUM_COMPRESSOR": TOPK}, hosts="aa", needs=FRAMEWORKS
+    ),
+    "jax": Job("with_jax", hosts="aa", backend=None, needs=("jax", "optax")),
     "elastic_residuals": Job("elastic_state", ("residuals",), backend=None, since="23b371c"),
     "elastic_rounds": Job("elastic_state", ("between_rounds",), backend=None, since="23b371c"),
     "elastic_shards": Job("elastic_state", ("shards_that_accumulate",), since="23b371c"),
+    "reducers": Job("reducers", since="8793d78"),
+    "reducers_on_two_by_two": Job("reducers", FSDP, hosts="aabb", since="8793d78"),
+    "zero": Job("zero", needs=("deepspeed",), since="8793d78"),
+    "zero_on_two_by_two": Job("zero", ZERO, hosts="aabb", needs=("deepspeed",), since="8793d78"),
 }
 
 
 def cases(with_frameworks):
-    """Of f07fd35: (job, program, whether it resumes)"""
+    """(job, program, whether it resumes). test_elastic_state.py has those of 23b371c."""
     return [
         (name, program, resumes)
         for name, job in JOBS.items()
-        if bool(job.needs) == with_frameworks and job.since == "f07fd35"
+        if bool(job.needs) == with_frameworks and job.since != "23b371c"
         for program in job.programs()
         for resumes in (False, True)[: 1 + job.saves]
     ]
@@ -105,7 +113,7 @@ def run_job(name, folder, resumes, old_numbers):
     results = rank_processes.run_ranks(
         _rank_main,
         *(job, folder / name, resumes, old_numbers),
-        hosts="aa" if job.needs else job.hosts,
+        hosts=job.hosts,
         backend=job.backend,
         environment=variables,
         timeout=600,
@@ -146,8 +154,10 @@ def _record(name, folder):
 
 
 def main(commit, *names):
-    if any(JOBS[name].needs for name in names or JOBS):
-        rank_processes.preload("accelerate", "deepspeed", "lightning", "transformers.trainer")
+    needed = {package for name in names or JOBS for package in JOBS[name].needs}
+    rank_processes.preload(*sorted(needed.intersection(FRAMEWORKS)))
+    if "transformers" in needed:
+        rank_processes.preload("transformers.trainer")
     with tempfile.TemporaryDirectory() as temporary:
         folder, path = Path(temporary), HERE / f"stored/trainings/{commit}.zip"
         for name in names or JOBS:
