@@ -32,6 +32,9 @@ typedef struct tersum_elastic_options {
   /** NULL, or it gives a hash of the state, and returns the same. Then the program replays steps. */
   int (*hash)(void* user, uint64_t* hash);
   int64_t grace_ms; /**< after so long a step goes on without the slowest ranks; 0: never */
+  /** NULL, or it spares a copy of the state: `save` then only sets *bytes, and this function is
+   * called next, and writes the state into so many zero bytes at `data`. Returns the same. */
+  int (*write)(void* user, void* data, size_t bytes);
 } tersum_elastic_options_t;
 
 /** Who makes a step, or has made it. */

@@ -148,6 +148,7 @@ class SyncStatistics(ctypes.Structure):
 
 SaveState = ctypes.CFUNCTYPE(c_int, c_void_p, POINTER(c_void_p), POINTER(c_size_t))
 LoadState = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p, c_size_t)
+WriteState = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p, c_size_t)
 HashState = ctypes.CFUNCTYPE(c_int, c_void_p, POINTER(c_uint64))
 
 
@@ -155,7 +156,8 @@ class ElasticOptions(ctypes.Structure):
     """tersum_elastic_options_t"""
 
     _fields_ = [("size", c_size_t), ("listen", c_char_p), ("join", c_char_p), ("min_ranks", c_int), ("save", SaveState),
-                ("load", LoadState), ("user", c_void_p), ("hash", HashState), ("grace_ms", ctypes.c_int64)]
+                ("load", LoadState), ("user", c_void_p), ("hash", HashState), ("grace_ms", ctypes.c_int64),
+                ("write", WriteState)]
 
 
 class ElasticStep(ctypes.Structure):

@@ -1,4 +1,5 @@
 // C interface: elastic jobs.
+#include <cstddef>
 #include <string>
 #include <tuple>
 #include <vector>
@@ -9,22 +10,28 @@
 namespace tersum::c_api {
 namespace {
 
+std::vector<std::byte> saved_state(const tersum_elastic_options_t& given) {
+  const void* data = nullptr;
+  std::size_t bytes = 0;
+  if (given.save(given.user, &data, &bytes) == 0) {
+    if (given.write != nullptr) {
+      std::vector<std::byte> state(bytes);
+      if (given.write(given.user, state.data(), bytes) == 0) return state;
+    } else if (data != nullptr || bytes == 0) {
+      const auto* const first = static_cast<const std::byte*>(data);
+      return {first, first + bytes};
+    }
+  }
+  throw Error(Code::Aborted, "the program could not save its state");
+}
+
 ElasticOptions elastic_options_of(const tersum_elastic_options_t& options) {
-  const auto given = versioned(options, {}, sizeof(options), "options");
+  const auto given = versioned(options, {}, offsetof(tersum_elastic_options_t, write), "options");
   ElasticOptions result;
   if (given.listen != nullptr) result.listen = given.listen;
   if (given.join != nullptr) result.join = given.join;
   if (given.min_ranks != 0) result.min_ranks = given.min_ranks;
-  if (given.save != nullptr) {
-    result.save = [given] {
-      const void* data = nullptr;
-      std::size_t bytes = 0;
-      if (given.save(given.user, &data, &bytes) != 0 || (data == nullptr && bytes > 0))
-        throw Error(Code::Aborted, "the program could not save its state");
-      const auto* const first = static_cast<const std::byte*>(data);
-      return std::vector<std::byte>(first, first + bytes);
-    };
-  }
+  if (given.save != nullptr) result.save = [given] { return saved_state(given); };
   if (given.load != nullptr) {
     result.load = [given](std::span<const std::byte> state) {
       if (given.load(given.user, state.data(), state.size()) != 0)

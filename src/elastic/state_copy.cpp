@@ -33,6 +33,7 @@ std::uint64_t hash_of_piece(std::span<const std::byte> piece) {
 void send_in_rounds(Communicator& all, const std::vector<std::vector<Message>>& rounds) {
   CallOptions options;
   options.tag = kTag;
+  options.may_spoil = true;  // a failed copy is dropped, so the pieces need no second buffer
   std::deque<Work> works;
   try {
     for (const std::vector<Message>& round : rounds) {

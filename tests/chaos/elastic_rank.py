@@ -47,10 +47,11 @@ class Rank:
 
     def save(self):
         state = json.dumps([self.hash, self.seen, self.passes, self.dealer.left]).encode()
-        return state + b" " * (BALLAST if GRACE_MS else 0)
+        state += b" " * (BALLAST if GRACE_MS else 0)
+        return len(state), lambda memory: memory.__setitem__(slice(None), state)
 
     def load(self, state):
-        self.hash, self.seen, self.passes, left = json.loads(state)
+        self.hash, self.seen, self.passes, left = json.loads(bytes(state))
         self.dealer = Dealer(left)
 
     def hash_of(self, gradients):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import math
+import traceback
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -11,6 +12,8 @@ from .. import _library
 from .._communicator import _configuration
 from .._library import call, get
 from .._unused import note_exchange
+
+Write = Callable[[memoryview], None]
 
 
 class Step(NamedTuple):
@@ -29,14 +32,17 @@ class ElasticJob:
 
     tersum/elastic_job.hpp describes each call. What the callbacks raise reaches the caller.
     `member` is a Communicator of the ranks that are one member together.
+
+    `save` returns the size of the state, and a function that writes it into so many zero bytes.
+    That function and `load` get the library's own memory, which is valid only until they return.
     """
 
     handle: Any = None
 
     def __init__(
         self,
-        save: Callable[[], bytes],
-        load: Callable[[bytes], None],
+        save: Callable[[], tuple[int, Write]],
+        load: Callable[[memoryview], None],
         listen: str = "",
         join: str = "",
         min_ranks: int = 1,
@@ -47,17 +53,19 @@ class ElasticJob:
     ) -> None:
         if min_ranks < 1:
             raise _library.InvalidArgument(f"min_ranks is {min_ranks}: it must be at least 1")
-        self._saved: list[bytes] = []
         self._raised: list[BaseException] = []
+        on_save, on_write, on_load = _callbacks(save, load, self._raised)
         self._options = _library.ElasticOptions(
             ctypes.sizeof(_library.ElasticOptions),
             listen.encode(),
             join.encode(),
             min_ranks,
-            *_callbacks(save, load, self._saved, self._raised),
+            on_save,
+            on_load,
             None,
             _hash_callback(hash_state, self._raised) if hash_state else _library.HashState(),
             grace_ms,
+            on_write,
         )
         handle, address = ctypes.c_void_p(), ctypes.c_char_p()
         with _configuration(settings) as config:
@@ -110,8 +118,6 @@ class ElasticJob:
             if self._raised:
                 raise self._raised.pop() from None
             raise
-        finally:
-            self._saved.clear()
 
     def _step(self, name: str) -> Step:
         step = _library.ElasticStep()
@@ -201,43 +207,58 @@ class ElasticJob:
         self.close()
 
 
+def _memory_at(address: int | None, size: int) -> memoryview:
+    if not (address and size):
+        return memoryview(bytearray())
+    return memoryview((ctypes.c_char * size).from_address(address)).cast("B")
+
+
 def _bytes_at(address: int | None, size: int) -> bytes:
-    return bytes((ctypes.c_char * size).from_address(address)) if address and size else b""
+    return bytes(_memory_at(address, size))
+
+
+def _guarded(function: Callable[..., None], raised: list[BaseException]) -> Callable[..., int]:
+    """Makes a callback for the library, which keeps what the function raises."""
+
+    def callback(_: int, *arguments: Any) -> int:
+        try:
+            function(*arguments)
+        except BaseException as error:
+            # The frames' variables may point into memory that the library is about to free.
+            traceback.clear_frames(error.__traceback__)
+            raised.append(error)
+            return 1
+        return 0
+
+    return callback
 
 
 def _hash_callback(hash_state: Callable[[], int], raised: list[BaseException]) -> Any:
-    def on_hash(_: int, result: Any) -> int:
-        try:
-            result[0] = hash_state() % 2**64
-        except BaseException as error:
-            raised.append(error)
-            return 1
-        return 0
+    def on_hash(result: Any) -> None:
+        result[0] = hash_state() % 2**64
 
-    return _library.HashState(on_hash)
+    return _library.HashState(_guarded(on_hash, raised))
 
 
 def _callbacks(
-    save: Callable[[], bytes],
-    load: Callable[[bytes], None],
-    saved: list[bytes],
+    save: Callable[[], tuple[int, Write]],
+    load: Callable[[memoryview], None],
     raised: list[BaseException],
-) -> tuple[Any, Any]:
-    def on_save(_: int, data: Any, size: Any) -> int:
-        try:
-            saved[:] = [save()]
-        except BaseException as error:
-            raised.append(error)
-            return 1
-        data[0], size[0] = ctypes.cast(ctypes.c_char_p(saved[0]), ctypes.c_void_p), len(saved[0])
-        return 0
+) -> tuple[Any, Any, Any]:
+    pending: list[Write] = []
 
-    def on_load(_: int, data: int, size: int) -> int:
-        try:
-            load(_bytes_at(data, size))
-        except BaseException as error:
-            raised.append(error)
-            return 1
-        return 0
+    def on_save(_: Any, size: Any) -> None:
+        size[0], write = save()
+        pending[:] = [write]
 
-    return _library.SaveState(on_save), _library.LoadState(on_load)
+    def on_write(data: int, size: int) -> None:
+        pending.pop()(_memory_at(data, size))
+
+    def on_load(data: int, size: int) -> None:
+        load(_memory_at(data, size))
+
+    return (
+        _library.SaveState(_guarded(on_save, raised)),
+        _library.WriteState(_guarded(on_write, raised)),
+        _library.LoadState(_guarded(on_load, raised)),
+    )

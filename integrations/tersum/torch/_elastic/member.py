@@ -125,6 +125,11 @@ class Member:
         """Of all ranks. Collective."""
         return _groups.all_gather_json(self.backends[0], own) if self.backends else [own]
 
+    def broadcast(self, data: Tensor) -> None:
+        """Gives all ranks the values of the first one, in place. Collective."""
+        if self.backends:
+            _groups.broadcast(self.backends[0], data)
+
     def gather(self, data: Tensor) -> list[Tensor]:
         """The bytes of all ranks. Collective."""
         return _groups.all_gather_bytes(self.backends[0], data) if self.backends else [data]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import ctypes
 import io
 import pickle
 import sys
@@ -16,11 +17,13 @@ from torch.nn import Module
 from .._replicas import is_spread, local
 
 _NUMPY, _SHARD = "(tersum: NumPy)", "(tersum: shard)"
+REFERENCE = "(tersum: reference)"  # begins a tuple that stands for a tensor; see transfer.py
 
 
-def _is_tagged(value: Any) -> bool:
+def is_tagged(value: Any) -> bool:
+    """Whether it is a tuple that stands for an array or a tensor."""
     is_tuple = type(value) is tuple and len(value) > 0
-    return is_tuple and isinstance(value[0], str) and value[0] in (_NUMPY, _SHARD)
+    return is_tuple and isinstance(value[0], str) and value[0] in (_NUMPY, _SHARD, REFERENCE)
 
 
 def _mapped(function: Callable[[Any], Any], value: Any) -> Any:
@@ -30,7 +33,7 @@ def _mapped(function: Callable[[Any], Any], value: Any) -> Any:
         for key, one in value.items():
             result[key] = _mapped(function, one)
         return result
-    if type(value) in (list, tuple) and not _is_tagged(value):
+    if type(value) in (list, tuple) and not is_tagged(value):
         return type(value)(_mapped(function, one) for one in value)
     return function(value)
 
@@ -48,7 +51,7 @@ def _plain(value: Any) -> Any:
 
 
 def _restored(value: Any, model: Module) -> Any:
-    if not _is_tagged(value):
+    if not is_tagged(value):
         return value
     if value[0] == _NUMPY:
         _, dtype, shape, is_scalar, data = value
@@ -62,6 +65,19 @@ def _restored(value: Any, model: Module) -> Any:
     return DTensor.from_local(own, spread.device_mesh, placements, shape=size, stride=stride)
 
 
+def map_tensors(function: Callable[[Any], Any], state: Any) -> Any:
+    """Applies the function to each tensor or reference, and to this rank's part of each DTensor."""
+
+    def apply(value: Any) -> Any:
+        value = _plain(value)
+        tag = value[0] if is_tagged(value) else None
+        if tag == _SHARD:
+            return _SHARD, function(value[1]), *value[2:]
+        return function(value) if tag == REFERENCE or isinstance(value, Tensor) else value
+
+    return _mapped(apply, state)
+
+
 def pack(state: Any) -> bytes:
     """Of a DTensor it takes this rank's part."""
     file = io.BytesIO()
@@ -69,7 +85,8 @@ def pack(state: Any) -> bytes:
     return file.getvalue()
 
 
-def _loaded(saved: bytes) -> Any:
+def loaded(saved: bytes) -> Any:
+    """The first half of unpack(): NumPy's arrays and DTensors are still tagged tuples."""
     try:
         return torch.load(io.BytesIO(saved), map_location="cpu", weights_only=True)
     except pickle.UnpicklingError as error:
@@ -80,9 +97,14 @@ def _loaded(saved: bytes) -> Any:
         ) from error
 
 
+def restored(state: Any, model: Module) -> Any:
+    """The second half of unpack()."""
+    return _mapped(lambda value: _restored(value, model), state)
+
+
 def unpack(saved: bytes, model: Module) -> Any:
     """DTensors get the mesh of the model."""
-    return _mapped(lambda value: _restored(value, model), _loaded(saved))
+    return restored(loaded(saved), model)
 
 
 def as_tensor(data: bytes) -> Tensor:
@@ -94,10 +116,8 @@ def as_tensor(data: bytes) -> Tensor:
 
 def as_bytes(data: Tensor) -> bytes:
     """The other way."""
-    copied = bytearray(data.numel())
-    if copied:
-        torch.frombuffer(copied, dtype=torch.uint8).copy_(data)
-    return bytes(copied)
+    host = data.to("cpu", torch.uint8).contiguous()
+    return bytes((ctypes.c_char * host.nbytes).from_address(host.data_ptr())) if len(host) else b""
 
 
 def require_portable(name: str, state_dict: Callable[[], Any]) -> None:
@@ -108,7 +128,7 @@ def require_portable(name: str, state_dict: Callable[[], Any]) -> None:
         return None if is_plain else value
 
     try:
-        _loaded(pack(_mapped(hollow, state_dict())))
+        loaded(pack(_mapped(hollow, state_dict())))
     except (pickle.PickleError, AttributeError, RuntimeError, TypeError, ValueError) as error:
         raise ValueError(
             f"newcomers could not get the state of {name}: it may hold only what "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import gc
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -13,7 +14,9 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from ..._elastic.dealer import Dealer
 from .member import Member
-from .packing import as_bytes, as_tensor, pack, require_portable, unpack
+from .packing import require_portable
+from .signals import on_brief_thread
+from .transfer import CPU, Incoming, Outgoing
 
 
 @dataclasses.dataclass
@@ -63,7 +66,7 @@ class State:
         self.held: dict[str, torch.Tensor] = {}  # results that wait for their parameter's next use
         self.calls = 0  # of batches(), in this process
         self.last_step = 0  # as in Place, in this process
-        self.for_later: tuple[bytes, bytes] | None = None  # the job is in a later call than it
+        self.for_later: memoryview | None = None  # for load(): the job is in a later call than it
         self._is_complete = False
 
     @property
@@ -135,8 +138,11 @@ class State:
         for name, part in state["others"].items():
             self.others[name].load_state_dict(part)
 
-    def save(self) -> bytes:
-        """Between two steps. What the ranks of a DDP have alike comes from the first one only."""
+    def save(self) -> tuple[int, Callable[[memoryview], None]]:
+        """Returns the state's size, and a function that writes it. Call both between two steps.
+
+        What the ranks of a DDP have alike comes from the first one only.
+        """
         self.wait_for_gpus()
         state = {"method": {name: one.state_dict() for name, one in self.of_method.items()}}
         if not self.member.is_ddp or self.member.rank == 0:
@@ -147,21 +153,43 @@ class State:
                 **self.of_program(),
                 "gradients": self.accumulated_gradients(self.place),
             }
-        return pack(state)
+        outgoing = Outgoing(state)
 
-    def load(self, saved: bytes) -> None:
-        """Restores what save() gave on another member. Collective in this one."""
-        whole = saved
-        if self.member.is_ddp and self.member.size > 1:
-            whole = as_bytes(self.member.gather(as_tensor(b"" if self.member.rank else saved))[0])
-        self.load_parts(whole, saved)
+        def write(memory: memoryview) -> None:
+            self.wait_for_gpus()
+            outgoing.write(memory)
 
-    def load_parts(self, whole: bytes, own: bytes) -> None:
-        """Of `own` only the method's state counts."""
+        return outgoing.size, on_brief_thread(write)
+
+    def _receive(self, incoming: Incoming) -> dict[str, Any]:
+        """Modules take their tensors in place, and those of optimizers go straight to the GPU."""
+        devices = {parameter.device for parameter in self.model.parameters()}
+        device = devices.pop() if len(devices) == 1 else CPU
+
+        def for_owner(owner: Any, part: Any) -> Any:
+            if not (isinstance(owner, torch.nn.Module) and isinstance(part, dict)):
+                return incoming.restore(part)
+            own = owner.state_dict()
+            for name, value in part.items():  # the dictionary keeps its metadata
+                part[name] = incoming.restore(value, into=own.get(name))
+            return part
+
+        whole = incoming.outline["whole"]
+        others = whole["others"].items()
+        return {
+            "model": for_owner(self.model, whole["model"]),
+            "others": {name: for_owner(self.others.get(name), part) for name, part in others},
+            **{key: incoming.restore(whole[key], device) for key in ("optimizers", "gradients")},
+            **{key: incoming.restore(whole[key]) for key in ("place", "held", "left")},
+        }
+
+    def load(self, saved: memoryview) -> None:
+        """Restores what save() wrote on another member. Collective in this one."""
         self.wait_for_gpus()
-        first = unpack(whole, self.model)
-        state = first["whole"]
-        method = (first if own is whole else unpack(own, self.model))["method"]
+        own = Incoming(saved, self.member, from_first_rank=False)
+        method = own.restore(own.outline["method"])
+        is_shared = self.member.is_ddp and self.member.size > 1
+        state = self._receive(Incoming(saved, self.member, is_shared))
         self.set_program(state)
         for name, one in self.of_method.items():
             if name in method:
@@ -172,4 +200,7 @@ class State:
         place = self.place = Place(**state["place"])
         self.dealer = Dealer(state["left"])
         is_past = place.last_step != self.last_step and 0 < self.last_step <= place.step
-        self.for_later = (whole, own) if place.call > self.calls or is_past else None
+        if place.call <= self.calls and not is_past:
+            self.for_later = None
+        elif saved is not self.for_later:
+            self.for_later = memoryview(bytearray(saved))  # the library frees its own memory

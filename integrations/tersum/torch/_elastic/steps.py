@@ -117,7 +117,7 @@ class Steps:
         state = self.state
         state.calls, state.last_step = state.calls + 1, 0
         if state.for_later is not None and state.place.call <= state.calls:
-            state.load_parts(*state.for_later)  # what the program has done since does not count
+            state.load(state.for_later)  # what the program has done since does not count
         if state.place.call < state.calls:  # the rest of a pass is dropped after a break
             self._begin_call(epochs)
         elif not self.members:  # a checkpoint has it in this call
@@ -199,7 +199,7 @@ class Steps:
         state = self.state
         state.last_step, self.has_left_out = last_step, False
         if state.for_later is not None:
-            state.load_parts(*state.for_later)
+            state.load(state.for_later)
         while state.for_later is None:
             self._obey_signals()
             state.place.last_step = last_step

@@ -1,0 +1,128 @@
+"""The state as it travels to a newcomer, laid out so that no rank needs a further copy of it.
+
+    the length of the outline (8 bytes), the outline, the bytes of each tensor
+
+The outline is what pack() makes of the state once a reference stands in the place of each large
+tensor. This layout is never stored, so it has no number.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from .._replicas import local
+from .member import Member
+from .packing import REFERENCE, as_bytes, as_tensor, is_tagged, loaded, map_tensors, pack, restored
+
+_HEADER_BYTES = 8
+_ALIGNMENT = 16  # of each tensor; no element is wider
+_PIECE_BYTES = 1 << 22  # of a broadcast inside the member
+CPU = torch.device("cpu")
+
+
+def _aligned(size: int) -> int:
+    return size + -size % _ALIGNMENT
+
+
+def _is_dense(tensor: Any) -> bool:
+    """Whether shape, strides, dtype and bytes say all about it. Scalars are not worth it."""
+    if type(tensor) is not Tensor or tensor.layout != torch.strided or vars(tensor):
+        return False
+    is_special = tensor.is_quantized or tensor.is_nested or tensor.is_meta or tensor.requires_grad
+    return not is_special and tensor.dim() > 0 and tensor.numel() > 0
+
+
+class Outgoing:
+    """A state that is written straight into the library's memory. It must not change before."""
+
+    def __init__(self, state: Any) -> None:
+        self._tensors: dict[tuple[Any, ...], tuple[int, Tensor]] = {}  # with their offsets
+        self._tensor_bytes = 0
+        outline = pack(map_tensors(self._reference, state))
+        self._head = len(outline).to_bytes(_HEADER_BYTES, "little") + outline
+        self.size = _aligned(len(self._head)) + self._tensor_bytes
+
+    def _reference(self, tensor: Any) -> Any:
+        if not _is_dense(tensor):
+            return tensor
+        kind = tensor.dtype, tuple(tensor.shape)
+        view = tensor.stride(), tensor.is_conj(), tensor.is_neg()
+        key = tensor.device, tensor.data_ptr(), *kind, *view  # tied weights travel once
+        if key not in self._tensors:
+            self._tensors[key] = self._tensor_bytes, tensor
+            self._tensor_bytes += _aligned(tensor.nbytes)
+        strides = torch.empty_like(tensor, device="meta").stride()
+        return REFERENCE, self._tensors[key][0], *kind, strides, tensor.is_cpu
+
+    def write(self, memory: memoryview) -> None:
+        """Fills `size` bytes that were zero."""
+        memory[: len(self._head)] = self._head
+        data = torch.frombuffer(memory, dtype=torch.uint8)[_aligned(len(self._head)) :]
+        for offset, tensor in self._tensors.values():
+            place = data[offset : offset + tensor.nbytes]
+            place.view(tensor.dtype).view(tensor.shape).copy_(tensor)
+
+
+class Incoming:
+    """Reads what Outgoing has written. No result of restore() refers to that memory.
+
+    outline: the state, in which restore() has yet to replace the references.
+    """
+
+    def __init__(self, memory: memoryview, member: Member, from_first_rank: bool) -> None:
+        """With `from_first_rank` all ranks read that rank's memory, and calls are collective."""
+        self._member, self._is_shared = member, from_first_rank
+        self._restored: dict[int, Tensor] = {}  # by offset
+        self._data: Tensor | None = None
+        outline = b""
+        if not from_first_rank or member.rank == 0:
+            end = _HEADER_BYTES + int.from_bytes(memory[:_HEADER_BYTES], "little")
+            outline = bytes(memory[_HEADER_BYTES:end])
+            self._data = torch.frombuffer(memory, dtype=torch.uint8)[_aligned(end) :]
+        if from_first_rank:
+            outline = as_bytes(member.gather(as_tensor(outline))[0])
+        self.outline = loaded(outline)
+
+    def restore(self, part: Any, device: torch.device = CPU, into: Any = None) -> Any:
+        """A part of the outline, with its tensors.
+
+        device: of those that the sender had on a GPU.
+        into: a tensor that takes the values in place of a new one, if it has their shape and dtype.
+        """
+        is_one_tensor = isinstance(into, Tensor) and is_tagged(part)
+        own = local(into) if is_one_tensor else None
+        filled = map_tensors(lambda one: self._tensor(one, device, own), part)
+        return restored(filled, self._member.model)
+
+    def _tensor(self, reference: Any, device: torch.device, own: Tensor | None) -> Any:
+        if isinstance(reference, Tensor):
+            return reference
+        _, offset, dtype, shape, strides, was_on_cpu = reference
+        if offset not in self._restored:
+            if own is None or not _is_dense(own) or (own.dtype, own.shape) != (dtype, shape):
+                device = CPU if was_on_cpu else device
+                own = torch.empty_strided(shape, strides, dtype=dtype, device=device)
+            self._fill(own, offset)
+            self._restored[offset] = own
+        return self._restored[offset]
+
+    def _fill(self, tensor: Tensor, offset: int) -> None:
+        if not tensor.is_contiguous() or tensor.is_conj() or tensor.is_neg():
+            contiguous = torch.empty(tensor.shape, dtype=tensor.dtype, device=CPU)
+            self._fill(contiguous, offset)
+            tensor.copy_(contiguous)
+            return
+        flat = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+        for piece in flat.split(_PIECE_BYTES):
+            if self._data is not None:
+                values = self._data[offset : offset + len(piece)]
+            else:
+                values = piece if piece.is_cpu else torch.empty_like(piece, device=CPU)
+            if self._is_shared:
+                self._member.broadcast(values)
+            if values is not piece:
+                piece.copy_(values)
+            offset += len(piece)
