@@ -29,7 +29,8 @@ passed=1 failed=0
 
 # check PYTHON ARGUMENT...: runs pytest, and adds its counts up.
 check() {
-  scripts/progress.sh "$log" "$1" -m pytest -q -rpfE --durations=3 "${@:2}"
+  local pytest=("$1" -m pytest -q -rpfE --durations=3 "${@:2}")
+  scripts/progress.sh "$log" "${pytest[@]}" || python3 -B .ci/rerun.py pytest "$log" "${pytest[@]}"
   local status=$? failures
   failures=$(grep -cE '^(FAILED|ERROR) ' "$log")
   ((status == 0 || failures > 0)) || failures=1

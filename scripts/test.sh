@@ -132,6 +132,9 @@ for i in "${!presets[@]}"; do
     --test-output-truncation head \
     --output-junit "$report" "${select[@]}" 9>&-
   status=$?
+  if [ "$status" -ne 0 ]; then  # only in CI
+    "${wrapper[@]}" python3 -B .ci/rerun.py ctest "$log" "$report" ctest --test-dir "build/$preset" 9>&- && status=0
+  fi
   counts=$(python3 scripts/count_tests.py "$report" "$status")
   read -r p f s <<< "$counts"
   passed=$((passed + p)) failed=$((failed + f)) skipped=$((skipped + s))

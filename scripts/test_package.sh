@@ -46,8 +46,12 @@ step() {
 check() {
   local log=$build/$1-tests.log status=0 bad
   echo "== Testing the $1 package"
-  (cd "$outside" && PACKAGE_KIND=$1 PACKAGE_SOURCES=$root python -B -m pytest -q -rpfE \
-    -p no:cacheprovider -o pythonpath=. "${@:2}") > "$log" 2>&1 || status=$?
+  local pytest=(python -B -m pytest -q -rpfE -p no:cacheprovider -o pythonpath=. "${@:2}")
+  (
+    cd "$outside" || exit
+    export PACKAGE_KIND=$1 PACKAGE_SOURCES=$root
+    "${pytest[@]}" > "$log" 2>&1 || python -B "$root/.ci/rerun.py" pytest "$log" "${pytest[@]}"
+  ) || status=$?
   bad=$(grep -cE '^(SUB)?(FAILED|ERROR)' "$log" || true)
   passed=$((passed + $(grep -c '^PASSED ' "$log" || true)))
   [ $status -eq 0 ] || { cat "$log" && failed=$((failed + (bad > 0 ? bad : 1))); }

@@ -7,5 +7,6 @@ add_test(NAME scripts.plots
 set_tests_properties(scripts.plots PROPERTIES LABELS cpu TIMEOUT 300)
 tersum_pytest(scripts.lint test_lint.py)  # its Python has scripts/lint-requirements.txt installed
 tersum_pytest(scripts.test test_test_scripts.py)
+tersum_pytest(scripts.rerun test_rerun.py)
 tersum_pytest(scripts.gpu test_gpu_scripts.py)
 tersum_pytest(scripts.charts test_charts.py)  # and matplotlib and tqdm

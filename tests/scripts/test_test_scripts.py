@@ -13,7 +13,12 @@ TOOLS = {
     "bin/cmake": '[ "$3" != "${BROKEN:-}" ] || { echo "error: in $3"; exit 1; }',
     "bin/ctest": """
         echo "$2 ${*:11}" >> calls
+        [ "$3" != -R ] || exit 0  # a second run
         echo '<testsuite><testcase status="run"/></testsuite>' > "${10}"
+        [ "$2" = "${TIMES_OUT:-}" ] || exit 0
+        echo '1/1 Test #1: slow ....***Timeout  1.00 sec'
+        echo '<testsuite><testcase name="slow" status="fail"/></testsuite>' > "${10}"
+        exit 8
     """,
     "bin/python": "",
     "bin/chrt": "",  # or the test would wait for idle cores
@@ -33,15 +38,19 @@ def run(tmp_path):
         (tmp_path / folder).mkdir()
     for name in "scripts/test.sh", "scripts/progress.sh", "scripts/count_tests.py", ".ci/run":
         shutil.copy(ROOT / name, tmp_path / name)
+    for name in ".ci/rerun.py", ".ci/failures.py":
+        shutil.copy(ROOT / name, tmp_path / name)
     for name, text in TOOLS.items():
         (tmp_path / name).write_text(f"#!/usr/bin/env bash\n{text}\n")
         (tmp_path / name).chmod(0o755)
     (tmp_path / "calls").touch()
     own = {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}", "TERSUM_TORCH_PYTHON": "bin/python"}
+    own["UNSTEADY_TESTS"] = ""  # as outside CI
 
     def finished(script, *words, **variables):
         options = {"env": {**os.environ, **own, **variables}, "text": True, "timeout": 600}
         done = subprocess.run([tmp_path / script, *words], stdout=subprocess.PIPE, **options)
+        (tmp_path / "output").write_text(done.stdout)
         calls = [line.strip() for line in (tmp_path / "calls").read_text().splitlines()]
         return done.returncode, done.stdout.strip().rpartition("\n")[2], calls
 
@@ -74,6 +83,14 @@ def test_ci_runs_everything_once_and_counts_a_build_that_fails_in_the_background
     assert {SOAK, "docs.sh", "lint.sh", "test_package.sh"} < set(calls)
     tested = {call.split()[0] for call in calls}
     assert {"build/simgpu", "build/asan-ubsan", "build/tsan"} < tested
+
+
+def test_only_ci_gives_a_second_run_and_names_the_test_at_its_end(run, tmp_path):
+    assert run("scripts/test.sh", "tsan", TIMES_OUT="build/tsan")[:2] == (1, "0 passed, 1 failed")
+    assert run(".ci/run", TIMES_OUT="build/tsan")[:2] == (0, "9 passed, 0 failed, 0 skipped")
+    assert (tmp_path / "output").read_text().splitlines()[-2] == (
+        "== unsteady, passed only in a second run: tsan: slow (it ran past its time limit)"
+    )
 
 
 def test_progress_names_what_is_running(tmp_path):
