@@ -3,7 +3,7 @@
 # ctest, pip and apt-get say of it, and what pytest writes into $PROGRESS_FOLDER (tests/conftest.py). Exit status: the command's.
 #
 #   scripts/progress.sh file command [arguments]
-log=$1 at=started said=-5  # soon a first line
+log=$1 at=started begun='' said=-5  # soon a first line
 shift
 declare -A running=()  # names of ctest's tests, by their numbers
 folder=$(mktemp -d)
@@ -21,7 +21,9 @@ say() {
 }
 
 PROGRESS_FOLDER=$folder "$@" 2>&1 | tee "$log" | while true; do
-  if read -r -t 1 line; then
+  if IFS='' read -r -t 1 part; then
+    line=$begun$part begun=''
+    line=${line#"${line%%[! ]*}"}  # without its indentation
     if [[ $line =~ ^Start\ +([0-9]+):\ ([^ ]+) ]]; then
       running[${BASH_REMATCH[1]}]=${BASH_REMATCH[2]}
     elif [[ $line =~ ^([0-9]+)/([0-9]+)\ Test\ +#([0-9]+): ]]; then
@@ -35,6 +37,8 @@ PROGRESS_FOLDER=$folder "$@" 2>&1 | tee "$log" | while true; do
     fi
   elif [ $? -le 128 ]; then  # the end; more than 128: a second without a line
     break
+  else
+    begun+=$part  # the time may run out in the middle of a line
   fi
   ((SECONDS - said < 10)) || say
 done

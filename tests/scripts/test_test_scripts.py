@@ -1,5 +1,6 @@
 """scripts/test.sh, scripts/progress.sh and .ci/run, in a tree whose tools only note their calls."""
 
+import itertools
 import os
 import shutil
 import subprocess
@@ -107,3 +108,20 @@ def test_progress_names_what_is_running(tmp_path):
         assert next(progress.stdout).strip() == "tests/test_a.py::test_b"
         progress.communicate("\n")
     assert progress.returncode == 3
+
+
+def test_progress_reads_a_line_that_arrives_in_two_parts(tmp_path):
+    """The second part comes only after a report, so reading has timed out in between."""
+    ctest = """
+        printf '    Start  7: ended\\n    Start 12: torch.sync\\n 1/20 Test '
+        read -r; printf ' #7: ended ...\\n'; read -r
+    """
+    command = ROOT / "scripts/progress.sh", tmp_path / "log", "bash", "-c", ctest
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, text=True, **pipes) as progress:
+        next(line for line in progress.stdout if "torch.sync" in line)
+        print(file=progress.stdin, flush=True)
+        reports = itertools.islice(progress.stdout, 3)  # more than one only on a busy machine
+        is_right = any(line.endswith(" s: 1 of 20; running torch.sync\n") for line in reports)
+        progress.communicate("\n")
+    assert is_right
