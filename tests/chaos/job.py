@@ -4,6 +4,7 @@ import ctypes
 import os
 import random
 import resource
+import runpy
 import shutil
 import signal
 import socket
@@ -17,6 +18,8 @@ PATIENCE = 25.0  # seconds for a whole case, far beyond all its deadlines
 LINGER = 3.0     # for what ranks have left behind to end
 TICK = 0.002
 PR_SET_CHILD_SUBREAPER = 36
+
+free_port = runpy.run_path(str(Path(__file__).resolve().parents[1] / "ports.py"))["free_port"]
 
 
 class Line(NamedTuple):
@@ -35,22 +38,6 @@ def adopt_orphans():
     """
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     resource.setrlimit(resource.RLIMIT_CORE, (resource.getrlimit(resource.RLIMIT_CORE)[1],) * 2)
-
-
-def free_ports(count, dice):
-    """A port of the loopback, below those that the kernel gives away, with free ones behind it.
-
-    Workers at the same time have ports of their own: a job's later lives use theirs only then.
-    """
-    while True:
-        first = 12000 + os.getpid() % 64 * 300 + dice.randrange(300 - count)
-        try:
-            for port in range(first, first + count):
-                with socket.socket() as probe:
-                    probe.bind(("127.0.0.1", port))
-            return first
-        except OSError:
-            continue
 
 
 def listening_ports(pids):
@@ -152,7 +139,7 @@ class Job:
     def start_all(self):
         """All ranks at once, unless the fault is in their start."""
         case, fault = self.case, self.case.faults[0]
-        port = free_ports(4, self.dice)
+        port = free_port(4)  # a later life of the job takes the next one
         self.name = f"chaos-{self.dice.getrandbits(64):016x}"
         self.roots = [f"{self.network.address(case.host_of(r)) if case.network else '127.0.0.1'}:{port}"
                       for r in range(case.ranks)]

@@ -26,7 +26,7 @@ import sys
 import time
 from pathlib import Path
 
-from job import free_ports, listening_ports
+from job import free_port, listening_ports
 
 WINDOW = 0.5       # seconds
 A_SECOND = 2000    # strangers
@@ -114,7 +114,7 @@ class Strangers:
 def start(program, ranks, secret):
     """The processes of a job. Each starts when it is asked for."""
     kept = {k: v for k, v in os.environ.items() if not k.startswith(("TERSUM_", "OMPI_", "PMI_", "SLURM_"))}
-    job = {"TERSUM_SIZE": str(ranks), "TERSUM_ROOT": f"127.0.0.1:{free_ports(1, random.Random())}",
+    job = {"TERSUM_SIZE": str(ranks), "TERSUM_ROOT": f"127.0.0.1:{free_port()}",
            "TERSUM_TRANSPORT": "tcp", "TERSUM_JOB": f"strangers-{os.getpid()}", "TERSUM_SECRET": secret}
     return (subprocess.Popen([program], env={**kept, **job, "TERSUM_RANK": str(rank)}, stdin=subprocess.PIPE,
                              stdout=subprocess.PIPE if rank == 0 else subprocess.DEVNULL) for rank in range(ranks))

@@ -18,7 +18,8 @@ src_test(collectives ^collectives/ MANY)
 src_test(delta ^delta/)
 src_test(exchange ^exchange/ MANY)
 src_test(runtime_slow ^runtime/slow LABELS cpu slow soak)
-src_test(runtime_processes ^runtime/processes LABELS cpu multiprocess)
+# A test starts up to two jobs, and device_job.hpp gives each five minutes.
+src_test(runtime_processes ^runtime/processes LABELS cpu multiprocess TIMEOUT 630)
 src_test(runtime ^runtime/)
 src_test(main .)
 set(c_programs c_api_program.c c_parameters_program.c)  # what a C program sees
