@@ -32,7 +32,9 @@ done
 [ ${#presets[@]} -gt 0 ] || presets=(release)
 [[ ! ${presets[*]} =~ release|dev|debug ]] || requirements=tests/frameworks/requirements.txt
 jobs=$(nproc)
-export CCACHE_BASEDIR=$PWD  # the presets share half of the backend's module, which PyTorch compiles
+export CCACHE_BASEDIR=$PWD  # presets and clones share the backend's module, which PyTorch compiles
+# Otherwise ccache keeps nothing that uses a precompiled header, and all C++ tests use one.
+export CCACHE_SLOPPINESS=pch_defines,time_macros,include_file_mtime,include_file_ctime
 passed=0 failed=0 skipped=0
 
 finish() {

@@ -65,7 +65,7 @@ borrowed=$("$python" -c 'import site; print("\n".join(site.getsitepackages()))')
 PATH=$venv/bin:$PATH:$(dirname "$(command -v "$python")")
 echo "$borrowed" > "$(python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/borrowed.pth"
 [ ! -d /usr/lib/ccache ] || PATH=/usr/lib/ccache:$PATH  # for the module of tersum.torch, too
-export PATH TORCH_EXTENSIONS_DIR=$build/extensions
+export PATH TORCH_EXTENSIONS_DIR=$build/extensions CCACHE_BASEDIR=$root
 
 # An isolated build has its tools in another folder each time, so CMake would begin anew.
 step tools python -m pip install scikit-build-core pytest numpy

@@ -1,6 +1,8 @@
 find_package(GTest REQUIRED)
 include(GoogleTest)
 add_compile_options("${TERSUM_QUICK_BUILD}")  # the tests themselves
+# Without absolute paths in __FILE__, another clone finds the tests' objects in ccache.
+add_compile_options("$<$<COMPILE_LANGUAGE:CXX>:-fmacro-prefix-map=${PROJECT_SOURCE_DIR}/=>")
 if(TERSUM_SANITIZE MATCHES undefined)
   add_compile_options(-fno-sanitize=undefined)  # likewise; what they test has its checks
 endif()

@@ -51,7 +51,8 @@ def build(folder=None):
     # PyTorch's headers take most of the time, so the sources share them. Those of Python are for the module alone.
     unit = folder / "sources.cpp"
     folder.mkdir(parents=True, exist_ok=True)
-    text = "".join(f'#include "{HERE / source}"\n' for source in SOURCES)
+    # With relative paths in __FILE__, ccache finds the object again for another copy of the package.
+    text = "".join(f'#include "{os.path.relpath(HERE / source, folder.resolve())}"\n' for source in SOURCES)
     if not unit.exists() or unit.read_text(encoding="utf-8") != text:  # a new date would compile it anew
         unit.write_text(text, encoding="utf-8")
     root, libraries = prefix(), library().parent
