@@ -2,12 +2,14 @@
 
 C and C++ get clang-format and clang-tidy, CUDA gets clang-format, Python ruff, shell shellcheck.
 Python outside tests/ also gets mypy, and GitHub's workflows get actionlint.
-One run of a tool counts as one check.
+One run of a tool counts as one check. clang-tidy does not run again on input that it has passed.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
+import hashlib
 import os
 import re
 import shutil
@@ -26,6 +28,7 @@ TOOLS = ("clang-format", "clang-tidy", "ruff", "mypy", "shellcheck")
 ACTIONLINT = "actionlint=1.7.12"  # of conda-forge; its makers publish none on PyPI
 HEADERS = {".h", ".hpp", ".cuh"}
 SOURCES = {".c", ".cpp", ".cu"}
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "tersum/clang-tidy")
 NEED_PYTORCH = ("integrations/tersum/torch/", "tests/simgpu/torch/")
 PRINT_PYTORCH_INCLUDES = """
 import importlib.util, sysconfig
@@ -51,6 +54,50 @@ class Check:
             self.command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         )
         return (done.stdout.strip() or f"exit status {done.returncode}") if done.returncode else ""
+
+
+class TidyCheck(Check):
+    """Remembers a pass in CACHE, for all clones, by a hash of all that the result depends on."""
+
+    def __init__(self, tool: str, file: str, flags: list[str], reported: str) -> None:
+        """reported: a pattern for the headers whose findings count."""
+        options = ["--quiet", f"--header-filter={reported}"]
+        super().__init__(f"clang-tidy {file}", [tool, *options, file, "--", *flags])
+        self._tool, self._file, self._flags, self._reported = tool, file, flags, reported
+
+    def _inputs(self) -> list[Path]:
+        """The file, all that it includes, and the configuration. Empty if they are not known."""
+        command = ["c++", *self._flags, "-M", "-MT", "object", self._file]
+        found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+        if found.returncode:
+            return []
+        names = re.findall(r"(?:\\ |[^\s\\])+", found.stdout)[1:]
+        settings = [folder / ".clang-tidy" for folder in (ROOT / self._file).parents]
+        sources = [ROOT / name.replace("\\ ", " ") for name in names]
+        if not all(source.exists() for source in sources):
+            return []
+        return sources + [one for one in settings if one.exists()]
+
+    def _entry(self, inputs: list[Path]) -> Path:
+        """The file in CACHE that stands for a pass with these inputs as they are now."""
+        words = [subprocess.check_output([self._tool, "--version"], text=True), *self._flags]
+        is_reported = re.compile(self._reported).search
+        for path in inputs:
+            counts = ROOT in path.parents and is_reported(os.path.normpath(path))
+            words.append(f"{path} {bool(counts)} {hashlib.sha256(path.read_bytes()).hexdigest()}")
+        return CACHE / hashlib.sha256("\n".join(words).replace(str(ROOT), "").encode()).hexdigest()
+
+    def run(self) -> str:
+        inputs = self._inputs()
+        entry = self._entry(inputs) if inputs else None
+        if entry and entry.exists():
+            return ""
+        findings = super().run()
+        if entry and not findings and entry == self._entry(inputs):  # nothing was edited meanwhile
+            with contextlib.suppress(OSError):  # without a cache it is only slower
+                CACHE.mkdir(parents=True, exist_ok=True)
+                entry.touch()
+        return findings
 
 
 def files_of_tree() -> Iterator[str]:
@@ -116,9 +163,8 @@ def tidy_checks(tool: str, files: list[str], python: str, builds: list[Path]) ->
             yield Check(name, problem=f"needs PyTorch's headers; install torch for {python}")
         else:
             dialect = ["-xc", "-std=gnu11"] if suffix == ".c" else ["-xc++", "-std=c++20"]
-            options = ["--quiet", f"--header-filter={reported}"]
             flags = [*dialect, *flags, f"-I{ROOT / 'include'}", *extra, "-w"]
-            yield Check(name, [tool, *options, file, "--", *flags])
+            yield TidyCheck(tool, file, flags, reported)
 
 
 def workflow_check(files: list[str], shellcheck: str) -> Check:
@@ -197,7 +243,7 @@ def main() -> int:
         todo.append(Check(EXEMPT, problem=f"correct or remove these paths: {' '.join(gone)}"))
     failed = 0
     with ThreadPoolExecutor(arguments.jobs) as pool:
-        for check, findings in zip(todo, pool.map(Check.run, todo)):
+        for check, findings in zip(todo, pool.map(lambda one: one.run(), todo)):
             if findings:
                 failed += 1
                 print(f"== {check.name}: FAILED\n{findings}", flush=True)

@@ -22,8 +22,9 @@ CLEAN = {
 
 
 @pytest.fixture
-def tree(tmp_path):
+def tree(tmp_path, tmp_path_factory, monkeypatch):
     """A tree without git, whose build has a unity file and a precompiled header."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("cache")))
     for folder in ("scripts", "src", "tests", "build/release"):
         (tmp_path / folder).mkdir(parents=True)
     scripts = [f"scripts/{name}" for name in SCRIPTS]
@@ -89,6 +90,31 @@ def test_a_workflow_without_a_runner_fails(tree):
 def test_a_finding_in_a_new_header_fails_the_source_that_includes_it(tree):
     files = {"src/new.cpp": CLEAN["src/new.cpp"], "src/new.hpp": INTEGER_DIVISION}
     assert lint(tree, files)[0] == ["clang-tidy src/new.cpp"]
+
+
+def test_clang_tidy_runs_again_only_if_its_input_has_changed(tree, tmp_path_factory):
+    tools, calls = tmp_path_factory.mktemp("tools"), tree / "calls"
+    for name in "python", "clang-format", "clang-tidy", "ruff", "mypy", "shellcheck":
+        (tools / name).write_text("#!/bin/sh\n")
+        (tools / name).chmod(0o755)
+    fake = f'[ "$1" = --version ] || {{ echo >> {calls}; ! grep -q finding src/new.hpp; }}'
+    (tools / "clang-tidy").write_text(f"#!/bin/sh\n{fake}\n")
+
+    def runs(files, where=tree):
+        calls.write_text("")
+        return len(lint(where, files, python=tools / "python")[0]), len(calls.read_text())
+
+    sources = {"src/new.cpp": '#include "new.hpp"\n#include "old.hpp"\n', "src/new.hpp": ""}
+    assert runs(sources) == (0, 1)
+    clone = shutil.copytree(tree, tmp_path_factory.mktemp("other") / "clone")
+    assert runs({}, clone) == (0, 0)
+    assert runs({"src/old.hpp": "// a comment\n"}) == (0, 1)
+    assert runs({".clang-tidy": "Checks: '*'\n"}) == (0, 1)
+    database = "build/release/compile_commands.json"
+    assert runs({database: (tree / database).read_text().replace("-DFROM", "-DNOT")}) == (0, 1)
+    exempt = "scripts/lint-exempt.txt"
+    assert runs({exempt: (tree / exempt).read_text().replace("src/old.hpp", "")}) == (0, 1)
+    assert runs({"src/new.hpp": "// a finding\n"}) == runs({}) == (1, 1)
 
 
 def test_an_exempt_header_is_left_alone_where_a_new_source_includes_it(tree):
