@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import math
+import os
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
@@ -16,7 +17,9 @@ from ... import _devices, _unused
 from ..._arrays import Array
 from ..._exchange import checkpoint as _checkpoint
 from ..._exchange.kept import KeptExchange, Options, Planned
+from ..._library import Error
 from ..._tensors import ELEMENT_TYPES, array_of
+from .._compressed import compressed_bytes
 from .._errors import translated
 from .._groups import Backend, Members, Pending, all_reduce, compiled
 
@@ -35,6 +38,26 @@ class Choice(NamedTuple):
         if self.compressor:
             return self.compressor == "none"
         return not _unused.is_lossy("TERSUM_COMPRESSOR")
+
+    @property
+    def can_keep_state(self) -> bool:
+        """Whether the compressor or that of any rule keeps something between steps.
+
+        It needs no plan and no other rank. It is also true for a bad spec, which a plan refuses.
+        """
+        compressor = self.compressor or os.environ.get("TERSUM_COMPRESSOR", "")
+        rules = self.rules or os.environ.get("TERSUM_COMPRESSOR_RULES", "")
+        specs = {compressor, *(rule.partition("=")[2] for rule in rules.split(";"))}
+        return any(_keeps_state(spec.strip()) for spec in specs if spec.strip())
+
+
+def _keeps_state(spec: str) -> bool:
+    """Compressed all-gathers take exactly those compressors that keep nothing."""
+    try:
+        compressed_bytes(spec, torch.empty(1, dtype=torch.float32, device="cpu"))
+    except Error:
+        return True
+    return False
 
 
 class Declared(NamedTuple):
