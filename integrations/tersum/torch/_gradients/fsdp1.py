@@ -7,7 +7,6 @@ gradient it gets, and would make the model a root before its time.
 
 from __future__ import annotations
 
-import collections
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -18,12 +17,12 @@ from torch import Tensor
 
 from .. import _groups
 from .clipping import Clipping
-from .counters import Counters, Hosts, all_reduce_bytes
+from .counters import Hosts, all_reduce_bytes
 from .exchange import Choice, any_remembers
 from .partitions import Partitions
 from .pieces import EVERY_RANK, Piece, PieceSums, choice_for, cut
 from .weights import DELTA, require_same, spec_of
-from .weights.delta import Deltas
+from .weights.fsdp1 import all_gather_of, deltas_by_group
 
 
 def _without_wrappers(name: str) -> str:
@@ -37,7 +36,7 @@ def replica_group(module: Any) -> dist.ProcessGroup | None:
     return group if group is not None and group.size() > 1 else None
 
 
-class _Unit:
+class Unit:
     """A wrapped module with parameters."""
 
     def __init__(self, name: str, module: Any, hosts: Hosts) -> None:
@@ -87,7 +86,7 @@ class _Unit:
 class _Hook:
     """Does what FSDP does without a hook, with the same divisions before and after the sum."""
 
-    def __init__(self, unit: _Unit, sums: PieceSums, partitions: Partitions, scaler: Any) -> None:
+    def __init__(self, unit: Unit, sums: PieceSums, partitions: Partitions, scaler: Any) -> None:
         self._unit, self._sums, self._partitions, self._scaler = unit, sums, partitions, scaler
 
     def __call__(self, _: None, gradient: Tensor, shard: Tensor | None = None) -> None:
@@ -127,31 +126,6 @@ class _Hook:
         return values
 
 
-def _deltas_by_group(units: list[_Unit], hosts: Hosts, counters: Counters) -> dict[Any, Deltas]:
-    planned: dict[Any, dict[str, int]] = collections.defaultdict(dict)
-    for unit in units:
-        if unit.shards > 1:
-            size = unit.shards * unit.shard_size * unit.handle._fwd_bwd_param_dtype.itemsize
-            planned[unit.module.process_group][unit.name] = size
-    made = {group: Deltas(group, hosts, counters, sizes) for group, sizes in planned.items()}
-    return {group: deltas for group, deltas in made.items() if deltas.is_useful}
-
-
-def _all_gather(unit: _Unit, counters: Counters, deltas: Deltas | None) -> Callable[[Tensor], Any]:
-    handle, dense = unit.handle, unit.handle._all_gather_flat_param
-
-    def all_gather(whole: Tensor) -> Any:
-        # Full precision, as for a checkpoint, would displace the copy that training needs.
-        if deltas is None or whole.dtype != handle._fwd_bwd_param_dtype:
-            size = whole.nbytes * (unit.shards - 1) / unit.shards
-            counters.count_dense_weights(unit.shard_spread, size)
-            return dense(whole)
-        deltas.all_gather(unit.name, whole, handle.flat_param.data).wait()
-        return whole
-
-    return all_gather
-
-
 def _clipping_with(partitions: Partitions, clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
     @functools.wraps(clip)
     def clip_grad_norm_(max_norm: float, norm_type: float = 2.0) -> Tensor:
@@ -187,7 +161,7 @@ def attach(model: Any, choice: Choice, scaler: Any, weights: str) -> Partitions:
     sends_changes = spec_of(weights) == DELTA
     wrapped, hosts = set(model.fsdp_modules(model)), Hosts()
     units = [
-        _Unit(name, module, hosts)
+        Unit(name, module, hosts)
         for name, module in model.named_modules()
         if module in wrapped and module._handle is not None
     ]
@@ -208,11 +182,11 @@ def attach(model: Any, choice: Choice, scaler: Any, weights: str) -> Partitions:
     groups = [group for group in (model.process_group, replica_group(model)) if group is not None]
     backends = [_groups.backend_of(group) for group in groups if group.size() > 1]
     partitions = Partitions(sums, Clipping(backends), groups[0] if len(groups) == 1 else None)
-    deltas = _deltas_by_group(units, hosts, partitions.counters) if sends_changes else {}
+    deltas = deltas_by_group(units, hosts, partitions.counters) if sends_changes else {}
     partitions.deltas += deltas.values()
     for unit, one in zip(units, sums):  # only now, when nothing is refused any more
         partitions.replace(unit.module, _comm_hook=_Hook(unit, one, partitions, scaler))
-        all_gather = _all_gather(unit, partitions.counters, deltas.get(unit.module.process_group))
+        all_gather = all_gather_of(unit, partitions.counters, deltas.get(unit.module.process_group))
         partitions.replace(unit.handle, _all_gather_flat_param=all_gather)
     if any_remembers(partitions.exchanges(), backends):
         partitions.replace(model, clip_grad_norm_=_clipping_with(partitions, model.clip_grad_norm_))
