@@ -68,7 +68,9 @@ class Stage:
         self.lengths: Lengths | None = None  # of this step, if somebody wants them
         self.counters, self._choice = counters, choice
         self._backend = _groups.backend_of(unit.shard_group if is_scatter else unit.replica_group)
-        self._device = torch.device("cpu") if unit.offloads else unit.device
+        # A job that offloads has no room for residuals on the GPU. All else is done there.
+        is_on_cpu = unit.offloads and choice.can_keep_state
+        self._device = torch.device("cpu") if is_on_cpu else unit.device
         self.spread = spread
         self._own = unit.shard if is_scatter else 0  # the row with this rank's result
         self._packed = self._compressible()
