@@ -37,12 +37,12 @@ using Address = std::vector<std::byte>;
 /// sockets takes a system call.
 class Router final : public JoinedTransports {
  public:
-  /// `parts`: one for each Way, but for kRdma if no path takes it.
-  Router(std::vector<std::unique_ptr<Transport>> parts, const RouterOptions& options)
-      : JoinedTransports(std::move(parts)) {
+  /// `parts` are those of `ways` that are not null. A rank that is alone on its host has none for
+  /// kNear, and there is none for kRdma if no path takes it.
+  Router(std::vector<std::unique_ptr<Transport>> parts, const std::array<Transport*, kWays>& ways,
+         const RouterOptions& options)
+      : JoinedTransports(std::move(parts)), ways_(ways) {
     own_.host = control::hmac_sha256(control::as_bytes("host"), {control::as_bytes(options.host)});
-    ways_ = {parts_.front().get(), parts_.size() == kWays ? parts_[kRdma].get() : nullptr,
-             parts_.back().get()};
     for (const Path& path : options.paths) is_rdma_.push_back(path.is_rdma);
   }
   ~Router() override { close(std::chrono::milliseconds(0)); }
@@ -129,7 +129,8 @@ UcxOptions ucx_options(const RouterOptions& options) {
           options.host,
           options.device_memory,
           options.sockets.tcp.traffic_class,
-          options.sockets.ports};
+          options.sockets.ports,
+          options.is_alone_on_host};
 }
 
 SocketOptions socket_options(const RouterOptions& options) {
@@ -206,11 +207,13 @@ std::unique_ptr<Transport> make_transport(const RouterOptions& options) {
                                      options.emulated ? 1 : std::max(options.connections, 1)));
   if (options.transports == "tcp") return sockets;
   std::vector<std::unique_ptr<Transport>> parts;
-  parts.push_back(make_ucx_transport(ucx_options(options)));
+  std::array<Transport*, kWays> ways{};
+  if (!options.is_alone_on_host)
+    ways[kNear] = parts.emplace_back(make_ucx_transport(ucx_options(options))).get();
   if (std::ranges::any_of(options.paths, &Path::is_rdma))
-    parts.push_back(make_ucx_transport(rdma_options(options)));
-  parts.push_back(std::move(sockets));
-  return std::make_unique<Router>(std::move(parts), options);
+    ways[kRdma] = parts.emplace_back(make_ucx_transport(rdma_options(options))).get();
+  ways[kSockets] = parts.emplace_back(std::move(sockets)).get();
+  return std::make_unique<Router>(std::move(parts), ways, options);
 }
 
 Lanes lanes(const RouterOptions& options) {

@@ -29,6 +29,7 @@ struct RouterOptions {
   int connections = 1;  ///< of sockets, to each peer at most; the same on all ranks
   SocketSettings sockets = {};
   std::vector<Path> paths = {};  ///< see SocketOptions; they also say where RDMA is used
+  bool is_alone_on_host = false;  ///< then it needs no shared memory, and makes none
 };
 
 /// True if UCX carries everything.

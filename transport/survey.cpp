@@ -99,6 +99,7 @@ Network Survey::run() {
     if (!options_.is_local) router.root_host = "127.0.0.1";
   }
   router.connections = network_.connections;
+  router.is_alone_on_host = ranks_on_[host_] == 1;
   network_.transport = make_transport(router);
   network_.addresses = control_.all_gather(network_.transport->address());
   return std::move(network_);

@@ -1,4 +1,4 @@
-"""A rank that is killed while UCX makes its shared memory leaves no file behind."""
+"""Shared memory is made only where it is needed, and a killed rank leaves none behind."""
 
 import os
 import signal
@@ -69,3 +69,45 @@ class KilledWhileItMakesASegment(unittest.TestCase):
             with open(f"{folder}/ucx.conf", "w") as file:
                 file.write("UCX_POSIX_USE_PROC_LINK=n\n")
             self.assertTrue(self.is_left(QUEUE, UCX_POSIX_DIR=folder, UCX_CONFIG_DIR=folder))
+
+
+# With this limit on the size of files, the first segment of shared memory ends the process.
+JOB = """
+import concurrent.futures, resource, signal, sys
+import numpy, tersum
+
+transport, *hosts = sys.argv[1:]
+signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+resource.setrlimit(resource.RLIMIT_FSIZE, (4096, 4096))
+job = {"ticket": tersum.make_ticket(), "size": len(hosts), "transport": transport, "status_port": 0}
+
+def rank(number):
+    with tersum.Communicator(rank=number, host_id=hosts[number], **job) as world:
+        assert (world.all_reduce(numpy.ones(100_000, "float32")) == len(hosts)).all()
+        world.barrier()
+
+with concurrent.futures.ThreadPoolExecutor(len(hosts)) as pool:
+    list(pool.map(rank, range(len(hosts))))
+"""
+
+
+@unittest.skipUnless(os.access("/dev/shm", os.W_OK), "no /dev/shm")
+class OnlyNeighboursNeedIt(unittest.TestCase):
+    def job(self, transport, *hosts):
+        return subprocess.run(
+            [sys.executable, "-B", "-c", JOB, transport, *hosts],
+            env={name: text for name, text in os.environ.items() if "UCX_" not in name},
+            capture_output=True,
+            text=True,
+            timeout=100,
+            check=False,
+        )
+
+    def test_ranks_that_are_alone_on_their_hosts_make_none(self):
+        for transport in ("auto", "ucx"):
+            job = self.job(transport, "here", "there")
+            self.assertEqual(job.returncode, 0, job.stderr)
+
+    def test_ranks_of_one_host_make_some(self):
+        self.assertEqual(self.job("auto", "here", "here").returncode, -signal.SIGXFSZ)

@@ -74,9 +74,9 @@ std::string transport_list(const UcxOptions& options) {
   if (options.transports == "tcp") return "tcp" + cuda;
   if (options.transports == "shm") return "posix,cma" + cuda;
   if (options.transports == "rdma") return "ib";
-  if (options.transports == "auto")
-    return (rdma_ports(options.interface).empty() ? "posix,cma,tcp" : "posix,cma,ib,tcp") + cuda;
-  return options.transports;
+  if (options.transports != "auto") return options.transports;
+  const std::string inside_host = options.is_alone_on_host ? "" : "posix,cma,";
+  return inside_host + (rdma_ports(options.interface).empty() ? "tcp" : "ib,tcp") + cuda;
 }
 
 class Config {

@@ -27,6 +27,7 @@ struct UcxOptions {
   bool device_memory = false;
   int traffic_class = 0;  ///< of RoCE's packets
   PortRange ports = {};   ///< of its TCP, if they are required
+  bool is_alone_on_host = false;  ///< then "auto" leaves shared memory out
 };
 
 /// Opens UCX. Any two ranks need a transport in common: if two have none, connect() throws Error
