@@ -1,6 +1,7 @@
 """Small DeepSpeed engines, and jobs that run many cases: importing DeepSpeed is slow."""
 
 import functools
+import importlib
 import logging
 import sys
 import traceback
@@ -43,10 +44,16 @@ def deepspeed():
         "bf16_optimizer",
     ):
         sys.modules[f"deepspeed.runtime.{module}"].see_memory_usage = lambda *_, **__: None
+    if dist.get_backend() == "simnccl":
+        importlib.import_module("simgpu_torch.deepspeed_accelerator").install()
     deepspeed.get_accelerator().is_fp16_supported = lambda: True  # slowly, on any CPU
     deepspeed.utils.logger.setLevel(logging.ERROR)
     deepspeed.init_distributed(dist.get_backend(), auto_mpi_discovery=False)
     return deepspeed
+
+
+def on_device(tensor):
+    return tensor.to(deepspeed().get_accelerator().current_device_name())
 
 
 class Net(nn.Module):
@@ -62,6 +69,7 @@ class Net(nn.Module):
     def forward(self, step):
         generator = torch.Generator().manual_seed(100 * step + dist.get_rank())
         x = torch.randn(8, self.first.in_features, generator=generator).to(self.first.weight.dtype)
+        x = on_device(x)
         y = self.frozen(self.first(x).tanh())
         y = self.rare(y) if step % 3 else y
         y = checkpoint(self.middle, y, use_reentrant=True) if self.recomputes else self.middle(y)
@@ -76,7 +84,7 @@ class Vectors(nn.Module):
         self.a, self.b = nn.Parameter(torch.zeros(3 * SIZE)), nn.Parameter(torch.zeros(SIZE))
 
     def forward(self, gradient):
-        return (torch.cat([self.a, self.b]).float() * gradient).sum()
+        return (torch.cat([self.a, self.b]).float() * on_device(gradient)).sum()
 
 
 def engine_of(net, stage, spec=None, zero=None, rules=None, weights="", **config):
@@ -105,7 +113,7 @@ def engine_of(net, stage, spec=None, zero=None, rules=None, weights="", **config
 def weights(engine):
     parameters = list(engine.module.parameters())
     with deepspeed().zero.GatheredParameters(parameters):
-        return torch.cat([one.detach().float().flatten() for one in parameters])
+        return torch.cat([one.detach().cpu().float().flatten() for one in parameters])
 
 
 def train(engine, inputs):
@@ -130,6 +138,9 @@ def each(_, cases):
     return failures
 
 
-def failures_of(cases, **options):
+def failures_of(cases, device="cpu", **options):
+    """On the simulated GPU the backend is always "simnccl", which makes DeepSpeed use it."""
+    if device == "simgpu":
+        options.update(device=device, backend="simnccl")
     ranks = run_ranks(each, cases, environment=ENVIRONMENT, timeout=600, **options)
     return {name: text for failures in ranks for name, text in failures.items()}

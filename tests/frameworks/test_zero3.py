@@ -7,7 +7,17 @@ import pytest
 import tersum.torch
 import torch
 import torch.distributed as dist
-from engines import Net, Vectors, deepspeed, engine_of, failures_of, noise, train, weights
+from engines import (
+    Net,
+    Vectors,
+    deepspeed,
+    engine_of,
+    failures_of,
+    noise,
+    on_device,
+    train,
+    weights,
+)
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -27,7 +37,7 @@ class Chain(nn.Module):
 
     def forward(self, step):
         generator = torch.Generator().manual_seed(100 * step + dist.get_rank())
-        y = torch.randn(4, 128, generator=generator, requires_grad=True)
+        y = on_device(torch.randn(4, 128, generator=generator)).requires_grad_()
         for layer in (self.layers[index] for index in self.order):
             x = y.repeat(1, layer.in_features)[:, : layer.in_features].tanh()
             y = checkpoint(layer, x, use_reentrant=True) if self.recomputes else layer(x)
@@ -119,8 +129,8 @@ CASES = {
 
 
 @pytest.fixture(scope="module")
-def failures():
-    return failures_of(CASES, backend="gloo")
+def failures(device):
+    return failures_of(CASES, device, backend="gloo")
 
 
 @pytest.mark.parametrize("name", CASES)

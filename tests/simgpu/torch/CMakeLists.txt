@@ -16,7 +16,9 @@ set_target_properties(simgpu_torch PROPERTIES LIBRARY_OUTPUT_DIRECTORY ${python_
 
 file(MAKE_DIRECTORY ${python_dir}/simgpu_torch)
 file(CREATE_LINK ${CMAKE_CURRENT_SOURCE_DIR}/simgpu_torch.py ${python_dir}/simgpu_torch/__init__.py SYMBOLIC)
-file(CREATE_LINK ${CMAKE_CURRENT_SOURCE_DIR}/simnccl.py ${python_dir}/simgpu_torch/simnccl.py SYMBOLIC)
+foreach(module simnccl.py deepspeed_accelerator.py)
+  file(CREATE_LINK ${CMAKE_CURRENT_SOURCE_DIR}/${module} ${python_dir}/simgpu_torch/${module} SYMBOLIC)
+endforeach()
 file(WRITE ${python_dir}/simgpu_torch-0.dist-info/METADATA "Metadata-Version: 2.1\nName: simgpu_torch\nVersion: 0\n")
 file(WRITE ${python_dir}/simgpu_torch-0.dist-info/entry_points.txt "[torch.backends]\nsimgpu = simgpu_torch:register\n"
   "[torch.distributed.backends]\nsimnccl = simgpu_torch.simnccl:register\n")

@@ -1,7 +1,7 @@
 """The backend "simnccl": a second library on the simulated GPU, in the place of NCCL.
 
 Each call is one kernel in the group's own stream, which runs until all ranks have launched theirs.
-`wait()` holds the current stream. It has the collectives that DDP and FSDP need, on one machine.
+`wait()` holds the current stream. It has the collectives of DDP, FSDP and ZeRO, on one machine.
 """
 
 import os
@@ -85,6 +85,10 @@ class SimNccl(Backend):
 
     def allreduce(self, tensors, options):
         return self._launch(tensors[0], tensors, OPERATORS[options.reduceOp.op.name])
+
+    def reduce(self, tensors, options):
+        targets = tensors if options.rootRank == self.rank() else [tensors[0].new_empty(0)]
+        return self._launch(tensors[0], targets, OPERATORS[options.reduceOp.op.name])
 
     def broadcast(self, tensors, options):
         return self._launch(tensors[0], tensors, "gather", options.rootRank * tensors[0].numel())
