@@ -45,6 +45,7 @@ class Options(NamedTuple):
     sums: bool = False
     momentum: float = 0.0
     by_host: bool = False  # the ranks of a host share their residuals
+    bucket_bytes: int = 0  # neighbours are fused up to this size; 0: as the settings say
 
 
 def _described(one: Planned) -> Gradient:
@@ -96,6 +97,7 @@ class KeptExchange:
             compressor=options.compressor.encode() or None,
             compressor_rules=options.rules.encode() or None,
             op=OPERATORS["sum" if options.sums else "average"],
+            bucket_bytes=options.bucket_bytes,
             in_place=True,
             momentum=options.momentum,
             residuals_by_host=options.by_host,

@@ -155,7 +155,11 @@ class _FlightEntry:
 class Exchange:
     """A KeptExchange of a process group. What reads or changes state ends the step first."""
 
-    def __init__(self, backend: Backend, choice: Choice, device: torch.device) -> None:
+    def __init__(
+        self, backend: Backend, choice: Choice, device: torch.device, bucket_bytes: int = 0
+    ) -> None:
+        """bucket_bytes: neighbours are fused up to this size; with 0 the settings decide."""
+        self._bucket_bytes = bucket_bytes
         self._next_step: int | None = None  # of set_step(), until the library has it
         self._backend, self._choice, self.device = backend, choice, device
         self.members = Members(backend, "wrap the model anew, and call compress() for the new one")
@@ -183,6 +187,10 @@ class Exchange:
         """The next step draws the random numbers of this one. Between steps."""
         self._next_step = step
 
+    def repeat_step(self) -> None:
+        """Ends the step. The next one draws the same random numbers."""
+        self.set_step(about(self.save()).step - 1)
+
     def _pass_step_on(self) -> None:
         if self._next_step is not None and self._kept.gradients:
             self._kept.set_step(self._next_step)
@@ -201,7 +209,9 @@ class Exchange:
             self.forget()
         self._kept.release()
         self._plan, self._entry = ([], sums, momentum), _FlightEntry(self._backend, len(planned))
-        options = Options(*self._choice, sums, momentum, by_host=True)
+        options = Options(
+            *self._choice, sums, momentum, by_host=True, bucket_bytes=self._bucket_bytes
+        )
         with _devices.on_device(self.device):
             self._kept.replan(self._backend.communicator, planned, options)
         self._kept.restore()
@@ -266,6 +276,12 @@ class Exchange:
             self._kept.load([_bytes_of(one) for one in saved])
             self._next_step, self.loaded_step = None, about(saved[0]).step
             self._warn_if_dropped(lambda: any(about(one).has_state for one in saved))
+
+    def load_step(self, saved: list[Tensor]) -> None:
+        """Loads what any exchanges have saved into one without state, which takes only the step."""
+        found = list(map(about, saved))
+        self._next_step = self.loaded_step = max((one.step for one in found), default=0)
+        self._warn_if_dropped(lambda: any(one.has_state for one in found))
 
     @translated()
     def set_residuals(self, residuals: Mapping[str, Tensor]) -> None:

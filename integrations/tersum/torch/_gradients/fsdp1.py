@@ -1,8 +1,11 @@
 """FullyShardedDataParallel with compressed gradients. Every private name of it is used here.
 
-Each wrapped module has one flat parameter, and gets an exchange and a communication hook. The
-hooks are set directly: register_comm_hook() refuses hybrid strategies, does not tell the hook whose
-gradient it gets, and would make the model a root before its time.
+Each wrapped module has one flat parameter, and gets a communication hook. The hooks are set
+directly: register_comm_hook() refuses hybrid strategies, does not tell the hook whose gradient it
+gets, and would make the model a root before its time.
+
+FSDP reads a hook's result at once, and no GPU stream may wait for an exchange. So FSDP gets zeros,
+and the sum is added to them later: when the window is full, or when the backward pass ends.
 """
 
 from __future__ import annotations
@@ -15,14 +18,21 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from ... import _devices, _torch_private
 from .. import _groups
 from .clipping import Clipping
 from .counters import Hosts, all_reduce_bytes
 from .exchange import Choice, any_remembers
 from .partitions import Partitions
-from .pieces import EVERY_RANK, Piece, PieceSums, choice_for, cut
+from .pieces import EVERY_RANK, Piece, PieceSums, SharedSums, choice_for, cut
 from .weights import DELTA, require_same, spec_of
 from .weights.fsdp1 import all_gather_of, deltas_by_group
+from .window import Window
+
+# All exchanges of a GPU share its buffers. These have room for one exchange and a window this size.
+_WINDOW_BYTES = 32 << 20
+_SHARED_BYTES = _WINDOW_BYTES // 2  # of the gradients of small modules that share an exchange
+_SMALL_BYTES = _SHARED_BYTES // 4
 
 
 def _without_wrappers(name: str) -> str:
@@ -46,8 +56,7 @@ class Unit:
         self.replicas = replica_group(module)
         self.group = module.process_group if self.replicas is None else self.replicas
         self.spread, self.shard_spread = hosts.ask(self.group), hosts.ask(module.process_group)
-        is_offloaded = module.cpu_offload.offload_params  # then so are the residuals
-        self.device = torch.device("cpu") if is_offloaded else module.compute_device
+        self.is_offloaded: bool = module.cpu_offload.offload_params
         flat = self.handle.flat_param
         self.names = [_without_wrappers(f"{name}.{inner}") for inner in flat._fqns]
         self.places: dict[str, slice] = {}  # in the vector that the exchange gets
@@ -82,48 +91,156 @@ class Unit:
         pairs = zip(self.names, parameters)
         return [name for name, one in pairs if one.requires_grad and name in self.places]
 
+    @property
+    def nbytes(self) -> int:
+        """The size of the vector that the exchange gets."""
+        parts = self.shards if self.replicas is None else 1
+        return int(parts * self.shard_size * self.handle._reduce_dtype.itemsize)
 
-class _Hook:
+
+def _runs(units: list[Unit], may_share: bool) -> list[list[Unit]]:
+    """Returns the units of each exchange. Small ones that train share it with the next such."""
+    runs: list[list[Unit]] = []
+    last: dict[Any, tuple[list[Unit], int]] = {}  # the latest run of each kind, and its bytes
+    for unit in units:
+        if not (may_share and unit.shards > 1 and unit.nbytes < _SMALL_BYTES and unit.trainable()):
+            runs.append([unit])
+            continue
+        kind = unit.group, unit.handle._reduce_dtype, unit.module.compute_device
+        run, size = last.get(kind, ([], 0))
+        if not run or size + unit.nbytes > _SHARED_BYTES:
+            run, size = [], 0
+            runs.append(run)
+        run.append(unit)
+        last[kind] = run, size + unit.nbytes
+    return runs
+
+
+def _sums_of(run: list[Unit], choice: Choice, names: list[str], has_state: bool) -> PieceSums:
+    """Makes the exchange of these units. Collective. names: of all parameters of the model."""
+    first = run[0]
+    # A job that offloads has no room for residuals on the GPU.
+    is_on_cpu = first.is_offloaded and has_state
+    arguments = (
+        _groups.backend_of(first.group),
+        choice_for(choice, [name for unit in run for name in unit.places], names),
+        [piece for unit in run for piece in unit.pieces],
+        {name for unit in run for name in unit.trainable()},
+        torch.device("cpu") if is_on_cpu else first.module.compute_device,
+    )
+    if len(run) == 1:
+        return PieceSums(first.name, *arguments)
+    return SharedSums({unit.name: unit.pieces for unit in run}, *arguments, _SHARED_BYTES)
+
+
+class _Backward:
     """Does what FSDP does without a hook, with the same divisions before and after the sum."""
 
-    def __init__(self, unit: Unit, sums: PieceSums, partitions: Partitions, scaler: Any) -> None:
-        self._unit, self._sums, self._partitions, self._scaler = unit, sums, partitions, scaler
+    def __init__(self, partitions: Partitions, scaler: Any) -> None:
+        self._partitions, self._scaler = partitions, scaler
+        self._scale: float | None = None  # of the present pass; asking a scaler stops the host
+        self._window = Window(_WINDOW_BYTES, self._add_sums, lambda values: values.nbytes)
+        self._copying: Any = None  # the stream that has last copied to an offloaded gradient
 
-    def __call__(self, _: None, gradient: Tensor, shard: Tensor | None = None) -> None:
-        unit, module, counters = self._unit, self._unit.module, self._partitions.counters
+    def reduce(
+        self, unit: Unit, sums: PieceSums, run: list[Unit], _: None, *gradients: Tensor
+    ) -> None:
+        """The hook. gradients: the whole one, and unless the strategy is NO_SHARD the result."""
+        module, counters = unit.module, self._partitions.counters
+        gradient, shard = gradients[0], gradients[-1]
         if module._gradient_predivide_factor > 1:
             gradient.div_(module._gradient_predivide_factor)
-        if shard is None:
-            shard = gradient
-        elif unit.replicas is not None:
+        if unit.replicas is not None and gradient is not shard:
             scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
             scatter(shard, gradient, group=module.process_group)
             counters.count_dense(unit.shard_spread, gradient.nbytes - shard.nbytes)
             gradient = shard
-        values = self._sum(gradient)
         if gradient is shard:
             counters.count_replaced(unit.spread, all_reduce_bytes(shard.nbytes, unit.group.size()))
         else:
             counters.count_replaced(unit.spread, gradient.nbytes - shard.nbytes)
-            values = values.view(unit.shards, -1)[unit.group.rank()]
-        shard.copy_(values)
-        if module._gradient_postdivide_factor > 1:
-            shard.div_(module._gradient_postdivide_factor)
+        names = unit.trainable()
+        if self._window.has_seen(unit) or not sums.takes(names, gradient.dtype):
+            self._end_step(sums)
+        if sums.is_between_steps:
+            sums.expect([name for one in run for name in one.trainable()], gradient.dtype)
+        if self._may_be_late(unit, sums):
+            values = gradient.clone() if gradient is shard else gradient
+            self._window.add(unit, sums, names, values)
+            self._submit(unit, sums, names, values)
+            shard.fill_(-0.0)  # changes no bit of what it is added to
+        else:
+            values = gradient.to(sums.device)
+            self._submit(unit, sums, names, values)
+            self._wait_at_once(sums, names)
+            shard.copy_(self._own_part(unit, values))
+            self._divide(unit, shard)
 
-    def _sum(self, gradient: Tensor) -> Tensor:
-        values, names = gradient.to(self._sums.device), self._unit.trainable()
-        places = self._unit.places
-        scale = 1.0 if self._scaler is None else self._scaler.get_scale()
-        self._sums.expect(names, values.dtype)
-        self._sums.submit(
-            {name: values[places[name]] for name in names},
-            scale * self._unit.module._gradient_postdivide_factor,
-            self._partitions.clipping.lengths if self._sums.exchange.remembers else None,
+    def _end_step(self, sums: PieceSums) -> None:
+        self._window.finish()
+        sums.wait()
+
+    def _wait_at_once(self, sums: PieceSums, names: list[str]) -> None:
+        if isinstance(sums, SharedSums):  # Its other modules are still to come in this step.
+            sums.skip_rest()
+            sums.wait_for(names)
+            _torch_private.after_backward(functools.partial(self._end_step, sums))
+        else:
+            sums.wait()
+
+    @staticmethod
+    def _may_be_late(unit: Unit, sums: PieceSums) -> bool:
+        """Under NO_SHARD, autograd may add to the result. Offloading copies a late one twice."""
+        if unit.shards == 1 or unit.handle._has_optim_in_backward:
+            return False
+        return not unit.is_offloaded or isinstance(sums, SharedSums)
+
+    def _submit(self, unit: Unit, sums: PieceSums, names: list[str], values: Tensor) -> None:
+        if self._scale is None:
+            self._scale = 1.0 if self._scaler is None else float(self._scaler.get_scale())
+        sums.submit(
+            {name: values[unit.places[name]] for name in names},
+            self._scale * unit.module._gradient_postdivide_factor,
+            self._partitions.clipping.lengths if sums.exchange.remembers else None,
         )
-        for frozen in places.keys() - names:
-            values[places[frozen]].zero_()
-        self._sums.wait()
-        return values
+        if not isinstance(sums, SharedSums):
+            sums.skip_rest()
+        for frozen in unit.places.keys() - names:
+            values[unit.places[frozen]].zero_()
+
+    @staticmethod
+    def _own_part(unit: Unit, values: Tensor) -> Tensor:
+        if unit.replicas is not None or unit.shards == 1:
+            return values
+        return values.view(unit.shards, -1)[unit.group.rank()]
+
+    @staticmethod
+    def _divide(unit: Unit, own: Tensor) -> None:
+        if unit.module._gradient_postdivide_factor > 1:
+            own.div_(unit.module._gradient_postdivide_factor)
+
+    @torch.no_grad()
+    def _add_sums(self, sums: dict[Unit, Tensor]) -> None:
+        for unit, values in sums.items():
+            flat, own = unit.handle.flat_param, self._own_part(unit, values)
+            total = flat._saved_grad_shard
+            self._divide(unit, own)
+            total.add_(own.to(total.dtype))
+            if unit.is_offloaded:
+                flat._cpu_grad.copy_(total, non_blocking=True)
+            if (stream := _devices.current_stream(values.device)) is not None:
+                values.record_stream(stream)
+                total.record_stream(stream)
+                self._copying = stream if unit.is_offloaded else self._copying
+
+    def before_optimizer(self, prepare: Callable[[], None]) -> None:
+        """Completes all gradients, and then lets FSDP `prepare` one for the optimizer."""
+        self._window.finish()
+        self._scale = None
+        stream, self._copying = self._copying, None
+        if stream is not None:
+            stream.synchronize()
+        prepare()
 
 
 def _clipping_with(partitions: Partitions, clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
@@ -168,24 +285,23 @@ def attach(model: Any, choice: Choice, scaler: Any, weights: str) -> Partitions:
     sharded = [unit.module.process_group for unit in units if unit.shards > 1]
     require_same(DELTA if sends_changes else "", sharded)
     names = [name for unit in units for name in unit.names]
-    sums = [
-        PieceSums(
-            unit.name,
-            _groups.backend_of(unit.group),
-            choice_for(choice, unit.places, names),
-            unit.pieces,
-            unit.trainable(),
-            unit.device,
-        )
-        for unit in units
-    ]
+    has_state = choice.can_keep_state
+    runs = _runs(units, may_share=not has_state)
+    sums = [_sums_of(run, choice, names, has_state) for run in runs]
     groups = [group for group in (model.process_group, replica_group(model)) if group is not None]
     backends = [_groups.backend_of(group) for group in groups if group.size() > 1]
     partitions = Partitions(sums, Clipping(backends), groups[0] if len(groups) == 1 else None)
     deltas = deltas_by_group(units, hosts, partitions.counters) if sends_changes else {}
     partitions.deltas += deltas.values()
-    for unit, one in zip(units, sums):  # only now, when nothing is refused any more
-        partitions.replace(unit.module, _comm_hook=_Hook(unit, one, partitions, scaler))
+    backward = _Backward(partitions, scaler)
+    for run, one in zip(runs, sums):  # only now, when nothing is refused any more
+        for unit in run:
+            hook = functools.partial(backward.reduce, unit, one, run)
+            partitions.replace(unit.module, _comm_hook=hook)
+            prepare = unit.handle.prepare_gradient_for_optim
+            prepare = functools.partial(backward.before_optimizer, prepare)
+            partitions.replace(unit.handle, prepare_gradient_for_optim=prepare)
+    for unit in units:
         all_gather = all_gather_of(unit, partitions.counters, deltas.get(unit.module.process_group))
         partitions.replace(unit.handle, _all_gather_flat_param=all_gather)
     if any_remembers(partitions.exchanges(), backends):

@@ -74,7 +74,7 @@ class Partitions:
         return self.counters.read(self.steps, self.exchanges())
 
     def exchanges(self) -> list[Exchange]:
-        """One for each flat parameter, or one for the engine."""
+        """One for each flat parameter or run of small ones, or one for the engine."""
         return [one.exchange for one in self.sums]
 
     @property
@@ -106,7 +106,8 @@ class Partitions:
                 "this state is not that of a FullyShardedDataParallel or a DeepSpeedEngine with "
                 "compress()"
             )
-        if lost := [one.name for one in self.sums if f"{one.name}:pieces" not in states[0]]:
+        names = [name for one in self.sums for name in one.names]
+        if lost := [name for name in names if f"{name}:pieces" not in states[0]]:
             warnings.warn(
                 f"tersum: the state has no residuals of {', '.join(lost)}. Wrap the same modules "
                 "as the run that saved it.",

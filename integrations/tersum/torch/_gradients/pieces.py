@@ -21,11 +21,11 @@ from torch import Tensor
 from ... import _waits
 from .._errors import BackendError
 from .._groups import Backend
+from . import fusion
 from .clipping import Lengths
 from .exchange import Choice, Declared, Exchange, about, residuals_in
 
 EVERY_RANK = -1
-_SMALL = 4096  # bytes; what is smaller stays dense, unless TERSUM_COMPRESS_MIN_BYTES is set
 
 
 class Piece(NamedTuple):
@@ -76,28 +76,6 @@ def choice_for(choice: Choice, names: Collection[str], all_names: Collection[str
     return Choice(choice.compressor, ";".join(rules) + ";")
 
 
-def _declared(pieces: Sequence[Piece]) -> list[Declared]:
-    """Only neighbours with one compressor and owner share messages: small pieces stand together."""
-    return [
-        Declared(
-            one.name,
-            one.shape,
-            one.dtype,
-            one.owner + 1 if one.size * one.dtype.itemsize < _SMALL else len(pieces) * 2 + place,
-            one.owner,
-        )
-        for place, one in enumerate(pieces)
-    ]
-
-
-def _sharing_messages(pieces: Sequence[Piece]) -> set[str]:
-    """The parameters that may travel only when another one has been submitted, too."""
-    places = [one.position for one in _declared(pieces)]
-    ordered = [one for _, one in sorted(zip(places, pieces), key=lambda pair: pair[0])]
-    pairs = [pair for pair in zip(ordered, ordered[1:]) if pair[0].owner == pair[1].owner]
-    return {one.parameter for pair in pairs for one in pair}
-
-
 def _layout(pieces: Iterable[Piece]) -> str:
     return json.dumps([[one.parameter, one.start, one.size] for one in pieces])
 
@@ -127,16 +105,24 @@ class PieceSums:
         pieces: Sequence[Piece],
         trainable: Collection[str],
         device: torch.device,
+        fused_bytes: int = 0,
     ) -> None:
-        """Collective. pieces: also of frozen parameters; those of a parameter are in a row."""
+        """Collective. pieces: also of frozen parameters; those of a parameter are in a row.
+
+        fused_bytes: the pieces of an owner share messages up to this size. It is only for choices
+            without state: some state, such as PowerSGD's factors, loads only into the same plan.
+        """
         self.name, self.backend, self.device, self.steps = name, backend, device, 0
-        self.exchange = Exchange(backend, choice, self.device)
+        self.names = [name]  # under which its state is saved
+        self._bucket_bytes = fusion.bucket_bytes(fused_bytes) if fused_bytes else 0
+        self.exchange = Exchange(backend, choice, self.device, self._bucket_bytes)
         self._all = list(pieces)
         self._planned: list[Piece] = []
         self._indices: dict[str, list[int]] = {}
         self._unit = 0.0  # of the residuals; 0: there are none yet
         self._works: dict[str, Any] = {}  # by parameter; None once it has been waited for
         self._submitted: dict[int, Tensor] = {}
+        self._has_skipped = False  # in the library's present step
         self._lengths: Lengths | None = None
         self._plan(trainable)
 
@@ -145,13 +131,30 @@ class PieceSums:
         self._indices = {}
         for index, piece in enumerate(self._planned):
             self._indices.setdefault(piece.parameter, []).append(index)
-        self._sharing = _sharing_messages(self._planned)
-        self.exchange.plan(_declared(self._planned), sums=True)
+        sizes = [one.size * one.dtype.itemsize for one in self._planned]
+        owners = [one.owner for one in self._planned]
+        places = fusion.positions(sizes, owners, by_owner=self._bucket_bytes > 0)
+        self._companions = fusion.Companions(sizes, owners, places, self._bucket_bytes)
+        declared = [
+            Declared(one.name, one.shape, one.dtype, place, one.owner)
+            for one, place in zip(self._planned, places)
+        ]
+        self.exchange.plan(declared, sums=True)
         if any(self.exchange.momenta().values()):
             raise ValueError(
                 "with FullyShardedDataParallel and DeepSpeed the optimizer applies momentum: use a "
                 "compressor that does not"
             )
+
+    @property
+    def is_between_steps(self) -> bool:
+        """Whether nothing has been submitted since wait()."""
+        return not self._works
+
+    def takes(self, names: Collection[str], dtype: torch.dtype) -> bool:
+        """Whether the present step, if there is one, has room for these parameters."""
+        has_dtype = all(one.dtype == dtype for one in self._all[:1])
+        return self.is_between_steps or (has_dtype and all(one in self._indices for one in names))
 
     def expect(self, names: Collection[str], dtype: torch.dtype | None = None) -> None:
         """Makes room for parameters that were unfrozen, or for another dtype. Between steps."""
@@ -174,6 +177,9 @@ class PieceSums:
             if self._unit not in (0, unit):
                 self.exchange.scale_residuals(unit / self._unit)
             self._unit, self._lengths = unit, lengths
+            self._companions.begin_step()
+        elif self._has_skipped and gradients:
+            self._resume()
         new: dict[int, Tensor] = {}
         for name, values in gradients.items():
             indices = self._indices[name]
@@ -184,33 +190,49 @@ class PieceSums:
             work = self.exchange.submit(list(new), list(new.values()))
             self._works.update(dict.fromkeys(gradients, work))
             self._submitted.update(new)
+            self._companions.note_submitted(new)
 
-    def has(self, name: str) -> bool:
-        """Whether this parameter has been submitted in the present step."""
-        return name in self._works
+    def skip_rest(self) -> None:
+        """Lets all that has been submitted travel without the other parameters.
 
-    def travels_alone(self, name: str) -> bool:
-        """Whether its sums arrive whatever else is submitted."""
-        return name not in self._sharing
+        If the exchange has no state, those may still be submitted in this step.
+        """
+        if self._works and not self._has_skipped:
+            self.exchange.skip_rest()
+            self._has_skipped = True
 
-    def wait_for(self, name: str) -> None:
-        """Blocks the host for one parameter that travels alone, and lets go of its memory."""
-        work, self._works[name] = self._works[name], None
+    def _resume(self) -> None:
+        """Without state, a further step of the library with the same number gives the same sums."""
+        self.wait_for(list(self._works))
+        self.exchange.repeat_step()
+        self._companions.begin_step()
+        self._has_skipped = False
+
+    def can_wait_for(self, name: str) -> bool:
+        """Whether the sums of a submitted parameter arrive even if nothing more is submitted."""
+        if self._has_skipped or self._works[name] is None:
+            return True
+        return self._companions.are_complete(self._indices[name])
+
+    def wait_for(self, names: Collection[str]) -> None:
+        """Blocks the host for parameters that can be waited for, and lets go of their memory."""
+        works = {name: self._works[name] for name in names if self._works[name] is not None}
+        self._works.update(dict.fromkeys(works))
         with _waits.counted():
-            work.wait()
-        self._measure({index: self._submitted.pop(index) for index in self._indices[name]})
+            for work in dict.fromkeys(works.values()):
+                work.wait()
+        self._measure({at: self._submitted.pop(at) for name in works for at in self._indices[name]})
 
     def wait(self) -> None:
         """Blocks the host until the sums are there. Other parameters have no gradient this time."""
-        submitted, works, self._submitted, self._works = self._submitted, self._works, {}, {}
-        if not works:
+        if not self._works:
             return
-        self.exchange.skip_rest()
-        with _waits.counted():
-            for work in dict.fromkeys(filter(None, works.values())):
-                work.wait()
-        self.steps += 1
-        self._measure(submitted)
+        try:
+            self.skip_rest()
+            self.wait_for(list(self._works))
+            self.steps += 1
+        finally:
+            self._submitted, self._works, self._has_skipped = {}, {}, False
 
     def _measure(self, arrived: Mapping[int, Tensor]) -> None:
         if self._lengths is not None:
@@ -221,14 +243,17 @@ class PieceSums:
 
     def save(self) -> dict[str, Tensor]:
         """This rank's state as bytes by name. Their sizes do not change with the steps."""
-        layout = bytearray(_layout(self._planned).encode())
+        return self._state(self.name, self._planned)
+
+    def _state(self, name: str, pieces: Sequence[Piece]) -> dict[str, Tensor]:
+        layout = bytearray(_layout(pieces).encode())
         unit = torch.tensor([self._unit], dtype=torch.float64, device="cpu")
         state = {
-            f"{self.name}:pieces": torch.frombuffer(layout, dtype=torch.uint8).clone(),
-            f"{self.name}:unit": unit.view(torch.uint8),
+            f"{name}:pieces": torch.frombuffer(layout, dtype=torch.uint8).clone(),
+            f"{name}:unit": unit.view(torch.uint8),
         }
-        if self._planned:
-            state[f"{self.name}:residuals"] = self.exchange.save()
+        if pieces:
+            state[f"{name}:residuals"] = self.exchange.save()
         return state
 
     def _saved_layout(self, state: Mapping[str, Tensor]) -> str:
@@ -284,6 +309,34 @@ class PieceSums:
             if size > 0:
                 part = values.narrow(0, start - old.start, size)
                 owed[index].narrow(0, start - new.start, size).add_(part)
+
+
+class SharedSums(PieceSums):
+    """One exchange without state for several modules, which is saved as if each had its own."""
+
+    def __init__(self, modules: Mapping[str, Sequence[Piece]], *arguments: Any) -> None:
+        """modules: the pieces of each. The arguments are those of PieceSums behind the name."""
+        super().__init__(next(iter(modules)), *arguments)
+        self.names, self._modules = list(modules), modules
+        if self.exchange.remembers:
+            raise ValueError(
+                "TERSUM_COMPRESSOR or TERSUM_COMPRESSOR_RULES has changed since the process group "
+                "was made: pass the compressor and the rules to compress()"
+            )
+
+    def save(self) -> dict[str, Tensor]:
+        """Returns for each module what an exchange of its own would."""
+        state = {}
+        for name, pieces in self._modules.items():
+            state |= self._state(name, [one for one in pieces if one.parameter in self._indices])
+        return state
+
+    def load(self, states: Sequence[Mapping[str, Tensor]]) -> None:
+        """Goes on with the step of the module that had made the most. Collective."""
+        saved = [(one, name) for one in states for name in self.names if f"{name}:residuals" in one]
+        layouts = {bytes(one[f"{name}:pieces"].tolist()).decode() for one, name in saved}
+        self.reset({piece.parameter for layout in layouts for piece in _pieces_of(layout)})
+        self.exchange.load_step([one[f"{name}:residuals"] for one, name in saved])
 
 
 def _of_each_rank(saved: list[Tensor]) -> list[Tensor]:

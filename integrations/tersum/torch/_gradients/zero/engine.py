@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -89,9 +90,12 @@ class Engine:
         names = {piece.parameter for piece in pieces}
         choice = choice_for(choice, names, names)
         switch = "offload_optimizer" if is_stage3(engine) else "cpu_offload"
-        is_offloaded = getattr(self._optimizer, switch, False)  # then so are the residuals
-        device = torch.device("cpu" if is_offloaded else engine.device)
-        self._sums = PieceSums("engine", self._backend, choice, pieces, trainable, device)
+        is_offloaded, has_state = getattr(self._optimizer, switch, False), choice.can_keep_state
+        # A job that offloads has no room for residuals on the GPU.
+        device = torch.device("cpu" if is_offloaded and has_state else engine.device)
+        self._most_in_flight = self._limit(pieces, is_offloaded and not has_state)
+        fused = 0 if has_state else self._fused_bytes(pieces)
+        self._sums = PieceSums("engine", self._backend, choice, pieces, trainable, device, fused)
         self.partitions = Partitions([self._sums], Clipping([self._backend]), group)
         self._weights = weights.attach(engine, self.partitions, hosts, is_delta)
         self._take_step = engine._take_model_step
@@ -100,6 +104,20 @@ class Engine:
     def _pieces(self) -> tuple[list[Piece], set[str]]:
         """All pieces, and the parameters that are expected to get gradients."""
         raise NotImplementedError
+
+    def _limit(self, pieces: list[Piece], is_short_of_memory: bool) -> float:
+        """The number of elements of gradients that may be in flight.
+
+        is_short_of_memory: the optimizer is offloaded, and the exchange is not.
+        """
+        return math.inf
+
+    def _fused_bytes(self, pieces: list[Piece]) -> int:
+        """The buckets that all owners have yet to fill hold half of what may be in flight."""
+        if self._most_in_flight == math.inf or not pieces:
+            return 0
+        elements = int(self._most_in_flight) // 2 // self._backend.size()
+        return max(1, elements * min(piece.dtype.itemsize for piece in pieces))
 
     def _name(self, parameter: Tensor) -> str:
         """An optimizer may have parameters that are not the module's."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
@@ -10,26 +12,28 @@ from torch import Tensor
 from ..counters import all_reduce_bytes
 from ..exchange import Choice
 from ..pieces import EVERY_RANK, Piece, cut
+from ..window import Window
 from .engine import Engine, replaced
 
 
 class Partitioned(Engine):
     """Each piece goes only to the rank whose partition has it.
 
-    A gradient is submitted when DeepSpeed would put it into a bucket. After the backward pass
-    DeepSpeed gets the averages for its buckets, and treats them as ever, but for the collectives.
+    A gradient is submitted when DeepSpeed would put it into a bucket. When it leaves the window,
+    DeepSpeed gets the average for its buckets, and treats it as ever, but for the collectives.
     """
 
     def __init__(self, engine: Any, choice: Choice, is_delta: bool) -> None:
         super().__init__(engine, choice, is_delta)
         optimizer = self._optimizer
-        self._taken: dict[Tensor, tuple[int, Tensor]] = {}  # the parameter's group, and values
+        self._window = Window(self._most_in_flight, self._deliver)
+        self._groups: dict[Tensor, int] = {}  # of the optimizer, by parameter
         self._put_into_bucket = optimizer.reduce_independent_p_g_buckets_and_remove_grads
         self._epilogue = optimizer.independent_gradient_partition_epilogue
         self.partitions.replace(
             optimizer,
             reduce_independent_p_g_buckets_and_remove_grads=self._take,
-            independent_gradient_partition_epilogue=self._deliver,
+            independent_gradient_partition_epilogue=self._end_pass,
         )
 
     def _pieces(self) -> tuple[list[Piece], set[str]]:
@@ -49,6 +53,13 @@ class Partitioned(Engine):
         pieces = [piece for one in self._names for piece in cuts.get(one, [])]
         return pieces, {piece.parameter for piece in pieces}
 
+    def _limit(self, pieces: list[Piece], is_short_of_memory: bool) -> float:
+        """ZeRO 1 keeps all gradients anyway, but not their copies in the dtype of communication."""
+        optimizer = self._optimizer
+        has_copies = any(piece.dtype != optimizer.dtype for piece in pieces)
+        is_bounded = optimizer.partition_gradients or (is_short_of_memory and has_copies)
+        return int(optimizer.reduce_bucket_size) if is_bounded else math.inf
+
     def _is_own(self, parameter: Tensor) -> bool:
         optimizer = self._optimizer
         return bool(optimizer.is_param_in_current_partition[optimizer.get_param_id(parameter)])
@@ -60,14 +71,14 @@ class Partitioned(Engine):
         is_ready = getattr(parameter, "ds_grad_is_ready", True)
         if gradient is None or parameter.numel() == 0 or not is_ready:
             return
-        if parameter in self._taken:
+        if self._window.has_seen(parameter):
             raise RuntimeError(
                 f"{self._names[parameter]} got two gradients in one backward pass, and ZeRO takes "
                 "one. With activation checkpointing, pass use_reentrant=False"
             )
         dtype = optimizer.get_param_comm_dtype(parameter)
         values = self._division.begin(gradient, dtype, self._sums.device)
-        self._taken[parameter] = (group, values)
+        self._groups[parameter] = group
         self._submit({self._names[parameter]: values})
         is_scattered = (  # else DeepSpeed all-reduces
             optimizer.contiguous_gradients
@@ -78,21 +89,28 @@ class Partitioned(Engine):
         self.partitions.counters.count_replaced(self._spread, size / 2 if is_scattered else size)
         if optimizer.partition_gradients and not self._is_own(parameter):
             optimizer.clear_grad_attribute(parameter)
+        self._window.add(parameter, self._sums, [self._names[parameter]], values)
 
-    @torch.no_grad()
-    def _deliver(self) -> None:
-        optimizer, taken, self._taken = self._optimizer, self._taken, {}
-        self._sums.wait()
-        with replaced(
+    def _without_collectives(self) -> AbstractContextManager[None]:
+        optimizer = self._optimizer
+        return replaced(
             optimizer,
             gradient_average=False,
             allreduce_bucket=lambda bucket, dtype, *_, **__: optimizer.flatten(bucket).to(dtype),
             gradient_reduction_w_predivide=lambda bucket, dtype: bucket.to(dtype),
-        ):
-            for parameter in list(taken):
-                group, values = taken.pop(parameter)
+        )
+
+    def _deliver(self, sums: dict[Tensor, Tensor]) -> None:
+        with self._without_collectives():
+            for parameter in list(sums):
+                values = sums.pop(parameter)
                 if self._is_own(parameter):
-                    self._give_back(parameter, group, values)
+                    self._give_back(parameter, self._groups[parameter], values)
+
+    @torch.no_grad()
+    def _end_pass(self) -> None:
+        self._window.finish()
+        with self._without_collectives():
             self._epilogue()
 
     def _give_back(self, parameter: Tensor, group: int, values: Tensor) -> None:

@@ -12,6 +12,7 @@ from torch import Tensor
 from ..counters import all_reduce_bytes
 from ..exchange import Choice
 from ..pieces import Piece, cut
+from ..window import Window
 from .engine import Engine
 
 
@@ -40,9 +41,10 @@ class Stage3(Engine):
     def __init__(self, engine: Any, choice: Choice, is_delta: bool) -> None:
         super().__init__(engine, choice, is_delta)
         optimizer = self._optimizer
-        self._alone: dict[Tensor, Tensor] = {}  # by parameter, the oldest first
-        self._small: dict[Tensor, Tensor] = {}  # they share messages, and wait for the pass's end
-        self._elements = 0  # in `_alone`
+        # While tiles add up a parameter's next gradient, DeepSpeed would free that one.
+        self._window = Window(
+            self._most_in_flight, self._deliver, is_busy=lambda one: one.grad is not None
+        )
         self._epilogue = optimizer.independent_gradient_partition_epilogue
         self.partitions.replace(
             optimizer,
@@ -60,35 +62,24 @@ class Stage3(Engine):
         pieces = [piece for one in self._names for piece in cuts.get(one, [])]
         return pieces, {piece.parameter for piece in pieces}
 
+    def _limit(self, pieces: list[Piece], is_short_of_memory: bool) -> float:
+        return int(self._optimizer.reduce_bucket_size)
+
     @torch.no_grad()
     def _take(self, parameter: Any) -> None:
         optimizer, name = self._optimizer, self._names[parameter]
         gradient, parameter.grad = parameter.grad, None
         if gradient.numel() == 0:
             return
-        if self._sums.has(name):  # reentrant checkpointing gives a shared parameter several
-            self._deliver_all()
+        if self._window.has_seen(parameter):  # Reentrant checkpointing gives a shared one several.
+            self._window.finish()
         dtype = optimizer.get_param_comm_dtype(parameter)
         values = self._division.begin(gradient, dtype, self._sums.device)
         self._submit({name: values})
         size = all_reduce_bytes(values.nbytes, self._backend.size())
         is_scattered = optimizer.reduce_scatter or not optimizer.contiguous_gradients
         self.partitions.counters.count_replaced(self._spread, size / 2 if is_scattered else size)
-        if self._sums.travels_alone(name):
-            self._make_room(len(values))
-            self._alone[parameter] = values
-            self._elements += len(values)
-        else:
-            self._small[parameter] = values
-
-    def _make_room(self, elements: int) -> None:
-        while self._alone and self._elements + elements > self._optimizer.reduce_bucket_size:
-            oldest = next(iter(self._alone))
-            if oldest.grad is not None:  # tiles are adding up its next one, which DeepSpeed frees
-                return
-            self._sums.wait_for(self._names[oldest])
-            self._elements -= len(self._alone[oldest])
-            self._deliver({oldest: self._alone.pop(oldest)})
+        self._window.add(parameter, self._sums, [name], values)
 
     def _deliver(self, sums: dict[Any, Tensor]) -> None:
         optimizer, rank, averages = self._optimizer, self._backend.rank(), []
@@ -100,15 +91,9 @@ class Stage3(Engine):
             averages.append(own.to(self._engine.device, dtype))
         optimizer.partition_grads(list(sums), averages)
 
-    def _deliver_all(self) -> None:
-        sums = {**self._alone, **self._small}
-        self._alone, self._small, self._elements = {}, {}, 0
-        self._sums.wait()
-        self._deliver(sums)
-
     @torch.no_grad()
     def _end_pass(self) -> None:
-        self._deliver_all()
+        self._window.finish()
         stream = self._optimizer.reduce_and_partition_stream  # on which DeepSpeed reads them
         if stream is not None:
             stream.wait_stream(sys.modules["deepspeed"].get_accelerator().current_stream())

@@ -19,6 +19,7 @@ _OF_STAGES_1_AND_2 = [
     "gradient_average",
     "gradient_reduction_w_predivide",
     "independent_gradient_partition_epilogue",
+    "reduce_bucket_size",
     "reduce_independent_p_g_buckets_and_remove_grads",
 ]
 _OF_STAGE_3 = [

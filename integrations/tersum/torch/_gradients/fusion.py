@@ -1,0 +1,95 @@
+"""Decides which pieces of gradients share messages, and tells when one can be waited for.
+
+The library fuses neighbours in the order of positions into buckets, if they have the same owner and
+compressor. A piece may not travel until the others of its bucket have been submitted.
+"""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+import math
+import os
+import re
+from collections.abc import Iterable, Sequence
+
+_SMALL = 4096  # bytes; what is smaller stays dense, unless TERSUM_COMPRESS_MIN_BYTES is set
+_MIB = 1 << 20
+
+
+def _bytes_of_setting(name: str, default: int) -> float:
+    """Returns the size that a variable gives, or infinity if it cannot be read."""
+    found = re.fullmatch(r"(\d*)([KMGT]?)I?B?", os.environ.get(name, "").strip().upper())
+    if found is None:
+        return math.inf
+    return int(found[1] or 0) << 10 * " KMGT".index(found[2] or " ") or default
+
+
+def bucket_bytes(wanted: int) -> int:
+    """Returns `wanted`, or TERSUM_BUCKET_BYTES if that is less."""
+    return max(1, int(min(wanted, _bytes_of_setting("TERSUM_BUCKET_BYTES", 25 * _MIB))))
+
+
+def positions(sizes: Sequence[int], owners: Sequence[int], by_owner: bool) -> list[int]:
+    """Returns the position of each piece, given its bytes. Small ones stand together.
+
+    by_owner: all pieces of an owner are neighbours, and those that the backward pass makes first
+        are the most urgent. Otherwise they keep their order.
+    """
+    count = len(sizes)
+    if not by_owner:
+        pairs = enumerate(zip(sizes, owners))
+        return [owner + 1 if size < _SMALL else 2 * count + at for at, (size, owner) in pairs]
+    order = sorted(range(count), key=lambda at: (sizes[at] >= _SMALL, owners[at], -at))
+    return _places_in(order)
+
+
+def _places_in(order: Sequence[int]) -> list[int]:
+    return sorted(range(len(order)), key=order.__getitem__)
+
+
+def _largest_bucket(chosen: int) -> float:
+    """No bucket of several pieces has more bytes. chosen: what the plan asks for, or 0."""
+    if os.environ.get("TERSUM_PLAN", "").strip().lower() == "auto":
+        return math.inf
+    return chosen or max(
+        _bytes_of_setting("TERSUM_BUCKET_BYTES", 25 * _MIB),
+        _bytes_of_setting("TERSUM_DEVICE_SLICE_BYTES", 32 * _MIB),
+    )
+
+
+class Companions:
+    """Follows a step, and knows for each piece all others that may be in its bucket."""
+
+    def __init__(
+        self, sizes: Sequence[int], owners: Sequence[int], places: Sequence[int], chosen: int
+    ) -> None:
+        """sizes: in bytes. places: the positions. chosen: the plan's bucket size, or 0."""
+        order = sorted(range(len(sizes)), key=places.__getitem__)
+        self._places = _places_in(order)
+        self._missing = bytearray(b"\1") * len(order)  # by place
+        self._ranges = [(0, len(order))] * len(order)
+        if os.environ.get("TERSUM_POLICY", "").strip().lower() == "dear":
+            return  # No slice ends before all have begun.
+        reach, first = _largest_bucket(chosen), 0
+        starts = [0, *itertools.accumulate(sizes[index] for index in order)]
+        for _, run in itertools.groupby(order, owners.__getitem__):
+            end = first + len(list(run))
+            for place in range(first, end):
+                low = bisect.bisect_left(starts, starts[place + 1] - reach, first, place)
+                high = bisect.bisect_right(starts, starts[place] + reach, place + 2, end + 1) - 1
+                self._ranges[place] = low, high
+            first = end
+
+    def begin_step(self) -> None:
+        """Notes that no piece has been submitted."""
+        self._missing = bytearray(b"\1") * len(self._missing)
+
+    def note_submitted(self, indices: Iterable[int]) -> None:
+        """Notes that these pieces have been handed to the library."""
+        for index in indices:
+            self._missing[self._places[index]] = 0
+
+    def are_complete(self, indices: Iterable[int]) -> bool:
+        """Whether the sums of these pieces arrive even if nothing more is submitted."""
+        return all(self._missing.find(1, *self._ranges[self._places[at]]) < 0 for at in indices)

@@ -1,0 +1,88 @@
+"""Bounds the memory of the gradients that FSDP1 and ZeRO have in flight."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from .pieces import PieceSums
+
+
+class _Held(NamedTuple):
+    sums: PieceSums
+    names: Sequence[str]
+    values: Tensor
+
+
+class Window:
+    """The gradients of one backward pass whose sums the framework has not got yet.
+
+    Beside the newest gradient it holds about `limit`. The host waits at most once for each quarter
+    of that, and then for the oldest gradients. Only sizes and order decide where it waits, so all
+    ranks wait at the same places.
+    """
+
+    def __init__(
+        self,
+        limit: float,
+        deliver: Callable[[dict[Any, Tensor]], None],
+        size_of: Callable[[Tensor], int] = Tensor.numel,
+        is_busy: Callable[[Any], bool] = lambda _: False,
+    ) -> None:
+        """deliver: gets sums by their keys. is_busy: whether a key's sum must be kept back now."""
+        self._limit, self._deliver, self._size_of, self._is_busy = limit, deliver, size_of, is_busy
+        self._held: dict[Any, _Held] = {}  # the oldest first
+        self._seen: dict[Any, PieceSums] = {}
+        self._size = self._since_wait = 0
+
+    def has_seen(self, key: Any) -> bool:
+        """Whether add() has got this key since finish()."""
+        return key in self._seen
+
+    def add(self, key: Any, sums: PieceSums, names: Sequence[str], values: Tensor) -> None:
+        """Makes room for `values`, which hold the gradients `names` until they hold their sums.
+
+        Submit them to `sums` right before this call, or right after it.
+        """
+        size = self._size_of(values)
+        self._size += size
+        self._since_wait += size
+        if self._size > self._limit and self._since_wait >= self._limit / 4:
+            self._since_wait = 0
+            self._make_room(size)
+        self._held[key], self._seen[key] = _Held(sums, names, values), sums
+
+    def _make_room(self, newest: int) -> None:
+        goal = self._limit * 3 / 4
+        self._deliver_oldest(goal)
+        if self._size - newest > goal:
+            # These share buckets with parameters that are unused, or that come out of turn.
+            for sums in dict.fromkeys(one.sums for one in self._held.values()):
+                if not sums.exchange.remembers:
+                    sums.skip_rest()
+            self._deliver_oldest(goal)
+
+    def _deliver_oldest(self, goal: float) -> None:
+        keys = []
+        for key, (sums, names, values) in self._held.items():
+            if self._size <= goal:
+                break
+            if all(map(sums.can_wait_for, names)) and not self._is_busy(key):
+                sums.wait_for(names)
+                self._size -= self._size_of(values)
+                keys.append(key)
+        if keys:
+            self._deliver({key: self._held.pop(key).values for key in keys})
+
+    def finish(self) -> None:
+        """Ends the step of each exchange, and delivers all. Other parameters have no gradient."""
+        exchanges = dict.fromkeys(self._seen.values())
+        arrived = {key: one.values for key, one in self._held.items()}
+        self._held, self._seen, self._size, self._since_wait = {}, {}, 0, 0
+        for sums in exchanges:
+            sums.skip_rest()
+        for sums in exchanges:
+            sums.wait()
+        self._deliver(arrived)

@@ -1,0 +1,145 @@
+"""What ZeRO holds during a backward pass, how many operations it makes, and where it waits."""
+
+import importlib.util
+import weakref
+
+import pytest
+import tersum.torch
+import torch
+import torch.distributed as dist
+from engines import BF16, OFFLOAD, WIDE_SUMS, engine_of, failures_of, on_device, train
+from host_stops import host_stops
+from torch import nn
+
+pytestmark = pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed")
+
+LEAN, LAYERS, SIZE = "preset:lean", 24, 4096
+BUCKET = 4 * SIZE
+WIDE_MESSAGES = {**WIDE_SUMS, "communication_data_type": "fp32"}
+EVERY_OTHER = range(0, LAYERS, 2)
+OUT_OF_TURN = [*EVERY_OTHER, *range(1, LAYERS, 2)]
+
+
+class Factors(nn.Module):
+    """Vectors that are applied in `order`. Those that it lacks get no gradient."""
+
+    def __init__(self, size=SIZE, layers=LAYERS, order=None):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = nn.ModuleList(Factor(size) for _ in range(layers))
+        self.size, self.order = size, order or range(layers)
+
+    def forward(self, step):
+        generator = torch.Generator().manual_seed(100 * step + dist.get_rank())
+        y = on_device(torch.randn(self.size, 1, generator=generator))
+        for index in self.order:
+            y = self.layers[index](y)
+        return y.float().square().mean()
+
+
+class Factor(nn.Module):
+    def __init__(self, size):
+        super().__init__()
+        self.weight = nn.Parameter(1 + torch.randn(size, 1) / 16)
+
+    def forward(self, x):
+        return x.to(self.weight.dtype) * self.weight
+
+
+def watched(net, stage, spec, zero, config):
+    """Returns the weights after a step, and the most bytes of gradients and their copies."""
+    storages, peaks = weakref.WeakSet(), []
+
+    def note(*tensors):
+        storages.update(one.untyped_storage() for one in tensors)
+        peaks.append(sum(one.nbytes() for one in storages))
+
+    for parameter in net.parameters():
+        parameter.register_post_accumulate_grad_hook(lambda one: note(one.grad))
+    engine = engine_of(net, stage, spec, {"reduce_bucket_size": BUCKET, **zero}, **config)
+    passes = config.get("gradient_accumulation_steps", 1)
+    with host_stops(lambda tensors: note(*tensors)):
+        result = train(engine, range(passes))
+    assert spec is None or tersum.torch.statistics(engine)["steps"] == passes
+    return result, max(peaks)
+
+
+def holds_two_buckets_more(stage, net, zero, config):
+    (right, plain), (got, ours) = (
+        watched(Factors(**net), stage, spec, zero, config) for spec in (None, "none")
+    )
+    assert torch.equal(got, right)
+    is_narrow = "bf16" in config and "communication_data_type" not in config
+    assert ours <= plain + 2 * zero.get("reduce_bucket_size", BUCKET) * (2 if is_narrow else 4)
+
+
+def the_window_changes_no_bit(stage, spec):
+    small, large = (
+        train(engine_of(Factors(order=OUT_OF_TURN), stage, spec, zero), range(2))
+        for zero in ({"reduce_bucket_size": BUCKET}, {"reduce_bucket_size": 100 * BUCKET})
+    )
+    assert torch.equal(small, large)
+
+
+def fuses_and_seldom_waits(stage):
+    layers, bucket = 96, 32 * SIZE
+    engine = engine_of(Factors(layers=layers), stage, LEAN, {"reduce_bucket_size": bucket})
+    with host_stops() as stops:
+        engine.backward(engine(0))
+    buckets = layers * SIZE // bucket
+    assert len(stops) <= 4 * (buckets - 1) + 1
+    # In ZeRO 3 a bucket makes two operations for each of the two ranks, in place of 64.
+    assert tersum.torch.statistics(engine)["slices"] <= 4 * buckets
+
+
+def only_residuals_are_offloaded(stage, zero):
+    gradients = on_device(torch.empty(0)).device.type
+    for spec, rules, place in (
+        (LEAN, None, gradients),
+        (LEAN, {"layers.0.*": "qint:bits=8+ef"}, "cpu"),
+    ):
+        places, results = set(), []
+        for offload in {}, zero:
+            net = Factors(layers=4)
+            engine = engine_of(net, stage, spec, offload, rules, **BF16)
+            places.clear()
+            with host_stops(lambda tensors, to=places: to.update(t.device.type for t in tensors)):
+                results.append(train(engine, range(2)))
+        assert places == {place}
+        assert torch.equal(*results)
+
+
+MEMORY = {
+    "2": (2, {}, {}, BF16),
+    "2 large parameters": (2, {}, {"reduce_bucket_size": SIZE - 1}, {}),
+    "2 wide messages": (2, {}, {}, WIDE_MESSAGES),
+    "2 accumulated": (2, {}, {}, {"gradient_accumulation_steps": 2}),
+    "2 small parameters": (2, {"size": 64, "layers": 48}, {"reduce_bucket_size": 512}, {}),
+    "2 unused": (2, {"layers": 48, "order": range(0, 48, 2)}, {}, {}),
+    "2 unused and fused": (2, {"size": 1024, "layers": 96, "order": range(0, 96, 2)}, {}, {}),
+    "2 out of turn": (2, {"order": OUT_OF_TURN}, {}, {}),
+    "2 overlapped": (2, {}, {"overlap_comm": True}, BF16),
+    "2 scattered": (2, {}, {"overlap_comm": True, "contiguous_gradients": False}, {}),
+    "2 round robin": (2, {}, {"round_robin_gradients": True}, {}),
+    "2 offloaded": (2, {}, OFFLOAD, {**BF16, "gradient_accumulation_steps": 2}),
+    "2 offloaded, wide": (2, {}, {**OFFLOAD, "overlap_comm": True}, WIDE_MESSAGES),
+    "1 offloaded, wide": (1, {}, OFFLOAD, {**BF16, "communication_data_type": "fp32"}),
+    "3 unused": (3, {"layers": 48, "order": range(0, 48, 2)}, {}, {}),
+}
+CASES = {
+    **{f"memory {name}": (holds_two_buckets_more, *case) for name, case in MEMORY.items()},
+    **{f"bits {stage}": (the_window_changes_no_bit, stage, LEAN) for stage in (2, 3)},
+    **{f"counts {stage}": (fuses_and_seldom_waits, stage) for stage in (2, 3)},
+    "offload 2": (only_residuals_are_offloaded, 2, OFFLOAD),
+    "offload 3": (only_residuals_are_offloaded, 3, {**OFFLOAD, "offload_param": {"device": "cpu"}}),
+}
+
+
+@pytest.fixture(scope="module")
+def failures(device):
+    return failures_of(CASES, device, backend="gloo")
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_two_ranks(failures, name):
+    assert name not in failures, failures[name]
