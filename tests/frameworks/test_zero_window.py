@@ -136,8 +136,11 @@ CASES = {
 
 
 @pytest.fixture(scope="module")
-def failures(device):
-    return failures_of(CASES, device, backend="gloo")
+def failures(request, device):
+    """One job runs the cases that have been selected."""
+    tests = [one for one in request.session.items if one.module is request.module]
+    cases = {name: CASES[name] for name in (one.callspec.params["name"] for one in tests)}
+    return failures_of(cases, device, backend="gloo", hosts="ab")
 
 
 @pytest.mark.parametrize("name", CASES)

@@ -64,6 +64,8 @@ simgpu_pytest(reducer "gpu;choice" ${tests}/torch/gradients/test_reducer.py LONG
 simgpu_pytest(resume "gpu;choice" ${tests}/torch/sharding/test_other_meshes.py -k hsdp_goes_on)
 simgpu_pytest(fsdp2_offload "gpu;choice" ${tests}/torch/sharding/test_offload_policy.py)
 simgpu_pytest(delta "gpu;choice" ${tests}/torch/sharding/test_delta_weights.py -k "prefetching or plain_fsdp")
+simgpu_pytest(fsdp1 "gpu;choice" ${tests}/torch/gradients/test_fsdp1_in_flight.py -k counts)
+simgpu_pytest(zero "gpu;choice" ${tests}/frameworks/test_zero_window.py -k "counts or offload")
 simgpu_pytest(check "gpu;choice" ${tests}/check/test_check.py)
 simgpu_pytest(compressed "gpu;choice" ${tests}/torch/compressed)
 simgpu_pytest(sync_rounds "gpu;choice" ${tests}/torch/sync/test_loco.py -k "not save and not rules and not specs")
@@ -83,6 +85,8 @@ set_tests_properties(simgpu.chaos PROPERTIES LABELS "gpu;choice" TIMEOUT 400 PRO
 
 # The tests that the release preset runs on CPUs.
 simgpu_pytest(gradients gpu ${tests}/torch/gradients)
+simgpu_pytest(deepspeed gpu ${tests}/frameworks/test_zero_window.py ${tests}/frameworks/test_zero3.py)
+set_tests_properties(simgpu.zero simgpu.deepspeed PROPERTIES SKIP_RETURN_CODE 77)
 simgpu_pytest(sharding gpu ${tests}/torch/sharding)
 simgpu_pytest(launcher gpu ${tests}/torch/launcher/test_loop.py -m on_gpus)
 simgpu_pytest(language gpu ${tests}/torch/language -m on_gpus)

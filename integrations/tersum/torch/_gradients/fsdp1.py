@@ -136,10 +136,14 @@ def _sums_of(run: list[Unit], choice: Choice, names: list[str], has_state: bool)
 class _Backward:
     """Does what FSDP does without a hook, with the same divisions before and after the sum."""
 
-    def __init__(self, partitions: Partitions, scaler: Any) -> None:
+    def __init__(self, units: list[Unit], partitions: Partitions, scaler: Any) -> None:
         self._partitions, self._scaler = partitions, scaler
         self._scale: float | None = None  # of the present pass; asking a scaler stops the host
-        self._window = Window(_WINDOW_BYTES, self._add_sums, lambda values: values.nbytes)
+        # Only the ranks of one process group are sure to agree on when their window is full.
+        self._windows = {
+            group: Window(_WINDOW_BYTES, self._add_sums, lambda values: values.nbytes)
+            for group in dict.fromkeys(unit.group for unit in units)
+        }
         self._copying: Any = None  # the stream that has last copied to an offloaded gradient
 
     def reduce(
@@ -160,31 +164,40 @@ class _Backward:
         else:
             counters.count_replaced(unit.spread, gradient.nbytes - shard.nbytes)
         names = unit.trainable()
-        if self._window.has_seen(unit) or not sums.takes(names, gradient.dtype):
-            self._end_step(sums)
-        if sums.is_between_steps:
-            sums.expect([name for one in run for name in one.trainable()], gradient.dtype)
+        self._prepare(unit, sums, run, gradient.dtype)
         if self._may_be_late(unit, sums):
             values = gradient.clone() if gradient is shard else gradient
-            self._window.add(unit, sums, names, values)
+            self._windows[unit.group].add(unit, sums, names, values)
             self._submit(unit, sums, names, values)
             shard.fill_(-0.0)  # changes no bit of what it is added to
         else:
             values = gradient.to(sums.device)
             self._submit(unit, sums, names, values)
-            self._wait_at_once(sums, names)
+            self._wait_at_once(unit, sums, names)
             shard.copy_(self._own_part(unit, values))
             self._divide(unit, shard)
 
-    def _end_step(self, sums: PieceSums) -> None:
-        self._window.finish()
+    def _prepare(self, unit: Unit, sums: PieceSums, run: list[Unit], dtype: torch.dtype) -> None:
+        """Ends a step that cannot take this gradient. Plans anew if parameters were unfrozen."""
+        window = self._windows[unit.group]
+        is_planned = sums.is_between_steps or sums.is_planned(unit.trainable(), dtype)
+        if window.has_seen(unit) or not is_planned:
+            self._end_step(unit, sums)
+        if sums.is_between_steps:
+            names = [name for one in run for name in one.trainable()]
+            if not sums.is_planned(names, dtype):
+                window.drain()  # A new plan allocates, which may block the GPU's other users.
+                sums.expect(names, dtype)
+
+    def _end_step(self, unit: Unit, sums: PieceSums) -> None:
+        self._windows[unit.group].finish()
         sums.wait()
 
-    def _wait_at_once(self, sums: PieceSums, names: list[str]) -> None:
+    def _wait_at_once(self, unit: Unit, sums: PieceSums, names: list[str]) -> None:
         if isinstance(sums, SharedSums):  # Its other modules are still to come in this step.
             sums.skip_rest()
             sums.wait_for(names)
-            _torch_private.after_backward(functools.partial(self._end_step, sums))
+            _torch_private.after_backward(functools.partial(self._end_step, unit, sums))
         else:
             sums.wait()
 
@@ -235,7 +248,8 @@ class _Backward:
 
     def before_optimizer(self, prepare: Callable[[], None]) -> None:
         """Completes all gradients, and then lets FSDP `prepare` one for the optimizer."""
-        self._window.finish()
+        for window in self._windows.values():
+            window.finish()
         self._scale = None
         stream, self._copying = self._copying, None
         if stream is not None:
@@ -293,7 +307,7 @@ def attach(model: Any, choice: Choice, scaler: Any, weights: str) -> Partitions:
     partitions = Partitions(sums, Clipping(backends), groups[0] if len(groups) == 1 else None)
     deltas = deltas_by_group(units, hosts, partitions.counters) if sends_changes else {}
     partitions.deltas += deltas.values()
-    backward = _Backward(partitions, scaler)
+    backward = _Backward(units, partitions, scaler)
     for run, one in zip(runs, sums):  # only now, when nothing is refused any more
         for unit in run:
             hook = functools.partial(backward.reduce, unit, one, run)

@@ -151,10 +151,10 @@ class PieceSums:
         """Whether nothing has been submitted since wait()."""
         return not self._works
 
-    def takes(self, names: Collection[str], dtype: torch.dtype) -> bool:
-        """Whether the present step, if there is one, has room for these parameters."""
+    def is_planned(self, names: Collection[str], dtype: torch.dtype) -> bool:
+        """Whether submit() takes these parameters without expect()."""
         has_dtype = all(one.dtype == dtype for one in self._all[:1])
-        return self.is_between_steps or (has_dtype and all(one in self._indices for one in names))
+        return has_dtype and all(name in self._indices for name in names)
 
     def expect(self, names: Collection[str], dtype: torch.dtype | None = None) -> None:
         """Makes room for parameters that were unfrozen, or for another dtype. Between steps."""

@@ -59,10 +59,13 @@ class Window:
         self._deliver_oldest(goal)
         if self._size - newest > goal:
             # These share buckets with parameters that are unused, or that come out of turn.
-            for sums in dict.fromkeys(one.sums for one in self._held.values()):
-                if not sums.exchange.remembers:
-                    sums.skip_rest()
+            self._skip_rest()
             self._deliver_oldest(goal)
+
+    def _skip_rest(self) -> None:
+        for sums in dict.fromkeys(one.sums for one in self._held.values()):
+            if not sums.exchange.remembers:
+                sums.skip_rest()
 
     def _deliver_oldest(self, goal: float) -> None:
         keys = []
@@ -75,6 +78,11 @@ class Window:
                 keys.append(key)
         if keys:
             self._deliver({key: self._held.pop(key).values for key in keys})
+
+    def drain(self) -> None:
+        """Delivers all that can be without ending a step."""
+        self._skip_rest()
+        self._deliver_oldest(-1)
 
     def finish(self) -> None:
         """Ends the step of each exchange, and delivers all. Other parameters have no gradient."""
