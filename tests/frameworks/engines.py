@@ -138,9 +138,10 @@ def each(_, cases):
     return failures
 
 
-def failures_of(cases, device="cpu", **options):
+def failures_of(cases, device="cpu", environment=None, **options):
     """On the simulated GPU the backend is always "simnccl", which makes DeepSpeed use it."""
     if device == "simgpu":
         options.update(device=device, backend="simnccl")
-    ranks = run_ranks(each, cases, environment=ENVIRONMENT, timeout=600, **options)
+    environment = {**ENVIRONMENT, **(environment or {})}
+    ranks = run_ranks(each, cases, environment=environment, timeout=600, **options)
     return {name: text for failures in ranks for name, text in failures.items()}

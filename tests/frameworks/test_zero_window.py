@@ -16,6 +16,7 @@ pytestmark = pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reaso
 LEAN, LAYERS, SIZE = "preset:lean", 24, 4096
 BUCKET = 4 * SIZE
 WIDE_MESSAGES = {**WIDE_SUMS, "communication_data_type": "fp32"}
+SMALL_BUCKETS = {"TERSUM_BUCKET_BYTES": "128K", "TERSUM_DEVICE_SLICE_BYTES": "128K"}
 EVERY_OTHER = range(0, LAYERS, 2)
 OUT_OF_TURN = [*EVERY_OTHER, *range(1, LAYERS, 2)]
 
@@ -81,6 +82,15 @@ def the_window_changes_no_bit(stage, spec):
     assert torch.equal(small, large)
 
 
+def a_compressor_with_state_has_a_window_too():
+    (right, whole), (got, bounded) = (
+        watched(Factors(layers=48), 2, "preset:small", {"reduce_bucket_size": layers * SIZE}, {})
+        for layers in (48, 12)
+    )
+    assert torch.equal(got, right)
+    assert bounded <= 13 * 4 * SIZE < whole
+
+
 def fuses_and_seldom_waits(stage):
     layers, bucket = 96, 32 * SIZE
     engine = engine_of(Factors(layers=layers), stage, LEAN, {"reduce_bucket_size": bucket})
@@ -130,6 +140,7 @@ CASES = {
     **{f"memory {name}": (holds_two_buckets_more, *case) for name, case in MEMORY.items()},
     **{f"bits {stage}": (the_window_changes_no_bit, stage, LEAN) for stage in (2, 3)},
     **{f"counts {stage}": (fuses_and_seldom_waits, stage) for stage in (2, 3)},
+    "state": (a_compressor_with_state_has_a_window_too,),
     "offload 2": (only_residuals_are_offloaded, 2, OFFLOAD),
     "offload 3": (only_residuals_are_offloaded, 3, {**OFFLOAD, "offload_param": {"device": "cpu"}}),
 }
@@ -140,7 +151,7 @@ def failures(request, device):
     """One job runs the cases that have been selected."""
     tests = [one for one in request.session.items if one.module is request.module]
     cases = {name: CASES[name] for name in (one.callspec.params["name"] for one in tests)}
-    return failures_of(cases, device, backend="gloo", hosts="ab")
+    return failures_of(cases, device, backend="gloo", hosts="ab", environment=SMALL_BUCKETS)
 
 
 @pytest.mark.parametrize("name", CASES)

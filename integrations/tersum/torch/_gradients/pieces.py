@@ -326,7 +326,7 @@ class SharedSums(PieceSums):
 
     def save(self) -> dict[str, Tensor]:
         """Returns for each module what an exchange of its own would."""
-        state = {}
+        state: dict[str, Tensor] = {}
         for name, pieces in self._modules.items():
             state |= self._state(name, [one for one in pieces if one.parameter in self._indices])
         return state
