@@ -160,15 +160,17 @@ struct PeerMap::State {
            ranks[static_cast<std::size_t>(rank)].process;
   }
 
-  // True if this rank's device reaches the memory of all others' devices.
+  // False if this rank's device cannot reach the memory of another rank's device. Enabling peer
+  // access makes a context on that device, so it is done only inside this process. Between processes
+  // opening a handle enables it, and that also decides about GPUs that this process cannot see.
   bool reaches_all() {
-    for (const Introduction& peer : ranks) {
+    for (int number = 0; const Introduction& peer : ranks) {
+      const bool is_here = is_local(number++);
       const int other = device_with(peer.gpu);
-      if (other < 0) return false;
-      if (other == device) continue;
+      if (other < 0 || other == device) continue;
       int can = 0;
       check(cudaDeviceCanAccessPeer(&can, device, other), "cudaDeviceCanAccessPeer");
-      if (can == 0 || !enable_peer_access(device, other)) return false;
+      if (can == 0 || (is_here && !enable_peer_access(device, other))) return false;
     }
     return true;
   }
@@ -226,7 +228,7 @@ PeerMap::PeerMap(int rank, int size, AllGatherBlobs all_gather_function)
   if (!agree(state_->reaches_all())) {
     throw Error(Code::Unsupported,
                 "not every GPU of these ranks can map the memory of every other one; see "
-                "`nvidia-smi topo -p2p r`, and let CUDA_VISIBLE_DEVICES show all of them");
+                "`nvidia-smi topo -p2p r`");
   }
 }
 
@@ -250,6 +252,7 @@ bool PeerMap::keeps_lines_whole() const {
   for (const Introduction& peer : state_->ranks) {
     if (peer.capability != capability) return false;
     const int other = device_with(peer.gpu);
+    if (other < 0) return false;  // nothing is known about the way to a hidden GPU
     if (other == state_->device) continue;
     int atomics = 0;
     check(cudaDeviceGetP2PAttribute(&atomics, cudaDevP2PAttrNativeAtomicSupported, state_->device,
@@ -279,7 +282,8 @@ PeerBuffers PeerMap::map_on_all(Buffer own) {
   const std::string where =
       buffers.refusal.empty() ? "" : " (cudaIpcOpenMemHandle: " + buffers.refusal + ")";
   throw Error(Code::Unsupported, "a peer's communication memory cannot be mapped" + where +
-                                     "; ranks in containers need one IPC and PID namespace");
+                                     "; ranks in containers need one IPC and PID namespace, and "
+                                     "hidden GPUs may need CUDA_VISIBLE_DEVICES to show them");
 }
 
 bool PeerMap::agree(bool value) {

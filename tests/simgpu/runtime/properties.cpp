@@ -119,6 +119,8 @@ cudaError_t cudaDeviceGetP2PAttribute(int* value, cudaDeviceP2PAttr attribute, i
 
 cudaError_t cudaDeviceEnablePeerAccess(int peer, unsigned) {
   if (!settings().peer_access) return result(cudaErrorPeerAccessUnsupported);
+  if (!is_device(peer)) return result(cudaErrorInvalidDevice);
+  (void)enter(peer);  // as on a card, this makes a context on the peer
   const unsigned before = state().devices[current_device()].peers.fetch_or(1u << peer);
   return result((before >> peer & 1) != 0 ? cudaErrorPeerAccessAlreadyEnabled : cudaSuccess);
 }
