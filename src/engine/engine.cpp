@@ -1,6 +1,7 @@
 #include "src/engine/engine.hpp"
 
 #include <poll.h>
+#include <pthread.h>
 #include <sys/eventfd.h>
 #include <unistd.h>
 
@@ -81,6 +82,7 @@ void Engine::require_may_block(std::string_view call) {
 // ---- the loop ----
 
 void Engine::loop() {
+  ::pthread_setname_np(::pthread_self(), "tersum-engine");
   progress_->attach(*this);
   if (control_) control_->start(*this);
   auto idle_since = Clock::now(), polled = idle_since;

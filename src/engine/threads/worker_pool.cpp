@@ -1,5 +1,7 @@
 #include "src/engine/threads/worker_pool.hpp"
 
+#include <pthread.h>
+
 #include <utility>
 
 namespace tersum::runtime {
@@ -26,6 +28,7 @@ void WorkerPool::run(std::function<void()> job) {
 }
 
 void WorkerPool::loop() {
+  ::pthread_setname_np(::pthread_self(), "tersum-pool");
   std::unique_lock lock(mutex_);
   for (;;) {
     wake_.wait(lock, [this] { return stopping_ || !jobs_.empty(); });

@@ -37,6 +37,11 @@ function(simgpu_rewrite list)
       if(name MATCHES "^cuda/(collectives|compressed)/")  # hundreds of kernels
         set(level -Og)
       endif()
+      if(name MATCHES "^cuda/(delta/|core/kernel_copy|compressors/gather)")  # ledger.cpp counts their accesses
+        # Unrolled loops keep arrays in registers, where nothing is counted.
+        set(level -O3 -fsanitize=kernel-address --param=asan-instrumentation-with-call-threshold=0
+          --param=asan-stack=0 --param=asan-globals=0)
+      endif()
       # nvcc gives the warnings for these files.
       set_source_files_properties(${copy} PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON SKIP_PRECOMPILE_HEADERS ON
         COMPILE_OPTIONS "-iquote${SIMGPU_REWRITTEN};-w;-fno-strict-aliasing;${level}")

@@ -6,6 +6,7 @@
 #include <memory>
 #include <vector>
 
+#include "ledger.hpp"
 #include "memory.hpp"
 #include "streams.hpp"
 
@@ -64,6 +65,7 @@ cudaError_t cudaMemcpy2DAsync(void* to, std::size_t to_pitch, const void* from,
   }
   const bool is_watched = is_on_device(target) && is_on_device(source);
   const auto copy = [=, keep = std::move(staged)] {
+    count_copy(source, target, width * height);
     for (std::size_t row = 0; row < height; ++row) {
       std::byte* const output = static_cast<std::byte*>(to) + row * to_pitch;
       if (is_watched)
@@ -74,6 +76,7 @@ cudaError_t cudaMemcpy2DAsync(void* to, std::size_t to_pitch, const void* from,
   };
   const Mark end = enqueue(call.lock, call.stream, {copy, false});
   if (!target) {  // and written before it returns
+    count_wait();
     const Obstruction blocked(state().devices[call.stream.device].blocked_threads);
     await(call.lock, end);
   }

@@ -2,6 +2,7 @@
 #include <chrono>
 
 #include "graphs.hpp"
+#include "ledger.hpp"
 #include "streams.hpp"
 
 using namespace simgpu;
@@ -59,6 +60,7 @@ cudaError_t cudaEventQuery(cudaEvent_t handle) {
 
 cudaError_t cudaEventSynchronize(cudaEvent_t handle) {
   Lock lock = enter(event_of(handle).device);
+  count_wait();
   await(lock, Mark(event_of(handle).mark));  // a copy: the event may be recorded again meanwhile
   return cudaSuccess;
 }

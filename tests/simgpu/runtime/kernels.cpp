@@ -7,6 +7,7 @@
 
 #include "block.hpp"
 #include "grid.hpp"
+#include "ledger.hpp"
 #include "properties.hpp"
 #include "streams.hpp"
 
@@ -61,7 +62,10 @@ cudaError_t enqueue_grid(StreamCall& call, const Shape& shape, const void* kerne
   if (shape.shared_bytes > kernel_at(call.lock, kernel).most_shared_bytes)
     return cudaErrorInvalidValue;
   enqueue_kernel(call, kernel, module,
-                 [shape, module, body = std::move(body)] { run_grid(shape, module, body); });
+                 [shape, module, device = call.stream.device, body = std::move(body)] {
+                   const CountedKernel counted(device);
+                   run_grid(shape, module, body);
+                 });
   return cudaSuccess;
 }
 

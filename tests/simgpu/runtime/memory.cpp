@@ -9,6 +9,7 @@
 #include <map>
 #include <string>
 
+#include "ledger.hpp"
 #include "streams.hpp"
 
 namespace simgpu {
@@ -104,6 +105,7 @@ cudaError_t allocate(const Lock& lock, void** data, std::size_t bytes, int devic
       return result(cudaErrorMemoryAllocation);
   }
   *data = map(allocation, kind == Kind::Shareable ? shareable_file() : -1);
+  if (*data != nullptr) count_memory(allocation, static_cast<std::int64_t>(bytes));
   return result(*data != nullptr ? cudaSuccess : cudaErrorMemoryAllocation);
 }
 
@@ -151,12 +153,14 @@ bool has_room(const Lock&, int device, std::size_t bytes) {
 }
 
 std::byte* reserve(const Lock&, std::size_t bytes) {
-  return map({.bytes = bytes}, -1);
+  return map({.bytes = bytes, .is_counted = false}, -1);
 }
 
 void place(const Lock&, std::byte* reserved, int device) {
   Allocation& allocation = allocations().at(reserved);
   allocation.device = device;
+  allocation.is_counted = true;
+  count_memory(allocation, static_cast<std::int64_t>(allocation.bytes));
   if (device != kHost) state().devices[device].used_bytes += allocation.bytes;
   protect(allocation);
 }
@@ -165,6 +169,7 @@ cudaError_t release(const Lock&, void* data) {
   const auto entry = allocations().extract(static_cast<const std::byte*>(data));
   if (entry.empty()) return result(cudaErrorInvalidValue);
   const Allocation& allocation = entry.mapped();
+  if (allocation.is_counted) count_memory(allocation, -static_cast<std::int64_t>(allocation.bytes));
   if (allocation.kind == Kind::Registered) return cudaSuccess;
   if (allocation.kind != Kind::Imported) {
     check_padding(allocation);
@@ -201,7 +206,10 @@ cudaError_t cudaHostAlloc(void** data, std::size_t bytes, unsigned) {
 
 cudaError_t cudaHostRegister(void* data, std::size_t bytes, unsigned) {
   const Lock lock = enter(current_device(), CallKind::Allocating);
-  remember({.data = static_cast<std::byte*>(data), .bytes = bytes, .kind = Kind::Registered});
+  const Allocation allocation{
+      .data = static_cast<std::byte*>(data), .bytes = bytes, .kind = Kind::Registered};
+  remember(allocation);
+  count_memory(allocation, static_cast<std::int64_t>(bytes));
   return cudaSuccess;
 }
 
@@ -265,6 +273,8 @@ cudaError_t cudaIpcOpenMemHandle(void** data, cudaIpcMemHandle_t bytes, unsigned
   std::memcpy(&handle, bytes.reserved, sizeof(handle));
   const Lock lock = enter(current_device(), CallKind::Allocating);
   if (!settings().ipc) return result(cudaErrorNotSupported);
+  if (!settings().peer_access && handle.allocation.device != current_device())
+    return result(cudaErrorPeerAccessUnsupported);
   const std::string path =
       "/proc/" + std::to_string(handle.process) + "/fd/" + std::to_string(handle.file);
   const int file = open(path.c_str(), O_RDWR | O_CLOEXEC);

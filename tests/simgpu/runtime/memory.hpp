@@ -26,6 +26,7 @@ struct Allocation {
   Kind kind = Kind::Private;
   std::uint64_t id = 0;
   std::size_t file_offset = 0;  ///< in the file of its process, if Shareable or Imported
+  bool is_counted = true;       ///< false for addresses that have no memory yet
 
   bool contains(const void* begin, std::size_t length) const;
 };

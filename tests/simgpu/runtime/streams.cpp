@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "graphs.hpp"
+#include "ledger.hpp"
 
 namespace simgpu {
 namespace {
@@ -149,6 +150,7 @@ void await(Lock& lock, const Mark& mark) {
 }
 
 void await_device(Lock& lock, int device) {
+  count_wait();
   std::vector<Mark> marks;
   for (const auto& [handle, stream] : streams())
     if (stream->device == device) marks.push_back(end_of(lock, *stream));
@@ -181,6 +183,7 @@ cudaError_t cudaStreamDestroy(cudaStream_t stream) {
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
   StreamCall call(stream);
   if (call.stream.capture != nullptr) return result(cudaErrorStreamCaptureUnsupported);
+  count_wait();
   await(call.lock, end_of(call.lock, call.stream));
   return cudaSuccess;
 }

@@ -4,8 +4,10 @@
 """
 
 import contextlib
+import ctypes
 import sys
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 
@@ -30,6 +32,27 @@ def sleep(milliseconds):
 def has_context(index):
     """Whether this process has used that GPU."""
     return torch.ops.simgpu.has_context(index)
+
+
+class Ledger(NamedTuple):
+    """What the GPUs of this process have done so far. Amounts are in bytes."""
+
+    to_device: int
+    to_host: int
+    between_devices: int
+    pinned: int
+    pinned_peak: int
+    device: int
+    device_peak: int
+    contexts: int
+    waits: int
+
+
+def ledger(reset_peaks=False):
+    """Returns the Ledger. It holds only work that has ended, so synchronize first."""
+    values = (ctypes.c_int64 * len(Ledger._fields))()
+    ctypes.CDLL("libsimgpu.so").simgpuReadLedger(values, reset_peaks)
+    return Ledger(*values)
 
 
 def _index_of(device):
