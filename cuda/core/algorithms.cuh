@@ -1,4 +1,4 @@
-// The only file that includes CUB and Thrust. All passes that are not tuned by hand go through it.
+// Whole kernels of CUB and Thrust. All passes that are not tuned by hand go through this file.
 //
 // Each function puts one kernel into `stream`, of the current device; count 0: none. None allocates
 // or waits, and all can be captured into a graph. Their kernels belong to the module of the source

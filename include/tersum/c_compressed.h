@@ -20,6 +20,13 @@ TERSUM_API int tersum_compressed_bytes(const char* compressor, size_t count, ter
 /** An all-gather that remembers. DeltaGather in tersum/named_calls.hpp has the rules. */
 typedef struct tersum_delta tersum_delta_t;
 
+/** Where the tensors are, and where the copies are kept. */
+typedef enum tersum_delta_place {
+  TERSUM_DELTA_HOST = 0,   /**< both are in host memory */
+  TERSUM_DELTA_PINNED = 1, /**< tensors are on the current GPU, and copies in pinned memory */
+  TERSUM_DELTA_DEVICE = 2  /**< both are on the current GPU */
+} tersum_delta_place_t;
+
 /** Of one rank, so far. */
 typedef struct tersum_delta_statistics {
   size_t size;               /**< set it to sizeof(tersum_delta_statistics_t) */
@@ -28,6 +35,7 @@ typedef struct tersum_delta_statistics {
   uint64_t capacity_bytes;   /**< what each host may keep; 0 inside one host */
   uint64_t remembered_bytes; /**< what each host keeps */
   uint64_t mended_pieces;    /**< failed their hash here, and came again whole */
+  uint64_t cpu_bytes;        /**< weights, masks and differences that the CPU has passed over */
 } tersum_delta_statistics_t;
 
 /** All ranks call it; it blocks. keys[count] get their memory now: bytes[count] are the sizes of
@@ -37,10 +45,21 @@ TERSUM_API int tersum_delta_create(tersum_comm_t* comm, const char* const* keys,
                                    const size_t* bytes, size_t count, int local_ranks,
                                    tersum_delta_t** delta);
 
-/** Collects input[bytes] of all ranks in output[bytes * ranks], in host memory. Between hosts only
- * travels what has changed since the last call with this key. With `work` NULL it blocks. */
+/** The same for any place. tersum_delta_create() takes TERSUM_DELTA_HOST. */
+TERSUM_API int tersum_delta_create_in(tersum_comm_t* comm, const char* const* keys,
+                                      const size_t* bytes, size_t count, int local_ranks,
+                                      tersum_delta_place_t place, tersum_delta_t** delta);
+
+/** Collects input[bytes] of all ranks in output[bytes * ranks]. Between hosts only travels what has
+ * changed since the last call with this key. With `work` NULL it blocks. */
 TERSUM_API int tersum_delta_all_gather(tersum_delta_t* delta, const char* key, const void* input,
                                        void* output, size_t bytes, tersum_work_t** work);
+
+/** The same for tensors on a GPU that are ready behind all that is in `stream` (a cudaStream_t) now.
+ * When the work is done, any stream may use the output. */
+TERSUM_API int tersum_delta_all_gather_after(tersum_delta_t* delta, const char* key,
+                                             const void* input, void* output, size_t bytes,
+                                             void* stream, tersum_work_t** work);
 
 TERSUM_API int tersum_delta_get_statistics(const tersum_delta_t* delta,
                                            tersum_delta_statistics_t* statistics);

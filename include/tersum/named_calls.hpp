@@ -130,6 +130,13 @@ struct DeltaKey {
   std::size_t bytes = 0;  ///< of all ranks together
 };
 
+/// Where the tensors of a DeltaGather are, and where it keeps its copies.
+enum class DeltaPlace : std::uint8_t {
+  Host = 0,    ///< both are in host memory, and the CPU finds and applies the changes
+  Pinned = 1,  ///< tensors are on a GPU, which reads the copies from pinned memory in each call
+  Device = 2,  ///< both are on a GPU, so only the changes cross PCIe
+};
+
 /// Of one rank of a DeltaGather, so far.
 struct DeltaStatistics {
   std::uint64_t sent_bytes = 0;        ///< to other ranks, without the transport's headers
@@ -142,8 +149,10 @@ struct DeltaStatistics {
 /// An all-gather that remembers: between hosts only the bytes travel that have changed since the
 /// last call with the same key. The result is always that of Communicator::all_gather().
 ///
-/// - Each host keeps one copy of each key's last result in host memory, divided among its ranks.
+/// - Each host keeps one copy of each key's last result, of which each of its ranks has a share.
 ///   Changes cross a link once for each host. What they would not shrink travels as it is.
+/// - For tensors on a GPU, kernels find and apply the changes, and the GPUs of a host read each
+///   other's shares. No stream waits for another rank, so it can run beside NCCL.
 /// - Each piece of 1 MiB that is made from a copy is checked against a hash of the owner's input.
 ///   If either copy was damaged, the piece is sent again whole, and the log says so.
 /// - Copies may take half of the free memory, or as much of it as TERSUM_DELTA_BYTES says. The host
@@ -160,16 +169,25 @@ class DeltaGather {
   /// copies, in whatever group; they share the free memory. At least those of this job count.
   explicit DeltaGather(const Communicator& communicator, const std::vector<DeltaKey>& planned = {},
                        int local_ranks = 0);
+  /// The same for any place, on which all ranks must agree. It uses the calling thread's current GPU.
+  DeltaGather(const Communicator& communicator, const std::vector<DeltaKey>& planned,
+              int local_ranks, DeltaPlace place);
 
-  /// Collects input[bytes] of all ranks in output[bytes * ranks], both in host memory. The input is
-  /// this rank's part of the output, or lies outside of it. Any thread; all ranks make the same
-  /// calls in the same order, and several may be pending. A key may change its length.
+  /// Collects input[bytes] of all ranks in output[bytes * ranks], both in the place's memory. The
+  /// input is this rank's part of the output, or lies outside of it. Any thread; all ranks make the
+  /// same calls in the same order, and several may be pending. A key may change its length.
   ///
   /// Errors are those of a Communicator's calls; different keys are a Mismatch. A failed call
   /// leaves the input unchanged, and anything in the rest of the output.
   Work all_gather(std::string_view key, const void* input, void* output, std::size_t bytes) const;
+  /// The same for tensors on a GPU that are ready behind all that is in `stream` now; the other form
+  /// takes the default stream. When the Work is done, any stream may use the output.
+  Work all_gather(std::string_view key, const void* input, void* output, std::size_t bytes,
+                  Stream stream) const;
 
   DeltaStatistics statistics() const;
+  /// Returns the bytes of weights, masks and differences that this rank's CPU has passed over.
+  std::uint64_t cpu_bytes() const;
 
   const std::shared_ptr<DeltaMemory>& memory() const noexcept { return memory_; }
 

@@ -11,6 +11,7 @@ from ._library import DTYPES, OPERATORS, CallOptions, DeltaStatistics, InvalidAr
 from ._work import Work
 
 _TICKET_BYTES = 128
+_DELTA_PLACES = {"host": 0, "pinned": 1, "device": 2}
 LEGACY_STREAM = 1  # CUDA's name for the default stream
 _ELEMENT_BYTES = {number: int(name.lstrip(string.ascii_letters) or 8) // 8 for name, number in DTYPES.items()}
 
@@ -251,35 +252,40 @@ class DeltaGather:
     same key. Each host keeps one copy of the results, as far as half of its free memory or TERSUM_DELTA_BYTES allows.
 
     All ranks make it together. planned: {key: bytes of the whole result}, the same on all ranks; these keys get their
-    memory at once. local_ranks: the processes on this host that keep such copies, if they are more than this job's."""
+    memory at once. local_ranks: the processes on this host that keep such copies, if they are more than this job's.
+
+    place: "host" takes arrays in host memory. "pinned" and "device" take arrays on the current GPU, whose kernels then find
+    and apply the changes. This rank's share of the copy lies in pinned memory or on the GPU."""
 
     _handle = None
 
-    def __init__(self, communicator, planned=None, local_ranks=0):
+    def __init__(self, communicator, planned=None, local_ranks=0, place="host"):
         planned = dict(planned or {})
         if any(size < 0 for size in planned.values()):
             raise InvalidArgument(f"planned is {planned}: sizes are not negative")
         keys = (ctypes.c_char_p * len(planned))(*(key.encode() for key in planned))
         sizes = (ctypes.c_size_t * len(planned))(*planned.values())
         handle = ctypes.c_void_p()
-        call("delta_create", communicator.handle, keys, sizes, len(planned), local_ranks, ctypes.byref(handle))
+        call("delta_create_in", communicator.handle, keys, sizes, len(planned), local_ranks,
+             choose("place", place, _DELTA_PLACES), ctypes.byref(handle))
         self._handle, self.size = handle, communicator.size
         _open.add(self)
 
-    def all_gather(self, key, array, out, async_op=False):
-        """As Communicator.all_gather(), in host memory. A key may change its length. If the call fails, `out` holds
-        anything."""
-        source, target, result = Communicator._pair(array, out, {})
+    def all_gather(self, key, array, out, async_op=False, stream=None):
+        """As Communicator.all_gather(). A key may change its length. If the call fails, `out` holds anything. On a GPU it
+        starts behind all that is in `stream`; when it is done, any stream may use `out`."""
+        source, target, result = Communicator._pair(array, out, {"stream": stream})
         _same_count(source, target, self.size, 1)
         handle = ctypes.c_void_p()
-        call("delta_all_gather", self.handle, key.encode(), source.pointer, target.pointer,
-             source.count * _ELEMENT_BYTES[source.dtype], ctypes.byref(handle))
+        call("delta_all_gather_after", self.handle, key.encode(), source.pointer, target.pointer,
+             source.count * _ELEMENT_BYTES[source.dtype], stream, ctypes.byref(handle))
         work = Work(handle, result, (source, target))
         return work if async_op else work.wait()
 
     def statistics(self):
         """Of this rank: sent_bytes, and link_sent_bytes of them to other hosts; capacity_bytes and remembered_bytes of each
-        host; mended_pieces, which failed their hash and came again."""
+        host; mended_pieces, which failed their hash and came again; cpu_bytes, the weights and changes that its CPU has
+        passed over."""
         counters = DeltaStatistics(ctypes.sizeof(DeltaStatistics))
         call("delta_get_statistics", self.handle, ctypes.byref(counters))
         return {name: getattr(counters, name) for name, _ in counters._fields_[1:]}

@@ -39,6 +39,12 @@ def handle_of(stream: Any) -> int | None:
     return int(stream.native_handle if _IS_GENERIC else stream.cuda_stream)
 
 
+def release_cached_memory(device: torch.device) -> None:
+    """The library takes its memory from CUDA, which does not see what PyTorch keeps unused."""
+    if device.type != "cpu" and hasattr(torch.get_device_module(device), "empty_cache"):
+        torch.get_device_module(device).empty_cache()
+
+
 def on_device(device: torch.device) -> contextlib.AbstractContextManager[Any]:
     """A context in which `device` is the current one."""
     if device.type == "cpu":

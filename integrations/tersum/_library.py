@@ -89,7 +89,7 @@ class DeltaStatistics(ctypes.Structure):
     """tersum_delta_statistics_t"""
 
     _fields_ = [("size", c_size_t), ("sent_bytes", c_uint64), ("link_sent_bytes", c_uint64), ("capacity_bytes", c_uint64),
-                ("remembered_bytes", c_uint64), ("mended_pieces", c_uint64)]
+                ("remembered_bytes", c_uint64), ("mended_pieces", c_uint64), ("cpu_bytes", c_uint64)]
 
 
 class CheckpointInfo(ctypes.Structure):
@@ -233,7 +233,9 @@ _FUNCTIONS = """
     named_sent_bytes       pointer pointer
     named_destroy          pointer
     delta_create           pointer pointer pointer size int pointer
+    delta_create_in        pointer pointer pointer size int int pointer
     delta_all_gather       pointer text pointer pointer size pointer
+    delta_all_gather_after pointer text pointer pointer size pointer pointer
     delta_get_statistics   pointer pointer
     delta_destroy          pointer
     membership_create      text text int pointer pointer

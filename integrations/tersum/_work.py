@@ -41,6 +41,10 @@ class Work:
         self._arrays = None
         return self._result
 
+    def forget_result(self):
+        """Makes wait() return None, so that this object keeps no memory alive afterwards."""
+        self._result = None
+
     def block(self):
         """wait() for a thread that needs no Ctrl-C: it sleeps until the end."""
         call("work_wait", self._handle, -1, None)

@@ -1,6 +1,8 @@
 // DeltaGather, in C++ and C.
 #include <algorithm>
+#include <cstddef>
 #include <cstdint>
+#include <cstring>
 #include <memory>
 #include <string>
 #include <vector>
@@ -23,7 +25,7 @@ constexpr std::size_t kMostDeltaBytes = std::size_t{1} << 48;
 
 /// What a rank tells the others at the start.
 struct DeltaOffer {
-  std::uint64_t capacity = 0, plan = 0;
+  std::uint64_t capacity = 0, plan = 0, place = 0;
 };
 
 std::vector<int> host_ids_of(const CommunicatorState& state) {
@@ -33,14 +35,20 @@ std::vector<int> host_ids_of(const CommunicatorState& state) {
 }
 
 DeltaOffer offer_of(const CommunicatorState& state, const std::vector<DeltaKey>& planned,
-                    int local_ranks) {
+                    int local_ranks, DeltaPlace place) {
+  if (place > DeltaPlace::Device)
+    throw Error(Code::InvalidArgument, "DeltaGather: the place is none of host, pinned and device");
   const Session& session = *state.session;
   const int host = session.host_of(session.rank());
   const auto members = static_cast<std::uint64_t>(std::ranges::count(host_ids_of(state), host));
   const auto all = static_cast<std::uint64_t>(std::max<std::ptrdiff_t>(
       local_ranks, std::ranges::count(session.engine().options().hosts, host)));
-  const std::uint64_t share = free_memory() / all * members, wish = session.config().delta_bytes;
-  DeltaOffer offer{wish > 0 ? std::min(wish, share) : share / 2};
+  const std::uint64_t on_gpu = place == DeltaPlace::Host ? 0 : delta::free_device_memory();
+  const std::uint64_t share =
+      (place == DeltaPlace::Device ? on_gpu : free_memory() / all) * members;
+  const std::uint64_t wish = session.config().delta_bytes;
+  DeltaOffer offer{.capacity = wish > 0 ? std::min(wish, share) : share / 2,
+                   .place = static_cast<std::uint64_t>(place)};
   for (const auto& [key, bytes] : planned) {
     if (bytes > kMostDeltaBytes)
       throw Error(Code::InvalidArgument, "DeltaGather: '" + key + "' is beyond any memory");
@@ -57,8 +65,6 @@ void check_delta_call(const delta::Call& call, const runtime::Group& group) {
   const auto ranks = static_cast<std::size_t>(group.size());
   if (call.bytes > kMostDeltaBytes / ranks) refuse("its size is beyond any memory");
   if (call.input == nullptr || call.output == nullptr) refuse("the input or the output is null");
-  if (runtime::is_device_memory(call.input) || runtime::is_device_memory(call.output))
-    refuse("a DeltaGather takes host memory: copy the tensors there");
   const auto input = reinterpret_cast<std::uintptr_t>(call.input),
              output = reinterpret_cast<std::uintptr_t>(call.output);
   if (input != output + static_cast<std::size_t>(group.rank()) * call.bytes &&
@@ -75,32 +81,52 @@ const CommunicatorState& delta_state(const Communicator& communicator) {
 }  // namespace
 
 DeltaGather::DeltaGather(const Communicator& communicator, const std::vector<DeltaKey>& planned,
-                         int local_ranks) try
+                         int local_ranks)
+    : DeltaGather(communicator, planned, local_ranks, DeltaPlace::Host) {}
+
+DeltaGather::DeltaGather(const Communicator& communicator, const std::vector<DeltaKey>& planned,
+                         int local_ranks, DeltaPlace place) try
     : communicator_(Communicator(communicator).split(0)) {
   const CommunicatorState& state = *communicator_.state();
-  const DeltaOffer own = offer_of(state, planned, local_ranks);
+  const DeltaOffer own = offer_of(state, planned, local_ranks, place);
   std::vector<DeltaOffer> offers(static_cast<std::size_t>(communicator_.size()));
   // In the other group: this one counts only the bytes of its calls.
   Communicator(communicator).all_gather(&own, offers.data(), sizeof(own), DType::UInt8).wait();
   if (std::ranges::count(offers, own.plan, &DeltaOffer::plan) != std::ssize(offers))
     throw Error(Code::Mismatch,
                 "DeltaGather: the ranks plan different keys or sizes: give all the same list");
+  if (std::ranges::count(offers, own.place, &DeltaOffer::place) != std::ssize(offers))
+    throw Error(Code::Mismatch,
+                "DeltaGather: the ranks have their tensors or their copies in different kinds of "
+                "memory: give all the same place");
   memory_ =
       std::make_shared<DeltaMemory>(host_ids_of(state), communicator_.rank(),
                                     std::ranges::min(offers, {}, &DeltaOffer::capacity).capacity,
-                                    state.session->engine().logger());
-  memory_->plan(planned);
+                                    place, state.session->engine().logger());
+  memory_->plan(place == DeltaPlace::Host
+                    ? delta::open_host_site()
+                    : delta::open_device_site(*communicator.state(), *memory_),
+                planned);
 } catch (...) {
   rethrow_as_error("DeltaGather");
 }
 
 Work DeltaGather::all_gather(std::string_view key, const void* input, void* output,
                              std::size_t bytes) const {
+  return all_gather(key, input, output, bytes, Stream{});
+}
+
+Work DeltaGather::all_gather(std::string_view key, const void* input, void* output,
+                             std::size_t bytes, Stream stream) const {
   const CommunicatorState& state = delta_state(communicator_);
   state.session->require_usable();
   delta::Call call{std::string(key), static_cast<const std::byte*>(input),
                    static_cast<std::byte*>(output), bytes};
   check_delta_call(call, *state.group);
+  auto readiness = bytes > 0 ? memory_->site().admit(call, stream) : nullptr;
+  auto copies = memory_->copies_of(call.key, bytes);
+  auto request = std::make_shared<delta::Request>(
+      delta::Request{std::move(call), memory_, std::move(copies), std::move(readiness)});
   const runtime::Signature signature{.kind = runtime::CallKind::AllGather,
                                      .count = bytes,
                                      .detail = compressors::key_hash(key),
@@ -109,8 +135,9 @@ Work DeltaGather::all_gather(std::string_view key, const void* input, void* outp
   const auto work = std::make_shared<WorkState>();
   auto operation = std::make_shared<runtime::Operation>(
       engine, state.group, signature, work, state.session->timeout_of(*state.group),
-      [memory = memory_, call = std::move(call)](runtime::Operation& op) {
-        return delta::gather_changes(op, *memory, call);
+      [&engine, request = std::move(request)](runtime::Operation& op) mutable {
+        // Moved, so that a call that is done keeps no memory.
+        return delta::gather_changes(engine, op, std::move(request));
       });
   operation->trace_label = key;
   engine.submit(runtime::make_command(
@@ -126,10 +153,21 @@ DeltaStatistics DeltaGather::statistics() const {
   return now;
 }
 
+std::uint64_t DeltaGather::cpu_bytes() const {
+  delta_state(communicator_);
+  return memory_->cpu_bytes();
+}
+
 }  // namespace tersum
 
 int tersum_delta_create(tersum_comm_t* comm, const char* const* keys, const size_t* bytes,
                         size_t count, int local_ranks, tersum_delta_t** delta) {
+  return tersum_delta_create_in(comm, keys, bytes, count, local_ranks, TERSUM_DELTA_HOST, delta);
+}
+
+int tersum_delta_create_in(tersum_comm_t* comm, const char* const* keys, const size_t* bytes,
+                           size_t count, int local_ranks, tersum_delta_place_t place,
+                           tersum_delta_t** delta) {
   using tersum::c_api::required;
   return tersum::c_api::guarded([&] {
     auto& result = required(delta, "delta");
@@ -137,18 +175,24 @@ int tersum_delta_create(tersum_comm_t* comm, const char* const* keys, const size
     for (std::size_t i = 0; i < count; ++i)
       planned.push_back(
           {&required((&required(keys, "keys"))[i], "a key"), (&required(bytes, "bytes"))[i]});
-    result = new tersum_delta{
-        tersum::DeltaGather(required(comm, "comm").communicator, planned, local_ranks)};
+    const auto number = static_cast<std::uint8_t>(std::min(static_cast<unsigned>(place), 255u));
+    result = new tersum_delta{tersum::DeltaGather(required(comm, "comm").communicator, planned,
+                                                  local_ranks, tersum::DeltaPlace{number})};
   });
 }
 
 int tersum_delta_all_gather(tersum_delta_t* delta, const char* key, const void* input, void* output,
                             size_t bytes, tersum_work_t** work) {
+  return tersum_delta_all_gather_after(delta, key, input, output, bytes, nullptr, work);
+}
+
+int tersum_delta_all_gather_after(tersum_delta_t* delta, const char* key, const void* input,
+                                  void* output, size_t bytes, void* stream, tersum_work_t** work) {
   using tersum::c_api::required;
   return tersum::c_api::guarded([&] {
     auto handle = std::make_unique<tersum_work>();  // before the call: afterwards nothing may fail
-    handle->work =
-        required(delta, "delta").gather.all_gather(&required(key, "key"), input, output, bytes);
+    handle->work = required(delta, "delta")
+                       .gather.all_gather(&required(key, "key"), input, output, bytes, {stream});
     if (work == nullptr) return handle->work.wait();
     *work = handle.release();
   });
@@ -159,13 +203,16 @@ int tersum_delta_get_statistics(const tersum_delta_t* delta,
   using tersum::c_api::required;
   return tersum::c_api::guarded([&] {
     auto& result = required(statistics, "statistics");
-    const tersum::DeltaStatistics now = required(delta, "delta").gather.statistics();
-    if (result.size < sizeof(result))
+    const tersum::DeltaGather& gather = required(delta, "delta").gather;
+    const tersum::DeltaStatistics now = gather.statistics();
+    if (result.size < offsetof(tersum_delta_statistics_t, cpu_bytes))
       throw tersum::Error(tersum::Code::InvalidArgument,
                           "statistics.size is " + std::to_string(result.size) +
                               ": set it to sizeof(tersum_delta_statistics_t)");
-    result = {result.size,        now.sent_bytes,       now.link_sent_bytes,
-              now.capacity_bytes, now.remembered_bytes, now.mended_pieces};
+    const tersum_delta_statistics_t all{
+        result.size,          now.sent_bytes,    now.link_sent_bytes, now.capacity_bytes,
+        now.remembered_bytes, now.mended_pieces, gather.cpu_bytes()};
+    std::memcpy(&result, &all, std::min(result.size, sizeof(all)));  // older programs have less
   });
 }
 

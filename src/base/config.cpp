@@ -87,7 +87,7 @@ const std::vector<SettingRow>& table() {
       {"TERSUM_THREADS", Kind::Integer, &Config::threads, false, 0, 256, {},
        "Pool threads for compression and reduction; 0: the engine's thread does it"},
       {"TERSUM_DELTA_BYTES", Kind::Bytes, &Config::delta_bytes, false, 0, 65'536 * kGiB, {},
-       "Host memory for the copy of a model's weights, against which only changes travel; 0: half of what is free"},
+       "Memory for a host's copy of a model's weights, against which only changes travel; 0: half of what is free"},
       {"TERSUM_TIMEOUT_MS", Kind::Milliseconds, &Config::timeout, false, 1, kDay, {},
        "Deadline of every operation"},
       {"TERSUM_JOIN_TIMEOUT_MS", Kind::Milliseconds, &Config::join_timeout, false, 1, kDay, {},

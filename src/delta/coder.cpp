@@ -1,35 +1,58 @@
 #include "src/delta/coder.hpp"
 
-#include <openssl/evp.h>
 #include <zstd.h>
 
+#include <algorithm>
 #include <array>
 #include <cstdint>
 #include <cstring>
 #include <new>
 #include <string>
+#include <vector>
 
-#include "src/delta/differences.hpp"
 #include "tersum/error.hpp"
 
 namespace tersum::delta {
 namespace {
 
-using Hash = std::array<unsigned char, 16>;
+using compressors::changes::Hash;
+using compressors::changes::kRecordBytes;
+using compressors::changes::kTileBytes;
+using compressors::changes::kTileMaskBytes;
+using compressors::changes::tiles_of;
 
 constexpr ZSTD_cParameter kLiteralMode = ZSTD_c_experimentalParam5;  // literalCompressionMode
 constexpr unsigned kZstdWithOtherParameters = 10600;
 /// Where fewer words change than one in so many bytes, the mask is mostly runs of zeros.
 constexpr std::size_t kSparseBytes = 128;
+/// Records lie too far apart for the CPU to see by itself which one comes next.
+constexpr std::size_t kRecordsAhead = 4, kLineBytes = 64;
 
-std::size_t mask_bytes(std::size_t bytes) noexcept {
-  return blocks_of(bytes) * sizeof(std::uint64_t);
+/// Returns the bytes of the bits that say which tiles of a piece have changed.
+std::size_t tile_bits_bytes(std::size_t bytes) noexcept {
+  return (tiles_of(bytes) + 63) / 64 * sizeof(std::uint64_t);
 }
 
-/// The mask of a piece of `bytes`, and behind it two rows of `count` bytes.
-Differences differences_in(std::span<std::byte> room, std::size_t bytes, std::size_t count) {
-  auto* const low = reinterpret_cast<std::uint8_t*>(room.data()) + mask_bytes(bytes);
-  return {reinterpret_cast<std::uint64_t*>(room.data()), low, low + count};
+/// Returns the 64-bit words of the masks of tiles [first, end) in a piece of `bytes`.
+std::size_t mask_words(std::size_t first, std::size_t end, std::size_t bytes) noexcept {
+  return blocks_of(std::min(bytes, end * kTileBytes) - first * kTileBytes);
+}
+
+std::size_t words_of_changed_tiles(const Summary& summary, std::size_t bytes) noexcept {
+  std::size_t words = 0;
+  for (std::size_t tile = 0; tile < tiles_of(bytes); ++tile)
+    if (summary.has(tile)) words += mask_words(tile, tile + 1, bytes);
+  return words;
+}
+
+void advance(Differences& next, std::size_t words, std::size_t count) noexcept {
+  next = {next.mask + words, next.low + count, next.high + count};
+}
+
+void prefetch_record(const std::byte* records, std::size_t tile, std::size_t tiles) noexcept {
+  if (tile + kRecordsAhead >= tiles) return;
+  for (std::size_t at = 0; at < 2 * kTileMaskBytes; at += kLineBytes)
+    __builtin_prefetch(records + (tile + kRecordsAhead) * kRecordBytes + at);
 }
 
 template <class T>
@@ -40,26 +63,9 @@ T* allocated(T* context) {
 
 }  // namespace
 
-/// Their contexts, each made when it is first needed.
+/// The contexts of zstd, each made when it is first needed.
 class Coder::Libraries {
  public:
-  /// Processors have instructions for this hash, and it sees every change inside 16 bytes.
-  Hash hash(std::span<const std::byte> piece) {
-    const Hash zeros{};
-    const EVP_CIPHER* const method = cipher_ ? nullptr : EVP_aes_128_gcm();
-    if (!cipher_) cipher_.reset(allocated(EVP_CIPHER_CTX_new()));
-    Hash tag{};
-    int length = 0;
-    const auto* const bytes = reinterpret_cast<const unsigned char*>(piece.data());
-    EVP_CIPHER_CTX* const context = cipher_.get();
-    if (EVP_EncryptInit_ex(context, method, nullptr, zeros.data(), zeros.data()) != 1 ||
-        EVP_EncryptUpdate(context, nullptr, &length, bytes, static_cast<int>(piece.size())) != 1 ||
-        EVP_EncryptFinal_ex(context, tag.data(), &length) != 1 ||
-        EVP_CIPHER_CTX_ctrl(context, EVP_CTRL_GCM_GET_TAG, sizeof(tag), tag.data()) != 1)
-      throw Error(Code::System, "OpenSSL has no AES-GCM, whose hash guards the copies of weights");
-    return tag;
-  }
-
   /// Writes a frame, which has tables of its own, and moves `out` behind it. False without room.
   /// Without `has_runs` of zeros all that counts is how often each byte comes: the search for
   /// repeats would take half of the time, and make the frame longer.
@@ -90,54 +96,142 @@ class Coder::Libraries {
   }
 
  private:
-  std::unique_ptr<EVP_CIPHER_CTX, void (*)(EVP_CIPHER_CTX*)> cipher_{nullptr, EVP_CIPHER_CTX_free};
   std::unique_ptr<ZSTD_CCtx, std::size_t (*)(ZSTD_CCtx*)> packer_{nullptr, ZSTD_freeCCtx};
   std::unique_ptr<ZSTD_DCtx, std::size_t (*)(ZSTD_DCtx*)> unpacker_{nullptr, ZSTD_freeDCtx};
   bool can_stride_ = false;
 };
 
 std::size_t Coder::room_for(std::size_t bytes) noexcept {
-  return mask_bytes(bytes) + blocks_of(bytes) * kBlockBytes;
+  return tile_bits_bytes(bytes) + blocks_of(bytes) * (sizeof(std::uint64_t) + kBlockBytes);
+}
+
+Coder& Coder::of_this_thread() {
+  thread_local std::vector<std::byte> room(room_for(kPieceBytes));
+  thread_local Coder coder(room);
+  return coder;
 }
 
 Coder::Coder(std::span<std::byte> room) : room_(room), libraries_(std::make_unique<Libraries>()) {}
 Coder::~Coder() = default;
 
-std::size_t Coder::encode(std::span<const std::byte> piece, std::byte* copy, std::byte* out) {
-  const std::size_t bytes = piece.size();
-  // Of the piece, not of the copy: so the receiver also finds what has damaged the sender's copy.
-  const Hash hash = libraries_->hash(piece);
-  const Differences found = differences_in(room_, bytes, blocks_of(bytes) * kBlockBytes / 2);
-  const std::size_t count = find_differences(piece, copy, found);
-  if (bytes <= sizeof(hash)) return 0;
-  std::memcpy(out, hash.data(), sizeof(hash));
-  std::span<std::byte> rest(out + sizeof(hash), bytes - sizeof(hash) - 1);
-  const bool is_sparse = count < bytes / kSparseBytes;
-  const bool fits =
-      count == 0 || (libraries_->pack(found.mask, mask_bytes(bytes), is_sparse, rest) &&
-                     libraries_->pack(found.low, count, false, rest) &&
-                     libraries_->pack(found.high, count, true, rest));
+/// The masks follow the bits of the tiles, and each row has room for all words.
+Differences Coder::room_to_find(std::size_t bytes) const {
+  auto* const mask = reinterpret_cast<std::uint64_t*>(room_.data() + tile_bits_bytes(bytes));
+  auto* const low = reinterpret_cast<std::uint8_t*>(mask + blocks_of(bytes));
+  return {mask, low, low + blocks_of(bytes) * kBlockBytes / 2};
+}
+
+/// room_to_find() holds the masks of the changed tiles, and `count` differences.
+std::size_t Coder::pack(const Summary& summary, std::size_t bytes, std::size_t count,
+                        std::byte* out) {
+  const std::size_t words = words_of_changed_tiles(summary, bytes);
+  const std::size_t masks = tile_bits_bytes(bytes) + words * sizeof(std::uint64_t);
+  unpacked_bytes_ = count == 0 ? 0 : masks + 2 * count;
+  if (bytes <= sizeof(Hash)) return 0;
+  const Hash sent{summary.hash.sum + bytes, summary.hash.products};
+  std::memcpy(out, &sent, sizeof(sent));
+  if (count == 0) return sizeof(sent);
+  std::memcpy(room_.data(), summary.tiles, tile_bits_bytes(bytes));
+  const Differences found = room_to_find(bytes);
+  std::span<std::byte> rest(out + sizeof(sent), bytes - sizeof(sent) - 1);
+  const bool is_sparse = count < words * kBlockBytes / kSparseBytes;
+  const bool fits = libraries_->pack(room_.data(), masks, is_sparse, rest) &&
+                    libraries_->pack(found.low, count, false, rest) &&
+                    libraries_->pack(found.high, count, true, rest);
   return fits ? static_cast<std::size_t>(rest.data() - out) : 0;
 }
 
-bool Coder::decode(std::span<const std::byte> code, std::byte* copy, std::span<std::byte> piece) {
-  const std::size_t bytes = piece.size();
-  Hash hash{};
-  if (code.size() < sizeof(hash) || code.size() >= bytes)
+/// Checks the code, fills `summary`, and returns the changes of the tiles that it names.
+Differences Coder::unpack(std::span<const std::byte> code, std::size_t bytes, Summary& summary) {
+  if (code.size() < sizeof(Hash) || code.size() >= bytes)
     throw Error(Code::Protocol,
                 std::to_string(code.size()) + " bytes are no changes of " + std::to_string(bytes));
-  std::memcpy(hash.data(), code.data(), sizeof(hash));
-  if (const auto frames = code.subspan(sizeof(hash)); !frames.empty()) {
-    const std::size_t unpacked = libraries_->unpack(frames, room_.first(room_for(bytes)));
-    if (unpacked < mask_bytes(bytes)) throw Error(Code::Protocol, "the mask is cut off");
-    const std::size_t count = (unpacked - mask_bytes(bytes)) / 2;
-    const Differences given = differences_in(room_, bytes, count);
-    if (unpacked % 2 != 0 || count != count_differences(given.mask, blocks_of(bytes)))
-      throw Error(Code::Protocol, "the differences are not as many as the mask says");
-    apply_differences(given, {copy, bytes});
+  std::array<std::uint64_t, 2> sent{};
+  std::memcpy(sent.data(), code.data(), sizeof(sent));
+  summary = {.hash = {sent[0] - bytes, sent[1]}};
+  unpacked_bytes_ = 0;
+  const auto frames = code.subspan(sizeof(Hash));
+  if (frames.empty()) return {};
+  unpacked_bytes_ = libraries_->unpack(frames, room_.first(room_for(bytes)));
+  if (unpacked_bytes_ < tile_bits_bytes(bytes)) throw Error(Code::Protocol, "the mask is cut off");
+  std::memcpy(summary.tiles, room_.data(), tile_bits_bytes(bytes));
+  const std::size_t words = words_of_changed_tiles(summary, bytes);
+  const std::size_t masks = tile_bits_bytes(bytes) + words * sizeof(std::uint64_t);
+  if (unpacked_bytes_ < masks) throw Error(Code::Protocol, "the mask is cut off");
+  std::uint64_t* const mask = room_to_find(bytes).mask;
+  const std::size_t count = count_differences(mask, words);
+  if (unpacked_bytes_ != masks + 2 * count)
+    throw Error(Code::Protocol, "the differences are not as many as the mask says");
+  auto* const low = reinterpret_cast<std::uint8_t*>(mask + words);
+  return {mask, low, low + count};
+}
+
+std::size_t Coder::encode(std::span<const std::byte> piece, std::byte* copy, std::byte* out) {
+  const std::size_t bytes = piece.size();
+  // Of the piece, not of the copy: so the receiver also finds what has damaged the sender's copy.
+  Summary summary{.hash = hash_of(piece)};
+  const Differences found = room_to_find(bytes);
+  const std::size_t count = find_differences(piece, copy, found);
+  std::uint64_t* kept = found.mask;
+  for (std::size_t tile = 0; count > 0 && tile < tiles_of(bytes); ++tile) {
+    const std::span mask(found.mask + blocks_of(tile * kTileBytes),
+                         mask_words(tile, tile + 1, bytes));
+    if (std::ranges::all_of(mask, [](std::uint64_t word) { return word == 0; })) continue;
+    summary.tiles[tile / 32] |= 1u << tile % 32;
+    std::memmove(kept, mask.data(), mask.size_bytes());
+    kept += mask.size();
+  }
+  return pack(summary, bytes, count, out);
+}
+
+bool Coder::decode(std::span<const std::byte> code, std::byte* copy, std::span<std::byte> piece) {
+  const std::size_t bytes = piece.size(), tiles = tiles_of(bytes);
+  Summary summary;
+  Differences next = unpack(code, bytes, summary);
+  for (std::size_t first = 0, end = 0; first < tiles; first = end + 1) {  // runs of changed tiles
+    for (end = first; end < tiles && summary.has(end);) ++end;
+    if (end == first) continue;
+    const std::size_t at = first * kTileBytes, words = mask_words(first, end, bytes);
+    apply_differences(next, {copy + at, std::min(bytes, end * kTileBytes) - at});
+    advance(next, words, count_differences(next.mask, words));
   }
   std::memcpy(piece.data(), copy, bytes);
-  return libraries_->hash(piece) == hash;
+  return hash_of(piece) == summary.hash;
+}
+
+std::size_t Coder::encode_records(const Summary& summary, const std::byte* records,
+                                  std::size_t bytes, std::byte* out) {
+  const Differences found = room_to_find(bytes);
+  Differences next = found;
+  for (std::size_t tile = 0; tile < tiles_of(bytes); ++tile) {
+    if (!summary.has(tile)) continue;
+    prefetch_record(records, tile, tiles_of(bytes));
+    const std::byte* const record = records + tile * kRecordBytes;
+    const std::size_t words = mask_words(tile, tile + 1, bytes);
+    std::memcpy(next.mask, record, words * sizeof(std::uint64_t));
+    const std::size_t count = count_differences(next.mask, words);
+    split_bytes(record + kTileMaskBytes, count, next);
+    advance(next, words, count);
+  }
+  return pack(summary, bytes, static_cast<std::size_t>(next.low - found.low), out);
+}
+
+Summary Coder::decode_records(std::span<const std::byte> code, std::size_t bytes,
+                              std::byte* records) {
+  Summary summary;
+  Differences next = unpack(code, bytes, summary);
+  for (std::size_t tile = 0; tile < tiles_of(bytes); ++tile) {
+    if (!summary.has(tile)) continue;
+    prefetch_record(records, tile, tiles_of(bytes));
+    std::byte* const record = records + tile * kRecordBytes;
+    const std::size_t words = mask_words(tile, tile + 1, bytes);
+    const std::size_t count = count_differences(next.mask, words);
+    std::memset(record, 0, kTileMaskBytes);  // the last tile may be shorter
+    std::memcpy(record, next.mask, words * sizeof(std::uint64_t));
+    join_bytes(next, count, record + kTileMaskBytes);
+    advance(next, words, count);
+  }
+  return summary;
 }
 
 }  // namespace tersum::delta

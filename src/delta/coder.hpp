@@ -1,8 +1,9 @@
 // A piece of a tensor as its changes against a copy.
 //
-// Wire: byte 0   a hash of the piece: its GMAC (NIST SP 800-38D) under a key and a nonce of zeros
-//       byte 16  nothing if it has not changed. Else zstd frames that hold, one after the other, the
-//                mask, the low bytes and the high bytes of its Differences
+// Wire: byte 0   the piece's Hash (compressors/wire/changes.hpp), with its length added
+//       byte 16  nothing if it has not changed. Else three zstd frames. The first has a bit for each
+//                tile, in whole 64-bit words, and then the masks of the changed tiles. The others
+//                have the low bytes and the high bytes of the Differences
 // A code is always shorter than its piece. So the length tells it from a piece that travels whole.
 #pragma once
 
@@ -10,16 +11,21 @@
 #include <memory>
 #include <span>
 
+#include "compressors/wire/changes.hpp"
+#include "src/delta/differences.hpp"
+
 namespace tersum::delta {
 
-/// The longest piece.
-inline constexpr std::size_t kPieceBytes = std::size_t{1} << 20;
+using compressors::changes::kPieceBytes;
+using compressors::changes::Summary;
 
 /// Encodes and decodes pieces, in one thread at a time.
 class Coder {
  public:
-  /// Of the room that it needs for pieces of up to `bytes`.
+  /// Returns the bytes of the room that it needs for pieces of up to `bytes`.
   static std::size_t room_for(std::size_t bytes) noexcept;
+  /// Returns the calling thread's coder, which has room for any piece.
+  static Coder& of_this_thread();
 
   /// `room` is aligned to 8 bytes, and outlives it.
   explicit Coder(std::span<std::byte> room);
@@ -34,11 +40,27 @@ class Coder {
   /// bytes that are no code of such a piece.
   bool decode(std::span<const std::byte> code, std::byte* copy, std::span<std::byte> piece);
 
+  /// Does what encode() does, for a piece of `bytes` whose changes a GPU has found.
+  std::size_t encode_records(const Summary& summary, const std::byte* records, std::size_t bytes,
+                             std::byte* out);
+
+  /// Writes the records that a GPU needs to apply `code`, which may lie in them. The result has the
+  /// hash that the piece must have afterwards. Errors are those of decode().
+  Summary decode_records(std::span<const std::byte> code, std::size_t bytes, std::byte* records);
+
+  /// Returns the bytes of the masks and differences that the last call has handled.
+  std::size_t unpacked_bytes() const noexcept { return unpacked_bytes_; }
+
  private:
   class Libraries;
 
+  Differences room_to_find(std::size_t bytes) const;
+  std::size_t pack(const Summary& summary, std::size_t bytes, std::size_t count, std::byte* out);
+  Differences unpack(std::span<const std::byte> code, std::size_t bytes, Summary& summary);
+
   std::span<std::byte> room_;
   std::unique_ptr<Libraries> libraries_;
+  std::size_t unpacked_bytes_ = 0;
 };
 
 }  // namespace tersum::delta

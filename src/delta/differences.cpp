@@ -16,6 +16,7 @@ HWY_BEFORE_NAMESPACE();
 namespace tersum::delta {
 namespace HWY_NAMESPACE {
 namespace hn = hwy::HWY_NAMESPACE;
+namespace changes = compressors::changes;
 
 constexpr std::size_t kBlockWords = kBlockBytes / 2;
 constexpr std::size_t kAheadBytes = 2048;
@@ -54,8 +55,7 @@ HWY_INLINE void find_in_block(const std::byte* now, std::byte* copy, Differences
   if (mask == 0) return;
   for (; mask != 0; mask &= mask - 1) {
     const auto i = static_cast<std::size_t>(std::countr_zero(mask));
-    const auto difference = static_cast<std::int16_t>(word_at(now, i) - word_at(copy, i));
-    const int folded = (2 * difference) ^ (difference >> 15);
+    const std::uint16_t folded = changes::fold(word_at(now, i), word_at(copy, i));
     *next.low++ = static_cast<std::uint8_t>(folded);
     *next.high++ = static_cast<std::uint8_t>(folded >> 8);
   }
@@ -65,9 +65,8 @@ HWY_INLINE void find_in_block(const std::byte* now, std::byte* copy, Differences
 HWY_INLINE void apply_to_block(Differences& next, std::byte* copy) {
   for (std::uint64_t mask = *next.mask++; mask != 0; mask &= mask - 1) {
     const auto i = static_cast<std::size_t>(std::countr_zero(mask));
-    const int folded = *next.low++ | *next.high++ << 8;
-    const auto word =
-        static_cast<std::uint16_t>(word_at(copy, i) + ((folded >> 1) ^ -(folded & 1)));
+    const auto folded = static_cast<std::uint16_t>(*next.low++ | *next.high++ << 8);
+    const std::uint16_t word = changes::unfold(folded, word_at(copy, i));
     std::memcpy(copy + 2 * i, &word, sizeof(word));
   }
 }
@@ -113,6 +112,41 @@ void apply_all(Differences given, std::span<std::byte> copy) {
   std::memcpy(copy.data() + whole, last.data(), rest);
 }
 
+// The compiler turns the next three loops into vector code for each instruction set.
+
+void split_all(const std::uint8_t* HWY_RESTRICT folded, std::size_t count,
+               std::uint8_t* HWY_RESTRICT low, std::uint8_t* HWY_RESTRICT high) {
+  for (std::size_t i = 0; i < count; ++i) {
+    low[i] = folded[2 * i];
+    high[i] = folded[2 * i + 1];
+  }
+}
+
+void join_all(const std::uint8_t* HWY_RESTRICT low, const std::uint8_t* HWY_RESTRICT high,
+              std::size_t count, std::uint8_t* HWY_RESTRICT folded) {
+  for (std::size_t i = 0; i < count; ++i) {
+    folded[2 * i] = low[i];
+    folded[2 * i + 1] = high[i];
+  }
+}
+
+changes::Hash hash_all(std::span<const std::byte> piece) {
+  constexpr std::size_t kWord = sizeof(std::uint64_t);
+  const std::size_t words = piece.size() / kWord, rest = piece.size() % kWord;
+  changes::Hash hash;
+  for (std::size_t i = 0; i < words; ++i) {
+    std::uint64_t word = 0;
+    std::memcpy(&word, piece.data() + i * kWord, kWord);
+    hash.add(word, i);
+  }
+  if (rest > 0) {
+    std::uint64_t last = 0;
+    std::memcpy(&last, piece.data() + words * kWord, rest);
+    hash.add(last, words);
+  }
+  return hash;
+}
+
 }  // namespace HWY_NAMESPACE
 }  // namespace tersum::delta
 HWY_AFTER_NAMESPACE();
@@ -123,6 +157,9 @@ namespace {
 HWY_EXPORT(find_all);
 HWY_EXPORT(count_all);
 HWY_EXPORT(apply_all);
+HWY_EXPORT(split_all);
+HWY_EXPORT(join_all);
+HWY_EXPORT(hash_all);
 }  // namespace
 
 std::size_t find_differences(std::span<const std::byte> now, std::byte* copy, Differences found) {
@@ -135,6 +172,20 @@ std::size_t count_differences(const std::uint64_t* mask, std::size_t blocks) {
 
 void apply_differences(Differences given, std::span<std::byte> copy) {
   HWY_DYNAMIC_DISPATCH(apply_all)(given, copy);
+}
+
+void split_bytes(const std::byte* folded, std::size_t count, Differences to) {
+  const auto* const bytes = reinterpret_cast<const std::uint8_t*>(folded);
+  HWY_DYNAMIC_DISPATCH(split_all)(bytes, count, to.low, to.high);
+}
+
+void join_bytes(Differences from, std::size_t count, std::byte* folded) {
+  auto* const bytes = reinterpret_cast<std::uint8_t*>(folded);
+  HWY_DYNAMIC_DISPATCH(join_all)(from.low, from.high, count, bytes);
+}
+
+compressors::changes::Hash hash_of(std::span<const std::byte> piece) {
+  return HWY_DYNAMIC_DISPATCH(hash_all)(piece);
 }
 
 }  // namespace tersum::delta

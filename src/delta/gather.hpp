@@ -1,30 +1,30 @@
-// One call of a DeltaGather.
+// One call of a DeltaGather. It goes through the pieces in rounds, several of which are in flight.
 //
 // 1. Each owner sends each piece of its part to its deputies: as a code (coder.hpp), or whole.
-// 2. A deputy makes the piece, checks it, and passes it on inside its host, as the owner does.
+// 2. A deputy makes the piece from its copy, and checks it.
 // 3. It answers the owner: a byte that says whether it keeps the part. If pieces have failed their
-//    hash, a byte for each piece follows, 1 for these.
-// 4. The owner sends these whole.
+//    hash, a byte for each piece of the round follows, 1 for these. The owner sends these whole.
+// 4. The ranks of a host hand each other their shares. GPUs that map each other only say where the
+//    share lies in their outbox, and confirm when they have read it. Others send the pieces.
 #pragma once
 
-#include <cstddef>
-#include <string>
+#include <memory>
 
-#include "src/delta/memory.hpp"
-#include "src/engine/operation.hpp"
-#include "src/engine/task.hpp"
+#include "src/delta/site.hpp"
+#include "src/engine/engine.hpp"
 
 namespace tersum::delta {
 
-/// Arguments, checked already.
-struct Call {
-  std::string key;
-  const std::byte* input = nullptr;
-  std::byte* output = nullptr;
-  std::size_t bytes = 0;  ///< of each rank
+/// A call, with all that it needs until it ends.
+struct Request {
+  Call call;
+  std::shared_ptr<DeltaMemory> memory;
+  std::shared_ptr<DeltaCopies> copies;  ///< null if the key is not remembered
+  Site::Readiness readiness;
 };
 
-/// `memory` and `call` outlive the operation. A failure may spoil the other ranks' parts.
-runtime::Task<> gather_changes(runtime::Operation& op, DeltaMemory& memory, const Call& call);
+/// The body of the call's operation. A failure may spoil the other ranks' parts of the output.
+runtime::Task<> gather_changes(runtime::Engine& engine, runtime::Operation& op,
+                               std::shared_ptr<Request> request);
 
 }  // namespace tersum::delta

@@ -5,12 +5,10 @@
 #include <cstdio>
 #include <utility>
 
-#include "compressors/state/huge_pages.hpp"
+#include "src/delta/site.hpp"
 
 namespace tersum {
 namespace {
-
-using CopyPages = compressors::HugePages<std::byte>;
 
 std::string amount_of_memory(std::uint64_t bytes) {
   const auto size = static_cast<double>(bytes);
@@ -24,40 +22,49 @@ std::string amount_of_memory(std::uint64_t bytes) {
 
 }  // namespace
 
-DeltaCopies::DeltaCopies(std::size_t count, std::size_t bytes)
-    : parts(CopyPages().allocate(count * bytes), count * bytes), part_bytes(bytes) {}
-
-DeltaCopies::~DeltaCopies() {
-  CopyPages().deallocate(parts.data(), parts.size());
-}
-
 DeltaMemory::DeltaMemory(const std::vector<int>& host_ids, int rank, std::uint64_t capacity,
-                         Logger logger)
+                         DeltaPlace place, Logger logger)
     : hosts_(host_ids, rank),
       rank_(rank),
+      ranks_(host_ids.size()),
       capacity_(hosts_.count() > 1 ? capacity : 0),
+      place_(place),
       logger_(std::move(logger)),
-      routes_(host_ids.size()),
-      held_{rank},
+      turns_(std::make_shared<delta::Turns>()),
       is_silent_(rank != 0 || hosts_.count() == 1) {
-  const auto ranks = static_cast<int>(host_ids.size());
-  for (int distance = 0; distance < ranks; ++distance) {
-    const int owner = (rank + ranks - distance) % ranks;
-    runtime::Route& route = routes_[static_cast<std::size_t>(owner)];
-    hosts_.spread_from(owner, route);
-    if (route.result_from == owner && !hosts_.together(rank, owner)) held_.push_back(owner);
-  }
+  const auto ranks = static_cast<int>(ranks_);
+  std::vector<runtime::Route> routes(ranks_);
+  for (int owner = 0; runtime::Route & route : routes) hosts_.spread_from(owner++, route);
+  const auto holder_of = [&](int owner) {
+    const int from = routes[static_cast<std::size_t>(owner)].result_from;
+    return owner != rank && hosts_.together(rank, from) ? from : rank;
+  };
+  const auto share_of = [&](int holder) {
+    std::vector<int> owners;
+    for (int distance = 0; distance < ranks; ++distance)
+      if (const int owner = (holder + ranks - distance) % ranks; holder_of(owner) == holder)
+        owners.push_back(owner);
+    return owners;
+  };
+  held_ = share_of(rank);
+  // Each rank begins with those behind it, so that none is everybody's first.
+  for (int distance = 1; distance < ranks; ++distance)
+    if (const int other = (rank + distance) % ranks; hosts_.together(rank, other))
+      neighbours_.push_back({other, share_of(other)});
+  for (const int to : routes[static_cast<std::size_t>(rank)].result_to)
+    if (!hosts_.together(rank, to)) deputies_.push_back(to);
 }
 
-void DeltaMemory::plan(const std::vector<DeltaKey>& planned) {
+void DeltaMemory::plan(std::shared_ptr<delta::Site> site, const std::vector<DeltaKey>& planned) {
+  site_ = std::move(site);
   const bool was_silent = std::exchange(is_silent_, true);
   std::uint64_t needed = 0, left_out = 0;
   for (const auto& [key, bytes] : planned) {
     needed += bytes;
-    const auto copies = copies_of(key, (bytes + routes_.size() - 1) / routes_.size());
-    // Now, so that whoever asks next sees how much is free.
-    if (copies) std::ranges::fill(copies->parts, std::byte{0});
-    if (!copies && bytes > 0) ++left_out;
+    const auto copies = copies_of(key, (bytes + ranks_ - 1) / ranks_);
+    // Pageable memory is taken when it is written. Now whoever asks next sees how much is free.
+    if (copies && place_ == DeltaPlace::Host) std::ranges::fill(copies->parts, std::byte{0});
+    if (!copies_.contains(key) && bytes > 0) ++left_out;
   }
   is_silent_ = was_silent;
   if (left_out == 0) return;
@@ -68,29 +75,46 @@ void DeltaMemory::plan(const std::vector<DeltaKey>& planned) {
 
 std::shared_ptr<DeltaCopies> DeltaMemory::copies_of(const std::string& key,
                                                     std::size_t part_bytes) {
+  const std::lock_guard lock(mutex_);
   if (const auto known = copies_.find(key); known != copies_.end()) {
-    if (known->second->part_bytes == part_bytes) return known->second;
-    remembered_ -= known->second->part_bytes * routes_.size();
+    if (known->second.part_bytes == part_bytes) return known->second.copies;
+    if (known->second.copies) remembered_ -= known->second.part_bytes * ranks_;
     copies_.erase(known);
   }
-  const std::uint64_t bytes = part_bytes * routes_.size();
+  const std::uint64_t bytes = part_bytes * ranks_;
   if (bytes == 0) return nullptr;
   if (bytes > capacity_ - remembered_) {
     say_once_that_it_is_full(amount_of_memory(remembered_) + " are taken, so '" + key + "' with " +
                              amount_of_memory(bytes) + " travels whole, as others may");
     return nullptr;
   }
-  auto copies = std::make_shared<DeltaCopies>(held_.size(), part_bytes);
-  copies_.emplace(key, copies);
-  remembered_ += bytes;
+  auto copies = allocate(key, part_bytes);
+  copies_.emplace(key, Entry{part_bytes, copies});
+  if (copies) remembered_ += bytes;
   return copies;
+}
+
+/// One rank may fail alone: its answers tell the owners to send whole pieces.
+std::shared_ptr<DeltaCopies> DeltaMemory::allocate(const std::string& key, std::size_t part_bytes) {
+  try {
+    return site_->allocate(held_.size(), part_bytes);
+  } catch (const Error& error) {
+    if (error.code() != Code::OutOfMemory) throw;
+    if (!std::exchange(was_refused_, true))
+      logger_.warn("delta: this rank gets no memory for its share of '" + key +
+                   "', which travels whole, as others may. " + error.status().message());
+    return nullptr;
+  }
 }
 
 void DeltaMemory::say_once_that_it_is_full(const std::string& what) {
   if (std::exchange(is_silent_, true)) return;
-  logger_.warn("delta: a host has " + amount_of_memory(capacity_) + " for copies; " + what +
-               ". Free host memory, or raise TERSUM_DELTA_BYTES: without it, copies take half of "
-               "what is free");
+  const std::string remedy = place_ == DeltaPlace::Device
+                                 ? "Keep the copies in pinned memory, free GPU memory,"
+                                 : "Free host memory,";
+  logger_.warn("delta: a host has " + amount_of_memory(capacity_) + " for copies; " + what + ". " +
+               remedy +
+               " or raise TERSUM_DELTA_BYTES: without it, copies take half of what is free");
 }
 
 void DeltaMemory::note_mended(const std::string& key, int owner, std::size_t pieces) {

@@ -1,5 +1,6 @@
 // Builds without CUDA: no memory is device memory, so nobody asks for collectives on it.
 #include "src/collectives/device_collectives.hpp"
+#include "src/delta/site.hpp"
 #include "src/engine/stream_wait.hpp"
 #include "src/exchange/device_gradients.hpp"
 #include "src/sync/model_memory.hpp"
@@ -61,6 +62,15 @@ std::unique_ptr<DeviceGradients> open_device_gradients(Session&, std::shared_ptr
 }
 
 }  // namespace tersum::runtime
+
+auto tersum::delta::open_device_site(const CommunicatorState&, const DeltaMemory&)
+    -> std::shared_ptr<Site> {
+  runtime::refuse_device_memory();
+}
+
+std::uint64_t tersum::delta::free_device_memory() {
+  runtime::refuse_device_memory();
+}
 
 bool tersum::sync::has_device_memory() noexcept {
   return false;

@@ -252,6 +252,7 @@ void Operation::set_cause(const Status& status) {
 void Operation::fail(const Status& status) {
   if (!cause_.is_ok() || body_ended_) return;
   set_cause(status);
+  if (on_failure) on_failure(cause_);
   for (TransferRequest* request : in_flight_) {
     if (!request->complete) engine_.transport().cancel(*request);
     if (request->waiter) engine_.resume_later(std::exchange(request->waiter, nullptr));

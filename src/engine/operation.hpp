@@ -203,6 +203,12 @@ class Operation : public std::enable_shared_from_this<Operation> {
   /// Called with the outcome just before the Work completes; for owners that have more to do.
   std::function<void(const Status&)> on_end;
 
+  /// Called when it is failed from outside, for a body that awaits something else than messages. It
+  /// must not resume the body at once.
+  std::function<void(const Status&)> on_failure;
+  /// Why it has failed, or Ok.
+  const Status& failure() const noexcept { return cause_; }
+
   /// Called at each change of stage.
   std::function<void(Stage)> on_stage;
 

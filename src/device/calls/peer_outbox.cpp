@@ -43,31 +43,39 @@ bool hosts_agree(const Session& session, const Group& group,
 
 }  // namespace
 
-PeerOutbox::PeerOutbox(std::vector<int> members, std::uint64_t number)
-    : members_(std::move(members)), device_(gpu::current_device()), number_(number) {}
+PeerOutbox::PeerOutbox(std::vector<int> members, std::uint64_t number, Use use,
+                       std::size_t wanted_bytes)
+    : members_(std::move(members)),
+      device_(gpu::current_device()),
+      number_(number),
+      use_(use),
+      wanted_bytes_(wanted_bytes) {}
 
 std::shared_ptr<PeerOutbox> PeerOutbox::open(const Session& session,
-                                             const std::shared_ptr<Group>& group,
-                                             std::size_t bytes) {
+                                             const std::shared_ptr<Group>& group, std::size_t bytes,
+                                             Use use) {
   DevicePools& pools = *session.device_pools();
   const std::vector<int> members = local_members(session, *group);
   const int device = gpu::current_device();
   std::shared_ptr<PeerOutbox> outbox;
   {
     const std::lock_guard lock(pools.outbox_mutex);
-    for (const auto& known : pools.outboxes)
-      if (known->members_ == members && known->device_ == device) outbox = known;
+    for (const auto& known : pools.outboxes) {
+      if (known->members_ != members || known->device_ != device || known->use_ != use) continue;
+      const bool is_free = known.use_count() == 1 && known->wanted_bytes_ >= bytes;
+      if (use == Use::Shared || is_free) outbox = known;
+    }
   }
   if (!hosts_agree(session, *group, numbers_of_all(session, group, outbox ? outbox->number_ : 0)))
-    outbox = make(session, group, bytes);
+    outbox = make(session, group, bytes, use);
   if (!agree(session, group, outbox->is_mapped_)) return nullptr;
   outbox->reclaim();
   return outbox;
 }
 
 std::shared_ptr<PeerOutbox> PeerOutbox::make(const Session& session,
-                                             const std::shared_ptr<Group>& group,
-                                             std::size_t bytes) {
+                                             const std::shared_ptr<Group>& group, std::size_t bytes,
+                                             Use use) {
   DevicePools& pools = *session.device_pools();
   const auto host = split_group(session, group, session.host_of(group->world()), group->rank());
   Engine& engine = session.engine();
@@ -75,7 +83,7 @@ std::shared_ptr<PeerOutbox> PeerOutbox::make(const Session& session,
   const std::uint64_t fresh =
       std::uint64_t{static_cast<std::uint32_t>(group->world())} << 32 | ++pools.links_made;
   const std::shared_ptr<PeerOutbox> made(
-      new PeerOutbox(host->members(), numbers_of_all(session, host, fresh).front()));
+      new PeerOutbox(host->members(), numbers_of_all(session, host, fresh).front(), use, bytes));
   {
     const std::lock_guard lock(pools.outbox_mutex);
     pools.outboxes.push_back(made);
@@ -99,7 +107,7 @@ void PeerOutbox::map(const Session& session, const std::shared_ptr<Group>& host,
   try {
     if (!map_->agree(memory_.bytes() > 0))
       throw Error(Code::Unsupported, "a GPU has no room for the " + std::to_string(bytes >> 20) +
-                                         " MiB through which it hands gradients to its peers");
+                                         " MiB through which it hands tensors to its peers");
     buffers_ = map_->map_on_all(memory_).data;
   } catch (const Error& error) {
     if (error.code() == Code::Unsupported) memory_ = {};  // nobody has it mapped

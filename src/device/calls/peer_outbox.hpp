@@ -22,14 +22,20 @@ namespace runtime {
 /// One buffer of fixed size on each GPU of a host, mapped by all of them. No kernel waits for it: the
 /// engines tell each other in messages what lies where, and when it has been read.
 ///
-/// A session has one for each device and set of local ranks, and keeps it to its end: peers have it
-/// mapped until then. Thread-safe.
+/// A session keeps each to its end, and hands it out again: peers have it mapped until then.
+/// Thread-safe.
 class PeerOutbox {
  public:
+  enum class Use : bool {
+    Shared,    ///< all such users of these GPUs get the same one, and take() their room
+    Exclusive  ///< the user has all of it for as long as it keeps the pointer
+  };
+
   /// Collective over `group`, blocks; for the device that is current. Null on all ranks unless the
-  /// GPUs of every host can map each other's memory. `bytes` counts if there is none yet.
+  /// GPUs of every host can map each other's memory. A shared one keeps its first `bytes`.
   static std::shared_ptr<PeerOutbox> open(const Session& session,
-                                          const std::shared_ptr<Group>& group, std::size_t bytes);
+                                          const std::shared_ptr<Group>& group, std::size_t bytes,
+                                          Use use = Use::Shared);
 
   /// The offset of `bytes` in this rank's buffer; none if there is no room now. Never waits.
   std::optional<std::size_t> take(std::size_t bytes);
@@ -49,14 +55,17 @@ class PeerOutbox {
     bool is_abandoned;
   };
 
-  PeerOutbox(std::vector<int> members, std::uint64_t number);
+  PeerOutbox(std::vector<int> members, std::uint64_t number, Use use, std::size_t wanted_bytes);
   static std::shared_ptr<PeerOutbox> make(const Session& session,
-                                          const std::shared_ptr<Group>& group, std::size_t bytes);
+                                          const std::shared_ptr<Group>& group, std::size_t bytes,
+                                          Use use);
   void map(const Session& session, const std::shared_ptr<Group>& host, std::size_t bytes);
 
   const std::vector<int> members_;  // world ranks
   const int device_;
   const std::uint64_t number_;  // the same on all members, and given once in the job
+  const Use use_;
+  const std::size_t wanted_bytes_;
   bool is_mapped_ = false;
   gpu::DeviceBuffer memory_;
   std::optional<gpu::PeerMap> map_;

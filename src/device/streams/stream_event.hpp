@@ -12,9 +12,9 @@ namespace tersum::runtime {
 class StreamEvent final : private Engine::Polled {
  public:
   /// All that is in `stream` now.
-  StreamEvent(Engine& engine, int device, gpu::StreamView stream) : mark_(device, stream) {
-    engine.poll(*this);
-  }
+  StreamEvent(Engine& engine, int device, gpu::StreamView stream)
+      : StreamEvent(engine, StreamMark(device, stream)) {}
+  StreamEvent(Engine& engine, const StreamMark& mark) : mark_(mark) { engine.poll(*this); }
   StreamEvent(const StreamEvent&) = delete;
   StreamEvent& operator=(const StreamEvent&) = delete;
 

@@ -1,5 +1,7 @@
 // All-gathers that remember: the code of a piece, and calls between hosts.
 #include <hwy/highway.h>
+#include <sys/mman.h>
+#include <sys/wait.h>
 #include <unistd.h>
 
 #include <filesystem>
@@ -9,6 +11,7 @@
 #include "src/delta/coder.hpp"
 #include "src/delta/differences.hpp"
 #include "src/delta/memory.hpp"
+#include "src/delta/pages.hpp"
 #include "src/session/host.hpp"
 #include "src/support.hpp"
 
@@ -93,6 +96,39 @@ TEST_F(DeltaCode, GivesThePieceAtEveryLengthOnEveryInstructionSet) {
     }
   }
   hwy::SetSupportedTargetsForTest(0);
+}
+
+TEST_F(DeltaCode, SpendsOneBitOnATileWithoutChanges) {
+  const Bytes before = noise(kPieceBytes - 3, 1);
+  Bytes now = before, copy = before, piece(before.size());
+  for (const std::size_t at : {std::size_t{2047}, std::size_t{2048}, std::size_t{500'000}})
+    now[at] ^= std::byte{1};
+  const Bytes code = code_of(now, before);
+  EXPECT_EQ(coder_.unpacked_bytes(), 512 / 8 + 3 * (128 + 2));
+  EXPECT_TRUE(coder_.decode(code, copy.data(), piece) && piece == now);
+}
+
+TEST(DeltaHash, NoticesEachBitAndWordsThatChangePlaces) {
+  Bytes piece = noise(77, 1);
+  const auto right = delta::hash_of(piece);
+  for (std::size_t bit = 0; bit < 8 * piece.size(); ++bit) {
+    piece[bit / 8] ^= std::byte{1} << bit % 8;
+    EXPECT_NE(delta::hash_of(piece).sum, right.sum) << bit;
+    piece[bit / 8] ^= std::byte{1} << bit % 8;
+  }
+  std::swap_ranges(&piece[0], &piece[8], &piece[16]);
+  EXPECT_NE(delta::hash_of(piece), right);
+}
+
+TEST(DeltaPages, AreNotInAForkedChild) {
+  const delta::Pages pages(5000);
+  const auto is_mapped = [&] { return ::msync(pages.bytes().data(), 5000, MS_ASYNC) == 0; };
+  const pid_t child = ::fork();
+  if (child == 0) ::_exit(is_mapped() ? 1 : 0);
+  int status = -1;
+  ::waitpid(child, &status, 0);
+  EXPECT_EQ(status, 0);
+  EXPECT_TRUE(is_mapped());
 }
 
 TEST_F(DeltaCode, IsLeftOutWhereItSavesNothing) {
@@ -236,6 +272,18 @@ TEST(DeltaGather, MendsAFlippedBitInAnyCopy) {
       EXPECT_EQ(job.gather(), 4u * (2 * 16 + 1));
     }
   }
+}
+
+TEST(DeltaGather, MendsInALaterRoundWithSeveralThreads) {
+  constexpr std::size_t kBytes = 17 * kPieceBytes + 1;
+  Config config = quiet();
+  config.threads = 3;
+  Job job("ab", kBytes, config);
+  job.gather();
+  job.copies_of(1)[kBytes + 16 * kPieceBytes] ^= std::byte{4};
+  job.step();
+  EXPECT_LT(job.gather(), 3 * kPieceBytes);
+  EXPECT_EQ(job.gathers[1].statistics().mended_pieces, 1u);
 }
 
 TEST(DeltaGather, MendsAFlippedBitThatHidesAChangeFromItsOwner) {

@@ -1,0 +1,46 @@
+// The arguments of a call of a DeltaGather, and the rounds in which it goes through its pieces.
+#pragma once
+
+#include <algorithm>
+#include <cstddef>
+#include <ranges>
+#include <string>
+
+#include "compressors/wire/changes.hpp"
+
+namespace tersum::delta {
+
+/// The arguments, which have been checked.
+struct Call {
+  std::string key;
+  const std::byte* input = nullptr;
+  std::byte* output = nullptr;
+  std::size_t bytes = 0;  ///< of each rank's part
+
+  /// Returns the bytes of pieces [first, end) of a part.
+  std::size_t bytes_of(std::size_t first, std::size_t end) const noexcept {
+    using compressors::changes::kPieceBytes;
+    return std::min(bytes, end * kPieceBytes) - first * kPieceBytes;
+  }
+  std::size_t length_of(std::size_t piece) const noexcept { return bytes_of(piece, piece + 1); }
+
+  /// Returns where a piece of the part of `owner` belongs.
+  std::byte* place_of(int owner, std::size_t piece) const noexcept {
+    return output + static_cast<std::size_t>(owner) * bytes +
+           piece * compressors::changes::kPieceBytes;
+  }
+};
+
+/// Pieces [first, end) of every rank's part.
+struct Round {
+  /// So many rounds of a call are in flight at most.
+  static constexpr std::size_t kSlots = 8;
+
+  std::size_t first = 0, end = 0;
+  std::size_t slot = 0;  ///< names the buffers that it uses
+
+  std::size_t size() const noexcept { return end - first; }
+  auto pieces() const noexcept { return std::views::iota(first, end); }
+};
+
+}  // namespace tersum::delta

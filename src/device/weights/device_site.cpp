@@ -1,0 +1,198 @@
+#include "src/device/weights/device_site.hpp"
+
+#include <cuda_runtime_api.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <cstring>
+#include <optional>
+#include <string>
+#include <system_error>
+#include <thread>
+#include <utility>
+
+#include "cuda/core/error.hpp"
+#include "cuda/core/kernels.hpp"
+#include "cuda/delta/changes.hpp"
+#include "src/device/calls/set_up.hpp"
+#include "src/device/streams/card.hpp"
+#include "src/device/streams/stream_mark.hpp"
+#include "src/device/weights/readiness.hpp"
+#include "src/session/session.hpp"
+
+namespace tersum::delta {
+namespace {
+
+namespace changes = compressors::changes;
+
+/// A round covers about so much of a share: long enough to hide the launches of its kernels.
+/// It is no longer than a slice of gradients, so one setting shrinks the buffers of both.
+constexpr std::size_t kRoundBytes = std::size_t{16} << 20;
+/// Parts begin at whole packets of PCIe.
+constexpr std::size_t kPartAlignment = 256;
+
+std::size_t aligned_for_parts(std::size_t bytes) {
+  return (bytes + kPartAlignment - 1) / kPartAlignment * kPartAlignment;
+}
+
+/// Shares an object that owns memory of `device`. To free that waits for the whole GPU, whose kernels
+/// may be waiting for an engine. So if an engine lets go of it last, another thread frees it.
+template <class T>
+std::shared_ptr<T> freed_outside_engines(std::unique_ptr<T> object, int device) {
+  const auto destroy = [device](T* doomed) noexcept {
+    try {
+      const gpu::DeviceGuard guard(device);
+      delete doomed;
+    } catch (const Error&) {  // NOLINT(bugprone-empty-catch): the GPU is gone, and its memory too
+    }
+  };
+  return {object.release(), [destroy, owner = ::getpid()](T* doomed) noexcept {
+            if (::getpid() != owner) return;  // a forked child must not call CUDA
+            if (!runtime::Engine::on_any_engine_thread()) return destroy(doomed);
+            try {
+              std::thread(destroy, doomed).detach();
+            } catch (const std::system_error&) {
+              destroy(doomed);
+            }
+          }};
+}
+
+/// The memory behind one DeltaCopies. Kernels use it in the same way in both places.
+struct Share {
+  Share(DeltaPlace place, std::size_t count, std::size_t bytes) {
+    const std::size_t stride = aligned_for_parts(bytes), total = count * stride;
+    if (place == DeltaPlace::Device)
+      on_device = gpu::DeviceBuffer(total);
+    else
+      pinned.emplace(total);
+    std::byte* const data = pinned ? pinned->for_kernels(pinned->bytes().data()) : on_device.data();
+    copies = {{data, total}, bytes, stride};
+  }
+
+  std::optional<PinnedPages> pinned;
+  gpu::DeviceBuffer on_device;
+  DeltaCopies copies;
+};
+
+bool lies_on(int device, const void* data) {
+  cudaPointerAttributes attributes{};
+  gpu::check(cudaPointerGetAttributes(&attributes, data), "cudaPointerGetAttributes");
+  return attributes.type == cudaMemoryTypeManaged ||
+         (attributes.type == cudaMemoryTypeDevice && attributes.device == device);
+}
+
+std::size_t most_of_all_ranks(const CommunicatorState& state, std::uint64_t own) {
+  std::uint64_t most = 0;
+  const auto bytes = std::as_bytes(std::span(&own, 1));
+  for (const auto& blob : runtime::exchange_blobs(*state.session, state.group, bytes)) {
+    std::uint64_t value = 0;
+    std::memcpy(&value, blob.data(), sizeof(value));
+    most = std::max(most, value);
+  }
+  return most;
+}
+
+/// Returns the pieces of each part in a round that has room for `parts` of them.
+std::size_t pieces_for(std::size_t parts, const Config& config) {
+  const std::size_t slice = config.device_slice_bytes;
+  const std::size_t bytes = slice > 0 ? std::min(slice, kRoundBytes) : kRoundBytes;
+  return std::max<std::size_t>(bytes / changes::kPieceBytes / parts, 1);
+}
+static_assert(kRoundBytes <= gpu::WeightRun::kMostPieces * changes::kPieceBytes);
+
+}  // namespace
+
+PinnedPages::PinnedPages(std::size_t bytes) : pages_(bytes) {
+  void* const data = pages_.bytes().data();
+  if (const cudaError_t code = cudaHostRegister(data, bytes, cudaHostRegisterMapped)) {
+    cudaGetLastError();
+    throw Error(Code::OutOfMemory,
+                "CUDA cannot pin " + std::to_string(bytes) + " bytes: " + cudaGetErrorString(code));
+  }
+  void* seen = nullptr;
+  const cudaError_t code = cudaHostGetDevicePointer(&seen, data, 0);
+  if (code != cudaSuccess) cudaHostUnregister(data);
+  gpu::check(code, "cudaHostGetDevicePointer");
+  on_device_ = static_cast<std::byte*>(seen);
+}
+
+PinnedPages::~PinnedPages() {
+  if (cudaHostUnregister(pages_.bytes().data()) != cudaSuccess) cudaGetLastError();
+}
+
+SlotLayout::SlotLayout(std::size_t bytes, std::size_t held, std::size_t near)
+    : pieces(changes::pieces_of(bytes)),
+      part_room(aligned_for_parts(changes::tiles_of(bytes) * changes::kRecordBytes)),
+      rooms(aligned_for_parts(held * pieces * sizeof(changes::Summary))),
+      end(rooms + (held + near) * part_room) {}
+
+DeviceSite::DeviceSite(const CommunicatorState& state, const DeltaMemory& memory)
+    : engine_(state.session->engine()),
+      device_(gpu::current_device()),
+      place_(memory.place()),
+      held_(memory.held().size()) {
+  runtime::report_card(engine_.logger());
+  gpu::load_module(gpu::kernel_copy_kernel());
+  gpu::load_change_kernels();
+  runtime::StreamMark::prepare();
+
+  const auto ranks = static_cast<std::size_t>(state.group->size());
+  const std::size_t most_held = most_of_all_ranks(state, held_);
+  pieces_in_round_ = pieces_for(most_held, state.session->config());
+  if (static_cast<std::size_t>(memory.hosts().count()) < ranks) {
+    const SlotLayout largest(pieces_in_round_ * changes::kPieceBytes, most_held, 0);
+    outbox_ = runtime::PeerOutbox::open(*state.session, state.group, Round::kSlots * largest.end,
+                                        runtime::PeerOutbox::Use::Exclusive);
+    if (!outbox_) {
+      pieces_in_round_ = pieces_for(most_held + ranks, state.session->config());
+      near_ = memory.neighbours().empty() ? 0 : ranks;
+    }
+  }
+  staging_.emplace(Round::kSlots * layout_for(~std::size_t{0}).end);
+  summaries_ = gpu::DeviceBuffer(held_ * pieces_in_round_ * sizeof(changes::Summary));
+}
+
+SlotLayout DeviceSite::layout_for(std::size_t bytes) const {
+  return {std::min(bytes, pieces_in_round_ * changes::kPieceBytes), held_, near_};
+}
+
+std::shared_ptr<DeltaCopies> DeviceSite::allocate(std::size_t count, std::size_t bytes) {
+  const gpu::DeviceGuard guard(device_);
+  const auto share = freed_outside_engines(std::make_unique<Share>(place_, count, bytes), device_);
+  return {share, &share->copies};
+}
+
+Site::Readiness DeviceSite::admit(const Call& call, Stream stream) {
+  const gpu::DeviceGuard guard(device_);
+  if (!lies_on(device_, call.input) || !lies_on(device_, call.output))
+    throw Error(Code::InvalidArgument,
+                "all_gather of '" + call.key + "': this DeltaGather takes memory of GPU " +
+                    std::to_string(device_) + ". Copy the tensors there, or make another one");
+  if (gpu::StreamView(stream).is_capturing())
+    throw Error(Code::Unsupported, "all_gather of '" + call.key +
+                                       "' cannot be captured into a CUDA graph: call it outside");
+  return readiness_of(engine_, stream);
+}
+
+/// The staging memory is a ring. A small call takes little of it, so many of them are in flight.
+Room DeviceSite::room_for(const Call& call) {
+  const std::size_t pieces = changes::pieces_of(call.bytes);
+  const std::size_t rounds = (pieces + pieces_in_round_ - 1) / pieces_in_round_;
+  const std::size_t bytes = std::min(rounds, Round::kSlots) * layout_for(call.bytes).end;
+  if (next_room_ + bytes > staging_->bytes().size()) next_room_ = 0;
+  next_room_ += bytes;
+  return {next_room_ - bytes, next_room_};
+}
+
+std::shared_ptr<Site> open_device_site(const CommunicatorState& state, const DeltaMemory& memory) {
+  return freed_outside_engines(std::make_unique<DeviceSite>(state, memory), gpu::current_device());
+}
+
+std::uint64_t free_device_memory() {
+  runtime::require_gpu("a DeltaGather is asked to work on a GPU");
+  std::size_t free = 0, total = 0;
+  gpu::check(cudaMemGetInfo(&free, &total), "cudaMemGetInfo");
+  return free;
+}
+
+}  // namespace tersum::delta

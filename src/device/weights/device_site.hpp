@@ -1,0 +1,81 @@
+// A DeltaGather for tensors on a GPU: its streams, its staging memory and its shares.
+#pragma once
+
+#include <cstddef>
+#include <memory>
+#include <optional>
+#include <span>
+
+#include "cuda/core/buffer.hpp"
+#include "cuda/core/stream.hpp"
+#include "src/delta/pages.hpp"
+#include "src/delta/site.hpp"
+#include "src/device/calls/peer_outbox.hpp"
+#include "src/engine/engine.hpp"
+
+namespace tersum::delta {
+
+/// Pages that the kernels of the current GPU can use, too. Error OutOfMemory.
+class PinnedPages {
+ public:
+  explicit PinnedPages(std::size_t bytes);
+  ~PinnedPages();
+  PinnedPages(const PinnedPages&) = delete;
+  PinnedPages& operator=(const PinnedPages&) = delete;
+
+  std::span<std::byte> bytes() const noexcept { return pages_.bytes(); }
+  /// Returns the address at which kernels see one of these bytes. Under WSL it is another one.
+  std::byte* for_kernels(const void* byte) const noexcept {
+    return on_device_ + (static_cast<const std::byte*>(byte) - bytes().data());
+  }
+
+ private:
+  Pages pages_;
+  std::byte* on_device_ = nullptr;
+};
+
+/// Where the buffers of one round lie in its slot, both in pinned memory and in the outbox.
+struct SlotLayout {
+  /// A round has up to `bytes` of each part. `held`: the parts of this rank's share. `near`: the
+  /// parts that travel inside the host as messages.
+  SlotLayout(std::size_t bytes, std::size_t held, std::size_t near);
+
+  std::size_t pieces;      ///< of each part; the summaries of all held pieces come first
+  std::size_t part_room;   ///< holds the records of a part, or its bytes at any alignment
+  std::size_t rooms, end;  ///< where the rooms of the held and then the near parts lie
+};
+
+/// No stream of it ever waits: the engine launches a kernel when all that it needs is there. So it
+/// works beside NCCL, and what it has launched always ends.
+class DeviceSite final : public Site {
+ public:
+  /// See open_device_site().
+  DeviceSite(const CommunicatorState& state, const DeltaMemory& memory);
+
+  std::shared_ptr<DeltaCopies> allocate(std::size_t count, std::size_t bytes) override;
+  Readiness admit(const Call& call, Stream stream) override;
+  std::size_t pieces_in_round() const noexcept override { return pieces_in_round_; }
+  bool has_outboxes() const noexcept override { return outbox_ != nullptr; }
+  Room room_for(const Call& call) override;
+  std::unique_ptr<Workspace> workspace(const Context& context) override;
+
+ private:
+  friend class DeviceWorkspace;
+
+  /// Returns the layout for calls in which each rank gives `bytes`.
+  SlotLayout layout_for(std::size_t bytes) const;
+
+  runtime::Engine& engine_;
+  const int device_;
+  const DeltaPlace place_;
+  const std::size_t held_;
+  std::size_t near_ = 0, pieces_in_round_ = 1;
+  // One stream is busy with PCIe while the other one reads the neighbours' outboxes.
+  gpu::Stream changes_{gpu::StreamPriority::High}, fetches_{gpu::StreamPriority::High};
+  std::shared_ptr<runtime::PeerOutbox> outbox_;
+  std::optional<PinnedPages> staging_;
+  gpu::DeviceBuffer summaries_;  ///< of the kernels that run in `changes_` at the moment
+  std::size_t next_room_ = 0;
+};
+
+}  // namespace tersum::delta

@@ -1,0 +1,327 @@
+// A DeltaGather for tensors on GPUs: kernels find and apply the changes.
+#include <random>
+
+#include "cuda/delta/changes.hpp"
+#include "src/delta/coder.hpp"
+#include "src/delta/site.hpp"
+#include "src/device_support.hpp"
+
+namespace tersum::test {
+namespace {
+
+using Weights = std::vector<std::byte>;
+using delta::kPieceBytes;
+
+Weights random_weights(std::size_t size, std::uint64_t seed) {
+  std::mt19937_64 random(seed);
+  Weights bytes(size + 8);
+  for (std::size_t i = 0; i < size; i += 8) {
+    const std::uint64_t word = random();
+    std::memcpy(&bytes[i], &word, sizeof(word));
+  }
+  bytes.resize(size);
+  return bytes;
+}
+
+/// Changes about one word in `rarity` a little, and the last byte a lot.
+void move_weights(Weights& bytes, std::size_t rarity, std::uint64_t seed) {
+  std::mt19937_64 random(seed);
+  for (std::size_t i = 0; i < bytes.size(); i += 2 * (1 + random() % (2 * rarity - 1)))
+    bytes[i] = static_cast<std::byte>(std::to_integer<int>(bytes[i]) + (random() % 2 ? 1 : -1));
+  bytes.back() ^= std::byte{0x80};
+}
+
+void copy_weights(void* to, const void* from, std::size_t bytes) {
+  gpu::check(cudaMemcpy(to, from, bytes, cudaMemcpyDefault), "cudaMemcpy");
+  gpu::check(cudaDeviceSynchronize(), "cudaDeviceSynchronize");
+}
+
+Weights read_weights(const std::byte* from, std::size_t bytes) {
+  Weights read(bytes);
+  copy_weights(read.data(), from, bytes);
+  return read;
+}
+
+class DeviceDelta : public ::testing::Test {
+ protected:
+  void SetUp() override {
+    if (!gpu::has_device()) GTEST_SKIP() << "no GPU";
+  }
+};
+
+TEST_F(DeviceDelta, KernelsGiveTheCodeOfTheCpuAtEveryAlignment) {
+  delta::Coder& coder = delta::Coder::of_this_thread();
+  const gpu::PinnedBuffer records(gpu::WeightRun::kPieceRoom);
+  const gpu::DeviceBuffer summary(sizeof(delta::Summary));
+  for (const std::size_t size : {300u, 2048u, 2049u, 8191u, 70'008u}) {
+    for (const auto& [rarity, skew] :
+         {std::pair<std::size_t, std::size_t>{1, 0}, {20, 2}, {20, 7}, {5000, 0}}) {
+      SCOPED_TRACE(std::to_string(size) + " bytes, rarity " + std::to_string(rarity));
+      const Weights before = random_weights(size, size);
+      Weights now = before, copy = before, right(size), code(size);
+      move_weights(now, rarity, 1);
+      right.resize(coder.encode(now, copy.data(), right.data()));
+      ASSERT_FALSE(right.empty());
+
+      const gpu::DeviceBuffer input(size + skew), share(size), output(size + skew);
+      const gpu::WeightRun run{.bytes = size,
+                               .share = share.data(),
+                               .output = output.data() + skew,
+                               .records = records.data(),
+                               .summaries = summary.as<delta::Summary>(),
+                               .changed = 1};
+      const auto run_with = [&](delta::Summary given, const auto& kernel) {
+        copy_weights(summary.data(), &given, sizeof(given));
+        copy_weights(share.data(), before.data(), size);
+        copy_weights(run.output, before.data(), size);
+        kernel();
+        EXPECT_TRUE(read_weights(run.share, size) == now && read_weights(run.output, size) == now);
+        copy_weights(&given, summary.data(), sizeof(given));
+        return given;
+      };
+      copy_weights(input.data() + skew, now.data(), size);
+      const std::byte* const weights = input.data() + skew;
+      const auto found = run_with({}, [&] { gpu::find_changes({}, weights, run); });
+      code.resize(coder.encode_records(found, records.data(), size, code.data()));
+      EXPECT_TRUE(code == right);
+
+      std::memset(records.data(), 0xff, records.bytes());
+      delta::Summary decoded = coder.decode_records(right, size, records.data());
+      const auto hash = std::exchange(decoded.hash, {});
+      EXPECT_TRUE(run_with(decoded, [&] { gpu::apply_changes({}, run); }).hash == hash);
+    }
+  }
+}
+
+/// With these settings a round is one piece long.
+Config short_rounds() {
+  Config config = quiet();
+  config.device_slice_bytes = kPieceBytes;
+  return config;
+}
+
+/// Ranks on hosts, each with weights of its own on a GPU. Odd ranks gather in place.
+struct GpuJob {
+  GpuJob(const std::string& hosts, DeltaPlace place, std::size_t bytes,
+         const Config& config = short_rounds())
+      : world(make_hosts(hosts, config)), gathers(hosts.size()) {
+    each_rank(static_cast<int>(hosts.size()), [&](int rank) {
+      const auto r = static_cast<std::size_t>(rank);
+      use_gpu_of(r);
+      gathers[r] = DeltaGather(world[r], {}, 0, place);
+    });
+    resize(bytes);
+  }
+  ~GpuJob() { cudaSetDevice(0); }
+  GpuJob(const GpuJob&) = delete;
+  GpuJob& operator=(const GpuJob&) = delete;
+
+  static void use_gpu_of(std::size_t rank) {
+    gpu::check(cudaSetDevice(static_cast<int>(rank % gpu::devices().size())), "cudaSetDevice");
+  }
+  void resize(std::size_t bytes) {
+    parts.clear();
+    for (std::size_t r = 0; r < world.size(); ++r) parts.push_back(random_weights(bytes, ++seed));
+  }
+  void step() {
+    for (Weights& part : parts) move_weights(part, 20, ++seed);
+  }
+  std::uint64_t sum(std::uint64_t DeltaStatistics::*counter) const {
+    std::uint64_t total = 0;
+    for (const DeltaGather& one : gathers) total += one.statistics().*counter;
+    return total;
+  }
+
+  /// One call on all ranks, whose tensors are filled before any rank starts it.
+  struct Tensors {
+    Weights right;
+    std::vector<gpu::DeviceBuffer> outputs, inputs;
+    std::vector<Work> works;
+  };
+
+  Tensors prepare() const {
+    Tensors call;
+    for (const Weights& part : parts) call.right.insert(call.right.end(), part.begin(), part.end());
+    for (std::size_t r = 0; r < world.size(); ++r) {
+      use_gpu_of(r);
+      call.outputs.emplace_back(call.right.size());
+      call.inputs.emplace_back(parts[r].size());
+      copy_weights(input_of(call, r), parts[r].data(), parts[r].size());
+    }
+    return call;
+  }
+  static std::byte* input_of(const Tensors& call, std::size_t r) {
+    return r % 2 == 1 ? call.outputs[r].data() + r * call.inputs[r].bytes() : call.inputs[r].data();
+  }
+  void start(Tensors& call, std::size_t r, const std::string& key) const {
+    call.works.push_back(gathers[r].all_gather(key, input_of(call, r), call.outputs[r].data(),
+                                               call.inputs[r].bytes()));
+  }
+  static void check(const Tensors& call) {
+    for (const Work& work : call.works) EXPECT_TRUE(succeeds(work));
+    for (std::size_t r = 0; r < call.outputs.size(); ++r) {
+      use_gpu_of(r);
+      EXPECT_TRUE(read_weights(call.outputs[r].data(), call.right.size()) == call.right) << r;
+    }
+  }
+
+  /// Checks a call. Returns the bytes on all links.
+  std::uint64_t gather(const std::string& key = "w") const {
+    const std::uint64_t before = sum(&DeltaStatistics::link_sent_bytes);
+    Tensors call = prepare();
+    for (std::size_t r = 0; r < world.size(); ++r) start(call, r, key);
+    check(call);
+    return sum(&DeltaStatistics::link_sent_bytes) - before;
+  }
+
+  World world;
+  std::vector<DeltaGather> gathers;
+  std::vector<Weights> parts;
+  std::uint64_t seed = 0;
+};
+
+TEST_F(DeviceDelta, SendsOnlyChangesAndTheCpuSeesLittleMore) {
+  constexpr std::size_t kBytes = 300'001;
+  for (const DeltaPlace place : {DeltaPlace::Pinned, DeltaPlace::Device}) {
+    for (const auto& [hosts, count] :
+         {std::pair<std::string, std::size_t>{"ab", 2}, {"aabb", 2}, {"abacb", 3}, {"aa", 1}}) {
+      SCOPED_TRACE(hosts);
+      GpuJob job(hosts, place, kBytes);
+      const std::size_t crossings = hosts.size() * (count - 1);
+      EXPECT_EQ(job.gather(), crossings * (kBytes + 1));
+      const std::uint64_t seen = job.gathers[0].cpu_bytes();
+      EXPECT_EQ(job.gather(), crossings * (16 + 1));
+      job.step();
+      EXPECT_LE(job.gather(), crossings * kBytes / 30);
+      if (job.gathers[0].memory()->site().has_outboxes() || hosts == "ab") {
+        const std::size_t share = job.gathers[0].memory()->held().size() * kBytes;
+        EXPECT_LT(job.gathers[0].cpu_bytes() - seen, share / 8);
+      }
+      job.resize(kBytes);  // as after a checkpoint of another model
+      EXPECT_EQ(job.gather(), crossings * (kBytes + 1));
+      EXPECT_EQ(job.gather(), crossings * (16 + 1));
+      EXPECT_EQ(job.sum(&DeltaStatistics::mended_pieces), 0u);
+    }
+  }
+}
+
+TEST_F(DeviceDelta, MendsAFlippedBitInAnyShareOfACallWithMoreRoundsThanSlots) {
+  constexpr std::size_t kBytes = (delta::Round::kSlots + 1) * kPieceBytes + 1002;
+  for (const DeltaPlace place : {DeltaPlace::Pinned, DeltaPlace::Device}) {
+    GpuJob job(place == DeltaPlace::Pinned ? "aab" : "ab", place, kBytes);
+    job.gather();
+    std::size_t flips = 0;
+    for (const std::size_t held : {0u, 1u}) {  // the own part, and another rank's
+      for (const std::size_t at : {held * kPieceBytes + 7, kBytes - 1 - held * kPieceBytes}) {
+        GpuJob::use_gpu_of(0);
+        std::byte* const byte = job.gathers[0].memory()->copies_of("w", kBytes)->part(held) + at;
+        const std::byte flipped = read_weights(byte, 1)[0] ^ std::byte{4};
+        copy_weights(byte, &flipped, 1);
+        ++flips;
+      }
+    }
+    job.step();
+    EXPECT_LT(job.gather(), (flips + 1) * kPieceBytes);
+    EXPECT_EQ(job.sum(&DeltaStatistics::mended_pieces), flips);
+    EXPECT_LT(job.gather(), 1000u);
+  }
+}
+
+TEST_F(DeviceDelta, MendsOnePieceOfARoundWithSeveral) {
+  constexpr std::size_t kBytes = 2 * kPieceBytes + 4096;
+  GpuJob job("ab", DeltaPlace::Pinned, kBytes, quiet());
+  job.gather();
+  job.gathers[1].memory()->copies_of("w", kBytes)->part(1)[kPieceBytes] ^= std::byte{1};
+  job.step();
+  std::ranges::copy(random_weights(kPieceBytes, 99), job.parts[0].begin());  // travels whole
+  EXPECT_LT(job.gather(), 2 * kPieceBytes + kBytes / 10);
+  EXPECT_EQ(job.sum(&DeltaStatistics::mended_pieces), 1u);
+  EXPECT_EQ(job.gather(), 2u * (3 * 16 + 1));
+}
+
+TEST_F(DeviceDelta, PendingCallsShareTheStagingMemoryAndTakeTurnsOnAKey) {
+  GpuJob job("aab", DeltaPlace::Pinned, 1);
+  std::vector<GpuJob::Tensors> calls;
+  const std::vector<std::size_t> sizes{1, 17, 700'000, 700'000, 5000, 700'000, 700'000, 16};
+  for (std::size_t i = 0; i < 2 * sizes.size(); ++i) {
+    if (const std::size_t size = sizes[i % sizes.size()]; size != job.parts[0].size())
+      job.resize(size);
+    job.step();
+    calls.push_back(job.prepare());
+  }
+  for (std::size_t r = 0; r < 3; ++r)  // each rank is all calls ahead of the next one
+    for (GpuJob::Tensors& call : calls) job.start(call, r, std::to_string(call.right.size()));
+  for (const GpuJob::Tensors& call : calls) GpuJob::check(call);
+  EXPECT_EQ(job.sum(&DeltaStatistics::mended_pieces), 0u);
+}
+
+TEST_F(DeviceDelta, GoesOnAfterAFailedCallAndWithoutRoomForAShare) {
+  Config config = quiet();
+  config.delta_bytes = 39'000;
+  GpuJob job("aabb", DeltaPlace::Device, 5000, config);
+  job.gather();
+  job.step();
+  GpuJob::Tensors call = job.prepare();
+  for (std::size_t r = 0; r < 4; ++r) job.start(call, r, r == 3 ? "other" : "w");
+  for (const Work& work : call.works) EXPECT_EQ(outcome(work).code(), Code::Mismatch);
+  for (const char* key : {"w", "too much", "too much", "w"}) {
+    job.step();
+    job.gather(key);
+  }
+  EXPECT_EQ(job.gather("w"), 4u * 17);
+  EXPECT_EQ(job.gather("too much"), 4u * 5001);
+}
+
+TEST_F(DeviceDelta, StartsBehindTheStreamAndEndsInTimeIfThatIsStuck) {
+  GpuJob job("ab", DeltaPlace::Pinned, 5000);
+  job.gather();
+  job.step();
+  GpuJob::Tensors call = job.prepare(), stuck = job.prepare();
+  GpuJob::use_gpu_of(0);
+  copy_weights(call.inputs[0].data(), job.parts[1].data(), 5000);  // not yet the right values
+  const gpu::Stream stream;
+  std::vector<float> word(1);
+  // A stream that waits for a message stands for one that is busy.
+  const Work first = job.world[0].receive(word.data(), 1, DType::Float32, 1);
+  first.wait_on(stream.view());
+  gpu::check(cudaMemcpyAsync(call.inputs[0].data(), stuck.inputs[0].data(), 5000, cudaMemcpyDefault,
+                             stream.get()),
+             "cudaMemcpyAsync");
+  call.works.push_back(job.gathers[0].all_gather("w", call.inputs[0].data(), call.outputs[0].data(),
+                                                 5000, stream.view()));
+  job.start(call, 1, "w");
+  EXPECT_TRUE(succeeds(job.world[1].send(word.data(), 1, DType::Float32, 0)));
+  GpuJob::check(call);
+
+  GpuJob::use_gpu_of(0);
+  const Work second = job.world[0].receive(word.data(), 1, DType::Float32, 1);
+  second.wait_on(stream.view());
+  const Work aborted = job.gathers[0].all_gather("w", stuck.inputs[0].data(),
+                                                 stuck.outputs[0].data(), 5000, stream.view());
+  const auto memory = job.gathers[0].memory();  // freeing it would wait for the stream
+  job.gathers[0] = {};
+  EXPECT_EQ(outcome(aborted).code(), Code::Aborted);
+  EXPECT_TRUE(succeeds(job.world[1].send(word.data(), 1, DType::Float32, 0)));
+  stream.synchronize();
+}
+
+TEST_F(DeviceDelta, RefusesMemoryOfTheOtherKindAndRanksThatDisagree) {
+  GpuJob job("ab", DeltaPlace::Pinned, 100);
+  Weights host(200);
+  const gpu::DeviceBuffer device(200);
+  EXPECT_EQ(
+      thrown_by([&] { job.gathers[0].all_gather("w", host.data(), host.data(), 100); }).code(),
+      Code::InvalidArgument);
+  each_rank(2, [&](int rank) {
+    const Communicator& communicator = job.world[static_cast<std::size_t>(rank)];
+    const DeltaGather on_host(communicator);
+    std::byte* const own = device.data() + 100 * rank;
+    EXPECT_EQ(thrown_by([&] { on_host.all_gather("w", own, device.data(), 100); }).code(),
+              Code::InvalidArgument);
+    const DeltaPlace place = rank == 0 ? DeltaPlace::Pinned : DeltaPlace::Device;
+    EXPECT_EQ(thrown_by([&] { DeltaGather(communicator, {}, 0, place); }).code(), Code::Mismatch);
+  });
+}
+
+}  // namespace
+}  // namespace tersum::test
