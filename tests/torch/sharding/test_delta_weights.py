@@ -14,10 +14,13 @@ import torch.distributed as dist
 from linked_hosts import link_bytes, run_on_hosts
 from meshes import Net, loss_of, mesh_of, random, shard
 from tersum.torch._gradients.counters import Counters, Hosts
-from tersum.torch._gradients.weights.delta import Deltas
+from tersum.torch._gradients.weights.delta import Deltas, _Gathering
+from tersum.torch._gradients.weights.digest import digest_of
 from torch import nn
+from torch.distributed import fsdp
 from torch.distributed.fsdp import FullyShardedDataParallel, MixedPrecision, MixedPrecisionPolicy
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
+from torch.utils.checkpoint import checkpoint
 
 VARIABLE = "TERSUM_TORCH_WEIGHTS"
 
@@ -27,7 +30,7 @@ def fsdp2(rank, net, dtype=torch.bfloat16, shape=None, **options):
     return shard(net.to(rank.device), mesh, mp_policy=MixedPrecisionPolicy(dtype), **options)
 
 
-def fsdp1(rank, net, dtype=torch.bfloat16):
+def fsdp1(rank, net, dtype=torch.bfloat16, **options):
     warnings.filterwarnings("ignore", module="torch")  # of deprecation and frozen parameters
     return FullyShardedDataParallel(
         net,
@@ -35,6 +38,7 @@ def fsdp1(rank, net, dtype=torch.bfloat16):
         mixed_precision=MixedPrecision(dtype, torch.float32, cast_forward_inputs=True),
         device_id=rank.device,
         use_orig_params=True,
+        **options,
     )
 
 
@@ -93,6 +97,59 @@ def has_the_same_bits(rank, wraps):
 
 def test_layers_get_the_bits_of_plain_fsdp(job):
     job(has_the_same_bits, [fsdp2, functools.partial(fsdp2, dtype=None), fsdp1], hosts="aab")
+
+
+def fsdp1_stack(rank, weights, recomputes, options):
+    """Returns the gradients of a few steps, in one of which a prefetched layer is left out."""
+    torch.manual_seed(0)
+    net, gradients = nn.Sequential(*(nn.Linear(67, 67) for _ in range(4))), []
+
+    def forward(x, skips):
+        for first, second in (net[0], net[1]), (net[2], nn.Identity() if skips else net[3]):
+            pair = nn.Sequential(first, second)
+            x = checkpoint(pair, x, use_reentrant=False) if recomputes else pair(x)
+        return x.float().square().mean()
+
+    net.forward = forward
+    model = fsdp1(rank, net, **options)
+    reducer = tt.compress(model, "none", weights=weights)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for step in range(4):
+        optimizer.zero_grad()
+        model(random(step, rank.rank, 67).to(rank.device, torch.bfloat16), step == 2).backward()
+        gradients += [bits(one.grad) for one in model.parameters() if one.grad is not None]
+        optimizer.step()
+    with FullyShardedDataParallel.summon_full_params(model):
+        gradients += map(bits, model.parameters())
+    reducer.close()
+    assert not any(one._forward_pre_hooks for one in model.modules())
+    return torch.cat(gradients)
+
+
+def fsdp1_waits_late(rank):
+    for recomputes, options in (
+        (False, {"forward_prefetch": True}),
+        (True, {"forward_prefetch": True}),
+        (True, {"backward_prefetch": fsdp.BackwardPrefetch.BACKWARD_POST}),
+        (
+            False,
+            {"sharding_strategy": fsdp.ShardingStrategy.SHARD_GRAD_OP, "dtype": torch.bfloat16},
+        ),
+        (False, {"cpu_offload": fsdp.CPUOffload(rank.device.type != "cpu")}),
+    ):
+        right = fsdp1_stack(rank, "none", recomputes, options)
+        assert torch.equal(fsdp1_stack(rank, "delta:share=gpu", recomputes, options), right), (
+            options
+        )
+    in_flight, all_gather, wait = [0], Deltas.all_gather, _Gathering.wait
+    Deltas.all_gather = lambda *given: in_flight.append(in_flight[-1] + 1) or all_gather(*given)
+    _Gathering.wait = lambda self: in_flight.append(in_flight[-1] - 1) or wait(self)
+    fsdp1_stack(rank, "delta", False, {})
+    assert max(in_flight) == 2 and in_flight[-1] == 0
+
+
+def test_fsdp1_keeps_prefetching_and_the_bits_of_plain_fsdp(job):
+    job(fsdp1_waits_late, hosts="ab")
 
 
 def test_replicas_and_smaller_groups_get_them_too(job):
@@ -192,6 +249,26 @@ def any_tensors(rank):
 
 def test_any_tensor_travels_also_after_a_failed_call(job):
     job(any_tensors, hosts="ab")
+
+
+def digests(rank):
+    matrix = random(0, 0, 7 * 9).view(7, 9).to(torch.bfloat16)
+    flipped = matrix.clone()
+    flipped.view(torch.int16)[6, 8] ^= 1
+    lists = (
+        [matrix],
+        [matrix.flip(0)],
+        [flipped],
+        [matrix[4:], matrix[:4]],
+    )
+    found = [digest_of(one.to(rank.device) for one in tensors) for tensors in lists]
+    assert len(set(found)) == len(found)
+    assert found == [digest_of(tensors) for tensors in lists]
+    assert digest_of([torch.tensor(1.0), torch.empty(0)]) != digest_of([torch.tensor(-1.0)])
+
+
+def test_the_hash_of_weights_sees_a_bit_and_rows_that_change_places(job):
+    job(digests, ranks=1, backend=None)
 
 
 def in_one_host(rank):

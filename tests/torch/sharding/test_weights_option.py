@@ -22,6 +22,11 @@ def make_mistakes(me):
         os.environ["TERSUM_TORCH_WEIGHTS"] = "" if me.rank else "delta"
         with pytest.raises(ValueError, match='0 has weights="delta", and rank 1 "none".*all hosts'):
             tersum.torch.compress(model, "preset:lean")
+        with pytest.raises(ValueError, match='write "delta".* or "delta:share=gpu"'):
+            tersum.torch.compress(model, "preset:lean", weights="delta:gpu")
+        with pytest.raises(ValueError, match='0 has weights="delta", and rank 1 "delta:share=gpu"'):
+            place = "gpu" if me.rank else "pinned"
+            tersum.torch.compress(model, "preset:lean", weights=f"delta:share={place}")
         tersum.torch.compress(model, "none", weights="delta")
         model(torch.full((64,), me.rank + 1.0, device=me.device)).sum().backward()
         gradient = next(model.parameters()).grad

@@ -29,7 +29,7 @@ from .forward import Hook
 from .optimizer import attach
 from .reducer import Reducer, Source
 from .shards import Shards
-from .weights import DELTA, spec_of
+from .weights import DELTA, delta_spec_of, spec_of
 
 # Pickled models name Hook as a member of this module.
 __all__ = [
@@ -70,7 +70,7 @@ def _check_model(model: Any, weights: str) -> None:
     kind = type(model).__name__
     if weights and isinstance(model, DistributedDataParallel):
         raise ValueError(f"weights= is for models of FSDP or DeepSpeed: leave it out for a {kind}")
-    if weights and not is_sharded(model) and spec_of(weights) not in ("", DELTA):
+    if weights and not is_sharded(model) and spec_of(weights) != delta_spec_of(weights):
         raise ValueError(
             f'weights="{weights}" is for models of fully_shard(): a {kind} takes "{DELTA}"'
         )
@@ -118,8 +118,9 @@ def compress(
     check_every: compares hashes of the replicas every so many steps. A RuntimeError names the first
         parameter that differs.
     weights: how sharded models gather their weights. "delta" sends only what has changed, without
-        loss; fully_shard() also takes a spec like "qint:bits=8". Empty: as TERSUM_TORCH_WEIGHTS
-        says, or dense.
+        loss. It keeps each host's copy of the weights in pinned memory, and "delta:share=gpu" keeps
+        it on the GPUs. fully_shard() also takes a spec like "qint:bits=8". Empty: as
+        TERSUM_TORCH_WEIGHTS says, or dense.
     follow: residuals follow clip_grad_norm_(), any GradScaler, and a rollback of model and
         optimizer. False leaves these alone and patches nothing, as version 0.1.0 did.
 
@@ -163,7 +164,7 @@ def compress(
             model.require_backward_grad_sync = model.require_forward_param_sync = True
     elif is_deepspeed(model):
         _refuse("a DeepSpeedEngine", scaler=scaler, clip=clip, check_every=check_every)
-        source = zero.attach(model, choice, spec_of(weights) == DELTA)
+        source = zero.attach(model, choice, delta_spec_of(weights))
     elif is_fsdp1(model):
         _refuse("a FullyShardedDataParallel", clip=clip, check_every=check_every)
         source = fsdp1.attach(model, choice, scaler, weights)

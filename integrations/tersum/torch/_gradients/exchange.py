@@ -97,12 +97,6 @@ def _warn_of_dropped_residuals() -> None:
     )
 
 
-def _release_cached_memory(device: torch.device) -> None:
-    """The library takes its memory from CUDA, which does not see what PyTorch keeps unused."""
-    if device.type != "cpu" and hasattr(torch.get_device_module(device), "empty_cache"):
-        torch.get_device_module(device).empty_cache()
-
-
 def _planned(one: Declared, device: torch.device) -> Planned:
     if not one.dtype.is_floating_point or one.dtype not in ELEMENT_TYPES:
         raise ValueError(f"{one.name}: gradients of {one.dtype} are not supported")
@@ -204,7 +198,7 @@ class Exchange:
         planned = [_planned(one, self.device) for one in gradients]
         if planned:
             _devices.check_device(torch.empty(0, device=self.device))
-            _release_cached_memory(self.device)
+            _devices.release_cached_memory(self.device)
         else:
             self.forget()
         self._kept.release()

@@ -25,12 +25,13 @@ from .counters import Hosts, all_reduce_bytes
 from .exchange import Choice, any_remembers
 from .partitions import Partitions
 from .pieces import EVERY_RANK, Piece, PieceSums, SharedSums, choice_for, cut
-from .weights import DELTA, require_same, spec_of
-from .weights.fsdp1 import all_gather_of, deltas_by_group
+from .weights import delta_spec_of, require_same
+from .weights.fsdp1 import replace_all_gathers
 from .window import Window
 
 # All exchanges of a GPU share its buffers. These have room for one exchange and a window this size.
 _WINDOW_BYTES = 32 << 20
+_LEAST_WINDOW_BYTES = 2 << 20
 _SHARED_BYTES = _WINDOW_BYTES // 2  # of the gradients of small modules that share an exchange
 _SMALL_BYTES = _SHARED_BYTES // 4
 
@@ -98,17 +99,24 @@ class Unit:
         return int(parts * self.shard_size * self.handle._reduce_dtype.itemsize)
 
 
-def _runs(units: list[Unit], may_share: bool) -> list[list[Unit]]:
+def _scale_of_limits(units: list[Unit]) -> float:
+    """Returns the factor of the limits above. A small model keeps only two modules in flight."""
+    largest = max((unit.nbytes for unit in units), default=0)
+    return min(1.0, max(2 * largest, _LEAST_WINDOW_BYTES) / _WINDOW_BYTES)
+
+
+def _runs(units: list[Unit], may_share: bool, scale: float) -> list[list[Unit]]:
     """Returns the units of each exchange. Small ones that train share it with the next such."""
     runs: list[list[Unit]] = []
     last: dict[Any, tuple[list[Unit], int]] = {}  # the latest run of each kind, and its bytes
     for unit in units:
-        if not (may_share and unit.shards > 1 and unit.nbytes < _SMALL_BYTES and unit.trainable()):
+        is_small = unit.nbytes < scale * _SMALL_BYTES
+        if not (may_share and unit.shards > 1 and is_small and unit.trainable()):
             runs.append([unit])
             continue
         kind = unit.group, unit.handle._reduce_dtype, unit.module.compute_device
         run, size = last.get(kind, ([], 0))
-        if not run or size + unit.nbytes > _SHARED_BYTES:
+        if not run or size + unit.nbytes > scale * _SHARED_BYTES:
             run, size = [], 0
             runs.append(run)
         run.append(unit)
@@ -139,9 +147,10 @@ class _Backward:
     def __init__(self, units: list[Unit], partitions: Partitions, scaler: Any) -> None:
         self._partitions, self._scaler = partitions, scaler
         self._scale: float | None = None  # of the present pass; asking a scaler stops the host
+        limit = _scale_of_limits(units) * _WINDOW_BYTES
         # Only the ranks of one process group are sure to agree on when their window is full.
         self._windows = {
-            group: Window(_WINDOW_BYTES, self._add_sums, lambda values: values.nbytes)
+            group: Window(limit, self._add_sums, lambda values: values.nbytes)
             for group in dict.fromkeys(unit.group for unit in units)
         }
         self._copying: Any = None  # the stream that has last copied to an offloaded gradient
@@ -289,7 +298,7 @@ def _refuse_unsupported(model: Any) -> None:
 def attach(model: Any, choice: Choice, scaler: Any, weights: str) -> Partitions:
     """Compresses the gradients of `model` and of the wrapped modules in it. Collective."""
     _refuse_unsupported(model)
-    sends_changes = spec_of(weights) == DELTA
+    weight_spec = delta_spec_of(weights)
     wrapped, hosts = set(model.fsdp_modules(model)), Hosts()
     units = [
         Unit(name, module, hosts)
@@ -297,16 +306,15 @@ def attach(model: Any, choice: Choice, scaler: Any, weights: str) -> Partitions:
         if module in wrapped and module._handle is not None
     ]
     sharded = [unit.module.process_group for unit in units if unit.shards > 1]
-    require_same(DELTA if sends_changes else "", sharded)
+    require_same(weight_spec, sharded)
     names = [name for unit in units for name in unit.names]
     has_state = choice.can_keep_state
-    runs = _runs(units, may_share=not has_state)
+    runs = _runs(units, not has_state, _scale_of_limits(units))
     sums = [_sums_of(run, choice, names, has_state) for run in runs]
     groups = [group for group in (model.process_group, replica_group(model)) if group is not None]
     backends = [_groups.backend_of(group) for group in groups if group.size() > 1]
     partitions = Partitions(sums, Clipping(backends), groups[0] if len(groups) == 1 else None)
-    deltas = deltas_by_group(units, hosts, partitions.counters) if sends_changes else {}
-    partitions.deltas += deltas.values()
+    replace_all_gathers(units, partitions, hosts, weight_spec)
     backward = _Backward(units, partitions, scaler)
     for run, one in zip(runs, sums):  # only now, when nothing is refused any more
         for unit in run:
@@ -315,9 +323,6 @@ def attach(model: Any, choice: Choice, scaler: Any, weights: str) -> Partitions:
             prepare = unit.handle.prepare_gradient_for_optim
             prepare = functools.partial(backward.before_optimizer, prepare)
             partitions.replace(unit.handle, prepare_gradient_for_optim=prepare)
-    for unit in units:
-        all_gather = all_gather_of(unit, partitions.counters, deltas.get(unit.module.process_group))
-        partitions.replace(unit.handle, _all_gather_flat_param=all_gather)
     if any_remembers(partitions.exchanges(), backends):
         partitions.replace(model, clip_grad_norm_=_clipping_with(partitions, model.clip_grad_norm_))
     return partitions

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from ... import _patches, _waits
 from .._attach import Attachment
 from .._gradients import Reducer
-from .._gradients.weights import DELTA, VARIABLE, spec_of
+from .._gradients.weights import DELTA, VARIABLE, delta_spec_of
 from .._wrappers import is_fsdp1
 
 collectors: list[Any] = []
@@ -44,7 +44,7 @@ def _count(source: Any, weights: str) -> None:
         counters = source.statistics()
         for name in "sent_bytes", "dense_bytes", "link_sent_bytes", "link_dense_bytes":
             _totals[name] += counters.get(name, 0)
-        if isinstance(source, Reducer) and source._counters and spec_of(weights) != DELTA:
+        if isinstance(source, Reducer) and source._counters and not delta_spec_of(weights):
             _totals["link_weight_bytes"] += round(source._counters.link_weight_bytes)
 
 

@@ -23,7 +23,7 @@ from .. import _gradients
 from .._attach import Attachment, Options, attach, attachment_of, log, optimizers_of
 from .._attach.first_pass import start_after_passes, start_in_backward
 from .._gradients.tap import communicate, trained_parameters
-from .._gradients.weights import DELTA, spec_of
+from .._gradients.weights import delta_spec_of
 from .._gradients.zero.support import is_stage3, trains
 from .._optim import demo
 from .._sync.hooks import listeners
@@ -158,7 +158,7 @@ def _before_fsdp2(options: Options, state: Any, /, *_: Any, **__: Any) -> None:
 def _before_deepspeed(options: Options, engine: Any, /, *_: Any, **__: Any) -> None:
     if engine in _taken or engine in _left:
         return
-    if trains(engine) or (is_stage3(engine) and spec_of(options.weights) == DELTA):
+    if trains(engine) or (is_stage3(engine) and delta_spec_of(options.weights)):
         take_over(engine, [], options)
 
 

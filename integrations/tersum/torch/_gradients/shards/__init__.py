@@ -15,7 +15,7 @@ from ..._wrappers import is_sharded
 from ..clipping import Lengths
 from ..counters import Counters, Hosts
 from ..exchange import Choice, Exchange
-from ..weights import DELTA, require_same, spec_of
+from ..weights import is_delta, require_same, spec_of
 from ..weights.delta import Deltas
 from ..weights.fsdp2 import AllGather, DeltaAllGather
 from . import resharding
@@ -64,17 +64,19 @@ class Shards:
             _Module(name, unit, self._stages(name, unit, choice), resharding.Remainder(name, unit))
             for name, _, unit in found
         ]
-        self._deltas = self._deltas_by_group() if spec == DELTA else {}
+        self._deltas = self._deltas_by_group(spec) if is_delta(spec) else {}
         for (_, module, _), own in zip(found, self._modules):  # nothing is refused any more
-            self._install(module, own, "" if spec == DELTA else spec)
+            self._install(module, own, "" if is_delta(spec) else spec)
 
-    def _deltas_by_group(self) -> dict[str, Deltas]:
+    def _deltas_by_group(self, spec: str) -> dict[str, Deltas]:
         planned: dict[Any, dict[str, int]] = collections.defaultdict(dict)
         for name, unit, *_ in self._modules:
             if unit.shards > 1:
                 planned[unit.shard_group][name or "root"] = unit.gathered_bytes()
         made = {
-            group.group_name: Deltas(group, self._hosts, self.counters, sizes)
+            group.group_name: Deltas(
+                group, self._hosts, self.counters, sizes, self._modules[0].unit.device, spec
+            )
             for group, sizes in planned.items()
         }
         return {name: deltas for name, deltas in made.items() if deltas.is_useful}

@@ -13,27 +13,46 @@ from ... import _groups
 from ..._compressed import compressed_bytes
 
 VARIABLE = "TERSUM_TORCH_WEIGHTS"
-DELTA = "delta"
+DELTA, DELTA_ON_GPU = "delta", "delta:share=gpu"
+_DELTA_SPECS = {DELTA: DELTA, "delta:share=pinned": DELTA, DELTA_ON_GPU: DELTA_ON_GPU}
+
+
+def is_delta(spec: str) -> bool:
+    """Returns whether a result of spec_of() asks to send only the changes of weights."""
+    return spec in (DELTA, DELTA_ON_GPU)
 
 
 def spec_of(weights: str | None) -> str:
-    """What the argument or else the variable asks for: DELTA, a compressor, or empty for dense.
+    """Returns what the argument or else the variable asks for.
 
-    ValueError if it is bad.
+    That is DELTA, DELTA_ON_GPU, a compressor, or empty for dense. Raises ValueError if it is bad.
     """
     if weights and not isinstance(weights, str):
         raise TypeError(f'weights={weights!r}: give "{DELTA}", or a spec like "qint:bits=8"')
     spec = (weights or os.environ.get(VARIABLE, "")).strip()
-    if spec in ("", "none", DELTA):
-        return "" if spec == "none" else spec
+    source = "weights" if weights else VARIABLE
+    if spec in ("", "none"):
+        return ""
+    if spec.startswith(DELTA):
+        if known := _DELTA_SPECS.get(spec.replace(" ", "")):
+            return known
+        raise ValueError(
+            f'{source}="{spec}": write "{DELTA}", which keeps a rank\'s share of the weights in '
+            f'pinned memory, or "{DELTA_ON_GPU}"'
+        )
     try:
         compressed_bytes(spec, torch.empty(1, dtype=torch.float32, device="cpu"))
     except InvalidArgument as error:
-        source = "weights" if weights else VARIABLE
         raise ValueError(
             f'{source}="{spec}": {error}. "{DELTA}" loses nothing, and "qint:bits=8" suits weights'
         ) from None
     return spec
+
+
+def delta_spec_of(weights: str | None) -> str:
+    """Returns spec_of() if that asks for changes only, and otherwise an empty string."""
+    spec = spec_of(weights)
+    return spec if is_delta(spec) else ""
 
 
 def require_same(spec: str, groups: Iterable[dist.ProcessGroup]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import os
 from collections.abc import Mapping
@@ -19,19 +20,12 @@ from ...._work import Work
 from ... import _groups
 from ..._errors import translated
 from ..counters import Counters, Hosts
+from . import DELTA, DELTA_ON_GPU
 
 
 def _bytes_of(tensor: Tensor) -> Tensor:
-    """Shares the memory, and no version counter."""
+    """Returns a view that shares the memory, but not the version counter."""
     return tensor.data.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
-
-
-def _upload(host: Tensor, output: Tensor, stream: Any) -> None:
-    """In the stream of the call, beside what the waiting stream still computes."""
-    waiting = _devices.current_stream(output.device)
-    with stream, torch.inference_mode(output.is_inference()):
-        output.copy_(host, non_blocking=True)
-    waiting.wait_stream(stream)
 
 
 class _Gathering(_groups.Pending):
@@ -43,34 +37,62 @@ class _Gathering(_groups.Pending):
 class Deltas:
     """The all-gathers of one model in one process group.
 
-    GPU tensors pass through host memory. A call waits for the current stream, and its wait() blocks
-    the host: no stream ever waits for a peer.
+    On a GPU a call starts behind the work that is in the current stream, and returns at once. Its
+    wait() blocks the host, so no stream ever waits for a peer.
     """
 
     def __init__(
-        self, group: dist.ProcessGroup, hosts: Hosts, counters: Counters, planned: Mapping[str, int]
+        self,
+        group: dist.ProcessGroup,
+        hosts: Hosts,
+        counters: Counters,
+        planned: Mapping[str, int],
+        device: torch.device | None = None,
+        spec: str = DELTA,
     ) -> None:
-        """Collective. planned: the bytes of each key's whole result, as far as they are known."""
-        backend = _groups.backend_of(group)
+        """All ranks of the group must call it.
+
+        planned: the bytes of each key's whole result, as far as they are known.
+        device: where the weights will be. Without it the first call takes the memory for them.
+        spec: DELTA, or DELTA_ON_GPU to keep this rank's share on its GPU. CPU jobs ignore that.
+        """
+        self._backend = backend = _groups.backend_of(group)
         self._spread, self._counters = hosts.ask(group), counters
-        self._rank, self._size = backend.rank(), backend.size()
+        self._size, self._planned, self._spec = backend.size(), dict(planned), spec
         self._members = _groups.Members(backend, "close() the reducer, and call compress() again")
         self.is_useful = self._spread.ring > 0  # else the caller keeps its own all-gather
+        self._is_open = self.is_useful
         self._counted = (0, 0)
-        self._pending: list[Work] = []
-        local_ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or 0)  # other groups keep copies, too
-        self._gather: DeltaGather | None = None
-        if self.is_useful:
-            with translated():
-                self._gather = DeltaGather(backend.communicator, planned, local_ranks)
+        self._pending: collections.deque[Work] = collections.deque()
+        self._gathers: dict[torch.device, DeltaGather] = {}
+        if self.is_useful and device is not None:
+            self._gather_on(torch.empty(0, device=device))
+
+    def _gather_on(self, tensor: Tensor) -> DeltaGather:
+        """Returns the gather for the tensor's device. The first call for a device is collective."""
+        device = tensor.device
+        if device not in self._gathers:
+            _devices.check_device(tensor)
+            place = (
+                "host" if tensor.is_cpu else "device" if self._spec == DELTA_ON_GPU else "pinned"
+            )
+            # Other groups on this host keep copies, too.
+            local_ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or 0)
+            _devices.release_cached_memory(device)
+            with translated(), _devices.on_device(device):
+                self._gathers[device] = DeltaGather(
+                    self._backend.communicator, self._planned, local_ranks, place
+                )
+        return self._gathers[device]
 
     def all_gather(self, key: str, output: Tensor, own: Tensor) -> dist.Work:
-        """Collects `own` of all ranks in `output`; it may be this rank's part of that.
+        """Starts to collect `own` of all ranks in `output`; it may be this rank's part of that.
 
-        Both are contiguous. A key may change its length; others than the planned ones are
-        remembered while memory lasts. The result is there after wait().
+        Both must be contiguous, and keep their storage until wait() has returned. Then any stream
+        may use the result. A key may change its length. Others than the planned ones are remembered
+        while memory lasts.
         """
-        if self._gather is None:
+        if not self._is_open:
             raise RuntimeError('weights="delta" is closed, or all ranks are on one host')
         if output.nbytes != own.nbytes * self._size or output.device != own.device:
             raise ValueError(
@@ -80,37 +102,37 @@ class Deltas:
         if not (output.is_contiguous() and own.is_contiguous()):
             raise ValueError(f"all_gather of '{key}': the tensors must be contiguous")
         self._members.require_same()
-        size, stream = own.nbytes, _devices.current_stream(output.device)
-        host = target = _bytes_of(output)
-        source = _bytes_of(own)
-        if stream is not None:
-            host = torch.empty_like(target, device="cpu", pin_memory=target.is_cuda)
-            source = host.narrow(0, self._rank * size, size).copy_(source)
+        gather = self._gather_on(output)
+        source, target = array_of(_bytes_of(own)), array_of(_bytes_of(output))
+        stream = None if own.is_cpu else _devices.handle_of(_devices.current_stream(own.device))
         with translated():
-            work = self._gather.all_gather(key, array_of(source), array_of(host), async_op=True)
-        self._pending = [*(one for one in self._pending if not one.done), work]
-        self._counters.count_replaced(self._spread, size * (self._size - 1))
+            work = gather.all_gather(key, source, target, async_op=True, stream=stream)
+        work.forget_result()
+        while self._pending and self._pending[0].done:
+            self._pending.popleft()
+        self._pending.append(work)
+        self._counters.count_replaced(self._spread, own.nbytes * (self._size - 1))
+        return _Gathering(work, self._count)
 
-        def finish() -> None:
-            self._count()
-            if stream is not None:
-                _upload(host, target, stream)
-
-        return _Gathering(work, finish)
+    def statistics(self) -> collections.Counter[str]:
+        """Returns the counters of DeltaGather.statistics()."""
+        total: collections.Counter[str] = collections.Counter()
+        for gather in self._gathers.values():
+            total.update(gather.statistics())
+        return total
 
     def _count(self) -> None:
-        if self._gather is not None:
-            now, (sent, link) = self._gather.statistics(), self._counted
+        if self._gathers:
+            now, (sent, link) = self.statistics(), self._counted
             self._counted = now["sent_bytes"], now["link_sent_bytes"]
             self._counters.count_measured(self._counted[0] - sent, self._counted[1] - link)
 
     def close(self) -> None:
         """Frees the copies, when the calls in flight have ended."""
-        for work in self._pending:
+        while self._pending:
             with contextlib.suppress(Error):  # for whoever waits for it
-                work.wait()
-        self._pending = []
+                self._pending.popleft().wait()
         self._count()
-        if self._gather is not None:
-            self._gather.close()
-        self._gather = None
+        self._is_open = False
+        while self._gathers:
+            self._gathers.popitem()[1].close()

@@ -3,40 +3,107 @@
 from __future__ import annotations
 
 import collections
+import functools
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from ..counters import Counters, Hosts
+from . import is_delta
 from .delta import Deltas
 
 if TYPE_CHECKING:
     from ..fsdp1 import Unit
+    from ..partitions import Partitions
+
+# FSDP calls one of these methods of a handle, or the wrapped module, before it reads, frees or
+# gathers again what an all-gather of a forward or backward pass has written.
+_NEED_THE_RESULT = ("prepare_gradient_for_backward", "_free_unsharded_flat_param", "needs_unshard")
+_IN_A_PASS = ("FORWARD", "BACKWARD_PRE")
 
 
-def deltas_by_group(units: list[Unit], hosts: Hosts, counters: Counters) -> dict[Any, Deltas]:
-    """Returns a Deltas for each process group that gains by one. Collective."""
+class _AllGather:
+    """Replaces the all-gather of one flat parameter, and counts its bytes.
+
+    With `deltas` the host waits for the result only where FSDP first needs it. So a module's
+    weights travel while the host launches the kernels of the module before it.
+    """
+
+    def __init__(self, unit: Unit, counters: Counters, deltas: Deltas | None) -> None:
+        self._unit, self._counters, self._deltas = unit, counters, deltas
+        self._dense = unit.handle._all_gather_flat_param
+        self._work: dist.Work | None = None
+
+    def __call__(self, whole: Tensor) -> Any:
+        unit, handle = self._unit, self._unit.handle
+        # Full precision, as for a checkpoint, would displace the copy that training needs.
+        if self._deltas is None or whole.dtype != handle._fwd_bwd_param_dtype:
+            size = whole.nbytes * (unit.shards - 1) / unit.shards
+            self._counters.count_dense_weights(unit.shard_spread, size)
+            return self._dense(whole)
+        # FSDP frees a shard that it has cast as soon as this returns, so the shard moves.
+        shard = handle.flat_param.data
+        with torch.inference_mode(whole.is_inference()):
+            own = whole.data.view(unit.shards, -1)[handle.rank].copy_(shard)
+        if handle._offload_params and not shard.is_cpu:  # another stream has allocated it
+            shard.record_stream(handle._device_handle.current_stream())
+        self._work = self._deltas.all_gather(unit.name, whole, own)
+        if handle._training_state.name not in _IN_A_PASS:
+            self.wait()
+        return whole
+
+    def wait(self) -> None:
+        """Blocks until the last all-gather has ended."""
+        work, self._work = self._work, None
+        if work is not None:
+            work.wait()
+
+    def before(self, method: Callable[..., Any]) -> Callable[..., Any]:
+        """Returns a function that waits, and then calls `method`."""
+
+        @functools.wraps(method)
+        def waiting(*arguments: Any, **keywords: Any) -> Any:
+            self.wait()
+            return method(*arguments, **keywords)
+
+        return waiting
+
+
+def _deltas_by_group(
+    units: list[Unit], hosts: Hosts, counters: Counters, spec: str
+) -> dict[Any, Deltas]:
+    """Returns a Deltas for each process group that gains by one."""
     planned: dict[Any, dict[str, int]] = collections.defaultdict(dict)
     for unit in units:
         if unit.shards > 1:
             size = unit.shards * unit.shard_size * unit.handle._fwd_bwd_param_dtype.itemsize
             planned[unit.module.process_group][unit.name] = size
-    made = {group: Deltas(group, hosts, counters, sizes) for group, sizes in planned.items()}
+    made = {
+        group: Deltas(group, hosts, counters, sizes, units[0].module.compute_device, spec)
+        for group, sizes in planned.items()
+    }
     return {group: deltas for group, deltas in made.items() if deltas.is_useful}
 
 
-def all_gather_of(unit: Unit, counters: Counters, deltas: Deltas | None) -> Callable[[Tensor], Any]:
-    """Returns what replaces the all-gather of the unit's flat parameter."""
-    handle, dense = unit.handle, unit.handle._all_gather_flat_param
+def replace_all_gathers(units: list[Unit], partitions: Partitions, hosts: Hosts, spec: str) -> None:
+    """Gathers the weights of `units` as `spec` says, until `partitions` is closed. Collective."""
+    deltas = _deltas_by_group(units, hosts, partitions.counters, spec) if is_delta(spec) else {}
+    partitions.deltas += deltas.values()
+    for unit in units:
+        ours = deltas.get(unit.module.process_group) if unit.shards > 1 else None
+        gather = _AllGather(unit, partitions.counters, ours)
+        partitions.replace(unit.handle, _all_gather_flat_param=gather)
+        if ours is None:
+            continue
+        waiting = {name: gather.before(getattr(unit.handle, name)) for name in _NEED_THE_RESULT}
+        partitions.replace(unit.handle, **waiting)
+        hook = torch.compiler.disable(gather.before(_keep_inputs))
+        added = unit.module.module.register_forward_pre_hook(hook, prepend=True)
+        partitions.at_close.callback(added.remove)
 
-    def all_gather(whole: Tensor) -> Any:
-        # Full precision, as for a checkpoint, would displace the copy that training needs.
-        if deltas is None or whole.dtype != handle._fwd_bwd_param_dtype:
-            size = whole.nbytes * (unit.shards - 1) / unit.shards
-            counters.count_dense_weights(unit.shard_spread, size)
-            return dense(whole)
-        deltas.all_gather(unit.name, whole, handle.flat_param.data).wait()
-        return whole
 
-    return all_gather
+def _keep_inputs(module: torch.nn.Module, inputs: Any) -> None:
+    """Is the forward pre-hook that changes nothing."""

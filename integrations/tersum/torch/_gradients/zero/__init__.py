@@ -10,7 +10,7 @@ from typing import Any
 
 from ..exchange import Choice
 from ..partitions import Partitions
-from ..weights import DELTA, require_same
+from ..weights import require_same
 from . import checkpoints
 from .all_reduce import AllReduce
 from .partitioned import Partitioned
@@ -18,17 +18,17 @@ from .stage3 import Stage3, Untrained
 from .support import has_partitions, is_stage3, refuse_unsupported, trains
 
 
-def attach(engine: Any, choice: Choice, is_delta: bool) -> Partitions:
+def attach(engine: Any, choice: Choice, weight_spec: str) -> Partitions:
     """Compresses the gradients of `engine`, and puts residuals into its checkpoints. Collective.
 
-    is_delta: only the changes of weights travel.
+    weight_spec says how weights are gathered.
     """
     refuse_unsupported(engine)
-    require_same(DELTA if is_delta else "", [engine.seq_data_parallel_group])
+    require_same(weight_spec, [engine.seq_data_parallel_group])
     kind: Any = Partitioned if has_partitions(engine) else AllReduce
     if is_stage3(engine):
         kind = Stage3 if trains(engine) else Untrained
-    partitions: Partitions = kind(engine, choice, is_delta).partitions
+    partitions: Partitions = kind(engine, choice, weight_spec).partitions
     partitions.replace(
         engine,
         save_checkpoint=checkpoints.saving(engine, partitions),

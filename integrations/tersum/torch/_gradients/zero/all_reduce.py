@@ -17,8 +17,8 @@ from .support import is_a
 class AllReduce(Engine):
     """The engine averages whole gradients after the backward pass."""
 
-    def __init__(self, engine: Any, choice: Choice, is_delta: bool) -> None:
-        super().__init__(engine, choice, is_delta)
+    def __init__(self, engine: Any, choice: Choice, weight_spec: str) -> None:
+        super().__init__(engine, choice, weight_spec)
         self._dense = engine.buffered_allreduce_fallback
         self.partitions.replace(engine, buffered_allreduce_fallback=self._reduce)
 

@@ -79,8 +79,8 @@ class Division(NamedTuple):
 class Engine:
     """The exchange, the loss scale and the optimizer's step. The engine keeps it alive."""
 
-    def __init__(self, engine: Any, choice: Choice, is_delta: bool) -> None:
-        """Collective. is_delta: only the changes of weights travel."""
+    def __init__(self, engine: Any, choice: Choice, weight_spec: str) -> None:
+        """Collective. weight_spec says how weights are gathered."""
         self._engine, self._optimizer = engine, engine.optimizer
         self._division = Division.of(engine)
         self._names: dict[Tensor, str] = {p: name for name, p in engine.module.named_parameters()}
@@ -97,7 +97,7 @@ class Engine:
         fused = 0 if has_state else self._fused_bytes(pieces)
         self._sums = PieceSums("engine", self._backend, choice, pieces, trainable, device, fused)
         self.partitions = Partitions([self._sums], Clipping([self._backend]), group)
-        self._weights = weights.attach(engine, self.partitions, hosts, is_delta)
+        self._weights = weights.attach(engine, self.partitions, hosts, weight_spec)
         self._take_step = engine._take_model_step
         self.partitions.replace(engine, _take_model_step=self._step)
 

@@ -23,8 +23,8 @@ class Partitioned(Engine):
     DeepSpeed gets the average for its buckets, and treats it as ever, but for the collectives.
     """
 
-    def __init__(self, engine: Any, choice: Choice, is_delta: bool) -> None:
-        super().__init__(engine, choice, is_delta)
+    def __init__(self, engine: Any, choice: Choice, weight_spec: str) -> None:
+        super().__init__(engine, choice, weight_spec)
         optimizer = self._optimizer
         self._window = Window(self._most_in_flight, self._deliver)
         self._groups: dict[Tensor, int] = {}  # of the optimizer, by parameter

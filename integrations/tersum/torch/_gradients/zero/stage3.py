@@ -38,8 +38,8 @@ class Stage3(Engine):
     waits for the oldest ones, and hands DeepSpeed its part of them.
     """
 
-    def __init__(self, engine: Any, choice: Choice, is_delta: bool) -> None:
-        super().__init__(engine, choice, is_delta)
+    def __init__(self, engine: Any, choice: Choice, weight_spec: str) -> None:
+        super().__init__(engine, choice, weight_spec)
         optimizer = self._optimizer
         # While tiles add up a parameter's next gradient, DeepSpeed would free that one.
         self._window = Window(

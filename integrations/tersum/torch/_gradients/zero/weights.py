@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import hashlib
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -15,7 +14,9 @@ from .... import _patches
 from ... import _groups
 from ..counters import Hosts
 from ..partitions import Partitions
+from ..weights import is_delta
 from ..weights.delta import Deltas
+from ..weights.digest import digest_of
 from .support import is_stage3, sharded_parameters, sharding
 
 
@@ -23,16 +24,21 @@ class _Weights:
     """What all stages need."""
 
     def __init__(
-        self, partitions: Partitions, hosts: Hosts, planned: Mapping[str, int] | None
+        self,
+        engine: Any,
+        partitions: Partitions,
+        hosts: Hosts,
+        planned: Mapping[str, int],
+        spec: str,
     ) -> None:
-        """Collective. planned: the bytes of each key; None keeps DeepSpeed's own all-gathers."""
+        """Collective. planned: the bytes of each key. An empty spec keeps DeepSpeed's gathers."""
         group: Any = partitions.group
         self._counters, self._spread = partitions.counters, hosts.ask(group)
         self._backend = _groups.backend_of(group)
         self._rank, self._ranks = group.rank(), group.size()
         self._deltas: Deltas | None = None
-        if planned is not None:
-            deltas = Deltas(group, hosts, partitions.counters, planned)
+        if is_delta(spec):
+            deltas = Deltas(group, hosts, partitions.counters, planned, engine.device, spec)
             partitions.deltas.append(deltas)
             self._deltas = deltas if deltas.is_useful else None
 
@@ -45,12 +51,12 @@ class _Flat(_Weights):
     """ZeRO 1 and 2 gather one vector for each of the optimizer's groups, after a step."""
 
     def __init__(
-        self, optimizer: Any, name: str, partitions: Partitions, hosts: Hosts, is_delta: bool
+        self, engine: Any, name: str, partitions: Partitions, hosts: Hosts, spec: str
     ) -> None:
         """name: of the optimizer's list of these vectors."""
-        self._vectors = functools.partial(getattr, optimizer, name)
+        self._vectors = functools.partial(getattr, engine.optimizer, name)
         planned = {f"group {index}": one.nbytes for index, one in enumerate(self._vectors())}
-        super().__init__(partitions, hosts, planned if is_delta else None)
+        super().__init__(engine, partitions, hosts, planned, spec)
         partitions.at_close.callback(_patches.ZERO_WEIGHTS.add_method(self._gather))
 
     def _gather(
@@ -117,7 +123,7 @@ class _Sharded(_Weights):
     These lists differ from call to call, so every parameter has a key and an all-gather of its own.
     """
 
-    def __init__(self, engine: Any, partitions: Partitions, hosts: Hosts, is_delta: bool) -> None:
+    def __init__(self, engine: Any, partitions: Partitions, hosts: Hosts, spec: str) -> None:
         parameters = {name: p for name, p in sharded_parameters(engine).items() if p.ds_numel}
         self._keys = {one.ds_id: name for name, one in parameters.items()}
         self._device, self._ranks = engine.device, engine.seq_dp_world_size
@@ -125,7 +131,7 @@ class _Sharded(_Weights):
             name: self._size(one, _own_dtype if one.ds_persist else _dtype_in_passes)
             for name, one in parameters.items()
         }
-        super().__init__(partitions, hosts, planned if is_delta else None)
+        super().__init__(engine, partitions, hosts, planned, spec)
         partitions.at_close.callback(_patches.ZERO_MODIFIED.add_method(self._leave))
         for one in sharded_parameters(engine).values():
             partitions.replace(
@@ -197,17 +203,15 @@ class _Sharded(_Weights):
             dense(context, *error)
 
     def _are_alike(self, parameters: list[Any]) -> bool:
-        own = hashlib.sha256()  # sums, as _replicas.py has them, miss rows that change places
-        for one in parameters:
-            own.update(one.data.reshape(-1).view(torch.uint8).cpu().numpy().data)
-        return len(set(_groups.all_gather_json(self._backend, own.hexdigest()))) == 1
+        own = digest_of(one.data for one in parameters)
+        return len(set(_groups.all_gather_json(self._backend, own))) == 1
 
 
-def attach(engine: Any, partitions: Partitions, hosts: Hosts, is_delta: bool) -> object:
+def attach(engine: Any, partitions: Partitions, hosts: Hosts, spec: str) -> object:
     """Collective. Keep the result as long as the engine. ZeRO 0 gathers nothing."""
     if is_stage3(engine):
-        return _Sharded(engine, partitions, hosts, is_delta)
+        return _Sharded(engine, partitions, hosts, spec)
     for name in "bit16_groups_flat", "bf16_groups_flat":
         if hasattr(engine.optimizer, name):
-            return _Flat(engine.optimizer, name, partitions, hosts, is_delta)
+            return _Flat(engine, name, partitions, hosts, spec)
     return None
