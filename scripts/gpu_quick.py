@@ -1,11 +1,13 @@
 """Tries Tersum on a real GPU in 9 minutes, the build included: scripts/gpu.sh --quick [directory]
 
-The most telling steps come first: training on two emulated hosts, also beside NCCL, tersum-check,
-the benchmark, the tests of PyTorch and Horovod, the tests in C++. Each has a time limit and a log.
-quick.md in the directory is written anew after every step.
+The most telling steps come first. On two emulated hosts it fine-tunes a sharded model of 1.1 B
+parameters beside NCCL, and runs the guide's Trainer script. Then come the kernels that find changes
+of weights, training with DDP, tersum-check, GPT-2 beside NCCL, and the tests. Each step has a time
+limit and a log. quick.md in the directory is written anew after every step.
 
-It needs nvcc, the packages of scripts/setup.sh, and pytest and PyTorch in python3. The times suit
-16 cores. With fewer, give --minutes, or run it twice: the second run finds the build done.
+It needs nvcc, the packages of scripts/setup.sh, and pytest, PyTorch, transformers, accelerate and
+peft in python3. The times suit 16 cores. With fewer, give --minutes, or run it twice: the second
+run finds the build done. --only chooses parts.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ import re
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -37,6 +40,8 @@ FOR_NCCL = (
     'NCCL_HOSTID=$TERSUM_HOST_ID NCCL_SOCKET_IFNAME=$TERSUM_INTERFACE NCCL_NET=Socket exec "$@"',
     "sh",
 )
+PARTS = ("llm", "trainer", "kernels", "train", "check", "gpt2", "tests")
+LLM_WAYS = ("delta", "nccl", "delta-gpu", "alone", "delta/lora", "alone/lora", "delta-gpu/lora")
 LOSS_TOLERANCE = 0.01
 TEST_PROGRAMS = {"cuda_test": "tests/cuda", "src_device_test": "tests/src"}
 SHARDS = 3
@@ -140,6 +145,7 @@ def tests_in(step: Step) -> str:
 def build(run: Run, folder: Path) -> bool:
     """Builds the library and, beside it, the C++ part of tersum.torch."""
     options = ["-DCMAKE_BUILD_TYPE=Release", "-DTERSUM_CUDA=ON", "-DTERSUM_EXAMPLES=OFF"]
+    options.append("-DTERSUM_BENCH=ON")
     options.append(f"-DTERSUM_TORCH_PYTHON={sys.executable}")
     if not run.finish(run.start("configure", 0.1, "cmake", "-B", folder, "-GNinja", *options, ".")):
         return False
@@ -151,7 +157,7 @@ def build(run: Run, folder: Path) -> bool:
         library.touch()
         code = "import runpy, sys; runpy.run_path(sys.argv[1])['build']()"
         ahead = run.start("compile_ahead", 0.6, *PYTHON, "-c", code, builder)
-    targets = ("--target", "tersum", "tersum-info", "tersum-plan")
+    targets = ("--target", "tersum", "tersum-info", "tersum-plan", "changes_cuda")
     built = run.finish(run.start("build", 0.9, "cmake", "--build", folder, *targets))
     if ahead is not None:
         ahead.wait()
@@ -167,13 +173,48 @@ def final_loss(step: Step) -> float | None:
     return float(found[-1]) if found and step.wait() else None
 
 
-def two_hosts(run: Run) -> tuple[object, ...]:
+def two_hosts(run: Run, rate: str = "none") -> tuple[object, ...]:
     """What starts a command as the ranks of two emulated hosts."""
-    hosts: tuple[object, ...] = (ROOT / "bench/netlab", "-M", "-r", "none", "--")
+    hosts: tuple[object, ...] = (ROOT / "bench/netlab", "-M", "-r", rate, "--")
     if not run.start("namespaces", 0.02, *hosts, "true").wait():
         run.sections.append("Network namespaces are not available: the ranks train over loopback.")
         hosts = (ROOT / "bench/loopback", "--")
     return (*hosts, *FOR_NCCL)
+
+
+def keep_table(run: Run, step: Step, title: str) -> None:
+    """Waits for a step, and copies the table that it has printed into the summary."""
+    run.finish(step)
+    rows = [line for line in step.output().splitlines() if line.startswith(("|", "# 2 "))]
+    run.sections.append(f"## {title}\n\n" + "\n".join(rows).replace("# 2 ", "2 ", 1))
+    run.save()
+
+
+def fine_tune(run: Run) -> None:
+    """Times a sharded model of 1.1 B parameters, with preset:lean and delta, and with NCCL."""
+    hosts = two_hosts(run, "10gbit")
+    step = run.start("llm", 0.35, *hosts, *PYTHON, "bench/torch/llm.py", *LLM_WAYS)
+    keep_table(run, step, "A model of 1.1 B parameters under fully_shard()")
+
+
+def guide_script() -> str:
+    """Returns the Trainer script of the guide to FSDP."""
+    page = (ROOT / "docs/guide/fsdp.md").read_text(encoding="utf-8")
+    return page.partition("```python\n# train.py\n")[2].partition("```")[0]
+
+
+def trainer(run: Run, hosts: Sequence[object], device: str) -> None:
+    """Runs that script unchanged under the launcher, and keeps the launcher's lines."""
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "train.py").write_text(guide_script(), encoding="utf-8")
+        stand_in = [ROOT / "bench/torch/as_on_gpus.py"] if device == "cpu" else []
+        command = ("env", "-C", folder, *PYTHON, "-m", "tersum.torch", *stand_in, "train.py")
+        variables = {"TERSUM_COMPRESSOR": "preset:lean", "TERSUM_TORCH_WEIGHTS": "delta"}
+        step = run.start("trainer", 0.15, *hosts, *command, **variables)
+        run.finish(step)
+    lines = re.findall(r"(?m)tersum: .*|\{'train_runtime.*", step.output())
+    run.sections.append("## The guide's Trainer script\n\n```text\n" + "\n".join(lines) + "\n```")
+    run.save()
 
 
 def train(run: Run, hosts: Sequence[object], device: str) -> None:
@@ -255,23 +296,34 @@ def run_all(run: Run, folder: Path, options: argparse.Namespace) -> None:
         if not run.finish(cards):
             return
         run.sections.append(f"{time.strftime('%Y-%m-%d')}, {cards.output().strip()}")
+    if not options.no_build and not build(run, folder):
+        return
+    parts, device = set(options.only), options.device
+    if device == "cuda" and "llm" in parts:
+        fine_tune(run)
     test_build = None
-    if not options.no_build:
-        if not build(run, folder):
-            return
+    if not options.no_build and "tests" in parts:
         command = ("nice", "cmake", "--build", folder, "--target", *TEST_PROGRAMS)
         test_build = run.start("build_tests", 1, *command)
+    hosts = two_hosts(run)
+    if "trainer" in parts:
+        trainer(run, hosts, device)
+    if device == "cuda" and "kernels" in parts:
+        step = run.start("kernels", 0.05, folder / "bench/changes_cuda")
+        keep_table(run, step, "Finding and applying changes")
     has_module = run.finish(run.start("import", 0.3, *PYTHON, "-c", "import tersum.torch._backend"))
-    if has_module:
-        hosts = two_hosts(run)
-        train(run, hosts, options.device)
-        check(run, hosts, options.device)
-    if test_build is not None:
-        test_build.signal(signal.SIGSTOP)  # compilers would spoil the benchmark's times
-    benchmark(run, options.device)
-    if test_build is not None:
-        test_build.signal(signal.SIGCONT)
-    test(run, folder, options.device, test_build)
+    if has_module and "train" in parts:
+        train(run, hosts, device)
+    if has_module and "check" in parts:
+        check(run, hosts, device)
+    if "gpt2" in parts:
+        if test_build is not None:
+            test_build.signal(signal.SIGSTOP)  # compilers would spoil the benchmark's times
+        benchmark(run, device)
+        if test_build is not None:
+            test_build.signal(signal.SIGCONT)
+    if "tests" in parts:
+        test(run, folder, device, test_build)
 
 
 def main() -> int:
@@ -285,6 +337,7 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=9, help="for everything (9)")
     parser.add_argument("--no-build", action="store_true", help="take TERSUM_GPU_BUILD as it is")
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda", help="cpu: a trial")
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="these parts")
     options = parser.parse_args()
     # Tersum's programs refuse TERSUM_* names that are no settings.
     folder = Path(os.environ.pop("TERSUM_GPU_BUILD", ROOT / "build/gpu")).resolve()

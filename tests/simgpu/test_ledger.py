@@ -1,0 +1,146 @@
+"""What a sharded step may cost, by the counts of bench/torch/ledger.py."""
+
+import importlib.util
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+sys.path.append(str(Path(__file__).parents[2] / "bench/torch"))
+from ledger_rank import Setup, in_shares, measure, pcie  # noqa: E402
+
+WIDTH = 256
+# In shares: PCIe for an unchanged gather and for a changed one.
+MOST = {"delta": (1.1, 2.3), "delta-gpu": (0.01, 0.25)}
+FSDP, ZERO = ["fsdp2", "fsdp1"], ["zero1", "zero2", "zero3"]
+
+
+def run(job, function, gpus, *arguments, **variables):
+    if set(ZERO) & set(arguments[0] if arguments else ()) and not importlib.util.find_spec(
+        "deepspeed"
+    ):
+        pytest.skip("needs DeepSpeed")
+    environment = {
+        "SIMGPU_DEVICES": str(gpus),
+        "SIMGPU_LAG_US": "0",
+        "LOCAL_RANK": "0",
+        **variables,
+    }
+    hosts = "a" * gpus + "b" * gpus
+    return job(
+        function, *arguments, hosts=hosts, backend="simnccl", environment=environment, timeout=600
+    )
+
+
+def known_amounts(rank):
+    own = torch.ones(1000, dtype=torch.uint8)
+    torch.zeros(1, device=rank.device).item()
+    before = torch.simgpu.ledger(reset_peaks=True)
+    there = own.to(rank.device)
+    there[:300].cpu()
+    torch.empty(1 << 20, dtype=torch.uint8, pin_memory=True)
+    there[:70].to(torch.device("simgpu", 1 - rank.device.index))
+    torch.simgpu.synchronize()
+    after = torch.simgpu.ledger()
+    assert after.to_device - before.to_device == 1000
+    assert after.to_host - before.to_host == 300
+    assert after.between_devices - before.between_devices == 70
+    assert after.pinned_peak - before.pinned == 1 << 20
+    assert after.device_peak - before.device >= 1000
+    assert (before.contexts, after.contexts) == (1, 2)
+    assert after.waits - before.waits >= 3
+
+
+def test_the_ledger_counts_known_amounts(job):
+    job(known_amounts, ranks=1, backend=None, environment={"SIMGPU_DEVICES": "2"})
+
+
+def weights_in_shares(rank, entries):
+    gpus = rank.size // 2
+    for entry in entries:
+        setup = Setup(entry, "lean", 2, WIDTH * (2 if gpus == 4 else 1))
+        dense = measure(setup, rank.device)
+        share = setup.model_bytes / gpus
+        for way, (unchanged, changed) in MOST.items():
+            counts = measure(setup._replace(way=way), rank.device)
+            found, step = in_shares(counts, dense, setup, gpus), counts["changed"]
+            what = entry, way, found, step
+            # The lower bounds show that the simulation sees what the kernels move.
+            assert (way == "delta") <= found["unchanged"] <= unchanged, what
+            assert 0.05 + 1.9 * (way == "delta") < found["changed"] <= changed, what
+            assert 0.05 < found["cpu"] <= 0.25, what
+            assert step["contexts"] == 1, what
+            inside = step["between_devices"] - dense["changed"]["between_devices"]
+            assert inside == pytest.approx(step["gathered"] * (gpus - 1) / gpus, abs=0.02 * share)
+            assert step["waits"] <= dense["changed"]["waits"] + 1, what
+        lora = setup._replace(way="delta", lora=True, width=512)
+        read = torch.tensor(
+            measure(lora, rank.device, is_short=True)["changed"]["cpu_bytes"], device=rank.device
+        )
+        torch.distributed.all_reduce(read, torch.distributed.ReduceOp.MAX)
+        assert 0 < read < lora.model_bytes / gpus / 50, entry
+
+
+@pytest.mark.parametrize("gpus", [1, 2, 4], ids=["2x1", "2x2", "2x4"])
+@pytest.mark.parametrize("entries", [FSDP, ZERO], ids=["fsdp", "zero"])
+def test_weights_cross_pcie_and_the_cpu_as_little_as_promised(job, entries, gpus):
+    run(job, weights_in_shares, gpus, entries)
+
+
+def memory_beside_the_share(rank, entries):
+    gpus = rank.size // 2
+    for entry in entries:
+        extra = {}
+        for layers in 6, 12:
+            setup = Setup(entry, "plain", layers, 2 * WIDTH)
+            plain = measure(setup, rank.device, is_short=True)["changed"]
+            for way, place in ("delta", "pinned"), ("delta-gpu", "gpu"):
+                ours = measure(setup._replace(way=way), rank.device, is_short=True)["changed"]
+                ours[place] -= setup.model_bytes / gpus
+                extra[way, layers] = [ours[name] - plain[name] for name in ("pinned", "gpu")]
+        for way in MOST:
+            grown = [more - less for less, more in zip(extra[way, 6], extra[way, 12])]
+            assert max(grown) <= 2 * setup.model_bytes / setup.layers, (entry, way, extra)
+
+
+@pytest.mark.parametrize("gpus", [1, 2, 4], ids=["2x1", "2x2", "2x4"])
+@pytest.mark.parametrize("entries", [FSDP, ZERO], ids=["fsdp", "zero"])
+def test_memory_beside_the_share_does_not_grow_with_the_layers(job, entries, gpus):
+    # With little credit the pools for gradients reach their bound in a small model, too.
+    limits = {"TERSUM_DEVICE_SLICE_BYTES": "256K", "TERSUM_DEVICE_CREDIT_BYTES": "512K"}
+    run(job, memory_beside_the_share, gpus, entries, **limits)
+
+
+def added_by_offloading(rank, entries):
+    for entry in entries:
+        added = {}
+        for way in "plain", "delta":
+            setups = [Setup(entry, way, 3, WIDTH, offload=one) for one in (False, True)]
+            on_gpu, offloaded = (
+                pcie(measure(one, rank.device, is_short=True)["changed"]) for one in setups
+            )
+            added[way] = offloaded - on_gpu
+        assert 0 < added["delta"] <= 1.5 * added["plain"], (entry, added)
+
+
+@pytest.mark.parametrize("gpus", [1, 2, 4], ids=["2x1", "2x2", "2x4"])
+@pytest.mark.parametrize("entries", [FSDP, ZERO], ids=["fsdp", "zero"])
+def test_offloading_adds_little_more_than_without_tersum(job, entries, gpus):
+    run(job, added_by_offloading, gpus, entries)
+
+
+def fine_tuning(rank):
+    import llm
+
+    options = llm.parse("lean --size 0 --batch 1 --length 16 --steps 2 --rate 1e-3".split())
+    losses = {
+        way: [step.loss for step in llm.train(way, rank.device, options)] for way in llm.WEIGHTS
+    }
+    assert losses["delta"] == losses["delta-gpu"] == losses["lean"]
+    assert losses["delta"][-1] < losses["delta"][0] - 1
+
+
+def test_a_llama_fine_tunes_on_two_hosts_of_two_gpus(job):
+    pytest.importorskip("transformers")
+    run(job, fine_tuning, 2)
