@@ -151,6 +151,7 @@ JoinedJob join_job(Config& config, const Rendezvous& rendezvous) {
   for (const std::string& note : job.network.notes) log.info(note);
   for (const std::string& warning : job.network.warnings) log.warn(warning);
   if (launch.rank == 0 && std::ranges::count(job.hosts, host) < launch.size) {
+    survey.router.is_alone_on_host = std::ranges::count(job.hosts, host) == 1;
     say_what_ucx_does(config, survey.router, log);
   }
   config.connections = job.network.connections;
