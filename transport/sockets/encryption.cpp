@@ -5,8 +5,8 @@
 #include <sys/socket.h>
 
 #include <algorithm>
-#include <array>
 #include <cerrno>
+#include <new>
 #include <string>
 #include <string_view>
 
@@ -18,7 +18,7 @@ namespace {
 
 constexpr std::string_view kIdentity =
     "tersum";  // of the key, which both sides know by the greeting
-constexpr std::size_t kBytesPerCall = 256 << 10;
+constexpr std::size_t kBytesPerCall = 128 << 10, kReadAheadBytes = 64 << 10;
 /// AES-GCM keeps its promise for some 2^24 records of 16 KiB under one key (RFC 8446, section 5.5).
 constexpr std::size_t kBytesPerKey = std::size_t{64} << 30;
 
@@ -84,22 +84,62 @@ void Encryption::Delete::operator()(ssl_st* tls) const noexcept {
   ::SSL_free(tls);
 }
 
+/// What OpenSSL takes for the connection. It reads straight from the socket, and what it writes is
+/// collected for one system call. OpenSSL's own buffers in memory copy and clear each byte again.
+struct Encryption::Wire {
+  static int read(BIO* wire, char* into, int bytes) noexcept {
+    auto& owner = *static_cast<Encryption*>(::BIO_get_data(wire));
+    BIO_clear_retry_flags(wire);
+    while (!owner.end_) {
+      const ssize_t n = ::recv(owner.socket_, into, static_cast<std::size_t>(bytes), MSG_DONTWAIT);
+      if (n > 0) return static_cast<int>(n);
+      if (n < 0 && errno == EAGAIN) break;
+      if (n == 0 || errno != EINTR) owner.end_ = n == 0 ? 0 : errno;
+    }
+    BIO_set_retry_read(wire);  // also at the end, which OpenSSL would answer with an alert
+    return -1;
+  }
+
+  static int write(BIO* wire, const char* from, int bytes) noexcept try {
+    auto& sealed = static_cast<Encryption*>(::BIO_get_data(wire))->sealed_;
+    const auto* const first = reinterpret_cast<const std::byte*>(from);
+    sealed.insert(sealed.end(), first, first + bytes);
+    return bytes;
+  } catch (const std::bad_alloc&) {
+    return -1;
+  }
+
+  static long control(BIO* /*wire*/, int command, long /*number*/, void* /*pointer*/) noexcept {
+    return command == BIO_CTRL_FLUSH ? 1 : 0;
+  }
+
+  /// One for the process, never destroyed.
+  static const BIO_METHOD* method() {
+    static const BIO_METHOD* const made = [] {
+      BIO_METHOD* const fresh = ::BIO_meth_new(BIO_TYPE_SOURCE_SINK, "tersum");
+      if (fresh == nullptr || ::BIO_meth_set_read(fresh, read) != 1 ||
+          ::BIO_meth_set_write(fresh, write) != 1 || ::BIO_meth_set_ctrl(fresh, control) != 1)
+        refuse("cannot encrypt a connection");
+      return fresh;
+    }();
+    return made;
+  }
+};
+
 Encryption::Encryption(Side side, const control::Digest& key)
     : key_(key), tls_(::SSL_new(context())) {
-  BIO* const in = ::BIO_new(::BIO_s_mem());
-  BIO* const out = ::BIO_new(::BIO_s_mem());
-  if (!tls_ || in == nullptr || out == nullptr) {
-    ::BIO_free(in);
-    ::BIO_free(out);
-    refuse("cannot encrypt a connection");
-  }
-  BIO_set_mem_eof_return(in, -1);  // empty: more will come
-  ::SSL_set_bio(tls_.get(), in, out);
+  BIO* const wire = tls_ ? ::BIO_new(Wire::method()) : nullptr;
+  if (wire == nullptr) refuse("cannot encrypt a connection");
+  ::BIO_set_data(wire, this);
+  ::BIO_set_init(wire, 1);
+  ::SSL_set_bio(tls_.get(), wire, wire);
   SSL_set_app_data(tls_.get(), &key_);
   if (side == Side::Connects) {
     ::SSL_set_connect_state(tls_.get());
   } else {
     ::SSL_set_accept_state(tls_.get());
+    ::SSL_set_read_ahead(tls_.get(), 1);
+    ::SSL_set_default_read_buffer_len(tls_.get(), kReadAheadBytes);
     ::SSL_set_verify(tls_.get(), SSL_VERIFY_NONE, nullptr);
   }
 }
@@ -116,45 +156,17 @@ ssize_t Encryption::fail(int result) noexcept {
   return -1;
 }
 
-/// Moves what the socket has to TLS. As recv().
-ssize_t Encryption::fetch(int socket) {
-  std::array<std::byte, 64 << 10> sealed;
-  const ssize_t n = ::recv(socket, sealed.data(), sealed.size(), MSG_DONTWAIT);
-  if (n > 0 && ::BIO_write(::SSL_get_rbio(tls_.get()), sealed.data(), static_cast<int>(n)) != n) {
-    errno = ENOMEM;
-    return -1;
-  }
-  return n;
-}
-
 /// Moves what TLS has to say into the socket. False, with errno, if something is left.
 bool Encryption::flush(int socket) {
-  BIO* const out = ::SSL_get_wbio(tls_.get());
-  while (true) {
-    char* fresh = nullptr;
-    const long fresh_bytes = sealed_.empty() ? BIO_get_mem_data(out, &fresh) : 0;
-    const auto* const from =
-        sealed_.empty() ? reinterpret_cast<std::byte*>(fresh) : sealed_.data() + sealed_sent_;
-    const std::size_t bytes =
-        sealed_.empty() ? static_cast<std::size_t>(fresh_bytes) : sealed_.size() - sealed_sent_;
-    if (bytes == 0) return true;
-    const ssize_t n = ::send(socket, from, bytes, MSG_NOSIGNAL | MSG_DONTWAIT);
-    if (n < 0 && errno == EINTR) continue;
-    const int error = errno;
-    const std::size_t sent = n < 0 ? 0 : static_cast<std::size_t>(n);
-    if (sealed_.empty()) {
-      sealed_.assign(from + sent, from + bytes);
-      (void)BIO_reset(out);
-    } else {
-      sealed_sent_ += sent;
-    }
-    if (sealed_sent_ == sealed_.size()) {
-      sealed_.clear();
-      sealed_sent_ = 0;
-    }
-    errno = error;
-    if (n < 0) return false;
+  while (sealed_sent_ < sealed_.size()) {
+    const ssize_t n = ::send(socket, sealed_.data() + sealed_sent_, sealed_.size() - sealed_sent_,
+                             MSG_NOSIGNAL | MSG_DONTWAIT);
+    if (n < 0 && errno != EINTR) return false;
+    if (n > 0) sealed_sent_ += static_cast<std::size_t>(n);
   }
+  sealed_.clear();
+  sealed_sent_ = 0;
+  return true;
 }
 
 ssize_t Encryption::unseal(std::span<const iovec> parts) {
@@ -172,29 +184,26 @@ ssize_t Encryption::unseal(std::span<const iovec> parts) {
 }
 
 ssize_t Encryption::receive(int socket, std::span<const iovec> parts) {
-  while (true) {
-    const ssize_t read = unseal(parts);
-    const int error = errno;
-    if (!flush(socket) && errno != EAGAIN) return -1;  // an answer of the greeting
-    errno = error;
-    if (read >= 0 || errno != EAGAIN) return read;
-    if (const ssize_t n = fetch(socket); n <= 0) return n;
-  }
+  socket_ = socket;
+  const ssize_t read = unseal(parts);
+  const int error = errno;
+  if (!flush(socket) && errno != EAGAIN) return -1;  // an answer of the greeting
+  errno = error;
+  if (read >= 0 || errno != EAGAIN || !end_) return read;
+  errno = *end_;
+  return errno == 0 ? 0 : -1;
 }
 
 ssize_t Encryption::send(int socket, std::span<const iovec> parts) {
-  while (!is_open()) {
+  socket_ = socket;
+  if (!is_open()) {
     ::ERR_clear_error();
     const int result = ::SSL_do_handshake(tls_.get());
     const ssize_t failed = result == 1 ? 0 : fail(result);
-    const int error = errno;
+    const int error = end_ ? (*end_ == 0 ? ECONNRESET : *end_) : errno;
     if (!flush(socket)) return -1;
     errno = error;
-    if (failed == 0) break;
-    if (errno != EAGAIN) return -1;
-    const ssize_t n = fetch(socket);
-    if (n == 0) errno = ECONNRESET;
-    if (n <= 0) return -1;
+    if (failed != 0) return -1;
   }
   if (!flush(socket)) return -1;
   std::size_t total = 0;

@@ -5,6 +5,7 @@
 #include <sys/uio.h>
 
 #include <memory>
+#include <optional>
 #include <span>
 #include <vector>
 
@@ -36,15 +37,17 @@ class Encryption {
   struct Delete {
     void operator()(ssl_st* tls) const noexcept;
   };
+  struct Wire;
   ssize_t fail(int result) noexcept;
-  ssize_t fetch(int socket);
   bool flush(int socket);
   ssize_t unseal(std::span<const iovec> parts);
   void renew_key(std::size_t bytes) noexcept;
 
   control::Digest key_;
   std::unique_ptr<ssl_st, Delete> tls_;
-  std::vector<std::byte> sealed_;  ///< that the socket had no room for
+  int socket_ = -1;                ///< of the present call
+  std::optional<int> end_;         ///< the errno with which reading has ended; 0: in good order
+  std::vector<std::byte> sealed_;  ///< on its way into the socket
   std::size_t sealed_sent_ = 0;
   std::size_t since_renewal_ = 0;  ///< bytes sent with one key
 };
