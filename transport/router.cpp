@@ -11,7 +11,6 @@
 #include "transport/base/matcher.hpp"
 #include "transport/emulated/emulated_transport.hpp"
 #include "transport/sockets/socket_transport.hpp"
-#include "transport/sockets/stripes.hpp"
 #include "transport/ucx/rdma_ports.hpp"
 #include "transport/ucx/ucx_transport.hpp"
 
@@ -134,8 +133,9 @@ UcxOptions ucx_options(const RouterOptions& options) {
 }
 
 SocketOptions socket_options(const RouterOptions& options) {
-  return {options.interface, options.root_host, options.secret, options.job, options.encrypt, false,
-          options.sockets,   options.paths};
+  return {options.interface, options.root_host,   options.secret,
+          options.job,       options.encrypt,     options.sockets,
+          options.paths,     options.connections, options.threads};
 }
 
 /// Empty if UCX has none.
@@ -201,10 +201,12 @@ void check_options(const RouterOptions& options) {
 std::unique_ptr<Transport> make_transport(const RouterOptions& options) {
   check_options(options);
   if (all_by_ucx(options)) return emulated(options, make_ucx_transport(ucx_options(options)));
-  // An emulated link needs messages in their order, and has no window.
-  auto sockets =
-      emulated(options, make_stripes(socket_options(options),
-                                     options.emulated ? 1 : std::max(options.connections, 1)));
+  SocketOptions of_sockets = socket_options(options);
+  if (options.emulated) {  // It needs messages in their order, and limits no flow.
+    of_sockets.connections = 1;
+    for (Path& path : of_sockets.paths) path.connections = 1;
+  }
+  auto sockets = emulated(options, make_socket_transport(of_sockets));
   if (options.transports == "tcp") return sockets;
   std::vector<std::unique_ptr<Transport>> parts;
   std::array<Transport*, kWays> ways{};

@@ -26,10 +26,11 @@ struct RouterOptions {
   bool encrypt = false;        ///< what sockets carry; with "ucx" Error Unsupported
   std::optional<EmulatedLink> emulated =
       {};               ///< this rank's link, if the network is an emulated one
-  int connections = 1;  ///< of sockets, to each peer at most; the same on all ranks
+  int connections = 1;  ///< to each peer, if there are no paths; the same on all ranks
   SocketSettings sockets = {};
   std::vector<Path> paths = {};  ///< see SocketOptions; they also say where RDMA is used
   bool is_alone_on_host = false;  ///< then it needs no shared memory, and makes none
+  int threads = 0;                ///< see SocketOptions
 };
 
 /// True if UCX carries everything.

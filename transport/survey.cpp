@@ -3,7 +3,9 @@
 #include <sys/resource.h>
 
 #include <algorithm>
+#include <cmath>
 #include <cstring>
+#include <filesystem>
 #include <map>
 #include <optional>
 #include <utility>
@@ -19,6 +21,19 @@
 
 namespace tersum::transport {
 namespace {
+
+/// How many more descriptors this process may open.
+std::uint32_t spare_descriptors() {
+  rlimit files{};
+  (void)::getrlimit(RLIMIT_NOFILE, &files);
+  rlim_t spare = std::min<rlim_t>(files.rlim_cur, 1 << 30);
+  std::error_code error;
+  for (std::filesystem::directory_iterator open("/proc/self/fd", error), end;
+       !error && open != end && spare > 0; open.increment(error)) {
+    --spare;
+  }
+  return static_cast<std::uint32_t>(spare);
+}
 
 /// One rank's part in it. The first rank of each host, its leader, probes for all of them.
 class Survey {
@@ -41,6 +56,7 @@ class Survey {
   [[noreturn]] void refuse_pair(std::size_t one, std::size_t other);
   void look_at_all_pairs();
   int choose_connections();
+  int choose_flows() const;
   int connections_at_relay(std::size_t relay) const;
   Path path_to(std::size_t peer);
   boost::asio::ip::address address_of(std::size_t peer) const;
@@ -63,6 +79,8 @@ class Survey {
   Findings findings_;
   std::optional<std::pair<std::size_t, std::size_t>> farthest_;  // the first reaches the second
   bool is_all_rdma_ = true;
+  int flows_ = 1;               // to each rank on another host, however near
+  double bytes_in_flight_ = 0;  // on the farthest link; 0: not measured
   std::map<boost::asio::ip::address, std::string> lanes_;
   Network network_;
 };
@@ -92,7 +110,10 @@ Network Survey::run() {
     exchange_offers();
     exchange_findings();
     look_at_all_pairs();
-    if (router.connections == 0) network_.connections = choose_connections();
+    if (router.connections == 0 && !router.emulated) {
+      network_.connections = choose_connections();
+      flows_ = choose_flows();
+    }
     make_paths();
   } else if (!all_by_ucx(router)) {  // no socket leaves this machine
     router.sockets.ports = {};
@@ -128,9 +149,7 @@ HostOffer Survey::open_port() {
   offer.identity = control::random_nonce();
   offer.ports_in_range = static_cast<std::uint16_t>(router.sockets.ports.count());
   if (router.sockets.rate_limit) offer.rate_limit = router.sockets.rate_limit->bytes_per_second();
-  rlimit files{};
-  (void)::getrlimit(RLIMIT_NOFILE, &files);
-  offer.open_files = static_cast<std::uint32_t>(std::min<rlim_t>(files.rlim_cur, 1 << 30));
+  offer.open_files = spare_descriptors();
   if (!is_leader()) return offer;
   Descriptor listener = listen_in(
       router.interface.empty() ? std::nullopt : std::optional(own.front()), router.sockets.ports);
@@ -250,9 +269,9 @@ void Survey::look_at_all_pairs() {
   }
 }
 
-/// By the farthest link, as far as the hosts have ports for them.
+/// By the farthest link.
 int Survey::choose_connections() {
-  if (!farthest_ || options_.router.emulated) return 1;
+  if (!farthest_) return 1;
   const auto [from, to] = *farthest_;
   const Finding& finding = findings_[from][to];
   const HostOffer& source = offers_[leaders_[to]];
@@ -266,14 +285,28 @@ int Survey::choose_connections() {
         control::encode_count(static_cast<std::uint64_t>(bytes)))[leaders_[from]];
     bytes = static_cast<double>(control::decode_count(measured));
   }
-  int count = connections_for(bytes);
+  bytes_in_flight_ = bytes;
+  return connections_for(bytes);
+}
+
+/// Whether the network limits each flow is not measured: that would fill the link at every start,
+/// and clouds let bursts pass. There are always enough, unless descriptors are short or a rate
+/// limit makes them needless.
+int Survey::choose_flows() const {
+  constexpr double kBytesPerSecondOfOne = 2e9 / 8;
+  constexpr std::size_t kJobsOfAProcess = 8;  // each process group joins as a job of its own
+  if (leaders_.size() < 2) return 1;
+  auto count = static_cast<std::size_t>(
+      connections_to_fill_link(leaders_.size(), std::ranges::min(ranks_on_)));
+  double needed = 0;
   for (std::size_t rank = 0; rank < offers_.size(); ++rank) {
-    constexpr int kOtherPorts = 2;  // the launcher's, and a relay's
-    const int ports = offers_[rank].ports_in_range;
-    const auto ranks = static_cast<int>(ranks_on_[host_of_[rank]]);
-    if (ports > 0) count = std::clamp((ports - kOtherPorts) / ranks, 1, count);
+    const HostOffer& offer = offers_[rank];
+    const std::size_t peers = offers_.size() - ranks_on_[host_of_[rank]];
+    count = std::min(count, offer.open_files / kJobsOfAProcess / (2 * peers));
+    const double limit = offer.rate_limit;
+    needed = std::max(needed, limit > 0 ? std::ceil(limit / kBytesPerSecondOfOne) : HUGE_VAL);
   }
-  return count;
+  return static_cast<int>(std::max(1.0, std::min(static_cast<double>(count), needed)));
 }
 
 /// The most that a relayed pair gets: each one takes four of the relay's descriptors.
@@ -286,7 +319,8 @@ int Survey::connections_at_relay(std::size_t relay) const {
                                   " pairs of ranks: raise its limit of open files (ulimit -n) to " +
                                   std::to_string(2 * needed));
   }
-  return static_cast<int>(std::clamp<std::size_t>(spare / 2 / needed, 1, kMostConnections));
+  // The main connection comes on top of several.
+  return static_cast<int>(std::clamp<std::size_t>(spare / 2 / needed, 2, kMostConnections + 1)) - 1;
 }
 
 /// The address at which the peer's leader has answered, if the peer has it, too.
@@ -314,10 +348,18 @@ Path Survey::path_to(std::size_t peer) {
   Path chosen;
   chosen.kind = way.kind;
   chosen.is_rdma = way.is_rdma;
-  if (options_.router.connections > 0 || way.round_trip_seconds >= kFarSeconds) {
-    chosen.connections = network_.connections;
+  const bool is_far = way.round_trip_seconds >= kFarSeconds;
+  if (options_.router.connections > 0 || is_far) chosen.connections = network_.connections;
+  if (is_far) {
+    constexpr double kKernelsWindow = 4 << 20;
+    chosen.bytes_in_flight = static_cast<std::size_t>(
+        bytes_in_flight_ > 0 ? 2 * bytes_in_flight_ : chosen.connections * kKernelsWindow);
   }
   const bool is_relayed = way.kind == Path::Kind::Relayed;
+  // A relay copies on one thread, and more flows would only cost it descriptors.
+  if (!is_relayed && host_of_[peer] != host_) {
+    chosen.connections = std::max(chosen.connections, flows_);
+  }
   chosen.address = address_of(is_relayed ? leaders_[way.relay] : peer);
   if (way.kind != Path::Kind::IsDialled) chosen.lane = lane_to(chosen.address);
   if (is_relayed) {

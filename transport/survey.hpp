@@ -22,7 +22,7 @@ struct SurveyOptions {
 struct Network {
   std::unique_ptr<Transport> transport;           ///< not connected yet
   std::vector<std::vector<std::byte>> addresses;  ///< by rank, for Transport::connect()
-  int connections = 1;                            ///< to the farthest peers
+  int connections = 1;                            ///< that the longest link needs, or as set
   bool relays = false;                            ///< other ranks talk through this one
   std::vector<std::string> notes, warnings;       ///< for the log
 };

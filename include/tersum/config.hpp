@@ -45,15 +45,16 @@ struct Config {
   std::string emulate;
   /// TERSUM_ENCRYPT: none | tls. Data between hosts; needs a secret
   std::string encrypt = "none";
-  /// TERSUM_CONNECTIONS: over TCP to each rank on another host; more fill a link with a long delay.
-  /// 0: by the delay and rate that the ranks measure when they join
+  /// TERSUM_CONNECTIONS: that carry data over TCP to each rank on another host. 0: enough for a
+  /// network that limits each flow, and for the delay that the ranks measure when they join
   int connections = 0;
   /// TERSUM_DEVICE_STAGING: auto | pinned | ucx. How GPU memory crosses hosts
   std::string device_staging = "auto";
   /// TERSUM_SPIN_US: how long the engine polls before it sleeps; -1: by cores per local rank
   std::chrono::microseconds spin{-1};
-  /// TERSUM_THREADS: threads for compression and reduction; 0: the engine's thread does it
-  int threads = 1;
+  /// TERSUM_THREADS: threads for compression and reduction, and from 2 on as many for sockets and
+  /// TLS; 0: the engine's thread does everything; -1: half of this rank's share of the cores
+  int threads = -1;
   /// TERSUM_TIMEOUT_MS: deadline of every operation
   std::chrono::milliseconds timeout{300'000};
   /// TERSUM_JOIN_TIMEOUT_MS: deadline until which all ranks must have joined
@@ -80,8 +81,8 @@ struct Config {
   /// TERSUM_SLICE_BYTES: buckets are cut into slices of about this size; 0: 1 MiB, and up to 4 MiB
   /// for large models on three ranks or more
   std::size_t slice_bytes = 0;
-  /// TERSUM_CREDIT_BYTES: bytes of slices in flight at once; 0: four slices, at least 8 MiB, for each
-  /// connection, and less on a slow link
+  /// TERSUM_CREDIT_BYTES: bytes of slices in flight at once; 0: four slices, at least 8 MiB, more
+  /// on a long link, and less on a slow one
   std::size_t credit_bytes = 0;
   /// TERSUM_DEVICE_SLICE_BYTES: slice_bytes when all gradients are on GPUs; 0: 32 MiB inside a
   /// host, 16 MiB between hosts

@@ -55,7 +55,7 @@ struct Farewell {
 struct EngineOptions {
   std::chrono::microseconds spin{0};
   int threads = 1;
-  int connections = 1;  ///< to each rank on another host
+  int connections = 1;  ///< that the longest link needs; what is in flight grows with them
   std::chrono::milliseconds timeout{300'000};
   std::chrono::milliseconds shutdown_timeout{10'000};
   std::chrono::milliseconds heartbeat_timeout{5'000};

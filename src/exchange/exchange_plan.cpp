@@ -191,9 +191,8 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
   const bool on_devices = std::ranges::all_of(gradients, &PlannedGradient::on_device);
   const bool has_credit =
       options.credit_bytes || (on_devices ? config.device_credit_bytes : config.credit_bytes) != 0;
-  // In a fifo nothing overtakes. Several connections need all their credit, to have a slice each.
-  if (!has_credit && hosts.hosts() > 1 && schedule.policy != scheduler::Policy::Fifo &&
-      config.connections <= 1)
+  // In a fifo nothing overtakes.
+  if (!has_credit && hosts.hosts() > 1 && schedule.policy != scheduler::Policy::Fifo)
     link_credit.emplace(schedule.credit_bytes, usual);
   description = "operator " + std::string(to_string(op)) + ", seed " + std::to_string(seed) + "\n" +
                 scheduler::describe(inputs, plan);

@@ -1,5 +1,6 @@
 #include "src/session/host.hpp"
 
+#include <sched.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -40,6 +41,20 @@ std::uint64_t room_in(const std::filesystem::path& group, bool is_second) {
   return *limit - std::min(*limit, used);
 }
 
+/// How many cores a file lists, as in "0-3,8". 0 if there is no such file.
+int cores_listed_in(const std::filesystem::path& file) {
+  std::ifstream in(file);
+  int count = 0;
+  for (std::string range; std::getline(in, range, ',');) {
+    std::istringstream words(range);
+    int first = 0;
+    int last = 0;
+    char dash = 0;
+    if (words >> first) count += words >> dash >> last ? last - first + 1 : 1;
+  }
+  return count;
+}
+
 }  // namespace
 
 std::string machine_id() {
@@ -69,6 +84,27 @@ int usable_cores(const std::filesystem::path& cgroup) {
   }
   if (quota <= 0 || period <= 0) return static_cast<int>(cores);
   return static_cast<int>(std::min(cores, std::max(1L, quota / period)));
+}
+
+int share_of_cores(int ranks, const std::filesystem::path& cgroup) {
+  int cores = usable_cores(cgroup);
+  for (const char* file : {"cpuset.cpus.effective", "cpuset/cpuset.effective_cpus"}) {
+    if (const int listed = cores_listed_in(cgroup / file); listed > 0) {
+      cores = std::min(cores, listed);
+    }
+  }
+  int share = cores / std::max(ranks, 1);
+  if (cpu_set_t bound; ::sched_getaffinity(0, sizeof(bound), &bound) == 0) {
+    share = std::min(share, CPU_COUNT(&bound));
+  }
+  return std::max(share, 1);
+}
+
+/// A single thread for sockets would only add its wake-ups to the engine's work.
+ThreadCounts thread_counts(int setting, int cores) {
+  constexpr int kMost = 8;  // so many fill 100 Gbit/s
+  const int count = setting >= 0 ? setting : std::clamp(cores / 2, 1, kMost);
+  return {count, count > 1 ? std::min(count, kMost) : 0};
 }
 
 std::uint64_t free_memory(const std::filesystem::path& cgroup, const std::filesystem::path& proc) {

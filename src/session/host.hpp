@@ -14,6 +14,18 @@ std::string machine_id();
 /// The machine's cores, or fewer if the control group of `cgroup` has a quota.
 int usable_cores(const std::filesystem::path& cgroup = "/sys/fs/cgroup");
 
+/// One rank's fair part of the cores, where `ranks` of them share this machine. It is no more than
+/// the process is bound to.
+int share_of_cores(int ranks, const std::filesystem::path& cgroup = "/sys/fs/cgroup");
+
+/// The threads of a rank beside its engine's.
+struct ThreadCounts {
+  int compression = 1;
+  int sockets = 0;  ///< 0: the engine's thread drives them
+};
+/// For TERSUM_THREADS=`setting`, in a rank that has so many cores.
+ThreadCounts thread_counts(int setting, int cores);
+
 /// Bytes that this process can still take: what the machine has available, or less under the limit
 /// of its control group or of one above that. Cached files count as free.
 std::uint64_t free_memory(const std::filesystem::path& cgroup = "/sys/fs/cgroup",

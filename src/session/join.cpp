@@ -147,6 +147,13 @@ JoinedJob join_job(Config& config, const Rendezvous& rendezvous) {
   for (const transport::Member& member : job.control->members()) {
     job.hosts.push_back(member.host_id);
   }
+  // Emulated hosts share the cores of one machine, and the launcher knows how many there are.
+  job.ranks_on_machine =
+      std::max(launch.local_size, static_cast<int>(std::ranges::count(job.hosts, host)));
+  const ThreadCounts threads = thread_counts(config.threads, share_of_cores(job.ranks_on_machine));
+  survey.router.threads = threads.sockets;
+  log.debug("threads beside the engine's: " + std::to_string(threads.compression) +
+            " for compression, " + std::to_string(threads.sockets) + " for sockets");
   job.network = transport::survey_network(*job.context, *job.control, launch.rank, survey);
   for (const std::string& note : job.network.notes) log.info(note);
   for (const std::string& warning : job.network.warnings) log.warn(warning);

@@ -26,6 +26,7 @@ struct JoinedJob {
   std::unique_ptr<transport::ControlPlane> control;
   transport::Network network;
   std::vector<std::string> hosts;  ///< ids, by rank
+  int ranks_on_machine = 1;        ///< that share this rank's cores
 };
 
 /// Blocks until all ranks have joined and found their ways to each other. `config` gets what was

@@ -38,7 +38,7 @@ EngineOptions engine_options(const Config& config, int local_size, std::vector<i
   options.hosts = std::move(hosts);
   options.spin = spin_time(config, local_size);
   options.connections = std::max(config.connections, 1);
-  options.threads = config.threads;
+  options.threads = thread_counts(config.threads, share_of_cores(local_size)).compression;
   options.timeout = config.timeout;
   options.shutdown_timeout = config.shutdown_timeout;
   options.heartbeat_timeout = config.heartbeat_timeout;
@@ -298,12 +298,7 @@ Communicator Communicator::connect(const Config& settings) try {
 
   auto trace = make_trace(config, launch.rank);
   JoinedJob job = join_job(config, rendezvous);
-  const auto& hosts = job.hosts;
-  // Emulated hosts share the cores of one machine, and the launcher knows how many there are.
-  const auto local_size = std::max(
-      launch.local_size,
-      static_cast<int>(std::ranges::count(hosts, hosts[static_cast<std::size_t>(launch.rank)])));
-  EngineOptions options = engine_options(config, local_size, number_hosts(hosts));
+  EngineOptions options = engine_options(config, job.ranks_on_machine, number_hosts(job.hosts));
   options.relays = job.network.relays;
   options.outer_address = job.control->outer_address();
   auto engine = std::make_unique<Engine>(

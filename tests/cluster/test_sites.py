@@ -89,6 +89,21 @@ def test_connections_follow_delay_and_rate(cluster, milliseconds, variables, is_
     assert one == other and is_right(int(one))
 
 
+def test_near_hosts_take_several_flows_at_one_port_and_get_the_bits_of_one(cluster):
+    nodes, digests = cluster.lan(2), set()
+    for node in nodes:
+        node.filter_input("tcp dport 7000 accept", "tcp dport 41000-41002 accept")
+    own = {"root": "10.9.0.1:7000", "TERSUM_PORT_RANGE": "41000-41002", "TERSUM_LOG": "info"}
+    for count, variables in (
+        ("1", {"TERSUM_CONNECTIONS": 1, "TERSUM_THREADS": 0}),
+        ("12", {"TERSUM_THREADS": 3}),
+    ):
+        output = all_is_well(start_job(nodes * 2, "rank.py", "digest", **own, **variables))
+        assert set(re.findall(r"connections: (\d+)", output)) == {count}
+        digests.update(re.findall(r"digest (\w+)", output))
+    assert len(digests) == 1
+
+
 def test_near_hosts_take_one_connection_and_share_the_rate_limit(cluster):
     limit = {"TERSUM_RATE_LIMIT": "80mbit", "TERSUM_LOG": "info"}
     job = start_job(cluster.lan(3), "rank.py", "timed:5", **limit)

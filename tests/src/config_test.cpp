@@ -157,12 +157,40 @@ TEST(UsableCores, FollowTheQuotaOfAContainer) {
   std::filesystem::remove_all(folder);
 }
 
+TEST(UsableCores, AreSharedByTheRanksOfAContainer) {
+  const auto folder =
+      std::filesystem::path(::testing::TempDir()) / ("tersum-cpuset-" + std::to_string(::getpid()));
+  std::filesystem::create_directories(folder);
+  const int all = share_of_cores(1, folder);
+  EXPECT_EQ(share_of_cores(100'000, folder), 1);
+  std::ofstream(folder / "cpuset.cpus.effective") << "4-5,9\n";
+  EXPECT_EQ(share_of_cores(1, folder), std::min(all, 3));
+  EXPECT_EQ(share_of_cores(2, folder), 1);
+  std::ofstream(folder / "cpuset.cpus.effective") << "7\n";
+  EXPECT_EQ(share_of_cores(1, folder), 1);
+  std::filesystem::remove_all(folder);
+}
+
+TEST(Threads, FollowTheCoresUnlessTheyAreSet) {
+  const auto counts = [](int setting, int cores) {
+    const ThreadCounts found = thread_counts(setting, cores);
+    return std::pair(found.compression, found.sockets);
+  };
+  EXPECT_EQ(counts(Config{}.threads, 1), std::pair(1, 0));
+  EXPECT_EQ(counts(Config{}.threads, 2), std::pair(1, 0));
+  EXPECT_EQ(counts(Config{}.threads, 12), std::pair(6, 6));
+  EXPECT_EQ(counts(Config{}.threads, 192), std::pair(8, 8));
+  EXPECT_EQ(counts(0, 192), std::pair(0, 0));
+  EXPECT_EQ(counts(1, 192), std::pair(1, 0));
+  EXPECT_EQ(counts(20, 2), std::pair(20, 8));
+}
+
 TEST(Config, NamesVariableValueAndRangeOfABadNumber) {
   EXPECT_EQ(error_of({{"TERSUM_THREADS", "257"}}),
-            "TERSUM_THREADS: \"257\" is not allowed; allowed: integer, 0 to 256");
-  for (const char* text : {"abc", "1.5", "1 ", " 1", "+1", "0x10", "99999999999999999999", "-1"}) {
+            "TERSUM_THREADS: \"257\" is not allowed; allowed: integer, -1 to 256");
+  for (const char* text : {"abc", "1.5", "1 ", " 1", "+1", "0x10", "99999999999999999999", "-2"}) {
     EXPECT_THAT(error_of({{"TERSUM_THREADS", text}}),
-                AllOf(StartsWith("TERSUM_THREADS: \""), HasSubstr(text), HasSubstr("0 to 256")));
+                AllOf(StartsWith("TERSUM_THREADS: \""), HasSubstr(text), HasSubstr("-1 to 256")));
   }
   EXPECT_THAT(error_of({{"TERSUM_TIMEOUT_MS", "0"}}), HasSubstr("milliseconds, 1 to 86400000"));
 }

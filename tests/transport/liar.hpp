@@ -46,14 +46,17 @@ class Liar {
 
   std::vector<std::byte> address() const { return transport_->address(); }
 
-  /// Connects to rank 0, which `progress` moves on.
-  void enter(const Transport& rank_0, const std::function<void()>& progress) {
+  /// Connects to rank 0, which `progress` moves on. say() uses the latest connection.
+  void enter(const Transport& rank_0, const std::function<void()>& progress,
+             std::uint16_t connection = 0) {
     const SocketAddress to = where(rank_0);
+    if (socket_) earlier_.push_back(std::move(socket_));
     socket_ = connect_to(to);
     Challenge challenge;
     read(&challenge, sizeof(challenge), progress);
     Hello hello;
     hello.rank = 1;
+    hello.connection = connection;
     hello.proof = prove(control::join_key(kSecret, {}), kHelloLabel, challenge, hello, own_, to);
     say(&hello, sizeof(hello));
     Welcome welcome;
@@ -77,6 +80,7 @@ class Liar {
   std::unique_ptr<Transport> transport_;  // only listens, and never answers
   SocketAddress own_;
   Descriptor socket_;
+  std::vector<Descriptor> earlier_;
 };
 
 }  // namespace tersum::transport::testing

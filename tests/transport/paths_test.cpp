@@ -47,6 +47,14 @@ TEST(Paths, GetAConnectionForEveryTwoMegabytesInFlight) {
   EXPECT_EQ(connections_for(1e30), kMostConnections);
 }
 
+TEST(Paths, ShareTheFlowsOfAHostAmongItsPairsOfRanks) {
+  EXPECT_EQ(connections_to_fill_link(1, 8), 1);
+  EXPECT_EQ(connections_to_fill_link(2, 1), 12);
+  EXPECT_EQ(connections_to_fill_link(2, 8), 4);
+  EXPECT_EQ(connections_to_fill_link(4, 4), 3);
+  EXPECT_EQ(connections_to_fill_link(64, 1), 1);
+}
+
 TEST(Probes, PassOverAnAddressWhereSomebodyElseAnswers) {
   boost::asio::io_context context;
   Descriptor listener = listen_in(kLoopback, {});
@@ -79,7 +87,7 @@ TEST(Relay, CarriesEncryptedMessagesAndShowsStrangersOut) {
   std::array<std::byte, 1000> heard{};
   EXPECT_EQ(::recv(stranger.get(), heard.data(), heard.size(), MSG_WAITALL), sizeof(Challenge));
 
-  const Path path{Path::Kind::Relayed, kLoopback, relay.port, 1, false, "relayed"};
+  const Path path{Path::Kind::Relayed, kLoopback, relay.port, 3, false, "relayed"};
   SocketOptions options;
   options.secret = kSecret;
   options.encrypt = true;

@@ -60,7 +60,7 @@ std::vector<std::byte> read_address(int descriptor) {
 /// By the name of a test's parameter.
 std::unique_ptr<Transport> make(const std::string& name) {
   if (name == "sockets") return make_socket_transport({});
-  if (name == "stripes") return make_transport({.transports = "tcp", .connections = 3});
+  if (name == "flows") return make_socket_transport({.connections = 3, .threads = 2});
   if (name == "router") return make_transport({.host = "here"});
   return make_ucx_transport({.transports = name.substr(name.find('_') + 1), .interface = {}});
 }
@@ -223,7 +223,7 @@ class PeerDeath : public ::testing::TestWithParam<std::string> {
   std::unique_ptr<Transport> transport_;
 };
 INSTANTIATE_TEST_SUITE_P(All, PeerDeath,
-                         ::testing::Values("sockets", "stripes", "router", "ucx_tcp", "ucx_shm",
+                         ::testing::Values("sockets", "flows", "router", "ucx_tcp", "ucx_shm",
                                            "ucx_auto"),
                          [](const auto& param) { return param.param; });
 

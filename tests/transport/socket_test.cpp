@@ -18,7 +18,6 @@
 #include "transport/router.hpp"
 #include "transport/sockets/page_pipe.hpp"
 #include "transport/sockets/send_queue.hpp"
-#include "transport/sockets/stripes.hpp"
 #include "transport/support.hpp"
 
 namespace tersum::transport::testing {
@@ -233,6 +232,7 @@ TEST(Sockets, NonsenseOfAPeerBreaksThatPeerOnly) {
   std::vector<FrameHeader> lies = {
       frame(static_cast<Kind>(99), 0, 0), frame(Kind::Message, 0, ~std::uint64_t{0}),
       frame(Kind::Piece, 0, 1000),        frame(Kind::Ask, 7, 0),
+      frame(Kind::Push, 0, 10'000),       frame(Kind::Acknowledge, 0, 0),
       frame(Kind::Release, ~0ull, 0),     frame(Kind::Message, 0, 0)};
   lies.back().magic = 1;
   for (const FrameHeader& lie : lies) {
@@ -398,59 +398,6 @@ TEST(Sockets, AJobOnOneHostListensOnLoopbackOnly) {
     }
   }
   EXPECT_THROW(make_socket_transport({.interface = "no_such_if0"}), Error);
-}
-
-/// Rank 0 has two stripes. Rank 1's are apart, so that they can end one by one.
-struct EndingStripes {
-  EndingStripes() {
-    std::vector<std::byte> theirs;
-    for (auto& stripe : apart) {
-      stripe = make_socket_transport({});
-      std::ranges::copy(stripe->address(), std::back_inserter(theirs));
-    }
-    const std::vector<std::byte> ours = joined->address();
-    joined->connect(0, {ours, theirs}, listener);
-    const std::size_t each = ours.size() / 2;
-    for (std::size_t s = 0; s < 2; ++s) {
-      const std::vector its(ours.data() + s * each, ours.data() + (s + 1) * each);
-      apart[s]->connect(1, {its, apart[s]->address()}, other);
-    }
-    apart[0]->close({});
-    for (std::size_t i = 0; i < receives.size(); ++i)  // some on each stripe
-      joined->post_receive(1, envelope(i).key, {}, receives[i]);
-  }
-  bool pump(const std::function<bool()>& done) {
-    const auto hang = std::chrono::steady_clock::now() + kHang;
-    while (!done() && std::chrono::steady_clock::now() < hang) {
-      joined->progress();
-      apart[1]->progress();
-    }
-    return done();
-  }
-  bool ends() {
-    return pump([&] { return std::ranges::all_of(receives, &TestRequest::done); });
-  }
-
-  TestListener listener, other;
-  std::array<TestRequest, 16> receives;
-  std::unique_ptr<Transport> joined = make_stripes({}, 2), apart[2];
-};
-
-TEST(Stripes, ARefusalOnOneIsNoFailureIfAGoodByeFollowsOnAnother) {
-  EndingStripes job;
-  ASSERT_TRUE(job.pump([&] { return !job.apart[1]->route(0).empty(); }));
-  job.apart[1]->close(std::chrono::seconds(5));
-  ASSERT_TRUE(job.ends());
-  EXPECT_TRUE(job.listener.failures.empty());
-  for (const TestRequest& receive : job.receives)
-    EXPECT_NE(receive.status.message().find("left"), std::string::npos);
-}
-
-TEST(Stripes, RefusalsWithoutAGoodByeAreOneFailure) {
-  EndingStripes job;
-  job.apart[1]->close({});
-  ASSERT_TRUE(job.ends());
-  EXPECT_EQ(job.listener.failures.size(), 1u);
 }
 
 TEST(Sockets, WorkOverIPv6) {

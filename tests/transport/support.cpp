@@ -53,6 +53,7 @@ std::vector<std::unique_ptr<Transport>> make_one_way(int ranks) {
       Path& path = options.paths.emplace_back();
       path.kind = peer < rank ? Path::Kind::DialsBoth : Path::Kind::IsDialled;
       path.address = boost::asio::ip::address_v4::loopback();
+      path.connections = rank + peer == 1 ? 1 : 2;
     }
     transports.push_back(make_socket_transport(options));
   }
@@ -88,8 +89,13 @@ std::vector<Factory> all_factories() {
       factory_of("sockets", [](int) { return make_socket_transport({}); }),
       factory_of("encrypted",
                  [](int) { return make_socket_transport({.secret = "s", .encrypt = true}); }),
-      factory_of("stripes",
+      factory_of("flows",
                  [](int) { return make_transport({.transports = "tcp", .connections = 3}); }),
+      factory_of("encrypted_flows_in_threads",
+                 [](int) {
+                   return make_socket_transport(
+                       {.secret = "s", .encrypt = true, .connections = 3, .threads = 2});
+                 }),
       {"one_way", make_one_way},
       factory_of("router", near_pairs),
       {"emulated_loopback", make_emulated},

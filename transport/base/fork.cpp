@@ -38,6 +38,9 @@ constexpr int kReadable = 1;  // UCS_EVENT_SET_EVREAD
 constexpr auto kLongestPause = std::chrono::milliseconds(200);
 
 struct State {
+  std::mutex busy_mutex;
+  std::set<std::mutex*> busy;  // NotDuringFork
+
   std::mutex sockets_mutex;
   std::set<int> sockets;  // NotForChildren
 
@@ -120,6 +123,18 @@ NotForChildren::~NotForChildren() {
   all.sockets.erase(descriptor_);
 }
 
+NotDuringFork::NotDuringFork(std::mutex& mutex) : mutex_(mutex) {
+  State& all = state();
+  const std::lock_guard lock(all.busy_mutex);
+  all.busy.insert(&mutex_);
+}
+
+NotDuringFork::~NotDuringFork() {
+  State& all = state();
+  const std::lock_guard lock(all.busy_mutex);
+  all.busy.erase(&mutex_);
+}
+
 UcxThreadInForks::UcxThreadInForks() {
   State& all = state();
   const std::lock_guard lock(all.ucx_mutex);
@@ -146,6 +161,8 @@ UcxThreadInForks::~UcxThreadInForks() {
 
 void before_fork() noexcept {
   State& all = state();
+  all.busy_mutex.lock();
+  for (std::mutex* const mutex : all.busy) mutex->lock();
   all.sockets_mutex.lock();
   all.ucx_mutex.lock();
   std::unique_lock lock(all.pause_mutex);
@@ -165,6 +182,8 @@ void after_fork_in_parent() noexcept {
   }
   all.ucx_mutex.unlock();
   all.sockets_mutex.unlock();
+  for (std::mutex* const mutex : all.busy) mutex->unlock();
+  all.busy_mutex.unlock();
 }
 
 void after_fork_in_child() noexcept {
@@ -185,6 +204,8 @@ void after_fork_in_child() noexcept {
   std::construct_at(&all.changed);
   all.ucx_mutex.unlock();
   all.sockets_mutex.unlock();
+  for (std::mutex* const mutex : all.busy) mutex->unlock();
+  all.busy_mutex.unlock();
 }
 
 }  // namespace tersum::transport

@@ -2,6 +2,8 @@
 // can make its own.
 #pragma once
 
+#include <mutex>
+
 namespace tersum::transport {
 
 /// Keeps a socket from the process's children, which would keep the connection open when the
@@ -16,6 +18,19 @@ class NotForChildren {
 
  private:
   const int descriptor_;
+};
+
+/// While it lives, fork() waits for this mutex. A thread holds it while it is inside a library
+/// whose locks the child may need.
+class NotDuringFork {
+ public:
+  explicit NotDuringFork(std::mutex& mutex);
+  ~NotDuringFork();
+  NotDuringFork(const NotDuringFork&) = delete;
+  NotDuringFork& operator=(const NotDuringFork&) = delete;
+
+ private:
+  std::mutex& mutex_;
 };
 
 /// While it lives, the thread in which UCX accepts connections is known, stands still while the

@@ -85,8 +85,7 @@ Descriptor listen_in(const std::optional<boost::asio::ip::address>& address,
   }
   if (ports.is_required) {
     throw Error(Code::System, what + "no port from " + std::to_string(ports.first) + " to " +
-                                  std::to_string(ports.last) +
-                                  " is free; widen TERSUM_PORT_RANGE, or lower TERSUM_CONNECTIONS");
+                                  std::to_string(ports.last) + " is free; widen TERSUM_PORT_RANGE");
   }
   Descriptor socket = try_listening({at, 0});
   if (!socket) throw Error(Code::System, what + std::strerror(errno));

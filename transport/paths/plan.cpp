@@ -33,4 +33,12 @@ int connections_for(double bytes_in_flight) {
       std::min<double>(std::ceil(bytes_in_flight / kBytesOfOne), kMostConnections));
 }
 
+int connections_to_fill_link(std::size_t hosts, std::size_t ranks_on_host) {
+  // AWS gives a flow 5 Gbit/s. A host has up to 100 or 200, and one with a single GPU up to 35.
+  constexpr std::size_t kOfAHost = 32, kOfAPair = 12;
+  if (hosts < 2) return 1;
+  const std::size_t pairs = (hosts - 1) * ranks_on_host;
+  return static_cast<int>(std::min((kOfAHost + pairs - 1) / pairs, kOfAPair));
+}
+
 }  // namespace tersum::transport

@@ -28,4 +28,9 @@ std::optional<HostPath> path_between(const Findings& findings, std::size_t from,
 /// buffers one connection keeps about 2 MB in flight.
 int connections_for(double bytes_in_flight);
 
+/// How many connections a pair of ranks needs where the network limits each of them, as clouds do.
+/// A host's ranks talk to their counterparts on all other hosts at once, and all these pairs share
+/// its link. So large jobs need one for each pair.
+int connections_to_fill_link(std::size_t hosts, std::size_t ranks_on_host);
+
 }  // namespace tersum::transport

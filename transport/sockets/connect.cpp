@@ -66,7 +66,8 @@ std::string socket_lane(const SocketOptions& options) {
 SocketTransport::SocketTransport(const SocketOptions& options, bool listens)
     : key_(control::join_key(options.secret, options.job)),
       encrypts_(options.encrypt),
-      is_stripe_(options.is_stripe),
+      connections_(options.connections),
+      threads_(static_cast<std::size_t>(std::max(options.threads, 0))),
       settings_(options.settings),
       paths_(options.paths),
       epoll_(::epoll_create1(EPOLL_CLOEXEC)) {
@@ -127,15 +128,21 @@ void SocketTransport::prepare(int socket) const {
   settings_.tcp.apply(socket);
 }
 
-/// A connection whose greeting is over becomes one of the peer's two.
-void SocketTransport::take_over(Peer& peer, Descriptor socket, bool speaks,
-                                const control::Digest& key) {
+/// A connection whose greeting is over becomes one of the peer's two main ones, or a flow.
+void SocketTransport::take_over(Peer& peer, std::uint16_t connection, Descriptor socket,
+                                bool speaks, const control::Digest& key) {
   if (speaks && peer.stage == Peer::Stage::Ended) return socket.hang_up();
+  std::unique_ptr<Encryption> encryption;
+  if (encrypts_)
+    encryption = std::make_unique<Encryption>(
+        speaks ? Encryption::Side::Connects : Encryption::Side::Accepts, key);
+  peer.wanted = true;  // so that it hears of our death, too
+  activate(peer);
+  if (connection > 0)
+    return adopt_flow(peer, connection - 1u, std::move(socket), speaks, std::move(encryption));
   Channel& channel = speaks ? peer.out : peer.in;
   channel.socket = std::move(socket);
-  if (encrypts_)
-    channel.encryption = std::make_unique<Encryption>(
-        speaks ? Encryption::Side::Connects : Encryption::Side::Accepts, key);
+  channel.encryption = std::move(encryption);
   if (speaks) {
     peer.queue.begin(channel.socket.get(), stays_on_this_host(channel.socket.get()), others_,
                      settings_.steering);
@@ -145,8 +152,6 @@ void SocketTransport::take_over(Peer& peer, Descriptor socket, bool speaks,
     peer.buffer.resize(sizeof(FrameHeader) + kLargestSmall + (16 << 10));
     channel.readable = true;
   }
-  peer.wanted = true;  // so that it hears of our death, too
-  activate(peer);
   if (!watch(channel, speaks ? kBothWays : EPOLLIN | EPOLLRDHUP))
     break_peer(peer, std::string("its connection cannot be watched: ") + std::strerror(errno));
 }
@@ -193,8 +198,8 @@ bool SocketTransport::turn_one_away() {
   return turned;
 }
 
-void SocketTransport::greet(Descriptor socket, Peer* relayed) {
-  if (strangers_.size() >= 2 * size() + kStrangersBeyondSize) {
+void SocketTransport::greet(Descriptor socket, Peer* relayed, std::uint16_t connection) {
+  if (strangers_.size() >= std::max(2 * size(), expected_) + kStrangersBeyondSize) {
     strangers_.front().done =
         true;  // a rank answers within a round trip: who waits longest is none
     (void)show_out();
@@ -202,6 +207,7 @@ void SocketTransport::greet(Descriptor socket, Peer* relayed) {
   Stranger& stranger = strangers_.emplace_back();
   stranger.channel.socket = std::move(socket);
   stranger.relayed = relayed;
+  stranger.connection = connection;
   stranger.nonce = control::random_nonce();
   Challenge challenge;
   challenge.nonce = stranger.nonce;
@@ -225,7 +231,8 @@ bool SocketTransport::show_out() {
     if (!stranger.done) continue;
     hang_up(stranger.channel);
     Peer* const peer = stranger.relayed;  // which goes to the relay again, too
-    if (peer != nullptr && peer->is_expected && peer->alive) call(*peer, false);
+    if (peer != nullptr && (peer->is_expected >> stranger.connection & 1) != 0 && peer->alive)
+      call(*peer, stranger.connection, false);
   }
   return std::erase_if(strangers_, [](const Stranger& stranger) { return stranger.done; }) > 0;
 }
@@ -242,7 +249,8 @@ control::Digest prove(control::ByteView key, std::string_view label, const Chall
                       const Hello& hello, const SocketAddress& from, const SocketAddress& to) {
   return control::hmac_sha256(
       key, {control::as_bytes(label), view_of(challenge.nonce), view_of(hello.nonce),
-            view_of(hello.rank), view_of(from.identity), view_of(to.identity)});
+            view_of(hello.rank), view_of(hello.connection), view_of(from.identity),
+            view_of(to.identity)});
 }
 
 /// A stranger that knows the secret and this very transport is the peer that it says it is.
@@ -251,7 +259,9 @@ void SocketTransport::admit(Stranger& stranger) {
   const bool listens = hello.magic == Hello::kListenerMagic;
   if ((hello.magic != Hello::kMagic && !listens) || hello.rank >= size()) return;
   Peer& peer = this->peer(static_cast<int>(hello.rank));
-  bool& is_expected = listens ? peer.calls_back : peer.is_expected;
+  if (hello.connection > peer.flows()) return;
+  std::uint32_t& awaited = listens ? peer.calls_back : peer.is_expected;
+  const std::uint32_t bit = 1u << hello.connection;
   Challenge challenge;
   challenge.nonce = stranger.nonce;
   const auto proof = [&](std::string_view label) {
@@ -259,14 +269,14 @@ void SocketTransport::admit(Stranger& stranger) {
   };
   if (!control::equal_in_constant_time(proof(listens ? kListenerLabel : kHelloLabel),
                                        hello.proof) ||
-      !is_expected)
+      (awaited & bit) == 0)
     return;
   Welcome welcome;
   welcome.verdict = peer.alive ? Welcome::Verdict::Open : Welcome::Verdict::GivenUp;
   welcome.proof = proof(peer.alive ? kOpenLabel : kGivenUpLabel);
   if (!write_small(stranger.channel.socket.get(), &welcome, sizeof(welcome)) || !peer.alive) return;
-  take_over(peer, unwatch(stranger.channel), listens, proof(kEncryptionLabel));
-  is_expected = false;
+  take_over(peer, hello.connection, unwatch(stranger.channel), listens, proof(kEncryptionLabel));
+  awaited &= ~bit;
   if (--expected_ == 0) close_port();
 }
 
@@ -291,7 +301,8 @@ bool SocketTransport::tick() {
   }
   for (Peer& peer : all<Peer>()) {
     if (!peer.alive || peer.broken) continue;
-    if (peer.stage == Peer::Stage::Ended) {
+    if (peer.spread) judge_flows(peer);
+    if (peer.stage == Peer::Stage::Ended && !peer.left) {
       if (now - peer.doubted > kDoubt) {
         break_peer(peer, peer.doubt);
       } else {

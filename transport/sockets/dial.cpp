@@ -30,13 +30,16 @@ bool may_pass(int error) {
 void SocketTransport::open(Peer& peer) {
   peer.stage = Peer::Stage::Connecting;
   if (peer.path.kind == Path::Kind::IsDialled) return;
-  call(peer, true);
-  if (peer.path.kind != Path::Kind::Direct) call(peer, false);
+  for (std::uint16_t connection = 0; connection <= peer.flows(); ++connection) {
+    call(peer, connection, true);
+    if (peer.path.kind != Path::Kind::Direct) call(peer, connection, false);
+  }
 }
 
-void SocketTransport::call(Peer& peer, bool speaks) {
+void SocketTransport::call(Peer& peer, std::uint16_t connection, bool speaks) {
   Call& made = calls_.emplace_back();
   made.peer = &peer;
+  made.connection = connection;
   made.speaks = speaks;
   dial(made);
 }
@@ -79,6 +82,7 @@ void SocketTransport::call_failed(Call& call, int error) {
 void SocketTransport::end_call(Call& call, const std::string& why) {
   hang_up(call.channel);
   call.stage = Call::Stage::Done;
+  if (call.connection > 0) return doubt_flows(*call.peer, why);
   if (call.peer->stage != Peer::Stage::Ended) lose_voice(*call.peer, why);
 }
 
@@ -150,10 +154,12 @@ void SocketTransport::answer_challenge(Call& call) {
   }
   const SocketAddress& other = call.peer->address;
   Hello& hello = call.hello;
-  hello.rank = static_cast<std::uint32_t>(rank());
+  hello.rank = static_cast<std::uint16_t>(rank());
+  hello.connection = call.connection;
   hello.magic = call.speaks ? Hello::kMagic : Hello::kListenerMagic;
   if (call.at_relay) {
-    hello.nonce = call.speaks ? relay_token(own_, other) : relay_token(other, own_);
+    hello.nonce = call.speaks ? relay_token(own_, other, call.connection)
+                              : relay_token(other, own_, call.connection);
     hello.proof = prove_to_relay(key_, call.challenge, hello);
   } else {
     hello.nonce = control::random_nonce();
@@ -169,7 +175,7 @@ void SocketTransport::hear_welcome(Call& call) {
   if (call.at_relay) {  // The peer is at the other end now. Who will listen greets who will speak.
     call.at_relay = false;
     call.stage = call.speaks ? Call::Stage::Greeted : Call::Stage::Done;
-    if (!call.speaks) greet(unwatch(call.channel), &peer);
+    if (!call.speaks) greet(unwatch(call.channel), &peer, call.connection);
     return;
   }
   const bool is_open = call.welcome.verdict == Welcome::Verdict::Open;
@@ -180,7 +186,7 @@ void SocketTransport::hear_welcome(Call& call) {
   }
   if (!is_open) return end_call(call, "it has given this rank up");
   call.stage = Call::Stage::Done;
-  take_over(peer, unwatch(call.channel), call.speaks,
+  take_over(peer, call.connection, unwatch(call.channel), call.speaks,
             prove(key_, kEncryptionLabel, call.challenge, call.hello, own_, peer.address));
 }
 

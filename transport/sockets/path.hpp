@@ -1,6 +1,7 @@
 // How this rank gets connections with one peer.
 #pragma once
 
+#include <cstddef>
 #include <cstdint>
 #include <string>
 
@@ -19,9 +20,10 @@ struct Path {
   Kind kind = Kind::Direct;
   boost::asio::ip::address address;  ///< of the peer or the relay; unused if Kind::IsDialled
   std::uint16_t relay_port = 0;
-  int connections = 1;   ///< the same at both ends
+  int connections = 1;   ///< that carry data, the same at both ends; several are flows (wire.hpp)
   bool is_rdma = false;  ///< UCX carries the messages, and no socket is needed
   std::string lane;      ///< for people: "tcp/eth0 through rank 0"
+  std::size_t bytes_in_flight = 0;  ///< that a long link needs from the start
 };
 
 }  // namespace tersum::transport

@@ -29,13 +29,25 @@ void SocketTransport::hear_end(Peer& peer) {
   }
 }
 
+/// What the peer has sent over flows may still be on its way.
+void SocketTransport::hear_goodbye(Peer& peer) {
+  peer.left = true;
+  if (!peer.spread) return break_peer(peer, "it has left the job");
+  hang_up(peer.in);
+  hang_up(peer.out);
+  peer.in.readable = false;
+  peer.begin = peer.end;
+  peer.stage = Peer::Stage::Ended;
+  peer.spread->doubted = Clock::now();
+  judge_flows(peer);
+}
+
 /// This rank cannot speak to the peer any more. Whether that is a failure is for the peer to say,
-/// if it still can: it may have left in good order, and its good-bye be on its way, here or on
-/// another stripe.
+/// if it still can: it may have left in good order, and its good-bye be on its way.
 void SocketTransport::lose_voice(Peer& peer, const std::string& why) {
   peer.stage = Peer::Stage::Ended;
   hang_up(peer.out);
-  if (!peer.in.socket && !is_stripe_) return break_peer(peer, why);
+  if (!peer.in.socket) return break_peer(peer, why);
   peer.doubt = why;
   peer.doubted = Clock::now();
   peer.in.readable = static_cast<bool>(peer.in.socket);
@@ -49,6 +61,7 @@ void SocketTransport::part(int rank, const Status& cause, bool /*tell*/) {
   end_transfers(from, cause);
   from.frames.clear();
   drop_calls(from);
+  if (from.spread) close_flows(from);
   hang_up(from.in);
   hang_up(from.out);
   from.stage = Peer::Stage::Ended;
@@ -67,6 +80,7 @@ void SocketTransport::end_loans(Peer& peer) {
 /// Ends all requests that are under way with a peer.
 void SocketTransport::end_transfers(Peer& peer, const Status& cause) {
   end_loans(peer);
+  if (peer.spread) end_spreading(peer);
   peer.loans.clear();
   peer.transfers.clear();
   peer.offers.clear();
@@ -84,6 +98,7 @@ bool SocketTransport::busy() const {
   return std::ranges::any_of(all<Peer>(), [](const Peer& peer) {
     return peer.alive && peer.stage != Peer::Stage::Ended &&
            !(peer.frames.empty() && peer.sends.empty() && peer.asked.empty() &&
+             !(peer.spread && peer.spread->owes_acknowledgement) &&
              !(peer.out.encryption && peer.out.encryption->unsent()));
   });
 }
@@ -113,6 +128,8 @@ void SocketTransport::shut() noexcept {
   listening_.socket.close();
   strangers_.clear();
   calls_.clear();
+  flows_.reset();
+  flow_bell_.readable = false;
 }
 
 }  // namespace tersum::transport

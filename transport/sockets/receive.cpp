@@ -23,7 +23,7 @@ std::byte* bin(std::size_t& bytes) {
 
 bool plausible(const FrameHeader& header) {
   return header.magic == FrameHeader::kMagic && header.version == FrameHeader::kVersion &&
-         header.reserved == 0 && header.kind <= FrameHeader::Kind::Seal &&
+         header.reserved == 0 && header.kind <= FrameHeader::Kind::Acknowledge &&
          !(header.kind == FrameHeader::Kind::Message && header.bytes > kLargestSmall);
 }
 
@@ -162,16 +162,23 @@ bool SocketTransport::handle(Peer& peer, const FrameHeader& header, const std::b
     case Kind::Message:
     case Kind::Offer:
       if (header.number < peer.next_heard) return false;
+      if (header.kind == Kind::Offer && peer.spread && header.bytes <= kLargestSmall) return false;
       peer.next_heard = header.number + 1;
       arrive(peer, header, header.kind == Kind::Message ? bytes : nullptr);
       return true;
+    case Kind::Push:
+      if (!peer.spread || header.number < peer.next_heard) return false;
+      peer.next_heard = header.number + 1;
+      return hear_push(peer, header);
+    case Kind::Acknowledge:
+      return peer.spread && hear_acknowledgement(peer, header);
     case Kind::Withdraw:
       forget_offer(peer, header.number);
       return true;
     case Kind::Piece:
     case Kind::LentPiece: {
       const auto asked = peer.asked.find(header.number);
-      if (asked == peer.asked.end() || header.bytes == 0 ||
+      if (peer.spread || asked == peer.asked.end() || header.bytes == 0 ||
           header.bytes > asked->second->bytes - asked->second->received) {
         return false;
       }
@@ -192,8 +199,7 @@ bool SocketTransport::handle(Peer& peer, const FrameHeader& header, const std::b
       return true;
     }
     case Kind::Goodbye:
-      peer.left = true;
-      break_peer(peer, "it has left the job");
+      hear_goodbye(peer);
       return true;
   }
   return false;
@@ -203,7 +209,7 @@ bool SocketTransport::handle(Peer& peer, const FrameHeader& header, const std::b
 void SocketTransport::arrive(Peer& peer, const FrameHeader& header, const std::byte* bytes) {
   const Envelope& envelope = header.envelope;
   if (!is_wanted(peer, envelope, header.bytes)) {
-    if (bytes == nullptr && peer.alive) say(peer, Kind::Release, header.number);
+    if (bytes == nullptr && peer.alive) answer(peer, Kind::Release, header.number);
     return;
   }
   const Matcher::Match match = matcher_.match(peer.rank, envelope.key);
@@ -218,6 +224,7 @@ void SocketTransport::arrive(Peer& peer, const FrameHeader& header, const std::b
   kept.number = header.number;
   kept.whole = bytes != nullptr;
   if (kept.whole) kept.copy.assign(bytes, bytes + header.bytes);
+  if (Pushed* const pushed = pushed_of(peer, header.number)) pushed->kept = &kept;
   matcher_.keep(kept);
 }
 
@@ -226,11 +233,12 @@ void SocketTransport::ask(Peer& peer, std::uint64_t number, const Key& key, std:
                           Buffer buffer, Request& request) {
   if (bytes > buffer.bytes) {
     completions_.push(request, too_long(peer.rank, key, bytes, buffer.bytes), 0);
-    return say(peer, Kind::Release, number);
+    return answer(peer, Kind::Release, number);
   }
   Incoming& incoming = incoming_.take();
   incoming.kind = Operation::Kind::Receive;
   incoming.request = &request;
+  incoming.peer = peer.rank;
   incoming.key = key;
   incoming.buffer = buffer;
   incoming.bytes = bytes;
@@ -239,7 +247,19 @@ void SocketTransport::ask(Peer& peer, std::uint64_t number, const Key& key, std:
   incoming.number = number;
   RequestAccess::data(request) = static_cast<Operation*>(&incoming);
   peer.asked.emplace(number, &incoming);
-  say(peer, Kind::Ask, number);
+  if (peer.spread && bytes > kLargestSmall) {
+    flows_->expect(peer.rank, number, {static_cast<std::byte*>(buffer.data), bytes});
+  }
+  answer(peer, Kind::Ask, number);
+}
+
+/// Asks for a message, or releases it. One that is pushed comes anyway.
+void SocketTransport::answer(Peer& peer, Kind kind, std::uint64_t number) {
+  if (Pushed* const pushed = pushed_of(peer, number)) {
+    pushed->kept = nullptr;
+  } else {
+    say(peer, kind, number);
+  }
 }
 
 bool SocketTransport::take(Arrival& arrival, Buffer buffer, Request& request) {
@@ -256,7 +276,7 @@ bool SocketTransport::take(Arrival& arrival, Buffer buffer, Request& request) {
 void SocketTransport::release(Arrival& arrival) {
   auto& kept = static_cast<Kept&>(arrival);
   Peer& from = peer(kept.peer);
-  if (!kept.whole && from.alive) say(from, Kind::Release, kept.number);
+  if (!kept.whole && from.alive) answer(from, Kind::Release, kept.number);
   kept_.give(kept);
 }
 
@@ -269,8 +289,10 @@ void SocketTransport::forget_offer(Peer& peer, std::uint64_t number) {
                static_cast<const Kept&>(arrival).number == number;
       },
       [&](Arrival& arrival) { kept_.give(static_cast<Kept&>(arrival)); });
+  if (peer.spread) peer.spread->pushed.erase(number);
   const auto asked = peer.asked.find(number);
   if (asked == peer.asked.end()) return;
+  take_buffer_back(peer, number);
   Incoming& incoming = *asked->second;
   Request* request = std::exchange(incoming.request, nullptr);
   const Buffer buffer = incoming.buffer;

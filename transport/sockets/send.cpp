@@ -135,7 +135,7 @@ void SocketTransport::write(Peer& peer) {
     }
     const auto bytes = static_cast<std::size_t>(n);
     turn += bytes;
-    peer.allowed -= std::min(peer.allowed, bytes);
+    peer.pace.allowed -= std::min(peer.pace.allowed, bytes);
     peer.queue.count(peer.out.socket.get(), bytes, sent_);
     written(peer, bytes);
   }
@@ -144,23 +144,27 @@ void SocketTransport::write(Peer& peer) {
 /// Cuts the batch to what the rate limit lets go now. False: the peer has to wait for its turn.
 bool SocketTransport::fit_to_rate(Peer& peer, Batch& batch) {
   if (batch.bytes == 0) return true;  // TLS has something left to say
-  RateLimit& limit = *settings_.rate_limit;
-  if (peer.allowed == 0) {
-    peer.allowed = std::min(batch.bytes, limit.turn_bytes());
-    peer.allowed_at = limit.reserve(peer.allowed);
-  }
-  peer.is_paced = Clock::now() < peer.allowed_at;
-  if (peer.is_paced) {
-    wake_at(peer.allowed_at);
-    return false;
-  }
-  std::size_t left = batch.bytes = std::min(batch.bytes, peer.allowed);
+  if (!take_turn(peer.pace, batch.bytes)) return false;
+  std::size_t left = batch.bytes;
   for (batch.count = 0; left > 0; ++batch.count) {
     std::size_t& length = batch.parts[batch.count].iov_len;
     left -= length = std::min(length, left);
   }
   batch.more = false;
   return true;
+}
+
+/// Lowers `bytes` to what the rate limit lets go now. False: the sender has to wait for its turn.
+bool SocketTransport::take_turn(Pace& pace, std::size_t& bytes) {
+  RateLimit& limit = *settings_.rate_limit;
+  if (pace.allowed == 0) {
+    pace.allowed = std::min(bytes, limit.turn_bytes());
+    pace.allowed_at = limit.reserve(pace.allowed);
+  }
+  pace.is_waiting = Clock::now() < pace.allowed_at;
+  if (pace.is_waiting) wake_at(pace.allowed_at);
+  bytes = std::min(bytes, pace.allowed);
+  return !pace.is_waiting;
 }
 
 void SocketTransport::wake_at(Clock::time_point when) {
@@ -176,7 +180,8 @@ bool SocketTransport::resume_paced() {
   pacer_.readable = false;
   pacer_at_ = Clock::time_point::max();
   for (Peer& peer : all<Peer>()) {
-    if (std::exchange(peer.is_paced, false)) activate(peer);
+    if (std::exchange(peer.pace.is_waiting, false)) activate(peer);
+    if (peer.spread && std::exchange(peer.spread->pace.is_waiting, false)) activate(peer);
   }
   return true;
 }
@@ -206,8 +211,9 @@ void SocketTransport::written(Peer& peer, std::size_t bytes) {
 void SocketTransport::start_transfer(Peer& peer, std::uint64_t number) {
   const auto offer = peer.offers.find(number);
   if (offer == peer.offers.end()) return;
-  peer.transfers.push_back(offer->second);
-  peer.offers.erase(offer);
+  Outgoing& sent = *peer.offers.extract(offer).mapped();
+  if (peer.spread) return start_spreading(peer, sent);
+  peer.transfers.push_back(&sent);
   activate(peer);
 }
 
@@ -242,7 +248,10 @@ void SocketTransport::withdraw(Outgoing& sent, const Status& cause) {
   const auto frame = std::find_if(untouched, to.frames.end(), [&](const Frame& queued) {
     return queued.of == &sent && queued.header.kind == Kind::Message;
   });
-  if (frame == to.frames.end()) return;
+  if (frame == to.frames.end()) {
+    if (to.spread) stop_spreading(to, sent, cause);
+    return;
+  }
   to.frames.erase(frame);
   land(sent, cause);
 }

@@ -2,6 +2,7 @@
 
 #include <sys/epoll.h>
 
+#include <bit>
 #include <cstring>
 #include <utility>
 
@@ -32,8 +33,8 @@ std::unique_ptr<Transport> make_socket_transport(const SocketOptions& options, S
 void SocketTransport::connect_by(SocketPair sockets, Listener& listener) {
   connect(0, {{}, {}}, listener);
   others_ = 1;
-  take_over(peer(1), std::move(sockets.in), false, sockets.in_key);
-  take_over(peer(1), std::move(sockets.out), true, sockets.out_key);
+  take_over(peer(1), 0, std::move(sockets.in), false, sockets.in_key);
+  take_over(peer(1), 0, std::move(sockets.out), true, sockets.out_key);
 }
 
 SocketTransport::~SocketTransport() {
@@ -53,14 +54,18 @@ BasicTransport::Peers SocketTransport::meet(int rank,
     if (!is_valid && !address.empty()) refuse_address(static_cast<int>(peers.size()), address);
     peer->in.peer = peer->out.peer = peer.get();
     peer->path.address = ip_of(at);
+    peer->path.connections = connections_;
     if (peers.size() < paths_.size()) peer->path = paths_[peers.size()];
     if (is_valid && std::ssize(peers) != rank) {
       const Path::Kind kind = peer->path.kind;
-      peer->is_expected = kind != Path::Kind::DialsBoth;
-      peer->calls_back = kind == Path::Kind::IsDialled;
+      if (peer->path.connections > 1) prepare_flows(*peer);
+      const std::uint32_t all = (2u << peer->flows()) - 1;
+      peer->is_expected = kind != Path::Kind::DialsBoth ? all : 0;
+      peer->calls_back = kind == Path::Kind::IsDialled ? all : 0;
       // A peer that cannot connect cannot ask for a connection either: it gets one now.
       peer->wanted = kind == Path::Kind::DialsBoth || kind == Path::Kind::Relayed;
-      expected_ += (peer->is_expected ? 1u : 0u) + (peer->calls_back ? 1u : 0u);
+      expected_ += static_cast<std::size_t>(std::popcount(peer->is_expected) +
+                                            std::popcount(peer->calls_back));
       ++others_;
     }
     peers.push_back(std::move(peer));
@@ -81,7 +86,10 @@ std::string SocketTransport::route(int rank) {
 
 LinkSpeed SocketTransport::speed(int rank) {
   const Peer& to = peer(rank);
-  return to.stage == Peer::Stage::Open ? speed_of(to.out.socket.get()) : LinkSpeed();
+  if (to.stage != Peer::Stage::Open) return {};
+  LinkSpeed found = speed_of(to.out.socket.get());
+  if (to.spread) found.bytes_per_second = to.spread->balance.bytes_per_second();
+  return found;
 }
 
 void SocketTransport::send(int rank, const Envelope& envelope, ConstBuffer buffer,
@@ -96,11 +104,16 @@ void SocketTransport::send(int rank, const Envelope& envelope, ConstBuffer buffe
   sent.bytes = buffer.bytes;
   sent.cut = 0;
   sent.lent = false;
+  sent.on_flows = 0;
   sent.end = Status::ok();
   sent.position = to.sends.size();
   to.sends.push_back(&sent);
   RequestAccess::data(request) = static_cast<Operation*>(&sent);
   if (buffer.bytes <= kLargestSmall) {
+    if (buffer.bytes > kLargestUnspread && to.spread && to.spread->unopened == 0) {
+      say(to, Kind::Push, sent.number, buffer.bytes, envelope);
+      return start_spreading(to, sent);
+    }
     return say(to, Kind::Message, sent.number, buffer.bytes, envelope, &sent);
   }
   to.offers.emplace(sent.number, &sent);
@@ -119,6 +132,7 @@ void SocketTransport::withdraw(Operation& operation, const Status& cause) {
   }
   // What still arrives of it is thrown away.
   auto& incoming = static_cast<Incoming&>(operation);
+  take_buffer_back(peer(incoming.peer), incoming.number);
   completions_.push(*std::exchange(incoming.request, nullptr), cause, 0);
   incoming.buffer = {};
 }
@@ -140,7 +154,7 @@ bool SocketTransport::look() {
     channel.ending |= (news & (EPOLLRDHUP | EPOLLHUP | EPOLLERR)) != 0;
     if (channel.peer != nullptr) {
       activate(*channel.peer);
-    } else {
+    } else if (&channel != &flow_bell_) {
       strangers_stir_ = true;
     }
   }
@@ -152,6 +166,7 @@ bool SocketTransport::move_on() {
   if (strangers_stir_) any |= move_calls() | accept() | hear_strangers();
   if (pacer_.readable) any |= resume_paced();
   any |= progress_self();
+  if (flow_bell_.readable) any |= move_flows();
   if (!active_.empty()) {
     std::vector<Peer*> active;
     active.swap(active_);
@@ -159,6 +174,10 @@ bool SocketTransport::move_on() {
       peer->waiting = false;
       if (peer->alive) serve(*peer);
     }
+    any = true;
+  }
+  if (flows_ && !flows_->is_idle()) {
+    move_flows();
     any = true;
   }
   if (timer_.readable) any |= tick();
@@ -177,16 +196,21 @@ void SocketTransport::serve(Peer& peer) {
     return;
   }
   if (peer.out.readable) hear_end(peer);
+  if (peer.stage == Stage::Open && peer.spread) {
+    acknowledge(peer);
+    feed_flows(peer);
+  }
   if (peer.stage == Stage::Open && peer.out.writable) write(peer);
   if (peer.stage == Stage::Open)
     peer.queue.stream(peer.out.socket.get(), peer.has_piece || !peer.transfers.empty());
-  const bool speaks =
-      peer.stage == Stage::Open && peer.out.writable && !peer.is_paced && has_more_to_say(peer);
+  const bool speaks = peer.stage == Stage::Open && peer.out.writable && !peer.pace.is_waiting &&
+                      has_more_to_say(peer);
   if (speaks || peer.in.readable) activate(peer);
 }
 
 bool SocketTransport::arm() {
-  return settled() && active_.empty() && !strangers_stir_ && !look();
+  const bool flows_rest = !flows_ || (!flow_bell_.readable && flows_->is_idle());
+  return settled() && active_.empty() && !strangers_stir_ && flows_rest && !look();
 }
 
 }  // namespace tersum::transport

@@ -31,11 +31,12 @@ struct SocketOptions {
   std::string secret = {};  ///< the job's; who connects has to know it
   std::string job = {};     ///< stands in for an empty secret, against mix-ups
   bool encrypt = false;     ///< connections; needs a secret
-  bool is_stripe = false;   ///< a peer's good-bye may come by another transport (stripes.hpp)
   SocketSettings settings = {};
   /// By rank. With them, and without an interface, it listens at all addresses of this host. Empty:
   /// all ranks reach each other at the addresses that they have chosen.
   std::vector<Path> paths = {};
+  int connections = 1;  ///< Path::connections of all peers, if there are no paths
+  int threads = 0;      ///< that move the bytes of flows; 0: progress() does
 };
 
 /// Listens on a free port. Throws Error: System (no port, no route to rank 0), InvalidArgument (no

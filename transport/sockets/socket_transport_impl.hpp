@@ -1,6 +1,7 @@
 // The class behind make_socket_transport(). socket_transport.cpp: the interface and progress;
 // dial.cpp: connections that it opens; connect.cpp: those that it accepts; send.cpp: what this rank says;
-// receive.cpp: what it hears; peer.cpp: failures, and the end.
+// receive.cpp: what it hears; spread.cpp: messages on several flows;
+// peer.cpp: failures, and the end.
 #pragma once
 
 #include <deque>
@@ -15,6 +16,8 @@
 #include "transport/base/descriptor.hpp"
 #include "transport/base/fork.hpp"
 #include "transport/sockets/encryption.hpp"
+#include "transport/sockets/flow_balance.hpp"
+#include "transport/sockets/flow_pool.hpp"
 #include "transport/sockets/page_pipe.hpp"
 #include "transport/sockets/send_queue.hpp"
 #include "transport/sockets/socket_transport.hpp"
@@ -65,10 +68,12 @@ class SocketTransport final : public BasicTransport {
     std::size_t cut = 0;  ///< so many bytes have gone into pieces
     std::size_t position = 0;
     bool lent = false;
-    Status end;  ///< lent: how it ends when it is released
+    std::size_t on_flows = 0;  ///< pieces that still need its bytes
+    Status end;                ///< how it ends when it is released, or with the last of these
   };
   /// A large message that was asked for.
   struct Incoming : Operation {
+    int peer = -1;
     Key key;
     Buffer buffer;  ///< of `request`; without one the bytes are thrown away
     std::size_t bytes = 0;
@@ -86,12 +91,65 @@ class SocketTransport final : public BasicTransport {
     const std::byte* data = nullptr;  ///< the bytes that follow it
     Outgoing* of = nullptr;           ///< whose bytes they are
   };
+  /// What the rate limit allows one sender.
+  struct Pace {
+    std::size_t allowed = 0;  ///< bytes, from `allowed_at` on
+    Clock::time_point allowed_at{};
+    bool is_waiting = false;  ///< for that time
+  };
+  /// A piece that a flow has got, until it is both written and acknowledged.
+  struct SentPiece {
+    Outgoing* of = nullptr;  ///< null when its bytes are no longer needed
+    std::size_t bytes = 0;
+    Clock::time_point time{};
+    bool is_lent = false;
+  };
+  struct Outflow {
+    Flow* flow = nullptr;
+    std::deque<SentPiece> pieces;
+    std::size_t written = 0, acknowledged = 0;  ///< so many of the first pieces
+  };
+  /// A pushed message, from its first piece or its announcement until both it and all pieces are
+  /// here.
+  struct Pushed {
+    std::vector<std::byte> bytes;
+    std::size_t received = 0;
+    bool is_announced = false;
+    Kept* kept = nullptr;  ///< while it waits for a receive
+  };
+  /// What belongs to a peer with flows.
+  struct Spread {
+    Spread(std::size_t flows, std::size_t window)
+        : balance(flows, window), out(flows), in(flows), unopened(flows) {}
+
+    FlowBalance balance;
+    std::vector<Outflow> out;
+    std::vector<Flow*> in;
+    std::size_t unopened;     ///< of `out`; nothing is spread before all are open
+    std::size_t unended = 0;  ///< of the open ones, in both directions
+    std::deque<Outgoing*> pushes, transfers;
+    std::size_t waiting = 0;  ///< their bytes that no flow has got
+    Pace pace;
+    bool is_sending = false;  ///< it has bytes waiting or in flight
+    bool is_silent = false;   ///< all sends have been ended
+    std::unordered_map<std::uint64_t, Pushed> pushed;
+    PieceCounts arrived{};
+    bool owes_acknowledgement = false;
+    std::string doubt;  ///< why the first flow has ended
+    Clock::time_point doubted{};
+  };
   struct Peer : BasicTransport::Peer {
     SocketAddress address;
     Path path;
     bool waiting = false;      // in active_
-    bool is_expected = false;  // at the port, to speak
-    bool calls_back = false;   // it is expected there, to listen
+    // These have a bit for each Hello::connection.
+    std::uint32_t is_expected = 0;   // at the port, to speak
+    std::uint32_t calls_back = 0;    // it is expected there, to listen
+    std::unique_ptr<Spread> spread;  // null: the main connections carry everything
+
+    std::uint16_t flows() const noexcept {
+      return static_cast<std::uint16_t>(spread ? spread->out.size() : 0);
+    }
 
     // What it says.
     Channel in;
@@ -111,9 +169,7 @@ class SocketTransport final : public BasicTransport {
     SendQueue queue;
     Stage stage = Stage::None;
     bool wanted = false;  // a connection is
-    std::size_t allowed = 0;  // bytes, by the rate limit, from `allowed_at` on
-    Clock::time_point allowed_at{};
-    bool is_paced = false;  // it waits for that time
+    Pace pace;
     std::uint64_t next_said = 0;
     std::deque<Frame> frames;
     std::size_t written = 0;  // of the first frame
@@ -135,12 +191,14 @@ class SocketTransport final : public BasicTransport {
     Clock::time_point since = Clock::now();
     bool done = false;
     Peer* relayed = nullptr;  ///< whom a relay has put at the other end
+    std::uint16_t connection = 0;  ///< of that peer
   };
   /// A connection that this rank opens, until the greeting is over.
   struct Call {
     enum class Stage { Resting, Connecting, Greeted, Answered, Done };
     Channel channel;
     Peer* peer = nullptr;
+    std::uint16_t connection = 0;  ///< see Hello
     bool speaks = true;     ///< this rank will, there
     bool at_relay = false;  ///< the greeting is that of the relay
     Stage stage = Stage::Resting;
@@ -167,11 +225,12 @@ class SocketTransport final : public BasicTransport {
   void hang_up(Channel& channel);
   Descriptor unwatch(Channel& channel);
   void prepare(int socket) const;
-  void take_over(Peer& peer, Descriptor socket, bool speaks, const control::Digest& key);
+  void take_over(Peer& peer, std::uint16_t connection, Descriptor socket, bool speaks,
+                 const control::Digest& key);
   bool accept();
   void close_port();
   bool turn_one_away();
-  void greet(Descriptor socket, Peer* relayed = nullptr);
+  void greet(Descriptor socket, Peer* relayed = nullptr, std::uint16_t connection = 0);
   bool hear_strangers();
   void hear(Stranger& stranger);
   bool show_out();
@@ -181,7 +240,7 @@ class SocketTransport final : public BasicTransport {
 
   // dial.cpp
   void open(Peer& peer);
-  void call(Peer& peer, bool speaks);
+  void call(Peer& peer, std::uint16_t connection, bool speaks);
   void dial(Call& call);
   void call_failed(Call& call, int error);
   void end_call(Call& call, const std::string& why);
@@ -200,6 +259,7 @@ class SocketTransport final : public BasicTransport {
   ssize_t write(Peer& peer, Batch& batch);
   void write(Peer& peer);
   bool fit_to_rate(Peer& peer, Batch& batch);
+  bool take_turn(Pace& pace, std::size_t& bytes);
   void wake_at(Clock::time_point when);
   bool resume_paced();
   static bool has_more_to_say(const Peer& peer);
@@ -221,10 +281,36 @@ class SocketTransport final : public BasicTransport {
            Request& request);
   bool take(Arrival& kept, Buffer buffer, Request& request) override;
   void release(Arrival& kept) override;
+  void answer(Peer& peer, Kind kind, std::uint64_t number);
   void forget_offer(Peer& peer, std::uint64_t number);
+
+  // spread.cpp
+  void prepare_flows(Peer& peer);
+  void adopt_flow(Peer& peer, std::size_t index, Descriptor socket, bool speaks,
+                  std::unique_ptr<Encryption> encryption);
+  void start_spreading(Peer& peer, Outgoing& sent);
+  void set_sending(Spread& spread, bool is_sending);
+  void feed_flows(Peer& peer);
+  void send_piece(Spread& spread, Outgoing& sent, const FlowBalance::Cut& cut,
+                  Clock::time_point now);
+  void count_piece(Outflow& out, std::size_t& counter);
+  bool hear_acknowledgement(Peer& peer, const FrameHeader& header);
+  void stop_spreading(Peer& peer, Outgoing& sent, const Status& cause);
+  bool move_flows();
+  bool take_piece(Peer& peer, const FlowEvent& event);
+  void acknowledge(Peer& peer);
+  bool hear_push(Peer& peer, const FrameHeader& header);
+  static Pushed* pushed_of(Peer& peer, std::uint64_t number);
+  void deliver_pushed(Peer& peer, std::uint64_t number);
+  void take_buffer_back(Peer& peer, std::uint64_t number);
+  void doubt_flows(Peer& peer, const std::string& why);
+  void judge_flows(Peer& peer);
+  void end_spreading(Peer& peer);
+  void close_flows(Peer& peer);
 
   // peer.cpp
   void hear_end(Peer& peer);
+  void hear_goodbye(Peer& peer);
   void lose_voice(Peer& peer, const std::string& why);
   void end_loans(Peer& peer);
   void part(int peer, const Status& cause, bool tell) override;
@@ -235,7 +321,8 @@ class SocketTransport final : public BasicTransport {
 
   control::Bytes key_;
   const bool encrypts_;
-  const bool is_stripe_;
+  const int connections_;
+  const std::size_t threads_;
   const SocketSettings settings_;
   std::vector<Path> paths_;  // until connect()
   Descriptor epoll_;
@@ -243,6 +330,9 @@ class SocketTransport final : public BasicTransport {
   std::size_t others_ = 0;    // peers that this transport carries
   std::size_t expected_ = 0;  // connections that these have yet to make
   Channel timer_, pacer_;
+  std::unique_ptr<FlowPool> flows_;  // null if no peer has any
+  std::size_t sending_spreads_ = 0;
+  Channel flow_bell_;  // stands for its descriptor
   Clock::time_point pacer_at_ = Clock::time_point::max();
   Descriptor spare_;  // given up for a moment to turn somebody away when there are no others
   PagePipe pages_;

@@ -20,6 +20,11 @@
 // So the sender holds such a message until its receiver says Release. If it has to let go before, it
 // first breaks its Seal. That is a frame in its memory, which is lent behind each of these messages.
 // A receiver that finds the seal whole knows that the bytes before it were still held.
+//
+// Between hosts a rank may have more connections to a peer, its flows. They are opened in the same
+// way, and carry the bytes of all but the smallest messages: a PieceHeader, a piece, and behind a
+// lent piece the 8 bytes of a seal's number. All frames stay on the main connection, so messages
+// keep their order.
 #pragma once
 
 #include <array>
@@ -36,7 +41,7 @@ namespace tersum::transport {
 /// How others reach a rank.
 struct SocketAddress {
   static constexpr std::uint32_t kMagic = 0x434f5354;  // "TSOC"
-  static constexpr std::uint16_t kVersion = 3;
+  static constexpr std::uint16_t kVersion = 4;
 
   std::uint32_t magic = kMagic;
   std::uint16_t version = kVersion;
@@ -65,7 +70,8 @@ struct Hello {
   /// Of who connects in order to listen.
   static constexpr std::uint32_t kListenerMagic = 0x4c435354;  // "TSCL"
   std::uint32_t magic = kMagic;
-  std::uint32_t rank = 0;
+  std::uint16_t rank = 0;
+  std::uint16_t connection = 0;  ///< 0 is the main one, and the flows follow
   control::Nonce nonce{};
   control::Digest proof{};  ///< see prove()
 };
@@ -94,8 +100,9 @@ inline constexpr std::string_view kGivenUpLabel = "tersum socket given up";
 inline constexpr std::string_view kEncryptionLabel = "tersum socket encryption";
 
 /// Names a connection at a relay.
-inline control::Nonce relay_token(const SocketAddress& speaker, const SocketAddress& listener) {
-  return control::hmac_sha256(speaker.identity, {listener.identity});
+inline control::Nonce relay_token(const SocketAddress& speaker, const SocketAddress& listener,
+                                  std::uint16_t connection) {
+  return control::hmac_sha256(speaker.identity, {listener.identity, control::view_of(connection)});
 }
 inline control::Digest prove_to_relay(control::ByteView key, const Challenge& challenge,
                                       const Hello& hello) {
@@ -118,15 +125,17 @@ struct FrameHeader {
   static constexpr std::uint16_t kMagic = 0x5354;
   static constexpr std::uint8_t kVersion = 2;
   enum class Kind : std::uint8_t {
-    Message = 0,    ///< a small message; its bytes follow
-    Offer = 1,      ///< a large one, which the receiver may ask for
-    Withdraw = 2,   ///< the offer does not stand any more; no more pieces come
-    Piece = 3,      ///< the next bytes of a message that was asked for follow
-    Ask = 4,        ///< the receiver has a buffer for the message on offer
-    Release = 5,    ///< the receiver does not want it, or needs no more of what was lent
-    Goodbye = 6,    ///< the sender closes in good order; nothing comes after it
-    LentPiece = 7,  ///< as Piece, of a message that is lent
-    Seal = 8,       ///< follows the last of these; its number is 0 until it is broken
+    Message = 0,       ///< a small message; its bytes follow
+    Offer = 1,         ///< a large one, which the receiver may ask for
+    Withdraw = 2,      ///< the offer does not stand any more; no more pieces come
+    Piece = 3,         ///< the next bytes of a message that was asked for follow
+    Ask = 4,           ///< the receiver has a buffer for the message on offer
+    Release = 5,       ///< the receiver does not want it, or needs no more of what was lent
+    Goodbye = 6,       ///< the sender closes in good order; nothing comes after it
+    LentPiece = 7,     ///< as Piece, of a message that is lent
+    Seal = 8,          ///< follows the last of these; its number is 0 until it is broken
+    Push = 9,          ///< a small message whose bytes come over flows, without being asked for
+    Acknowledge = 10,  ///< its note holds PieceCounts, and its number the time in ns
   };
 
   std::uint16_t magic = kMagic;
@@ -140,6 +149,32 @@ struct FrameHeader {
 static_assert(sizeof(FrameHeader) == 80);
 static_assert(std::is_trivially_copyable_v<FrameHeader>);
 
+/// The most flows that lead to one peer.
+inline constexpr std::size_t kMostFlows = 16;
+/// How many more pieces have arrived on each flow.
+using PieceCounts = std::array<std::uint16_t, kMostFlows>;
+
+/// What stands before each piece on a flow.
+struct PieceHeader {
+  static constexpr std::uint16_t kMagic = 0x5054;
+  enum class Kind : std::uint8_t {
+    Asked = 0,   ///< of a message that was asked for
+    Lent = 1,    ///< the same, and a seal follows it
+    Pushed = 2,  ///< of a message that FrameHeader::Kind::Push announces, earlier or later
+  };
+
+  std::uint16_t magic = kMagic;
+  Kind kind = Kind::Asked;
+  std::uint8_t reserved = 0;
+  std::uint32_t bytes = 0;
+  std::uint64_t number = 0;  ///< of its message
+  std::uint64_t offset = 0;
+  std::uint64_t message_bytes = 0;
+};
+static_assert(sizeof(PieceHeader) == 32);
+
+/// Where there are flows, small messages of more bytes are pushed over them.
+inline constexpr std::size_t kLargestUnspread = 16 << 10;
 /// Messages of at most so many bytes travel with their header; larger ones are offered first.
 inline constexpr std::size_t kLargestSmall = 64 << 10;
 /// Large messages travel in pieces, so that others get through between them.

@@ -2,12 +2,15 @@
 
 #include <pthread.h>
 
+#include <algorithm>
+#include <system_error>
 #include <utility>
 
 namespace tersum::runtime {
 
-WorkerPool::WorkerPool(int threads) {
-  for (int i = 0; i < threads; ++i) threads_.emplace_back([this] { loop(); });
+WorkerPool::WorkerPool(int threads) : most_(static_cast<std::size_t>(threads)) {
+  threads_.reserve(most_);
+  if (most_ > 0) threads_.emplace_back([this] { loop(); });
 }
 
 WorkerPool::~WorkerPool() {
@@ -23,6 +26,12 @@ void WorkerPool::run(std::function<void()> job) {
   {
     std::lock_guard lock(mutex_);
     jobs_.push_back(std::move(job));
+    if (threads_.size() < std::min(most_, working_ + jobs_.size())) {
+      try {
+        threads_.emplace_back([this] { loop(); });
+      } catch (const std::system_error&) {  // NOLINT(bugprone-empty-catch): the others do the job
+      }
+    }
   }
   wake_.notify_one();
 }
@@ -35,10 +44,12 @@ void WorkerPool::loop() {
     if (jobs_.empty()) return;
     auto job = std::move(jobs_.front());
     jobs_.pop_front();
+    ++working_;
     lock.unlock();
     job();
     job = nullptr;
     lock.lock();
+    --working_;
   }
 }
 

@@ -1,6 +1,7 @@
 """A rank without PyTorch, which starts quickly. Its arguments are what it does, in that order."""
 
 import contextlib
+import hashlib
 import os
 import signal
 import sys
@@ -26,6 +27,20 @@ def pairs(world):
     got = numpy.empty((world.size, 40_000), "int32")
     world.all_to_all(numpy.full_like(got, world.rank), got)
     assert (got == numpy.arange(world.size)[:, None]).all()
+
+
+def digest(world):
+    """Prints a hash of dense and compressed averages."""
+    random, found = numpy.random.default_rng(world.rank), hashlib.sha256()
+    for compressor in "none", "preset:lean":
+        gradients = {f"g{n}": random.standard_normal(n, "float32") for n in (1_500_000, 70_001)}
+        with contextlib.closing(tersum.GradientExchange(world, gradients, compressor)) as exchange:
+            for name, gradient in gradients.items():
+                exchange.submit(name, gradient)
+            exchange.commit()
+        for gradient in gradients.values():
+            found.update(gradient)
+    print(f"digest {found.hexdigest()}")
 
 
 def marked(world):
