@@ -184,9 +184,9 @@ class Shell(unittest.TestCase):
             self.skipTest("network namespaces are not allowed here")
         subprocess.run(["ip", "netns", "del", probe], check=True)
         ranks = 'echo "rank $RANK of $WORLD_SIZE on $TERSUM_HOST_ID"; exit $((RANK == 1 ? $0 : 0))'
-        for code in (0, 3):
+        for code, flows in ((0, ["-f", "2gbit", "-s", "200mbit"]), (3, ["-n", "1"])):
             with self.subTest(code=code):
-                result = subprocess.run([ROOT / "bench/netlab", "-n", "1", "--", "bash", "-c", ranks, str(code)],
+                result = subprocess.run([ROOT / "bench/netlab", *flows, "--", "bash", "-c", ranks, str(code)],
                                         check=False, capture_output=True, text=True)
                 self.assertEqual(result.returncode, code, result.stderr)
                 self.assertIn("rank 0 of 2 on emulated-0", result.stdout)
