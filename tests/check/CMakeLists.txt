@@ -1,5 +1,5 @@
 # tersum-check on CPUs. tests/simgpu runs the same file on the simulated GPU.
-if(TERSUM_SANITIZE OR NOT TARGET tersum-plan)
+if(TERSUM_SANITIZE OR NOT TARGET tersum-info)
   return()
 endif()
 tersum_pytest(check test_check.py)

@@ -7,8 +7,10 @@ import subprocess
 import sys
 
 import pytest
+import tersum.check
 from ports import free_port
-from tersum.check import _machine, _parts, main
+from rank_processes import run_ranks
+from tersum.check import _machine, _parts, _verdict, main
 
 SPEC = "preset:lean"
 SECRET = "the-secret-of-this-test"
@@ -74,9 +76,37 @@ def test_one_wrong_element_is_a_finding_on_all_ranks(job, device):
 
 
 def test_the_gain_is_large_on_a_slow_link_and_small_on_a_fast_one():
-    slow, fast = (_machine.predict(SPEC, 1e8, 200, 2, gbit, True) for gbit in (1, 400))
-    assert slow[0] == pytest.approx(3200, rel=0.1) and slow[1] < slow[0] / 4
-    assert fast == pytest.approx((200, 200), rel=0.05)
+    assert _verdict.step_ms(200, 3200) == pytest.approx(3200, rel=0.1)
+    assert _verdict.step_ms(200, 430) < 3200 / 4
+    assert _verdict.step_ms(200, 8) == pytest.approx(200, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("exchanges_ms", "pays"),
+    [((3200, 430), True), ((120, 100), False), ((300, 500), False), ((8, 1), False)],
+)
+def test_the_verdict_is_one_sentence_that_agrees_with_its_times(exchanges_ms, pays):
+    sentence = _verdict.verdict(SPEC, "nccl", 1e8, 200, exchanges_ms)
+    ours, theirs = map(int, re.search(r"about (\d+) ms, against (\d+) ms", sentence).groups())
+    assert sentence.count(".") == 1 and sentence.endswith("with nccl.")
+    assert ("does not pay" not in sentence) == pays == (theirs > 1.05 * ours)
+
+
+def link_between_hosts(rank):
+    words = ["--backend=gloo", "--parameters=300000", "--dtype=bfloat16"]
+    check = _parts.Job(tersum.check._parser().parse_args(words))
+    check._backend_name, check._own, check._hosts = "gloo", _parts._groups.backend_of(), [[0], [1]]
+    _parts._MOST_FOR_A_FLOW = 1 << 19
+    return "\n".join([*check.link(), *check.gain()])
+
+
+def test_between_hosts_it_times_one_flow_and_the_whole_model(device):
+    if device != "cpu":
+        pytest.skip("the same on all devices")
+    report = run_ranks(link_between_hosts, hosts="ab")[0]
+    assert re.search(r"one flow carries \S+ Gbit/s, and the whole link \S+ Gbit/s", report)
+    assert "0.5722 MiB in bfloat16, 100 % of the model, between hosts" in report
+    assert report.splitlines()[-1].endswith("ms with gloo.")
 
 
 def test_without_a_launcher_it_says_how_to_start_it(monkeypatch, capsys):

@@ -36,8 +36,10 @@ def _parser() -> argparse.ArgumentParser:
     add("--compressor", default="preset:lean", help="the one to check (preset:lean)")
     add("--limit", type=_positive, default=60, help="seconds for each part (60)")
     add("--steps", type=_positive, default=20, help="of each training (20)")
-    add("--megabytes", type=_positive, default=256, help="the most that is timed at once (256)")
+    add("--megabytes", type=_positive, default=1024, help="the most that is timed at once (1024)")
     add("--parameters", type=_positive, default=124e6, help="of your model, for the gain (124e6)")
+    types = ("float32", "bfloat16", "float16")
+    add("--dtype", choices=types, default="float32", help="of its gradients (float32)")
     add("--compute-ms", type=_positive, default=200, help="its forward and backward pass (200)")
     return parser
 

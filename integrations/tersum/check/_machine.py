@@ -1,4 +1,4 @@
-"""What Tersum's programs know: tersum-info of the machine, and tersum-plan of the gain."""
+"""What tersum-info knows of the machine."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import json
 import os
 import platform
 import subprocess
-import tempfile
 from collections.abc import Iterator
 from typing import Any
 
@@ -16,17 +15,14 @@ from .._paths import environment_for, program
 # They name a job or its hosts.
 _PRIVATE = ("SECRET", "TICKET", "JOB", "ROOT", "HOST", "ADDR", "ELASTIC", "SERVERS", "COMM_ID")
 _OF_OTHERS = ("NCCL_", "TORCH_NCCL_", "GLOO_", "UCX_", "CUDA_VISIBLE", "CUDA_DEVICE", "CUDA_MODULE")
-_LAYERS = 24
 
 
 class WrongError(Exception):
     """A part's finding, after which the ranks are still in step."""
 
 
-def _ask(name: str, *arguments: object, environment: dict[str, str] | None = None) -> Any:
-    command = [str(program(name)), *map(str, arguments), "--json"]
-    if environment is None:
-        environment = environment_for(name)
+def _ask(name: str) -> Any:
+    command, environment = [str(program(name)), "--json"], environment_for(name)
     result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     try:
         return json.loads(result.stdout)
@@ -66,20 +62,3 @@ def load_pytorch(backend: str | None) -> Iterator[str]:
     importlib.import_module("._parts", __package__)
     if backend == "tersum":
         importlib.import_module("tersum.torch._backend")
-
-
-def predict(
-    spec: str, parameters: float, compute_ms: float, links: int, gbit: float, on_gpus: bool
-) -> tuple[float, float]:
-    """Milliseconds of a step, dense and compressed, for a model of equal layers."""
-    with tempfile.NamedTemporaryFile("w", suffix=".csv", encoding="utf-8") as table:
-        rows = [f"layer{i},{max(1, round(parameters / _LAYERS))},1000\n" for i in range(_LAYERS)]
-        table.writelines(["name,numel,gap_us\n", *rows])
-        table.flush()
-        arguments = [table.name, "--ranks", links, "--gbit", gbit, "--compute-ms", compute_ms]
-        arguments += ["-c", spec, "--sync", "none", *["--gpu"] * on_gpus]
-        # Without the launcher's variables: with them it would wait for the other ranks.
-        alone = {name: os.environ[name] for name in ("LD_LIBRARY_PATH",) if name in os.environ}
-        rows_of_plan = _ask("tersum-plan", *arguments, environment=alone)["compressors"]
-    dense, compressed = (rows_of_plan[i]["schedules"]["tersum"]["step_ms"] for i in (0, -1))
-    return dense, compressed

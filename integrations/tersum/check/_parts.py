@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import collections
+import contextlib
+import functools
 import itertools
 import math
 import os
@@ -23,12 +25,16 @@ from ..torch import _groups, compress, overlap, statistics
 from ..torch._gradients.counters import _own_host
 from ..torch._gradients.exchange import Choice, Declared, Exchange
 from ..torch._replicas import digest
-from ._machine import WrongError, predict
+from ._machine import WrongError
+from ._verdict import verdict
 
 _CPU = torch.device("cpu")
 _SHAPES = ((256, 384), (67, 1001), (70_001,))
 _LOSS_TOLERANCE = 0.05
 _LONG_ENOUGH = 0.2  # seconds of a transfer whose start-up no longer counts
+_TURNS = 3
+_SHARE_OF_LIMIT = 0.5  # that the times at the model's size may take
+_MOST_FOR_A_FLOW = 64 << 20  # bytes
 
 
 def _gradients_of(rank: int, dtype: torch.dtype) -> list[Tensor]:
@@ -43,9 +49,10 @@ class Job:
 
     def __init__(self, options: argparse.Namespace) -> None:
         self._options, self._spec = options, options.compressor
-        self._device, self._backend_name, self._hosts = _CPU, "", 1
+        self._device, self._backend_name = _CPU, ""
+        self._hosts: list[list[int]] = []  # their ranks
         self._own: Any = None  # Tersum's backend
-        self._gbit = self._speed_up = 0.0
+        self._exchanges_ms = 0.0, 0.0  # of the model: with the backend, and compressed
 
     def _ask_all(self, value: Any) -> list[Any]:
         return _groups.all_gather_json(self._own, value)
@@ -80,8 +87,10 @@ class Job:
         dist.init_process_group(self._backend_name)
         dist.all_reduce(torch.ones(1, device=self._device))
         self._own = _groups.backend_of()
-        self._hosts = len(set(self._ask_all(_own_host())))
-        yield f"{self._own.size()} ranks, hosts: {self._hosts}, backend {self._backend_name}"
+        names = self._ask_all(_own_host())
+        for host in dict.fromkeys(names):
+            self._hosts.append([rank for rank, its in enumerate(names) if its == host])
+        yield f"{self._own.size()} ranks, hosts: {len(self._hosts)}, backend {self._backend_name}"
         name = torch.cuda.get_device_name() if self._device.type == "cuda" else self._device.type
         kinds = self._ask_all(f"{name}, Tersum {__version__}, PyTorch {torch.__version__}")
         for kind, count in collections.Counter(kinds).items():
@@ -152,7 +161,7 @@ class Job:
         counters = statistics(model)
         yield f"loss {dense[0]:.3f} at first; after {len(dense)} steps:"
         yield f"  {dense[-1]:.3f} with {self._backend_name} alone"
-        link = "link_" * (self._hosts > 1)
+        link = "link_" * (len(self._hosts) > 1)
         sent = sum(self._ask_all(counters[f"{link}sent_bytes"]))
         share = sent / sum(self._ask_all(counters[f"{link}dense_bytes"]))
         which = "a ring's bytes between hosts" if link else "the bytes"
@@ -165,9 +174,9 @@ class Job:
         self._require(problems)
 
     def _seconds(self, function: Callable[[], object]) -> float:
-        """Of the slowest rank, in the best of three turns."""
+        """Of the slowest rank, in the best of some turns."""
         times = []
-        for _ in range(3):
+        for _ in range(_TURNS):
             self._ask_all(None)
             begin = time.perf_counter()
             function()
@@ -176,46 +185,81 @@ class Job:
             times.append(max(self._ask_all(time.perf_counter() - begin)))
         return float(min(times))
 
-    def _time_ways(self, size: int) -> list[float]:
-        values = torch.randn(math.ceil(size / 4096), 1024, device=self._device)
-        copy = values.clone()
-        seconds = [self._seconds(lambda: dist.all_reduce(copy))]
-        return seconds + [self._seconds(self._exchange(s, [values])) for s in ("none", self._spec)]
+    def _time_ways(self, count: int) -> list[float]:
+        """Of so many elements: with the user's backend, with Tersum, and compressed."""
+        dtype = getattr(torch, self._options.dtype)
+        values = torch.randn(math.ceil(count / 1024), 1024, dtype=dtype, device=self._device)
+        seconds = [self._seconds(self._exchange(one, [values])) for one in ("none", self._spec)]
+        return [self._seconds(lambda: dist.all_reduce(values)), *seconds]
+
+    def _time_model(self, element: int) -> tuple[int, list[float]]:
+        """As many of the model's elements as --megabytes and --limit allow, and their times."""
+        options = self._options
+        most = math.ceil(min(options.parameters, options.megabytes * 2**20 / element))
+        count = min(2**18, most)
+        while max(seconds := self._time_ways(count)) < _LONG_ENOUGH and count < most:
+            count = min(4 * count, most)
+        affordable = int(count * _SHARE_OF_LIMIT * options.limit / (_TURNS * sum(seconds)))
+        if count < most and (affordable >= most or affordable >= 2 * count):
+            count = min(affordable, most)
+            seconds = self._time_ways(count)
+        return count, seconds
+
+    def _gbit_between_two_hosts(self, backend: _groups.Backend, pairs: int) -> float:
+        """So many ranks of the first host each send to one of the second."""
+        senders, receivers = (host[:pairs] for host in self._hosts[:2])
+        peers = {**dict(zip(senders, receivers)), **dict(zip(receivers, senders))}
+        rank = backend.rank()
+
+        def transfer(values: Tensor) -> None:
+            if rank in peers:
+                call = "send" if rank in senders else "receive"
+                _groups.start(backend, call, values, peers[rank]).wait()
+
+        size = 2**18
+        while True:
+            values = torch.zeros(size * (rank in peers), dtype=torch.uint8)
+            transfer(values)  # uses up the burst that a rested link lets pass
+            seconds = self._seconds(functools.partial(transfer, values))
+            if seconds >= _LONG_ENOUGH or size >= _MOST_FOR_A_FLOW:
+                return 8e-9 * size * pairs / seconds
+            size *= 2
+
+    def _compare_flows(self) -> str:
+        world: Any = dist.group.WORLD
+        before = os.environ.get("TERSUM_CONNECTIONS", "")  # empty stands for the default
+        os.environ["TERSUM_CONNECTIONS"] = "1"
+        single = _groups.join(world, "one-flow")
+        os.environ["TERSUM_CONNECTIONS"] = before
+        with contextlib.closing(single.communicator):
+            one = self._gbit_between_two_hosts(single, 1)
+        whole = self._gbit_between_two_hosts(self._own, min(map(len, self._hosts[:2])))
+        return f"one flow carries {one:.3g} Gbit/s, and the whole link {whole:.3g} Gbit/s"
 
     def link(self) -> Iterator[str]:
-        """Times averages of growing size."""
-        most = math.ceil(self._options.megabytes * 2**20)
-        size = min(2**20, most)
-        while max(seconds := self._time_ways(size)) < _LONG_ENOUGH and size < most:
-            size = min(4 * size, most)
-        links = self._links()
-        gigabits = 8e-9 * size * 2 * (links - 1) / links  # that a ring puts on each link
-        between = "hosts" if self._hosts > 1 else "the ranks of one host"
-        yield f"an average of {size / 2**20:.3g} MiB in float32, between {between}:"
+        """Times one flow against all, and an average of the model's gradients."""
+        options, hosts = self._options, len(self._hosts)
+        if hosts > 1:
+            yield self._compare_flows()
+        element = getattr(torch, options.dtype).itemsize
+        count, seconds = self._time_model(element)
+        links = hosts if hosts > 1 else self._own.size()
+        gigabits = 8e-9 * count * element * 2 * (links - 1) / links  # the least on each link
+        between = "hosts" if hosts > 1 else "the ranks of one host"
+        share = min(1, count / options.parameters)
+        yield (
+            f"an average of {count * element / 2**20:.4g} MiB in {options.dtype}, "
+            f"{100 * share:.3g} % of the model, between {between}:"
+        )
         for way, time_ in zip((self._backend_name, "Tersum, dense"), seconds):
             yield f"  {1e3 * time_:.1f} ms with {way}: {gigabits / time_:.3g} Gbit/s"
         yield f"  {1e3 * seconds[2]:.1f} ms with Tersum, {self._spec}"
-        self._gbit, self._speed_up = gigabits / seconds[0], seconds[0] / seconds[2]
-
-    def _links(self) -> int:
-        return self._hosts if self._hosts > 1 else int(self._own.size())
+        self._exchanges_ms = 1e3 * seconds[0] / share, 1e3 * seconds[2] / share
 
     def gain(self) -> Iterator[str]:
         """What the link's times mean for a model."""
-        if self._own.rank() != 0:
-            return
-        yield f"{self._spec} averages {self._speed_up:.2g} times as fast as {self._backend_name}"
-        if self._speed_up <= 1:
-            yield "compression would gain nothing here"
-            return
-        parameters, milliseconds = self._options.parameters, self._options.compute_ms
-        dense, compressed = predict(
-            self._spec, parameters, milliseconds, self._links(), self._gbit, self._device != _CPU
-        )
-        # The planner does not know what compression costs on these devices, and the link does.
-        compressed = max(compressed, dense / self._speed_up)
-        yield f"for {parameters / 1e6:g} million parameters and {milliseconds:g} ms of computing:"
-        yield f"  a step would take about {compressed:.0f} ms in place of {dense:.0f}"
+        model = self._options.parameters, self._options.compute_ms
+        yield verdict(self._spec, self._backend_name, *model, self._exchanges_ms)
 
     def leave(self) -> Iterator[str]:
         """Ends the process groups."""

@@ -1,0 +1,26 @@
+"""What the measured times of an average mean for a training step."""
+
+from __future__ import annotations
+
+_LAYERS = 24
+_BACKWARD = 2 / 3  # of the computing
+_LEAST_GAIN = 1.05
+
+
+def step_ms(compute_ms: float, exchange_ms: float) -> float:
+    """For a model of equal layers, each of which is averaged as soon as its gradient is there."""
+    shorter, longer = sorted((_BACKWARD * compute_ms, exchange_ms))
+    return (1 - _BACKWARD) * compute_ms + longer + shorter / _LAYERS
+
+
+def verdict(
+    spec: str, backend: str, parameters: float, compute_ms: float, exchanges_ms: tuple[float, float]
+) -> str:
+    """One sentence. exchanges_ms: of the whole model, with the backend and with `spec`."""
+    dense, compressed = (step_ms(compute_ms, one) for one in exchanges_ms)
+    answer = "pays" if dense >= _LEAST_GAIN * compressed else "does not pay"
+    return (
+        f"{spec} {answer} here: with {parameters / 1e6:g} million parameters and {compute_ms:g} ms "
+        f"of computing, a step would take about {compressed:.0f} ms, against {dense:.0f} ms with "
+        f"{backend}."
+    )
