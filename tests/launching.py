@@ -3,6 +3,7 @@
 import json
 import multiprocessing.util
 import os
+import re
 import runpy
 import sys
 import tempfile
@@ -19,7 +20,7 @@ class Result(NamedTuple):
     hashes: list  # of each rank's weights
     first: dict  # all that rank 0 has reported
     output: str  # of all ranks
-    link: int  # bytes that rank 0's host has sent
+    link: float  # bytes that rank 0's host has sent, but for the launcher's measurement of the link
 
 
 def _rank(rank, words, is_launched, log, on_hosts):
@@ -63,7 +64,8 @@ def launch(
         finally:
             print(output := log.read())
     results = results_in(folder, ranks)
-    return Result([result["hash"] for result in results], results[0], output, links[0])
+    probed = 1e6 * sum(map(float, re.findall(r"measured with (\S+) MB", output))) * on_hosts
+    return Result([result["hash"] for result in results], results[0], output, links[0] - probed)
 
 
 def reported_bytes(output):

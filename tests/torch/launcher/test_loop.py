@@ -39,6 +39,7 @@ def test_the_programs_backend_stays_unless_all_calls_are_handed_over(tmp_path):
     assert (kept.first["backend"], handed.first["backend"]) == ("gloo", "tersum")
     assert kept.hashes == handed.hashes
     assert "no model uses it" not in kept.output
+    assert "compression cannot gain over shared memory" in kept.output
 
 
 def test_the_link_carries_a_sixth_and_the_last_line_tells_it(tmp_path):

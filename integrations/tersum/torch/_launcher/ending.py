@@ -20,6 +20,7 @@ from .._attach import Attachment
 from .._gradients import Reducer
 from .._gradients.weights import DELTA, VARIABLE, delta_spec_of
 from .._wrappers import is_fsdp1
+from . import link_times
 
 collectors: list[Any] = []
 
@@ -52,6 +53,7 @@ def note_start(attachment: Attachment) -> None:
     """A model has been taken over."""
     if not _patches.EXIT.is_active:  # the launcher has been taken out
         return
+    times = link_times.in_words(attachment)
     _at_exit(os.getpid())
     if dist.get_rank() != 0:
         return
@@ -65,7 +67,7 @@ def note_start(attachment: Attachment) -> None:
     _say(
         f"takes over {' of '.join(names)} ({trained:,} trained parameters{whose}, "
         f"{attachment.size} ranks) with {attachment.options}; all other calls go through "
-        f"{dist.get_backend(attachment.group)}"
+        f"{dist.get_backend(attachment.group)}{times}"
     )
 
 

@@ -1,0 +1,213 @@
+"""What a step's exchange of gradients should take, for the launcher's first line.
+
+The link is measured through Tersum's own job and in host memory. The program's backend is never
+called, because its ranks may be in the middle of calls of their own.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from ..._paths import environment_for, program
+from .. import _groups
+from .._attach import Attachment
+from .._gradients.counters import _own_host
+from .._wrappers import is_deepspeed, is_fsdp1
+
+RDMA_DEVICES = Path("/sys/class/infiniband")
+
+_SMALLEST_PROBE, _LARGEST_PROBE = 32 << 10, 32 << 20
+_LONG_ENOUGH = 0.08  # seconds, beyond the latency
+_PROBING_SECONDS = 0.25  # after which no further probe starts
+_PLANNER_SECONDS = 10
+_FAST_RDMA = 100e9 / 8
+_LEAST_GAIN = 1.1
+
+
+class Link(NamedTuple):
+    """A host's link, as one process group has measured it."""
+
+    bytes_per_second: float
+    is_lower_bound: bool  # the probes were too short to fill it
+    probed_bytes: float  # that the host has sent for the measurement
+    hosts: int
+    ranks: int
+
+
+class Gradients(NamedTuple):
+    """Those of the whole model."""
+
+    elements: int
+    size: int  # bytes
+    is_scattered: bool  # each rank gets only its shard of the sum
+    on_gpus: bool
+
+
+def _timed_all_reduce(backend: _groups.Backend, size: int) -> float:
+    """Seconds of the slowest rank."""
+    values = torch.zeros(size // 4, dtype=torch.float32, device="cpu")
+    seconds = torch.zeros(1, dtype=torch.float64, device="cpu")
+    _groups.all_reduce(backend, seconds)  # all ranks start together
+    begin = time.perf_counter()
+    _groups.start(backend, "all_reduce", values, may_spoil=True).wait()
+    seconds[0] = time.perf_counter() - begin
+    _groups.all_reduce(backend, seconds, "max")
+    return float(seconds)
+
+
+def measure(backend: _groups.Backend, hosts: int, groups: float, largest: int) -> Link:
+    """Times all-reduces of doubling size, so that a burst which the link lets pass is used up.
+
+    Collective. groups: how many such groups share a host's link, and measure at the same time.
+    """
+    latency = _timed_all_reduce(backend, 4)
+    size, spent = _SMALLEST_PROBE, 3 * latency
+    while True:
+        seconds = _timed_all_reduce(backend, size)
+        spent += seconds + 2 * latency
+        is_full = seconds >= _LONG_ENOUGH + 8 * latency
+        if is_full or spent >= _PROBING_SECONDS or 2 * size > min(largest, _LARGEST_PROBE):
+            break
+        size *= 2
+    on_link = 2 * (hosts - 1) / hosts * groups
+    is_lower_bound = not is_full and seconds < 8 * latency
+    probed = on_link * (2 * size - _SMALLEST_PROBE)
+    return Link(on_link * size / seconds, is_lower_bound, probed, hosts, backend.size())
+
+
+def _link_of(backends: list[_groups.Backend], size: int) -> Link | None:
+    """That of the group with the most hosts. None if all ranks share a host. Collective."""
+    own = _own_host()
+    of_model = [own]
+    for backend in backends:
+        of_model = [one for some in _groups.all_gather_json(backend, of_model) for one in some]
+    links = []
+    for backend in backends:
+        answers = _groups.all_gather_json(backend, [own, size])
+        hosts, groups = [host for host, _ in answers], of_model.count(own)
+        if len(set(hosts)) > 1:  # The probes together are no more than one step of dense gradients.
+            groups //= hosts.count(own)
+            largest = min(its_size for _, its_size in answers) * len(hosts) // len(of_model) // 2
+            links.append(measure(backend, len(set(hosts)), max(1, groups), largest))
+    return max(links, key=lambda link: link.hosts, default=None)
+
+
+def _gradients_of(model: Any, groups: int) -> Gradients:
+    trained = [one for one in model.parameters() if one.requires_grad]
+    shards = model.world_size if is_fsdp1(model) and _is_split(model) else 1
+    counts = [shards * getattr(one, "ds_numel", one.numel()) for one in trained]
+    size = sum(count * one.element_size() for count, one in zip(counts, trained))
+    if is_deepspeed(model):
+        is_scattered = model.zero_optimization_stage() > 0
+    elif is_fsdp1(model):
+        is_scattered = _is_split(model) and groups == 1
+    else:
+        placements = [one.placements[0] for one in trained if hasattr(one, "placements")]
+        is_scattered = bool(placements) and not any(one.is_replicate() for one in placements)
+    on_gpus = any(one.device.type != "cpu" for one in trained) or _has_nccl()
+    return Gradients(sum(counts), size, is_scattered, on_gpus)
+
+
+def _is_split(fsdp1: Any) -> bool:
+    return bool(fsdp1.sharding_strategy.name != "NO_SHARD")
+
+
+def _has_nccl() -> bool:
+    return dist.is_initialized() and "nccl" in str(dist.get_backend())
+
+
+def rdma_bytes_per_second() -> float:
+    """Of this host's active InfiniBand and RoCE ports together, unless NCCL must not use them."""
+    if os.environ.get("NCCL_IB_DISABLE", "0") not in ("", "0"):
+        return 0
+    try:
+        ports = RDMA_DEVICES.glob("*/ports/*")
+        active = [port for port in ports if "ACTIVE" in (port / "state").read_text()]
+        return sum(float((port / "rate").read_text().split()[0]) for port in active) * 1e9 / 8
+    except (OSError, ValueError, IndexError):
+        return 0
+
+
+def _seconds_an_element(spec: str, link: Link, on_gpus: bool) -> float | None:
+    """What tersum-plan expects of an all-reduce. None if it is not installed, or has no answer."""
+    with tempfile.NamedTemporaryFile("w", suffix=".csv", encoding="utf-8") as table:
+        table.write("name,numel,gap_us\nweight,1048576,1000\n")
+        table.flush()
+        words = [table.name, "--ranks", link.hosts, "--gbit", 8e-9 * link.bytes_per_second]
+        words += ["-c", spec, "--sync", "none", "--json", *["--gpu"] * on_gpus]
+        try:
+            # Without the launcher's variables: with them it would wait for the other ranks.
+            variables = environment_for("tersum-plan")
+            answer = subprocess.run(
+                [str(word) for word in (program("tersum-plan"), *words)],
+                env={name: variables[name] for name in ("LD_LIBRARY_PATH",) if name in variables},
+                capture_output=True,
+                timeout=_PLANNER_SECONDS,
+                check=True,
+            )
+            rows = json.loads(answer.stdout)["compressors"]
+        except (OSError, ValueError, subprocess.SubprocessError):
+            return None
+    # Its tables have no shapes, so it takes methods for matrices as dense.
+    is_known = rows[-1]["sent_ratio"] != rows[0]["sent_ratio"]
+    return 4e-9 * float(rows[-1]["ns_per_byte"]) if is_known else None
+
+
+def _duration(seconds: float) -> str:
+    value, unit = (seconds, "s") if seconds >= 1 else (1e3 * seconds, "ms")
+    return f"{value:.{0 if value >= 10 else 1}f} {unit}"
+
+
+def _rate(bytes_per_second: float) -> str:
+    megabits = 8e-6 * bytes_per_second
+    return f"{megabits / 1e3:.3g} Gbit/s" if megabits >= 999.5 else f"{megabits:.3g} Mbit/s"
+
+
+def forecast(link: Link, gradients: Gradients, spec: str, rdma: float) -> str:
+    """The sentences about a link between hosts.
+
+    spec: of the compressor. rdma: the bytes a second that the program's backend has beside it.
+    """
+    passes, rate = 1 if gradients.is_scattered else 2, link.bytes_per_second
+    ring = passes * (link.ranks - 1) / link.ranks * gradients.size / max(rate, rdma)
+    ours = passes * (link.hosts - 1) / link.hosts * gradients.size / rate
+    if spec != "none":
+        each = _seconds_an_element(spec, link, gradients.on_gpus)
+        ours = math.nan if each is None else passes / 2 * gradients.elements * each
+    words = f"The link carries {'at least' if link.is_lower_bound else 'about'} {_rate(rate)} "
+    words += f"(measured with {link.probed_bytes / 1e6:.3g} MB), so a step's gradients should take "
+    words += f"{_duration(ring)} with a dense ring" + f" over {_rate(rdma)} of RDMA" * (rdma > rate)
+    words += "" if math.isnan(ours) else f" and {_duration(ours)} with Tersum"
+    words += ", beside the weights" * gradients.is_scattered
+    if spec != "none" and (rdma >= _FAST_RDMA or ring < _LEAST_GAIN * ours):
+        words += ". Warning: compression cannot gain on this link"
+    return words
+
+
+def in_words(attachment: Attachment) -> str:
+    """The end of the first line, on rank 0. Collective over the model's ranks."""
+    options = attachment.options
+    if options.sync or attachment.size == 1:
+        return ""
+    backends = attachment._backends or [_groups.backend_of()]
+    gradients = _gradients_of(attachment.model(), len(backends))
+    link = _link_of(backends, gradients.size)
+    if dist.get_rank() != 0 or (link is None and options.is_dense):
+        return ""
+    if link is None:
+        way = "NVLink" if gradients.on_gpus else "shared memory"
+        return f". Warning: its ranks share one host, and compression cannot gain over {way}"
+    spec = options.compressor or os.environ.get("TERSUM_COMPRESSOR", "").strip() or "none"
+    has_rules = bool(options.rules or os.environ.get("TERSUM_COMPRESSOR_RULES"))
+    words = forecast(link, gradients, spec, rdma_bytes_per_second() if _has_nccl() else 0)
+    return f". {words}" + ". That leaves the rules out" * has_rules
