@@ -16,8 +16,8 @@ namespace tersum::transport {
 struct HostOffer {
   static constexpr std::size_t kMostAddresses = 20;
 
-  control::Nonce identity{};  ///< what its port answers is made of it
-  double rate_limit = 0;      ///< bytes a second; 0: none
+  control::Nonce identity{};         ///< what its port answers is made of it
+  double rate_limit = 0;             ///< bytes a second; 0: none
   std::uint32_t open_files = 0;      ///< so many more it may open
   std::uint16_t port = 0;            ///< that answers probes
   std::uint16_t ports_in_range = 0;  ///< 0: it may take any
