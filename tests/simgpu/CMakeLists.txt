@@ -66,7 +66,7 @@ simgpu_pytest(fsdp2_offload "gpu;choice" ${tests}/torch/sharding/test_offload_po
 simgpu_pytest(delta "gpu;choice" ${tests}/torch/sharding/test_delta_weights.py -k "prefetching or plain_fsdp")
 simgpu_pytest(fsdp1 "gpu;choice" ${tests}/torch/gradients/test_fsdp1_in_flight.py -k counts)
 simgpu_pytest(zero "gpu;choice" ${tests}/frameworks/test_zero_window.py -k "counts or offload")
-simgpu_pytest(ledger "gpu;choice" test_ledger.py -k "not (2x1 or 2x4)" LONG)
+simgpu_pytest(ledger "gpu;choice" test_ledger.py -k "not (2x1 or 2x4 or memory)" LONG)
 simgpu_pytest(check "gpu;choice" ${tests}/check/test_check.py)
 simgpu_pytest(compressed "gpu;choice" ${tests}/torch/compressed)
 simgpu_pytest(sync_rounds "gpu;choice" ${tests}/torch/sync/test_loco.py -k "not save and not rules and not specs")
@@ -84,7 +84,7 @@ add_test(NAME simgpu.chaos COMMAND ${TERSUM_TORCH_PYTHON} -B ${tests}/chaos/elas
 set_tests_properties(simgpu.chaos PROPERTIES LABELS "gpu;choice" TIMEOUT 400 PROCESSORS 2 COST 50 FIXTURES_REQUIRED torch_module
   ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;TORCH_EXTENSIONS_DIR=${PROJECT_BINARY_DIR}/tests/torch/extensions;TERSUM_SPIN_US=0")
 
-simgpu_pytest(ledger_of_other_hosts gpu test_ledger.py -k "2x1 or 2x4" LONG)
+simgpu_pytest(ledger_in_full gpu test_ledger.py -k "2x1 or 2x4 or memory" LONG)
 
 # The tests that the release preset runs on CPUs.
 simgpu_pytest(gradients gpu ${tests}/torch/gradients)

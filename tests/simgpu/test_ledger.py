@@ -90,9 +90,10 @@ def test_weights_cross_pcie_and_the_cpu_as_little_as_promised(job, entries, gpus
 
 def memory_beside_the_share(rank, entries):
     gpus = rank.size // 2
+    measure(Setup(entries[0], "delta", 1, WIDTH), rank.device, is_short=True)  # makes the outboxes
     for entry in entries:
         extra = {}
-        for layers in 6, 12:
+        for layers in 4, 28:
             setup = Setup(entry, "plain", layers, 2 * WIDTH)
             plain = measure(setup, rank.device, is_short=True)["changed"]
             for way, place in ("delta", "pinned"), ("delta-gpu", "gpu"):
@@ -100,8 +101,9 @@ def memory_beside_the_share(rank, entries):
                 ours[place] -= setup.model_bytes / gpus
                 extra[way, layers] = [ours[name] - plain[name] for name in ("pinned", "gpu")]
         for way in MOST:
-            grown = [more - less for less, more in zip(extra[way, 6], extra[way, 12])]
-            assert max(grown) <= 2 * setup.model_bytes / setup.layers, (entry, way, extra)
+            grown = [more - less for less, more in zip(extra[way, 4], extra[way, 28])]
+            # The model has grown by 12 MiB. Timing decides about a page or two of 2 MiB in a pool.
+            assert max(grown) <= (4 << 20) + (64 << 10), (entry, way, extra)
 
 
 @pytest.mark.parametrize("gpus", [1, 2, 4], ids=["2x1", "2x2", "2x4"])
