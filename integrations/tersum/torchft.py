@@ -65,6 +65,23 @@ def _checked(compressor: str | None) -> str | None:
     return compressor
 
 
+def _require_known_callers() -> None:
+    """Without these names on the stack, LocalSGD's weights would be taken for gradients."""
+    callers = (local_sgd, "LocalSGD", "sync"), (ddp, "DistributedDataParallel", "_comm_hook")
+    for module, kind, name in callers:
+        function: Any = inspect.unwrap(getattr(getattr(module, kind, None), name, None) or print)
+        is_there = getattr(function, "__globals__", None) is vars(module)
+        if not (is_there and function.__code__.co_name == name):
+            raise ImportError(
+                f"tersum.torchft needs {module.__name__}.{kind}.{name}() to tell weights from "
+                "gradients, and this release of torchft lacks it: install torchft 0.2, or update "
+                "Tersum"
+            )
+
+
+_require_known_callers()
+
+
 def _is_called_by(module: ModuleType, function: str) -> bool:
     """torchft tells a group nothing about a tensor, so only the caller shows what it is."""
     frame = inspect.currentframe()
@@ -189,6 +206,7 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
     ) -> None:
         if isinstance(timeout, str):
             raise TypeError(f'the first argument is the timeout: write compressor="{timeout}"')
+        _require_known_callers()
         super().__init__(timeout)
         self._compressor = _checked(compressor)
         self._quorum: _Quorum | None = None

@@ -132,3 +132,25 @@ def contract(rank, port):
 def test_it_recovers_from_timeout_and_abort_beside_a_default_group():
     store = tcp_store()
     run_ranks(contract, store.port)
+
+
+def with_other_names(_):
+    import importlib
+    import sys
+
+    from torchft import ddp, local_sgd
+
+    for kind, name in (local_sgd.LocalSGD, "sync"), (ddp.DistributedDataParallel, "_comm_hook"):
+        for is_alias in False, True:
+            sys.modules.pop("tersum.torchft", None)
+            with pytest.MonkeyPatch.context() as patch:
+                patch.delattr(kind, name)
+                if is_alias:  # the stack shows the new name
+                    patch.setattr(kind, name, local_sgd.LocalSGD._average, raising=False)
+                with pytest.raises(ImportError, match=rf"{name}\(\) to tell weights from"):
+                    importlib.import_module("tersum.torchft")
+    importlib.import_module("tersum.torchft").ProcessGroupTersum(compressor="preset:lean")
+
+
+def test_a_torchft_without_the_callers_that_tersum_knows_is_refused():
+    run_ranks(with_other_names, ranks=1, backend=None)
