@@ -310,13 +310,13 @@ class ShardedUnit:
             raise RuntimeError(FSDP_IS_UNKNOWN)
         return [indices[id(one)] for one in packed]
 
-    def being_gathered(self) -> list[tuple[torch.dtype, int]]:
-        """Inside an all-gather, the types and lengths of the tensors in its buffer."""
+    def being_gathered(self) -> list[tuple[int, torch.dtype, int]]:
+        """Inside an all-gather, the parameter, type and length of each tensor in its buffer."""
         found = _locals_of("foreach_all_gather")
         dtypes, lengths = (found.get(f"param_all_gather_input_{n}") for n in ("dtypes", "numels"))
-        if dtypes is None or lengths is None:
+        if dtypes is None or lengths is None or len(dtypes) != len(self.sizes):
             raise RuntimeError(FSDP_IS_UNKNOWN)
-        return [pair for lists in zip(dtypes, lengths) for pair in zip(*lists)]
+        return [(i, *pair) for i, lists in enumerate(zip(dtypes, lengths)) for pair in zip(*lists)]
 
     def reads_gradients_at_once(self) -> bool:
         """Whether a hook or a copy to the host needs the gradients right after their reduction."""

@@ -10,8 +10,8 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from .torch import _attach
 from .torch._attach import Attachment, Options, checkpoints, log
+from .torch._attach.parts import Parts
 
 __all__ = ["attach"]
 
@@ -57,10 +57,11 @@ def attach(
     sync: str = "",
     overlap: bool | None = None,
     weights: str = "",
-) -> Attachment | _Alone:
+) -> Parts | _Alone:
     """Compresses the gradients of a prepared model. Call it on all ranks, before load_state().
 
-    save_state() and load_state() then keep the residuals, if all ranks call them.
+    save_state() and load_state() then keep the residuals, if all ranks call them. From now on,
+    `weights` also holds for the sharded models that are not trained, such as a reference model.
 
     optimizer: the prepared one, or a list.
     compressor, rules, weights: as for tersum.torch.compress().
@@ -75,10 +76,11 @@ def attach(
         log.warning("tersum: one process trains alone, so there is nothing to compress")
         return _Alone()
     optimizers = optimizer if isinstance(optimizer, (list, tuple)) else [optimizer]
-    attachment = _attach.attach(model, optimizers, options)
+    parts = Parts(model, optimizers, options)
     if accelerator not in _attached:
         attachments = _attached.setdefault(accelerator, [])
         keep_in_checkpoints(accelerator, lambda: attachments)
-    if attachment not in _attached[accelerator]:
-        _attached[accelerator].append(attachment)
-    return attachment
+    _attached[accelerator] += [
+        one for one in parts.attachments if one not in _attached[accelerator]
+    ]
+    return parts

@@ -17,6 +17,7 @@ from lightning.pytorch.strategies import DDPStrategy
 from .torch._attach import Attachment, Options, attach, checkpoints, optimizers_of
 from .torch._attach.first_pass import start_in_backward
 from .torch._attach.lightning import KEY, Events
+from .torch._attach.others import Watcher
 from .torch._gradients.forward import Hook
 from .torch._gradients.tap import trained_parameters
 
@@ -92,11 +93,13 @@ class TersumFabricStrategy(FabricDDPStrategy):
         self._models: list[Any] = []
         self._optimizers: list[Any] = []
         self._attachments: dict[Any, Attachment] = {}
+        self._watcher: Watcher | None = None  # for models that the program shards itself
 
     def setup_module(self, module: Any) -> Any:
         """Tersum starts in the first backward pass, when the optimizers are known."""
         model = super().setup_module(module)
         self._models.append(model)
+        self._watcher = self._watcher or Watcher("")
         trained_parameters(model)
         model.register_forward_pre_hook(Hook(torch.compiler.disable(self._before_forward)))
         return model

@@ -69,6 +69,27 @@ def is_data_parallel(module: object) -> bool:
     return isinstance(module, DistributedDataParallel) or any(is_it(module) for is_it in kinds)
 
 
+def wrapped_in(model: Any) -> dict[str, Any]:
+    """The outermost DDP, FSDP and DeepSpeed modules inside `model`, by name."""
+    found: dict[str, Any] = {}
+    for name, module in model.named_modules() if isinstance(model, torch.nn.Module) else ():
+        is_inside = any(not one or name.startswith(f"{one}.") for one in found)
+        if not is_inside and is_data_parallel(module):
+            found[name] = module
+    return found
+
+
+def refuse_tensor_parallelism_alone(model: Any, is_known: bool = False) -> None:
+    """ValueError if a model without data parallelism has DTensors, or is known to be split."""
+    parameters = model.parameters() if isinstance(model, torch.nn.Module) else ()
+    if is_known or any(hasattr(one, "full_tensor") for one in parameters):
+        raise ValueError(
+            f"{type(model).__name__} uses tensor parallelism alone, and Tersum compresses only "
+            "the exchange of data parallelism: add fully_shard() on another dimension of the mesh, "
+            "or train without Tersum"
+        )
+
+
 def unwrap_model(model: Any) -> Any:
     """The DDP, FSDP or DeepSpeed module that has all parameters of `model`; else `model` itself.
 

@@ -7,7 +7,11 @@ import torch
 import torch.distributed as dist
 from small_models import Branch, Side, mlp, sgd
 from tersum import _torch_private
+from tersum.torch import _private_parameters
 from tersum.torch._backend import extension
+from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils.flop_counter import FlopCounterMode
 
 
@@ -104,6 +108,41 @@ def sharded(rank):
 
 def test_fully_shard(job):
     job(sharded)
+
+
+def parameters(rank):
+    grid = dist.init_device_mesh("cpu", (2, 1), mesh_dim_names=("dp", "tp"))
+    assert _private_parameters.root_of(grid["dp"]) == grid
+    nets = [parallelize_module(mlp(), grid["tp"], {"0": ColwiseParallel()}) for _ in range(2)]
+    nets[0][2].tied = nets[0][2].bias
+    (unit,) = _torch_private.sharded_units(fully_shard(nets[0], mesh=grid["dp"]))
+    split, _, plain, tied, *_ = _private_parameters.parameters_in(unit)
+    assert split.layout.placements[0].is_shard(0) and split.layout.mesh == grid["tp"]
+    assert (plain.layout, plain.packs_itself) == (None, False)
+    assert tied.places == [(nets[0][2], "bias"), (nets[0][2], "tied")]
+    assert _private_parameters.mesh_of(unit) == grid["dp"]
+    assert not _private_parameters.is_gathered(unit)
+    nets[0].unshard()
+    assert _private_parameters.is_gathered(unit)
+    _private_parameters.set_collectives(unit, "gather", "scatter")
+    (unit,) = _torch_private.sharded_units(nets[0])
+    assert (unit.all_gather, unit.reduce_scatter) == ("gather", "scatter")
+
+    DistributedDataParallel(nets[1], device_mesh=grid["dp"])
+    assert _private_parameters.layout_under_ddp(nets[1][0].weight).mesh == grid["tp"]
+    assert _private_parameters.layout_under_ddp(nets[1][2].weight) is None
+
+    flat = FullyShardedDataParallel(mlp(), device_id=rank.device)
+    assert _private_parameters.names_inside(*flat.parameters())[:2] == ["0.weight", "0.bias"]
+    assert _private_parameters.flat_root_about_to_run(flat) is flat
+    assert _private_parameters.flat_wrappers_with_shards(flat) == [flat]
+    assert not _private_parameters.is_summoned(flat)
+    with flat.summon_full_params(flat):
+        assert _private_parameters.is_summoned(flat)
+
+
+def test_names_and_holders_of_parameters(job):
+    job(parameters, device="cpu", backend="gloo")
 
 
 def test_steps_of_optimizers():

@@ -9,6 +9,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import Shard, distribute_tensor
 
 
 @functools.cache
@@ -109,3 +110,37 @@ def add_up(model, gradients, **options):
         model(gradient.to(model.a.device), **options).backward()
         optimizer.step()
     return flat(model)
+
+
+@functools.cache
+def named_mesh(device_type, backend=None, **sizes):
+    """A mesh with dimensions of these names and sizes."""
+    if device_type != "cpu":
+        os.environ["LOCAL_RANK"] = str(torch.accelerator.current_device_index())
+    overrides = dict.fromkeys(sizes, backend) if backend else None
+    shape, names = tuple(sizes.values()), tuple(sizes)
+    return dist.init_device_mesh(
+        device_type, shape, mesh_dim_names=names, backend_override=overrides
+    )
+
+
+class SplitSums(Sums):
+    """Tensor parallelism splits the columns of `a`, and each of its ranks has a replica of `b`."""
+
+    def __init__(self, mesh):
+        super().__init__()
+        self.a = nn.Parameter(distribute_tensor(self.a.detach(), mesh, [Shard(1)]))
+        self.columns = slice(35 * mesh.get_local_rank(), 35 * (mesh.get_local_rank() + 1))
+
+    def forward(self, x, with_b=True):
+        split = (self.a.to_local() * x.expand(self.SHAPE)[:, self.columns]).sum()
+        return split + ((self.b * (2 * x)).sum() if with_b else 0)
+
+
+def sharded_sums(kind, device_type="cpu"):
+    """A model on four ranks, and this rank's place among those with other data."""
+    if kind == "tensor parallel":
+        mesh = named_mesh(device_type, dp=2, tp=2)
+        return fully_shard(SplitSums(mesh["tp"]), mesh=mesh["dp"]), mesh["dp"].get_local_rank()
+    shape = {"fsdp": (4,), "hsdp": (2, 2)}[kind]
+    return fully_shard(Sums().to(device_type), mesh=mesh_of(device_type, shape)), dist.get_rank()

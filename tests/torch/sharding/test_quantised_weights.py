@@ -60,3 +60,27 @@ def mixed_types(rank):
 
 def test_each_tensor_has_its_own_scales_and_some_stay_exact(job):
     job(mixed_types)
+
+
+def packed_storage(rank):
+    torch.manual_seed(0)
+    model = nn.ModuleDict({name: nn.Linear(64, 64, False) for name in ("plain", "marked", "bytes")})
+    model["marked"].quant_state = object()
+    model["bytes"].register_buffer("codes", torch.zeros(4, dtype=torch.uint8))
+    for dtype in torch.bfloat16, torch.float16, torch.float32:
+        codes = torch.randint(256, (64, 256), dtype=torch.uint8)
+        codes[:32] = 0  # one rank's shard does not show what it is
+        model.register_parameter(f"as_{str(dtype)[6:]}", nn.Parameter(codes.view(dtype), False))
+    right = {name: one.detach().clone() for name, one in model.named_parameters()}
+    holder = fully_shard(nn.Sequential(model).to(rank.device), mesh=mesh_of(rank.device.type, (2,)))
+    tt.compress(holder, "none", weights="qint:bits=8")
+    for _ in range(2):
+        holder.unshard()
+        for name, found in model.named_parameters():
+            bits = [one.detach().cpu().view(torch.uint8) for one in (found, right[name])]
+            assert torch.equal(*bits) == (name != "plain.weight"), name
+        holder.reshard()
+
+
+def test_packed_storage_travels_as_bytes(job):
+    job(packed_storage)

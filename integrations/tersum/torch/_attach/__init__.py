@@ -12,11 +12,11 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from .. import _gradients, _groups, _sync
+from .._gradients import untrained
 from .._gradients.forward import Hook
 from .._gradients.rollback import steps_of
 from .._gradients.zero.checkpoints import catch_up
 from .._wrappers import (
-    is_data_parallel,
     is_deepspeed,
     parameters_of,
     unwrap_model,
@@ -48,11 +48,7 @@ class Attachment:
     def __init__(self, model: Any, optimizers: Sequence[Any], options: Options) -> None:
         """Collective."""
         self.options, self.model = options, weakref.ref(model)
-        if not is_data_parallel(model):
-            raise ValueError(
-                f"{type(model).__name__} is not wrapped in DDP, FSDP or DeepSpeed: pass the model "
-                "that the framework has prepared, with one of these strategies"
-            )
+        untrained.release(model)
         self.is_ddp = isinstance(model, DistributedDataParallel)
         self.is_in_checkpoints = is_deepspeed(model)
         self.group: Any = model.process_group if self.is_ddp else None
@@ -81,6 +77,7 @@ class Attachment:
             optimizer=self.optimizers,
             weights=options.weights,
         )
+        reducer._is_attached = True
         if options.overlap and self.is_ddp:  # the others overlap by themselves
             for optimizer in self.optimizers:
                 _gradients.overlap(optimizer, model)
@@ -90,7 +87,11 @@ class Attachment:
         if self.is_in_checkpoints:
             raise ValueError("sync() does not work with DeepSpeed: use a compressor")
         if not self.optimizers:
-            raise ValueError("sync() counts an optimizer's steps: make it before the forward pass")
+            raise ValueError(
+                f"sync() counts an optimizer's steps, and none has the parameters of "
+                f"{type(getattr(model, 'module', model)).__name__}: make it before the forward "
+                "pass. If this model is not trained, freeze it, or run it under torch.no_grad()"
+            )
         inner = model.module if self.is_ddp else model
         rounds: Any = _sync.sync(inner, self.optimizers, self.options.sync, self.group)
         if self.is_ddp:
@@ -149,10 +150,21 @@ class Attachment:
             state["rounds"] = self.source.state_dict()
             state["own"] = _own.save(self.source.model, self.optimizers if with_optimizers else [])
         elif not self.has_state:
-            state["step"] = self.source.step
+            state["step"] = steps_of(self.optimizers) if self._lacks_step else self.source.step
         else:
             state.update(self.source._save_own())
         return state
+
+    def needs_saving(self, steps: int | None = None) -> bool:
+        """False if the steps that the framework has counted, or else the optimizers, tell all.
+
+        They do not if a step has several exchanges, as with accumulation in every pass.
+        """
+        if self.has_state or self.options.is_dense:
+            return self.has_state
+        return bool(
+            self.save().get("step") != (steps_of(self.optimizers) if steps is None else steps)
+        )
 
     def set_step(self, step: int) -> None:
         """Goes on with the random draws of a run that has made so many steps. On all ranks."""

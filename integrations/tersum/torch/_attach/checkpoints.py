@@ -57,10 +57,15 @@ def _file(folder: str | os.PathLike[str], index: int, rank: int) -> Path:
     return Path(folder, f"tersum{index or ''}_state_{rank}.pt")
 
 
-def save_file(attachment: Attachment, folder: str | os.PathLike[str], index: int = 0) -> None:
-    """Writes this rank's state, if it has any. `index` tells the models of one checkpoint apart."""
+def save_file(
+    attachment: Attachment, folder: str | os.PathLike[str], index: int = 0, steps: int | None = None
+) -> None:
+    """Writes this rank's state, if it has any. `index` tells the models of one checkpoint apart.
+
+    steps: those that the framework will restore, if its optimizer is not to be asked.
+    """
     path = _file(folder, index, dist.get_rank())
-    if not attachment.has_state:
+    if not attachment.needs_saving(steps):
         path.unlink(missing_ok=True)  # of an earlier run in this folder
         return
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -81,7 +86,10 @@ def read_files(
 ) -> list[State]:
     """The states for Attachment.load(); none, on all ranks, if one lacks its files. Collective."""
     own = _read(_file(folder, index, dist.get_rank()))
-    size = attachment.ask_all(own and own["size"])[0]
+    first = attachment.ask_all(own if own is None or "step" in own else {"size": own["size"]})[0]
+    if first is not None and "step" in first:  # that number serves all ranks of any job
+        return [first]
+    size = first and first["size"]
     ranks = [dist.get_rank()] if size in (None, attachment.size) else list(range(size))
     found = [own if r == dist.get_rank() else _read(_file(folder, index, r)) for r in ranks]
     missing = [

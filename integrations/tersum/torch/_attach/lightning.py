@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import torch.distributed as dist
 
-from . import Attach, Attachment, Options, State, attach, checkpoints, log
+from . import Attach, Options, State, attach, checkpoints, log
+from .parts import Parts
 
-KEY = "tersum"  # in a checkpoint
+KEY = "tersum"  # in a checkpoint; further trained parts have "tersum1" and so on
+_KEYS = rf"{KEY}\d*"
 
 
 class Events:
@@ -16,11 +19,11 @@ class Events:
 
     def __init__(self, options: Options, how: Attach = attach) -> None:
         self._options, self._attach, self._is_due = options, how, False
-        self._attachment: Attachment | None = None
-        self._loaded: list[State] | None = None  # empty: a checkpoint without them
+        self._parts: Parts | None = None
+        self._loaded: dict[str, list[State]] | None = None  # empty: a checkpoint without them
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_attachment": None, "_loaded": None}
+        return {**vars(self), "_parts": None, "_loaded": None}
 
     def join(self, trainer: Any) -> None:
         """Becomes the Trainer's first callback, unless that has one of Tersum."""
@@ -29,18 +32,18 @@ class Events:
 
     def statistics(self) -> dict[str, int]:
         """The counters of tersum.torch.statistics(), or those of sync()."""
-        if self._attachment is None:
+        if self._parts is None:
             raise ValueError("no distributed training has begun in this process")
-        return self._attachment.statistics()
+        return self._parts.statistics()
 
     def on_load_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
         """It may come before the model is wrapped."""
         if trainer.state.fn == "fit":
-            self._loaded = checkpoint.get(KEY, [])
+            self._loaded = {k: one for k, one in checkpoint.items() if re.fullmatch(_KEYS, str(k))}
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         """A callback may serve several calls of fit()."""
-        self._attachment, self._is_due = None, True
+        self._parts, self._is_due = None, True
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
         """By now the module's own hooks have run, and the optimizers have their state."""
@@ -50,26 +53,28 @@ class Events:
         if not dist.is_initialized() or dist.get_world_size() == 1:
             log.warning("tersum: one process trains alone, so there is nothing to compress")
             return
-        attachment = self._attach(trainer.strategy.model, trainer.optimizers, self._options)
-        self._attachment = attachment
-        if attachment is None or loaded is None:
-            return
-        if attachment.is_in_checkpoints:
-            attachment.catch_up(trainer.ckpt_path)
-        elif loaded:
-            attachment.load(loaded)
-        else:
-            attachment.go_on_without("the checkpoint has none")
+        self._parts = Parts(trainer.strategy.model, trainer.optimizers, self._options, self._attach)
+        for index, attachment in enumerate(self._parts.attachments):
+            if loaded is None:
+                return
+            if attachment.is_in_checkpoints:
+                attachment.catch_up(trainer.ckpt_path)
+            elif states := loaded.get(f"{KEY}{index or ''}"):
+                attachment.load(states)
+            else:
+                attachment.go_on_without("the checkpoint has none")
 
     def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
         """Lightning calls it on all ranks, and writes the checkpoint of rank 0."""
-        attachment = self._attachment
-        if attachment is None and self._loaded:
-            checkpoint[KEY] = self._loaded
-        elif attachment and not attachment.is_in_checkpoints and "optimizer_states" in checkpoint:
-            checkpoint[KEY] = checkpoints.gather(attachment)
+        if self._parts is None:
+            checkpoint.update(self._loaded or {})
+            return
+        for index, attachment in enumerate(self._parts.attachments):
+            if not attachment.is_in_checkpoints and "optimizer_states" in checkpoint:
+                checkpoint[f"{KEY}{index or ''}"] = checkpoints.gather(attachment)
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
         """Leaves the same model on all ranks."""
-        if self._attachment is not None:
-            self._attachment.finish()
+        if self._parts is not None:
+            self._parts.stop_watching()
+            self._parts.finish()

@@ -51,6 +51,11 @@ class Options:
         check_variables()
         if not (sync or compressor or rules):
             sync = os.environ.get("TERSUM_TORCH_SYNC", "").strip()
+            if sync and (overlap or weights):
+                raise ValueError(
+                    f"TERSUM_TORCH_SYNC={sync} takes the place of the gradient exchange, so it "
+                    "goes with neither overlap= nor weights=: unset it, or leave these out"
+                )
         if overlap is None:
             overlap = not sync and is_on("TERSUM_TORCH_OVERLAP")
         if sync and (compressor or rules or overlap or weights):
@@ -59,6 +64,11 @@ class Options:
                 'Its compressor is part of the method: "local:steps=16|qint:bits=4+ef"'
             )
         return cls(compressor, dict(rules or {}), sync, overlap, weights)
+
+    @property
+    def choice(self) -> Choice:
+        """The compressor and the rules, as compress() hands them on."""
+        return Choice(self.compressor, "; ".join(map("=".join, self.rules.items())))
 
     @property
     def is_dense(self) -> bool:

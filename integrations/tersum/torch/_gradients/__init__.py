@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any, TypeVar
 
 import torch.distributed as dist
+from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
 from ... import _unused
@@ -18,10 +19,13 @@ from .._wrappers import (
     is_fsdp1,
     is_sharded,
     left_off,
+    refuse_tensor_parallelism_alone,
     unwrap_model,
     unwrap_optimizer,
+    wrapped_in,
 )
-from . import elastic, fsdp1, zero
+from . import elastic, fsdp1, untrained, zero
+from . import rules as _rules
 from .ddp import Gradients
 from .elastic import ElasticReducer
 from .exchange import Choice
@@ -29,6 +33,7 @@ from .forward import Hook
 from .optimizer import attach
 from .reducer import Reducer, Source
 from .shards import Shards
+from .tap import hidden_parameters
 from .weights import DELTA, delta_spec_of, spec_of
 
 # Pickled models name Hook as a member of this module.
@@ -45,6 +50,7 @@ __all__ = [
 
 _Optimizer = TypeVar("_Optimizer")
 _reducers: weakref.WeakKeyDictionary[Any, Reducer] = weakref.WeakKeyDictionary()
+_ever_compressed: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def _refuse(kind: str, **options: Any) -> None:
@@ -57,10 +63,21 @@ def _refuse(kind: str, **options: Any) -> None:
 
 def _check_model(model: Any, weights: str) -> None:
     if not is_data_parallel(model):
+        if parts := wrapped_in(model):
+            raise ValueError(
+                f"{type(model).__name__} is not wrapped itself, and has more parameters than its "
+                f"part '{next(iter(parts))}': call compress() for each wrapped part"
+            )
+        refuse_tensor_parallelism_alone(model)
         raise ValueError(
             f"{type(model).__name__} is neither a DistributedDataParallel nor sharded with "
             "fully_shard(), FullyShardedDataParallel or DeepSpeed: wrap the model in one of them "
             "before compress(), or call tersum.torch.elastic() first"
+        )
+    if is_compressed(model) and _reducers[model]._is_attached:
+        raise ValueError(
+            "the launcher or an adapter has compressed this model already: call compress() before "
+            "the first forward pass and without an adapter, or leave it out"
         )
     if is_compressed(model):
         raise ValueError(
@@ -88,6 +105,30 @@ def groups_of(model: Any) -> list[dist.ProcessGroup]:
     return [] if is_deepspeed(model) else [model.process_group]
 
 
+def _source_of_sharded(model: Any, choice: Choice | None, scaler: Any, weights: str) -> Source:
+    """Without a choice it has only the all-gathers of weights. Collective."""
+    if is_deepspeed(model):
+        choice = choice or Choice("none", ";")  # an engine that does not train has no gradients
+        return zero.attach(model, choice, delta_spec_of(weights))
+    if is_fsdp1(model):
+        return fsdp1.attach(model, choice, scaler, weights)
+    return Shards(model, choice, weights)
+
+
+def gather_weights(model: Any, weights: str) -> untrained.Gatherer:
+    """Takes over the all-gathers of a sharded model, until compress() is called. Collective."""
+    untrained.release(model)
+    return untrained.Gatherer(model, _source_of_sharded(model, None, None, weights), weights)
+
+
+def _names_for_rules(model: Any, choice: Choice) -> dict[str, list[str]]:
+    if not _rules.rules_of(choice):
+        return {}
+    hidden = hidden_parameters(model) if isinstance(model, DistributedDataParallel) else {}
+    names = {name: _rules.aliases(model, name) for name in hidden.values()}
+    return {**names, **_rules.parameter_names(model)}
+
+
 def compress(
     model: Any,
     compressor: str | Mapping[str, str] = "",
@@ -108,7 +149,7 @@ def compress(
         backend. Or the model of elastic().
     compressor: a spec like "preset:lean"; empty: as TERSUM_COMPRESSOR says, or dense.
     rules: specs by name of parameter, {"*.bias": "none"}; they beat `compressor`. With
-        fully_shard() the names are those of the modules that it was called for.
+        fully_shard() they may also name the modules that it was called for.
     optimizer: one, or a list. Compressors that send very little work better if they know the
         momentum of SGD. Adam gets a warning if too little is sent for it.
     scaler: a GradScaler. What is left over for the next step follows its scale.
@@ -143,6 +184,7 @@ def compress(
         raise TypeError(f"scaler={scaler!r}: pass the GradScaler itself")
     given = optimizer if isinstance(optimizer, (list, tuple)) else [optimizer]
     optimizers = [one for one in given if one is not None]
+    untrained.release(model)
     if job := job_of(model):
         if job._member.is_sharded:
             _refuse("a model of fully_shard()", clip=clip)
@@ -156,24 +198,28 @@ def compress(
     model = unwrap_model(model)
     _check_model(model, weights)
     source: Source
+    names = _names_for_rules(model, choice)
+    by_name = choice if is_sharded(model) else _rules.for_aliases(choice, names)
     if isinstance(model, DistributedDataParallel):
         optimizers = list(map(unwrap_optimizer, optimizers))
-        source = Gradients(model, choice, optimizers, scaler, clip, check_every, follow)
+        source = Gradients(model, by_name, optimizers, scaler, clip, check_every, follow)
         if model in left_off:
             left_off.discard(model)
             model.require_backward_grad_sync = model.require_forward_param_sync = True
-    elif is_deepspeed(model):
-        _refuse("a DeepSpeedEngine", scaler=scaler, clip=clip, check_every=check_every)
-        source = zero.attach(model, choice, delta_spec_of(weights))
-    elif is_fsdp1(model):
-        _refuse("a FullyShardedDataParallel", clip=clip, check_every=check_every)
-        source = fsdp1.attach(model, choice, scaler, weights)
     else:
-        _refuse("a model of fully_shard()", clip=clip, check_every=check_every)
-        source = Shards(model, choice, weights)
+        if is_deepspeed(model):
+            _refuse("a DeepSpeedEngine", scaler=scaler, clip=clip, check_every=check_every)
+        kind = "a FullyShardedDataParallel" if is_fsdp1(model) else "a model of fully_shard()"
+        _refuse(kind, clip=clip, check_every=check_every)
+        source = _source_of_sharded(model, by_name, scaler, weights)
     _unused.note_exchange(compressor, rules)
     backends = [] if choice.is_dense else list(map(backend_of, groups_of(model)))
+    ranks = [one.rank() for one in (*backends, *getattr(source, "backends_beside", ()))]
+    is_first = not any(ranks if backends else [dist.get_rank()])
+    if names and is_first and any(one.requires_grad for one in model.parameters()):
+        _rules.report_unmatched(model, choice, names)
     reducer = _reducers[model] = Reducer(model, source, backends)
+    _ever_compressed.add(untrained.module_of(model))
     reducer._follow(optimizers, scaler, watches=follow and not choice.is_dense)
     return reducer
 
@@ -181,6 +227,11 @@ def compress(
 def is_compressed(model: Any) -> bool:
     """Whether a DDP, FSDP or DeepSpeed model has a reducer that is not closed."""
     return model in _reducers and not _reducers[model].is_closed
+
+
+def has_had_reducer(model: Any) -> bool:
+    """Whether compress() was called for this model, or for another engine of the same module."""
+    return untrained.module_of(model) in _ever_compressed
 
 
 def reducer_of(model: Any) -> Reducer:
@@ -195,7 +246,9 @@ def reducer_of(model: Any) -> Reducer:
 
 def statistics(model: Any) -> dict[str, int]:
     """statistics() of the model's reducer, also of one that the launcher has made."""
-    return reducer_of(model).statistics()
+    is_module = isinstance(model, Module)
+    gatherer = untrained.gatherer_of(unwrap_model(model)) if is_module else None
+    return (gatherer or reducer_of(model)).statistics()
 
 
 def state_dict(model: Any, all_ranks: bool = False) -> dict[str, Any]:

@@ -63,15 +63,22 @@ class Hosts:
     def __init__(self) -> None:
         self._of_rank: dict[int, str] = {}
         self._spreads: dict[str, Spread] = {}
+        self._arrangements: dict[str, list[int]] = {}
 
     def ask(self, group: dist.ProcessGroup) -> Spread:
         """Collective at the first call for a group."""
         if group.group_name not in self._spreads:
             hosts = _groups.all_gather_json(_groups.backend_of(group), _own_host())
             self._of_rank.update(zip(dist.get_process_group_ranks(group), hosts))
+            self._arrangements[group.group_name] = [hosts.index(one) for one in hosts]
             # From the answers: after reconfigure(), PyTorch may still list the earlier ranks.
             self._spreads[group.group_name] = _spread_over(hosts, group)
         return self._spreads[group.group_name]
+
+    def arrangement(self, group: dist.ProcessGroup) -> list[int]:
+        """For each rank of the group, the first one on its host. Collective, as ask() is."""
+        self.ask(group)
+        return self._arrangements[group.group_name]
 
     def spread(self, group: dist.ProcessGroup) -> Spread:
         """Of a group that has been asked, or of a part of one."""

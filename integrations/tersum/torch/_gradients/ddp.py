@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 
 from ... import _momentum, _torch_private
 from .. import _groups
+from .._private_parameters import layout_under_ddp
 from .accumulation import AccumulationWatch, DiscardWatch
 from .average import Average, Part
 from .clipping import Lengths
@@ -28,8 +29,17 @@ from .counters import Counters, Hosts, all_reduce_bytes
 from .exchange import Choice, Exchange
 from .forward import Hook, Order
 from .in_flight import Overlap
+from .parallel import Outside, dimensions_of, warn_of_residuals
 from .replicas import compare_replicas
-from .tap import Early, communicate, refuse_unsupported, tap_of, trained_parameters
+from .rules import Rule, rules_of, with_rules
+from .tap import (
+    Early,
+    communicate,
+    hidden_parameters,
+    refuse_unsupported,
+    tap_of,
+    trained_parameters,
+)
 
 _communicate = communicate  # pickled models name it as a member of this module
 # A part of the state once accumulation was seen. 1: the residuals are those without momentum.
@@ -45,7 +55,33 @@ def _reduced_parameters(model: DistributedDataParallel) -> dict[Tensor, bool]:
         for name, parameter in module.named_parameters(recurse=False):
             if parameter in trained and f"{prefix}.{name}" not in model.parameters_to_ignore:
                 found.setdefault(parameter, has_table and bool(module.sparse))
+    if hidden := hidden_parameters(model):
+        kept = [p for p, name in hidden.items() if name not in model.parameters_to_ignore]
+        return {p: found.get(p, False) for p in kept if p in trained}
     return found
+
+
+def _outside_of(model: DistributedDataParallel) -> Outside:
+    group, mesh = model.process_group, getattr(model, "device_mesh", None)
+    dimensions = dimensions_of(map(layout_under_ddp, hidden_parameters(model)))
+    ranks = dist.get_process_group_ranks(group) if dimensions or mesh is not None else []
+    return Outside(ranks, group.size(), mesh, dimensions)
+
+
+def _keeping_replicas_equal(
+    model: DistributedDataParallel, outside: Outside, hosts: Hosts, choice: Choice
+) -> Choice:
+    """Beside tensor parallelism, groups with other shapes cut other slices. Collective."""
+    named = hidden_parameters(model)
+    replicated = [
+        name for p, name in named.items() if outside.replicated_along(layout_under_ddp(p))
+    ]
+    if not replicated:
+        return choice
+    outside.require_same_arithmetic([model.process_group], hosts, choice)
+    if outside.agree_on([list(parameter.shape) for parameter in named]):
+        return choice
+    return with_rules(choice, [*(Rule(name, "none") for name in replicated), *rules_of(choice)])
 
 
 def _split(buffer: Tensor, parameters: Sequence[Tensor]) -> list[Part]:
@@ -90,10 +126,14 @@ class Gradients:
         self._backend = _groups.backend_of(self.group)
         self._optimizers, self._check_every = optimizers, check_every
         self._scaler, self._clip, self._follows = scaler, clip, follows
-        self._names: dict[Tensor, str] = {p: name for name, p in model.module.named_parameters()}
+        shown: dict[Tensor, str] = {p: name for name, p in model.module.named_parameters()}
+        self._names = hidden_parameters(model) or shown
+        hosts, outside = Hosts(), _outside_of(model)
+        choice = _keeping_replicas_equal(model, outside, hosts, choice)
+        self.backends_beside = outside.backends()  # they reach the ranks of tensor parallelism
         self._reduced = _reduced_parameters(model)
         self._average = Average(
-            Exchange(self._backend, choice, model.device),
+            Exchange(outside.backend_of(self.group), choice, model.device),
             self._names,
             {p: p.dtype.to_real() for p, is_sparse in self._reduced.items() if not is_sparse},
             optimizers,
@@ -117,7 +157,9 @@ class Gradients:
         self._discards: DiscardWatch | None = None
         self._step: _Step | None = None
         self._steps, self._was_static, self._counters = 0, False, Counters()
-        self._spread = Hosts().ask(self.group)
+        self._spread = hosts.ask(self.group)
+        if outside.is_opaque and self._average.exchange.remembers:
+            warn_of_residuals("no DTensor tells what the other dimensions of this mesh split")
         self.has_scaler = scaler is not None
         # Before a backward pass changes the residuals. It says where to add its lengths.
         self.before_pass: Callable[[], Lengths | None] = lambda: None
@@ -210,6 +252,10 @@ class Gradients:
             _torch_private.after_backward(self._end)  # the last bucket may never come
         self._average.wait()
         self._average.lengths = self.before_pass()
+        if self.backends_beside and self.has_scaler and self._average.exchange.remembers:
+            warn_of_residuals(
+                "beside tensor parallelism, gradients may overflow on some ranks only"
+            )
         if self._clip is not None:
             scale = 1 if self._scaler is None else self._scaler.get_scale()
             step.longest = self._clip / self._backend.size() ** 0.5 * scale

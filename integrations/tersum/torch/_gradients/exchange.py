@@ -22,6 +22,7 @@ from ..._tensors import ELEMENT_TYPES, array_of
 from .._compressed import compressed_bytes
 from .._errors import translated
 from .._groups import Backend, Members, Pending, all_reduce, compiled
+from .rules import for_gradients
 
 
 class Choice(NamedTuple):
@@ -203,9 +204,8 @@ class Exchange:
             self.forget()
         self._kept.release()
         self._plan, self._entry = ([], sums, momentum), _FlightEntry(self._backend, len(planned))
-        options = Options(
-            *self._choice, sums, momentum, by_host=True, bucket_bytes=self._bucket_bytes
-        )
+        choice = for_gradients(self._choice, [one.name for one in gradients])
+        options = Options(*choice, sums, momentum, by_host=True, bucket_bytes=self._bucket_bytes)
         with _devices.on_device(self.device):
             self._kept.replan(self._backend.communicator, planned, options)
         self._kept.restore()

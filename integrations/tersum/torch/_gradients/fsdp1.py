@@ -25,6 +25,7 @@ from .counters import Hosts, all_reduce_bytes
 from .exchange import Choice, any_remembers
 from .partitions import Partitions
 from .pieces import EVERY_RANK, Piece, PieceSums, SharedSums, choice_for, cut
+from .rules import without_wrappers
 from .weights import delta_spec_of, require_same
 from .weights.fsdp1 import replace_all_gathers
 from .window import Window
@@ -34,11 +35,6 @@ _WINDOW_BYTES = 32 << 20
 _LEAST_WINDOW_BYTES = 2 << 20
 _SHARED_BYTES = _WINDOW_BYTES // 2  # of the gradients of small modules that share an exchange
 _SMALL_BYTES = _SHARED_BYTES // 4
-
-
-def _without_wrappers(name: str) -> str:
-    wrappers = ("", "_fsdp_wrapped_module", "_checkpoint_wrapped_module", "_orig_mod")
-    return ".".join(word for word in name.split(".") if word not in wrappers)
 
 
 def replica_group(module: Any) -> dist.ProcessGroup | None:
@@ -51,15 +47,16 @@ class Unit:
     """A wrapped module with parameters."""
 
     def __init__(self, name: str, module: Any, hosts: Hosts) -> None:
-        self.name, self.module = _without_wrappers(name) or "root", module
+        self.name, self.module = without_wrappers(name) or "root", module
         self.handle: Any = module._handle
         self.shards = module.process_group.size() if self.handle.uses_sharded_strategy else 1
         self.replicas = replica_group(module)
         self.group = module.process_group if self.replicas is None else self.replicas
-        self.spread, self.shard_spread = hosts.ask(self.group), hosts.ask(module.process_group)
+        self.shard_spread = hosts.ask(module.process_group)
+        self.spread = self.shard_spread  # of `group`, once its gradients are exchanged
         self.is_offloaded: bool = module.cpu_offload.offload_params
         flat = self.handle.flat_param
-        self.names = [_without_wrappers(f"{name}.{inner}") for inner in flat._fqns]
+        self.names = [without_wrappers(f"{name}.{inner}") for inner in flat._fqns]
         self.places: dict[str, slice] = {}  # in the vector that the exchange gets
         self.pieces: list[Piece] = []
         offsets, offset = [], 0
@@ -124,14 +121,14 @@ def _runs(units: list[Unit], may_share: bool, scale: float) -> list[list[Unit]]:
     return runs
 
 
-def _sums_of(run: list[Unit], choice: Choice, names: list[str], has_state: bool) -> PieceSums:
-    """Makes the exchange of these units. Collective. names: of all parameters of the model."""
+def _sums_of(run: list[Unit], choice: Choice, has_state: bool) -> PieceSums:
+    """Makes the exchange of these units. Collective."""
     first = run[0]
     # A job that offloads has no room for residuals on the GPU.
     is_on_cpu = first.is_offloaded and has_state
     arguments = (
         _groups.backend_of(first.group),
-        choice_for(choice, [name for unit in run for name in unit.places], names),
+        choice_for(choice),
         [piece for unit in run for piece in unit.pieces],
         {name for unit in run for name in unit.trainable()},
         torch.device("cpu") if is_on_cpu else first.module.compute_device,
@@ -295,8 +292,11 @@ def _refuse_unsupported(model: Any) -> None:
             )
 
 
-def attach(model: Any, choice: Choice, scaler: Any, weights: str) -> Partitions:
-    """Compresses the gradients of `model` and of the wrapped modules in it. Collective."""
+def attach(model: Any, choice: Choice | None, scaler: Any, weights: str) -> Partitions:
+    """Compresses the gradients of `model` and of the wrapped modules in it. Collective.
+
+    choice: None leaves the gradients to FSDP, and involves no other replica.
+    """
     _refuse_unsupported(model)
     weight_spec = delta_spec_of(weights)
     wrapped, hosts = set(model.fsdp_modules(model)), Hosts()
@@ -307,12 +307,13 @@ def attach(model: Any, choice: Choice, scaler: Any, weights: str) -> Partitions:
     ]
     sharded = [unit.module.process_group for unit in units if unit.shards > 1]
     require_same(weight_spec, sharded)
-    names = [name for unit in units for name in unit.names]
-    has_state = choice.can_keep_state
-    runs = _runs(units, not has_state, _scale_of_limits(units))
-    sums = [_sums_of(run, choice, names, has_state) for run in runs]
+    has_state = choice is not None and choice.can_keep_state
+    runs = _runs(units, not has_state, _scale_of_limits(units)) if choice else []
+    for unit in units if choice else ():
+        unit.spread = hosts.ask(unit.group)
+    sums = [_sums_of(run, choice, has_state) for run in runs if choice]
     groups = [group for group in (model.process_group, replica_group(model)) if group is not None]
-    backends = [_groups.backend_of(group) for group in groups if group.size() > 1]
+    backends = [_groups.backend_of(group) for group in groups if choice and group.size() > 1]
     partitions = Partitions(sums, Clipping(backends), groups[0] if len(groups) == 1 else None)
     replace_all_gathers(units, partitions, hosts, weight_spec)
     backward = _Backward(units, partitions, scaler)

@@ -9,8 +9,6 @@ from __future__ import annotations
 import contextlib
 import json
 import math
-import os
-import re
 import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -24,6 +22,7 @@ from .._groups import Backend
 from . import fusion
 from .clipping import Lengths
 from .exchange import Choice, Declared, Exchange, about, residuals_in
+from .rules import Rule, rules_of, with_rules
 
 EVERY_RANK = -1
 
@@ -59,21 +58,9 @@ def cut(whole: Piece, ranges: Iterable[tuple[int, int, int]]) -> list[Piece]:
     return pieces
 
 
-def choice_for(choice: Choice, names: Collection[str], all_names: Collection[str]) -> Choice:
-    """Turns rules for parameters into rules for the pieces of `names`.
-
-    The library warns of a rule that matches nothing, so those for other parameters are left out.
-    """
-    rules = []
-    for rule in (choice.rules or os.environ.get("TERSUM_COMPRESSOR_RULES", "")).split(";"):
-        glob, equals, spec = rule.partition("=")
-        pattern = re.escape(glob.strip()).replace(r"\*", ".*").replace(r"\?", ".")
-        matches = re.compile(pattern).fullmatch
-        if not (equals and pattern):
-            rules.append(rule)
-        elif any(map(matches, names)) or not any(map(matches, all_names)):
-            rules.append(f"{glob.strip()}@*={spec}")
-    return Choice(choice.compressor, ";".join(rules) + ";")
+def choice_for(choice: Choice) -> Choice:
+    """Turns rules for parameters into rules for their pieces."""
+    return with_rules(choice, [Rule(f"{glob}@*", spec) for glob, spec in rules_of(choice)])
 
 
 def _layout(pieces: Iterable[Piece]) -> str:

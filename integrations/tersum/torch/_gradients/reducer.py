@@ -71,10 +71,13 @@ class Reducer:
 
     def __init__(self, model: Any, source: Source, backends: list[Backend]) -> None:
         """Collective. backends: all-reduces on one after the other reach the model's ranks."""
+        self._is_attached = False  # the launcher or an adapter has made it
+        self._last_counters: dict[str, int] | None = None  # once it is closed
         self._model, self._source, self._backends = weakref.ref(model), source, backends
         self._is_ddp = isinstance(model, torch.nn.parallel.DistributedDataParallel)
         self._remembers = any_remembers(source.exchanges(), backends)
-        self._first_step = 0  # of the random draws, when the source had made no step
+        self._first_step = 0  # of the random draws, when the source had made `_earlier` steps
+        self._earlier = self._counts()
         self._scales: Scales | None = None
         self._rollback: Rollback | None = None
         self._trained: list[Tensor] = []
@@ -82,12 +85,14 @@ class Reducer:
         self._may_be_scaled = True  # a loss that is scaled now may be this model's
         self._sees_forward = False  # model.forward() skips the hook
         self._before_change: Callable[[], None] = lambda: None  # of the residuals
-        self._last_counters: dict[str, int] | None = None  # once it is closed
         self._counters: Counters | None = getattr(source, "counters", None)  # of sharded models
         self._undo = contextlib.ExitStack()
         weakref.finalize(self, self._undo.close).atexit = False
         if self._is_ddp:
             source.before_pass = weakly(self._before_backward)  # type: ignore[attr-defined]
+        elif backends and not (self._remembers or is_deepspeed(model)):
+            hook = Hook(torch.compiler.disable(weakly(self._align_steps)))
+            self._undo.callback(model.register_forward_pre_hook(hook).remove)
 
     # ---- what users call ----
 
@@ -145,17 +150,37 @@ class Reducer:
     @property
     def step(self) -> int:
         """The number that the next random draws depend on. Set it on all ranks, between steps."""
-        return self._open_source().steps + self._first_step
+        return max(self._steps_made(), default=0) + self._first_step
 
     @step.setter
     def step(self, step: int) -> None:
         if not isinstance(step, int) or step < 0:
             raise ValueError(f"step is {step!r}: it must be a whole number, 0 or more")
-        self._first_step += step - self.step
-        for exchange in self._source.exchanges():
-            exchange.set_step(step)
+        self._set_step(step)
         if self._rollback is not None:
             self._rollback.forget()
+
+    # ---- the numbers of random draws ----
+
+    def _counts(self) -> list[int]:
+        """The exchanges so far. A sharded model counts them for each of its modules."""
+        source = self._open_source()
+        return [one.steps for one in getattr(source, "sums", [source])]
+
+    def _steps_made(self) -> list[int]:
+        return [now - then for now, then in zip(self._counts(), self._earlier)]
+
+    def _set_step(self, step: int) -> None:
+        self._first_step, self._earlier = step, self._counts()
+        numbered: list[Any] = self._source.exchanges() if self._is_ddp else [self._source]
+        for one in numbered:
+            one.set_step(step)
+
+    def _align_steps(self, *_: Any) -> None:
+        """Modules are skipped, or run twice. Those that lag catch up, so one number is enough."""
+        is_uneven = len(set(self._steps_made())) > 1
+        if is_uneven and not (self.has_state or _torch_private.is_in_backward()):
+            self._set_step(self.step)
 
     # ---- state ----
 
@@ -187,7 +212,9 @@ class Reducer:
 
     def _after_load(self, scales: dict[str, Any]) -> None:
         steps = [exchange.loaded_step for exchange in self._source.exchanges()]
-        self._first_step = max(steps, default=0) - self._source.steps
+        self._first_step, self._earlier = max(steps, default=0), self._counts()
+        if not (self._is_ddp or self.has_state):
+            self._set_step(self._first_step)
         if self._scales is not None:
             self._scales.load(scales if scales or any(steps) else None)  # no step, no history
         if self._rollback is not None:
@@ -201,7 +228,8 @@ class Reducer:
         if is_deepspeed(model):
             return
         if self._remembers and (watches or scaler is not None):
-            self._scales = Scales(self._backends, self._source.scale_residuals)
+            beside = getattr(self._source, "backends_beside", [])
+            self._scales = Scales([*self._backends, *beside], self._source.scale_residuals)
             # FullyShardedDataParallel's source follows a scaler that it is given, and its clipping.
             self._scales.scaler = None if is_fsdp1(model) else scaler
             self._trained = [one for one in model.parameters() if one.requires_grad]

@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ... import _torch_private
 from ..._tensors import can_be_trained, trainable
+from .._private_parameters import layout_under_ddp
 from .average import Part
 from .forward import Hook, Order
 
@@ -26,13 +27,25 @@ OnBucket = Callable[[dist.GradBucket], "torch.futures.Future[Tensor]"]
 
 _taps: weakref.WeakKeyDictionary[Any, Tap] = weakref.WeakKeyDictionary()
 _trained: weakref.WeakKeyDictionary[Any, set[Tensor]] = weakref.WeakKeyDictionary()
+_named: weakref.WeakKeyDictionary[Any, dict[Tensor, str]] = weakref.WeakKeyDictionary()
 
 
 def trained_parameters(model: DistributedDataParallel) -> set[Tensor]:
     """As of the first call, which is best made with the DDP: programs freeze halves in turns."""
     if model not in _trained:
         _trained[model] = {one for one in model.module.parameters() if one.requires_grad}
+        if any(layout_under_ddp(one) is not None for one in model.module.parameters()):
+            _named[model] = {one: name for name, one in model.module.named_parameters()}
     return _trained[model]
+
+
+def hidden_parameters(model: DistributedDataParallel) -> dict[Tensor, str]:
+    """Beside tensor parallelism, all parameters with their names; otherwise none.
+
+    From its first forward pass on, the module no longer shows those that DDP has made of DTensors.
+    """
+    trained_parameters(model)
+    return _named.get(model, {})
 
 
 def communicate(state: Hook, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
@@ -68,6 +81,7 @@ class Tap:
         self.on_bucket: OnBucket | None = None
         self.first_buckets = _torch_private.first_bucket_count(model)
         self._model: Any = weakref.proxy(model)
+        self._hidden = hidden_parameters(model)
         self._order: Order | None = None
         self._usage: Usage | None = None
         model.register_comm_hook(Hook(self), communicate)
@@ -92,7 +106,8 @@ class Tap:
         """From the first call on. None if DDP finds no parameter unused that was used before."""
         model = self._model
         if self._usage is None and model.find_unused_parameters and not model.static_graph:
-            self._usage = Usage(filter(can_be_trained, model.module.parameters()))
+            parameters = self._hidden or model.module.parameters()
+            self._usage = Usage(filter(can_be_trained, parameters))
         return self._usage
 
     def end_usage(self) -> None:

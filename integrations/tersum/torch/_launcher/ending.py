@@ -11,21 +11,26 @@ import os
 import sys
 import time
 import weakref
+from collections.abc import Iterable
 from typing import Any
 
 import torch.distributed as dist
 
 from ... import _patches, _waits
 from .._attach import Attachment
+from .._attach.others import name_of
 from .._gradients import Reducer
-from .._gradients.weights import DELTA, VARIABLE, delta_spec_of
-from .._wrappers import is_fsdp1
+from .._gradients.untrained import Gatherer
+from .._gradients.weights import DELTA, VARIABLE, delta_spec_of, spec_of
+from .._wrappers import is_fsdp1, is_sharded
 from . import link_times
 
 collectors: list[Any] = []
 
 _totals: collections.Counter[str] = collections.Counter()
 _counts: list[Any] = []  # each adds a model's counters to the totals, once
+_models: set[weakref.ref[Any]] = set()  # those that are counted
+_left_out: dict[weakref.ref[Any], str] = {}  # what is not, in words
 _failures: list[bool] = []
 
 
@@ -45,30 +50,61 @@ def _count(source: Any, weights: str) -> None:
         counters = source.statistics()
         for name in "sent_bytes", "dense_bytes", "link_sent_bytes", "link_dense_bytes":
             _totals[name] += counters.get(name, 0)
-        if isinstance(source, Reducer) and source._counters and not delta_spec_of(weights):
+        if (
+            isinstance(source, (Reducer, Gatherer))
+            and source._counters
+            and not delta_spec_of(weights)
+        ):
             _totals["link_weight_bytes"] += round(source._counters.link_weight_bytes)
+
+
+def _begin_count(model: Any, source: Any, weights: str) -> bool:
+    """Returns whether this rank prints the launcher's lines."""
+    if not _patches.EXIT.is_active:  # the launcher has been taken out
+        return False
+    _at_exit(os.getpid())
+    if dist.get_rank() != 0:
+        return False
+    _models.add(weakref.ref(model))
+    _left_out.pop(weakref.ref(model), None)
+    _counts.append(weakref.finalize(model, _count, source, weights))
+    _counts[-1].atexit = False
+    return True
+
+
+def _size(parameters: Iterable[Any]) -> int:
+    return sum(getattr(one, "ds_numel", one.numel()) for one in parameters)
 
 
 def note_start(attachment: Attachment) -> None:
     """A model has been taken over."""
-    if not _patches.EXIT.is_active:  # the launcher has been taken out
-        return
-    times = link_times.in_words(attachment)
-    _at_exit(os.getpid())
-    if dist.get_rank() != 0:
-        return
     model: Any = attachment.model()
-    _counts.append(weakref.finalize(model, _count, attachment.source, attachment.options.weights))
-    _counts[-1].atexit = False
-    inner = getattr(model, "module", model)
-    names = dict.fromkeys(type(one).__name__ for one in (model, inner))
-    trained = sum(getattr(p, "ds_numel", p.numel()) for p in model.parameters() if p.requires_grad)
+    times = link_times.in_words(attachment) if _patches.EXIT.is_active else ""
+    if not _begin_count(model, attachment.source, attachment.options.weights):
+        return
+    trained = [one for one in model.parameters() if one.requires_grad]
     whose = " on this rank" if is_fsdp1(model) else ""
     _say(
-        f"takes over {' of '.join(names)} ({trained:,} trained parameters{whose}, "
+        f"takes over {name_of(model)} ({_size(trained):,} trained parameters{whose}, "
         f"{attachment.size} ranks) with {attachment.options}; all other calls go through "
         f"{dist.get_backend(attachment.group)}{times}"
     )
+    plain = [one for one in trained if not hasattr(one, "full_tensor")]
+    if plain and is_sharded(model) and not attachment.options.sync:
+        what = f"{_size(plain):,} trained parameters of {name_of(model)} outside of fully_shard()"
+        _left_out[weakref.ref(model)] = what
+
+
+def note_weights(model: Any, gatherer: Gatherer, is_quiet: bool) -> None:
+    """The weights of a model have been taken over. Dense ones are only counted."""
+    spec = spec_of(gatherer.weights)
+    if _begin_count(model, gatherer, gatherer.weights) and spec and not is_quiet:
+        _say(f"takes over the weights of {name_of(model)}, which is not being trained, with {spec}")
+
+
+def note_left_out(model: Any, reason: str) -> None:
+    """The last line does not count this model, or no longer does."""
+    _left_out[weakref.ref(model)] = f"{name_of(model)} ({reason})"
 
 
 def note_fetched(size: int) -> None:
@@ -94,11 +130,13 @@ def _report(seconds: float) -> None:
     )
     weights = _totals["link_weight_bytes"]
     advice = f". {_amount(weights)} were weights: {VARIABLE}={DELTA} sends only their changes"
+    models = f" for {len(_models)} models" * (len(_models) > 1)
+    left_out = ". Not counted: " + "; ".join(dict.fromkeys(_left_out.values()))
     _say(
-        f"rank 0 sent {_amount(sent)} in place of {_amount(dense)}{share}, and waited "
+        f"rank 0 sent {_amount(sent)} in place of {_amount(dense)}{share}{models}, and waited "
         f"{_waits.seconds:.1f} of {seconds:.1f} s for that{which}{fetched}"
-        + advice
-        * (2 * weights > sent)
+        + advice * (2 * weights > sent)
+        + left_out * bool(_left_out)
     )
 
 

@@ -1,7 +1,8 @@
 """Finds the wrapped models of a program, and their optimizers.
 
 A model is taken over in its first pass with gradients. By then its optimizers exist, and the
-program has done with it what it does itself: its own call of compress() or sync() wins.
+program has done with it what it does itself: its own call of compress() or sync() wins. Until then,
+and for good if it is never trained, only the weights of a sharded model are taken over.
 """
 
 from __future__ import annotations
@@ -20,15 +21,16 @@ from torch.optim import Optimizer
 from ... import _patches, _torch_private
 from ..._tensors import trainable
 from .. import _gradients
-from .._attach import Attachment, Options, attach, attachment_of, log, optimizers_of
+from .._attach import Attachment, Options, attach, attachment_of, log, optimizers_of, others
 from .._attach.first_pass import start_after_passes, start_in_backward
-from .._gradients.tap import communicate, trained_parameters
-from .._gradients.weights import delta_spec_of
-from .._gradients.zero.support import is_stage3, trains
+from .._gradients.tap import communicate, refuse_unsupported, trained_parameters
+from .._gradients.untrained import Gatherer, gatherer_of
+from .._gradients.zero.support import trains
 from .._optim import demo
+from .._private_parameters import flat_root_about_to_run
 from .._sync.hooks import listeners
 from .._wrappers import is_sharded, parameters_of, unwrap_model
-from . import optimizer_state
+from . import ending, optimizer_state
 
 _COMPRESSING_HOOKS = ("default_hooks", "powerSGD_hook", "quantization_hooks")
 
@@ -71,13 +73,22 @@ def _resting(optimizers: Any) -> list[torch.Tensor]:
     return [p for own in lists if not any(one.requires_grad for one in own) for p in own]
 
 
+def _is_frozen(model: Any) -> bool:
+    """Whether it is a sharded model without a trainable parameter."""
+    is_replicated = isinstance(model, DistributedDataParallel)
+    return not (is_replicated or any(one.requires_grad for one in model.parameters()))
+
+
 def _is_left(model: Any, options: Options) -> bool:
     """Whether the program sees to the model itself."""
     hooks = [] if options.sync else _torch_private.communication_hooks(model)
     hooks = [hook for hook in hooks if hook is not communicate]
     if model in _left or _is_the_programs(model) or (hooks and options.is_dense):
         _left.add(model)
+        if attachment_of(model) is None:  # that of an adapter is counted
+            ending.note_left_out(model, "the program sees to it itself")
     elif hooks:
+        refuse_unsupported(model)  # some of DDP's options bring a hook
         raise ValueError(
             f"the program gives its model the communication hook {hooks[0].__name__}, and DDP has "
             "room for one: take it out, or start the program without Tersum's launcher"
@@ -93,7 +104,7 @@ def take_over(model: Any, optimizers: Any, options: Options) -> Attachment | Non
     model = unwrap_model(model)
     if model in _taken:
         return attachment_of(model) if optimizers is None else attach(model, optimizers, options)
-    if _is_left(model, options):
+    if _is_left(model, options) or (options.sync and _is_frozen(model)):
         return None
     optimizers = _optimizers_of(model) if optimizers is None else optimizers
     with contextlib.ExitStack() as thawed:
@@ -147,19 +158,43 @@ def _before_join(options: Options, model: Any, /, *_: Any, **__: Any) -> None:
         _before_forward(options, model)
 
 
+def _take_weights(options: Options, model: Any) -> None:
+    if not (model in _taken or gatherer_of(model) or _is_left(model, options)):
+        others.take_weights(model, options.weights)
+
+
+def _note_weights(model: Any, outcome: Gatherer | str) -> None:
+    if isinstance(outcome, str):
+        ending.note_left_out(model, outcome)
+    else:  # a model with an optimizer will get its line when it is trained
+        trained = (one for one in model.parameters() if one.requires_grad)
+        ending.note_weights(model, outcome, is_quiet=bool(optimizers_of(trained, _optimizers)))
+
+
+def _before_sharded(options: Options, model: Any) -> None:
+    if model is None or model in _left:
+        return
+    if torch.is_grad_enabled() and (model in _taken or not _is_frozen(model)):
+        _before_forward(options, model)
+    else:
+        _take_weights(options, model)
+
+
 def _before_fsdp1(options: Options, model: Any, /, *_: Any, **__: Any) -> None:
-    _before_forward(options, model if model._is_root is not False else None)
+    _before_sharded(options, flat_root_about_to_run(model))
 
 
 def _before_fsdp2(options: Options, state: Any, /, *_: Any, **__: Any) -> None:
-    _before_forward(options, _torch_private.root_about_to_run(state))
+    _before_sharded(options, _torch_private.root_about_to_run(state))
 
 
 def _before_deepspeed(options: Options, engine: Any, /, *_: Any, **__: Any) -> None:
     if engine in _taken or engine in _left:
         return
-    if trains(engine) or (is_stage3(engine) and delta_spec_of(options.weights)):
+    if trains(engine):
         take_over(engine, [], options)
+    else:
+        _take_weights(options, engine)
 
 
 def _on_ddp(_: None, model: Any, *__: Any) -> None:
@@ -198,6 +233,7 @@ def _register_other_hook(register: Any, model: Any, state: Any, hook: Any) -> No
 def watch(options: Options) -> None:
     """For the whole process."""
     fsdp = _patches.FSDP1_FORWARD.module
+    others.observers[:] = [_note_weights]
     _patches.NEW_OPTIMIZER.add(_on_optimizer)
     _patches.NEW_DDP.add(_on_ddp)
     if options.sync:

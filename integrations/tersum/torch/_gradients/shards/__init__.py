@@ -11,14 +11,18 @@ import torch
 from torch import Tensor
 
 from ...._torch_private import ShardedUnit, sharded_units
+from ..._private_parameters import is_gathered, parameters_in, set_collectives
 from ..._wrappers import is_sharded
 from ..clipping import Lengths
 from ..counters import Counters, Hosts
 from ..exchange import Choice, Exchange
+from ..parallel import warn_of_residuals
 from ..weights import is_delta, require_same, spec_of
 from ..weights.delta import Deltas
 from ..weights.fsdp2 import AllGather, DeltaAllGather
+from ..weights.packed import is_packed
 from . import resharding
+from .cuts import Cuts, cuts_of
 from .flight import Flight
 from .reductions import AllReduce, DenseReduceScatter, NoAllReduce, ReduceScatter
 from .stage import Stage
@@ -31,17 +35,28 @@ class _Module(NamedTuple):
     remainder: resharding.Remainder
 
 
-def _units_of(model: torch.nn.Module) -> list[tuple[str, Any, ShardedUnit]]:
+def _units_of(model: torch.nn.Module) -> list[tuple[str, str, ShardedUnit]]:
+    """Each unit, behind its own name and its module's. A module has a unit for each mesh."""
     found = {}  # by identity, because modules may share a unit
     for name, module in model.named_modules():
-        units = sharded_units(module) if is_sharded(module) else []
-        if len(units) > 1:
-            raise ValueError(
-                f"compress() needs one mesh for the parameters of module '{name}': call "
-                "fully_shard() for each of its parts"
-            )
-        found.update({unit.identity: (name, module, unit) for unit in units})
+        for number, unit in enumerate(sharded_units(module) if is_sharded(module) else []):
+            found[unit.identity] = f"{name}/{number}" if number else name, name, unit
     return list(found.values())
+
+
+def has_shards(model: torch.nn.Module) -> bool:
+    """Whether a forward pass of the model gathers weights."""
+    return any(unit.shards > 1 for _, _, unit in _units_of(model))
+
+
+def will_gather(model: torch.nn.Module) -> bool:
+    """Whether the forward pass that begins now is collective for certain.
+
+    After unshard() one rank may make it alone. Programs also prefetch the root with that call.
+    """
+    units = [(name, unit) for _, name, unit in _units_of(model) if unit.shards > 1]
+    inner = [unit for name, unit in units if name] or [unit for _, unit in units]
+    return not any(map(is_gathered, inner))
 
 
 class Shards:
@@ -60,12 +75,20 @@ class Shards:
         require_same(spec, [unit.shard_group for _, _, unit in found if unit.shards > 1])
         self.counters, self._hosts = Counters(), Hosts()
         self._flights: dict[str, Flight] = collections.defaultdict(Flight)  # by process group
+        cuts = cuts_of(model, [(module, unit) for _, module, unit in found], choice)
         self._modules = [
-            _Module(name, unit, self._stages(name, unit, choice), resharding.Remainder(name, unit))
-            for name, _, unit in found
+            _Module(
+                name, unit, self._stages(name, unit, own, choice), resharding.Remainder(name, unit)
+            )
+            for (name, _, unit), own in zip(found, cuts)
         ]
+        self.sums = [stage for module in self._modules for stage in module.stages]
+        if any(one.outside.is_opaque for one in cuts) and any(
+            exchange.remembers for exchange in self.exchanges()
+        ):
+            warn_of_residuals("no DTensor tells what the other dimensions of this mesh split")
         self._deltas = self._deltas_by_group(spec) if is_delta(spec) else {}
-        for (_, module, _), own in zip(found, self._modules):  # nothing is refused any more
+        for module, own in zip(self._modules, cuts):  # nothing is refused any more
             self._install(module, own, "" if is_delta(spec) else spec)
 
     def _deltas_by_group(self, spec: str) -> dict[str, Deltas]:
@@ -81,44 +104,49 @@ class Shards:
         }
         return {name: deltas for name, deltas in made.items() if deltas.is_useful}
 
-    def _stages(self, name: str, unit: ShardedUnit, choice: Choice | None) -> list[Stage]:
-        spreads = {}
+    def _stages(
+        self, name: str, unit: ShardedUnit, cuts: Cuts, choice: Choice | None
+    ) -> list[Stage]:
+        groups = {}
         if unit.shards > 1:
             spread = self._hosts.ask(unit.shard_group)
             if unit.replicas == 1 or spread.ring > 0:  # else it would lose twice for no gain
-                spreads[True] = spread
+                groups[True] = unit.shard_group
+        if choice is None:
+            return []
         if unit.replicas > 1 and not isinstance(unit.all_reduce, NoAllReduce):
-            spreads[False] = self._hosts.ask(unit.replica_group)
+            groups[False] = unit.replica_group
+        if cuts.replicated:
+            cuts.outside.require_same_arithmetic(list(groups.values()), self._hosts, choice)
         return [
-            Stage(name, unit, is_scatter, choice, spread, self.counters)
-            for is_scatter, spread in spreads.items()
-            if choice is not None
+            Stage(name, unit, is_scatter, choice, cuts, self._hosts.ask(group), self.counters)
+            for is_scatter, group in groups.items()
         ]
 
-    def _all_gather(self, name: str, unit: ShardedUnit, spec: str) -> AllGather:
+    def _all_gather(self, name: str, unit: ShardedUnit, cuts: Cuts, spec: str) -> AllGather:
         if deltas := self._deltas.get(unit.shard_group.group_name):
             return DeltaAllGather(unit, name or "root", deltas, self._hosts, self.counters)
-        return AllGather(unit, spec, self._hosts, self.counters)
+        parameters = parameters_in(unit) if spec else []
+        packed = {index for index, one in enumerate(parameters) if is_packed(one)}
+        # Replicas that were rounded in different ways would get different gradients.
+        return AllGather(unit, spec, self._hosts, self.counters, packed | cuts.replicated)
 
-    def _install(self, module: Any, own: _Module, spec: str) -> None:
+    def _install(self, own: _Module, cuts: Cuts, spec: str) -> None:
         name, unit, stages, _ = own
         if unit.shards > 1:
             spread = self._hosts.spread(unit.shard_group)
-            module.set_custom_all_gather(self._all_gather(name, unit, spec))
-            module.set_custom_reduce_scatter(
-                DenseReduceScatter(unit.reduce_scatter, spread, self.counters)
-            )
-        for stage in stages:
-            if stage.is_scatter:
+            reduce_scatter: Any = DenseReduceScatter(unit.reduce_scatter, spread, self.counters)
+            if stages and stages[0].is_scatter:
                 flight = self._flights[unit.shard_group.group_name]
-                module.set_custom_reduce_scatter(ReduceScatter(stage, flight))
-            else:
-                unit.all_reduce = AllReduce(stage, self._flights[unit.replica_group.group_name])
+                reduce_scatter = ReduceScatter(stages[0], flight)
+            set_collectives(unit, self._all_gather(name, unit, cuts, spec), reduce_scatter)
+        if stages and not stages[-1].is_scatter:
+            unit.all_reduce = AllReduce(stages[-1], self._flights[unit.replica_group.group_name])
 
     def _settled_stages(self) -> list[Stage]:
         for flight in self._flights.values():
             flight.finish()
-        return [stage for module in self._modules for stage in module.stages]
+        return self.sums
 
     def measure(self, lengths: Lengths | None) -> None:
         """From now on each module's last compressed collective adds its lengths to these."""
@@ -139,7 +167,12 @@ class Shards:
     @property
     def steps(self) -> int:
         """Those of the module that has made the most."""
-        return max((stage.steps for module in self._modules for stage in module.stages), default=0)
+        return max((stage.steps for stage in self.sums), default=0)
+
+    def set_step(self, step: int) -> None:
+        """The next collective of each module draws the random numbers of this step."""
+        for stage in self.sums:
+            stage.set_step(step)
 
     def reset(self) -> None:
         """Drops the residuals. Collective."""
@@ -162,8 +195,7 @@ class Shards:
 
     def exchanges(self) -> list[Exchange]:
         """Of all modules."""
-        stages = [stage for module in self._modules for stage in module.stages]
-        return [exchange for stage in stages for exchange in stage.exchanges()]
+        return [exchange for stage in self.sums for exchange in stage.exchanges()]
 
     def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """This rank's state as bytes by name, and no velocities."""

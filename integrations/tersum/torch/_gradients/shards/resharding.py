@@ -1,4 +1,4 @@
-"""Residuals of another mesh.
+"""Residuals of another mesh, or of other cuts.
 
 All that the ranks owed of a parameter is put together as the gradient that it would have become,
 and cut into the new shards. The new ranks add their shard to its next gradient, before the last
@@ -18,7 +18,7 @@ from torch import Tensor
 from ...._torch_private import ShardedUnit
 from ... import _groups
 from ..exchange import about, residuals_in
-from .saved import CARRIED, PACKED, Keys, Parts, Place, floats, pieces
+from .saved import CARRIED, PACKED, Keys, Parts, Place, floats, pieces, run_names
 from .stage import COMPRESSIBLE, Stage
 
 _REMEDY = "pass the states of all ranks, as state_dict(model, all_ranks=True) gives them"
@@ -38,8 +38,8 @@ def _place_in(state: Parts, name: str, unit: ShardedUnit) -> Place | None:
     return None
 
 
-def _fits(state: Parts, name: str, unit: ShardedUnit, stages: list[Stage]) -> bool:
-    """Whether the stages can load it as it is."""
+def _has_same_mesh(state: Parts, name: str, unit: ShardedUnit, stages: list[Stage]) -> bool:
+    """Whether the state is of this rank's place, and of the same collectives."""
     place, kinds = _place_in(state, name, unit), [stage.is_scatter for stage in stages]
     if place is None:
         return True
@@ -102,17 +102,31 @@ class _Owed:
                     )
                 for index, values in pieces(owed, members, self._sizes).items():
                     yield shard, index, values, not layout[index] & CARRIED
-            if (saved := state.get(keys.exchange(alone))) is not None:
-                found = {k: one for k, one in residuals_in(saved).items() if len(one) == length}
-                if not found and keys.layout not in state and len(saved) > length:
-                    warnings.warn(
-                        f"tersum: the state does not say which parameters of module '{self._name}' "
-                        "had gradients, so their residuals are lost on another mesh.",
-                        stacklevel=1,
-                    )
-                for key, residual in found.items():
-                    for index, values in pieces(residual, members, self._sizes).items():
-                        yield int(key.rpartition("[")[2][:-1]), index, values, False
+        packs = run_names(self._name, keys.read_packs(state, packed))
+        exchanges = {keys.pack(number): runs for number, runs in enumerate(packs)}
+        for index in range(len(layout)):
+            (exchanges[keys.exchange(index)],) = run_names(self._name, [[[index]]])
+        for key, runs in exchanges.items():
+            if key in state:
+                yield from self._residuals(state[key], runs, has_layout=keys.layout in state)
+
+    def _residuals(
+        self, saved: Tensor, runs: dict[str, list[int]], has_layout: bool
+    ) -> Iterator[tuple[int, int, Tensor, bool]]:
+        lengths = {name: sum(self._sizes[index] for index in run) for name, run in runs.items()}
+        has_found = False
+        for key, residual in residuals_in(saved).items():
+            name, _, shard = key[:-1].rpartition("[")
+            if len(residual) == lengths.get(name):
+                has_found = True
+                for index, values in pieces(residual, runs[name], self._sizes).items():
+                    yield int(shard), index, values, False
+        if not (has_found or has_layout) and len(saved) > sum(lengths.values()):
+            warnings.warn(
+                f"tersum: the state does not say which parameters of module '{self._name}' "
+                "had gradients, so their residuals are lost on another mesh.",
+                stacklevel=1,
+            )
 
     def own_shards(self) -> dict[int, Tensor]:
         """This rank's in the new mesh, with their padding. All ranks get the same parameters."""
@@ -214,16 +228,25 @@ def load(
 ) -> None:
     """Gives one module what this rank has saved, or what the ranks of any mesh have."""
     own = states[dist.get_rank() % len(states)]
-    if len(states) in (1, dist.get_world_size()) and _fits(own, name, unit, stages):
-        remainder.restart({})
-        for stage in stages:
-            stage.load(own)
-        return
+    step = 0
+    if len(states) in (1, dist.get_world_size()) and _has_same_mesh(own, name, unit, stages):
+        if all(stage.fits(own) for stage in stages):
+            remainder.restart({})
+            for stage in stages:
+                stage.load(own)
+            return
+        saved = [one for stage in stages for one in _exchanges_in(own, stage.keys, unit).values()]
+        states, step = [own], max(about(one).step for one in saved)
     carried = _gradients_owed(states, name, unit)
+    for stage in stages[-1:]:  # with other cuts, replicas may have had different residuals
+        stage.cuts.average_replicas(carried)
     for index, values in carried.items():
         scatter, reduce, after = unit.divisors(unit.dtype_of(index), unit.shards, unit.replicas)
         enters_scatter = bool(stages) and stages[-1].is_scatter
         values.mul_(after * reduce / unit.replicas * (scatter if enters_scatter else 1))
     for stage in stages[:-1]:
-        stage.restart({})
-    (stages[-1] if stages else remainder).restart(carried)
+        stage.restart({}, step)
+    if stages:
+        stages[-1].restart(carried, step)
+    else:
+        remainder.restart(carried)

@@ -2,7 +2,9 @@
 
 KEY is a module's name for its reduce-scatter, and has ":replicas" behind it for its all-reduce.
 
-    KEY              the exchange of the packed parameters
+    KEY              the exchange of the packed parameters, or of their first pack
+    KEY:pack1        that of the second pack
+    KEY:cuts         JSON with the parameters of each run of each pack; absent for a single run
     KEY:layout       a byte for each parameter: PACKED, ALONE, CARRIED
     KEY:owed         floats for the packed parameters: results that wait for a gradient, or with
                      CARRIED residuals of another mesh
@@ -13,6 +15,7 @@ KEY is a module's name for its reduce-scatter, and has ":replicas" behind it for
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -20,6 +23,7 @@ import torch
 from torch import Tensor
 
 from ...._torch_private import ShardedUnit
+from .cuts import Pack, Run
 
 Parts = dict[str, Tensor]
 
@@ -34,6 +38,14 @@ def pieces(whole: Tensor, members: Sequence[int], sizes: Sequence[int]) -> dict[
 def floats(saved: Tensor) -> Tensor:
     """A copy of saved bytes as what they are."""
     return saved.to("cpu", copy=True).view(torch.float32)
+
+
+def run_names(name: str, packs: list[Pack]) -> list[dict[str, Run]]:
+    """The runs of each pack of a module, by their names in its exchange."""
+    name = name or "root"
+    if sum(map(len, packs)) == 1:
+        return [{name: packs[0][0]}]
+    return [{f"{name}:{run[0]}": run for run in pack} for pack in packs]
 
 
 class Place(NamedTuple):
@@ -68,6 +80,24 @@ class Keys:
     def exchange(self, index: int | None = None) -> str:
         """Of a parameter alone; None: of the packed ones."""
         return self._key if index is None else f"{self._key}:{index}"
+
+    def pack(self, number: int) -> str:
+        """Of the exchange of a pack."""
+        return f"{self._key}:pack{number}" if number else self._key
+
+    def write_packs(self, packs: list[Pack]) -> Parts:
+        """The entry that read_packs() needs. A single run needs none."""
+        if sum(map(len, packs)) <= 1:
+            return {}
+        text = bytearray(json.dumps(packs).encode())
+        return {f"{self._key}:cuts": torch.frombuffer(text, dtype=torch.uint8).clone()}
+
+    def read_packs(self, state: Parts, packed: list[int]) -> list[Pack]:
+        """How the packed parameters were cut when the state was saved."""
+        if (text := state.get(f"{self._key}:cuts")) is None:
+            return [[packed]] if packed else []
+        packs: list[Pack] = json.loads(bytes(text.tolist()))
+        return packs
 
     def owed(self, index: int | None = None) -> str:
         """Of a parameter alone; None: of the packed ones."""

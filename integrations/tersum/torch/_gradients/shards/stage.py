@@ -1,8 +1,8 @@
 """One compressed collective of one fully_shard(): its exchanges, residuals and saved state.
 
 FSDP packs the gradients that a module has in this step, so its buffer may change with each step.
-Residuals need fixed places. The parameters that were trainable at compress() keep theirs in one
-exchange, with zeros for those without a gradient. Every other parameter gets its own exchange.
+Residuals need fixed places. The parameters that were trainable at compress() keep theirs in packs
+(cuts.py), with zeros for those without a gradient. Every other parameter gets its own exchange.
 """
 
 from __future__ import annotations
@@ -21,8 +21,10 @@ from ... import _groups
 from ..._errors import BackendError
 from ..clipping import Lengths
 from ..counters import Counters, Spread
-from ..exchange import Choice, Declared, Exchange, about
-from .saved import ALONE, CARRIED, PACKED, Keys, Parts, Place, floats, pieces
+from ..exchange import Choice, Exchange, about
+from .cuts import Cuts, Pack, Run
+from .saved import ALONE, CARRIED, PACKED, Keys, Parts, Place, floats, pieces, run_names
+from .vectors import Vectors
 
 COMPRESSIBLE = (torch.float32, torch.bfloat16, torch.float16)
 
@@ -35,9 +37,8 @@ def _in_this_stream(values: Tensor) -> Tensor:
 
 
 class _Job(NamedTuple):
-    exchange: Exchange
-    members: list[int]
-    rows: Tensor
+    vectors: Vectors
+    blocks: list[Tensor]  # one for each run
     work: dist.Work
 
 
@@ -60,31 +61,43 @@ class Stage:
         unit: ShardedUnit,
         is_scatter: bool,
         choice: Choice,
+        cuts: Cuts,
         spread: Spread,
         counters: Counters,
     ) -> None:
         self.name, self.unit, self.is_scatter, self.steps = name, unit, is_scatter, 0
         self.keys = Keys(name, is_scatter)
         self.lengths: Lengths | None = None  # of this step, if somebody wants them
-        self.counters, self._choice = counters, choice
-        self._backend = _groups.backend_of(unit.shard_group if is_scatter else unit.replica_group)
+        self.counters, self._choice, self.cuts = counters, choice, cuts
+        self.group = unit.shard_group if is_scatter else unit.replica_group
+        self._backend = cuts.outside.backend_of(self.group)
+        # Without state, all exchanges take their numbers from the stage, which one number restores.
+        self._is_numbered, self._first_step = not choice.can_keep_state, 0
         # A job that offloads has no room for residuals on the GPU. All else is done there.
         is_on_cpu = unit.offloads and choice.can_keep_state
         self._device = torch.device("cpu") if is_on_cpu else unit.device
         self.spread = spread
         self._own = unit.shard if is_scatter else 0  # the row with this rank's result
-        self._packed = self._compressible()
-        self._exchange = Exchange(self._backend, choice, self._device)
-        self._alone: dict[int, Exchange] = {}
+        self._packed: list[int] = []
+        self._packs: list[Vectors] = []
+        self._alone: dict[int, Vectors] = {}
         # A parameter is in one of these two at most.
         self._owed: dict[int, Tensor] = {}  # results that came when it had no gradient
         self._carried: dict[int, Tensor] = {}  # residuals of another mesh, for its next gradient
         self._unplaced: Tensor | None = None  # saved without a layout, for other parameters
-        self._plan(self._exchange, self._packed)
+        self._repack(self._compressible())
+        for pack in self._packs:
+            pack.plan()
 
     def exchanges(self) -> list[Exchange]:
         """All that it has."""
-        return [self._exchange, *self._alone.values()]
+        return [one.exchange for one in (*self._packs, *self._alone.values())]
+
+    def set_step(self, step: int) -> None:
+        """The next collective draws the random numbers of this step."""
+        self._first_step = step - self.steps
+        for exchange in self.exchanges():
+            exchange.set_step(step)
 
     def _compressible(self) -> list[int]:
         return [i for i in self.unit.trainable() if self.unit.dtype_of(i) in COMPRESSIBLE]
@@ -92,30 +105,21 @@ class Stage:
     def _length(self, members: list[int]) -> int:
         return sum(self.unit.sizes[index] for index in members)
 
-    def _plan(
-        self,
-        exchange: Exchange,
-        members: list[int],
-        dtype: torch.dtype | None = None,
-        sums: bool = False,
-    ) -> None:
-        shape, name = (self._length(members),), self.name or "root"
-        owners = {shard: shard for shard in range(self.unit.shards)}
-        gradients = [
-            Declared(f"{name}[{shard}]", shape, dtype or self.unit.dtype_of(members[0]), 0, owner)
-            for shard, owner in (owners if self.is_scatter else {self.unit.shard: -1}).items()
-            if members
-        ]
-        exchange.plan(gradients, exchange.sums if exchange.has_state else sums)
-        if any(exchange.momenta().values()):
-            raise ValueError(
-                "for models of fully_shard() the optimizer applies momentum: use a compressor "
-                "that does not"
-            )
+    def _vectors(self, runs: dict[str, Run]) -> Vectors:
+        choice = self.cuts.choice_for(self._choice, next(iter(runs.values()))[0])
+        exchange = Exchange(self._backend, choice, self._device)
+        return Vectors(exchange, self.unit, self.is_scatter, runs)
 
-    def _exchange_of(self, index: int) -> Exchange:
+    def _repack(self, members: list[int]) -> None:
+        """Makes the packs of these parameters, without plans, unless they are the present ones."""
+        if members != self._packed:
+            self.counters.count_ended(one.exchange for one in self._packs)
+            self._packed = members
+            self._packs = list(map(self._vectors, run_names(self.name, self.cuts.packs(members))))
+
+    def _vectors_of(self, index: int) -> Vectors:
         if index not in self._alone:
-            self._alone[index] = Exchange(self._backend, self._choice, self._device)
+            self._alone[index] = self._vectors(*run_names(self.name, [[[index]]]))
         return self._alone[index]
 
     # ---- a step ----
@@ -123,26 +127,32 @@ class Stage:
     def start(self, whole: Tensor, present: list[int], divisor: float) -> Started:
         """Begins to add up `whole`, whose rows hold the gradients of `present`. It may spoil it."""
         if self._unplaced is not None:
-            saved, self._unplaced, self._packed = self._unplaced, None, present
-            self._load(self._exchange, present, saved)
+            saved, self._unplaced = self._unplaced, None
+            self._repack(present)
+            self._packs[0].load(saved)
         roll_call = None if self.is_scatter else self._call_roll(present)
         whole = whole.to(self._device)
         if self.lengths is not None:
             self.lengths.add_sent(whole, self._backend.size() / divisor**2)
         columns = pieces(whole, present, self.unit.sizes)
-        packed = [index for index in self._packed if index in columns]
-        if 2 * self._length(packed) < self._length(self._packed):
-            packed = []  # most bytes would be zeros
-        tasks = [(self._exchange, self._packed)] if packed else []
-        tasks += [(self._exchange_of(index), [index]) for index in present if index not in packed]
+        tasks = [  # but not packs in which most bytes would be zeros
+            pack
+            for pack in self._packs
+            if 2 * self._length([i for i in pack.members if i in columns])
+            >= self._length(pack.members)
+            and not columns.keys().isdisjoint(pack.members)
+        ]
+        packed = {index for pack in tasks for index in pack.members}
+        tasks += [self._vectors_of(index) for index in present if index not in packed]
         jobs: list[_Job] = []
-        for exchange, members in tasks:
-            self._plan(exchange, members, whole.dtype, sums=divisor != self._backend.size())
-            rows = whole if members == present else self._pack(whole, columns, members)
-            if self._carried:
-                self._add_carried(rows[self._own], members)
-            work = exchange.submit(range(len(rows)), rows.unbind())
-            jobs.append(_Job(exchange, members, rows, work))
+        for vectors in tasks:
+            vectors.plan(whole.dtype, sums=divisor != self._backend.size())
+            if self._is_numbered:
+                vectors.exchange.set_step(self._first_step + self.steps - 1)
+            blocks = [self._block(whole, present, columns, run) for run in vectors.runs]
+            for run, block in zip(vectors.runs, blocks) if self._carried else ():
+                self._add_carried(block[self._own], run)
+            jobs.append(_Job(vectors, blocks, vectors.submit(blocks)))
         return Started(whole, present, divisor, jobs, roll_call)
 
     def _call_roll(self, present: list[int]) -> tuple[Tensor, dist.Work]:
@@ -151,11 +161,15 @@ class Stage:
         bounds = torch.tensor([digest, -digest], device="cpu")
         return bounds, _groups.start(self._backend, "all_reduce", bounds, op="max")
 
-    def _pack(self, whole: Tensor, columns: dict[int, Tensor], members: list[int]) -> Tensor:
+    def _block(
+        self, whole: Tensor, present: list[int], columns: dict[int, Tensor], run: Run
+    ) -> Tensor:
+        """The columns of a run: in their place if FSDP has packed just these, or else a copy."""
+        first = present.index(run[0]) if run[0] in columns else 0
+        if present[first : first + len(run)] == run:
+            return whole.narrow(1, self._length(present[:first]), self._length(run))
         sizes = self.unit.sizes
-        parts = [
-            columns[i] if i in columns else whole.new_zeros(len(whole), sizes[i]) for i in members
-        ]
+        parts = [columns[i] if i in columns else whole.new_zeros(len(whole), sizes[i]) for i in run]
         return torch.cat(parts, dim=1)
 
     def _add_carried(self, row: Tensor, members: list[int]) -> None:
@@ -175,22 +189,21 @@ class Stage:
                     "use and freeze the same ones in all of them, or call "
                     "set_reduce_scatter_unused_params(True)"
                 )
-        own = started.whole[self._own]
-        targets = pieces(own, started.present, self.unit.sizes)
-        for exchange, members, rows, work in started.jobs:
+        own, sizes = started.whole[self._own], self.unit.sizes
+        targets = pieces(own, started.present, sizes)
+        for vectors, blocks, work in started.jobs:
             with _waits.counted():
                 work.wait()
-            result = rows[self._own]
-            factor = (1 if exchange.sums else self._backend.size()) / started.divisor
-            if factor != 1:
-                result.mul_(factor)
-            results = pieces(result, members, self.unit.sizes)
-            if rows is not started.whole:
-                for index in results.keys() & targets.keys():
+            factor = (1 if vectors.exchange.sums else self._backend.size()) / started.divisor
+            rows, results = [block[self._own] for block in blocks], {}
+            for run, row in zip(vectors.runs, rows):
+                results.update(pieces(row if factor == 1 else row.mul_(factor), run, sizes))
+            for index in results.keys() & targets.keys():
+                if targets[index].data_ptr() != results[index].data_ptr():
                     targets[index].copy_(results[index])
             absent = results.keys() - targets.keys()
-            has_carried = not self._carried.keys().isdisjoint(members)
-            if (absent or has_carried) and self._is_kept(result, asks_all=has_carried):
+            has_carried = not self._carried.keys().isdisjoint(results)
+            if (absent or has_carried) and self._is_kept(rows, asks_all=has_carried):
                 self._carried = {i: one for i, one in self._carried.items() if i not in results}
                 for index in absent:
                     self._owed[index] = results[index].float() + (
@@ -202,9 +215,10 @@ class Stage:
             self.lengths.add_arrived(own, 1 if self.is_scatter else 1 / self._backend.size())
         return own
 
-    def _is_kept(self, result: Tensor, asks_all: bool) -> bool:
+    def _is_kept(self, results: list[Tensor], asks_all: bool) -> bool:
         """The exchange takes a step back if the result of any rank is not finite."""
-        is_finite = result.isfinite().all().to("cpu", torch.uint8).view(1)
+        flags = torch.stack([one.isfinite().all() for one in results])
+        is_finite = flags.all().to("cpu", torch.uint8).view(1)
         if self.is_scatter and asks_all:
             _groups.all_reduce(self._backend, is_finite, "min")
         return bool(is_finite)
@@ -224,12 +238,14 @@ class Stage:
             return {self.keys.exchange(): self._unplaced.clone()}
         for index in self._compressible():
             if index not in self._packed and index not in self._alone:
-                self._plan(self._exchange_of(index), [index])
+                self._vectors_of(index).plan()
         layout = torch.zeros(len(self.unit.sizes), dtype=torch.uint8, device="cpu")
         layout[self._packed] += PACKED
         layout[list(self._alone)] += ALONE
         layout[list(self._carried)] += CARRIED
-        state = {self.keys.exchange(index): one.save() for index, one in self._alone.items()}
+        if self._is_numbered:
+            self.set_step(self._first_step + self.steps)
+        state = {self.keys.exchange(i): one.exchange.save() for i, one in self._alone.items()}
         state[self.keys.layout] = layout
         owed = torch.zeros(self._length(self._packed), dtype=torch.float32, device="cpu")
         places = pieces(owed, self._packed, self.unit.sizes)
@@ -239,45 +255,67 @@ class Stage:
             else:
                 state[self.keys.owed(index)] = values.to("cpu", copy=True).view(torch.uint8)
         if len(owed) > 0:
-            state[self.keys.exchange()] = self._exchange.save()
+            for number, pack in enumerate(self._packs):
+                state[self.keys.pack(number)] = pack.exchange.save()
+            state.update(self.keys.write_packs(self.cuts.packs(self._packed)))
             state[self.keys.owed()] = owed.view(torch.uint8)
         if not self.is_scatter:
             state[self.keys.place] = Place.of(self.unit).to_bytes()
         return state
 
-    def _load(self, exchange: Exchange, members: list[int], saved: Tensor) -> None:
-        exchange.forget()
-        self._plan(exchange, members, sums=about(saved).sums)
-        exchange.load([saved])
-
     def _clear(self) -> None:
-        self.counters.count_ended(self._alone.values())
+        self.counters.count_ended(one.exchange for one in self._alone.values())
         self._alone, self._owed, self._carried, self._unplaced = {}, {}, {}, None
 
-    def restart(self, carried: dict[int, Tensor]) -> None:
+    def restart(self, carried: dict[int, Tensor], step: int = 0) -> None:
         """Drops all residuals. This rank adds `carried` to its row of the next gradients."""
         self._clear()
-        self._exchange.reset()
-        self._plan(self._exchange, self._packed)
+        for pack in self._packs:
+            pack.exchange.reset()
+            pack.exchange.loaded_step = step
+            pack.plan()
+        self.set_step(step)
         self._carried = {index: values.to(self._device) for index, values in carried.items()}
 
+    def fits(self, state: Parts) -> bool:
+        """Whether load() loses nothing of what this rank has saved in the same mesh."""
+        if self.keys.layout not in state:
+            packed, alone = self._packed, []
+        else:
+            layout = self.keys.read_layout(state, self.unit)
+            packed = [index for index, bits in enumerate(layout) if bits & PACKED]
+            alone = [index for index, bits in enumerate(layout) if bits & ALONE]
+        packs: list[Pack] = self.keys.read_packs(state, packed)
+        if self.keys.exchange() in state and packs != self.cuts.packs(packed):
+            return False
+        firsts = {self.keys.pack(number): pack[0][0] for number, pack in enumerate(packs)}
+        firsts.update({self.keys.exchange(index): index for index in alone})
+        return not any(  # a rule may have taken error feedback from these parameters
+            (spec := self.cuts.specs[index]) is not None
+            and not Choice(spec, ";").can_keep_state
+            and key in state
+            and about(state[key]).has_state
+            for key, index in firsts.items()
+        )
+
     def load(self, state: Parts) -> None:
-        """Of this rank in the same mesh. Takes the layout of the state, too."""
+        """Of this rank in the same mesh, if it fits(). Takes the layout of the state, too."""
         if self.keys.layout not in state:
             self._load_without_layout(state.get(self.keys.exchange()))
             return
         layout = self.keys.read_layout(state, self.unit)
-        self._packed = [index for index, bits in enumerate(layout) if bits & PACKED]
+        self._repack([index for index, bits in enumerate(layout) if bits & PACKED])
         self._clear()
         owed: dict[int, Tensor] = {}
         if self.keys.exchange() in state:
-            self._load(self._exchange, self._packed, state[self.keys.exchange()])
+            for number, pack in enumerate(self._packs):
+                pack.load(state[self.keys.pack(number)])
             owed = pieces(floats(state[self.keys.owed()]), self._packed, self.unit.sizes)
         for index, bits in enumerate(layout):
             if self.keys.owed(index) in state:
                 owed[index] = floats(state[self.keys.owed(index)])
             if bits & ALONE and self.keys.exchange(index) in state:
-                self._load(self._exchange_of(index), [index], state[self.keys.exchange(index)])
+                self._vectors_of(index).load(state[self.keys.exchange(index)])
             elif bits & ALONE or (bits & CARRIED and index not in owed):
                 warnings.warn(
                     f"tersum: the state lacks residuals of module '{self.name}', which are lost. "
@@ -293,8 +331,11 @@ class Stage:
         if saved is None:
             return
         self._owed, self._carried, self._unplaced = {}, {}, None
+        if not self._packs:
+            self._unplaced = saved
+            return
         try:
-            self._load(self._exchange, self._packed, saved)
+            self._packs[0].load(saved)
         except BackendError as error:
             if error.reason != "OtherShape":
                 raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from typing import Any
 
 import torch
@@ -14,6 +15,7 @@ from ... import _groups
 from ..._compressed import COMPRESSIBLE, compressed_all_gather, compressed_bytes
 from ..counters import Counters, Hosts
 from .delta import Deltas
+from .packed import look_like_codes
 
 _USUAL_BLOCK = 512  # elements with one scale
 
@@ -21,7 +23,16 @@ _USUAL_BLOCK = 512  # elements with one scale
 class AllGather:
     """Quantised if there is a spec, and counted. The shards themselves stay as they are."""
 
-    def __init__(self, unit: ShardedUnit, spec: str, hosts: Hosts, counters: Counters) -> None:
+    def __init__(
+        self,
+        unit: ShardedUnit,
+        spec: str,
+        hosts: Hosts,
+        counters: Counters,
+        exact: Collection[int] = (),
+    ) -> None:
+        """exact: the indices of the parameters that travel as bytes."""
+        self._exact, self._has_looked = set(exact), False
         self._unit, self._spec, self._hosts, self._counters = unit, spec, hosts, counters
         self._backend = _groups.backend_of(unit.shard_group)
         named = re.search(r"block=(\d+)", spec)
@@ -34,13 +45,28 @@ class AllGather:
         # In a smaller group the backward pass gathers weights that have been quantised already.
         if not self._spec or group.size() != self._unit.shards:
             return self._dense(output_tensor, input_tensor, group, async_op)
-        tensors = self._unit.being_gathered()
+        tensors = self._tensors(input_tensor)
         if any(dtype != input_tensor.dtype or length % self._block for dtype, length in tensors):
             self._gather_apart(output_tensor, input_tensor, group, tensors)
             return None
         # FSDP waits for a work where it reads the output. A GPU computes meanwhile.
         waits_later = async_op or not input_tensor.is_cpu
         return self._gather(output_tensor, input_tensor, group, waits_later, input_tensor.nbytes)
+
+    def _tensors(self, own: Tensor) -> list[tuple[torch.dtype, int]]:
+        """The types and lengths of the tensors in the buffer. Exact ones count as bytes."""
+        found = self._unit.being_gathered()
+        if not self._has_looked:  # only now: programs load weights after they have sharded them
+            sizes = [dtype.itemsize * length for _, dtype, length in found]
+            parts = zip(own.view(torch.uint8).split_with_sizes(sizes), found)
+            flags = look_like_codes([part.clone().view(one[1]) for part, one in parts])
+            _groups.all_reduce(self._backend, flags, "max")
+            self._exact |= {one[0] for one, flag in zip(found, flags.tolist()) if flag}
+            self._has_looked = True
+        return [
+            (torch.uint8, dtype.itemsize * length) if index in self._exact else (dtype, length)
+            for index, dtype, length in found
+        ]
 
     def _dense(self, output: Tensor, own: Tensor, group: Any, async_op: bool) -> dist.Work | None:
         if group.size() > 1:

@@ -87,8 +87,7 @@ class Engine:
         pieces, trainable = self._pieces()
         group, hosts = engine.seq_data_parallel_group, Hosts()
         self._backend, self._spread = _groups.backend_of(group), hosts.ask(group)
-        names = {piece.parameter for piece in pieces}
-        choice = choice_for(choice, names, names)
+        choice = choice_for(choice)
         switch = "offload_optimizer" if is_stage3(engine) else "cpu_offload"
         is_offloaded, has_state = getattr(self._optimizer, switch, False), choice.can_keep_state
         # A job that offloads has no room for residuals on the GPU.

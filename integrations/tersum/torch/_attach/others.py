@@ -1,0 +1,136 @@
+"""Takes over the weights of the sharded models that run beside the trained ones.
+
+A reference model, a teacher or a reward model may be anywhere in a program, so it is found at its
+forward pass. That is collective in the groups that share its shards, and so is all that is done
+here.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+import weakref
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from ... import _patches, _torch_private
+from .. import _gradients
+from .._elastic import job_of
+from .._gradients import shards
+from .._gradients.untrained import Gatherer, gatherer_of
+from .._gradients.weights import spec_of
+from .._gradients.zero.support import is_stage3, trains
+from .._private_parameters import flat_root_about_to_run, flat_wrappers_with_shards, is_summoned
+from .._wrappers import is_deepspeed, is_fsdp1
+from . import attachment_of, log
+
+# Each is told of a model and its Gatherer, or else of why it has none.
+observers: list[Callable[[Any, Gatherer | str], None]] = []
+_refused: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+def _has_shards(model: Any) -> bool:
+    if is_deepspeed(model):
+        return is_stage3(model) and not trains(model)
+    return bool(flat_wrappers_with_shards(model)) if is_fsdp1(model) else shards.has_shards(model)
+
+
+def _will_gather(model: Any) -> bool:
+    if is_fsdp1(model):
+        return not all(map(is_summoned, flat_wrappers_with_shards(model)))
+    return is_deepspeed(model) or shards.will_gather(model)
+
+
+def _tell(model: Any, outcome: Gatherer | str) -> None:
+    for observer in observers:
+        observer(model, outcome)
+
+
+def take_weights(model: Any, weights: str) -> Gatherer | None:
+    """At the start of a forward pass of a model that nobody else sees to. Returns a new one.
+
+    weights: as for compress(). If it is given, it replaces what the variable has chosen.
+    """
+    present = gatherer_of(model)
+    if present is not None and (present.weights or not weights):
+        return None
+    if model in _refused or attachment_of(model) or job_of(model):
+        return None
+    if _gradients.has_had_reducer(model) or not _has_shards(model):
+        return None
+    if not _will_gather(model):
+        if present is None:
+            _tell(model, "the program gathers its weights itself")
+        return None
+    spec = spec_of(weights)
+    try:
+        with torch.inference_mode(False):
+            made = _gradients.gather_weights(model, weights)
+    except ValueError as error:  # the program has not asked for this model, so it goes on
+        _refused.add(model)
+        if spec and dist.get_rank() == 0:
+            log.warning("tersum: the weights of %s travel whole: %s", name_of(model), error)
+        _tell(model, "Tersum does not support its options")
+        return None
+    _tell(model, made)
+    return made
+
+
+def name_of(model: Any) -> str:
+    """Returns the names of a model's class and of what it wraps."""
+    inner = getattr(model, "module", model)
+    return " of ".join(dict.fromkeys(type(one).__name__ for one in (model, inner)))
+
+
+class Watcher:
+    """Finds such models for an adapter, until stop() or until the next Watcher is made.
+
+    The garbage collector does not end it, because ranks collect at different times.
+    """
+
+    _latest: Watcher | None = None
+
+    def __init__(self, weights: str) -> None:
+        """Call it on all ranks."""
+        if Watcher._latest is not None:
+            Watcher._latest.stop()
+        Watcher._latest, self._weights = self, weights
+        self._gatherers: list[weakref.finalize[..., Any]] = []
+        self._ended: Counter[str] = Counter()  # of models that have been freed
+        roots: dict[_patches.Patch, Callable[[Any], Any]] = {
+            _patches.FSDP2_FORWARD: _torch_private.root_about_to_run,
+            _patches.FSDP1_FORWARD: flat_root_about_to_run,
+            _patches.DEEPSPEED[0]: lambda engine: engine,
+        }
+        self._undo = [
+            patch.add(functools.partial(self._before_forward, root))
+            for patch, root in roots.items()
+            if patch.module in sys.modules
+        ]
+
+    def _before_forward(
+        self, root: Callable[[Any], Any], first: Any, /, *_: Any, **__: Any
+    ) -> None:
+        model = root(first)
+        if model is not None and (made := take_weights(model, self._weights)):
+            self._gatherers.append(weakref.finalize(model, self._count, made))
+            self._gatherers[-1].atexit = False
+
+    def _count(self, gatherer: Gatherer) -> None:
+        self._ended.update(gatherer.statistics())
+
+    def statistics(self) -> Counter[str]:
+        """Returns the sum of the counters of all models that it has found."""
+        total = Counter(self._ended)
+        for living in filter(None, (one.peek() for one in self._gatherers)):
+            total.update(living[2][0].statistics())
+        return total
+
+    def stop(self) -> None:
+        """Finds no further model. Those that it has found stay as they are."""
+        while self._undo:
+            self._undo.pop()()

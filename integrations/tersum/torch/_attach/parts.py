@@ -1,0 +1,98 @@
+"""All that an adapter sets up for the model that a framework trains.
+
+That model is usually wrapped itself. It may also be a plain parent of wrapped parts, such as a
+LightningModule with a student and a teacher.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from .._gradients import rules
+from .._wrappers import (
+    is_data_parallel,
+    is_deepspeed,
+    is_sharded,
+    refuse_tensor_parallelism_alone,
+    unwrap_model,
+    wrapped_in,
+)
+from . import Attach, Attachment, Options, attach, optimizers_of
+from .others import Watcher
+
+
+def _refuse_unwrapped(model: Any, frozen: list[str]) -> None:
+    kind = type(model).__name__
+    if frozen:
+        raise ValueError(
+            f"no optimizer updates '{frozen[0]}' or another wrapped part of {kind}, so there are "
+            "no gradients to compress: wrap the trained part in DDP or FSDP, too, and make the "
+            "optimizer after that"
+        )
+    refuse_tensor_parallelism_alone(model)
+    if hasattr(model, "parameters") and not any(one.requires_grad for one in model.parameters()):
+        raise ValueError(
+            f"no parameter of {kind} requires a gradient, so the framework has not wrapped it: "
+            "unfreeze what you want to train, and pass the trained model"
+        )
+    raise ValueError(
+        f"{kind} is not wrapped in DDP, FSDP or DeepSpeed: pass the model that the framework has "
+        "prepared, with one of these strategies"
+    )
+
+
+def _trained_parts(model: Any, optimizers: Sequence[Any]) -> dict[str, tuple[Any, Sequence[Any]]]:
+    """Returns the wrapped modules that are trained, each with its optimizers, by name."""
+    if is_data_parallel(model):
+        return {"": (model, optimizers)}
+    whole, wrapped, found = unwrap_model(model), wrapped_in(model), {}
+    for name, part in wrapped.items():
+        for module in filter(is_sharded, part.modules()):
+            module.reshard()  # after an evaluation the root has other parameters than its optimizer
+        own = optimizers_of([one for one in part.parameters() if one.requires_grad], optimizers)
+        if part is whole or own or is_deepspeed(part):
+            found[name] = part, optimizers if part is whole else own
+    if not found:
+        _refuse_unwrapped(model, list(wrapped))
+    return found
+
+
+class Parts:
+    """The attachments of the trained parts, and the weights of all other sharded models."""
+
+    def __init__(
+        self, model: Any, optimizers: Sequence[Any], options: Options, how: Attach = attach
+    ) -> None:
+        """Collective. how: the launcher has its own, and finds the other models itself."""
+        self.attachments: list[Attachment] = []
+        parts = _trained_parts(model, optimizers)
+        # Rules may name parameters as the parent does, or as any of its parts does.
+        named = [] if "" in parts else [model, *wrapped_in(model).values()]
+        matched = {rule for one in named for rule in rules.matching(one, options.choice)}
+        for number, (name, (part, own)) in enumerate(parts.items()):
+            if name:
+                rules.parents[part] = rules.Parent(name, None if number else matched)
+            if (attachment := how(part, own, options)) is not None:
+                self.attachments.append(attachment)
+        self._watcher = Watcher(options.weights) if how is attach else None
+
+    def statistics(self) -> dict[str, int]:
+        """The counters of tersum.torch.statistics() or of sync(), with the bytes of all models."""
+        if not self.attachments:
+            raise ValueError("the program has called compress() or sync() itself: ask its result")
+        total, *others = [one.statistics() for one in self.attachments]
+        for counters in *others, self._watcher.statistics() if self._watcher else {}:
+            for name in total:
+                total[name] += counters.get(name, 0) if name.endswith("_bytes") else 0
+        return total
+
+    def finish(self) -> None:
+        """Ends what is under way, and leaves the same models on all ranks. Call it on all."""
+        for attachment in self.attachments:
+            attachment.finish()
+
+    def stop_watching(self) -> None:
+        """The training has ended, so later models are not the adapter's."""
+        if self._watcher is not None:
+            self._watcher.stop()

@@ -1,0 +1,160 @@
+"""Keeps replicas equal that lie outside of a data-parallel group, as under tensor parallelism.
+
+Nothing ever compares or averages such replicas. They stay equal because their gradients are equal,
+and each of their groups must then compute the same result. An exchange does so if it gets the same
+vectors under the same names and numbers, and if its ranks lie on hosts in the same way.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import math
+import os
+import re
+import weakref
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+import torch.distributed as dist
+
+from ... import _beside
+from .. import _groups
+from .._private_parameters import root_of
+from .counters import Hosts
+from .exchange import Choice
+
+Layout = Any  # has the mesh and the placements of a DTensor; None stands for a plain tensor
+
+# Along dimensions with such names, ranks have other layers or other data.
+_WITHOUT_EQUAL_GRADIENTS = re.compile(r"pp$|pipe|stage|.*replica|d?dp|data")
+
+_renumbered: weakref.WeakKeyDictionary[Any, _groups.Backend] = weakref.WeakKeyDictionary()
+
+
+class Dimension(NamedTuple):
+    """The line of a mesh that goes through this rank."""
+
+    ranks: frozenset[int]
+    group: dist.ProcessGroup
+
+
+def _ranks_along(mesh: Any, dimension: int) -> frozenset[int]:
+    place = [*mesh.get_coordinate()]
+    place[dimension] = slice(None)
+    return frozenset(mesh.mesh[tuple(place)].tolist())
+
+
+def dimensions_of(layouts: Iterable[Layout]) -> list[Dimension]:
+    """Returns those of all meshes of a model's DTensors, in the same order on all their ranks."""
+    meshes = {id(one.mesh): one.mesh for one in layouts if one is not None}
+    found: dict[frozenset[int], dist.ProcessGroup] = {}
+    for mesh in meshes.values():
+        for dimension in range(mesh.ndim):
+            if mesh.size(dimension) > 1:
+                found.setdefault(_ranks_along(mesh, dimension), mesh.get_group(dimension))
+    return [Dimension(*pair) for pair in found.items()]
+
+
+class Outside:
+    """The ranks of the job that are not in one data-parallel group."""
+
+    def __init__(
+        self, ranks: Iterable[int], size: int, mesh: Any, dimensions: Sequence[Dimension]
+    ) -> None:
+        """ranks, size and mesh are the group's; it may have no mesh. dimensions: the model's."""
+        self._inside = frozenset(ranks) - {dist.get_rank()}
+        self.dimensions = [one for one in dimensions if self._inside.isdisjoint(one.ranks)]
+        # How many such groups may have equal gradients for a parameter that is not split.
+        self._groups = dist.get_world_size() / size
+        root = root_of(mesh) if mesh is not None and self._groups > 1 else None
+        for index, name in enumerate((root and root.mesh_dim_names) or ()):
+            line = _ranks_along(root, index)
+            is_other = self._inside.isdisjoint(line) and all(line != d.ranks for d in dimensions)
+            if is_other and _WITHOUT_EQUAL_GRADIENTS.match(name.lower()):
+                self._groups /= len(line)
+        # The mesh has another dimension, and no DTensor tells what the program does along it.
+        self.is_opaque = self._groups > 1 and not self.dimensions and root not in (None, mesh)
+        self._is_checked = False
+
+    @property
+    def may_have_replicas(self) -> bool:
+        """False if the group is the whole job, or a stage of a pipeline."""
+        return self._groups > 1
+
+    def splits(self, layout: Layout) -> tuple[frozenset[int], ...]:
+        """Returns the outside dimensions that split a parameter. They tell who has replicas."""
+        placements = enumerate(layout.placements if layout is not None else ())
+        lines = [
+            _ranks_along(layout.mesh, dimension)
+            for dimension, one in placements
+            if not (one.is_replicate() or one.is_partial())
+        ]
+        return tuple(one for one in lines if len(one) > 1 and self._inside.isdisjoint(one))
+
+    def replicated_along(self, layout: Layout) -> list[Dimension]:
+        """Returns the dimensions whose ranks have replicas of a parameter."""
+        splits = self.splits(layout) if self.dimensions else ()
+        if math.prod(map(len, splits)) >= self._groups:
+            return []
+        return [one for one in self.dimensions if not any(one.ranks <= line for line in splits)]
+
+    def agree_on(self, value: Any) -> bool:
+        """Returns whether all ranks along the outside dimensions have this value. Collective."""
+        values = [value]
+        for backend in self.backends():
+            values = [one for some in _groups.all_gather_json(backend, values) for one in some]
+        return all(one == values[0] for one in values)
+
+    def backends(self) -> list[_groups.Backend]:
+        """Returns one for each outside dimension. Collective."""
+        return [_groups.backend_of(one.group) for one in self.dimensions]
+
+    def require_same_arithmetic(
+        self, groups: Sequence[dist.ProcessGroup], hosts: Hosts, choice: Choice
+    ) -> None:
+        """Raises ValueError if groups would round the gradients of replicas in different ways.
+
+        groups: those whose exchanges get the gradients. The first call is collective.
+        """
+        if self._is_checked or (choice.is_dense and all(one.size() <= 2 for one in groups)):
+            return
+        self._is_checked = True
+        if not self.agree_on([hosts.arrangement(group) for group in groups]):
+            raise ValueError(
+                "beside tensor parallelism, all data-parallel groups must be spread over hosts in "
+                "the same way, or replicas of a parameter would drift apart: keep each "
+                "tensor-parallel group inside a host, and give all hosts equally many ranks"
+            )
+        if os.environ.get("TERSUM_PLAN", "").strip() == "auto":
+            raise ValueError(
+                "beside tensor parallelism, TERSUM_PLAN=auto would give each data-parallel group "
+                "its own plan, and replicas of a parameter would drift apart: leave it out"
+            )
+
+    def backend_of(self, group: dist.ProcessGroup) -> _groups.Backend:
+        """Returns the backend for the group's exchanges. Collective.
+
+        Random draws depend on a rank's number in its Tersum job. A group that split_group() has
+        made of a backend "tersum" is part of a larger job, so it gets one of its own.
+        """
+        backend = _groups.backend_of(group)
+        ranks = range(backend.size() if self.may_have_replicas else 0)
+        if all(backend.communicator.world_rank(rank) == rank for rank in ranks):
+            return backend
+        if group not in _renumbered:
+            _renumbered[group] = _groups.join(group, "replicas")
+        if _beside.has_other_library():
+            _beside.share_device(_renumbered[group].communicator)
+        return _renumbered[group]
+
+
+@functools.cache
+def warn_of_residuals(habit: str) -> None:
+    """Says that error feedback cannot keep replicas equal in a program with this habit."""
+    if dist.get_rank() == 0:
+        logging.getLogger("tersum.torch").warning(
+            "tersum: %s. With error feedback, replicas of a parameter in different data-parallel "
+            'groups can then drift apart: use "preset:lean", which keeps them equal',
+            habit,
+        )

@@ -1,0 +1,165 @@
+"""Which rule holds for which parameter, and the warning for a rule that holds for none."""
+
+from __future__ import annotations
+
+import difflib
+import functools
+import logging
+import os
+import re
+import weakref
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from torch.nn import Module
+from torch.nn.parallel import DistributedDataParallel
+
+from ..._library import InvalidArgument
+from ..._torch_private import sharded_units
+from .._errors import translated
+from .._private_parameters import names_inside
+from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
+
+if TYPE_CHECKING:
+    from .exchange import Choice
+
+_WRAPPERS = ("", "_fsdp_wrapped_module", "_checkpoint_wrapped_module", "_orig_mod")
+
+
+class Parent(NamedTuple):
+    """The module, such as a LightningModule, in which an adapter has found a wrapped model."""
+
+    prefix: str  # the model's name in it
+    matched: Collection[Rule] | None  # the rules that match in it; None: another part reports
+
+
+parents: weakref.WeakKeyDictionary[Any, Parent] = weakref.WeakKeyDictionary()
+_settled: set[Rule] = set()  # rules of the variable that have matched a model, or were reported
+
+
+@functools.cache
+def _pattern(glob: str) -> re.Pattern[str]:
+    return re.compile(re.escape(glob).replace(r"\*", ".*").replace(r"\?", "."))
+
+
+class Rule(NamedTuple):
+    """One entry of the rules."""
+
+    glob: str
+    spec: str
+
+    def matches(self, names: Iterable[str]) -> bool:
+        """Returns whether it matches one of the names, as the library would find."""
+        return any(map(_pattern(self.glob).fullmatch, names))
+
+    def matches_module(self, names: Iterable[str], shards: int) -> bool:
+        """A module of fully_shard() answers to its name, also with "[shard]" behind it."""
+        return any(
+            self.matches([name]) or all(self.matches([f"{name}[{one}]"]) for one in range(shards))
+            for name in names
+        )
+
+
+@translated()
+def rules_of(choice: Choice) -> list[Rule]:
+    """Returns the rules of the argument, or else those of the variable. The first match wins."""
+    found = []
+    for text in (choice.rules or os.environ.get("TERSUM_COMPRESSOR_RULES", "")).split(";"):
+        glob, equals, spec = (word.strip() for word in text.partition("="))
+        if glob and equals:
+            found.append(Rule(glob, spec))
+        elif text.strip():
+            raise InvalidArgument(
+                f"compressor rule {len(found) + 1} '{text.strip()}': write name=compressor, as in "
+                "'*.bias=none'"
+            )
+    return found
+
+
+def with_rules(choice: Choice, rules: Iterable[Rule]) -> Choice:
+    """Returns the choice with these rules, and with no others even if there are none."""
+    return choice._replace(rules="".join(f"{glob}={spec};" for glob, spec in rules) or ";")
+
+
+def for_gradients(choice: Choice, names: Sequence[str]) -> Choice:
+    """Leaves out the rules that the library would report for one plan. Others may match them."""
+    rules = rules_of(choice)
+    return with_rules(choice, [one for one in rules if one.matches(names)]) if rules else choice
+
+
+def without_wrappers(name: str) -> str:
+    """Returns a name as it was before FSDP, activation checkpointing or torch.compile()."""
+    return ".".join(word for word in name.split(".") if word not in _WRAPPERS)
+
+
+def aliases(model: Any, name: str) -> list[str]:
+    """Returns the ways to write the name of one of the model's parameters or modules."""
+    names = [name, f"{parents[model].prefix}.{name}"] if model in parents else [name]
+    return [one for one in dict.fromkeys([*names, *map(without_wrappers, names)]) if one]
+
+
+def module_aliases(model: Any, name: str) -> list[str]:
+    """aliases() for a module of fully_shard()."""
+    return aliases(model, name) + ["root"] * (not name)
+
+
+def parameter_names(model: Any) -> dict[str, list[str]]:
+    """Returns the aliases of each parameter, tied ones included, by its name in the exchange."""
+    is_wrapper = isinstance(model, DistributedDataParallel) or is_deepspeed(model)
+    first: dict[Any, str] = {}
+    found: dict[str, list[str]] = {}
+    inner: Module = model.module if is_wrapper else model
+    for name, parameter in inner.named_parameters(remove_duplicate=False):
+        prefix = name.rpartition(".")[0]
+        for one in [f"{prefix}.{part}".lstrip(".") for part in names_inside(parameter)] or [name]:
+            own = without_wrappers(one) if is_fsdp1(model) else one
+            own = own if names_inside(parameter) else first.setdefault(parameter, own)
+            found.setdefault(own, []).extend(aliases(model, one))
+    return found
+
+
+def for_aliases(choice: Choice, names: Mapping[str, Sequence[str]]) -> Choice:
+    """Adds a rule for each parameter that a rule matches only by an alias."""
+    given, rules = rules_of(choice), []
+    for rule in given:
+        rules.append(rule)
+        for name, others in names.items():
+            if rule.matches(others) and not rule.matches([name]):
+                rules.append(Rule(name, rule.spec))
+    return choice if rules == given else with_rules(choice, rules)
+
+
+def _matches_a_module(rule: Rule, model: Any) -> bool:
+    return any(
+        rule.matches_module(module_aliases(model, name), unit.shards)
+        for name, module in model.named_modules()
+        for unit in (sharded_units(module) if is_sharded(module) else ())
+    )
+
+
+def matching(model: Any, choice: Choice) -> set[Rule]:
+    """Returns the rules that match a parameter of the model, or a module of fully_shard()."""
+    rules = rules_of(choice)
+    known = [one for some in parameter_names(model).values() for one in some] if rules else []
+    return {rule for rule in rules if rule.matches(known) or _matches_a_module(rule, model)}
+
+
+def report_unmatched(model: Any, choice: Choice, names: Mapping[str, Sequence[str]]) -> None:
+    """Warns of each rule that matches nothing in the whole model. Call it on one rank."""
+    in_parent = parents[model].matched if model in parents else ()
+    if in_parent is None:
+        return
+    known = [alias for some in names.values() for alias in some]
+    for rule in dict.fromkeys(rules_of(choice)):
+        if not choice.rules:  # the variable serves all models of the process
+            if rule in _settled:
+                continue
+            _settled.add(rule)
+        if not (rule in in_parent or rule.matches(known) or _matches_a_module(rule, model)):
+            near = difflib.get_close_matches(rule.glob, known, 1, cutoff=0.4)
+            logging.getLogger("tersum.torch").warning(
+                "tersum: the compressor rule '%s=%s' matches no parameter of %s%s",
+                *rule,
+                type(getattr(model, "module", model)).__name__,
+                f" (did you mean '{near[0]}'?)" if near else "",
+            )

@@ -1,0 +1,107 @@
+"""Where the flat gradient of a module of fully_shard() is cut.
+
+Parameters with the same rule and the same holders form a pack, which has an exchange of its own.
+So an overflow in one pack leaves the residuals of the others alone. Neighbours in a pack form a
+run, which is compressed as one vector for each shard. Usually a module is one pack with one run.
+"""
+
+from __future__ import annotations
+
+import collections
+import itertools
+from collections.abc import Hashable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ...._torch_private import ShardedUnit
+from ... import _groups
+from ..._private_parameters import mesh_of, parameters_in
+from .. import rules as _rules
+from ..exchange import Choice
+from ..parallel import Outside, dimensions_of
+
+Run = list[int]  # indices of parameters
+Pack = list[Run]
+
+
+class Cuts:
+    """The rules and the holders of a unit's parameters. It does not keep these alive."""
+
+    def __init__(self, unit: ShardedUnit, outside: Outside, specs: list[str | None]) -> None:
+        """specs: for each parameter, that of its rule."""
+        layouts = [one.layout for one in parameters_in(unit)]
+        self.outside, self.specs, self._sizes = outside, specs, unit.sizes
+        self._holders: list[Hashable] = [()] * len(layouts)
+        self._plain: set[int] = set()  # the program may have split any of these by hand
+        self.replicas: dict[Any, list[int]] = {one.group: [] for one in outside.dimensions}
+        for index, layout in enumerate(layouts if outside.may_have_replicas else ()):
+            self._holders[index] = outside.splits(layout)
+            self._plain |= {index} if layout is None else set()
+            for dimension in outside.replicated_along(layout):
+                self.replicas[dimension.group].append(index)
+
+    @property
+    def replicated(self) -> set[int]:
+        """The parameters of which ranks in other data-parallel groups have replicas."""
+        return {index for indices in self.replicas.values() for index in indices}
+
+    def packs(self, members: Sequence[int]) -> list[Pack]:
+        """Returns the packs of these parameters, the same on all ranks that hold one of them."""
+
+        def kind(index: int) -> tuple[Hashable, int]:
+            return (self.specs[index], self._holders[index]), index if index in self._plain else -1
+
+        found: dict[Hashable, Pack] = {}
+        for (pack, _), run in itertools.groupby(members, kind):
+            found.setdefault(pack, []).append(list(run))
+        return list(found.values())
+
+    def choice_for(self, choice: Choice, index: int) -> Choice:
+        """Returns what the exchange of this parameter gets."""
+        spec = self.specs[index]
+        return _rules.with_rules(choice, [] if spec is None else [_rules.Rule("*", spec)])
+
+    def average_replicas(self, shards: dict[int, Tensor]) -> None:
+        """Gives all replicas the mean of their values, of which absent ones are 0. Collective."""
+        for group, indices in self.replicas.items():
+            if not indices:
+                continue
+            sizes = [self._sizes[index] for index in indices]
+            total = torch.zeros(sum(sizes), dtype=torch.float32, device="cpu")
+            parts = dict(zip(indices, total.split(sizes)))
+            for index in parts.keys() & shards.keys():
+                parts[index].copy_(shards[index])
+            _groups.all_reduce(_groups.backend_of(group), total)
+            shards.update({index: one / group.size() for index, one in parts.items() if one.any()})
+
+
+def cuts_of(
+    model: torch.nn.Module, units: Sequence[tuple[str, ShardedUnit]], choice: Choice | None
+) -> list[Cuts]:
+    """Returns the cuts of all units of a model, each of which is given with its module's name."""
+    rules = [] if choice is None else _rules.rules_of(choice)
+    prefixes = collections.defaultdict(list)
+    for prefix, module in model.named_modules(remove_duplicate=False) if rules else ():
+        prefixes[module].append(f"{prefix}." if prefix else "")
+    dimensions = dimensions_of(one.layout for _, unit in units for one in parameters_in(unit))
+    outsides: dict[tuple[Any, Any], Outside] = {}
+    found = []
+    for name, unit in units:
+        groups, mesh = (unit.shard_group, unit.replica_group), mesh_of(unit)
+        if groups not in outsides:
+            ranks = mesh.mesh.flatten().tolist()
+            outsides[groups] = Outside(ranks, unit.shards * unit.replicas, mesh, dimensions)
+        modules = _rules.module_aliases(model, name)
+        for_all = {rule for rule in rules if rule.matches_module(modules, unit.shards)}
+        specs = []
+        for parameter in parameters_in(unit):
+            names = [
+                prefix + own for module, own in parameter.places for prefix in prefixes[module]
+            ]
+            names = [alias for one in names for alias in _rules.aliases(model, one)]
+            matching = (rule.spec for rule in rules if rule in for_all or rule.matches(names))
+            specs.append(next(matching, None))
+        found.append(Cuts(unit, outsides[groups], specs))
+    return found

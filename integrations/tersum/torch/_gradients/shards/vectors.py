@@ -1,0 +1,62 @@
+"""One exchange of a collective of fully_shard(): a vector for each run of parameters and shard."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from ...._torch_private import ShardedUnit
+from ..exchange import Declared, Exchange, about
+from .cuts import Run
+
+
+class Vectors:
+    """The exchange of one pack, or of one parameter alone."""
+
+    def __init__(
+        self, exchange: Exchange, unit: ShardedUnit, is_scatter: bool, runs: Mapping[str, Run]
+    ) -> None:
+        """runs: by their names, on which random draws and saved residuals depend."""
+        self.exchange, self._unit = exchange, unit
+        self._lengths = {name: sum(unit.sizes[i] for i in run) for name, run in runs.items()}
+        # Short vectors stay dense, and only neighbours with one compressor share messages.
+        self._names = sorted(runs, key=self._lengths.__getitem__)
+        self.runs = [runs[name] for name in self._names]
+        self.members = sorted(index for run in self.runs for index in run)
+        shards = range(unit.shards)
+        self._owners = {shard: shard for shard in shards} if is_scatter else {unit.shard: -1}
+        self._planned: tuple[torch.dtype, bool] | None = None
+
+    def plan(self, dtype: torch.dtype | None = None, sums: bool = False) -> None:
+        """Collective, unless nothing changes. Once there is state, sums stay as they are."""
+        dtype = dtype or self._unit.dtype_of(self.members[0])
+        sums = self.exchange.sums if self.exchange.has_state else sums
+        if self._planned == (dtype, sums):
+            return
+        gradients = [
+            Declared(f"{name}[{shard}]", (self._lengths[name],), dtype, 0, owner)
+            for shard, owner in self._owners.items()
+            for name in self._names
+        ]
+        self._planned = None
+        self.exchange.plan(gradients, sums)
+        if any(self.exchange.momenta().values()):
+            raise ValueError(
+                "for models of fully_shard() the optimizer applies momentum: use a compressor "
+                "that does not"
+            )
+        self._planned = dtype, sums
+
+    def submit(self, blocks: Sequence[Tensor]) -> dist.Work:
+        """Starts to add up a matrix for each of `runs`, which has a row for each shard."""
+        vectors = [row for rows in zip(*(block.unbind() for block in blocks)) for row in rows]
+        return self.exchange.submit(range(len(vectors)), vectors)
+
+    def load(self, saved: Tensor) -> None:
+        """Restores what an exchange with the same runs has saved. Collective."""
+        self.exchange.forget()
+        self.plan(sums=about(saved).sums)
+        self.exchange.load([saved])

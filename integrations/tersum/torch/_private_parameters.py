@@ -1,0 +1,83 @@
+"""PyTorch's private names that tell what a parameter is called, and which ranks hold it.
+
+All others are in tersum/_torch_private.py. Each function has a test.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from torch import Tensor
+from torch.nn import Module
+
+from .._torch_private import ShardedUnit
+
+
+class ShardedParameter(NamedTuple):
+    """A parameter of fully_shard(). It keeps its modules alive."""
+
+    places: list[tuple[Module, str]]  # each module that has it, with the attribute's name
+    layout: Any  # its mesh and placements before fully_shard(); None if it was a plain tensor
+    packs_itself: bool  # a tensor subclass decides what is gathered in its place
+
+
+def parameters_in(unit: ShardedUnit) -> list[ShardedParameter]:
+    """Returns the unit's parameters, in the order of its buffers."""
+    found = []
+    for one in unit._unit.fsdp_params:
+        info = one._module_info
+        shared = zip(info.shared_modules, info.shared_param_names)
+        layout = None
+        if one.is_dtensor:
+            has_new_name = hasattr(one, "_unsharded_dtensor_spec")
+            layout = one._unsharded_dtensor_spec if has_new_name else one._tp_spec
+        packs_itself = hasattr(one._sharded_local_tensor, "fsdp_pre_all_gather")
+        places = [(info.module, info.param_name), *shared]
+        found.append(ShardedParameter(places, layout, packs_itself))
+    return found
+
+
+def mesh_of(unit: ShardedUnit) -> Any:
+    """Returns the mesh of the unit's shards and replicas."""
+    return unit._unit.mesh_info.mesh
+
+
+def is_gathered(unit: ShardedUnit) -> bool:
+    """Returns whether the unit's whole parameters are there, or on their way."""
+    return bool(unit._unit.is_unsharded or unit._unit._all_gather_result is not None)
+
+
+def set_collectives(unit: ShardedUnit, all_gather: Any, reduce_scatter: Any) -> None:
+    """The public setters refuse a module whose parameters have several meshes."""
+    unit._unit._all_gather_comm, unit._unit._reduce_scatter_comm = all_gather, reduce_scatter
+
+
+def root_of(mesh: Any) -> Any:
+    """Returns the mesh from which this one was sliced, or this one."""
+    return mesh._get_root_mesh()
+
+
+def layout_under_ddp(parameter: Tensor) -> Any:
+    """Returns the mesh and placements of the DTensor that DDP has made this parameter of."""
+    return getattr(parameter, "_st_info", None)
+
+
+def names_inside(parameter: Tensor) -> list[str]:
+    """Returns the names of what FullyShardedDataParallel has flattened into this parameter."""
+    return list(getattr(parameter, "_fqns", ()))
+
+
+def flat_root_about_to_run(wrapper: Any) -> Any:
+    """Returns a FullyShardedDataParallel unless it is a part of another one."""
+    return wrapper if wrapper._is_root is not False else None
+
+
+def flat_wrappers_with_shards(model: Any) -> list[Any]:
+    """Returns the FullyShardedDataParallel in a model whose forward pass gathers weights."""
+    wrappers = [one for one in model.fsdp_modules(model) if one._handle is not None]
+    return [one for one in wrappers if one._handle.uses_sharded_strategy and one.world_size > 1]
+
+
+def is_summoned(wrapper: Any) -> bool:
+    """Returns whether summon_full_params() holds the weights of a FullyShardedDataParallel."""
+    return bool(wrapper.training_state.name == "SUMMON_FULL_PARAMS")

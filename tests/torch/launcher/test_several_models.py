@@ -1,0 +1,138 @@
+"""The launcher takes over the weights of sharded models that are not trained, and counts them."""
+
+import functools
+import multiprocessing.util
+import re
+
+import pytest
+import tersum.torch as tt
+import torch
+import torch.distributed as dist
+from rank_processes import run_ranks
+from tersum.torch import _launcher
+from torch import nn
+from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+from torch.nn.parallel import DistributedDataParallel
+from torch.nn.parallel.distributed import _MixedPrecision
+
+LEAN = {"TERSUM_COMPRESSOR": "preset:lean"}
+DELTA = {**LEAN, "TERSUM_TORCH_WEIGHTS": "delta"}
+MODEL_BYTES = 2 * 4 * (128 * 128 + 128)
+
+
+def run(function, *arguments, variables=DELTA):
+    options = {"backend": "gloo", "hosts": "ab", "environment": variables}
+    return run_ranks(_rank, function, arguments, **options)
+
+
+def _rank(rank, function, arguments):
+    _launcher.install()
+    result = function(rank.rank, *arguments)
+    multiprocessing.util._run_finalizers(100)  # the launcher's end
+    return result
+
+
+def model_of(name, kind="fsdp2"):
+    torch.manual_seed(len(name))
+    model = type(name, (nn.Sequential,), {})(nn.Linear(128, 128), nn.Tanh(), nn.Linear(128, 128))
+    if kind == "fsdp1":
+        wrap = functools.partial(FullyShardedDataParallel, device_id=torch.device("cpu"))
+        model[0], model[2] = wrap(model[0]), wrap(model[2])  # a root keeps its weights gathered
+        return wrap(model)
+    if kind == "fsdp2":
+        for module in model[0], model:
+            fully_shard(module, reshard_after_forward=True)
+    return model
+
+
+def data(rank):
+    return torch.randn(4, 128, generator=torch.Generator().manual_seed(rank))
+
+
+def distil(rank, kind):
+    student, teacher, reward = (model_of(name, kind) for name in ("Student", "Teach", "Reward"))
+    reward.requires_grad_(False)
+    optimizer, x = torch.optim.SGD(student.parameters(), 0.1), data(rank)
+    right = model_of("Teach", "plain")(x)
+    with torch.no_grad():
+        student(x)
+    for _ in range(4):
+        with torch.no_grad():
+            target = teacher(x)
+        assert torch.equal(target, right)
+        optimizer.zero_grad()
+        output = student(x)
+        ((output - target).square().mean() + reward(output).mean()).backward()
+        optimizer.step()
+    assert tt.statistics(student)["steps"] == 4
+    return [tt.statistics(one) for one in (student, teacher, reward)]
+
+
+@pytest.mark.parametrize("kind", ["fsdp2", "fsdp1"])
+def test_frozen_weights_travel_once_and_the_last_line_counts_them(kind, capfd):
+    for variables in LEAN, DELTA:
+        counters = run(distil, kind, variables=variables)[0]
+        said = capfd.readouterr().err
+        for one in counters[1:]:
+            assert one["link_dense_bytes"] >= 2 * MODEL_BYTES
+            assert (one["link_sent_bytes"] < 0.51 * MODEL_BYTES) == (variables is DELTA)
+        assert said.count("takes over the weights of") == 2 * (variables is DELTA)
+        assert said.count("takes over") == 1 + 2 * (variables is DELTA)
+        number, unit = re.search(r"in place of ([\d.]+) (.B) .* for 3 models", said).groups()
+        dense = sum(one["link_dense_bytes"] for one in counters) + MODEL_BYTES / 2
+        assert float(number) * {"kB": 1e3, "MB": 1e6}[unit] == pytest.approx(dense, rel=0.04)
+        assert "Not counted" not in said
+
+
+def left_to_the_program(rank):
+    x, models = data(rank), {name: model_of(name) for name in ("Own", "Alone", "Evaluated")}
+    models["Alone"][0].unshard()
+    models["Alone"].unshard()
+    with torch.inference_mode():
+        models["Evaluated"](x)
+    with torch.no_grad():
+        models["Own"](x)
+        if rank == 0:
+            models["Alone"](x)
+    dist.barrier()
+    reducer = tt.compress(models["Own"], "none")
+    models["Own"](x).sum().backward()
+    assert reducer.statistics()["steps"] == 1
+    late = model_of("Late", "plain")
+    fully_shard(late, ignored_params={late[0].bias})
+    late(x).sum().backward()
+    with pytest.raises(ValueError, match="the launcher or an adapter has compressed this model"):
+        tt.compress(late, "none")
+    half = _MixedPrecision(torch.float16, torch.float16, torch.float16)
+    with pytest.MonkeyPatch.context() as patch:
+        mixed = DistributedDataParallel(model_of("Mixed", "plain"))
+        mixed.register_comm_hook(None, lambda _, bucket: None)
+        patch.setattr(mixed, "mixed_precision", half)  # the real option needs a GPU
+        with pytest.raises(ValueError, match=r"mixed_precision=\.\.\.\) has a communication hook"):
+            mixed(x)
+
+
+def test_the_last_line_names_what_it_leaves_out(capfd):
+    run(left_to_the_program)
+    left_out = capfd.readouterr().err.partition(". Not counted: ")[2]
+    assert "FSDPOwn (the program sees to it itself)" in left_out
+    assert "FSDPAlone (the program gathers its weights itself)" in left_out
+    assert "128 trained parameters of FSDPLate outside of fully_shard()" in left_out
+    assert "Evaluated" not in left_out
+
+
+def beside_sync(rank):
+    student, x = DistributedDataParallel(model_of("Student", "plain")), data(rank)
+    frozen = model_of("Frozen").requires_grad_(False)
+    optimizer = torch.optim.SGD(student.parameters(), 0.1)
+    for _ in range(3):
+        frozen(student(x)).mean().backward()
+        optimizer.step()
+    assert tt.statistics(frozen)["link_sent_bytes"] < 0.51 * MODEL_BYTES
+    with pytest.raises(ValueError, match="none has the parameters of FSDPForgotten"):
+        model_of("Forgotten")(x)
+
+
+def test_a_frozen_model_needs_no_optimizer_under_sync():
+    variables = {"TERSUM_TORCH_SYNC": "local:steps=2", "TERSUM_TORCH_WEIGHTS": "delta"}
+    run(beside_sync, variables=variables)
