@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
 
 RANKS, STEPS, RATE, DEMO_RATE = 4, 4, 0.1, 1e-3
@@ -19,6 +20,8 @@ SOURCES = {
     "DDP": "DistributedDataParallel|DDP",
     "FSDP2": "FSDP|fully_shard",
     "FSDP2 with replicas (HSDP)": "FSDP|fully_shard",
+    "FSDP2 with tensor parallelism": "FSDP|fully_shard",
+    "FSDP2 beside a frozen model": "FSDP|fully_shard",
     "FSDP1": "FSDP|FullyShardedDataParallel",
     "DeepSpeed, ZeRO 2": "DeepSpeed",
     "DeepSpeed, ZeRO 3": "DeepSpeed",
@@ -91,6 +94,9 @@ def build(source, device, meshes):
     model = network().to(device)
     if source == "DDP":
         model = DistributedDataParallel(model)
+    elif "tensor" in source:
+        parallelize_module(model, meshes[2]["tp"], {"0": ColwiseParallel(), "2": RowwiseParallel()})
+        model = fully_shard(model, mesh=meshes[2]["dp"])
     elif source.startswith("FSDP2"):
         model = fully_shard(model, mesh=meshes["HSDP" in source])
     elif source == "FSDP1":
@@ -114,11 +120,23 @@ def choose(method, model, optimizer):
     return optimizer
 
 
+def shared_samples(source, sample):
+    """The ranks of tensor parallelism work on each other's samples, too."""
+    return sorted([sample, sample ^ 1]) if "tensor" in source else [sample]
+
+
+def frozen_model(device, mesh):
+    model = fully_shard(network().to(device).requires_grad_(False), mesh=mesh)
+    tt.compress(model, "none", weights="delta")
+    return model
+
+
 def train(rank, cell, meshes, port):
     """The weights, or the text of a refusal."""
     source, method, members = cell
     (model, optimizer), job = build(source, rank.device, meshes), None
     samples = range(rank.rank, RANKS * STEPS, RANKS)
+    frozen = frozen_model(rank.device, meshes[0]) if "frozen" in source else None
     try:
         if members == "elastic":
             where = {"join" if rank.rank else "listen": f"127.0.0.1:{port}"}
@@ -127,7 +145,10 @@ def train(rank, cell, meshes, port):
         if job:
             samples = job.batches(range(RANKS * STEPS), 1, shuffle=False)
         for sample in samples:
-            loss = loss_of(model, int(sample), rank.device)
+            shared = shared_samples(source, int(sample))
+            loss = sum(loss_of(model, one, rank.device) for one in shared) / len(shared)
+            if frozen is not None:
+                assert loss_of(frozen, 0, rank.device).cpu() == loss_of(network(), 0)
             if "DeepSpeed" in source:
                 model.backward(loss)
                 model.step()
@@ -150,6 +171,7 @@ def train_all(rank, ports):
     meshes = [
         dist.init_device_mesh(kind, (RANKS,)),
         dist.init_device_mesh(kind, (2, RANKS // 2), mesh_dim_names=("replicas", "shards")),
+        dist.init_device_mesh(kind, (RANKS // 2, 2), mesh_dim_names=("dp", "tp")),
     ]
     return {cell: train(rank, cell, meshes, port) for cell, port in ports.items()}
 

@@ -21,19 +21,32 @@ def main():
     add("--rotate", action="store_true", help="run each program with one entry point, in turn")
     add("--device", default="cpu", choices=["cpu", "simgpu", "cuda"])
     add("--without", action="append", default=[], metavar="HABIT", help="leave a habit out")
+    add("--with", action="append", default=[], dest="given", metavar="HABIT=VALUE", help="set one")
     add("--limit", type=int, default=30, help="seconds after which a program counts as hung (30)")
     add("--stop-after", type=int, metavar="N", help="end after so many failures")
     options = parser.parse_args()
     if options.programs < 1 or options.limit < 2:
         parser.error("--programs is at least 1, and --limit at least 2")
-    for name in options.without:
+    for name in (*options.without, *options.given):
         if not hasattr(runner.Program, name.split("=")[0]):
             parser.error(f"there is no habit {name}: program.py has their names")
+
+    words = {"True": True, "False": False, "None": None}
+    pairs = (text.partition("=") for text in options.given)
+    given = {
+        name: int(word) if word.isdigit() else words.get(word, word) for name, _, word in pairs
+    }
 
     print(f"seeds {options.seed} to {options.seed + options.programs - 1}", flush=True)
     entries = options.entry or ENTRIES
     programs = runner.choose(
-        options.programs, options.seed, entries, options.rotate, options.device, options.without
+        options.programs,
+        options.seed,
+        entries,
+        options.rotate,
+        options.device,
+        options.without,
+        given,
     )
     outcomes, failures = [], 0
     for outcome in runner.run(programs, options.device, options.limit):
@@ -42,7 +55,7 @@ def main():
         if len(programs) == 1:
             print(outcome.log)
         if outcome.verdict in runner.FAILURES or len(programs) == 1:
-            print(runner.describe(outcome, options.device, options.without), flush=True)
+            print(runner.describe(outcome, options.device, options.without, given), flush=True)
         if failures == options.stop_after:
             break
     print(runner.summary(outcomes))

@@ -20,10 +20,38 @@ def _one_or_all(optimizers):
     return optimizers[0] if len(optimizers) == 1 else list(optimizers)
 
 
+@functools.cache
+def _group_with(backend, *settings):
+    """Tersum reads its variables once for each process group."""
+    return dist.new_group(backend=backend)
+
+
+@contextlib.contextmanager
+def _with_variables(entry, variables):
+    """The context of a whole program."""
+    program, variables = entry.program, {name: one for name, one in variables.items() if one}
+    if program.weights:  # only between hosts do weights travel by their changes
+        variables["TERSUM_HOST_ID"] = "ab"[entry.rank % 2]
+    if program.mesh:  # or most vectors would be too short to be compressed
+        variables["TERSUM_COMPRESS_MIN_BYTES"] = "1"
+    with mock.patch.dict(os.environ, variables):
+        if variables:
+            compressor = variables.get("TERSUM_COMPRESSOR")
+            entry.group = _group_with(program.group, compressor, program.weights, program.mesh)
+        yield
+
+
 class Compressed:
     """compress(), for DDP and fully_shard(). Without a compressor the backend works alone."""
 
     is_closed = False
+
+    def process(self):
+        return _with_variables(self, {})
+
+    def connect_teacher(self, training):
+        if self.program.compressor is not None:
+            tt.compress(training.teacher, "none", weights=self.program.weights or "")
 
     def connect(self, training):
         program, hints = self.program, {}
@@ -55,21 +83,7 @@ class Ddp(Compressed, references.Ddp):
     pass
 
 
-@functools.cache
-def _group_of_two_hosts(backend):
-    return dist.new_group(backend=backend)
-
-
 class Fsdp(Compressed, references.Fsdp):
-    @contextlib.contextmanager
-    def process(self):
-        """Only between hosts do weights travel by their changes."""
-        variables = {"TERSUM_HOST_ID": "ab"[self.rank % 2]} if self.program.weights else {}
-        with mock.patch.dict(os.environ, variables):
-            if self.program.weights:
-                self.group = _group_of_two_hosts(self.program.group)
-            yield
-
     def after_update(self, training):
         if not self.program.weights or self.is_closed:
             return
@@ -96,7 +110,9 @@ class Lossy(Compressed):
 
     def connect(self, training):
         optimizer = _one_or_all(training.optimizers)
-        tt.compress(training.model, self.program.compressor, optimizer=optimizer, **self.options)
+        options = {"weights": self.program.weights or ""} if self.program.sharded else {}
+        options.update(self.options, optimizer=optimizer)
+        tt.compress(training.model, self.program.compressor, **options)
 
     def attach(self, training):
         if self.program.overlapped:
@@ -111,24 +127,20 @@ class LossyFsdp(Lossy, references.Fsdp):
     pass
 
 
-@functools.cache
-def _group_with(backend, compressor):
-    """Tersum reads its variables once for each process group."""
-    return dist.new_group(backend=backend)
-
-
 class Launched:
     """No line at all: the program runs under the launcher."""
 
     def variables(self):
         overlap = str(int(self.program.overlapped))
-        return {"TERSUM_COMPRESSOR": self.program.compressor, "TERSUM_TORCH_OVERLAP": overlap}
+        return {
+            "TERSUM_COMPRESSOR": self.program.compressor,
+            "TERSUM_TORCH_OVERLAP": overlap,
+            "TERSUM_TORCH_WEIGHTS": self.program.weights,
+        }
 
     @contextlib.contextmanager
     def process(self):
-        variables = {name: value for name, value in self.variables().items() if value}
-        with mock.patch.dict(os.environ, variables):
-            self.group = _group_with(self.program.group, variables.get("TERSUM_COMPRESSOR"))
+        with _with_variables(self, self.variables()):
             _launcher.install()
             try:
                 yield
@@ -138,6 +150,8 @@ class Launched:
     def finish(self, training):
         if self.program.compressor not in (None, "none"):
             assert tt.statistics(training.model)["steps"] > 0, "the launcher has left the model"
+        if self.program.teacher:
+            assert tt.statistics(training.teacher)["dense_bytes"] > 0, "it has left the teacher"
 
 
 class LaunchedDdp(Launched, references.Ddp):

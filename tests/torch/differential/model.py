@@ -1,6 +1,7 @@
 """The tiny model of a program, and its data."""
 
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -64,6 +65,8 @@ class Net(nn.Module):
             self.norm = nn.BatchNorm1d(WIDTH)
         elif program.buffers:
             self.register_buffer("projection", torch.randn(WIDTH, WIDTH) / WIDTH**0.5)
+        if program.mesh == "by_hand":
+            self.own = layer(program)
         if program.last_dtype:
             self.last.to(getattr(torch, program.last_dtype))
 
@@ -87,6 +90,9 @@ class Net(nn.Module):
         else:
             x = self.middle(x)
         x = x.tanh()
+        if program.mesh == "by_hand":  # adds zeros, so that only its own gradient knows the side
+            own = self.own(x.detach() * (1 + dist.get_rank() % 2))
+            x = x + (own - own.detach())
         if with_branch:
             x = x + self.branch(x)
         if self.added is not None:
@@ -98,6 +104,14 @@ class Net(nn.Module):
         if program.last_dtype:
             x = x.to(getattr(torch, program.last_dtype))
         return self.last(x).float() * 1  # FSDP wants no view as an output
+
+
+def make_teacher(program):
+    """A second model, which is never trained."""
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(program.seed)
+        teacher = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH))
+    return teacher.requires_grad_(program.teacher in ("no_grad", "moving"))
 
 
 def batch(program, rank, step, part, device):

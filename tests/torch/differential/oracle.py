@@ -10,6 +10,7 @@ import torch
 TOLERANCE = 1e-4
 TOLERANCE_16_BITS = 2e-2
 ROUNDING = 1e-6  # and as a share of the weight itself
+TOLERANCE_LEAN = 0.35  # for all weights together; four bits leave an error of about 0.1
 
 
 def tolerance(program, device):
@@ -25,6 +26,12 @@ def _norm(tensor):
 
 def is_finite(result):
     return all(tensor.isfinite().all() for part in result for tensor in part.values())
+
+
+def distances(weights, expected, initial):
+    """The squared norms of the error of all weights, and of how far training has moved them."""
+    error = sum(_norm(weights[name] - right) ** 2 for name, right in expected.items())
+    return error, sum(_norm(w - initial.get(name, w)) ** 2 for name, w in expected.items())
 
 
 def difference(result, expected, initial, share):

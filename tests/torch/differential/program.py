@@ -21,6 +21,7 @@ ENTRIES = (
 )
 LAUNCHED = ("launcher", "lossy")
 SIGN = "sign+ef"  # lossless on the model that it gets, and takes the momentum of SGD over
+LEAN = "preset:lean"
 TOP_ALL = "topk:ratio=1+ef"
 
 
@@ -115,6 +116,10 @@ class Program:
     weights: str | None = habit(None, 0.6, "delta")
     edit: str | None = habit(None, 0.6, "data", "merged", "generation", "specials")
     failed_gather: bool = habit(False, 0.3, True)  # ranks disagree about one, and go on
+    # A second dimension of the mesh, and a second model
+    mesh: str | None = habit(None, 0.1, "tensor", "tensor", "by_hand", "hybrid")
+    teacher: str | None = habit(None, 0.15, "frozen", "no_grad", "in_the_graph", "moving")
+    lean: bool = habit(False, 0.3, True)  # preset:lean in place of `lossy`
 
     def reset(self, *names):
         for name in names:
@@ -141,6 +146,22 @@ class Program:
         if has_one_plan or self.restore != "resume":  # the first pass may be the range test's
             program.reset("range_test")
         return program
+
+    @property
+    def sides(self):
+        """The ranks that have the same data. Each side has a data-parallel group."""
+        return 2 if self.mesh in ("tensor", "by_hand") else 1
+
+    @property
+    def processes(self):
+        return self.ranks * self.sides
+
+    @property
+    def split_layers(self):
+        """Those whose weights differ between the sides."""
+        if self.mesh == "by_hand":
+            return ["own"]
+        return [] if self.sides == 1 else ["last"] if self.tied else ["last", "first"]
 
     @property
     def is_fsdp(self):
@@ -195,9 +216,14 @@ def _fit_entry(p):
         p.reset("reshard")
     if p.entry != "fsdp":
         p.reset("edit")
-    if p.entry != "fsdp" or p.compressor is None:
+    if p.entry in ("sync", "server", "horovod"):
+        p.reset("mesh", "teacher")
+    if p.entry != "lossy":
+        p.reset("lean")
+    is_launched_beside_teacher = p.entry in LAUNCHED and p.teacher
+    if not is_launched_beside_teacher and (p.entry != "fsdp" or p.compressor is None):
         p.reset("weights")
-    if not p.weights:
+    if not p.weights or p.entry != "fsdp":
         p.reset("failed_gather")
     if p.entry == "compress":
         p.avoid("compressor", None)
@@ -209,7 +235,7 @@ def _fit_entry(p):
     if p.entry in ("server", "horovod"):
         p.reset("group")
     if p.entry == "lossy":
-        p.compressor = p.lossy
+        p.compressor = LEAN if p.lean else p.lossy
         p.clip = "norm" if p.spike else p.clip
         if p.change in ("unfreeze", "add") and p.restore_at == p.change_at:
             p.restore_at -= 1  # it is open whether a checkpoint is for the old wrapper or the new
@@ -268,6 +294,23 @@ def _fit_method(p):
         p.avoid("alone", "backward")  # in Horovod each backward pass is a collective call
         if p.sparse:
             p.reset("horovod_groups")
+
+
+def _fit_mesh(p):
+    """Sides must not depend on each other's gradients, and a teacher's passes are collective."""
+    if p.teacher:
+        p.reset("uneven")
+    if p.mesh and not p.is_fsdp:
+        p.mesh = "by_hand"  # DDP hides the parameters of tensor parallelism from the program
+    if p.mesh:
+        p.ranks = 4 if p.mesh == "hybrid" else 2
+        p.reset("failed_gather")
+    if p.sides > 1:
+        p.reset("lbfgs")
+        p.avoid("clip", "norm")
+        p.avoid("optimizer", "coupled")
+    if p.mesh == "tensor":  # PyTorch cannot mix meshes in one operation
+        p.reset("foreach", "scaler", "compiled", "edit")
 
 
 def _fit_frameworks(p):
@@ -365,10 +408,11 @@ def _fit_pytorch(p):
         p.reset("all_ranks_state")
 
 
-def compose(seed, entry, device="cpu", without=()):
+def compose(seed, entry, device="cpu", without=(), given=None):
     """The program of a seed, as far as the entry point allows it.
 
-    without: habits to leave out, as "clip" or "optimizer=muon"."""
+    without: habits to leave out, as "clip" or "optimizer=muon".
+    given: values of habits, in place of those that are drawn."""
     generator = random.Random(seed)
     program = Program(seed, entry)
     for field in _HABITS:
@@ -378,10 +422,12 @@ def compose(seed, entry, device="cpu", without=()):
         left_out = field.name in without or f"{field.name}={value}" in without
         if drawn < field.metadata["chance"] and not left_out:
             setattr(program, field.name, value)
+    program = dataclasses.replace(program, **given or {})
     if device != "cpu":
+        program.reset("mesh", "teacher")
         program.reset("lbfgs")  # both need the reference's bits
         program.avoid("last_dtype", "bfloat16")
-    for fit in _fit_entry, _fit_method, _fit_frameworks, _fit_pytorch:
+    for fit in _fit_entry, _fit_method, _fit_mesh, _fit_frameworks, _fit_pytorch:
         fit(program)
     if device == "simgpu" and (entry != "sync" or program.sync_in):
         program.group = "tersum"  # DDP and FSDP use the group themselves, and Gloo lacks the device

@@ -27,7 +27,24 @@ class Entry:
 
     connect = attach = finish = state_dict = after_loading = after_rollback = close = _nothing
     after_backward = before_update = after_update = _nothing
-    before_evaluation = after_evaluation = _nothing
+    before_evaluation = after_evaluation = connect_teacher = _nothing
+
+    @property
+    def meshes(self):
+        """That of data parallelism, and that of the sides or None."""
+        return _meshes(self.group or dist.group.WORLD, self.device.type, self.program.mesh)
+
+    @property
+    def data_group(self):
+        """Of the ranks that have other data."""
+        return self.meshes[0].get_group(0) if self.program.sides > 1 else self.group
+
+    def wrap_teacher(self, teacher):
+        from torch.distributed.fsdp import fully_shard
+
+        for module in teacher[0], teacher:
+            fully_shard(module, mesh=self.meshes[0], reshard_after_forward=True)
+        return teacher
 
     def another(self, program):
         """For another model of the same process."""
@@ -63,7 +80,7 @@ class Entry:
 
     def mean(self, tensor):
         total = tensor.to("cpu", copy=True)
-        dist.all_reduce(total, group=self.group)
+        dist.all_reduce(total, group=self.data_group)
         return (total / self.program.ranks).to(tensor.device)
 
 
@@ -74,7 +91,7 @@ class Ddp(Entry):
         program = self.program
         return DistributedDataParallel(
             net,
-            process_group=self.group,
+            process_group=self.data_group,
             find_unused_parameters=program.graph == "find_unused",
             static_graph=program.graph == "static",
             gradient_as_bucket_view=program.bucket_views,
@@ -126,18 +143,42 @@ class Ddp(Entry):
 
 
 @functools.cache
-def _mesh(group, device_type):
+def _meshes(group, device_type, kind):
+    """Further groups get the backend of `group`. Collective."""
     from torch.distributed.device_mesh import DeviceMesh
 
     # DTensor's caches tell meshes apart by the names of their dimensions, not by their groups.
-    return DeviceMesh.from_group(group, device_type, mesh_dim_names=(f"of {group.group_name}",))
+    tag = f"of {group.group_name}"
+    if kind is None:
+        return DeviceMesh.from_group(group, device_type, mesh_dim_names=(tag,)), None
+    ranks, backend = torch.arange(4).view(2, 2), dist.get_backend(group)
+    groups = [
+        dist.new_subgroups_by_enumeration(lines.tolist(), backend=backend)[0]
+        for lines in (ranks.T, ranks)
+    ]
+    names = tuple(f"{kind} {dimension} {tag}" for dimension in range(ranks.ndim))
+    mesh = DeviceMesh.from_group(groups, device_type, ranks, mesh_dim_names=names)
+    return (mesh, None) if kind == "hybrid" else (mesh[names[0]], mesh[names[1]])
+
+
+def _split_layers(net, mesh, names):
+    """Tensor parallelism, with whole activations between the layers."""
+    from torch.distributed.tensor import Replicate, parallel
+
+    styles = {
+        "first": parallel.ColwiseParallel(output_layouts=Replicate()),
+        "last": parallel.RowwiseParallel(input_layouts=Replicate()),
+    }
+    parallel.parallelize_module(net, mesh, {name: styles[name] for name in names})
 
 
 class Fsdp(Entry):
     def wrap(self, net):
         from torch.distributed.fsdp import fully_shard
 
-        mesh = _mesh(self.group or dist.group.WORLD, self.device.type)
+        mesh, sides = self.meshes
+        if self.program.mesh == "tensor":
+            _split_layers(net, sides, self.program.split_layers)
         for module in [net.last] if self.program.tied else [net.last, net.middle]:
             fully_shard(module, mesh=mesh, reshard_after_forward=self.program.reshard)
         return fully_shard(net, mesh=mesh)

@@ -28,10 +28,10 @@ class Outcome:
     log: str = ""  # the ranks' stderr, if the program has ended their job
 
 
-def choose(count, seed, entries=ENTRIES, rotate=False, device="cpu", without=()):
+def choose(count, seed, entries=ENTRIES, rotate=False, device="cpu", without=(), given=None):
     """Programs of `count` seeds: each with all the entry points, or with one of them in turn."""
     return [
-        compose(number, entry, device, without)
+        compose(number, entry, device, without, given)
         for number in range(seed, seed + count)
         for entry in ([entries[number % len(entries)]] if rotate else entries)
     ]
@@ -67,7 +67,7 @@ def _verdict(records, statuses, logs):
 
 def _run_job(programs, device, limit, products):
     """Outcomes of the first programs: of all, or up to one that ends the ranks."""
-    size = programs[0].ranks
+    size = programs[0].processes
     with tempfile.TemporaryDirectory() as folder:
         statuses = run_ranks(
             _rank_main,
@@ -106,20 +106,21 @@ def run(programs, device="cpu", limit=30, products=None):
 
     limit: seconds after which a program counts as hung.
     products: classes by entry point, in place of those of entries.py."""
-    for size in sorted({program.ranks for program in programs}):
-        waiting = [program for program in programs if program.ranks == size]
+    for size in sorted({program.processes for program in programs}):
+        waiting = [program for program in programs if program.processes == size]
         while waiting:
             outcomes = _run_job(waiting[:PROGRAMS_OF_A_JOB], device, limit, products)
             yield from outcomes
             waiting = waiting[len(outcomes) :]
 
 
-def describe(outcome, device, without=()):
+def describe(outcome, device, without=(), given=None):
     """The verdict, the program's habits, and the command that repeats it."""
     program = outcome.program
     habits = " ".join(f"{name}={value}" for name, value in program.habits().items())
     command = f"python tests/torch/differential --seed {program.seed} --entry {program.entry}"
     command += f" --programs 1 --device {device}" + "".join(f" --without {h}" for h in without)
+    command += "".join(f" --with {name}={value}" for name, value in (given or {}).items())
     return (
         f"{outcome.verdict} ({program.entry}): {outcome.reason[:300]}\n    {habits}\n    {command}"
     )

@@ -25,13 +25,18 @@ UNDER_THE_LAUNCHER += [(61006, "sync"), (104354, "lossy"), (105054, "lossy"), (1
 UNDER_THE_LAUNCHER += [(308131, "lossy")]  # an evaluation calls other layers than the first step
 _NAMES = [field.name for field in dataclasses.fields(Program)]
 LATER_HABITS = _NAMES[_NAMES.index("uneven") + 1 :]  # the seeds in this file are meant without them
+NEWEST_HABITS = _NAMES[_NAMES.index("mesh") :]
 
 
 def test_generated_programs_give_what_pytorch_gives(device):
     programs = runner.choose(PROGRAMS, seed=0, rotate=True, device=device)
     for seed, entry in UNDER_THE_LAUNCHER:
-        programs += runner.choose(1, seed, [entry], device=device)
-    programs += runner.choose(1, 10846, ["compress"], device=device)  # close() under join()
+        programs += runner.choose(1, seed, [entry], device=device, without=NEWEST_HABITS)
+    # close() under join()
+    programs += runner.choose(1, 10846, ["compress"], device=device, without=NEWEST_HABITS)
+    for seed, mesh in enumerate(["tensor", "by_hand"]):
+        given = {"lean": True, "sharded": True, "mesh": mesh, "teacher": "no_grad"}
+        programs += runner.choose(1, seed, ["lossy"], device=device, given=given)
     for seed, entry in RARE:
         programs += runner.choose(1, seed, [entry], device=device, without=LATER_HABITS)
     outcomes, failures = [], []

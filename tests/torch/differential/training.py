@@ -7,7 +7,7 @@ import io
 import torch
 
 from . import detours
-from .model import Holder, Net, batch, layer
+from .model import Holder, Net, batch, layer, make_teacher
 from .optimizers import Accumulating, added_group, inner, make_optimizers, make_schedule
 
 OVERFLOW_STEP, SPIKE_STEP = 1, 2
@@ -25,7 +25,7 @@ class Training:
     def __init__(self, program, entry):
         self.program, self.entry = program, entry
         self.rank, self.device = entry.rank, entry.device
-        self.net = None
+        self.net = self.teacher = None
         self.step = 0
         self.started = False  # the loop has begun
         self.stepped = False  # an optimizer's step() has returned
@@ -51,6 +51,10 @@ class Training:
         self.scaler = None
         if program.scaler:
             self.scaler = torch.amp.GradScaler(self.device.type, 256.0, growth_interval=2)
+        if program.teacher:
+            self.teacher = self.entry.wrap_teacher(make_teacher(program))
+            self.teachers_bias = local(self.teacher[0].bias)
+            self.entry.connect_teacher(self)
         self._wrap()
         self._make_optimizers()
         freezes = program.change == ("freeze" if changed else "thaw")
@@ -66,7 +70,7 @@ class Training:
         self.model = Holder(self.wrapped) if self.program.holder else self.wrapped
 
     def _make_optimizers(self):
-        made = make_optimizers(self.program, self.net, self.entry.group)
+        made = make_optimizers(self.program, self.net, self.entry.data_group)
         if self.program.schedule_first:
             self.schedule = make_schedule(self.program, made[0])
         self.optimizers = [self.entry.distribute(optimizer, self) for optimizer in made]
@@ -172,6 +176,16 @@ class Training:
             for optimizer in self.optimizers:
                 optimizer.zero_grad(set_to_none=self.program.zero_grad != "to_zero")
 
+    def _taught(self, output, target):
+        """The output and the target, after the second model has had its say."""
+        habit = self.program.teacher
+        if habit == "in_the_graph":  # as a reward model, or a perceptual loss
+            return output + self.teacher(output) / 4, target
+        if habit == "moving":  # as a reference model that follows the trained one
+            self.teacher[0].bias.data.to_local().copy_(self.teachers_bias * 0.9**self.step)
+        with torch.set_grad_enabled(habit == "frozen"):
+            return output, target + self.teacher(target) / 4
+
     def _pass(self, part):
         program = self.program
         arguments, target = batch(program, self.rank, self.step, part, self.device)
@@ -180,6 +194,8 @@ class Training:
             precision = torch.autocast(self.device.type, getattr(torch, program.autocast))
         with precision:
             output = (self.net if program.flags == "manual_backward" else self.model)(*arguments)
+        if program.teacher:
+            output, target = self._taught(output, target)
         loss = (output - target).square().mean() / program.passes
         scaled = self.scaler.scale(loss) if self.scaler else loss
         if program.spike and self.step == SPIKE_STEP:

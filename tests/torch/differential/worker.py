@@ -28,14 +28,32 @@ def _of_all_ranks(value):
     return values
 
 
-def _differing_replica(weights):
-    """The name of a weight that has not the same bits on all ranks; or None."""
+def _holders(program, name):
+    """The other ranks that have the same part of a parameter as this one."""
+    rank, sides = dist.get_rank(), program.sides
+    shards = 2 if program.mesh == "hybrid" else program.ranks if program.is_fsdp else 1
+    layer, _, kind = name.partition(".")
+    is_split = layer in program.split_layers and (layer, kind) != ("last", "bias")
+    return [
+        other
+        for other in range(program.processes)
+        if (other // sides - rank // sides) % shards == 0
+        and not (is_split and other % sides != rank % sides)
+    ]
+
+
+def _differing_replica(program, weights):
+    """The name of a weight whose replicas are not bitwise identical; or None."""
     values = [w.flatten().view(torch.uint8).numpy() for w in weights.values()]
     own = torch.tensor([zlib.crc32(value) for value in values])
     everyone = own.new_empty(dist.get_world_size(), len(own))
     dist.all_gather(list(everyone), own)
-    same = (everyone == own).all(0).tolist()
-    return next((name for name, equal in zip(weights, same) if not equal), None)
+    differing = [
+        name
+        for name, hashes in zip(weights, everyone.T.tolist())
+        if len({hashes[rank] for rank in _holders(program, name)}) > 1
+    ]
+    return next((names[0] for names in _of_all_ranks(differing) if names), None)
 
 
 class Worker:
@@ -60,34 +78,42 @@ class Worker:
         device = self.rank.device
         if program.is_fsdp or device.type != "cuda":
             device = CPU  # Gloo does not take the device
-        entry = reference_of(program)(program, self.rank.rank, device, None, reading)
+        entry = reference_of(program)(
+            program, self.rank.rank // program.sides, device, None, reading
+        )
         training = Training(program, entry)
         return training.run(), training.initial
 
     def product(self, index, program, name):
         self.begin(index, "product")
         group = self.groups[program.group]
-        entry = self.products[name](program, self.rank.rank, self.rank.device, group)
+        rank = self.rank.rank // program.sides
+        entry = self.products[name](program, rank, self.rank.device, group)
         self.training = Training(program, entry)
         if program.compiled:  # what Dynamo traces, and so how it rounds, depends on its cache
             torch.compiler.reset()
         with entry.process():
             return self.training.run()
 
-    def judge_lossy(self, index, program, initial):
+    def judge_lossy(self, index, program, expected, initial):
         """compress() and the launcher give the same bits, though only one makes the detours."""
         results = []
         for way, name in ("compress", "lossy"), ("launcher", "launcher"):
             own = program if way == program.detours_in else program.without_detours()
             weights, observed = self.product(index, own, name)
             results.append((weights, {k: v for k, v in observed.items() if "detour" not in k}))
-            if apart := not program.is_fsdp and _differing_replica(weights):
+            if apart := _differing_replica(program, weights):
                 return "wrong", f"with {way} the ranks end with different values of {apart}"
         if not all(_of_all_ranks(oracle.is_finite(results[0]))):
             return "wrong", "the result of compress() is not finite"
         for rank, reason in enumerate(_of_all_ranks(oracle.difference(*results, initial, 0.0))):
             if reason:
                 return "wrong", f"rank {rank}: between compress() and the launcher, {reason}"
+        if program.lean:
+            distances = _of_all_ranks(oracle.distances(results[0][0], expected[0], initial))
+            error, way = (sum(squares) ** 0.5 for squares in zip(*distances))
+            if not error <= oracle.TOLERANCE_LEAN * way:
+                return "wrong", f"the weights are off by {error:.3g}, and have moved by {way:.3g}"
         return "equal", "the same bits"
 
     def judge(self, index, program):
@@ -97,9 +123,9 @@ class Worker:
         if not all(_of_all_ranks(oracle.is_finite(expected))):
             return "invalid", "the reference is not finite"
         if program.entry == "lossy":
-            return self.judge_lossy(index, program, initial)
+            return self.judge_lossy(index, program, expected, initial)
         result = self.product(index, program, program.entry)
-        apart = not program.is_fsdp and _differing_replica(result[0])
+        apart = _differing_replica(program, result[0])
         share = oracle.tolerance(program, self.rank.device)
         if (program.entry, program.scaler) == ("sync", "one_overflows"):
             share = 1.0  # it is open whether the others skip the step, too: ranks must only agree
