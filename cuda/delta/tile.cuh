@@ -7,7 +7,7 @@
 #include <cstdint>
 
 #include "compressors/wire/changes.hpp"
-#include "cuda/core/warp_algorithms.cuh"
+#include "cuda/delta/warp_sums.cuh"
 
 namespace tersum::gpu::weights {
 

@@ -11,7 +11,7 @@ endif()
 install(CODE "message(FATAL_ERROR \"This build runs on a simulated GPU and is for tests only: install another one.\")")
 
 cmake_path(GET CMAKE_CURRENT_SOURCE_DIR PARENT_PATH simgpu_dir)
-file(GLOB sources CONFIGURE_DEPENDS *.cpp)
+file(GLOB_RECURSE sources CONFIGURE_DEPENDS *.cpp)
 add_library(simgpu SHARED ${sources})
 target_include_directories(simgpu PUBLIC ${simgpu_dir}/include)
 target_include_directories(simgpu SYSTEM PUBLIC ${SIMGPU_CUDA_HEADERS})
@@ -37,7 +37,7 @@ function(simgpu_rewrite list)
       if(name MATCHES "^cuda/(collectives|compressed)/")  # hundreds of kernels
         set(level -Og)
       endif()
-      if(name MATCHES "^cuda/(delta/|core/kernel_copy|compressors/gather)")  # ledger.cpp counts their accesses
+      if(name MATCHES "^cuda/(delta/|core/kernel_copy|compressors/gather)")  # ledger/ counts their accesses
         # Unrolled loops keep arrays in registers, where nothing is counted.
         set(level -O3 -fsanitize=kernel-address --param=asan-instrumentation-with-call-threshold=0
           --param=asan-stack=0 --param=asan-globals=0)

@@ -6,7 +6,7 @@
 #include <memory>
 #include <vector>
 
-#include "ledger.hpp"
+#include "ledger/ledger.hpp"
 #include "memory.hpp"
 #include "streams.hpp"
 

@@ -2,7 +2,7 @@
 #include <chrono>
 
 #include "graphs.hpp"
-#include "ledger.hpp"
+#include "ledger/ledger.hpp"
 #include "streams.hpp"
 
 using namespace simgpu;

@@ -7,7 +7,7 @@
 
 #include "block.hpp"
 #include "grid.hpp"
-#include "ledger.hpp"
+#include "ledger/ledger.hpp"
 #include "properties.hpp"
 #include "streams.hpp"
 

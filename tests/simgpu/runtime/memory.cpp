@@ -9,7 +9,7 @@
 #include <map>
 #include <string>
 
-#include "ledger.hpp"
+#include "ledger/ledger.hpp"
 #include "streams.hpp"
 
 namespace simgpu {

@@ -8,7 +8,7 @@
 #include <utility>
 
 #include "graphs.hpp"
-#include "ledger.hpp"
+#include "ledger/ledger.hpp"
 
 namespace simgpu {
 namespace {

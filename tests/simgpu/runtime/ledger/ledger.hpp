@@ -6,7 +6,7 @@
 #include <cstdint>
 #include <optional>
 
-#include "memory.hpp"
+#include "../memory.hpp"
 
 namespace simgpu {
 
