@@ -4,12 +4,13 @@
 #   scripts/test.sh                       release: tests of every module
 #   scripts/test.sh --all                 also the soak tests and the exhaustive variants
 #   scripts/test.sh --soak                only what --all adds
+#   scripts/test.sh --choice              those of the soak tests that CI takes
 #   scripts/test.sh asan-ubsan tsan       the quick ones under sanitizers
 #   scripts/test.sh simgpu                a choice of the GPU tests, on simulated GPUs
 #   scripts/test.sh cuda                  compiles the GPU code with nvcc for 7.5 and 9.0, and runs what needs no GPU
 #   scripts/test.sh --build [PRESET...]   only builds
 #
-# --all and --soak matter to the presets release, dev and debug.
+# --all, --soak and --choice matter to the presets release, dev and debug.
 #
 # PyTorch and the other packages of tests/requirements.txt are installed into build/torch, for those three presets with
 # tests/frameworks/requirements.txt, unless TERSUM_TORCH_PYTHON names a Python that has them.
@@ -24,8 +25,9 @@ for argument in "$@"; do
     --build) only_build=1 ;;
     --all) chosen=() ;;
     --soak) chosen=(-L soak) run=soak ;;
+    --choice) chosen=(-L soak -L choice) run=soak ;;
     release | dev | debug | asan-ubsan | tsan | simgpu | cuda) presets+=("$argument") ;;
-    -*) echo "test.sh: unknown option $argument; there are --all, --soak, --build" >&2 && exit 2 ;;
+    -*) echo "test.sh: unknown option $argument; there are --all, --soak, --choice, --build" >&2 && exit 2 ;;
     *) echo "test.sh: unknown preset $argument; there are release, dev, debug, asan-ubsan, tsan, simgpu, cuda" >&2 && exit 2 ;;
   esac
 done

@@ -99,6 +99,11 @@ function(tersum_soak)
   set_property(TEST ${ARGN} APPEND PROPERTY LABELS soak)
 endfunction()
 
+# tersum_soak_in_ci(<test>...): soak tests that every CI run takes, by `scripts/test.sh --choice`.
+function(tersum_soak_in_ci)
+  set_property(TEST ${ARGN} APPEND PROPERTY LABELS soak choice)
+endfunction()
+
 # tersum_pytest(<name> <arguments of pytest>... [SOAK <expression>] [LONG]): tests in Python that need PyTorch, with the
 # package of this build. SOAK: those that `pytest -k` finds with it are a soak test of their own, <name>.soak.
 # LONG: it takes minutes, so it starts first.

@@ -30,6 +30,7 @@ TOOLS = {
     "scripts/test_package.sh": COUNTS,
 }
 QUICK, SOAK = "build/release -LE soak", "build/release -L soak"
+CHOICE = f"{SOAK} -L choice"
 
 
 @pytest.fixture
@@ -64,6 +65,7 @@ def run(tmp_path):
         ([], [QUICK]),
         (["--all"], ["build/release"]),
         (["--soak"], [SOAK]),
+        (["--choice"], [CHOICE]),
         (["dev", "simgpu", "--all"], ["build/dev", "build/simgpu -L choice"]),
     ],
 )
@@ -81,7 +83,7 @@ def test_ci_runs_everything_once_and_counts_a_build_that_fails_in_the_background
     status, counts, calls = run(".ci/run", BROKEN="cuda")
     assert (status, counts) == (1, f"{len(calls)} passed, 1 failed, 0 skipped")
     assert calls[0] == QUICK and len(set(calls)) == len(calls)
-    assert {SOAK, "docs.sh", "lint.sh", "test_package.sh"} < set(calls)
+    assert {CHOICE, "docs.sh", "lint.sh", "test_package.sh"} < set(calls)
     tested = {call.split()[0] for call in calls}
     assert {"build/simgpu", "build/asan-ubsan", "build/tsan"} < tested
 

@@ -1,2 +1,2 @@
 tersum_pytest(torch.differential . LONG)
-tersum_soak(torch.differential)
+tersum_soak_in_ci(torch.differential)
