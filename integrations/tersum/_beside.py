@@ -1,12 +1,14 @@
-"""Other libraries whose kernels wait for peers on the GPU, such as NCCL.
+"""Avoids deadlocks with other libraries whose GPU kernels wait for peers, such as NCCL.
 
-While such a kernel waits, it holds up what follows in its hardware queue, and all loading of
-kernels. An exchange launches its kernels from the engine's thread, in no fixed order with those.
-Two rules keep that from ending in a deadlock:
+While such a kernel waits, it blocks later work in its hardware queue, and all loading of kernels.
+An exchange launches its kernels from the engine's thread, in no fixed order relative to the other
+library's. Two rules prevent a deadlock:
 
-1. No kernel of an exchange waits for a peer: share_device().
-2. No rank launches such a kernel while a peer may be waiting for its part of an exchange. That
-   holds if all ranks wait at the same place of the program. Else it takes before_calls().
+1. No kernel of an exchange waits for a peer. share_device() arranges that.
+
+2. No rank launches a waiting kernel while a peer may be waiting for that rank's part of an
+exchange. This holds if all ranks wait at the same place in the program. Otherwise before_calls() is
+needed.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ _HOOK_ID = id(_waits)
 
 
 def is_of_other_library(group: dist.ProcessGroup) -> bool:
-    """Whether the group's calls on GPU tensors may launch kernels that wait."""
+    """Returns whether the group's collectives on GPU tensors may launch kernels that wait."""
     return any(
         _devices.is_gpu(device) and name.lower() not in _WITHOUT_WAITING_KERNELS
         for device, name in _torch_private.backend_names(group).items()
@@ -37,22 +39,25 @@ def is_of_other_library(group: dist.ProcessGroup) -> bool:
 
 
 def has_other_library() -> bool:
-    """Whether this process has such a group."""
+    """Returns whether this process has a group whose GPU kernels may wait, as NCCL's do."""
     return dist.is_available() and any(map(is_of_other_library, _torch_private.all_groups()))
 
 
 def share_device(communicator: Any) -> None:
-    """Tells a Communicator of the other library, for its later exchanges."""
+    """Tells a Communicator that its later exchanges must launch no kernel that waits."""
     communicator.share_device()
 
 
 def can_precede_calls() -> bool:
-    """Whether before_calls() has an effect: older releases of PyTorch have no hooks for it."""
+    """Returns whether before_calls() works: older PyTorch releases lack the hooks for it."""
     return hasattr(dist.ProcessGroup, "register_pre_hook")
 
 
 def before_calls(wait: Callable[[], None]) -> None:
-    """Calls a method before each call of another library on GPUs, as long as its object lives."""
+    """Registers the bound method `wait` to run before each GPU collective of another library.
+
+    The method is held weakly, so it is called only as long as its object lives.
+    """
     if can_precede_calls():
         _waits[:] = [*(one for one in _waits if one() is not None), weakref.WeakMethod(wait)]
         _hook_all_groups()
@@ -60,6 +65,7 @@ def before_calls(wait: Callable[[], None]) -> None:
 
 @functools.cache
 def _hook_all_groups() -> None:
+    """Hooks all present and future process groups of other libraries, once for the process."""
     for group in _torch_private.all_groups():
         _hook(group)
     _patches.NEW_GROUP.add(lambda _, name, group: _hook(group))
@@ -73,14 +79,15 @@ def _hook(group: Any) -> None:
 
 
 def _unhook() -> None:
-    """A group may outlive Python, and could not release the hook then."""
+    """Removes the hooks at exit: a group that outlives the interpreter could not release them."""
     for group in list(_hooked):
         group.unregister_pre_hook(_HOOK_ID)
 
 
 def _before_call(arguments: Any) -> None:
+    """Runs the registered methods before a collective, unless its tensors are all on the CPU."""
     tensors = [*arguments.input_tensors, *arguments.output_tensors]
-    if tensors and all(tensor.is_cpu for tensor in tensors):  # a barrier has none
+    if tensors and all(tensor.is_cpu for tensor in tensors):  # a barrier has no tensors
         return
     for reference in list(_waits):
         if (wait := reference()) is not None:

@@ -1,4 +1,4 @@
-"""The devices that tensors may be on, and their streams."""
+"""Helpers for the devices that Tersum supports, and for their streams."""
 
 from __future__ import annotations
 
@@ -8,16 +8,17 @@ from typing import Any
 import torch
 
 _GPUS = ("cuda", "simgpu")  # the second is the simulated GPU of Tersum's tests
-_IS_GENERIC = hasattr(torch.Stream, "native_handle")  # older releases tell it for CUDA alone
+# Older PyTorch releases expose a stream's native handle only for CUDA.
+_IS_GENERIC = hasattr(torch.Stream, "native_handle")
 
 
 def is_gpu(device: torch.device) -> bool:
-    """Whether the library can work there."""
+    """Returns whether `device` is a GPU of a type that the library supports."""
     return device.type in _GPUS
 
 
 def check_device(tensor: torch.Tensor) -> None:
-    """ValueError unless the tensor is on the CPU or a GPU."""
+    """Raises ValueError unless the tensor is on the CPU or on a supported GPU."""
     if not tensor.is_cpu and not is_gpu(tensor.device):
         raise ValueError(
             f'a tensor is on the device "{tensor.device.type}": Tersum takes tensors on the CPU '
@@ -26,27 +27,27 @@ def check_device(tensor: torch.Tensor) -> None:
 
 
 def current_stream(device: torch.device) -> Any:
-    """This thread's stream on `device`; None for the CPU."""
+    """Returns this thread's current stream on `device`, or None for the CPU."""
     if device.type == "cpu":
         return None
     return (torch.accelerator if _IS_GENERIC else torch.cuda).current_stream(device)
 
 
 def handle_of(stream: Any) -> int | None:
-    """The stream as the library takes it."""
+    """Returns the stream's native handle for the C interface, or None if `stream` is None."""
     if stream is None:
         return None
     return int(stream.native_handle if _IS_GENERIC else stream.cuda_stream)
 
 
 def release_cached_memory(device: torch.device) -> None:
-    """The library takes its memory from CUDA, which does not see what PyTorch keeps unused."""
+    """Empties PyTorch's cache of GPU memory, because the library allocates directly from CUDA."""
     if device.type != "cpu" and hasattr(torch.get_device_module(device), "empty_cache"):
         torch.get_device_module(device).empty_cache()
 
 
 def on_device(device: torch.device) -> contextlib.AbstractContextManager[Any]:
-    """A context in which `device` is the current one."""
+    """Returns a context manager that makes `device` current. For the CPU it does nothing."""
     if device.type == "cpu":
         return contextlib.nullcontext()
     if _IS_GENERIC:

@@ -1,4 +1,4 @@
-"""ModelSync of the C interface, for front ends."""
+"""Binds the C interface's ModelSync (local SGD, DiLoCo, gossip) for the framework front ends."""
 
 from __future__ import annotations
 
@@ -12,18 +12,21 @@ from ._library import InvalidArgument, SyncParameter, SyncStatistics, call
 
 
 def takes(method: str) -> tuple[bool, bool]:
-    """Whether the method takes parameters on a GPU, and whether it needs their gradients."""
+    """Returns whether a sync method accepts parameters on a GPU, and whether it needs gradients."""
     on_gpu, gradients = ctypes.c_int(), ctypes.c_int()
     call("sync_takes", method.encode(), ctypes.byref(on_gpu), ctypes.byref(gradients))
     return bool(on_gpu), bool(gradients)
 
 
 class ModelSync:
-    """Keeps arrays together. tersum/c_sync.h describes each call.
+    """Synchronizes the ranks' replicas of a model. tersum/c_sync.h describes each call.
 
     arrays: the values and the gradient of each parameter, by name. They are kept alive.
-    on_gpu: for arrays on a GPU, a context that makes it the current one, and gives their stream.
-    create: "sync_create_elastic" takes an elastic job in place of the communicator.
+    method: the spec of the method, such as "diloco:steps=100".
+    on_gpu: for arrays on a GPU, returns a context manager that makes that GPU the current one and
+        yields their stream.
+    create: the C function to call. "sync_create_elastic" takes an elastic job in place of the
+        communicator.
     """
 
     _handle: Any = None
@@ -52,38 +55,38 @@ class ModelSync:
         self._handle = handle
 
     def _work(self, name: str, *arguments: Any) -> None:
-        """A call that may use the arrays."""
+        """Calls a C function that may access the arrays, on their device and stream."""
         with self._on_gpu() as stream:
             if stream is not None:
                 call("sync_set_stream", self._handle, stream)
             call(name, self._handle, *arguments)
 
     def needs(self) -> tuple[bool, bool]:
-        """Whether the next step looks at the gradients, and at the parameters."""
+        """Returns whether the next step reads the gradients, and whether it reads the weights."""
         gradients, parameters = ctypes.c_int(), ctypes.c_int()
         call("sync_needs", self._handle, ctypes.byref(gradients), ctypes.byref(parameters))
         return bool(gradients), bool(parameters)
 
     def before_update(self) -> None:
-        """Averages the gradients, if the method says so."""
+        """Averages the gradients if the method asks for it. Call it before the optimizer step."""
         self._work("sync_before_update")
 
     def after_update(self) -> None:
-        """Counts a step, and makes a sync round if one is due."""
+        """Counts an optimizer step, and runs a sync round if one is due."""
         self._work("sync_after_update")
 
     def average(self) -> None:
-        """Gives all ranks the average of their parameters."""
+        """Replaces the parameters on all ranks by their average."""
         self._work("sync_average")
 
     def set_steps(self, steps: int) -> None:
-        """Changes the steps between sync rounds, from the next one on."""
+        """Sets the number of steps between sync rounds, from the next round on."""
         if steps < 1:
             raise InvalidArgument(f"steps is {steps}: it must be at least 1")
         call("sync_set_steps", self._handle, steps)
 
     def save(self) -> bytearray:
-        """What this rank needs beside its parameters."""
+        """Returns the state that this rank needs, besides its parameters, to resume."""
         size = ctypes.c_size_t()
         self._work("sync_save", None, 0, ctypes.byref(size))
         state = bytearray(size.value)
@@ -92,17 +95,17 @@ class ModelSync:
         return state
 
     def load(self, state: Array) -> None:
-        """Restores the bytes that save() gave."""
+        """Restores the state that save() returned on this rank."""
         self._work("sync_load", state.pointer, state.count)
 
     def statistics(self) -> dict[str, int]:
-        """Counters: steps, meetings, sent_bytes, dense_bytes."""
+        """Returns the counters steps, meetings (sync rounds), sent_bytes and dense_bytes."""
         counters = SyncStatistics(size=ctypes.sizeof(SyncStatistics))
         call("sync_get_statistics", self._handle, ctypes.byref(counters))
         return {field[0]: getattr(counters, field[0]) for field in counters._fields_[1:]}
 
     def close(self) -> None:
-        """Frees it. What is in flight ends on all ranks."""
+        """Frees the library's object. A sync round that is in flight ends on all ranks."""
         handle, self._handle = self._handle, None
         if handle:
             call("sync_destroy", handle)

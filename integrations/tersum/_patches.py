@@ -1,7 +1,7 @@
-"""Every change that Tersum makes to the whole process. docs/reference/pytorch.md lists them.
+"""Holds every process-wide patch that Tersum makes. docs/reference/pytorch.md lists them.
 
-A patch is in place while it has listeners. The last one to leave takes it away, and undo() takes
-all away.
+A patch is installed while it has listeners. Removing its last listener removes the patch, and
+undo() removes all patches.
 """
 
 from __future__ import annotations
@@ -18,16 +18,17 @@ import torch
 
 Function = Callable[..., Any]
 Undo = Callable[[], object]
-Wrap = Callable[[Function, list[Function]], Function]  # of the original and the listeners
+# A Wrap builds the replacement function from the original and the list of listeners.
+Wrap = Callable[[Function, list[Function]], Function]
 
 ALL: list[Patch] = []
 
 
 class Patch:
-    """Of one function, whose dotted name is `module`.`path`."""
+    """A removable monkey patch of the function `module`.`path`, which calls listeners."""
 
     def __init__(self, module: str, path: str, wrap: Wrap, aliases_in: str = "") -> None:
-        """aliases_in: a package whose modules have imported the function by its name."""
+        """`aliases_in` names a package whose imported aliases of the function are patched too."""
         self.module, self.name = module, f"{module}.{path}"
         self._path, self._wrap, self._package = path, wrap, aliases_in
         self._listeners: list[Function] = []
@@ -35,7 +36,7 @@ class Patch:
         ALL.append(self)
 
     def add(self, listener: Function) -> Undo:
-        """Returns what removes the listener again."""
+        """Adds a listener, installs the patch if needed, and returns a function to remove it."""
         if self._undo is None:
             self._listeners = []
             self._undo = self._install(self._listeners)
@@ -51,7 +52,10 @@ class Patch:
         return remove
 
     def add_method(self, method: Function) -> Undo:
-        """add(), for as long as the method's object lives. It is not compiled."""
+        """Adds a bound method as a listener, for as long as its object lives.
+
+        torch.compile() does not trace the method. Returns a function that removes it.
+        """
         reference = weakref.WeakMethod(method)
 
         @uncompiled
@@ -65,17 +69,22 @@ class Patch:
 
     @property
     def is_active(self) -> bool:
-        """Whether it is in place."""
+        """Whether the patch is installed."""
         return self._undo is not None
 
     def undo(self) -> None:
-        """Where another library has wrapped ours since, ours stays inside, and does nothing."""
+        """Removes all listeners, and restores the original function.
+
+        If another library has wrapped our function since, ours stays inside that wrapper and only
+        calls the original.
+        """
         undo, self._undo = self._undo, None
         self._listeners.clear()
         if undo is not None:
             undo()
 
     def _find(self) -> tuple[Any, str]:
+        """Returns the function's owner and attribute name. Raises RuntimeError if it is missing."""
         *owners, name = self._path.split(".")
         with contextlib.suppress(ImportError, AttributeError):
             module = sys.modules.get(self.module) or importlib.import_module(self.module)
@@ -87,6 +96,7 @@ class Patch:
         )
 
     def _aliases(self, function: Function) -> list[tuple[Any, str]]:
+        """Returns (module, name) for each alias of `function` in the package `aliases_in`."""
         return [
             (module, name)
             for module_name, module in list(sys.modules.items() if self._package else ())
@@ -110,7 +120,7 @@ class Patch:
 
 
 class _Hook(Patch):
-    """A hook for the whole process, for which the function at `path` registers."""
+    """A patch that registers a global hook through the function at `path`, and wraps nothing."""
 
     def _install(self, listeners: list[Function]) -> Undo:
         undo: Undo = getattr(*self._find())(self._wrap(lambda *_: None, listeners)).remove
@@ -118,7 +128,7 @@ class _Hook(Patch):
 
 
 def uncompiled(function: Function) -> Function:
-    """torch.compiler.disable(), without importing the compiler before the first call."""
+    """Works like torch.compiler.disable(), but imports the compiler only at the first call."""
     result: Function = torch._disable_dynamo(function)
     return result
 
@@ -131,7 +141,7 @@ def _call_all(listeners: list[Function], /, *arguments: Any, **keywords: Any) ->
 def _before(
     original: Function, listeners: list[Function], tell: Function | None = None
 ) -> Function:
-    """Listeners get the call's arguments first."""
+    """Returns a wrapper that calls the listeners with the call's arguments, then the original."""
     tell = tell or uncompiled(_call_all)
 
     def both(*arguments: Any, **keywords: Any) -> Any:
@@ -142,7 +152,7 @@ def _before(
 
 
 def _after(original: Function, listeners: list[Function]) -> Function:
-    """Listeners get the result, and then the call's positional arguments."""
+    """Returns a wrapper that calls the original, then listener(result, *arguments)."""
 
     def both(*arguments: Any, **keywords: Any) -> Any:
         result = original(*arguments, **keywords)
@@ -153,7 +163,7 @@ def _after(original: Function, listeners: list[Function]) -> Function:
 
 
 def _around(original: Function, listeners: list[Function]) -> Function:
-    """A listener gets the original, and then the call's arguments. It makes the call."""
+    """Returns a wrapper that calls listener(original, ...), which must make the call itself."""
 
     def call(*arguments: Any, **keywords: Any) -> Any:
         return functools.reduce(
@@ -164,7 +174,7 @@ def _around(original: Function, listeners: list[Function]) -> Function:
 
 
 def _with_limits(original: Function, listeners: list[Function]) -> Function:
-    """Gradients are clipped to listener(parameters, max_norm, total_norm)."""
+    """Wraps gradient clipping, so that listener(parameters, max_norm, total_norm) sets max_norm."""
 
     @uncompiled
     def choose(parameters: list[torch.Tensor], limit: float, norm: torch.Tensor) -> float:
@@ -180,7 +190,10 @@ def _with_limits(original: Function, listeners: list[Function]) -> Function:
 
 
 def _with_skips(original: Function, listeners: list[Function]) -> Function:
-    """If listener(optimizer, has_overflow) is true, the scaler acts as after an overflow."""
+    """Wraps GradScaler's step, so that a listener can make it act as after an overflow.
+
+    It does so if listener(optimizer, has_overflow) returns true. `has_overflow` is a function.
+    """
 
     def deciding(scaler: Any, optimizer: Any, state: Any, *arguments: Any, **keywords: Any) -> Any:
         overflows = state["found_inf_per_device"].values()
@@ -197,7 +210,7 @@ _OPTIMIZER, _C10D = "torch.optim.optimizer", "torch.distributed.distributed_c10d
 _DDP, _FSDP = "torch.nn.parallel.distributed", "torch.distributed.fsdp"
 _plainly_before = functools.partial(_before, tell=_call_all)
 
-# compress() with residuals
+# compress() uses these when it has residuals.
 CLIPPING = Patch(
     "torch.nn.utils.clip_grad", "_clip_grads_with_norm_", _with_limits, "torch.nn.utils"
 )
@@ -206,20 +219,21 @@ SHARDED_LOSS_SCALE = Patch(f"{_FSDP}.sharded_grad_scaler", "ShardedGradScaler.sc
 NEW_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.__init__", _after)
 LOADED_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.load_state_dict", _after)
 
-# compress() with DeepSpeed
+# compress() uses these with DeepSpeed.
 ZERO_WEIGHTS = Patch("deepspeed.runtime.utils", "all_gather_dp_groups", _around, "deepspeed.")
 ZERO_MODIFIED = Patch("deepspeed.runtime.zero", "GatheredParameters._exit", _around)
 
-# sync() and DeMo. No hook tells of a step that a scaler skips.
+# sync() and DeMo use these. No hook reports a step that a GradScaler skips.
 SCALED_STEP = Patch("torch.amp", "GradScaler._maybe_opt_step", _with_skips)
 BEFORE_STEP = _Hook(_OPTIMIZER, "register_optimizer_step_pre_hook", _before)
-NEW_DDP = Patch(_DDP, "DistributedDataParallel.__init__", _after)  # and the launcher's on forward()
+# The launcher also uses this one, besides its patch of forward().
+NEW_DDP = Patch(_DDP, "DistributedDataParallel.__init__", _after)
 
-# With GPUs; and for the warning of a TERSUM_COMPRESSOR that nothing uses
+# The first is used with GPUs, the second to warn of a TERSUM_COMPRESSOR that nothing uses.
 NEW_GROUP = Patch(_C10D, "_register_process_group", _after)
 AFTER_STEP = _Hook(_OPTIMIZER, "register_optimizer_step_post_hook", _before)
 
-# The launcher
+# The launcher uses these.
 EXIT = Patch("sys", "exit", _plainly_before)
 DDP_FORWARD = Patch(_DDP, "DistributedDataParallel._pre_forward", _before)
 DDP_JOIN = Patch(_DDP, "DistributedDataParallel.join_hook", _before)
@@ -243,22 +257,32 @@ _awaited: list[Undo] = []
 
 
 def when_imported(patch: Patch, listener: Function, module: str = "") -> None:
-    """Adds the listener once the program has imported `module`; by default the patch's own."""
+    """Adds the listener once the program has imported `module`, by default the patch's module."""
     from .torch._launcher.site._tersum_imports import after_import
 
     _awaited.append(after_import(module or patch.module, lambda: patch.add(listener)))
 
 
 def active() -> list[str]:
-    """The functions of other libraries that Tersum has patched in this process."""
+    """Returns the dotted names of the functions that Tersum has patched in this process.
+
+    Example:
+
+        print(tersum.torch.patches())
+    """
     return [patch.name for patch in ALL if patch.is_active]
 
 
 def undo() -> None:
-    """Takes all of Tersum's patches out of this process. Call it on all ranks, between steps.
+    """Removes all of Tersum's patches from this process. Call it on all ranks, between steps.
 
-    The launcher then takes no further model over. Models keep their compression, but residuals no
-    longer follow clipping, loss scales and rollbacks: close() them first.
+    The launcher then attaches to no further model. Models keep their compression, but their
+    residuals no longer follow gradient clipping, loss scaling and rollbacks, so close() them first.
+
+    Example:
+
+        tersum.torch.unpatch()
+        assert not tersum.torch.patches()
     """
     while _awaited:
         _awaited.pop()()

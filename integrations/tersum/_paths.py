@@ -1,7 +1,7 @@
-"""The only search for Tersum's library, headers and programs, and for the wheel's UCX.
+"""Finds Tersum's library, headers and programs, and the UCX that the wheel uses.
 
-This module imports nothing of the package: torch/_build.py also loads it where the library cannot
-be loaded.
+No other module searches for them. This one imports nothing from the package, because
+torch/_build.py also loads it where the library cannot be loaded.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ OLDEST_UCX = (1, 13)
 
 
 def _candidates() -> list[Path]:
-    """pip installs all into the package's folder, CMake into a folder above it."""
+    """Returns the folders to search: pip installs into the package's folder, CMake above it."""
     here = Path(__file__).absolute().parent
-    # After `pip install -e` the package has two folders: its sources, and what was built of them.
+    # After `pip install -e` the package has two folders: its sources and its build output.
     own = [Path(folder) for folder in sys.modules[__package__].__path__] if __package__ else []
     return list(dict.fromkeys([*own, here, *here.parents]))
 
@@ -32,6 +32,7 @@ def _library_in(folder: Path) -> Path | None:
 
 
 def _installation() -> tuple[Path, Path]:
+    """Returns the installation's folder and its library. Raises ImportError if there is none."""
     for folder in _candidates():
         if (folder / "include/tersum/tersum.h").exists() and (found := _library_in(folder)):
             return folder, found
@@ -43,22 +44,25 @@ def _installation() -> tuple[Path, Path]:
 
 
 def prefix() -> Path:
-    """The folder where Tersum is installed, with include/ and lib/."""
+    """Returns the folder in which Tersum is installed, which holds include/ and lib/."""
     return _installation()[0]
 
 
 def library() -> Path:
-    """The file libtersum.so."""
+    """Returns the path of libtersum.so."""
     return _installation()[1]
 
 
 def program(name: str) -> Path:
-    """One of Tersum's programs: as installed, as built, or else in PATH."""
+    """Returns the path of one of Tersum's programs, or raises FileNotFoundError.
+
+    It looks in the installation, then in the build folder, then in PATH.
+    """
     for folder in (prefix() / "bin", library().parent / "tools"):
         if (folder / name).exists():
             return folder / name
     found = shutil.which(name)
-    # pip's commands of these names are scripts that come back here.
+    # The commands that pip installs under these names are scripts that call this function.
     if found is None or Path(found).read_bytes().startswith(b"#!"):
         raise FileNotFoundError(
             f"{name} is neither below {prefix()} nor in PATH; build Tersum with TERSUM_TOOLS=ON"
@@ -67,12 +71,12 @@ def program(name: str) -> Path:
 
 
 def _is_wheel() -> bool:
-    """Whether scripts/wheel.sh has built the library. Other builds leave UCX to the loader."""
+    """Returns whether scripts/wheel.sh built the library. Other builds leave UCX to the loader."""
     return (prefix().parent / "tersum.libs").is_dir()
 
 
 def _loaded_ucx() -> Path | None:
-    """The folder of the UCX in this process. PyTorch may have loaded libucs alone."""
+    """Returns the folder of the UCX already loaded, or None. PyTorch may load only libucs."""
     maps = os.fsdecode(Path("/proc/self/maps").read_bytes())
     found = re.search(r" (/.*)/libucs\.so[.0-9]*$", maps, re.MULTILINE)
     return Path(found[1]) if found else None
@@ -85,27 +89,31 @@ def _version_of(ucp: ctypes.CDLL) -> tuple[int, int]:
 
 
 def _system_ucx() -> Path | None:
-    """The folder of the UCX in the loader's path, if that loads and is new enough.
+    """Returns the folder of the UCX in the loader's path, if that loads and is new enough.
 
-    Another process tries it, because no process can replace a UCX that it has loaded.
+    A child process tries it, because a process cannot replace a UCX that it has loaded.
     """
     if not sys.executable or getattr(sys, "frozen", False):  # there is no Python to start
         return None
     command = [sys.executable, "-I", "-S", __file__]
     answer = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True).stdout
-    found = re.search(rb"^usable UCX: (/.*)$", answer, re.MULTILINE)  # UCX may log there, too
+    found = re.search(rb"^usable UCX: (/.*)$", answer, re.MULTILINE)  # UCX may also log to stdout
     return Path(os.fsdecode(found[1])) if found else None
 
 
 def _packaged_ucx() -> Path | None:
-    """The folder of the UCX that pip installs with the wheel. It has no InfiniBand or RoCE."""
+    """Returns the folder of the UCX that pip installed, if any. It has no InfiniBand or RoCE."""
     spec = importlib.util.find_spec("libucx")
     folders = [Path(path, "lib") for path in (spec and spec.submodule_search_locations) or ()]
     return next((lib.resolve() for lib in folders if (lib / "libucp.so.0").exists()), None)
 
 
 def load_ucx() -> None:
-    """Loads the UCX for the wheel's library: the process's, else the system's, else pip's."""
+    """Loads UCX for the wheel's library. For other builds it does nothing.
+
+    It prefers the UCX that is already loaded, then the system's, then pip's. Raises ImportError if
+    that fails to load or is too old, or if there is none.
+    """
     if not _is_wheel():
         return
     oldest = "{}.{}".format(*OLDEST_UCX)
@@ -128,11 +136,13 @@ def load_ucx() -> None:
 
 
 def environment_for(name: str) -> dict[str, str]:
-    """The environment in which the program `name` takes the same UCX as this process."""
+    """Returns an environment in which the program `name` loads the same UCX as this process."""
     environment = dict(os.environ)
     folder = _loaded_ucx()
-    if folder and _is_wheel() and name != "tersum-run":  # it has no UCX, and its ranks choose
-        # pip's must come before one that is too old. The system's folder has other libraries too.
+    # tersum-run does not use UCX, and the ranks that it starts choose their own.
+    if folder and _is_wheel() and name != "tersum-run":
+        # pip's UCX must precede a system UCX that is too old. A system folder goes last, because it
+        # also holds other libraries.
         paths = [environment.get("LD_LIBRARY_PATH", "")]
         paths.insert(0 if folder == _packaged_ucx() else 1, str(folder))
         environment["LD_LIBRARY_PATH"] = ":".join(filter(None, paths))

@@ -1,4 +1,4 @@
-"""What the front ends for PyTorch do with gradients. It needs no compiled module."""
+"""Tensor and gradient helpers that the PyTorch front ends share. They need no compiled module."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ ELEMENT_TYPES = {getattr(torch, name): n for name, n in DTYPES.items() if hasatt
 
 
 def as_real(tensor: torch.Tensor) -> torch.Tensor:
-    """The tensor without autograd; a complex one as pairs of real numbers."""
+    """Returns the tensor detached. A complex tensor is viewed as pairs of real numbers."""
     tensor = tensor.detach()
     return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
 
 
 def store(target: torch.Tensor, values: torch.Tensor) -> None:
-    """Copies what as_real() gave, or a copy of that, back into `target`."""
+    """Copies `values`, the result of as_real() or a copy of it, back into `target`."""
     if target.device == values.device and target.data_ptr() == values.data_ptr():
         return
     with torch.no_grad():
@@ -30,7 +30,10 @@ def store(target: torch.Tensor, values: torch.Tensor) -> None:
 
 
 def array_of(tensor: torch.Tensor) -> Array:
-    """The memory of a contiguous tensor, as the library takes it."""
+    """Describes a tensor's memory for the C interface, without a copy.
+
+    Raises ValueError unless the tensor is dense, contiguous and of a supported dtype.
+    """
     if tensor.layout != torch.strided or not tensor.is_contiguous():
         raise ValueError("the library takes dense, contiguous tensors only")
     if tensor.dtype not in ELEMENT_TYPES:
@@ -40,27 +43,27 @@ def array_of(tensor: torch.Tensor) -> Array:
 
 
 def gradient_type(parameter: torch.Tensor) -> torch.dtype:
-    """The dtype of the parameter's gradients."""
+    """Returns the dtype of the parameter's gradients."""
     return getattr(parameter, "grad_dtype", None) or parameter.dtype
 
 
 def zero_gradient(parameter: torch.Tensor) -> torch.Tensor:
-    """A dense gradient of zeros."""
+    """Returns a dense tensor of zeros with the shape and dtype of the parameter's gradient."""
     return torch.zeros_like(parameter, dtype=gradient_type(parameter))
 
 
 def writable(gradient: torch.Tensor) -> torch.Tensor:
-    """The gradient; a copy if its elements share memory, as those of expand() do."""
+    """Returns the gradient, or a copy if its elements share memory, as they do after expand()."""
     return gradient.clone() if not gradient.is_sparse and 0 in gradient.stride() else gradient
 
 
 def nonzero_entries(dense: torch.Tensor, dimensions: int) -> torch.Tensor:
-    """For each index of the first `dimensions`, whether any element there is not 0."""
+    """Returns a mask over the first `dimensions` dimensions, true where any element is nonzero."""
     return dense.ne(0).reshape(*dense.shape[:dimensions], -1).any(-1)
 
 
 def sparse_of(dense: torch.Tensor, entries: torch.Tensor) -> torch.Tensor:
-    """A sparse tensor with the entries of `dense` that the mask `entries` names."""
+    """Returns a sparse COO tensor with those entries of `dense` that the mask `entries` selects."""
     indices = entries.nonzero().t()
     return sparse_on(dense.device, indices, dense[tuple(indices)], dense.shape)
 
@@ -68,28 +71,28 @@ def sparse_of(dense: torch.Tensor, entries: torch.Tensor) -> torch.Tensor:
 def sparse_on(
     device: torch.device, indices: torch.Tensor, values: torch.Tensor, shape: torch.Size
 ) -> torch.Tensor:
-    """A sparse tensor of indices that are sorted and distinct."""
+    """Builds a coalesced sparse COO tensor on `device`. The indices must be sorted and distinct."""
     parts = indices.to(device), values.to(device), shape
     return torch.sparse_coo_tensor(*parts, device=device, is_coalesced=True, check_invariants=False)
 
 
 def on_gradient(parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> Any:
-    """Calls `hook` when the parameter has a new gradient, also if it is frozen now.
+    """Calls hook(parameter) whenever a gradient has been accumulated, and returns a handle.
 
-    Returns what has remove().
+    The parameter may be frozen at present. The handle's remove() removes the hook.
     """
     with trainable(parameter):
         return parameter.register_post_accumulate_grad_hook(hook)
 
 
 def can_be_trained(parameter: torch.Tensor) -> bool:
-    """False for integers and the like, which never get a gradient."""
+    """Returns whether the parameter's dtype allows gradients: integers never get one."""
     return parameter.is_floating_point() or parameter.is_complex()
 
 
 @contextlib.contextmanager
 def trainable(parameter: torch.Tensor) -> Iterator[None]:
-    """A context in which a frozen parameter takes hooks."""
+    """Sets requires_grad inside the context, so that hooks can be added to a frozen parameter."""
     before = parameter.requires_grad
     parameter.requires_grad_(True)
     try:
@@ -99,7 +102,7 @@ def trainable(parameter: torch.Tensor) -> Iterator[None]:
 
 
 class _Guarded(torch.Tensor):
-    """A gradient that is not yet that of all ranks. Whoever reads it waits until it is."""
+    """A gradient that is not yet reduced. Any operation on it first waits for the reduction."""
 
     @classmethod
     def __torch_function__(
@@ -116,21 +119,24 @@ class _Guarded(torch.Tensor):
 
 
 def guard(gradient: torch.Tensor, on_read: Callable[[], None]) -> None:
-    """Calls `on_read` before anything looks at the gradient. That must release() it."""
+    """Makes every operation on the gradient call `on_read` first, which must release() it.
+
+    Instances of tensor subclasses are left unguarded.
+    """
     if type(gradient) is torch.Tensor:
         gradient.__dict__["on_read"] = on_read
         gradient.__class__ = _Guarded
 
 
 def release(gradient: torch.Tensor | None) -> None:
-    """Makes a guarded gradient a plain tensor again."""
+    """Turns a guarded gradient back into a plain tensor."""
     if isinstance(gradient, _Guarded):
         gradient.__class__ = torch.Tensor  # type: ignore[assignment]
         gradient.__dict__.pop("on_read")
 
 
 def replace_gradient(parameter: torch.Tensor, result: torch.Tensor) -> None:
-    """Gives the parameter another gradient. Who holds the old one gets the new one through it."""
+    """Sets parameter.grad to `result`, and redirects operations on the old gradient to it."""
     old, parameter.grad = parameter.grad, result
     if old is not None and old is not result:
         old.__dict__["successor"] = result
@@ -138,16 +144,17 @@ def replace_gradient(parameter: torch.Tensor, result: torch.Tensor) -> None:
 
 
 class StandIns:
-    """Zeros in place of gradients that this rank lacks and another one may have.
+    """Puts zeros in place of gradients that this rank lacks but another rank may have.
 
-    Clipping and GradScaler leave out parameters without a gradient before they read any.
+    Gradient clipping and GradScaler filter out parameters without a gradient before they read any,
+    so they would miss a gradient that only the reduction brings.
     """
 
     def __init__(self) -> None:
         self._placed: dict[torch.Tensor, tuple[torch.Tensor, Any]] = {}
 
     def place(self, parameter: torch.Tensor) -> torch.Tensor:
-        """Gives the parameter zeros, which go when a backward pass comes to it."""
+        """Sets the gradient to zeros until a backward pass reaches it, and returns them."""
         self.remove(parameter)
         parameter.grad = zeros = zero_gradient(parameter)
         with trainable(parameter):
@@ -156,22 +163,22 @@ class StandIns:
         return zeros
 
     def holds(self, parameter: torch.Tensor) -> bool:
-        """True if the parameter's gradient is one of these."""
+        """Returns whether the parameter's gradient is a placeholder from place()."""
         return parameter in self._placed and self._placed[parameter][0] is parameter.grad
 
     def keep(self, parameter: torch.Tensor) -> None:
-        """The zeros have become a real gradient."""
+        """Treats the parameter's placeholder as a real gradient from now on."""
         if parameter in self._placed:
             self._placed.pop(parameter)[1].remove()
 
     def remove(self, parameter: torch.Tensor) -> None:
-        """The parameter has no gradient again."""
+        """Resets the parameter's gradient to None if it is still a placeholder."""
         if self.holds(parameter):
             release(parameter.grad)
             parameter.grad = None
         self.keep(parameter)
 
     def remove_all(self) -> None:
-        """An optimizer leaves a parameter alone that no rank has used."""
+        """Removes all placeholders, so that optimizers skip parameters that no rank has used."""
         for parameter in list(self._placed):
             self.remove(parameter)

@@ -1,4 +1,4 @@
-"""Every private name of PyTorch that the package uses. Each function has a test."""
+"""Wraps PyTorch's private names, but for those in _patches.py. Each function has a test."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NEWEST_TESTED = (2, 16)
 
 
 def warn_if_untested(release: tuple[int, ...]) -> None:
-    """Warns if `release` of PyTorch is newer than all that the tests have run on."""
+    """Warns if this `release` of PyTorch is newer than any that the tests have run on."""
     if release > NEWEST_TESTED:
         warnings.warn(
             "tersum.torch is tested with PyTorch up to {}.{}, and this is {}.{}. Compare a short "
@@ -37,23 +37,23 @@ def warn_if_untested(release: tuple[int, ...]) -> None:
 
 
 def backends_of(group: dist.ProcessGroup) -> list[Any]:
-    """The backends of a group, without the wrapper that TORCH_DISTRIBUTED_DEBUG=DETAIL adds."""
+    """Returns a group's backends, without the wrapper that TORCH_DISTRIBUTED_DEBUG=DETAIL adds."""
     found = [group._get_backend(device) for device in group._device_types]
     return [getattr(backend, "wrapped_pg", backend) for backend in found]
 
 
 def all_groups() -> list[dist.ProcessGroup]:
-    """Those of which this rank is a member."""
+    """Returns all process groups of which this rank is a member."""
     return list(dist.distributed_c10d._world.pg_map)
 
 
 def backend_names(group: dist.ProcessGroup) -> dict[torch.device, str]:
-    """The names of a group's backends, by the type of device."""
+    """Returns the names of a group's backends, by device type."""
     return {device: one.name() for device, one in zip(group._device_types, backends_of(group))}
 
 
 def timeout_of(group: dist.ProcessGroup) -> float:
-    """The timeout of a group in seconds; of its store if no backend tells."""
+    """Returns a group's timeout in seconds, or that of its store if no backend has one."""
     options = [getattr(backend, "options", None) for backend in backends_of(group)]
     timeouts = [one._timeout for one in options if one is not None]
     store: Any = group.get_group_store()
@@ -61,12 +61,12 @@ def timeout_of(group: dist.ProcessGroup) -> float:
 
 
 def set_timeout(backend: Any, timeout: datetime.timedelta) -> None:
-    """Of the backend's later calls."""
+    """Sets the timeout of the backend's later calls."""
     backend.set_timeout(timeout)
 
 
 def process_group_of(backend: Any, store: Any, devices: list[torch.device]) -> dist.ProcessGroup:
-    """A group with this backend, of which torch.distributed's tables know nothing."""
+    """Wraps a backend in a ProcessGroup that is not registered with torch.distributed."""
     group: Any = dist.ProcessGroup(store, backend.rank(), backend.size())
     kind = dist.ProcessGroup.BackendType.CUSTOM
     group._set_default_backend(kind)
@@ -83,14 +83,14 @@ HAS_FLIGHT_RECORDER = hasattr(_C10D, "FlightRecorderHook") and hasattr(
 
 
 def record_calls(group: Any, name: str, description: str, ranks: list[int]) -> Any:
-    """Lets the flight recorder see a group of process_group_of(). Returns what has remove()."""
+    """Attaches the flight recorder to a group of process_group_of(). Returns a removable handle."""
     group._set_group_name(name)
     group._set_group_desc(description)
     return _C10D.FlightRecorderHook.attach(group, ranks)
 
 
 def write_recorded_calls(rank: int) -> None:
-    """Writes the flight recorder's file after a failure, unless PyTorch's setting forbids it."""
+    """Dumps the flight recorder's file after a failure, unless PyTorch's setting forbids it."""
     setting = os.environ.get(
         "TORCH_FR_DUMP_ON_TIMEOUT", os.getenv("TORCH_NCCL_DUMP_ON_TIMEOUT", "")
     )
@@ -102,32 +102,32 @@ def write_recorded_calls(rank: int) -> None:
 
 
 def uses_python_reducer(model: Any) -> bool:
-    """Whether DDP works without buckets, as it does for compiled autograd."""
+    """Returns whether DDP reduces without buckets, as it does for compiled autograd."""
     return bool(model._use_python_reducer)
 
 
 def delayed_parameters(model: Any) -> list[torch.Tensor]:
-    """Those of delay_all_reduce_named_params, which DDP reduces past its communication hook."""
+    """Returns DDP's delay_all_reduce_named_params, which bypass its communication hook."""
     return list(model._delay_all_reduce_params)
 
 
 def first_bucket_count(model: Any) -> int:
-    """How many buckets DDP has before it rebuilds them. In a hook this would deadlock."""
+    """Returns the number of DDP's buckets before it rebuilds them. In a hook this deadlocks."""
     return len(model._get_ddp_logging_data()["bucket_sizes"].split(","))
 
 
 def has_rebuilt_buckets(model: Any) -> bool:
-    """Whether DDP has put its buckets into the order of the backward pass."""
+    """Returns whether DDP has rebuilt its buckets in the order of the backward pass."""
     return bool(model._has_rebuilt_buckets)
 
 
 def is_under_join(model: Any) -> bool:
-    """Whether join() has been called. DDP does not notice the end of that context."""
+    """Returns whether join() has been called. DDP does not notice when that context ends."""
     return bool(model._join_config.enable)
 
 
 def divides_by_active_ranks(model: Any) -> bool:
-    """Whether join(divide_by_initial_world_size=False) holds. DDP does not apply it to hooks."""
+    """Returns whether join(divide_by_initial_world_size=False) is on. DDP ignores it for hooks."""
     config = model._join_config
     return bool(
         config.enable and config.is_first_joinable and not model._divide_by_initial_world_size
@@ -135,7 +135,10 @@ def divides_by_active_ranks(model: Any) -> bool:
 
 
 def unreduced_parameters(model: Any) -> list[int]:
-    """If DDP still waits for gradients of the last backward pass, their indices in its reducer."""
+    """Returns the parameters whose gradients DDP still awaits from the last backward pass.
+
+    They are given as indices in DDP's reducer. The list is empty if DDP awaits nothing.
+    """
     try:
         model.reducer._check_reducer_finalized()
     except RuntimeError as error:
@@ -145,12 +148,12 @@ def unreduced_parameters(model: Any) -> list[int]:
 
 
 def communication_hooks(model: Any) -> list[Any]:
-    """Those that were registered with a DDP."""
+    """Returns the communication hooks that are registered with a DDP model."""
     return [hook for hook, _ in getattr(model, "_comm_hooks", ())]
 
 
 def may_copy_early(model: Any) -> bool:
-    """Whether a gradient can be in its bucket right after DDP's hook on it, and stays there."""
+    """Returns whether a gradient can be in its bucket right after DDP's hook, and stays there."""
     options = ("find_unused_parameters", "static_graph", "skip_all_reduce_unused_params")
     options += ("batched_grad_copy", "require_manual_backward_finalization")  # type: ignore[assignment]
     return not (any(getattr(model, name, False) for name in options) or is_under_join(model))
@@ -160,7 +163,7 @@ def may_copy_early(model: Any) -> bool:
 
 
 def is_flattened(parameter: torch.Tensor) -> bool:
-    """Whether it is a flat parameter, or a part of one."""
+    """Returns whether the tensor is a flat parameter of FSDP1, or a part of one."""
     return bool(getattr(parameter, "_fsdp_flattened", False))
 
 
@@ -173,15 +176,15 @@ FSDP_IS_UNKNOWN = (
 
 
 class Divisors(NamedTuple):
-    """By what FSDP divides the gradients of a unit, in this order."""
+    """The three factors by which FSDP divides a unit's gradients, in this order."""
 
-    scatter: float  # the sum of a replica's shards
-    reduce: float  # the sum of the replicas
-    after: float  # what the collectives have given
+    scatter: float  # divides the sum over a replica's shards, in the reduce-scatter
+    reduce: float  # divides the sum over the replicas, in the all-reduce
+    after: float  # divides the result of both collectives
 
 
 def _locals_of(function: str) -> dict[str, Any]:
-    """The variables of the innermost running function of this name; none if there is none."""
+    """Returns the local variables of the innermost running function of this name, or {}."""
     frame = inspect.currentframe()
     while frame is not None and frame.f_code.co_name != function:
         frame = frame.f_back
@@ -189,7 +192,7 @@ def _locals_of(function: str) -> dict[str, Any]:
 
 
 class _GroupOfAllReduce:
-    """What torch.distributed.all_reduce() takes for a process group."""
+    """Poses as a process group, so that torch.distributed.all_reduce() calls our function."""
 
     def __init__(self, group: dist.ProcessGroup, all_reduce: Callable[..., Any]) -> None:
         self.group, self.all_reduce = group, all_reduce
@@ -200,7 +203,7 @@ class _GroupOfAllReduce:
 
 
 class ShardedUnit:
-    """The parameters that one call of fully_shard() reduces together. Does not keep them alive."""
+    """Wraps the parameters that one fully_shard() call reduces together, by a weak reference."""
 
     def __init__(self, unit: Any) -> None:
         self._unit: Any = weakref.proxy(unit)
@@ -217,13 +220,14 @@ class ShardedUnit:
         self.all_gather = unit._all_gather_comm
         self.reduce_scatter = unit._reduce_scatter_comm
         self.sizes = [one.padded_sharded_param_size.numel() for one in unit.fsdp_params]
-        self.shapes = [tuple(one._orig_size) for one in unit.fsdp_params]  # of all shards together
-        self.dimensions = [one.fsdp_placement.dim for one in unit.fsdp_params]  # that are cut
+        self.shapes = [tuple(one._orig_size) for one in unit.fsdp_params]  # before sharding
+        # The dimension along which each parameter is sharded.
+        self.dimensions = [one.fsdp_placement.dim for one in unit.fsdp_params]
         self.offloads = any(one.offload_to_cpu for one in unit.fsdp_params)
 
     @property
     def all_reduce_hook(self) -> Any:
-        """What set_all_reduce_hook() was given, or None."""
+        """The hook that was passed to set_all_reduce_hook(), or None."""
         return self._unit._all_reduce_hook
 
     @all_reduce_hook.setter
@@ -232,7 +236,7 @@ class ShardedUnit:
 
     @property
     def all_reduce(self) -> Any:
-        """What FSDP calls between replicas, as all_reduce(tensor=, group=, op=)."""
+        """The function that FSDP calls between replicas, as all_reduce(tensor=, group=, op=)."""
         group = self._unit.mesh_info.replicate_process_group
         if isinstance(group, _GroupOfAllReduce):
             return group.all_reduce
@@ -246,40 +250,40 @@ class ShardedUnit:
             self.stand_in_for_replica_group(all_reduce)
 
     def stand_in_for_replica_group(self, all_reduce: Any) -> None:
-        """For releases without set_custom_all_reduce()."""
+        """Installs `all_reduce` through a fake group, where set_custom_all_reduce() is missing."""
         info = self._unit.mesh_info = copy.copy(self._unit.mesh_info)
         info.replicate_process_group = _GroupOfAllReduce(self.replica_group, all_reduce)
 
     def restore_collectives(self) -> None:
-        """Gives FSDP the all-gather and the reduce-scatter that it had when this was made."""
+        """Restores the all-gather and reduce-scatter that FSDP had when this object was made."""
         with suppress(ReferenceError):
             self._unit._all_gather_comm = self.all_gather
             self._unit._reduce_scatter_comm = self.reduce_scatter
 
     def trainable(self) -> list[int]:
-        """The indices of the parameters that require gradients."""
+        """Returns the indices of the parameters that require gradients."""
         parameters = self._unit.fsdp_params
         return [i for i, one in enumerate(parameters) if one.sharded_param.requires_grad]
 
     def dtype_of(self, index: int) -> torch.dtype:
-        """The type in which a parameter's gradient will probably be reduced."""
+        """Returns the dtype in which a parameter's gradient will probably be reduced."""
         one = self._unit.fsdp_params[index]
         policy = one.mp_policy
         dtype: torch.dtype = policy.reduce_dtype or policy.param_dtype or one.sharded_param.dtype
         return dtype
 
     def gathered_bytes(self) -> int:
-        """Of all shards together, in the types in which they will probably be gathered."""
+        """Returns the unit's unsharded size in bytes, in the dtypes that FSDP probably gathers."""
         parameters = self._unit.fsdp_params
         dtypes = [one.mp_policy.param_dtype or one.sharded_param.dtype for one in parameters]
         return self.shards * sum(size * dtype.itemsize for size, dtype in zip(self.sizes, dtypes))
 
     def divide_factor(self) -> float:
-        """What set_gradient_divide_factor() was given."""
+        """Returns the factor that was passed to set_gradient_divide_factor()."""
         return float(self._unit.gradient_divide_factor)
 
     def divisors(self, dtype: torch.dtype, shards: int, replicas: int) -> Divisors:
-        """Those of this unit on a mesh of such a shape."""
+        """Returns the divisors that FSDP would use for this unit on a mesh of the given shape."""
         collectives = importlib.import_module(
             "torch.distributed.fsdp._fully_shard._fsdp_collectives"
         )
@@ -300,7 +304,7 @@ class ShardedUnit:
         return Divisors(divisor(ops[0], shards), divisor(ops[1], replicas), after or 1.0)
 
     def being_reduced(self) -> list[int]:
-        """Inside a reduction, the indices of the parameters in its buffer.
+        """Returns the indices of the parameters in the buffer of the running reduction.
 
         FSDP packs only those with a gradient, and tells no hook which these are.
         """
@@ -311,7 +315,7 @@ class ShardedUnit:
         return [indices[id(one)] for one in packed]
 
     def being_gathered(self) -> list[tuple[int, torch.dtype, int]]:
-        """Inside an all-gather, the parameter, type and length of each tensor in its buffer."""
+        """Returns (parameter index, dtype, numel) of each tensor in the running all-gather."""
         found = _locals_of("foreach_all_gather")
         dtypes, lengths = (found.get(f"param_all_gather_input_{n}") for n in ("dtypes", "numels"))
         if dtypes is None or lengths is None or len(dtypes) != len(self.sizes):
@@ -319,7 +323,7 @@ class ShardedUnit:
         return [(i, *pair) for i, lists in enumerate(zip(dtypes, lengths)) for pair in zip(*lists)]
 
     def reads_gradients_at_once(self) -> bool:
-        """Whether a hook or a copy to the host needs the gradients right after their reduction."""
+        """Returns whether a hook or CPU offload reads the gradients right after the reduction."""
         return (
             self.offloads
             or self.all_reduce_hook is not None
@@ -327,7 +331,7 @@ class ShardedUnit:
         )
 
     def add_to_gradient(self, index: int, padded: torch.Tensor) -> None:
-        """Adds a parameter's part of a reduced buffer to the gradient that FSDP has given it."""
+        """Adds a parameter's padded part of a reduced buffer to its sharded gradient."""
         one, dimension = self._unit.fsdp_params[index], self.dimensions[index]
         if one.sharded_param.grad is not None and one.sharded_size.numel() > 0:
             gradient = one.sharded_param.grad._local_tensor
@@ -335,7 +339,7 @@ class ShardedUnit:
             gradient += piece.narrow(dimension, 0, one.sharded_size[dimension]).to(gradient.dtype)
 
     def sharded_parameters(self) -> dict[torch.Tensor, torch.Tensor]:
-        """Those that optimizers have, by those that modules show around a forward pass."""
+        """Maps the parameters that modules expose around a forward pass to the sharded ones."""
         return {
             shown: one.sharded_param
             for one in self._unit.fsdp_params
@@ -345,14 +349,14 @@ class ShardedUnit:
 
 
 def sharded_units(module: Any) -> list[ShardedUnit]:
-    """Those of an FSDPModule itself, without those of its children."""
+    """Returns the units of an FSDPModule itself, without those of its children."""
     state = module._get_fsdp_state()
     units = getattr(state, "_fsdp_param_groups", None)
     return [ShardedUnit(unit) for unit in units or [state._fsdp_param_group] if unit is not None]
 
 
 def root_about_to_run(state: Any) -> Any:
-    """The module of an FSDPState whose hook begins a forward pass of the whole model; or None."""
+    """Returns an FSDPState's module if its hook begins the whole model's forward pass, or None."""
     is_first = state._is_root is not False and state._state_ctx.iter_forward_root is None
     return state._modules[0] if is_first else None
 
@@ -361,7 +365,7 @@ def root_about_to_run(state: Any) -> Any:
 
 
 def step_without_hooks(kind: type[torch.optim.Optimizer]) -> Callable[..., Any]:
-    """The step() of a class as its author wrote it."""
+    """Returns an optimizer class's own step(), without PyTorch's wrapper that runs the hooks."""
     step: Any = kind.step
     while getattr(step, "hooked", False):
         step = step.__wrapped__
@@ -369,18 +373,18 @@ def step_without_hooks(kind: type[torch.optim.Optimizer]) -> Callable[..., Any]:
 
 
 def steps_with_hooks(kind: type[torch.optim.Optimizer]) -> int:
-    """How many step() of the class and its bases run the hooks: so deep their calls can nest."""
+    """Counts the step() methods that run hooks in a class and its bases. They can all nest."""
     count = 0
     for base in kind.__mro__:
         step = vars(base).get("step")
-        while step is not None:  # PyTorch may have wrapped what the class has inherited
+        while step is not None:  # PyTorch may also have wrapped an inherited step()
             count += getattr(step, "hooked", False)
             step = getattr(step, "__wrapped__", None)
     return count
 
 
 def step_with_hooks(step: Callable[..., Any]) -> Callable[..., Any]:
-    """`step` as a method that runs the step hooks, and tells schedulers that it was called."""
+    """Wraps `step` as a method that runs the step hooks and tells LR schedulers of the call."""
 
     def noting(optimizer: Any, closure: Any = None) -> Any:
         optimizer._opt_called = True
@@ -392,7 +396,7 @@ def step_with_hooks(step: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def remove_step_of_scheduler(optimizer: torch.optim.Optimizer) -> None:
-    """Removes the wrapper that a scheduler has put around the step() of the optimizer's class."""
+    """Removes the wrapper that an LR scheduler has put around the optimizer's step()."""
     step = vars(optimizer).get("step")
     wrapped = getattr(step, "__wrapped__", None)
     if hasattr(step, "_wrapped_by_lr_sched") and wrapped is type(optimizer).step:
@@ -400,17 +404,17 @@ def remove_step_of_scheduler(optimizer: torch.optim.Optimizer) -> None:
 
 
 def mark_stepped(optimizer: Any) -> None:
-    """Tells the learning rate schedulers of `optimizer` that it has made a step."""
+    """Tells the learning rate schedulers of `optimizer` that it has taken a step."""
     optimizer._opt_called = True
 
 
 def runs_step_hooks(step: Callable[..., Any]) -> None:
-    """Says that `step` calls one with hooks, so that load_state_dict() adds none to it."""
+    """Marks `step` as running the hooks already, so that load_state_dict() does not wrap it."""
     step.hooked = True  # type: ignore[attr-defined]
 
 
 def takes_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
-    """False for subclasses that have not called Optimizer.__init__()."""
+    """Returns whether step hooks can be registered, which needs Optimizer.__init__()."""
     return hasattr(optimizer, "_optimizer_step_post_hooks")
 
 
@@ -418,44 +422,45 @@ def takes_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def is_in_backward() -> bool:
-    """Whether this thread runs a backward pass."""
+    """Returns whether this thread is running a backward pass."""
     return backward_pass() != -1
 
 
 def backward_pass() -> int:
-    """A number that tells the running backward pass from all others."""
+    """Returns a unique id of the running backward pass, or -1 outside of one."""
     return int(torch._C._current_graph_task_id())
 
 
 def version_of(tensor: torch.Tensor) -> int:
-    """Grows with each change in place, also with those of other views of the same base."""
+    """Returns a counter that grows with each in-place change of the tensor, its base or a view."""
     return tensor._version
 
 
 def uses_graph_trees() -> bool:
-    """Whether torch.compile() may have made CUDA graphs, which own the memory of gradients."""
+    """Returns whether torch.compile() may have made CUDA graphs, which own gradients' memory."""
     return "torch._inductor.cudagraph_trees" in sys.modules
 
 
 def is_view(tensor: torch.Tensor) -> bool:
-    """Whether the tensor shares its version with a base."""
+    """Returns whether the tensor is a view, and so shares its version counter with a base."""
     return tensor._base is not None
 
 
 def base_of(tensor: torch.Tensor) -> torch.Tensor:
-    """The tensor that this one is a view of, or itself."""
+    """Returns the tensor that this one is a view of, or else the tensor itself."""
     return tensor if tensor._base is None else tensor._base
 
 
 def has_aliases(tensor: torch.Tensor) -> bool:
-    """Whether another tensor shares this one's storage."""
+    """Returns whether another tensor shares this one's storage."""
     storage = tensor.untyped_storage()
-    return bool(torch._C._storage_Use_Count(storage._cdata) > 2)  # the tensor and `storage`
+    # The tensor and `storage` hold one reference each.
+    return bool(torch._C._storage_Use_Count(storage._cdata) > 2)
 
 
 @contextmanager
 def outside_of_transforms() -> Iterator[None]:
-    """A context whose operations no dispatch mode and no torch.func transform sees."""
+    """Hides the operations inside the context from dispatch modes and torch.func transforms."""
     with _python_dispatch._disable_current_modes(), torch._C._DisableFuncTorch():
         yield
 
@@ -466,15 +471,15 @@ def after_backward(callback: Callable[[], None]) -> None:
 
 
 def without_subclasses() -> AbstractContextManager[None]:
-    """A context in which no __torch_function__ of a tensor subclass is called."""
+    """Returns a context manager that disables __torch_function__ of tensor subclasses."""
     return torch._C.DisableTorchFunctionSubclass()
 
 
 def leaves(tree: Any) -> list[Any]:
-    """All that nested lists, tuples and dictionaries hold."""
+    """Returns the leaves of nested lists, tuples and dictionaries."""
     return _pytree.tree_leaves(tree)
 
 
 def map_leaves(function: Callable[[Any], Any], tree: Any) -> Any:
-    """Nested lists, tuples and dictionaries with `function` applied to all that they hold."""
+    """Applies `function` to each leaf of nested containers, and returns the same structure."""
     return _pytree.tree_map(function, tree)

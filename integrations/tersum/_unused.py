@@ -1,4 +1,4 @@
-"""The warning for a compressor that the environment names and nothing uses."""
+"""Warns when an environment variable names a compressor that no model uses."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ import sys
 from typing import Any
 
 _log = logging.getLogger("tersum")
-_settled: set[str] = set()  # used, or warned of
+_settled: set[str] = set()  # the variables that were used, or have been warned about
 _hooks: list[Any] = []
 
 
 def is_lossy(name: str) -> bool:
-    """Whether the variable names anything but dense gradients."""
+    """Returns whether the environment variable `name` is set to anything but "" or "none"."""
     return os.environ.get(name, "").strip() not in ("", "none")
 
 
 def note_exchange(compressor: str | None, rules: object) -> None:
-    """An exchange was made. What it was not given comes from the variables."""
+    """Marks the variables as used that a new exchange falls back on, for lack of arguments."""
     if not compressor:
         _settled.add("TERSUM_COMPRESSOR")
     if not rules:
@@ -48,6 +48,7 @@ def _is_first_rank() -> bool:
 
 
 def _after_step(*_: Any) -> None:
+    """Warns on rank 0 about unused variables, unless the program has ended with an exception."""
     has_failed = hasattr(sys, "last_value")
     if len(_settled) < 2 and not has_failed and _is_first_rank():
         _warn()
@@ -55,7 +56,7 @@ def _after_step(*_: Any) -> None:
 
 @functools.cache
 def watch() -> None:
-    """If a variable is set: warns at the first optimizer step that goes without it, or at exit."""
+    """If a variable is set, warns at the first optimizer step that has not used it, or at exit."""
     if is_lossy("TERSUM_COMPRESSOR") or is_lossy("TERSUM_COMPRESSOR_RULES"):
         from . import _patches
 
@@ -64,6 +65,6 @@ def watch() -> None:
 
 
 def wait_for_exit() -> None:
-    """Under the launcher any later model will use the variables, so a step says nothing."""
+    """Postpones the warning until exit: under the launcher a later model may use the variables."""
     while _hooks:
         _hooks.pop()()

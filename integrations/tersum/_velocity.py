@@ -1,8 +1,9 @@
-"""Turns what a compressor with momentum delivers back into gradients.
+"""Converts the output of a compressor with momentum back into gradients.
 
-Such a compressor delivers the velocity v' = m v + g. The program gets v' - m v, from which SGD with
-that momentum computes v' again. Without loss this is g itself. So the optimizer needs no hook, and
-schedules, clipping, accumulation and other optimizers see what they see without compression.
+Such a compressor returns the velocity v' = m v + g. The program gets v' - m v, from which SGD with
+the same momentum computes v' again. Without compression error that is g itself. So the optimizer
+needs no hook, and schedules, clipping, accumulation and other optimizers see what they would see
+without compression.
 """
 
 from __future__ import annotations
@@ -13,17 +14,20 @@ import torch
 
 
 class Velocities:
-    """The last velocity that has arrived for each gradient. No call waits for a GPU."""
+    """Keeps the last velocity of each gradient, to undo momentum. No method waits for a GPU."""
 
     def __init__(self, momenta: Mapping[str, float], like: Mapping[str, torch.Tensor]) -> None:
-        """`momenta` are those to undo, by name; `like` has the gradients' shapes and types."""
+        """`momenta` has the momentum to undo for each name, and `like` the shapes and dtypes."""
         self._momenta = {name: momentum for name, momentum in momenta.items() if momentum}
         self.last = {name: torch.zeros_like(like[name]) for name in self._momenta}
         self._arrived: dict[str, torch.Tensor] = {}
         self._finite: list[torch.Tensor] = []
 
     def arrive(self, name: str, result: torch.Tensor) -> None:
-        """Makes a gradient of `result`, in place. Call it for all results of the exchange."""
+        """Turns `result` from a velocity into a gradient in place, if `name` has a momentum.
+
+        Call it for every result of the exchange, since it also checks that they are finite.
+        """
         if not self._momenta or result.numel() == 0:
             return
         self._finite.append(torch.stack(torch.aminmax(result)).isfinite().all())
@@ -32,7 +36,7 @@ class Velocities:
             result.sub_(self.last[name], alpha=self._momenta[name])
 
     def end_step(self) -> None:
-        """Keeps the step's velocities, unless a result was not finite: compressors do the same."""
+        """Keeps the step's velocities unless a result was not finite, as the compressors do."""
         if self._arrived:
             finite = torch.stack(self._finite).all()
             for name, velocity in self._arrived.items():
@@ -40,12 +44,12 @@ class Velocities:
         self._arrived, self._finite = {}, []
 
     def scale(self, factor: float) -> None:
-        """Follows scale_residuals() of the exchange. Between steps."""
+        """Scales the velocities as scale_residuals() scales the exchange. Call it between steps."""
         for velocity in self.last.values():
             velocity.mul_(factor)
 
     def load(self, last: Mapping[str, torch.Tensor]) -> None:
-        """Restores `last` of an earlier run. Velocities that it lacks are zero."""
+        """Restores the attribute `last` of an earlier run. Missing velocities become zero."""
         for name, velocity in self.last.items():
             if name in last:
                 velocity.copy_(last[name].view_as(velocity))

@@ -1,4 +1,4 @@
-"""How long this process has waited for gradients and sync rounds."""
+"""Counts the time that this process has spent waiting for gradients and sync rounds."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ seconds = 0.0
 
 @contextlib.contextmanager
 def counted() -> Iterator[None]:
-    """Adds the time that the block takes."""
+    """Adds the time spent inside the context to this module's `seconds`."""
     global seconds
     before, start = seconds, time.perf_counter()
     try:
         yield
     finally:
-        seconds = before + time.perf_counter() - start  # a block inside counts once
+        seconds = before + time.perf_counter() - start  # nested contexts count only once

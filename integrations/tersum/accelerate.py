@@ -1,7 +1,9 @@
-"""Tersum for Accelerate.
+"""Compresses the gradients of a model that Hugging Face Accelerate has prepared.
 
-model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
-tersum.accelerate.attach(accelerator, model, optimizer, "preset:lean")
+Example:
+
+    model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+    tersum.accelerate.attach(accelerator, model, optimizer, "preset:lean")
 """
 
 from __future__ import annotations
@@ -19,18 +21,18 @@ _attached: weakref.WeakKeyDictionary[Any, list[Attachment]] = weakref.WeakKeyDic
 
 
 class _Alone:
-    """What attach() gives a process that trains alone."""
+    """The result of attach() when there is only one process, and so nothing to exchange."""
 
     def finish(self) -> None:
-        """Nothing is under way."""
+        """Does nothing, since no exchange is in flight."""
 
     def statistics(self) -> dict[str, int]:
-        """Nothing is sent."""
+        """Returns counters that are all zero."""
         return {"steps": 0, "sent_bytes": 0, "dense_bytes": 0}
 
 
 def keep_in_checkpoints(accelerator: Any, find: Callable[[], Iterable[Attachment]]) -> None:
-    """Lets save_state() and load_state() take the states of the attachments that `find` gives."""
+    """Makes save_state() and load_state() include the state of the attachments from `find()`."""
 
     def numbered() -> Iterable[tuple[int, Attachment]]:
         return enumerate(one for one in find() if one.model() and not one.is_in_checkpoints)
@@ -60,16 +62,30 @@ def attach(
 ) -> Parts | _Alone:
     """Compresses the gradients of a prepared model. Call it on all ranks, before load_state().
 
-    save_state() and load_state() then keep the residuals, if all ranks call them. From now on,
-    `weights` also holds for the sharded models that are not trained, such as a reference model.
+    From then on, save_state() and load_state() include the residuals, provided that all ranks call
+    them. `weights` also applies to sharded models that are not trained, such as a reference model.
+    With only one process it logs a warning and compresses nothing.
 
-    optimizer: the prepared one, or a list.
+    accelerator: the Accelerator that has prepared the model.
+    model: the prepared model, wrapped in DDP, FSDP or DeepSpeed.
+    optimizer: the prepared optimizer, or a list of them.
     compressor, rules, weights: as for tersum.torch.compress().
-    sync: a method of tersum.torch.sync(), in place of all other options.
-    overlap: as tersum.torch.overlap().
-    What is not given comes from the TERSUM_* variables.
+    sync: a method of tersum.torch.sync(). It excludes all other options.
+    overlap: whether to overlap the exchange with the next forward pass, as tersum.torch.overlap()
+        does.
 
-    The result has statistics(), and finish(), which leaves the same model on all ranks.
+    Options that are not given come from the TERSUM_* environment variables.
+
+    Returns an object with two methods: statistics() returns the counters, and finish() leaves the
+    same model on all ranks. Raises ValueError if the model is not wrapped, or if `sync` is combined
+    with another option.
+
+    Example:
+
+        model, optimizer = accelerator.prepare(model, optimizer)
+        attached = tersum.accelerate.attach(accelerator, model, optimizer, "preset:lean")
+        ...  # train as usual
+        attached.finish()
     """
     options = Options.of(compressor, rules, sync, overlap, weights)
     if accelerator.num_processes == 1:

@@ -1,7 +1,9 @@
-"""Tersum for Lightning's Trainer and for Fabric.
+"""Compresses gradients under Lightning's Trainer and under Fabric.
 
-lightning.Trainer(strategy=TersumStrategy("preset:lean"))
-lightning.Fabric(strategy=TersumFabricStrategy("preset:lean"))
+Example:
+
+    lightning.Trainer(strategy=TersumStrategy("preset:lean"))
+    lightning.Fabric(strategy=TersumFabricStrategy("preset:lean"))
 """
 
 from __future__ import annotations
@@ -25,12 +27,21 @@ __all__ = ["TersumCallback", "TersumFabricStrategy", "TersumStrategy"]
 
 
 class TersumCallback(Events, Callback):
-    """What TersumStrategy does, as a callback for the strategies of FSDP and DeepSpeed.
+    """A Lightning callback that compresses gradients, and keeps the residuals in checkpoints.
+
+    Use it with the FSDP and DeepSpeed strategies. For DDP, TersumStrategy does the same.
 
     compressor, rules, weights: as for tersum.torch.compress().
-    sync: a method of tersum.torch.sync(), in place of all other options.
-    overlap: as tersum.torch.overlap().
-    What is not given comes from the TERSUM_* variables.
+    sync: a method of tersum.torch.sync(). It excludes all other options.
+    overlap: whether to overlap the exchange with the next forward pass, as tersum.torch.overlap()
+        does.
+
+    Options that are not given come from the TERSUM_* environment variables. Raises ValueError if
+    `sync` is combined with another option.
+
+    Example:
+
+        lightning.Trainer(strategy="fsdp", callbacks=[TersumCallback("preset:lean")])
     """
 
     def __init__(
@@ -46,9 +57,14 @@ class TersumCallback(Events, Callback):
 
 
 class TersumStrategy(DDPStrategy):
-    """DDPStrategy with compressed gradients, whose residuals are in Lightning's checkpoints.
+    """A DDPStrategy that compresses gradients, and keeps the residuals in Lightning's checkpoints.
 
-    It takes the options of TersumCallback. Other keywords are those of DDPStrategy.
+    compressor, rules, sync, overlap: as for TersumCallback.
+    keywords: are passed on to DDPStrategy.
+
+    Example:
+
+        trainer = lightning.Trainer(strategy=TersumStrategy("preset:lean"))
     """
 
     def __init__(
@@ -64,19 +80,31 @@ class TersumStrategy(DDPStrategy):
         self._callback = TersumCallback(compressor, rules, sync=sync, overlap=overlap)
 
     def connect(self, model: Any) -> None:
-        """Adds the callback to the model's Trainer."""
+        """Adds a TersumCallback to the model's Trainer, unless that has one. Lightning calls it."""
         self._callback.join(model.trainer)
         super().connect(model)
 
     def statistics(self) -> dict[str, int]:
-        """The counters of tersum.torch.statistics(), or those of sync()."""
+        """Returns the counters of tersum.torch.statistics(), or with `sync` those of sync().
+
+        Raises ValueError if no distributed training has begun in this process.
+        """
         return self._callback.statistics()
 
 
 class TersumFabricStrategy(FabricDDPStrategy):
-    """Fabric's DDPStrategy with compressed gradients. It takes the options of TersumStrategy.
+    """A DDPStrategy for Fabric that compresses gradients.
 
-    fabric.save() and fabric.load() keep the residuals, if their state has an optimizer.
+    fabric.save() and fabric.load() include a model's residuals if their state has its optimizer.
+
+    compressor, rules, sync, overlap: as for TersumCallback.
+    keywords: are passed on to Fabric's DDPStrategy.
+
+    Example:
+
+        fabric = lightning.Fabric(strategy=TersumFabricStrategy("preset:lean"))
+        fabric.launch()
+        model, optimizer = fabric.setup(model, optimizer)
     """
 
     def __init__(
@@ -96,7 +124,10 @@ class TersumFabricStrategy(FabricDDPStrategy):
         self._watcher: Watcher | None = None  # for models that the program shards itself
 
     def setup_module(self, module: Any) -> Any:
-        """Tersum starts in the first backward pass, when the optimizers are known."""
+        """Wraps the module in DDP and returns it.
+
+        Tersum attaches to it in the first backward pass, when the optimizers are known.
+        """
         model = super().setup_module(module)
         self._models.append(model)
         self._watcher = self._watcher or Watcher("")
@@ -105,7 +136,7 @@ class TersumFabricStrategy(FabricDDPStrategy):
         return model
 
     def setup_optimizer(self, optimizer: Any) -> Any:
-        """Notes the optimizer."""
+        """Sets the optimizer up as Fabric does, and records it to match it with its model later."""
         self._optimizers.append(optimizer)
         return super().setup_optimizer(optimizer)
 
@@ -114,13 +145,17 @@ class TersumFabricStrategy(FabricDDPStrategy):
             start_in_backward(model, self._attachment, bool(self._options.sync))
 
     def _attachment(self, model: Any) -> Attachment:
+        """Returns the model's attachment, and attaches Tersum to it on first use."""
         if model not in self._attachments:
             optimizers = optimizers_of(model.parameters(), self._optimizers)
             self._attachments[model] = attach(model, optimizers, self._options)
         return self._attachments[model]
 
     def _in(self, state: Any) -> dict[str, Attachment]:
-        """Those of the models that an optimizer of `state` trains, by their place in setup."""
+        """Returns the attachments of the models that an optimizer in `state` trains.
+
+        The keys are the models' indices in the order of setup(), as strings.
+        """
         values = state.values() if isinstance(state, Mapping) else ()
         optimizers = [one for one in values if isinstance(one, torch.optim.Optimizer)]
         return {
@@ -130,13 +165,13 @@ class TersumFabricStrategy(FabricDDPStrategy):
         }
 
     def save_checkpoint(self, path: Any, state: Any, *arguments: Any, **keywords: Any) -> None:
-        """Adds the states of all ranks."""
+        """Saves a checkpoint as Fabric does, and adds Tersum's state of all ranks to it."""
         if states := {key: checkpoints.gather(one) for key, one in self._in(state).items()}:
             state = {**state, KEY: states}
         super().save_checkpoint(path, state, *arguments, **keywords)
 
     def load_checkpoint(self, path: Any, state: Any = None, *arguments: Any, **more: Any) -> Any:
-        """Restores them after the models and optimizers."""
+        """Loads a checkpoint as Fabric does, and then restores Tersum's state from it."""
         attachments = self._in(state)
         rest = super().load_checkpoint(path, state, *arguments, **more)
         saved = rest.pop(KEY, {})
@@ -148,12 +183,18 @@ class TersumFabricStrategy(FabricDDPStrategy):
         return rest
 
     def finish(self) -> None:
-        """Leaves the same models on all ranks. With sync= call it at the end of the training."""
+        """Completes what is in flight, and leaves the same models on all ranks.
+
+        With `sync`, call it on all ranks at the end of training.
+        """
         for attachment in self._attachments.values():
             attachment.finish()
 
     def statistics(self, index: int = 0) -> dict[str, int]:
-        """The counters of a model, by its place in setup()."""
+        """Returns the counters of the model at `index` in the order of setup().
+
+        Raises ValueError if that model has not been trained yet.
+        """
         if self._models[index] not in self._attachments:
             raise ValueError("this model has not been trained yet")
         return self._attachments[self._models[index]].statistics()

@@ -1,7 +1,9 @@
-"""A process group for torchft, whose collectives run on Tersum.
+"""Provides a process group for torchft whose collectives run on Tersum.
 
-from tersum.torchft import ProcessGroupTersum
-manager = torchft.Manager(pg=ProcessGroupTersum(compressor="preset:lean"), ...)
+Example:
+
+    from tersum.torchft import ProcessGroupTersum
+    manager = torchft.Manager(pg=ProcessGroupTersum(compressor="preset:lean"), ...)
 """
 
 from __future__ import annotations
@@ -43,13 +45,14 @@ from .torch._rendezvous import meet_anywhere
 
 __all__ = ["ProcessGroupTersum"]
 
-_FEWEST_ELEMENTS = 1024  # smaller tensors are losses, counts and flags, or save no packet
+# Smaller tensors are losses, counts and flags, or compressing them would save no packet.
+_FEWEST_ELEMENTS = 1024
 _COUNTERS = "compressed_calls", "bypassed_calls", "sent_bytes", "dense_bytes", "bypassed_bytes"
 _log = logging.getLogger("tersum.torch")
 
 
 def _checked(compressor: str | None) -> str | None:
-    """None if nothing is to be compressed."""
+    """Returns the spec, or None if it asks for no compression. Raises unless it is stateless."""
     if compressor is not None and not isinstance(compressor, str):
         raise TypeError(f'compressor is {compressor!r}: give a spec, such as "preset:lean"')
     if compressor is None or compressor.strip() in ("", "none"):
@@ -66,7 +69,10 @@ def _checked(compressor: str | None) -> str | None:
 
 
 def _require_known_callers() -> None:
-    """Without these names on the stack, LocalSGD's weights would be taken for gradients."""
+    """Raises ImportError if torchft lacks the functions that we look for on the call stack.
+
+    Without them, LocalSGD's weights would be mistaken for gradients.
+    """
     callers = (local_sgd, "LocalSGD", "sync"), (ddp, "DistributedDataParallel", "_comm_hook")
     for module, kind, name in callers:
         function: Any = inspect.unwrap(getattr(getattr(module, kind, None), name, None) or print)
@@ -83,7 +89,10 @@ _require_known_callers()
 
 
 def _is_called_by(module: ModuleType, function: str) -> bool:
-    """torchft tells a group nothing about a tensor, so only the caller shows what it is."""
+    """Returns whether `function` of `module` is on the call stack.
+
+    torchft tells a group nothing about a tensor, so only the caller shows what it holds.
+    """
     frame = inspect.currentframe()
     while frame is not None:
         if frame.f_globals is vars(module) and frame.f_code.co_name == function:
@@ -101,12 +110,15 @@ def _warn_of_local_sgd() -> None:
 
 
 def _text_of(error: Exception) -> str:
-    """Never empty. Programs look for the words that Gloo and NCCL use."""
+    """Returns a nonempty message for the error, in the words that Gloo and NCCL use for timeouts.
+
+    Programs search error messages for those words.
+    """
     return "Timed out: " * isinstance(error, TimeoutError) + (str(error) or repr(error))
 
 
 class _Quorum:
-    """The job of the replicas between two calls of configure()."""
+    """Holds the backend and compressor of one set of replicas, between two calls of configure()."""
 
     def __init__(self, backend: Any, compressor: str | None, ticket: str) -> None:
         self.backend: Any = backend  # None once this rank has left
@@ -114,11 +126,12 @@ class _Quorum:
         self.failure = ""  # not the exception, whose traceback would keep tensors alive
         self.compressed: CompressedAllReduce | None = None
         if compressor is not None and self.size > 1:
-            salt = hashlib.sha256(ticket.encode()).hexdigest()[:12]  # each ticket is a new one
+            # Each rendezvous has a new token, and so gives a new salt.
+            salt = hashlib.sha256(ticket.encode()).hexdigest()[:12]
             self.compressed = CompressedAllReduce(_Borrowed(backend), compressor, salt)
 
     def fail(self, error: Exception) -> None:
-        """Ends the other calls on all ranks, so that none waits for its timeout."""
+        """Records the error and aborts the calls of all ranks, so that none waits for a timeout."""
         self.failure = self.failure or _text_of(error)
         if (backend := self.backend) is not None:
             backend.abort()
@@ -126,19 +139,19 @@ class _Quorum:
             self.compressed.close()
 
     def leave(self) -> Any:
-        """Returns the backend, which is the last to hold the job."""
+        """Stops using the job, and returns the backend, which holds the last reference to it."""
         if self.compressed is not None:
             self.compressed.close()
         backend, self.backend = self.backend, None
         return backend
 
     def sent_bytes(self) -> int:
-        """Of compressed calls."""
+        """Returns the bytes that this rank has sent in compressed calls."""
         return 0 if self.compressed is None else self.compressed.sent_bytes()
 
 
 class _Work(dist.Work):
-    """Of an all-reduce. Without `call` it has ended."""
+    """The Work of an all-reduce. If `call` is None, it is complete from the start."""
 
     def __init__(self, tensors: list[Tensor], call: tuple[Pending, _Quorum] | None = None) -> None:
         super().__init__()
@@ -146,6 +159,7 @@ class _Work(dist.Work):
         self._failure = ""
 
     def _end(self, timeout: datetime.timedelta | None = None) -> None:
+        """Waits for the call once. A failure is recorded, and aborts the quorum's other calls."""
         if self._call is not None:
             pending, quorum = self._call
             try:
@@ -156,20 +170,20 @@ class _Work(dist.Work):
             self._call = None
 
     def wait(self, timeout: datetime.timedelta | None = None) -> bool:
-        """Blocks the host. A call that outlasts `timeout` has failed."""
+        """Blocks the host, and raises DistBackendError if the call fails or exceeds `timeout`."""
         self._end(timeout)
         if self._failure:
             raise dist.DistBackendError(self._failure)
         return True
 
     def is_completed(self) -> bool:
-        """Whether wait() would return or raise at once."""
+        """Returns whether wait() would return or raise at once."""
         if self._call is not None and self._call[0].is_completed():
             self._end()
         return self._call is None
 
     def get_future(self) -> torch.futures.Future[Any]:
-        """Blocks the host. The future holds the tensors, or the error."""
+        """Blocks the host, and returns a completed future that holds the tensors or the error."""
         self._end()
         future: torch.futures.Future[Any] = torch.futures.Future()
         if self._failure:
@@ -179,24 +193,30 @@ class _Work(dist.Work):
         return future
 
     def block_current_stream(self) -> None:
-        """Blocks the host. An error is left to the future."""
+        """Blocks the host until the call ends. An error is not raised, but left to the future."""
         self._end()
 
     def synchronize(self) -> None:
-        """As wait()."""
+        """Does the same as wait()."""
         self.wait()
 
 
 class ProcessGroupTersum(process_group.ProcessGroupWrapper):
-    """Takes the place of torchft's ProcessGroupGloo or ProcessGroupNCCL.
+    """A replacement for torchft's ProcessGroupGloo or ProcessGroupNCCL that can compress.
 
-    timeout: of each configure() and each collective. A dead rank is noticed at once.
-    compressor: a spec without state, such as "preset:lean"; the same on all replicas. It gets the
-    sums and averages of allreduce() over 1024 or more elements of float32, bfloat16 or float16,
-    but for parameters and LocalSGD. See also uncompressed().
+    timeout: the limit for each configure() and each collective. A dead rank is noticed at once.
+    compressor: a stateless spec such as "preset:lean", the same on all replicas. It applies to
+        allreduce() with SUM or AVG on 1024 or more elements of float32, bfloat16 or float16, except
+        for parameters and the weights of LocalSGD. See also uncompressed().
 
-    It takes tensors on CPUs and GPUs. Waits block the host also for GPU tensors, so that a failure
-    is an exception.
+    It accepts CPU and GPU tensors. Waiting blocks the host even for GPU tensors, so that a failure
+    can be raised as an exception. Raises tersum.InvalidArgument if the compressor is invalid or
+    keeps state.
+
+    Example:
+
+        group = ProcessGroupTersum(compressor="preset:lean")
+        manager = torchft.Manager(pg=group, ...)
     """
 
     def __init__(
@@ -215,6 +235,7 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
         self._counters: Counter[str] = Counter()
 
     def _create_pg(self, store: dist.Store, rank: int, world_size: int) -> dist.ProcessGroup:
+        """Joins the replicas of a new quorum through `store`, and returns their process group."""
         end_callbacks_at_exit(os.getpid())
         seconds = self._timeout.total_seconds()
         name = f"torchft-{self._group_rank or 0}"
@@ -226,10 +247,15 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
         return _torch_private.process_group_of(backend, store, devices)
 
     def allreduce(self, tensors: list[Tensor], opts: object) -> dist.Work:
-        """In place. The first compressed call of a size blocks until all replicas have made it."""
+        """Starts an in-place all-reduce, compressed if the tensor qualifies, and returns its Work.
+
+        The first compressed call of each size blocks until all replicas have made it. A call from
+        torchft's DDP hook blocks until it has ended, and reports a failure through errored().
+        """
         if not _is_called_by(ddp, "_comm_hook") or not (self._quorum or self._was_aborted):
             return self._start_all_reduce(tensors, opts)
-        # In torchft 0.2 an error here ends the replica. The Manager asks errored() before a commit.
+        # In torchft 0.2 an exception here would end the replica. The Manager checks errored()
+        # before it commits a step.
         quorum = self._quorum
         if quorum is not None and not quorum.failure:
             try:
@@ -245,7 +271,7 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
             raise dist.DistBackendError("the process group has no members: configure() it first")
         listed = [tensors] if isinstance(tensors, Tensor) else tensors
         dense = all_reduce_bytes(sum(one.numel() * one.itemsize for one in listed), quorum.size)
-        operator = getattr(options, "reduceOp", options)  # or else the options are an operator
+        operator = getattr(options, "reduceOp", options)  # `options` may be the ReduceOp itself
         sums, averages = operator == dist.ReduceOp.SUM, operator == dist.ReduceOp.AVG
         if quorum.compressed is None or not (sums or averages) or not self._are_gradients(listed):
             work: dist.Work = super().allreduce(tensors, options)
@@ -262,7 +288,7 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
         return work
 
     def _are_gradients(self, tensors: list[Tensor]) -> bool:
-        """As far as one can tell. The answer is the same on all replicas."""
+        """Guesses whether these are gradients to compress. All replicas get the same answer."""
         if len(tensors) != 1:
             return False
         tensor = tensors[0]
@@ -278,7 +304,15 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
 
     @contextlib.contextmanager
     def uncompressed(self) -> Iterator[None]:
-        """All-reduces that any thread starts in this context are exact. Use it on all replicas."""
+        """Turns compression off for all-reduces that any thread starts inside the context.
+
+        Use it on all replicas alike.
+
+        Example:
+
+            with group.uncompressed():
+                manager.allreduce(histogram).wait()
+        """
         self._exact_contexts += 1
         try:
             yield
@@ -286,10 +320,14 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
             self._exact_contexts -= 1
 
     def statistics(self) -> dict[str, int]:
-        """Of this rank's allreduce() calls in all quorums so far. Bytes are without headers.
+        """Returns counters of this rank's allreduce() calls, over all quorums so far.
 
-        compressed_calls, bypassed_calls: those that the compressor has got, and the others.
-        sent_bytes: of both. bypassed_bytes: of the others. dense_bytes: without a compressor.
+        Byte counts do not include headers.
+
+        compressed_calls, bypassed_calls: how many calls were compressed, and how many were not.
+        sent_bytes: the bytes that all calls have sent.
+        bypassed_bytes: the bytes that the uncompressed calls have sent.
+        dense_bytes: the bytes that all calls would have sent without a compressor.
         """
         counters = {name: self._counters[name] for name in _COUNTERS}
         present = 0 if (quorum := self._quorum) is None else quorum.sent_bytes()
@@ -297,6 +335,7 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
         return counters
 
     def _leave(self) -> Any:
+        """Leaves the current quorum, keeps its byte count, and returns its backend or None."""
         quorum, self._quorum = self._quorum, None
         if quorum is None:
             return None
@@ -305,19 +344,19 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
         return backend
 
     def abort(self, errored: bool = True) -> None:
-        """Ends the pending calls on all ranks. configure() makes the group usable again."""
+        """Aborts the pending calls on all ranks. configure() makes the group usable again."""
         self._was_aborted = True
         super().abort(errored)
         self._leave()
 
     def shutdown(self) -> None:
-        """Leaves the present quorum's job, without waiting for the other ranks."""
+        """Leaves the current quorum's job, without waiting for the other ranks."""
         if (backend := self._leave()) is not None:
             backend.shutdown()
         super().shutdown()
 
     def errored(self) -> Exception | None:
-        """An error if the group needs configure() before its next call."""
+        """Returns an exception if the group needs configure() before its next call, else None."""
         quorum = self._quorum
         if quorum is not None and quorum.failure:
             return dist.DistBackendError(quorum.failure)
@@ -327,12 +366,12 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
         return None
 
     def set_timeout(self, timeout: datetime.timedelta) -> None:
-        """For later calls, also those of the present quorum."""
+        """Sets the timeout of later calls, including those in the current quorum."""
         super().set_timeout(timeout)
         quorum = self._quorum
         if quorum is not None and (backend := quorum.backend) is not None:
             _torch_private.set_timeout(backend, timeout)
 
     def getBackendName(self) -> str:
-        """The name under which torchft registers the group."""
+        """Returns the name under which torchft registers the group."""
         return "torchft-tersum"

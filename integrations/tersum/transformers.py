@@ -1,6 +1,8 @@
-"""Tersum for Hugging Face's Trainer.
+"""Compresses gradients under Hugging Face's Trainer.
 
-Trainer(model, arguments, ..., callbacks=[TersumCallback("preset:lean")])
+Example:
+
+    Trainer(model, arguments, ..., callbacks=[TersumCallback("preset:lean")])
 """
 
 from __future__ import annotations
@@ -20,7 +22,10 @@ __all__ = ["TersumCallback"]
 
 
 def _locals_of_training() -> dict[str, Any]:
-    """Callbacks are told neither the Trainer nor the checkpoint that it resumes from."""
+    """Returns the local variables of the running Trainer.train(), found on the call stack.
+
+    Callbacks are given neither the Trainer nor the checkpoint that it resumes from.
+    """
     frame, is_in_train = inspect.currentframe(), False
     while frame is not None:
         found = frame.f_locals
@@ -38,7 +43,10 @@ def _locals_of_training() -> dict[str, Any]:
 
 
 def _refuse_unwrapped(trainer: Any) -> None:
-    """Names the causes that only the Trainer knows. Parts names the others."""
+    """Raises ValueError that explains why the Trainer has not wrapped its model.
+
+    It returns if no parameter requires a gradient, which Parts reports.
+    """
     model, parallelism = (
         trainer.model_wrapped,
         getattr(trainer.accelerator, "parallelism_config", None),
@@ -64,7 +72,10 @@ def _refuse_unwrapped(trainer: Any) -> None:
 
 
 def _skip_unlogged_norms(trainer: Any) -> None:
-    """Without clipping the Trainer reads all gradients in each step, only to log their norm."""
+    """Makes the Trainer compute the gradient norm only in steps that log it.
+
+    Even without clipping it would read all gradients in every step, which prevents overlap.
+    """
     read = getattr(type(trainer), "_get_grad_norm", None)
 
     def norm(model: Any, grad_norm: Any = None) -> Any:
@@ -77,14 +88,22 @@ def _skip_unlogged_norms(trainer: Any) -> None:
 
 
 class TersumCallback(TrainerCallback):
-    """Compresses the gradients of a Trainer, and keeps the residuals in its checkpoints.
+    """A Trainer callback that compresses gradients, and keeps the residuals in checkpoints.
 
     compressor, rules, weights: as for tersum.torch.compress().
-    sync: a method of tersum.torch.sync(), in place of all other options.
-    overlap: as tersum.torch.overlap(). It gains only with max_grad_norm=0 and
-        ddp_find_unused_parameters=False.
-    What is not given comes from the TERSUM_* variables. During the training, `weights` also holds
-    for the sharded models that are not trained, such as a reference model.
+    sync: a method of tersum.torch.sync(). It excludes all other options.
+    overlap: whether to overlap the exchange with the next forward pass, as tersum.torch.overlap()
+        does. It saves time only with max_grad_norm=0 and ddp_find_unused_parameters=False.
+
+    Options that are not given come from the TERSUM_* environment variables. During training,
+    `weights` also applies to sharded models that are not trained, such as a reference model. Raises
+    ValueError if `sync` is combined with another option.
+
+    Example:
+
+        callback = TersumCallback("preset:lean")
+        Trainer(model, arguments, train_dataset=data, callbacks=[callback]).train()
+        print(callback.statistics())
     """
 
     def __init__(
@@ -99,16 +118,23 @@ class TersumCallback(TrainerCallback):
         self._options = Options.of(compressor, rules, sync, overlap, weights)
         self._parts: Parts | None = None
         self._folder = ""
-        self.attach: Attach = attach  # the launcher has its own
+        self.attach: Attach = attach  # the launcher replaces it with its own
 
     def statistics(self) -> dict[str, int]:
-        """The counters of tersum.torch.statistics(), or those of sync()."""
+        """Returns the counters of tersum.torch.statistics(), or with `sync` those of sync().
+
+        Raises ValueError if no distributed training has begun with this callback.
+        """
         if self._parts is None:
             raise ValueError("no distributed training has begun with this callback")
         return self._parts.statistics()
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """The Trainer has wrapped the model, and loaded its checkpoint."""
+        """Attaches Tersum to the model, and restores its state if the Trainer resumes.
+
+        The Trainer calls it after wrapping the model and loading the checkpoint. Raises ValueError
+        if there are several ranks and the model is not wrapped in DDP, FSDP or DeepSpeed.
+        """
         if not dist.is_initialized() or dist.get_world_size() == 1:
             log.warning("tersum: one process trains alone, so there is nothing to compress")
             return
@@ -130,14 +156,14 @@ class TersumCallback(TrainerCallback):
                     attachment.set_step(state.global_step)
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Each rank adds its file to the checkpoint."""
+        """Adds a file with this rank's state to the checkpoint that the Trainer has written."""
         folder = f"{self._folder}/checkpoint-{state.global_step}"
         for index, attachment in enumerate(self._parts.attachments if self._parts else ()):
             if not (attachment.is_in_checkpoints or args.save_only_model):
                 checkpoints.save_file(attachment, folder, index, state.global_step)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Leaves the same model on all ranks."""
+        """Completes what is in flight, and leaves the same model on all ranks."""
         if self._parts is not None:
             self._parts.stop_watching()
             self._parts.finish()
