@@ -1,4 +1,4 @@
-"""The library's answers about a saved exchange. Python never reads these bytes itself."""
+"""Inspects a saved exchange through the library. Python never parses these bytes itself."""
 
 from __future__ import annotations
 
@@ -10,11 +10,17 @@ from typing import Any, NamedTuple
 from .._arrays import view
 from .._library import CheckpointInfo, Residual, call
 
-Saved = Any  # bytes in host memory, in whatever view() takes
+Saved = Any  # bytes in host memory, in any form that view() accepts
 
 
 class About(NamedTuple):
-    """What a saved exchange says about itself."""
+    """Describes a saved exchange.
+
+    rank, size: the rank that saved it, and the number of ranks in that job.
+    step: the number of the next step.
+    sums: whether the exchange summed instead of averaging.
+    has_state: whether any compressor kept state between steps.
+    """
 
     rank: int
     size: int
@@ -24,7 +30,7 @@ class About(NamedTuple):
 
 
 def copy_of(address: int, length: int) -> bytearray:
-    """So many bytes of host memory."""
+    """Returns a copy of `length` bytes of host memory at `address`."""
     return bytearray((ctypes.c_char * length).from_address(address))
 
 
@@ -39,7 +45,10 @@ def _opened(saved: Saved) -> Iterator[ctypes.c_void_p]:
 
 
 def about(saved: Saved) -> About:
-    """Reads all bytes. InvalidArgument, with a reason, unless they are intact."""
+    """Checks all bytes of a saved exchange, and returns its description.
+
+    Raises InvalidArgument, with a `reason`, if the bytes are not intact.
+    """
     info = CheckpointInfo(size=ctypes.sizeof(CheckpointInfo))
     with _opened(saved) as handle:
         call("checkpoint_get_info", handle, ctypes.byref(info))
@@ -47,7 +56,7 @@ def about(saved: Saved) -> About:
 
 
 def residuals_in(saved: Saved) -> dict[str, bytearray]:
-    """What the rank had yet to add to its gradients, as fp32, by their names."""
+    """Returns the residuals in a saved exchange as the bytes of fp32 values, by gradient name."""
     first, count = ctypes.POINTER(Residual)(), ctypes.c_size_t()
     with _opened(saved) as handle:
         call("checkpoint_residuals", handle, ctypes.byref(first), ctypes.byref(count))

@@ -1,4 +1,7 @@
-"""The exchange behind PyTorch, DeMo, Horovod and JAX. tersum/c_exchange.h describes each call."""
+"""Wraps the gradient exchange that PyTorch, DeMo, Horovod and JAX share.
+
+tersum/c_exchange.h describes each call of the library.
+"""
 
 from __future__ import annotations
 
@@ -26,46 +29,50 @@ from .checkpoint import Saved, about, copy_of
 
 
 class Planned(NamedTuple):
-    """One gradient of a plan."""
+    """Describes one gradient of a plan, which is the list of gradients that an exchange handles."""
 
     name: str
     shape: tuple[int, ...]
-    dtype: int  # of DTYPES
+    dtype: int  # a code from DTYPES
     position: int
     on_device: bool = False
-    owner: int = -1  # the only rank that gets the result; -1: all do
-    compressor: str = ""  # beats all options and settings
+    owner: int = -1  # the only rank that gets the result; with -1 all ranks get it
+    compressor: str = ""  # overrides all options and settings
 
 
 class Options(NamedTuple):
-    """Of a plan. Empty texts leave the choice to the settings."""
+    """Holds the options of a plan. An empty string leaves the choice to the settings."""
 
     compressor: str = ""
-    rules: str = ""  # as TERSUM_COMPRESSOR_RULES has them
+    rules: str = ""  # in the format of TERSUM_COMPRESSOR_RULES
     sums: bool = False
     momentum: float = 0.0
     by_host: bool = False  # the ranks of a host share their residuals
-    bucket_bytes: int = 0  # neighbours are fused up to this size; 0: as the settings say
+    # Adjacent gradients are fused up to this size. With 0 the settings decide.
+    bucket_bytes: int = 0
 
 
 def _described(one: Planned) -> Gradient:
+    """Converts a gradient's description to the struct of the C interface."""
     kind = math.prod(one.shape), one.dtype, one.position, one.compressor.encode() or None
     shape = (ctypes.c_size_t * len(one.shape))(*one.shape)
     return Gradient(one.name.encode(), *kind, one.on_device, one.owner + 1, shape, len(shape))
 
 
 class KeptExchange:
-    """Keeps residuals and counters when the plan or the ranks change. Results come in place.
+    """A gradient exchange whose residuals and counters survive a change of plan or of ranks.
 
-    A change is replan(), then restore(). What reads or changes state ends the step first.
+    Results overwrite the submitted gradients. To make a change, call replan() and then restore().
+    Methods that read or change the compressors' state commit the current step first.
     """
 
     _handle: Any = None
 
     def __init__(self) -> None:
         self.gradients: list[Planned] = []
-        self.waiting: list[Saved] = []  # for restore(); until the next step, for further plans
-        self._factor = 1.0  # by which those have been scaled since they were loaded
+        # Saved states for restore(). They are kept until the next step, in case of another plan.
+        self.waiting: list[Saved] = []
+        self._factor = 1.0  # by which the residuals have been scaled since those were loaded
         self._place = (0, 0)
         self._has_run = False
         self._earlier: Counter[str] = Counter()
@@ -73,13 +80,16 @@ class KeptExchange:
     # ---- plans ----
 
     def release(self) -> None:
-        """Frees the library's exchange. Its residuals wait in host memory."""
+        """Frees the library's exchange, after saving its residuals to `waiting` in host memory."""
         if self._has_run and not self.waiting:
             self.waiting, self._factor = [self.save_plan()], 1.0
         self.close()
 
     def close(self) -> None:
-        """Frees it with its residuals. Returns when it has let go of gradients in flight."""
+        """Frees the library's exchange without saving its residuals.
+
+        It returns once the library no longer uses the gradients that were in flight.
+        """
         self._earlier = self.counters()
         handle, self._handle, self.gradients, self._has_run = self._handle, None, [], False
         call("exchange_destroy", handle)
@@ -87,8 +97,12 @@ class KeptExchange:
     def replan(
         self, communicator: Communicator, gradients: Sequence[Planned], options: Options
     ) -> None:
-        """Collective, unless there are no gradients. Those on a GPU are on the current one."""
-        self.release()  # the residuals of two plans may not fit into a GPU
+        """Replaces the library's exchange by one for `gradients`, and saves the old residuals.
+
+        This is a collective call, unless `gradients` is empty. Gradients on a GPU must be on the
+        current one.
+        """
+        self.release()  # the residuals of two plans may not fit on the GPU together
         if not gradients:
             return
         table = (Gradient * len(gradients))(*map(_described, gradients))
@@ -110,7 +124,7 @@ class KeptExchange:
         note_exchange(options.compressor, options.rules)
 
     def restore(self, takes_over: bool = False) -> None:
-        """Loads what is waiting."""
+        """Loads the states in `waiting` into the current plan. `takes_over` is as for load()."""
         if self.waiting and self._handle:
             factor = self._factor
             self.load(self.waiting, takes_over)
@@ -118,28 +132,28 @@ class KeptExchange:
                 self.scale_residuals(factor)
 
     def forget(self) -> None:
-        """Lets the next plan start without residuals."""
+        """Discards the waiting states, so that the next plan starts without residuals."""
         self.waiting, self._has_run = [], False
 
     @property
     def has_state(self) -> bool:
-        """Whether a step or load() has left something that a new plan must take over."""
+        """Whether a step or load() has left state that a new plan must take over."""
         return self._has_run or bool(self.waiting)
 
     @property
     def remembers(self) -> bool:
-        """Whether a compressor of the plan keeps something between steps, such as residuals."""
+        """Whether a compressor of the plan keeps state between steps, such as residuals."""
         return bool(self._handle and get("exchange_has_state", self._handle, ctypes.c_int))
 
     def momenta(self) -> dict[str, float]:
-        """The momentum that each gradient's compressor applies."""
+        """Returns the momentum that each gradient's compressor applies, by gradient name."""
         return {
             one.name: get("exchange_momentum", self._handle, ctypes.c_double, index)
             for index, one in enumerate(self.gradients)
         }
 
     def counters(self) -> Counter[str]:
-        """Those of the library, over all plans."""
+        """Returns the library's counters, summed over all plans so far."""
         now = ExchangeStatistics(size=ctypes.sizeof(ExchangeStatistics))
         if self._handle:
             call("exchange_get_statistics", self._handle, ctypes.byref(now))
@@ -148,7 +162,11 @@ class KeptExchange:
     # ---- a step ----
 
     def submit(self, bucket: Mapping[int, Array], stream: int | None = None) -> Work:
-        """Starts to replace gradients, given by their indices, by their results."""
+        """Starts the in-place reduction of the gradients in `bucket`, and returns its Work.
+
+        The keys are indices into the plan. Raises InvalidArgument if a gradient's size or dtype
+        differs from the plan.
+        """
         for index, data in bucket.items():
             one = self.gradients[index]
             if (data.count, data.dtype) != (math.prod(one.shape), one.dtype):
@@ -162,33 +180,35 @@ class KeptExchange:
         return Work(handle, None, list(bucket.values()))
 
     def skip_rest(self) -> None:
-        """The other gradients have no values in this step. Their residuals wait."""
+        """Skips the gradients not yet submitted in this step. Their residuals are kept."""
         call("exchange_skip_rest", self._handle)
 
     def commit(self) -> None:
-        """Ends the step, and keeps what it has left over."""
+        """Waits for the step's gradients, ends the step, and keeps its new residuals."""
         call("exchange_commit", self._handle)
 
     def rollback(self) -> None:
-        """Goes back to before the step."""
+        """Discards the step, and restores the residuals from before it."""
         call("exchange_rollback", self._handle)
 
     # ---- state ----
 
     def _between_steps(self, name: str, *arguments: Any) -> None:
+        """Commits the current step, and then calls the C function `name` on the exchange."""
         self.commit()
         call(name, self._handle, *arguments)
 
     def save(self) -> bytearray:
-        """This rank's state. The number of bytes does not change with the steps."""
-        for saved in self.waiting:  # as they came: a provisional plan merges some residuals
+        """Returns this rank's state as bytes. Their number does not change from step to step."""
+        # Return loaded bytes unchanged if possible, since a provisional plan merges some residuals.
+        for saved in self.waiting:
             if self._factor == 1 and about(saved)[:2] == self._place:
                 data = view(saved, "a saved exchange")
                 return copy_of(data.pointer, data.count)
         return self.save_plan()
 
     def save_plan(self) -> bytearray:
-        """The state of the present plan, whatever is waiting."""
+        """Returns the state of the current plan as bytes, and ignores `waiting`."""
         size = ctypes.c_size_t()
         self._between_steps("exchange_save", None, 0, ctypes.byref(size))
         own = bytearray(size.value)
@@ -196,9 +216,12 @@ class KeptExchange:
         return own
 
     def load(self, saved: Sequence[Saved], takes_over: bool = False) -> None:
-        """What this rank has saved, or all ranks of a job of any size. Collective with by_host.
+        """Loads the state that this rank saved, or the states of all ranks of a job of any size.
 
-        takes_over: it is this process's, from whatever rank and job; steps count from 0.
+        With the option by_host this is a collective call.
+
+        takes_over: the state is this process's own, from any rank of any job. Steps then count from
+            0.
         """
         views = [view(one, "a saved exchange") for one in saved]
         data = (ctypes.c_void_p * len(views))(*(one.pointer for one in views))
@@ -212,23 +235,26 @@ class KeptExchange:
         self.waiting, self._has_run, self._factor = [] if takes_over else list(saved), True, 1.0
 
     def set_residuals(self, residuals: Mapping[str, Array]) -> None:
-        """This rank's become these fp32 values in host memory, and all others zero. As load()."""
+        """Sets this rank's residuals to the given fp32 arrays in host memory, and others to zero.
+
+        Like load(), this is a collective call with the option by_host.
+        """
         given = [Residual(name.encode(), one.pointer, one.count) for name, one in residuals.items()]
         self._between_steps("exchange_set_residuals", (Residual * len(given))(*given), len(given))
         self.waiting, self._has_run = [], True
 
     def scale_residuals(self, factor: float) -> None:
-        """Multiplies what is left over."""
+        """Multiplies the residuals by `factor`."""
         if self._handle:
             self._between_steps("exchange_scale_residuals", factor)
             self._has_run, self._factor = True, self._factor * factor
 
     def set_step(self, step: int) -> None:
-        """The next step draws the random numbers of this one."""
+        """Sets the number of the next step, on which random draws and warm-ups depend."""
         self._between_steps("exchange_set_step", step)
 
     def reset(self) -> None:
-        """Drops all that compressors remember, and counts the steps from 0."""
+        """Drops all state of the compressors, and counts the steps from 0 again."""
         if self._handle:
             self._between_steps("exchange_reset")
         self.forget()
