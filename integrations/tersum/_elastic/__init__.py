@@ -1,4 +1,4 @@
-"""ElasticJob of the C interface, for front ends."""
+"""Binds the C interface's elastic job for the framework front ends."""
 
 from __future__ import annotations
 
@@ -17,7 +17,15 @@ Write = Callable[[memoryview], None]
 
 
 class Step(NamedTuple):
-    """Who makes a step, or has made it."""
+    """Describes one step of an elastic job, before it begins or after it has finished.
+
+    number: how many steps of the job have counted before this one.
+    epoch: a number that grows when the membership changes. It is not an epoch of the data.
+    id: this process's member id.
+    members: the ids of the members that take part, the oldest first.
+    late: after the step, the members that were too late. Their gradients count in a later step.
+    is_over: before the step, whether the job has gone on without this rank, which only replays it.
+    """
 
     number: int
     epoch: int
@@ -28,13 +36,18 @@ class Step(NamedTuple):
 
 
 class ElasticJob:
-    """Averages arrays over the ranks that are there.
+    """Averages arrays over the current members of a job that ranks may join and leave.
 
-    tersum/elastic_job.hpp describes each call. What the callbacks raise reaches the caller.
-    `member` is a Communicator of the ranks that are one member together.
+    tersum/elastic_job.hpp describes each call and the other arguments. An exception in a callback
+    is raised again to the caller.
 
-    `save` returns the size of the state, and a function that writes it into so many zero bytes.
-    That function and `load` get the library's own memory, which is valid only until they return.
+    save: returns the size of the training state in bytes, and a function that writes the state into
+        a zeroed buffer of that size.
+    load: replaces the training state by what `save` has written on a member.
+    member: a Communicator of the ranks that join and leave together, as one member.
+
+    The buffers that the writing function and `load` get belong to the library, and are valid only
+    until they return.
     """
 
     handle: Any = None
@@ -85,10 +98,12 @@ class ElasticJob:
         rules: str = "",
         on_device: bool = False,
     ) -> int:
-        """`gradients`: shape and number of the element type, by name, in the forward order.
+        """Declares gradients that are averaged together, and returns the exchange's number.
 
-        Those with a name in parentheses are the front end's own: never compressed, and in
-        host memory. With `on_device` the others are on the current GPU.
+        gradients: the shape and the dtype code of each, by name, in the order of the forward pass.
+            A name in parentheses marks the front end's own data, which is never compressed and is
+            in host memory.
+        on_device: whether all other gradients are on the current GPU.
         """
         described = (_library.Gradient * len(gradients))()
         for position, (name, (shape, dtype)) in enumerate(gradients.items()):
@@ -108,10 +123,11 @@ class ElasticJob:
         return number
 
     def momentum(self, exchange: int, index: int) -> float:
-        """That the compressor of a gradient applies."""
+        """Returns the momentum that the compressor of gradient `index` applies."""
         return float(get("elastic_momentum", self.handle, ctypes.c_double, exchange, index))
 
     def _call(self, name: str, *arguments: Any) -> None:
+        """Calls a C function on the job. If a callback made it fail, that exception is raised."""
         try:
             call(name, self.handle, *arguments)
         except _library.Error:
@@ -120,63 +136,77 @@ class ElasticJob:
             raise
 
     def _step(self, name: str) -> Step:
+        """Calls a C function that fills an ElasticStep, and returns that as a Step."""
         step = _library.ElasticStep()
         self._call(name, ctypes.byref(step))
         members, late = step.members[: step.member_count], step.late[: step.late_count]
         return Step(step.number, step.epoch, step.id, (*members,), (*late,), bool(step.is_over))
 
     def begin_step(self) -> Step:
-        """Lets newcomers in, and says among whom the step's work is divided."""
+        """Admits newcomers, and returns the step with the members that share its work."""
         return self._step("elastic_begin_step")
 
     def set_check(self, number: int) -> None:
-        """A hash of what must be equal on all ranks."""
+        """Sets a hash that must be equal on all ranks in the following steps."""
         call("elastic_set_check", self.handle, number % 2**64)
 
     def wait_for_all(self) -> None:
-        """The next step to be finished waits for ranks that are slow or behind, too."""
+        """Makes the next finish_step() wait for ranks that are slow or behind, too."""
         call("elastic_wait_for_all", self.handle)
 
     def submit(self, exchange: int, index: int, pointer: int, stream: int | None = None) -> None:
-        """Hands memory over that is as it was declared, and lives until finish_step()."""
+        """Submits the gradient at `pointer`, without waiting for other ranks.
+
+        The memory must match its declaration, and stay valid until finish_step() has returned.
+        """
         call("elastic_submit_on", self.handle, exchange, index, pointer, stream)
 
     def skip(self, exchange: int) -> None:
-        """This rank has nothing for the step."""
+        """Declares that this rank has no gradients for this step, in place of submit()."""
         call("elastic_skip", self.handle, exchange)
 
     def finish_step(self) -> Step:
-        """Waits for the average. Without members the step has not counted here."""
+        """Blocks until the gradients hold the average, and returns the finished step.
+
+        If its `members` is empty, the step has not counted on this rank.
+        """
         return self._step("elastic_finish_step")
 
     def finished_step(self) -> Step | None:
-        """The last one, as a sync round has finished it; None if another one has begun."""
+        """Returns the last finished step, or None if another one has begun.
+
+        This gives the result of a step that a sync round has finished.
+        """
         step = self._step("elastic_finished_step")
         return step if step.id else None
 
     def scale_residuals(self, exchange: int, factor: float) -> None:
-        """Before the exchange's next step."""
+        """Multiplies the exchange's residuals by `factor` before its next step."""
         call("elastic_scale_residuals", self.handle, exchange, factor)
 
     @property
     def has_state(self) -> bool:
-        """Whether a compressor remembers anything between steps."""
+        """Whether any compressor keeps state between steps."""
         return bool(get("elastic_has_state", self.handle, ctypes.c_int))
 
     def save(self) -> bytes:
-        """This rank's residuals and step numbers."""
+        """Returns this rank's residuals and step numbers as bytes. Call it between steps."""
         data, size = ctypes.c_void_p(), ctypes.c_size_t()
         call("elastic_save", self.handle, ctypes.byref(data), ctypes.byref(size))
         return _bytes_at(data.value, size.value)
 
     def load(self, saved: Sequence[bytes], of_this_rank: bool) -> None:
-        """Before the first step it takes the step numbers, and in it the residuals."""
+        """Restores what save() returned in an earlier job.
+
+        Before the first step it loads the step numbers, and inside that step the residuals.
+        `of_this_rank` says that each member passes what its own rank saved in a job of this size.
+        """
         data = (ctypes.c_char_p * len(saved))(*saved)
         sizes = (ctypes.c_size_t * len(saved))(*map(len, saved))
         self._call("elastic_load", data, sizes, len(saved), of_this_rank)
 
     def gather(self, own: bytes) -> list[bytes]:
-        """The bytes of all members that call it."""
+        """Returns the bytes of all members that call gather(), in no fixed order."""
         data, sizes = ctypes.POINTER(ctypes.c_void_p)(), ctypes.POINTER(ctypes.c_size_t)()
         count = ctypes.c_size_t()
         results = ctypes.byref(data), ctypes.byref(sizes), ctypes.byref(count)
@@ -184,21 +214,24 @@ class ElasticJob:
         return [_bytes_at(data[i], sizes[i]) for i in range(count.value)]
 
     def leave(self) -> None:
-        """Hands the residuals over, and leaves."""
+        """Hands this rank's residuals to a rank that stays, and leaves the job."""
         self._call("elastic_leave")
 
     def abort(self) -> None:
-        """Ends a call that waits in another thread."""
+        """Makes a call that blocks in another thread fail, and all later calls too."""
         call("elastic_abort", self.handle)
 
     def statistics(self) -> dict[str, int]:
-        """Counters: steps, sent_bytes, dense_bytes, slices, overdrawn_slices, link_sent_bytes."""
+        """Returns this rank's counters by name.
+
+        They are steps, sent_bytes, dense_bytes, slices, overdrawn_slices and link_sent_bytes.
+        """
         counters = _library.ExchangeStatistics(size=ctypes.sizeof(_library.ExchangeStatistics))
         call("elastic_get_statistics", self.handle, ctypes.byref(counters))
         return {field[0]: getattr(counters, field[0]) for field in counters._fields_[1:]}
 
     def close(self) -> None:
-        """Frees it."""
+        """Frees the library's job. Without leave() before, the others see this rank as lost."""
         handle, self.handle = self.handle, None
         if handle:
             call("elastic_destroy", handle)
@@ -208,6 +241,7 @@ class ElasticJob:
 
 
 def _memory_at(address: int | None, size: int) -> memoryview:
+    """Returns a writable view of `size` bytes at `address`, without a copy."""
     if not (address and size):
         return memoryview(bytearray())
     return memoryview((ctypes.c_char * size).from_address(address)).cast("B")
@@ -218,7 +252,7 @@ def _bytes_at(address: int | None, size: int) -> bytes:
 
 
 def _guarded(function: Callable[..., None], raised: list[BaseException]) -> Callable[..., int]:
-    """Makes a callback for the library, which keeps what the function raises."""
+    """Wraps `function` as a C callback, which stores an exception in `raised` and returns 1."""
 
     def callback(_: int, *arguments: Any) -> int:
         try:
@@ -245,6 +279,7 @@ def _callbacks(
     load: Callable[[memoryview], None],
     raised: list[BaseException],
 ) -> tuple[Any, Any, Any]:
+    """Returns the C callbacks that ask for the state's size, write the state, and load it."""
     pending: list[Write] = []
 
     def on_save(_: Any, size: Any) -> None:

@@ -1,4 +1,4 @@
-"""Deals the samples of one pass over a data set to ranks that come and go."""
+"""Assigns the samples of one epoch to the ranks of an elastic job."""
 
 from __future__ import annotations
 
@@ -6,13 +6,17 @@ from collections.abc import Collection, Iterable, Sequence
 
 
 class Dealer:
-    """Every rank has an equal one, and makes the same calls. Samples are positions in the pass."""
+    """Tracks which samples of an epoch are left, and which are assigned to which member.
+
+    Every rank has an equal Dealer and makes the same calls on it. A sample is identified by its
+    position in the epoch.
+    """
 
     def __init__(self, left: Iterable[Sequence[int]] = ()) -> None:
-        """`left`: the ranges [start, stop) that have yet to be dealt."""
+        """`left` holds the ranges [start, stop) of samples that are not yet assigned."""
         self.left = [(start, stop) for start, stop in left if stop > start]
         self.held: dict[int, list[tuple[int, int]]] = {}  # by member, since the last settle()
-        self.has_left_out = False  # a member, in the last step
+        self.has_left_out = False  # whether a member got no samples in the last step
 
     def __copy__(self) -> Dealer:
         twin = Dealer(self.left)
@@ -22,11 +26,11 @@ class Dealer:
     def deal(
         self, members: Sequence[int], batch_size: int, own: int, rank: int = 0, ranks: int = 1
     ) -> list[int]:
-        """Deals one step, and returns the batch of a `rank` of the member `own`. It may be empty.
+        """Assigns the samples of one step, and returns the batch of `rank` in the member `own`.
 
-        The last two steps share what is left evenly, so that no batch is tiny. A member gets
-        samples for all its `ranks` or for none. So a rest that is too small for one goes with the
-        step before.
+        The batch may be empty. The last two steps share the remaining samples evenly, so that no
+        batch is tiny. A member gets samples for all its `ranks` or for none, so a remainder that is
+        too small for one member is added to the step before.
         """
         total, everybody = sum(stop - start for start, stop in self.left), len(members) * ranks
         count = min(total, everybody * batch_size)
@@ -43,12 +47,14 @@ class Dealer:
                 for seat in range(index * ranks, (index + 1) * ranks)
             ]
             self.held.setdefault(member, []).extend(one for share in shares for one in share)
-            if member == own:  # only a checkpoint of smaller members leaves a rank without one
+            # Only after a checkpoint of members with fewer ranks can a rank's share be empty.
+            if member == own:
                 ranges = shares[rank] or shares[0]
                 batch = [position for start, stop in ranges for position in range(start, stop)]
         return batch
 
     def _take(self, count: int) -> list[tuple[int, int]]:
+        """Removes the first `count` samples from `left`, and returns their ranges."""
         taken = []
         while count:
             start, stop = self.left[0]
@@ -59,7 +65,7 @@ class Dealer:
         return taken
 
     def settle(self, took_part: Collection[int]) -> None:
-        """The samples of these members have counted. Those of the others are dealt again."""
+        """Marks the samples of these members as used. The others' samples are assigned again."""
         held, self.held = self.held, {}
         lost = [one for member in held.keys() - took_part for one in held[member]]
         self.left = sorted(lost + self.left)
