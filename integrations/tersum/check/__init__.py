@@ -45,7 +45,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """The command tersum-check. Returns its exit status."""
+    """Runs the command tersum-check, and returns its exit status."""
     parser = _parser()
     options = parser.parse_args(arguments)
     size = os.environ.get("WORLD_SIZE", "")

@@ -1,4 +1,4 @@
-"""What tersum-info knows of the machine."""
+"""The first parts of tersum-check, which describe the machine and load PyTorch."""
 
 from __future__ import annotations
 
@@ -12,16 +12,17 @@ from typing import Any
 
 from .._paths import environment_for, program
 
-# They name a job or its hosts.
+# Variables with these words in their names identify a job or its hosts, so values are masked.
 _PRIVATE = ("SECRET", "TICKET", "JOB", "ROOT", "HOST", "ADDR", "ELASTIC", "SERVERS", "COMM_ID")
 _OF_OTHERS = ("NCCL_", "TORCH_NCCL_", "GLOO_", "UCX_", "CUDA_VISIBLE", "CUDA_DEVICE", "CUDA_MODULE")
 
 
 class WrongError(Exception):
-    """A part's finding, after which the ranks are still in step."""
+    """A part has found a fault, but the ranks are still in step, so the check can go on."""
 
 
 def _ask(name: str) -> Any:
+    """Runs Tersum's program `name` with --json, and returns its parsed output."""
     command, environment = [str(program(name)), "--json"], environment_for(name)
     result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     try:
@@ -35,7 +36,10 @@ def _pairs(facts: dict[str, Any]) -> str:
 
 
 def describe() -> Iterator[str]:
-    """The build, the devices and the settings of rank 0."""
+    """On rank 0, yields report lines about the build, the devices and the settings.
+
+    Raises WrongError if tersum-info fails or finds a problem.
+    """
     if os.environ["RANK"] != "0":
         return
     info = _ask("tersum-info")
@@ -53,7 +57,10 @@ def describe() -> Iterator[str]:
 
 
 def load_pytorch(backend: str | None) -> Iterator[str]:
-    """The backend "tersum" is compiled at its first use."""
+    """Imports PyTorch and the other parts, and yields a line with the versions.
+
+    It also loads the backend "tersum" if that is chosen, since its first use compiles it.
+    """
     import torch
 
     nccl = torch.cuda.nccl.version() if torch.distributed.is_nccl_available() else ["none"]

@@ -1,4 +1,4 @@
-"""The parts that all ranks run together. Each gives the lines of its section in the report."""
+"""The parts of tersum-check that all ranks run together. Each yields its lines of the report."""
 
 from __future__ import annotations
 
@@ -31,39 +31,42 @@ from ._verdict import verdict
 _CPU = torch.device("cpu")
 _SHAPES = ((256, 384), (67, 1001), (70_001,))
 _LOSS_TOLERANCE = 0.05
-_LONG_ENOUGH = 0.2  # seconds of a transfer whose start-up no longer counts
+_LONG_ENOUGH = 0.2  # seconds; in a transfer this long, start-up time is negligible
 _TURNS = 3
-_SHARE_OF_LIMIT = 0.5  # that the times at the model's size may take
+_SHARE_OF_LIMIT = 0.5  # the fraction of --limit that timing at the model's size may take
 _MOST_FOR_A_FLOW = 64 << 20  # bytes
 
 
 def _gradients_of(rank: int, dtype: torch.dtype) -> list[Tensor]:
-    """Few bits in each, so that their sums do not depend on the order."""
+    """Returns a rank's test gradients. They have few significant bits, so sums ignore the order."""
     generator = torch.Generator().manual_seed(rank)
     whole = [torch.randn(shape, generator=generator).mul(30).round() for shape in _SHAPES]
     return [one.mul(2.0 ** -(torch.arange(one.shape[-1]) % 5)).to(dtype) for one in whole]
 
 
 class Job:
-    """One rank of the check."""
+    """Holds one rank's state during the check. Each public method is a part of the check."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self._options, self._spec = options, options.compressor
         self._device, self._backend_name = _CPU, ""
-        self._hosts: list[list[int]] = []  # their ranks
+        self._hosts: list[list[int]] = []  # the ranks of each host
         self._own: Any = None  # Tersum's backend
-        self._exchanges_ms = 0.0, 0.0  # of the model: with the backend, and compressed
+        # The times to average the model: with the user's backend, and compressed.
+        self._exchanges_ms = 0.0, 0.0
 
     def _ask_all(self, value: Any) -> list[Any]:
+        """Returns the `value` of every rank, in rank order. This is a collective call."""
         return _groups.all_gather_json(self._own, value)
 
     def _require(self, problems: list[str]) -> None:
-        """Raises on all ranks if one has a problem."""
+        """Raises WrongError on all ranks if any rank has a problem. This is a collective call."""
         found = [(r, one) for r, all_ in enumerate(self._ask_all(problems)) for one in all_]
         if found:
             raise WrongError(f"{found[0][1]}, on rank {found[0][0]} (findings: {len(found)})")
 
     def _take_device(self) -> Iterator[str]:
+        """Selects this rank's device, and yields a report line if ranks share GPUs."""
         gpu = torch.accelerator.current_accelerator(check_available=True)
         usual = gpu.type if gpu is not None and _devices.is_gpu(gpu) else "cpu"
         kind = self._options.device or usual
@@ -81,7 +84,7 @@ class Job:
         torch.accelerator.set_device_index(self._device.index)
 
     def join(self) -> Iterator[str]:
-        """Makes the user's process group, and Tersum's beside it."""
+        """Creates the user's process group, and Tersum's backend beside it."""
         yield from self._take_device()
         self._backend_name = self._options.backend or ("gloo" if self._device == _CPU else "nccl")
         dist.init_process_group(self._backend_name)
@@ -97,19 +100,23 @@ class Job:
             yield f"{count} x {kind}"
 
     def _exchange(self, spec: str, gradients: list[Tensor]) -> Callable[[], object]:
-        """A function that averages `gradients` in place."""
+        """Returns a function that averages `gradients` in place, compressed by `spec`."""
         exchange = Exchange(self._own, Choice(spec, ";"), gradients[0].device)
         exchange.plan([Declared(f"g{i}", g.shape, g.dtype, i) for i, g in enumerate(gradients)])
         flat = [gradient.view(-1) for gradient in gradients]
         return lambda: exchange.submit(range(len(flat)), flat).wait()
 
     def _average(self, spec: str, dtype: torch.dtype, device: torch.device) -> Tensor:
+        """Averages the test gradients over the ranks, and returns them as one flat CPU tensor."""
         gradients = [one.to(device) for one in _gradients_of(self._own.rank(), dtype)]
         self._exchange(spec, gradients)()
         return torch.cat([gradient.cpu().flatten() for gradient in gradients])
 
     def bits(self) -> Iterator[str]:
-        """Averages known gradients: all ranks get the same bits, and GPUs those of CPUs."""
+        """Averages known gradients, and checks that ranks, GPU and CPU are bitwise identical.
+
+        It also checks that the uncompressed result is close to that of the user's backend.
+        """
         problems = []
         for dtype, spec in itertools.product((torch.float32, torch.bfloat16), ("none", self._spec)):
             own = torch.cat([g.flatten() for g in _gradients_of(self._own.rank(), dtype)])
@@ -133,6 +140,7 @@ class Job:
         self._require(problems)
 
     def _train(self, is_compressed: bool) -> tuple[list[float], DistributedDataParallel]:
+        """Trains the small transformer, and returns the mean loss of each step and the model."""
         text, letters = read_text()
         torch.manual_seed(0)
         model = DistributedDataParallel(Model(letters).to(self._device))
@@ -149,12 +157,13 @@ class Job:
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
-            dist.all_reduce(total := loss.detach().clone())  # beside the gradients in flight
+            # This collective runs while gradients are in flight.
+            dist.all_reduce(total := loss.detach().clone())
             losses.append(total.item() / self._own.size())
         return losses, model
 
     def train(self) -> Iterator[str]:
-        """A small transformer under DDP: with the user's backend alone, and compressed."""
+        """Trains a small DDP transformer without and with compression, and compares the losses."""
         dense, _ = self._train(False)
         losses, model = self._train(True)
         weights = torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
@@ -174,7 +183,7 @@ class Job:
         self._require(problems)
 
     def _seconds(self, function: Callable[[], object]) -> float:
-        """Of the slowest rank, in the best of some turns."""
+        """Returns the seconds that `function` takes on the slowest rank, as the best of _TURNS."""
         times = []
         for _ in range(_TURNS):
             self._ask_all(None)
@@ -186,14 +195,17 @@ class Job:
         return float(min(times))
 
     def _time_ways(self, count: int) -> list[float]:
-        """Of so many elements: with the user's backend, with Tersum, and compressed."""
+        """Times an all-reduce of `count` elements: the user's backend, Tersum, and compressed."""
         dtype = getattr(torch, self._options.dtype)
         values = torch.randn(math.ceil(count / 1024), 1024, dtype=dtype, device=self._device)
         seconds = [self._seconds(self._exchange(one, [values])) for one in ("none", self._spec)]
         return [self._seconds(lambda: dist.all_reduce(values)), *seconds]
 
     def _time_model(self, element: int) -> tuple[int, list[float]]:
-        """As many of the model's elements as --megabytes and --limit allow, and their times."""
+        """Times as much of the model as --megabytes and --limit allow.
+
+        `element` is the size of an element in bytes. Returns the element count and the three times.
+        """
         options = self._options
         most = math.ceil(min(options.parameters, options.megabytes * 2**20 / element))
         count = min(2**18, most)
@@ -206,7 +218,7 @@ class Job:
         return count, seconds
 
     def _gbit_between_two_hosts(self, backend: _groups.Backend, pairs: int) -> float:
-        """So many ranks of the first host each send to one of the second."""
+        """Measures Gbit/s while `pairs` ranks of the first host each send to one of the second."""
         senders, receivers = (host[:pairs] for host in self._hosts[:2])
         peers = {**dict(zip(senders, receivers)), **dict(zip(receivers, senders))}
         rank = backend.rank()
@@ -219,13 +231,14 @@ class Job:
         size = 2**18
         while True:
             values = torch.zeros(size * (rank in peers), dtype=torch.uint8)
-            transfer(values)  # uses up the burst that a rested link lets pass
+            transfer(values)  # uses up the burst that an idle link allows
             seconds = self._seconds(functools.partial(transfer, values))
             if seconds >= _LONG_ENOUGH or size >= _MOST_FOR_A_FLOW:
                 return 8e-9 * size * pairs / seconds
             size *= 2
 
     def _compare_flows(self) -> str:
+        """Returns a report line with the bandwidth of one TCP connection and of the whole link."""
         world: Any = dist.group.WORLD
         before = os.environ.get("TERSUM_CONNECTIONS", "")  # empty stands for the default
         os.environ["TERSUM_CONNECTIONS"] = "1"
@@ -237,14 +250,15 @@ class Job:
         return f"one flow carries {one:.3g} Gbit/s, and the whole link {whole:.3g} Gbit/s"
 
     def link(self) -> Iterator[str]:
-        """Times one flow against all, and an average of the model's gradients."""
+        """Measures one TCP flow against the whole link, and times an all-reduce of the model."""
         options, hosts = self._options, len(self._hosts)
         if hosts > 1:
             yield self._compare_flows()
         element = getattr(torch, options.dtype).itemsize
         count, seconds = self._time_model(element)
         links = hosts if hosts > 1 else self._own.size()
-        gigabits = 8e-9 * count * element * 2 * (links - 1) / links  # the least on each link
+        # This is the least that an all-reduce must send over each link.
+        gigabits = 8e-9 * count * element * 2 * (links - 1) / links
         between = "hosts" if hosts > 1 else "the ranks of one host"
         share = min(1, count / options.parameters)
         yield (
@@ -257,12 +271,12 @@ class Job:
         self._exchanges_ms = 1e3 * seconds[0] / share, 1e3 * seconds[2] / share
 
     def gain(self) -> Iterator[str]:
-        """What the link's times mean for a model."""
+        """Estimates from the times of link() whether compression would speed up a training step."""
         model = self._options.parameters, self._options.compute_ms
         yield verdict(self._spec, self._backend_name, *model, self._exchanges_ms)
 
     def leave(self) -> Iterator[str]:
-        """Ends the process groups."""
+        """Destroys the process groups."""
         self._ask_all(None)
         dist.destroy_process_group()
         yield from ()

@@ -1,4 +1,4 @@
-"""The child process of a rank: runs the parts, and tells the supervisor through a pipe."""
+"""The child process of a rank, which runs the parts and reports to the supervisor by a pipe."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _tell(pipe: IO[str], **event: Any) -> None:
 
 
 def _parts(options: argparse.Namespace) -> Iterator[tuple[str, Callable[[], Iterator[str]]]]:
-    """Each gives the lines of its section in the report."""
+    """Yields the name and function of each part. The function yields its lines of the report."""
     yield "machine", _machine.describe
     yield "start", lambda: _machine.load_pytorch(options.backend)
     from ._parts import Job
@@ -31,7 +31,10 @@ def _parts(options: argparse.Namespace) -> Iterator[tuple[str, Callable[[], Iter
 
 
 def run(pipe: IO[str], options: argparse.Namespace) -> None:
-    """After an error the ranks are out of step, so that part is the last."""
+    """Runs the parts in order, and writes their events to `pipe`.
+
+    It stops after any exception but WrongError, since the ranks are then out of step.
+    """
     for name, part in _parts(options):
         _tell(pipe, begin=name)
         failure, is_last = "", name == "leave"
@@ -49,7 +52,7 @@ def run(pipe: IO[str], options: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    """Arguments: the pipe's descriptor, and the options as JSON."""
+    """Runs the child. Its arguments are the pipe's file descriptor and the options as JSON."""
     pipe = os.fdopen(int(sys.argv[1]), "w", encoding="utf-8")
     os.set_inheritable(pipe.fileno(), False)
     faulthandler.enable(pipe, all_threads=False)

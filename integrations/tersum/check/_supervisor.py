@@ -1,6 +1,7 @@
-"""Runs the parts in a child process, and writes the report.
+"""Runs the parts of tersum-check in a child process, and prints the report.
 
-A part may hang inside CUDA with Python's lock, or crash. So the time limits are kept from outside.
+A part may crash, or hang inside CUDA while it holds the GIL, so time limits are enforced from
+outside.
 """
 
 from __future__ import annotations
@@ -17,16 +18,16 @@ import time
 from typing import IO, Any
 
 _COMPILE_SECONDS = 600  # for the part that imports tersum.torch
-_GRACE_SECONDS = 1.0  # for the child to say where it is
+_GRACE_SECONDS = 1.0  # for the child to dump its stack
 _MOST_FRAMES = 12
 _STOPPED = "it was stopped from outside; if another rank has failed, its output says why"
 _SECRET_NAME = re.compile("SECRET|TICKET|TOKEN|PASSW|_KEY")
 
 
 def without_secrets(text: str) -> str:
-    """Errors may quote what the environment holds."""
+    """Masks the values of secret environment variables in `text`, since errors may quote them."""
     for name, value in os.environ.items():
-        if _SECRET_NAME.search(name) and len(value) >= 6:  # shorter ones are switches
+        if _SECRET_NAME.search(name) and len(value) >= 6:  # shorter values are switches
             text = text.replace(value, "***")
     return text
 
@@ -43,7 +44,7 @@ class _Report:
         self.part, self.began, self.lines = part, time.monotonic(), []
 
     def end(self, failure: str) -> None:
-        """An empty `failure` passes the part."""
+        """Records and prints the current part's result. An empty `failure` means that it passed."""
         self.failed += bool(failure)
         self.passed += not failure
         verdict = f"FAILED on rank {self._rank}: {failure}" if failure else "passed"
@@ -59,7 +60,7 @@ class _Report:
 
 
 def _read(pipe: IO[str], events: queue.SimpleQueue[dict[str, Any]]) -> None:
-    """Events are lines of JSON. All else is the stack that faulthandler writes."""
+    """Queues the child's events, which are JSON lines. Other lines are faulthandler's stack."""
     for line in pipe:
         events.put(json.loads(line) if line.startswith('{"') else {"frame": line.strip()})
     events.put({"gone": True})
@@ -71,7 +72,7 @@ def _follow(
     report: _Report,
     limit: float,
 ) -> None:
-    """Until the last part has ended, or one cannot."""
+    """Passes the child's events to `report` until it finishes, dies, times out or is stopped."""
     frames: list[str] = []
     failure, give_up = "", 0.0
     while True:
@@ -106,9 +107,10 @@ def _follow(
 
 
 def supervise(options: dict[str, Any], rank: str) -> int:
-    """Returns the exit status."""
+    """Runs the check in a child process, prints the report, and returns the exit status."""
     events: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
-    for number in (signal.SIGTERM, signal.SIGINT):  # as torchrun does when another rank has failed
+    # torchrun sends such a signal when another rank has failed.
+    for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: events.put({"stop": _STOPPED}))
     reading, writing = os.pipe()
     command = [sys.executable, "-m", "tersum.check._rank", str(writing), json.dumps(options)]

@@ -1,14 +1,14 @@
-"""What the measured times of an average mean for a training step."""
+"""Estimates the time of a training step from the measured times of an all-reduce."""
 
 from __future__ import annotations
 
 _LAYERS = 24
-_BACKWARD = 2 / 3  # of the computing
+_BACKWARD = 2 / 3  # the backward pass's share of the compute time
 _LEAST_GAIN = 1.05
 
 
 def step_ms(compute_ms: float, exchange_ms: float) -> float:
-    """For a model of equal layers, each of which is averaged as soon as its gradient is there."""
+    """Estimates a step's time for equal layers, each averaged as soon as its gradient is ready."""
     shorter, longer = sorted((_BACKWARD * compute_ms, exchange_ms))
     return (1 - _BACKWARD) * compute_ms + longer + shorter / _LAYERS
 
@@ -16,7 +16,10 @@ def step_ms(compute_ms: float, exchange_ms: float) -> float:
 def verdict(
     spec: str, backend: str, parameters: float, compute_ms: float, exchanges_ms: tuple[float, float]
 ) -> str:
-    """One sentence. exchanges_ms: of the whole model, with the backend and with `spec`."""
+    """Returns a sentence that says whether the compressor `spec` would speed up training.
+
+    exchanges_ms: the times to average the whole model, with `backend` and with `spec`.
+    """
     dense, compressed = (step_ms(compute_ms, one) for one in exchanges_ms)
     answer = "pays" if dense >= _LEAST_GAIN * compressed else "does not pay"
     return (
