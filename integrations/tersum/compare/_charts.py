@@ -1,7 +1,8 @@
-"""Charts as SVG, drawn by matplotlib: lines, points with names, and groups of bars.
+"""Draws line, scatter and bar charts as SVG with matplotlib.
 
-matplotlib is optional: without it each function gives None, and the first says what to install.
-This module imports nothing of the package, as the scripts of a checkout use it without a build.
+matplotlib is optional. Without it each chart function returns None, and the first call prints what
+to install. This module imports nothing from the package, because the scripts of a checkout use it
+without a build.
 """
 
 from __future__ import annotations
@@ -32,21 +33,21 @@ STYLE: dict[Any, Any] = {
 
 
 class Series(NamedTuple):
-    """One line, or one bar of each group."""
+    """The data of one line, or of one bar in each group."""
 
     name: str
-    points: Sequence[Any]  # (x, y) of a line; y of each group (None: no bar)
+    points: Sequence[Any]  # (x, y) pairs of a line, or the y of each group (None for no bar)
 
 
 class Mark(NamedTuple):
-    """A horizontal line that means something."""
+    """A labelled horizontal reference line."""
 
     value: float
     name: str
 
 
 def size_name(count: float) -> str:
-    """1048576 is 1M."""
+    """Formats a size with a binary suffix: 1048576 becomes "1M"."""
     for unit, power in (("G", 30), ("M", 20), ("K", 10)):
         if count >= 1 << power:
             return f"{count / (1 << power):g}{unit}"
@@ -54,12 +55,13 @@ def size_name(count: float) -> str:
 
 
 def number_name(value: float) -> str:
-    """Three significant digits, without an exponent."""
+    """Formats a number with three significant digits, or as a whole number from 100 up."""
     return f"{value:.0f}" if value >= 100 else f"{value:.3g}"
 
 
 @functools.cache
 def can_draw() -> bool:
+    """Returns whether matplotlib is installed. If not, it prints once how to install it."""
     try:
         import matplotlib  # noqa: F401
     except ImportError:
@@ -75,7 +77,7 @@ def can_draw() -> bool:
 def _chart(
     title: str, subtitle: str, y_title: str, mark: Mark | None, draw: Callable[[Axes], None]
 ) -> str | None:
-    """An <svg> element, which is a file's content as well as a part of a page."""
+    """Returns the chart that `draw` fills as an <svg> element, for a file or an HTML page."""
     if not can_draw():
         return None
     from matplotlib import rc_context
@@ -101,7 +103,7 @@ def _chart(
 
 
 def _name_logarithmic_ticks(axis: Axis) -> None:
-    """Plain numbers: powers of ten, and what lies between them where there are few."""
+    """Labels a log axis with plain numbers: powers of ten, and more ticks on a short range."""
     from matplotlib import ticker
 
     low, high = axis.get_view_interval()
@@ -124,9 +126,12 @@ def line_chart(
     x_title: str = "bytes",
     x_name: Callable[[float], str] | None = None,
 ) -> str | None:
-    """Lines over sizes in bytes, or over an even axis from 0 for any other `x_title`.
+    """Returns a line chart as SVG, or None without matplotlib.
 
-    With `x_name` the axis is logarithmic, and names each x with that function."""
+    By default the x axis is logarithmic and shows sizes in bytes. With any other `x_title` it is
+    linear from 0. With `x_name` it is logarithmic, and that function labels each x. `logarithmic`
+    applies to the y axis.
+    """
     name_of = x_name or (size_name if x_title == "bytes" else None)
 
     def draw(axes: Axes) -> None:
@@ -159,9 +164,10 @@ def scatter_chart(
     points: Sequence[tuple[str, float, float]],
     marks: Sequence[Mark] = (),
 ) -> str | None:
-    """Points (name, x, y) over two logarithmic axes.
+    """Returns a log-log scatter chart of (name, x, y) points as SVG, or None without matplotlib.
 
-    A name is written where it covers no other one, and is always shown under the pointer."""
+    A name is written only where it covers no other name, but it is always shown as a tooltip.
+    """
     lowest_first = sorted(points, key=lambda point: point[2])
 
     def draw(axes: Axes) -> None:
@@ -197,7 +203,7 @@ def bar_chart(
     *,
     mark: Mark | None = None,
 ) -> str | None:
-    """A group of bars for each name in `groups`."""
+    """Returns a bar chart with a group for each of `groups` as SVG, or None without matplotlib."""
 
     def draw(axes: Axes) -> None:
         width = 0.8 / len(series)

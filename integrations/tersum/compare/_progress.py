@@ -1,4 +1,4 @@
-"""What tersum-compare shows while it trains."""
+"""Shows the progress of tersum-compare while it trains."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def _name(run: dict[str, Any]) -> str:
 
 
 class Bar:
-    """A line for each training that has ended; on terminals a bar of tqdm below them."""
+    """Prints a line for each finished training run, and on a terminal a tqdm bar below them."""
 
     def __init__(self, done: int, total: int) -> None:
         self._done, self._total = done, total
@@ -28,18 +28,19 @@ class Bar:
         self._bar = tqdm(initial=done, total=total, bar_format=layout, smoothing=0, leave=False)
 
     def expect(self, left: int) -> None:
-        """So many trainings have not ended yet."""
+        """Updates the total, given that `left` runs have not finished yet."""
         self._total = self._done + left
         if self._bar is not None:
             self._bar.total = self._total
 
     def show(self, run: dict[str, Any], part: float) -> None:
-        """part: how far this training is, from 0 to 1."""
+        """Moves the bar. `part` is the progress of the current run, from 0 to 1."""
         if self._bar is not None:
             self._bar.n = self._done + part
             self._bar.set_description_str(_name(run))
 
     def finish(self, run: dict[str, Any], result: str) -> None:
+        """Counts a finished run, and prints its line with `result`."""
         self._done += 1
         write = print if self._bar is None else self._bar.write
         write(f"{self._done}/{self._total}  {_name(run)}  {result}", file=sys.stderr)

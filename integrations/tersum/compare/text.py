@@ -1,4 +1,4 @@
-"""The text task of tersum-compare: a small transformer, and English to learn letter by letter.
+"""The text task of tersum-compare: a small transformer that learns English by characters.
 
 The text is Python's own language reference, which every machine has.
 """
@@ -14,7 +14,7 @@ __all__ = ["Model", "batch_of", "read_text"]
 
 
 class Model(nn.Module):
-    """Predicts each next letter from the ones before."""
+    """A causal transformer that predicts each next character from the ones before it."""
 
     future: torch.Tensor
 
@@ -37,7 +37,7 @@ class Model(nn.Module):
 
 
 def read_text() -> tuple[torch.Tensor, int]:
-    """The text as numbers, and how many letters there are."""
+    """Returns the text as a tensor of character ids, and the number of distinct characters."""
     reference = "\n".join(pydoc_data.topics.topics.values())
     alphabet = {letter: i for i, letter in enumerate(sorted(set(reference)))}
     return torch.tensor([alphabet[letter] for letter in reference]), len(alphabet)
@@ -46,7 +46,7 @@ def read_text() -> tuple[torch.Tensor, int]:
 def batch_of(
     text: torch.Tensor, size: int, generator: torch.Generator | None = None
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Pieces of the text, and the letter that follows each of theirs."""
+    """Returns `size` random sequences of 64 characters, and the next character at each position."""
     starts = torch.randint(len(text) - 65, (size,), generator=generator)
     pieces = torch.stack([text[start : start + 65] for start in starts.tolist()])
     return pieces[:, :-1], pieces[:, 1:]

@@ -1,1 +1,1 @@
-"""The task `language` of tersum-compare: long trainings, each method at a rate of its own."""
+"""The task `language` of tersum-compare: long training runs, with a learning rate per method."""

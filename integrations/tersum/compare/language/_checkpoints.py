@@ -1,4 +1,4 @@
-"""The state of a training that is under way, in a file for each rank."""
+"""Saves and loads the state of an unfinished training run, in one file for each rank."""
 
 from __future__ import annotations
 
@@ -10,11 +10,14 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-SHARE = 0.05  # of the time, at most, goes into saving
+SHARE = 0.05  # the largest fraction of the time that is spent on saving
 
 
 class Checkpoints:
-    """All calls are collective. A stop at any moment leaves one step that all ranks have saved."""
+    """The checkpoints of one run. All methods are collective calls.
+
+    Once a step is saved, a stop at any moment leaves a step that all ranks have saved.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -27,12 +30,16 @@ class Checkpoints:
         return [int(f.stem.split("-")[1]) for f in self._folder.glob(f"{dist.get_rank()}-*.pt")]
 
     def _keep_only(self, step: int) -> None:
+        """Waits for all ranks, and then deletes this rank's checkpoints of other steps."""
         dist.barrier()
         for other in set(self._own_steps()) - {step}:
             self._file(other, dist.get_rank()).unlink()
 
     def load(self) -> dict[str, Any] | None:
-        """This rank's newest state that all ranks have."""
+        """Returns this rank's state of the newest step that all ranks have saved, or None.
+
+        It deletes this rank's other checkpoints.
+        """
         ranks = range(dist.get_world_size())
         whole = (s for s in self._own_steps() if all(self._file(s, r).exists() for r in ranks))
         step = max(whole, default=0)
@@ -40,11 +47,13 @@ class Checkpoints:
         return torch.load(self._file(step, dist.get_rank()), map_location="cpu") if step else None
 
     def is_due(self) -> bool:
+        """Returns whether, by rank 0's clock, enough time has passed since the last save."""
         due = torch.tensor(int(time.monotonic() >= self._not_before))
         dist.broadcast(due, 0)
         return bool(due)
 
     def save(self, step: int, state: dict[str, Any]) -> None:
+        """Writes this rank's state atomically, and deletes older ones once all ranks have saved."""
         begin = time.monotonic()
         self._folder.mkdir(parents=True, exist_ok=True)
         unfinished = self._folder / f"{dist.get_rank()}.part"

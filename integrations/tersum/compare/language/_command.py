@@ -1,4 +1,4 @@
-"""`tersum-compare --tasks language`: its options, and the jobs that it starts."""
+"""Implements `tersum-compare --tasks language`: its options, and the jobs that it starts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from ._report import Report
 
 STEPS = 2000
 RANKS = (4, 8)
-FIRST_RATES = {"small": 0.008, "large": 0.002}  # by --model
+FIRST_RATES = {"small": 0.008, "large": 0.002}  # the first learning rate to try, by --model
 FIRST_RATE = 0.001  # for a user's model
 USUAL = ("muon/preset:hundredth", "muon/preset:thousandth")
 OTHERS = (
@@ -58,6 +58,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def check_options(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
+    """Rejects options that do not go with the chosen tasks, and fills in the defaults."""
     if "language" not in options.tasks:
         if options.model or options.data or options.device:
             parser.error("--model, --data and --device are for --tasks language")
@@ -81,6 +82,7 @@ def check_options(parser: argparse.ArgumentParser, options: argparse.Namespace) 
 
 
 def _fingerprint(path: Path) -> str:
+    """Returns the file's name with a short hash of its content."""
     digest = hashlib.sha256()
     with path.open("rb") as file:
         while block := file.read(1 << 20):
@@ -89,7 +91,7 @@ def _fingerprint(path: Path) -> str:
 
 
 def _settings(options: argparse.Namespace) -> dict[str, Any]:
-    """Trainings compare if these are equal."""
+    """Returns the settings that must be equal for two training runs to be comparable."""
     model, data = options.model, f"the sources of Python {platform.python_version()}"
     if model not in FIRST_RATES:
         model, data = _fingerprint(Path(model)), "its own data"
@@ -103,7 +105,7 @@ def _settings(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def _check(method: Method) -> None:
-    """Refuses a typo before the baselines train."""
+    """Raises Failure for an invalid spec, so that a typo shows before the baselines train."""
     as_sync = {"sync": method.spec, "compressor": f"bsp|{method.spec}"}.get(method.kind)
     try:
         if as_sync:
@@ -113,7 +115,7 @@ def _check(method: Method) -> None:
 
 
 def _requests(options: argparse.Namespace, names: Names, first_rate: float) -> list[Request]:
-    """Both baselines come first."""
+    """Returns the methods and learning rates that the options ask for, the two baselines first."""
     specs = [*USUAL * (options.all or not options.specs), *options.specs, *OTHERS * options.all]
     by_method: dict[Any, list[float]] = {DENSE_ADAMW: [], DENSE_MUON: []}
     try:
@@ -127,7 +129,7 @@ def _requests(options: argparse.Namespace, names: Names, first_rate: float) -> l
 
 
 def compare(options: argparse.Namespace, registry: dict[str, Any]) -> Report:
-    """Trains what the folder lacks, and reports all that it has then."""
+    """Trains the runs that the output folder lacks, and returns a report of all its runs."""
     names, first_rate = Names(registry), FIRST_RATES.get(options.model, FIRST_RATE)
     requests = _requests(options, names, first_rate)
     folder = Folder(options.output / "language", _settings(options))
@@ -145,7 +147,7 @@ def compare(options: argparse.Namespace, registry: dict[str, Any]) -> Report:
 def _run_job(
     plan: Plan, runs: list[Run], folder: Folder, options: argparse.Namespace, names: Names
 ) -> None:
-    """Adds to `runs` until the plan is done, or a training has ended the job."""
+    """Starts the ranks, and appends to `runs` until the plan is done or a run ends the job."""
 
     def about(training: Training) -> dict[str, Any]:
         spec = f"{training.method.optimizer}/{names.spec(training.method)}"
@@ -154,7 +156,7 @@ def _run_job(
 
     def finish(run: Run) -> None:
         runs.append(run)
-        if "error" not in run:  # errors are not kept, so the next command tries again
+        if "error" not in run:  # errors are not saved, so the next command tries again
             folder.add(run)
         loss = "diverges" if run.get("validation") is None else f"loss {run['progress'][-1][1]:.3f}"
         bar.expect(1 + len(list(plan.missing(runs))))

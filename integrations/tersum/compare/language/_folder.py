@@ -1,4 +1,4 @@
-"""Where results collect, from one command to the next."""
+"""Stores the results of training runs in a folder, from one command to the next."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ._methods import Run, Training
 
 
 class Folder:
-    """Its trainings with these settings. Those with other settings stay as they are."""
+    """Gives access to a folder's runs with these settings. Other runs are left unchanged."""
 
     def __init__(self, path: Path, settings: dict[str, Any]) -> None:
         self.path, self.settings = path, settings
@@ -24,6 +24,7 @@ class Folder:
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
+        """Locks the folder inside the context. Raises Failure if another command holds the lock."""
         self.path.mkdir(parents=True, exist_ok=True)
         with self._file.open("a", encoding="utf-8") as file:
             try:
@@ -35,21 +36,24 @@ class Folder:
             yield
 
     def runs(self) -> list[Run]:
+        """Returns the saved runs that have these settings."""
         found = {}
         for line in self._file.read_text(encoding="utf-8").splitlines():
-            with contextlib.suppress(json.JSONDecodeError):  # cut off by a stop: trained again
+            # A line that a stop has cut off is ignored, so that run is trained again.
+            with contextlib.suppress(json.JSONDecodeError):
                 run = json.loads(line)
                 if run["settings"] == self.settings:
                     found[Training.of(run)] = run
         return list(found.values())
 
     def add(self, run: Run) -> None:
-        """A training that has ended, and needs its checkpoints no more."""
+        """Appends a finished run to the results, and deletes its checkpoints."""
         is_cut_off = self._file.read_bytes()[-1:] not in (b"", b"\n")
         with self._file.open("a", encoding="utf-8") as file:
             file.write("\n" * is_cut_off + json.dumps({**run, "settings": self.settings}) + "\n")
         shutil.rmtree(self.checkpoints(Training.of(run)), ignore_errors=True)
 
     def checkpoints(self, training: Training) -> Path:
+        """Returns the folder for the checkpoints of one training run."""
         name = json.dumps([self.settings, training], sort_keys=True).encode()
         return self.path / f"checkpoints-{hashlib.sha256(name).hexdigest()[:12]}"

@@ -1,4 +1,4 @@
-"""What a rank uses: bytes on its sockets as the kernel counts them, memory, and time."""
+"""Measures a rank's memory, its time, and the bytes on its sockets as the kernel counts them."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from pathlib import Path
 
 import torch
 
-HEADERS = 66  # of a segment: Ethernet, IPv4, and TCP with time stamps
+HEADERS = 66  # bytes in each segment: Ethernet, IPv4, and TCP with time stamps
 _TCP_INFO = struct.Struct("136xI60xQ")  # tcpi_segs_out and tcpi_bytes_sent of linux/tcp.h
 
 
 def _sent_by_socket() -> dict[int, int]:
-    """By inode, for the TCP sockets of this process."""
+    """Returns the bytes sent on each TCP socket of this process, with headers, by inode."""
     sent = {}
     for name in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):  # it has been closed, or is no TCP socket
@@ -31,14 +31,14 @@ def _sent_by_socket() -> dict[int, int]:
 
 
 class Link:
-    """Counts what this process sends over the connections that it opens from now on.
+    """Counts the bytes that this process sends over the connections that it opens from now on.
 
-    That includes headers, acknowledgements, heartbeats and what TCP sends again.
+    That includes headers, acknowledgements, heartbeats and retransmissions.
     """
 
     def __init__(self) -> None:
         self._others = set(_sent_by_socket())
-        self._sent: dict[int, int] = {}  # also of sockets that have been closed since
+        self._sent: dict[int, int] = {}  # includes sockets that have been closed since
 
     def sent_bytes(self) -> int:
         self._sent.update(_sent_by_socket())
@@ -50,7 +50,7 @@ class _Mallinfo(ctypes.Structure):
 
 
 def _host_bytes() -> int:
-    """What malloc has handed out; before glibc 2.33, and less exactly, what is resident."""
+    """Returns the bytes that malloc has allocated. Before glibc 2.33 it uses the resident size."""
     gc.collect()
     mallinfo = getattr(ctypes.CDLL(None), "mallinfo2", None)
     if mallinfo is None:
@@ -62,7 +62,7 @@ def _host_bytes() -> int:
 
 
 class Memory:
-    """Counts what this process takes from now on."""
+    """Measures the memory that this process allocates from now on."""
 
     def __init__(self, device: torch.device) -> None:
         self._device, self._host = device, _host_bytes()
@@ -71,18 +71,18 @@ class Memory:
             self._allocated = torch.accelerator.memory_allocated(device)
 
     def host_bytes(self) -> int:
-        """What it holds now."""
+        """Returns how much more host memory the process holds now than at the start."""
         return max(0, _host_bytes() - self._host)
 
     def device_bytes(self) -> int:
-        """The most that PyTorch's allocator has handed out."""
+        """Returns the peak of PyTorch's GPU allocator, less what it held at the start."""
         if self._device.type == "cpu":
             return 0
         return torch.accelerator.max_memory_allocated(self._device) - self._allocated
 
 
 def seconds(device: torch.device) -> float:
-    """On CPUs the time of all threads, so that ranks may share cores; on a GPU the clock's."""
+    """Reads a clock: CPU time of all threads, so ranks may share cores, or wall time on a GPU."""
     if device.type == "cpu":
         return time.process_time()
     torch.accelerator.synchronize(device)

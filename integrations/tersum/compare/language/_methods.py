@@ -1,4 +1,4 @@
-"""What is compared, and which training comes next. The command and its ranks both use this."""
+"""Describes the methods to compare, and picks the next run, for the command and its ranks."""
 
 from __future__ import annotations
 
@@ -11,15 +11,17 @@ from typing import Any, NamedTuple
 Run = dict[str, Any]  # the fields of a Training, and its results or "error"
 
 OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon", "demo": "DeMo"}
-MOST_RATES = 8  # that one search tries
+MOST_RATES = 8  # the most learning rates that one search tries
 
 
 class Method(NamedTuple):
-    """An optimizer, and what keeps the ranks together."""
+    """An optimizer, and the way in which the ranks synchronize."""
 
     optimizer: str
-    kind: str  # "compressor": for compress(); "sync": for sync(); "optimizer": it sends by itself
-    spec: str  # of a preset: what it stands for, so that results outlive a change of its values
+    # "compressor" uses compress(), "sync" uses sync(), and an "optimizer" communicates by itself.
+    kind: str
+    # A preset is stored expanded, so that results stay valid when the preset changes.
+    spec: str
 
     @classmethod
     def of(cls, run: Run) -> Method:
@@ -31,14 +33,14 @@ DENSE_MUON = Method("muon", "compressor", "none")
 
 
 class Request(NamedTuple):
-    """A method of the command line."""
+    """A method that the command line asks for."""
 
     method: Method
-    rates: Sequence[float]  # to choose from; none: search
+    rates: Sequence[float]  # the learning rates to choose from; if empty, the best is searched for
 
 
 class Training(NamedTuple):
-    """One run of a method."""
+    """Identifies one training run of a method. `rate` is its learning rate."""
 
     method: Method
     ranks: int
@@ -54,7 +56,7 @@ class Training(NamedTuple):
 
 
 class Names:
-    """Between methods and their names. registry: what `tersum-info --json` prints."""
+    """Converts between methods and their names, by the output of `tersum-info --json`."""
 
     def __init__(self, registry: dict[str, Any]) -> None:
         self._compressors = {one["name"] for one in registry["compressors"]}
@@ -65,7 +67,7 @@ class Names:
         }
 
     def request(self, text: str) -> Request:
-        """Reads [OPTIMIZER/]SPEC[@RATE,...]. An optimizer alone is its dense training."""
+        """Parses [OPTIMIZER/]SPEC[@RATE,...]. AdamW or Muon alone means no compression."""
         name, has_rates, rates = text.strip().partition("@")
         optimizer, has_optimizer, spec = name.partition("/")
         if optimizer not in OPTIMIZERS:
@@ -86,7 +88,10 @@ class Names:
         return Request(method, _rates(text, rates) if has_rates else ())
 
     def _kind(self, spec: str) -> str:
-        """A misspelt compressor counts as one, so that its error names the right word."""
+        """Returns whether `spec` is of the kind "compressor" or "sync".
+
+        A misspelt compressor counts as a compressor, so that its error names the right word.
+        """
         for name, (kind, _) in self._presets.items():
             if spec.startswith(name):
                 return kind
@@ -95,7 +100,7 @@ class Names:
         return "compressor" if is_compressor else "sync"
 
     def spec(self, method: Method) -> str:
-        """As a program has it."""
+        """Returns the method as a program would write it: a preset, a spec or a call of DeMo."""
         if method.kind == "optimizer":
             words = (f"{name}={value!r}" for name, value in demo_arguments(method.spec).items())
             return "DeMo(" + ", ".join(words).replace("'", '"') + ")"
@@ -114,7 +119,7 @@ def _rates(text: str, rates: str) -> list[float]:
 
 
 def demo_arguments(spec: str) -> dict[str, Any]:
-    """For tersum.torch.DeMo, from "k=16,update=orthogonal"."""
+    """Parses a string like "k=16,update=orthogonal" into arguments for tersum.torch.DeMo."""
     types = {"k": int, "beta": float, "alpha": float, "update": str, "average": str}
     try:
         pairs = [pair.split("=") for pair in spec.split(",") if pair]
@@ -126,7 +131,7 @@ def demo_arguments(spec: str) -> dict[str, Any]:
 
 
 def tried_rates(runs: Sequence[Run], method: Method, ranks: int) -> dict[float, float]:
-    """The validation loss of seed 1 by rate; infinite where the training has diverged."""
+    """Returns the validation loss of seed 1 by learning rate, infinite for a run that diverged."""
     return {
         run["rate"]: math.inf if run["validation"] is None else run["validation"]
         for run in runs
@@ -135,20 +140,20 @@ def tried_rates(runs: Sequence[Run], method: Method, ranks: int) -> dict[float, 
 
 
 def best_rate(losses: dict[float, float]) -> float:
-    """The smallest of equally good ones."""
+    """Returns the learning rate with the lowest loss, and the smallest one in case of a tie."""
     return min(sorted(losses), key=losses.__getitem__)
 
 
 class Plan(NamedTuple):
-    """All that a command asks for with one number of ranks."""
+    """Describes all runs that a command asks for with one number of ranks."""
 
     requests: Sequence[Request]
     ranks: int
     seeds: int
-    first_rate: float  # where a search begins
+    first_rate: float  # the learning rate at which a search begins
 
     def missing(self, runs: Sequence[Run]) -> Iterator[Training]:
-        """What `runs` lack. Only the first is certain: its result may change what follows."""
+        """Yields the runs that `runs` lacks. The first one's result may change those after it."""
         done = {Training.of(run) for run in runs}
         failed = {Training.of(run)[:2] for run in runs if "error" in run}
         for seed in range(1, self.seeds + 1):
@@ -159,7 +164,10 @@ class Plan(NamedTuple):
                     yield from (training for training in wanted if training not in done)
 
     def _rates(self, request: Request, runs: Sequence[Run], seed: int) -> Sequence[float]:
-        """Seed 1 searches: it goes on until half and twice the best rate are both worse."""
+        """Returns the learning rates to train with this seed.
+
+        Seed 1 searches until half and twice the best rate are both worse. Others use the best rate.
+        """
         losses = tried_rates(runs, request.method, self.ranks)
         if request.rates:
             losses = {rate: losses.get(rate, math.inf) for rate in request.rates}
@@ -171,6 +179,6 @@ class Plan(NamedTuple):
         return [best / 2] if losses.get(best) == math.inf else [best, best * 2, best / 2]
 
     def _start(self, method: Method, runs: Sequence[Run]) -> float:
-        """The best rate with another number of ranks, if there is one."""
+        """Returns where to start a search: the best rate with another number of ranks, if any."""
         others = (tried_rates(runs, method, ranks) for ranks in sorted({r["ranks"] for r in runs}))
         return next((best_rate(losses) for losses in others if losses), self.first_rate)

@@ -1,4 +1,4 @@
-"""A rank of the job that trains: python -m tersum.compare.language._rank FOLDER/job.json"""
+"""Runs one rank of the training job: python -m tersum.compare.language._rank FOLDER/job.json"""
 
 from __future__ import annotations
 
@@ -20,12 +20,13 @@ from ._training import Trainer
 
 
 def _tell(**event: Any) -> None:
+    """On rank 0, prints an event as JSON for the command that started the job."""
     if os.environ["RANK"] == "0":
         print("\n" + MARK + json.dumps(event), flush=True)  # a user's task may print, too
 
 
 def _own_device(name: str) -> torch.device:
-    """The ranks take the GPUs in turn."""
+    """Selects and returns this rank's device. GPUs are assigned to ranks round-robin."""
     if name == "cpu":
         return torch.device(name)
     accelerator = torch.accelerator.current_accelerator(check_available=True)

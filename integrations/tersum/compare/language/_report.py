@@ -1,4 +1,4 @@
-"""What the trainings say about each method: a table, a plot, and the evidence for tersum-plan."""
+"""Summarizes the runs of each method as a table, plots, and the evidence for tersum-plan."""
 
 from __future__ import annotations
 
@@ -24,8 +24,10 @@ from ._methods import (
     tried_rates,
 )
 
-AS_GOOD = 0.01  # in the table, a loss that is at most so much above dense AdamW's has reached it
-NEAR = 0.02  # the same in the evidence, for the dense training with the same optimizer
+# In the table, a loss at most this fraction above dense AdamW's counts as having reached it.
+AS_GOOD = 0.01
+# The same tolerance for the evidence, relative to dense training with the same optimizer.
+NEAR = 0.02
 EVIDENCE = (
     "optimizer,kind,spec,ranks,seeds,steps,loss,dense_loss,dense_adamw_loss,steps_to_dense_loss,"
     "fewer_bytes"
@@ -45,7 +47,7 @@ the least of a method's trainings."""
 
 
 class Row:
-    """A method with one number of ranks, at its best rate."""
+    """Holds the results of one method with one number of ranks, at its best learning rate."""
 
     def __init__(self, method: Method, ranks: int, runs: Sequence[Run]) -> None:
         self.method, self.ranks = method, ranks
@@ -60,25 +62,29 @@ class Row:
         self.problem = self.problem or "diverges" * self.diverges
 
     def mean(self, name: str) -> float:
+        """Returns the mean of a measurement over the seeds, at the best learning rate."""
         return float(mean(run[name] for run in self.runs.values()))
 
     def least(self, name: str) -> float:
-        """Of all rates and seeds: a busy machine, and what a process loads once, can only add."""
+        """Returns the minimum of a measurement over all learning rates and seeds.
+
+        A busy machine, and what a process loads only once, can only add to it.
+        """
         return float(min(run[name] for run in self._ended))
 
     def loss(self, beside: Row | None = None) -> float:
-        """At the end. beside: only of the seeds that this row has, too."""
+        """Returns the mean final test loss, over the seeds that `beside` also has, if any."""
         seeds = self.losses.keys() & (beside or self).losses.keys() or self.losses.keys()
         return float(mean(self.losses[seed] for seed in seeds))
 
     def steps_to(self, loss: float) -> int | None:
-        """The first test at which the mean of the seeds is as good."""
+        """Returns the first evaluated step whose mean test loss is at most `loss`, or None."""
         tests = zip(*(run["progress"] for run in self.runs.values()))
         return next((t[0][0] for t in tests if mean(value for _, value in t) <= loss), None)
 
 
 class Report:
-    """Of all trainings with the same settings, like _summary.Summary."""
+    """Reports on all runs with the same settings. Its interface is that of _summary.Summary."""
 
     task = "language"
 
@@ -109,17 +115,18 @@ class Report:
         return "dense" if row.method.spec == "none" else f"`{self._names.spec(row.method)}`"
 
     def _fewer(self, row: Row, counter: str = "link_bytes") -> float:
+        """Returns how many times fewer bytes than dense AdamW the row's method sends."""
         sent = row.mean(counter)
         return self._dense[DENSE_ADAMW, row.ranks].mean(counter) / sent if sent else math.inf
 
     def seconds(self, row: Row, gbit: float) -> float | None:
-        """Until the loss is dense AdamW's."""
+        """Estimates the seconds to reach dense AdamW's loss at `gbit` Gbit/s, or returns None."""
         steps = row.steps_to((1 + AS_GOOD) * self._dense[DENSE_ADAMW, row.ranks].loss(row))
         step = row.least("step_ms") / 1e3 + 8 * row.mean("link_bytes") / (gbit * 1e9)
         return None if steps is None else steps * step
 
     def table(self) -> tuple[list[str], list[list[str]]]:
-        """Titles and cells."""
+        """Returns the table's column titles and its rows of cells."""
         titles = ["method", "optimizer", "ranks", "seeds", "rate", "loss", "against AdamW"]
         titles += ["against Muon", "link", "fewer bytes: link", "payload", "memory", "a step"]
         titles += [f"{gbit:g} Gbit/s" for gbit in self._gbits]
@@ -154,7 +161,7 @@ class Report:
         ]
 
     def plots(self) -> dict[str, str]:
-        """SVG by name: the loss over the bytes, for each number of ranks."""
+        """Returns a plot of loss against byte savings for each number of ranks, as SVG by name."""
         pictures = {}
         for ranks in sorted({row.ranks for row in self.rows}):
             points = [
@@ -178,7 +185,7 @@ class Report:
         return name if row.method.kind == "optimizer" else f"{name}, {OPTIMIZERS[row.method[0]]}"
 
     def how(self) -> str:
-        """How the numbers came to be."""
+        """Returns the Markdown text that explains how the table's figures were obtained."""
         if self._settings["device"] == "cpu":
             peak, step = "", "the CPU time of **a step** in all threads of a rank"
         else:
@@ -187,7 +194,7 @@ class Report:
         return HOW.format(steps=self._settings["steps"], peak=peak, step=step)
 
     def evidence(self) -> str:
-        """CSV. A method that diverges has the loss inf."""
+        """Returns the evidence for tersum-plan as CSV. A method that diverges has the loss inf."""
         text = io.StringIO()
         writer = csv.writer(text, lineterminator="\n")
         writer.writerow(EVIDENCE.split(","))
@@ -209,7 +216,10 @@ class Report:
 
 
 def _dense_of(method: Method) -> Method:
-    """DeMo steps by signs, as AdamW nearly does, or else by Muon's rule."""
+    """Returns the dense baseline that a method is compared with.
+
+    DeMo's sign update is close to AdamW's, and its orthogonal update follows Muon's rule.
+    """
     if method.optimizer == "demo":
         is_muon = demo_arguments(method.spec).get("update") == "orthogonal"
     else:

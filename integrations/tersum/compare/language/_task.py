@@ -1,4 +1,4 @@
-"""The built-in task or a user's, and its loss on held-out data."""
+"""Loads the built-in task or a user's, and evaluates its loss on held-out data."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .text import SIZES, Text
 
 
 class Task(Protocol):
-    """Text explains these."""
+    """The four functions that a task must have. The class Text documents them."""
 
     def model(self) -> nn.Module: ...
     def batch(self, generator: torch.Generator) -> Any: ...
@@ -27,10 +27,11 @@ class Task(Protocol):
 
 
 def load_task(model: str, data: str | None) -> Task:
-    """As --model and --data say."""
+    """Returns the built-in task for "small" or "large", or else imports the Python file `model`."""
     if model in SIZES:
         return Text(model, Path(data).read_bytes() if data else None)
-    sys.path.insert(0, str(Path(model).parent))  # it may import its neighbours, as a script does
+    # Like a script, the file may import modules from its own folder.
+    sys.path.insert(0, str(Path(model).parent))
     spec = importlib.util.spec_from_file_location("tersum_compare_task", model)
     assert spec is not None and spec.loader is not None
     module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
@@ -43,7 +44,7 @@ def load_task(model: str, data: str | None) -> Task:
 
 
 def to_device(batch: Any, device: torch.device) -> Any:
-    """A tensor, or tuples, lists and dictionaries of them."""
+    """Moves a tensor, or nested tuples, lists and dictionaries of tensors, to `device`."""
     if hasattr(batch, "to"):
         return batch.to(device)
     if isinstance(batch, Mapping):
@@ -55,7 +56,7 @@ def to_device(batch: Any, device: torch.device) -> Any:
 
 
 class Evaluator:
-    """Works on a model of its own and on the default group, so no training notices it."""
+    """Evaluates on a separate model and the default process group, so training is unaffected."""
 
     def __init__(self, task: Task, device: torch.device) -> None:
         self._task, self._device = task, device
@@ -63,7 +64,7 @@ class Evaluator:
         self.parameters = sum(parameter.numel() for parameter in self._model.parameters())
 
     def take_average(self, model: nn.Module) -> None:
-        """Of all ranks' models, which is what sync.average() would give. Collective."""
+        """Loads the average of all ranks' models, as sync.average() gives it. It is collective."""
         own = self._model.state_dict()
         for name, value in model.state_dict().items():
             if isinstance(value, torch.Tensor):
@@ -74,7 +75,7 @@ class Evaluator:
                 own[name].copy_(value)
 
     def loss(self, split: str) -> float | None:
-        """The mean over all batches; None if it is not finite. Collective."""
+        """Returns the mean loss over the split, or None if that is not finite. It is collective."""
         total = torch.zeros(2, dtype=torch.float64)
         with torch.no_grad(), torch.random.fork_rng(devices=[]):
             batches = self._task.held_out(split)

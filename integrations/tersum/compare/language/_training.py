@@ -1,4 +1,4 @@
-"""One training, on one of its ranks."""
+"""Runs one rank's side of a training run."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from ._meters import Link, Memory, seconds
 from ._methods import DENSE_ADAMW, DENSE_MUON, Method, Run, Training, demo_arguments
 from ._task import Evaluator, Task, to_device
 
-TESTS = 20  # in each training
-WARM_UP = 0.05  # share of the steps
+TESTS = 20  # evaluations in each run
+WARM_UP = 0.05  # the fraction of the steps in which the learning rate rises
 WEIGHT_DECAY = 0.1
 
 
 def schedule(step: int, steps: int) -> float:
-    """Share of the learning rate in a step that counts from 0: it rises, then falls to 0."""
+    """Returns the learning rate's factor at `step`, counted from 0: linear warm-up, then decay."""
     return min((step + 1) / (WARM_UP * steps), (1 - step / steps) / (1 - WARM_UP), 1)
 
 
 class Replica:
-    """A rank's model, trained by one method as a user's program would do it."""
+    """Sets up a rank's model and optimizer for one method, as a user's program would."""
 
     def __init__(self, model: nn.Module, method: Method, group: Any) -> None:
         self.model = self.wrapped = model
@@ -80,14 +80,14 @@ class Replica:
 
 
 class Trainer:
-    """Trains on a process group of its own, whose sockets carry nothing else."""
+    """Trains each run on a new process group, whose sockets carry nothing else."""
 
     def __init__(self, task: Task, device: torch.device, steps: int) -> None:
         self._task, self._device, self._steps = task, device, steps
         self._evaluator = Evaluator(task, device)
 
     def warm_up(self) -> None:
-        """A few steps, so that no method is charged with what PyTorch loads at its first use."""
+        """Runs a few steps, so that no method is charged for what PyTorch loads on first use."""
         group = dist.new_group(backend="tersum")
         for method in (DENSE_ADAMW, DENSE_MUON):
             replica = Replica(self._task.model().to(self._device), method, group)
@@ -101,7 +101,10 @@ class Trainer:
     def train(
         self, training: Training, checkpoints: Checkpoints, report: Callable[[float], None]
     ) -> Run:
-        """The results, alike on all ranks. report: is told how far it is, from 0 to 1."""
+        """Trains one run, and returns its results, which are equal on all ranks.
+
+        report: is called with the progress, from 0 to 1.
+        """
         link = Link()
         group = dist.new_group(backend="tersum")
         memory = Memory(self._device)
@@ -110,7 +113,7 @@ class Trainer:
         result: Run
         try:
             replica = Replica(model, training.method, group)
-        except ValueError as error:  # the same on all ranks
+        except ValueError as error:  # all ranks raise the same error
             result = {"error": str(error).splitlines()[0]}
         else:
             result = self._run(replica, training, checkpoints, report, link)
@@ -129,6 +132,8 @@ class Trainer:
         report: Callable[[float], None],
         link: Link,
     ) -> Run:
+        """Trains from the last checkpoint to the end or until it diverges, and returns results."""
+
         def counters() -> torch.Tensor:
             sent = [replica.statistics()["sent_bytes"], link.sent_bytes()]
             return torch.tensor(sent, dtype=torch.float64)
@@ -165,7 +170,7 @@ class Trainer:
         }
 
     def _step(self, replica: Replica, training: Training, step: int) -> None:
-        """All random draws follow from seed, rank and step, so no checkpoint needs their state."""
+        """Runs one step. Seed, rank and step fix all random draws, so no RNG state is saved."""
         seeds = random.Random(f"{training.seed} {dist.get_rank()} {step}")
         batch = self._task.batch(torch.Generator().manual_seed(seeds.getrandbits(63)))
         torch.default_generator.manual_seed(seeds.getrandbits(63))

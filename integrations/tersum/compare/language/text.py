@@ -1,4 +1,4 @@
-"""The built-in task: a decoder that predicts the next byte of a text."""
+"""Defines the built-in task: a decoder that predicts the next byte of a text."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from torch import nn
 
 __all__ = ["Text"]
 
-PIECE = 4096  # bytes that stay together when the text is dealt to training, validation and test
-PARTS = 20  # one of so many pieces is for validation, and one for the test
+PIECE = 4096  # bytes that stay together when the text is split into training, validation and test
+PARTS = 20  # of this many pieces, one is for validation and one for the test
 
 
 class Size(NamedTuple):
-    """Of the model, and of what it reads."""
+    """The dimensions of the model and of its batches."""
 
     width: int
     layers: int
     heads: int
     context: int
-    batch: int  # sequences of one rank in a step
-    held_out: int  # sequences of one evaluation
+    batch: int  # sequences for each rank and step
+    held_out: int  # sequences in one evaluation
 
 
 SIZES = {
@@ -34,7 +34,7 @@ SIZES = {
 
 
 class Block(nn.Module):
-    """Attention and a perceptron, each behind a norm."""
+    """A transformer block: causal attention and an MLP, each after a LayerNorm."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
@@ -56,7 +56,7 @@ class Block(nn.Module):
 
 
 class Transformer(nn.Module):
-    """Gives scores for the token that follows each one."""
+    """A decoder-only transformer that returns the logits of the next token at each position."""
 
     def __init__(self, size: Size, vocabulary: int) -> None:
         super().__init__()
@@ -75,7 +75,7 @@ class Transformer(nn.Module):
 
 
 def python_sources(everything: bool) -> bytes:
-    """The modules of Python's standard library, and with `everything` its packages, as ASCII."""
+    """Returns the standard library's modules as ASCII text, with `everything` also its packages."""
     root = Path(os.__file__).parent
     files = sorted(root.rglob("*.py") if everything else root.glob("*.py"))
     own = (file for file in files if "site-packages" not in file.relative_to(root).parts)
@@ -83,9 +83,12 @@ def python_sources(everything: bool) -> bytes:
 
 
 class Text:
-    """A model and its data. A user's task has the same four functions.
+    """The built-in task: a model and its data. A user's task defines the same four functions.
 
-    size: "small" or "large". text: None for the sources of Python's standard library.
+    size: "small" or "large".
+    text: the text to learn, or None for the sources of Python's standard library.
+
+    Raises ValueError if the text is too short to split.
     """
 
     def __init__(self, size: str = "small", text: bytes | None = None) -> None:
@@ -101,26 +104,26 @@ class Text:
         self._held_out = {"test": pieces[part == 0], "validation": pieces[part == 1]}
 
     def model(self) -> nn.Module:
-        """A new one, on the CPU."""
+        """Returns a newly initialized model on the CPU."""
         return Transformer(self.size, self.vocabulary)
 
     def _sequences(self, text: torch.Tensor, starts: torch.Tensor) -> torch.Tensor:
         return text[starts[:, None] + torch.arange(self.size.context + 1)].long()
 
     def batch(self, generator: torch.Generator) -> torch.Tensor:
-        """What one rank learns from in a step. It depends on nothing but the generator."""
+        """Returns one rank's training batch for a step. It depends only on `generator`."""
         last = len(self._training) - self.size.context
         starts = torch.randint(last, (self.size.batch,), generator=generator)
         return self._sequences(self._training, starts)
 
     def held_out(self, split: str) -> Iterator[torch.Tensor]:
-        """The batches of "validation" or "test": always the same, and never trained on."""
+        """Yields the batches of "validation" or "test", which are fixed and never trained on."""
         text = self._held_out[split].flatten()
         count = self.size.held_out
         starts = torch.arange(count) * (len(text) - self.size.context) // count
         yield from self._sequences(text, starts).split(self.size.batch)
 
     def loss(self, model: nn.Module, batch: torch.Tensor) -> torch.Tensor:
-        """Cross-entropy, in nats for each byte."""
+        """Returns the model's mean cross-entropy on the batch, in nats per byte."""
         scores = model(batch[:, :-1])
         return nn.functional.cross_entropy(scores.flatten(0, 1), batch[:, 1:].flatten())
