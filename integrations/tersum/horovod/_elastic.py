@@ -1,5 +1,7 @@
-"""A rank's side of an elastic job: the library's membership gives it a communicator for each group
-of ranks."""
+"""Implements a rank's side of an elastic Horovod job.
+
+The library tracks the membership, and gives the rank a new communicator for each set of ranks.
+"""
 
 from __future__ import annotations
 
@@ -15,18 +17,19 @@ import tersum
 from tersum._communicator import _configuration
 from tersum._library import call, get
 
-has_state = False  # this process has trained, or has got the state of one that has
+has_state = False  # whether this process has trained, or has received the state of one that has
 _NEW, _PLACED, _TRAINED = range(3)
 _membership = ctypes.c_void_p()  # as long as this process lives
 _has_had_place = False
 
 
 def is_elastic() -> bool:
-    """True under tersum-run --elastic, and with the variables that it would set."""
+    """Returns whether tersum-run --elastic started this process, or its variables are set."""
     return any(os.environ.get(f"TERSUM_ELASTIC_{name}") for name in ("LISTEN", "JOIN"))
 
 
 def _number(name: str, default: float) -> float:
+    """Reads a nonnegative number from the environment variable `name`, capped at 1e9."""
     text = os.environ.get(name) or default
     try:
         if float(text) >= 0:
@@ -48,11 +51,12 @@ def _leave() -> None:
     _membership.value = None
 
 
-atexit.register(_leave)  # before hvd.shutdown() is registered, and so runs after it
+# It is registered before hvd.shutdown(), and so runs after it.
+atexit.register(_leave)
 
 
 def _next() -> tersum.Communicator:
-    """Another thread waits, so that this one sees Ctrl-C."""
+    """Returns the next communicator. Another thread waits for it, so that this one sees Ctrl-C."""
     timeout_ms = 1 + round(1000 * _number("HOROVOD_ELASTIC_TIMEOUT", 600))
     result: concurrent.futures.Future[tersum.Communicator] = concurrent.futures.Future()
 
@@ -78,7 +82,10 @@ def _next() -> tersum.Communicator:
 
 
 def _with_state_first(communicator: tersum.Communicator) -> tersum.Communicator:
-    """All take over the state of rank 0. The oldest rank lacks it if it was cut short in sync()."""
+    """Reorders the ranks if needed, so that rank 0 has the training state, which all will copy.
+
+    The oldest rank lacks that state if it was interrupted in sync().
+    """
     own = _TRAINED if has_state else _PLACED if _has_had_place else _NEW
     standings = communicator.all_gather(bytes([own]), out=bytearray(communicator.size))
     if max(standings) == _PLACED and _NEW in standings and communicator.rank == 0:
@@ -91,7 +98,10 @@ def _with_state_first(communicator: tersum.Communicator) -> tersum.Communicator:
 
 
 def place(settings: dict[str, Any]) -> tersum.Communicator:
-    """Waits for the next group of ranks. `settings` are those of tersum.Communicator."""
+    """Waits for the next set of ranks, and returns their communicator.
+
+    `settings` are the keyword arguments of tersum.Communicator.
+    """
     global _has_had_place
     if not _membership:
         _create(settings)
@@ -108,5 +118,5 @@ def place(settings: dict[str, Any]) -> tersum.Communicator:
 
 
 def has_news() -> bool:
-    """True if processes wait for a place, or a rank is lost."""
+    """Returns whether a process is waiting to join, or a rank has been lost."""
     return bool(_membership and get("membership_has_news", _membership, ctypes.c_int))

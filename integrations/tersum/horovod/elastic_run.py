@@ -19,7 +19,7 @@ def _milliseconds(seconds: float) -> str:
 
 
 def main() -> None:
-    """Becomes tersum-run."""
+    """Translates the command line, and replaces this process with tersum-run."""
     parser = argparse.ArgumentParser(
         prog="python -m tersum.horovod.elastic_run", description=__doc__.splitlines()[0]
     )

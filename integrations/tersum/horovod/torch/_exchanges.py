@@ -1,4 +1,4 @@
-"""The gradient exchanges of one optimizer, one for each device, and what they remember."""
+"""Manages the gradient exchanges of one optimizer, one for each device, and their state."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ RESIDUALS = "tersum_residuals"  # a key of the first parameter group in a state_
 
 
 class Residuals(NamedTuple):
-    """What compression remembers on one rank. Checkpoints hold it as a plain tuple."""
+    """The compression state of one rank. Checkpoints store it as a plain tuple."""
 
-    size: int  # of the process set; 0 if these are another job's
+    size: int  # the number of ranks in the process set, or 0 if the state is another job's
     steps: int
     momentum: float
     exchanges: list[torch.Tensor]
@@ -39,16 +39,16 @@ NOTHING = Residuals(0, 0, 0.0, [], {}, {})
 class _Member(NamedTuple):
     name: str
     exchange: KeptExchange
-    place: int  # in its plan
+    place: int  # the gradient's index in the exchange's plan
 
 
 class Exchanges:
-    """build() and the steps are collective over the process set."""
+    """The exchanges of one optimizer. build() and the steps are collective over the process set."""
 
     def __init__(self, compression: Any, op: int, process_set: Any) -> None:
         self._compression, self._op, self._process_set = compression, op, process_set
         self._kept: dict[torch.device, KeptExchange] = collections.defaultdict(KeptExchange)
-        self._exchanges: list[KeptExchange] = []  # those of them that have a plan
+        self._exchanges: list[KeptExchange] = []  # those of _kept that have a plan
         self._job: Any = None
         self._size, self._steps, self._momentum = 0, 0, 0.0
         self._velocities = Velocities({}, {})
@@ -57,11 +57,11 @@ class Exchanges:
         self.loaded: Residuals | None = None  # for the next build()
 
     def is_current(self) -> bool:
-        """False if the ranks have changed, or residuals wait to be loaded."""
+        """Returns False if build() is due, because the ranks have changed or state was loaded."""
         return self._job is _job.job() and self.loaded is None
 
     def build(self, names: dict[torch.Tensor, str], optimizer: Any, key: str) -> None:
-        """Makes exchanges for these parameters. Residuals go on under their names."""
+        """Creates exchanges for the parameters in `names`. Residuals are carried over by name."""
         own = self.save()
         if self.loaded is None and self._job is not _job.job():
             own = own._replace(size=0)
@@ -88,6 +88,7 @@ class Exchanges:
         return float(momentum_of(optimizer)) if is_spec else 0.0
 
     def _plan(self, names: dict[torch.Tensor, str], device: torch.device) -> None:
+        """Creates the exchange for the parameters on one device. This is a collective call."""
         exchange, planned = self._kept[device], []
         for place, (parameter, name) in enumerate(names.items()):
             like = as_real(torch.empty(0, dtype=gradient_type(parameter), device="cpu"))
@@ -107,9 +108,11 @@ class Exchanges:
             self.members[parameter] = _Member(name, exchange, place)
 
     def _find_momenta(self, optimizer: Any) -> None:
+        """Sets up the velocities of the parameters whose compressor's momentum must be undone."""
         by_name = {k: v for exchange in self._exchanges for k, v in exchange.momenta().items()}
         momenta = {p: by_name[member.name] for p, member in self.members.items()}
-        if not self._momentum:  # or else a schedule may have changed the optimizer's since
+        # With a momentum of our own, skip the check: a schedule may have changed the optimizer's.
+        if not self._momentum:
             momenta = momenta_to_undo(optimizer, momenta)
         undone = {self.members[p][0]: (p, momentum) for p, momentum in momenta.items() if momentum}
         self._velocities = Velocities(
@@ -118,8 +121,9 @@ class Exchanges:
         )
 
     def _restore(self, own: Residuals, is_exact: bool, holder: int, key: str) -> None:
+        """Loads `own` into the new exchanges. Unless exact, rank `holder` gives the velocities."""
         self._velocities.load(own.velocities)
-        if not is_exact:  # all ranks must subtract the same
+        if not is_exact:  # all ranks must subtract the same velocities
             for name, velocity in self._velocities.last.items():
                 broadcast_(velocity, holder, f"{key}.velocity.{name}", self._process_set)
         for exchange, saved in zip(self._exchanges, own.exchanges):
@@ -131,13 +135,13 @@ class Exchanges:
                 self._steps = 0
 
     def submit(self, parameter: torch.Tensor, tensor: torch.Tensor, stream: Any) -> Any:
-        """Hands a gradient over, which is read when `stream` has come so far. Returns its Work."""
+        """Submits a gradient, to be read after the work queued on `stream`. Returns its Work."""
         _, exchange, place = self.members[parameter]
         with _devices.on_device(tensor.device):
             return exchange.submit({place: array_of(tensor)}, _devices.handle_of(stream))
 
     def commit(self, results: dict[torch.Tensor, torch.Tensor]) -> None:
-        """Ends the step, when all results have come. Velocities among them become gradients."""
+        """Ends the step once all results are in, and turns velocities among them into gradients."""
         for exchange in self._exchanges:
             exchange.commit()
         self._steps += 1
@@ -146,13 +150,16 @@ class Exchanges:
         self._velocities.end_step()
 
     def hold(self, parameter: torch.Tensor, result: torch.Tensor) -> None:
-        """Residuals have come for a parameter that no rank has used. They are sent again."""
+        """Keeps the result of a parameter that no rank has used, to send it again later.
+
+        Such a result consists of residuals, which would otherwise be lost.
+        """
         if result.any() and result.isfinite().all():
             share = 1 if self._op == Average else 1 / self._size
             self.held[self.members[parameter][0]] = result * share
 
     def save(self) -> Residuals:
-        """What this rank remembers, in host memory. Between steps."""
+        """Returns this rank's compression state in host memory. Call it between steps."""
         if self.loaded is not None:
             return self.loaded
         if not self._exchanges or not isinstance(self._compression, Spec):
@@ -167,7 +174,7 @@ class Exchanges:
         )
 
     def close(self) -> None:
-        """Frees the exchanges with their residuals. Waits until they have let go of gradients."""
+        """Frees the exchanges and their residuals, once they no longer use any gradient."""
         for exchange in self._exchanges:
             exchange.forget()
             exchange.close()
@@ -175,5 +182,5 @@ class Exchanges:
         self._velocities, self.held = Velocities({}, {}), {}
 
     def statistics(self) -> collections.Counter[str]:
-        """The counters of all exchanges so far."""
+        """Returns the counters, summed over all exchanges so far."""
         return sum((one.counters() for one in self._kept.values()), collections.Counter())

@@ -1,4 +1,4 @@
-"""Combines the gradients of one optimizer's parameters, step after step."""
+"""Reduces the gradients of one DistributedOptimizer's parameters in every step."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ _reducers: weakref.WeakSet[Reducer] = weakref.WeakSet()
 
 
 class Reducer:
-    """Is told of each gradient by the backward pass, and keeps the step that is in flight.
+    """Receives each gradient from a hook in the backward pass, and owns the step in flight.
 
-    names: of the optimizer's parameters, and perhaps more; in the order of the forward pass.
+    names: the names of the optimizer's parameters, and perhaps of others, in the order of the
+        forward pass.
     """
 
     def __init__(
@@ -49,16 +50,17 @@ class Reducer:
         self.predivide, self.sparse_as_dense = predivide, sparse_as_dense
         self.process_set = process_set
         self.order = {parameter: i for i, parameter in enumerate(names)}
-        self.lock = threading.RLock()  # each GPU has a thread of its own in the backward pass
+        self.lock = threading.RLock()  # the backward pass has one thread for each GPU
         self.hooks: dict[torch.Tensor, Any] = {}
         self.group_of: dict[torch.Tensor, Group] = {}
         self.exchanges = Exchanges(compression, op, process_set)
-        self.layout: list[Any] | None = None  # of the parameters, as the exchanges know them
-        self.gathered: set[torch.Tensor] = set()  # whose gradients were sparse last
+        # The layout of the parameters that the exchanges were built for.
+        self.layout: list[Any] | None = None
+        self.gathered: set[torch.Tensor] = set()  # parameters whose last gradients were sparse
         self.stand_ins = StandIns()
         self.step: Step | None = None
         self.is_combined = False
-        self.failure: BaseException | None = None  # of the last step
+        self.failure: BaseException | None = None  # the error of the last step
         self._optimizer = weakref.ref(optimizer)
         self._passes: collections.Counter[torch.Tensor] = collections.Counter()
         self._watched_pass = -1
@@ -75,14 +77,19 @@ class Reducer:
     # ---- the parameters ----
 
     def _all(self) -> list[torch.Tensor]:
+        """Returns the parameters of all the optimizer's groups."""
         optimizer: Any = self._optimizer()
         return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
     def adopt(self, take_over: bool) -> None:
-        """Hooks the optimizer's new parameters. take_over: also those of another optimizer."""
+        """Hooks the optimizer's parameters that have no hook of this reducer yet.
+
+        take_over: whether to take back parameters that another optimizer has taken from this one.
+        """
         if not self._is_needed:
             return
-        hook = weakref.WeakMethod(self._on_gradient)  # a forgotten optimizer does nothing
+        # The reference is weak, so that a discarded optimizer does nothing.
+        hook = weakref.WeakMethod(self._on_gradient)
         for parameter in self._all():
             if parameter in self.hooks or not can_be_trained(parameter):
                 continue
@@ -98,17 +105,21 @@ class Reducer:
         _reducers.add(self)
 
     def _give_up(self, parameter: torch.Tensor) -> None:
+        """Unhooks a parameter that another optimizer takes over, and dissolves its group."""
         self.hooks.pop(parameter).remove()
         self.group_of.update({member: (member,) for member in self.group_of[parameter]})
 
     def call_name(self, parameter: torch.Tensor) -> str:
-        """Of the parameter's named calls. Two optimizers make up the same names for theirs."""
+        """Returns the name under which the parameter's collectives run in this step.
+
+        Generated names get the step's key, because two optimizers generate the same ones.
+        """
         name = self.names[parameter]
         assert self.step is not None
         return f"{name}.{self.step.key}" if name.startswith("allreduce.noname.") else name
 
     def takes_exchange(self, parameter: torch.Tensor) -> bool:
-        """True if the parameter's dense gradients go through an exchange."""
+        """Returns whether the parameter's dense gradients use an exchange, not named calls."""
         _devices.check_device(parameter)
         if parameter.numel() == 0:
             return False
@@ -120,19 +131,19 @@ class Reducer:
         )
 
     def gradient_of(self, parameter: torch.Tensor) -> torch.Tensor | None:
-        """This rank's gradient of this step, without a guard."""
+        """Returns this rank's gradient of this step, unguarded and writable, or None."""
         gradient = parameter.grad
         if gradient is None or self.stand_ins.holds(parameter):
             return None
         if not parameter.requires_grad and not self._passes[parameter]:
-            return None  # of an earlier step
+            return None  # the gradient is from an earlier step
         release(gradient)
         if (copy := writable(gradient)) is not gradient:
             parameter.grad = copy
         return copy
 
     def build(self, parameters: list[torch.Tensor], key: str) -> None:
-        """Makes the exchanges anew. Collective."""
+        """Rebuilds the exchanges for `parameters`. This is a collective call."""
         names = {p: self.names[p] for p in sorted(parameters, key=self.order.__getitem__)}
         try:
             self.exchanges.build(names, self._optimizer(), key)
@@ -146,6 +157,7 @@ class Reducer:
     # ---- a step ----
 
     def _on_gradient(self, parameter: torch.Tensor) -> None:
+        """Counts a parameter's backward pass, and sends its group after the step's last one."""
         optimizer: Any = self._optimizer()
         if optimizer is None:
             return
@@ -171,19 +183,20 @@ class Reducer:
                 step.add(group)
 
     def _open(self) -> Step:
+        """Returns the step in flight, and begins one if there is none."""
         if self.step is None:
             self.adopt(take_over=False)
             self.stand_ins.remove_all()
             self.take_loaded()
             key = self._key
             while any(other.step is not None and other.step.key == key for other in _reducers):
-                key += "+"  # two models of one kind
+                key += "+"  # two models have the same names and shapes
             self.failure = None
             self.step = Step(self, key)
         return self.step
 
     def _after_backward(self) -> None:
-        """What has not been sent gets a guard, too: another rank may have a gradient for it."""
+        """Guards the gradients that have not been sent, too, since another rank may have one."""
         with self.lock:
             if self.step is None:
                 return
@@ -195,7 +208,10 @@ class Reducer:
                     self.step.guard(parameter)
 
     def complete(self) -> None:
-        """Waits until the gradients are those of all ranks."""
+        """Blocks until the gradients are reduced over all ranks.
+
+        Raises HorovodInternalError if the communication fails, and then drops the gradients.
+        """
         with self.lock:
             if self.step is None:
                 self.raise_failure()
@@ -217,21 +233,21 @@ class Reducer:
             self._passes.clear()
 
     def raise_failure(self) -> None:
-        """There is no step with gradients whose exchange has failed."""
+        """Raises HorovodInternalError if the last reduction failed, to prevent an update."""
         if self.failure is not None:
             raise HorovodInternalError(
                 f"the gradients of this step could not be combined: {self.failure}"
             ) from self.failure
 
     def abandon(self) -> None:
-        """Gives up the step that is in flight, with its gradients."""
+        """Abandons the step that is in flight, and drops its gradients."""
         if self.step is not None:
             self.step.abandon()
             self.step = None
         self.begin_anew()
 
     def begin_anew(self) -> None:
-        """The gradients have been used, or dropped."""
+        """Resets the state of the step, after its gradients have been used or dropped."""
         self.stand_ins.remove_all()
         self._passes.clear()
         self.is_combined, self.failure = False, None
@@ -240,13 +256,13 @@ class Reducer:
 
     @property
     def rank(self) -> int:
-        """This process in the job; after shutdown() as it was."""
+        """This process's rank in the job. After shutdown() it is the last known one."""
         if _job.is_initialized():
             self._rank = _job.rank()
         return self._rank
 
     def take_loaded(self) -> None:
-        """Takes this rank's residuals out of the parameter group that a checkpoint has left."""
+        """Moves this rank's loaded residuals from the first parameter group to the exchanges."""
         optimizer: Any = self._optimizer()
         saved = optimizer.param_groups[0].pop(RESIDUALS, None)
         if saved is None or not isinstance(self.compression, Spec):
@@ -261,18 +277,18 @@ class Reducer:
         self.exchanges.loaded = NOTHING if own is None else Residuals(*own)
 
     def count(self, tensor: torch.Tensor, times: float) -> None:
-        """Of a named call that sends `tensor` so many times."""
+        """Counts the bytes of a named call that sends `times` times the size of `tensor`."""
         size = tensor.numel() * tensor.element_size()
         self._counters["sent_bytes"] += round(times * size)
         self._counters["host_copy_bytes"] += 0 if tensor.is_cpu else size
 
     def count_step(self, parameters: list[torch.Tensor], ranks: int) -> None:
-        """Of a step that has trained these parameters."""
+        """Counts a step, and the bytes of a dense fp32 all-reduce of these parameters."""
         elements = sum(p.numel() * (2 if p.is_complex() else 1) for p in parameters)
         self._counters.update(steps=1, dense_bytes=8 * elements * (ranks - 1) // ranks)
 
     def statistics(self) -> dict[str, int]:
-        """See the optimizer's."""
+        """Returns the counters steps, sent_bytes, dense_bytes and host_copy_bytes."""
         names = ("steps", "sent_bytes", "dense_bytes", "host_copy_bytes")
         counters = {name: self._counters[name] for name in names}
         counters["sent_bytes"] += self.exchanges.statistics()["sent_bytes"]

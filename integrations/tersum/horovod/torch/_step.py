@@ -1,4 +1,4 @@
-"""The gradients of one step on their way between the ranks."""
+"""Reduces the gradients of one training step under Horovod's DistributedOptimizer."""
 
 from __future__ import annotations
 
@@ -35,16 +35,16 @@ Group = tuple[torch.Tensor, ...]
 
 
 class _Packed(NamedTuple):
-    """A dense gradient as it travels."""
+    """A dense gradient, and the contiguous tensor that is sent for it."""
 
     gradient: torch.Tensor
     tensor: torch.Tensor
-    context: Any  # of the compressor
-    stream: Any  # in which `tensor` is made
+    context: Any  # what Horovod's compressor needs to decompress
+    stream: Any  # the stream on which `tensor` is computed
 
 
 class _Count:
-    """Numbers that are added up over the ranks in the background. A joined rank adds zeros."""
+    """Sums a table of flags over the ranks in the background. A rank in hvd.join() adds zeros."""
 
     def __init__(self, name: str, rows: list[list[bool]], process_set: Any) -> None:
         numbers = torch.tensor(rows, dtype=torch.int32, device="cpu")
@@ -61,17 +61,18 @@ class _Count:
 
 
 class Step:
-    """Gradients travel in two ways.
+    """Reduces one step's gradients, each through the exchange or as a named call.
 
-    Compressed ones and those on GPUs take the exchange, which needs all ranks. So a first count,
-    the opening, asks whether all are here and have an exchange that fits. All other gradients, and
-    all while a rank has joined, are named calls. A second count, the census, says which ranks have
-    which gradients: ranks may differ in the parameters that they use.
+    Gradients with a compressor spec, and those on GPUs, go through the exchange, which needs all
+    ranks. So a first small all-reduce, the "opening", checks that all ranks take part and have an
+    exchange that fits. All other gradients are reduced by Horovod's named collectives, and so are
+    all gradients while a rank is in hvd.join(). A second small all-reduce, the "census", counts the
+    ranks that have each gradient, since ranks may use different parameters.
     """
 
     def __init__(self, reducer: Reducer, key: str) -> None:
         self.job, self.key = _job.job(), key
-        self.ready: set[torch.Tensor] = set()  # the backward passes are done with these
+        self.ready: set[torch.Tensor] = set()  # parameters whose backward passes are all done
         self._reducer, self._exchanges = reducer, reducer.exchanges
         self._parameters = list(reducer.hooks)
         self._size = reducer.process_set.size()
@@ -84,7 +85,7 @@ class Step:
         self._packed: dict[torch.Tensor, _Packed] = {}
         self._queued: list[torch.Tensor] = []  # for the exchange, until the opening is done
         self._works: dict[torch.Tensor, Any] = {}
-        self._calls: list[Callable[[], None]] = []  # each waits for a named call
+        self._calls: list[Callable[[], None]] = []  # each function waits for one named call
         self._results: dict[torch.Tensor, torch.Tensor] = {}
         self._opening: _Count | None = None
         self._census: _Count | None = None
@@ -97,7 +98,7 @@ class Step:
     # ---- during the backward pass ----
 
     def add(self, group: Group) -> None:
-        """Sends gradients that are complete, if their way is known. Never waits for a rank."""
+        """Starts to send a group's finished gradients if their path is known. Waits for no rank."""
         self.ready.update(group)
         self._missing.difference_update(group)
         gradients = [self._reducer.gradient_of(parameter) for parameter in group]
@@ -114,13 +115,13 @@ class Step:
             self.guard(parameter)
 
     def guard(self, parameter: torch.Tensor) -> None:
-        """Whoever reads the parameter's gradient completes the step."""
+        """Guards the parameter's gradient, so that reading it first completes the step."""
         if parameter.grad is not None:
             self._guarded[parameter] = parameter.grad
             guard(parameter.grad, self._reducer.complete)
 
     def advance(self) -> None:
-        """Hands queued gradients to the exchange, if the opening allows it."""
+        """Submits queued gradients, once the opening shows that all ranks' exchanges fit."""
         if not self._reducer.lock.acquire(blocking=False):
             return
         try:
@@ -136,6 +137,7 @@ class Step:
             self._reducer.lock.release()
 
     def _start_census(self) -> None:
+        """Starts to count, for each parameter, the ranks with a dense or a sparse gradient."""
         rows = []
         for parameter in self._parameters:
             gradient = self._reducer.gradient_of(parameter)
@@ -149,6 +151,7 @@ class Step:
     # ---- the two ways ----
 
     def _pack(self, parameter: torch.Tensor, for_exchange: bool) -> _Packed:
+        """Returns the parameter's gradient in the dense form that is sent, or zeros for none."""
         if parameter not in self._packed:
             gradient = self._reducer.gradient_of(parameter)
             if gradient is None:
@@ -161,6 +164,7 @@ class Step:
         return self._packed[parameter]
 
     def _unpack(self, parameter: torch.Tensor) -> None:
+        """Decompresses a reduced tensor into its gradient, and records that as the result."""
         gradient, tensor, context, stream = self._packed[parameter]
         if stream is not None and stream != (now := _devices.current_stream(tensor.device)):
             tensor.record_stream(now)
@@ -168,6 +172,7 @@ class Step:
         self._results[parameter] = gradient
 
     def _submit(self, parameter: torch.Tensor) -> None:
+        """Submits a parameter's gradient to the exchange, with any residuals that were held."""
         packed = self._pack(parameter, for_exchange=True)
         stream = packed.stream
         if (held := self._exchanges.held.pop(self._reducer.names[parameter], None)) is not None:
@@ -181,6 +186,7 @@ class Step:
         self._sent.add(parameter)
 
     def _send_named(self, group: Group) -> None:
+        """Starts one named all-reduce for the dense gradients of `group`."""
         reducer = self._reducer
         tensors = [self._pack(parameter, for_exchange=False).tensor for parameter in group]
         handle = start_allreduce(
@@ -205,6 +211,7 @@ class Step:
         self._calls.append(finish)
 
     def _send_sparse(self, parameter: torch.Tensor, sparse_dim: int) -> None:
+        """Starts a sparse all-reduce of the parameter's gradient, which is empty if it has none."""
         reducer = self._reducer
         gradient = reducer.gradient_of(parameter)
         if gradient is None:
@@ -224,7 +231,7 @@ class Step:
     # ---- the end ----
 
     def complete(self) -> None:
-        """Waits for all ranks, and gives the parameters their combined gradients."""
+        """Waits for all ranks, and gives the parameters their reduced gradients."""
         reducer = self._reducer
         _calls.while_waiting.discard(self)
         if not _job.is_initialized() or self.job is not _job.job():
@@ -262,7 +269,10 @@ class Step:
         reducer.count_step([p for p, row in census.items() if any(row[:3])], self._size)
 
     def _release(self) -> set[torch.Tensor]:
-        """Takes the guards off. Returns the parameters whose gradients the program has dropped."""
+        """Removes the guards, and returns the parameters whose gradients were set to None.
+
+        Raises ValueError if a gradient was replaced by another while it was in flight.
+        """
         for gradient in self._guarded.values():
             release(gradient)
         guarded, self._guarded = self._guarded, {}
@@ -276,7 +286,7 @@ class Step:
         return changed & self.ready
 
     def _sparse_dims(self, sparse: list[torch.Tensor]) -> dict[torch.Tensor, int]:
-        """A rank without such a gradient learns from the others how it is laid out."""
+        """Returns sparse_dim() of each sparse gradient, as reported by the ranks that have it."""
         if not sparse:
             return {}
         rows = []
@@ -290,7 +300,10 @@ class Step:
     def _members(
         self, census: dict[torch.Tensor, list[int]], dense: set[torch.Tensor], opening: list[int]
     ) -> list[torch.Tensor]:
-        """The parameters of the exchange, which is made anew if it does not fit."""
+        """Returns the parameters in the exchange, after rebuilding it if it does not fit.
+
+        The list is empty if a rank is missing from the opening.
+        """
         reducer = self._reducer
         if opening[0] < self._size:
             return []
@@ -307,17 +320,21 @@ class Step:
         return list(members)
 
     def _send_rest(self, census: dict[torch.Tensor, list[int]], dense: set[torch.Tensor]) -> None:
+        """Starts named all-reduces for the gradients in `dense` that have not been sent yet."""
         for group in dict.fromkeys(self._reducer.group_of[p] for p in self._parameters):
             rest = tuple(p for p in group if p in dense and p not in self._sent)
             is_whole = len(rest) == len(group)
             if is_whole and not self._exchanged and all(census[p][0] for p in group):
-                self._send_named(group)  # as another rank may have sent it
+                self._send_named(group)  # another rank may have sent it as one group
             else:
                 for parameter in rest:
                     self._send_named((parameter,))
 
     def _wait(self) -> None:
-        """The host waits, never a stream: CUDA loads no kernel while a stream does."""
+        """Waits for all reductions, and unpacks their results.
+
+        The host waits, never a stream, because CUDA loads no kernel while a stream is waiting.
+        """
         for work in self._works.values():
             _calls.wait(work)
         if self._works:
@@ -342,6 +359,7 @@ class Step:
         sparse_dims: dict[torch.Tensor, int],
         dropped: set[torch.Tensor],
     ) -> None:
+        """Gives the results to the parameters that some rank used and the program did not drop."""
         for parameter, result in self._results.items():
             if parameter in dropped or parameter not in used:
                 continue
@@ -354,7 +372,7 @@ class Step:
             replace_gradient(parameter, result)
 
     def abandon(self) -> None:
-        """Leaves no gradient behind that an optimizer could step with. Waits for no rank."""
+        """Sets all gradients to None, so that no optimizer steps with them. Waits for no rank."""
         _calls.while_waiting.discard(self)
         for gradient in self._guarded.values():
             release(gradient)
