@@ -1,8 +1,10 @@
-"""Tersum for JAX: collectives and compressed gradients between processes, inside `jit`.
+"""Provides collectives and compressed gradient averaging between JAX processes, also in `jit`.
+
+Each process is a separate JAX program with its own devices. See docs/reference/jax.md.
+
+Example:
 
     optimizer = optax.chain(tersum.jax.average_gradients("preset:lean"), optax.adamw(1e-3))
-
-Each process is a JAX program of its own, with its own devices. See docs/reference/jax.md.
 """
 
 from ._collectives import all_gather, all_reduce, all_to_all, barrier, broadcast, reduce_scatter

@@ -1,8 +1,9 @@
-"""Residuals live on the host, and an optimizer's state is a value. A stamp ties them together.
+"""Keeps the residuals on the host consistent with optax's immutable optimizer state.
 
-Each step gives the optimizer's state a new stamp, and stays provisional. If the next call brings
-that stamp, the program has kept the step. If it brings the one before, the program has dropped the
-step, as optax.MultiSteps does with all but each k-th, and so do the residuals.
+Each step puts a new number, the "stamp", into the optimizer state, and stays provisional. If the
+next call passes that stamp, the program has kept the step. If it passes the previous stamp, the
+program has dropped the step, and the residuals are rolled back. optax.MultiSteps drops all steps
+but each k-th.
 """
 
 from __future__ import annotations
@@ -28,19 +29,19 @@ from ._trees import Leaf, byte_count
 
 FIRST_STAMP = 0
 COUNTERS = ("steps", "dropped_steps", "sent_bytes", "dense_bytes", "slices", "overdrawn_slices")
-_STAMPED_BYTES = 16384  # of each leaf
+_STAMPED_BYTES = 16384  # how many bytes of each leaf go into the stamp
 _Velocities = dict[str, NDArray[Any]]
 
 
 class Saved(NamedTuple):
-    """The exchanges of one rank or of all, and the velocities, which are equal on all."""
+    """The saved exchanges of one rank or of all, and the velocities, which all ranks share."""
 
     exchanges: list[bytes]
     velocities: _Velocities
 
 
 def _next_stamp(stamp: int, results: Arrays) -> int:
-    """Follows from the results, so it is the same on all ranks and in a resumed run."""
+    """Hashes the results into a new stamp, so it is equal on all ranks and in a resumed run."""
     mixed = stamp
     for result in results:
         mixed = zlib.crc32(result.reshape(-1).view(np.uint8)[:_STAMPED_BYTES].data, mixed)
@@ -50,7 +51,7 @@ def _next_stamp(stamp: int, results: Arrays) -> int:
 
 
 class Averager:
-    """The host's side of one average_gradients(). Its exchange is made in the first step."""
+    """The host's side of one average_gradients(). It creates its exchange in the first step."""
 
     def __init__(
         self, compressor: str | None, rules: Mapping[str, str], momentum: float | None
@@ -59,13 +60,14 @@ class Averager:
         self._lock = threading.Lock()
         self._exchange: Exchange | None = None
         self._residuals = KeptExchange()
-        self._loaded: _Velocities | None = None  # they and the residuals wait for the next step
+        # Loaded velocities. They and the loaded residuals are applied in the next step.
+        self._loaded: _Velocities | None = None
         self._kept = FIRST_STAMP
         self._provisional: int | None = None
         self._counters: Counter[str] = Counter()
 
     def step(self, leaves: Sequence[Leaf], arrays: Arrays, stamp: int, skipped: int) -> int:
-        """Replaces `arrays` by their averages, and returns the new stamp. Collective."""
+        """Averages `arrays` in place, and returns the new stamp. This is a collective call."""
         world = _job.world()
         with self._lock:
             self._counters["sent_bytes"] += _job.agree(world, self._lines(leaves, stamp, skipped))
@@ -80,7 +82,7 @@ class Averager:
             return self._provisional
 
     def _lines(self, leaves: Sequence[Leaf], stamp: int, skipped: int) -> list[str]:
-        """What all ranks must agree on."""
+        """Describes this call in lines that must be equal on all ranks."""
         return [
             f"average_gradients{self._choice}",
             *map(str, leaves),
@@ -90,7 +92,11 @@ class Averager:
         ]
 
     def _settle(self, exchange: Exchange, stamps: Sequence[int]) -> bool:
-        """Keeps or drops the provisional step. False if the residuals are of none of `stamps`."""
+        """Commits or rolls back the provisional step, whichever leads to one of `stamps`.
+
+        Returns whether the residuals now belong to one of them. If not, it raises InvalidArgument,
+        unless the exchange is stateless or the optimizer state is a fresh one.
+        """
         if self._provisional is not None and self._provisional in stamps:
             exchange.commit()
             self._kept, self._provisional = self._provisional, None
@@ -109,11 +115,13 @@ class Averager:
         return False
 
     def _exchange_for(self, world: Communicator, leaves: Sequence[Leaf], stamp: int) -> Exchange:
+        """Settles the last step, and returns an exchange that fits, creating one if needed."""
         present = self._exchange
         if present is not None:
             goes_on = self._settle(present, [stamp])
             fits = present.world is world and present.leaves == leaves
-            if fits and (goes_on or stamp != FIRST_STAMP):  # or there is nothing to mix up
+            # After _settle(), an unknown stamp means a stateless exchange, with nothing to mix up.
+            if fits and (goes_on or stamp != FIRST_STAMP):
                 return present
             if goes_on and stamp != FIRST_STAMP:
                 self._loaded = present.velocities
@@ -133,7 +141,7 @@ class Averager:
         return made
 
     def save(self, stamps: Sequence[int]) -> Saved:
-        """What belongs to the optimizer's state that has one of these stamps."""
+        """Returns the residuals and velocities of the optimizer state with one of these stamps."""
         with self._lock:
             if self._exchange is None:
                 return Saved(list(map(bytes, self._residuals.waiting)), self._loaded or {})
@@ -142,22 +150,23 @@ class Averager:
             return Saved([bytes(self._residuals.save())], dict(self._exchange.velocities))
 
     def load(self, saved: Saved) -> None:
-        """The next step begins with `saved`, whatever its stamp."""
+        """Makes the next step start from `saved`, whatever its stamp is."""
         with self._lock:
             self._exchange, self._provisional = None, None
             self._residuals.close()
             self._residuals.waiting, self._loaded = saved
 
     def statistics(self) -> dict[str, int]:
-        """Counters over all exchanges."""
+        """Returns the counters, summed over all exchanges so far."""
         with self._lock:
             sent = self._residuals.counters()
-            del sent["steps"], sent["dense_bytes"]  # the library counts kept steps, in fp32
+            # The library counts only committed steps, and their dense bytes as fp32.
+            del sent["steps"], sent["dense_bytes"]
             return {name: self._counters[name] + sent[name] for name in COUNTERS}
 
 
 def _restore_on_all(exchange: Exchange, velocities: _Velocities) -> None:
-    """A rank whose state does not fit must not leave the others waiting in the step."""
+    """Restores the loaded state, and raises on all ranks if one fails, so that none hangs."""
     try:
         exchange.restore(velocities)
         problem = ""
@@ -170,7 +179,7 @@ def _restore_on_all(exchange: Exchange, velocities: _Velocities) -> None:
 
 @dataclasses.dataclass(frozen=True)
 class Step:
-    """The function of a HostCall whose arrays are the gradients, the stamp and skipped steps."""
+    """The function of a HostCall. Its arrays are the gradients, the stamp and the skipped steps."""
 
     averager: Averager
     leaves: tuple[Leaf, ...]

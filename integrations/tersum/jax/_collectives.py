@@ -1,6 +1,6 @@
-"""Collectives on trees of arrays. Nothing here is compressed.
+"""Provides uncompressed collectives on pytrees of arrays.
 
-All ranks make the same calls in the same order, eagerly or inside `jit`.
+All ranks must make the same calls in the same order, eagerly or inside `jit`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from ._trees import Flat, Leaf, memory
 
 @dataclasses.dataclass(frozen=True)
 class _Collective:
-    """Calls the communicator's method of this name for each leaf."""
+    """Calls the communicator's method `name` for each leaf, and waits for all of them."""
 
     name: str
     options: tuple[tuple[str, Any], ...]
@@ -59,6 +59,7 @@ def _wait_quietly(works: list[Any]) -> None:
 
 
 def _run(name: str, flat: Flat, shapes: list[tuple[int, ...]] | None = None, **options: Any) -> Any:
+    """Runs the collective `name` on the leaves. `shapes` are those of the results, if new."""
     collective = _Collective(name, tuple(options.items()), tuple(flat.leaves), _job.size())
     call = HostCall(name, collective, None if shapes is None else tuple(shapes))
     return flat.tree_of(call(flat.arrays))
@@ -81,6 +82,7 @@ def _check_operator(flat: Flat, op: str) -> None:
 
 
 def _check_parts(flat: Flat) -> None:
+    """Raises InvalidArgument unless the number of ranks divides each leaf's first axis."""
     for leaf, original in zip(flat.leaves, flat.originals.values()):
         if original.ndim == 0 or original.shape[0] % _job.size():
             raise InvalidArgument(
@@ -89,9 +91,16 @@ def _check_parts(flat: Flat) -> None:
 
 
 def all_reduce(tree: Any, op: str = "sum") -> Any:
-    """Each leaf, reduced over all ranks. All get the same bits.
+    """Reduces each leaf over all ranks, and returns a tree that is bitwise identical on all.
 
+    tree: a pytree of arrays or numbers, with the same shapes and dtypes on all ranks.
     op: "sum", "average", "min", "max", "product", "bit_and", "bit_or" or "bit_xor".
+
+    Raises tersum.InvalidArgument if `op` is unknown, or has no meaning for a leaf's dtype.
+
+    Example:
+
+        mean_loss = tersum.jax.all_reduce(loss, "average")
     """
     flat = Flat(tree)
     _check_operator(flat, op)
@@ -99,20 +108,44 @@ def all_reduce(tree: Any, op: str = "sum") -> Any:
 
 
 def broadcast(tree: Any, root: int = 0) -> Any:
-    """The tree of rank `root`. All ranks pass a tree of the same shapes and types."""
+    """Returns the tree of rank `root` on all ranks.
+
+    All ranks pass a tree with the same shapes and dtypes. Raises tersum.InvalidArgument if `root`
+    is not a rank of the job.
+
+    Example:
+
+        params = tersum.jax.broadcast(params)
+    """
     if not 0 <= operator.index(root) < _job.size():
         raise InvalidArgument(f"root is {root}: the ranks are 0 to {_job.size() - 1}")
     return _run("broadcast", Flat(tree), root=operator.index(root))
 
 
 def all_gather(tree: Any) -> Any:
-    """Each leaf of all ranks, stacked along a new first axis in rank order."""
+    """Returns a tree in which each leaf of all ranks is stacked along a new first axis.
+
+    The order is that of the ranks. All ranks pass a tree with the same shapes and dtypes.
+
+    Example:
+
+        losses = tersum.jax.all_gather(loss)  # losses[r] is the loss of rank r
+    """
     flat = Flat(tree)
     return _run("all_gather", flat, [(_job.size(), *leaf.shape) for leaf in flat.leaves])
 
 
 def reduce_scatter(tree: Any, op: str = "sum") -> Any:
-    """Reduces each leaf, cuts its first axis into equal parts, and gives rank r part r."""
+    """Reduces each leaf over all ranks, and returns this rank's part of the result.
+
+    The first axis is split into one equal part for each rank, and rank r gets part r. `op` is as
+    for all_reduce(). Raises tersum.InvalidArgument if a leaf has no first axis that the number of
+    ranks divides.
+
+    Example:
+
+        shard = tersum.jax.reduce_scatter(jnp.ones(4 * tersum.jax.size()))  # of shape (4,)
+    """
     flat = Flat(tree)
     _check_operator(flat, op)
     _check_parts(flat)
@@ -121,16 +154,25 @@ def reduce_scatter(tree: Any, op: str = "sum") -> Any:
 
 
 def all_to_all(tree: Any) -> Any:
-    """Cuts each leaf's first axis into equal parts. Rank r gets part r of all, in rank order."""
+    """Sends part r of each leaf to rank r, and returns the parts received, in rank order.
+
+    The first axis is split into one equal part for each rank, so the shapes stay the same. Raises
+    tersum.InvalidArgument if a leaf has no first axis that the number of ranks divides.
+
+    Example:
+
+        received = tersum.jax.all_to_all(jnp.arange(tersum.jax.size()))  # all equal to rank()
+    """
     flat = Flat(tree)
     _check_parts(flat)
     return _run("all_to_all", flat, [leaf.shape for leaf in flat.leaves])
 
 
 def _meet(_inputs: Arrays, _outputs: Arrays) -> None:
+    """The host's side of barrier(), which returns when all ranks have called it."""
     _job.agree(_job.world(), ["barrier()"])
 
 
 def barrier() -> None:
-    """Later calls begin when all ranks have reached it. Outside `jit` it blocks until then."""
+    """Delays later calls until all ranks have reached the barrier. Outside `jit` it blocks."""
     jax.block_until_ready(HostCall("barrier", _meet)([False]))

@@ -1,4 +1,4 @@
-"""Gives each rank of a host GPUs of its own, as jax.distributed.initialize() would."""
+"""Gives each rank of a host its own GPUs, as jax.distributed.initialize() would."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from ._private import choose_gpus, has_chosen_gpus, has_started
 
-# What launchers call a rank's number in its host, and the number of ranks there.
+# The variables in which launchers pass the local rank and the number of ranks on the host.
 _LOCAL = (
     ("TERSUM_LOCAL_RANK", "TERSUM_LOCAL_SIZE"),
     ("LOCAL_RANK", "LOCAL_WORLD_SIZE"),
@@ -20,7 +20,10 @@ _LOCAL = (
 
 
 def own_gpus(environment: Mapping[str, str], installed: int) -> list[int]:
-    """This rank's among the visible GPUs, of which the host has `installed`. Empty: all of them."""
+    """Returns the indices of this rank's GPUs among the visible ones, or [] to use them all.
+
+    `installed` is the number of GPUs in the host.
+    """
     for names in _LOCAL:
         texts = [environment.get(name, "") for name in names]
         if all(text.isdigit() for text in texts):
@@ -31,14 +34,17 @@ def own_gpus(environment: Mapping[str, str], installed: int) -> list[int]:
     if ranks < 2 or rank >= ranks or installed < 2:
         return []
     if (visible := environment.get("CUDA_VISIBLE_DEVICES")) is not None:
-        # A list of another length is taken for this rank's own.
+        # A list of any other length is assumed to be meant for this rank alone.
         return [rank] if len(visible.split(",")) == ranks else []
     share = max(1, installed // ranks)
     return [(rank * share + i) % installed for i in range(share)]
 
 
 def take_own_gpus(devices: Path = Path("/dev")) -> None:
-    """Does nothing if the program has chosen its GPUs."""
+    """Restricts JAX to this rank's GPUs, unless the program has chosen its GPUs itself.
+
+    If JAX has already started, it only warns.
+    """
     own = own_gpus(os.environ, len(list(devices.glob("nvidia[0-9]*"))))
     if not own or has_chosen_gpus():
         return

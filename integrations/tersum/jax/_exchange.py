@@ -1,4 +1,4 @@
-"""The library's exchange for a list of leaves, and the velocities of compressors with momentum."""
+"""Wraps the library's exchange for a list of leaves, and undoes the momentum of compressors."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from ._trees import Leaf, memory
 class Exchange:
     """Averages arrays in place. Each step is provisional until commit() or rollback().
 
-    A compressor with momentum delivers the velocity v' = m v + g. With the optimizer's `momentum`
+    A compressor with momentum returns the velocity v' = m v + g. Given the optimizer's `momentum`,
     the result is v' - m v, from which that optimizer computes v' again.
     """
 
@@ -32,7 +32,7 @@ class Exchange:
         rules: Mapping[str, str],
         momentum: float | None,
     ) -> None:
-        """Gives `kept` a new plan. Collective."""
+        """Gives `kept` a new plan for `leaves`. This is a collective call."""
         self.world, self.leaves = world, leaves
         planned = [
             Planned(leaf.name, leaf.shape, DTYPES[leaf.dtype], position)
@@ -56,7 +56,7 @@ class Exchange:
         self.has_state = kept.remembers and about(kept.save_plan()).has_state
 
     def average(self, arrays: Arrays) -> None:
-        """One step. When it returns or raises, the library has let go of the arrays."""
+        """Averages the arrays in place. Once it returns or raises, they are no longer in use."""
         try:
             self._kept.submit(dict(enumerate(map(memory, arrays)))).wait()
         except BaseException:
@@ -66,25 +66,25 @@ class Exchange:
             self._undo_momentum({leaf.name: array for leaf, array in zip(self.leaves, arrays)})
 
     def _undo_momentum(self, results: Mapping[str, NDArray[Any]]) -> None:
-        # A step that is not finite leaves no trace in the compressors either.
+        # The compressors also ignore a step whose results are not finite.
         if all(np.isfinite(result).all() for result in results.values()):
             self._arrived = {name: results[name].astype(np.float32) for name in self.velocities}
         for name, last in self.velocities.items():
             results[name][...] = results[name] - self._momentum * last
 
     def commit(self) -> None:
-        """Keeps what the step has left over."""
+        """Keeps the step's residuals and velocities."""
         self._kept.commit()
         self.velocities.update(self._arrived)
         self._arrived = {}
 
     def rollback(self) -> None:
-        """Goes back to before the step."""
+        """Discards the step, and restores the residuals from before it."""
         self._arrived = {}
         self._kept.rollback()
 
     def restore(self, velocities: Mapping[str, NDArray[Any]]) -> None:
-        """Loads the residuals that are waiting, and these velocities."""
+        """Loads the saved residuals that the KeptExchange holds, and these velocities."""
         self._kept.restore()
         for name in self.velocities.keys() & velocities.keys():
             self.velocities[name] = velocities[name].reshape(self.velocities[name].shape)

@@ -1,4 +1,4 @@
-"""This process as a rank: its communicator, and the check that all ranks make the same call."""
+"""Holds this process's communicator, and checks that all ranks make the same calls."""
 
 from __future__ import annotations
 
@@ -20,9 +20,18 @@ _has_left = False
 
 
 def init(**settings: object) -> None:
-    """Joins the job that the launcher describes, with settings as `tersum.Communicator` takes them.
+    """Joins the job that the launcher describes, and blocks until all ranks have joined.
 
-    Blocks until all ranks have come. Without it, the first call that needs the job joins it.
+    Calling it is optional: otherwise the first call that needs the job joins it.
+
+    settings: keyword arguments as `tersum.Communicator` takes them.
+
+    Raises tersum.InvalidArgument if this process has joined already.
+
+    Example:
+
+        tersum.jax.init()
+        print(f"rank {tersum.jax.rank()} of {tersum.jax.size()}")
     """
     global _world, _has_left
     with _lock:
@@ -35,7 +44,7 @@ def init(**settings: object) -> None:
 
 
 def world() -> Communicator:
-    """The communicator of all ranks."""
+    """Returns the communicator of all ranks, and joins the job on first use."""
     global _world
     with _lock:
         if _has_left:
@@ -47,7 +56,7 @@ def world() -> Communicator:
 
 @atexit.register
 def shutdown() -> None:
-    """Waits for the calls that were dispatched, and leaves the job. Python's exit does it, too."""
+    """Waits for the calls that were dispatched, and leaves the job. It also runs at exit."""
     global _world, _has_left
     if _world is None:
         return
@@ -58,17 +67,17 @@ def shutdown() -> None:
 
 
 def rank() -> int:
-    """This process's number in the job, from 0."""
+    """Returns this process's rank in the job, counted from 0."""
     return int(world().rank)
 
 
 def size() -> int:
-    """The number of processes in the job."""
+    """Returns the number of processes in the job."""
     return int(world().size)
 
 
 def gather_bytes(group: Communicator, own: bytes) -> list[bytes]:
-    """What each rank passes, of any length."""
+    """Returns the bytes of every rank, in rank order. Their lengths may differ."""
     lengths = group.all_gather(np.array([len(own)]), np.empty(group.size, np.int64))
     joined = np.empty(lengths.sum(), np.uint8)
     group.all_gather(np.frombuffer(own, np.uint8), joined, counts=lengths.tolist())
@@ -76,10 +85,11 @@ def gather_bytes(group: Communicator, own: bytes) -> list[bytes]:
 
 
 def agree(group: Communicator, lines: Sequence[str]) -> int:
-    """Raises Mismatch on all ranks, with the first line that differs, unless all pass the same.
+    """Checks that all ranks pass the same lines, and returns the bytes that this rank has sent.
 
-    Every call begins with it. So ranks whose programs take different turns meet here, instead of
-    waiting for each other in different calls. Returns the bytes that this rank has sent.
+    Otherwise it raises Mismatch on all ranks, with the first line that differs. Every call begins
+    with this check, so ranks whose programs take different branches fail here, instead of waiting
+    for each other in different calls.
     """
     text = "\0".join(lines).encode()
     digest = np.frombuffer(hashlib.blake2b(text, digest_size=8).digest(), np.uint64)

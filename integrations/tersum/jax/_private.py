@@ -1,8 +1,9 @@
-"""An ordered call from a compiled program to the host. All private names of JAX and optax are here.
+"""Lets a compiled program call the host in order. All private names of JAX and optax are here.
 
-The call is a custom call of XLA's FFI that takes and gives a token, so XLA neither drops nor
-reorders it. Its handlers are jaxlib's own, so nothing needs a compiler. On one CPU device the host
-works in XLA's buffers. Elsewhere JAX copies them to host memory and back, as for io_callback().
+The call is a custom call of XLA's FFI that takes and returns a token, so XLA neither drops nor
+reorders it. Its handlers are jaxlib's own, so no compiler is needed. On one CPU device the host
+works directly in XLA's buffers. Elsewhere JAX copies them to host memory and back, as for
+io_callback().
 """
 
 from __future__ import annotations
@@ -57,12 +58,14 @@ Arrays = Sequence[NDArray[Any]]
 
 @dataclasses.dataclass(frozen=True)
 class HostCall:
-    """Equal calls share a compiled program, so `function` must be hashable by its value.
+    """A call of a Python function on arrays, eagerly or from a compiled program.
 
-    name: of the public function, for errors.
-    function: gets inputs and outputs in host memory, and must not keep them.
-    shapes: of the outputs, whose types are the inputs'. None: outputs begin as copies of the
-        inputs, and `function` gets them in the place of both.
+    Equal calls share a compiled program, so `function` must be hashable by value.
+
+    name: the name of the public function, for error messages.
+    function: is called with the inputs and outputs in host memory, and must not keep them.
+    shapes: the shapes of the outputs, which have the inputs' dtypes. With None the outputs start as
+        copies of the inputs, and `function` gets them as both arguments.
     """
 
     name: str
@@ -109,6 +112,7 @@ def _refuse_batch(*_: Any, call: HostCall) -> None:
 
 
 def _refuse_mesh(context: Any, name: str) -> None:
+    """Raises InvalidArgument for a mesh over several processes or a multi-device shard_map()."""
     if isinstance(context, SPMDAxisContext):
         if context.mesh.size > 1:
             raise InvalidArgument(
@@ -126,6 +130,7 @@ def _refuse_mesh(context: Any, name: str) -> None:
 
 
 def _lower_in_place(ctx: Any, token: Any, operands: Any, call: HostCall) -> tuple[Any, Any]:
+    """Lowers the call to a callback that works directly in XLA's CPU buffers."""
     count = len(operands)
 
     def handle(_context: Any, *buffers: Any) -> tuple[()]:
@@ -148,6 +153,8 @@ def _lower_in_place(ctx: Any, token: Any, operands: Any, call: HostCall) -> tupl
 
 
 def _lower_with_copies(ctx: Any, token: Any, operands: Any, call: HostCall) -> tuple[Any, Any]:
+    """Lowers the call to a callback that gets copies of the arrays in host memory."""
+
     def handle(*arrays: Any) -> Arrays:
         inputs = outputs = [np.array(array, order="C") for array in arrays]
         if call.shapes is not None:
@@ -169,10 +176,10 @@ def _lower_with_copies(ctx: Any, token: Any, operands: Any, call: HostCall) -> t
 
 
 def _lower(ctx: Any, *operands: Any, call: HostCall) -> Any:
-    """With several devices in a process, XLA gathers the arrays on the first, which calls."""
+    """Lowers a HostCall. With several devices, XLA gathers the arrays on the first, which calls."""
     context = ctx.module_context.axis_context
     _refuse_mesh(context, call.name)
-    # XLA's partitioner takes a token only in the handler that copies.
+    # XLA's partitioner accepts a token only in the handler that copies.
     is_alone = not isinstance(context, SPMDAxisContext) and context.num_devices == 1
     in_place = is_alone and IN_PLACE_PLATFORMS.issuperset(ctx.module_context.platforms)
     lower = _lower_in_place if in_place else _lower_with_copies
@@ -197,35 +204,36 @@ register_lowering(_primitive, _lower, cacheable=False)
 
 
 def wait_for_calls() -> None:
-    """Blocks until the calls that this thread has dispatched have ended, in whatever way."""
+    """Blocks until the calls that this thread has dispatched have succeeded or failed."""
     token = runtime_tokens.current_tokens.get(_EFFECT)
     try:
         if token is not None:
             token.block_until_ready()
     except jax.errors.JaxRuntimeError:
-        # The failed call's results raise it. The token would pass it on to all later calls.
+        # The failed call's results raise the error. The token would pass it on to all later calls.
         del runtime_tokens.current_tokens[_EFFECT]
 
 
 def has_started() -> bool:
-    """Whether JAX has taken its devices."""
+    """Returns whether JAX has initialized its backends, and so taken its devices."""
     return bool(backends_are_initialized())
 
 
 def has_chosen_gpus() -> bool:
-    """Whether the program, or jax.distributed.initialize(), has said which GPUs JAX takes."""
+    """Returns whether the program, or jax.distributed.initialize(), has chosen JAX's GPUs."""
     return bool(jax.config.read("jax_cuda_visible_devices") != "all")
 
 
 def choose_gpus(indices: Sequence[int]) -> None:
-    """Of the visible ones. Before JAX has started."""
+    """Restricts JAX to these indices among the visible GPUs. Call it before JAX has started."""
     jax.config.update("jax_cuda_visible_devices", ",".join(map(str, indices)))
 
 
 def steps_skipped_by_caller() -> Any | None:
-    """The count of skipped steps of an optax.apply_if_finite() that the caller is traced in.
+    """Returns the count of skipped steps of an enclosing optax.apply_if_finite(), or None.
 
-    It decides by this rank's gradients whether the caller runs, and tells it nothing.
+    That wrapper decides from this rank's gradients whether the caller runs, and does not tell it,
+    so the count is read from the call stack.
     """
     frame = inspect.currentframe()
     while frame is not None:

@@ -1,4 +1,4 @@
-"""The optax transformation, its counters and its checkpoints."""
+"""Provides the optax transformation that averages gradients, its counters and its checkpoints."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ except ImportError as error:
 
 
 class AverageState(NamedTuple):
-    """The state of average_gradients(): a number that names the last step, equal on all ranks."""
+    """The optax state of average_gradients().
+
+    Its `stamp` is a number that identifies the last step, and is equal on all ranks.
+    """
 
     stamp: jax.Array
 
@@ -32,11 +35,13 @@ def _init(_params: Any) -> AverageState:
 
 
 class _Update:
+    """The update function of average_gradients(), which owns the Averager."""
+
     def __init__(self, averager: Averager) -> None:
         self.averager = averager
 
     def __deepcopy__(self, _memo: Any) -> _Update:
-        """Like the function that other transformations have in its place."""
+        """Returns itself, as deepcopy does for the update function of other transformations."""
         return self
 
     def __call__(self, updates: Any, state: Any, params: Any = None) -> tuple[Any, AverageState]:
@@ -54,7 +59,7 @@ class _Update:
                 "optax.chain(average_gradients(...), optax.apply_if_finite(...))",
                 stacklevel=1,
             )
-        _job.world()  # a bad setting shows here, and not as an error of XLA
+        _job.world()  # so that a bad setting raises here, and not as an error of XLA
         call = HostCall("average_gradients", Step(self.averager, tuple(flat.leaves)))
         stamp = jax.numpy.asarray(state.stamp, np.uint32)
         *results, stamp, _ = call(
@@ -69,16 +74,25 @@ def average_gradients(
     *,
     momentum: float | None = None,
 ) -> optax.GradientTransformation:
-    """A transformation that replaces gradients by their average over all ranks.
+    """Returns an optax transformation that replaces gradients by their average over all ranks.
 
-    Put it after clipping and before all else of the chain. Make one for each optimizer's state,
-    outside `jit`: it owns the residuals of error feedback, in host memory.
+    Put it after clipping and before everything else in the chain. Create one for each optimizer
+    state, outside `jit`, because it owns the residuals of error feedback, in host memory.
 
-    compressor: a spec like "preset:lean"; None: as TERSUM_COMPRESSOR says, or dense.
-    rules: specs by the path of a leaf, {"*.bias": "none"}; they beat `compressor`. None: as
-        TERSUM_COMPRESSOR_RULES says.
-    momentum: that of the optax.sgd() behind it. Compressors that send very little work better if
-        they know it, and those that apply a momentum of their own need it.
+    compressor: a spec like "preset:lean". With None, TERSUM_COMPRESSOR applies, and without that
+        nothing is compressed.
+    rules: specs by pattern of a leaf's path, such as {"*.bias": "none"}. They override
+        `compressor`. With None, TERSUM_COMPRESSOR_RULES applies.
+    momentum: the momentum of the optax.sgd() that follows. Compressors that send very little work
+        better if they know it, and those that apply their own momentum require it.
+
+    Raises tersum.InvalidArgument if `compressor` is neither a string nor None, or if `momentum` is
+    negative or at least 1.
+
+    Example:
+
+        average = tersum.jax.average_gradients("preset:lean")
+        optimizer = optax.chain(optax.clip_by_global_norm(1.0), average, optax.adamw(1e-3))
     """
     if not isinstance(compressor, (str, type(None))):
         raise InvalidArgument(
@@ -92,7 +106,7 @@ def average_gradients(
 
 
 def _averager(average: optax.GradientTransformation) -> Averager:
-    """Once the steps that were dispatched have ended."""
+    """Returns the transformation's Averager, after waiting for the steps that were dispatched."""
     update = getattr(average, "update", None)
     if not isinstance(update, _Update):
         raise InvalidArgument("pass what average_gradients() has returned, not a chain around it")
@@ -101,22 +115,40 @@ def _averager(average: optax.GradientTransformation) -> Averager:
 
 
 def statistics(average: optax.GradientTransformation) -> dict[str, int]:
-    """This rank's counters: steps, sent_bytes, dense_bytes and others. Call it outside `jit`."""
+    """Returns this rank's counters: steps, sent_bytes, dense_bytes and others.
+
+    Call it outside `jit`. `average` must be the result of average_gradients() itself: a chain
+    around it raises tersum.InvalidArgument.
+
+    Example:
+
+        counters = tersum.jax.statistics(average)
+        print(counters["dense_bytes"] / counters["sent_bytes"])
+    """
     return _averager(average).statistics()
 
 
 def _parts(saved: bytes) -> dict[str, Any]:
+    """Wraps one rank's saved exchange in the layout of tersum.torch's state dicts."""
     return {"": np.frombuffer(saved, np.uint8).copy()}
 
 
 def state_dict(
     average: optax.GradientTransformation, opt_state: Any, all_ranks: bool = False
 ) -> dict[str, Any]:
-    """What error feedback has held back, in NumPy arrays, laid out as tersum.torch has it.
+    """Returns the residuals of error feedback as NumPy arrays, in the layout of tersum.torch.
 
-    opt_state: the optimizer's state that goes into the same checkpoint.
-    all_ranks: gathers the state of all ranks, which then all call it. A job with any number of
-        ranks can load that.
+    average: the result of average_gradients().
+    opt_state: the optimizer state that goes into the same checkpoint.
+    all_ranks: whether to gather the state of all ranks, which must then all call it. A job with any
+        number of ranks can load such a state.
+
+    Raises tersum.InvalidArgument if `opt_state` has no state of average_gradients(), or is not the
+    state that the residuals belong to.
+
+    Example:
+
+        residuals = tersum.jax.state_dict(average, opt_state, all_ranks=True)
     """
     averager, world = _averager(average), _job.world()
     nodes = jax.tree.leaves(opt_state, is_leaf=lambda node: isinstance(node, AverageState))
@@ -130,7 +162,8 @@ def state_dict(
     if all_ranks:
         _job.agree(world, ["state_dict(all_ranks=True)", f"the stamps {stamps}"])
     if [about(one)[:2] for one in exchanges] not in ([], [(world.rank, world.size)]):
-        return {"exchanges": list(map(_parts, exchanges)), **state}  # loaded, and not yet used
+        # This state was loaded, and no step has used it yet.
+        return {"exchanges": list(map(_parts, exchanges)), **state}
     own = b"".join(exchanges)
     if all_ranks:
         return {"exchanges": list(map(_parts, _job.gather_bytes(world, own))), **state}
@@ -138,6 +171,7 @@ def state_dict(
 
 
 def _exchanges_in(state: Any) -> list[bytes]:
+    """Returns the saved exchanges in a result of state_dict(), or raises InvalidArgument."""
     try:
         found = state["exchanges"] if "exchanges" in state else state["exchange"].values()
         return [np.asarray(parts[""], np.uint8).tobytes() for parts in found]
@@ -146,13 +180,14 @@ def _exchanges_in(state: Any) -> list[bytes]:
 
 
 def _require_own_or_all(exchanges: list[bytes]) -> None:
+    """Raises InvalidArgument unless these are this rank's state, or those of a whole job."""
     world = _job.world()
     try:
         owners = sorted(about(one)[:2] for one in exchanges)
     except InvalidArgument as error:
         if error.reason != "Damaged":
             raise
-        return  # the next step says so on all ranks
+        return  # the next step reports the damage on all ranks
     are_all = owners == [(rank, len(owners)) for rank in range(len(owners))]
     if not are_all and owners != [(world.rank, world.size)]:
         whose = ", ".join(f"rank {rank} of {size}" for rank, size in owners)
@@ -165,9 +200,17 @@ def _require_own_or_all(exchanges: list[bytes]) -> None:
 def load_state_dict(
     average: optax.GradientTransformation, state: Mapping[str, Any] | Sequence[Mapping[str, Any]]
 ) -> None:
-    """Restores what state_dict() gave on this rank, or for all ranks, or a list of each rank's.
+    """Restores the residuals that state_dict() returned. Call it on all ranks.
 
-    Call it on all ranks. The next step checks that the state fits the gradients.
+    average: the result of average_gradients().
+    state: this rank's own state, one saved with all_ranks=True, or a list of every rank's state.
+
+    Raises tersum.InvalidArgument if `state` is none of these. The next step checks that it fits the
+    gradients.
+
+    Example:
+
+        tersum.jax.load_state_dict(average, residuals)
     """
     averager = _averager(average)
     states = list(state) if isinstance(state, Sequence) else [state]

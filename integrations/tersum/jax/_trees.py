@@ -1,4 +1,4 @@
-"""Trees as lists of named arrays, and these as the library takes them."""
+"""Flattens pytrees into lists of named arrays, and describes those for the C interface."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ._private import jax
 
 
 class Leaf(NamedTuple):
-    """An array as it travels."""
+    """The name, shape and dtype of an array as it is sent."""
 
     name: str
     shape: tuple[int, ...]
@@ -27,7 +27,7 @@ class Leaf(NamedTuple):
 
 
 def _names(paths: Sequence[Any]) -> list[str]:
-    """As "layers.0.bias". Paths that would get the same name get their place in the tree, too."""
+    """Returns names like "layers.0.bias". Duplicates get their index in the tree as a prefix."""
     names = [jax.tree_util.keystr(path, simple=True, separator=".") or "array" for path in paths]
     uses = Counter(names)
     return [name if uses[name] == 1 else f"{place}:{name}" for place, name in enumerate(names)]
@@ -38,6 +38,7 @@ def _is_key(array: Any) -> bool:
 
 
 def _to_numbers(array: Any) -> Any:
+    """Converts random keys and complex arrays to real arrays. Others stay as they are."""
     if _is_key(array):
         return jax.random.key_data(array)
     if array.dtype.kind == "c":
@@ -46,6 +47,7 @@ def _to_numbers(array: Any) -> Any:
 
 
 def _from_numbers(numbers: Any, like: Any) -> Any:
+    """Reverses _to_numbers(), given the original array `like`."""
     if _is_key(like):
         return jax.random.wrap_key_data(numbers, impl=jax.random.key_impl(like))
     if like.dtype.kind == "c":
@@ -54,10 +56,10 @@ def _from_numbers(numbers: Any, like: Any) -> Any:
 
 
 class Flat:
-    """A tree as `arrays` of real numbers, which `leaves` describe.
+    """A pytree flattened into `arrays` of real numbers, which `leaves` describe.
 
-    Complex numbers get a last axis of two. Random keys are their bits. The gradients of integers
-    (float0) have no values, and stay out.
+    Complex arrays get a last axis of size two. Random keys become their raw data. The gradients of
+    integers (float0) have no values, and are left out.
     """
 
     def __init__(self, tree: Any) -> None:
@@ -84,7 +86,7 @@ class Flat:
                 )
 
     def tree_of(self, results: Sequence[Any]) -> Any:
-        """The tree with `results` in the place of `arrays`."""
+        """Rebuilds the tree, with `results` in place of `arrays`."""
         leaves = list(self._all)
         for (place, original), result in zip(self.originals.items(), results):
             leaves[place] = _from_numbers(result, original)
@@ -92,10 +94,10 @@ class Flat:
 
 
 def memory(array: NDArray[Any]) -> Array:
-    """NumPy itself hands out no buffer of bfloat16."""
+    """Describes an array's memory for the C interface. NumPy exports no buffer of bfloat16."""
     return Array(array.ctypes.data, array.size, DTYPES[array.dtype.name], False, array, array.shape)
 
 
 def byte_count(leaves: Sequence[Leaf]) -> int:
-    """Of all these arrays."""
+    """Returns the total size of these arrays in bytes."""
     return sum(math.prod(leaf.shape) * jax.numpy.dtype(leaf.dtype).itemsize for leaf in leaves)
