@@ -1,4 +1,4 @@
-"""python -m tersum.torch train.py ...: runs an unchanged program with compressed gradients."""
+"""Runs an unchanged program with compressed gradients: python -m tersum.torch train.py ..."""
 
 from __future__ import annotations
 
@@ -39,7 +39,11 @@ def _parse() -> argparse.Namespace:
 
 
 def _run(program: str, is_module: bool) -> None:
-    """Like Python itself. The program stays __main__, where threads and atexit look for classes."""
+    """Runs a file, folder, zip archive or module as the `python` command would.
+
+    The program remains the module __main__ after it returns, because threads and atexit handlers
+    look up its classes there.
+    """
     module = sys.modules["__main__"] = types.ModuleType("__main__")
     run_module = runpy._run_module_as_main  # type: ignore[attr-defined]
     path = Path(program).absolute()
@@ -56,7 +60,7 @@ def _run(program: str, is_module: bool) -> None:
 
 
 def main() -> None:
-    """Python processes that the program starts get the launcher, too."""
+    """Installs the launcher, also for Python child processes, and runs the user's program."""
     options = _parse()
     if options.all_calls:
         os.environ["TERSUM_TORCH_ALL_CALLS"] = "1"

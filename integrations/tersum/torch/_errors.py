@@ -1,4 +1,4 @@
-"""The library's errors as those of a backend of torch.distributed."""
+"""Converts the library's errors into those that a backend of torch.distributed raises."""
 
 from __future__ import annotations
 
@@ -12,23 +12,26 @@ from . import _recorder
 
 
 class BackendError(dist.DistBackendError):
-    """It has the attributes of the tersum.Error behind it, such as `code`."""
+    """A DistBackendError with the attributes of the original tersum.Error, such as `code`."""
 
     reason: str | None = None
 
 
 class _InvalidError(ValueError, BackendError):
-    """A wrong argument that the library has found."""
+    """The library has rejected an argument."""
 
 
 @contextlib.contextmanager
 def translated() -> Iterator[None]:
-    """Around calls of the library; also a decorator."""
+    """Re-raises a tersum.Error as a BackendError. Use it as a context manager or a decorator.
+
+    After a timeout or a lost peer, it first dumps the flight recorder.
+    """
     try:
         yield
     except Error as error:
         if isinstance(error, (PeerLost, Timeout)):
-            _recorder.dump()  # before the program hears of it, and ends
+            _recorder.dump()  # before the program sees the error and exits
         kind = _InvalidError if isinstance(error, InvalidArgument) else BackendError
         # Programs look for the words that Gloo and NCCL use.
         ours = kind("Timed out: " * isinstance(error, Timeout) + str(error))

@@ -1,6 +1,6 @@
-"""The ranks of any process group as a job of Tersum, and small collectives among them.
+"""Connects the ranks of any process group through Tersum, and runs small collectives on them.
 
-Control data goes this way, never through the user's group, which may take GPU tensors only.
+Control data uses this connection, because the user's group may accept GPU tensors only.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from ._recorder import Recorder
 from ._rendezvous import keywords_of, meet
 
 _joined: weakref.WeakKeyDictionary[dist.ProcessGroup, Backend] = weakref.WeakKeyDictionary()
-_alone: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()  # used before another library came
+_alone: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()  # used before any NCCL group
 _with_first_job: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()  # default groups
 
 
 def compiled() -> Any:
-    """The module of the backend "tersum", if the program uses that; else None."""
+    """Returns the C++ extension of the backend "tersum", or None if it has not been loaded."""
     return getattr(sys.modules.get(f"{__package__}._backend"), "extension", None)
 
 
@@ -44,7 +44,7 @@ def _compiled_backend_of(group: dist.ProcessGroup) -> Any:
 
 
 class _Borrowed(Communicator):
-    """That of a backend "tersum", which may get other members."""
+    """The communicator that a backend "tersum" owns. Its rank and size follow that backend's."""
 
     def __init__(self, owner: Any) -> None:
         self.owner = owner
@@ -63,19 +63,19 @@ class _Borrowed(Communicator):
 
 
 class Pending(dist.Work):
-    """A call in flight. Waiting blocks the host, so no GPU stream ever waits for a peer."""
+    """A handle of an asynchronous call. Waiting blocks the CPU, so no stream waits for a peer."""
 
     def __init__(self, work: Work, then: Callable[[], object] | None = None) -> None:
-        """then: finishes the results, in the thread that waits first."""
+        """Wraps `work`. The first wait() that succeeds calls `then` to finish the results."""
         super().__init__()
         self.work, self._then = work, then
 
     def is_completed(self) -> bool:
-        """Whether wait() would return at once."""
+        """Returns whether wait() would return at once."""
         return bool(self.work.done)
 
     def wait(self, timeout: Any = None) -> bool:
-        """timeout: a timedelta; without one the call's own deadline holds."""
+        """Blocks until the call is done. `timeout` is a timedelta; None uses the call's own."""
         with translated():
             self.work.wait(timeout.total_seconds() if timeout else None)
         then, self._then = self._then, None
@@ -85,22 +85,22 @@ class Pending(dist.Work):
 
 
 class Backend:
-    """Tersum's side of a process group."""
+    """Holds the communicator through which Tersum reaches the ranks of one process group."""
 
     def __init__(
         self, communicator: Communicator, ranks: list[int], name: str, timeout: float
     ) -> None:
-        """ranks: the members in the default group."""
+        """Wraps `communicator`. `ranks` are the global ranks of the group's members."""
         self.communicator, self.timeout = communicator, timeout
         self._ranks, self._name, self._process = ranks, name, os.getpid()
         self._recorder: tuple[int, Recorder] | None = None
 
     def rank(self) -> int:
-        """In the group."""
+        """Returns this process's rank in the group."""
         return int(self.communicator.rank)
 
     def size(self) -> int:
-        """Of the group."""
+        """Returns the number of ranks in the group."""
         return int(self.communicator.size)
 
     @property
@@ -110,21 +110,24 @@ class Backend:
 
     @property
     def epoch(self) -> int:
-        """Grows with each reconfigure() and shrink_group()."""
+        """A counter that grows with each reconfigure() and shrink_group()."""
         return self.communicator.owner.epoch if isinstance(self.communicator, _Borrowed) else 0
 
     def split(self) -> Communicator:
-        """The same ranks, for calls that meet none of this one's. Collective."""
+        """Returns a new, independent communicator of the same ranks. Collective."""
         with translated():
             communicator: Communicator = self.communicator.split(0, self.rank())
         return communicator
 
     def apart(self) -> Backend:
-        """split(), for the functions of this module."""
+        """Returns a new Backend of the same ranks, with a communicator from split(). Collective."""
         return Backend(self.split(), self._ranks, self._name, self.timeout)
 
     def begin_flight_entry(self) -> Callable[[bool], None]:
-        """Recorder.begin() of the present members."""
+        """Opens an entry in the flight recorder, and returns the function that ends it.
+
+        See Recorder.begin(). The recorder is created anew when the group's members have changed.
+        """
         if self._recorder is None or self._recorder[0] != self.epoch:
             ranks = self._ranks if len(self._ranks) == self.size() else list(range(self.size()))
             write = compiled().write_flight_recorder if self.is_borrowed else None
@@ -133,13 +136,16 @@ class Backend:
         return self._recorder[1].begin()
 
     def shutdown(self) -> None:
-        """Leaves the job. A forked child has no part in it."""
+        """Closes the communicator. In a forked child it does nothing."""
         if os.getpid() == self._process:
             self.communicator.close()
 
 
 def job_name(name: str, ranks: list[int]) -> str:
-    """Jobs write metrics by their names. Only the first one of all ranks goes without."""
+    """Returns the suffix that gives a new job of these ranks its own metrics files.
+
+    The suffix is empty for the first job that spans all ranks.
+    """
     world = dist.group.WORLD
     if world is None or not ranks:
         return ""
@@ -150,7 +156,10 @@ def job_name(name: str, ranks: list[int]) -> str:
 
 
 def join(group: dist.ProcessGroup, purpose: str) -> Backend:
-    """A new job of the group's ranks, which ends with the group object or at exit. Collective."""
+    """Connects the group's ranks in a new Tersum job, and returns its Backend. Collective.
+
+    The job ends when the group object is freed, or at exit.
+    """
     name, timeout = f"{purpose} {group.group_name}", _torch_private.timeout_of(group)
     ranks = dist.get_process_group_ranks(group)
     keys = dist.PrefixStore(f"tersum-{purpose}", group.get_group_store())
@@ -165,7 +174,10 @@ def join(group: dist.ProcessGroup, purpose: str) -> Backend:
 
 
 def _require_fixed_members(group: dist.ProcessGroup) -> None:
-    """Tersum does not hear when a group of another backend is reconfigured."""
+    """Raises ValueError if another backend's group is reconfigurable or has changed its ranks.
+
+    Tersum is not notified of such changes.
+    """
     own = _joined.get(group)
     has_changed = own is not None and (own.rank(), own.size()) != (group.rank(), group.size())
     options = [getattr(one, "options", None) for one in _torch_private.backends_of(group)]
@@ -177,7 +189,7 @@ def _require_fixed_members(group: dist.ProcessGroup) -> None:
 
 
 class Members:
-    """Notices that a backend's ranks are no longer those that it had when this was made."""
+    """Detects that the ranks of a backend have changed since this object was created."""
 
     def __init__(self, backend: Backend, remedy: str) -> None:
         self._backend, self._remedy, self._epoch = backend, remedy, backend.epoch
@@ -185,7 +197,7 @@ class Members:
         self._groups = [weakref.ref(group) for group, own in joined if own is backend]
 
     def require_same(self) -> None:
-        """Raises after reconfigure() or shrink_group()."""
+        """Raises RuntimeError after reconfigure() or shrink_group()."""
         groups = [group for group in (ref() for ref in self._groups) if group is not None]
         place = self._backend.rank(), self._backend.size()
         if self._backend.epoch != self._epoch or any(
@@ -195,10 +207,11 @@ class Members:
 
 
 def backend_of(group: dist.ProcessGroup | None = None) -> Backend:
-    """Tersum's side of `group`; None is the default group.
+    """Returns the Backend of `group`, or of the default group if `group` is None.
 
-    For a group of another backend the first call is collective: the ranks join through the group's
-    store. Beside another library on the GPUs, its exchanges launch no kernel that waits for a peer.
+    For a group of another backend the first call is collective: the ranks connect through the
+    group's store. If another library such as NCCL uses the GPUs, the Backend's exchanges launch no
+    kernel that waits for a peer.
     """
     if group is None:
         if not dist.is_initialized():
@@ -217,6 +230,8 @@ def backend_of(group: dist.ProcessGroup | None = None) -> Backend:
 
 @functools.cache
 def _watch_for_other_library() -> None:
+    """Installs, once, a warning for NCCL groups that are created after compress() or sync()."""
+
     def notice(_: None, name: str, group: dist.ProcessGroup) -> None:
         if _beside.is_of_other_library(group) and not _alone.isdisjoint(
             _torch_private.all_groups()
@@ -243,7 +258,10 @@ def _find_or_join(group: dist.ProcessGroup) -> Backend:
 
 
 def start(backend: Backend, name: str, tensor: Tensor, *arguments: Any, **options: Any) -> Pending:
-    """Starts the Communicator's call `name` in place. Tensors on a GPU go through the host."""
+    """Starts the Communicator's method `name` on `tensor`, and returns a handle to wait on.
+
+    The result replaces `tensor` during wait(). GPU tensors are staged through CPU memory.
+    """
     host = as_real(tensor).cpu().contiguous()
     with translated():
         function = getattr(backend.communicator, name)
@@ -252,7 +270,7 @@ def start(backend: Backend, name: str, tensor: Tensor, *arguments: Any, **option
 
 
 def broadcast(backend: Backend, tensor: Tensor, root: int = 0) -> None:
-    """Gives all ranks the values of `root`, a rank of the group. In place."""
+    """Overwrites `tensor` on all ranks with that of `root`, a rank within the group."""
     start(backend, "broadcast", tensor, root).wait()
 
 
@@ -262,7 +280,7 @@ def all_reduce(backend: Backend, tensor: Tensor, op: str = "sum") -> None:
 
 
 def all_gather_bytes(backend: Backend, data: Tensor) -> list[Tensor]:
-    """The byte vectors of all ranks, which may differ in length. In host memory."""
+    """Returns the uint8 CPU vectors of all ranks, in rank order. Their sizes may differ."""
     lengths = torch.zeros(backend.size(), dtype=torch.int64, device="cpu")
     lengths[backend.rank()] = data.numel()
     all_reduce(backend, lengths)
@@ -274,13 +292,13 @@ def all_gather_bytes(backend: Backend, data: Tensor) -> list[Tensor]:
 
 
 def all_gather_json(backend: Backend, value: Any) -> list[Any]:
-    """The values of all ranks, as JSON carries them."""
+    """Returns the values of all ranks, in rank order, after a round trip through JSON."""
     data = torch.frombuffer(bytearray(json.dumps(value).encode()), dtype=torch.uint8)
     return [json.loads(bytes(one.tolist())) for one in all_gather_bytes(backend, data)]
 
 
 def sum_sparse(backend: Backend, tensor: Tensor) -> None:
-    """Adds the sparse tensors of all ranks up, in the order of ranks. In place."""
+    """Replaces a sparse tensor by its sum over all ranks, added in rank order."""
     own = tensor.cpu().coalesce()
     indices, values = (
         [one.view(part.dtype) for one in all_gather_bytes(backend, _bytes_of(part))]

@@ -1,4 +1,4 @@
-"""A model whose parameters live on servers."""
+"""Implements parameter_server(), which trains a model whose parameters live on servers."""
 
 from __future__ import annotations
 
@@ -20,17 +20,21 @@ from . import _replicas
 
 
 def _as_served(tensor: torch.Tensor) -> torch.Tensor:
-    """What the servers take: fp32 in host memory. Perhaps the tensor itself."""
+    """Returns the tensor as the servers take it: dense fp32 on the CPU. It may share memory."""
     return as_real(tensor.to_dense()).to("cpu", torch.float32).contiguous()
 
 
 class _Connection:
-    """The clients of one worker. In lockstep the workers begin each step with a roll call."""
+    """Holds one worker's clients of the servers, and its communicator to the other workers.
+
+    In lockstep (no staleness, and each rank is a server) the workers begin each step with an
+    all-reduce of flags. It tells which parameters have gradients, and whether a worker has left.
+    """
 
     def __init__(self, communicator: Any, is_lockstep: bool) -> None:
         self.communicator, self.is_lockstep = communicator, is_lockstep
         self.clients: list[Any] = []
-        self.count = 0  # of parameters
+        self.count = 0  # the number of parameters
         self._process = os.getpid()
 
     def _start(self, flags: list[int]) -> tuple[Any, torch.Tensor]:
@@ -38,7 +42,7 @@ class _Connection:
         return self.communicator.all_reduce(array_of(numbers), op="max", async_op=True), numbers
 
     def ask(self, own: list[bool]) -> list[int] | None:
-        """For each flag, whether any worker has it. None if the workers cannot ask each other."""
+        """Returns for each flag whether any worker has set it, or None if not in lockstep."""
         if self.is_lockstep:
             with contextlib.suppress(Error):
                 work, numbers = self._start([0, *own])
@@ -50,20 +54,21 @@ class _Connection:
         return None
 
     def close(self) -> None:
-        """Says good-bye. Workers with more steps go on without roll calls."""
+        """Closes the clients. Workers that have steps left go on, but no longer in lockstep."""
         if os.getpid() != self._process:
             return
         if self.is_lockstep:
-            with contextlib.suppress(Error):  # the clients say what has gone wrong
+            with contextlib.suppress(Error):  # closing the clients reports any failure
                 self._start([1] + [0] * self.count)
         for client in self.clients:
             client.close()
 
 
 class Served:
-    """The optimizer of a model whose parameters live on servers.
+    """Takes the place of the optimizer for a model whose parameters live on servers.
 
-    Its step() hands the gradients over, and brings the parameters as the servers have them then.
+    parameter_server() returns it, and has an example. Its step() pushes the gradients to the
+    servers, and pulls their current parameters into the model.
     """
 
     def __init__(
@@ -76,12 +81,12 @@ class Served:
         self._connection = _Connection(communicator, communicator is not None and staleness == 0)
         self._can_shift = self._connection.is_lockstep
         self._client_of: dict[str, Any] = {}
-        self._served: dict[str, torch.Tensor] = {}  # as the servers have sent them
-        self._shifts: dict[str, torch.Tensor] = {}  # what the program has added to these
+        self._served: dict[str, torch.Tensor] = {}  # the values that were pulled last
+        self._shifts: dict[str, torch.Tensor] = {}  # local changes on top of those values
         self._shift_velocities: dict[str, torch.Tensor] = {}
         self._has_warned = False
         self._add(dict(model.named_parameters()))
-        self._stepped = set(self._served)  # in the last step
+        self._stepped = set(self._served)  # the parameters that the last step updated
         if communicator is not None:
             _replicas.make_equal(communicator, dict(model.named_buffers()))
         self._close = weakref.finalize(self, self._connection.close)
@@ -92,6 +97,7 @@ class Served:
         }
 
     def _add(self, named: dict[str, Any]) -> None:
+        """Registers these parameters with the servers, and pulls the servers' values."""
         connection = self._connection
         if connection.communicator is not None:
             _replicas.require_alike(connection.communicator, named)
@@ -117,7 +123,7 @@ class Served:
         )
 
     def _follow_the_model(self) -> dict[str, Any]:
-        """The parameters that are trained now, in the servers' order."""
+        """Registers new parameters, and returns the trainable ones in the servers' order."""
         named = dict(self._model.named_parameters())
         new = {n: p for n, p in named.items() if n not in self._served and p.requires_grad}
         if new and not self._connection.is_lockstep:
@@ -133,7 +139,11 @@ class Served:
         return trained
 
     def _follow_values(self, name: str, now: torch.Tensor) -> None:
-        """The servers know nothing of loaded or clamped weights. So the worker keeps the gap."""
+        """Records changes made outside of step(), such as loading or clamping, as a shift.
+
+        The servers do not see these changes, so the worker adds the shift to whatever it pulls.
+        Raises ValueError if the shape has changed, or if the workers did not start in lockstep.
+        """
         served = self._served[name]
         if now.shape != served.shape:
             raise ValueError(
@@ -152,7 +162,10 @@ class Served:
         self._shifts[name] = torch.where(changed, now.float() - served, shift).contiguous()
 
     def _decay_shift(self, name: str, rate: float) -> None:
-        """The servers decay only what they have. Decay is linear, so the worker does the rest."""
+        """Applies weight decay to a parameter's shift, which the servers do not know.
+
+        Decay is linear, so the servers' part and this part add up to the whole.
+        """
         way = self._settings["decay"] * self._shifts[name]
         if momentum := self._settings.get("momentum"):
             way += momentum * self._shift_velocities.get(name, 0)
@@ -161,7 +174,7 @@ class Served:
         self._shifts[name] -= rate * self._settings.get("lr", default) * way
 
     def _used(self, trained: dict[str, Any]) -> dict[str, Any]:
-        """Those that some worker has a gradient for; all, if the workers cannot ask each other."""
+        """Returns the parameters that any worker has a gradient for; all, if not in lockstep."""
         own = [name in trained and trained[name].grad is not None for name in self._served]
         if (used := self._connection.ask(own)) is not None:
             return {n: trained[n] for n, on in zip(self._served, used) if on and n in trained}
@@ -178,10 +191,21 @@ class Served:
         return trained
 
     def step(self, rate: Any = 1.0, closure: Callable[[], Any] | None = None) -> Any:
-        """Makes a step, and sets the gradients to None. Returns the loss of the closure.
+        """Pushes the gradients, pulls the updated parameters, and sets the gradients to None.
 
-        rate: a factor of the learning rate, for schedules.
-        Frozen parameters stay as they are; all workers freeze the same ones in the same step.
+        Frozen parameters stay as they are. All workers must freeze the same ones in the same step.
+
+        rate: a factor by which the learning rate is multiplied in this step, for schedules.
+        closure: a function that computes the loss and its gradients. It may also be passed as the
+            only positional argument.
+
+        Returns the closure's loss, or None without a closure. Raises ValueError if the model has
+        changed in a way that the servers cannot follow, such as a parameter with a new shape.
+
+        Example:
+
+            loss_fn(model(x), y).backward()
+            optimizer.step(rate=min(1.0, (step + 1) / 100))  # linear warm-up
         """
         if callable(rate):
             rate, closure = 1.0, rate
@@ -200,12 +224,15 @@ class Served:
         return loss
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """As an optimizer's."""
+        """Resets the model's gradients, as torch.optim.Optimizer.zero_grad() does."""
         self._model.zero_grad(set_to_none)
 
     @property
     def version(self) -> int:
-        """How many steps are in the parameters: of all workers together, or of any of them."""
+        """The number of updates that the servers had applied to the parameters pulled last.
+
+        An update is a joint step of all workers or, if they are asynchronous, a step of any one.
+        """
         named = self._model.named_parameters()
         known = [n for n, p in named if p.requires_grad and n in self._client_of]
         return int(
@@ -213,7 +240,10 @@ class Served:
         )
 
     def close(self) -> None:
-        """Waits until the servers have everything. No worker waits for this one any more."""
+        """Waits until the servers have all pushed gradients, and disconnects this worker.
+
+        The other workers no longer wait for it afterwards.
+        """
         self._close()
 
 
@@ -224,16 +254,30 @@ def parameter_server(
     compressors: dict[str, str] | None = None,
     pull_compressor: str = "none",
 ) -> Served:
-    """Puts the parameters of `model` on servers, and returns what takes the optimizer's place.
+    """Puts the parameters of `model` on servers, and returns the optimizer to train it with.
+
+    Call it on all workers. They start from the parameters of worker 0. TERSUM_SERVERS names the
+    servers; if it is not set, each rank is also a server. No process group is needed.
+
+    model: a model that is not sharded.
+    optimizer: the update that the servers apply, such as "sgd:lr=0.1,momentum=0.9" or
+        "adam:lr=0.001".
+    staleness: how many steps a worker may be ahead of the slowest one. With 0 all workers step
+        together, and None sets no limit.
+    compressors: compressors for the pushed gradients by parameter name, such as {"fc.weight":
+        "qint:bits=4+ef"}. Tersum's settings decide for the other parameters.
+    pull_compressor: the compressor for the pulled parameters, such as "qint:bits=4".
+
+    Returns a Served. Raises ValueError if FSDP or tensor parallelism has sharded the model, or if
+    an argument is invalid.
+
+    Example:
 
         optimizer = tersum.torch.parameter_server(model, "sgd:lr=0.1,momentum=0.9", staleness=3)
         for x, y in data:
             loss(model(x), y).backward()
             optimizer.step()
         optimizer.close()
-
-    The servers are those of TERSUM_SERVERS; if it is not set, each rank is one. No process group is
-    needed. Arguments: those of tersum.ParameterClient.
     """
     options = {"compressors": compressors, "pull_compressor": pull_compressor}
     return Served(model, optimizer, staleness, **options)

@@ -1,6 +1,6 @@
-"""PyTorch's private names that tell what a parameter is called, and which ranks hold it.
+"""Wraps PyTorch's private attributes that tell a parameter's name and which ranks hold it.
 
-All others are in tersum/_torch_private.py. Each function has a test.
+All other private names are in tersum/_torch_private.py. Each function has a test.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from .._torch_private import ShardedUnit
 
 
 class ShardedParameter(NamedTuple):
-    """A parameter of fully_shard(). It keeps its modules alive."""
+    """Describes a parameter that fully_shard() manages. It keeps its modules alive."""
 
     places: list[tuple[Module, str]]  # each module that has it, with the attribute's name
     layout: Any  # its mesh and placements before fully_shard(); None if it was a plain tensor
@@ -43,12 +43,15 @@ def mesh_of(unit: ShardedUnit) -> Any:
 
 
 def is_gathered(unit: ShardedUnit) -> bool:
-    """Returns whether the unit's whole parameters are there, or on their way."""
+    """Returns whether the unit's parameters are unsharded, or their all-gather is in flight."""
     return bool(unit._unit.is_unsharded or unit._unit._all_gather_result is not None)
 
 
 def set_collectives(unit: ShardedUnit, all_gather: Any, reduce_scatter: Any) -> None:
-    """The public setters refuse a module whose parameters have several meshes."""
+    """Replaces the all-gather and the reduce-scatter of an FSDP unit.
+
+    The public setters refuse a module whose parameters have several meshes.
+    """
     unit._unit._all_gather_comm, unit._unit._reduce_scatter_comm = all_gather, reduce_scatter
 
 
@@ -58,7 +61,10 @@ def root_of(mesh: Any) -> Any:
 
 
 def layout_under_ddp(parameter: Tensor) -> Any:
-    """Returns the mesh and placements of the DTensor that DDP has made this parameter of."""
+    """Returns the mesh and placements that a parameter had before DDP made it a plain tensor.
+
+    Returns None if it was no DTensor.
+    """
     return getattr(parameter, "_st_info", None)
 
 
@@ -68,12 +74,12 @@ def names_inside(parameter: Tensor) -> list[str]:
 
 
 def flat_root_about_to_run(wrapper: Any) -> Any:
-    """Returns a FullyShardedDataParallel unless it is a part of another one."""
+    """Returns this FullyShardedDataParallel, or None if it is known to be nested in another."""
     return wrapper if wrapper._is_root is not False else None
 
 
 def flat_wrappers_with_shards(model: Any) -> list[Any]:
-    """Returns the FullyShardedDataParallel in a model whose forward pass gathers weights."""
+    """Returns the model's FullyShardedDataParallel modules that all-gather their weights."""
     wrappers = [one for one in model.fsdp_modules(model) if one._handle is not None]
     return [one for one in wrappers if one._handle.uses_sharded_strategy and one.world_size > 1]
 

@@ -1,4 +1,4 @@
-"""Exchanges and sync rounds in PyTorch's flight recorder, from PyTorch 2.16 on.
+"""Records exchanges and sync rounds in PyTorch's flight recorder, from PyTorch 2.16 on.
 
 The recorder sees only calls of process groups. So each entry is an empty all-reduce of a group
 "<name>:tersum", whose backend does nothing.
@@ -29,6 +29,8 @@ _has_written = threading.Event()
 
 
 class _Entry(dist.Work):
+    """A Work that the flight recorder shows as in flight until `result_code` is set."""
+
     def __init__(self) -> None:
         super().__init__()
         self.result_code = torch.futures.Future[int]()
@@ -38,6 +40,8 @@ class _Entry(dist.Work):
 
 
 class _Idle(_torch_private.BACKEND):
+    """A backend whose allreduce() sends nothing, and only returns a new _Entry."""
+
     def __init__(self, rank: int, size: int, timeout: float) -> None:
         super().__init__(rank, size)
         self._options = self.Options("tersum", datetime.timedelta(seconds=timeout))
@@ -56,7 +60,7 @@ class _Idle(_torch_private.BACKEND):
 
 
 def dump() -> None:
-    """Writes the recorder's file. The first failure tells most, so it does that once."""
+    """Writes the flight recorder's file, at most once, because the first failure tells most."""
     with _writing:
         if _writers and not _has_written.is_set():
             _has_written.set()
@@ -65,13 +69,14 @@ def dump() -> None:
 
 @atexit.register
 def _end_dumps() -> None:
-    """A thread that writes needs the GIL, which is gone soon after."""
+    """Prevents new dumps at exit, and waits for a running one while it can still get the GIL."""
     _has_written.set()
     if _writing.acquire(timeout=20):  # in a forked child nobody may release it
         _writing.release()
 
 
 def _dump_on_failure(alarm: Work) -> None:
+    """Blocks until `alarm` ends, and dumps the recorder if a timeout or a lost peer ended it."""
     with contextlib.suppress(Error):
         try:
             alarm.block()
@@ -80,7 +85,7 @@ def _dump_on_failure(alarm: Work) -> None:
 
 
 class Recorder:
-    """Of one group."""
+    """Adds entries for one process group to PyTorch's flight recorder."""
 
     def __init__(
         self,
@@ -90,7 +95,12 @@ class Recorder:
         timeout: float,
         write: Callable[[], None] | None,
     ) -> None:
-        """ranks: the members in the default group. write: of a backend that watches for itself."""
+        """Sets up recording, unless this PyTorch has no flight recorder for it.
+
+        ranks: the global ranks of the group's members.
+        write: the dump function of a backend that detects failures itself. With None, a thread is
+            started that dumps on a failure.
+        """
         self._group: Any = None
         if not _torch_private.HAS_FLIGHT_RECORDER:
             return
@@ -105,13 +115,16 @@ class Recorder:
         _writers[:] = [write or functools.partial(_torch_private.write_recorded_calls, rank)]
         if write is not None:
             return
-        # The rank that does not come is in no call, and its file is needed most.
+        # The rank that the others wait for is in no call, yet its dump is needed most.
         watch = threading.Thread(target=_dump_on_failure, args=(communicator._watch(),))
         watch.name, watch.daemon = "tersum-flight-recorder", True
         watch.start()
 
     def begin(self) -> Callable[[bool], None]:
-        """Makes an entry. Returns what ends it; or, given True, leaves it open and dumps."""
+        """Opens an entry, and returns a function `end(has_failed)`.
+
+        end(False) marks the entry as complete. end(True) leaves it open, and dumps the recorder.
+        """
         if self._group is None:
             return lambda has_failed: None
         with _torch_private.outside_of_transforms():

@@ -1,14 +1,14 @@
-"""How the ranks of a process group get Tersum's ticket through PyTorch's store.
+"""Distributes Tersum's rendezvous token (the ticket) to a group's ranks through PyTorch's store.
 
 The store outlives a job: torchrun keeps it over restarts, and so does a second
-init_process_group(). So a rank takes only a ticket that repeats its own fresh random number.
+init_process_group(). So a rank accepts only a ticket that comes with its own fresh random number.
 
 1. Rank 0 writes a fresh number under CALL.
 2. Each other rank writes that number and its own under HERE, and again if CALL changes.
 3. When all have answered the present call, rank 0 writes the ticket and their numbers under CALL.
 
-A rank that cannot join adds its problem to its answer. Then that stands in the ticket's place, and
-all ranks raise it.
+A rank that cannot join adds an error message to its answer. That message then replaces the ticket,
+and all ranks raise it.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ from ._errors import translated
 Settings = dict[str, str]
 
 _CALL, _HERE = "tersum/call", "tersum/here/{}"
-_PROBLEM = "!"  # begins one
-_DAY = 86_400.0  # seconds: the most that a setting takes
-_JOIN_SECONDS = 20.0  # once all ranks are known to be there
+_PROBLEM = "!"  # the prefix of an error message
+_DAY = 86_400.0  # seconds: the largest timeout that a setting accepts
+_JOIN_SECONDS = 20.0  # the time to connect, once all ranks have answered
 # For members that the launcher knows nothing of: they may be on other hosts.
 _ANYWHERE = {"TERSUM_LOCAL_RANK": "0", "TERSUM_LOCAL_SIZE": "1"}
 
 
 class _Roll:
-    """One rank's part in the three steps."""
+    """Runs one rank's side of the handshake that the module's docstring describes."""
 
     def __init__(self, store: dist.Store, size: int, timeout: float) -> None:
         self._store, self._size, self._timeout = store, size, timeout
         self._deadline = time.monotonic() + timeout
 
     def _values(self, key: str, of_rank: int) -> Iterator[str]:
-        """The key's value, again and again. Raises when the time is up."""
+        """Polls the store and yields the key's value. Raises DistBackendError at the deadline."""
         late = (
             f"rank {of_rank} of {self._size} has not joined the process group within "
             f"{self._timeout:g} s"
@@ -61,7 +61,7 @@ class _Roll:
             pause = min(1.5 * pause, 0.02 + self._size / 2000)
 
     def call(self, make_ticket: Callable[[], str], problem: str) -> str:
-        """On rank 0."""
+        """Runs rank 0's side. Returns the ticket, or the first error message of any rank."""
         call = secrets.token_hex(8)
         self._store.set(_CALL, call)
         numbers = []
@@ -75,7 +75,7 @@ class _Roll:
         return ticket
 
     def answer(self, rank: int, problem: str) -> str:
-        """On all other ranks."""
+        """Runs the side of any other rank. Returns the ticket, or an error message."""
         own, answered = secrets.token_hex(8), None
         for value in self._values(_CALL, 0):
             first, *numbers = value.split(" ")
@@ -88,7 +88,7 @@ class _Roll:
 
 
 def _address_of(store: dist.Store) -> str | None:
-    """Where this rank reaches a TCPStore. Rank 0 is usually on that host."""
+    """Returns "host:port" of a TCPStore, where rank 0 usually runs; None for other stores."""
     while isinstance(store, dist.PrefixStore):
         store = store.underlying_store
     if not isinstance(store, dist.TCPStore) or not store.host or not store.port:
@@ -112,7 +112,7 @@ def _problem_with_settings() -> str | None:
 
 
 def keywords_of(settings: Settings) -> dict[str, str]:
-    """As Communicator() takes them."""
+    """Converts TERSUM_* settings into keyword arguments of Communicator()."""
     return {name.removeprefix("TERSUM_").lower(): value for name, value in settings.items()}
 
 
@@ -122,12 +122,14 @@ def _make_ticket(settings: Settings) -> str:
 
 
 def _defaults(store: dist.Store, size: int, timeout: float) -> Settings:
+    """Returns timeouts and the root address for the settings that the environment leaves open."""
+
     def milliseconds(seconds: float) -> str:
         return str(max(1, int(1000 * min(seconds, _DAY))))
 
     defaults = {
         "TERSUM_JOIN_TIMEOUT_MS": milliseconds(min(timeout, _JOIN_SECONDS + size / 20)),
-        # A rank in a debugger is given up when a call would have given it up, as with Gloo.
+        # As with Gloo, a rank in a debugger counts as lost only once a call would time out.
         "TERSUM_HEARTBEAT_TIMEOUT_MS": milliseconds(max(timeout, 5)),
         "TERSUM_ROOT": _address_of(store),
     }
@@ -135,7 +137,10 @@ def _defaults(store: dist.Store, size: int, timeout: float) -> Settings:
 
 
 def reconfigure_settings(store: dist.Store, size: int, timeout: float) -> Settings:
-    """What all jobs of a group with enable_reconfigure=True have in common. Not collective."""
+    """Returns the settings that a group with enable_reconfigure=True uses for all its jobs.
+
+    It is not collective. Raises DistBackendError if the environment's settings are invalid.
+    """
     if problem := _problem_with_settings():
         raise dist.DistBackendError(problem)
     return {**_defaults(store, size, timeout), **_ANYWHERE}
@@ -144,7 +149,7 @@ def reconfigure_settings(store: dist.Store, size: int, timeout: float) -> Settin
 def meet_anywhere(
     store: dist.Store, rank: int, size: int, timeout: float, subgroup: str
 ) -> Settings:
-    """meet() for a group whose members are not those that the launcher has started."""
+    """Does meet() for a group whose members are not the ranks that the launcher has started."""
     return meet(store, rank, size, timeout, subgroup, _ANYWHERE)
 
 
@@ -156,10 +161,12 @@ def meet(
     subgroup: str,
     more: Settings | None = None,
 ) -> Settings:
-    """The settings with which this rank joins the group's job. Collective.
+    """Runs the rendezvous, and returns the settings with which this rank joins. Collective.
 
-    subgroup: the group's name, unless it is the first job of all ranks.
-    more: further settings.
+    subgroup: a suffix for the job's name; empty for the first job that spans all ranks.
+    more: further settings to include.
+
+    Raises DistBackendError if a rank is late, or has invalid settings.
     """
     settings = {**_defaults(store, size, timeout), **(more or {})}
     settings.update(TERSUM_RANK=str(rank), TERSUM_SIZE=str(size))

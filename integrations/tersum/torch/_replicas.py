@@ -1,4 +1,4 @@
-"""Replicas of a model, and the hash by which ranks compare them."""
+"""Compares the replicas of a model across ranks by their hashes, and makes them identical."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ from .._tensors import array_of, as_real, store
 from .._torch_private import is_flattened
 
 _WORDS = {1: torch.uint8, 2: torch.int16}  # wider elements are cut into int32
-_ROWS = 1024  # that are widened at a time
-_COLUMNS = 4099  # a prime, so that a matrix's rows begin in different ones
+_ROWS = 1024  # the rows that are widened to int64 at a time
+_COLUMNS = 4099  # a prime, so that a matrix's rows begin in different columns
 
 
 def is_spread(tensor: torch.Tensor) -> bool:
-    """Whether it is a DTensor, as fully_shard() and tensor parallelism make them."""
+    """Returns whether this is a DTensor, as fully_shard() and tensor parallelism make them."""
     return hasattr(tensor, "full_tensor")
 
 
 def local(tensor: Any) -> torch.Tensor:
-    """This rank's part of a DTensor, in the same memory; any other tensor as it is."""
+    """Returns this rank's shard of a DTensor without copying, and any other tensor as it is."""
     own: torch.Tensor = tensor.detach().to_local() if is_spread(tensor) else tensor
     return own
 
 
 def has_flat_shards(model: Module) -> bool:
-    """Whether the older FullyShardedDataParallel is inside the model or around it."""
+    """Returns whether FullyShardedDataParallel (FSDP1) is inside the model or around it."""
     return any(map(is_flattened, model.parameters()))
 
 
 def require_whole(model: Module, caller: str) -> None:
-    """ValueError if FSDP or tensor parallelism has spread the parameters over ranks."""
+    """Raises ValueError, naming `caller`, if FSDP or tensor parallelism has sharded the model."""
     if any(map(is_spread, model.parameters())) or has_flat_shards(model):
         raise ValueError(
             f"{caller} keeps whole models together, and the parameters of this one are spread "
@@ -45,7 +45,7 @@ def require_whole(model: Module, caller: str) -> None:
 
 
 def on_host(tensor: torch.Tensor) -> torch.Tensor:
-    """Real, contiguous and in host memory: the tensor or this rank's part of it, or a copy."""
+    """Returns the local tensor as a real, contiguous CPU tensor, copying only if needed."""
     return as_real(local(tensor)).cpu().contiguous()
 
 
@@ -55,7 +55,7 @@ def _bytes_of(host: torch.Tensor) -> torch.Tensor:
 
 @functools.cache
 def _weights(device: torch.device) -> torch.Tensor:
-    """Odd, so that no bit is lost."""
+    """Returns the hash's fixed random multipliers. They are odd, so that no bit is lost."""
     generator = torch.Generator().manual_seed(0)
     return (torch.randint(1 << 62, (_COLUMNS,), generator=generator, device="cpu") * 2 + 1).to(
         device
@@ -63,7 +63,11 @@ def _weights(device: torch.device) -> torch.Tensor:
 
 
 def _hash(tensor: torch.Tensor) -> torch.Tensor:
-    """The bits are added up in columns, which takes one pass and little memory; those by weight."""
+    """Returns a hash of the local tensor's bits, as an int64 scalar on its device.
+
+    The words are summed in columns, which reads them once and needs little memory. The hash is a
+    weighted sum of the columns.
+    """
     flat = as_real(local(tensor)).resolve_neg().contiguous()
     words = flat.as_strided((flat.numel(),), (1,)).view(_WORDS.get(flat.itemsize, torch.int32))
     if len(words) > _COLUMNS:
@@ -75,7 +79,10 @@ def _hash(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def digests(tensors: Iterable[torch.Tensor]) -> list[int]:
-    """Hashes of their bits, the same on any device. One that has all is waited for once."""
+    """Returns a hash of each local tensor's bits. The hashes do not depend on the device.
+
+    If all tensors are on one GPU, the call synchronizes with it only once.
+    """
     hashes = list(map(_hash, tensors))
     if len({one.device for one in hashes}) == 1:
         return list(torch.stack(hashes).tolist())
@@ -83,23 +90,26 @@ def digests(tensors: Iterable[torch.Tensor]) -> list[int]:
 
 
 def digest(tensor: torch.Tensor) -> int:
-    """digests() of one."""
+    """Returns the hash of one tensor, as digests() computes it."""
     return int(_hash(tensor))
 
 
 def are_equal(one: torch.Tensor, other: torch.Tensor) -> bool:
-    """Whether they have the same bits, NaN included, once `one` has the type of `other`."""
+    """Returns whether `one`, cast to the dtype of `other`, is bitwise identical to it.
+
+    It compares hashes of the local tensors, so identical NaNs count as equal.
+    """
     return digest(as_real(local(one)).to(other.dtype)) == digest(other)
 
 
 def sample(tensor: torch.Tensor, count: int) -> torch.Tensor:
-    """A copy of about so many elements, from all over this rank's part of the tensor."""
+    """Returns a copy of about `count` evenly spaced elements of the local tensor."""
     flat = as_real(local(tensor)).flatten()
     return flat[:: (len(flat) // count) | 1].clone()
 
 
 def gather(communicator: Any, value: Any) -> list[Any]:
-    """The values of all ranks, as JSON carries them."""
+    """All-gathers a JSON-serializable value, and returns the values in rank order."""
     own = json.dumps(value).encode()
     lengths = (ctypes.c_int64 * communicator.size)()
     communicator.all_gather((ctypes.c_int64 * 1)(len(own)), lengths)
@@ -109,7 +119,7 @@ def gather(communicator: Any, value: Any) -> list[Any]:
 
 
 def require_alike(communicator: Any, named: Mapping[str, torch.Tensor]) -> None:
-    """ValueError on all ranks unless they name the same parameters, of one shape and type."""
+    """Raises ValueError on all ranks unless their tensors agree in name, shape and dtype."""
     own = [f"{name} ({t.dtype}, {list(t.shape)})" for name, t in named.items()]
     first, *others = gather(communicator, own)
     for rank, other in enumerate(others, 1):
@@ -122,7 +132,10 @@ def require_alike(communicator: Any, named: Mapping[str, torch.Tensor]) -> None:
 
 
 def differing(communicator: Any, named: Mapping[str, torch.Tensor]) -> list[str]:
-    """The tensors whose values differ between ranks. Those that differ in shape are left out."""
+    """Returns the names of the tensors whose values differ between ranks. Collective.
+
+    It leaves out those that differ in shape or dtype, and sparse, empty and meta tensors.
+    """
     own = {
         name: [str(tensor.dtype), list(tensor.shape), digest(tensor)]
         for name, tensor in zip(named, map(local, named.values()))
@@ -140,7 +153,10 @@ def differing(communicator: Any, named: Mapping[str, torch.Tensor]) -> list[str]
 def make_equal(
     communicator: Any, named: Mapping[str, torch.Tensor], average: bool = False, root: int = 0
 ) -> None:
-    """Gives all ranks the tensors of `root`; with `average` the mean of those that are floats."""
+    """Overwrites the tensors that differ between ranks with those of rank `root`. Collective.
+
+    With `average`, floating-point tensors get their mean over all ranks instead.
+    """
     started = []
     for name in differing(communicator, named):
         host = on_host(named[name]).clone()

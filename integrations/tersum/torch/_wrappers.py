@@ -1,4 +1,4 @@
-"""Looks through what frameworks put around optimizers and models."""
+"""Recognizes and unwraps the wrappers that frameworks put around optimizers and models."""
 
 from __future__ import annotations
 
@@ -10,20 +10,21 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-# DDPs whose exchange a sync() or DeMo has turned off, and that has been closed since.
+# DDP modules whose all-reduce is still off after the sync() or DeMo that disabled it was closed.
 left_off: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def parameters_of(optimizer: Any) -> list[torch.Tensor]:
-    """All parameters of all groups."""
+    """Returns the parameters of all the optimizer's parameter groups."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def unwrap_optimizer(optimizer: Any) -> Optimizer:
-    """The innermost optimizer that still updates all parameters of `optimizer`.
+    """Returns the innermost optimizer that still updates all parameters of `optimizer`.
 
     A wrapper holds one optimizer with the same parameters, as those of Accelerate, Lightning and
     Fabric do. ZeroRedundancyOptimizer is returned itself: the one inside has only a part of them.
+    Raises ValueError if there is no torch.optim.Optimizer.
     """
     seen: list[Any] = []
     while hasattr(optimizer, "param_groups") and not any(optimizer is one for one in seen):
@@ -46,31 +47,31 @@ def unwrap_optimizer(optimizer: Any) -> Optimizer:
 
 
 def is_sharded(module: object) -> bool:
-    """Whether fully_shard() was called for this module."""
+    """Returns whether fully_shard() was called for this module."""
     fsdp = sys.modules.get("torch.distributed.fsdp")  # importing it takes a second
     return fsdp is not None and isinstance(module, fsdp.FSDPModule)
 
 
 def is_fsdp1(module: object) -> bool:
-    """Whether this is a FullyShardedDataParallel."""
+    """Returns whether this is a FullyShardedDataParallel."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
     return fsdp is not None and isinstance(module, fsdp.FullyShardedDataParallel)
 
 
 def is_deepspeed(module: object) -> bool:
-    """Whether this is a DeepSpeedEngine."""
+    """Returns whether this is a DeepSpeedEngine."""
     kind = getattr(sys.modules.get("deepspeed.runtime.engine"), "DeepSpeedEngine", None)
     return kind is not None and isinstance(module, kind)
 
 
 def is_data_parallel(module: object) -> bool:
-    """Whether this is of a kind that compress() takes."""
+    """Returns whether this is a DDP, FSDP or DeepSpeed module, which compress() accepts."""
     kinds = (is_sharded, is_fsdp1, is_deepspeed)
     return isinstance(module, DistributedDataParallel) or any(is_it(module) for is_it in kinds)
 
 
 def wrapped_in(model: Any) -> dict[str, Any]:
-    """The outermost DDP, FSDP and DeepSpeed modules inside `model`, by name."""
+    """Returns the outermost DDP, FSDP and DeepSpeed modules inside `model`, by name."""
     found: dict[str, Any] = {}
     for name, module in model.named_modules() if isinstance(model, torch.nn.Module) else ():
         is_inside = any(not one or name.startswith(f"{one}.") for one in found)
@@ -80,7 +81,10 @@ def wrapped_in(model: Any) -> dict[str, Any]:
 
 
 def refuse_tensor_parallelism_alone(model: Any, is_known: bool = False) -> None:
-    """ValueError if a model without data parallelism has DTensors, or is known to be split."""
+    """Raises ValueError if `model`, which has no data parallelism, uses tensor parallelism.
+
+    It does so if a parameter is a DTensor, or if the caller says so with `is_known`.
+    """
     parameters = model.parameters() if isinstance(model, torch.nn.Module) else ()
     if is_known or any(hasattr(one, "full_tensor") for one in parameters):
         raise ValueError(
@@ -91,9 +95,10 @@ def refuse_tensor_parallelism_alone(model: Any, is_known: bool = False) -> None:
 
 
 def unwrap_model(model: Any) -> Any:
-    """The DDP, FSDP or DeepSpeed module that has all parameters of `model`; else `model` itself.
+    """Returns the DDP, FSDP or DeepSpeed module that has all parameters of `model`.
 
-    torch.compile() and Fabric put a module of their own around it.
+    torch.compile() and Fabric put a module of their own around it. If there is no such module, it
+    returns `model` itself.
     """
     if isinstance(model, torch.nn.Module):
         for module in model.modules():
