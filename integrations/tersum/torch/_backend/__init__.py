@@ -1,4 +1,4 @@
-"""The backend "tersum" of torch.distributed. Importing this may compile it; nothing else does."""
+"""Creates the backend "tersum" of torch.distributed. Only importing this module may compile it."""
 
 from __future__ import annotations
 
@@ -16,13 +16,16 @@ extension: Any = load()
 
 @functools.cache
 def end_callbacks_at_exit(process: int) -> None:
-    """Callbacks take the GIL, which is gone soon after. A forked child has no callback threads."""
+    """Arranges for the extension's callbacks to finish at exit, while they can still get the GIL.
+
+    It acts once, and only in the process with this id: a forked child has no callback threads.
+    """
     # PyTorch gives a dump of its flight recorder 15 s.
     atexit.register(lambda: os.getpid() == process and extension.finish(16.0))
 
 
 def create(options: Any) -> Any:
-    """For a process group that torch.distributed makes. Collective, unless it is reconfigurable."""
+    """Returns the backend for a new process group. Collective, unless it is reconfigurable."""
     blocks = os.environ.get("TORCH_NCCL_BLOCKING_WAIT", "0").lower()
     extension.set_blocking_wait(blocks in ("1", "y", "yes", "t", "true"))
     end_callbacks_at_exit(os.getpid())
