@@ -1,8 +1,8 @@
-"""All-gathers and messages whose tensors travel compressed.
+"""Provides all-gather, send and receive for tensors that are compressed in transit.
 
-`backend` is what `_groups.backend_of()` gives. A spec names a method without state, such as
-"qint:bits=8", for float32, bfloat16 or float16. With "none" any tensor travels as it is. All ranks
-of a call give the same spec.
+`backend` is what `_groups.backend_of()` returns. A spec names a stateless compressor, such as
+"qint:bits=8", for float32, bfloat16 or float16. With "none" any tensor is sent uncompressed. All
+ranks of a call must pass the same spec.
 
 GPU tensors pass through host memory, where the CPU encodes and decodes them. A call waits for the
 current stream, and its wait() blocks the host: no stream ever waits for a peer.
@@ -27,7 +27,10 @@ COMPRESSIBLE = (torch.float32, torch.bfloat16, torch.float16)
 
 
 def _on_host(tensor: Tensor, is_read: bool = True) -> Tensor:
-    """Contiguous: the tensor itself, or a copy."""
+    """Returns the tensor if it is contiguous on the CPU, and else a CPU buffer of its shape.
+
+    The buffer gets the tensor's values only if `is_read`.
+    """
     tensor = tensor.detach()
     if tensor.is_cpu and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg()):
         return tensor
@@ -55,6 +58,8 @@ def _options(spec: str) -> dict[str, Any]:
 
 
 def _into(tensor: Tensor, host: Tensor, work: Work) -> Pending:
+    """Returns a handle whose wait() copies the staging buffer `host` into `tensor`, if needed."""
+
     def copy() -> None:
         if not tensor.is_cpu or tensor.data_ptr() != host.data_ptr():
             with torch.inference_mode(tensor.is_inference()):
@@ -65,9 +70,10 @@ def _into(tensor: Tensor, host: Tensor, work: Work) -> Pending:
 
 @translated()
 def compressed_all_gather(backend: Backend, output: Tensor, input: Tensor, spec: str) -> Pending:
-    """Collects the inputs of all ranks in `output`, which has ranks times their elements.
+    """Starts to gather the inputs of all ranks into `output`, and returns a handle to wait on.
 
-    All ranks get the same bits: this rank's own part is decoded, too. `input` may be that part.
+    `output` needs world size times the elements of `input`, which may be this rank's slice of it.
+    The results are bitwise identical on all ranks, because a rank's own slice is decoded, too.
     """
     if (output.numel(), output.dtype) != (input.numel() * backend.size(), input.dtype):
         raise ValueError(
@@ -81,24 +87,25 @@ def compressed_all_gather(backend: Backend, output: Tensor, input: Tensor, spec:
 
 @translated()
 def compressed_send(backend: Backend, tensor: Tensor, peer: int, spec: str) -> Pending:
-    """Sends `tensor` to `peer`, a rank of the backend's group."""
+    """Starts to send `tensor` to `peer`, a rank of the backend's group. Returns a handle."""
     array = _elements(_on_host(tensor), spec)
     return Pending(backend.communicator.send(array, peer, **_options(spec)))
 
 
 @translated()
 def compressed_receive(backend: Backend, tensor: Tensor, peer: int, spec: str) -> Pending:
-    """Receives into `tensor` the next message of `peer`."""
+    """Starts to receive the next message of `peer` into `tensor`. Returns a handle."""
     host = _on_host(tensor, is_read=False)
     work = backend.communicator.receive(_elements(host, spec), peer, **_options(spec))
     return _into(tensor, host, work)
 
 
 def compressed_bytes(spec: str, tensor: Tensor) -> int:
-    """The bytes in which `tensor` travels to one rank; an all-gather has ranks - 1 times as many.
+    """Returns the compressed size of `tensor` in bytes; an all-gather sends it ranks - 1 times.
 
     For methods whose size depends on the values, like "+lossless", it is the upper bound, and
-    `sent_bytes()` has what was sent. Raises InvalidArgument for what the calls would refuse.
+    `sent_bytes()` has what was sent. Raises InvalidArgument for a spec or dtype that the calls of
+    this module would refuse.
     """
     if spec == "none":
         return tensor.nbytes
@@ -116,5 +123,5 @@ def compressed_bytes(spec: str, tensor: Tensor) -> int:
 
 
 def sent_bytes(backend: Backend) -> int:
-    """What all calls on `backend` have sent to other ranks so far, without headers."""
+    """Returns the bytes that all calls on `backend` have sent to other ranks, without headers."""
     return int(backend.communicator.sent_bytes)

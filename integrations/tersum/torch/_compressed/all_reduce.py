@@ -1,4 +1,4 @@
-"""Compressed all-reduces of gradients that nobody has declared: each size gets an exchange.
+"""All-reduces gradients that were not declared in advance, with one compressed exchange per size.
 
 GPU tensors are compressed on their GPU. Waiting blocks the host, so no stream waits for a peer.
 """
@@ -21,11 +21,11 @@ from .._errors import BackendError, translated
 from .._groups import Pending, compiled
 
 MOST_EXCHANGES = 256  # a model has some dozen sizes
-_NO_RULES = ";"  # an empty text would stand for TERSUM_COMPRESSOR_RULES
+_NO_RULES = ";"  # an empty string would stand for TERSUM_COMPRESSOR_RULES
 
 
 class _Kind(NamedTuple):
-    """What the tensors of one exchange have in common."""
+    """The key of an exchange: tensors that agree in these fields share one."""
 
     elements: int
     dtype: torch.dtype
@@ -41,18 +41,19 @@ def _copy_back(tensor: Tensor, result: Tensor) -> None:
 
 
 class CompressedAllReduce:
-    """All ranks make the same calls in the same order, and get the same bits.
+    """Runs compressed all-reduces whose results are bitwise identical on all ranks.
 
-    spec: a compressor without state.
-    salt: the same on all ranks. Objects with different ones draw different random numbers.
+    All ranks must make the same calls in the same order. The first call for a size blocks until all
+    ranks have made it. After a failure, call close().
 
-    The first call of a size blocks until all ranks have made it. After a failure, close() it.
+    spec: a stateless compressor.
+    salt: a string that is the same on all ranks. Different salts give different random numbers.
     """
 
     def __init__(self, communicator: Communicator, spec: str, salt: str) -> None:
         self._communicator: Communicator | None = communicator
         self._spec, self._salt, self._made = spec, salt, 0
-        self._exchanges: OrderedDict[_Kind, KeptExchange] = OrderedDict()  # the last used is last
+        self._exchanges: OrderedDict[_Kind, KeptExchange] = OrderedDict()  # in LRU order
         self._ended: Counter[str] = Counter()
         self._lock = threading.Lock()
 
@@ -72,6 +73,7 @@ class CompressedAllReduce:
         return Pending(work, lambda: _copy_back(tensor, packed))
 
     def _exchange_for(self, kind: _Kind) -> KeptExchange:
+        """Returns the cached exchange for `kind`, or creates one, which is collective."""
         if self._communicator is None:
             raise BackendError("the process group has been aborted or shut down")
         if kind in self._exchanges:
@@ -82,7 +84,7 @@ class CompressedAllReduce:
             self._end_oldest()
         if kind.device.type != "cpu":
             self._communicator.share_device()  # a kernel that waits might wait for a dead rank
-        # Draws depend on the name, and on the step, which each exchange counts from 0.
+        # Random numbers depend on the name, and on the step, which each exchange counts from 0.
         self._made += 1
         name = f"all-reduce-{self._salt}-{self._made}"
         layout = (kind.elements,), ELEMENT_TYPES[kind.dtype], 0, kind.device.type != "cpu"
@@ -102,13 +104,16 @@ class CompressedAllReduce:
         self._ended += exchange.counters()
 
     def sent_bytes(self) -> int:
-        """To other ranks so far, without headers."""
+        """Returns the bytes sent to other ranks so far, without headers."""
         with self._lock:
             counters = [self._ended, *(one.counters() for one in self._exchanges.values())]
         return sum(one["sent_bytes"] for one in counters)
 
     def close(self) -> None:
-        """Pending calls fail on all ranks. When it returns, their tensors are free. Any thread."""
+        """Closes all exchanges, which fails pending calls on all ranks. Any thread may call it.
+
+        When it returns, the library no longer uses the tensors of those calls.
+        """
         with self._lock:
             self._communicator = None
             while self._exchanges:

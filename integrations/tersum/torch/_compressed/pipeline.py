@@ -1,4 +1,4 @@
-"""Compressed activations and gradients between the stages of torch.distributed.pipelining."""
+"""Compresses activations and gradients between the stages of torch.distributed.pipelining."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ _MIN_BYTES = 4096
 
 
 class _Backends:
-    """Those of one group's pipelines. Each pipeline has its own, which counts only its bytes."""
+    """A pool of backends for one group. Each pipeline takes its own, to count only its bytes."""
 
     def __init__(self) -> None:
         self.made = 0
         self.idle: list[Backend] = []
 
     def take(self, group: dist.ProcessGroup) -> Backend:
-        """Collective. The backend ends with the group object, or at exit."""
+        """Returns an idle backend or a new one, which lives as long as the group. Collective."""
         if self.idle:
             return self.idle.pop()
         self.made += 1
@@ -36,12 +36,15 @@ _backends: weakref.WeakKeyDictionary[dist.ProcessGroup, _Backends] = weakref.Wea
 
 
 class _Link:
-    """Carries the tensors of this rank's stages. A tag says which spec a tensor gets."""
+    """Sends and receives the tensors of this rank's stages, in place of their process group.
+
+    A message's tag is an index into `specs`: activations or gradients.
+    """
 
     def __init__(
         self, group: dist.ProcessGroup, specs: list[str], only: Callable[[torch.Tensor], bool]
     ) -> None:
-        """Collective."""
+        """Takes a backend from the group's pool. Collective."""
         self._backends = _backends.setdefault(group, _Backends())
         self.backend = self._backends.take(group)
         self.group_name = f"tersum beside {group.group_name}"
@@ -49,7 +52,7 @@ class _Link:
         self.dense_bytes = self.bypassed_bytes = 0
 
     def close(self) -> None:
-        """Leaves the backend to the group's next pipeline. Once, on all ranks."""
+        """Returns the backend to the group's pool. Call it once, on all ranks."""
         self._backends.idle.append(self.backend)
 
     def spec_of(self, tensor: torch.Tensor, tag: int) -> str:
@@ -70,7 +73,15 @@ class _Link:
 
 
 class CompressedPipeline:
-    """What compress_pipeline() returns. Compression goes on if you drop it."""
+    """The handle that compress_pipeline() returns. Compression continues if you drop it.
+
+    Example:
+
+        pipeline = tersum.torch.compress_pipeline(stage, "qint:bits=8")
+        schedule.step(x)
+        print(pipeline.statistics()["sent_bytes"])
+        pipeline.remove()
+    """
 
     def __init__(self, stages: list[Any], link: _Link) -> None:
         self._stages, self._link = stages, link
@@ -78,11 +89,13 @@ class CompressedPipeline:
         self._last: dict[str, int] | None = None
 
     def statistics(self) -> dict[str, int]:
-        """Counters of this rank's stages. Read them between steps; on GPUs, synchronize first.
+        """Returns a dict of byte counters for this rank's stages.
 
-        sent_bytes: what they have sent of activations and gradients, compressed or not.
-        dense_bytes: what they would have sent without compress_pipeline().
-        bypassed_bytes: the part of both that no compressor gets, such as integers.
+        Call it between steps; on GPUs, synchronize first. After remove() the counters stay fixed.
+
+        sent_bytes: the bytes of activations and gradients that were sent, compressed or not.
+        dense_bytes: the bytes that would have been sent without compress_pipeline().
+        bypassed_bytes: the part of both counters that was sent uncompressed, such as integers.
         """
         if self._last is not None:
             return dict(self._last)
@@ -93,7 +106,10 @@ class CompressedPipeline:
         }
 
     def remove(self) -> None:
-        """Gives the stages back to their process group. Call it on all ranks, between steps."""
+        """Turns compression off, so that the stages use their process group again.
+
+        Call it on all ranks, between steps. A second call does nothing.
+        """
         if self._last is not None:
             return
         self._last = self.statistics()
@@ -107,6 +123,7 @@ def _is_large(tensor: torch.Tensor) -> bool:
 
 
 def _listed(stages: Any) -> list[Any]:
+    """Returns `stages` as a list. Raises unless they are uncompressed stages of one group."""
     listed = list(stages) if isinstance(stages, Iterable) else [stages]
     if not listed or not all(_stages.is_stage(stage) for stage in listed):
         raise TypeError(
@@ -123,7 +140,10 @@ def _listed(stages: Any) -> list[Any]:
 
 
 def _require_whole_pipeline(link: _Link, stages: list[Any]) -> None:
-    """A stage that is left out would wait for its neighbour on another connection."""
+    """Raises ValueError unless the ranks pass each stage once, and the same specs. Collective.
+
+    A stage that is left out would wait for its neighbour on another connection.
+    """
     places = [_stages.place_of(stage) for stage in stages]
     said = all_gather_json(link.backend, {"places": places, "specs": link.specs})
     places = [place for rank in said for place in rank["places"]]
@@ -148,15 +168,28 @@ def compress_pipeline(
     *,
     only: Callable[[torch.Tensor], bool] | None = None,
 ) -> CompressedPipeline:
-    """Compresses what pipeline stages send each other. Call it on all their ranks, between steps.
+    """Compresses the activations and gradients that pipeline stages send to each other.
 
-    stages: this rank's PipelineStage, or a list of all its stages. Their group may be of any
+    Call it on all ranks of the pipeline, between steps.
+
+    stages: this rank's PipelineStage, or a list of all its stages. Their process group may have any
         backend.
-    activations: spec of a compressor without state, like "qint:bits=4,block=64", or "none".
-    gradients: the same for the backward pass. By default that of the activations.
-    only: says which float32, bfloat16 and float16 tensors are compressed. The receiver asks it
-        about an empty buffer, so it may look at shape and dtype alone. By default: those of 4 KiB
-        or more. All other tensors arrive as they were sent.
+    activations: a stateless compressor for the forward pass, such as "qint:bits=4,block=64", or
+        "none".
+    gradients: the compressor for the backward pass. The default is that of the activations.
+    only: a predicate that selects which float32, bfloat16 and float16 tensors are compressed. The
+        receiver calls it on an unfilled buffer, so it may look only at shape and dtype. The default
+        selects tensors of 4 KiB or more. All other tensors arrive unchanged.
+
+    Returns a CompressedPipeline, which has counters and can turn compression off. Raises TypeError
+    if `stages` are not pipeline stages. Raises ValueError if a compressor is invalid or differs
+    between ranks, or if a stage is missing, is compressed already, or has another process group.
+
+    Example:
+
+        stage = PipelineStage(module, rank, world_size, device)
+        tersum.torch.compress_pipeline(stage, "qint:bits=8")
+        schedule = ScheduleGPipe(stage, n_microbatches=8, loss_fn=loss_fn)
     """
     listed = _listed(stages)
     specs = [activations, activations if gradients is None else gradients]

@@ -1,8 +1,8 @@
-"""What the package uses of torch.distributed.pipelining beyond its documented interface.
+"""Reroutes the messages of pipeline stages, using undocumented parts of PyTorch's pipelining.
 
 A schedule asks a stage for lists of P2POp, and starts each with isend() or irecv() on the op's
-group. Both only call that group's send() or recv(). So an op whose group is replaced takes another
-way, and nothing changes for other stages or for the process.
+group. Both only call that group's send() or recv(). So replacing an op's group reroutes that op,
+and nothing changes for other stages or for the process.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ _BACKWARD = ("get_bwd_send_ops", "get_bwd_recv_ops")
 
 
 class Carrier(Protocol):
-    """What schedules, isend() and irecv() use of a process group. `peer` is a rank of the group."""
+    """The part of a process group that schedules, isend() and irecv() use.
+
+    `peer` is a rank within the group.
+    """
 
     group_name: str
 
@@ -33,12 +36,12 @@ class _CarriedOp(dist.P2POp):
 
 
 def is_stage(value: Any) -> bool:
-    """Whether `value` is a PipelineStage, or what build_stage() gives."""
+    """Returns whether `value` is a PipelineStage, or a result of build_stage()."""
     return all(callable(getattr(value, name, None)) for name in _FORWARD + _BACKWARD)
 
 
 def group_of(stage: Any) -> dist.ProcessGroup:
-    """The ranks of the stage's pipeline."""
+    """Returns the process group of the stage's pipeline."""
     group: dist.ProcessGroup | None = dist.group.WORLD if stage.group is None else stage.group
     if group is None:
         raise ValueError("there is no process group: call dist.init_process_group() first")
@@ -46,12 +49,12 @@ def group_of(stage: Any) -> dist.ProcessGroup:
 
 
 def place_of(stage: Any) -> tuple[int, int]:
-    """The index of a stage, and the number of stages on all ranks."""
+    """Returns the index of a stage, and the number of stages on all ranks."""
     return stage.stage_index, stage.num_stages
 
 
 def is_diverted(stage: Any) -> bool:
-    """Whether divert() is in effect."""
+    """Returns whether divert() is in effect for this stage."""
     return hasattr(getattr(stage, _FORWARD[0]), "carrier")
 
 
