@@ -1,1 +1,1 @@
-"""Optimizers for training over slow links."""
+"""Provides optimizers for training over slow links: DeMo and MuonAdamW."""

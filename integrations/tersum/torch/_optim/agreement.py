@@ -1,6 +1,7 @@
-"""Replicas that make the same steps stay identical, if the program changes none by itself.
+"""Checks that DeMo's replicas stay identical.
 
-So in each step ranks compare a hash of their weights and settings. It travels beside the exchange.
+Replicas that apply the same updates diverge only if the program changes one itself. To detect that,
+the ranks all-gather a hash of their weights and hyperparameters during each step's exchange.
 """
 
 from __future__ import annotations
@@ -17,14 +18,14 @@ from .. import _replicas
 
 
 class DisagreementError(ValueError):
-    """All ranks raise it in the same step."""
+    """The ranks differ in weights or hyperparameters. All raise it in the same step."""
 
 
 class Agreement:
-    """Gives all ranks the model of the first one, and notices if they part."""
+    """Broadcasts the model of rank 0, and detects if the replicas diverge afterwards."""
 
     def __init__(self, communicator: Any, model: nn.Module, parameters: Iterable[Tensor]) -> None:
-        """Collective. parameters: the optimizer's."""
+        """Broadcasts the model's parameters and buffers, and the optimizer's `parameters`."""
         self._communicator, self._model = communicator, model
         self._names: dict[Tensor, str] = {}  # of the parameters that were made equal
         self.sent_bytes = self.setup_bytes = 0
@@ -33,7 +34,7 @@ class Agreement:
     def take_on(
         self, parameters: Iterable[Tensor], buffers: Mapping[str, Tensor] | None = None
     ) -> None:
-        """Parameters that are new become those of the first rank. Collective."""
+        """Overwrites parameters not seen before, and `buffers`, with rank 0's. Collective."""
         before = self._communicator.sent_bytes
         names: dict[Tensor, str] = {p: f"parameter {i}" for i, p in enumerate(parameters)}
         names.update((p, name) for name, p in self._model.named_parameters())
@@ -44,20 +45,23 @@ class Agreement:
         self.setup_bytes += self._communicator.sent_bytes - before
 
     def _gather(self, own: int) -> Callable[[], list[int]]:
-        """Starts to gather a number of each rank."""
+        """Starts to all-gather one number per rank. Returns a function that waits for them."""
         numbers = (ctypes.c_uint32 * self._communicator.size)()
         work = self._communicator.all_gather((ctypes.c_uint32 * 1)(own), numbers, async_op=True)
         self.sent_bytes += ctypes.sizeof(numbers) - ctypes.sizeof(ctypes.c_uint32)
         return lambda: list(work.wait())
 
     def any_rank(self, holds: bool) -> bool:
-        """Collective."""
+        """Returns whether `holds` is true on any rank. Collective."""
         return any(self._gather(holds)())
 
     def start(self, has_plan: bool, settings: Mapping[Tensor, str]) -> Callable[[], None]:
-        """Returns what waits for the others, and raises DisagreementError if one differs.
+        """Starts to compare weights and hyperparameters with the other ranks. Collective.
 
-        settings: by which each trained parameter is stepped.
+        has_plan: whether this rank can reuse its exchange, as Momenta.has_plan() tells.
+        settings: the hyperparameters of each trained parameter, as a string.
+
+        Returns a function that waits for the others, and raises DisagreementError if one differs.
         """
         watched = [p for p in self._names if p.requires_grad]
         own = {
@@ -76,6 +80,7 @@ class Agreement:
 
 
 def _difference(ranks: list[dict[str, Any]]) -> str:
+    """Returns an error message that names the first difference between rank 0 and another rank."""
     first = ranks[0]
     rank, other = next((r, one) for r, one in enumerate(ranks) if one != first)
     end = [["nothing more", "DeMo"]]

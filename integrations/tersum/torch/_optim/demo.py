@@ -1,7 +1,8 @@
-"""DeMo: ranks exchange the strongest frequencies of their momenta, and all make the same step.
+"""Implements DeMo, in which ranks exchange only the strongest frequencies of their momenta.
 
-Source: Peng, Quesnelle and Kingma, "DeMo: decoupled momentum optimization" (arXiv 2411.19870).
-Momentum, transform and selection are the compressor "demo"; the step is made here.
+Source: Peng, Quesnelle and Kingma, "DeMo: decoupled momentum optimization" (arXiv 2411.19870). The
+compressor "demo" keeps the momentum, transforms it and selects coefficients. This module applies
+the update, which is the same on all ranks.
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ class _Trained(NamedTuple):
 
 
 def _check(group: dict[str, Any]) -> None:
+    """Raises ValueError if a parameter group has an invalid hyperparameter."""
     for name, most in _LIMITS.items():
         if not (0 <= group[name] <= most and math.isfinite(group[name])):
             allowed = "a number of 0 or more" if most == math.inf else "from 0 to 1"
@@ -69,7 +71,7 @@ def _refuse_compressed(modules: Iterable[nn.Module]) -> None:
 
 
 def _gradient_of(parameter: Tensor) -> Tensor:
-    """A copy for the exchange to overwrite. Zeros mean that this rank has nothing to add."""
+    """Returns a dense fp32 copy of the gradient for the exchange to overwrite; zeros if None."""
     if parameter.grad is None:
         return torch.zeros(parameter.shape, dtype=torch.float32, device=parameter.device)
     values = torch.empty(parameter.shape, dtype=torch.float32, device=parameter.device)
@@ -77,6 +79,7 @@ def _gradient_of(parameter: Tensor) -> Tensor:
 
 
 def _update(parameter: Tensor, group: dict[str, Any], direction: Tensor) -> None:
+    """Applies weight decay, and steps along the sign or the orthogonalization of `direction`."""
     rate = float(group["lr"])
     if group["weight_decay"]:
         parameter.mul_(1 - rate * group["weight_decay"])
@@ -90,17 +93,33 @@ def _update(parameter: Tensor, group: dict[str, Any], direction: Tensor) -> None
 
 
 class DeMo(torch.optim.Optimizer):
-    """Trains `model` on all ranks of `group`, which hold the same weights after every step.
+    """A data-parallel optimizer that exchanges a small part of its momentum instead of gradients.
 
-    Make it on all ranks: parameters and buffers become those of the first one. step() exchanges
-    what is needed, so DistributedDataParallel is not; if it is there, its exchange is turned off.
+    Create it on all ranks. It broadcasts the parameters and buffers of the group's first rank, and
+    the weights are identical on all ranks after every step. step() does the communication, so
+    DistributedDataParallel is not needed; if the model has it, its all-reduce is turned off.
 
-    k: coefficients that are sent of each tile of 64 x 64. beta: what a step keeps of the momentum.
-    alpha: how much of what was sent leaves the momentum. weight_decay: decoupled, as AdamW's.
-    update: "sign", or "orthogonal" for Muon's step in matrices.
-    average: each coefficient over its "senders", or over "all" ranks.
-    params: parameters or groups of them, as other optimizers take; None: those of the model.
-    group: a process group of any backend; None: the default one.
+    model: the model to train. It must not be sharded.
+    lr: the learning rate.
+    k: how many coefficients are sent for each tile of 64 x 64 elements.
+    beta: the factor by which the momentum decays in each step.
+    alpha: the fraction of what was sent that is subtracted from the momentum.
+    weight_decay: decoupled weight decay, as in AdamW.
+    update: "sign" steps along the sign of the result. "orthogonal" uses Muon's step for matrices.
+    average: "senders" averages each coefficient over the ranks that sent it, "all" over all ranks.
+    params: parameters or parameter groups, as for other optimizers. The default is the model's.
+    group: a process group of any backend. None means the default group.
+
+    Raises TypeError if `model` is not a module. Raises ValueError if a hyperparameter is invalid,
+    or if the model is sharded or uses compress() or elastic().
+
+    Example:
+
+        optimizer = tersum.torch.DeMo(model, lr=1e-3, k=32)
+        for x, y in loader:
+            loss_fn(model(x), y).backward()
+            optimizer.step()
+            optimizer.zero_grad()
     """
 
     def __init__(  # noqa: PLR0913
@@ -149,7 +168,11 @@ class DeMo(torch.optim.Optimizer):
         raise TypeError("DeMo holds connections to other ranks: save or copy its state_dict()")
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """On all ranks. At the next step new parameters become those of the first rank."""
+        """Adds a parameter group, as in other optimizers. Call it on all ranks.
+
+        The next step overwrites new parameters with those of the first rank. Raises ValueError if a
+        hyperparameter is invalid.
+        """
         _check({**self.defaults, **param_group})
         super().add_param_group(param_group)
         for parameter in self.param_groups[-1]["params"]:
@@ -171,14 +194,17 @@ class DeMo(torch.optim.Optimizer):
         self._local.after_step()
 
     def _before_any_step(self, other: torch.optim.Optimizer, *_: Any) -> None:
-        """The program may go on with DDP and another optimizer."""
+        """Turns DDP back on if the program goes on with DDP and another optimizer."""
         own = set(parameters_of(self)) if other is not self and not hooks_of(other) else ()
         is_of_model = bool(own) and any(p in own for p in parameters_of(other))
         if is_of_model and not isinstance(unwrap_optimizer(other), DeMo):
             self._local.hand_back()
 
     def _before_scaled_step(self, given: Any, has_overflow: Callable[[], bool]) -> bool:
-        """A GradScaler knows only its own rank's gradients, and all ranks must step or skip."""
+        """Returns whether a GradScaler must skip this optimizer's step, as any rank overflowed.
+
+        A GradScaler sees only its own rank's gradients, but all ranks must step or skip together.
+        """
         try:
             optimizer = unwrap_optimizer(given)
         except ValueError:
@@ -209,10 +235,15 @@ class DeMo(torch.optim.Optimizer):
         return found
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Exchanges, and updates the parameters. Call it on all ranks.
+        """Exchanges compressed momenta, and updates the parameters. Call it on all ranks.
 
-        A parameter is left alone if no rank has a gradient for it that is not all zeros. If a rank
-        has an infinity or a NaN, all ranks skip the step.
+        A parameter is left unchanged if its gradient is None or all zeros on every rank. If any
+        rank has an infinity or a NaN, all ranks skip the step with a warning.
+
+        closure: an optional function that computes the loss and its gradients.
+
+        Returns the closure's loss, or None. Raises ValueError if the ranks differ in weights or
+        hyperparameters, and RuntimeError after close().
         """
         with torch.enable_grad():
             loss = closure() if closure is not None else None
@@ -243,7 +274,11 @@ class DeMo(torch.optim.Optimizer):
 
     @_as_in_pytorch
     def _exchange(self, trained: list[_Trained], values: list[Tensor]) -> list[float] | None:
-        """Returns the largest magnitude of each result; None unless all are finite."""
+        """Replaces the gradients in `values` by the update directions that all ranks share.
+
+        Returns the largest magnitude in each. If one is not finite, it rolls the momenta back and
+        returns None.
+        """
         entries = [one.entry for one in trained]
         has_plan = self._momenta.has_plan(entries)
         settings = {one.parameter: one.settings() for one in trained}
@@ -281,17 +316,23 @@ class DeMo(torch.optim.Optimizer):
     # ---- what else users call ----
 
     def close(self) -> None:
-        """Ends it: it makes no further step, and leaves DDP and the process alone."""
+        """Removes the optimizer's hooks from DDP and from the process.
+
+        step() raises RuntimeError afterwards. A DDP's all-reduce is not turned back on.
+        """
         living.discard(self)
         self._local.close()
         while self._patches:
             self._patches.pop()()
 
     def statistics(self) -> dict[str, int]:
-        """Counters of this rank, since the optimizer was made.
+        """Returns a dict of this rank's counters since the optimizer was created.
 
-        steps, skipped_steps; sent_bytes: all that was sent for them; dense_bytes: what an
-        all-reduce in fp32 would have sent; setup_bytes: sent to give all ranks the same start.
+        steps: the steps that were made.
+        skipped_steps: the steps that were skipped because of an infinity or a NaN.
+        sent_bytes: all bytes sent for those steps.
+        dense_bytes: the bytes that an all-reduce in fp32 would have sent.
+        setup_bytes: the bytes sent to give all ranks the same initial model.
         """
         counters, agreement = self._momenta.counters(), self._agreement
         sent = counters["sent_bytes"] + agreement.sent_bytes
@@ -300,10 +341,16 @@ class DeMo(torch.optim.Optimizer):
 
     @_as_in_pytorch
     def state_dict(self, all_ranks: bool = False) -> dict[str, Any]:
-        """As of other optimizers, with this rank's momenta. So each rank saves its own.
+        """Returns the optimizer's state with this rank's momenta, so each rank saves its own.
 
-        With all_ranks=True, called on all ranks, each gets the momenta of all. Then one file is
-        enough, which also serves another number of ranks.
+        all_ranks: if True, the state has the momenta of all ranks, and all ranks must make the
+            call. One file is then enough, and it can be loaded with another number of ranks.
+
+        Example:
+
+            state = optimizer.state_dict(all_ranks=True)
+            if dist.get_rank() == 0:
+                torch.save(state, "optimizer.pt")
         """
         # torch.distributed.checkpoint keeps one value of a key that several ranks have, takes a
         # tuple as one item of any size, and knows only states of parameters that are trained.
@@ -316,7 +363,11 @@ class DeMo(torch.optim.Optimizer):
         return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restores what state_dict() gave. Call it on all ranks, and load the model on all."""
+        """Restores a result of state_dict(). Load it, and the model, on all ranks.
+
+        If the state has neither this rank's momenta nor those of a whole job, the momenta start
+        from zero with a warning. Raises ValueError if the state is not one of DeMo.
+        """
         states = state_dict["state"]
         found = [v for one in states.values() for k, v in one.items() if k.startswith(_MOMENTA)]
         if not found:

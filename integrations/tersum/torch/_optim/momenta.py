@@ -1,4 +1,4 @@
-"""The momenta of DeMo, which the compressors of a gradient exchange hold."""
+"""Manages DeMo's momenta, which live in the compressors of a gradient exchange."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from ..._exchange.kept import KeptExchange, Options, Planned
 from ..._library import DTYPES
 from ..._tensors import array_of
 
-# What a rank has saved: its number, the number of ranks, and the bytes of its exchange.
+# One rank's saved state: its rank, the world size, and the serialized state of its exchange.
 Saved = tuple[int, int, Tensor]
 
 
 class Entry(NamedTuple):
-    """A parameter in the exchange."""
+    """Describes one parameter to the exchange."""
 
-    key: str  # its number in the optimizer, which wrappers of the model do not change
+    key: str  # its index in the optimizer, which wrappers of the model do not change
     shape: tuple[int, ...]
     device: torch.device
     spec: str
@@ -33,17 +33,20 @@ def _zeros(entry: Entry) -> Tensor:
 
 
 class Momenta:
-    """Only start() is collective, so that one rank can save or load by itself."""
+    """Owns the exchange that holds the momenta, and rebuilds it when the parameters change.
+
+    Saving and loading are not collective, so one rank can do them alone. start() is collective.
+    """
 
     def __init__(self, communicator: Any) -> None:
         self._communicator = communicator
         self._entries: list[Entry] = []
         self._kept = KeptExchange()
-        self._loaded: list[Saved] | None = None  # of load(), until the next start()
+        self._loaded: list[Saved] | None = None  # set by load(), used by the next start()
         self._works: list[Any] = []
 
     def has_plan(self, entries: list[Entry]) -> bool:
-        """Whether start() can go on with the exchange that there is."""
+        """Returns whether start() can reuse the current exchange for these entries."""
         return bool(entries) and entries == self._entries and self._loaded is None
 
     def start(self, entries: list[Entry], gradients: list[Tensor]) -> None:
@@ -53,6 +56,7 @@ class Momenta:
         self._submit(gradients)
 
     def _plan(self, entries: list[Entry]) -> None:
+        """Rebuilds the exchange for `entries`, with the previous momenta or the loaded ones."""
         kept, self._entries = self._kept, []
         if self._loaded is not None:
             kept.forget()
@@ -66,7 +70,7 @@ class Momenta:
         ]
         with _devices.on_device(entries[0].device):
             kept.replan(self._communicator, planned, Options("none", "*=none"))
-        if kept.waiting:  # its own count the steps anew, as ranks do that have nothing to load
+        if kept.waiting:  # even its own state restarts the step count, as on ranks without one
             kept.restore(takes_over=about(kept.waiting[0]).size == self._communicator.size)
         self._entries, self._loaded = entries, None
 
@@ -79,35 +83,38 @@ class Momenta:
             self._works = [self._kept.submit(dict(enumerate(map(array_of, gradients))), stream)]
 
     def wait(self) -> None:
-        """Blocks the host until the results are there."""
+        """Blocks the CPU until the results of start() are ready."""
         for work in self._works:
             work.wait()
 
     def wait_in_vain(self) -> None:
-        """Ends a step that all ranks refuse. Some may have started it, and wait for the others."""
+        """Completes the exchange of a step that all ranks reject, with zeros if need be.
+
+        Some ranks may have started it already, and are waiting for the others.
+        """
         if not self._works:
             self._submit([_zeros(entry) for entry in self._entries])
         self.wait()
 
     def end(self, counts: bool) -> None:
-        """Keeps the step's momenta, or goes back to those before it."""
+        """Commits the step's momenta if `counts`, and else rolls back to those before the step."""
         self._works = []
         if self._entries:
             (self._kept.commit if counts else self._kept.rollback)()
 
     def save(self) -> list[Saved]:
-        """This rank's momenta; before the next step, those that were loaded."""
+        """Returns this rank's momenta; between load() and the next step, the loaded ones."""
         if self._loaded is not None or not self._kept.has_state:
             return self._loaded or []
         data = torch.frombuffer(self._kept.save(), dtype=torch.uint8)
         return [(self._communicator.rank, self._communicator.size, data)]
 
     def load(self, saved: list[Saved]) -> None:
-        """The next step goes on from these momenta; from zeros if there are none."""
+        """Makes the next step start from these momenta, or from zeros if the list is empty."""
         self._loaded = saved
 
     def choose(self, saved: Sequence[Saved]) -> list[Saved]:
-        """This rank's own of `saved`; else those of a whole job; else none."""
+        """Selects from `saved` this rank's own momenta, or else those of a whole job, or none."""
         by_place: Mapping[tuple[int, int], Tensor] = {(r, size): data for r, size, data in saved}
         own = self._communicator.rank, self._communicator.size
         job = [(r, size) for _, size, _ in saved[:1] for r in range(size)]
@@ -121,5 +128,5 @@ class Momenta:
         return [(r, size, data.cpu().contiguous()) for r, size, data in chosen]
 
     def counters(self) -> Counter[str]:
-        """Those of the library, over all plans."""
+        """Returns the exchange's counters, summed over all rebuilds."""
         return self._kept.counters()

@@ -1,4 +1,4 @@
-"""Muon for the hidden matrices of a model and AdamW for the rest, as one optimizer.
+"""Implements one optimizer that uses Muon for a model's hidden matrices and AdamW for the rest.
 
 Sources: Jordan et al. 2024, "Muon: an optimizer for hidden layers in neural networks"; Liu et al.
 2025 (arXiv 2502.16982) for the scale of the update. torch.optim.Muon does the same for matrices
@@ -25,7 +25,7 @@ _HEADS = frozenset({"lm_head", "classifier", "score", "unembed"})
 
 
 def _tables_and_heads(model: nn.Module) -> set[torch.Tensor]:
-    """The matrices that map tokens to vectors, and vectors to scores."""
+    """Returns the parameters of embeddings and output layers, found by type, name and position."""
     modules = dict(model.named_modules())
     tables = nn.Embedding, nn.EmbeddingBag
     chosen: list[nn.Module] = [m for m in modules.values() if isinstance(m, tables)]
@@ -43,11 +43,21 @@ def _tables_and_heads(model: nn.Module) -> set[torch.Tensor]:
 def split_for_muon(
     model: nn.Module, adamw: Iterable[str] = ()
 ) -> tuple[dict[str, nn.Parameter], dict[str, nn.Parameter]]:
-    """The trained parameters by name: those for Muon, and those for AdamW.
+    """Splits the model's trainable parameters into those for Muon and those for AdamW.
 
-    Muon gets the matrices, but for embeddings, the output layer, and what is tied to these.
+    Muon gets the matrices, except for embeddings, the output layer, and weights tied to these.
 
-    adamw: patterns of further names for AdamW, as "*.router.weight".
+    model: the model whose parameters are split.
+    adamw: name patterns of further parameters for AdamW, such as "*.router.weight".
+
+    Returns two dicts from names to parameters: Muon's first, then AdamW's. Raises TypeError if
+    `model` is not a module, and ValueError if a pattern matches nothing or the model uses
+    FullyShardedDataParallel.
+
+    Example:
+
+        hidden, rest = tersum.torch.split_for_muon(model)
+        optimizers = [torch.optim.Muon(hidden.values()), torch.optim.AdamW(rest.values())]
     """
     if not isinstance(model, nn.Module):
         raise TypeError(
@@ -79,7 +89,10 @@ def _is_matrix(parameter: torch.Tensor) -> bool:
 
 
 def orthogonalized(matrix: torch.Tensor) -> torch.Tensor:
-    """Five Newton-Schulz steps bring the singular values near 1. A GPU computes them in bf16."""
+    """Returns the matrix with its singular values brought near 1 by five Newton-Schulz steps.
+
+    It computes in bf16 on a GPU, and in fp32 on the CPU.
+    """
     if is_spread(matrix):  # each rank gathers it, and keeps its own part of the result
         from torch.distributed.tensor import distribute_tensor
 
@@ -97,12 +110,23 @@ def orthogonalized(matrix: torch.Tensor) -> torch.Tensor:
 
 
 class MuonAdamW(torch.optim.Optimizer):
-    """Muon for the hidden matrices of `model`, AdamW for its other trained parameters.
+    """An optimizer that uses Muon for a model's hidden matrices and AdamW for the rest.
 
-    Muon's update is scaled to the size of AdamW's, so one rate serves both. The parameter groups
-    tell by their key "muon" which of the two steps them.
+    Muon's update is scaled to the size of AdamW's, so one learning rate serves both. The key "muon"
+    of each parameter group tells which of the two updates it.
 
-    momentum: Muon's, with Nesterov's correction. betas, eps: AdamW's. adamw: see split_for_muon().
+    model: the model to train. split_for_muon() divides its trainable parameters.
+    lr: the learning rate.
+    weight_decay: decoupled weight decay, for all parameters.
+    momentum: Muon's Nesterov momentum.
+    betas, eps: AdamW's hyperparameters.
+    adamw: name patterns of further parameters for AdamW, as for split_for_muon().
+
+    Raises ValueError if a hyperparameter is out of range, and whatever split_for_muon() raises.
+
+    Example:
+
+        optimizer = tersum.torch.MuonAdamW(model, lr=1e-3, weight_decay=0.1)
     """
 
     def __init__(
@@ -133,7 +157,10 @@ class MuonAdamW(torch.optim.Optimizer):
         super().__init__(groups, {**shared, "momentum": momentum, "betas": betas, "eps": eps})
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """AdamW steps the group, unless it has "muon": True."""
+        """Adds a parameter group, which AdamW updates unless it has "muon": True.
+
+        Raises ValueError if a group for Muon has a parameter that is not a real matrix.
+        """
         super().add_param_group(param_group)
         group = self.param_groups[-1]
         for parameter in group["params"]:
@@ -145,7 +172,12 @@ class MuonAdamW(torch.optim.Optimizer):
                 )
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Updates the parameters that have a gradient."""
+        """Updates the parameters that have a gradient.
+
+        closure: an optional function that computes the loss and its gradients.
+
+        Returns the closure's loss, or None. Raises RuntimeError if a gradient is sparse.
+        """
         with torch.enable_grad():
             loss = closure() if closure is not None else None
         stepped = [[p for p in g["params"] if p.grad is not None] for g in self.param_groups]
