@@ -1,4 +1,7 @@
-"""elastic(): training on ranks that are started and killed at any time."""
+"""Implements elastic(), which trains on ranks that may be started and killed at any time.
+
+A member is the unit that joins and leaves a job: one process, or all ranks of a DDP or FSDP model.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +37,12 @@ _jobs: list[Job] = []  # until they are closed
 
 
 class Job:
-    """What elastic() gives.
+    """This process's handle of an elastic job. elastic() returns it, and has an example.
 
-    address: where this process, or the first rank of its member, listens: for the `join` of others.
+    A member is the unit that joins and leaves: one process, or all ranks of a DDP or FSDP model.
+
+    address: where this process, or the first rank of its member, listens. Other processes pass it
+        to elastic() as `join`.
     """
 
     def __init__(self, state: State, replay: Replay, **options: Any) -> None:
@@ -51,36 +57,39 @@ class Job:
         self._checkpoints = Checkpoints(self._steps)
         self._method: Method | None = None
         self._reducer: Any = None  # what compress() has returned
-        self._loop: object = None  # the latest one
+        self._loop: object = None  # identifies the latest loop of batches() or steps()
 
     @property
     def step(self) -> int:
-        """How many steps the job has made."""
+        """The number of steps that the job has made."""
         return self._state.place.step
 
     @property
     def epoch(self) -> int:
-        """The pass over the data that the job is in, or goes on with after a load: 0, 1, ..."""
+        """The job's current epoch, counted from 0. After a load, the epoch that it resumes."""
         return max(0, self._state.place.epoch + self._checkpoints.is_before_pass)
 
     @property
     def rank(self) -> int:
-        """This process's rank in the present step. The oldest member has 0; -1: it is none yet."""
+        """This process's rank in the current step, or -1 before it has joined.
+
+        Ranks are ordered by the age of their members, so the oldest member has rank 0.
+        """
         return -1 if self.member < 0 else self.member * self._member.size + self._member.rank
 
     @property
     def size(self) -> int:
-        """Among how many ranks the present step's samples were divided."""
+        """The number of ranks among which the current step's samples are divided."""
         return self.members * self._member.size
 
     @property
     def member(self) -> int:
-        """As `rank`, but the ranks of a DDP or FSDP count as one."""
+        """The index of this process's member: like `rank`, but a DDP or FSDP counts as one."""
         return self._steps.index
 
     @property
     def members(self) -> int:
-        """As `size`, but the ranks of a DDP or FSDP count as one."""
+        """The number of members: like `size`, but the ranks of a DDP or FSDP count as one."""
         return len(self._steps.members)
 
     def _hash_state(self) -> int:
@@ -89,6 +98,7 @@ class Job:
         return on_brief_thread(hash_state)() if is_sharded else hash_state()
 
     def _choose(self, make: Callable[[Steps], _Method]) -> _Method:
+        """Creates and returns the job's one method, for compress() or sync()."""
         if self._method is not None:
             raise ValueError(
                 "an elastic job takes one call of compress() or sync(): make it before the first "
@@ -98,10 +108,10 @@ class Job:
         return method
 
     def _statistics(self) -> dict[str, int]:
-        """What tersum.torch.statistics() gives.
+        """Returns the job's counters for tersum.torch.statistics().
 
-        The job does not know its ranks' hosts, so the same share of dense_bytes counts for the link
-        as of sent_bytes.
+        The job does not know its ranks' hosts. So link_dense_bytes is estimated as the same share
+        of dense_bytes that link_sent_bytes is of sent_bytes.
         """
         counters = self._native.statistics()
         dense = self._method.dense_bytes if self._method else 0
@@ -109,7 +119,7 @@ class Job:
         return {**counters, "dense_bytes": dense, "bypassed_bytes": 0, "link_dense_bytes": link}
 
     def _ready(self) -> Method:
-        """For a loop."""
+        """Prepares for a training loop, and returns the method; by default that of compress()."""
         if self not in _jobs:
             raise RuntimeError("this rank has left the elastic job")
         if self._method is None:
@@ -122,6 +132,7 @@ class Job:
 
     @contextlib.contextmanager
     def _looping(self) -> Iterator[None]:
+        """Wraps a training loop: applies a loaded checkpoint, and leaves the job on SystemExit."""
         self._loop = loop = object()
         self._steps.is_in_batch = False
         try:
@@ -131,7 +142,7 @@ class Job:
             self.close()
             raise
         finally:
-            if self._loop is loop:  # one that the program has left may be collected much later
+            if self._loop is loop:  # an abandoned loop may be garbage-collected much later
                 self._steps.is_in_batch = False
 
     def batches(
@@ -149,19 +160,29 @@ class Job:
         worker_init_fn: Callable[[int], object] | None = None,
         multiprocessing_context: Any = None,
     ) -> Iterator[Any]:
-        """This rank's batches. In each pass the job trains on every sample once.
+        """Returns an iterator of this rank's batches. The job uses each sample once per epoch.
 
-        Each batch needs a backward pass. The first call joins the job. A newcomer's calls yield
-        nothing until it has made as many as the members. After load_state_dict() the first call
-        goes on with the one that the checkpoint has interrupted, if there is one.
+        Each batch needs a backward pass. The first loop joins the job. A rank that joins late gets
+        no batches from calls that the other members have already finished. After load_state_dict(),
+        the first call resumes the call that the checkpoint interrupted, if any.
 
-        dataset: has len() and takes indices; the same on all ranks.
-        batch_size: of each rank. The last two batches of a pass may be smaller.
-        epochs: passes over the data set.
-        shuffle, seed: each pass has an order of its own, which depends on these alone.
-        collate_fn: makes a batch of a list of samples.
-        num_workers, pin_memory, prefetch_factor, worker_init_fn, multiprocessing_context: as for
-            a DataLoader. A worker's random numbers depend only on the seed and the batch.
+        dataset: a map-style dataset with len(), the same on all ranks.
+        batch_size: the samples per rank and step. The last two batches of an epoch may be smaller.
+        epochs: the number of epochs.
+        shuffle, seed: whether to shuffle each epoch. The order depends only on seed and epoch.
+        collate_fn: merges a list of samples into a batch.
+        num_workers, pin_memory, prefetch_factor, worker_init_fn, multiprocessing_context: as for a
+            DataLoader. A worker's random numbers depend only on the seed and the batch.
+
+        Raises ValueError for an iterable-style dataset or an invalid size or seed, and RuntimeError
+        after close().
+
+        Example:
+
+            for x, y in job.batches(dataset, batch_size=32, epochs=3):
+                loss_fn(model(x), y).backward()
+                optimizer.step()
+                optimizer.zero_grad()
         """
         if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__getitem__"):
             raise ValueError(
@@ -204,12 +225,22 @@ class Job:
                 yield samples[request] if loader is None else loader.load(request, forecast)
 
     def steps(self, total: int | None = None) -> Iterator[int]:
-        """For a program with a loader or stream of its own: yields job.step until that is `total`.
+        """Returns an iterator of step numbers, for a program with its own loader or stream.
 
-        The loop's body is as for batches(). `rank` and `size` say which share of the data is this
-        rank's, and may change with each step. What a lost member has read is not read again.
+        It yields job.step until that reaches `total`. The loop's body is as for batches(). `rank`
+        and `size` tell which share of the data is this rank's, and may change with each step. Data
+        that a lost member has read is not read again.
 
-        total: counts from the job's first step, also in a later call. None: there is no end.
+        total: the step at which to stop, counted from the job's first step even in a later call.
+            With None the loop never ends.
+
+        Raises ValueError unless `total` is a positive integer or None, and RuntimeError after
+        close().
+
+        Example:
+
+            for step in job.steps(1000):
+                train_on(read_batch(step, job.rank, job.size))
         """
         if not (total is None or (isinstance(total, int) and total > 0)):
             raise ValueError(f"total is {total!r}: it must be a positive whole number, or None")
@@ -220,24 +251,45 @@ class Job:
             yield from self._steps.count(method, total)
 
     def state_dict(self, all_ranks: bool = False) -> dict[str, Any]:
-        """The step, the place in the data, sync rounds, and this rank's residuals and generators.
+        """Returns the job's state, to be saved beside the model, optimizer and scheduler.
 
-        Save it beside the model, the optimizer and its scheduler.
+        It has the step, the position in the data, the state of sync(), and this rank's residuals
+        and random number generators. Call it before close(), which gives the residuals away.
 
-        all_ranks: every rank gets the state of all, so one file is enough. All ranks call it then.
+        all_ranks: if True, the result has the state of all ranks, so one file is enough. All ranks
+            must then make the call.
+
+        Example:
+
+            state = job.state_dict(all_ranks=True)
+            if job.rank == 0:
+                torch.save(state, "job.pt")
         """
         place = self._method.counted_place() if self._method else self._state.place
         return self._checkpoints.save(place, all_ranks, is_closed=self not in _jobs)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restores what state_dict() gave on any member. Call it before the first step.
+        """Restores a result of state_dict() from any member. Call it before the first step.
 
-        A rank that joins a running job gets the state of that instead.
+        A rank that joins a running job gets that job's state instead. Raises ValueError if the
+        state is damaged, is not a job's or has a newer format, and RuntimeError if this rank has
+        already joined.
         """
         self._checkpoints.load(state)
 
     def no_sync(self) -> contextlib.AbstractContextManager[None]:
-        """Backward passes inside it only accumulate: for all before an update but the last."""
+        """Returns a context in which backward passes only accumulate gradients, as DDP's does.
+
+        Use it for all backward passes before an update except the last. Under sync() it has no
+        effect.
+
+        Example:
+
+            with job.no_sync():
+                loss_fn(model(x1), y1).backward()
+            loss_fn(model(x2), y2).backward()
+            optimizer.step()
+        """
         return (
             self._method.no_sync()
             if isinstance(self._method, Gradients)
@@ -245,10 +297,10 @@ class Job:
         )
 
     def close(self) -> None:
-        """Leaves the job, and hands this rank's residuals to one that stays.
+        """Leaves the job, and hands this rank's residuals to a rank that stays.
 
-        All ranks of a member call it. The end of the program does the same. Afterwards this member
-        trains its own model.
+        All ranks of a member must call it. It also runs when the program ends. Afterwards this
+        member trains its own model. Raises SystemExit if the process has received SIGTERM.
         """
         if self not in _jobs:
             return
@@ -269,13 +321,13 @@ def _unwrapped(model: Any) -> Any:
 
 
 def job_of(model: Any) -> Job | None:
-    """The open job of a model, or of one that torch.compile() has wrapped."""
+    """Returns the open job of a model, also through torch.compile(); None if it has none."""
     inner = _unwrapped(model) if _jobs else None
     return next((job for job in _jobs if job._state.model is inner), None)
 
 
 def refuse_demo(parameters: Iterable[torch.Tensor]) -> None:
-    """ValueError if an open job trains one of these parameters of a DeMo."""
+    """Raises ValueError if an open job trains any of these parameters, which a DeMo has."""
     if not {p for job in _jobs for p in job._state.model.parameters()}.isdisjoint(parameters):
         raise ValueError(_NO_DEMO)
 
@@ -302,23 +354,39 @@ def elastic(
 ) -> Job:
     """Makes this process a rank of a job whose ranks may be started and killed at any time.
 
-    Call compress() or sync() next, if at all, and then train on job.batches() or job.steps().
-    Newcomers get the model, the optimizer, its schedulers and a GradScaler from the members.
+    Call compress() or sync() next, if at all, and then train on job.batches() or job.steps(). A
+    rank that joins gets the model, the optimizer, its schedulers and a GradScaler from the members.
 
-    model: a plain one makes this process a member, without a process group. With DDP or
-        fully_shard() its ranks are one member together, as those of one torchrun. All of them call
-        this then, and the member leaves whole when one dies.
-    optimizer: one, or a list.
-    min_ranks: with fewer ranks in all its members the job waits for more.
-    listen: "host:port" of this member; empty: a free port.
-    join: addresses of members; empty: TERSUM_ROOT. A process that has neither founds a new job. So
-        does rank 0 of a launcher, and its other ranks join that one.
-    state: by name, what else newcomers need: objects with state_dict() and load_state_dict().
-    grace: seconds. When half of the ranks have waited so long, a step or a sync round goes on
-        without the others, whose gradients count later. 0: it waits for all. Not for members
-        of several ranks.
-    update: what the loop does after its backward pass, if that is more than stepping optimizers
-        and schedulers. A rank calls it for the steps that it has missed, but not with sync().
+    model: with a plain model this process is one member, and needs no process group. With DDP or
+        fully_shard() the model's ranks, such as those of one torchrun, form one member. They all
+        call elastic(), and the whole member leaves when one of them dies.
+    optimizer: an optimizer, or a list of optimizers.
+    min_ranks: the job waits while its members have fewer ranks than this in total.
+    listen: the "host:port" at which this member listens. The default is TERSUM_ELASTIC_LISTEN, or
+        else a free port.
+    join: the addresses of one or more members. The default is TERSUM_ELASTIC_JOIN, or else
+        TERSUM_ROOT. A process without any of these starts a new job. So does rank 0 of a launcher,
+        whose other ranks join that job.
+    state: further objects that joining ranks need, by name. Each must have state_dict() and
+        load_state_dict().
+    grace: a time in seconds. When half of the ranks have waited this long, a step or a sync round
+        goes on without the others, whose gradients count later. With 0 it waits for all. It is not
+        available for members of several ranks.
+    update: a function that does what the loop does after its backward pass, if that is more than
+        stepping optimizers and schedulers. A rank calls it to replay the steps that it has missed,
+        except under sync().
+
+    Returns the Job. Raises ValueError if an argument is invalid, if the model is in a job already
+    or uses DeepSpeed, FullyShardedDataParallel or tensor parallelism, or if an optimizer is a DeMo.
+
+    Example:
+
+        job = tersum.torch.elastic(model, optimizer, join="node1:29500")
+        tersum.torch.compress(model, "preset:lean")
+        for x, y in job.batches(dataset, batch_size=32):
+            loss_fn(model(x), y).backward()
+            optimizer.step()
+            optimizer.zero_grad()
     """
     from .._optim.demo import DeMo  # which imports this module
 

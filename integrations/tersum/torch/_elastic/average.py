@@ -1,4 +1,4 @@
-"""One exchange of an elastic job: it averages the gradients of some parameters over the members."""
+"""Averages the gradients of a set of parameters over the members of an elastic job."""
 
 from __future__ import annotations
 
@@ -22,11 +22,14 @@ from ..._velocity import Velocities
 from .._replicas import local
 from .steps import Steps
 
-VELOCITIES = "velocities"  # in the state of the method
+VELOCITIES = "velocities"  # their key in State.of_method
 
 
 class Average:
-    """Gradients on a GPU stay there. Each call of finish() is a step of the library."""
+    """One gradient exchange of an elastic job: submit() each gradient, then call finish().
+
+    Gradients on a GPU stay there. Each call of finish() is one step of the library.
+    """
 
     def __init__(
         self,
@@ -35,10 +38,10 @@ class Average:
         choice: tuple[str, str],
         notes: int,
     ) -> None:
-        """Declares the exchange, before the job's first step.
+        """Declares the exchange to the library, before the job's first step.
 
-        choice: the compressor and the rules.
-        notes: so many numbers travel beside the gradients.
+        choice: the compressor and the per-parameter rules.
+        notes: how many extra scalars finish() averages, uncompressed, beside the gradients.
         """
         self._steps, self._member, self._device = steps, steps.member, steps.member.device_for()
         self.names: dict[Tensor, str] = {p: name for name, p in named.items()}
@@ -50,7 +53,7 @@ class Average:
         own = [p for p in self.names if self._kinds[p][0]]
         self._index: dict[Tensor, int] = {p: index for index, p in enumerate(own)}
         declared = {self.names[p]: (tuple(parts[p].shape), self._kinds[p][1]) for p in own}
-        # They begin with which gradients any rank has, as optimizers leave the others alone.
+        # The notes begin with a flag for each gradient, as optimizers skip those that no rank has.
         self._notes = torch.zeros(len(named) + notes, dtype=torch.float32, device="cpu")
         kind = (len(self._notes),), ELEMENT_TYPES[torch.float32]
         declared[f"(notes of {self._member.kind})"] = kind
@@ -60,13 +63,13 @@ class Average:
         self._velocities = Velocities({}, {})
         self._kept: dict[Tensor, Tensor] = {}  # averages that the present gradients include
         self.in_flight: dict[Tensor, Tensor] = {}
-        self.lengths: Any = None  # of this step, if somebody wants them
+        self.lengths: Any = None  # collects this step's gradient norms, if they are needed
         self.dense_bytes = 0
 
     # ---- compressors with momentum ----
 
     def leave_momentum(self, optimizer: torch.optim.Optimizer) -> None:
-        """ValueError unless the optimizer leaves momentum to the compressors that apply it."""
+        """Raises ValueError if both the optimizer and a compressor would apply momentum."""
         if _momentum.momenta_to_undo(optimizer, self._momenta):
             raise ValueError(
                 "under sync() both the compressor and the optimizer would apply momentum: "
@@ -74,7 +77,11 @@ class Average:
             )
 
     def undo_momentum(self) -> None:
-        """Optimizers with a momentum of their own get gradients. ValueError if it does not fit."""
+        """Arranges to turn the velocities that a compressor delivers back into gradients.
+
+        This is for optimizers that have their own momentum. Raises ValueError if an optimizer does
+        not fit the compressor.
+        """
         undone = self._momenta
         for optimizer in self._steps.state.optimizers:
             undone = _momentum.momenta_to_undo(optimizer, undone)
@@ -88,9 +95,10 @@ class Average:
 
     @torch.no_grad()
     def keep(self, has_averages: bool) -> None:
-        """Whether the gradients are averages, to which the program goes on adding.
+        """Remembers the gradients if they are averages onto which the program accumulates.
 
-        A compressor with momentum would amplify its own error if it got them again.
+        submit() subtracts them, and finish() adds them back. A compressor with momentum would
+        amplify its own error if it got them again. Other compressors need none of this.
         """
         self._kept = {
             p: self._member.part(p.grad).to(self._device).nan_to_num(0, 0, 0)
@@ -99,7 +107,7 @@ class Average:
         }
 
     def scale_residuals(self, factor: float) -> None:
-        """Multiplies what is left over."""
+        """Multiplies the residuals, the velocities and the held-back results by `factor`."""
         self._steps.native.scale_residuals(self.exchange, factor)
         self._velocities.scale(factor)
         for held in self._steps.state.held.values():
@@ -109,7 +117,10 @@ class Average:
 
     @torch.no_grad()
     def submit(self, parameter: Tensor, longest: float | None = None) -> None:
-        """Starts to average its gradient, or zeros. A longer one is shortened to `longest`."""
+        """Starts to average the parameter's gradient, or zeros if it has none.
+
+        longest: if given, the gradient is first clipped to this L2 norm.
+        """
         name, gradient = self.names[parameter], parameter.grad
         if gradient is not None and gradient.is_sparse:
             raise RuntimeError(f"an elastic job takes no sparse gradient, as {name} has: use dense")
@@ -134,9 +145,10 @@ class Average:
 
     @torch.no_grad()
     def finish(self, *notes: float) -> list[float] | None:
-        """After all submits: the gradients become their averages. Returns those of the notes.
+        """Waits for all submitted gradients, and replaces them by their averages.
 
-        None: the step has not counted here, and the job's state replaces what the program does.
+        Returns the averages of `notes`. Returns None if the step has not counted on this rank; the
+        job's state will then overwrite whatever the program does.
         """
         used = [p.grad is not None for p in self.names]
         self._notes.copy_(torch.tensor([*used, *notes], dtype=torch.float32, device="cpu"))
@@ -165,7 +177,10 @@ class Average:
         return means[len(used) :]
 
     def _deliver(self, name: str, parameter: Tensor, result: Tensor, is_used: bool) -> None:
-        """Residuals that come for a parameter that no rank has used wait for its next gradient."""
+        """Stores an average in `parameter.grad`, if any rank had a gradient for it.
+
+        Otherwise the result consists of residuals, which are held back until the next gradient.
+        """
         held = self._steps.state.held
         if not is_used:
             if result.any() and result.isfinite().all():
@@ -181,7 +196,7 @@ class Average:
 
 
 class _SharedVelocities:
-    """All members have the same, so newcomers and checkpoints need them."""
+    """Exposes the velocities, which all members share, to joining ranks and to checkpoints."""
 
     def __init__(self, velocities: Velocities) -> None:
         self.state_dict, self.load_state_dict = lambda: velocities.last, velocities.load

@@ -1,13 +1,15 @@
-"""job.state_dict(): what a job needs beside model and optimizer, to go on after it was lost whole.
+"""Saves and loads job.state_dict(), with which a job resumes after all its members were lost.
+
+The state supplements those of the model and the optimizer, and has this layout:
 
     {"job": (bytes,), "shard 0": (bytes,), ...}
 
-"job" has the format's number and the place in the data. A shard is of one rank in its member. It
-has what all members have alike, and a part for each member that has given one: its residuals,
-random generators and buffers. The bytes stand in tuples because torch.distributed.checkpoint loads
-tensors only into others of their size.
+"job" has the format's number and the position in the data. "shard n" belongs to rank n within a
+member. It has the state that all members share, and a part for each member that has contributed
+one: its residuals, random number generators and buffers. The bytes are wrapped in tuples because
+torch.distributed.checkpoint loads a tensor only into another of the same size.
 
-Who is which member of the new job depends on who comes first. So the parts are dealt anew then.
+Members of the resumed job are numbered in the order of their arrival, so the parts are reassigned.
 """
 
 from __future__ import annotations
@@ -64,13 +66,13 @@ def _warn(text: str) -> None:
 
 
 class Checkpoints:
-    """Of one job."""
+    """Saves the state of one job, and applies a loaded state when this rank joins."""
 
     def __init__(self, steps: Steps) -> None:
         self._steps, self._state, self._member = steps, steps.state, steps.member
         self._loaded: Mapping[str, Any] | None = None  # until this rank is in the job
         self._parts: _Parts = {}
-        self._step = 0  # of what was loaded
+        self._step = 0  # the step of the loaded checkpoint
         steps.after_begin = self._after_begin
 
     @property
@@ -78,6 +80,7 @@ class Checkpoints:
         return "sync()" in self._state.of_method
 
     def _opened(self, value: Any) -> Any:
+        """Deserializes one entry of a checkpoint. Raises ValueError if it is damaged."""
         try:
             return unpack(as_bytes(value[0]), self._state.model)
         except (RuntimeError, EOFError, OSError) as error:
@@ -93,7 +96,7 @@ class Checkpoints:
     # ---- saving ----
 
     def save(self, place: Place, all_ranks: bool, is_closed: bool) -> dict[str, Any]:
-        """What job.state_dict() gives."""
+        """Returns the result of job.state_dict(), for a job that is to resume at `place`."""
         if self._loaded is not None:
             return dict(self._loaded)
         steps, state = self._steps, self._state
@@ -129,6 +132,7 @@ class Checkpoints:
         return {"job": (as_tensor(pack(job)),), **{f"shard {n}": (one,) for n, one in shards}}
 
     def _own_part(self, with_program: bool) -> dict[str, Any]:
+        """Returns this member's part; `with_program` adds its model, optimizers and the like."""
         model = self._state.model
         stored = model.state_dict().keys()
         part = {
@@ -143,7 +147,7 @@ class Checkpoints:
     # ---- loading ----
 
     def load(self, saved: Mapping[str, Any]) -> None:
-        """The place counts at once. The rest waits until the method is known."""
+        """Restores the position in the data now, and keeps the rest until the method is known."""
         if self._steps.members:
             raise RuntimeError(
                 "this rank is in the elastic job, whose members share one state: call "
@@ -165,11 +169,14 @@ class Checkpoints:
 
     @property
     def is_before_pass(self) -> bool:
-        """Whether it has loaded the end of a call of batches(), and the next one has not begun."""
+        """Whether a checkpoint made between two calls of batches() awaits the next call."""
         return self._loaded is not None and not self._state.place.is_in_call
 
     def prepare(self) -> None:
-        """Before this rank joins: takes from the loaded state what the founder gives to all."""
+        """Applies the shared part of a loaded checkpoint, before this rank joins.
+
+        If this member starts the job, all others get that state from it.
+        """
         saved, self._loaded = self._loaded, None
         if self._steps.members:
             return
@@ -205,6 +212,7 @@ class Checkpoints:
             self._parts[job["member"]]["program"] = as_tensor(pack(state.of_program()))
 
     def _after_begin(self, step: Step) -> None:
+        """Checks the loaded step numbers and resumes from the checkpoint, in a job's first step."""
         place, parts, self._parts = self._state.place, self._parts, {}
         if step.number == 0 and len(set(found := self._member.numbers(place.step))) > 1:
             raise ValueError(
@@ -222,7 +230,11 @@ class Checkpoints:
         self._step = 0
 
     def _resume(self, resumes: dict[str, Any], parts: _Parts) -> None:
-        """All members of the first step call it."""
+        """Assigns the saved parts and samples to the members of the first step. Collective.
+
+        If the members match the saved ones in number and size, each takes one part. Otherwise the
+        residuals that are available are spread over them.
+        """
         steps, dealer, dealt = self._steps, self._state.dealer, resumes["dealt"]
         offers = dict(map(json.loads, self._gather(json.dumps([steps.index, [*parts]]).encode())))
         holders = [sorted(who for who in offers if n in offers[who]) for n in range(len(dealt))]
@@ -230,7 +242,7 @@ class Checkpoints:
         if self._member.any(not fits):
             own = [n for n, who in enumerate(holders) if who and who[n % len(who)] == steps.index]
             self._take_residuals([parts[n] for n in own], sum(map(bool, holders)), len(dealt))
-            counted = {resumes["member"]: steps.members[0]}  # the founder's model is everybody's
+            counted = {resumes["member"]: steps.members[0]}  # all get the first member's model
         else:
             self._take_own_part(parts, holders)
             counted = dict(enumerate(steps.members))
@@ -241,6 +253,7 @@ class Checkpoints:
                 dealer.left = sorted(dealer.left + ranges)
 
     def _take_residuals(self, own: list[dict[str, Any]], found: int, saved: int) -> None:
+        """Loads the residuals of the parts in `own`, and warns if some saved parts are missing."""
         native = self._steps.native
         if not self._member.any(native.has_state):
             return
@@ -254,6 +267,7 @@ class Checkpoints:
             )
 
     def _take_own_part(self, parts: _Parts, holders: list[list[int]]) -> None:
+        """Loads the part that has this member's index, fetching it from another if need be."""
         state, index = self._state, self._steps.index
         asked = [n for n, who in enumerate(holders) if n not in who]
         if self._member.any(bool(asked)):

@@ -1,4 +1,4 @@
-"""The samples behind job.batches(), and the workers that load them."""
+"""Shuffles and loads the samples for job.batches(), with or without DataLoader workers."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 
 class Request(NamedTuple):
-    """One batch."""
+    """Names the samples of one batch."""
 
     seed: int  # of the random numbers that a worker draws for it
     indices: list[int]
 
 
 class Samples(Dataset[Any]):
-    """A data set in the order of each pass. Its items are whole batches."""
+    """Wraps a dataset so that indexing it with a Request returns a whole collated batch."""
 
     def __init__(
         self, dataset: Any, shuffle: bool, seed: int, collate: Callable[[list[Any]], Any]
@@ -34,7 +34,7 @@ class Samples(Dataset[Any]):
         self._epoch, self._order = -1, torch.empty(0, device="cpu")
 
     def request(self, epoch: int, positions: list[int]) -> Request:
-        """For these positions of a pass."""
+        """Returns the Request for the samples at these positions of the epoch's order."""
         if self.shuffle and epoch != self._epoch:
             generator = torch.Generator().manual_seed(hash((self.seed, epoch)) % 2**63)
             self._order = torch.randperm(len(self.dataset), generator=generator, device="cpu")
@@ -56,7 +56,10 @@ def _as_it_is(batch: Any) -> Any:
 
 
 def _start_worker(owner: int, then: Callable[[int], object] | None, worker: int) -> None:
-    """Only its rank may end it by SIGTERM: that rank needs its last batch to leave in order."""
+    """Makes a DataLoader worker ignore SIGTERM unless process `owner` sent it, then calls `then`.
+
+    The rank that owns the worker needs its last batch in order to leave the job cleanly.
+    """
 
     def wait_for_owner() -> None:
         while signal.sigwaitinfo([signal.SIGTERM]).si_pid != owner:
@@ -70,7 +73,7 @@ def _start_worker(owner: int, then: Callable[[int], object] | None, worker: int)
 
 
 class _Requests:
-    """The loader's sampler, which notes what the loader has taken."""
+    """The DataLoader's sampler, which records the requests that the DataLoader has taken."""
 
     def __init__(self) -> None:
         self.coming: Iterator[Request] = iter(())
@@ -83,10 +86,13 @@ class _Requests:
 
 
 class Loader:
-    """Workers load the batches that this rank gets if the members stay, and else begin anew."""
+    """Prefetches the batches that this rank will get if the members stay the same.
+
+    When another batch is requested, it drops what was prefetched and starts again from there.
+    """
 
     def __init__(self, samples: Samples, options: dict[str, Any]) -> None:
-        """options: of a DataLoader."""
+        """Creates the DataLoader, to which `options` are passed as keyword arguments."""
         self._requests = _Requests()
         self._batches: Iterator[Any] = iter(())
         start = functools.partial(_start_worker, os.getpid(), options.pop("worker_init_fn"))
@@ -102,7 +108,7 @@ class Loader:
         )
 
     def load(self, request: Request, forecast: Callable[[], Iterator[Request]]) -> Any:
-        """forecast: gives the requests that are likely to follow."""
+        """Returns the batch for `request`. `forecast` yields the requests likely to follow."""
         taken = self._requests.taken
         if not taken or taken[0] != request:
             taken.clear()

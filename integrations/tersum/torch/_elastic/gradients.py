@@ -1,4 +1,4 @@
-"""compress() in an elastic job: gradients are averaged during the backward pass."""
+"""Implements compress() for an elastic job, averaging gradients during the backward pass."""
 
 from __future__ import annotations
 
@@ -19,26 +19,29 @@ from .average import Average
 from .state import Place
 from .steps import Steps
 
-_FIRST_STEPS = 3  # show how much a compressor sends
-_WAITING_STEPS = 256  # after an accumulation, in which no step is replayed
+_FIRST_STEPS = 3  # these steps show how much a compressor sends
+_WAITING_STEPS = 256  # after gradient accumulation, no step is replayed for this many steps
 
 OUTSIDE = "an elastic job steps only on the batches of job.batches() or job.steps(): close() it"
 
 
 def has_no_rate(optimizer: Any) -> bool:
-    """As in the step by which torch.distributed.checkpoint lets an optimizer make its state."""
+    """Returns whether all learning rates are 0.
+
+    That marks the dummy step by which torch.distributed.checkpoint initializes optimizer state.
+    """
     return all(group.get("lr", 1) == 0 for group in optimizer.param_groups)
 
 
 class Trained:
-    """The parameters that the ranks keep together."""
+    """Records which parameters were trainable, and so are synchronized, when the job began."""
 
     def __init__(self, model: torch.nn.Module) -> None:
         self.named = {name: p for name, p in model.named_parameters() if p.requires_grad}
         self._frozen = {name: p for name, p in model.named_parameters() if not p.requires_grad}
 
     def check(self) -> None:
-        """RuntimeError if the program trains others by now."""
+        """Raises RuntimeError if a parameter has been unfrozen since."""
         for name, parameter in self._frozen.items():
             if parameter.requires_grad:
                 raise RuntimeError(
@@ -48,7 +51,10 @@ class Trained:
 
 
 class Gradients:
-    """The source of an elastic job's reducer."""
+    """Averages the gradients over the members once per batch, from hooks on the parameters.
+
+    It is the job's Method under compress(), and the source of the job's reducer.
+    """
 
     def __init__(
         self,
@@ -57,38 +63,44 @@ class Gradients:
         clip: float | None,
         check_every: int | None,
     ) -> None:
-        """choice: as for Average."""
+        """Declares the exchange, and hooks the parameters and optimizers.
+
+        choice: the compressor and the per-parameter rules.
+        clip: each gradient is clipped to the L2 norm clip / sqrt(members) before it is sent.
+        check_every: the number of steps between comparisons of the members' parameters.
+        """
         self._steps, self._clip, self._check_every = steps, clip, check_every
         member = self._member = steps.member
         member.reshard()
         self._trained = Trained(member.module)
-        # Its note is the mean of the ranks' squared lengths.
+        # The one extra scalar is the mean of the ranks' squared gradient norms.
         self._average = Average(steps, self._trained.named, choice, notes=1)
         self._average.undo_momentum()
         self._names, self.scale_residuals = self._average.names, self._average.scale_residuals
-        self.before_pass: Callable[[], Any] = lambda: None  # gives the Lengths, if they are wanted
+        self.before_pass: Callable[[], Any] = lambda: None  # returns a tracker of norms, or None
         self.after_first_steps: Callable[[], None] = lambda: None
-        self._arrivals: collections.Counter[Tensor] = collections.Counter()  # in this pass
-        # Those that leave during the backward pass. DDP has its averages only afterwards. FSDP adds
-        # to a gradient each time that its module has run, so the first pass shows which are final.
+        self._arrivals: collections.Counter[Tensor] = collections.Counter()  # per backward pass
+        # These gradients are sent during the backward pass. DDP has its averages only afterwards.
+        # FSDP adds to a gradient each time that its module has run, so the first backward pass
+        # shows which gradients are final at once.
         self._early = set() if member.is_ddp or member.is_sharded else set(self._names)
         self._lock = threading.Lock()
         self._is_averaged = self._accumulates = self._has_accumulated = self._has_stepped = False
-        self._silent_batches = 0  # since the last exchange
+        self._silent_batches = 0  # batches under no_sync() since the last exchange
         self._is_ddp_silent = False  # under its own no_sync()
-        self._scale = 1.0  # of the loss, when the batch began
+        self._scale = 1.0  # the loss scale when the batch began
         self._hooks = [p.register_post_accumulate_grad_hook(self._on_gradient) for p in self._names]
         self._hooks += [o.register_step_pre_hook(self._on_step) for o in steps.state.optimizers]
         self._hooks += [o.register_step_post_hook(self._stepped) for o in steps.state.optimizers]
 
     @property
     def dense_bytes(self) -> int:
-        """That this rank would have sent without compression."""
+        """The bytes that this rank would have sent without compression."""
         return self._average.dense_bytes
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Backward passes inside it send nothing."""
+        """Returns a context in which backward passes accumulate gradients and send nothing."""
         before, self._accumulates = self._accumulates, True
         try:
             yield
@@ -96,11 +108,12 @@ class Gradients:
             self._accumulates = before
 
     def before_forward(self, model: Any, _: Any) -> None:
-        """The hook of a DDP."""
+        """Records, as a forward pre-hook of DDP, whether DDP's own no_sync() is active."""
         if torch.is_grad_enabled():
             self._is_ddp_silent = not model.require_backward_grad_sync
 
     def _on_gradient(self, parameter: Tensor) -> None:
+        """Handles an accumulated gradient; the first one schedules _finish() after backward."""
         if self._is_ddp_silent or not self._steps.is_in_batch:
             return
         if self._accumulates:
@@ -132,7 +145,7 @@ class Gradients:
 
     @torch.no_grad()
     def _exchange(self) -> bool:
-        """Returns whether that has counted."""
+        """Submits the remaining gradients, and waits. Returns whether the step has counted."""
         for parameter in reversed(self._names):
             if parameter not in self._average.in_flight:
                 self._submit(parameter)
@@ -164,7 +177,10 @@ class Gradients:
             )
 
     def _note_update(self, place: Place) -> None:
-        """Without one the gradients accumulate, unless they are gone or have overflowed."""
+        """Counts in `place` the batches whose gradients still wait for an optimizer step.
+
+        The count is reset if the optimizer has stepped, or the gradients are gone or overflowed.
+        """
         has_gradients = not self._has_stepped and any(p.grad is not None for p in self._names)
         if has_gradients and self._loss_scale() >= self._scale:
             place.accumulated, place.waits_until = (
@@ -175,7 +191,7 @@ class Gradients:
             place.accumulated = 0
 
     def share_gradients(self) -> bool:
-        """Those of batches inside no_sync()."""
+        """Averages the gradients of batches under no_sync(). Returns whether there were any."""
         if not self._silent_batches:
             return False
         self._steps.native.wait_for_all()
@@ -183,7 +199,11 @@ class Gradients:
         return True
 
     def begin_batch(self) -> tuple[int, ...]:
-        """Returns the learning rates; and hashes of the parameters, if check_every says so."""
+        """Resets the per-batch state, and returns numbers that must be equal on all ranks.
+
+        They are the count of accumulated batches, the learning rates and, every `check_every`
+        steps, hashes of the parameters.
+        """
         self._trained.check()
         if self._steps.state.place.step == _FIRST_STEPS:
             self.after_first_steps()
@@ -198,14 +218,14 @@ class Gradients:
         return state.place.accumulated, *array.array("I", rates.tobytes()), *hashes
 
     def end_batch(self) -> None:
-        """RuntimeError if there was no backward pass."""
+        """Completes the batch's step. Raises RuntimeError if there was no backward pass."""
         if not self._is_averaged and not self._has_accumulated:
             raise RuntimeError(
                 "each batch of an elastic job needs a backward pass, for which the other ranks "
                 "wait: to ignore a batch, multiply its loss by 0. To accumulate over batches, use "
                 "job.no_sync() in place of DDP's and FSDP's own ways"
             )
-        if not self._is_averaged and self._steps.is_last:  # its samples must count in this pass
+        if not self._is_averaged and self._steps.is_last:  # its samples must count in this epoch
             self._finish()
         elif not self._is_averaged:
             self._steps.state.place.step += 1
@@ -213,14 +233,14 @@ class Gradients:
         self._note_update(self._steps.state.place)
 
     def skip_batch(self) -> None:
-        """The next step begins with the state of the others."""
+        """Sits out a step. This rank gets the others' state at the start of the next one."""
         # If all who make this step are lost, the job goes on from this rank's state, without it.
         self._steps.state.dealer.settle(())
         self._steps.native.skip(self._average.exchange)
         self._steps.finish()
 
     def replay_batch(self) -> None:
-        """Makes the step's update, with the average of the others."""
+        """Applies the update of a missed step, with the average of the other members."""
         steps = self._steps
         steps.state.model.zero_grad()
         self._finish()
@@ -233,7 +253,11 @@ class Gradients:
         steps.state.model.zero_grad()
 
     def counted_place(self) -> Place:
-        """Averaged gradients go into the checkpoint. Batches of no_sync() are made again."""
+        """Returns the position at which a checkpoint made now resumes.
+
+        Averaged gradients go into the checkpoint, while batches under no_sync() are repeated.
+        Raises RuntimeError if the gradients hold a mix of both.
+        """
         place = dataclasses.replace(self._steps.state.place)
         if self._steps.is_in_batch and self._is_averaged:
             self._note_update(place)
@@ -247,13 +271,13 @@ class Gradients:
         return place
 
     def hash_state(self) -> int:
-        """Replicas are identical."""
+        """Returns a hash of the training state, which is identical on all replicas."""
         return self._steps.replay.hash()
 
     def end_pass(self) -> None:
-        """Each step has told whose samples count."""
+        """Does nothing, because each step has already settled whose samples count."""
 
     def remove_hooks(self) -> None:
-        """Leaves model and optimizer alone from now on."""
+        """Removes the hooks from the parameters and optimizers."""
         for hook in self._hooks:
             hook.remove()

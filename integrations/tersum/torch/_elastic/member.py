@@ -1,4 +1,4 @@
-"""The ranks that are one member of an elastic job: one process, or those of a DDP or FSDP."""
+"""Groups the ranks that form one member of an elastic job: one process, or a DDP's or FSDP's."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ _ON_ANY_GPU = "diloco:offload=none"  # a sync method that works on the GPU if th
 
 
 def _group_of_shards(model: Module) -> dist.ProcessGroup | None:
-    """ValueError unless fully_shard() alone has spread all parameters, over one mesh."""
+    """Returns the process group over which fully_shard() has sharded the model.
+
+    Raises ValueError unless fully_shard() alone has sharded all trained parameters, over one mesh.
+    """
     parameters: dict[str, Any] = dict(model.named_parameters())
     for name, parameter in parameters.items():
         if parameter.requires_grad and not is_spread(parameter):
@@ -45,6 +48,7 @@ def _group_of_shards(model: Module) -> dist.ProcessGroup | None:
 
 
 def _group_of(model: Module) -> dist.ProcessGroup | None:
+    """Returns the model's process group, or None for a plain model. Raises if unsupported."""
     if isinstance(model, DistributedDataParallel):
         group: dist.ProcessGroup = model.process_group
         return group
@@ -64,13 +68,14 @@ def _group_of(model: Module) -> dist.ProcessGroup | None:
 
 
 class Member:
-    """Each rank has a part of every tensor, which it exchanges with its like in the other members.
+    """The ranks that join and leave a job together, with collectives among them.
 
-    That is its shard under FSDP, and some rows under DDP. So one copy leaves the member.
+    Each rank owns a part of every tensor: its shard under FSDP, and some rows under DDP. It
+    exchanges that part with the same rank of the other members, so only one copy leaves the member.
     """
 
     def __init__(self, model: Module) -> None:
-        """Collective."""
+        """Finds the model's ranks, and connects them. Collective."""
         self.model, self.is_sharded = model, is_sharded(model)
         self.is_ddp = isinstance(model, DistributedDataParallel)
         self.module: Module = model.module if isinstance(model, DistributedDataParallel) else model
@@ -81,18 +86,18 @@ class Member:
         self.backends = [_groups.backend_of(self._group).apart()] if self.size > 1 else []
 
     def reshard(self) -> None:
-        """After a forward pass without a backward pass FSDP still holds whole parameters."""
+        """Frees the unsharded parameters that FSDP keeps after a forward pass without backward."""
         for module in filter(is_sharded, self.model.modules() if self.is_sharded else ()):
             module.reshard()  # type: ignore[operator]
 
     def device_for(self, method: str = _ON_ANY_GPU) -> torch.device:
-        """The GPU that has all trained parameters, if the library works there; else the CPU."""
+        """Returns the GPU of all trained parameters if `method` can run there, else the CPU."""
         devices = {one.device for one in self.module.parameters() if one.requires_grad}
         is_one_gpu = len(devices) == 1 and _devices.is_gpu(*devices) and takes(method)[0]
         return devices.pop() if is_one_gpu else torch.device("cpu")
 
     def part(self, tensor: Tensor) -> Tensor:
-        """This rank's part, real and in the same memory."""
+        """Returns this rank's part of the tensor, as a real view of the same memory."""
         own = as_real(local(tensor))
         return self._rows(own)[self.rank] if self.is_ddp else own
 
@@ -100,7 +105,7 @@ class Member:
         return (whole if whole.dim() else whole.view(1)).tensor_split(self.size)
 
     def complete(self, tensors: Sequence[Tensor]) -> None:
-        """Under DDP, gives these real tensors the parts of the other ranks. Collective."""
+        """Under DDP, all-gathers the ranks' parts of these real tensors, in place. Collective."""
         for bucket in _buckets(tensors) if self.is_ddp and self.size > 1 else ():
             parts = list(zip(*map(self._rows, bucket)))  # by rank; the first has the most
             own = torch.cat([one.reshape(-1) for one in parts[self.rank]])
@@ -114,7 +119,7 @@ class Member:
                     one.copy_(values.view(one.shape))
 
     def any(self, is_so: bool) -> bool:
-        """Whether it is so on any rank. Collective."""
+        """Returns whether `is_so` is true on any rank of the member. Collective."""
         if not self.backends:
             return is_so
         count = torch.tensor([int(is_so)], device="cpu")
@@ -122,20 +127,21 @@ class Member:
         return bool(count)
 
     def numbers(self, own: int) -> list[int]:
-        """Of all ranks. Collective."""
+        """All-gathers one integer from each rank of the member."""
         return _groups.all_gather_json(self.backends[0], own) if self.backends else [own]
 
     def broadcast(self, data: Tensor) -> None:
-        """Gives all ranks the values of the first one, in place. Collective."""
+        """Overwrites `data` with that of the member's first rank. Collective."""
         if self.backends:
             _groups.broadcast(self.backends[0], data)
 
     def gather(self, data: Tensor) -> list[Tensor]:
-        """The bytes of all ranks. Collective."""
+        """All-gathers a uint8 vector from each rank of the member."""
         return _groups.all_gather_bytes(self.backends[0], data) if self.backends else [data]
 
 
 def _buckets(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+    """Yields consecutive tensors of one dtype in lists of about _BUCKET_BYTES."""
     bucket: list[Tensor] = []
     size = 0
     for one in tensors:

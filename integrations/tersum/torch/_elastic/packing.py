@@ -1,4 +1,4 @@
-"""State as bytes that hold no code, for the network and for checkpoints."""
+"""Serializes state for the network and for checkpoints, so that loading it runs no code."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ REFERENCE = "(tersum: reference)"  # begins a tuple that stands for a tensor; se
 
 
 def is_tagged(value: Any) -> bool:
-    """Whether it is a tuple that stands for an array or a tensor."""
+    """Returns whether this is a tuple that stands for a NumPy value or a tensor."""
     is_tuple = type(value) is tuple and len(value) > 0
     return is_tuple and isinstance(value[0], str) and value[0] in (_NUMPY, _SHARD, REFERENCE)
 
 
 def _mapped(function: Callable[[Any], Any], value: Any) -> Any:
-    """Containers keep their types, and a module's state its metadata."""
+    """Applies `function` to each leaf, keeping container types and a state dict's metadata."""
     if isinstance(value, dict):
         result = copy.copy(value)
         for key, one in value.items():
@@ -39,6 +39,7 @@ def _mapped(function: Callable[[Any], Any], value: Any) -> Any:
 
 
 def _plain(value: Any) -> Any:
+    """Converts a NumPy value or a DTensor into a tagged tuple, and leaves other values alone."""
     numpy = sys.modules.get("numpy")
     if numpy and isinstance(value, (numpy.generic, numpy.ndarray)):
         if value.dtype.kind in "biufcSU":
@@ -51,6 +52,7 @@ def _plain(value: Any) -> Any:
 
 
 def _restored(value: Any, model: Module) -> Any:
+    """Undoes _plain(). A DTensor gets the mesh of the model's parameters."""
     if not is_tagged(value):
         return value
     if value[0] == _NUMPY:
@@ -66,7 +68,7 @@ def _restored(value: Any, model: Module) -> Any:
 
 
 def map_tensors(function: Callable[[Any], Any], state: Any) -> Any:
-    """Applies the function to each tensor or reference, and to this rank's part of each DTensor."""
+    """Returns `state` with `function` applied to each tensor, reference and local DTensor shard."""
 
     def apply(value: Any) -> Any:
         value = _plain(value)
@@ -79,14 +81,14 @@ def map_tensors(function: Callable[[Any], Any], state: Any) -> Any:
 
 
 def pack(state: Any) -> bytes:
-    """Of a DTensor it takes this rank's part."""
+    """Serializes `state` to bytes. Of a DTensor it stores only this rank's shard."""
     file = io.BytesIO()
     torch.save(_mapped(_plain, state), file)
     return file.getvalue()
 
 
 def loaded(saved: bytes) -> Any:
-    """The first half of unpack(): NumPy's arrays and DTensors are still tagged tuples."""
+    """Deserializes bytes from pack(), leaving NumPy values and DTensors as tagged tuples."""
     try:
         return torch.load(io.BytesIO(saved), map_location="cpu", weights_only=True)
     except pickle.UnpicklingError as error:
@@ -98,30 +100,33 @@ def loaded(saved: bytes) -> Any:
 
 
 def restored(state: Any, model: Module) -> Any:
-    """The second half of unpack()."""
+    """Converts the tagged tuples in a result of loaded() back to NumPy values and DTensors."""
     return _mapped(lambda value: _restored(value, model), state)
 
 
 def unpack(saved: bytes, model: Module) -> Any:
-    """DTensors get the mesh of the model."""
+    """Deserializes bytes from pack(). DTensors get the mesh of the model."""
     return restored(loaded(saved), model)
 
 
 def as_tensor(data: bytes) -> Tensor:
-    """A copy."""
+    """Copies bytes into a uint8 CPU tensor."""
     if not data:
         return torch.empty(0, dtype=torch.uint8, device="cpu")
     return torch.frombuffer(bytearray(data), dtype=torch.uint8)
 
 
 def as_bytes(data: Tensor) -> bytes:
-    """The other way."""
+    """Copies a uint8 tensor into bytes."""
     host = data.to("cpu", torch.uint8).contiguous()
     return bytes((ctypes.c_char * host.nbytes).from_address(host.data_ptr())) if len(host) else b""
 
 
 def require_portable(name: str, state_dict: Callable[[], Any]) -> None:
-    """ValueError unless another process could load this. Plain tensors are not copied for it."""
+    """Raises ValueError unless another process could load the result of `state_dict`.
+
+    The check does not copy plain tensors.
+    """
 
     def hollow(value: Any) -> Any:
         is_plain = type(value) in (Tensor, torch.nn.Parameter) or is_spread(value)

@@ -1,4 +1,4 @@
-"""The steps that a rank has missed: it makes their updates without the program's loop."""
+"""Replays the updates of steps that a rank has missed, without running the program's loop."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ _SAMPLE = 1024  # elements of a tensor: another update changes nearly all of the
 
 
 class Replay:
-    """Does what a plain loop does after its backward pass. A hash tells whether that was all."""
+    """Does what a plain training loop does after its backward pass.
+
+    Comparing hash() with the other members' shows whether the program's loop does more than that.
+    """
 
     def __init__(self, state: State, update: Callable[[], object] | None) -> None:
         self._state, self._update = state, update
@@ -39,12 +42,16 @@ class Replay:
         self._state.place.batch_schedulers = moved
 
     def step_schedulers(self) -> None:
-        """As the last batch has."""
+        """Steps the schedulers that the program stepped in its last batch."""
         for name in self._state.place.batch_schedulers:
             self._state.others[name].step()
 
     def update(self) -> None:
-        """The gradients hold a step's average."""
+        """Applies one update from the averaged gradients that the parameters hold.
+
+        It calls the user's `update` function if there is one, and else steps optimizers and
+        schedulers.
+        """
         if self._update is not None:
             self._start_scalers()
             self._update()
@@ -55,13 +62,16 @@ class Replay:
             self.step_schedulers()
 
     def _start_scalers(self) -> None:
-        """A GradScaler cannot step before it has scaled a loss, as a newcomer's has not."""
+        """Initializes each GradScaler, which cannot step before it has scaled a loss."""
         for one in self._state.others.values():
             if isinstance(one, GradScaler):
                 one.scale(torch.zeros((), device=next(self._state.model.parameters()).device))
 
     def hash(self) -> int:
-        """Of all that an update may change. Buffers are each rank's own."""
+        """Returns a hash of samples of all state that an update may change.
+
+        Buffers are left out, because each rank has its own.
+        """
         state = self._state
         state.wait_for_gpus()
         parts = {
@@ -79,7 +89,7 @@ def _common_part(one: Any) -> Any:
 
 
 def _sampled(value: Any) -> Any:
-    """The same before and after it has been saved and loaded."""
+    """Reduces nested state to a summary that saving and loading the state does not change."""
     if isinstance(value, torch.Tensor):
         return digest(sample(value.to_dense() if value.is_sparse else value, _SAMPLE))
     if isinstance(value, Mapping):

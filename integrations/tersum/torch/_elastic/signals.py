@@ -1,4 +1,4 @@
-"""SIGTERM and Ctrl-C, also while the library waits."""
+"""Handles SIGTERM and Ctrl-C in an elastic job, also while a call of the library blocks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ def _is_main_thread() -> bool:
 
 
 def on_brief_thread(call: Callable[..., _Result]) -> Callable[..., _Result]:
-    """A thread that has used DTensors must end: a child that is forked beside it crashes."""
+    """Wraps `call` so that, outside the main thread, it runs on a short-lived thread.
+
+    A thread that has used DTensors must end, because a child forked while it lives crashes.
+    """
 
     def run(*arguments: Any) -> _Result:
         if _is_main_thread():
@@ -34,7 +37,7 @@ def on_brief_thread(call: Callable[..., _Result]) -> Callable[..., _Result]:
 
 
 class Signals:
-    """Notes the first SIGTERM, unless the program has a handler of its own."""
+    """Defers the first SIGTERM to the end of a step, unless the program has its own handler."""
 
     def __init__(self, abort: Callable[[], None]) -> None:
         self._terminated_at: float | None = None
@@ -42,7 +45,7 @@ class Signals:
         self._pool = concurrent.futures.ThreadPoolExecutor(1, "tersum-elastic")
 
     def listen(self) -> None:
-        """From now on SIGTERM waits for the end of a step."""
+        """Installs the SIGTERM handler, if this is the main thread and there is no other."""
         if _is_main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             signal.signal(signal.SIGTERM, self._on_signal)
 
@@ -63,23 +66,27 @@ class Signals:
 
     @property
     def is_terminated(self) -> bool:
-        """Whether SIGTERM has come."""
+        """Whether the process has received SIGTERM."""
         return self._terminated_at is not None
 
     def obey(self, is_terminated: bool) -> None:
-        """SystemExit if the member `is_terminated`, and the program is not ending anyway."""
+        """Raises SystemExit if `is_terminated`, unless the program is already exiting."""
         if is_terminated and threading.main_thread().is_alive():
             raise SystemExit(_EXIT_STATUS)
 
     def restore(self) -> None:
-        """SIGTERM ends the process again."""
+        """Restores SIGTERM's default action unless one is pending, and stops the helper thread."""
         is_ours = _is_main_thread() and signal.getsignal(signal.SIGTERM) == self._on_signal
         if is_ours and not self.is_terminated:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._pool.shutdown()
 
     def wait(self, call: Callable[[], _Result], may_give_up: bool = False) -> _Result:
-        """Makes a call that blocks. The main thread stays in Python, where handlers run."""
+        """Returns the result of a blocking `call`, while signal handlers can still run.
+
+        The call runs on a helper thread, and an exception in the main thread aborts it. With
+        `may_give_up`, SystemExit is raised if it still blocks _PATIENCE seconds after SIGTERM.
+        """
         if not _is_main_thread() or not threading.main_thread().is_alive():  # or the program ends
             return call()
         result = self._pool.submit(call)

@@ -1,4 +1,4 @@
-"""What a newcomer gets from the members."""
+"""Holds the training state of an elastic job, which the members send to a rank that joins."""
 
 from __future__ import annotations
 
@@ -21,27 +21,27 @@ from .transfer import CPU, Incoming, Outgoing
 
 @dataclasses.dataclass
 class Place:
-    """Where the job is in its data."""
+    """The job's position in its data and in its training loop."""
 
     step: int = 0
-    call: int = 0  # of batches()
-    is_in_call: bool = False  # that has not come to its end
+    call: int = 0  # the number of the current call of batches()
+    is_in_call: bool = False  # whether that call is still running
     epoch: int = -1
     first_epoch: int = 0  # of that call
     last_epoch: int = -1
-    order: tuple[int, ...] = ()  # of this pass: the number of samples, shuffle and seed
-    last_step: int = 0  # of the present call of steps(); 0: there is none
-    batch_schedulers: list[str] = dataclasses.field(default_factory=list)  # step for each batch
+    order: tuple[int, ...] = ()  # of this epoch: the number of samples, shuffle and seed
+    last_step: int = 0  # the total of the current call of steps(), or 0 if there is none
+    batch_schedulers: list[str] = dataclasses.field(default_factory=list)  # stepped per batch
     accumulated: int = 0  # batches whose gradients wait for an update
     waits_until: int = 0  # before this step none may be replayed, as the loop has accumulated
-    resumes: dict[str, Any] | None = None  # from a checkpoint, whose parts have yet to be dealt
+    resumes: dict[str, Any] | None = None  # from a checkpoint, whose parts are not yet assigned
 
 
 def _found_on_the_heap(optimizers: list[Optimizer]) -> tuple[list[Any], list[GradScaler]]:
-    """The schedulers of these optimizers, but those inside another one; and the loss scalers.
+    """Returns the outermost schedulers of these optimizers, and all enabled GradScalers.
 
     This is Tersum's one search of the heap. An optimizer knows neither, programs make them before
-    elastic(), and a newcomer needs them before any has stepped: no hook sees them.
+    elastic(), and a joining rank needs them before any has stepped, so no hook sees them.
     """
     gc.collect()
     kinds = LRScheduler, ReduceLROnPlateau, GradScaler
@@ -53,7 +53,7 @@ def _found_on_the_heap(optimizers: list[Optimizer]) -> tuple[list[Any], list[Gra
 
 
 class State:
-    """Model, optimizers, further objects, and the place in the data."""
+    """Bundles the model, the optimizers, further stateful objects and the position in the data."""
 
     def __init__(self, member: Member, optimizers: list[Optimizer], others: dict[str, Any]) -> None:
         for name, one in others.items():
@@ -64,19 +64,19 @@ class State:
         self.of_method: dict[str, Any] = {}  # like `others`, but for this rank's part of the model
         self.place, self.dealer = Place(), Dealer()
         self.held: dict[str, torch.Tensor] = {}  # results that wait for their parameter's next use
-        self.calls = 0  # of batches(), in this process
+        self.calls = 0  # how often this process has called batches()
         self.last_step = 0  # as in Place, in this process
-        self.for_later: memoryview | None = None  # for load(): the job is in a later call than it
+        self.for_later: memoryview | None = None  # loaded again once this rank's loop catches up
         self._is_complete = False
 
     @property
     def scaler(self) -> GradScaler | None:
-        """The program's, if it has one."""
+        """The program's enabled GradScaler, or None."""
         scalers = [one for one in self.others.values() if isinstance(one, GradScaler)]
         return next((one for one in scalers if one.is_enabled()), None)
 
     def complete(self) -> None:
-        """Adds the schedulers and the loss scaler, and refuses what a newcomer could not load."""
+        """Finds and adds the schedulers and the GradScaler, then calls require_portable()."""
         if self._is_complete:
             return
         schedulers, scalers = _found_on_the_heap(self.optimizers)
@@ -93,13 +93,13 @@ class State:
         self._is_complete = True
 
     def require_portable(self) -> None:
-        """ValueError names what a newcomer could not load."""
+        """Raises ValueError naming any object whose state a joining rank could not load."""
         optimizers = {f"the optimizer {type(one).__name__}": one for one in self.optimizers}
         for name, one in {"the model": self.model, **optimizers, **self.others}.items():
             require_portable(name, one.state_dict)
 
     def wait_for_gpus(self) -> None:
-        """This thread may have other streams than the program's."""
+        """Synchronizes the model's GPUs, as this thread may not use the program's streams."""
         for device in {parameter.device for parameter in self.model.parameters()}:
             if device.type != "cpu":
                 # Else PyTorch 2.11 returns to a new thread's GPU 0, and makes a context there.
@@ -107,17 +107,17 @@ class State:
                 torch.accelerator.synchronize(device)
 
     def accumulated_gradients(self, place: Place) -> dict[str, torch.Tensor]:
-        """The averages that wait for the loop's next update."""
+        """Returns, by name, the averaged gradients that wait for the next optimizer step."""
         named = self.model.named_parameters() if place.accumulated else ()
         return {name: one.grad for name, one in named if one.grad is not None}
 
     def set_gradients(self, gradients: dict[str, torch.Tensor]) -> None:
-        """Restores what accumulated_gradients() gave."""
+        """Restores a result of accumulated_gradients(), and sets all other gradients to None."""
         for name, one in self.model.named_parameters():
             one.grad = gradients[name].to(one.device) if name in gradients else None
 
     def of_program(self) -> dict[str, Any]:
-        """The state of the program's own objects."""
+        """Returns the state dicts of the model, the optimizers and the program's other objects."""
         return {
             "model": self.model.state_dict(),
             "optimizers": [optimizer.state_dict() for optimizer in self.optimizers],
@@ -139,9 +139,10 @@ class State:
             self.others[name].load_state_dict(part)
 
     def save(self) -> tuple[int, Callable[[memoryview], None]]:
-        """Returns the state's size, and a function that writes it. Call both between two steps.
+        """Returns the state's size in bytes, and a function that writes it into a buffer.
 
-        What the ranks of a DDP have alike comes from the first one only.
+        Call both between the same two steps. Under DDP, only the first rank includes the state that
+        all ranks share.
         """
         self.wait_for_gpus()
         state = {"method": {name: one.state_dict() for name, one in self.of_method.items()}}
@@ -162,7 +163,7 @@ class State:
         return outgoing.size, on_brief_thread(write)
 
     def _receive(self, incoming: Incoming) -> dict[str, Any]:
-        """Modules take their tensors in place, and those of optimizers go straight to the GPU."""
+        """Reads the received state: modules' tensors in place, optimizers' straight to the GPU."""
         devices = {parameter.device for parameter in self.model.parameters()}
         device = devices.pop() if len(devices) == 1 else CPU
 
@@ -184,7 +185,7 @@ class State:
         }
 
     def load(self, saved: memoryview) -> None:
-        """Restores what save() wrote on another member. Collective in this one."""
+        """Restores what save() wrote on another member. Collective within this member."""
         self.wait_for_gpus()
         own = Incoming(saved, self.member, from_first_rank=False)
         method = own.restore(own.outline["method"])

@@ -1,4 +1,4 @@
-"""The order of an elastic job's steps, and who gets which samples."""
+"""Drives the steps of an elastic job, and assigns samples to its ranks."""
 
 from __future__ import annotations
 
@@ -17,78 +17,81 @@ _LONGEST_ACCUMULATION = 1024  # batches; newcomers wait for no more
 
 
 class Method(Protocol):
-    """How the ranks' models are kept together."""
+    """The interface through which Steps drives compress() or sync()."""
 
     @property
     def dense_bytes(self) -> int:
-        """That this rank would have sent in an all-reduce for each step."""
+        """The bytes that this rank would have sent with an all-reduce in each step."""
 
     def share_gradients(self) -> bool:
-        """Averages what ranks have accumulated alone. Returns whether there was anything."""
+        """Averages gradients that were accumulated locally. Returns whether there were any."""
 
     def begin_batch(self) -> tuple[int, ...]:
-        """Returns what must be equal on all ranks."""
+        """Prepares for a batch, and returns numbers that must be equal on all ranks."""
 
     def end_batch(self) -> None:
-        """The program is done with its batch. RuntimeError if it has made no step."""
+        """Completes a batch after the loop's body. May raise if the body has made no step."""
 
     def skip_batch(self) -> None:
-        """There is no sample left for this rank, in a step of the others."""
+        """Takes part in a step for which no sample is left for this rank."""
 
     def replay_batch(self) -> None:
-        """The others have made the step without this rank."""
+        """Catches up on a step that the others have made without this rank."""
 
     def hash_state(self) -> int:
-        """Of what replayed steps must leave equal to the others'."""
+        """Returns a hash of the state that must equal the others' after replayed steps."""
 
     def end_pass(self) -> None:
-        """Finds out whose samples have counted, if that is still open."""
+        """Settles, at the end of an epoch, whose samples have counted, if that is still open."""
 
     def counted_place(self) -> Place:
-        """Where a checkpoint that is made now goes on."""
+        """Returns the position at which a checkpoint made now resumes."""
 
     def remove_hooks(self) -> None:
-        """Leaves model and optimizer alone from now on."""
+        """Removes the method's hooks from the model and the optimizers."""
 
 
 class Steps:
-    """All members go through the same states, and so do all ranks of a member."""
+    """The state machine behind job.batches() and job.steps().
+
+    All members go through the same states, and so do all ranks of a member.
+    """
 
     def __init__(self, native: ElasticJob, state: State, signals: Signals, replay: Replay) -> None:
         self.native, self.state, self.signals, self.replay = native, state, signals, replay
         self.member = state.member
         self.members: tuple[int, ...] = ()
         self.is_in_batch = False
-        self.is_last = False  # of a pass, or of steps()
+        self.is_last = False  # this is the last step of an epoch, or of steps()
         self.has_left_out = False  # a member has no batch in this step
         self.after_begin: Callable[[Step], None] = lambda _: None
         self._id = 0
-        self._remaining: tuple[int, ...] = ()  # of the members, after the last step
+        self._remaining: tuple[int, ...] = ()  # the members that are left after the last step
         self._before_batch = (-1, Dealer())  # the step, and the dealer then
-        self._is_between = True  # two of the library's steps
-        self._is_over = False  # the library's step: it has gone on without this rank
+        self._is_between = True  # one step of the library has finished, and none has begun
+        self._is_over = False  # the others have already made this step without this rank
         self._must_begin = True  # even at the end of the data: the members have changed
-        self._lacks_state = True  # some member does
-        self._is_checked = False  # that newcomers could load what the loop puts into the state
+        self._lacks_state = True  # some member needs the state of the others
+        self._is_checked = False  # whether the state was found portable after the first update
 
     @property
     def index(self) -> int:
-        """Among the members; -1 if this process is in none."""
+        """This member's index among the members, or -1 if it has not joined."""
         return self.members.index(self._id) if self._id in self.members else -1
 
     @property
     def counted_dealer(self) -> Dealer:
-        """The dealer, without the present batch unless that has counted."""
+        """The sample dealer, as it was before the current batch unless that batch has counted."""
         step, before = self._before_batch
         return before if self.is_in_batch and step == self.state.place.step else self.state.dealer
 
     def finish(self) -> bool:
-        """Waits for the average of what was submitted. Returns whether it has counted here."""
+        """Waits for the submitted gradients. Returns whether the step counted on this rank."""
         with _waits.counted():
             return self.note(self.signals.wait(self.native.finish_step))
 
     def note(self, done: Step) -> bool:
-        """The library has finished a step."""
+        """Records a step that the library has finished. Returns whether it counted on this rank."""
         self.state.dealer.settle(done.members + done.late)
         self._remaining = tuple(one for one in self.members if one in done.members + done.late)
         self._is_between, self._is_over = True, False
@@ -97,7 +100,11 @@ class Steps:
         return bool(done.members)
 
     def _begin(self) -> None:
-        """Newcomers come when the loop has used its gradients: it may count batches by itself."""
+        """Begins a step of the library, which admits joining ranks.
+
+        During gradient accumulation it only drops lost members. Joining ranks wait for the update,
+        because the program's loop may count batches by itself.
+        """
         if 0 < self.state.place.accumulated <= _LONGEST_ACCUMULATION and not self._lacks_state:
             self.members, self._is_between = self._remaining, False
             return
@@ -113,14 +120,17 @@ class Steps:
     # ---- batches() ----
 
     def deal(self, method: Method, order: tuple[int, ...], epochs: int) -> Iterator[list[int]]:
-        """One call of batches(). `order`: the number of samples, the batch size, shuffle, seed."""
+        """Yields the sample positions of this rank's batches, for one call of batches().
+
+        order: the number of samples, the batch size, shuffle and seed.
+        """
         state = self.state
         state.calls, state.last_step = state.calls + 1, 0
         if state.for_later is not None and state.place.call <= state.calls:
             state.load(state.for_later)  # what the program has done since does not count
-        if state.place.call < state.calls:  # the rest of a pass is dropped after a break
+        if state.place.call < state.calls:  # the rest of an epoch is dropped after a break
             self._begin_call(epochs)
-        elif not self.members:  # a checkpoint has it in this call
+        elif not self.members:  # a loaded checkpoint was made during this call
             self._continue_call(order, epochs)
         while state.for_later is None:
             self._obey_signals()
@@ -147,6 +157,7 @@ class Steps:
         self.state.dealer = Dealer()
 
     def _continue_call(self, order: tuple[int, ...], epochs: int) -> None:
+        """Resumes a checkpoint's call of batches(). Raises ValueError if the order differs."""
         place, given = self.state.place, (order[0], *order[2:])
         if self.state.dealer.left and place.order != given:
             raise ValueError(
@@ -160,7 +171,7 @@ class Steps:
         return dealer.deal(self.members, batch_size, self._id, self.member.rank, self.member.size)
 
     def forecast(self, batch_size: int) -> Iterator[list[int]]:
-        """This rank's further batches of the pass, if the members stay."""
+        """Returns this rank's remaining batches of the epoch, assuming that the members stay."""
         dealer = Dealer(self.state.dealer.left)
 
         def batches() -> Iterator[list[int]]:
@@ -170,7 +181,11 @@ class Steps:
         return batches()
 
     def _shares_gradients(self, method: Method) -> bool:
-        """A member without a batch gets the others' state, which must have its earlier batches."""
+        """Averages accumulated gradients before a step in which some member will get no batch.
+
+        That member will get the others' state, which must include its earlier batches. Returns
+        whether anything was exchanged.
+        """
         left = sum(stop - start for start, stop in self.state.dealer.left)
         if self._is_over or left >= len(self.members) * self.member.size:
             return False
@@ -178,6 +193,7 @@ class Steps:
         return method.share_gradients()
 
     def _deal_step(self, method: Method, order: tuple[int, ...]) -> Iterator[list[int]]:
+        """Assigns one step's samples, and yields this rank's positions if it has to train."""
         place, dealer = self.state.place, self.state.dealer
         self._before_batch = place.step, copy.copy(dealer)
         check = place.epoch, *order, *dealer.left[0]
@@ -195,7 +211,7 @@ class Steps:
     # ---- steps() ----
 
     def count(self, method: Method, last_step: int) -> Iterator[int]:
-        """One call of steps()."""
+        """Yields the step numbers for one call of steps(), until the job reaches `last_step`."""
         state = self.state
         state.last_step, self.has_left_out = last_step, False
         if state.for_later is not None:
@@ -217,7 +233,7 @@ class Steps:
     def _step(
         self, method: Method, check: tuple[int, ...], is_last: bool, has_work: bool
     ) -> Iterator[None]:
-        """Yields once if the program's loop has to make the step."""
+        """Runs one step: yields once for the loop's body, or else replays or skips the step."""
         place, self.is_last = self.state.place, is_last
         self.native.set_check(hash((place.step, *check, *method.begin_batch())))
         if is_last or place.step < place.waits_until:  # all end together, with no gradient waiting

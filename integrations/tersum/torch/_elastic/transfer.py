@@ -1,9 +1,11 @@
-"""The state as it travels to a newcomer, laid out so that no rank needs a further copy of it.
+"""Serializes the state for a joining rank, in a layout that needs no extra copy on any rank.
+
+The layout is:
 
     the length of the outline (8 bytes), the outline, the bytes of each tensor
 
-The outline is what pack() makes of the state once a reference stands in the place of each large
-tensor. This layout is never stored, so it has no number.
+The outline is the state as pack() serializes it, with a reference in place of each large tensor.
+This layout is never stored, so it has no format number.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ def _aligned(size: int) -> int:
 
 
 def _is_dense(tensor: Any) -> bool:
-    """Whether shape, strides, dtype and bytes say all about it. Scalars are not worth it."""
+    """Returns whether this is a plain tensor that can be sent as raw bytes; scalars are not."""
     if type(tensor) is not Tensor or tensor.layout != torch.strided or vars(tensor):
         return False
     is_special = tensor.is_quantized or tensor.is_nested or tensor.is_meta or tensor.requires_grad
@@ -36,7 +38,7 @@ def _is_dense(tensor: Any) -> bool:
 
 
 class Outgoing:
-    """A state that is written straight into the library's memory. It must not change before."""
+    """Writes a state straight into the library's buffer. It must not change before write()."""
 
     def __init__(self, state: Any) -> None:
         self._tensors: dict[tuple[Any, ...], tuple[int, Tensor]] = {}  # with their offsets
@@ -46,6 +48,7 @@ class Outgoing:
         self.size = _aligned(len(self._head)) + self._tensor_bytes
 
     def _reference(self, tensor: Any) -> Any:
+        """Reserves space for a dense tensor, and returns the tuple that stands for it."""
         if not _is_dense(tensor):
             return tensor
         kind = tensor.dtype, tuple(tensor.shape)
@@ -58,7 +61,7 @@ class Outgoing:
         return REFERENCE, self._tensors[key][0], *kind, strides, tensor.is_cpu
 
     def write(self, memory: memoryview) -> None:
-        """Fills `size` bytes that were zero."""
+        """Writes the state into `memory`, which has `size` zeroed bytes."""
         memory[: len(self._head)] = self._head
         data = torch.frombuffer(memory, dtype=torch.uint8)[_aligned(len(self._head)) :]
         for offset, tensor in self._tensors.values():
@@ -67,9 +70,9 @@ class Outgoing:
 
 
 class Incoming:
-    """Reads what Outgoing has written. No result of restore() refers to that memory.
+    """Reads a buffer that Outgoing has written. No result of restore() refers to that buffer.
 
-    outline: the state, in which restore() has yet to replace the references.
+    outline: the state, in which restore() has yet to replace the references by tensors.
     """
 
     def __init__(self, memory: memoryview, member: Member, from_first_rank: bool) -> None:
@@ -87,10 +90,10 @@ class Incoming:
         self.outline = loaded(outline)
 
     def restore(self, part: Any, device: torch.device = CPU, into: Any = None) -> Any:
-        """A part of the outline, with its tensors.
+        """Returns a part of the outline, with its references replaced by tensors.
 
-        device: of those that the sender had on a GPU.
-        into: a tensor that takes the values in place of a new one, if it has their shape and dtype.
+        device: where to put the tensors that the sender had on a GPU.
+        into: a tensor to fill instead of allocating a new one, if shape and dtype match.
         """
         is_one_tensor = isinstance(into, Tensor) and is_tagged(part)
         own = local(into) if is_one_tensor else None
@@ -110,6 +113,7 @@ class Incoming:
         return self._restored[offset]
 
     def _fill(self, tensor: Tensor, offset: int) -> None:
+        """Copies the bytes at `offset` into `tensor`, broadcast from the first rank if shared."""
         if not tensor.is_contiguous() or tensor.is_conj() or tensor.is_neg():
             contiguous = torch.empty(tensor.shape, dtype=tensor.dtype, device=CPU)
             self._fill(contiguous, offset)
