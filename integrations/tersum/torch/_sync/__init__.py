@@ -1,4 +1,4 @@
-"""Models that are kept together by rarer, later or smaller rounds than an all-reduce a step."""
+"""Implements sync(): local SGD, DiLoCo, gossip and other alternatives to a per-step all-reduce."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _given: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # to any call of sync()
 
 
 def _as_in_pytorch(function: _Function) -> _Function:
-    """The library's errors become those of a backend of torch.distributed."""
+    """Decorates a function to raise the errors of torch.distributed, and to count its wait time."""
 
     @functools.wraps(function)
     def call(*arguments: Any, **keywords: Any) -> Any:
@@ -48,9 +48,9 @@ def _as_in_pytorch(function: _Function) -> _Function:
 
 
 class Sync:
-    """What sync() gives.
+    """Keeps the replicas of a model synchronized. sync() returns it, and has an example.
 
-    The trained parameters of each optimizer are a part, whose rounds follow that optimizer's
+    The trained parameters of each optimizer form a part, whose sync rounds follow that optimizer's
     steps. Parameters that are unfrozen or added later become a further part.
     """
 
@@ -69,28 +69,28 @@ class Sync:
         _rules.check(method, named)
         _shards.require_same_shards(communicator, named)
         _replicas.require_alike(communicator, named)
-        # The ranks of one replica have the same number in their groups, and different states.
+        # The ranks of one sharded replica have the same group rank, but different states.
         self._is_sharded = any(map(_replicas.is_spread, named.values()))
         self._key = f"rank{dist.get_rank() if self._is_sharded else communicator.rank}"
         self._all_reduces = _shards.AllReduces(model, cast(Any, self.group))
         self._rounds = Rounds(communicator, method, self._backend.begin_flight_entry)
         self.local_gradients = LocalGradients(model, self.group, "sync()")
         self._process_hooks, self._loads = ProcessHooks(self), Loads(self)
-        self._earlier_steps = 0  # before the first weights were loaded again
+        self._earlier_steps = 0  # steps made before the initial weights were loaded again
         self._steps: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
-        self._equal: set[torch.Tensor] = set(named.values())  # all ranks began with the same
+        self._equal: set[torch.Tensor] = set(named.values())  # these began equal on all ranks
         self._first = [name for name, p in named.items() if p.requires_grad]
-        self._ceded: set[torch.Tensor] = set()  # another Sync sees to these
-        self._taken: set[torch.Tensor] = set()  # by its optimizers, also by those that are gone
+        self._ceded: set[torch.Tensor] = set()  # another Sync synchronizes these
+        self._taken: set[torch.Tensor] = set()  # parameters of its optimizers, past or present
         self._ignored: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-        self._touched: list[Part] = []  # by the step that is being made
+        self._touched: list[Part] = []  # the parts that the current step updates
         self._may_have_ended = False  # average() was the last call
-        self._setup_bytes = communicator.sent_bytes  # of the checks above
+        self._setup_bytes = communicator.sent_bytes  # sent by the checks above
 
     # ---- optimizers and their parts ----
 
     def start(self, optimizers: list[Optimizer]) -> None:
-        """Hooks the optimizers, and gives all ranks the model of the first one."""
+        """Hooks the optimizers, and gives all ranks the model of the first rank. Collective."""
         own = {parameter for optimizer in optimizers for parameter in parameters_of(optimizer)}
         for other in list(listeners):
             if other is not self and not any(one in other._steps for one in optimizers):
@@ -119,7 +119,7 @@ class Sync:
         listeners.add(self)
 
     def can_take(self, optimizers: list[Optimizer]) -> bool:
-        """Whether these optimizers train other parameters than those that it has."""
+        """Returns whether these optimizers train only parameters that this Sync has not seen."""
         taken = self._taken | self._held() | self._ceded
         return all(taken.isdisjoint(parameters_of(optimizer)) for optimizer in optimizers)
 
@@ -127,6 +127,7 @@ class Sync:
         return {parameter for optimizer in self._steps for parameter in parameters_of(optimizer)}
 
     def _cede(self, parameters: set[torch.Tensor]) -> None:
+        """Leaves these parameters to another Sync."""
         self._ceded |= parameters
         trained = [p for p in self._named().values() if p.requires_grad]
         if self._ceded.issuperset(trained):  # it lives on only with its own optimizers
@@ -148,11 +149,11 @@ class Sync:
         return dict(self.model.named_buffers())
 
     def notice(self, optimizer: Optimizer) -> None:
-        """Takes on an optimizer of the model that sync() was not given."""
+        """Hooks an optimizer that is about to step the model, but was not passed to sync()."""
         if optimizer in self._steps or optimizer in _given or optimizer in self._ignored:
             return
         if any(hooks.is_stepping() for known in self._steps for hooks in hooks_of(known)):
-            return  # it is inside one of them
+            return  # it is stepped from within a known optimizer
         own = set(parameters_of(optimizer)) - self._ceded
         if own.isdisjoint(self._named().values()) or not dist.is_initialized():
             return
@@ -173,7 +174,7 @@ class Sync:
             self._steps[optimizer] = max(0, max(self._steps.values()) - 1)
 
     def _make_parts(self, optimizer: Optimizer) -> None:
-        """Follows the model: the optimizer's steps count for all that it trains now."""
+        """Updates the parts so that the optimizer owns all parameters that it trains now."""
         named, own = self._named(), set(parameters_of(optimizer))
         present = set(named.values())
         for part in list(self._rounds.parts):
@@ -199,6 +200,7 @@ class Sync:
                 part_of_rest.is_provisional = True
 
     def _add(self, named: dict[str, torch.Tensor], optimizer: Optimizer) -> Part | None:
+        """Adds a part that `optimizer` owns, and broadcasts its new parameters. Collective."""
         if not named:
             return None
         steps = max((part.steps for part in self._parts_of(optimizer)), default=None)
@@ -212,6 +214,7 @@ class Sync:
         return part
 
     def _check_optimizer(self, optimizer: Optimizer) -> None:
+        """Raises ValueError for a ZeroRedundancyOptimizer whose ranks get different gradients."""
         is_sharded = any(c.__name__ == "ZeroRedundancyOptimizer" for c in type(optimizer).__mro__)
         if is_sharded and not self.method.strip().startswith("bsp"):
             ranks = set(dist.get_process_group_ranks(cast(Any, optimizer).process_group))
@@ -225,7 +228,7 @@ class Sync:
         self._loads.mark(p for part in parts for p in part.named.values())
 
     def _take_loads(self, optimizer: Optimizer) -> None:
-        """The step goes on from what has been loaded since the last one."""
+        """Accepts weights that were loaded since the last step as the new starting point."""
         loaded = self._loads.changed()
         self._loads.clear()
         for part in self._rounds.parts:
@@ -244,7 +247,7 @@ class Sync:
 
     @_as_in_pytorch
     def before_step(self, optimizer: Optimizer) -> bool:
-        """Returns whether the step needs combine()."""
+        """Prepares the parts for an optimizer step. Returns whether it needs combine()."""
         self._members.require_same()
         self._may_have_ended = False
         self._all_reduces.check()
@@ -275,7 +278,7 @@ class Sync:
 
     @_as_in_pytorch
     def after_step(self, optimizer: Optimizer) -> None:
-        """The step has been made, or skipped."""
+        """Counts a step that was made or skipped, and runs the sync rounds that are due."""
         self._steps[optimizer] += 1
         for part in self._parts_of(optimizer):
             if not part.is_provisional:
@@ -287,9 +290,16 @@ class Sync:
 
     @_as_in_pytorch
     def average(self) -> None:
-        """Gives all ranks the average of their parameters and buffers.
+        """Replaces the parameters and buffers on all ranks by their average.
 
-        Call it on all of them before you evaluate or save the model. Training can go on afterwards.
+        Call it on all ranks before you evaluate or save the model. Training can go on afterwards.
+        Raises RuntimeError if the process group has been reconfigured or shrunk.
+
+        Example:
+
+            sync.average()
+            if dist.get_rank() == 0:
+                torch.save(model.state_dict(), "model.pt")
         """
         self._members.require_same()
         self._loads.changed()  # forgets those that were put back, before they change
@@ -304,7 +314,7 @@ class Sync:
         self._may_have_ended = True
 
     def close(self) -> None:
-        """Ends it: from now on each rank trains its own model. Call average() first."""
+        """Stops synchronizing, so that each rank trains its own model. Call average() first."""
         listeners.discard(self)
         self._loads.end()
         self._process_hooks.close()
@@ -317,15 +327,20 @@ class Sync:
 
     @_as_in_pytorch
     def set_steps(self, steps: int) -> None:
-        """Changes the steps between rounds, from the next one on. On all ranks in the same step."""
+        """Sets the number of optimizer steps between sync rounds, from the next round on.
+
+        Call it on all ranks in the same step.
+        """
         self._rounds.set_steps(steps)
 
     def statistics(self) -> dict[str, int]:
-        """Counters of this rank.
+        """Returns a dict of this rank's counters.
 
-        steps; meetings: sync rounds; sent_bytes: all that was sent for steps and average();
-        dense_bytes: what an all-reduce in fp32 would have sent in these steps; setup_bytes: sent to
-        give all ranks the same start.
+        steps: the optimizer steps, including skipped ones.
+        meetings: the sync rounds.
+        sent_bytes: all bytes sent for steps and for average().
+        dense_bytes: the bytes that an all-reduce in fp32 would have sent in these steps.
+        setup_bytes: the bytes sent to give all ranks the same initial model.
         """
         counters = self._rounds.statistics()
         counters.update(sent_bytes=-self._setup_bytes, setup_bytes=self._setup_bytes)
@@ -335,10 +350,16 @@ class Sync:
 
     @_as_in_pytorch
     def state_dict(self, all_ranks: bool = False) -> dict[str, Any]:
-        """What this rank needs beside model and optimizer to go on from a checkpoint.
+        """Returns the state that this rank needs, beside model and optimizer, to resume.
 
-        Each rank saves its own, in a file or with torch.distributed.checkpoint. Or call it with
-        all_ranks=True on all ranks, and save what one of them gets.
+        Each rank saves its own, in a file or with torch.distributed.checkpoint.
+
+        all_ranks: if True, the result has the state of all ranks, so it is enough to save it on
+            one. All ranks must then make the call.
+
+        Example:
+
+            torch.save(sync.state_dict(), f"sync-{dist.get_rank()}.pt")
         """
         own = _state.save(self._rounds, self._key, self._loads.changed())
         if all_ranks:
@@ -348,7 +369,11 @@ class Sync:
 
     @_as_in_pytorch
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Brings back what state_dict() gave, when the model is that of then. On all ranks."""
+        """Restores a result of state_dict(). Call it on all ranks, after loading the model.
+
+        Raises ValueError if the state lacks this rank, or if the model's weights are not those that
+        this rank had when the state was saved.
+        """
         _state.load(self._rounds, state, self._key, self._named(), self._first)
         self._loads.clear()
         self._mark(self._rounds.parts)
@@ -371,19 +396,33 @@ def sync(
     group: dist.ProcessGroup | None = None,
     rules: Mapping[str, str] | None = None,
 ) -> Sync | ElasticSync:
-    """Keeps the models of all ranks together by `method`. optimizer.step() does the rest.
+    """Synchronizes the replicas of `model` by local SGD, DiLoCo, gossip or another method.
 
-    Call it on all ranks, before the first step. Parameters and buffers become those of the first
-    rank.
+    Call it on all ranks, before the first step. It broadcasts the parameters and buffers of the
+    first rank. From then on optimizer.step() communicates whenever the method requires it.
 
-    model: whole on each rank, or sharded inside each replica: see docs/guide/fsdp.md. The exchange
-        of a DistributedDataParallel is turned off, and so is the all-reduce of HSDP.
-    optimizer: an optimizer, a wrapper of one, or a list of these. Other optimizers of the model
-        are found at their first step.
-    method: as "preset:hundredth" or "local:steps=16|qint:bits=4+ef"; see docs/reference/sync.md.
-    group: a process group of any backend; None: the default one, or the replicas of HSDP. All its
-        ranks have the same shards.
-    rules: other compressors for the parameters that match, as {"*embed*": "qint:bits=8+ef"}.
+    model: a model that is whole on each rank, or sharded within each replica; see
+        docs/guide/fsdp.md. The all-reduce of DistributedDataParallel or HSDP is turned off.
+    optimizer: an optimizer, a wrapper of one, or a list of these. Other optimizers of the model are
+        found at their first step.
+    method: a spec such as "preset:hundredth" or "local:steps=16|qint:bits=4+ef"; see
+        docs/reference/sync.md.
+    group: a process group of any backend, whose ranks all hold the same shards. None means the
+        default group, or the replicas of HSDP. Leave it out in an elastic job.
+    rules: compressors for the parameters whose names match a pattern, such as {"*embed*":
+        "qint:bits=8+ef"}.
+
+    Returns a Sync. Raises ValueError if the method is invalid, a rule matches no parameter, the
+    ranks' models differ in structure, or the model uses FullyShardedDataParallel or DeepSpeed.
+
+    Example:
+
+        sync = tersum.torch.sync(model, optimizer, "diloco:steps=100")
+        for x, y in loader:
+            loss_fn(model(x), y).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        sync.average()
     """
     method = _rules.with_rules(method, rules)
     given = optimizer if isinstance(optimizer, (list, tuple)) else [optimizer]
@@ -399,7 +438,7 @@ def sync(
         if set(optimizers) != set(job._state.optimizers):
             raise ValueError("sync() needs the optimizers that elastic() has got")
         return job._choose(lambda steps: ElasticSync(steps, method, job))
-    if listeners:  # which of them and of their optimizers live must not differ between ranks
+    if listeners:  # all ranks must agree on which Syncs and optimizers are still alive
         gc.collect()
     group = _shards.group_of(model, group)
     same = model, method, group or dist.group.WORLD

@@ -1,4 +1,4 @@
-"""sync() in an elastic job: each sync round is a step of the library."""
+"""Implements sync() for an elastic job, in which each sync round is one step of the library."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from .warm_up import WarmUp
 
 
 class Sync:
-    """What sync() gives for the model of an elastic job."""
+    """Keeps the replicas of an elastic job synchronized. sync() returns it for such a model."""
 
     def __init__(self, steps: Steps, method: str, job: Any) -> None:
         self._job, self._steps, self._member = job, steps, steps.member
@@ -54,6 +54,7 @@ class Sync:
         return self._library.needs()[0]
 
     def _parts(self) -> dict[str, torch.Tensor]:
+        """Returns this rank's non-empty parts of the trained parameters, by name."""
         parts = {name: self._member.part(p) for name, p in self._trained.named.items()}
         return {name: one for name, one in parts.items() if one.numel()}
 
@@ -63,9 +64,10 @@ class Sync:
             yield _devices.handle_of(self._stream)
 
     def average(self) -> None:
-        """Gives all ranks the average of their parameters and buffers.
+        """Replaces the parameters and buffers on all ranks by their average.
 
-        Call it on all of them before you evaluate or save the model. Training can go on afterwards.
+        Call it on all ranks before you evaluate or save the model. Training can go on afterwards.
+        Outside a batch, it raises RuntimeError if the job has gone on without this rank.
         """
         steps = self._steps
         if steps.state.for_later is not None or not steps.members:
@@ -78,7 +80,7 @@ class Sync:
             raise RuntimeError("average(): the elastic job has gone on without this rank")
 
     def _gather(self, own: Any) -> list[Any]:
-        """Of all members, the oldest first."""
+        """All-gathers a value over the members, and returns the oldest member's first."""
         steps = self._steps
         found = steps.signals.wait(lambda: steps.native.gather(pack([steps.index, own])))
         pairs = [unpack(one, self._member.model) for one in found]
@@ -86,7 +88,7 @@ class Sync:
 
     @torch.no_grad()
     def _average_buffers(self) -> None:
-        """Those that differ. Whole numbers become those of the oldest member."""
+        """Averages the buffers that differ. Integer buffers get the oldest member's values."""
         buffers = [local(one) for one in self._member.module.buffers()]
         if not buffers:
             return
@@ -99,35 +101,40 @@ class Sync:
             buffer.copy_(torch.stack(found).double().mean(0) if is_float else found[0])
 
     def statistics(self) -> dict[str, int]:
-        """Counters of this rank.
+        """Returns a dict of this rank's counters.
 
-        steps; meetings: sync rounds; sent_bytes: all that was sent for steps and average();
-        dense_bytes: what an all-reduce in fp32 would have sent in these steps; setup_bytes: 0, as
-        the state for newcomers is not counted.
+        steps: the steps, including skipped ones.
+        meetings: the sync rounds.
+        sent_bytes: all bytes sent for steps and for average().
+        dense_bytes: the bytes that an all-reduce in fp32 would have sent in these steps.
+        setup_bytes: always 0, because the state sent to joining ranks is not counted.
         """
         sent = self._steps.native.statistics()["sent_bytes"]
         return {**self._counters, "sent_bytes": sent, "dense_bytes": self.dense_bytes}
 
     def close(self) -> None:
-        """Leaves the job, as its close() does. Call average() first."""
+        """Leaves the job, as job.close() does. Call average() first."""
         self._job.close()
 
     def set_steps(self, steps: int) -> None:
-        """Changes the steps between sync rounds. Call it on all ranks, between passes."""
+        """Sets the number of steps between sync rounds. Call it on all ranks, between epochs."""
         self._common.set_steps(steps)
 
     def state_dict(self, all_ranks: bool = False) -> dict[str, Any]:
-        """That of the job, which has the rounds."""
+        """Returns job.state_dict(all_ranks), which includes the state of the sync rounds."""
         state: dict[str, Any] = self._job.state_dict(all_ranks)
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """That of the job."""
+        """Calls job.load_state_dict(state)."""
         self._job.load_state_dict(state)
 
     @torch.no_grad()
     def _meet(self, call: Any) -> bool:
-        """A call of the library that needs the parameters. False if this rank was refused."""
+        """Copies the parameters to the library, runs `call`, and copies the results back.
+
+        Returns False if the job has refused this rank's contribution.
+        """
         self._member.reshard()
         parts, self._stream = self._parts(), _devices.current_stream(self._device)
         for name, part in parts.items():
@@ -141,6 +148,7 @@ class Sync:
         return done is None or self._steps.note(done)
 
     def _count_step(self) -> None:
+        """Counts one local step, and runs a sync round or ends the warm-up if that is due."""
         self._has_counted = True
         self._steps.state.place.step += 1
         ranks, elements = len(self._steps.members), sum(v.numel() for v in self._values.values())
@@ -160,14 +168,21 @@ class Sync:
             self._library.after_update()
 
     def _end_warm_up(self) -> None:
-        """The common model must be the same on all members, also if their hardware differs."""
+        """Averages the parameters, and lets the method start from them.
+
+        The global model must be identical on all members, even if their hardware differs.
+        """
         if not self._steps.has_left_out:  # else one has missed this update, and gets the state
             self._steps.native.wait_for_all()
             self._meet(self._library.average)
         self._meet(self._library.after_update)
 
     def _warn_of_moved(self, names: list[str]) -> None:
-        """A rank that replays steps does not see what the others freeze, so none may hold it."""
+        """Warns that a sync round has changed these frozen parameters, if there are any.
+
+        No rank may keep them fixed, because a rank that replays steps does not see what the others
+        freeze.
+        """
         if names:
             self._has_warned = True
             warnings.warn(
@@ -191,11 +206,11 @@ class Sync:
     # ---- what Steps calls ----
 
     def share_gradients(self) -> bool:
-        """After a warm-up they stay each rank's own."""
+        """Averages accumulated gradients, in a warm-up only. Returns whether there were any."""
         return self._warm_up is not None and self._warm_up.share_gradients()
 
     def begin_batch(self) -> tuple[int, ...]:
-        """Ranks have models of their own, so nothing more must be equal."""
+        """Resets the per-batch state. Returns nothing to compare, since the replicas differ."""
         self._trained.check()
         self._stepped, self._has_counted = set(), False
         if self._warm_up is not None:
@@ -203,7 +218,7 @@ class Sync:
         return ()
 
     def end_batch(self) -> None:
-        """A step that the program has skipped counts, too."""
+        """Counts the batch as a step, even if the program has skipped the optimizer's step."""
         if self._warm_up is not None:
             self._warm_up.end_batch()
         if not self._has_counted:
@@ -211,7 +226,7 @@ class Sync:
             self._count_step()
 
     def counted_place(self) -> Place:
-        """Gradients are each rank's own, and in no checkpoint."""
+        """Returns the job's position, and warns if a checkpoint would lose local gradients."""
         named = self._trained.named.values()
         if self._has_skipped and not self._stepped and any(p.grad is not None for p in named):
             warnings.warn(
@@ -222,31 +237,34 @@ class Sync:
         return self._steps.state.place
 
     def replay_batch(self) -> None:
-        """No local step, but its schedule goes on. The round brings the others' average."""
+        """Counts a missed step and steps the schedulers, but makes no local update.
+
+        The next sync round brings the average of the other members.
+        """
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # that the optimizer has not stepped
             self._steps.replay.step_schedulers()
         self._count_step()
 
     def skip_batch(self) -> None:
-        """As a step that is replayed."""
+        """Handles a step without a batch as a missed one, after its part in any warm-up."""
         if self._warm_up is not None:
             self._warm_up.skip_batch()
         self.replay_batch()
 
     def hash_state(self) -> int:
-        """The library alone computes what is common."""
+        """Returns 0. The library alone computes the shared state, so nothing needs checking."""
         return 0
 
     def end_pass(self) -> None:
-        """The samples of ranks that were lost since the last round are dealt again."""
+        """Finds the members lost since the last round, so that their samples are reassigned."""
         self._steps.native.set_check(self._steps.state.place.step)
         self._steps.native.wait_for_all()
         self._steps.native.submit(self._roll_call, 0, ctypes.addressof(self._present))
         self._steps.finish()
 
     def remove_hooks(self) -> None:
-        """Leaves model and optimizer alone from now on."""
+        """Removes the hooks from the optimizers."""
         for hook in self._hooks:
             hook.remove()
         if self._warm_up is not None:
@@ -254,7 +272,7 @@ class Sync:
 
 
 class _Common:
-    """The common model, its momentum and the schedule of rounds, for newcomers."""
+    """Saves and loads the global model, its momentum and the round schedule for joining ranks."""
 
     def __init__(self, library: ModelSync) -> None:
         self._library, self._steps = library, 0

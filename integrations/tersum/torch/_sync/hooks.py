@@ -1,4 +1,4 @@
-"""Calls sync() before and after each step of an optimizer, also if a GradScaler skips it."""
+"""Notifies sync() before and after each optimizer step, even one that a GradScaler skips."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from .._wrappers import parameters_of, unwrap_optimizer
 
 
 class Listener(Protocol):
-    """What is told of steps."""
+    """The interface of an object that is notified of optimizer steps."""
 
     def notice(self, optimizer: Optimizer) -> None:
-        """An optimizer of the process is about to step. It may be one of the model's."""
+        """Is called before any optimizer of the process steps, whichever model it trains."""
 
     def before_step(self, optimizer: Optimizer) -> bool:
-        """Returns whether the step needs combine()."""
+        """Is called before a hooked optimizer steps. Returns whether the step needs combine()."""
 
     def combine(self, optimizer: Optimizer, has_overflow: bool) -> bool:
         """Averages the gradients. Returns whether the step is to be skipped."""
 
     def after_step(self, optimizer: Optimizer) -> None:
-        """The step has been made, or skipped."""
+        """Is called after the step has been made or skipped."""
 
 
 listeners: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -36,20 +36,23 @@ _hooks: weakref.WeakKeyDictionary[Optimizer, list[weakref.ref[StepHooks]]] = (
 
 
 def hooks_of(optimizer: Optimizer) -> list[StepHooks]:
-    """In the order in which they were made."""
+    """Returns the optimizer's StepHooks, in the order in which they were created."""
     return [hooks for reference in _hooks.get(optimizer, ()) if (hooks := reference())]
 
 
 class _Keywords(dict[str, Any]):
-    """Those of a call of step(). They die with that call, also if it ends with an exception."""
+    """The keyword arguments of one call of step(), in a dict that can be weakly referenced.
+
+    It is freed when that call ends, even by an exception, which tells whether step() is running.
+    """
 
 
 class StepHooks:
-    """The hooks of one listener on one optimizer, which keeps them alive."""
+    """Connects one listener to the steps of one optimizer, which keeps this object alive."""
 
     def __init__(self, listener: Listener, optimizer: Optimizer) -> None:
         self.listener = listener
-        self.is_combined = False  # a GradScaler has seen to it
+        self.is_combined = False  # the hook of a GradScaler has already prepared this step
         self.has_new_state = True  # the optimizer is new, or has been loaded, since its last step
         self._depth = 0  # a step() may call that of its base class, which runs the hooks too
         self._call: Callable[[], _Keywords | None] = lambda: None  # the outermost one
@@ -61,13 +64,13 @@ class StepHooks:
         _hooks.setdefault(optimizer, []).append(weakref.ref(self))
 
     def remove(self, optimizer: Optimizer) -> None:
-        """Takes them off the optimizer."""
+        """Removes the hooks from the optimizer."""
         for handle in self._handles:
             handle.remove()
         _hooks[optimizer].remove(weakref.ref(self))
 
     def is_stepping(self) -> bool:
-        """Whether the optimizer's step() is running."""
+        """Returns whether the optimizer's step() is running."""
         return self._depth > 0 and self._call() is not None
 
     def _on_load(self, _: Optimizer) -> None:
@@ -95,7 +98,11 @@ class StepHooks:
 
     @_patches.uncompiled
     def _combine(self, optimizer: Any) -> None:
-        """A fused optimizer gets scaled gradients from a GradScaler, and skips by itself."""
+        """Lets the listener average the gradients, and passes on an overflow of any rank.
+
+        A fused optimizer gets scaled gradients from a GradScaler, and skips by itself. So its
+        gradients are unscaled first, and its `found_inf` is set.
+        """
         overflow = getattr(optimizer, "found_inf", None)
         if getattr(optimizer, "grad_scale", None) is not None:  # the ranks' scales may differ
             for parameter in parameters_of(optimizer):
@@ -106,6 +113,7 @@ class StepHooks:
             overflow.fill_(1)
 
     def _with_combine(self, optimizer: Any, closure: Callable[[], Any]) -> Callable[[], Any]:
+        """Returns a closure that also averages the gradients, and may be called only once."""
         refusal = (
             f"{type(optimizer).__name__} calls its closure again, and ranks may differ in how "
             "often: take a method that averages parameters, like local:steps=1"
@@ -136,7 +144,10 @@ def _notice(optimizer: Optimizer) -> None:
 
 
 class ProcessHooks:
-    """Tell a listener of further optimizers, and of skipped steps. They end with this object."""
+    """Notifies a listener of all optimizers in the process, and of steps that a GradScaler skips.
+
+    The hooks are removed when this object is freed.
+    """
 
     def __init__(self, listener: Listener) -> None:
         self._listener = weakref.ref(listener)
@@ -146,7 +157,7 @@ class ProcessHooks:
         ]
 
     def close(self) -> None:
-        """Ends them now."""
+        """Removes the hooks now."""
         while self._patches:
             self._patches.pop()()
 
@@ -155,7 +166,7 @@ class ProcessHooks:
             listener.notice(optimizer)
 
     def _before_scaled_step(self, given: Any, has_overflow: Callable[[], bool]) -> bool:
-        """Returns whether the scaler is to skip the step. Then it is counted here."""
+        """Returns whether the GradScaler must skip the step. A skipped step is counted here."""
         try:
             optimizer = unwrap_optimizer(given)
         except ValueError:

@@ -1,4 +1,4 @@
-"""sync() and DeMo need each rank's own gradients, so no wrapper of the model may exchange them."""
+"""Stops the model's wrappers from averaging gradients, as sync() and DeMo need the local ones."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _log = logging.getLogger("tersum.torch")
 
 
 class _IdleReducer:
-    """Stands in for DDP's. Lightning and Accelerate also start that one past the flags."""
+    """Replaces DDP's reducer, which Lightning and Accelerate start regardless of DDP's flags."""
 
     def __init__(self, reducer: Any) -> None:
         self.reducer = reducer
@@ -28,25 +28,25 @@ class _IdleReducer:
         return getattr(self.reducer, name)
 
     def prepare_for_backward(self, *_: Any) -> None:
-        """Without this call the reducer ignores the backward pass."""
+        """Does nothing, so that the real reducer ignores the backward pass."""
 
 
 class LocalGradients:
-    """Keeps the exchange of DistributedDataParallel off, and refuses DeepSpeed's.
+    """Keeps the all-reduce of DistributedDataParallel off, and refuses DeepSpeed's.
 
-    A module does not know what holds it, so wrappers are found at their forward pass. Each pass
-    turns the exchange off anew, since programs and frameworks set DDP's flags themselves. Two kinds
-    of DDP stay on: one among other ranks, as those of a host, which adds to the method; and one
-    that is made after the first step, with which the program goes on to another phase.
+    A module does not know what wraps it, so wrappers are found at their forward pass. Each forward
+    pass turns the all-reduce off again, since programs and frameworks set DDP's flags themselves.
+    Two kinds of DDP stay on. One spans other ranks, such as those of a host, and complements the
+    method. The other is created after the first step, for another phase of the program.
     """
 
     def __init__(self, model: Module, group: dist.ProcessGroup | None, method: str) -> None:
-        """method: its name in messages."""
+        """Starts to watch the wrappers of `model`. `method` is the name used in messages."""
         self._model, self._method = model, method
         self._ranks = set(dist.get_process_group_ranks(group or dist.group.WORLD))
         self.turned_off: weakref.WeakSet[Any] = weakref.WeakSet()
-        self._overruled: weakref.WeakSet[Any] = weakref.WeakSet()  # since the last step
-        self._later: weakref.WeakSet[Any] = weakref.WeakSet()  # of another phase
+        self._overruled: weakref.WeakSet[Any] = weakref.WeakSet()  # turned off again this step
+        self._later: weakref.WeakSet[Any] = weakref.WeakSet()  # DDPs of a later phase
         self._unrelated: weakref.WeakSet[Any] = weakref.WeakSet()
         self._has_stepped = self._has_warned = False
         for module in model.modules():
@@ -71,7 +71,7 @@ class LocalGradients:
         return self._wraps_model(ddp) and self._shares_ranks(ddp.process_group)
 
     def turn_off(self, ddp: DistributedDataParallel) -> None:
-        """For callers that know the wrapper. It stays off."""
+        """Turns the all-reduce of this DDP off, and keeps it off in later forward passes."""
         if ddp.static_graph:
             raise ValueError(
                 f"{self._method} takes the place of DistributedDataParallel, whose exchange cannot "
@@ -82,7 +82,7 @@ class LocalGradients:
         self._later.discard(ddp)
 
     def _see(self, ddp: Any) -> bool:
-        """Turns it off, unless it is to stay on. Returns whether it is off."""
+        """Turns a DDP's all-reduce off, unless it is to stay on. Returns whether it is off."""
         if ddp in self._unrelated or ddp in self._later:
             return False
         if ddp not in self.turned_off:
@@ -120,13 +120,13 @@ class LocalGradients:
             )
 
     def _restore_reducers(self) -> None:
-        """Between steps a program may hand one to C++, as register_comm_hook() does."""
+        """Puts DDP's real reducers back, as calls like register_comm_hook() pass them to C++."""
         for ddp in self.turned_off:
             if isinstance(getattr(ddp, "reducer", None), _IdleReducer):
                 ddp.reducer = ddp.reducer.reducer
 
     def after_step(self) -> None:
-        """The method has made a step, or skipped one."""
+        """Records that a step was made or skipped, and warns if a new DDP all-reduces anyway."""
         self._has_stepped = True
         self._overruled.clear()
         self._restore_reducers()
@@ -139,13 +139,14 @@ class LocalGradients:
             )
 
     def has_successor(self) -> bool:
-        """Whether the program has wrapped the model anew, to train it with DDP."""
+        """Returns whether the program has wrapped the model anew, to train it with DDP."""
         return any(ddp.require_backward_grad_sync for ddp in self._later)
 
     def hand_back(self) -> bool:
-        """Another optimizer steps the model. False unless the program has asked DDP to exchange.
+        """Turns DDP back on for another optimizer, if the program has asked DDP to all-reduce.
 
-        Then that is made up for, and DDP stays on. So all ranks are here.
+        In that case all ranks make this call, and it runs the all-reduce that was suppressed.
+        Returns whether it has done so.
         """
         asked = list(self._overruled)
         if not asked:
@@ -160,7 +161,7 @@ class LocalGradients:
         return True
 
     def close(self) -> None:
-        """The flags stay as they are, and are the program's again. compress() turns them on."""
+        """Stops watching. DDP's flags stay off until the program or compress() turns them on."""
         left_off.update(self.turned_off)
         self._restore_reducers()
         while self._patches:

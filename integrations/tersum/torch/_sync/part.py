@@ -1,4 +1,4 @@
-"""Parameters that one optimizer steps, kept together by one ModelSync."""
+"""Synchronizes one part of a model: parameters that one optimizer steps, with one ModelSync."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from .roll_call import RollCall
 
 
 def _device_for(parameters: Iterable[torch.Tensor]) -> torch.device:
-    """The GPU that has all of them; else the CPU."""
+    """Returns the GPU that holds all these parameters, or else the CPU."""
     devices = {parameter.device for parameter in parameters}
     is_one_gpu = len(devices) == 1 and _devices.is_gpu(*devices)
     return devices.pop() if is_one_gpu else torch.device("cpu")
@@ -41,13 +41,15 @@ def _working_on(device: torch.device) -> Iterator[int | None]:
 
 
 class Part:
-    """The library works on copies, on the CPU or their GPU, which only this class writes.
+    """A set of parameters that share sync rounds, with the copies on which the library works.
 
-    So no change of the model can give it a wrong count, type, layout or device. Creating a part is
-    collective, and leaves the parameters as they are.
+    The copies are on the CPU or on the parameters' GPU, and the program cannot touch them. So no
+    change of the model can give the library a wrong size, dtype, layout or device. Creating a part
+    is collective, and leaves the parameters as they are.
 
-    A parameter that has been frozen is parked: it leaves `named`. The library cannot drop it
-    without the state of the others, so outer momentum and residuals run out on its copy.
+    A parameter that has been frozen is parked: it leaves `named`, but stays in `declared`. The
+    library cannot drop it without losing the state of the others, so its outer momentum and
+    residuals keep acting on its copy only.
     """
 
     def __init__(self, communicator: Any, named: dict[str, torch.Tensor], method: str) -> None:
@@ -94,7 +96,7 @@ class Part:
     # ---- copies ----
 
     def check(self) -> None:
-        """ValueError if a parameter no longer fits its copy."""
+        """Raises ValueError if a parameter has changed its shape, or has got a wider dtype."""
         for name, parameter in self.named.items():
             copy, pairs = self.values[name], parameter.is_complex()
             shape = (*local(parameter).shape, *[2] * pairs)
@@ -105,26 +107,26 @@ class Part:
                 )
 
     def read(self) -> None:
-        """Makes the copies."""
+        """Copies the parameters into the library's copies."""
         self.check()
         for name, parameter in self.named.items():
             self.values[name].copy_(as_real(local(parameter)))
         self._moved.clear()
 
     def write(self) -> None:
-        """Copies them back."""
+        """Copies the library's copies back into the parameters."""
         for name, parameter in self.named.items():
             store(local(parameter), self.values[name])
 
     def _changed(self, names: Iterable[str]) -> list[str]:
-        """Those of these parameters that differ from their copies."""
+        """Returns the names among `names` whose parameters differ from their copies."""
         return [n for n in names if not _replicas.are_equal(self.declared[n], self.values[n])]
 
     def _loaded(self, loaded: set[torch.Tensor]) -> list[str]:
         return self._changed(n for n, p in self.named.items() if self.is_fresh or p in loaded)
 
     def note_loaded(self, loaded: set[torch.Tensor]) -> None:
-        """Remembers the weights from which the next round measures changes."""
+        """Copies newly loaded weights, from which the next round then measures changes."""
         if loaded or self.is_fresh:
             self.check()
             for name in self._loaded(loaded):
@@ -132,15 +134,15 @@ class Part:
                 self.was_loaded = True
 
     def digests(self) -> list[int]:
-        """Of the model's weights."""
+        """Returns a hash of each of the part's parameters, including the parked ones."""
         return _replicas.digests(self.declared.values())
 
     def has_stepped(self) -> bool:
-        """Whether the library has."""
+        """Returns whether the library has counted a step for this part."""
         return self.library.statistics()["steps"] > 0
 
     def restart(self) -> None:
-        """The method begins anew from the loaded weights. Collective."""
+        """Restarts the method from the ranks' average of the loaded weights. Collective."""
         for name in self.declared.keys() - self.named.keys():
             self.values[name].copy_(as_real(local(self.declared[name])))
         _replicas.make_equal(self._communicator, self.values, average=True)
@@ -152,7 +154,7 @@ class Part:
         self.library = self._create()
 
     def rewind(self) -> None:
-        """Its next step is a first one again, from the weights of now."""
+        """Resets the part to before its first step, starting from the current weights."""
         self.read()
         self.steps, self.steps_of_first = 0, -1
         self.is_fresh = self.was_loaded = True
@@ -161,18 +163,18 @@ class Part:
     # ---- frozen parameters ----
 
     def resting(self) -> list[str]:
-        """The parameters that are frozen, and that nothing has changed since the last round."""
+        """Returns the names of the frozen parameters that are unchanged since the last round."""
         frozen = [n for n, p in self.named.items() if not p.requires_grad and n not in self._moved]
         changed = self._changed(frozen)
         return [name for name in frozen if name not in changed]
 
     def park(self, names: list[str]) -> None:
-        """Gives all ranks their average, and leaves them alone from now on. Collective."""
+        """Averages these parameters over the ranks, and stops synchronizing them. Collective."""
         parked = {name: self.named.pop(name) for name in names}
         _replicas.make_equal(self._communicator, parked, average=True)
 
     def revive(self, loose: set[torch.Tensor]) -> None:
-        """Takes parked ones of these back, if the method has not moved their copies. Collective."""
+        """Unparks the parameters in `loose` that still equal their copies. Collective."""
         if names := [n for n, p in self.declared.items() if p in loose]:
             answers = _replicas.gather(self._communicator, self._changed(names))
             back = set(names).difference(*answers).union(self.named)
@@ -181,34 +183,41 @@ class Part:
     # ---- steps ----
 
     def needs_gradients(self) -> bool:
-        """Whether the next step averages gradients."""
+        """Returns whether the next step averages gradients."""
         return self.library.needs()[0]
 
     def needs_parameters(self) -> bool:
-        """Whether the next step ends with a sync round, or with the result of one."""
+        """Returns whether the next step ends with a sync round, or with the result of one."""
         return self.library.needs()[1]
 
     def skip(self, steps: int) -> None:
-        """Counts steps without work in the library, but none that needs the parameters."""
+        """Advances the library by up to `steps` steps, stopping before one with a sync round."""
         for _ in range(steps):
             if self.needs_parameters():
                 break
             self.library.after_update()
 
     def skip_to_round(self, past_warmup: bool) -> None:
-        """Makes the next step one that needs the parameters."""
+        """Advances the library until its next step needs the parameters.
+
+        With `past_warmup`, it also skips all steps that average gradients.
+        """
         while (past_warmup and self.needs_gradients()) or not self.needs_parameters():
             self.library.after_update()
 
     def meet(self) -> None:
-        """The step that needs the parameters."""
+        """Runs the step that needs the parameters, a sync round, and writes the result to them."""
         self.read()
         self.library.after_update()
         self.write()
         self.was_loaded = self.is_waiting = False
 
     def census(self, has_gradients: bool) -> torch.Tensor:
-        """For each parameter: 1 if its gradient is dense; 1 + its sparse dimensions if not."""
+        """Returns a row of two uint8 for each parameter, which tells the kind of its gradient.
+
+        The row is [1, 0] for a dense gradient, [0, 1 + sparse_dim] for a sparse one, and else [0,
+        0].
+        """
         rows = []
         for parameter in self.named.values():
             gradient = parameter.grad if has_gradients else None
@@ -219,7 +228,11 @@ class Part:
         return torch.tensor(rows, dtype=torch.uint8, device="cpu")
 
     def average_gradients(self, census: torch.Tensor, calls: RollCall, has_gradients: bool) -> None:
-        """`census` is the maximum of all ranks'. Without `has_gradients` this rank adds zeros."""
+        """Replaces the gradients by their average over all ranks. Collective.
+
+        census: the elementwise maximum of census() over all ranks.
+        has_gradients: if False, this rank contributes zeros and leaves its gradients alone.
+        """
         for name, parameter in self.named.items():
             if parameter.grad is None or not has_gradients:
                 self._gradients[name].zero_()
@@ -247,7 +260,10 @@ class Part:
     # ---- state and counters ----
 
     def save(self, loaded: set[torch.Tensor]) -> dict[str, Any]:
-        """All that load() needs. `loaded`: as for note_loaded(), but the part stays as it is."""
+        """Returns the state that load() needs, without changing the part.
+
+        loaded: the parameters that were loaded since the last step, as for note_loaded().
+        """
         self.check()
         news = {name: as_real(local(self.named[name])) for name in self._loaded(loaded)}
         copies = {
@@ -288,7 +304,7 @@ class Part:
             values.copy_(loaded)
 
     def count_step(self) -> None:
-        """What an all-reduce in fp32 would send of the parameters that are trained now."""
+        """Counts a step, and the bytes that an fp32 all-reduce of its gradients would send."""
         elements = sum(self.values[n].numel() for n, p in self.named.items() if p.requires_grad)
         ranks = self._communicator.size
         self._counters["dense_bytes"] += 8 * elements * (ranks - 1) // ranks
@@ -299,7 +315,7 @@ class Part:
         return {name: counters[name] for name in ("meetings", "sent_bytes")}
 
     def statistics(self) -> collections.Counter[str]:
-        """Counters: meetings, sent_bytes, dense_bytes, setup_bytes."""
+        """Returns the counters meetings (sync rounds), sent_bytes, dense_bytes and setup_bytes."""
         total = self._counters.copy()
         total.update(self._library_counters())
         total["sent_bytes"] += self._communicator.sent_bytes - total["setup_bytes"]
@@ -313,7 +329,10 @@ def _sparse(
     dimensions: int,
     calls: RollCall,
 ) -> torch.Tensor:
-    """The average with the entries that any rank has: SparseAdam steps those that are 0, too."""
+    """Returns `average` as a sparse tensor with the entries that any rank has. Collective.
+
+    Entries whose value is 0 are kept, because SparseAdam steps those, too.
+    """
     average = torch.view_as_complex(average) if parameter.is_complex() else average
     present = nonzero_entries(average, dimensions).to(torch.uint8)
     if own is not None:

@@ -1,6 +1,6 @@
-"""The ranks tell each other what they are about to do.
+"""Lets the ranks of sync() announce to each other which collective work they do next.
 
-So a rank that has made fewer steps, and waits in average(), takes part in what the others still do.
+A rank that has made fewer steps, and waits in average(), can thus take part in the others' work.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _NONE = -(2**62)
 
 
 class Event(enum.IntEnum):
-    """What the ranks do together."""
+    """The kinds of collective work that a rank can announce."""
 
     FIRST_STEP = 0
     GRADIENTS = 1
@@ -27,7 +27,7 @@ class Event(enum.IntEnum):
 
 
 class Answer(NamedTuple):
-    """What all ranks have said."""
+    """The announcements of all ranks, combined."""
 
     event: Event | None  # None: all are in average()
     part: int
@@ -38,14 +38,14 @@ class Answer(NamedTuple):
 
 
 class RollCall:
-    """Small all-reduces on a communicator that nothing of the program uses."""
+    """Exchanges announcements by small all-reduces, on a communicator of sync()'s own."""
 
     def __init__(self, communicator: Any) -> None:
         self.communicator = communicator
         self._pending: collections.deque[tuple[Any, torch.Tensor]] = collections.deque()
 
     def announce(self, event: Event, part: int, steps: int, flag: bool, tag: int = 0) -> None:
-        """Says what this rank does now. Does not wait: gossip and delayed rounds must not."""
+        """Announces this rank's next event without waiting, as gossip and delayed rounds need."""
         while self._pending and self._pending[0][0].done:
             with contextlib.suppress(Error):  # a rank far away may have ended already
                 self._read()
@@ -53,18 +53,18 @@ class RollCall:
         self._start([code, -code, steps, flag, not flag, tag, -tag])
 
     def answer(self) -> Answer:
-        """Waits until all ranks have come to the last announcement."""
+        """Waits until all ranks have made the latest announcement, and returns the result."""
         while len(self._pending) > 1:
             self._read()
         return self._read()
 
     def listen(self) -> Answer:
-        """For a rank without further steps: waits for what the others do next."""
+        """Waits for the others' next announcement and returns it, on a rank with no more steps."""
         self._start([_NONE, _NONE, 0, False, True, 0, 0])
         return self.answer()
 
     def maximum(self, numbers: torch.Tensor) -> torch.Tensor:
-        """Of all ranks, in place."""
+        """Replaces `numbers` by their elementwise maximum over all ranks, and returns them."""
         self.communicator.all_reduce(array_of(numbers), op="max")
         return numbers
 

@@ -1,4 +1,4 @@
-"""What happens before and after an optimizer's step, and in average()."""
+"""Schedules the collective work of sync() around each optimizer step, and in average()."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from .roll_call import Answer, Event, RollCall
 
 _OWN_PACE = ("adpsgd", "asp", "ssp")  # their ranks have no rounds in common
 
-# Makes an entry in PyTorch's flight recorder, and returns what ends it; or, given True, dumps it.
+# Opens an entry in PyTorch's flight recorder, and returns end(has_failed); see Recorder.begin().
 BeginEntry = Callable[[], Callable[[bool], None]]
 
 
 class Rounds:
-    """The parts of one model, and the order in which all ranks work on them."""
+    """Holds the parts of one model, and works on them in the same order on all ranks."""
 
     def __init__(self, communicator: Any, method: str, begin_entry: BeginEntry) -> None:
         self.communicator, self.method = communicator, method
         self._begin_entry = begin_entry
         self.parts: list[Part] = []
-        self.steps_of_round: int | None = None  # of set_steps()
+        self.steps_of_round: int | None = None  # the value given to set_steps()
         self._calls = RollCall(communicator)
         self._is_own_pace = method.strip().lower().startswith(_OWN_PACE)
         self._retired: collections.Counter[str] = collections.Counter()
@@ -38,7 +38,10 @@ class Rounds:
     # ---- the parts ----
 
     def add(self, named: dict[str, torch.Tensor], steps: int = 0) -> Part:
-        """A part for parameters that join after so many steps. Its rounds are the first part's."""
+        """Creates and returns a part for parameters that join after `steps` steps. Collective.
+
+        Its sync rounds are aligned with those of the first part.
+        """
         part = Part(self.communicator, named, self.method)
         part.steps = steps
         if steps and self.parts:
@@ -53,7 +56,7 @@ class Rounds:
         return part
 
     def remove(self, part: Part) -> None:
-        """All ranks remove the same part in the same step."""
+        """Closes a part, and keeps its counters. All ranks must do so in the same step."""
         counters = part.statistics()
         self._retired.update({name: n for name, n in counters.items() if name != "meetings"})
         if len(self.parts) == 1:
@@ -62,7 +65,7 @@ class Rounds:
         part.library.close()
 
     def set_steps(self, steps: int) -> None:
-        """Of all parts, also of those that come later."""
+        """Sets the steps between sync rounds for all parts, including those added later."""
         for part in self.parts:
             part.library.set_steps(steps)
         self.steps_of_round = steps
@@ -76,13 +79,13 @@ class Rounds:
 
     @contextlib.contextmanager
     def _recorded(self) -> Iterator[None]:
-        """Around what all ranks do together. If it fails, the entry stays open."""
+        """Records the enclosed collective work in the flight recorder; a failure stays open."""
         end = None if self._is_own_pace else self._begin_entry()
         try:
             yield
         except (PeerLost, Timeout):
             if end is not None:
-                end(True)  # before the program hears of it, and ends
+                end(True)  # before the program sees the error and exits
             raise
         if end is not None:
             end(False)
@@ -90,7 +93,7 @@ class Rounds:
     # ---- a step ----
 
     def begin(self, part: Part) -> None:
-        """Before a part's first step: its method starts from the weights of now."""
+        """Starts the part's method from the current weights, if this is its first step."""
         if part.is_fresh:
             self._announce(Event.FIRST_STEP, part, part.was_loaded)
             self._begin(part, self._calls.answer())
@@ -112,7 +115,7 @@ class Rounds:
         self._apply_steps(part)
 
     def rewind_if_at_start(self) -> bool:
-        """If the model has its first weights again, all is as before the first step."""
+        """Rewinds all parts if the model has its initial weights again. Returns whether it has."""
         if not all(part.start == part.digests() for part in self.parts):
             return False
         if self._is_own_pace:  # other ranks may still need this one
@@ -122,7 +125,10 @@ class Rounds:
         return True
 
     def _census(self, part: Part, has_gradients: bool) -> torch.Tensor:
-        """Of all ranks. If all have loaded weights, the residuals of the old ones are dropped."""
+        """Returns the maximum of Part.census() over all ranks. Collective.
+
+        If all ranks have loaded weights, it also drops the residuals of the old weights.
+        """
         goes_on = torch.tensor([[not part.was_loaded, 0]], dtype=torch.uint8, device="cpu")
         with self._recorded():
             census = self._calls.maximum(torch.cat([part.census(has_gradients), goes_on]))
@@ -134,7 +140,10 @@ class Rounds:
         return census[:-1]
 
     def average_gradients(self, part: Part, has_overflow: bool) -> bool:
-        """Averages them if the method says so, unless a rank has an overflow. Returns that."""
+        """Averages the part's gradients if the method says so, unless a rank has an overflow.
+
+        Returns whether there is an overflow: on any rank in a step that averages, else on this one.
+        """
         if not part.needs_gradients():
             return has_overflow
         self._announce(Event.GRADIENTS, part, has_overflow)
@@ -173,7 +182,10 @@ class Rounds:
             self.remove(part)
 
     def _open_round(self, part: Part) -> None:
-        """Waits for the others only if this rank has loaded weights, or frozen some."""
+        """Announces a sync round, and handles weights that all ranks have loaded or frozen.
+
+        It waits for the others only if this rank has loaded or frozen some.
+        """
         resting = part.resting()
         tag = 1 + zlib.crc32(repr(resting).encode()) if resting else 0
         self._announce(Event.ROUND, part, part.was_loaded, tag)
@@ -189,7 +201,7 @@ class Rounds:
     # ---- average() ----
 
     def average(self, others: dict[str, torch.Tensor]) -> None:
-        """Of all parts, and of the tensors in `others`."""
+        """Averages the parameters of all parts, and the tensors in `others`, over all ranks."""
         stale = self._follow_the_others()
         if any(stale) and not all(stale):
             everything = {n: p for part in self.parts for n, p in part.named.items()}
@@ -237,7 +249,10 @@ class Rounds:
         return []
 
     def _draw_level(self, stale: list[int]) -> list[int]:
-        """All ranks go on from the step of the one that has made the most."""
+        """Advances each part to the highest step count of any rank. Collective.
+
+        Returns the `stale` flags of all ranks, combined.
+        """
         own = torch.tensor([*stale, *(part.steps for part in self.parts)], device="cpu")
         most = self._calls.maximum(own).tolist()
         for part, steps in zip(self.parts, most[len(stale) :]):
@@ -246,7 +261,7 @@ class Rounds:
         return list(most[: len(stale)])
 
     def statistics(self) -> collections.Counter[str]:
-        """Of all parts, and of what travels beside them."""
+        """Returns the counters of all parts combined, including control traffic."""
         total = self._retired.copy()
         counters = [part.statistics() for part in self.parts]
         for one in counters:

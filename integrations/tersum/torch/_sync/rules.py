@@ -1,4 +1,4 @@
-"""Compressors for single parameters, which stand behind the first ";" of a method."""
+"""Handles per-parameter compressor rules, which follow the first ";" in a method's spec."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from collections.abc import Collection, Mapping
 
 
 def with_rules(method: str, rules: Mapping[str, str] | None) -> str:
-    """The method as the library takes it."""
+    """Returns the method's spec with the rules appended as ";pattern=compressor"."""
     return ";".join([method, *(f"{pattern}={spec}" for pattern, spec in (rules or {}).items())])
 
 
 def _applies(rule: str, names: Collection[str]) -> bool:
-    """Also true of what is no rule: the library says what is wrong with it."""
+    """Returns whether the rule matches any name, or is malformed, which the library reports."""
     pattern, equals, _ = rule.partition("=")
     pattern = pattern.strip().replace("[", "[[]")
     return not (equals and pattern) or any(fnmatch.fnmatchcase(name, pattern) for name in names)
 
 
 def check(method: str, names: Collection[str]) -> None:
-    """ValueError for a rule that matches none of the model's parameters."""
+    """Raises ValueError for a rule that matches none of the model's parameters."""
     for rule in method.split(";")[1:]:
         if not _applies(rule, names):
             raise ValueError(
@@ -30,6 +30,6 @@ def check(method: str, names: Collection[str]) -> None:
 
 
 def for_part(method: str, names: Collection[str]) -> str:
-    """Without the rules that are for other parts of the model."""
+    """Returns the method's spec without the rules that match none of `names`."""
     head, *rules = method.split(";")
     return ";".join([head, *(rule for rule in rules if _applies(rule, names))])

@@ -1,4 +1,4 @@
-"""Replicas that are sharded inside. Each rank meets the ranks that have the same shards."""
+"""Supports sync() for sharded replicas, in which ranks with the same shards synchronize."""
 
 from __future__ import annotations
 
@@ -21,12 +21,15 @@ _REMEDY = (
 
 
 def units_of(model: Module) -> list[ShardedUnit]:
-    """Of all calls of fully_shard() inside the model."""
+    """Returns the FSDP units of all modules in the model that fully_shard() was called for."""
     return [unit for one in model.modules() if is_sharded(one) for unit in sharded_units(one)]
 
 
 def named_parameters(model: Module, units: list[ShardedUnit]) -> dict[str, torch.Tensor]:
-    """Those that optimizers have. After a forward pass FSDP may show whole ones in their place."""
+    """Returns the parameters by name as optimizers have them, which under FSDP is sharded.
+
+    After a forward pass, model.named_parameters() may return unsharded ones instead.
+    """
     shards: dict[torch.Tensor, torch.Tensor] = {}
     for unit in units:
         shards.update(unit.sharded_parameters())
@@ -34,14 +37,18 @@ def named_parameters(model: Module, units: list[ShardedUnit]) -> dict[str, torch
 
 
 def reshard(model: Module) -> None:
-    """Drops whole parameters that FSDP has kept, and that would miss a change of the shards."""
+    """Frees the unsharded parameters that FSDP has kept, which would miss changes of the shards."""
     modules: list[Any] = [module for module in model.modules() if is_sharded(module)]
     for module in modules:
         module.reshard()
 
 
 def group_of(model: Module, group: dist.ProcessGroup | None) -> dist.ProcessGroup | None:
-    """`group`. In place of all ranks, the replicas of a model whose mesh has all ranks."""
+    """Returns the group over which to sync: usually `group`.
+
+    If that is None or the default group, and an HSDP mesh spans all ranks, it returns the mesh's
+    group of replicas.
+    """
     if group is None or group is dist.group.WORLD:
         units = units_of(model)
         parameters: Any = named_parameters(model, units).values()
@@ -54,7 +61,7 @@ def group_of(model: Module, group: dist.ProcessGroup | None) -> dist.ProcessGrou
 
 
 def _shard_of(parameter: Any) -> list[int]:
-    """Its coordinates in the dimensions of its mesh that cut it."""
+    """Returns this rank's coordinates in the mesh dimensions that shard the parameter."""
     if not _replicas.is_spread(parameter):
         return []
     mesh = parameter.device_mesh
@@ -63,7 +70,7 @@ def _shard_of(parameter: Any) -> list[int]:
 
 
 def require_same_shards(communicator: Any, named: dict[str, torch.Tensor]) -> None:
-    """ValueError on all ranks unless each is of another replica."""
+    """Raises ValueError on all ranks unless they all hold the same shard of each parameter."""
     first, *others = _replicas.gather(communicator, {n: _shard_of(p) for n, p in named.items()})
     for name, shard in first.items():
         if any(other.get(name, shard) != shard for other in others):
@@ -74,7 +81,7 @@ def require_same_shards(communicator: Any, named: dict[str, torch.Tensor]) -> No
 
 
 class AllReduces:
-    """HSDP would all-reduce in every step what sync() is meant to save."""
+    """Turns off HSDP's per-step all-reduce between the replicas that sync() synchronizes."""
 
     def __init__(self, model: Module, group: dist.ProcessGroup) -> None:
         ranks = set(dist.get_process_group_ranks(group))
@@ -83,7 +90,7 @@ class AllReduces:
             replicas = set(
                 dist.get_process_group_ranks(unit.replica_group) if unit.replicas > 1 else ()
             )
-            if len(replicas & ranks) <= 1:  # among other ranks it adds to sync()
+            if len(replicas & ranks) <= 1:  # among other ranks it complements sync()
                 continue
             if not replicas <= ranks:
                 raise ValueError(
@@ -93,12 +100,12 @@ class AllReduces:
             self._units.append(unit)
 
     def turn_off(self) -> None:
-        """From now on each replica has its own gradients."""
+        """Disables the all-reduces, so that each replica keeps its own gradients."""
         for unit in self._units:
             unit.all_reduce = NoAllReduce()
 
     def check(self) -> None:
-        """Before each step."""
+        """Raises ValueError if the program has installed an all-reduce again since turn_off()."""
         if not all(isinstance(unit.all_reduce, NoAllReduce) for unit in self._units):
             raise ValueError(
                 "the model all-reduces its gradients between replicas in every step, so sync() "

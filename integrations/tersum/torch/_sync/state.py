@@ -1,4 +1,4 @@
-"""The state of sync() in a checkpoint.
+"""Saves and loads the state of sync() for checkpoints.
 
 Each rank has a key of its own, with a tuple under it. torch.distributed.checkpoint keeps one value
 for a key that several ranks have, and takes a tuple as one item of any size.
@@ -17,27 +17,27 @@ from .rounds import Rounds
 
 
 def _checksum(parameters: Iterable[torch.Tensor]) -> int:
-    """A part of the stored format."""
+    """Returns a checksum of the local weights. Checkpoints store it, so it must not change."""
     hosts = (_replicas.on_host(p).flatten() for p in parameters)
     return sum(int(host.view(torch.int16).sum()) for host in hosts if host.numel())
 
 
 def save(rounds: Rounds, key: str, loaded: set[torch.Tensor]) -> dict[str, Any]:
-    """This rank's. `loaded`: the parameters that were loaded since the last step."""
+    """Returns this rank's state under `key`. `loaded` has the parameters loaded since its step."""
     checksum = _checksum(p for part in rounds.parts for p in part.declared.values())
     parts = [part.save(loaded) for part in rounds.parts]
     return {key: (parts, checksum, rounds.steps_of_round)}
 
 
 def to_bytes(state: dict[str, Any]) -> torch.Tensor:
-    """For the way to other ranks."""
+    """Serializes a state into a uint8 tensor, to be sent to other ranks."""
     file = io.BytesIO()
     torch.save(state, file)
     return torch.frombuffer(bytearray(file.getbuffer()), dtype=torch.uint8)
 
 
 def merge(states: list[torch.Tensor]) -> dict[str, Any]:
-    """One state of what to_bytes() gave on all ranks."""
+    """Deserializes the results of to_bytes() from all ranks, and merges them into one dict."""
     merged = {}
     for state in states:
         data = bytearray(state.numel())
@@ -53,7 +53,10 @@ def load(
     named: dict[str, torch.Tensor],
     first: list[str],
 ) -> None:
-    """Makes the parts as they were. `first`: the parameters that were trainable at sync()."""
+    """Restores the parts from the state under `key`. Raises ValueError if it does not fit.
+
+    first: the names of the parameters that were trainable at sync(), for states of Tersum 0.1.
+    """
     if "sync" in state:  # of Tersum 0.1: one part with all parameters
         saved = [{"names": first, "library": state["sync"]}]
         checksum, steps = state.get("checksum"), rounds.steps_of_round

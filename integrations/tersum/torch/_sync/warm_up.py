@@ -1,4 +1,4 @@
-"""The steps in which sync() averages gradients in an elastic job: a warm-up, or all of "bsp"."""
+"""Averages gradients for sync() in an elastic job, during a warm-up or in all steps of "bsp"."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ from .hooks import ProcessHooks, StepHooks
 
 
 def _choice_of(method: str) -> tuple[str, str]:
-    """The compressor and the rules for gradients. A warm-up has those of the settings."""
+    """Returns the compressor and rules for gradients. A warm-up gets "", the settings' default."""
     head, _, own_rules = method.partition(";")
     name, _, compressor = head.partition("|")
     return (compressor.strip(), own_rules) if name.strip().startswith("bsp") else ("", "")
 
 
 class WarmUp:
-    """Averages the gradients of each optimizer right before its step, as on fixed members.
+    """Averages each optimizer's gradients right before its step, as sync() does in a fixed group.
 
-    Only the program knows which optimizers step in a batch. So the members wait for each other,
-    and none replays these steps. A member without a batch is told of each exchange, and gives
+    Only the program knows which optimizers step in a batch. So the members wait for each other, and
+    none replays these steps. A member without a batch is told of each exchange, and contributes
     zeros. Then it gets the state of the others.
     """
 
     def __init__(
         self, steps: Steps, trained: Trained, method: str, is_on: Callable[[], bool]
     ) -> None:
-        """is_on: whether the present step averages gradients."""
+        """Declares an exchange per optimizer. `is_on` tells if a step averages gradients."""
         self._steps, self._trained, self._is_on = steps, set(trained.named.values()), is_on
         self._optimizers = optimizers = steps.state.optimizers
         self._averages = []
@@ -55,15 +55,15 @@ class WarmUp:
         steps.state.of_method["warm-up"] = self
 
     def state_dict(self) -> dict[str, Any]:
-        """What all members must know alike."""
+        """Returns the state that all members share: the optimizers with unused gradients."""
         return {"waiting": self._waiting}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restores it."""
+        """Restores a result of state_dict()."""
         self._waiting = state["waiting"]
 
     def _average(self, index: int, has_batch: bool = True, has_overflow: bool = False) -> bool:
-        """Returns whether any rank has an overflow."""
+        """Averages the gradients of optimizer `index`. Returns whether any rank overflowed."""
         average = self._averages[index]
         for parameter in reversed(average.names):
             average.submit(parameter)
@@ -79,7 +79,10 @@ class WarmUp:
                 parameter.grad.detach().mul_(factor)
 
     def _tell(self, indices: Sequence[int] = ()) -> list[int]:
-        """Returns the optimizers that any member has named. No sample counts by this."""
+        """Announces optimizers by index, and returns those that any member has announced.
+
+        This exchange does not mark any sample as used.
+        """
         native = self._steps.native
         self._told.zero_()[list(indices)] = 1
         native.wait_for_all()
@@ -90,7 +93,7 @@ class WarmUp:
     # ---- what the hooks call ----
 
     def notice(self, optimizer: Optimizer) -> None:
-        """The job has only the optimizers of elastic()."""
+        """Does nothing, because the job has only the optimizers that were passed to elastic()."""
 
     def before_step(self, optimizer: Optimizer) -> bool:
         """Returns whether the step needs combine()."""
@@ -113,12 +116,12 @@ class WarmUp:
         return self._average(index, has_overflow=has_overflow)
 
     def after_step(self, optimizer: Optimizer) -> None:
-        """Sync counts the steps."""
+        """Does nothing, because Sync counts the steps."""
 
     # ---- what Sync calls ----
 
     def share_gradients(self) -> bool:
-        """Averages those that wait for an update. Returns whether there were any."""
+        """Averages the gradients that wait for an update. Returns whether there were any."""
         waiting, self._waiting = self._waiting if self._is_on() else [], []
         scaler = self._steps.state.scaler
         scale = 1.0 if scaler is None else scaler.get_scale()  # each rank has its own
@@ -129,12 +132,12 @@ class WarmUp:
         return bool(waiting)
 
     def begin_batch(self) -> None:
-        """On all members."""
+        """Resets the per-batch state. All members call it."""
         self._waiting = list(range(len(self._optimizers)))
         self._has_listeners, self._has_told = self._steps.has_left_out and self._is_on(), False
 
     def end_batch(self) -> None:
-        """On the members that have had one."""
+        """Tells any members without a batch that no more optimizers will step in this batch."""
         if self._has_listeners:
             self._has_listeners = False
             self._tell()
@@ -144,7 +147,7 @@ class WarmUp:
                 self._steps.finish()
 
     def skip_batch(self) -> None:
-        """On the others."""
+        """Contributes zeros to each exchange that is announced, on a member without a batch."""
         while self._has_listeners and (told := self._tell()):
             self._has_told = True
             self._optimizers[told[0]].zero_grad()
@@ -155,7 +158,7 @@ class WarmUp:
             self._steps.finish()
 
     def remove_hooks(self) -> None:
-        """Leaves the optimizers alone from now on."""
+        """Removes the hooks from the optimizers and from the process."""
         self._process_hooks.close()
         for hooks, optimizer in zip(self._hooks, self._optimizers):
             hooks.remove(optimizer)

@@ -1,4 +1,4 @@
-"""Notices weights that the program loads."""
+"""Detects weights that the program loads into the model while sync() is active."""
 
 from __future__ import annotations
 
@@ -22,10 +22,11 @@ def _sample(parameter: torch.Tensor) -> torch.Tensor:
 
 
 class Loads:
-    """Which parameters load_state_dict() has changed. Weights that were put back do not count.
+    """Tracks which parameters load_state_dict() has changed, ignoring weights that were put back.
 
-    A program may put other weights in by hand, and take them out with load_state_dict(). To tell
-    that from a load, each step leaves a sample of the weights.
+    A program may swap other weights in by hand, and restore the trained ones with
+    load_state_dict(). To tell that from a real load, a sample of the weights is kept after each
+    step.
     """
 
     def __init__(self, keep_alive: object) -> None:
@@ -37,14 +38,14 @@ class Loads:
         self._hooks: weakref.WeakKeyDictionary[Module, Any] = weakref.WeakKeyDictionary()
 
     def watch(self, model: Module) -> None:
-        """Hooks the modules that are new."""
+        """Registers a load_state_dict() pre-hook on each module that has none yet."""
         self._units = units_of(model)
         for module in hookable_modules(model):
             if module not in self._hooks and next(module.parameters(), None) is not None:
                 self._hooks[module] = module.register_load_state_dict_pre_hook(Hook(self._on_load))
 
     def mark(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Training has changed these. Does not wait for a GPU."""
+        """Samples these parameters as training has left them. It does not wait for a GPU."""
         self._samples.update((p, _sample(p)) for p in parameters if p not in self._before)
 
     def _is_as_trained(self, parameter: torch.Tensor) -> bool:
@@ -58,7 +59,7 @@ class Loads:
                 self._before[parameter] = _replicas.digest(parameter), was_swapped
 
     def changed(self) -> set[torch.Tensor]:
-        """Since clear(). Until the next step the program may still put them back."""
+        """Returns the parameters that loads have changed since clear(), and not put back."""
         self._before = {
             p: (digest, was_swapped)
             for p, (digest, was_swapped) in self._before.items()
@@ -67,12 +68,12 @@ class Loads:
         return set(self._before)
 
     def clear(self) -> None:
-        """Training goes on from the weights of now."""
+        """Accepts the current weights as those from which training goes on."""
         loaded, self._before = self._before, {}
         self.mark(loaded)
 
     def end(self) -> None:
-        """Takes the hooks off."""
+        """Removes the hooks."""
         self._keep_alive = None
         for hook in self._hooks.values():
             hook.remove()
