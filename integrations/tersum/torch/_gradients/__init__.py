@@ -1,4 +1,9 @@
-"""compress(), overlap() and their counters and state, for DDP, FSDP and DeepSpeed."""
+"""Implements compress() and overlap() for DDP, FSDP and DeepSpeed.
+
+compress() picks the Source that takes gradients from the given kind of model, and wraps it in a
+Reducer. The functions statistics(), state_dict() and load_state_dict() find that Reducer by its
+model.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,7 @@ from .shards import Shards
 from .tap import hidden_parameters
 from .weights import DELTA, delta_spec_of, spec_of
 
-# Pickled models name Hook as a member of this module.
+# Pickled models refer to Hook as a member of this module.
 __all__ = [
     "Hook",
     "Reducer",
@@ -94,7 +99,11 @@ def _check_model(model: Any, weights: str) -> None:
 
 
 def groups_of(model: Any) -> list[dist.ProcessGroup]:
-    """One after the other they reach the model's ranks. In a pipeline these are not all ranks."""
+    """Returns the process groups that together connect all ranks of the model.
+
+    A collective on each group in turn reaches all these ranks, which in a pipeline are only a part
+    of the job. The list is empty for a DeepSpeed engine. A model of fully_shard() is resharded.
+    """
     if is_sharded(model):
         for module in filter(is_sharded, model.modules()):
             module.reshard()
@@ -106,7 +115,10 @@ def groups_of(model: Any) -> list[dist.ProcessGroup]:
 
 
 def _source_of_sharded(model: Any, choice: Choice | None, scaler: Any, weights: str) -> Source:
-    """Without a choice it has only the all-gathers of weights. Collective."""
+    """Takes over the collectives of an FSDP model or a DeepSpeed engine. Collective.
+
+    If `choice` is None, only the all-gathers of weights are taken over.
+    """
     if is_deepspeed(model):
         choice = choice or Choice("none", ";")  # an engine that does not train has no gradients
         return zero.attach(model, choice, delta_spec_of(weights))
@@ -116,7 +128,7 @@ def _source_of_sharded(model: Any, choice: Choice | None, scaler: Any, weights: 
 
 
 def gather_weights(model: Any, weights: str) -> untrained.Gatherer:
-    """Takes over the all-gathers of a sharded model, until compress() is called. Collective."""
+    """Takes over a sharded model's weight all-gathers until compress() is called. Collective."""
     untrained.release(model)
     return untrained.Gatherer(model, _source_of_sharded(model, None, None, weights), weights)
 
@@ -142,30 +154,49 @@ def compress(
     weights: str = "",
     follow: bool = True,
 ) -> Reducer:
-    """Averages the gradients of `model` with Tersum's exchange. Call it on all ranks.
+    """Averages the model's gradients across ranks with compression, and returns its Reducer.
 
-    model: a DistributedDataParallel, a FullyShardedDataParallel, a DeepSpeedEngine, a module that
-        has gone through fully_shard(), or a wrapper of one. Its process group may be of any
-        backend. Or the model of elastic().
-    compressor: a spec like "preset:lean"; empty: as TERSUM_COMPRESSOR says, or dense.
-    rules: specs by name of parameter, {"*.bias": "none"}; they beat `compressor`. With
-        fully_shard() they may also name the modules that it was called for.
-    optimizer: one, or a list. Compressors that send very little work better if they know the
-        momentum of SGD. Adam gets a warning if too little is sent for it.
-    scaler: a GradScaler. What is left over for the next step follows its scale.
-    clip: the longest gradient of a parameter. Each rank shortens its own to clip / sqrt(ranks)
-        before it is compressed.
-    keep_memory: has no effect. DDP's buckets keep the memory of gradients.
-    check_every: compares hashes of the replicas every so many steps. A RuntimeError names the first
-        parameter that differs.
-    weights: how sharded models gather their weights. "delta" sends only what has changed, without
-        loss. It keeps each host's copy of the weights in pinned memory, and "delta:share=gpu" keeps
-        it on the GPUs. fully_shard() also takes a spec like "qint:bits=8". Empty: as
-        TERSUM_TORCH_WEIGHTS says, or dense.
-    follow: residuals follow clip_grad_norm_(), any GradScaler, and a rollback of model and
-        optimizer. False leaves these alone and patches nothing, as version 0.1.0 did.
+    Call it on all ranks, after the model has been wrapped or sharded. The model is changed in
+    place, and the training loop stays as it is.
 
-    The result has state_dict(), load_state_dict(), statistics() and close().
+    model: A DistributedDataParallel, a FullyShardedDataParallel, a DeepSpeedEngine, a module that
+        has gone through fully_shard(), or a wrapper of one of these. Its process group may use any
+        backend. The model of elastic() is accepted too.
+    compressor: A compressor spec such as "preset:lean". If it is empty, TERSUM_COMPRESSOR decides,
+        and without that gradients are sent uncompressed. A mapping is taken as `rules`.
+    rules: Maps patterns of parameter names to specs, as in {"*.bias": "none"}. The first matching
+        rule overrides `compressor`. With fully_shard(), a pattern may also name a module that
+        fully_shard() was called on.
+    optimizer: The model's optimizer, or a list of them. Under DDP, compressors that send very
+        little work better if they know SGD's momentum, and with Adam a warning says if too little
+        is sent.
+    scaler: The GradScaler, if there is one. Residuals, which are what compression has held back for
+        later steps, are rescaled when its loss scale changes. DeepSpeed does not take it.
+    clip: The maximum L2 norm of each parameter's gradient. Each rank clips its local gradient to
+        clip / sqrt(world size) before compression. FSDP and DeepSpeed do not take it.
+    keep_memory: This has no effect, because DDP's buckets keep the memory of gradients.
+    check_every: Compares hashes of the replicas' parameters every so many steps, and raises a
+        RuntimeError that names the first one that differs. It is meant for DDP and elastic().
+    weights: How a sharded model all-gathers its weights. "delta" is lossless and sends only what
+        has changed. It keeps each host's copy of the weights in pinned memory, whereas
+        "delta:share=gpu" keeps it on the GPUs. fully_shard() also takes a lossy spec such as
+        "qint:bits=8". If it is empty, TERSUM_TORCH_WEIGHTS decides, and without that weights are
+        sent uncompressed.
+    follow: If True, residuals are adjusted for clip_grad_norm_() and for any GradScaler, and are
+        dropped when model and optimizer are rolled back. False turns this off and patches nothing
+        in PyTorch, as in version 0.1.0.
+
+    The returned Reducer has state_dict(), load_state_dict(), statistics() and close(). Under
+    elastic(), its state is that of the job, and its close() leaves the job.
+
+    Raises ValueError if the model is not wrapped, is compressed already or uses an unsupported
+    feature, or if a spec or an option is invalid for it. Raises TypeError if `compressor`, `rules`
+    or `scaler` has the wrong type.
+
+    Example:
+
+        model = DistributedDataParallel(model)
+        reducer = tersum.torch.compress(model, "preset:lean", optimizer=optimizer)
     """
     if not isinstance(compressor, (str, Mapping)) or not isinstance(rules or {}, Mapping):
         raise TypeError(
@@ -225,17 +256,20 @@ def compress(
 
 
 def is_compressed(model: Any) -> bool:
-    """Whether a DDP, FSDP or DeepSpeed model has a reducer that is not closed."""
+    """Returns whether a DDP, FSDP or DeepSpeed model has a reducer that is not closed."""
     return model in _reducers and not _reducers[model].is_closed
 
 
 def has_had_reducer(model: Any) -> bool:
-    """Whether compress() was called for this model, or for another engine of the same module."""
+    """Returns whether compress() was ever called for this model or another engine of its module."""
     return untrained.module_of(model) in _ever_compressed
 
 
 def reducer_of(model: Any) -> Reducer:
-    """What compress() has returned for this model."""
+    """Returns the model's Reducer. Raises ValueError if compress() has not been called for it.
+
+    The model of an elastic job always has one, which without compress() only has counters.
+    """
     if job := job_of(model):
         return job._reducer or ElasticReducer(job)
     model = unwrap_model(model)
@@ -245,31 +279,80 @@ def reducer_of(model: Any) -> Reducer:
 
 
 def statistics(model: Any) -> dict[str, int]:
-    """statistics() of the model's reducer, also of one that the launcher has made."""
+    """Returns this rank's counters of steps and bytes for a model, as Reducer.statistics() does.
+
+    model: A model that compress(), the launcher or an adapter has set up, or that of elastic().
+
+    Raises ValueError for any other model.
+
+    Example:
+
+        counters = tersum.torch.statistics(model)
+        print(counters["sent_bytes"] / counters["dense_bytes"])
+    """
     is_module = isinstance(model, Module)
     gatherer = untrained.gatherer_of(unwrap_model(model)) if is_module else None
     return (gatherer or reducer_of(model)).statistics()
 
 
 def state_dict(model: Any, all_ranks: bool = False) -> dict[str, Any]:
-    """state_dict() of the model's reducer. It has no key for clipping until that has happened."""
+    """Returns a model's compression state for a checkpoint, as Reducer.state_dict() does.
+
+    Call it on all ranks, between steps. Unlike the reducer's method, it includes the history of
+    gradient clipping only once the program has clipped.
+
+    model: The model that was passed to compress().
+    all_ranks: If True, every rank gets the state of all ranks. Otherwise each gets its own.
+
+    Raises ValueError if compress() has not been called for the model, or its reducer is closed.
+
+    Example:
+
+        state = tersum.torch.state_dict(model, all_ranks=True)
+        if dist.get_rank() == 0:
+            torch.save(state, "tersum.pt")
+    """
     return reducer_of(model)._state_dict(all_ranks, has_fixed_keys=False)
 
 
 def load_state_dict(model: Any, state: Any) -> None:
-    """load_state_dict() of the model's reducer."""
+    """Restores a model's compression state, as Reducer.load_state_dict() does.
+
+    Call it on all ranks, after compress().
+
+    model: The model that was passed to compress().
+    state: What state_dict() returned for this rank or for all ranks, or a list of the states of all
+        ranks.
+
+    Raises ValueError if the model has no open reducer, or if `state` is not such a state.
+
+    Example:
+
+        tersum.torch.load_state_dict(model, torch.load("tersum.pt"))
+    """
     reducer_of(model).load_state_dict(state)
 
 
 def overlap(optimizer: _Optimizer, model: Any) -> _Optimizer:
-    """Lets optimizer.step() return at once, with the same results. Returns the optimizer.
+    """Overlaps gradient communication with the next forward pass, and returns the optimizer.
 
-    The next forward pass updates each layer when it comes to it, and only then needs its gradient.
-    Whoever reads a parameter or a gradient earlier waits for it. Gradients that a step has used are
-    cleared at the next forward pass, also without zero_grad().
+    optimizer.step() then returns at once, and training gives the same results. The next forward
+    pass updates each layer when it reaches it, and only then waits for that layer's gradient. Code
+    that reads a parameter or a gradient earlier waits for it. Gradients that a step has used are
+    cleared at the next forward pass, even without zero_grad().
 
-    model: a DistributedDataParallel, for which compress() may have been called. It may have several
-        optimizers, with overlap() or without.
+    optimizer: The optimizer, which is changed in place. One that is not known to update each
+        parameter independently gets a warning, and its step() waits for all gradients.
+    model: A DistributedDataParallel. If compress() has not been called for it, this calls it with
+        the default compressor. The model may have several optimizers, with or without overlap().
+
+    Raises ValueError if the model is not a DistributedDataParallel or belongs to an elastic job, if
+    the optimizer takes no step hooks, or if overlap() has been called for this pair already.
+
+    Example:
+
+        tersum.torch.compress(model, "preset:lean", optimizer=optimizer)
+        tersum.torch.overlap(optimizer, model)
     """
     model = unwrap_model(model)
     if job_of(model):

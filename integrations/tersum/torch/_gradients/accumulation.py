@@ -1,4 +1,4 @@
-"""Notices what programs do with delivered gradients, where it does error feedback harm."""
+"""Detects training loops that harm error feedback by reusing or discarding averaged gradients."""
 
 from __future__ import annotations
 
@@ -13,38 +13,39 @@ from ... import _torch_private
 from .._groups import Backend, start
 from .tap import AccumulatorHooks
 
-_USUAL = 3  # so many discarded passes, each after an update, are no accident
+_USUAL = 3  # this many discarded backward passes, each after an update, trigger the warning
 
 
 class AccumulationWatch(AccumulatorHooks):
-    """Notices gradients that are accumulated without no_sync().
+    """Detects gradient accumulation without no_sync().
 
-    Then a backward pass adds to what a compressor has delivered, and the sum is compressed again. A
+    In that case a backward pass adds to an averaged gradient, and the sum is compressed again. A
     compressor with momentum amplifies its own error that way, until the model learns nothing.
-    All ranks learn of it in the same step, one step late, so that none has to wait.
+
+    All ranks learn of it in the same step. That is one step late, so that no rank has to wait.
     """
 
     def __init__(self, backend: Backend, parameters: Iterable[Tensor]) -> None:
         super().__init__(parameters, "register_prehook")
         self._backend, self._pass = backend, -1
-        self._is_kept: Tensor | bool = False  # the last result is still in the gradients
+        self._is_kept: Tensor | bool = False  # whether .grad still holds the last average
         self._has_added = False
         self._vote: tuple[Any, Tensor] | None = None
 
     def _on_node(self, parameter: Tensor, _: Any) -> None:
-        """Before autograd adds to the parameter's gradient."""
+        """Checks, before autograd's first accumulation in a backward pass, if .grad is nonzero."""
         if self._is_kept is not False and self._pass != _torch_private.backward_pass():
             self._pass, self._has_added = _torch_private.backward_pass(), True
             self._is_kept = parameter.grad is not None and parameter.grad.any() & self._is_kept
 
     def end_step(self) -> None:
-        """Collective. Starts the vote on this step."""
+        """Starts an all-reduce of whether this rank has accumulated in this step. Collective."""
         votes = torch.tensor([int(self._has_added and bool(self._is_kept))], device="cpu")
         self._vote = (start(self._backend, "all_reduce", votes), votes)
         self._is_kept, self._has_added = True, False
 
     def has_seen(self) -> bool:
-        """Whether any rank has accumulated in the last step."""
+        """Returns whether any rank accumulated in the last step. Waits for that all-reduce."""
         if self._vote is None:
             return False
         work, votes = self._vote
@@ -53,12 +54,15 @@ class AccumulationWatch(AccumulatorHooks):
 
 
 class DiscardWatch(AccumulatorHooks):
-    """Warns of results that are cleared without an update: their residuals reach later steps."""
+    """Warns if averaged gradients are repeatedly cleared without an optimizer step.
+
+    The residuals of such gradients would still be added to later steps.
+    """
 
     def __init__(self, parameter: Tensor) -> None:
         super().__init__([parameter], "register_prehook")
         self._parameter, self._has_gradient = parameter, False
-        self._version: int | None = None  # of the weight, when a result came that is still unused
+        self._version: int | None = None  # the weight's version when an unused average arrived
         self._was_updated, self._discarded = False, 0
 
     def _on_node(self, parameter: Tensor, _: Any) -> None:
@@ -79,7 +83,11 @@ class DiscardWatch(AccumulatorHooks):
                 )
 
     def end_step(self, may_be_skipped: bool) -> None:
-        """may_be_skipped: by a GradScaler, after an overflow, which leaves no residual."""
+        """Records that an averaged gradient has arrived, which an update should now use.
+
+        may_be_skipped: A GradScaler may skip the update after an overflow. That leaves no residual,
+            so the step is not recorded.
+        """
         if self._has_gradient and not may_be_skipped:
             self._version = _torch_private.version_of(self._parameter)
         self._has_gradient = False

@@ -1,4 +1,4 @@
-"""Averages the gradients of named parameters, step by step, through one exchange."""
+"""Averages the gradients of named parameters in each step, through one Exchange."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from .exchange import Declared, Exchange
 
 
 class Part(NamedTuple):
-    """A parameter's gradient: contiguous real numbers, in the order of its memory."""
+    """A parameter and its gradient, as a contiguous real vector in memory order."""
 
     parameter: Tensor
     values: Tensor
 
 
 class Arrival:
-    """Gradients in flight."""
+    """A handle for gradients whose averaging is in flight."""
 
     def __init__(
         self, work: Any, arrive: Callable[[str, Tensor], None], results: dict[str, Tensor]
@@ -33,7 +33,7 @@ class Arrival:
         self._work, self._arrive, self._results = work, arrive, results
 
     def wait(self) -> None:
-        """Blocks the host until they are the average. May be called again."""
+        """Blocks the host until the gradients hold their averages. It may be called again."""
         with _waits.counted():
             self._work.wait()
         with torch.no_grad():
@@ -42,7 +42,7 @@ class Arrival:
 
 
 def _common_momentum(optimizers: Sequence[Optimizer], parameters: Sequence[Tensor]) -> float:
-    """The momentum with which plain SGD updates every one of `parameters`; or 0."""
+    """Returns the momentum if plain SGD uses the same one for all `parameters`, and otherwise 0."""
     momenta = {
         parameter: _momentum.momentum_of(optimizer)
         for optimizer in optimizers
@@ -53,7 +53,11 @@ def _common_momentum(optimizers: Sequence[Optimizer], parameters: Sequence[Tenso
 
 
 class Average:
-    """The exchange of a model, and what belongs to its residuals: momentum."""
+    """Averages a DDP model's gradients through an Exchange, with momentum correction.
+
+    A compressor that takes over SGD's momentum returns velocities. This class turns them back into
+    gradients, so that the optimizer can stay as it is.
+    """
 
     def __init__(
         self,
@@ -62,9 +66,9 @@ class Average:
         dtypes: Mapping[Tensor, torch.dtype],
         optimizers: Sequence[Optimizer],
     ) -> None:
-        """Makes a provisional plan for the gradients of `dtypes`. Collective."""
+        """Makes a provisional plan for the parameters that are keys of `dtypes`. Collective."""
         self.exchange = exchange
-        self.lengths: Lengths | None = None  # of this step, if somebody wants them
+        self.lengths: Lengths | None = None  # collects this step's norms, if clipping needs them
         self._names = names
         self._offered = _common_momentum(optimizers, list(dtypes))
         self.has_left_momentum = False
@@ -117,26 +121,31 @@ class Average:
         return Velocities(momenta, like)
 
     def follow_cycle(self, optimizers: Sequence[Optimizer]) -> None:
-        """Before plan(). OneCycleLR or CyclicLR may have set another momentum by now."""
+        """Rereads the momentum, which OneCycleLR or CyclicLR may have set. Call before plan()."""
         groups = [group for optimizer in optimizers for group in optimizer.param_groups]
         if self._offered and any("max_momentum" in group for group in groups):
             self._offered = _common_momentum(optimizers, list(self.index)) or self._offered
 
     def plan(self, dtypes: Mapping[Tensor, torch.dtype], places: Mapping[Tensor, int]) -> None:
-        """Replaces the provisional plan, before the first submit(). Collective."""
+        """Replaces the provisional plan. Call it before the first submit(). Collective.
+
+        dtypes: The dtype of each parameter's gradient.
+        places: The position of each parameter in the forward pass.
+        """
         self._plan(dtypes, places)
         last, self._velocities = self._velocities.last, self._make_velocities()
         self._velocities.load(last)
 
     def with_momentum(self) -> list[Tensor]:
-        """The parameters whose compressors have taken the optimizer's momentum over."""
+        """Returns the parameters whose compressors have taken over the optimizer's momentum."""
         taken = self._velocities.last if self._momentum else {}
         return [parameter for parameter in self.index if self._names[parameter] in taken]
 
     def reset(self, leaves_momentum: bool) -> None:
         """Drops residuals and velocities. Collective.
 
-        leaves_momentum: from now on compressors apply the momentum that specs name, and no other.
+        leaves_momentum: If True, compressors no longer take over the optimizer's momentum, and
+            apply only a momentum that their spec names.
         """
         self.has_left_momentum = leaves_momentum
         self.exchange.forget()
@@ -165,31 +174,31 @@ class Average:
             self.lengths.add_arrived(result, 1)
 
     def end_submits(self) -> None:
-        """The other gradients have no values in this step, on any rank."""
+        """Ends the step's submissions. The other parameters must have no gradient on any rank."""
         if 0 < len(self._submitted) < len(self._declared):
             self.exchange.skip_rest()
         self._submitted = set()
 
     def wait(self) -> None:
-        """Waits for all gradients of the step. After end_submits()."""
+        """Waits for all gradients of the step. Call it after end_submits()."""
         for arrival in self._arrivals:
             arrival.wait()
         self._arrivals = []
         self._velocities.end_step()
 
     def scale_residuals(self, factor: float) -> None:
-        """Multiplies what is left over. After wait()."""
+        """Multiplies residuals and velocities by `factor`. Call it after wait()."""
         self.exchange.scale_residuals(factor)
         self._velocities.scale(factor)
 
     def save(self) -> tuple[Tensor, dict[str, Tensor]]:
-        """This rank's residuals, and the velocities that all ranks have. In host memory."""
+        """Returns this rank's residuals and the velocities, which all ranks share, on the CPU."""
         self.wait()
         last = self._velocities.last
         return self.exchange.save(), {name: one.to("cpu", copy=True) for name, one in last.items()}
 
     def load(self, saved: list[Tensor], velocities: Mapping[str, Tensor]) -> None:
-        """Restores what save() gave."""
+        """Restores what save() returned. `saved` has the residuals of this rank or of all."""
         self.wait()
         self.exchange.load(saved)
         self._velocities.load(velocities)

@@ -1,15 +1,15 @@
-"""Keeps error feedback right when a framework clips gradients after the exchange.
+"""Keeps error feedback correct when a framework clips gradients after the exchange.
 
-Such clipping sees what has arrived, not the gradient. That does harm in two ways:
+Such clipping sees the decompressed average, not the true gradient. That does harm in two ways:
 
-- What error feedback has held back arrives in bursts, which are longer than the gradient. Clipping
-  would cut them, and what it cuts is lost. So the limit grows by as much as what has arrived is
-  longer than any average of the ranks' gradients can be.
+- Residuals are released in bursts, whose norm exceeds the gradient's. Clipping would cut them, and
+  what it cuts is lost. So max_norm is raised by the ratio of the received norm to the largest norm
+  that an average of the ranks' gradients can have.
 - A spike is clipped, but its residual is not. That would arrive in the next steps and drown their
-  gradients. So the residuals shrink with a step that is clipped much more than usual, and when
-  clipping has become much weaker than it was.
+  gradients. So the residuals are scaled down in a step that is clipped much more than usual, and
+  when clipping has become much weaker than it was.
 
-Residuals must not shrink with every clipped step: the next step clips them once more.
+Residuals must not be scaled down in every clipped step, because the next step clips them again.
 """
 
 from __future__ import annotations
@@ -23,18 +23,22 @@ from torch import Tensor
 
 from .. import _groups
 
-_ROUNDING = 1.02  # lossless sums stay below this many times their bound, also in bf16
-_UNUSUAL = 4.0  # one step's factor against the usual one
-_DRIFT = 2.0  # the usual factor against an earlier one
-_REMEMBERED = 5  # steps
+_ROUNDING = 1.02  # lossless sums stay below their norm bound times this, even in bf16
+_UNUSUAL = 4.0  # a clip factor this far from the usual one is an outlier
+_DRIFT = 2.0  # residuals shrink once the usual clip factor has grown by this ratio
+_REMEMBERED = 5  # the usual clip factor is the median over this many steps
 
 
 class Lengths:
-    """This rank's share of two squared lengths: a bound of the gradient, and what has arrived."""
+    """Accumulates this rank's share of two squared L2 norms, for Clipping.
+
+    The first comes from the local gradients, and bounds the norm of their true average. The second
+    is that of the averaged gradients that were received.
+    """
 
     def __init__(self) -> None:
         self.squares = [0.0, 0.0]
-        self._pending: list[tuple[int, Tensor, float]] = []  # a GPU may not have them yet
+        self._pending: list[tuple[int, Tensor, float]] = []  # norms that a GPU may still compute
 
     def _add(self, which: int, values: Tensor, weight: float) -> None:
         wide = torch.promote_types(values.dtype, torch.float32)
@@ -43,15 +47,15 @@ class Lengths:
             self.settle()
 
     def add_sent(self, values: Tensor, weight: float) -> None:
-        """Counts values that are about to be compressed."""
+        """Adds `weight` times the squared norm of values that are about to be compressed."""
         self._add(0, values, weight)
 
     def add_arrived(self, values: Tensor, weight: float) -> None:
-        """Counts a result."""
+        """Adds `weight` times the squared norm of a received result."""
         self._add(1, values, weight)
 
     def settle(self) -> list[float]:
-        """Returns `squares`, with all that was added."""
+        """Waits for the pending norms, adds them to `squares`, and returns that list."""
         for which, norm, weight in self._pending:
             length = float(norm)
             self.squares[which] += length * length * weight
@@ -60,36 +64,40 @@ class Lengths:
 
 
 class Clipping:
-    """Call limit() before the framework clips, and factor_of_residuals() after it."""
+    """Adjusts max_norm and the residuals for a framework's gradient clipping.
+
+    Call limit() before the framework clips, and factor_of_residuals() afterwards. The clip factor
+    of a step is min(1, max_norm / norm), and the argument `longest` is max_norm.
+    """
 
     lengths: Lengths
-    is_resumed = False  # without what save() gives: the next step counts as a usual one
-    _bound: float  # of the length of this step's gradient
+    is_resumed = False  # resumed without clipping history, so the next step counts as usual
+    _bound: float  # an upper bound of this step's true gradient norm
     _arrived: float
-    _to_norm: float  # the framework's lengths over ours
-    _lowest: float  # of the usual factors, since the residuals have last followed them
-    _factors: list[float]  # of the last steps
+    _to_norm: float  # the ratio of the framework's norm to the one measured here
+    _lowest: float  # the lowest usual clip factor since the residuals were last scaled for drift
+    _factors: list[float]  # the clip factors of the last steps
 
     def __init__(self, backends: Sequence[_groups.Backend]) -> None:
-        """backends: all-reduces on one after the other reach all ranks of the model."""
+        """Takes backends such that an all-reduce on each in turn reaches the model's ranks."""
         self._backends = backends
         self._bound = self._arrived = 0.0
         self.load(None)
 
     @property
     def has_history(self) -> bool:
-        """Whether it knows of a step that the framework has clipped, or left as it was."""
+        """Whether any step's clip factor is recorded, even a factor of 1."""
         return bool(self._factors)
 
     def _factor(self, longest: float) -> float:
-        """By which this step's gradient has to be shortened."""
+        """Returns this step's clip factor, computed from the bound of the true gradient norm."""
         return min(1.0, longest / (self._bound * self._to_norm))
 
     def _usual(self) -> float:
         return statistics.median_high(self._factors or [1.0])
 
     def limit(self, longest: float) -> float:
-        """The length to clip to, in place of `longest`. Collective."""
+        """Returns the max_norm to clip with in place of the user's, `longest`. Collective."""
         squares = torch.tensor(self.lengths.settle(), dtype=torch.float64, device="cpu")
         self.lengths.squares = [0.0, 0.0]
         for backend in self._backends:
@@ -97,12 +105,17 @@ class Clipping:
         self._bound, self._arrived = map(float, squares.sqrt())
         if not 0 < self._bound * _ROUNDING < self._arrived < math.inf:
             return longest
-        if self._factor(longest) > self._usual() * _UNUSUAL:  # a row of spikes has left this
+        # Residuals of earlier spikes cause this excess, so the limit is not raised.
+        if self._factor(longest) > self._usual() * _UNUSUAL:
             return min(longest, self._bound * self._to_norm)
         return longest * self._arrived / self._bound
 
     def factor_of_residuals(self, longest: float, norm: float | None = None) -> float:
-        """By what to multiply them. norm: the length that the framework has found, if it tells."""
+        """Records this step's clip factor, and returns the factor for the residuals.
+
+        longest: The user's max_norm.
+        norm: The total norm that the framework has computed, if it reports one.
+        """
         norm = self._arrived if norm is None else norm
         if not all(0 < one < math.inf for one in (self._bound, self._arrived, norm, longest)):
             return 1.0
@@ -121,13 +134,13 @@ class Clipping:
         return lowest / self._lowest
 
     def save(self) -> Tensor:
-        """Bytes, always equally many."""
+        """Returns the clipping history as a uint8 tensor of fixed size."""
         numbers = [*self.lengths.settle(), self._to_norm, self._lowest, *self._factors]
         numbers += [0.0] * (_REMEMBERED - len(self._factors))
         return torch.tensor(numbers, dtype=torch.float64, device="cpu").view(torch.uint8)
 
     def load(self, saved: Tensor | None) -> None:
-        """Restores what save() gave; with None it starts anew."""
+        """Restores what save() returned, or clears the history if `saved` is None."""
         numbers = [0.0, 0.0, 1.0, 1.0]
         if saved is not None:
             numbers = saved.to("cpu", copy=True).view(torch.float64).tolist()

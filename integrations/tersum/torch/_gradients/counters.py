@@ -1,4 +1,4 @@
-"""The bytes of a model's collectives, and the part of them that leaves the host."""
+"""Counts the bytes that a model's collectives send, and how many of them go to other hosts."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ NAMES = (
 
 
 class Spread(NamedTuple):
-    """Which part of the bytes that ranks send in a collective goes to other hosts."""
+    """The fraction of a collective's sent bytes that goes to other hosts, for each algorithm."""
 
     ring: float  # in a ring over all ranks
-    once: float  # if each host gets them once, as with Tersum
-    of_group: float  # the one that holds for the group's own backend
+    once: float  # if each host receives them once, as with Tersum
+    of_group: float  # whichever of the two applies to the group's own backend
 
     def by_tersum(self) -> Spread:
-        """For calls that Tersum makes beside the group's backend."""
+        """Returns the fractions for a collective that Tersum runs in place of the backend."""
         return self._replace(of_group=self.once)
 
 
 def all_reduce_bytes(size: int, ranks: int) -> float:
-    """What each rank sends in an all-reduce of `size` bytes."""
+    """Returns the bytes that each rank sends in a ring all-reduce of `size` bytes."""
     return 2 * size * (ranks - 1) / ranks
 
 
@@ -58,7 +58,7 @@ def _spread_over(hosts: list[str], group: dist.ProcessGroup) -> Spread:
 
 
 class Hosts:
-    """The hosts of the ranks."""
+    """Finds out and caches which host each rank of a process group runs on."""
 
     def __init__(self) -> None:
         self._of_rank: dict[int, str] = {}
@@ -66,22 +66,22 @@ class Hosts:
         self._arrangements: dict[str, list[int]] = {}
 
     def ask(self, group: dist.ProcessGroup) -> Spread:
-        """Collective at the first call for a group."""
+        """Returns the group's Spread. The first call for a group is collective."""
         if group.group_name not in self._spreads:
             hosts = _groups.all_gather_json(_groups.backend_of(group), _own_host())
             self._of_rank.update(zip(dist.get_process_group_ranks(group), hosts))
             self._arrangements[group.group_name] = [hosts.index(one) for one in hosts]
-            # From the answers: after reconfigure(), PyTorch may still list the earlier ranks.
+            # This uses the gathered hosts: after reconfigure(), PyTorch may list the old ranks.
             self._spreads[group.group_name] = _spread_over(hosts, group)
         return self._spreads[group.group_name]
 
     def arrangement(self, group: dist.ProcessGroup) -> list[int]:
-        """For each rank of the group, the first one on its host. Collective, as ask() is."""
+        """Returns for each rank of the group the lowest rank on its host. Collective like ask()."""
         self.ask(group)
         return self._arrangements[group.group_name]
 
     def spread(self, group: dist.ProcessGroup) -> Spread:
-        """Of a group that has been asked, or of a part of one."""
+        """Returns the Spread of a group whose ranks ask() has seen, without communication."""
         if group.group_name not in self._spreads:
             hosts = [self._of_rank[rank] for rank in dist.get_process_group_ranks(group)]
             self._spreads[group.group_name] = _spread_over(hosts, group)
@@ -89,47 +89,47 @@ class Hosts:
 
 
 class Counters:
-    """Of all collectives of a model."""
+    """Sums the bytes of all collectives of one model, for statistics()."""
 
     def __init__(self) -> None:
         self._sums: dict[str, float] = dict.fromkeys(NAMES, 0.0)
-        self.link_weight_bytes = 0.0  # those of link_sent_bytes that were dense weights
+        self.link_weight_bytes = 0.0  # the part of link_sent_bytes that was uncompressed weights
 
     def count_dense(self, spread: Spread, size: float) -> None:
-        """Bytes that no compressor gets."""
+        """Counts `size` bytes that bypass compression."""
         self._sums["bypassed_bytes"] += size
         self._sums["sent_bytes"] += size
         self._sums["link_sent_bytes"] += size * spread.of_group
         self.count_replaced(spread, size)
 
     def count_dense_weights(self, spread: Spread, size: float) -> None:
-        """count_dense() for an all-gather of weights."""
+        """Counts an uncompressed all-gather of weights, like count_dense()."""
         self.count_dense(spread, size)
         self.link_weight_bytes += size * spread.of_group
 
     def count_replaced(self, spread: Spread, size: float) -> None:
-        """Bytes that PyTorch would have sent."""
+        """Counts `size` bytes that PyTorch would have sent without Tersum."""
         self._sums["dense_bytes"] += size
         self._sums["link_dense_bytes"] += size * spread.ring
 
     def count_sent(self, spread: Spread, size: float) -> None:
-        """Bytes that Tersum has sent in their place, unless an exchange counts them."""
+        """Counts bytes that Tersum has sent instead. Those of an Exchange are counted there."""
         self.count_measured(size, size * spread.once)
 
     def count_measured(self, size: float, on_link: float) -> None:
-        """The same, where the part that has left the host is known."""
+        """Counts `size` sent bytes, of which `on_link` are known to have left the host."""
         self._sums["sent_bytes"] += size
         self._sums["link_sent_bytes"] += on_link
 
     def count_ended(self, exchanges: Iterable[Exchange]) -> None:
-        """What exchanges have sent that will not be asked again."""
+        """Adds the counters of exchanges that are being discarded."""
         for exchange in exchanges:
             counters = exchange.counters()
             for name in "sent_bytes", "link_sent_bytes", "slices", "overdrawn_slices":
                 self._sums[name] += counters[name]
 
     def read(self, steps: int, live: Iterable[Exchange]) -> dict[str, int]:
-        """What tersum.torch.statistics() gives, with what these exchanges have sent so far."""
+        """Returns the result of statistics(), including what the `live` exchanges have sent."""
         total = Counters()
         total._sums = dict(self._sums)
         total.count_ended(live)

@@ -1,4 +1,4 @@
-"""The communication hook of DistributedDataParallel: the one path of its gradients.
+"""Implements the DDP communication hook, through which all of a DDP model's gradients pass.
 
 The hook starts the exchange of a bucket in place, and returns a future that is complete already. A
 callback at the end of the backward pass waits, just before DDP reads the buckets. So no Python runs
@@ -41,13 +41,16 @@ from .tap import (
     trained_parameters,
 )
 
-_communicate = communicate  # pickled models name it as a member of this module
-# A part of the state once accumulation was seen. 1: the residuals are those without momentum.
+_communicate = communicate  # pickled models refer to it as a member of this module
+# This key is saved once accumulation was seen. Its value is 1 if momentum was given up already.
 _ACCUMULATES = "accumulates"
 
 
 def _reduced_parameters(model: DistributedDataParallel) -> dict[Tensor, bool]:
-    """Those that DDP reduces, unless some were frozen since. True: the gradient is sparse."""
+    """Maps each parameter that DDP reduces to whether its gradient is sparse.
+
+    Parameters that were frozen between wrapping and trained_parameters() are missing.
+    """
     found: dict[Tensor, bool] = {}
     trained = trained_parameters(model)
     for prefix, module in model.module.named_modules():
@@ -71,7 +74,10 @@ def _outside_of(model: DistributedDataParallel) -> Outside:
 def _keeping_replicas_equal(
     model: DistributedDataParallel, outside: Outside, hosts: Hosts, choice: Choice
 ) -> Choice:
-    """Beside tensor parallelism, groups with other shapes cut other slices. Collective."""
+    """Returns `choice`, adjusted to keep tensor-parallel replicas identical. Collective.
+
+    Groups with different shapes would slice differently, so their replicas stay uncompressed.
+    """
     named = hidden_parameters(model)
     replicated = [
         name for p, name in named.items() if outside.replicated_along(layout_under_ddp(p))
@@ -85,30 +91,30 @@ def _keeping_replicas_equal(
 
 
 def _split(buffer: Tensor, parameters: Sequence[Tensor]) -> list[Part]:
-    """bucket.gradients() would do, but for complex numbers; and it has wrong strides."""
+    """Splits a bucket by parameter. bucket.gradients() mishandles complex dtypes and strides."""
     real = torch.view_as_real(buffer).flatten() if buffer.is_complex() else buffer
     sizes = [parameter.numel() * (2 if parameter.is_complex() else 1) for parameter in parameters]
     return [Part(*pair) for pair in zip(parameters, real.split_with_sizes(sizes))]
 
 
 class _Step:
-    """What the hook remembers between the buckets of one backward pass."""
+    """The state that the hook keeps between the buckets of one backward pass."""
 
     def __init__(self) -> None:
-        self.is_active = _torch_private.is_in_backward()  # else this rank has run out of inputs
+        self.is_active = _torch_private.is_in_backward()  # False once this rank is out of inputs
         self.ends_in_hook = not self.is_active
         self.is_overlapped = False
         self.factor = 1.0
-        self.buckets_left: int | None = None  # where DDP does not say which is the last
-        self.longest: float | None = None  # of a parameter's gradient
-        self.held: list[Part] = []  # until there is a plan, or it is known that a rank uses them
-        self.early: set[Tensor] = set()  # handed over before their buckets
-        self.rebuilt: list[Part] | None = None  # all parts, if their places will stay
+        self.buckets_left: int | None = None  # used if DDP does not mark the last bucket
+        self.longest: float | None = None  # the max_norm of each parameter's local gradient
+        self.held: list[Part] = []  # these wait for the plan, or to learn if any rank used them
+        self.early: set[Tensor] = set()  # submitted before their buckets were full
+        self.rebuilt: list[Part] | None = None  # all parts, once DDP's buckets are final
         self.bypasses: list[dist.Work] = []
 
 
 class Gradients:
-    """The Source of a DistributedDataParallel. It does not keep that alive."""
+    """The Source that averages a DDP model's gradients. It refers to the model weakly."""
 
     def __init__(
         self,
@@ -130,7 +136,7 @@ class Gradients:
         self._names = hidden_parameters(model) or shown
         hosts, outside = Hosts(), _outside_of(model)
         choice = _keeping_replicas_equal(model, outside, hosts, choice)
-        self.backends_beside = outside.backends()  # they reach the ranks of tensor parallelism
+        self.backends_beside = outside.backends()  # these reach the tensor-parallel ranks
         self._reduced = _reduced_parameters(model)
         self._average = Average(
             Exchange(outside.backend_of(self.group), choice, model.device),
@@ -161,11 +167,11 @@ class Gradients:
         if outside.is_opaque and self._average.exchange.remembers:
             warn_of_residuals("no DTensor tells what the other dimensions of this mesh split")
         self.has_scaler = scaler is not None
-        # Before a backward pass changes the residuals. It says where to add its lengths.
+        # Runs before a backward pass changes the residuals, and returns where to add its norms.
         self.before_pass: Callable[[], Lengths | None] = lambda: None
 
     def overlapped(self) -> Overlap:
-        """From now on gradients stay in flight beyond the backward pass."""
+        """Returns the model's Overlap. From now on gradients may stay in flight after backward."""
         if self._overlap is None:
             self._overlap = Overlap(self._model, self._needed, self._reduced)
         return self._overlap
@@ -178,7 +184,7 @@ class Gradients:
         self._name_unused(model)
 
     def _name_unused(self, model: DistributedDataParallel) -> None:
-        """DDP is about to raise the same error, with numbers in place of names."""
+        """Raises DDP's error about unused parameters first, with names in place of indices."""
         unused = _torch_private.unreduced_parameters(model)
         if unused and max(unused) < len(self._reduced):
             names = [self._names[parameter] for parameter in self._reduced]
@@ -245,7 +251,7 @@ class Gradients:
             if step.is_active and not _torch_private.has_rebuilt_buckets(model):
                 step.buckets_left = self._tap.first_buckets
             step.ends_in_hook = self._was_static = True
-        # Ranks that have run out of inputs make our collectives before DDP's own, so all must.
+        # Ranks that are out of inputs run our collectives before DDP's own, so all ranks must.
         if _torch_private.is_under_join(model) and not model.skip_all_reduce_unused_params:
             step.ends_in_hook = True
         if model.skip_all_reduce_unused_params and not step.ends_in_hook:
@@ -273,7 +279,7 @@ class Gradients:
         return step
 
     def _watch_accumulation(self) -> None:
-        self._has_seen_accumulation()  # ends the vote of an earlier watch
+        self._has_seen_accumulation()  # waits for the all-reduce of an earlier watch
         parameters = self._average.with_momentum() if self._order is None else []
         self._watch = AccumulationWatch(self._backend, parameters) if parameters else None
 
@@ -291,7 +297,10 @@ class Gradients:
         )
 
     def _weigh(self, step: _Step, values: Tensor) -> None:
-        """Clips before error feedback: what that holds back must not be cut off when it arrives."""
+        """Clips a local gradient in place, and rescales it for ranks that are out of inputs.
+
+        Clipping precedes error feedback, so that residuals are not cut off when they arrive.
+        """
         if step.longest is not None:
             wide = torch.promote_types(values.dtype, torch.float32)
             values.mul_((step.longest / torch.linalg.vector_norm(values, dtype=wide)).clamp(max=1))
@@ -299,7 +308,7 @@ class Gradients:
             values.mul_(step.factor)
 
     def _warn_if_too_coarse(self) -> None:
-        """Of the bytes between hosts, only those that the compressor has saved count."""
+        """Warns if too little is sent for the optimizer. Only the compressor's savings count."""
         counters = self.statistics()
         if self._spread.ring > 0:
             dense = counters["dense_bytes"] * self._spread.once
@@ -309,7 +318,7 @@ class Gradients:
 
     @torch.no_grad()
     def _bypass(self, step: _Step, buffer: Tensor) -> None:
-        """An ordinary all-reduce, for what no compressor takes."""
+        """Averages a bucket that no compressor takes with an ordinary all-reduce."""
         ranks, spread = self._backend.size(), self._spread.by_tersum()
         if buffer.is_sparse:
             rows = buffer.coalesce()
@@ -332,7 +341,7 @@ class Gradients:
             self._average.submit(parts)
 
     def _plan(self, order: Order, parts: list[Part]) -> None:
-        """The first step has shown which gradients there are. Rank 0 tells their order."""
+        """Makes the final plan from the first step's gradients, in rank 0's forward order."""
         self._needed.update(order.end())
         dtypes = {part.parameter: part.values.dtype for part in parts}
         if self._model.skip_all_reduce_unused_params:
@@ -350,7 +359,7 @@ class Gradients:
             self._discards = DiscardWatch(next(iter(dtypes)))
 
     def _used_by_any(self, parts: list[Part]) -> list[Part]:
-        """DDP ignores the results of the others. So these stay out, and their residuals wait."""
+        """Returns the parts that any rank used. DDP ignores the rest, whose residuals are kept."""
         if self._usage is None:
             return parts
         flags = torch.tensor([p in self._usage.used for p in self._names], device="cpu")
@@ -406,33 +415,33 @@ class Gradients:
             compare_replicas(self._backend, named, step.is_active)
 
     def statistics(self) -> dict[str, int]:
-        """What tersum.torch.statistics() gives."""
+        """Returns the counters of Reducer.statistics()."""
         if self._step is None:
             self._average.wait()
         return self._counters.read(self._steps, self.exchanges())
 
     def exchanges(self) -> list[Exchange]:
-        """It has one."""
+        """Returns a list with the model's only exchange."""
         return [self._average.exchange]
 
     @property
     def steps(self) -> int:
-        """Backward passes whose gradients have all been handed over."""
+        """The number of backward passes whose gradients have all been submitted."""
         return self._steps
 
     def scale_residuals(self, factor: float) -> None:
-        """Multiplies what is left over. Between steps."""
+        """Multiplies the residuals by `factor`. Call it between steps."""
         self._average.wait()
         self._average.scale_residuals(factor)
 
     def reset(self) -> None:
-        """Drops what is left over, and what it has seen of accumulation. Collective."""
+        """Drops the residuals, and forgets that accumulation was detected. Collective."""
         self._average.wait()
         self._average.reset(leaves_momentum=False)
         self._watch_accumulation()
 
     def close(self) -> None:
-        """Leaves the buckets to DDP's process group."""
+        """Removes the hooks, so that DDP's process group all-reduces the buckets again."""
         if self._overlap is not None:
             self._overlap.close()
         if self._order is not None:
@@ -445,11 +454,11 @@ class Gradients:
             self._tap.end_usage()
 
     def residuals(self) -> Tensor:
-        """The bytes of save(). Another thread may call it between steps."""
+        """Returns this rank's serialized residuals. Another thread may call it between steps."""
         return self._average.exchange.save()
 
     def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """This rank's state as bytes by name, and the velocities."""
+        """Returns this rank's state as uint8 tensors by name, and the velocities."""
         saved, velocities = self._average.save()
         parts, has_left = {"": saved}, self._average.has_left_momentum
         if has_left or self._has_seen_accumulation():
@@ -457,7 +466,7 @@ class Gradients:
         return parts, velocities
 
     def load(self, states: list[dict[str, Tensor]], velocities: dict[str, Tensor]) -> None:
-        """Restores what save() gave on this rank, or on all ranks."""
+        """Restores what save() returned on this rank, or on all ranks."""
         if not all("" in state for state in states):
             raise ValueError("this state is not that of a DistributedDataParallel with compress()")
         average, mark = self._average, states[0].get(_ACCUMULATES)
@@ -467,7 +476,7 @@ class Gradients:
         if has_left != average.has_left_momentum:
             average.reset(leaves_momentum=has_left)
         average.load([state[""] for state in states], velocities)
-        if mark is not None and not has_left:  # the saved run would do so in its next pass
+        if mark is not None and not has_left:  # the saved run would do so in its next backward
             average.reset(leaves_momentum=True)
         self._watch_accumulation()
         if mark is not None and took_momentum:

@@ -1,4 +1,4 @@
-"""The reducer whose ranks are the members of an elastic job."""
+"""Implements compress() for elastic jobs, whose gradients are averaged across the members."""
 
 from __future__ import annotations
 
@@ -20,7 +20,11 @@ from .shards import Shards
 def attach(
     job: Job, choice: Choice, has_optimizer: bool, clip: float | None, check_every: int | None
 ) -> Gradients:
-    """Compressors take over no momentum: all members need the same, whatever each has loaded."""
+    """Sets the job up to compress its gradients, and returns the object that averages them.
+
+    Compressors do not take over the optimizer's momentum here, because all members would need the
+    same value, whatever checkpoint each has loaded.
+    """
     given = job._state.optimizers if has_optimizer and not job._member.is_sharded else []
     gradients = job._choose(lambda steps: Gradients(steps, choice, clip, check_every))
 
@@ -33,14 +37,17 @@ def attach(
 
 
 class _SharedScales:
-    """All members decide alike, so newcomers and checkpoints need what Scales has seen."""
+    """Puts Scales into the job's state, so that new members and resumed runs decide alike."""
 
     def __init__(self, scales: Scales) -> None:
         self.state_dict, self.load_state_dict = scales.save, scales.load
 
 
 class ElasticReducer(Reducer):
-    """Its state is the job's. Without `gradients` it only has the counters of the job."""
+    """The Reducer of an elastic job, whose state is the job's state.
+
+    Without `gradients` it only reports the job's counters.
+    """
 
     def __init__(
         self,
@@ -50,9 +57,9 @@ class ElasticReducer(Reducer):
         follow: bool = False,
         weights: str = "",
     ) -> None:
-        """weights: the spec of the all-gathers inside the member; empty: FSDP's own."""
+        """Hooks into the job. `weights` is the member's all-gather spec, or empty for FSDP's."""
         self._job, self._model = job, weakref.ref(job._state.model)
-        self._is_ddp = False  # gradients that are clipped are always those of all members
+        self._is_ddp = False  # clipping always sees gradients averaged over all members
         self._scales, self._versions, self._last_counters = None, {}, None
         self._undo = contextlib.ExitStack()
         self._shards: Shards | None = None
@@ -79,10 +86,10 @@ class ElasticReducer(Reducer):
         assert self._scales is not None
         self._scales.scaler = self._job._state.scaler
         self._scales.follow()
-        return self._scales.lengths_of_pass(None)  # weights have other versions on a newcomer
+        return self._scales.lengths_of_pass(None)  # a new member's weights have other versions
 
     def statistics(self) -> dict[str, int]:
-        """As with fixed members. With weights=, FSDP's collectives in the member count, too."""
+        """Returns the job's counters. With weights=, the member's FSDP collectives count too."""
         if self._last_counters is not None:
             return dict(self._last_counters)
         inside = self._shards.statistics() if self._shards else {}
@@ -92,11 +99,11 @@ class ElasticReducer(Reducer):
         return self._job.state_dict(all_ranks)
 
     def load_state_dict(self, state: Any) -> None:
-        """That of the job."""
+        """Restores the job's state, as job.load_state_dict() does."""
         self._job.load_state_dict(state)
 
     def close(self) -> None:
-        """Leaves the job, as its own close() does."""
+        """Leaves the job, as job.close() does."""
         if self._last_counters is None:
             self._last_counters = self.statistics()
             self._undo.close()
@@ -104,7 +111,7 @@ class ElasticReducer(Reducer):
 
     @property
     def has_state(self) -> bool:
-        """A checkpoint always needs state_dict(), for the place in the data."""
+        """Always True, because a checkpoint needs state_dict() for the position in the data."""
         return True
 
     def _open_source(self) -> NoReturn:

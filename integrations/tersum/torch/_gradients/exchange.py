@@ -1,4 +1,8 @@
-"""The library's exchange for tensors, with a plan that may change."""
+"""Wraps the library's gradient exchange for PyTorch tensors.
+
+An exchange compresses gradients, and sums or averages them across a process group. Its plan lists
+the gradients that it takes. The plan may change between steps without loss of residuals.
+"""
 
 from __future__ import annotations
 
@@ -26,14 +30,17 @@ from .rules import for_gradients
 
 
 class Choice(NamedTuple):
-    """The compressor, and the rules as TERSUM_COMPRESSOR_RULES has them."""
+    """A compressor spec and rules in the syntax of TERSUM_COMPRESSOR_RULES.
+
+    An empty field means that its environment variable applies. The rules ";" mean no rules.
+    """
 
     compressor: str
     rules: str
 
     @property
     def is_dense(self) -> bool:
-        """Whether every gradient travels as it is."""
+        """Whether all gradients are sent uncompressed."""
         if self.rules or _unused.is_lossy("TERSUM_COMPRESSOR_RULES"):
             return False
         if self.compressor:
@@ -42,9 +49,10 @@ class Choice(NamedTuple):
 
     @property
     def can_keep_state(self) -> bool:
-        """Whether the compressor or that of any rule keeps something between steps.
+        """Whether the compressor or any rule keeps state, such as residuals, between steps.
 
-        It needs no plan and no other rank. It is also true for a bad spec, which a plan refuses.
+        This needs no plan and no communication. It is also True for an invalid spec, which plan()
+        refuses later.
         """
         compressor = self.compressor or os.environ.get("TERSUM_COMPRESSOR", "")
         rules = self.rules or os.environ.get("TERSUM_COMPRESSOR_RULES", "")
@@ -53,7 +61,7 @@ class Choice(NamedTuple):
 
 
 def _keeps_state(spec: str) -> bool:
-    """Compressed all-gathers take exactly those compressors that keep nothing."""
+    """Returns whether a compressor has state. Compressed all-gathers refuse exactly those."""
     try:
         compressed_bytes(spec, torch.empty(1, dtype=torch.float32, device="cpu"))
     except Error:
@@ -62,13 +70,13 @@ def _keeps_state(spec: str) -> bool:
 
 
 class Declared(NamedTuple):
-    """One gradient of a plan."""
+    """Describes one gradient of a plan."""
 
     name: str
     shape: tuple[int, ...]
     dtype: torch.dtype
     position: int
-    owner: int = -1  # the only rank that gets the result; -1: all do
+    owner: int = -1  # the only rank that receives the result, or -1 for all ranks
 
 
 def _bytes_of(saved: Tensor) -> Array:
@@ -79,13 +87,13 @@ def _bytes_of(saved: Tensor) -> Array:
 
 @translated()
 def about(saved: Tensor) -> _checkpoint.About:
-    """What a saved exchange says about itself. Raises if it is damaged."""
+    """Returns the metadata of a saved exchange, such as its step. Raises if it is damaged."""
     return _checkpoint.about(_bytes_of(saved))
 
 
 @translated()
 def residuals_in(saved: Tensor) -> dict[str, Tensor]:
-    """What a rank had yet to add to its gradients, by their names. In host memory."""
+    """Returns the residuals in one rank's saved exchange, as CPU tensors by gradient name."""
     found = _checkpoint.residuals_in(_bytes_of(saved))
     return {name: torch.frombuffer(one, dtype=torch.float32) for name, one in found.items()}
 
@@ -106,7 +114,7 @@ def _planned(one: Declared, device: torch.device) -> Planned:
 
 
 def _memory_of(tensor: Tensor, declared: Declared, device: torch.device) -> Array:
-    """ValueError unless `tensor` is what was declared."""
+    """Returns `tensor` as an Array. Raises ValueError if it does not match its declaration."""
     name, count, dtype = declared.name, math.prod(declared.shape), declared.dtype
     if (tensor.device, tensor.dtype, tensor.numel()) != (device, dtype, count):
         raise ValueError(
@@ -122,7 +130,7 @@ def _memory_of(tensor: Tensor, declared: Declared, device: torch.device) -> Arra
 
 
 class _FlightEntry:
-    """Of the present step, in the flight recorder."""
+    """Keeps an entry in the flight recorder open while a step's gradients are in flight."""
 
     def __init__(self, backend: Backend, gradients: int) -> None:
         self._backend, self._gradients = backend, gradients
@@ -148,19 +156,22 @@ class _FlightEntry:
 
 
 class Exchange:
-    """A KeptExchange of a process group. What reads or changes state ends the step first."""
+    """Compresses and reduces gradients across one process group, through a KeptExchange.
+
+    Methods that read or change the state end the current step first.
+    """
 
     def __init__(
         self, backend: Backend, choice: Choice, device: torch.device, bucket_bytes: int = 0
     ) -> None:
-        """bucket_bytes: neighbours are fused up to this size; with 0 the settings decide."""
+        """Starts without a plan. Gradients are fused up to `bucket_bytes`; 0 is the default."""
         self._bucket_bytes = bucket_bytes
-        self._next_step: int | None = None  # of set_step(), until the library has it
+        self._next_step: int | None = None  # from set_step(), until the library has it
         self._backend, self._choice, self.device = backend, choice, device
         self.members = Members(backend, "wrap the model anew, and call compress() for the new one")
         self._plan: tuple[list[Declared], bool, float] = ([], False, 0.0)
         self._kept = KeptExchange()
-        self.loaded_step = 0  # that of the state which load() got last
+        self.loaded_step = 0  # the step of the most recently loaded state
         self._entry = _FlightEntry(backend, 0)
 
     @property
@@ -170,20 +181,20 @@ class Exchange:
 
     @property
     def has_state(self) -> bool:
-        """Whether a step or load() has left something that a new plan must take over."""
+        """Whether a step or load() has left state that a new plan must take over."""
         return self._kept.has_state
 
     @property
     def remembers(self) -> bool:
-        """Whether a compressor of the plan keeps something between steps, such as residuals."""
+        """Whether a compressor of the plan keeps state, such as residuals, between steps."""
         return self._kept.remembers
 
     def set_step(self, step: int) -> None:
-        """The next step draws the random numbers of this one. Between steps."""
+        """Sets the step number that seeds the next step's random draws. Call it between steps."""
         self._next_step = step
 
     def repeat_step(self) -> None:
-        """Ends the step. The next one draws the same random numbers."""
+        """Ends the current step, and makes the next one draw the same random numbers."""
         self.set_step(about(self.save()).step - 1)
 
     def _pass_step_on(self) -> None:
@@ -192,7 +203,13 @@ class Exchange:
 
     @translated()
     def plan(self, gradients: list[Declared], sums: bool = False, momentum: float = 0.0) -> None:
-        """Collective, unless the plan is the present one. Between steps."""
+        """Declares the gradients that submit() will get. Call it between steps.
+
+        It is collective, unless the plan is unchanged.
+
+        sums: If True, results are sums instead of averages.
+        momentum: The optimizer's momentum, which compressors may take over.
+        """
         self.members.require_same()
         if (gradients, sums, momentum) == self._plan:
             return
@@ -217,15 +234,15 @@ class Exchange:
 
     @translated()
     def reset(self) -> None:
-        """Drops all that compressors remember, and counts the steps from 0. On all ranks."""
+        """Drops all compressor state, and restarts the step count at 0. Call it on all ranks."""
         self._kept.reset()
 
     def momenta(self) -> dict[str, float]:
-        """The momentum that each gradient's compressor applies."""
+        """Returns the momentum that each gradient's compressor applies, by gradient name."""
         return self._kept.momenta()
 
     def submit(self, indices: Sequence[int], gradients: Sequence[Tensor]) -> Pending:
-        """Starts to replace contiguous `gradients` by their results."""
+        """Starts to reduce contiguous `gradients` in place. `indices` refer to the plan."""
         self.members.require_same()
         bucket = {
             index: _memory_of(one, self._plan[0][index], self.device)
@@ -246,18 +263,18 @@ class Exchange:
 
     @translated()
     def skip_rest(self) -> None:
-        """The other gradients have no values in this step. Their residuals wait."""
+        """Skips the gradients that were not submitted in this step. Their residuals are kept."""
         self._kept.skip_rest()
         self._entry.unsubmitted = 0
 
     @translated()
     def scale_residuals(self, factor: float) -> None:
-        """Multiplies what is left over. Between steps."""
+        """Multiplies the residuals by `factor`. Call it between steps."""
         self._kept.scale_residuals(factor)
 
     @translated()
     def save(self) -> Tensor:
-        """This rank's residuals as bytes, whose number does not change with the steps."""
+        """Returns this rank's state as a uint8 tensor, whose size is the same in every step."""
         if not self._kept.gradients:
             return torch.empty(0, dtype=torch.uint8, device="cpu")
         self._pass_step_on()
@@ -265,21 +282,21 @@ class Exchange:
 
     @translated()
     def load(self, saved: list[Tensor]) -> None:
-        """Loads what this rank has saved, or what all ranks have. Collective."""
+        """Restores what save() returned on this rank, or on all ranks. Collective."""
         if self._kept.gradients:
             self._kept.load([_bytes_of(one) for one in saved])
             self._next_step, self.loaded_step = None, about(saved[0]).step
             self._warn_if_dropped(lambda: any(about(one).has_state for one in saved))
 
     def load_step(self, saved: list[Tensor]) -> None:
-        """Loads what any exchanges have saved into one without state, which takes only the step."""
+        """Restores only the highest step number of any saved exchanges, for a stateless one."""
         found = list(map(about, saved))
         self._next_step = self.loaded_step = max((one.step for one in found), default=0)
         self._warn_if_dropped(lambda: any(one.has_state for one in found))
 
     @translated()
     def set_residuals(self, residuals: Mapping[str, Tensor]) -> None:
-        """This rank's become these, by the names of gradients, and all others zero. Collective."""
+        """Sets this rank's residuals by gradient name, and zeroes all others. Collective."""
         floats = {name: one.to("cpu", torch.float32) for name, one in residuals.items()}
         self._kept.set_residuals({name: array_of(one.contiguous()) for name, one in floats.items()})
         self._warn_if_dropped(lambda: any(one.any() for one in floats.values()))
@@ -289,14 +306,14 @@ class Exchange:
             _warn_of_dropped_residuals()
 
     def counters(self) -> Counter[str]:
-        """Those of the library, over all plans."""
+        """Returns the library's counters, summed over all plans so far."""
         return self._kept.counters()
 
 
 def any_remembers(exchanges: Sequence[Exchange], backends: Sequence[Backend]) -> bool:
-    """Whether an exchange of some rank keeps something between steps. Collective.
+    """Returns whether any exchange on any rank keeps state between steps. Collective.
 
-    backends: all-reduces on one after the other reach all ranks of the model.
+    backends: An all-reduce on each in turn must reach all ranks of the model.
     """
     count = torch.tensor([sum(exchange.remembers for exchange in exchanges)], device="cpu")
     for backend in backends:

@@ -1,4 +1,4 @@
-"""Hooks on the forward pass, and the order in which it needs parameters."""
+"""Provides picklable hooks, and records the order in which a forward pass uses parameters."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from torch.nn import Module
 
 
 class Hook:
-    """A function that a model keeps. In copies and pickles of the model it does nothing."""
+    """Wraps a function that a model stores as a hook. In copies and pickles it does nothing."""
 
     def __init__(self, function: Callable[..., Any] | None = None) -> None:
         self.function = function
@@ -23,13 +23,13 @@ class Hook:
 
 
 def hookable_modules(root: Module) -> list[Module]:
-    """All modules but those of TorchScript, which count as a part of the module around them."""
+    """Returns all modules except TorchScript ones, which count as part of their parent."""
     scripted = getattr(torch.jit, "ScriptModule", ())
     return [module for module in root.modules() if not isinstance(module, scripted)]
 
 
 class Order:
-    """Watches a forward pass: which module needs which parameters, and in which order."""
+    """Records the order in which a forward pass calls modules, and so needs their parameters."""
 
     def __init__(self, root: Module) -> None:
         self._root, self.has_ended, self._has_begun = root, False, False
@@ -39,16 +39,19 @@ class Order:
         ]
 
     def _call(self, module: Module, _: Any) -> None:
-        if not torch.compiler.is_compiling():  # compiled modules are part of the one around them
+        if not torch.compiler.is_compiling():  # compiled modules count as part of their parent
             self._places.setdefault(module, len(self._places))
 
     def begin_training(self) -> None:
-        """Before a pass with gradients. The first call forgets the evaluations before it."""
+        """Announces a forward pass with gradients. The first call forgets earlier evaluations."""
         if not self._has_begun:
             self._has_begun, self._places = True, {self._root: 0}
 
     def end(self) -> dict[Module, list[torch.Tensor]]:
-        """The parameters by module. A module that was not called leaves its own to its parent."""
+        """Stops recording, and returns the parameters that each module needs first.
+
+        Modules are in call order. The parameters of one that was not called go to its parent.
+        """
         self.has_ended = True
         for hook in self._hooks:
             hook.remove()

@@ -1,11 +1,11 @@
-"""FullyShardedDataParallel with compressed gradients. Every private name of it is used here.
+"""Compresses the gradients of FullyShardedDataParallel (FSDP1), through its private attributes.
 
 Each wrapped module has one flat parameter, and gets a communication hook. The hooks are set
-directly: register_comm_hook() refuses hybrid strategies, does not tell the hook whose gradient it
-gets, and would make the model a root before its time.
+directly, because register_comm_hook() refuses hybrid strategies, does not tell the hook whose
+gradient it gets, and would make the model an FSDP root too early.
 
 FSDP reads a hook's result at once, and no GPU stream may wait for an exchange. So FSDP gets zeros,
-and the sum is added to them later: when the window is full, or when the backward pass ends.
+and the sum is added to them later: when the Window is full, or when the backward pass ends.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ from .weights import delta_spec_of, require_same
 from .weights.fsdp1 import replace_all_gathers
 from .window import Window
 
-# All exchanges of a GPU share its buffers. These have room for one exchange and a window this size.
+# All exchanges of a GPU share buffers, which have room for one exchange and a window of this size.
 _WINDOW_BYTES = 32 << 20
 _LEAST_WINDOW_BYTES = 2 << 20
-_SHARED_BYTES = _WINDOW_BYTES // 2  # of the gradients of small modules that share an exchange
+_SHARED_BYTES = _WINDOW_BYTES // 2  # the most gradient bytes of modules that share an exchange
 _SMALL_BYTES = _SHARED_BYTES // 4
 
 
 def replica_group(module: Any) -> dist.ProcessGroup | None:
-    """That of a hybrid strategy, if there are several replicas."""
+    """Returns the replica group of a hybrid strategy, or None without several replicas."""
     group = module._inter_node_pg if "HYBRID" in module.sharding_strategy.name else None
     return group if group is not None and group.size() > 1 else None
 
 
 class Unit:
-    """A wrapped module with parameters."""
+    """Describes one FSDP-wrapped module, and how its flat gradient is cut into pieces."""
 
     def __init__(self, name: str, module: Any, hosts: Hosts) -> None:
         self.name, self.module = without_wrappers(name) or "root", module
@@ -53,11 +53,11 @@ class Unit:
         self.replicas = replica_group(module)
         self.group = module.process_group if self.replicas is None else self.replicas
         self.shard_spread = hosts.ask(module.process_group)
-        self.spread = self.shard_spread  # of `group`, once its gradients are exchanged
+        self.spread = self.shard_spread  # becomes that of `group` once gradients are exchanged
         self.is_offloaded: bool = module.cpu_offload.offload_params
         flat = self.handle.flat_param
         self.names = [without_wrappers(f"{name}.{inner}") for inner in flat._fqns]
-        self.places: dict[str, slice] = {}  # in the vector that the exchange gets
+        self.places: dict[str, slice] = {}  # each parameter's slice of the exchanged vector
         self.pieces: list[Piece] = []
         offsets, offset = [], 0
         for size, is_padding in zip(flat._numels_with_padding, flat._is_padding_mask):
@@ -72,7 +72,8 @@ class Unit:
         if self.replicas is not None:
             offset -= self.module.process_group.rank() * size
             pieces = cut(whole, [(-offset, size - offset, EVERY_RANK)])
-        elif self.shards == 1 or whole.dtype == torch.float64:  # which can have no owner
+        # Float64 pieces cannot have an owner.
+        elif self.shards == 1 or whole.dtype == torch.float64:
             pieces = cut(whole, [(0, whole.size, EVERY_RANK)])
         else:
             starts = [rank * size - offset for rank in range(self.shards)]
@@ -83,7 +84,7 @@ class Unit:
             self.pieces += pieces
 
     def trainable(self) -> list[str]:
-        """Those of `places` whose gradients an optimizer gets."""
+        """Returns the names in `places` of the parameters that require gradients."""
         flat = self.handle.flat_param
         parameters = flat._params or [flat] * len(self.names)
         pairs = zip(self.names, parameters)
@@ -91,19 +92,19 @@ class Unit:
 
     @property
     def nbytes(self) -> int:
-        """The size of the vector that the exchange gets."""
+        """The size in bytes of the vector that the exchange gets."""
         parts = self.shards if self.replicas is None else 1
         return int(parts * self.shard_size * self.handle._reduce_dtype.itemsize)
 
 
 def _scale_of_limits(units: list[Unit]) -> float:
-    """Returns the factor of the limits above. A small model keeps only two modules in flight."""
+    """Returns a factor for the limits above, so that a small model has two modules in flight."""
     largest = max((unit.nbytes for unit in units), default=0)
     return min(1.0, max(2 * largest, _LEAST_WINDOW_BYTES) / _WINDOW_BYTES)
 
 
 def _runs(units: list[Unit], may_share: bool, scale: float) -> list[list[Unit]]:
-    """Returns the units of each exchange. Small ones that train share it with the next such."""
+    """Groups the units by exchange. With `may_share`, consecutive small trained ones share one."""
     runs: list[list[Unit]] = []
     last: dict[Any, tuple[list[Unit], int]] = {}  # the latest run of each kind, and its bytes
     for unit in units:
@@ -124,7 +125,7 @@ def _runs(units: list[Unit], may_share: bool, scale: float) -> list[list[Unit]]:
 def _sums_of(run: list[Unit], choice: Choice, has_state: bool) -> PieceSums:
     """Makes the exchange of these units. Collective."""
     first = run[0]
-    # A job that offloads has no room for residuals on the GPU.
+    # A job that offloads to the CPU has no room for residuals on the GPU.
     is_on_cpu = first.is_offloaded and has_state
     arguments = (
         _groups.backend_of(first.group),
@@ -139,11 +140,11 @@ def _sums_of(run: list[Unit], choice: Choice, has_state: bool) -> PieceSums:
 
 
 class _Backward:
-    """Does what FSDP does without a hook, with the same divisions before and after the sum."""
+    """Reduces gradients as FSDP would, with the same divisions before and after the sum."""
 
     def __init__(self, units: list[Unit], partitions: Partitions, scaler: Any) -> None:
         self._partitions, self._scaler = partitions, scaler
-        self._scale: float | None = None  # of the present pass; asking a scaler stops the host
+        self._scale: float | None = None  # cached per backward pass, since get_scale() blocks
         limit = _scale_of_limits(units) * _WINDOW_BYTES
         # Only the ranks of one process group are sure to agree on when their window is full.
         self._windows = {
@@ -155,7 +156,10 @@ class _Backward:
     def reduce(
         self, unit: Unit, sums: PieceSums, run: list[Unit], _: None, *gradients: Tensor
     ) -> None:
-        """The hook. gradients: the whole one, and unless the strategy is NO_SHARD the result."""
+        """Reduces one unit's gradient. This is FSDP's communication hook.
+
+        gradients: The full gradient, and then the output shard unless the strategy is NO_SHARD.
+        """
         module, counters = unit.module, self._partitions.counters
         gradient, shard = gradients[0], gradients[-1]
         if module._gradient_predivide_factor > 1:
@@ -175,7 +179,7 @@ class _Backward:
             values = gradient.clone() if gradient is shard else gradient
             self._windows[unit.group].add(unit, sums, names, values)
             self._submit(unit, sums, names, values)
-            shard.fill_(-0.0)  # changes no bit of what it is added to
+            shard.fill_(-0.0)  # adding -0.0 leaves every value bitwise identical
         else:
             values = gradient.to(sums.device)
             self._submit(unit, sums, names, values)
@@ -184,7 +188,7 @@ class _Backward:
             self._divide(unit, shard)
 
     def _prepare(self, unit: Unit, sums: PieceSums, run: list[Unit], dtype: torch.dtype) -> None:
-        """Ends a step that cannot take this gradient. Plans anew if parameters were unfrozen."""
+        """Ends the step if it cannot take this gradient. Replans if parameters were unfrozen."""
         window = self._windows[unit.group]
         is_planned = sums.is_between_steps or sums.is_planned(unit.trainable(), dtype)
         if window.has_seen(unit) or not is_planned:
@@ -209,7 +213,10 @@ class _Backward:
 
     @staticmethod
     def _may_be_late(unit: Unit, sums: PieceSums) -> bool:
-        """Under NO_SHARD, autograd may add to the result. Offloading copies a late one twice."""
+        """Returns whether FSDP may get zeros now, and the sum later.
+
+        Under NO_SHARD, autograd may add to the result. Offloading would copy a late result twice.
+        """
         if unit.shards == 1 or unit.handle._has_optim_in_backward:
             return False
         return not unit.is_offloaded or isinstance(sums, SharedSums)
@@ -253,7 +260,7 @@ class _Backward:
                 self._copying = stream if unit.is_offloaded else self._copying
 
     def before_optimizer(self, prepare: Callable[[], None]) -> None:
-        """Completes all gradients, and then lets FSDP `prepare` one for the optimizer."""
+        """Completes all gradients, and then calls FSDP's prepare_gradient_for_optim()."""
         for window in self._windows.values():
             window.finish()
         self._scale = None
@@ -295,7 +302,7 @@ def _refuse_unsupported(model: Any) -> None:
 def attach(model: Any, choice: Choice | None, scaler: Any, weights: str) -> Partitions:
     """Compresses the gradients of `model` and of the wrapped modules in it. Collective.
 
-    choice: None leaves the gradients to FSDP, and involves no other replica.
+    choice: If it is None, FSDP keeps reducing the gradients, and no other replica takes part.
     """
     _refuse_unsupported(model)
     weight_spec = delta_spec_of(weights)
@@ -317,7 +324,7 @@ def attach(model: Any, choice: Choice | None, scaler: Any, weights: str) -> Part
     partitions = Partitions(sums, Clipping(backends), groups[0] if len(groups) == 1 else None)
     replace_all_gathers(units, partitions, hosts, weight_spec)
     backward = _Backward(units, partitions, scaler)
-    for run, one in zip(runs, sums):  # only now, when nothing is refused any more
+    for run, one in zip(runs, sums):  # the model is changed only after all checks have passed
         for unit in run:
             hook = functools.partial(backward.reduce, unit, one, run)
             partitions.replace(unit.module, _comm_hook=hook)

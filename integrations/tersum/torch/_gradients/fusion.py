@@ -1,7 +1,7 @@
-"""Decides which pieces of gradients share messages, and tells when one can be waited for.
+"""Decides which pieces of gradients share a message, and when it is safe to wait for one.
 
-The library fuses neighbours in the order of positions into buckets, if they have the same owner and
-compressor. A piece may not travel until the others of its bucket have been submitted.
+The library fuses pieces with neighbouring positions into buckets, if they have the same owner and
+compressor. A piece may be held back until the rest of its bucket has been submitted.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ import os
 import re
 from collections.abc import Iterable, Sequence
 
-_SMALL = 4096  # bytes; what is smaller stays dense, unless TERSUM_COMPRESS_MIN_BYTES is set
+_SMALL = 4096  # smaller pieces, in bytes, stay uncompressed unless TERSUM_COMPRESS_MIN_BYTES is set
 _MIB = 1 << 20
 
 
 def _bytes_of_setting(name: str, default: int) -> float:
-    """Returns the size that a variable gives, or infinity if it cannot be read."""
+    """Returns the size in an environment variable, or infinity if it cannot be parsed."""
     found = re.fullmatch(r"(\d*)([KMGT]?)I?B?", os.environ.get(name, "").strip().upper())
     if found is None:
         return math.inf
@@ -31,10 +31,10 @@ def bucket_bytes(wanted: int) -> int:
 
 
 def positions(sizes: Sequence[int], owners: Sequence[int], by_owner: bool) -> list[int]:
-    """Returns the position of each piece, given its bytes. Small ones stand together.
+    """Returns each piece's position, given the sizes in bytes. Small pieces are put together.
 
-    by_owner: all pieces of an owner are neighbours, and those that the backward pass makes first
-        are the most urgent. Otherwise they keep their order.
+    by_owner: If True, all pieces of an owner are neighbours, and those that the backward pass
+        computes first have the highest priority. Otherwise the pieces keep their order.
     """
     count = len(sizes)
     if not by_owner:
@@ -49,7 +49,7 @@ def _places_in(order: Sequence[int]) -> list[int]:
 
 
 def _largest_bucket(chosen: int) -> float:
-    """No bucket of several pieces has more bytes. chosen: what the plan asks for, or 0."""
+    """Returns an upper bound of a fused bucket's bytes. `chosen` is the plan's size, or 0."""
     if os.environ.get("TERSUM_PLAN", "").strip().lower() == "auto":
         return math.inf
     return chosen or max(
@@ -59,18 +59,18 @@ def _largest_bucket(chosen: int) -> float:
 
 
 class Companions:
-    """Follows a step, and knows for each piece all others that may be in its bucket."""
+    """Tracks whether all pieces that may share a bucket with a given one have been submitted."""
 
     def __init__(
         self, sizes: Sequence[int], owners: Sequence[int], places: Sequence[int], chosen: int
     ) -> None:
-        """sizes: in bytes. places: the positions. chosen: the plan's bucket size, or 0."""
+        """Takes the pieces' bytes, owners and positions, and the plan's bucket size or 0."""
         order = sorted(range(len(sizes)), key=places.__getitem__)
         self._places = _places_in(order)
-        self._missing = bytearray(b"\1") * len(order)  # by place
+        self._missing = bytearray(b"\1") * len(order)  # indexed by position
         self._ranges = [(0, len(order))] * len(order)
         if os.environ.get("TERSUM_POLICY", "").strip().lower() == "dear":
-            return  # No slice ends before all have begun.
+            return  # Under this policy no slice finishes before all have started.
         reach, first = _largest_bucket(chosen), 0
         starts = [0, *itertools.accumulate(sizes[index] for index in order)]
         for _, run in itertools.groupby(order, owners.__getitem__):
@@ -82,7 +82,7 @@ class Companions:
             first = end
 
     def begin_step(self) -> None:
-        """Notes that no piece has been submitted."""
+        """Marks all pieces as not submitted."""
         self._missing = bytearray(b"\1") * len(self._missing)
 
     def note_submitted(self, indices: Iterable[int]) -> None:
@@ -91,5 +91,5 @@ class Companions:
             self._missing[self._places[index]] = 0
 
     def are_complete(self, indices: Iterable[int]) -> bool:
-        """Whether the sums of these pieces arrive even if nothing more is submitted."""
+        """Returns whether these pieces' sums will arrive even if nothing more is submitted."""
         return all(self._missing.find(1, *self._ranges[self._places[at]]) < 0 for at in indices)

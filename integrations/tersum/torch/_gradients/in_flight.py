@@ -1,7 +1,8 @@
-"""Gradients that stay in flight beyond the backward pass, and updates that wait for them.
+"""Keeps gradients in flight beyond the backward pass, and defers their updates, for overlap().
 
-While its gradient is in flight, a parameter has a class whose __torch_function__ sees every use.
-The use waits until the parameter and its gradient are what they would be without overlap().
+While its gradient is in flight, a parameter gets a subclass whose __torch_function__ intercepts
+every use. The use waits until the parameter and its gradient are what they would be without
+overlap().
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ from .forward import Hook, hookable_modules
 
 log = logging.getLogger("tersum.torch")
 
-Update = Callable[[list[Tensor]], None]  # an optimizer's step for some of its parameters
+Update = Callable[[list[Tensor]], None]  # applies an optimizer's step to some of its parameters
 
-_STEPS_UNTIL_ADVICE = 10  # fewer may be those with a checkpoint
+_STEPS_UNTIL_ADVICE = 10  # fewer delayed steps may just be those that save a checkpoint
 
-# What can be asked of a tensor without its values.
+# These attributes and methods do not read a tensor's values, so they need not wait.
 _WITHOUT_VALUES = frozenset(
     {"device", "dim", "dtype", "grad_fn", "is_cpu", "is_cuda", "is_leaf", "is_sparse", "layout"}
     | {"ndim", "numel", "requires_grad", "shape", "size"}
@@ -36,7 +37,7 @@ _WITHOUT_VALUES = frozenset(
 
 
 class _Fate(enum.Enum):
-    """What has happened to a gradient since optimizer.step()."""
+    """What the program has done to a gradient since optimizer.step()."""
 
     KEPT = enum.auto()
     ZEROED = enum.auto()
@@ -46,14 +47,14 @@ class _Fate(enum.Enum):
 @dataclasses.dataclass
 class _InFlight:
     arrival: Arrival
-    values: Tensor  # in DDP's bucket
-    gradient: Tensor  # what becomes the parameter's .grad
+    values: Tensor  # a view into DDP's bucket
+    gradient: Tensor  # this becomes the parameter's .grad
     update: Update | None = None
     fate: _Fate = _Fate.KEPT
 
 
 def _name_of(function: Any) -> tuple[str, str]:
-    """The attribute and the kind of access, ("grad", "__get__"); or a function's name, and ""."""
+    """Returns a property's name and access, as ("grad", "__get__"), or a function's name and ""."""
     name = getattr(function, "__name__", "")
     if name in ("__get__", "__set__", "__delete__"):
         return getattr(function.__self__, "__name__", ""), name
@@ -84,7 +85,7 @@ class _Waiting(Parameter):
 
 
 class _UsedGradient(Tensor):
-    """The .grad of a parameter whose update is due. Only zero_grad() gets by without waiting."""
+    """The .grad of a parameter with a deferred update. Every use but zero_grad() waits for it."""
 
     wait: Callable[[], None]
     zero_later: Callable[[], bool]
@@ -112,7 +113,7 @@ def _wait_for(arguments: Any) -> None:
 
 @contextlib.contextmanager
 def _outside_of_forward(device: torch.device) -> Iterator[None]:
-    """An update must not depend on the modes of the code that happens to need it."""
+    """Turns off autograd, autocast and other modes of the code that triggers a deferred update."""
     with contextlib.ExitStack() as modes:
         modes.enter_context(_torch_private.outside_of_transforms())
         modes.enter_context(torch.inference_mode(False))
@@ -123,21 +124,21 @@ def _outside_of_forward(device: torch.device) -> Iterator[None]:
 
 
 def _strides_in_bucket(parameter: Tensor) -> tuple[int, ...]:
-    """DDP keeps a parameter's strides, unless these leave gaps or overlap."""
+    """Returns the strides in DDP's bucket: the parameter's, unless they have gaps or overlap."""
     if torch.empty_like(parameter, device="meta").stride() == parameter.stride():
         return parameter.stride()
     return torch.empty(parameter.shape, device="meta").stride()
 
 
 class Overlap:
-    """The gradients of one DistributedDataParallel that are in flight."""
+    """Tracks a DDP model's gradients in flight, and applies each update when it is needed."""
 
     def __init__(
         self, model: Any, needed: dict[Module, list[Tensor]], reduced: Collection[Tensor]
     ) -> None:
-        """`needed` says which module needs which parameters; the first step fills it."""
+        """Hooks the model. `needed` maps modules to their parameters; the first step fills it."""
         self.works: dict[Tensor, _InFlight] = {}
-        self._started: list[tuple[Part, Arrival]] = []  # in the running backward pass
+        self._started: list[tuple[Part, Arrival]] = []  # in the current backward pass
         self.rank: int = model.process_group.rank()
         self._model, self._needed, self._reduced = model, needed, reduced
         self._device = model.device
@@ -146,7 +147,7 @@ class Overlap:
         self._keeps_zeros, self._has_said = bool(model.find_unused_parameters), False
         self._waiting = type("Parameter", (_Waiting,), {"overlap": self})
         modules = hookable_modules(model.module)
-        self._hooks = [  # one update for all of a module's parameters; C++ sees no class of ours
+        self._hooks = [  # these batch a module's updates; C++ code ignores our subclass
             module.register_forward_pre_hook(Hook(self._before_layer), prepend=True)
             for module in modules
         ]
@@ -157,13 +158,13 @@ class Overlap:
             self._hooks.append(module.register_forward_pre_hook(Hook(first), prepend=True))
             self._hooks.append(module.register_forward_hook(Hook(last)))
         self._root = model.module
-        self._under_way: list[Arrival] = []  # of the last backward pass
-        self._held_steps = 0  # in which a call of another library has waited for them
+        self._under_way: list[Arrival] = []  # from the last backward pass
+        self._held_steps = 0  # steps in which another library's collective waited for them
         if self._device.type != "cpu":
             _beside.before_calls(self._before_other_library)
 
     def close(self) -> None:
-        """Finishes what is in flight, and takes the hooks off. Optimizers then step at once."""
+        """Completes all gradients and updates, and removes the hooks. Steps are then immediate."""
         self.arrive(self.works)
         while self._hooks:
             self._hooks.pop().remove()
@@ -174,7 +175,10 @@ class Overlap:
         return not self._hooks
 
     def _before_other_library(self) -> None:
-        """Its kernel could hold up the exchange here, for which a peer waits first."""
+        """Waits for the gradients in flight before a collective of another library, like NCCL.
+
+        Its kernel could block this rank's exchange, while a peer waits for that exchange first.
+        """
         if self.works and self._under_way:
             self._held_steps += 1
             if self._held_steps == _STEPS_UNTIL_ADVICE and self.rank == 0:
@@ -183,11 +187,11 @@ class Overlap:
                     "Give DDP broadcast_buffers=False, and reduce the loss before backward()"
                 )
         for arrival in self._under_way:
-            arrival._work.wait()  # not wait(): this may be any thread, and any stream
+            arrival._work.wait()  # not arrival.wait(), since this may be any thread or stream
         self._under_way = []
 
     def _obstacle(self) -> str:
-        """Why DDP itself must finish the gradients of this step; empty if it need not."""
+        """Returns what prevents overlapping in this step, or an empty string if nothing does."""
         model = self._model
         if model.find_unused_parameters or model.static_graph:
             return "find_unused_parameters or static_graph"
@@ -203,7 +207,7 @@ class Overlap:
         return ""
 
     def begin(self) -> bool:
-        """At the first bucket of a step. Returns whether its gradients may stay in flight."""
+        """Begins a step at its first bucket. Returns whether its gradients may stay in flight."""
         if self.works:
             raise RuntimeError(
                 "overlap() has missed a forward pass: call model(...), not model.forward(...)"
@@ -216,14 +220,14 @@ class Overlap:
         return not obstacle
 
     def started(self, part: Part, arrival: Arrival) -> None:
-        """The exchange of a gradient has started, in the backward pass."""
+        """Records that the backward pass has started the exchange of a gradient."""
         self._started.append((part, arrival))
 
     def hide(self) -> None:
-        """At the end of the backward pass: takes the unfinished gradients from their parameters."""
+        """Takes unfinished gradients out of .grad after backward, and intercepts later uses."""
         started, self._started, others = self._started, [], []
         self._under_way = [arrival for _, arrival in started]
-        # A CUDA graph takes the memory of its gradients back when the next forward pass begins.
+        # A CUDA graph reuses the memory of its gradients when the next forward pass begins.
         are_lent = self._device.type != "cpu" and _torch_private.uses_graph_trees()
         for (parameter, values), arrival in started:
             assert parameter.grad is not None
@@ -233,11 +237,14 @@ class Overlap:
             if type(parameter) is Parameter:
                 parameter.__class__ = self._waiting
             else:
-                others.append(parameter)  # its class must stay
+                others.append(parameter)  # a subclass of Parameter must keep its class
         self.arrive(others)
 
     def defer(self, parameter: Tensor, update: Update) -> bool:
-        """Leaves `update` until the parameter is needed, if nothing can read it unnoticed."""
+        """Defers `update` until the parameter is needed, and returns whether that was possible.
+
+        It is possible only if the gradient is in flight and nothing can read the weight unnoticed.
+        """
         work = self.works.get(parameter)
         with _torch_private.without_subclasses():
             if work is None or work.update or parameter.grad is not None:
@@ -293,7 +300,7 @@ class Overlap:
         for parameter in works:
             if type(parameter) is self._waiting:
                 parameter.__class__ = Parameter
-        since = {parameter: parameter.grad for parameter in works}  # of later backward passes
+        since = {parameter: parameter.grad for parameter in works}  # from later backward passes
         due: dict[Update, list[Tensor]] = {}
         with _outside_of_forward(self._device):
             for parameter, work in works.items():
@@ -317,17 +324,17 @@ class Overlap:
             self.mark_used([parameter])
 
     def finish(self, parameters: Iterable[Tensor] | None = None) -> None:
-        """Applies the updates that are due, of `parameters` or of all."""
+        """Applies the deferred updates of `parameters`, or of all parameters if it is None."""
         works = self.works
         chosen = works if parameters is None else parameters
         self.arrive([p for p in chosen if p in works and works[p].update is not None])
 
     def mark_used(self, parameters: Iterable[Tensor]) -> None:
-        """A step has used their gradients. The next forward pass clears what nobody has touched."""
+        """Marks gradients as used, so that the next forward pass clears those left unchanged."""
         for parameter in parameters:
             if isinstance(parameter, _Waiting) or (gradient := parameter.grad) is None:
                 continue
-            # A bucket's other gradients change the version of a view.
+            # A view shares its version counter with the other gradients of its bucket.
             if _torch_private.is_view(gradient):
                 gradient = parameter.grad = gradient.data
             self._used[parameter] = (weakref.ref(gradient), _torch_private.version_of(gradient))
@@ -352,7 +359,7 @@ class Overlap:
         self.arrive([p for p, work in self.works.items() if work.update is None])
         if torch.is_grad_enabled():
             self._clear_used()
-        if not model.training or not torch.is_grad_enabled():  # fast paths may leave modules out
+        if not model.training or not torch.is_grad_enabled():  # fast paths may skip module hooks
             self.finish()
         self.finish(self._needed.get(self._root, ()))
 

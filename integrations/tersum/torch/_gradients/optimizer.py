@@ -1,4 +1,4 @@
-"""What overlap() does to an optimizer."""
+"""Changes an optimizer for overlap(), so that step() defers each parameter's update."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from ... import _patches, _torch_private
 from .._wrappers import parameters_of
 from .in_flight import Overlap, log
 
-# These update each parameter by itself, from its gradient, its state and its group's settings.
-# Subclasses may do anything, so they do not count.
+# These optimizers update each parameter independently, from its gradient, its state and its group's
+# settings. Subclasses may do anything, so they do not count.
 _SEPARABLE = frozenset(
     getattr(torch.optim, name)
     for names in (
@@ -27,7 +27,7 @@ _SEPARABLE = frozenset(
 
 
 class _Update:
-    """One call of step(), which can be applied to a few parameters at a time."""
+    """A recorded call of step(), which can be applied to a few parameters at a time."""
 
     def __init__(self, optimizer: Optimizer, kind: type[Optimizer]) -> None:
         self._kind, self._attributes = kind, dict(vars(optimizer))
@@ -57,13 +57,13 @@ def _overlaps(optimizer: Optimizer) -> list[Overlap]:
 
 @_patches.uncompiled
 def _finish(optimizer: Optimizer, *_: Any) -> None:
-    """Does what is left of the last step."""
+    """Applies the updates that the last step has deferred."""
     for overlap in _overlaps(optimizer):
         overlap.finish()
 
 
 def _synchronize(optimizer: Optimizer) -> None:
-    """Waits for the averaged gradients. The next step() is done at once."""
+    """Waits for all averaged gradients, so that the next step() defers nothing."""
     for overlap in _overlaps(optimizer):
         overlap.arrive(overlap.works)
 
@@ -77,7 +77,7 @@ def _receive_own(optimizer: Optimizer, *_: Any) -> None:
 @_patches.uncompiled
 def _after_step(optimizer: Optimizer, *_: Any) -> None:
     if not isinstance(optimizer, _Deferring):
-        _receive_own(optimizer)  # it may have left some gradients of its closure unread
+        _receive_own(optimizer)  # the optimizer may not have read all gradients of its closure
     for overlap in _overlaps(optimizer):
         overlap.mark_used(parameters_of(optimizer))
 
@@ -96,7 +96,7 @@ def _step(optimizer: Any, closure: Callable[[], Any] | None) -> Any:
 
 
 class _Deferring:
-    """Stands before the class of a separable optimizer."""
+    """A mixin that defers step(), for optimizers that update each parameter independently."""
 
     _tersum_kind: type[Optimizer]
 
@@ -104,7 +104,7 @@ class _Deferring:
 
     @property
     def state(self) -> Any:
-        """Whoever reads the state waits for the last step."""
+        """The optimizer's state. Reading it first applies the deferred updates."""
         if "state" not in vars(self):  # a wrapper has copied the class, and delegates
             raise AttributeError("state")
         _finish(self)
@@ -116,7 +116,7 @@ class _Deferring:
         vars(self)["state"] = value
 
     def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
-        """Copies and pickles are ordinary optimizers."""
+        """Makes copies and pickles ordinary optimizers."""
         return object.__new__, (self._tersum_kind,), self.__getstate__()
 
 
@@ -126,7 +126,7 @@ def _deferring(kind: type[Optimizer]) -> type:
 
 
 def attach(optimizer: Any, wrapper: Any, overlap: Overlap) -> None:
-    """Lets `optimizer` work with the gradients of `overlap`. `wrapper` is what the user holds."""
+    """Connects `optimizer` to `overlap`. `wrapper` is the object that the user passed for it."""
     kind: Any = type(optimizer)
     if overlap in _overlaps(optimizer):
         raise ValueError("overlap() has been called for this optimizer and model")

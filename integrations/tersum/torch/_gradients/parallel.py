@@ -1,8 +1,9 @@
-"""Keeps replicas equal that lie outside of a data-parallel group, as under tensor parallelism.
+"""Keeps replicas identical across data-parallel groups, as tensor parallelism needs.
 
-Nothing ever compares or averages such replicas. They stay equal because their gradients are equal,
-and each of their groups must then compute the same result. An exchange does so if it gets the same
-vectors under the same names and numbers, and if its ranks lie on hosts in the same way.
+Nothing ever compares or averages such replicas. They stay identical because their local gradients
+are, so each of their data-parallel groups must compute the same result. An exchange does so if it
+gets the same vectors under the same names and step numbers, and if its ranks are spread over hosts
+in the same way.
 """
 
 from __future__ import annotations
@@ -24,16 +25,16 @@ from .._private_parameters import root_of
 from .counters import Hosts
 from .exchange import Choice
 
-Layout = Any  # has the mesh and the placements of a DTensor; None stands for a plain tensor
+Layout = Any  # has a DTensor's mesh and placements; None stands for a plain tensor
 
-# Along dimensions with such names, ranks have other layers or other data.
+# Along mesh dimensions with such names, ranks have different layers or different data.
 _WITHOUT_EQUAL_GRADIENTS = re.compile(r"pp$|pipe|stage|.*replica|d?dp|data")
 
 _renumbered: weakref.WeakKeyDictionary[Any, _groups.Backend] = weakref.WeakKeyDictionary()
 
 
 class Dimension(NamedTuple):
-    """The line of a mesh that goes through this rank."""
+    """The ranks along one mesh dimension that include this rank, and their process group."""
 
     ranks: frozenset[int]
     group: dist.ProcessGroup
@@ -46,7 +47,7 @@ def _ranks_along(mesh: Any, dimension: int) -> frozenset[int]:
 
 
 def dimensions_of(layouts: Iterable[Layout]) -> list[Dimension]:
-    """Returns those of all meshes of a model's DTensors, in the same order on all their ranks."""
+    """Returns the distinct mesh dimensions of a model's DTensors, in one order on all ranks."""
     meshes = {id(one.mesh): one.mesh for one in layouts if one is not None}
     found: dict[frozenset[int], dist.ProcessGroup] = {}
     for mesh in meshes.values():
@@ -57,15 +58,16 @@ def dimensions_of(layouts: Iterable[Layout]) -> list[Dimension]:
 
 
 class Outside:
-    """The ranks of the job that are not in one data-parallel group."""
+    """Describes the mesh dimensions outside one data-parallel group, as of tensor parallelism."""
 
     def __init__(
         self, ranks: Iterable[int], size: int, mesh: Any, dimensions: Sequence[Dimension]
     ) -> None:
-        """ranks, size and mesh are the group's; it may have no mesh. dimensions: the model's."""
+        """Takes the group's ranks, size and mesh (or None), and the model's mesh dimensions."""
         self._inside = frozenset(ranks) - {dist.get_rank()}
         self.dimensions = [one for one in dimensions if self._inside.isdisjoint(one.ranks)]
-        # How many such groups may have equal gradients for a parameter that is not split.
+        # This counts the data-parallel groups that may have equal gradients for an unsplit
+        # parameter.
         self._groups = dist.get_world_size() / size
         root = root_of(mesh) if mesh is not None and self._groups > 1 else None
         for index, name in enumerate((root and root.mesh_dim_names) or ()):
@@ -73,17 +75,17 @@ class Outside:
             is_other = self._inside.isdisjoint(line) and all(line != d.ranks for d in dimensions)
             if is_other and _WITHOUT_EQUAL_GRADIENTS.match(name.lower()):
                 self._groups /= len(line)
-        # The mesh has another dimension, and no DTensor tells what the program does along it.
+        # True if the mesh has another dimension, and no DTensor shows what it is used for.
         self.is_opaque = self._groups > 1 and not self.dimensions and root not in (None, mesh)
         self._is_checked = False
 
     @property
     def may_have_replicas(self) -> bool:
-        """False if the group is the whole job, or a stage of a pipeline."""
+        """Whether other groups may have replicas. False for a whole job or pipeline stage."""
         return self._groups > 1
 
     def splits(self, layout: Layout) -> tuple[frozenset[int], ...]:
-        """Returns the outside dimensions that split a parameter. They tell who has replicas."""
+        """Returns the ranks along each outside dimension that shards a parameter."""
         placements = enumerate(layout.placements if layout is not None else ())
         lines = [
             _ranks_along(layout.mesh, dimension)
@@ -93,7 +95,7 @@ class Outside:
         return tuple(one for one in lines if len(one) > 1 and self._inside.isdisjoint(one))
 
     def replicated_along(self, layout: Layout) -> list[Dimension]:
-        """Returns the dimensions whose ranks have replicas of a parameter."""
+        """Returns the outside dimensions along which a parameter is replicated."""
         splits = self.splits(layout) if self.dimensions else ()
         if math.prod(map(len, splits)) >= self._groups:
             return []
@@ -107,15 +109,17 @@ class Outside:
         return all(one == values[0] for one in values)
 
     def backends(self) -> list[_groups.Backend]:
-        """Returns one for each outside dimension. Collective."""
+        """Returns a backend for each outside dimension. Collective."""
         return [_groups.backend_of(one.group) for one in self.dimensions]
 
     def require_same_arithmetic(
         self, groups: Sequence[dist.ProcessGroup], hosts: Hosts, choice: Choice
     ) -> None:
-        """Raises ValueError if groups would round the gradients of replicas in different ways.
+        """Raises ValueError if the groups would round the gradients of replicas differently.
 
-        groups: those whose exchanges get the gradients. The first call is collective.
+        The first call is collective.
+
+        groups: The process groups whose exchanges get the gradients.
         """
         if self._is_checked or (choice.is_dense and all(one.size() <= 2 for one in groups)):
             return
@@ -135,8 +139,8 @@ class Outside:
     def backend_of(self, group: dist.ProcessGroup) -> _groups.Backend:
         """Returns the backend for the group's exchanges. Collective.
 
-        Random draws depend on a rank's number in its Tersum job. A group that split_group() has
-        made of a backend "tersum" is part of a larger job, so it gets one of its own.
+        Random draws depend on the rank within the Tersum job. A group that split_group() has made
+        from the "tersum" backend is part of a larger job, so it gets a job of its own.
         """
         backend = _groups.backend_of(group)
         ranks = range(backend.size() if self.may_have_replicas else 0)
@@ -151,7 +155,7 @@ class Outside:
 
 @functools.cache
 def warn_of_residuals(habit: str) -> None:
-    """Says that error feedback cannot keep replicas equal in a program with this habit."""
+    """Warns once that error feedback may let replicas drift apart. `habit` is the reason."""
     if dist.get_rank() == 0:
         logging.getLogger("tersum.torch").warning(
             "tersum: %s. With error feedback, replicas of a parameter in different data-parallel "

@@ -1,4 +1,4 @@
-"""The counters and the state of an FSDP1 model or a DeepSpeed engine."""
+"""Holds the exchanges, counters and compression state of an FSDP1 model or a DeepSpeed engine."""
 
 from __future__ import annotations
 
@@ -22,28 +22,31 @@ _BEFORE, _ABSENT = "_before_tersum_", ...
 
 
 class Partitions:
-    """What compress() makes for them. It keeps neither the model nor a parameter alive."""
+    """The Source of an FSDP1 model or a DeepSpeed engine.
+
+    It keeps neither the model nor any parameter alive.
+    """
 
     def __init__(
         self, sums: Sequence[PieceSums], clipping: Clipping, group: dist.ProcessGroup | None
     ) -> None:
-        """group: of all ranks of the model; None is the default group."""
+        """Takes as `group` that of all ranks of the model, or None for the default group."""
         self.sums, self.clipping, self.group, self.counters = sums, clipping, group, Counters()
-        self.deltas: list[Deltas] = []  # closed with it
+        self.deltas: list[Deltas] = []  # close() closes these too
         self.at_close = contextlib.ExitStack()
         self._first_step = 0
         self._replaced: list[tuple[weakref.ref[Any], str]] = []
 
     def replace(self, target: Any, **attributes: Any) -> None:
-        """Sets attributes of one of the framework's objects, until close()."""
+        """Overrides attributes of one of the framework's objects until close()."""
         for name, value in attributes.items():
-            # The object keeps its own, which may keep it alive.
+            # The original is stored on the target, since it may keep the target alive.
             vars(target).setdefault(_BEFORE + name, vars(target).get(name, _ABSENT))
             vars(target)[name] = value
             self._replaced.append((weakref.ref(target), name))
 
     def close(self) -> None:
-        """Gives the framework its own methods back."""
+        """Restores the attributes that replace() has overridden, and frees the weight copies."""
         self.at_close.close()
         for deltas in self.deltas:
             deltas.close()
@@ -55,52 +58,52 @@ class Partitions:
 
     @property
     def steps(self) -> int:
-        """Those of the exchange that has made the most."""
+        """The highest number of steps that any of the exchanges has made."""
         return max((one.steps for one in self.sums), default=0)
 
     def follow_clipping(self, longest: float, norm: float | None = None) -> None:
-        """Call it after the framework has clipped to clipping.limit(longest)."""
+        """Rescales the residuals after the framework has clipped to clipping.limit(longest)."""
         factor = self.clipping.factor_of_residuals(longest, norm)
         if factor != 1:
             self.scale_residuals(factor)
 
     def scale_residuals(self, factor: float) -> None:
-        """Multiplies what is left over. Between steps."""
+        """Multiplies the residuals by `factor`. Call it between steps."""
         for one in self.sums:
             one.exchange.scale_residuals(factor)
 
     def statistics(self) -> dict[str, int]:
-        """What tersum.torch.statistics() gives."""
+        """Returns the counters of Reducer.statistics()."""
         return self.counters.read(self.steps, self.exchanges())
 
     def exchanges(self) -> list[Exchange]:
-        """One for each flat parameter or run of small ones, or one for the engine."""
+        """Returns one exchange per flat parameter or run of small ones, or one for an engine."""
         return [one.exchange for one in self.sums]
 
     @property
     def next_step(self) -> int:
-        """The number that the random draws of the next step depend on."""
+        """The step number that seeds the next step's random draws."""
         return self._first_step + self.steps
 
     def set_step(self, step: int) -> None:
-        """Goes on with the random draws of a run that has made so many steps. Between steps."""
+        """Sets the step number that seeds the next random draws. Call it between steps."""
         self._first_step += step - self.next_step
         for exchange in self.exchanges():
             exchange.set_step(step)
 
     def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """This rank's state as bytes by name, and no velocities."""
+        """Returns this rank's state as uint8 tensors by name, and an empty dict of velocities."""
         state = {name: saved for one in self.sums for name, saved in one.save().items()}
         return {**state, _CLIPPING: self.clipping.save()}, {}
 
     def reset(self) -> None:
-        """Drops the residuals. Collective."""
+        """Drops the residuals and the clipping history. Collective."""
         self.clipping.load(None)
         for one in self.sums:
             one.reset()
 
     def load(self, states: Sequence[Mapping[str, Tensor]], _: object = None) -> None:
-        """Restores what save() gave on this rank, or on all ranks of any job."""
+        """Restores what save() returned on this rank, or on all ranks of a job of any size."""
         if not all(_CLIPPING in state for state in states):
             raise ValueError(
                 "this state is not that of a FullyShardedDataParallel or a DeepSpeedEngine with "

@@ -1,7 +1,8 @@
-"""Sums gradients that are cut into pieces, each of which may go to one rank only.
+"""Sums gradients across ranks in pieces, each of which may be delivered to one rank only.
 
-FSDP1 and ZeRO both cut flat vectors of parameters into a partition for each rank. A piece is what
-one partition has of one parameter. So rules and saved residuals still go by names of parameters.
+FSDP1 and ZeRO both cut flat vectors of parameters into one partition per rank. A piece is the part
+of one parameter that lies in one partition. So rules and saved residuals can still refer to
+parameter names.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ EVERY_RANK = -1
 
 
 class Piece(NamedTuple):
-    """Elements of a parameter from `start` on, and the rank that gets their sum."""
+    """A range of a flattened parameter from `start` on, and the rank that receives its sum."""
 
     parameter: str
     start: int
@@ -43,12 +44,12 @@ class Piece(NamedTuple):
 
     @property
     def name(self) -> str:
-        """In the exchange."""
+        """The piece's name in the exchange."""
         return f"{self.parameter}@{self.start}"
 
 
 def cut(whole: Piece, ranges: Iterable[tuple[int, int, int]]) -> list[Piece]:
-    """The pieces of `whole` in these ranges of (start, stop, owner), which may reach beyond it."""
+    """Cuts `whole` by ranges of (start, stop, owner), which may extend beyond it."""
     pieces = []
     for start, stop, owner in ranges:
         size = min(stop, whole.size) - max(start, 0)
@@ -82,7 +83,7 @@ def _losing_shared_residuals() -> Iterator[None]:
 
 
 class PieceSums:
-    """One exchange. A step is any number of submit(), then wait()."""
+    """Sums pieces through one Exchange. A step is any number of submit() calls, then wait()."""
 
     def __init__(
         self,
@@ -94,22 +95,25 @@ class PieceSums:
         device: torch.device,
         fused_bytes: int = 0,
     ) -> None:
-        """Collective. pieces: also of frozen parameters; those of a parameter are in a row.
+        """Creates the exchange, and plans it for the `trainable` parameters. Collective.
 
-        fused_bytes: the pieces of an owner share messages up to this size. It is only for choices
-            without state: some state, such as PowerSGD's factors, loads only into the same plan.
+        pieces: All pieces, including those of frozen parameters. Those of one parameter must be
+            consecutive.
+        fused_bytes: The pieces of an owner share messages up to this size. Use it only for
+            stateless compressors: some state, such as PowerSGD's factors, loads only into the same
+            plan.
         """
         self.name, self.backend, self.device, self.steps = name, backend, device, 0
-        self.names = [name]  # under which its state is saved
+        self.names = [name]  # its state is saved under these names
         self._bucket_bytes = fusion.bucket_bytes(fused_bytes) if fused_bytes else 0
         self.exchange = Exchange(backend, choice, self.device, self._bucket_bytes)
         self._all = list(pieces)
         self._planned: list[Piece] = []
         self._indices: dict[str, list[int]] = {}
-        self._unit = 0.0  # of the residuals; 0: there are none yet
+        self._unit = 0.0  # the scale of the residuals, or 0 if there are none yet
         self._works: dict[str, Any] = {}  # by parameter; None once it has been waited for
         self._submitted: dict[int, Tensor] = {}
-        self._has_skipped = False  # in the library's present step
+        self._has_skipped = False  # whether skip_rest() has ended the library's current step
         self._lengths: Lengths | None = None
         self._plan(trainable)
 
@@ -139,12 +143,12 @@ class PieceSums:
         return not self._works
 
     def is_planned(self, names: Collection[str], dtype: torch.dtype) -> bool:
-        """Whether submit() takes these parameters without expect()."""
+        """Returns whether submit() takes these parameters and this dtype without expect()."""
         has_dtype = all(one.dtype == dtype for one in self._all[:1])
         return has_dtype and all(name in self._indices for name in names)
 
     def expect(self, names: Collection[str], dtype: torch.dtype | None = None) -> None:
-        """Makes room for parameters that were unfrozen, or for another dtype. Between steps."""
+        """Replans if parameters were unfrozen or the dtype has changed. Call it between steps."""
         is_other_dtype = dtype is not None and any(one.dtype != dtype for one in self._all)
         if dtype is not None and is_other_dtype:
             self._all = [one._replace(dtype=dtype) for one in self._all]
@@ -154,11 +158,11 @@ class PieceSums:
     def submit(
         self, gradients: Mapping[str, Tensor], unit: float, lengths: Lengths | None = None
     ) -> None:
-        """Starts to replace this rank's pieces by their sums. The others keep their values.
+        """Starts to sum gradients in place. Pieces that other ranks own keep their values.
 
-        gradients: for each parameter a vector of all its pieces, on `device`.
-        unit: by how much the sums exceed the true gradient: the loss scale, for one.
-        lengths: gets those of the gradients before and after.
+        gradients: For each parameter name, a vector on `device` that holds all its pieces.
+        unit: The factor by which the sums exceed the true gradient, such as the loss scale.
+        lengths: If given, it collects the gradients' norms before and after the exchange.
         """
         if not self._works:
             if self._unit not in (0, unit):
@@ -180,29 +184,32 @@ class PieceSums:
             self._companions.note_submitted(new)
 
     def skip_rest(self) -> None:
-        """Lets all that has been submitted travel without the other parameters.
+        """Sends all that has been submitted, without waiting for the other parameters.
 
-        If the exchange has no state, those may still be submitted in this step.
+        If the exchange is stateless, those may still be submitted in this step.
         """
         if self._works and not self._has_skipped:
             self.exchange.skip_rest()
             self._has_skipped = True
 
     def _resume(self) -> None:
-        """Without state, a further step of the library with the same number gives the same sums."""
+        """Reopens the step after skip_rest(). Without state, repeating it gives the same sums."""
         self.wait_for(list(self._works))
         self.exchange.repeat_step()
         self._companions.begin_step()
         self._has_skipped = False
 
     def can_wait_for(self, name: str) -> bool:
-        """Whether the sums of a submitted parameter arrive even if nothing more is submitted."""
+        """Returns whether a submitted parameter's sums will arrive without more submissions."""
         if self._has_skipped or self._works[name] is None:
             return True
         return self._companions.are_complete(self._indices[name])
 
     def wait_for(self, names: Collection[str]) -> None:
-        """Blocks the host for parameters that can be waited for, and lets go of their memory."""
+        """Blocks until these parameters' sums arrive, and drops the references to them.
+
+        can_wait_for() must be true for each of them.
+        """
         works = {name: self._works[name] for name in names if self._works[name] is not None}
         self._works.update(dict.fromkeys(works))
         with _waits.counted():
@@ -211,7 +218,7 @@ class PieceSums:
         self._measure({at: self._submitted.pop(at) for name in works for at in self._indices[name]})
 
     def wait(self) -> None:
-        """Blocks the host until the sums are there. Other parameters have no gradient this time."""
+        """Blocks until all sums arrive, and ends the step. Unsubmitted parameters are skipped."""
         if not self._works:
             return
         try:
@@ -229,7 +236,7 @@ class PieceSums:
                     self._lengths.add_arrived(values, share / self._unit**2)
 
     def save(self) -> dict[str, Tensor]:
-        """This rank's state as bytes by name. Their sizes do not change with the steps."""
+        """Returns this rank's state as uint8 tensors by name, of the same sizes in every step."""
         return self._state(self.name, self._planned)
 
     def _state(self, name: str, pieces: Sequence[Piece]) -> dict[str, Tensor]:
@@ -247,19 +254,19 @@ class PieceSums:
         return bytes(state[f"{self.name}:pieces"].tolist()).decode()
 
     def fits(self, state: Mapping[str, Tensor]) -> bool:
-        """Whether the parameters were cut as they are now, when one rank saved `state`."""
+        """Returns whether one rank's `state` was saved with the current partitioning."""
         layout = self._saved_layout(state)
         names = {one.parameter for one in _pieces_of(layout)}
         return layout == _layout(one for one in self._all if one.parameter in names)
 
     def reset(self, names: Collection[str] = ()) -> None:
-        """Drops the residuals, and makes room for `names`. Collective."""
+        """Drops the residuals, and adds the parameters `names` to the plan. Collective."""
         self.exchange.reset()
         self._unit = 0.0
         self._plan({*self._indices, *names})
 
     def load(self, states: Sequence[Mapping[str, Tensor]]) -> None:
-        """Restores what save() gave on this rank, or on all ranks of any job. Collective."""
+        """Restores what save() returned on this rank, or on all ranks of any job. Collective."""
         key = f"{self.name}:residuals"
         states = [state for state in states if key in state]
         fitting = [state for state in states if self.fits(state)]
@@ -279,7 +286,7 @@ class PieceSums:
             self._unit = float(unit)
 
     def _recut(self, saved: Mapping[str, list[Tensor]]) -> dict[str, Tensor]:
-        """Residuals of the present pieces: the ranks share what they owed of other ones."""
+        """Sums all ranks' saved residuals by the current pieces, and returns an equal share."""
         owed = [torch.zeros(one.size, dtype=torch.float32, device="cpu") for one in self._planned]
         for layout, same in saved.items():
             for residuals in map(residuals_in, same):
@@ -299,10 +306,10 @@ class PieceSums:
 
 
 class SharedSums(PieceSums):
-    """One exchange without state for several modules, which is saved as if each had its own."""
+    """One stateless exchange for several modules, which is saved as if each had its own."""
 
     def __init__(self, modules: Mapping[str, Sequence[Piece]], *arguments: Any) -> None:
-        """modules: the pieces of each. The arguments are those of PieceSums behind the name."""
+        """Takes each module's pieces by name, and then PieceSums' arguments after `name`."""
         super().__init__(next(iter(modules)), *arguments)
         self.names, self._modules = list(modules), modules
         if self.exchange.remembers:
@@ -312,14 +319,14 @@ class SharedSums(PieceSums):
             )
 
     def save(self) -> dict[str, Tensor]:
-        """Returns for each module what an exchange of its own would."""
+        """Returns for each module the state that an exchange of its own would save."""
         state: dict[str, Tensor] = {}
         for name, pieces in self._modules.items():
             state |= self._state(name, [one for one in pieces if one.parameter in self._indices])
         return state
 
     def load(self, states: Sequence[Mapping[str, Tensor]]) -> None:
-        """Goes on with the step of the module that had made the most. Collective."""
+        """Restores the highest step number that any of the modules has saved. Collective."""
         saved = [(one, name) for one in states for name in self.names if f"{name}:residuals" in one]
         layouts = {bytes(one[f"{name}:pieces"].tolist()).decode() for one, name in saved}
         self.reset({piece.parameter for layout in layouts for piece in _pieces_of(layout)})
@@ -327,7 +334,7 @@ class SharedSums(PieceSums):
 
 
 def _of_each_rank(saved: list[Tensor]) -> list[Tensor]:
-    """One state for each rank of their exchange. ValueError unless all are there, of one step."""
+    """Returns one state per rank, in order. Raises ValueError unless all are there, of one step."""
     found = {about(one)[:3]: one for one in saved}
     _, size, step = next(iter(found))
     if sorted(found) != [(rank, size, step) for rank in range(size)]:

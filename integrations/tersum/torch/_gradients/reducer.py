@@ -1,4 +1,8 @@
-"""What compress() returns: all that does not depend on where the gradients come from."""
+"""Defines Reducer, which compress() returns, and the Source protocol for each kind of model.
+
+A Source moves the gradients. The Reducer adds what is common to DDP and FSDP: checkpoints, step
+numbers, and keeping residuals in line with clipping, loss scales and rollbacks.
+"""
 
 from __future__ import annotations
 
@@ -27,65 +31,74 @@ log = logging.getLogger("tersum.torch")
 
 
 class Source(Protocol):
-    """Takes the gradients of one kind of model, and gives it their averages."""
+    """Takes the gradients from one kind of model, and gives it back their averages."""
 
-    group: Any  # of the ranks whose states make up a checkpoint; None: the default group
+    group: Any  # the ranks whose states make up a checkpoint; None is the default group
 
     @property
     def steps(self) -> int:
-        """Backward passes whose gradients have been handed over."""
+        """The number of backward passes whose gradients have been submitted."""
 
     def exchanges(self) -> list[Exchange]:
-        """All that it has now."""
+        """Returns all current exchanges of the model."""
 
     def statistics(self) -> dict[str, int]:
-        """What Reducer.statistics() gives."""
+        """Returns the counters of Reducer.statistics()."""
 
     def scale_residuals(self, factor: float) -> None:
-        """Multiplies what is left over. Between steps."""
+        """Multiplies the residuals by `factor`. Call it between steps."""
 
     def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """This rank's state as bytes by name, and the velocities."""
+        """Returns this rank's state as uint8 tensors by name, and the velocities."""
 
     def load(self, states: list[dict[str, Tensor]], velocities: dict[str, Tensor], /) -> None:
-        """Restores what save() gave on this rank, or on all ranks."""
+        """Restores what save() returned on this rank, or on all ranks."""
 
     def reset(self) -> None:
-        """Drops what is left over. Collective."""
+        """Drops the residuals. Collective."""
 
     def close(self) -> None:
-        """Waits for what is in flight, and gives the model its own collectives back."""
+        """Waits for gradients in flight, and restores the model's own collectives."""
 
 
 def weakly(method: Callable[..., Any]) -> Callable[..., Any]:
-    """A hook that keeps nothing alive."""
+    """Wraps a bound method without keeping its object alive. Once that is gone, it does nothing."""
     reference = weakref.WeakMethod(method)
     return lambda *arguments: (living := reference()) and living(*arguments)
 
 
 class Reducer:
-    """Averages the gradients of one model. The model keeps it alive, and is not kept alive by it.
+    """Controls the gradient compression of one model. compress() creates and returns it.
 
-    It has state_dict() and load_state_dict(), so torch.distributed.checkpoint takes it as it is.
+    It has state_dict() and load_state_dict(), so torch.distributed.checkpoint can save and load it
+    directly. The model keeps the reducer alive, and the reducer does not keep the model alive.
+
+    Example:
+
+        reducer = tersum.torch.compress(model, "preset:small")
+        dcp.save({"model": model, "tersum": reducer}, checkpoint_id="checkpoint")
     """
 
     def __init__(self, model: Any, source: Source, backends: list[Backend]) -> None:
-        """Collective. backends: all-reduces on one after the other reach the model's ranks."""
-        self._is_attached = False  # the launcher or an adapter has made it
-        self._last_counters: dict[str, int] | None = None  # once it is closed
+        """Wraps a model's Source. Programs call compress() instead. Collective.
+
+        backends: An all-reduce on each in turn must reach all ranks of the model.
+        """
+        self._is_attached = False  # True if the launcher or an adapter has made it
+        self._last_counters: dict[str, int] | None = None  # set by close()
         self._model, self._source, self._backends = weakref.ref(model), source, backends
         self._is_ddp = isinstance(model, torch.nn.parallel.DistributedDataParallel)
         self._remembers = any_remembers(source.exchanges(), backends)
-        self._first_step = 0  # of the random draws, when the source had made `_earlier` steps
+        self._first_step = 0  # the value of `step` when the source's counts were `_earlier`
         self._earlier = self._counts()
         self._scales: Scales | None = None
         self._rollback: Rollback | None = None
         self._trained: list[Tensor] = []
-        self._versions: dict[Tensor, int] = {}  # of those, at DDP's last exchange
+        self._versions: dict[Tensor, int] = {}  # of the trained parameters, at DDP's last exchange
         self._may_be_scaled = True  # a loss that is scaled now may be this model's
-        self._sees_forward = False  # model.forward() skips the hook
-        self._before_change: Callable[[], None] = lambda: None  # of the residuals
-        self._counters: Counters | None = getattr(source, "counters", None)  # of sharded models
+        self._sees_forward = False  # calling model.forward() directly skips the hook
+        self._before_change: Callable[[], None] = lambda: None  # runs before residuals change
+        self._counters: Counters | None = getattr(source, "counters", None)  # sharded models only
         self._undo = contextlib.ExitStack()
         weakref.finalize(self, self._undo.close).atexit = False
         if self._is_ddp:
@@ -94,41 +107,75 @@ class Reducer:
             hook = Hook(torch.compiler.disable(weakly(self._align_steps)))
             self._undo.callback(model.register_forward_pre_hook(hook).remove)
 
-    # ---- what users call ----
+    # ---- public methods ----
 
     def statistics(self) -> dict[str, int]:
-        """Counters of this rank. Waits for gradients in flight.
+        """Returns a dict of this rank's counters, after waiting for gradients in flight.
 
-        steps: backward passes whose gradients were exchanged.
-        sent_bytes: what this rank has sent of gradients and sharded weights, compressed or not.
-        dense_bytes: what it would have sent without compress().
-        bypassed_bytes: the part of both that no compressor gets, such as sparse gradients.
-        link_sent_bytes, link_dense_bytes: the parts of both that go to other hosts. Compare these
-            where hosts have several ranks: inside a host gradients are added up dense.
+        steps: The number of backward passes whose gradients were exchanged.
+        sent_bytes: The bytes of gradients and sharded weights that this rank has sent, compressed
+            or not.
+        dense_bytes: The bytes that it would have sent without compress().
+        bypassed_bytes: The part of both that bypassed compression, such as sparse gradients.
+        link_sent_bytes, link_dense_bytes: The parts of both that go to other hosts. Compare these
+            if hosts have several ranks, because gradients are summed uncompressed inside a host.
+        slices, overdrawn_slices: The number of slices that the scheduler has sent, and of those
+            that started beyond its credit.
+
+        After close() it returns the final values.
+
+        Example:
+
+            counters = reducer.statistics()
+            print(counters["sent_bytes"] / counters["dense_bytes"])
         """
         return dict(self._last_counters or self._source.statistics())
 
     def state_dict(self, all_ranks: bool = False) -> dict[str, Any]:
-        """What compression has left over for later steps. Call it on all ranks, between steps.
+        """Returns the compression state, such as residuals, for a checkpoint.
 
-        Each rank has its own: save all of them, as torch.distributed.checkpoint does. With
-        all_ranks=True every rank gets the state of all, so one file is enough.
+        Call it on all ranks, between steps. Each rank has a different state, so save those of all
+        ranks, as torch.distributed.checkpoint does.
+
+        all_ranks: If True, every rank gets the state of all ranks, so that one file is enough.
+
+        Raises ValueError if the reducer is closed.
+
+        Example:
+
+            state = reducer.state_dict(all_ranks=True)
+            if dist.get_rank() == 0:
+                torch.save(state, "tersum.pt")
         """
         return self._state_dict(all_ranks, has_fixed_keys=True)
 
     def load_state_dict(self, state: Any) -> None:
-        """Restores what state_dict() gave, by names of parameters. Call it on all ranks.
+        """Restores what state_dict() returned, matching parameters by name.
 
-        state: this rank's; or that of all ranks, as state_dict(all_ranks=True) or a list of all
-            ranks' states. The latter also serve another number of ranks.
+        Call it on all ranks.
+
+        state: This rank's state, the result of state_dict(all_ranks=True), or a list of the states
+            of all ranks. The last two can also be loaded at a different world size.
+
+        Raises ValueError if the reducer is closed, or if `state` is not such a state.
+
+        Example:
+
+            reducer.load_state_dict(torch.load("tersum.pt"))
         """
         clipping = _state.load(self._open_source(), state)
         self._after_load({} if clipping is None else state_of(clipping))
 
     def close(self) -> None:
-        """Ends compression, and drops the residuals. Call it on all ranks, between steps.
+        """Ends compression and drops the residuals. Call it on all ranks, between steps.
 
-        The model goes on with its own dense collectives, and compress() may be called again.
+        The model goes on with its own uncompressed collectives, and compress() may be called for it
+        again. A second close() does nothing.
+
+        Example:
+
+            reducer.close()
+            reducer = tersum.torch.compress(model, "preset:small")
         """
         if self._last_counters is None:
             self._last_counters = self._source.statistics()
@@ -144,12 +191,21 @@ class Reducer:
 
     @property
     def has_state(self) -> bool:
-        """False if a checkpoint needs nothing but `step`, as with preset:lean."""
+        """Whether a checkpoint needs state_dict(). If not, as with preset:lean, `step` will do."""
         return self._remembers or any(one.remembers for one in self._open_source().exchanges())
 
     @property
     def step(self) -> int:
-        """The number that the next random draws depend on. Set it on all ranks, between steps."""
+        """The step number that seeds the compressors' next random draws.
+
+        To resume a run, set it on all ranks, between steps. Raises ValueError if the value is not a
+        non-negative int, or if the reducer is closed.
+
+        Example:
+
+            checkpoint["step"] = reducer.step    # when saving
+            reducer.step = checkpoint["step"]    # when resuming
+        """
         return max(self._steps_made(), default=0) + self._first_step
 
     @step.setter
@@ -160,10 +216,10 @@ class Reducer:
         if self._rollback is not None:
             self._rollback.forget()
 
-    # ---- the numbers of random draws ----
+    # ---- step numbers, which seed random draws ----
 
     def _counts(self) -> list[int]:
-        """The exchanges so far. A sharded model counts them for each of its modules."""
+        """Returns the steps made so far: one count for DDP, and one per module if sharded."""
         source = self._open_source()
         return [one.steps for one in getattr(source, "sums", [source])]
 
@@ -177,7 +233,10 @@ class Reducer:
             one.set_step(step)
 
     def _align_steps(self, *_: Any) -> None:
-        """Modules are skipped, or run twice. Those that lag catch up, so one number is enough."""
+        """Gives all modules the highest step number, so that one number restores them all.
+
+        Their numbers differ if some modules were skipped or ran twice.
+        """
         is_uneven = len(set(self._steps_made())) > 1
         if is_uneven and not (self.has_state or _torch_private.is_in_backward()):
             self._set_step(self.step)
@@ -190,23 +249,29 @@ class Reducer:
         return self._source
 
     def _state_dict(self, all_ranks: bool, has_fixed_keys: bool) -> dict[str, Any]:
-        """Without fixed keys it fits checkpoints of releases that did not follow clipping."""
+        """Returns the state. Without fixed keys, clipping history appears only after clipping.
+
+        That layout matches the checkpoints of releases that did not follow clipping.
+        """
         source, scales = self._open_source(), self._scales
         if scales is not None:
-            scales.follow(with_clipping=False)  # that comes after a load, as under the launcher
+            scales.follow(with_clipping=False)  # applied after loading, as under the launcher
         state = _state.save(source, all_ranks)
         if scales is not None and (has_fixed_keys or scales.has_clipped):
             state[_state.CLIPPING] = scales.history()
         return state
 
     def _save_own(self) -> dict[str, Any]:
-        """This rank's state for a framework's checkpoint. Not collective; changes nothing."""
+        """Returns this rank's state for a framework's checkpoint, without communication.
+
+        Unlike state_dict(), it changes nothing.
+        """
         parts, velocities = self._open_source().save()
         scales = self._scales and self._scales.save()
         return {"exchange": parts, "velocities": velocities, "scales": scales}
 
     def _load_own(self, states: Sequence[dict[str, Any]]) -> None:
-        """Restores what _save_own() gave on this rank, or on all ranks."""
+        """Restores what _save_own() returned on this rank, or on all ranks."""
         self._open_source().load([one["exchange"] for one in states], states[0]["velocities"])
         self._after_load(states[0]["scales"] or {})
 
@@ -216,21 +281,26 @@ class Reducer:
         if not (self._is_ddp or self.has_state):
             self._set_step(self._first_step)
         if self._scales is not None:
-            self._scales.load(scales if scales or any(steps) else None)  # no step, no history
+            self._scales.load(scales if scales or any(steps) else None)  # step 0 has no history
         if self._rollback is not None:
             self._rollback.forget()
 
-    # ---- what the program does to gradients and weights ----
+    # ---- following loss scales, clipping and rollbacks ----
 
     def _follow(self, optimizers: Sequence[Any], scaler: Any, watches: bool) -> None:
-        """watches: also what the program has not passed. DeepSpeed's source does it all itself."""
+        """Installs the hooks that adjust residuals for loss scales, clipping and rollbacks.
+
+        DeepSpeed's source needs none of them, because it does this itself.
+
+        watches: If False, only the given `scaler` is followed.
+        """
         model: Any = self._model()
         if is_deepspeed(model):
             return
         if self._remembers and (watches or scaler is not None):
             beside = getattr(self._source, "backends_beside", [])
             self._scales = Scales([*self._backends, *beside], self._source.scale_residuals)
-            # FullyShardedDataParallel's source follows a scaler that it is given, and its clipping.
+            # FSDP1's source itself follows the scaler that it is given, and its own clipping.
             self._scales.scaler = None if is_fsdp1(model) else scaler
             self._trained = [one for one in model.parameters() if one.requires_grad]
         if self._remembers and watches:
@@ -284,11 +354,11 @@ class Reducer:
             return max_norm  # ranks that have run out of inputs do not clip
         known = next((one for one in parameters if one in self._versions), None)
         if known is not None and self._versions[known] != _torch_private.version_of(known):
-            return max_norm  # updated since the exchange, so these gradients are one rank's own
+            return max_norm  # weights changed since the exchange, so the gradients are local
         return self._scales.limit(max_norm, norm)
 
     def _before_forward(self, *_: Any) -> None:
-        """One rank may run a replica alone, so DDP's part waits for the backward pass."""
+        """Begins a step of a sharded model. DDP does so in backward: one rank may run forward."""
         if not torch.is_grad_enabled():
             return
         self._may_be_scaled, self._sees_forward = True, True
@@ -320,7 +390,8 @@ class Reducer:
             _say_rollback(self._backends[0].rank() if self._backends else 0)
         if self._scales is not None:
             self._scales.load(None)
-        rollback, self._rollback = self._rollback, None  # it has this step behind it already
+        # The detector has seen this step already, so the setter must not reset it.
+        rollback, self._rollback = self._rollback, None
         self.step, self._rollback = step, rollback
 
 

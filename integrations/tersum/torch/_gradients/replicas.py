@@ -1,4 +1,4 @@
-"""Finds out whether all ranks have the same parameters."""
+"""Checks that all ranks have bitwise identical parameters, for compress(check_every=...)."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from .. import _groups, _replicas
 def compare_replicas(
     backend: _groups.Backend, named: Iterable[tuple[str, Tensor]], takes_part: bool = True
 ) -> None:
-    """Collective. A RuntimeError on all ranks names the first parameter that differs.
+    """Raises a RuntimeError on all ranks that names the first differing parameter. Collective.
 
-    A rank that has run out of inputs under join() does not take part: it lags on purpose.
+    takes_part: False on a rank that has run out of inputs under join(). Its parameters are expected
+        to lag, so they are not compared.
     """
     tensors = dict(named)
     own = dict(zip(tensors, _replicas.digests(tensors.values()))) if takes_part else None

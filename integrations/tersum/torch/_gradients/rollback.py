@@ -1,8 +1,8 @@
-"""Notices that a program has gone back to other weights, as after a range test of the rate.
+"""Detects that a program has gone back to earlier weights, as after a learning rate range test.
 
-Residuals belong to the steps that it has discarded. A rollback is a load_state_dict() of the model,
-together with one of its optimizer or with a new optimizer, on all ranks. Weights alone are loaded
-for other reasons, such as an evaluation of their moving average.
+The residuals then belong to discarded steps. A rollback is a load_state_dict() of the model on all
+ranks, together with one of its optimizer or with a new optimizer. Loading weights alone is no
+rollback, because programs do that for other reasons, such as evaluating a moving average.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from .._wrappers import parameters_of
 
 
 def steps_of(optimizers: Iterable[Any]) -> int:
-    """As Adam and its kin count them; 0 for optimizers that do not."""
+    """Returns the highest "step" in the optimizers' state, as Adam has it, or 0 without one."""
     states = [state for optimizer in optimizers for state in optimizer.state.values()]
     return max((int(state["step"]) for state in states if "step" in state), default=0)
 
 
 def _is_plain(value: Any) -> bool:
-    """Whether it is a tensor with memory of its own, or a DTensor of such."""
+    """Returns whether `value` is an ordinary strided tensor, or a DTensor of one."""
     own = _replicas.local(value) if isinstance(value, Tensor) else None
     return type(own) in (Tensor, torch.nn.Parameter) and value.layout == torch.strided
 
@@ -34,50 +34,56 @@ def _addresses(values: Iterable[Any]) -> set[int]:
 
 
 class Rollback:
-    """Of one model."""
+    """Detects that a model and its optimizer were both reloaded since the last step."""
 
     def __init__(
         self, backends: list[_groups.Backend], parameters: list[Tensor], is_replicated: bool
     ) -> None:
-        """Collective. is_replicated: each rank has whole weights, which it may also load alone."""
+        """Starts to watch a model's parameters. Collective.
+
+        is_replicated: Each rank has the full weights, and so may also load them alone.
+        """
         self._parameters, self._is_replicated = parameters, is_replicated
-        # The older FSDP's parameters change their memory, so each of its loads counts as a change.
+        # FSDP1's parameters change their storage, so each of its loads counts as a change.
         self._can_compare = is_replicated or all(
             _replicas.is_spread(one) and _is_plain(one) for one in parameters
         )
-        # Ranks may begin a step at different places among the program's own collectives.
+        # Ranks may begin a step at different points among the program's own collectives.
         self._backends = [one.apart() for one in backends] if is_replicated else backends
         self.forget()
 
     def forget(self) -> None:
-        """The residuals are those of whatever is loaded until the next step."""
+        """Ignores all loads until the next step, since the residuals match the loaded weights."""
         self._has_stepped = False
-        self._before: list[int] | None = None  # the weights' hashes, if they were loaded; or []
-        self._step: int | None = None  # of the optimizer, if it was loaded or is new
+        self._before: list[int] | None = None  # the hashes before a load, or [] if they are unknown
+        self._step: int | None = None  # the optimizer's step, if it was loaded or is new
 
     def _hashes(self) -> list[int]:
         return _replicas.digests(p for p in self._parameters if p.requires_grad)
 
     def _is_loaded_in_place(self, state: Mapping[str, Any]) -> bool:
-        """torch.distributed.checkpoint overwrites the weights before it calls load_state_dict()."""
+        """Returns whether `state` aliases the weights, which then are overwritten already.
+
+        torch.distributed.checkpoint loads in that way before it calls load_state_dict().
+        """
         trained = _addresses(p for p in self._parameters if p.requires_grad)
         return not trained.isdisjoint(_addresses(state.values()))
 
     def before_load(self, _: Any, state: Mapping[str, Any], *__: Any) -> None:
-        """Of the model."""
+        """Hashes the weights before a load. This is the model's load_state_dict() pre-hook."""
         if self._has_stepped and self._before is None:
             is_known = self._can_compare and not self._is_loaded_in_place(state)
             self._before = self._hashes() if is_known else []
 
     def note_optimizer(self, optimizer: Any) -> None:
-        """It is new, or has loaded a state."""
+        """Records the step of a new or reloaded optimizer, if it belongs to this model."""
         if self._has_stepped and not set(self._parameters).isdisjoint(parameters_of(optimizer)):
             self._step = steps_of([optimizer])
 
     def check(self) -> int | None:
-        """Before each step, on all ranks. Returns the step that the program has gone back to.
+        """Returns the step that the program has rolled back to, or None without a rollback.
 
-        Only a rank that has loaded waits for the word of the others.
+        Call it on all ranks before each step. Only a rank that has loaded waits for the others.
         """
         has_loaded = self._before is not None and self._step is not None
         has_changed = has_loaded and not (self._before and self._before == self._hashes())

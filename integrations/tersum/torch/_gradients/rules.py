@@ -1,4 +1,4 @@
-"""Which rule holds for which parameter, and the warning for a rule that holds for none."""
+"""Matches compressor rules to parameter names, and warns of rules that match nothing."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ _WRAPPERS = ("", "_fsdp_wrapped_module", "_checkpoint_wrapped_module", "_orig_mo
 class Parent(NamedTuple):
     """The module, such as a LightningModule, in which an adapter has found a wrapped model."""
 
-    prefix: str  # the model's name in it
-    matched: Collection[Rule] | None  # the rules that match in it; None: another part reports
+    prefix: str  # the model's name in the parent
+    matched: Collection[Rule] | None  # the rules that match in it; None if another part warns
 
 
 parents: weakref.WeakKeyDictionary[Any, Parent] = weakref.WeakKeyDictionary()
-_settled: set[Rule] = set()  # rules of the variable that have matched a model, or were reported
+_settled: set[Rule] = set()  # rules from the environment that have matched or been reported
 
 
 @functools.cache
@@ -43,17 +43,17 @@ def _pattern(glob: str) -> re.Pattern[str]:
 
 
 class Rule(NamedTuple):
-    """One entry of the rules."""
+    """A pattern of parameter names, and the compressor spec for those that match it."""
 
     glob: str
     spec: str
 
     def matches(self, names: Iterable[str]) -> bool:
-        """Returns whether it matches one of the names, as the library would find."""
+        """Returns whether the pattern matches any of the names, by the library's glob syntax."""
         return any(map(_pattern(self.glob).fullmatch, names))
 
     def matches_module(self, names: Iterable[str], shards: int) -> bool:
-        """A module of fully_shard() answers to its name, also with "[shard]" behind it."""
+        """Returns whether it matches a fully_shard() module, as "name" or every "name[shard]"."""
         return any(
             self.matches([name]) or all(self.matches([f"{name}[{one}]"]) for one in range(shards))
             for name in names
@@ -62,7 +62,7 @@ class Rule(NamedTuple):
 
 @translated()
 def rules_of(choice: Choice) -> list[Rule]:
-    """Returns the rules of the argument, or else those of the variable. The first match wins."""
+    """Parses the rules of `choice`, or else TERSUM_COMPRESSOR_RULES. The first match wins."""
     found = []
     for text in (choice.rules or os.environ.get("TERSUM_COMPRESSOR_RULES", "")).split(";"):
         glob, equals, spec = (word.strip() for word in text.partition("="))
@@ -77,12 +77,15 @@ def rules_of(choice: Choice) -> list[Rule]:
 
 
 def with_rules(choice: Choice, rules: Iterable[Rule]) -> Choice:
-    """Returns the choice with these rules, and with no others even if there are none."""
+    """Returns `choice` with exactly these rules. Even an empty list overrides the environment."""
     return choice._replace(rules="".join(f"{glob}={spec};" for glob, spec in rules) or ";")
 
 
 def for_gradients(choice: Choice, names: Sequence[str]) -> Choice:
-    """Leaves out the rules that the library would report for one plan. Others may match them."""
+    """Drops the rules that match none of `names`, so that the library does not warn of them.
+
+    They may still match the gradients of another plan.
+    """
     rules = rules_of(choice)
     return with_rules(choice, [one for one in rules if one.matches(names)]) if rules else choice
 
@@ -93,13 +96,13 @@ def without_wrappers(name: str) -> str:
 
 
 def aliases(model: Any, name: str) -> list[str]:
-    """Returns the ways to write the name of one of the model's parameters or modules."""
+    """Returns all names by which a rule may refer to one of the model's parameters or modules."""
     names = [name, f"{parents[model].prefix}.{name}"] if model in parents else [name]
     return [one for one in dict.fromkeys([*names, *map(without_wrappers, names)]) if one]
 
 
 def module_aliases(model: Any, name: str) -> list[str]:
-    """aliases() for a module of fully_shard()."""
+    """Returns aliases() for a module of fully_shard(). The root module is also called "root"."""
     return aliases(model, name) + ["root"] * (not name)
 
 
@@ -151,7 +154,7 @@ def report_unmatched(model: Any, choice: Choice, names: Mapping[str, Sequence[st
         return
     known = [alias for some in names.values() for alias in some]
     for rule in dict.fromkeys(rules_of(choice)):
-        if not choice.rules:  # the variable serves all models of the process
+        if not choice.rules:  # the environment variable applies to all models of the process
             if rule in _settled:
                 continue
             _settled.add(rule)

@@ -1,4 +1,4 @@
-"""Lets error feedback follow what a program does to its gradients: loss scales and clipping."""
+"""Keeps residuals consistent with a program's loss scaling and gradient clipping."""
 
 from __future__ import annotations
 
@@ -11,34 +11,39 @@ from torch import Tensor
 from .._groups import Backend
 from .clipping import Clipping, Lengths
 
-# Lengths cost two passes over the gradients. They are measured until so many have gone unclipped:
+# Measuring norms reads the gradients twice, so it stops after this long without clipping:
 _PATIENCE = 64  # backward passes
-_FIRST_UPDATES = 2  # updates of the weights, if the program has never clipped
-_NO_LIMIT = 1e4  # with a limit like this a program only reads the norm, perhaps on one rank
+_FIRST_UPDATES = 2  # weight updates, if the program has never clipped
+_NO_LIMIT = 1e4  # with a max_norm this large a program only reads the norm, perhaps on one rank
 _NUMBERS = ("unclipped", "versions", "has_clipped", "due")  # in history(), before "clipping"
 
 
 class Scales:
-    """Of one model. All ranks see the same lengths and loss scales, so they decide alike."""
+    """Rescales one model's residuals when the loss scale changes or gradients are clipped.
 
-    _loss_scale: float | None  # that of the residuals
-    _due: float  # the residuals' next factor
-    _unclipped: int  # backward passes
-    _versions: int  # that a weight has had in backward passes
-    _version: int | None  # its last one in this process
+    All ranks see the same norms and loss scales, so they make the same decisions.
+    """
+
+    _loss_scale: float | None  # the loss scale that the residuals are in
+    _due: float  # the factor that follow() will apply to the residuals
+    _unclipped: int  # the number of backward passes since the last clipping
+    _versions: int  # the number of weight versions that backward passes have seen
+    _version: int | None  # the last of these versions in this process
 
     def __init__(self, backends: Sequence[Backend], rescale: Callable[[float], None]) -> None:
-        """`rescale` multiplies the residuals."""
+        """Takes as `rescale` a function that multiplies the residuals by a factor."""
         self.scaler: Any = None
         self._rescale, self._clipping = rescale, Clipping(backends)
         self._has_clipped = False
         self.load(None)
 
     def lengths_of_pass(self, version: int | None, adds_up: bool = False) -> Lengths | None:
-        """A pass begins. Returns where it adds its lengths, if they are wanted.
+        """Begins a backward pass. Returns where to add its norms, or None if none are needed.
 
-        version: of a trained weight; None if ranks may disagree on when it changes.
-        adds_up: its result is added to the earlier ones, as with FSDP. With DDP it includes them.
+        version: The version counter of a trained weight, or None if ranks may disagree on when it
+            changes.
+        adds_up: True if the result is added to those of earlier backward passes, as with FSDP. With
+            DDP the result includes them.
         """
         self._unclipped += 1
         if not adds_up:
@@ -46,12 +51,15 @@ class Scales:
         self._versions += version != self._version
         self._version = version
         if self._versions > 1 and not self._has_clipped:
-            self._clipping.is_resumed = False  # it has no history because it has not clipped
+            self._clipping.is_resumed = False  # the history is missing because it never clipped
         may_clip = self._has_clipped or self._versions <= _FIRST_UPDATES
         return self._clipping.lengths if may_clip and self._unclipped <= _PATIENCE else None
 
     def limit(self, max_norm: float, norm: Any) -> float:
-        """The length to clip the gradients to. A step's first call is collective."""
+        """Returns the max_norm to clip with, given the user's and the gradients' total `norm`.
+
+        The first call of a step is collective.
+        """
         if max_norm >= _NO_LIMIT:
             return max_norm
         if self._unclipped and max_norm > 0:
@@ -63,11 +71,11 @@ class Scales:
 
     @property
     def has_clipped(self) -> bool:
-        """Whether save() has more than a run without clipping needs."""
+        """Whether the program has clipped, so that a checkpoint needs the clipping history."""
         return self._has_clipped
 
     def follow(self, with_clipping: bool = True) -> None:
-        """Brings the residuals up to date. Between backward passes."""
+        """Rescales the residuals for the loss scale and for clipping, between backward passes."""
         factor = 1.0
         if with_clipping:
             factor, self._due = self._due, 1.0
@@ -79,7 +87,7 @@ class Scales:
             self._rescale(factor)
 
     def save(self) -> dict[str, Any]:
-        """What belongs to the residuals as they are now."""
+        """Returns the loss scale and the clipping history that go with the current residuals."""
         return {
             "loss_scale": self._loss_scale,
             "clipping": self._clipping.save(),
@@ -90,18 +98,18 @@ class Scales:
         }
 
     def history(self) -> Tensor:
-        """What save() gives but the loss scale, as bytes that are always equally many."""
+        """Returns what save() does, except the loss scale, as a uint8 tensor of fixed size."""
         saved = self.save()
         own = torch.tensor([saved[name] for name in _NUMBERS], dtype=torch.float64, device="cpu")
         return torch.cat([own.view(torch.uint8), saved["clipping"]])
 
     def load(self, state: dict[str, Any] | None) -> None:
-        """Restores what save() gave, or a part of it; with None it starts anew."""
+        """Restores all or part of what save() returned, or starts anew if `state` is None."""
         saved = state or {}
         self._loss_scale = saved.get("loss_scale")
         self._due = saved.get("due", 1.0)
         self._unclipped = int(saved.get("unclipped", 0))
-        self._stretch = 1.0  # of this step's limits
+        self._stretch = 1.0  # the factor by which this step's max_norm is raised
         self._clipping.load(saved.get("clipping"))
         self._clipping.is_resumed = state is not None and "clipping" not in saved
         has_clipped = self._has_clipped or self._clipping.has_history
@@ -110,7 +118,7 @@ class Scales:
 
 
 def state_of(history: Tensor) -> dict[str, Any]:
-    """What Scales.load() takes, from Scales.history()."""
+    """Converts a result of Scales.history() into a state for Scales.load()."""
     size = 8 * len(_NUMBERS)
     numbers = history[:size].to("cpu", copy=True).view(torch.float64).tolist()
     return {**dict(zip(_NUMBERS, numbers, strict=True)), "clipping": history[size:]}

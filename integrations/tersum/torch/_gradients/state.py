@@ -1,13 +1,13 @@
-"""The layouts of state_dict().
+"""Writes and reads the layouts of a reducer's state_dict().
 
-    {"exchange": {"rank 1 of 2": parts}}    one rank's
-    {"exchanges": [parts, parts]}           that of all ranks
-    {"exchange": parts}                     one rank's, of earlier releases
+    {"exchange": {"rank 1 of 2": parts}}    the state of one rank
+    {"exchanges": [parts, parts]}           the state of all ranks
+    {"exchange": parts}                     the state of one rank, from earlier releases
 
-`parts` are tensors of bytes by name. Beside them may stand "velocities" and "clipping_history",
-equal on all ranks. The rank is a key because torch.distributed.checkpoint saves only one of all
-tensors with equal keys. Its folders have the keys of all ranks, with the levels joined by dots.
-load() takes these, too.
+`parts` maps names to uint8 tensors. The top level may also have "velocities" and
+"clipping_history", which are equal on all ranks. The rank is part of the key because
+torch.distributed.checkpoint saves only one of several tensors with the same key. Its checkpoints
+have the keys of all ranks, flattened with dots. load() accepts that form too.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def _gather(backend: _groups.Backend, own: Parts) -> list[Parts]:
 
 
 def save(source: Any, all_ranks: bool) -> dict[str, Any]:
-    """What tersum.torch.state_dict() gives."""
+    """Returns a Source's state dict. With `all_ranks` it gathers that of every rank."""
     own, velocities = source.save()
     state: dict[str, Any] = {"velocities": velocities} if velocities else {}
     if all_ranks:
@@ -55,7 +55,7 @@ def save(source: Any, all_ranks: bool) -> dict[str, Any]:
 
 
 def _ranks_and_parts(state: Any) -> list[tuple[int, Parts]]:
-    """The rank is 0 if the state does not tell."""
+    """Returns the (rank, parts) pairs in a state. The rank is 0 if the state does not name it."""
     if not isinstance(state, Mapping) or not isinstance(state.get("exchange"), Mapping):
         raise ValueError("this is no state of tersum.torch.state_dict(): it has no 'exchange'")
     levels = state["exchange"].items()
@@ -64,7 +64,7 @@ def _ranks_and_parts(state: Any) -> list[tuple[int, Parts]]:
 
 
 def _with_levels(state: Any) -> Any:
-    """The state of all ranks, if `state` has the keys of a folder; else `state`."""
+    """Unflattens the dotted keys of a distributed checkpoint. Other states are returned as is."""
     by_rank: dict[int, Parts] = {}
     velocities: Parts = {}
     clipping = None
@@ -82,7 +82,7 @@ def _with_levels(state: Any) -> Any:
 
 
 def load(target: Any, state: Any) -> Tensor | None:
-    """Gives a Source its part of the state. Returns that of clipping."""
+    """Loads `state` into the Source `target`, and returns the clipping history if it has one."""
     state = _with_levels(state)
     states = list(state) if isinstance(state, (list, tuple)) else [state]
     if not states:

@@ -1,7 +1,7 @@
-"""Where gradients leave a DistributedDataParallel: its communication hook, and earlier.
+"""Intercepts a DDP model's gradients, in its communication hook or before a bucket is full.
 
-Nothing here is collective. So the launcher can tap a model at a forward pass that one rank makes
-alone, and compress it at the first bucket.
+Installing these hooks needs no communication. So the launcher can do it in a forward pass that one
+rank runs alone, and call compress() at the first bucket.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ _named: weakref.WeakKeyDictionary[Any, dict[Tensor, str]] = weakref.WeakKeyDicti
 
 
 def trained_parameters(model: DistributedDataParallel) -> set[Tensor]:
-    """As of the first call, which is best made with the DDP: programs freeze halves in turns."""
+    """Returns the parameters that required gradients at the first call for this model.
+
+    Make that call when DDP is constructed, because programs may freeze parts of a model in turns.
+    """
     if model not in _trained:
         _trained[model] = {one for one in model.module.parameters() if one.requires_grad}
         if any(layout_under_ddp(one) is not None for one in model.module.parameters()):
@@ -40,25 +43,25 @@ def trained_parameters(model: DistributedDataParallel) -> set[Tensor]:
 
 
 def hidden_parameters(model: DistributedDataParallel) -> dict[Tensor, str]:
-    """Beside tensor parallelism, all parameters with their names; otherwise none.
+    """Returns all parameters with their names under tensor parallelism, and otherwise {}.
 
-    From its first forward pass on, the module no longer shows those that DDP has made of DTensors.
+    After its first forward pass, the module no longer lists those that DDP has made from DTensors.
     """
     trained_parameters(model)
     return _named.get(model, {})
 
 
 def communicate(state: Hook, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
-    """The hook that DDP gets."""
+    """Passes a bucket on to the model's Tap. This is the hook that is registered with DDP."""
     future: torch.futures.Future[Tensor] = state(bucket)
     return future
 
 
-communicate.__annotations__ = {}  # DDP compares them with classes, and these are strings
+communicate.__annotations__ = {}  # DDP compares annotations with classes, but these are strings
 
 
 def refuse_unsupported(model: DistributedDataParallel) -> None:
-    """ValueError for a DDP that takes no hook of ours."""
+    """Raises ValueError if this DDP model cannot use Tersum's communication hook."""
     if model.mixed_precision is not None:
         raise ValueError(
             "DistributedDataParallel(mixed_precision=...) has a communication hook of its own: use "
@@ -74,7 +77,10 @@ def refuse_unsupported(model: DistributedDataParallel) -> None:
 
 
 class Tap:
-    """DDP takes one hook in its life, so this stays. Without `on_bucket` it all-reduces."""
+    """A permanent DDP communication hook that passes each bucket to `on_bucket`.
+
+    DDP accepts only one hook in its lifetime. If `on_bucket` is None, this does a plain all-reduce.
+    """
 
     def __init__(self, model: DistributedDataParallel) -> None:
         refuse_unsupported(model)
@@ -97,13 +103,13 @@ class Tap:
         return allreduce_hook(group, bucket)
 
     def watch_order(self) -> Order:
-        """From the first call on, until its end()."""
+        """Returns the Order that records the forward pass, and starts one if none is running."""
         if self._order is None or self._order.has_ended:
             self._order = Order(self._model.module)
         return self._order
 
     def watch_usage(self) -> Usage | None:
-        """From the first call on. None if DDP finds no parameter unused that was used before."""
+        """Starts or continues to track used parameters. Returns None if that set cannot vary."""
         model = self._model
         if self._usage is None and model.find_unused_parameters and not model.static_graph:
             parameters = self._hidden or model.module.parameters()
@@ -111,12 +117,12 @@ class Tap:
         return self._usage
 
     def end_usage(self) -> None:
-        """Takes its hooks off."""
+        """Stops tracking which parameters are used."""
         self._usage = None
 
 
 def tap_of(model: DistributedDataParallel) -> Tap:
-    """The first call registers it."""
+    """Returns the model's Tap, which the first call creates and registers."""
     if model not in _taps:
         _taps[model] = Tap(model)
     return _taps[model]
@@ -133,7 +139,7 @@ def _remove(hooks: list[Any]) -> None:
 
 
 class AccumulatorHooks:
-    """On the autograd nodes that give parameters their gradients, while this object lives."""
+    """Hooks the parameters' AccumulateGrad nodes for as long as this object lives."""
 
     def __init__(self, parameters: Iterable[Tensor], register: str) -> None:
         reference = weakref.ref(self)
@@ -154,7 +160,7 @@ class AccumulatorHooks:
 
 
 class Usage(AccumulatorHooks):
-    """The parameters that count as used for DDP's find_unused_parameters."""
+    """Collects the parameters that count as used for DDP's find_unused_parameters."""
 
     def __init__(self, parameters: Iterable[Tensor]) -> None:
         super().__init__(parameters, "register_prehook")
@@ -166,10 +172,13 @@ class Usage(AccumulatorHooks):
 
 
 class Early(AccumulatorHooks):
-    """Hands a gradient over as soon as DDP has put it into its bucket, not when that is full."""
+    """Submits gradients as soon as DDP copies them into a bucket, before the bucket is full."""
 
     def __init__(self, parts: Iterable[Part], hand_over: Callable[[list[Part]], None]) -> None:
-        """parts: in DDP's rebuilt buckets. hand_over: a method, whose object keeps this one."""
+        """Hooks the parameters of `parts`, which are views into DDP's rebuilt buckets.
+
+        hand_over: A bound method that submits gradients. Its object owns this one.
+        """
         self._parts = {part.parameter: part for part in parts}
         self._bucket_of = {
             p: id(_torch_private.base_of(one.values)) for p, one in self._parts.items()
@@ -178,21 +187,21 @@ class Early(AccumulatorHooks):
         super().__init__(self._parts, "register_hook")  # DDP's own hooks run before these
         self._hand_over = weakref.WeakMethod(hand_over)
         is_on_cpu = all(view.is_cpu for view in self._views.values())
-        self._enough = (1 if is_on_cpu else 4) << 20  # bytes that are worth a call
+        self._enough = (1 if is_on_cpu else 4) << 20  # the fewest bytes that are worth a call
         self.stop()
 
     def start(self) -> None:
-        """DDP expects a backward pass."""
+        """Turns early submission on for the backward pass that DDP now expects."""
         self._versions = {key: _torch_private.version_of(v) for key, v in self._views.items()}
 
     def stop(self) -> None:
-        """Leaves the rest of the pass to the buckets."""
+        """Turns early submission off, so that the remaining gradients go with their buckets."""
         self._versions = {}
         self._ready: list[Part] = []
         self._bytes = 0
 
     def leave(self, part: Part) -> None:
-        """The part has come with its bucket, and so have the others of that."""
+        """Stops early submission for the bucket of `part`, which has now reached the hook."""
         bucket = self._bucket_of.get(part.parameter, 0)
         self._versions.pop(bucket, None)
         self._ready = [one for one in self._ready if self._bucket_of[one.parameter] != bucket]

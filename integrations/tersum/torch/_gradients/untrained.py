@@ -1,6 +1,7 @@
-"""Sharded models of which Tersum has only the weights: a reference model, a teacher, an encoder.
+"""Tracks sharded models whose weight all-gathers Tersum handles, but not their gradients.
 
-Nobody can tell in advance that a model will never be trained. So compress() takes it back.
+Examples are a reference model, a teacher or a frozen encoder. Nobody can tell in advance that a
+model will never be trained, so compress() can still take such a model over.
 """
 
 from __future__ import annotations
@@ -12,10 +13,10 @@ from .._wrappers import is_deepspeed
 
 
 class Gatherer:
-    """The all-gathers of one model. It does not keep the model alive."""
+    """Owns the weight all-gathers of one untrained model. It does not keep the model alive."""
 
     def __init__(self, model: Any, source: Any, weights: str) -> None:
-        """source: a Source without exchanges. weights: what it was given."""
+        """Registers a Source that has no exchanges, and the `weights` spec it was made with."""
         self.weights, self._counters = weights, source.counters
         self._source: Any = source
         self._last_counters: dict[str, int] = {}
@@ -26,7 +27,7 @@ class Gatherer:
         return dict(self._last_counters or self._source.statistics())
 
     def close(self) -> None:
-        """Gives the model its own collectives back."""
+        """Restores the model's own collectives."""
         self._source.close()
         self._last_counters, self._source = self._source.statistics(), None
 
@@ -35,7 +36,10 @@ _gatherers: weakref.WeakKeyDictionary[Any, Gatherer] = weakref.WeakKeyDictionary
 
 
 def module_of(model: Any) -> Any:
-    """Programs put several DeepSpeed engines around one module, whose parameters do the gathers."""
+    """Returns a DeepSpeed engine's module, and any other model as it is.
+
+    Programs put several engines around one module, and its parameters do the all-gathers.
+    """
     return model.module if is_deepspeed(model) else model
 
 

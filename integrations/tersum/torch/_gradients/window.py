@@ -17,11 +17,11 @@ class _Held(NamedTuple):
 
 
 class Window:
-    """The gradients of one backward pass whose sums the framework has not got yet.
+    """Holds the gradients of one backward pass until their sums are delivered to the framework.
 
-    Beside the newest gradient it holds about `limit`. The host waits at most once for each quarter
-    of that, and then for the oldest gradients. Only sizes and order decide where it waits, so all
-    ranks wait at the same places.
+    Besides the newest gradient it holds about `limit`, as measured by `size_of`. The host waits at
+    most once per quarter of that, and then for the oldest gradients. Only sizes and order decide
+    when it waits, so all ranks wait at the same points.
     """
 
     def __init__(
@@ -31,20 +31,25 @@ class Window:
         size_of: Callable[[Tensor], int] = Tensor.numel,
         is_busy: Callable[[Any], bool] = lambda _: False,
     ) -> None:
-        """deliver: gets sums by their keys. is_busy: whether a key's sum must be kept back now."""
+        """Creates an empty window.
+
+        deliver: Is called with finished sums, by their keys.
+        is_busy: Returns whether a key's sum must not be delivered yet.
+        """
         self._limit, self._deliver, self._size_of, self._is_busy = limit, deliver, size_of, is_busy
         self._held: dict[Any, _Held] = {}  # the oldest first
         self._seen: dict[Any, PieceSums] = {}
         self._size = self._since_wait = 0
 
     def has_seen(self, key: Any) -> bool:
-        """Whether add() has got this key since finish()."""
+        """Returns whether this key has been added since the last finish()."""
         return key in self._seen
 
     def add(self, key: Any, sums: PieceSums, names: Sequence[str], values: Tensor) -> None:
-        """Makes room for `values`, which hold the gradients `names` until they hold their sums.
+        """Adds a buffer, and first delivers the oldest sums if the window is full.
 
-        Submit them to `sums` right before this call, or right after it.
+        `values` holds the gradients of the parameters `names`, and later their sums. Submit them to
+        `sums` right before this call, or right after it.
         """
         size = self._size_of(values)
         self._size += size
@@ -58,7 +63,7 @@ class Window:
         goal = self._limit * 3 / 4
         self._deliver_oldest(goal)
         if self._size - newest > goal:
-            # These share buckets with parameters that are unused, or that come out of turn.
+            # The rest share buckets with parameters that are unused, or that come out of order.
             self._skip_rest()
             self._deliver_oldest(goal)
 
@@ -80,12 +85,12 @@ class Window:
             self._deliver({key: self._held.pop(key).values for key in keys})
 
     def drain(self) -> None:
-        """Delivers all that can be without ending a step."""
+        """Delivers every sum that can be completed without ending a step."""
         self._skip_rest()
         self._deliver_oldest(-1)
 
     def finish(self) -> None:
-        """Ends the step of each exchange, and delivers all. Other parameters have no gradient."""
+        """Ends each exchange's step, and delivers all sums. Unsubmitted parameters are skipped."""
         exchanges = dict.fromkeys(self._seen.values())
         arrived = {key: one.values for key, one in self._held.items()}
         self._held, self._seen, self._size, self._since_wait = {}, {}, 0, 0

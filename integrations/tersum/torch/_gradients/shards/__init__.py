@@ -1,4 +1,4 @@
-"""compress() for fully_shard(): which collectives of which module are compressed."""
+"""Implements compress() for fully_shard() (FSDP2), by replacing each module's collectives."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ from .stage import Stage
 class _Module(NamedTuple):
     name: str
     unit: ShardedUnit
-    stages: list[Stage]  # in the order in which a gradient passes them
+    stages: list[Stage]  # in the order in which a gradient passes through them
     remainder: resharding.Remainder
 
 
 def _units_of(model: torch.nn.Module) -> list[tuple[str, str, ShardedUnit]]:
-    """Each unit, behind its own name and its module's. A module has a unit for each mesh."""
+    """Returns (unit name, module name, unit) for all units. A module has one for each mesh."""
     found = {}  # by identity, because modules may share a unit
     for name, module in model.named_modules():
         for number, unit in enumerate(sharded_units(module) if is_sharded(module) else []):
@@ -45,14 +45,14 @@ def _units_of(model: torch.nn.Module) -> list[tuple[str, str, ShardedUnit]]:
 
 
 def has_shards(model: torch.nn.Module) -> bool:
-    """Whether a forward pass of the model gathers weights."""
+    """Returns whether a forward pass of the model all-gathers weights."""
     return any(unit.shards > 1 for _, _, unit in _units_of(model))
 
 
 def will_gather(model: torch.nn.Module) -> bool:
-    """Whether the forward pass that begins now is collective for certain.
+    """Returns whether the forward pass that is about to begin is certain to be collective.
 
-    After unshard() one rank may make it alone. Programs also prefetch the root with that call.
+    After unshard(), one rank may run it alone. Programs also prefetch the root with that call.
     """
     units = [(name, unit) for _, name, unit in _units_of(model) if unit.shards > 1]
     inner = [unit for name, unit in units if name] or [unit for _, unit in units]
@@ -60,13 +60,14 @@ def will_gather(model: torch.nn.Module) -> bool:
 
 
 class Shards:
-    """What compress() makes for a model of fully_shard(). It does not keep that alive.
+    """The Source of a fully_shard() model. It does not keep the model alive.
 
-    choice: None leaves the gradients to FSDP.
-    weights: the spec of the all-gathers; None or empty: as TERSUM_TORCH_WEIGHTS says, or dense.
+    choice: The compressor and rules. If it is None, FSDP keeps reducing the gradients.
+    weights: The spec of the all-gathers. If it is None or empty, TERSUM_TORCH_WEIGHTS decides, and
+        without that they are uncompressed.
     """
 
-    group: Any = None  # the state of all ranks is that of the default group
+    group: Any = None  # a checkpoint consists of the states of the default group
 
     def __init__(
         self, model: torch.nn.Module, choice: Choice | None, weights: str | None = None
@@ -88,7 +89,7 @@ class Shards:
         ):
             warn_of_residuals("no DTensor tells what the other dimensions of this mesh split")
         self._deltas = self._deltas_by_group(spec) if is_delta(spec) else {}
-        for module, own in zip(self._modules, cuts):  # nothing is refused any more
+        for module, own in zip(self._modules, cuts):  # only now have all checks passed
             self._install(module, own, "" if is_delta(spec) else spec)
 
     def _deltas_by_group(self, spec: str) -> dict[str, Deltas]:
@@ -110,7 +111,8 @@ class Shards:
         groups = {}
         if unit.shards > 1:
             spread = self._hosts.ask(unit.shard_group)
-            if unit.replicas == 1 or spread.ring > 0:  # else it would lose twice for no gain
+            # Compressing inside a host too adds error and gains nothing.
+            if unit.replicas == 1 or spread.ring > 0:
                 groups[True] = unit.shard_group
         if choice is None:
             return []
@@ -128,7 +130,7 @@ class Shards:
             return DeltaAllGather(unit, name or "root", deltas, self._hosts, self.counters)
         parameters = parameters_in(unit) if spec else []
         packed = {index for index, one in enumerate(parameters) if is_packed(one)}
-        # Replicas that were rounded in different ways would get different gradients.
+        # Replicas must stay exact: if rounded differently, they would get different gradients.
         return AllGather(unit, spec, self._hosts, self.counters, packed | cuts.replicated)
 
     def _install(self, own: _Module, cuts: Cuts, spec: str) -> None:
@@ -149,28 +151,28 @@ class Shards:
         return self.sums
 
     def measure(self, lengths: Lengths | None) -> None:
-        """From now on each module's last compressed collective adds its lengths to these."""
+        """Makes each module's last compressed collective add its norms to `lengths`."""
         for module in self._modules:
             for stage in module.stages[-1:]:
                 stage.lengths = lengths
 
     def scale_residuals(self, factor: float) -> None:
-        """Multiplies what is left over. Between steps."""
+        """Multiplies the residuals by `factor`. Call it between steps."""
         for stage in self._settled_stages():
             stage.scale_residuals(factor)
 
     def statistics(self) -> dict[str, int]:
-        """What tersum.torch.statistics() gives."""
+        """Returns the counters of Reducer.statistics()."""
         self._settled_stages()
         return self.counters.read(self.steps, self.exchanges())
 
     @property
     def steps(self) -> int:
-        """Those of the module that has made the most."""
+        """The highest number of steps that any module has made."""
         return max((stage.steps for stage in self.sums), default=0)
 
     def set_step(self, step: int) -> None:
-        """The next collective of each module draws the random numbers of this step."""
+        """Sets the step number that seeds the random draws of each module's next collective."""
         for stage in self.sums:
             stage.set_step(step)
 
@@ -182,7 +184,7 @@ class Shards:
             module.remainder.restart({})
 
     def close(self) -> None:
-        """Gives FSDP its own collectives back."""
+        """Waits for gradients in flight, and restores FSDP's own collectives."""
         self._settled_stages()
         for deltas in self._deltas.values():
             deltas.close()
@@ -194,17 +196,17 @@ class Shards:
                     module.unit.all_reduce = module.unit.all_reduce.dense
 
     def exchanges(self) -> list[Exchange]:
-        """Of all modules."""
+        """Returns the exchanges of all modules."""
         return [exchange for stage in self.sums for exchange in stage.exchanges()]
 
     def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """This rank's state as bytes by name, and no velocities."""
+        """Returns this rank's state as uint8 tensors by name, and an empty dict of velocities."""
         parts = [stage.save() for stage in self._settled_stages()]
         parts += [module.remainder.save() for module in self._modules]
         return {key: saved for part in parts for key, saved in part.items()}, {}
 
     def load(self, states: list[dict[str, Tensor]], _: dict[str, Tensor]) -> None:
-        """Restores what save() gave on this rank, or on all ranks of any mesh."""
+        """Restores what save() returned on this rank, or on all ranks of any mesh."""
         names = {key.partition(":")[0] for state in states for key in state}
         stages = self._settled_stages()
         if stages and not any(stage.name in names for stage in stages):

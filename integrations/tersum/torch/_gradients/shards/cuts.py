@@ -1,8 +1,9 @@
-"""Where the flat gradient of a module of fully_shard() is cut.
+"""Decides how the flat gradient of a fully_shard() module is cut up for compression.
 
-Parameters with the same rule and the same holders form a pack, which has an exchange of its own.
-So an overflow in one pack leaves the residuals of the others alone. Neighbours in a pack form a
-run, which is compressed as one vector for each shard. Usually a module is one pack with one run.
+Parameters form a pack if they have the same rule and are sharded along the same mesh dimensions
+outside of data parallelism. Each pack has an exchange of its own, so an overflow in one leaves the
+residuals of the others alone. Consecutive parameters of a pack form a run, which is compressed as
+one vector per shard. Usually a module is one pack with one run.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ Pack = list[Run]
 
 
 class Cuts:
-    """The rules and the holders of a unit's parameters. It does not keep these alive."""
+    """Groups a unit's parameters into packs, by rule and sharding. It does not keep them alive."""
 
     def __init__(self, unit: ShardedUnit, outside: Outside, specs: list[str | None]) -> None:
-        """specs: for each parameter, that of its rule."""
+        """Takes as `specs` the spec of each parameter's rule, or None where no rule matches."""
         layouts = [one.layout for one in parameters_in(unit)]
         self.outside, self.specs, self._sizes = outside, specs, unit.sizes
         self._holders: list[Hashable] = [()] * len(layouts)
@@ -44,7 +45,7 @@ class Cuts:
 
     @property
     def replicated(self) -> set[int]:
-        """The parameters of which ranks in other data-parallel groups have replicas."""
+        """The indices of the parameters that have replicas in other data-parallel groups."""
         return {index for indices in self.replicas.values() for index in indices}
 
     def packs(self, members: Sequence[int]) -> list[Pack]:
@@ -59,12 +60,12 @@ class Cuts:
         return list(found.values())
 
     def choice_for(self, choice: Choice, index: int) -> Choice:
-        """Returns what the exchange of this parameter gets."""
+        """Returns the Choice for the exchange of parameter `index`, with only its own rule."""
         spec = self.specs[index]
         return _rules.with_rules(choice, [] if spec is None else [_rules.Rule("*", spec)])
 
     def average_replicas(self, shards: dict[int, Tensor]) -> None:
-        """Gives all replicas the mean of their values, of which absent ones are 0. Collective."""
+        """Averages `shards` in place across replicas. Missing entries count as 0. Collective."""
         for group, indices in self.replicas.items():
             if not indices:
                 continue
@@ -80,7 +81,7 @@ class Cuts:
 def cuts_of(
     model: torch.nn.Module, units: Sequence[tuple[str, ShardedUnit]], choice: Choice | None
 ) -> list[Cuts]:
-    """Returns the cuts of all units of a model, each of which is given with its module's name."""
+    """Returns the Cuts of each of a model's units, which are given as (module name, unit)."""
     rules = [] if choice is None else _rules.rules_of(choice)
     prefixes = collections.defaultdict(list)
     for prefix, module in model.named_modules(remove_duplicate=False) if rules else ():

@@ -1,8 +1,8 @@
-"""Collectives that go on beside the backward pass.
+"""Overlaps the gradient collectives of fully_shard() with the backward pass.
 
 FSDP reads the result of a collective at once, and no GPU stream may wait for an exchange. So FSDP
-gets zeros, and makes or keeps `.grad` with them. The result is added there later, in the stream
-that FSDP has used. The host waits for it at places that are the same on all ranks.
+gets zeros, from which it creates or accumulates `.grad`. The result is added there later, on the
+stream that FSDP used. The host waits for it at the same points on all ranks.
 """
 
 from __future__ import annotations
@@ -23,24 +23,28 @@ from .stage import Stage, Started
 class _Pending(NamedTuple):
     stage: Stage
     started: Started
-    after: float  # by what FSDP would have divided the result
+    after: float  # FSDP would have divided the result by this
     stream: Any
     callback: Callable[[], object]  # a weak reference: a failed backward pass drops its callbacks
 
 
 class Flight:
-    """What is under way in one process group, the oldest first."""
+    """Queues the collectives that are in flight in one process group, oldest first."""
 
     def __init__(self) -> None:
         self._pending: collections.deque[_Pending] = collections.deque()
 
     def make_room(self, stage: Stage) -> None:
-        """Before `stage` starts. A reduce-scatter holds whole gradients, so one is enough."""
+        """Finishes the collectives that must end before `stage` starts.
+
+        That is the stage's own earlier one. Before a reduce-scatter it is all of them, because a
+        reduce-scatter holds unsharded gradients.
+        """
         while any(stage.is_scatter or one.stage is stage for one in self._pending):
             self._finish_oldest()
 
     def add(self, stage: Stage, started: Started, after: float) -> None:
-        """Inside a backward pass, at whose end the gradients are complete."""
+        """Queues a started collective, which finishes by the end of the current backward pass."""
         stream = torch.get_device_module(stage.unit.device).current_stream()
         if not started.whole.is_cpu:
             started.whole.record_stream(stream)
@@ -49,7 +53,7 @@ class Flight:
         _torch_private.after_backward(callback)
 
     def finish(self) -> None:
-        """Waits for all."""
+        """Waits for all queued collectives, and adds their results to the gradients."""
         while self._pending:
             self._finish_oldest()
 

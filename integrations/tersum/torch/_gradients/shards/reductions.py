@@ -1,4 +1,4 @@
-"""What FSDP calls in place of its reduce-scatter and its all-reduce."""
+"""Provides the reduce-scatter and the all-reduce that fully_shard() calls in place of its own."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from .stage import COMPRESSIBLE, Stage
 
 
 class DenseReduceScatter:
-    """FSDP's own, counted."""
+    """Calls FSDP's own reduce-scatter, and counts its bytes."""
 
     def __init__(self, reduce_scatter: Any, spread: Spread, counters: Counters) -> None:
         self._reduce_scatter, self._spread, self._counters = reduce_scatter, spread, counters
@@ -34,17 +34,17 @@ class DenseReduceScatter:
 
 
 class _Compressed:
-    """What both collectives share."""
+    """The base class of the compressed reduce-scatter and all-reduce."""
 
     def __init__(self, stage: Stage, flight: Flight) -> None:
         self._stage, self._unit, self._flight = stage, stage.unit, flight
 
     def allocate(self, size: Any, *, dtype: torch.dtype, device: torch.device) -> Tensor:
-        """FSDP's buffers. They are new, because an exchange may keep them."""
+        """Allocates a buffer for FSDP. It is always new, because an exchange may keep it."""
         return torch.empty(size, dtype=dtype, device=device)
 
     def _begin(self, output: Tensor, size: float) -> list[int] | None:
-        """Counts a call of `size` dense bytes. Returns its parameters; None if it stays dense."""
+        """Counts `size` dense bytes. Returns the parameters' indices, or None to stay dense."""
         stage, present = self._stage, self._unit.being_reduced()
         stage.steps += 1
         if output.dtype not in COMPRESSIBLE:
@@ -65,13 +65,13 @@ class _Compressed:
         is_last = not stage.is_scatter or unit.replica_group is None
         if is_last and _torch_private.is_in_backward() and not unit.reads_gradients_at_once():
             self._flight.add(stage, started, divisors.after)
-            output.fill_(-0.0)  # changes no bit of what it is added to
+            output.fill_(-0.0)  # adding -0.0 leaves every value bitwise identical
         else:
             output.copy_(stage.finish(started))
 
 
 class ReduceScatter(_Compressed):
-    """Between the shards of a replica."""
+    """The compressed reduce-scatter across the shards of one replica."""
 
     def __call__(
         self,
@@ -89,7 +89,7 @@ class ReduceScatter(_Compressed):
 
 
 class AllReduce(_Compressed):
-    """Between replicas."""
+    """The compressed all-reduce across the replicas of one shard, as in HSDP."""
 
     def __init__(self, stage: Stage, flight: Flight) -> None:
         super().__init__(stage, flight)
@@ -104,7 +104,7 @@ class AllReduce(_Compressed):
 
 
 class NoAllReduce:
-    """Leaves each replica its own gradients, in the scale of the average."""
+    """Skips the all-reduce: each replica keeps its own gradients, scaled like the average."""
 
     def __call__(self, tensor: Tensor, group: dist.ProcessGroup, op: Any) -> None:
         if op == dist.ReduceOp.SUM:

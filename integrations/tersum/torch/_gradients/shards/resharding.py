@@ -1,8 +1,8 @@
-"""Residuals of another mesh, or of other cuts.
+"""Loads residuals that were saved with a different mesh, or with different packs.
 
-All that the ranks owed of a parameter is put together as the gradient that it would have become,
-and cut into the new shards. The new ranks add their shard to its next gradient, before the last
-compressed collective. Error feedback keeps what that does not send.
+The residuals of all old ranks are combined into the gradient that they would have become, and that
+is cut into the new shards. Each new rank adds its shard to the parameter's next gradient, before
+the last compressed collective. Error feedback keeps whatever that collective does not send.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ def _exchanges_in(state: Parts, keys: Keys, unit: ShardedUnit) -> dict[int | Non
 
 
 def _place_in(state: Parts, name: str, unit: ShardedUnit) -> Place | None:
-    """None if the state has nothing of this module. A reduce-scatter knows no replicas: 0."""
+    """Returns the mesh position at which a module's state was saved, or None if it has none.
+
+    The state of a reduce-scatter does not record the number of replicas, which is then 0.
+    """
     if (key := Keys(name, is_scatter=False).place) in state:
         return Place.from_bytes(state[key])
     for saved in _exchanges_in(state, Keys(name, is_scatter=True), unit).values():
@@ -39,7 +42,10 @@ def _place_in(state: Parts, name: str, unit: ShardedUnit) -> Place | None:
 
 
 def _has_same_mesh(state: Parts, name: str, unit: ShardedUnit, stages: list[Stage]) -> bool:
-    """Whether the state is of this rank's place, and of the same collectives."""
+    """Returns whether the state was saved with this mesh shape and these compressed collectives.
+
+    Raises ValueError if it is known to belong to another shard of such a mesh.
+    """
     place, kinds = _place_in(state, name, unit), [stage.is_scatter for stage in stages]
     if place is None:
         return True
@@ -57,7 +63,7 @@ def _has_same_mesh(state: Parts, name: str, unit: ShardedUnit, stages: list[Stag
 
 
 class _Owed:
-    """Of one module, as its gradients in the shards of the old mesh."""
+    """Sums one module's saved residuals into gradients, in the shards of the old mesh."""
 
     def __init__(self, name: str, unit: ShardedUnit, shards: int, replicas: int) -> None:
         self._name, self._unit, self._shards, self._replicas = name, unit, shards, replicas
@@ -70,7 +76,7 @@ class _Owed:
         self._columns = pieces(self.values, range(len(self._sizes)), self._sizes)
 
     def add(self, state: Parts, shard: int, is_scatter: bool) -> None:
-        """What one rank owed in one collective."""
+        """Adds the residuals that one old rank saved for its reduce-scatter or all-reduce."""
         for row, index, values, is_result in self._read(state, shard, is_scatter):
             dtype = self._unit.dtype_of(index)
             scatter, reduce, after = self._unit.divisors(dtype, self._shards, self._replicas)
@@ -83,11 +89,11 @@ class _Owed:
     def _read(
         self, state: Parts, shard: int, is_scatter: bool
     ) -> Iterator[tuple[int, int, Tensor, bool]]:
-        """Shard, parameter, values, and whether these are a result instead of a term of the sum."""
+        """Yields (shard, parameter index, values, whether they are a result or a summand)."""
         keys, unit = Keys(self._name, is_scatter), self._unit
         if keys.layout in state:
             layout = keys.read_layout(state, unit)
-        else:  # of earlier releases
+        else:  # saved by an earlier release
             trained = [i for i in unit.trainable() if unit.dtype_of(i) in COMPRESSIBLE]
             layout = [PACKED * (index in trained) for index in range(len(unit.sizes))]
         packed = [index for index, bits in enumerate(layout) if bits & PACKED]
@@ -129,7 +135,7 @@ class _Owed:
             )
 
     def own_shards(self) -> dict[int, Tensor]:
-        """This rank's in the new mesh, with their padding. All ranks get the same parameters."""
+        """Returns this rank's padded shards in the new mesh. All ranks get the same keys."""
         unit, found = self._unit, {}
         for index, column in self._columns.items():
             if not column.any():
@@ -152,7 +158,10 @@ def _add_up(unit: ShardedUnit, tensor: Tensor) -> None:
 
 
 def _gradients_owed(states: list[Parts], name: str, unit: ShardedUnit) -> dict[int, Tensor]:
-    """Of the states of all old ranks; or collective, if each rank brings one of them."""
+    """Returns this rank's shards of the gradients that the saved residuals add up to.
+
+    `states` has the states of all old ranks. Or each rank passes one, and the call is collective.
+    """
     places = [place for state in states if (place := _place_in(state, name, unit)) is not None]
     if not places:
         return {}
@@ -184,11 +193,14 @@ def _gradients_owed(states: list[Parts], name: str, unit: ShardedUnit) -> dict[i
 
 
 class Remainder:
-    """Delivers residuals where no collective is compressed, as on one rank. FSDP's hook."""
+    """Adds loaded residuals to the next gradients if no collective is compressed, as on one rank.
+
+    It installs itself as FSDP's all-reduce hook.
+    """
 
     def __init__(self, name: str, unit: ShardedUnit) -> None:
         self._keys, self._unit = Keys(name, is_scatter=False), unit
-        self._carried: dict[int, Tensor] = {}  # as terms of an all-reduce
+        self._carried: dict[int, Tensor] = {}  # scaled as inputs of an all-reduce
         self._hook = None
 
     def restart(self, carried: dict[int, Tensor]) -> None:
@@ -208,7 +220,7 @@ class Remainder:
             self._hook(reduced)
 
     def save(self) -> Parts:
-        """What has not been delivered yet."""
+        """Returns the residuals that have not been added to a gradient yet."""
         if not self._carried:
             return {}
         layout = torch.zeros(len(self._unit.sizes), dtype=torch.uint8, device="cpu")
@@ -226,7 +238,7 @@ class Remainder:
 def load(
     states: list[Parts], name: str, unit: ShardedUnit, stages: list[Stage], remainder: Remainder
 ) -> None:
-    """Gives one module what this rank has saved, or what the ranks of any mesh have."""
+    """Restores one module from this rank's state, or from those of all ranks of any mesh."""
     own = states[dist.get_rank() % len(states)]
     step = 0
     if len(states) in (1, dist.get_world_size()) and _has_same_mesh(own, name, unit, stages):
@@ -238,7 +250,7 @@ def load(
         saved = [one for stage in stages for one in _exchanges_in(own, stage.keys, unit).values()]
         states, step = [own], max(about(one).step for one in saved)
     carried = _gradients_owed(states, name, unit)
-    for stage in stages[-1:]:  # with other cuts, replicas may have had different residuals
+    for stage in stages[-1:]:  # with other packs, replicas may have had different residuals
         stage.cuts.average_replicas(carried)
     for index, values in carried.items():
         scatter, reduce, after = unit.divisors(unit.dtype_of(index), unit.shards, unit.replicas)

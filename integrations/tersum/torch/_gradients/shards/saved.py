@@ -1,8 +1,8 @@
-"""The keys in the saved state of a sharded model. All values are tensors of bytes.
+"""Defines the keys in the saved state of a fully_shard() model. All values are uint8 tensors.
 
-KEY is a module's name for its reduce-scatter, and has ":replicas" behind it for its all-reduce.
+KEY is the module's name for its reduce-scatter, with the suffix ":replicas" for its all-reduce.
 
-    KEY              the exchange of the packed parameters, or of their first pack
+    KEY              the saved exchange of the packed parameters, or of their first pack
     KEY:pack1        that of the second pack
     KEY:cuts         JSON with the parameters of each run of each pack; absent for a single run
     KEY:layout       a byte for each parameter: PACKED, ALONE, CARRIED
@@ -10,7 +10,7 @@ KEY is a module's name for its reduce-scatter, and has ":replicas" behind it for
                      CARRIED residuals of another mesh
     KEY:3            the exchange of parameter 3 alone
     KEY:3:owed       the residual of another mesh for that parameter, if it is not packed
-    KEY:place        of the all-reduce only: a Place
+    KEY:place        a Place, which only the all-reduce saves
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ PACKED, ALONE, CARRIED = 1, 2, 4
 
 
 def pieces(whole: Tensor, members: Sequence[int], sizes: Sequence[int]) -> dict[int, Tensor]:
-    """The views of a packed buffer's last dimension, by the indices of their parameters."""
+    """Splits a packed buffer along its last dimension, and returns views by parameter index."""
     return dict(zip(members, whole.split_with_sizes([sizes[i] for i in members], dim=-1)))
 
 
 def floats(saved: Tensor) -> Tensor:
-    """A copy of saved bytes as what they are."""
+    """Returns a CPU copy of saved bytes, viewed as float32."""
     return saved.to("cpu", copy=True).view(torch.float32)
 
 
 def run_names(name: str, packs: list[Pack]) -> list[dict[str, Run]]:
-    """The runs of each pack of a module, by their names in its exchange."""
+    """Returns for each pack of a module its runs, keyed by their names in the exchange."""
     name = name or "root"
     if sum(map(len, packs)) == 1:
         return [{name: packs[0][0]}]
@@ -49,7 +49,7 @@ def run_names(name: str, packs: list[Pack]) -> list[dict[str, Run]]:
 
 
 class Place(NamedTuple):
-    """Of a rank in its mesh."""
+    """A rank's shard index, and the numbers of shards and replicas in its mesh."""
 
     shard: int
     shards: int
@@ -57,54 +57,54 @@ class Place(NamedTuple):
 
     @classmethod
     def of(cls, unit: ShardedUnit) -> Place:
-        """This rank's."""
+        """Returns this rank's place in the unit's mesh."""
         return cls(unit.shard, unit.shards, unit.replicas)
 
     @classmethod
     def from_bytes(cls, saved: Tensor) -> Place:
-        """Reads what to_bytes() gave."""
+        """Reads what to_bytes() returned."""
         return cls(*saved.to("cpu", copy=True).view(torch.int64).tolist())
 
     def to_bytes(self) -> Tensor:
-        """For the state."""
+        """Serializes the place as a uint8 tensor."""
         return torch.tensor(self, dtype=torch.int64, device="cpu").view(torch.uint8)
 
 
 class Keys:
-    """Of one collective of one module."""
+    """Builds the state dict keys of one module's reduce-scatter or all-reduce."""
 
     def __init__(self, name: str, is_scatter: bool) -> None:
         self._name, self._key = name, name if is_scatter else f"{name}:replicas"
         self.layout, self.place = f"{self._key}:layout", f"{self._key}:place"
 
     def exchange(self, index: int | None = None) -> str:
-        """Of a parameter alone; None: of the packed ones."""
+        """Returns the key of one parameter's own exchange, or for None that of the first pack."""
         return self._key if index is None else f"{self._key}:{index}"
 
     def pack(self, number: int) -> str:
-        """Of the exchange of a pack."""
+        """Returns the key of the exchange of pack `number`."""
         return f"{self._key}:pack{number}" if number else self._key
 
     def write_packs(self, packs: list[Pack]) -> Parts:
-        """The entry that read_packs() needs. A single run needs none."""
+        """Returns the entry that read_packs() needs, or an empty dict for a single run."""
         if sum(map(len, packs)) <= 1:
             return {}
         text = bytearray(json.dumps(packs).encode())
         return {f"{self._key}:cuts": torch.frombuffer(text, dtype=torch.uint8).clone()}
 
     def read_packs(self, state: Parts, packed: list[int]) -> list[Pack]:
-        """How the packed parameters were cut when the state was saved."""
+        """Returns the packs into which the `packed` parameters were cut in the saved state."""
         if (text := state.get(f"{self._key}:cuts")) is None:
             return [[packed]] if packed else []
         packs: list[Pack] = json.loads(bytes(text.tolist()))
         return packs
 
     def owed(self, index: int | None = None) -> str:
-        """Of a parameter alone; None: of the packed ones."""
+        """Returns the key of one parameter's pending values, or for None the packed ones'."""
         return f"{self.exchange(index)}:owed"
 
     def read_layout(self, state: Parts, unit: ShardedUnit) -> list[int]:
-        """ValueError unless it has a byte for each parameter of `unit`."""
+        """Returns each parameter's saved flags. Raises ValueError if their number has changed."""
         layout: list[int] = state[self.layout].tolist()
         if len(layout) != len(unit.sizes):
             raise ValueError(

@@ -1,8 +1,9 @@
-"""One compressed collective of one fully_shard(): its exchanges, residuals and saved state.
+"""Runs one compressed collective of a fully_shard() module, and keeps its residuals.
 
-FSDP packs the gradients that a module has in this step, so its buffer may change with each step.
-Residuals need fixed places. The parameters that were trainable at compress() keep theirs in packs
-(cuts.py), with zeros for those without a gradient. Every other parameter gets its own exchange.
+FSDP packs only the gradients that a module has in this step, so the layout of its buffer may change
+from step to step. Residuals need a fixed layout. So the parameters that were trainable at
+compress() keep their places in packs (see cuts.py), with zeros for those without a gradient. Every
+other parameter gets an exchange of its own.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ COMPRESSIBLE = (torch.float32, torch.bfloat16, torch.float16)
 
 
 def _in_this_stream(values: Tensor) -> Tensor:
-    """load() makes them in the program's stream, which must not reuse them while FSDP's reads."""
+    """Records the current stream on `values`, and returns them.
+
+    load() allocates them on the program's stream, which must not reuse them while FSDP's reads.
+    """
     if not values.is_cpu:
         values.record_stream(torch.get_device_module(values.device).current_stream(values.device))
     return values
@@ -43,7 +47,7 @@ class _Job(NamedTuple):
 
 
 class Started(NamedTuple):
-    """A collective under way."""
+    """A collective in flight, as Stage.start() returns it."""
 
     whole: Tensor
     present: list[int]
@@ -53,7 +57,10 @@ class Started(NamedTuple):
 
 
 class Stage:
-    """A reduce-scatter between shards, with a row for each; or an all-reduce of a single row."""
+    """One module's compressed reduce-scatter across shards, or its all-reduce across replicas.
+
+    The input is a matrix. It has a row per shard for a reduce-scatter, and otherwise a single row.
+    """
 
     def __init__(
         self,
@@ -67,13 +74,13 @@ class Stage:
     ) -> None:
         self.name, self.unit, self.is_scatter, self.steps = name, unit, is_scatter, 0
         self.keys = Keys(name, is_scatter)
-        self.lengths: Lengths | None = None  # of this step, if somebody wants them
+        self.lengths: Lengths | None = None  # collects this step's norms, if clipping needs them
         self.counters, self._choice, self.cuts = counters, choice, cuts
         self.group = unit.shard_group if is_scatter else unit.replica_group
         self._backend = cuts.outside.backend_of(self.group)
-        # Without state, all exchanges take their numbers from the stage, which one number restores.
+        # Stateless exchanges all use the stage's step number, so that one number restores them.
         self._is_numbered, self._first_step = not choice.can_keep_state, 0
-        # A job that offloads has no room for residuals on the GPU. All else is done there.
+        # A job that offloads has no room for residuals on the GPU. Stateless work stays there.
         is_on_cpu = unit.offloads and choice.can_keep_state
         self._device = torch.device("cpu") if is_on_cpu else unit.device
         self.spread = spread
@@ -81,20 +88,20 @@ class Stage:
         self._packed: list[int] = []
         self._packs: list[Vectors] = []
         self._alone: dict[int, Vectors] = {}
-        # A parameter is in one of these two at most.
-        self._owed: dict[int, Tensor] = {}  # results that came when it had no gradient
+        # A parameter is in at most one of these two dicts.
+        self._owed: dict[int, Tensor] = {}  # results that arrived when it had no gradient
         self._carried: dict[int, Tensor] = {}  # residuals of another mesh, for its next gradient
-        self._unplaced: Tensor | None = None  # saved without a layout, for other parameters
+        self._unplaced: Tensor | None = None  # a state without a layout, saved for other parameters
         self._repack(self._compressible())
         for pack in self._packs:
             pack.plan()
 
     def exchanges(self) -> list[Exchange]:
-        """All that it has."""
+        """Returns the exchanges of all packs and of all single parameters."""
         return [one.exchange for one in (*self._packs, *self._alone.values())]
 
     def set_step(self, step: int) -> None:
-        """The next collective draws the random numbers of this step."""
+        """Sets the step number that seeds the next collective's random draws."""
         self._first_step = step - self.steps
         for exchange in self.exchanges():
             exchange.set_step(step)
@@ -111,7 +118,7 @@ class Stage:
         return Vectors(exchange, self.unit, self.is_scatter, runs)
 
     def _repack(self, members: list[int]) -> None:
-        """Makes the packs of these parameters, without plans, unless they are the present ones."""
+        """Rebuilds the packs for these parameters, without plans, if the set has changed."""
         if members != self._packed:
             self.counters.count_ended(one.exchange for one in self._packs)
             self._packed = members
@@ -125,7 +132,11 @@ class Stage:
     # ---- a step ----
 
     def start(self, whole: Tensor, present: list[int], divisor: float) -> Started:
-        """Begins to add up `whole`, whose rows hold the gradients of `present`. It may spoil it."""
+        """Starts to sum `whole` across ranks, and may overwrite it.
+
+        whole: A matrix whose rows hold the gradients of the parameters `present`.
+        divisor: finish() divides the sum by this.
+        """
         if self._unplaced is not None:
             saved, self._unplaced = self._unplaced, None
             self._repack(present)
@@ -135,7 +146,7 @@ class Stage:
         if self.lengths is not None:
             self.lengths.add_sent(whole, self._backend.size() / divisor**2)
         columns = pieces(whole, present, self.unit.sizes)
-        tasks = [  # but not packs in which most bytes would be zeros
+        tasks = [  # this leaves out packs that would be mostly zeros
             pack
             for pack in self._packs
             if 2 * self._length([i for i in pack.members if i in columns])
@@ -156,7 +167,10 @@ class Stage:
         return Started(whole, present, divisor, jobs, roll_call)
 
     def _call_roll(self, present: list[int]) -> tuple[Tensor, dist.Work]:
-        """Replicas whose gradients are of different parameters would drift apart unnoticed."""
+        """Starts a check that all replicas have gradients for the same parameters.
+
+        Without it they could drift apart unnoticed.
+        """
         digest = zlib.crc32(repr((self.name, present)).encode())
         bounds = torch.tensor([digest, -digest], device="cpu")
         return bounds, _groups.start(self._backend, "all_reduce", bounds, op="max")
@@ -164,7 +178,7 @@ class Stage:
     def _block(
         self, whole: Tensor, present: list[int], columns: dict[int, Tensor], run: Run
     ) -> Tensor:
-        """The columns of a run: in their place if FSDP has packed just these, or else a copy."""
+        """Returns a run's columns: a view if they are adjacent in `whole`, else a padded copy."""
         first = present.index(run[0]) if run[0] in columns else 0
         if present[first : first + len(run)] == run:
             return whole.narrow(1, self._length(present[:first]), self._length(run))
@@ -216,7 +230,10 @@ class Stage:
         return own
 
     def _is_kept(self, results: list[Tensor], asks_all: bool) -> bool:
-        """The exchange takes a step back if the result of any rank is not finite."""
+        """Returns whether the exchange kept this step, which it undoes on a non-finite result.
+
+        asks_all: Checks the results of all ranks of a reduce-scatter, which is collective.
+        """
         flags = torch.stack([one.isfinite().all() for one in results])
         is_finite = flags.all().to("cpu", torch.uint8).view(1)
         if self.is_scatter and asks_all:
@@ -226,14 +243,14 @@ class Stage:
     # ---- state ----
 
     def scale_residuals(self, factor: float) -> None:
-        """Multiplies all that is left over. Between steps."""
+        """Multiplies residuals and pending values by `factor`. Call it between steps."""
         for exchange in self.exchanges():
             exchange.scale_residuals(factor)
         for held in self._owed, self._carried:
             held.update({index: values * factor for index, values in held.items()})
 
     def save(self) -> Parts:
-        """Has the same keys and sizes before the first step and after it."""
+        """Returns this rank's state, with the same keys and sizes before and after step 1."""
         if self._unplaced is not None:
             return {self.keys.exchange(): self._unplaced.clone()}
         for index in self._compressible():
@@ -278,7 +295,7 @@ class Stage:
         self._carried = {index: values.to(self._device) for index, values in carried.items()}
 
     def fits(self, state: Parts) -> bool:
-        """Whether load() loses nothing of what this rank has saved in the same mesh."""
+        """Returns whether load() can restore all of this rank's state from the same mesh."""
         if self.keys.layout not in state:
             packed, alone = self._packed, []
         else:
@@ -290,7 +307,7 @@ class Stage:
             return False
         firsts = {self.keys.pack(number): pack[0][0] for number, pack in enumerate(packs)}
         firsts.update({self.keys.exchange(index): index for index in alone})
-        return not any(  # a rule may have taken error feedback from these parameters
+        return not any(  # a rule may have turned error feedback off for these parameters
             (spec := self.cuts.specs[index]) is not None
             and not Choice(spec, ";").can_keep_state
             and key in state
@@ -299,7 +316,7 @@ class Stage:
         )
 
     def load(self, state: Parts) -> None:
-        """Of this rank in the same mesh, if it fits(). Takes the layout of the state, too."""
+        """Restores this rank's state and its layout. It must be of the same mesh, and fit()."""
         if self.keys.layout not in state:
             self._load_without_layout(state.get(self.keys.exchange()))
             return
@@ -327,7 +344,7 @@ class Stage:
             target[index] = values.to(self._device)
 
     def _load_without_layout(self, saved: Tensor | None) -> None:
-        """Earlier releases packed the parameters that had a gradient in the first step."""
+        """Loads a state of earlier releases, which packed the first step's gradients."""
         if saved is None:
             return
         self._owed, self._carried, self._unplaced = {}, {}, None

@@ -1,4 +1,4 @@
-"""One exchange of a collective of fully_shard(): a vector for each run of parameters and shard."""
+"""Maps a fully_shard() collective onto an Exchange, with one vector for each run and shard."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from .cuts import Run
 
 
 class Vectors:
-    """The exchange of one pack, or of one parameter alone."""
+    """The exchange of one pack, or of a single parameter."""
 
     def __init__(
         self, exchange: Exchange, unit: ShardedUnit, is_scatter: bool, runs: Mapping[str, Run]
     ) -> None:
-        """runs: by their names, on which random draws and saved residuals depend."""
+        """Takes the `runs` by name. Random draws and saved residuals depend on these names."""
         self.exchange, self._unit = exchange, unit
         self._lengths = {name: sum(unit.sizes[i] for i in run) for name, run in runs.items()}
-        # Short vectors stay dense, and only neighbours with one compressor share messages.
+        # Short vectors stay uncompressed, and only neighbours with one compressor share messages.
         self._names = sorted(runs, key=self._lengths.__getitem__)
         self.runs = [runs[name] for name in self._names]
         self.members = sorted(index for run in self.runs for index in run)
@@ -31,7 +31,10 @@ class Vectors:
         self._planned: tuple[torch.dtype, bool] | None = None
 
     def plan(self, dtype: torch.dtype | None = None, sums: bool = False) -> None:
-        """Collective, unless nothing changes. Once there is state, sums stay as they are."""
+        """Plans the exchange. It is collective, unless nothing changes.
+
+        Once the exchange has state, `sums` is ignored and keeps its earlier value.
+        """
         dtype = dtype or self._unit.dtype_of(self.members[0])
         sums = self.exchange.sums if self.exchange.has_state else sums
         if self._planned == (dtype, sums):
@@ -51,7 +54,7 @@ class Vectors:
         self._planned = dtype, sums
 
     def submit(self, blocks: Sequence[Tensor]) -> dist.Work:
-        """Starts to add up a matrix for each of `runs`, which has a row for each shard."""
+        """Starts to reduce `blocks`: one matrix for each of `runs`, with a row for each shard."""
         vectors = [row for rows in zip(*(block.unbind() for block in blocks)) for row in rows]
         return self.exchange.submit(range(len(vectors)), vectors)
 

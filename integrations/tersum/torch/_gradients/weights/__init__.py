@@ -1,4 +1,4 @@
-"""How the weights of sharded models are gathered: dense, by their changes, or quantised."""
+"""Parses weights=, which says if sharded weights are gathered dense, as deltas or quantised."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ def is_delta(spec: str) -> bool:
 
 
 def spec_of(weights: str | None) -> str:
-    """Returns what the argument or else the variable asks for.
+    """Validates and returns the spec in `weights`, or else in TERSUM_TORCH_WEIGHTS.
 
-    That is DELTA, DELTA_ON_GPU, a compressor, or empty for dense. Raises ValueError if it is bad.
+    The result is DELTA, DELTA_ON_GPU, a compressor spec, or empty for uncompressed all-gathers.
+    Raises ValueError if the spec is invalid.
     """
     if weights and not isinstance(weights, str):
         raise TypeError(f'weights={weights!r}: give "{DELTA}", or a spec like "qint:bits=8"')
@@ -50,13 +51,13 @@ def spec_of(weights: str | None) -> str:
 
 
 def delta_spec_of(weights: str | None) -> str:
-    """Returns spec_of() if that asks for changes only, and otherwise an empty string."""
+    """Returns spec_of(weights) if that is a delta spec, and otherwise an empty string."""
     spec = spec_of(weights)
     return spec if is_delta(spec) else ""
 
 
 def require_same(spec: str, groups: Iterable[dist.ProcessGroup]) -> None:
-    """ValueError on all ranks of a group unless they gather weights alike. Collective."""
+    """Raises ValueError on all ranks of a group unless they have the same `spec`. Collective."""
     for group in dict.fromkeys(groups):
         own = dist.get_rank(), spec or "none"
         (first, expected), *others = _groups.all_gather_json(_groups.backend_of(group), own)

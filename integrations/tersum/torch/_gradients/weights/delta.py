@@ -1,4 +1,4 @@
-"""All-gathers of weights of which only the changes cross between hosts."""
+"""All-gathers weights losslessly, sending between hosts only what changed since the last time."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ class _Gathering(_groups.Pending):
 
 
 class Deltas:
-    """The all-gathers of one model in one process group.
+    """Runs the delta all-gathers of one model in one process group.
 
-    On a GPU a call starts behind the work that is in the current stream, and returns at once. Its
-    wait() blocks the host, so no stream ever waits for a peer.
+    On a GPU a call is ordered after the work in the current stream, and returns at once. Its wait()
+    blocks the host, so no stream ever waits for a peer.
     """
 
     def __init__(
@@ -50,17 +50,17 @@ class Deltas:
         device: torch.device | None = None,
         spec: str = DELTA,
     ) -> None:
-        """All ranks of the group must call it.
+        """Sets up the copies of the weights that deltas refer to. Call it on all ranks.
 
-        planned: the bytes of each key's whole result, as far as they are known.
-        device: where the weights will be. Without it the first call takes the memory for them.
+        planned: The size in bytes of each key's gathered result, as far as it is known.
+        device: The device of the weights. Without it, the first all-gather allocates the copies.
         spec: DELTA, or DELTA_ON_GPU to keep this rank's share on its GPU. CPU jobs ignore that.
         """
         self._backend = backend = _groups.backend_of(group)
         self._spread, self._counters = hosts.ask(group), counters
         self._size, self._planned, self._spec = backend.size(), dict(planned), spec
         self._members = _groups.Members(backend, "close() the reducer, and call compress() again")
-        self.is_useful = self._spread.ring > 0  # else the caller keeps its own all-gather
+        self.is_useful = self._spread.ring > 0  # on one host the caller keeps its own all-gather
         self._is_open = self.is_useful
         self._counted = (0, 0)
         self._pending: collections.deque[Work] = collections.deque()
@@ -76,7 +76,7 @@ class Deltas:
             place = (
                 "host" if tensor.is_cpu else "device" if self._spec == DELTA_ON_GPU else "pinned"
             )
-            # Other groups on this host keep copies, too.
+            # Other process groups on this host keep copies too.
             local_ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or 0)
             _devices.release_cached_memory(device)
             with translated(), _devices.on_device(device):
@@ -86,11 +86,11 @@ class Deltas:
         return self._gathers[device]
 
     def all_gather(self, key: str, output: Tensor, own: Tensor) -> dist.Work:
-        """Starts to collect `own` of all ranks in `output`; it may be this rank's part of that.
+        """Starts to all-gather `own` into `output`, of which it may be this rank's slice.
 
         Both must be contiguous, and keep their storage until wait() has returned. Then any stream
-        may use the result. A key may change its length. Others than the planned ones are remembered
-        while memory lasts.
+        may use the result. `key` names the weights whose last values the delta refers to. Its size
+        may change. Keys that were not planned are remembered while memory lasts.
         """
         if not self._is_open:
             raise RuntimeError('weights="delta" is closed, or all ranks are on one host')
@@ -128,9 +128,9 @@ class Deltas:
             self._counters.count_measured(self._counted[0] - sent, self._counted[1] - link)
 
     def close(self) -> None:
-        """Frees the copies, when the calls in flight have ended."""
+        """Waits for the all-gathers in flight, and frees the copies of the weights."""
         while self._pending:
-            with contextlib.suppress(Error):  # for whoever waits for it
+            with contextlib.suppress(Error):  # the error goes to whoever waits for that call
                 self._pending.popleft().wait()
         self._count()
         self._is_open = False

@@ -1,4 +1,4 @@
-"""A hash of weights that is computed where they are, so that they need not leave the GPU."""
+"""Hashes weights on their own device, so that they need not leave the GPU."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The all-gather of the weights of FullyShardedDataParallel."""
+"""Replaces the weight all-gathers of FullyShardedDataParallel, to count them or to send deltas."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ class _AllGather:
 
     def __call__(self, whole: Tensor) -> Any:
         unit, handle = self._unit, self._unit.handle
-        # Full precision, as for a checkpoint, would displace the copy that training needs.
+        # A full-precision gather, as for a checkpoint, would displace the copy that training needs.
         if self._deltas is None or whole.dtype != handle._fwd_bwd_param_dtype:
             size = whole.nbytes * (unit.shards - 1) / unit.shards
             self._counters.count_dense_weights(unit.shard_spread, size)
             return self._dense(whole)
-        # FSDP frees a shard that it has cast as soon as this returns, so the shard moves.
+        # FSDP frees a cast shard as soon as this returns, so the shard is copied into the output.
         shard = handle.flat_param.data
         with torch.inference_mode(whole.is_inference()):
             own = whole.data.view(unit.shards, -1)[handle.rank].copy_(shard)
@@ -75,7 +75,7 @@ class _AllGather:
 def _deltas_by_group(
     units: list[Unit], hosts: Hosts, counters: Counters, spec: str
 ) -> dict[Any, Deltas]:
-    """Returns a Deltas for each process group that gains by one."""
+    """Returns a Deltas for each process group that spans several hosts."""
     planned: dict[Any, dict[str, int]] = collections.defaultdict(dict)
     for unit in units:
         if unit.shards > 1:
@@ -106,4 +106,4 @@ def replace_all_gathers(units: list[Unit], partitions: Partitions, hosts: Hosts,
 
 
 def _keep_inputs(module: torch.nn.Module, inputs: Any) -> None:
-    """Is the forward pre-hook that changes nothing."""
+    """Does nothing. It is wrapped into a forward pre-hook that only waits for the all-gather."""

@@ -1,4 +1,4 @@
-"""What fully_shard() calls in place of its all-gather of the weights."""
+"""Provides the weight all-gathers that fully_shard() calls in place of its own."""
 
 from __future__ import annotations
 
@@ -17,11 +17,14 @@ from ..counters import Counters, Hosts
 from .delta import Deltas
 from .packed import look_like_codes
 
-_USUAL_BLOCK = 512  # elements with one scale
+_USUAL_BLOCK = 512  # the number of elements that share one scale
 
 
 class AllGather:
-    """Quantised if there is a spec, and counted. The shards themselves stay as they are."""
+    """All-gathers weights, quantised if there is a spec, and counts the bytes.
+
+    The shards themselves are never quantised.
+    """
 
     def __init__(
         self,
@@ -31,7 +34,7 @@ class AllGather:
         counters: Counters,
         exact: Collection[int] = (),
     ) -> None:
-        """exact: the indices of the parameters that travel as bytes."""
+        """Takes as `exact` the indices of the parameters that must not be quantised."""
         self._exact, self._has_looked = set(exact), False
         self._unit, self._spec, self._hosts, self._counters = unit, spec, hosts, counters
         self._backend = _groups.backend_of(unit.shard_group)
@@ -49,14 +52,14 @@ class AllGather:
         if any(dtype != input_tensor.dtype or length % self._block for dtype, length in tensors):
             self._gather_apart(output_tensor, input_tensor, group, tensors)
             return None
-        # FSDP waits for a work where it reads the output. A GPU computes meanwhile.
+        # FSDP waits for the Work where it reads the output, and a GPU computes meanwhile.
         waits_later = async_op or not input_tensor.is_cpu
         return self._gather(output_tensor, input_tensor, group, waits_later, input_tensor.nbytes)
 
     def _tensors(self, own: Tensor) -> list[tuple[torch.dtype, int]]:
-        """The types and lengths of the tensors in the buffer. Exact ones count as bytes."""
+        """Returns the dtype and numel of each tensor in the buffer. Exact ones count as uint8."""
         found = self._unit.being_gathered()
-        if not self._has_looked:  # only now: programs load weights after they have sharded them
+        if not self._has_looked:  # only now, since programs load weights after sharding
             sizes = [dtype.itemsize * length for _, dtype, length in found]
             parts = zip(own.view(torch.uint8).split_with_sizes(sizes), found)
             flags = look_like_codes([part.clone().view(one[1]) for part, one in parts])
@@ -95,7 +98,7 @@ class AllGather:
     def _gather_apart(
         self, output: Tensor, own: Tensor, group: Any, tensors: list[tuple[torch.dtype, int]]
     ) -> None:
-        """One all-gather for each type, in which no two tensors share the scale of a block."""
+        """Runs one all-gather per dtype, padded so that no two tensors share a block's scale."""
         sizes = [dtype.itemsize * length for dtype, length in tensors]
         sources = own.view(torch.uint8).split_with_sizes(sizes)
         targets = output.view(torch.uint8).view(group.size(), sum(sizes)).split_with_sizes(sizes, 1)
@@ -118,7 +121,10 @@ class AllGather:
 
 
 class DeltaAllGather(AllGather):
-    """By the changes since the last call. In a smaller group, as inside a host, it is dense."""
+    """All-gathers only the changes since the last call.
+
+    In a smaller group than the unit's own, as inside a host, it uses FSDP's all-gather.
+    """
 
     def __init__(
         self, unit: ShardedUnit, key: str, deltas: Deltas, hosts: Hosts, counters: Counters
@@ -131,5 +137,5 @@ class DeltaAllGather(AllGather):
     ) -> dist.Work | None:
         if group.size() != self._unit.shards:
             return self._dense(output_tensor, input_tensor, group, async_op)
-        # FSDP waits for a work where it reads the output: so it prefetches on CPUs, too.
+        # FSDP waits for the Work where it reads the output, so it prefetches on CPUs too.
         return self._deltas.all_gather(self._key, output_tensor, input_tensor)

@@ -1,4 +1,4 @@
-"""Tells which weights are codes instead of numbers, so that no lossy all-gather rounds them."""
+"""Recognises weights that hold quantised codes, so that no lossy all-gather rounds them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from torch.nn import Module
 
 from ..._private_parameters import ShardedParameter
 
-# What the layers of bitsandbytes, HQQ, GPTQ, AWQ and compressed-tensors have.
+# The layers of bitsandbytes, HQQ, GPTQ, AWQ and compressed-tensors have these attributes.
 _MARKS = ("quant_state", "quant_storage", "W_q", "qweight", "weight_packed", "weight_scale")
 _LARGEST = torch.finfo(torch.float16).max
 
@@ -25,14 +25,15 @@ def _is_quantised(module: Module) -> bool:
 
 
 def is_packed(parameter: ShardedParameter) -> bool:
-    """Returns whether it belongs to a quantised layer, as its codes or as their scales."""
+    """Returns whether a parameter belongs to a quantised layer, as its codes or their scales."""
     return parameter.packs_itself or any(_is_quantised(module) for module, _ in parameter.places)
 
 
 def look_like_codes(tensors: Sequence[Tensor]) -> Tensor:
-    """Returns a flag for each vector, on the CPU, for layers that carry no known mark.
+    """Returns a CPU flag for each tensor that says whether its values look like packed codes.
 
-    Bits that are read as floats have all exponents, so some are NaN or larger than any weight.
+    This catches layers without a known attribute. Codes that are read as floats have arbitrary
+    exponents, so some are NaN or larger than any weight.
     """
     flags = [
         (one.abs() < _LARGEST).all().logical_not()

@@ -1,7 +1,8 @@
-"""DeepSpeed's ZeRO with compressed gradients. Every private name of it is used in this package.
+"""Compresses the gradients of DeepSpeed's ZeRO, through its private attributes.
 
 DeepSpeed has no communication hook, so methods of one engine and its optimizer are replaced. The
-whole model has one exchange, and a step of it is a backward pass whose gradients DeepSpeed reduces.
+whole model has one exchange, which makes a step in each backward pass whose gradients DeepSpeed
+reduces.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ def attach(engine: Any, choice: Choice, weight_spec: str) -> Partitions:
     partitions.replace(
         engine,
         save_checkpoint=checkpoints.saving(engine, partitions),
-        # Not load_checkpoint(), which has begun already when the launcher calls compress().
+        # This cannot be load_checkpoint(), which is running when the launcher calls compress().
         _load_checkpoint=checkpoints.loading(engine._load_checkpoint, partitions),
     )
     return partitions

@@ -1,4 +1,4 @@
-"""ZeRO 0, and ZeRO 1 with bf16 weights and fp32 gradients: every rank gets every average."""
+"""Compresses the gradient all-reduce of ZeRO 0, and of ZeRO 1 with bf16 weights and fp32 grads."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from .support import is_a
 
 
 class AllReduce(Engine):
-    """The engine averages whole gradients after the backward pass."""
+    """Replaces the all-reduce with which the engine averages full gradients after backward."""
 
     def __init__(self, engine: Any, choice: Choice, weight_spec: str) -> None:
         super().__init__(engine, choice, weight_spec)
@@ -35,7 +35,7 @@ class AllReduce(Engine):
         return pieces, {name for name, one in parameters.items() if one.requires_grad}
 
     def _gradients(self) -> tuple[dict[str, Tensor], list[Any]]:
-        """Those for the exchange, and the others: sparse ones, and those of added parameters."""
+        """Returns the gradients to compress by name, and the rest: sparse or of new parameters."""
         if is_a(self._optimizer, "BF16_Optimizer"):
             parameters = [one for group in self._optimizer.bf16_groups for one in group]
             gradients = [one for group in self._optimizer.fp32_groups_gradients for one in group]

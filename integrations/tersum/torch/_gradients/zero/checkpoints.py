@@ -1,8 +1,8 @@
-"""Residuals in the checkpoints of a DeepSpeed engine.
+"""Saves and loads residuals with the checkpoints of a DeepSpeed engine.
 
-Each rank writes a file into the checkpoint's folder, and the client state gets a note about them.
-The note survives ds_to_universal.py, which leaves the files behind in the first folder.
-Without residuals there are no files, and the note has the number of the step for random draws.
+Each rank writes a file into the checkpoint's folder, and the client state gets a note about these
+files. The note survives ds_to_universal.py, which leaves the files in the original folder. Without
+residuals there are no files, and the note holds the step number that seeds random draws.
 """
 
 from __future__ import annotations
@@ -39,7 +39,10 @@ def _remembers(partitions: Partitions) -> bool:
 
 
 def _write(partitions: Partitions, folder: Path) -> dict[str, Any]:
-    """Returns the note. Its number tells these files from those of a later save in their place."""
+    """Writes this rank's residuals, if there are any, and returns the note for the client state.
+
+    A random number in the note tells these files from those of a later save to the same folder.
+    """
     if not _remembers(partitions):
         return {"step": partitions.next_step}
     backend = _groups.backend_of(partitions.group)
@@ -53,7 +56,7 @@ def _write(partitions: Partitions, folder: Path) -> dict[str, Any]:
 
 
 def _read(note: dict[str, Any], folder: Path, rank: int) -> Any:
-    """The state of this rank of the run that saved; None if it is not there."""
+    """Returns the state that `rank` saved for this note, or None if no file has it."""
     first = Path(note["folder"])
     for file in (_file(one, rank) for one in (folder, folder.parent / first.name, first)):
         if file.is_file():
@@ -64,7 +67,7 @@ def _read(note: dict[str, Any], folder: Path, rank: int) -> Any:
 
 
 def _restore(partitions: Partitions, note: dict[str, Any], folder: Path) -> bool:
-    """False on all ranks if one of them lacks a file."""
+    """Loads the residuals. Returns False on all ranks if any rank lacks a file. Collective."""
     backend = _groups.backend_of(partitions.group)
     own = _read(note, folder, backend.rank()) if note["ranks"] == backend.size() else None
     if own is not None and all(one.fits(own) for one in partitions.sums):
@@ -78,7 +81,7 @@ def _restore(partitions: Partitions, note: dict[str, Any], folder: Path) -> bool
 
 
 def saving(engine: Any, partitions: Partitions) -> Callable[..., Any]:
-    """The engine's save_checkpoint(), with the residuals."""
+    """Returns a wrapper of the engine's save_checkpoint() that also saves the residuals."""
     save = engine.save_checkpoint
 
     @functools.wraps(save)
@@ -86,9 +89,9 @@ def saving(engine: Any, partitions: Partitions) -> Callable[..., Any]:
         save_dir: Any, tag: Any = None, client_state: Any = None, *more: Any, **keywords: Any
     ) -> Any:
         client_state = dict(client_state or {})
-        if save_dir:  # else DeepSpeed refuses
+        if save_dir:  # otherwise DeepSpeed raises its own error
             name = f"global_step{engine.global_steps}" if tag is None else str(tag)
-            # First, so that they are complete when DeepSpeed calls this checkpoint the latest.
+            # Residuals come first, so they are complete when DeepSpeed marks this as "latest".
             client_state[_NOTE] = _write(partitions, Path(save_dir, name))
         return save(save_dir, tag, client_state, *more, **keywords)
 
@@ -96,7 +99,7 @@ def saving(engine: Any, partitions: Partitions) -> Callable[..., Any]:
 
 
 def loading(load: Callable[..., Any], partitions: Partitions) -> Callable[..., Any]:
-    """`load`, which returns the model's file and the client state, with the residuals."""
+    """Wraps `load`, which returns the model's file and the client state, to load residuals too."""
 
     def load_with_residuals(*arguments: Any, **keywords: Any) -> Any:
         path, client_state = load(*arguments, **keywords)
@@ -123,7 +126,10 @@ def loading(load: Callable[..., Any], partitions: Partitions) -> Callable[..., A
 
 
 def catch_up(partitions: Partitions, checkpoint: str | os.PathLike[str]) -> None:
-    """For an engine that has loaded this checkpoint, perhaps before compress(). Collective."""
+    """Loads the residuals of a checkpoint that the engine loaded before compress(). Collective.
+
+    It does nothing if the engine has loaded a checkpoint since compress().
+    """
     if partitions in _loaded:
         return
     latest = Path(checkpoint, "latest")

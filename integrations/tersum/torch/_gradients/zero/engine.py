@@ -1,4 +1,4 @@
-"""What all stages of ZeRO have in common."""
+"""Implements what all ZeRO stages share: the exchange, averaging, loss scaling and clipping."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from .support import has_partitions, is_stage3
 
 @contextlib.contextmanager
 def replaced(target: Any, **attributes: Any) -> Iterator[None]:
-    """Gives `target` these attributes for the time of a block."""
+    """Overrides attributes of `target` for the duration of a `with` block."""
     before = {name: getattr(target, name) for name in attributes}
     vars(target).update(attributes)
     try:
@@ -32,9 +32,13 @@ def replaced(target: Any, **attributes: Any) -> Iterator[None]:
 
 
 class Division(NamedTuple):
-    """How DeepSpeed averages. With the same operations, 16-bit floats round and overflow alike."""
+    """The factors by which DeepSpeed turns a sum of gradients into their average.
 
-    early: float = 1  # divides before the cast to the dtype of communication
+    They are applied in DeepSpeed's order, so that 16-bit floats round and overflow as they do
+    there.
+    """
+
+    early: float = 1  # divides before the cast to the communication dtype
     late: float = 1  # divides after it
     later: float = 1  # divides once more
     before: float = 1  # multiplies after the cast
@@ -42,7 +46,7 @@ class Division(NamedTuple):
 
     @classmethod
     def of(cls, engine: Any) -> Division:
-        """As the engine is configured."""
+        """Returns the factors for the engine's configuration."""
         ranks, optimizer = engine.seq_dp_world_size, engine.optimizer
         if is_stage3(engine):
             factor = engine.gradient_predivide_factor() if engine.postscale_gradients() else 1
@@ -59,7 +63,7 @@ class Division(NamedTuple):
         return cls(late=ranks) if has_partitions(engine) else cls(before=1 / ranks)
 
     def begin(self, gradient: Tensor, dtype: torch.dtype, device: torch.device) -> Tensor:
-        """The vector to be summed, in the gradient's memory if that can be."""
+        """Returns the scaled, flat vector to be summed, in the gradient's memory if possible."""
         if self.early != 1:
             gradient.div_(self.early)
         values = gradient.to(device, dtype).contiguous().view(-1)
@@ -69,7 +73,7 @@ class Division(NamedTuple):
         return values if self.before == 1 else values.mul_(self.before)
 
     def end(self, values: Tensor, gradient: Tensor) -> None:
-        """Makes `gradient` the average."""
+        """Scales the summed `values` to the average, and stores that in `gradient`."""
         if self.after != 1:
             values.mul_(self.after)
         if values.data_ptr() != gradient.data_ptr():
@@ -77,10 +81,13 @@ class Division(NamedTuple):
 
 
 class Engine:
-    """The exchange, the loss scale and the optimizer's step. The engine keeps it alive."""
+    """The base class that attaches an exchange to a DeepSpeed engine, which keeps it alive.
+
+    It also wraps the optimizer's step, so that residuals follow the loss scale and clipping.
+    """
 
     def __init__(self, engine: Any, choice: Choice, weight_spec: str) -> None:
-        """Collective. weight_spec says how weights are gathered."""
+        """Attaches to the engine. `weight_spec` says how weights are gathered. Collective."""
         self._engine, self._optimizer = engine, engine.optimizer
         self._division = Division.of(engine)
         self._names: dict[Tensor, str] = {p: name for name, p in engine.module.named_parameters()}
@@ -101,29 +108,29 @@ class Engine:
         self.partitions.replace(engine, _take_model_step=self._step)
 
     def _pieces(self) -> tuple[list[Piece], set[str]]:
-        """All pieces, and the parameters that are expected to get gradients."""
+        """Returns all pieces, and the names of the parameters that should get gradients."""
         raise NotImplementedError
 
     def _limit(self, pieces: list[Piece], is_short_of_memory: bool) -> float:
-        """The number of elements of gradients that may be in flight.
+        """Returns how many gradient elements may be in flight.
 
-        is_short_of_memory: the optimizer is offloaded, and the exchange is not.
+        is_short_of_memory: The optimizer is offloaded to the CPU, and the exchange is not.
         """
         return math.inf
 
     def _fused_bytes(self, pieces: list[Piece]) -> int:
-        """The buckets that all owners have yet to fill hold half of what may be in flight."""
+        """Returns a bucket size at which one bucket per rank fills half the in-flight limit."""
         if self._most_in_flight == math.inf or not pieces:
             return 0
         elements = int(self._most_in_flight) // 2 // self._backend.size()
         return max(1, elements * min(piece.dtype.itemsize for piece in pieces))
 
     def _name(self, parameter: Tensor) -> str:
-        """An optimizer may have parameters that are not the module's."""
+        """Returns a parameter's name, and makes one up if only the optimizer has the parameter."""
         return self._names.setdefault(parameter, f"parameter {len(self._names)}")
 
     def _longest(self) -> float:
-        """What gradients are clipped to; 0 if they are not, or if no residual has to follow."""
+        """Returns DeepSpeed's max_norm, or 0 if it does not clip or there are no residuals."""
         if not self._sums.exchange.remembers:
             return 0.0
         return float(getattr(self._optimizer, "clip_grad", self._engine.gradient_clipping()))

@@ -1,4 +1,4 @@
-"""The gradients of ZeRO 1 and 2."""
+"""Compresses the gradients of ZeRO 1 and 2."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from .engine import Engine, replaced
 
 
 class Partitioned(Engine):
-    """Each piece goes only to the rank whose partition has it.
+    """Sums each piece of a gradient only on the rank whose partition holds it.
 
-    A gradient is submitted when DeepSpeed would put it into a bucket. When it leaves the window,
-    DeepSpeed gets the average for its buckets, and treats it as ever, but for the collectives.
+    A gradient is submitted when DeepSpeed would put it into a bucket. When it leaves the Window,
+    DeepSpeed gets the average for its buckets, and handles it as usual but without collectives.
     """
 
     def __init__(self, engine: Any, choice: Choice, weight_spec: str) -> None:
         super().__init__(engine, choice, weight_spec)
         optimizer = self._optimizer
         self._window = Window(self._most_in_flight, self._deliver)
-        self._groups: dict[Tensor, int] = {}  # of the optimizer, by parameter
+        self._groups: dict[Tensor, int] = {}  # each parameter's index into the optimizer's groups
         self._put_into_bucket = optimizer.reduce_independent_p_g_buckets_and_remove_grads
         self._epilogue = optimizer.independent_gradient_partition_epilogue
         self.partitions.replace(
@@ -54,7 +54,10 @@ class Partitioned(Engine):
         return pieces, {piece.parameter for piece in pieces}
 
     def _limit(self, pieces: list[Piece], is_short_of_memory: bool) -> float:
-        """ZeRO 1 keeps all gradients anyway, but not their copies in the dtype of communication."""
+        """Returns the bucket size for ZeRO 2, and usually no limit for ZeRO 1.
+
+        ZeRO 1 keeps all gradients anyway, but not their copies in the communication dtype.
+        """
         optimizer = self._optimizer
         has_copies = any(piece.dtype != optimizer.dtype for piece in pieces)
         is_bounded = optimizer.partition_gradients or (is_short_of_memory and has_copies)
@@ -80,7 +83,7 @@ class Partitioned(Engine):
         values = self._division.begin(gradient, dtype, self._sums.device)
         self._groups[parameter] = group
         self._submit({self._names[parameter]: values})
-        is_scattered = (  # else DeepSpeed all-reduces
+        is_scattered = (  # otherwise DeepSpeed would all-reduce
             optimizer.contiguous_gradients
             and optimizer.reduce_scatter
             and not optimizer.use_multi_rank_bucket_allreduce

@@ -1,4 +1,4 @@
-"""The gradients of ZeRO 3, where each rank owns an equal part of every parameter."""
+"""Compresses the gradients of ZeRO 3, where each rank owns an equal part of every parameter."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .engine import Engine
 
 
 def _with_rows(piece: Piece, whole: Piece) -> Piece:
-    """Whole rows stay a matrix, for low-rank compressors."""
+    """Gives a piece of whole rows its matrix shape back, for low-rank compressors."""
     row = math.prod(whole.shape[1:])
     if piece.start % row or piece.size % row:
         return piece
@@ -25,23 +25,23 @@ def _with_rows(piece: Piece, whole: Piece) -> Piece:
 
 
 class Untrained(Engine):
-    """An engine without an optimizer only gathers weights."""
+    """Handles an engine without an optimizer, which only gathers weights."""
 
     def _pieces(self) -> tuple[list[Piece], set[str]]:
         return [], set()
 
 
 class Stage3(Engine):
-    """A gradient is submitted when DeepSpeed would put it into a bucket.
+    """Submits each gradient when DeepSpeed would put it into a bucket.
 
-    A rank has no room for all gradients. So when more elements are under way than a bucket has, it
-    waits for the oldest ones, and hands DeepSpeed its part of them.
+    A rank has no room for all gradients. So when more elements are in flight than a bucket holds,
+    it waits for the oldest ones, and hands its partition of them to DeepSpeed.
     """
 
     def __init__(self, engine: Any, choice: Choice, weight_spec: str) -> None:
         super().__init__(engine, choice, weight_spec)
         optimizer = self._optimizer
-        # While tiles add up a parameter's next gradient, DeepSpeed would free that one.
+        # Delivery frees .grad, so it must wait while tiles accumulate the next gradient there.
         self._window = Window(
             self._most_in_flight, self._deliver, is_busy=lambda one: one.grad is not None
         )
@@ -71,7 +71,7 @@ class Stage3(Engine):
         gradient, parameter.grad = parameter.grad, None
         if gradient.numel() == 0:
             return
-        if self._window.has_seen(parameter):  # Reentrant checkpointing gives a shared one several.
+        if self._window.has_seen(parameter):  # as a shared one under reentrant checkpointing
             self._window.finish()
         dtype = optimizer.get_param_comm_dtype(parameter)
         values = self._division.begin(gradient, dtype, self._sums.device)
@@ -94,7 +94,7 @@ class Stage3(Engine):
     @torch.no_grad()
     def _end_pass(self) -> None:
         self._window.finish()
-        stream = self._optimizer.reduce_and_partition_stream  # on which DeepSpeed reads them
+        stream = self._optimizer.reduce_and_partition_stream  # DeepSpeed reads the gradients on it
         if stream is not None:
             stream.wait_stream(sys.modules["deepspeed"].get_accelerator().current_stream())
         self._epilogue()

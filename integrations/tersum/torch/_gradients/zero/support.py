@@ -1,4 +1,4 @@
-"""Which kind of engine this is, and what compress() does not work with."""
+"""Identifies the kind of a DeepSpeed engine, and refuses those that compress() does not support."""
 
 from __future__ import annotations
 
@@ -54,32 +54,32 @@ _SWITCHES_OF_STAGE_3 = {
 
 
 def is_a(value: Any, name: str) -> bool:
-    """isinstance(), by the name of a class."""
+    """Returns whether `value` is an instance of a class with this name."""
     return any(kind.__name__ == name for kind in type(value).__mro__)
 
 
 def has_partitions(engine: Any) -> bool:
-    """True for ZeRO 1 and 2, but not with bf16 weights and fp32 gradients in ZeRO 1."""
+    """Returns True for ZeRO 1 and 2, except ZeRO 1 with bf16 weights and fp32 gradients."""
     return is_a(engine.optimizer, "DeepSpeedZeroOptimizer")
 
 
 def is_stage3(engine: Any) -> bool:
-    """Whether each rank keeps only its part of the weights."""
+    """Returns whether the engine uses ZeRO 3, where each rank keeps a part of the weights."""
     return bool(engine.zero_optimization_stage() == 3)
 
 
 def trains(engine: Any) -> bool:
-    """A teacher or a reference model has no optimizer, but may get a stand-in from DeepSpeed."""
+    """Returns whether the engine has a real optimizer, not the stand-in that a teacher may get."""
     return getattr(engine, "basic_optimizer", engine.optimizer) is not None
 
 
 def sharding() -> Any:
-    """The module in which ZeRO 3 partitions and gathers parameters."""
+    """Returns DeepSpeed's module that partitions ZeRO 3 parameters, or None if not imported."""
     return sys.modules.get("deepspeed.runtime.zero.partition_parameters")
 
 
 def sharded_parameters(engine: Any) -> dict[str, Any]:
-    """Those of ZeRO 3, by name."""
+    """Returns the parameters that ZeRO 3 has partitioned, by name."""
     return {name: one for name, one in engine.module.named_parameters() if hasattr(one, "ds_id")}
 
 
@@ -98,7 +98,10 @@ def _missing_name(engine: Any) -> str | None:
 
 
 def _remedies_of_stage3(engine: Any) -> dict[str, Any]:
-    """zero.Init() has a configuration of its own, so the parameters are asked as well."""
+    """Maps each unsupported ZeRO 3 feature, with its remedy, to whether the engine uses it.
+
+    zero.Init() has a configuration of its own, so the parameters are checked as well.
+    """
     config, parameters = engine._config.zero_config, sharded_parameters(engine).values()
     offloads = config.offload_param, config.offload_optimizer
     ranks = dist.get_process_group_ranks(engine.seq_data_parallel_group)
@@ -134,7 +137,7 @@ def _refuse(remedies: dict[str, Any]) -> None:
 
 
 def refuse_unsupported(engine: Any) -> None:
-    """ValueError that names the thing and the remedy. Warns of a release that is not tested."""
+    """Raises ValueError with a remedy for an unsupported feature. Warns of untested releases."""
     version, tested = sys.modules["deepspeed"].__version__, "{}.{}".format(*_TESTED)
     missing = _missing_name(engine)
     _refuse(

@@ -1,4 +1,4 @@
-"""DeepSpeed's all-gathers of weights: counted, and with weights="delta" replaced."""
+"""Counts DeepSpeed's weight all-gathers, and replaces them if weights="delta"."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .support import is_stage3, sharded_parameters, sharding
 
 
 class _Weights:
-    """What all stages need."""
+    """The base class for the weight all-gathers of all ZeRO stages."""
 
     def __init__(
         self,
@@ -31,7 +31,10 @@ class _Weights:
         planned: Mapping[str, int],
         spec: str,
     ) -> None:
-        """Collective. planned: the bytes of each key. An empty spec keeps DeepSpeed's gathers."""
+        """Sets up delta all-gathers, or keeps DeepSpeed's own if `spec` is empty. Collective.
+
+        planned: The size in bytes of each key's gathered result.
+        """
         group: Any = partitions.group
         self._counters, self._spread = partitions.counters, hosts.ask(group)
         self._backend = _groups.backend_of(group)
@@ -43,17 +46,17 @@ class _Weights:
             self._deltas = deltas if deltas.is_useful else None
 
     def _count_dense(self, size: int) -> None:
-        """size: the bytes of a whole result."""
+        """Counts an uncompressed all-gather whose gathered result has `size` bytes."""
         self._counters.count_dense_weights(self._spread, size * (self._ranks - 1) / self._ranks)
 
 
 class _Flat(_Weights):
-    """ZeRO 1 and 2 gather one vector for each of the optimizer's groups, after a step."""
+    """Handles ZeRO 1 and 2, which all-gather one flat vector per parameter group after a step."""
 
     def __init__(
         self, engine: Any, name: str, partitions: Partitions, hosts: Hosts, spec: str
     ) -> None:
-        """name: of the optimizer's list of these vectors."""
+        """Takes as `name` the optimizer's attribute that lists the flat vectors."""
         self._vectors = functools.partial(getattr, engine.optimizer, name)
         planned = {f"group {index}": one.nbytes for index, one in enumerate(self._vectors())}
         super().__init__(engine, partitions, hosts, planned, spec)
@@ -86,7 +89,7 @@ def _own_dtype(parameter: Any) -> torch.dtype:
 
 
 def _dtype_in_passes(parameter: Any) -> torch.dtype:
-    """Under autocast, forward and backward passes gather fewer bits."""
+    """Returns the dtype that forward and backward gather, which autocast may make narrower."""
     dtype: torch.dtype = sharding().get_allgather_dtype(parameter, parameter.ds_tensor)
     return dtype
 
@@ -96,16 +99,16 @@ def _is_absent(parameter: Any) -> bool:
 
 
 class _Handle:
-    """Of parameters in flight, as ZeRO 3 waits for them."""
+    """The handle on which ZeRO 3 waits for parameters whose all-gathers are in flight."""
 
     def __init__(self, flights: list[tuple[Any, Tensor, dist.Work]], other: Any = None) -> None:
-        """other: DeepSpeed's own handle, for the parameters of other models."""
+        """Takes as `other` DeepSpeed's own handle for the parameters that were left to it."""
         self._flights, self._other = flights, other
         for parameter, _, _ in flights:
             parameter.ds_status = sharding().ZeroParamStatus.INFLIGHT
 
     def wait(self, handle_dependency: bool = True) -> None:
-        """Gives the parameters their values. Further calls do nothing."""
+        """Waits, and gives the parameters their full values. Further calls do nothing."""
         while self._flights:
             parameter, whole, work = self._flights[0]
             work.wait()
@@ -118,9 +121,10 @@ class _Handle:
 
 
 class _Sharded(_Weights):
-    """ZeRO 3 gathers through two functions that each parameter has, for any list of parameters.
+    """Handles ZeRO 3, by replacing the two all-gather functions that each parameter has.
 
-    These lists differ from call to call, so every parameter has a key and an all-gather of its own.
+    These take any list of parameters, and the lists differ from call to call. So every parameter
+    has a key and an all-gather of its own.
     """
 
     def __init__(self, engine: Any, partitions: Partitions, hosts: Hosts, spec: str) -> None:
@@ -146,7 +150,7 @@ class _Sharded(_Weights):
     def _start(
         self, parameters: Iterable[Any], dtype_of: Callable[[Any], torch.dtype]
     ) -> tuple[list[tuple[Any, Tensor, dist.Work]], list[Any]]:
-        """Returns what it has started, and the parameters that are left to DeepSpeed."""
+        """Starts delta all-gathers. Returns them, and the parameters left to DeepSpeed."""
         flights, left = [], []
         for one in dict.fromkeys(parameters):
             if one.ds_id not in self._keys or not _is_absent(one):
@@ -162,7 +166,10 @@ class _Sharded(_Weights):
         return flights, left
 
     def _fetch(self, dense: Any, params: Iterable[Any], *more: Any, **named: Any) -> Any:
-        """In forward and backward passes, and ahead of them. A set's order differs by rank."""
+        """Replaces all_gather_coalesced(), which fetches and prefetches in forward and backward.
+
+        The parameters are sorted, because the order of a set differs between ranks.
+        """
         flights, left = self._start(sorted(params, key=lambda one: one.ds_id), _dtype_in_passes)
         other = dense(left, *more, **named) if left or not flights else None
         return _Handle(flights, other) if flights else other
@@ -175,7 +182,7 @@ class _Sharded(_Weights):
         async_op: bool = False,
         hierarchy: int = 0,
     ) -> list[Any] | None:
-        """For GatheredParameters, and for persistent parameters after a step."""
+        """Replaces all_gather(), used by GatheredParameters and for persistent parameters."""
         flights, left = self._start([parameter] if param_list is None else param_list, _own_dtype)
         handle = _Handle(flights)
         others = dense(left, async_op=async_op, hierarchy=hierarchy)
@@ -185,9 +192,10 @@ class _Sharded(_Weights):
         return None
 
     def _leave(self, dense: Callable[..., None], context: Any, *error: Any) -> None:
-        """GatheredParameters(modifier_rank=...) ends with a broadcast, even if it has only read.
+        """Exits GatheredParameters, and skips its broadcast if all ranks have equal weights.
 
-        DeepSpeed saves a model in that way, so all weights would travel for each checkpoint.
+        With modifier_rank it broadcasts even if the block has only read. DeepSpeed saves a model in
+        that way, so all weights would be sent for each checkpoint.
         """
         ours = [one for one in context.params if one.ds_id in self._keys]
         if context.src_rank is None or not ours:
@@ -208,7 +216,10 @@ class _Sharded(_Weights):
 
 
 def attach(engine: Any, partitions: Partitions, hosts: Hosts, spec: str) -> object:
-    """Collective. Keep the result as long as the engine. ZeRO 0 gathers nothing."""
+    """Takes over the engine's weight all-gathers. Collective.
+
+    Keep the result alive as long as the engine. It is None for ZeRO 0, which gathers nothing.
+    """
     if is_stage3(engine):
         return _Sharded(engine, partitions, hosts, spec)
     for name in "bit16_groups_flat", "bf16_groups_flat":
