@@ -1,4 +1,4 @@
-"""One model with compress() or sync(), as the launcher and the frameworks' adapters set it up."""
+"""Applies compress() or sync() to a model on behalf of the launcher or a framework's adapter."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ from .._wrappers import (
 from . import own as _own
 from .options import Options
 
-FORMAT = 2  # of what Attachment.save() gives; 1 always had the bytes of the exchanges
+FORMAT = 2  # the version of Attachment.save()'s result; version 1 always had the exchanges' bytes
 State = dict[str, Any]
 Attach = Callable[[Any, Sequence[Any], Options], Optional["Attachment"]]
 
 log = logging.getLogger("tersum.torch")
-observers: list[Callable[[Attachment], None]] = []  # are told of each new one
+observers: list[Callable[[Attachment], None]] = []  # each is called with every new Attachment
 _attachments: weakref.WeakKeyDictionary[Any, weakref.ref[Attachment]] = weakref.WeakKeyDictionary()
 
 
 def optimizers_of(parameters: Iterable[torch.Tensor], optimizers: Iterable[Any]) -> list[Any]:
-    """Those that update one of the parameters, and are not inside another one."""
+    """Returns the optimizers that update any of `parameters`, except those wrapped by another."""
     own = set(parameters)
     found = [one for one in optimizers if not own.isdisjoint(parameters_of(one))]
     inside = {id(value) for one in found for value in vars(one).values()}
@@ -43,29 +43,32 @@ def optimizers_of(parameters: Iterable[torch.Tensor], optimizers: Iterable[Any])
 
 
 class Attachment:
-    """The model keeps it alive, and is not kept alive by it."""
+    """Applies compress() or sync() to one model, and saves and restores the resulting state.
+
+    The model keeps the attachment alive, and the attachment does not keep the model alive.
+    """
 
     def __init__(self, model: Any, optimizers: Sequence[Any], options: Options) -> None:
-        """Collective."""
+        """Calls compress() or sync() for the model, as `options` say. Collective."""
         self.options, self.model = options, weakref.ref(model)
         untrained.release(model)
         self.is_ddp = isinstance(model, DistributedDataParallel)
         self.is_in_checkpoints = is_deepspeed(model)
         self.group: Any = model.process_group if self.is_ddp else None
-        # The ranks whose states make up a checkpoint.
+        # These refer to the ranks whose states make up a checkpoint.
         self.rank, self.size = dist.get_rank(self.group), dist.get_world_size(self.group)
         self._backends = [_groups.backend_of(group) for group in _gradients.groups_of(model)]
         self.optimizers = [] if self.is_in_checkpoints else list(map(unwrap_optimizer, optimizers))
-        # What compress() or sync() has returned.
+        # This is the object that compress() or sync() has returned.
         self.source: Any = self._start_sync(model) if options.sync else self._start_exchange(model)
-        self._lacks_step = False  # a checkpoint has not said how many steps were made
+        self._lacks_step = False  # True after loading a checkpoint without a step number
         self._later: list[State] = []
         hook = Hook(torch.compiler.disable(self.before_forward))
         model.register_forward_pre_hook(hook, prepend=True)
 
     @property
     def has_state(self) -> bool:
-        """False if a checkpoint needs nothing but the number of steps, as with preset:lean."""
+        """Whether a checkpoint needs more than the step number. With preset:lean it does not."""
         return bool(self.options.sync or self.source.has_state)
 
     def _start_exchange(self, model: Any) -> _gradients.Reducer:
@@ -78,7 +81,7 @@ class Attachment:
             weights=options.weights,
         )
         reducer._is_attached = True
-        if options.overlap and self.is_ddp:  # the others overlap by themselves
+        if options.overlap and self.is_ddp:  # FSDP and DeepSpeed overlap by themselves
             for optimizer in self.optimizers:
                 _gradients.overlap(optimizer, model)
         return reducer
@@ -99,7 +102,7 @@ class Attachment:
         return rounds
 
     def take(self, optimizers: Sequence[Any]) -> None:
-        """The model is trained again, perhaps by other optimizers. Collective."""
+        """Continues with these optimizers when the model is trained again. Collective."""
         given = [] if self.is_in_checkpoints else list(map(unwrap_optimizer, optimizers))
         new = [optimizer for optimizer in given if optimizer not in self.optimizers]
         self.optimizers = given
@@ -110,7 +113,7 @@ class Attachment:
                 _gradients.overlap(optimizer, self.model())
 
     def before_forward(self, *_: Any) -> None:
-        """May be called more than once for a forward pass."""
+        """Applies a deferred load or step number. It may run several times per forward pass."""
         if not torch.is_grad_enabled():  # one rank may evaluate alone
             return
         if self._later:
@@ -119,7 +122,7 @@ class Attachment:
             self.set_step(max(self.ask_all(steps_of(self.optimizers))))
 
     def finish(self) -> None:
-        """Ends what is under way, and leaves the same model on all ranks. Call it on all."""
+        """Completes pending work, so that all ranks have the same model. Call it on all ranks."""
         if self.options.sync:
             self.source.average()
         elif self.options.overlap and self.is_ddp:
@@ -127,21 +130,21 @@ class Attachment:
                 optimizer.finish()  # type: ignore[attr-defined]
 
     def statistics(self) -> dict[str, int]:
-        """The counters of tersum.torch.statistics(), or those of sync()."""
+        """Returns the counters of tersum.torch.statistics(), or those of sync()."""
         counters: dict[str, int] = self.source.statistics()
         return counters
 
     # ---- checkpoints ----
 
     def ask_all(self, value: Any) -> list[Any]:
-        """The values of the model's ranks, the first rank's first. Collective."""
+        """All-gathers a JSON value from the model's ranks, the first rank's first. Collective."""
         values = [value]
         for backend in self._backends:
             values = [one for some in _groups.all_gather_json(backend, values) for one in some]
         return values
 
     def save(self, with_optimizers: bool = True) -> State:
-        """What this rank needs beside the framework's checkpoint. Between steps."""
+        """Returns the state that this rank adds to a framework's checkpoint, between steps."""
         rank, size = self.rank, self.size
         if self._later:
             return self._later[rank % len(self._later)]
@@ -156,9 +159,11 @@ class Attachment:
         return state
 
     def needs_saving(self, steps: int | None = None) -> bool:
-        """False if the steps that the framework has counted, or else the optimizers, tell all.
+        """Returns whether a checkpoint must include the result of save().
 
-        They do not if a step has several exchanges, as with accumulation in every pass.
+        Without residuals it need not, if `steps` (the framework's count) or else the optimizers'
+        count equals the step number. They differ if a step has several exchanges, as when gradients
+        are accumulated without no_sync().
         """
         if self.has_state or self.options.is_dense:
             return self.has_state
@@ -167,19 +172,19 @@ class Attachment:
         )
 
     def set_step(self, step: int) -> None:
-        """Goes on with the random draws of a run that has made so many steps. On all ranks."""
+        """Sets the step number that seeds the next random draws. Call it on all ranks."""
         self.source.step, self._lacks_step = step, False
 
     def catch_up(self, checkpoint: Any) -> None:
-        """For a DeepSpeed engine that has loaded this checkpoint before it was set up."""
+        """Loads the residuals of a checkpoint that a DeepSpeed engine loaded before attach()."""
         catch_up(self.source._source, checkpoint)
 
     def load_later(self, states: list[State]) -> None:
-        """load(), at the next forward pass that needs gradients."""
+        """Defers load() until the next forward pass with gradients enabled."""
         self._later = states
 
     def load(self, states: list[State]) -> None:
-        """Restores what save() gave on this rank, or on all ranks. Call it on all."""
+        """Restores what save() returned on this rank, or on all ranks. Call it on all ranks."""
         self._later, first = [], states[0]
         if first["format"] > FORMAT:
             raise ValueError("this checkpoint is of a newer Tersum: update Tersum")
@@ -201,7 +206,7 @@ class Attachment:
             self.source._load_own(states)
 
     def warn_of_checkpoint(self, reason: str) -> None:
-        """Says that a checkpoint gets no state of Tersum."""
+        """Warns on rank 0 that a checkpoint is being saved without Tersum's state."""
         if self.rank == 0 and self.has_state:
             log.warning("tersum: this checkpoint lacks %s: %s", self._state_in_words(), reason)
 
@@ -209,9 +214,9 @@ class Attachment:
         return "the state of sync()" if self.options.sync else "the residuals of compression"
 
     def go_on_without(self, reason: str) -> None:
-        """Says that a checkpoint brings no state of Tersum. On all ranks.
+        """Resumes from a checkpoint without Tersum's state. Call it on all ranks.
 
-        If none is needed, the optimizers will say how many steps there have been.
+        Rank 0 warns if state is needed. Otherwise the step number is taken from the optimizers.
         """
         self._lacks_step = not (self.has_state or self.options.is_dense)
         if self.rank == 0 and self.has_state:
@@ -219,13 +224,16 @@ class Attachment:
 
 
 def attachment_of(model: Any) -> Attachment | None:
-    """What attach() has made for this model."""
+    """Returns the Attachment that attach() has made for this model, or None."""
     reference = _attachments.get(unwrap_model(model))
     return None if reference is None else reference()
 
 
 def attach(model: Any, optimizers: Sequence[Any], options: Options) -> Attachment:
-    """Sets a wrapped model up, or goes on with one that is. Collective."""
+    """Sets a wrapped model up, or reuses its Attachment, and returns that. Collective.
+
+    Raises ValueError if the model is attached already with different options.
+    """
     model = unwrap_model(model)
     if found := attachment_of(model):
         if found.options != options:

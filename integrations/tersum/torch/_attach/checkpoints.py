@@ -1,4 +1,4 @@
-"""The ranks' states in a framework's checkpoint: a file for each, or all in one list."""
+"""Stores the ranks' states in a framework's checkpoint, as one file per rank or as one list."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ from . import Attachment, State
 
 
 def to_bytes(value: Any) -> Tensor:
-    """For the way to another rank."""
+    """Serializes `value` with torch.save() into a uint8 tensor, to send it to another rank."""
     file = io.BytesIO()
     torch.save(value, file)
     return torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
 
 
 def from_bytes(data: Tensor) -> Any:
-    """What to_bytes() was given."""
+    """Deserializes a result of to_bytes(), onto the CPU."""
     copy = bytearray(data.numel())
     torch.frombuffer(copy, dtype=torch.uint8).copy_(data)
     return torch.load(io.BytesIO(copy), map_location="cpu", weights_only=True)
 
 
 def send(backend: _groups.Backend, data: Tensor, rank: int) -> None:
-    """Sends bytes whose number the receiver does not know."""
+    """Sends a uint8 tensor to `rank`, preceded by its size."""
     _groups.start(backend, "send", torch.tensor([data.numel()], device="cpu"), rank).wait()
     _groups.start(backend, "send", data, rank).wait()
 
 
 def receive(backend: _groups.Backend, rank: int) -> Tensor:
-    """What send() has sent."""
+    """Receives the tensor that `rank` has passed to send()."""
     size = torch.zeros(1, dtype=torch.int64, device="cpu")
     _groups.start(backend, "receive", size, rank).wait()
     data = torch.empty(int(size), dtype=torch.uint8, device="cpu")
@@ -45,7 +45,7 @@ def receive(backend: _groups.Backend, rank: int) -> Tensor:
 
 
 def gather(attachment: Attachment) -> list[State]:
-    """Rank 0 gets the states of all ranks, the others their own. Collective."""
+    """Returns the states of all ranks on rank 0, and only their own on the others. Collective."""
     backend, own = _groups.backend_of(attachment.group), attachment.save()
     if backend.rank() != 0:
         send(backend, to_bytes(own), 0)
@@ -60,13 +60,14 @@ def _file(folder: str | os.PathLike[str], index: int, rank: int) -> Path:
 def save_file(
     attachment: Attachment, folder: str | os.PathLike[str], index: int = 0, steps: int | None = None
 ) -> None:
-    """Writes this rank's state, if it has any. `index` tells the models of one checkpoint apart.
+    """Writes this rank's state into `folder`, if there is anything to save.
 
-    steps: those that the framework will restore, if its optimizer is not to be asked.
+    index: Tells the models of one checkpoint apart.
+    steps: The step count that the framework will restore. If it is None, the optimizer's is used.
     """
     path = _file(folder, index, dist.get_rank())
     if not attachment.needs_saving(steps):
-        path.unlink(missing_ok=True)  # of an earlier run in this folder
+        path.unlink(missing_ok=True)  # an earlier run may have left it in this folder
         return
     path.parent.mkdir(parents=True, exist_ok=True)
     partial = path.with_suffix(".partial")
@@ -84,10 +85,13 @@ def _read(path: Path) -> State | None:
 def read_files(
     attachment: Attachment, folder: str | os.PathLike[str], index: int = 0
 ) -> list[State]:
-    """The states for Attachment.load(); none, on all ranks, if one lacks its files. Collective."""
+    """Reads the states for Attachment.load(). Collective.
+
+    If any rank lacks a file, all ranks resume without the state and get an empty list.
+    """
     own = _read(_file(folder, index, dist.get_rank()))
     first = attachment.ask_all(own if own is None or "step" in own else {"size": own["size"]})[0]
-    if first is not None and "step" in first:  # that number serves all ranks of any job
+    if first is not None and "step" in first:  # a step number suits all ranks at any world size
         return [first]
     size = first and first["size"]
     ranks = [dist.get_rank()] if size in (None, attachment.size) else list(range(size))

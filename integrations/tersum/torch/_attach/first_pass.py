@@ -1,7 +1,7 @@
-"""Sets a DistributedDataParallel up in its first backward pass.
+"""Delays the setup of a DDP model until its first backward pass.
 
-That is the first moment at which all ranks take part. A forward pass may be one rank's own, as for
-a summary of the model, and the others may wait in a barrier meanwhile.
+That is the first moment at which all ranks are sure to take part. One rank may run a forward pass
+alone, as for a model summary, while the others wait in a barrier.
 """
 
 from __future__ import annotations
@@ -45,7 +45,10 @@ def _at_first_bucket(model: Any, start: Start) -> None:
 
 
 def start_after_passes(model: Any, start: Start) -> None:
-    """Leaves each rank the buffers of its own passes. DDP has made them equal before those."""
+    """Calls start(model) after the model has run, and preserves this rank's buffers.
+
+    DDP synchronized the buffers before those forward passes, so each rank keeps its own updates.
+    """
     buffers = [(buffer, buffer.clone()) for buffer in model.buffers()]
     with torch.enable_grad():
         start(model)
@@ -71,9 +74,12 @@ def _after_first_gradients(model: Any, start: Start) -> None:
 
 
 def start_in_backward(model: Any, start: Start, is_sync: bool) -> None:
-    """Call it before each forward pass with gradients, until start(model) has been called.
+    """Arranges for start(model) to be called in the model's next backward pass.
 
-    is_sync: `start` calls sync(), which takes the place of DDP's exchange; else compress().
+    Call it before each forward pass with gradients, until that has happened.
+
+    is_sync: True if `start` calls sync(), which replaces DDP's gradient all-reduce. False if it
+        calls compress().
     """
     if is_sync:
         model.require_backward_grad_sync = model.require_forward_param_sync = False

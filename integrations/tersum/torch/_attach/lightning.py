@@ -1,4 +1,4 @@
-"""What a callback of Lightning's Trainer does, under either name of that package."""
+"""Implements the Trainer callback for both lightning.pytorch and pytorch_lightning."""
 
 from __future__ import annotations
 
@@ -10,43 +10,49 @@ import torch.distributed as dist
 from . import Attach, Options, State, attach, checkpoints, log
 from .parts import Parts
 
-KEY = "tersum"  # in a checkpoint; further trained parts have "tersum1" and so on
+KEY = "tersum"  # the key in a checkpoint; further trained parts use "tersum1" and so on
 _KEYS = rf"{KEY}\d*"
 
 
 class Events:
-    """Stands before Lightning's class Callback."""
+    """A mixin with the callback's hooks, to be combined with Lightning's Callback class."""
 
     def __init__(self, options: Options, how: Attach = attach) -> None:
         self._options, self._attach, self._is_due = options, how, False
         self._parts: Parts | None = None
-        self._loaded: dict[str, list[State]] | None = None  # empty: a checkpoint without them
+        self._loaded: dict[str, list[State]] | None = None  # empty if the checkpoint had no states
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_parts": None, "_loaded": None}
 
     def join(self, trainer: Any) -> None:
-        """Becomes the Trainer's first callback, unless that has one of Tersum."""
+        """Inserts itself as the Trainer's first callback, unless that has a Tersum callback."""
         if not any(isinstance(callback, Events) for callback in trainer.callbacks):
             trainer.callbacks.insert(0, self)
 
     def statistics(self) -> dict[str, int]:
-        """The counters of tersum.torch.statistics(), or those of sync()."""
+        """Returns the counters of tersum.torch.statistics(), or those of sync().
+
+        Raises ValueError if distributed training has not begun in this process.
+        """
         if self._parts is None:
             raise ValueError("no distributed training has begun in this process")
         return self._parts.statistics()
 
     def on_load_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
-        """It may come before the model is wrapped."""
+        """Keeps the checkpoint's Tersum state for later, as the model may not be wrapped yet."""
         if trainer.state.fn == "fit":
             self._loaded = {k: one for k, one in checkpoint.items() if re.fullmatch(_KEYS, str(k))}
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
-        """A callback may serve several calls of fit()."""
+        """Schedules the setup for the first batch. One callback may serve several fit() calls."""
         self._parts, self._is_due = None, True
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
-        """By now the module's own hooks have run, and the optimizers have their state."""
+        """Sets the model up at the first batch, and restores the state of a loaded checkpoint.
+
+        By then the module's own hooks have run, and the optimizers have their state.
+        """
         if not self._is_due:
             return
         self._is_due, loaded, self._loaded = False, self._loaded, None
@@ -65,7 +71,7 @@ class Events:
                 attachment.go_on_without("the checkpoint has none")
 
     def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
-        """Lightning calls it on all ranks, and writes the checkpoint of rank 0."""
+        """Gathers all ranks' states into rank 0's checkpoint, the one that Lightning writes."""
         if self._parts is None:
             checkpoint.update(self._loaded or {})
             return
@@ -74,7 +80,7 @@ class Events:
                 checkpoint[f"{KEY}{index or ''}"] = checkpoints.gather(attachment)
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
-        """Leaves the same model on all ranks."""
+        """Completes pending work, so that all ranks end with the same model."""
         if self._parts is not None:
             self._parts.stop_watching()
             self._parts.finish()

@@ -1,4 +1,4 @@
-"""What the launcher and the frameworks' adapters are asked to do with a model."""
+"""Reads the options of the launcher and the adapters from arguments and environment variables."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from collections.abc import Mapping
 
 from .._gradients.exchange import Choice
 
-# The library leaves these to the Python package. The last one is of the tests.
+# The Python package reads these variables, not the library. The tests use _TOLERATED.
 _VARIABLES = [f"TERSUM_TORCH_{name}" for name in ("SYNC", "OVERLAP", "WEIGHTS", "ALL_CALLS")]
 _TOLERATED = "TERSUM_TORCH_PYTHON"
 
 
 def is_on(name: str) -> bool:
-    """The value of a variable that is a switch."""
+    """Returns the value of a boolean environment variable. Raises ValueError if it is invalid."""
     value = os.environ.get(name, "").strip().lower()
     if value not in ("", "0", "1", "off", "on", "false", "true", "no", "yes"):
         raise ValueError(f"{name}={value} is neither on nor off: use 1 or 0")
@@ -22,7 +22,7 @@ def is_on(name: str) -> bool:
 
 
 def check_variables() -> None:
-    """ValueError for a TERSUM_TORCH_* that means nothing."""
+    """Raises ValueError if an unknown TERSUM_TORCH_* variable is set."""
     for name in os.environ:
         if name.startswith("TERSUM_TORCH_") and name not in (*_VARIABLES, _TOLERATED):
             raise ValueError(f"{name} is no setting: there are {', '.join(_VARIABLES)}")
@@ -30,7 +30,7 @@ def check_variables() -> None:
 
 @dataclasses.dataclass(frozen=True)
 class Options:
-    """The arguments of compress(), or the method of sync()."""
+    """Holds the arguments for compress() and overlap(), or the method for sync()."""
 
     compressor: str
     rules: Mapping[str, str]
@@ -47,7 +47,7 @@ class Options:
         overlap: bool | None = None,
         weights: str = "",
     ) -> Options:
-        """What is not given comes from the variables."""
+        """Builds options, taking missing ones from the environment. Conflicts raise ValueError."""
         check_variables()
         if not (sync or compressor or rules):
             sync = os.environ.get("TERSUM_TORCH_SYNC", "").strip()
@@ -67,12 +67,12 @@ class Options:
 
     @property
     def choice(self) -> Choice:
-        """The compressor and the rules, as compress() hands them on."""
+        """The compressor and the rules, as compress() passes them to the exchange."""
         return Choice(self.compressor, "; ".join(map("=".join, self.rules.items())))
 
     @property
     def is_dense(self) -> bool:
-        """Whether every gradient travels as it is."""
+        """Whether gradients are exchanged uncompressed, without sync() or rules."""
         return not (self.sync or self.rules) and Choice(self.compressor, "").is_dense
 
     def __str__(self) -> str:

@@ -1,8 +1,8 @@
-"""Takes over the weights of the sharded models that run beside the trained ones.
+"""Takes over the weight all-gathers of sharded models that run beside the trained ones.
 
 A reference model, a teacher or a reward model may be anywhere in a program, so it is found at its
-forward pass. That is collective in the groups that share its shards, and so is all that is done
-here.
+forward pass. That forward pass is collective in the groups that share the model's shards, and so is
+everything in this module.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from .._private_parameters import flat_root_about_to_run, flat_wrappers_with_sha
 from .._wrappers import is_deepspeed, is_fsdp1
 from . import attachment_of, log
 
-# Each is told of a model and its Gatherer, or else of why it has none.
+# Each is called with a model and its Gatherer, or else the reason why it has none.
 observers: list[Callable[[Any, Gatherer | str], None]] = []
 _refused: weakref.WeakSet[Any] = weakref.WeakSet()
 
@@ -51,9 +51,12 @@ def _tell(model: Any, outcome: Gatherer | str) -> None:
 
 
 def take_weights(model: Any, weights: str) -> Gatherer | None:
-    """At the start of a forward pass of a model that nobody else sees to. Returns a new one.
+    """Takes over a model's weight all-gathers at the start of its forward pass.
 
-    weights: as for compress(). If it is given, it replaces what the variable has chosen.
+    Returns the new Gatherer. Returns None if the model is handled already, has no shards, or cannot
+    be taken over.
+
+    weights: As for compress(). If it is given, it replaces what TERSUM_TORCH_WEIGHTS has chosen.
     """
     present = gatherer_of(model)
     if present is not None and (present.weights or not weights):
@@ -70,7 +73,7 @@ def take_weights(model: Any, weights: str) -> Gatherer | None:
     try:
         with torch.inference_mode(False):
             made = _gradients.gather_weights(model, weights)
-    except ValueError as error:  # the program has not asked for this model, so it goes on
+    except ValueError as error:  # the program did not ask for this, so it must not fail
         _refused.add(model)
         if spec and dist.get_rank() == 0:
             log.warning("tersum: the weights of %s travel whole: %s", name_of(model), error)
@@ -87,20 +90,20 @@ def name_of(model: Any) -> str:
 
 
 class Watcher:
-    """Finds such models for an adapter, until stop() or until the next Watcher is made.
+    """Calls take_weights() for each sharded model that runs, until stop() or the next Watcher.
 
-    The garbage collector does not end it, because ranks collect at different times.
+    Garbage collection does not stop it, because ranks collect at different times.
     """
 
     _latest: Watcher | None = None
 
     def __init__(self, weights: str) -> None:
-        """Call it on all ranks."""
+        """Stops the previous Watcher, and starts to watch. Call it on all ranks."""
         if Watcher._latest is not None:
             Watcher._latest.stop()
         Watcher._latest, self._weights = self, weights
         self._gatherers: list[weakref.finalize[..., Any]] = []
-        self._ended: Counter[str] = Counter()  # of models that have been freed
+        self._ended: Counter[str] = Counter()  # the counters of models that have been freed
         roots: dict[_patches.Patch, Callable[[Any], Any]] = {
             _patches.FSDP2_FORWARD: _torch_private.root_about_to_run,
             _patches.FSDP1_FORWARD: flat_root_about_to_run,
@@ -131,6 +134,6 @@ class Watcher:
         return total
 
     def stop(self) -> None:
-        """Finds no further model. Those that it has found stay as they are."""
+        """Stops looking for models. Those that were found keep their Gatherers."""
         while self._undo:
             self._undo.pop()()

@@ -1,4 +1,7 @@
-"""Under sync() each rank has weights and optimizer state of its own, and frameworks save one's."""
+"""Saves and restores each rank's own weights and optimizer state under sync().
+
+These differ between ranks, but frameworks save only those of one rank.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ def _changing(model: Module, with_frozen: bool = False) -> dict[str, Tensor]:
 
 
 def save(model: Module, optimizers: Sequence[Optimizer]) -> dict[str, Any]:
-    """This rank's trained parameters, buffers and optimizer state, in host memory."""
+    """Returns CPU copies of this rank's trained parameters, buffers and optimizer state."""
     return {
         "weights": {name: _copy(tensor) for name, tensor in _changing(model).items()},
         "optimizers": [
@@ -42,8 +45,8 @@ def save(model: Module, optimizers: Sequence[Optimizer]) -> dict[str, Any]:
 
 @torch.no_grad()
 def load(model: Module, optimizers: Sequence[Optimizer], state: dict[str, Any]) -> None:
-    """Puts them in place of what the framework has loaded."""
-    for name, tensor in _changing(model, with_frozen=True).items():  # they may be frozen in turns
+    """Overwrites what the framework has loaded with the result of save()."""
+    for name, tensor in _changing(model, with_frozen=True).items():  # parts may be frozen in turns
         if name in state["weights"]:
             _local(tensor).copy_(state["weights"][name])
     for optimizer, saved in zip(optimizers, state["optimizers"]):

@@ -1,4 +1,4 @@
-"""All that an adapter sets up for the model that a framework trains.
+"""Finds and sets up the wrapped parts of the model that a framework trains.
 
 That model is usually wrapped itself. It may also be a plain parent of wrapped parts, such as a
 LightningModule with a student and a teacher.
@@ -59,15 +59,18 @@ def _trained_parts(model: Any, optimizers: Sequence[Any]) -> dict[str, tuple[Any
 
 
 class Parts:
-    """The attachments of the trained parts, and the weights of all other sharded models."""
+    """Attaches each trained part of a model, and watches for other sharded models."""
 
     def __init__(
         self, model: Any, optimizers: Sequence[Any], options: Options, how: Attach = attach
     ) -> None:
-        """Collective. how: the launcher has its own, and finds the other models itself."""
+        """Sets up each trained part by calling `how`. Collective.
+
+        The launcher passes its own `how`, and then finds the other sharded models itself.
+        """
         self.attachments: list[Attachment] = []
         parts = _trained_parts(model, optimizers)
-        # Rules may name parameters as the parent does, or as any of its parts does.
+        # A rule may name a parameter relative to the parent, or to any of its parts.
         named = [] if "" in parts else [model, *wrapped_in(model).values()]
         matched = {rule for one in named for rule in rules.matching(one, options.choice)}
         for number, (name, (part, own)) in enumerate(parts.items()):
@@ -78,7 +81,7 @@ class Parts:
         self._watcher = Watcher(options.weights) if how is attach else None
 
     def statistics(self) -> dict[str, int]:
-        """The counters of tersum.torch.statistics() or of sync(), with the bytes of all models."""
+        """Returns the first part's counters, with the byte counters summed over all models."""
         if not self.attachments:
             raise ValueError("the program has called compress() or sync() itself: ask its result")
         total, *others = [one.statistics() for one in self.attachments]
@@ -88,11 +91,11 @@ class Parts:
         return total
 
     def finish(self) -> None:
-        """Ends what is under way, and leaves the same models on all ranks. Call it on all."""
+        """Completes pending work, so that all ranks have the same models. Call it on all ranks."""
         for attachment in self.attachments:
             attachment.finish()
 
     def stop_watching(self) -> None:
-        """The training has ended, so later models are not the adapter's."""
+        """Stops looking for other sharded models, because training has ended."""
         if self._watcher is not None:
             self._watcher.stop()
