@@ -1,4 +1,4 @@
-"""Takes over the models of a program that knows nothing of Tersum."""
+"""Applies Tersum to the models of an unchanged training script, by patching PyTorch."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from . import backends, ending, frameworks, models
 
 __all__ = ["SITE", "ending", "install"]
 
-SITE = Path(__file__).absolute().parent / "site"  # in PYTHONPATH, it makes Python call install()
+SITE = Path(__file__).absolute().parent / "site"  # on PYTHONPATH, it makes Python call install()
 
 
 def install() -> None:
-    """For the whole process, as the TERSUM_* variables say."""
+    """Installs the launcher's patches for the whole process, configured by TERSUM_* variables."""
     if _patches.EXIT.is_active:
         return
     options = _attach.Options.of()
     if is_on("TERSUM_TORCH_ALL_CALLS"):
         backends.replace()
     _attach.observers[:] = [ending.note_start]
-    _patches.EXIT.add(ending.note_exit)  # atexit is not told the status
+    _patches.EXIT.add(ending.note_exit)  # atexit handlers do not get the exit status
     _unused.wait_for_exit()
     models.watch(options)
     frameworks.watch(options)

@@ -1,4 +1,4 @@
-"""Hands the calls to Tersum that a program means for NCCL or Gloo."""
+"""Replaces the NCCL and Gloo backends of a program's process groups with the "tersum" backend."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ... import _patches
 
 
 def _is_replaced(backend: Any) -> bool:
-    """A name may also be a list like "cpu:gloo,cuda:nccl"."""
+    """Returns whether `backend` names only NCCL or Gloo, also as in "cpu:gloo,cuda:nccl"."""
     return set(re.sub(r"\w+:", "", str(backend).lower()).split(",")) <= {"nccl", "gloo"}
 
 
@@ -20,11 +20,11 @@ def _with_tersum(is_default: bool, function: Any, /, *arguments: Any, **keywords
     backend = bound.arguments.get("backend")
     if _is_replaced(backend) if backend else is_default:
         bound.arguments["backend"] = "tersum"
-        bound.arguments.pop("pg_options", None)  # they are NCCL's or Gloo's
+        bound.arguments.pop("pg_options", None)  # these options are specific to NCCL or Gloo
     return function(*bound.args, **bound.kwargs)
 
 
 def replace() -> None:
-    """For all process groups that are made from now on."""
+    """Makes all NCCL and Gloo process groups that are created from now on use Tersum."""
     _patches.DEFAULT_GROUP.add(functools.partial(_with_tersum, True))
     _patches.SUBGROUP.add(functools.partial(_with_tersum, False))

@@ -1,9 +1,9 @@
-"""Lets rank 0 fetch the residuals of all ranks, which a script that saves on one rank never asks.
+"""Lets rank 0 fetch the residuals of all ranks, for scripts that save checkpoints on rank 0 only.
 
-The other ranks may be anywhere by then: in a barrier, in the next step, or at their end. So each
-has a thread that looks into the process group's store for a request. And none lets a step change
-its residuals before rank 0 has begun that step, too. Rank 0 says so at its forward pass, so that
-the word has arrived by the backward pass.
+The other ranks may be anywhere by then: in a barrier, in the next step, or at their exit. So each
+has a thread that polls the process group's store for a request. No rank lets a step change its
+residuals before rank 0 has begun that step too. Rank 0 announces this in its forward pass, so that
+the message has arrived by the backward pass.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from .._attach import Attachment, State, checkpoints
 from . import ending
 
 _END = b"end"
-_PATIENCE = 60.0  # seconds for which a rank that has ended stays for a last checkpoint
+_PATIENCE = 60.0  # seconds that a finished rank waits in case rank 0 saves a last checkpoint
 
 
 class Collector:
-    """Of one DistributedDataParallel with compress(). It has a communicator of its own."""
+    """Fetches the residuals of one compressed DDP model, over a communicator of its own."""
 
     def __init__(self, attachment: Attachment) -> None:
-        """Collective."""
+        """Starts the thread that answers requests on every rank but rank 0. Collective."""
         group = attachment.group
         self._attachment, self._gradients = weakref.proxy(attachment), attachment.source._source
         name = attachment.ask_all(secrets.token_hex(8))[0]
@@ -64,19 +64,22 @@ class Collector:
         return self._word[1]
 
     def before_forward(self, trainer: threading.Thread) -> None:
-        """Of a pass with gradients."""
+        """Starts rank 0's announcement of the step, before a forward pass with gradients.
+
+        trainer: The thread that runs the forward pass.
+        """
         self._trainer = trainer
         if self._attachment.model().require_backward_grad_sync:
             self._begin()
 
     def wait_for_rank_0(self) -> None:
-        """Before a step changes the residuals."""
+        """Blocks until rank 0 has begun this step. Call it before the residuals change."""
         work = self._begin()
         if self._rank != 0:
             work.wait()
 
     def _fetch(self) -> list[State] | str:
-        """The states, or what is in the way."""
+        """Returns the states of all ranks, or the reason why they cannot be fetched now."""
         if self._has_begun():
             return "a forward pass waits for its backward pass: evaluate under torch.no_grad()"
         if threading.current_thread() is not self._trainer:
@@ -94,7 +97,10 @@ class Collector:
         return states
 
     def collect(self) -> list[State]:
-        """The states of all ranks on rank 0, between steps; else none."""
+        """Returns the states of all ranks on rank 0. Call it between steps.
+
+        It returns an empty list on other ranks, and with a warning if fetching is not possible.
+        """
         if self._rank != 0:
             return []
         try:
@@ -129,7 +135,10 @@ class Collector:
         ending.collectors.remove(self)
 
     def close(self, has_failed: bool = False) -> None:
-        """Rank 0 will ask no more; or another rank's program has ended."""
+        """Shuts down. Rank 0 announces that it will ask no more, and the others wait for that.
+
+        has_failed: This rank's program has failed, so it does not wait for rank 0.
+        """
         if self._rank != 0:
             self._server.join(0 if has_failed else _PATIENCE)
             self._stop.set()
@@ -144,4 +153,4 @@ class Collector:
             deadline = time.monotonic() + 5 * self._pause
             while store.add("ended", 0) < self._size - 1 and time.monotonic() < deadline:
                 time.sleep(self._pause / 10)
-            time.sleep(self._pause / 4)  # the last one still waits for the store's answer
+            time.sleep(self._pause / 4)  # the last rank still waits for the store's reply

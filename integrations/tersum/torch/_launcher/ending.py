@@ -1,4 +1,4 @@
-"""The launcher's lines at the start and at the end, and what else it does at exit."""
+"""Prints the launcher's start and summary lines, and closes the Collectors at exit."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ collectors: list[Any] = []
 
 _totals: collections.Counter[str] = collections.Counter()
 _counts: list[Any] = []  # each adds a model's counters to the totals, once
-_models: set[weakref.ref[Any]] = set()  # those that are counted
-_left_out: dict[weakref.ref[Any], str] = {}  # what is not, in words
+_models: set[weakref.ref[Any]] = set()  # the models that the summary counts
+_left_out: dict[weakref.ref[Any], str] = {}  # describes what the summary does not count
 _failures: list[bool] = []
 
 
@@ -59,8 +59,8 @@ def _count(source: Any, weights: str) -> None:
 
 
 def _begin_count(model: Any, source: Any, weights: str) -> bool:
-    """Returns whether this rank prints the launcher's lines."""
-    if not _patches.EXIT.is_active:  # the launcher has been taken out
+    """Adds a model to the summary. Returns whether this rank prints the launcher's lines."""
+    if not _patches.EXIT.is_active:  # the launcher's patches have been removed
         return False
     _at_exit(os.getpid())
     if dist.get_rank() != 0:
@@ -77,7 +77,7 @@ def _size(parameters: Iterable[Any]) -> int:
 
 
 def note_start(attachment: Attachment) -> None:
-    """A model has been taken over."""
+    """Prints the start line for a model that was taken over, and counts its bytes. Collective."""
     model: Any = attachment.model()
     times = link_times.in_words(attachment) if _patches.EXIT.is_active else ""
     if not _begin_count(model, attachment.source, attachment.options.weights):
@@ -96,24 +96,24 @@ def note_start(attachment: Attachment) -> None:
 
 
 def note_weights(model: Any, gatherer: Gatherer, is_quiet: bool) -> None:
-    """The weights of a model have been taken over. Dense ones are only counted."""
+    """Counts an untrained model's all-gathers, and prints a line unless they are dense or quiet."""
     spec = spec_of(gatherer.weights)
     if _begin_count(model, gatherer, gatherer.weights) and spec and not is_quiet:
         _say(f"takes over the weights of {name_of(model)}, which is not being trained, with {spec}")
 
 
 def note_left_out(model: Any, reason: str) -> None:
-    """The last line does not count this model, or no longer does."""
+    """Records that the summary does not count this model, or no longer does, and why."""
     _left_out[weakref.ref(model)] = f"{name_of(model)} ({reason})"
 
 
 def note_fetched(size: int) -> None:
-    """Rank 0 has received so many bytes for a checkpoint."""
+    """Counts `size` bytes that rank 0 has received for a checkpoint."""
     _totals["fetched"] += size
 
 
 def note_exit(status: object = None) -> None:
-    """The program ends with this status. After an error it waits for nobody."""
+    """Records the program's exit status. After a failure, the exit waits for no other rank."""
     if status:
         _failures.append(True)
 
@@ -155,4 +155,5 @@ def _at_exit(process: int) -> None:
             collector.close(has_failed)
 
     atexit.register(end)
-    multiprocessing.util.Finalize(None, end, exitpriority=100)  # its children may skip atexit
+    # Children of multiprocessing may skip atexit.
+    multiprocessing.util.Finalize(None, end, exitpriority=100)

@@ -1,4 +1,7 @@
-"""Gives the frameworks that a program imports their adapters, which know their checkpoints."""
+"""Installs the adapters for Transformers, Accelerate and Lightning when a program imports them.
+
+The adapters put Tersum's state into these frameworks' checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,11 @@ def _before_training(trainer: Any, *_: Any, **__: Any) -> None:
 
 
 def _watch_accelerate(options: Options) -> None:
-    """The optimizer's state serves DDP best: programs may call save_state() on one rank only."""
+    """Makes Accelerator.save_state() save Tersum's state for prepared models, except under DDP.
+
+    Without sync(), DDP keeps it in the optimizer's state instead, because programs may call
+    save_state() on one rank only.
+    """
 
     in_files: weakref.WeakKeyDictionary[Any, list[Any]] = weakref.WeakKeyDictionary()
 
@@ -58,7 +65,7 @@ def _callback_of(package: str) -> type:
 
 
 def __getattr__(name: str) -> type:
-    """Where pickle looks for the callbacks' classes."""
+    """Returns the generated callback classes by name, so that pickle can find them."""
     for patch in _patches.LIGHTNING:
         if name == patch.module.replace(".", "_"):
             return _callback_of(patch.module)
@@ -70,7 +77,7 @@ def _before_connect(package: str, options: Options, strategy: Any, model: Any) -
 
 
 def watch(options: Options) -> None:
-    """For the whole process."""
+    """Patches each supported framework as soon as the process imports it."""
     _patches.when_imported(_patches.TRAINER, _before_training)
     _watch_accelerate(options)
     for patch in _patches.LIGHTNING:

@@ -1,7 +1,7 @@
-"""What a step's exchange of gradients should take, for the launcher's first line.
+"""Estimates how long a step's gradient exchange takes, for the launcher's start line.
 
-The link is measured through Tersum's own job and in host memory. The program's backend is never
-called, because its ranks may be in the middle of calls of their own.
+The link between hosts is measured through Tersum's own communicator, with CPU tensors. The
+program's backend is never called, because its ranks may be in the middle of their own collectives.
 """
 
 from __future__ import annotations
@@ -27,25 +27,25 @@ from .._wrappers import is_deepspeed, is_fsdp1
 RDMA_DEVICES = Path("/sys/class/infiniband")
 
 _SMALLEST_PROBE, _LARGEST_PROBE = 32 << 10, 32 << 20
-_LONG_ENOUGH = 0.08  # seconds, beyond the latency
-_PROBING_SECONDS = 0.25  # after which no further probe starts
+_LONG_ENOUGH = 0.08  # a probe that takes this many seconds beyond the latency has filled the link
+_PROBING_SECONDS = 0.25  # no further probe starts after this time
 _PLANNER_SECONDS = 10
 _FAST_RDMA = 100e9 / 8
 _LEAST_GAIN = 1.1
 
 
 class Link(NamedTuple):
-    """A host's link, as one process group has measured it."""
+    """The bandwidth of a host's network link, as one process group has measured it."""
 
     bytes_per_second: float
     is_lower_bound: bool  # the probes were too short to fill it
-    probed_bytes: float  # that the host has sent for the measurement
+    probed_bytes: float  # the bytes that the host has sent for the measurement
     hosts: int
     ranks: int
 
 
 class Gradients(NamedTuple):
-    """Those of the whole model."""
+    """The size of a whole model's gradients, and how they are reduced."""
 
     elements: int
     size: int  # bytes
@@ -54,7 +54,7 @@ class Gradients(NamedTuple):
 
 
 def _timed_all_reduce(backend: _groups.Backend, size: int) -> float:
-    """Seconds of the slowest rank."""
+    """Returns the seconds that the slowest rank needs for an all-reduce of `size` bytes."""
     values = torch.zeros(size // 4, dtype=torch.float32, device="cpu")
     seconds = torch.zeros(1, dtype=torch.float64, device="cpu")
     _groups.all_reduce(backend, seconds)  # all ranks start together
@@ -66,9 +66,12 @@ def _timed_all_reduce(backend: _groups.Backend, size: int) -> float:
 
 
 def measure(backend: _groups.Backend, hosts: int, groups: float, largest: int) -> Link:
-    """Times all-reduces of doubling size, so that a burst which the link lets pass is used up.
+    """Measures the link with all-reduces of doubling size, which use up any burst allowance.
 
-    Collective. groups: how many such groups share a host's link, and measure at the same time.
+    It is collective.
+
+    groups: How many such process groups share a host's link, and measure at the same time.
+    largest: The size in bytes beyond which the probes stop growing.
     """
     latency = _timed_all_reduce(backend, 4)
     size, spent = _SMALLEST_PROBE, 3 * latency
@@ -86,7 +89,7 @@ def measure(backend: _groups.Backend, hosts: int, groups: float, largest: int) -
 
 
 def _link_of(backends: list[_groups.Backend], size: int) -> Link | None:
-    """That of the group with the most hosts. None if all ranks share a host. Collective."""
+    """Measures the link of the group with the most hosts. One host gives None. Collective."""
     own = _own_host()
     of_model = [own]
     for backend in backends:
@@ -127,7 +130,10 @@ def _has_nccl() -> bool:
 
 
 def rdma_bytes_per_second() -> float:
-    """Of this host's active InfiniBand and RoCE ports together, unless NCCL must not use them."""
+    """Returns the total rate of this host's active InfiniBand and RoCE ports.
+
+    It is 0 if NCCL_IB_DISABLE is set, or if the rates cannot be read.
+    """
     if os.environ.get("NCCL_IB_DISABLE", "0") not in ("", "0"):
         return 0
     try:
@@ -139,14 +145,17 @@ def rdma_bytes_per_second() -> float:
 
 
 def _seconds_an_element(spec: str, link: Link, on_gpus: bool) -> float | None:
-    """What tersum-plan expects of an all-reduce. None if it is not installed, or has no answer."""
+    """Returns tersum-plan's estimate of a compressed all-reduce's seconds per element.
+
+    Returns None if the tool is not installed, or has no estimate for this spec.
+    """
     with tempfile.NamedTemporaryFile("w", suffix=".csv", encoding="utf-8") as table:
         table.write("name,numel,gap_us\nweight,1048576,1000\n")
         table.flush()
         words = [table.name, "--ranks", link.hosts, "--gbit", 8e-9 * link.bytes_per_second]
         words += ["-c", spec, "--sync", "none", "--json", *["--gpu"] * on_gpus]
         try:
-            # Without the launcher's variables: with them it would wait for the other ranks.
+            # The launcher's variables are left out, or the tool would wait for the other ranks.
             variables = environment_for("tersum-plan")
             answer = subprocess.run(
                 [str(word) for word in (program("tersum-plan"), *words)],
@@ -158,7 +167,7 @@ def _seconds_an_element(spec: str, link: Link, on_gpus: bool) -> float | None:
             rows = json.loads(answer.stdout)["compressors"]
         except (OSError, ValueError, subprocess.SubprocessError):
             return None
-    # Its tables have no shapes, so it takes methods for matrices as dense.
+    # The table has no shapes, so the tool treats compressors for matrices as dense.
     is_known = rows[-1]["sent_ratio"] != rows[0]["sent_ratio"]
     return 4e-9 * float(rows[-1]["ns_per_byte"]) if is_known else None
 
@@ -174,9 +183,10 @@ def _rate(bytes_per_second: float) -> str:
 
 
 def forecast(link: Link, gradients: Gradients, spec: str, rdma: float) -> str:
-    """The sentences about a link between hosts.
+    """Returns sentences that compare a step's time on this link with and without Tersum.
 
-    spec: of the compressor. rdma: the bytes a second that the program's backend has beside it.
+    spec: The compressor spec.
+    rdma: The bytes per second that the program's own backend can send over RDMA.
     """
     passes, rate = 1 if gradients.is_scattered else 2, link.bytes_per_second
     ring = passes * (link.ranks - 1) / link.ranks * gradients.size / max(rate, rdma)
@@ -195,7 +205,7 @@ def forecast(link: Link, gradients: Gradients, spec: str, rdma: float) -> str:
 
 
 def in_words(attachment: Attachment) -> str:
-    """The end of the first line, on rank 0. Collective over the model's ranks."""
+    """Returns the end of the start line on rank 0, and "" elsewhere. Collective over the model."""
     options = attachment.options
     if options.sync or attachment.size == 1:
         return ""

@@ -1,8 +1,8 @@
-"""Finds the wrapped models of a program, and their optimizers.
+"""Finds a program's wrapped models and their optimizers, and takes the models over.
 
-A model is taken over in its first pass with gradients. By then its optimizers exist, and the
-program has done with it what it does itself: its own call of compress() or sync() wins. Until then,
-and for good if it is never trained, only the weights of a sharded model are taken over.
+A model is taken over in its first training step. By then its optimizers exist, and the program has
+done its own setup: if it has called compress() or sync() itself, that call wins. Until then, and
+for good if the model is never trained, only a sharded model's weight all-gathers are taken over.
 """
 
 from __future__ import annotations
@@ -34,24 +34,24 @@ from . import ending, optimizer_state
 
 _COMPRESSING_HOOKS = ("default_hooks", "powerSGD_hook", "quantization_hooks")
 
-# In order, with the parameters that were trainable when each was made.
+# All optimizers in order of creation, each with the parameters that were trainable then.
 _optimizers: weakref.WeakKeyDictionary[Optimizer, list[torch.Tensor]] = weakref.WeakKeyDictionary()
-_ddps: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()  # True: it has run
+_ddps: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()  # True once it has run
 _taken: weakref.WeakSet[Any] = weakref.WeakSet()
-_left: weakref.WeakSet[Any] = weakref.WeakSet()  # to the program
+_left: weakref.WeakSet[Any] = weakref.WeakSet()  # models that the program handles itself
 _syncs: weakref.WeakSet[Any] = weakref.WeakSet()  # those that the launcher has made
 _carriers: weakref.WeakKeyDictionary[Any, optimizer_state.Carrier] = weakref.WeakKeyDictionary()
 saved_by_framework: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def _is_the_programs(model: Any) -> bool:
-    """Whether the program has called compress() or sync() itself, or trains with DeMo."""
+    """Returns whether the program has called compress() or sync() itself, or trains with DeMo."""
     try:
         _gradients.reducer_of(model)
     except ValueError:
         own = set(model.parameters())
         if listeners or demo.living:
-            gc.collect()  # all ranks must see the same ones
+            gc.collect()  # so that all ranks see the same live objects
         if optimizers_of(own, demo.living):
             return True
         synced = [one for one in listeners if one not in _syncs]
@@ -68,24 +68,27 @@ def _optimizers_of(model: Any) -> list[Any]:
 
 
 def _resting(optimizers: Any) -> list[torch.Tensor]:
-    """The parameters of optimizers that are frozen whole while others step, as in a GAN."""
+    """Returns the parameters of optimizers that are fully frozen while others step, as in a GAN."""
     lists = [_optimizers.get(optimizer, []) for optimizer in optimizers]
     return [p for own in lists if not any(one.requires_grad for one in own) for p in own]
 
 
 def _is_frozen(model: Any) -> bool:
-    """Whether it is a sharded model without a trainable parameter."""
+    """Returns whether the model is sharded and has no trainable parameter."""
     is_replicated = isinstance(model, DistributedDataParallel)
     return not (is_replicated or any(one.requires_grad for one in model.parameters()))
 
 
 def _is_left(model: Any, options: Options) -> bool:
-    """Whether the program sees to the model itself."""
+    """Returns whether the program handles the model itself, so that the launcher leaves it alone.
+
+    Raises ValueError if the program's own communication hook prevents compression.
+    """
     hooks = [] if options.sync else _torch_private.communication_hooks(model)
     hooks = [hook for hook in hooks if hook is not communicate]
     if model in _left or _is_the_programs(model) or (hooks and options.is_dense):
         _left.add(model)
-        if attachment_of(model) is None:  # that of an adapter is counted
+        if attachment_of(model) is None:  # a model that an adapter has set up is still counted
             ending.note_left_out(model, "the program sees to it itself")
     elif hooks:
         refuse_unsupported(model)  # some of DDP's options bring a hook
@@ -97,9 +100,11 @@ def _is_left(model: Any, options: Options) -> bool:
 
 
 def take_over(model: Any, optimizers: Any, options: Options) -> Attachment | None:
-    """None if the program sees to the model itself. Collective, the first time.
+    """Attaches a model, and returns its Attachment. The first call for a model is collective.
 
-    optimizers: None if the caller does not know them.
+    Returns None if the program handles the model itself, or under sync() if the model is frozen.
+
+    optimizers: The model's optimizers, or None to look them up.
     """
     model = unwrap_model(model)
     if model in _taken:
@@ -118,7 +123,7 @@ def take_over(model: Any, optimizers: Any, options: Options) -> Attachment | Non
 
 
 def _start(options: Options, trainer: threading.Thread, model: Any) -> None:
-    """In the model's first pass, for which the hooks that it gets now come too late."""
+    """Takes a model over in its first step, and runs the new forward hooks that it has missed."""
     if model in _taken or (attachment := take_over(model, None, options)) is None:
         return
     if model not in saved_by_framework:
@@ -141,7 +146,7 @@ def _before_forward(options: Options, model: Any, /, *_: Any, **__: Any) -> None
         start(model)
         return
     _note_pass(options, model)
-    # A pass under no_sync() may be one rank's own. Else the optimizer's step starts sync().
+    # One rank may run alone under no_sync(), so then the optimizer's step starts sync().
     if model.require_backward_grad_sync or not options.sync:
         start_in_backward(model, start, bool(options.sync))
 
@@ -153,7 +158,7 @@ def _note_pass(options: Options, model: Any) -> None:
 
 
 def _before_join(options: Options, model: Any, /, *_: Any, **__: Any) -> None:
-    """A rank without a batch makes no forward pass."""
+    """Prepares the takeover at join(), because a rank without a batch runs no forward pass."""
     if model not in _taken:
         _before_forward(options, model)
 
@@ -166,7 +171,7 @@ def _take_weights(options: Options, model: Any) -> None:
 def _note_weights(model: Any, outcome: Gatherer | str) -> None:
     if isinstance(outcome, str):
         ending.note_left_out(model, outcome)
-    else:  # a model with an optimizer will get its line when it is trained
+    else:  # a model with an optimizer gets its start line when it is trained
         trained = (one for one in model.parameters() if one.requires_grad)
         ending.note_weights(model, outcome, is_quiet=bool(optimizers_of(trained, _optimizers)))
 
@@ -203,7 +208,10 @@ def _on_ddp(_: None, model: Any, *__: Any) -> None:
 
 
 def _before_step(options: Options, optimizer: Any, arguments: Any, keywords: Any) -> None:
-    """sync() must see the start of a step, and a closure makes its passes after that."""
+    """Starts sync() before an optimizer's step, for DDP models that are not taken over yet.
+
+    sync() must see the start of a step, and a closure runs forward and backward only after that.
+    """
     has_closure = any(arguments[1:2]) or keywords.get("closure")
     for model, has_run in list(_ddps.items()):
         is_due = (has_run or has_closure) and model not in _taken and model not in _left
@@ -222,7 +230,7 @@ def _on_optimizer(_: None, optimizer: Optimizer, *__: Any) -> None:
 
 
 def _register_other_hook(register: Any, model: Any, state: Any, hook: Any) -> None:
-    """PyTorch's compressing hooks do the job that the user now gives to Tersum."""
+    """Registers a DDP communication hook, unless it is one of PyTorch's that Tersum replaces."""
     package, _, module = getattr(hook, "__module__", "").rpartition(".")
     if not (package.startswith("torch.") and module in _COMPRESSING_HOOKS):
         register(model, state, hook)
@@ -231,7 +239,7 @@ def _register_other_hook(register: Any, model: Any, state: Any, hook: Any) -> No
 
 
 def watch(options: Options) -> None:
-    """For the whole process."""
+    """Patches optimizers, DDP, FSDP and DeepSpeed, to find every model of the process."""
     fsdp = _patches.FSDP1_FORWARD.module
     others.observers[:] = [_note_weights]
     _patches.NEW_OPTIMIZER.add(_on_optimizer)

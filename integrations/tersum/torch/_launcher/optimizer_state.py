@@ -1,7 +1,8 @@
-"""Residuals in optimizer.state_dict(), which is the one place that every training script saves.
+"""Stores residuals in optimizer.state_dict(), the one thing that every training script saves.
 
-They are fetched only when that state is pickled or copied: scripts also call state_dict() in each
-step, to read the learning rate. PyTorch ignores the key, so the checkpoint loads without Tersum.
+They are fetched only when that state is pickled or copied, because scripts also call state_dict()
+in every step to read the learning rate. PyTorch ignores the extra key, so the checkpoint also loads
+without Tersum.
 """
 
 from __future__ import annotations
@@ -24,21 +25,22 @@ from .collector import Collector
 
 KEY = "tersum"
 
-_carriers: weakref.WeakKeyDictionary[Carrier, None] = weakref.WeakKeyDictionary()  # in order
-# What load_state_dict() has brought, until the forward pass of each model takes its part.
-# It is kept by a parameter of the model, since the program may replace the optimizer first.
+_carriers: weakref.WeakKeyDictionary[Carrier, None] = weakref.WeakKeyDictionary()  # an ordered set
+# This holds the states from load_state_dict() until each model's forward pass takes its own. The
+# key is a parameter of the model, since the program may replace the optimizer first.
 _loaded = WeakIdKeyDictionary()
-_loaded_without: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # perhaps without any of ours
+_loaded_without: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # loaded, perhaps without our key
 
 
 class _Promise(dict[str, Any]):
-    """Becomes the states of an optimizer's models when it is pickled or copied.
+    """A placeholder that becomes the states of an optimizer's models when pickled or copied.
 
     Until then it is empty, so that torch.distributed.checkpoint neither saves nor expects it.
     """
 
     loaded: Mapping[str, list[State]] = {}
-    carriers: Mapping[str, tuple[Carrier, int]] = {}  # by place, with the passes that each had made
+    # By place, with the forward passes made so far.
+    carriers: Mapping[str, tuple[Carrier, int]] = {}
 
     def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
         states = {place: carrier.save(passes) for place, (carrier, passes) in self.carriers.items()}
@@ -71,26 +73,26 @@ def _on_load(optimizer: Optimizer, state: dict[str, Any]) -> None:
 
 
 def watch(optimizer: Optimizer) -> None:
-    """Scripts may load an optimizer's state before they wrap its model."""
+    """Hooks an optimizer's state_dict() and load_state_dict(), which may precede the wrapping."""
     optimizer.register_state_dict_post_hook(_on_save)
     optimizer.register_load_state_dict_pre_hook(_on_load)
 
 
 def load_own_weights(model: Any, method: str) -> None:
-    """Under sync() a checkpoint brings each rank its own weights, which DDP's first pass needs."""
+    """Loads this rank's own weights from a sync() checkpoint, before DDP's first forward pass."""
     place = model.process_group.rank(), model.process_group.size(), method
     for parameter in model.parameters() if _loaded else ():
         for state in _loaded.get(parameter, ()):
             if (state["rank"], state["size"], state["sync"]) == place:
                 own.load(model.module, [], state["own"])
-                model.require_forward_param_sync = False  # or DDP gives all rank 0's buffers
+                model.require_forward_param_sync = False  # or DDP would broadcast rank 0's buffers
 
 
 class Carrier:
-    """Keeps the state of one attachment in that of an optimizer."""
+    """Saves and restores one Attachment's state as part of an optimizer's state dict."""
 
     def __init__(self, attachment: Attachment, optimizers: Iterable[Optimizer]) -> None:
-        """Collective. optimizers: those of the process, also later ones."""
+        """Takes a live collection of all optimizers, including later ones. Collective."""
         self._attachment, self._optimizers, self.passes = attachment, optimizers, 0
         self._parameters = list(attachment.model().parameters())  # type: ignore[union-attr]
         self._is_replicated = attachment.is_ddp and not attachment.options.sync
@@ -102,9 +104,10 @@ class Carrier:
             _carriers[self] = None
 
     def place_in(self, optimizer: Optimizer) -> str | None:
-        """What tells it from other models of the optimizer; None if that does not carry it.
+        """Returns this model's key in the optimizer's state, or None if that does not carry it.
 
-        Of several optimizers that share a model, it is the one with the first trained parameter.
+        The key is the index of the model's first trained parameter in the optimizer. If several
+        optimizers share a model, the one with that parameter carries the state.
         """
         outer = optimizers_of(self._parameters, self._optimizers)
         held = {parameter for one in outer for parameter in parameters_of(one)}
@@ -113,7 +116,13 @@ class Carrier:
         return next((str(i) for i, parameter in enumerate(its) if parameter is first), None)
 
     def save(self, passes: int) -> list[State]:
-        """With DDP, rank 0 has the states of all ranks, the others none. Else each has its own."""
+        """Returns the states to pickle, or none if training has gone on since state_dict().
+
+        Under DDP with residuals, rank 0 gets the states of all ranks and the others get none.
+        Otherwise each rank gets its own.
+
+        passes: The number of forward passes that had been made at state_dict().
+        """
         if passes != self.passes:
             self._attachment.warn_of_checkpoint(
                 "training has gone on since optimizer.state_dict(): save it at once, or keep it "
@@ -125,7 +134,11 @@ class Carrier:
         return [self._attachment.save(with_optimizers=False)]
 
     def _take_loaded(self) -> list[State] | None:
-        """Empty: a state without them was loaded. After the first pass that no longer counts."""
+        """Removes and returns the states that an optimizer has loaded for this model, or None.
+
+        An empty list means that a checkpoint without them was loaded. Loading one that lacks
+        Tersum's key counts only before the first forward pass.
+        """
         found = [
             _loaded.pop(one) for one in (self._parameters if _loaded else ()) if one in _loaded
         ]
@@ -136,7 +149,10 @@ class Carrier:
         return None
 
     def _agree(self, states: list[State] | None) -> list[State] | str:
-        """What this rank loads, or why none does. Empty if no rank has loaded a checkpoint."""
+        """Returns the states that this rank should load, or the reason why no rank can.
+
+        The list is empty if no rank has loaded a checkpoint. It is collective.
+        """
         attachment = self._attachment
         places = [(state["rank"], state["size"]) for state in states or ()]
         is_own = places == [(attachment.rank, attachment.size)]
@@ -157,7 +173,7 @@ class Carrier:
         return "the optimizer's state that was loaded does not have them for all ranks"
 
     def _restore(self) -> None:
-        """Takes what optimizers have loaded. Collective, if there is any or in the first pass."""
+        """Restores what optimizers have loaded. Collective after a load and in the first step."""
         attachment = self._attachment
         loaded = self._take_loaded() if self in _carriers else None
         if self in _carriers and (loaded is not None or not self.passes):
@@ -175,8 +191,8 @@ class Carrier:
         self._restore()
 
     def before_forward(self, trainer: threading.Thread) -> None:
-        """Of a pass with gradients. trainer: the thread that makes it."""
-        if not (self._is_replicated and self.passes):  # else one rank may make it alone
+        """Restores loaded state before a forward pass with gradients, run by thread `trainer`."""
+        if not (self._is_replicated and self.passes):  # otherwise one rank may run it alone
             self._restore()
         self.passes += 1
         if self._collector is not None:

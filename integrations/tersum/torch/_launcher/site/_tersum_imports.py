@@ -1,4 +1,4 @@
-"""Acts when a module has been imported, without importing it. It needs no other part of Tersum."""
+"""Runs a callback once a module is imported, without importing it or any other part of Tersum."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 
 class _Watch:
-    """A finder and a loader that let the real ones do the work."""
+    """An import finder and loader that delegates to the real ones, and then runs a callback."""
 
     def __init__(self, name: str, call: Callable[[], object]) -> None:
         self._name, self._call = name, call
@@ -19,7 +19,10 @@ class _Watch:
         self._is_searching = False
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        """Programs also call it only to learn whether the module is installed."""
+        """Returns the real spec with this object as its loader.
+
+        The callback does not run yet, because programs also call this to see what is installed.
+        """
         if name != self._name or self._is_searching:
             return None
         self._is_searching = True
@@ -35,7 +38,7 @@ class _Watch:
         return getattr(self._loader, name)
 
     def exec_module(self, module: ModuleType) -> None:
-        """The module sees its real loader."""
+        """Executes the module with its real loader, and then runs the callback once."""
         if module.__spec__ is not None:
             module.__spec__.loader = module.__loader__ = self._loader
         self._loader.exec_module(module)
@@ -45,7 +48,7 @@ class _Watch:
 
 
 def after_import(name: str, call: Callable[[], object]) -> Callable[[], None]:
-    """Calls `call` as soon as the module is imported; at once if it is. Returns what cancels it."""
+    """Runs `call` once module `name` is imported, or now if it is. Returns a function to cancel."""
     watch = _Watch(name, call)
     if name in sys.modules:
         call()

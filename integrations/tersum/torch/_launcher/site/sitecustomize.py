@@ -1,6 +1,6 @@
-"""Python runs this at its start when the folder is in PYTHONPATH, as the launchers arrange.
+"""Installs Tersum's launcher as soon as the program imports PyTorch.
 
-Nothing happens until the program imports PyTorch.
+Python runs this file at startup, because the launchers put its folder on PYTHONPATH.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ def _install() -> None:
 
 
 def _run_the_hidden_one() -> None:
-    """A system or an environment may have a module of this name, too."""
+    """Runs the system's or environment's own sitecustomize module, which this one shadows."""
     others = [path for path in sys.path if not os.path.normpath(path).endswith("_launcher/site")]
     spec = importlib.machinery.PathFinder.find_spec("sitecustomize", others)
     if spec is not None and spec.loader is not None:
@@ -27,7 +27,7 @@ def _run_the_hidden_one() -> None:
 
 
 def _import_torch_first() -> None:
-    """A module of Tersum that is halfway through `import torch` could not serve the launcher."""
+    """Imports PyTorch now, since install() cannot use a Tersum module that is half imported."""
     if importlib.util.find_spec("torch") is not None:
         importlib.import_module("torch")
 
