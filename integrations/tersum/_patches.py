@@ -223,6 +223,9 @@ LOADED_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.load_state_dict", _after)
 ZERO_WEIGHTS = Patch("deepspeed.runtime.utils", "all_gather_dp_groups", _around, "deepspeed.")
 ZERO_MODIFIED = Patch("deepspeed.runtime.zero", "GatheredParameters._exit", _around)
 
+# compress() uses this one for FullyShardedDataParallel with weights="delta".
+FSDP1_UNSHARD = Patch(f"{_FSDP}.fully_sharded_data_parallel", "_pre_forward_unshard", _after)
+
 # sync() and DeMo use these. No hook reports a step that a GradScaler skips.
 SCALED_STEP = Patch("torch.amp", "GradScaler._maybe_opt_step", _with_skips)
 BEFORE_STEP = _Hook(_OPTIMIZER, "register_optimizer_step_pre_hook", _before)

@@ -47,7 +47,7 @@ def wrap(side, spec, net=None, window=8, small=2, **options):
     )
     limits = {"_WINDOW_BYTES": window, "_SHARED_BYTES": window // 2, "_SMALL_BYTES": small}
     with mock.patch.multiple(fsdp1, **{name: n * LAYER_BYTES for name, n in limits.items()}):
-        if side.is_ours:
+        if side.is_ours and spec:
             tersum.torch.compress(model, spec)
     return model
 
@@ -136,6 +136,35 @@ def all_checks(rank):
 
 def test_counts_memory_offload_and_bits(job, device):
     job(all_checks, backend="simnccl" if device == "simgpu" else "tersum")
+
+
+def seen_by_hooks(rank, weights):
+    """Returns the weights that the program's own hooks see, and the compiled model's output."""
+    side = Side(rank)
+    model = wrap(side, None, Stack(range(3)), use_orig_params=True)
+    reducer = tersum.torch.compress(model, "none", weights=weights)
+    optimizer, seen = sgd(model), []
+
+    def look(module, _):
+        if isinstance(module, nn.Linear):
+            seen.append(module.weight.detach().clone())
+
+    for module in model.modules():
+        module._forward_pre_hooks.clear()
+    with nn.modules.module.register_module_forward_pre_hook(look):
+        side.train(model, optimizer, range(3))
+    seen.append(side.loss(torch.compile(model, backend="eager"), 3).detach())
+    reducer.close()
+    assert not any("_pre_forward_unshard" in name for name in tersum.torch.patches())
+    return flat(seen)
+
+
+def hooks(rank):
+    assert torch.equal(*(seen_by_hooks(rank, weights) for weights in ("none", "delta")))
+
+
+def test_weights_have_arrived_before_any_hook_runs(job, device):
+    job(hooks, backend="simnccl" if device == "simgpu" else "tersum", hosts="ab")
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from .... import _patches
 from ..counters import Counters, Hosts
 from . import is_delta
 from .delta import Deltas
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
     from ..fsdp1 import Unit
     from ..partitions import Partitions
 
-# FSDP calls one of these methods of a handle, or the wrapped module, before it reads, frees or
+# FSDP calls one of these methods of a handle, or _pre_forward_unshard(), before it reads, frees or
 # gathers again what an all-gather of a forward or backward pass has written.
 _NEED_THE_RESULT = ("prepare_gradient_for_backward", "_free_unsharded_flat_param", "needs_unshard")
 _IN_A_PASS = ("FORWARD", "BACKWARD_PRE")
@@ -37,6 +38,7 @@ class _AllGather:
         self._dense = unit.handle._all_gather_flat_param
         self._work: dist.Work | None = None
 
+    @_patches.uncompiled
     def __call__(self, whole: Tensor) -> Any:
         unit, handle = self._unit, self._unit.handle
         # A full-precision gather, as for a checkpoint, would displace the copy that training needs.
@@ -100,10 +102,13 @@ def replace_all_gathers(units: list[Unit], partitions: Partitions, hosts: Hosts,
             continue
         waiting = {name: gather.before(getattr(unit.handle, name)) for name in _NEED_THE_RESULT}
         partitions.replace(unit.handle, **waiting)
-        hook = torch.compiler.disable(gather.before(_keep_inputs))
-        added = unit.module.module.register_forward_pre_hook(hook, prepend=True)
-        partitions.at_close.callback(added.remove)
+    if deltas:  # A forward hook would not do, since other hooks can run before it or remove it.
+        partitions.at_close.callback(_patches.FSDP1_UNSHARD.add(_wait_before_forward))
 
 
-def _keep_inputs(module: torch.nn.Module, inputs: Any) -> None:
-    """Does nothing. It is wrapped into a forward pre-hook that only waits for the all-gather."""
+@_patches.uncompiled
+def _wait_before_forward(_: None, state: Any, handle: Any) -> None:
+    """Waits for a module's own all-gather, after FSDP has started the one that it prefetches."""
+    gather = getattr(handle, "_all_gather_flat_param", None)
+    if isinstance(gather, _AllGather):
+        gather.wait()
