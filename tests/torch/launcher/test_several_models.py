@@ -11,7 +11,9 @@ import torch.distributed as dist
 from rank_processes import run_ranks
 from tersum.torch import _launcher
 from torch import nn
-from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import FullyShardedDataParallel, MixedPrecisionPolicy, fully_shard
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parallel.distributed import _MixedPrecision
 
@@ -136,3 +138,44 @@ def beside_sync(rank):
 def test_a_frozen_model_needs_no_optimizer_under_sync():
     variables = {"TERSUM_TORCH_SYNC": "local:steps=2", "TERSUM_TORCH_WEIGHTS": "delta"}
     run(beside_sync, variables=variables)
+
+
+def with_tensor_parallelism(rank):
+    mesh = init_device_mesh("cpu", (2, 1), mesh_dim_names=("dp", "tp"))
+    plan = {"0": ColwiseParallel(), "2": RowwiseParallel()}
+    inner = parallelize_module(model_of("Split", "plain"), mesh["tp"], plan)
+    model = DistributedDataParallel(inner, device_mesh=mesh["dp"])
+    optimizer = torch.optim.AdamW(model.parameters())
+    for _ in range(2):
+        model(data(rank)).sum().backward()
+        optimizer.step()
+    return list(optimizer.state_dict())
+
+
+def test_ddp_with_tensor_parallelism_saves_its_state(capfd):
+    assert "tersum" in run(with_tensor_parallelism, variables=LEAN)[0]
+    assert f"({MODEL_BYTES // 4:,} trained parameters" in capfd.readouterr().err
+
+
+def resumed_without_the_number(rank):
+    for passes in 1, 2:
+        model = model_of(f"Passes{passes}", "plain")
+        fully_shard(model, mp_policy=MixedPrecisionPolicy(reduce_dtype=torch.bfloat16))
+        assert _launcher.link_times._gradients_of(model, 1).size == MODEL_BYTES // 2
+        optimizer = torch.optim.AdamW(model.parameters())
+        for parameter in model.parameters():
+            parameter.grad = torch.zeros_like(parameter)
+        optimizer.step()
+        optimizer.load_state_dict(optimizer.state_dict())
+        for _ in range(2):
+            for _ in range(passes):
+                model(data(rank)).sum().backward()
+            optimizer.step()
+
+
+def test_a_resume_warns_if_steps_do_not_count_the_exchanges(capfd):
+    run(resumed_without_the_number, variables=LEAN)
+    before, after = capfd.readouterr().err.split("lacks the number of the exchange")
+    assert "Passes2" in before
+    rates = re.findall(r"The link carries [^(]+", before + after)
+    assert len(rates) == 2 and rates[0] == rates[1]

@@ -62,6 +62,7 @@ class Attachment:
         # This is the object that compress() or sync() has returned.
         self.source: Any = self._start_sync(model) if options.sync else self._start_exchange(model)
         self._lacks_step = False  # True after loading a checkpoint without a step number
+        self._guessed_step: int | None = None  # taken from the optimizers, and not yet checked
         self._later: list[State] = []
         hook = Hook(torch.compiler.disable(self.before_forward))
         model.register_forward_pre_hook(hook, prepend=True)
@@ -120,6 +121,19 @@ class Attachment:
             self.load(self._later)
         if self._lacks_step:
             self.set_step(max(self.ask_all(steps_of(self.optimizers))))
+            self._guessed_step = self.source.step
+        elif self._guessed_step is not None and self._guessed_step != self.source.step:
+            self._check_guessed_step()
+
+    def _check_guessed_step(self) -> None:
+        """Warns on rank 0 if exchanges outrun the optimizer's steps, which gave their number."""
+        self._guessed_step = None
+        if self.rank == 0 and 0 < steps_of(self.optimizers) < self.source.step:
+            log.warning(
+                "tersum: the checkpoint lacks the number of the exchange, and a step has several. "
+                "The run learns as well, but is not bitwise identical to an uninterrupted one: "
+                "save the state of compress(), or optimizer.state_dict() with torch.save()"
+            )
 
     def finish(self) -> None:
         """Completes pending work, so that all ranks have the same model. Call it on all ranks."""
@@ -173,7 +187,7 @@ class Attachment:
 
     def set_step(self, step: int) -> None:
         """Sets the step number that seeds the next random draws. Call it on all ranks."""
-        self.source.step, self._lacks_step = step, False
+        self.source.step, self._lacks_step, self._guessed_step = step, False, None
 
     def catch_up(self, checkpoint: Any) -> None:
         """Loads the residuals of a checkpoint that a DeepSpeed engine loaded before attach()."""

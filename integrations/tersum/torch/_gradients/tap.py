@@ -51,6 +51,12 @@ def hidden_parameters(model: DistributedDataParallel) -> dict[Tensor, str]:
     return _named.get(model, {})
 
 
+def all_parameters(model: Any) -> list[Tensor]:
+    """Returns the parameters of any model, including those that DDP hides."""
+    hidden = hidden_parameters(model) if isinstance(model, DistributedDataParallel) else {}
+    return list(hidden or model.parameters())
+
+
 def communicate(state: Hook, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
     """Passes a bucket on to the model's Tap. This is the hook that is registered with DDP."""
     future: torch.futures.Future[Tensor] = state(bucket)

@@ -20,6 +20,7 @@ from ... import _patches, _waits
 from .._attach import Attachment
 from .._attach.others import name_of
 from .._gradients import Reducer
+from .._gradients.tap import all_parameters
 from .._gradients.untrained import Gatherer
 from .._gradients.weights import DELTA, VARIABLE, delta_spec_of, spec_of
 from .._wrappers import is_fsdp1, is_sharded
@@ -82,7 +83,7 @@ def note_start(attachment: Attachment) -> None:
     times = link_times.in_words(attachment) if _patches.EXIT.is_active else ""
     if not _begin_count(model, attachment.source, attachment.options.weights):
         return
-    trained = [one for one in model.parameters() if one.requires_grad]
+    trained = [one for one in all_parameters(model) if one.requires_grad]
     whose = " on this rank" if is_fsdp1(model) else ""
     _say(
         f"takes over {name_of(model)} ({_size(trained):,} trained parameters{whose}, "
@@ -97,7 +98,7 @@ def note_start(attachment: Attachment) -> None:
 
 def note_weights(model: Any, gatherer: Gatherer, is_quiet: bool) -> None:
     """Counts an untrained model's all-gathers, and prints a line unless they are dense or quiet."""
-    spec = spec_of(gatherer.weights)
+    spec = (spec_of if is_sharded(model) else delta_spec_of)(gatherer.weights)
     if _begin_count(model, gatherer, gatherer.weights) and spec and not is_quiet:
         _say(f"takes over the weights of {name_of(model)}, which is not being trained, with {spec}")
 

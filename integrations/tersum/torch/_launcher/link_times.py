@@ -6,12 +6,14 @@ program's backend is never called, because its ranks may be in the middle of the
 
 from __future__ import annotations
 
+import functools
 import json
 import math
 import os
 import subprocess
 import tempfile
 import time
+import weakref
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,10 +21,12 @@ import torch
 import torch.distributed as dist
 
 from ..._paths import environment_for, program
+from ..._torch_private import sharded_units
 from .. import _groups
 from .._attach import Attachment
 from .._gradients.counters import _own_host
-from .._wrappers import is_deepspeed, is_fsdp1
+from .._gradients.tap import all_parameters
+from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
 
 RDMA_DEVICES = Path("/sys/class/infiniband")
 
@@ -51,6 +55,11 @@ class Gradients(NamedTuple):
     size: int  # bytes
     is_scattered: bool  # each rank gets only its shard of the sum
     on_gpus: bool
+
+
+# The models of one set of process groups share one measurement.
+_links: weakref.WeakKeyDictionary[Any, dict[tuple[int, ...], Link | None]]
+_links = weakref.WeakKeyDictionary()
 
 
 def _timed_all_reduce(backend: _groups.Backend, size: int) -> float:
@@ -105,11 +114,26 @@ def _link_of(backends: list[_groups.Backend], size: int) -> Link | None:
     return max(links, key=lambda link: link.hosts, default=None)
 
 
+def _reduced_dtype(model: Any) -> torch.dtype | None:
+    """Returns the dtype of the framework's reductions, or None if that is each parameter's own."""
+    dtype: torch.dtype | None = None
+    if is_deepspeed(model):
+        dtype = model.communication_data_type
+    elif is_fsdp1(model):
+        dtype = model.mixed_precision.reduce_dtype or model.mixed_precision.param_dtype
+    else:
+        units = [unit for one in filter(is_sharded, model.modules()) for unit in sharded_units(one)]
+        found = [unit.dtype_of(index) for unit in units for index in unit.trainable()]
+        dtype = max(set(found), key=found.count, default=None)
+    return dtype
+
+
 def _gradients_of(model: Any, groups: int) -> Gradients:
-    trained = [one for one in model.parameters() if one.requires_grad]
+    trained = [one for one in all_parameters(model) if one.requires_grad]
     shards = model.world_size if is_fsdp1(model) and _is_split(model) else 1
     counts = [shards * getattr(one, "ds_numel", one.numel()) for one in trained]
-    size = sum(count * one.element_size() for count, one in zip(counts, trained))
+    dtype = _reduced_dtype(model)
+    size = sum(count * (dtype or one.dtype).itemsize for count, one in zip(counts, trained))
     if is_deepspeed(model):
         is_scattered = model.zero_optimization_stage() > 0
     elif is_fsdp1(model):
@@ -144,6 +168,7 @@ def rdma_bytes_per_second() -> float:
         return 0
 
 
+@functools.cache
 def _seconds_an_element(spec: str, link: Link, on_gpus: bool) -> float | None:
     """Returns tersum-plan's estimate of a compressed all-reduce's seconds per element.
 
@@ -211,7 +236,10 @@ def in_words(attachment: Attachment) -> str:
         return ""
     backends = attachment._backends or [_groups.backend_of()]
     gradients = _gradients_of(attachment.model(), len(backends))
-    link = _link_of(backends, gradients.size)
+    known, key = _links.setdefault(backends[0], {}), tuple(map(id, backends))
+    if key not in known:
+        known[key] = _link_of(backends, gradients.size)
+    link = known[key]
     if dist.get_rank() != 0 or (link is None and options.is_dense):
         return ""
     if link is None:

@@ -23,7 +23,7 @@ from ..._tensors import trainable
 from .. import _gradients
 from .._attach import Attachment, Options, attach, attachment_of, log, optimizers_of, others
 from .._attach.first_pass import start_after_passes, start_in_backward
-from .._gradients.tap import communicate, refuse_unsupported, trained_parameters
+from .._gradients.tap import all_parameters, communicate, refuse_unsupported, trained_parameters
 from .._gradients.untrained import Gatherer, gatherer_of
 from .._gradients.zero.support import trains
 from .._optim import demo
@@ -49,22 +49,22 @@ def _is_the_programs(model: Any) -> bool:
     try:
         _gradients.reducer_of(model)
     except ValueError:
-        own = set(model.parameters())
+        own = set(all_parameters(model))
         if listeners or demo.living:
             gc.collect()  # so that all ranks see the same live objects
         if optimizers_of(own, demo.living):
             return True
         synced = [one for one in listeners if one not in _syncs]
-        return any(not own.isdisjoint(one.model.parameters()) for one in synced)
+        return any(not own.isdisjoint(all_parameters(one.model)) for one in synced)
     return True
 
 
 def _optimizers_of(model: Any) -> list[Any]:
     for module in filter(is_sharded, model.modules()):
         module.reshard()  # after an evaluation the root has other parameters than its optimizer
-    if len(optimizers_of(model.parameters(), _optimizers)) > 1:
+    if len(optimizers_of(all_parameters(model), _optimizers)) > 1:
         gc.collect()
-    return optimizers_of(model.parameters(), _optimizers)
+    return optimizers_of(all_parameters(model), _optimizers)
 
 
 def _resting(optimizers: Any) -> list[torch.Tensor]:
@@ -172,7 +172,8 @@ def _note_weights(model: Any, outcome: Gatherer | str) -> None:
     if isinstance(outcome, str):
         ending.note_left_out(model, outcome)
     else:  # a model with an optimizer gets its start line when it is trained
-        trained = (one for one in model.parameters() if one.requires_grad)
+        ever_trained = {one for its in _optimizers.values() for one in its}
+        trained = (one for one in model.parameters() if one.requires_grad or one in ever_trained)
         ending.note_weights(model, outcome, is_quiet=bool(optimizers_of(trained, _optimizers)))
 
 
@@ -215,7 +216,7 @@ def _before_step(options: Options, optimizer: Any, arguments: Any, keywords: Any
     has_closure = any(arguments[1:2]) or keywords.get("closure")
     for model, has_run in list(_ddps.items()):
         is_due = (has_run or has_closure) and model not in _taken and model not in _left
-        if is_due and optimizers_of(model.parameters(), [optimizer]):
+        if is_due and optimizers_of(all_parameters(model), [optimizer]):
             if not _is_left(model, options):
                 _note_pass(options, model)
                 model.require_backward_grad_sync = False

@@ -20,6 +20,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from .. import _groups
 from .._attach import Attachment, State, checkpoints, optimizers_of, own
 from .._gradients.reducer import weakly
+from .._gradients.tap import all_parameters
 from .._wrappers import parameters_of
 from .collector import Collector
 
@@ -81,7 +82,7 @@ def watch(optimizer: Optimizer) -> None:
 def load_own_weights(model: Any, method: str) -> None:
     """Loads this rank's own weights from a sync() checkpoint, before DDP's first forward pass."""
     place = model.process_group.rank(), model.process_group.size(), method
-    for parameter in model.parameters() if _loaded else ():
+    for parameter in all_parameters(model) if _loaded else ():
         for state in _loaded.get(parameter, ()):
             if (state["rank"], state["size"], state["sync"]) == place:
                 own.load(model.module, [], state["own"])
@@ -94,7 +95,7 @@ class Carrier:
     def __init__(self, attachment: Attachment, optimizers: Iterable[Optimizer]) -> None:
         """Takes a live collection of all optimizers, including later ones. Collective."""
         self._attachment, self._optimizers, self.passes = attachment, optimizers, 0
-        self._parameters = list(attachment.model().parameters())  # type: ignore[union-attr]
+        self._parameters = all_parameters(attachment.model())
         self._is_replicated = attachment.is_ddp and not attachment.options.sync
         needs_others = self._is_replicated and attachment.has_state
         if not attachment.options.sync:
