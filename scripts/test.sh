@@ -123,7 +123,7 @@ for i in "${!presets[@]}"; do
   select=("${chosen[@]}") wrapper=() at_once=$((jobs + 2))
   case $preset in
     asan-ubsan | tsan) select=(-LE slow -E '^(architecture|install|scripts)\.') at_once=$jobs ;;
-    simgpu) select=(-L choice) at_once=$((jobs + 1)) ;;
+    simgpu) select=(-L choice -LE soak) at_once=$((jobs + 1)) ;;
     cuda) select=(-R '^cuda_test\.') ;;
   esac
   # Thread sanitizer of older compilers cannot live with much randomised addresses.

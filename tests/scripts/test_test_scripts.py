@@ -66,7 +66,7 @@ def run(tmp_path):
         (["--all"], ["build/release"]),
         (["--soak"], [SOAK]),
         (["--choice"], [CHOICE]),
-        (["dev", "simgpu", "--all"], ["build/dev", "build/simgpu -L choice"]),
+        (["dev", "simgpu", "--all"], ["build/dev", "build/simgpu -L choice -LE soak"]),
     ],
 )
 def test_options_choose_the_tests(run, words, calls):
