@@ -30,7 +30,8 @@ _carriers: weakref.WeakKeyDictionary[Carrier, None] = weakref.WeakKeyDictionary(
 # This holds the states from load_state_dict() until each model's forward pass takes its own. The
 # key is a parameter of the model, since the program may replace the optimizer first.
 _loaded = WeakIdKeyDictionary()
-_loaded_without: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # loaded, perhaps without our key
+# These parameters' optimizer has loaded a state since their last forward pass, with our key or not.
+_reloaded = WeakIdKeyDictionary()
 
 
 class _Promise(dict[str, Any]):
@@ -65,9 +66,9 @@ def _on_load(optimizer: Optimizer, state: dict[str, Any]) -> None:
     saved = state.get(KEY)
     if isinstance(saved, _Promise) or (saved is None and not state.get("state")):
         return
-    _loaded_without.add(optimizer)
     saved = saved or {}
     for place, parameter in enumerate(parameters_of(optimizer)):
+        _reloaded[parameter] = True
         _loaded.pop(parameter, None)
         if str(place) in saved:
             _loaded[parameter] = saved[str(place)]
@@ -143,11 +144,11 @@ class Carrier:
         found = [
             _loaded.pop(one) for one in (self._parameters if _loaded else ()) if one in _loaded
         ]
+        # A load counts once, or a later wrapper of these parameters would resume a second time.
+        marks = [_reloaded.pop(one, False) for one in (self._parameters if _reloaded else ())]
         if found:
             return next(filter(None, found), [])
-        if not self.passes and optimizers_of(self._parameters, _loaded_without):
-            return []
-        return None
+        return [] if any(marks) and not self.passes else None
 
     def _agree(self, states: list[State] | None) -> list[State] | str:
         """Returns the states that this rank should load, or the reason why no rank can.
