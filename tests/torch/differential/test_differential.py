@@ -37,8 +37,9 @@ def test_generated_programs_give_what_pytorch_gives(device):
     for seed, mesh in enumerate(["tensor", "by_hand"]):
         given = {"lean": True, "sharded": True, "mesh": mesh, "teacher": "no_grad"}
         programs += runner.choose(1, seed, ["lossy"], device=device, given=given)
-    # It resumes, skips a step after an overflow, and then wraps its model anew.
-    programs += runner.choose(1, 600656, ["lossy"], False, device, ["compiled"], {"lean": True})
+    # One resumes and then wraps its model anew. The other rolls a wrapped optimizer back.
+    for seed in 600656, 600999:
+        programs += runner.choose(1, seed, ["lossy"], False, device, ["compiled"], {"lean": True})
     for seed, entry in RARE:
         programs += runner.choose(1, seed, [entry], device=device, without=LATER_HABITS)
     outcomes, failures = [], []

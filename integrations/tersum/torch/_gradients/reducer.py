@@ -18,7 +18,7 @@ from torch import Tensor
 
 from ... import _patches, _torch_private
 from .._groups import Backend
-from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
+from .._wrappers import is_deepspeed, is_fsdp1, is_sharded, unwrap_optimizer
 from . import state as _state
 from .clipping import Lengths
 from .counters import Counters
@@ -329,7 +329,11 @@ class Reducer:
             self._listen(_patches.NEW_OPTIMIZER, self._note_optimizer)
             self._listen(_patches.LOADED_OPTIMIZER, self._note_optimizer)
             return
-        for optimizer in filter(_torch_private.takes_step_hooks, optimizers):
+        inner = []
+        for optimizer in optimizers:  # A wrapper like Accelerate's runs no hooks of its own.
+            with contextlib.suppress(ValueError):
+                inner.append(unwrap_optimizer(optimizer))
+        for optimizer in filter(_torch_private.takes_step_hooks, inner):
             note = weakly(self._rollback.note_optimizer)
             self._undo.callback(optimizer.register_load_state_dict_post_hook(note).remove)
 
