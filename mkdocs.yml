@@ -94,6 +94,7 @@ nav:
           - changelog.md
           - security.md
   - Design:
+      - design/concepts.md
       - design/architecture.md
       - design/python.md
       - design/scheduling.md
