@@ -1,4 +1,4 @@
-# All that is checked for a change: .ci/run.
+# .ci/run and .ci/run --long, side by side.
 name: Test
 
 on:
@@ -15,6 +15,10 @@ concurrency:
 
 jobs:
   test:
+    strategy:
+      fail-fast: false
+      matrix:
+        option: ['', --long]
     runs-on: ubuntu-24.04
     timeout-minutes: 150
     container:
@@ -28,9 +32,9 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2  # for actionlint
         with:
           init-shell: none
-      - run: bash .ci/run
+      - run: bash .ci/run ${{ matrix.option }}
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
-          name: logs
+          name: logs${{ matrix.option }}
           path: build/ci-*.log

@@ -28,6 +28,7 @@ TOOLS = {
     "scripts/docs.sh": COUNTS,
     "scripts/lint.sh": COUNTS,
     "scripts/test_package.sh": COUNTS,
+    "scripts/check_cuda_syntax.py": COUNTS,
 }
 QUICK, SOAK = "build/release -LE soak", "build/release -L soak"
 CHOICE = f"{SOAK} -L choice"
@@ -80,17 +81,26 @@ def test_a_preset_that_does_not_build_fails_and_the_others_are_tested(run):
 
 
 def test_ci_runs_everything_once_and_counts_a_build_that_fails_in_the_background(run):
-    status, counts, calls = run(".ci/run", BROKEN="cuda")
+    status, counts, calls = run(".ci/run", BROKEN="simgpu")
     assert (status, counts) == (1, f"{len(calls)} passed, 1 failed, 0 skipped")
     assert calls[0] == QUICK and len(set(calls)) == len(calls)
-    assert {CHOICE, "docs.sh", "lint.sh", "test_package.sh"} < set(calls)
-    tested = {call.split()[0] for call in calls}
-    assert {"build/simgpu", "build/asan-ubsan", "build/tsan"} < tested
+    assert {CHOICE, "docs.sh", "lint.sh", "test_package.sh", "check_cuda_syntax.py"} < set(calls)
+
+
+def test_the_two_commands_of_ci_test_every_preset_between_them(run):
+    assert run(".ci/run", "--short")[::2] == (2, [])
+    usual = {call.split()[0] for call in run(".ci/run")[2]}
+    both = {call.split()[0] for call in run(".ci/run", "--long")[2]}
+    assert {"build/release", "build/simgpu"} < usual
+    assert both - usual == {"build/asan-ubsan", "build/tsan", "build/cuda"}
 
 
 def test_only_ci_gives_a_second_run_and_names_the_test_at_its_end(run, tmp_path):
     assert run("scripts/test.sh", "tsan", TIMES_OUT="build/tsan")[:2] == (1, "0 passed, 1 failed")
-    assert run(".ci/run", TIMES_OUT="build/tsan")[:2] == (0, "9 passed, 0 failed, 0 skipped")
+    assert run(".ci/run", "--long", TIMES_OUT="build/tsan")[:2] == (
+        0,
+        "3 passed, 0 failed, 0 skipped",
+    )
     assert (tmp_path / "output").read_text().splitlines()[-2] == (
         "== unsteady, passed only in a second run: tsan: slow (it ran past its time limit)"
     )

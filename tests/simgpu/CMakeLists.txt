@@ -47,7 +47,7 @@ simgpu_choice(turing cuda_test "SIMGPU_DEVICES=2;SIMGPU_CAPABILITY=75;SIMGPU_NVL
 simgpu_choice(calls src_device_test SIMGPU_DEVICES=4
   Device.* DeviceContext.* HostPair.* DevicePieces.* StreamMarks.* *DeviceLoss.* *CollectivesWork/* *DeviceMessages.*/0)
 simgpu_choice(exchanges src_device_test SIMGPU_DEVICES=4
-  *DeviceGradients.* *GivesTheBitsOfTheHost/*_fp32_3 *GivesTheBitsOfTheHost/qint* DeviceThreeSteps.ThreeHosts DeviceByHost.* *DeviceSkip.* DeviceDelta.*
+  *DeviceGradients.* *GivesTheBitsOfTheHost/*_fp32_3 *GivesTheBitsOfTheHost/qint* *GivesTheBitsOfTheHost/lean* DeviceThreeSteps.ThreeHosts DeviceByHost.* *DeviceSkip.* DeviceDelta.*
   Few/*/0)
 
 # simgpu_pytest(<name> <labels> <arguments of pytest>...)
@@ -60,19 +60,19 @@ endfunction()
 simgpu_pytest(device "gpu;choice" test_simgpu_device.py)
 simgpu_pytest(torch "gpu;choice" ${tests}/torch/gpu LONG)
 simgpu_pytest(lean "gpu;choice" ${tests}/torch/gradients/test_lean.py -k "not link and not residuals_move")
-simgpu_pytest(reducer "gpu;choice" ${tests}/torch/gradients/test_reducer.py LONG)
-simgpu_pytest(resume "gpu;choice" ${tests}/torch/sharding/test_other_meshes.py -k hsdp_goes_on)
-simgpu_pytest(fsdp2_offload "gpu;choice" ${tests}/torch/sharding/test_offload_policy.py)
+simgpu_pytest(reducer gpu ${tests}/torch/gradients/test_reducer.py LONG)
+simgpu_pytest(resume gpu ${tests}/torch/sharding/test_other_meshes.py -k hsdp_goes_on)
+simgpu_pytest(fsdp2_offload gpu ${tests}/torch/sharding/test_offload_policy.py)
 simgpu_pytest(delta "gpu;choice" ${tests}/torch/sharding/test_delta_weights.py -k "prefetching or plain_fsdp")
-simgpu_pytest(fsdp1 "gpu;choice" ${tests}/torch/gradients/test_fsdp1_in_flight.py -k counts)
+simgpu_pytest(fsdp1 gpu ${tests}/torch/gradients/test_fsdp1_in_flight.py -k counts)
 simgpu_pytest(zero "gpu;choice" ${tests}/frameworks/test_zero_window.py -k "counts or offload")
 simgpu_pytest(ledger "gpu;choice" test_ledger.py -k "not (2x1 or 2x4 or memory)" LONG)
 simgpu_pytest(check "gpu;choice" ${tests}/check/test_check.py)
-simgpu_pytest(compressed "gpu;choice" ${tests}/torch/compressed)
-simgpu_pytest(sync_rounds "gpu;choice" ${tests}/torch/sync/test_loco.py -k "not save and not rules and not specs")
-simgpu_pytest(combinations "gpu;choice" ${tests}/torch/combinations)
-simgpu_pytest(horovod "gpu;choice" ${tests}/horovod/gpu)
-simgpu_pytest(elastic "gpu;choice" ${tests}/elastic LONG
+simgpu_pytest(compressed gpu ${tests}/torch/compressed)
+simgpu_pytest(sync_rounds gpu ${tests}/torch/sync/test_loco.py -k "not save and not rules and not specs")
+simgpu_pytest(combinations gpu ${tests}/torch/combinations)
+simgpu_pytest(horovod gpu ${tests}/horovod/gpu)
+simgpu_pytest(elastic gpu ${tests}/elastic LONG
   -k "one_process or hundredth or unused_parameter or test_hosts or stay_on_the_gpu or (other_members and ef21)")
 simgpu_pytest(planted_faults "gpu;choice" test_planted_faults.py LONG)
 set_property(TEST simgpu.planted_faults PROPERTY FIXTURES_REQUIRED)
@@ -81,7 +81,7 @@ set_property(TEST simgpu.planted_faults PROPERTY ENVIRONMENT
 
 add_test(NAME simgpu.chaos COMMAND ${TERSUM_TORCH_PYTHON} -B ${tests}/chaos/elastic.py ${PROJECT_BINARY_DIR}
   --device simgpu --events 15 --seed 3 --heartbeat-ms 2500)
-set_tests_properties(simgpu.chaos PROPERTIES LABELS "gpu;choice" TIMEOUT 400 PROCESSORS 2 COST 50 FIXTURES_REQUIRED torch_module
+set_tests_properties(simgpu.chaos PROPERTIES LABELS gpu TIMEOUT 400 PROCESSORS 2 COST 50 FIXTURES_REQUIRED torch_module
   ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;TORCH_EXTENSIONS_DIR=${PROJECT_BINARY_DIR}/tests/torch/extensions;TERSUM_SPIN_US=0")
 
 simgpu_pytest(ledger_in_full gpu test_ledger.py -k "2x1 or 2x4 or memory" LONG)
