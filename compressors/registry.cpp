@@ -16,6 +16,7 @@ namespace compressors {
 const std::vector<Preset>& presets() {
   static const std::vector<Preset> all{
       {"lean", "lean:bits=4", "a seventh of the bytes, and no state; start here"},
+      {"tune", "lean:bits=2", "a fourteenth of the bytes, and no state; for fine-tuning"},
       {"safe", "qint:bits=8+ef", "learns as without compression; a quarter of the bytes"},
       {"small", "qint:bits=4,block=64+ef", "a seventh of the bytes, with error feedback"},
       {"tiny", "topk:ratio=0.01+ef", "a fortieth of the bytes; for SGD, not for Adam"},
@@ -84,7 +85,7 @@ std::vector<CompressorEntry> built_in() {
       {"qint", wire_id::kQInt,
        "integers with a scale per block; bits=2..8 (4), block (512), rounding=nearest|stochastic",
        make_qint},
-      {"lean", wire_id::kLean, "rotated blocks of 64 with a dither; zeros stay; bits=3|4 (4)",
+      {"lean", wire_id::kLean, "rotated blocks of 64; zeros stay; bits=1..4 (4)",
        make_lean},
       {"sign", wire_id::kSign, "sign and mean magnitude per block; block (512)", make_sign},
       {"fp8", wire_id::kFp8, "8-bit floats with a scale per block; format=e4m3|e5m2, block (512)",

@@ -108,6 +108,7 @@ std::vector<std::string> compressor_specs() {
 void add_compressors() {
   std::vector<std::string> specs = compressor_specs();
   specs.emplace_back("qint:bits=4,block=64");  // what lean is held against
+  specs.insert(specs.end(), {"lean:bits=2", "lean:bits=1"});
   for (const std::string& spec : specs) {
     const auto compressor = make_compressor(spec);
     add("compressors/encode/" + spec,

@@ -11,12 +11,13 @@
 #undef HWY_TARGET_INCLUDE
 #define HWY_TARGET_INCLUDE "compressors/kernels/lean.cpp"
 #include <hwy/foreach_target.h>  // IWYU pragma: keep
-// This one must come second.
+// These must come second.
 #include <hwy/highway.h>
+
+#include "compressors/kernels/butterflies-inl.hpp"
 
 HWY_BEFORE_NAMESPACE();
 namespace tersum::compressors::HWY_NAMESPACE {
-namespace hn = hwy::HWY_NAMESPACE;
 namespace {
 
 using lean::kBlock;
@@ -53,34 +54,6 @@ struct Places {
   alignas(64) std::array<std::uint32_t, kBlock> draws{}, signs{};
 };
 
-/// The butterflies between a vector's lanes. Products with 1 and -1 are exact, so fusing is harmless.
-template <class D>
-HWY_INLINE hn::Vec<D> mix_lanes([[maybe_unused]] D d, hn::Vec<D> v) {
-#if HWY_TARGET != HWY_SCALAR
-  alignas(32) static constexpr std::array<float, 3 * kWords> kSigns{
-      1, -1, 1, -1, 1, -1, 1, -1, 1, 1, -1, -1, 1, 1, -1, -1, 1, 1, 1, 1, -1, -1, -1, -1};
-  v = hn::MulAdd(v, hn::Load(d, kSigns.data()), hn::Shuffle2301(v));
-  v = hn::MulAdd(v, hn::Load(d, &kSigns[kWords]), hn::Shuffle1032(v));
-  if constexpr (hn::MaxLanes(D()) == 8)
-    v = hn::MulAdd(v, hn::Load(d, &kSigns[2 * kWords]), hn::ConcatLowerUpper(d, v, v));
-#endif
-  return v;
-}
-
-template <std::size_t kDistance = 1>
-HWY_INLINE void mix_vectors(Block& v) {
-  if constexpr (kDistance < kVectors) {
-#pragma GCC unroll 8
-    for (std::size_t pair = 0; pair < kVectors / 2; ++pair) {
-      const std::size_t low = pair / kDistance * 2 * kDistance + pair % kDistance;
-      const auto a = v[low], b = v[low + kDistance];
-      v[low] = hn::Add(a, b);
-      v[low + kDistance] = hn::Sub(a, b);
-    }
-    mix_vectors<2 * kDistance>(v);
-  }
-}
-
 /// Rotates a block to `y`, and returns the bits of the largest magnitude there.
 HWY_INLINE std::uint32_t rotate(const float* x, const Places& places, float* y, bool& has_zeros) {
   Block v;
@@ -92,7 +65,7 @@ HWY_INLINE std::uint32_t rotate(const float* x, const Places& places, float* y, 
     v[i] = mix_lanes(kF, places.with_sign(hn::Mul(value, hn::Set(kF, 1.0F / kBlock)), i * kLanes));
   }
   has_zeros = !hn::AllFalse(kF, zeros);
-  mix_vectors(v);
+  mix_vectors<kVectors>(v);
   auto largest = hn::Zero(kI);
 #pragma GCC unroll 16
   for (std::size_t i = 0; i < kVectors; ++i) {
@@ -214,7 +187,7 @@ HWY_INLINE void dequantise(const std::byte* words, float step, const Places& pla
     const auto level = hn::ConvertTo(kF, hn::Sub(code, hn::Set(kI, lean::centre(kWidth))));
     v[i] = mix_lanes(kF, hn::Sub(level, places.dither(hn::Set(kU, of_block), i * kLanes)));
   }
-  mix_vectors(v);
+  mix_vectors<kVectors>(v);
 #pragma GCC unroll 16
   for (std::size_t i = 0; i < kVectors; ++i) {
     auto value = places.with_sign(hn::Mul(v[i], hn::Set(kF, step)), i * kLanes);

@@ -17,4 +17,10 @@ void encode_lean(std::span<const float> input, const lean::Layout& layout, lean:
 void decode_lean(const std::byte* body, const lean::Layout& layout, lean::Seed seed,
                  std::size_t first, std::span<float> output);
 
+/// The same two for 1 and 2 bits.
+void encode_narrow_lean(std::span<const float> input, const lean::Layout& layout, lean::Seed seed,
+                        std::size_t first, std::byte* body);
+void decode_narrow_lean(const std::byte* body, const lean::Layout& layout, lean::Seed seed,
+                        std::size_t first, std::span<float> output);
+
 }  // namespace tersum::compressors::kernels

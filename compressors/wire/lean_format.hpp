@@ -7,6 +7,7 @@
 
 #include "compressors/wire/hash.hpp"
 #include "compressors/wire/philox.hpp"
+#include "compressors/wire/wire_ids.hpp"
 
 namespace tersum::compressors::lean {
 
@@ -14,6 +15,14 @@ namespace tersum::compressors::lean {
 inline constexpr std::size_t kBlock = 64;
 /// Words of a block. Word j has the codes of places j, j + 8, ..., the first in its lowest bits.
 inline constexpr std::size_t kWords = 8;
+
+/// The blocks of 1 and 2 bits have a code of their own, which lean_narrow.hpp describes.
+constexpr bool is_narrow(int bits) noexcept {
+  return bits <= 2;
+}
+constexpr std::uint8_t wire_version(int bits) noexcept {
+  return is_narrow(bits) ? 2 : 1;
+}
 
 /// In a step's 16 bits: the block has zeros, and each word's top byte tells its eight.
 inline constexpr std::uint32_t kMasked = 0x8000;
@@ -79,6 +88,14 @@ constexpr int centre(int width) noexcept {
 constexpr std::uint32_t step_above(std::uint32_t bits) noexcept {
   const std::uint32_t step = (bits + 0x100ffU) >> 16;
   return step < kSmallestStep ? kSmallestStep : step;
+}
+
+/// True if `ranks` ranks send each other their whole payloads, and nobody encodes the sum. For two
+/// ranks that is no more bytes. Wider codes gain too little to change their results, and methods
+/// with residuals keep one for the sum.
+inline bool swaps_payloads(const CompressorTraits& traits, int ranks) noexcept {
+  return ranks == 2 && traits.wire_id == wire_id::kLean && traits.wire_version == wire_version(2) &&
+         !traits.keeps_gradients && !traits.sends_changes;
 }
 
 }  // namespace tersum::compressors::lean

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "compressors/wire/lean_format.hpp"
 #include "compressors/wire/payload.hpp"
 #include "cuda/compressed/plan.hpp"
 #include "cuda/compressors/elementwise.hpp"
@@ -36,10 +37,16 @@ bool sums_travel(const CompressedMethod& method, std::size_t count, int ranks) {
              static_cast<std::size_t>(ranks));
 }
 
+/// Form::Composed, unless the ranks swap their payloads as those of sparse methods.
+bool has_owners(const CompressedMethod& method, int ranks) {
+  return method.form() == CompressedMethod::Form::Composed &&
+         !compressors::lean::swaps_payloads(method.compressor().traits(), ranks);
+}
+
 Room cut_room(const CompressedMethod& method, std::size_t count, int ranks, std::byte* memory) {
   Room room;
   std::size_t longest = count;
-  if (method.form() == CompressedMethod::Form::Composed) {
+  if (has_owners(method, ranks)) {
     std::uint64_t begin[kMaxPeers + 1];
     share_out(count, share_unit(method), ranks, begin);
     longest = begin[1];  // the first share is never shorter than another
@@ -52,7 +59,7 @@ Room cut_room(const CompressedMethod& method, std::size_t count, int ranks, std:
   room.stride = to_place(
       std::max(method.coder().payload_bytes(longest), method.reducer().payload_bytes(longest)));
   const std::size_t box = room.stride * static_cast<std::size_t>(ranks);
-  if (method.form() == CompressedMethod::Form::Composed) {
+  if (has_owners(method, ranks)) {
     room.outbox = take(box);
     room.results = take(box);
   }
@@ -205,7 +212,7 @@ void run_composed(PeerCommunicator& peers, const CompressedMethod& method,
       steps.sum_bodies();
       break;
     default:
-      steps.recompress();
+      has_owners(method, peers.size()) ? steps.recompress() : steps.merge();
   }
 }
 

@@ -1,5 +1,6 @@
-// How the kernels of lean get at memory. Each lane works on a block of 64 elements by itself, so the
-// rotation needs no shuffle. A warp moves its 32 blocks through shared memory, in whole lines.
+// How the kernels of lean get at memory, and hold a block. Each lane works on a block of 64 elements
+// by itself, so the rotation needs no shuffle. A warp moves its 32 blocks through shared memory, in
+// whole lines.
 #pragma once
 
 #include <cuda_bf16.h>
@@ -9,7 +10,9 @@
 
 namespace tersum::gpu::lean_tile {
 
-inline constexpr int kBlock = compressors::lean::kBlock;
+namespace lean = compressors::lean;
+
+inline constexpr int kBlock = lean::kBlock;
 /// Elements of a warp.
 inline constexpr std::size_t kElements = 32 * kBlock;
 
@@ -151,6 +154,31 @@ __device__ __forceinline__ void store(const Tile<kType>& tile, Stage& stage,
     }
     __syncwarp();
   }
+}
+
+/// The Hadamard transform of each run of 2^kStages places.
+template <int kStages = 6>
+__device__ __forceinline__ void hadamard(float (&x)[kBlock]) {
+#pragma unroll
+  for (int stage = 0; stage < kStages; ++stage) {
+#pragma unroll
+    for (int pair = 0; pair < kBlock / 2; ++pair) {
+      const int distance = 1 << stage, low = pair / distance * 2 * distance + pair % distance;
+      const float a = x[low], b = x[low + distance];
+      x[low] = __fadd_rn(a, b);
+      x[low + distance] = __fsub_rn(a, b);
+    }
+  }
+}
+
+/// The largest or the smallest magnitude, in four chains side by side. Ignores NaN.
+template <bool kLargest>
+__device__ __forceinline__ float extreme(const float (&x)[kBlock]) {
+  const auto better = [](float a, float b) { return kLargest ? fmaxf(a, b) : fminf(a, b); };
+  float best[4] = {fabsf(x[0]), fabsf(x[1]), fabsf(x[2]), fabsf(x[3])};
+#pragma unroll
+  for (int i = 4; i < kBlock; ++i) best[i % 4] = better(best[i % 4], fabsf(x[i]));
+  return better(better(best[0], best[1]), better(best[2], best[3]));
 }
 
 }  // namespace tersum::gpu::lean_tile

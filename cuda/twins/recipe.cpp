@@ -23,8 +23,8 @@ bool Recipe::is(const std::string& key, const std::string& value) const {
 
 std::optional<Recipe> Recipe::of(const Compressor& compressor) {
   const CompressorTraits& traits = compressor.traits();
-  if (traits.wire_id >= compressors::wire_id::kFirstOutOfTree || traits.wire_version != 1)
-    return std::nullopt;
+  const bool knows_layout = traits.wire_version == 1 || traits.wire_id == compressors::wire_id::kLean;
+  if (traits.wire_id >= compressors::wire_id::kFirstOutOfTree || !knows_layout) return std::nullopt;
   const compressors::ParsedSpec spec = compressors::parse_spec(compressor.spec());
   if (spec.quantiser) return std::nullopt;
   Recipe recipe{spec.method, spec.values, {}, {}};

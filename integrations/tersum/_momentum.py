@@ -39,7 +39,7 @@ def momenta_to_undo(optimizer, momenta):
 def warn_if_too_coarse(optimizer, counters):
     """Adam divides by the size of past gradients. What arrives seldom and in bursts looks large to it, and learns slowly."""
     sent, dense = counters["sent_bytes"], counters["dense_bytes"]
-    if "betas" in optimizer.defaults and 12 * sent < dense:
+    if "betas" in optimizer.defaults and 15 * sent < dense:  # preset:tune sends a fourteenth
         warnings.warn(f"tersum: {type(optimizer).__name__} learns more slowly from gradients that are compressed "
                       f"{dense / max(1, sent):.0f} times. Compare the loss with that of "
                       '"preset:lean"; see docs/reference/compressors.md', stacklevel=2)

@@ -6,6 +6,7 @@
 #include <string>
 #include <utility>
 
+#include "compressors/wire/lean_format.hpp"
 #include "compressors/wire/payload.hpp"
 #include "src/collectives/collectives.hpp"
 
@@ -101,6 +102,10 @@ bool merges_payloads(const SliceJob& job, int ranks) {
                                       static_cast<std::size_t>(ranks));
 }
 
+bool swaps_payloads(const SliceJob& job, int ranks) {
+  return compressors::lean::swaps_payloads(job.compressor->traits(), ranks);
+}
+
 std::string note_on_sums(const SliceJob& job, int ranks) {
   const CompressorTraits& traits = job.compressor->traits();
   if (traits.aggregation != Aggregation::SparseMerge || !traits.fixed_size || job.count() == 0 ||
@@ -127,6 +132,7 @@ std::size_t message_bytes(const SliceJob& job, int ranks, int rank) {
   const auto parts = whole_parts(job);
   if (job.owner != SliceJob::kAll)
     return message_stride(room_for(*job.compressor, parts) * (job.owner == rank ? of_all : 1));
+  if (swaps_payloads(job, ranks)) return message_stride(of_all * room_for(*job.compressor, parts));
   switch (job.compressor->traits().aggregation) {
     case Aggregation::Linear:
       return 2 * message_stride(bodies_of(*job.compressor, parts));

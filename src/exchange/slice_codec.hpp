@@ -57,6 +57,9 @@ constexpr std::size_t message_stride(std::size_t bytes) noexcept {
 /// Sparse merge: true if payloads go to everybody as they are, which is equal on all ranks.
 bool merges_payloads(const SliceJob& job, int ranks);
 
+/// Recompress: true if the ranks take each other's payloads, in place of a sum that is encoded again.
+bool swaps_payloads(const SliceJob& job, int ranks);
+
 /// What a user should know of a sparse method whose payloads do not; empty for all others.
 std::string note_on_sums(const SliceJob& job, int ranks);
 

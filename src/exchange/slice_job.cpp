@@ -68,7 +68,8 @@ Task<> exchange_messages(Operation& op, const SliceJob& job, SliceCodec& codec) 
     case Aggregation::Linear:
       return linear_exchange(op, job, codec);
     case Aggregation::Recompress:
-      return recompress_exchange(op, job, codec);
+      return swaps_payloads(job, op.size()) ? exchange_payloads(op, job, codec)
+                                            : recompress_exchange(op, job, codec);
     case Aggregation::SparseMerge:
       return sparse_merge_exchange(op, job, codec);
     case Aggregation::Rounds:

@@ -12,6 +12,7 @@
 
 #include "compressors/text.hpp"
 #include "src/sync/method.hpp"
+#include "tersum/compressor.hpp"
 #include "tersum/parameter_server.hpp"
 
 namespace tersum::sync {
@@ -84,13 +85,19 @@ class Served final : public Method {
     return all;
   }
 
+  /// A method that is too coarse for error feedback may have a wider one for its sums.
+  static std::string for_pulls(const std::string& spec) {
+    const auto method = make_compressor(spec);
+    return !method->traits().feeds_back && method->reducer() ? method->reducer()->spec() : spec;
+  }
+
   ParameterOptions options() const {
     ParameterOptions options;
     options.optimizer = "sgd:lr=" + compressors::number_text(scene_.plan.rate);
     options.staleness = scene_.plan.staleness;
     // Pulls feed back what they leave out anyway.
     if (const std::string& spec = scene_.plan.compressor; !spec.empty())
-      options.pull_compressor = spec.substr(0, spec.find('+'));
+      options.pull_compressor = for_pulls(spec.substr(0, spec.find('+')));
     return options;
   }
 

@@ -14,7 +14,7 @@ namespace {
 
 namespace lean = compressors::lean;
 
-constexpr std::array kLeanSpecs{"lean:bits=4", "lean:bits=3"};
+constexpr std::array kLeanSpecs{"lean:bits=4", "lean:bits=3", "lean:bits=2", "lean:bits=1"};
 
 float lean_step(const Bytes& payload, const lean::Layout& layout, std::size_t block) {
   const auto stored = std::to_integer<std::uint32_t>(payload[16 + layout.steps_at() + 2 * block]) |
@@ -39,6 +39,25 @@ TEST(Lean, GoldenPayload) {
   EXPECT_NEAR(decode(*compressor, payload, 1)[0], 15, 0.2);
   EXPECT_EQ(compressor->max_payload_bytes(6400), 16U + 3200 + 200 + 8);
   EXPECT_EQ(compressor->make_state(6400), nullptr);
+}
+
+// The header, the planes, the step and the seed. The last plane begins with the run of zeros from
+// place 2 to place 3, which is 2 + 3 * 64 = 0x0c2 in 12 bits.
+TEST(Lean, GoldenPayloadsOfNarrowWidths) {
+  const Floats x{15, -3, 0, 7};
+  const SliceContext context{.seed = 1, .step = 2, .key = 3, .rank = 4};
+  // clang-format off
+  EXPECT_EQ(encode(*make_compressor("lean:bits=2"), x, context), bytes({
+      0x21, 0x00, 0x02, 0x02, 0x1a, 0x00, 0x00, 0x00, 0x04, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00,
+      0x9f, 0x68, 0x63, 0x77, 0xf9, 0xdf, 0xfe, 0x92, 0xc2, 0x80, 0x30, 0x64, 0x01, 0x30, 0x50, 0xf1,
+      0x6c, 0xbd,
+      0x6c, 0xd3, 0x22, 0xb2, 0x7c, 0xfd, 0x17, 0xd3}));
+  EXPECT_EQ(encode(*make_compressor("lean:bits=1"), x, context), bytes({
+      0x21, 0x00, 0x02, 0x01, 0x12, 0x00, 0x00, 0x00, 0x04, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00,
+      0xc2, 0x60, 0x63, 0x77, 0xf9, 0xdf, 0xfe, 0x92,
+      0x92, 0xbd,
+      0x6c, 0xd3, 0x22, 0xb2, 0x7c, 0xfd, 0x17, 0xd3}));
+  // clang-format on
 }
 
 // From the definition, with the matrix itself, and in double precision.
@@ -80,7 +99,8 @@ TEST(Lean, EveryInstructionSetGivesTheSameBits) {
   for (const char* spec : kLeanSpecs) {
     const auto compressor = make_compressor(spec);
     for (const std::string& kind : input_kinds()) {
-      const Floats x = make_input(kind, 1500, 1);
+      Floats x = make_input(kind, 1500, 1);
+      for (const std::size_t zero : {70U, 130U, 140U}) x[zero] = 0;
       const Bytes payload = encode(*compressor, x);
       const auto decoded = bits(decode(*compressor, payload, x.size()));
       for (const std::int64_t target : hwy::SupportedAndGeneratedTargets()) {
@@ -120,7 +140,7 @@ TEST(Lean, EachElementIsRightOnAverageWithTheStatedVariance) {
   }
 }
 
-TEST(Lean, LosesAHundredthOfNormalNumbersOfAnySize) {
+TEST(Lean, LosesItsStatedShareOfNormalNumbersOfAnySize) {
   for (const float size : {1e-35F, 1e-8F, 1.0F, 1e20F, 5e37F}) {
     const Floats x = gaussian(64000, 1, size);
     const auto lost = [&](const char* spec) {
@@ -128,6 +148,66 @@ TEST(Lean, LosesAHundredthOfNormalNumbersOfAnySize) {
     };
     EXPECT_NEAR(lost("lean"), 0.0103, 0.0005) << size;
     EXPECT_NEAR(lost("lean:bits=3"), 0.047, 0.002) << size;
+    EXPECT_NEAR(lost("lean:bits=2"), 0.128, 0.005) << size;
+    EXPECT_NEAR(lost("lean:bits=1"), 0.565, 0.02) << size;
+  }
+}
+
+/// The blocks on which a rotation by Hadamard transforms alone is biased, and some with zeros.
+Floats hard_blocks() {
+  Floats x = gaussian(8 * 64 + 20, 3);
+  for (std::size_t i = 0; i < std::size_t{3} * 64; ++i) x[i] *= 1e-3F;
+  x[5] = x[64 + 5] = x[64 + 9] = x[128 + 5] = 1;
+  x[128 + 37] = 0.3F;
+  for (std::size_t i = 0; i < 64; ++i) {
+    x[192 + i] = 1 + 1e-3F * x[192 + i];
+    if (i < 20 || i > 50) x[256 + i] = 0;
+    if (i % 5 == 0) x[320 + i] = 0;
+  }
+  x[384 + 63] = x[512 + 3] = 0;
+  return x;
+}
+
+// Without bias, the squared error of a mean is that of one draw divided by the number of draws.
+TEST(Lean, NarrowWidthsShowNoBiasBesideOutliersOrZeros) {
+  constexpr std::uint64_t kTrials = 20000;
+  const Floats x = hard_blocks();
+  for (const char* spec : {"lean:bits=2", "lean:bits=1"}) {
+    const auto compressor = make_compressor(spec);
+    std::vector<double> errors(x.size()), squares(x.size());
+    for (std::uint64_t step = 0; step < kTrials; ++step) {
+      const Floats found = round_trip(*compressor, x, {.step = step});
+      for (std::size_t i = 0; i < x.size(); ++i) {
+        const double error = found[i] - x[i];
+        errors[i] += error;
+        squares[i] += error * error;
+      }
+    }
+    for (std::size_t i = 0; i < x.size(); ++i) {
+      EXPECT_LE(std::abs(errors[i]), 4.5 * std::sqrt(squares[i])) << spec << " " << i;
+      EXPECT_EQ(squares[i] == 0, x[i] == 0) << spec << " " << i;
+    }
+  }
+}
+
+// The rows of a weight's gradient are often nearly proportional.
+TEST(Lean, EqualBlocksOfNarrowWidthsGetIndependentNoise) {
+  constexpr std::size_t kRows = 1000;
+  const Floats row = gaussian(64, 1);
+  Floats x, mean(64);
+  for (std::size_t r = 0; r < kRows; ++r) x.insert(x.end(), row.begin(), row.end());
+  const Floats found = round_trip(*make_compressor("lean:bits=1"), x);
+  for (std::size_t i = 0; i < x.size(); ++i) mean[i % 64] += found[i] / kRows;
+  EXPECT_LT(squared_distance(mean, row) / squared_norm(row), 0.01);
+}
+
+TEST(Lean, ARunOfZerosAnywhereInABlockStaysAndTakesNothingElse) {
+  for (const char* spec : {"lean:bits=2", "lean:bits=1"}) {
+    Floats x = gaussian(std::size_t{64} * 64 * 63, 1);
+    for (std::size_t block = 0; block < x.size() / 64; ++block)
+      for (std::size_t i = 0; i <= block / 64; ++i) x[64 * block + (block + i) % 64] = 0;
+    const Floats found = round_trip(*make_compressor(spec), x);
+    for (std::size_t i = 0; i < x.size(); ++i) ASSERT_EQ(found[i] == 0, x[i] == 0) << spec << i;
   }
 }
 
@@ -153,10 +233,14 @@ TEST(Lean, RowsThatNoRankUsedStayZeroThroughBothEncodings) {
           if (i / width % 5 != 2 * std::size_t{rank}) x[i] = i % 2 == 0 ? 0.0F : -0.0F;
         compressor->decompress_add(encode(*compressor, x, {.rank = rank}), {}, 1, sum);
       }
-      const Floats result = round_trip(*compressor, sum, {.rank = kReducerRank});
-      for (std::size_t i = 0; i < result.size(); ++i)
-        ASSERT_EQ(result[i] != 0, i / width % 5 == 0 || i / width % 5 == 2)
-            << spec << width << " " << i;
+      const auto reducer = compressor->reducer() ? compressor->reducer() : compressor;
+      const Floats result = round_trip(*reducer, sum, {.rank = kReducerRank});
+      // With 1 bit, a block whose zeros are scattered sends only half of its elements.
+      const bool drops = compressor->spec() == "lean:bits=1" && width < 64;
+      for (std::size_t i = 0; i < result.size(); ++i) {
+        const bool is_used = i / width % 5 == 0 || i / width % 5 == 2;
+        ASSERT_TRUE((result[i] != 0) == is_used || (is_used && drops)) << spec << width << " " << i;
+      }
     }
   }
 }
@@ -166,9 +250,11 @@ TEST(Lean, WhatIsNotFiniteSpoilsItsBlockAndNoOther) {
     for (std::size_t place = 64; place < 128; ++place) {
       Floats x = place % 2 == 0 ? gaussian(150, 1) : Floats(150);
       x[place] = odd;
-      const Floats found = round_trip(*make_compressor("lean"), x);
-      for (std::size_t i = 0; i < x.size(); ++i)
-        ASSERT_EQ(std::isnan(found[i]), i / 64 == 1) << place;
+      for (const char* spec : kLeanSpecs) {
+        const Floats found = round_trip(*make_compressor(spec), x);
+        for (std::size_t i = 0; i < x.size(); ++i)
+          ASSERT_EQ(std::isnan(found[i]), i / 64 == 1) << spec << place;
+      }
     }
   }
 }
@@ -181,7 +267,8 @@ TEST(Lean, TheLargestNumbersStayFinite) {
       x[100] = 0;
       const Floats found = round_trip(*make_compressor(spec), x, {.step = step});
       EXPECT_TRUE(std::ranges::all_of(found, [](float value) { return std::isfinite(value); }));
-      EXPECT_LT(squared_distance(found, x), 0.5 * squared_norm(x));
+      EXPECT_LT(squared_distance(found, x),
+                (spec == kLeanSpecs.back() ? 0.9 : 0.5) * squared_norm(x));
     }
   }
 }
@@ -191,7 +278,8 @@ TEST(Lean, RefusesOtherBitsAndSizesAndTakesABrokenStepForNaN) {
   Bytes payload = encode(*compressor, gaussian(64, 1));
   EXPECT_THROW(decode(*make_compressor("lean:bits=3"), payload, 64), Error);
   EXPECT_THROW(decode(*compressor, std::span(payload).first(payload.size() - 1), 64), Error);
-  EXPECT_THROW(make_compressor("lean:bits=2"), Error);
+  for (const char* spec : {"lean:bits=0", "lean:bits=5", "lean:bits=1+ef"})
+    EXPECT_THROW(make_compressor(spec), Error) << spec;
   payload[48] = std::byte{0x80};
   payload[49] = std::byte{0xff};
   EXPECT_TRUE(std::isnan(decode(*compressor, payload, 64)[63]));

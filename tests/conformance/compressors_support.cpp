@@ -28,6 +28,8 @@ const char* const kVariants[] = {
     "qint:bits=4,rounding=stochastic",
     "qint:bits=8,block=1504,rounding=stochastic",
     "lean:bits=3",
+    "lean:bits=2",
+    "lean:bits=1",
     "sign:block=32",
     "sign:block=4096",
     "twobit:block=2080",

@@ -69,6 +69,7 @@ TEST_P(CompressedOfRanks, GivesTheHostsBitsForEveryMethod) {
                              "fp16+ef",
                              "qint:bits=8",
                              "qint:bits=4",
+                             "lean:bits=2",
                              "qint:bits=2",
                              "qint:bits=3",
                              "qint:bits=5",

@@ -10,10 +10,9 @@ import datasets
 import peft
 import tokenizers
 import torch
-import torch.distributed as dist
 import transformers
 import trl
-from linked_hosts import link_bytes
+from meter import Meter
 from small_gpt import write_result
 
 sys.path.append(str(Path(__file__).parents[1] / "frameworks/programs"))
@@ -50,21 +49,6 @@ def make_tokenizer():
 def load(**more):
     transformers.set_seed(0)
     return transformers.AutoModelForCausalLM.from_pretrained(PATH, dtype=torch.bfloat16, **more)
-
-
-class Meter(transformers.TrainerCallback):
-    """What the host sends in each step, by the kernel's counter."""
-
-    def __init__(self):
-        self.steps = []
-
-    def on_step_begin(self, *_, **__):
-        dist.barrier()
-        self.before = link_bytes()
-
-    def on_step_end(self, *_, **__):
-        dist.barrier()
-        self.steps.append(link_bytes() - self.before)
 
 
 torch.manual_seed(0)

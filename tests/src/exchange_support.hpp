@@ -224,7 +224,9 @@ class SerialExchange {
       compressor_->decompress_add(payloads[r], context(static_cast<std::uint32_t>(r)), 1.0f,
                                   values);
     divide(values, payloads.size());
-    if (compressor_->traits().aggregation == Aggregation::Recompress) {
+    const std::string spec = compressor_->spec();
+    const bool swaps = payloads.size() == 2 && (spec == "lean:bits=2" || spec == "lean:bits=1");
+    if (compressor_->traits().aggregation == Aggregation::Recompress && !swaps) {
       const Bytes again = encode(*reducer_, values, context(kReducerRank), reducer_state_.get());
       reducer_->decompress(again, context(kReducerRank), values);
     }
@@ -253,7 +255,8 @@ inline std::vector<std::string> registered_specs() {
       const std::string spec = entry.name + decorators;
       if (thrown_by([&] { make_compressor(spec); }).is_ok()) specs.push_back(spec);
     }
-  specs.insert(specs.end(), {"qint+ef21", "topk:ratio=0.1+ef21", "sign+ef+warmup=4"});
+  specs.insert(specs.end(), {"qint+ef21", "topk:ratio=0.1+ef21", "sign+ef+warmup=4",
+                             "lean:bits=2", "lean:bits=1"});
   return specs;
 }
 

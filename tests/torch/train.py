@@ -181,7 +181,8 @@ class Job(Habits):
 
     def test_adam_is_warned_of_coarse_gradients(self):
         optim = self.torch.optim
-        for kind, spec, warns in ((optim.AdamW, "preset:tiny", True), (optim.AdamW, "preset:small", False), (optim.SGD, "preset:tiny", False)):
+        for kind, spec, warns in ((optim.AdamW, "preset:tiny", True), (optim.AdamW, "preset:small", False), (optim.SGD, "preset:tiny", False),
+                                  (optim.AdamW, "preset:tune", False)):
             model = self.ddp(self.torch.nn.Linear(200, 200, bias=False))
             self.tersum.compress(model, spec, optimizer=kind(model.parameters()))
             with warnings.catch_warnings(record=True) as found:

@@ -29,6 +29,7 @@ std::uint64_t sent_bytes(const SliceJob& job, std::uint64_t ranks) {
     return bytes;
   }
   const std::uint64_t payloads = room_for(*job.compressor, parts);
+  if (swaps_payloads(job, static_cast<int>(ranks))) return payloads;
   return (ranks - 1) * (payloads + room_for(*job.reducer, parts)) / ranks;
 }
 

@@ -104,6 +104,16 @@ TEST_P(DeviceLean, ReadsAndWritesTheTypeWithTheBitsOfTheCpu) {
   }
 }
 
+// Runs of zeros that begin and end anywhere, and scattered ones.
+TEST_P(DeviceLean, DescribesZerosAsTheCpuDoes) {
+  for (const std::size_t width : {1U, 10U, 63U, 100U}) {
+    Floats x = make_input("gaussian", 4096 + 30, 1);
+    for (std::size_t i = 0; i < x.size(); ++i)
+      if (i / width % 3 == 1) x[i] = 0;
+    compare(x, 0);
+  }
+}
+
 TEST_P(DeviceLean, AddsPayloadsInTheirOrderAndDivides) {
   constexpr std::size_t kCount = 4096 + 131;
   for (const bool add : {false, true}) {
@@ -151,7 +161,7 @@ TEST_P(DeviceLean, RefusesWhatItCannotDo) {
 }
 
 INSTANTIATE_TEST_SUITE_P(All, DeviceLean,
-                         testing::Combine(testing::Values(3, 4),
+                         testing::Combine(testing::Values(1, 2, 3, 4),
                                           testing::Values(DType::Float32, DType::Float16,
                                                           DType::BFloat16)));
 

@@ -38,7 +38,7 @@ class RankOfHost {
   }
 
   void gets_the_bits_of_the_cpu() {
-    for (const char* spec : {kWithoutState, "qint:bits=4+ef", "none"}) {
+    for (const char* spec : {kWithoutState, "lean:bits=2", "qint:bits=4+ef", "none"}) {
       for (const DType dtype : {DType::Float32, DType::BFloat16}) {
         ExchangeOptions options = compressing(spec);
         options.residuals_by_host = true;

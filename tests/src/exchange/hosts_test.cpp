@@ -36,6 +36,8 @@ TEST_P(ByHost, WithoutStateHostsExchangeTheirSums) {
   for (const DType dtype : {DType::Float32, DType::BFloat16}) {
     expect_results_of_hosts(odd_model(dtype), compressing(kLean));
     expect_results_of_hosts(with_owners(odd_model(dtype), ranks()), compressing(kLean));
+    expect_results_of_hosts(odd_model(dtype), compressing("lean:bits=2"));
+    expect_results_of_hosts(with_owners(odd_model(dtype), ranks()), compressing("lean:bits=1"));
     expect_results_of_hosts(with_owners(odd_model(dtype), ranks()), compressing("none"));
   }
 }
@@ -48,7 +50,7 @@ TEST_P(ByHost, WithResidualsOfHostsToo) {
 }
 
 TEST_P(ByHost, EveryScheduleGivesTheSameBits) {
-  for (const char* spec : {kLean, "fp16"}) {
+  for (const char* spec : {kLean, "lean:bits=2", "fp16"}) {
     for (const char* policy : {"fifo", "dear"}) {
       ExchangeOptions options = compressing(spec);
       options.policy = policy;
@@ -205,6 +207,24 @@ TEST(HostResiduals, NothingIsLostWhenRanksOrHostsChange) {
         EXPECT_LT(error, 1e-5 * size);
       }
     }
+  }
+}
+
+// Two hosts send one payload each. More hosts send the sums back with one bit more.
+TEST(HostLinks, CarryTheBitsOfNarrowLean) {
+  constexpr std::size_t kCount = std::size_t{1} << 18;
+  const Model model{gradient("all", kCount)};
+  for (const auto& [hosts, bits] :
+       {std::pair<std::string, double>{"ab", 2.25}, {"abcd", 0.75 * (2.25 + 3.25)}}) {
+    World world = make_hosts(hosts);
+    each_rank(static_cast<int>(hosts.size()), [&, bytes = bits * kCount / 8](int rank) {
+      ExchangeOptions options;
+      options.compressor = "lean:bits=2";
+      GradientExchange exchange(world[static_cast<std::size_t>(rank)], model, options);
+      Tensors tensors = gradients_of(model, rank, 0);
+      run_step(exchange, backward_order(model), tensors);
+      EXPECT_NEAR(static_cast<double>(exchange.statistics().link_sent_bytes), bytes, bytes / 50);
+    });
   }
 }
 

@@ -106,6 +106,20 @@ TEST(ModelSync, ServersTakeAndGiveCompressedChanges) {
   EXPECT_LT(sent[1], sent[0] * 2 / 5);
 }
 
+TEST(ModelSync, ServersTakeOneBitAlthoughPullsCannot) {
+  constexpr int kRanks = 2;
+  World world = make_world(kRanks);
+  each_rank(kRanks, [&](int rank) {
+    Trainee trainee(world[static_cast<std::size_t>(rank)], "ssp:staleness=0|lean:bits=1");
+    for (int step = 0; step < 20; ++step) trainee.step();
+    trainee.sync.average();
+    const auto expected = simulate(kRanks, 20, {}, [](Models& x, std::uint64_t) {
+                            x.assign(x.size(), mean(x));
+                          }).back();
+    EXPECT_LT(distance(trainee.x, expected[0]), distance(first_parameters(0), expected[0]) / 2);
+  });
+}
+
 TEST(ModelSync, ServersRefuseWhatTheyCannotDo) {
   SyncPlan plan("ssp");
   plan.momentum = 0.9;
