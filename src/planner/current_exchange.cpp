@@ -6,6 +6,7 @@
 #include "compressors/feedback.hpp"
 #include "src/base/config.hpp"
 #include "src/planner/forecast.hpp"
+#include "src/planner/widths.hpp"
 
 namespace tersum {
 namespace {
@@ -52,6 +53,7 @@ struct CurrentExchange::Planning {
   bool may_be_dense;       ///< without losing what compressors remember
   bool watches = false;
   std::shared_ptr<planner::StepClock> clock;
+  std::vector<bool> has_compressor = {};  ///< by gradient: its compressor is `compressor`
 };
 
 CurrentExchange::CurrentExchange(Communicator communicator, std::vector<Gradient> gradients,
@@ -69,6 +71,8 @@ CurrentExchange::CurrentExchange(Communicator communicator, std::vector<Gradient
   planning_ = std::make_unique<Planning>(
       Planning{own, std::move(gradients), options, main_compressor(plan), !has_momentum(plan),
                false, std::make_shared<planner::StepClock>(plan.gradients.size())});
+  for (const PlannedGradient& gradient : plan.gradients)
+    planning_->has_compressor.push_back(gradient.method->spec() == planning_->compressor);
 }
 
 CurrentExchange::~CurrentExchange() {
@@ -110,7 +114,7 @@ void CurrentExchange::watch() {
   planning.communicator.all_reduce(&may_be_dense, &may_be_dense, 1, DType::UInt8, ReduceOp::Min)
       .wait();
   planning.may_be_dense = may_be_dense != 0;
-  if (planning.may_be_dense && planning.compressor != "none") replace(true);
+  if (planning.may_be_dense && planning.compressor != "none") replace("none");
   planning.watches = true;
 }
 
@@ -125,13 +129,13 @@ void CurrentExchange::choose() {
   std::size_t bytes = 0;
   for (const PlannedGradient& gradient : plan.gradients) bytes += gradient.bytes();
   config = with_slice_sizes(config, bytes, planning.communicator.size());
-  std::vector<std::string> specs{"none"};
-  if (planning.compressor != "none") specs.push_back(planning.compressor);
+  std::vector<std::string> specs = planner::with_wider_widths(planning.compressor);
+  if (planning.compressor != "none") specs.insert(specs.begin(), "none");
   const auto costs = planner::measure_exchanges(
       planning.communicator, specs, {std::min(bytes, planner::Probe().most_bytes), plan.in_place});
 
   struct Choice {
-    std::uint64_t dense, bucket_bytes, slice_bytes, credit_bytes;
+    std::uint64_t spec, bucket_bytes, slice_bytes, credit_bytes;
   } choice{};
   if (planning.communicator.rank() == 0) {  // it decides, as each rank has times of its own
     std::vector<planner::MadeGradient> made;
@@ -141,7 +145,8 @@ void CurrentExchange::choose() {
     const auto step = planner::training_step(std::move(made), planning.clock->forward());
     const planner::Advice advice = planner::advise(
         planner::forecast(planner::layers_of(step), costs, config), config, planning.may_be_dense);
-    choice = {advice.compressor == "none", advice.sizes.plan.bucket_bytes,
+    const auto spec = std::ranges::find(specs, advice.compressor) - specs.begin();
+    choice = {static_cast<std::uint64_t>(spec), advice.sizes.plan.bucket_bytes,
               advice.sizes.plan.slice_bytes, advice.sizes.scheduler.credit_bytes};
     std::string text = "TERSUM_PLAN=auto has chosen " + advice.reason;
     text += planner::listed(advice.settings);
@@ -152,19 +157,19 @@ void CurrentExchange::choose() {
   planning.options.buckets.clear();  // made for other compressors, and without this advice
   planning.options.slice_bytes = choice.slice_bytes;
   planning.options.credit_bytes = choice.credit_bytes;
-  replace(choice.dense != 0);
+  replace(specs.at(choice.spec));
   planning_.reset();
   plans_ = false;
 }
 
 /// What compressors remember goes over to the new exchange.
-void CurrentExchange::replace(bool dense) {
+void CurrentExchange::replace(const std::string& compressor) {
   const std::shared_ptr<ExchangeState> before = now();
   before->commit();
   const std::vector<std::byte> saved = before->save();
   std::vector<Gradient> gradients = planning_->gradients;
-  if (dense)
-    for (Gradient& gradient : gradients) gradient.compressor = "none";
+  for (std::size_t g = 0; g < gradients.size() && compressor != planning_->compressor; ++g)
+    if (compressor == "none" || planning_->has_compressor[g]) gradients[g].compressor = compressor;
   auto next =
       ExchangeState::open(planning_->communicator, std::move(gradients), planning_->options);
   const std::span<const std::byte> view(saved);

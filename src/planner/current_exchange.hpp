@@ -42,7 +42,8 @@ class CurrentExchange {
   void begin_step(std::uint64_t steps_before);
   void watch();
   void choose();
-  void replace(bool dense);
+  /// `compressor` takes the place of the main one, and "none" that of all.
+  void replace(const std::string& compressor);
 
   const bool may_change_;
   bool has_state_ = false;

@@ -6,6 +6,7 @@
 #include <random>
 
 #include "src/base/config.hpp"
+#include "src/planner/widths.hpp"
 #include "src/session/session.hpp"
 #include "tersum/compressor.hpp"
 #include "tersum/gradient_exchange.hpp"
@@ -136,6 +137,7 @@ ExchangeCost on_network(ExchangeCost cost, int ranks, const Network& network) {
   // sums are fewer bytes.
   const double sums = 2 * (there - 1) / there;
   cost.sent_ratio *= cost.gathers ? (there - 1) / (here - 1) : sums / (2 * (here - 1) / here);
+  cost.sent_ratio *= widening(cost.compressor, network.ranks) / widening(cost.compressor, ranks);
   cost.sent_ratio = std::min(cost.sent_ratio, sums);
   const double wire_ns = cost.sent_ratio * 8 / network.gbit;
   const double computing_ns = network.on_gpus ? 0 : cost.link.beta_ns_per_byte;

@@ -5,6 +5,7 @@
 #include <cstdio>
 #include <span>
 
+#include "src/planner/widths.hpp"
 #include "tersum/compressor.hpp"
 
 namespace tersum::planner {
@@ -117,8 +118,15 @@ Advice advise(const std::vector<Forecast>& forecasts, const Config& config, bool
   const Forecast& dense = forecasts.front();
   const auto allowed = std::span(forecasts).subspan(may_be_dense || forecasts.size() == 1 ? 0 : 1);
   const Forecast& fastest = *std::ranges::min_element(allowed, {}, weighed_ms);
-  const Forecast& chosen = *std::ranges::find_if(
-      allowed, [&](const Forecast& f) { return weighed_ms(f) * kWorthIt <= weighed_ms(fastest); });
+  const auto is_enough = [&](const Forecast& f) {
+    return weighed_ms(f) * kWorthIt <= weighed_ms(fastest);
+  };
+  const Forecast* mildest = &*std::ranges::find_if(allowed, is_enough);
+  for (const Forecast& f : allowed) {
+    const int bits = lean_bits(mildest->cost.compressor);
+    if (bits != 0 && is_enough(f) && lean_bits(f.cost.compressor) > bits) mildest = &f;
+  }
+  const Forecast& chosen = *mildest;
 
   Advice advice{.compressor = chosen.cost.compressor,
                 .step_ms = step_ms(chosen),

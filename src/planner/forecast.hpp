@@ -50,7 +50,8 @@ struct Advice {
 inline constexpr double kWorthIt = 0.95;
 
 /// Takes the first compressor whose training comes within 5 % of the fastest one, so list mild ones
-/// first; and "none" unless one saves as much, or it `may_be_dense` not.
+/// first; and "none" unless one saves as much, or it `may_be_dense` not. Of the widths of `lean` it
+/// takes the widest that is as fast, in whichever order they come.
 Advice advise(const std::vector<Forecast>& forecasts, const Config& config,
               bool may_be_dense = true);
 

@@ -92,6 +92,15 @@ def test_the_verdict_is_one_sentence_that_agrees_with_its_times(exchanges_ms, pa
     assert ("does not pay" not in sentence) == pays == (theirs > 1.05 * ours)
 
 
+@pytest.mark.parametrize(
+    ("exchanges_ms", "bits"), [((40, 20, 10), 4), ((240, 125, 70), 2), ((4000, 2100, 1200), 1)]
+)
+def test_it_advises_no_fewer_bits_than_the_link_needs(exchanges_ms, bits):
+    line = _verdict.widths(200, dict(zip((4, 2, 1), exchanges_ms)))
+    assert f"needs no fewer bits than {bits}" in line
+    assert ("can cost loss" in line) == (bits < 4)
+
+
 def link_between_hosts(rank):
     words = ["--backend=gloo", "--parameters=300000", "--dtype=bfloat16"]
     check = _parts.Job(tersum.check._parser().parse_args(words))
@@ -106,6 +115,7 @@ def test_between_hosts_it_times_one_flow_and_the_whole_model(device):
     report = run_ranks(link_between_hosts, hosts="ab")[0]
     assert re.search(r"one flow carries \S+ Gbit/s, and the whole link \S+ Gbit/s", report)
     assert "0.5722 MiB in bfloat16, 100 % of the model, between hosts" in report
+    assert "ms with lean:bits=1; this link needs no fewer bits than" in report
     assert report.splitlines()[-1].endswith("ms with gloo.")
 
 

@@ -1,4 +1,5 @@
 #include "src/planner/forecast.hpp"
+#include "src/planner/widths.hpp"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
@@ -68,6 +69,29 @@ TEST(Advice, NamesTheCreditThatLetsUrgentDenseGradientsPassSooner) {
   const Advice advice = advise(forecasts, config);
   EXPECT_THAT(advice.settings, ElementsAre());
   EXPECT_THAT(advice.text, testing::EndsWith(" ms, with TERSUM_CREDIT_BYTES=4M."));
+}
+
+TEST(Advice, IsTheWidestLeanThatIsAsFastInAnyOrder) {
+  const auto advised = [](double four_bits) {
+    return advice_for({cost("none", 20), cost("lean:bits=1", four_bits * 1.25 / 4.25),
+                       cost("lean:bits=2", four_bits * 2.25 / 4.25), cost("preset:lean", four_bits)})
+        .compressor;
+  };
+  EXPECT_EQ(advised(0.001), "preset:lean");
+  EXPECT_EQ(advised(10), "lean:bits=1");
+}
+
+TEST(Widths, OnlyLeanWithoutStateHasWiderOnes) {
+  EXPECT_THAT(with_wider_widths("lean:bits=2+warmup=5"),
+              ElementsAre("lean:bits=4+warmup=5", "lean:bits=3+warmup=5", "lean:bits=2+warmup=5"));
+  for (const char* spec : {"preset:lean", "lean:bits=2+ef", "qint:bits=2", "none"})
+    EXPECT_THAT(with_wider_widths(spec), ElementsAre(spec));
+}
+
+TEST(Widths, MoreThanTwoRanksSendTheirSumsWithOneBitMore) {
+  const ExchangeCost two{"lean:bits=2", {microseconds(80), 0.2, 4}, 2.25 / 32, false};
+  EXPECT_DOUBLE_EQ(on_network(two, 2, {.ranks = 2, .gbit = 1}).sent_ratio, 2.25 / 32);
+  EXPECT_NEAR(on_network(two, 2, {.ranks = 8, .gbit = 1}).sent_ratio, 5.5 / 32 * 7 / 8, 1e-4);
 }
 
 TEST(Forecast, IsNeverBelowItsBound) {

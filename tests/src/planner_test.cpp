@@ -47,6 +47,25 @@ TEST(AutomaticPlan, IsTheSameOnAllRanksAndLosesNothingUnasked) {
   EXPECT_EQ(hashes, std::vector(kPlanningRanks, hashes[0]));
 }
 
+// Which width it takes depends on measured times. Loading rules out dense steps.
+TEST(AutomaticPlan, TakesTheSameWidthOfLeanOnAllRanks) {
+  World world = make_world(kPlanningRanks);
+  std::vector<std::string> chosen(kPlanningRanks);
+  each_rank(kPlanningRanks, [&](int rank) {
+    GradientExchange exchange(world[static_cast<std::size_t>(rank)], model(),
+                              planned("lean:bits=1"));
+    exchange.load(exchange.save());
+    for (int i = 0; i < kPlannedSteps; ++i) {
+      const auto found = step(exchange, 1);
+      EXPECT_NEAR(std::accumulate(found.begin(), found.end(), 0.0) / kCount, 1, 0.1);
+    }
+    EXPECT_EQ(exchange.compressor(1), "none");
+    chosen[static_cast<std::size_t>(rank)] = exchange.compressor(0);
+  });
+  EXPECT_TRUE(chosen[0].starts_with("lean:bits=")) << chosen[0];
+  EXPECT_EQ(chosen, std::vector(kPlanningRanks, chosen[0]));
+}
+
 TEST(AutomaticPlan, TakesNoOtherCompressorThanWhatIsAllowed) {
   World world = make_world(kPlanningRanks);
   std::vector<std::string> chosen(kPlanningRanks);

@@ -9,6 +9,7 @@ import functools
 import itertools
 import math
 import os
+import re
 import socket
 import time
 from collections.abc import Callable, Iterator
@@ -26,7 +27,7 @@ from ..torch._gradients.counters import _own_host
 from ..torch._gradients.exchange import Choice, Declared, Exchange
 from ..torch._replicas import digest
 from ._machine import WrongError
-from ._verdict import verdict
+from ._verdict import verdict, widths
 
 _CPU = torch.device("cpu")
 _SHAPES = ((256, 384), (67, 1001), (70_001,))
@@ -35,6 +36,7 @@ _LONG_ENOUGH = 0.2  # seconds; in a transfer this long, start-up time is negligi
 _TURNS = 3
 _SHARE_OF_LIMIT = 0.5  # the fraction of --limit that timing at the model's size may take
 _MOST_FOR_A_FLOW = 64 << 20  # bytes
+_WIDTHS = (4, 2, 1)  # of lean, which are compared whenever one of them is checked
 
 
 def _gradients_of(rank: int, dtype: torch.dtype) -> list[Tensor]:
@@ -54,6 +56,7 @@ class Job:
         self._own: Any = None  # Tersum's backend
         # The times to average the model: with the user's backend, and compressed.
         self._exchanges_ms = 0.0, 0.0
+        self._widths_ms: dict[int, float] = {}  # the same for each width of lean
 
     def _ask_all(self, value: Any) -> list[Any]:
         """Returns the `value` of every rank, in rank order. This is a collective call."""
@@ -194,17 +197,26 @@ class Job:
             times.append(max(self._ask_all(time.perf_counter() - begin)))
         return float(min(times))
 
+    def _widths(self) -> tuple[int, ...]:
+        """Returns the widths to compare: none, unless the compressor is lean without state."""
+        is_lean = re.fullmatch(r"preset:(lean|tune)|lean(:bits=\d)?", self._spec.strip())
+        return _WIDTHS if is_lean else ()
+
     def _time_ways(self, count: int) -> list[float]:
-        """Times an all-reduce of `count` elements: the user's backend, Tersum, and compressed."""
+        """Times an all-reduce of `count` elements in several ways.
+
+        These are the user's backend, Tersum, Tersum with the compressor, and each of _widths().
+        """
         dtype = getattr(torch, self._options.dtype)
         values = torch.randn(math.ceil(count / 1024), 1024, dtype=dtype, device=self._device)
-        seconds = [self._seconds(self._exchange(one, [values])) for one in ("none", self._spec)]
+        specs = "none", self._spec, *(f"lean:bits={bits}" for bits in self._widths())
+        seconds = [self._seconds(self._exchange(one, [values])) for one in specs]
         return [self._seconds(lambda: dist.all_reduce(values)), *seconds]
 
     def _time_model(self, element: int) -> tuple[int, list[float]]:
         """Times as much of the model as --megabytes and --limit allow.
 
-        `element` is the size of an element in bytes. Returns the element count and the three times.
+        `element` is the size of an element in bytes. Returns the element count and the times.
         """
         options = self._options
         most = math.ceil(min(options.parameters, options.megabytes * 2**20 / element))
@@ -269,10 +281,13 @@ class Job:
             yield f"  {1e3 * time_:.1f} ms with {way}: {gigabits / time_:.3g} Gbit/s"
         yield f"  {1e3 * seconds[2]:.1f} ms with Tersum, {self._spec}"
         self._exchanges_ms = 1e3 * seconds[0] / share, 1e3 * seconds[2] / share
+        self._widths_ms = {bits: 1e3 * s / share for bits, s in zip(self._widths(), seconds[3:])}
 
     def gain(self) -> Iterator[str]:
         """Estimates from the times of link() whether compression would speed up a training step."""
         model = self._options.parameters, self._options.compute_ms
+        if self._widths_ms:
+            yield widths(self._options.compute_ms, self._widths_ms)
         yield verdict(self._spec, self._backend_name, *model, self._exchanges_ms)
 
     def leave(self) -> Iterator[str]:

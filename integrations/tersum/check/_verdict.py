@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 _LAYERS = 24
 _BACKWARD = 2 / 3  # the backward pass's share of the compute time
 _LEAST_GAIN = 1.05
@@ -11,6 +13,20 @@ def step_ms(compute_ms: float, exchange_ms: float) -> float:
     """Estimates a step's time for equal layers, each averaged as soon as its gradient is ready."""
     shorter, longer = sorted((_BACKWARD * compute_ms, exchange_ms))
     return (1 - _BACKWARD) * compute_ms + longer + shorter / _LAYERS
+
+
+def widths(compute_ms: float, exchanges_ms: Mapping[int, float]) -> str:
+    """Returns a line that compares the widths of `lean`, and names the widest that is as fast.
+
+    exchanges_ms: the time to average the whole model, for each number of bits.
+    """
+    steps = {bits: step_ms(compute_ms, one) for bits, one in exchanges_ms.items()}
+    enough = max(bits for bits, one in steps.items() if one <= _LEAST_GAIN * min(steps.values()))
+    times = ", ".join(f"{one:.0f} ms with lean:bits={bits}" for bits, one in steps.items())
+    advice = f"this link needs no fewer bits than {enough}"
+    if enough < max(steps):
+        advice += ", but fewer bits can cost loss: see docs/guide/choosing.md"
+    return f"a step would take about {times}; {advice}"
 
 
 def verdict(

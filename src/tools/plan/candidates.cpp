@@ -32,8 +32,8 @@ std::vector<Training> read_trainings(const std::vector<std::string>& paths,
 std::vector<std::string> usual_specs(MethodKind kind) {
   // Of those that are about as good the first is advised, so those without state come first.
   if (kind == MethodKind::Compressor)
-    return {"fp16",           "preset:lean",        "qint:bits=8+ef",
-            "qint:bits=4+ef", "topk:ratio=0.01+ef", "preset:small"};
+    return {"fp16",           "preset:lean",    "preset:tune",        "lean:bits=1",
+            "qint:bits=8+ef", "qint:bits=4+ef", "topk:ratio=0.01+ef", "preset:small"};
   std::vector<std::string> presets;
   for (const compressors::Preset& preset : sync::presets())
     presets.push_back("preset:" + std::string(preset.name));
