@@ -34,7 +34,8 @@ class FineTuning:
 
         def rows(files: list[Path]) -> torch.Tensor:
             texts = [file.read_text("utf-8", "ignore")[:CHARACTERS_OF_A_FILE] for file in files]
-            tokens = sum(tokenizer(texts, verbose=False)["input_ids"], [])
+            encoded = tokenizer(texts, verbose=False)["input_ids"]
+            tokens = [token for text in encoded for token in text]
             return torch.tensor(tokens, device=device).unfold(0, length + 1, length)
 
         files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))

@@ -84,7 +84,7 @@ def test_ci_runs_everything_once_and_counts_a_build_that_fails_in_the_background
     status, counts, calls = run(".ci/run", BROKEN="simgpu")
     assert (status, counts) == (1, f"{len(calls)} passed, 1 failed, 0 skipped")
     assert calls[0] == QUICK and len(set(calls)) == len(calls)
-    assert {CHOICE, "docs.sh", "lint.sh", "test_package.sh", "check_cuda_syntax.py"} < set(calls)
+    assert {CHOICE, "docs.sh", "lint.sh", "check_cuda_syntax.py"} < set(calls)
 
 
 def test_the_two_commands_of_ci_test_every_preset_between_them(run):
@@ -92,14 +92,14 @@ def test_the_two_commands_of_ci_test_every_preset_between_them(run):
     usual = {call.split()[0] for call in run(".ci/run")[2]}
     both = {call.split()[0] for call in run(".ci/run", "--long")[2]}
     assert {"build/release", "build/simgpu"} < usual
-    assert both - usual == {"build/asan-ubsan", "build/tsan", "build/cuda"}
+    assert both - usual == {"build/asan-ubsan", "build/tsan", "build/cuda", "test_package.sh"}
 
 
 def test_only_ci_gives_a_second_run_and_names_the_test_at_its_end(run, tmp_path):
     assert run("scripts/test.sh", "tsan", TIMES_OUT="build/tsan")[:2] == (1, "0 passed, 1 failed")
     assert run(".ci/run", "--long", TIMES_OUT="build/tsan")[:2] == (
         0,
-        "3 passed, 0 failed, 0 skipped",
+        "4 passed, 0 failed, 0 skipped",
     )
     assert (tmp_path / "output").read_text().splitlines()[-2] == (
         "== unsteady, passed only in a second run: tsan: slow (it ran past its time limit)"

@@ -74,7 +74,7 @@ simgpu_pytest(combinations gpu ${tests}/torch/combinations)
 simgpu_pytest(horovod gpu ${tests}/horovod/gpu)
 simgpu_pytest(elastic gpu ${tests}/elastic LONG
   -k "one_process or hundredth or unused_parameter or test_hosts or stay_on_the_gpu or (other_members and ef21)")
-simgpu_pytest(planted_faults "gpu;choice" test_planted_faults.py LONG)
+simgpu_pytest(planted_faults gpu test_planted_faults.py LONG)
 set_property(TEST simgpu.planted_faults PROPERTY FIXTURES_REQUIRED)
 set_property(TEST simgpu.planted_faults PROPERTY ENVIRONMENT
   PYTHONPATH=${planted}/python:${tests}/torch/gpu:${python_startup} TORCH_EXTENSIONS_DIR=${planted}/extensions)
