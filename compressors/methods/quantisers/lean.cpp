@@ -1,8 +1,8 @@
 // lean: rotated blocks of 64, in 1 to 4 bits. It is unbiased, so it needs no error feedback.
 // Zeros decode to zeros, a block with an infinity or a NaN to NaN, and all else to finite numbers.
 //
-// With 3 or 4 bits the rotated block gets a subtractive dither.
-// Operator   y = H (r x / 64) for a block x, padded with zeros: r are random signs, H is the
+// Operator   With 3 or 4 bits the rotated block gets a subtractive dither.
+//            y = H (r x / 64) for a block x, padded with zeros: r are random signs, H is the
 //            Walsh-Hadamard matrix of 1 and -1, by butterflies of distance 1, 2, ... 32 in fp32.
 //            Codes have w = bits, or bits - 1 if the block has zeros. With c = 2^(w-1) - 2, a dither d
 //            from 1 to 2 for each place, and s the bf16 just above max|y| / (c + 1.5):
@@ -12,8 +12,8 @@
 //            its place and one for its block, modulo 1: any two are independent.
 // Bias       unbiased, variance 64 s^2 / 12 for each element that is not zero
 //
-// With 1 or 2 bits a dither would double the error, so the nearest level is scaled to be unbiased.
-// Operator   y = R x with R = H t G H' r. H' transforms each half of the block, G turns each pair of
+// Operator   With 1 or 2 bits the nearest levels are scaled to be unbiased.
+//            y = R x with R = H t G H' r. H' transforms each half of the block, G turns each pair of
 //            places i and i + 32 by a random angle, and t are further random signs. q are the nearest
 //            Lloyd-Max levels of y for a normal number with y's mean square.
 //            s = |y|^2 / (2048 <y, q>), rounded at random to bf16;  C(x) = s R^T q.
