@@ -14,7 +14,7 @@
 // These must come second.
 #include <hwy/highway.h>
 
-#include "compressors/kernels/butterflies-inl.hpp"
+#include "compressors/kernels/lean-inl.hpp"
 
 HWY_BEFORE_NAMESPACE();
 namespace tersum::compressors::HWY_NAMESPACE {
@@ -29,9 +29,6 @@ constexpr Floats kF;
 constexpr Words kU;
 constexpr Integers kI;
 constexpr std::size_t kLanes = hn::MaxLanes(kF), kVectors = kBlock / kLanes;
-/// Blocks that go through each phase together. A step is a long chain of operations that wait for
-/// each other, and so those of several blocks go side by side.
-constexpr std::size_t kBatch = 8;
 
 using Block = std::array<hn::Vec<Floats>, kVectors>;
 using BlockWords = std::array<std::uint32_t, kWords>;
@@ -220,14 +217,10 @@ template <int kBits>
 void encode_blocks(std::span<const float> input, const lean::Layout& layout, lean::Seed seed,
                    std::size_t block, std::byte* body) {
   const Places places(seed);
-  const std::size_t whole = input.size() / kBlock, filled = input.size() % kBlock;
-  for (std::size_t b = 0; b < whole; b += kBatch)
-    encode_batch<kBits>(&input[b * kBlock], std::min(kBatch, whole - b), kBlock, places, layout,
-                        seed, block + b, body);
-  if (filled == 0) return;
-  std::array<float, kBlock> last{};
-  std::ranges::copy(input.last(filled), last.begin());
-  encode_batch<kBits>(last.data(), 1, filled, places, layout, seed, block + whole, body);
+  for_each_batch(
+      input, [&](const float* x, std::size_t blocks, std::size_t filled, std::size_t b) HWY_ATTR {
+        encode_batch<kBits>(x, blocks, filled, places, layout, seed, block + b, body);
+      });
 }
 
 template <int kBits>
@@ -235,13 +228,10 @@ void decode_blocks(const std::byte* body, const lean::Layout& layout, lean::Seed
                    std::size_t block, std::span<float> output) {
   const Places places(seed);
   const std::byte* const steps = body + layout.steps_at();
-  std::array<float, kBlock> last;
-  for (std::size_t at = 0; at < output.size(); at += kBlock, ++block) {
-    const bool is_short = output.size() - at < kBlock;
-    decode_block<kBits>(body + block * kWords * kBits, load<std::uint16_t>(steps, block), places,
-                        seed.of_block(block), is_short ? last.data() : &output[at]);
-    if (is_short) std::copy_n(last.begin(), output.size() - at, &output[at]);
-  }
+  for_each_block(output, [&](std::size_t b, float* out) HWY_ATTR {
+    decode_block<kBits>(body + (block + b) * kWords * kBits, load<std::uint16_t>(steps, block + b),
+                        places, seed.of_block(block + b), out);
+  });
 }
 
 }  // namespace

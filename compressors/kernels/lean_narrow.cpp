@@ -16,7 +16,7 @@
 // These must come second.
 #include <hwy/highway.h>
 
-#include "compressors/kernels/butterflies-inl.hpp"
+#include "compressors/kernels/lean-inl.hpp"
 
 HWY_BEFORE_NAMESPACE();
 namespace tersum::compressors::HWY_NAMESPACE {
@@ -33,8 +33,6 @@ using Vector = hn::Vec<Floats>;
 constexpr Floats kF;
 constexpr Integers kI;
 constexpr std::size_t kLanes = hn::MaxLanes(kF), kVectors = kBlock / kLanes, kHalf = kBlock / 2;
-/// Blocks that go through each phase together, so that their chains of operations overlap.
-constexpr std::size_t kBatch = 8;
 
 using Block = std::array<Vector, kVectors>;
 
@@ -282,15 +280,11 @@ template <int kBits>
 void encode_blocks(std::span<const float> input, const lean::Layout& layout, lean::Seed seed,
                    std::size_t block, std::byte* body) {
   const Places places(seed);
-  const std::size_t whole = input.size() / kBlock, filled = input.size() % kBlock;
-  for (std::size_t b = 0; b < whole; b += kBatch)
-    encode_batch<kBits>(&input[b * kBlock], std::min(kBatch, whole - b), ~std::uint64_t{0}, places,
-                        layout, seed, block + b, body);
-  if (filled == 0) return;
-  std::array<float, kBlock> last{};
-  std::ranges::copy(input.last(filled), last.begin());
-  encode_batch<kBits>(last.data(), 1, (std::uint64_t{1} << filled) - 1, places, layout, seed,
-                      block + whole, body);
+  for_each_batch(
+      input, [&](const float* x, std::size_t blocks, std::size_t filled, std::size_t b) HWY_ATTR {
+        encode_batch<kBits>(x, blocks, ~std::uint64_t{0} >> (kBlock - filled), places, layout, seed,
+                            block + b, body);
+      });
 }
 
 template <int kBits>
@@ -298,14 +292,11 @@ void decode_blocks(const std::byte* body, const lean::Layout& layout, lean::Seed
                    std::size_t block, std::span<float> output) {
   const Places places(seed);
   const std::byte* const steps = body + layout.steps_at();
-  std::array<float, kBlock> last;
-  for (std::size_t at = 0; at < output.size(); at += kBlock, ++block) {
-    const bool is_short = output.size() - at < kBlock;
-    decode_block<kBits>(load<std::array<std::uint64_t, kBits>>(body, block),
-                        load<std::uint16_t>(steps, block), narrow::Draws::of(seed, block), places,
-                        is_short ? last.data() : &output[at]);
-    if (is_short) std::copy_n(last.begin(), output.size() - at, &output[at]);
-  }
+  for_each_block(output, [&](std::size_t b, float* out) HWY_ATTR {
+    decode_block<kBits>(load<std::array<std::uint64_t, kBits>>(body, block + b),
+                        load<std::uint16_t>(steps, block + b), narrow::Draws::of(seed, block + b),
+                        places, out);
+  });
 }
 
 }  // namespace

@@ -1,16 +1,20 @@
-// The butterflies of a Walsh-Hadamard transform in registers, for the kernels of `lean`. It is
-// included once for every instruction set, as Highway's foreach_target asks.
-#if defined(TERSUM_COMPRESSORS_BUTTERFLIES_INL_HPP) == defined(HWY_TARGET_TOGGLE)
-#ifdef TERSUM_COMPRESSORS_BUTTERFLIES_INL_HPP
-#undef TERSUM_COMPRESSORS_BUTTERFLIES_INL_HPP
+// What the kernels of all widths of `lean` share: the butterflies, and the walks over the blocks.
+// It is included once for every instruction set, as Highway's foreach_target asks.
+#if defined(TERSUM_COMPRESSORS_LEAN_INL_HPP) == defined(HWY_TARGET_TOGGLE)
+#ifdef TERSUM_COMPRESSORS_LEAN_INL_HPP
+#undef TERSUM_COMPRESSORS_LEAN_INL_HPP
 #else
-#define TERSUM_COMPRESSORS_BUTTERFLIES_INL_HPP
+#define TERSUM_COMPRESSORS_LEAN_INL_HPP
 #endif
 
 #include <hwy/highway.h>
 
+#include <algorithm>
 #include <array>
 #include <cstddef>
+#include <span>
+
+#include "compressors/wire/lean_format.hpp"
 
 HWY_BEFORE_NAMESPACE();
 namespace tersum::compressors::HWY_NAMESPACE {
@@ -53,6 +57,36 @@ HWY_INLINE void mix_vectors(std::array<Vector, kCount>& v) {
       v[low + kDistance] = hn::Sub(a, b);
     }
     mix_vectors<kEnd, 2 * kDistance>(v);
+  }
+}
+
+/// Blocks that go through each phase of encoding together. A phase is a long chain of operations
+/// that wait for each other, and so those of several blocks go side by side.
+inline constexpr std::size_t kBatch = 8;
+
+/// Calls encode(x, blocks, filled, first) for at most kBatch blocks at `x`, which begin with block
+/// `first` of `input`. A short last block comes alone, with `filled` real elements and then zeros.
+template <class Encode>
+HWY_INLINE void for_each_batch(std::span<const float> input, const Encode& encode) {
+  using lean::kBlock;
+  const std::size_t whole = input.size() / kBlock, filled = input.size() % kBlock;
+  for (std::size_t b = 0; b < whole; b += kBatch)
+    encode(&input[b * kBlock], std::min(kBatch, whole - b), kBlock, b);
+  if (filled == 0) return;
+  std::array<float, kBlock> last{};
+  std::ranges::copy(input.last(filled), last.begin());
+  encode(last.data(), 1, filled, whole);
+}
+
+/// Calls decode(index, out) for each block of `output`. `out` always has room for a whole block.
+template <class Decode>
+HWY_INLINE void for_each_block(std::span<float> output, const Decode& decode) {
+  using lean::kBlock;
+  std::array<float, kBlock> last;
+  for (std::size_t at = 0; at < output.size(); at += kBlock) {
+    const bool is_short = output.size() - at < kBlock;
+    decode(at / kBlock, is_short ? last.data() : &output[at]);
+    if (is_short) std::copy_n(last.begin(), output.size() - at, &output[at]);
   }
 }
 
