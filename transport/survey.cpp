@@ -150,6 +150,7 @@ HostOffer Survey::open_port() {
   offer.ports_in_range = static_cast<std::uint16_t>(router.sockets.ports.count());
   if (router.sockets.rate_limit) offer.rate_limit = router.sockets.rate_limit->bytes_per_second();
   offer.open_files = spare_descriptors();
+  offer.ranks_on_machine = static_cast<std::uint32_t>(options_.ranks_on_machine);
   if (!is_leader()) return offer;
   Descriptor listener = listen_in(
       router.interface.empty() ? std::nullopt : std::optional(own.front()), router.sockets.ports);
@@ -296,8 +297,10 @@ int Survey::choose_flows() const {
   constexpr double kBytesPerSecondOfOne = 2e9 / 8;
   constexpr std::size_t kJobsOfAProcess = 8;  // each process group joins as a job of its own
   if (leaders_.size() < 2) return 1;
-  auto count = static_cast<std::size_t>(
-      connections_to_fill_link(leaders_.size(), std::ranges::min(ranks_on_)));
+  const std::size_t sharing = std::max<std::size_t>(
+      std::ranges::min(ranks_on_),
+      std::ranges::min(offers_, {}, &HostOffer::ranks_on_machine).ranks_on_machine);
+  auto count = static_cast<std::size_t>(connections_to_fill_link(leaders_.size(), sharing));
   double needed = 0;
   for (std::size_t rank = 0; rank < offers_.size(); ++rank) {
     const HostOffer& offer = offers_[rank];

@@ -17,6 +17,8 @@ struct SurveyOptions {
   RouterOptions router;    ///< without paths; 0 connections: as many as the network needs
   std::string advertised;  ///< a name or address that other hosts should try first
   bool is_local = false;   ///< all ranks are on this machine: there is nothing to find out
+  /// The ranks that share this machine's link, including those of other process groups.
+  int ranks_on_machine = 1;
 };
 
 struct Network {

@@ -40,7 +40,8 @@ typedef struct tersum_delta_statistics {
 
 /** All ranks call it; it blocks. keys[count] get their memory now: bytes[count] are the sizes of
  * their whole results. Both may be NULL if count is 0. `local_ranks`: the processes on this host that
- * keep such copies; 0: those of this job. Give it back with tersum_delta_destroy(). */
+ * keep such copies; 0: those of this job, or all that the launcher has started there. Give it back
+ * with tersum_delta_destroy(). */
 TERSUM_API int tersum_delta_create(tersum_comm_t* comm, const char* const* keys,
                                    const size_t* bytes, size_t count, int local_ranks,
                                    tersum_delta_t** delta);

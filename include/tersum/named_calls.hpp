@@ -167,6 +167,7 @@ class DeltaGather {
   /// `planned` keys get their memory now, in this order; Error Mismatch unless all ranks give the
   /// same. Other keys get what is left. `local_ranks`: the processes on this host that keep such
   /// copies, in whatever group; they share the free memory. At least those of this job count.
+  /// With 0, so do all that the launcher has started on this host.
   explicit DeltaGather(const Communicator& communicator, const std::vector<DeltaKey>& planned = {},
                        int local_ranks = 0);
   /// The same for any place, on which all ranks must agree. It uses the calling thread's current GPU.

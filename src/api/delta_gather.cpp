@@ -13,6 +13,7 @@
 #include "src/delta/gather.hpp"
 #include "src/session/host.hpp"
 #include "src/session/session.hpp"
+#include "transport/control/launch.hpp"
 
 struct tersum_delta {
   tersum::DeltaGather gather;
@@ -41,8 +42,11 @@ DeltaOffer offer_of(const CommunicatorState& state, const std::vector<DeltaKey>&
   const Session& session = *state.session;
   const int host = session.host_of(session.rank());
   const auto members = static_cast<std::uint64_t>(std::ranges::count(host_ids_of(state), host));
+  // Other process groups on this machine keep copies too.
   const auto all = static_cast<std::uint64_t>(std::max<std::ptrdiff_t>(
-      local_ranks, std::ranges::count(session.engine().options().hosts, host)));
+      local_ranks > 0 ? local_ranks
+                      : transport::local_ranks(transport::process_environment()).count,
+      std::ranges::count(session.engine().options().hosts, host)));
   const std::uint64_t on_gpu = place == DeltaPlace::Host ? 0 : delta::free_device_memory();
   const std::uint64_t share =
       (place == DeltaPlace::Device ? on_gpu : free_memory() / all) * members;

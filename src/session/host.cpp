@@ -10,6 +10,9 @@
 #include <optional>
 #include <sstream>
 #include <thread>
+#include <vector>
+
+#include "transport/control/launch.hpp"
 
 namespace tersum {
 namespace {
@@ -22,7 +25,7 @@ std::optional<std::uint64_t> number_in(const std::filesystem::path& file,
   std::ifstream in(file);
   for (std::string line; std::getline(in, line);) {
     std::uint64_t number = 0;
-    if (!name.empty() && !line.starts_with(name + " ")) continue;
+    if (!name.empty() && !line.starts_with(name + " ") && !line.starts_with(name + "\t")) continue;
     if (std::istringstream(line.substr(name.size())) >> number) return number;
   }
   return std::nullopt;
@@ -55,6 +58,51 @@ int cores_listed_in(const std::filesystem::path& file) {
   return count;
 }
 
+struct ControlGroup {
+  std::filesystem::path folder;
+  bool is_second = false;  ///< of the two versions of control groups
+};
+
+/// The control groups whose `controller` can limit this process: its own, and all above that.
+std::vector<ControlGroup> groups_of(const std::string& controller,
+                                    const std::filesystem::path& cgroup,
+                                    const std::filesystem::path& proc) {
+  // A container may see its own group at the top, under the name that it has outside.
+  std::vector<ControlGroup> groups{{cgroup, true}, {cgroup / controller, false}};
+  std::ifstream lines(proc / "self/cgroup");
+  for (std::string line; std::getline(lines, line);) {  // as in "3:cpu,cpuacct:/slurm/job_7"
+    const std::size_t first = line.find(':') + 1, second = line.find(':', first);
+    const std::string controllers = "," + line.substr(first, second - first) + ",";
+    const bool is_second = line.starts_with("0::");
+    if (!is_second && controllers.find("," + controller + ",") == std::string::npos) continue;
+    std::filesystem::path group = is_second ? cgroup : cgroup / controller;
+    for (const auto& part : std::filesystem::path(line.substr(second + 1)).relative_path())
+      groups.push_back({group /= part, is_second});
+  }
+  return groups;
+}
+
+/// Whether the process that the folder in /proc describes was started with this variable.
+bool has_variable(const std::filesystem::path& process, const std::string& name) {
+  std::ifstream entries(process / "environ");
+  for (std::string entry; std::getline(entries, entry, '\0');)
+    if (entry.starts_with(name + "=")) return true;
+  return false;
+}
+
+/// Whether the process that has started all ranks of this machine has this affinity mask too. Then
+/// they have inherited it, and share its cores. A script around one rank is not that process.
+bool is_the_launchers(const cpu_set_t& mask, const std::filesystem::path& proc) {
+  const std::string variable = transport::local_ranks(transport::process_environment()).variable;
+  std::uint64_t ancestor = number_in(proc / "self/status", "PPid:").value_or(0);
+  while (ancestor > 0 && has_variable(proc / std::to_string(ancestor), variable))
+    ancestor = number_in(proc / std::to_string(ancestor) / "status", "PPid:").value_or(0);
+  cpu_set_t its;
+  return ancestor > 0 &&
+         ::sched_getaffinity(static_cast<pid_t>(ancestor), sizeof(its), &its) == 0 &&
+         CPU_EQUAL(&mask, &its);
+}
+
 }  // namespace
 
 std::string machine_id() {
@@ -73,29 +121,35 @@ std::string machine_id() {
   return id + name.data();
 }
 
-int usable_cores(const std::filesystem::path& cgroup) {
-  const auto cores = static_cast<long>(std::thread::hardware_concurrency());
-  long quota = 0, period = 0;  // no number, or -1: no quota
-  if (std::ifstream second(cgroup / "cpu.max"); second) {
-    second >> quota >> period;
-  } else {
-    std::ifstream(cgroup / "cpu/cpu.cfs_quota_us") >> quota;
-    std::ifstream(cgroup / "cpu/cpu.cfs_period_us") >> period;
+int usable_cores(const std::filesystem::path& cgroup, const std::filesystem::path& proc) {
+  auto cores = static_cast<long>(std::thread::hardware_concurrency());
+  for (const auto& [group, is_second] : groups_of("cpu", cgroup, proc)) {
+    long quota = 0, period = 0;  // no number, or -1: no quota
+    if (is_second) {
+      std::ifstream(group / "cpu.max") >> quota >> period;
+    } else {
+      std::ifstream(group / "cpu.cfs_quota_us") >> quota;
+      std::ifstream(group / "cpu.cfs_period_us") >> period;
+    }
+    if (quota > 0 && period > 0) cores = std::min(cores, std::max(1L, quota / period));
   }
-  if (quota <= 0 || period <= 0) return static_cast<int>(cores);
-  return static_cast<int>(std::min(cores, std::max(1L, quota / period)));
+  return static_cast<int>(cores);
 }
 
-int share_of_cores(int ranks, const std::filesystem::path& cgroup) {
-  int cores = usable_cores(cgroup);
-  for (const char* file : {"cpuset.cpus.effective", "cpuset/cpuset.effective_cpus"}) {
-    if (const int listed = cores_listed_in(cgroup / file); listed > 0) {
+int share_of_cores(int ranks, const std::filesystem::path& cgroup,
+                   const std::filesystem::path& proc) {
+  ranks = std::max(ranks, 1);
+  int cores = usable_cores(cgroup, proc);
+  // The cores of a control group show in the affinity mask too, but ranks may each have a part.
+  for (const auto& [group, is_second] : groups_of("cpuset", cgroup, proc)) {
+    const char* const file = is_second ? "cpuset.cpus.effective" : "cpuset.effective_cpus";
+    if (const int listed = cores_listed_in(group / file); listed > 0) {
       cores = std::min(cores, listed);
     }
   }
-  int share = cores / std::max(ranks, 1);
+  int share = cores / ranks;
   if (cpu_set_t bound; ::sched_getaffinity(0, sizeof(bound), &bound) == 0) {
-    share = std::min(share, CPU_COUNT(&bound));
+    share = std::min(share, CPU_COUNT(&bound) / (is_the_launchers(bound, proc) ? ranks : 1));
   }
   return std::max(share, 1);
 }
@@ -112,17 +166,8 @@ std::uint64_t free_memory(const std::filesystem::path& cgroup, const std::filesy
   std::uint64_t room = available ? *available * 1024
                                  : static_cast<std::uint64_t>(::sysconf(_SC_AVPHYS_PAGES)) *
                                        static_cast<std::uint64_t>(::getpagesize());
-  std::ifstream groups(proc / "self/cgroup");
-  for (std::string line; std::getline(groups, line);) {
-    const bool is_second = line.starts_with("0::");
-    if (!is_second && line.find(":memory:") == std::string::npos) continue;
-    // A container may see its own group at the top, under the name that it has outside.
-    std::filesystem::path group = is_second ? cgroup : cgroup / "memory";
+  for (const auto& [group, is_second] : groups_of("memory", cgroup, proc))
     room = std::min(room, room_in(group, is_second));
-    const std::filesystem::path own = line.substr(line.find(':', line.find(':') + 1) + 1);
-    for (const auto& part : own.relative_path())
-      room = std::min(room, room_in(group /= part, is_second));
-  }
   return room;
 }
 

@@ -11,12 +11,14 @@ namespace tersum {
 /// their namespaces are a part of it.
 std::string machine_id();
 
-/// The machine's cores, or fewer if the control group of `cgroup` has a quota.
-int usable_cores(const std::filesystem::path& cgroup = "/sys/fs/cgroup");
+/// The machine's cores, or fewer if this process's control group or one above it has a quota.
+int usable_cores(const std::filesystem::path& cgroup = "/sys/fs/cgroup",
+                 const std::filesystem::path& proc = "/proc");
 
 /// One rank's fair part of the cores, where `ranks` of them share this machine. It is no more than
-/// the process is bound to.
-int share_of_cores(int ranks, const std::filesystem::path& cgroup = "/sys/fs/cgroup");
+/// the process is bound to, and only a part of that if all ranks have inherited one affinity mask.
+int share_of_cores(int ranks, const std::filesystem::path& cgroup = "/sys/fs/cgroup",
+                   const std::filesystem::path& proc = "/proc");
 
 /// The threads of a rank beside its engine's.
 struct ThreadCounts {

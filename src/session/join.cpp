@@ -147,9 +147,10 @@ JoinedJob join_job(Config& config, const Rendezvous& rendezvous) {
   for (const transport::Member& member : job.control->members()) {
     job.hosts.push_back(member.host_id);
   }
-  // Emulated hosts share the cores of one machine, and the launcher knows how many there are.
-  job.ranks_on_machine =
-      std::max(launch.local_size, static_cast<int>(std::ranges::count(job.hosts, host)));
+  // Emulated hosts and other process groups share the machine, and only the launcher counts them.
+  job.ranks_on_machine = survey.ranks_on_machine =
+      std::max({launch.local_size, transport::local_ranks(transport::process_environment()).count,
+                static_cast<int>(std::ranges::count(job.hosts, host))});
   const ThreadCounts threads = thread_counts(config.threads, share_of_cores(job.ranks_on_machine));
   survey.router.threads = threads.sockets;
   log.debug("threads beside the engine's: " + std::to_string(threads.compression) +

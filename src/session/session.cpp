@@ -30,7 +30,7 @@ using runtime::EngineOptions;
 /// takes the core from the very peer it waits for.
 std::chrono::microseconds spin_time(const Config& config, int local_size) {
   if (config.spin.count() >= 0) return config.spin;
-  return std::chrono::microseconds(usable_cores() >= 2 * local_size ? 30 : 0);
+  return std::chrono::microseconds(share_of_cores(local_size) >= 2 ? 30 : 0);
 }
 
 EngineOptions engine_options(const Config& config, int local_size, std::vector<int> hosts) {

@@ -9,6 +9,10 @@ if(TERSUM_NVTX_INCLUDE_DIR)
   target_compile_options(cluster_nvtx_tool PRIVATE "-idirafter${TERSUM_NVTX_INCLUDE_DIR}")
 endif()
 
+add_library(cluster_pretended_cores MODULE pretended_cores.c)
+target_link_libraries(cluster_pretended_cores PRIVATE ${CMAKE_DL_LIBS})
+
+tersum_pytest(cluster.shared_machine test_shared_machine.py)
 tersum_pytest(cluster.joining test_joining.py LONG SOAK "not (manuals_command or each_pair or two_containers or pods)")
 tersum_pytest(cluster.monitoring test_monitoring.py LONG SOAK "torchfrtrace or (eight_ranks and stop)")
 tersum_pytest(cluster.sites test_sites.py LONG SOAK "not (several_ranks or several_flows or forward_ports or traffic_class)")

@@ -281,6 +281,29 @@ Launch detect_launch(const LaunchOverrides& overrides, const Environment& enviro
   return Detection(overrides, environment).run();
 }
 
+LocalRanks local_ranks(const Environment& environment) {
+  // Launchers that others start come first. LOCAL_SIZE is DeepSpeed's.
+  for (const auto& [rank, size] : {std::pair{kTorchrun.local_rank, kTorchrun.local_size},
+                                   {kTorchrun.local_rank, "LOCAL_SIZE"},
+                                   {"TERSUM_LOCAL_RANK", "TERSUM_LOCAL_SIZE"},
+                                   {kOpenMpi.local_rank, kOpenMpi.local_size},
+                                   {kMpich.local_rank, kMpich.local_size}}) {
+    try {
+      if (const auto text = environment(size))
+        return {parse_number(size, *text, 1, kMaxRanks), rank};
+    } catch (const Error&) {  // NOLINT(bugprone-empty-catch): another launcher may say it
+    }
+  }
+  try {
+    if (const auto tasks = environment("SLURM_STEP_NUM_TASKS")) {
+      const int size = parse_number("SLURM_STEP_NUM_TASKS", *tasks, 1, kMaxRanks);
+      return {std::max(slurm_local_size(environment, size), 1), "SLURM_LOCALID"};
+    }
+  } catch (const Error&) {  // NOLINT(bugprone-empty-catch): then no launcher says it
+  }
+  return {};
+}
+
 std::uint16_t master_port(const Environment& environment) {
   try {
     const std::string port = environment("MASTER_PORT").value_or("");

@@ -39,6 +39,15 @@ struct LaunchOverrides {
 };
 Launch detect_launch(const LaunchOverrides& overrides, const Environment& environment);
 
+/// The processes that a launcher has started on this machine.
+struct LocalRanks {
+  int count = 1;
+  std::string variable;  ///< that tells them apart, such as LOCAL_RANK; empty: no launcher says
+};
+/// Unlike Launch::local_size, this holds for any process group of theirs. It refuses nothing:
+/// variables that cannot be read count as unset.
+LocalRanks local_ranks(const Environment& environment);
+
 /// MASTER_PORT, or 0 if it holds no port.
 std::uint16_t master_port(const Environment& environment);
 

@@ -22,8 +22,8 @@ struct HostOffer {
   std::uint16_t port = 0;            ///< that answers probes
   std::uint16_t ports_in_range = 0;  ///< 0: it may take any
   std::uint16_t address_count = 0;
-  std::uint16_t first_own = 0;     ///< the addresses before this one are those of a gateway
-  std::uint32_t reaches_gpus = 0;  ///< always 0, so that no earlier release gives UCX GPU memory
+  std::uint16_t first_own = 0;         ///< the addresses before this one are those of a gateway
+  std::uint32_t ranks_on_machine = 0;  ///< as in SurveyOptions
   std::array<std::array<std::uint8_t, 16>, kMostAddresses> ips{};  ///< IPv4 as mapped IPv6
 
   void add(const boost::asio::ip::address& address) {

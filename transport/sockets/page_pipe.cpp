@@ -20,12 +20,14 @@ std::shared_ptr<FrameHeader> make_seal() {
 }
 
 void PagePipe::open() noexcept {
+  // All pipes of a user may have 64 MiB. Each thread of each rank and process group has this one.
+  constexpr int kBytes = 256 << 10;
   int ends[2];
   if (::pipe2(ends, O_CLOEXEC | O_NONBLOCK) != 0) return;
   out_ = Descriptor(ends[0]);
   in_ = Descriptor(ends[1]);
   bin_ = Descriptor(::open("/dev/null", O_WRONLY | O_CLOEXEC));
-  if (!bin_ || ::fcntl(in_.get(), F_SETPIPE_SZ, static_cast<int>(kLongPieceBytes)) < 0) in_.close();
+  if (!bin_ || ::fcntl(in_.get(), F_SETPIPE_SZ, kBytes) < 0) in_.close();
 }
 
 std::optional<ssize_t> PagePipe::send(int socket, std::span<const iovec> parts,

@@ -345,5 +345,23 @@ TEST(ParseEndpoint, SaysWhatIsWrong) {
   }
 }
 
+TEST(LocalRanks, AreThoseOfTheInnermostLauncher) {
+  const auto found = [](Variables variables) {
+    variables.insert({{"SLURM_STEP_NUM_TASKS", "7"},
+                      {"SLURM_STEP_TASKS_PER_NODE", "2(x2),3"},
+                      {"SLURM_NODEID", "2"}});
+    const LocalRanks ranks = local_ranks(environment_of(variables));
+    return ranks.variable + " " + std::to_string(ranks.count);
+  };
+  EXPECT_EQ(found({}), "SLURM_LOCALID 3");
+  EXPECT_EQ(found({{"LOCAL_WORLD_SIZE", "8"}, {"MPI_LOCALNRANKS", "1"}}), "LOCAL_RANK 8");
+  EXPECT_EQ(found({{"LOCAL_SIZE", "4"}}), "LOCAL_RANK 4");
+  EXPECT_EQ(found({{"OMPI_COMM_WORLD_LOCAL_SIZE", "6"}}), "OMPI_COMM_WORLD_LOCAL_RANK 6");
+  EXPECT_EQ(found({{"LOCAL_SIZE", "large"}}), "SLURM_LOCALID 3");
+  EXPECT_EQ(found({{"SLURM_STEP_TASKS_PER_NODE", "?"}}), " 1");
+  // A batch script has the allocation's variables, but no tasks.
+  EXPECT_EQ(local_ranks(environment_of({{"SLURM_NTASKS_PER_NODE", "8"}})).count, 1);
+}
+
 }  // namespace
 }  // namespace tersum::transport

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import collections
 import contextlib
-import os
 from collections.abc import Mapping
 from typing import Any
 
@@ -92,12 +91,10 @@ class Deltas:
             place = (
                 "host" if tensor.is_cpu else "device" if self._spec == DELTA_ON_GPU else "pinned"
             )
-            # Other process groups on this host keep copies too.
-            local_ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or 0)
             _devices.release_cached_memory(device)
             with translated(), _devices.on_device(device):
                 self._gathers[device] = DeltaGather(
-                    self._backend.communicator, self._planned, local_ranks, place
+                    self._backend.communicator, self._planned, place=place
                 )
         return self._gathers[device]
 
