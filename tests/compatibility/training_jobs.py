@@ -51,6 +51,8 @@ DILOCO = {"TERSUM_TORCH_SYNC": f"diloco:steps=3,min_bytes=512|{TOPK}"}
 OVERLAP = {"TERSUM_COMPRESSOR": SIGN, "TERSUM_TORCH_OVERLAP": "1"}
 FSDP = ("fsdp2", "fsdp2_lean_delta", "fsdp1", "fsdp1_lean_delta")
 ZERO = ("zero2", "zero2_lean_delta", "zero3", "zero3_lean_delta")
+WRAPPED = ("ddp_folder", "ddp_lean", "ddp_momentum", "fsdp2_folder", "diloco")
+DELAYED = ("local_inside_a_delayed_round", "postlocal_inside_a_delayed_round")
 JOBS = {
     "plain": Job("plain"),
     "replicas_inside_hosts": Job("hybrid", hosts="aabb"),
@@ -72,6 +74,9 @@ JOBS = {
     "reducers_on_two_by_two": Job("reducers", FSDP, hosts="aabb", since="8793d78"),
     "zero": Job("zero", needs=("deepspeed",), since="8793d78"),
     "zero_on_two_by_two": Job("zero", ZERO, hosts="aabb", needs=("deepspeed",), since="8793d78"),
+    "wrapped": Job("wrapped", WRAPPED + DELAYED, since="9334523"),
+    "pipeline_stages": Job("wrapped", ("fsdp2_in_pipeline_stages",), hosts="abcd", since="9334523"),
+    "elastic_delay": Job("elastic_delay", backend=None, since="9334523"),
 }
 
 
