@@ -113,6 +113,20 @@ void let_owners_take_turns(ExchangePlan& plan) {
   for (const auto& [progress, slice] : by_turn) slice->turn = turn++;
 }
 
+/// What ranks compare of `plan`, whose gradients have the keys of `inputs` and the slices of `cut`.
+std::string description_of(const ExchangePlan& plan,
+                           const std::vector<scheduler::PlanInput>& inputs,
+                           const scheduler::Plan& cut) {
+  std::string text = "operator " + std::string(to_string(plan.op)) + ", seed " +
+                     std::to_string(plan.seed) + "\n" + scheduler::describe(inputs, cut);
+  for (std::size_t g = 0; g < inputs.size(); ++g)  // nobody else looks at shapes
+    if (plan.gradients[g].method->traits().aggregation == Aggregation::Rounds)
+      text += "gradient " + inputs[g].key + " shape=" + plan.gradients[g].shape_text() + "\n";
+  if (plan.schedule.policy == scheduler::Policy::Dear) text += "policy dear\n";  // other messages
+  if (plan.over_senders) text += "average over the senders\n";
+  return text;
+}
+
 }  // namespace
 
 ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gradient> list,
@@ -141,7 +155,6 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
   over_senders = options.over_senders;
   if (over_senders && op != ReduceOp::Average)
     throw Error(Code::InvalidArgument, "over_senders averages, and this exchange sums");
-  std::vector<scheduler::PlanInput> inputs;
   std::vector<std::string> keys;
   const auto ranks = static_cast<std::uint64_t>(communicator.group->size());
   std::uint64_t elements = 0, taken = 0;  // elements: each counts for its way there, and back
@@ -181,9 +194,9 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
   const Config sizes =
       sizes_for(gradients, with_slice_sizes(asked, sized_for, static_cast<int>(ranks)),
                                  session.share_a_host(*communicator.group));
-  scheduler::Plan plan = scheduler::make_plan(
-      inputs, {options.bucket_bytes.value_or(sizes.bucket_bytes),
-               options.slice_bytes.value_or(sizes.slice_bytes), options.buckets});
+  cuts = {options.bucket_bytes.value_or(sizes.bucket_bytes),
+          options.slice_bytes.value_or(sizes.slice_bytes), options.buckets};
+  scheduler::Plan plan = scheduler::make_plan(inputs, cuts);
   schedule.policy = scheduler::parse_policy(options.policy.value_or(config.policy));
   schedule.credit_bytes = options.credit_bytes.value_or(sizes.credit_bytes);
   scheduler::Scheduler{schedule};  // refuses what is wrong with it
@@ -194,13 +207,7 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
   // In a fifo nothing overtakes.
   if (!has_credit && hosts.hosts() > 1 && schedule.policy != scheduler::Policy::Fifo)
     link_credit.emplace(schedule.credit_bytes, usual);
-  description = "operator " + std::string(to_string(op)) + ", seed " + std::to_string(seed) + "\n" +
-                scheduler::describe(inputs, plan);
-  for (const PlannedGradient& gradient : gradients)  // nobody else looks at shapes
-    if (gradient.method->traits().aggregation == Aggregation::Rounds)
-      description += "gradient " + gradient.key + " shape=" + gradient.shape_text() + "\n";
-  if (schedule.policy == scheduler::Policy::Dear) description += "policy dear\n";  // other messages
-  if (over_senders) description += "average over the senders\n";
+  description = description_of(*this, inputs, plan);
   hash = hash_without_hosts = runtime::mix(plan.hash, compressors::key_hash(description));
 
   for (scheduler::Slice& planned : plan.slices) {
@@ -252,6 +259,15 @@ void ExchangePlan::choose_paths(bool maps_peers) {
     hosts_keep_state = hosts_keep_state || (gradient.by_host && gradient.has_state);
   }
   if (hosts_keep_state) hash = runtime::mix(hash, hosts.digest());
+}
+
+std::uint64_t ExchangePlan::hash_with_keys(const std::vector<std::string>& keys) const {
+  std::vector<scheduler::PlanInput> named = inputs;
+  for (std::size_t g = 0; g < named.size(); ++g) named[g].key = keys[g];
+  const scheduler::Plan cut = scheduler::make_plan(named, cuts);
+  const std::uint64_t own =
+      runtime::mix(cut.hash, compressors::key_hash(description_of(*this, named, cut)));
+  return hosts_keep_state ? runtime::mix(own, hosts.digest()) : own;
 }
 
 std::size_t ExchangePlan::index_of(std::string_view key) const {

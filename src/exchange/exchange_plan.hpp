@@ -69,6 +69,9 @@ struct ExchangePlan {
   /// It goes by host on GPUs that read each other's memory, even if it has residuals.
   bool is_summed_by_gpus(const PlannedGradient& gradient) const;
 
+  /// What `hash` would be if the gradients had these keys.
+  std::uint64_t hash_with_keys(const std::vector<std::string>& keys) const;
+
   /// Error InvalidArgument if there is no such gradient.
   std::size_t index_of(std::string_view key) const;
   const PlannedGradient& gradient(std::size_t number) const;
@@ -106,6 +109,8 @@ struct ExchangePlan {
   /// As it begins, if the credit follows the link. It never exceeds that of `schedule`.
   std::optional<scheduler::LinkCredit> link_credit;
   std::uint64_t dense_bytes_per_step = 0;
+  std::vector<scheduler::PlanInput> inputs;  ///< of which the slices were made
+  scheduler::PlanOptions cuts;               ///< and how
   std::string description;  ///< what ranks compare
   std::uint64_t hash = 0;
   std::uint64_t hash_without_hosts = 0;  ///< what it is unless hosts keep state

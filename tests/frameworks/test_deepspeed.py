@@ -32,6 +32,7 @@ from engines import (
 from launching import launch
 from linked_hosts import link_bytes, run_on_hosts
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 pytestmark = pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed")
 
@@ -76,6 +77,23 @@ def resumes_with_the_same_bits(folder, stage, config):
         third.load_checkpoint(folder)
     tersum.torch.load_state_dict(third, state)
     assert torch.equal(train(third, range(8, 16)), right)
+
+
+def residuals_outlive_wrappers(stage):
+    nets = [Net(97) for _ in range(4)]
+    for net in nets[0], nets[2]:
+        net.middle = checkpoint_wrapper(net.middle)
+    nets[3].other, nets[3].middle = nets[3].middle, nn.Identity()
+    old, plain, wrapped, other = (engine_of(net, stage, "topk:ratio=0.1+ef") for net in nets)
+    train(old, range(3))
+    for engine in plain, wrapped:
+        tersum.torch.load_state_dict(engine, tersum.torch.state_dict(old))
+        train(engine, range(3, 5))
+    assert torch.equal(weights(plain), weights(wrapped))
+    fresh = engine_of(Net(97), stage, "topk:ratio=0.1+ef")
+    assert not torch.equal(train(fresh, range(3, 5)), weights(plain))
+    with pytest.warns(UserWarning, match="saved residuals of middle.* are dropped"):
+        tersum.torch.load_state_dict(other, tersum.torch.state_dict(plain, all_ranks=True))
 
 
 def checkpoints_go_both_ways(folder):
@@ -272,6 +290,7 @@ def cases_of_two_ranks(folder):
         "resumes 1": (resumes_with_the_same_bits, f"{folder}/1", 1, BF16),
         "resumes 2": (resumes_with_the_same_bits, f"{folder}/2", 2, FP16),
         "resumes 3": (resumes_with_the_same_bits, f"{folder}/3", 3, FP16),
+        **{f"wrappers {stage}": (residuals_outlive_wrappers, stage) for stage in (2, 3)},
         "both ways": (checkpoints_go_both_ways, f"{folder}/both"),
         "step after a load": (saves_the_step_that_a_load_has_set, f"{folder}/step"),
         "bursts 0": (clipping_loses_nothing, 0, 0.9),

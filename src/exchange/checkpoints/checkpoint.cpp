@@ -12,6 +12,7 @@
 #include "compressors/state/step_buffers.hpp"
 #include "src/exchange/checkpoints/checkpoint_format.hpp"
 #include "src/exchange/checkpoints/host_residuals.hpp"
+#include "src/exchange/checkpoints/saved_names.hpp"
 #include "src/exchange/exchange_state.hpp"
 
 namespace tersum {
@@ -202,9 +203,11 @@ void ExchangeState::load(std::span<const View> given, Source source) {
   require_between_steps("load");
   std::vector<Bytes> upgraded;
   std::vector<Saved> saved;
+  const checkpoint::PlannedNames names(*plan_);
   for (const View bytes : given) {
     std::optional<Bytes> newer = checkpoint::upgrade(bytes, *plan_, *memory_);
-    saved.emplace_back(newer ? View(upgraded.emplace_back(std::move(*newer))) : bytes);
+    names.rename(
+        saved.emplace_back(newer ? View(upgraded.emplace_back(std::move(*newer))) : bytes));
   }
   const bool survives = source == Source::Survivor || source == Source::Member;
   std::vector<const Saved*> chosen;
@@ -283,6 +286,8 @@ void ExchangeState::load(std::span<const View> given, Source source) {
     for (std::size_t i = 0; i < old.size(); ++i) states[i].first->load(old[i]);
     throw;
   }
+  if (communicator_->group->rank() == 0)
+    checkpoint::warn_of_strays(*chosen.front(), *plan_, communicator_->session->engine().logger());
   // Steps are counted anew: ranks that are new know no other number.
   if (source == Source::Survivor) return;
   step_ = header.step;

@@ -7,6 +7,7 @@
 #include "compressors/state/step_buffers.hpp"
 #include "compressors/wire/hash.hpp"
 #include "src/base/stored_formats.hpp"
+#include "src/exchange/checkpoints/saved_names.hpp"
 
 namespace tersum::checkpoint {
 namespace {
@@ -112,15 +113,15 @@ Bytes from_unnamed_states(Header header, View rest, const ExchangePlan& plan,
 
 /// Format 3 does not say which states hold no residual; today's method of that gradient does.
 Bytes from_format_3(const Header& header, View rest, const ExchangePlan& plan) {
+  const PlannedNames names(plan);
   Bytes bytes(sizeof(header));
   while (!rest.empty()) {
     const View key = take_part(rest);
     append_part(bytes, key);
     append_part(bytes, take_part(rest));
     append_part(bytes, take_part(rest));
-    const auto found = plan.index.find({reinterpret_cast<const char*>(key.data()), key.size()});
-    const bool sends_changes =
-        found != plan.index.end() && plan.gradients[found->second].method->traits().sends_changes;
+    const auto* const found = names.find({reinterpret_cast<const char*>(key.data()), key.size()});
+    const bool sends_changes = found != nullptr && found->method->traits().sends_changes;
     append_part(bytes, Bytes(sends_changes ? 1 : 0));
   }
   return sealed(header, std::move(bytes));
@@ -130,20 +131,20 @@ Bytes from_format_3(const Header& header, View rest, const ExchangePlan& plan) {
 Bytes from_format_4(View saved, const ExchangePlan& plan) {
   Header header = header_from(saved, sizeof(Header));
   const std::uint64_t digest = std::exchange(header.hosts, 0);
+  const PlannedNames names(plan);
   Bytes bytes(sizeof(header));
   for (View rest = saved.subspan(sizeof(header)); !rest.empty();) {
     const View key = take_part(rest), state = take_part(rest), reducer = take_part(rest);
     const View known = take_part(rest);
     for (const View part : {key, state, reducer}) append_part(bytes, part);
-    const auto found = plan.index.find({reinterpret_cast<const char*>(key.data()), key.size()});
+    const auto* const found = names.find({reinterpret_cast<const char*>(key.data()), key.size()});
     const bool may_be_shared = digest != 0 && known.empty() && !state.empty();
     if (may_be_shared && digest != plan.hosts.digest())
       refuse(
           "the GPUs of a host share their residuals, and this checkpoint is of an earlier release. "
           "Load it with the same ranks on each host, then save it again",
           Reason::SharedResiduals);
-    if (may_be_shared && found != plan.index.end() &&
-        plan.is_summed_by_gpus(plan.gradients[found->second])) {
+    if (may_be_shared && found != nullptr && plan.is_summed_by_gpus(*found)) {
       header.hosts = static_cast<std::uint64_t>(plan.hosts.hosts());
       append_kind(bytes, Kind::HostResidual);
     } else {

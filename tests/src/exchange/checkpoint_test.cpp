@@ -80,6 +80,32 @@ void refused(Alone& alone, const Bytes& bytes, const std::string& word) {
   EXPECT_EQ(alone.exchange.save(), before);
 }
 
+TEST_P(Checkpoint, KeepsItsStatesWhenNamesGainOrLoseWrappers) {
+  const auto named = [](const std::string& first, const std::string& block) {
+    Model model = odd_model();
+    for (std::size_t g = 0; g < model.size(); ++g) {
+      model[g].key = first + "layer" + std::to_string(g / 4) + (g < 4 ? block : "") + ".weight" +
+                     std::to_string(g);
+    }
+    return model;
+  };
+  const Model before = named("_orig_mod.", ""), after = named("", "._checkpoint_wrapped_module");
+  const ExchangeOptions options = compressing(GetParam());
+  World world = make_world(kSavedRanks);
+  each_rank(kSavedRanks, [&](int rank) {
+    Communicator& own = world[static_cast<std::size_t>(rank)];
+    GradientExchange old(own, before, options), renamed(own, after, options),
+        back(own, before, options);
+    for (std::uint64_t step = 0; step < 3; ++step) {
+      Tensors tensors = gradients_of(before, rank, step);
+      run_step(old, backward_order(before), tensors);
+    }
+    renamed.load(old.save());
+    back.load(renamed.save());
+    EXPECT_EQ(back.save(), old.save());
+  });
+}
+
 TEST(Checkpoint, DamagedBytesAreRefused) {
   Alone alone;
   const Bytes good = alone.exchange.save();

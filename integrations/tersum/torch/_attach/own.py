@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
 
+from ..._names import renamed
 from .._wrappers import is_sharded, parameters_of
 
 
@@ -61,9 +62,10 @@ def load(model: Module, optimizers: Sequence[Optimizer], state: dict[str, Any]) 
     values. Optimizers are matched by position, and their state for each parameter is replaced.
     """
     # A parameter that was trained when the state was saved may be frozen now.
-    for name, tensor in _mutable_tensors(model, with_frozen=True).items():
-        if name in state["weights"]:
-            _local(tensor).copy_(state["weights"][name])
+    tensors = _mutable_tensors(model, with_frozen=True)
+    for name, weights in renamed(state["weights"], tensors).items():
+        if name in tensors:
+            _local(tensors[name]).copy_(weights)
     for optimizer, saved in zip(optimizers, state["optimizers"]):
         for parameter, own in zip(parameters_of(optimizer), saved):
             loaded = optimizer.state.pop(parameter, {})

@@ -14,7 +14,6 @@ Members of the resumed job are numbered in the order of their arrival, so the pa
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import json
 import random
@@ -27,6 +26,7 @@ import torch
 
 from ..._elastic import Step
 from ..._elastic.assigner import Assigner
+from ..._names import renamed
 from .average import VELOCITIES
 from .packing import as_bytes, as_tensor, pack, unpack
 from .state import Progress
@@ -192,6 +192,8 @@ class Checkpoints:
         """Restores a result of _save_program(). It warns if that is too old to cover a delay."""
         program = unpack(as_bytes(saved), self._state.model)
         rounds = self._state.method_state["sync()"]
+        if (keys := self._state.model.state_dict().keys()) != program["model"].keys():
+            program["model"] = renamed(program["model"], keys)
         self._state.load_program_state(program)
         if "sync()" in program:
             rounds.load_state_dict(program["sync()"])
@@ -274,7 +276,7 @@ class Checkpoints:
                 "with all_ranks=True"
             )
         if is_own or not self._member.is_sharded:
-            state.held = shard["held"]
+            state.held = renamed(shard["held"], dict(state.model.named_parameters()))
             state.set_gradients(shard["gradients"])
         for name in state.method_state.keys() & shard["method"].keys():
             if is_own or name != VELOCITIES:  # Velocities belong with the residuals.
@@ -376,8 +378,9 @@ class Checkpoints:
         self._steps.native.load([as_bytes(part["library"])], True)
         if "program" in part and self._is_sync:
             self._load_program(part["program"])
+        buffers = dict(state.model.named_buffers())
         with torch.no_grad():
-            for name, buffer in state.model.named_buffers():
-                with contextlib.suppress(KeyError):
-                    buffer.copy_(part["buffers"][name])
+            for name, saved in renamed(part["buffers"], buffers).items():
+                if name in buffers:
+                    buffers[name].copy_(saved)
         _load_generators(state.model, part["generators"])

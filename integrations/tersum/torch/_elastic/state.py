@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from ..._elastic.assigner import Assigner
+from ..._names import renamed
 from .member import Member
 from .packing import require_portable
 from .signals import on_temporary_thread
@@ -132,6 +133,7 @@ class State:
 
     def set_gradients(self, gradients: dict[str, torch.Tensor]) -> None:
         """Restores a result of accumulated_gradients(), and sets all other gradients to None."""
+        gradients = renamed(gradients, dict(self.model.named_parameters()))
         for name, one in self.model.named_parameters():
             one.grad = gradients[name].to(one.device) if name in gradients else None
 

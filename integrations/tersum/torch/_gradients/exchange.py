@@ -9,8 +9,9 @@ from __future__ import annotations
 import functools
 import logging
 import math
+import warnings
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
@@ -69,6 +70,21 @@ def _warn_of_dropped_residuals() -> None:
         "tersum: this compressor keeps no residuals, so the run resumes without those of the "
         "checkpoint. They hold what compression had left out of the last steps' gradients"
     )
+
+
+def warn_of_strays(names: Collection[str]) -> None:
+    """Warns that the saved residuals of these parameters or modules find none in the model.
+
+    It does nothing without names. Exchange.load() gets the same warning from the library.
+    """
+    if names:
+        more = f" and of {len(names) - 1} more" if len(names) > 1 else ""
+        warnings.warn(
+            f"tersum: the saved residuals of {min(names) or 'the root module'}{more} are dropped, "
+            "because no trained parameter has such a name. To keep them, resume with the model "
+            "that was saved",
+            stacklevel=1,
+        )
 
 
 def _planned(one: Declared, device: torch.device) -> Planned:

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from .._takeover import Takeover
 from .clipping import Clipping
-from .exchange import Exchange
+from .exchange import Exchange, about, warn_of_strays
 from .pieces import PieceSums
 
 _CLIPPING = "clipping"
@@ -116,6 +116,9 @@ class Partitions(Takeover):
                 "as the run that saved it.",
                 stacklevel=4,
             )
+        saved = {key.removesuffix(":residuals"): key for key in states[0] if ":residuals" in key}
+        strays = saved.keys() - names
+        warn_of_strays([name for name in strays if about(states[0][saved[name]]).has_state])
         for one in self.sums:
             one.load(states)
         loaded_step = max((one.loaded_step for one in self.exchanges()), default=0)

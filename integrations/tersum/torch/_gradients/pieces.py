@@ -18,11 +18,12 @@ import torch
 from torch import Tensor
 
 from ... import _waits
+from ..._names import present_names, renamed
 from .._errors import BackendError
 from .._groups import Backend
 from . import fusion
 from .clipping import Norms
-from .exchange import Declared, Exchange, about, residuals_in
+from .exchange import Declared, Exchange, about, residuals_in, warn_of_strays
 from .rules import Choice, Rule, rules_of, with_rules
 
 EVERY_RANK = -1
@@ -309,8 +310,13 @@ class PieceSums:
         return state
 
     def _saved_layout(self, state: Mapping[str, Tensor]) -> str:
-        """Returns the JSON list of this exchange's pieces from what save() returned on one rank."""
-        return bytes(state[f"{self.name}:pieces"].tolist()).decode()
+        """Returns the JSON list of this exchange's pieces from what save() returned on one rank.
+
+        The parameters have their present names in it, if these differ only in wrappers.
+        """
+        pieces = _pieces_of(bytes(state[f"{self.name}:pieces"].tolist()).decode())
+        names = present_names((one.parameter for one in pieces), (p.parameter for p in self._all))
+        return _layout(one._replace(parameter=names[one.parameter]) for one in pieces)
 
     def fits(self, state: Mapping[str, Tensor]) -> bool:
         """Returns whether the parameters in `state` were cut into the same pieces as they are now.
@@ -367,11 +373,15 @@ class PieceSums:
         saved: Maps each old layout to the saved exchanges of the ranks that had it.
         """
         totals = [torch.zeros(one.size, dtype=torch.float32, device="cpu") for one in self._planned]
+        found = set()
         for layout, same in saved.items():
+            pieces = {one.name: one for one in _pieces_of(layout)}
             for residuals in map(residuals_in, same):
-                for old in _pieces_of(layout):
-                    if old.name in residuals and len(residuals[old.name]) == old.size:
-                        self._add_overlaps(old, residuals[old.name], totals)
+                for name, values in renamed(residuals, pieces).items():
+                    if name in pieces and len(values) == pieces[name].size:
+                        self._add_overlaps(pieces[name], values, totals)
+                        found.add(pieces[name].parameter)
+        warn_of_strays(found - self._indices.keys())
         return {one.name: sums / self.backend.size() for one, sums in zip(self._planned, totals)}
 
     def _add_overlaps(self, old: Piece, values: Tensor, totals: list[Tensor]) -> None:

@@ -17,13 +17,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ... import _unused
 from ..._library import Error, InvalidArgument
+from ..._names import without_wrappers
 from .._compressed import compressed_bytes
 from .._errors import translated
 from .._private_fsdp import sharded_units
 from .._private_parameters import names_inside
 from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
-
-_WRAPPERS = ("", "_fsdp_wrapped_module", "_checkpoint_wrapped_module", "_orig_mod")
 
 
 class Choice(NamedTuple):
@@ -143,11 +142,6 @@ def for_gradients(choice: Choice, names: Sequence[str]) -> Choice:
     """
     rules = rules_of(choice)
     return with_rules(choice, [one for one in rules if one.matches(names)]) if rules else choice
-
-
-def without_wrappers(name: str) -> str:
-    """Returns a name as it was before FSDP, activation checkpointing or torch.compile()."""
-    return ".".join(word for word in name.split(".") if word not in _WRAPPERS)
 
 
 def aliases(model: Any, name: str) -> list[str]:

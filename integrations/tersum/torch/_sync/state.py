@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from ..._names import present_names
 from .. import _replicas
 from .rounds import Rounds
 
@@ -52,6 +53,17 @@ def merge(states: list[torch.Tensor]) -> dict[str, Any]:
     return merged
 
 
+def _with_names(part: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:
+    """Returns the saved state of one part, with its parameters renamed as `names` maps them."""
+    lists = {key: [names[one] for one in part[key]] for key in ("names", "moved") if key in part}
+    dicts = {
+        key: {names[one]: value for one, value in part[key].items()}
+        for key in ("held", "parked")
+        if key in part
+    }
+    return {**part, **lists, **dicts}
+
+
 def load(
     rounds: Rounds,
     state: dict[str, Any],
@@ -78,6 +90,8 @@ def load(
             f"this state has the keys {sorted(state)}, but not {key}: load each rank's own state, "
             "or one saved with state_dict(all_ranks=True)"
         )
+    present = present_names((name for part in saved for name in part["names"]), named)
+    saved = [_with_names(part, present) for part in saved]
     names = [list(part["names"]) for part in saved]
     for name in (name for part in names for name in part if name not in named):
         raise ValueError(f"this state has the parameter {name}, but the model does not: add it")

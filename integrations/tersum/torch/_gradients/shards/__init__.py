@@ -272,6 +272,7 @@ class Shards:
             any mesh in rank order.
         _: The second dict that save() returned, which is ignored.
         """
+        states = resharding.with_present_names(states, [module.name for module in self._modules])
         names = {key.partition(":")[0] for state in states for key in state}
         stages = self._settled_stages()
         if stages and not any(stage.name in names for stage in stages):

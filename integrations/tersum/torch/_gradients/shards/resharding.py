@@ -15,9 +15,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from ...._names import present_names
 from ... import _groups
 from ..._private_fsdp import ShardedUnit
-from ..exchange import about, residuals_in
+from ..exchange import about, residuals_in, warn_of_strays
 from .saved import CARRIED, PACKED, Keys, Parts, Place, floats, pieces, run_names
 from .stage import COMPRESSIBLE, Stage
 
@@ -157,6 +158,7 @@ class _SavedResiduals:
         has_found = False
         for key, residual in residuals_in(saved).items():
             name, _, shard = key[:-1].rpartition("[")
+            name = present_names([name], runs)[name]
             if len(residual) == lengths.get(name):
                 has_found = True
                 for index, values in pieces(residual, runs[name], self._sizes).items():
@@ -290,6 +292,25 @@ class Remainder:
             self._keys.layout: layout,
             self._keys.place: Place.of(self._unit).to_bytes(),
         }
+
+
+def with_present_names(states: list[Parts], modules: list[str]) -> list[Parts]:
+    """Returns `states` with the names of `modules` for those that differ from them in wrappers.
+
+    It warns of this rank's residuals for which there is no module.
+    """
+    names = present_names({key.partition(":")[0] for state in states for key in state}, modules)
+    own = states[dist.get_rank() % len(states)]
+    strays = [name for name in names if names[name] not in modules and len(own.get(name, ()))]
+    if not set(modules).isdisjoint(names.values()):  # else the caller says that nothing fits
+        warn_of_strays([name for name in strays if about(own[name]).has_state])
+
+    def present_key(key: str) -> str:
+        """Returns the key with the present name of its module."""
+        module, colon, rest = key.partition(":")
+        return names[module] + colon + rest
+
+    return [{present_key(key): value for key, value in state.items()} for state in states]
 
 
 def load(
