@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+import torch.distributed as dist
 from torch import Tensor
 from torch.nn import Module
 
@@ -58,6 +59,19 @@ def set_collectives(unit: ShardedUnit, all_gather: Any, reduce_scatter: Any) -> 
 def root_of(mesh: Any) -> Any:
     """Returns the top-level DeviceMesh from which this one was sliced, or else this one."""
     return mesh._get_root_mesh()
+
+
+def unflattened_dimensions(root: Any) -> list[tuple[str, frozenset[int]]]:
+    """Returns the name and this rank's line of global ranks for each dimension made from `root`.
+
+    The root does not know the meshes that were unflattened from it, but it has their process
+    groups. Releases of PyTorch that do not record these give an empty list.
+    """
+    return [
+        (group.group_desc.removeprefix("mesh_"), frozenset(dist.get_process_group_ranks(group)))
+        for group in getattr(root, "_pg_registry", {}).values()
+        if group.group_desc.startswith("mesh_") and group.size() > 1
+    ]
 
 
 def layout_under_ddp(parameter: Tensor) -> Any:

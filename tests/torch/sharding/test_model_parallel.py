@@ -180,12 +180,19 @@ def other_dimensions(rank):
     """Pipelines and context parallelism have no replicas outside of their groups."""
     stages = named_mesh("cpu", pp=2, dp=2)["dp"]
     contexts = named_mesh("cpu", dp=2, cp=2)._flatten("dp_cp")
-    for mesh in stages, contexts:
+    world = dist.init_device_mesh("cpu", (4,), mesh_dim_names=("world",))
+    world._unflatten(0, (2, 2), ("pp", "batch"))  # torchtitan makes several views of one mesh
+    titan = world._unflatten(0, (2, 2), ("pp", "fsdp"))["fsdp"]
+    for mesh in (stages, contexts, titan)[: 2 + hasattr(world, "_pg_registry")]:
         model = fully_shard(Sums(), mesh=mesh)
         reducer = tt.compress(model, LEAN)
         model(exact(0, rank.rank)).backward()
         (exchange,) = reducer._source.exchanges()
         assert len(exchange.momenta()) == mesh.size()
+    world = dist.init_device_mesh("cpu", (4,), mesh_dim_names=("world",))
+    model = fully_shard(Sums(), mesh=world._unflatten(0, (2, 2), ("fsdp", "tp"))["fsdp"])
+    (exchange,) = tt.compress(model, LEAN)._source.exchanges()
+    assert len(exchange.momenta()) == 2 * len([*model.parameters()])
 
 
 def experts(rank):

@@ -23,7 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 from ... import _beside
 from .. import _groups
 from .._counters import Hosts
-from .._private_parameters import layout_under_ddp, root_of
+from .._private_parameters import layout_under_ddp, root_of, unflattened_dimensions
 from .rules import Choice, Rule, rules_of, with_rules
 from .tap import hidden_parameters
 
@@ -68,7 +68,12 @@ class Outside:
     """Describes the mesh dimensions outside a data-parallel group, such as tensor parallelism."""
 
     def __init__(
-        self, ranks: Iterable[int], size: int, mesh: Any, dimensions: Sequence[Dimension]
+        self,
+        ranks: Iterable[int],
+        size: int,
+        mesh: Any,
+        dimensions: Sequence[Dimension],
+        by_root_alone: bool,
     ) -> None:
         """Finds the mesh dimensions that share only this rank with a data-parallel group.
 
@@ -76,21 +81,37 @@ class Outside:
         size: The number of ranks in the group.
         mesh: The group's DeviceMesh, or None.
         dimensions: What dimensions_of() returns for the model's parameters.
+        by_root_alone: If True, only the root mesh's names decide what is compressed together, and
+            not those of meshes that were unflattened from it. Stored residuals have that layout,
+            and torch.distributed.checkpoint loads only into the same one.
         """
         self._inside = frozenset(ranks) - {dist.get_rank()}
         self.dimensions = [one for one in dimensions if self._inside.isdisjoint(one.ranks)]
+        groups = dist.get_world_size() / size
+        root = root_of(mesh) if mesh is not None and groups > 1 else None
+        names = enumerate((root and root.mesh_dim_names) or ())
+        of_root = [(name, _ranks_along(root, index)) for index, name in names]
+        fewest = groups / self._unequal_groups([*of_root, *unflattened_dimensions(root)])
         # This counts the data-parallel groups that may have equal gradients for an unsplit
         # parameter.
-        self._groups = dist.get_world_size() / size
-        root = root_of(mesh) if mesh is not None and self._groups > 1 else None
-        for index, name in enumerate((root and root.mesh_dim_names) or ()):
-            line = _ranks_along(root, index)
-            is_other = self._inside.isdisjoint(line) and all(line != d.ranks for d in dimensions)
-            if is_other and _WITHOUT_EQUAL_GRADIENTS.match(name.lower()):
-                self._groups /= len(line)
+        self._groups = groups / self._unequal_groups(of_root) if by_root_alone else fewest
         # True if the mesh has another dimension, and no DTensor shows what it is used for.
-        self.is_opaque = self._groups > 1 and not self.dimensions and root not in (None, mesh)
+        self.is_opaque = fewest > 1 and not self.dimensions and root not in (None, mesh)
         self._is_checked = False
+
+    def _unequal_groups(self, named: Iterable[tuple[str, frozenset[int]]]) -> int:
+        """Returns how many data-parallel groups lie along dimensions for pipeline stages or data.
+
+        named: The name and the global ranks of each dimension. Dimensions of different meshes may
+            overlap, and then only the first of them counts.
+        """
+        count, taken = 1, self._inside
+        for name, line in named:
+            is_other = taken.isdisjoint(line) and all(line != d.ranks for d in self.dimensions)
+            if is_other and _WITHOUT_EQUAL_GRADIENTS.match(name.lower()):
+                count *= len(line)
+                taken |= line - {dist.get_rank()}
+        return count
 
     @property
     def may_have_replicas(self) -> bool:
@@ -186,7 +207,7 @@ def outside_of(model: DistributedDataParallel) -> Outside:
     group, mesh = model.process_group, getattr(model, "device_mesh", None)
     dimensions = dimensions_of(map(layout_under_ddp, hidden_parameters(model)))
     ranks = dist.get_process_group_ranks(group) if dimensions or mesh is not None else []
-    return Outside(ranks, group.size(), mesh, dimensions)
+    return Outside(ranks, group.size(), mesh, dimensions, by_root_alone=True)
 
 
 def keeping_replicas_equal(

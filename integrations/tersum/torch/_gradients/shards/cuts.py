@@ -124,7 +124,8 @@ def cuts_of(
         groups, mesh = (unit.shard_group, unit.replica_group), mesh_of(unit)
         if groups not in outsides:
             ranks = mesh.mesh.flatten().tolist()
-            outsides[groups] = Outside(ranks, unit.shards * unit.replicas, mesh, dimensions)
+            size, keeps_state = unit.shards * unit.replicas, bool(choice and choice.can_keep_state)
+            outsides[groups] = Outside(ranks, size, mesh, dimensions, keeps_state)
         modules = _rules.module_aliases(model, name)
         for_all = {rule for rule in rules if rule.matches_module(modules, unit.shards)}
         specs = []
