@@ -22,14 +22,28 @@
 namespace tersum::runtime {
 namespace {
 
+/// Asks the stream's context, because the runtime's call for this needs driver 570. It makes no
+/// context, and leaves the thread's current one as it is.
 int device_of(gpu::StreamView stream) {
-#if CUDART_VERSION >= 12080
-  int device = 0;
-  gpu::check(cudaStreamGetDevice(stream.get(), &device), "cudaStreamGetDevice");
+  if (stream.get() == nullptr || stream.get() == cudaStreamLegacy ||
+      stream.get() == cudaStreamPerThread)
+    return gpu::current_device();
+  static const auto context_of = gpu::driver_function<decltype(cuStreamGetCtx)>("cuStreamGetCtx");
+  static const auto push = gpu::driver_function<decltype(cuCtxPushCurrent)>("cuCtxPushCurrent");
+  static const auto pop = gpu::driver_function<decltype(cuCtxPopCurrent)>("cuCtxPopCurrent");
+  static const auto get_device = gpu::driver_function<decltype(cuCtxGetDevice)>("cuCtxGetDevice");
+  if (context_of == nullptr || push == nullptr || pop == nullptr || get_device == nullptr)
+    throw Error(Code::Unsupported, "this CUDA driver is older than 12.0: install a newer one");
+  CUcontext context = nullptr;
+  CUdevice device = 0;
+  CUresult result = context_of(stream.get(), &context);
+  if (result == CUDA_SUCCESS) result = push(context);
+  if (result == CUDA_SUCCESS) {
+    result = get_device(&device);
+    pop(&context);
+  }
+  gpu::check(static_cast<cudaError_t>(result), "finding the GPU of a stream");  // the same numbers
   return device;
-#else
-  return gpu::current_device();
-#endif
 }
 
 constexpr auto kLookInterval = std::chrono::microseconds(10);

@@ -42,7 +42,7 @@ class StreamMark {
 };
 
 /// Marks `stream`, and has `listener` called when it is there. The listener must live until then.
-/// With CUDA before 12.8 the stream's device must be current.
+/// The stream may be of another device than the current one.
 void notify(gpu::StreamView stream, StreamListener& listener);
 
 }  // namespace tersum::runtime
