@@ -4,11 +4,12 @@
 #   scripts/test_simgpu.sh          on 1, 2, 4 and 8 GPUs
 #   scripts/test_simgpu.sh 2 4      on these numbers
 #
-# Each number stands for another card, unless SIMGPU_CAPABILITY is set.
+# Each number stands for another card and driver, unless SIMGPU_CAPABILITY and SIMGPU_DRIVER are set.
 # The last line counts: "N passed, N failed, N skipped". Exit status 0 only if nothing failed.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 declare -A capabilities=([1]=75 [2]=90 [4]=80 [8]=120)
+declare -A drivers=([2]=13000 [8]=12080)  # the others have 12040, which is driver 550
 counts=("$@")
 [ $# -gt 0 ] || counts=(1 2 4 8)
 for count in "${counts[@]}"; do
@@ -21,11 +22,12 @@ scripts/test.sh --build simgpu || { echo "0 passed, 1 failed" && exit 1; }
 passed=0 failed=0 skipped=0
 for count in "${counts[@]}"; do
   capability=${SIMGPU_CAPABILITY:-${capabilities[$count]:-90}} begin=$SECONDS
+  driver=${SIMGPU_DRIVER:-${drivers[$count]:-12040}}
   log=build/simgpu/on-$count.log report=$PWD/build/simgpu/on-$count.xml
-  echo "== GPUs: $count, of compute capability ${capability%?}.${capability: -1}"
+  echo "== GPUs: $count, of compute capability ${capability%?}.${capability: -1}, with a driver for CUDA $driver"
   rm -f "$report"
   # An engine that spins would take the CPU from the simulated GPU that it waits for.
-  SIMGPU_DEVICES=$count SIMGPU_CAPABILITY=$capability TERSUM_SPIN_US=0 scripts/progress.sh "$log" \
+  SIMGPU_DEVICES=$count SIMGPU_CAPABILITY=$capability SIMGPU_DRIVER=$driver TERSUM_SPIN_US=0 scripts/progress.sh "$log" \
     ctest --test-dir build/simgpu -L gpu -j "$(($(nproc) + 1))" --output-on-failure --no-tests=error \
     --test-output-truncation head --output-junit "$report"
   read -r p f s < <(python3 scripts/count_tests.py "$report" $?)

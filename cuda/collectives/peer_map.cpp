@@ -6,6 +6,7 @@
 #include <algorithm>
 #include <array>
 #include <cstdint>
+#include <cstdio>
 #include <cstring>
 #include <map>
 #include <mutex>
@@ -14,6 +15,8 @@
 #include <string>
 #include <utility>
 
+#include "cuda/collectives/peer_limit.hpp"
+#include "cuda/collectives/peer_probe.hpp"
 #include "cuda/core/buffer.hpp"
 #include "cuda/core/driver.hpp"
 #include "cuda/core/error.hpp"
@@ -22,7 +25,7 @@
 namespace tersum::gpu {
 namespace {
 
-constexpr int kMostRanks = 64;
+constexpr int kMostRanks = PeerProbe::kMostRanks;
 
 // What tells processes apart, also across PID namespaces and after a fork.
 struct ProcessId {
@@ -32,14 +35,16 @@ struct ProcessId {
   friend bool operator==(const ProcessId&, const ProcessId&) = default;
 };
 
+std::uint64_t fresh_number() {
+  std::random_device random;
+  return (std::uint64_t{random()} << 32) | random();
+}
+
 ProcessId this_process() {
   static std::mutex mutex;
   static ProcessId id;
   const std::lock_guard lock(mutex);
-  if (id.pid != getpid()) {
-    std::random_device random;
-    id = {(std::uint64_t{random()} << 32) | random(), getpid()};
-  }
+  if (id.pid != getpid()) id = {fresh_number(), getpid()};
   return id;
 }
 
@@ -65,6 +70,10 @@ struct Introduction {
   int device;                // its index in its process
   int capability;
   CardSize size;
+  std::uint64_t seed;        // of its patterns
+  std::array<char, 32> pci;  // its address, as "0000:3b:00.0"
+
+  std::string name() const { return "GPU " + std::to_string(device) + " (" + pci.data() + ")"; }
 };
 
 struct Offer {
@@ -98,6 +107,13 @@ int device_with(const std::array<char, 16>& gpu) {
     if (std::memcmp(properties.uuid.bytes, gpu.data(), gpu.size()) == 0) return device;
   }
   return -1;
+}
+
+bool has_nvlink(int device, int other) {
+  int atomics = 0;
+  check(cudaDeviceGetP2PAttribute(&atomics, cudaDevP2PAttrNativeAtomicSupported, device, other),
+        "cudaDeviceGetP2PAttribute");
+  return atomics != 0;
 }
 
 std::uint64_t base_of(const void* data) noexcept {
@@ -154,6 +170,76 @@ struct PeerMap::State {
   AllGatherBlobs gather;
   std::vector<Introduction> ranks;
   std::map<Key, void*> open;
+  std::unique_ptr<PeerProbe> probe;  // kept, because to free it would wait for all streams
+
+  ~State() { close_all(); }
+
+  const Introduction& own() const noexcept { return ranks[static_cast<std::size_t>(rank)]; }
+
+  // Collective. Returns the first text of any rank that is not empty, if there is one.
+  std::string first_objection(const std::string& text) const {
+    std::array<char, 512> blob{};
+    text.copy(blob.data(), blob.size() - 1);
+    for (const auto& one : all_gather(gather, blob))
+      if (one.front() != '\0') return {one.data(), strnlen(one.data(), one.size())};
+    return {};
+  }
+
+  // Says what this rank's settings for NCCL forbid. Empty if they allow all of its peers.
+  std::string forbidden() const {
+    const PeerLimit limit = PeerLimit::of_nccl();
+    if (limit.farthest == PeerDistance::System) return {};
+    for (const Introduction& peer : ranks) {
+      if (peer.gpu == own().gpu) continue;
+      if (limit.farthest == PeerDistance::SameGpu) return limit.setting + " turns peer access off";
+      const int other = device_with(peer.gpu);
+      if (other >= 0 && has_nvlink(device, other)) continue;
+      if (pci_distance(own().pci.data(), peer.pci.data()) <= limit.farthest) continue;
+      return limit.setting + " forbids peer access between " + own().name() + " and " +
+             peer.name() +
+             (other < 0 ? "; Tersum sees NVLink only to GPUs that CUDA_VISIBLE_DEVICES shows" : "");
+    }
+    return {};
+  }
+
+  // True if the peers' memory is this rank's own: all are threads of this process, on this GPU.
+  bool maps_nothing() const {
+    return std::ranges::all_of(ranks, [this](const Introduction& peer) {
+      return peer.process == own().process && peer.gpu == own().gpu;
+    });
+  }
+
+  // Says why there is no probe. Empty if there is one now.
+  std::string make_probe() try {
+    std::vector<std::uint64_t> seeds;
+    for (const Introduction& peer : ranks) seeds.push_back(peer.seed);
+    probe = std::make_unique<PeerProbe>(rank, std::move(seeds));
+    return {};
+  } catch (const Error& error) {
+    if (error.code() != Code::OutOfMemory) throw;
+    return own().name() + " has no room for the test of peer access";
+  }
+
+  // Says why this rank's patterns were not moved. Empty if they were.
+  std::string move_patterns(std::size_t way, const PeerBuffers& probes,
+                            std::chrono::milliseconds patience) const {
+    const std::string when = " when it " + std::string(kPeerWays[way].verb) + " its peers";
+    try {
+      return probe->move(way, probes.data, patience) ? "" : own().name() + " hangs" + when;
+    } catch (const Error& error) {
+      return own().name() + " fails" + when + " (" + error.status().message() + ")";
+    }
+  }
+
+  // Says which pattern has arrived wrong at this rank. Empty if all are right.
+  std::string wrong_pattern(std::size_t way) const {
+    const std::optional<int> sender = probe->first_wrong(way);
+    if (!sender) return {};
+    std::string active = own().name(), passive = ranks[static_cast<std::size_t>(*sender)].name();
+    if (kPeerWays[way].writes) std::swap(active, passive);
+    return "data that " + active + " " + std::string(kPeerWays[way].verb) + " " + passive +
+           " arrives wrong";
+  }
 
   bool is_local(int peer) const noexcept {
     return ranks[static_cast<std::size_t>(peer)].process ==
@@ -201,7 +287,8 @@ struct PeerMap::State {
   }
 };
 
-PeerMap::PeerMap(int rank, int size, AllGatherBlobs all_gather_function)
+PeerMap::PeerMap(int rank, int size, AllGatherBlobs all_gather_function,
+                 std::chrono::milliseconds patience)
     : state_(std::make_unique<State>()) {
   if (size < 1 || size > kMostRanks || rank < 0 || rank >= size) {
     throw Error(Code::InvalidArgument, "rank " + std::to_string(rank) + " of " +
@@ -217,7 +304,9 @@ PeerMap::PeerMap(int rank, int size, AllGatherBlobs all_gather_function)
                       static_cast<std::uint32_t>(properties.sharedMemPerMultiprocessor),
                       static_cast<std::uint32_t>(properties.reservedSharedMemPerBlock)};
   const int capability = 10 * properties.major + properties.minor;
-  Introduction own{this_process(), {}, state_->device, capability, card};
+  Introduction own{this_process(), {}, state_->device, capability, card, fresh_number(), {}};
+  std::snprintf(own.pci.data(), own.pci.size(), "%04x:%02x:%02x.0", properties.pciDomainID,
+                properties.pciBusID, properties.pciDeviceID);
   std::memcpy(own.gpu.data(), properties.uuid.bytes, own.gpu.size());
   state_->ranks = all_gather(state_->gather, own);
   if (state_->ranks.size() != static_cast<std::size_t>(size)) {
@@ -225,15 +314,42 @@ PeerMap::PeerMap(int rank, int size, AllGatherBlobs all_gather_function)
                                            std::to_string(state_->ranks.size()) + " blobs for " +
                                            std::to_string(size) + " ranks");
   }
+  if (const std::string why = state_->first_objection(state_->forbidden()); !why.empty())
+    throw Error(Code::Unsupported, why);
   if (!agree(state_->reaches_all())) {
     throw Error(Code::Unsupported,
                 "not every GPU of these ranks can map the memory of every other one; see "
                 "`nvidia-smi topo -p2p r`");
   }
+  if (!agree(state_->maps_nothing())) prove(patience);
 }
 
-PeerMap::~PeerMap() {
-  state_->close_all();
+PeerMap::~PeerMap() = default;
+
+void PeerMap::prove(std::chrono::milliseconds patience) {
+  const auto broken = [](Code code, const std::string& why) {
+    return Error(code, "peer access is broken, although CUDA offers it: " + why +
+                           ". Turn off the host's IOMMU and the ACS of its PCIe switches, or set "
+                           "NCCL_P2P_DISABLE=1, which NCCL and Tersum obey");
+  };
+  if (const std::string why = state_->first_objection(state_->make_probe()); !why.empty())
+    throw Error(Code::Unsupported, why);
+  const PeerBuffers probes = map_on_all(state_->probe->memory());
+  for (std::size_t way = 0; way < kPeerWays.size(); ++way) {
+    // Until all ranks have answered, a GPU may be stuck in this memory. To unmap or free it would
+    // wait for that GPU, so an error leaves both undone.
+    auto mappings = std::exchange(state_->open, {});
+    const std::string own_failure = state_->move_patterns(way, probes, patience);
+    PeerProbe* const probe = state_->probe.release();
+    if (const std::string why = state_->first_objection(own_failure); !why.empty())
+      throw broken(Code::System, why);
+    state_->probe.reset(probe);
+    state_->open = std::move(mappings);
+    if (const std::string why = state_->first_objection(state_->wrong_pattern(way)); !why.empty()) {
+      close();
+      throw broken(Code::Unsupported, why);
+    }
+  }
 }
 
 CardSize PeerMap::smallest_card() const noexcept {
@@ -253,12 +369,7 @@ bool PeerMap::keeps_lines_whole() const {
     if (peer.capability != capability) return false;
     const int other = device_with(peer.gpu);
     if (other < 0) return false;  // nothing is known about the way to a hidden GPU
-    if (other == state_->device) continue;
-    int atomics = 0;
-    check(cudaDeviceGetP2PAttribute(&atomics, cudaDevP2PAttrNativeAtomicSupported, state_->device,
-                                    other),
-          "cudaDeviceGetP2PAttribute");
-    if (atomics == 0) return false;
+    if (other != state_->device && !has_nvlink(state_->device, other)) return false;
   }
   return true;
 }

@@ -1,6 +1,7 @@
 // Memory of other ranks of this host, mapped into this process.
 #pragma once
 
+#include <chrono>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
@@ -52,9 +53,13 @@ constexpr bool keeps_lines_whole(int capability) noexcept {
 class PeerMap {
  public:
   /// For the device that is current now. `all_gather` is kept and used by map() and close().
-  /// Error Unsupported on every rank if two of the GPUs cannot map each other's memory,
-  /// InvalidArgument if rank or size are out of range.
-  PeerMap(int rank, int size, AllGatherBlobs all_gather);
+  /// It proves peer access with a PeerProbe, for which it keeps 2 MiB.
+  /// Error Unsupported on every rank if two of the GPUs cannot map each other's memory, if a rank's
+  /// PeerLimit forbids that, or if a pattern arrives wrong. Error System on every rank if a GPU
+  /// fails in the proof, or has not moved a pattern after `patience`. InvalidArgument if rank or
+  /// size are out of range.
+  PeerMap(int rank, int size, AllGatherBlobs all_gather,
+          std::chrono::milliseconds patience = std::chrono::seconds(30));
   /// Closes what is still mapped, without waiting for the others.
   ~PeerMap();
   PeerMap(const PeerMap&) = delete;
@@ -89,6 +94,9 @@ class PeerMap {
 
  private:
   struct State;
+
+  void prove(std::chrono::milliseconds patience);
+
   std::unique_ptr<State> state_;
 };
 

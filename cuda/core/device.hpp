@@ -14,7 +14,7 @@ struct Device {
   std::size_t memory_bytes = 0;
   int major = 0, minor = 0;  ///< compute capability
   int multiprocessors = 0;
-  std::vector<int> peers;  ///< indices of the devices whose memory it can map
+  std::vector<int> peers;  ///< indices of the devices to which CUDA offers peer access
 };
 
 /// All of them; empty on a machine without a GPU or without its driver. Makes no CUDA context and

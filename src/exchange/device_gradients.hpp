@@ -54,7 +54,8 @@ class DeviceGradients {
   };
 
   /// Opens the ways that need all ranks. Collective, blocks. Returns, on all ranks alike, whether
-  /// slices that go by host get their peers' elements without a detour through host memory.
+  /// the GPUs of a host add up slices that go by host. Peer access changes neither the answer nor
+  /// any result.
   virtual bool connect(const HostLayout& hosts, const Needs& needs) = 0;
 
   /// SliceJob::share_unit for a compressor whose sums have residuals. A rank keeps these for its own

@@ -14,6 +14,7 @@
 #include <thread>
 
 #if TERSUM_BUILD_CUDA
+#include "cuda/collectives/peer_limit.hpp"
 #include "cuda/core/device.hpp"
 #endif
 #include "compressors/spec.hpp"
@@ -148,6 +149,19 @@ ordered_json algorithm_facts(const tersum::Config& config) {
   return facts;
 }
 
+/// Only a job can test peer access, because that needs a context on each GPU.
+std::string route_between_gpus() {
+  std::string where = "where CUDA offers it and the test at a job's start passes";
+#if TERSUM_BUILD_CUDA
+  using tersum::gpu::PeerDistance;
+  const auto limit = tersum::gpu::PeerLimit::of_nccl();
+  if (limit.farthest == PeerDistance::SameGpu)
+    return "through host memory, because of " + limit.setting;
+  if (limit.farthest != PeerDistance::System) where += ", within " + limit.setting;
+#endif
+  return "by peer access " + where + "; else through host memory, with a warning";
+}
+
 /// How tensors in GPU memory travel, as src/device chooses it.
 ordered_json device_routes(const tersum::Config& config, const ordered_json& ucx,
                            const ordered_json& routes) {
@@ -159,8 +173,7 @@ ordered_json device_routes(const tersum::Config& config, const ordered_json& ucx
   between += network.empty() ? "no network" : network;
   if (!as_it_is && has_gpudirect) between += "; TERSUM_DEVICE_STAGING=ucx would use GPUDirect RDMA";
   if (as_it_is && !ucx.value("device_memory", false)) between = "not: this UCX is without CUDA";
-  return {{"inside_host", "peer memory, where GPUs are peers; else as between hosts"},
-          {"between_hosts", between}};
+  return {{"inside_host", route_between_gpus()}, {"between_hosts", between}};
 }
 
 const char* name_of(Bias bias) {
@@ -284,7 +297,7 @@ void print_text(const ordered_json& info) {
   print_section("UCX", info["ucx"]);
   std::printf("Devices (%s)\n", text_of(info["devices"]["note"]).c_str());
   for (const ordered_json& d : info["devices"]["list"]) {
-    std::printf("  %-14s %s, %s bytes, compute %s, %s multiprocessors, peers: %s\n",
+    std::printf("  %-14s %s, %s bytes, compute %s, %s multiprocessors, peers (untested): %s\n",
                 text_of(d["index"]).c_str(), text_of(d["name"]).c_str(),
                 text_of(d["memory_bytes"]).c_str(), text_of(d["compute"]).c_str(),
                 text_of(d["multiprocessors"]).c_str(), text_of(d["peers"]).c_str());

@@ -16,16 +16,34 @@ set_tests_properties(simgpu.simulator PROPERTIES LABELS "gpu;choice" TIMEOUT 120
 
 # A copy of package and library with faults in them.
 set(planted ${CMAKE_CURRENT_BINARY_DIR}/planted)
-add_custom_target(plant_faults BYPRODUCTS ${planted}/stream_mark.cpp COMMAND ${Python3_EXECUTABLE}
+set(sources ${planted}/stream_mark.cpp ${planted}/peer_probe.cpp)
+add_custom_target(plant_faults BYPRODUCTS ${sources} COMMAND ${Python3_EXECUTABLE}
   ${CMAKE_CURRENT_SOURCE_DIR}/plant_faults.py ${PROJECT_SOURCE_DIR} ${PROJECT_BINARY_DIR}/python ${planted})
-add_library(tersum_planted SHARED ${planted}/stream_mark.cpp $<FILTER:$<TARGET_OBJECTS:tersum_runtime>,EXCLUDE,stream_mark>)
-target_link_libraries(tersum_planted PRIVATE tersum_runtime)
+add_library(planted_code OBJECT ${sources})
+target_link_libraries(planted_code PUBLIC tersum_runtime)
+set_target_properties(planted_code PROPERTIES UNITY_BUILD OFF)
+add_library(tersum_planted SHARED $<FILTER:$<TARGET_OBJECTS:tersum_runtime>,EXCLUDE,stream_mark>)
+target_link_libraries(tersum_planted PRIVATE planted_code)
 target_link_options(tersum_planted PRIVATE LINKER:--version-script=${PROJECT_SOURCE_DIR}/src/tersum.map LINKER:-z,nodelete)
 set_target_properties(tersum_planted PROPERTIES OUTPUT_NAME tersum LIBRARY_OUTPUT_DIRECTORY ${planted}/lib UNITY_BUILD OFF)
 
+# simgpu_planted(<name> <fault> <symptom>): a test that simgpu.peers passes must show the symptom with that fault.
+add_executable(planted_test ${tests}/src/device/peer_access_test.cpp)
+target_link_libraries(planted_test PRIVATE planted_code tersum_options tersum_transport_support tersum_test_numbers
+  nlohmann_json::nlohmann_json GTest::gmock GTest::gtest_main)
+target_include_directories(planted_test PRIVATE ${tests})
+target_compile_options(planted_test PRIVATE -O0)
+function(simgpu_planted name fault symptom)
+  add_test(NAME simgpu.planted_${name} COMMAND planted_test --gtest_filter=PeerAccess.OneBrokenDirection*)
+  set_tests_properties(simgpu.planted_${name} PROPERTIES LABELS choice TIMEOUT 600 PASS_REGULAR_EXPRESSION "${symptom}"
+    ENVIRONMENT "TERSUM_SPIN_US=0;SIMGPU_DRIVER=12040;PLANTED_FAULT=${fault}")
+endfunction()
+simgpu_planted(driver "a call needs driver 570" "cudaErrorCallRequiresNewerDriver.*FAILED")
+simgpu_planted(peers "peer access is trusted" "the results differ from a sound host.*FAILED")
+
 add_custom_target(simgpu_tests)
 add_dependencies(simgpu_tests simulator_test cuda_test src_device_test simgpu_torch tersum tersum_planted tersum-run tersum-server
-  tersum-info tersum-plan)
+  planted_test tersum-info tersum-plan)
 
 # simgpu_choice(<name> <program> <variables> <filter>...): some tests of a program that the label gpu runs whole.
 function(simgpu_choice name program variables)
@@ -40,12 +58,13 @@ simgpu_choice(compressors cuda_test SIMGPU_DEVICES=1
   *StepAfterStep/topk_ef *StepAfterStep/sign_ef *DecodesWhatTheCpuEncoded/*_ef_momentum_0_9 *DeviceLean*
   *DeviceCompressorBytes*/lean)
 simgpu_choice(collectives cuda_test SIMGPU_DEVICES=4
-  *InPackets/2 *InLines/3 *ThroughQueues/4 *Alternate/* *AGraph* *EndsWhatRuns *ASilentRank* *NaNAndInfinity* PeerTest.Maps*
+  *InPackets/2 *InLines/3 *ThroughQueues/4 *Alternate/* *AGraph* PeerLimits.* *EndsWhatRuns *ASilentRank* *NaNAndInfinity* PeerTest.Maps*
   *eager_killed *PeerDeath* *ForEveryMethod/2 Random.Collectives*)
-simgpu_choice(turing cuda_test "SIMGPU_DEVICES=2;SIMGPU_CAPABILITY=75;SIMGPU_NVLINK=0;SIMGPU_REVERSE=1"
+simgpu_choice(turing cuda_test "SIMGPU_DEVICES=2;SIMGPU_CAPABILITY=75;SIMGPU_NVLINK=0;SIMGPU_REVERSE=1;SIMGPU_DRIVER=13000"
   Cards.* *ForEveryMethod/2 *PassesOnWhatIsNotFinite/2 *Alternate/2 *StepAfterStep/qint_ef DeviceTopK.NeedsNoState)
 simgpu_choice(calls src_device_test SIMGPU_DEVICES=4
   Device.* DeviceContext.* HostPair.* DevicePieces.* StreamMarks.* *DeviceLoss.* *CollectivesWork/* *DeviceMessages.*/0)
+simgpu_choice(peers src_device_test SIMGPU_DEVICES=4 PeerAccess.*)
 simgpu_choice(exchanges src_device_test SIMGPU_DEVICES=4
   *DeviceGradients.* *GivesTheBitsOfTheHost/*_fp32_3 *GivesTheBitsOfTheHost/qint* *GivesTheBitsOfTheHost/lean* DeviceThreeSteps.ThreeHosts DeviceByHost.* *DeviceSkip.* DeviceDelta.*
   Few/*/0)
@@ -58,6 +77,11 @@ function(simgpu_pytest name labels)
 endfunction()
 
 simgpu_pytest(device "gpu;choice" test_simgpu_device.py)
+simgpu_pytest(old_driver choice test_old_driver.py)
+set_property(TEST simgpu.old_driver APPEND PROPERTY ENVIRONMENT SIMGPU_LIBRARY=$<TARGET_FILE:simgpu>
+  SIMGPU_CUDA_HEADERS=${SIMGPU_CUDA_HEADERS})
+simgpu_pytest(main_job "gpu;choice" test_broken_peers.py -k main_job)
+simgpu_pytest(broken_peers gpu test_broken_peers.py -k "not main_job")
 simgpu_pytest(torch "gpu;choice" ${tests}/torch/gpu LONG)
 simgpu_pytest(lean "gpu;choice" ${tests}/torch/gradients/test_lean.py -k "not link and not residuals_move")
 simgpu_pytest(reducer gpu ${tests}/torch/gradients/test_reducer.py LONG)

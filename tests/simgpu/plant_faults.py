@@ -2,7 +2,8 @@
 
 usage: plant_faults.py SOURCE_ROOT BUILD_PYTHON_FOLDER FOLDER
 
-FOLDER/python is the copy. FOLDER/stream_mark.cpp is for the library in FOLDER/lib.
+FOLDER/python is the copy. The C++ files in FOLDER are for the library in FOLDER/lib, and for
+the program planted_test.
 """
 
 import sys
@@ -10,6 +11,7 @@ from pathlib import Path
 
 TORCH = "integrations/tersum/torch/_backend"
 STREAM_MARK = "src/device/streams/stream_mark.cpp"
+PEER_PROBE = "cuda/collectives/peer_probe.cpp"
 
 # Name: file, the right code, and what stands in its place. PLANTED is true if the fault is on.
 FAULTS = {
@@ -38,6 +40,17 @@ FAULTS = {
         "Words& words = Words::instance();",
         "if (PLANTED) cudaSetDevice(device_), cudaStreamQuery(cudaStreamPerThread);"
         "Words& words = Words::instance();",
+    ),
+    "a call needs driver 570": (
+        STREAM_MARK,
+        "const int device = device_of(stream);",
+        "int device = device_of(stream);"
+        'if (PLANTED) gpu::check(cudaStreamGetDevice(stream.get(), &device), "planted");',
+    ),
+    "peer access is trusted": (
+        PEER_PROBE,
+        "if (arrived != pattern_of(",
+        "if (!PLANTED && arrived != pattern_of(",
     ),
 }
 
@@ -83,7 +96,8 @@ def main():
         write_if_new(package / "torch/_backend" / name, with_faults(root, f"{TORCH}/{name}"))
     build = ((root / TORCH).parent / "_build.py").read_text(encoding="utf-8")
     write_if_new(package / "torch/_build.py", build.replace('"-O2"', '"-O0"'))
-    write_if_new(folder / "stream_mark.cpp", with_faults(root, STREAM_MARK))
+    for file in STREAM_MARK, PEER_PROBE:
+        write_if_new(folder / Path(file).name, with_faults(root, file))
 
 
 if __name__ == "__main__":

@@ -56,6 +56,8 @@ def describe() -> Iterator[str]:
     yield f"devices: {info['devices']['note']}"
     for device in info["devices"]["list"]:
         yield f"  {_pairs(device)}"
+    if len(info["devices"]["list"]) > 1 and "routes" in info["devices"]:
+        yield f"the GPUs of a host exchange {info['devices']['routes']['inside_host']}"
     names = [one["variable"] for one in info["settings"] if one["variable"] in os.environ]
     for name in names + sorted(name for name in os.environ if name.startswith(_OF_OTHERS)):
         yield f"{name}={'***' if any(word in name for word in _PRIVATE) else os.environ[name]}"

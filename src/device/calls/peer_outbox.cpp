@@ -7,6 +7,7 @@
 
 #include "src/device/calls/device_pools.hpp"
 #include "src/device/calls/set_up.hpp"
+#include "src/device/streams/card.hpp"
 #include "src/session/session.hpp"
 
 namespace tersum::runtime {
@@ -88,31 +89,54 @@ std::shared_ptr<PeerOutbox> PeerOutbox::make(const Session& session,
     const std::lock_guard lock(pools.outbox_mutex);
     pools.outboxes.push_back(made);
   }
-  made->is_mapped_ =
-      host->size() == 1 || is_supported(engine.logger(), [&] { made->map(session, host, bytes); });
+  if (host->size() > 1) made->bytes_ = std::ranges::min(numbers_of_all(session, host, bytes));
+  made->has_peer_access_ =
+      host->size() == 1 || is_supported(engine.logger(), [&] { made->map_on_gpus(session, host); });
+  made->is_mapped_ = made->has_peer_access_ || made->map_pinned(session, host);
   agree(session, group, true);  // no rank has a call in `host` any more
   session.run_on_engine([&] { engine.remove_group(host->id()); });
   return made;
 }
 
-void PeerOutbox::map(const Session& session, const std::shared_ptr<Group>& host,
-                     std::size_t bytes) {
+void PeerOutbox::map_on_gpus(const Session& session, const std::shared_ptr<Group>& host) {
   map_.emplace(host->rank(), host->size(), blobs_of(session, host));
-  const auto sizes = numbers_of_all(session, host, bytes);
   try {
-    memory_ = gpu::DeviceBuffer(std::ranges::min(sizes));
+    memory_ = gpu::DeviceBuffer(bytes_);
   } catch (const Error& error) {
     if (error.code() != Code::OutOfMemory) throw;
   }
   try {
     if (!map_->agree(memory_.bytes() > 0))
-      throw Error(Code::Unsupported, "a GPU has no room for the " + std::to_string(bytes >> 20) +
+      throw Error(Code::Unsupported, "a GPU has no room for the " + std::to_string(bytes_ >> 20) +
                                          " MiB through which it hands tensors to its peers");
     buffers_ = map_->map_on_all(memory_).data;
   } catch (const Error& error) {
     if (error.code() == Code::Unsupported) memory_ = {};  // nobody has it mapped
     throw;
   }
+}
+
+/// Collective over `host`. Returns false on all its ranks if one of them cannot map all buffers.
+bool PeerOutbox::map_pinned(const Session& session, const std::shared_ptr<Group>& host) {
+  std::unique_ptr<SharedPinned> own = SharedPinned::make(bytes_);
+  SharedPinned::Handle handle = own ? own->handle() : SharedPinned::Handle{};
+  for (const auto& blob : exchange_blobs(session, host, std::as_bytes(std::span(&handle, 1)))) {
+    std::memcpy(&handle, blob.data(), sizeof(handle));
+    const bool is_own = std::ssize(pinned_) == host->rank();
+    pinned_.push_back(is_own ? std::exchange(own, nullptr) : SharedPinned::open(handle));
+  }
+  if (!agree(session, host, std::count(pinned_.begin(), pinned_.end(), nullptr) == 0)) {
+    pinned_.clear();
+    warn_once(session.engine().logger(),
+              "the ranks of this host cannot share pinned memory, so the CPU copies all that their "
+              "GPUs pass to each other: run them as one user, in one PID namespace");
+    return false;
+  }
+  for (const auto& memory : pinned_) {
+    memory->close_descriptor();
+    buffers_.push_back(memory->data());
+  }
+  return true;
 }
 
 std::optional<std::size_t> PeerOutbox::take(std::size_t bytes) {
@@ -123,7 +147,7 @@ std::optional<std::size_t> PeerOutbox::take(std::size_t bytes) {
     if (offset - begin >= bytes) break;
     begin = offset + slot.bytes;
   }
-  if (memory_.bytes() - begin < bytes) return std::nullopt;
+  if (bytes_ - begin < bytes) return std::nullopt;
   taken_.emplace(begin, Slot{bytes, false});
   return begin;
 }
@@ -147,8 +171,8 @@ void PeerOutbox::reclaim() noexcept {
 std::byte* PeerOutbox::at(int world_rank, std::uint64_t offset, std::size_t bytes) const {
   const auto member =
       static_cast<std::size_t>(std::ranges::find(members_, world_rank) - members_.begin());
-  if (member >= buffers_.size() || offset % sizeof(std::uint16_t) != 0 ||
-      offset > memory_.bytes() || bytes > memory_.bytes() - offset)
+  if (member >= buffers_.size() || offset % sizeof(std::uint16_t) != 0 || offset > bytes_ ||
+      bytes > bytes_ - offset)
     throw Error(Status(Code::Protocol,
                        "rank " + std::to_string(world_rank) + " names " + std::to_string(bytes) +
                            " bytes at " + std::to_string(offset) + ", which its GPU does not share",

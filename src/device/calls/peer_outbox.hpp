@@ -1,4 +1,4 @@
-// Device memory in which a rank leaves elements for the other ranks of its host to read.
+// Memory in which a rank leaves elements for the other ranks of its host to read.
 #pragma once
 
 #include <cstddef>
@@ -11,6 +11,7 @@
 
 #include "cuda/collectives/peer_map.hpp"
 #include "cuda/core/buffer.hpp"
+#include "src/device/streams/shared_pinned.hpp"
 #include "src/engine/group.hpp"
 
 namespace tersum {
@@ -20,7 +21,8 @@ class Session;
 namespace runtime {
 
 /// One buffer of fixed size on each GPU of a host, mapped by all of them. No kernel waits for it: the
-/// engines tell each other in messages what lies where, and when it has been read.
+/// engines tell each other in messages what lies where, and when it has been read. On a host without
+/// peer access the buffers lie in pinned memory, where the same kernels use them over PCIe.
 ///
 /// A session keeps each to its end, and hands it out again: peers have it mapped until then.
 /// Thread-safe.
@@ -32,10 +34,13 @@ class PeerOutbox {
   };
 
   /// Collective over `group`, blocks; for the device that is current. Null on all ranks unless the
-  /// GPUs of every host can map each other's memory. A shared one keeps its first `bytes`.
+  /// ranks of every host can map each other's buffers. A shared one keeps its first `bytes`.
   static std::shared_ptr<PeerOutbox> open(const Session& session,
                                           const std::shared_ptr<Group>& group, std::size_t bytes,
                                           Use use = Use::Shared);
+
+  /// False if this host's buffers lie in pinned memory.
+  bool has_peer_access() const noexcept { return has_peer_access_; }
 
   /// The offset of `bytes` in this rank's buffer; none if there is no room now. Never waits.
   std::optional<std::size_t> take(std::size_t bytes);
@@ -59,16 +64,19 @@ class PeerOutbox {
   static std::shared_ptr<PeerOutbox> make(const Session& session,
                                           const std::shared_ptr<Group>& group, std::size_t bytes,
                                           Use use);
-  void map(const Session& session, const std::shared_ptr<Group>& host, std::size_t bytes);
+  void map_on_gpus(const Session& session, const std::shared_ptr<Group>& host);
+  bool map_pinned(const Session& session, const std::shared_ptr<Group>& host);
 
   const std::vector<int> members_;  // world ranks
   const int device_;
   const std::uint64_t number_;  // the same on all members, and given once in the job
   const Use use_;
   const std::size_t wanted_bytes_;
-  bool is_mapped_ = false;
+  std::size_t bytes_ = 0;  // of each buffer: the least that a member wants
+  bool is_mapped_ = false, has_peer_access_ = false;
   gpu::DeviceBuffer memory_;
   std::optional<gpu::PeerMap> map_;
+  std::vector<std::unique_ptr<SharedPinned>> pinned_;
   std::vector<std::byte*> buffers_;  // by member
   std::mutex mutex_;
   std::map<std::size_t, Slot> taken_;  // by offset

@@ -10,6 +10,7 @@
 
 #include "cuda/core/error.hpp"
 #include "src/device/calls/device_pools.hpp"
+#include "src/device/calls/peer_outbox.hpp"
 #include "src/device/calls/set_up.hpp"
 #include "src/device/calls/staged_call.hpp"
 #include "src/device/calls/three_step_all_reduce.hpp"
@@ -18,8 +19,14 @@
 namespace tersum::runtime {
 namespace {
 
-SlotMemory slot_memory(const Session& session, StagedUse use) {
-  const bool on_device = use == StagedUse::Collectives && session.config().device_staging == "ucx";
+/// Collective. Inside a host UCX uses peer access on its own, so it gets device memory only if an
+/// outbox, which proves peer access, finds it on every host.
+SlotMemory slot_memory(const Session& session, const std::shared_ptr<Group>& group, StagedUse use) {
+  constexpr std::size_t kOnePage = std::size_t{2} << 20;
+  if (use != StagedUse::Collectives || session.config().device_staging != "ucx")
+    return SlotMemory::Pinned;
+  const auto outbox = PeerOutbox::open(session, group, kOnePage, PeerOutbox::Use::Exclusive);
+  const bool on_device = agree(session, group, outbox && outbox->has_peer_access());
   return on_device ? SlotMemory::Device : SlotMemory::Pinned;
 }
 
@@ -84,7 +91,7 @@ class StagedCollectives final : public DeviceCollectives, public StagingOwner {
         timeout_(session.config().timeout),
         device_(gpu::current_device()),
         pools_(session.device_pools()),
-        room_(take_room(session, slot_memory(session, use))),
+        room_(take_room(session, slot_memory(session, group_, use))),
         out_(room_->out),
         in_(room_->in),
         three_steps_(use != StagedUse::Collectives

@@ -43,7 +43,7 @@ class ExchangeDevice final : public DeviceGradients {
   Engine& engine() const noexcept { return engine_; }
   const std::shared_ptr<SharedDevice>& shared() const noexcept { return shared_; }
   gpu::BufferPool& memory() noexcept { return shared_->memory(); }
-  /// Null where the GPUs of a host do not read each other's memory.
+  /// Null where the ranks of a host share neither GPU memory nor pinned memory.
   const std::shared_ptr<PeerOutbox>& outbox() const noexcept { return outbox_; }
   const gpu::DeviceCompressor& coder(const Compressor& compressor) const {
     return *coders_.at(&compressor);

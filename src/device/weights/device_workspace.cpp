@@ -224,7 +224,7 @@ class DeviceWorkspace final : public Workspace {
     if (context_.memory.neighbours().empty()) return run;
     run.outbox = site_.outbox_ ? in_outbox(context_.op.rank(), offer(round), held, owner)
                                : for_kernels(near(round, owner, round.first));
-    run.is_slow = run.is_slow || !site_.outbox_;
+    run.is_slow = run.is_slow || !site_.outbox_ || !site_.outbox_->has_peer_access();
     return run;
   }
 

@@ -1,5 +1,6 @@
 // Copies and memsets in streams.
 #include <sys/mman.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <cstring>
@@ -9,6 +10,7 @@
 #include "ledger/ledger.hpp"
 #include "memory.hpp"
 #include "streams.hpp"
+#include "traps/broken_peers.hpp"
 
 using namespace simgpu;
 
@@ -43,6 +45,14 @@ bool is_on_device(const std::optional<Allocation>& allocation) {
   return allocation && allocation->device != kHost;
 }
 
+/// Returns what goes wrong in a copy that `device` carries out.
+PeerFault fault_of_copy(int device, const std::optional<Allocation>& source,
+                        const std::optional<Allocation>& target) {
+  const PeerFault reading = fault_between(device, source);
+  const bool reads_right = reading == PeerFault::None || reading == PeerFault::Writes;
+  return reads_right ? fault_between(device, target) : reading;
+}
+
 }  // namespace
 
 cudaError_t cudaMemcpy2DAsync(void* to, std::size_t to_pitch, const void* from,
@@ -64,7 +74,11 @@ cudaError_t cudaMemcpy2DAsync(void* to, std::size_t to_pitch, const void* from,
     input = staged->data();
   }
   const bool is_watched = is_on_device(target) && is_on_device(source);
+  const PeerFault fault = fault_of_copy(call.stream.device, source, target);
   const auto copy = [=, keep = std::move(staged)] {
+    if (fault == PeerFault::Hang)
+      for (;;) pause();
+    if (fault != PeerFault::None) return;
     count_copy(source, target, width * height);
     for (std::size_t row = 0; row < height; ++row) {
       std::byte* const output = static_cast<std::byte*>(to) + row * to_pitch;

@@ -7,10 +7,12 @@
 #include <map>
 #include <string>
 #include <thread>
+#include <vector>
 
 #include "kernels.hpp"
 #include "memory.hpp"
 #include "streams.hpp"
+#include "traps/old_driver.hpp"
 
 using namespace simgpu;
 
@@ -94,6 +96,9 @@ constexpr int kHandleOfDeviceZero = 2;
 CUresult create_memory(CUmemGenericAllocationHandle* handle, std::size_t bytes,
                        const CUmemAllocationProp* properties, unsigned long long) {
   const CUmemLocation& location = properties->location;
+  if (location.type == CU_MEM_LOCATION_TYPE_HOST_NUMA &&
+      driver_lacks("CU_MEM_LOCATION_TYPE_HOST_NUMA"))
+    return CUDA_ERROR_INVALID_VALUE;
   const int device = location.type == CU_MEM_LOCATION_TYPE_DEVICE ? location.id : kHost;
   const Lock lock = device == kHost ? Lock(state().mutex) : enter(device);
   if (!has_room(lock, device, bytes)) return CUDA_ERROR_OUT_OF_MEMORY;
@@ -122,6 +127,34 @@ CUresult context_state(CUdevice device, unsigned* flags, int* is_active) {
   *flags = 0;
   *is_active = has_context(device) ? 1 : 0;
   return CUDA_SUCCESS;
+}
+
+// A context is the address of its Device.
+
+thread_local std::vector<int> devices_below_the_current;
+
+CUresult stream_context(CUstream stream, CUcontext* context) {
+  *context = reinterpret_cast<CUcontext>(&state().devices[device_of(stream)]);
+  return CUDA_SUCCESS;
+}
+
+CUresult push_context(CUcontext context) {
+  devices_below_the_current.push_back(current_device());
+  set_current_device(static_cast<int>(reinterpret_cast<Device*>(context) - state().devices.data()));
+  return CUDA_SUCCESS;
+}
+
+CUresult pop_context(CUcontext* context) {
+  if (devices_below_the_current.empty()) die("only a pushed context can be popped here");
+  stream_context(nullptr, context);
+  set_current_device(devices_below_the_current.back());
+  devices_below_the_current.pop_back();
+  return CUDA_SUCCESS;
+}
+
+CUresult context_device(CUdevice* device) {
+  *device = current_device();
+  return has_context(*device) ? CUDA_SUCCESS : CUDA_ERROR_INVALID_CONTEXT;
 }
 
 // A module is the name of its source file, and lists itself as its only function.
@@ -157,6 +190,9 @@ CUresult nothing_to_do(Arguments...) {
 
 const std::map<std::string, void*>& entry_points() {
   static const auto& functions = *new std::map<std::string, void*>{
+      SIMGPU_ENTRY(cuCtxGetDevice, context_device),
+      SIMGPU_ENTRY(cuCtxPopCurrent, pop_context),
+      SIMGPU_ENTRY(cuCtxPushCurrent, push_context),
       SIMGPU_ENTRY(cuCtxSetCurrent, nothing_to_do),
       SIMGPU_ENTRY(cuDevicePrimaryCtxGetState, context_state),
       SIMGPU_ENTRY(cuFuncGetModule, function_module),
@@ -174,6 +210,7 @@ const std::map<std::string, void*>& entry_points() {
       SIMGPU_ENTRY(cuModuleGetFunctionCount, count_functions),
       SIMGPU_ENTRY(cuPointerGetAttribute, pointer_attribute),
       SIMGPU_ENTRY(cuPointerGetAttributes, pointer_attributes),
+      SIMGPU_ENTRY(cuStreamGetCtx, stream_context),
       SIMGPU_ENTRY(cuStreamWaitValue32, wait_for_word),
       SIMGPU_ENTRY(cuStreamWriteValue32, write_word),
   };
@@ -182,12 +219,15 @@ const std::map<std::string, void*>& entry_points() {
 
 }  // namespace
 
-cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, unsigned,
+cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, unsigned version,
                                              unsigned long long,
                                              cudaDriverEntryPointQueryResult* status) {
   const auto found = entry_points().find(name);
   if (found == entry_points().end()) die(std::string(name) + " is not simulated");
-  *function = found->second;
-  *status = cudaDriverEntryPointSuccess;
+  const auto wanted = static_cast<int>(version);
+  if (wanted > settings().driver_version) return result(cudaErrorInvalidValue);
+  const bool exists = first_driver_with(name) <= wanted;
+  *function = exists ? found->second : nullptr;
+  *status = exists ? cudaDriverEntryPointSuccess : cudaDriverEntryPointVersionNotSufficent;
   return cudaSuccess;
 }

@@ -6,11 +6,13 @@
 
 #include <algorithm>
 #include <cstring>
+#include <fstream>
 #include <map>
 #include <string>
 
 #include "ledger/ledger.hpp"
 #include "streams.hpp"
+#include "traps/broken_peers.hpp"
 
 namespace simgpu {
 namespace {
@@ -70,12 +72,12 @@ std::byte* remember(Allocation allocation) {
 }
 
 /// Gives an allocation its addresses, in `file` or (-1) in anonymous memory. Null if it cannot.
-std::byte* map(Allocation allocation, int file) {
+std::byte* map(Allocation allocation, int file, int sharing = MAP_SHARED) {
   const std::size_t bytes = round_up(allocation.bytes, kPageBytes);
   constexpr int kAnonymous = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
   void* const begin = mmap(nullptr, bytes + kPageBytes, PROT_NONE, kAnonymous, -1, 0);
   if (begin == MAP_FAILED) return nullptr;
-  if (mmap(begin, bytes, PROT_READ | PROT_WRITE, MAP_FIXED | (file >= 0 ? MAP_SHARED : kAnonymous),
+  if (mmap(begin, bytes, PROT_READ | PROT_WRITE, MAP_FIXED | (file >= 0 ? sharing : kAnonymous),
            file, static_cast<off_t>(allocation.file_offset)) == MAP_FAILED) {
     munmap(begin, bytes + kPageBytes);
     return nullptr;
@@ -114,6 +116,15 @@ void check_padding(const Allocation& allocation) {
   for (std::size_t at = allocation.bytes; at % kAlignment != 0; ++at)
     if (allocation.data[at] != std::byte{kGarbage}) die("something wrote behind an allocation");
   allow_access(kNoDevice);
+}
+
+/// True if a mapping that other processes can share begins at `data`.
+bool is_shared_mapping(const void* data) {
+  std::ifstream maps("/proc/self/maps");
+  for (std::string range, rights, rest; maps >> range >> rights && std::getline(maps, rest);)
+    if (std::stoull(range, nullptr, 16) == reinterpret_cast<std::uintptr_t>(data))
+      return rights.ends_with('s');
+  return false;
 }
 
 /// cudaFree() and its kin wait for the whole device.
@@ -205,6 +216,7 @@ cudaError_t cudaHostAlloc(void** data, std::size_t bytes, unsigned) {
 }
 
 cudaError_t cudaHostRegister(void* data, std::size_t bytes, unsigned) {
+  if (!settings().ipc && is_shared_mapping(data)) return result(cudaErrorNotSupported);
   const Lock lock = enter(current_device(), CallKind::Allocating);
   const Allocation allocation{
       .data = static_cast<std::byte*>(data), .bytes = bytes, .kind = Kind::Registered};
@@ -280,8 +292,12 @@ cudaError_t cudaIpcOpenMemHandle(void** data, cudaIpcMemHandle_t bytes, unsigned
   const int file = open(path.c_str(), O_RDWR | O_CLOEXEC);
   if (file < 0) return result(cudaErrorInvalidResourceHandle);
   handle.allocation.kind = Kind::Imported;
+  handle.allocation.owner = handle.allocation.device;
   handle.allocation.device = current_device();  // the owner's may have no context in this process
-  *data = map(handle.allocation, file);
+  // Over a broken mapping reads give zeros, or writes stay in this process.
+  const PeerFault fault = fault_between(current_device(), handle.allocation);
+  *data = map(handle.allocation, fault == PeerFault::All ? -1 : file,
+              fault == PeerFault::Writes ? MAP_PRIVATE : MAP_SHARED);
   close(file);
   return result(*data != nullptr ? cudaSuccess : cudaErrorMemoryAllocation);
 }

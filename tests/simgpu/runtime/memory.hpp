@@ -27,6 +27,7 @@ struct Allocation {
   std::uint64_t id = 0;
   std::size_t file_offset = 0;  ///< in the file of its process, if Shareable or Imported
   bool is_counted = true;       ///< false for addresses that have no memory yet
+  int owner = kHost;            ///< the device that holds it, if Imported
 
   bool contains(const void* begin, std::size_t length) const;
 };

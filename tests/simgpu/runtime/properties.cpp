@@ -3,6 +3,7 @@
 
 #include "properties.hpp"
 #include "state.hpp"
+#include "traps/old_driver.hpp"
 
 using namespace simgpu;
 
@@ -24,6 +25,8 @@ ErrorText text_of(cudaError_t code) {
       {cudaErrorInitializationError, "cudaErrorInitializationError", "initialization error"},
       {cudaErrorInvalidConfiguration, "cudaErrorInvalidConfiguration", "invalid configuration"},
       {cudaErrorInsufficientDriver, "cudaErrorInsufficientDriver", "the driver is too old"},
+      {cudaErrorCallRequiresNewerDriver, "cudaErrorCallRequiresNewerDriver",
+       "API call is not supported in the installed CUDA driver"},
       {cudaErrorNoDevice, "cudaErrorNoDevice", "no device"},
       {cudaErrorInvalidDevice, "cudaErrorInvalidDevice", "invalid device ordinal"},
       {cudaErrorNoKernelImageForDevice, "cudaErrorNoKernelImageForDevice", "no kernel image"},
@@ -73,6 +76,8 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device) {
   *properties = {};
   std::snprintf(properties->name, sizeof(properties->name), "Simulated GPU");
   properties->uuid.bytes[0] = static_cast<char>(device + 1);
+  properties->pciDomainID = 0xfff0;  // no real device has it
+  properties->pciBusID = device + 1;
   properties->totalGlobalMem = settings().memory_bytes;
   properties->major = settings().capability / 10;
   properties->minor = settings().capability % 10;
@@ -86,6 +91,8 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device) {
 
 cudaError_t cudaDeviceGetAttribute(int* value, cudaDeviceAttr attribute, int device) {
   if (!is_device(device)) return result(cudaErrorInvalidDevice);
+  if (attribute == cudaDevAttrHostNumaId && driver_lacks("cudaDevAttrHostNumaId"))
+    return result(cudaErrorInvalidValue);
   const std::pair<cudaDeviceAttr, int> known[] = {
       {cudaDevAttrComputeCapabilityMajor, settings().capability / 10},
       {cudaDevAttrComputeCapabilityMinor, settings().capability % 10},

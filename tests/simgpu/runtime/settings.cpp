@@ -1,7 +1,5 @@
 #include "settings.hpp"
 
-#include <cuda_runtime_api.h>
-
 #include <algorithm>
 #include <charconv>
 #include <cstdio>
@@ -27,6 +25,16 @@ bool hides_all_devices() {
   return visible != nullptr && (*visible == '\0' || *visible == '-');
 }
 
+PeerFault chosen_peer_fault() {
+  const char* const text = std::getenv("SIMGPU_BROKEN_PEERS");
+  if (text == nullptr) return PeerFault::None;
+  for (int fault = 0; const char* word : {"none", "all", "writes", "copies", "hang"}) {
+    if (std::strcmp(text, word) == 0) return static_cast<PeerFault>(fault);
+    ++fault;
+  }
+  die(std::string("SIMGPU_BROKEN_PEERS is '") + text + "': use none, all, writes, copies or hang");
+}
+
 std::size_t hardware_queues() {
   if (setting("SIMGPU_FEW_QUEUES", 1) == 0) return 0;
   return static_cast<std::size_t>(std::clamp(setting("CUDA_DEVICE_MAX_CONNECTIONS", 8), 1L, 32L));
@@ -49,11 +57,13 @@ Settings::Settings()
     : devices(hides_all_devices() ? 0 : setting_between("SIMGPU_DEVICES", 2, 0, kMostDevices)),
       capability(setting_between("SIMGPU_CAPABILITY", 90, 50, 129)),
       multiprocessors(setting_between("SIMGPU_MULTIPROCESSORS", 4, 1, 256)),
-      driver_version(setting_between("SIMGPU_DRIVER", CUDART_VERSION, 0, 99000)),
+      driver_version(setting_between("SIMGPU_DRIVER", kOldestDriver, 0, 99000)),
       memory_bytes(std::size_t(setting_between("SIMGPU_MIB", 8192, 1, 1 << 20)) << 20),
       queues(hardware_queues()),
       lazy_loading(setting("SIMGPU_LAZY_LOADING", 1) != 0),
       peer_access(setting("SIMGPU_PEER_ACCESS", 1) != 0),
+      peer_fault(chosen_peer_fault()),
+      broken_pair(setting_between("SIMGPU_BROKEN_PAIR", 0, 0, 76)),
       nvlink(setting("SIMGPU_NVLINK", 1) != 0),
       ipc(setting("SIMGPU_IPC", 1) != 0),
       protect(setting("SIMGPU_PROTECT", 1) != 0),

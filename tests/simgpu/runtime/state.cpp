@@ -35,7 +35,8 @@ void make_context(Device& device) {
 /// Why no device can be used.
 cudaError_t start_up_error() {
   if (is_bad_fork) return cudaErrorInitializationError;
-  if (settings().driver_version / 1000 < CUDART_VERSION / 1000) return cudaErrorInsufficientDriver;
+  // As the runtime of CUDA 12.9 in the wheel, whatever the headers are.
+  if (settings().driver_version < 12000) return cudaErrorInsufficientDriver;
   return settings().devices == 0 ? cudaErrorNoDevice : cudaSuccess;
 }
 
@@ -50,6 +51,10 @@ State& state() {
 
 int current_device() {
   return current;
+}
+
+void set_current_device(int device) {
+  current = device;
 }
 
 Lock enter(int number, CallKind kind) {

@@ -54,6 +54,8 @@ inline const Settings& settings() {
 }
 
 int current_device();
+/// Unlike cudaSetDevice(), it makes no context.
+void set_current_device(int device);
 
 /// What a call has to wait for before it begins.
 enum class CallKind {

@@ -9,6 +9,7 @@
 
 #include "graphs.hpp"
 #include "ledger/ledger.hpp"
+#include "traps/old_driver.hpp"
 
 namespace simgpu {
 namespace {
@@ -88,13 +89,13 @@ Stream& find_stream(const Lock& lock, cudaStream_t handle) {
   return *found->second;
 }
 
+}  // namespace
+
 int device_of(cudaStream_t handle) {
   if (is_implicit(handle)) return current_device();
   const Lock lock(state().mutex);
   return find_stream(lock, handle).device;
 }
-
-}  // namespace
 
 StreamCall::StreamCall(cudaStream_t handle)
     : lock(enter(device_of(handle))), stream(find_stream(lock, handle)) {}
@@ -194,6 +195,7 @@ cudaError_t cudaStreamQuery(cudaStream_t stream) {
 }
 
 cudaError_t cudaStreamGetDevice(cudaStream_t stream, int* device) {
+  if (driver_lacks(__func__)) return result(cudaErrorCallRequiresNewerDriver);
   *device = device_of(stream);
   return cudaSuccess;
 }

@@ -49,6 +49,9 @@ struct StreamCall {
   Stream& stream;
 };
 
+/// The default streams are those of the current device.
+int device_of(cudaStream_t handle);
+
 std::shared_ptr<Stream> make_stream(const Lock& lock, int device);
 void destroy_stream(const Lock& lock, Stream& stream);
 

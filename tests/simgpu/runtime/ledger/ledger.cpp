@@ -7,6 +7,7 @@
 #include <array>
 #include <atomic>
 
+#include "../traps/broken_peers.hpp"
 #include "simgpu/threads.hpp"
 
 namespace simgpu {
@@ -34,6 +35,7 @@ struct KernelCounts {
   static constexpr std::size_t kPageBits = 12, kKnownPages = 256;
 
   int device = 0;
+  SpoiledKernel spoiled{device};
   std::array<std::array<std::int64_t, 2>, 3> bytes{};  ///< by Place: read and written
   std::array<std::uintptr_t, kKnownPages> pages{};
   std::array<Place, kKnownPages> places{};
@@ -56,6 +58,7 @@ Place place_of(const void* address, int device) {
 inline void count_access(const void* address, std::size_t bytes, bool is_write) {
   KernelCounts* const counts = kernel_counts;
   if (counts == nullptr) return;  // the host's code of that source file
+  counts->spoiled.see(address, is_write);
   const auto page = reinterpret_cast<std::uintptr_t>(address) >> KernelCounts::kPageBits;
   const std::size_t entry = (page ^ page >> 8) % KernelCounts::kKnownPages;
   if (counts->pages[entry] != page) {

@@ -1,0 +1,74 @@
+#include "src/device/streams/shared_pinned.hpp"
+
+#include <cuda_runtime_api.h>
+#include <fcntl.h>
+#include <sys/mman.h>
+#include <unistd.h>
+
+#include <filesystem>
+#include <random>
+#include <string>
+#include <system_error>
+#include <utility>
+
+namespace tersum::runtime {
+namespace {
+
+std::string name_of_shared_file(std::uint64_t number) {
+  return "tersum-pinned-" + std::to_string(number) + ".";
+}
+
+}  // namespace
+
+std::unique_ptr<SharedPinned> SharedPinned::make(std::size_t bytes) {
+  std::random_device random;
+  const std::uint64_t number = std::uint64_t{random()} << 32 | random();
+  const int file = ::memfd_create(name_of_shared_file(number).c_str(), MFD_CLOEXEC);
+  if (file < 0) return nullptr;
+  if (::ftruncate(file, static_cast<off_t>(bytes)) == 0)
+    return map({number, bytes, ::getpid(), file});
+  ::close(file);
+  return nullptr;
+}
+
+std::unique_ptr<SharedPinned> SharedPinned::open(const Handle& handle) {
+  const std::string path =
+      "/proc/" + std::to_string(handle.process) + "/fd/" + std::to_string(handle.descriptor);
+  // In another PID namespace that path belongs to a stranger, so the name is checked first.
+  std::error_code error;
+  const std::string target = std::filesystem::read_symlink(path, error).string();
+  if (!target.starts_with("/memfd:" + name_of_shared_file(handle.number))) return nullptr;
+  const int file = ::open(path.c_str(), O_RDWR | O_CLOEXEC);
+  return file < 0 ? nullptr : map({handle.number, handle.bytes, ::getpid(), file});
+}
+
+/// Takes the descriptor over.
+std::unique_ptr<SharedPinned> SharedPinned::map(const Handle& own) {
+  std::unique_ptr<SharedPinned> memory(new SharedPinned(own));
+  void* const pages =
+      ::mmap(nullptr, own.bytes, PROT_READ | PROT_WRITE, MAP_SHARED, own.descriptor, 0);
+  if (pages == MAP_FAILED) return nullptr;
+  memory->on_host_ = pages;
+  (void)::madvise(pages, own.bytes, MADV_DONTFORK);
+  memory->is_pinned_ = cudaHostRegister(pages, own.bytes, cudaHostRegisterMapped) == cudaSuccess;
+  void* seen = nullptr;
+  if (!memory->is_pinned_ || cudaHostGetDevicePointer(&seen, pages, 0) != cudaSuccess) {
+    cudaGetLastError();
+    return nullptr;
+  }
+  memory->on_device_ = static_cast<std::byte*>(seen);
+  return memory;
+}
+
+SharedPinned::~SharedPinned() {
+  close_descriptor();
+  if (::getpid() != handle_.process) return;  // a forked child has no mapping, and no CUDA
+  if (is_pinned_ && cudaHostUnregister(on_host_) != cudaSuccess) cudaGetLastError();
+  if (on_host_ != nullptr) ::munmap(on_host_, handle_.bytes);
+}
+
+void SharedPinned::close_descriptor() noexcept {
+  if (handle_.descriptor >= 0) ::close(std::exchange(handle_.descriptor, -1));
+}
+
+}  // namespace tersum::runtime
