@@ -1,8 +1,14 @@
-"""Helpers for the devices that Tersum supports, and for their streams."""
+"""Helpers for the devices that Tersum supports, and for their streams.
+
+Autograd runs each hook on the stream of its layer. So code that takes a tensor in one call and uses
+it in a later one may be on another stream by then. It must wait for the first stream (see Streams),
+and call keep_for_current_stream() before it drops the tensor.
+"""
 
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
@@ -38,6 +44,67 @@ def handle_of(stream: Any) -> int | None:
     if stream is None:
         return None
     return int(stream.native_handle if _IS_GENERIC else stream.cuda_stream)
+
+
+def keep_for_current_stream(tensors: Iterable[torch.Tensor]) -> None:
+    """Keeps the memory of these tensors from being reused while the current stream may use it.
+
+    PyTorch hands freed memory to the next tensor of the stream that has allocated it. After this
+    call it first lets the current stream finish what was queued before the tensor was freed. That
+    delays nothing if the two streams are the same. CPU tensors are ignored.
+    """
+    for tensor in tensors:
+        if not tensor.is_cpu:
+            tensor.record_stream(current_stream(tensor.device))
+
+
+def wait_for(streams: Iterable[Any]) -> None:
+    """Makes the current stream of each stream's GPU wait for the work that is queued on it so far.
+
+    It does not block the CPU.
+    """
+    for stream in streams:
+        if stream != (current := current_stream(stream.device)):
+            current.wait_stream(stream)
+
+
+@contextlib.contextmanager
+def on_stream(stream: Any) -> Iterator[None]:
+    """Returns a context whose work is queued on `stream`, in order with that of the current stream.
+
+    For None, it does nothing.
+    """
+    if stream is None or stream == (outer := current_stream(stream.device)):
+        yield
+        return
+    stream.wait_stream(outer)
+    try:
+        with torch.get_device_module(stream.device).stream(stream):
+            yield
+    finally:
+        outer.wait_stream(stream)
+
+
+class Streams:
+    """Collects the streams on which work was queued, so that later work can be ordered after it."""
+
+    def __init__(self) -> None:
+        self._streams: set[Any] = set()
+
+    def add_current(self, device: torch.device) -> None:
+        """Notes the current stream of `device`. For the CPU it does nothing."""
+        if device.type != "cpu":
+            self._streams.add(current_stream(device))
+
+    def join(self) -> None:
+        """Makes the current stream wait for the noted ones, and then notes it in their place.
+
+        So what it queues next comes after their work, and before that of the next join()'s stream.
+        It does not block the CPU, and queues nothing in a program with one stream.
+        """
+        streams = list(self._streams)
+        wait_for(streams)
+        self._streams = {current_stream(stream.device) for stream in streams}
 
 
 def release_cached_memory(device: torch.device) -> None:

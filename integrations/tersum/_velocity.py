@@ -12,6 +12,8 @@ from collections.abc import Mapping
 
 import torch
 
+from . import _devices
+
 
 class Velocities:
     """Turns the velocities v' = m v + g that a compressor with momentum returns into gradients.
@@ -48,7 +50,8 @@ class Velocities:
 
         If any result of the step had an inf or NaN, all old velocities stay, as in the compressors.
         """
-        if self._arrived:
+        if self._arrived:  # under overlap(), arrive() may have run on another stream
+            _devices.keep_for_current_stream([*self._finite, *self._arrived.values()])
             finite = torch.stack(self._finite).all()
             for name, velocity in self._arrived.items():
                 torch.where(finite, velocity, self.last[name], out=self.last[name])

@@ -1,5 +1,8 @@
 """What the tests with tensors on GPUs share. They run with --device simgpu or --device cuda."""
 
+import datetime
+import os
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -15,6 +18,16 @@ def require_gpus(hosts):
     needed = max(hosts.count(host) for host in hosts)
     if torch.accelerator.device_count() < needed:
         pytest.skip(f"needs {needed} GPUs")
+
+
+def join_beside_nccl(rank):
+    """Makes the default group with NCCL, or with its stand-in. The ranks may share one card."""
+    os.environ.update(NCCL_HOSTID=f"rank-{rank.rank}", NCCL_NET="Socket")
+    os.environ["LOCAL_RANK"] = str(rank.device.index)
+    interface = "eth0" if os.path.exists("/sys/class/net/eth0") else "lo"
+    os.environ.setdefault("NCCL_SOCKET_IFNAME", interface)
+    backend = "nccl" if rank.device.type == "cuda" else "simnccl"
+    dist.init_process_group(backend, timeout=datetime.timedelta(seconds=120))
 
 
 def keep_busy(device, milliseconds):

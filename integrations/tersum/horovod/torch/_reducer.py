@@ -114,6 +114,7 @@ class Reducer(ReducerState):
             if self._passes[parameter] < optimizer.backward_passes_per_step:
                 return
             step = self._open()
+            self.streams.add_current(parameter.device)
             if self._watched_pass != _torch_private.backward_pass():
                 self._watched_pass = _torch_private.backward_pass()
                 _torch_private.after_backward(self._after_backward)
@@ -163,6 +164,7 @@ class Reducer(ReducerState):
         step begins or begin_anew() is called.
         """
         with self.lock:
+            self.streams.join()  # also if a read on another stream has completed the step
             if self.step is None:
                 self.raise_failure()
                 self.adopt(take_over=False)

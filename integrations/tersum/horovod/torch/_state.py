@@ -56,6 +56,7 @@ class ReducerState:
         self.process_set = process_set
         self.order = {parameter: i for i, parameter in enumerate(names)}
         self.lock = threading.RLock()  # the backward pass has one thread for each GPU
+        self.streams = _devices.Streams()  # those on which hooks have seen gradients
         self.hooks: dict[torch.Tensor, Any] = {}
         self.group_of: dict[torch.Tensor, Group] = {}
         self.exchanges = Exchanges(compression, op, process_set)

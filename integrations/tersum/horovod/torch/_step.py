@@ -117,6 +117,8 @@ class Step:
         """
         self.ready.update(group)
         self._missing.difference_update(group)
+        if len(group) > 1:  # the other hooks may have run on other streams
+            self._reducer.streams.join()
         gradients = [self._reducer.gradient_of(parameter) for parameter in group]
         if not any(gradient is None or gradient.is_sparse for gradient in gradients):
             if not self._exchanged:
@@ -201,9 +203,8 @@ class Step:
 
         It records that as the result for _deliver(). The reduction must have finished.
         """
-        gradient, tensor, context, stream = self._packed[parameter]
-        if stream is not None and stream != (now := _devices.current_stream(tensor.device)):
-            tensor.record_stream(now)
+        gradient, tensor, context, _ = self._packed[parameter]
+        _devices.keep_for_current_stream([gradient, tensor])
         store(gradient, self._compression.decompress(tensor, context))
         self._results[parameter] = gradient
 
@@ -214,14 +215,15 @@ class Step:
         gradient_predivide_factor, both in place.
         """
         packed = self._pack(parameter, for_exchange=True)
-        stream = packed.stream
-        if (held := self._exchanges.held.pop(self._reducer.names[parameter], None)) is not None:
-            packed.tensor.add_(held.to(packed.tensor.device))
-            stream = _devices.current_stream(packed.tensor.device)
-        if self._reducer.predivide != 1:
-            packed.tensor.mul_(1 / self._reducer.predivide)
-            stream = _devices.current_stream(packed.tensor.device)
-        self._works[parameter] = work = self._exchanges.submit(parameter, packed.tensor, stream)
+        tensor, stream = packed.tensor, packed.stream
+        held = self._exchanges.held.pop(self._reducer.names[parameter], None)
+        if held is not None or self._reducer.predivide != 1:
+            with _devices.on_stream(stream):  # this may be a later hook, on another stream
+                if held is not None:
+                    tensor.add_(held.to(tensor.device))
+                if self._reducer.predivide != 1:
+                    tensor.mul_(1 / self._reducer.predivide)
+        self._works[parameter] = work = self._exchanges.submit(parameter, tensor, stream)
         _timeline.record(f"allreduce.{self._reducer.names[parameter]}", "allreduce", work)
         self._sent.add(parameter)
 

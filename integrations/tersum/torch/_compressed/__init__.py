@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ... import _devices
 from ..._arrays import Array
 from ..._library import InvalidArgument, call
 from ..._tensors import ELEMENT_TYPES, array_of
@@ -67,13 +68,19 @@ def _options(spec: str) -> dict[str, Any]:
 def _into(tensor: Tensor, host: Tensor, work: Work) -> Pending:
     """Returns a handle whose wait() waits for `work`, and then copies `host` into `tensor`.
 
+    On a GPU the copy is queued on the stream that calls wait(), after the work of the current one.
+
     host: The CPU buffer that `work` fills. Nothing is copied if it is the tensor's own memory.
     """
+    streams = _devices.Streams()
+    streams.add_current(tensor.device)
 
     def copy() -> None:
         if not tensor.is_cpu or tensor.data_ptr() != host.data_ptr():
+            streams.join()
             with torch.inference_mode(tensor.is_inference()):
                 tensor.data.copy_(host, non_blocking=tensor.is_cuda)
+                _devices.keep_for_current_stream([tensor.data])
 
     return Pending(work, copy)
 

@@ -181,6 +181,7 @@ class ElasticAverager:
         kept, self._kept, self.in_flight = self._kept, {}, {}
         if not has_counted:
             return None
+        _devices.keep_for_current_stream(results)  # hooks on other streams may have made them
         parts = list(map(self._member.part, results))
         ranks, size = len(self._steps.members), sum(one.nbytes for one in parts)
         self.dense_bytes += 2 * size * (ranks - 1) // ranks

@@ -21,6 +21,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from ... import _devices
 from .. import _groups
 
 _ROUNDING = 1.02  # lossless sums stay below their norm bound times this, even in bf16
@@ -39,6 +40,7 @@ class Norms:
     def __init__(self) -> None:
         self.squares = [0.0, 0.0]
         self._pending: list[tuple[int, Tensor, float]] = []  # norms that a GPU may still compute
+        self._streams = _devices.Streams()  # those that compute them
 
     def _add(self, which: int, values: Tensor, weight: float) -> None:
         """Queues `weight` times the squared L2 norm of `values`, to be added to `squares[which]`.
@@ -47,6 +49,7 @@ class Norms:
         """
         wide = torch.promote_types(values.dtype, torch.float32)
         self._pending.append((which, torch.linalg.vector_norm(values, dtype=wide), weight))
+        self._streams.add_current(values.device)
         if len(self._pending) > 4096:
             self.settle()
 
@@ -63,6 +66,8 @@ class Norms:
 
         The result is the list `squares` itself, which is not reset. It does not communicate.
         """
+        if self._pending:
+            self._streams.join()
         for which, norm, weight in self._pending:
             value = float(norm)
             self.squares[which] += value * value * weight

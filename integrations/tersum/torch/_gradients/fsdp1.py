@@ -338,10 +338,8 @@ class _Backward:
             total.add_(own.to(total.dtype))
             if unit.is_offloaded:
                 flat._cpu_grad.copy_(total, non_blocking=True)
-            if (stream := _devices.current_stream(values.device)) is not None:
-                values.record_stream(stream)
-                total.record_stream(stream)
-                self._copying = stream if unit.is_offloaded else self._copying
+                self._copying = _devices.current_stream(total.device)
+            _devices.keep_for_current_stream([total])
 
     def before_optimizer(self, prepare: Callable[[], None]) -> None:
         """Blocks until all gradients are complete, also their CPU copies, and then calls `prepare`.

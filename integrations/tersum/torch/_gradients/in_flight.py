@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
 
-from ... import _beside, _torch_private
+from ... import _beside, _devices, _torch_private
 from .average import Arrival, Part
 from .forward import Hook, hookable_modules
 
@@ -158,7 +158,8 @@ def _strides_in_bucket(parameter: Tensor) -> tuple[int, ...]:
 class Overlap:
     """Lets a DDP model's gradients stay in flight after backward, and defers optimizer updates.
 
-    A parameter is updated when the program next uses it, usually in the next forward pass.
+    A parameter is updated when the program next uses it, usually in the next forward pass. On a GPU
+    that happens on the stream on which the program has called optimizer.step().
     """
 
     def __init__(
@@ -175,6 +176,8 @@ class Overlap:
         self.rank: int = model.process_group.rank()
         self._model, self._needed, self._reduced = model, needed, reduced
         self._device = model.device
+        self._stream: Any = None  # that of the last backward() or optimizer.step()
+        self._has_queued = False  # whether that stream got work since the last forward pass ended
         self._strides = {p: (p.stride(), _strides_in_bucket(p)) for p in model.module.parameters()}
         self._used: dict[Tensor, tuple[weakref.ref[Tensor], int]] = {}  # gradients and versions
         self._keeps_zeros, self._has_warned = bool(model.find_unused_parameters), False
@@ -273,6 +276,7 @@ class Overlap:
         Parameter that is not possible, so its gradient is waited for and put back at once.
         """
         started, self._started, others = self._started, [], []
+        self._stream = _devices.current_stream(self._device)
         self._last_arrivals = [arrival for _, arrival in started]
         # A CUDA graph reuses the memory of its gradients when the next forward pass begins.
         are_reused = self._device.type != "cpu" and _torch_private.uses_graph_trees()
@@ -299,7 +303,7 @@ class Overlap:
                 return False
             if _torch_private.has_aliases(parameter):
                 return False
-        work.update = update
+        work.update, self._stream = update, _devices.current_stream(self._device)
         return True
 
     def access_gradient(self, function: Any, access: str, parameter: Tensor, *value: Any) -> Any:
@@ -370,7 +374,9 @@ class Overlap:
                 parameter.__class__ = Parameter
         since = {parameter: parameter.grad for parameter in works}  # from later backward passes
         due: dict[Update, list[Tensor]] = {}
-        with _outside_of_forward(self._device):
+        self._has_queued = self._stream is not None
+        with _outside_of_forward(self._device), _devices.on_stream(self._stream):
+            _devices.keep_for_current_stream(work.gradient for work in works.values())
             for parameter, work in works.items():
                 self._receive(parameter, work)
                 parameter.grad = work.gradient
@@ -458,6 +464,7 @@ class Overlap:
     def _after_model(self, *_: Any) -> None:
         """Applies all optimizer updates that are still deferred, as the model's forward hook."""
         self.finish()
+        self._has_queued = False
 
     def _before_inner(self, module: Module, _: Any) -> None:
         """Calls _before_model(), which waits for gradients and applies deferred optimizer updates.
@@ -474,12 +481,16 @@ class Overlap:
         It does nothing while it is being compiled.
         """
         if not torch.compiler.is_compiling():
-            self.finish()
+            self._after_model()
 
     def _before_layer(self, module: Module, _: Any) -> None:
         """Applies the deferred optimizer updates of the parameters that `module` uses first.
 
         This is each module's forward pre-hook. It does nothing while it is being compiled.
         """
-        if not torch.compiler.is_compiling() and self.works:
+        if torch.compiler.is_compiling():
+            return
+        if self.works:
             self.finish(self._needed.get(module, ()))
+        if self._has_queued:  # a layer on another stream may have had its weights updated
+            _devices.wait_for([self._stream])

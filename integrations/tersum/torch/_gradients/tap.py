@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from ... import _torch_private
+from ... import _devices, _torch_private
 from ..._tensors import can_be_trained, trainable
 from .._private_parameters import layout_under_ddp
 from .average import Part
@@ -125,13 +125,20 @@ class Tap:
         self._hidden = hidden_parameters(model)
         self._order: Order | None = None
         self._usage: Usage | None = None
+        self._streams: set[Any] = set()  # on these, DDP copies gradients into its buckets
+        on_gpu = [one for one in reduced_parameters(model) if not one.is_cpu]
+        self._finder: _StreamFinder | None = _StreamFinder(on_gpu, self._streams)
         model.register_comm_hook(Hook(self), communicate)
 
     def __call__(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
         """Returns on_bucket(bucket), or without that callback the future of a plain all-reduce.
 
         That all-reduce averages over the model's process group, as DDP would without a hook.
+        On a GPU, either comes after the work of all streams that fill buckets.
         """
+        if self._finder is not None and not self._finder.unseen:
+            self._finder = None
+        _devices.wait_for(list(self._streams))
         if self.on_bucket is not None:
             return self.on_bucket(bucket)
         group = self._model.process_group
@@ -215,6 +222,25 @@ class AccumulatorHooks:
         raise NotImplementedError
 
 
+class _StreamFinder(AccumulatorHooks):
+    """Finds the streams on which autograd accumulates the gradients of a DDP model.
+
+    Each parameter keeps its stream for as long as DDP lives. They differ if a graph from a forward
+    pass on several streams was still alive when DDP was created.
+    """
+
+    def __init__(self, parameters: list[Tensor], streams: set[Any]) -> None:
+        """Hooks `parameters`, which are on a GPU. Backward passes add their streams to `streams`."""
+        super().__init__(parameters, "register_prehook")
+        self.unseen, self._streams = set(parameters), streams
+
+    def _on_node(self, parameter: Tensor, _: Any) -> None:
+        """Notes the current stream, unless the parameter's is already known."""
+        if parameter in self.unseen:
+            self.unseen.remove(parameter)
+            self._streams.add(_devices.current_stream(parameter.device))
+
+
 class Usage(AccumulatorHooks):
     """Collects the parameters that count as used for DDP's find_unused_parameters."""
 
@@ -246,6 +272,7 @@ class Early(AccumulatorHooks):
         self._views = {self._bucket_of[p]: one.values for p, one in self._parts.items()}
         super().__init__(self._parts, "register_hook")  # DDP's own hooks run before these
         self._hand_over = weakref.WeakMethod(hand_over)
+        self._streams = _devices.Streams()  # those that have copied the queued gradients
         is_on_cpu = all(view.is_cpu for view in self._views.values())
         self._enough = (1 if is_on_cpu else 4) << 20  # the fewest bytes that are worth a call
         self.stop()
@@ -283,10 +310,12 @@ class Early(AccumulatorHooks):
             self.stop()  # this DDP copies later, or into other buckets
             return
         self._ready.append(part)
+        self._streams.add_current(part.values.device)
         self._bytes += part.values.nbytes
         changed = {bucket}
         if self._bytes >= self._enough and (hand_over := self._hand_over()) is not None:
             ready, self._ready, self._bytes = self._ready, [], 0
+            self._streams.join()
             hand_over(ready)
             changed = set(self._versions)
         for key in changed:

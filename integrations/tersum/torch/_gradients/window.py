@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 
+from ... import _devices
 from .pieces import PieceSums
 
 
@@ -24,6 +26,9 @@ class Window:
     When it is full, it waits for the oldest sums and delivers them to a callback. It does so at
     most once per quarter of its limit. Only sizes and order decide when it waits, so all ranks wait
     at the same points.
+
+    On a GPU, the calls may come on different streams. A delivery runs on the current one, after the
+    work of earlier calls and deliveries. No buffer's memory is reused before that stream is done.
     """
 
     def __init__(
@@ -32,6 +37,7 @@ class Window:
         deliver: Callable[[dict[Any, Tensor]], None],
         size_of: Callable[[Tensor], int] = Tensor.numel,
         is_busy: Callable[[Any], bool] = lambda _: False,
+        device: torch.device | None = None,
     ) -> None:
         """Creates an empty window.
 
@@ -39,11 +45,13 @@ class Window:
         deliver: Is called with the buffers whose sums have arrived, by the keys that add() got.
         size_of: Measures a buffer in the unit of `limit`, by default in elements.
         is_busy: Returns whether a key's sum must not be delivered yet. finish() ignores it.
+        device: The device on which `deliver` works. By default it is that of the buffers.
         """
         self._limit, self._deliver, self._size_of, self._is_busy = limit, deliver, size_of, is_busy
         self._held: dict[Any, _Held] = {}  # the oldest first
         self._seen: dict[Any, PieceSums] = {}
         self._size = self._since_wait = 0
+        self._device, self._streams = device, _devices.Streams()
 
     def has_seen(self, key: Any) -> bool:
         """Returns whether this key has been added since the last finish()."""
@@ -56,6 +64,7 @@ class Window:
         sums: The exchange that sums it. Submit the buffer there right before or after this call.
         names: The parameters whose gradients, and later sums, the buffer `values` holds.
         """
+        self._streams.add_current(self._device or values.device)
         size = self._size_of(values)
         self._size += size
         self._since_wait += size
@@ -98,7 +107,13 @@ class Window:
                 self._size -= self._size_of(values)
                 keys.append(key)
         if keys:
-            self._deliver({key: self._held.pop(key).values for key in keys})
+            self._hand_over({key: self._held.pop(key).values for key in keys})
+
+    def _hand_over(self, arrived: dict[Any, Tensor]) -> None:
+        """Delivers these buffers on the current stream, which may not be the one that made them."""
+        self._streams.join()
+        _devices.keep_for_current_stream(arrived.values())
+        self._deliver(arrived)
 
     def drain(self) -> None:
         """Waits for and delivers each sum that is not busy and can arrive without ending a step."""
@@ -118,4 +133,4 @@ class Window:
             sums.skip_rest()
         for sums in exchanges:
             sums.wait()
-        self._deliver(arrived)
+        self._hand_over(arrived)

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ... import _patches
+from ... import _devices, _patches
 from .._counters import Counters, Hosts, Spread
 from .._takeover import Takeover
 from . import is_delta
@@ -69,8 +69,8 @@ class _AllGather:
         shard = handle.flat_param.data
         with torch.inference_mode(whole.is_inference()):
             own = whole.data.view(unit.shards, -1)[handle.rank].copy_(shard)
-        if handle._offload_params and not shard.is_cpu:  # another stream has allocated it
-            shard.record_stream(handle._device_handle.current_stream())
+        if handle._offload_params:  # another stream has allocated it
+            _devices.keep_for_current_stream([shard])
         self._work = self._deltas.all_gather(unit.name, whole, own)
         if handle._training_state.name not in _FORWARD_OR_BACKWARD:
             self.wait()

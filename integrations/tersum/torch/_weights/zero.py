@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ... import _patches
+from ... import _devices, _patches
 from .. import _groups
 from .._counters import Hosts
 from .._deepspeed import is_stage3, sharded_parameters, sharding
@@ -139,6 +139,7 @@ class _Handle:
         while self._flights:
             parameter, whole, work = self._flights[0]
             work.wait()
+            _devices.keep_for_current_stream([whole])  # a cast reads it, and then it is freed
             values = whole[: parameter.ds_numel].view(parameter.ds_shape)
             parameter.data = values.to(_own_dtype(parameter))
             parameter.ds_status = sharding().ZeroParamStatus.AVAILABLE

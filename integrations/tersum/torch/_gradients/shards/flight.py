@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from .... import _torch_private
+from .... import _devices, _torch_private
 from .saved import pieces
 from .stage import Stage, Started
 
@@ -54,8 +54,7 @@ class Flight:
         after: The divisor that FSDP applies after its collectives. The result is divided by it.
         """
         stream = torch.get_device_module(stage.unit.device).current_stream()
-        if not started.whole.is_cpu:
-            started.whole.record_stream(stream)
+        _devices.keep_for_current_stream([started.whole])
         callback = functools.partial(self._end_backward, stage.unit.device, stream)
         self._pending.append(_Pending(stage, started, after, stream, weakref.ref(callback)))
         _torch_private.after_backward(callback)

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from .... import _waits
+from .... import _devices, _waits
 from ... import _groups
 from ..._counters import Counters, Spread
 from ..._errors import BackendError
@@ -32,13 +32,12 @@ COMPRESSIBLE = (torch.float32, torch.bfloat16, torch.float16)
 
 
 def _in_this_stream(values: Tensor) -> Tensor:
-    """Returns `values`, after calling record_stream() with the current stream if they are on a GPU.
+    """Returns `values`, whose memory is then kept for as long as the current stream may use it.
 
     load() allocates them on the program's stream, which must not reuse their memory while FSDP's
     stream reads it.
     """
-    if not values.is_cpu:
-        values.record_stream(torch.get_device_module(values.device).current_stream(values.device))
+    _devices.keep_for_current_stream([values])
     return values
 
 

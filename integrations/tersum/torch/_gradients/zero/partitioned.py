@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from .... import _devices
 from ..._counters import all_reduce_bytes
 from ..pieces import EVERY_RANK, Piece, cut
 from ..rules import Choice
@@ -27,7 +28,7 @@ class Partitioned(Engine):
         """Attaches as Engine does, and replaces the optimizer's gradient reduction. Collective."""
         super().__init__(engine, choice, weight_spec)
         optimizer = self._optimizer
-        self._window = Window(self._most_in_flight, self._deliver)
+        self._window = Window(self._most_in_flight, self._deliver, device=torch.device(engine.device))
         self._groups: dict[Tensor, int] = {}  # each parameter's index into the optimizer's groups
         self._put_into_bucket = optimizer.reduce_independent_p_g_buckets_and_remove_grads
         self._epilogue = optimizer.independent_gradient_partition_epilogue
@@ -151,6 +152,7 @@ class Partitioned(Engine):
         """
         optimizer, rank = self._optimizer, self._backend.rank()
         gradient = optimizer.get_gradient_for_reduction(parameter)
+        _devices.keep_for_current_stream([gradient])  # DeepSpeed frees it once it is in a bucket
         self._division.end(values, gradient)
         if values.dtype != gradient.dtype and optimizer._use_compact_grad_partition_buffer(group):
             # DeepSpeed accumulates in fp32, and without rounding to the gradient's dtype first.

@@ -49,7 +49,10 @@ class Stage3(Engine):
         optimizer = self._optimizer
         # Delivery frees .grad, so it must wait while tiles accumulate the next gradient there.
         self._window = Window(
-            self._most_in_flight, self._deliver, is_busy=lambda one: one.grad is not None
+            self._most_in_flight,
+            self._deliver,
+            is_busy=lambda one: one.grad is not None,
+            device=torch.device(engine.device),
         )
         self._epilogue = optimizer.independent_gradient_partition_epilogue
         self.partitions.replace(
