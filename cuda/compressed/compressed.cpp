@@ -106,6 +106,7 @@ void CompressedCommunicator::all_reduce(const CompressedMethod& method,
   if (method.form() != CompressedMethod::Form::Fused) {
     return run_composed(state_->peers, method, slice, op, stream);
   }
+  state_->group.timeout_ns = state_->peers.group().timeout_ns;
   state_->run_fused(method, slice, op, stream);
   if (method.coder().state_arrays() > 0)
     slice.state->mark_written(slice.context.offset, slice.count);
@@ -121,7 +122,6 @@ void CompressedCommunicator::all_reduce(const CompressedMethod& method,
 void CompressedCommunicator::renew(AllGatherBlobs all_gather) {
   const DeviceGuard guard(state_->peers.device());
   state_->map.meet_by(std::move(all_gather));
-  state_->group.timeout_ns = state_->peers.group().timeout_ns;
   state_->clear();  // of the group before it nothing runs any more
   state_->map.agree(true);
 }

@@ -123,6 +123,12 @@ TERSUM_API int tersum_config_create(tersum_config_t** config);
  * TERSUM_INVALID_ARGUMENT, and no change, if the variable or the value is not allowed. */
 TERSUM_API int tersum_config_set(tersum_config_t* config, const char* name, const char* value);
 
+/** Writes the settings that must be equal on all ranks, as lines "NAME=value" without a final zero.
+ * Equivalent spellings of a value give the same text. *bytes is its length; nothing is written if
+ * that exceeds `capacity`. */
+TERSUM_API int tersum_config_agreement(const tersum_config_t* config, char* text, size_t capacity,
+                                       size_t* bytes);
+
 /** Frees settings; NULL is allowed. Communicators made with them go on. */
 TERSUM_API int tersum_config_destroy(tersum_config_t* config);
 

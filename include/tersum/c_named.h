@@ -1,6 +1,6 @@
-/* Part of the C interface: what Horovod's interface stands on. Collectives that meet by name, which
- * tersum/named_calls.hpp describes, and ranks that come and go. Include tersum/tersum.h, which says
- * what holds for all functions. */
+/* Part of the C interface: what Horovod's interface and other frameworks stand on. Collectives that
+ * meet by name, which tersum/named_calls.hpp describes, ranks that come and go, and timeouts that
+ * follow a framework's. Include tersum/tersum.h, which says what holds for all functions. */
 #pragma once
 
 #include "tersum/c_communicator.h"
@@ -109,6 +109,15 @@ TERSUM_API int tersum_membership_abort(tersum_membership_t* membership);
 
 /** Leaves the job, and frees it; NULL is allowed. */
 TERSUM_API int tersum_membership_destroy(tersum_membership_t* membership);
+
+/* ---- groups of a framework ---- */
+
+/** As tersum_comm_set_timeout(), for a group that stands for a framework's process group.
+ * - Groups that are made of `comm` from now on follow its later timeouts too, until they get their
+ *   own. So do the groups that exchanges and the library's other objects make for themselves.
+ * - Unless the environment sets TERSUM_HEARTBEAT_TIMEOUT_MS, this rank's heartbeat timeout becomes
+ *   the longest timeout of such groups in the job, and at least 5 s. */
+TERSUM_API int tersum_comm_lead_timeouts(tersum_comm_t* comm, int64_t timeout_ms);
 
 #ifdef __cplusplus
 }

@@ -172,6 +172,16 @@ int tersum_config_set(tersum_config_t* config, const char* name, const char* val
   });
 }
 
+int tersum_config_agreement(const tersum_config_t* config, char* text, size_t capacity,
+                            size_t* bytes) {
+  return guarded([&] {
+    const std::string lines =
+        tersum::agreement_text(tersum::config_from(required(config, "config").settings));
+    required(bytes, "bytes") = lines.size();
+    if (lines.size() <= capacity) lines.copy(&required(text, "text"), lines.size());
+  });
+}
+
 int tersum_config_destroy(tersum_config_t* config) {
   delete config;
   return TERSUM_OK;

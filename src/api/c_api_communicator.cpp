@@ -132,6 +132,19 @@ int tersum_comm_set_timeout(tersum_comm_t* comm, int64_t timeout_ms) {
   });
 }
 
+int tersum_comm_lead_timeouts(tersum_comm_t* comm, int64_t timeout_ms) {
+  return guarded([&] {
+    tersum::Communicator& communicator = required(comm, "comm").communicator;
+    communicator.set_timeout(std::chrono::milliseconds(timeout_ms));
+    communicator.state()->group->leads_timeouts = true;
+    const tersum::Session& session = *communicator.state()->session;
+    const auto heartbeats = tersum::setting_value(session.config(), "TERSUM_HEARTBEAT_TIMEOUT_MS");
+    if (heartbeats.origin == "environment" || !session.usable()) return;
+    session.engine().submit(tersum::runtime::make_command(
+        [engine = &session.engine()] { engine->follow_group_timeouts(); }));
+  });
+}
+
 int tersum_comm_status(const tersum_comm_t* comm) {
   int code = TERSUM_OK;
   const int failed =

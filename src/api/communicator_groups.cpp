@@ -54,7 +54,7 @@ std::shared_ptr<Group> split_group(const Session& session, const std::shared_ptr
     throw Error(Code::Unsupported, "rank " + std::to_string(members.front()) +
                                        " has been the first of too many groups: split less often");
   auto group = std::make_shared<Group>(id, rank, std::move(members));
-  group->timeout = parent->timeout.load();
+  group->inherit_timeout(parent);
   return group;
 }
 
@@ -106,7 +106,7 @@ Communicator Communicator::create_group(std::span<const int> ranks,
       state_->session,
       std::make_shared<runtime::Group>(runtime::Engine::meeting_id(digest),
                                        static_cast<int>(own - members.begin()), members));
-  meeting.group->timeout = state_->group->timeout.load();
+  meeting.group->inherit_timeout(state_->group);
   return Communicator(std::make_shared<CommunicatorState>(
       state_->session, runtime::split_group(session, meeting.group, 0, 0, options.timeout)));
 } catch (...) {

@@ -8,6 +8,7 @@
 #include <array>
 #include <bit>
 #include <cstdlib>
+#include <map>
 #include <optional>
 #include <string>
 #include <string_view>
@@ -176,8 +177,16 @@ const SettingRow* find_row(std::string_view variable) {
 std::string unknown_text(const std::string& variable) {
   std::vector<std::string> known;
   for (const SettingRow& row : table()) known.emplace_back(row.variable);
+  // Users also misspell the variables of tersum.torch, or leave their "TORCH_" out.
+  std::map<std::string, std::string> meant;
+  for (const std::string name : {"SYNC", "OVERLAP", "WEIGHTS", "ALL_CALLS"})
+    meant["TERSUM_" + name] = meant["TERSUM_TORCH_" + name] = "TERSUM_TORCH_" + name;
+  for (const auto& entry : meant) known.push_back(entry.first);
+  const std::string nearest = compressors::nearest_word(variable, known);
+  if (meant.contains(nearest) && meant[nearest] == variable)
+    return variable + ": only the environment of tersum.torch can set it";
   return variable + ": unknown setting; did you mean " +
-         compressors::nearest_word(variable, known) + "?";
+         (meant.contains(nearest) ? meant[nearest] : nearest) + "?";
 }
 
 /// What is wrong between members that are right one by one.

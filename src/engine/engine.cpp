@@ -275,6 +275,14 @@ std::uint32_t Engine::meeting_id(std::uint64_t digest) noexcept {
   return static_cast<std::uint32_t>(digest >> 32) | kMeetingBit;
 }
 
+void Engine::follow_group_timeouts() {
+  heartbeat_timeout_ = EngineOptions().heartbeat_timeout;
+  for (const auto& [id, group] : tables_.groups)
+    if (group->leads_timeouts)
+      heartbeat_timeout_ = std::max(heartbeat_timeout_, group->timeout.load());
+  if (control_) control_->set_heartbeat_timeout(heartbeat_timeout_);
+}
+
 void Engine::remove_group(std::uint32_t id, const std::string& reason) {
   auto it = tables_.groups.find(id);
   if (it == tables_.groups.end()) return;

@@ -118,6 +118,9 @@ class Engine final : private transport::Listener,
   void add_group(std::shared_ptr<Group> group);
   /// What is pending there, on all ranks, fails with Aborted: "rank 2 <reason>".
   void remove_group(std::uint32_t id, const std::string& reason = Farewell().reason);
+  /// Sets the heartbeat timeout to the longest timeout of the groups that lead timeouts, but not
+  /// below the library's default.
+  void follow_group_timeouts();
   /// An id for a group whose first member is this rank: given once in the whole job. 0 when there
   /// are no more (after 32,766).
   std::uint32_t new_group_id() noexcept;
@@ -182,6 +185,7 @@ class Engine final : private transport::Listener,
   bool tracing() const noexcept { return trace_->enabled(); }
   const Logger& logger() const noexcept { return logger_; }
   const EngineOptions& options() const noexcept { return options_; }
+  std::chrono::milliseconds heartbeat_timeout() const noexcept { return heartbeat_timeout_; }
   bool on_engine_thread() const noexcept { return progress_->is_driven_here(); }
   /// True in the thread of any engine, which must not block.
   static bool on_any_engine_thread() noexcept { return CallerProgress::drives_any(); }
@@ -236,6 +240,7 @@ class Engine final : private transport::Listener,
   void write_trace(std::vector<std::vector<std::byte>>& blobs) noexcept;
 
   const EngineOptions options_;
+  std::chrono::milliseconds heartbeat_timeout_ = options_.heartbeat_timeout;
   const int rank_;
   const Logger logger_;
   const std::shared_ptr<Trace> trace_;

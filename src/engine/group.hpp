@@ -171,7 +171,14 @@ class Group {
 
   std::chrono::milliseconds timeout_or(std::chrono::milliseconds of_session) const noexcept {
     const std::chrono::milliseconds own = timeout;
-    return own.count() > 0 ? own : of_session;
+    if (own.count() > 0) return own;
+    return leader_ ? leader_->timeout_or(of_session) : of_session;
+  }
+  /// Takes the timeout of the group that this one is made of. Before the first operation.
+  void inherit_timeout(const std::shared_ptr<Group>& parent) {
+    const bool follows = parent->leads_timeouts;
+    leader_ = follows ? parent : parent->leader_;
+    if (!follows) timeout = parent->timeout.load();
   }
 
   Line& line_of(const transport::Key& key) {
@@ -190,10 +197,13 @@ class Group {
   std::unordered_map<transport::Key, Status> doomed;  ///< failed elsewhere before they started here
   std::atomic<std::uint64_t> sent_bytes{0};           ///< readable from any thread
   std::atomic<std::uint64_t> link_sent_bytes{0};      ///< those of its messages to other hosts
-  /// Of Communicator::set_timeout(); 0: the session's. Any thread.
+  /// Of Communicator::set_timeout(); 0: the leader's, or else the session's. Any thread.
   std::atomic<std::chrono::milliseconds> timeout{std::chrono::milliseconds(0)};
+  /// Groups that are made of this one follow its later timeouts: tersum_comm_lead_timeouts().
+  std::atomic<bool> leads_timeouts{false};
 
  private:
+  std::shared_ptr<const Group> leader_;
   const std::uint32_t id_;
   const int rank_;
   const std::vector<int> members_;

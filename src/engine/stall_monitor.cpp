@@ -376,7 +376,7 @@ void StallMonitor::check_answers(Clock::time_point now) {
   if (failures_.has_root()) return unanswered_.clear();
   const auto silent = [&] {
     return std::ranges::find_if(unanswered_, [&](const auto& entry) {
-      return now - entry.second > engine_.options().heartbeat_timeout;
+      return now - entry.second > engine_.heartbeat_timeout();
     });
   };
   if (silent() == unanswered_.end()) return;
@@ -389,7 +389,7 @@ void StallMonitor::check_answers(Clock::time_point now) {
   unanswered_.erase(hung);
   failures_.lose_peer(Status(Code::PeerLost,
                              "rank " + std::to_string(rank) + " hangs (no sign of life for " +
-                                 seconds_text(engine_.options().heartbeat_timeout) + ")",
+                                 seconds_text(engine_.heartbeat_timeout()) + ")",
                              {}, rank));
 }
 

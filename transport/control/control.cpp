@@ -30,6 +30,9 @@ class Plane final : public ControlPlane {
   }
   bool has_root() const noexcept override { return core_->has_root(); }
   void start(ControlListener& listener) override { core_->start(listener); }
+  void set_heartbeat_timeout(std::chrono::milliseconds timeout) noexcept override {
+    core_->set_heartbeat_timeout(timeout);
+  }
   void report(const Status& cause) override {
     if (cause.is_ok()) throw Error(Code::InvalidArgument, "report() needs a cause, not Ok");
     core_->report(cause);

@@ -93,6 +93,9 @@ class ControlPlane {
   /// Call it soon after the join. Once.
   virtual void start(ControlListener& listener) = 0;
 
+  /// Replaces JoinRequest::heartbeat_timeout.
+  virtual void set_heartbeat_timeout(std::chrono::milliseconds timeout) noexcept = 0;
+
   /// False once rank 0 has left in good order and gone, while others go on. From then on nobody
   /// counts heartbeats, report() answers with what it is told, and leave() ends at once.
   virtual bool has_root() const noexcept = 0;

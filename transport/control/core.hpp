@@ -28,6 +28,9 @@ class Core : public ControlPlane, public std::enable_shared_from_this<Core> {
   std::optional<boost::asio::ip::address> outer_address() const final;
   std::vector<Bytes> all_gather(Bytes own) final;
   void start(ControlListener& listener) final;
+  void set_heartbeat_timeout(std::chrono::milliseconds timeout) noexcept final {
+    heartbeat_timeout_ = timeout;
+  }
   void leave(Bytes blob, Done done) final;
   void close() noexcept final;
 

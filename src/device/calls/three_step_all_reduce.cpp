@@ -29,6 +29,7 @@ std::unique_ptr<ThreeStepAllReduce> ThreeStepAllReduce::open(const Session& sess
 
 ThreeStepAllReduce::ThreeStepAllReduce(const Session& session, ThreeSteps steps, StagingRoom& room)
     : steps_(std::move(steps)),
+      session_timeout_(session.config().timeout),
       room_(room),
       links_(take_peer_links(session, steps_.host(), LinkUse::Slices)),
       peers_(links_->peers),
@@ -91,6 +92,8 @@ void ThreeStepAllReduce::enqueue(StagingOwner& owner, const CollectiveCall& call
   OutLane& out = owner.out_lane();
   InLane& in = owner.in_lane();
   const bool half = is_half(call.dtype);
+  peers_.set_timeout(call.timeout.count() > 0 ? call.timeout
+                                              : steps_.host()->timeout_or(session_timeout_));
   std::size_t done = 0;
   try {
     ready_.record(stream);

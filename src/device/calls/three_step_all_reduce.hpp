@@ -58,6 +58,7 @@ class ThreeStepAllReduce {
               std::byte* sums);
 
   const ThreeSteps steps_;
+  const std::chrono::milliseconds session_timeout_;
   StagingRoom& room_;
   const std::shared_ptr<PeerLinks> links_;
   gpu::PeerCommunicator& peers_;

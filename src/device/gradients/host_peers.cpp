@@ -35,6 +35,10 @@ void HostPeers::abort() noexcept {
   if (links_) links_->peers.abort();
 }
 
+void HostPeers::follow_timeout() noexcept {
+  links_->peers.set_timeout(session_.timeout_of(*group_));
+}
+
 Task<> HostPeers::end_turn(DeviceSlice& slice) {
   ExchangeDevice& device = slice.device();
   StreamEvent done(device.engine(), device_, slice.stream());

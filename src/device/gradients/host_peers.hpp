@@ -35,6 +35,7 @@ class HostPeers {
   /// Puts kernels on peer memory into `stream`, behind those of the turn before.
   template <class Kernels>
   void launch(gpu::StreamView stream, const Kernels& kernels) {
+    follow_timeout();
     stream.wait(done_);
     std::exception_ptr error;
     try {
@@ -51,6 +52,9 @@ class HostPeers {
   Task<> end_turn(DeviceSlice& slice);
 
  private:
+  /// Gives later kernels the group's present timeout.
+  void follow_timeout() noexcept;
+
   Session& session_;
   const std::shared_ptr<Group> group_;
   const int device_;
