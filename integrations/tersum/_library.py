@@ -175,6 +175,7 @@ _TYPES = {"pointer": c_void_p, "text": c_char_p, "size": c_size_t, "int": c_int,
 _FUNCTIONS = """
     config_create          pointer
     config_set             pointer text text
+    config_agreement       pointer pointer size pointer
     config_destroy         pointer
     ticket_create          pointer pointer
     connect                pointer pointer
@@ -185,6 +186,7 @@ _FUNCTIONS = """
     comm_abort             pointer text
     comm_status            pointer
     comm_set_timeout       pointer int64
+    comm_lead_timeouts     pointer int64
     comm_watch             pointer pointer
     comm_sent_bytes        pointer pointer
     comm_destroy           pointer

@@ -3,6 +3,7 @@
 import ctypes
 
 from ._arrays import view
+from ._communicator import _check_torch_variables
 from ._library import DTYPES, InvalidArgument, Parameter, ParameterOptions, call, destructor, get
 from ._work import Work
 
@@ -18,6 +19,7 @@ class ParameterServer:
     def __init__(self, address="127.0.0.1", state=None):
         self._handle = None
         handle = ctypes.c_void_p()
+        _check_torch_variables()
         call("server_create", None, address.encode(), state and str(state).encode(), ctypes.byref(handle))
         self._handle = handle
 
@@ -56,6 +58,7 @@ class ParameterClient:
         options = ParameterOptions(ctypes.sizeof(ParameterOptions), optimizer.encode(),
                                    ANY_STALENESS if staleness is None else staleness, pull_compressor.encode())
         handle = ctypes.c_void_p()
+        _check_torch_variables()
         call("parameters_create", None, communicator and communicator.handle, described, len(described),
              ctypes.byref(options), ctypes.byref(handle))
         self._handle = handle

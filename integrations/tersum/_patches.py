@@ -285,6 +285,7 @@ AFTER_STEP = _Hook(_OPTIMIZER, "register_optimizer_step_post_hook", _before)
 # The launcher uses these.
 EXIT = Patch("sys", "exit", _before_without_dynamo)
 DDP_FORWARD = Patch(_DDP, "DistributedDataParallel._pre_forward", _before)
+DDP_CHECK = Patch(_DDP, "_verify_param_shape_across_processes", _after)
 DDP_JOIN = Patch(_DDP, "DistributedDataParallel.join_hook", _before)
 DDP_HOOK = Patch(_DDP, "DistributedDataParallel.register_comm_hook", _around)
 FSDP1_FORWARD = Patch(_FSDP, "FullyShardedDataParallel.forward", _before)
@@ -299,6 +300,7 @@ LIGHTNING = [
     Patch(package, "strategies.ParallelStrategy.connect", _before_without_dynamo)
     for package in ("lightning.pytorch", "pytorch_lightning")
 ]
+NEW_BACKENDS = Patch(_C10D, "_new_process_group_helper", _around)
 DEFAULT_GROUP = Patch(_C10D, "init_process_group", _around, "torch.distributed")
 SUBGROUP = Patch(_C10D, "new_group", _around, "torch.distributed")
 

@@ -11,7 +11,7 @@ import re
 import sys
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, cast
 
 import torch
@@ -50,12 +50,41 @@ def backend_names(group: dist.ProcessGroup) -> dict[torch.device, str]:
     return {device: one.name() for device, one in zip(group._device_types, backends_of(group))}
 
 
+def options_of(group: dist.ProcessGroup) -> list[Any]:
+    """Returns the options of a group's backends. They do not keep the group alive."""
+    options = [getattr(backend, "options", None) for backend in backends_of(group)]
+    return list({id(one): one for one in options if one is not None}.values())
+
+
+def timeouts_in(options: list[Any]) -> list[datetime.timedelta]:
+    """Returns the present timeouts in a result of options_of()."""
+    return [one._timeout for one in options]
+
+
 def timeout_of(group: dist.ProcessGroup) -> float:
     """Returns the longest timeout of a group's backends in seconds, or if none, its store's."""
-    options = [getattr(backend, "options", None) for backend in backends_of(group)]
-    timeouts = [one._timeout for one in options if one is not None]
     store: Any = group.get_group_store()
-    return float(max(timeouts, default=store.timeout).total_seconds())
+    return float(max(timeouts_in(options_of(group)), default=store.timeout).total_seconds())
+
+
+def has_met(group: dist.ProcessGroup) -> bool:
+    """Returns whether all ranks of a group have provably begun to create it.
+
+    Gloo and "tersum" connect when the group is created. NCCL does so in the first collective, or at
+    once for a group with a device_id.
+    """
+    is_lazy = os.environ.get("TORCH_GLOO_LAZY_INIT", "0").lower() in ("1", "y", "yes", "t", "true")
+    for backend in backends_of(group):
+        name = backend.name()
+        if name == "tersum" or (name == "gloo" and not is_lazy):
+            return True
+        with suppress(AttributeError, RuntimeError):  # not every backend for NCCL can tell
+            if name.startswith("nccl") and (
+                backend._get_sequence_number_for_group() > 0
+                or (group.bound_device_id is not None and backend._is_initialized())
+            ):
+                return True
+    return False
 
 
 def set_timeout(backend: Any, timeout: datetime.timedelta) -> None:

@@ -71,7 +71,7 @@ def main() -> None:
         os.environ["TERSUM_TORCH_ALL_CALLS"] = "1"
     paths = [os.fspath(_launcher.SITE), *filter(None, [os.environ.get("PYTHONPATH")])]
     os.environ["PYTHONPATH"] = os.pathsep.join(paths)
-    _launcher.install()
+    problem = _launcher.install()
     at = sys.argv.index(options.program, 1)
     for_rank = [one for one in sys.argv[1:at] if one.startswith("--local") and "=" in one]
     sys.argv = [options.program, *for_rank, *sys.argv[at + 1 :]]
@@ -79,7 +79,10 @@ def main() -> None:
         _run(options.program, options.is_module)
     except SystemExit as end:
         _launcher.ending.note_exit(end.code)
-        raise
+        if end.code or not problem:
+            raise
+    if problem:  # the program has set no model up
+        raise ValueError(problem)
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ model.
 
 from __future__ import annotations
 
+import os
 import weakref
 from collections.abc import Mapping
 from typing import Any, TypeVar
@@ -16,6 +17,9 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
 from .. import _unused
+from . import _agreement
+from ._agreement import Setting
+from ._elastic import order
 from ._elastic.job import job_of
 from ._elastic.reducer import ElasticReducer, compress_job
 from ._gradients import fsdp1, zero
@@ -111,6 +115,36 @@ def groups_of(model: Any) -> list[dist.ProcessGroup]:
     return [] if is_deepspeed(model) else [model.process_group]
 
 
+def _settings_of(choice: Choice, check_every: int | None = None) -> list[Setting]:
+    """Returns the options of compress() that decide what the ranks exchange, but for `weights`.
+
+    The order of the rules is left out, because it may not matter. The exchange finds it if it does.
+    """
+    spec = choice.compressor or os.environ.get("TERSUM_COMPRESSOR", "")
+    rules = choice.rules or os.environ.get("TERSUM_COMPRESSOR_RULES", "")
+    pairs = [rule.partition("=")[::2] for rule in rules.split(";") if rule.strip()]
+    meanings = {its: _agreement.written_out(its) for its in {spec, *(its for _, its in pairs)}}
+    written = sorted({f"{pattern.strip()}={meanings[its]}" for pattern, its in pairs})
+    return [
+        _agreement.sync_setting(""),
+        Setting("compressor", "TERSUM_COMPRESSOR", spec, meanings[spec]),
+        Setting("rules", "TERSUM_COMPRESSOR_RULES", rules, ";".join(written)),
+        Setting("check_every", "", str(check_every), str(check_every)),
+    ]
+
+
+def _agree(model: Any, choice: Choice, check_every: int | None, follow: bool) -> bool:
+    """Raises ValueError unless all ranks have passed these options to compress(). Collective.
+
+    Returns whether compress(model) without options would exchange the same.
+    """
+    settings = _settings_of(choice, check_every)
+    following = Setting("follow", "", str(follow), str(bool(follow) or choice.is_dense))
+    groups = [model.seq_data_parallel_group] if is_deepspeed(model) else groups_of(model)
+    _agreement.require_same(groups, [*settings, following])
+    return not _agreement.difference(enumerate([settings, _settings_of(Choice("", ""))]))
+
+
 def _source_of_sharded(model: Any, choice: Choice | None, scaler: Any, weights: str) -> Source:
     """Makes Tersum run the collectives of an FSDP model or a DeepSpeed engine. Collective.
 
@@ -202,8 +236,8 @@ def compress(
     elastic(), its state is that of the job, and its close() leaves the job.
 
     Raises ValueError if the model is not wrapped, is compressed already or uses an unsupported
-    feature, or if a spec or an option is invalid for it. Raises TypeError if `compressor`, `rules`
-    or `scaler` has the wrong type.
+    feature, if a spec or an option is invalid for it or differs between ranks, or if a TERSUM_*
+    variable is misspelt. Raises TypeError if `compressor`, `rules` or `scaler` has the wrong type.
 
     Example:
 
@@ -242,6 +276,7 @@ def compress(
         )
     model = unwrap_model(model)
     _check_model(model, weights)
+    is_default = _agree(model, choice, check_every, follow) and clip is None
     source: Source
     names = _names_for_rules(model, choice)
     by_name = choice if is_sharded(model) else _rules.for_aliases(choice, names)
@@ -264,6 +299,7 @@ def compress(
     if names and is_first and any(one.requires_grad for one in model.parameters()):
         _rules.report_unmatched(model, choice, names)
     reducer = _reducers[model] = Reducer(model, source, backends)
+    order.reducers[reducer] = is_default
     _ever_compressed.add(untrained.module_of(model))
     reducer._follow(optimizers, scaler, watches=follow and not choice.is_dense)
     return reducer

@@ -11,7 +11,7 @@ import torch.distributed as dist
 
 from .. import _waits
 from .._library import Error, InvalidArgument, PeerLost, Timeout
-from . import _recorder
+from . import _recorder, _timeouts
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
@@ -22,7 +22,7 @@ class BackendError(dist.DistBackendError):
     reason: str | None = None
 
 
-class _InvalidError(ValueError, BackendError):
+class InvalidError(ValueError, BackendError):
     """A ValueError and DistBackendError, which says that Tersum has rejected an argument."""
 
 
@@ -31,14 +31,16 @@ def translated() -> Iterator[None]:
     """Re-raises a tersum.Error as a DistBackendError. Use it as a context manager or a decorator.
 
     For an invalid argument, the new error is a ValueError too. After a timeout or a lost peer, it
-    first dumps PyTorch's flight recorder.
+    first dumps PyTorch's flight recorder. The calls inside have the present timeouts of their
+    process groups.
     """
+    _timeouts.update()
     try:
         yield
     except Error as error:
         if isinstance(error, (PeerLost, Timeout)):
             _recorder.dump()  # before the program sees the error and exits
-        kind = _InvalidError if isinstance(error, InvalidArgument) else BackendError
+        kind = InvalidError if isinstance(error, InvalidArgument) else BackendError
         # Programs look for the words that Gloo and NCCL use.
         ours = kind("Timed out: " * isinstance(error, Timeout) + str(error))
         vars(ours).update(vars(error))

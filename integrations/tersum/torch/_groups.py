@@ -24,6 +24,7 @@ from .._communicator import Communicator
 from .._library import call
 from .._tensors import array_of, as_real, store
 from .._work import Work
+from . import _timeouts
 from ._errors import translated
 from ._recorder import Recorder
 from ._rendezvous import keywords_of, rendezvous
@@ -158,6 +159,7 @@ class Backend:
     def shutdown(self) -> None:
         """Closes the communicator. In a forked child it does nothing."""
         if os.getpid() == self._process:
+            _timeouts.forget(self.communicator)
             self.communicator.close()
 
 
@@ -191,7 +193,7 @@ def join(group: dist.ProcessGroup, purpose: str) -> Backend:
     settings = rendezvous(keys, group.rank(), group.size(), timeout, job_name(name, ranks))
     with translated():
         communicator = Communicator(**keywords_of(settings))
-        call("comm_set_timeout", communicator.handle, max(1, round(1000 * timeout)))
+        _timeouts.follow(communicator, _torch_private.options_of(group), timeout)
         call("comm_leave_in_background", communicator.handle)  # ranks free models at any time
     backend = Backend(communicator, ranks, name, timeout)
     weakref.finalize(group, backend.shutdown)

@@ -8,7 +8,7 @@ init_process_group(). So a rank accepts only a ticket that comes with its own fr
 3. When all have answered the present call, rank 0 writes the ticket and their numbers under CALL.
 
 A rank that cannot join adds an error message to its answer. That message then replaces the ticket,
-and all ranks raise it.
+and all ranks raise it. Rank 0 first waits until the others have read it, as it may hold the store.
 """
 
 from __future__ import annotations
@@ -23,16 +23,20 @@ import torch.distributed as dist
 
 from .._communicator import _configuration, make_ticket
 from .._library import Error
-from ._errors import translated
+from ._errors import InvalidError, translated
 
 Settings = dict[str, str]
 
 _CALL, _HERE = "tersum/call", "tersum/here/{}"
 _PROBLEM = "!"  # the prefix of an error message
+_HEARD, _HEARING_SECONDS = "heard", 5.0  # the answer to an error message, and the wait for it
 _DAY = 86_400.0  # seconds: the largest timeout that a setting accepts
 _JOIN_SECONDS = 20.0  # the time to connect, once all ranks have answered
 # For members that the launcher knows nothing of: they may be on other hosts.
 _ANYWHERE = {"TERSUM_LOCAL_RANK": "0", "TERSUM_LOCAL_SIZE": "1"}
+
+# Each is called about once a second with the time that a handshake has waited, and may raise.
+watchers: list[Callable[[float], None]] = []
 
 
 class _Handshake:
@@ -44,27 +48,30 @@ class _Handshake:
     def __init__(self, store: dist.Store, size: int, timeout: float) -> None:
         """Prepares a handshake of `size` ranks, which times out `timeout` seconds from now."""
         self._store, self._size, self._timeout = store, size, timeout
-        self._deadline = time.monotonic() + timeout
+        self._begin = time.monotonic()
 
     def _values(self, key: str, of_rank: int) -> Iterator[str]:
         """Yields the key's current value again and again, with a short pause each time.
 
-        Raises DistBackendError at the handshake's deadline, or if the store's get() times out. The
-        message blames `of_rank`, the rank that should write the key.
+        Raises DistBackendError at the handshake's deadline. The message blames `of_rank`, the rank
+        that should write the key. The store's own timeout does not apply, because it does not
+        follow the group's.
         """
         late = (
             f"rank {of_rank} of {self._size} has not joined the process group within "
             f"{self._timeout:g} s"
         )
-        pause = 0.001
+        pause, watched, exists = 0.001, 0.0, False
         while True:
-            try:
-                value = self._store.get(key)
-            except dist.DistStoreError as error:
-                raise dist.DistBackendError(f"{late}: {error}") from error
-            yield value.decode(errors="replace")
-            if time.monotonic() > self._deadline:
+            if exists := exists or self._store.check([key]):
+                yield self._store.get(key).decode(errors="replace")
+            waited = time.monotonic() - self._begin
+            if waited > self._timeout:
                 raise dist.DistBackendError(late + ", or waits for another rank" * (of_rank == 0))
+            if waited > watched + 1:
+                watched = waited
+                for watcher in watchers:
+                    watcher(waited)
             time.sleep(pause)
             pause = min(1.5 * pause, 0.02 + self._size / 2000)
 
@@ -86,6 +93,10 @@ class _Handshake:
             problem = problem or theirs
         ticket = problem or make_ticket()
         self._store.set(_CALL, " ".join([ticket, *numbers]))
+        end = time.monotonic() + _HEARING_SECONDS
+        for rank in range(1, self._size) if problem else ():
+            answers = self._values(_HERE.format(rank), rank)
+            next(a for a in answers if a == _HEARD or time.monotonic() > end)
         return ticket
 
     def answer(self, rank: int, problem: str) -> str:
@@ -102,6 +113,8 @@ class _Handshake:
             if first != answered:
                 self._store.set(_HERE.format(rank), f"{first}{own} {problem}")
                 answered = first
+        if first.startswith(_PROBLEM):
+            self._store.set(_HERE.format(rank), _HEARD)
         return first
 
 
@@ -115,22 +128,23 @@ def _address_of(store: dist.Store) -> str | None:
     return f"[{host}]:{store.port}" if ":" in host else f"{host}:{store.port}"
 
 
-def _problem_with_settings() -> str | None:
-    """Returns an error message if the TERSUM_* environment variables are invalid, else None.
+def problem_with_settings(needs_secret: bool = True) -> str:
+    """Returns an error message if the TERSUM_* environment variables are invalid, and else "".
 
-    TERSUM_ENCRYPT=tls without TERSUM_SECRET counts as invalid.
+    needs_secret: Whether TERSUM_ENCRYPT=tls without TERSUM_SECRET counts as invalid.
     """
     try:
         with _configuration({}):
             pass
     except Error as error:
         return str(error)
-    if os.environ.get("TERSUM_ENCRYPT") == "tls" and not os.environ.get("TERSUM_SECRET"):
+    is_encrypted = os.environ.get("TERSUM_ENCRYPT") == "tls"
+    if needs_secret and is_encrypted and not os.environ.get("TERSUM_SECRET"):
         return (
             "TERSUM_ENCRYPT=tls needs TERSUM_SECRET on all ranks: without it the key would be in "
             "PyTorch's store, which anybody can read"
         )
-    return None
+    return ""
 
 
 def keywords_of(settings: Settings) -> dict[str, str]:
@@ -171,8 +185,8 @@ def reconfigure_settings(store: dist.Store, size: int, timeout: float) -> Settin
     ranks may be on any hosts. `timeout` is in seconds. It is not collective. Raises
     DistBackendError if the TERSUM_* environment variables are invalid.
     """
-    if problem := _problem_with_settings():
-        raise dist.DistBackendError(problem)
+    if problem := problem_with_settings():
+        raise InvalidError(problem)
     return {**_defaults(store, size, timeout), **_ANYWHERE}
 
 
@@ -210,10 +224,13 @@ def rendezvous(
     settings.update(TERSUM_RANK=str(rank), TERSUM_SIZE=str(size))
     if subgroup:  # its metrics get files of their own
         settings["TERSUM_JOB"] = f"{os.environ.get('TERSUM_JOB') or 'default'}-{subgroup}"[-256:]
+    problem = problem_with_settings(needs_secret=size > 1)
+    if size == 1 and problem:
+        raise InvalidError(problem)
     if size == 1:
         return settings
-    problem = _problem_with_settings()
-    encoded = _PROBLEM + quote(f"rank {rank}: {problem}", errors="replace") if problem else ""
+    named = dist.get_rank() if dist.is_initialized() and more is None else rank
+    encoded = _PROBLEM + quote(f"rank {named}: {problem}", errors="replace") if problem else ""
     handshake = _Handshake(store, size, timeout)
     try:
         if rank == 0:
@@ -225,5 +242,5 @@ def rendezvous(
             raise
         ticket = encoded
     if ticket.startswith(_PROBLEM):
-        raise dist.DistBackendError(unquote((encoded or ticket).removeprefix(_PROBLEM)))
+        raise InvalidError(unquote((encoded or ticket).removeprefix(_PROBLEM)))
     return {**settings, "TERSUM_TICKET": ticket}

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from .. import _compress, _groups, _sync
+from .. import _agreement, _compress, _groups, _sync
 from .._gradients.forward import Hook
 from .._gradients.reducer import Reducer
 from .._gradients.rollback import steps_of
@@ -65,10 +65,12 @@ class Attachment:
         self.group: Any = model.process_group if self.is_ddp else None
         # These refer to the ranks whose states make up a checkpoint.
         self.rank, self.size = dist.get_rank(self.group), dist.get_world_size(self.group)
-        self._backends = [_groups.backend_of(group) for group in _compress.groups_of(model)]
         self.optimizers = [] if self.is_deepspeed else list(map(unwrap_optimizer, optimizers))
-        # This is the object that compress() or sync() has returned.
-        self.handle: Any = self._start_sync(model) if options.sync else self._start_exchange(model)
+        self.groups = _compress.groups_of(model)
+        with _agreement.called_by(problem=options.problem):
+            start = self._start_sync if options.sync else self._start_exchange
+            self.handle: Any = start(model)  # the object that compress() or sync() has returned
+        self._backends = list(map(_groups.backend_of, self.groups))
         self._lacks_step = False  # True after loading a checkpoint without a step number
         self._guessed_step: int | None = None  # taken from the optimizers, and not yet checked
         self._deferred: list[State] = []

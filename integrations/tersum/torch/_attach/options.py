@@ -3,32 +3,55 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
+import logging
 import os
 from collections.abc import Mapping
 
 from .._gradients.rules import Choice
+from .._rendezvous import problem_with_settings
 
-# The Python package reads these variables, not the library. The tests use _TOLERATED.
-_VARIABLES = [f"TERSUM_TORCH_{name}" for name in ("SYNC", "OVERLAP", "WEIGHTS", "ALL_CALLS")]
-_TOLERATED = "TERSUM_TORCH_PYTHON"
+_ON, _OFF = ("1", "on", "true", "yes"), ("", "0", "off", "false", "no")
+
+
+def _word(name: str) -> str:
+    """Returns the value of an environment variable in lower case, or "" if it is not set."""
+    return os.environ.get(name, "").strip().lower()
 
 
 def is_on(name: str) -> bool:
-    """Returns whether the environment variable `name` is 1, on, true or yes, ignoring case.
+    """Returns whether the environment variable `name` is 1, on, true or yes, ignoring case."""
+    return _word(name) in _ON
 
-    Unset, empty, 0, off, false and no give False. Any other value raises ValueError.
+
+def _others_would_wait() -> bool:
+    """Returns whether the job has other ranks that nothing would end if this process exited now."""
+    size = _word("WORLD_SIZE") or _word("SLURM_NTASKS") or "1"
+    is_one_torchrun = "TORCHELASTIC_RUN_ID" in os.environ and size == _word("LOCAL_WORLD_SIZE")
+    return size != "1" and not is_one_torchrun
+
+
+@functools.cache
+def _announce(problem: str) -> None:
+    """Logs, once, an error that is raised only later."""
+    logging.getLogger("tersum.torch").error("tersum: the job will end, because %s", problem)
+
+
+def _check_variables(switches: list[str]) -> str:
+    """Raises ValueError if a TERSUM_* variable is invalid, or one of `switches` is not a boolean.
+
+    If other ranks would then wait for this one, it logs and returns the message instead, so that
+    all ranks can raise it together. Without such a variable it returns "".
     """
-    value = os.environ.get(name, "").strip().lower()
-    if value not in ("", "0", "1", "off", "on", "false", "true", "no", "yes"):
-        raise ValueError(f"{name}={value} is not a boolean: use 1 or 0")
-    return value in ("1", "on", "true", "yes")
-
-
-def check_variables() -> None:
-    """Raises ValueError if an unknown TERSUM_TORCH_* variable is set."""
-    for name in os.environ:
-        if name.startswith("TERSUM_TORCH_") and name not in (*_VARIABLES, _TOLERATED):
-            raise ValueError(f"{name} is not a known setting: use one of {', '.join(_VARIABLES)}")
+    problem = problem_with_settings(needs_secret=False)
+    for name in switches:
+        if not problem and _word(name) not in _ON + _OFF:
+            problem = f"{name}={_word(name)} is not a boolean: use 1 or 0"
+    if problem and not _others_would_wait():
+        raise ValueError(problem)
+    if problem:
+        _announce(problem)
+    return problem
 
 
 @dataclasses.dataclass(frozen=True)
@@ -40,6 +63,7 @@ class Options:
     sync: str
     overlap: bool
     weights: str
+    problem: str = dataclasses.field(default="", compare=False)  # all ranks will raise this message
 
     @classmethod
     def of(
@@ -49,6 +73,7 @@ class Options:
         sync: str = "",
         overlap: bool | None = None,
         weights: str = "",
+        switches: tuple[str, ...] = (),
     ) -> Options:
         """Builds options from the arguments and from the environment.
 
@@ -56,14 +81,15 @@ class Options:
         TERSUM_TORCH_OVERLAP applies if `overlap` is None and there is no sync method. Other empty
         values stay empty, and compress() reads their variables later.
 
-        Raises ValueError if a sync method is combined with another argument, or if a TERSUM_TORCH_*
-        variable is unknown or is not the boolean that it should be.
+        Raises ValueError if a sync method is combined with another argument, or if a TERSUM_*
+        variable is invalid. In a job whose other ranks would wait for this one, the latter is left
+        to all ranks, which raise it when they set a model up.
 
         sync: The method for sync(), such as "local:steps=16".
         overlap: Whether to call overlap() for a DDP model.
         compressor, rules, weights: As for compress().
+        switches: Further variables that must be booleans.
         """
-        check_variables()
         if not (sync or compressor or rules):
             sync = os.environ.get("TERSUM_TORCH_SYNC", "").strip()
             if sync and (overlap or weights):
@@ -71,6 +97,8 @@ class Options:
                     f"TERSUM_TORCH_SYNC={sync} replaces the gradient exchange, so it cannot be "
                     "combined with overlap= or weights=: unset it, or leave these arguments out"
                 )
+        reads_overlap = overlap is None and not sync
+        problem = _check_variables([*switches, *["TERSUM_TORCH_OVERLAP"] * reads_overlap])
         if overlap is None:
             overlap = not sync and is_on("TERSUM_TORCH_OVERLAP")
         if sync and (compressor or rules or overlap or weights):
@@ -78,7 +106,7 @@ class Options:
                 "sync= replaces the gradient exchange, so it cannot be combined with other "
                 'options. Put its compressor into the method: "local:steps=16|qint:bits=4+ef"'
             )
-        return cls(compressor, dict(rules or {}), sync, overlap, weights)
+        return cls(compressor, dict(rules or {}), sync, overlap, weights, problem)
 
     @property
     def choice(self) -> Choice:

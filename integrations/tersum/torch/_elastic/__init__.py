@@ -8,7 +8,8 @@ from typing import Any
 
 from torch.nn import Module
 
-from .._wrappers import parameters_of, unwrap_optimizer
+from .._wrappers import left_off, parameters_of, unwrap_optimizer
+from . import order
 from .job import NO_DEMO, Job, job_of, unwrapped
 from .member import Member
 from .reducer import compress_by_default
@@ -54,6 +55,7 @@ def elastic(
 
     Returns the Job. Raises ValueError if an argument is invalid, if the model is in a job already
     or uses DeepSpeed, FullyShardedDataParallel or tensor parallelism, or if an optimizer is a DeMo.
+    It also does if overlap() or sync() was called before.
 
     Example:
 
@@ -78,9 +80,13 @@ def elastic(
     if any(getattr(one, "_needs_fixed_ranks", False) for one in optimizers):
         raise ValueError(NO_DEMO)
     member = Member(model)
+    order.refuse_earlier_steps(model, optimizers)
     trained = {parameter for one in optimizers for parameter in parameters_of(one)}
     if not trained or not trained <= set(model.parameters()):
         raise ValueError("elastic() needs an optimizer whose parameters are all in the model")
+    if model in left_off:  # by a sync() or DeMo that has been closed
+        left_off.discard(model)
+        model.require_backward_grad_sync = model.require_forward_param_sync = True
     addresses = join if isinstance(join, str) else ",".join(join)
     shared = State(member, optimizers, dict(state or {}))
     options = {"listen": listen, "join": addresses, "min_ranks": min_ranks}

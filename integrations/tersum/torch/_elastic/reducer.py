@@ -14,6 +14,7 @@ from .._gradients.rules import Choice
 from .._gradients.scales import Scales
 from .._gradients.shards import Shards
 from .._weights import spec_of, untrained
+from . import order
 from .gradients import ElasticGradients
 from .job import Job
 
@@ -59,7 +60,9 @@ def compress_by_default(job: Job) -> None:
     """Does compress(model) for a job whose program has called neither compress() nor sync().
 
     If Tersum was handling only the model's weight all-gathers, it first returns them to FSDP.
+    Raises ValueError if a call of compress() before elastic() had other options.
     """
+    order.refuse_lost_options(job._state.model)
     untrained.release(job._state.model)
     compress_job(job, Choice("", ""))
 

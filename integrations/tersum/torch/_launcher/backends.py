@@ -1,13 +1,32 @@
-"""Replaces the NCCL and Gloo backends of a program's process groups with the "tersum" backend."""
+"""Takes part in the creation of a program's process groups.
+
+It leaves this process's mark in the default group's store. With TERSUM_TORCH_ALL_CALLS, it also
+replaces the NCCL and Gloo backends with the "tersum" backend.
+"""
 
 from __future__ import annotations
 
 import functools
 import inspect
+import os
 import re
 from typing import Any
 
+import torch.distributed as dist
+
 from ... import _patches
+from .. import _agreement, _marks, _rendezvous
+from .._attach import Options, log
+
+VARIABLE = "TERSUM_TORCH_ALL_CALLS"
+_WARNING_SECONDS = 5
+
+_asked: dict[str, Any] = {}  # the program's arguments that init_process_group() has not got
+_undo: list[_patches.Undo] = []  # each ends a replacement
+
+
+class _OtherBackendError(Exception):
+    """Ends the creation of the backend "tersum", because a rank has created another."""
 
 
 def _is_replaced(backend: Any) -> bool:
@@ -28,11 +47,97 @@ def _with_tersum(is_default: bool, function: Any, /, *arguments: Any, **keywords
     backend = bound.arguments.get("backend")
     if _is_replaced(backend) if backend else is_default:
         bound.arguments["backend"] = "tersum"
-        bound.arguments.pop("pg_options", None)  # these options are specific to NCCL or Gloo
-    return function(*bound.args, **bound.kwargs)
+        options = bound.arguments.pop("pg_options", None)  # these are specific to NCCL or Gloo
+        if is_default:
+            _asked.update(backend=dist.Backend(backend or "undefined"), backend_options=options)
+    try:
+        return function(*bound.args, **bound.kwargs)
+    finally:
+        _asked.clear()
 
 
 def replace() -> None:
     """Makes all NCCL and Gloo process groups that are created from now on use Tersum."""
-    _patches.DEFAULT_GROUP.add(functools.partial(_with_tersum, True))
-    _patches.SUBGROUP.add(functools.partial(_with_tersum, False))
+    _undo.append(_patches.DEFAULT_GROUP.add(functools.partial(_with_tersum, True)))
+    _undo.append(_patches.SUBGROUP.add(functools.partial(_with_tersum, False)))
+
+
+def _watch_backends(store: dist.Store, size: int, waited: float) -> None:
+    """Raises _OtherBackendError if a rank creates the default group with another backend.
+
+    A rank without the launcher shows that only if its backend writes to the `store`, as Gloo does.
+    So after `waited` seconds without a sign of a rank, it also warns once.
+    """
+    marks = _marks.read(store, range(size))
+    if others := [rank for rank, its in marks.items() if its and its["backend"] != "tersum"]:
+        raise _OtherBackendError(f"is not set on {_marks.in_words(others)}")
+    if not (missing := [rank for rank in range(size) if rank not in marks]):
+        return
+    if any("tersum" not in key for key in getattr(store, "list_keys", list)()):
+        raise _OtherBackendError(f"or the launcher is missing on {_marks.in_words(missing)}")
+    if _WARNING_SECONDS <= waited < _WARNING_SECONDS + 1:
+        log.warning(
+            "tersum: there is no sign of the launcher on %s. Unless that is a late start, start "
+            "the program with -m tersum.torch on all hosts",
+            _marks.in_words(missing),
+        )
+
+
+def _create_replaced(function: Any, bound: inspect.BoundArguments, store: dist.Store) -> Any:
+    """Creates the default group with the backend "tersum", or else with the program's backend.
+
+    The latter happens, with a warning, if another rank waits in that backend, where nothing else
+    can reach it. No later group is replaced then.
+    """
+    watcher = functools.partial(_watch_backends, store, bound.arguments["group_size"])
+    _rendezvous.watchers.append(watcher)
+    try:
+        return function(*bound.args, **bound.kwargs)
+    except _OtherBackendError as error:
+        log.warning("tersum: all ranks keep the program's backend, because %s %s", VARIABLE, error)
+    finally:
+        _rendezvous.watchers.remove(watcher)
+    while _undo:
+        _undo.pop()()
+    bound.arguments.update(_asked)
+    return function(*bound.args, **bound.kwargs)
+
+
+def _with_mark(options: Options, function: Any, /, *arguments: Any, **keywords: Any) -> Any:
+    """Calls PyTorch's `function` that creates a group. For the default group, leaves a mark."""
+    bound = inspect.signature(function).bind(*arguments, **keywords)
+    given = bound.arguments
+    if given["global_ranks_in_group"] or given["group_size"] < 2:  # MPI gives -1, and has no store
+        return function(*arguments, **keywords)
+    store = dist.PrefixStore(f"{given['group_name']}/", given["store"])
+    compressor = os.environ.get("TERSUM_COMPRESSOR") or "rules"
+    mark = {"backend": str(given["backend"]), "sync": options.sync}
+    mark["compressor"] = "" if options.is_dense else compressor
+    _marks.leave(store, given["group_rank"], mark)
+    made = _create_replaced(function, bound, store) if _asked else function(*arguments, **keywords)
+    _marks.note_launched(made[0])
+    return made
+
+
+def mark(options: Options) -> None:
+    """Makes each default group that is created from now on get this process's mark."""
+    _patches.NEW_BACKENDS.add(functools.partial(_with_mark, options))
+
+
+def require_same_start(group: dist.ProcessGroup, *names: str) -> None:
+    """Raises ValueError if only some launched ranks of `group` were started with a setting.
+
+    It is not collective, so it serves where such ranks would not reach the same collective.
+
+    names: The settings to look at, of "sync" and "compressor".
+    """
+    if (store := _marks.store_of_launcher()) is None:
+        return
+    variables = {"sync": "TERSUM_TORCH_SYNC", "compressor": "TERSUM_COMPRESSOR"}
+    marks = _marks.read(store, dist.get_process_group_ranks(group))
+    if found := _agreement.difference(
+        (rank, [_agreement.Setting(n, variables[n], its[n], str(bool(its[n]))) for n in names])
+        for rank, its in marks.items()
+        if its
+    ):
+        raise ValueError(found)

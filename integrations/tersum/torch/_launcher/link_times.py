@@ -21,7 +21,7 @@ import torch
 import torch.distributed as dist
 
 from ..._paths import environment_for, program
-from .. import _groups
+from .. import _groups, _marks
 from .._attach import Attachment
 from .._counters import _own_host
 from .._gradients.tap import all_parameters
@@ -257,10 +257,12 @@ def describe(attachment: Attachment) -> str:
 
     It is collective: the first call for a set of process groups measures the bandwidth. The text
     begins with ". ", and is a warning if the ranks share one host. It is "" on ranks other than 0,
-    under sync(), with one rank, and on one host without compression.
+    under sync(), with one rank, on one host without compression, and if a rank lacks the launcher.
     """
     options = attachment.options
     if options.sync or attachment.size == 1:
+        return ""
+    if _marks.without_launcher(attachment.groups or [None]):
         return ""
     backends = attachment._backends or [_groups.backend_of()]
     gradients = _gradients_of(attachment.model(), len(backends))

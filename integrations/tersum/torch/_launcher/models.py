@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 
 from ... import _patches, _torch_private
 from ..._tensors import trainable
-from .. import _compress, _private_fsdp
+from .. import _agreement, _compress, _marks, _private_fsdp
 from .._attach import Attachment, Options, attach, attachment_of, log, optimizers_of, others
 from .._attach.first_pass import start_in_backward, start_keeping_buffers
 from .._deepspeed import trains
@@ -30,7 +30,7 @@ from .._private_parameters import flat_root_about_to_run
 from .._sync.hooks import listeners
 from .._weights.untrained import Gatherer, gatherer_of
 from .._wrappers import is_sharded, parameters_of, unwrap_model
-from . import ending, optimizer_state
+from . import backends, ending, optimizer_state
 from .imports import when_imported
 
 _COMPRESSING_HOOKS = ("default_hooks", "powerSGD_hook", "quantization_hooks")
@@ -98,7 +98,10 @@ def _is_left_alone(model: Any, options: Options) -> bool:
     """
     hooks = [] if options.sync else _torch_private.communication_hooks(model)
     hooks = [hook for hook in hooks if hook is not communicate]
-    if model in _left_alone or _is_set_up_by_program(model) or (hooks and options.is_dense):
+    is_set_up = model in _left_alone or _is_set_up_by_program(model)
+    if hooks and options.is_dense and not is_set_up:
+        backends.require_same_start(model.process_group, "sync", "compressor")
+    if is_set_up or (hooks and options.is_dense):
         _left_alone.add(model)
         if attachment_of(model) is None:  # a model that an adapter has set up is still counted
             ending.note_left_out(model, "the program handles it itself")
@@ -130,7 +133,8 @@ def take_over(model: Any, optimizers: Any, options: Options) -> Attachment | Non
     with contextlib.ExitStack() as thawed:
         for parameter in () if options.sync else _temporarily_frozen(optimizers):
             thawed.enter_context(trainable(parameter))
-        made = attach(model, optimizers, options)
+        with _agreement.called_by(is_launcher=True):
+            made = attach(model, optimizers, options)
     _taken.add(model)
     if options.sync:
         _syncs.add(made.handle)
@@ -149,6 +153,8 @@ def _start(options: Options, thread: threading.Thread, model: Any) -> None:
     if model in _taken or (attachment := take_over(model, None, options)) is None:
         return
     if model not in saved_by_framework:
+        if ranks := _marks.without_launcher(attachment.groups):  # they would have no Carrier
+            raise _marks.NoLauncherError.of(ranks)
         _carriers[model] = optimizer_state.Carrier(attachment, _optimizers)
         _carriers[model].before_forward(thread)
     attachment.before_forward()
@@ -184,7 +190,10 @@ def _note_forward(options: Options, model: Any) -> None:
     """Records that a DDP model has begun to run.
 
     Under sync(), the first call also restores this rank's own weights from a loaded checkpoint.
+    It raises ValueError if only some ranks have sync(), since only the others broadcast buffers.
     """
+    if not _ddps.get(model):
+        backends.require_same_start(model.process_group, "sync")
     if not _ddps.get(model) and options.sync:
         optimizer_state.load_own_weights(model, options.sync)
     _ddps[model] = True
@@ -205,7 +214,8 @@ def _take_weights(options: Options, model: Any) -> None:
     It does nothing if Tersum or the program handles the model already. Otherwise it is collective.
     """
     if not (model in _taken or gatherer_of(model) or _is_left_alone(model, options)):
-        others.take_weights(model, options.weights)
+        with _agreement.called_by(is_launcher=True):
+            others.take_weights(model, options.weights)
 
 
 def _note_weights(model: Any, outcome: Gatherer | str) -> None:
@@ -256,6 +266,7 @@ def _before_deepspeed(options: Options, engine: Any, /, *_: Any, **__: Any) -> N
     if engine in _taken or engine in _left_alone:
         return
     if trains(engine):
+        _marks.met.add(engine.seq_data_parallel_group)  # its optimizer was set up collectively
         take_over(engine, [], options)
     else:
         _take_weights(options, engine)
@@ -317,6 +328,7 @@ def watch(options: Options) -> None:
     others.observers[:] = [_note_weights]
     _patches.NEW_OPTIMIZER.add(_on_optimizer)
     _patches.NEW_DDP.add(_on_ddp)
+    _patches.DDP_CHECK.add(lambda _, group, *__: _marks.met.add(group))
     if options.sync:
         _patches.BEFORE_STEP.add(functools.partial(_before_step, options))
     else:

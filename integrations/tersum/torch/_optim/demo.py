@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from ... import _devices, _patches
 from ..._library import PeerLost, Timeout
-from .. import _replicas
+from .. import _agreement, _replicas
 from .._compress import is_compressed
 from .._elastic.job import refuse_demo
 from .._errors import as_in_pytorch
@@ -170,6 +170,7 @@ class DeMo(torch.optim.Optimizer):
     @as_in_pytorch
     def _connect(self, model: nn.Module, group: dist.ProcessGroup | None) -> None:
         """Connects to the group's ranks, turns DDP off, and broadcasts the model. Collective."""
+        _agreement.require_same([group], [])
         self._backend = backend_of(group)
         self._members = Members(self._backend, "create a new DeMo")
         self._model, self._local = model, LocalGradients(model, group, "DeMo")

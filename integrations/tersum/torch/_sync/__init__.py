@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from .. import _replicas
+from .. import _agreement, _replicas
 from .._elastic.job import job_of
 from .._errors import as_in_pytorch
 from .._groups import Members, all_gather_bytes, backend_of
@@ -485,14 +485,16 @@ def sync(
     if listeners:  # all ranks must agree on which Syncs and optimizers are still alive
         gc.collect()
     group = _shards.group_of(model, group)
+    doubt = _agreement.require_same([group], [_agreement.sync_setting(method)])
     same = model, method, group or dist.group.WORLD
     earlier = [one for one in listeners if (one.model, one.method, one.group) == same]
     result = next((one for one in earlier if one.can_take(optimizers)), None)
     made: Sync = result or Sync(model, method, group)
     try:
         made.start(optimizers)
-    except Exception:
+    except Exception as error:
         if result is None:
             made.close()
+        _agreement.explain(error, doubt)
         raise
     return made

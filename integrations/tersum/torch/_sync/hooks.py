@@ -10,6 +10,7 @@ import torch
 from torch.optim import Optimizer
 
 from ... import _patches, _torch_private
+from .._elastic import order
 from .._wrappers import parameters_of, unwrap_optimizer
 
 
@@ -32,7 +33,7 @@ class Listener(Protocol):
         """Is called after the step has been made or skipped."""
 
 
-listeners: weakref.WeakSet[Any] = weakref.WeakSet()
+listeners = order.syncs
 _hooks: weakref.WeakKeyDictionary[Optimizer, list[weakref.ref[StepHooks]]] = (
     weakref.WeakKeyDictionary()
 )

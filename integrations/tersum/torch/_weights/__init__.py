@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 from ..._library import InvalidArgument
-from .. import _groups
+from .. import _agreement
 from .._compressed import compressed_bytes
 
 VARIABLE = "TERSUM_TORCH_WEIGHTS"
@@ -69,12 +69,5 @@ def require_same(spec: str, groups: Iterable[dist.ProcessGroup]) -> None:
 
     It is collective over each of `groups` in turn.
     """
-    for group in dict.fromkeys(groups):
-        own = dist.get_rank(), spec or "none"
-        (first, expected), *others = _groups.all_gather_json(_groups.backend_of(group), own)
-        for rank, found in others:
-            if found != expected:
-                raise ValueError(
-                    f'rank {first} has weights="{expected}", and rank {rank} "{found}": give all '
-                    f"ranks the same weights=, or set {VARIABLE} on all hosts"
-                )
+    meaning = spec if is_delta(spec) else _agreement.written_out(spec)
+    _agreement.require_same(groups, [_agreement.Setting("weights", VARIABLE, spec, meaning)])

@@ -53,7 +53,7 @@ Backend::Backend(tersum_comm_t* communicator, int rank, int size, std::chrono::m
 void Backend::setTimeout(std::chrono::milliseconds timeout) {
   options_->timeout = timeout;
   if (communicator_ != nullptr && timeout.count() > 0)
-    check(tersum_comm_set_timeout(communicator_, timeout.count()));
+    check(tersum_comm_lead_timeouts(communicator_, timeout.count()));
 }
 
 Backend::Backend(const std::function<Settings()>& meet, int rank, int size,

@@ -1,0 +1,136 @@
+"""Finds ranks that were started without the launcher, from marks in the default group's store.
+
+A process under the launcher leaves its mark before it creates the default group's backend. So once
+a rank has provably passed that point, a missing mark cannot mean that the rank is slow. Such a rank
+may still call Tersum itself. It leaves a mark then, and gets a few seconds for that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import time
+import weakref
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch.distributed as dist
+
+from .. import _torch_private
+
+_KEY = "tersum/mark/{}"
+_GRACE_MS = 5000
+_MOST_NAMED = 16
+_REMEDY = "start the program with -m tersum.torch on all hosts"
+
+# The default groups in whose store this rank has a mark. True if the launcher has left it.
+_own: weakref.WeakKeyDictionary[dist.ProcessGroup, bool] = weakref.WeakKeyDictionary()
+met: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()  # these have had a collective
+
+
+class NoLauncherError(dist.DistBackendError):
+    """The error that says that ranks were started without the launcher."""
+
+    @classmethod
+    def of(cls, ranks: list[int], more: str = "") -> NoLauncherError:
+        """Returns the error for these global ranks. `more` ends its message."""
+        return cls(f"{in_words(ranks)} started without the launcher: {_REMEDY}{more}")
+
+
+def leave(store: dist.Store, rank: int, settings: Mapping[str, str]) -> None:
+    """Writes the mark of `rank`, which holds `settings`, into the default group's `store`."""
+    store.set(_KEY.format(rank), json.dumps(settings))
+
+
+def note_launched(world: dist.ProcessGroup) -> None:
+    """Records that the launcher has called leave() for this new default group."""
+    _own[world] = True
+
+
+def leave_own() -> None:
+    """Leaves a mark without settings, unless this rank has one: it calls Tersum by itself."""
+    world = dist.group.WORLD
+    if world is not None and world not in _own:
+        _own[world] = False
+        with contextlib.suppress(RuntimeError):  # the store may have gone with a failed rank
+            leave(world.get_group_store(), world.rank(), {})
+
+
+def _missing(store: dist.Store, ranks: list[int]) -> list[int]:
+    """Returns those of the global `ranks` that have no mark."""
+    if store.check([_KEY.format(rank) for rank in ranks]):
+        return []
+    return [rank for rank in ranks if not store.check([_KEY.format(rank)])]
+
+
+def read(store: dist.Store, ranks: Iterable[int]) -> dict[int, dict[str, Any]]:
+    """Returns the settings in the marks of the global `ranks`, as far as they have any yet."""
+    asked = list(ranks)
+    marked = sorted(set(asked) - set(_missing(store, asked)))
+    values = store.multi_get([_KEY.format(rank) for rank in marked]) if marked else []
+    return {rank: json.loads(value) for rank, value in zip(marked, values)}
+
+
+def store_of_launcher() -> dist.Store | None:
+    """Returns the store with the marks, or None unless the launcher has left this rank's there."""
+    world = dist.group.WORLD
+    return world.get_group_store() if world is not None and _own.get(world) else None
+
+
+def without_launcher(groups: Iterable[dist.ProcessGroup | None]) -> list[int]:
+    """Returns the global ranks of `groups` whose mark is not the launcher's, or is missing.
+
+    Call it only when these ranks have all called Tersum. The list is empty if this process has no
+    mark of the launcher itself. None stands for the default group.
+    """
+    if (store := store_of_launcher()) is None:
+        return []
+    ranks = sorted({rank for group in groups for rank in dist.get_process_group_ranks(group)})
+    marks = read(store, ranks)
+    return [rank for rank in ranks if not marks.get(rank)]
+
+
+def in_words(ranks: list[int]) -> str:
+    """Returns "rank 3" or "ranks 3, 4", and shortens a long list."""
+    more = f" and {len(ranks) - _MOST_NAMED} more" * (len(ranks) > _MOST_NAMED)
+    return f"rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks[:_MOST_NAMED]))}{more}"
+
+
+def _started(ranks: list[int]) -> list[int]:
+    """Returns those of the global `ranks` that have provably created their default group."""
+    groups = [
+        one for one in _torch_private.all_groups() if one in met or _torch_private.has_met(one)
+    ]
+    started = {rank for group in groups for rank in dist.get_process_group_ranks(group)}
+    return [rank for rank in ranks if rank in started]
+
+
+def require_launcher(group: dist.ProcessGroup) -> None:
+    """Blocks until all ranks of `group` have a mark.
+
+    Raises NoLauncherError if one was provably started without the launcher, and has not called
+    Tersum within TERSUM_JOIN_TIMEOUT_MS, by default 5 s. Without that proof it only warns, and
+    raises DistBackendError after the group's timeout.
+    """
+    if (store := store_of_launcher()) is None:
+        return
+    given = os.environ.get("TERSUM_JOIN_TIMEOUT_MS", "").strip()
+    grace = (int(given) if given.isdigit() else _GRACE_MS) / 1000
+    missing, begin, has_warned = dist.get_process_group_ranks(group), time.monotonic(), False
+    while missing := _missing(store, missing):
+        waited = time.monotonic() - begin
+        if waited > grace and (started := _started(missing)):
+            raise NoLauncherError.of(
+                started, ". If an adapter sets it up later, raise TERSUM_JOIN_TIMEOUT_MS"
+            )
+        doubt = f"there is no sign of Tersum's launcher on {in_words(missing)} after {waited:.0f} s"
+        if waited > max(grace, _torch_private.timeout_of(group)):
+            raise dist.DistBackendError(f"{doubt}: {_REMEDY}")
+        if waited > grace and not has_warned:
+            has_warned = True
+            logging.getLogger("tersum.torch").warning(
+                "tersum: %s. Unless that is a late start, %s", doubt, _REMEDY
+            )
+        time.sleep(min(0.01 + waited / 4, 0.5))
