@@ -260,6 +260,7 @@ _before_without_dynamo = functools.partial(_before, tell=_call_all)
 CLIPPING = Patch(
     "torch.nn.utils.clip_grad", "_clip_grads_with_norm_", _with_max_norm, "torch.nn.utils"
 )
+JOIN = Patch("torch.distributed.algorithms.join", "Join.__enter__", _before)
 LOSS_SCALE = Patch("torch.amp", "GradScaler.scale", _before)
 SHARDED_LOSS_SCALE = Patch(f"{_FSDP}.sharded_grad_scaler", "ShardedGradScaler.scale", _before)
 NEW_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.__init__", _after)

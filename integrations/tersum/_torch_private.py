@@ -6,6 +6,7 @@ Others are in _patches.py, torch/_private_fsdp.py and torch/_private_parameters.
 from __future__ import annotations
 
 import datetime
+import gc
 import os
 import re
 import sys
@@ -164,6 +165,28 @@ def has_rebuilt_buckets(model: Any) -> bool:
 def is_under_join(model: Any) -> bool:
     """Returns whether a DDP model has entered join(). This stays true after that context ends."""
     return bool(model._join_config.enable)
+
+
+def may_run_out_of_inputs(model: Any) -> bool:
+    """Returns whether a DDP model is inside a join() in which some ranks make fewer steps.
+
+    DDP notes only that some join() has ended. So begin_join() must see each later one.
+    """
+    config = model._join_config
+    has_ended = hasattr(model, "_authoritative_rank")
+    return bool(config.enable and not config.throw_on_early_termination and not has_ended)
+
+
+def begin_join(model: Any, join: Any = None) -> None:
+    """Makes a DDP model forget that an earlier join() has ended, if the context `join` has it.
+
+    Without `join`, any such context that exists counts, since it may have been entered already.
+    """
+    if hasattr(model, "_authoritative_rank"):
+        kind = sys.modules["torch.distributed.algorithms.join"].Join
+        joins = [join] if join else [one for one in gc.get_objects() if type(one) is kind]
+        if any(model in one._joinables for one in joins):
+            del model._authoritative_rank
 
 
 def divides_by_active_ranks(model: Any) -> bool:

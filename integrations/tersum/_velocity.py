@@ -12,6 +12,8 @@ from collections.abc import Mapping
 
 import torch
 
+from ._names import renamed
+
 from . import _devices
 
 
@@ -64,6 +66,7 @@ class Velocities:
 
     def load(self, last: Mapping[str, torch.Tensor]) -> None:
         """Copies saved velocities, by gradient name, into `self.last`. Missing ones become zero."""
+        last = renamed(last, self.last)
         for name, velocity in self.last.items():
             if name in last:
                 velocity.copy_(last[name].view_as(velocity))
