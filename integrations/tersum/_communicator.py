@@ -261,8 +261,10 @@ class Communicator:
         async_op = options.pop("async_op", False)
         settings = _call_options(any(array.on_device for array in arrays), **options)
         handle = ctypes.c_void_p()
-        call(name, self.handle, *arguments, ctypes.byref(settings), ctypes.byref(handle))
-        work = Work(handle, result, arrays)
+        try:
+            call(name, self.handle, *arguments, ctypes.byref(settings), ctypes.byref(handle))
+        finally:  # the arrays must stay alive even if a signal handler raises
+            work = Work(handle, result, arrays if handle else ())
         return work if async_op else work.wait()
 
 

@@ -1,11 +1,13 @@
 """Work: a call that runs in the background."""
 
 import collections
+import contextlib
 import ctypes
-import threading
+import functools
+import operator
 import time
 
-from ._library import STAGES, call, destructor, get
+from ._library import STAGES, _functions, call, get
 
 
 class Work:
@@ -13,6 +15,7 @@ class Work:
 
     def __init__(self, handle, result, arrays):
         self._handle = handle
+        self._free = functools.partial(_functions.tersum_work_free, handle)
         self._result = result
         self._arrays = arrays
         if arrays:
@@ -49,7 +52,8 @@ class Work:
         """wait() for a thread that needs no Ctrl-C: it sleeps until the end."""
         call("work_wait", self._handle, -1, None)
 
-    __del__ = destructor("work_free")
+    # This runs no bytecode. A signal handler could run there, and Python would ignore its sys.exit().
+    __del__ = property(operator.attrgetter("_free"))
 
 
 class _Unfinished:
@@ -57,13 +61,13 @@ class _Unfinished:
 
     def __init__(self):
         self._works = collections.deque()
-        self._lock = threading.Lock()
 
     def add(self, work):
-        with self._lock:
-            while self._works and self._works[0].done:
-                self._works.popleft()
-            self._works.append(work)
+        """It takes no lock, because a signal handler may interrupt it and make a call of its own."""
+        self._works.append(work)
+        with contextlib.suppress(IndexError, ValueError):  # another thread has removed it
+            while (oldest := self._works[0]).done:
+                self._works.remove(oldest)
 
 
 _unfinished = _Unfinished()

@@ -208,7 +208,7 @@ class TersumFabricStrategy(FabricDDPStrategy):
         rest = super().load_checkpoint(path, state, *arguments, **more)
         saved = rest.pop(KEY, {})
         for key, attachment in attachments.items():
-            if key in saved:
+            if saved.get(key):
                 attachment.load(saved[key])
             else:
                 attachment.resume_without(f"{path} has no Tersum state")

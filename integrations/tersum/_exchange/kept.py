@@ -69,6 +69,7 @@ class KeptExchange:
     """
 
     _handle: Any = None
+    _submitting: Mapping[int, Array] | None = None
 
     def __init__(self) -> None:
         """Starts without gradients or a library object. replan() provides both."""
@@ -199,9 +200,11 @@ class KeptExchange:
         words = [word for index, data in bucket.items() for word in (index, data.pointer or 0)]
         table, handle = (ctypes.c_size_t * len(words))(*words), ctypes.c_void_p()
         arguments = table, len(bucket), stream, ctypes.byref(handle)
+        self._submitting = bucket  # a signal handler may raise before a Work holds the arrays
         call("exchange_submit_bucket", self._handle, *arguments)
-        self.waiting, self._has_run = [], True
-        return Work(handle, None, list(bucket.values()))
+        work = Work(handle, None, list(bucket.values()))
+        self.waiting, self._has_run, self._submitting = [], True, None
+        return work
 
     def skip_rest(self) -> None:
         """Declares that the gradients not yet submitted have no values in this step.

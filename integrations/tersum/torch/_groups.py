@@ -24,7 +24,7 @@ from .._communicator import Communicator
 from .._library import call
 from .._tensors import array_of, as_real, store
 from .._work import Work
-from . import _timeouts
+from . import _interruptions, _timeouts
 from ._errors import translated
 from ._recorder import Recorder
 from ._rendezvous import keywords_of, rendezvous
@@ -191,8 +191,11 @@ def join(group: dist.ProcessGroup, purpose: str) -> Backend:
     ranks = dist.get_process_group_ranks(group)
     keys = dist.PrefixStore(f"tersum-{purpose}", group.get_group_store())
     settings = rendezvous(keys, group.rank(), group.size(), timeout, job_name(name, ranks))
+    if not (os.environ.get("TERSUM_SHUTDOWN_TIMEOUT_MS") or os.environ.get("TERSUM_TRACE")):
+        # A peer may wait in a call of the group's own backend until this process is gone.
+        settings["TERSUM_SHUTDOWN_TIMEOUT_MS"] = "1500"
     with translated():
-        communicator = Communicator(**keywords_of(settings))
+        communicator = _interruptions.interruptible(lambda: Communicator(**keywords_of(settings)))
         _timeouts.follow(communicator, _torch_private.options_of(group), timeout)
         call("comm_leave_in_background", communicator.handle)  # ranks free models at any time
     backend = Backend(communicator, ranks, name, timeout)

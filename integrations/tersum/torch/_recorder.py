@@ -23,7 +23,7 @@ from .._communicator import Communicator
 from .._library import Error, PeerLost, Timeout
 from .._work import Work
 
-_writing = threading.Lock()
+_writing = threading.RLock()  # a signal handler may interrupt the thread that holds it
 _writers: list[Callable[[], None]] = []  # none until there are entries
 _has_written = threading.Event()
 

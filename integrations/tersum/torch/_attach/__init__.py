@@ -11,7 +11,8 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from .. import _agreement, _compress, _groups, _sync
+from .. import _agreement, _compress, _groups, _interruptions, _sync
+from .._gradients import boundary
 from .._gradients.forward import Hook
 from .._gradients.reducer import Reducer
 from .._gradients.rollback import steps_of
@@ -195,26 +196,50 @@ class Attachment:
             values = [one for some in _groups.all_gather_json(backend, values) for one in some]
         return values
 
-    def save(self, with_optimizers: bool = True) -> State:
-        """Returns the state that this rank adds to a framework's checkpoint. Call it between steps.
+    def obstacle(self) -> str:
+        """Returns why save() cannot return this rank's state now, or "" if it can."""
+        if self.options.sync:
+            return boundary.SIGNAL * _interruptions.is_inside_update()
+        if not self.has_state:
+            return ""
+        return str(self.handle._boundary.obstacle(self.handle._source))
 
+    def _step_to_save(self) -> int:
+        """Returns the step number of a stateless compressor. After a signal, that of the weights."""
+        if self._lacks_step:
+            return steps_of(self.optimizers)
+        watch = self.handle._boundary
+        is_exact = watch.has_seen_update and _interruptions.is_urgent()
+        return max(0, int(self.handle.step - (is_exact and watch.unapplied(self.handle._source))))
+
+    def save(self, with_optimizers: bool = True) -> State | str:
+        """Returns this rank's state for a framework's checkpoint, or the reason why it has none.
+
+        It has none inside a step, or if a rank is lost. Pass the reason to warn_of_checkpoint().
         Under sync() that is the state of sync() and this rank's weights. Otherwise it is the
         residuals, or only the step number if the compressor is stateless. While states from
         load_later() are still waiting, it returns this rank's one of those.
 
         with_optimizers: Whether to include this rank's optimizer state. Only sync() saves that.
         """
-        rank, size = self.rank, self.size
         if self._deferred:
-            return self._deferred[rank % len(self._deferred)]
+            return self._deferred[self.rank % len(self._deferred)]
+        return boundary.attempt(lambda: self._state(with_optimizers), self.obstacle())
+
+    def _state(self, with_optimizers: bool) -> State:
+        """Implements save() between steps. After a signal, the state records its moment too."""
+        rank, size = self.rank, self.size
         state: State = {"format": FORMAT, "rank": rank, "size": size, "sync": self.options.sync}
         if self.options.sync:
             state["rounds"] = self.handle.state_dict()
             state["own"] = _own.save(self.handle.model, self.optimizers if with_optimizers else [])
         elif not self.has_state:
-            state["step"] = steps_of(self.optimizers) if self._lacks_step else self.handle.step
+            state["step"] = self._step_to_save()
         else:
             state.update(self.handle._save_own())
+        if _interruptions.is_urgent():  # it may have reached the other ranks in other steps
+            steps = self.handle.statistics()["steps"] if self.options.sync else self.handle.step
+            state["moment"] = state.get("step", steps)
         return state
 
     def needs_saving(self, steps: int | None = None) -> bool:
@@ -228,9 +253,8 @@ class Attachment:
         """
         if self.has_state or self.options.is_dense:
             return self.has_state
-        return bool(
-            self.save().get("step") != (steps_of(self.optimizers) if steps is None else steps)
-        )
+        step = self._deferred[0].get("step") if self._deferred else self._step_to_save()
+        return step != (steps_of(self.optimizers) if steps is None else steps)
 
     def set_step(self, step: int) -> None:
         """Sets the step number that seeds the compressors' random draws. Call it on all ranks.
@@ -283,12 +307,12 @@ class Attachment:
             self.handle._load_own(states)
 
     def warn_of_checkpoint(self, reason: str) -> None:
-        """Warns on rank 0 that a checkpoint is being saved without Tersum's state, and why.
+        """Warns that a checkpoint is being saved without Tersum's state, and why.
 
         It is silent if there is only a step number to save.
         """
-        if self.rank == 0 and self.has_state:
-            log.warning("tersum: this checkpoint lacks %s: %s", self._state_in_words(), reason)
+        if self.has_state:
+            boundary.warn_of_checkpoint(reason, self._state_in_words())
 
     def _state_in_words(self) -> str:
         """Returns what log messages call this attachment's state."""
@@ -303,7 +327,7 @@ class Attachment:
         """
         self._lacks_step = not (self.has_state or self.options.is_dense)
         if self.rank == 0 and self.has_state:
-            log.warning("tersum: the run resumes without %s: %s", self._state_in_words(), reason)
+            boundary.warn_of_resume(reason, self._state_in_words())
 
 
 def attachment_of(model: Any) -> Attachment | None:

@@ -29,14 +29,14 @@ def from_bytes(data: Tensor) -> Any:
     return torch.load(io.BytesIO(copy), map_location="cpu", weights_only=True)
 
 
-def send(backend: _groups.Backend, data: Tensor, rank: int) -> None:
-    """Sends a 1-D uint8 CPU tensor to `rank`, which calls receive(). Blocks until it is sent."""
+def _send(backend: _groups.Backend, data: Tensor, rank: int) -> None:
+    """Sends a 1-D uint8 CPU tensor to `rank`, which calls _receive(). Blocks until then."""
     _groups.start(backend, "send", torch.tensor([data.numel()], device="cpu"), rank).wait()
     _groups.start(backend, "send", data, rank).wait()
 
 
-def receive(backend: _groups.Backend, rank: int) -> Tensor:
-    """Blocks until `rank` has passed a tensor to send(), and returns it as a new CPU tensor."""
+def _receive(backend: _groups.Backend, rank: int) -> Tensor:
+    """Blocks until `rank` has passed a tensor to _send(), and returns it as a CPU tensor."""
     size = torch.zeros(1, dtype=torch.int64, device="cpu")
     _groups.start(backend, "receive", size, rank).wait()
     data = torch.empty(int(size), dtype=torch.uint8, device="cpu")
@@ -44,16 +44,28 @@ def receive(backend: _groups.Backend, rank: int) -> Tensor:
     return data
 
 
+def _save(attachment: Attachment) -> State | None:
+    """Returns the result of attachment.save(), or warns and returns None if there is none."""
+    if isinstance(state := attachment.save(), str):
+        attachment.warn_of_checkpoint(state)
+        return None
+    return state
+
+
 def gather(attachment: Attachment) -> list[State]:
     """Returns the result of attachment.save() of all ranks on rank 0, in rank order. Collective.
 
-    The other ranks get a list of only their own.
+    The other ranks get a list of only their own. The list is empty if a state is missing, or if a
+    signal has reached the ranks in different steps.
     """
-    backend, own = _groups.backend_of(attachment.group), attachment.save()
+    backend, states = _groups.backend_of(attachment.group), [_save(attachment)]
     if backend.rank() != 0:
-        send(backend, to_bytes(own), 0)
-        return [own]
-    return [own, *(from_bytes(receive(backend, rank)) for rank in range(1, backend.size()))]
+        _send(backend, to_bytes(states[0]), 0)
+    else:
+        states += [from_bytes(_receive(backend, rank)) for rank in range(1, backend.size())]
+    found = [state for state in states if state is not None]
+    is_whole = len(found) == len(states) and len({one.get("moment") for one in found}) == 1
+    return found if is_whole else []
 
 
 def _file(folder: str | os.PathLike[str], index: int, rank: int) -> Path:
@@ -66,19 +78,19 @@ def save_file(
 ) -> None:
     """Writes attachment.save() to this rank's file in `folder`, atomically.
 
-    If the state need not be saved, it removes an older file of that name instead.
+    If the state need not or cannot be saved, it removes an older file of that name instead.
 
     index: Tells the models of one checkpoint apart.
     steps: The step count that the framework will restore, or None for the optimizers'. A stateless
         compressor needs a file only if its own step number differs from that.
     """
     path = _file(folder, index, dist.get_rank())
-    if not attachment.needs_saving(steps):
+    if not attachment.needs_saving(steps) or (state := _save(attachment)) is None:
         path.unlink(missing_ok=True)  # an earlier run may have left it in this folder
         return
     path.parent.mkdir(parents=True, exist_ok=True)
     partial = path.with_suffix(".partial")
-    torch.save(attachment.save(), partial)
+    torch.save(state, partial)
     partial.replace(path)
 
 
@@ -100,16 +112,17 @@ def read_files(
     file, all call attachment.resume_without() and get an empty list. It is collective.
     """
     own = _read(_file(folder, index, dist.get_rank()))
-    first = attachment.all_gather(own if own is None or "step" in own else {"size": own["size"]})[0]
+    brief = own if own is None or "step" in own else {k: own.get(k) for k in ("size", "moment")}
+    first = attachment.all_gather(brief)[0]
     if first is not None and "step" in first:  # a step number suits all ranks at any world size
         return [first]
-    size = first and first["size"]
+    size, moment = (first["size"], first["moment"]) if first else (None, None)
     ranks = [dist.get_rank()] if size in (None, attachment.size) else list(range(size))
     found = [own if r == dist.get_rank() else _read(_file(folder, index, r)) for r in ranks]
     missing = [
         _file(folder, index, rank).name
         for rank, state in zip(ranks, found)
-        if state is None or state["size"] != size
+        if state is None or (state["size"], state.get("moment")) != (size, moment)
     ]
     for rank, names in attachment.all_gather([dist.get_rank(), missing]):
         if names:

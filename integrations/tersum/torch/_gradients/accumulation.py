@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from ... import _torch_private
+from .. import _interruptions
 from .._groups import Backend, start
 from .tap import AccumulatorHooks
 
@@ -55,12 +56,13 @@ class AccumulationWatch(AccumulatorHooks):
     def has_seen(self) -> bool:
         """Returns whether any rank reported accumulation in the last end_step().
 
-        It waits for that call's all-reduce. Before the first end_step() it returns False.
+        It waits for that call's all-reduce. Before the first end_step() it returns False. In a
+        signal handler it raises TimeoutError if that takes long.
         """
         if self._vote is None:
             return False
         work, votes = self._vote
-        work.wait()
+        work.wait(None if work.is_completed() else _interruptions.patience())
         return bool(votes)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -36,14 +37,19 @@ class Arrival:
         results: The gradients by name. wait() empties this dict.
         """
         self._work, self._arrive, self._results = work, arrive, results
+        self.is_overdue = False  # a save after a signal has waited for it in vain
+
+    def wait_for_ranks(self, timeout: datetime.timedelta | None = None) -> None:
+        """Blocks until the exchange has ended, or raises TimeoutError after `timeout`."""
+        with _waits.counted():
+            self._work.wait(timeout)
 
     def wait(self) -> None:
         """Blocks the CPU until the gradients hold their averages, and post-processes each once.
 
         That is done by the constructor's `arrive` callback. Calling wait() again is harmless.
         """
-        with _waits.counted():
-            self._work.wait()
+        self.wait_for_ranks()
         with torch.no_grad():
             while self._results:
                 self._arrive(*self._results.popitem())

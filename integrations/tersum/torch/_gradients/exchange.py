@@ -125,7 +125,7 @@ class _RecorderEntry:
         """Takes as `gradients` the number of gradients in a full step. No entry is open yet."""
         self._backend, self._gradients = backend, gradients
         self._end: Callable[[bool], None] | None = None
-        self.unsubmitted = self._unfinished = 0
+        self.unsubmitted = self.unfinished = 0
 
     def count_submitted(self, gradients: int) -> None:
         """Counts one Exchange.submit() of this many gradients.
@@ -135,16 +135,17 @@ class _RecorderEntry:
         if not self.unsubmitted:
             self._finish()
             self._end, self.unsubmitted = self._backend.begin_flight_entry(), self._gradients
+            self.unfinished = 0
         self.unsubmitted -= gradients
-        self._unfinished += 1
+        self.unfinished += 1
 
     def count_finished(self) -> None:
         """Counts one finished Exchange.submit(), and closes the entry if the step is complete.
 
         It is complete once all its gradients are submitted or skipped, and all calls have finished.
         """
-        self._unfinished -= 1
-        if not (self.unsubmitted or self._unfinished):
+        self.unfinished = max(0, self.unfinished - 1)
+        if not (self.unsubmitted or self.unfinished):
             self._finish()
 
     def _finish(self) -> None:
@@ -195,6 +196,16 @@ class Exchange:
     def is_stateful(self) -> bool:
         """Whether a compressor of the plan keeps state, such as residuals, between steps."""
         return self._kept.is_stateful
+
+    @property
+    def is_half_submitted(self) -> bool:
+        """Whether the current step has some of its gradients, and still expects others."""
+        return self._entry.unsubmitted > 0
+
+    @property
+    def is_in_flight(self) -> bool:
+        """Whether a submit() of the current step still lacks a successful wait()."""
+        return self._entry.unfinished > 0
 
     def set_step(self, step: int) -> None:
         """Sets the number of the next step, on which random draws and warm-ups depend.

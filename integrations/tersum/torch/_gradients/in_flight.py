@@ -21,6 +21,7 @@ from torch.nn import Module, Parameter
 
 from ... import _beside, _devices, _torch_private
 from .average import Arrival, Part
+from .boundary import gives_up
 from .forward import Hook, hookable_modules
 
 log = logging.getLogger("tersum.torch")
@@ -129,7 +130,7 @@ def _wait_for(arguments: Any) -> None:
     for value in _torch_private.leaves(arguments):
         if isinstance(value, _UsedGradient):
             value.wait()
-        elif isinstance(value, _Waiting):
+        elif isinstance(value, _Waiting) and not gives_up(type(value).overlap):
             type(value).overlap.finish([value])
 
 
@@ -366,7 +367,9 @@ class Overlap:
         zero_grad() since. Otherwise a gradient that .grad has got since is added. Parameters
         without a gradient in flight are ignored, and the others become plain Parameters again.
         """
-        works = {p: self.works.pop(p) for p in list(parameters) if p in self.works}
+        for work in (works := {p: self.works[p] for p in parameters if p in self.works}).values():
+            work.arrival.wait_for_ranks()  # first, so that a signal handler finds no half update
+        works = {p: self.works.pop(p) for p in works if p in self.works}
         if not works:
             return
         for parameter in works:

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 
 from ... import _patches, _torch_private
 from .._wrappers import parameters_of
+from .boundary import gives_up
 from .in_flight import Overlap, log
 
 # These optimizers update each parameter independently, from its gradient, its state and its group's
@@ -69,7 +70,8 @@ def _finish(optimizer: Optimizer, *_: Any) -> None:
     It covers the whole of each attached model. Users call it as optimizer.finish().
     """
     for overlap in _overlaps(optimizer):
-        overlap.finish()
+        if not gives_up(overlap):
+            overlap.finish()
 
 
 def _synchronize(optimizer: Optimizer) -> None:

@@ -33,6 +33,7 @@ class Partitions(Takeover):
         """
         super().__init__(group)
         self.sums, self.clipping, self._first_step = sums, clipping, 0
+        self.applied_steps: int | None = None  # `steps` at DeepSpeed's last optimizer step
 
     @property
     def steps(self) -> int:

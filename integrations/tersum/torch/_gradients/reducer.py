@@ -7,8 +7,6 @@ numbers, and keeping residuals in line with clipping, loss scales and rollbacks.
 from __future__ import annotations
 
 import contextlib
-import functools
-import logging
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
@@ -18,16 +16,15 @@ from torch import Tensor
 
 from ... import _patches, _torch_private
 from .._counters import Counters
-from .._groups import Backend
+from .._groups import Backend, backend_of
 from .._wrappers import is_deepspeed, is_fsdp1, is_sharded, unwrap_optimizer
+from . import boundary
 from . import state as _state
 from .clipping import Norms
 from .exchange import Exchange, any_stateful
 from .forward import Hook, hookable_modules
-from .rollback import Rollback
+from .rollback import Rollback, warn_of_rollback
 from .scales import Scales, state_of
-
-log = logging.getLogger("tersum.torch")
 
 
 class Source(Protocol):
@@ -103,6 +100,7 @@ class Reducer:
         self._is_stateful = any_stateful(source.exchanges(), backends)
         self._first_step = 0  # the value of `step` when the source's counts were `_earlier`
         self._earlier = self._counts()
+        self._boundary = boundary.Boundary(model)
         self._scales: Scales | None = None
         self._rollback: Rollback | None = None
         self._trained: list[Tensor] = []
@@ -147,7 +145,8 @@ class Reducer:
         """Returns the compression state, such as residuals, for a checkpoint.
 
         Call it on all ranks, between steps. Each rank has a different state, so save those of all
-        ranks, as torch.distributed.checkpoint does.
+        ranks, as torch.distributed.checkpoint does. Inside a step, as in a signal handler, it warns
+        and returns a state without residuals.
 
         all_ranks: If True, every rank gets the state of all ranks, so that one file is enough.
 
@@ -164,7 +163,7 @@ class Reducer:
     def load_state_dict(self, state: Any) -> None:
         """Restores what state_dict() returned, matching parameters by name.
 
-        Call it on all ranks.
+        Call it on all ranks. If any rank's state lacks its residuals, all drop theirs and go on.
 
         state: This rank's state, the result of state_dict(all_ranks=True), or a list of the states
             of all ranks. The last two can also be loaded at a different world size.
@@ -175,8 +174,19 @@ class Reducer:
 
             reducer.load_state_dict(torch.load("tersum.pt"))
         """
-        clipping = _state.load(self._open_source(), state)
-        self._after_load({} if clipping is None else state_of(clipping))
+        source = self._open_source()
+        ranks = [backend_of(source.group)] if is_deepspeed(self._model()) else self._backends
+        if (step := _state.step_if_lacking(state, ranks)) is None:
+            clipping = _state.load(source, state)
+            self._after_load({} if clipping is None else state_of(clipping))
+            return
+        if self._is_stateful:
+            source.reset()
+        if self._is_stateful and not any(one.rank() for one in ranks):
+            boundary.warn_of_resume("a rank has saved inside a step")
+        if self._scales is not None:
+            self._scales.load({})
+        self.step = step
 
     def close(self) -> None:
         """Ends compression and drops the residuals. Call it on all ranks, between steps.
@@ -264,6 +274,7 @@ class Reducer:
         Their numbers differ if some modules were skipped or ran twice. This forward pre-hook does
         nothing during a backward pass, or if a compressor keeps state.
         """
+        self._boundary.note(self._source.steps)
         is_uneven = len(set(self._steps_made())) > 1
         if is_uneven and not (self.has_state or _torch_private.is_in_backward()):
             self._set_step(self.step)
@@ -283,9 +294,7 @@ class Reducer:
             That layout matches the checkpoints of releases that did not follow clipping.
         """
         source, scales = self._open_source(), self._scales
-        if scales is not None:
-            scales.follow(with_clipping=False)  # applied after loading, as under the launcher
-        state = _state.save(source, all_ranks)
+        state = self._boundary.state_dict(source, scales, self.step, self._is_stateful, all_ranks)
         if scales is not None and (has_fixed_keys or scales.has_clipped):
             state[_state.CLIPPING] = scales.history()
         return state
@@ -455,6 +464,7 @@ class Reducer:
         the next backward pass's gradient norms, or None if clipping does not need them.
         """
         self._before_change()
+        self._boundary.note(self._source.steps)
         if self._rollback is not None and (step := self._rollback.check()) is not None:
             self._roll_back_to(step)
         if self._scales is None:
@@ -471,19 +481,9 @@ class Reducer:
         """
         if self._is_stateful:
             self._source.reset()
-            _warn_of_rollback(self._backends[0].rank() if self._backends else 0)
+            warn_of_rollback(self._backends[0].rank() if self._backends else 0)
         if self._scales is not None:
             self._scales.load(None)
         # The detector has seen this step already, so the setter must not reset it.
         rollback, self._rollback = self._rollback, None
         self.step, self._rollback = step, rollback
-
-
-@functools.cache
-def _warn_of_rollback(rank: int) -> None:
-    """Logs once, if `rank` is 0, that reloading model and optimizer has dropped the residuals."""
-    if rank == 0:
-        log.warning(
-            "tersum: model and optimizer were loaded without residuals, so error feedback restarts "
-            "from zero. To restore them, also load the state_dict() of compress()'s reducer"
-        )

@@ -7,6 +7,8 @@ rollback, because programs do that for other reasons, such as evaluating a movin
 
 from __future__ import annotations
 
+import functools
+import logging
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -114,3 +116,13 @@ class Rollback:
             _groups.start(self._backends[0], "all_reduce", vote, op="max")
         has_stayed, has_changed, step = vote.tolist() if has_loaded else (True, False, 0)
         return step if has_changed and not has_stayed else None
+
+
+@functools.cache
+def warn_of_rollback(rank: int) -> None:
+    """Logs once, if `rank` is 0, that reloading model and optimizer has dropped the residuals."""
+    if rank == 0:
+        logging.getLogger("tersum.torch").warning(
+            "tersum: model and optimizer were loaded without residuals, so error feedback restarts "
+            "from zero. To restore them, also load the state_dict() of compress()'s reducer"
+        )

@@ -8,12 +8,15 @@
 "clipping_history", which are equal on all ranks. The rank is part of the key because
 torch.distributed.checkpoint saves only one of several tensors with the same key. Its checkpoints
 have the keys of all ranks, flattened with dots. load() accepts that form too.
+
+A rank that saves inside a step has no residuals. Its parts are placeholders, filled with 255, and
+the top level has "step". torch.distributed.checkpoint needs placeholders of the real parts' sizes.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -25,7 +28,10 @@ from .._errors import BackendError
 
 Parts = dict[str, Tensor]
 
-CLIPPING = "clipping_history"
+Likes = dict[str, tuple[torch.Size, torch.dtype]]
+
+CLIPPING, STEP = "clipping_history", "step"
+_BLANK = 255
 
 _JOINED_PART = re.compile(r"(?:^|\.)(?:exchange\.rank (\d+) of \d+|exchanges\.(\d+))\.(.*)")
 _JOINED_VELOCITY = re.compile(r"(?:^|\.)velocities\.(.*)")
@@ -45,17 +51,64 @@ def _gather(backend: _groups.Backend, own: Parts) -> list[Parts]:
     ]
     for rank, parts in enumerate(everything):
         for part in parts.values():
-            _groups.broadcast(backend, part, rank)
+            _groups.broadcast(backend, part.contiguous(), rank)
     return everything
 
 
-def save(source: Any, all_ranks: bool) -> dict[str, Any]:
-    """Returns the compression state of `source`, a Source, as a state dict for load().
+def likes_of(saved: tuple[Parts, Parts]) -> list[Likes]:
+    """Returns the shapes and dtypes in a result of Source.save(), for placeholders()."""
+    return [{name: (one.shape, one.dtype) for name, one in some.items()} for some in saved]
+
+
+def placeholders(likes: list[Likes]) -> tuple[Parts, Parts]:
+    """Returns what stands for a result of Source.save() in a checkpoint without residuals.
+
+    likes: The result of likes_of() for an earlier state, or [] if there was none.
+    """
+    parts, velocities = (
+        {
+            name: torch.full((), _BLANK, dtype=dtype, device="cpu").expand(shape)
+            for name, (shape, dtype) in some.items()
+        }
+        for some in likes or [{"lacking": (torch.Size([1]), torch.uint8)}, {}]
+    )
+    return parts, velocities
+
+
+def _has_placeholders(state: Any) -> bool:
+    """Returns whether any rank's parts in a state for load() are placeholders."""
+    if isinstance(state, (list, tuple)):
+        return any(map(_has_placeholders, state))
+    if not isinstance(state, Mapping):
+        return False
+    parts = [one for one in state.values() if isinstance(one, Tensor) and one.dtype == torch.uint8]
+    starts = [one[:16] for one in parts if one.layout == torch.strided and one.dim() == 1]
+    is_blank = any(map(len, starts)) and all(bool((one == _BLANK).all()) for one in starts)
+    return is_blank or _has_placeholders(list(state.values()))
+
+
+def step_if_lacking(state: Any, backends: Sequence[_groups.Backend]) -> int | None:
+    """Returns the step to resume from if any rank's `state` lacks residuals, else None. Collective.
+
+    backends: An all-reduce on each in turn must reach all ranks of the model.
+    """
+    step = -1
+    if _has_placeholders(_unflatten(state)):
+        states = state if isinstance(state, (list, tuple)) else [state]
+        step = max(int(one.get(STEP, 0)) for one in states)
+    most = torch.tensor([step], device="cpu")
+    for backend in backends:
+        _groups.all_reduce(backend, most, "max")
+    return None if most < 0 else int(most)
+
+
+def save(source: Any, saved: tuple[Parts, Parts], all_ranks: bool) -> dict[str, Any]:
+    """Returns a state dict for load(), given `saved`, the result of the Source's own save().
 
     It holds this rank's state under "exchange". With `all_ranks` the call is collective, and it
     holds a list of every rank's under "exchanges". Any momentum buffers are under "velocities".
     """
-    own, velocities = source.save()
+    own, velocities = saved
     state: dict[str, Any] = {"velocities": velocities} if velocities else {}
     if all_ranks:
         return {"exchanges": _gather(_groups.backend_of(source.group), own), **state}

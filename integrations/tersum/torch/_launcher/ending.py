@@ -17,6 +17,7 @@ from typing import Any
 import torch.distributed as dist
 
 from ... import _patches, _waits
+from .. import _interruptions
 from .._attach import Attachment
 from .._attach.others import name_of
 from .._gradients.reducer import Reducer
@@ -33,6 +34,7 @@ _counts: list[Any] = []  # each adds a model's counters to the totals, once
 _models: set[weakref.ref[Any]] = set()  # the models that the summary counts
 _left_out: dict[weakref.ref[Any], str] = {}  # describes what the summary does not count
 _failures: list[bool] = []
+_signals: list[bool] = []  # not empty if a signal handler ends the program
 
 
 def _say(line: str) -> None:
@@ -51,11 +53,14 @@ def _amount(size: float) -> str:
 def _count(handle: Any, weights: str) -> None:
     """Adds the byte counters of a Reducer, Sync or Gatherer to the totals of the exit summary.
 
-    It adds nothing if reading them raises DistError.
+    It adds nothing if reading them raises DistError, or if a signal ends the program, since reading
+    waits for gradients in flight.
 
     weights: The model's `weights` option. Unless it is delta, weight bytes are also counted on
         their own, for the advice to use delta.
     """
+    if _signals:
+        return
     with contextlib.suppress(dist.DistError):
         counters = handle.statistics()
         for name in "sent_bytes", "dense_bytes", "link_sent_bytes", "link_dense_bytes":
@@ -141,8 +146,11 @@ def note_fetched(size: int) -> None:
 def note_exit(status: object = None) -> None:
     """Notes that the program has failed, if the argument of sys.exit() is not 0, None or empty.
 
-    The process then prints no summary at exit, and does not wait for rank 0's last checkpoint.
+    The process then prints no summary at exit, and does not wait for rank 0's last checkpoint. If a
+    signal ends the program, with whatever status, it prints none either, and waits only briefly.
     """
+    if _interruptions.is_urgent():
+        _signals.append(True)
     if status:
         _failures.append(True)
 
@@ -192,10 +200,10 @@ def _at_exit(process: int) -> None:
         if os.getpid() != process:
             return
         has_failed = bool(_failures) or hasattr(sys, "last_value") or sys.exc_info()[0] is not None
-        if _counts and not has_failed:
+        if _counts and not (has_failed or _signals):
             _report(time.monotonic() - start)
         for collector in list(collectors):
-            collector.close(has_failed)
+            collector.close(has_failed, bool(_signals))
 
     atexit.register(end)
     # Children of multiprocessing may skip atexit.

@@ -267,7 +267,7 @@ def _before_deepspeed(options: Options, engine: Any, /, *_: Any, **__: Any) -> N
         return
     if trains(engine):
         _marks.met.add(engine.seq_data_parallel_group)  # its optimizer was set up collectively
-        take_over(engine, [], options)
+        optimizer_state.warn_if_loaded_directly(take_over(engine, [], options), engine)
     else:
         _take_weights(options, engine)
 

@@ -94,6 +94,17 @@ def watch(optimizer: Optimizer) -> None:
     optimizer.register_load_state_dict_pre_hook(_on_load)
 
 
+def warn_if_loaded_directly(attachment: Attachment | None, engine: Any) -> None:
+    """Warns of missing residuals if the program has loaded a DeepSpeed optimizer's state itself.
+
+    Call it when the engine is taken over. Only load_checkpoint() restores its residuals.
+    """
+    inner = getattr(engine.optimizer, "optimizer", engine.optimizer)
+    parameters = parameters_of(inner) if _reloaded and isinstance(inner, Optimizer) else []
+    if attachment and attachment.has_state and any(one in _reloaded for one in parameters):
+        attachment.resume_without("only the engine's save_checkpoint() saves them")
+
+
 def load_own_weights(model: Any, method: str) -> None:
     """Restores this rank's own weights under sync(), before a DDP model's first forward pass.
 
@@ -146,20 +157,24 @@ class Carrier:
         """Returns the results of Attachment.save() that this rank should pickle, as a list.
 
         Under DDP with residuals, rank 0 fetches those of all ranks, and the others get none.
-        Otherwise each rank gets its own.
+        Otherwise each rank gets its own. Inside a step the list is empty, with a warning.
 
         forwards: The value of `self.forwards` when state_dict() was called. If a forward pass has
             run since, the list is empty, and rank 0 warns if more than a step number is lost.
         """
+        attachment = self._attachment
         if forwards != self.forwards:
-            self._attachment.warn_of_checkpoint(
-                "training has continued since optimizer.state_dict(): save it at once, or keep it "
-                "with copy.deepcopy()"
-            )
+            if attachment.rank == 0:
+                attachment.warn_of_checkpoint(
+                    "training has continued since optimizer.state_dict(): save it at once, or keep "
+                    "it with copy.deepcopy()"
+                )
             return []
-        if self._collector is not None:
-            return self._collector.collect()
-        return [self._attachment.save(with_optimizers=False)]
+        saved = self._collector.collect() if self._collector else attachment.save(False)
+        if isinstance(saved, str):
+            attachment.warn_of_checkpoint(saved)
+            return []
+        return saved if isinstance(saved, list) else [saved]
 
     def _take_loaded(self) -> list[State] | None:
         """Removes and returns the Tersum states that an optimizer has loaded for this model.
@@ -191,10 +206,13 @@ class Carrier:
         is_whole = bool(origins) and (
             len(origins) == origins[0][1] or all("step" in s for s in states or ())
         )
-        found = attachment.all_gather([states is not None, is_own, is_whole])
-        if not any(has_loaded for has_loaded, _, _ in found):
+        moment = states[0].get("moment") if states else None
+        found = attachment.all_gather([states is not None, is_own, is_whole, moment])
+        if not any(has_loaded for has_loaded, *_ in found):
             return []
-        if all(its or whole for _, its, whole in found):
+        if all(its or whole for _, its, whole, _ in found):
+            if len({moment for *_, moment in found}) > 1:
+                return "a signal has made the ranks save in different steps"
             return states or []
         if found[0][2] and attachment.is_ddp:
             backend = _groups.backend_of(attachment.group)

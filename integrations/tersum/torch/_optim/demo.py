@@ -30,7 +30,7 @@ from .._sync.hooks import hooks_of
 from .._sync.local_gradients import LocalGradients
 from .._wrappers import parameters_of, unwrap_optimizer
 from .agreement import Agreement, DisagreementError
-from .momenta import Entry, Momenta
+from .momenta import INSIDE_STEP, Entry, Momenta
 from .muon import orthogonalized
 
 _MOMENTA = "momenta of rank "
@@ -419,7 +419,11 @@ class DeMo(torch.optim.Optimizer):
         steps = {key: {"step": int(one.get("step", 0))} for key, one in states.items()}
         super().load_state_dict({**state_dict, "state": steps})
         self._momenta.load(chosen)
-        if saved and not chosen:
+        if not chosen and any(rank == INSIDE_STEP for rank, _, _ in saved):
+            warnings.warn(
+                "DeMo's momenta start from zero: it was saved inside a step", stacklevel=3
+            )
+        elif saved and not chosen:
             warnings.warn(
                 f"DeMo's momenta start from zero on rank {self._communicator.rank} of "
                 f"{self._communicator.size}: this state has those of rank {saved[0][0]} of "

@@ -14,6 +14,10 @@ from ..._exchange.checkpoint import about
 from ..._exchange.kept import KeptExchange, Options, Planned
 from ..._library import DTYPES
 from ..._tensors import array_of
+from .. import _interruptions
+from .._gradients.boundary import warn_of_checkpoint
+
+INSIDE_STEP = -1  # stands for the rank in a state that lacks its momenta
 
 # One rank's saved state: its rank, the world size, and the serialized state of its exchange.
 Saved = tuple[int, int, Tensor]
@@ -119,10 +123,15 @@ class Momenta:
     def save(self) -> list[Saved]:
         """Returns this rank's momenta as [(rank, world size, uint8 tensor)], or [] if it has none.
 
-        Between load() and the next step, it returns the list that was loaded.
+        Between load() and the next step, it returns the list that was loaded. Inside a step it
+        warns, and returns an item of the rank INSIDE_STEP, which no rank loads.
         """
         if self._loaded is not None or not self._kept.has_state:
             return self._loaded or []
+        if self._works or _interruptions.is_inside_update():
+            warn_of_checkpoint("it is saved inside a step", "DeMo's momenta")
+            nothing = torch.empty(0, dtype=torch.uint8, device="cpu")
+            return [(INSIDE_STEP, self._communicator.size, nothing)]
         data = torch.frombuffer(self._kept.save(), dtype=torch.uint8)
         return [(self._communicator.rank, self._communicator.size, data)]
 

@@ -40,6 +40,7 @@ class Rounds:
         self._begin_entry = begin_entry
         self.parts: list[Part] = []
         self.steps_per_round: int | None = None  # the value given to set_steps()
+        self.is_inside_round = False  # it stays True if an exception ends the round
         self._roll_call = RollCall(communicator)
         self._is_async = method.strip().lower().startswith(_ASYNC_METHODS)
         self._retired: collections.Counter[str] = collections.Counter()
@@ -103,12 +104,14 @@ class Rounds:
         Nothing is recorded for the asynchronous methods "adpsgd", "asp" and "ssp".
         """
         end = None if self._is_async else self._begin_entry()
+        self.is_inside_round = True
         try:
             yield
         except (PeerLost, Timeout):
             if end is not None:
                 end(True)  # before the program sees the error and exits
             raise
+        self.is_inside_round = False
         if end is not None:
             end(False)
 

@@ -1,7 +1,8 @@
 """Saves and loads the state of sync() for checkpoints.
 
 Each rank has a key of its own, with a tuple under it. torch.distributed.checkpoint keeps one value
-for a key that several ranks have, and takes a tuple as one item of any size.
+for a key that several ranks have, and takes a tuple as one item of any size. The tuple is empty if
+the rank has saved inside a step.
 """
 
 from __future__ import annotations
@@ -13,8 +14,12 @@ from typing import Any
 import torch
 
 from ..._names import present_names
-from .. import _replicas
+from .. import _interruptions, _replicas
+from .._errors import translated
+from .._gradients import boundary
 from .rounds import Rounds
+
+_WHAT = "the state of sync()"
 
 
 def _checksum(parameters: Iterable[torch.Tensor]) -> int:
@@ -24,6 +29,18 @@ def _checksum(parameters: Iterable[torch.Tensor]) -> int:
 
 
 def save(rounds: Rounds, key: str, loaded: set[torch.Tensor]) -> dict[str, Any]:
+    """Returns the result of _whole(), or with a warning an empty entry if there is none now."""
+    reason = "a sync round is under way, or has failed" * rounds.is_inside_round
+    reason = boundary.SIGNAL if _interruptions.is_inside_update() else reason
+    saved = boundary.attempt(lambda: _whole(rounds, key, loaded), reason)
+    if isinstance(saved, str):
+        boundary.warn_of_checkpoint(saved, _WHAT)
+        return {key: ()}
+    return saved
+
+
+@translated()
+def _whole(rounds: Rounds, key: str, loaded: set[torch.Tensor]) -> dict[str, Any]:
     """Returns {key: state} for this rank, without communicating. load() takes that dict.
 
     The state has each part of `rounds`, a checksum of the weights, and the value of set_steps().
@@ -73,6 +90,8 @@ def load(
 ) -> None:
     """Restores `rounds` from this rank's entry `key` in a result of save(). Call it on all ranks.
 
+    If any rank's entry is empty, it only warns. The method then restarts from the loaded weights.
+
     If the saved parts have other parameters than the present ones, it recreates the parts, which is
     collective. Raises ValueError if `key` is missing, if the model lacks a saved parameter, or if
     its weights are not those from the time of saving.
@@ -80,6 +99,10 @@ def load(
     named: the model's parameters by name.
     first: the names of the parameters that were trainable at sync(), for states of Tersum 0.1.
     """
+    if any(_replicas.gather(rounds.communicator, state.get(key) == ())):
+        if rounds.communicator.rank == 0:
+            boundary.warn_of_resume("a rank has saved inside a step", _WHAT)
+        return
     if "sync" in state:  # of Tersum 0.1: one part with all parameters
         saved = [{"names": first, "library": state["sync"]}]
         checksum, steps = state.get("checksum"), rounds.steps_per_round

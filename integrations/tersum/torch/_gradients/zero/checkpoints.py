@@ -8,6 +8,7 @@ residuals there are no files, and the note holds the step number that seeds rand
 from __future__ import annotations
 
 import functools
+import itertools
 import os
 import warnings
 import weakref
@@ -18,6 +19,7 @@ from typing import Any
 import torch
 
 from ... import _groups
+from .. import boundary
 from ..partitions import Partitions
 
 _NOTE = "tersum_residuals"
@@ -41,30 +43,33 @@ def _is_stateful(partitions: Partitions) -> bool:
     return any(exchange.is_stateful for exchange in partitions.exchanges())
 
 
-def _write(partitions: Partitions, folder: Path) -> dict[str, Any]:
+def _write(partitions: Partitions, folder: Path, number: int) -> dict[str, Any]:
     """Writes this rank's residuals to a file in `folder`, and returns a note for the client state.
 
-    The note has the number of ranks, the folder, and a random number that tells these files from
-    those of a later save. The call is collective. But a stateless compressor writes and sends
-    nothing, and its note has only the next step number.
+    It does not communicate. Inside a step it writes no file, and warns. The note has the number of
+    ranks, the folder, and a number that tells these files from those of another save or step. But
+    a stateless compressor writes nothing, and its note has only the next step number.
+
+    number: Is the same on all ranks, and another for each save.
     """
     if not _is_stateful(partitions):
         return {"step": partitions.next_step}
-    backend = _groups.backend_of(partitions.group)
-    number = torch.tensor([int.from_bytes(os.urandom(7), "little")], device="cpu")
-    _groups.broadcast(backend, number)
-    folder.mkdir(parents=True, exist_ok=True)
-    torch.save(
-        {"number": int(number), "parts": partitions.save()[0]}, _file(folder, backend.rank())
-    )
-    return {"number": int(number), "ranks": backend.size(), "folder": str(folder.absolute())}
+    backend, number = _groups.backend_of(partitions.group), number + (partitions.steps << 24)
+    unapplied = partitions.steps - (partitions.applied_steps or 0)
+    reason = boundary.obstacle(partitions, lambda: unapplied)
+    if isinstance(saved := boundary.attempt(partitions.save, reason), str):
+        boundary.warn_of_checkpoint(saved)
+    else:
+        folder.mkdir(parents=True, exist_ok=True)
+        torch.save({"number": number, "parts": saved[0]}, _file(folder, backend.rank()))
+    return {"number": number, "ranks": backend.size(), "folder": str(folder.absolute())}
 
 
 def _read(note: dict[str, Any], folder: Path, rank: int) -> Any:
     """Returns the compression state that `rank` saved, memory-mapped, or None if no file has it.
 
     It looks in `folder`, in its sibling with the original folder's name, and in the original
-    folder. A file counts only if it has the note's random number.
+    folder. A file counts only if it has the note's number.
 
     note: What _write() returned when the checkpoint was saved.
     """
@@ -98,8 +103,14 @@ def _restore(partitions: Partitions, note: dict[str, Any], folder: Path) -> bool
 
 
 def saving(engine: Any, partitions: Partitions) -> Callable[..., Any]:
-    """Returns a wrapper of the engine's save_checkpoint() that also saves the residuals."""
+    """Returns a wrapper of the engine's save_checkpoint() that also saves the residuals.
+
+    It is collective, so that the wrapper need not be.
+    """
     save = engine.save_checkpoint
+    first = torch.tensor([int.from_bytes(os.urandom(7), "little")], device="cpu")
+    _groups.broadcast(_groups.backend_of(partitions.group), first)
+    numbers = itertools.count(int(first))
 
     @functools.wraps(save)
     def save_checkpoint(
@@ -113,7 +124,7 @@ def saving(engine: Any, partitions: Partitions) -> Callable[..., Any]:
         if save_dir:  # otherwise DeepSpeed raises its own error
             name = f"global_step{engine.global_steps}" if tag is None else str(tag)
             # Residuals come first, so they are complete when DeepSpeed marks this as "latest".
-            client_state[_NOTE] = _write(partitions, Path(save_dir, name))
+            client_state[_NOTE] = _write(partitions, Path(save_dir, name), next(numbers))
         return save(save_dir, tag, client_state, *more, **keywords)
 
     return save_checkpoint

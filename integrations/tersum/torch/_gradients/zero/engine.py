@@ -115,6 +115,7 @@ class Engine:
         fused = 0 if has_state else self._fused_bytes(pieces)
         self._sums = PieceSums("engine", self._backend, choice, pieces, trainable, device, fused)
         self.partitions = Partitions([self._sums], Clipping([self._backend]), group)
+        self.partitions.applied_steps = 0
         self._weights = weights.attach(engine, self.partitions, hosts, weight_spec)
         self._take_step = engine._take_model_step
         self.partitions.replace(engine, _take_model_step=self._step)
@@ -187,3 +188,4 @@ class Engine:
         with clipping if max_norm > 0 else contextlib.nullcontext():
             self._take_step(*arguments, **keywords)
         self.partitions.follow_clipping(max_norm)
+        self.partitions.applied_steps = self.partitions.steps
