@@ -2,9 +2,9 @@
 
     python tests/preemption.py --moments 200 --seed 1
 
-That spreads the moments over DDP, FSDP2 and ZeRO 2 with preset:lean and preset:small. It fails if the
-ranks exit more than 5 s later than in plain PyTorch, which runs at every fifth moment, and at each
-at which Tersum fails or takes more than 5 s.
+That spreads the moments over DDP, FSDP2 and ZeRO 2 with preset:lean and preset:small. It fails if
+the ranks exit more than 5 s later than in plain PyTorch. That runs at every fifth moment, and at
+each at which Tersum fails or takes more than 5 s. Run it on a quiet machine.
 """
 
 import argparse
@@ -175,7 +175,7 @@ def moments(setup, count, seed):
             "trigger": ["lines", "our lines", "our lines", "seconds"],
             "step": [0, 3, 3, 3, 3],
             "rank": [0, 1],
-            "unloads": [True] + [False] * 7,
+            "unloads": [True] + [False] * 15,
         }
         chosen = {name: draw.choice(values) for name, values in choices.items()}
         yield dataclasses.replace(setup, **chosen), draw.random()
@@ -230,10 +230,12 @@ def main():
     parser.add_argument("--weights", default="")
     parser.add_argument("--overlap", action="store_true")
     given = parser.parse_args()
-    preload("tersum.torch._launcher", "torch.distributed.tensor.debug")
+    preload("tersum.torch._launcher")
     if any(kind.startswith("zero") for kind in given.kinds):
         os.environ["DS_ACCELERATOR"] = "cpu"
         preload("deepspeed", "deepspeed.runtime.zero.stage3")
+        preload("deepspeed.runtime.zero.muon.muon_optimizer")  # every engine imports these
+        preload("deepspeed.module_inject.auto_ep_layer")
     setups = [
         Job(kind, entry, compressor, given.sync, given.weights, given.overlap)
         for kind in given.kinds

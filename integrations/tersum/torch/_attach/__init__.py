@@ -205,7 +205,7 @@ class Attachment:
         return str(self.handle._boundary.obstacle(self.handle._source))
 
     def _step_to_save(self) -> int:
-        """Returns the step number of a stateless compressor. After a signal, that of the weights."""
+        """Returns a stateless compressor's step number. After a signal, that of the weights."""
         if self._lacks_step:
             return steps_of(self.optimizers)
         watch = self.handle._boundary

@@ -170,6 +170,7 @@ def train():
 if job.trigger == "connecting" and rank == 1:
     sys.modules["tersum.torch._groups"].Communicator = hold_up
 measured, flags = {}, []
+reasons_to_save = (Preempted, dist.DistError) if job.handler == "flags" else Preempted
 signal.signal(signal.SIGTERM, leave)
 dist.barrier()
 try:
@@ -189,7 +190,7 @@ try:
         measured[step] = {**counts, "seconds": time.monotonic() - start}
     if job.trigger == "seconds":
         time.sleep(600)
-except (Preempted, dist.DistError) if job.handler == "flags" else Preempted:
+except reasons_to_save:
     save()
     sys.exit(job.status)
 digest = zlib.crc32(b"".join(one.numpy().tobytes() for one in weights()))
