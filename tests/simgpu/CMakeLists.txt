@@ -82,7 +82,8 @@ set_property(TEST simgpu.old_driver APPEND PROPERTY ENVIRONMENT SIMGPU_LIBRARY=$
   SIMGPU_CUDA_HEADERS=${SIMGPU_CUDA_HEADERS})
 simgpu_pytest(main_job "gpu;choice" test_broken_peers.py -k main_job)
 simgpu_pytest(broken_peers gpu test_broken_peers.py -k "not main_job")
-simgpu_pytest(torch "gpu;choice" ${tests}/torch/gpu LONG)
+simgpu_pytest(torch "gpu;choice" ${tests}/torch/gpu -o pythonpath=${tests}/torch/gpu
+  test_planted_faults.py::test_a_race_between_hooks_is_seen LONG)
 simgpu_pytest(lean "gpu;choice" ${tests}/torch/gradients/test_lean.py -k "not link and not residuals_move")
 simgpu_pytest(reducer gpu ${tests}/torch/gradients/test_reducer.py LONG)
 simgpu_pytest(resume gpu ${tests}/torch/sharding/test_other_meshes.py -k hsdp_goes_on)

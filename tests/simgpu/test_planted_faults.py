@@ -1,14 +1,19 @@
 """The tests of tests/torch/gpu fail on the simulated GPU when a fault is planted in Tersum.
 
-Needs the package that plant_faults.py makes: `ctest -R simgpu.planted_faults` sees to that.
+Faults in C++ need the package that plant_faults.py makes: `ctest -R simgpu.planted_faults` sees to
+that. Those in Python are planted in the ranks, and CI runs them with `simgpu.torch`.
 """
 
+import contextlib
 import functools
 
 import pytest
 import test_gpu_streams as streams
 import test_gpu_training as training
+import test_on_one_card as one_card
+import test_several_streams as several
 from rank_processes import run_ranks
+from tersum import _devices
 
 WRONG_VALUE = r"^(?!rank)"  # the test's own assertion, not a rank's failure
 HANG = "Timeout|PeerLost|ended with status 1|have not ended"
@@ -50,3 +55,25 @@ def test_the_fault_is_seen(fault, test, symptom):
     test(job)
     with pytest.raises(AssertionError, match=symptom):
         test(functools.partial(job, environment={"PLANTED_FAULT": fault}))
+
+
+def without_helper(rank, helper, function, *arguments):
+    setattr(_devices, helper, lambda _: contextlib.nullcontext())
+    return function(rank, *arguments)
+
+
+@pytest.mark.parametrize(
+    ("helper", "test"),
+    [
+        ("keep_for_current_stream", one_card.test_zero3_hooks_on_several_streams),
+        ("wait_for", functools.partial(several.test_in_a_process_group, entry="ddp")),
+        (
+            "on_stream",
+            functools.partial(several.test_horovod, options={"gradient_predivide_factor": 2.0}),
+        ),
+    ],
+    ids=["buffers are freed early", "streams do not wait", "work stays on a later stream"],
+)
+def test_a_race_between_hooks_is_seen(helper, test):
+    with pytest.raises(AssertionError, match=r"\d+ values differ on several streams"):
+        test(functools.partial(run_ranks, without_helper, helper, device="simgpu"))

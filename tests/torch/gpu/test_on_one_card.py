@@ -134,7 +134,7 @@ def losses_and_gradients(rank, kind, weights):
 
 def with_nccl_and_with_tersum(rank, kind, weights):
     if rank.device.type == "cuda":
-        torch.cuda.memory._set_allocator_settings("expandable_segments:True")
+        torch._C._accelerator_setAllocatorSettings("expandable_segments:True")
     join_beside_nccl(rank)
     return losses_and_gradients(rank, kind, None), losses_and_gradients(rank, kind, weights)
 

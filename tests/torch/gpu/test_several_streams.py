@@ -1,6 +1,7 @@
 """Each entry gives the same bits if the model's hooks run on several streams, of which one lags."""
 
 import os
+import time
 from unittest import mock
 
 import pytest
@@ -11,6 +12,7 @@ import torch.distributed as dist
 from branches import SIZE, STEPS, Branch, compare_streams, weights_of
 from gpu_support import TWO_HOSTS, keep_busy
 from ports import free_port
+from tersum.horovod.torch._step import _FlagSum
 from tersum.torch import _compressed, _groups
 from tersum.torch._gradients import ddp, fsdp1
 from tersum.torch._gradients.clipping import Norms
@@ -19,7 +21,12 @@ from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 from torch.nn.parallel import DistributedDataParallel
 
 FEEDBACK = "qint:bits=8+ef"
-SMALL_ONES_TOO = {"TERSUM_COMPRESS_MIN_BYTES": "1024"}
+# The small gradients are compressed, and two of them fill a message, which then leaves at once.
+SMALL_MESSAGES = {
+    "TERSUM_COMPRESS_MIN_BYTES": "1024",
+    "TERSUM_BUCKET_BYTES": "16K",
+    "TERSUM_DEVICE_SLICE_BYTES": "16K",
+}
 
 
 def sgd(model, **options):
@@ -108,7 +115,7 @@ def compare(rank, entry):
 
 @pytest.mark.parametrize("entry", ENTRIES)
 def test_in_a_process_group(job, entry):
-    job(compare, entry, hosts=TWO_HOSTS, environment=SMALL_ONES_TOO)
+    job(compare, entry, hosts=TWO_HOSTS, environment=SMALL_MESSAGES)
 
 
 def with_elastic(rank, model, ports):
@@ -123,7 +130,7 @@ def with_elastic(rank, model, ports):
 
 def test_elastic(job):
     patient = {"TERSUM_HEARTBEAT_TIMEOUT_MS": "20000", "TERSUM_STATUS_PORT": "0"}
-    options = {"hosts": TWO_HOSTS, "backend": None, "environment": SMALL_ONES_TOO | patient}
+    options = {"hosts": TWO_HOSTS, "backend": None, "environment": SMALL_MESSAGES | patient}
     job(compare_streams, with_elastic, [free_port(), free_port()], **options)
 
 
@@ -144,6 +151,19 @@ def with_horovod(rank, model, options):
     return train(rank, model, optimizer, range(STEPS + 1))
 
 
+class LateSum(_FlagSum):
+    """It ends in the seventh hook, which then submits the gradients of all earlier ones."""
+
+    polls = 0
+
+    def is_done(self):
+        self.polls += 1
+        while self.polls >= 7 and not super().is_done():
+            time.sleep(0.0002)
+        return self.polls >= 7
+
+
+@mock.patch("tersum.horovod.torch._step._FlagSum", LateSum)
 def compare_horovod(rank, options):
     os.environ.pop("LOCAL_RANK", None)  # it counts only with LOCAL_WORLD_SIZE
     hvd.init()

@@ -230,7 +230,7 @@ class _StreamFinder(AccumulatorHooks):
     """
 
     def __init__(self, parameters: list[Tensor], streams: set[Any]) -> None:
-        """Hooks `parameters`, which are on a GPU. Backward passes add their streams to `streams`."""
+        """Hooks `parameters`, which are on a GPU. Backward passes then fill the set `streams`."""
         super().__init__(parameters, "register_prehook")
         self.unseen, self._streams = set(parameters), streams
 

@@ -28,7 +28,9 @@ class Partitioned(Engine):
         """Attaches as Engine does, and replaces the optimizer's gradient reduction. Collective."""
         super().__init__(engine, choice, weight_spec)
         optimizer = self._optimizer
-        self._window = Window(self._most_in_flight, self._deliver, device=torch.device(engine.device))
+        self._window = Window(
+            self._most_in_flight, self._deliver, device=torch.device(engine.device)
+        )
         self._groups: dict[Tensor, int] = {}  # each parameter's index into the optimizer's groups
         self._put_into_bucket = optimizer.reduce_independent_p_g_buckets_and_remove_grads
         self._epilogue = optimizer.independent_gradient_partition_epilogue
