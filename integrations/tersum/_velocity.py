@@ -12,9 +12,8 @@ from collections.abc import Mapping
 
 import torch
 
-from ._names import renamed
-
 from . import _devices
+from ._names import renamed
 
 
 class Velocities:
