@@ -117,6 +117,7 @@ simgpu_pytest(deepspeed gpu ${tests}/frameworks/test_zero_window.py ${tests}/fra
 set_tests_properties(simgpu.zero simgpu.deepspeed PROPERTIES SKIP_RETURN_CODE 77)
 simgpu_pytest(sharding gpu ${tests}/torch/sharding)
 simgpu_pytest(launcher gpu ${tests}/torch/launcher/test_loop.py -m on_gpus)
+simgpu_pytest(settings gpu ${tests}/torch/settings/test_timeouts.py -m on_gpus)
 simgpu_pytest(language gpu ${tests}/torch/language -m on_gpus)
 simgpu_pytest(sync gpu ${tests}/torch/sync)
 simgpu_pytest(membership gpu ${tests}/torch/membership)

@@ -59,7 +59,7 @@ def lowered(me, entries):
         set_timeout(SHORT, group)
         if me.rank == 1:
             with pytest.raises(RuntimeError, match="within the timeout of 250 ms"):
-                step()
+                step(), step()  # gossip waits for a message only in the next step
             store.set(entry, "has failed")
         store.wait([entry])
 
