@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ... import _devices, _torch_private
+from ..._names import without_wrappers
 from .. import _groups
 from .._counters import Hosts, all_reduce_bytes
 from .._weights import delta_spec_of, require_same
@@ -27,7 +28,7 @@ from .clipping import Clipping
 from .exchange import any_stateful
 from .partitions import Partitions
 from .pieces import EVERY_RANK, Piece, PieceSums, SharedSums, choice_for, cut
-from .rules import Choice, without_wrappers
+from .rules import Choice
 from .window import Window
 
 # All exchanges of a GPU share buffers, which have room for one exchange and a window of this size.

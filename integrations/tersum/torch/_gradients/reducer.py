@@ -106,6 +106,7 @@ class Reducer:
         self._trained: list[Tensor] = []
         self._versions: dict[Tensor, int] = {}  # of the trained parameters, at DDP's last exchange
         self._may_be_scaled = True  # a loss that is scaled now may be this model's
+        self._is_uneven = False  # in DDP's last backward pass, ranks may have been out of inputs
         self._sees_forward = False  # calling model.forward() directly skips the hook
         self._before_change: Callable[[], None] = lambda: None  # runs before residuals change
         self._counters: Counters | None = getattr(source, "counters", None)  # sharded models only
@@ -357,6 +358,9 @@ class Reducer:
                 self._listen(_patches.SHARDED_LOSS_SCALE, self._note_scaler)
             if not is_fsdp1(model):
                 self._listen(_patches.CLIPPING, self._limit)
+            if self._is_ddp:
+                _torch_private.begin_join(model)
+                self._listen(_patches.JOIN, self._note_join)
         if watches and (self._is_stateful or optimizers):
             self._watch_for_rollbacks(model, optimizers)
         if self._scales is not None or self._rollback is not None:
@@ -412,6 +416,10 @@ class Reducer:
             else:
                 scales.follow()
 
+    def _note_join(self, join: Any) -> None:
+        """Notes that the program enters a Join, which may be one of this DDP model."""
+        _torch_private.begin_join(self._model(), join)
+
     def _limit(self, parameters: list[Tensor], max_norm: float, norm: Tensor) -> float:
         """Returns the max_norm that clip_grad_norm_() should use in place of the user's.
 
@@ -423,7 +431,7 @@ class Reducer:
         model = self._model()
         if self._scales is None or model is None or set(parameters).isdisjoint(model.parameters()):
             return max_norm
-        if self._is_ddp and _torch_private.is_under_join(model):
+        if self._is_uneven:
             return max_norm  # ranks that have run out of inputs do not clip
         known = next((one for one in parameters if one in self._versions), None)
         if known is not None and self._versions[known] != _torch_private.version_of(known):
@@ -453,6 +461,7 @@ class Reducer:
         pass.
         """
         self._may_be_scaled = not self._sees_forward
+        self._is_uneven = _torch_private.may_run_out_of_inputs(self._model())
         if self._scales is not None:
             self._versions = {one: _torch_private.version_of(one) for one in self._trained}
         return self._begin_backward()
