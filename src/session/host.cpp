@@ -82,20 +82,12 @@ std::vector<ControlGroup> groups_of(const std::string& controller,
   return groups;
 }
 
-/// Whether the process that the folder in /proc describes was started with this variable.
-bool has_variable(const std::filesystem::path& process, const std::string& name) {
-  std::ifstream entries(process / "environ");
-  for (std::string entry; std::getline(entries, entry, '\0');)
-    if (entry.starts_with(name + "=")) return true;
-  return false;
-}
-
 /// Whether the process that has started all ranks of this machine has this affinity mask too. Then
 /// they have inherited it, and share its cores. A script around one rank is not that process.
 bool is_the_launchers(const cpu_set_t& mask, const std::filesystem::path& proc) {
   const std::string variable = transport::local_ranks(transport::process_environment()).variable;
   std::uint64_t ancestor = number_in(proc / "self/status", "PPid:").value_or(0);
-  while (ancestor > 0 && has_variable(proc / std::to_string(ancestor), variable))
+  while (ancestor > 0 && transport::was_started_with(proc / std::to_string(ancestor), variable))
     ancestor = number_in(proc / std::to_string(ancestor) / "status", "PPid:").value_or(0);
   cpu_set_t its;
   return ancestor > 0 &&

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <charconv>
 #include <cstdlib>
+#include <fstream>
 #include <limits>
 #include <utility>
 #include <vector>
@@ -302,6 +303,13 @@ LocalRanks local_ranks(const Environment& environment) {
   } catch (const Error&) {  // NOLINT(bugprone-empty-catch): then no launcher says it
   }
   return {};
+}
+
+bool was_started_with(const std::string& process, const std::string& variable) {
+  std::ifstream entries(process + "/environ");
+  for (std::string entry; std::getline(entries, entry, '\0');)
+    if (entry.starts_with(variable + "=")) return true;
+  return false;
 }
 
 std::uint16_t master_port(const Environment& environment) {

@@ -48,6 +48,9 @@ struct LocalRanks {
 /// variables that cannot be read count as unset.
 LocalRanks local_ranks(const Environment& environment);
 
+/// Whether another process, given as its folder in /proc, was started with this variable.
+bool was_started_with(const std::string& process, const std::string& variable);
+
 /// MASTER_PORT, or 0 if it holds no port.
 std::uint16_t master_port(const Environment& environment);
 
