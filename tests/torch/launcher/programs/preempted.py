@@ -98,6 +98,8 @@ def load():
             state["optimizer"] = [state["optimizer"]] * len(processes)
         for name, one in parts.items():
             one.load_state_dict(state[name])
+    for parameter in [one for one, state in inner.state.items() if "exp_avg_sq" not in state]:
+        del inner.state[parameter]  # the signal came while Adam was creating this state
     steps = torch.tensor(max((int(one.get("step", 0)) for one in inner.state.values()), default=0))
     dist.all_reduce(steps, dist.ReduceOp.MIN)
     return int(steps)
