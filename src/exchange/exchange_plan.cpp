@@ -244,18 +244,18 @@ bool ExchangePlan::is_summed_by_gpus(const PlannedGradient& gradient) const {
          gradient.on_device() && runtime::has_device_form(*gradient.method);
 }
 
-void ExchangePlan::choose_paths(bool maps_peers) {
+void ExchangePlan::choose_paths(bool gpus_add_up) {
   for (PlannedGradient& gradient : gradients) {
     if (!may_go_by_host(gradient)) continue;
     // A dense all-reduce in host memory adds up by host anyway.
     gradient.dense_by_host = gradient.owner ? hosts.is_nested()
-                                            : maps_peers && gradient.on_device() &&
+                                            : gpus_add_up && gradient.on_device() &&
                                                   runtime::has_device_form(*gradient.method);
     if (gradient.method->traits().name == "none")
       gradient.by_host = gradient.dense_by_host;
     else
       gradient.by_host = hosts.is_nested() && (!gradient.has_state || residuals_by_host ||
-                                               (maps_peers && is_summed_by_gpus(gradient)));
+                                               (gpus_add_up && is_summed_by_gpus(gradient)));
     hosts_keep_state = hosts_keep_state || (gradient.by_host && gradient.has_state);
   }
   if (hosts_keep_state) hash = runtime::mix(hash, hosts.digest());

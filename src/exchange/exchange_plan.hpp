@@ -61,12 +61,12 @@ struct ExchangePlan {
   ExchangePlan(const CommunicatorState& communicator, std::vector<Gradient> list,
                const ExchangeOptions& options);
 
-  /// Decides which gradients go by host. `maps_peers`: the GPUs of each host read each other's
-  /// memory. All ranks call it alike, before the plan is used.
-  void choose_paths(bool maps_peers);
+  /// Decides which gradients go by host. `gpus_add_up`: the GPUs of each host can sum theirs
+  /// first. All ranks call it alike, before the plan is used.
+  void choose_paths(bool gpus_add_up);
   /// The ranks of a host could add this gradient up first, whatever it remembers.
   bool may_go_by_host(const PlannedGradient& gradient) const;
-  /// It goes by host on GPUs that read each other's memory, even if it has residuals.
+  /// It goes by host where the GPUs add up first, even if it has residuals.
   bool is_summed_by_gpus(const PlannedGradient& gradient) const;
 
   /// What `hash` would be if the gradients had these keys.

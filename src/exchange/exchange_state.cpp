@@ -160,8 +160,8 @@ std::shared_ptr<ExchangeState> ExchangeState::open(const Communicator& communica
   const auto memory = std::make_shared<ExchangeMemory>(*members, plan);
   const std::uint32_t id = agree(communicator, *plan);
   runtime::DeviceGradients* const device = memory->device();
-  const bool maps_peers = device != nullptr && device->connect(plan->hosts, needs_of(*plan));
-  plan->choose_paths(maps_peers && !(ranks_keep_state && plan->has_state));
+  const bool gpus_add_up = device != nullptr && device->connect(plan->hosts, needs_of(*plan));
+  plan->choose_paths(gpus_add_up && !(ranks_keep_state && plan->has_state));
   const std::shared_ptr<ExchangeState> state(new ExchangeState(members, plan, memory, id));
   if (Session& session = *members->session; !session.config().metrics.empty())
     state->sampler_ = QualitySampler::make(*plan, *memory, session.engine().counters());

@@ -50,7 +50,8 @@ def fine_tune_a_llama(rank: Rank) -> tuple[list[float], bytes, int, int]:
     generator = torch.Generator().manual_seed(rank.rank)
     tokens = torch.randint(500, (1, 16), generator=generator).to(rank.device)
     losses = []
-    with mock.patch.object(Deltas, "all_gather", autospec=True, side_effect=Deltas.all_gather) as spy:
+    gather = Deltas.all_gather
+    with mock.patch.object(Deltas, "all_gather", autospec=True, side_effect=gather) as spy:
         for _ in range(3):
             loss = model(input_ids=tokens, labels=tokens).loss
             loss.backward()
@@ -63,7 +64,8 @@ def fine_tune_a_llama(rank: Rank) -> tuple[list[float], bytes, int, int]:
 
 
 def test_the_main_job_ends_with_the_bits_of_a_sound_host(job: Any, capfd: Any) -> None:
-    pytest.importorskip("transformers")
+    if not importlib.util.find_spec("transformers"):  # to import it here would take seconds
+        pytest.skip("needs Transformers")
     sound = on_two_hosts(job, SOUND, fine_tune_a_llama)
     assert WARNING not in capfd.readouterr().err
     broken = on_two_hosts(job, BROKEN, fine_tune_a_llama)
@@ -114,7 +116,7 @@ def wrapped(entry: str, device: torch.device) -> tuple[Any, Callable[[Tensor], N
 
 
 def train_with_residuals(rank: Rank, entry: str, saved: list[Any] | None) -> tuple[bytes, Any]:
-    """Trains for three steps. The last one begins with the residuals in `saved`, or with its own."""
+    """Trains for three steps. The last begins with the residuals in `saved`, or with its own."""
     model, step = wrapped(entry, rank.device)
     weights = {} if entry == "ddp" else {"weights": "delta:share=gpu"}
     reducer = tersum.torch.compress(model, "preset:small", **weights)

@@ -16,7 +16,9 @@
 
 #include "cuda/collectives/peer_map.hpp"
 #include "cuda/core/driver.hpp"
+#include "cuda/core/kernel_copy.hpp"
 #include "src/device/calls/set_up.hpp"
+#include "src/device/streams/shared_pinned.hpp"
 #include "src/device/streams/stream_mark.hpp"
 #include "src/device_gradients_support.hpp"
 #include "src/device_job.hpp"
@@ -117,6 +119,24 @@ TEST(PeerAccessRank, Runs) {
   if (work == "sum") return expect_right_sum(communicator);
   if (work == "beside") communicator.share_device();
   write_exchanges(communicator, results);
+}
+
+TEST(PeerAccessByHost, KernelsMeetInSharedPinnedMemoryAndNoOtherFileIsOpened) {
+  if (!gpu::has_device()) GTEST_SKIP() << "no GPU here";
+  constexpr std::size_t kCount = 5000, kBytes = kCount * sizeof(float);
+  const gpu::Stream stream;
+  const auto own = runtime::SharedPinned::make(kBytes);
+  ASSERT_NE(own, nullptr);
+  auto handle = own->handle();
+  const auto opened = runtime::SharedPinned::open(handle);
+  ASSERT_NE(opened, nullptr);
+  Tensor sent(values_of(0, kCount), stream), received(values_of(1, kCount), stream);
+  gpu::copy_by_kernel(stream, own->data(), sent.data(), kBytes);
+  stream.synchronize();
+  gpu::copy_by_kernel(stream, received.data(), opened->data(), kBytes);
+  EXPECT_TRUE(received.read(stream) == values_of(0, kCount));
+  ++handle.number;
+  EXPECT_EQ(runtime::SharedPinned::open(handle), nullptr);
 }
 
 class PeerAccess : public testing::Test {
