@@ -1,9 +1,11 @@
 """Tries Tersum on a real GPU in 9 minutes, the build included: scripts/gpu.sh --quick [directory]
 
-The most telling steps come first. On two emulated hosts it fine-tunes a sharded model of 1.1 B
-parameters beside NCCL, and runs the guide's Trainer script. Then come the kernels that find changes
-of weights, training with DDP, tersum-check, GPT-2 beside NCCL, and the tests. Each step has a time
-limit and a log. quick.md in the directory is written anew after every step.
+What has run least on a card comes first: one and two bits, FSDP1, several ranks in a host, hooks on
+several streams, and the overlap of all-gathers with computing. Then it fine-tunes a sharded model
+of 1.1 B parameters beside NCCL on two emulated hosts, and runs the guide's Trainer script. Last
+come the kernels that find changes of weights, training with DDP, tersum-check, GPT-2 beside NCCL,
+and the other tests. Each step has a time limit and a log. quick.md in the directory is written anew
+after every step.
 
 It needs nvcc, the packages of scripts/setup.sh, and pytest, PyTorch, transformers, accelerate and
 peft in python3. The times suit 16 cores. With fewer, give --minutes, or run it twice: the second
@@ -40,8 +42,11 @@ FOR_NCCL = (
     'NCCL_HOSTID=$TERSUM_HOST_ID NCCL_SOCKET_IFNAME=$TERSUM_INTERFACE NCCL_NET=Socket exec "$@"',
     "sh",
 )
-PARTS = ("llm", "trainer", "kernels", "train", "check", "gpt2", "tests")
+PARTS = ("first", "overlap", "llm", "trainer", "kernels", "train", "check", "gpt2", "tests")
 LLM_WAYS = ("delta", "nccl", "delta-gpu", "alone", "delta/lora", "alone/lora", "delta-gpu/lora")
+FIRST_TESTS = [
+    f"tests/torch/gpu/test_{name}.py" for name in ("few_bits", "on_one_card", "several_streams")
+]
 LOSS_TOLERANCE = 0.01
 TEST_PROGRAMS = {"cuda_test": "tests/cuda", "src_device_test": "tests/src"}
 SHARDS = 3
@@ -190,6 +195,22 @@ def keep_table(run: Run, step: Step, title: str) -> None:
     run.save()
 
 
+def test_first(run: Run, device: str) -> None:
+    """Runs the tests of what has run least on a card, each file beside the others."""
+    pytest = (*PYTHON, "-m", "pytest", "-v", "--device", device)
+    for step in [run.start(Path(file).stem, 0.25, *pytest, file) for file in FIRST_TESTS]:
+        run.finish(step)
+
+
+def overlap(run: Run) -> None:
+    """Measures whether the all-gathers of weights="delta" overlap with computing."""
+    step = run.start("gather_beside_layers", 0.1, *PYTHON, "bench/torch/gather_beside_layers.py")
+    keep_table(run, step, "An all-gather beside the layers of a 70 B model")
+    command = ("bench/torch/llm.py", "delta/lora", "delta/lora/ahead")
+    step = run.start("prefetch", 0.12, *two_hosts(run), *PYTHON, *command)
+    keep_table(run, step, "With and without an explicit prefetch in the forward pass")
+
+
 def fine_tune(run: Run) -> None:
     """Times a sharded model of 1.1 B parameters, with preset:lean and delta, and with NCCL."""
     hosts = two_hosts(run, "10gbit")
@@ -268,7 +289,8 @@ def benchmark(run: Run, device: str) -> None:
 
 def test(run: Run, folder: Path, device: str, test_build: Step | None) -> None:
     pytest = ("-m", "pytest", "-v", "tests/torch/gpu", "tests/horovod/gpu", "--device", device)
-    run.finish(run.start("pytest", 0.2, *PYTHON, *pytest))
+    others = [f"--ignore={file}" for file in FIRST_TESTS]
+    run.finish(run.start("pytest", 0.2, *PYTHON, *pytest, *others))
     if test_build is not None and not run.finish(test_build):
         return
     program = folder / TEST_PROGRAMS["src_device_test"] / "src_device_test"
@@ -299,6 +321,11 @@ def run_all(run: Run, folder: Path, options: argparse.Namespace) -> None:
     if not options.no_build and not build(run, folder):
         return
     parts, device = set(options.only), options.device
+    has_module = run.finish(run.start("import", 0.3, *PYTHON, "-c", "import tersum.torch._backend"))
+    if device == "cuda" and "first" in parts:
+        test_first(run, device)
+    if device == "cuda" and "overlap" in parts:
+        overlap(run)
     if device == "cuda" and "llm" in parts:
         fine_tune(run)
     test_build = None
@@ -311,7 +338,6 @@ def run_all(run: Run, folder: Path, options: argparse.Namespace) -> None:
     if device == "cuda" and "kernels" in parts:
         step = run.start("kernels", 0.05, folder / "bench/changes_cuda")
         keep_table(run, step, "Finding and applying changes")
-    has_module = run.finish(run.start("import", 0.3, *PYTHON, "-c", "import tersum.torch._backend"))
     if has_module and "train" in parts:
         train(run, hosts, device)
     if has_module and "check" in parts:

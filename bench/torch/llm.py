@@ -5,6 +5,7 @@
 A way is "alone" (no exchange), "nccl", "lean" (preset:lean), "delta" (with weights="delta" besides)
 or "delta-gpu" (with the share on the GPU). With "/lora" only adapters learn. Shards are fp32, and
 the model computes in bf16. Ranks that share a GPU also share its time, so "alone" is the floor.
+With "/lora/ahead", each block also prefetches the next two in the forward pass.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ SIZES = {
     "7": (4096, 14336, 32, 32000),
 }
 WEIGHTS = {"lean": "none", "delta": "delta", "delta-gpu": "delta:share=gpu"}
-WAYS = [way + lora for way in ("alone", "nccl", *WEIGHTS) for lora in ("", "/lora")]
+WAYS = [way + end for way in ("alone", "nccl", *WEIGHTS) for end in ("", "/lora", "/lora/ahead")]
 
 
 class Step(NamedTuple):
@@ -84,6 +85,9 @@ def train(way: str, device: torch.device, options: argparse.Namespace) -> list[S
     exchange, _, lora = way.partition("/")
     group = dist.new_subgroups(1)[0] if exchange == "alone" else dist.group.WORLD
     model = sharded_model(options.size, bool(lora), device, group)
+    blocks = model.get_decoder().layers if lora.endswith("ahead") else []
+    for index, block in enumerate(blocks):
+        block.set_modules_to_forward_prefetch(list(blocks[index + 1 : index + 3]))
     reducer = None
     if exchange in WEIGHTS:
         reducer = tersum.torch.compress(model, "preset:lean", weights=WEIGHTS[exchange])
