@@ -21,7 +21,7 @@ def test_it_gives_the_recorded_weights(job, program, resumes):
     check(JOBS[job].since, job, program, resumes)
 
 
-@pytest.mark.parametrize("commit", ["f07fd35", "8793d78"])
+@pytest.mark.parametrize("commit", ["f07fd35", "8793d78", "9334523"])
 @pytest.mark.parametrize("module", interface.ADAPTERS)
 def test_an_adapter_keeps_its_functions_classes_and_arguments(module, commit):
     need(module.removeprefix("tersum."))
