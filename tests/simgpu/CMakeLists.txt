@@ -64,7 +64,7 @@ simgpu_choice(turing cuda_test "SIMGPU_DEVICES=2;SIMGPU_CAPABILITY=75;SIMGPU_NVL
   Cards.* *ForEveryMethod/2 *PassesOnWhatIsNotFinite/2 *Alternate/2 *StepAfterStep/qint_ef DeviceTopK.NeedsNoState)
 simgpu_choice(calls src_device_test SIMGPU_DEVICES=4
   Device.* DeviceContext.* HostPair.* DevicePieces.* StreamMarks.* *DeviceLoss.* *CollectivesWork/* *DeviceMessages.*/0)
-simgpu_choice(peers src_device_test SIMGPU_DEVICES=4 PeerAccess.*)
+simgpu_choice(peers src_device_test SIMGPU_DEVICES=4 PeerAccess.* PeerAccessByHost.*)
 simgpu_choice(exchanges src_device_test SIMGPU_DEVICES=4
   *DeviceGradients.* *GivesTheBitsOfTheHost/*_fp32_3 *GivesTheBitsOfTheHost/qint* *GivesTheBitsOfTheHost/lean* DeviceThreeSteps.ThreeHosts DeviceByHost.* *DeviceSkip.* DeviceDelta.*
   Few/*/0)
