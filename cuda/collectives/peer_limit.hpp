@@ -4,8 +4,17 @@
 #include <cstdint>
 #include <filesystem>
 #include <string>
+#include <utility>
+
+#include "tersum/error.hpp"
 
 namespace tersum::gpu {
+
+/// An Error Unsupported: CUDA offers peer access, but a setting forbids it or its proof has failed.
+class PeerAccessWithheld : public Error {
+ public:
+  explicit PeerAccessWithheld(std::string why) : Error(Code::Unsupported, std::move(why)) {}
+};
 
 /// What lies between two GPUs, from near to far. The comments give NCCL's names.
 enum class PeerDistance : std::uint8_t {

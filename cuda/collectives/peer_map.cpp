@@ -249,9 +249,9 @@ struct PeerMap::State {
   // False if this rank's device cannot reach the memory of another rank's device. Enabling peer
   // access makes a context on that device, so it is done only inside this process. Between processes
   // opening a handle enables it, and that also decides about GPUs that this process cannot see.
-  bool reaches_all() {
+  bool reaches_all(bool enables) {
     for (int number = 0; const Introduction& peer : ranks) {
-      const bool is_here = is_local(number++);
+      const bool is_here = is_local(number++) && enables;
       const int other = device_with(peer.gpu);
       if (other < 0 || other == device) continue;
       int can = 0;
@@ -314,23 +314,23 @@ PeerMap::PeerMap(int rank, int size, AllGatherBlobs all_gather_function,
                                            std::to_string(state_->ranks.size()) + " blobs for " +
                                            std::to_string(size) + " ranks");
   }
-  if (const std::string why = state_->first_objection(state_->forbidden()); !why.empty())
-    throw Error(Code::Unsupported, why);
-  if (!agree(state_->reaches_all())) {
+  const std::string forbidden = state_->first_objection(state_->forbidden());
+  if (!agree(state_->reaches_all(forbidden.empty()))) {
     throw Error(Code::Unsupported,
                 "not every GPU of these ranks can map the memory of every other one; see "
                 "`nvidia-smi topo -p2p r`");
   }
+  if (!forbidden.empty()) throw PeerAccessWithheld(forbidden);
   if (!agree(state_->maps_nothing())) prove(patience);
 }
 
 PeerMap::~PeerMap() = default;
 
 void PeerMap::prove(std::chrono::milliseconds patience) {
-  const auto broken = [](Code code, const std::string& why) {
-    return Error(code, "peer access is broken, although CUDA offers it: " + why +
-                           ". Turn off the host's IOMMU and the ACS of its PCIe switches, or set "
-                           "NCCL_P2P_DISABLE=1, which NCCL and Tersum obey");
+  const auto broken = [](const std::string& why) {
+    return "peer access is broken, although CUDA offers it: " + why +
+           ". Turn off the host's IOMMU and the ACS of its PCIe switches, or set "
+           "NCCL_P2P_DISABLE=1, which NCCL and Tersum obey";
   };
   if (const std::string why = state_->first_objection(state_->make_probe()); !why.empty())
     throw Error(Code::Unsupported, why);
@@ -342,12 +342,12 @@ void PeerMap::prove(std::chrono::milliseconds patience) {
     const std::string own_failure = state_->move_patterns(way, probes, patience);
     PeerProbe* const probe = state_->probe.release();
     if (const std::string why = state_->first_objection(own_failure); !why.empty())
-      throw broken(Code::System, why);
+      throw Error(Code::System, broken(why));
     state_->probe.reset(probe);
     state_->open = std::move(mappings);
     if (const std::string why = state_->first_objection(state_->wrong_pattern(way)); !why.empty()) {
       close();
-      throw broken(Code::Unsupported, why);
+      throw PeerAccessWithheld(broken(why));
     }
   }
 }

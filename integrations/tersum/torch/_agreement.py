@@ -12,7 +12,7 @@ import contextvars
 import ctypes
 import hashlib
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -20,6 +20,7 @@ import torch.distributed as dist
 
 from .._communicator import _configuration
 from .._library import Error, call
+from .._model_sync import takes
 from . import _groups, _marks
 from ._errors import InvalidError
 from ._rendezvous import problem_with_settings
@@ -116,7 +117,11 @@ def _compare(
     return problems[0] if problems else difference(ranks), difference(spelt)
 
 
-def require_same(groups: Iterable[dist.ProcessGroup | None], settings: Sequence[Setting]) -> str:
+def require_same(
+    groups: Iterable[dist.ProcessGroup | None],
+    settings: Sequence[Setting],
+    validate: Callable[[], object] = tuple,
+) -> str:
     """Raises on all ranks if their settings differ, or if one has an invalid TERSUM_* variable.
 
     The error is a DistBackendError, and for these two causes also a ValueError. It is collective
@@ -124,11 +129,17 @@ def require_same(groups: Iterable[dist.ProcessGroup | None], settings: Sequence[
     next, so that all ranks of a mesh end together. None stands for the default group.
 
     Returns a message for explain() if the ranks have spelt a setting differently, or else "".
+
+    validate: Raises if a value of this rank is invalid. The other ranks then raise its message.
     """
     caller, doubt = _caller.get(), ""
     own = caller.problem or problem_with_settings(needs_secret=False)
+    failure: Exception | None = None
+    try:
+        validate()
+    except (ValueError, Error) as error:
+        failure, own = None if own else error, own or str(error)
     problem = f"rank {dist.get_rank()}: {own}" if own and dist.is_initialized() else own
-    failure: dist.DistBackendError | None = None
     _marks.leave_own()
     for group in dict.fromkeys(one or dist.group.WORLD for one in groups):
         try:
@@ -147,6 +158,11 @@ def require_same(groups: Iterable[dist.ProcessGroup | None], settings: Sequence[
     if problem:
         raise failure or InvalidError(problem)
     return doubt
+
+
+def require_same_method(group: dist.ProcessGroup | None, method: str) -> str:
+    """Does what require_same() does, for ranks that call sync() with this `method`."""
+    return require_same([group], [sync_setting(method)], lambda: takes(method.partition(";")[0]))
 
 
 def explain(error: Exception, doubt: str) -> None:

@@ -133,7 +133,7 @@ def _settings_of(choice: Choice, check_every: int | None = None) -> list[Setting
     ]
 
 
-def _agree(model: Any, choice: Choice, check_every: int | None, follow: bool) -> bool:
+def _agree(model: Any, choice: Choice, check_every: int | None, follow: bool, weights: str) -> bool:
     """Raises ValueError unless all ranks have passed these options to compress(). Collective.
 
     Returns whether compress(model) without options would exchange the same.
@@ -141,7 +141,8 @@ def _agree(model: Any, choice: Choice, check_every: int | None, follow: bool) ->
     settings = _settings_of(choice, check_every)
     following = Setting("follow", "", str(follow), str(bool(follow) or choice.is_dense))
     groups = [model.seq_data_parallel_group] if is_deepspeed(model) else groups_of(model)
-    _agreement.require_same(groups, [*settings, following])
+    is_ddp = isinstance(model, DistributedDataParallel)  # it ignores TERSUM_TORCH_WEIGHTS
+    _agreement.require_same(groups, [*settings, following], lambda: is_ddp or spec_of(weights))
     return not _agreement.difference(enumerate([settings, _settings_of(Choice("", ""))]))
 
 
@@ -276,7 +277,7 @@ def compress(
         )
     model = unwrap_model(model)
     _check_model(model, weights)
-    is_default = _agree(model, choice, check_every, follow) and clip is None
+    is_default = _agree(model, choice, check_every, follow, weights) and clip is None
     source: Source
     names = _names_for_rules(model, choice)
     by_name = choice if is_sharded(model) else _rules.for_aliases(choice, names)

@@ -90,8 +90,9 @@ std::shared_ptr<PeerOutbox> PeerOutbox::make(const Session& session,
     pools.outboxes.push_back(made);
   }
   if (host->size() > 1) made->bytes_ = std::ranges::min(numbers_of_all(session, host, bytes));
+  const auto map = [&] { made->map_on_gpus(session, host); };
   made->has_peer_access_ =
-      host->size() == 1 || is_supported(engine.logger(), [&] { made->map_on_gpus(session, host); });
+      host->size() == 1 || is_supported(engine.logger(), map, &made->is_withheld_);
   made->is_mapped_ = made->has_peer_access_ || made->map_pinned(session, host);
   agree(session, group, true);  // no rank has a call in `host` any more
   session.run_on_engine([&] { engine.remove_group(host->id()); });

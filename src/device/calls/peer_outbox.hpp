@@ -41,6 +41,8 @@ class PeerOutbox {
 
   /// False if this host's buffers lie in pinned memory.
   bool has_peer_access() const noexcept { return has_peer_access_; }
+  /// True if CUDA offers this host peer access, even if that is broken or forbidden.
+  bool is_offered_peer_access() const noexcept { return has_peer_access_ || is_withheld_; }
 
   /// The offset of `bytes` in this rank's buffer; none if there is no room now. Never waits.
   std::optional<std::size_t> take(std::size_t bytes);
@@ -73,7 +75,7 @@ class PeerOutbox {
   const Use use_;
   const std::size_t wanted_bytes_;
   std::size_t bytes_ = 0;  // of each buffer: the least that a member wants
-  bool is_mapped_ = false, has_peer_access_ = false;
+  bool is_mapped_ = false, has_peer_access_ = false, is_withheld_ = false;
   gpu::DeviceBuffer memory_;
   std::optional<gpu::PeerMap> map_;
   std::vector<std::unique_ptr<SharedPinned>> pinned_;

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 
+#include "cuda/collectives/peer_limit.hpp"
 #include "src/collectives/collectives.hpp"
 #include "src/device/streams/card.hpp"
 #include "src/session/session.hpp"
@@ -46,12 +47,14 @@ bool agree(const Session& session, const std::shared_ptr<Group>& group, bool val
                      [](const auto& blob) { return blob[0] != std::byte{}; });
 }
 
-bool is_supported(const Logger& logger, const std::function<void()>& open) {
+bool is_supported(const Logger& logger, const std::function<void()>& open, bool* is_withheld) {
   try {
     open();
     return true;
   } catch (const Error& error) {
     if (error.code() != Code::Unsupported) throw;
+    if (is_withheld != nullptr)
+      *is_withheld = dynamic_cast<const gpu::PeerAccessWithheld*>(&error) != nullptr;
     warn_once(logger,
               "the GPUs of this host exchange through host memory: " + error.status().message());
     return false;

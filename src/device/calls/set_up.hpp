@@ -31,8 +31,10 @@ std::vector<std::vector<std::byte>> exchange_blobs(const Session& session,
 bool agree(const Session& session, const std::shared_ptr<Group>& group, bool value);
 
 /// False if `open` finds that something cannot be done here (Error Unsupported). The log then says
-/// once that GPUs exchange through host memory, and why.
-bool is_supported(const Logger& logger, const std::function<void()>& open);
+/// once that GPUs exchange through host memory, and why. `is_withheld` then tells whether CUDA had
+/// offered peer access.
+bool is_supported(const Logger& logger, const std::function<void()>& open,
+                  bool* is_withheld = nullptr);
 
 /// exchange_blobs() between the ranks of `group`, for what maps their memory.
 gpu::AllGatherBlobs blobs_of(const Session& session, std::shared_ptr<Group> group);

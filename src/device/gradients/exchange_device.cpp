@@ -217,22 +217,21 @@ bool ExchangeDevice::connect(const HostLayout& hosts, const Needs& needs) {
         "wait() first, or set TERSUM_DEVICE_STAGING=pinned and leave CUDA out of UCX_TLS");
   const gpu::DeviceGuard guard(device_);
   if (needs.looks_at_results) nonfinite_ = gpu::PinnedBuffer(sizeof(std::uint32_t));
-  const bool could_have_peers = hosts.hosts() == 1 && hosts.ranks() <= gpu::kMaxPeers;
   if (hosts.hosts() == 1 && needs.all_reduces) {
     // Kernels that wait for peers need one order on all ranks. Only one exchange can keep to it, and
     // only while no other library has such kernels.
     std::weak_ptr<PeerExchange>& waiting = shared_->waiting_exchange();
     if (agree(session_, group_, !session_.shares_device() && waiting.expired())) {
-      waiting = peers_ = PeerExchange::open(session_, group_);
-      stands_in_for_peers_ = could_have_peers && !peers_;
+      waiting = peers_ = PeerExchange::open(session_, group_, &stands_in_for_peers_);
       return false;
     }
   }
   if (!needs.host_sums || hosts.hosts() == hosts.ranks()) return false;
-  // Without an outbox the same kernels read the same elements in pinned memory.
   outbox_ = PeerOutbox::open(session_, group_, outbox_bytes(needs.credit_bytes));
-  stands_in_for_peers_ = could_have_peers;
-  return true;
+  // Shares and saved residuals follow what CUDA offers, so a failed proof changes no result.
+  const bool is_offered = outbox_ && agree(session_, group_, outbox_->is_offered_peer_access());
+  stands_in_for_peers_ = is_offered && hosts.hosts() == 1 && hosts.ranks() <= gpu::kMaxPeers;
+  return is_offered;
 }
 
 std::size_t ExchangeDevice::share_unit(const std::shared_ptr<const Compressor>& compressor) {

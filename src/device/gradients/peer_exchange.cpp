@@ -41,11 +41,12 @@ PeerExchange::PeerExchange(Session& session, std::shared_ptr<Group> group)
 }
 
 std::unique_ptr<PeerExchange> PeerExchange::open(Session& session,
-                                                 const std::shared_ptr<Group>& group) {
+                                                 const std::shared_ptr<Group>& group,
+                                                 bool* is_withheld) {
   if (!session.share_a_host(*group)) return nullptr;
   std::unique_ptr<PeerExchange> exchange;  // the same on all ranks
-  is_supported(session.engine().logger(),
-               [&] { exchange.reset(new PeerExchange(session, group)); });
+  const auto make = [&] { exchange.reset(new PeerExchange(session, group)); };
+  is_supported(session.engine().logger(), make, is_withheld);
   return exchange;
 }
 

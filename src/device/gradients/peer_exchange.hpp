@@ -15,8 +15,10 @@ namespace tersum::runtime {
 class PeerExchange {
  public:
   /// Null on all ranks if they do not share a host, or their GPUs cannot map each other's memory.
-  /// Collective over `group`, blocks; for the device that is current now.
-  static std::unique_ptr<PeerExchange> open(Session& session, const std::shared_ptr<Group>& group);
+  /// Collective over `group`, blocks; for the device that is current now. `is_withheld` is as for
+  /// is_supported().
+  static std::unique_ptr<PeerExchange> open(Session& session, const std::shared_ptr<Group>& group,
+                                            bool* is_withheld);
 
   /// Combines the slice over all ranks, into its results. The same bits as through messages.
   /// [engine]

@@ -117,6 +117,10 @@ TEST(PeerAccessRank, Runs) {
   Communicator communicator = Communicator::connect();
   std::ofstream results(folder / rank, std::ios::binary);
   if (work == "sum") return expect_right_sum(communicator);
+  if (work == "takes_over") {  // which is refused if the ranks of a host share their residuals
+    GradientExchange exchange(communicator, on_device(odd_model()), compressing("qint:bits=4+ef"));
+    return exchange.take_over(exchange.save());
+  }
   if (work == "beside") communicator.share_device();
   write_exchanges(communicator, results);
 }
@@ -202,8 +206,13 @@ TEST_F(PeerAccess, OneBrokenDirectionOnOneOfTwoHosts) {
       "GPU 3 (fff0:04:00.0) reads by a kernel from GPU 2 (fff0:03:00.0)");
 }
 
-TEST_F(PeerAccess, RanksThatShareNoMemoryAtAll) {
-  expect_the_bits_of_a_sound_host("aabb", "exchanges", {"SIMGPU_IPC=0"}, "cannot share pinned");
+TEST_F(PeerAccess, WhereCudaOffersNoneRanksKeepTheirOwnResiduals) {
+  const Outcome in_pinned =
+      run("aabb", "exchanges", {"SIMGPU_PEER_ACCESS=0", "NCCL_P2P_DISABLE=1"});
+  const Outcome in_messages = run("aabb", "exchanges", {"SIMGPU_IPC=0"});
+  EXPECT_TRUE(in_pinned.results == in_messages.results);
+  EXPECT_THAT(in_messages.logs[0], HasSubstr("cannot share pinned"));
+  run("aabb", "takes_over", {"SIMGPU_PEER_ACCESS=0"});
 }
 
 TEST_F(PeerAccess, LostWritesOnASingleHost) {

@@ -108,6 +108,15 @@ def test_an_own_call_does_not_stand_in_for_the_launcher(job, capfd):
     assert "rank 1 started without the launcher" in errors[0]
 
 
+@pytest.mark.parametrize(
+    ("kind", "start", "variable", "value"),
+    [("ddp", LOCAL, "TORCH_SYNC", "dilocco"), ("fsdp2", LEAN, "TORCH_WEIGHTS", "delat")],
+)
+def test_all_ranks_hear_of_one_invalid_value(job, capfd, kind, start, variable, value):
+    errors = errors_of(job, capfd, kind, start, {**start, variable: value})
+    assert all(value in error for error in errors), errors
+
+
 def test_all_ranks_of_a_mesh_hear_of_one_misspelling(job, capfd):
     errors = errors_of(job, capfd, "hsdp", LEAN, LEAN, LEAN, {**LEAN, "TORCH_WEIGHT": "delta"})
     words = "rank 3: TERSUM_TORCH_WEIGHT is not a known setting; did you mean TERSUM_TORCH_WEIGHTS?"

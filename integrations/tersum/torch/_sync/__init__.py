@@ -485,7 +485,7 @@ def sync(
     if listeners:  # all ranks must agree on which Syncs and optimizers are still alive
         gc.collect()
     group = _shards.group_of(model, group)
-    doubt = _agreement.require_same([group], [_agreement.sync_setting(method)])
+    doubt = _agreement.require_same_method(group, method)
     same = model, method, group or dist.group.WORLD
     earlier = [one for one in listeners if (one.model, one.method, one.group) == same]
     result = next((one for one in earlier if one.can_take(optimizers)), None)
