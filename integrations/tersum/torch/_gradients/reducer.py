@@ -85,6 +85,8 @@ class Reducer:
         dcp.save({"model": model, "tersum": reducer}, checkpoint_id="checkpoint")
     """
 
+    _is_uneven = False  # in DDP's last backward pass, ranks may have been out of inputs
+
     def __init__(self, model: Any, source: Source, backends: list[Backend]) -> None:
         """Wraps the `source` that averages the model's gradients. Collective.
 
@@ -106,7 +108,6 @@ class Reducer:
         self._trained: list[Tensor] = []
         self._versions: dict[Tensor, int] = {}  # of the trained parameters, at DDP's last exchange
         self._may_be_scaled = True  # a loss that is scaled now may be this model's
-        self._is_uneven = False  # in DDP's last backward pass, ranks may have been out of inputs
         self._sees_forward = False  # calling model.forward() directly skips the hook
         self._before_change: Callable[[], None] = lambda: None  # runs before residuals change
         self._counters: Counters | None = getattr(source, "counters", None)  # sharded models only
