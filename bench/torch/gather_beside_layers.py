@@ -68,7 +68,12 @@ def main() -> None:
     device = torch.device(parser.parse_args().device, 0)
     size, layers = (107 << 20, 20) if device.type == "cuda" else (1 << 16, 2)
     compute = computing(device, layers)
-    layer = milliseconds(lambda: (compute(), torch.accelerator.synchronize())) / layers
+
+    def compute_and_wait() -> None:
+        compute()
+        torch.accelerator.synchronize()
+
+    layer = milliseconds(compute_and_wait) / layers
     stream = torch.Stream(device, priority=-1)
     inputs = [torch.randint(256, (size,), dtype=torch.uint8).to(device) for _ in range(RANKS)]
     outputs = [one.new_empty(RANKS * size) for one in inputs]

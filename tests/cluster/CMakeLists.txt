@@ -10,6 +10,7 @@ if(TERSUM_NVTX_INCLUDE_DIR)
 endif()
 
 add_library(cluster_pretended_cores MODULE pretended_cores.c)
+target_compile_definitions(cluster_pretended_cores PRIVATE _GNU_SOURCE)
 target_link_libraries(cluster_pretended_cores PRIVATE ${CMAKE_DL_LIBS})
 
 tersum_pytest(cluster.shared_machine test_shared_machine.py)

@@ -1,6 +1,5 @@
 // Pretends a machine of 64 cores without control groups, for LD_PRELOAD. The process may use
 // OWN_CORES of them, and all other processes LAUNCHERS_CORES.
-#define _GNU_SOURCE
 #include <dlfcn.h>
 #include <sched.h>
 #include <stdio.h>

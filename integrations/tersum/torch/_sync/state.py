@@ -72,13 +72,12 @@ def merge(states: list[torch.Tensor]) -> dict[str, Any]:
 
 def _with_names(part: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:
     """Returns the saved state of one part, with its parameters renamed as `names` maps them."""
-    lists = {key: [names[one] for one in part[key]] for key in ("names", "moved") if key in part}
-    dicts = {
-        key: {names[one]: value for one, value in part[key].items()}
-        for key in ("held", "parked")
-        if key in part
-    }
-    return {**part, **lists, **dicts}
+    result = dict(part)
+    for key in part.keys() & {"names", "moved"}:
+        result[key] = [names[one] for one in part[key]]
+    for key in part.keys() & {"held", "parked"}:
+        result[key] = {names[one]: value for one, value in part[key].items()}
+    return result
 
 
 def load(
