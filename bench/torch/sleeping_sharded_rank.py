@@ -1,0 +1,251 @@
+"""One rank of sleeping_sharded.py: it trains a sharded model, and writes down its times and bytes.
+
+sleeping_sharded.py starts it with a folder for the results, and with the case as JSON.
+"""
+
+from __future__ import annotations
+
+import importlib
+import itertools
+import json
+import logging
+import multiprocessing
+import os
+import sys
+import time
+import warnings
+from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+from types import SimpleNamespace as Case  # it has the fields of sleeping_sharded.Case
+from typing import Any
+from unittest import mock
+
+import tersum.torch
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed import fsdp
+from torch.distributed.device_mesh import init_device_mesh
+
+WIDTH, FORWARD_MS, LEARNING_RATE = 512, 10, 1.3e-6  # about 5 % of the weights change in a step
+MLP_WIDTH = 224
+
+# The seconds, Tersum's bytes to other hosts, and the bytes on the wire, of each phase of a step.
+Step = dict[str, list[float]]
+
+
+def _sleep(milliseconds: int, device: torch.device) -> None:
+    """Stands for a layer's kernels. On a GPU the stream sleeps, and the host runs ahead."""
+    if device.type == "cpu":
+        time.sleep(milliseconds / 1000)
+    else:
+        torch.get_device_module(device).sleep(milliseconds)
+
+
+class Sleep(torch.autograd.Function):
+    """Sleeps in both passes, and returns gradients that were drawn beforehand."""
+
+    @staticmethod
+    def forward(context: Any, x: Tensor, large: Tensor, small: Tensor, layer: Layer) -> Tensor:
+        context.layer = layer
+        _sleep(layer.forward_ms, x.device)
+        return x.clone()
+
+    @staticmethod
+    def backward(context: Any, *outer: Tensor) -> tuple[Tensor | None, ...]:
+        _sleep(2 * context.layer.forward_ms, outer[0].device)
+        gradient = next(context.layer.gradients)
+        large = gradient.clone() if context.needs_input_grad[1] else None
+        return outer[0], large, gradient[:8].clone(), None
+
+
+class Layer(nn.Module):
+    """A square matrix, which may be frozen, and a small one that always learns."""
+
+    def __init__(self, case: Case, gradients: Iterator[Tensor]) -> None:
+        super().__init__()
+        width = WIDTH * case.scale
+        self.large = nn.Parameter(0.02 * torch.randn(width, width), requires_grad=not case.frozen)
+        self.small = nn.Parameter(0.02 * torch.randn(8, width))
+        self.forward_ms, self.gradients = FORWARD_MS * case.scale**2, gradients
+
+    def forward(self, x: Tensor) -> Any:
+        return Sleep.apply(x, self.large, self.small, self)
+
+
+def _model(case: Case, device: torch.device) -> tuple[nn.Sequential, int]:
+    """Returns the layers and their width. Ranks get the same weights, and other gradients."""
+    width = (MLP_WIDTH if case.model == "mlp" else WIDTH) * case.scale
+    torch.manual_seed(1 + dist.get_rank())
+    gradients = itertools.cycle(torch.randn(7, width, width).bfloat16().to(device))
+    torch.manual_seed(0)
+    if case.model == "mlp":
+        shapes = [(width, 3 * width), (3 * width, width)] * (case.layers // 2)
+        return nn.Sequential(*(nn.Linear(*shape, bias=False) for shape in shapes)), width
+    return nn.Sequential(*(Layer(case, gradients) for _ in range(case.layers))), width
+
+
+def _sgd(model: nn.Module, case: Case) -> torch.optim.SGD:
+    learning = [one for one in model.parameters() if one.requires_grad]
+    return torch.optim.SGD(learning, lr=LEARNING_RATE / case.accumulate**0.5)
+
+
+def _with_fsdp(net: nn.Sequential, case: Case, device: torch.device) -> nn.Module:
+    if case.entry == "fsdp1":
+        warnings.filterwarnings("ignore")  # of deprecation, frozen parameters, and a single rank
+        return fsdp.FullyShardedDataParallel(
+            net,
+            sharding_strategy=fsdp.ShardingStrategy["SHARD_GRAD_OP" if case.keep else "FULL_SHARD"],
+            auto_wrap_policy=fsdp.wrap.ModuleWrapPolicy([type(net[0])]),
+            mixed_precision=fsdp.MixedPrecision(torch.bfloat16),
+            device_id=device,
+            use_orig_params=True,
+        )
+    mesh = init_device_mesh(device.type, (dist.get_world_size(),))
+    policy = fsdp.MixedPrecisionPolicy(torch.bfloat16)
+    for module in (*net, net):
+        fsdp.fully_shard(module, mesh=mesh, reshard_after_forward=not case.keep, mp_policy=policy)
+    return net
+
+
+def _import_deepspeed(case: Case) -> None:
+    os.environ["DS_ACCELERATOR"] = "cpu"
+    importlib.import_module("deepspeed.runtime.zero.stage3")
+    if case.device == "simgpu":
+        importlib.import_module("simgpu_torch.deepspeed_accelerator").install()
+    vars(sys.modules["deepspeed.comm.torch"])["build_shm_op"] = lambda: None  # it would compile
+    for name, module in list(sys.modules.items()):  # this only prints, but collects garbage first
+        if name.startswith("deepspeed.") and "see_memory_usage" in vars(module):
+            vars(module)["see_memory_usage"] = lambda *_, **__: None
+    sys.modules["deepspeed"].utils.logger.setLevel(logging.ERROR)
+
+
+def _with_zero(net: nn.Module, case: Case, width: int) -> Any:
+    """Returns an engine with the sizes that Hugging Face's Trainer sets for "auto"."""
+    deepspeed = sys.modules["deepspeed"]
+    zero = {
+        "stage": int(case.entry[-1]),
+        "reduce_bucket_size": width**2,
+        "stage3_prefetch_bucket_size": int(0.9 * width**2),
+        "stage3_param_persistence_threshold": 10 * width,
+        # The default would keep all weights of so small a model for the backward pass.
+        **({} if case.keep else {"stage3_max_reuse_distance": 0}),
+        **({"overlap_comm": True} if case.overlap_comm else {}),
+    }
+    config = {
+        "train_micro_batch_size_per_gpu": 1,
+        "gradient_accumulation_steps": case.accumulate,
+        "gradient_clipping": 0,
+        "bf16": {"enabled": True},
+        "zero_allow_untested_optimizer": True,
+        "zero_optimization": zero,
+    }
+    deepspeed.init_distributed(dist.get_backend(), auto_mpi_discovery=False)
+    with mock.patch.object(deepspeed.comm, "broadcast"):  # the ranks have the same weights
+        engine = deepspeed.initialize(model=net, optimizer=_sgd(net, case), config=config)[0]
+    # The master weights begin as bf16 values, so for many steps none would round to another one.
+    name = "fp32_partitioned_groups_flat" if zero["stage"] == 3 else "single_partition_of_fp32_groups"
+    for master in getattr(engine.optimizer, name):
+        bits = master.detach().view(torch.int32)
+        bits += torch.randint_like(bits, -0x7FFF, 0x8000) * (master != 0)
+    return engine
+
+
+def _interface_bytes() -> int:
+    """Returns what this host of netlab has sent so far, by the kernel's counter."""
+    lines = Path("/proc/thread-self/net/dev").read_text(encoding="ascii").splitlines()
+    return next(int(line.split()[9]) for line in lines if line.split()[0] == "eth0:")
+
+
+class Training:
+    """A sharded model whose steps are timed. If `is_alone`, Tersum does not take part."""
+
+    def __init__(self, case: Case, device: torch.device, is_alone: bool) -> None:
+        self._case, self._device = case, device
+        net, self._width = _model(case, device)
+        self._backward: Callable[[Tensor], object]
+        if case.entry.startswith("zero"):
+            self._model = _with_zero(net, case, self._width)
+            self._backward, self._optimizer = self._model.backward, None
+        else:
+            self._model = _with_fsdp(net, case, device)
+            self._backward, self._optimizer = Tensor.backward, _sgd(self._model, case)
+        self.reducer = None
+        if not is_alone:
+            self.reducer = tersum.torch.compress(self._model, case.spec, weights=case.weights)
+
+    def _totals(self) -> tuple[float, float, float]:
+        if self._device.type != "cpu":
+            torch.accelerator.current_stream().synchronize()
+        sent = self.reducer.statistics()["link_sent_bytes"] if self.reducer else 0
+        on_wire = _interface_bytes() / self._case.ranks if self._case.netlab else sent
+        return time.perf_counter(), sent, on_wire
+
+    def step(self) -> Step:
+        """Runs one step of the optimizer, with all its micro-batches."""
+        phases = {name: [0.0, 0.0, 0.0] for name in ("forward", "backward", "update")}
+        marks = [self._totals()]
+
+        def end(phase: str) -> None:
+            if self._case.backward_only:
+                dist.barrier()
+            marks.append(self._totals())
+            for index, (before, now) in enumerate(zip(*marks[-2:])):
+                phases[phase][index] += now - before
+
+        for batch in range(1, self._case.accumulate + 1):
+            x = torch.randn(1, self._width).bfloat16().to(self._device).requires_grad_()
+            loss = self._model(x).sum()
+            end("forward")
+            self._backward(loss)
+            end("backward")
+            if self._optimizer is None:
+                self._model.step()
+            elif batch == self._case.accumulate:
+                self._optimizer.step()
+                self._optimizer.zero_grad()
+            end("update")
+        return phases
+
+
+def train(case: Case, is_alone: bool) -> list[Step]:
+    """Returns the timed steps of this rank, in the job or as a job of its own."""
+    torch.set_num_threads(1)
+    device, backend = torch.device("cpu"), "gloo"
+    if case.device == "simgpu":
+        device, backend = torch.device("simgpu", int(os.environ["LOCAL_RANK"])), "simnccl"
+        torch.accelerator.set_device_index(device.index)
+    if is_alone:
+        os.environ.update(RANK="0", WORLD_SIZE="1")
+        dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)
+    else:
+        dist.init_process_group(backend)
+    training = Training(case, device, is_alone)
+    warm_up = 1 if is_alone else 2  # the first step sends all weights
+    steps = [training.step() for _ in range(warm_up + case.steps)]
+    if training.reducer:
+        training.reducer.close()
+    dist.barrier()
+    dist.destroy_process_group()
+    return steps[warm_up:]
+
+
+def main() -> None:
+    """Trains alone, as all other ranks do at the same time, and then in the job."""
+    folder, case = Path(sys.argv[1]), Case(**json.loads(sys.argv[2]))
+    if case.device == "simgpu" and not hasattr(torch, "simgpu"):
+        sys.exit("this needs the simulated GPU: set PYTHONPATH=build/simgpu/python")
+    importlib.import_module("torch._dynamo")  # once, for both trainings
+    if case.entry.startswith("zero"):
+        _import_deepspeed(case)
+    results = {}
+    if case.computing:
+        with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as child:
+            results["alone"] = child.submit(train, case, True).result()
+    results["job"] = train(case, False)
+    (folder / f"{os.environ['RANK']}.json").write_text(json.dumps(results), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()
