@@ -29,7 +29,7 @@ from .exchange import any_stateful
 from .partitions import Partitions
 from .pieces import EVERY_RANK, Piece, PieceSums, SharedSums, choice_for, cut
 from .rules import Choice
-from .window import Window
+from .window import Window, busy_bytes
 
 # All exchanges of a GPU share buffers, which have room for one exchange and a window of this size.
 _WINDOW_BYTES = 32 << 20
@@ -190,7 +190,8 @@ class _Backward:
         """
         self._partitions, self._scaler = partitions, scaler
         self._scale: float | None = None  # cached per backward pass, since get_scale() blocks
-        limit = _scale_of_limits(units) * _WINDOW_BYTES
+        largest = max((unit.nbytes for unit in units), default=0)
+        limit = min(max(busy_bytes(largest), _LEAST_WINDOW_BYTES), _WINDOW_BYTES)
         # Only the ranks of one process group are sure to agree on when their window is full.
         self._windows = {
             group: Window(limit, self._add_sums, lambda values: values.nbytes)
@@ -229,8 +230,8 @@ class _Backward:
         self._prepare(unit, sums, run, gradient.dtype)
         if self._may_be_late(unit, sums):
             values = gradient.clone() if gradient is shard else gradient
-            self._windows[unit.group].add(unit, sums, names, values)
             self._submit(unit, sums, names, values)
+            self._windows[unit.group].add(unit, sums, names, values)
             shard.fill_(-0.0)  # adding -0.0 leaves every value bitwise identical
         else:
             values = gradient.to(sums.device)

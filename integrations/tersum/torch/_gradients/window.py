@@ -1,4 +1,4 @@
-"""Bounds the memory of the gradients that FSDP1 and ZeRO have in flight."""
+"""Bounds the memory of the gradients that FSDP2, FSDP1 and ZeRO have in flight."""
 
 from __future__ import annotations
 
@@ -11,11 +11,23 @@ from torch import Tensor
 from ... import _devices
 from .pieces import PieceSums
 
+_MOST_BYTES = 32 << 20
+_DEPTH = 4
+
+
+def busy_bytes(largest: int) -> int:
+    """Returns a Window's limit that keeps the link busy, for gradients of up to `largest` bytes.
+
+    Several small gradients must be in flight to hide their round trips. A large one hides them by
+    its own slices, so it is enough that it is submitted before the wait for the one before it.
+    """
+    return min(_DEPTH * largest, _MOST_BYTES)
+
 
 class _Held(NamedTuple):
     """Holds a buffer in flight, the names of its parameters, and the PieceSums that sums it."""
 
-    sums: PieceSums
+    sums: PieceSums | None
     names: Sequence[str]
     values: Tensor
 
@@ -41,15 +53,15 @@ class Window:
     ) -> None:
         """Creates an empty window.
 
-        limit: About how much it holds besides the newest gradient.
+        limit: About how much it holds besides the newest gradient. It may be changed later.
         deliver: Is called with the buffers whose sums have arrived, by the keys that add() got.
         size_of: Measures a buffer in the unit of `limit`, by default in elements.
         is_busy: Returns whether a key's sum must not be delivered yet. finish() ignores it.
         device: The device on which `deliver` works. By default it is that of the buffers.
         """
-        self._limit, self._deliver, self._size_of, self._is_busy = limit, deliver, size_of, is_busy
+        self.limit, self._deliver, self._size_of, self._is_busy = limit, deliver, size_of, is_busy
         self._held: dict[Any, _Held] = {}  # the oldest first
-        self._seen: dict[Any, PieceSums] = {}
+        self._seen: dict[Any, PieceSums | None] = {}
         self._size = self._since_wait = 0
         self._device, self._streams = device, _devices.Streams()
 
@@ -57,21 +69,24 @@ class Window:
         """Returns whether this key has been added since the last finish()."""
         return key in self._seen
 
-    def add(self, key: Any, sums: PieceSums, names: Sequence[str], values: Tensor) -> None:
+    def add(self, key: Any, sums: PieceSums | None, names: Sequence[str], values: Tensor) -> None:
         """Adds a buffer. If the window is full, it first blocks and delivers the oldest sums.
 
         key: Identifies the buffer to the callbacks, such as its parameter or module.
-        sums: The exchange that sums it. Submit the buffer there right before or after this call.
+        sums: The exchange that sums it, or None if `deliver` waits for the sum. Submit the buffer
+            before this call, so that the link has work when the older sums have arrived.
         names: The parameters whose gradients, and later sums, the buffer `values` holds.
         """
         self._streams.add_current(self._device or values.device)
         size = self._size_of(values)
         self._size += size
         self._since_wait += size
-        if self._size > self._limit and self._since_wait >= self._limit / 4:
-            self._since_wait = 0
-            self._make_room(size)
-        self._held[key], self._seen[key] = _Held(sums, names, values), sums
+        try:
+            if self._size > self.limit and self._since_wait >= self.limit / 4:
+                self._since_wait = 0
+                self._make_room(size)
+        finally:  # it is in flight even if an older sum has failed
+            self._held[key], self._seen[key] = _Held(sums, names, values), sums
 
     def _make_room(self, newest: int) -> None:
         """Waits for the oldest sums and delivers them, down to 3/4 of the limit if possible.
@@ -80,7 +95,7 @@ class Window:
 
         newest: The size of the buffer being added, which already counts but cannot be delivered.
         """
-        goal = self._limit * 3 / 4
+        goal = self.limit * 3 / 4
         self._deliver_oldest(goal)
         if self._size - newest > goal:
             # The rest share buckets with parameters that are unused, or that come out of order.
@@ -90,7 +105,7 @@ class Window:
     def _skip_rest(self) -> None:
         """Makes the stateless exchanges send what they have, without waiting for full buckets."""
         for sums in dict.fromkeys(one.sums for one in self._held.values()):
-            if not sums.exchange.is_stateful:
+            if sums is not None and not sums.exchange.is_stateful:
                 sums.skip_rest()
 
     def _deliver_oldest(self, goal: float) -> None:
@@ -102,10 +117,12 @@ class Window:
         for key, (sums, names, values) in self._held.items():
             if self._size <= goal:
                 break
-            if all(map(sums.can_wait_for, names)) and not self._is_busy(key):
+            if self._is_busy(key) or not (sums is None or all(map(sums.can_wait_for, names))):
+                continue
+            if sums is not None:
                 sums.wait_for(names)
-                self._size -= self._size_of(values)
-                keys.append(key)
+            self._size -= self._size_of(values)
+            keys.append(key)
         if keys:
             self._hand_over({key: self._held.pop(key).values for key in keys})
 
@@ -126,7 +143,7 @@ class Window:
         This ends the step of every exchange that add() has got since the last call. Parameters that
         were not submitted to them are skipped.
         """
-        exchanges = dict.fromkeys(self._seen.values())
+        exchanges = dict.fromkeys(filter(None, self._seen.values()))
         arrived = {key: one.values for key, one in self._held.items()}
         self._held, self._seen, self._size, self._since_wait = {}, {}, 0, 0
         for sums in exchanges:

@@ -7,8 +7,9 @@ stream that FSDP used. The host waits for it at the same points on all ranks.
 
 from __future__ import annotations
 
-import collections
+import contextlib
 import functools
+import math
 import weakref
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -16,6 +17,7 @@ from typing import Any, NamedTuple
 import torch
 
 from .... import _devices, _torch_private
+from ..window import Window, busy_bytes
 from .saved import pieces
 from .stage import Stage, Started
 
@@ -23,7 +25,6 @@ from .stage import Stage, Started
 class _Pending(NamedTuple):
     """Holds a collective in flight, and what is needed to add its result to .grad."""
 
-    stage: Stage
     started: Started
     after: float  # FSDP would have divided the result by this
     stream: Any
@@ -31,24 +32,23 @@ class _Pending(NamedTuple):
 
 
 class Flight:
-    """Queues a process group's gradient collectives in flight, and adds their results to .grad."""
+    """Holds a process group's gradient collectives in a Window, and adds their results to .grad."""
 
     def __init__(self) -> None:
-        self._pending: collections.deque[_Pending] = collections.deque()
+        self._pending: dict[Stage, _Pending] = {}
+        self._window = Window(0, self._deliver, lambda values: values.nbytes)
+        self._largest = 0  # the bytes of the largest gradient so far
 
-    def make_room(self, stage: Stage) -> None:
-        """Blocks until the collective `stage` may start, by finishing queued ones, oldest first.
-
-        Before an all-reduce, it finishes them up to that stage's own earlier one, if there is one.
-        Before a reduce-scatter it finishes all, because each holds unsharded gradients.
-        """
-        while any(stage.is_scatter or one.stage is stage for one in self._pending):
-            self._finish_oldest()
+    def finish_earlier(self, stage: Stage) -> None:
+        """Finishes all collectives if `stage` has one in flight, so that it may start the next."""
+        if stage in self._pending:
+            self.finish()
 
     def add(self, stage: Stage, started: Started, after: float) -> None:
-        """Queues a collective, so that its result is added to .grad by the end of backward().
+        """Takes a collective, so that its result is added to .grad by the end of backward().
 
-        Call it during a backward pass, on the stream on which FSDP reduces. It does not block.
+        Call it during a backward pass, on the stream on which FSDP reduces. It waits for the oldest
+        collectives if the window is full. All-reduces hold only shards, and have no limit.
 
         started: What stage.start() returned.
         after: The divisor that FSDP applies after its collectives. The result is divided by it.
@@ -56,25 +56,35 @@ class Flight:
         stream = torch.get_device_module(stage.unit.device).current_stream()
         _devices.keep_for_current_stream([started.whole])
         callback = functools.partial(self._end_backward, stage.unit.device, stream)
-        self._pending.append(_Pending(stage, started, after, stream, weakref.ref(callback)))
+        self._pending[stage] = _Pending(started, after, stream, weakref.ref(callback))
         _torch_private.after_backward(callback)
+        self._largest = max(self._largest, started.whole.nbytes)
+        self._window.limit = busy_bytes(self._largest) if stage.is_scatter else math.inf
+        self._window.add(stage, None, (), started.whole)
 
     def finish(self) -> None:
-        """Waits for all queued collectives, and adds their results to the gradients.
+        """Waits for all collectives in flight, and adds their results to the gradients.
 
         The results of a backward pass that has failed are dropped.
         """
-        while self._pending:
-            self._finish_oldest()
+        if self._pending:
+            self._window.finish()
 
     def _end_backward(self, device: torch.device, stream: Any) -> None:
         """Finishes all collectives, and makes the current stream wait for FSDP's `stream`."""
         self.finish()
         torch.get_device_module(device).current_stream(device).wait_stream(stream)
 
-    def _finish_oldest(self) -> None:
-        """Waits for the oldest collective, and adds its result to .grad unless backward failed."""
-        stage, started, after, stream, callback = self._pending.popleft()
+    def _deliver(self, oldest: dict[Stage, torch.Tensor]) -> None:
+        """Finishes the collectives of these stages in order, all of them even if one fails."""
+        with contextlib.ExitStack() as stack:
+            for stage in reversed(oldest):
+                stack.callback(self._add_result, stage, self._pending.pop(stage))
+
+    @staticmethod
+    def _add_result(stage: Stage, pending: _Pending) -> None:
+        """Waits for a collective, and adds its result to .grad unless the backward pass failed."""
+        started, after, stream, callback = pending
         with torch.no_grad(), torch.get_device_module(stage.unit.device).stream(stream):
             result = stage.finish(started)
             if callback() is None:

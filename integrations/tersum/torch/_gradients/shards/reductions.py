@@ -85,10 +85,9 @@ class _Compressed:
         """
         stage, unit = self._stage, self._unit
         divisors = unit.divisors(whole.dtype, unit.shards, unit.replicas)
-        self._flight.make_room(stage)
-        started = stage.start(
-            whole, present, divisors.scatter if stage.is_scatter else divisors.reduce
-        )
+        divisor = divisors.scatter if stage.is_scatter else divisors.reduce
+        self._flight.finish_earlier(stage)
+        started = stage.start(whole, present, divisor, self._flight.finish)
         is_last = not stage.is_scatter or unit.replica_group is None
         if is_last and _torch_private.is_in_backward() and not unit.reads_gradients_at_once():
             self._flight.add(stage, started, divisors.after)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import warnings
 import zlib
+from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
@@ -155,7 +156,9 @@ class Stage:
 
     # ---- a step ----
 
-    def start(self, whole: Tensor, present: list[int], divisor: float) -> Started:
+    def start(
+        self, whole: Tensor, present: list[int], divisor: float, settle: Callable[[], None]
+    ) -> Started:
         """Starts to sum `whole` across ranks, and returns a handle for finish(). Collective.
 
         The caller must have counted this call in `steps`.
@@ -163,8 +166,11 @@ class Stage:
         whole: The gradients, with a row for each shard or a single row. It may be overwritten.
         present: The indices of the parameters whose gradients lie side by side in each row.
         divisor: finish() divides the sum by this.
+        settle: Finishes the other modules' collectives. It is called before an exchange is planned,
+            because that allocates, which may block the GPU's other users.
         """
         if self._unplaced is not None:
+            settle()
             saved, self._unplaced = self._unplaced, None
             self._repack(present)
             self._packs[0].load(saved)
@@ -183,8 +189,11 @@ class Stage:
         packed = {index for pack in tasks for index in pack.members}
         tasks += [self._vectors_of(index) for index in present if index not in packed]
         jobs: list[_Job] = []
+        sums = divisor != self._backend.size()
+        if not all(vectors.is_planned(whole.dtype, sums) for vectors in tasks):
+            settle()
         for vectors in tasks:
-            vectors.plan(whole.dtype, sums=divisor != self._backend.size())
+            vectors.plan(whole.dtype, sums)
             if self._is_numbered:
                 vectors.exchange.set_step(self._first_step + self.steps - 1)
             blocks = [self._block(whole, present, columns, run) for run in vectors.runs]

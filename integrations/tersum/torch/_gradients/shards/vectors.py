@@ -39,6 +39,14 @@ class Vectors:
         self._owners = {shard: shard for shard in shards} if is_scatter else {unit.shard: -1}
         self._planned: tuple[torch.dtype, bool] | None = None
 
+    def _sums(self, sums: bool) -> bool:
+        """Returns whether results are sums, which an exchange with state has decided already."""
+        return self.exchange.sums if self.exchange.has_state else sums
+
+    def is_planned(self, dtype: torch.dtype, sums: bool) -> bool:
+        """Returns whether plan() would do nothing for these arguments."""
+        return self._planned == (dtype, self._sums(sums))
+
     def plan(self, dtype: torch.dtype | None = None, sums: bool = False) -> None:
         """Declares the vectors to the exchange. It is collective, unless nothing changes.
 
@@ -49,9 +57,9 @@ class Vectors:
             ignored and the earlier value stays.
         """
         dtype = dtype or self._unit.dtype_of(self.members[0])
-        sums = self.exchange.sums if self.exchange.has_state else sums
-        if self._planned == (dtype, sums):
+        if self.is_planned(dtype, sums):
             return
+        sums = self._sums(sums)
         gradients = [
             Declared(f"{name}[{shard}]", (self._lengths[name],), dtype, 0, owner)
             for shard, owner in self._owners.items()
