@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import copy
+import functools
 import importlib
 import inspect
 import types
 import weakref
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any, NamedTuple
 
 import torch
@@ -18,6 +19,7 @@ FSDP_IS_UNKNOWN = (
     "compress() does not know how this release of PyTorch packs the buffers of fully_shard(): "
     "update Tersum, or install a release that docs/guide/install.md names"
 )
+_COLLECTIVES = "torch.distributed.fsdp._fully_shard._fsdp_collectives"
 
 
 class Divisors(NamedTuple):
@@ -113,11 +115,13 @@ class ShardedUnit:
     def restore_collectives(self) -> None:
         """Restores the all-gather and reduce-scatter that FSDP had when this object was made.
 
-        It leaves the all-reduce as it is, and does nothing if the model has been freed.
+        It also removes a wrapper of the pre-forward. It leaves the all-reduce as it is, and does
+        nothing if the model has been freed.
         """
         with suppress(ReferenceError):
             self._unit._all_gather_comm = self.all_gather
             self._unit._reduce_scatter_comm = self.reduce_scatter
+            vars(self._unit).pop("pre_forward", None)
 
     def trainable(self) -> list[int]:
         """Returns the indices of the parameters that require gradients."""
@@ -150,9 +154,7 @@ class ShardedUnit:
         They apply in the reduce-scatter, in the all-reduce, and after both. A division that FSDP
         makes before the reduce-scatter is not included.
         """
-        collectives = importlib.import_module(
-            "torch.distributed.fsdp._fully_shard._fsdp_collectives"
-        )
+        collectives = importlib.import_module(_COLLECTIVES)
         _, after, *ops = collectives._get_gradient_divide_factors(
             types.SimpleNamespace(size=lambda: shards),
             types.SimpleNamespace(size=lambda: replicas),
@@ -224,6 +226,78 @@ class ShardedUnit:
             for name in ("_unsharded_param", "_sharded_post_forward_param")
             if (shown := getattr(one, name, None)) is not None
         }
+
+
+@contextmanager
+def _as_inside_fsdp() -> Iterator[None]:
+    """Hides operators from torch.func and from the checks of SPMD types, as FSDP hides its own."""
+    with torch._C._DisableFuncTorch(), getattr(dist, "_spmd_no_typecheck", nullcontext)():
+        yield
+
+
+class Unsharding:
+    """Lets the all-gather of a unit's forward pass start early, without a trace in FSDP's state."""
+
+    def __init__(self, unit: ShardedUnit) -> None:
+        """Wraps the parameter group of `unit`, which it holds weakly."""
+        self._unit = unit._unit
+
+    def wrap_pre_forward(self, wrapper: Callable[..., Any]) -> None:
+        """Makes FSDP call wrapper(original, ...) to unshard the unit for its forward pass."""
+        self._unit.pre_forward = functools.partial(wrapper, self._unit.pre_forward)
+
+    def would_call(self, all_gather: Any) -> bool:
+        """Returns whether unsharding the unit now would call `all_gather` for all its shards."""
+        unit = self._unit
+        is_ours = unit._all_gather_comm is all_gather
+        return is_ours and unit.is_sharded and unit._all_gather_result is None
+
+    def has_plain_shards(self) -> bool:
+        """Returns whether the shards are on the device, and reading them runs no user's code."""
+        return not any(
+            one.offload_to_cpu
+            or hasattr(one._sharded_local_tensor, "fsdp_pre_all_gather")
+            or one._sharded_param_data.untyped_storage().nbytes() < one._sharded_param_data.nbytes
+            for one in self._unit.fsdp_params
+        )
+
+    def stays_after_forward(self) -> bool:
+        """Returns whether the unit stays unsharded after its forward pass."""
+        return not self._unit._reshard_after_forward
+
+    def _copy_in_stream(self) -> Any:
+        """Returns the stream in which FSDP reads the shards in a forward pass."""
+        unit = self._unit
+        forward = type(unit._training_state).FORWARD
+        return unit.comm_ctx.get_all_gather_streams(unit.unshard_async_op, forward)[0]
+
+    @contextmanager
+    def copying_in(self) -> Iterator[None]:
+        """Returns a context whose operators are ordered as FSDP's reading of the shards is."""
+        with _as_inside_fsdp(), self._unit.device_handle.stream(self._copy_in_stream()):
+            yield
+
+    def inputs(self) -> list[torch.Tensor]:
+        """Returns the shards as FSDP would gather them now: cast, padded, and in its order."""
+        collectives = importlib.import_module(_COLLECTIVES)
+        lists = collectives._get_param_all_gather_inputs(self._unit.fsdp_params)
+        return [tensor for tensors in lists for tensor in tensors]
+
+    def start_aside(self) -> tuple[Any, dist.Work, torch.Tensor]:
+        """Starts the unit's all-gather behind the current stream's work, and hides it from FSDP.
+
+        Returns FSDP's record of it for hand_back(), its Work, and its flat output.
+        """
+        unit = self._unit
+        self._copy_in_stream().wait_stream(unit.device_handle.current_stream())
+        with _as_inside_fsdp(), unit.use_training_state(type(unit._training_state).FORWARD):
+            unit.unshard(unit.unshard_async_op)
+        result, unit._all_gather_result = unit._all_gather_result, None
+        return result, result.all_gather_work, result.all_gather_output
+
+    def hand_back(self, result: Any) -> None:
+        """Makes FSDP take the all-gather of start_aside() for one that it has prefetched."""
+        self._unit._all_gather_result = result
 
 
 def sharded_units(module: Any) -> list[ShardedUnit]:

@@ -22,7 +22,7 @@ from .._errors import translated
 from . import DELTA, DELTA_ON_GPU
 
 
-def _bytes_of(tensor: Tensor) -> Tensor:
+def bytes_of(tensor: Tensor) -> Tensor:
     """Returns a flat uint8 view that shares the tensor's memory, but not its version counter."""
     return tensor.data.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
@@ -76,6 +76,7 @@ class Deltas:
         self._counted = (0, 0)
         self._pending: collections.deque[Work] = collections.deque()
         self._gathers: dict[torch.device, DeltaGather] = {}
+        self._votes: _groups.Backend | None = None
         if self.is_useful and device is not None:
             self._gather_on(torch.empty(0, device=device))
 
@@ -121,7 +122,7 @@ class Deltas:
             raise ValueError(f"all_gather of '{key}': the tensors must be contiguous")
         self._members.require_same()
         gather = self._gather_on(output)
-        source, target = array_of(_bytes_of(own)), array_of(_bytes_of(output))
+        source, target = array_of(bytes_of(own)), array_of(bytes_of(output))
         stream = None if own.is_cpu else _devices.handle_of(_devices.current_stream(own.device))
         with translated():
             work = gather.all_gather(key, source, target, async_op=True, stream=stream)
@@ -131,6 +132,29 @@ class Deltas:
         self._pending.append(work)
         self._counters.count_replaced(self._spread, own.nbytes * (self._size - 1))
         return _Gathering(work, self._count)
+
+    def keeps_all(self) -> bool:
+        """Returns whether the hosts have room for a copy of all planned weights."""
+        return self.statistics()["capacity_bytes"] >= sum(self._planned.values())
+
+    def count_as_needless(self, shard_bytes: int) -> None:
+        """Takes an all-gather that the framework has not used out of the uncompressed bytes."""
+        self._counters.count_replaced(self._spread, -shard_bytes * (self._size - 1))
+
+    def on_any_rank(self, flag: bool) -> bool:
+        """Returns whether `flag` is true on any rank of the group. It blocks, and is collective.
+
+        The flags do not wait for the all-gathers in flight.
+        """
+        self._members.require_same()
+        if self._votes is None:  # a communicator of their own counts only their bytes
+            self._votes = self._backend.apart()
+        flags = torch.tensor([flag], dtype=torch.uint8, device="cpu")
+        before = self._votes.communicator.sent_bytes
+        with _waits.counted():
+            _groups.all_reduce(self._votes, flags, "max")
+        self._counters.count_sent(self._spread, self._votes.communicator.sent_bytes - before)
+        return bool(flags)
 
     def statistics(self) -> collections.Counter[str]:
         """Returns the library's counters, such as sent_bytes, summed over this rank's devices.
@@ -158,3 +182,6 @@ class Deltas:
         self._is_open = False
         while self._gathers:
             self._gathers.popitem()[1].close()
+        votes, self._votes = self._votes, None
+        if votes is not None:
+            votes.shutdown()

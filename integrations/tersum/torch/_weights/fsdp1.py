@@ -11,15 +11,14 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ... import _devices, _patches
+from ... import _devices, _patches, _torch_private
 from .._counters import Counters, Hosts, Spread
 from .._takeover import Takeover
 from . import is_delta
+from .ahead import Ahead
 from .delta import Deltas
 
-# FSDP calls one of these methods of a handle, or _pre_forward_unshard(), before it reads, frees or
-# gathers again what an all-gather of a forward or backward pass has written.
-_NEED_THE_RESULT = ("prepare_gradient_for_backward", "_free_unsharded_flat_param", "needs_unshard")
+_WEIGHTS_STAY = ("SHARD_GRAD_OP", "_HYBRID_SHARD_ZERO2")
 _FORWARD_OR_BACKWARD = ("FORWARD", "BACKWARD_PRE")
 
 
@@ -39,42 +38,135 @@ class _AllGather:
 
     When it sends changes, the host waits for the result only where FSDP first needs it. So a
     module's weights travel while the host launches the kernels of the module before it.
+
+    An early all-gather writes to FSDP's own unsharded flat parameter. FSDP takes that for freed
+    until it asks for it, and the parameters keep their sharded views.
     """
 
-    def __init__(self, unit: Unit, counters: Counters, deltas: Deltas | None) -> None:
+    def __init__(self, unit: Unit, counters: Counters, ahead: Ahead | None) -> None:
         """Remembers FSDP's own all-gather for the wrapped module `unit`. It installs nothing.
 
-        `deltas` sends only the weights' changes. With None, FSDP's all-gather is used, and its
-        bytes are added to `counters`.
+        `ahead` guesses the next module, and has the Deltas that sends only the weights' changes.
+        With None, FSDP's all-gather is used, and its bytes are added to `counters`.
         """
-        self._unit, self._counters, self._deltas = unit, counters, deltas
+        self._unit, self._counters, self._ahead = unit, counters, ahead
+        self.key = unit.name
         self._dense = unit.handle._all_gather_flat_param
+        self._needs_unshard = unit.handle.needs_unshard
+        self._allocate = unit.handle._alloc_padded_unsharded_flat_param
+        self._free = unit.handle._free_unsharded_flat_param
         self._work: dist.Work | None = None
+        self._is_early = False  # whether the flat parameter holds an early all-gather
+        self._may_go_on = False  # whether the last all-gather was announced with take()
+        self._is_regathered = False
 
     @_patches.uncompiled
     def __call__(self, whole: Tensor) -> Any:
         """All-gathers the flat parameter into `whole`, and returns that. Collective.
 
-        Without a Deltas, or if `whole` is not in the dtype of the forward pass, it calls FSDP's own
+        Without an Ahead, or if `whole` is not in the dtype of the forward pass, it calls FSDP's own
         all-gather. Otherwise it sends only changes, and in a forward or backward pass `whole` is
         valid only after wait().
         """
-        unit, handle = self._unit, self._unit.handle
+        unit, handle, ahead = self._unit, self._unit.handle, self._ahead
+        self._is_early = self._may_go_on = False  # FSDP owns the flat parameter from here on
         # A full-precision gather, as for a checkpoint, would displace the copy that training needs.
-        if self._deltas is None or whole.dtype != handle._fwd_bwd_param_dtype:
+        if ahead is None or whole.dtype != handle._fwd_bwd_param_dtype:
             size = whole.nbytes * (unit.shards - 1) / unit.shards
             self._counters.count_dense_weights(unit.shard_spread, size)
             return self._dense(whole)
-        # FSDP frees a cast shard as soon as this returns, so the shard is copied into the output.
         shard = handle.flat_param.data
-        with torch.inference_mode(whole.is_inference()):
-            own = whole.data.view(unit.shards, -1)[handle.rank].copy_(shard)
+        self._is_regathered |= _torch_private.is_in_backward()
+        if self._is_own_forward():
+            self._work, self._may_go_on = ahead.take(self, lambda: [shard]), True
+        else:
+            ahead.note_other()
+        if self._work is None:
+            self._work, _ = self._start(whole, shard)
         if handle._offload_params:  # another stream has allocated it
             _devices.keep_for_current_stream([shard])
-        self._work = self._deltas.all_gather(unit.name, whole, own)
         if handle._training_state.name not in _FORWARD_OR_BACKWARD:
             self.wait()
         return whole
+
+    def _start(self, whole: Tensor, shard: Tensor) -> tuple[dist.Work, Tensor]:
+        """Starts to gather the changes into `whole`. Returns the Work, and this rank's part."""
+        assert self._ahead is not None
+        # FSDP frees a cast shard as soon as the call has started, so it is copied into the output.
+        with torch.inference_mode(whole.is_inference()):
+            own = whole.data.view(self._unit.shards, -1)[self._unit.handle.rank].copy_(shard)
+        return self._ahead.deltas.all_gather(self.key, whole, own), own
+
+    def _is_own_forward(self) -> bool:
+        """Returns whether FSDP is unsharding the module for its forward pass, without prefetch."""
+        handle = self._unit.handle
+        is_forward = handle._training_state.name == "FORWARD" and not handle._force_full_precision
+        return is_forward and not self._unit.module.forward_prefetch
+
+    def early_bytes(self) -> int:
+        """Returns the size of the gathered weights, or 0 if they must not be gathered early now."""
+        handle = self._unit.handle
+        whole, shard = handle.flat_param._full_param_padded, handle.flat_param._local_shard
+        if handle._offload_params or handle._force_full_precision:
+            return 0
+        is_freed = whole.untyped_storage().nbytes() == 0
+        return whole.nbytes if is_freed and shard.untyped_storage().nbytes() > 0 else 0
+
+    def fits_in_training(self) -> bool:
+        """Returns whether the weights stay, or the backward pass holds two modules' worth."""
+        module = self._unit.module
+        if module.sharding_strategy.name in _WEIGHTS_STAY:
+            return True
+        is_prefetched = getattr(module.backward_prefetch, "name", "") == "BACKWARD_PRE"
+        has_gradient: bool = self._unit.handle.flat_param.requires_grad
+        return self._is_regathered and (is_prefetched or has_gradient)
+
+    def start_early(self) -> tuple[dist.Work, Tensor]:
+        """Starts the all-gather in FSDP's stream for it. Returns its Work, and the shard sent."""
+        module = self._unit.module
+        with module._device_handle.stream(module._unshard_stream):
+            whole, self._is_early = self._allocate(), True
+            try:
+                return self._start(whole, self._unit.handle.flat_param._local_shard)
+            except Exception:
+                self.free_early()
+                raise
+
+    def free_early(self) -> None:
+        """Frees the output of the early all-gather, unless FSDP is about to gather into it."""
+        if self._is_early:
+            self._is_early = False
+            self._unit.handle.flat_param._full_param_padded.untyped_storage().resize_(0)
+
+    def _drop_early(self) -> None:
+        """Ends and frees the early all-gather of this module, if there is one."""
+        if self._is_early and self._ahead is not None:
+            self._ahead.note_other()
+
+    def needs_unshard(self) -> bool:
+        """Replaces the handle's method, for which an early all-gather must not count."""
+        self.wait()
+        if not self._is_own_forward():
+            self._drop_early()
+        return self._is_early or self._needs_unshard()
+
+    def allocate(self) -> Any:
+        """Replaces the handle's method that allocates the unsharded flat parameter."""
+        early = self._unit.handle.flat_param._full_param_padded
+        return early if self._is_early else self._allocate()
+
+    def free(self) -> None:
+        """Replaces the handle's method that frees the unsharded flat parameter, to wait first."""
+        self.wait()
+        self._drop_early()
+        self._free()
+
+    def before_forward(self) -> None:
+        """Waits for the weights, and then starts the all-gather of the next module."""
+        self.wait()
+        may_go_on, self._may_go_on = self._may_go_on, False
+        if may_go_on and self._ahead is not None:
+            self._ahead.go_on()
 
     def wait(self) -> None:
         """Blocks until the last delta all-gather has ended, if one is still in flight."""
@@ -113,23 +205,34 @@ def _deltas_by_group(
     return {group: deltas for group, deltas in made.items() if deltas.is_useful}
 
 
-def replace_all_gathers(units: Sequence[Unit], takeover: Takeover, hosts: Hosts, spec: str) -> None:
-    """Replaces the weight all-gathers of these FSDP modules until `takeover` closes. Collective.
+def replace_all_gathers(
+    units: Sequence[Unit], takeover: Takeover, hosts: Hosts, spec: str, model: Any = None
+) -> None:
+    """Replaces the weight all-gathers of the model's `units` until `takeover` closes. Collective.
 
     With a delta `spec`, modules that are sharded over several hosts send only the changes of their
     weights. In all other cases FSDP's own all-gather runs, and its bytes are counted.
     """
     deltas = _deltas_by_group(units, hosts, takeover.counters, spec) if is_delta(spec) else {}
-    for one in deltas.values():
-        takeover.at_close.callback(one.close)
+    roots = [unit.module for unit in units] if model is None else [model]
+    aheads = {group: Ahead(one, roots) for group, one in deltas.items()}
+    for ahead in aheads.values():
+        takeover.at_close.callback(ahead.close)
     for unit in units:
-        ours = deltas.get(unit.module.process_group) if unit.shards > 1 else None
+        ours = aheads.get(unit.module.process_group) if unit.shards > 1 else None
         gather = _AllGather(unit, takeover.counters, ours)
         takeover.replace(unit.handle, _all_gather_flat_param=gather)
         if ours is None:
             continue
-        waiting = {name: gather.before(getattr(unit.handle, name)) for name in _NEED_THE_RESULT}
-        takeover.replace(unit.handle, **waiting)
+        # FSDP calls one of these, or _pre_forward_unshard(), before it reads, frees or gathers
+        # again what an all-gather of a forward or backward pass has written.
+        takeover.replace(
+            unit.handle,
+            prepare_gradient_for_backward=gather.before(unit.handle.prepare_gradient_for_backward),
+            needs_unshard=gather.needs_unshard,
+            _alloc_padded_unsharded_flat_param=gather.allocate,
+            _free_unsharded_flat_param=gather.free,
+        )
     if deltas:  # A forward hook would not do, since other hooks can run before it or remove it.
         takeover.at_close.callback(_patches.FSDP1_UNSHARD.add(_wait_before_forward))
 
@@ -138,9 +241,9 @@ def replace_all_gathers(units: Sequence[Unit], takeover: Takeover, hosts: Hosts,
 def _wait_before_forward(_: None, state: Any, handle: Any) -> None:
     """Blocks until the delta all-gather of FSDP's flat parameter `handle` is done, if it has one.
 
-    It runs after FSDP's _pre_forward_unshard(), which has started to prefetch the next module. The
-    other arguments are unused.
+    Then the next module's starts, unless FSDP's _pre_forward_unshard(), after which this runs, has
+    prefetched it. The other arguments are unused.
     """
     gather = getattr(handle, "_all_gather_flat_param", None)
     if isinstance(gather, _AllGather):
-        gather.wait()
+        gather.before_forward()

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from ... import _patches, _torch_private
 from .. import _groups
 from .._compressed import COMPRESSIBLE, compressed_all_gather, compressed_bytes
 from .._counters import Counters, Hosts
-from .._private_fsdp import ShardedUnit
-from .delta import Deltas
+from .._private_fsdp import ShardedUnit, Unsharding
+from .ahead import Ahead
 from .packed import look_like_codes
 
 _USUAL_BLOCK = 512  # the number of elements that share one scale
@@ -150,18 +152,26 @@ class AllGather:
 
 
 class DeltaAllGather(AllGather):
-    """Replaces one fully_shard() module's weight all-gather by a lossless one of the changes."""
+    """Replaces one fully_shard() module's weight all-gather by a lossless one of the changes.
+
+    In the forward pass it takes over an early all-gather, and starts that of the next module.
+    """
 
     def __init__(
-        self, unit: ShardedUnit, key: str, deltas: Deltas, hosts: Hosts, counters: Counters
+        self, unit: ShardedUnit, key: str, ahead: Ahead, hosts: Hosts, counters: Counters
     ) -> None:
-        """Prepares the all-gather of the sharded module `unit`. The caller installs it.
+        """Wraps the pre-forward of the sharded module `unit`. The caller installs the all-gather.
 
-        key: The name under which `deltas` keeps this module's last gathered weights.
+        key: The name under which the module's last gathered weights are kept.
+        ahead: Guesses the next module, and has the Deltas of the module's process group.
         hosts: Knows which ranks share a host, so that `counters` can tell what leaves it.
         """
         super().__init__(unit, "", hosts, counters)
-        self._key, self._deltas = key, deltas
+        self.key, self._ahead, self._unsharding = key, ahead, Unsharding(unit)
+        self._early: Any = None  # FSDP's record of the early all-gather
+        self._is_announced = False  # whether `ahead` knows of the all-gather that FSDP starts now
+        self._is_regathered = False
+        self._unsharding.wrap_pre_forward(self._pre_forward)
 
     def __call__(
         self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False
@@ -171,7 +181,55 @@ class DeltaAllGather(AllGather):
         It is collective. If `group` has fewer ranks than the module has shards, as inside a host,
         it runs FSDP's own all-gather instead, and returns its result.
         """
+        self._is_regathered |= _torch_private.is_in_backward()
         if group.size() != self._unit.shards:
             return self._dense(output_tensor, input_tensor, group, async_op)
+        if not self._is_announced:
+            self._ahead.note_other()
         # FSDP waits for the Work where it reads the output, so it prefetches on CPUs too.
-        return self._deltas.all_gather(self._key, output_tensor, input_tensor)
+        return self._ahead.deltas.all_gather(self.key, output_tensor, input_tensor)
+
+    @contextlib.contextmanager
+    def _announced(self) -> Iterator[None]:
+        """Returns a context in which this module's all-gather does not count as another kind."""
+        self._is_announced = True
+        try:
+            yield
+        finally:
+            self._is_announced = False
+
+    @_patches.uncompiled
+    def _pre_forward(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        """Runs FSDP's `original`, which unshards the module, and then starts the next all-gather.
+
+        FSDP gathers nothing if the early all-gather of this module is still right.
+        """
+        if not self._unsharding.would_call(self):
+            return original(*arguments, **keywords)
+        with self._unsharding.copying_in():
+            if self._ahead.take(self, self._unsharding.inputs):
+                self._unsharding.hand_back(self._early)
+                self._early = None
+        with self._announced():
+            result = original(*arguments, **keywords)
+        self._ahead.go_on()
+        return result
+
+    def early_bytes(self) -> int:
+        """Returns the size of the gathered weights, or 0 if they must not be gathered early now."""
+        is_fit = self._unsharding.would_call(self) and self._unsharding.has_plain_shards()
+        return self._unit.gathered_bytes() if is_fit else 0
+
+    def fits_in_training(self) -> bool:
+        """Returns whether the backward pass prefetches the weights, or they stay until then."""
+        return self._is_regathered or self._unsharding.stays_after_forward()
+
+    def start_early(self) -> tuple[dist.Work, Tensor]:
+        """Lets FSDP start the all-gather and forget it. Returns its Work, and the shard sent."""
+        with self._announced():
+            self._early, work, output = self._unsharding.start_aside()
+        return work, output.view(self._unit.shards, -1)[self._unit.shard]
+
+    def free_early(self) -> None:
+        """Frees the output of the early all-gather, which has ended and is of no use."""
+        self._early = None

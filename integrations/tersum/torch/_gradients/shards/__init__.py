@@ -14,6 +14,7 @@ from ..._counters import Counters, Hosts
 from ..._private_fsdp import ShardedUnit, sharded_units
 from ..._private_parameters import is_gathered, parameters_in, set_collectives
 from ..._weights import is_delta, require_same, spec_of
+from ..._weights.ahead import Ahead
 from ..._weights.delta import Deltas
 from ..._weights.fsdp2 import AllGather, DeltaAllGather
 from ..._weights.packed import is_packed
@@ -49,6 +50,13 @@ def _units_of(model: torch.nn.Module) -> list[tuple[str, str, ShardedUnit]]:
         for number, unit in enumerate(sharded_units(module) if is_sharded(module) else []):
             found[unit.identity] = f"{name}/{number}" if number else name, name, unit
     return list(found.values())
+
+
+def _outermost_sharded(module: torch.nn.Module) -> list[torch.nn.Module]:
+    """Returns `module` if it is sharded, and else its sharded submodules that no other contains."""
+    if is_sharded(module):
+        return [module]
+    return [one for child in module.children() for one in _outermost_sharded(child)]
 
 
 def has_shards(model: torch.nn.Module) -> bool:
@@ -104,7 +112,9 @@ class Shards:
             exchange.is_stateful for exchange in self.exchanges()
         ):
             warn_of_residuals("no DTensor shows what the mesh's other dimensions are used for")
-        self._deltas = self._deltas_by_group(spec) if is_delta(spec) else {}
+        deltas = self._deltas_by_group(spec) if is_delta(spec) else {}
+        roots = [model, *_outermost_sharded(model)]
+        self._aheads = {name: Ahead(one, roots) for name, one in deltas.items()}
         for module, own in zip(self._modules, cuts):  # only now have all checks passed
             self._install(module, own, "" if is_delta(spec) else spec)
 
@@ -162,8 +172,8 @@ class Shards:
         the compressor `spec`, or only counts bytes if that is empty. It never quantises the
         parameters of quantised layers, or those that `cuts` lists as replicated.
         """
-        if deltas := self._deltas.get(unit.shard_group.group_name):
-            return DeltaAllGather(unit, name or "root", deltas, self._hosts, self.counters)
+        if ahead := self._aheads.get(unit.shard_group.group_name):
+            return DeltaAllGather(unit, name or "root", ahead, self._hosts, self.counters)
         parameters = parameters_in(unit) if spec else []
         packed = {index for index, one in enumerate(parameters) if is_packed(one)}
         # Replicas must stay exact: if rounded differently, they would get different gradients.
@@ -239,8 +249,8 @@ class Shards:
         It also frees the copies of the weights that weights="delta" keeps.
         """
         self._settled_stages()
-        for deltas in self._deltas.values():
-            deltas.close()
+        for ahead in self._aheads.values():
+            ahead.close()
         for module in self._modules:
             module.remainder.restart({})
             module.unit.restore_collectives()
