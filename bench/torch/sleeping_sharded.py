@@ -10,47 +10,30 @@ Times are in ms. bench/README.md has the method.
 from __future__ import annotations
 
 import argparse
-import json
+import contextlib
+import ctypes
+import importlib
+import multiprocessing.connection
 import os
 import socket
 import statistics
 import subprocess
 import sys
-import tempfile
-from concurrent.futures import ThreadPoolExecutor, as_completed
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
-HERE = Path(__file__).resolve().parent
+import torch
+
+sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
+from sleeping_sharded_rank import Case, Step, import_deepspeed, train  # noqa: E402
+
+NETLAB = Path(__file__).resolve().parents[1] / "netlab"
 ENTRIES = ("fsdp2", "fsdp1", "zero1", "zero2", "zero3")
 SECONDS, SENT, ON_WIRE = range(3)  # what a rank notes of each phase
 
 Figures = dict[str, float]
-
-
-class Case(NamedTuple):
-    """A job, and its network. HELP explains the fields."""
-
-    entry: str = "fsdp2"
-    device: str = "cpu"
-    hosts: int = 2
-    ranks: int = 1
-    mbit: float = 24.0
-    delay_ms: float = 0.1
-    netlab: bool = False
-    model: str = "sleep"
-    layers: int = 16
-    scale: int = 1
-    frozen: bool = False
-    accumulate: int = 1
-    keep: bool = False
-    overlap_comm: bool = False
-    spec: str = "preset:lean"
-    weights: str = "delta"
-    backward_only: bool = False
-    computing: bool = True
-    steps: int = 3
-
+Variables = dict[str, str]
 
 HELP = {
     "device": "where the model is",
@@ -89,7 +72,7 @@ ROWS = {
 }
 
 
-def emulated_ranks(case: Case) -> list[dict[str, str]]:
+def emulated_ranks(case: Case) -> list[Variables]:
     """Returns the variables of each rank. It has a link of its own, with its part of the rate."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -111,50 +94,97 @@ def emulated_ranks(case: Case) -> list[dict[str, str]]:
     ]
 
 
-def run_job(case: Case, folder: str) -> None:
-    """Runs the ranks, which leave their results in `folder`. It exits if one fails."""
-    command = [sys.executable, str(HERE / "sleeping_sharded_rank.py"), folder]
-    command.append(json.dumps(case._asdict()))
-    variables = {"OMP_NUM_THREADS": "1", "TERSUM_SPIN_US": "0", "SIMGPU_LAG_US": "0", **os.environ}
-    variables.update(SIMGPU_DEVICES=str(case.ranks), TERSUM_EMULATE="")
-    if case.netlab:  # a burst as large as a layer would hide that the link idles
-        network = ["-H", str(case.hosts), "-n", str(case.ranks), "-r", f"{case.mbit:f}mbit"]
-        command = [str(HERE.parent / "netlab"), *network, "-b", "16kb", "--", *command]
-    processes = [
-        subprocess.Popen(command, env={**variables, **own}, stdout=subprocess.DEVNULL)
-        for own in ([{}] if case.netlab else emulated_ranks(case))
-    ]
-    with ThreadPoolExecutor(len(processes)) as pool:
-        try:
-            for ended in as_completed([pool.submit(one.wait) for one in processes]):
-                if ended.result():
-                    sys.exit("sleeping_sharded.py: a rank has failed; its error stands above")
-        finally:
-            for one in processes:
-                one.terminate()
+@contextlib.contextmanager
+def netlab_ranks(case: Case) -> Iterator[list[Variables]]:
+    """Yields the variables of netlab's ranks. Each is only a shell, with the id NETLAB_PID.
+
+    The real ranks are forked, and join the shells' namespaces. So PyTorch is imported only once.
+    """
+    network = ["-H", str(case.hosts), "-n", str(case.ranks), "-r", f"{case.mbit:f}mbit"]
+    network += ["-b", "16kb"]  # a burst as large as a layer would hide that the link idles
+    ours, theirs = socket.socketpair()
+    shell = f"echo $$ >&{theirs.fileno()}; read -u {theirs.fileno()}"
+    command = [str(NETLAB), *network, "--", "bash", "-c", shell]
+    with theirs:
+        netlab = subprocess.Popen(command, pass_fds=[theirs.fileno()], stdout=subprocess.DEVNULL)
+    with netlab, ours, ours.makefile() as lines:
+        ranks = []
+        for _ in range(case.hosts * case.ranks):
+            if not (pid := lines.readline().strip()):
+                sys.exit("sleeping_sharded.py: netlab has failed; --no-netlab needs no namespaces")
+            pairs = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes()).split("\0")[:-1]
+            variables = dict(pair.split("=", 1) for pair in pairs)
+            ranks.append({**variables, "NETLAB_PID": pid, "TERSUM_EMULATE": ""})
+        yield ranks
 
 
-def figures_of(case: Case, ranks: list[Any]) -> Figures:
+def join_namespaces(pid: str) -> None:
+    """Moves this process to the host of netlab on which the process `pid` runs."""
+    libc, folder = ctypes.CDLL(None, use_errno=True), os.getcwd()
+    for kind in ["user"] * (os.geteuid() != 0) + ["net", "mnt"]:
+        with open(f"/proc/{pid}/ns/{kind}", "rb") as namespace:
+            if libc.setns(namespace.fileno(), 0):
+                raise OSError(ctypes.get_errno(), f"cannot join netlab's {kind} namespace")
+    os.chdir(folder)
+
+
+def rank_main(case: Case, is_alone: bool, variables: Variables, pipe: Any) -> None:
+    """Trains as one rank, and sends its steps through `pipe`."""
+    os.environ.update(variables, SIMGPU_DEVICES=str(case.ranks))
+    for name in "TERSUM_SPIN_US", "SIMGPU_LAG_US":
+        os.environ.setdefault(name, "0")
+    if "NETLAB_PID" in variables:
+        join_namespaces(variables["NETLAB_PID"])
+    pipe.send(train(case, is_alone))
+
+
+def run_job(case: Case, is_alone: bool, ranks: list[Variables]) -> list[list[Step]]:
+    """Returns the steps of each rank, in no order. It exits if a rank fails."""
+    context, readers, processes = multiprocessing.get_context("fork"), [], []
+    for variables in ranks:
+        reader, writer = context.Pipe(duplex=False)
+        with writer:
+            arguments = case, is_alone, variables, writer
+            processes.append(context.Process(target=rank_main, args=arguments))
+            processes[-1].start()
+        readers.append(reader)
+    results = []
+    try:
+        while readers:
+            ready: Any = multiprocessing.connection.wait(readers)[0]
+            readers.remove(ready)
+            results.append(ready.recv())
+        for process in processes:
+            process.join(60)
+    except EOFError:
+        sys.exit("sleeping_sharded.py: a rank has failed; its error stands above")
+    finally:
+        for process in processes:
+            process.kill()
+    return results
+
+
+def figures_of(case: Case, job: list[list[Step]], alone: list[list[Step]]) -> Figures:
     """Returns the figures of a run: the median over its steps of the mean over its ranks."""
 
-    def of_steps(training: str, what: int, *phases: str) -> list[float]:
+    def of_steps(ranks: list[list[Step]], what: int, *phases: str) -> list[float]:
         return [
             statistics.mean(sum(rank[phase][what] for phase in phases) for rank in step)
-            for step in zip(*(rank[training] for rank in ranks))
+            for step in zip(*ranks)
         ]
 
     whole = ["backward"] if case.backward_only else ["forward", "backward", "update"]
     rate = 1e6 * case.mbit / 8 / case.ranks  # a rank's part of it, in bytes a second
-    sent = statistics.median(of_steps("job", SENT, *whole))
+    sent = statistics.median(of_steps(job, SENT, *whole))
     figures = {
         "bytes": 1e3 * sent / rate,
-        "step": 1e3 * statistics.median(of_steps("job", SECONDS, *whole)),
+        "step": 1e3 * statistics.median(of_steps(job, SECONDS, *whole)),
         "sent": sent * case.ranks,
     }
-    if case.computing:
-        figures["computing"] = 1e3 * statistics.median(of_steps("alone", SECONDS, *whole))
+    if alone:
+        figures["computing"] = 1e3 * statistics.median(of_steps(alone, SECONDS, *whole))
     for phase in "forward", "backward":
-        times, sizes = of_steps("job", SECONDS, phase), of_steps("job", ON_WIRE, phase)
+        times, sizes = of_steps(job, SECONDS, phase), of_steps(job, ON_WIRE, phase)
         figures[phase] = 1e3 * statistics.median(times)
         figures[f"{phase}_busy"] = statistics.median(b / rate / t for b, t in zip(sizes, times))
     return figures
@@ -162,9 +192,11 @@ def figures_of(case: Case, ranks: list[Any]) -> Figures:
 
 def measure(case: Case) -> Figures:
     """Returns the figures of one run, in new processes."""
-    with tempfile.TemporaryDirectory() as folder:
-        run_job(case, folder)
-        return figures_of(case, [json.loads(one.read_bytes()) for one in Path(folder).iterdir()])
+    alone = run_job(case, True, emulated_ranks(case)) if case.computing else []
+    if not case.netlab:
+        return figures_of(case, run_job(case, False, emulated_ranks(case)), alone)
+    with netlab_ranks(case) as ranks:
+        return figures_of(case, run_job(case, False, ranks), alone)
 
 
 HEAD = ["row", "entry", "computing", "bytes", "step", "step / computing", "step / bytes"]
@@ -223,6 +255,8 @@ def cases_of(parser: argparse.ArgumentParser, options: Any) -> list[tuple[str, C
             parser.error("netlab has no delay: give --no-netlab, or --delay-ms 0")
         if case.model == "mlp" and (case.frozen or case.layers % 2):
             parser.error("--model mlp needs an even number of --layers, and is never --frozen")
+        if case.device == "simgpu" and not hasattr(torch, "simgpu"):
+            parser.error("this needs the simulated GPU: set PYTHONPATH=build/simgpu/python")
         cases += [(name, case._replace(entry=one)) for one in options.entries or [case.entry]]
     return cases
 
@@ -232,6 +266,9 @@ def main() -> None:
     parser = make_parser()
     options = parser.parse_args()
     cases = cases_of(parser, options)
+    importlib.import_module("torch._dynamo")  # once, for all ranks
+    if any(case.entry.startswith("zero") for _, case in cases):
+        import_deepspeed()
     print(f"| {' | '.join(HEAD)} |\n{'|---' * len(HEAD)}|", flush=True)
     for name, case in cases:
         cells = cells_of([measure(case) for _ in range(options.runs)])

@@ -1,24 +1,17 @@
-"""One rank of sleeping_sharded.py: it trains a sharded model, and writes down its times and bytes.
-
-sleeping_sharded.py starts it with a folder for the results, and with the case as JSON.
-"""
+"""What one rank does for sleeping_sharded.py: it trains a sharded model, and times its passes."""
 
 from __future__ import annotations
 
 import importlib
 import itertools
-import json
 import logging
-import multiprocessing
 import os
 import sys
 import time
 import warnings
 from collections.abc import Callable, Iterator
-from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
-from types import SimpleNamespace as Case  # it has the fields of sleeping_sharded.Case
-from typing import Any
+from typing import Any, NamedTuple
 from unittest import mock
 
 import tersum.torch
@@ -33,6 +26,30 @@ MLP_WIDTH = 224
 
 # The seconds, Tersum's bytes to other hosts, and the bytes on the wire, of each phase of a step.
 Step = dict[str, list[float]]
+
+
+class Case(NamedTuple):
+    """A job, and its network. The options of sleeping_sharded.py explain the fields."""
+
+    entry: str = "fsdp2"
+    device: str = "cpu"
+    hosts: int = 2
+    ranks: int = 1
+    mbit: float = 24.0
+    delay_ms: float = 0.1
+    netlab: bool = False
+    model: str = "sleep"
+    layers: int = 16
+    scale: int = 1
+    frozen: bool = False
+    accumulate: int = 1
+    keep: bool = False
+    overlap_comm: bool = False
+    spec: str = "preset:lean"
+    weights: str = "delta"
+    backward_only: bool = False
+    computing: bool = True
+    steps: int = 3
 
 
 def _sleep(milliseconds: int, device: torch.device) -> None:
@@ -109,11 +126,10 @@ def _with_fsdp(net: nn.Sequential, case: Case, device: torch.device) -> nn.Modul
     return net
 
 
-def _import_deepspeed(case: Case) -> None:
+def import_deepspeed() -> None:
+    """Imports DeepSpeed, and removes what makes its start slow."""
     os.environ["DS_ACCELERATOR"] = "cpu"
     importlib.import_module("deepspeed.runtime.zero.stage3")
-    if case.device == "simgpu":
-        importlib.import_module("simgpu_torch.deepspeed_accelerator").install()
     vars(sys.modules["deepspeed.comm.torch"])["build_shm_op"] = lambda: None  # it would compile
     for name, module in list(sys.modules.items()):  # this only prints, but collects garbage first
         if name.startswith("deepspeed.") and "see_memory_usage" in vars(module):
@@ -124,6 +140,8 @@ def _import_deepspeed(case: Case) -> None:
 def _with_zero(net: nn.Module, case: Case, width: int) -> Any:
     """Returns an engine with the sizes that Hugging Face's Trainer sets for "auto"."""
     deepspeed = sys.modules["deepspeed"]
+    if case.device == "simgpu":
+        importlib.import_module("simgpu_torch.deepspeed_accelerator").install()
     zero = {
         "stage": int(case.entry[-1]),
         "reduce_bucket_size": width**2,
@@ -145,8 +163,8 @@ def _with_zero(net: nn.Module, case: Case, width: int) -> Any:
     with mock.patch.object(deepspeed.comm, "broadcast"):  # the ranks have the same weights
         engine = deepspeed.initialize(model=net, optimizer=_sgd(net, case), config=config)[0]
     # The master weights begin as bf16 values, so for many steps none would round to another one.
-    name = "fp32_partitioned_groups_flat" if zero["stage"] == 3 else "single_partition_of_fp32_groups"
-    for master in getattr(engine.optimizer, name):
+    masters = getattr(engine.optimizer, "fp32_partitioned_groups_flat", None)  # of ZeRO 3
+    for master in masters or engine.optimizer.single_partition_of_fp32_groups:
         bits = master.detach().view(torch.int32)
         bits += torch.randint_like(bits, -0x7FFF, 0x8000) * (master != 0)
     return engine
@@ -212,6 +230,7 @@ class Training:
 def train(case: Case, is_alone: bool) -> list[Step]:
     """Returns the timed steps of this rank, in the job or as a job of its own."""
     torch.set_num_threads(1)
+    warnings.filterwarnings("ignore", "barrier")  # that it uses the current device
     device, backend = torch.device("cpu"), "gloo"
     if case.device == "simgpu":
         device, backend = torch.device("simgpu", int(os.environ["LOCAL_RANK"])), "simnccl"
@@ -229,23 +248,3 @@ def train(case: Case, is_alone: bool) -> list[Step]:
     dist.barrier()
     dist.destroy_process_group()
     return steps[warm_up:]
-
-
-def main() -> None:
-    """Trains alone, as all other ranks do at the same time, and then in the job."""
-    folder, case = Path(sys.argv[1]), Case(**json.loads(sys.argv[2]))
-    if case.device == "simgpu" and not hasattr(torch, "simgpu"):
-        sys.exit("this needs the simulated GPU: set PYTHONPATH=build/simgpu/python")
-    importlib.import_module("torch._dynamo")  # once, for both trainings
-    if case.entry.startswith("zero"):
-        _import_deepspeed(case)
-    results = {}
-    if case.computing:
-        with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as child:
-            results["alone"] = child.submit(train, case, True).result()
-    results["job"] = train(case, False)
-    (folder / f"{os.environ['RANK']}.json").write_text(json.dumps(results), encoding="utf-8")
-
-
-if __name__ == "__main__":
-    main()
