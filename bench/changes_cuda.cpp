@@ -2,7 +2,7 @@
 //
 // usage: changes_cuda
 //
-// One word in twenty changes. A launch has as many pieces as it can take, and the weights are several
+// One word in twenty changes. A launch has 32 pieces, and the weights are several
 // times as large as the GPU's cache. The bandwidth counts weights that are read and written, whether
 // in device memory or in pinned memory.
 #include <cuda_runtime_api.h>
@@ -26,10 +26,9 @@ namespace tersum::gpu {
 namespace {
 
 using compressors::changes::kPieceBytes;
-using compressors::changes::Summary;
 
-constexpr std::size_t kPieces = 512, kBytes = kPieces * kPieceBytes;
-constexpr std::size_t kRecordsBytes = kPieces * WeightRun::kPieceRoom;
+constexpr std::size_t kPieces = 512, kLaunchPieces = 32, kBytes = kPieces * kPieceBytes;
+constexpr std::size_t kRecordsBytes = kPieces * WeightPiece::kRoom;
 
 class Bench {
  public:
@@ -51,22 +50,22 @@ class Bench {
     std::byte* const share = share_is_pinned ? pinned_share_.data() : share_.data();
     std::byte* const records = records_are_pinned ? pinned_records_.data() : records_.data();
     const std::byte* const input = changes ? after_.data() : before_.data();
+    auto* const pieces = pieces_.as<WeightPiece>();
+    for (std::size_t i = 0; i < kPieces; ++i) {
+      pieces[i] = {.task = {.input = input + i * kPieceBytes,
+                            .share = share + i * kPieceBytes,
+                            .output = output_.data() + i * kPieceBytes,
+                            .outbox = nullptr,
+                            .records = records + i * WeightPiece::kRoom,
+                            .bytes = kPieceBytes,
+                            .is_whole = false}};
+    }
     const auto launch = [&](bool is_find) {
-      for (std::size_t piece = 0; piece < kPieces; piece += WeightRun::kMostPieces) {
-        const WeightRun one{.bytes = WeightRun::kMostPieces * kPieceBytes,
-                            .share = share + piece * kPieceBytes,
-                            .output = output_.data() + piece * kPieceBytes,
-                            .records = records + piece * WeightRun::kPieceRoom,
-                            .summaries = summaries_.as<Summary>() + piece,
-                            .changed = ~0u,
-                            .is_slow = share_is_pinned};
-        if (is_find)
-          find_changes(stream_, input + piece * kPieceBytes, one);
-        else
-          apply_changes(stream_, one);
+      for (std::size_t i = 0; i < kPieces; i += kLaunchPieces) {
+        const WeightBatch batch{pieces + i, kLaunchPieces, kPieceBytes, share_is_pinned};
+        (is_find ? find_changes : apply_changes)(stream_, batch);
       }
     };
-    check(cudaMemsetAsync(summaries_.data(), 0, summaries_.bytes(), stream_.get()), "memset");
     copy(share, before_.data());
     const double finding = microseconds([&] { launch(true); });
     if (finds) return finding;
@@ -93,7 +92,8 @@ class Bench {
   Stream stream_;
   Event begin_{Event::Timing::On}, end_{Event::Timing::On};
   DeviceBuffer before_{kBytes}, after_{kBytes}, share_{kBytes}, output_{kBytes};
-  DeviceBuffer records_{kRecordsBytes}, summaries_{kPieces * sizeof(Summary)};
+  DeviceBuffer records_{kRecordsBytes};
+  PinnedBuffer pieces_{kPieces * sizeof(WeightPiece)};
   PinnedBuffer pinned_share_{kBytes}, pinned_records_{kRecordsBytes};
 };
 

@@ -15,4 +15,15 @@ namespace tersum::gpu {
 /// bytes. Puts one kernel into `stream`, of the device that is current; 0 bytes: none.
 void copy_by_kernel(StreamView stream, void* to, const void* from, std::size_t bytes);
 
+/// The two ends of a copy.
+struct alignas(16) CopyEnds {
+  std::byte* to;
+  const std::byte* from;
+};
+
+/// Makes `count` such copies of `bytes` each with one kernel, which has no more blocks than that of
+/// a single copy. `copies` lies in pinned or device memory, and must stay until the kernel has ended.
+void copy_all_by_kernel(StreamView stream, const CopyEnds* copies, std::size_t count,
+                        std::size_t bytes);
+
 }  // namespace tersum::gpu

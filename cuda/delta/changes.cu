@@ -1,6 +1,7 @@
 // Each kernel makes one pass: a warp holds a tile in registers, and hashes it, compares or changes
 // it, and writes it to all places that need it. Records pass through shared memory, so that they
-// cross PCIe in whole vectors.
+// cross PCIe in whole vectors. A block reads its tasks from the batch and writes its results there,
+// so a launch needs no copy before or after it, and no block depends on another one.
 #include <algorithm>
 #include <cstdint>
 
@@ -17,9 +18,10 @@ using namespace weights;
 
 constexpr unsigned kWarps = 16, kThreads = kWarps * kWarpLanes;
 constexpr unsigned kSlowBlocks = 16;  // as many as copy_by_kernel() needs to keep PCIe busy
-/// A warp works on so many consecutive tiles before it reports to their summary.
-constexpr unsigned kStripTiles = 4;
-constexpr std::size_t kStripBytes = kStripTiles * kTileBytes;
+constexpr unsigned kFastBlocks = 256;
+/// A warp works on a strip of so many consecutive tiles of its block's section.
+constexpr unsigned kStripTiles = WeightPiece::kSectionTiles / kWarps;
+constexpr std::size_t kSectionBytes = WeightPiece::kSectionTiles * kTileBytes;
 constexpr unsigned kMaskVectors = kTileMaskBytes / kVectorBytes;
 
 /// One warp's record in shared memory.
@@ -109,117 +111,142 @@ __device__ void apply_record(const std::byte* from, Record& record, Tile& tile) 
   __syncwarp();
 }
 
+using Task = WeightPiece::Task;
+
 /// The tiles that a warp works on together.
 struct Strip {
-  std::size_t begin;  ///< in the run
-  unsigned piece, first_tile;
+  unsigned first_tile;  ///< in the piece
+  unsigned changed;     ///< a bit for each of its tiles that has a record
+  Hash hash;            ///< of this lane's words
 
-  __device__ explicit Strip(std::size_t at)
-      : begin(at),
-        piece(static_cast<unsigned>(at / kPieceBytes)),
-        first_tile(static_cast<unsigned>(at % kPieceBytes / kTileBytes)) {}
-
-  __device__ static std::size_t first() {
-    return (std::size_t{blockIdx.x} * kWarps + threadIdx.x / kWarpLanes) * kStripBytes;
+  /// Returns where its tile `t` begins in the piece.
+  __device__ unsigned at(unsigned t) const { return (first_tile + t) * unsigned{kTileBytes}; }
+  /// Returns the bytes of its tile `t`, which are 0 behind the end of the piece.
+  __device__ unsigned length(unsigned t, const Task& task) const {
+    if (at(t) >= task.bytes) return 0;
+    return task.bytes - at(t) < kTileBytes ? task.bytes - at(t) : unsigned{kTileBytes};
   }
-  __device__ static std::size_t step() { return std::size_t{gridDim.x} * kWarps * kStripBytes; }
+  __device__ std::byte* record(unsigned t, const Task& task) const {
+    return task.records + (first_tile + t) * kRecordBytes;
+  }
+  __device__ bool has_changed(unsigned t) const { return (changed >> t & 1) != 0; }
 
-  __device__ bool is_in(std::uint32_t pieces) const { return (pieces >> piece & 1) != 0; }
-  /// Returns the bytes of its tile `t` in a run of `bytes`, which are 0 behind the run's end.
-  __device__ unsigned length(unsigned t, std::size_t bytes) const {
-    const std::size_t at = begin + t * kTileBytes;
-    if (at >= bytes) return 0;
-    return static_cast<unsigned>(bytes - at < kTileBytes ? bytes - at : kTileBytes);
+  /// Writes the present weights of tile `t` to all places that need them.
+  __device__ void store(unsigned t, const Task& task, unsigned bytes, const Tile& now) const {
+    if (task.is_whole || has_changed(t)) store_tile(task.share, at(t), bytes, now);
+    store_tile(task.output, at(t), bytes, now);
+    store_tile(task.outbox, at(t), bytes, now);
   }
 };
 
-/// Adds the hashes of all lanes to a summary, and the tiles in `changed`, which no other warp has.
-__device__ void report(Summary& summary, const Hash& hash, unsigned first_tile, unsigned changed) {
-  const auto sum = sum_in_first_lane<unsigned long long>(hash.sum);
-  __syncwarp();  // CUB uses its storage again
-  const auto products = sum_in_first_lane<unsigned long long>(hash.products);
-  if (own_lane() != 0) return;
-  atomicAdd(reinterpret_cast<unsigned long long*>(&summary.hash.sum), sum);
-  atomicAdd(reinterpret_cast<unsigned long long*>(&summary.hash.products), products);
-  if (changed != 0) atomicAdd(&summary.tiles[first_tile / 32], changed << first_tile % 32);
-}
-
-__global__ __launch_bounds__(kThreads) void find_kernel(const std::byte* input, WeightRun run) {
-  __shared__ Record records[kWarps];
-  for (std::size_t begin = Strip::first(); begin < run.bytes; begin += Strip::step()) {
-    const Strip strip(begin);
-    const bool is_whole = strip.is_in(run.whole);
-    if (!is_whole && !strip.is_in(run.changed)) continue;
-    const std::size_t room = strip.piece * WeightRun::kPieceRoom;
-    Hash hash;
-    unsigned changed = 0;
-    for (unsigned t = 0; t < kStripTiles && strip.length(t, run.bytes) > 0; ++t) {
-      const std::size_t at = begin + t * kTileBytes, tile = strip.first_tile + t;
-      const unsigned length = strip.length(t, run.bytes);
-      const Tile now = load_tile(input + at, length);
-      if (is_whole) {
-        store_tile(run.records, room + tile * kTileBytes, length, now);
-      } else {
-        const Tile before = load_tile(run.share + at, length);
-        add_to_hash(hash, now, static_cast<unsigned>(tile * kTileBytes), length);
-        std::byte* const record = run.records + room + tile * kRecordBytes;
-        if (write_record(now, before, records[threadIdx.x / kWarpLanes], record)) changed |= 1 << t;
-      }
-      if (is_whole || (changed >> t & 1) != 0) store_tile(run.share, at, length, now);
-      store_tile(run.output, at, length, now);
-      store_tile(run.outbox, at, length, now);
+__device__ void find_in_strip(const Task& task, Strip& strip, Record& record) {
+  for (unsigned t = 0; t < kStripTiles && strip.length(t, task) > 0; ++t) {
+    const unsigned at = strip.at(t), length = strip.length(t, task);
+    const Tile now = load_tile(task.input + at, length);
+    if (task.is_whole) {
+      store_tile(task.records, at, length, now);
+    } else {
+      const Tile before = load_tile(task.share + at, length);
+      add_to_hash(strip.hash, now, at, length);
+      if (write_record(now, before, record, strip.record(t, task))) strip.changed |= 1u << t;
     }
-    if (!is_whole) report(run.summaries[strip.piece], hash, strip.first_tile, changed);
+    strip.store(t, task, length, now);
   }
 }
 
-__global__ __launch_bounds__(kThreads) void apply_kernel(WeightRun run) {
-  __shared__ Record records[kWarps];
-  for (std::size_t begin = Strip::first(); begin < run.bytes; begin += Strip::step()) {
-    const Strip strip(begin);
-    const bool is_whole = strip.is_in(run.whole);
-    if (!is_whole && !strip.is_in(run.changed)) continue;
-    const std::byte* const room = run.records + strip.piece * WeightRun::kPieceRoom;
-    Hash hash;
-    for (unsigned t = 0; t < kStripTiles && strip.length(t, run.bytes) > 0; ++t) {
-      const std::size_t at = begin + t * kTileBytes, tile = strip.first_tile + t;
-      const unsigned length = strip.length(t, run.bytes);
-      Tile now = load_tile(is_whole ? room + tile * kTileBytes : run.share + at, length);
-      const bool has_record = !is_whole && run.summaries[strip.piece].has(tile);
-      if (has_record)
-        apply_record(room + tile * kRecordBytes, records[threadIdx.x / kWarpLanes], now);
-      if (!is_whole) add_to_hash(hash, now, static_cast<unsigned>(tile * kTileBytes), length);
-      if (is_whole || has_record) store_tile(run.share, at, length, now);
-      store_tile(run.output, at, length, now);
-      store_tile(run.outbox, at, length, now);
+__device__ void apply_to_strip(const Task& task, Strip& strip, Record& record) {
+  for (unsigned t = 0; t < kStripTiles && strip.length(t, task) > 0; ++t) {
+    const unsigned at = strip.at(t), length = strip.length(t, task);
+    Tile now = load_tile((task.is_whole ? task.records : task.share) + at, length);
+    if (!task.is_whole) {
+      if (strip.has_changed(t)) apply_record(strip.record(t, task), record, now);
+      add_to_hash(strip.hash, now, at, length);
     }
-    if (!is_whole) report(run.summaries[strip.piece], hash, strip.first_tile, 0);
+    strip.store(t, task, length, now);
   }
 }
 
-unsigned blocks_for(const WeightRun& run) {
-  constexpr std::size_t kBlockBytes = kWarps * kStripBytes;
-  const auto blocks = static_cast<unsigned>((run.bytes + kBlockBytes - 1) / kBlockBytes);
-  return run.is_slow ? std::min(blocks, kSlowBlocks) : blocks;
+/// What a block knows about its section, in shared memory.
+struct Board {
+  Task task;
+  std::uint64_t given_tiles;
+  unsigned long long sums[kWarps], products[kWarps];
+  unsigned changed[kWarps];
+
+  /// All lanes of a warp call it.
+  __device__ void report(unsigned warp, const Strip& strip) {
+    const auto sum = sum_in_first_lane<unsigned long long>(strip.hash.sum);
+    __syncwarp();  // CUB uses its storage again
+    const auto product = sum_in_first_lane<unsigned long long>(strip.hash.products);
+    if (own_lane() != 0) return;
+    sums[warp] = sum;
+    products[warp] = product;
+    changed[warp] = strip.changed;
+  }
+
+  __device__ WeightPiece::Section total() const {
+    WeightPiece::Section all;
+    for (unsigned warp = 0; warp < kWarps; ++warp) {
+      all.hash.sum += sums[warp];
+      all.hash.products += products[warp];
+      all.tiles |= std::uint64_t{changed[warp]} << warp * kStripTiles;
+    }
+    return all;
+  }
+};
+
+/// Works on the first `sections` of each of `count` pieces. Only a block's first thread touches the
+/// pieces, and it has the board to itself from the second barrier to the next first one.
+template <bool kFinds>
+__global__ __launch_bounds__(kThreads) void changes_kernel(WeightPiece* pieces, unsigned count,
+                                                           unsigned sections) {
+  __shared__ Record records[kWarps];
+  __shared__ Board board;
+  const unsigned warp = threadIdx.x / kWarpLanes;
+  for (unsigned i = blockIdx.x; i < count * sections; i += gridDim.x) {
+    WeightPiece& piece = pieces[i / sections];
+    const unsigned section = i % sections;
+    if (threadIdx.x == 0) {
+      const std::uint64_t tiles = kFinds ? 0 : piece.sections[section].tiles;
+      board.task = piece.task;
+      board.given_tiles = tiles;
+    }
+    __syncthreads();
+    const auto given = static_cast<unsigned>(board.given_tiles >> warp * kStripTiles);
+    Strip strip{(section * kWarps + warp) * kStripTiles, given % (1u << kStripTiles), {}};
+    if constexpr (kFinds)
+      find_in_strip(board.task, strip, records[warp]);
+    else
+      apply_to_strip(board.task, strip, records[warp]);
+    board.report(warp, strip);
+    __syncthreads();
+    if (threadIdx.x == 0 && !board.task.is_whole) piece.sections[section] = board.total();
+  }
+}
+
+template <bool kFinds>
+void launch_batch(StreamView stream, const WeightBatch& batch) {
+  const auto count = static_cast<unsigned>(batch.count);
+  const auto sections = static_cast<unsigned>((batch.longest + kSectionBytes - 1) / kSectionBytes);
+  const unsigned blocks = std::min(count * sections, batch.is_slow ? kSlowBlocks : kFastBlocks);
+  if (blocks == 0) return;
+  changes_kernel<kFinds><<<blocks, kThreads, 0, stream.get()>>>(batch.pieces, count, sections);
+  check_launch("changes_kernel");
 }
 
 }  // namespace
 
-void find_changes(StreamView stream, const std::byte* input, const WeightRun& run) {
-  if (run.bytes == 0) return;
-  find_kernel<<<blocks_for(run), kThreads, 0, stream.get()>>>(input, run);
-  check_launch("find_kernel");
+void find_changes(StreamView stream, const WeightBatch& batch) {
+  launch_batch<true>(stream, batch);
 }
 
-void apply_changes(StreamView stream, const WeightRun& run) {
-  if (run.bytes == 0) return;
-  apply_kernel<<<blocks_for(run), kThreads, 0, stream.get()>>>(run);
-  check_launch("apply_kernel");
+void apply_changes(StreamView stream, const WeightBatch& batch) {
+  launch_batch<false>(stream, batch);
 }
 
 void load_change_kernels() {
-  load_module(reinterpret_cast<const void*>(&find_kernel));
-  load_module(reinterpret_cast<const void*>(&apply_kernel));
+  load_module(reinterpret_cast<const void*>(&changes_kernel<true>));
+  load_module(reinterpret_cast<const void*>(&changes_kernel<false>));
 }
 
 }  // namespace tersum::gpu

@@ -11,7 +11,9 @@
 #include <thread>
 #include <utility>
 
+#include "cuda/core/buffer.hpp"
 #include "cuda/core/error.hpp"
+#include "cuda/core/kernel_copy.hpp"
 #include "cuda/core/kernels.hpp"
 #include "cuda/delta/changes.hpp"
 #include "src/device/calls/set_up.hpp"
@@ -98,7 +100,6 @@ std::size_t pieces_for(std::size_t parts, const Config& config) {
   const std::size_t bytes = slice > 0 ? std::min(slice, kRoundBytes) : kRoundBytes;
   return std::max<std::size_t>(bytes / changes::kPieceBytes / parts, 1);
 }
-static_assert(kRoundBytes <= gpu::WeightRun::kMostPieces * changes::kPieceBytes);
 
 }  // namespace
 
@@ -120,40 +121,40 @@ PinnedPages::~PinnedPages() {
   if (cudaHostUnregister(pages_.bytes().data()) != cudaSuccess) cudaGetLastError();
 }
 
-SlotLayout::SlotLayout(std::size_t bytes, std::size_t held, std::size_t near)
+SlotLayout::SlotLayout(std::size_t bytes, std::size_t held, std::size_t near, std::size_t ranks)
     : pieces(changes::pieces_of(bytes)),
       part_room(aligned_for_parts(changes::tiles_of(bytes) * changes::kRecordBytes)),
-      rooms(aligned_for_parts(held * pieces * sizeof(changes::Summary))),
+      fetches(held * pieces * sizeof(gpu::WeightPiece)),
+      rooms(aligned_for_parts(fetches + ranks * sizeof(gpu::CopyEnds))),
       end(rooms + (held + near) * part_room) {}
 
 DeviceSite::DeviceSite(const CommunicatorState& state, const DeltaMemory& memory)
     : engine_(state.session->engine()),
       device_(gpu::current_device()),
       place_(memory.place()),
-      held_(memory.held().size()) {
+      held_(memory.held().size()),
+      ranks_(static_cast<std::size_t>(state.group->size())) {
   runtime::report_card(engine_.logger());
   gpu::load_module(gpu::kernel_copy_kernel());
   gpu::load_change_kernels();
   runtime::StreamMark::prepare();
 
-  const auto ranks = static_cast<std::size_t>(state.group->size());
   const std::size_t most_held = most_of_all_ranks(state, held_);
   pieces_in_round_ = pieces_for(most_held, state.session->config());
-  if (static_cast<std::size_t>(memory.hosts().count()) < ranks) {
-    const SlotLayout largest(pieces_in_round_ * changes::kPieceBytes, most_held, 0);
+  if (static_cast<std::size_t>(memory.hosts().count()) < ranks_) {
+    const SlotLayout largest(pieces_in_round_ * changes::kPieceBytes, most_held, 0, ranks_);
     outbox_ = runtime::PeerOutbox::open(*state.session, state.group, Round::kSlots * largest.end,
                                         runtime::PeerOutbox::Use::Exclusive);
     if (!outbox_) {
-      pieces_in_round_ = pieces_for(most_held + ranks, state.session->config());
-      near_ = memory.neighbours().empty() ? 0 : ranks;
+      pieces_in_round_ = pieces_for(most_held + ranks_, state.session->config());
+      near_ = memory.neighbours().empty() ? 0 : ranks_;
     }
   }
   staging_.emplace(Round::kSlots * layout_for(~std::size_t{0}).end);
-  summaries_ = gpu::DeviceBuffer(held_ * pieces_in_round_ * sizeof(changes::Summary));
 }
 
 SlotLayout DeviceSite::layout_for(std::size_t bytes) const {
-  return {std::min(bytes, pieces_in_round_ * changes::kPieceBytes), held_, near_};
+  return {std::min(bytes, pieces_in_round_ * changes::kPieceBytes), held_, near_, ranks_};
 }
 
 std::shared_ptr<DeltaCopies> DeviceSite::allocate(std::size_t count, std::size_t bytes) {

@@ -6,7 +6,6 @@
 #include <optional>
 #include <span>
 
-#include "cuda/core/buffer.hpp"
 #include "cuda/core/stream.hpp"
 #include "src/delta/pages.hpp"
 #include "src/delta/site.hpp"
@@ -37,11 +36,12 @@ class PinnedPages {
 /// Where the buffers of one round lie in its slot, both in pinned memory and in the outbox.
 struct SlotLayout {
   /// A round has up to `bytes` of each part. `held`: the parts of this rank's share. `near`: the
-  /// parts that travel inside the host as messages.
-  SlotLayout(std::size_t bytes, std::size_t held, std::size_t near);
+  /// parts that travel inside the host as messages. `ranks`: of the group.
+  SlotLayout(std::size_t bytes, std::size_t held, std::size_t near, std::size_t ranks);
 
-  std::size_t pieces;      ///< of each part; the summaries of all held pieces come first
+  std::size_t pieces;      ///< of each part; a gpu::WeightPiece for each held piece comes first
   std::size_t part_room;   ///< holds the records of a part, or its bytes at any alignment
+  std::size_t fetches;     ///< where the gpu::CopyEnds of the neighbours' parts lie
   std::size_t rooms, end;  ///< where the rooms of the held and then the near parts lie
 };
 
@@ -68,13 +68,12 @@ class DeviceSite final : public Site {
   runtime::Engine& engine_;
   const int device_;
   const DeltaPlace place_;
-  const std::size_t held_;
+  const std::size_t held_, ranks_;
   std::size_t near_ = 0, pieces_in_round_ = 1;
   // One stream is busy with PCIe while the other one reads the neighbours' outboxes.
   gpu::Stream changes_{gpu::StreamPriority::High}, fetches_{gpu::StreamPriority::High};
   std::shared_ptr<runtime::PeerOutbox> outbox_;
   std::optional<PinnedPages> staging_;
-  gpu::DeviceBuffer summaries_;  ///< of the kernels that run in `changes_` at the moment
   std::size_t next_room_ = 0;
 };
 

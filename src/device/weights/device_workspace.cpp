@@ -1,10 +1,13 @@
 // One call of a DeltaGather on a GPU. Kernels pass over the weights. The CPU sees the summaries and
 // the records of changed tiles, and whole pieces only if those have to cross the link.
+// A round launches one kernel to find, one to apply and one to fetch. Each reads its tasks from the
+// round's slot, so neither the launches nor their parameters grow with the ranks.
 #include <algorithm>
 #include <array>
 #include <bit>
 #include <memory>
 #include <optional>
+#include <utility>
 #include <vector>
 
 #include "cuda/core/kernel_copy.hpp"
@@ -27,16 +30,17 @@ class DeviceWorkspace final : public Workspace {
   void find(const Round& round) override {
     Slot& slot = slots_[round.slot] = {};
     slot.pieces.resize(held_.size() * layout_.pieces);
-    const auto all = static_cast<std::uint32_t>((std::uint64_t{1} << round.size()) - 1);
-    const bool compares = context_.sends_changes;
-    gpu::WeightRun run = run_of(round, 0, compares ? 0 : all, compares ? all : 0);
-    const std::byte* const input = call_.input + round.first * kPieceBytes;
-    if (run.output == input) run.output = nullptr;
-    if (context_.memory.deputies().empty()) run.records = nullptr;
-    slot.staged = run.whole;
-    const std::span summaries(&summary_of(round, 0, round.first), compares ? round.size() : 0);
-    std::ranges::fill(summaries, Summary{});
-    launch(summaries, run.summaries, [&] { gpu::find_changes(site_.changes_, input, run); });
+    gpu::WeightBatch batch = batch_of(round, 0);
+    for (const std::size_t piece : round.pieces()) {
+      gpu::WeightPiece::Task task = task_of(round, 0, piece, !context_.sends_changes);
+      task.input = call_.input + piece * kPieceBytes;
+      if (task.output == task.input) task.output = nullptr;
+      if (context_.memory.deputies().empty()) task.records = nullptr;
+      state_of(round, 0, piece).form = task.is_whole ? Form::Whole : Form::Changes;
+      add(batch, round, 0, task);
+    }
+    const gpu::DeviceGuard guard(site_.device_);
+    gpu::find_changes(site_.changes_, batch);
     slot.found = slot.applied = mark(site_.changes_);
   }
 
@@ -45,9 +49,12 @@ class DeviceWorkspace final : public Workspace {
     co_await waiting;
     if (!context_.sends_changes) co_return 0;
     std::size_t tiles = 0;
-    for (const std::size_t piece : round.pieces())
-      for (const std::uint32_t bits : summary_of(round, 0, piece).tiles)
+    for (const std::size_t piece : round.pieces()) {
+      Summary& summary = state_of(round, 0, piece).summary;
+      summary = table_of(round, 0)[piece - round.first].summary();
+      for (const std::uint32_t bits : summary.tiles)
         tiles += static_cast<std::size_t>(std::popcount(bits));
+    }
     co_return compressors::changes::kTileBytes* tiles;
   }
 
@@ -55,8 +62,9 @@ class DeviceWorkspace final : public Workspace {
     if (!context_.sends_changes) return 0;
     Coder& coder = Coder::of_this_thread();
     const auto room = inbox(round, 0, piece);
-    const std::size_t bytes =
-        coder.encode_records(summary_of(round, 0, piece), room.data(), room.size(), code);
+    Piece& state = state_of(round, 0, piece);
+    const std::size_t bytes = coder.encode_records(state.summary, room.data(), room.size(), code);
+    if (bytes == 0) state.form = Form::Missing;
     context_.memory.count_cpu(coder.unpacked_bytes());
     return bytes;
   }
@@ -64,14 +72,9 @@ class DeviceWorkspace final : public Workspace {
   runtime::Task<std::span<const std::byte>> whole(const Round& round, std::size_t piece) override {
     const auto room = inbox(round, 0, piece);
     context_.memory.count_cpu(room.size());
-    const std::uint32_t bit = 1u << (piece - round.first);
-    if ((slots_[round.slot].staged & bit) != 0) co_return room;
-    slots_[round.slot].staged |= bit;
-    {
-      const gpu::DeviceGuard guard(site_.device_);
-      gpu::copy_by_kernel(site_.changes_, for_kernels(room), call_.input + piece * kPieceBytes,
-                          room.size());
-    }
+    if (state_of(round, 0, piece).form == Form::Whole) co_return room;
+    state_of(round, 0, piece).form = Form::Missing;
+    stage_missing(round);
     runtime::Task<> waiting = await(mark(site_.changes_));
     co_await waiting;
     co_return room;
@@ -79,7 +82,7 @@ class DeviceWorkspace final : public Workspace {
 
   std::span<std::byte> inbox(const Round& round, std::size_t held, std::size_t piece) override {
     std::byte* const room = site_.staging_->bytes().data() + room_of(round, held);
-    return {room + (piece - round.first) * gpu::WeightRun::kPieceRoom, call_.length_of(piece)};
+    return {room + (piece - round.first) * gpu::WeightPiece::kRoom, call_.length_of(piece)};
   }
 
   std::size_t cost_of_taking(std::size_t piece, std::size_t bytes) const override {
@@ -89,47 +92,48 @@ class DeviceWorkspace final : public Workspace {
 
   void take(const Round& round, std::size_t held, std::size_t piece, std::size_t bytes) override {
     const auto room = inbox(round, held, piece);
-    Piece& state = slots_[round.slot].pieces[index_of(round, held, piece)];
+    Piece& state = state_of(round, held, piece);
     if (bytes == room.size()) {
       state = {Form::Whole};
       return context_.memory.count_cpu(bytes);
     }
     Coder& coder = Coder::of_this_thread();
-    Summary& summary = summary_of(round, held, piece);
-    summary = coder.decode_records(room.first(bytes), room.size(), room.data());
-    state = {Form::Changes, std::exchange(summary.hash, {})};
+    state = {Form::Changes, coder.decode_records(room.first(bytes), room.size(), room.data())};
     context_.memory.count_cpu(coder.unpacked_bytes());
   }
 
+  /// It writes over the tasks of the round's last apply(), so applied() must have returned for that.
   void apply(const Round& round) override {
     Slot& slot = slots_[round.slot];
-    std::vector<gpu::WeightRun> runs;
-    bool has_changes = false;
+    gpu::WeightBatch batch = batch_of(round, 1);
     for (std::size_t held = 1; held < held_.size(); ++held) {
-      std::uint32_t whole = 0, changed = 0;
       for (const std::size_t piece : round.pieces()) {
-        Piece& state = slot.pieces[index_of(round, held, piece)];
+        Piece& state = state_of(round, held, piece);
         if (state.form == Form::Missing || std::exchange(state.is_applied, true)) continue;
-        (state.form == Form::Whole ? whole : changed) |= 1u << (piece - round.first);
+        const auto task = task_of(round, held, piece, state.form == Form::Whole);
+        add(batch, round, 1, task).set_tiles(state.summary);
+        slot.applying.push_back(&state);
       }
-      if ((whole | changed) != 0) runs.push_back(run_of(round, held, whole, changed));
-      has_changes = has_changes || changed != 0;
     }
-    if (runs.empty()) return;
-    const std::span summaries(&summary_of(round, 1, round.first),
-                              has_changes ? (held_.size() - 1) * layout_.pieces : 0);
-    launch(summaries, site_.summaries_.as<Summary>() + layout_.pieces, [&] {
-      for (const gpu::WeightRun& run : runs) gpu::apply_changes(site_.changes_, run);
-    });
+    if (batch.count == 0) return;
+    const gpu::DeviceGuard guard(site_.device_);
+    gpu::apply_changes(site_.changes_, batch);
     slot.applied = mark(site_.changes_);
   }
 
-  runtime::Task<> applied(const Round& round) override { return await(slots_[round.slot].applied); }
+  runtime::Task<> applied(const Round& round) override {
+    Slot& slot = slots_[round.slot];
+    runtime::Task<> waiting = await(slot.applied);
+    co_await waiting;
+    const gpu::WeightPiece* result = table_of(round, 1);
+    for (Piece* const state : std::exchange(slot.applying, {})) {
+      const Hash hash = result++->summary().hash;
+      state->is_right = state->form == Form::Whole || state->summary.hash == hash;
+    }
+  }
 
   bool is_right(const Round& round, std::size_t held, std::size_t piece) const override {
-    const Piece& state = slots_[round.slot].pieces[index_of(round, held, piece)];
-    return state.form == Form::Whole ||
-           (state.form == Form::Changes && state.hash == summary_of(round, held, piece).hash);
+    return slots_[round.slot].pieces[index_of(round, held, piece)].is_right;
   }
 
   std::uint64_t offer(const Round& round) const override { return room_of(round, 0); }
@@ -141,17 +145,21 @@ class DeviceWorkspace final : public Workspace {
             call_.length_of(piece)};
   }
 
+  /// Collects the neighbours' parts, and launches with the last neighbour.
   void fetch(const Round& round, const Neighbour& from, std::uint64_t offer) override {
-    const gpu::DeviceGuard guard(site_.device_);
-    const std::size_t bytes = call_.bytes_of(round.first, round.end);
+    Slot& slot = slots_[round.slot];
+    auto* const copies = staged<gpu::CopyEnds>(slot_of(round) + layout_.fetches);
     for (std::size_t held = 0; held < from.owners.size(); ++held) {
       const int owner = from.owners[held];
       const std::byte* const source = site_.outbox_ ? in_outbox(from.rank, offer, held, owner)
                                                     : for_kernels(near(round, owner, round.first));
-      gpu::copy_by_kernel(site_.fetches_, call_.place_of(owner, round.first), source, bytes);
+      copies[slot.fetches++] = {call_.place_of(owner, round.first), source};
     }
-    if (&from == &context_.memory.neighbours().back())
-      slots_[round.slot].fetched = mark(site_.fetches_);
+    if (++slot.neighbours < context_.memory.neighbours().size()) return;
+    const gpu::DeviceGuard guard(site_.device_);
+    gpu::copy_all_by_kernel(site_.fetches_, for_kernels(copies), slot.fetches,
+                            call_.bytes_of(round.first, round.end));
+    slot.fetched = mark(site_.fetches_);
   }
 
   runtime::Task<> fetched(const Round& round) override { return await(slots_[round.slot].fetched); }
@@ -167,27 +175,37 @@ class DeviceWorkspace final : public Workspace {
   using Hash = compressors::changes::Hash;
   using Mark = std::optional<runtime::StreamMark>;
 
+  /// What a piece's room in pinned memory holds.
   enum class Form : std::uint8_t { Missing, Whole, Changes };
 
-  /// A piece that comes from another host.
   struct Piece {
     Form form = Form::Missing;
-    Hash hash{};  ///< that it must have
-    bool is_applied = false;
+    Summary summary{};  ///< as its owner has found it
+    bool is_applied = false, is_right = false;
   };
 
   struct Slot {
     std::vector<Piece> pieces;
-    std::uint32_t staged = 0;  ///< a bit for each own piece that lies whole in pinned memory
+    std::vector<Piece*> applying;             ///< in the order of the running kernel's tasks
+    std::size_t neighbours = 0, fetches = 0;  ///< that fetch() has collected
     Mark found, applied, fetched;
   };
 
   std::size_t index_of(const Round& round, std::size_t held, std::size_t piece) const {
     return held * layout_.pieces + piece - round.first;
   }
-  std::byte* for_kernels(std::span<const std::byte> staged) const {
-    return site_.staging_->for_kernels(staged.data());
+  Piece& state_of(const Round& round, std::size_t held, std::size_t piece) {
+    return slots_[round.slot].pieces[index_of(round, held, piece)];
   }
+  template <class T>
+  T* staged(std::size_t offset) const {
+    return reinterpret_cast<T*>(site_.staging_->bytes().data() + offset);
+  }
+  template <class T>
+  T* for_kernels(T* in_staging) const {
+    return reinterpret_cast<T*>(site_.staging_->for_kernels(in_staging));
+  }
+  std::byte* for_kernels(std::span<std::byte> room) const { return for_kernels(room.data()); }
   std::size_t slot_of(const Round& round) const {
     return context_.room.begin + round.slot * layout_.end;
   }
@@ -195,9 +213,9 @@ class DeviceWorkspace final : public Workspace {
   std::size_t room_of(const Round& round, std::size_t part) const {
     return slot_of(round) + layout_.rooms + part * layout_.part_room;
   }
-  Summary& summary_of(const Round& round, std::size_t held, std::size_t piece) const {
-    auto* const all = reinterpret_cast<Summary*>(site_.staging_->bytes().data() + slot_of(round));
-    return all[index_of(round, held, piece)];
+  /// Returns the room for the tasks of the parts from `held` on.
+  gpu::WeightPiece* table_of(const Round& round, std::size_t held) const {
+    return staged<gpu::WeightPiece>(slot_of(round)) + held * layout_.pieces;
   }
   /// Neighbours get a part at the alignment that it has in the output, so they copy whole vectors.
   std::size_t skew_of(int owner) const {
@@ -209,33 +227,52 @@ class DeviceWorkspace final : public Workspace {
            skew_of(owner);
   }
 
-  gpu::WeightRun run_of(const Round& round, std::size_t held, std::uint32_t whole,
-                        std::uint32_t changed) {
+  gpu::WeightPiece::Task task_of(const Round& round, std::size_t held, std::size_t piece,
+                                 bool is_whole) {
     const int owner = held_[held];
-    gpu::WeightRun run{.bytes = call_.bytes_of(round.first, round.end),
-                       .output = call_.place_of(owner, round.first),
-                       .records = for_kernels(inbox(round, held, round.first)),
-                       .summaries = site_.summaries_.as<Summary>() + held * layout_.pieces,
-                       .whole = whole,
-                       .changed = changed,
-                       .is_slow = whole != 0 || site_.place_ == DeltaPlace::Pinned};
-    if (context_.copies != nullptr)
-      run.share = context_.copies->part(held) + round.first * kPieceBytes;
-    if (context_.memory.neighbours().empty()) return run;
-    run.outbox = site_.outbox_ ? in_outbox(context_.op.rank(), offer(round), held, owner)
-                               : for_kernels(near(round, owner, round.first));
-    run.is_slow = run.is_slow || !site_.outbox_ || !site_.outbox_->has_peer_access();
-    return run;
+    gpu::WeightPiece::Task task{};
+    task.bytes = static_cast<std::uint32_t>(call_.length_of(piece));
+    task.is_whole = is_whole;
+    task.output = call_.place_of(owner, piece);
+    task.records = for_kernels(inbox(round, held, piece));
+    if (context_.copies != nullptr) task.share = context_.copies->part(held) + piece * kPieceBytes;
+    if (context_.memory.neighbours().empty()) return task;
+    task.outbox = site_.outbox_ ? in_outbox(context_.op.rank(), offer(round), held, owner) +
+                                      (piece - round.first) * kPieceBytes
+                                : for_kernels(near(round, owner, piece));
+    return task;
   }
 
-  /// Launches `kernels` between a copy of the summaries to the GPU and a copy back.
-  template <class Kernels>
-  void launch(std::span<Summary> summaries, Summary* on_device, const Kernels& kernels) {
-    std::byte* const staged = for_kernels(std::as_bytes(summaries));
+  /// Returns an empty batch in table_of(round, held).
+  gpu::WeightBatch batch_of(const Round& round, std::size_t held) const {
+    const bool offers_over_pcie = !context_.memory.neighbours().empty() &&
+                                  (!site_.outbox_ || !site_.outbox_->has_peer_access());
+    return {.pieces = for_kernels(table_of(round, held)),
+            .longest = call_.length_of(round.first),
+            .is_slow = site_.place_ == DeltaPlace::Pinned || offers_over_pcie};
+  }
+
+  /// Adds a task to batch_of(round, held).
+  gpu::WeightPiece& add(gpu::WeightBatch& batch, const Round& round, std::size_t held,
+                        const gpu::WeightPiece::Task& task) const {
+    batch.is_slow = batch.is_slow || task.is_whole;
+    return table_of(round, held)[batch.count++] = {.task = task};
+  }
+
+  /// Starts to copy all own pieces of the round that have to travel whole into their rooms.
+  void stage_missing(const Round& round) {
+    gpu::WeightBatch batch = batch_of(round, 0);
+    for (const std::size_t piece : round.pieces()) {
+      Form& form = state_of(round, 0, piece).form;
+      if (form != Form::Missing) continue;
+      form = Form::Whole;
+      gpu::WeightPiece::Task task = task_of(round, 0, piece, true);
+      task.input = call_.input + piece * kPieceBytes;
+      task.share = task.output = task.outbox = nullptr;
+      add(batch, round, 0, task);
+    }
     const gpu::DeviceGuard guard(site_.device_);
-    gpu::copy_by_kernel(site_.changes_, on_device, staged, summaries.size_bytes());
-    kernels();
-    gpu::copy_by_kernel(site_.changes_, staged, on_device, summaries.size_bytes());
+    gpu::find_changes(site_.changes_, batch);
   }
 
   Mark mark(const gpu::Stream& stream) const { return runtime::StreamMark(site_.device_, stream); }

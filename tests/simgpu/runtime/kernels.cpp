@@ -1,6 +1,7 @@
 #include "kernels.hpp"
 
 #include <algorithm>
+#include <atomic>
 #include <cstdio>
 #include <map>
 #include <utility>
@@ -9,12 +10,15 @@
 #include "grid.hpp"
 #include "ledger/ledger.hpp"
 #include "properties.hpp"
+#include "simgpu/launch_count.hpp"
 #include "streams.hpp"
 
 namespace simgpu {
 namespace {
 
 constexpr int kOldestCapability = 75;
+
+std::atomic<std::uint64_t> launches{0};
 
 struct Kernel {
   const char* module = "an unknown file";
@@ -51,6 +55,7 @@ void enqueue_kernel(StreamCall& call, const void* kernel, const char* module, Bo
     allow_access(1u << device | state().devices[device].peers);
     body();
   };
+  ++launches;
   enqueue(call.lock, call.stream, {std::move(run), false});
 }
 
@@ -94,6 +99,10 @@ cudaError_t launch_registered(const Shape& shape, const void* kernel, void** arg
   const Kernel known = kernel_at(call.lock, kernel);
   if (known.bind == nullptr) die("a kernel is launched by an address that rewrite.py has missed");
   return enqueue_grid(call, shape, kernel, known.module, known.bind(kernel, arguments));
+}
+
+std::uint64_t launch_count() {
+  return launches;
 }
 
 const char* module_of(const void* kernel) {

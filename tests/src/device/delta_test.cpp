@@ -1,10 +1,14 @@
 // A DeltaGather for tensors on GPUs: kernels find and apply the changes.
 #include <random>
 
+#include "cuda/core/kernel_copy.hpp"
 #include "cuda/delta/changes.hpp"
 #include "src/delta/coder.hpp"
 #include "src/delta/site.hpp"
 #include "src/device_support.hpp"
+#ifdef TERSUM_SIMULATED_GPU
+#include "simgpu/launch_count.hpp"
+#endif
 
 namespace tersum::test {
 namespace {
@@ -51,9 +55,8 @@ class DeviceDelta : public ::testing::Test {
 
 TEST_F(DeviceDelta, KernelsGiveTheCodeOfTheCpuAtEveryAlignment) {
   delta::Coder& coder = delta::Coder::of_this_thread();
-  const gpu::PinnedBuffer records(gpu::WeightRun::kPieceRoom);
-  const gpu::DeviceBuffer summary(sizeof(delta::Summary));
-  for (const std::size_t size : {300u, 2048u, 2049u, 8191u, 70'008u}) {
+  const gpu::PinnedBuffer records(gpu::WeightPiece::kRoom), table(sizeof(gpu::WeightPiece));
+  for (const std::size_t size : {300u, 2048u, 2049u, 8191u, 140'008u}) {
     for (const auto& [rarity, skew] :
          {std::pair<std::size_t, std::size_t>{1, 0}, {20, 2}, {20, 7}, {5000, 0}}) {
       SCOPED_TRACE(std::to_string(size) + " bytes, rarity " + std::to_string(rarity));
@@ -64,32 +67,56 @@ TEST_F(DeviceDelta, KernelsGiveTheCodeOfTheCpuAtEveryAlignment) {
       ASSERT_FALSE(right.empty());
 
       const gpu::DeviceBuffer input(size + skew), share(size), output(size + skew);
-      const gpu::WeightRun run{.bytes = size,
-                               .share = share.data(),
-                               .output = output.data() + skew,
-                               .records = records.data(),
-                               .summaries = summary.as<delta::Summary>(),
-                               .changed = 1};
-      const auto run_with = [&](delta::Summary given, const auto& kernel) {
-        copy_weights(summary.data(), &given, sizeof(given));
-        copy_weights(share.data(), before.data(), size);
-        copy_weights(run.output, before.data(), size);
-        kernel();
-        EXPECT_TRUE(read_weights(run.share, size) == now && read_weights(run.output, size) == now);
-        copy_weights(&given, summary.data(), sizeof(given));
-        return given;
+      const gpu::WeightPiece::Task task{.input = input.data() + skew,
+                                        .share = share.data(),
+                                        .output = output.data() + skew,
+                                        .outbox = nullptr,
+                                        .records = records.data(),
+                                        .bytes = static_cast<std::uint32_t>(size),
+                                        .is_whole = false};
+      const auto run_with = [&](const delta::Summary& given, const auto& kernel) {
+        gpu::WeightPiece& piece = *table.as<gpu::WeightPiece>() = {.task = task};
+        piece.set_tiles(given);
+        copy_weights(task.share, before.data(), size);
+        copy_weights(task.output, before.data(), size);
+        kernel({}, {&piece, 1, size});
+        gpu::check(cudaDeviceSynchronize(), "cudaDeviceSynchronize");
+        EXPECT_TRUE(read_weights(task.share, size) == now);
+        EXPECT_TRUE(read_weights(task.output, size) == now);
+        return piece.summary();
       };
       copy_weights(input.data() + skew, now.data(), size);
-      const std::byte* const weights = input.data() + skew;
-      const auto found = run_with({}, [&] { gpu::find_changes({}, weights, run); });
+      const auto found = run_with({}, gpu::find_changes);
       code.resize(coder.encode_records(found, records.data(), size, code.data()));
       EXPECT_TRUE(code == right);
 
       std::memset(records.data(), 0xff, records.bytes());
       delta::Summary decoded = coder.decode_records(right, size, records.data());
       const auto hash = std::exchange(decoded.hash, {});
-      EXPECT_TRUE(run_with(decoded, [&] { gpu::apply_changes({}, run); }).hash == hash);
+      EXPECT_TRUE(run_with(decoded, gpu::apply_changes).hash == hash);
     }
+  }
+}
+
+TEST_F(DeviceDelta, OneKernelMakesManyCopiesAtEveryAlignment) {
+  // Blocks that take several copies, blocks that end inside a copy, and a single short copy.
+  for (const auto& [count, bytes] :
+       {std::pair<std::size_t, std::size_t>{448, 37}, {7, 200'003}, {1, 1}}) {
+    const std::size_t stride = (bytes + 47) / 16 * 16;
+    const Weights source = random_weights(count * stride, 1);
+    Weights right = random_weights(count * stride, 2);
+    const gpu::DeviceBuffer from(source.size()), to(right.size());
+    copy_weights(from.data(), source.data(), source.size());
+    copy_weights(to.data(), right.data(), right.size());
+    const gpu::PinnedBuffer table(count * sizeof(gpu::CopyEnds));
+    for (std::size_t i = 0; i < count; ++i) {
+      const std::size_t read = i * stride + i % 16;
+      const std::size_t written = (count - 1 - i) * stride + i % 16 + (16 >> i % 5);
+      table.as<gpu::CopyEnds>()[i] = {to.data() + written, from.data() + read};
+      std::memcpy(&right[written], &source[read], bytes);
+    }
+    gpu::copy_all_by_kernel({}, table.as<gpu::CopyEnds>(), count, bytes);
+    EXPECT_TRUE(read_weights(to.data(), right.size()) == right) << count;
   }
 }
 
@@ -204,6 +231,41 @@ TEST_F(DeviceDelta, SendsOnlyChangesAndTheCpuSeesLittleMore) {
     }
   }
 }
+
+#ifdef TERSUM_SIMULATED_GPU
+/// Checks a call, and returns the kernels that all ranks launch for it.
+std::uint64_t launches_of(const GpuJob& job) {
+  const std::uint64_t before = simgpu::launch_count();
+  job.gather();
+  return simgpu::launch_count() - before;
+}
+
+TEST_F(DeviceDelta, ARoundLaunchesThreeKernelsWhateverTheHostsAndRanks) {
+  // Each rank finds. It applies if it holds parts of other hosts, and fetches if it has neighbours.
+  for (const auto& [hosts, kernels] : {std::pair<std::string, std::size_t>{"ab", 2 * 2},
+                                       {"abcde", 5 * 2},
+                                       {"aaa", 3 * 2},
+                                       {"aaaabbbb", 8 * 3},
+                                       {"aabbccdd", 8 * 3}}) {
+    SCOPED_TRACE(hosts);
+    GpuJob job(hosts, hosts.size() % 2 == 0 ? DeltaPlace::Pinned : DeltaPlace::Device, 5002);
+    EXPECT_EQ(launches_of(job), kernels) << "whole";
+    EXPECT_EQ(launches_of(job), kernels) << "unchanged";
+    job.step();
+    EXPECT_EQ(launches_of(job), kernels) << "changed";
+  }
+}
+
+TEST_F(DeviceDelta, LaunchesGoByRoundsAndNotByPieces) {
+  Config config = quiet();
+  config.device_slice_bytes = 4 * kPieceBytes;  // two pieces of each part
+  constexpr std::size_t kBytes = 2 * kPieceBytes + 5002, kRanks = 2, kRounds = 2;
+  GpuJob job("ab", DeltaPlace::Device, kBytes, config);
+  EXPECT_EQ(launches_of(job), kRanks * kRounds * 2);
+  job.resize(kBytes);  // no piece gets a code, so one more kernel copies them to the host
+  EXPECT_EQ(launches_of(job), kRanks * kRounds * 3);
+}
+#endif
 
 TEST_F(DeviceDelta, MendsAFlippedBitInAnyShareOfACallWithMoreRoundsThanSlots) {
   constexpr std::size_t kBytes = (delta::Round::kSlots + 1) * kPieceBytes + 1002;
