@@ -186,7 +186,7 @@ struct Board {
 
   __device__ WeightPiece::Section total() const {
     WeightPiece::Section all;
-    for (unsigned warp = 0; warp < kWarps; ++warp) {
+    for (unsigned warp = 0; warp < blockDim.x / kWarpLanes; ++warp) {
       all.hash.sum += sums[warp];
       all.hash.products += products[warp];
       all.tiles |= std::uint64_t{changed[warp]} << warp * kStripTiles;
@@ -214,13 +214,14 @@ __global__ __launch_bounds__(kThreads) void changes_kernel(WeightPiece* pieces, 
     __syncthreads();
     const auto given = static_cast<unsigned>(board.given_tiles >> warp * kStripTiles);
     Strip strip{(section * kWarps + warp) * kStripTiles, given % (1u << kStripTiles), {}};
+    const Task task = board.task;
     if constexpr (kFinds)
-      find_in_strip(board.task, strip, records[warp]);
+      find_in_strip(task, strip, records[warp]);
     else
-      apply_to_strip(board.task, strip, records[warp]);
-    board.report(warp, strip);
+      apply_to_strip(task, strip, records[warp]);
+    if (!task.is_whole) board.report(warp, strip);
     __syncthreads();
-    if (threadIdx.x == 0 && !board.task.is_whole) piece.sections[section] = board.total();
+    if (threadIdx.x == 0 && !task.is_whole) piece.sections[section] = board.total();
   }
 }
 
@@ -230,7 +231,9 @@ void launch_batch(StreamView stream, const WeightBatch& batch) {
   const auto sections = static_cast<unsigned>((batch.longest + kSectionBytes - 1) / kSectionBytes);
   const unsigned blocks = std::min(count * sections, batch.is_slow ? kSlowBlocks : kFastBlocks);
   if (blocks == 0) return;
-  changes_kernel<kFinds><<<blocks, kThreads, 0, stream.get()>>>(batch.pieces, count, sections);
+  const std::size_t strips = (tiles_of(batch.longest) + kStripTiles - 1) / kStripTiles;
+  const auto threads = static_cast<unsigned>(std::min<std::size_t>(strips, kWarps)) * kWarpLanes;
+  changes_kernel<kFinds><<<blocks, threads, 0, stream.get()>>>(batch.pieces, count, sections);
   check_launch("changes_kernel");
 }
 
