@@ -9,4 +9,5 @@ tersum_pytest(scripts.lint test_lint.py)  # its Python has scripts/lint-requirem
 tersum_pytest(scripts.test test_test_scripts.py)
 tersum_pytest(scripts.rerun test_rerun.py)
 tersum_pytest(scripts.gpu test_gpu_scripts.py)
+tersum_pytest(scripts.sleeping_sharded test_sleeping_sharded.py)
 tersum_pytest(scripts.charts test_charts.py)  # and matplotlib and tqdm
