@@ -50,12 +50,16 @@ typedef struct tersum_exchange_options {
   /** 1: in host memory, too, the ranks of a host add their gradients up before a compressor with
    * residuals gets them. Loading is then collective, and tersum_exchange_take_over() is refused. */
   uint64_t residuals_by_host;
+  /** 1: the other hosts add up a gradient that has an owner, and encode the sum again. The owner
+   * then receives one payload, not one from each host, and its result has more noise. It takes
+   * effect from three hosts on, with quantisers that keep no state. */
+  uint64_t relay_sums;
 } tersum_exchange_options_t;
 
 #define TERSUM_EXCHANGE_OPTIONS_INIT                                                             \
   {                                                                                              \
     sizeof(tersum_exchange_options_t), NULL, NULL, NULL, 0, 0, 0, 0, NULL, TERSUM_AVERAGE, 0, 0, \
-        0, NULL, 0, 0                                                                            \
+        0, NULL, 0, 0, 0                                                                         \
   }
 
 /** One gradient of a bucket that is handed over. */

@@ -36,6 +36,7 @@ ExchangeOptions exchange_options_of(const tersum_exchange_options_t* options) {
   result.in_place = given.in_place != 0;
   result.momentum = given.momentum;
   result.residuals_by_host = given.residuals_by_host != 0;
+  result.relay_sums = given.relay_sums != 0;
   if (given.bucket_count > 0) {
     const std::size_t* const first = &required(given.buckets, "options.buckets");
     result.buckets.assign(first, first + given.bucket_count);

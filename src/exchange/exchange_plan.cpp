@@ -88,6 +88,16 @@ bool remembers(const Compressor& compressor) {
          compressor.make_state(1) != nullptr;
 }
 
+/// Whether a sum may be encoded once more. Casts promise exact sums of what they have rounded, and
+/// residuals would have to stay with the hosts that add up.
+bool is_quantised_without_state(const PlannedGradient& gradient) {
+  const CompressorTraits& traits = gradient.method->traits();
+  const bool is_cast = traits.name == "none" || traits.name == "lossless" ||
+                       traits.name == "fp16" || traits.name == "bf16";
+  return traits.aggregation == Aggregation::Recompress && !traits.sparse && !is_cast &&
+         !gradient.has_state;
+}
+
 /// All hosts send a slice with an owner over one link: that into the owner's host. So owners take
 /// turns by bytes, host after host, and priorities only order the slices of each.
 void let_owners_take_turns(ExchangePlan& plan) {
@@ -134,6 +144,7 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
     : op(options.op),
       in_place(options.in_place),
       residuals_by_host(options.residuals_by_host),
+      relay_sums(options.relay_sums),
       hosts(layout_of(communicator)) {
   if (op != ReduceOp::Average && op != ReduceOp::Sum)
     throw Error(Code::InvalidArgument,
@@ -171,6 +182,8 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
     gradient.reducer = gradient.method->reducer() ? gradient.method->reducer() : gradient.method;
     gradient.has_state = remembers(*gradient.method) || remembers(*gradient.reducer);
     has_state = has_state || gradient.has_state;
+    gradient.is_relayed =
+        relay_sums && gradient.owner && hosts.hosts() > 2 && is_quantised_without_state(gradient);
     gradient.name_hash = compressors::key_hash(gradient.key);
     const CompressorTraits& traits = gradient.method->traits();
     inputs.push_back({gradient.key, gradient.count, element_bytes(gradient.dtype),
@@ -285,10 +298,11 @@ const PlannedGradient& ExchangePlan::gradient(std::size_t number) const {
 
 std::uint32_t agree(Communicator communicator, const ExchangePlan& plan) {
   struct Entry {
-    std::uint64_t hash, id, residuals_by_host;
+    std::uint64_t hash, id;
+    std::uint32_t residuals_by_host, relay_sums;
   };
   const Session& session = *communicator.state()->session;
-  Entry mine{plan.hash, 0, plan.residuals_by_host ? 1u : 0u};
+  Entry mine{plan.hash, 0, plan.residuals_by_host ? 1u : 0u, plan.relay_sums ? 1u : 0u};
   session.run_on_engine([&] { mine.id = session.engine().new_group_id(); });
   std::vector<Entry> all(static_cast<std::size_t>(communicator.size()));
   communicator.all_gather(&mine, all.data(), sizeof(Entry), DType::UInt8).wait();
@@ -310,10 +324,13 @@ std::uint32_t agree(Communicator communicator, const ExchangePlan& plan) {
                                     std::to_string(rank) +
                                     " (theirs): " + scheduler::first_difference(first, second));
   }
-  if (std::ranges::count(all, mine.residuals_by_host, &Entry::residuals_by_host) != std::ssize(all))
-    throw Error(Code::Mismatch,
-                "the gradient exchange differs between the ranks: set residuals_by_host on all "
-                "of them, or on none");
+  const auto require_equal = [&](std::uint32_t Entry::*option, const std::string& name) {
+    if (std::ranges::count(all, mine.*option, option) == std::ssize(all)) return;
+    throw Error(Code::Mismatch, "the gradient exchange differs between the ranks: set " + name +
+                                    " on all of them, or on none");
+  };
+  require_equal(&Entry::residuals_by_host, "residuals_by_host");
+  require_equal(&Entry::relay_sums, "relay_sums");
   if (all.front().id == 0)
     throw Error(Code::Unsupported,
                 "rank " + std::to_string(communicator.state()->group->world(0)) +
@@ -408,6 +425,7 @@ std::shared_ptr<runtime::SliceJob> ExchangeMemory::make_job(std::uint32_t slice,
   job->compressor = begins ? plan_->none : first.method;
   job->reducer = begins ? plan_->none : first.reducer;
   job->owner = first.owner.value_or(runtime::SliceJob::kAll);
+  job->is_relayed = first.is_relayed;
   job->on_host = places_[planned.gradients.front()].on_host;
   const CompressorTraits& traits = job->compressor->traits();
   job->dense = (traits.name == "none" && !first.owner) || job->on_host ||

@@ -45,6 +45,7 @@ struct PlannedGradient : Gradient {
   bool has_state = false;  ///< its compressor remembers something between steps
   bool by_host = false;    ///< the ranks of each host add it up first: ExchangePlan::choose_paths()
   bool dense_by_host = false;  ///< the same of its steps without compression
+  bool is_relayed = false;     ///< other hosts add it up for its owner: SliceJob::is_relayed
 };
 
 struct PlannedSlice : scheduler::Slice {
@@ -96,6 +97,7 @@ struct ExchangePlan {
   bool counts_steps = true;
   bool over_senders = false;
   bool residuals_by_host;
+  bool relay_sums;
   bool has_state = false;            ///< some gradient has
   bool hosts_keep_state = false;     ///< some gradient that has goes by host
   runtime::HostLayout hosts;

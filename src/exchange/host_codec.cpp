@@ -150,6 +150,8 @@ class HostCodec final : public SliceCodec {
   void deliver(const Piece& piece) { deliver(piece, values_of(piece)); }
   /// Delivers what `payloads` hold: the ranks' terms, or else one result.
   void deliver(std::span<const Piece> pieces, Payloads payloads, bool are_terms);
+  /// Delivers this rank's own elements plus the other ranks' `sum`.
+  void add_to_own(std::span<const Piece> pieces, Payloads sum);
   std::size_t element() const noexcept { return element_bytes(job_.dtype); }
   /// The parts follow each other in memory, as in a framework's bucket: they need no copy.
   template <class Pointer>
@@ -236,6 +238,18 @@ void HostCodec::deliver(std::span<const Piece> pieces, Payloads payloads, bool a
       deliver(run, values);
       done += run.count;
     } while (done < piece.count);
+  }
+}
+
+void HostCodec::add_to_own(std::span<const Piece> pieces, Payloads sum) {
+  for (const Piece& piece : pieces) {
+    const std::span<const float> own = input_of(piece);
+    const std::span<float> values = values_of(piece);
+    if (own.data() != values.data()) std::ranges::copy(own, values.begin());
+    average(values);
+    sum.go_to(piece);
+    sum.decode(values, true);
+    deliver(piece);
   }
 }
 
@@ -354,8 +368,12 @@ Task<> HostCodec::store_sum(std::span<const PayloadMessage> payloads) {
 
 Task<> HostCodec::store(std::span<const Pieces> shares, std::span<const PayloadMessage> payloads) {
   auto run = op_.compute(count_ * 4, [&] {
-    for (std::size_t i = 0; i < shares.size(); ++i)
-      deliver(shares[i], {*job_.reducer, payloads.subspan(i, 1)}, false);
+    for (std::size_t i = 0; i < shares.size(); ++i) {
+      if (job_.is_relayed)
+        add_to_own(shares[i], {*job_.reducer, payloads.subspan(i, 1)});
+      else
+        deliver(shares[i], {*job_.reducer, payloads.subspan(i, 1)}, false);
+    }
   });
   co_await run;
 }

@@ -29,7 +29,11 @@ static std::vector<Pieces> share_out_each_part(const SliceJob& job, int ranks) {
 
 std::vector<Pieces> share_out(const SliceJob& job, int ranks) {
   if (job.share_unit != 0) return share_out_each_part(job, ranks);
-  return share_out(job, ranks, std::max<std::size_t>(1, job.compressor->traits().block_count));
+  const std::size_t block = std::max<std::size_t>(1, job.compressor->traits().block_count);
+  if (!job.is_relayed) return share_out(job, ranks, block);
+  std::vector<Pieces> owned = share_out(job, ranks - 1, block);
+  owned.emplace(owned.begin() + job.owner);
+  return owned;
 }
 
 std::vector<Pieces> share_out(const SliceJob& job, int ranks, std::size_t block) {
@@ -130,7 +134,7 @@ std::size_t message_bytes(const SliceJob& job, int ranks, int rank) {
            message_stride(job.count() * element_bytes(job.dtype));
   }
   const auto parts = whole_parts(job);
-  if (job.owner != SliceJob::kAll)
+  if (job.owner != SliceJob::kAll && !job.is_relayed)
     return message_stride(room_for(*job.compressor, parts) * (job.owner == rank ? of_all : 1));
   if (swaps_payloads(job, ranks)) return message_stride(of_all * room_for(*job.compressor, parts));
   switch (job.compressor->traits().aggregation) {
@@ -148,9 +152,11 @@ std::size_t message_bytes(const SliceJob& job, int ranks, int rank) {
   const auto owned = share_out(job, ranks);
   const auto& own = owned[static_cast<std::size_t>(rank)];
   std::size_t bytes = message_stride(of_all * room_for(*job.compressor, own));
-  for (const auto& pieces : owned)
-    bytes += message_stride(room_for(*job.compressor, pieces)) +
-             message_stride(room_for(*job.reducer, pieces));
+  for (const auto& pieces : owned) {
+    if (job.owner != rank) bytes += message_stride(room_for(*job.compressor, pieces));
+    if (job.gives_result_to(rank) || &pieces == &own)
+      bytes += message_stride(room_for(*job.reducer, pieces));
+  }
   return bytes;
 }
 

@@ -24,7 +24,7 @@ struct Piece {
 using Pieces = std::vector<Piece>;
 
 /// Which pieces each rank owns: the slice's blocks, in order, shared out evenly. Equal on all
-/// ranks.
+/// ranks. The owner of a relayed slice gets none.
 std::vector<Pieces> share_out(const SliceJob& job, int ranks);
 /// The same in blocks of `block` elements; 0: parts are not cut.
 std::vector<Pieces> share_out(const SliceJob& job, int ranks, std::size_t block);
@@ -137,6 +137,7 @@ class SliceCodec {
   /// The parts' results become such a sum; elements that no payload has are 0.
   virtual Task<> store_sum(std::span<const PayloadMessage> payloads) = 0;
   /// The results of each of the `shares` become what the job's reducer has encoded to its payload.
+  /// If the job is relayed, that is added to this rank's own elements, or their part of an average.
   virtual Task<> store(std::span<const Pieces> shares,
                        std::span<const PayloadMessage> payloads) = 0;
   /// The parts' results become these fp32 values, one after the other.

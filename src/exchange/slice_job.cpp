@@ -22,6 +22,7 @@ void SliceJob::leave_out(const std::function<bool(std::size_t)>& is_skipped) {
   }
   std::erase_if(parts, [&](const SlicePart& part) { return is_skipped(part.gradient); });
   lacks_parts = true;
+  if (parts.empty()) is_relayed = false;  // fewer messages compare what was skipped
 }
 
 /// A slice on a device whose compressor has no GPU form.
@@ -62,6 +63,7 @@ Task<> exchange_messages(Operation& op, const SliceJob& job, SliceCodec& codec) 
   const bool rounds = job.has_rounds();
   op.set_stage(Stage::Granted, job.dense && !rounds ? "copying" : "compressing");
   if (rounds) return rounds_exchange(op, job, codec);
+  if (job.is_relayed) return recompress_exchange(op, job, codec);
   if (job.owner != SliceJob::kAll) return exchange_payloads(op, job, codec);
   if (job.dense) return dense_exchange(op, job, codec);
   switch (job.compressor->traits().aggregation) {

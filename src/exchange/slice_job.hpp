@@ -54,6 +54,8 @@ struct SliceJob {
   bool partial = false;               ///< data are fp32 sums of hosts, and dtype is narrower
   bool of_hosts = false;              ///< each rank stands for its host, and brings its sums
   bool over_senders = false;          ///< sparse merge: divides by the payloads that have an element
+  /// The ranks other than the owner add their elements up, and the owner adds its own to that sum.
+  bool is_relayed = false;
   /// If not 0, each part is shared out among the ranks by itself, in runs of so many elements.
   std::size_t share_unit = 0;
   std::uint32_t slice = 0;            ///< its index in the exchange
@@ -109,7 +111,8 @@ Task<> dense_exchange(Operation& op, const SliceJob& job, SliceCodec& codec);
 /// Linear: the bodies of all payloads are summed as vectors, then decoded.
 Task<> linear_exchange(Operation& op, const SliceJob& job, SliceCodec& codec);
 /// Recompress: each rank owns a shard of blocks, decodes and adds everybody's payload of it,
-/// encodes the sum again and hands that to all.
+/// encodes the sum again and hands that to all. The owner of a relayed slice has no shard and no
+/// payload, and it alone gets the sums.
 Task<> recompress_exchange(Operation& op, const SliceJob& job, SliceCodec& codec);
 /// Sparse-merge: everybody's payloads to everybody, decoded and added in rank order. If those are
 /// more bytes than the elements (merges_payloads()), owners of shards add up what is left of them,

@@ -60,7 +60,9 @@ inline std::vector<std::vector<Tensors>> results_by_host(const std::string& host
     gradient.owner = static_cast<int>(std::ranges::find_if(members, has_owner) - members.begin());
   }
   std::vector<std::vector<Tensors>> results(hosts.size());
-  World world = make_world(static_cast<int>(members.size()));
+  std::string alone;
+  for (const auto& ranks : members) alone += hosts[static_cast<std::size_t>(ranks.front())];
+  World world = make_hosts(alone);
   each_rank(static_cast<int>(members.size()), [&](int host) {
     const std::vector<int>& ranks = members[static_cast<std::size_t>(host)];
     GradientExchange exchange(world[static_cast<std::size_t>(host)], of_hosts, options);

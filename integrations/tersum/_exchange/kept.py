@@ -51,6 +51,7 @@ class Options(NamedTuple):
     by_host: bool = False  # the ranks of a host share their residuals
     # Adjacent gradients are fused up to this size. With 0 the settings decide.
     bucket_bytes: int = 0
+    relay_sums: bool = False  # the other hosts add a gradient up for its owner
 
 
 def _described(one: Planned) -> Gradient:
@@ -124,6 +125,7 @@ class KeptExchange:
             in_place=True,
             momentum=options.momentum,
             residuals_by_host=options.by_host,
+            relay_sums=options.relay_sums,
         )
         handle = ctypes.c_void_p()
         arguments = table, len(table), ctypes.byref(chosen), ctypes.byref(handle)

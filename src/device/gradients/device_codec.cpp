@@ -59,6 +59,10 @@ class DeviceCodec final : public SliceCodec {
   }
   /// Values go to the results; then the stream's work is over, and what it has found is thrown.
   Task<> deliver();
+  /// Throws what the stream has found wrong with payloads, once that has been fetched.
+  void require_decoded() const {
+    if (const Status status = slice_.status().status(); !status.is_ok()) throw Error(status);
+  }
   void check_payloads(std::span<const Piece> pieces, const PayloadMessage& message) const;
 
   ExchangeDevice& device_;
@@ -232,13 +236,17 @@ Task<std::size_t> DeviceCodec::encode_sum(std::span<const Piece> pieces,
   for (const PayloadMessage& payload : payloads) co_await unpack(pieces, payload);
   {
     const gpu::DeviceGuard guard(device_.device());
+    if (job_.is_relayed) slice_.begin_share(pieces);
     for (const PayloadMessage& payload : payloads)
       decode(*job_.compressor, pieces, payload, &payload != payloads.data());
     encode_with(*job_.reducer, pieces, true, out);
+    slice_.end_share();
+    if (job_.is_relayed) slice_.status().fetch(stream_);  // this rank never comes to deliver()
   }
   StreamEvent encoded(device_.engine(), device_.device(), stream_);
   co_await encoded.in(op_);
   pending_ = false;
+  if (job_.is_relayed) require_decoded();
   co_await pack(pieces, out);
   co_return out.size();
 }
@@ -325,7 +333,13 @@ Task<> DeviceCodec::store(std::span<const Pieces> shares,
   {
     const gpu::DeviceGuard guard(device_.device());
     for (std::size_t i = 0; i < shares.size(); ++i) {
-      if (slice_.is_fused(*job_.reducer)) {
+      if (job_.is_relayed) {
+        slice_.begin_share(shares[i]);
+        slice_.load_own(shares[i]);
+        decode(*job_.reducer, shares[i], payloads[i], true);
+        slice_.store(shares[i]);
+        slice_.end_share();
+      } else if (slice_.is_fused(*job_.reducer)) {
         const auto one = upload(*job_.reducer, shares[i], payloads.subspan(i, 1));
         slice_.decode_results(*job_.reducer, shares[i], one.data(), 1, false);
       } else {
@@ -353,7 +367,7 @@ Task<> DeviceCodec::deliver() {
   StreamEvent stored(device_.engine(), device_.device(), stream_);
   co_await stored.in(op_);
   pending_ = false;
-  if (const Status status = slice_.status().status(); !status.is_ok()) throw Error(status);
+  require_decoded();
 }
 
 }  // namespace

@@ -2,6 +2,7 @@
 
 #include <cuda_runtime_api.h>
 
+#include <bit>
 #include <utility>
 
 #include "cuda/compressors/elementwise.hpp"
@@ -37,6 +38,30 @@ float* DeviceSlice::values() {
   if (results_are_values(job_)) return values_ = reinterpret_cast<float*>(job_.parts[0].result);
   values_lease_ = device_.memory().acquire(count_ * sizeof(float), stream_);
   return values_ = values_lease_.as<float>();
+}
+
+void DeviceSlice::begin_share(std::span<const Piece> pieces) {
+  if (pieces.empty()) return;
+  share_at_ = pieces.front().at;
+  const std::size_t count = pieces.back().at + pieces.back().count - share_at_;
+  // The pool keeps buffers of each size that it has lent, so there must be few sizes.
+  share_ = device_.memory().acquire(std::bit_ceil(count * sizeof(float)), stream_);
+}
+
+void DeviceSlice::load_own(std::span<const Piece> pieces) {
+  const DType dtype = job_.input_dtype();
+  for (const Piece& piece : pieces) {
+    gpu::convert(stream_, piece.part->data + piece.begin * element_bytes(dtype), dtype,
+                 values_of(piece), DType::Float32, piece.count);
+    average(piece);
+  }
+}
+
+void DeviceSlice::store(std::span<const Piece> pieces) {
+  for (const Piece& piece : pieces)
+    gpu::convert(stream_, values_of(piece), DType::Float32,
+                 piece.part->result + piece.begin * element(), job_.dtype, piece.count);
+  has_results_ = true;
 }
 
 std::span<std::byte> DeviceSlice::workspace(std::size_t bytes) {
@@ -137,9 +162,7 @@ void DeviceSlice::decode_results(const Compressor& compressor, std::span<const P
 
 void DeviceSlice::store() {
   if (has_results_ || !values_lease_.data()) return;  // they are there
-  for (const Piece& whole : parts_)
-    gpu::convert(stream_, values_ + whole.at, DType::Float32, whole.part->result, job_.dtype,
-                 whole.count);
+  store(parts_);
 }
 
 }  // namespace tersum::runtime

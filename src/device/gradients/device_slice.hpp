@@ -31,7 +31,18 @@ class DeviceSlice {
   /// The values of all elements, [count()]: the results themselves, if these are fp32 and lie one
   /// after the other.
   float* values();
-  float* values_of(const Piece& piece) { return values() + piece.at; }
+  float* values_of(const Piece& piece) {
+    return share_.data() != nullptr ? share_.as<float>() + (piece.at - share_at_)
+                                    : values() + piece.at;
+  }
+  /// Until end_share(), only `pieces`, which follow each other, have values, in memory of their
+  /// own. A relayed slice so leaves the gradient alone, and takes no fp32 copy of all of it.
+  void begin_share(std::span<const Piece> pieces);
+  void end_share() { share_ = {}; }
+  /// The values of `pieces` become this rank's elements, or their part of an average.
+  void load_own(std::span<const Piece> pieces);
+  /// From the values of `pieces` to their results. store() then has nothing to do.
+  void store(std::span<const Piece> pieces);
   /// The piece's elements as fp32: the user's own memory if it is fp32, else converted to values.
   const float* input_of(const Piece& piece);
 
@@ -71,7 +82,8 @@ class DeviceSlice {
   const std::vector<Piece> parts_;
   gpu::StreamView stream_;
   SharedDevice::StatusWord status_;
-  gpu::BufferLease values_lease_, elements_, workspace_;
+  gpu::BufferLease values_lease_, elements_, workspace_, share_;
+  std::size_t share_at_ = 0;  // the element of the slice with which share_ begins
   float* values_ = nullptr;
   bool inputs_read_ = false;  // gathered to values
   bool has_results_ = false;

@@ -49,6 +49,17 @@ class RankOfHost {
     }
   }
 
+  void relays_as_the_cpu_does() {
+    for (const char* spec : {kWithoutState, "lean:bits=2", "qint:bits=4+lossless"}) {
+      for (const DType dtype : {DType::Float32, DType::BFloat16}) {
+        ExchangeOptions options = compressing(spec);
+        options.relay_sums = options.in_place = true;
+        if (dtype == DType::BFloat16) options.op = ReduceOp::Sum;
+        expect_results(with_owners(odd_model(dtype), communicator_.size()), options);
+      }
+    }
+  }
+
   /// Its slices are larger than the outbox.
   void needs_no_room_in_the_outbox() {
     ExchangeOptions options = compressing(kWithoutState);
@@ -138,6 +149,8 @@ TEST(DeviceByHostRank, Runs) {
   if (what == "bits") {
     rank.gets_the_bits_of_the_cpu();
     rank.needs_no_room_in_the_outbox();
+  } else if (what == "relay") {
+    rank.relays_as_the_cpu_does();
   } else if (what == "beside") {
     rank.adds_up_beside_another_library();
   } else if (what == "memory") {
@@ -163,6 +176,11 @@ class DeviceByHost : public testing::Test {
 TEST_F(DeviceByHost, EvenAndUnevenHosts) {
   run("abab", "bits");
   run("abbab", "bits");
+}
+
+TEST_F(DeviceByHost, RelayedSums) {
+  run("abc", "relay");
+  run("abca", "relay");
 }
 
 TEST_F(DeviceByHost, GpusThatCannotReadEachOther) {

@@ -162,15 +162,22 @@ class Exchange:
     """
 
     def __init__(
-        self, backend: Backend, choice: Choice, device: torch.device, bucket_bytes: int = 0
+        self,
+        backend: Backend,
+        choice: Choice,
+        device: torch.device,
+        bucket_bytes: int = 0,
+        relay_sums: bool = False,
     ) -> None:
         """Creates an exchange without communication. Call plan() before submit().
 
         choice: The compressor, and the rules that override it for some gradients.
         device: The device of all gradients.
         bucket_bytes: Adjacent gradients are fused up to this size. With 0 the settings decide.
+        relay_sums: If True, the other hosts add a gradient up and send its owner one compressed
+            sum. That takes effect from three hosts on, with stateless quantisers.
         """
-        self._bucket_bytes = bucket_bytes
+        self._options = Options(by_host=True, bucket_bytes=bucket_bytes, relay_sums=relay_sums)
         self._next_step: int | None = None  # from set_step(), until the library has it
         self._backend, self._choice, self.device = backend, choice, device
         self.members = Members(backend, "wrap the model again, and call compress() for the new one")
@@ -252,8 +259,8 @@ class Exchange:
             self.forget()
         self._kept.release()
         self._plan, self._entry = ([], sums, momentum), _RecorderEntry(self._backend, len(planned))
-        choice = for_gradients(self._choice, [one.name for one in gradients])
-        options = Options(*choice, sums, momentum, by_host=True, bucket_bytes=self._bucket_bytes)
+        spec, rules = for_gradients(self._choice, [one.name for one in gradients])
+        options = self._options._replace(compressor=spec, rules=rules, sums=sums, momentum=momentum)
         with _devices.on_device(self.device):
             self._kept.replan(self._backend.communicator, planned, options)
         self._kept.restore()

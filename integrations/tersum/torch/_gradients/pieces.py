@@ -114,6 +114,7 @@ class PieceSums:
         trainable: Collection[str],
         device: torch.device,
         fused_bytes: int = 0,
+        relay_sums: bool = False,
     ) -> None:
         """Creates the exchange, and plans it for the parameters named in `trainable`. Collective.
 
@@ -127,11 +128,12 @@ class PieceSums:
         fused_bytes: Unless it is 0, the pieces of an owner share messages up to this size. Use it
             only for stateless compressors: some state, such as PowerSGD's factors, loads only into
             the same plan.
+        relay_sums: As for Exchange. Use it if the pieces come one owner after the other.
         """
         self.name, self.backend, self.device, self.steps = name, backend, device, 0
         self.names = [name]  # its state is saved under these names
         self._bucket_bytes = fusion.bucket_bytes(fused_bytes) if fused_bytes else 0
-        self.exchange = Exchange(backend, choice, self.device, self._bucket_bytes)
+        self.exchange = Exchange(backend, choice, self.device, self._bucket_bytes, relay_sums)
         self._all = list(pieces)
         self._planned: list[Piece] = []
         self._indices: dict[str, list[int]] = {}

@@ -73,6 +73,13 @@ class Partitioned(Engine):
         is_bounded = optimizer.partition_gradients or (is_short_of_memory and has_copies)
         return int(optimizer.reduce_bucket_size) if is_bounded else math.inf
 
+    def _comes_by_owner(self) -> bool:
+        """Returns whether gradients are sent as they come, and so to one owner after the other.
+
+        Only ZeRO 1 without overlap_comm and without a limit has all of them ready at once.
+        """
+        return bool(self._optimizer.overlap_comm) or self._most_in_flight != math.inf
+
     def _is_own(self, parameter: Tensor) -> bool:
         """Returns whether any part of the parameter lies in this rank's partition."""
         optimizer = self._optimizer
