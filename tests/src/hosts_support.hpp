@@ -62,7 +62,7 @@ inline std::vector<std::vector<Tensors>> results_by_host(const std::string& host
   std::vector<std::vector<Tensors>> results(hosts.size());
   std::string alone;
   for (const auto& ranks : members) alone += hosts[static_cast<std::size_t>(ranks.front())];
-  World world = make_hosts(alone);
+  World world = test::make_hosts(alone);
   each_rank(static_cast<int>(members.size()), [&](int host) {
     const std::vector<int>& ranks = members[static_cast<std::size_t>(host)];
     GradientExchange exchange(world[static_cast<std::size_t>(host)], of_hosts, options);
