@@ -13,7 +13,7 @@ import collections
 import contextlib
 import dataclasses
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -43,6 +43,9 @@ class Gatherable(Protocol):
 
     def start_early(self) -> tuple[dist.Work, Tensor]:
         """Starts the all-gather, unseen by the framework. Returns its Work, and the shard sent."""
+
+    def has_changed(self, sent: Tensor) -> bool:
+        """Returns whether the shard that the framework would send now differs from `sent`."""
 
     def free_early(self) -> None:
         """Frees the output of the early all-gather, which has ended and is of no use."""
@@ -110,7 +113,7 @@ def differs(sent: Tensor, tensors: Sequence[Tensor]) -> bool:
 class Ahead:
     """Guesses the next all-gather of a model's forward pass in one process group, and starts it.
 
-    At most one guess is in flight, and none outlasts its pass. It does not keep the model alive.
+    It looks one module ahead, and no guess outlasts its pass. It does not keep the model alive.
     """
 
     def __init__(self, deltas: Deltas, roots: Iterable[Module]) -> None:
@@ -125,7 +128,7 @@ class Ahead:
         self._successors: dict[tuple[str, int], _Successor] = collections.defaultdict(_Successor)
         self._calls: collections.Counter[str] = collections.Counter()  # in this pass
         self._last: _Successor | None = None  # that of the latest all-gather
-        self._guess: _Guess | None = None
+        self._guesses: list[_Guess] = []  # two only during a vote
         self._root: int | None = None  # the id of the module whose pass is running
         self._has_gradients = False
         self._all_have_gradients: bool | None = None
@@ -161,65 +164,100 @@ class Ahead:
             self._last.note(None)
         self._last = None
 
-    def take(self, weights: Gatherable, shard: Callable[[], Sequence[Tensor]]) -> dist.Work | None:
+    def take(self, weights: Gatherable) -> dist.Work | None:
         """Announces that a module needs `weights` for its forward pass. Collective.
 
         Returns the Work of their early all-gather, if that has sent the present shard of every
-        rank. Otherwise it drops any guess, and returns None: then the caller gathers them.
-
-        shard: Returns the tensors that this rank would send now, ready in the current stream.
+        rank. Otherwise it returns None, and the caller gathers them.
         """
         if self._root is None or _torch_private.is_in_backward():
             self.note_other()
             return None
-        guess, work = self._guess, None
-        if guess is not None:
-            # Ranks vote on a wrong guess too. If they run different modules, the library says so.
-            is_stale = guess.weights is not weights or differs(guess.sent, shard())
-            if self.deltas.on_any_rank(is_stale):
-                self._drop()
-            else:
-                self._guess, work = None, guess.work
-                guess.source.judge(True)
         if self._last is not None:
             self._last.note(weights.key if self._calls else None)
         self._weights[weights.key] = weights
         self._calls[weights.key] += 1
         self._last = self._successors[weights.key, self._calls[weights.key]]
-        return work
+        if not self._guesses:
+            return None
+        guess = self._guesses[0]
+        if guess.weights is not weights:
+            self._vote_against(guess.sent)
+        elif self._vote_on(guess):
+            del self._guesses[0]
+            guess.source.judge(True)
+            return guess.work
+        self._drop_oldest()
+        return None
+
+    def _vote_on(self, guess: _Guess) -> bool:
+        """Returns whether no rank's shard has changed since `guess` was sent. Collective.
+
+        While the votes travel it starts the next guess, if that needs little memory.
+        """
+        following, size = self._following()
+        goes_on = following is not guess.weights and 0 < size <= _SMALL_BYTES
+        result = self.deltas.vote(guess.weights.has_changed(guess.sent), goes_on)
+        if goes_on:
+            self._start(following)
+        return not result()[0]
+
+    def _vote_against(self, like: Tensor) -> None:
+        """Tells the other ranks that this one needs another module than was guessed. Collective.
+
+        like: A tensor on the device of the weights.
+        """
+        if self.deltas.vote(True, False)()[1]:
+            # The ranks run different modules, and some have gone on. This call fails with theirs,
+            # so that the next one meets their next, and tells all ranks which keys differ.
+            output = like.new_zeros(self.deltas.size)
+            with contextlib.suppress(dist.DistBackendError):
+                self.deltas.all_gather("no module", output, like.new_zeros(1)).wait()
 
     def go_on(self) -> None:
-        """Starts the all-gather that will probably come next, if any. Collective.
+        """Starts the all-gather that will probably come next, unless take() has. Collective.
 
         Call it once after take(), when the module has its weights and before it computes.
         """
+        if not self._guesses:
+            weights, size = self._following()
+            is_large = size > _SMALL_BYTES
+            if size and (not is_large or (weights.fits_in_training() and self._is_training())):
+                self._start(weights)
+
+    def _following(self) -> tuple[Any, int]:
+        """Returns the Gatherable that will probably come next and its bytes, or else 0 bytes."""
         last = self._last
         if last is None or last.key is None or last.streak < last.patience:
-            return
+            return None, 0
         weights = self._weights.get(last.key)
-        size = 0 if weights is None else weights.early_bytes()
-        if weights is None or size == 0:
-            return
-        if size <= _SMALL_BYTES or (weights.fits_in_training() and self._is_training()):
-            self._guess = _Guess(weights, *weights.start_early(), last)
+        return weights, 0 if weights is None else weights.early_bytes()
+
+    def _start(self, weights: Gatherable) -> None:
+        """Starts the early all-gather of `weights`, which _following() has named."""
+        assert self._last is not None
+        self._guesses.append(_Guess(weights, *weights.start_early(), self._last))
 
     def _is_training(self) -> bool:
         """Returns whether all ranks run this pass with gradients. Collective, once in a pass."""
         if self._all_have_gradients is None:
-            self._all_have_gradients = not self.deltas.on_any_rank(not self._has_gradients)
+            self._all_have_gradients = not self.deltas.vote(not self._has_gradients)()[0]
         return self._all_have_gradients
 
-    def _drop(self) -> None:
-        """Waits for the guess in flight, if there is one, and frees it as a wrong one."""
-        guess = self._guess
-        if guess is None:
-            return
+    def _drop_oldest(self) -> None:
+        """Waits for the oldest guess, and frees it as a wrong one."""
+        guess = self._guesses[0]
         with contextlib.suppress(dist.DistBackendError):  # a lost rank fails the next call too
             guess.work.wait()
-        self._guess = None
+        del self._guesses[0]
         guess.source.judge(False)
         self.deltas.count_as_needless(guess.sent.nbytes)
         guess.weights.free_early()
+
+    def _drop(self) -> None:
+        """Waits for all guesses, and frees them as wrong ones."""
+        while self._guesses:
+            self._drop_oldest()
 
     def close(self) -> None:
         """Removes the hooks, drops any guess, and closes `deltas`."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -69,7 +69,7 @@ class Deltas:
         """
         self._backend = backend = _groups.backend_of(group)
         self._spread, self._counters = hosts.ask(group), counters
-        self._size, self._planned, self._spec = backend.size(), dict(planned), spec
+        self.size, self._planned, self._spec = backend.size(), dict(planned), spec
         self._members = _groups.Members(backend, "close() the reducer, and call compress() again")
         self.is_useful = self._spread.ring > 0  # on one host the caller keeps its own all-gather
         self._is_open = self.is_useful
@@ -113,10 +113,10 @@ class Deltas:
         """
         if not self._is_open:
             raise RuntimeError('weights="delta" is closed, or all ranks are on one host')
-        if output.nbytes != own.nbytes * self._size or output.device != own.device:
+        if output.nbytes != own.nbytes * self.size or output.device != own.device:
             raise ValueError(
                 f"all_gather of '{key}': the output has {output.nbytes} bytes on {output.device}, "
-                f"but needs {own.nbytes * self._size} on {own.device}"
+                f"but needs {own.nbytes * self.size} on {own.device}"
             )
         if not (output.is_contiguous() and own.is_contiguous()):
             raise ValueError(f"all_gather of '{key}': the tensors must be contiguous")
@@ -130,7 +130,7 @@ class Deltas:
         while self._pending and self._pending[0].done:
             self._pending.popleft()
         self._pending.append(work)
-        self._counters.count_replaced(self._spread, own.nbytes * (self._size - 1))
+        self._counters.count_replaced(self._spread, own.nbytes * (self.size - 1))
         return _Gathering(work, self._count)
 
     def keeps_all(self) -> bool:
@@ -139,22 +139,30 @@ class Deltas:
 
     def count_as_needless(self, shard_bytes: int) -> None:
         """Takes an all-gather that the framework has not used out of the uncompressed bytes."""
-        self._counters.count_replaced(self._spread, -shard_bytes * (self._size - 1))
+        self._counters.count_replaced(self._spread, -shard_bytes * (self.size - 1))
 
-    def on_any_rank(self, flag: bool) -> bool:
-        """Returns whether `flag` is true on any rank of the group. It blocks, and is collective.
+    def vote(self, *flags: bool) -> Callable[[], list[bool]]:
+        """Starts to find out for each of `flags` whether it is true on any rank. Collective.
 
-        The flags do not wait for the all-gathers in flight.
+        Returns a function that waits for the result. Call it before the next vote. A vote does not
+        wait for the all-gathers in flight.
         """
         self._members.require_same()
         if self._votes is None:  # a communicator of their own counts only their bytes
             self._votes = self._backend.apart()
-        flags = torch.tensor([flag], dtype=torch.uint8, device="cpu")
-        before = self._votes.communicator.sent_bytes
-        with _waits.counted():
-            _groups.all_reduce(self._votes, flags, "max")
-        self._counters.count_sent(self._spread, self._votes.communicator.sent_bytes - before)
-        return bool(flags)
+        communicator, votes = self._votes.communicator, bytearray(flags)
+        before = communicator.sent_bytes
+        with translated():
+            work = communicator.all_reduce(votes, op="max", async_op=True, may_spoil=True)
+
+        def result() -> list[bool]:
+            """Waits for the votes of all ranks, and counts the bytes that this one has sent."""
+            with _waits.counted(), translated():
+                work.wait()
+            self._counters.count_sent(self._spread, communicator.sent_bytes - before)
+            return list(map(bool, votes))
+
+        return result
 
     def statistics(self) -> collections.Counter[str]:
         """Returns the library's counters, such as sent_bytes, summed over this rank's devices.

@@ -15,7 +15,7 @@ from ... import _devices, _patches, _torch_private
 from .._counters import Counters, Hosts, Spread
 from .._takeover import Takeover
 from . import is_delta
-from .ahead import Ahead
+from .ahead import Ahead, differs
 from .delta import Deltas
 
 _WEIGHTS_STAY = ("SHARD_GRAD_OP", "_HYBRID_SHARD_ZERO2")
@@ -78,7 +78,7 @@ class _AllGather:
         shard = handle.flat_param.data
         self._is_regathered |= _torch_private.is_in_backward()
         if self._is_own_forward():
-            self._work, self._may_go_on = ahead.take(self, lambda: [shard]), True
+            self._work, self._may_go_on = ahead.take(self), True
         else:
             ahead.note_other()
         if self._work is None:
@@ -131,6 +131,10 @@ class _AllGather:
             except Exception:
                 self.free_early()
                 raise
+
+    def has_changed(self, sent: Tensor) -> bool:
+        """Returns whether the shard that FSDP has just cast for its all-gather is not `sent`."""
+        return differs(sent, [self._unit.handle.flat_param.data])
 
     def free_early(self) -> None:
         """Frees the output of the early all-gather, unless FSDP is about to gather into it."""

@@ -16,7 +16,7 @@ from .. import _groups
 from .._compressed import COMPRESSIBLE, compressed_all_gather, compressed_bytes
 from .._counters import Counters, Hosts
 from .._private_fsdp import ShardedUnit, Unsharding
-from .ahead import Ahead
+from .ahead import Ahead, differs
 from .packed import look_like_codes
 
 _USUAL_BLOCK = 512  # the number of elements that share one scale
@@ -206,10 +206,9 @@ class DeltaAllGather(AllGather):
         """
         if not self._unsharding.would_call(self):
             return original(*arguments, **keywords)
-        with self._unsharding.copying_in():
-            if self._ahead.take(self, self._unsharding.inputs):
-                self._unsharding.hand_back(self._early)
-                self._early = None
+        if self._ahead.take(self) is not None:
+            self._unsharding.hand_back(self._early)
+            self._early = None
         with self._announced():
             result = original(*arguments, **keywords)
         self._ahead.go_on()
@@ -229,6 +228,11 @@ class DeltaAllGather(AllGather):
         with self._announced():
             self._early, work, output = self._unsharding.start_aside()
         return work, output.view(self._unit.shards, -1)[self._unit.shard]
+
+    def has_changed(self, sent: Tensor) -> bool:
+        """Returns whether the shards differ from `sent`, without waiting for the last layer."""
+        with self._unsharding.copying_in():
+            return differs(sent, self._unsharding.inputs())
 
     def free_early(self) -> None:
         """Frees the output of the early all-gather, which has ended and is of no use."""

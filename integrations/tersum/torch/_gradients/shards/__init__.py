@@ -52,13 +52,6 @@ def _units_of(model: torch.nn.Module) -> list[tuple[str, str, ShardedUnit]]:
     return list(found.values())
 
 
-def _outermost_sharded(module: torch.nn.Module) -> list[torch.nn.Module]:
-    """Returns `module` if it is sharded, and else its sharded submodules that no other contains."""
-    if is_sharded(module):
-        return [module]
-    return [one for child in module.children() for one in _outermost_sharded(child)]
-
-
 def has_shards(model: torch.nn.Module) -> bool:
     """Returns whether fully_shard() has split any of the model's parameters over several ranks."""
     return any(unit.shards > 1 for _, _, unit in _units_of(model))
@@ -113,8 +106,7 @@ class Shards:
         ):
             warn_of_residuals("no DTensor shows what the mesh's other dimensions are used for")
         deltas = self._deltas_by_group(spec) if is_delta(spec) else {}
-        roots = [model, *_outermost_sharded(model)]
-        self._aheads = {name: Ahead(one, roots) for name, one in deltas.items()}
+        self._aheads = {name: Ahead(one, [model]) for name, one in deltas.items()}
         for module, own in zip(self._modules, cuts):  # only now have all checks passed
             self._install(module, own, "" if is_delta(spec) else spec)
 
