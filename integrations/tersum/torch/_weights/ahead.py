@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.nn import Module
 
-from ... import _patches, _torch_private
+from ... import _devices, _patches, _torch_private
 from .delta import Deltas, bytes_of
 
 # A larger module runs ahead only where the backward pass needs its memory anyway.
@@ -107,7 +107,12 @@ def differs(sent: Tensor, tensors: Sequence[Tensor]) -> bool:
         size = sum(map(len, batch))
         largest.append(torch.cat(batch).bitwise_xor_(rest[:size]).amax())
         rest = rest[size:]
-    return bool(largest) and any(torch.stack(largest).tolist())
+    if not largest:
+        return False
+    found = torch.stack(largest).to("cpu", non_blocking=True)
+    if not sent.is_cpu:
+        _devices.current_stream(sent.device).synchronize()
+    return any(found.tolist())
 
 
 class Ahead:
@@ -117,7 +122,7 @@ class Ahead:
     """
 
     def __init__(self, deltas: Deltas, roots: Iterable[Module]) -> None:
-        """Registers forward hooks that tell where passes begin and end, until close().
+        """Registers hooks that tell where passes begin and end, until close(). Collective.
 
         deltas: Gathers the weights. If it lacks a copy of some, nothing is guessed, because a wrong
             guess would send them whole.
@@ -133,7 +138,12 @@ class Ahead:
         self._has_gradients = False
         self._all_have_gradients: bool | None = None
         self._hooks: list[Any] = []
-        for root in dict.fromkeys(roots) if deltas.keeps_all() else ():
+        if not deltas.keeps_all():
+            return
+        # A first vote loads kernels and allocates, which waits for the whole GPU. So it comes now.
+        byte = torch.zeros(1, dtype=torch.uint8, device=deltas.device)
+        deltas.vote(differs(byte, [byte]))()
+        for root in roots:
             self._hooks.append(root.register_forward_pre_hook(self._begin, prepend=True))
             self._hooks.append(root.register_forward_hook(self._end, always_call=True))
 

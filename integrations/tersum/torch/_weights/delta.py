@@ -72,7 +72,7 @@ class Deltas:
         self.size, self._planned, self._spec = backend.size(), dict(planned), spec
         self._members = _groups.Members(backend, "close() the reducer, and call compress() again")
         self.is_useful = self._spread.ring > 0  # on one host the caller keeps its own all-gather
-        self._is_open = self.is_useful
+        self._is_open, self.device = self.is_useful, device
         self._counted = (0, 0)
         self._pending: collections.deque[Work] = collections.deque()
         self._gathers: dict[torch.device, DeltaGather] = {}
