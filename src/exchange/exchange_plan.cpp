@@ -387,6 +387,8 @@ ExchangeMemory::ExchangeMemory(const CommunicatorState& communicator,
     if (traits.name != "none") place.state = make_state(*gradient.method);
     if (gradient.on_device() && gradient.owner)  // its dense elements travel as payloads, too
       device_->make_state(traits.name == "none" ? *gradient.method : *plan_->none, {});
+    if (gradient.on_device() && gradient.is_relayed && !place.on_host)
+      device_->make_state(*gradient.reducer, {});  // for its kernels: it has no state
     if (traits.aggregation == Aggregation::Recompress && !gradient.owner)
       place.reducer_state = make_state(*gradient.reducer);
     release_zeros(place.reducer_state);
