@@ -373,6 +373,21 @@ def test_lean_puts_a_third_of_a_ring_on_a_link_and_no_file_into_a_checkpoint(hos
     assert not list(tmp_path.rglob("*tersum*"))
 
 
+def is_added_up_by_the_other_hosts(stage):
+    """The others then send a sum of zeros, to which the owner adds its gradient as it is."""
+    gradient = noise(0)
+    engine = engine_of(Vectors(), stage, "preset:lean", {"reduce_bucket_size": SIZE})
+    got = train(engine, [3 * gradient * (dist.get_rank() == 0)])
+    errors = (got + gradient).abs()
+    assert errors[:SIZE].max() < 1e-7 and 1e-4 < errors[-SIZE:].mean() < 2e-3
+
+
+def test_zero_1_and_2_send_an_owner_one_sum_from_three_hosts_on():
+    cases = {stage: (is_added_up_by_the_other_hosts, stage) for stage in (1, 2)}
+    failures = failures_of(cases, backend="gloo", hosts="abc")
+    assert not failures, "\n".join(failures.values())
+
+
 def traffic(_):
     results = {}
     for name, stage, config in ("0", 0, {}), ("1", 1, {}), ("2", 2, {}), ("2 bf16", 2, BF16):

@@ -31,6 +31,16 @@ def test_times_follow_from_the_bytes_on_a_hosts_link():
     assert seconds_in(words) == [1.2, 1.2] and words.endswith("not counting the weights")
 
 
+@pytest.mark.parametrize(("spec", "factor"), [(LEAN, 8 / 7), ("preset:small", 8), ("bf16", 8)])
+def test_gradients_of_one_owner_at_a_time_take_longer(spec, factor):
+    sharded = BILLION_IN_BF16._replace(is_scattered=True)
+    even, uneven = (
+        seconds_in(forecast(link_of(1, hosts=8), one, spec, 0))
+        for one in (sharded, sharded._replace(owners_in_flight=0.01))
+    )
+    assert uneven == pytest.approx([even[0], factor * even[1]], rel=0.04)
+
+
 def test_it_warns_where_the_ring_is_as_fast():
     assert WARNING in forecast(link_of(25), BILLION_IN_BF16, LEAN, rdma=400e9 / 8)
     assert WARNING in forecast(link_of(100), BILLION_IN_BF16._replace(on_gpus=False), LEAN, 0)

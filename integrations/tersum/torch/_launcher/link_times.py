@@ -24,6 +24,7 @@ from ..._paths import environment_for, program
 from .. import _groups, _marks
 from .._attach import Attachment
 from .._counters import _own_host
+from .._gradients.rules import Choice
 from .._gradients.tap import all_parameters
 from .._private_fsdp import sharded_units
 from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
@@ -55,6 +56,7 @@ class GradientSizes(NamedTuple):
     size: int  # bytes
     is_scattered: bool  # each rank gets only its shard of the sum
     on_gpus: bool
+    owners_in_flight: float = 1  # the fraction of the ranks that own the gradients in flight
 
 
 # The models of one set of process groups share one measurement.
@@ -149,15 +151,32 @@ def _gradients_of(model: Any, groups: int) -> GradientSizes:
     counts = [shards * getattr(one, "ds_numel", one.numel()) for one in trained]
     dtype = _reduced_dtype(model)
     size = sum(count * (dtype or one.dtype).itemsize for count, one in zip(counts, trained))
+    owners = 1.0
     if is_deepspeed(model):
         is_scattered = model.zero_optimization_stage() > 0
+        owners = _owners_in_flight(model, counts)
     elif is_fsdp1(model):
         is_scattered = _is_split(model) and groups == 1
     else:
         placements = [one.placements[0] for one in trained if hasattr(one, "placements")]
         is_scattered = bool(placements) and not any(one.is_replicate() for one in placements)
     on_gpus = any(one.device.type != "cpu" for one in trained) or _has_nccl()
-    return GradientSizes(sum(counts), size, is_scattered, on_gpus)
+    return GradientSizes(sum(counts), size, is_scattered, on_gpus, owners)
+
+
+def _owners_in_flight(engine: Any, counts: list[int]) -> float:
+    """Returns about which fraction of a DeepSpeed engine's ranks receive gradients at a time.
+
+    ZeRO 2 has a bucket in flight, or two gradients. The other stages send to all ranks at once.
+
+    counts: The number of elements of each trained parameter.
+    """
+    if engine.zero_optimization_stage() != 2 or not any(counts):
+        return 1
+    elements = max(int(engine.zero_reduce_bucket_size()), 2 * max(counts))
+    if engine.zero_round_robin_gradients():
+        return min(1, elements / max(counts) / int(engine.seq_dp_world_size))
+    return min(1, elements / sum(counts))
 
 
 def _is_split(fsdp1: Any) -> bool:
@@ -215,6 +234,17 @@ def _seconds_per_element(spec: str, link: Link, on_gpus: bool) -> float | None:
     return 4e-9 * float(rows[-1]["ns_per_byte"]) if is_known else None
 
 
+def _imbalance(hosts: int, owners_in_flight: float, spec: str) -> float:
+    """Returns how many times longer gradients take than if all links were equally busy.
+
+    The owners' links carry a payload from each other host. With a stateless quantiser the others
+    send one sum instead, and only the owner's outgoing link is idle.
+    """
+    is_cast = spec.partition("+")[0].strip() in ("none", "bf16", "fp16")
+    is_relayed = owners_in_flight < 1 and not (is_cast or Choice(spec, ";").can_keep_state)
+    return min(1 / owners_in_flight, hosts / (hosts - 1) if is_relayed else hosts)
+
+
 def _duration(seconds: float) -> str:
     """Formats a time in s or ms."""
     value, unit = (seconds, "s") if seconds >= 1 else (1e3 * seconds, "ms")
@@ -242,6 +272,7 @@ def forecast(link: Link, gradients: GradientSizes, spec: str, rdma: float) -> st
     if spec != "none":
         each = _seconds_per_element(spec, link, gradients.on_gpus)
         ours = math.nan if each is None else phases / 2 * gradients.elements * each
+    ours *= _imbalance(link.hosts, gradients.owners_in_flight, spec)
     words = f"The link carries {'at least' if link.is_lower_bound else 'about'} {_rate(rate)} "
     words += f"(measured with {link.probed_bytes / 1e6:.3g} MB), so a step's gradients should take "
     words += f"{_duration(ring)} with a dense ring" + f" over {_rate(rdma)} of RDMA" * (rdma > rate)

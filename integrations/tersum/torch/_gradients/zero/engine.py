@@ -92,6 +92,10 @@ class Engine:
     DeepSpeed engine keeps this object alive.
     """
 
+    # Whether consecutive gradients mostly have one owner. The other hosts then add them up for it,
+    # or its link would be the only busy one.
+    _comes_by_owner = False
+
     def __init__(self, engine: Any, choice: Choice, weight_spec: str) -> None:
         """Creates the gradient exchange, and wraps the engine's optimizer step. Collective.
 
@@ -115,9 +119,8 @@ class Engine:
         self._most_in_flight = self._limit(pieces, is_offloaded and not has_state)
         fused = 0 if has_state else self._fused_bytes(pieces)
         self._most_in_flight = max(self._most_in_flight, self._busy_elements(pieces))
-        relay_sums = self._comes_by_owner()
         self._sums = PieceSums(
-            "engine", self._backend, choice, pieces, trainable, device, fused, relay_sums
+            "engine", self._backend, choice, pieces, trainable, device, fused, self._comes_by_owner
         )
         self.partitions = Partitions([self._sums], Clipping([self._backend]), group)
         self.partitions.applied_steps = 0
@@ -140,13 +143,6 @@ class Engine:
         is_short_of_memory: The optimizer is offloaded to the CPU, and the exchange is not.
         """
         return math.inf
-
-    def _comes_by_owner(self) -> bool:
-        """Returns whether the gradients in flight mostly have one owner: not unless overridden.
-
-        The other hosts then add them up for the owner, whose link would be the only busy one.
-        """
-        return False
 
     def _fused_bytes(self, pieces: list[Piece]) -> int:
         """Returns the size in bytes up to which gradients for the same rank share a message.

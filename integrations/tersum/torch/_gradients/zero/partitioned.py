@@ -24,6 +24,8 @@ class Partitioned(Engine):
     DeepSpeed gets the average for its buckets, and handles it as usual but without collectives.
     """
 
+    _comes_by_owner = True  # A partition is one run of consecutive parameters.
+
     def __init__(self, engine: Any, choice: Choice, weight_spec: str) -> None:
         """Attaches as Engine does, and replaces the optimizer's gradient reduction. Collective."""
         super().__init__(engine, choice, weight_spec)
@@ -72,13 +74,6 @@ class Partitioned(Engine):
         has_copies = any(piece.dtype != optimizer.dtype for piece in pieces)
         is_bounded = optimizer.partition_gradients or (is_short_of_memory and has_copies)
         return int(optimizer.reduce_bucket_size) if is_bounded else math.inf
-
-    def _comes_by_owner(self) -> bool:
-        """Returns whether gradients are sent as they come, and so to one owner after the other.
-
-        Only ZeRO 1 without overlap_comm and without a limit has all of them ready at once.
-        """
-        return bool(self._optimizer.overlap_comm) or self._most_in_flight != math.inf
 
     def _is_own(self, parameter: Tensor) -> bool:
         """Returns whether any part of the parameter lies in this rank's partition."""
