@@ -1,5 +1,6 @@
 // DeltaGather, in C++ and C.
 #include <algorithm>
+#include <chrono>
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
@@ -76,6 +77,19 @@ void check_delta_call(const delta::Call& call, const runtime::Group& group) {
     refuse("the input overlaps the output, and is not this rank's part of it");
 }
 
+/// Returns the users' handle of `memory`. The last one waits for the calls that linger, so that the
+/// copies are free when it is gone.
+std::shared_ptr<DeltaMemory> handle_of(const std::shared_ptr<DeltaMemory>& memory,
+                                       std::chrono::milliseconds timeout) {
+  auto let_go = [kept = memory, timeout, generation = process::generation()](DeltaMemory*) mutable {
+    if (generation == process::generation() && !process::exits() &&
+        !runtime::Engine::on_any_engine_thread())
+      kept->turns().await_lingering(timeout);
+    kept.reset();
+  };
+  return {memory.get(), std::move(let_go)};
+}
+
 const CommunicatorState& delta_state(const Communicator& communicator) {
   if (!communicator.valid())
     throw Error(Code::InvalidState, "this DeltaGather is empty: make one of a Communicator");
@@ -103,10 +117,11 @@ DeltaGather::DeltaGather(const Communicator& communicator, const std::vector<Del
     throw Error(Code::Mismatch,
                 "DeltaGather: the ranks have their tensors or their copies in different kinds of "
                 "memory: give all the same place");
+  const std::uint64_t capacity = std::ranges::min(offers, {}, &DeltaOffer::capacity).capacity;
   memory_ =
-      std::make_shared<DeltaMemory>(host_ids_of(state), communicator_.rank(),
-                                    std::ranges::min(offers, {}, &DeltaOffer::capacity).capacity,
-                                    place, state.session->engine().logger());
+      handle_of(std::make_shared<DeltaMemory>(host_ids_of(state), communicator_.rank(), capacity,
+                                              place, state.session->engine().logger()),
+                state.session->config().shutdown_timeout);
   memory_->plan(place == DeltaPlace::Host
                     ? delta::open_host_site()
                     : delta::open_device_site(*communicator.state(), *memory_),
@@ -129,8 +144,8 @@ Work DeltaGather::all_gather(std::string_view key, const void* input, void* outp
   check_delta_call(call, *state.group);
   auto readiness = bytes > 0 ? memory_->site().admit(call, stream) : nullptr;
   auto copies = memory_->copies_of(call.key, bytes);
-  auto request = std::make_shared<delta::Request>(
-      delta::Request{std::move(call), memory_, std::move(copies), std::move(readiness)});
+  auto request = std::make_shared<delta::Request>(delta::Request{
+      std::move(call), memory_->shared_from_this(), std::move(copies), std::move(readiness)});
   const runtime::Signature signature{.kind = runtime::CallKind::AllGather,
                                      .count = bytes,
                                      .detail = compressors::key_hash(key),

@@ -43,4 +43,15 @@ struct Round {
   auto pieces() const noexcept { return std::views::iota(first, end); }
 };
 
+/// The rounds of a call.
+struct Rounds {
+  std::size_t pieces, pieces_in_round;  ///< of each part; neither is 0
+
+  std::size_t count() const noexcept { return (pieces + pieces_in_round - 1) / pieces_in_round; }
+  Round operator[](std::size_t number) const noexcept {
+    const std::size_t first = number * pieces_in_round;
+    return {first, std::min(pieces, first + pieces_in_round), number % Round::kSlots};
+  }
+};
+
 }  // namespace tersum::delta

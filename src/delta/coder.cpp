@@ -141,14 +141,18 @@ std::size_t Coder::pack(const Summary& summary, std::size_t bytes, std::size_t c
   return fits ? static_cast<std::size_t>(rest.data() - out) : 0;
 }
 
-/// Checks the code, fills `summary`, and returns the changes of the tiles that it names.
-Differences Coder::unpack(std::span<const std::byte> code, std::size_t bytes, Summary& summary) {
+Hash hash_in(std::span<const std::byte> code, std::size_t bytes) {
   if (code.size() < sizeof(Hash) || code.size() >= bytes)
     throw Error(Code::Protocol,
                 std::to_string(code.size()) + " bytes are no changes of " + std::to_string(bytes));
   std::array<std::uint64_t, 2> sent{};
   std::memcpy(sent.data(), code.data(), sizeof(sent));
-  summary = {.hash = {sent[0] - bytes, sent[1]}};
+  return {sent[0] - bytes, sent[1]};
+}
+
+/// Checks the code, fills `summary`, and returns the changes of the tiles that it names.
+Differences Coder::unpack(std::span<const std::byte> code, std::size_t bytes, Summary& summary) {
+  summary = {.hash = hash_in(code, bytes)};
   unpacked_bytes_ = 0;
   const auto frames = code.subspan(sizeof(Hash));
   if (frames.empty()) return {};

@@ -19,6 +19,10 @@ namespace tersum::delta {
 using compressors::changes::kPieceBytes;
 using compressors::changes::Summary;
 
+/// Returns the hash that the piece of `bytes` has, if `code` is its code. Error Protocol if the code
+/// is too short or too long for that.
+compressors::changes::Hash hash_in(std::span<const std::byte> code, std::size_t bytes);
+
 /// Encodes and decodes pieces, in one thread at a time.
 class Coder {
  public:

@@ -9,7 +9,9 @@
 #include <vector>
 
 #include "src/collectives/collectives.hpp"
+#include "src/delta/answers.hpp"
 #include "src/delta/coder.hpp"
+#include "src/delta/messages.hpp"
 #include "src/engine/external_event.hpp"
 
 namespace tersum::delta {
@@ -19,8 +21,6 @@ using runtime::Engine;
 using runtime::Operation;
 using runtime::Task;
 using runtime::Transfer;
-
-enum class Hop : std::uint8_t { Piece, Answer, Again, Offer, Read, End, Count };
 
 /// Work on fewer bytes is shorter than a trip to the pool and back.
 constexpr std::size_t kInlineBytes = std::size_t{64} << 10;
@@ -52,20 +52,22 @@ Task<> for_each_on_pool(Engine& engine, Operation& op, std::size_t count, std::s
     if (error) std::rethrow_exception(error);
 }
 
-/// The messages of one call on one rank.
-class Gathering {
+/// All that one call does on one rank until its output is right.
+class Gathering : private Messages {
  public:
-  Gathering(Engine& engine, const Context& context, Workspace& workspace, bool is_filled)
-      : engine_(engine),
+  Gathering(Engine& engine, const Context& context, Workspace& workspace, Answers& answers,
+            bool is_filled)
+      : Messages(context),
+        engine_(engine),
         context_(context),
         op_(context.op),
         memory_(context.memory),
         call_(context.call),
         workspace_(workspace),
+        answers_(answers),
         is_filled_(is_filled),
         has_outboxes_(memory_.site().has_outboxes()),
-        pieces_(compressors::changes::pieces_of(call_.bytes)),
-        pieces_in_round_(std::min(pieces_, memory_.site().pieces_in_round())) {}
+        rounds_(context.rounds) {}
 
   /// A pipeline. In each turn every step takes its next round, and the steps lag behind each other
   /// so that the GPU, the CPU and the link all have work. All ranks go through it in one order.
@@ -79,22 +81,18 @@ class Gathering {
         {&Gathering::spread, 7},
         {&Gathering::take, 4},
     }};
-    const std::size_t rounds = (pieces_ + pieces_in_round_ - 1) / pieces_in_round_;
+    const std::size_t rounds = rounds_.count();
     for (std::size_t turn = 0; turn < rounds + Round::kSlots; ++turn) {
       for (const auto& [step, lag] : kSteps) {
         if (turn < lag || turn - lag >= rounds) continue;
-        const std::size_t first = (turn - lag) * pieces_in_round_;
-        const Round round{first, std::min(pieces_, first + pieces_in_round_),
-                          (turn - lag) % Round::kSlots};
+        const Round round = rounds_[turn - lag];
         Task<> task = (this->*step)(round);
         co_await task;
       }
     }
     Task<> ending = end_with_neighbours();
     co_await ending;
-    if (context_.copies == nullptr) co_return;
-    context_.copies->is_filled = true;
-    context_.copies->is_shared = is_shared_;
+    for (const Slot& slot : slots_) op_.give_back(slot.codes);
   }
 
  private:
@@ -103,46 +101,31 @@ class Gathering {
     int from;
     std::size_t held, piece;
     Transfer transfer;
+    compressors::changes::Hash hash{};  ///< that it must have, once its changes have come
   };
 
-  /// What one round has in flight. Its buffers live as long as the operation.
+  /// What one round has in flight. Its buffers are scratch memory of the operation.
   struct Slot {
     std::vector<Awaited> arriving, again, passed;
-    std::vector<Transfer> answers, offers;  ///< by deputy, and by neighbour
-    std::vector<Transfer> rest;             ///< sends, and the neighbours' confirmations
+    std::vector<Transfer> offers;  ///< by neighbour
+    std::vector<Transfer> rest;    ///< sends, and the neighbours' confirmations
     std::span<std::byte> codes;
-    std::span<std::byte> said;    ///< the deputies' answers, and then this rank's
+    std::span<std::byte> said;    ///< this rank's answers, by held part
     std::span<std::byte> places;  ///< the neighbours' offers, and then this rank's
   };
 
-  std::uint64_t hop(Hop kind, int owner, std::size_t piece) const {
-    const auto place =
-        piece * static_cast<std::size_t>(op_.size()) + static_cast<std::size_t>(owner);
-    return static_cast<std::uint64_t>(Hop::Count) * place + static_cast<std::uint64_t>(kind);
-  }
-  Transfer send(int to, std::uint64_t number, std::span<const std::byte> bytes) {
-    return op_.send(to, number, runtime::read_view(bytes.data(), 0, bytes.size()));
-  }
-  Transfer receive(int from, std::uint64_t number, std::span<std::byte> room) {
-    return op_.receive(from, number, runtime::write_view(room.data(), 0, room.size()));
-  }
   Awaited await_piece(Hop kind, const Round& round, std::size_t held, std::size_t piece) {
     const int owner = memory_.held()[held];
     const auto inbox = workspace_.inbox(round, held, piece);
     return {owner, held, piece, receive(owner, hop(kind, owner, piece), inbox)};
   }
-  std::span<std::byte> answer_at(const Round& round, std::size_t index) const {
-    return slots_[round.slot].said.subspan(index * (1 + pieces_in_round_), 1 + round.size());
+  std::span<std::byte> answer_at(const Round& round, std::size_t held) const {
+    return slots_[round.slot].said.subspan(held * (1 + rounds_.pieces_in_round), 1 + round.size());
   }
   std::span<std::byte> offer_at(const Round& round, std::size_t index) const {
     return slots_[round.slot].places.subspan(index * sizeof(std::uint64_t), sizeof(std::uint64_t));
   }
 
-  [[noreturn]] void refuse(int sender, const std::string& what) const {
-    const int rank = op_.world(sender);
-    const std::string whose = "'" + call_.key + "' of rank " + std::to_string(rank);
-    throw Error(Status(Code::Protocol, whose + ": " + what, {}, rank));
-  }
   void require_whole(const Awaited& awaited, std::size_t bytes) const {
     if (bytes != call_.length_of(awaited.piece)) refuse(awaited.from, "a piece is cut off");
   }
@@ -151,7 +134,6 @@ class Gathering {
   Task<> send_own(const Round& round);
   Task<> take(const Round& round);
   Task<> answer(const Round& round);
-  Task<> hear_answers(const Round& round);
   Task<> mend(const Round& round);
   void offer(const Round& round);
   Task<> spread(const Round& round);
@@ -164,28 +146,26 @@ class Gathering {
   DeltaMemory& memory_;
   const Call& call_;
   Workspace& workspace_;
+  Answers& answers_;
   const bool is_filled_, has_outboxes_;
-  const std::size_t pieces_, pieces_in_round_;  ///< of each part
+  const Rounds rounds_;
   std::array<Slot, Round::kSlots> slots_;
-  bool is_shared_ = true;
 };
 
 /// Posts all receives of the round, and starts the work on the own pieces.
 Task<> Gathering::begin(const Round& round) {
   Slot& slot = slots_[round.slot];
-  const auto &deputies = memory_.deputies(), &held = memory_.held();
+  const auto& held = memory_.held();
   const auto& neighbours = memory_.neighbours();
   if (slot.said.empty()) {
-    slot.said = op_.scratch((deputies.size() + held.size()) * (1 + pieces_in_round_));
+    slot.said = op_.scratch(held.size() * (1 + rounds_.pieces_in_round));
     slot.places = op_.scratch((neighbours.size() + 1) * sizeof(std::uint64_t));
-    if (context_.sends_changes) slot.codes = op_.scratch(call_.bytes_of(0, pieces_in_round_));
+    if (context_.sends_changes)
+      slot.codes = op_.scratch(call_.bytes_of(0, rounds_.pieces_in_round));
   }
   for (const std::size_t piece : round.pieces())
     for (std::size_t i = 1; i < held.size(); ++i)
       slot.arriving.push_back(await_piece(Hop::Piece, round, i, piece));
-  for (std::size_t i = 0; i < deputies.size(); ++i)
-    slot.answers.push_back(
-        receive(deputies[i], hop(Hop::Answer, op_.rank(), round.first), answer_at(round, i)));
   for (std::size_t i = 0; i < neighbours.size(); ++i) {
     const int from = neighbours[i].rank;
     if (has_outboxes_) {
@@ -239,11 +219,13 @@ Task<> Gathering::take(const Round& round) {
     cost += workspace_.cost_of_taking(arriving.piece, bytes);
   }
   const std::function<void(std::size_t)> take_one = [&](std::size_t i) {
-    const Awaited& arrived = slot.arriving[i];
-    // Changes are of no use without a copy, so that piece has to come again.
-    if (lengths[i] < call_.length_of(arrived.piece) && !is_filled_) return;
+    Awaited& arrived = slot.arriving[i];
+    const auto inbox = workspace_.inbox(round, arrived.held, arrived.piece);
+    const bool is_code = lengths[i] < inbox.size();
     try {
-      workspace_.take(round, arrived.held, arrived.piece, lengths[i]);
+      if (is_code) arrived.hash = hash_in(inbox.first(lengths[i]), inbox.size());
+      // Changes are of no use without a copy, so that piece has to come again.
+      if (!is_code || is_filled_) workspace_.take(round, arrived.held, arrived.piece, lengths[i]);
     } catch (const Error& error) {
       if (error.code() != Code::Protocol) throw;
       refuse(arrived.from, error.status().message());
@@ -251,7 +233,6 @@ Task<> Gathering::take(const Round& round) {
   };
   Task<> taking = for_each_on_pool(engine_, op_, lengths.size(), cost, take_one);
   co_await taking;
-  slot.arriving.clear();
   workspace_.apply(round);
 }
 
@@ -259,9 +240,10 @@ Task<> Gathering::answer(const Round& round) {
   Slot& slot = slots_[round.slot];
   Task<> applying = workspace_.applied(round);
   co_await applying;
-  for (std::size_t held = 1; held < memory_.held().size(); ++held) {
+  const std::size_t owners = memory_.held().size() - 1;
+  for (std::size_t held = 1; held <= owners; ++held) {
     const int owner = memory_.held()[held];
-    const auto said = answer_at(round, memory_.deputies().size() + held);
+    const auto said = answer_at(round, held);
     said[0] = std::byte{context_.copies != nullptr};
     std::size_t wrong = 0;
     for (const std::size_t piece : round.pieces()) {
@@ -269,33 +251,18 @@ Task<> Gathering::answer(const Round& round) {
       said[1 + piece - round.first] = std::byte{is_wrong};
       if (!is_wrong) continue;
       slot.again.push_back(await_piece(Hop::Again, round, held, piece));
+      slot.again.back().hash = slot.arriving[(piece - round.first) * owners + held - 1].hash;
       ++wrong;
     }
-    slot.rest.push_back(
-        send(owner, hop(Hop::Answer, owner, round.first), wrong > 0 ? said : said.first(1)));
-    if (is_filled_ && wrong > 0) memory_.note_mended(call_.key, owner, wrong);
-  }
-}
-
-Task<> Gathering::hear_answers(const Round& round) {
-  Slot& slot = slots_[round.slot];
-  for (std::size_t i = 0; i < slot.answers.size(); ++i) {
-    const int deputy = memory_.deputies()[i];
-    Transfer answering = std::move(slot.answers[i]);
-    const std::size_t bytes = co_await answering;
-    const auto said = answer_at(round, i).first(bytes);
-    if ((bytes != 1 && bytes != 1 + round.size()) || std::ranges::max(said) > std::byte{1})
-      refuse(deputy, "its answer names no pieces");
-    is_shared_ = is_shared_ && said[0] == std::byte{1};
-    for (std::size_t at = 1; at < bytes; ++at) {
-      if (said[at] == std::byte{0}) continue;
-      const std::size_t piece = round.first + at - 1;
-      Task<std::span<const std::byte>> copying = workspace_.whole(round, piece);
-      const std::span<const std::byte> whole = co_await copying;
-      slot.rest.push_back(send(deputy, hop(Hop::Again, op_.rank(), piece), whole));
+    if (wrong == 0) {
+      Task<> confirming = answers_.confirm(owner, round);
+      co_await confirming;
+      continue;
     }
+    slot.rest.push_back(send(owner, hop(Hop::Answer, owner, round.first), said));
+    if (is_filled_) memory_.note_mended(call_.key, owner, wrong);
   }
-  slot.answers.clear();
+  slot.arriving.clear();
 }
 
 Task<> Gathering::mend(const Round& round) {
@@ -304,6 +271,11 @@ Task<> Gathering::mend(const Round& round) {
   for (Awaited& again : slot.again) {
     const std::size_t bytes = co_await again.transfer;
     require_whole(again, bytes);
+    op_.count_sent(again.from, bytes);
+    if (hash_of(workspace_.inbox(round, again.held, again.piece)) != again.hash)
+      refuse(again.from,
+             "a piece that came again from its copy fails its hash too: check the "
+             "memory of that host");
     workspace_.take(round, again.held, again.piece, bytes);
   }
   slot.again.clear();
@@ -335,8 +307,6 @@ void Gathering::offer(const Round& round) {
 
 Task<> Gathering::spread(const Round& round) {
   Slot& slot = slots_[round.slot];
-  Task<> hearing = hear_answers(round);
-  co_await hearing;
   Task<> mending = mend(round);
   co_await mending;
   offer(round);
@@ -384,6 +354,35 @@ Task<> Gathering::end_with_neighbours() {
   for (Transfer& transfer : transfers) co_await transfer;
 }
 
+/// Fills the output, and ends the Work. Afterwards nothing uses the tensors or the room.
+Task<> deliver(Engine& engine, const Context& context, Answers& answers, bool is_filled) {
+  const std::unique_ptr<Workspace> workspace = context.memory.site().workspace(context);
+  std::exception_ptr failure;
+  try {
+    Gathering gathering(engine, context, *workspace, answers, is_filled);
+    Task<> running = gathering.run();
+    co_await running;
+  } catch (...) {
+    failure = std::current_exception();
+  }
+  if (failure) {
+    Task<> draining = workspace->drain();
+    co_await draining;
+    std::rethrow_exception(failure);
+  }
+  if (context.copies != nullptr) context.copies->is_filled = true;
+  context.memory.turns().linger(context.op);
+}
+
+/// Logs a failure that the Work may have come too early for. The end of the group needs no line,
+/// because the next call reports it.
+void log_late_failure(const Engine& engine, const Call& call, const std::exception& error) {
+  const auto* const known = dynamic_cast<const Error*>(&error);
+  if (known && (known->code() == Code::Aborted || known->code() == Code::PeerLost)) return;
+  engine.logger().warn("delta: the all_gather of '" + call.key +
+                       "' has failed after this rank had its right result: " + error.what());
+}
+
 }  // namespace
 
 Task<> gather_changes(Engine& engine, Operation& op, std::shared_ptr<Request> request) {
@@ -404,21 +403,22 @@ Task<> gather_changes(Engine& engine, Operation& op, std::shared_ptr<Request> re
     co_await ready;
   }
   const bool is_filled = copies != nullptr && std::exchange(copies->is_filled, false);
-  const Context context{op, memory, call, copies, is_filled && copies->is_shared, room};
-  const std::unique_ptr<Workspace> workspace = memory.site().workspace(context);
-  std::exception_ptr failure;
+  const bool is_shared = copies != nullptr && std::exchange(copies->is_shared, false);
+  const std::size_t pieces = compressors::changes::pieces_of(call.bytes);
+  const Rounds rounds{pieces, std::min(pieces, memory.site().pieces_in_round())};
+  const Context context{op, memory, call, copies, is_filled && is_shared, room, rounds};
+  Answers answers(context);
   try {
-    Gathering gathering(engine, context, *workspace, is_filled);
-    Task<> running = gathering.run();
-    co_await running;
-  } catch (...) {
-    failure = std::current_exception();
+    Task<> both = op.run_both(deliver(engine, context, answers, is_filled), answers.hear());
+    co_await both;
+    Task<> flushing = answers.flush();
+    co_await flushing;
+  } catch (const std::exception& error) {
+    op.keep(request);  // the transport may still use the staging memory
+    if (op.has_lingered()) log_late_failure(engine, call, error);
+    throw;
   }
-  if (!failure) co_return;
-  op.keep(request);  // the transport may still use the staging memory
-  Task<> draining = workspace->drain();
-  co_await draining;
-  std::rethrow_exception(failure);
+  if (copies != nullptr) copies->is_shared = answers.all_keep_copies();
 }
 
 }  // namespace tersum::delta

@@ -3,9 +3,13 @@
 // 1. Each owner sends each piece of its part to its deputies: as a code (coder.hpp), or whole.
 // 2. A deputy makes the piece from its copy, and checks it.
 // 3. It answers the owner: a byte that says whether it keeps the part. If pieces have failed their
-//    hash, a byte for each piece of the round follows, 1 for these. The owner sends these whole.
+//    hash, a byte for each piece of the round follows, 1 for these. The owner sends these whole,
+//    from its copy, and the deputy checks them too.
 // 4. The ranks of a host hand each other their shares. GPUs that map each other only say where the
 //    share lies in their outbox, and confirm when they have read it. Others send the pieces.
+//
+// The Work ends when this rank's output is right, and its pieces have left. The operation lingers
+// until it has heard the answers (answers.hpp), and only the key's next call waits for that.
 #pragma once
 
 #include <memory>

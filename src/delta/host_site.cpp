@@ -119,6 +119,11 @@ class HostSite final : public Site {
   std::unique_ptr<Workspace> workspace(const Context& context) override {
     return std::make_unique<HostWorkspace>(context);
   }
+  runtime::Task<> read_copy(runtime::Operation& /*op*/, const std::byte* kept,
+                            std::span<std::byte> to) override {
+    std::memcpy(to.data(), kept, to.size());
+    co_return;
+  }
 };
 
 }  // namespace

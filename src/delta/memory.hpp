@@ -39,7 +39,7 @@ struct DeltaCopies {
   /// The parts of DeltaMemory::held(), one after the other, in host or device memory.
   std::span<std::byte> parts;
   std::size_t part_bytes = 0, stride = 0;
-  bool is_filled = false;  ///< by the last call, which has succeeded
+  bool is_filled = false;  ///< by the last call, whose result was right on this rank
   bool is_shared = false;  ///< and all deputies of this rank have said that they keep its part
 
   std::byte* part(std::size_t held) const noexcept { return parts.data() + held * stride; }
@@ -47,7 +47,7 @@ struct DeltaCopies {
 
 /// All ranks make the same calls in the same order, and have the same capacity. So they remember
 /// the same keys; results do not depend on that. Any thread.
-class DeltaMemory {
+class DeltaMemory : public std::enable_shared_from_this<DeltaMemory> {
  public:
   /// `host_ids`: of the group's ranks. `capacity`: bytes of whole results.
   DeltaMemory(const std::vector<int>& host_ids, int rank, std::uint64_t capacity, DeltaPlace place,

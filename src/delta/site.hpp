@@ -28,6 +28,7 @@ struct Context {
   DeltaCopies* copies;  ///< null if the key is not remembered
   bool sends_changes;   ///< the own copy is valid, and all deputies keep theirs
   Room room;
+  Rounds rounds;
 };
 
 /// One call's work on the weights. `held` is an index of DeltaMemory::held(), and 0 is the own part.
@@ -95,6 +96,10 @@ class Site {
   /// Returns the staging memory for the next call. Calls whose rooms overlap must take turns.
   virtual Room room_for(const Call& call) = 0;
   virtual std::unique_ptr<Workspace> workspace(const Context& context) = 0;
+
+  /// Fills host memory `to` with at most a piece of a copy, from `kept` on. It needs no room.
+  virtual runtime::Task<> read_copy(runtime::Operation& op, const std::byte* kept,
+                                    std::span<std::byte> to) = 0;
 };
 
 /// Returns the site for tensors in host memory.

@@ -1,11 +1,12 @@
 // Which calls of a DeltaGather may run side by side.
 #pragma once
 
+#include <chrono>
+#include <condition_variable>
 #include <cstddef>
 #include <list>
 #include <memory>
-#include <string>
-#include <vector>
+#include <mutex>
 
 #include "src/engine/operation.hpp"
 #include "src/engine/task.hpp"
@@ -24,10 +25,22 @@ class Turns : public std::enable_shared_from_this<Turns> {
   /// Returns when it is the turn of `op`, which lasts to its end. Await it before anything else.
   runtime::Task<> take(runtime::Operation& op, const void* copies, Room room);
 
+  /// Frees the room of `op`, and lets it linger. It keeps its copies until it ends.
+  void linger(runtime::Operation& op);
+
+  /// Blocks until no call lingers, or for `timeout`. For any thread but the engine's.
+  void await_lingering(std::chrono::milliseconds timeout);
+
  private:
   struct Turn;
 
+  void end(Turn& turn);
+
   std::list<std::shared_ptr<Turn>> unfinished_;
+
+  std::mutex mutex_;  // of the rest
+  std::condition_variable one_has_ended_;
+  std::size_t lingering_ = 0;
 };
 
 }  // namespace tersum::delta

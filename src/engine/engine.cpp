@@ -286,6 +286,15 @@ void Engine::follow_group_timeouts() {
 void Engine::remove_group(std::uint32_t id, const std::string& reason) {
   auto it = tables_.groups.find(id);
   if (it == tables_.groups.end()) return;
+  const auto running = of_group(tables_.active, id) | std::views::values;
+  if (!running.empty() && std::ranges::all_of(running, &Operation::lingers)) {
+    auto& on_end = running.front()->on_end;
+    on_end = [this, id, reason, earlier = std::move(on_end)](const Status& outcome) {
+      if (earlier) earlier(outcome);
+      submit(make_command([this, id, reason] { remove_group(id, reason); }));
+    };
+    return;
+  }
   auto group = it->second;
   const Status status = failures_->cause_of_removal(*group, reason);
   std::vector<std::uint64_t> unread;

@@ -42,6 +42,16 @@ void Engine::end(const Farewell& farewell) noexcept {
   std::vector<std::uint32_t> ids;
   for (const auto& [id, group] : tables_.groups) ids.push_back(id);
   for (std::uint32_t id : ids) remove_group(id, farewell.reason);
+  const auto begin = Clock::now();
+  finish_lingering(begin + options_.shutdown_timeout);
+  if (stopped_) return;
+  const auto lingered = Clock::now() - begin;
+  while (!tables_.groups.empty()) {
+    // Its peers are not told. They can finish their calls unless they need this rank once more.
+    const auto group = tables_.groups.begin()->second;
+    fail_group(*group, failures_->cause_of_removal(*group, farewell.reason), false);
+    remove_group(group->id(), farewell.reason);
+  }
   failures_->stop();
   stalls_->stop();
   std::vector<std::vector<std::byte>> blobs;
@@ -61,7 +71,8 @@ void Engine::end(const Farewell& farewell) noexcept {
   if (control_) {
     // Rank 0 is where the others' control connections lead to, and collects timelines.
     const bool after_all = farewell.after_all || rank_ == 0 || tracing() || options_.relays;
-    const auto until = Clock::now() + options_.shutdown_timeout;
+    const auto until = Clock::now() + std::max<Clock::duration>(
+                                          options_.shutdown_timeout - lingered, kLastCloseDeadline);
     while (!all_have_left && (after_all || !good_bye_heard_) && Clock::now() < until) {
       context_->restart();
       context_->run_one_until(std::min(until, Clock::now() + kCommandInterval));
@@ -71,6 +82,22 @@ void Engine::end(const Farewell& farewell) noexcept {
   }
   write_trace(blobs);
   stopped_ = true;
+}
+
+/// Goes on as the loop does, while operations linger.
+void Engine::finish_lingering(Clock::time_point until) noexcept {
+  const auto goes_on = [&] {
+    return !stopped_ && Clock::now() < until &&
+           std::ranges::any_of(tables_.active | std::views::values, &Operation::lingers);
+  };
+  if (!goes_on()) return;
+  boost::asio::steady_timer alarm_clock(*context_, until);
+  alarm_clock.async_wait([](const boost::system::error_code&) {});
+  while (goes_on()) {
+    const bool busy = turn();
+    context_->restart();
+    if (context_->poll() == 0 && !busy && goes_on()) sleep();
+  }
 }
 
 void Engine::end_operations(bool process_ends) noexcept {
@@ -105,7 +132,8 @@ void Engine::record_trace(const Operation& operation) noexcept {
   arguments.bytes = static_cast<std::int64_t>(signature.count * element_bytes(signature.dtype));
   const auto now = Clock::now();
   if (signature.kind != CallKind::ExchangeSlice) {
-    trace_->span("collectives", to_string(signature.kind), "collective", operation.started_, now,
+    const auto end = operation.lingers() ? operation.lingers_since_ : now;
+    trace_->span("collectives", to_string(signature.kind), "collective", operation.started_, end,
                  arguments);
     return;
   }

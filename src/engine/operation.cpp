@@ -6,6 +6,7 @@
 #include <set>
 
 #include "src/engine/engine.hpp"
+#include "src/engine/external_event.hpp"
 #include "src/engine/failure_propagator.hpp"
 #include "src/engine/stall_monitor.hpp"
 
@@ -23,11 +24,7 @@ void TransferRequest::on_complete(const Status& outcome, std::size_t moved) {
   status = outcome;
   bytes = moved;
   if (!receiving && outcome.is_ok()) {
-    owner.group_->count_sent(moved);
-    const std::vector<int>& hosts = owner.engine_.options().hosts;
-    const auto host_of = [&](int world) { return hosts[static_cast<std::size_t>(world)]; };
-    if (host_of(owner.group_->world(peer)) != host_of(owner.group_->world()))
-      owner.group_->link_sent_bytes.fetch_add(moved, std::memory_order_relaxed);
+    if (counts) owner.count_for_group(peer, moved);
     owner.engine_.counters().sent_bytes.fetch_add(moved, std::memory_order_relaxed);
   }
   if (waiter) owner.engine_.resume_later(std::exchange(waiter, nullptr));
@@ -45,7 +42,7 @@ Transfer::~Transfer() {
 }
 
 bool Transfer::await_ready() const noexcept {
-  return request_->complete || !request_->owner.cause_.is_ok();
+  return request_->complete || !request_->owner.cause_.is_ok() || request_->owner.is_interrupted_;
 }
 
 void Transfer::await_suspend(std::coroutine_handle<> waiter) noexcept {
@@ -60,6 +57,7 @@ std::size_t Transfer::await_resume() {
   if (awaited_ != Clock::time_point{})
     *owner.message_time += Clock::now() - std::exchange(awaited_, {});
   if (!owner.cause_.is_ok()) throw Error(owner.cause_);
+  if (owner.is_interrupted_) throw Error(Code::Aborted, "another part of the call has failed");
   if (!request_->status.is_ok()) throw Error(request_->status);
   return request_->bytes;
 }
@@ -241,6 +239,45 @@ Detached Operation::drive() {
     status = Status(Code::Internal, error.what());
   }
   body_ended(status);
+}
+
+Detached Operation::drive_beside(Task<> task, std::exception_ptr& failure, ExternalEvent& end) {
+  try {
+    co_await task;
+  } catch (...) {
+    if (!failure) failure = std::current_exception();
+    is_interrupted_ = true;
+    for (TransferRequest* request : in_flight_)
+      if (request->waiter) engine_.resume_later(std::exchange(request->waiter, nullptr));
+  }
+  end.happen();
+}
+
+Task<> Operation::run_both(Task<> first, Task<> second) {
+  std::exception_ptr failure;
+  ExternalEvent first_end, second_end;
+  drive_beside(std::move(first), failure, first_end);
+  drive_beside(std::move(second), failure, second_end);
+  auto first_ending = first_end.in(*this), second_ending = second_end.in(*this);
+  co_await first_ending;
+  co_await second_ending;
+  if (failure) std::rethrow_exception(failure);
+}
+
+void Operation::linger() {
+  // Not from inside the body, which could never go on if a callback ended the process.
+  engine_.submit(make_command([self = shared_from_this()] {
+    if (self->lingers()) self->work_->complete(Status::ok());
+  }));
+  lingers_since_ = Clock::now();
+}
+
+void Operation::count_for_group(int member, std::size_t bytes) {
+  group_->count_sent(bytes);
+  const std::vector<int>& hosts = engine_.options().hosts;
+  const auto host_of = [&](int world) { return hosts[static_cast<std::size_t>(world)]; };
+  if (host_of(group_->world(member)) != host_of(group_->world()))
+    group_->link_sent_bytes.fetch_add(bytes, std::memory_order_relaxed);
 }
 
 void Operation::set_cause(const Status& status) {

@@ -58,6 +58,7 @@ class TransferRequest final : public transport::Request {
   std::byte* received = nullptr;  ///< where it goes, if it does not stay with its sender
   bool complete = false;
   bool abandoned = false;  ///< its Transfer is gone; only the buffer still matters
+  bool counts = true;      ///< for its group, when it has been sent
   Status status;
   std::size_t bytes = 0;
   std::coroutine_handle<> waiter;
@@ -82,6 +83,9 @@ class [[nodiscard]] Transfer {
   /// The bytes from `first` on that have been received, as many as fit into `room`. Those that are
   /// with their sender are read into it now. Any thread. Error PeerLost if the sender is gone.
   const std::byte* bytes(std::size_t first, std::span<std::byte> room) const;
+
+  /// Keeps a send out of its group's counters. See Operation::count_sent().
+  void leave_uncounted() noexcept { request_->counts = false; }
 
  private:
   TransferRequest* request_;
@@ -113,8 +117,8 @@ struct [[nodiscard]] Pause : std::suspend_always {
 };
 
 /// Lives from its start on the engine's thread until its coroutine has ended and the transport
-/// touches none of its buffers any more; then its Work completes. Everything here runs on the
-/// engine's thread.
+/// touches none of its buffers any more; then its Work completes, unless linger() has completed it.
+/// Everything here runs on the engine's thread.
 class Operation : public std::enable_shared_from_this<Operation> {
  public:
   using Body = std::function<Task<>(Operation&)>;
@@ -174,6 +178,21 @@ class Operation : public std::enable_shared_from_this<Operation> {
   /// For a body that works for long without having to wait.
   Pause pause() noexcept { return {{}, *this}; }
 
+  /// Runs two tasks side by side, and returns when both have ended. If one throws, the other one's
+  /// messages throw too, and the result is the first exception.
+  Task<> run_both(Task<> first, Task<> second);
+
+  /// Completes the Work soon, while the body goes on with what its peers still need. It must not
+  /// touch the caller's memory any more. Neither its group nor the engine ends before it.
+  void linger();
+  bool has_lingered() const noexcept { return lingers_since_ != Clock::time_point{}; }
+  /// Returns whether linger() has been called, and nothing has failed.
+  bool lingers() const noexcept { return has_lingered() && cause_.is_ok(); }
+
+  /// Adds a message between this rank and `peer` to the group's counters now. A send that may end
+  /// after the Work is counted in this way, so that the counters do not depend on timing.
+  void count_sent(int peer, std::size_t bytes) { count_for_group(group_rank(peer), bytes); }
+
   /// Host memory that lives as long as the operation.
   std::span<std::byte> scratch(std::size_t bytes) { return scratch_.take(bytes); }
   /// Ends the life of one scratch() early. No message or computation may use it any more.
@@ -232,6 +251,8 @@ class Operation : public std::enable_shared_from_this<Operation> {
   friend class ExternalEvent;
 
   Detached drive();
+  Detached drive_beside(Task<> task, std::exception_ptr& failure, ExternalEvent& end);
+  void count_for_group(int member, std::size_t bytes);
   void fail(const Status& status);
   void set_cause(const Status& status);
   void body_ended(const Status& status) noexcept;
@@ -267,6 +288,8 @@ class Operation : public std::enable_shared_from_this<Operation> {
   bool undecided_ = false;  ///< a receive that waits for its turn, and for whose message it takes
   bool awaits_verdict_ = false;  ///< a peer seems lost; the job's first cause is being agreed on
   bool body_ended_ = false;
+  bool is_interrupted_ = false;  ///< one task of run_both() has thrown
+  Clock::time_point lingers_since_{};
   int outside_ = 0;  ///< computations and events that it awaits: they will resume it
   boost::container::small_vector<TransferRequest*, 8> in_flight_;
   std::string_view doing_;  ///< in this stage, unless it waits for messages or the pool

@@ -63,6 +63,9 @@ class FaultyTransport final : public Transport, private Listener {
   void on_peer_left(int peer) override { listener_->on_peer_left(peer); }
   std::uint64_t due_time(int peer, const Key& key);
   bool dropped(int peer, std::uint64_t message) const;
+  bool is_held_back(int peer, ConstBuffer buffer) const {
+    return plan_.holds && plan_.holds(peer, buffer.bytes);
+  }
   bool release_due();
   bool fail_due();
   void end_held(int peer, const Status& status);
@@ -96,7 +99,7 @@ void FaultyTransport::post_send(int peer, const Envelope& envelope, ConstBuffer 
     swallowed_.push_back({peer, envelope, buffer, &request, 0});
   } else if (dropped(peer, message)) {
     completions_.push(request, Status::ok(), buffer.bytes);
-  } else if (plan_.max_delay > 0 && !given_up_.contains(peer)) {
+  } else if ((plan_.max_delay > 0 || is_held_back(peer, buffer)) && !given_up_.contains(peer)) {
     held_.push_back({peer, envelope, buffer, &request, due_time(peer, envelope.key)});
   } else {
     inner_->post_send(peer, envelope, buffer, request);
@@ -140,11 +143,12 @@ bool FaultyTransport::progress() {
 /// per peer, as they came.
 bool FaultyTransport::release_due() {
   std::vector<Held> due;
-  for (const Held& held : held_) {
-    if (held.due <= calls_) due.push_back(held);
-  }
+  std::erase_if(held_, [&](const Held& held) {
+    const bool is_due = held.due <= calls_ && !is_held_back(held.peer, held.buffer);
+    if (is_due) due.push_back(held);
+    return is_due;
+  });
   if (due.empty()) return false;
-  std::erase_if(held_, [&](const Held& held) { return held.due <= calls_; });
   std::stable_sort(due.begin(), due.end(),
                    [](const Held& a, const Held& b) { return a.due < b.due; });
   for (const Held& held : due) {

@@ -40,6 +40,8 @@ struct FaultPlan {
 
   /// Hears of each message that this rank posts.
   std::function<void(int peer, std::size_t bytes)> on_send = {};
+  /// Holds a message back for as long as it returns true. Other messages overtake that one.
+  std::function<bool(int peer, std::size_t bytes)> holds = {};
 };
 
 /// Takes over `inner`, which must not be connected yet.

@@ -5,6 +5,7 @@
 
 #include <algorithm>
 #include <cstring>
+#include <exception>
 #include <optional>
 #include <string>
 #include <system_error>
@@ -18,6 +19,7 @@
 #include "cuda/delta/changes.hpp"
 #include "src/device/calls/set_up.hpp"
 #include "src/device/streams/card.hpp"
+#include "src/device/streams/stream_event.hpp"
 #include "src/device/streams/stream_mark.hpp"
 #include "src/device/weights/readiness.hpp"
 #include "src/session/session.hpp"
@@ -183,6 +185,32 @@ Room DeviceSite::room_for(const Call& call) {
   if (next_room_ + bytes > staging_->bytes().size()) next_room_ = 0;
   next_room_ += bytes;
   return {next_room_ - bytes, next_room_};
+}
+
+/// All pieces pass through one pinned buffer, one after the other. No read waits for a peer.
+runtime::Task<> DeviceSite::read_copy(runtime::Operation& op, const std::byte* kept,
+                                      std::span<std::byte> to) {
+  const auto end = std::make_shared<runtime::ExternalEvent>();
+  if (const auto earlier = std::exchange(end_of_last_read_, end)) {
+    auto ending = earlier->in(op);
+    co_await ending;
+  }
+  std::exception_ptr failure;
+  try {
+    std::byte* const buffer = read_buffer_.bytes().data();
+    {
+      const gpu::DeviceGuard guard(device_);
+      gpu::copy_by_kernel(changes_, read_buffer_.for_kernels(buffer), kept, to.size());
+    }
+    runtime::StreamEvent copied(engine_, device_, changes_);
+    auto copying = copied.in(op);
+    co_await copying;
+    std::memcpy(to.data(), buffer, to.size());
+  } catch (...) {
+    failure = std::current_exception();
+  }
+  end->happen();
+  if (failure) std::rethrow_exception(failure);
 }
 
 std::shared_ptr<Site> open_device_site(const CommunicatorState& state, const DeltaMemory& memory) {

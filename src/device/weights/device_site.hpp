@@ -11,6 +11,7 @@
 #include "src/delta/site.hpp"
 #include "src/device/calls/peer_outbox.hpp"
 #include "src/engine/engine.hpp"
+#include "src/engine/external_event.hpp"
 
 namespace tersum::delta {
 
@@ -58,6 +59,8 @@ class DeviceSite final : public Site {
   bool has_outboxes() const noexcept override { return outbox_ != nullptr; }
   Room room_for(const Call& call) override;
   std::unique_ptr<Workspace> workspace(const Context& context) override;
+  runtime::Task<> read_copy(runtime::Operation& op, const std::byte* kept,
+                            std::span<std::byte> to) override;
 
  private:
   friend class DeviceWorkspace;
@@ -75,6 +78,8 @@ class DeviceSite final : public Site {
   std::shared_ptr<runtime::PeerOutbox> outbox_;
   std::optional<PinnedPages> staging_;
   std::size_t next_room_ = 0;
+  PinnedPages read_buffer_{compressors::changes::kPieceBytes};
+  std::shared_ptr<runtime::ExternalEvent> end_of_last_read_;
 };
 
 }  // namespace tersum::delta
