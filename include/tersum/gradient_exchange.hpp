@@ -103,10 +103,8 @@ struct ExchangeOptions {
   /// copy. With this they also do so in host memory where the compressor keeps residuals. These are
   /// then the host's: load() is collective, and take_over() is refused.
   bool residuals_by_host = false;
-  /// For gradients with an owner that come one owner after the other, as those of ZeRO 2 do. The
-  /// other hosts each add up a part of such a gradient, and encode that sum again for the owner. So
-  /// the owner's link carries one payload, not one from each host, and the result has more noise.
-  /// It takes effect from three hosts on, with quantisers that keep no state.
+  /// From three hosts on, with quantisers that keep no state: the other hosts add a gradient up for
+  /// its owner, and encode the sum again. The owner receives one payload, which has more noise.
   bool relay_sums = false;
 };
 

@@ -196,7 +196,8 @@ TEST(RelayedSums, AnInfinityOfAnyRankReachesTheOwnerBesideASkippedGradient) {
   model[2].owner = 1;
   World world = make_hosts("abc");
   each_rank(3, [&](int rank) {
-    GradientExchange exchange(world[static_cast<std::size_t>(rank)], model, relaying("preset:lean"));
+    GradientExchange exchange(world[static_cast<std::size_t>(rank)], model,
+                              relaying("preset:lean"));
     for (const int faulty : {0, 1, 2, -1}) {
       Bytes used(999 * 2);
       if (rank == faulty)
