@@ -353,6 +353,7 @@ Path Survey::path_to(std::size_t peer) {
   chosen.is_rdma = way.is_rdma;
   const bool is_far = way.round_trip_seconds >= kFarSeconds;
   if (options_.router.connections > 0 || is_far) chosen.connections = network_.connections;
+  chosen.may_use_one_flow = options_.router.connections == 0 && !is_far;
   if (is_far) {
     constexpr double kKernelsWindow = 4 << 20;
     chosen.bytes_in_flight = static_cast<std::size_t>(

@@ -8,6 +8,7 @@
 #include <algorithm>
 #include <deque>
 #include <numeric>
+#include <set>
 #include <ranges>
 
 #include "transport/base/fork.hpp"
@@ -28,9 +29,9 @@ constexpr double kOtherClock = 12345.6;
 /// when the oldest has arrived whole, as a pipeline does.
 class Simulation {
  public:
-  Simulation(std::vector<double> bytes_per_second, double round_trip)
+  Simulation(std::vector<double> bytes_per_second, double round_trip, bool may_use_one = false)
       : rates(std::move(bytes_per_second)),
-        balance(rates.size(), kWindow),
+        balance(rates.size(), kWindow, may_use_one),
         round_trip_(round_trip),
         free_at_(rates.size()) {}
 
@@ -54,7 +55,9 @@ class Simulation {
 
   std::vector<double> rates;
   FlowBalance balance;
-  double lateness = 0;  ///< of acknowledgements
+  double lateness = 0;       ///< of acknowledgements
+  bool is_one_link = false;  ///< the flows take turns, so each has its rate only while it is alone
+  std::set<std::size_t> used;
 
  private:
   struct Message {
@@ -79,7 +82,8 @@ class Simulation {
         const auto cut = balance.next(message.uncut, waiting, time(now_));
         if (!cut) return;
         balance.on_sent(*cut, time(now_));
-        double& free_at = free_at_[cut->flow];
+        used.insert(cut->flow);
+        double& free_at = free_at_[is_one_link ? 0 : cut->flow];
         free_at = std::max(free_at, now_) + static_cast<double>(cut->bytes) / rates[cut->flow];
         pieces_.push_back({*cut, &message, now_, free_at, free_at + round_trip_ + lateness});
         message.uncut -= cut->bytes;
@@ -142,6 +146,35 @@ TEST(FlowBalance, FillsTheLinkWhileAcknowledgementsWaitInAQueue) {
   link.lateness = 0.06;
   link.run(1, 1 << 20, 16);
   EXPECT_GT(link.run(2, 1 << 20, 16), 0.9);
+}
+
+TEST(FlowBalance, UsesOneFlowOnASlowLinkOnly) {
+  for (const auto& [rate, flows] : {std::pair(3e6, 1u), std::pair(1e8, 12u)}) {
+    Simulation link(std::vector(12, rate), 100e-6, true);
+    link.is_one_link = true;
+    link.run(4e6 / rate, 1 << 20, 16);
+    link.used.clear();
+    EXPECT_GT(12 * link.run(3e7 / rate, 1 << 20, 16), 0.95);
+    EXPECT_EQ(link.used.size(), flows) << rate;
+  }
+}
+
+TEST(FlowBalance, ReturnsToAllFlowsIfEachHasALimit) {
+  for (const std::size_t message_bytes : {1u << 20, 20u << 10}) {
+    Simulation link(std::vector(12, 1e6), 100e-6, true);
+    link.run(5, message_bytes, 1);  // a small message at a time shows only one flow's rate
+    link.run(10, 1 << 20, 16);
+    EXPECT_GT(link.run(60, 1 << 20, 16), 0.9);
+  }
+}
+
+TEST(FlowBalance, FindsAllFlowsAgainWhenALinkHasBecomeFaster) {
+  Simulation link(std::vector(12, 5e6), 100e-6, true);
+  link.is_one_link = true;
+  link.run(2, 1 << 20, 16);
+  link.is_one_link = false;
+  link.run(60, 1 << 20, 16);
+  EXPECT_GT(link.run(5, 1 << 20, 16), 0.9);
 }
 
 /// The parameter is the number of threads.

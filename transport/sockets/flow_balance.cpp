@@ -42,9 +42,10 @@ double seconds(FlowBalance::Clock::duration time) noexcept {
 }  // namespace
 }  // namespace balance
 
-FlowBalance::FlowBalance(std::size_t flows, std::size_t least_window)
+FlowBalance::FlowBalance(std::size_t flows, std::size_t least_window, bool may_use_one)
     : flows_(flows, {{}, {balance::kFirstBytes, balance::kFirstSeconds}}),
       least_window_(least_window),
+      may_use_one_(may_use_one),
       late_{0, balance::kShortestHorizon} {}
 
 void FlowBalance::Sums::add(double more, double elapsed, double memory) noexcept {
@@ -90,6 +91,7 @@ std::size_t FlowBalance::bytes_ahead() const noexcept {
 /// TCP does badly with many flows that each have a few packets in one queue: it takes their delays
 /// for losses. So on a slow link several peers together use as many flows as one would.
 std::size_t FlowBalance::flows_in_use() const noexcept {
+  if (choice_.is_one()) return 1;
   const std::size_t share = (flows_.size() + peers_ - 1) / peers_;
   return std::min(flows_.size(),
                   std::max({share, bytes_ahead() / balance::kBytesOfAFlow, balance::kFewestFlows}));
@@ -140,10 +142,15 @@ void FlowBalance::on_arrived(const Cut& piece, Clock::time_point sent, double pe
   const double delay = balance::seconds(now - sent);
   shortest_delay_ = std::min(shortest_delay_.value_or(delay), delay);
   const double memory = balance::kMemory * horizon();
+  const auto busy_flows = static_cast<std::size_t>(
+      std::ranges::count_if(flows_, [](const FlowState& one) { return one.backlog.bytes > 0; }));
   FlowState& flow = flows_[piece.flow];
   const double waited = flow.backlog.remove(piece.bytes, now);
   flow.carried.add(bytes, waited, balance::kMemoryOfAFlow * horizon());
   const double busy = backlog_.remove(piece.bytes, now);
+  if (may_use_one_)
+    choice_.count(piece.bytes, busy / static_cast<double>(peers_),
+                  busy_flows >= FlowChoice::kTellingFlows);
 
   // The piece has arrived between its sending and now. That keeps the offset right as clocks drift.
   const double latest = balance::seconds(now.time_since_epoch()) - peer_seconds;

@@ -6,6 +6,8 @@
 #include <optional>
 #include <vector>
 
+#include "transport/sockets/flow_choice.hpp"
+
 namespace tersum::transport {
 
 /// Keeps the delay of all flows to one peer equal, so that a slow flow carries little and holds
@@ -24,7 +26,8 @@ class FlowBalance {
   };
 
   /// `least_window`: so many bytes may be in flight before the link has shown its rate.
-  FlowBalance(std::size_t flows, std::size_t least_window);
+  /// `may_use_one`: a slow link gets a single flow, see FlowChoice.
+  FlowBalance(std::size_t flows, std::size_t least_window, bool may_use_one = false);
 
   /// This rank sends to so many peers at the moment, which share the least window. With one each,
   /// senders that meet at a receiver would overflow the switch's queue.
@@ -76,6 +79,8 @@ class FlowBalance {
 
   std::vector<FlowState> flows_;
   const std::size_t least_window_;
+  const bool may_use_one_;
+  FlowChoice choice_;
   std::size_t peers_ = 1;
   Backlog backlog_;
   Sums sample_, total_;

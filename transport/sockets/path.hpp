@@ -24,6 +24,7 @@ struct Path {
   bool is_rdma = false;  ///< UCX carries the messages, and no socket is needed
   std::string lane;      ///< for people: "tcp/eth0 through rank 0"
   std::size_t bytes_in_flight = 0;  ///< that a long link needs from the start
+  bool may_use_one_flow = false;    ///< if it is slow; the user has not asked for more
 };
 
 }  // namespace tersum::transport

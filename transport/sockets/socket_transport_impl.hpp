@@ -119,8 +119,8 @@ class SocketTransport final : public BasicTransport {
   };
   /// What belongs to a peer with flows.
   struct Spread {
-    Spread(std::size_t flows, std::size_t window)
-        : balance(flows, window), out(flows), in(flows), unopened(flows) {}
+    Spread(std::size_t flows, std::size_t window, bool may_use_one)
+        : balance(flows, window, may_use_one), out(flows), in(flows), unopened(flows) {}
 
     FlowBalance balance;
     std::vector<Outflow> out;
