@@ -1,10 +1,12 @@
 #include "scheduler/scheduler.hpp"
 
+#include <algorithm>
 #include <compare>
 #include <limits>
 #include <map>
 #include <string>
 #include <unordered_map>
+#include <utility>
 
 #include "tersum/error.hpp"
 
@@ -34,6 +36,13 @@ std::string name_of(SliceId slice) {
 }  // namespace
 
 struct Scheduler::State {
+  State() = default;
+  State(const State&) = delete;
+  State& operator=(const State&) = delete;
+  ~State() {
+    if (backlog() > 0 && shared) shared->line_.remove(this);
+  }
+
   SchedulerOptions options;
   std::unordered_map<SliceId, Record> records;
   std::map<Place, SliceId> waiting;           ///< most urgent first
@@ -42,8 +51,29 @@ struct Scheduler::State {
   std::uint64_t next_order = 0;
   std::size_t waiting_bytes = 0;
   std::size_t in_flight_bytes = 0;
+  std::shared_ptr<SharedCredit> shared;  ///< has this in its line while it has a backlog
+  std::function<void()> wake;
 
-  bool credit_left() const { return in_flight_bytes < options.credit_bytes; }
+  std::size_t backlog() const { return waiting_bytes + in_flight_bytes; }
+
+  /// A scheduler with nothing in flight never waits for another, whose slices may be ones that its
+  /// peers submit only after they have got these.
+  bool credit_left() const {
+    std::size_t taken = in_flight_bytes;
+    if (shared && taken > 0)
+      for (auto other = shared->line_.begin(); *other != this; ++other) taken += (*other)->backlog();
+    return taken < options.credit_bytes;
+  }
+
+  /// Tells those behind it that it has given credit back, and leaves the line if it `is_done`.
+  void make_way(bool is_done) {
+    if (!shared) return;
+    const auto own = std::ranges::find(shared->line_, this);
+    if (own == shared->line_.end()) return;
+    for (auto other = std::next(own); other != shared->line_.end(); ++other)
+      if (!(*other)->waiting.empty()) (*other)->wake();
+    if (is_done) shared->line_.erase(own);
+  }
 
   /// How many slices that became ready after the longest waiting one have been granted already:
   /// all that became ready since, without those that wait still. No waiting slice has been
@@ -95,6 +125,7 @@ void Scheduler::on_ready(SliceId slice, int priority, std::size_t bytes) {
   s.waiting.emplace(place, slice);
   s.by_order.emplace(place.order, slice);
   if (announced) s.started_by_peer.emplace(place, slice);
+  if (s.shared && s.backlog() == 0 && bytes > 0) s.shared->line_.push_back(&s);
   s.waiting_bytes += bytes;
 }
 
@@ -131,6 +162,13 @@ void Scheduler::on_done(SliceId slice) {
   }
   s.in_flight_bytes -= found->second.bytes;
   s.records.erase(found);
+  s.make_way(s.backlog() == 0);
+}
+
+void Scheduler::share_credit(std::shared_ptr<SharedCredit> shared, std::function<void()> wake) {
+  state_->make_way(true);
+  state_->shared = std::move(shared);
+  state_->wake = std::move(wake);
 }
 
 void Scheduler::set_credit(std::size_t bytes) {
@@ -142,9 +180,13 @@ void Scheduler::set_credit(std::size_t bytes) {
 }
 
 void Scheduler::reset() {
-  const SchedulerOptions options = state_->options;
-  *state_ = State{};
-  state_->options = options;
+  State& s = *state_;
+  s.make_way(true);
+  s.records.clear();
+  s.waiting.clear();
+  s.by_order.clear();
+  s.started_by_peer.clear();
+  s.next_order = s.waiting_bytes = s.in_flight_bytes = 0;
 }
 
 std::size_t Scheduler::in_flight_bytes() const noexcept {

@@ -5,6 +5,8 @@
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
+#include <functional>
+#include <list>
 #include <memory>
 #include <optional>
 #include <string_view>
@@ -35,6 +37,8 @@ struct Grant {
   SliceId slice = 0;
   bool overdrawn = false;  ///< beyond the credit, because a peer has started it
 };
+
+class SharedCredit;
 
 /// Decides which slice starts next. In each round a slice is ready once, granted once and done
 /// once.
@@ -71,6 +75,11 @@ class Scheduler {
   /// For the grants to come: what is in flight stays there. Error InvalidArgument for 0 bytes.
   void set_credit(std::size_t bytes);
 
+  /// From now on it has only the credit that the slices of earlier members of `shared` leave, but
+  /// always enough for one slice. `wake` is called when they leave more, and must not call back.
+  /// Call it while nothing waits or is in flight. Null ends the sharing at any time.
+  void share_credit(std::shared_ptr<SharedCredit> shared, std::function<void()> wake);
+
   /// Forgets everything waiting and in flight, and all arrivals (after a failure).
   void reset();
 
@@ -78,8 +87,16 @@ class Scheduler {
   std::size_t waiting_count() const noexcept;
 
  private:
+  friend class SharedCredit;
   struct State;
   std::unique_ptr<State> state_;
+};
+
+/// Lets several schedulers of one thread go on as one: the slices of the next start while the last
+/// ones of an earlier one are still in flight, and together they take one credit.
+class SharedCredit {
+  friend class Scheduler;
+  std::list<Scheduler::State*> line_;  // those with slices, in the order in which they got them
 };
 
 /// "priority", "fifo" or "dear"; Error InvalidArgument otherwise.

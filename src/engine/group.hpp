@@ -19,6 +19,10 @@
 #include "tersum/error.hpp"
 #include "transport/base/transport.hpp"
 
+namespace tersum::scheduler {
+class SharedCredit;
+}
+
 namespace tersum::runtime {
 
 /// Operation numbers: collectives count up from 0; send/receive carry the top bit and count per
@@ -185,6 +189,8 @@ class Group {
     return lines_[key.operation & kPointToPoint ? key.slice : ~std::uint32_t{0}];
   }
 
+  /// Of its gradient exchanges that have owners: FSDP has one for each module.
+  std::shared_ptr<scheduler::SharedCredit> shared_credit;
   std::uint64_t next_operation = 0;
   /// By member and tag.
   std::map<std::pair<int, std::uint32_t>, std::uint32_t> next_send, next_receive;

@@ -96,6 +96,7 @@ Task<> exchange_by_host(Operation& op, const SliceJob& job, const SliceShares& s
   bool lacks_halfway = job.halfway && job.owner == SliceJob::kAll;
   if (shares.own != nullptr && shares.own->count > 0 && job.hosts->hosts() > 1) {
     SliceJob between = job_between_hosts(job, shares, sums);
+    if (job.owner != SliceJob::kAll) between.on_encoded = [&inside] { inside.free_sums(); };
     if (lacks_halfway) {
       between.halfway = [&](Operation& same) {
         lacks_halfway = false;

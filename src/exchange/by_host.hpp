@@ -46,9 +46,11 @@ class InsideHost {
  public:
   virtual ~InsideHost() = default;
 
-  /// Returns the host's sums of this rank's share, valid until spread() has ended. If there is no other
+  /// Returns the host's sums of this rank's share, valid until free_sums() or spread(). If there is no other
   /// host, they become the share's results instead. Nobody reads the gradients afterwards.
   virtual Task<const float*> reduce() = 0;
+  /// Nobody reads the sums any more, so their memory may serve the next slice.
+  virtual void free_sums() = 0;
   /// The results of each share go from its holder to the other ranks.
   virtual Task<> spread() = 0;
   /// For step 2.

@@ -101,9 +101,7 @@ bool is_quantised_without_state(const PlannedGradient& gradient) {
 /// All hosts send a slice with an owner over one link: that into the owner's host. So owners take
 /// turns by bytes, host after host, and priorities only order the slices of each.
 void let_owners_take_turns(ExchangePlan& plan) {
-  if (plan.hosts.hosts() == 1 ||
-      std::ranges::none_of(plan.gradients, [](const auto& one) { return one.owner.has_value(); }))
-    return;
+  if (plan.hosts.hosts() == 1 || !plan.has_owners) return;
   // Bytes of its slices so far, its place on its host, and that host.
   using Progress = std::tuple<std::size_t, std::size_t, std::size_t>;
   std::map<std::optional<int>, Progress> owners;
@@ -121,6 +119,18 @@ void let_owners_take_turns(ExchangePlan& plan) {
   }
   int turn = 0;
   for (const auto& [progress, slice] : by_turn) slice->turn = turn++;
+}
+
+/// The credit must hold a slice for the owners on all hosts, or some links idle. A rank that only
+/// sends a slice of `lean` keeps nothing but its payload, so that slice counts by its time on the
+/// link. Where hosts have several ranks, each has a credit for the slices that it holds.
+std::size_t charge_of(const ExchangePlan& plan, const PlannedSlice& slice) {
+  const PlannedGradient& first = plan.gradients[slice.gradients.front()];
+  if (first.owner.value_or(plan.hosts.rank()) == plan.hosts.rank() || plan.hosts.is_nested() ||
+      first.method->traits().name != "lean" || first.has_state || first.is_relayed)
+    return slice.bytes;
+  return std::max(first.method->max_payload_bytes(slice.bytes / element_bytes(first.dtype)),
+                  slice.bytes / static_cast<std::size_t>(plan.hosts.hosts() - 1));
 }
 
 /// What ranks compare of `plan`, whose gradients have the keys of `inputs` and the slices of `cut`.
@@ -182,6 +192,7 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
     gradient.reducer = gradient.method->reducer() ? gradient.method->reducer() : gradient.method;
     gradient.has_state = remembers(*gradient.method) || remembers(*gradient.reducer);
     has_state = has_state || gradient.has_state;
+    has_owners = has_owners || gradient.owner.has_value();
     gradient.is_relayed =
         relay_sums && gradient.owner && hosts.hosts() > 2 && is_quantised_without_state(gradient);
     gradient.name_hash = compressors::key_hash(gradient.key);
@@ -217,8 +228,8 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
   const bool on_devices = std::ranges::all_of(gradients, &PlannedGradient::on_device);
   const bool has_credit =
       options.credit_bytes || (on_devices ? config.device_credit_bytes : config.credit_bytes) != 0;
-  // In a fifo nothing overtakes.
-  if (!has_credit && hosts.hosts() > 1 && schedule.policy != scheduler::Policy::Fifo)
+  // In a fifo nothing overtakes, and no slice of a sharded model is more urgent than another.
+  if (!has_credit && !has_owners && hosts.hosts() > 1 && schedule.policy != scheduler::Policy::Fifo)
     link_credit.emplace(schedule.credit_bytes, usual);
   description = description_of(*this, inputs, plan);
   hash = hash_without_hosts = runtime::mix(plan.hash, compressors::key_hash(description));
@@ -235,8 +246,8 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
     // A gradient that its compressor cannot cut would take all credit for a small payload.
     const PlannedGradient& first = gradients[slice.gradients.front()];
     const bool is_whole = inputs[slice.gradients.front()].block_count == 0 && !first.on_device();
-    slice.charge =
-        std::max(is_whole ? std::min(slice.bytes, usual) : slice.bytes, runtime::kSmallestCharge);
+    slice.charge = std::max(is_whole ? std::min(slice.bytes, usual) : charge_of(*this, slice),
+                            runtime::kSmallestCharge);
     slice.turn = slice.priority;
   }
   let_owners_take_turns(*this);

@@ -99,6 +99,7 @@ struct ExchangePlan {
   bool residuals_by_host;
   bool relay_sums;
   bool has_state = false;            ///< some gradient has
+  bool has_owners = false;           ///< some gradient has an owner
   bool hosts_keep_state = false;     ///< some gradient that has goes by host
   runtime::HostLayout hosts;
   std::uint64_t seed = 0;

@@ -96,11 +96,16 @@ void ExchangeRounds::open() {
   communicator_->session->run_on_engine([this] {
     begin_round(0, 0);
     engine().add_group(group_);
+    if (!plan_->has_owners) return;
+    auto& shared = communicator_->group->shared_credit;
+    if (!shared) shared = std::make_shared<scheduler::SharedCredit>();
+    scheduler_.share_credit(shared, [this] { pump_later(); });
   });
 }
 
 void ExchangeRounds::close() noexcept {
   communicator_->session->run_on_engine([this] {
+    scheduler_.share_credit(nullptr, {});
     engine().remove_group(group_->id(), "has destroyed the gradient exchange");
     if (memory_->device() != nullptr) memory_->device()->abort();
   });

@@ -1,6 +1,7 @@
 // Steps 1 and 3 of the hierarchical exchange for slices in host memory: messages between the ranks.
 #include <algorithm>
 #include <array>
+#include <utility>
 
 #include "src/collectives/collectives.hpp"
 #include "src/collectives/reduce.hpp"
@@ -15,6 +16,7 @@ class InsideHostMemory final : public InsideHost {
       : op_(op), job_(job), shares_(shares), element_(element_bytes(job.dtype)) {}
 
   Task<const float*> reduce() override;
+  void free_sums() override { op_.give_back(std::exchange(sums_, {})); }
   Task<> spread() override;
   std::unique_ptr<SliceCodec> codec(const SliceJob& job) override {
     return make_host_codec(op_, job);
@@ -57,6 +59,7 @@ class InsideHostMemory final : public InsideHost {
   const SliceJob& job_;
   const SliceShares& shares_;
   const std::size_t element_;
+  std::span<std::byte> sums_;  // unless they lie in the results
 };
 
 /// The share's own results, if these can hold them.
@@ -65,8 +68,8 @@ float* InsideHostMemory::room_for_sums() {
   std::byte* room = nullptr;
   if (job_.dtype == DType::Float32 && job_.gives_result_to(op_.rank()))
     room = one_run(own, &SlicePart::result);
-  if (room == nullptr) room = op_.scratch(own.count * sizeof(float)).data();
-  return reinterpret_cast<float*>(room);
+  if (room == nullptr) sums_ = op_.scratch(own.count * sizeof(float));
+  return reinterpret_cast<float*>(room != nullptr ? room : sums_.data());
 }
 
 /// `sums` may lie where this rank's elements are. `inbox`: the peers' elements of this rank's share, one peer after the other.

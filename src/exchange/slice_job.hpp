@@ -62,6 +62,8 @@ struct SliceJob {
   DeviceGradients* device = nullptr;  ///< where the parts' memory is; null: host memory
   /// If set, exchanges that scatter sums and then gather them await it in between.
   std::function<Task<>(Operation&)> halfway = {};
+  /// If set, a slice with an owner calls it when it has encoded the parts' data, to free them.
+  std::function<void()> on_encoded = {};
   /// If set, it gets what the elements were before. Only where is_one_sum().
   std::byte* backup = nullptr;
   /// If set, the ranks of each host add their elements up first: by_host.hpp.

@@ -31,6 +31,7 @@ Task<> exchange_payloads(Operation& op, const SliceJob& job, SliceCodec& codec) 
   std::span<std::byte> own = slot(rank);
   Task<> encode = codec.encode({&parts, 1}, {&own, 1});
   co_await encode;
+  if (job.on_encoded) job.on_encoded();
   op.set_stage(Stage::Compressed);
   op.set_stage(Stage::Exchanging);
   std::vector<Transfer> receives, sends;

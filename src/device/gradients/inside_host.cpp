@@ -65,6 +65,7 @@ class InsideHostGpus final : public InsideHost {
   }
 
   Task<const float*> reduce() override;
+  void free_sums() override { sums_ = {}; }
   Task<> spread() override;
   std::unique_ptr<SliceCodec> codec(const SliceJob& job) override {
     return make_device_codec(device_, op_, job);
