@@ -157,6 +157,8 @@ struct DeltaStatistics {
 ///   If either copy was damaged, the piece is sent again whole, and the log says so.
 /// - Copies may take half of the free memory, or as much of it as TERSUM_DELTA_BYTES says. The host
 ///   with the least decides. Keys that do not fit travel whole; the log says so, with the sizes.
+/// - A Work does not wait for other hosts to confirm their copies. The key's next call does, and so
+///   does the last handle. A piece that is sent again counts on the rank that asks for it.
 /// - Inside one host nothing is kept.
 ///
 /// A handle that is cheap to copy. With the last one pending calls end with Aborted.

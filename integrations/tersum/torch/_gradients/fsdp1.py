@@ -429,7 +429,7 @@ def attach(model: Any, choice: Choice | None, scaler: Any, weights: str) -> Part
     groups = [group for group in (model.process_group, replica_group(model)) if group is not None]
     backends = [_groups.backend_of(group) for group in groups if choice and group.size() > 1]
     partitions = Partitions(sums, Clipping(backends), groups[0] if len(groups) == 1 else None)
-    replace_all_gathers(units, partitions, hosts, weight_spec)
+    replace_all_gathers(units, partitions, hosts, weight_spec, model)
     backward = _Backward(units, partitions, scaler)
     for run, one in zip(runs, sums):  # the model is changed only after all checks have passed
         for unit in run:

@@ -210,7 +210,7 @@ def _deltas_by_group(
 
 
 def replace_all_gathers(
-    units: Sequence[Unit], takeover: Takeover, hosts: Hosts, spec: str, model: Any = None
+    units: Sequence[Unit], takeover: Takeover, hosts: Hosts, spec: str, model: Any
 ) -> None:
     """Replaces the weight all-gathers of the model's `units` until `takeover` closes. Collective.
 
@@ -218,8 +218,7 @@ def replace_all_gathers(
     weights. In all other cases FSDP's own all-gather runs, and its bytes are counted.
     """
     deltas = _deltas_by_group(units, hosts, takeover.counters, spec) if is_delta(spec) else {}
-    roots = [unit.module for unit in units] if model is None else [model]
-    aheads = {group: Ahead(one, roots) for group, one in deltas.items()}
+    aheads = {group: Ahead(one, [model]) for group, one in deltas.items()}
     for ahead in aheads.values():
         takeover.at_close.callback(ahead.close)
     for unit in units:
