@@ -159,6 +159,15 @@ TEST(FlowBalance, UsesOneFlowOnASlowLinkOnly) {
   }
 }
 
+TEST(FlowBalance, KeepsLessInFlightOnASlowLinkThanASwitchQueues) {
+  Simulation link(std::vector(12, 1.5e6), 100e-6, true);  // a third of 36 Mbit/s
+  link.is_one_link = true;
+  link.balance.share_link(3);
+  link.run(3, 1 << 20, 16);
+  EXPECT_GT(12 * link.run(5, 1 << 20, 16), 0.95);
+  EXPECT_LT(link.balance.window(), 1.5e6 * 0.02);
+}
+
 TEST(FlowBalance, ReturnsToAllFlowsIfEachHasALimit) {
   for (const std::size_t message_bytes : {1u << 20, 20u << 10}) {
     Simulation link(std::vector(12, 1e6), 100e-6, true);

@@ -31,6 +31,9 @@ constexpr double kShortestPieceSeconds = 2e-3;
 constexpr std::size_t kFewestPiecesInFlight = 8;
 constexpr std::size_t kSmallestWindow = 128 << 10;
 constexpr std::size_t kFewestFlows = 3, kBytesOfAFlow = 256 << 10;
+/// What a slow link has in flight to all peers together, and the smallest of its pieces.
+constexpr double kSparingSeconds = 0.01;
+constexpr std::size_t kSmallestSparing = 8 << 10;
 /// A flow is slow below this share of the median rate. Its pieces are then smaller, but above its
 /// share, so that they grow again if only their size has held it back.
 constexpr double kSlow = 0.5, kGrowth = 1.25;
@@ -70,6 +73,12 @@ double FlowBalance::rate_of(const FlowState& flow, Clock::time_point now) noexce
   return flow.carried.bytes / (flow.carried.seconds + waited);
 }
 
+/// The kernel keeps a single flow from overflowing its own host's queue. But where senders meet at a
+/// receiver's slow link, only their windows protect the switch's queue.
+bool FlowBalance::spares_queue() const noexcept {
+  return choice_.is_one() && has_shared_;
+}
+
 double FlowBalance::horizon() const noexcept {
   return balance::kShortestHorizon + 2 * shortest_delay_.value_or(0);
 }
@@ -81,6 +90,10 @@ std::size_t FlowBalance::window() const noexcept {
 
 /// How many may be on their way to the peer.
 std::size_t FlowBalance::bytes_ahead() const noexcept {
+  if (spares_queue()) {
+    const auto bytes = static_cast<std::size_t>(choice_.rate() * balance::kSparingSeconds);
+    return std::max(bytes / peers_, balance::kSmallestSparing);
+  }
   const std::size_t least = std::max(least_window_ / peers_, balance::kSmallestWindow);
   const double slack = std::min(link_rate_ * balance::kSlackSeconds, balance::kMostSlackBytes);
   const double ahead =
@@ -100,6 +113,7 @@ std::size_t FlowBalance::flows_in_use() const noexcept {
 /// As large as possible while all flows still get one.
 std::size_t FlowBalance::usual_piece(std::size_t waiting) const noexcept {
   const auto brief = static_cast<std::size_t>(link_rate_ * balance::kShortestPieceSeconds);
+  if (spares_queue()) return std::max(brief, balance::kSmallestSparing);
   const std::size_t least = std::clamp(brief, balance::kSmallestUsual, balance::kEfficientBytes);
   const std::size_t pieces = std::max(flows_in_use(), balance::kFewestPiecesInFlight);
   return std::clamp(std::min(waiting + backlog_.bytes, bytes_ahead()) / pieces, least,

@@ -31,7 +31,10 @@ class FlowBalance {
 
   /// This rank sends to so many peers at the moment, which share the least window. With one each,
   /// senders that meet at a receiver would overflow the switch's queue.
-  void share_link(std::size_t peers) noexcept { peers_ = peers; }
+  void share_link(std::size_t peers) noexcept {
+    peers_ = peers;
+    has_shared_ = has_shared_ || peers > 1;
+  }
   bool has_bytes_in_flight() const noexcept { return backlog_.bytes > 0; }
 
   /// The next piece of a message that has `rest` bytes left, while `waiting` bytes of all messages
@@ -72,6 +75,7 @@ class FlowBalance {
   };
 
   static double rate_of(const FlowState& flow, Clock::time_point now) noexcept;
+  bool spares_queue() const noexcept;
   double horizon() const noexcept;
   std::size_t bytes_ahead() const noexcept;
   std::size_t flows_in_use() const noexcept;
@@ -82,6 +86,7 @@ class FlowBalance {
   const bool may_use_one_;
   FlowChoice choice_;
   std::size_t peers_ = 1;
+  bool has_shared_ = false;
   Backlog backlog_;
   Sums sample_, total_;
   double link_rate_ = 0;

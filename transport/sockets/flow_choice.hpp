@@ -1,6 +1,7 @@
 // Whether one flow to a near peer is better than all. Pure and deterministic.
 #pragma once
 
+#include <algorithm>
 #include <cstddef>
 
 namespace tersum::transport {
@@ -16,6 +17,8 @@ class FlowChoice {
   static constexpr std::size_t kTellingFlows = 3;
 
   bool is_one() const noexcept { return is_one_; }
+  /// Of the link in bytes per second, as far as it is known.
+  double rate() const noexcept { return std::max(rate_of_all_, last_rate_); }
 
   /// So many bytes have arrived in so many seconds of the link's time. `is_spread`: kTellingFlows
   /// or more had bytes in flight.
@@ -24,11 +27,11 @@ class FlowChoice {
     bytes_ += static_cast<double>(bytes);
     seconds_ += seconds;
     if (bytes_ < (is_one_ ? kBytesOfOne : bytes_of_all_)) return;
-    const double rate = bytes_ / seconds_;
+    last_rate_ = bytes_ / seconds_;
     bytes_ = seconds_ = 0;
-    if (is_one_) return judge(rate);
-    rate_of_all_ = rate;
-    is_one_ = rate < kSlowBytesPerSecond;
+    if (is_one_) return judge(last_rate_);
+    rate_of_all_ = last_rate_;
+    is_one_ = last_rate_ < kSlowBytesPerSecond;
     samples_ = 0;
   }
 
@@ -37,7 +40,7 @@ class FlowChoice {
   static constexpr double kSlowBytesPerSecond = 25e6;
   /// The lengths of samples. That of all flows grows with every try of one flow that fails.
   static constexpr double kFirstBytesOfAll = 1 << 20, kBytesOfOne = 2 << 20, kBackOff = 16;
-  static constexpr double kLeastShare = 0.6;
+  static constexpr double kLeastShare = 0.7;
   /// After so many samples of one flow all are measured again, since a link's rate changes.
   static constexpr int kMostSamples = 128;
 
@@ -50,7 +53,7 @@ class FlowChoice {
 
   bool is_one_ = false;
   double bytes_ = 0, seconds_ = 0;  // of the present sample
-  double bytes_of_all_ = kFirstBytesOfAll, rate_of_all_ = 0;
+  double bytes_of_all_ = kFirstBytesOfAll, rate_of_all_ = 0, last_rate_ = 0;
   int samples_ = 0;
 };
 
