@@ -61,7 +61,8 @@ struct Scheduler::State {
   bool credit_left() const {
     std::size_t taken = in_flight_bytes;
     if (shared && taken > 0)
-      for (auto other = shared->line_.begin(); *other != this; ++other) taken += (*other)->backlog();
+      for (auto other = shared->line_.begin(); *other != this; ++other)
+        taken += (*other)->backlog();
     return taken < options.credit_bytes;
   }
 

@@ -126,8 +126,9 @@ void let_owners_take_turns(ExchangePlan& plan) {
 /// link. Where hosts have several ranks, each has a credit for the slices that it holds.
 std::size_t charge_of(const ExchangePlan& plan, const PlannedSlice& slice) {
   const PlannedGradient& first = plan.gradients[slice.gradients.front()];
-  if (first.owner.value_or(plan.hosts.rank()) == plan.hosts.rank() || plan.hosts.is_nested() ||
-      first.method->traits().name != "lean" || first.has_state || first.is_relayed)
+  const bool only_sends = first.owner && *first.owner != plan.hosts.rank() && !first.is_relayed;
+  if (!only_sends || plan.hosts.hosts() < plan.hosts.ranks() ||
+      first.method->traits().name != "lean" || first.has_state)
     return slice.bytes;
   return std::max(first.method->max_payload_bytes(slice.bytes / element_bytes(first.dtype)),
                   slice.bytes / static_cast<std::size_t>(plan.hosts.hosts() - 1));
