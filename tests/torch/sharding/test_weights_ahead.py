@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import itertools
 import warnings
@@ -19,7 +20,7 @@ from tersum.torch._weights import ahead
 from tersum.torch._weights.delta import Deltas
 from torch import Tensor, nn
 from torch.distributed import fsdp
-from torch.utils.checkpoint import checkpoint
+from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
 WIDTH, ALL = 37, (0, 1, 2, 3)
 LAYER_BYTES = 2 * WIDTH * (WIDTH + 1)
@@ -261,6 +262,23 @@ def holds_back(rank: Any) -> None:
 
 def test_nothing_runs_ahead_where_it_would_cost_memory_or_split_the_ranks(job: Any) -> None:
     job(holds_back, hosts="ab")
+
+
+def saves_operations(rank: Any) -> None:
+    operations = [torch.ops.aten.cat.default, torch.ops.aten.amax.default]
+    contexts = functools.partial(create_selective_checkpoint_contexts, operations)
+    for kind in KINDS:
+        job, dense = Job(rank, kind), Job(rank, kind, None)
+        with mock.patch.dict(
+            globals(), checkpoint=functools.partial(checkpoint, context_fn=contexts)
+        ):
+            passes = [one.run(recomputes=True) for one in (dense, dense, job, job)]
+        assert passes[-1] == AHEAD, kind
+        assert torch.equal(job.bits(), dense.bits()), kind
+
+
+def test_selective_checkpointing_does_not_see_the_early_all_gathers(job: Any) -> None:
+    job(saves_operations, hosts="ab")
 
 
 def other_modules(rank: Any) -> None:

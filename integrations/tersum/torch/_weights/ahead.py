@@ -174,6 +174,8 @@ class Ahead:
             self._last.note(None)
         self._last = None
 
+    # Selective activation checkpointing would take our operations for the module's own.
+    @_torch_private.outside_of_transforms()
     def take(self, weights: Gatherable) -> dist.Work | None:
         """Announces that a module needs `weights` for its forward pass. Collective.
 
@@ -224,6 +226,7 @@ class Ahead:
             with contextlib.suppress(dist.DistBackendError):
                 self.deltas.all_gather("no module", output, like.new_zeros(1)).wait()
 
+    @_torch_private.outside_of_transforms()
     def go_on(self) -> None:
         """Starts the all-gather that will probably come next, unless take() has. Collective.
 
