@@ -8,8 +8,8 @@
 #include <algorithm>
 #include <deque>
 #include <numeric>
-#include <set>
 #include <ranges>
+#include <set>
 
 #include "transport/base/fork.hpp"
 #include "transport/liar.hpp"

@@ -36,7 +36,8 @@ void SocketTransport::prepare_flows(Peer& peer) {
   const std::size_t window = settings_.steering
                                  ? std::max(spreading::kLeastWindow, peer.path.bytes_in_flight)
                                  : count * spreading::kKernelsWindow;
-  peer.spread = std::make_unique<Spread>(count, window, settings_.steering && peer.path.may_use_one_flow);
+  peer.spread =
+      std::make_unique<Spread>(count, window, settings_.steering && peer.path.may_use_one_flow);
   if (flows_) return;
   flows_ = std::make_unique<FlowPool>(threads_);
   epoll_event event{};

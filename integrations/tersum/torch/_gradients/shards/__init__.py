@@ -105,8 +105,8 @@ class Shards:
             exchange.is_stateful for exchange in self.exchanges()
         ):
             warn_of_residuals("no DTensor shows what the mesh's other dimensions are used for")
-        deltas = self._deltas_by_group(spec) if is_delta(spec) else {}
-        self._aheads = {name: Ahead(one, [model]) for name, one in deltas.items()}
+        self._deltas = self._deltas_by_group(spec) if is_delta(spec) else {}
+        self._aheads = {name: Ahead(one, [model]) for name, one in self._deltas.items()}
         for module, own in zip(self._modules, cuts):  # only now have all checks passed
             self._install(module, own, "" if is_delta(spec) else spec)
 

@@ -18,7 +18,6 @@ from ..clipping import Clipping
 from ..partitions import Partitions
 from ..pieces import Piece, PieceSums, choice_for
 from ..rules import Choice
-from ..window import busy_bytes
 
 
 @contextlib.contextmanager
@@ -118,7 +117,6 @@ class Engine:
         device = torch.device("cpu" if is_offloaded and has_state else engine.device)
         self._most_in_flight = self._limit(pieces, is_offloaded and not has_state)
         fused = 0 if has_state else self._fused_bytes(pieces)
-        self._most_in_flight = max(self._most_in_flight, self._busy_elements(pieces))
         self._sums = PieceSums(
             "engine", self._backend, choice, pieces, trainable, device, fused, self._comes_by_owner
         )
@@ -154,12 +152,6 @@ class Engine:
             return 0
         elements = int(self._most_in_flight) // 2 // self._backend.size()
         return max(1, elements * min(piece.dtype.itemsize for piece in pieces))
-
-    def _busy_elements(self, pieces: list[Piece]) -> int:
-        """Returns how many gradient elements keep the link busy, even if a bucket holds fewer."""
-        itemsize = max((piece.dtype.itemsize for piece in pieces), default=1)
-        largest = max((piece.start + piece.size for piece in pieces), default=0)
-        return busy_bytes(largest * itemsize) // itemsize
 
     def _name(self, parameter: Tensor) -> str:
         """Returns a parameter's name, and makes one up if only the optimizer has the parameter."""
