@@ -35,9 +35,8 @@ class _Held(NamedTuple):
 class Window:
     """Holds the gradients whose sums across ranks are in flight, and bounds their memory.
 
-    When it is full, it waits for the oldest sums and delivers them to a callback. It does so at
-    most once per quarter of its limit. Only sizes and order decide when it waits, so all ranks wait
-    at the same points.
+    When it is full, it waits for the oldest sums and delivers them to a callback. Only sizes and
+    order decide when it waits, so all ranks wait at the same points.
 
     On a GPU, the calls may come on different streams. A delivery runs on the current one, after the
     work of earlier calls and deliveries. No buffer's memory is reused before that stream is done.
@@ -50,6 +49,7 @@ class Window:
         size_of: Callable[[Tensor], int] = Tensor.numel,
         is_busy: Callable[[Any], bool] = lambda _: False,
         device: torch.device | None = None,
+        pause: float = 1 / 4,
     ) -> None:
         """Creates an empty window.
 
@@ -58,12 +58,14 @@ class Window:
         size_of: Measures a buffer in the unit of `limit`, by default in elements.
         is_busy: Returns whether a key's sum must not be delivered yet. finish() ignores it.
         device: The device on which `deliver` works. By default it is that of the buffers.
+        pause: The share of `limit` that must be added between two waits.
         """
         self.limit, self._deliver, self._size_of, self._is_busy = limit, deliver, size_of, is_busy
         self._held: dict[Any, _Held] = {}  # the oldest first
         self._seen: dict[Any, PieceSums | None] = {}
         self._size = self._since_wait = 0
         self._device, self._streams = device, _devices.Streams()
+        self._pause = pause
 
     def has_seen(self, key: Any) -> bool:
         """Returns whether this key has been added since the last finish()."""
@@ -82,7 +84,7 @@ class Window:
         self._size += size
         self._since_wait += size
         try:
-            if self._size > self.limit and self._since_wait >= self.limit / 4:
+            if self._size > self.limit and self._since_wait >= self._pause * self.limit:
                 self._since_wait = 0
                 self._make_room(size)
         finally:  # it is in flight even if an older sum has failed

@@ -36,7 +36,8 @@ class Flight:
 
     def __init__(self) -> None:
         self._pending: dict[Stage, _Pending] = {}
-        self._window = Window(0, self._deliver, lambda values: values.nbytes)
+        # Without a pause, even a small module frees the large gradient before it.
+        self._window = Window(0, self._deliver, lambda values: values.nbytes, pause=0)
         self._largest = 0  # the bytes of the largest gradient so far
 
     def finish_earlier(self, stage: Stage) -> None:
