@@ -299,6 +299,11 @@ class Unsharding:
         """Makes FSDP take the all-gather of start_aside() for one that it has prefetched."""
         self._unit._all_gather_result = result
 
+    def undo(self) -> None:
+        """Frees the unit's gathered weights, so that FSDP gathers them again when it needs them."""
+        self._unit._all_gather_result = None
+        self._unit._to_sharded()
+
 
 def sharded_units(module: Any) -> list[ShardedUnit]:
     """Returns the FSDP parameter groups of a module itself, without those of its children."""

@@ -167,11 +167,22 @@ def written_in_a_pass(rank: Any, kind: str, weights: str | None) -> tuple[Job, l
     return job, [job.run(order) for order in orders]
 
 
+def gradients_with_a_write(rank: Any, kind: str, weights: str) -> Tensor:
+    """Returns the gradients of a pass in which one rank writes to a shard."""
+    job = Job(rank, kind, weights)
+    job.run()
+    job.model.zero_grad()
+    job.run((0, job.writer(1, 2.0), 1, 2, 3))
+    found = [one.grad for one in job.model.parameters() if one.grad is not None]
+    return torch.cat([getattr(one, "_local_tensor", one).flatten().cpu() for one in found])
+
+
 def one_rank_writes(rank: Any) -> None:
     for kind in KINDS:
         plain, _ = written_in_a_pass(rank, kind, None)
         job, passes = written_in_a_pass(rank, kind, "delta")
         assert torch.equal(job.bits(), plain.bits()), kind
+        assert torch.equal(*(gradients_with_a_write(rank, kind, way) for way in ("none", "delta")))
         for events, layer in zip(passes, (1, 2, 3, 0)):  # each write has met an early all-gather
             assert events.split().count(f"g{layer}") == 2, (kind, events)
         job = Job(rank, kind)
@@ -262,6 +273,56 @@ def holds_back(rank: Any) -> None:
 
 def test_nothing_runs_ahead_where_it_would_cost_memory_or_split_the_ranks(job: Any) -> None:
     job(holds_back, hosts="ab")
+
+
+def gathered_by_hand(rank: Any, weights: str | None, early: int) -> tuple[Tensor, str]:
+    """Only rank `early` calls unshard(). Returns the bits seen, and the last pass's events."""
+    job = Job(rank, "fsdp2", weights)
+
+    def by_hand(*modules: Any) -> Callable[[], None]:
+        def unshard() -> None:
+            for module in modules if rank.rank == early else ():
+                module.unshard(async_op=True)
+
+        return unshard
+
+    def before_backward() -> None:
+        x = torch.ones(1, WIDTH, device=rank.device, dtype=torch.bfloat16)
+        loss = job.model(x, ALL)
+        by_hand(layers[3], layers[2])()
+        loss.backward()
+
+    layers = job.net.layers
+    for repeats in 1, 3:
+        job.run()
+        for _ in range(repeats):
+            job.run((0, 1, by_hand(layers[2]), 2, job.writer(3, float(repeats)), 3))
+        job.run((by_hand(layers[0], layers[1]), *ALL))
+        by_hand(job.net, layers[0])()
+        job.run()
+        before_backward()
+        job.run((0, job.writer(1, -float(repeats)), 1, 2, 3))
+        before_backward()
+        by_hand(job.net)()
+        job.run()
+    last = [job.run() for _ in range(20)][-1]
+    before_backward()  # this leaves votes that no other rank answers
+    if job.reducer:
+        job.reducer.close()
+    return job.bits(), last
+
+
+def one_rank_gathers_by_hand(rank: Any) -> None:
+    right, _ = gathered_by_hand(rank, None, -1)
+    for early, small_bytes in (0, LAYER_BYTES * 2), (rank.size - 1, LAYER_BYTES // 2):
+        with mock.patch.object(ahead, "_SMALL_BYTES", small_bytes):
+            found, last = gathered_by_hand(rank, "delta", early)
+        assert torch.equal(found, right), early
+        assert last == AHEAD, early
+
+
+def test_one_rank_may_unshard_what_the_others_leave_to_fsdp(job: Any) -> None:
+    job(one_rank_gathers_by_hand, hosts="aab")
 
 
 def saves_operations(rank: Any) -> None:

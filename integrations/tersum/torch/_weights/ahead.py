@@ -4,16 +4,17 @@ Such an early all-gather is a guess. It is used only if the framework asks for t
 no rank's shard has changed meanwhile. So the weights have the bits that they have without it.
 
 All ranks of a group make the same all-gathers in the same order. A guess depends only on that order
-and on flags that the ranks have agreed on, so all of them guess alike.
+and on the outcome of their votes, so all of them guess alike.
 """
 
 from __future__ import annotations
 
 import collections
 import contextlib
+import ctypes
 import dataclasses
 import weakref
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -23,11 +24,15 @@ from torch.nn import Module
 
 from ... import _devices, _patches, _torch_private
 from .delta import Deltas, bytes_of
+from .votes import Outcome, Verdict, cast
 
 # A larger module runs ahead only where the backward pass needs its memory anyway.
 _SMALL_BYTES = 24 << 20
 _COMPARED_BYTES = 16 << 20  # at a time, which bounds the temporary memory
 _PATIENCE_GROWTH, _MOST_PATIENCE = 4, 1024
+
+_memcmp = ctypes.CDLL(None).memcmp
+_memcmp.argtypes = ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t
 
 
 class Gatherable(Protocol):
@@ -98,10 +103,17 @@ def _batches(tensors: Iterable[Tensor]) -> Iterator[list[Tensor]]:
 def differs(sent: Tensor, tensors: Sequence[Tensor]) -> bool:
     """Returns whether the bytes of `sent` differ from those of `tensors`, laid end to end.
 
-    It compares on their device, and waits once for the current stream.
+    `sent` must be contiguous. On a GPU it compares there, and waits once for the current stream.
     """
     if sent.nbytes != sum(one.nbytes for one in tensors):
         return True
+    if sent.is_cpu:  # one pass over the bytes, where the operators below make three
+        address = sent.data_ptr()
+        for one in map(Tensor.contiguous, tensors):
+            if one.numel() and _memcmp(address, one.data_ptr(), one.nbytes):
+                return True
+            address += one.nbytes
+        return False
     rest, largest = bytes_of(sent), []
     for batch in _batches(tensors):
         size = sum(map(len, batch))
@@ -110,8 +122,7 @@ def differs(sent: Tensor, tensors: Sequence[Tensor]) -> bool:
     if not largest:
         return False
     found = torch.stack(largest).to("cpu", non_blocking=True)
-    if not sent.is_cpu:
-        _devices.current_stream(sent.device).synchronize()
+    _devices.current_stream(sent.device).synchronize()
     return any(found.tolist())
 
 
@@ -135,8 +146,9 @@ class Ahead:
         self._last: _Successor | None = None  # that of the latest all-gather
         self._guesses: list[_Guess] = []  # two only during a vote
         self._root: int | None = None  # the id of the module whose pass is running
-        self._has_gradients = False
-        self._all_have_gradients: bool | None = None
+        self._kind = Verdict.INFERENCE  # that of the running pass on this rank
+        self._verdict = Verdict.OTHER  # that of all ranks on the latest all-gather
+        self._open: tuple[Gatherable, Callable[[], Outcome]] | None = None  # a vote for go_on()
         self._hooks: list[Any] = []
         if not deltas.keeps_all():
             return
@@ -154,8 +166,8 @@ class Ahead:
         if self._root in (None, id(root)) and not _torch_private.is_in_backward():
             self._drop()
             self._calls.clear()
-            self._root, self._all_have_gradients = id(root), None
-            self._has_gradients = torch.is_grad_enabled()
+            self._root = id(root)
+            self._kind = Verdict.TRAINING if torch.is_grad_enabled() else Verdict.INFERENCE
 
     @_patches.uncompiled
     def _end(self, root: Module, *_: Any) -> None:
@@ -164,79 +176,120 @@ class Ahead:
             self._root = None
             self._drop()
 
-    def note_other(self) -> None:
-        """Announces an all-gather that is no module's own in a forward pass, and drops any guess.
-
-        Examples are those of the backward pass, of the user's prefetching and of unshard().
-        """
+    def interrupt(self) -> None:
+        """Drops any guess, and notes that no module's own all-gather follows the latest one."""
         self._drop()
         if self._last is not None:
             self._last.note(None)
-        self._last = None
+        self._last = self._open = None
 
-    # Selective activation checkpointing would take our operations for the module's own.
-    @_torch_private.outside_of_transforms()
-    def take(self, weights: Gatherable) -> dist.Work | None:
+    def note_other(self, weights: Gatherable) -> None:
+        """Announces an all-gather of `weights` that is not for their own forward pass. Collective.
+
+        Examples are those of the backward pass, of the user's prefetching and of unshard().
+        """
+        if self._hooks and not _torch_private.is_in_backward():
+            if self._guesses:
+                self._decide(weights, Verdict.OTHER)
+            else:
+                cast(self.deltas, Verdict.OTHER)
+        self.interrupt()
+
+    def take(
+        self, weights: Gatherable, meanwhile: Callable[[], None] | None = None
+    ) -> dist.Work | None:
         """Announces that a module needs `weights` for its forward pass. Collective.
 
         Returns the Work of their early all-gather, if that has sent the present shard of every
         rank. Otherwise it returns None, and the caller gathers them.
+
+        meanwhile: May be called while the votes travel, to unpack the early all-gather. If that
+            then proves wrong, `weights.free_early()` must undo it.
         """
         if self._root is None or _torch_private.is_in_backward():
-            self.note_other()
-            return None
+            self.note_other(weights)
+        elif self._guesses:
+            return self._decide(weights, self._kind, meanwhile)
+        else:  # the vote travels beside the caller's all-gather
+            self._open = weights, cast(self.deltas, self._kind)
+        return None
+
+    def _learn(self, weights: Gatherable) -> None:
+        """Notes that the forward pass has come to the module of `weights`."""
         if self._last is not None:
             self._last.note(weights.key if self._calls else None)
         self._weights[weights.key] = weights
         self._calls[weights.key] += 1
         self._last = self._successors[weights.key, self._calls[weights.key]]
-        if not self._guesses:
-            return None
-        guess = self._guesses[0]
-        if guess.weights is not weights:
-            self._vote_against(guess.sent)
-        elif self._vote_on(guess):
+
+    def _decide(
+        self, weights: Gatherable, verdict: Verdict, meanwhile: Callable[[], None] | None = None
+    ) -> dist.Work | None:
+        """Returns the Work of the guess if all ranks can use it for `weights`, or else drops it.
+
+        It is collective. While the votes travel it starts the next guess, if that needs little
+        memory.
+
+        verdict: Why this rank needs `weights`.
+        meanwhile: As in take().
+        """
+        self._learn(weights)
+        guess, (following, size) = self._guesses[0], self._following()
+        is_guessed, is_own = guess.weights is weights, verdict is not Verdict.OTHER
+        may_go_on = is_guessed and following is not weights and 0 < size <= _SMALL_BYTES
+        # Selective activation checkpointing would take our operations for the module's own.
+        with _torch_private.outside_of_transforms():
+            if is_own and (not is_guessed or weights.has_changed(guess.sent)):
+                verdict = Verdict.STALE
+        outcome = cast(self.deltas, verdict, may_go_on and is_own)
+        if may_go_on and is_own:
+            self._start(following)
+        if meanwhile is not None and verdict < Verdict.STALE:
+            meanwhile()
+        self._verdict, has_gone_on = outcome()
+        if has_gone_on and not may_go_on:
+            self._fail_with_the_others(guess.sent)
+        elif has_gone_on and not is_own:
+            self._start(following)
+        if self._verdict < Verdict.STALE:
             del self._guesses[0]
             guess.source.judge(True)
             return guess.work
         self._drop_oldest()
+        if self._verdict is Verdict.OTHER:
+            self.interrupt()
         return None
 
-    def _vote_on(self, guess: _Guess) -> bool:
-        """Returns whether no rank's shard has changed since `guess` was sent. Collective.
+    @_torch_private.outside_of_transforms()
+    def _fail_with_the_others(self, like: Tensor) -> None:
+        """Meets the guess of ranks that run another module than this one. Collective.
 
-        While the votes travel it starts the next guess, if that needs little memory.
-        """
-        following, size = self._following()
-        goes_on = following is not guess.weights and 0 < size <= _SMALL_BYTES
-        result = self.deltas.vote(guess.weights.has_changed(guess.sent), goes_on)
-        if goes_on:
-            self._start(following)
-        return not result()[0]
-
-    def _vote_against(self, like: Tensor) -> None:
-        """Tells the other ranks that this one needs another module than was guessed. Collective.
+        This all-gather fails with theirs, so that the next one meets their next, and tells all
+        ranks which keys differ.
 
         like: A tensor on the device of the weights.
         """
-        if self.deltas.vote(True, False)()[1]:
-            # The ranks run different modules, and some have gone on. This call fails with theirs,
-            # so that the next one meets their next, and tells all ranks which keys differ.
-            output = like.new_zeros(self.deltas.size)
-            with contextlib.suppress(dist.DistBackendError):
-                self.deltas.all_gather("no module", output, like.new_zeros(1)).wait()
+        output = like.new_zeros(self.deltas.size)
+        with contextlib.suppress(dist.DistBackendError):
+            self.deltas.all_gather("no module", output, like.new_zeros(1)).wait()
 
-    @_torch_private.outside_of_transforms()
     def go_on(self) -> None:
         """Starts the all-gather that will probably come next, unless take() has. Collective.
 
         Call it once after take(), when the module has its weights and before it computes.
         """
+        if self._open is not None:
+            (weights, outcome), self._open = self._open, None
+            self._verdict = outcome().verdict
+            if self._verdict is Verdict.OTHER:
+                self.interrupt()
+            else:
+                self._learn(weights)
         if not self._guesses:
-            weights, size = self._following()
-            is_large = size > _SMALL_BYTES
-            if size and (not is_large or (weights.fits_in_training() and self._is_training())):
-                self._start(weights)
+            following, size = self._following()
+            is_training = self._verdict is Verdict.TRAINING
+            if size and (size <= _SMALL_BYTES or (is_training and following.fits_in_training())):
+                self._start(following)
 
     def _following(self) -> tuple[Any, int]:
         """Returns the Gatherable that will probably come next and its bytes, or else 0 bytes."""
@@ -246,16 +299,11 @@ class Ahead:
         weights = self._weights.get(last.key)
         return weights, 0 if weights is None else weights.early_bytes()
 
+    @_torch_private.outside_of_transforms()
     def _start(self, weights: Gatherable) -> None:
         """Starts the early all-gather of `weights`, which _following() has named."""
         assert self._last is not None
         self._guesses.append(_Guess(weights, *weights.start_early(), self._last))
-
-    def _is_training(self) -> bool:
-        """Returns whether all ranks run this pass with gradients. Collective, once in a pass."""
-        if self._all_have_gradients is None:
-            self._all_have_gradients = not self.deltas.vote(not self._has_gradients)()[0]
-        return self._all_have_gradients
 
     def _drop_oldest(self) -> None:
         """Waits for the oldest guess, and frees it as a wrong one."""
@@ -277,5 +325,5 @@ class Ahead:
         while self._hooks:
             self._hooks.pop().remove()
         self._root = None
-        self.note_other()
+        self.interrupt()
         self.deltas.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import array
 import collections
 import contextlib
 from collections.abc import Callable, Mapping
@@ -73,7 +74,8 @@ class Deltas:
         self._members = _groups.Members(backend, "close() the reducer, and call compress() again")
         self.is_useful = self._spread.ring > 0  # on one host the caller keeps its own all-gather
         self._is_open, self.device = self.is_useful, device
-        self._counted = (0, 0)
+        self.count = 0  # the all-gathers that have been started
+        self._counted, self._counted_votes = (0, 0), 0
         self._pending: collections.deque[Work] = collections.deque()
         self._gathers: dict[torch.device, DeltaGather] = {}
         self._votes: _groups.Backend | None = None
@@ -127,6 +129,7 @@ class Deltas:
         with translated():
             work = gather.all_gather(key, source, target, async_op=True, stream=stream)
         work.forget_result()
+        self.count += 1
         while self._pending and self._pending[0].done:
             self._pending.popleft()
         self._pending.append(work)
@@ -141,26 +144,26 @@ class Deltas:
         """Takes an all-gather that the framework has not used out of the uncompressed bytes."""
         self._counters.count_replaced(self._spread, -shard_bytes * (self.size - 1))
 
-    def vote(self, *flags: bool) -> Callable[[], list[bool]]:
-        """Starts to find out for each of `flags` whether it is true on any rank. Collective.
+    def vote(self, *numbers: int) -> Callable[[], list[int]]:
+        """Starts to find the maximum over all ranks of each of `numbers`. Collective.
 
-        Returns a function that waits for the result. Call it before the next vote. A vote does not
-        wait for the all-gathers in flight.
+        Returns a function that waits for the result. A vote does not wait for the all-gathers in
+        flight.
         """
         self._members.require_same()
         if self._votes is None:  # a communicator of their own counts only their bytes
             self._votes = self._backend.apart()
-        communicator, votes = self._votes.communicator, bytearray(flags)
-        before = communicator.sent_bytes
+        votes = array.array("q", numbers)
         with translated():
-            work = communicator.all_reduce(votes, op="max", async_op=True, may_spoil=True)
+            work = self._votes.communicator.all_reduce(
+                votes, op="max", async_op=True, may_spoil=True
+            )
 
-        def result() -> list[bool]:
-            """Waits for the votes of all ranks, and counts the bytes that this one has sent."""
+        def result() -> list[int]:
+            """Waits for the votes of all ranks."""
             with _waits.counted(), translated():
                 work.wait()
-            self._counters.count_sent(self._spread, communicator.sent_bytes - before)
-            return list(map(bool, votes))
+            return votes.tolist()
 
         return result
 
@@ -180,6 +183,9 @@ class Deltas:
             now, (sent, link) = self.statistics(), self._counted
             self._counted = now["sent_bytes"], now["link_sent_bytes"]
             self._counters.count_measured(self._counted[0] - sent, self._counted[1] - link)
+        if self._votes is not None:
+            before, self._counted_votes = self._counted_votes, self._votes.communicator.sent_bytes
+            self._counters.count_sent(self._spread, self._counted_votes - before)
 
     def close(self) -> None:
         """Waits for all-gathers in flight, ignoring their errors, and frees the weight copies."""

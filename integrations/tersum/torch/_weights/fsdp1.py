@@ -80,7 +80,7 @@ class _AllGather:
         if self._is_own_forward():
             self._work, self._may_go_on = ahead.take(self), True
         else:
-            ahead.note_other()
+            ahead.note_other(self)
         if self._work is None:
             self._work, _ = self._start(whole, shard)
         if handle._offload_params:  # another stream has allocated it
@@ -145,7 +145,7 @@ class _AllGather:
     def _drop_early(self) -> None:
         """Ends and frees the early all-gather of this module, if there is one."""
         if self._is_early and self._ahead is not None:
-            self._ahead.note_other()
+            self._ahead.interrupt()
 
     def needs_unshard(self) -> bool:
         """Replaces the handle's method, for which an early all-gather must not count."""

@@ -185,7 +185,7 @@ class DeltaAllGather(AllGather):
         if group.size() != self._unit.shards:
             return self._dense(output_tensor, input_tensor, group, async_op)
         if not self._is_announced:
-            self._ahead.note_other()
+            self._ahead.note_other(self)
         # FSDP waits for the Work where it reads the output, so it prefetches on CPUs too.
         return self._ahead.deltas.all_gather(self.key, output_tensor, input_tensor)
 
@@ -206,13 +206,19 @@ class DeltaAllGather(AllGather):
         """
         if not self._unsharding.would_call(self):
             return original(*arguments, **keywords)
-        if self._ahead.take(self) is not None:
+        results = []
+
+        def unpack() -> None:
+            """Lets FSDP unshard the module from the early all-gather."""
             self._unsharding.hand_back(self._early)
             self._early = None
-        with self._announced():
-            result = original(*arguments, **keywords)
+            results.append(original(*arguments, **keywords))
+
+        if self._ahead.take(self, unpack) is None:
+            with self._announced():
+                results.append(original(*arguments, **keywords))
         self._ahead.go_on()
-        return result
+        return results[0]  # only the first call ties the inputs to FSDP's backward hook
 
     def early_bytes(self) -> int:
         """Returns the size of the gathered weights, or 0 if they must not be gathered early now."""
@@ -236,4 +242,6 @@ class DeltaAllGather(AllGather):
 
     def free_early(self) -> None:
         """Frees the output of the early all-gather, which has ended and is of no use."""
+        if self._early is None:  # FSDP has unpacked it
+            self._unsharding.undo()
         self._early = None
