@@ -11,7 +11,7 @@ from torch import Tensor
 from ... import _devices
 from .pieces import PieceSums
 
-_MOST_BYTES = 32 << 20
+_MOST_BYTES = 24 << 20  # On a GPU the buffers of the exchange take about as much again.
 _DEPTH = 4
 
 
