@@ -206,6 +206,8 @@ bool Member::end_roll_call() {
     pass_residuals();
     // Or who is done first would end the others' messages, and their roll call.
     crew_.await(crew_.communicator().barrier());
+    // Likewise, the rank of a team that is done first would end the messages of the other shards.
+    if (leavers + gatherers > 0) team_.agree();
   }
   return false;
 }
