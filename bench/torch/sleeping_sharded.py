@@ -58,7 +58,7 @@ HELP = {
 CHOICES = {"device": ("cpu", "simgpu"), "model": ("sleep", "mlp")}
 
 _MLP = Case("zero2", hosts=4, mbit=8, delay_ms=0, model="mlp", layers=24, weights="none")
-_GPU = Case(device="simgpu", mbit=2, layers=8, steps=2)
+_GPU = Case(device="simgpu", mbit=2, steps=2)
 ROWS = {
     "1": Case(netlab=True, scale=2),
     "2": Case(netlab=True, scale=2, hosts=4, mbit=36),
