@@ -20,6 +20,7 @@ from tersum.torch._weights import ahead
 from tersum.torch._weights.delta import Deltas
 from torch import Tensor, nn
 from torch.distributed import fsdp
+from torch.testing._internal.two_tensor import TwoTensor
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
 WIDTH, ALL = 37, (0, 1, 2, 3)
@@ -168,11 +169,23 @@ def written_in_a_pass(rank: Any, kind: str, weights: str | None) -> tuple[Job, l
 
 
 def gradients_with_a_write(rank: Any, kind: str, weights: str) -> Tensor:
-    """Returns the gradients of a pass in which one rank writes to a shard."""
+    """Returns the gradients of a pass in which one rank writes to a shard.
+
+    FSDP2 must also have resharded that layer when the backward pass comes to the one before it.
+    """
     job = Job(rank, kind, weights)
     job.run()
     job.model.zero_grad()
+    is_sharded = []
+
+    def watch(_layer: Any, _inputs: Any, output: Tensor) -> None:
+        output.register_hook(
+            lambda _: is_sharded.append(hasattr(job.net.layers[1].weight, "to_local"))
+        )
+
+    job.net.layers[0].register_forward_hook(watch)
     job.run((0, job.writer(1, 2.0), 1, 2, 3))
+    assert is_sharded == [kind == "fsdp2"]
     found = [one.grad for one in job.model.parameters() if one.grad is not None]
     return torch.cat([getattr(one, "_local_tensor", one).flatten().cpu() for one in found])
 
@@ -416,6 +429,11 @@ def compares(rank: Any) -> None:
             changed = sent.clone()
             changed[place : place + 1] ^= 128
             assert ahead.differs(changed, parts), place
+
+
+def test_a_tensor_without_memory_of_its_own_counts_as_changed() -> None:
+    wrapper = TwoTensor(torch.zeros(4), torch.zeros(4))
+    assert ahead.differs(torch.zeros(4), [wrapper])
 
 
 def test_the_comparison_sees_one_bit_in_any_tensor(job: Any) -> None:

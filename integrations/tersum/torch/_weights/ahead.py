@@ -110,7 +110,8 @@ def differs(sent: Tensor, tensors: Sequence[Tensor]) -> bool:
     if sent.is_cpu:  # one pass over the bytes, where the operators below make three
         address = sent.data_ptr()
         for one in map(Tensor.contiguous, tensors):
-            if one.numel() and _memcmp(address, one.data_ptr(), one.nbytes):
+            # A subclass that only wraps other tensors has no address, and counts as changed.
+            if one.numel() and (not one.data_ptr() or _memcmp(address, one.data_ptr(), one.nbytes)):
                 return True
             address += one.nbytes
         return False
