@@ -299,10 +299,10 @@ def gathered_by_hand(rank: Any, weights: str | None, early: int) -> tuple[Tensor
 
         return unshard
 
-    def before_backward() -> None:
+    def before_backward(count: int = 2) -> None:
         x = torch.ones(1, WIDTH, device=rank.device, dtype=torch.bfloat16)
         loss = job.model(x, ALL)
-        by_hand(layers[3], layers[2])()
+        by_hand(*(layers[3], layers[2])[:count])()
         loss.backward()
 
     layers = job.net.layers
@@ -318,6 +318,9 @@ def gathered_by_hand(rank: Any, weights: str | None, early: int) -> tuple[Tensor
         before_backward()
         by_hand(job.net)()
         job.run()
+    before_backward(1)
+    if early not in (-1, rank.rank):  # the vote of rank `early` then meets a later one
+        job.net.unshard(async_op=True)
     last = [job.run() for _ in range(20)][-1]
     before_backward()  # this leaves votes that no other rank answers
     if job.reducer:
