@@ -318,10 +318,11 @@ def gathered_by_hand(rank: Any, weights: str | None, early: int) -> tuple[Tensor
         before_backward()
         by_hand(job.net)()
         job.run()
+    last = [job.run() for _ in range(20)][-1]
     before_backward(1)
     if early not in (-1, rank.rank):  # the vote of rank `early` then meets a later one
         job.net.unshard(async_op=True)
-    last = [job.run() for _ in range(20)][-1]
+    job.run()
     before_backward()  # this leaves votes that no other rank answers
     if job.reducer:
         job.reducer.close()
