@@ -108,7 +108,11 @@ class OpenMpi(Job):
     command = ["mpirun.openmpi", "--allow-run-as-root", "--oversubscribe", "-n", 3, PROGRAM]
 
     def test_two_jobs_at_once(self):
-        jobs = [start(self.command) for _ in range(2)]
+        # Two of Open MPI's launchers that make the same session folder at once can fail.
+        folders = [tempfile.TemporaryDirectory() for _ in range(2)]
+        for folder in folders:
+            self.addCleanup(folder.cleanup)
+        jobs = [start(self.command, OMPI_MCA_orte_tmpdir_base=folder.name) for folder in folders]
         for job in jobs:
             self.expect_all_ranks(3, job)
 
