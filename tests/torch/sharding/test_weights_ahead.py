@@ -319,10 +319,11 @@ def gathered_by_hand(rank: Any, weights: str | None, early: int) -> tuple[Tensor
         by_hand(job.net)()
         job.run()
     last = [job.run() for _ in range(20)][-1]
-    before_backward(1)
-    if early not in (-1, rank.rank):  # the vote of rank `early` then meets a later one
-        job.net.unshard(async_op=True)
-    job.run()
+    for count in 1, 2:
+        before_backward(count)
+        if early not in (-1, rank.rank):  # now only the other ranks gather by hand
+            job.net.unshard(async_op=True)
+        job.run((0, job.writer(1, float(count)), 1, 2, 3))
     before_backward()  # this leaves votes that no other rank answers
     if job.reducer:
         job.reducer.close()

@@ -24,7 +24,7 @@ from torch.nn import Module
 
 from ... import _devices, _patches, _torch_private
 from .delta import Deltas, bytes_of
-from .votes import Outcome, Verdict, cast
+from .votes import Outcome, Verdict, Votes
 
 # A larger module runs ahead only where the backward pass needs its memory anyway.
 _SMALL_BYTES = 24 << 20
@@ -140,7 +140,7 @@ class Ahead:
             guess would send them whole.
         roots: A call of one of these modules is a pass, unless it lies inside another pass.
         """
-        self.deltas = deltas
+        self.deltas, self._votes = deltas, Votes(deltas)
         self._weights: weakref.WeakValueDictionary[str, Gatherable] = weakref.WeakValueDictionary()
         self._successors: dict[tuple[str, int], _Successor] = collections.defaultdict(_Successor)
         self._calls: collections.Counter[str] = collections.Counter()  # in this pass
@@ -189,11 +189,12 @@ class Ahead:
 
         Examples are those of the backward pass, of the user's prefetching and of unshard().
         """
-        if self._hooks and not _torch_private.is_in_backward():
-            if self._guesses:
-                self._decide(weights, Verdict.OTHER)
-            else:
-                cast(self.deltas, Verdict.OTHER)
+        if _torch_private.is_in_backward():
+            self._votes.skip()
+        elif self._guesses:
+            self._decide(weights, Verdict.OTHER)
+        elif self._hooks:
+            self._votes.cast_other()
         self.interrupt()
 
     def take(
@@ -212,7 +213,7 @@ class Ahead:
         elif self._guesses:
             return self._decide(weights, self._kind, meanwhile)
         else:  # the vote travels beside the caller's all-gather
-            self._open = weights, cast(self.deltas, self._kind)
+            self._open = weights, self._votes.cast(self._kind)
         return None
 
     def _learn(self, weights: Gatherable) -> None:
@@ -242,7 +243,7 @@ class Ahead:
         with _torch_private.outside_of_transforms():
             if is_own and (not is_guessed or weights.has_changed(guess.sent)):
                 verdict = Verdict.STALE
-        outcome = cast(self.deltas, verdict, may_go_on and is_own)
+        outcome = self._votes.cast(verdict, may_go_on and is_own)
         if may_go_on and is_own:
             self._start(following)
         if meanwhile is not None and verdict < Verdict.STALE:

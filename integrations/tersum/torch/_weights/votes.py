@@ -29,27 +29,44 @@ class Outcome(NamedTuple):
     has_gone_on: bool  # whether any rank has started the next guess during the vote
 
 
-def cast(deltas: Deltas, verdict: Verdict, goes_on: bool = False) -> Callable[[], Outcome]:
-    """Starts the vote on the present all-gather of `deltas`. Collective.
+class Votes:
+    """Casts this rank's votes on the all-gathers of one process group."""
 
-    Returns a function that waits for the outcome. A rank that says OTHER need not call it.
+    def __init__(self, deltas: Deltas) -> None:
+        """`deltas` carries the votes, and counts the all-gathers."""
+        self._deltas = deltas
+        self._skipped = 0  # the all-gathers without a vote since this rank's last vote
 
-    goes_on: Whether this rank starts the next guess before it has the outcome.
-    """
-    # Both numbers begin with the count of all-gathers, so their maxima tell the highest count and
-    # the lowest. Counts differ after one rank has gathered by hand what the others have gathered
-    # in the backward pass, without a vote.
-    count = deltas.count
-    numbers = len(Verdict) * count + verdict, -2 * count + goes_on
-    first = deltas.vote(*numbers)
+    def skip(self) -> None:
+        """Notes an all-gather of the backward pass, which needs no vote."""
+        self._skipped += 1
 
-    def outcome() -> Outcome:
-        """Waits for the votes of all ranks, and skips those on earlier all-gathers."""
-        high, low = first()
-        while -(low // 2) < count:
-            high, low = deltas.vote(*numbers)()
-        if high // len(Verdict) > count:  # such a rank's vote on this all-gather has been spent
-            return Outcome(Verdict.OTHER, False)
-        return Outcome(Verdict(high % len(Verdict)), bool(low % 2))
+    def cast_other(self) -> None:
+        """Says OTHER of the present all-gather, and does not wait for the outcome. Collective."""
+        # Another rank may have gathered by hand, with a vote, what this one has gathered in the
+        # backward pass. Since this rank will not repeat its vote, it must answer those votes first.
+        count = self._deltas.count
+        for earlier in range(self._skipped, -1, -1):
+            self._deltas.vote(Verdict.OTHER, -2 * (count - earlier))
+        self._skipped = 0
 
-    return outcome
+    def cast(self, verdict: Verdict, goes_on: bool = False) -> Callable[[], Outcome]:
+        """Starts the vote on the present all-gather. Collective.
+
+        Returns a function that waits for the outcome.
+
+        goes_on: Whether this rank starts the next guess before it has the outcome.
+        """
+        # The maximum of the second number tells the earliest all-gather that any rank has voted on.
+        count, self._skipped = self._deltas.count, 0
+        numbers = verdict, -2 * count + goes_on
+        first = self._deltas.vote(*numbers)
+
+        def outcome() -> Outcome:
+            """Waits for the votes of all ranks, and repeats its own until all are on one gather."""
+            highest, earliest = first()
+            while -(earliest // 2) < count:
+                highest, earliest = self._deltas.vote(*numbers)()
+            return Outcome(Verdict(highest), bool(earliest % 2))
+
+        return outcome
