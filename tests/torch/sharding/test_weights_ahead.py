@@ -18,6 +18,7 @@ import torch.distributed as dist
 from meshes import mesh_of, random
 from tersum.torch._weights import ahead
 from tersum.torch._weights.delta import Deltas
+from tersum.torch._weights.votes import Verdict, Votes
 from torch import Tensor, nn
 from torch.distributed import fsdp
 from torch.testing._internal.two_tensor import TwoTensor
@@ -341,6 +342,24 @@ def one_rank_gathers_by_hand(rank: Any) -> None:
 
 def test_one_rank_may_unshard_what_the_others_leave_to_fsdp(job: Any) -> None:
     job(one_rank_gathers_by_hand, hosts="aab")
+
+
+def test_each_all_gather_of_a_backward_pass_is_answered_once_at_most() -> None:
+    deltas = mock.Mock(count=5)
+    votes = Votes(deltas)
+
+    def answered_by_hand() -> list[int]:
+        deltas.vote.reset_mock()
+        votes.cast_other()
+        return [-call.args[1] // 2 for call in deltas.vote.call_args_list]
+
+    votes.skip()
+    votes.skip()
+    assert answered_by_hand() == [3, 4, 5]
+    assert answered_by_hand() == [5]
+    votes.skip()
+    votes.cast(Verdict.TRAINING)  # a rank that waits repeats its vote as often as it must
+    assert answered_by_hand() == [5]
 
 
 def saves_operations(rank: Any) -> None:
