@@ -68,6 +68,22 @@ TERSUM_API int tersum_delta_get_statistics(const tersum_delta_t* delta,
 /** Frees the copies. Pending calls end with TERSUM_ABORTED. NULL is allowed. */
 TERSUM_API int tersum_delta_destroy(tersum_delta_t* delta);
 
+/** Finds how many more bytes each host may keep in `place`, from the budget that also bounds the
+ * copies of a tersum_delta_t. `taken` is what each host already keeps there, such as their
+ * remembered_bytes. All ranks call it; it blocks, and the host with the least memory decides. */
+TERSUM_API int tersum_share_room(tersum_comm_t* comm, tersum_delta_place_t place, uint64_t taken,
+                                 uint64_t* bytes);
+
+/** Pinned memory of the kind in which a tersum_delta_t keeps this rank's share. */
+typedef struct tersum_share tersum_share_t;
+
+/** Pins *data[bytes] for the current GPU. A forked child does not get these pages. It may fail with
+ * TERSUM_OUT_OF_MEMORY. Give it back with tersum_share_destroy(). */
+TERSUM_API int tersum_share_create(size_t bytes, tersum_share_t** share, void** data);
+
+/** Frees the memory, which no stream may use any more. NULL is allowed. */
+TERSUM_API int tersum_share_destroy(tersum_share_t* share);
+
 #ifdef __cplusplus
 }
 #endif

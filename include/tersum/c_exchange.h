@@ -54,12 +54,15 @@ typedef struct tersum_exchange_options {
    * then receives one payload, not one from each host, and its result has more noise. It takes
    * effect from three hosts on, with quantisers that keep no state. */
   uint64_t relay_sums;
+  /** 1: if all ranks share a host, their GPUs add up uncompressed gradients that have an owner, as
+   * they always do in a job of several hosts. That takes GPU memory, and spares pinned memory. */
+  uint64_t sums_on_gpus;
 } tersum_exchange_options_t;
 
 #define TERSUM_EXCHANGE_OPTIONS_INIT                                                             \
   {                                                                                              \
     sizeof(tersum_exchange_options_t), NULL, NULL, NULL, 0, 0, 0, 0, NULL, TERSUM_AVERAGE, 0, 0, \
-        0, NULL, 0, 0, 0                                                                         \
+        0, NULL, 0, 0, 0, 0                                                                      \
   }
 
 /** One gradient of a bucket that is handed over. */

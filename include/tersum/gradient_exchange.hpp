@@ -106,6 +106,8 @@ struct ExchangeOptions {
   /// From three hosts on, with quantisers that keep no state: the other hosts add a gradient up for
   /// its owner, and encode the sum again. The owner receives one payload, which has more noise.
   bool relay_sums = false;
+  /// On a single host, the GPUs add up uncompressed gradients with owners. That takes GPU memory.
+  bool sums_on_gpus = false;
 };
 
 /// Counters since the exchange was made.
@@ -187,8 +189,7 @@ class GradientExchange {
   /// submitted. Timeout as in Work::wait().
   void wait(std::string_view key);
   void wait(std::size_t index);
-  /// Waits for all gradients that were submitted in this step and throws the first Error. Timeout
-  /// as in Work::wait().
+  /// Waits for all that was submitted in this step, and throws the first Error. Timeout as above.
   void wait_all();
 
   /// Ends the step: waits for pending gradients, then keeps the residuals of error feedback. Throws
@@ -228,8 +229,7 @@ class GradientExchange {
   /// False if no compressor remembers anything. A checkpoint then needs no save(): with set_step() the
   /// run goes on with the same bits.
   bool has_state() const;
-  /// The next step has this number, which random draws and warm-ups depend on. Call it between steps,
-  /// with the same number on all ranks.
+  /// Sets the next step's number, for random draws and warm-ups. Between steps, alike on all ranks.
   void set_step(std::uint64_t step);
 
   /// Spec of the compressor that a gradient has got, with all parameters.

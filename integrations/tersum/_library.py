@@ -78,7 +78,7 @@ class ExchangeOptions(ctypes.Structure):
                 ("compress_min_bytes", c_size_t), ("bucket_bytes", c_size_t), ("slice_bytes", c_size_t),
                 ("credit_bytes", c_size_t), ("seed", POINTER(c_uint64)), ("op", c_int), ("allow_integers", c_int),
                 ("in_place", c_int), ("momentum", c_double), ("buckets", POINTER(c_size_t)), ("bucket_count", c_size_t),
-                ("residuals_by_host", c_uint64), ("relay_sums", c_uint64)]
+                ("residuals_by_host", c_uint64), ("relay_sums", c_uint64), ("sums_on_gpus", c_uint64)]
 
 
 class ExchangeStatistics(ctypes.Structure):
@@ -243,6 +243,9 @@ _FUNCTIONS = """
     delta_all_gather_after pointer text pointer pointer size pointer pointer
     delta_get_statistics   pointer pointer
     delta_destroy          pointer
+    share_room             pointer int uint64 pointer
+    share_create           size pointer pointer
+    share_destroy          pointer
     membership_create      text text int pointer pointer
     membership_next        pointer int64 pointer
     membership_has_news    pointer pointer

@@ -37,6 +37,7 @@ ExchangeOptions exchange_options_of(const tersum_exchange_options_t* options) {
   result.momentum = given.momentum;
   result.residuals_by_host = given.residuals_by_host != 0;
   result.relay_sums = given.relay_sums != 0;
+  result.sums_on_gpus = given.sums_on_gpus != 0;
   if (given.bucket_count > 0) {
     const std::size_t* const first = &required(given.buckets, "options.buckets");
     result.buckets.assign(first, first + given.bucket_count);

@@ -1,4 +1,4 @@
-// DeltaGather, in C++ and C.
+// DeltaGather in C++ and C, and the budget and pinned memory that other shares have in common with it.
 #include <algorithm>
 #include <chrono>
 #include <cstddef>
@@ -20,6 +20,10 @@ struct tersum_delta {
   tersum::DeltaGather gather;
 };
 
+struct tersum_share {
+  std::shared_ptr<std::byte> pages;
+};
+
 namespace tersum {
 namespace {
 
@@ -36,8 +40,13 @@ std::vector<int> host_ids_of(const CommunicatorState& state) {
   return ids;
 }
 
-DeltaOffer offer_of(const CommunicatorState& state, const std::vector<DeltaKey>& planned,
-                    int local_ranks, DeltaPlace place) {
+DeltaPlace place_of(tersum_delta_place_t place) {
+  return DeltaPlace{static_cast<std::uint8_t>(std::min(static_cast<unsigned>(place), 255u))};
+}
+
+/// Returns what this host may keep in all, of which `taken` bytes have already left its free memory.
+std::uint64_t budget_of(const CommunicatorState& state, int local_ranks, DeltaPlace place,
+                        std::uint64_t taken) {
   if (place > DeltaPlace::Device)
     throw Error(Code::InvalidArgument, "DeltaGather: the place is none of host, pinned and device");
   const Session& session = *state.session;
@@ -50,9 +59,14 @@ DeltaOffer offer_of(const CommunicatorState& state, const std::vector<DeltaKey>&
       std::ranges::count(session.engine().options().hosts, host)));
   const std::uint64_t on_gpu = place == DeltaPlace::Host ? 0 : delta::free_device_memory();
   const std::uint64_t share =
-      (place == DeltaPlace::Device ? on_gpu : free_memory() / all) * members;
+      (place == DeltaPlace::Device ? on_gpu : free_memory() / all) * members + taken;
   const std::uint64_t wish = session.config().delta_bytes;
-  DeltaOffer offer{.capacity = wish > 0 ? std::min(wish, share) : share / 2,
+  return wish > 0 ? std::min(wish, share) : share / 2;
+}
+
+DeltaOffer offer_of(const CommunicatorState& state, const std::vector<DeltaKey>& planned,
+                    int local_ranks, DeltaPlace place) {
+  DeltaOffer offer{.capacity = budget_of(state, local_ranks, place, 0),
                    .place = static_cast<std::uint64_t>(place)};
   for (const auto& [key, bytes] : planned) {
     if (bytes > kMostDeltaBytes)
@@ -194,9 +208,8 @@ int tersum_delta_create_in(tersum_comm_t* comm, const char* const* keys, const s
     for (std::size_t i = 0; i < count; ++i)
       planned.push_back(
           {&required((&required(keys, "keys"))[i], "a key"), (&required(bytes, "bytes"))[i]});
-    const auto number = static_cast<std::uint8_t>(std::min(static_cast<unsigned>(place), 255u));
     result = new tersum_delta{tersum::DeltaGather(required(comm, "comm").communicator, planned,
-                                                  local_ranks, tersum::DeltaPlace{number})};
+                                                  local_ranks, tersum::place_of(place))};
   });
 }
 
@@ -237,4 +250,35 @@ int tersum_delta_get_statistics(const tersum_delta_t* delta,
 
 int tersum_delta_destroy(tersum_delta_t* delta) {
   return tersum::c_api::guarded([&] { delete delta; });
+}
+
+int tersum_share_room(tersum_comm_t* comm, tersum_delta_place_t place, uint64_t taken,
+                      uint64_t* bytes) {
+  using tersum::c_api::required;
+  return tersum::c_api::guarded([&] {
+    auto& result = required(bytes, "bytes");
+    tersum::Communicator& communicator = required(comm, "comm").communicator;
+    const std::uint64_t used = std::min<std::uint64_t>(taken, tersum::kMostDeltaBytes);
+    const std::uint64_t budget =
+        tersum::budget_of(tersum::delta_state(communicator), 0, tersum::place_of(place), used);
+    auto room = static_cast<std::int64_t>(budget - std::min(budget, used));
+    communicator.all_reduce(&room, &room, 1, tersum::DType::Int64, tersum::ReduceOp::Min).wait();
+    result = static_cast<std::uint64_t>(room);
+  });
+}
+
+int tersum_share_create(size_t bytes, tersum_share_t** share, void** data) {
+  using tersum::c_api::required;
+  return tersum::c_api::guarded([&] {
+    auto& handle = required(share, "share");
+    auto& address = required(data, "data");
+    if (bytes == 0)
+      throw tersum::Error(tersum::Code::InvalidArgument, "a share has 1 byte or more");
+    handle = new tersum_share{tersum::delta::pin_pages(bytes)};
+    address = handle->pages.get();
+  });
+}
+
+int tersum_share_destroy(tersum_share_t* share) {
+  return tersum::c_api::guarded([&] { delete share; });
 }

@@ -90,7 +90,7 @@ const std::vector<SettingRow>& table() {
        "Threads for compression and reduction, and from 2 on as many, up to 8, for sockets and TLS; 0: the "
        "engine's thread does everything; -1: half of the rank's share of the cores, from 1 to 8"},
       {"TERSUM_DELTA_BYTES", Kind::Bytes, &Config::delta_bytes, false, 0, 65'536 * kGiB, {},
-       "Memory limit for a host's copy of a model's weights under weights=delta; 0: half of what is free"},
+       "Memory limit of a host for weights=delta and accumulation=local together; 0: half of what is free"},
       {"TERSUM_TIMEOUT_MS", Kind::Milliseconds, &Config::timeout, false, 1, kDay, {},
        "Timeout of every operation; a process group of PyTorch uses its own timeout instead"},
       {"TERSUM_JOIN_TIMEOUT_MS", Kind::Milliseconds, &Config::join_timeout, false, 1, kDay, {},
@@ -179,7 +179,7 @@ std::string unknown_text(const std::string& variable) {
   for (const SettingRow& row : table()) known.emplace_back(row.variable);
   // Users also misspell the variables of tersum.torch, or leave their "TORCH_" out.
   std::map<std::string, std::string> meant;
-  for (const std::string name : {"SYNC", "OVERLAP", "WEIGHTS", "ALL_CALLS"})
+  for (const std::string name : {"SYNC", "OVERLAP", "WEIGHTS", "ACCUMULATION", "ALL_CALLS"})
     meant["TERSUM_" + name] = meant["TERSUM_TORCH_" + name] = "TERSUM_TORCH_" + name;
   for (const auto& entry : meant) known.push_back(entry.first);
   const std::string nearest = compressors::nearest_word(variable, known);

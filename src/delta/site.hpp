@@ -108,6 +108,9 @@ std::shared_ptr<Site> open_host_site();
 /// Returns the site for tensors on the current GPU. It is collective, and blocks.
 std::shared_ptr<Site> open_device_site(const CommunicatorState& state, const DeltaMemory& memory);
 
+/// Returns pages that are pinned for the current GPU. Error OutOfMemory, or Unsupported without one.
+std::shared_ptr<std::byte> pin_pages(std::size_t bytes);
+
 /// Returns the free memory of the current GPU. Error Unsupported if there is none.
 std::uint64_t free_device_memory();
 

@@ -68,6 +68,10 @@ auto tersum::delta::open_device_site(const CommunicatorState&, const DeltaMemory
   runtime::refuse_device_memory();
 }
 
+std::shared_ptr<std::byte> tersum::delta::pin_pages(std::size_t /*bytes*/) {
+  runtime::refuse_device_memory();
+}
+
 std::uint64_t tersum::delta::free_device_memory() {
   runtime::refuse_device_memory();
 }

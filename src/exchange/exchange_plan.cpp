@@ -156,6 +156,7 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
       in_place(options.in_place),
       residuals_by_host(options.residuals_by_host),
       relay_sums(options.relay_sums),
+      sums_on_gpus(options.sums_on_gpus),
       hosts(layout_of(communicator)) {
   if (op != ReduceOp::Average && op != ReduceOp::Sum)
     throw Error(Code::InvalidArgument,
@@ -218,7 +219,7 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
   const std::size_t sized_for = is_frugal ? taken / 4 : taken;
   const Config sizes =
       sizes_for(gradients, with_slice_sizes(asked, sized_for, static_cast<int>(ranks)),
-                                 session.share_a_host(*communicator.group));
+                                 session.share_a_host(*communicator.group) && !sums_on_gpus);
   cuts = {options.bucket_bytes.value_or(sizes.bucket_bytes),
           options.slice_bytes.value_or(sizes.slice_bytes), options.buckets};
   scheduler::Plan plan = scheduler::make_plan(inputs, cuts);
@@ -264,6 +265,11 @@ bool ExchangePlan::may_go_by_host(const PlannedGradient& gradient) const {
          traits.aggregation != Aggregation::Rounds && !traits.sends_changes && !counts_senders;
 }
 
+bool ExchangePlan::is_summed_for_owner(const PlannedGradient& gradient) const {
+  return hosts.is_nested() || (sums_on_gpus && hosts.hosts() < hosts.ranks() &&
+                               gradient.on_device() && gradient.method->traits().name == "none");
+}
+
 bool ExchangePlan::is_summed_by_gpus(const PlannedGradient& gradient) const {
   return may_go_by_host(gradient) && hosts.is_nested() && hosts.is_even() && !gradient.owner &&
          gradient.on_device() && runtime::has_device_form(*gradient.method);
@@ -273,7 +279,7 @@ void ExchangePlan::choose_paths(bool gpus_add_up) {
   for (PlannedGradient& gradient : gradients) {
     if (!may_go_by_host(gradient)) continue;
     // A dense all-reduce in host memory adds up by host anyway.
-    gradient.dense_by_host = gradient.owner ? hosts.is_nested()
+    gradient.dense_by_host = gradient.owner ? is_summed_for_owner(gradient)
                                             : gpus_add_up && gradient.on_device() &&
                                                   runtime::has_device_form(*gradient.method);
     if (gradient.method->traits().name == "none")
@@ -311,10 +317,11 @@ const PlannedGradient& ExchangePlan::gradient(std::size_t number) const {
 std::uint32_t agree(Communicator communicator, const ExchangePlan& plan) {
   struct Entry {
     std::uint64_t hash, id;
-    std::uint32_t residuals_by_host, relay_sums;
+    std::uint64_t residuals_by_host, relay_sums, sums_on_gpus;
   };
   const Session& session = *communicator.state()->session;
-  Entry mine{plan.hash, 0, plan.residuals_by_host ? 1u : 0u, plan.relay_sums ? 1u : 0u};
+  Entry mine{plan.hash, 0, plan.residuals_by_host ? 1u : 0u, plan.relay_sums ? 1u : 0u,
+             plan.sums_on_gpus ? 1u : 0u};
   session.run_on_engine([&] { mine.id = session.engine().new_group_id(); });
   std::vector<Entry> all(static_cast<std::size_t>(communicator.size()));
   communicator.all_gather(&mine, all.data(), sizeof(Entry), DType::UInt8).wait();
@@ -336,13 +343,14 @@ std::uint32_t agree(Communicator communicator, const ExchangePlan& plan) {
                                     std::to_string(rank) +
                                     " (theirs): " + scheduler::first_difference(first, second));
   }
-  const auto require_equal = [&](std::uint32_t Entry::*option, const std::string& name) {
+  const auto require_equal = [&](std::uint64_t Entry::*option, const std::string& name) {
     if (std::ranges::count(all, mine.*option, option) == std::ssize(all)) return;
     throw Error(Code::Mismatch, "the gradient exchange differs between the ranks: set " + name +
                                     " on all of them, or on none");
   };
   require_equal(&Entry::residuals_by_host, "residuals_by_host");
   require_equal(&Entry::relay_sums, "relay_sums");
+  require_equal(&Entry::sums_on_gpus, "sums_on_gpus");
   if (all.front().id == 0)
     throw Error(Code::Unsupported,
                 "rank " + std::to_string(communicator.state()->group->world(0)) +

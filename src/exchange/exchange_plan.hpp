@@ -67,6 +67,8 @@ struct ExchangePlan {
   void choose_paths(bool gpus_add_up);
   /// The ranks of a host could add this gradient up first, whatever it remembers.
   bool may_go_by_host(const PlannedGradient& gradient) const;
+  /// Returns whether the ranks of a host add this gradient up for its owner when it is dense.
+  bool is_summed_for_owner(const PlannedGradient& gradient) const;
   /// It goes by host where the GPUs add up first, even if it has residuals.
   bool is_summed_by_gpus(const PlannedGradient& gradient) const;
 
@@ -98,6 +100,7 @@ struct ExchangePlan {
   bool over_senders = false;
   bool residuals_by_host;
   bool relay_sums;
+  bool sums_on_gpus;
   bool has_state = false;            ///< some gradient has
   bool has_owners = false;           ///< some gradient has an owner
   bool hosts_keep_state = false;     ///< some gradient that has goes by host

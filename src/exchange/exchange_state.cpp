@@ -51,7 +51,7 @@ runtime::DeviceGradients::Needs needs_of(const ExchangePlan& plan) {
     if (!gradient.on_device()) continue;
     needs.all_reduces = needs.all_reduces || !gradient.owner;
     needs.host_sums = needs.host_sums || (plan.may_go_by_host(gradient) &&
-                                          (plan.hosts.is_nested() || !gradient.owner));
+                                          (!gradient.owner || plan.is_summed_for_owner(gradient)));
   }
   return needs;
 }

@@ -52,6 +52,7 @@ class Options(NamedTuple):
     # Adjacent gradients are fused up to this size. With 0 the settings decide.
     bucket_bytes: int = 0
     relay_sums: bool = False  # the other hosts add a gradient up for its owner
+    sums_on_gpus: bool = False  # on one host, the GPUs add it up for its owner
 
 
 def _described(one: Planned) -> Gradient:
@@ -126,6 +127,7 @@ class KeptExchange:
             momentum=options.momentum,
             residuals_by_host=options.by_host,
             relay_sums=options.relay_sums,
+            sums_on_gpus=options.sums_on_gpus,
         )
         handle = ctypes.c_void_p()
         arguments = table, len(table), ctypes.byref(chosen), ctypes.byref(handle)

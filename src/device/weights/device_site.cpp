@@ -217,6 +217,13 @@ std::shared_ptr<Site> open_device_site(const CommunicatorState& state, const Del
   return freed_outside_engines(std::make_unique<DeviceSite>(state, memory), gpu::current_device());
 }
 
+std::shared_ptr<std::byte> pin_pages(std::size_t bytes) {
+  runtime::require_gpu("pinned memory is asked for");
+  const auto pages =
+      freed_outside_engines(std::make_unique<PinnedPages>(bytes), gpu::current_device());
+  return {pages, pages->bytes().data()};
+}
+
 std::uint64_t free_device_memory() {
   runtime::require_gpu("a DeltaGather is asked to work on a GPU");
   std::size_t free = 0, total = 0;

@@ -8,6 +8,7 @@
 #include <fstream>
 #include <random>
 
+#include "src/api/c_api.hpp"
 #include "src/delta/coder.hpp"
 #include "src/delta/differences.hpp"
 #include "src/delta/memory.hpp"
@@ -380,6 +381,32 @@ TEST(DeltaGather, PendingCallsEndWithTheLastHandle) {
                                 job.gathers[0].all_gather("w", second.data(), second.data(), 100)};
   job.gathers[0] = {};
   for (const Work& work : works) EXPECT_EQ(outcome(work).code(), Code::Aborted);
+}
+
+TEST(Shares, HaveWhatIsLeftOfTheBudgetOnTheFullestHost) {
+  Config config = quiet();
+  config.delta_bytes = 25'000;
+  World world = make_hosts("aab", config);
+  each_rank(3, [&](int rank) {
+    tersum_comm comm{world[static_cast<std::size_t>(rank)]};
+    const auto room = [&](std::uint64_t taken) {
+      std::uint64_t bytes = 1;
+      EXPECT_EQ(tersum_share_room(&comm, TERSUM_DELTA_HOST, taken, &bytes), TERSUM_OK);
+      return bytes;
+    };
+    EXPECT_EQ(room(0), 25'000u);
+    EXPECT_EQ(room(rank == 2 ? 20'000 : 1000), 5000u);
+    EXPECT_EQ(room(~std::uint64_t{0}), 0u);
+    EXPECT_EQ(tersum_share_room(&comm, TERSUM_DELTA_HOST, 0, nullptr), TERSUM_INVALID_ARGUMENT);
+  });
+}
+
+TEST(Shares, RefuseToBeEmpty) {
+  tersum_share_t* share = nullptr;
+  void* data = nullptr;
+  EXPECT_EQ(tersum_share_create(0, &share, &data), TERSUM_INVALID_ARGUMENT);
+  EXPECT_EQ(share, nullptr);
+  EXPECT_EQ(tersum_share_destroy(share), TERSUM_OK);
 }
 
 TEST(FreeMemory, IsTheLeastThatTheMachineAndTheControlGroupsLeave) {

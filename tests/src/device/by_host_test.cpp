@@ -79,6 +79,20 @@ class RankOfHost {
                 train(world, model, options, 2)[place_]);
   }
 
+  /// On one host the option moves the sums for owners to the GPUs, and changes no result.
+  void adds_up_for_owners() {
+    communicator_.share_device();
+    for (const DType dtype : {DType::Float32, DType::BFloat16}) {
+      const Model model = with_owners(odd_model(dtype), communicator_.size());
+      ExchangeOptions options = compressing("none");
+      options.op = ReduceOp::Sum;
+      options.in_place = options.sums_on_gpus = true;
+      World world = make_world(communicator_.size());
+      EXPECT_TRUE(train_on_device(communicator_, on_device(model), options, 2) ==
+                  train(world, model, options, 2)[place_]);
+    }
+  }
+
   void takes_no_memory_for_further_layers() {
     Model layer;
     for (int rank = 0; rank < communicator_.size(); ++rank)
@@ -153,6 +167,8 @@ TEST(DeviceByHostRank, Runs) {
     rank.relays_as_the_cpu_does();
   } else if (what == "beside") {
     rank.adds_up_beside_another_library();
+  } else if (what == "owners") {
+    rank.adds_up_for_owners();
   } else if (what == "memory") {
     rank.takes_no_memory_for_further_layers();
   } else {
@@ -189,6 +205,11 @@ TEST_F(DeviceByHost, GpusThatCannotReadEachOther) {
 
 TEST_F(DeviceByHost, OneHostBesideAnotherLibrary) {
   run("aaa", "beside", {"CUDA_DEVICE_MAX_CONNECTIONS=1"});
+}
+
+TEST_F(DeviceByHost, OneHostAddsUpForOwners) {
+  run("aaa", "owners");
+  run("aa", "owners", {"SIMGPU_IPC=0"});
 }
 
 TEST_F(DeviceByHost, MemoryDoesNotGrowWithTheLayers) {

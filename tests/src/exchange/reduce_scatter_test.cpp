@@ -211,6 +211,19 @@ TEST(RelayedSums, AnInfinityOfAnyRankReachesTheOwnerBesideASkippedGradient) {
   });
 }
 
+TEST(SumsOnGpus, RanksMustAgreeOnIt) {
+  World world = make_hosts("aa");
+  each_rank(2, [&](int rank) {
+    ExchangeOptions options;
+    options.sums_on_gpus = rank > 0;
+    const Status status = thrown_by([&] {
+      GradientExchange(world[static_cast<std::size_t>(rank)], shards_for("aa", 10), options);
+    });
+    EXPECT_EQ(status.code(), Code::Mismatch);
+    EXPECT_NE(status.message().find("sums_on_gpus"), std::string::npos);
+  });
+}
+
 TEST(RelayedSums, RanksMustAgreeOnIt) {
   World world = make_hosts("abc");
   each_rank(3, [&](int rank) {
