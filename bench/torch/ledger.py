@@ -191,6 +191,8 @@ def main() -> None:
     parser.add_argument("--width", type=int, default=1024)
     parser.add_argument("--lora", action="store_true", help="only adapters learn")
     parser.add_argument("--offload", action="store_true", help="the optimizer runs on the CPU")
+    parser.add_argument("--micro-batches", type=int, default=1, help="in a step")
+    parser.add_argument("--accumulation", default="none", help="the argument of compress()")
     parser.add_argument("--gpus", type=int, default=8, help="on each host of the computed table")
     parser.add_argument("--pcie", type=float, default=25, help="its GB/s for each GPU")
     options = parser.parse_args()
@@ -204,8 +206,9 @@ def main() -> None:
     results: Results = {}
     engines = []
     for entry, way in itertools.product(options.entries, ("plain", *counting.WEIGHTS)):
+        habits = options.lora, options.offload, options.micro_batches, options.accumulation
         setups = [
-            counting.Setup(entry, way, layers, options.width, options.lora, options.offload)
+            counting.Setup(entry, way, layers, options.width, *habits)
             for layers in sorted(options.layers)
         ]
         found, engine = run_job(setups, options.ranks)

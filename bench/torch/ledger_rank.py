@@ -46,6 +46,8 @@ class Setup(NamedTuple):
     width: int
     lora: bool = False
     offload: bool = False
+    micro_batches: int = 1  # FSDP's loop marks all but the last, and DeepSpeed counts them
+    accumulation: str = "none"
 
     @property
     def model_bytes(self) -> int:
@@ -112,6 +114,7 @@ def _with_zero(net: nn.Module, setup: Setup) -> tuple[Any, Nudge]:
     }
     config = {
         "train_micro_batch_size_per_gpu": 1,
+        "gradient_accumulation_steps": setup.micro_batches,
         "bf16": {"enabled": True},
         "zero_allow_untested_optimizer": True,
         "zero_force_ds_cpu_optimizer": False,
@@ -215,10 +218,17 @@ def _counted(step: Callable[[], None], reducer: Any, seen: set[Deltas]) -> Count
     memory = {
         "pinned": ledger.pinned_peak,
         "gpu": outside + torch.accelerator.max_memory_allocated(),
+        "tensors": torch.accelerator.max_memory_allocated(),
         "host_copy": sum(deltas.statistics()["remembered_bytes"] for deltas in seen),
         "contexts": ledger.contexts,
     }
     return {**counts, **calls, **memory, **busiest_since(threads)}
+
+
+def _memory() -> Counts:
+    """Returns the bytes of pinned memory and of tensors, to find what compress() takes at once."""
+    pinned = torch.get_device_module("simgpu").ledger().pinned
+    return {"pinned_at_start": pinned, "tensors_at_start": torch.accelerator.memory_allocated()}
 
 
 def measure(setup: Setup, device: torch.device, is_short: bool = False) -> dict[str, Counts]:
@@ -229,25 +239,33 @@ def measure(setup: Setup, device: torch.device, is_short: bool = False) -> dict[
     gc.collect()
     torch.accelerator.empty_cache()
     model, optimizer = _sharded(setup, device)
-    reducer = None
+    reducer, before = None, _memory()
     if setup.way != "plain":
-        reducer = tersum.torch.compress(model, "preset:lean", weights=WEIGHTS[setup.way])
+        reducer = tersum.torch.compress(
+            model, "preset:lean", weights=WEIGHTS[setup.way], accumulation=setup.accumulation
+        )
+    taken = {name: size - before[name] for name, size in _memory().items()}
     inputs = torch.ones(1, setup.width, dtype=torch.bfloat16, device=device)
 
     def step() -> None:
-        loss = model(inputs).float().square().mean()
-        if setup.entry.startswith("zero"):
-            model.backward(loss)
-            model.step()
-        else:
-            loss.backward()
+        for left in reversed(range(setup.micro_batches)):
+            if setup.entry == "fsdp2":
+                model.set_requires_gradient_sync(left == 0)
+            with model.no_sync() if setup.entry == "fsdp1" and left else contextlib.nullcontext():
+                loss = model(inputs).float().square().mean()
+                if setup.entry.startswith("zero"):
+                    model.backward(loss)
+                    model.step()
+                else:
+                    loss.backward()
+        if not setup.entry.startswith("zero"):
             optimizer.step()
             optimizer.zero_grad()
 
     seen: set[Deltas] = set()
     optimizer.changing = 1.0 if setup.lora else CHANGING
     _counted(step, reducer, seen)  # the first step sends all weights
-    counts = {"changed": _counted(step, reducer, seen)}
+    counts = {"changed": {**_counted(step, reducer, seen), **taken}}
     if seen and not is_short:
         if setup.entry not in ("zero1", "zero2"):  # the others gather the last step's changes
             optimizer.changing = 0.0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import itertools
 import logging
@@ -11,7 +12,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 from unittest import mock
 
 import tersum.torch
@@ -43,6 +44,7 @@ class Case(NamedTuple):
     scale: int = 1
     frozen: bool = False
     accumulate: int = 1
+    accumulation: str = "none"
     keep: bool = False
     overlap_comm: bool = False
     spec: str = "preset:lean"
@@ -191,7 +193,18 @@ class Training:
             self._backward, self._optimizer = Tensor.backward, _sgd(self._model, case)
         self.reducer = None
         if not is_alone:
-            self.reducer = tersum.torch.compress(self._model, case.spec, weights=case.weights)
+            self.reducer = tersum.torch.compress(
+                self._model, case.spec, weights=case.weights, accumulation=case.accumulation
+            )
+
+    def _signed(self, is_last: bool) -> contextlib.AbstractContextManager[Any]:
+        """Returns the context of a micro-batch, in which FSDP knows whether it is the last."""
+        if self.reducer is not None and self._case.accumulation != "none":
+            if self._case.entry == "fsdp2":
+                self._model.set_requires_gradient_sync(is_last)
+            elif self._case.entry == "fsdp1" and not is_last:
+                return cast(contextlib.AbstractContextManager[Any], self._model.no_sync())
+        return contextlib.nullcontext()
 
     def _totals(self) -> tuple[float, float, float]:
         if self._device.type != "cpu":
@@ -214,9 +227,10 @@ class Training:
 
         for batch in range(1, self._case.accumulate + 1):
             x = torch.randn(1, self._width).bfloat16().to(self._device).requires_grad_()
-            loss = self._model(x).sum()
-            end("forward")
-            self._backward(loss)
+            with self._signed(batch == self._case.accumulate):
+                loss = self._model(x).sum()
+                end("forward")
+                self._backward(loss)
             end("backward")
             if self._optimizer is None:
                 self._model.step()

@@ -19,7 +19,7 @@ LEGACY_STREAM = 1  # CUDA's name for the default stream
 _ELEMENT_BYTES = {number: int(name.lstrip(string.ascii_letters) or 8) // 8 for name, number in DTYPES.items()}
 # The library leaves all variables with this prefix to the package. Tersum's scripts use TERSUM_TORCH_PYTHON.
 _TORCH = "TERSUM_TORCH_"
-_TORCH_NAMES = ["SYNC", "OVERLAP", "WEIGHTS", "ALL_CALLS"]
+_TORCH_NAMES = ["SYNC", "OVERLAP", "WEIGHTS", "ACCUMULATION", "ALL_CALLS"]
 _OF_KUBERNETES = re.compile(r"_SERVICE_HOST=|_SERVICE_PORT\w*=|_PORT_\d\w*=|_PORT=\w+://")
 
 

@@ -256,7 +256,7 @@ _DDP, _FSDP = "torch.nn.parallel.distributed", "torch.distributed.fsdp"
 # This variant of _before() never imports PyTorch's compiler.
 _before_without_dynamo = functools.partial(_before, tell=_call_all)
 
-# compress() uses these when it has residuals.
+# compress() uses these when it has residuals, and the first also for accumulation="local".
 CLIPPING = Patch(
     "torch.nn.utils.clip_grad", "_clip_grads_with_norm_", _with_max_norm, "torch.nn.utils"
 )
@@ -273,7 +273,8 @@ ZERO_MODIFIED = Patch("deepspeed.runtime.zero", "GatheredParameters._exit", _aro
 # compress() uses this one for FullyShardedDataParallel with weights="delta".
 FSDP1_UNSHARD = Patch(f"{_FSDP}.fully_sharded_data_parallel", "_pre_forward_unshard", _after)
 
-# sync() and DeMo use these. No hook reports a step that a GradScaler skips.
+# sync() and DeMo use these, and accumulation="local" both hooks of optimizer steps. No hook reports
+# a step that a GradScaler skips.
 SCALED_STEP = Patch("torch.amp", "GradScaler._maybe_opt_step", _with_skips)
 BEFORE_STEP = _Hook(_OPTIMIZER, "register_optimizer_step_pre_hook", _before)
 # The launcher also uses this one, besides its patch of forward().

@@ -69,6 +69,7 @@ def attach(
     sync: str = "",
     overlap: bool | None = None,
     weights: str = "",
+    accumulation: str = "",
 ) -> Parts | _Alone:
     """Compresses the gradients of a prepared model. Call it on all ranks, before load_state().
 
@@ -80,6 +81,7 @@ def attach(
     optimizer: the prepared optimizer, or a list of them.
     compressor, rules, weights: as for tersum.torch.compress(). `weights` also applies to the
         all-gathers of sharded models that are not trained, such as a reference model.
+    accumulation: as for tersum.torch.compress(). "local" crosses the link once in a step.
     sync: a method of tersum.torch.sync(). It excludes all other options.
     overlap: whether to overlap the exchange with the next forward pass, as tersum.torch.overlap()
         does.
@@ -97,7 +99,7 @@ def attach(
         ...  # train as usual
         attached.finish()
     """
-    options = Options.of(compressor, rules, sync, overlap, weights)
+    options = Options.of(compressor, rules, sync, overlap, weights, accumulation=accumulation)
     if accelerator.num_processes == 1:
         log.warning("tersum: the world size is 1, so there is nothing to compress")
         return _Alone()

@@ -32,6 +32,7 @@ class TersumCallback(Events, Callback):
     Use it with the FSDP and DeepSpeed strategies. For DDP, TersumStrategy does the same.
 
     compressor, rules, weights: as for tersum.torch.compress().
+    accumulation: as for tersum.torch.compress(). "local" crosses the link once in a step.
     sync: a method of tersum.torch.sync(). It excludes all other options.
     overlap: whether to overlap the exchange with the next forward pass, as tersum.torch.overlap()
         does.
@@ -52,6 +53,7 @@ class TersumCallback(Events, Callback):
         sync: str = "",
         overlap: bool | None = None,
         weights: str = "",
+        accumulation: str = "",
     ) -> None:
         """Checks and stores the options. Compression begins at the first training batch.
 
@@ -59,7 +61,8 @@ class TersumCallback(Events, Callback):
         tersum.torch.overlap() on. `sync` is a method of tersum.torch.sync() to use instead, and
         raises ValueError together with any of them.
         """
-        super().__init__(Options.of(compressor, rules, sync, overlap, weights))
+        options = Options.of(compressor, rules, sync, overlap, weights, accumulation=accumulation)
+        super().__init__(options)
 
 
 class TersumStrategy(DDPStrategy):

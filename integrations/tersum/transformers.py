@@ -94,6 +94,7 @@ class TersumCallback(TrainerCallback):
     """A Trainer callback that compresses gradients, and keeps the residuals in checkpoints.
 
     compressor, rules, weights: as for tersum.torch.compress().
+    accumulation: as for tersum.torch.compress(). "local" crosses the link once in a step.
     sync: a method of tersum.torch.sync(). It excludes all other options.
     overlap: whether to overlap the exchange with the next forward pass, as tersum.torch.overlap()
         does. It saves time only with max_grad_norm=0 and ddp_find_unused_parameters=False.
@@ -117,6 +118,7 @@ class TersumCallback(TrainerCallback):
         sync: str = "",
         overlap: bool | None = None,
         weights: str = "",
+        accumulation: str = "",
     ) -> None:
         """Checks and stores the options. Compression begins when training does.
 
@@ -124,7 +126,9 @@ class TersumCallback(TrainerCallback):
         tersum.torch.overlap() on. `sync` is a method of tersum.torch.sync() to use instead, and
         raises ValueError together with any of them.
         """
-        self._options = Options.of(compressor, rules, sync, overlap, weights)
+        self._options = Options.of(
+            compressor, rules, sync, overlap, weights, accumulation=accumulation
+        )
         self._parts: Parts | None = None
         self._folder = ""
         self.attach: Attach = attach  # the launcher replaces it with its own

@@ -87,8 +87,10 @@ class Vectors(nn.Module):
         return (torch.cat([self.a, self.b]).float() * on_device(gradient)).sum()
 
 
-def engine_of(net, stage, spec=None, zero=None, rules=None, weights="", **config):
-    if isinstance(net, Vectors):
+def engine_of(net, stage, spec=None, zero=None, rules=None, weights="", given=None, **config):
+    if given is not None:
+        optimizer = given
+    elif isinstance(net, Vectors):
         optimizer = torch.optim.SGD(net.parameters(), 1.0)
     else:
         groups = [[p for p in net.parameters() if (p.dim() == 2) == flag] for flag in (True, False)]

@@ -89,6 +89,7 @@ simgpu_pytest(reducer gpu ${tests}/torch/gradients/test_reducer.py LONG)
 simgpu_pytest(resume gpu ${tests}/torch/sharding/test_other_meshes.py -k hsdp_goes_on)
 simgpu_pytest(fsdp2_offload gpu ${tests}/torch/sharding/test_offload_policy.py)
 simgpu_pytest(delta "gpu;choice" ${tests}/torch/sharding/test_delta_weights.py -k "prefetching or plain_fsdp")
+simgpu_pytest(accumulation "gpu;choice" ${tests}/torch/sharding/test_local_accumulation.py -k "frozen and not share")
 simgpu_pytest(fsdp1 gpu ${tests}/torch/gradients/test_fsdp1_in_flight.py -k counts)
 simgpu_pytest(zero "gpu;choice" ${tests}/frameworks/test_zero_window.py -k "counts or offload")
 simgpu_pytest(ledger "gpu;choice" test_ledger.py -k "not (2x1 or 2x4 or memory)" LONG)
@@ -113,7 +114,8 @@ simgpu_pytest(ledger_in_full gpu test_ledger.py -k "2x1 or 2x4 or memory" LONG)
 
 # The tests that the release preset runs on CPUs.
 simgpu_pytest(gradients gpu ${tests}/torch/gradients)
-simgpu_pytest(deepspeed gpu ${tests}/frameworks/test_zero_window.py ${tests}/frameworks/test_zero3.py)
+simgpu_pytest(deepspeed gpu ${tests}/frameworks/test_zero_window.py ${tests}/frameworks/test_zero3.py
+  ${tests}/frameworks/test_zero_accumulation.py)
 set_tests_properties(simgpu.zero simgpu.deepspeed PROPERTIES SKIP_RETURN_CODE 77)
 simgpu_pytest(sharding gpu ${tests}/torch/sharding)
 simgpu_pytest(launcher gpu ${tests}/torch/launcher/test_loop.py -m on_gpus)

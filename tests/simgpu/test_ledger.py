@@ -114,6 +114,41 @@ def test_memory_beside_the_share_does_not_grow_with_the_layers(job, entries, gpu
     run(job, memory_beside_the_share, gpus, entries, **limits)
 
 
+def micro_batches(rank, entries):
+    gpus = rank.size // 2
+
+    def growth(setup):
+        """Returns what each byte of the model adds to the counts."""
+        small, large = (setup._replace(layers=layers) for layers in (10, 14))
+        less, more = (measure(one, rank.device, is_short=True)["changed"] for one in (small, large))
+        slopes = {name: (more[name] - less[name]) / (4 * 2 * setup.width**2) for name in less}
+        return {**slopes, "PCIe": pcie(slopes)}
+
+    for entry in entries:
+        setup = Setup(entry, "lean", 1, 2 * WIDTH, micro_batches=3, accumulation="local")
+        measure(setup, rank.device, is_short=True)  # makes the pools
+        once = growth(setup._replace(micro_batches=1, accumulation="none"))
+        pinned, on_gpu = growth(setup), growth(setup._replace(accumulation="local:share=gpu"))
+        what = entry, once, pinned, on_gpu
+        for ours, name in (pinned, "pinned_at_start"), (on_gpu, "tensors_at_start"):
+            assert ours[name] - once[name] == pytest.approx(1 / gpus, abs=0.01), what
+        # The GPU writes the sum twice and reads it twice. Nothing else comes near the CPU.
+        assert pinned["PCIe"] - once["PCIe"] == pytest.approx(4 / gpus, abs=0.01), what
+        assert on_gpu["PCIe"] == pytest.approx(once["PCIe"], abs=0.01), what
+        if entry in FSDP:
+            weights = 1 / rank.size
+            plain = growth(setup._replace(way="plain"))["tensors"] - weights
+            found = [(one["tensors"] - weights) / plain for one in (pinned, on_gpu)]
+            print(entry, "against no_sync():", found, file=sys.stderr)
+            assert found[0] <= 1.05 / rank.size and found[1] <= 3.15 / rank.size, (found, what)
+
+
+@pytest.mark.parametrize("gpus", [2, 4], ids=["2x2", "2x4"])
+@pytest.mark.parametrize("entries", [FSDP, ZERO[1:]], ids=["fsdp", "zero"])
+def test_memory_and_pcie_of_the_sums_of_micro_batches(job, entries, gpus):
+    run(job, micro_batches, gpus, entries)
+
+
 def added_by_offloading(rank, entries):
     for entry in entries:
         added = {}

@@ -22,7 +22,7 @@ from ._agreement import Setting
 from ._elastic import order
 from ._elastic.job import job_of
 from ._elastic.reducer import ElasticReducer, compress_job
-from ._gradients import fsdp1, zero
+from ._gradients import fsdp1, local, zero
 from ._gradients import rules as _rules
 from ._gradients.ddp import DdpSource
 from ._gradients.optimizer import attach
@@ -133,7 +133,14 @@ def _settings_of(choice: Choice, check_every: int | None = None) -> list[Setting
     ]
 
 
-def _agree(model: Any, choice: Choice, check_every: int | None, follow: bool, weights: str) -> bool:
+def _agree(
+    model: Any,
+    choice: Choice,
+    check_every: int | None,
+    follow: bool,
+    weights: str,
+    accumulation: str,
+) -> bool:
     """Raises ValueError unless all ranks have passed these options to compress(). Collective.
 
     Returns whether compress(model) without options would exchange the same.
@@ -142,11 +149,19 @@ def _agree(model: Any, choice: Choice, check_every: int | None, follow: bool, we
     following = Setting("follow", "", str(follow), str(bool(follow) or choice.is_dense))
     groups = [model.seq_data_parallel_group] if is_deepspeed(model) else groups_of(model)
     is_ddp = isinstance(model, DistributedDataParallel)  # it ignores TERSUM_TORCH_WEIGHTS
-    _agreement.require_same(groups, [*settings, following], lambda: is_ddp or spec_of(weights))
+    given = str(accumulation or os.environ.get(local.VARIABLE, ""))
+    accumulating = Setting("accumulation", local.VARIABLE, given, local.meaning_of(given))
+    _agreement.require_same(
+        groups,
+        [*settings, following, *[accumulating] * (not is_ddp)],
+        lambda: (local.spec_of(accumulation), is_ddp or spec_of(weights)),
+    )
     return not _agreement.difference(enumerate([settings, _settings_of(Choice("", ""))]))
 
 
-def _source_of_sharded(model: Any, choice: Choice | None, scaler: Any, weights: str) -> Source:
+def _source_of_sharded(
+    model: Any, choice: Choice | None, scaler: Any, weights: str, accumulation: str = ""
+) -> Source:
     """Makes Tersum run the collectives of an FSDP model or a DeepSpeed engine. Collective.
 
     Returns the Source, which is the object that takes the model's gradients from now on.
@@ -156,13 +171,14 @@ def _source_of_sharded(model: Any, choice: Choice | None, scaler: Any, weights: 
     scaler: The GradScaler or None. It is used only for FullyShardedDataParallel.
     weights: How weights are all-gathered, as in compress(). Only fully_shard() uses a lossy spec.
         Other models ignore it.
+    accumulation: A validated spec that keeps micro-batches inside each host, or empty.
     """
     if is_deepspeed(model):
         choice = choice or Choice("none", ";")  # an engine that does not train has no gradients
-        return zero.attach(model, choice, delta_spec_of(weights))
+        return zero.attach(model, choice, delta_spec_of(weights), accumulation)
     if is_fsdp1(model):
-        return fsdp1.attach(model, choice, scaler, weights)
-    return Shards(model, choice, weights)
+        return fsdp1.attach(model, choice, scaler, weights, accumulation)
+    return Shards(model, choice, weights, accumulation)
 
 
 def gather_weights(model: Any, weights: str) -> untrained.Gatherer:
@@ -200,6 +216,7 @@ def compress(
     check_every: int | None = None,
     weights: str = "",
     follow: bool = True,
+    accumulation: str = "",
 ) -> Reducer:
     """Averages the model's gradients across ranks with compression, and returns its Reducer.
 
@@ -232,6 +249,10 @@ def compress(
     follow: If True, residuals are adjusted for clip_grad_norm_() and for any GradScaler, and are
         dropped when model and optimizer are rolled back. False turns this off and patches nothing
         in PyTorch, as in version 0.1.0.
+    accumulation: With "local", the gradients of a sharded model cross the link only in the last
+        micro-batch of a step. Until then each host keeps its sum in pinned memory, or on its GPUs
+        with "local:share=gpu". If it is empty, TERSUM_TORCH_ACCUMULATION decides, and without that
+        it is off. It changes nothing under DDP or ZeRO 1, or on one host.
 
     The returned Reducer has state_dict(), load_state_dict(), statistics() and close(). Under
     elastic(), its state is that of the job, and its close() leaves the job.
@@ -266,6 +287,8 @@ def compress(
     optimizers = [one for one in given if one is not None]
     untrained.release(model)
     if job := job_of(model):
+        if local.spec_of(accumulation) and job._member.is_sharded:
+            raise local.unsupported("elastic()", "Its members exchange gradients once in a step")
         if job._member.is_sharded:
             _refuse("a model of fully_shard()", clip=clip)
         elif weights:
@@ -277,7 +300,7 @@ def compress(
         )
     model = unwrap_model(model)
     _check_model(model, weights)
-    is_default = _agree(model, choice, check_every, follow, weights) and clip is None
+    is_default = _agree(model, choice, check_every, follow, weights, accumulation) and clip is None
     source: Source
     names = _names_for_rules(model, choice)
     by_name = choice if is_sharded(model) else _rules.for_aliases(choice, names)
@@ -292,7 +315,7 @@ def compress(
             _refuse("a DeepSpeedEngine", scaler=scaler, clip=clip, check_every=check_every)
         kind = "a FullyShardedDataParallel" if is_fsdp1(model) else "a model of fully_shard()"
         _refuse(kind, clip=clip, check_every=check_every)
-        source = _source_of_sharded(model, by_name, scaler, weights)
+        source = _source_of_sharded(model, by_name, scaler, weights, local.spec_of(accumulation))
     _unused.note_exchange(compressor, rules)
     backends = [] if choice.is_dense else list(map(backend_of, groups_of(model)))
     ranks = [one.rank() for one in (*backends, *getattr(source, "outside_backends", ()))]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import os
 import socket
 from collections.abc import Iterable
@@ -48,6 +49,14 @@ def all_reduce_bytes(size: int, ranks: int) -> float:
     return 2 * size * (ranks - 1) / ranks
 
 
+def amount(size: float) -> str:
+    """Formats a number of bytes in kB, MB or GB."""
+    for unit, name in (1e9, "GB"), (1e6, "MB"):
+        if size >= unit:
+            return f"{size / unit:.1f} {name}"
+    return f"{size / 1e3:.1f} kB"
+
+
 def _own_host() -> str:
     """Returns a string that is the same for exactly the ranks on this host.
 
@@ -78,6 +87,8 @@ class Hosts:
         self._of_rank: dict[int, str] = {}
         self._spreads: dict[str, Spread] = {}
         self._arrangements: dict[str, list[int]] = {}
+        # What each host keeps for the model in each kind of memory, all of it from one budget.
+        self.kept_bytes: collections.Counter[str] = collections.Counter()
 
     def ask(self, group: dist.ProcessGroup) -> Spread:
         """Returns the fractions of the group's sent bytes that go to other hosts.

@@ -133,15 +133,20 @@ class Backend:
         """
         return self.communicator.owner.epoch if isinstance(self.communicator, _Borrowed) else 0
 
-    def split(self) -> Communicator:
-        """Returns a new, independent communicator of the same ranks. Collective."""
+    def split(self, color: int = 0) -> Communicator:
+        """Returns a new, independent communicator of the ranks with this `color`. Collective."""
         with translated():
-            communicator: Communicator = self.communicator.split(0, self.rank())
+            communicator: Communicator = self.communicator.split(color, self.rank())
         return communicator
 
-    def apart(self) -> Backend:
-        """Returns a new Backend of the same ranks, with a communicator from split(). Collective."""
-        return Backend(self.split(), self._ranks, self._name, self.timeout)
+    def apart(self, members: list[int] | None = None) -> Backend:
+        """Returns a new Backend with a communicator of its own. All ranks call it.
+
+        members: The ranks of this group that form the new one, in ascending order, with this rank
+            among them. By default these are all.
+        """
+        ranks = [self._ranks[rank] for rank in members] if members else self._ranks
+        return Backend(self.split(members[0] if members else 0), ranks, self._name, self.timeout)
 
     def begin_flight_entry(self) -> Callable[[bool], None]:
         """Opens an entry in PyTorch's flight recorder, and returns a function `end(has_failed)`.

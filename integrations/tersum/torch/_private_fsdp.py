@@ -8,12 +8,14 @@ import importlib
 import inspect
 import types
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
+
+from .. import _devices
 
 FSDP_IS_UNKNOWN = (
     "compress() does not know how this release of PyTorch packs the buffers of fully_shard(): "
@@ -36,6 +38,11 @@ def _locals_of(function: str) -> dict[str, Any]:
     while frame is not None and frame.f_code.co_name != function:
         frame = frame.f_back
     return {} if frame is None else frame.f_locals
+
+
+def is_initialising_optimizer() -> bool:
+    """Returns whether torch.distributed.checkpoint is making a step that only creates state."""
+    return bool(_locals_of("_init_optim_state"))
 
 
 class _GroupOfAllReduce:
@@ -77,6 +84,7 @@ class ShardedUnit:
         # The dimension along which each parameter is sharded.
         self.dimensions = [one.fsdp_placement.dim for one in unit.fsdp_params]
         self.offloads = any(one.offload_to_cpu for one in unit.fsdp_params)
+        self.hidden: dict[int, Any] = {}  # gradient shards that PostBackward keeps out of .grad
 
     @property
     def all_reduce_hook(self) -> Any:
@@ -197,21 +205,18 @@ class ShardedUnit:
 
     def reads_gradients_at_once(self) -> bool:
         """Returns whether a hook or CPU offload reads the gradients right after the reduction."""
-        return (
-            self.offloads
-            or self.all_reduce_hook is not None
-            or any(one.sharded_param._post_accumulate_grad_hooks for one in self._unit.fsdp_params)
-        )
+        return self.offloads or PostBackward(self).has_hooks
 
     def add_to_gradient(self, index: int, padded: torch.Tensor) -> None:
         """Adds `padded`, without its padding, to this rank's gradient shard of parameter `index`.
 
-        `padded` is the parameter's flat part of a reduced buffer. If .grad is None, nothing
-        happens.
+        `padded` is the parameter's flat part of a reduced buffer. A hidden shard takes the place of
+        .grad. If there is neither, nothing happens.
         """
         one, dimension = self._unit.fsdp_params[index], self.dimensions[index]
-        if one.sharded_param.grad is not None and one.sharded_size.numel() > 0:
-            gradient = one.sharded_param.grad._local_tensor
+        shard = self.hidden.get(index, one.sharded_param.grad)
+        if shard is not None and one.sharded_size.numel() > 0:
+            gradient = shard._local_tensor
             piece = padded.view(one.padded_sharded_param_size)
             gradient += piece.narrow(dimension, 0, one.sharded_size[dimension]).to(gradient.dtype)
 
@@ -303,6 +308,102 @@ class Unsharding:
         """Frees the unit's gathered weights, so that FSDP gathers them again when it needs them."""
         self._unit._all_gather_result = None
         self._unit._to_sharded()
+
+
+class PostBackward:
+    """Lets a unit reduce its gradients in a backward pass in which FSDP would only keep them."""
+
+    def __init__(self, unit: ShardedUnit) -> None:
+        """Wraps the parameter group of `unit`, which it holds weakly."""
+        self._unit, self._hidden = unit._unit, unit.hidden
+
+    def wrap(self, post_backward: Callable[..., None], reset: Callable[..., None]) -> None:
+        """Makes FSDP call wrappers as wrapper(original, ...), until unwrap().
+
+        post_backward: For the end of the unit's backward pass, in which FSDP may reduce.
+        reset: For reset_iter_state(), which drops all gradients. Older releases lack it.
+        """
+        for name, wrapper in ("post_backward", post_backward), ("_reset_iter_state", reset):
+            if hasattr(self._unit, name):
+                setattr(self._unit, name, functools.partial(wrapper, getattr(self._unit, name)))
+
+    def unwrap(self) -> None:
+        """Undoes wrap(). It does nothing if the model has been freed."""
+        with suppress(ReferenceError):
+            for name in "post_backward", "_reset_iter_state":
+                vars(self._unit).pop(name, None)
+
+    @property
+    def reduces(self) -> bool:
+        """The last value that set_requires_gradient_sync() has got."""
+        return bool(self._unit.reduce_grads)
+
+    @property
+    def reshards(self) -> bool:
+        """The last value that set_reshard_after_backward() has got."""
+        return bool(self._unit.reshard_after_backward)
+
+    @property
+    def is_unsharded(self) -> bool:
+        """Whether the modules show the unsharded parameters, in which FSDP accumulates."""
+        return bool(self._unit.is_unsharded)
+
+    @property
+    def divide_factor(self) -> float | None:
+        """The last value that set_gradient_divide_factor() has got, or None."""
+        factor: float | None = self._unit.gradient_divide_factor
+        return factor
+
+    @property
+    def has_hooks(self) -> bool:
+        """Whether a hook of the program reads the gradients right after each reduction."""
+        return self._unit._all_reduce_hook is not None or any(
+            one.sharded_param._post_accumulate_grad_hooks for one in self._unit.fsdp_params
+        )
+
+    def parameters(self, indices: Iterable[int]) -> list[torch.Tensor]:
+        """Returns the sharded parameters that have these indices."""
+        return [self._unit.fsdp_params[index].sharded_param for index in indices]
+
+    def reduce_anyway(self, post_backward: Callable[[], None], hides: bool) -> None:
+        """Calls FSDP's `post_backward` as if gradient synchronisation were on.
+
+        hides: If True, the shards accumulate in the unit's `hidden`, and .grad stays as it is.
+        """
+        unit = self._unit
+        parameters = self.parameters(range(len(unit.fsdp_params) if hides else 0))
+        shown = [parameter.grad for parameter in parameters]
+        for index, parameter in enumerate(parameters):
+            parameter.grad = self._hidden.get(index)
+        flags, unit.reduce_grads, unit.all_reduce_grads = unit.all_reduce_grads, True, True
+        try:
+            post_backward()
+        finally:
+            unit.reduce_grads, unit.all_reduce_grads = False, flags
+            unit._post_backward_pending = True  # so that finalize_backward() comes back to it
+            for index, parameter in enumerate(parameters):
+                if parameter.grad is not None:
+                    self._hidden[index] = parameter.grad
+                parameter.grad = shown[index]
+
+    @torch.no_grad()
+    def reveal(self) -> None:
+        """Adds the hidden shards to .grad, on the current stream."""
+        while self._hidden:
+            index, shard = self._hidden.popitem()
+            (parameter,) = self.parameters([index])
+            if parameter.grad is None:
+                parameter.grad = shard
+            else:
+                parameter.grad._local_tensor += shard._local_tensor  # type: ignore[attr-defined]
+                _devices.keep_for_current_stream([shard._local_tensor])
+
+    def fill_gradients(self, indices: Iterable[int]) -> None:
+        """Gives these unsharded parameters zeros if they have no gradient, so that FSDP reduces."""
+        for index in indices:
+            whole = self._unit.fsdp_params[index].unsharded_param
+            if whole.grad is None:
+                whole.grad = torch.zeros_like(whole, dtype=getattr(whole, "grad_dtype", None))
 
 
 def sharded_units(module: Any) -> list[ShardedUnit]:

@@ -32,12 +32,15 @@ def _with_variables(entry, variables):
     program, variables = entry.program, {name: one for name, one in variables.items() if one}
     if program.weights:  # only between hosts do weights travel by their changes
         variables["TERSUM_HOST_ID"] = "ab"[entry.rank % 2]
+    if program.accumulation:  # Each data-parallel group spans hosts, and some share one.
+        variables["TERSUM_HOST_ID"] = "abba"[entry.rank]
     if program.mesh:  # or most vectors would be too short to be compressed
         variables["TERSUM_COMPRESS_MIN_BYTES"] = "1"
     with mock.patch.dict(os.environ, variables):
         if variables:
             compressor = variables.get("TERSUM_COMPRESSOR")
-            entry.group = _group_with(program.group, compressor, program.weights, program.mesh)
+            settings = compressor, program.weights, program.mesh, bool(program.accumulation)
+            entry.group = _group_with(program.group, *settings)
         yield
 
 
@@ -63,6 +66,8 @@ class Compressed:
             hints["scaler"] = training.scaler
         if program.weights:
             hints["weights"] = program.weights
+        if program.accumulation:
+            hints["accumulation"] = program.accumulation
         self.reducer = tt.compress(training.model, program.compressor, **hints)
 
     def close(self, training):
@@ -112,6 +117,7 @@ class Lossy(Compressed):
         optimizer = _one_or_all(training.optimizers)
         options = {"weights": self.program.weights or ""} if self.program.sharded else {}
         options.update(self.options, optimizer=optimizer)
+        options["accumulation"] = self.program.accumulation or ""
         tt.compress(training.model, self.program.compressor, **options)
 
     def attach(self, training):
@@ -136,6 +142,7 @@ class Launched:
             "TERSUM_COMPRESSOR": self.program.compressor,
             "TERSUM_TORCH_OVERLAP": overlap,
             "TERSUM_TORCH_WEIGHTS": self.program.weights,
+            "TERSUM_TORCH_ACCUMULATION": self.program.accumulation,
         }
 
     @contextlib.contextmanager

@@ -120,6 +120,7 @@ class Program:
     mesh: str | None = habit(None, 0.1, "tensor", "tensor", "by_hand", "hybrid")
     teacher: str | None = habit(None, 0.15, "frozen", "no_grad", "in_the_graph", "moving")
     lean: bool = habit(False, 0.3, True)  # preset:lean in place of `lossy`
+    accumulation: str | None = habit(None, 0.4, "local", "local", "local:share=gpu")
 
     def reset(self, *names):
         for name in names:
@@ -187,6 +188,7 @@ class Program:
             and self.method == "bsp"
             and not self.sparse  # rows that occur twice are added in any order
             and (self.passes == 1 or self.no_sync)
+            and not self.accumulation
         )
 
     @property
@@ -243,6 +245,10 @@ def _fit_entry(p):
     else:
         p.reset("detours_in")
     p.reset("lossy")
+    if not p.is_fsdp or p.compressor is None:
+        p.reset("accumulation")
+    if p.accumulation:
+        p.passes = max(p.passes, 2)
     if p.entry in LAUNCHED:
         p.reset("hints")
     if p.entry not in ("compress", "overlap", "fsdp") or p.compressor is None:

@@ -92,6 +92,7 @@ class Attachment:
             options.rules,
             optimizer=self.optimizers,
             weights=options.weights,
+            accumulation=options.accumulation,
         )
         reducer._is_attached = True
         if options.overlap and self.is_ddp:  # FSDP and DeepSpeed overlap by themselves

@@ -64,6 +64,7 @@ class Options:
     overlap: bool
     weights: str
     problem: str = dataclasses.field(default="", compare=False)  # all ranks will raise this message
+    accumulation: str = ""
 
     @classmethod
     def of(
@@ -74,6 +75,7 @@ class Options:
         overlap: bool | None = None,
         weights: str = "",
         switches: tuple[str, ...] = (),
+        accumulation: str = "",
     ) -> Options:
         """Builds options from the arguments and from the environment.
 
@@ -87,26 +89,27 @@ class Options:
 
         sync: The method for sync(), such as "local:steps=16".
         overlap: Whether to call overlap() for a DDP model.
-        compressor, rules, weights: As for compress().
+        compressor, rules, weights, accumulation: As for compress().
         switches: Further variables that must be booleans.
         """
         if not (sync or compressor or rules):
             sync = os.environ.get("TERSUM_TORCH_SYNC", "").strip()
-            if sync and (overlap or weights):
+            if sync and (overlap or weights or accumulation):
                 raise ValueError(
                     f"TERSUM_TORCH_SYNC={sync} replaces the gradient exchange, so it cannot be "
-                    "combined with overlap= or weights=: unset it, or leave these arguments out"
+                    "combined with overlap= or weights= or accumulation=: unset it, or leave these "
+                    "arguments out"
                 )
         reads_overlap = overlap is None and not sync
         problem = _check_variables([*switches, *["TERSUM_TORCH_OVERLAP"] * reads_overlap])
         if overlap is None:
             overlap = not sync and is_on("TERSUM_TORCH_OVERLAP")
-        if sync and (compressor or rules or overlap or weights):
+        if sync and (compressor or rules or overlap or weights or accumulation):
             raise ValueError(
                 "sync= replaces the gradient exchange, so it cannot be combined with other "
                 'options. Put its compressor into the method: "local:steps=16|qint:bits=4+ef"'
             )
-        return cls(compressor, dict(rules or {}), sync, overlap, weights, problem)
+        return cls(compressor, dict(rules or {}), sync, overlap, weights, problem, accumulation)
 
     @property
     def choice(self) -> Choice:

@@ -69,7 +69,14 @@ class Boundary:
         scales: Rescales the residuals to the current loss scale first.
         has_state: Whether a compressor keeps state. Only then do placeholders give a warning.
         all_ranks: Whether to gather the states of all ranks, which is collective.
+
+        Raises RuntimeError if sums of micro-batches are kept, unless a signal forces the save.
         """
+        if not _interruptions.is_urgent() and getattr(source, "is_unfinished", bool)():
+            raise RuntimeError(
+                "the state cannot be saved between the micro-batches of a step, because it would "
+                'lack the sums that accumulation="local" keeps. Save after the last micro-batch'
+            )
 
         def save() -> tuple[_state.Parts, _state.Parts]:
             """Returns this rank's state and the velocities, and remembers their sizes."""

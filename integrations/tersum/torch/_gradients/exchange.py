@@ -168,6 +168,7 @@ class Exchange:
         device: torch.device,
         bucket_bytes: int = 0,
         relay_sums: bool = False,
+        sums_on_gpus: bool = False,
     ) -> None:
         """Creates an exchange without communication. Call plan() before submit().
 
@@ -176,8 +177,15 @@ class Exchange:
         bucket_bytes: Adjacent gradients are fused up to this size. With 0 the settings decide.
         relay_sums: If True, the other hosts add a gradient up and send its owner one compressed
             sum. That takes effect from three hosts on, with stateless quantisers.
+        sums_on_gpus: If True and all ranks share a host, their GPUs add up the uncompressed
+            gradients that have an owner. Otherwise these go through pinned memory there.
         """
-        self._options = Options(by_host=True, bucket_bytes=bucket_bytes, relay_sums=relay_sums)
+        self._options = Options(
+            by_host=True,
+            bucket_bytes=bucket_bytes,
+            relay_sums=relay_sums,
+            sums_on_gpus=sums_on_gpus,
+        )
         self._next_step: int | None = None  # from set_step(), until the library has it
         self._backend, self._choice, self.device = backend, choice, device
         self.members = Members(backend, "wrap the model again, and call compress() for the new one")

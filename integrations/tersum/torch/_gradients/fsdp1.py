@@ -26,6 +26,7 @@ from .._weights import delta_spec_of, require_same
 from .._weights.fsdp1 import replace_all_gathers
 from .clipping import Clipping
 from .exchange import any_stateful
+from .local import fsdp1 as local
 from .partitions import Partitions
 from .pieces import EVERY_RANK, Piece, PieceSums, SharedSums, choice_for, cut
 from .rules import Choice
@@ -198,6 +199,7 @@ class _Backward:
             for group in dict.fromkeys(unit.group for unit in units)
         }
         self._copying: Any = None  # the stream that has last copied to an offloaded gradient
+        self.local: local.Accumulation | None = None  # keeps early micro-batches inside each host
 
     def reduce(
         self, unit: Unit, sums: PieceSums, run: list[Unit], _: None, *gradients: Tensor
@@ -224,8 +226,11 @@ class _Backward:
             gradient = shard
         if gradient is shard:
             counters.count_replaced(unit.spread, all_reduce_bytes(shard.nbytes, unit.group.size()))
-        else:
+        elif not local.is_deferred(unit):
             counters.count_replaced(unit.spread, gradient.nbytes - shard.nbytes)
+        if self.local and self.local.keep(unit, gradient, lambda: self._add_kept(unit, gradient)):
+            shard.fill_(-0.0)
+            return
         names = unit.trainable()
         self._prepare(unit, sums, run, gradient.dtype)
         if self._may_be_late(unit, sums):
@@ -305,8 +310,18 @@ class _Backward:
         )
         if not isinstance(sums, SharedSums):
             sums.skip_rest()
+        self._zero_frozen(unit, names, values)
+
+    @staticmethod
+    def _zero_frozen(unit: Unit, names: list[str], values: Tensor) -> None:
+        """Sets the parts of the flat gradient `values` to zero that belong to none of `names`."""
         for frozen in unit.places.keys() - names:
             values[unit.places[frozen]].zero_()
+
+    def _add_kept(self, unit: Unit, values: Tensor) -> None:
+        """Adds this rank's shard of a flat gradient that its host has summed to the gradient."""
+        self._zero_frozen(unit, unit.trainable(), values)
+        self._add_sums({unit: values})
 
     @staticmethod
     def _own_part(unit: Unit, values: Tensor) -> Tensor:
@@ -348,6 +363,8 @@ class _Backward:
 
         prepare: FSDP's own prepare_gradient_for_optim(), which this method replaces.
         """
+        if self.local is not None:
+            self.local.before_optimizer()
         for window in self._windows.values():
             window.finish()
         self._scale = None
@@ -398,7 +415,9 @@ def _refuse_unsupported(model: Any) -> None:
             )
 
 
-def attach(model: Any, choice: Choice | None, scaler: Any, weights: str) -> Partitions:
+def attach(
+    model: Any, choice: Choice | None, scaler: Any, weights: str, accumulation: str = ""
+) -> Partitions:
     """Installs compression in an FSDP1 model and in all wrapped modules in it. Collective.
 
     Returns the object that holds the compression state, and whose close() undoes this. Raises
@@ -410,6 +429,7 @@ def attach(model: Any, choice: Choice | None, scaler: Any, weights: str) -> Part
     scaler: The GradScaler whose scale the residuals must follow, or None.
     weights: A delta spec makes the all-gathers send only the changes of the weights. Any other spec
         leaves them uncompressed. If it is empty, TERSUM_TORCH_WEIGHTS decides.
+    accumulation: A validated spec that keeps micro-batches inside each host, or empty.
     """
     _refuse_unsupported(model)
     weight_spec = delta_spec_of(weights)
@@ -421,6 +441,7 @@ def attach(model: Any, choice: Choice | None, scaler: Any, weights: str) -> Part
     ]
     sharded = [unit.module.process_group for unit in units if unit.shards > 1]
     require_same(weight_spec, sharded)
+    accumulates = bool(accumulation) and local.can_gain(units, hosts)
     has_state = choice is not None and choice.can_keep_state
     runs = _runs(units, not has_state, _scale_of_limits(units)) if choice else []
     for unit in units if choice else ():
@@ -431,6 +452,8 @@ def attach(model: Any, choice: Choice | None, scaler: Any, weights: str) -> Part
     partitions = Partitions(sums, Clipping(backends), groups[0] if len(groups) == 1 else None)
     replace_all_gathers(units, partitions, hosts, weight_spec, model)
     backward = _Backward(units, partitions, scaler)
+    if accumulates:
+        backward.local = local.Accumulation(model, units, partitions, hosts, accumulation)
     for run, one in zip(runs, sums):  # the model is changed only after all checks have passed
         for unit in run:
             hook = functools.partial(backward.reduce, unit, one, run)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import torch.distributed as dist
 from torch import Tensor
@@ -34,6 +34,7 @@ class Partitions(Takeover):
         super().__init__(group)
         self.sums, self.clipping, self._first_step = sums, clipping, 0
         self.applied_steps: int | None = None  # `steps` at DeepSpeed's last optimizer step
+        self.is_unfinished: Callable[[], bool] = bool  # whether sums of micro-batches are kept
 
     @property
     def steps(self) -> int:

@@ -115,6 +115,7 @@ class PieceSums:
         device: torch.device,
         fused_bytes: int = 0,
         relay_sums: bool = False,
+        sums_on_gpus: bool = False,
     ) -> None:
         """Creates the exchange, and plans it for the parameters named in `trainable`. Collective.
 
@@ -129,11 +130,14 @@ class PieceSums:
             only for stateless compressors: some state, such as PowerSGD's factors, loads only into
             the same plan.
         relay_sums: As for Exchange. Use it if the pieces come one owner after the other.
+        sums_on_gpus: As for Exchange.
         """
         self.name, self.backend, self.device, self.steps = name, backend, device, 0
         self.names = [name]  # its state is saved under these names
         self._bucket_bytes = fusion.bucket_bytes(fused_bytes) if fused_bytes else 0
-        self.exchange = Exchange(backend, choice, self.device, self._bucket_bytes, relay_sums)
+        self.exchange = Exchange(
+            backend, choice, self.device, self._bucket_bytes, relay_sums, sums_on_gpus
+        )
         self._all = list(pieces)
         self._planned: list[Piece] = []
         self._indices: dict[str, list[int]] = {}

@@ -20,6 +20,7 @@ from ... import _patches, _waits
 from .. import _interruptions
 from .._attach import Attachment
 from .._attach.others import name_of
+from .._counters import amount
 from .._gradients.reducer import Reducer
 from .._gradients.tap import all_parameters
 from .._weights import DELTA, VARIABLE, delta_spec_of, spec_of
@@ -40,14 +41,6 @@ _signals: list[bool] = []  # not empty if a signal handler ends the program
 def _say(line: str) -> None:
     """Prints a line on stderr, with the prefix "tersum: "."""
     print(f"tersum: {line}", file=sys.stderr, flush=True)
-
-
-def _amount(size: float) -> str:
-    """Formats a number of bytes in kB, MB or GB."""
-    for unit, name in (1e9, "GB"), (1e6, "MB"):
-        if size >= unit:
-            return f"{size / unit:.1f} {name}"
-    return f"{size / 1e3:.1f} kB"
 
 
 def _count(handle: Any, weights: str) -> None:
@@ -166,15 +159,15 @@ def _report(seconds: float) -> None:
     sent, dense = _totals[f"{link}sent_bytes"], _totals[f"{link}dense_bytes"]
     which = "; it counts bytes between hosts, compared with an uncompressed ring" * bool(link)
     share = f" ({100 * sent / dense:.1f} %)" if dense else ""
-    fetched = f"; it fetched {_amount(_totals['fetched'])} for checkpoints" * bool(
+    fetched = f"; it fetched {amount(_totals['fetched'])} for checkpoints" * bool(
         _totals["fetched"]
     )
     weights = _totals["link_weight_bytes"]
-    advice = f". {_amount(weights)} were weights: {VARIABLE}={DELTA} sends only their changes"
+    advice = f". {amount(weights)} were weights: {VARIABLE}={DELTA} sends only their changes"
     models = f" for {len(_models)} models" * (len(_models) > 1)
     left_out = ". Not counted: " + "; ".join(dict.fromkeys(_left_out.values()))
     _say(
-        f"rank 0 sent {_amount(sent)} in place of {_amount(dense)}{share}{models}, and waited "
+        f"rank 0 sent {amount(sent)} in place of {amount(dense)}{share}{models}, and waited "
         f"{_waits.seconds:.1f} of {seconds:.1f} s for communication{which}{fetched}"
         + advice * (2 * weights > sent)
         + left_out * bool(_left_out)

@@ -28,6 +28,11 @@ def bytes_of(tensor: Tensor) -> Tensor:
     return tensor.data.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
+def place_of(device: torch.device, on_gpu: bool) -> str:
+    """Returns the kind of memory in which a rank keeps its share of tensors on `device`."""
+    return "host" if device.type == "cpu" else "device" if on_gpu else "pinned"
+
+
 class _Gathering(_groups.Pending):
     """A delta all-gather in flight, whose wait() counts as a wait for communication."""
 
@@ -70,6 +75,7 @@ class Deltas:
         """
         self._backend = backend = _groups.backend_of(group)
         self._spread, self._counters = hosts.ask(group), counters
+        self._kept_bytes = hosts.kept_bytes
         self.size, self._planned, self._spec = backend.size(), dict(planned), spec
         self._members = _groups.Members(backend, "close() the reducer, and call compress() again")
         self.is_useful = self._spread.ring > 0  # on one host the caller keeps its own all-gather
@@ -91,14 +97,13 @@ class Deltas:
         device = tensor.device
         if device not in self._gathers:
             _devices.check_device(tensor)
-            place = (
-                "host" if tensor.is_cpu else "device" if self._spec == DELTA_ON_GPU else "pinned"
-            )
+            place = place_of(device, on_gpu=self._spec == DELTA_ON_GPU)
             _devices.release_cached_memory(device)
             with translated(), _devices.on_device(device):
                 self._gathers[device] = DeltaGather(
                     self._backend.communicator, self._planned, place=place
                 )
+            self._kept_bytes[place] += self._gathers[device].statistics()["remembered_bytes"]
         return self._gathers[device]
 
     def all_gather(self, key: str, output: Tensor, own: Tensor) -> dist.Work:

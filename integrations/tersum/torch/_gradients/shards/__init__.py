@@ -23,7 +23,7 @@ from ..clipping import Norms
 from ..exchange import Exchange
 from ..parallel import warn_of_residuals
 from ..rules import Choice
-from . import resharding
+from . import local, resharding
 from .cuts import Cuts, cuts_of
 from .flight import Flight
 from .reductions import AllReduce, DenseReduceScatter, NoAllReduce, ReduceScatter
@@ -78,7 +78,11 @@ class Shards:
     group: Any = None  # a checkpoint consists of the states of the default group
 
     def __init__(
-        self, model: torch.nn.Module, choice: Choice | None, weights: str | None = None
+        self,
+        model: torch.nn.Module,
+        choice: Choice | None,
+        weights: str | None = None,
+        accumulation: str = "",
     ) -> None:
         """Replaces the collectives of all sharded modules of `model`, until close(). Collective.
 
@@ -88,6 +92,7 @@ class Shards:
         choice: The compressor and rules. If it is None, FSDP keeps reducing the gradients.
         weights: How the all-gathers compress the weights, as for compress(). If it is None or
             empty, TERSUM_TORCH_WEIGHTS decides, and without that they are uncompressed.
+        accumulation: A validated spec that keeps micro-batches inside each host, or empty.
         """
         spec, found = spec_of(weights), _units_of(model)
         require_same(spec, [unit.shard_group for _, _, unit in found if unit.shards > 1])
@@ -105,8 +110,15 @@ class Shards:
             exchange.is_stateful for exchange in self.exchanges()
         ):
             warn_of_residuals("no DTensor shows what the mesh's other dimensions are used for")
+        named = [(name or "root", unit) for name, _, unit in found if accumulation]
+        gaining = local.units_that_gain(named, self._hosts)
         self._deltas = self._deltas_by_group(spec) if is_delta(spec) else {}
         self._aheads = {name: Ahead(one, [model]) for name, one in self._deltas.items()}
+        self._local: local.Accumulation | None = None
+        if gaining:
+            self._local = local.Accumulation(
+                model, gaining, self._hosts, self.counters, accumulation, self._settled_stages
+            )
         for module, own in zip(self._modules, cuts):  # only now have all checks passed
             self._install(module, own, "" if is_delta(spec) else spec)
 
@@ -186,6 +198,7 @@ class Shards:
             if stages and stages[0].is_scatter:
                 flight = self._flights[unit.shard_group.group_name]
                 reduce_scatter = ReduceScatter(stages[0], flight)
+                reduce_scatter.local = self._local and self._local.modules.get(name or "root")
             set_collectives(unit, self._all_gather(name, unit, cuts, spec), reduce_scatter)
         if stages and not stages[-1].is_scatter:
             unit.all_reduce = AllReduce(stages[-1], self._flights[unit.replica_group.group_name])
@@ -195,6 +208,10 @@ class Shards:
         for flight in self._flights.values():
             flight.finish()
         return self.sums
+
+    def is_unfinished(self) -> bool:
+        """Returns whether sums of micro-batches are kept for a step's last backward pass."""
+        return self._local is not None and self._local.steps.is_unfinished()
 
     def measure(self, norms: Norms | None) -> None:
         """Makes later backward passes add their gradient norms to `norms`, or stop that for None.
@@ -238,9 +255,12 @@ class Shards:
     def close(self) -> None:
         """Waits for gradients in flight, and restores FSDP's own collectives.
 
-        It also frees the copies of the weights that weights="delta" keeps.
+        It also frees the copies of the weights that weights="delta" keeps, and the sums of
+        accumulation="local".
         """
         self._settled_stages()
+        if self._local is not None:
+            self._local.close()
         for ahead in self._aheads.values():
             ahead.close()
         for module in self._modules:

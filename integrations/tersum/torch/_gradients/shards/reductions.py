@@ -12,6 +12,7 @@ from .... import _torch_private
 from ... import _private_fsdp
 from ..._counters import Counters, Spread, all_reduce_bytes
 from .flight import Flight
+from .local import Module
 from .stage import COMPRESSIBLE, Stage
 
 
@@ -54,17 +55,21 @@ class _Compressed:
         """Allocates a buffer for FSDP. It is always new, because an exchange may keep it."""
         return torch.empty(size, dtype=dtype, device=device)
 
-    def _begin(self, output: Tensor, size: float) -> list[int] | None:
-        """Counts a step and the `size` bytes that FSDP would send, and finds what is being reduced.
+    def _begin(self, output: Tensor, size: float, is_extra: bool = False) -> list[int] | None:
+        """Counts the `size` bytes that FSDP would send, and finds what is being reduced.
 
         Returns the indices of the parameters whose gradients go into FSDP's buffer `output`.
         Returns None if its dtype cannot be compressed, and the caller must then use FSDP's own
         collective. Raises RuntimeError if this release of PyTorch lays the buffer out in an unknown
         way.
+
+        is_extra: Without Tersum, FSDP would not have made this call.
         """
         stage, present = self._stage, self._unit.being_reduced()
-        stage.steps += 1
+        if is_extra:  # This takes back what the lines below count for FSDP.
+            stage.counters.count_replaced(stage.spread, -size)
         if output.dtype not in COMPRESSIBLE:
+            stage.steps += 1
             stage.counters.count_dense(stage.spread, size)
             return None
         if sum(self._unit.sizes[index] for index in present) != output.numel():
@@ -84,6 +89,7 @@ class _Compressed:
         present: The indices of the parameters whose gradients each row holds.
         """
         stage, unit = self._stage, self._unit
+        stage.steps += 1
         divisors = unit.divisors(whole.dtype, unit.shards, unit.replicas)
         divisor = divisors.scatter if stage.is_scatter else divisors.reduce
         self._flight.finish_earlier(stage)
@@ -99,6 +105,8 @@ class _Compressed:
 class ReduceScatter(_Compressed):
     """The compressed reduce-scatter that fully_shard() calls across the shards of one replica."""
 
+    local: Module | None = None  # keeps the micro-batches before a step's last inside each host
+
     def __call__(
         self,
         output_tensor: Tensor,
@@ -113,10 +121,13 @@ class ReduceScatter(_Compressed):
         later. It returns None, and ignores `op` and `async_op`. Only for a dtype that cannot be
         compressed does it call FSDP's own reduce-scatter instead, and return its result.
         """
-        present = self._begin(output_tensor, input_tensor.nbytes - output_tensor.nbytes)
+        size, local = input_tensor.nbytes - output_tensor.nbytes, self.local
+        present = self._begin(output_tensor, size, local is not None and local.is_deferred)
         if present is None:
             return self._unit.reduce_scatter(output_tensor, input_tensor, group, op, async_op)
-        self._reduce(output_tensor, input_tensor.view(group.size(), output_tensor.numel()), present)
+        whole = input_tensor.view(group.size(), output_tensor.numel())
+        if local is None or not local.keep(output_tensor, whole, present):
+            self._reduce(output_tensor, whole, present)
         return None
 
 

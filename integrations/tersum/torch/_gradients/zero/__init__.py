@@ -19,7 +19,7 @@ from .partitioned import Partitioned
 from .stage3 import Stage3, Untrained
 
 
-def attach(engine: Any, choice: Choice, weight_spec: str) -> Partitions:
+def attach(engine: Any, choice: Choice, weight_spec: str, accumulation: str = "") -> Partitions:
     """Compresses the gradients of `engine`, and puts residuals into its checkpoints. Collective.
 
     Returns the object that holds the compression state, and whose close() undoes this. Raises
@@ -28,13 +28,17 @@ def attach(engine: Any, choice: Choice, weight_spec: str) -> Partitions:
     choice: The compressor, and the rules for single parameters.
     weight_spec: A spec such as "delta", with which the all-gathers of weights send only their
         changes, or empty to keep DeepSpeed's own all-gathers.
+    accumulation: A validated spec that keeps micro-batches inside each host, or empty.
     """
     refuse_unsupported(engine)
     require_same(weight_spec, [engine.seq_data_parallel_group])
     kind: Any = Partitioned if has_partitions(engine) else AllReduce
     if is_stage3(engine):
         kind = Stage3 if trains(engine) else Untrained
-    partitions: Partitions = kind(engine, choice, weight_spec).partitions
+    made = kind(engine, choice, weight_spec)
+    if accumulation and trains(engine) and engine.zero_optimization_stage() >= 2:
+        made.accumulate_locally(accumulation)
+    partitions: Partitions = made.partitions
     partitions.replace(
         engine,
         save_checkpoint=checkpoints.saving(engine, partitions),

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import itertools
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import torch
@@ -15,9 +17,16 @@ from ..._counters import Hosts
 from ..._deepspeed import has_partitions, is_stage3
 from ..._weights import zero as weights
 from ..clipping import Clipping
+from ..local import signs
+from ..local.sums import HostSums, Limits
 from ..partitions import Partitions
 from ..pieces import Piece, PieceSums, choice_for
 from ..rules import Choice
+
+_HOW_TO_SIGN = (
+    "Set gradient_accumulation_steps in DeepSpeed's configuration, and call engine.step() after "
+    "each micro-batch. Or call engine.set_gradient_accumulation_boundary() before each."
+)
 
 
 @contextlib.contextmanager
@@ -94,6 +103,8 @@ class Engine:
     # Whether consecutive gradients mostly have one owner. The other hosts then add them up for it,
     # or its link would be the only busy one.
     _comes_by_owner = False
+    _local: HostSums | None = None  # keeps the micro-batches before a step's last inside each host
+    _is_completing = False  # kept sums are being exchanged, whatever DeepSpeed's boundary says
 
     def __init__(self, engine: Any, choice: Choice, weight_spec: str) -> None:
         """Creates the gradient exchange, and wraps the engine's optimizer step. Collective.
@@ -125,6 +136,107 @@ class Engine:
         self._weights = weights.attach(engine, self.partitions, hosts, weight_spec)
         self._take_step = engine._take_model_step
         self.partitions.replace(engine, _take_model_step=self._step)
+        self._hosts = hosts
+        self._last_boundary: int | None = None  # DeepSpeed's micro-step of the last crossing pass
+        self._may_explain = self._backend.rank() == 0
+
+    def accumulate_locally(self, spec: str) -> None:
+        """Keeps the micro-batches before DeepSpeed's boundary inside each host. Collective.
+
+        It is for ZeRO 2 and 3, and does nothing if all ranks share a host.
+        """
+        if self._spread.ring == 0:
+            return
+        pieces, partitions = self._pieces()[0], self.partitions
+        modules = [list(own) for _, own in itertools.groupby(pieces, lambda one: one.parameter)]
+        in_flight = self._most_in_flight * min((one.dtype.itemsize for one in pieces), default=1)
+        limits = Limits(in_flight, self._fused_bytes(pieces), self._is_busy)
+        group, device = self._engine.seq_data_parallel_group, torch.device(self._engine.device)
+        local = HostSums(group, self._hosts, partitions.counters, modules, device, spec, limits)
+        self._local, partitions.is_unfinished = local, lambda: bool(local.kept)
+        partitions.at_close.callback(local.close)
+        self._complete_before("finalize_gradient_accumulation_boundary")
+
+    def _complete_before(self, name: str) -> None:
+        """Makes the optimizer's method `name`, if it has one, first exchange all kept sums."""
+        if (original := getattr(self._optimizer, name, None)) is None:
+            return
+
+        @functools.wraps(original)
+        def completed(*arguments: Any, **keywords: Any) -> Any:
+            """Calls DeepSpeed's method when the gradients are complete. Collective."""
+            self._complete()
+            return original(*arguments, **keywords)
+
+        self.partitions.replace(self._optimizer, **{name: completed})
+
+    @staticmethod
+    def _is_busy(parameter: Any) -> bool:
+        """Returns whether a parameter's finished sum must not be given to DeepSpeed yet."""
+        return False
+
+    def _take_zeros(self, parameter: Any) -> None:
+        """Starts to exchange a gradient of zeros for the parameter. ZeRO 2 and 3 implement it."""
+        raise NotImplementedError
+
+    def _end_backward(self) -> None:
+        """Gives all sums to DeepSpeed, and runs its gradient epilogue. Subclasses implement it."""
+        raise NotImplementedError
+
+    def _is_early(self) -> bool:
+        """Returns whether DeepSpeed says that more micro-batches will follow in this step."""
+        return not (self._is_completing or self._engine.is_gradient_accumulation_boundary())
+
+    def _begin_sum(
+        self, parameter: Any, gradient: Tensor, deliver: Callable[[dict[Any, Tensor]], None]
+    ) -> tuple[Tensor, bool]:
+        """Starts to sum a gradient, either across all ranks or inside the host.
+
+        Returns the flat vector that is being summed, and whether it crosses the link. If so, the
+        caller waits for it. Otherwise a later call passes it to `deliver`, by its parameter.
+        """
+        local, name = self._local, self._names[parameter]
+        dtype = self._optimizer.get_param_comm_dtype(parameter)
+        stays = local is not None and self._is_early() and local.takes([name])
+        if local is None or not (stays or name in local.kept):
+            values = self._division.begin(gradient, dtype, self._sums.device)
+        else:
+            values = self._division.begin(gradient, dtype, torch.device(self._engine.device))
+            if stays:
+                local.start(parameter, {name: values}, values, lambda: deliver({parameter: values}))
+                return values, False
+            local.add_to({name: values})
+            values = values.to(self._sums.device)
+        self._submit({name: values})
+        return values, True
+
+    def _finish_locally(self) -> None:
+        """Delivers the sums inside the host at the end of a backward pass.
+
+        In a step's last pass it also starts to exchange those of parameters that it has not used.
+        """
+        if (local := self._local) is None:
+            return
+        local.finish()
+        if self._is_early():
+            self._may_explain = False
+            return
+        for parameter in [one for one, name in self._names.items() if name in local.kept]:
+            self._take_zeros(parameter)
+        step = self._engine.micro_steps
+        if self._may_explain and self._last_boundary == step and not self._is_completing:
+            self._may_explain = False
+            signs.explain(_HOW_TO_SIGN)
+        self._last_boundary = step
+
+    def _complete(self) -> None:
+        """Exchanges all kept sums outside of a backward pass, if there are any. Collective."""
+        if self._local is not None and self._local.kept:
+            self._is_completing = True
+            try:
+                self._end_backward()
+            finally:
+                self._is_completing = False
 
     def _pieces(self) -> tuple[list[Piece], set[str]]:
         """Returns the pieces of all parameters, and the names of those that should get gradients.
@@ -185,6 +297,7 @@ class Engine:
         If DeepSpeed clips and there are residuals, it adjusts the clipping norm for this call,
         which is collective, and may scale the residuals down afterwards. See clipping.py.
         """
+        self._complete()
         engine, optimizer, max_norm = self._engine, self._optimizer, self._max_norm()
         limit = self.partitions.clipping.limit(max_norm) if max_norm > 0 else max_norm
         if hasattr(optimizer, "clip_grad"):

@@ -81,7 +81,7 @@ class Partitioned(Engine):
         return bool(optimizer.is_param_in_current_partition[optimizer.get_param_id(parameter)])
 
     @torch.no_grad()
-    def _take(self, parameter: Tensor, group: int) -> None:
+    def _take(self, parameter: Tensor, group: int, is_extra: bool = False) -> None:
         """Starts to sum a parameter's gradient across ranks, where DeepSpeed would bucket it.
 
         It ignores a gradient that is missing, empty or not ready, and blocks if too much is in
@@ -89,31 +89,39 @@ class Partitioned(Engine):
         parameter's second gradient in one backward pass.
 
         group: The index of the parameter's group in the optimizer.
+        is_extra: DeepSpeed alone would not send this gradient.
         """
         optimizer = self._optimizer
         gradient = optimizer.get_gradient_for_reduction(parameter)
         is_ready = getattr(parameter, "ds_grad_is_ready", True)
         if gradient is None or parameter.numel() == 0 or not is_ready:
             return
-        if self._window.has_seen(parameter):
+        if self._window.has_seen(parameter) or (self._local and self._local.has_seen(parameter)):
             raise RuntimeError(
                 f"{self._names[parameter]} got two gradients in one backward pass, but ZeRO "
                 "accepts only one. With activation checkpointing, pass use_reentrant=False"
             )
-        dtype = optimizer.get_param_comm_dtype(parameter)
-        values = self._division.begin(gradient, dtype, self._sums.device)
         self._groups[parameter] = group
-        self._submit({self._names[parameter]: values})
+        values, crosses = self._begin_sum(parameter, gradient, self._deliver)
         is_scattered = (  # otherwise DeepSpeed would all-reduce
             optimizer.contiguous_gradients
             and optimizer.reduce_scatter
             and not optimizer.use_multi_rank_bucket_allreduce
         )
         size = all_reduce_bytes(values.nbytes, self._backend.size())
-        self.partitions.counters.count_replaced(self._spread, size / 2 if is_scattered else size)
+        if not is_extra:
+            size = size / 2 if is_scattered else size
+            self.partitions.counters.count_replaced(self._spread, size)
         if optimizer.partition_gradients and not self._is_own(parameter):
             optimizer.clear_grad_attribute(parameter)
-        self._window.add(parameter, self._sums, [self._names[parameter]], values)
+        if crosses:
+            self._window.add(parameter, self._sums, [self._names[parameter]], values)
+
+    def _take_zeros(self, parameter: Any) -> None:
+        """Starts to exchange a gradient of zeros for the parameter."""
+        self._optimizer.setup_buckets()
+        parameter.grad = torch.zeros_like(parameter)
+        self._take(parameter, self._groups[parameter], is_extra=True)
 
     def _without_collectives(self) -> AbstractContextManager[None]:
         """Returns a context in which DeepSpeed's buckets are neither reduced nor divided."""
@@ -142,6 +150,7 @@ class Partitioned(Engine):
 
         It then runs DeepSpeed's own gradient epilogue, with its collectives turned off.
         """
+        self._finish_locally()
         self._window.finish()
         with self._without_collectives():
             self._epilogue()
@@ -155,6 +164,8 @@ class Partitioned(Engine):
         group: The index of the parameter's group in the optimizer.
         """
         optimizer, rank = self._optimizer, self._backend.rank()
+        if self._local is not None:
+            self._local.join()  # What follows may change the pieces of other ranks, too.
         gradient = optimizer.get_gradient_for_reduction(parameter)
         _devices.keep_for_current_stream([gradient])  # DeepSpeed frees it once it is in a bucket
         self._division.end(values, gradient)

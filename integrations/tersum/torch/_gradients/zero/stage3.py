@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import sys
 from typing import Any
@@ -47,11 +48,10 @@ class Stage3(Engine):
         """Attaches as Engine does, and replaces the optimizer's gradient reduction. Collective."""
         super().__init__(engine, choice, weight_spec)
         optimizer = self._optimizer
-        # Delivery frees .grad, so it must wait while tiles accumulate the next gradient there.
         self._window = Window(
             self._most_in_flight,
             self._deliver,
-            is_busy=lambda one: one.grad is not None,
+            is_busy=self._is_busy,
             device=torch.device(engine.device),
         )
         self._epilogue = optimizer.independent_gradient_partition_epilogue
@@ -60,6 +60,41 @@ class Stage3(Engine):
             _add_grad_to_ipg_bucket=self._take,
             independent_gradient_partition_epilogue=self._end_backward,
         )
+
+    def accumulate_locally(self, spec: str) -> None:
+        """Does what Engine does, and follows ZeRO 3's ways to read, write and drop gradients."""
+        super().accumulate_locally(spec)
+        if (local := self._local) is None:
+            return
+        for name in "get_fp32_grad_for_param", "set_fp32_grad_for_param":
+            self._complete_before(name)
+
+        def zero_grad(original: Any, *arguments: Any, **keywords: Any) -> None:
+            """Drops the kept sums together with DeepSpeed's own."""
+            local.finish(discards=True)
+            local.drop(local.kept)
+            original(*arguments, **keywords)
+
+        def refusing(original: Any, *arguments: Any, **keywords: Any) -> Any:
+            """Raises RuntimeError if sums are kept, since one rank alone cannot fetch them."""
+            if local.kept:
+                raise RuntimeError(
+                    'with accumulation="local", a rank\'s gradients are incomplete until the last '
+                    "micro-batch of a step: call safe_get_local_grad() and safe_set_local_grad() "
+                    "only after that one"
+                )
+            return original(*arguments, **keywords)
+
+        wrappers: dict[str, Any] = {"zero_grad": zero_grad}
+        wrappers.update(get_local_fp32_grad_for_param=refusing, set_local_grad_for_param=refusing)
+        for name, wrapper in wrappers.items():
+            wrapped = functools.partial(wrapper, getattr(self._optimizer, name))
+            self.partitions.replace(self._optimizer, **{name: wrapped})
+
+    @staticmethod
+    def _is_busy(parameter: Any) -> bool:
+        """Returns whether tiles accumulate the next gradient in .grad, which a delivery frees."""
+        return parameter.grad is not None
 
     def _pieces(self) -> tuple[list[Piece], set[str]]:
         """Returns the trained parameters cut into each rank's partition, and their names as a set.
@@ -87,19 +122,27 @@ class Stage3(Engine):
         is in flight. For a second gradient in one backward pass, it first finishes all earlier
         sums.
         """
-        optimizer, name = self._optimizer, self._names[parameter]
+        optimizer = self._optimizer
         gradient, parameter.grad = parameter.grad, None
         if gradient.numel() == 0:
             return
-        if self._window.has_seen(parameter):  # as a shared one under reentrant checkpointing
-            self._window.finish()
-        dtype = optimizer.get_param_comm_dtype(parameter)
-        values = self._division.begin(gradient, dtype, self._sums.device)
-        self._submit({name: values})
-        size = all_reduce_bytes(values.nbytes, self._backend.size())
+        size = all_reduce_bytes(self._start(parameter, gradient).nbytes, self._backend.size())
         is_scattered = optimizer.reduce_scatter or not optimizer.contiguous_gradients
         self.partitions.counters.count_replaced(self._spread, size / 2 if is_scattered else size)
-        self._window.add(parameter, self._sums, [name], values)
+
+    def _take_zeros(self, parameter: Any) -> None:
+        """Starts to exchange a gradient of zeros for the parameter."""
+        shape, device = tuple(parameter.ds_shape), self._engine.device
+        self._start(parameter, torch.zeros(shape, dtype=parameter.dtype, device=device))
+
+    def _start(self, parameter: Any, gradient: Tensor) -> Tensor:
+        """Starts to sum a parameter's gradient, and returns the flat vector that is summed."""
+        if self._window.has_seen(parameter):  # as a shared one under reentrant checkpointing
+            self._window.finish()
+        values, crosses = self._begin_sum(parameter, gradient, self._deliver)
+        if crosses:
+            self._window.add(parameter, self._sums, [self._names[parameter]], values)
+        return values
 
     def _deliver(self, sums: dict[Any, Tensor]) -> None:
         """Turns this rank's part of each finished sum into an average, and gives it to ZeRO.
@@ -118,6 +161,7 @@ class Stage3(Engine):
     @torch.no_grad()
     def _end_backward(self) -> None:
         """Waits for all sums, gives them to DeepSpeed, and then runs its own gradient epilogue."""
+        self._finish_locally()
         self._window.finish()
         stream = self._optimizer.reduce_and_partition_stream  # DeepSpeed reads the gradients on it
         if stream is not None:
