@@ -184,10 +184,28 @@ def beside_tensor_parallelism(me):
     assert reducer.statistics()["steps"] == 1
 
 
+def with_room_in_one_group(me):
+    os.environ["TERSUM_DELTA_BYTES"] = "1K" if me.rank % 2 else "1M"
+    model, place = sharded_sums("tensor parallel")
+    tersum.torch.compress(model, LEAN, accumulation="local")
+    for batch in range(3):
+        model.set_requires_gradient_sync(batch == 2)
+        model(exact(batch, place)).backward()
+    return model.b.grad.to_local()
+
+
+def with_one_group_inside_a_host(_):
+    with pytest.raises(ValueError, match="spread over hosts in different ways"):
+        tersum.torch.compress(sharded_sums("tensor parallel")[0], "none", accumulation="local")
+
+
 def test_tensor_parallelism(job, device):
     if device != "cpu":
         pytest.skip("the mesh is one of CPUs")
     job(beside_tensor_parallelism, hosts="aabb", backend="gloo")
+    replicas = job(with_room_in_one_group, hosts="aabb", backend="gloo")
+    assert replicas[0].any() and torch.equal(replicas[0], replicas[1])
+    job(with_one_group_inside_a_host, hosts="aaab", backend="gloo")
 
 
 def resumes(me, kind):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import collections
 import ctypes
+import itertools
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -95,6 +96,7 @@ class HostSums:
         device: torch.device,
         spec: str,
         limits: Limits | None = None,
+        others: Sequence[_groups.Backend] = (),
     ) -> None:
         """Takes memory for the modules that fit the budget, and logs if some do not. Collective.
 
@@ -106,11 +108,13 @@ class HostSums:
             One with a piece that all ranks receive is left out.
         device: That of the gradients.
         spec: LOCAL or LOCAL_ON_GPU.
+        others: They reach the groups that train replicas of these modules' parameters, as under
+            tensor parallelism. All take the same modules, or the replicas would drift apart.
         """
         self._counters, self._device, limits = counters, device, limits or Limits()
         backend, layout = _groups.backend_of(group), _Layout(hosts.arrangement(group))
         self._is_first, host = backend.rank() == 0, layout.host_of[backend.rank()]
-        self._local = backend.apart(host)
+        self._local, self._others = backend.apart(host), others
         place = place_of(device, on_gpu=spec == LOCAL_ON_GPU)
         owned = [one for one in modules if one and all(p.owner != EVERY_RANK for p in one)]
         fitting = self._fit(backend, layout, hosts, owned, place)
@@ -153,12 +157,14 @@ class HostSums:
         with translated(), _devices.on_device(self._device):
             arguments = ctypes.c_uint64, _DELTA_PLACES[place], hosts.kept_bytes[place]
             room = get("share_room", backend.communicator.handle, *arguments)
-        fitting = []
+        fits = torch.zeros(len(modules), dtype=torch.uint8, device="cpu")
         taken: collections.Counter[int] = collections.Counter()
-        for module in modules:
+        for index, module in enumerate(modules):
             if layout.per_host(more := taken + layout.bytes_kept(module)) <= room:
-                fitting.append(module)
-                taken = more
+                fits[index], taken = 1, more
+        for other in self._others:
+            _groups.all_reduce(other, fits, "min")
+        fitting = list(itertools.compress(modules, fits.tolist()))
         hosts.kept_bytes[place] += layout.per_host(taken)
         if len(fitting) < len(modules) and self._is_first:
             needed = layout.per_host(layout.bytes_kept(p for one in modules for p in one))
@@ -185,7 +191,8 @@ class HostSums:
                 error,
             )
         failures = torch.tensor([int(share is None)], device="cpu")
-        _groups.all_reduce(backend, failures)
+        for one in backend, *self._others:
+            _groups.all_reduce(one, failures)
         if share is not None and not failures:
             return share
         self._held, self._pieces = {}, []

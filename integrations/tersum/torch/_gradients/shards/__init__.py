@@ -111,13 +111,20 @@ class Shards:
         ):
             warn_of_residuals("no DTensor shows what the mesh's other dimensions are used for")
         named = [(name or "root", unit) for name, _, unit in found if accumulation]
-        gaining = local.units_that_gain(named, self._hosts)
+        outsides = list(dict.fromkeys(one.outside for one in cuts if named and one.replicated))
+        gaining = local.units_that_gain(named, self._hosts, outsides)
         self._deltas = self._deltas_by_group(spec) if is_delta(spec) else {}
         self._aheads = {name: Ahead(one, [model]) for name, one in self._deltas.items()}
         self._local: local.Accumulation | None = None
         if gaining:
             self._local = local.Accumulation(
-                model, gaining, self._hosts, self.counters, accumulation, self._settled_stages
+                model,
+                gaining,
+                self._hosts,
+                self.counters,
+                accumulation,
+                self._settled_stages,
+                outsides,
             )
         for module, own in zip(self._modules, cuts):  # only now have all checks passed
             self._install(module, own, "" if is_delta(spec) else spec)

@@ -22,6 +22,7 @@ from ..._private_fsdp import PostBackward, ShardedUnit
 from ..local import LOCAL, signs, unsupported
 from ..local.steps import Steps
 from ..local.sums import HostSums
+from ..parallel import Outside
 from ..pieces import Piece
 from .saved import pieces
 from .stage import COMPRESSIBLE
@@ -32,11 +33,13 @@ _HOW_TO_SIGN = (
 
 
 def units_that_gain(
-    units: Sequence[tuple[str, ShardedUnit]], hosts: Hosts
+    units: Sequence[tuple[str, ShardedUnit]], hosts: Hosts, outsides: Sequence[Outside]
 ) -> list[tuple[str, ShardedUnit]]:
     """Returns the named units that are sharded across hosts. Collective.
 
-    Raises ValueError for HSDP on several hosts.
+    Raises ValueError for HSDP on several hosts, and if replicas would be summed in other orders.
+
+    outsides: The mesh dimensions along which parameters are replicated, as by tensor parallelism.
     """
     sharded = [(name, unit) for name, unit in units if unit.shards > 1]
     for _, unit in sharded:
@@ -47,7 +50,13 @@ def units_that_gain(
                 "Call set_requires_all_reduce(False) before all micro-batches but the last, so "
                 "that the replicas exchange their gradients once",
             )
-    return [(name, unit) for name, unit in sharded if hosts.ask(unit.shard_group).ring > 0]
+    gaining = [(name, unit) for name, unit in sharded if hosts.ask(unit.shard_group).ring > 0]
+    if not all([one.agree_on([name for name, _ in gaining]) for one in outsides]):
+        raise unsupported(
+            "data-parallel groups that are spread over hosts in different ways",
+            "Or keep each tensor-parallel group inside a host",
+        )
+    return gaining
 
 
 def _members(unit: ShardedUnit) -> list[int]:
@@ -74,20 +83,25 @@ class Accumulation:
         counters: Counters,
         spec: str,
         finish_exchanges: Callable[[], object],
+        outsides: Sequence[Outside],
     ) -> None:
         """Takes memory for the sums, and hooks into each unit's backward pass. Collective.
 
         units: What units_that_gain() has returned.
         finish_exchanges: Waits for the gradients that cross the link, and delivers them.
+        outsides: As for units_that_gain().
         """
+        self._device = units[0][1].device
+        others = [backend for one in outsides for backend in one.backends()]
         self._sums: dict[Any, HostSums] = {}
         for group in dict.fromkeys(unit.shard_group for _, unit in units):
             rows = [_rows(name, unit) for name, unit in units if unit.shard_group is group]
-            self._sums[group] = HostSums(group, hosts, counters, rows, units[0][1].device, spec)
+            self._sums[group] = HostSums(
+                group, hosts, counters, rows, self._device, spec, None, others
+            )
         self.steps = Steps(list(map(_groups.backend_of, self._sums)), _HOW_TO_SIGN)
         self.streams = _devices.Streams()  # those on which FSDP has reduced
         self._finish_exchanges, self._offloads = finish_exchanges, any(u.offloads for _, u in units)
-        self._device = units[0][1].device
         self._ending: Callable[[], object] | None = None  # weak: a failed pass drops its callbacks
         self.modules = {
             name: Module(self, name, unit, self._sums[unit.shard_group]) for name, unit in units
