@@ -11,6 +11,7 @@ import torch.distributed as dist
 from branches import SIZE, STEPS, compare_streams
 from gpu_support import TWO_HOSTS, TWO_HOSTS_OF_TWO, join_beside_nccl, keep_busy
 from tersum.torch import _groups
+from tersum.torch._gradients.local.share import Share
 from tersum.torch._gradients.pieces import Piece, PieceSums, cut
 from tersum.torch._gradients.rules import Choice
 from tersum.torch._gradients.window import Window
@@ -145,3 +146,28 @@ def test_two_ranks_in_a_host_get_the_results_of_nccl(job, kind, weights):
     for theirs, ours in job(with_nccl_and_with_tersum, kind, weights, **options):
         assert torch.equal(ours[0], theirs[0])
         assert (ours[1] - theirs[1]).norm() < 1e-5 * theirs[1].norm()
+
+
+def keeps_sums_beside_lagging_streams(rank, place):
+    gpu = torch.get_device_module(rank.device)
+    share, other = Share(SIZE, rank.device, place), gpu.Stream()
+    values, total = torch.empty(2, SIZE, device=rank.device)
+    for term in 1, 3:  # Only the first round allocates, which may wait for all streams.
+        total.zero_()
+        for has_sum in False, True:
+            with gpu.stream(share._copying or gpu.current_stream()):
+                keep_busy(rank.device, 50)
+            keep_busy(rank.device, 100 * has_sum)  # Now it is the gradient that is late.
+            share.accumulate([(0, values.fill_(term), has_sum)])
+            share.join()
+            values.fill_(100)
+        with gpu.stream(other):
+            share.add_to(0, total)
+        torch.accelerator.synchronize()
+        assert torch.equal(total.cpu(), torch.full((SIZE,), 2.0 * term))
+    share.close()
+
+
+@pytest.mark.parametrize("place", ["pinned", "device"])
+def test_the_sums_of_micro_batches_are_ordered_across_streams(job, place):
+    job(keeps_sums_beside_lagging_streams, place, ranks=1, backend=None)

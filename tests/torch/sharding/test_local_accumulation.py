@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from linked_hosts import link_bytes, run_on_hosts
 from meshes import exact, flat, mesh_of, sgd, sharded_sums
-from micro_batches import KINDS, SMALL_GRADIENTS_TOO, Net, Program, shard
+from micro_batches import KINDS, SMALL_GRADIENTS_TOO, Net, Program, accelerates_sign, shard
 from torch.distributed import fsdp
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.nn.parallel import DistributedDataParallel
@@ -359,6 +359,37 @@ def refuses(me):
 
 def test_mistakes_and_hybrid_sharding_are_refused(job):
     job(refuses, hosts="aabb")
+
+
+def loses_a_peer(me, kind):
+    ours = Program(me, kind).run(STEP + "early")
+    if me.rank == 1:
+        ours.net.second.register_full_backward_pre_hook(lambda *_: os._exit(3))
+    with pytest.raises(dist.DistBackendError, match="rank 1"):
+        ours.run("early last step")
+
+
+@pytest.mark.parametrize("kind", KINDS[:2])
+def test_a_peer_that_dies_in_an_early_pass_is_an_error(job, kind):
+    raising = {"TORCH_NCCL_BLOCKING_WAIT": "1"}  # or a failed all-gather on a GPU ends the process
+    assert job(loses_a_peer, kind, hosts="aabb", may_die=[1], environment=raising)[1] == 3
+
+
+def has_nothing_to_keep(me, kind):
+    model = shard(Net().requires_grad_(False), kind, me.device)
+    reducer = tersum.torch.compress(model, LEAN, accumulation="local")
+    x = torch.ones(1, 37, device=me.device, requires_grad=True)
+    for _ in range(2):
+        with accelerates_sign():
+            model(x).sum().backward()
+    assert x.grad.any() and reducer.statistics()["steps"] == 0
+    reducer.state_dict()
+    reducer.close()
+
+
+@pytest.mark.parametrize("kind", KINDS[:2])
+def test_a_frozen_model_that_gradients_pass_through(job, kind):
+    job(has_nothing_to_keep, kind, hosts="aab")
 
 
 def leaves_nothing_behind(me, kind):
