@@ -60,6 +60,10 @@ set(TERSUM_PYTHON_DIR ${CMAKE_INSTALL_LIBDIR}/python/tersum CACHE STRING "Where 
 if(TARGET tersum-run)
   target_compile_definitions(tersum-run PRIVATE TERSUM_PYTHON_DIR="${TERSUM_PYTHON_DIR}")
 endif()
+# What pip writes from pyproject.toml, for installations without pip.
+set(entry_point ${PROJECT_BINARY_DIR}/python/tersum_auto.dist-info)
+file(WRITE ${entry_point}/METADATA "Metadata-Version: 2.1\nName: tersum-auto\nVersion: ${PROJECT_VERSION}\n")
+file(WRITE ${entry_point}/entry_points.txt "[torch.backends]\ntersum = tersum_auto:start\n")
 if(SKBUILD)  # pip takes the Python files itself. But tersum-run looks for these beside itself, also after `pip install -e`.
   install(FILES ${PROJECT_SOURCE_DIR}/integrations/tersum/horovod/alias/horovod.py DESTINATION ${TERSUM_PYTHON_DIR}/horovod/alias)
   install(FILES ${PROJECT_SOURCE_DIR}/integrations/tersum/torch/_launcher/site/sitecustomize.py
@@ -67,6 +71,9 @@ if(SKBUILD)  # pip takes the Python files itself. But tersum-run looks for these
 else()
   install(DIRECTORY ${PROJECT_SOURCE_DIR}/integrations/tersum/ DESTINATION ${TERSUM_PYTHON_DIR}
     PATTERN __pycache__ EXCLUDE)
+  # PyTorch finds tersum_auto by the entry point, if the folder above the package is on Python's path.
+  install(DIRECTORY ${PROJECT_SOURCE_DIR}/integrations/tersum_auto ${entry_point}
+    DESTINATION ${TERSUM_PYTHON_DIR}/.. PATTERN __pycache__ EXCLUDE)
   # tersum-check finds the package from its own place, so the prefix may be moved.
   cmake_path(ABSOLUTE_PATH TERSUM_PYTHON_DIR BASE_DIRECTORY ${CMAKE_INSTALL_PREFIX} OUTPUT_VARIABLE python_from_bin)
   cmake_path(RELATIVE_PATH python_from_bin BASE_DIRECTORY ${CMAKE_INSTALL_FULL_BINDIR})
@@ -94,3 +101,4 @@ foreach(path IN LISTS modules ITEMS ${PROJECT_SOURCE_DIR}/include)
   file(CREATE_LINK ${path} ${package}/${name} SYMBOLIC)
 endforeach()
 file(CREATE_LINK ${PROJECT_BINARY_DIR}/src ${package}/lib SYMBOLIC)
+file(CREATE_LINK ${PROJECT_SOURCE_DIR}/integrations/tersum_auto ${package}_auto SYMBOLIC)

@@ -1,5 +1,6 @@
 """Runs a program as the ranks of a job, under Tersum's launcher or without it."""
 
+import importlib
 import json
 import multiprocessing.util
 import os
@@ -35,6 +36,7 @@ def _rank(rank, words, is_launched, log, on_hosts):
         runpy.run_module("tersum.torch", run_name="__main__")
     else:
         sys.argv = words
+        importlib.import_module("tersum_auto").start()  # as `import torch` would
         runpy.run_path(words[0], run_name="__main__")
     multiprocessing.util._run_finalizers(100)  # the launcher's end
     return link_bytes() if on_hosts else 0
@@ -45,10 +47,24 @@ def results_in(folder, ranks=2):
 
 
 def launch(
-    program, folder, *words, plain=False, on_hosts=False, ranks=2, device="cpu", **variables
+    program,
+    folder,
+    *words,
+    plain=False,
+    on_hosts=False,
+    ranks=2,
+    hosts=None,
+    device="cpu",
+    environment=None,
+    **variables,
 ):
-    """`program folder words...`. Variables are named without TERSUM_, in small letters."""
-    environment = {f"TERSUM_{name.upper()}": value for name, value in variables.items()}
+    """`program folder words...`. Variables are named without TERSUM_, in small letters.
+
+    With `auto`, only that variable starts Tersum.
+    """
+    environment = dict(environment or {})
+    environment.update({f"TERSUM_{name.upper()}": value for name, value in variables.items()})
+    plain, ranks = plain or "auto" in variables, len(hosts) if hosts else ranks
     for old in Path(folder).glob("result-*"):
         old.unlink()
     with tempfile.NamedTemporaryFile("r") as log:
@@ -59,7 +75,7 @@ def launch(
             links = (
                 run_on_hosts(*call, **options)
                 if on_hosts
-                else run_ranks(*call, ranks=ranks, **options)
+                else run_ranks(*call, ranks=ranks, hosts=hosts, **options)
             )
         finally:
             print(output := log.read())

@@ -109,13 +109,6 @@ int device_with(const std::array<char, 16>& gpu) {
   return -1;
 }
 
-bool has_nvlink(int device, int other) {
-  int atomics = 0;
-  check(cudaDeviceGetP2PAttribute(&atomics, cudaDevP2PAttrNativeAtomicSupported, device, other),
-        "cudaDeviceGetP2PAttribute");
-  return atomics != 0;
-}
-
 std::uint64_t base_of(const void* data) noexcept {
   static const auto get_range =
       driver_function<decltype(cuMemGetAddressRange)>("cuMemGetAddressRange");
@@ -410,6 +403,13 @@ void PeerMap::close() {
 
 void PeerMap::meet_by(AllGatherBlobs all_gather_function) {
   state_->gather = std::move(all_gather_function);
+}
+
+bool has_nvlink(int device, int other) {
+  int atomics = 0;
+  check(cudaDeviceGetP2PAttribute(&atomics, cudaDevP2PAttrNativeAtomicSupported, device, other),
+        "cudaDeviceGetP2PAttribute");
+  return atomics != 0;
 }
 
 }  // namespace tersum::gpu

@@ -43,6 +43,9 @@ constexpr bool keeps_lines_whole(int capability) noexcept {
   return capability == 80 || capability / 10 == 9 || capability / 10 == 10;
 }
 
+/// Returns whether NVLink joins two different GPUs. CUDA tells that by their native atomics.
+bool has_nvlink(int device, int other);
+
 /// The memory that the ranks of one host show each other. Every rank has one GPU; ranks may be
 /// processes, or threads that drive several GPUs of one process: between processes memory travels
 /// as CUDA IPC handles, inside a process as plain pointers with peer access switched on.

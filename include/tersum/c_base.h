@@ -59,6 +59,11 @@ TERSUM_API int tersum_last_error_reason(void);
 /** The version of the library at run time, as "1.2.3". Static memory. */
 TERSUM_API const char* tersum_version(void);
 
+/** What all communicators of this process have sent to other hosts in messages of 1 KiB or more,
+ * and the time in which a call with such a message was in flight. That time includes waits for late
+ * ranks, so the quotient is a lower bound of the link's rate. Never blocks. */
+TERSUM_API int tersum_link_use(uint64_t* bytes, double* seconds);
+
 /* ---- elements and operators ---- */
 
 /** Element type of a tensor: one of the values below. Values never change. */

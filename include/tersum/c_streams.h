@@ -12,6 +12,10 @@ extern "C" {
  * process, so keep it and use it again. TERSUM_UNSUPPORTED without a GPU. */
 TERSUM_API int tersum_stream_create(void** stream);
 
+/** Sets *answer to 1 if NVLink joins the two GPUs with these indices, and else to 0. Makes no
+ * context. TERSUM_UNSUPPORTED without a GPU. */
+TERSUM_API int tersum_has_nvlink(int device, int other, int* answer);
+
 /** Says that kernels of another library, such as NCCL, wait for other ranks on this GPU. Gradient
  * exchanges that are made afterwards, in any group of this job, then launch no kernel that waits.
  * One rank's word is enough. Never blocks. */

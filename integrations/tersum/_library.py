@@ -243,6 +243,8 @@ _FUNCTIONS = """
     delta_all_gather_after pointer text pointer pointer size pointer pointer
     delta_get_statistics   pointer pointer
     delta_destroy          pointer
+    link_use               pointer pointer
+    has_nvlink             int int pointer
     share_room             pointer int uint64 pointer
     share_create           size pointer pointer
     share_destroy          pointer

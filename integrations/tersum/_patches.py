@@ -286,6 +286,7 @@ AFTER_STEP = _Hook(_OPTIMIZER, "register_optimizer_step_post_hook", _before)
 
 # The launcher uses these.
 EXIT = Patch("sys", "exit", _before_without_dynamo)
+BACKWARD = Patch("torch.autograd", "backward", _before_without_dynamo)
 DDP_FORWARD = Patch(_DDP, "DistributedDataParallel._pre_forward", _before)
 DDP_CHECK = Patch(_DDP, "_verify_param_shape_across_processes", _after)
 DDP_JOIN = Patch(_DDP, "DistributedDataParallel.join_hook", _before)

@@ -3,6 +3,7 @@
 
 #include <new>
 
+#include "src/engine/link_meter.hpp"
 #include "tersum/stage.hpp"
 #include "tersum/version.hpp"
 
@@ -151,6 +152,14 @@ int tersum_last_error_reason(void) {
 
 const char* tersum_version(void) {
   return tersum::version();
+}
+
+int tersum_link_use(uint64_t* bytes, double* seconds) {
+  return guarded([&] {
+    auto& sent = required(bytes, "bytes");
+    required(seconds, "seconds") = tersum::runtime::LinkMeter::seconds();
+    sent = tersum::runtime::LinkMeter::sent_bytes();
+  });
 }
 
 int tersum_config_create(tersum_config_t** config) {

@@ -341,6 +341,13 @@ int tersum_stream_create(void** stream) {
   });
 }
 
+int tersum_has_nvlink(int device, int other, int* answer) {
+  return guarded([&] {
+    auto& result = required(answer, "answer");
+    result = tersum::runtime::has_nvlink(device, other) ? 1 : 0;
+  });
+}
+
 int tersum_work_status(const tersum_work_t* work) {
   int code = TERSUM_OK;
   const int failed = guarded([&] { code = remember(required(work, "work").work.status()); });

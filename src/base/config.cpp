@@ -148,12 +148,14 @@ const std::vector<SettingRow>& table() {
 
 /// Variables of benchmarks, tests, tersum.torch and tersum-run, which are no settings of the core.
 constexpr std::array<std::string_view, 7> kInternalPrefixes = {
-    "TERSUM_BENCH_",        "TERSUM_TEST_",       "TERSUM_TORCH_",
-    board::kListenVariable, board::kJoinVariable, board::kVariable,
-    board::kMayFoundVariable};
+    "TERSUM_BENCH_",      "TERSUM_TEST_",   "TERSUM_TORCH_",         board::kListenVariable,
+    board::kJoinVariable, board::kVariable, board::kMayFoundVariable};
+
+constexpr std::string_view kAutoVariable = "TERSUM_AUTO";
 
 bool is_internal(std::string_view variable) {
-  return std::any_of(kInternalPrefixes.begin(), kInternalPrefixes.end(),
+  return variable == kAutoVariable ||
+         std::any_of(kInternalPrefixes.begin(), kInternalPrefixes.end(),
                      [&](std::string_view prefix) { return variable.starts_with(prefix); });
 }
 
@@ -181,6 +183,7 @@ std::string unknown_text(const std::string& variable) {
   std::map<std::string, std::string> meant;
   for (const std::string name : {"SYNC", "OVERLAP", "WEIGHTS", "ACCUMULATION", "ALL_CALLS"})
     meant["TERSUM_" + name] = meant["TERSUM_TORCH_" + name] = "TERSUM_TORCH_" + name;
+  meant["TERSUM_AUTO"] = kAutoVariable;
   for (const auto& entry : meant) known.push_back(entry.first);
   const std::string nearest = compressors::nearest_word(variable, known);
   if (meant.contains(nearest) && meant[nearest] == variable)

@@ -53,6 +53,10 @@ Stream create_stream() {
   refuse_device_memory();
 }
 
+bool has_nvlink(int /*device*/, int /*other*/) {
+  refuse_device_memory();
+}
+
 bool has_device_form(const Compressor&) {
   return false;
 }
@@ -80,6 +84,7 @@ bool tersum::sync::has_device_memory() noexcept {
   return false;
 }
 
-auto tersum::sync::make_device_memory(std::span<const void* const>) -> std::unique_ptr<ModelMemory> {
+auto tersum::sync::make_device_memory(std::span<const void* const>)
+    -> std::unique_ptr<ModelMemory> {
   runtime::refuse_device_memory();
 }

@@ -14,6 +14,8 @@ namespace tersum::runtime {
 namespace {
 /// Below this, a computation is shorter than a trip to the pool and back.
 constexpr std::size_t kInlineBytes = 64 * 1024;
+/// Calls with smaller messages wait for late ranks, and tell nothing about the link.
+constexpr std::size_t kLargeBytes = 1024;
 
 constexpr std::string_view kExchanging = "exchanging";
 }  // namespace
@@ -198,6 +200,10 @@ Transfer Operation::send(int to, std::uint64_t hop, ConstBuffer buffer) {
   TransferRequest& request = new_request(group_rank(to), false);
   transport::Envelope envelope{key_, signature_.to_note()};
   envelope.key.hop = hop_in_phase(hop);
+  if (host(to) != host(rank()) && buffer.bytes >= kLargeBytes) {
+    if (!link_meter_) link_meter_.emplace();
+    LinkMeter::count(buffer.bytes);
+  }
   engine_.transport().post_send(world(to), envelope, buffer, request);
   return Transfer(&request);
 }

@@ -10,12 +10,14 @@
 #include <functional>
 #include <map>
 #include <memory>
+#include <optional>
 #include <set>
 #include <string>
 #include <vector>
 
 #include "src/base/nvtx.hpp"
 #include "src/engine/group.hpp"
+#include "src/engine/link_meter.hpp"
 #include "src/engine/scratch.hpp"
 #include "src/engine/signature.hpp"
 #include "src/engine/task.hpp"
@@ -282,6 +284,8 @@ class Operation : public std::enable_shared_from_this<Operation> {
   Clock::time_point started_, deadline_;
   Clock::duration paused_{0};  ///< this process, since then: the deadline has moved by so much
   bool is_in_flight_ = false;
+  std::optional<LinkMeter>
+      link_meter_;  ///< from its first large message to another host to its end
   NvtxRange range_, stage_range_;
   Clock::time_point failed_at_{};
   Status cause_;            ///< first cause, when failed

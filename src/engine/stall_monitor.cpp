@@ -209,6 +209,7 @@ void StallMonitor::on_end(Operation& operation) noexcept {
   }
   line.moved = now;
   ++calls_;
+  operation.link_meter_.reset();
   if (std::exchange(operation.is_in_flight_, false) && --in_flight_ == 0)
     busy_ += now - busy_since_;
   last_call_ = {operation.signature_.kind, operation.key_.operation & ~kPointToPoint, now};

@@ -18,6 +18,9 @@ void guard_stream(Stream stream, WorkState& work, std::function<void(const Statu
 /// See tersum_stream_create().
 Stream create_stream();
 
+/// See tersum_has_nvlink().
+bool has_nvlink(int device, int other);
+
 /// Streams of a device that may be held at a time. Each one that waits keeps one of the queues busy
 /// through which CUDA starts kernels, and so does each that waits for such a stream; up to about
 /// half of them CUDA finds a free queue for what the works need that are waited for

@@ -38,6 +38,11 @@ def test_the_package_has_all_its_files_and_no_example():
     assert not any(Path(place, "examples").exists() for place in tersum.__path__)
 
 
+def test_the_entry_point_of_tersum_auto_is_found():
+    program = "import sys, torch; print(*(name for name in sys.modules if 'tersum_a' in name))"
+    assert output_of(sys.executable, "-c", program).split() == ["tersum_auto"]
+
+
 def test_metadata_has_the_version_and_the_extras():
     metadata = importlib.metadata.metadata("tersum")
     assert metadata["Version"] == tersum.__version__

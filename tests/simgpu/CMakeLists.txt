@@ -115,10 +115,12 @@ simgpu_pytest(ledger_in_full gpu test_ledger.py -k "2x1 or 2x4 or memory" LONG)
 # The tests that the release preset runs on CPUs.
 simgpu_pytest(gradients gpu ${tests}/torch/gradients)
 simgpu_pytest(deepspeed gpu ${tests}/frameworks/test_zero_window.py ${tests}/frameworks/test_zero3.py
-  ${tests}/frameworks/test_zero_accumulation.py)
+  ${tests}/frameworks/test_zero_accumulation.py ${tests}/frameworks/test_auto_in_frameworks.py)
 set_tests_properties(simgpu.zero simgpu.deepspeed PROPERTIES SKIP_RETURN_CODE 77)
 simgpu_pytest(sharding gpu ${tests}/torch/sharding)
 simgpu_pytest(launcher gpu ${tests}/torch/launcher/test_loop.py -m on_gpus)
+simgpu_pytest(auto "gpu;choice" ${tests}/torch/launcher/test_auto_on_gpus.py -k "not fill")
+simgpu_pytest(auto_memory gpu ${tests}/torch/launcher/test_auto_on_gpus.py -k fill)
 simgpu_pytest(settings gpu ${tests}/torch/settings/test_timeouts.py -m on_gpus)
 simgpu_pytest(language gpu ${tests}/torch/language -m on_gpus)
 simgpu_pytest(sync gpu ${tests}/torch/sync)

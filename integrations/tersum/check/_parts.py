@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import collections
 import contextlib
-import functools
 import itertools
 import math
 import os
@@ -22,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from .. import __version__, _devices
 from ..compare.text import Model, batch_of, read_text
-from ..torch import _groups, compress, overlap, statistics
+from ..torch import _groups, _link, compress, overlap, statistics
 from ..torch._counters import _own_host
 from ..torch._gradients.exchange import Declared, Exchange
 from ..torch._gradients.rules import Choice
@@ -36,7 +35,6 @@ _LOSS_TOLERANCE = 0.05
 _LONG_ENOUGH = 0.2  # seconds; in a transfer this long, start-up time is negligible
 _REPEATS = 3  # Each measurement is repeated this often.
 _SHARE_OF_LIMIT = 0.5  # the fraction of --limit that timing at the model's size may take
-_MOST_FOR_A_FLOW = 64 << 20  # bytes
 _WIDTHS = (4, 2, 1)  # These bit widths of lean are compared whenever lean is checked.
 
 
@@ -114,8 +112,7 @@ class Job:
         dist.all_reduce(torch.ones(1, device=self._device))
         self._tersum = _groups.backend_of()
         names = self._all_gather(_own_host())
-        for host in dict.fromkeys(names):
-            self._hosts.append([rank for rank, its in enumerate(names) if its == host])
+        self._hosts = _link.members_of(names)
         yield f"{len(names)} ranks, hosts: {len(self._hosts)}, backend {self._backend_name}"
         name = torch.cuda.get_device_name() if self._device.type == "cuda" else self._device.type
         kinds = self._all_gather(f"{name}, Tersum {__version__}, PyTorch {torch.__version__}")
@@ -274,33 +271,10 @@ class Job:
             seconds = self._time_all_reduces(count)
         return count, seconds
 
-    def _gbit_between_two_hosts(self, backend: _groups.Backend, pairs: int) -> float:
-        """Returns the total Gbit/s while `pairs` ranks of host 0 each send to one rank of host 1.
-
-        The data goes through `backend`. All ranks must call it, and all get the same result.
-        """
-        senders, receivers = (host[:pairs] for host in self._hosts[:2])
-        peers = {**dict(zip(senders, receivers)), **dict(zip(receivers, senders))}
-        rank = backend.rank()
-
-        def transfer(values: Tensor) -> None:
-            if rank in peers:
-                call = "send" if rank in senders else "receive"
-                _groups.start(backend, call, values, peers[rank]).wait()
-
-        size = 2**18
-        while True:
-            values = torch.zeros(size * (rank in peers), dtype=torch.uint8)
-            transfer(values)  # uses up the burst that an idle link allows
-            seconds = self._seconds(functools.partial(transfer, values))
-            if seconds >= _LONG_ENOUGH or size >= _MOST_FOR_A_FLOW:
-                return 8e-9 * size * pairs / seconds
-            size *= 2
-
     def _compare_flows(self) -> str:
-        """Returns a report line with the bandwidth between the first two hosts.
+        """Returns a report line with the bandwidth between hosts, as the launcher measures it.
 
-        It measures one TCP connection ("flow"), and then as many pairs of ranks as possible at
+        It measures one TCP connection ("flow") between the first two hosts, and then all ranks at
         once, with their usual connections. This is a collective call.
         """
         world: Any = dist.group.WORLD
@@ -309,8 +283,9 @@ class Job:
         single = _groups.join(world, "one-flow")
         os.environ["TERSUM_CONNECTIONS"] = before
         with contextlib.closing(single.communicator):
-            one = self._gbit_between_two_hosts(single, 1)
-        whole = self._gbit_between_two_hosts(self._tersum, min(map(len, self._hosts[:2])))
+            first_two = [ranks[:1] for ranks in self._hosts[:2]]
+            one = 8e-9 * _link.measure(single, first_two).bytes_per_second
+        whole = 8e-9 * _link.measure(self._tersum, self._hosts).bytes_per_second
         return f"one flow carries {one:.3g} Gbit/s, and the whole link {whole:.3g} Gbit/s"
 
     def link(self) -> Iterator[str]:

@@ -80,6 +80,7 @@ def main() -> None:
     sys.argv holds the file descriptor of the pipe to the supervisor, and the options as JSON. On a
     crash or SIGUSR1, the Python stack is written to that pipe.
     """
+    os.environ.pop("TERSUM_AUTO", None)  # It would compress the run that is meant to be dense.
     pipe = os.fdopen(int(sys.argv[1]), "w", encoding="utf-8")
     os.set_inheritable(pipe.fileno(), False)
     faulthandler.enable(pipe, all_threads=False)

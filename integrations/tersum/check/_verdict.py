@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from ..torch._link import LEAST_GAIN
+
 _LAYERS = 24
 _BACKWARD = 2 / 3  # the backward pass's share of the compute time
-_LEAST_GAIN = 1.05
 
 
 def step_ms(compute_ms: float, exchange_ms: float) -> float:
@@ -31,7 +32,7 @@ def widths(compute_ms: float, exchanges_ms: Mapping[int, float]) -> str:
     exchanges_ms: the time to average all gradients with that compressor, by number of bits.
     """
     steps = {bits: step_ms(compute_ms, one) for bits, one in exchanges_ms.items()}
-    enough = max(bits for bits, one in steps.items() if one <= _LEAST_GAIN * min(steps.values()))
+    enough = max(bits for bits, one in steps.items() if one <= LEAST_GAIN * min(steps.values()))
     times = ", ".join(f"{one:.0f} ms with lean:bits={bits}" for bits, one in steps.items())
     advice = f"fewer bits than {enough} would gain little on this link"
     if enough < max(steps):
@@ -51,7 +52,7 @@ def verdict(
     exchanges_ms: the times to average all gradients, with `backend` and with `spec`.
     """
     dense, compressed = (step_ms(compute_ms, one) for one in exchanges_ms)
-    answer = "pays" if dense >= _LEAST_GAIN * compressed else "does not pay"
+    answer = "pays" if dense >= LEAST_GAIN * compressed else "does not pay"
     return (
         f"{spec} {answer} here: with {parameters / 1e6:g} million parameters and {compute_ms:g} ms "
         f"of computing, a step would take about {compressed:.0f} ms, against {dense:.0f} ms with "

@@ -89,6 +89,7 @@ def parse(arguments):
 
 
 def main(arguments=None):
+    os.environ.pop("TERSUM_AUTO", None)  # It would compress the runs that are meant to be dense.
     options = parse(arguments)
     if any("diloco" in method for method in options.sync or ()) and options.steps is None:
         print("tersum-compare: DiLoCo needs some dozens of meetings, and 400 steps are too few: give --steps 8000 --step-ms 0",

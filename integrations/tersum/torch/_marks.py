@@ -23,11 +23,17 @@ from .. import _torch_private
 _KEY = "tersum/mark/{}"
 _GRACE_MS = 5000
 _MOST_NAMED = 16
-_REMEDY = "start the program with -m tersum.torch on all hosts"
 
 # The default groups in whose store this rank has a mark. True if the launcher has left it.
 _own: weakref.WeakKeyDictionary[dist.ProcessGroup, bool] = weakref.WeakKeyDictionary()
 met: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()  # these have had a collective
+
+
+def remedy() -> str:
+    """Returns what to do about ranks that lack the launcher, for the way in which this one has it."""
+    if os.environ.get("TERSUM_AUTO", "").strip():
+        return "install Tersum on all hosts, and set TERSUM_AUTO before their workers import torch"
+    return "start the program with -m tersum.torch on all hosts"
 
 
 class NoLauncherError(dist.DistBackendError):
@@ -36,7 +42,7 @@ class NoLauncherError(dist.DistBackendError):
     @classmethod
     def of(cls, ranks: list[int], more: str = "") -> NoLauncherError:
         """Returns the error for these global ranks. `more` ends its message."""
-        return cls(f"{in_words(ranks)} started without the launcher: {_REMEDY}{more}")
+        return cls(f"{in_words(ranks)} started without the launcher: {remedy()}{more}")
 
 
 def leave(store: dist.Store, rank: int, settings: Mapping[str, str]) -> None:
@@ -127,10 +133,10 @@ def require_launcher(group: dist.ProcessGroup) -> None:
             )
         doubt = f"there is no sign of Tersum's launcher on {in_words(missing)} after {waited:.0f} s"
         if waited > max(grace, _torch_private.timeout_of(group)):
-            raise dist.DistBackendError(f"{doubt}: {_REMEDY}")
+            raise dist.DistBackendError(f"{doubt}: {remedy()}")
         if waited > grace and not has_warned:
             has_warned = True
             logging.getLogger("tersum.torch").warning(
-                "tersum: %s. Unless that is a late start, %s", doubt, _REMEDY
+                "tersum: %s. Unless that is a late start, %s", doubt, remedy()
             )
         time.sleep(min(0.01 + waited / 4, 0.5))

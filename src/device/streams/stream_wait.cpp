@@ -5,6 +5,7 @@
 #include <cstring>
 #include <map>
 
+#include "cuda/collectives/peer_map.hpp"
 #include "cuda/core/error.hpp"
 #include "src/base/config.hpp"
 #include "src/device/streams/card.hpp"
@@ -140,6 +141,11 @@ void guard_stream(Stream stream, WorkState& work, std::function<void(const Statu
 Stream create_stream() {
   require_gpu("a stream was asked for");
   return {(new gpu::Stream(gpu::StreamPriority::High))->get()};
+}
+
+bool has_nvlink(int device, int other) {
+  require_gpu("NVLink was asked for");
+  return device != other && gpu::has_nvlink(device, other);
 }
 
 }  // namespace tersum::runtime

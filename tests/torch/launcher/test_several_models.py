@@ -161,7 +161,7 @@ def resumed_without_the_number(rank):
     for passes in 1, 2:
         model = model_of(f"Passes{passes}", "plain")
         fully_shard(model, mp_policy=MixedPrecisionPolicy(reduce_dtype=torch.bfloat16))
-        assert _launcher.link_times._gradients_of(model, 1).size == MODEL_BYTES // 2
+        assert _launcher.sizes.gradients_of(model, 1).size == MODEL_BYTES // 2
         optimizer = torch.optim.AdamW(model.parameters())
         for parameter in model.parameters():
             parameter.grad = torch.zeros_like(parameter)

@@ -27,7 +27,7 @@ def _at_first_bucket(model: Any, start: Start) -> None:
 
     start: Is expected to call compress(). That bucket is then compressed already, and the Reducer
         is told of a GradScaler that has scaled the loss. If it does not call compress(), gradients
-        stay uncompressed.
+        stay uncompressed, and it may be scheduled again.
     """
     tap, reference, scalers = tap_of(model), weakref.ref(model), []
     tap.watch_order()
@@ -44,6 +44,9 @@ def _at_first_bucket(model: Any, start: Start) -> None:
         stop_listening()
         if not is_compressed(model):
             tap.on_bucket = None
+            tap.watch_order().end()
+            tap.end_usage()
+            _scheduled.discard(model)
         elif scalers:
             reducer_of(model)._note_scaler(scalers[-1])
         return tap(bucket)

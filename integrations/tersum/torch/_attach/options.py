@@ -37,13 +37,15 @@ def _announce(problem: str) -> None:
     logging.getLogger("tersum.torch").error("tersum: the job will end, because %s", problem)
 
 
-def _check_variables(switches: list[str]) -> str:
+def _check_variables(switches: list[str], problem: str) -> str:
     """Raises ValueError if a TERSUM_* variable is invalid, or one of `switches` is not a boolean.
 
     If other ranks would then wait for this one, it logs and returns the message instead, so that
     all ranks can raise it together. Without such a variable it returns "".
+
+    problem: The message on a variable that the caller has found invalid, or "".
     """
-    problem = problem_with_settings(needs_secret=False)
+    problem = problem or problem_with_settings(needs_secret=False)
     for name in switches:
         if not problem and _word(name) not in _ON + _OFF:
             problem = f"{name}={_word(name)} is not a boolean: use 1 or 0"
@@ -76,6 +78,7 @@ class Options:
         weights: str = "",
         switches: tuple[str, ...] = (),
         accumulation: str = "",
+        problem: str = "",
     ) -> Options:
         """Builds options from the arguments and from the environment.
 
@@ -91,6 +94,7 @@ class Options:
         overlap: Whether to call overlap() for a DDP model.
         compressor, rules, weights, accumulation: As for compress().
         switches: Further variables that must be booleans.
+        problem: The message on a variable that the caller has found invalid.
         """
         if not (sync or compressor or rules):
             sync = os.environ.get("TERSUM_TORCH_SYNC", "").strip()
@@ -101,7 +105,7 @@ class Options:
                     "arguments out"
                 )
         reads_overlap = overlap is None and not sync
-        problem = _check_variables([*switches, *["TERSUM_TORCH_OVERLAP"] * reads_overlap])
+        problem = _check_variables([*switches, *["TERSUM_TORCH_OVERLAP"] * reads_overlap], problem)
         if overlap is None:
             overlap = not sync and is_on("TERSUM_TORCH_OVERLAP")
         if sync and (compressor or rules or overlap or weights or accumulation):

@@ -120,6 +120,7 @@ class Tap:
         """Registers the hook with DDP. Raises ValueError if the model's options do not allow it."""
         refuse_unsupported(model)
         self.on_bucket: OnBucket | None = None
+        self.otherwise: OnBucket | None = None  # the program's hook, in place of the plain one
         self.first_buckets = _torch_private.first_bucket_count(model)
         self._model: Any = weakref.proxy(model)
         self._hidden = hidden_parameters(model)
@@ -139,8 +140,8 @@ class Tap:
         if self._finder is not None and not self._finder.unseen:
             self._finder = None
         _devices.wait_for(list(self._streams))
-        if self.on_bucket is not None:
-            return self.on_bucket(bucket)
+        if (on_bucket := self.on_bucket or self.otherwise) is not None:
+            return on_bucket(bucket)
         group = self._model.process_group
         if _torch_private.divides_by_active_ranks(self._model):
             active = torch.tensor(int(_torch_private.is_in_backward()), device=self._model.device)

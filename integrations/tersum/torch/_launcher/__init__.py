@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import gc
 from pathlib import Path
 
 from ... import _patches, _unused
 from .. import _attach
 from .._attach.options import is_on
-from . import backends, ending, frameworks, models
+from . import auto, backends, ending, frameworks, models, unwrapped
 
-__all__ = ["SITE", "ending", "install"]
+__all__ = ["SITE", "backends", "ending", "install", "install_late"]
 
 SITE = Path(__file__).absolute().parent / "site"  # on PYTHONPATH, it makes Python call install()
+
+
+def _options() -> _attach.Options:
+    """Returns the options that the environment gives."""
+    return _attach.Options.of(switches=(backends.VARIABLE,), problem=auto.problem)
 
 
 def install() -> str:
@@ -23,7 +29,8 @@ def install() -> str:
 
     Returns the message on an invalid variable that the ranks will raise together, or else "".
     """
-    options = _attach.Options.of(switches=(backends.VARIABLE,))
+    auto.begin()
+    options = _options()
     if _patches.EXIT.is_active:
         return options.problem
     if is_on(backends.VARIABLE):
@@ -34,4 +41,16 @@ def install() -> str:
     _unused.wait_for_exit()
     models.watch(options)
     frameworks.watch(options)
+    if options.problem or auto.spec or not options.is_dense:
+        unwrapped.watch(f"{auto.VARIABLE}={auto.spec}" if auto.spec else str(options), options.problem)
     return options.problem
+
+
+def install_late() -> None:
+    """Calls install() for TERSUM_AUTO, and catches up on what the program has created so far."""
+    was_installed = _patches.EXIT.is_active
+    install()
+    if not was_installed:
+        living = gc.get_objects()
+        models.catch_up(living)
+        frameworks.catch_up(living, _options())

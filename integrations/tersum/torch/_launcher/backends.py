@@ -62,6 +62,13 @@ def replace() -> None:
     _undo.append(_patches.SUBGROUP.add(functools.partial(_with_tersum, False)))
 
 
+def init_process_group(function: Any, /, *arguments: Any, **keywords: Any) -> Any:
+    """Calls PyTorch's `function` of that name, for a call that has begun before replace()."""
+    if _undo and _patches.DEFAULT_GROUP.is_active and not _asked:
+        return _with_tersum(True, function, *arguments, **keywords)
+    return function(*arguments, **keywords)
+
+
 def _watch_backends(store: dist.Store, size: int, waited: float) -> None:
     """Raises _OtherBackendError if a rank creates the default group with another backend.
 
@@ -77,9 +84,9 @@ def _watch_backends(store: dist.Store, size: int, waited: float) -> None:
         raise _OtherBackendError(f"or the launcher is missing on {_marks.in_words(missing)}")
     if _WARNING_SECONDS <= waited < _WARNING_SECONDS + 1:
         log.warning(
-            "tersum: there is no sign of the launcher on %s. Unless that is a late start, start "
-            "the program with -m tersum.torch on all hosts",
+            "tersum: there is no sign of the launcher on %s. Unless that is a late start, %s",
             _marks.in_words(missing),
+            _marks.remedy(),
         )
 
 

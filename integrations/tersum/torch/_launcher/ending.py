@@ -27,18 +27,21 @@ from .._weights import DELTA, VARIABLE, delta_spec_of, spec_of
 from .._weights.untrained import Gatherer
 from .._wrappers import is_fsdp1, is_sharded
 from . import link_times
+from .link_use import LinkUse
 
 collectors: list[Any] = []
+link_use = LinkUse()
 
 _totals: collections.Counter[str] = collections.Counter()
 _counts: list[Any] = []  # each adds a model's counters to the totals, once
 _models: set[weakref.ref[Any]] = set()  # the models that the summary counts
 _left_out: dict[weakref.ref[Any], str] = {}  # describes what the summary does not count
+_choices: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
 _failures: list[bool] = []
 _signals: list[bool] = []  # not empty if a signal handler ends the program
 
 
-def _say(line: str) -> None:
+def say(line: str) -> None:
     """Prints a line on stderr, with the prefix "tersum: "."""
     print(f"tersum: {line}", file=sys.stderr, flush=True)
 
@@ -93,6 +96,11 @@ def _size(parameters: Iterable[Any]) -> int:
     return sum(getattr(one, "ds_numel", one.numel()) for one in parameters)
 
 
+def note_choices(model: Any, words: str) -> None:
+    """Makes the line that announces this model end with `words`."""
+    _choices[model] = words
+
+
 def note_start(attachment: Attachment) -> None:
     """Announces a model that has just got compress() or sync(), and adds it to the exit summary.
 
@@ -100,15 +108,17 @@ def note_start(attachment: Attachment) -> None:
     collective, because it may measure the network for that.
     """
     model: Any = attachment.model()
-    times = link_times.describe(attachment) if _patches.EXIT.is_active else ""
+    times, survey = link_times.describe(attachment) if _patches.EXIT.is_active else ("", None)
     if not _begin_count(model, attachment.handle, attachment.options.weights):
         return
+    if survey is not None:
+        link_use.begin(survey.ranks_on_host)
     trained = [one for one in all_parameters(model) if one.requires_grad]
     whose = " on this rank" if is_fsdp1(model) else ""
-    _say(
+    say(
         f"takes over {name_of(model)} ({_size(trained):,} trained parameters{whose}, "
         f"{attachment.size} ranks) with {attachment.options}; all other calls go through "
-        f"{dist.get_backend(attachment.group)}{times}"
+        f"{dist.get_backend(attachment.group)}{times}{_choices.pop(model, '')}"
     )
     plain = [one for one in trained if not hasattr(one, "full_tensor")]
     if plain and is_sharded(model) and not attachment.options.sync:
@@ -123,7 +133,7 @@ def note_weights(model: Any, gatherer: Gatherer, is_quiet: bool) -> None:
     """
     spec = (spec_of if is_sharded(model) else delta_spec_of)(gatherer.weights)
     if _begin_count(model, gatherer, gatherer.weights) and spec and not is_quiet:
-        _say(f"takes over the weights of {name_of(model)}, which is not being trained, with {spec}")
+        say(f"takes over the weights of {name_of(model)}, which is not being trained, with {spec}")
 
 
 def note_left_out(model: Any, reason: str) -> None:
@@ -166,9 +176,10 @@ def _report(seconds: float) -> None:
     advice = f". {amount(weights)} were weights: {VARIABLE}={DELTA} sends only their changes"
     models = f" for {len(_models)} models" * (len(_models) > 1)
     left_out = ". Not counted: " + "; ".join(dict.fromkeys(_left_out.values()))
-    _say(
+    say(
         f"rank 0 sent {amount(sent)} in place of {amount(dense)}{share}{models}, and waited "
         f"{_waits.seconds:.1f} of {seconds:.1f} s for communication{which}{fetched}"
+        + link_use.words()
         + advice * (2 * weights > sent)
         + left_out * bool(_left_out)
     )

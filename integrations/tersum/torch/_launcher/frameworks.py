@@ -7,21 +7,25 @@ from __future__ import annotations
 
 import functools
 import importlib
+import sys
 import weakref
 from typing import Any
 
+import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from ... import _patches
 from .._attach import Attachment, Options
 from .._attach.lightning import Events
 from .._wrappers import is_data_parallel, unwrap_model
-from . import models
+from . import auto, models
 from .imports import when_imported
 
 
 def _before_training(trainer: Any, *_: Any, **__: Any) -> None:
     """Adds a TersumCallback to a Hugging Face Trainer, unless that has one."""
+    if auto.spec and not (dist.is_initialized() and dist.get_world_size() > 1):
+        return
     kind = importlib.import_module("tersum.transformers").TersumCallback
     if not any(isinstance(one, kind) for one in trainer.callback_handler.callbacks):
         callback = kind()
@@ -98,6 +102,18 @@ def _before_connect(package: str, options: Options, strategy: Any, model: Any) -
     package: "lightning.pytorch" or "pytorch_lightning".
     """
     _callback_of(package)(options, models.take_over).join(model.trainer)
+
+
+def catch_up(living: list[Any], options: Options) -> None:
+    """Adds Tersum's callback to those Lightning Trainers that had connected their model before.
+
+    living: All objects of the process.
+    """
+    for package in [patch.module for patch in _patches.LIGHTNING if patch.module in sys.modules]:
+        kind = sys.modules[package].strategies.ParallelStrategy
+        for strategy in [one for one in living if kind in type(one).__mro__]:
+            if getattr(strategy.lightning_module, "_trainer", None) is not None:
+                _before_connect(package, options, strategy, strategy.lightning_module)
 
 
 def watch(options: Options) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import gc
+import os
 import threading
 import weakref
 from typing import Any
@@ -20,17 +21,23 @@ from torch.optim import Optimizer
 
 from ... import _patches, _torch_private
 from ..._tensors import trainable
-from .. import _agreement, _compress, _marks, _private_fsdp
+from .. import _agreement, _compress, _marks, _private_fsdp, _weights
 from .._attach import Attachment, Options, attach, attachment_of, log, optimizers_of, others
 from .._attach.first_pass import start_in_backward, start_keeping_buffers
 from .._deepspeed import trains
-from .._gradients.tap import all_parameters, communicate, refuse_unsupported, trained_parameters
+from .._gradients.tap import (
+    all_parameters,
+    communicate,
+    refuse_unsupported,
+    tap_of,
+    trained_parameters,
+)
 from .._optim import demo
 from .._private_parameters import flat_root_about_to_run
 from .._sync.hooks import listeners
 from .._weights.untrained import Gatherer, gatherer_of
 from .._wrappers import is_sharded, parameters_of, unwrap_model
-from . import backends, ending, optimizer_state
+from . import auto, backends, ending, optimizer_state, unwrapped
 from .imports import when_imported
 
 _COMPRESSING_HOOKS = ("default_hooks", "powerSGD_hook", "quantization_hooks")
@@ -42,6 +49,9 @@ _taken: weakref.WeakSet[Any] = weakref.WeakSet()
 _left_alone: weakref.WeakSet[Any] = weakref.WeakSet()  # models that the program handles itself
 _syncs: weakref.WeakSet[Any] = weakref.WeakSet()  # those that the launcher has made
 _carriers: weakref.WeakKeyDictionary[Any, optimizer_state.Carrier] = weakref.WeakKeyDictionary()
+# TERSUM_AUTO's decisions that are not final, and the hooks that DDP gets if it is left alone.
+_decisions: weakref.WeakKeyDictionary[Any, auto.Decision] = weakref.WeakKeyDictionary()
+_replaced_hooks: weakref.WeakKeyDictionary[Any, tuple[Any, Any]] = weakref.WeakKeyDictionary()
 saved_by_framework: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
@@ -93,48 +103,96 @@ def _is_left_alone(model: Any, options: Options) -> bool:
 
     That is so if it uses compress(), sync() or DeMo for the model, or has its own DDP communication
     hook while the options ask for neither compression nor sync(). With compression, such a hook
-    raises ValueError. Once the result is True, it stays True, and the exit summary lists the model
-    as not counted, unless it has an Attachment.
+    raises ValueError, whereas TERSUM_AUTO says that it leaves the model alone. Once the result is
+    True, it stays True, and the exit summary lists the model as not counted, unless it has an
+    Attachment.
     """
+    if model in _left_alone:
+        return True
     hooks = [] if options.sync else _torch_private.communication_hooks(model)
     hooks = [hook for hook in hooks if hook is not communicate]
-    is_set_up = model in _left_alone or _is_set_up_by_program(model)
+    is_set_up = _is_set_up_by_program(model)
     if hooks and options.is_dense and not is_set_up:
         backends.require_same_start(model.process_group, "sync", "compressor")
     if is_set_up or (hooks and options.is_dense):
         _left_alone.add(model)
         if attachment_of(model) is None:  # a model that an adapter has set up is still counted
             ending.note_left_out(model, "the program handles it itself")
+    elif hooks and auto.spec and not options.problem:
+        _left_alone.add(model)
+        reason = f"DDP has the communication hook {hooks[0].__name__}, and allows only one"
+        auto.leave_alone(model, reason, model.process_group.rank() == 0)
     elif hooks:
         refuse_unsupported(model)  # some of DDP's options bring a hook
         raise ValueError(
             f"the program registers the communication hook {hooks[0].__name__}, and DDP allows "
             "only one: remove it, or start the program without Tersum's launcher"
         )
+    if model in _left_alone:
+        unwrapped.stop()
     return model in _left_alone
+
+
+def _called_by_launcher() -> contextlib.AbstractContextManager[None]:
+    """Returns the context for collective calls that all ranks must make from their launcher."""
+    return _agreement.called_by(is_launcher=True, auto=auto.spec)
+
+
+def _decide(model: Any, options: Options) -> Options | None:
+    """Returns the options that TERSUM_AUTO chooses, or None if the model is to stay as it is.
+
+    That lasts if the model is now among those that are left alone. It is collective.
+    """
+    if model not in _decisions:
+        _decisions[model] = auto.Decision(model, options)
+    chosen = _decisions[model].options()
+    if _decisions[model].is_left_alone:
+        _left_alone.add(model)
+        del _decisions[model]
+    if model in _replaced_hooks:
+        state, hook = _replaced_hooks[model]
+        tap_of(model).otherwise = functools.partial(hook, state)
+        if chosen is not None:
+            _warn_of_replaced(model, hook)
+    return chosen
+
+
+def _before_pass(model: Any) -> None:
+    """Does what is due before each forward pass with gradients of a model that is taken over."""
+    ending.link_use.sample()
+    if model in _decisions and (attachment := attachment_of(model)) is not None:
+        if _decisions[model].before_forward(attachment):
+            del _decisions[model]
 
 
 def take_over(model: Any, optimizers: Any, options: Options) -> Attachment | None:
     """Applies compress() or sync() to a wrapped model, unless that is done. Returns its Attachment.
 
-    Returns None if the program handles the model itself, or under sync() if a model other than DDP
-    is frozen. The first call for a model is collective, and so is one with new optimizers. Raises
-    ValueError if the program's own DDP communication hook prevents compression.
+    Returns None if the program handles the model itself, if TERSUM_AUTO leaves it as it is, or
+    under sync() if a model other than DDP is frozen. The first call for a model is collective, and
+    so is one with new optimizers. Raises ValueError if the program's own DDP communication hook
+    prevents compression.
 
     optimizers: The model's optimizers, which replace those of an earlier call. With None, the first
         call looks them up, and later calls keep them.
     """
     model = unwrap_model(model)
     if model in _taken:
-        return attachment_of(model) if optimizers is None else attach(model, optimizers, options)
+        found = attachment_of(model)
+        options = found.options if found and auto.spec else options
+        return found if optimizers is None else attach(model, optimizers, options)
+    unwrapped.stop()
     if _is_left_alone(model, options) or (options.sync and _is_frozen(model)):
         return None
     optimizers = _optimizers_of(model) if optimizers is None else optimizers
     with contextlib.ExitStack() as thawed:
         for parameter in () if options.sync else _temporarily_frozen(optimizers):
             thawed.enter_context(trainable(parameter))
-        with _agreement.called_by(is_launcher=True):
-            made = attach(model, optimizers, options)
+        with _called_by_launcher():
+            chosen = _decide(model, options) if auto.spec and not options.sync else options
+            if chosen is None:
+                return None
+            made = attach(model, optimizers, chosen)
     _taken.add(model)
     if options.sync:
         _syncs.add(made.handle)
@@ -174,6 +232,8 @@ def _before_forward(options: Options, model: Any, /, *_: Any, **__: Any) -> None
         return
     if model in _carriers:
         _carriers[model].before_forward(threading.current_thread())
+    if model in _taken:
+        _before_pass(model)
     if model in _taken or _is_left_alone(model, options):
         return
     start = functools.partial(_start, options, threading.current_thread())
@@ -212,10 +272,15 @@ def _take_weights(options: Options, model: Any) -> None:
     """Makes Tersum run a sharded model's weight all-gathers, and leaves its gradients alone.
 
     It does nothing if Tersum or the program handles the model already. Otherwise it is collective.
+    TERSUM_AUTO does it only beside a trained model, and only if sending changes pays.
     """
+    weights = options.weights
+    if auto.spec and not os.environ.get(_weights.VARIABLE, "").strip():
+        if not (weights := auto.weights_of_untrained) or model in _decisions:
+            return
     if not (model in _taken or gatherer_of(model) or _is_left_alone(model, options)):
-        with _agreement.called_by(is_launcher=True):
-            others.take_weights(model, options.weights)
+        with _called_by_launcher():
+            others.take_weights(model, weights)
 
 
 def _note_weights(model: Any, outcome: Gatherer | str) -> None:
@@ -263,6 +328,8 @@ def _before_deepspeed(options: Options, engine: Any, /, *_: Any, **__: Any) -> N
     For an engine without an optimizer, Tersum only runs ZeRO 3's weight all-gathers. It does
     nothing if the engine is set up already, or if the program handles it itself.
     """
+    if engine in _taken and torch.is_grad_enabled():
+        _before_pass(engine)
     if engine in _taken or engine in _left_alone:
         return
     if trains(engine):
@@ -315,8 +382,24 @@ def _register_other_hook(register: Any, model: Any, state: Any, hook: Any) -> No
     package, _, module = getattr(hook, "__module__", "").rpartition(".")
     if not (package.startswith("torch.") and module in _COMPRESSING_HOOKS):
         register(model, state, hook)
-    elif model.process_group.rank() == 0:
+    elif auto.spec:
+        _replaced_hooks[model] = state, hook
+    else:
+        _warn_of_replaced(model, hook)
+
+
+def _warn_of_replaced(model: Any, hook: Any) -> None:
+    """Logs on rank 0 that DDP will not call the program's communication hook."""
+    if model.process_group.rank() == 0:
         log.warning("tersum: replaces the program's hook %s", hook.__name__)
+
+
+def catch_up(living: list[Any]) -> None:
+    """Records the optimizers among `living`, which were constructed before watch() was called."""
+    found = [one for one in living if Optimizer in type(one).__mro__ and "state" in vars(one)]
+    for optimizer in sorted(found, key=lambda one: [p.shape for p in parameters_of(one)]):
+        _on_optimizer(None, optimizer)
+        optimizer_state.note_unseen_load(optimizer)
 
 
 def watch(options: Options) -> None:

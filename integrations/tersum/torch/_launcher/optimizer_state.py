@@ -94,6 +94,12 @@ def watch(optimizer: Optimizer) -> None:
     optimizer.register_load_state_dict_pre_hook(_on_load)
 
 
+def note_unseen_load(optimizer: Optimizer) -> None:
+    """Notes that the optimizer has a state already, whose part for Tersum is lost if it had one."""
+    if optimizer.state:
+        _on_load(optimizer, {"state": optimizer.state})
+
+
 def warn_if_loaded_directly(attachment: Attachment | None, engine: Any) -> None:
     """Warns of missing residuals if the program has loaded a DeepSpeed optimizer's state itself.
 

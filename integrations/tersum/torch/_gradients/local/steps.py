@@ -18,14 +18,17 @@ from torch import Tensor
 from .... import _patches, _torch_private
 from ... import _groups
 from ..._private_fsdp import is_initialising_optimizer
-from . import LOCAL, signs
+from . import LOCAL, VARIABLE, signs
 
 Drop = Callable[[list[Tensor]], None]
 _Result = TypeVar("_Result")
 
 _NO_GRADIENT, _NOT_A_NUMBER, _UNKNOWN = -1.0, -2.0, -3.0  # in place of a largest magnitude
 _DROPPED, _INTACT, _CHANGED = range(3)
-_UNTIL_LAST = f'With accumulation="{LOCAL}", the other hosts\' part arrives only in the last one.'
+_UNTIL_LAST = (
+    f'With accumulation="{LOCAL}", which {VARIABLE}=none turns off for TERSUM_AUTO, the other '
+    "hosts' part arrives only in the last one."
+)
 
 
 class _Owed(NamedTuple):

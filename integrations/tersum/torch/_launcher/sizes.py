@@ -1,0 +1,179 @@
+"""Works out what a DDP, FSDP or DeepSpeed model sends in a step, without running it."""
+
+from __future__ import annotations
+
+import os
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from .._deepspeed import is_stage3
+from .._gradients.fsdp1 import replica_group
+from .._gradients.local import signs
+from .._gradients.tap import all_parameters
+from .._private_fsdp import ShardedUnit, sharded_units
+from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
+from .hardware import has_nccl
+
+_COMPRESS_MIN_BYTES = 4096
+
+
+class GradientSizes(NamedTuple):
+    """The size of a whole model's gradients, and how they are reduced."""
+
+    elements: int
+    size: int  # bytes
+    is_scattered: bool  # each rank gets only its shard of the sum
+    on_gpus: bool
+    owners_in_flight: float = 1  # the fraction of the ranks that own the gradients in flight
+    is_all_reduced: bool = False  # the framework alone would all-reduce them, though scattered
+    widening: float = 1  # Tersum sends so many times their bytes where it does not compress
+    small_elements: int = 0  # so many lie in messages that are too small to be compressed
+    round_trips: int = 1  # the backward pass waits for about so many, one after the other
+
+
+class WeightSizes(NamedTuple):
+    """The size of a sharded model's weights, and how they are all-gathered."""
+
+    size: int  # the bytes of all weights that are gathered
+    trained: int  # those of them that can change
+    element: int  # the bytes of one weight
+    gathers: int  # in each micro-batch; with 0, the weights are gathered once after each step
+    groups: list[dist.ProcessGroup]  # those that hold the shards
+    has_replicas: bool
+
+
+def _units(model: Any) -> list[ShardedUnit]:
+    """Returns the parameter groups of a model of fully_shard(), each of them once."""
+    found = (unit for one in filter(is_sharded, model.modules()) for unit in sharded_units(one))
+    return list({unit.identity: unit for unit in found}.values())
+
+
+def _is_split(fsdp1: Any) -> bool:
+    """Returns whether a FullyShardedDataParallel shards its parameters at all."""
+    return bool(fsdp1.sharding_strategy.name != "NO_SHARD")
+
+
+def _reduced_dtype(model: Any) -> torch.dtype | None:
+    """Returns the dtype in which the framework reduces gradients, or None for each parameter's own.
+
+    For FSDP2 it is the dtype that most trainable parameters are reduced in.
+    """
+    dtype: torch.dtype | None = None
+    if is_deepspeed(model):
+        dtype = model.communication_data_type
+    elif is_fsdp1(model):
+        dtype = model.mixed_precision.reduce_dtype or model.mixed_precision.param_dtype
+    else:
+        found = [unit.dtype_of(index) for unit in _units(model) for index in unit.trainable()]
+        dtype = max(set(found), key=found.count, default=None)
+    return dtype
+
+
+def _owners_in_flight(engine: Any, counts: list[int]) -> float:
+    """Returns about which fraction of a DeepSpeed engine's ranks receive gradients at a time.
+
+    ZeRO 2 has a bucket in flight, or two gradients. The other stages send to all ranks at once.
+
+    counts: The number of elements of each trained parameter.
+    """
+    if engine.zero_optimization_stage() != 2 or not any(counts):
+        return 1
+    elements = max(int(engine.zero_reduce_bucket_size()), 2 * max(counts))
+    if engine.zero_round_robin_gradients():
+        return min(1, elements / max(counts) / int(engine.seq_dp_world_size))
+    return min(1, elements / sum(counts))
+
+
+def _elements(parameter: Any) -> int:
+    """Returns the number of a parameter's elements, counting those of ZeRO 3 in full."""
+    return int(getattr(parameter, "ds_numel", parameter.numel()))
+
+
+def _small_elements(model: Any, counts: list[int], element: float) -> int:
+    """Returns about how many gradient elements stay uncompressed, because their messages are small.
+
+    counts: The number of elements of each trained parameter.
+    element: The bytes of one of them.
+    """
+    parts = 1
+    if is_sharded(model):
+        units = _units(model)
+        counts = [unit.shards * sum(unit.sizes[i] for i in unit.trainable()) for unit in units]
+        parts = max((unit.shards for unit in units), default=1)
+    elif is_deepspeed(model) and is_stage3(model):
+        parts = model.seq_dp_world_size
+    given = os.environ.get("TERSUM_COMPRESS_MIN_BYTES", "").strip()
+    least = int(given) if given.isdigit() else _COMPRESS_MIN_BYTES
+    return sum(count for count in counts if count * element < least * parts)
+
+
+def gradients_of(model: Any, groups: int) -> GradientSizes:
+    """Returns the size of the whole, unsharded model's gradients, and how they are reduced.
+
+    groups: The number of process groups that reduce them in turn, such as 2 for hybrid sharding.
+    """
+    trained = [one for one in all_parameters(model) if one.requires_grad]
+    shards = model.world_size if is_fsdp1(model) and _is_split(model) else 1
+    counts = [shards * _elements(one) for one in trained]
+    dtype = _reduced_dtype(model)
+    size = sum(count * (dtype or one.dtype).itemsize for count, one in zip(counts, trained))
+    element = size / max(1, sum(counts))
+    on_gpus = any(one.device.type != "cpu" for one in trained) or has_nccl()
+    small = _small_elements(model, counts, element)
+    found = GradientSizes(sum(counts), size, False, on_gpus, small_elements=small)
+    widening = max(1, 4 / element) if size else 1
+    if is_deepspeed(model):
+        stage, owners = model.zero_optimization_stage(), _owners_in_flight(model, counts)
+        found = found._replace(is_scattered=stage > 0, is_all_reduced=stage < 3)
+        return found._replace(owners_in_flight=owners, widening=widening if stage else 1)
+    if is_fsdp1(model):
+        is_scattered = _is_split(model) and groups == 1
+        return found._replace(is_scattered=is_scattered, widening=widening if is_scattered else 1)
+    placements = [one.placements[0] for one in trained if hasattr(one, "placements")]
+    is_replicated = not placements or any(one.is_replicate() for one in placements)
+    return found._replace(is_scattered=not is_replicated)
+
+
+def weights_of(model: Any) -> WeightSizes | None:
+    """Returns how a model all-gathers its weights, or None if it does not."""
+    parameters = all_parameters(model)
+    fraction = sum(_elements(one) for one in parameters if one.requires_grad)
+    fraction /= max(1, elements := sum(map(_elements, parameters)))
+    gathers, has_replicas = 2, False
+    if is_deepspeed(model) and model.zero_optimization_stage() > 0:
+        size = sum(_elements(one) * one.dtype.itemsize for one in parameters)
+        groups = [model.seq_data_parallel_group]
+        if not is_stage3(model):
+            elements, size, fraction, gathers = fraction * elements, int(fraction * size), 1, 0
+    elif is_fsdp1(model) and _is_split(model):
+        elements *= model.world_size
+        dtype = model.mixed_precision.param_dtype
+        size = model.world_size * sum(p.numel() * (dtype or p.dtype).itemsize for p in parameters)
+        groups = [model.process_group]
+        gathers = 1 if "GRAD_OP" in model.sharding_strategy.name else 2
+        modules = model.fsdp_modules(model)
+        has_replicas = any(replica_group(one) or not _is_split(one) for one in modules)
+    elif units := [unit for unit in _units(model) if unit.shards > 1]:
+        elements = sum(unit.shards * sum(unit.sizes) for unit in units)
+        size = sum(unit.gathered_bytes() for unit in units)
+        groups = list(dict.fromkeys(unit.shard_group for unit in units))
+        has_replicas = any(unit.replicas > 1 for unit in units)
+    else:
+        return None
+    element = round(size / max(1, elements))
+    return WeightSizes(size, int(fraction * size), element, gathers, groups, has_replicas)
+
+
+def crossing_passes(model: Any) -> int:
+    """Returns how many backward passes of a step are known to exchange their gradients.
+
+    It is 1 where the framework defers the exchange by itself, or does not say what it will do.
+    """
+    if is_deepspeed(model):
+        is_partitioned = model.zero_optimization_stage() >= 2
+        return int(model.gradient_accumulation_steps()) if is_partitioned else 1
+    if is_fsdp1(model) or is_sharded(model):
+        return signs.undeferred_passes(has_no_sync=is_fsdp1(model))
+    return 1

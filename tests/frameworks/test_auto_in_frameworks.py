@@ -1,0 +1,43 @@
+"""TERSUM_AUTO under DeepSpeed and the trainers."""
+
+import functools
+from pathlib import Path
+
+import pytest
+from engines import ENVIRONMENT
+from launching import SHARED, launch
+
+LEAN, SLOW = "preset:lean", "100mbit"
+ACCUMULATING = Path(__file__).parent / "programs/accumulating.py"
+
+
+@pytest.mark.parametrize(
+    ("kind", "passes", "accumulation"),
+    [("zero2", 3, "local"), ("zero3", 3, "local"), ("zero3", 1, "none")],
+)
+def test_zero_gets_delta_and_accumulates_locally(tmp_path, device, kind, passes, accumulation):
+    words = SHARED / "plain.py", tmp_path, kind, "--accumulate", passes, "--device", device
+    job = functools.partial(launch, *words, hosts="ab", device=device, environment=ENVIRONMENT)
+    result = job(auto=LEAN, emulate=SLOW)
+    assert f"WEIGHTS=delta TERSUM_TORCH_ACCUMULATION={accumulation}\n" in result.output
+    is_moved = "delta:share=gpu TERSUM_TORCH_ACCUMULATION=local:share=gpu" in result.output
+    assert is_moved == (device != "cpu" and passes > 1)
+    by_hand = job(compressor=LEAN, torch_weights="delta", torch_accumulation=accumulation)
+    assert result.hashes == by_hand.hashes
+
+
+@pytest.mark.parametrize(
+    ("way", "accumulation"),
+    [
+        ("fsdp2", "none"),  # The Trainer defers the exchange by itself.
+        ("fsdp2 --sync-each-batch", "local"),
+        ("zero2", "local"),
+        ("lightning", "local"),
+    ],
+)
+def test_a_trainers_micro_batches_stay_in_their_hosts(tmp_path, way, accumulation):
+    job = functools.partial(launch, ACCUMULATING, tmp_path, *way.split(), on_hosts=True)
+    result = job(auto=LEAN, emulate=SLOW)
+    assert f"WEIGHTS=delta TERSUM_TORCH_ACCUMULATION={accumulation}\n" in result.output
+    by_hand = job(compressor=LEAN, torch_weights="delta", torch_accumulation=accumulation)
+    assert result.first["weights"] == by_hand.first["weights"]
