@@ -6,8 +6,8 @@ its ranks may be in the middle of their own collectives.
 
 from __future__ import annotations
 
-import contextlib
 import math
+import statistics
 import time
 from collections.abc import Hashable, Sequence
 from typing import NamedTuple
@@ -18,10 +18,12 @@ from . import _groups
 
 LEAST_GAIN = 1.05  # Nothing is said to save time unless it is faster by this factor.
 
-_SMALLEST, _LARGEST = 32 << 10, 64 << 20  # the bytes that a host sends in one transfer
-_LONG, _BRIEF = 0.05, 0.005  # the seconds, beyond the latency, of a transfer that is believed
-_PATIENCE = 1.0  # No larger transfer starts after so many seconds.
-_AGREEING = 0.75  # Two rates agree if the lower one is this fraction of the other, or more.
+_SMALLEST, _FIRST, _LARGEST = 4 << 10, 16 << 10, 64 << 20  # what a host sends in one transfer
+# A transfer should take this many seconds beyond four round trips. A longer one would overflow a
+# shallow queue, and then wait for TCP to send its last packets again.
+_TARGET = 0.01
+_SAMPLES, _FEWEST_SAMPLES = 7, 3
+_PATIENCE, _PATIENT_ROUND_TRIPS = 1.5, 40  # After this time, the transfers so far must do.
 
 
 class Link(NamedTuple):
@@ -32,7 +34,7 @@ class Link(NamedTuple):
     probed_bytes: float  # the bytes that the host has sent for the measurement
     hosts: int
     ranks: int
-    latency: float = 0  # the seconds of an exchange of tiny messages
+    round_trip: float = 0  # the seconds of a transfer of one byte, with the wait for its start
 
 
 def members_of(hosts: Sequence[Hashable]) -> list[list[int]]:
@@ -52,12 +54,15 @@ class _Ring:
             for seat, rank in enumerate(ranks[: self._flows])
             if rank == backend.rank()
         ]
+        self._buffers = torch.zeros(2, 0, dtype=torch.uint8, device="cpu")
         self.sent_bytes, self.spent_seconds = 0, 0.0
 
     def seconds(self, size: int) -> float:
         """Returns how long the slowest rank takes if each host sends `size` bytes. Collective."""
         count = math.ceil(size / self._flows) * len(self._neighbours)
-        sent, received = (torch.zeros(count, dtype=torch.uint8, device="cpu") for _ in range(2))
+        if self._buffers.shape[1] < count:
+            self._buffers = torch.zeros(2, 2 * count, dtype=torch.uint8, device="cpu")
+        sent, received = self._buffers[:, :count]
         seconds = torch.zeros(1, dtype=torch.float64, device="cpu")
         _groups.all_reduce(self._backend, seconds)  # All ranks start together.
         begin = time.perf_counter()
@@ -71,16 +76,42 @@ class _Ring:
         self.spent_seconds += float(seconds)
         return float(seconds)
 
-    def steady_seconds(self, size: int, expected: float) -> float:
-        """Times a transfer, and repeats it twice at most while it takes longer than expected.
 
-        That happens once if a packet is lost or a thread is late, and always if a burst is used up.
-        """
-        first = self.seconds(size)
-        if _AGREEING * first <= expected:
-            return first
-        second = self.seconds(size)
-        return second if _AGREEING * second <= first else min(second, self.seconds(size))
+def _transfers(ring: _Ring, round_trip: float, cheap_bytes: float) -> list[tuple[int, float]]:
+    """Returns the bytes and seconds of consecutive transfers that have filled the link.
+
+    Each size follows the time of the transfer before it. Those within a shaper's burst are left
+    out, and so are those that have stalled. If none is left, it returns the last ones.
+    """
+    size, target = _FIRST, _TARGET + 4 * round_trip
+    every: list[tuple[int, float]] = []
+    steady: list[tuple[int, float]] = []
+    is_full = was_brief = False
+    while ring.spent_seconds < _PATIENCE + _PATIENT_ROUND_TRIPS * round_trip:
+        seconds = ring.seconds(size)
+        every.append((size, max(seconds - round_trip, seconds / 2)))
+        has_stalled = seconds > 4 * target and size > _SMALLEST
+        if is_full and not has_stalled:
+            steady.append(every[-1])
+        is_brief = seconds < target / 2 and size < _LARGEST
+        if is_brief and was_brief:  # The burst has not ended, and something else was slow before.
+            steady, is_full = [], False
+        is_full, was_brief = not has_stalled and (is_full or not is_brief), is_brief
+        if len(steady) >= (_FEWEST_SAMPLES if ring.sent_bytes >= cheap_bytes else _SAMPLES):
+            # If far fewer bytes take as long, the time has gone into something else.
+            if size == _SMALLEST or ring.seconds(max(size // 8, 1)) < target / 2:
+                break
+            steady, is_full = [], False
+        factor = min(max(target / seconds, 0.25), 2)
+        size = int(min(max(size * factor, _SMALLEST), _LARGEST))
+    return steady or every[-_FEWEST_SAMPLES:]
+
+
+def _rate_of(transfers: list[tuple[int, float]]) -> float:
+    """Returns the bytes per second of the transfers together, without the unusually slow ones."""
+    usual = statistics.median_high(size / seconds for size, seconds in transfers)
+    sizes, times = zip(*(one for one in transfers if one[0] / one[1] > usual / 2))
+    return float(sum(sizes) / sum(times))
 
 
 def measure(
@@ -88,27 +119,19 @@ def measure(
 ) -> Link:
     """Returns the bandwidth between hosts, while they all send and receive. Collective.
 
-    The transfers double in size, until a long one has taken twice as long as the one before it. So
-    neither the time to open connections nor a shaper's short burst is taken for the link's rate.
-
     hosts: The ranks of `backend` that take part, by host. There must be two hosts or more.
-    cheap_bytes: Once a host has sent so much, it is content with brief transfers.
+    cheap_bytes: Once a host has sent so much, it is content with fewer transfers.
     """
-    with contextlib.ExitStack() as stack:
-        own = backend.apart()
-        stack.callback(own.shutdown)
+    own = backend.apart()
+    try:
         ring = _Ring(own, hosts)
-        latency = min(ring.seconds(1) for _ in range(3))
-        size, seconds, ring.spent_seconds = _SMALLEST, ring.seconds(_SMALLEST), 0
-        while True:
-            size, before = 2 * size, seconds
-            enough = (_BRIEF if ring.sent_bytes >= cheap_bytes else _LONG) + 8 * latency
-            seconds = ring.steady_seconds(size, max(2 * before, _AGREEING * enough))
-            is_full = seconds >= max(enough, _AGREEING * 2 * before)
-            if is_full or size >= _LARGEST or ring.spent_seconds >= _PATIENCE:
-                break
-    rate = size / max(seconds - latency, seconds / 2)
-    return Link(rate, seconds < 8 * latency, ring.sent_bytes, len(hosts), backend.size(), latency)
+        round_trip = min(ring.seconds(1) for _ in range(3))
+        ring.spent_seconds = 0
+        rate = _rate_of(_transfers(ring, round_trip, cheap_bytes))
+    finally:
+        own.shutdown()
+    is_lower_bound = rate * 4 * round_trip > _LARGEST
+    return Link(rate, is_lower_bound, ring.sent_bytes, len(hosts), backend.size(), round_trip)
 
 
 def rate_in_words(bytes_per_second: float) -> str:

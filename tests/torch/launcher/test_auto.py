@@ -197,7 +197,7 @@ def facts_of(gbit, passes=1, rdma=0, has_replicas=False, on_gpus=True, hosts=2, 
         (facts_of(10, passes=4), "none", ("none", "delta", "local")),
         (facts_of(10, passes=4, has_replicas=True), LEAN, (LEAN, "delta", "none")),
         (facts_of(10, passes=4, rdma=400), LEAN, ("none", "none", "none")),
-        (facts_of(400, on_gpus=False, ranks=2), LEAN, ("none", "none", "none")),
+        (facts_of(400, on_gpus=False, ranks=2)._replace(weights=None), LEAN, ("none", "none", "none")),
         (facts_of(1)._replace(weights=None), "powersgd", ("powersgd", "none", "none")),
     ],
 )

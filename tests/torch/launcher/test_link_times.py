@@ -33,7 +33,7 @@ def test_times_follow_from_the_bytes_on_a_hosts_link():
     assert seconds_in(words) == [1.2, 1.2] and words.endswith("not counting the weights")
 
 
-@pytest.mark.parametrize(("spec", "factor"), [(LEAN, 8 / 7), ("preset:small", 8), ("bf16", 8)])
+@pytest.mark.parametrize(("spec", "factor"), [(LEAN, 10 / 7), ("preset:small", 8), ("bf16", 8)])
 def test_gradients_of_one_owner_at_a_time_take_longer(spec, factor):
     sharded = BILLION_IN_BF16._replace(is_scattered=True)
     even, uneven = (
@@ -119,6 +119,7 @@ def _measure_on_paper(me, rate, cheap_bytes, burst, delays):
     ("rate", "cheap_bytes", "burst", "delays"),
     [
         (3e9, 1e5, 0, dict.fromkeys(range(3, 9), 0.02)),  # while the connections open
+        (12e6, 1e5, 1e6, {4: 0.008}),  # a late thread within the burst
         (12e6, 1e9, 1e6, {}),
         (12e6, 1e5, 3e5, {}),
         (12e6, 1e9, 0, {5: 0.2}),  # a lost packet
@@ -133,7 +134,7 @@ def test_neither_bursts_nor_stalls_are_taken_for_the_rate(rate, cheap_bytes, bur
 
 @pytest.mark.parametrize(
     ("later", "words"),
-    [(125e6, "carried 2 Gbit/s, c"), (25e6, "1.2 Gbit/s on average, and 400 Mbit/s at its end")],
+    [(125e6, "carried 2 Gbit/s"), (25e6, "2 Gbit/s, and 400 Mbit/s at its end")],
 )
 def test_the_last_line_tells_if_the_link_has_become_slower(monkeypatch, later, words):
     use, totals = link_use.LinkUse(), [0, 0.0]
@@ -143,7 +144,7 @@ def test_the_last_line_tells_if_the_link_has_become_slower(monkeypatch, later, w
     for step in range(20_000):
         use.sample()
         totals[:] = totals[0] + (125e6 if step < 10_000 else later), totals[1] + 1
-    assert words in use.words() and len(use._samples) <= 2048
+    assert use.words().endswith(words) and len(use._samples) <= 2048
 
 
 def test_the_first_and_the_last_line_have_the_measured_link(tmp_path):

@@ -24,6 +24,7 @@ VARIABLES = ("TERSUM_COMPRESSOR", WEIGHTS, local.VARIABLE)
 _CHANGED = {2: 0.3, 4: 0.8}
 # The bytes of weights that one rank compares and rebuilds in a second, on a CPU and on a GPU.
 _CPU_RATE, _GPU_RATE = 1e9, 12e9
+_GLOO_RATE = 0.2e9  # the most bytes that an all-gather of Gloo sends in a second
 _CODING_RATE = 2.2e9  # the bytes of trained weights whose changes one rank encodes in a second
 
 
@@ -63,7 +64,9 @@ def _weight_seconds(facts: Facts, spec: str) -> float:
         return 0
     gathered = max(1, weights.gathers * facts.passes) * weights.size
     if not is_delta(spec):
-        return (link.ranks - 1) / link.ranks * gathered / max(link.bytes_per_second, facts.rdma)
+        rate = max(link.bytes_per_second, facts.rdma)
+        rate = rate if facts.gradients.on_gpus else min(rate, _GLOO_RATE)
+        return (link.ranks - 1) / link.ranks * gathered / rate
     changes = _CHANGED.get(weights.element, 1) * weights.trained * (link.hosts - 1) / link.hosts
     working = gathered / (_GPU_RATE if facts.gradients.on_gpus else _CPU_RATE)
     working += weights.trained / _CODING_RATE

@@ -24,6 +24,7 @@ from .sizes import GradientSizes, gradients_of
 
 FAST_RDMA = 100e9 / 8  # From this rate on, Tersum is taken to be slower than NCCL over RDMA.
 _PLANNER_SECONDS = 10
+_RELAY_STALLS = 1.25  # Links idle between the two hops of a sum. This is fitted to measured times.
 
 
 def groups_of(model: Any) -> list[dist.ProcessGroup]:
@@ -76,7 +77,8 @@ def _imbalance(hosts: int, owners_in_flight: float, spec: str) -> float:
     """
     is_cast = spec.partition("+")[0].strip() in ("none", "bf16", "fp16")
     is_relayed = owners_in_flight < 1 and not (is_cast or Choice(spec, ";").can_keep_state)
-    return min(1 / owners_in_flight, hosts / (hosts - 1) if is_relayed else hosts)
+    relayed = min(hosts, _RELAY_STALLS * hosts / (hosts - 1))
+    return min(1 / owners_in_flight, relayed if is_relayed else hosts)
 
 
 def ring_seconds(link: Link, gradients: GradientSizes, rdma: float) -> float:
@@ -86,7 +88,8 @@ def ring_seconds(link: Link, gradients: GradientSizes, rdma: float) -> float:
     """
     phases = 1 if gradients.is_scattered and not gradients.is_all_reduced else 2
     rate = max(link.bytes_per_second, rdma)
-    return phases * (link.ranks - 1) / link.ranks * gradients.size / rate
+    seconds = phases * (link.ranks - 1) / link.ranks * gradients.size / rate
+    return seconds + gradients.round_trips * link.round_trip * (rdma <= link.bytes_per_second)
 
 
 def tersum_seconds(link: Link, gradients: GradientSizes, spec: str) -> float:
@@ -102,7 +105,8 @@ def tersum_seconds(link: Link, gradients: GradientSizes, spec: str) -> float:
             return math.nan
         small = gradients.small_elements / gradients.elements
         seconds = small * seconds + (1 - small) * phases / 2 * gradients.elements * each
-    return seconds * _imbalance(link.hosts, gradients.owners_in_flight, spec)
+    seconds *= _imbalance(link.hosts, gradients.owners_in_flight, spec)
+    return seconds + gradients.round_trips * link.round_trip
 
 
 def _duration(seconds: float) -> str:

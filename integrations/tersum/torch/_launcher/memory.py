@@ -16,7 +16,7 @@ from .hardware import Survey
 from .sizes import GradientSizes, WeightSizes
 
 # Before the peak is known, only this fraction of a GPU's memory is taken, and only for buffers.
-_UNSEEN = 0.04
+_UNSEEN = 0.048
 _MARGIN = 0.1  # This fraction of a GPU's memory stays free when a share is moved there.
 # The bytes of buffers on a GPU: where the GPUs of a host hand each other gradients, if they are on
 # one host or on several; where they hand each other weights; and at most for slices in flight.

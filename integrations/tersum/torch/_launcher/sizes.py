@@ -17,6 +17,9 @@ from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
 from .hardware import has_nccl
 
 _COMPRESS_MIN_BYTES = 4096
+# A backward pass waits for so many round trips for each window of ZeRO, and for each
+# module of FSDP. Both are fitted to `bench/torch/automatic.py estimates`.
+_ZERO_ROUND_TRIPS, _FSDP_ROUND_TRIPS = 0.8, 0.28
 
 
 class GradientSizes(NamedTuple):
@@ -30,7 +33,7 @@ class GradientSizes(NamedTuple):
     is_all_reduced: bool = False  # the framework alone would all-reduce them, though scattered
     widening: float = 1  # Tersum sends so many times their bytes where it does not compress
     small_elements: int = 0  # so many lie in messages that are too small to be compressed
-    round_trips: int = 1  # the backward pass waits for about so many, one after the other
+    round_trips: float = 1  # the backward pass waits for about so many, one after the other
 
 
 class WeightSizes(NamedTuple):
@@ -71,16 +74,21 @@ def _reduced_dtype(model: Any) -> torch.dtype | None:
     return dtype
 
 
+def _zero_window(engine: Any, counts: list[int]) -> int:
+    """Returns the gradient elements that ZeRO 2 and 3 have in flight: a bucket, or two gradients."""
+    return max(int(engine.zero_reduce_bucket_size()), 2 * max(counts, default=1))
+
+
 def _owners_in_flight(engine: Any, counts: list[int]) -> float:
     """Returns about which fraction of a DeepSpeed engine's ranks receive gradients at a time.
 
-    ZeRO 2 has a bucket in flight, or two gradients. The other stages send to all ranks at once.
+    All stages but ZeRO 2 send to all ranks at once.
 
     counts: The number of elements of each trained parameter.
     """
     if engine.zero_optimization_stage() != 2 or not any(counts):
         return 1
-    elements = max(int(engine.zero_reduce_bucket_size()), 2 * max(counts))
+    elements = _zero_window(engine, counts)
     if engine.zero_round_robin_gradients():
         return min(1, elements / max(counts) / int(engine.seq_dp_world_size))
     return min(1, elements / sum(counts))
@@ -127,7 +135,12 @@ def gradients_of(model: Any, groups: int) -> GradientSizes:
     if is_deepspeed(model):
         stage, owners = model.zero_optimization_stage(), _owners_in_flight(model, counts)
         found = found._replace(is_scattered=stage > 0, is_all_reduced=stage < 3)
+        if stage >= 2:
+            windows = sum(counts) / _zero_window(model, counts)
+            found = found._replace(round_trips=max(1, _ZERO_ROUND_TRIPS * windows))
         return found._replace(owners_in_flight=owners, widening=widening if stage else 1)
+    if modules := len(_units(model)) or (is_fsdp1(model) and len(model.fsdp_modules(model))):
+        found = found._replace(round_trips=max(1, _FSDP_ROUND_TRIPS * modules))
     if is_fsdp1(model):
         is_scattered = _is_split(model) and groups == 1
         return found._replace(is_scattered=is_scattered, widening=widening if is_scattered else 1)

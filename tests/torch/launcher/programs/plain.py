@@ -60,7 +60,7 @@ elif kind == "fsdp1":
     model = fsdp.FullyShardedDataParallel(raw, device_id=device, mixed_precision=precision)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-5)
 elif kind.startswith("zero"):
-    engines = importlib.import_module("engines")
+    engines = importlib.import_module("frameworks.engines")
     config = {
         "train_micro_batch_size_per_gpu": 2,
         "gradient_accumulation_steps": options.accumulate,
