@@ -2,7 +2,7 @@
 """Runs a job with one rank on each of some emulated hosts that are far apart. Needs root and iproute2.
 
     bench/long_link.py 80 tersum-perf allreduce -b 256M -e 256M -w 1 -i 3
-    bench/long_link.py --hosts 3 --mbit 100 80 python3 bench/torch/pace.py
+    bench/long_link.py --hosts 3 --mbit 100 80 tersum-perf allreduce -b 16M -e 16M
 
 The number before the command is the round trip in milliseconds. Packets wait for half of it in this program, so the kernel's own TCP sees the
 delay; TERSUM_EMULATE delays messages above TCP. --mbit bounds the rate of each host, in and out; without it the rate is what this

@@ -129,7 +129,9 @@ def run(job: Job, ranks: list[Variables], variables: Variables) -> tuple[float, 
     """Returns the seconds of a step and of a backward pass, and the output, of new processes."""
     with tempfile.NamedTemporaryFile("r") as log:
         fork = multiprocessing.get_context("fork").Process
-        processes = [fork(target=_rank, args=(job, {**its, **variables}, log.name)) for its in ranks]
+        processes = [
+            fork(target=_rank, args=(job, {**its, **variables}, log.name)) for its in ranks
+        ]
         for process in processes:
             process.start()
         for process in processes:
@@ -182,7 +184,9 @@ def choices(options: argparse.Namespace) -> None:
             ]
             times = {name: statistics.median(one[name][0] for one in rounds) for name in ways}
             auto, best = times.pop("auto"), min(times, key=times.__getitem__)
-            values = re.findall(r"=(?:preset:)?(lean|delta|local)\b(?! compr)", rounds[0]["auto"][1])
+            values = re.findall(
+                r"=(?:preset:)?(lean|delta|local)\b(?! compr)", rounds[0]["auto"][1]
+            )
             cells = f"{times['plain']:.0f} | {best} | {times[best]:.0f} | "
             cells += f"{', '.join(values) or 'plain'} | {auto:.0f} | {auto / times[best]:.2f}"
             rate = f"{mbit:g}" if mbit else "no limit"

@@ -104,7 +104,9 @@ def train(nodes, starter, **more):
         processes.append(node.start(*words, **common, **own, **more))
     for number, node in enumerate(nodes if starter == "workers" else ()):
         processes[number].wait_for("waiting for a driver")
-        (order := node.cluster.folder / "order").write_text(json.dumps({**RANKS, "RANK": f"{number}"}))
+        (order := node.cluster.folder / "order").write_text(
+            json.dumps({**RANKS, "RANK": f"{number}"})
+        )
         order.rename(f"{order}-{node.name}.json")
     output = "".join(process.end() for process in processes)
     return sent_by(nodes) - before, output

@@ -114,7 +114,9 @@ def test_a_bad_spec_is_an_error_before_the_first_step(train, capsys, kind, spec)
 @pytest.mark.parametrize(("kind", "hosts"), [("ddp", "ab"), ("fsdp1", "ab"), ("fsdp2", "aabb")])
 def test_the_named_variables_repeat_the_run_under_the_launcher(train, kind, hosts):
     result = train(kind, hosts=hosts, auto=LEAN, emulate=SLOW)
-    assert f"has chosen TERSUM_COMPRESSOR={LEAN}{f' {LOSSLESS}' * (kind != 'ddp')}\n" in result.output
+    assert (
+        f"has chosen TERSUM_COMPRESSOR={LEAN}{f' {LOSSLESS}' * (kind != 'ddp')}\n" in result.output
+    )
     again = train(kind, hosts=hosts, emulate=SLOW, **chosen(result.output))
     assert again.hashes == result.hashes
     assert result.output.count("tersum:") == 2
@@ -129,7 +131,9 @@ def test_with_none_nothing_is_lossy(train, kind):
 
 def test_the_users_variables_win(train):
     output = train("fsdp2", auto=LEAN, emulate=SLOW, compressor="bf16", torch_weights="none").output
-    assert chosen(output) == dict(compressor="bf16", torch_weights="none", torch_accumulation="none")
+    assert chosen(output) == dict(
+        compressor="bf16", torch_weights="none", torch_accumulation="none"
+    )
     assert "takes over" in train("ddp", auto=LEAN, compressor=LEAN).output  # even on one host
     assert "with sync local" in train("ddp", auto=LEAN, torch_sync="local:steps=2").output
 
@@ -194,10 +198,15 @@ def facts_of(gbit, passes=1, rdma=0, has_replicas=False, on_gpus=True, hosts=2, 
     [
         (facts_of(10), LEAN, (LEAN, "delta", "none")),
         (facts_of(10, passes=4), LEAN, (LEAN, "delta", "local")),
+        (facts_of(50, passes=4, ranks=2), LEAN, (LEAN, "delta", "none")),  # PCIe is slower
         (facts_of(10, passes=4), "none", ("none", "delta", "local")),
         (facts_of(10, passes=4, has_replicas=True), LEAN, (LEAN, "delta", "none")),
         (facts_of(10, passes=4, rdma=400), LEAN, ("none", "none", "none")),
-        (facts_of(400, on_gpus=False, ranks=2)._replace(weights=None), LEAN, ("none", "none", "none")),
+        (
+            facts_of(400, on_gpus=False, ranks=2)._replace(weights=None),
+            LEAN,
+            ("none", "none", "none"),
+        ),
         (facts_of(1)._replace(weights=None), "powersgd", ("powersgd", "none", "none")),
     ],
 )

@@ -42,7 +42,9 @@ def install() -> str:
     models.watch(options)
     frameworks.watch(options)
     if options.problem or auto.spec or not options.is_dense:
-        unwrapped.watch(f"{auto.VARIABLE}={auto.spec}" if auto.spec else str(options), options.problem)
+        unwrapped.watch(
+            f"{auto.VARIABLE}={auto.spec}" if auto.spec else str(options), options.problem
+        )
     return options.problem
 
 

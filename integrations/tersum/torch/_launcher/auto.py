@@ -128,7 +128,7 @@ class Decision:
         self._gradients, self._survey = link_times.look_at(model)
         self._weights = sizes.weights_of(model)
         self._notes: list[str] = []  # each says what memory has ruled out
-        self._gpu = memory.Gpu() if self._gradients.on_gpus else None
+        self._gpu = memory.Gpu(device) if (device := sizes.gpu_of(model)) else None
         self._steps = _Steps(model, self._gpu) if self._gpu else None
         self._facts = self._gather_facts(model)
         self._choices = self._choose(self._fit_host_memory())

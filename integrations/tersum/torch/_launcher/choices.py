@@ -82,6 +82,9 @@ def step_seconds(facts: Facts, choices: Choices) -> float:
     passes = facts.passes if choices.accumulation == NONE else 1
     if math.isnan(exchange):  # Where nothing is known of a compressor, it is trusted to pay.
         exchange = ring_seconds(facts.link, facts.gradients, 0) / 10
+    if facts.gradients.on_gpus:  # The other passes move their fp32 sums to pinned memory.
+        kept = 4 * facts.gradients.elements * (facts.link.hosts - 1) / facts.link.hosts
+        exchange += (facts.passes - passes) * kept / _GPU_RATE / facts.ranks_on_host
     return passes * exchange + _weight_seconds(facts, choices.weights)
 
 

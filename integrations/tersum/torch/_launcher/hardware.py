@@ -145,15 +145,16 @@ def _first_of_its_shape(link: Link) -> Link:
     return Link(*json.loads(first))
 
 
-def survey(backends: list[_groups.Backend], size: int, on_gpus: bool) -> Survey:
+def survey(backends: list[_groups.Backend], size: int, device: torch.device | None) -> Survey:
     """Returns what joins a model's ranks. The first call for a set of groups is collective.
 
     backends: Those of the process groups that together connect the model's ranks.
     size: The bytes of the model.
+    device: This rank's GPU, or None.
     """
     known, key = _surveys.setdefault(backends[0], {}), tuple(map(id, backends))
     if key not in known:
-        index = torch.accelerator.current_device_index() if on_gpus else -1
+        on_gpus, index = device is not None, getattr(device, "index", None) or 0
         own, gpu = _own_host(), [os.environ.get("CUDA_VISIBLE_DEVICES"), index]
         rdma = rdma_bytes_per_second() if has_nccl() else 0
         ranks = gather(backends, [dist.get_rank(), own, gpu, rdma, size])

@@ -20,7 +20,7 @@ from .._link import LEAST_GAIN, Link, rate_in_words
 from .._wrappers import is_deepspeed
 from . import hardware
 from .hardware import Survey
-from .sizes import GradientSizes, gradients_of
+from .sizes import GradientSizes, gpu_of, gradients_of
 
 FAST_RDMA = 100e9 / 8  # From this rate on, Tersum is taken to be slower than NCCL over RDMA.
 _PLANNER_SECONDS = 10
@@ -36,7 +36,7 @@ def look_at(model: Any) -> tuple[GradientSizes, Survey]:
     """Returns the size of a model's gradients, and what joins its ranks. Collective."""
     backends = list(map(_groups.backend_of, groups_of(model))) or [_groups.backend_of()]
     gradients = gradients_of(model, len(backends))
-    return gradients, hardware.survey(backends, gradients.size, gradients.on_gpus)
+    return gradients, hardware.survey(backends, gradients.size, gpu_of(model))
 
 
 @functools.cache

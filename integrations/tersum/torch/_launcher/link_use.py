@@ -30,7 +30,9 @@ def _rate(samples: list[tuple[int, float]]) -> float:
     """
     steps = [(b[0] - a[0], b[1] - a[1]) for a, b in zip(samples, samples[1:]) if b[1] > a[1]]
     rest = _FASTER * sum(seconds for _, seconds in steps)
-    for rate, seconds in sorted(((size / seconds, seconds) for size, seconds in steps), reverse=True):
+    for rate, seconds in sorted(
+        ((size / seconds, seconds) for size, seconds in steps), reverse=True
+    ):
         if (rest := rest - seconds) <= 0:
             return rate
     return 0

@@ -51,11 +51,9 @@ def buffer_bytes(gradients: GradientSizes, survey: Survey, choices: Choices) -> 
 class Gpu:
     """Watches the memory of this rank's GPU."""
 
-    def __init__(self) -> None:
-        """Takes the current GPU."""
-        kind: Any = torch.accelerator.current_accelerator()
-        self._device = torch.device(kind.type, torch.accelerator.current_device_index())
-        self._module: Any = torch.cuda if kind.type == "cuda" else torch.accelerator
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._module: Any = torch.cuda if device.type == "cuda" else torch.accelerator
         self._peak = 0
         self._total = self._free_and_total()[1]
 

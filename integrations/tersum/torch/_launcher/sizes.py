@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
+from ... import _devices
 from .._deepspeed import is_stage3
 from .._gradients.fsdp1 import replica_group
 from .._gradients.local import signs
@@ -45,6 +46,17 @@ class WeightSizes(NamedTuple):
     gathers: int  # in each micro-batch; with 0, the weights are gathered once after each step
     groups: list[dist.ProcessGroup]  # those that hold the shards
     has_replicas: bool
+
+
+def gpu_of(model: Any) -> torch.device | None:
+    """Returns the GPU on which this rank computes, or None. Offloaded parameters do not show it."""
+    for parameter in all_parameters(model):
+        if _devices.is_gpu(parameter.device):
+            return parameter.device
+    kind = torch.accelerator.current_accelerator(check_available=True) if has_nccl() else None
+    if kind is None or isinstance(model, torch.nn.parallel.DistributedDataParallel):
+        return None
+    return torch.device(kind.type, torch.accelerator.current_device_index())
 
 
 def _units(model: Any) -> list[ShardedUnit]:
@@ -128,7 +140,7 @@ def gradients_of(model: Any, groups: int) -> GradientSizes:
     dtype = _reduced_dtype(model)
     size = sum(count * (dtype or one.dtype).itemsize for count, one in zip(counts, trained))
     element = size / max(1, sum(counts))
-    on_gpus = any(one.device.type != "cpu" for one in trained) or has_nccl()
+    on_gpus = gpu_of(model) is not None
     small = _small_elements(model, counts, element)
     found = GradientSizes(sum(counts), size, False, on_gpus, small_elements=small)
     widening = max(1, 4 / element) if size else 1

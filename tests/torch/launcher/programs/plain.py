@@ -38,7 +38,9 @@ size = dist.get_world_size()
 
 def sharded(net):
     shape = (2, size // 2) if kind == "hsdp" else (size,)
-    mesh = init_device_mesh(device.type, shape, mesh_dim_names=("replicate", "shard")[-len(shape) :])
+    mesh = init_device_mesh(
+        device.type, shape, mesh_dim_names=("replicate", "shard")[-len(shape) :]
+    )
     for module in [*net.blocks, net]:
         fsdp.fully_shard(module, mesh=mesh, mp_policy=fsdp.MixedPrecisionPolicy(torch.bfloat16))
     return net
