@@ -84,8 +84,9 @@ def _wrapped(job: Job) -> tuple[Any, torch.optim.Optimizer]:
 def _train(job: Job) -> tuple[float, float]:
     """Returns the median seconds of a step, and of a backward pass between two barriers."""
     model, optimizer = _wrapped(job)
-    is_zero, steps, passes = job.entry.startswith("zero"), [], []
-    timed = torch.zeros(1)
+    is_zero, timed = job.entry.startswith("zero"), torch.zeros(1)
+    steps: list[float] = []
+    passes: list[float] = []
     while len(steps) < 5 or timed < job.seconds:
         begin = time.perf_counter()
         for _ in range(job.passes):

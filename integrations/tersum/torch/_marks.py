@@ -30,7 +30,7 @@ met: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()  # these have had a 
 
 
 def remedy() -> str:
-    """Returns what to do about ranks that lack the launcher, for the way in which this one has it."""
+    """Returns what to do about ranks that lack the launcher, by how this one has got it."""
     if os.environ.get("TERSUM_AUTO", "").strip():
         return "install Tersum on all hosts, and set TERSUM_AUTO before their workers import torch"
     return "start the program with -m tersum.torch on all hosts"

@@ -158,7 +158,7 @@ class Decision:
         _, gradients, numbers, passes = ranks[0]
         self._gradients = sizes.GradientSizes(*gradients)
         if weights is not None and all(one[0] for one in ranks):
-            weights = sizes.WeightSizes(*numbers, *weights[4:])
+            weights = sizes.WeightSizes._make([*numbers, *weights[4:]])
         else:
             weights = None
         arguments = self._gradients, weights, passes, survey.ranks_on_host

@@ -87,7 +87,7 @@ def _reduced_dtype(model: Any) -> torch.dtype | None:
 
 
 def _zero_window(engine: Any, counts: list[int]) -> int:
-    """Returns the gradient elements that ZeRO 2 and 3 have in flight: a bucket, or two gradients."""
+    """Returns the elements that ZeRO 2 and 3 have in flight: a bucket, or two gradients."""
     return max(int(engine.zero_reduce_bucket_size()), 2 * max(counts, default=1))
 
 
@@ -164,14 +164,14 @@ def gradients_of(model: Any, groups: int) -> GradientSizes:
 def weights_of(model: Any) -> WeightSizes | None:
     """Returns how a model all-gathers its weights, or None if it does not."""
     parameters = all_parameters(model)
-    fraction = sum(_elements(one) for one in parameters if one.requires_grad)
-    fraction /= max(1, elements := sum(map(_elements, parameters)))
+    elements = sum(map(_elements, parameters))
+    fraction = sum(_elements(one) for one in parameters if one.requires_grad) / max(1, elements)
     gathers, has_replicas = 2, False
     if is_deepspeed(model) and model.zero_optimization_stage() > 0:
         size = sum(_elements(one) * one.dtype.itemsize for one in parameters)
         groups = [model.seq_data_parallel_group]
         if not is_stage3(model):
-            elements, size, fraction, gathers = fraction * elements, int(fraction * size), 1, 0
+            elements, size, fraction, gathers = int(fraction * elements), int(fraction * size), 1, 0
     elif is_fsdp1(model) and _is_split(model):
         elements *= model.world_size
         dtype = model.mixed_precision.param_dtype

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import collections
-from typing import Any
 
 import torch.distributed as dist
 
@@ -28,32 +27,27 @@ def watch(setting: str, problem: str) -> None:
     problem: If it is not empty, the first step raises it as a ValueError instead.
     """
     counts: collections.Counter[int] = collections.Counter()
+    is_over = False
 
     def count(key: int, limit: int) -> None:
-        """Counts a step of an optimizer, or a backward pass."""
-        if not _undo or not dist.is_initialized() or dist.get_world_size() == 1:
+        """Counts a step of the optimizer with the id `key`, or a backward pass."""
+        nonlocal is_over
+        if is_over or not _undo or not dist.is_initialized() or dist.get_world_size() == 1:
             return
         if problem:
             raise ValueError(problem)
         counts[key] += 1
+        is_over = counts[key] >= limit
         # With an open communicator, the program uses Tersum by itself.
-        if counts[key] == limit and dist.get_rank() == 0 and not _communicator._open:
+        if is_over and dist.get_rank() == 0 and not _communicator._open:
             log.warning(
                 "tersum: this job is not compressed, in spite of %s: no model in DDP, FSDP or "
                 "DeepSpeed has exchanged gradients in its first steps. If the program averages "
                 "them itself, let DistributedDataParallel do that",
                 setting,
             )
-        if counts[key] >= limit:
-            watching.clear()
 
-    def before_step(optimizer: Any, *_: Any) -> None:
-        """Counts a step, until the warning has been given."""
-        if watching:
-            count(id(optimizer), _STEPS)
-
-    watching = [True]
-    passes = _patches.BACKWARD.add(lambda *_, **__: watching and count(0, _PASSES))
+    passes = _patches.BACKWARD.add(lambda *_, **__: count(0, _PASSES))
     _undo.append(passes)
     _undo.append(_patches.NEW_OPTIMIZER.add(lambda *_: passes()))
-    _undo.append(_patches.BEFORE_STEP.add(before_step))
+    _undo.append(_patches.BEFORE_STEP.add(lambda optimizer, *_: count(id(optimizer), _STEPS)))
