@@ -61,7 +61,7 @@ TERSUM_API const char* tersum_version(void);
 
 /** What all communicators of this process have sent to other hosts in messages of 1 KiB or more,
  * and the time in which a call with such a message was in flight. That time includes waits for late
- * ranks, so the quotient is a lower bound of the link's rate. Never blocks. */
+ * ranks, so the quotient is mostly below the link's rate. Never blocks. */
 TERSUM_API int tersum_link_use(uint64_t* bytes, double* seconds);
 
 /* ---- elements and operators ---- */

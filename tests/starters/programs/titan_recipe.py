@@ -5,6 +5,7 @@ import types
 
 import torch
 import torch.distributed as dist
+from torch.distributed.fsdp import FSDPModule
 from torchtitan.models.common.attention import attention
 from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
@@ -35,7 +36,12 @@ def wide_product(first, second, dtype):
     return first.to(dtype) @ second.to(dtype)
 
 
+def wide_sum(total, first, second, dtype, *, beta=1, alpha=1, out):
+    return torch.addmm(total, first.to(dtype), second.to(dtype), beta=beta, alpha=alpha, out=out)
+
+
 def tiny():
+    torch.library.impl("aten::addmm.dtype_out", "cpu", wide_sum)
     torch.library.impl("aten::mm.dtype", "cpu", wide_product)
     for name, module in list(sys.modules.items()):
         names = vars(module) if name.startswith("torchtitan") else {}
@@ -44,6 +50,11 @@ def tiny():
         if names.get("device_module") is torch.cuda:
             names["device_module"] = Cpu()
     attention.varlen_attn = causal_attention
+    divide = FSDPModule.set_gradient_divide_factor  # Gloo cannot scale inside a reduction.
+    FSDPModule.set_gradient_divide_factor = lambda module, *factor, **more: (
+        divide(module, *factor, **more),
+        module.set_force_sum_reduction_for_comms(True),
+    )
     barrier = dist.barrier
     dist.barrier = lambda *arguments, device_ids=None, **more: barrier(*arguments, **more)
     config = llama3_debugmodel(seq_len=8)

@@ -88,6 +88,20 @@ def test_a_worker_without_the_variable_is_named_before_the_first_step(tmp_path):
     assert status and "step 0" not in output
 
 
+def test_ranks_with_different_specs_name_the_variable(tmp_path):
+    for output, status in two_ranks(tmp_path, {"TERSUM_AUTO": LEAN}, {"TERSUM_AUTO": "none"}):
+        assert status and "set it alike on all hosts" in output
+
+
+def test_a_child_process_is_not_warned_of_the_compressor_that_it_has_inherited(tmp_path):
+    program = tmp_path / "parent.py"
+    program.write_text(
+        f"import runpy, subprocess, sys\nrunpy.run_path({json.dumps(str(PLAIN))})\n"
+        "subprocess.run([sys.executable, '-c', 'import tersum.torch'], check=True)"
+    )
+    assert "no model uses it" not in launch(program, tmp_path, "ddp", auto=LEAN).output
+
+
 def test_a_driver_of_ray_hears_that_workers_do_not_inherit_the_variable(tmp_path):
     (tmp_path / "ray/train").mkdir(parents=True)
     (tmp_path / "ray/train/torch.py").write_text("import torch\nclass TorchTrainer: fit = repr")
@@ -125,7 +139,7 @@ def test_the_named_variables_repeat_the_run_under_the_launcher(train, kind, host
 @pytest.mark.parametrize("kind", ["fsdp1", "fsdp2"])
 def test_with_none_nothing_is_lossy(train, kind):
     result = train(kind, auto="none", emulate=SLOW, torch_weights="delta")
-    assert f"has chosen TERSUM_COMPRESSOR=none {LOSSLESS}" in result.output
+    assert f"=none {LOSSLESS}; it has kept your TERSUM_TORCH_WEIGHTS" in result.output
     assert result.hashes == train(kind, plain=True).hashes
 
 
@@ -198,6 +212,7 @@ def facts_of(gbit, passes=1, rdma=0, has_replicas=False, on_gpus=True, hosts=2, 
     [
         (facts_of(10), LEAN, (LEAN, "delta", "none")),
         (facts_of(10, passes=4), LEAN, (LEAN, "delta", "local")),
+        (facts_of(25, ranks=2), LEAN, (LEAN, "delta", "none")),
         (facts_of(50, passes=4, ranks=2), LEAN, (LEAN, "delta", "none")),  # PCIe is slower
         (facts_of(10, passes=4), "none", ("none", "delta", "local")),
         (facts_of(10, passes=4, has_replicas=True), LEAN, (LEAN, "delta", "none")),

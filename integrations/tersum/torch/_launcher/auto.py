@@ -12,7 +12,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from ... import _patches
+from ... import _patches, _unused
 from ..._communicator import _configuration
 from ..._library import Error
 from .. import _agreement, _groups, _shares
@@ -31,8 +31,6 @@ from .choices import NONE, Choices
 from .hardware import gather
 
 VARIABLE = "TERSUM_AUTO"
-# Its value tells a child process that its TERSUM_COMPRESSOR is ours, and not the user's.
-_EXPORTED = "_TERSUM_COMPRESSOR_OF_AUTO"
 _PEAK_STEPS = 2  # The optimizer's state exists only from the second step on.
 _MOST_PASSES = 1000  # A model whose steps cannot be counted is watched for so many forward passes.
 
@@ -61,13 +59,13 @@ def begin() -> None:
             )
         return
     if not _users_compressor() and not os.environ.get("TERSUM_TORCH_SYNC", "").strip():
-        os.environ["TERSUM_COMPRESSOR"] = os.environ[_EXPORTED] = spec
+        os.environ["TERSUM_COMPRESSOR"] = os.environ[_unused.EXPORTED] = spec
 
 
 def _users_compressor() -> str:
     """Returns the value of TERSUM_COMPRESSOR if the user has set it, and else ""."""
     value = os.environ.get("TERSUM_COMPRESSOR", "").strip()
-    return "" if value == os.environ.get(_EXPORTED) else value
+    return "" if value == os.environ.get(_unused.EXPORTED) else value
 
 
 def _users_choices() -> Choices:
@@ -144,8 +142,15 @@ class Decision:
         compressor = self._fixed.compressor or spec
         meaning = _agreement.written_out(compressor)
         settings.append(_agreement.Setting("spec", VARIABLE, compressor, meaning))
-        with _agreement.called_by(problem=problem or self._options.problem):
-            _agreement.require_same(groups, settings, lambda: (spec_of(""), local.spec_of("")))
+        try:
+            with _agreement.called_by(problem=problem or self._options.problem):
+                _agreement.require_same(groups, settings, lambda: (spec_of(""), local.spec_of("")))
+        except dist.DistBackendError as error:
+            if "TERSUM_COMPRESSOR differs" in str(error):
+                error.args = (
+                    f"{error}. That is {VARIABLE}={spec} here: set it alike on all hosts",
+                )
+            raise
 
     def _gather_facts(self, model: Any) -> choices.Facts | None:
         """Returns the facts of the model's first rank, or None on a single host. Collective."""
@@ -235,6 +240,8 @@ class Decision:
         elif link is None:
             way = link_times.fast_way_inside(self._gradients, self._survey)
             reason = "its ranks share one host" + f", where nothing beats {way}" * bool(way)
+        elif spec == NONE and self._weights is None:
+            reason = "it has no sharded weights, and nothing else would save time"
         elif rdma > link.bytes_per_second:
             reason = f"Tersum would save no time against {rate_in_words(rdma)} of RDMA"
         else:
@@ -264,6 +271,8 @@ class Decision:
             weights_of_untrained = DELTA * choices.delta_pays_if_frozen(self._facts)
         variables = chosen.as_variables(self._weights is not None)
         notes = "".join(f"; {note}" for note in self._notes)
+        if given := [name for name, value in zip(choices.VARIABLES, self._fixed) if value]:
+            notes += f"; it has kept your {' and '.join(given)}"
         ending.note_choices(model, f". {VARIABLE} has chosen {variables}{notes}")
         # Where a value is empty, compress() reads the user's variable.
         own = Choices(*("" if given else one for given, one in zip(self._fixed, chosen)))

@@ -22,10 +22,11 @@ VARIABLES = ("TERSUM_COMPRESSOR", WEIGHTS, local.VARIABLE)
 
 # The fraction of the trained weights' bytes that delta is assumed to send, by a weight's bytes.
 _CHANGED = {2: 0.3, 4: 0.8}
-# The bytes of weights that one rank compares and rebuilds in a second, on a CPU and on a GPU.
-_CPU_RATE, _GPU_RATE = 1e9, 12e9
+# The bytes of weights that one rank compares and rebuilds in a second, and those of trained weights
+# whose changes it encodes: in a job on CPUs, and in one on GPUs, whose CPUs are free for that.
+_CPU_RATES, _GPU_RATES = (1e9, 2e9), (25e9, 10e9)
+_SUM_RATE = 12e9  # the bytes of pinned sums to which one GPU adds in a second
 _GLOO_RATE = 0.2e9  # the most bytes that an all-gather of Gloo sends in a second
-_CODING_RATE = 2.2e9  # the bytes of trained weights whose changes one rank encodes in a second
 
 
 class Choices(NamedTuple):
@@ -68,9 +69,9 @@ def _weight_seconds(facts: Facts, spec: str) -> float:
         rate = rate if facts.gradients.on_gpus else min(rate, _GLOO_RATE)
         return (link.ranks - 1) / link.ranks * gathered / rate
     changes = _CHANGED.get(weights.element, 1) * weights.trained * (link.hosts - 1) / link.hosts
-    working = gathered / (_GPU_RATE if facts.gradients.on_gpus else _CPU_RATE)
-    working += weights.trained / _CODING_RATE
-    return changes / link.bytes_per_second + working / facts.ranks_on_host
+    comparing, coding = _GPU_RATES if facts.gradients.on_gpus else _CPU_RATES
+    working = (gathered / comparing + weights.trained / coding) / facts.ranks_on_host
+    return max(changes / link.bytes_per_second, working)
 
 
 def step_seconds(facts: Facts, choices: Choices) -> float:
@@ -84,7 +85,7 @@ def step_seconds(facts: Facts, choices: Choices) -> float:
         exchange = ring_seconds(facts.link, facts.gradients, 0) / 10
     if facts.gradients.on_gpus:  # The other passes move their fp32 sums to pinned memory.
         kept = 4 * facts.gradients.elements * (facts.link.hosts - 1) / facts.link.hosts
-        exchange += (facts.passes - passes) * kept / _GPU_RATE / facts.ranks_on_host
+        exchange += (facts.passes - passes) * kept / _SUM_RATE / facts.ranks_on_host
     return passes * exchange + _weight_seconds(facts, choices.weights)
 
 

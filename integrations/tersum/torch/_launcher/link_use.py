@@ -12,8 +12,7 @@ from .._link import rate_in_words
 
 _MOST_SAMPLES = 1024
 _END = 0.1  # This fraction of the time in which the link was in use counts as the run's end.
-_FASTER = 0.1  # The reported rate has been reached in this fraction of the time in use.
-_CHANGED = 1.5  # A rate that differs by this factor is worth a word.
+_CHANGED = 1.3  # A rate that differs by this factor is worth a word.
 
 
 def _totals() -> tuple[int, float]:
@@ -23,19 +22,9 @@ def _totals() -> tuple[int, float]:
     return sent.value, seconds.value
 
 
-def _rate(samples: list[tuple[int, float]]) -> float:
-    """Returns the bytes per second of the faster steps between these results of _totals(), or 0.
-
-    The other steps have waited for late ranks, which says nothing about the link.
-    """
-    steps = [(b[0] - a[0], b[1] - a[1]) for a, b in zip(samples, samples[1:]) if b[1] > a[1]]
-    rest = _FASTER * sum(seconds for _, seconds in steps)
-    for rate, seconds in sorted(
-        ((size / seconds, seconds) for size, seconds in steps), reverse=True
-    ):
-        if (rest := rest - seconds) <= 0:
-            return rate
-    return 0
+def _rate(first: tuple[int, float], last: tuple[int, float]) -> float:
+    """Returns the bytes per second between two results of _totals(), or 0 if nothing was sent."""
+    return (last[0] - first[0]) / (last[1] - first[1]) if last[1] > first[1] else 0
 
 
 class LinkUse:
@@ -62,12 +51,11 @@ class LinkUse:
 
     def words(self) -> str:
         """Returns a sentence on the link's rate that begins with ". ", or "" if it was not used."""
-        samples = [*self._samples, _totals()]
-        if not (whole := _rate(samples)):
+        if not self._samples or not (whole := _rate(first := self._samples[0], now := _totals())):
             return ""
-        since = samples[-1][1] - _END * (samples[-1][1] - samples[0][1])
-        end = _rate(samples[max(at for at, one in enumerate(samples) if one[1] <= since) :])
+        since = now[1] - _END * (now[1] - first[1])
+        end = _rate(max(one for one in self._samples if one[1] <= since), now)
         words = f". During the run the link carried {rate_in_words(self._ranks_on_host * whole)}"
         if end and not whole / _CHANGED < end < whole * _CHANGED:
-            words += f", and {rate_in_words(self._ranks_on_host * end)} at its end"
-        return words
+            words += f" on average, and {rate_in_words(self._ranks_on_host * end)} at its end"
+        return f"{words}, counting waits for compression and for other ranks"

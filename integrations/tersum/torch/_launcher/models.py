@@ -118,6 +118,8 @@ def _is_left_alone(model: Any, options: Options) -> bool:
         _left_alone.add(model)
         if attachment_of(model) is None:  # a model that an adapter has set up is still counted
             ending.note_left_out(model, "the program handles it itself")
+        if auto.spec and dist.get_rank() == 0:
+            ending.say(f"leaves {others.name_of(model)} to the program, which has set it up itself")
     elif hooks and auto.spec and not options.problem:
         _left_alone.add(model)
         reason = f"DDP has the communication hook {hooks[0].__name__}, and allows only one"
