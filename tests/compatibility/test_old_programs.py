@@ -9,7 +9,7 @@ from compatibility_support import BUILD, HERE, run
 
 OFFERED = {
     commit: json.loads((HERE / f"interface-{commit}.json").read_text())
-    for commit in ("0343c3a", "f07fd35", "8793d78", "9334523")
+    for commit in ("0343c3a", "f07fd35", "8793d78", "9334523", "4d97f50")
 }
 
 
