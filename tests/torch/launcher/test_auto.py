@@ -102,6 +102,20 @@ def test_a_child_process_is_not_warned_of_the_compressor_that_it_has_inherited(t
     assert "no model uses it" not in launch(program, tmp_path, "ddp", auto=LEAN).output
 
 
+def test_the_programs_own_call_gets_the_spec_as_its_default(tmp_path):
+    program = tmp_path / "own.py"
+    program.write_text(
+        "import sys, small_gpt, torch, tersum.torch\n"
+        "torch.distributed.init_process_group('gloo')\n"
+        "model = torch.nn.parallel.DistributedDataParallel(small_gpt.SmallGpt())\n"
+        "reducer = tersum.torch.compress(model)\nmodel(small_gpt.batch(0)).backward()\n"
+        "small_gpt.write_result(sys.argv[1], model, **reducer.statistics())"
+    )
+    result = launch(program, tmp_path, auto=LEAN)
+    assert result.first["sent_bytes"] < result.first["dense_bytes"] / 6
+    assert result.output.count("to the program, which has set it up itself") == 1
+
+
 def test_a_driver_of_ray_hears_that_workers_do_not_inherit_the_variable(tmp_path):
     (tmp_path / "ray/train").mkdir(parents=True)
     (tmp_path / "ray/train/torch.py").write_text("import torch\nclass TorchTrainer: fit = repr")

@@ -104,8 +104,8 @@ class _Steps:
         self._gpu.sample()
         self._passes += 1
         steps = max(self._counts.values(), default=0)
-        if is_deepspeed(model):
-            steps = model.global_steps - self._first
+        if is_deepspeed(model):  # Its ranks count alike, and one may run a forward pass alone.
+            return bool(model.global_steps - self._first >= _PEAK_STEPS)
         return all(gather(backends, steps >= _PEAK_STEPS or self._passes > _MOST_PASSES))
 
 
@@ -240,8 +240,8 @@ class Decision:
         elif link is None:
             way = link_times.fast_way_inside(self._gradients, self._survey)
             reason = "its ranks share one host" + f", where nothing beats {way}" * bool(way)
-        elif spec == NONE and self._weights is None:
-            reason = "it has no sharded weights, and nothing else would save time"
+        elif NONE in (spec, self._fixed.compressor) and self._weights is None:
+            reason = "it has no sharded weights, and only a compressor would save time"
         elif rdma > link.bytes_per_second:
             reason = f"Tersum would save no time against {rate_in_words(rdma)} of RDMA"
         else:
@@ -250,7 +250,7 @@ class Decision:
                 f"(measured with {link.probed_bytes / 1e6:.3g} MB)"
             )
         if spec == NONE or self._fixed.compressor:
-            return reason + f" with {VARIABLE}={NONE}" * (spec == NONE and not self._notes)
+            return reason + f". {VARIABLE}={NONE} chooses nothing lossy" * (spec == NONE)
         return f"{reason}. {Choices(spec).as_variables(False)} compresses it all the same"
 
     def options(self) -> Options | None:

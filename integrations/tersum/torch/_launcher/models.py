@@ -16,6 +16,7 @@ import weakref
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -330,7 +331,7 @@ def _before_deepspeed(options: Options, engine: Any, /, *_: Any, **__: Any) -> N
     For an engine without an optimizer, Tersum only runs ZeRO 3's weight all-gathers. It does
     nothing if the engine is set up already, or if the program handles it itself.
     """
-    if engine in _taken and torch.is_grad_enabled():
+    if engine in _taken and torch.is_grad_enabled() and engine.module.training:
         _before_pass(engine)
     if engine in _taken or engine in _left_alone:
         return
