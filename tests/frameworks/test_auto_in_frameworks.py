@@ -35,7 +35,9 @@ def test_zero_gets_delta_and_accumulates_locally(tmp_path, device, kind, passes,
         ("lightning", "local"),
     ],
 )
-def test_a_trainers_micro_batches_stay_in_their_hosts(tmp_path, way, accumulation):
+def test_a_trainers_micro_batches_stay_in_their_hosts(tmp_path, device, way, accumulation):
+    if device != "cpu":
+        pytest.skip("the trainers do not know the simulated GPU")
     job = functools.partial(launch, ACCUMULATING, tmp_path, *way.split(), on_hosts=True)
     result = job(auto=LEAN, emulate=SLOW)
     assert f"WEIGHTS=delta TERSUM_TORCH_ACCUMULATION={accumulation}\n" in result.output

@@ -86,6 +86,30 @@ def test_overlap_keeps_no_gradient_of_a_cuda_graph(job):
         assert torch.equal(plain, overlapped)
 
 
+def train_on_zeroed_gradients(rank):
+    """Clipping puts the gradients into .grad, where zero_grad(set_to_none=False) leaves them."""
+    importlib.import_module("torch._inductor.cudagraph_trees")
+    results = []
+    for is_overlapped in (False, True):
+        model = DistributedDataParallel(make_model(rank.device), bucket_cap_mb=0.02)
+        optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
+        tersum.torch.compress(model, "qint:bits=8")
+        if is_overlapped:
+            optimizer = tersum.torch.overlap(optimizer, model)
+        for step in range(4):
+            loss_of(model, rank.device, step).backward()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1e3)
+            optimizer.step()
+            optimizer.zero_grad(set_to_none=False)
+        results.append(weights(model))
+    return results
+
+
+def test_gradients_that_the_program_keeps_leave_the_buckets(job):
+    for plain, overlapped in job(train_on_zeroed_gradients, hosts=TWO_HOSTS):
+        assert torch.equal(plain, overlapped)
+
+
 def contexts_after_training(rank):
     from concurrent.futures import ThreadPoolExecutor
     from types import SimpleNamespace

@@ -60,7 +60,9 @@ def train_whole_and_stopped(rank, method, folder):
 @pytest.mark.on_gpus
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.kind)
 def test_neither_tests_nor_a_stop_change_a_training_or_its_bytes(job, method, tmp_path):
-    results = job(train_whole_and_stopped, method, tmp_path, backend="gloo", environment=OVER_TCP)
+    # The GPUs of one host would reach each other without TCP.
+    options = {"backend": "gloo", "hosts": "ab", "environment": OVER_TCP}
+    results = job(train_whole_and_stopped, method, tmp_path, **options)
     untested, resumed, parts = results[0]
     assert parts == [1, 0.6, 0.7, 0.8, 0.9, 1]
     assert [step for step, _ in resumed["progress"]] == list(range(2, 21, 2))

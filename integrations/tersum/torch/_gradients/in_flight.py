@@ -22,6 +22,7 @@ from torch.nn import Module, Parameter
 from ... import _beside, _devices, _torch_private
 from .average import Arrival, Part
 from .boundary import gives_up
+from .buckets import Loans, view_in_bucket
 from .forward import Hook, hookable_modules
 
 log = logging.getLogger("tersum.torch")
@@ -181,6 +182,7 @@ class Overlap:
         self._has_queued = False  # whether that stream got work since the last forward pass ended
         self._strides = {p: (p.stride(), _strides_in_bucket(p)) for p in model.module.parameters()}
         self._used: dict[Tensor, tuple[weakref.ref[Tensor], int]] = {}  # gradients and versions
+        self._loans = Loans()
         self._keeps_zeros, self._has_warned = bool(model.find_unused_parameters), False
         self._waiting = type("Parameter", (_Waiting,), {"overlap": self})
         modules = hookable_modules(model.module)
@@ -283,7 +285,9 @@ class Overlap:
         are_reused = self._device.type != "cpu" and _torch_private.uses_graph_trees()
         for (parameter, values), arrival in started:
             assert parameter.grad is not None
-            gradient = self._in_bucket(parameter, values) if are_reused else parameter.grad
+            gradient, strides = parameter.grad, self._strides[parameter][1]
+            if are_reused:
+                gradient = self._loans.lend(parameter, view_in_bucket(parameter, values, strides))
             self.works[parameter] = _InFlight(arrival, values, gradient)
             parameter.grad = None
             if type(parameter) is Parameter:
@@ -352,13 +356,7 @@ class Overlap:
         work.arrival.wait()
         values = work.values
         if values.numel() > 0 and values.data_ptr() != work.gradient.data_ptr():
-            work.gradient.copy_(self._in_bucket(parameter, values))
-
-    def _in_bucket(self, parameter: Tensor, values: Tensor) -> Tensor:
-        """Views the flat bucket slice `values` with the parameter's shape and DDP's strides."""
-        if parameter.is_complex():
-            values = torch.view_as_complex(values.view(-1, 2))
-        return values.as_strided(parameter.shape, self._strides[parameter][1])
+            work.gradient.copy_(view_in_bucket(parameter, values, self._strides[parameter][1]))
 
     def arrive(self, parameters: Iterable[Tensor]) -> None:
         """Waits for the averaged gradients of `parameters`, and puts them in .grad.
@@ -460,6 +458,7 @@ class Overlap:
         self.arrive([p for p, work in self.works.items() if work.update is None])
         if torch.is_grad_enabled():
             self._clear_used()
+            self._loans.end(self.works)
         if not model.training or not torch.is_grad_enabled():  # fast paths may skip module hooks
             self.finish()
         self.finish(self._needed.get(self._root, ()))
