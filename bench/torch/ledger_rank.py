@@ -236,7 +236,8 @@ def measure(setup: Setup, device: torch.device, is_short: bool = False) -> dict[
 
     With `delta` it also counts a step with "unchanged" ones, unless `is_short`. It is collective.
     """
-    gc.collect()
+    while gc.collect():  # A model's reducer is freed with it, and frees the parameters in turn.
+        pass
     torch.accelerator.empty_cache()
     model, optimizer = _sharded(setup, device)
     reducer, before = None, _memory()
