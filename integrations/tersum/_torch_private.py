@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch.utils import _python_dispatch, _pytree
 
-NEWEST_TESTED = (2, 16)
+from ._private_names import NEWEST_TESTED
 
 
 def warn_if_untested(release: tuple[int, ...]) -> None:

@@ -11,15 +11,16 @@ import torch
 
 if __package__:
     from .._paths import library, prefix
+    from .._private_names import OLDEST
 else:  # as a program, see below
     sys.path.append(str(Path(__file__).absolute().parents[1]))
     from _paths import library, prefix
+    from _private_names import OLDEST
 
 HERE = Path(__file__).absolute().parent / "_backend"
 SOURCES = ["backend.cpp", "call.cpp", "device.cpp", "device_work.cpp",
            "flight_recorder.cpp", "reduction.cpp", "work.cpp",
            "_membership/backend_life.cpp", "_membership/join.cpp", "_messages/batch.cpp"]
-OLDEST = (2, 11)
 
 
 def release():

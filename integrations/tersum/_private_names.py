@@ -1,0 +1,274 @@
+"""Checks that PyTorch has the private names that Tersum needs to take over a DDP or FSDP model.
+
+This module imports nothing of Tersum, and loads with any release of PyTorch. So the check can run
+before `tersum.torch` is imported. DeepSpeed's names are checked in torch/_deepspeed.py.
+"""
+
+from __future__ import annotations
+
+import dis
+import importlib
+import importlib.machinery
+import os
+import re
+import warnings
+from collections.abc import Iterator
+from types import CodeType
+from typing import Any
+
+import torch
+
+OLDEST = (2, 11)
+NEWEST_TESTED = (2, 16)
+
+_C10D = "torch._C._distributed_c10d"
+_FSDP1 = "torch.distributed.fsdp"
+_FSDP2 = "torch.distributed.fsdp._fully_shard"
+_WRAPPER = f"{_C10D}:_ProcessGroupWrapper"  # Only builds with Gloo have it.
+
+# This table maps each owner, "module" or "module:Class", to its names. A name is there if the owner
+# has or annotates it, or if the module's code stores an attribute of that name on any object.
+# Of "a|b" one is enough. A 'name' in quotes is a string in the module's code.
+NAMES = {
+    # Tensors and autograd
+    "torch": "_disable_dynamo",
+    "torch._C": """
+        DisableTorchFunctionSubclass _DisableFuncTorch _current_graph_task_id _storage_Use_Count""",
+    "torch._C:_ImperativeEngine": "queue_callback",
+    "torch._tensor:Tensor": "_base _post_accumulate_grad_hooks _version",
+    "torch.storage:UntypedStorage": "_cdata",
+    "torch.autograd": "backward",
+    "torch.autograd.function": "BackwardCFunction",
+    "torch.autograd.variable:Variable": "_execution_engine",
+    "torch.utils._python_dispatch": "_disable_current_modes",
+    "torch.utils._pytree": "tree_leaves tree_map",
+    # Optimizers, clipping and loss scales
+    "torch.optim.optimizer": """
+        hooked register_optimizer_step_post_hook register_optimizer_step_pre_hook""",
+    "torch.optim.optimizer:Optimizer": """
+        _optimizer_step_post_hooks load_state_dict profile_hook_step""",
+    "torch.optim.lr_scheduler": "_opt_called _wrapped_by_lr_sched",
+    "torch.nn.utils.clip_grad": "_clip_grads_with_norm_",
+    "torch.amp.grad_scaler:GradScaler": """
+        'found_inf_per_device' _maybe_opt_step found_inf grad_scale scale""",
+    f"{_FSDP1}.sharded_grad_scaler:ShardedGradScaler": "scale",
+    # Process groups and meshes
+    _C10D: "FlightRecorderHook _dump_fr_trace_file",
+    f"{_C10D}:Backend": "_get_sequence_number_for_group register_abort_hook",
+    f"{_C10D}:Backend.Options": "_timeout",
+    f"{_C10D}:ProcessGroup": """
+        _device_types _get_backend _register_backend _set_default_backend _set_group_desc
+        _set_group_name""",
+    _WRAPPER: "wrapped_pg",
+    "torch.distributed": "_spmd_no_typecheck",
+    "torch.distributed.distributed_c10d": """
+        _new_process_group_helper _register_process_group _world init_process_group new_group""",
+    "torch.distributed.distributed_c10d:_World": "pg_map",
+    "torch.distributed.device_mesh:DeviceMesh": "_get_root_mesh _pg_registry",
+    "torch.distributed.tensor._api:DTensor": "_local_tensor",
+    "torch.distributed.tensor.parallel.ddp": "_st_info",
+    # DistributedDataParallel
+    "torch.nn.parallel.distributed": "_verify_param_shape_across_processes",
+    "torch.nn.parallel.distributed:DistributedDataParallel": """
+        _authoritative_rank _comm_hooks _delay_all_reduce_params _divide_by_initial_world_size
+        _get_ddp_logging_data _has_rebuilt_buckets _pre_forward _use_python_reducer join_hook
+        reducer register_comm_hook require_backward_grad_sync require_forward_param_sync""",
+    f"{_C10D}:Reducer": "_check_reducer_finalized",
+    "torch.distributed.algorithms.join:Join": "_joinables",
+    "torch.distributed.algorithms.join:Joinable": "_join_config",
+    "torch.distributed.algorithms.join:_JoinConfig": """
+        enable is_first_joinable throw_on_early_termination""",
+    # FullyShardedDataParallel. Functions in _init_utils and _runtime_utils set its attributes.
+    f"{_FSDP1}.fully_sharded_data_parallel": "_pre_forward_unshard",
+    f"{_FSDP1}.fully_sharded_data_parallel:FullyShardedDataParallel": """
+        clip_grad_norm_ forward register_comm_hook""",
+    f"{_FSDP1}._init_utils": """
+        _comm_hook _device_handle _gradient_postdivide_factor _gradient_predivide_factor _handle
+        _inter_node_pg _is_root _sync_gradients backward_prefetch compute_device cpu_offload
+        forward_prefetch process_group sharding_strategy training_state world_size""",
+    f"{_FSDP1}._runtime_utils": "_has_optim_in_backward _unshard_stream",
+    f"{_FSDP1}._common_utils": "'_fsdp_flattened'",
+    f"{_FSDP1}._common_utils:HandleTrainingState": "BACKWARD_PRE FORWARD",
+    f"{_FSDP1}._common_utils:TrainingState": "SUMMON_FULL_PARAMS",
+    f"{_FSDP1}.api:ShardingStrategy": "_HYBRID_SHARD_ZERO2",
+    f"{_FSDP1}._flat_param:FlatParameter": """
+        _cpu_grad _fqns _full_param_padded _is_padding_mask _local_shard _numels_with_padding
+        _param_extensions _params _post_backward_called _saved_grad_shard _shapes""",
+    f"{_FSDP1}._flat_param:FlatParamHandle": """
+        _all_gather_flat_param _alloc_padded_unsharded_flat_param _force_full_precision
+        _free_unsharded_flat_param _fwd_bwd_param_dtype _offload_params _reduce_dtype
+        _training_state _writeback_orig_params flat_param needs_unshard
+        prepare_gradient_for_backward prepare_gradient_for_optim rank uses_sharded_strategy""",
+    # fully_shard()
+    f"{_FSDP2}._fully_shard:FSDPModule": "_get_fsdp_state",
+    f"{_FSDP2}._fsdp_state:FSDPState": """
+        _fsdp_param_groups|_fsdp_param_group _is_root _modules _root_pre_forward _state_ctx""",
+    f"{_FSDP2}._fsdp_state:FSDPStateContext": "iter_forward_root",
+    f"{_FSDP2}._fsdp_param_group:FSDPParamGroup": """
+        _all_gather_comm _all_gather_result _all_reduce_comm _all_reduce_hook
+        _post_backward_pending _reduce_scatter_comm _reset_iter_state _reshard_after_forward
+        _to_sharded _training_state all_reduce_grads comm_ctx device device_handle
+        force_sum_reduction_for_comms fsdp_params gradient_divide_factor is_sharded is_unsharded
+        mesh_info post_backward pre_forward reduce_grads reshard_after_backward unshard
+        unshard_async_op use_training_state""",
+    f"{_FSDP2}._fsdp_param_group:FSDPCommContext": "get_all_gather_streams",
+    f"{_FSDP2}._fsdp_param:FSDPParam": """
+        'fsdp_pre_all_gather' _module_info _orig_size _sharded_local_tensor _sharded_param_data
+        _sharded_post_forward_param _unsharded_dtensor_spec|_tp_spec _unsharded_param
+        fsdp_placement is_dtensor mp_policy offload_to_cpu padded_sharded_param_size sharded_param
+        sharded_size unsharded_param""",
+    f"{_FSDP2}._fsdp_param:ParamModuleInfo": "module param_name shared_modules shared_param_names",
+    f"{_FSDP2}._fsdp_common:HSDPMeshInfo": "mesh replicate_process_group shard_process_group",
+    f"{_FSDP2}._fsdp_common:TrainingState": "FORWARD",
+    f"{_FSDP2}._fsdp_collectives": "_get_gradient_divide_factors _get_param_all_gather_inputs",
+    f"{_FSDP2}._fsdp_collectives:AllGatherResult": "all_gather_output all_gather_work",
+    f"{_FSDP2}._fsdp_collectives:DefaultAllGather": "allocate",
+    f"{_FSDP2}._fsdp_collectives:DefaultReduceScatter": "allocate",
+}
+
+# This table maps "module:function" to the local variables that Tersum reads from its frames. An
+# entry without variables, or without a function, must only exist. These modules are not imported,
+# because some take long.
+CODE = {
+    f"{_FSDP2}._fsdp_collectives:foreach_all_gather": """
+        param_all_gather_input_dtypes param_all_gather_input_numels""",
+    f"{_FSDP2}._fsdp_collectives:foreach_reduce": "fsdp_params",
+    "torch.distributed.checkpoint.state_dict:_init_optim_state": "",
+    "torch.utils.cpp_extension:_get_build_directory": "",
+    "torch._inductor.cudagraph_trees": "",
+}
+
+# Tersum does without these names of NAMES in releases before the first known to have them.
+SINCE = {
+    "_reset_iter_state": (2, 13),
+    "FlightRecorderHook": (2, 14),
+    "_spmd_no_typecheck": (2, 14),
+    "_post_backward_pending": (2, 15),
+    "_all_reduce_comm": (2, 16),
+    "_dump_fr_trace_file": (2, 16),
+    "_get_sequence_number_for_group": (2, 16),
+    "register_abort_hook": (2, 16),
+}
+
+
+def problem_with_pytorch() -> str:
+    """Returns why Tersum cannot take over a model with this PyTorch, or "" if it can.
+
+    The text is a clause that can follow "because". A release newer than NEWEST_TESTED passes if it
+    has all names. The call imports torch.distributed.fsdp, and neither raises nor warns.
+    """
+    version = str(getattr(torch, "__version__", "of an unknown release"))
+    supported = "Tersum supports PyTorch {}.{} to {}.{}".format(*OLDEST, *NEWEST_TESTED)
+    numbers = re.match(r"(\d+)\.(\d+)(\.0a|\.0\.dev)?", version)
+    if numbers is None or (int(numbers[1]), int(numbers[2])) < OLDEST:
+        return f"this is PyTorch {version}, and {supported}"
+    major, minor = int(numbers[1]), int(numbers[2])
+    if numbers[3]:  # A build from before a release may lack what that release brings.
+        minor -= 1
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            missing = next(_missing_names((major, minor)), "")
+    except Exception as error:
+        return f"PyTorch {version} cannot be inspected ({error!r}), and {supported}"
+    if missing:
+        return f"PyTorch {version} lacks {missing}, and {supported}"
+    return ""
+
+
+def _missing_names(release: tuple[int, int]) -> Iterator[str]:
+    """Yields a description of each entry of the tables that is due in `release`, but missing."""
+    for owner, text in NAMES.items():
+        if owner == _WRAPPER and not torch.distributed.is_gloo_available():
+            continue
+        due = [name for name in text.split() if SINCE.get(name, (0, 0)) <= release]
+        yield from _missing_attributes(owner, due)
+    for owner, text in CODE.items():
+        yield from _missing_code(owner, text.split())
+
+
+def _missing_attributes(owner: str, entries: list[str]) -> Iterator[str]:
+    """Yields a description of each of the entries that this owner of NAMES lacks."""
+    module, _, kind = owner.partition(":")
+    found = _import(module, kind)
+    if found is None:
+        yield owner.replace(":", ".")
+        return
+    absent = [one for one in entries if not any(_has(found, name) for name in one.split("|"))]
+    if not absent:
+        return
+    in_code = _found_in_code(module, {name for one in absent for name in one.split("|")})
+    for entry in absent:
+        names = entry.split("|")
+        if in_code.isdisjoint(names):
+            yield "{}.{}".format(kind or module, " or ".join(names).strip("'"))
+
+
+def _import(module: str, kind: str) -> Any:
+    """Returns the module, or its class `kind` if one is named, or None if there is no such."""
+    try:
+        found = importlib.import_module(module)
+        if kind:
+            for name in kind.split("."):
+                found = getattr(found, name)
+    except (ImportError, AttributeError):
+        return None
+    return found
+
+
+def _has(owner: Any, name: str) -> bool:
+    """Returns whether a module or class has this attribute, or a base class annotates it."""
+    if hasattr(owner, name):
+        return True
+    bases = getattr(owner, "__mro__", ())
+    return any(name in getattr(base, "__annotations__", ()) for base in bases)
+
+
+def _found_in_code(module: str, names: set[str]) -> set[str]:
+    """Returns the names that the module's code stores as attributes, or has as 'strings'."""
+    missing = set(names)
+    for code in _code_in(module):
+        missing -= {name for name in missing if name[0] == "'" and name[1:-1] in code.co_consts}
+        if not missing.isdisjoint(code.co_names):
+            instructions = dis.get_instructions(code)
+            missing -= {one.argval for one in instructions if one.opname == "STORE_ATTR"}
+    return names - missing
+
+
+def _missing_code(owner: str, variables: list[str]) -> Iterator[str]:
+    """Yields a description of this owner of CODE if it is missing, or of each variable it lacks."""
+    module, _, function = owner.partition(":")
+    if not function:
+        if _loader_of(module) is None:
+            yield module
+        return
+    code = next((one for one in _code_in(module) if one.co_name == function), None)
+    if code is None:
+        yield f"{module}.{function}"
+        return
+    for name in variables:
+        if name not in code.co_varnames + code.co_cellvars:
+            yield f"the local variable {name} of {function}()"
+
+
+def _loader_of(module: str) -> Any:
+    """Returns the loader of a module of PyTorch, or None. It imports none of its packages."""
+    packages = module.split(".")[1:-1]
+    folders = [os.path.join(root, *packages) for root in torch.__path__]
+    spec = importlib.machinery.PathFinder.find_spec(module, folders)
+    return None if spec is None else spec.loader
+
+
+def _code_in(module: str) -> list[CodeType]:
+    """Returns the code objects of a module and of all that it defines, or [] if it has none.
+
+    They come from its compiled file, so decorators and the patches of other libraries hide nothing.
+    """
+    loader = _loader_of(module)
+    code = None if loader is None else loader.get_code(module)
+    if code is None:
+        return []
+    found = [code]
+    for outer in found:  # The list grows while the loop runs.
+        found += [one for one in outer.co_consts if isinstance(one, CodeType)]
+    return found
