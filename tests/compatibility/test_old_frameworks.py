@@ -6,7 +6,7 @@ import json
 import interface
 import pytest
 from compatibility_support import HERE
-from training_jobs import JOBS, cases, check
+from training_jobs import JOBS, cases, cases_left_alone, check
 
 
 def need(*packages):
@@ -21,7 +21,13 @@ def test_it_gives_the_recorded_weights(job, program, resumes):
     check(JOBS[job].since, job, program, resumes)
 
 
-@pytest.mark.parametrize("commit", ["f07fd35", "8793d78", "9334523"])
+@pytest.mark.parametrize(("job", "program"), cases_left_alone(with_frameworks=True))
+def test_state_with_residuals_opens_in_a_job_that_is_left_alone(job, program):
+    need(*JOBS[job].needs)
+    check(JOBS[job].since, job, program, resumes=True, is_left_alone=True)
+
+
+@pytest.mark.parametrize("commit", ["f07fd35", "8793d78", "9334523", "4d97f50"])
 @pytest.mark.parametrize("module", interface.ADAPTERS)
 def test_an_adapter_keeps_its_functions_classes_and_arguments(module, commit):
     need(module.removeprefix("tersum."))

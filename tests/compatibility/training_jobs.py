@@ -33,6 +33,7 @@ class Job:
     module: str
     only: tuple = ()  # names of programs; by default all
     launcher: dict = dataclasses.field(default_factory=dict)  # its variables, if it is used
+    auto: str = ""  # the value of TERSUM_AUTO, if that alone starts Tersum
     hosts: str = "ab"
     backend: object = "gloo"
     needs: tuple = ()
@@ -46,6 +47,10 @@ class Job:
             names = [name for name in names if name.endswith("_unchanged") == bool(self.launcher)]
         return list(self.only) or [name for name in names if not name.startswith("_")]
 
+    def on_one_host(self, **changes):
+        """There TERSUM_AUTO leaves a job on CPUs alone."""
+        return dataclasses.replace(self, hosts="a" * len(self.hosts), **changes)
+
 
 DILOCO = {"TERSUM_TORCH_SYNC": f"diloco:steps=3,min_bytes=512|{TOPK}"}
 OVERLAP = {"TERSUM_COMPRESSOR": SIGN, "TERSUM_TORCH_OVERLAP": "1"}
@@ -53,6 +58,12 @@ FSDP = ("fsdp2", "fsdp2_lean_delta", "fsdp1", "fsdp1_lean_delta")
 ZERO = ("zero2", "zero2_lean_delta", "zero3", "zero3_lean_delta")
 WRAPPED = ("ddp_folder", "ddp_lean", "ddp_momentum", "fsdp2_folder", "diloco")
 DELAYED = ("local_inside_a_delayed_round", "postlocal_inside_a_delayed_round")
+LEAN = "preset:lean"
+PICKLED = ("pickled", "pickled_with_its_wrapper")
+ON_TWO_RANKS = ("rank_0_saves", *PICKLED, "fsdp2", "fsdp1")
+SLOW_LINK = "1mbit"  # compression pays even for these models, and on a busy machine
+_automatic = functools.partial(Job, "automatic", since="23f7a59e")
+_in_frameworks = functools.partial(Job, "automatic_frameworks", needs=FRAMEWORKS, since="23f7a59e")
 JOBS = {
     "plain": Job("plain"),
     "replicas_inside_hosts": Job("hybrid", hosts="aabb"),
@@ -77,6 +88,13 @@ JOBS = {
     "wrapped": Job("wrapped", WRAPPED + DELAYED, since="9334523"),
     "pipeline_stages": Job("wrapped", ("fsdp2_in_pipeline_stages",), hosts="abcd", since="9334523"),
     "elastic_delay": Job("elastic_delay", backend=None, since="9334523"),
+    "auto_lean": _automatic(ON_TWO_RANKS, auto=LEAN),
+    "auto_residuals": _automatic(ON_TWO_RANKS, auto=TOPK),
+    "auto_lean_on_two_by_two": _automatic(("hsdp",), auto=LEAN, hosts="aabb"),
+    "auto_residuals_on_two_by_two": _automatic(("hsdp", "fsdp2"), auto=TOPK, hosts="aabb"),
+    "auto_left_alone": _automatic(PICKLED, auto=LEAN, hosts="aa"),
+    "auto_frameworks_lean": _in_frameworks(auto=LEAN),
+    "auto_frameworks_residuals": _in_frameworks(auto=TOPK),
 }
 
 
@@ -91,11 +109,23 @@ def cases(with_frameworks):
     ]
 
 
+def cases_left_alone(with_frameworks):
+    """(job, program) for the states with residuals that TERSUM_AUTO has saved."""
+    return [
+        (name, program)
+        for name, program, resumes in cases(with_frameworks)
+        if resumes and JOBS[name].auto == TOPK
+    ]
+
+
 def _rank_main(rank, job, folder, resumes, old_numbers):
     if job.needs:
         os.environ.update(LOCAL_RANK=str(rank.rank), LOCAL_WORLD_SIZE=str(rank.size))
     if job.launcher:
         importlib.import_module("tersum.torch._launcher").install()
+    if job.auto:
+        importlib.import_module("tersum_auto").start()  # as `import torch` would
+        dist.init_process_group(job.backend)
     module, results = importlib.import_module(f"trainings.{job.module}"), {}
     gc.freeze()
     for name in job.programs():
@@ -111,15 +141,18 @@ def _rank_main(rank, job, folder, resumes, old_numbers):
     return results
 
 
-def run_job(name, folder, resumes, old_numbers):
+def run_job(job, folder, resumes, old_numbers):
     """For each program, the weights or the traceback of each rank."""
-    job = JOBS[name]
     variables = {"TERSUM_COMPRESS_MIN_BYTES": "512", "DS_ACCELERATOR": "cpu", **job.launcher}
+    if job.auto:
+        variables["TERSUM_AUTO"] = job.auto
+    if job.auto and len(set(job.hosts)) > 1:
+        variables["TERSUM_EMULATE"] = SLOW_LINK
     results = rank_processes.run_ranks(
         _rank_main,
-        *(job, folder / name, resumes, old_numbers),
+        *(job, folder, resumes, old_numbers),
         hosts=job.hosts,
-        backend=job.backend,
+        backend=None if job.auto else job.backend,
         environment=variables,
         timeout=600,
     )
@@ -127,35 +160,49 @@ def run_job(name, folder, resumes, old_numbers):
 
 
 @functools.cache
-def _repeated(commit, name, resumes):
+def _repeated(commit, name, resumes, is_left_alone):
+    job = JOBS[name].on_one_host() if is_left_alone else JOBS[name]
     with tempfile.TemporaryDirectory() as folder:
         with zipfile.ZipFile(HERE / f"stored/trainings/{commit}.zip") as archive:
             archive.extractall(folder, None if resumes else [f"{name}/weights.pt"])
-        recorded = torch.load(Path(folder, name, "weights.pt"))
+        recorded = torch.load(Path(folder, name, "plain.pt" if is_left_alone else "weights.pt"))
         try:
-            return run_job(name, Path(folder), resumes, {"follow": False}), recorded
+            return run_job(job, Path(folder, name), resumes, {"follow": False}), recorded
         except AssertionError as error:  # once is enough
             return dict.fromkeys(recorded, [str(error)]), recorded
 
 
-def check(commit, name, program, resumes):
-    """Today's weights are the recorded ones. Lost state would move some by 0.01 or more."""
-    results, recorded = _repeated(commit, name, resumes)
+def check(commit, name, program, resumes, is_left_alone=False):
+    """Today's weights are the recorded ones. Lost state would move some by 0.01 or more.
+
+    is_left_alone: It resumes on one host, and must go on as the program did without Tersum.
+    """
+    results, recorded = _repeated(commit, name, resumes, is_left_alone)
     errors = [result for result in results[program] if isinstance(result, str)]
     assert not errors, "\n".join(errors)
     torch.testing.assert_close(results[program], recorded[program], rtol=1e-5, atol=1e-5)
 
 
-def _record(name, folder):
-    whole = run_job(name, folder, False, {})
-    resumed = run_job(name, folder, True, {}) if JOBS[name].saves else whole
-    for program, weights in whole.items():
-        for result in *weights, *resumed[program]:
+def _weights(job, folder, resumes):
+    results = run_job(job, folder, resumes, {})
+    for weights in results.values():
+        for result in weights:
             assert not isinstance(result, str), result
-        torch.testing.assert_close(resumed[program], weights, rtol=0, atol=0, msg=program)
         if all(torch.equal(own, weights[0]) for own in weights):
             weights[1:] = [weights[0]] * (len(weights) - 1)  # stored once
-    torch.save(whole, folder / name / "weights.pt")
+    return results
+
+
+def _record(job, folder):
+    whole = _weights(job, folder, False)
+    if job.saves:
+        torch.testing.assert_close(_weights(job, folder, True), whole, rtol=0, atol=0)
+    torch.save(whole, folder / "weights.pt")
+    if job.auto == TOPK:
+        plain = _weights(job.on_one_host(auto=""), folder, True)
+        for program, weights in whole.items():
+            assert (plain[program][0] - weights[0]).abs().max() > 0.01, f"{program} is dense"
+        torch.save(plain, folder / "plain.pt")
 
 
 def main(commit, *names):
@@ -166,7 +213,7 @@ def main(commit, *names):
     with tempfile.TemporaryDirectory() as temporary:
         folder, path = Path(temporary), HERE / f"stored/trainings/{commit}.zip"
         for name in names or JOBS:
-            _record(name, folder)
+            _record(JOBS[name], folder / name)
         with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED, compresslevel=9) as archive:
             for file in sorted(folder.rglob("*")):
                 if file.is_file() and not any(map(file.match, NOT_KEPT)):
