@@ -17,6 +17,13 @@ extern "C" {
 TERSUM_API int tersum_compressed_bytes(const char* compressor, size_t count, tersum_dtype_t dtype,
                                        size_t* bytes);
 
+/** Estimates the seconds for each element in which `hosts` hosts all-reduce gradients under the spec
+ * `compressor`, as tersum-plan does. Each has a link of `bytes_per_second`. Unless `on_gpus`, the
+ * time to compress counts too. The result is NaN if it depends on the gradients' shapes. It needs no
+ * peer, and takes some milliseconds. */
+TERSUM_API int tersum_estimate_exchange(const char* compressor, int hosts, double bytes_per_second,
+                                        int on_gpus, double* seconds);
+
 /** An all-gather that remembers. DeltaGather in tersum/named_calls.hpp has the rules. */
 typedef struct tersum_delta tersum_delta_t;
 

@@ -244,6 +244,7 @@ _FUNCTIONS = """
     delta_get_statistics   pointer pointer
     delta_destroy          pointer
     link_use               pointer pointer
+    estimate_exchange      text int real int pointer
     has_nvlink             int int pointer
     share_room             pointer int uint64 pointer
     share_create           size pointer pointer

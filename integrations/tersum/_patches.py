@@ -253,6 +253,7 @@ def _with_skips(original: Function, listeners: list[Function]) -> Function:
 
 _OPTIMIZER, _C10D = "torch.optim.optimizer", "torch.distributed.distributed_c10d"
 _DDP, _FSDP = "torch.nn.parallel.distributed", "torch.distributed.fsdp"
+_ENGINE = "deepspeed.runtime.engine"
 # This variant of _before() never imports PyTorch's compiler.
 _before_without_dynamo = functools.partial(_before, tell=_call_all)
 
@@ -292,11 +293,11 @@ DDP_CHECK = Patch(_DDP, "_verify_param_shape_across_processes", _after)
 DDP_JOIN = Patch(_DDP, "DistributedDataParallel.join_hook", _before)
 DDP_HOOK = Patch(_DDP, "DistributedDataParallel.register_comm_hook", _around)
 FSDP1_FORWARD = Patch(_FSDP, "FullyShardedDataParallel.forward", _before)
+FSDP1_HOOK = Patch(_FSDP, "FullyShardedDataParallel.register_comm_hook", _before)
 FSDP2_FORWARD = Patch(f"{_FSDP}._fully_shard._fsdp_state", "FSDPState._root_pre_forward", _before)
-DEEPSPEED = [
-    Patch("deepspeed.runtime.engine", f"DeepSpeedEngine.{name}", _before)
-    for name in ("forward", "load_checkpoint")
-]
+DEEPSPEED_FORWARD = Patch(_ENGINE, "DeepSpeedEngine.forward", _before)
+DEEPSPEED_LOAD = Patch(_ENGINE, "DeepSpeedEngine.load_checkpoint", _around)
+DEEPSPEED_SAVE = Patch(_ENGINE, "DeepSpeedEngine.save_checkpoint", _around)
 TRAINER = Patch("transformers.trainer", "Trainer.train", _before_without_dynamo)
 ACCELERATE = Patch("accelerate.accelerator", "Accelerator.prepare", _after)
 LIGHTNING = [

@@ -20,6 +20,7 @@ import torch
 
 OLDEST = (2, 11)
 NEWEST_TESTED = (2, 16)
+SUPPORTED = "Tersum supports PyTorch {}.{} to {}.{}".format(*OLDEST, *NEWEST_TESTED)
 
 _C10D = "torch._C._distributed_c10d"
 _FSDP1 = "torch.distributed.fsdp"
@@ -38,7 +39,6 @@ NAMES = {
     "torch._tensor:Tensor": "_base _post_accumulate_grad_hooks _version",
     "torch.storage:UntypedStorage": "_cdata",
     "torch.autograd": "backward",
-    "torch.autograd.function": "BackwardCFunction",
     "torch.autograd.variable:Variable": "_execution_engine",
     "torch.utils._python_dispatch": "_disable_current_modes",
     "torch.utils._pytree": "tree_leaves tree_map",
@@ -158,10 +158,9 @@ def problem_with_pytorch() -> str:
     has all names. The call imports torch.distributed.fsdp, and neither raises nor warns.
     """
     version = str(getattr(torch, "__version__", "of an unknown release"))
-    supported = "Tersum supports PyTorch {}.{} to {}.{}".format(*OLDEST, *NEWEST_TESTED)
     numbers = re.match(r"(\d+)\.(\d+)(\.0a|\.0\.dev)?", version)
     if numbers is None or (int(numbers[1]), int(numbers[2])) < OLDEST:
-        return f"this is PyTorch {version}, and {supported}"
+        return f"this is PyTorch {version}, and {SUPPORTED}"
     major, minor = int(numbers[1]), int(numbers[2])
     if numbers[3]:  # A build from before a release may lack what that release brings.
         minor -= 1
@@ -170,9 +169,9 @@ def problem_with_pytorch() -> str:
             warnings.simplefilter("ignore")
             missing = next(_missing_names((major, minor)), "")
     except Exception as error:
-        return f"PyTorch {version} cannot be inspected ({error!r}), and {supported}"
+        return f"PyTorch {version} cannot be inspected ({error!r}), and {SUPPORTED}"
     if missing:
-        return f"PyTorch {version} lacks {missing}, and {supported}"
+        return f"PyTorch {version} lacks {missing}, and {SUPPORTED}"
     return ""
 
 

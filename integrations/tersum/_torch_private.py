@@ -219,6 +219,13 @@ def communication_hooks(model: Any) -> list[Any]:
     return [hook for hook, _ in getattr(model, "_comm_hooks", ())]
 
 
+def name_of_communication_hook(model: Any) -> str:
+    """Returns the name of DDP's communication hook, also of one in C++, or "" if it has none."""
+    for hook in communication_hooks(model):
+        return str(getattr(hook, "__name__", type(hook).__name__))
+    return str(model._get_ddp_logging_data().get("comm_hook", ""))
+
+
 def may_copy_early(model: Any) -> bool:
     """Returns whether a DDP model lets Tersum send a gradient before its bucket is full.
 

@@ -154,9 +154,14 @@ class TersumCallback(TrainerCallback):
         if not dist.is_initialized() or dist.get_world_size() == 1:
             log.warning("tersum: the world size is 1, so there is nothing to compress")
             return
-        training = _locals_of_training()
+        try:
+            training = _locals_of_training()
+        except RuntimeError:
+            if not self._options.may_leave_alone:
+                raise
+            return  # The launcher finds the model as in a training loop of the program's own.
         trainer, resumed = training["self"], training["resume_from_checkpoint"]
-        if not wrapped_in(trainer.model_wrapped):
+        if not (wrapped_in(trainer.model_wrapped) or self._options.may_leave_alone):
             _refuse_unwrapped(trainer)
         self._folder = trainer._get_output_dir(training.get("trial"))
         self._parts = Parts(trainer.model_wrapped, [trainer.optimizer], self._options, self.attach)

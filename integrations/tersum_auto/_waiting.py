@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib
 import inspect
+import json
 import logging
 import os
 import runpy
@@ -15,6 +17,8 @@ from typing import Any
 
 _C10D = "torch.distributed.distributed_c10d"
 _IMPORT_HOOK = Path(__file__).parents[1] / "tersum/torch/_launcher/site/_tersum_imports.py"
+_FURTHER = ["COMPRESSOR", "COMPRESSOR_RULES", "TORCH_WEIGHTS", "TORCH_ACCUMULATION", "TORCH_SYNC"]
+_FURTHER += ["TORCH_OVERLAP", "TORCH_ALL_CALLS"]
 
 _log = logging.getLogger("tersum")
 
@@ -25,6 +29,43 @@ def _has_peers(arguments: dict[str, Any]) -> bool:
     if size in (None, -1) and arguments.get("init_method") in (None, "env://"):
         size = os.environ.get("WORLD_SIZE")
     return str(size) != "1" and arguments.get("backend") != "fake"
+
+
+def _is_asked_for() -> bool:
+    """Returns whether a further variable turns something on. That is done, or else refused."""
+    values = (os.environ.get(f"TERSUM_{name}", "").strip().lower() for name in _FURTHER)
+    return any(value not in ("", "none", "0", "off", "false", "no") for value in values)
+
+
+@functools.cache
+def _problem_with_pytorch() -> str:
+    """Returns why Tersum cannot work with this PyTorch, or "". It raises if Tersum is broken."""
+    names = importlib.import_module("tersum._private_names")
+    if problem := names.problem_with_pytorch():
+        return str(problem)
+    try:
+        importlib.import_module("tersum.torch._launcher")
+    except (AttributeError, ImportError) as error:
+        if "'torch" not in str(error):
+            raise
+        return f"{error}, and {names.SUPPORTED}"
+    return ""
+
+
+def _stand_aside(problem: str) -> None:
+    """Tells the other ranks through the store that this one has not loaded Tersum, and why.
+
+    tersum/torch/_marks.py reads the mark. Without it they would take this rank for a mistake.
+    """
+    dist = sys.modules[_C10D]
+    mark = {"backend": "", "sync": "", "compressor": "", "auto": "unfit", "unfit": problem}
+    with contextlib.suppress(AttributeError, RuntimeError):  # MPI has no store.
+        world = dist.group.WORLD
+        store = getattr(world, "get_group_store", dist._get_default_store)()
+        store.set(f"tersum/mark/{dist.get_rank()}", json.dumps(mark))
+    if dist.get_rank() == 0:
+        line = f"tersum: leaves this job alone and uncompressed, because {problem}"
+        print(line, file=sys.stderr, flush=True)
 
 
 @functools.cache
@@ -38,14 +79,16 @@ def _launcher() -> Any:
 def _join(original: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
     """Calls PyTorch's init_process_group(), which is `original`, with the launcher installed.
 
-    Raises RuntimeError if Tersum cannot be loaded. It joins the job even then, or the other ranks
+    If Tersum does not support this PyTorch, the job goes on without it. Raises RuntimeError if
+    Tersum cannot be loaded for another reason. It joins the job even then, or the other ranks
     would wait for this one until their timeout.
     """
     given = inspect.signature(original).bind(*arguments, **keywords).arguments
     if not os.environ.get("TERSUM_AUTO", "").strip() or not _has_peers(given):
         return original(*arguments, **keywords)
     try:
-        launcher = _launcher()
+        problem = _problem_with_pytorch()
+        launcher = None if problem else _launcher()
     except ValueError:  # It names the invalid variable.
         raise
     except Exception as error:
@@ -56,7 +99,13 @@ def _join(original: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> 
         _log.error("tersum: the job will end, because %s", message)
         original(*arguments, **keywords)
         raise RuntimeError(message) from error
-    return launcher.backends.init_process_group(original, *arguments, **keywords)
+    if launcher is not None:
+        return launcher.backends.init_process_group(original, *arguments, **keywords)
+    result = original(*arguments, **keywords)
+    if _is_asked_for():
+        raise RuntimeError(f"TERSUM_* variables ask for more than TERSUM_AUTO does, but {problem}")
+    _stand_aside(problem)
+    return result
 
 
 @functools.cache

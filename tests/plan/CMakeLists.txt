@@ -4,7 +4,7 @@ if(TERSUM_TOOLS)
   tersum_test(plan_test
     SOURCES trace_file_test.cpp forecast_test.cpp saved_tables_test.cpp sync_forecast_test.cpp
             ${plan}/trace_file.cpp ${plan}/timeline_file.cpp ${plan}/csv.cpp ${plan}/table.cpp ${plan}/text_file.cpp
-            ${plan}/sync_forecast.cpp ${plan}/assumed_cost.cpp
+            ${plan}/sync_forecast.cpp
     LIBS tersum_runtime nlohmann_json::nlohmann_json)
 
   find_package(Python3 3.9 REQUIRED COMPONENTS Interpreter)

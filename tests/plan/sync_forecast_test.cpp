@@ -8,7 +8,7 @@
 #include "src/base/config.hpp"
 #include "src/session/session.hpp"
 #include "src/sync/plan.hpp"
-#include "src/tools/plan/assumed_cost.hpp"
+#include "src/planner/assumed_cost.hpp"
 
 namespace tersum::tools {
 namespace {
@@ -17,7 +17,7 @@ namespace {
 const std::vector<planner::TracedGradient> kSyncedModel = {
     {"body", 10'000'000, std::chrono::milliseconds(20), std::chrono::milliseconds(10)},
     {"embed", 10'000'000, std::chrono::milliseconds(20), std::chrono::milliseconds(10)}};
-constexpr double kCopyMs = 80 * kCopyNsPerByte;
+constexpr double kCopyMs = 80 * planner::kCopyNsPerByte;
 
 /// Ten steps a round, without time for the outer step.
 SyncPlan plan_on_gpus(std::uint64_t delay = 0, std::uint64_t fragments = 1) {
@@ -123,7 +123,7 @@ TEST(SyncForecast, HasTheBytesOfRealRounds) {
     plan.warmup = 0;
     std::vector<std::string> compressors = compressors_of(plan, config);
     compressors.emplace_back("none");
-    std::vector<planner::ExchangeCost> costs = assumed_costs(config, compressors);
+    std::vector<planner::ExchangeCost> costs = planner::assumed_costs(config, compressors);
     for (auto& cost : costs) cost = on_network(cost, 2, {.ranks = 4, .gbit = 1});
     const double predicted =
         forecast_sync(plan, model, costs, with_slice_sizes(config, 0, 4), false).sent_ratio;

@@ -407,6 +407,12 @@ int c_compressed(void) {
   CHECK(bytes == 16 + 4 + 128 + 4); /* header, scale, codes, padding */
   FAILS(TERSUM_INVALID_ARGUMENT, "error feedback",
         tersum_compressed_bytes("qint+ef", 512, TERSUM_FLOAT32, &bytes));
+  {
+    double seconds = 0; /* Two hosts each send a byte for an element, and a scale for 512. */
+    OK(tersum_estimate_exchange("qint:bits=8", 2, 1e6, 1, &seconds));
+    CHECK(seconds > 1e-6 && seconds < 1.05e-6);
+    FAILS(TERSUM_INVALID_ARGUMENT, "two hosts", tersum_estimate_exchange("bf16", 1, 1e6, 1, &seconds));
+  }
   FAILS(TERSUM_INVALID_ARGUMENT, "take a compressor", tersum_barrier(comm, &options, NULL));
   /* The struct of an earlier program ends before the compressor. */
   options.size = offsetof(tersum_call_options_t, compressor);

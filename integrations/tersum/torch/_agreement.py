@@ -40,7 +40,6 @@ class _Caller(NamedTuple):
 
     problem: str = ""
     is_launcher: bool = False
-    auto: str = ""
 
 
 _NOBODY = _Caller()
@@ -53,7 +52,6 @@ def called_by(**fields: Any) -> Iterator[None]:
 
     problem: An error message about this rank's settings, which all ranks then raise.
     is_launcher: If True, the call fails if another rank was started without the launcher.
-    auto: The value of TERSUM_AUTO if that makes the call. All ranks must have one, or none.
     """
     token = _caller.set(_caller.get()._replace(**fields))
     try:
@@ -136,8 +134,6 @@ def require_same(
     """
     caller, doubt = _caller.get(), ""
     own = caller.problem or problem_with_settings(needs_secret=False)
-    auto = Setting("TERSUM_AUTO", "", caller.auto or "not set", str(bool(caller.auto)))
-    settings = [auto, *settings]
     failure: Exception | None = None
     try:
         validate()

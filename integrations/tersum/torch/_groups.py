@@ -282,8 +282,8 @@ def _watch_for_other_library() -> None:
         ):
             _before_nccl.clear()
             logging.getLogger("tersum.torch").warning(
-                "tersum: an NCCL process group was created after compress() or sync(). Its kernels "
-                "may deadlock with Tersum's within a host: create all NCCL groups first"
+                "tersum: an NCCL process group was created after Tersum has set a model up. Its "
+                "kernels may deadlock with Tersum's within a host: create all NCCL groups first"
             )
 
     _patches.NEW_GROUP.add(notice)
@@ -304,6 +304,18 @@ def _find_or_join(group: dist.ProcessGroup) -> Backend:
         ranks, timeout = compiled().ranks_of(owner), _torch_private.timeout_of(group)
         _joined[group] = Backend(_Borrowed(owner), ranks, group.group_name, timeout)
     return _joined[group]
+
+
+def is_connected(group: dist.ProcessGroup) -> bool:
+    """Returns whether backend_of(group) would find the ranks connected already."""
+    return group in _joined or _compiled_backend_of(group) is not None
+
+
+def disconnect(group: dist.ProcessGroup) -> None:
+    """Closes the connections that backend_of(group) has opened, if any. Call it on all ranks."""
+    _before_nccl.discard(group)
+    if group in _joined:
+        _joined.pop(group).shutdown()
 
 
 def start(backend: Backend, name: str, tensor: Tensor, *arguments: Any, **options: Any) -> Pending:
@@ -349,6 +361,14 @@ def all_gather_json(backend: Backend, value: Any) -> list[Any]:
     """All-gathers `value` as JSON, and returns the decoded values in rank order. It blocks."""
     data = torch.frombuffer(bytearray(json.dumps(value).encode()), dtype=torch.uint8)
     return [json.loads(bytes(one.tolist())) for one in all_gather_bytes(backend, data)]
+
+
+def gather(backends: list[Backend], value: Any) -> list[Any]:
+    """Returns the JSON `value` of all ranks that `backends` reach in turn. It blocks."""
+    values = [value]
+    for backend in backends:
+        values = [one for some in all_gather_json(backend, values) for one in some]
+    return values
 
 
 def sum_sparse(backend: Backend, tensor: Tensor) -> None:

@@ -98,10 +98,22 @@ def without_launcher(groups: Iterable[dist.ProcessGroup | None]) -> list[int]:
     return [rank for rank in ranks if not marks.get(rank)]
 
 
+def unfit_ranks() -> dict[int, str]:
+    """Returns the global ranks that have TERSUM_AUTO but an unsupported PyTorch, with the reasons.
+
+    tersum_auto leaves their marks. It sees those that are there, and does not wait for others.
+    """
+    store = store_of_launcher()
+    marks = {} if store is None else read(store, range(dist.get_world_size()))
+    return {rank: its["unfit"] for rank, its in marks.items() if "unfit" in its}
+
+
 def in_words(ranks: list[int]) -> str:
     """Returns "rank 3" or "ranks 3, 4", and shortens a long list."""
-    more = f" and {len(ranks) - _MOST_NAMED} more" * (len(ranks) > _MOST_NAMED)
-    return f"rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks[:_MOST_NAMED]))}{more}"
+    words = ", ".join(map(str, ranks[:_MOST_NAMED]))
+    if len(ranks) > _MOST_NAMED:
+        words += f" and {len(ranks) - _MOST_NAMED} more"
+    return f"ranks {words}" if len(ranks) > 1 else f"rank {words}"
 
 
 def _started(ranks: list[int]) -> list[int]:

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from .. import _devices
 
 FSDP_IS_UNKNOWN = (
-    "compress() does not know how this release of PyTorch packs the buffers of fully_shard(): "
+    "Tersum does not know how this release of PyTorch packs the buffers of fully_shard(): "
     "update Tersum, or install a release that docs/guide/install.md names"
 )
 _COLLECTIVES = "torch.distributed.fsdp._fully_shard._fsdp_collectives"
@@ -337,6 +337,11 @@ class PostBackward:
     def reduces(self) -> bool:
         """The last value that set_requires_gradient_sync() has got."""
         return bool(self._unit.reduce_grads)
+
+    @property
+    def reaches_all_ranks(self) -> bool:
+        """Whether the next backward pass reduces across the shards, and across the replicas too."""
+        return self.reduces and bool(self._unit.all_reduce_grads)
 
     @property
     def reshards(self) -> bool:

@@ -101,6 +101,11 @@ def flat_wrappers_with_shards(model: Any) -> list[Any]:
     return [one for one in wrappers if one._handle.uses_sharded_strategy and one.world_size > 1]
 
 
+def reduces_gradients(wrapper: Any) -> bool:
+    """Returns whether this FullyShardedDataParallel is outside of no_sync()."""
+    return bool(wrapper._sync_gradients)
+
+
 def is_summoned(wrapper: Any) -> bool:
     """Returns whether this FullyShardedDataParallel is inside a summon_full_params() context."""
     return bool(wrapper.training_state.name == "SUMMON_FULL_PARAMS")

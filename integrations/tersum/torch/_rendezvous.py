@@ -13,10 +13,12 @@ and all ranks raise it. Rank 0 first waits until the others have read it, as it 
 
 from __future__ import annotations
 
+import json
 import os
 import secrets
 import time
 from collections.abc import Callable, Iterator
+from typing import Any
 from urllib.parse import quote, unquote
 
 import torch.distributed as dist
@@ -75,35 +77,34 @@ class _Handshake:
             time.sleep(pause)
             pause = min(1.5 * pause, 0.02 + self._size / 2000)
 
-    def lead(self, make_ticket: Callable[[], str], problem: str) -> str:
-        """Runs on rank 0: waits until all ranks have answered, then publishes and returns a ticket.
+    def lead(self, conclude: Callable[[list[str]], str], words: str) -> str:
+        """Runs on rank 0: waits until all ranks have answered, then publishes and returns a result.
 
-        If a rank cannot join, the error message of the lowest such rank takes the ticket's place.
-        Raises DistBackendError if a rank is late.
+        If that starts with "!", it also waits until they have read it. Raises DistBackendError if a
+        rank is late.
 
-        problem: This rank's error message, URL-quoted and starting with "!", or "" if it can join.
+        conclude: Makes the result, which has no blank, from the `words` of all ranks.
         """
         call = secrets.token_hex(8)
         self._store.set(_CALL, call)
-        numbers = []
+        numbers, said = [], [words]
         for rank in range(1, self._size):
             answers = self._values(_HERE.format(rank), rank)
             number, _, theirs = next(a for a in answers if a.startswith(call)).partition(" ")
             numbers.append(number[len(call) :])
-            problem = problem or theirs
-        ticket = problem or make_ticket()
+            said.append(theirs)
+        ticket = conclude(said)
         self._store.set(_CALL, " ".join([ticket, *numbers]))
         end = time.monotonic() + _HEARING_SECONDS
-        for rank in range(1, self._size) if problem else ():
+        for rank in range(1, self._size) if ticket.startswith(_PROBLEM) else ():
             answers = self._values(_HERE.format(rank), rank)
             next(a for a in answers if a == _HEARD or time.monotonic() > end)
         return ticket
 
-    def answer(self, rank: int, problem: str) -> str:
-        """Runs on the other ranks: reports to rank 0, waits for its ticket, and returns that.
+    def answer(self, rank: int, words: str) -> str:
+        """Runs on the other ranks: reports `words` to rank 0, and returns its result.
 
-        If any rank cannot join, it returns an error message that starts with "!" instead. `problem`
-        is this rank's own such message, or "". Raises DistBackendError at the deadline.
+        Raises DistBackendError at the deadline.
         """
         own, answered = secrets.token_hex(8), None
         for value in self._values(_CALL, 0):
@@ -111,11 +112,25 @@ class _Handshake:
             if own in numbers:
                 break
             if first != answered:
-                self._store.set(_HERE.format(rank), f"{first}{own} {problem}")
+                self._store.set(_HERE.format(rank), f"{first}{own} {words}")
                 answered = first
         if first.startswith(_PROBLEM):
             self._store.set(_HERE.format(rank), _HEARD)
         return first
+
+
+def gather(store: dist.Store, rank: int, size: int, timeout: float, value: Any) -> list[Any]:
+    """Returns the JSON `value` of all ranks, without any connection of Tersum's. Collective.
+
+    store: No other call of this job may use its keys.
+    timeout: After so many seconds without a rank, it raises DistBackendError.
+    """
+    handshake, words = _Handshake(store, size, timeout), quote(json.dumps(value))
+    if rank == 0:
+        result = handshake.lead(lambda said: _PROBLEM + ",".join(said), words)
+    else:
+        result = handshake.answer(rank, words)
+    return [json.loads(unquote(one)) for one in result.removeprefix(_PROBLEM).split(",")]
 
 
 def _address_of(store: dist.Store) -> str | None:
@@ -231,16 +246,27 @@ def rendezvous(
         return settings
     named = dist.get_rank() if dist.is_initialized() and more is None else rank
     encoded = _PROBLEM + quote(f"rank {named}: {problem}", errors="replace") if problem else ""
-    handshake = _Handshake(store, size, timeout)
+    handshake, failures = _Handshake(store, size, timeout), []
+
+    def conclude(problems: list[str]) -> str:
+        """Returns the first rank's error message, or else a new ticket."""
+        try:
+            return next(filter(None, problems), "") or _make_ticket(settings)
+        except dist.DistBackendError as error:  # The others would wait until their timeout.
+            failures.append(error)
+            return _PROBLEM + quote(f"rank {named}: {error}", errors="replace")
+
     try:
         if rank == 0:
-            ticket = handshake.lead(lambda: _make_ticket(settings), encoded)
+            ticket = handshake.lead(conclude, encoded)
         else:
             ticket = handshake.answer(rank, encoded)
     except dist.DistError:
         if not encoded:
             raise
         ticket = encoded
+    if failures:
+        raise failures[0]
     if ticket.startswith(_PROBLEM):
         raise InvalidError(unquote((encoded or ticket).removeprefix(_PROBLEM)))
     return {**settings, "TERSUM_TICKET": ticket}

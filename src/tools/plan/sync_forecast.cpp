@@ -7,7 +7,7 @@
 #include "compressors/rules.hpp"
 #include "compressors/text.hpp"
 #include "src/planner/forecast.hpp"
-#include "src/tools/plan/assumed_cost.hpp"
+#include "src/planner/assumed_cost.hpp"
 #include "tersum/error.hpp"
 
 namespace tersum::tools {
@@ -93,7 +93,7 @@ SyncForecast forecast_sync(const SyncPlan& plan, const std::vector<planner::Trac
   // The steps of the delay hide an exchange, and so does the wait for other fragments in flight.
   const double in_flight = std::max(1.0, std::ceil(delay * fragments / steps));
   const double wait_ms = std::max(0.0, busy_ms + idle_ms - delay * compute_ms) / in_flight;
-  const double host_ms = host_copies(plan, on_gpus) * all_bytes * kCopyNsPerByte / 1e6;
+  const double host_ms = host_copies(plan, on_gpus) * all_bytes * planner::kCopyNsPerByte / 1e6;
   const double round_ms =
       std::max(steps * compute_ms + host_ms + fragments * wait_ms, fragments * busy_ms);
   return {round_ms / steps, all_bytes > 0 ? sent / all_bytes / steps : 0};

@@ -8,7 +8,7 @@
 #include <filesystem>
 
 #include "src/base/config.hpp"
-#include "src/tools/plan/assumed_cost.hpp"
+#include "src/planner/assumed_cost.hpp"
 #include "src/tools/plan/candidates.hpp"
 #include "src/tools/plan/replay.hpp"
 #include "src/tools/plan/report.hpp"
@@ -204,7 +204,7 @@ void run(const Options& options) {
   const bool assumes = options.network.gbit > 0 && !options.measure;
   if (assumes && !speaks) return;
   std::vector<ExchangeCost> costs =
-      assumes ? assumed_costs(config, specs) : measure(communicator, options, specs, probe);
+      assumes ? planner::assumed_costs(config, specs) : measure(communicator, options, specs, probe);
   if (gradients.empty()) return;
 
   Report report{.trace = std::filesystem::path(options.trace).filename().string(),

@@ -98,7 +98,8 @@ def names_for_deepspeed():
     found = set()
     for node in nodes_of(sources()["tersum/torch/_deepspeed.py"]):
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]).startswith("_OF_"):
-            found.update(one.value for one in ast.walk(node) if isinstance(one, ast.Constant))
+            texts = [one.value for one in ast.walk(node) if isinstance(one, ast.Constant)]
+            found.update(" ".join(texts).split())
     return found
 
 

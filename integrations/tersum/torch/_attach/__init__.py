@@ -16,7 +16,7 @@ from .._gradients import boundary
 from .._gradients.forward import Hook
 from .._gradients.reducer import Reducer
 from .._gradients.rollback import steps_of
-from .._gradients.zero.checkpoints import catch_up
+from .._gradients.zero.checkpoints import Loaded, catch_up
 from .._weights import untrained
 from .._wrappers import (
     is_deepspeed,
@@ -42,6 +42,18 @@ def optimizers_of(parameters: Iterable[torch.Tensor], optimizers: Iterable[Any])
     found = [one for one in optimizers if not own.isdisjoint(parameters_of(one))]
     inside = {id(value) for one in found for value in vars(one).values()}
     return [one for one in found if id(one) not in inside]
+
+
+def groups_of(model: Any) -> list[dist.ProcessGroup]:
+    """Returns the process groups that together connect the ranks of any wrapped model."""
+    if is_deepspeed(model):
+        return [getattr(model, "seq_data_parallel_group", None) or dist.group.WORLD]
+    return _compress.groups_of(model) or [dist.group.WORLD]
+
+
+def is_first_rank(groups: Iterable[dist.ProcessGroup]) -> bool:
+    """Returns whether this rank speaks for a model whose ranks these groups connect."""
+    return not any(group.rank() for group in groups)
 
 
 class Attachment:
@@ -76,7 +88,15 @@ class Attachment:
         self._guessed_step: int | None = None  # taken from the optimizers, and not yet checked
         self._deferred: list[State] = []
         hook = Hook(torch.compiler.disable(self.before_forward))
-        model.register_forward_pre_hook(hook, prepend=True)
+        self._hook = model.register_forward_pre_hook(hook, prepend=True)
+        self.is_first, self.is_closed = is_first_rank(groups_of(model)), False
+
+    def close(self) -> None:
+        """Gives a model with compress() its own collectives back. Call it on all ranks."""
+        self.handle.close()
+        self._hook.remove()
+        self.is_closed = True
+        _attachments.pop(self.model(), None)
 
     @property
     def has_state(self) -> bool:
@@ -160,7 +180,7 @@ class Attachment:
         optimizer step has several gradient exchanges. The guess is checked only once.
         """
         self._guessed_step = None
-        if self.rank == 0 and 0 < steps_of(self.optimizers) < self.handle.step:
+        if self.is_first and 0 < steps_of(self.optimizers) < self.handle.step:
             log.warning(
                 "tersum: the checkpoint lacks reducer.step, and each optimizer step has several "
                 "gradient exchanges. The run converges equally well, but is not bitwise identical "
@@ -192,10 +212,7 @@ class Attachment:
 
         It is collective, except for a DeepSpeed engine, where it only returns [value].
         """
-        values = [value]
-        for backend in self._backends:
-            values = [one for some in _groups.all_gather_json(backend, values) for one in some]
-        return values
+        return _groups.gather(self._backends, value)
 
     def obstacle(self) -> str:
         """Returns why save() cannot return this rank's state now, or "" if it can."""
@@ -273,6 +290,10 @@ class Attachment:
         """
         catch_up(self.handle._source, checkpoint)
 
+    def restore(self, loaded: Loaded) -> None:
+        """Does what catch_up() does, for a checkpoint whose loading the launcher has seen."""
+        loaded.restore(self.handle._source)
+
     def load_later(self, states: list[State]) -> None:
         """Keeps `states`, so that the next forward pass with gradients passes them to load()."""
         self._deferred = states
@@ -327,7 +348,7 @@ class Attachment:
         optimizers.
         """
         self._lacks_step = not (self.has_state or self.options.is_dense)
-        if self.rank == 0 and self.has_state:
+        if self.is_first and self.has_state:
             boundary.warn_of_resume(reason, self._state_in_words())
 
 

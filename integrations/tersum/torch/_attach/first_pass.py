@@ -1,25 +1,167 @@
-"""Delays the setup of a DDP model until its first backward pass.
+"""Delays the setup of a model until a pass in which all its ranks must take part.
 
-That is the first moment at which all ranks are sure to take part. One rank may run a forward pass
-alone, as for a model summary, while the others wait in a barrier.
+One rank may run a forward pass alone, as for a model summary or an evaluation, while the others
+wait in a barrier. So unless that pass all-gathers weights from all ranks, the setup waits for a
+backward pass that reduces gradients.
 """
 
 from __future__ import annotations
 
+import contextlib
+import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
 from ... import _patches, _torch_private
+from .. import _deepspeed
 from .._compress import is_compressed, reducer_of
-from .._gradients.tap import tap_of
+from .._gradients import fsdp1, shards
+from .._gradients.tap import all_parameters, remove_tap, tap_of
+from .._private_fsdp import PostBackward, sharded_units
+from .._private_parameters import (
+    flat_wrappers_with_shards,
+    is_gathered,
+    is_summoned,
+    reduces_gradients,
+)
+from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
 
 Start = Callable[[Any], object]
 
 _scheduled: weakref.WeakSet[Any] = weakref.WeakSet()
+_gates: weakref.WeakKeyDictionary[Any, _Gate] = weakref.WeakKeyDictionary()
+
+
+def will_gather(model: Any) -> bool:
+    """Returns whether the coming forward pass of a sharded model all-gathers weights.
+
+    It does not if the program has unsharded them itself.
+    """
+    if is_fsdp1(model):
+        return not all(map(is_summoned, flat_wrappers_with_shards(model)))
+    if is_deepspeed(model):
+        return _deepspeed.will_gather(model)
+    return shards.has_shards(model) and shards.will_gather(model)
+
+
+def must_start_in_forward(model: Any) -> bool:
+    """Returns whether a model is to be set up before the forward pass that is about to run.
+
+    That is so if all its ranks must run that pass, and in the cases that a backward pass is too
+    late for: pipelines reduce outside of it, and _HYBRID_SHARD_ZERO2 hides its parameters until it.
+    """
+    if isinstance(model, DistributedDataParallel):
+        return False
+    if is_deepspeed(model):
+        return will_gather(model) or bool(getattr(model, "pipeline_parallelism", False))
+    if "torch.distributed.pipelining" in sys.modules:
+        return True
+    if is_fsdp1(model):
+        may_wait = fsdp1.replica_group(model) and "ZERO2" not in model.sharding_strategy.name
+    else:
+        may_wait = any(unit.replicas > 1 for unit in shards.units_in(model))
+    return will_gather(model) and not may_wait
+
+
+def _reaches(tensors: Any, parameters: Iterable[torch.Tensor]) -> bool:
+    """Returns whether a backward pass from `tensors` accumulates a gradient of `parameters`."""
+    roots = [tensors] if isinstance(tensors, torch.Tensor) else tensors
+    nodes = [getattr(one, "grad_fn", None) or getattr(one, "node", None) for one in roots]
+    own, seen = set(parameters), {None}
+    while nodes:
+        if (node := nodes.pop()) not in seen:
+            if getattr(node, "variable", None) in own:
+                return True
+            seen.add(node)
+            nodes += [following for following, _ in node.next_functions]
+    return False
+
+
+def _will_reduce(model: Any, tensors: Any, inputs: Any) -> bool:
+    """Returns whether torch.autograd.backward(tensors, inputs=inputs) reduces a model's gradients.
+
+    For DDP, the forward pass has decided that already, unless the model is not in the graph.
+    """
+    if inputs is not None and set(all_parameters(model)).isdisjoint(_torch_private.leaves(inputs)):
+        return False
+    if is_deepspeed(model) and not _deepspeed.will_reduce(model):
+        return False
+    if is_deepspeed(model) or isinstance(model, DistributedDataParallel):
+        return _reaches(tensors, all_parameters(model))
+    if _torch_private.is_in_backward():  # FSDP is using the weights that a setup would free.
+        return False
+    if is_fsdp1(model):
+        return reduces_gradients(model)
+    return any(PostBackward(unit).reaches_all_ranks for unit in shards.units_in(model))
+
+
+class _Gate:
+    """Calls a function for a model just before a backward pass that reduces its gradients."""
+
+    def __init__(self, model: Any, start: Start) -> None:
+        """Watches backward passes and loss scales until close(), or until it has called `start`."""
+        self._model, self._start = weakref.ref(model), start
+        self._scaler: Any = None
+        self._undo = [
+            _patches.BACKWARD.add_method(self._before_backward),
+            _patches.LOSS_SCALE.add_method(self._note_scaler),
+        ]
+        if is_fsdp1(model) or is_sharded(model):
+            self._undo.append(_patches.SHARDED_LOSS_SCALE.add_method(self._note_scaler))
+
+    def _note_scaler(self, scaler: Any, *_: Any, **__: Any) -> None:
+        """Remembers the GradScaler that scales the loss, which a later Reducer would miss."""
+        self._scaler = scaler
+
+    def _before_backward(self, tensors: Any, *_: Any, inputs: Any = None, **__: Any) -> None:
+        """Calls the function if this pass is the right one. FSDP keeps what it has unsharded."""
+        model = self._model()
+        if model is None or not _will_reduce(model, tensors, inputs):
+            return
+        self.close()
+        modules = filter(is_sharded, model.modules())
+        gathered = [one for one in modules if any(map(is_gathered, sharded_units(one)))]
+        with torch.enable_grad():
+            self._start(model)
+        for module in gathered:
+            module.unshard()
+        if self._scaler is not None and is_compressed(model):
+            reducer_of(model)._note_scaler(self._scaler)
+
+    def close(self) -> None:
+        """Stops watching."""
+        while self._undo:
+            self._undo.pop()()
+
+
+def start_before_backward(model: Any, start: Start) -> None:
+    """Arranges for start(model) to run just before a backward pass that reduces its gradients.
+
+    Call it before each forward pass with gradients, until that has happened. Models that share a
+    backward pass start in the order of their last forward passes. Unlike start_in_backward(), it
+    gives DDP no communication hook, so stop_waiting() can leave the model as it was.
+    """
+    if isinstance(model, DistributedDataParallel):
+        with contextlib.suppress(ValueError):  # `start` will find the model unsupported.
+            tap_of(model).watch_order()
+            tap_of(model).watch_usage()
+        if not model.require_backward_grad_sync:
+            return
+    if model in _gates:
+        _gates[model].close()
+    _gates[model] = _Gate(model, start)
+
+
+def stop_waiting(model: Any) -> None:
+    """Undoes start_before_backward(), if that was called."""
+    if model in _gates:
+        _gates.pop(model).close()
+    remove_tap(model)
 
 
 def _at_first_bucket(model: Any, start: Start) -> None:
@@ -30,6 +172,7 @@ def _at_first_bucket(model: Any, start: Start) -> None:
         stay uncompressed, and it may be scheduled again.
     """
     tap, reference, scalers = tap_of(model), weakref.ref(model), []
+    tap.register()
     tap.watch_order()
     tap.watch_usage()
     remove = _patches.LOSS_SCALE.add(lambda scaler, *_, **__: scalers.append(scaler))
@@ -44,8 +187,7 @@ def _at_first_bucket(model: Any, start: Start) -> None:
         stop_listening()
         if not is_compressed(model):
             tap.on_bucket = None
-            tap.watch_order().end()
-            tap.end_usage()
+            tap.stop_watching()
             _scheduled.discard(model)
         elif scalers:
             reducer_of(model)._note_scaler(scalers[-1])

@@ -67,6 +67,8 @@ class Options:
     weights: str
     problem: str = dataclasses.field(default="", compare=False)  # all ranks will raise this message
     accumulation: str = ""
+    # True if only TERSUM_AUTO asks for Tersum. What it cannot do is then left alone, not refused.
+    may_leave_alone: bool = dataclasses.field(default=False, compare=False)
 
     @classmethod
     def of(

@@ -22,18 +22,24 @@ from .. import _compress, _private_fsdp
 from .._deepspeed import is_stage3, trains
 from .._elastic import job_of
 from .._gradients import shards
-from .._private_parameters import flat_root_about_to_run, flat_wrappers_with_shards, is_summoned
+from .._private_parameters import flat_root_about_to_run, flat_wrappers_with_shards
 from .._weights import spec_of
 from .._weights.untrained import Gatherer, gatherer_of
 from .._wrappers import is_deepspeed, is_fsdp1
-from . import attachment_of, log
+from . import attachment_of, groups_of, is_first_rank, log
+from .first_pass import will_gather
 
 # Each is called with a model and its Gatherer, or else the reason why it has none.
 observers: list[Callable[[Any, Gatherer | str], None]] = []
+# Each maps the `self` of a patched method to the outermost sharded model, or else to None.
+FSDP_ROOTS: dict[_patches.Patch, Callable[[Any], Any]] = {
+    _patches.FSDP2_FORWARD: _private_fsdp.root_about_to_run,
+    _patches.FSDP1_FORWARD: flat_root_about_to_run,
+}
 _refused: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
-def _has_shards(model: Any) -> bool:
+def has_shards(model: Any) -> bool:
     """Returns whether the model has sharded weights.
 
     A DeepSpeed engine counts only if it uses ZeRO 3 and has no optimizer.
@@ -43,14 +49,13 @@ def _has_shards(model: Any) -> bool:
     return bool(flat_wrappers_with_shards(model)) if is_fsdp1(model) else shards.has_shards(model)
 
 
-def _will_gather(model: Any) -> bool:
-    """Returns whether the coming forward pass all-gathers weights, and so is collective.
-
-    It does not if the program has unsharded them itself.
-    """
+def shard_groups(model: Any) -> list[dist.ProcessGroup]:
+    """Returns the process groups in which a sharded model all-gathers its weights."""
+    if is_deepspeed(model):
+        return groups_of(model)
     if is_fsdp1(model):
-        return not all(map(is_summoned, flat_wrappers_with_shards(model)))
-    return is_deepspeed(model) or shards.will_gather(model)
+        return list(dict.fromkeys(one.process_group for one in flat_wrappers_with_shards(model)))
+    return list(dict.fromkeys(one.shard_group for one in shards.units_in(model) if one.shards > 1))
 
 
 def _notify_observers(model: Any, outcome: Gatherer | str) -> None:
@@ -76,9 +81,9 @@ def take_weights(model: Any, weights: str) -> Gatherer | None:
         return None
     if model in _refused or attachment_of(model) or job_of(model):
         return None
-    if _compress.has_had_reducer(model) or not _has_shards(model):
+    if _compress.has_had_reducer(model) or not has_shards(model):
         return None
-    if not _will_gather(model):
+    if not will_gather(model):
         if present is None:
             _notify_observers(model, "the program gathers its weights itself")
         return None
@@ -88,7 +93,7 @@ def take_weights(model: Any, weights: str) -> Gatherer | None:
             made = _compress.gather_weights(model, weights)
     except ValueError as error:  # the program did not ask for this, so it must not fail
         _refused.add(model)
-        if spec and dist.get_rank() == 0:
+        if spec and is_first_rank(shard_groups(model)):
             log.warning("tersum: the weights of %s are sent in full: %s", name_of(model), error)
         _notify_observers(model, "Tersum does not support its options")
         return None
@@ -123,11 +128,7 @@ class Watcher:
         Watcher._latest, self._weights = self, weights
         self._gatherers: list[weakref.finalize[..., Any]] = []
         self._ended: Counter[str] = Counter()  # the counters of models that have been freed
-        roots: dict[_patches.Patch, Callable[[Any], Any]] = {
-            _patches.FSDP2_FORWARD: _private_fsdp.root_about_to_run,
-            _patches.FSDP1_FORWARD: flat_root_about_to_run,
-            _patches.DEEPSPEED[0]: lambda engine: engine,
-        }
+        roots = {**FSDP_ROOTS, _patches.DEEPSPEED_FORWARD: lambda engine: engine}
         self._undo = [
             patch.add(functools.partial(self._before_forward, root))
             for patch, root in roots.items()

@@ -78,14 +78,20 @@ class Parts:
     ) -> None:
         """Sets up each trained wrapped module in `model`, which may be the model itself.
 
-        It is collective, and raises ValueError if there is no such module.
+        It is collective, and raises ValueError if there is no such module, unless `options` allow
+        to leave the model alone.
 
         how: Is called as how(module, its optimizers, options), and returns an Attachment, or None
             to skip the module. Only with the default does a Watcher also take over the all-gathers
             of untrained sharded models: the launcher, which passes its own, finds them itself.
         """
-        self.attachments: list[Attachment] = []
-        parts = _trained_parts(model, optimizers)
+        self._made: list[Attachment] = []
+        try:
+            parts = _trained_parts(model, optimizers)
+        except ValueError:
+            if not options.may_leave_alone:
+                raise
+            parts = {}  # The launcher says in the first steps that nothing is compressed.
         # A rule may name a parameter relative to the parent, or to any of its parts.
         named = [] if "" in parts else [model, *wrapped_in(model).values()]
         matched = {rule for one in named for rule in rules.matching(one, options.choice)}
@@ -93,8 +99,13 @@ class Parts:
             if name:
                 rules.parents[part] = rules.Parent(name, None if number else matched)
             if (attachment := how(part, own, options)) is not None:
-                self.attachments.append(attachment)
+                self._made.append(attachment)
         self._watcher = Watcher(options.weights) if how is attach else None
+
+    @property
+    def attachments(self) -> list[Attachment]:
+        """The Attachments of the parts that Tersum handles at present."""
+        return [one for one in self._made if not one.is_closed]
 
     def statistics(self) -> dict[str, int]:
         """Returns the first Attachment's counters, with those of bytes summed over all models.

@@ -106,8 +106,8 @@ class DdpAverager:
         momenta = {parameter: applied[names[parameter]] for parameter in dtypes}
         if any(momenta.values()) and not optimizers:
             raise ValueError(
-                "the compressor applies momentum, so it needs to know the optimizer: call "
-                "compress(..., optimizer=optimizer)"
+                "the compressor applies momentum, so it needs to know the optimizer: make that "
+                "before the first step, and pass it as optimizer= if you set the model up yourself"
             )
         undone = momenta
         for optimizer in optimizers:

@@ -108,7 +108,7 @@ class DdpSource:
             {p: p.dtype.to_real() for p, is_sparse in self._reduced.items() if not is_sparse},
             optimizers,
         )
-        tap = tap_of(model)
+        (tap := tap_of(model)).register()
         self._tap: Any = weakref.proxy(tap)
         tap.on_bucket = self._on_bucket
         self._hooks = [
@@ -403,8 +403,8 @@ class DdpSource:
             self._frozen = []
             warnings.warn(
                 f"tersum: {name} was frozen when DistributedDataParallel was created, so DDP does "
-                "not average its gradient. Wrap the model again, and call compress() for the new "
-                "one.",
+                "not average its gradient. Wrap the model again, and set the new one up like the "
+                "old one.",
                 stacklevel=1,
             )
         if self._check_every is not None and self._steps % self._check_every == 0:

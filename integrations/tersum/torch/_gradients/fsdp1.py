@@ -391,7 +391,7 @@ def _clipping_with(partitions: Partitions, clip: Callable[..., Tensor]) -> Calla
     return clip_grad_norm_
 
 
-def _refuse_unsupported(model: Any) -> None:
+def refuse_unsupported(model: Any) -> None:
     """Raises ValueError if compress() cannot handle this FullyShardedDataParallel.
 
     That is so if it is known to be nested in another, already has a communication hook, or uses
@@ -399,18 +399,17 @@ def _refuse_unsupported(model: Any) -> None:
     """
     if model._is_root is False:
         raise ValueError(
-            "this FullyShardedDataParallel is nested in another one: call compress() for the "
-            "outermost"
+            "this FullyShardedDataParallel is nested in another one: give Tersum the outermost"
         )
     for module in model.fsdp_modules(model):
         if module._comm_hook is not None:
             raise ValueError(
-                "the model or a part of it already has a communication hook, and compress() needs "
-                "to set its own: call compress() once, and leave register_comm_hook() out"
+                "the model or a part of it already has a communication hook, and Tersum needs to "
+                "set its own: leave register_comm_hook() out"
             )
         if module._handle is not None and any(module._handle.flat_param._param_extensions):
             raise ValueError(
-                "compress() does not support FullyShardedDataParallel together with tensor "
+                "Tersum does not support FullyShardedDataParallel together with tensor "
                 "parallelism: use fully_shard()"
             )
 
@@ -431,7 +430,7 @@ def attach(
         leaves them uncompressed. If it is empty, TERSUM_TORCH_WEIGHTS decides.
     accumulation: A validated spec that keeps micro-batches inside each host, or empty.
     """
-    _refuse_unsupported(model)
+    refuse_unsupported(model)
     weight_spec = delta_spec_of(weights)
     wrapped, hosts = set(model.fsdp_modules(model)), Hosts()
     units = [

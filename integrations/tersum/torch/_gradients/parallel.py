@@ -149,9 +149,7 @@ class Outside:
 
         The value must be serializable as JSON.
         """
-        values = [value]
-        for backend in self.backends():
-            values = [one for some in _groups.all_gather_json(backend, values) for one in some]
+        values = _groups.gather(self.backends(), value)
         return all(one == values[0] for one in values)
 
     def backends(self) -> list[_groups.Backend]:

@@ -124,5 +124,5 @@ def warn_of_rollback(rank: int) -> None:
     if rank == 0:
         logging.getLogger("tersum.torch").warning(
             "tersum: model and optimizer were loaded without residuals, so error feedback restarts "
-            "from zero. To restore them, also load the state_dict() of compress()'s reducer"
+            "from zero. To restore them, also load Tersum's state: see docs/guide/checkpoints.md"
         )

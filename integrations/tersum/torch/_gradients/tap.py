@@ -1,7 +1,7 @@
 """Intercepts a DDP model's gradients, in its communication hook or before a bucket is full.
 
 Installing these hooks needs no communication. So the launcher can do it in a forward pass that one
-rank runs alone, and call compress() at the first bucket.
+rank runs alone, and call compress() in the backward pass.
 """
 
 from __future__ import annotations
@@ -103,21 +103,22 @@ def refuse_unsupported(model: DistributedDataParallel) -> None:
         )
     if _torch_private.uses_python_reducer(model) or not hasattr(model, "reducer"):
         raise ValueError(
-            "compress() needs DDP's buckets: do not set optimize_ddp='python_reducer', and do not "
+            "Tersum needs DDP's buckets: do not set optimize_ddp='python_reducer', and do not "
             "put all parameters into delay_all_reduce_named_params"
         )
     if model.is_multi_device_module:
-        raise ValueError("compress() needs a model on one device: use a process for each GPU")
+        raise ValueError("Tersum needs a model on one device: use a process for each GPU")
 
 
 class Tap:
-    """A permanent DDP communication hook that passes each bucket to `on_bucket`.
+    """A DDP communication hook that passes each bucket to `on_bucket`.
 
-    DDP accepts only one hook in its lifetime. If `on_bucket` is None, this does a plain all-reduce.
+    DDP accepts only one hook in its lifetime, so it stays after register(). If `on_bucket` is None,
+    it does a plain all-reduce.
     """
 
     def __init__(self, model: DistributedDataParallel) -> None:
-        """Registers the hook with DDP. Raises ValueError if the model's options do not allow it."""
+        """Prepares the hook. Raises ValueError if the model's options do not allow it."""
         refuse_unsupported(model)
         self.on_bucket: OnBucket | None = None
         self.otherwise: OnBucket | None = None  # the program's hook, in place of the plain one
@@ -129,7 +130,13 @@ class Tap:
         self._streams: set[Any] = set()  # on these, DDP copies gradients into its buckets
         on_gpu = [one for one in reduced_parameters(model) if not one.is_cpu]
         self._finder: _StreamFinder | None = _StreamFinder(on_gpu, self._streams)
-        model.register_comm_hook(Hook(self), communicate)
+        self.is_registered = False
+
+    def register(self) -> None:
+        """Makes this DDP's communication hook for good, unless it is that already."""
+        if not self.is_registered:
+            self._model.register_comm_hook(Hook(self), communicate)
+            self.is_registered = True
 
     def __call__(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
         """Returns on_bucket(bucket), or without that callback the future of a plain all-reduce.
@@ -170,15 +177,27 @@ class Tap:
         """Stops tracking which parameters are used."""
         self._usage = None
 
+    def stop_watching(self) -> None:
+        """Removes the hooks of watch_order() and watch_usage()."""
+        if self._order is not None:
+            self._order.end()
+        self.end_usage()
+
 
 def tap_of(model: DistributedDataParallel) -> Tap:
-    """Returns the model's Tap, its permanent communication hook, which the first call registers.
+    """Returns the model's Tap, which the first call makes.
 
     It does not communicate. Raises ValueError if the model's DDP options are not supported.
     """
     if model not in _taps:
         _taps[model] = Tap(model)
     return _taps[model]
+
+
+def remove_tap(model: Any) -> None:
+    """Removes the model's Tap with all its hooks, if it has one that is not registered yet."""
+    if model in _taps and not _taps[model].is_registered:
+        _taps.pop(model).stop_watching()
 
 
 def _accumulator_of(parameter: Tensor) -> Any:

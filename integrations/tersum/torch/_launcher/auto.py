@@ -1,317 +1,246 @@
-"""Carries out TERSUM_AUTO: it decides for each model what Tersum does, and says so.
+"""Decides for TERSUM_AUTO what Tersum does for a model, without touching that model.
 
-All ranks of a model gather the same facts, and so they come to the same decision.
+All ranks of a model gather the same facts, and so they come to the same decision. They use
+PyTorch's store for that, and connect through Tersum only if the decision depends on the link.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import os
-import weakref
-from typing import Any
+import math
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from ... import _patches, _unused
-from ..._communicator import _configuration
-from ..._library import Error
-from .. import _agreement, _groups, _shares
-from .._attach import Attachment, Options, optimizers_of
-from .._attach.others import name_of
-from .._counters import amount
+from .. import _agreement, _groups, _weights
+from .._attach import Options, groups_of, is_first_rank, others, support
+from .._errors import InvalidError
 from .._gradients import local
-from .._gradients.rules import Choice
-from .._gradients.tap import all_parameters
-from .._link import rate_in_words
-from .._rendezvous import problem_with_settings
-from .._weights import DELTA, DELTA_ON_GPU, spec_of
+from .._link import Link, members_of, rate_in_words
+from .._votes import Objection, Voters
 from .._wrappers import is_deepspeed
-from . import choices, ending, link_times, memory, sizes
-from .choices import NONE, Choices
-from .hardware import gather
+from . import backends, choices, hardware, link_times, memory, settings, sizes
+from .choices import NONE, PLAIN, Choices, Facts
+from .settings import AUTO
 
-VARIABLE = "TERSUM_AUTO"
-_PEAK_STEPS = 2  # The optimizer's state exists only from the second step on.
-_MOST_PASSES = 1000  # A model whose steps cannot be counted is watched for so many forward passes.
-
-spec = ""  # the value of the variable, as begin() has read it
-problem = ""  # says why that value is invalid
-weights_of_untrained = ""  # DELTA once that is known to pay for a trained model
+_NO_CONNECTION = (
+    "Tersum cannot connect its ranks: {}. Behind a firewall, set TERSUM_PORT_RANGE to ports that "
+    "are open"
+)
 
 
-def begin() -> None:
-    """Reads the variable, and makes its value the default compressor, unless the user has one."""
-    global spec, problem
-    spec, problem = os.environ.get(VARIABLE, "").strip(), ""
-    if not spec:
-        return
-    if not _users_compressor():
-        os.environ.pop("TERSUM_COMPRESSOR", None)
+class Verdict(NamedTuple):
+    """Says how a model is to be set up."""
+
+    options: Options
+    gpu_bytes: int  # what that takes of each GPU at most
+    words: str  # They end the line that announces the model.
+
+
+def _require_same_settings(voters: Voters) -> bool:
+    """Raises ValueError unless all ranks have the same, valid variables. Collective.
+
+    Returns whether any rank's user has asked for something beyond TERSUM_AUTO.
+    """
+    options, spec, fixed, _ = settings.current
+    problem = options.problem
     try:
-        with _configuration({"compressor": spec}):
-            pass
-    except Error as error:
-        if not problem_with_settings(needs_secret=False):  # or Options reports that variable
-            problem = (
-                f"{str(error).replace('TERSUM_COMPRESSOR', VARIABLE).rstrip('.')}. {VARIABLE} "
-                "takes a compressor spec such as preset:lean, or none for only what is lossless. "
-                "Unset it to turn Tersum off"
+        _weights.spec_of(fixed.weights), local.spec_of(fixed.accumulation)
+    except ValueError as error:
+        problem = problem or str(error)
+    values = dict(zip((*choices.VARIABLES, AUTO), (*fixed, spec)))
+    meanings = [
+        bool(fixed.compressor),
+        *fixed[1:],
+        _agreement.written_out(fixed.compressor or spec),
+    ]
+    ranks = voters.gather([dist.get_rank(), problem, values, meanings, options.may_leave_alone])
+    first, _, its_values, its_meanings, _ = ranks[0]
+    for rank, problem, *_ in ranks:
+        if problem:
+            raise InvalidError(f"rank {rank}: {problem}")
+    for rank, _, values, meanings, _ in ranks:
+        if meanings != its_meanings:
+            name = next(name for name in values if values[name] != its_values[name])
+            raise InvalidError(
+                f'rank {first} has {name}="{its_values[name]}", and rank {rank} "{values[name]}": '
+                "set it alike on all hosts"
             )
-        return
-    if not _users_compressor() and not os.environ.get("TERSUM_TORCH_SYNC", "").strip():
-        os.environ["TERSUM_COMPRESSOR"] = os.environ[_unused.EXPORTED] = spec
-
-
-def _users_compressor() -> str:
-    """Returns the value of TERSUM_COMPRESSOR if the user has set it, and else ""."""
-    value = os.environ.get("TERSUM_COMPRESSOR", "").strip()
-    return "" if value == os.environ.get(_unused.EXPORTED) else value
-
-
-def _users_choices() -> Choices:
-    """Returns the values of those of the three variables that the user has set."""
-    _, weights, accumulation = (os.environ.get(name, "").strip() for name in choices.VARIABLES)
-    has_rules = bool(os.environ.get("TERSUM_COMPRESSOR_RULES", "").strip())
-    return Choices(_users_compressor() or spec * has_rules, weights, accumulation)
-
-
-def leave_alone(model: Any, reason: str, is_first: bool) -> None:
-    """Says that Tersum does nothing for a model, if this is the model's first rank."""
-    ending.note_left_out(model, f"{VARIABLE} has left it alone")
-    if is_first:
-        ending.say(f"leaves {name_of(model)} alone and uncompressed, because {reason}")
-
-
-class _Steps:
-    """Counts a model's optimizer steps, and meanwhile notes the peak of the GPU's memory."""
-
-    def __init__(self, model: Any, gpu: memory.Gpu) -> None:
-        self._model, self._gpu, self._passes = weakref.ref(model), gpu, 0
-        self._counts: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
-        self._first = model.global_steps if is_deepspeed(model) else 0
-        self.close = _patches.AFTER_STEP.add_method(self._after_step)
-
-    def _after_step(self, optimizer: Any, *_: Any) -> None:
-        """Counts a step of an optimizer that updates the model."""
-        self._gpu.sample()
-        model = self._model()
-        if model is not None and optimizers_of(all_parameters(model), [optimizer]):
-            self._counts[optimizer] = self._counts.get(optimizer, 0) + 1
-
-    def have_shown_peak(self, backends: list[_groups.Backend]) -> bool:
-        """Returns whether all ranks have made enough steps. It is collective, once in each pass."""
-        model: Any = self._model()
-        self._gpu.sample()
-        self._passes += 1
-        steps = max(self._counts.values(), default=0)
-        if is_deepspeed(model):  # Its ranks count alike, and one may run a forward pass alone.
-            return bool(model.global_steps - self._first >= _PEAK_STEPS)
-        return all(gather(backends, steps >= _PEAK_STEPS or self._passes > _MOST_PASSES))
+    return not all(one[-1] for one in ranks)
 
 
 class Decision:
-    """Decides what Tersum does for one model. It does not keep the model alive."""
+    """Decides what Tersum does for one model. Its methods are collective."""
 
-    def __init__(self, model: Any, options: Options) -> None:
-        """Compares the ranks' variables, measures the link, and chooses. Collective.
+    def __init__(self, model: Any, is_trained: bool) -> None:
+        """Finds the ranks that decide. Unless `is_trained`, they decide only on its weights."""
+        self._model, self._is_trained = model, is_trained
+        self._spec, self._fixed = settings.current.spec, settings.current.fixed
+        if is_trained:
+            self.groups = [*groups_of(model), *support.tensor_parallel_groups(model)]
+        else:
+            self.groups = others.shard_groups(model)
+            self._fixed = Choices(NONE, "", NONE)
+        self._opened = [one for one in self.groups if not _groups.is_connected(one)]
+        self.ranks: frozenset[int] = frozenset()  # all of them, once they have met
+        self._is_asked_for = False  # The user has set a variable that turns something on.
 
-        Raises ValueError if a variable is invalid, or differs between the ranks.
+    def carry_out(self, set_up: Callable[[Verdict], object], taken: int) -> None:
+        """Decides, and calls set_up() unless the model is better left alone.
+
+        Raises Objection on all ranks if it is, or if set_up() fails on any. Raises ValueError for
+        the user's mistakes, and if what a further variable asks for cannot be done.
+
+        taken: The bytes that Tersum holds on this GPU for other models.
         """
-        self._model, self._options = weakref.ref(model), options
-        self._fixed = _users_choices()
-        groups = link_times.groups_of(model)
-        self._require_same(groups)
-        self._backends = list(map(_groups.backend_of, groups)) or [_groups.backend_of()]
-        self._is_first = dist.get_rank() == 0
-        self._gradients, self._survey = link_times.look_at(model)
-        self._weights = sizes.weights_of(model)
-        self._notes: list[str] = []  # each says what memory has ruled out
-        self._gpu = memory.Gpu(device) if (device := sizes.gpu_of(model)) else None
-        self._steps = _Steps(model, self._gpu) if self._gpu else None
-        self._facts = self._gather_facts(model)
-        self._choices = self._choose(self._fit_host_memory())
-        self.is_left_alone, self._is_waiting = False, False
-
-    def _require_same(self, groups: list[dist.ProcessGroup]) -> None:
-        """Raises ValueError unless all ranks have the same, valid variables. Collective."""
-        settings = [
-            _agreement.Setting(argument, variable, value, str(bool(value)))
-            for argument, variable, value in zip(Choices._fields, choices.VARIABLES, self._fixed)
-        ]
-        settings[1:] = [one._replace(meaning=one.value) for one in settings[1:]]
-        compressor = self._fixed.compressor or spec
-        meaning = _agreement.written_out(compressor)
-        settings.append(_agreement.Setting("spec", VARIABLE, compressor, meaning))
         try:
-            with _agreement.called_by(problem=problem or self._options.problem):
-                _agreement.require_same(groups, settings, lambda: (spec_of(""), local.spec_of("")))
-        except dist.DistBackendError as error:
-            if "TERSUM_COMPRESSOR differs" in str(error):
-                error.args = (
-                    f"{error}. That is {VARIABLE}={spec} here: set it alike on all hosts",
-                )
+            self._voters = Voters(self.groups)
+            for group in self.groups:
+                backends.require_same_start(group, "auto", "sync")
+            self._is_asked_for = _require_same_settings(self._voters) and self._is_trained
+            self._voters.attempt(lambda: support.require_no_own_hook(self._model))
+            verdict = self._decide(taken)
+            self._attempt(lambda: set_up(verdict), "PeerLost")
+        except (dist.DistNetworkError, dist.DistStoreError) as error:
+            raise Objection(f"its ranks cannot agree through PyTorch's store: {error}") from None
+
+    def disconnect(self) -> None:
+        """Closes the connections that this decision has opened."""
+        for group in self._opened:
+            _groups.disconnect(group)
+
+    def _attempt(self, action: Callable[[], Any], *fatal: str) -> Any:
+        """Does what Voters.attempt() does, but refuses where the user has asked for Tersum."""
+        try:
+            return self._voters.attempt(action, fatal)
+        except Objection as objection:
+            if self._is_asked_for:
+                raise InvalidError(str(objection)) from None
             raise
 
-    def _gather_facts(self, model: Any) -> choices.Facts | None:
-        """Returns the facts of the model's first rank, or None on a single host. Collective."""
-        survey, weights = self._survey, self._weights
-        if survey.link is None:
-            return None
-        crosses = weights is not None and any(map(survey.spans_hosts, weights.groups))
-        own = crosses, self._gradients, weights and weights[:4], sizes.crossing_passes(model)
-        ranks = gather(self._backends, own)
-        _, gradients, numbers, passes = ranks[0]
-        self._gradients = sizes.GradientSizes(*gradients)
-        if weights is not None and all(one[0] for one in ranks):
-            weights = sizes.WeightSizes._make([*numbers, *weights[4:]])
+    def _look(self) -> sizes.Sizes:
+        """Returns the model's sizes. It raises if Tersum does not support the model."""
+        for rank, reason in self._voters.unfit.items():
+            raise Objection(f"rank {rank} has not loaded Tersum: {reason}")
+        support.refuse_unsupported(self._model)
+        return sizes.of(self._model, self._is_trained)
+
+    def _facts(self, own: sizes.Sizes, survey: hardware.Survey, gpu_room: float) -> Facts:
+        """Returns what is known without connecting. The largest sizes and least room count."""
+        shared = None
+        if own.weights is not None and any(map(survey.spans_hosts, own.weights.groups)):
+            shared = own.weights._replace(groups=[])
+        ranks = self._voters.gather([own.gradients, shared, own.passes, gpu_room])
+        gradients, weights, passes, rooms = zip(*ranks)
+        hosts = members_of(list(survey.host_of.values()))
+        return Facts(
+            Link(math.inf, False, 0, len(hosts), len(survey.host_of)),
+            survey.rdma,
+            sizes.GradientSizes(*max(gradients)),
+            sizes.WeightSizes(*max(weights)) if all(weights) else None,
+            min(passes),
+            survey.ranks_on_host,
+            may_accumulate=is_deepspeed(self._model),
+            fast_way=survey.fast_way,
+            fewest_ranks_on_host=min(map(len, hosts)),
+            gpu_room=max(0, min(rooms)),
+        )
+
+    def _measure(self, survey: hardware.Survey, facts: Facts) -> Facts:
+        """Connects the ranks, and returns the `facts` with the link and the room on the hosts."""
+
+        def connect(group: dist.ProcessGroup) -> Any:
+            """Returns Tersum's connection to the ranks of `group`."""
+            try:
+                return _groups.backend_of(group)
+            except dist.DistBackendError as error:
+                error.args = (_NO_CONNECTION.format(str(error).rstrip(".")),)
+                raise
+
+        joined = [self._attempt(lambda one=one: connect(one), "Mismatch") for one in self.groups]
+        if facts.link.hosts == 1:
+            return facts
+        size = max(facts.gradients.size, getattr(facts.weights, "size", 0))
+        link = self._attempt(lambda: hardware.link_of(joined, survey, size))
+        if facts.weights is None:
+            return facts._replace(link=link)
+        room = memory.host_room(self._model, joined)
+        return facts._replace(link=link, host_room=room)
+
+    def _decide(self, taken: int) -> Verdict:
+        """Returns how to set the model up, or raises Objection."""
+        own, voters = self._attempt(self._look), self._voters
+        survey = hardware.survey(voters.gather, own.gpu)
+        self.ranks = frozenset(survey.host_of)
+        facts = self._facts(own, survey, memory.gpu_room(own.gpu) - taken)
+        may_be_plain = not self._is_asked_for
+        if may_be_plain and all(one == PLAIN for one in self._fitting(facts)):
+            raise Objection(self._reason(facts))
+        facts = self._measure(survey, facts)
+        is_first = is_first_rank(self.groups)
+        chosen = choices.best_of(facts, self._fitting(facts)) if is_first else None
+        chosen = Choices(*voters.gather(chosen)[0])
+        if may_be_plain and chosen == PLAIN:
+            raise Objection(self._reason(facts))
+        chosen = memory.with_shares_on_gpu(facts, chosen, self._fixed)
+        words = f". {AUTO} has chosen {chosen.as_variables(own.weights is not None)}"
+        if given := [name for name, value in zip(choices.VARIABLES, self._fixed) if value]:
+            words += f"; it has kept your {' and '.join(given)}"
+        for note in self._notes(facts, chosen) if is_first else ():
+            words += f"\ntersum:   {note}"
+        # Where a value is empty, the setup reads the user's variable.
+        values = Choices(*("" if given else one for given, one in zip(self._fixed, chosen)))
+        if own.weights is None:
+            values = Choices(values.compressor)
+        options = dataclasses.replace(settings.current.options, **values._asdict())
+        return Verdict(options, memory.gpu_bytes(facts, chosen), words)
+
+    def _fitting(self, facts: Facts) -> list[Choices]:
+        """Returns the possible choices for which there is enough memory."""
+        offers = choices.offers(facts, self._spec, self._fixed)
+        return [one for one in offers if not memory.shortage(facts, one, offers[0])]
+
+    def _shortage(self, facts: Facts) -> str:
+        """Returns what memory has ruled out, or else ""."""
+        offers = choices.offers(facts, self._spec, self._fixed)
+        if facts.link.probed_bytes:
+            wanted = choices.best(facts, self._spec, self._fixed)
         else:
-            weights = None
-        arguments = self._gradients, weights, passes, survey.ranks_on_host
-        return choices.Facts(survey.link, survey.rdma, *arguments)
+            wanted = min(
+                offers[1:], key=lambda one: memory.gpu_bytes(facts, one), default=offers[0]
+            )
+        return memory.shortage(facts, wanted, offers[0])
 
-    def _choose(self, fixed: Choices) -> Choices:
-        """Returns the best choices beside the `fixed` ones. Collective."""
-        if self._facts is None:
-            is_fast = link_times.fast_way_inside(self._gradients, self._survey)
-            compressor = fixed.compressor or (NONE if is_fast else spec)
-            return Choices(compressor, fixed.weights or NONE, fixed.accumulation or NONE)
-        is_chooser = not any(backend.rank() for backend in self._backends)
-        own = choices.best(self._facts, spec, fixed) if is_chooser else None
-        return Choices(*gather(self._backends, own)[0])
+    def _notes(self, facts: Facts, chosen: Choices) -> list[str]:
+        """Returns sentences on what has not been chosen, and what it would gain."""
+        notes = [self._shortage(facts), *memory.advice(facts, chosen, self._fixed)]
+        if not (facts.may_accumulate or self._fixed.accumulation):
+            notes.append(choices.advice_on_accumulation(facts, chosen))
+        return [note for note in notes if note]
 
-    def _fit_host_memory(self) -> Choices:
-        """Returns the user's choices, and "none" for what hosts have no room for. Collective."""
-        fixed, facts = self._fixed, self._facts
-        if facts is None or facts.weights is None or os.environ.get("TERSUM_DELTA_BYTES"):
-            return fixed
-        room = min(gather(self._backends, min(map(memory.host_room, self._backends))))
-        wanted = self._choose(fixed)
-        needs = memory.host_bytes(facts.gradients, facts.weights, facts.link.hosts)
-        for name, size in zip(Choices._fields[1:], needs):
-            if (value := getattr(wanted, name)) == NONE:
-                continue
-            if size > room and not getattr(fixed, name):
-                fixed = fixed._replace(**{name: NONE})
-                self._notes.append(
-                    f"{name}={value} needs {amount(size)} on a host, which has {amount(room)} for "
-                    "it; with TERSUM_DELTA_BYTES it takes a part"
-                )
-            else:
-                room = max(0, room - size)
-        return fixed
-
-    def _fit_gpu_memory(self) -> bool:
-        """Drops choices whose buffers do not fit. Returns False while that is unknown. Collective.
-
-        What the user has set, and a compressor with residuals, begins at once in any case.
-        """
-        if self._gpu is None or self._steps is None or self._choices.is_plain:
-            return True
-        if self._is_waiting and not self._steps.have_shown_peak(self._backends):
-            return False
-        room = min(gather(self._backends, self._gpu.room_for_buffers(self._is_waiting)))
-        needed = memory.buffer_bytes(self._gradients, self._survey, self._choices)
-        is_forced = set(self._fixed) - {"", NONE} or Choice(spec, ";").can_keep_state
-        if needed <= room or is_forced:
-            return True
-        if not self._is_waiting:
-            self._is_waiting = True
-            if self._is_first:
-                ending.say(
-                    f"lets {name_of(self._model())} make {_PEAK_STEPS} steps uncompressed, to see "
-                    f"whether its GPUs have room for {amount(needed)} of buffers"
-                )
-            return False
-        self._notes.append(f"a step leaves a GPU {amount(room)} for {amount(needed)} of buffers")
-        for name in reversed(Choices._fields):
-            if memory.buffer_bytes(self._gradients, self._survey, self._choices) > room:
-                self._choices = self._choices._replace(**{name: NONE})
-        if self._choices[:2] == (NONE, NONE):
-            self._choices = Choices(NONE, NONE, NONE)
-        return True
-
-    def _reason_to_leave_alone(self) -> str:
+    def _reason(self, facts: Facts) -> str:
         """Returns why nothing has been chosen, and how the user can overrule that."""
-        link, rdma = self._survey.link, self._survey.rdma
-        if self._notes:
-            reason = "; and ".join(self._notes)
-        elif self._fixed.is_plain:
+        link, spec = facts.link, self._spec
+        if shortage := self._shortage(facts):
+            reason = shortage
+        elif self._fixed == PLAIN:
             reason = "its variables say so"
-        elif link is None:
-            way = link_times.fast_way_inside(self._gradients, self._survey)
-            reason = "its ranks share one host" + f", where nothing beats {way}" * bool(way)
-        elif NONE in (spec, self._fixed.compressor) and self._weights is None:
-            reason = "it has no sharded weights, and only a compressor would save time"
-        elif rdma > link.bytes_per_second:
-            reason = f"Tersum would save no time against {rate_in_words(rdma)} of RDMA"
+        elif link.hosts == 1:
+            reason = "its ranks share one host"
+            if facts.fast_way:
+                reason += f", where nothing beats {facts.fast_way}"
+        elif NONE in (spec, self._fixed.compressor) and facts.weights is None:
+            reason = "it has no weights sharded across hosts, and only a compressor would save time"
+        elif facts.rdma >= min(link.bytes_per_second, link_times.FAST_RDMA):
+            reason = f"Tersum would save no time against {rate_in_words(facts.rdma)} of RDMA"
         else:
             reason = (
                 f"Tersum would save no time on a link of {rate_in_words(link.bytes_per_second)} "
                 f"(measured with {link.probed_bytes / 1e6:.3g} MB)"
             )
-        if spec == NONE or self._fixed.compressor:
-            return reason + f". {VARIABLE}={NONE} chooses nothing lossy" * (spec == NONE)
+        if self._fixed.compressor:
+            return reason
+        if spec == NONE:
+            return f"{reason}. {AUTO}={NONE} chooses nothing lossy"
         return f"{reason}. {Choices(spec).as_variables(False)} compresses it all the same"
-
-    def options(self) -> Options | None:
-        """Returns the options for the model, or None to leave it as it is. Collective.
-
-        After None, call it again in the next pass, unless `is_left_alone` is True.
-        """
-        global weights_of_untrained
-        if not self._fit_gpu_memory():
-            return None
-        chosen, model = self._choices, self._model()
-        has_rules = bool(os.environ.get("TERSUM_COMPRESSOR_RULES", "").strip())
-        if chosen.is_plain and not (has_rules or self._options.overlap):
-            self.is_left_alone, self._steps = True, None
-            leave_alone(model, self._reason_to_leave_alone(), self._is_first)
-            return None
-        if self._facts is not None and not (self._notes or self._is_waiting):
-            weights_of_untrained = DELTA * choices.delta_pays_if_frozen(self._facts)
-        variables = chosen.as_variables(self._weights is not None)
-        notes = "".join(f"; {note}" for note in self._notes)
-        if given := [name for name, value in zip(choices.VARIABLES, self._fixed) if value]:
-            notes += f"; it has kept your {' and '.join(given)}"
-        ending.note_choices(model, f". {VARIABLE} has chosen {variables}{notes}")
-        # Where a value is empty, compress() reads the user's variable.
-        own = Choices(*("" if given else one for given, one in zip(self._fixed, chosen)))
-        if self._weights is None:
-            own = Choices(own.compressor)
-        return dataclasses.replace(self._options, **own._asdict())
-
-    def before_forward(self, attachment: Attachment) -> bool:
-        """Moves shares to the GPUs, if a step's peak leaves room. Collective.
-
-        Returns False if it is to be called again before the next forward pass with gradients.
-        """
-        counters = attachment.handle._counters
-        names = [
-            name
-            for name in Choices._fields[1:]
-            if getattr(self._choices, name) != NONE and not getattr(self._fixed, name)
-        ]
-        if self._gpu is None or self._steps is None or not names or attachment.handle.is_closed:
-            return True
-        # After a late start, the peak must first be seen with the buffers.
-        if self._is_waiting:
-            self._is_waiting, self._steps = False, _Steps(self._model(), self._gpu)
-        if not self._steps.have_shown_peak(self._backends):
-            return False
-        keepers = [_shares.keepers_of(counters, name) for name in names]
-        needs = [sum(one.pinned_bytes() for one in its) for its in keepers]
-        ranks = gather(self._backends, [self._gpu.room_for_shares(), *needs])
-        room, moved = min(one[0] for one in ranks), {}
-        for index, name in enumerate(names):
-            if 0 < (size := max(one[1 + index] for one in ranks)) <= room:
-                room -= size
-                moved[name] = DELTA_ON_GPU if name == "weights" else local.LOCAL_ON_GPU
-                for keeper in keepers[index]:
-                    keeper.move_to_gpu()
-        self._choices = self._choices._replace(**moved)
-        if moved and self._is_first:
-            ending.say(
-                f"a step's peak leaves room on the GPUs, so for {name_of(self._model())} "
-                f"{VARIABLE} has now chosen {self._choices.as_variables(True)}"
-            )
-        return True

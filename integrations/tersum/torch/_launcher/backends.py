@@ -16,9 +16,9 @@ import torch.distributed as dist
 
 from ... import _patches
 from .. import _agreement, _marks, _rendezvous
-from .._attach import Options, log
+from .._attach import log
+from . import settings
 
-VARIABLE = "TERSUM_TORCH_ALL_CALLS"
 _WARNING_SECONDS = 5
 
 _asked: dict[str, Any] = {}  # the program's arguments that init_process_group() has not got
@@ -101,7 +101,9 @@ def _create_replaced(function: Any, bound: inspect.BoundArguments, store: dist.S
     try:
         return function(*bound.args, **bound.kwargs)
     except _OtherBackendError as error:
-        log.warning("tersum: all ranks keep the program's backend, because %s %s", VARIABLE, error)
+        log.warning(
+            "tersum: all ranks keep the program's backend, because %s %s", settings.ALL_CALLS, error
+        )
     finally:
         _rendezvous.watchers.remove(watcher)
     while _undo:
@@ -110,15 +112,15 @@ def _create_replaced(function: Any, bound: inspect.BoundArguments, store: dist.S
     return function(*bound.args, **bound.kwargs)
 
 
-def _with_mark(options: Options, function: Any, /, *arguments: Any, **keywords: Any) -> Any:
+def with_mark(function: Any, /, *arguments: Any, **keywords: Any) -> Any:
     """Calls PyTorch's `function` that creates a group. For the default group, leaves a mark."""
     bound = inspect.signature(function).bind(*arguments, **keywords)
     given = bound.arguments
     if given["global_ranks_in_group"] or given["group_size"] < 2:  # MPI gives -1, and has no store
         return function(*arguments, **keywords)
     store = dist.PrefixStore(f"{given['group_name']}/", given["store"])
-    compressor = os.environ.get("TERSUM_COMPRESSOR") or "rules"
-    mark = {"backend": str(given["backend"]), "sync": options.sync}
+    options, compressor = settings.current.options, os.environ.get("TERSUM_COMPRESSOR") or "rules"
+    mark = {"backend": str(given["backend"]), "sync": options.sync, "auto": settings.current.spec}
     mark["compressor"] = "" if options.is_dense else compressor
     _marks.leave(store, given["group_rank"], mark)
     made = _create_replaced(function, bound, store) if _asked else function(*arguments, **keywords)
@@ -126,25 +128,24 @@ def _with_mark(options: Options, function: Any, /, *arguments: Any, **keywords: 
     return made
 
 
-def mark(options: Options) -> None:
-    """Makes each default group that is created from now on get this process's mark."""
-    _patches.NEW_BACKENDS.add(functools.partial(_with_mark, options))
-
-
 def require_same_start(group: dist.ProcessGroup, *names: str) -> None:
     """Raises ValueError if only some launched ranks of `group` were started with a setting.
 
     It is not collective, so it serves where such ranks would not reach the same collective.
 
-    names: The settings to look at, of "sync" and "compressor".
+    names: The settings to look at, of "sync", "compressor" and "auto".
     """
     if (store := _marks.store_of_launcher()) is None:
         return
-    variables = {"sync": "TERSUM_TORCH_SYNC", "compressor": "TERSUM_COMPRESSOR"}
+    variables = {
+        "sync": "TERSUM_TORCH_SYNC",
+        "compressor": "TERSUM_COMPRESSOR",
+        "auto": settings.AUTO,
+    }
     marks = _marks.read(store, dist.get_process_group_ranks(group))
     if found := _agreement.difference(
         (rank, [_agreement.Setting(n, variables[n], its[n], str(bool(its[n]))) for n in names])
         for rank, its in marks.items()
-        if its
+        if its.keys() >= set(names)
     ):
         raise ValueError(found)

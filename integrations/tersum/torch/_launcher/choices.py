@@ -14,7 +14,7 @@ from .._gradients import local
 from .._link import LEAST_GAIN, Link
 from .._weights import DELTA, is_delta
 from .._weights import VARIABLE as WEIGHTS
-from .link_times import FAST_RDMA, ring_seconds, tersum_seconds
+from .link_times import FAST_RDMA, duration, ring_seconds, tersum_seconds
 from .sizes import GradientSizes, WeightSizes
 
 NONE = "none"
@@ -36,26 +36,42 @@ class Choices(NamedTuple):
     weights: str = ""
     accumulation: str = ""
 
-    @property
-    def is_plain(self) -> bool:
-        """Whether all three are "none"."""
-        return set(self) == {NONE}
-
     def as_variables(self, is_sharded: bool) -> str:
         """Returns the assignments for a shell. Only a sharded model has all three."""
         pairs = zip(VARIABLES, self if is_sharded else self[:1])
         return " ".join(f"{name}={shlex.quote(value)}" for name, value in pairs)
 
 
-class Facts(NamedTuple):
-    """What the choice for a model on several hosts depends on."""
+PLAIN = Choices(NONE, NONE, NONE)
 
-    link: Link
+
+class Facts(NamedTuple):
+    """What the choice for a model depends on."""
+
+    link: Link  # Until it is measured, only its hosts and ranks count.
     rdma: float  # the bytes per second that the program's own backend can send over RDMA
     gradients: GradientSizes
     weights: WeightSizes | None  # None unless the model's shards lie on several hosts
     passes: int  # so many backward passes of a step would cross the link
     ranks_on_host: int
+    may_accumulate: bool = True  # no program can tell; under FSDP it could read .grad
+    fast_way: str = ""  # joins the ranks of a single host, and beats compression
+    fewest_ranks_on_host: int = 1
+    gpu_room: float = math.inf  # the bytes that Tersum may take
+    host_room: float = math.inf
+
+
+def _gathered_bytes(facts: Facts) -> int:
+    """Returns the bytes of the weights that a step all-gathers."""
+    return max(1, facts.weights.gathers * facts.passes) * facts.weights.size if facts.weights else 0
+
+
+def pcie_seconds(facts: Facts, value: str) -> float:
+    """Returns how long a GPU reads or writes its pinned share in a step, for DELTA or LOCAL."""
+    if value == DELTA:
+        return _gathered_bytes(facts) / _GPU_RATES[0] / facts.ranks_on_host
+    kept = 4 * facts.gradients.elements * (facts.link.hosts - 1) / facts.link.hosts
+    return (facts.passes - 1) * kept / _SUM_RATE / facts.ranks_on_host
 
 
 def _weight_seconds(facts: Facts, spec: str) -> float:
@@ -63,7 +79,7 @@ def _weight_seconds(facts: Facts, spec: str) -> float:
     link, weights = facts.link, facts.weights
     if weights is None:
         return 0
-    gathered = max(1, weights.gathers * facts.passes) * weights.size
+    gathered = _gathered_bytes(facts)
     if not is_delta(spec):
         rate = max(link.bytes_per_second, facts.rdma)
         rate = rate if facts.gradients.on_gpus else min(rate, _GLOO_RATE)
@@ -76,41 +92,62 @@ def _weight_seconds(facts: Facts, spec: str) -> float:
 
 def step_seconds(facts: Facts, choices: Choices) -> float:
     """Returns the estimated time of all that a step sends, if none of it overlaps."""
-    if choices.is_plain:
+    if choices == PLAIN:
         exchange = ring_seconds(facts.link, facts.gradients, facts.rdma)
     else:
         exchange = tersum_seconds(facts.link, facts.gradients, choices.compressor)
     passes = facts.passes if choices.accumulation == NONE else 1
     if math.isnan(exchange):  # Where nothing is known of a compressor, it is trusted to pay.
         exchange = ring_seconds(facts.link, facts.gradients, 0) / 10
-    if facts.gradients.on_gpus:  # The other passes move their fp32 sums to pinned memory.
-        kept = 4 * facts.gradients.elements * (facts.link.hosts - 1) / facts.link.hosts
-        exchange += (facts.passes - passes) * kept / _SUM_RATE / facts.ranks_on_host
+    if facts.gradients.on_gpus and passes < facts.passes:
+        exchange += pcie_seconds(facts, local.LOCAL)
     return passes * exchange + _weight_seconds(facts, choices.weights)
 
 
-def delta_pays_if_frozen(facts: Facts) -> bool:
-    """Returns whether delta would speed up the all-gathers of a model that is not trained."""
-    frozen = facts._replace(weights=WeightSizes(1, 0, 2, 1, [], False))
-    return _weight_seconds(frozen, NONE) > LEAST_GAIN * _weight_seconds(frozen, DELTA)
-
-
-def best(facts: Facts, spec: str, fixed: Choices) -> Choices:
-    """Returns the choices with the shortest step. Each must gain 5 % over doing without it.
+def offers(facts: Facts, spec: str, fixed: Choices) -> list[Choices]:
+    """Returns the choices that may pay, whatever the link. The first adds nothing to `fixed`.
 
     spec: The only compressor that may be chosen, beside none.
     fixed: The values that are not to be chosen.
     """
-    is_hopeless = facts.rdma >= FAST_RDMA
-    can_accumulate = facts.passes > 1 and facts.weights and not facts.weights.has_replicas
-    offers = spec, DELTA if facts.weights else NONE, local.LOCAL if can_accumulate else NONE
-    values = [
-        [given] if given else dict.fromkeys([NONE, NONE if is_hopeless else offer])
-        for given, offer in zip(fixed, offers)
-    ]
+    most = Choices(spec, NONE, NONE)
+    if facts.weights is not None:
+        most = most._replace(weights=DELTA)
+        if facts.may_accumulate and facts.passes > 1 and not facts.weights.has_replicas:
+            most = most._replace(accumulation=local.LOCAL)
+    if facts.fast_way or (facts.link.hosts > 1 and facts.rdma >= FAST_RDMA):
+        most = PLAIN
+    values = [[given] if given else dict.fromkeys([NONE, one]) for given, one in zip(fixed, most)]
+    return [Choices(*one) for one in itertools.product(*values)]
+
+
+def best_of(facts: Facts, possible: list[Choices]) -> Choices:
+    """Returns the choices with the shortest step. Each must gain 5 % over doing without it."""
+    if facts.link.hosts == 1:  # Nothing is measured there, and compression is trusted to pay.
+        return possible[-1]
 
     def cost(choices: Choices) -> float:
         """Returns the step's time, with a surcharge for each thing that is turned on."""
         return float(step_seconds(facts, choices) * LEAST_GAIN ** sum(x != NONE for x in choices))
 
-    return min((Choices(*one) for one in itertools.product(*values)), key=cost)
+    return min(possible, key=cost)
+
+
+def best(facts: Facts, spec: str, fixed: Choices) -> Choices:
+    """Returns the best of offers(), whatever memory they need."""
+    return best_of(facts, offers(facts, spec, fixed))
+
+
+def advice_on_accumulation(facts: Facts, chosen: Choices) -> str:
+    """Returns what local accumulation would save an FSDP model and when, or "" if nothing."""
+    if facts.weights is None or facts.weights.has_replicas or facts.passes == 1:
+        return ""
+    with_sums = chosen._replace(accumulation=local.LOCAL)
+    saved = step_seconds(facts, chosen) - step_seconds(facts, with_sums)
+    if saved <= 0:
+        return ""
+    return (
+        f"{local.VARIABLE}={local.LOCAL} would send gradients once in a step instead of "
+        f"{facts.passes} times, and save about {duration(saved)}. Set it only if the program "
+        "neither reads nor changes .grad between micro-batches"
+    )

@@ -11,15 +11,14 @@ import os
 import sys
 import time
 import weakref
-from collections.abc import Iterable
 from typing import Any
 
 import torch.distributed as dist
 
-from ... import _patches, _waits
+from ... import _patches, _torch_private, _waits
 from .. import _interruptions
-from .._attach import Attachment
-from .._attach.others import name_of
+from .._attach import Attachment, groups_of, is_first_rank
+from .._attach.others import name_of, shard_groups
 from .._counters import amount
 from .._gradients.reducer import Reducer
 from .._gradients.tap import all_parameters
@@ -28,6 +27,7 @@ from .._weights.untrained import Gatherer
 from .._wrappers import is_fsdp1, is_sharded
 from . import link_times
 from .link_use import LinkUse
+from .sizes import elements_of
 
 collectors: list[Any] = []
 link_use = LinkUse()
@@ -69,10 +69,10 @@ def _count(handle: Any, weights: str) -> None:
             _totals["link_weight_bytes"] += round(handle._counters.link_weight_bytes)
 
 
-def _begin_count(model: Any, handle: Any, weights: str) -> bool:
-    """Registers the exit handler and, on rank 0, adds a model to the summary that it prints.
+def _begin_count(model: Any, handle: Any, weights: str, is_first: bool) -> bool:
+    """Registers the exit handler, and adds a model to the summary of its first rank.
 
-    Returns True on rank 0, which prints the launcher's lines. After the launcher's patches have
+    Returns True on that rank, which prints the model's lines. After the launcher's patches have
     been removed, it does nothing and returns False.
 
     handle: The model's Reducer, Sync or Gatherer, whose counters are read when the model is freed
@@ -81,19 +81,14 @@ def _begin_count(model: Any, handle: Any, weights: str) -> bool:
     """
     if not _patches.EXIT.is_active:  # the launcher's patches have been removed
         return False
-    _at_exit(os.getpid())
-    if dist.get_rank() != 0:
+    _at_exit(os.getpid(), dist.get_rank())
+    if not is_first:
         return False
     _models.add(weakref.ref(model))
     _left_out.pop(weakref.ref(model), None)
     _counts.append(weakref.finalize(model, _count, handle, weights))
     _counts[-1].atexit = False
     return True
-
-
-def _size(parameters: Iterable[Any]) -> int:
-    """Returns the number of elements of the parameters, counting those of ZeRO 3 in full."""
-    return sum(getattr(one, "ds_numel", one.numel()) for one in parameters)
 
 
 def note_choices(model: Any, words: str) -> None:
@@ -104,35 +99,38 @@ def note_choices(model: Any, words: str) -> None:
 def note_start(attachment: Attachment) -> None:
     """Announces a model that has just got compress() or sync(), and adds it to the exit summary.
 
-    Rank 0 prints a line with the model, the options and the expected communication times. It is
-    collective, because it may measure the network for that.
+    Its first rank prints a line with the model, the options and the expected communication times.
+    It is collective, because it may measure the network for that.
     """
     model: Any = attachment.model()
     times, survey = link_times.describe(attachment) if _patches.EXIT.is_active else ("", None)
-    if not _begin_count(model, attachment.handle, attachment.options.weights):
+    if not _begin_count(model, attachment.handle, attachment.options.weights, attachment.is_first):
         return
     if survey is not None:
         link_use.begin(survey.ranks_on_host)
     trained = [one for one in all_parameters(model) if one.requires_grad]
+    ranks = attachment.size if survey is None else len(survey.host_of)
     whose = " on this rank" if is_fsdp1(model) else ""
+    others = dict.fromkeys(_torch_private.backend_names(groups_of(model)[0]).values())
     say(
-        f"takes over {name_of(model)} ({_size(trained):,} trained parameters{whose}, "
-        f"{attachment.size} ranks) with {attachment.options}; all other calls go through "
-        f"{dist.get_backend(attachment.group)}{times}{_choices.pop(model, '')}"
+        f"takes over {name_of(model)} ({sum(map(elements_of, trained)):,} trained parameters"
+        f"{whose}, {ranks} ranks) with {attachment.options}; all other calls go through "
+        f"{' and '.join(others)}{times}{_choices.pop(model, '')}"
     )
     plain = [one for one in trained if not hasattr(one, "full_tensor")]
     if plain and is_sharded(model) and not attachment.options.sync:
-        what = f"{_size(plain):,} trained parameters of {name_of(model)} outside of fully_shard()"
-        _left_out[weakref.ref(model)] = what
+        what = f"{sum(map(elements_of, plain)):,} trained parameters of {name_of(model)}"
+        _left_out[weakref.ref(model)] = f"{what} outside of fully_shard()"
 
 
 def note_weights(model: Any, gatherer: Gatherer, is_quiet: bool) -> None:
     """Adds the weight all-gathers of a model that is not being trained to the exit summary.
 
-    Rank 0 also prints a line about the model, unless they are uncompressed or `is_quiet` is set.
+    Its first rank also prints a line about it, unless they are uncompressed or `is_quiet` is set.
     """
     spec = (spec_of if is_sharded(model) else delta_spec_of)(gatherer.weights)
-    if _begin_count(model, gatherer, gatherer.weights) and spec and not is_quiet:
+    is_first = is_first_rank(shard_groups(model))
+    if _begin_count(model, gatherer, gatherer.weights, is_first) and spec and not is_quiet:
         say(f"takes over the weights of {name_of(model)}, which is not being trained, with {spec}")
 
 
@@ -158,8 +156,8 @@ def note_exit(status: object = None) -> None:
         _failures.append(True)
 
 
-def _report(seconds: float) -> None:
-    """Prints the exit summary: the bytes that rank 0 has sent, and how long it has waited.
+def _report(rank: int, seconds: float) -> None:
+    """Prints the exit summary: the bytes that this rank has sent, and how long it has waited.
 
     seconds: The time since Tersum was applied to the first model.
     """
@@ -167,26 +165,26 @@ def _report(seconds: float) -> None:
         count()
     link = "link_" if _totals["link_dense_bytes"] else ""
     sent, dense = _totals[f"{link}sent_bytes"], _totals[f"{link}dense_bytes"]
-    which = "; it counts bytes between hosts, compared with an uncompressed ring" * bool(link)
-    share = f" ({100 * sent / dense:.1f} %)" if dense else ""
-    fetched = f"; it fetched {amount(_totals['fetched'])} for checkpoints" * bool(
-        _totals["fetched"]
-    )
-    weights = _totals["link_weight_bytes"]
-    advice = f". {amount(weights)} were weights: {VARIABLE}={DELTA} sends only their changes"
-    models = f" for {len(_models)} models" * (len(_models) > 1)
-    left_out = ". Not counted: " + "; ".join(dict.fromkeys(_left_out.values()))
-    say(
-        f"rank 0 sent {amount(sent)} in place of {amount(dense)}{share}{models}, and waited "
-        f"{_waits.seconds:.1f} of {seconds:.1f} s for communication{which}{fetched}"
-        + link_use.words()
-        + advice * (2 * weights > sent)
-        + left_out * bool(_left_out)
-    )
+    words = f"rank {rank} sent {amount(sent)} in place of {amount(dense)}"
+    if dense:
+        words += f" ({100 * sent / dense:.1f} %)"
+    if len(_models) > 1:
+        words += f" for {len(_models)} models"
+    words += f", and waited {_waits.seconds:.1f} of {seconds:.1f} s for communication"
+    if link:
+        words += "; it counts bytes between hosts, compared with an uncompressed ring"
+    if _totals["fetched"]:
+        words += f"; it fetched {amount(_totals['fetched'])} for checkpoints"
+    words += link_use.words()
+    if 2 * (weights := _totals["link_weight_bytes"]) > sent:
+        words += f". {amount(weights)} were weights: {VARIABLE}={DELTA} sends only their changes"
+    if _left_out:
+        words += ". Not counted: " + "; ".join(dict.fromkeys(_left_out.values()))
+    say(words)
 
 
 @functools.cache
-def _at_exit(process: int) -> None:
+def _at_exit(process: int, rank: int) -> None:
     """Arranges, once, to print the summary and close the Collectors when this process exits.
 
     Collectors are the objects that fetch residuals for checkpoints.
@@ -197,7 +195,7 @@ def _at_exit(process: int) -> None:
 
     @functools.cache
     def end() -> None:
-        """Prints the summary on rank 0, unless the program has failed, and closes the Collectors.
+        """Prints this rank's summary, unless the program has failed, and closes the Collectors.
 
         It runs only once, and not in a forked child.
         """
@@ -205,7 +203,7 @@ def _at_exit(process: int) -> None:
             return
         has_failed = bool(_failures) or hasattr(sys, "last_value") or sys.exc_info()[0] is not None
         if _counts and not (has_failed or _signals):
-            _report(time.monotonic() - start)
+            _report(rank, time.monotonic() - start)
         for collector in list(collectors):
             collector.close(has_failed, bool(_signals))
 

@@ -18,18 +18,20 @@ from ... import _patches
 from .._attach import Attachment, Options
 from .._attach.lightning import Events
 from .._wrappers import is_data_parallel, unwrap_model
-from . import auto, models
-from .imports import when_imported
+from . import models, settings
+from .passes import when_imported
 
 
 def _before_training(trainer: Any, *_: Any, **__: Any) -> None:
     """Adds a TersumCallback to a Hugging Face Trainer, unless that has one."""
-    if auto.spec and not (dist.is_initialized() and dist.get_world_size() > 1):
+    if settings.current.spec and not (dist.is_initialized() and dist.get_world_size() > 1):
         return
     kind = importlib.import_module("tersum.transformers").TersumCallback
     if not any(isinstance(one, kind) for one in trainer.callback_handler.callbacks):
         callback = kind()
         callback.attach = models.take_over
+        if settings.current.spec:
+            callback._options = settings.current.options
         trainer.add_callback(callback)
 
 
@@ -61,9 +63,11 @@ def _watch_accelerate(options: Options) -> None:
         """
         for model in map(unwrap_model, result if isinstance(result, (tuple, list)) else [result]):
             is_replicated = isinstance(model, DistributedDataParallel) and not options.sync
-            if is_replicated or not is_data_parallel(model) or model in models.saved_by_framework:
+            if is_replicated or not is_data_parallel(model):
                 continue
-            models.saved_by_framework.add(model)
+            if models.record_of(model).is_saved_by_framework:
+                continue
+            models.record_of(model).is_saved_by_framework = True
             if accelerator not in in_files:
                 in_files[accelerator] = []
                 importlib.import_module("tersum.accelerate").keep_in_checkpoints(

@@ -7,12 +7,14 @@ import ctypes
 import json
 import os
 import weakref
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 
+from ... import _torch_private
 from ..._library import Error, get
 from .. import _groups, _marks
 from .._counters import _own_host
@@ -26,9 +28,8 @@ class Survey(NamedTuple):
     """Says what joins the ranks of a model. It is the same on all of them."""
 
     host_of: dict[int, str]  # the name of the host of each global rank
-    link: Link | None  # None if no process group of the model spans hosts
     rdma: float  # the bytes per second that the program's backend can send over RDMA on all hosts
-    has_nvlink: bool  # NVLink has been seen between all GPUs of each host
+    fast_way: str  # what joins the ranks of a single host if it beats compression, and else ""
 
     @property
     def ranks_on_host(self) -> int:
@@ -40,22 +41,14 @@ class Survey(NamedTuple):
         return len({self.host_of.get(one) for one in dist.get_process_group_ranks(group)}) > 1
 
 
-# The models of one set of process groups share one survey.
-_surveys: weakref.WeakKeyDictionary[Any, dict[tuple[int, ...], Survey]]
-_surveys = weakref.WeakKeyDictionary()
-
-
-def gather(backends: list[_groups.Backend], value: Any) -> list[Any]:
-    """Returns the JSON `value` of all ranks that `backends` reach in turn. Collective."""
-    values = [value]
-    for backend in backends:
-        values = [one for some in _groups.all_gather_json(backend, values) for one in some]
-    return values
+# The models of one set of process groups share one measurement.
+_links: weakref.WeakKeyDictionary[Any, dict[tuple[int, ...], Link]] = weakref.WeakKeyDictionary()
 
 
 def has_nccl() -> bool:
     """Returns whether the default process group uses NCCL."""
-    return dist.is_initialized() and "nccl" in str(dist.get_backend())
+    world = dist.group.WORLD
+    return world is not None and "nccl" in " ".join(_torch_private.backend_names(world).values())
 
 
 def _can_open(device: Path) -> bool:
@@ -116,22 +109,27 @@ def _reaches_by_nvlink(own: list[Any], others: list[list[Any]]) -> bool:
         return False
 
 
-def _link_of(backends: list[_groups.Backend], hosts: list[str], size: int) -> Link | None:
-    """Measures the link in the group that spans the most hosts, if any does. Collective.
+def link_of(backends: list[_groups.Backend], survey: Survey, size: int) -> Link:
+    """Measures the link in the group that spans the most hosts. The first call is collective.
 
-    hosts: The host of each of the model's ranks.
+    backends: Those of the process groups that together connect the model's ranks on several hosts.
     size: The bytes of the model. A small one gets a brief measurement.
     """
-    own, links = _own_host(), []
+    known, key = _links.setdefault(backends[0], {}), tuple(map(id, backends))
+    if key in known:
+        return known[key]
+    own, links, size = _own_host(), [], min(_groups.gather(backends, size))
     layouts = [_groups.all_gather_json(backend, own) for backend in backends]
     backend, names = max(zip(backends, layouts), key=lambda pair: len(set(pair[1])))
     if len(set(names)) > 1:
-        groups = max(1, hosts.count(own) // names.count(own))  # These measure at the same time.
+        # So many groups measure at the same time.
+        groups = max(1, list(survey.host_of.values()).count(own) // names.count(own))
         link = measure(backend, members_of(names), size / groups / 8)
         rate, probed = groups * link.bytes_per_second, groups * link.probed_bytes
         links.append(link._replace(bytes_per_second=rate, probed_bytes=probed))
-    links = [Link(*one) for some in gather(backends, links) for one in some]
-    return _first_of_its_shape(max(links, key=lambda one: (one.hosts, one))) if links else None
+    links = [Link(*one) for some in _groups.gather(backends, links) for one in some]
+    known[key] = _first_of_its_shape(max(links, key=lambda one: (one.hosts, one)))
+    return known[key]
 
 
 def _first_of_its_shape(link: Link) -> Link:
@@ -145,22 +143,20 @@ def _first_of_its_shape(link: Link) -> Link:
     return Link(*json.loads(first))
 
 
-def survey(backends: list[_groups.Backend], size: int, device: torch.device | None) -> Survey:
-    """Returns what joins a model's ranks. The first call for a set of groups is collective.
+def survey(gather: Callable[[Any], list[Any]], device: torch.device | None) -> Survey:
+    """Returns what joins a model's ranks. Collective.
 
-    backends: Those of the process groups that together connect the model's ranks.
-    size: The bytes of the model.
+    gather: Returns the value that each of these ranks passes to it.
     device: This rank's GPU, or None.
     """
-    known, key = _surveys.setdefault(backends[0], {}), tuple(map(id, backends))
-    if key not in known:
-        on_gpus, index = device is not None, getattr(device, "index", None) or 0
-        own, gpu = _own_host(), [os.environ.get("CUDA_VISIBLE_DEVICES"), index]
-        rdma = rdma_bytes_per_second() if has_nccl() else 0
-        ranks = gather(backends, [dist.get_rank(), own, gpu, rdma, size])
-        others = [its for r, host, its, *_ in ranks if host == own and r != dist.get_rank()]
-        has_nvlink = all(gather(backends, on_gpus and _reaches_by_nvlink(gpu, others)))
-        host_of = {rank: host for rank, host, *_ in ranks}
-        link = _link_of(backends, list(host_of.values()), min(one[4] for one in ranks))
-        known[key] = Survey(host_of, link, min(one[3] for one in ranks), has_nvlink)
-    return known[key]
+    gpu = [os.environ.get("CUDA_VISIBLE_DEVICES"), getattr(device, "index", None) or 0]
+    rdma = rdma_bytes_per_second() if has_nccl() else 0
+    ranks = gather([dist.get_rank(), _own_host(), gpu, rdma, device is not None])
+    host_of, fast_way = {rank: host for rank, host, *_ in ranks}, ""
+    if len(set(host_of.values())) == 1:
+        others = [its for rank, _, its, *_ in ranks if rank != dist.get_rank()]
+        if not all(one[4] for one in ranks):
+            fast_way = "shared memory"
+        elif all(gather(_reaches_by_nvlink(gpu, others))):
+            fast_way = "NVLink"
+    return Survey(host_of, min(one[3] for one in ranks), fast_way)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import collections
 import threading
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -26,6 +26,8 @@ from .collector import Collector
 
 KEY = "tersum"
 
+# All optimizers in order of creation, each with the parameters that were trainable then.
+optimizers: weakref.WeakKeyDictionary[Optimizer, list[torch.Tensor]] = weakref.WeakKeyDictionary()
 _carriers: weakref.WeakKeyDictionary[Carrier, None] = weakref.WeakKeyDictionary()  # an ordered set
 # This holds the states from load_state_dict() until each model's forward pass takes its own. The
 # key is a parameter of the model, since the program may replace the optimizer first.
@@ -85,29 +87,47 @@ def _on_load(optimizer: Optimizer, state: dict[str, Any]) -> None:
             _loaded[parameter] = saved[str(index)]
 
 
-def watch(optimizer: Optimizer) -> None:
-    """Makes the optimizer's state_dict() and load_state_dict() include Tersum's state.
+def watch(_: None, optimizer: Optimizer, *__: Any) -> None:
+    """Records a new optimizer, and makes it save and load Tersum's state with its own."""
+    if optimizer not in optimizers:
+        optimizers[optimizer] = [one for one in parameters_of(optimizer) if one.requires_grad]
+        optimizer.register_state_dict_post_hook(_on_save)
+        optimizer.register_load_state_dict_pre_hook(_on_load)
 
-    The program may load a state before it wraps the model.
-    """
-    optimizer.register_state_dict_post_hook(_on_save)
-    optimizer.register_load_state_dict_pre_hook(_on_load)
 
-
-def note_unseen_load(optimizer: Optimizer) -> None:
-    """Notes that the optimizer has a state already, whose part for Tersum is lost if it had one."""
-    if optimizer.state:
+def catch_up(living: list[Any]) -> None:
+    """Watches the optimizers among `living`. If one has loaded a state, Tersum's part is lost."""
+    found = [one for one in living if Optimizer in type(one).__mro__ and "state" in vars(one)]
+    for optimizer in sorted(found, key=lambda one: [p.shape for p in parameters_of(one)]):
+        watch(None, optimizer)
         _on_load(optimizer, {"state": optimizer.state})
 
 
-def warn_if_loaded_directly(attachment: Attachment | None, engine: Any) -> None:
+def stateless_elements_on_cpu(model: Any) -> int:
+    """Returns for how many of this rank's elements an optimizer is still to make a CPU state."""
+    trained = {one for one in all_parameters(model) if one.requires_grad}
+    trained.update(one for its in optimizers for one in parameters_of(its))
+    trained.difference_update(one for its in optimizers for one in its.state if its.state[one])
+    shards = [one.to_local() if hasattr(one, "to_local") else one for one in trained]
+    return sum(one.numel() for one in shards if one.is_cpu)
+
+
+def drop_loaded(model: Any) -> bool:
+    """Forgets the states that were loaded for a model. Returns whether they had residuals."""
+    found = [
+        _loaded.pop(one) for one in (all_parameters(model) if _loaded else ()) if one in _loaded
+    ]
+    return any("step" not in state for states in found for state in states)
+
+
+def warn_if_loaded_directly(attachment: Attachment, engine: Any) -> None:
     """Warns of missing residuals if the program has loaded a DeepSpeed optimizer's state itself.
 
     Call it when the engine is taken over. Only load_checkpoint() restores its residuals.
     """
     inner = getattr(engine.optimizer, "optimizer", engine.optimizer)
     parameters = parameters_of(inner) if _reloaded and isinstance(inner, Optimizer) else []
-    if attachment and attachment.has_state and any(one in _reloaded for one in parameters):
+    if attachment.has_state and any(one in _reloaded for one in parameters):
         attachment.resume_without("only the engine's save_checkpoint() saves them")
 
 
@@ -128,14 +148,12 @@ def load_own_weights(model: Any, method: str) -> None:
 class Carrier:
     """Saves and restores one model's residuals or sync() state within optimizer.state_dict()."""
 
-    def __init__(self, attachment: Attachment, optimizers: Iterable[Optimizer]) -> None:
+    def __init__(self, attachment: Attachment) -> None:
         """Makes optimizers save the model's state from now on, unless nothing is compressed.
 
         It is collective for a DDP model with residuals, which rank 0 must be able to fetch.
-
-        optimizers: A live collection of all optimizers of the process, which also gets later ones.
         """
-        self._attachment, self._optimizers, self.forwards = attachment, optimizers, 0
+        self._attachment, self.forwards = attachment, 0
         self._parameters = all_parameters(attachment.model())
         self._is_replicated = attachment.is_ddp and not attachment.options.sync
         needs_others = self._is_replicated and attachment.has_state
@@ -152,7 +170,9 @@ class Carrier:
         now and has an optimizer. If all are frozen, it is the first that has an optimizer. Only
         that optimizer carries the state, or its wrapper if any.
         """
-        outer = optimizers_of(self._parameters, self._optimizers)
+        if self._attachment.is_closed:
+            return None
+        outer = optimizers_of(self._parameters, optimizers)
         held = {parameter for one in outer for parameter in parameters_of(one)}
         candidates = [parameter for parameter in self._parameters if parameter in held]
         first = max(candidates, key=lambda parameter: parameter.requires_grad, default=None)

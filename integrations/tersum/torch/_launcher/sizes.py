@@ -9,11 +9,12 @@ import torch
 import torch.distributed as dist
 
 from ... import _devices
+from .._attach import groups_of
 from .._deepspeed import is_stage3
 from .._gradients.fsdp1 import replica_group
 from .._gradients.local import signs
+from .._gradients.shards import units_in
 from .._gradients.tap import all_parameters
-from .._private_fsdp import ShardedUnit, sharded_units
 from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
 from .hardware import has_nccl
 
@@ -48,6 +49,15 @@ class WeightSizes(NamedTuple):
     has_replicas: bool
 
 
+class Sizes(NamedTuple):
+    """All that a decision must know of a model."""
+
+    gradients: GradientSizes
+    weights: WeightSizes | None
+    passes: int  # so many backward passes of a step are known to exchange their gradients
+    gpu: torch.device | None
+
+
 def gpu_of(model: Any) -> torch.device | None:
     """Returns the GPU on which this rank computes, or None. Offloaded parameters do not show it."""
     for parameter in all_parameters(model):
@@ -57,12 +67,6 @@ def gpu_of(model: Any) -> torch.device | None:
     if kind is None or isinstance(model, torch.nn.parallel.DistributedDataParallel):
         return None
     return torch.device(kind.type, torch.accelerator.current_device_index())
-
-
-def _units(model: Any) -> list[ShardedUnit]:
-    """Returns the parameter groups of a model of fully_shard(), each of them once."""
-    found = (unit for one in filter(is_sharded, model.modules()) for unit in sharded_units(one))
-    return list({unit.identity: unit for unit in found}.values())
 
 
 def _is_split(fsdp1: Any) -> bool:
@@ -81,7 +85,7 @@ def _reduced_dtype(model: Any) -> torch.dtype | None:
     elif is_fsdp1(model):
         dtype = model.mixed_precision.reduce_dtype or model.mixed_precision.param_dtype
     else:
-        found = [unit.dtype_of(index) for unit in _units(model) for index in unit.trainable()]
+        found = [unit.dtype_of(index) for unit in units_in(model) for index in unit.trainable()]
         dtype = max(set(found), key=found.count, default=None)
     return dtype
 
@@ -106,7 +110,7 @@ def _owners_in_flight(engine: Any, counts: list[int]) -> float:
     return min(1, elements / sum(counts))
 
 
-def _elements(parameter: Any) -> int:
+def elements_of(parameter: Any) -> int:
     """Returns the number of a parameter's elements, counting those of ZeRO 3 in full."""
     return int(getattr(parameter, "ds_numel", parameter.numel()))
 
@@ -119,7 +123,7 @@ def _small_elements(model: Any, counts: list[int], element: float) -> int:
     """
     parts = 1
     if is_sharded(model):
-        units = _units(model)
+        units = units_in(model)
         counts = [unit.shards * sum(unit.sizes[i] for i in unit.trainable()) for unit in units]
         parts = max((unit.shards for unit in units), default=1)
     elif is_deepspeed(model) and is_stage3(model):
@@ -136,7 +140,7 @@ def gradients_of(model: Any, groups: int) -> GradientSizes:
     """
     trained = [one for one in all_parameters(model) if one.requires_grad]
     shards = model.world_size if is_fsdp1(model) and _is_split(model) else 1
-    counts = [shards * _elements(one) for one in trained]
+    counts = [shards * elements_of(one) for one in trained]
     dtype = _reduced_dtype(model)
     size = sum(count * (dtype or one.dtype).itemsize for count, one in zip(counts, trained))
     element = size / max(1, sum(counts))
@@ -151,7 +155,7 @@ def gradients_of(model: Any, groups: int) -> GradientSizes:
             windows = sum(counts) / _zero_window(model, counts)
             found = found._replace(round_trips=max(1, _ZERO_ROUND_TRIPS * windows))
         return found._replace(owners_in_flight=owners, widening=widening if stage else 1)
-    if modules := len(_units(model)) or (is_fsdp1(model) and len(model.fsdp_modules(model))):
+    if modules := len(units_in(model)) or (is_fsdp1(model) and len(model.fsdp_modules(model))):
         found = found._replace(round_trips=max(1, _FSDP_ROUND_TRIPS * modules))
     if is_fsdp1(model):
         is_scattered = _is_split(model) and groups == 1
@@ -164,11 +168,11 @@ def gradients_of(model: Any, groups: int) -> GradientSizes:
 def weights_of(model: Any) -> WeightSizes | None:
     """Returns how a model all-gathers its weights, or None if it does not."""
     parameters = all_parameters(model)
-    elements = sum(map(_elements, parameters))
-    fraction = sum(_elements(one) for one in parameters if one.requires_grad) / max(1, elements)
+    elements = sum(map(elements_of, parameters))
+    fraction = sum(elements_of(one) for one in parameters if one.requires_grad) / max(1, elements)
     gathers, has_replicas = 2, False
     if is_deepspeed(model) and model.zero_optimization_stage() > 0:
-        size = sum(_elements(one) * one.dtype.itemsize for one in parameters)
+        size = sum(elements_of(one) * one.dtype.itemsize for one in parameters)
         groups = [model.seq_data_parallel_group]
         if not is_stage3(model):
             elements, size, fraction, gathers = int(fraction * elements), int(fraction * size), 1, 0
@@ -180,7 +184,7 @@ def weights_of(model: Any) -> WeightSizes | None:
         gathers = 1 if "GRAD_OP" in model.sharding_strategy.name else 2
         modules = model.fsdp_modules(model)
         has_replicas = any(replica_group(one) or not _is_split(one) for one in modules)
-    elif units := [unit for unit in _units(model) if unit.shards > 1]:
+    elif units := [unit for unit in units_in(model) if unit.shards > 1]:
         elements = sum(unit.shards * sum(unit.sizes) for unit in units)
         size = sum(unit.gathered_bytes() for unit in units)
         groups = list(dict.fromkeys(unit.shard_group for unit in units))
@@ -191,14 +195,14 @@ def weights_of(model: Any) -> WeightSizes | None:
     return WeightSizes(size, int(fraction * size), element, gathers, groups, has_replicas)
 
 
-def crossing_passes(model: Any) -> int:
-    """Returns how many backward passes of a step are known to exchange their gradients.
-
-    It is 1 where the framework defers the exchange by itself, or does not say what it will do.
-    """
-    if is_deepspeed(model):
-        is_partitioned = model.zero_optimization_stage() >= 2
-        return int(model.gradient_accumulation_steps()) if is_partitioned else 1
-    if is_fsdp1(model) or is_sharded(model):
-        return signs.undeferred_passes(has_no_sync=is_fsdp1(model))
-    return 1
+def of(model: Any, is_trained: bool) -> Sizes:
+    """Returns the sizes of a model. Unless it `is_trained`, it only gathers unchanging weights."""
+    weights, gpu, passes = weights_of(model), gpu_of(model), 1
+    if not is_trained:
+        frozen = weights._replace(trained=0, gathers=1) if weights else None
+        return Sizes(GradientSizes(0, 0, True, gpu is not None, round_trips=0), frozen, 1, gpu)
+    if is_deepspeed(model) and model.zero_optimization_stage() >= 2:
+        passes = int(model.gradient_accumulation_steps())
+    elif is_fsdp1(model) or is_sharded(model):
+        passes = signs.undeferred_passes(model)
+    return Sizes(gradients_of(model, len(groups_of(model))), weights, passes, gpu)

@@ -3,29 +3,52 @@
 from __future__ import annotations
 
 import collections
+import contextlib
+import sys
 
 import torch.distributed as dist
 
 from ... import _communicator, _patches
+from .. import _marks
 from .._attach import log
+from .._wrappers import parameters_of
+from . import optimizer_state, settings
 
-_STEPS, _PASSES = 2, 3  # The warning comes in this step, or without an optimizer in this pass.
+# The warning is due from this step on, or without an optimizer from this pass on. One step earlier,
+# each rank notes in the store that it has no wrapped model, since others may have one.
+_STEPS, _PASSES, _MOST_TRIES = 2, 3, 100
+_KEY = "tersum/unwrapped/{}"
 
 _undo: list[_patches.Undo] = []
 
 
 def stop() -> None:
     """Stops watching, because the launcher has found a wrapped model."""
+    if _undo and (store := _marks.store_of_launcher()) is not None:
+        with contextlib.suppress(RuntimeError):  # The store may have gone with its rank.
+            store.delete_key(_KEY.format(dist.get_rank()))
     while _undo:
         _undo.pop()()
 
 
-def watch(setting: str, problem: str) -> None:
-    """Arranges a warning on rank 0 if the job trains before stop() is called.
+def _remedy() -> str:
+    """Returns a sentence on what the program probably does, and what Tersum would need."""
+    if "megatron.core" in sys.modules:
+        return (
+            "Megatron's DistributedDataParallel is not PyTorch's, and Tersum does not compress it"
+        )
+    parameters = (one for its in optimizer_state.optimizers for one in parameters_of(its))
+    if any(hasattr(one, "full_tensor") for one in parameters):
+        return "Tersum does not compress tensor parallelism, but only data parallelism beside it"
+    return "If the program averages them itself, let DistributedDataParallel do that"
 
-    setting: Says what the user has asked for.
-    problem: If it is not empty, the first step raises it as a ValueError instead.
+
+def watch() -> None:
+    """Arranges a warning on rank 0 if all ranks train before stop() is called.
+
+    If a variable is invalid, the first step raises that as a ValueError instead.
     """
+    options, spec, *_ = settings.current
     counts: collections.Counter[int] = collections.Counter()
     is_over = False
 
@@ -34,18 +57,24 @@ def watch(setting: str, problem: str) -> None:
         nonlocal is_over
         if is_over or not _undo or not dist.is_initialized() or dist.get_world_size() == 1:
             return
-        if problem:
-            raise ValueError(problem)
+        if options.problem:
+            raise ValueError(options.problem)
         counts[key] += 1
-        is_over = counts[key] >= limit
+        store, keys = _marks.store_of_launcher(), map(_KEY.format, range(dist.get_world_size()))
         # With an open communicator, the program uses Tersum by itself.
-        if is_over and dist.get_rank() == 0 and not _communicator._open:
-            log.warning(
-                "tersum: this job is not compressed, in spite of %s: no model in DDP, FSDP or "
-                "DeepSpeed has exchanged gradients in its first steps. If the program averages "
-                "them itself, let DistributedDataParallel do that",
-                setting,
-            )
+        is_over = counts[key] > _MOST_TRIES or bool(_communicator._open)
+        with contextlib.suppress(RuntimeError):
+            if store is not None and counts[key] == limit - 1:
+                store.set(_KEY.format(dist.get_rank()), "")
+            if is_over or counts[key] < limit or dist.get_rank() != 0:
+                return
+            if is_over := store is None or store.check(list(keys)):
+                log.warning(
+                    "tersum: this job is not compressed, in spite of %s: no model in DDP, FSDP or "
+                    "DeepSpeed has exchanged gradients in its first steps. %s",
+                    f"{settings.AUTO}={spec}" if spec else options,
+                    _remedy(),
+                )
 
     passes = _patches.BACKWARD.add(lambda *_, **__: count(0, _PASSES))
     _undo.append(passes)

@@ -67,7 +67,7 @@ class LocalGradients:
             _patches.NEW_DDP.add_method(self._on_new),
         ]
         if "deepspeed.runtime.engine" in sys.modules:
-            self._patches.append(_patches.DEEPSPEED[0].add_method(self._on_engine))
+            self._patches.append(_patches.DEEPSPEED_FORWARD.add_method(self._on_engine))
 
     def _wraps_model(self, wrapper: Module) -> bool:
         """Returns whether `wrapper` has any parameter of the model."""

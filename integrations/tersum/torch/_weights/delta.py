@@ -17,7 +17,7 @@ from ..._communicator import DeltaGather
 from ..._library import Error
 from ..._tensors import array_of
 from ..._work import Work
-from .. import _groups, _shares
+from .. import _groups
 from .._counters import Counters, Hosts
 from .._errors import translated
 from . import DELTA, DELTA_ON_GPU
@@ -53,8 +53,6 @@ class Deltas:
     blocks the host, so no stream ever waits for a peer.
     """
 
-    option = "weights"
-
     def __init__(
         self,
         group: dist.ProcessGroup,
@@ -87,9 +85,6 @@ class Deltas:
         self._pending: collections.deque[Work] = collections.deque()
         self._gathers: dict[torch.device, DeltaGather] = {}
         self._votes: _groups.Backend | None = None
-        arrangement = hosts.arrangement(group)
-        self._ranks_on_host = arrangement.count(arrangement[backend.rank()])
-        _shares.add(counters, self)
         if self.is_useful and device is not None:
             self._gather_on(torch.empty(0, device=device))
 
@@ -145,26 +140,6 @@ class Deltas:
         self._pending.append(work)
         self._counters.count_replaced(self._spread, own.nbytes * (self.size - 1))
         return _Gathering(work, self._count)
-
-    def pinned_bytes(self) -> int:
-        """Returns the size of this rank's share of the copies, if that lies in pinned memory."""
-        is_pinned = self._spec == DELTA and any(one.type != "cpu" for one in self._gathers)
-        return self.statistics()["remembered_bytes"] // self._ranks_on_host * is_pinned
-
-    def move_to_gpu(self) -> None:
-        """Keeps the copies on the GPUs from now on. It is collective, and drops the old ones.
-
-        So each weight is sent in full once more.
-        """
-        while self._pending:
-            with translated():
-                self._pending.popleft().wait()
-        self._count()
-        self._kept_bytes["pinned"] -= self.statistics()["remembered_bytes"]
-        self._spec, self._counted = DELTA_ON_GPU, (0, 0)
-        for device in list(self._gathers):
-            self._gathers.pop(device).close()
-            self._gather_on(torch.empty(0, device=device))
 
     def keeps_all(self) -> bool:
         """Returns whether the hosts have room for a copy of all planned weights."""

@@ -75,7 +75,7 @@ class Accumulation:
         units: The model's wrapped modules, for which can_gain() must be true.
         partitions: Its close() undoes this.
         """
-        self._modules, self._units = model.fsdp_modules(model), units
+        self._model, self._modules, self._units = model, model.fsdp_modules(model), units
         self._sums: dict[Any, HostSums] = {}
         for group in dict.fromkeys(unit.group for unit in units):
             trained = [(unit, set(unit.trainable())) for unit in units if unit.group is group]
@@ -99,7 +99,7 @@ class Accumulation:
 
     def _begin_pass(self) -> None:
         """Reads whether this is the last pass of a step, and makes FSDP reduce in any case."""
-        is_early = is_deferred(self._units[0]) or signs.framework_accumulates()
+        is_early = is_deferred(self._units[0]) or signs.framework_accumulates(self._model)
         parameters = (one for unit in self._units for one in _parameters(unit, unit.names))
         self._steps.begin_pass(is_early, parameters)
         # An optimizer inside the backward pass would step as soon as FSDP has reduced.

@@ -15,10 +15,15 @@ from . import LOCAL
 _LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
 
 
-def _accelerate_accumulates() -> bool:
-    """Returns the sign of Accelerator.accumulate(), which Hugging Face's Trainer also sets."""
+def _state_of_accelerate(model: Any) -> dict[str, Any]:
+    """Returns what Accelerate knows of micro-batches, or {} if it has not prepared the model.
+
+    That state is one for the whole process, but another model may be updated in each micro-batch.
+    """
     state = getattr(sys.modules.get("accelerate.state"), "GradientState", None)
-    return state is not None and not state._shared_state.get("sync_gradients", True)
+    if state is None or not getattr(model, "_is_accelerate_prepared", False):
+        return {}
+    return dict(state._shared_state)
 
 
 def _lightning_trainer(loop: str, kind: str) -> Any:
@@ -41,22 +46,21 @@ def _lightning_accumulates() -> bool:
     return trainer is not None and bool(trainer.fit_loop._should_accumulate())
 
 
-def undeferred_passes(has_no_sync: bool) -> int:
-    """Returns the micro-batches of a step if a framework lets FSDP reduce in each, and else 1.
-
-    has_no_sync: Whether the model has a method no_sync(), which Lightning calls.
-    """
-    state = getattr(sys.modules.get("accelerate.state"), "GradientState", None)
-    plugin = state._shared_state.get("plugin_kwargs", {}) if state is not None else {}
+def undeferred_passes(model: Any) -> int:
+    """Returns the micro-batches of a step if a framework lets FSDP reduce in each, and else 1."""
+    plugin = _state_of_accelerate(model).get("plugin_kwargs", {})
     if plugin.get("sync_each_batch"):
         return max(2, int(plugin.get("num_steps", 1)))
-    trainer = None if has_no_sync else _lightning_trainer("fit_loop", "_FitLoop")
+    if hasattr(model, "no_sync"):  # Lightning calls it.
+        return 1
+    trainer = _lightning_trainer("fit_loop", "_FitLoop")
     return 1 if trainer is None else int(trainer.accumulate_grad_batches)
 
 
-def framework_accumulates() -> bool:
-    """Returns whether a framework says that the current backward pass is not its step's last."""
-    return _accelerate_accumulates() or _lightning_accumulates()
+def framework_accumulates(model: Any) -> bool:
+    """Returns whether a framework says that the model's backward pass is not its step's last."""
+    is_last = _state_of_accelerate(model).get("sync_gradients", True)  # The Trainer sets it too.
+    return not is_last or _lightning_accumulates()
 
 
 def explain(how: str) -> None:

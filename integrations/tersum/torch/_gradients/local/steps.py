@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
 from .... import _patches, _torch_private
@@ -26,7 +25,7 @@ _Result = TypeVar("_Result")
 _NO_GRADIENT, _NOT_A_NUMBER, _UNKNOWN = -1.0, -2.0, -3.0  # in place of a largest magnitude
 _DROPPED, _INTACT, _CHANGED = range(3)
 _UNTIL_LAST = (
-    f'With accumulation="{LOCAL}", which {VARIABLE}=none turns off for TERSUM_AUTO, the other '
+    f'With accumulation="{LOCAL}" or {VARIABLE}={LOCAL}, the other '
     "hosts' part arrives only in the last one."
 )
 
@@ -101,7 +100,7 @@ class Steps:
         self._owed: dict[Tensor, _Owed] = {}  # in the same order on all ranks
         self._marks: dict[Tensor, Tensor | float] = {}
         self._versions: dict[Tensor, int] = {}
-        self._passes_since_step, self._may_explain = 0, dist.get_rank() == 0
+        self._passes_since_step, self._may_explain = 0, not any(one.rank() for one in backends)
         self._undo = [
             _patches.BEFORE_STEP.add_method(self._before_step),
             _patches.AFTER_STEP.add_method(self._after_step),

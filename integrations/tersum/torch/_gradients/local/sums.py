@@ -21,7 +21,7 @@ from torch import Tensor
 from .... import _devices
 from ...._communicator import _DELTA_PLACES
 from ...._library import Error, get
-from ... import _groups, _shares
+from ... import _groups
 from ..._counters import Counters, Hosts, amount
 from ..._errors import translated
 from ..._weights.delta import place_of
@@ -87,8 +87,6 @@ class HostSums:
     PieceSums: by parameter name, each as one vector with all its pieces.
     """
 
-    option = "accumulation"
-
     def __init__(
         self,
         group: dist.ProcessGroup,
@@ -134,8 +132,6 @@ class HostSums:
                 elements += piece.size
             ends[piece.parameter] += piece.size
         self._share = self._allocate(backend, elements, place)
-        self._backend, self._elements, self._place = backend, elements, place
-        _shares.add(counters, self)
         self._dtypes = {piece.parameter: piece.dtype for piece in self._pieces}
         self._unused = set(self._held)  # their dtypes are still a guess
         self._fused, self._sums = limits.fused, self._plan(limits.fused)
@@ -209,17 +205,6 @@ class HostSums:
         pieces = [one._replace(dtype=self._dtypes[one.parameter]) for one in self._pieces]
         arguments = self._local, Choice("none", ";"), pieces, self._held, self._device, fused
         return PieceSums("host", *arguments, sums_on_gpus=True)
-
-    def pinned_bytes(self) -> int:
-        """Returns the size of this rank's share, if that lies in pinned memory and has no sums."""
-        return 4 * self._elements * (self._place == "pinned" and bool(self._held) and not self.kept)
-
-    def move_to_gpu(self) -> None:
-        """Keeps the share on the GPU from now on, unless it has sums. Collective."""
-        if not self.kept:
-            self._share.close()
-            self._share = self._allocate(self._backend, self._elements, "device")
-            self._place = "device"
 
     def takes(self, names: Collection[str]) -> bool:
         """Returns whether there is room for the sums of all these parameters.

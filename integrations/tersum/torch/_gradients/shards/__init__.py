@@ -52,9 +52,14 @@ def _units_of(model: torch.nn.Module) -> list[tuple[str, str, ShardedUnit]]:
     return list(found.values())
 
 
+def units_in(model: torch.nn.Module) -> list[ShardedUnit]:
+    """Returns the model's FSDP parameter groups, each of them once."""
+    return [unit for _, _, unit in _units_of(model)]
+
+
 def has_shards(model: torch.nn.Module) -> bool:
     """Returns whether fully_shard() has split any of the model's parameters over several ranks."""
-    return any(unit.shards > 1 for _, _, unit in _units_of(model))
+    return any(unit.shards > 1 for unit in units_in(model))
 
 
 def will_gather(model: torch.nn.Module) -> bool:

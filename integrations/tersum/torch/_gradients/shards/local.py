@@ -106,12 +106,12 @@ class Accumulation:
         self.modules = {
             name: Module(self, name, unit, self._sums[unit.shard_group]) for name, unit in units
         }
-        self._model = weakref.ref(model)
+        self.model = weakref.ref(model)
         vars(model)["zero_grad"] = self._zero_grad
 
     def _zero_grad(self, *arguments: Any, **keywords: Any) -> None:
         """Replaces the model's zero_grad(), which reaches deferred gradients of gathered units."""
-        model: Any = self._model()
+        model: Any = self.model()
         type(model).zero_grad(model, *arguments, **keywords)
         for module in self.modules.values():
             module.drop_if_gathered()
@@ -147,7 +147,7 @@ class Accumulation:
     def close(self) -> None:
         """Frees the sums, and gives FSDP its own accumulation back."""
         self.steps.close()
-        if (model := self._model()) is not None:
+        if (model := self.model()) is not None:
             vars(model).pop("zero_grad", None)
         for module in self.modules.values():
             module.close()
@@ -175,7 +175,7 @@ class Module:
     def _post_backward(self, original: Callable[..., None], *arguments: Any) -> None:
         """Runs FSDP's reduction of the unit, which is `original`, also if FSDP would defer it."""
         fsdp, is_deferred = self._fsdp, not self._fsdp.reduces
-        is_early = is_deferred or signs.framework_accumulates()
+        is_early = is_deferred or signs.framework_accumulates(self._passes.model())
         self._passes.enter_pass(is_early, fsdp.parameters(self._members))
         self._is_early = is_early and not fsdp.has_hooks
         self.is_deferred = is_deferred and self._is_early and fsdp.reshards

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..._deepspeed import has_partitions, is_stage3, refuse_unsupported, trains
+from ..._deepspeed import has_partitions, is_stage3, refuse_unsupported, trains, warn_if_untested
 from ..._weights import require_same
 from ..partitions import Partitions
 from ..rules import Choice
@@ -31,6 +31,7 @@ def attach(engine: Any, choice: Choice, weight_spec: str, accumulation: str = ""
     accumulation: A validated spec that keeps micro-batches inside each host, or empty.
     """
     refuse_unsupported(engine)
+    warn_if_untested()
     require_same(weight_spec, [engine.seq_data_parallel_group])
     kind: Any = Partitioned if has_partitions(engine) else AllReduce
     if is_stage3(engine):

@@ -14,7 +14,7 @@ import warnings
 import weakref
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -167,6 +167,29 @@ def loading(load: Callable[..., Any], partitions: Partitions) -> Callable[..., A
     return load_with_residuals
 
 
+class Loaded(NamedTuple):
+    """Remembers a checkpoint that an engine has loaded before Tersum has set it up."""
+
+    path: str  # that of the model's file
+    note: dict[str, Any] | None
+    is_module_only: bool
+
+    @classmethod
+    def of(cls, path: str, client_state: dict[str, Any], is_module_only: bool) -> Loaded:
+        """Takes the results of load_checkpoint(), and removes Tersum's note from `client_state`."""
+        return cls(path, client_state.pop(_NOTE, None), is_module_only)
+
+    @property
+    def has_residuals(self) -> bool:
+        """Whether the run is meant to go on with residuals."""
+        return self.note is not None and "step" not in self.note and not self.is_module_only
+
+    def restore(self, partitions: Partitions) -> None:
+        """Does what a load after the setup would have done to `partitions`. Collective."""
+        load = loading(lambda **_: (self.path, {_NOTE: self.note}), partitions)
+        load(load_module_only=self.is_module_only)
+
+
 def catch_up(partitions: Partitions, checkpoint: str | os.PathLike[str]) -> None:
     """Loads the residuals of a checkpoint that the engine loaded before compress(). Collective.
 
@@ -184,4 +207,4 @@ def catch_up(partitions: Partitions, checkpoint: str | os.PathLike[str]) -> None
     saved = {}
     if file.is_file():  # DeepSpeed has just unpickled it, too
         saved = torch.load(file, map_location="cpu", weights_only=False, mmap=True)
-    loading(lambda: (file, {_NOTE: saved.get(_NOTE)}), partitions)()
+    Loaded.of(os.fspath(file), saved, False).restore(partitions)

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from ..._counters import all_reduce_bytes
+from ..local import VARIABLE
 from ..pieces import Piece, cut
 from ..rules import Choice
 from ..window import Window
@@ -81,7 +82,7 @@ class Stage3(Engine):
                 raise RuntimeError(
                     'with accumulation="local", a rank\'s gradients are incomplete until the last '
                     "micro-batch of a step: call safe_get_local_grad() and safe_set_local_grad() "
-                    "only after that one"
+                    f"only after that one, or set {VARIABLE}=none"
                 )
             return original(*arguments, **keywords)
 

@@ -1,4 +1,4 @@
-#include "src/tools/plan/assumed_cost.hpp"
+#include "src/planner/assumed_cost.hpp"
 
 #include <algorithm>
 #include <chrono>
@@ -11,7 +11,7 @@
 #include "tersum/compressor.hpp"
 #include "tersum/gradient_exchange.hpp"
 
-namespace tersum::tools {
+namespace tersum::planner {
 namespace {
 
 constexpr auto kAssumedStartUp = std::chrono::microseconds(100);
@@ -33,7 +33,7 @@ double cpu_ns_per_byte(const Compressor& method) {
 
 /// Bytes that this rank sends for each byte of a normally distributed gradient. Collective.
 double sent_ratio(const Communicator& communicator, const Compressor& method) {
-  constexpr std::size_t kCount = std::size_t{1} << 18, kSteps = 6;
+  constexpr std::size_t kCount = std::size_t{1} << 18, kCountedSteps = 6;
   std::mt19937 random(1);
   std::normal_distribution<float> normal;
   std::vector<float> original(kCount);
@@ -44,23 +44,24 @@ double sent_ratio(const Communicator& communicator, const Compressor& method) {
   const std::string spec = method.spec().substr(0, method.spec().find("+warmup="));
   GradientExchange exchange(communicator, {{.key = "0", .count = kCount, .compressor = spec}},
                             options);
-  for (std::size_t step = 0; step < kSteps; ++step) {
+  for (std::size_t step = 0; step < kCountedSteps; ++step) {
     std::vector<float> values = original;
     exchange.submit("0", values).wait();
     exchange.commit();
   }
   Communicator(communicator).barrier().wait();  // the other rank still needs this exchange
-  return static_cast<double>(exchange.statistics().sent_bytes) / (kSteps * kCount * sizeof(float));
+  return static_cast<double>(exchange.statistics().sent_bytes) /
+         (kCountedSteps * kCount * sizeof(float));
 }
 
 }  // namespace
 
-std::vector<planner::ExchangeCost> assumed_costs(const Config& config,
-                                                 const std::vector<std::string>& compressors) {
+std::vector<ExchangeCost> assumed_costs(const Config& config,
+                                        const std::vector<std::string>& compressors) {
   Config local = config;
   local.compressor_rules.clear();
   const std::vector<Communicator> world = make_local_world(2, local);
-  std::vector<planner::ExchangeCost> costs;
+  std::vector<ExchangeCost> costs;
   for (const std::string& spec : compressors) {
     const auto method = make_compressor(spec);
     auto other = std::async(std::launch::async, [&] { return sent_ratio(world[1], *method); });
@@ -73,4 +74,4 @@ std::vector<planner::ExchangeCost> assumed_costs(const Config& config,
   return costs;
 }
 
-}  // namespace tersum::tools
+}  // namespace tersum::planner

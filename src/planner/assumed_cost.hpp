@@ -6,14 +6,14 @@
 
 #include "src/planner/exchange_cost.hpp"
 
-namespace tersum::tools {
+namespace tersum::planner {
 
 /// The time in which the reference CPU copies a byte (bench/results/cpu.md).
 inline constexpr double kCopyNsPerByte = 0.34;
 
-/// What planner::measure_here() gives, with the times of a reference CPU. The bytes are counted in
+/// What measure_here() gives, with the times of a reference CPU. The bytes are counted in
 /// real exchanges between two ranks of this process. Error InvalidArgument for a wrong spec.
-std::vector<planner::ExchangeCost> assumed_costs(const Config& config,
-                                                 const std::vector<std::string>& compressors);
+std::vector<ExchangeCost> assumed_costs(const Config& config,
+                                        const std::vector<std::string>& compressors);
 
-}  // namespace tersum::tools
+}  // namespace tersum::planner
