@@ -51,10 +51,10 @@ def main():
     outcomes, failures = [], 0
     for outcome in runner.run(programs, options.device, options.limit):
         outcomes.append(outcome)
-        failures += outcome.verdict in runner.FAILURES
+        failures += outcome.is_failure
         if len(programs) == 1:
             print(outcome.log)
-        if outcome.verdict in runner.FAILURES or len(programs) == 1:
+        if outcome.is_failure or len(programs) == 1:
             print(runner.describe(outcome, options.device, options.without, given), flush=True)
         if failures == options.stop_after:
             break

@@ -1,10 +1,11 @@
-"""What programs do beside their training. None of it may change the weights at the end."""
+"""What programs do beside their training. Only a lone backward pass may change the weights."""
 
 import copy
 import dataclasses
 import gc
 
 import torch
+import torch.distributed as dist
 
 from .model import batch
 
@@ -15,7 +16,7 @@ def train_an_earlier_model(training):
     """As for folds or trials. Nothing is closed, and ranks may free it at different times."""
     program, entry = training.program, training.entry
     short = dataclasses.replace(program.without_detours(), steps=2)
-    short.reset("uneven", "restore", "compiled", "range_test", "swap")
+    short.reset("uneven", "restore", "compiled", "range_test", "swap", "lone")
     training.earlier = type(training)(short, entry.another(short))
     training.earlier.run()
     if program.earlier_model == "freed" or (program.earlier_model != "kept" and entry.rank == 0):
@@ -96,6 +97,28 @@ def run_alone(training):
             parameter.grad = gradient
     net.train()
     training.observed["a detour's output on one rank"] = output.detach()
+
+
+def run_lone_pass(training):
+    """One rank, or one replica of HSDP, runs the wrapped model. The others wait at a barrier."""
+    program, entry = training.program, training.entry
+    size = 2 if program.lone_replica else 1
+    if program.fsdp == 2 and not program.lone_replica:
+        entry.unshard(training)
+    if training.rank // size == program.seed % (program.ranks // size):
+        arguments, target = batch(program, training.rank, training.step, 3, training.device)
+        if program.lone == "backward":  # its gradients count, unless the step clears them
+            with entry.no_sync(training):
+                output = training.model(*arguments)
+                (output - target).square().mean().backward()
+        else:
+            training.model.eval()
+            with torch.set_grad_enabled(program.lone == "with_grad"):
+                output = training.model(*arguments)
+            training.model.train()
+        training.observed["the output of a lone pass"] = output.detach()
+    dist.barrier()
+    entry.after_evaluation(training)
 
 
 def _generate(training, passes):

@@ -169,6 +169,43 @@ class LaunchedFsdp(Launched, references.Fsdp):
     pass
 
 
+class Auto:
+    """No line at all, and no variable but TERSUM_AUTO and those that emulate a cluster."""
+
+    @contextlib.contextmanager
+    def process(self):
+        program, variables = self.program, {"TERSUM_AUTO": "none"}
+        if program.hosts:
+            variables["TERSUM_HOST_ID"] = program.hosts[self.rank]
+            variables["TERSUM_EMULATE"] = program.link or ""
+        with mock.patch.dict(os.environ, variables):
+            cluster = program.hosts, program.link, program.sides
+            self.group = _group_with(program.group, "auto", *cluster)
+            _launcher.install()
+            try:
+                yield
+            finally:
+                tt.unpatch()
+
+    def finish(self, training):
+        try:
+            self.is_taken = tt.statistics(training.wrapped)["dense_bytes"] > 0
+        except ValueError:
+            self.is_taken = False
+
+
+class AutoDdp(Auto, references.Ddp):
+    pass
+
+
+class AutoFsdp(Auto, references.Fsdp):
+    pass
+
+
+class AutoFsdp1(Auto, references.Fsdp1):
+    pass
+
+
 def _method(program):
     method = program.method
     if method != "bsp":
@@ -291,6 +328,10 @@ def _lossy(program, *arguments):
     return (LossyFsdp if program.sharded else LossyDdp)(program, *arguments)
 
 
+def _auto(program, *arguments):
+    return {None: AutoDdp, 1: AutoFsdp1, 2: AutoFsdp}[program.fsdp](program, *arguments)
+
+
 def _synced(program, *arguments):
     kind = {None: Sync, "ddp": SyncInDdp, "launcher": LaunchedSync}[program.sync_in]
     return kind(program, *arguments)
@@ -306,4 +347,5 @@ PRODUCTS = {
     "horovod": Horovod,
     "launcher": _launched,
     "lossy": _lossy,  # beside the launcher
+    "auto": _auto,
 }

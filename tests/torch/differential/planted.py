@@ -40,5 +40,15 @@ class Unfollowing(entries.LossyDdp):
     options = {"follow": False}
 
 
+class Deferring(references.Fsdp):
+    """It reduces only in the last of two micro-batches, though the program has not allowed that."""
+
+    passes = 0
+
+    def before_backward(self, training, loss):
+        self.passes += 1
+        training.net.set_requires_gradient_sync(self.passes % 2 == 0)
+
+
 class Forgetful(references.Entry):
     """Ranks that never exchange anything."""

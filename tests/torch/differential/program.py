@@ -8,6 +8,8 @@ from __future__ import annotations
 import dataclasses
 import random
 
+from .fit_auto import fit_auto
+
 ENTRIES = (
     "backend",
     "compress",
@@ -18,8 +20,9 @@ ENTRIES = (
     "horovod",
     "launcher",
     "lossy",
+    "auto",
 )
-LAUNCHED = ("launcher", "lossy")
+LAUNCHED = ("launcher", "lossy", "auto")
 SIGN = "sign+ef"  # lossless on the model that it gets, and takes the momentum of SGD over
 LEAN = "preset:lean"
 TOP_ALL = "topk:ratio=1+ef"
@@ -121,6 +124,23 @@ class Program:
     teacher: str | None = habit(None, 0.15, "frozen", "no_grad", "in_the_graph", "moving")
     lean: bool = habit(False, 0.3, True)  # preset:lean in place of `lossy`
     accumulation: str | None = habit(None, 0.4, "local", "local", "local:share=gpu")
+    # Only under TERSUM_AUTO: the cluster, and FSDP's version
+    hosts: str | None = habit(None, 0.9, "abab", "abab", "abab", "abcd", "aabb")  # of the ranks
+    link: str | None = habit("20mbit", 0.1, None)  # between them
+    fsdp: int | None = habit(None, 0.55, 2, 2, 1)
+    # What becomes of .grad between micro-batches, and whether Accelerate says that more follow
+    between: str | None = habit(
+        None, 0.5, "read", "read", "scale", "clip", "move", "move_and_zero", "clear", "zero"
+    )
+    accelerate: bool = habit(False, 0.6, True)
+    # Passes that only some ranks run
+    lone: str | None = habit(None, 0.35, "no_grad", "with_grad", "backward")
+    lone_at: int = habit(0, 0.5, 1, 2, 3)
+    lone_replica: bool = habit(False, 0.25, True)  # one of HSDP, in place of one rank
+    uneven_passes: bool = habit(False, 0.15, True)  # ranks have other numbers of micro-batches
+    # The program's communication hook
+    hook: str | None = habit(None, 0.3, "own", "own", "pytorch")
+    hook_at: int = habit(0, 0.6, 1, 2, 3)
 
     def reset(self, *names):
         for name in names:
@@ -167,6 +187,10 @@ class Program:
     @property
     def is_fsdp(self):
         return self.entry == "fsdp" or self.sharded
+
+    @property
+    def is_fsdp1(self):
+        return self.fsdp == 1
 
     @property
     def is_ddp(self):
@@ -216,7 +240,7 @@ def _fit_entry(p):
         p.reset("overlap_all")
     if not p.is_fsdp:
         p.reset("reshard")
-    if p.entry != "fsdp":
+    if p.entry not in ("fsdp", "auto"):
         p.reset("edit")
     if p.entry in ("sync", "server", "horovod"):
         p.reset("mesh", "teacher")
@@ -433,8 +457,11 @@ def compose(seed, entry, device="cpu", without=(), given=None):
         program.reset("mesh", "teacher")
         program.reset("lbfgs")  # both need the reference's bits
         program.avoid("last_dtype", "bfloat16")
+    fit_auto(program, device)
     for fit in _fit_entry, _fit_method, _fit_mesh, _fit_frameworks, _fit_pytorch:
         fit(program)
     if device == "simgpu" and (entry != "sync" or program.sync_in):
         program.group = "tersum"  # DDP and FSDP use the group themselves, and Gloo lacks the device
+    if device != "cpu" and entry == "auto":  # NCCL itself would need a GPU for each rank
+        program.group = "simnccl" if device == "simgpu" else "tersum"
     return program

@@ -5,6 +5,7 @@ import functools
 
 import torch
 import torch.distributed as dist
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
 
 from .training import OVERFLOW_STEP
@@ -20,6 +21,7 @@ class Entry:
     has_fixed_parameters = False  # the model must be wrapped anew to train more of them
     carries_state = True  # from the old wrapper to the new one
     readings = (None,)  # where the documentation allows several results, a name for each
+    is_taken = None  # at the end: whether TERSUM_AUTO has taken the model over
 
     def __init__(self, program, rank, device, group=None, reading=None):
         self.program, self.rank, self.device = program, rank, device
@@ -78,10 +80,21 @@ class Entry:
     def stepping(self, optimizer):
         return contextlib.nullcontext()
 
+    def clip_by_norm(self, training, max_norm):
+        torch.nn.utils.clip_grad_norm_(training.dense_parameters(), max_norm)
+
     def mean(self, tensor):
-        total = tensor.to("cpu", copy=True)
+        takes_cpus = dist.get_backend(self.data_group) != "simnccl"
+        total = tensor.to("cpu" if takes_cpus else self.device, copy=True)
         dist.all_reduce(total, group=self.data_group)
         return (total / self.program.ranks).to(tensor.device)
+
+
+def _damped_mean(group, bucket):
+    """A communication hook of the program's own. The weights show whether DDP has called it."""
+    share = bucket.buffer().mul_(0.75 / dist.get_world_size(group))
+    work = dist.all_reduce(share, group=group, async_op=True)
+    return work.get_future().then(lambda done: done.value()[0])
 
 
 class Ddp(Entry):
@@ -98,6 +111,10 @@ class Ddp(Entry):
             bucket_cap_mb=0.003 if program.small_buckets else None,
             broadcast_buffers=program.broadcast_buffers,
         )
+
+    def register_hook(self, training):
+        hook = _damped_mean if self.program.hook == "own" else default_hooks.allreduce_hook
+        training.wrapped.register_comm_hook(self.data_group, hook)
 
     @contextlib.contextmanager
     def no_sync(self, training):
@@ -188,11 +205,56 @@ class Fsdp(Entry):
             if hasattr(module, "reshard"):
                 module.reshard()
 
+    def unshard(self, training):
+        for module in training.net.modules():
+            if hasattr(module, "unshard"):
+                module.unshard()
+
     @contextlib.contextmanager
     def no_sync(self, training):
         training.net.set_requires_gradient_sync(False)
+        training.net.set_reshard_after_backward(not self.program.uneven_passes)
         yield
+        training.net.set_reshard_after_backward(True)
         training.net.set_requires_gradient_sync(True)
+
+
+class Fsdp1(Entry):
+    def wrap(self, net):
+        from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy
+
+        program, group = self.program, self.group
+        strategy = "FULL_SHARD" if program.reshard else "SHARD_GRAD_OP"
+        if program.mesh == "hybrid":
+            group = self.meshes[0].get_group(1), self.meshes[0].get_group(0)
+            strategy = "HYBRID_SHARD" if program.reshard else "_HYBRID_SHARD_ZERO2"
+        shard = functools.partial(
+            FullyShardedDataParallel,
+            process_group=group,
+            sharding_strategy=ShardingStrategy[strategy],
+            device_id=self.device,
+            use_orig_params=True,
+        )
+        for name in ["last"] if program.tied else ["last", "middle"]:
+            setattr(net, name, shard(getattr(net, name)))
+        return shard(net)
+
+    def register_hook(self, training):
+        from torch.distributed.algorithms._comm_hooks import default_hooks as hooks
+
+        def damped(state, gradient, output):
+            hooks.reduce_scatter_hook(state, gradient.mul_(0.75), output)
+
+        hook = damped if self.program.hook == "own" else hooks.reduce_scatter_hook
+        training.wrapped.register_comm_hook(
+            hooks.DefaultState(training.wrapped.process_group), hook
+        )
+
+    def clip_by_norm(self, training, max_norm):
+        training.wrapped.clip_grad_norm_(max_norm)
+
+    def no_sync(self, training):
+        return training.wrapped.no_sync()
 
 
 class ByHand(Entry):
@@ -362,8 +424,11 @@ REFERENCES = {
     "horovod": Horovod,
     "launcher": Ddp,
     "lossy": Ddp,
+    "auto": Ddp,
 }
 
 
 def reference_of(program):
+    if program.is_fsdp1:
+        return Fsdp1
     return Fsdp if program.is_fsdp else REFERENCES[program.entry]

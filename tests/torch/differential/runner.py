@@ -26,6 +26,11 @@ class Outcome:
     reason: str
     cpu_seconds: float  # of all ranks, with the reference
     log: str = ""  # the ranks' stderr, if the program has ended their job
+    is_taken: bool | None = None  # whether TERSUM_AUTO has taken the model over, if it has ended
+
+    @property
+    def is_failure(self):
+        return self.verdict in FAILURES or (self.verdict, self.program.entry) == ("refused", "auto")
 
 
 def choose(count, seed, entries=ENTRIES, rotate=False, device="cpu", without=(), given=None):
@@ -96,6 +101,7 @@ def _run_job(programs, device, limit, products):
         verdict, reason = _verdict(records, statuses if index == count - 1 else [], logs)
         used = sum(record["cpu_seconds"] for record in records)
         outcomes.append(Outcome(programs[index], verdict, reason, used - before))
+        outcomes[-1].is_taken = records[0].get("is_taken")
         before = used
     outcomes[-1].log = "".join(f"--- rank {r}\n{log}" for r, log in enumerate(logs) if log)
     return outcomes
@@ -135,8 +141,14 @@ def rates(outcomes):
 
 def has_passed(outcomes):
     refused, invalid = rates(outcomes)
-    failed = any(outcome.verdict in FAILURES for outcome in outcomes)
+    failed = any(outcome.is_failure for outcome in outcomes)
     return not failed and refused <= MOST_REFUSED and invalid <= MOST_INVALID
+
+
+def takeovers(outcomes):
+    """How many programs of `auto` have been taken over, and how many have been left alone."""
+    found = [outcome.is_taken for outcome in outcomes]
+    return found.count(True), found.count(False)
 
 
 def summary(outcomes):
@@ -153,8 +165,10 @@ def summary(outcomes):
             seeds[o.verdict, o.program.entry, reason].append(o.program.seed)
     for (verdict, entry, reason), found in sorted(seeds.items(), key=lambda item: -len(item[1])):
         lines.append(f"{len(found):5} {verdict} ({entry}, as seed {found[0]}): {reason}")
+    if any(counts := takeovers(outcomes)):
+        lines.append("auto: {} taken over, {} left alone".format(*counts))
     bits = sum(outcome.reason == "the same bits" for outcome in outcomes)
     seconds = sum(outcome.cpu_seconds for outcome in outcomes)
     lines.append(f"{len(outcomes)} runs in {seconds:.0f} CPU-seconds; {bits} are equal bit by bit")
-    lines.append(f"refused: {rates(outcomes)[0]:.1%} (at most {MOST_REFUSED:.0%})")
+    lines.append(f"refused: {rates(outcomes)[0]:.1%} (at most {MOST_REFUSED:.0%}, none of auto)")
     return "\n".join(lines)

@@ -4,9 +4,10 @@ import dataclasses
 import gc
 
 from . import entries, runner
-from .program import Program
+from .program import ENTRIES, Program, compose
 
 PROGRAMS = 198
+AUTO_PROGRAMS = 16
 # Rare combinations: a static graph with two dtypes; an empty gradient in one of Horovod's groups;
 # a second optimizer's layer that is unfrozen in the last step of a warm-up.
 RARE = ((900523, "compress"), (900523, "overlap"), (900507, "horovod"), (415790, "sync"))
@@ -28,8 +29,37 @@ LATER_HABITS = _NAMES[_NAMES.index("uneven") + 1 :]  # the seeds in this file ar
 NEWEST_HABITS = _NAMES[_NAMES.index("mesh") :]
 
 
+# Programs on a slow link in which local accumulation, or a collective of Tersum's, shows.
+UNDER_AUTO = [
+    {"fsdp": 2, "between": "move", "accelerate": True, "no_sync": False},
+    {"fsdp": 2, "between": "read", "accelerate": True, "no_sync": False},
+    {"fsdp": 1, "between": "move_and_zero", "accelerate": True, "no_sync": False},
+    {"fsdp": 2, "lone": "with_grad"},
+    {"fsdp": 2, "lone": "backward", "uneven_passes": True},
+    {"fsdp": 2, "lone": "with_grad", "lone_replica": True},
+    {"fsdp": 1, "lone": "with_grad"},
+    {"lone": "backward", "hook": "own", "hook_at": 2},
+]
+
+
+def _run(programs, device):
+    """Returns the outcomes, which must pass."""
+    outcomes, failures = [], []
+    for outcome in runner.run(programs, device, limit=60):
+        outcomes.append(outcome)
+        if outcome.is_failure:
+            failures.append(runner.describe(outcome, device))
+        if len(failures) == 5:
+            break
+    report = "\n".join([*failures, runner.summary(outcomes)])
+    print(report)
+    assert runner.has_passed(outcomes), report
+    return outcomes
+
+
 def test_generated_programs_give_what_pytorch_gives(device):
-    programs = runner.choose(PROGRAMS, seed=0, rotate=True, device=device)
+    others = [entry for entry in ENTRIES if entry != "auto"]
+    programs = runner.choose(PROGRAMS, 0, others, rotate=True, device=device)
     for seed, entry in UNDER_THE_LAUNCHER:
         programs += runner.choose(1, seed, [entry], device=device, without=NEWEST_HABITS)
     # close() under join()
@@ -42,16 +72,17 @@ def test_generated_programs_give_what_pytorch_gives(device):
         programs += runner.choose(1, seed, ["lossy"], False, device, ["compiled"], {"lean": True})
     for seed, entry in RARE:
         programs += runner.choose(1, seed, [entry], device=device, without=LATER_HABITS)
-    outcomes, failures = [], []
-    for outcome in runner.run(programs, device, limit=60):
-        outcomes.append(outcome)
-        if outcome.verdict in runner.FAILURES:
-            failures.append(runner.describe(outcome, device))
-        if len(failures) == 5:
-            break
-    report = "\n".join([*failures, runner.summary(outcomes)])
-    print(report)
-    assert runner.has_passed(outcomes), report
+    _run(programs, device)
+
+
+def test_the_variable_alone_breaks_no_generated_program(device):
+    programs = runner.choose(AUTO_PROGRAMS, 0, ["auto"], device=device, without=["compiled"])
+    chosen = [compose(0, "auto", device, _NAMES, {"hosts": "abab", **one}) for one in UNDER_AUTO]
+    outcomes = _run(programs + chosen, device)
+    taken, left_alone = runner.takeovers([one for one in outcomes if one.program in programs])
+    assert min(taken, left_alone) >= AUTO_PROGRAMS // 5
+    for outcome in [one for one in outcomes if one.program in chosen]:
+        assert (outcome.verdict, outcome.is_taken) == ("equal", outcome.program.sharded), outcome
 
 
 class CollectsOnOneRank(entries.Sync):

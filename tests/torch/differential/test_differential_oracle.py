@@ -3,7 +3,7 @@
 import dataclasses
 
 from . import runner
-from .planted import FAULTS, Forgetful, Planted, Unfollowing
+from .planted import FAULTS, Deferring, Forgetful, Planted, Unfollowing
 from .program import ENTRIES, Program, compose
 
 
@@ -45,13 +45,22 @@ def test_residuals_that_ignore_clipping_or_a_scaler_are_found():
     assert [outcome.verdict for outcome in outcomes] == ["equal", "wrong", "wrong"]
 
 
+def test_uses_of_gradients_between_micro_batches_find_a_deferred_reduction():
+    uses = [None, "read", "scale", "clip", "clear", "zero"]
+    habits = {"sharded": True, "fsdp": 2, "passes": 2, "no_sync": False}
+    programs = [Program(0, "auto", between=use, **habits) for use in uses]
+    outcomes = runner.run(programs, limit=60, products={"auto": Deferring})
+    assert [outcome.verdict for outcome in outcomes] == ["equal"] + ["wrong"] * (len(uses) - 1)
+
+
 def test_a_run_fails_for_one_failure_or_too_many_refusals():
-    def passes(**counts):
+    def passes(entry="sync", **counts):
         found = [verdict for verdict, count in counts.items() for _ in range(count)]
-        return runner.has_passed([runner.Outcome(Program(0, "sync"), v, "", 0) for v in found])
+        return runner.has_passed([runner.Outcome(Program(0, entry), v, "", 0) for v in found])
 
     assert passes(equal=95, refused=5)
     assert not passes(equal=94, refused=6)
+    assert not passes("auto", equal=999, refused=1)
     assert not passes(equal=90, invalid=10)
     for verdict in runner.FAILURES:
         assert not passes(equal=999, **{verdict: 1})

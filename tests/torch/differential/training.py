@@ -6,7 +6,7 @@ import io
 
 import torch
 
-from . import detours
+from . import detours, micro_batches
 from .model import Holder, Net, batch, layer, make_teacher
 from .optimizers import Accumulating, added_group, inner, make_optimizers, make_schedule
 
@@ -68,6 +68,8 @@ class Training:
     def _wrap(self):
         self.wrapped = self.entry.wrap(self.net)
         self.model = Holder(self.wrapped) if self.program.holder else self.wrapped
+        if self.program.hook and self.step >= self.program.hook_at:
+            self.entry.register_hook(self)
 
     def _make_optimizers(self):
         made = make_optimizers(self.program, self.net, self.entry.data_group)
@@ -119,7 +121,8 @@ class Training:
             self.entry.load_state_dict(self, state)
 
     def parts(self):
-        return [part for part in (self.net, *self.optimizers, self.schedule, self.scaler) if part]
+        model = self.wrapped if self.program.is_fsdp1 else self.net
+        return [part for part in (model, *self.optimizers, self.schedule, self.scaler) if part]
 
     def _resume(self):
         """Saves all, and goes on with new objects, as a new job would."""
@@ -154,6 +157,13 @@ class Training:
     @property
     def stepping(self):
         return self.optimizers[self.turn :: 2] if self.program.toggled else self.optimizers
+
+    @property
+    def may_overflow(self):
+        return self.scaler and self.step == OVERFLOW_STEP
+
+    def dense_parameters(self):
+        return [p for name, p in self.net.named_parameters() if name != "table.weight"]
 
     def resting_parameters(self):
         resting = [one for one in self.optimizers if one not in self.stepping]
@@ -218,24 +228,32 @@ class Training:
                 optimizer.sync_gradients = True
         return loss
 
+    def _passes(self):
+        """Those of a step. Returns the sum of their losses."""
+        batches, loss = micro_batches.MicroBatches(self), 0
+        for part in range(batches.count):
+            batches.before(part)
+            loss = loss + (self._pass if part == batches.count - 1 else self._pass_before_last)(
+                part
+            )
+            batches.after(part)
+        return loss
+
     def _compute_gradients(self):
         """All that comes before the optimizer's step; also the closure."""
         program = self.program
         if program.zero_grad != "after" or program.lbfgs:
             self._zero_grad()
-        loss = sum(self._pass_before_last(part) for part in range(program.passes - 1))
-        loss = loss + self._pass(program.passes - 1)
+        loss = self._passes()
         self.entry.after_backward(self)
-        dense = [p for name, p in self.net.named_parameters() if name != "table.weight"]
         if program.clip and self.scaler:
             for optimizer in self.stepping:
                 self.scaler.unscale_(optimizer)
         if program.clip == "norm":
-            torch.nn.utils.clip_grad_norm_(dense, 0.3)
+            self.entry.clip_by_norm(self, 0.3)
         elif program.clip == "value":
-            torch.nn.utils.clip_grad_value_(dense, 0.01, foreach=False)
-        overflows = self.scaler and self.step == OVERFLOW_STEP
-        if program.reads == "gradient_norm" and not overflows and self.turn == 0:
+            torch.nn.utils.clip_grad_value_(self.dense_parameters(), 0.01, foreach=False)
+        if program.reads == "gradient_norm" and not self.may_overflow and self.turn == 0:
             norm = local(self.net.last.weight.grad).float().norm()
             self.observed[f"the norm of a gradient in step {self.step}"] = norm
         if program.reads == "mean_loss" or program.lbfgs:
@@ -278,6 +296,8 @@ class Training:
         with self._toggled():
             if self.program.alone and self.step == self.program.alone_at:
                 detours.run_alone(self)
+            if self.program.lone and self.step == self.program.lone_at:
+                detours.run_lone_pass(self)
             self.entry.run_step(self, self._update)
 
     def _train_step(self):
@@ -297,6 +317,10 @@ class Training:
 
     def run(self):
         """Returns the weights at the end, and all else that the program has seen."""
+        with micro_batches.accelerator(self.program):
+            return self._run()
+
+    def _run(self):
         program = self.program
         if program.earlier_model:
             detours.train_an_earlier_model(self)
@@ -310,6 +334,8 @@ class Training:
             for self.step in range(program.steps - 2 if short else program.steps):
                 if self.step == program.closes_at:
                     self.entry.close(self)
+                if program.hook and 0 < self.step == program.hook_at:
+                    self.entry.register_hook(self)
                 if program.restore == "resume" and self.step == program.restore_at:
                     self._resume()
                 if self.step == program.change_at:

@@ -13,7 +13,7 @@ import zlib
 import torch
 import torch.distributed as dist
 
-from . import oracle
+from . import micro_batches, oracle
 from .entries import PRODUCTS
 from .references import reference_of
 from .training import Training
@@ -86,7 +86,7 @@ class Worker:
 
     def product(self, index, program, name):
         self.begin(index, "product")
-        group = self.groups[program.group]
+        group = self.groups.get(program.group)  # `auto` makes its own
         rank = self.rank.rank // program.sides
         entry = self.products[name](program, rank, self.rank.device, group)
         self.training = Training(program, entry)
@@ -179,14 +179,17 @@ class Worker:
     def run(self, programs):
         if any(program.group == "tersum" for _, program in programs):
             self.groups["tersum"] = dist.new_group(backend="tersum")
+        if any(program.accelerate for _, program in programs):
+            micro_batches.gradient_state()  # the import is not part of a program's time
         for index, program in programs:
             try:
                 verdict, reason = self.judge(index, program)
+                is_taken = self.training and self.training.entry.is_taken
                 self.training = None
                 if program.compiled:
                     torch.compiler.reset()
                 gc.collect()  # a crash in a destructor is this program's
-                self.write(index, verdict=verdict, reason=reason)
+                self.write(index, verdict=verdict, reason=reason, is_taken=is_taken)
             except Exception as error:
                 if not self.fail(index, error):
                     os._exit(0)  # calls may be pending, so nothing can be shut down in order
