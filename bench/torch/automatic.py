@@ -2,6 +2,7 @@
 
     python3 bench/torch/automatic.py estimates
     python3 bench/torch/automatic.py choices --mbit 10 1000 0
+    python3 bench/torch/automatic.py alone --runs 15
 
 bench/README.md has the method.
 """
@@ -194,10 +195,34 @@ def choices(options: argparse.Namespace) -> None:
             print(f"| {entry} | {rate} | {cells} | {auto / times['plain']:.2f} |", flush=True)
 
 
+def alone(options: argparse.Namespace) -> None:
+    """Prints the time of a step that TERSUM_AUTO leaves alone, beside that of the plain job."""
+    print("| entry | hosts | TERSUM_AUTO | plain, ms | left alone, ms | / plain |")
+    print("|---" * 6 + "|")
+    cases = [(entry, "aa", LEAN) for entry in options.entries or ["ddp", "fsdp2", "zero2", "zero3"]]
+    for entry, hosts, spec in [*cases, ("ddp", "ab", "none")]:
+        job = Job(entry, 256, 4)
+        plain: list[float] = []
+        ours: list[float] = []
+        for _ in range(options.runs):
+            for times, variables in (plain, {}), (ours, {"TERSUM_AUTO": spec}):
+                ranks = [
+                    {**its, "TERSUM_HOST_ID": host, "TERSUM_EMULATE": ""}
+                    for its, host in zip(emulated_ranks(Case()), hosts)
+                ]
+                step, _, output = run(job, ranks, variables)
+                if variables and "alone and uncompressed" not in output:
+                    sys.exit(f"automatic.py: the job was not left alone:\n{output}")
+                times.append(1e3 * step)
+        ratio = statistics.median(one / other for one, other in zip(ours, plain))
+        cells = f"{statistics.median(plain):.1f} | {statistics.median(ours):.1f} | {ratio:.2f}"
+        print(f"| {entry} | {len(set(hosts))} | {spec} | {cells} |", flush=True)
+
+
 def main() -> None:
     """Prints the table that the command line names, in Markdown."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("table", choices=["estimates", "choices"])
+    parser.add_argument("table", choices=["estimates", "choices", "alone"])
     parser.add_argument("--entries", nargs="+", choices=["ddp", "fsdp2", "zero2", "zero3"])
     parser.add_argument("--mbit", nargs="+", type=float, default=[10, 100, 1000, 0], help="0: any")
     parser.add_argument("--runs", type=int, default=3, help="of each way, in turns")
@@ -206,7 +231,7 @@ def main() -> None:
     options = parser.parse_args()
     importlib.import_module("torch._dynamo")  # once, for all ranks
     import_deepspeed()
-    {"estimates": estimates, "choices": choices}[options.table](options)
+    {"estimates": estimates, "choices": choices, "alone": alone}[options.table](options)
 
 
 if __name__ == "__main__":

@@ -180,6 +180,20 @@ def _before(
     return both
 
 
+def _before_with_buckets(original: Function, listeners: list[Function]) -> Function:
+    """Does what _before() does for a method of DDP, but only if that has its usual reducer.
+
+    With the Python reducer, torch.compile() traces the method, and may allow no graph break.
+    """
+    both = _before(original, listeners)
+
+    def call(model: Any, /, *arguments: Any, **keywords: Any) -> Any:
+        """Returns the result of the original method."""
+        return (original if model._use_python_reducer else both)(model, *arguments, **keywords)
+
+    return call
+
+
 def _after(original: Function, listeners: list[Function]) -> Function:
     """Returns a wrapper that calls the original, then each listener(result, *arguments).
 
@@ -289,6 +303,7 @@ AFTER_STEP = _Hook(_OPTIMIZER, "register_optimizer_step_post_hook", _before)
 EXIT = Patch("sys", "exit", _before_without_dynamo)
 BACKWARD = Patch("torch.autograd", "backward", _before_without_dynamo)
 DDP_FORWARD = Patch(_DDP, "DistributedDataParallel._pre_forward", _before)
+DDP_FORWARD_WITH_BUCKETS = Patch(_DDP, "DistributedDataParallel._pre_forward", _before_with_buckets)
 DDP_CHECK = Patch(_DDP, "_verify_param_shape_across_processes", _after)
 DDP_JOIN = Patch(_DDP, "DistributedDataParallel.join_hook", _before)
 DDP_HOOK = Patch(_DDP, "DistributedDataParallel.register_comm_hook", _around)

@@ -42,6 +42,7 @@ NAMES = {
     "torch.autograd.variable:Variable": "_execution_engine",
     "torch.utils._python_dispatch": "_disable_current_modes",
     "torch.utils._pytree": "tree_leaves tree_map",
+    "torch.nn.modules.module:Module": "_parameters",
     # Optimizers, clipping and loss scales
     "torch.optim.optimizer": """
         hooked register_optimizer_step_post_hook register_optimizer_step_pre_hook""",
@@ -62,7 +63,8 @@ NAMES = {
     _WRAPPER: "wrapped_pg",
     "torch.distributed": "_spmd_no_typecheck",
     "torch.distributed.distributed_c10d": """
-        _new_process_group_helper _register_process_group _world init_process_group new_group""",
+        _get_default_store _new_process_group_helper _register_process_group _world
+        init_process_group new_group""",
     "torch.distributed.distributed_c10d:_World": "pg_map",
     "torch.distributed.device_mesh:DeviceMesh": "_get_root_mesh _pg_registry",
     "torch.distributed.tensor._api:DTensor": "_local_tensor",
@@ -93,7 +95,10 @@ NAMES = {
     f"{_FSDP1}.api:ShardingStrategy": "_HYBRID_SHARD_ZERO2",
     f"{_FSDP1}._flat_param:FlatParameter": """
         _cpu_grad _fqns _full_param_padded _is_padding_mask _local_shard _numels_with_padding
-        _param_extensions _params _post_backward_called _saved_grad_shard _shapes""",
+        _param_extensions _param_infos _params _post_backward_called _saved_grad_shard _shapes
+        _shared_param_infos _shared_params""",
+    f"{_FSDP1}._flat_param:ParamInfo": "module param_name",
+    f"{_FSDP1}._flat_param:SharedParamInfo": "module param_name",
     f"{_FSDP1}._flat_param:FlatParamHandle": """
         _all_gather_flat_param _alloc_padded_unsharded_flat_param _force_full_precision
         _free_unsharded_flat_param _fwd_bwd_param_dtype _offload_params _reduce_dtype

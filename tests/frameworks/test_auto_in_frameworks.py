@@ -19,9 +19,9 @@ def test_zero_gets_delta_and_accumulates_locally(tmp_path, device, kind, passes,
     words = SHARED / "plain.py", tmp_path, kind, "--accumulate", passes, "--device", device
     job = functools.partial(launch, *words, hosts="ab", device=device, environment=ENVIRONMENT)
     result = job(auto=LEAN, emulate=SLOW)
-    assert f"WEIGHTS=delta TERSUM_TORCH_ACCUMULATION={accumulation}\n" in result.output
-    is_moved = "delta:share=gpu TERSUM_TORCH_ACCUMULATION=local:share=gpu" in result.output
-    assert is_moved == (device != "cpu" and passes > 1)
+    place = "" if device == "cpu" else ":share=gpu"  # Small shares lie there from the start.
+    sums = accumulation if accumulation == "none" else accumulation + place
+    assert f"WEIGHTS=delta{place} TERSUM_TORCH_ACCUMULATION={sums}\n" in result.output
     by_hand = job(compressor=LEAN, torch_weights="delta", torch_accumulation=accumulation)
     assert result.hashes == by_hand.hashes
 
@@ -30,16 +30,18 @@ def test_zero_gets_delta_and_accumulates_locally(tmp_path, device, kind, passes,
     ("way", "accumulation"),
     [
         ("fsdp2", "none"),  # The Trainer defers the exchange by itself.
-        ("fsdp2 --sync-each-batch", "local"),
+        ("fsdp2 --sync-each-batch", "none"),
         ("zero2", "local"),
-        ("lightning", "local"),
+        ("lightning", "none"),
     ],
 )
-def test_a_trainers_micro_batches_stay_in_their_hosts(tmp_path, device, way, accumulation):
+def test_only_zeros_micro_batches_stay_in_their_hosts(tmp_path, device, way, accumulation):
     if device != "cpu":
         pytest.skip("the trainers do not know the simulated GPU")
     job = functools.partial(launch, ACCUMULATING, tmp_path, *way.split(), on_hosts=True)
     result = job(auto=LEAN, emulate=SLOW)
     assert f"WEIGHTS=delta TERSUM_TORCH_ACCUMULATION={accumulation}\n" in result.output
+    is_advised = "ACCUMULATION=local would send gradients once" in result.output
+    assert is_advised == (way in ("fsdp2 --sync-each-batch", "lightning"))
     by_hand = job(compressor=LEAN, torch_weights="delta", torch_accumulation=accumulation)
     assert result.first["weights"] == by_hand.first["weights"]

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
+from .. import _torch_private
 from .._communicator import _configuration
 from .._library import Error, call
 from .._model_sync import takes
@@ -42,6 +43,7 @@ class _Caller(NamedTuple):
     is_launcher: bool = False
 
 
+_IN_MARKS = {"sync": "TERSUM_TORCH_SYNC", "compressor": "TERSUM_COMPRESSOR", "auto": "TERSUM_AUTO"}
 _NOBODY = _Caller()
 _caller = contextvars.ContextVar("caller", default=_NOBODY)
 
@@ -158,6 +160,47 @@ def require_same(
     if problem:
         raise failure or InvalidError(problem)
     return doubt
+
+
+def require_same_start(group: dist.ProcessGroup, *names: str) -> None:
+    """Raises ValueError if only some launched ranks of `group` were started with a setting.
+
+    It is not collective, so it serves where such ranks would not reach the same collective.
+
+    names: The settings to look at, of "sync", "compressor" and "auto".
+    """
+    store = _marks.store_of_launcher()
+    if store is None or group not in _torch_private.all_groups():
+        return
+    marks = _marks.read(store, dist.get_process_group_ranks(group))
+    if found := difference(
+        (rank, [Setting(n, _IN_MARKS[n], its[n], str(bool(its[n]))) for n in names])
+        for rank, its in marks.items()
+        if its.keys() >= set(names)
+    ):
+        raise ValueError(found)
+
+
+def require_same_variables(
+    gather: Callable[[Any], list[Any]], variables: Sequence[Setting], problem: str
+) -> None:
+    """Does what require_same() does for variables, without connecting the ranks. Collective.
+
+    gather: Returns the value that each rank passes to it.
+    problem: The message on an invalid variable of this rank, or "".
+    """
+    ranks = gather([dist.get_rank(), problem, variables])
+    for rank, its_problem, _ in ranks:
+        if its_problem:
+            raise InvalidError(f"rank {rank}: {its_problem}")
+    first, _, expected = ranks[0]
+    for rank, _, its in ranks:
+        for (_, name, value, meaning), (_, _, other, its_meaning) in zip(expected, its):
+            if meaning != its_meaning:
+                raise InvalidError(
+                    f'rank {first} has {name}="{value}", and rank {rank} "{other}": set it alike '
+                    "on all hosts"
+                )
 
 
 def require_same_method(group: dist.ProcessGroup | None, method: str) -> str:

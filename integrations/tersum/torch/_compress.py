@@ -29,7 +29,7 @@ from ._gradients.optimizer import attach
 from ._gradients.reducer import Reducer, Source
 from ._gradients.rules import Choice
 from ._gradients.shards import Shards
-from ._gradients.tap import hidden_parameters
+from ._gradients.tap import all_parameters, hidden_parameters
 from ._groups import backend_of
 from ._weights import DELTA, delta_spec_of, spec_of, untrained
 from ._wrappers import (
@@ -39,6 +39,7 @@ from ._wrappers import (
     is_sharded,
     left_off,
     refuse_tensor_parallelism_alone,
+    reshard,
     unwrap_model,
     unwrap_optimizer,
     wrapped_in,
@@ -102,13 +103,10 @@ def groups_of(model: Any) -> list[dist.ProcessGroup]:
     """Returns the process groups that together connect all ranks of a DDP or FSDP model.
 
     A collective on each group in turn reaches all these ranks, which in a pipeline are only a part
-    of the job. The list is empty for a DeepSpeed engine. As a side effect, a model of fully_shard()
-    is resharded, which frees its gathered weights.
+    of the job. The list is empty for a DeepSpeed engine.
     """
     if is_sharded(model):
-        for module in filter(is_sharded, model.modules()):
-            module.reshard()
-        meshes = [p.device_mesh for p in model.parameters() if hasattr(p, "device_mesh")]
+        meshes = [p.device_mesh for p in all_parameters(model) if hasattr(p, "device_mesh")]
         return list(max(meshes, key=lambda mesh: mesh.size()).get_all_groups()) if meshes else []
     if is_fsdp1(model):
         return [group for group in (model.process_group, fsdp1.replica_group(model)) if group]
@@ -300,6 +298,7 @@ def compress(
         )
     model = unwrap_model(model)
     _check_model(model, weights)
+    reshard(model)
     is_default = _agree(model, choice, check_every, follow, weights, accumulation) and clip is None
     source: Source
     names = _names_for_rules(model, choice)

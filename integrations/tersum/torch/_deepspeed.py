@@ -10,18 +10,17 @@ import torch.distributed as dist
 
 _TESTED = (0, 20)
 _OF_ENGINE = """
-    _config _get_gradients_for_reduction _inside_coalesce_grad_reduction _load_checkpoint
-    _take_model_step
+    _config _get_gradients_for_reduction _load_checkpoint _take_model_step
     buffered_allreduce_fallback communication_data_type gradient_predivide_factor has_moe_layers
     micro_steps mp_world_size pipeline_parallelism postscale_gradients seq_data_parallel_group
     seq_dp_world_size sequence_parallel_size zero_reduce_bucket_size zero_round_robin_gradients
 """.split()
 _OF_UTILITIES = ["all_gather_dp_groups"]
 _OF_STAGES_1_AND_2 = """
-    _get_compact_grad_partition_slice _use_compact_grad_partition_buffer allreduce_bucket
-    bit16_groups bit16_groups_flat clear_grad_attribute clip_grad contiguous_gradients cpu_offload
-    dtype flatten get_gradient_for_reduction get_param_comm_dtype get_param_id
-    grad_partition_insertion_offset grad_start_offset gradient_average
+    _coalesce_grad_reduction _get_compact_grad_partition_slice _use_compact_grad_partition_buffer
+    allreduce_bucket bit16_groups bit16_groups_flat clear_grad_attribute clip_grad
+    contiguous_gradients cpu_offload dtype flatten get_gradient_for_reduction get_param_comm_dtype
+    get_param_id grad_partition_insertion_offset grad_start_offset gradient_average
     gradient_reduction_w_predivide independent_gradient_partition_epilogue
     is_param_in_current_partition loss_scale param_to_partition_ids partition_gradients
     partition_size reduce_bucket_size reduce_independent_p_g_buckets_and_remove_grads reduce_scatter
@@ -92,7 +91,7 @@ def will_gather(engine: Any) -> bool:
 
 def will_reduce(engine: Any) -> bool:
     """Returns whether the coming backward pass leads to a reduction of gradients across ranks."""
-    is_coalescing = getattr(engine, "_inside_coalesce_grad_reduction", False)
+    is_coalescing = getattr(engine.optimizer, "_coalesce_grad_reduction", False)
     if engine.zero_optimization_stage() >= 2 or is_coalescing:
         return True
     if getattr(engine, "inside_no_sync_ctxt", False):

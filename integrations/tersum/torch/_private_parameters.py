@@ -5,6 +5,8 @@ All other private names are in tersum/_torch_private.py. Each function has a tes
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
@@ -99,6 +101,26 @@ def flat_wrappers_with_shards(model: Any) -> list[Any]:
     """Returns the model's FullyShardedDataParallel modules that all-gather their weights."""
     wrappers = [one for one in model.fsdp_modules(model) if one._handle is not None]
     return [one for one in wrappers if one._handle.uses_sharded_strategy and one.world_size > 1]
+
+
+@contextmanager
+def showing_originals(model: Any) -> Iterator[None]:
+    """Returns a context in which an FSDP1 model with use_orig_params lists its own parameters.
+
+    Between a forward and a backward pass, some strategies put views in their places.
+    """
+    shown = []
+    for wrapper in flat_wrappers_with_shards(model):
+        flat = wrapper._handle.flat_param
+        originals = [*(flat._params or ()), *(flat._shared_params or ())]
+        for original, info in zip(originals, [*flat._param_infos, *flat._shared_param_infos]):
+            shown.append((info, info.module._parameters[info.param_name]))
+            info.module._parameters[info.param_name] = original
+    try:
+        yield
+    finally:
+        for info, view in reversed(shown):
+            info.module._parameters[info.param_name] = view
 
 
 def reduces_gradients(wrapper: Any) -> bool:

@@ -30,8 +30,13 @@ class Voters:
     """The ranks that some process groups connect in turn. All its calls are collective."""
 
     def __init__(self, groups: Sequence[dist.ProcessGroup]) -> None:
-        """Waits for the ranks' marks. Raises NoLauncherError if one was started without Tersum."""
+        """Waits for the ranks' marks. Raises NoLauncherError if one was started without Tersum.
+
+        Raises Objection for a group of another library, such as torchft, whose ranks are unknown.
+        """
         self.groups = list(dict.fromkeys(groups))
+        if not set(self.groups) <= set(_torch_private.all_groups()):
+            raise Objection("its process group was not made by torch.distributed")
         for group in self.groups:
             _marks.require_launcher(group)
         self.unfit = _marks.unfit_ranks()  # These have not loaded Tersum, and never vote.

@@ -52,6 +52,12 @@ def is_sharded(module: object) -> bool:
     return fsdp is not None and isinstance(module, fsdp.FSDPModule)
 
 
+def reshard(model: torch.nn.Module) -> None:
+    """Frees the gathered weights of fully_shard(), so that the modules show their shards again."""
+    for module in filter(is_sharded, model.modules()):
+        module.reshard()  # type: ignore[operator]
+
+
 def is_fsdp1(module: object) -> bool:
     """Returns whether this is a FullyShardedDataParallel."""
     fsdp = sys.modules.get("torch.distributed.fsdp")

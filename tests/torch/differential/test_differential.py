@@ -37,7 +37,7 @@ UNDER_AUTO = [
     {"fsdp": 2, "lone": "with_grad"},
     {"fsdp": 2, "lone": "backward", "uneven_passes": True},
     {"fsdp": 2, "lone": "with_grad", "lone_replica": True},
-    {"fsdp": 1, "lone": "with_grad"},
+    {"fsdp": 1, "reshard": False, "lone": "with_grad"},
     {"lone": "backward", "hook": "own", "hook_at": 2},
 ]
 

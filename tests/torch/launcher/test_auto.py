@@ -248,7 +248,7 @@ def _with_little_host_memory(folder):
     program = folder / "little.py"
     program.write_text(
         "import os, runpy\nfrom tersum.torch._launcher import memory\n"
-        "memory.host_room = lambda _: 1000 if os.environ['RANK'] == '1' else 10**12\n"
+        "memory.get = lambda *_: 1000 if os.environ['RANK'] == '1' else 10**12\n"
         f"runpy.run_path({json.dumps(str(PLAIN))})"
     )
     return program
@@ -258,4 +258,4 @@ def test_one_host_without_room_rules_delta_out_for_all(tmp_path):
     program = _with_little_host_memory(tmp_path)
     output = launch(program, tmp_path, "fsdp2", auto=LEAN, emulate=SLOW).output
     assert chosen(output)["torch_weights"] == "none"
-    assert re.search(r"weights=delta needs \S+ kB on a host, which has 1.0 kB", output)
+    assert re.search(r"WEIGHTS=delta would need \S+ kB on a host, which has 0.0 kB", output)

@@ -71,8 +71,9 @@ def shard(net, kind, device, offload=False, dtype=None):
 
 
 @contextlib.contextmanager
-def accelerates_sign():
+def accelerates_sign(model):
     """What Accelerator.accumulate() leaves behind with sync_each_batch, before the last batch."""
+    model._is_accelerate_prepared = True
     state = types.SimpleNamespace(_shared_state={"sync_gradients": False})
     module = types.SimpleNamespace(GradientState=state)
     with mock.patch.dict(sys.modules, {"accelerate.state": module}):
@@ -102,7 +103,7 @@ class Program:
     @contextlib.contextmanager
     def _signed(self):
         if self.sign == "accelerate":
-            with accelerates_sign():
+            with accelerates_sign(self.model):
                 yield
         elif self.sign == "fsdp" and self.kind != "fsdp2":
             with self.model.no_sync():

@@ -380,7 +380,7 @@ def has_nothing_to_keep(me, kind):
     reducer = tersum.torch.compress(model, LEAN, accumulation="local")
     x = torch.ones(1, 37, device=me.device, requires_grad=True)
     for _ in range(2):
-        with accelerates_sign():
+        with accelerates_sign(model):
             model(x).sum().backward()
     assert x.grad.any() and reducer.statistics()["steps"] == 0
     reducer.state_dict()

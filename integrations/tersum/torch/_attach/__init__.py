@@ -21,6 +21,7 @@ from .._weights import untrained
 from .._wrappers import (
     is_deepspeed,
     parameters_of,
+    reshard,
     unwrap_model,
     unwrap_optimizer,
 )
@@ -79,6 +80,7 @@ class Attachment:
         # These refer to the ranks whose states make up a checkpoint.
         self.rank, self.size = dist.get_rank(self.group), dist.get_world_size(self.group)
         self.optimizers = [] if self.is_deepspeed else list(map(unwrap_optimizer, optimizers))
+        reshard(model)
         self.groups = _compress.groups_of(model)
         with _agreement.called_by(problem=options.problem):
             start = self._start_sync if options.sync else self._start_exchange

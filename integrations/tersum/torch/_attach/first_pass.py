@@ -28,6 +28,7 @@ from .._private_parameters import (
     is_gathered,
     is_summoned,
     reduces_gradients,
+    showing_originals,
 )
 from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
 
@@ -52,20 +53,18 @@ def will_gather(model: Any) -> bool:
 def must_start_in_forward(model: Any) -> bool:
     """Returns whether a model is to be set up before the forward pass that is about to run.
 
-    That is so if all its ranks must run that pass, and in the cases that a backward pass is too
-    late for: pipelines reduce outside of it, and _HYBRID_SHARD_ZERO2 hides its parameters until it.
+    That is so if all its ranks must run that pass, and in pipelines, which reduce gradients outside
+    of the backward pass.
     """
     if isinstance(model, DistributedDataParallel):
         return False
     if is_deepspeed(model):
         return will_gather(model) or bool(getattr(model, "pipeline_parallelism", False))
-    if "torch.distributed.pipelining" in sys.modules:
-        return True
     if is_fsdp1(model):
-        may_wait = fsdp1.replica_group(model) and "ZERO2" not in model.sharding_strategy.name
-    else:
-        may_wait = any(unit.replicas > 1 for unit in shards.units_in(model))
-    return will_gather(model) and not may_wait
+        return will_gather(model) and fsdp1.replica_group(model) is None
+    if any(unit.replicas > 1 for unit in shards.units_in(model)):
+        return "torch.distributed.pipelining" in sys.modules
+    return will_gather(model)
 
 
 def _reaches(tensors: Any, parameters: Iterable[torch.Tensor]) -> bool:
@@ -87,7 +86,7 @@ def _will_reduce(model: Any, tensors: Any, inputs: Any) -> bool:
 
     For DDP, the forward pass has decided that already, unless the model is not in the graph.
     """
-    if inputs is not None and set(all_parameters(model)).isdisjoint(_torch_private.leaves(inputs)):
+    if inputs is not None and set(model.parameters()).isdisjoint(_torch_private.leaves(inputs)):
         return False
     if is_deepspeed(model) and not _deepspeed.will_reduce(model):
         return False
@@ -98,6 +97,12 @@ def _will_reduce(model: Any, tensors: Any, inputs: Any) -> bool:
     if is_fsdp1(model):
         return reduces_gradients(model)
     return any(PostBackward(unit).reaches_all_ranks for unit in shards.units_in(model))
+
+
+def _gathered_modules(model: Any) -> list[Any]:
+    """Returns the modules of fully_shard() whose weights are unsharded."""
+    modules = filter(is_sharded, model.modules())
+    return [one for one in modules if any(map(is_gathered, sharded_units(one)))]
 
 
 class _Gate:
@@ -124,11 +129,12 @@ class _Gate:
         if model is None or not _will_reduce(model, tensors, inputs):
             return
         self.close()
-        modules = filter(is_sharded, model.modules())
-        gathered = [one for one in modules if any(map(is_gathered, sharded_units(one)))]
-        with torch.enable_grad():
+        gathered = _gathered_modules(model)
+        view = showing_originals(model) if is_fsdp1(model) else contextlib.nullcontext()
+        with torch.enable_grad(), view:
             self._start(model)
-        for module in gathered:
+        still_gathered = set(_gathered_modules(model))
+        for module in [one for one in gathered if one not in still_gathered]:
             module.unshard()
         if self._scaler is not None and is_compressed(model):
             reducer_of(model)._note_scaler(self._scaler)

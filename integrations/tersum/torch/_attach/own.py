@@ -14,7 +14,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from ..._names import renamed
-from .._wrappers import is_sharded, parameters_of
+from .._wrappers import parameters_of, reshard
 
 
 def _local(tensor: Any) -> Any:
@@ -32,8 +32,7 @@ def _mutable_tensors(model: Module, with_frozen: bool = False) -> dict[str, Tens
 
     with_frozen: Whether to include frozen parameters, too.
     """
-    for module in filter(is_sharded, model.modules()):
-        module.reshard()  # type: ignore[operator]
+    reshard(model)
     trained = {name: p for name, p in model.named_parameters() if p.requires_grad or with_frozen}
     stored = model.state_dict(keep_vars=True)
     return {**trained, **{name: b for name, b in model.named_buffers() if name in stored}}

@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from .._gradients import rules
+from .._gradients.tap import all_parameters
 from .._wrappers import (
     is_data_parallel,
     is_deepspeed,
-    is_sharded,
     refuse_tensor_parallelism_alone,
     unwrap_model,
     wrapped_in,
@@ -50,16 +50,13 @@ def _trained_parts(model: Any, optimizers: Sequence[Any]) -> dict[str, tuple[Any
     """Returns {name: (module, its optimizers)} for the trained DDP, FSDP and DeepSpeed modules.
 
     If `model` is such a module itself, it is the only entry, named "". Otherwise these are its
-    outermost such submodules, whose FSDP2 modules are resharded. Raises ValueError if none is
-    trained.
+    outermost such submodules. Raises ValueError if none is trained.
     """
     if is_data_parallel(model):
         return {"": (model, optimizers)}
     whole, wrapped, found = unwrap_model(model), wrapped_in(model), {}
     for name, part in wrapped.items():
-        for module in filter(is_sharded, part.modules()):
-            module.reshard()  # after an evaluation the root has other parameters than its optimizer
-        own = optimizers_of([one for one in part.parameters() if one.requires_grad], optimizers)
+        own = optimizers_of([one for one in all_parameters(part) if one.requires_grad], optimizers)
         if part is whole or own or is_deepspeed(part):
             found[name] = part, optimizers if part is whole else own
     if not found:

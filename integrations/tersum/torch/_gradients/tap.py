@@ -19,7 +19,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ... import _devices, _torch_private
 from ..._tensors import can_be_trained, trainable
+from .._private_fsdp import sharded_units
 from .._private_parameters import layout_under_ddp
+from .._wrappers import is_sharded
 from .average import Part
 from .forward import Hook, Order
 
@@ -54,9 +56,18 @@ def hidden_parameters(model: DistributedDataParallel) -> dict[Tensor, str]:
 
 
 def all_parameters(model: Any) -> list[Tensor]:
-    """Returns the parameters of any model, even those that tensor-parallel DDP no longer lists."""
-    hidden = hidden_parameters(model) if isinstance(model, DistributedDataParallel) else {}
-    return list(hidden or model.parameters())
+    """Returns the parameters of any model, as its optimizers have them.
+
+    That includes those that tensor-parallel DDP no longer lists, and those in whose place
+    fully_shard() shows unsharded ones at the moment.
+    """
+    if isinstance(model, DistributedDataParallel):
+        return list(hidden_parameters(model) or model.parameters())
+    sharded: dict[Tensor, Tensor] = {}
+    for module in filter(is_sharded, model.modules()):
+        for unit in sharded_units(module):
+            sharded.update(unit.sharded_parameters())
+    return [sharded.get(one, one) for one in model.parameters()]
 
 
 def reduced_parameters(model: DistributedDataParallel) -> dict[Tensor, bool]:

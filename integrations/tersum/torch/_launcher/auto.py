@@ -7,6 +7,7 @@ PyTorch's store for that, and connect through Tersum only if the decision depend
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -14,16 +15,17 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from .. import _agreement, _groups, _weights
-from .._attach import Options, groups_of, is_first_rank, others, support
+from .._attach import Options, groups_of, others, support
 from .._errors import InvalidError
 from .._gradients import local
 from .._link import Link, members_of, rate_in_words
 from .._votes import Objection, Voters
 from .._wrappers import is_deepspeed
-from . import backends, choices, hardware, link_times, memory, settings, sizes
+from . import choices, hardware, link_times, memory, settings, sizes
 from .choices import NONE, PLAIN, Choices, Facts
 from .settings import AUTO
 
+_MISTAKES = "Mismatch", "InvalidArgument"  # the library's codes for the user's wrong settings
 _NO_CONNECTION = (
     "Tersum cannot connect its ranks: {}. Behind a firewall, set TERSUM_PORT_RANGE to ports that "
     "are open"
@@ -38,36 +40,19 @@ class Verdict(NamedTuple):
     words: str  # They end the line that announces the model.
 
 
-def _require_same_settings(voters: Voters) -> bool:
-    """Raises ValueError unless all ranks have the same, valid variables. Collective.
-
-    Returns whether any rank's user has asked for something beyond TERSUM_AUTO.
-    """
+def _require_same_settings(voters: Voters) -> None:
+    """Raises ValueError unless all ranks have the same, valid variables. Collective."""
     options, spec, fixed, _ = settings.current
     problem = options.problem
     try:
         _weights.spec_of(fixed.weights), local.spec_of(fixed.accumulation)
     except ValueError as error:
         problem = problem or str(error)
-    values = dict(zip((*choices.VARIABLES, AUTO), (*fixed, spec)))
-    meanings = [
-        bool(fixed.compressor),
-        *fixed[1:],
-        _agreement.written_out(fixed.compressor or spec),
-    ]
-    ranks = voters.gather([dist.get_rank(), problem, values, meanings, options.may_leave_alone])
-    first, _, its_values, its_meanings, _ = ranks[0]
-    for rank, problem, *_ in ranks:
-        if problem:
-            raise InvalidError(f"rank {rank}: {problem}")
-    for rank, _, values, meanings, _ in ranks:
-        if meanings != its_meanings:
-            name = next(name for name in values if values[name] != its_values[name])
-            raise InvalidError(
-                f'rank {first} has {name}="{its_values[name]}", and rank {rank} "{values[name]}": '
-                "set it alike on all hosts"
-            )
-    return not all(one[-1] for one in ranks)
+    compressor = _agreement.written_out(fixed.compressor or spec)
+    meanings = (compressor if fixed.compressor else "", *fixed[1:], compressor)
+    variables = zip((*choices.VARIABLES, AUTO), (*fixed, spec), meanings)
+    own = [_agreement.Setting("", *one) for one in variables]
+    _agreement.require_same_variables(voters.gather, own, problem)
 
 
 class Decision:
@@ -97,13 +82,17 @@ class Decision:
         try:
             self._voters = Voters(self.groups)
             for group in self.groups:
-                backends.require_same_start(group, "auto", "sync")
-            self._is_asked_for = _require_same_settings(self._voters) and self._is_trained
-            self._voters.attempt(lambda: support.require_no_own_hook(self._model))
-            verdict = self._decide(taken)
-            self._attempt(lambda: set_up(verdict), "PeerLost")
-        except (dist.DistNetworkError, dist.DistStoreError) as error:
+                _agreement.require_same_start(group, "auto", "sync")
+            _require_same_settings(self._voters)
+        except dist.DistBackendError:
+            raise
+        except RuntimeError as error:  # MPI has no store, and rank 0 may have taken it along.
             raise Objection(f"its ranks cannot agree through PyTorch's store: {error}") from None
+        is_optional = all(self._voters.gather(settings.current.options.may_leave_alone))
+        self._is_asked_for = self._is_trained and not is_optional
+        self._voters.attempt(lambda: support.require_no_own_hook(self._model))
+        verdict = self._decide(taken)
+        self._attempt(lambda: set_up(verdict), "PeerLost")
 
     def disconnect(self) -> None:
         """Closes the connections that this decision has opened."""
@@ -155,10 +144,11 @@ class Decision:
             try:
                 return _groups.backend_of(group)
             except dist.DistBackendError as error:
-                error.args = (_NO_CONNECTION.format(str(error).rstrip(".")),)
-                raise
+                if getattr(error, "code", "") in _MISTAKES and "UCX" not in str(error):
+                    raise
+                raise Objection(_NO_CONNECTION.format(str(error).rstrip("."))) from None
 
-        joined = [self._attempt(lambda one=one: connect(one), "Mismatch") for one in self.groups]
+        joined = [self._attempt(functools.partial(connect, one), *_MISTAKES) for one in self.groups]
         if facts.link.hosts == 1:
             return facts
         size = max(facts.gradients.size, getattr(facts.weights, "size", 0))
@@ -178,16 +168,14 @@ class Decision:
         if may_be_plain and all(one == PLAIN for one in self._fitting(facts)):
             raise Objection(self._reason(facts))
         facts = self._measure(survey, facts)
-        is_first = is_first_rank(self.groups)
-        chosen = choices.best_of(facts, self._fitting(facts)) if is_first else None
-        chosen = Choices(*voters.gather(chosen)[0])
+        chosen = Choices(*voters.gather(choices.best_of(facts, self._fitting(facts)))[0])
         if may_be_plain and chosen == PLAIN:
             raise Objection(self._reason(facts))
         chosen = memory.with_shares_on_gpu(facts, chosen, self._fixed)
         words = f". {AUTO} has chosen {chosen.as_variables(own.weights is not None)}"
         if given := [name for name, value in zip(choices.VARIABLES, self._fixed) if value]:
             words += f"; it has kept your {' and '.join(given)}"
-        for note in self._notes(facts, chosen) if is_first else ():
+        for note in self._notes(facts, chosen):
             words += f"\ntersum:   {note}"
         # Where a value is empty, the setup reads the user's variable.
         values = Choices(*("" if given else one for given, one in zip(self._fixed, chosen)))
@@ -204,12 +192,9 @@ class Decision:
     def _shortage(self, facts: Facts) -> str:
         """Returns what memory has ruled out, or else ""."""
         offers = choices.offers(facts, self._spec, self._fixed)
+        wanted = min(offers[1:] or offers, key=functools.partial(memory.gpu_bytes, facts))
         if facts.link.probed_bytes:
             wanted = choices.best(facts, self._spec, self._fixed)
-        else:
-            wanted = min(
-                offers[1:], key=lambda one: memory.gpu_bytes(facts, one), default=offers[0]
-            )
         return memory.shortage(facts, wanted, offers[0])
 
     def _notes(self, facts: Facts, chosen: Choices) -> list[str]:

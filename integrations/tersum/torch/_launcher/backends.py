@@ -15,7 +15,7 @@ from typing import Any
 import torch.distributed as dist
 
 from ... import _patches
-from .. import _agreement, _marks, _rendezvous
+from .. import _marks, _rendezvous
 from .._attach import log
 from . import settings
 
@@ -126,26 +126,3 @@ def with_mark(function: Any, /, *arguments: Any, **keywords: Any) -> Any:
     made = _create_replaced(function, bound, store) if _asked else function(*arguments, **keywords)
     _marks.note_launched(made[0])
     return made
-
-
-def require_same_start(group: dist.ProcessGroup, *names: str) -> None:
-    """Raises ValueError if only some launched ranks of `group` were started with a setting.
-
-    It is not collective, so it serves where such ranks would not reach the same collective.
-
-    names: The settings to look at, of "sync", "compressor" and "auto".
-    """
-    if (store := _marks.store_of_launcher()) is None:
-        return
-    variables = {
-        "sync": "TERSUM_TORCH_SYNC",
-        "compressor": "TERSUM_COMPRESSOR",
-        "auto": settings.AUTO,
-    }
-    marks = _marks.read(store, dist.get_process_group_ranks(group))
-    if found := _agreement.difference(
-        (rank, [_agreement.Setting(n, variables[n], its[n], str(bool(its[n]))) for n in names])
-        for rank, its in marks.items()
-        if its.keys() >= set(names)
-    ):
-        raise ValueError(found)

@@ -40,8 +40,8 @@ from .._optim import demo
 from .._sync.hooks import listeners
 from .._votes import Objection
 from .._weights import untrained
-from .._wrappers import is_deepspeed, is_sharded, unwrap_model
-from . import auto, backends, ending, optimizer_state, settings, unwrapped
+from .._wrappers import is_deepspeed, unwrap_model
+from . import auto, ending, optimizer_state, settings, unwrapped
 from .choices import NONE
 
 
@@ -101,9 +101,7 @@ def _is_set_up_by_program(model: Any) -> bool:
 
 
 def _optimizers_of(model: Any) -> list[Any]:
-    """Returns the live optimizers that update the model, after resharding its FSDP2 modules."""
-    for module in filter(is_sharded, model.modules()):
-        module.reshard()  # after an evaluation the root has other parameters than its optimizer
+    """Returns the live optimizers that update the model."""
     if len(optimizers_of(all_parameters(model), optimizer_state.optimizers)) > 1:
         gc.collect()
     return optimizers_of(all_parameters(model), optimizer_state.optimizers)
@@ -145,7 +143,7 @@ def is_left_to_program(model: Any) -> bool:
                 f"the program registers the communication hook {hooks[0].__name__}, and DDP allows "
                 "only one: remove it, or start the program without Tersum's launcher"
             )
-        backends.require_same_start(model.process_group, "sync", "compressor")
+        _agreement.require_same_start(model.process_group, "sync", "compressor")
     record_of(model).status = Status.LEFT_ALONE
     first_pass.stop_waiting(model)
     unwrapped.stop()
@@ -169,7 +167,7 @@ def leave_alone(model: Any, reason: object, is_first: bool) -> None:
     if is_first:
         ending.say(f"leaves {others.name_of(model)} alone and uncompressed, because {reason}")
     had_residuals = record.loaded is not None and record.loaded.has_residuals
-    if (optimizer_state.drop_loaded(model) or had_residuals) and is_first:
+    if (optimizer_state.release(model) or had_residuals) and is_first:
         boundary.warn_of_resume(f"{settings.AUTO} leaves the model alone")
 
 
@@ -228,7 +226,7 @@ def take_over(model: Any, optimizers: Any, options: Options) -> Attachment | Non
     with _thawed([] if options.sync else optimizers), _agreement.called_by(is_launcher=True):
         if not settings.current.chooses:
             for group in groups_of(model):
-                backends.require_same_start(group, "auto")
+                _agreement.require_same_start(group, "auto")
             attach(model, optimizers, options)
         elif _decide(model, True, lambda chosen: attach(model, optimizers, chosen)):
             if record.hook is not None and not _torch_private.communication_hooks(model):
@@ -285,5 +283,5 @@ def note_weights(model: Any, outcome: untrained.Gatherer | str) -> None:
     else:  # a model with an optimizer gets its start line when it is trained
         known = optimizer_state.optimizers
         ever_trained = {one for its in known.values() for one in its}
-        trained = (one for one in model.parameters() if one.requires_grad or one in ever_trained)
+        trained = (one for one in all_parameters(model) if one.requires_grad or one in ever_trained)
         ending.note_weights(model, outcome, is_quiet=bool(optimizers_of(trained, known)))

@@ -28,6 +28,7 @@ KEY = "tersum"
 
 # All optimizers in order of creation, each with the parameters that were trainable then.
 optimizers: weakref.WeakKeyDictionary[Optimizer, list[torch.Tensor]] = weakref.WeakKeyDictionary()
+_hooks: weakref.WeakKeyDictionary[Optimizer, list[Any]] = weakref.WeakKeyDictionary()
 _carriers: weakref.WeakKeyDictionary[Carrier, None] = weakref.WeakKeyDictionary()  # an ordered set
 # This holds the states from load_state_dict() until each model's forward pass takes its own. The
 # key is a parameter of the model, since the program may replace the optimizer first.
@@ -91,8 +92,9 @@ def watch(_: None, optimizer: Optimizer, *__: Any) -> None:
     """Records a new optimizer, and makes it save and load Tersum's state with its own."""
     if optimizer not in optimizers:
         optimizers[optimizer] = [one for one in parameters_of(optimizer) if one.requires_grad]
-        optimizer.register_state_dict_post_hook(_on_save)
-        optimizer.register_load_state_dict_pre_hook(_on_load)
+    if optimizer not in _hooks:
+        saving = optimizer.register_state_dict_post_hook(_on_save)
+        _hooks[optimizer] = [saving, optimizer.register_load_state_dict_pre_hook(_on_load)]
 
 
 def catch_up(living: list[Any]) -> None:
@@ -112,12 +114,22 @@ def stateless_elements_on_cpu(model: Any) -> int:
     return sum(one.numel() for one in shards if one.is_cpu)
 
 
-def drop_loaded(model: Any) -> bool:
-    """Forgets the states that were loaded for a model. Returns whether they had residuals."""
-    found = [
-        _loaded.pop(one) for one in (all_parameters(model) if _loaded else ()) if one in _loaded
-    ]
-    return any("step" not in state for states in found for state in states)
+def has_loaded() -> bool:
+    """Returns whether an optimizer has loaded a state of Tersum's that no model has taken yet."""
+    return bool(_loaded)
+
+
+def release(model: Any) -> bool:
+    """Unhooks a model's own optimizers, and forgets what they have loaded for Tersum.
+
+    Returns whether that had residuals.
+    """
+    parameters = set(all_parameters(model))
+    for optimizer, its in list(optimizers.items()):
+        for hook in _hooks.pop(optimizer, ()) if its and parameters.issuperset(its) else ():
+            hook.remove()
+    states = [state for one in parameters for state in _loaded.pop(one, ())]
+    return any("step" not in state for state in states)
 
 
 def warn_if_loaded_directly(attachment: Attachment, engine: Any) -> None:
@@ -160,6 +172,8 @@ class Carrier:
         if not attachment.options.sync:
             attachment.handle._before_change = weakly(self._before_exchange)
         self._collector = Collector(attachment) if needs_others else None
+        for optimizer in optimizers_of(self._parameters, optimizers):
+            watch(None, optimizer)  # An earlier wrapper of the model may have been left alone.
         if not attachment.options.is_dense:
             _carriers[self] = None
 

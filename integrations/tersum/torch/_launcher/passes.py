@@ -11,13 +11,13 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from ... import _patches
-from .. import _compress, _deepspeed, _marks
+from ... import _patches, _torch_private
+from .. import _agreement, _compress, _deepspeed, _marks
 from .._attach import first_pass, groups_of, is_first_rank, optimizers_of, others
 from .._gradients.tap import all_parameters, tap_of, trained_parameters
 from .._gradients.zero.checkpoints import Loaded
 from .._wrappers import is_deepspeed
-from . import backends, ending, models, optimizer_state, settings
+from . import ending, models, optimizer_state, settings, unwrapped
 from .models import Status, record_of
 from .site._tersum_imports import after_import
 
@@ -50,9 +50,9 @@ def _start(thread: threading.Thread, model: Any) -> None:
     thread: The thread that runs the forward pass. The backward pass may run in another.
     """
     record, options = record_of(model), settings.current.options
-    if is_deepspeed(model):
+    if is_deepspeed(model) and not record.is_decided:  # An engine saves Tersum's state itself.
         _marks.met.add(groups_of(model)[0])  # its optimizer was set up collectively
-        models.take_over(model, None if record.is_decided else [], options)
+        models.take_over(model, [], options)
     if record.is_decided or (attachment := models.take_over(model, None, options)) is None:
         return
     if not record.is_saved_by_framework:
@@ -77,8 +77,8 @@ def _before_forward(model: Any, /, *_: Any, **__: Any) -> None:
         record.carrier.before_forward(threading.current_thread())
     if record.status is Status.TAKEN:
         ending.link_use.sample()
-    elif record.status is Status.LEFT_ALONE and settings.current.spec:
-        optimizer_state.drop_loaded(model)  # or later checkpoints would pass it on
+    elif record.is_decided and settings.current.spec and optimizer_state.has_loaded():
+        optimizer_state.release(model)  # or later checkpoints would pass that state on
     if record.is_decided or models.is_left_to_program(model):
         return
     start = functools.partial(_start, threading.current_thread())
@@ -104,7 +104,7 @@ def _note_forward(model: Any) -> None:
     """
     record, method = record_of(model), settings.current.options.sync
     if record.status is Status.SEEN and isinstance(model, DistributedDataParallel):
-        backends.require_same_start(model.process_group, "sync")
+        _agreement.require_same_start(model.process_group, "sync")
         if method:
             optimizer_state.load_own_weights(model, method)
     record.status = Status.WAITING
@@ -166,6 +166,10 @@ def _on_ddp(_: None, model: Any, *__: Any) -> None:
     """Records a newly constructed DDP model, and which of its parameters are trainable."""
     record_of(model)
     trained_parameters(model)
+    if settings.current.options.may_leave_alone and _torch_private.uses_python_reducer(model):
+        unwrapped.stop()
+        reason = "Tersum needs DDP's buckets: do not set optimize_ddp='python_reducer'"
+        models.leave_alone(model, reason, is_first_rank(groups_of(model)))
 
 
 def _before_step(optimizer: Any, arguments: Any, keywords: Any) -> None:
@@ -228,7 +232,8 @@ def watch() -> None:
         _patches.BEFORE_STEP.add(_before_step)
     else:
         _patches.DDP_JOIN.add(_before_join)
-    _patches.DDP_FORWARD.add(_before_forward)
+    forward = _patches.DDP_FORWARD_WITH_BUCKETS if options.may_leave_alone else _patches.DDP_FORWARD
+    forward.add(_before_forward)
     for patch, root in others.FSDP_ROOTS.items():
         when_imported(patch, functools.partial(_before_sharded, root), fsdp)
     # In scaler.scale(model(x)), Python looks scale() up before the model is taken over.

@@ -10,7 +10,6 @@ from ... import _unused
 from ..._communicator import _configuration
 from ..._library import Error
 from .._attach import Options
-from .._attach.options import is_on
 from .._rendezvous import problem_with_settings
 from .choices import NONE, VARIABLES, Choices
 
@@ -71,7 +70,7 @@ def read() -> Settings:
     options = Options.of(switches=(ALL_CALLS,), problem=problem)
     if has_rules := bool(_value("TERSUM_COMPRESSOR_RULES")):
         fixed = fixed._replace(compressor=fixed.compressor or spec)
-    asks = [has_rules, options.sync, options.overlap, is_on(ALL_CALLS)]
+    asks = [has_rules, options.sync, options.overlap]
     asks += [value not in ("", NONE) for value in fixed]
     return Settings(
         dataclasses.replace(options, may_leave_alone=not any(asks)), spec, fixed, has_rules

@@ -33,7 +33,7 @@ def stop() -> None:
 
 def _remedy() -> str:
     """Returns a sentence on what the program probably does, and what Tersum would need."""
-    if "megatron.core" in sys.modules:
+    if any(name.partition(".")[0] == "megatron" for name in list(sys.modules)):
         return (
             "Megatron's DistributedDataParallel is not PyTorch's, and Tersum does not compress it"
         )
