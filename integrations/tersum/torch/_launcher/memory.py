@@ -13,6 +13,7 @@ import torch
 from ..._communicator import _DELTA_PLACES
 from ..._library import get
 from .. import _groups
+from .._agreement import written_out
 from .._counters import _own_host, amount
 from .._errors import translated
 from .._gradients.local import LOCAL, LOCAL_ON_GPU
@@ -26,9 +27,15 @@ from .link_times import duration
 _OF_GPU = 0.048
 _OF_OPTIMIZER = 12  # the bytes that an optimizer may make for each parameter in its first step
 _ON_GPU = {DELTA: DELTA_ON_GPU, LOCAL: LOCAL_ON_GPU}
-# The bytes of buffers on a GPU: where the GPUs of a host hand each other gradients, if they are on
-# one host or on several; where they hand each other weights; and at most for slices in flight.
-_ONE_HOST_OUTBOX, _OUTBOX, _DELTA_ROUNDS, _SLICES = 384 << 20, 96 << 20, 143_000_000, 200 << 20
+# tests/simgpu/test_memory_bound.py holds the following numbers against measurements.
+_MIB = 1 << 20
+_ON_ONE_HOST, _ON_SEVERAL = (32 * _MIB, 256 * _MIB), (16 * _MIB, 64 * _MIB)  # slice and credit
+_MOST_CREDIT = 256 * _MIB  # for which an outbox has room
+_IN_FLIGHT, _PAGES = 7, 8 * _MIB  # an element's fp32 value and payloads; what the pool rounds up
+_RESIDUALS = 16  # for an element and for its sum; a momentum doubles that
+_QUEUES = 64 * _MIB  # for each GPU of a single host, where kernels exchange without an outbox
+_ROUNDS = 8.6  # of delta are in flight, with their masks. Each has a slice, or 1 MiB for each host.
+_AHEAD, _CHUNKS = 64 * _MIB, 32 * _MIB  # delta's early all-gathers; pinned sums on their way
 
 
 def gpu_room(device: torch.device | None) -> float:
@@ -73,21 +80,41 @@ def host_bytes(facts: Facts, choices: Choices) -> int:
     return sum(_share_bytes(facts, value) for value in choices[1:])
 
 
+def _library_bytes(facts: Facts, choices: Choices) -> float:
+    """Returns the bytes of a GPU that the library takes for buffers. They stay until the end."""
+    gradients, is_one_host = facts.gradients, facts.link.hosts == 1
+    usual = _ON_ONE_HOST if is_one_host else _ON_SEVERAL
+    slice_bytes, credit = gradients.slice_bytes or usual[0], gradients.credit_bytes or usual[1]
+    in_flight = min(1, (credit + slice_bytes) / max(1, gradients.size)) * gradients.elements
+    size = _IN_FLIGHT * in_flight + _PAGES
+    outbox = 1.5 * min(credit, _MOST_CREDIT)  # where the GPUs of a host hand each other gradients
+    if is_one_host:  # There only all-reduces go from GPU to GPU.
+        all_reduces = gradients.is_all_reduced or not gradients.is_scattered
+        return size + max(outbox, _QUEUES * facts.ranks_on_host) * all_reduces
+    if facts.ranks_on_host == 1:
+        return size
+    if choices.weights != NONE:
+        parts = math.ceil(facts.link.ranks / facts.fewest_ranks_on_host)
+        size += _ROUNDS * max(min(slice_bytes, usual[0]), parts * _MIB)
+    return size + outbox
+
+
 def gpu_bytes(facts: Facts, choices: Choices) -> int:
-    """Returns an upper estimate of the memory that these choices take on a GPU."""
+    """Returns the most memory that a GPU holds with these choices, beyond that of the plain job."""
     gradients = facts.gradients
     if choices == PLAIN or not gradients.on_gpus:
         return 0
-    size = min(6 * gradients.elements + (1 << 20), _SLICES)
+    held = gradients.held
+    if choices.accumulation != NONE:
+        held = gradients.held_locally + min(_share_bytes(facts, LOCAL), _CHUNKS)
+    if choices.weights != NONE:  # The forward pass needs these, and the backward pass the others.
+        held = max(held, min(_share_bytes(facts, DELTA), _AHEAD))
+    size = held + _library_bytes(facts, choices)
     if Choice(choices.compressor, ";").can_keep_state:
-        size += 12 * gradients.elements
-    if facts.link.hosts == 1:
-        return size + _ONE_HOST_OUTBOX
-    if facts.ranks_on_host > 1:
-        size += _OUTBOX if choices.accumulation == NONE else 2 * _OUTBOX
-        size += 0 if choices.weights == NONE else _DELTA_ROUNDS
+        has_momentum = "momentum" in written_out(choices.compressor)
+        size += _RESIDUALS * gradients.elements * (2 if has_momentum else 1)
     shares = sum(_share_bytes(facts, one) for one in choices[1:] if one in _ON_GPU.values())
-    return size + shares // facts.fewest_ranks_on_host
+    return int(size + shares / facts.fewest_ranks_on_host)
 
 
 def shortage(facts: Facts, choices: Choices, least: Choices) -> str:

@@ -12,6 +12,7 @@ from ... import _devices
 from .._attach import groups_of
 from .._deepspeed import is_stage3
 from .._gradients.fsdp1 import replica_group
+from .._gradients.fusion import _bytes_of_setting
 from .._gradients.local import signs
 from .._gradients.shards import units_in
 from .._gradients.tap import all_parameters
@@ -19,6 +20,7 @@ from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
 from .hardware import has_nccl
 
 _COMPRESS_MIN_BYTES = 4096
+_WINDOW_BYTES = 32 << 20  # FSDP has at most so many in flight, beside the newest gradient.
 # A backward pass waits for so many round trips for each window of ZeRO, and for each
 # module of FSDP. Both are fitted to `bench/torch/automatic.py estimates`.
 _ZERO_ROUND_TRIPS, _FSDP_ROUND_TRIPS = 0.8, 0.28
@@ -36,6 +38,10 @@ class GradientSizes(NamedTuple):
     widening: float = 1  # Tersum sends so many times their bytes where it does not compress
     small_elements: int = 0  # so many lie in messages that are too small to be compressed
     round_trips: float = 1  # the backward pass waits for about so many, one after the other
+    held: int = 0  # the most bytes of gradients in flight that the framework alone would not hold
+    held_locally: int = 0  # the same with local accumulation
+    slice_bytes: float = 0  # TERSUM_DEVICE_SLICE_BYTES, or 0
+    credit_bytes: float = 0  # TERSUM_DEVICE_CREDIT_BYTES, or 0. The hosts may differ in it.
 
 
 class WeightSizes(NamedTuple):
@@ -115,6 +121,11 @@ def elements_of(parameter: Any) -> int:
     return int(getattr(parameter, "ds_numel", parameter.numel()))
 
 
+def _trained_size(unit: Any) -> int:
+    """Returns the number of trained elements in one shard of a unit of fully_shard()."""
+    return sum(unit.sizes[index] for index in unit.trainable())
+
+
 def _small_elements(model: Any, counts: list[int], element: float) -> int:
     """Returns about how many gradient elements stay uncompressed, because their messages are small.
 
@@ -124,13 +135,55 @@ def _small_elements(model: Any, counts: list[int], element: float) -> int:
     parts = 1
     if is_sharded(model):
         units = units_in(model)
-        counts = [unit.shards * sum(unit.sizes[i] for i in unit.trainable()) for unit in units]
+        counts = [unit.shards * _trained_size(unit) for unit in units]
         parts = max((unit.shards for unit in units), default=1)
     elif is_deepspeed(model) and is_stage3(model):
         parts = model.seq_dp_world_size
     given = os.environ.get("TERSUM_COMPRESS_MIN_BYTES", "").strip()
     least = int(given) if given.isdigit() else _COMPRESS_MIN_BYTES
     return sum(count for count in counts if count * element < least * parts)
+
+
+def _held_by_zero(engine: Any, counts: list[int]) -> tuple[int, int]:
+    """Returns GradientSizes.held and held_locally for a DeepSpeed engine.
+
+    counts: The number of elements of each trained parameter.
+    """
+    stage, sent = engine.zero_optimization_stage(), engine.communication_data_type
+    own, summed = engine.get_data_types()
+    if stage < 2:  # All gradients are in flight at once, but in place if the dtype stays.
+        size = 0 if sent == summed else sum(counts) * sent.itemsize
+        return size, size
+    each = sent.itemsize + (own.itemsize if stage == 2 and sent != own else 0)
+    if stage == 3 and sent != summed:  # A rank converts its parts of the sums all at once.
+        each += summed.itemsize / engine.seq_dp_world_size
+    # The window has a bucket and one more gradient. Local sums still read the window before it.
+    bucket, largest = int(engine.zero_reduce_bucket_size()), max(counts, default=0)
+    neighbours = max(map(sum, zip(counts, counts[1:])), default=largest)
+    newest = 0 if sent == own else largest * sent.itemsize
+    held, locally = (min(one, sum(counts)) for one in (bucket + largest, 2 * bucket + neighbours))
+    return int(each * held + newest), int(each * locally + newest)
+
+
+def _held_by_fsdp(model: Any, element: float) -> tuple[int, int]:
+    """Returns GradientSizes.held and held_locally for FSDP. DDP exchanges in place, and gets 0.
+
+    element: The bytes of one gradient element.
+    """
+    if is_fsdp1(model):
+        modules = model.fsdp_modules(model)
+        shards = [sum(p.numel() for p in one.params if p.requires_grad) for one in modules]
+        wholes = [size * one.world_size for size, one in zip(shards, modules)]
+        if not all(_is_split(one) and not replica_group(one) for one in modules):
+            wholes = [0, 2 * max(shards)]  # Replicas exchange a copy of each shard.
+        largest, copies = max(wholes[1:], default=0), 0
+    else:
+        inner = [unit for child in model.children() for unit in units_in(child)]
+        largest = max((unit.shards * _trained_size(unit) for unit in inner), default=0)
+        copies = sum(_trained_size(unit) for unit in units_in(model) if unit.replicas > 1)
+    # A module's gradient stays until the next one is computed. None follows that of the root.
+    window = min(4 * element * largest, _WINDOW_BYTES) + element * largest
+    return int(window + element * copies), int(2 * window)
 
 
 def gradients_of(model: Any, groups: int) -> GradientSizes:
@@ -146,7 +199,13 @@ def gradients_of(model: Any, groups: int) -> GradientSizes:
     element = size / max(1, sum(counts))
     on_gpus = gpu_of(model) is not None
     small = _small_elements(model, counts, element)
-    found = GradientSizes(sum(counts), size, False, on_gpus, small_elements=small)
+    held = _held_by_zero(model, counts) if is_deepspeed(model) else _held_by_fsdp(model, element)
+    found = GradientSizes(sum(counts), size, False, on_gpus, small_elements=small)._replace(
+        held=held[0],
+        held_locally=held[1],
+        slice_bytes=_bytes_of_setting("TERSUM_DEVICE_SLICE_BYTES", 0),
+        credit_bytes=_bytes_of_setting("TERSUM_DEVICE_CREDIT_BYTES", 0),
+    )
     widening = max(1, 4 / element) if size else 1
     if is_deepspeed(model):
         stage, owners = model.zero_optimization_stage(), _owners_in_flight(model, counts)
