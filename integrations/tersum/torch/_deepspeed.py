@@ -11,9 +11,10 @@ import torch.distributed as dist
 _TESTED = (0, 20)
 _OF_ENGINE = """
     _config _get_gradients_for_reduction _load_checkpoint _take_model_step
-    buffered_allreduce_fallback communication_data_type gradient_predivide_factor has_moe_layers
-    micro_steps mp_world_size pipeline_parallelism postscale_gradients seq_data_parallel_group
-    seq_dp_world_size sequence_parallel_size zero_reduce_bucket_size zero_round_robin_gradients
+    buffered_allreduce_fallback communication_data_type get_data_types gradient_predivide_factor
+    has_moe_layers micro_steps mp_world_size pipeline_parallelism postscale_gradients
+    seq_data_parallel_group seq_dp_world_size sequence_parallel_size zero_reduce_bucket_size
+    zero_round_robin_gradients
 """.split()
 _OF_UTILITIES = ["all_gather_dp_groups"]
 _OF_STAGES_1_AND_2 = """

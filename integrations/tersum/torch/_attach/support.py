@@ -24,7 +24,9 @@ def tensor_parallel_groups(model: Any) -> list[dist.ProcessGroup]:
 
 def require_no_own_hook(model: Any) -> None:
     """Raises ValueError if the program has given a DDP model a communication hook."""
-    if isinstance(model, DistributedDataParallel) and model.mixed_precision is None:
+    if not isinstance(model, DistributedDataParallel) or model.mixed_precision is not None:
+        return
+    if tap.communicate not in _torch_private.communication_hooks(model):  # A pickle may list it.
         if name := _torch_private.name_of_communication_hook(model):
             raise ValueError(f"DDP has the communication hook {name}, and allows only one")
 

@@ -26,10 +26,7 @@ from .choices import NONE, PLAIN, Choices, Facts
 from .settings import AUTO
 
 _MISTAKES = "Mismatch", "InvalidArgument"  # the library's codes for the user's wrong settings
-_NO_CONNECTION = (
-    "Tersum cannot connect its ranks: {}. Behind a firewall, set TERSUM_PORT_RANGE to ports that "
-    "are open"
-)
+_PORTS = "TERSUM_PORT_RANGE"
 
 
 class Verdict(NamedTuple):
@@ -130,7 +127,7 @@ class Decision:
             sizes.WeightSizes(*max(weights)) if all(weights) else None,
             min(passes),
             survey.ranks_on_host,
-            may_accumulate=is_deepspeed(self._model),
+            is_deepspeed=is_deepspeed(self._model),
             fast_way=survey.fast_way,
             fewest_ranks_on_host=min(map(len, hosts)),
             gpu_room=max(0, min(rooms)),
@@ -146,7 +143,10 @@ class Decision:
             except dist.DistBackendError as error:
                 if getattr(error, "code", "") in _MISTAKES and "UCX" not in str(error):
                     raise
-                raise Objection(_NO_CONNECTION.format(str(error).rstrip("."))) from None
+                cause = str(error).removeprefix("Timed out: ").rstrip(".")
+                if _PORTS not in cause:
+                    cause += f". Behind a firewall, set {_PORTS} to ports that are open"
+                raise Objection(f"Tersum cannot connect its ranks: {cause}") from None
 
         joined = [self._attempt(functools.partial(connect, one), *_MISTAKES) for one in self.groups]
         if facts.link.hosts == 1:
@@ -200,7 +200,7 @@ class Decision:
     def _notes(self, facts: Facts, chosen: Choices) -> list[str]:
         """Returns sentences on what has not been chosen, and what it would gain."""
         notes = [self._shortage(facts), *memory.advice(facts, chosen, self._fixed)]
-        if not (facts.may_accumulate or self._fixed.accumulation):
+        if not (facts.is_deepspeed or self._fixed.accumulation):
             notes.append(choices.advice_on_accumulation(facts, chosen))
         return [note for note in notes if note]
 

@@ -54,7 +54,7 @@ class Facts(NamedTuple):
     weights: WeightSizes | None  # None unless the model's shards lie on several hosts
     passes: int  # so many backward passes of a step would cross the link
     ranks_on_host: int
-    may_accumulate: bool = True  # no program can tell; under FSDP it could read .grad
+    is_deepspeed: bool = True  # Under FSDP a program could tell local accumulation by its .grad.
     fast_way: str = ""  # joins the ranks of a single host, and beats compression
     fewest_ranks_on_host: int = 1
     gpu_room: float = math.inf  # the bytes that Tersum may take
@@ -113,7 +113,7 @@ def offers(facts: Facts, spec: str, fixed: Choices) -> list[Choices]:
     most = Choices(spec, NONE, NONE)
     if facts.weights is not None:
         most = most._replace(weights=DELTA)
-        if facts.may_accumulate and facts.passes > 1 and not facts.weights.has_replicas:
+        if facts.is_deepspeed and facts.passes > 1 and not facts.weights.has_replicas:
             most = most._replace(accumulation=local.LOCAL)
     if facts.fast_way or (facts.link.hosts > 1 and facts.rdma >= FAST_RDMA):
         most = PLAIN

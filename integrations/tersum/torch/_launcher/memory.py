@@ -125,10 +125,13 @@ def shortage(facts: Facts, choices: Choices, least: Choices) -> str:
     added = zip(VARIABLES, choices, least)
     names = " ".join(f"{name}={value}" for name, value, given in added if value != given)
     if (size := gpu_bytes(facts, choices)) > max(facts.gpu_room, gpu_bytes(facts, least)):
-        return (
+        words = (
             f"{names} would need {amount(size)} of a GPU, and only {amount(facts.gpu_room)} "
             "are sure to stay free: TERSUM_AUTO takes at most 5 %"
         )
+        if facts.is_deepspeed and facts.gradients.held > size / 4:
+            words += ". With ZeRO 2 or 3 and a smaller reduce_bucket_size it needs less"
+        return words
     if (size := host_bytes(facts, choices)) > max(facts.host_room, host_bytes(facts, least)):
         return (
             f"{names} would need {amount(size)} on a host, which has {amount(facts.host_room)} for "
