@@ -6,9 +6,9 @@
 #include <random>
 
 #include "src/base/config.hpp"
+#include "src/planner/assumed_cost.hpp"
 #include "src/session/session.hpp"
 #include "src/sync/plan.hpp"
-#include "src/planner/assumed_cost.hpp"
 
 namespace tersum::tools {
 namespace {

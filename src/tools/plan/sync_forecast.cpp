@@ -6,8 +6,8 @@
 
 #include "compressors/rules.hpp"
 #include "compressors/text.hpp"
-#include "src/planner/forecast.hpp"
 #include "src/planner/assumed_cost.hpp"
+#include "src/planner/forecast.hpp"
 #include "tersum/error.hpp"
 
 namespace tersum::tools {

@@ -47,9 +47,10 @@ def optimizers_of(parameters: Iterable[torch.Tensor], optimizers: Iterable[Any])
 
 def groups_of(model: Any) -> list[dist.ProcessGroup]:
     """Returns the process groups that together connect the ranks of any wrapped model."""
+    world: Any = dist.group.WORLD
     if is_deepspeed(model):
-        return [getattr(model, "seq_data_parallel_group", None) or dist.group.WORLD]
-    return _compress.groups_of(model) or [dist.group.WORLD]
+        return [getattr(model, "seq_data_parallel_group", None) or world]
+    return _compress.groups_of(model) or [world]
 
 
 def is_first_rank(groups: Iterable[dist.ProcessGroup]) -> bool:

@@ -70,7 +70,7 @@ def must_start_in_forward(model: Any) -> bool:
 def _reaches(tensors: Any, parameters: Iterable[torch.Tensor]) -> bool:
     """Returns whether a backward pass from `tensors` accumulates a gradient of `parameters`."""
     roots = [tensors] if isinstance(tensors, torch.Tensor) else tensors
-    nodes = [getattr(one, "grad_fn", None) or getattr(one, "node", None) for one in roots]
+    nodes: list[Any] = [getattr(one, "grad_fn", getattr(one, "node", None)) for one in roots]
     own, seen = set(parameters), {None}
     while nodes:
         if (node := nodes.pop()) not in seen:
