@@ -83,6 +83,18 @@ def test_an_unsupported_engine_is_left_alone(what):
     assert LEFT in said and what in said and TAKEN not in said
 
 
+def calls_the_module(rank):
+    engine = engine_with_sgd(Net(), 2, passes=1)
+    for number in range(4):
+        engine.backward(engine.module(batch(number)))
+        engine.step()
+    return flat(engine.module)
+
+
+def test_a_program_that_bypasses_its_engine_hears_of_it():
+    assert "Call DeepSpeed's engine" in same(calls_the_module, auto=LEAN, tolerance=0)
+
+
 def rank_0_goes_first(rank, stage, what):
     engine = engine_with_sgd(Net(), stage)
     with deepspeed().zero.GatheredParameters(list(engine.module.parameters())):

@@ -141,7 +141,7 @@ def require_launcher(group: dist.ProcessGroup) -> None:
         waited = time.monotonic() - begin
         if waited > grace and (started := _started(missing)):
             raise NoLauncherError.of(
-                started, ". If an adapter sets it up later, raise TERSUM_JOIN_TIMEOUT_MS"
+                started, ". If it calls Tersum by itself later, raise TERSUM_JOIN_TIMEOUT_MS"
             )
         doubt = f"there is no sign of Tersum's launcher on {in_words(missing)} after {waited:.0f} s"
         if waited > max(grace, _torch_private.timeout_of(group)):

@@ -2,6 +2,7 @@
 
 import copy
 import os
+import pickle
 import re
 import sys
 import types
@@ -54,6 +55,43 @@ def test_a_model_that_is_left_alone_is_untouched(kind):
     assert same(untouched, kind, auto=LEAN, hosts="aa", tolerance=0).count(LEFT) == 1
     with pytest.raises(AssertionError, match="traces_of_tersum"):
         run(untouched, kind, auto=LEAN)
+
+
+class WithOddState(torch.optim.SGD):
+    """Keeps a count for all parameters, as MADGRAD does, and states that are no dicts."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, 0.1)
+        first, second = self.param_groups[0]["params"][:2]
+        self.state.update({"k": 0, "sums": torch.zeros(3), first: {"step": torch.zeros(2)}})
+        self.state["none"], self.state[second] = None, {"step": None}
+
+
+def reloads_its_optimizer(rank, kind):
+    model = wrapped(kind)
+    optimizer = WithOddState(model.parameters())
+    train(model, range(1), optimizer)
+    optimizer.load_state_dict(optimizer.state_dict())
+    return train(model, range(1, 3), optimizer)
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
+def test_an_optimizer_may_keep_anything_in_its_state(kind):
+    assert TAKEN in same(reloads_its_optimizer, kind, auto=LEAN, tolerance=LOSSY)
+
+
+def pickles_its_module(rank):
+    model = wrapped("ddp")
+    for steps in range(1), range(1, 3):  # The first step has further hooks.
+        train(model, steps)
+        assert is_pickled_without_tersum(model.module)
+        loaded = pickle.loads(pickle.dumps(model.module))
+        loaded.load_state_dict(model.module.state_dict())
+        assert torch.equal(loaded(batch(9)), model.module(batch(9)))
+
+
+def test_the_module_of_a_compressed_model_is_pickled_without_tersum():
+    assert TAKEN in run(pickles_its_module, auto=LEAN).said
 
 
 def averaged(calls, bucket):

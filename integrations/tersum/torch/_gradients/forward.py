@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from typing import Any
 
@@ -19,9 +20,13 @@ class Hook:
         """Calls the wrapped function and returns its result, or returns None without one."""
         return self.function and self.function(*arguments)
 
-    def __reduce__(self) -> tuple[type[Hook], tuple[()]]:
-        """Makes copies and pickles into empty hooks, which do nothing."""
-        return Hook, ()
+    def __deepcopy__(self, _: Any) -> Hook:
+        """Returns an empty hook, which does nothing."""
+        return Hook()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickles as a function that ignores its arguments, and loads where Tersum is missing."""
+        return getattr, (contextlib.nullcontext(), "__exit__")
 
 
 def hookable_modules(root: Module) -> list[Module]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import numbers
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -20,9 +21,14 @@ from .._wrappers import parameters_of
 
 
 def steps_of(optimizers: Iterable[Any]) -> int:
-    """Returns the highest "step" in the optimizers' state, as Adam has it, or 0 without one."""
+    """Returns the highest "step" in the optimizers' state, as Adam has it, or 0 without one.
+
+    Other optimizers keep anything in their state, such as None or one count for all parameters.
+    """
     states = [state for optimizer in optimizers for state in optimizer.state.values()]
-    return max((int(state["step"]) for state in states if "step" in state), default=0)
+    steps = [state.get("step") for state in states if isinstance(state, Mapping)]
+    steps = [one.item() if isinstance(one, Tensor) and one.numel() == 1 else one for one in steps]
+    return int(max((float(one) for one in steps if isinstance(one, numbers.Real)), default=0))
 
 
 def _is_plain(value: Any) -> bool:

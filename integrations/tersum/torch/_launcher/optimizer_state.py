@@ -109,7 +109,8 @@ def stateless_elements_on_cpu(model: Any) -> int:
     """Returns for how many of this rank's elements an optimizer is still to make a CPU state."""
     trained = {one for one in all_parameters(model) if one.requires_grad}
     trained.update(one for its in optimizers for one in parameters_of(its))
-    trained.difference_update(one for its in optimizers for one in its.state if its.state[one])
+    states = [pair for its in optimizers for pair in its.state.items()]
+    trained.difference_update(one for one, state in states if isinstance(state, Mapping) and state)
     shards = [one.to_local() if hasattr(one, "to_local") else one for one in trained]
     return sum(one.numel() for one in shards if one.is_cpu)
 

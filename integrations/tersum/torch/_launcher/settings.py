@@ -14,6 +14,7 @@ from .._rendezvous import problem_with_settings
 from .choices import NONE, VARIABLES, Choices
 
 AUTO, ALL_CALLS = "TERSUM_AUTO", "TERSUM_TORCH_ALL_CALLS"
+_SWITCHES = ("0", "1", "true", "false", "on", "off", "yes", "no", "auto")
 
 
 class Settings(NamedTuple):
@@ -46,10 +47,12 @@ def _problem_with(spec: str) -> str:
     except Error as error:
         if other := problem_with_settings(needs_secret=False):
             return other
+        cause = str(error).replace("TERSUM_COMPRESSOR", AUTO).rstrip(".")
+        if spec.lower() in _SWITCHES:  # The nearest name of a compressor would mislead.
+            cause = f"{AUTO}={spec} is invalid, because the variable is no switch"
         return (
-            f"{str(error).replace('TERSUM_COMPRESSOR', AUTO).rstrip('.')}. {AUTO} takes a "
-            "compressor spec such as preset:lean, or none for only what is lossless. Unset it to "
-            "turn Tersum off"
+            f"{cause}. {AUTO} takes a compressor spec such as preset:lean, or none for only what "
+            "is lossless. Unset it to turn Tersum off"
         )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import sys
+import traceback
 
 import torch.distributed as dist
 
@@ -40,7 +41,12 @@ def _remedy() -> str:
     parameters = (one for its in optimizer_state.optimizers for one in parameters_of(its))
     if any(hasattr(one, "full_tensor") for one in parameters):
         return "Tersum does not compress tensor parallelism, but only data parallelism beside it"
-    return "If the program averages them itself, let DistributedDataParallel do that"
+    callers = {frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None)}
+    if "deepspeed.runtime.engine" in callers:
+        return "Call DeepSpeed's engine for the forward pass, and not the module inside it"
+    if "transformers.trainer" in callers:
+        return "The Trainer skips DDP after an evaluate() before train(): use eval_on_start=True"
+    return "If the program averages gradients itself, let DistributedDataParallel do that"
 
 
 def watch() -> None:
@@ -70,8 +76,8 @@ def watch() -> None:
                 return
             if is_over := store is None or store.check(list(keys)):
                 log.warning(
-                    "tersum: this job is not compressed, in spite of %s: no model in DDP, FSDP or "
-                    "DeepSpeed has exchanged gradients in its first steps. %s",
+                    "tersum: this job is not compressed, in spite of %s: its first steps have "
+                    "trained no model through DDP, FSDP or a DeepSpeed engine. %s",
                     f"{settings.AUTO}={spec}" if spec else options,
                     _remedy(),
                 )

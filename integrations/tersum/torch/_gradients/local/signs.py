@@ -50,7 +50,8 @@ def undeferred_passes(model: Any) -> int:
     """Returns the micro-batches of a step if a framework lets FSDP reduce in each, and else 1."""
     plugin = _state_of_accelerate(model).get("plugin_kwargs", {})
     if plugin.get("sync_each_batch"):
-        return max(2, int(plugin.get("num_steps", 1)))
+        least = 2 if "transformers.trainer" in sys.modules else 1  # It hides its count.
+        return max(least, int(plugin.get("num_steps", 1)))
     if hasattr(model, "no_sync"):  # Lightning calls it.
         return 1
     trainer = _lightning_trainer("fit_loop", "_FitLoop")
