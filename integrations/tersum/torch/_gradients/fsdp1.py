@@ -399,7 +399,7 @@ def refuse_unsupported(model: Any) -> None:
     """
     if model._is_root is False:
         raise ValueError(
-            "this FullyShardedDataParallel is nested in another one: give Tersum the outermost"
+            "this FullyShardedDataParallel is nested in another one: use Tersum for the outermost"
         )
     for module in model.fsdp_modules(model):
         if module._comm_hook is not None:
