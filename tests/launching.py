@@ -21,7 +21,7 @@ class Result(NamedTuple):
     hashes: list  # of each rank's weights
     first: dict  # all that rank 0 has reported
     output: str  # of all ranks
-    link: float  # bytes that rank 0's host has sent, but for the launcher's measurement of the link
+    link: float  # bytes that rank 0's host has sent, but for the launcher's trial
 
 
 def _rank(rank, words, is_launched, log, on_hosts):
@@ -40,6 +40,11 @@ def _rank(rank, words, is_launched, log, on_hosts):
         runpy.run_path(words[0], run_name="__main__")
     multiprocessing.util._run_finalizers(100)  # the launcher's end
     return link_bytes() if on_hosts else 0
+
+
+def unwrapped(output):
+    """Joins the lines that Tersum has broken for their length."""
+    return output.replace("\ntersum:     ", " ")
 
 
 def results_in(folder, ranks=2):
@@ -79,7 +84,7 @@ def launch(
             )
         finally:
             print(output := log.read())
-    results = results_in(folder, ranks)
+    results, output = results_in(folder, ranks), unwrapped(output)
     probed = 1e6 * sum(map(float, re.findall(r"measured with (\S+) MB", output))) * on_hosts
     return Result([result["hash"] for result in results], results[0], output, links[0] - probed)
 

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
+from launching import unwrapped
 from rank_processes import run_ranks
 from torch import nn
 from torch.distributed import fsdp
@@ -143,7 +144,7 @@ def run(function, *arguments, auto=None, hosts="ab", before=None, backend="gloo"
         finally:
             print(said := log.read())
     assert "compress()" not in said
-    return Outcome(results, said)
+    return Outcome(results, unwrapped(said))
 
 
 def same(function, *arguments, auto="none", tolerance=1e-5, **options):

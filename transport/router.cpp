@@ -184,7 +184,7 @@ void check_options(const RouterOptions& options) {
   if (options.sockets.rate_limit && all_by_ucx(options) && options.transports != "shm") {
     throw Error(Code::Unsupported,
                 "UCX takes no TERSUM_RATE_LIMIT: leave TERSUM_TRANSPORT and TERSUM_DEVICE_STAGING "
-                "at auto, and UCX_TLS unset");
+                "at auto");
   }
   if (options.encrypt && options.secret.empty() && !all_by_ucx(options)) {
     throw Error(
@@ -194,7 +194,7 @@ void check_options(const RouterOptions& options) {
   if (options.encrypt && all_by_ucx(options) && options.transports != "shm") {
     throw Error(Code::Unsupported,
                 "UCX encrypts nothing: with TERSUM_ENCRYPT leave TERSUM_TRANSPORT and "
-                "TERSUM_DEVICE_STAGING at auto, and UCX_TLS unset");
+                "TERSUM_DEVICE_STAGING at auto");
   }
 }
 

@@ -134,7 +134,8 @@ bool Survey::is_needed() const {
 
 HostOffer Survey::open_port() {
   const RouterOptions& router = options_.router;
-  const auto own = control::offered_addresses(router.interface, control_.outer_address());
+  const auto own = control::offered_addresses(router.interface, control_.outer_address(),
+                                              options_.wanted_interfaces);
   HostOffer offer;
   if (!options_.advertised.empty()) {
     for (const auto& endpoint : control::resolve(options_.advertised, 0)) {

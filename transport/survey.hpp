@@ -19,6 +19,8 @@ struct SurveyOptions {
   bool is_local = false;   ///< all ranks are on this machine: there is nothing to find out
   /// The ranks that share this machine's link, including those of other process groups.
   int ranks_on_machine = 1;
+  /// Unless `router` names an interface, these are tried first: see control::offered_addresses().
+  std::vector<std::string> wanted_interfaces;
 };
 
 struct Network {

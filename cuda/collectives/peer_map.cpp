@@ -281,7 +281,7 @@ struct PeerMap::State {
 };
 
 PeerMap::PeerMap(int rank, int size, AllGatherBlobs all_gather_function,
-                 std::chrono::milliseconds patience)
+                 std::chrono::milliseconds patience, bool only_kernels)
     : state_(std::make_unique<State>()) {
   if (size < 1 || size > kMostRanks || rank < 0 || rank >= size) {
     throw Error(Code::InvalidArgument, "rank " + std::to_string(rank) + " of " +
@@ -314,12 +314,12 @@ PeerMap::PeerMap(int rank, int size, AllGatherBlobs all_gather_function,
                 "`nvidia-smi topo -p2p r`");
   }
   if (!forbidden.empty()) throw PeerAccessWithheld(forbidden);
-  if (!agree(state_->maps_nothing())) prove(patience);
+  if (!agree(state_->maps_nothing())) prove(patience, only_kernels);
 }
 
 PeerMap::~PeerMap() = default;
 
-void PeerMap::prove(std::chrono::milliseconds patience) {
+void PeerMap::prove(std::chrono::milliseconds patience, bool only_kernels) {
   const auto broken = [](const std::string& why) {
     return "peer access is broken, although CUDA offers it: " + why +
            ". Turn off the host's IOMMU and the ACS of its PCIe switches, or set "
@@ -329,6 +329,7 @@ void PeerMap::prove(std::chrono::milliseconds patience) {
     throw Error(Code::Unsupported, why);
   const PeerBuffers probes = map_on_all(state_->probe->memory());
   for (std::size_t way = 0; way < kPeerWays.size(); ++way) {
+    if (only_kernels && !kPeerWays[way].by_kernel) continue;
     // Until all ranks have answered, a GPU may be stuck in this memory. To unmap or free it would
     // wait for that GPU, so an error leaves both undone.
     auto mappings = std::exchange(state_->open, {});

@@ -55,14 +55,16 @@ bool has_nvlink(int device, int other);
 /// their mappings before an owner frees its memory, which close() makes sure of.
 class PeerMap {
  public:
+  static constexpr std::chrono::seconds kPatience{30};
+
   /// For the device that is current now. `all_gather` is kept and used by map() and close().
   /// It proves peer access with a PeerProbe, for which it keeps 2 MiB.
   /// Error Unsupported on every rank if two of the GPUs cannot map each other's memory, if a rank's
   /// PeerLimit forbids that, or if a pattern arrives wrong. Error System on every rank if a GPU
   /// fails in the proof, or has not moved a pattern after `patience`. InvalidArgument if rank or
-  /// size are out of range.
+  /// size are out of range. With `only_kernels`, no copy engine is tried, and none may be used.
   PeerMap(int rank, int size, AllGatherBlobs all_gather,
-          std::chrono::milliseconds patience = std::chrono::seconds(30));
+          std::chrono::milliseconds patience = kPatience, bool only_kernels = false);
   /// Closes what is still mapped, without waiting for the others.
   ~PeerMap();
   PeerMap(const PeerMap&) = delete;
@@ -98,7 +100,7 @@ class PeerMap {
  private:
   struct State;
 
-  void prove(std::chrono::milliseconds patience);
+  void prove(std::chrono::milliseconds patience, bool only_kernels);
 
   std::unique_ptr<State> state_;
 };

@@ -227,9 +227,10 @@ void throw_if_any(const std::vector<std::string>& problems) {
   throw Error(Code::InvalidArgument, text);
 }
 
-/// Null if the user leaves the choice to us.
-const char* ucx_tls() {
-  return std::getenv("UCX_TLS");
+/// Returns the value of another program's variable, or "" if it is not set.
+std::string value_of(const char* variable) {
+  const char* value = std::getenv(variable);
+  return value != nullptr ? value : "";
 }
 
 std::string shown_value(const SettingRow& row, const Config& config) {
@@ -242,8 +243,7 @@ std::string shown_value(const SettingRow& row, const Config& config) {
 
 transport::RouterOptions transport_options(const Config& config, const std::string& root_host,
                                            const std::string& host, int rank, int size) {
-  const bool ucx_is_told = config.transport == "auto" && ucx_tls() != nullptr;
-  return {ucx_is_told ? "ucx" : config.transport,
+  return {config.transport,
           config.interface,
           root_host,
           config.secret,
@@ -254,6 +254,13 @@ transport::RouterOptions transport_options(const Config& config, const std::stri
           transport::parse_emulation(config.emulate, rank, size).link,
           config.connections,
           socket_options(config).settings};
+}
+
+std::vector<std::string> interfaces_of_backends() {
+  std::string gloo = value_of("GLOO_SOCKET_IFNAME");
+  // Gloo's names are exact, and NCCL's are prefixes.
+  if (!gloo.empty() && gloo.front() != '=' && gloo.front() != '^') gloo.insert(0, 1, '=');
+  return {value_of("NCCL_SOCKET_IFNAME"), gloo};
 }
 
 transport::SocketOptions socket_options(const Config& config) {
@@ -382,9 +389,9 @@ std::string agreement_text(const Config& config) {
   for (const SettingRow& row : table()) {
     if (row.must_agree) text += std::string(row.variable) + "=" + agreed_text(row, config) + "\n";
   }
-  // It leaves "auto" to UCX, and ranks with unequal ones may have no transport in common.
-  if (config.transport == "auto" || config.transport == "ucx")
-    text += std::string("UCX_TLS=") + (ucx_tls() ? ucx_tls() : "") + "\n";
+  // Where UCX chooses, ranks with unequal lists may have no transport in common.
+  if (config.transport == "ucx" || (config.transport == "auto" && config.device_staging == "ucx"))
+    text += "UCX_TLS=" + value_of("UCX_TLS") + "\n";
   return text;
 }
 

@@ -29,13 +29,15 @@ Config config_from(const SettingsEnvironment& environment);
 SettingValue setting_value(const Config& config, const std::string& variable,
                            const SettingsEnvironment& environment);
 
-/// What moves data with these settings. `root_host`: rank 0's; `host`: the name of this one. "auto"
-/// leaves everything to UCX if UCX_TLS names its transports. `rank` and `size` matter in emulated
-/// networks.
+/// What moves data with these settings. `root_host`: rank 0's; `host`: the name of this one. `rank`
+/// and `size` matter in emulated networks.
 transport::RouterOptions transport_options(const Config& config, const std::string& root_host,
                                            const std::string& host, int rank = 0, int size = 0);
 
-/// The same for sockets alone. Each call makes a rate limit of its own.
+/// Returns the interfaces that NCCL and Gloo are told to use, as two lists in NCCL's syntax.
+std::vector<std::string> interfaces_of_backends();
+
+/// What moves data over sockets alone. Each call makes a rate limit of its own.
 transport::SocketOptions socket_options(const Config& config);
 
 inline constexpr std::size_t kLargestUsualSlice = 4 << 20;

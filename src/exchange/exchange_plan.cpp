@@ -98,6 +98,19 @@ bool is_quantised_without_state(const PlannedGradient& gradient) {
          !gradient.has_state;
 }
 
+/// Returns the cast with which an uncompressed gradient of 16 bits crosses the link to its owner, or
+/// null. As fp32 it would take more bytes than a ring. The cast rounds the sum of a host's ranks, as
+/// a ring does at each hop, so gradients that are dense beside compressed ones keep fp32 there.
+std::shared_ptr<const Compressor> cast_for(const PlannedGradient& gradient,
+                                           const runtime::HostLayout& hosts, bool all_are_dense) {
+  static const auto bf16 = make_compressor("bf16"), fp16 = make_compressor("fp16");
+  const bool crosses = gradient.owner && hosts.hosts() > 1;
+  if (!crosses || gradient.method->traits().name != "none") return nullptr;
+  if (hosts.is_nested() && !all_are_dense) return nullptr;
+  if (gradient.dtype == DType::BFloat16) return bf16;
+  return gradient.dtype == DType::Float16 ? fp16 : nullptr;
+}
+
 /// All hosts send a slice with an owner over one link: that into the owner's host. So owners take
 /// turns by bytes, host after host, and priorities only order the slices of each.
 void let_owners_take_turns(ExchangePlan& plan) {
@@ -178,6 +191,7 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
   over_senders = options.over_senders;
   if (over_senders && op != ReduceOp::Average)
     throw Error(Code::InvalidArgument, "over_senders averages, and this exchange sums");
+  const bool is_dense = rules.choose("", kMostElements, DType::Float32, {})->spec() == "none";
   std::vector<std::string> keys;
   const auto ranks = static_cast<std::uint64_t>(communicator.group->size());
   std::uint64_t elements = 0, taken = 0;  // elements: each counts for its way there, and back
@@ -192,6 +206,7 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
         rules.choose(gradient.key, gradient.count, gradient.dtype, gradient.compressor);
     gradient.method = compressors::with_momentum_of_optimizer(gradient.method, options.momentum);
     gradient.reducer = gradient.method->reducer() ? gradient.method->reducer() : gradient.method;
+    gradient.cast = cast_for(gradient, hosts, is_dense);
     gradient.has_state = remembers(*gradient.method) || remembers(*gradient.reducer);
     has_state = has_state || gradient.has_state;
     has_owners = has_owners || gradient.owner.has_value();
@@ -407,6 +422,7 @@ ExchangeMemory::ExchangeMemory(const CommunicatorState& communicator,
     if (traits.name != "none") place.state = make_state(*gradient.method);
     if (gradient.on_device() && gradient.owner)  // its dense elements travel as payloads, too
       device_->make_state(traits.name == "none" ? *gradient.method : *plan_->none, {});
+    if (gradient.on_device() && gradient.cast) device_->make_state(*gradient.cast, {});
     if (gradient.on_device() && gradient.is_relayed && !place.on_host)
       device_->make_state(*gradient.reducer, {});  // for its kernels: it has no state
     if (traits.aggregation == Aggregation::Recompress && !gradient.owner)
@@ -446,6 +462,7 @@ std::shared_ptr<runtime::SliceJob> ExchangeMemory::make_job(std::uint32_t slice,
   job->op = plan_->op;
   job->compressor = begins ? plan_->none : first.method;
   job->reducer = begins ? plan_->none : first.reducer;
+  if (first.cast) job->compressor = job->reducer = first.cast;
   job->owner = first.owner.value_or(runtime::SliceJob::kAll);
   job->is_relayed = first.is_relayed;
   job->on_host = places_[planned.gradients.front()].on_host;

@@ -40,6 +40,8 @@ struct PlannedGradient : Gradient {
   }
 
   std::shared_ptr<const Compressor> method, reducer;
+  /// If set, the payloads are of this cast to the gradient's own 16 bits, although `method` is none.
+  std::shared_ptr<const Compressor> cast;
   std::uint64_t name_hash = 0;
   std::vector<std::uint32_t> slices;
   bool has_state = false;  ///< its compressor remembers something between steps

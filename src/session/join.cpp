@@ -42,14 +42,8 @@ std::string host_id_of(const Config& config, int rank) {
 }
 
 /// UCX chooses by itself, so rank 0 says what came of it where that may be a surprise.
-void say_what_ucx_does(const Config& config, const transport::RouterOptions& router,
-                       const Logger& log) {
+void say_what_ucx_does(const transport::RouterOptions& router, const Logger& log) {
   if (router.transports != "ucx") return;
-  if (config.transport == "auto") {
-    log.warn(
-        "UCX_TLS is set, so UCX carries all data, and TERSUM_SECRET guards only the join. Unset it "
-        "to let Tersum choose, or set TERSUM_TRANSPORT=ucx if this is meant");
-  }
   if (log.enabled(LogLevel::Warn) && transport::lanes(router).between_hosts.starts_with("tcp/")) {
     log.warn(
         "UCX finds no InfiniBand or RoCE on this host, and takes TCP between hosts: tersum-info "
@@ -123,6 +117,7 @@ JoinedJob join_job(Config& config, const Rendezvous& rendezvous) {
   survey.router = transport_options(config, launch.root_host, host, launch.rank, launch.size);
   survey.router.sockets.ports = ports_to_listen_at(config);
   survey.advertised = config.advertise_address;
+  survey.wanted_interfaces = interfaces_of_backends();
   survey.is_local = rendezvous.is_local;
   transport::check_options(survey.router);
   if (!config.interface.empty() && !transport::all_by_ucx(survey.router)) {
@@ -160,7 +155,7 @@ JoinedJob join_job(Config& config, const Rendezvous& rendezvous) {
   for (const std::string& warning : job.network.warnings) log.warn(warning);
   if (launch.rank == 0 && std::ranges::count(job.hosts, host) < launch.size) {
     survey.router.is_alone_on_host = std::ranges::count(job.hosts, host) == 1;
-    say_what_ucx_does(config, survey.router, log);
+    say_what_ucx_does(survey.router, log);
   }
   config.connections = job.network.connections;
   return job;

@@ -11,6 +11,7 @@ import tersum.check
 from ports import free_port
 from rank_processes import run_ranks
 from tersum.check import _machine, _parts, _verdict, main
+from tersum.torch._trial.tersum import TersumSide
 
 SPEC = "preset:lean"
 SECRET = "the-secret-of-this-test"
@@ -38,7 +39,8 @@ def test_all_parts_pass_and_the_report_has_no_secret(device):
     assert verdicts(result.stdout) == dict.fromkeys(parts, "passed")
     assert result.stdout.endswith("tersum-check: 8 passed, 0 failed\n")
     assert "TERSUM_THREADS=0" in result.stdout and "Gbit/s" in result.stdout
-    assert result.stdout.count("; 0 of 235372 elements differ") == (0 if device == "cpu" else 4)
+    assert result.stdout.count("away from the average") == 4
+    assert ("identical on GPU and CPU" in result.stdout) == (device != "cpu")
     assert SECRET not in result.stdout and variables["TERSUM_JOB"] not in result.stdout
 
 
@@ -53,25 +55,24 @@ def test_a_part_that_hangs_is_reported_with_its_place(device):
 
 
 def bits_with_a_fault(rank):
-    check = _parts.Job(argparse.Namespace(compressor=SPEC))
-    check._device, check._tersum = rank.device, _parts._groups.backend_of()
-    average = check._average
+    check = _parts.Job(argparse.Namespace(compressor=SPEC, megabytes=0.25))
+    check._device, reduce = rank.device, TersumSide._reduce
 
-    def faulty(spec, dtype, device):
-        result = average(spec, dtype, device)
+    def faulty(side, backend, spec, gradient, device, runs):
+        result, *rest = reduce(side, backend, spec, gradient, device, runs)
         # On GPUs all ranks are wrong alike, so only the CPU can tell.
         if spec == SPEC and (device.type != "cpu" or (device == rank.device and rank.rank == 1)):
-            result[7] += 1
-        return result
+            result[7] += 0.1
+        return result, *rest
 
-    check._average = faulty
+    TersumSide._reduce = faulty
     with pytest.raises(_machine.CheckError) as error:
         list(check.bits())
     return str(error.value)
 
 
 def test_one_wrong_element_is_a_finding_on_all_ranks(job, device):
-    finding = "not bitwise identical on " + ("all ranks" if device == "cpu" else "GPU and CPU")
+    finding = "differs between " + ("the ranks" if device == "cpu" else "GPU and CPU")
     assert all(finding in message for message in job(bits_with_a_fault))
 
 
@@ -106,7 +107,6 @@ def link_between_hosts(rank):
     check = _parts.Job(tersum.check._parser().parse_args(words))
     check._backend_name, check._hosts = "gloo", [[0], [1]]
     check._tersum = _parts._groups.backend_of()
-    _parts._MOST_FOR_A_FLOW = 1 << 19
     return "\n".join([*check.link(), *check.gain()])
 
 
@@ -115,7 +115,7 @@ def test_between_hosts_it_times_one_flow_and_the_whole_model(device):
         pytest.skip("the same on all devices")
     report = run_ranks(link_between_hosts, hosts="ab")[0]
     assert re.search(r"one flow carries \S+ Gbit/s, and the whole link \S+ Gbit/s", report)
-    assert "0.5722 MiB in bfloat16, 100 % of the model, between hosts" in report
+    assert "0.5722 MiB in bfloat16, between hosts" in report and "TERSUM_AUTO=preset:lean" in report
     assert "ms with lean:bits=1; fewer bits than" in report
     assert report.splitlines()[-1].endswith("ms with gloo.")
 

@@ -10,7 +10,6 @@ from memory_rank import Setup, measure
 from rank_processes import preload
 from tersum.torch._launcher import memory, sizes
 from tersum.torch._launcher.choices import Choices, Facts
-from tersum.torch._link import Link
 
 preload("deepspeed.runtime.zero.stage3", "deepspeed.runtime.zero.muon.muon_optimizer")
 preload("deepspeed.module_inject.auto_ep_layer")
@@ -40,8 +39,7 @@ CASES = {
 
 
 def facts_of(gradients, weights, hosts, gpus):
-    link = Link(math.inf, False, 0, hosts, hosts * gpus)
-    return Facts(link, 0, gradients, weights, 4, gpus, fewest_ranks_on_host=gpus)
+    return Facts(hosts, hosts * gpus, gradients, weights, 4, gpus, fewest_ranks_on_host=gpus)
 
 
 def measured_and_estimated(rank, setup, hosts):

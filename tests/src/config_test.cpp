@@ -292,9 +292,12 @@ TEST(Config, ComparesExactlyTheSettingsThatMustAgree) {
   other.trace = "elsewhere";
   EXPECT_EQ(agreement_text(other), agreement_text(Config{}));
   const std::string without = agreement_text(Config{});
-  const ScopedVariable networks("UCX_TLS", "tcp");  // leaves the choice of transports to UCX
-  EXPECT_THAT(agreement_text(Config{}), HasSubstr("UCX_TLS=tcp"));
-  EXPECT_NE(agreement_text(Config{}), without);
+  const ScopedVariable networks("UCX_TLS", "tcp");  // It may have been set for MPI.
+  EXPECT_EQ(agreement_text(Config{}), without);
+  EXPECT_EQ(transport_options(Config{}, "", "").transports, "auto");
+  Config by_ucx;
+  by_ucx.transport = "ucx";
+  EXPECT_THAT(agreement_text(by_ucx), HasSubstr("UCX_TLS=tcp"));
   other.seed = 9;
   EXPECT_NE(agreement_text(other), agreement_text(Config{}));
   EXPECT_THAT(agreement_text(other), HasSubstr("TERSUM_SEED=9\n"));

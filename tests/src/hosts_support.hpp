@@ -3,6 +3,7 @@
 
 #include <map>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "src/exchange_support.hpp"
@@ -52,8 +53,10 @@ inline std::vector<std::vector<Tensors>> results_by_host(const std::string& host
   const float each = static_cast<float>(hosts.size()) / static_cast<float>(members.size());
   Model of_hosts = model;
   for (Gradient& gradient : of_hosts) {
-    gradient.dtype = DType::Float32;
+    const DType own = std::exchange(gradient.dtype, DType::Float32);
     if (!gradient.owner) continue;
+    if (options.compressor == "none" && own != DType::Float32 && members.size() > 1)
+      gradient.compressor = own == DType::BFloat16 ? "bf16" : "fp16";
     const auto has_owner = [&](const auto& ranks) {
       return std::ranges::count(ranks, *gradient.owner) > 0;
     };

@@ -118,6 +118,6 @@ def test_the_variable_alone_leaves_a_quarter_of_the_bytes_or_less(nodes, starter
     plain, silent = train(nodes, starter)
     print(f"\n{starter}: {ours / plain:.0%} of {plain / 1e6:.0f} MB")
     print(*re.findall("tersum: .*", output), sep="\n")
-    assert "TERSUM_AUTO has chosen TERSUM_COMPRESSOR=preset:lean" in output
+    assert "to repeat this run: TERSUM_COMPRESSOR=preset:lean" in output
     assert "tersum:" not in silent
     assert plain > 20e6 and ours <= plain / 4

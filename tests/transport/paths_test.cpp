@@ -7,6 +7,7 @@
 #include <fstream>
 #include <thread>
 
+#include "transport/base/network_interfaces.hpp"
 #include "transport/control/frames.hpp"
 #include "transport/control/ticket.hpp"
 #include "transport/liar.hpp"
@@ -145,6 +146,17 @@ TEST(Ticket, HasSeveralAddresses) {
   for (const char* wrong : {"a,:1/s", "a,b/s", "a:1/", ",a:1/s", "a:x/s"}) {
     EXPECT_THROW(read_ticket(wrong), Error) << wrong;
   }
+}
+
+TEST(Interfaces, AreChosenInTheSyntaxOfNccl) {
+  using control::place_in;
+  EXPECT_EQ(place_in("eth", "eth1"), 0);
+  EXPECT_EQ(place_in("ib,eth1:7", "eth10"), 1);
+  EXPECT_EQ(place_in("=ib0,,eth1", "eth1"), 2);
+  EXPECT_EQ(place_in("^docker,lo", "eth1"), 0);
+  EXPECT_EQ(place_in("^=eth1", "eth10"), 0);
+  for (const char* list : {"", ",", "=", "ib", "=eth", "^eth", "^=lo,eth10", "eth100"})
+    EXPECT_EQ(place_in(list, "eth10"), std::nullopt) << list;
 }
 
 TEST(RdmaPorts, AreTheActiveOnesOfTheInterface) {

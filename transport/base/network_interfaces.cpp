@@ -10,7 +10,9 @@
 #include <algorithm>
 #include <array>
 #include <cerrno>
+#include <cstdint>
 #include <cstring>
+#include <map>
 #include <memory>
 #include <set>
 #include <string_view>
@@ -56,6 +58,15 @@ class InterfaceList {
   InterfaceList(const InterfaceList&) = delete;
   InterfaceList& operator=(const InterfaceList&) = delete;
   const ifaddrs* first() const noexcept { return list_; }
+  /// Returns the name of the interface that has this address, or "".
+  std::string name_of(const address& wanted) const {
+    for (const ifaddrs* entry = list_; entry; entry = entry->ifa_next) {
+      if (is_internet(entry->ifa_addr) && to_endpoint(entry->ifa_addr).address() == wanted) {
+        return entry->ifa_name;
+      }
+    }
+    return wanted.is_loopback() ? "lo" : "";
+  }
 
  private:
   ifaddrs* list_ = nullptr;
@@ -134,18 +145,32 @@ address outer_address() {
   return found;
 }
 
+std::optional<std::size_t> place_in(std::string_view list, std::string_view interface) {
+  const bool excludes = list.starts_with('^');
+  if (excludes) list.remove_prefix(1);
+  const bool is_exact = list.starts_with('=');
+  if (is_exact) list.remove_prefix(1);
+  for (std::size_t place = 0; !list.empty(); ++place) {
+    const std::string_view entry = list.substr(0, list.find(','));
+    list.remove_prefix(std::min(list.size(), entry.size() + 1));
+    const std::string_view name = entry.substr(0, entry.find(':'));  // NCCL allows a port.
+    if (name.empty() || !(is_exact ? interface == name : interface.starts_with(name))) continue;
+    return excludes ? std::nullopt : std::optional(place);
+  }
+  return excludes ? std::optional<std::size_t>(0) : std::nullopt;
+}
+
 std::vector<address> offered_addresses(const std::string& interface,
-                                       const std::optional<address>& preferred) {
+                                       const std::optional<address>& preferred,
+                                       const std::vector<std::string>& wanted) {
   if (!interface.empty()) {
     const std::vector<address> own = interface_addresses(interface);
     return {preferred && std::ranges::count(own, *preferred) > 0 ? *preferred : own.front()};
   }
   std::vector<address> found;
   const auto add = [&](const address& own) {
-    constexpr std::size_t kMost = 16;
     const bool leaves_host = !own.is_loopback() && !(own.is_v6() && own.to_v6().is_link_local());
-    if (leaves_host && found.size() < kMost && std::ranges::count(found, own) == 0)
-      found.push_back(own);
+    if (leaves_host && std::ranges::count(found, own) == 0) found.push_back(own);
   };
   if (preferred) add(*preferred);
   if (const auto outer = address_on_the_way_to("192.0.2.1")) add(*outer);
@@ -158,6 +183,16 @@ std::vector<address> offered_addresses(const std::string& interface,
     }
   }
   if (found.empty()) found.emplace_back(boost::asio::ip::address_v4::loopback());
+  std::map<address, std::vector<std::size_t>> places;
+  for (const address& own : found) {
+    const std::string name = list.name_of(own);
+    std::vector<std::size_t>& its = places[own];
+    for (const std::string& names : wanted) its.push_back(place_in(names, name).value_or(SIZE_MAX));
+  }
+  std::ranges::stable_sort(
+      found, [&](const address& a, const address& b) { return places.at(a) < places.at(b); });
+  constexpr std::size_t kMost = 16;
+  found.resize(std::min(found.size(), kMost));
   return found;
 }
 
@@ -177,13 +212,7 @@ bool is_loopback_host(const std::string& host) {
 }
 
 std::string interface_with(const address& wanted) {
-  const InterfaceList list;
-  for (const ifaddrs* entry = list.first(); entry; entry = entry->ifa_next) {
-    if (is_internet(entry->ifa_addr) && to_endpoint(entry->ifa_addr).address() == wanted) {
-      return entry->ifa_name;
-    }
-  }
-  return wanted.is_loopback() ? "lo" : "";
+  return InterfaceList().name_of(wanted);
 }
 
 std::string endpoint_text(const std::string& host, std::uint16_t port) {

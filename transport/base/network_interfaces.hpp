@@ -3,6 +3,7 @@
 
 #include <optional>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include <boost/asio/ip/address.hpp>
@@ -27,11 +28,18 @@ std::vector<boost::asio::ip::address> shared_addresses(const std::string& host);
 /// and no loopback; a loopback address if there is none.
 boost::asio::ip::address outer_address();
 
-/// The addresses at which other hosts may reach this one, the most promising first: `preferred`, that
-/// on the default route, those of network cards, those of containers' bridges. With an `interface`,
-/// one address of it. A loopback address only if there is no other.
+/// Returns the index of the entry by which `list` chooses an interface, or nothing if it does not.
+/// The list has the syntax of NCCL_SOCKET_IFNAME: prefixes of names, separated by commas. After a
+/// leading '=' they are whole names. A leading '^' chooses all others, with the index 0.
+std::optional<std::size_t> place_in(std::string_view list, std::string_view interface);
+
+/// The addresses at which other hosts may reach this one, the most promising first: those that the
+/// lists in `wanted` choose, `preferred`, that on the default route, those of network cards, those
+/// of containers' bridges. With an `interface`, one address of it. A loopback address only if there
+/// is no other.
 std::vector<boost::asio::ip::address> offered_addresses(
-    const std::string& interface, const std::optional<boost::asio::ip::address>& preferred);
+    const std::string& interface, const std::optional<boost::asio::ip::address>& preferred,
+    const std::vector<std::string>& wanted = {});
 
 /// This machine's address on the way to `host`; none if there is no way, or the name is not known.
 std::optional<boost::asio::ip::address> address_on_the_way_to(const std::string& host);

@@ -38,7 +38,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--compressor", default="preset:lean", help="the spec to check (default: preset:lean)")
     add("--limit", type=_positive, default=60, help="timeout of each part in seconds (default: 60)")
     add("--steps", type=_positive, default=20, help="steps of each training run (default: 20)")
-    add("--megabytes", type=_positive, default=1024, help="most MiB to time (default: 1024)")
+    add("--megabytes", type=_positive, default=32, help="most MiB to time (at most 32)")
     add = parser.add_argument_group("your model, whose gain is estimated").add_argument
     add("--parameters", type=_positive, default=124e6, help="parameter count (default: 124e6)")
     types = ("float32", "bfloat16", "float16")

@@ -5,47 +5,34 @@ from __future__ import annotations
 import argparse
 import collections
 import contextlib
-import itertools
 import math
 import os
 import re
 import socket
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from .. import __version__, _devices
 from ..compare.text import Model, batch_of, read_text
-from ..torch import _groups, _link, compress, overlap, statistics
+from ..torch import _groups, _link, _trial, compress, overlap, statistics
 from ..torch._counters import _own_host
-from ..torch._gradients.exchange import Declared, Exchange
-from ..torch._gradients.rules import Choice
+from ..torch._launcher import choices
+from ..torch._launcher.choices import NONE, PLAIN, Choices, Facts
+from ..torch._launcher.sizes import GradientSizes
 from ..torch._replicas import digest
+from ..torch._votes import Objection, Voters
+from ..torch._weights import DELTA, DELTA_ON_GPU
 from ._machine import CheckError
 from ._verdict import verdict, widths
 
 _CPU = torch.device("cpu")
-_SHAPES = ((256, 384), (67, 1001), (70_001,))
 _LOSS_TOLERANCE = 0.05
-_LONG_ENOUGH = 0.2  # seconds; in a transfer this long, start-up time is negligible
-_REPEATS = 3  # Each measurement is repeated this often.
-_SHARE_OF_LIMIT = 0.5  # the fraction of --limit that timing at the model's size may take
+_CHECKED_BYTES = 1 << 20
 _WIDTHS = (4, 2, 1)  # These bit widths of lean are compared whenever lean is checked.
-
-
-def _gradients_of(rank: int, dtype: torch.dtype) -> list[Tensor]:
-    """Returns three random CPU tensors as test gradients, which are always the same for a rank.
-
-    They have few significant bits, so their sum over the ranks does not depend on the order.
-    """
-    generator = torch.Generator().manual_seed(rank)
-    whole = [torch.randn(shape, generator=generator).mul(30).round() for shape in _SHAPES]
-    return [one.mul(2.0 ** -(torch.arange(one.shape[-1]) % 5)).to(dtype) for one in whole]
 
 
 class Job:
@@ -61,9 +48,7 @@ class Job:
         self._device, self._backend_name = _CPU, ""
         self._hosts: list[list[int]] = []  # the ranks of each host
         self._tersum: Any = None  # Tersum's backend
-        # The times to average the model: with the user's backend, and compressed.
-        self._exchanges_ms = 0.0, 0.0
-        self._widths_ms: dict[int, float] = {}  # the same for each width of lean
+        self._facts: Facts | None = None  # of the user's model, with the trial's times
 
     def _all_gather(self, value: Any) -> list[Any]:
         """Returns the `value` of every rank, in rank order. This is a collective call."""
@@ -119,53 +104,34 @@ class Job:
         for kind, count in collections.Counter(kinds).items():
             yield f"{count} x {kind}"
 
-    def _exchange(self, spec: str, gradients: list[Tensor]) -> Callable[[], object]:
-        """Returns a function that averages `gradients` over the ranks in place, and waits for that.
-
-        `spec` names the compressor. Both this call and the function are collective.
-        """
-        exchange = Exchange(self._tersum, Choice(spec, ";"), gradients[0].device)
-        exchange.plan([Declared(f"g{i}", g.shape, g.dtype, i) for i, g in enumerate(gradients)])
-        flat = [gradient.view(-1) for gradient in gradients]
-        return lambda: exchange.submit(range(len(flat)), flat).wait()
-
-    def _average(self, spec: str, dtype: torch.dtype, device: torch.device) -> Tensor:
-        """Averages fixed test gradients over the ranks on `device`, with the compressor `spec`.
-
-        It returns the averages as one flat CPU tensor. This is a collective call.
-        """
-        gradients = [one.to(device) for one in _gradients_of(self._tersum.rank(), dtype)]
-        self._exchange(spec, gradients)()
-        return torch.cat([gradient.cpu().flatten() for gradient in gradients])
+    def _try(self, shape: _trial.Shape) -> _trial.Result:
+        """Runs the trial of TERSUM_AUTO, and raises CheckError on all ranks if it objects."""
+        world: Any = dist.group.WORLD
+        most = min(shape.most_bytes, int(self._options.megabytes * 2**20))
+        try:
+            return _trial.run(Voters([world]), world, shape._replace(most_bytes=most), self._device)
+        except Objection as objection:
+            raise CheckError(str(objection).partition(". Please")[0]) from None
 
     def bits(self) -> Iterator[str]:
-        """Averages test gradients in fp32 and bf16, uncompressed and compressed, and checks them.
+        """Runs the trial for a replicated model in fp32, and for a sharded one in bf16.
 
-        It yields each result's relative error against the all-reduce of the user's backend. Then it
-        raises CheckError on all ranks if a result is not finite, is not bitwise identical on all
-        ranks or on GPU and CPU, or is uncompressed and off by 2 % or more.
+        It yields each average's relative error against that of the user's backend.
         """
-        problems = []
-        for dtype, spec in itertools.product((torch.float32, torch.bfloat16), ("none", self._spec)):
-            own = torch.cat([g.flatten() for g in _gradients_of(self._tersum.rank(), dtype)])
-            exact = own.float().to(self._device)
-            dist.all_reduce(exact)
-            exact = exact.cpu() / self._tersum.size()
-            found, case = self._average(spec, dtype, self._device), f"{spec} in {dtype}"
-            error = float((found.float() - exact).norm() / exact.norm())
-            line = f"{case}: {error:.1%} away from the average by {self._backend_name}"
-            line += "" if spec == "none" else ", which is the compression error"
-            if not error < (0.02 if spec == "none" else math.inf):
-                problems.append(line)
-            if len(set(self._all_gather(digest(found)))) > 1:
-                problems.append(f"{case} is not bitwise identical on all ranks")
-            if self._device != _CPU:
-                expected = self._average(spec, dtype, _CPU)
-                differing = int((found != expected).sum())
-                line += f"; {differing} of {found.numel()} elements differ from the CPU's"
-                problems += [f"{case} is not bitwise identical on GPU and CPU"] * bool(differing)
-            yield line
-        self._raise_if_any(problems)
+        specs = (self._spec,) if self._spec != NONE else ()
+        replicated = _trial.Shape(torch.float32, _CHECKED_BYTES, specs)
+        sharded = replicated._replace(dtype=torch.bfloat16, is_scattered=True, is_all_reduced=False)
+        if len(self._hosts) > 1:
+            deltas = (DELTA,) if self._device == _CPU else (DELTA, DELTA_ON_GPU)
+            sharded = sharded._replace(weight_bytes=_CHECKED_BYTES, deltas=deltas)
+        for name, shape in ("all-reduce", replicated), ("reduce-scatter", sharded):
+            for spec, error in self._try(shape).errors.items():
+                line = f"{name} with {spec} in {shape.dtype}: {error:.1%} away from the average by "
+                yield line + self._backend_name + ", which is the compression error" * (spec != NONE)
+        if self._device != _CPU:
+            yield "all these averages are bitwise identical on GPU and CPU"
+        if sharded.deltas:
+            yield f"the weights that delta gathers are bitwise identical to {self._backend_name}'s"
 
     def _train(self, is_compressed: bool) -> tuple[list[float], DistributedDataParallel]:
         """Trains a new small DDP transformer for --steps steps. This is a collective call.
@@ -218,21 +184,6 @@ class Job:
             problems.append("the replicas have different weights")
         self._raise_if_any(problems)
 
-    def _seconds(self, function: Callable[[], object]) -> float:
-        """Times `function` three times on all ranks together. This is a collective call.
-
-        It returns the slowest rank's seconds in the fastest repetition, including the GPU's work.
-        """
-        times = []
-        for _ in range(_REPEATS):
-            self._all_gather(None)
-            begin = time.perf_counter()
-            function()
-            if self._device != _CPU:
-                torch.accelerator.synchronize()
-            times.append(max(self._all_gather(time.perf_counter() - begin)))
-        return float(min(times))
-
     def _widths(self) -> tuple[int, ...]:
         """Returns the bits per element at which the compressor `lean` is also timed: 4, 2 and 1.
 
@@ -240,36 +191,6 @@ class Job:
         """
         is_lean = re.fullmatch(r"preset:(lean|tune)|lean(:bits=\d)?", self._spec.strip())
         return _WIDTHS if is_lean else ()
-
-    def _time_all_reduces(self, count: int) -> list[float]:
-        """Returns the seconds that an all-reduce of about `count` elements takes in several ways.
-
-        These are, in order: the user's backend, Tersum without compression, Tersum with the chosen
-        compressor, and `lean` with each of _widths(). This is a collective call.
-        """
-        dtype = getattr(torch, self._options.dtype)
-        values = torch.randn(math.ceil(count / 1024), 1024, dtype=dtype, device=self._device)
-        specs = "none", self._spec, *(f"lean:bits={bits}" for bits in self._widths())
-        seconds = [self._seconds(self._exchange(one, [values])) for one in specs]
-        return [self._seconds(lambda: dist.all_reduce(values)), *seconds]
-
-    def _time_model(self, element: int) -> tuple[int, list[float]]:
-        """Times all-reduces of growing size, up to the model's size as --parameters gives it.
-
-        It stops earlier if --megabytes or the time in --limit requires that. It returns the last
-        element count, and the seconds that _time_all_reduces() gave for it. `element` is the size
-        of an element in bytes. This is a collective call.
-        """
-        options = self._options
-        most = math.ceil(min(options.parameters, options.megabytes * 2**20 / element))
-        count = min(2**18, most)
-        while max(seconds := self._time_all_reduces(count)) < _LONG_ENOUGH and count < most:
-            count = min(4 * count, most)
-        affordable = int(count * _SHARE_OF_LIMIT * options.limit / (_REPEATS * sum(seconds)))
-        if count < most and (affordable >= most or affordable >= 2 * count):
-            count = min(affordable, most)
-            seconds = self._time_all_reduces(count)
-        return count, seconds
 
     def _compare_flows(self) -> str:
         """Returns a report line with the bandwidth between hosts, as the launcher measures it.
@@ -284,45 +205,55 @@ class Job:
         os.environ["TERSUM_CONNECTIONS"] = before
         with contextlib.closing(single.communicator):
             first_two = [ranks[:1] for ranks in self._hosts[:2]]
-            one = 8e-9 * _link.measure(single, first_two).bytes_per_second
-        whole = 8e-9 * _link.measure(self._tersum, self._hosts).bytes_per_second
+            one = 8e-9 * _link.measure(single, first_two).rate
+        whole = 8e-9 * _link.measure(self._tersum, self._hosts).rate
         return f"one flow carries {one:.3g} Gbit/s, and the whole link {whole:.3g} Gbit/s"
 
     def link(self) -> Iterator[str]:
-        """Times all-reduces of up to the model's size, with the user's backend and with Tersum.
+        """Runs the trial for the user's model, and yields its times scaled to the whole model.
 
-        It yields the times, and keeps them for gain(), scaled to the whole model. With several
-        hosts it first compares the bandwidth of one TCP connection with that of all together.
+        With several hosts it first compares the bandwidth of one TCP connection with that of all.
         """
-        options, hosts = self._options, len(self._hosts)
+        options, hosts, ranks = self._options, len(self._hosts), self._tersum.size()
         if hosts > 1:
             yield self._compare_flows()
-        element = getattr(torch, options.dtype).itemsize
-        count, seconds = self._time_model(element)
-        links = hosts if hosts > 1 else self._tersum.size()
-        # This is the least that an all-reduce must send over each link.
-        gigabits = 8e-9 * count * element * 2 * (links - 1) / links
+        dtype, count = getattr(torch, options.dtype), math.ceil(options.parameters)
+        size = count * dtype.itemsize
+        specs = dict.fromkeys([self._spec, *(f"lean:bits={bits}" for bits in self._widths())])
+        specs.pop(NONE, None)
+        seconds = self._try(_trial.Shape(dtype, size, tuple(specs))).seconds
+        gradients = GradientSizes(count, size, False, self._device != _CPU)
+        self._facts = Facts(hosts, ranks, gradients, None, 1, ranks // hosts, seconds=seconds)
+        links = hosts if hosts > 1 else ranks
+        gigabits = 8e-9 * 2 * (links - 1) / links  # the least that each link carries for a byte
         between = "hosts" if hosts > 1 else "the ranks of one host"
-        share = min(1, count / options.parameters)
-        yield (
-            f"all-reduce of {count * element / 2**20:.4g} MiB in {options.dtype}, "
-            f"{100 * share:.3g} % of the model, between {between}:"
-        )
-        for way, time_ in zip((self._backend_name, "Tersum, dense"), seconds):
-            yield f"  {1e3 * time_:.1f} ms with {way}: {gigabits / time_:.3g} Gbit/s"
-        yield f"  {1e3 * seconds[2]:.1f} ms with Tersum, {self._spec}"
-        self._exchanges_ms = 1e3 * seconds[0] / share, 1e3 * seconds[2] / share
-        self._widths_ms = {bits: 1e3 * s / share for bits, s in zip(self._widths(), seconds[3:])}
+        yield f"all-reduce of {size / 2**20:.4g} MiB in {options.dtype}, between {between}:"
+        for name, way in (self._backend_name, _trial.REDUCE), ("Tersum, dense", NONE):
+            rate = gigabits / seconds[way]
+            yield f"  {1e3 * size * seconds[way]:.1f} ms with {name}: {rate:.3g} Gbit/s"
+        yield f"  {1e3 * size * seconds[self._spec]:.1f} ms with Tersum, {self._spec}"
 
     def gain(self) -> Iterator[str]:
         """Yields report lines that estimate whether compression would speed up a training step.
 
         It uses the times that link() has measured, and does not communicate.
         """
+        if (facts := self._facts) is None:
+            raise CheckError("there is no estimate without the times of the link")
+
+        def milliseconds(spec: str) -> float:
+            """Returns the time of a step's exchange with this compressor."""
+            return 1e3 * choices.step_seconds(facts, Choices(spec, NONE, NONE))
+
+        if self._widths():
+            times = {bits: milliseconds(f"lean:bits={bits}") for bits in self._widths()}
+            yield widths(self._options.compute_ms, times)
+        is_left = choices.best_of(facts, choices.offers(facts, self._spec, Choices())) == PLAIN
+        action = "leave this model alone" if is_left else "compress this model"
+        yield f"under DDP, TERSUM_AUTO={self._spec} would {action}"
         model = self._options.parameters, self._options.compute_ms
-        if self._widths_ms:
-            yield widths(self._options.compute_ms, self._widths_ms)
-        yield verdict(self._spec, self._backend_name, *model, self._exchanges_ms)
+        exchanges = 1e3 * choices.plain_seconds(facts), milliseconds(self._spec)
+        yield verdict(self._spec, self._backend_name, *model, exchanges)
 
     def leave(self) -> Iterator[str]:
         """Waits for all ranks, and destroys the process groups. It yields no lines."""

@@ -57,6 +57,12 @@ def amount(size: float) -> str:
     return f"{size / 1e3:.1f} kB"
 
 
+def duration(seconds: float) -> str:
+    """Formats a time in s or ms."""
+    value, unit = (seconds, "s") if seconds >= 1 else (1e3 * seconds, "ms")
+    return f"{value:.{0 if value >= 10 else 1}f} {unit}"
+
+
 def _own_host() -> str:
     """Returns a string that is the same for exactly the ranks on this host.
 
@@ -128,6 +134,7 @@ class Counters:
     def __init__(self) -> None:
         self._sums: dict[str, float] = dict.fromkeys(NAMES, 0.0)
         self.link_weight_bytes = 0.0  # the part of link_sent_bytes that was uncompressed weights
+        self.link_dense_weight_bytes = 0.0  # the part of link_dense_bytes that stands for weights
 
     def count_dense(self, spread: Spread, size: float) -> None:
         """Counts `size` bytes that this rank has sent uncompressed, as it would without Tersum.
@@ -147,6 +154,12 @@ class Counters:
         """
         self.count_dense(spread, size)
         self.link_weight_bytes += size * spread.of_group
+        self.link_dense_weight_bytes += size * spread.ring
+
+    def count_replaced_weights(self, spread: Spread, size: float) -> None:
+        """Does what count_replaced() does, for the bytes of an all-gather of weights."""
+        self.count_replaced(spread, size)
+        self.link_dense_weight_bytes += size * spread.ring
 
     def count_replaced(self, spread: Spread, size: float) -> None:
         """Adds to dense_bytes the `size` bytes that this rank would have sent without Tersum.

@@ -27,7 +27,7 @@ from .._work import Work
 from . import _interruptions, _timeouts
 from ._errors import translated
 from ._recorder import Recorder
-from ._rendezvous import keywords_of, rendezvous
+from ._rendezvous import Settings, keywords_of, rendezvous
 
 _joined: weakref.WeakKeyDictionary[dist.ProcessGroup, Backend] = weakref.WeakKeyDictionary()
 _before_nccl: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()  # used before NCCL
@@ -184,21 +184,24 @@ def job_name(name: str, ranks: list[int]) -> str:
     return ""
 
 
-def join(group: dist.ProcessGroup, purpose: str) -> Backend:
+def join(group: dist.ProcessGroup, purpose: str, aside: Settings | None = None) -> Backend:
     """Opens new connections between the group's ranks, and returns their Backend. Collective.
 
     The connections form a Tersum job, which ends when the group object is freed, or at exit. Raises
     DistBackendError if a rank does not join in time, or has invalid TERSUM_* settings.
 
     purpose: A label that tells the jobs of one group apart, in its store and in their names.
+    aside: The settings of a job that only measures, and needs no name. They beat the environment.
     """
     name, timeout = f"{purpose} {group.group_name}", _torch_private.timeout_of(group)
     ranks = dist.get_process_group_ranks(group)
     keys = dist.PrefixStore(f"tersum-{purpose}", group.get_group_store())
-    settings = rendezvous(keys, group.rank(), group.size(), timeout, job_name(name, ranks))
+    suffix = "" if aside else job_name(name, ranks)
+    settings = rendezvous(keys, group.rank(), group.size(), timeout, suffix)
     if not (os.environ.get("TERSUM_SHUTDOWN_TIMEOUT_MS") or os.environ.get("TERSUM_TRACE")):
         # A peer may wait in a call of the group's own backend until this process is gone.
         settings["TERSUM_SHUTDOWN_TIMEOUT_MS"] = "1500"
+    settings.update(aside or {})
     with translated():
         communicator = _interruptions.interruptible(lambda: Communicator(**keywords_of(settings)))
         _timeouts.follow(communicator, _torch_private.options_of(group), timeout)
@@ -316,6 +319,34 @@ def disconnect(group: dist.ProcessGroup) -> None:
     _before_nccl.discard(group)
     if group in _joined:
         _joined.pop(group).shutdown()
+
+
+class Temporary:
+    """A context in which backend_of(group) gives other connections, which end with the context."""
+
+    def __init__(self, group: dist.ProcessGroup, purpose: str, settings: Settings) -> None:
+        """Takes the arguments of join(). Only open() connects."""
+        self._group, self._purpose, self._settings = group, purpose, settings
+        self.stays_open = False  # If it is set, they last as long as the group.
+
+    def __enter__(self) -> Temporary:
+        self._usual = _joined.pop(self._group, None)
+        self._was_before_nccl = self._group in _before_nccl
+        return self
+
+    def open(self) -> Backend:
+        """Connects the group's ranks. Collective."""
+        _joined[self._group] = join(self._group, self._purpose, self._settings)
+        return backend_of(self._group)
+
+    def __exit__(self, *_: object) -> None:
+        if self.stays_open:
+            del _joined[self._group]
+        disconnect(self._group)
+        if self._usual is not None:
+            _joined[self._group] = self._usual
+        if self._was_before_nccl:
+            _before_nccl.add(self._group)
 
 
 def start(backend: Backend, name: str, tensor: Tensor, *arguments: Any, **options: Any) -> Pending:

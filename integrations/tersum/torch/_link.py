@@ -1,15 +1,17 @@
-"""Measures the bandwidth of a host's link, for the launcher and for tersum-check.
+"""Measures the bandwidth of a host's link, and reads what the kernel has sent over it.
 
-It uses Tersum's own connections, with CPU tensors. The program's backend is never called, because
-its ranks may be in the middle of their own collectives.
+The measurement uses Tersum's own connections, with CPU tensors.
 """
 
 from __future__ import annotations
 
+import collections
+import contextlib
 import math
 import statistics
 import time
 from collections.abc import Hashable, Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 import torch
@@ -29,12 +31,9 @@ _PATIENCE, _PATIENT_ROUND_TRIPS = 1.5, 40  # After this time, the transfers so f
 class Link(NamedTuple):
     """The bandwidth of a host's network link, as one process group has measured it."""
 
-    bytes_per_second: float
-    is_lower_bound: bool  # the transfers were too short to fill it
-    probed_bytes: float  # the bytes that the host has sent for the measurement
-    hosts: int
-    ranks: int
-    round_trip: float = 0  # the seconds of a transfer of one byte, with the wait for its start
+    rate: float  # bytes per second
+    probed_bytes: int  # the bytes that the host has sent for the measurement
+    round_trip: float  # the seconds of a transfer of one byte, with the wait for its start
 
 
 def members_of(hosts: Sequence[Hashable]) -> list[list[int]]:
@@ -130,8 +129,27 @@ def measure(
         rate = _rate_of(_transfers(ring, round_trip, cheap_bytes))
     finally:
         own.shutdown()
-    is_lower_bound = rate * 4 * round_trip > _LARGEST
-    return Link(rate, is_lower_bound, ring.sent_bytes, len(hosts), backend.size(), round_trip)
+    return Link(rate, ring.sent_bytes, round_trip)
+
+
+def sent_by_interface() -> collections.Counter[str]:
+    """Returns the bytes that each of this host's interfaces has sent, but for the loopback."""
+    sent: collections.Counter[str] = collections.Counter()
+    with contextlib.suppress(OSError, ValueError, IndexError):
+        for line in Path("/proc/self/net/dev").read_text().splitlines()[2:]:
+            name, _, counters = line.partition(":")
+            sent[name.strip()] = int(counters.split()[8])
+    del sent["lo"]
+    return sent
+
+
+def busiest(before: collections.Counter[str], after: collections.Counter[str], size: int) -> str:
+    """Returns the interface that has carried `size` bytes between two readings of the counters.
+
+    It is "" if none has carried half of them, as with RDMA, which bypasses the kernel.
+    """
+    name, sent = max((after - before).items(), key=lambda one: one[1], default=("", 0))
+    return name if sent >= size / 2 > 0 else ""
 
 
 def rate_in_words(bytes_per_second: float) -> str:

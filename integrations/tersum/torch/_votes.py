@@ -17,6 +17,8 @@ from ._errors import InvalidError
 _Result = TypeVar("_Result")
 
 _SLACK_SECONDS = 30  # A rank may come so much later, after it has tried to connect.
+_MISTAKES = "Mismatch", "InvalidArgument"  # the library's codes for the user's wrong settings
+_PORTS = "TERSUM_PORT_RANGE"
 
 # For each default group, it counts the votes of each set of ranks.
 _rounds: weakref.WeakKeyDictionary[Any, collections.Counter[str]] = weakref.WeakKeyDictionary()
@@ -58,6 +60,26 @@ class Voters:
                 lists = _rendezvous.gather(keys, group.rank(), len(ranks), seconds, values)
                 values = [one for some in lists for one in some]
         return values
+
+    def connect(self, action: Callable[[], _Result]) -> _Result:
+        """Does what attempt() does, for an action that opens Tersum's connections.
+
+        Only the user's wrong settings end the job.
+        """
+
+        def explained() -> _Result:
+            """Returns action(), and adds the likeliest remedy to its error."""
+            try:
+                return action()
+            except dist.DistBackendError as error:
+                if getattr(error, "code", "") in _MISTAKES and "UCX" not in str(error):
+                    raise
+                cause = str(error).removeprefix("Timed out: ").rstrip(".")
+                if _PORTS not in cause:
+                    cause += f". Behind a firewall, set {_PORTS} to ports that are open"
+                raise Objection(f"Tersum cannot connect its ranks: {cause}") from None
+
+        return self.attempt(explained, _MISTAKES)
 
     def attempt(self, action: Callable[[], _Result], fatal: Collection[str] = ()) -> _Result:
         """Returns action(). If that fails on any rank, it raises Objection on all.

@@ -100,7 +100,10 @@ std::shared_ptr<PeerOutbox> PeerOutbox::make(const Session& session,
 }
 
 void PeerOutbox::map_on_gpus(const Session& session, const std::shared_ptr<Group>& host) {
-  map_.emplace(host->rank(), host->size(), blobs_of(session, host));
+  // A copy that never ends would cost the process its GPU, and only UCX needs copy engines here.
+  const bool only_kernels = session.config().device_staging != "ucx";
+  map_.emplace(host->rank(), host->size(), blobs_of(session, host), gpu::PeerMap::kPatience,
+               only_kernels);
   try {
     memory_ = gpu::DeviceBuffer(bytes_);
   } catch (const Error& error) {

@@ -244,6 +244,12 @@ TEST_F(PeerAccess, ACopyThatNeverEndsIsAnErrorOnAllRanks) {
               testing::ContainsRegex("hangs.*NCCL_P2P_DISABLE=1.*hangs.*NCCL_P2P_DISABLE=1"));
 }
 
+TEST_F(PeerAccess, ExchangesBetweenHostsNeedNoCopyEngineBetweenPeers) {
+  const Outcome outcome = run("aabb", "exchanges", {"SIMGPU_BROKEN_PEERS=hang"});
+  EXPECT_TRUE(outcome.results == run("aabb", "exchanges", {}).results);
+  EXPECT_THAT(outcome.logs[0], Not(HasSubstr(kWarning)));
+}
+
 TEST_F(PeerAccess, TheLevelNvlNeedsNvLink) {
   EXPECT_EQ(run("a", "threads", {"NCCL_P2P_LEVEL=NVL", "SIMGPU_NVLINK=1"}).logs[0],
             "mapped\nmapped\n");

@@ -150,6 +150,19 @@ std::vector<std::size_t> received_by_hosts(const std::string& hosts, const Model
   return {bytes.begin(), bytes.end()};
 }
 
+TEST(ReduceScatter, UncompressedGradientsCrossTheLinkInTheirOwnType) {
+  constexpr std::size_t kCount = 1 << 16;
+  for (const DType dtype : {DType::BFloat16, DType::Float16, DType::Float32}) {
+    const Model model = with_owners({gradient("matrix", kCount, dtype)}, 1);
+    for (const std::string hosts : {"ab", "aabb"}) {
+      SCOPED_TRACE(hosts + " " + std::string(to_string(dtype)));
+      const auto bytes = received_by_hosts(hosts, model, compressing("none"));
+      EXPECT_NEAR(static_cast<double>(bytes[0]) / kCount,
+                  static_cast<double>(element_bytes(dtype)), 0.05);
+    }
+  }
+}
+
 TEST(RelayedSums, NoHostReceivesMoreThanOnePayload) {
   const Model model = with_owners({gradient("matrix", 1 << 18, DType::BFloat16)}, 1);
   const auto payload = static_cast<double>(make_compressor("lean")->max_payload_bytes(1 << 18));

@@ -14,9 +14,9 @@ import pytest
 import tersum_auto
 from launching import SHARED, launch
 from ports import free_port
-from tersum.torch._launcher.choices import Choices, Facts, best
+from tersum.torch._launcher.choices import Choices, Facts, best_of, offers
 from tersum.torch._launcher.sizes import GradientSizes, WeightSizes
-from tersum.torch._link import Link
+from tersum.torch._trial import CHANGED, GATHER, REDUCE, UNCHANGED
 
 PLAIN, LEAN, SLOW = SHARED / "plain.py", "preset:lean", "100mbit"
 LOSSLESS = "TERSUM_TORCH_WEIGHTS=delta TERSUM_TORCH_ACCUMULATION=none"
@@ -28,8 +28,8 @@ def train(tmp_path):
 
 
 def chosen(output):
-    """The variables that the first line names, as launch() takes them."""
-    words = shlex.split(re.search(r"has chosen ([^;\n]*)", output)[1])
+    """The variables that the first lines name, as launch() takes them."""
+    words = shlex.split(re.search(r"to repeat this run: (.*)", output)[1])
     return {n.removeprefix("TERSUM_").lower(): v for n, v in (w.split("=", 1) for w in words)}
 
 
@@ -142,18 +142,17 @@ def test_a_bad_spec_is_an_error_before_the_first_step(train, capsys, kind, spec)
 @pytest.mark.parametrize(("kind", "hosts"), [("ddp", "ab"), ("fsdp1", "ab"), ("fsdp2", "aabb")])
 def test_the_named_variables_repeat_the_run_under_the_launcher(train, kind, hosts):
     result = train(kind, hosts=hosts, auto=LEAN, emulate=SLOW)
-    assert (
-        f"has chosen TERSUM_COMPRESSOR={LEAN}{f' {LOSSLESS}' * (kind != 'ddp')}\n" in result.output
-    )
+    assert f"run: TERSUM_COMPRESSOR={LEAN}{f' {LOSSLESS}' * (kind != 'ddp')}\n" in result.output
     again = train(kind, hosts=hosts, emulate=SLOW, **chosen(result.output))
     assert again.hashes == result.hashes
-    assert result.output.count("tersum:") == 2
+    assert "Warning" not in result.output and "bits each, lossy" in result.output
 
 
 @pytest.mark.parametrize("kind", ["fsdp1", "fsdp2"])
 def test_with_none_nothing_is_lossy(train, kind):
     result = train(kind, auto="none", emulate=SLOW, torch_weights="delta")
-    assert f"=none {LOSSLESS}; it has kept your TERSUM_TORCH_WEIGHTS" in result.output
+    assert f"=none {LOSSLESS}\n" in result.output and "lossy" not in result.output
+    assert "has kept your TERSUM_TORCH_WEIGHTS" in result.output
     assert result.hashes == train(kind, plain=True).hashes
 
 
@@ -175,8 +174,8 @@ def test_shards_inside_hosts_get_no_delta(train):
 def test_a_job_on_one_host_stays_as_it_is(train, words):
     result = train(*words, auto=LEAN)
     assert result.hashes == train(*words, plain=True).hashes
-    (line,) = re.findall("tersum:.*", result.output)
-    assert f"nothing beats shared memory. TERSUM_COMPRESSOR={LEAN} compresses it" in line
+    assert result.output.count("tersum: leaves") == 1
+    assert f"beats shared memory\ntersum:   TERSUM_COMPRESSOR={LEAN} compresses it" in result.output
 
 
 def test_a_hook_of_pytorch_is_replaced_and_the_programs_own_is_kept(train):
@@ -185,6 +184,12 @@ def test_a_hook_of_pytorch_is_replaced_and_the_programs_own_is_kept(train):
     assert replaced.output.count("replaces the program's hook bf16_compress_hook") == 1
     kept = train("ddp", "--hook", "own", auto=LEAN, emulate=SLOW).output
     assert kept.index("uncompressed, because DDP has the communication hook") < kept.index("step 0")
+
+
+def test_a_hook_that_may_send_less_than_tersum_is_kept(train):
+    result = train("ddp", "--hook", "powersgd", auto=LEAN, emulate=SLOW)
+    assert "uncompressed, because DDP has the communication hook" in result.output
+    assert result.hashes == train("ddp", "--hook", "powersgd", plain=True).hashes
 
 
 def test_a_teacher_sends_its_weights_once(train):
@@ -213,12 +218,19 @@ def test_all_calls_go_through_tersum_if_the_user_asks_for_that(train):
     assert "all other calls go through tersum" in output
 
 
-def facts_of(gbit, passes=1, rdma=0, has_replicas=False, on_gpus=True, hosts=2, ranks=16):
-    """8 B parameters in bf16."""
-    gradients = GradientSizes(8 * 10**9, 16 * 10**9, True, on_gpus, widening=2)
+def facts_of(gbit, backend_gbit=None, passes=1, has_replicas=False, ranks=16, work=1e-11):
+    """8 B parameters in bf16 on two hosts. Tersum needs `work` seconds of computing for a byte."""
+    gradients = GradientSizes(8 * 10**9, 16 * 10**9, True, True, tensors=300)
     weights = WeightSizes(16 * 10**9, 16 * 10**9, 2, 2, [], has_replicas)
-    link = Link(gbit * 1e9 / 8, False, 0, hosts, ranks)
-    return Facts(link, rdma * 1e9 / 8, gradients, weights, passes, ranks // hosts)
+    ours, ring = 8e-9 / gbit / 2, 8e-9 / (backend_gbit or gbit) * (ranks - 1) / ranks
+    shares = {"none": 1, LEAN: 0.27, CHANGED: 0.2, UNCHANGED: 0}
+    seconds = {way: share * ours + work for way, share in shares.items()}
+    seconds.update({REDUCE: ring, GATHER: ring})
+    return Facts(2, ranks, gradients, weights, passes, ranks // 2, seconds=seconds)
+
+
+def replicated(facts):
+    return facts._replace(weights=None)
 
 
 @pytest.mark.parametrize(
@@ -230,18 +242,18 @@ def facts_of(gbit, passes=1, rdma=0, has_replicas=False, on_gpus=True, hosts=2, 
         (facts_of(50, passes=4, ranks=2), LEAN, (LEAN, "delta", "none")),  # PCIe is slower
         (facts_of(10, passes=4), "none", ("none", "delta", "local")),
         (facts_of(10, passes=4, has_replicas=True), LEAN, (LEAN, "delta", "none")),
-        (facts_of(10, passes=4, rdma=400), LEAN, ("none", "none", "none")),
-        (
-            facts_of(400, on_gpus=False, ranks=2)._replace(weights=None),
-            LEAN,
-            ("none", "none", "none"),
-        ),
-        (facts_of(1)._replace(weights=None), "powersgd", ("powersgd", "none", "none")),
+        (facts_of(25, backend_gbit=3200), LEAN, ("none", "none", "none")),
+        (facts_of(1, backend_gbit=100), LEAN, ("none", "none", "none")),  # a management port
+        (facts_of(90, backend_gbit=100), LEAN, (LEAN, "delta", "none")),  # RoCE for eight GPUs
+        # Tersum would take 85 % and 70 % of the backend's time.
+        (replicated(facts_of(10, ranks=2, work=2.3e-10)), LEAN, ("none", "none", "none")),
+        (replicated(facts_of(10, ranks=2, work=1.7e-10)), LEAN, (LEAN, "none", "none")),
     ],
 )
-def test_the_choice_follows_the_link_and_the_model(facts, spec, expected):
-    assert best(facts, spec, Choices()) == expected
-    assert best(facts, spec, Choices(weights="qint:bits=8")).weights == "qint:bits=8"
+def test_the_choice_follows_the_trial_and_the_model(facts, spec, expected):
+    assert best_of(facts, offers(facts, spec, Choices())) == expected
+    given = Choices(weights="qint:bits=8")
+    assert best_of(facts, offers(facts, spec, given)).weights == "qint:bits=8"
 
 
 def _with_little_host_memory(folder):

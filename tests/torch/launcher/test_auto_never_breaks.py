@@ -340,12 +340,15 @@ def only_rdma_on_the_first_host(rank):
         os.environ["UCX_TLS"] = "rc"
 
 
-def test_a_transport_that_cannot_start_on_one_host_ends_no_job():
-    options = {
-        "before": only_rdma_on_the_first_host,
-        "environment": {"TERSUM_JOIN_TIMEOUT_MS": "2000"},
-    }
-    assert "cannot connect its ranks" in same(usual, "ddp", auto=LEAN, tolerance=0, **options)
+def test_transports_that_were_named_for_mpi_do_not_count():
+    options = {"before": only_rdma_on_the_first_host, "hosts": "aabb"}
+    assert TAKEN in run(usual, "ddp", auto=LEAN, **options).said
+
+
+def test_a_transport_that_cannot_start_ends_no_job():
+    variables = {"TERSUM_JOIN_TIMEOUT_MS": "2000", "TERSUM_TRANSPORT": "ucx", "UCX_TLS": "rc"}
+    said = same(usual, "ddp", auto=LEAN, tolerance=0, environment=variables)
+    assert "cannot connect its ranks" in said
 
 
 def behind_firewalls(walled):

@@ -36,10 +36,9 @@ def train(tmp_path, device, request):
 
 
 def chosen_in(output):
-    """The values of the three variables in the one line that announces the model."""
-    (line,) = [line for line in output.splitlines() if "has chosen" in line]
-    assert "takes over" in line
-    return [one.partition("=")[2] for one in line.partition("has chosen")[2].split(";")[0].split()]
+    """The values of the three variables, for the one model that is announced."""
+    (variables,) = re.findall("to repeat this run: (.*)", output)
+    return [one.partition("=")[2] for one in variables.split()]
 
 
 def mib_for(output):
@@ -48,10 +47,10 @@ def mib_for(output):
     return math.ceil(1e6 * needed / _OF_GPU / MIB)
 
 
-def test_one_host_is_left_alone_only_with_nvlink(train):
-    assert "where nothing beats NVLink" in train("ddp", "--steps", 1, auto=LEAN).output
+def test_on_one_host_the_trial_decides(train):
+    """The simulated kernels of a compressor are far slower than the copies of simnccl."""
     output = train("ddp", "--steps", 1, auto=LEAN, nvlink=0).output
-    assert "takes over" in output and "sees no NVLink" in output and "saves no time" not in output
+    assert LEFT_ALONE in output and re.search(r"Tersum took \d{3,} % of simnccl's time", output)
 
 
 @pytest.mark.parametrize("kind", ["fsdp1", "fsdp2"])

@@ -8,6 +8,7 @@ import pytest
 import tersum.torch as tt
 import torch
 import torch.distributed as dist
+from launching import unwrapped
 from rank_processes import run_ranks
 from tersum.torch import _launcher
 from torch import nn
@@ -83,7 +84,7 @@ def test_frozen_weights_travel_once_and_the_last_line_counts_them(kind, capfd):
         number, unit = re.search(r"in place of ([\d.]+) (.B) .* for 3 models", said).groups()
         dense = sum(one["link_dense_bytes"] for one in counters) + MODEL_BYTES / 2
         assert float(number) * {"kB": 1e3, "MB": 1e6}[unit] == pytest.approx(dense, rel=0.04)
-        assert "Not counted" not in said
+        assert "tersum:   not counted: " not in said
 
 
 def left_to_the_program(rank):
@@ -116,7 +117,7 @@ def left_to_the_program(rank):
 
 def test_the_last_line_names_what_it_leaves_out(capfd):
     run(left_to_the_program)
-    left_out = capfd.readouterr().err.partition(". Not counted: ")[2]
+    left_out = unwrapped(capfd.readouterr().err).partition("tersum:   not counted: ")[2]
     assert "FSDPOwn (the program handles it itself)" in left_out
     assert "FSDPAlone (the program gathers its weights itself)" in left_out
     assert "128 trained parameters of FSDPLate outside of fully_shard()" in left_out

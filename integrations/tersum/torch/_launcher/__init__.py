@@ -31,6 +31,7 @@ def install() -> str:
     if is_on(settings.ALL_CALLS):
         backends.replace()
     _patches.NEW_BACKENDS.add(backends.with_mark)
+    ending.link_use.start_counting()
     _attach.observers[:] = [ending.note_start]
     _patches.EXIT.add(ending.note_exit)  # atexit handlers do not get the exit status
     _unused.wait_for_exit()

@@ -1,4 +1,4 @@
-"""Chooses the compressor, delta and local accumulation for TERSUM_AUTO, from estimated times.
+"""Chooses the compressor, delta and local accumulation for TERSUM_AUTO, from the trial's times.
 
 Nothing here communicates, so ranks that pass the same facts get the same choice.
 """
@@ -8,25 +8,28 @@ from __future__ import annotations
 import itertools
 import math
 import shlex
+from collections.abc import Mapping
 from typing import NamedTuple
 
+from .._counters import duration
 from .._gradients import local
-from .._link import LEAST_GAIN, Link
+from .._gradients.rules import Choice
+from .._link import LEAST_GAIN
+from .._trial import CHANGED, GATHER, REDUCE, UNCHANGED
 from .._weights import DELTA, is_delta
 from .._weights import VARIABLE as WEIGHTS
-from .link_times import FAST_RDMA, duration, ring_seconds, tersum_seconds
 from .sizes import GradientSizes, WeightSizes
 
 NONE = "none"
 VARIABLES = ("TERSUM_COMPRESSOR", WEIGHTS, local.VARIABLE)
 
-# The fraction of the trained weights' bytes that delta is assumed to send, by a weight's bytes.
-_CHANGED = {2: 0.3, 4: 0.8}
-# The bytes of weights that one rank compares and rebuilds in a second, and those of trained weights
-# whose changes it encodes: in a job on CPUs, and in one on GPUs, whose CPUs are free for that.
-_CPU_RATES, _GPU_RATES = (1e9, 2e9), (25e9, 10e9)
-_SUM_RATE = 12e9  # the bytes of pinned sums to which one GPU adds in a second
-_GLOO_RATE = 0.2e9  # the most bytes that an all-gather of Gloo sends in a second
+CLEAR_GAIN = 1.25  # Nothing lossy is chosen unless it is faster by this factor.
+
+# The trial has no framework in it. Tersum's hooks take about so many seconds for each tensor and
+# backward pass, and a lossless choice must be faster by this factor: `automatic.py choices`.
+_HOOK_SECONDS, _TAKEOVER_GAIN = 1e-4, 1.1
+_READ_RATE, _SUM_RATE = 25e9, 12e9  # the bytes of a pinned share that a GPU reads, and adds to
+_RELAY_STALLS = 1.25  # Links idle between the two hops of a sum. This is fitted to measured times.
 
 
 class Choices(NamedTuple):
@@ -48,17 +51,23 @@ PLAIN = Choices(NONE, NONE, NONE)
 class Facts(NamedTuple):
     """What the choice for a model depends on."""
 
-    link: Link  # Until it is measured, only its hosts and ranks count.
-    rdma: float  # the bytes per second that the program's own backend can send over RDMA
+    hosts: int  # those of the process group that the trial uses
+    ranks: int
     gradients: GradientSizes
     weights: WeightSizes | None  # None unless the model's shards lie on several hosts
     passes: int  # so many backward passes of a step would cross the link
     ranks_on_host: int
     is_deepspeed: bool = True  # Under FSDP a program could tell local accumulation by its .grad.
-    fast_way: str = ""  # joins the ranks of a single host, and beats compression
     fewest_ranks_on_host: int = 1
+    shards: int = 1  # That group reduces one of so many shards of the gradients.
     gpu_room: float = math.inf  # the bytes that Tersum may take
     host_room: float = math.inf
+    seconds: Mapping[str, float] = {}  # of the trial, for each byte
+
+    @property
+    def can_gain(self) -> bool:
+        """Whether there is a link to relieve. Between the CPUs of one host there is none."""
+        return self.hosts > 1 or (self.gradients.on_gpus and self.ranks > 1)
 
 
 def _gathered_bytes(facts: Facts) -> int:
@@ -69,39 +78,66 @@ def _gathered_bytes(facts: Facts) -> int:
 def pcie_seconds(facts: Facts, value: str) -> float:
     """Returns how long a GPU reads or writes its pinned share in a step, for DELTA or LOCAL."""
     if value == DELTA:
-        return _gathered_bytes(facts) / _GPU_RATES[0] / facts.ranks_on_host
-    kept = 4 * facts.gradients.elements * (facts.link.hosts - 1) / facts.link.hosts
+        return _gathered_bytes(facts) / _READ_RATE / facts.ranks_on_host
+    kept = 4 * facts.gradients.elements * (facts.hosts - 1) / facts.hosts
     return (facts.passes - 1) * kept / _SUM_RATE / facts.ranks_on_host
 
 
 def _weight_seconds(facts: Facts, spec: str) -> float:
-    """Returns the time of a step's all-gathers, with delta or else with the framework's ring."""
-    link, weights = facts.link, facts.weights
-    if weights is None:
+    """Returns the time of a step's all-gathers, with delta or else with the job's backend."""
+    seconds, gathered = facts.seconds, _gathered_bytes(facts)
+    if facts.weights is None:
         return 0
-    gathered = _gathered_bytes(facts)
     if not is_delta(spec):
-        rate = max(link.bytes_per_second, facts.rdma)
-        rate = rate if facts.gradients.on_gpus else min(rate, _GLOO_RATE)
-        return (link.ranks - 1) / link.ranks * gathered / rate
-    changes = _CHANGED.get(weights.element, 1) * weights.trained * (link.hosts - 1) / link.hosts
-    comparing, coding = _GPU_RATES if facts.gradients.on_gpus else _CPU_RATES
-    working = (gathered / comparing + weights.trained / coding) / facts.ranks_on_host
-    return max(changes / link.bytes_per_second, working)
+        return gathered * seconds[GATHER]
+    trained = facts.weights.trained
+    return trained * seconds[CHANGED] + (gathered - trained) * seconds[UNCHANGED]
+
+
+def _imbalance(facts: Facts, spec: str) -> float:
+    """Returns how many times longer gradients take than in the trial, where all links are busy.
+
+    The owners' links carry a payload from each other host. With a stateless quantiser the others
+    send one sum instead, and only the owner's outgoing link is idle.
+    """
+    hosts, owners = facts.hosts, facts.gradients.owners_in_flight
+    is_cast = spec.partition("+")[0].strip() in (NONE, "bf16", "fp16")
+    if hosts > 1 and owners < 1 and not (is_cast or Choice(spec, ";").can_keep_state):
+        return min(1 / owners, hosts, _RELAY_STALLS * hosts / (hosts - 1))
+    return min(1 / owners, hosts)
+
+
+def _gradient_seconds(facts: Facts, choices: Choices | None) -> float:
+    """Returns the time in which Tersum, or for None the backend, reduces a step's gradients."""
+    gradients, seconds = facts.gradients, facts.seconds
+    if not (size := gradients.size / facts.shards):
+        return 0
+    if choices is None:
+        return facts.passes * size * gradients.hook_factor * seconds[REDUCE]
+    small = gradients.small_elements / gradients.elements
+    each = small * seconds[NONE] + (1 - small) * seconds[choices.compressor]
+    exchange = size * each * _imbalance(facts, choices.compressor)
+    hooks = facts.passes * gradients.tensors * _HOOK_SECONDS
+    if choices.accumulation == NONE:
+        return facts.passes * exchange + hooks
+    return exchange + hooks + (pcie_seconds(facts, local.LOCAL) if gradients.on_gpus else 0)
+
+
+def plain_seconds(facts: Facts) -> float:
+    """Returns the time of all that a step sends without Tersum, if none of it overlaps."""
+    return _gradient_seconds(facts, None) + _weight_seconds(facts, NONE)
 
 
 def step_seconds(facts: Facts, choices: Choices) -> float:
-    """Returns the estimated time of all that a step sends, if none of it overlaps."""
-    if choices == PLAIN:
-        exchange = ring_seconds(facts.link, facts.gradients, facts.rdma)
-    else:
-        exchange = tersum_seconds(facts.link, facts.gradients, choices.compressor)
-    passes = facts.passes if choices.accumulation == NONE else 1
-    if math.isnan(exchange):  # Where nothing is known of a compressor, it is trusted to pay.
-        exchange = ring_seconds(facts.link, facts.gradients, 0) / 10
-    if facts.gradients.on_gpus and passes < facts.passes:
-        exchange += pcie_seconds(facts, local.LOCAL)
-    return passes * exchange + _weight_seconds(facts, choices.weights)
+    """Returns the same with Tersum and these choices."""
+    return _gradient_seconds(facts, choices) + _weight_seconds(facts, choices.weights)
+
+
+def is_tried(facts: Facts, choices: Choices) -> bool:
+    """Returns whether the trial has timed all that step_seconds() needs for these choices."""
+    has_gradients = not facts.gradients.size or choices.compressor in facts.seconds
+    has_weights = facts.weights is None or not is_delta(choices.weights) or CHANGED in facts.seconds
+    return bool(facts.seconds) and has_gradients and has_weights
 
 
 def offers(facts: Facts, spec: str, fixed: Choices) -> list[Choices]:
@@ -115,27 +151,26 @@ def offers(facts: Facts, spec: str, fixed: Choices) -> list[Choices]:
         most = most._replace(weights=DELTA)
         if facts.is_deepspeed and facts.passes > 1 and not facts.weights.has_replicas:
             most = most._replace(accumulation=local.LOCAL)
-    if facts.fast_way or (facts.link.hosts > 1 and facts.rdma >= FAST_RDMA):
+    if not facts.can_gain:
         most = PLAIN
     values = [[given] if given else dict.fromkeys([NONE, one]) for given, one in zip(fixed, most)]
     return [Choices(*one) for one in itertools.product(*values)]
 
 
 def best_of(facts: Facts, possible: list[Choices]) -> Choices:
-    """Returns the choices with the shortest step. Each must gain 5 % over doing without it."""
-    if facts.link.hosts == 1:  # Nothing is measured there, and compression is trusted to pay.
-        return possible[-1]
+    """Returns the choices with the shortest step. Each must gain over doing without it."""
+    if len(possible) == 1:
+        return possible[0]
 
     def cost(choices: Choices) -> float:
         """Returns the step's time, with a surcharge for each thing that is turned on."""
-        return float(step_seconds(facts, choices) * LEAST_GAIN ** sum(x != NONE for x in choices))
+        if choices == PLAIN:
+            return plain_seconds(facts)
+        lossless = LEAST_GAIN ** sum(one != NONE for one in choices[1:])
+        lossy = CLEAR_GAIN if choices.compressor != NONE else 1
+        return step_seconds(facts, choices) * max(_TAKEOVER_GAIN, lossless * lossy)
 
     return min(possible, key=cost)
-
-
-def best(facts: Facts, spec: str, fixed: Choices) -> Choices:
-    """Returns the best of offers(), whatever memory they need."""
-    return best_of(facts, offers(facts, spec, fixed))
 
 
 def advice_on_accumulation(facts: Facts, chosen: Choices) -> str:

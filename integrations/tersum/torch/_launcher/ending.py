@@ -15,35 +15,32 @@ from typing import Any
 
 import torch.distributed as dist
 
-from ... import _patches, _torch_private, _waits
+from ... import _patches, _waits
 from .. import _interruptions
-from .._attach import Attachment, groups_of, is_first_rank
+from .._attach import Attachment, is_first_rank
 from .._attach.others import name_of, shard_groups
 from .._counters import amount
 from .._gradients.reducer import Reducer
 from .._gradients.tap import all_parameters
 from .._weights import DELTA, VARIABLE, delta_spec_of, spec_of
 from .._weights.untrained import Gatherer
-from .._wrappers import is_fsdp1, is_sharded
-from . import link_times
+from .._wrappers import is_sharded
+from . import report
 from .link_use import LinkUse
+from .report import say
 from .sizes import elements_of
+from .steps import Steps
 
 collectors: list[Any] = []
-link_use = LinkUse()
+link_use, steps = LinkUse(), Steps()
+plans: weakref.WeakKeyDictionary[Any, report.Plan] = weakref.WeakKeyDictionary()  # TERSUM_AUTO's
 
 _totals: collections.Counter[str] = collections.Counter()
 _counts: list[Any] = []  # each adds a model's counters to the totals, once
 _models: set[weakref.ref[Any]] = set()  # the models that the summary counts
 _left_out: dict[weakref.ref[Any], str] = {}  # describes what the summary does not count
-_choices: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
 _failures: list[bool] = []
 _signals: list[bool] = []  # not empty if a signal handler ends the program
-
-
-def say(line: str) -> None:
-    """Prints a line on stderr, with the prefix "tersum: "."""
-    print(f"tersum: {line}", file=sys.stderr, flush=True)
 
 
 def _count(handle: Any, weights: str) -> None:
@@ -91,32 +88,29 @@ def _begin_count(model: Any, handle: Any, weights: str, is_first: bool) -> bool:
     return True
 
 
-def note_choices(model: Any, words: str) -> None:
-    """Makes the line that announces this model end with `words`."""
-    _choices[model] = words
+def _follow(handle: Any, plan: report.Plan | None) -> None:
+    """Lets the lines after the first steps and at exit use the trial of a model, if it has one."""
+    if plan is not None and plan.survey.result is not None:
+        link_use.begin(plan.survey.result, plan.survey.ranks_here, plan.survey.link_rate)
+        steps.add(handle, plan)
 
 
 def note_start(attachment: Attachment) -> None:
     """Announces a model that has just got compress() or sync(), and adds it to the exit summary.
 
-    Its first rank prints a line with the model, the options and the expected communication times.
-    It is collective, because it may measure the network for that.
+    Its first rank prints the lines. It is collective, because it may run the trial for them.
     """
     model: Any = attachment.model()
-    times, survey = link_times.describe(attachment) if _patches.EXIT.is_active else ("", None)
+    if not _patches.EXIT.is_active:
+        return
+    plan = plans.pop(model, None) or report.plan_of(attachment)
+    if plan is not None and not attachment.options.overlap:  # There the counters would wait.
+        steps.watch(model, attachment.optimizers)
     if not _begin_count(model, attachment.handle, attachment.options.weights, attachment.is_first):
         return
-    if survey is not None:
-        link_use.begin(survey.ranks_on_host)
+    _follow(attachment.handle, plan)
+    say(report.announcement(attachment, plan))
     trained = [one for one in all_parameters(model) if one.requires_grad]
-    ranks = attachment.size if survey is None else len(survey.host_of)
-    whose = " on this rank" if is_fsdp1(model) else ""
-    others = dict.fromkeys(_torch_private.backend_names(groups_of(model)[0]).values())
-    say(
-        f"takes over {name_of(model)} ({sum(map(elements_of, trained)):,} trained parameters"
-        f"{whose}, {ranks} ranks) with {attachment.options}; all other calls go through "
-        f"{' and '.join(others)}{times}{_choices.pop(model, '')}"
-    )
     plain = [one for one in trained if not hasattr(one, "full_tensor")]
     if plain and is_sharded(model) and not attachment.options.sync:
         what = f"{sum(map(elements_of, plain)):,} trained parameters of {name_of(model)}"
@@ -130,7 +124,11 @@ def note_weights(model: Any, gatherer: Gatherer, is_quiet: bool) -> None:
     """
     spec = (spec_of if is_sharded(model) else delta_spec_of)(gatherer.weights)
     is_first = is_first_rank(shard_groups(model))
-    if _begin_count(model, gatherer, gatherer.weights, is_first) and spec and not is_quiet:
+    plan = plans.pop(model, None)
+    if not _begin_count(model, gatherer, gatherer.weights, is_first):
+        return
+    _follow(gatherer, plan)
+    if spec and not is_quiet:
         say(f"takes over the weights of {name_of(model)}, which is not being trained, with {spec}")
 
 
@@ -161,6 +159,7 @@ def _report(rank: int, seconds: float) -> None:
 
     seconds: The time since Tersum was applied to the first model.
     """
+    steps.finish()
     for count in _counts:
         count()
     link = "link_" if _totals["link_dense_bytes"] else ""
@@ -170,17 +169,18 @@ def _report(rank: int, seconds: float) -> None:
         words += f" ({100 * sent / dense:.1f} %)"
     if len(_models) > 1:
         words += f" for {len(_models)} models"
-    words += f", and waited {_waits.seconds:.1f} of {seconds:.1f} s for communication"
     if link:
-        words += "; it counts bytes between hosts, compared with an uncompressed ring"
+        words += " between hosts"
+    lines = [f"{words}, and waited {_waits.seconds:.1f} of {seconds:.1f} s for it"]
+    if link:
+        lines += link_use.lines(sent)
     if _totals["fetched"]:
-        words += f"; it fetched {amount(_totals['fetched'])} for checkpoints"
-    words += link_use.words()
+        lines.append(f"it fetched {amount(_totals['fetched'])} for checkpoints")
     if 2 * (weights := _totals["link_weight_bytes"]) > sent:
-        words += f". {amount(weights)} were weights: {VARIABLE}={DELTA} sends only their changes"
+        lines.append(f"{amount(weights)} were weights: {VARIABLE}={DELTA} sends only their changes")
     if _left_out:
-        words += ". Not counted: " + "; ".join(dict.fromkeys(_left_out.values()))
-    say(words)
+        lines.append("not counted: " + "; ".join(dict.fromkeys(_left_out.values())))
+    say("\n".join(lines))
 
 
 @functools.cache

@@ -1,18 +1,23 @@
-"""Follows the rate of the host's link during a run, for the launcher's last line.
-
-Clouds lower that rate after some minutes, so the measurement before the first step may be outdated.
-"""
+"""Says for the launcher's last lines what else has crossed the link, and if that has slowed down."""
 
 from __future__ import annotations
 
+import collections
 import ctypes
 
 from ..._library import call
-from .._link import rate_in_words
+from .. import _link, _trial
+from .._counters import amount
 
 _MOST_SAMPLES = 1024
-_END = 0.1  # This fraction of the time in which the link was in use counts as the run's end.
-_CHANGED = 1.3  # A rate that differs by this factor is worth a word.
+_END = 0.1  # This fraction of the time in which the link was in use is the run's start or end.
+_CHANGED = 1.3  # A rate that differs by this factor is not the same.
+_CAUSES = [
+    "that outweighs the steps. The likely causes, with their remedies:",
+    "- full checkpoints: save sharded ones, or save less often",
+    "- a model that rank 0 loads and broadcasts: load it on each host",
+    "- whole weights for generation or Muon, and tokens for experts: keep their groups in a host",
+]
 
 
 def _totals() -> tuple[int, float]:
@@ -28,16 +33,25 @@ def _rate(first: tuple[int, float], last: tuple[int, float]) -> float:
 
 
 class LinkUse:
-    """Keeps samples of how much this rank has sent to other hosts."""
+    """Keeps the kernel's counters from the job's start, and samples of what this rank has sent."""
 
     def __init__(self) -> None:
+        self._at_start: collections.Counter[str] = collections.Counter()
+        self._interfaces: dict[str, None] = {}
         self._samples: list[tuple[int, float]] = []
-        self._ranks_on_host = 1
+        self._ranks_on_host, self._link_rate, self._trial_bytes = 1, 0.0, 0
 
-    def begin(self, ranks_on_host: int) -> None:
-        """Takes the first sample, unless there is one. All ranks of a host send about as much."""
+    def start_counting(self) -> None:
+        """Notes what the host has sent before this job."""
+        self._at_start = _link.sent_by_interface()
+
+    def begin(self, trial: _trial.Result, ranks_on_host: int, link_rate: float) -> None:
+        """Takes the trial of a model. All ranks of a host send about as much."""
+        self._interfaces.update(dict.fromkeys(trial.interfaces))
+        self._trial_bytes += trial.sent
         if not self._samples:
-            self._samples, self._ranks_on_host = [_totals()], ranks_on_host
+            self._samples = [_totals()]
+            self._ranks_on_host, self._link_rate = ranks_on_host, link_rate
 
     def sample(self) -> None:
         """Takes a sample, if begin() has been called. Call it before each forward pass."""
@@ -49,13 +63,33 @@ class LinkUse:
         if len(self._samples) > 2 * _MOST_SAMPLES:
             del self._samples[1::2]
 
-    def words(self) -> str:
-        """Returns a sentence on the link's rate that begins with ". ", or "" if it was not used."""
-        if not self._samples or not (whole := _rate(first := self._samples[0], now := _totals())):
-            return ""
-        since = now[1] - _END * (now[1] - first[1])
-        end = _rate(max(one for one in self._samples if one[1] <= since), now)
-        words = f". During the run the link carried {rate_in_words(self._ranks_on_host * whole)}"
-        if end and not whole / _CHANGED < end < whole * _CHANGED:
-            words += f" on average, and {rate_in_words(self._ranks_on_host * end)} at its end"
-        return f"{words}, counting waits for compression and for other ranks"
+    def _slowdown(self) -> list[str]:
+        """Returns a line if transfers ran at the link's rate at first, and slower in the end.
+
+        Clouds lower that rate after some minutes. Transfers that never filled the link have waited
+        for compression or for other ranks, and say nothing of it.
+        """
+        if len(self._samples) < 2 / _END:
+            return []
+        first, now = self._samples[0], _totals()
+        span = _END * (now[1] - first[1])
+        early = _rate(first, min(one for one in [*self._samples, now] if one[1] >= first[1] + span))
+        late = _rate(max(one for one in self._samples if one[1] <= now[1] - span), now)
+        early, late = self._ranks_on_host * early, self._ranks_on_host * late
+        if _CHANGED * early < self._link_rate or _CHANGED * late > min(early, self._link_rate):
+            return []
+        rates = map(_link.rate_in_words, (self._link_rate, late))
+        return ["the link has slowed from {} to {} during the run".format(*rates)]
+
+    def lines(self, sent: int) -> list[str]:
+        """Returns the lines on the link, given the bytes that this rank has sent for its models."""
+        counters = _link.sent_by_interface() - self._at_start
+        total = sum(counters[name] for name in self._interfaces)
+        ours = min(self._ranks_on_host * sent, max(0, total - self._trial_bytes))
+        if not total:
+            return ["other traffic is not counted: no interface of the kernel shows this link"]
+        other = max(0, total - ours - self._trial_bytes)
+        words = f"its host sent {amount(total)} over {' and '.join(self._interfaces)}: "
+        words += f"{amount(ours)} for the steps, {amount(self._trial_bytes)} for the trial, "
+        causes = _CAUSES if other > ours else []
+        return [f"{words}and {amount(other)} for all else", *causes, *self._slowdown()]

@@ -14,14 +14,13 @@ from ..._communicator import _DELTA_PLACES
 from ..._library import get
 from .. import _groups
 from .._agreement import written_out
-from .._counters import _own_host, amount
+from .._counters import _own_host, amount, duration
 from .._errors import translated
 from .._gradients.local import LOCAL, LOCAL_ON_GPU
 from .._gradients.rules import Choice
 from .._weights import DELTA, DELTA_ON_GPU
 from . import optimizer_state
 from .choices import NONE, PLAIN, VARIABLES, Choices, Facts, pcie_seconds
-from .link_times import duration
 
 # Any later step may need 95 % of a GPU. The rest of the 5 % is for the allocators' rounding.
 _OF_GPU = 0.048
@@ -65,24 +64,24 @@ def host_room(model: Any, backends: list[_groups.Backend]) -> float:
     return float(max(0, min(one[2] for one in ranks) - max(to_come.values()) / 2))
 
 
-def _share_bytes(facts: Facts, value: str) -> int:
+def share_bytes(facts: Facts, value: str) -> int:
     """Returns the bytes that a host keeps for this value of weights= or accumulation=."""
     if facts.weights is None:
         return 0
     if value.startswith(DELTA):
         return facts.weights.size
-    hosts = facts.link.hosts
+    hosts = facts.hosts
     return 4 * facts.gradients.elements * (hosts - 1) // hosts if value.startswith(LOCAL) else 0
 
 
 def host_bytes(facts: Facts, choices: Choices) -> int:
     """Returns the memory that the shares of these choices take on a host."""
-    return sum(_share_bytes(facts, value) for value in choices[1:])
+    return sum(share_bytes(facts, value) for value in choices[1:])
 
 
 def _library_bytes(facts: Facts, choices: Choices) -> float:
     """Returns the bytes of a GPU that the library takes for buffers. They stay until the end."""
-    gradients, is_one_host = facts.gradients, facts.link.hosts == 1
+    gradients, is_one_host = facts.gradients, facts.hosts == 1
     usual = _ON_ONE_HOST if is_one_host else _ON_SEVERAL
     slice_bytes, credit = gradients.slice_bytes or usual[0], gradients.credit_bytes or usual[1]
     in_flight = min(1, (credit + slice_bytes) / max(1, gradients.size)) * gradients.elements
@@ -94,7 +93,7 @@ def _library_bytes(facts: Facts, choices: Choices) -> float:
     if facts.ranks_on_host == 1:
         return size
     if choices.weights != NONE:
-        parts = math.ceil(facts.link.ranks / facts.fewest_ranks_on_host)
+        parts = math.ceil(facts.ranks / facts.fewest_ranks_on_host)
         size += _ROUNDS * max(min(slice_bytes, usual[0]), parts * _MIB)
     return size + outbox
 
@@ -106,14 +105,14 @@ def gpu_bytes(facts: Facts, choices: Choices) -> int:
         return 0
     held = gradients.held
     if choices.accumulation != NONE:
-        held = gradients.held_locally + min(_share_bytes(facts, LOCAL), _CHUNKS)
+        held = gradients.held_locally + min(share_bytes(facts, LOCAL), _CHUNKS)
     if choices.weights != NONE:  # The forward pass needs these, and the backward pass the others.
-        held = max(held, min(_share_bytes(facts, DELTA), _AHEAD))
+        held = max(held, min(share_bytes(facts, DELTA), _AHEAD))
     size = held + _library_bytes(facts, choices)
     if Choice(choices.compressor, ";").can_keep_state:
         has_momentum = "momentum" in written_out(choices.compressor)
         size += _RESIDUALS * gradients.elements * (2 if has_momentum else 1)
-    shares = sum(_share_bytes(facts, one) for one in choices[1:] if one in _ON_GPU.values())
+    shares = sum(share_bytes(facts, one) for one in choices[1:] if one in _ON_GPU.values())
     return int(size + shares / facts.fewest_ranks_on_host)
 
 
@@ -155,7 +154,7 @@ def advice(facts: Facts, choices: Choices, fixed: Choices) -> list[str]:
     return [
         f"{name}={_ON_GPU[value]} would spare each step about "
         f"{duration(pcie_seconds(facts, value))} of copies over PCIe, if each GPU has "
-        f"{amount(_share_bytes(facts, value) / facts.fewest_ranks_on_host)} more to spare"
+        f"{amount(share_bytes(facts, value) / facts.fewest_ranks_on_host)} more to spare"
         for name, value, given in zip(VARIABLES, choices, fixed)
         if facts.gradients.on_gpus and value in _ON_GPU and not given
     ]

@@ -41,7 +41,7 @@ from .._sync.hooks import listeners
 from .._votes import Objection
 from .._weights import untrained
 from .._wrappers import is_deepspeed, unwrap_model
-from . import auto, ending, optimizer_state, settings, unwrapped
+from . import auto, ending, optimizer_state, report, settings, unwrapped
 from .choices import NONE
 
 
@@ -150,7 +150,7 @@ def is_left_to_program(model: Any) -> bool:
     if attachment_of(model) is None:  # a model that an adapter has set up is still counted
         ending.note_left_out(model, "the program handles it itself")
     if spec and is_first_rank(groups_of(model)):
-        ending.say(f"leaves {others.name_of(model)} to the program, which has set it up itself")
+        report.say(f"leaves {others.name_of(model)} to the program, which has set it up itself")
     return True
 
 
@@ -163,9 +163,10 @@ def leave_alone(model: Any, reason: object, is_first: bool) -> None:
         attachment.close()
     untrained.release(model)
     first_pass.stop_waiting(model)
+    ending.steps.stop(model)
     ending.note_left_out(model, f"{settings.AUTO} has left it alone")
     if is_first:
-        ending.say(f"leaves {others.name_of(model)} alone and uncompressed, because {reason}")
+        report.say(f"leaves {others.name_of(model)} alone and uncompressed, because {reason}")
     had_residuals = record.loaded is not None and record.loaded.has_residuals
     if (optimizer_state.release(model) or had_residuals) and is_first:
         boundary.warn_of_resume(f"{settings.AUTO} leaves the model alone")
@@ -181,7 +182,7 @@ def _decide(model: Any, is_trained: bool, set_up: Callable[[Options], object]) -
 
     def follow(verdict: auto.Verdict) -> None:
         """Sets the model up."""
-        ending.note_choices(model, verdict.words)
+        ending.plans[model] = verdict.plan
         set_up(verdict.options)
         record.gpu_bytes = verdict.gpu_bytes
 
@@ -269,7 +270,7 @@ def take_weights(model: Any) -> None:
             if not any(own <= ranks for ranks in trained):  # The others might not come here.
                 return
             if why := _decide(model, False, lambda one: others.take_weights(model, one.weights)):
-                ending.note_left_out(model, str(why))
+                ending.note_left_out(model, str(why).partition("\n")[0])
 
 
 def note_weights(model: Any, outcome: untrained.Gatherer | str) -> None:

@@ -17,7 +17,7 @@ from .._attach import first_pass, groups_of, is_first_rank, optimizers_of, other
 from .._gradients.tap import all_parameters, tap_of, trained_parameters
 from .._gradients.zero.checkpoints import Loaded
 from .._wrappers import is_deepspeed
-from . import ending, models, optimizer_state, settings, unwrapped
+from . import ending, models, optimizer_state, settings, sizes, unwrapped
 from .models import Status, record_of
 from .site._tersum_imports import after_import
 
@@ -77,6 +77,7 @@ def _before_forward(model: Any, /, *_: Any, **__: Any) -> None:
         record.carrier.before_forward(threading.current_thread())
     if record.status is Status.TAKEN:
         ending.link_use.sample()
+        ending.steps.before_forward(model)
     elif record.is_decided and settings.current.spec and optimizer_state.has_loaded():
         optimizer_state.release(model)  # or later checkpoints would pass that state on
     if record.is_decided or models.is_left_to_program(model):
@@ -208,9 +209,13 @@ def _register_hook(register: Any, model: Any, state: Any, hook: Any) -> None:
     """
     record, (options, spec, *_) = record_of(model), settings.current
     package, _, module = getattr(hook, "__module__", "").rpartition(".")
-    is_superseded = package.startswith("torch.") and module in _COMPRESSING_HOOKS
+    # The other hooks may send less than Tersum would, and the trial cannot time them.
+    modules = _COMPRESSING_HOOKS[:1] if options.may_leave_alone else _COMPRESSING_HOOKS
+    is_superseded = package.startswith("torch.") and module in modules
     is_plain = spec and record.status is Status.LEFT_ALONE and not _compress.is_compressed(model)
     if is_superseded and not (options.is_dense or is_plain):
+        if "16" in hook.__name__:
+            sizes.with_16_bit_hook.add(model)
         if settings.current.chooses and not record.is_decided:
             record.hook = state, hook
         else:

@@ -3,27 +3,27 @@
 from __future__ import annotations
 
 import os
+import weakref
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 
-from ... import _devices
+from ... import _devices, _torch_private
 from .._attach import groups_of
 from .._deepspeed import is_stage3
 from .._gradients.fsdp1 import replica_group
 from .._gradients.fusion import _bytes_of_setting
 from .._gradients.local import signs
 from .._gradients.shards import units_in
+from .._gradients.shards.stage import COMPRESSIBLE
 from .._gradients.tap import all_parameters
 from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
-from .hardware import has_nccl
 
 _COMPRESS_MIN_BYTES = 4096
 _WINDOW_BYTES = 32 << 20  # FSDP has at most so many in flight, beside the newest gradient.
-# A backward pass waits for so many round trips for each window of ZeRO, and for each
-# module of FSDP. Both are fitted to `bench/torch/automatic.py estimates`.
-_ZERO_ROUND_TRIPS, _FSDP_ROUND_TRIPS = 0.8, 0.28
+
+with_16_bit_hook: weakref.WeakSet[Any] = weakref.WeakSet()  # DDP models whose hook Tersum replaces
 
 
 class GradientSizes(NamedTuple):
@@ -35,9 +35,10 @@ class GradientSizes(NamedTuple):
     on_gpus: bool
     owners_in_flight: float = 1  # the fraction of the ranks that own the gradients in flight
     is_all_reduced: bool = False  # the framework alone would all-reduce them, though scattered
-    widening: float = 1  # Tersum sends so many times their bytes where it does not compress
-    small_elements: int = 0  # so many lie in messages that are too small to be compressed
-    round_trips: float = 1  # the backward pass waits for about so many, one after the other
+    dtype: str = "bfloat16"  # that of most of them, or float32 if that cannot be compressed
+    hook_factor: float = 1  # the framework alone sends so many times their bytes
+    small_elements: int = 0  # so many stay uncompressed, for their dtype or their small messages
+    tensors: int = 0
     held: int = 0  # the most bytes of gradients in flight that the framework alone would not hold
     held_locally: int = 0  # the same with local accumulation
     slice_bytes: float = 0  # TERSUM_DEVICE_SLICE_BYTES, or 0
@@ -62,6 +63,13 @@ class Sizes(NamedTuple):
     weights: WeightSizes | None
     passes: int  # so many backward passes of a step are known to exchange their gradients
     gpu: torch.device | None
+    collectives: list[tuple[dist.ProcessGroup, bool]]  # True for that of the shards
+
+
+def _has_nccl() -> bool:
+    """Returns whether the default process group uses NCCL."""
+    world = dist.group.WORLD
+    return world is not None and "nccl" in " ".join(_torch_private.backend_names(world).values())
 
 
 def gpu_of(model: Any) -> torch.device | None:
@@ -69,7 +77,7 @@ def gpu_of(model: Any) -> torch.device | None:
     for parameter in all_parameters(model):
         if _devices.is_gpu(parameter.device):
             return parameter.device
-    kind = torch.accelerator.current_accelerator(check_available=True) if has_nccl() else None
+    kind = torch.accelerator.current_accelerator(check_available=True) if _has_nccl() else None
     if kind is None or isinstance(model, torch.nn.parallel.DistributedDataParallel):
         return None
     return torch.device(kind.type, torch.accelerator.current_device_index())
@@ -198,27 +206,24 @@ def gradients_of(model: Any, groups: int) -> GradientSizes:
     size = sum(count * (dtype or one.dtype).itemsize for count, one in zip(counts, trained))
     element = size / max(1, sum(counts))
     on_gpus = gpu_of(model) is not None
-    small = _small_elements(model, counts, element)
+    small = _small_elements(model, counts, element) if element <= 4 else sum(counts)
+    usual = dtype or getattr(max(trained, key=elements_of, default=None), "dtype", None)
     held = _held_by_zero(model, counts) if is_deepspeed(model) else _held_by_fsdp(model, element)
     found = GradientSizes(sum(counts), size, False, on_gpus, small_elements=small)._replace(
+        dtype=str(usual if usual in COMPRESSIBLE else torch.float32).removeprefix("torch."),
+        hook_factor=2 / element if model in with_16_bit_hook and element > 2 else 1,
+        tensors=len(trained),
         held=held[0],
         held_locally=held[1],
         slice_bytes=_bytes_of_setting("TERSUM_DEVICE_SLICE_BYTES", 0),
         credit_bytes=_bytes_of_setting("TERSUM_DEVICE_CREDIT_BYTES", 0),
     )
-    widening = max(1, 4 / element) if size else 1
     if is_deepspeed(model):
         stage, owners = model.zero_optimization_stage(), _owners_in_flight(model, counts)
         found = found._replace(is_scattered=stage > 0, is_all_reduced=stage < 3)
-        if stage >= 2:
-            windows = sum(counts) / _zero_window(model, counts)
-            found = found._replace(round_trips=max(1, _ZERO_ROUND_TRIPS * windows))
-        return found._replace(owners_in_flight=owners, widening=widening if stage else 1)
-    if modules := len(units_in(model)) or (is_fsdp1(model) and len(model.fsdp_modules(model))):
-        found = found._replace(round_trips=max(1, _FSDP_ROUND_TRIPS * modules))
+        return found._replace(owners_in_flight=owners)
     if is_fsdp1(model):
-        is_scattered = _is_split(model) and groups == 1
-        return found._replace(is_scattered=is_scattered, widening=widening if is_scattered else 1)
+        return found._replace(is_scattered=_is_split(model) and groups == 1)
     placements = [one.placements[0] for one in trained if hasattr(one, "placements")]
     is_replicated = not placements or any(one.is_replicate() for one in placements)
     return found._replace(is_scattered=not is_replicated)
@@ -254,14 +259,26 @@ def weights_of(model: Any) -> WeightSizes | None:
     return WeightSizes(size, int(fraction * size), element, gathers, groups, has_replicas)
 
 
+def _collectives(model: Any, is_split: bool) -> list[tuple[dist.ProcessGroup, bool]]:
+    """Returns the groups that reduce the gradients in turn, and whether each scatters its sum."""
+    found: list[tuple[Any, bool]] = [(groups_of(model)[0], is_split)]
+    if units := units_in(model):
+        unit = max(units, key=lambda one: one.shards * one.replicas)
+        found = [(unit.shard_group, True), (unit.replica_group, False)]
+    elif is_fsdp1(model):
+        found.append((replica_group(model), False))
+    return [one for one in found if one[0] is not None and one[0].size() > 1]
+
+
 def of(model: Any, is_trained: bool) -> Sizes:
     """Returns the sizes of a model. Unless it `is_trained`, it only gathers unchanging weights."""
     weights, gpu, passes = weights_of(model), gpu_of(model), 1
+    collectives = _collectives(model, weights is not None)
     if not is_trained:
         frozen = weights._replace(trained=0, gathers=1) if weights else None
-        return Sizes(GradientSizes(0, 0, True, gpu is not None, round_trips=0), frozen, 1, gpu)
+        return Sizes(GradientSizes(0, 0, True, gpu is not None), frozen, 1, gpu, collectives)
     if is_deepspeed(model) and model.zero_optimization_stage() >= 2:
         passes = int(model.gradient_accumulation_steps())
     elif is_fsdp1(model) or is_sharded(model):
         passes = signs.undeferred_passes(model)
-    return Sizes(gradients_of(model, len(groups_of(model))), weights, passes, gpu)
+    return Sizes(gradients_of(model, len(groups_of(model))), weights, passes, gpu, collectives)

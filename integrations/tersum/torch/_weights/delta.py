@@ -138,7 +138,7 @@ class Deltas:
         while self._pending and self._pending[0].done:
             self._pending.popleft()
         self._pending.append(work)
-        self._counters.count_replaced(self._spread, own.nbytes * (self.size - 1))
+        self._counters.count_replaced_weights(self._spread, own.nbytes * (self.size - 1))
         return _Gathering(work, self._count)
 
     def keeps_all(self) -> bool:
@@ -147,7 +147,7 @@ class Deltas:
 
     def count_as_needless(self, shard_bytes: int) -> None:
         """Takes an all-gather that the framework has not used out of the uncompressed bytes."""
-        self._counters.count_replaced(self._spread, -shard_bytes * (self.size - 1))
+        self._counters.count_replaced_weights(self._spread, -shard_bytes * (self.size - 1))
 
     def vote(self, *numbers: int) -> Callable[[], list[int]]:
         """Starts to find the maximum over all ranks of each of `numbers`. Collective.

@@ -113,7 +113,7 @@ class AllGather:
         if own.dtype not in COMPRESSIBLE:
             return self._dense(output, own, group, async_op)
         spread, peers = self._hosts.spread(group), group.size() - 1
-        self._counters.count_replaced(spread, dense_bytes * peers)
+        self._counters.count_replaced_weights(spread, dense_bytes * peers)
         self._counters.count_sent(spread, compressed_bytes(self._spec, own) * peers)
         work = compressed_all_gather(self._backend, output, own, self._spec)
         if async_op:

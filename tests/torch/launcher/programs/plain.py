@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 from small_gpt import SmallGpt, batch, write_result
 from torch.distributed import fsdp
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
@@ -18,7 +18,7 @@ parser.add_argument("kind", help="ddp, fsdp1, fsdp2, hsdp, zero2, zero3, manual 
 parser.add_argument("--device", default="cpu")
 parser.add_argument("--steps", type=int, default=4)
 parser.add_argument("--accumulate", type=int, default=1)
-parser.add_argument("--hook", choices=["bf16", "own"])
+parser.add_argument("--hook", choices=["bf16", "own", "powersgd"])
 parser.add_argument("--ballast", type=int, default=0, help="bytes that each step needs briefly")
 parser.add_argument("--resume", action="store_true", help="before the process group exists")
 parser.add_argument("--teacher", action="store_true")
@@ -52,7 +52,10 @@ def own_hook(_, bucket):
 
 if kind == "ddp":
     model = DistributedDataParallel(raw)
-    if options.hook:
+    if options.hook == "powersgd":
+        state = powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=2)
+        model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+    elif options.hook:
         hooks = {"bf16": default_hooks.bf16_compress_hook, "own": own_hook}
         model.register_comm_hook(None, hooks[options.hook])
 elif kind in ("fsdp2", "hsdp"):

@@ -1,0 +1,156 @@
+"""Words the lines with which the launcher and TERSUM_AUTO announce a model."""
+
+from __future__ import annotations
+
+import math
+import os
+import sys
+import textwrap
+from typing import NamedTuple
+
+from ... import _torch_private
+from .. import _marks, _weights
+from .._attach import Attachment, groups_of
+from .._attach.others import name_of
+from .._counters import amount
+from .._gradients import local
+from .._link import rate_in_words
+from .._votes import Objection, Voters
+from . import choices, memory, sizes
+from .choices import NONE, Choices
+from .settings import AUTO
+from .survey import Survey, voting_groups
+
+_WIDTH, _REPEAT = 120, "to repeat this run: "
+_EXACT = 1e-6  # A compressor whose error in the trial is within this of none's loses nothing.
+
+
+class Plan(NamedTuple):
+    """Says what Tersum does for a model, and what it knows of the model's link."""
+
+    survey: Survey
+    chosen: Choices
+    variables: str = ""  # those that TERSUM_AUTO has chosen, for a shell
+    notes: list[str] = []
+
+    @property
+    def fraction(self) -> float:
+        """Tersum's time for a step's communication, over that of the job's backend."""
+        facts = self.survey.facts
+        return choices.step_seconds(facts, self.chosen) / max(choices.plain_seconds(facts), 1e-12)
+
+
+def say(text: str) -> None:
+    """Prints lines on stderr. Each begins with "tersum: ", and all but the first are indented."""
+    lines: list[str] = []
+    for line in text.splitlines():
+        lines += textwrap.wrap(
+            line,
+            sys.maxsize if line.startswith(_REPEAT) else _WIDTH,
+            initial_indent="tersum:   " if lines else "tersum: ",
+            subsequent_indent="tersum:     ",
+            break_long_words=False,
+            break_on_hyphens=False,
+        )
+    print("\n".join(lines), file=sys.stderr, flush=True)
+
+
+def plan_of(attachment: Attachment) -> Plan | None:
+    """Runs the trial for a model whose options the user has given. Collective.
+
+    The trial decides nothing there, so its failure is only a note. Returns None under sync(), and
+    if the ranks cannot vote.
+    """
+    options, model = attachment.options, attachment.model()
+    if options.sync or attachment.size == 1 or _marks.without_launcher(attachment.groups or [None]):
+        return None
+    chosen = Choices(
+        options.compressor or os.environ.get("TERSUM_COMPRESSOR", "").strip() or NONE,
+        _weights.spec_of(options.weights) or NONE,
+        local.spec_of(options.accumulation) or NONE,
+    )
+    try:
+        voters = Voters(voting_groups(model))
+        survey = Survey(voters, model, voters.attempt(lambda: sizes.of(model, is_trained=True)))
+    except (Objection, RuntimeError):  # A group of torchft or of MPI has no store.
+        return None
+    try:
+        if survey.facts.hosts > 1 or not options.is_dense:
+            survey.try_out([chosen.compressor], _weights.is_delta(chosen.weights))
+    except Objection as objection:
+        return Plan(survey, chosen, notes=[f"Warning: {objection}"])
+    return Plan(survey, chosen)
+
+
+def _link_of(survey: Survey) -> str:
+    """Returns the interface and the rate of this host's link in brackets, or ""."""
+    if survey.result is None or math.isinf(survey.link_rate):
+        return ""
+    return f" ({', '.join([*survey.result.interfaces[:1], rate_in_words(survey.link_rate)])})"
+
+
+def comparison(survey: Survey, chosen: Choices) -> str:
+    """Returns what the trial has found for choices that were not taken."""
+    assert survey.result is not None
+    fraction, name = Plan(survey, chosen).fraction, survey.result.backend
+    return f"in the trial, Tersum{_link_of(survey)} took {100 * fraction:.0f} % of {name}'s time"
+
+
+def _gradients(attachment: Attachment, plan: Plan) -> str:
+    """Returns the line on a model's gradients."""
+    result, options, (spec, _, accumulation) = plan.survey.result, attachment.options, plan.chosen
+    words = f"gradients of {plan.survey.facts.gradients.elements:,} parameters: "
+    if options.rules or os.environ.get("TERSUM_COMPRESSOR_RULES"):
+        words += "lossy where the compressor or a rule is. The trial ignores the rules"
+    elif spec == NONE:
+        words += "uncompressed, lossless"
+    elif result is None or spec not in result.errors:
+        words += "compressed, lossy"
+    else:
+        is_exact = "lossless" in spec and result.errors[spec] <= result.errors[NONE] + _EXACT
+        words += f"{result.bits[spec]:.2g} bits each, {'lossless' if is_exact else 'lossy'}"
+    return words + ("; micro-batches are summed in each host" if accumulation != NONE else "")
+
+
+def _weights_line(plan: Plan) -> list[str]:
+    """Returns the line on a model's weights, if they cross hosts."""
+    facts, spec = plan.survey.facts, plan.chosen.weights
+    if facts.weights is None:
+        return []
+    if not _weights.is_delta(spec):
+        return [f"weights: {'uncompressed' if spec == NONE else f'{spec}, lossy'}"]
+    place = "on the GPUs of" if spec == _weights.DELTA_ON_GPU else "pinned on"
+    size = amount(memory.share_bytes(facts, spec))
+    where = f"{place if facts.gradients.on_gpus else 'on'} each host"
+    return [f"weights: only their changes, lossless; their last values take {size} {where}"]
+
+
+def _trial_lines(attachment: Attachment, plan: Plan) -> list[str]:
+    """Returns what the trial has found, with a warning if compression does not pay."""
+    result, is_dense = plan.survey.result, attachment.options.is_dense
+    if result is None:
+        is_futile = not (is_dense or plan.survey.facts.can_gain)
+        return ["Warning: compression saves no time over shared memory"] if is_futile else []
+    words = f"the trial agreed with {result.backend}, and Tersum took {100 * plan.fraction:.0f} % "
+    lines = [f"{words}of its time (measured with {result.sent / 1e6:.2f} MB)"]
+    if plan.fraction >= 1 and not is_dense:
+        lines.append("Warning: compression saves no time on this link")
+    return lines
+
+
+def announcement(attachment: Attachment, plan: Plan | None) -> str:
+    """Returns the lines for a model that has just been set up, with the decision first."""
+    model, options = attachment.model(), attachment.options
+    how = "without a compressor" if options.is_dense and not options.overlap else f"with {options}"
+    first, lines = f"takes over {name_of(model)} {how}", []
+    if plan is not None:
+        hosts = plan.survey.hosts
+        first += f" on {hosts} hosts{_link_of(plan.survey)}" if hosts > 1 else " on one host"
+        lines += [_gradients(attachment, plan), *_weights_line(plan)]
+        lines += [*_trial_lines(attachment, plan), *plan.notes]
+    names = dict.fromkeys(_torch_private.backend_names(groups_of(model)[0]).values())
+    lines.append(f"all other calls go through {' and '.join(names)}")
+    if plan is not None and plan.variables:
+        lines[-1] += f". To turn Tersum off, unset {AUTO}"
+        lines.append(_REPEAT + plan.variables)
+    return "\n".join([first, *lines])

@@ -1,0 +1,107 @@
+"""Times a job's first steps, and says how long their bytes would take without Tersum."""
+
+from __future__ import annotations
+
+import contextlib
+import statistics
+import time
+import weakref
+from collections.abc import Sequence
+from typing import Any
+
+import torch.distributed as dist
+
+from ... import _torch_private
+from .._counters import duration
+from .._link import LEAST_GAIN
+from .._trial import GATHER, REDUCE
+from .._wrappers import is_deepspeed
+from . import report, settings
+from .survey import Survey
+
+_STEPS, _WARM_UP = 10, 2  # The first steps set things up, and send whole weights.
+
+
+def _plain_seconds(handle: Any, survey: Survey) -> float:
+    """Returns the backend's time for all that a Reducer or Gatherer has counted so far."""
+    rates, facts = survey.result.ring_seconds if survey.result else {}, survey.facts
+    size = handle.statistics()["link_dense_bytes" if facts.hosts > 1 else "dense_bytes"]
+    weights = handle._counters.link_dense_weight_bytes if handle._counters else 0
+    gradients = (size - weights) * facts.gradients.hook_factor
+    return float(gradients * rates.get(REDUCE, 0) + weights * rates.get(GATHER, 0))
+
+
+class Steps:
+    """Follows the first model that is trained. A step ends at the forward pass after an update."""
+
+    def __init__(self) -> None:
+        self._model: weakref.ref[Any] | None = None
+        self._hooks: list[Any] = []
+        self._is_updated, self._engine_steps, self._is_done = False, 0, False
+        self._counted: list[tuple[weakref.ref[Any], report.Plan]] = []
+        # At the end of each step: the time, and the seconds of all bytes so far without Tersum.
+        self._ends: list[tuple[float, float, float]] = []
+
+    def watch(self, model: Any, optimizers: Sequence[Any]) -> None:
+        """Begins to follow a model, unless there is one. All ranks call it."""
+        if self._is_done or (self._model and self._model() is not None):
+            return
+        self._model, self._ends = weakref.ref(model), []
+        self._engine_steps = model.global_steps if is_deepspeed(model) else 0
+
+        def note_update(*_: Any) -> None:
+            """Only sets a flag, so that torch.compile() can trace it."""
+            self._is_updated = True
+
+        hooked = filter(_torch_private.takes_step_hooks, optimizers)
+        self._hooks = [one.register_step_post_hook(note_update) for one in hooked]
+
+    def stop(self, model: Any) -> None:
+        """Removes its hooks, if it follows this model."""
+        if self._model and self._model() is model:
+            self._model = None
+            while self._hooks:
+                self._hooks.pop().remove()
+
+    def add(self, handle: Any, plan: report.Plan) -> None:
+        """Counts the bytes of a Reducer or Gatherer, on the rank that prints its lines."""
+        self._counted.append((weakref.ref(handle), plan))
+
+    def _bytes_in_seconds(self) -> tuple[float, float]:
+        """Returns how long the backend would have needed for all bytes, and what Tersum saves."""
+        plain = saved = 0.0
+        for reference, plan in self._counted:
+            if (handle := reference()) is not None:
+                with contextlib.suppress(dist.DistError):  # The step itself will raise it.
+                    seconds = _plain_seconds(handle, plan.survey)
+                    plain, saved = plain + seconds, saved + seconds * (1 - plan.fraction)
+        return plain, saved
+
+    def before_forward(self, model: Any) -> None:
+        """Notes the end of a step if there has been an update, and reports after the tenth."""
+        if self._is_done or not (self._counted and self._model and self._model() is model):
+            return
+        if is_deepspeed(model):
+            self._is_updated = model.global_steps != self._engine_steps
+            self._engine_steps = model.global_steps
+        if self._is_updated:
+            self._is_updated = False
+            self._ends.append((time.perf_counter(), *self._bytes_in_seconds()))
+        if len(self._ends) == _STEPS:
+            self.finish()
+
+    def finish(self) -> None:
+        """Prints the medians of the steps so far, unless that is done or they are too few."""
+        ends, was_done, self._is_done = self._ends[_WARM_UP - 1 :], self._is_done, True
+        if was_done or len(ends) < 3:
+            return
+        step, plain, saved = (
+            statistics.median(after - before for before, after in zip(column, column[1:]))
+            for column in zip(*ends)
+        )
+        words = f"after {len(self._ends)} steps: {duration(step)} a step. "
+        words += f"Without Tersum its bytes alone would take {duration(plain)}"
+        if step + saved < LEAST_GAIN * step:
+            remedy = f"unset {settings.AUTO}" if settings.current.spec else "run without it"
+            words += f"\nso Tersum saves under 5 % of a step here: {remedy}"
+        report.say(words)

@@ -1,0 +1,160 @@
+"""Runs one small exchange through Tersum and through the job's backend, on the user's hardware.
+
+Its times say what Tersum would gain, and its results must agree. Tersum goes first, on connections
+of its own and in a thread that can be given up. The backend is called only if that has ended well
+on all ranks, so a failed trial leaves the job's process group as it was.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import hashlib
+import json
+import threading
+import traceback
+import weakref
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+
+from ... import _devices, _torch_private
+from .. import _groups, _link, _marks
+from .._votes import Objection, Voters
+from .backend import GATHER, REDUCE, BackendSide
+from .common import NONE, Result, Shape
+from .tersum import CHANGED, UNCHANGED, TersumSide
+
+__all__ = ["CHANGED", "GATHER", "NONE", "REDUCE", "UNCHANGED", "Result", "Shape", "run"]
+
+_Result = TypeVar("_Result")
+
+STALL_SECONDS = 20  # Tersum's side is given up if none of its calls ends within this time.
+_FATAL = -1  # the kind of a failure after which the job cannot go on
+_REPORT = "Please report that, with the output of tersum-check"
+# The trial is no part of the job's timeline or metrics, and takes at most 64 MB of a GPU.
+_SETTINGS = {
+    "TERSUM_TRACE": "",
+    "TERSUM_METRICS": "",
+    "TERSUM_STATUS_PORT": "0",
+    "TERSUM_PLAN": "off",
+    "TERSUM_DEVICE_SLICE_BYTES": "2M",
+    "TERSUM_DEVICE_CREDIT_BYTES": "4M",
+}
+
+_known: weakref.WeakKeyDictionary[Any, dict[Any, Result]] = weakref.WeakKeyDictionary()
+
+
+def _in_thread(
+    action: Callable[[], _Result], device: torch.device, progress: Callable[[], int] | None = None
+) -> _Result:
+    """Returns action(), from a thread that has none of the program's modes, such as autocast.
+
+    progress: Counts the action's calls. If that stands still, TimeoutError is raised.
+    """
+    future: concurrent.futures.Future[_Result] = concurrent.futures.Future()
+
+    def work() -> None:
+        """Runs the action on the job's device."""
+        try:
+            with _devices.on_device(device):
+                future.set_result(action())
+        except Exception as error:
+            traceback.clear_frames(error.__traceback__)  # They hold buffers and connections.
+            future.set_exception(error)
+
+    threading.Thread(target=work, name="tersum-trial", daemon=True).start()
+    seen, idle = 0, 0
+    while not concurrent.futures.wait([future], timeout=1).done:
+        before, seen = seen, progress() if progress else seen + 1
+        idle = idle + 1 if seen == before else 0
+        if idle >= STALL_SECONDS:
+            raise TimeoutError
+    return future.result()
+
+
+def _is_stuck(device: torch.device) -> bool:
+    """Returns whether work on the GPU never ends. The job would then hang in its next kernel."""
+    if device.type == "cpu":
+        return False
+    waiting = threading.Thread(target=torch.accelerator.synchronize, args=[device], daemon=True)
+    waiting.start()
+    waiting.join(STALL_SECONDS / 4)
+    return waiting.is_alive()
+
+
+def _run_tersum(side: TersumSide, connection: _groups.Temporary) -> tuple[int, str] | None:
+    """Runs Tersum's side, and returns why it has failed, if it has.
+
+    The number before the words is lowest for a cause, and highest for another rank's consequence.
+    """
+    try:
+        _in_thread(side.run, side.device, lambda: side.clock.calls)
+    except TimeoutError:
+        connection.stays_open = True  # The stalled thread may be using it.
+        side.backend.communicator.abort("the trial has stalled")
+        if _is_stuck(side.device):
+            return _FATAL, f"Tersum's trial has left the GPU of rank {dist.get_rank()} stuck"
+        return 1, f"the trial has stalled for {STALL_SECONDS} s"
+    except Exception as error:
+        words = f"the trial has failed on rank {dist.get_rank()}: {str(error).rstrip('.')}"
+        return 2 if getattr(error, "code", "") in ("PeerLost", "Aborted") else 0, words
+    return None
+
+
+def _require_none(problems: list[str]) -> None:
+    """Raises Objection with the first of the problems, if there are any."""
+    if problems:
+        raise Objection(f"the trial has gone wrong: {problems[0]}. {_REPORT}")
+
+
+def _agreed(voters: Voters, own: Result, shape: Shape) -> Result:
+    """Returns the result with the longest times of all ranks, since the slowest sets the pace."""
+    ranks = voters.gather(own.seconds)
+    seconds = {way: max(one.get(way, 0) for one in ranks) for some in ranks for way in some}
+    store = _marks.store_of_launcher()
+    if store is not None and len(ranks) < dist.get_world_size():
+        # Groups that train replicas beside each other must choose alike, even without a mesh.
+        name = hashlib.sha256(repr((shape, len(ranks), sorted(seconds))).encode()).hexdigest()
+        seconds = json.loads(store.compare_set(f"tersum/trial/{name}", "", json.dumps(seconds)))
+    return own._replace(seconds=seconds)
+
+
+def run(voters: Voters, group: dist.ProcessGroup, shape: Shape, device: torch.device) -> Result:
+    """Tries the exchange in `group`, unless that has been done. All voters call it.
+
+    It raises Objection on all of them if the results differ, or if Tersum fails, stalls or cannot
+    connect. It raises DistBackendError if that has left a GPU unusable. It draws no number from
+    the program's random generators.
+
+    group: Each voter has one. Different groups run their trials at the same time.
+    """
+    known, key = _known.setdefault(group, {}), (shape, *(one.group_name for one in voters.groups))
+    if key in known:
+        return known[key]._replace(sent=0)
+    with _groups.Temporary(group, "trial", _SETTINGS) as connection:
+        ours = TersumSide(voters.connect(connection.open), group, shape, device)
+        before = _link.sent_by_interface()
+        failure = _run_tersum(ours, connection)
+    between = _link.sent_by_interface()
+    if failures := sorted(filter(None, voters.gather(failure))):
+        kind, words = failures[0]
+        if kind == _FATAL:
+            remedy = "Start the job again with NCCL_P2P_DISABLE=1, or without Tersum"
+            raise dist.DistBackendError(f"{words}. {remedy}. {_REPORT}")
+        raise Objection(f"{words}. {_REPORT}")
+    voters.attempt(lambda: _require_none(ours.problems))
+    names = _torch_private.backend_names(group)
+    name = next((its for where, its in names.items() if where.type == device.type), "the backend")
+    name = {"nccl": "NCCL", "gloo": "Gloo"}.get(name, name)
+    theirs = voters.attempt(lambda: _in_thread(lambda: BackendSide(ours, name), device))
+    voters.attempt(lambda: _require_none(_in_thread(theirs.run, device)))
+    after = _link.sent_by_interface()
+    used = _link.busiest(before, between, ours.sent), _link.busiest(between, after, theirs.sent)
+    interfaces = tuple(dict.fromkeys(filter(None, used))) if used[0] else ()
+    sent = sum(after[one] - before[one] for one in interfaces) or ours.sent + theirs.sent
+    seconds = {**ours.seconds, **theirs.seconds}
+    measured = seconds, theirs.errors, ours.bits, theirs.ring_seconds, ours.link
+    known[key] = _agreed(voters, Result(*measured, name, interfaces, sent), shape)
+    return known[key]

@@ -1,0 +1,149 @@
+"""TERSUM_AUTO on hosts with real networks: which one it takes, and what its lines say of them."""
+
+import multiprocessing.util
+import os
+import re
+import time
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from linked_hosts import FIRST_HOST, linked_hosts
+from rank_processes import run_ranks
+from torch.distributed import fsdp
+from unchanged import LEAN, LEFT, TAKEN, Net, run, train, wrapped
+
+SLOW, FAST = "eth0", "data"
+UNITS = {"kB": 1e3, "MB": 1e6, "ms": 1e-3, "s": 1}
+
+
+def two_networks(slow_mbit, fast_mbit, **variables):
+    """Returns a starter of jobs whose MASTER_ADDR lies on the slow network."""
+
+    def start(*call, hosts, environment, **options):
+        with linked_hosts(2) as nodes:
+            nodes[0].plug(FAST, nodes[1], FAST)
+            for number, node in enumerate(nodes, 1):
+                node.run(f"ip address add 10.8.0.{number}/24 dev {FAST}")
+                for name, mbit in (SLOW, slow_mbit), (FAST, fast_mbit):
+                    node.run(f"tc qdisc add dev {name} root tbf rate {mbit}mbit burst 32k latency 1s")
+            networks = {name: f"/proc/{node.pid}/ns/net" for name, node in zip("ab", nodes)}
+            own = {"MASTER_ADDR": FIRST_HOST, "TERSUM_INTERFACE": "", "GLOO_SOCKET_IFNAME": FAST}
+            own.update(TERSUM_LOCAL_RANK="0", TERSUM_LOCAL_SIZE="1")  # They are not all on one host.
+            own = {**environment, **own, "TERSUM_EMULATE": "", **variables}
+            return run_ranks(*call, hosts=hosts, networks=networks, environment=own, **options)
+
+    return start
+
+
+def sent():
+    lines = Path("/proc/self/net/dev").read_text().splitlines()[2:]
+    return {line.split(":")[0].strip(): int(line.split(":")[1].split()[8]) for line in lines}
+
+
+def job(rank, kind, steps=3, checkpoints=0, passes=1):
+    """Returns the bytes of the host's interfaces, after the launcher's last lines."""
+    if not dist.is_initialized():  # The program names no backend.
+        dist.init_device_mesh("cpu", (2,))
+    more = {"mp_policy": fsdp.MixedPrecisionPolicy(torch.bfloat16)} if kind == "fsdp2" else {}
+    model = wrapped(kind, **more)
+    optimizer = torch.optim.SGD(model.parameters(), 1e-3)
+    for _ in range(steps):
+        for _ in range(passes):
+            model(torch.ones(2, 32)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    for _ in range(checkpoints):
+        [one.full_tensor() for one in model.parameters()]
+    dist.barrier()
+    multiprocessing.util._run_finalizers(100)
+    return sent()
+
+
+def numbers(pattern, said):
+    words = re.search(pattern.replace("#", r"(\S+) (\w+)"), said).groups()
+    return [float(value) * UNITS[unit] for value, unit in zip(words[::2], words[1::2])]
+
+
+def forget_gloos_interface(rank):
+    """Only the backend knows the fast network, as if it had a plugin for it."""
+    from tersum.torch._launcher import auto
+
+    decide = auto.Decision.carry_out
+    auto.Decision.carry_out = lambda *words: (os.environ.pop("GLOO_SOCKET_IFNAME"), decide(*words))
+
+
+@pytest.mark.parametrize(
+    ("kind", "backend", "variables"),
+    [
+        ("ddp", "gloo", {}),
+        ("fsdp2", None, {"NCCL_SOCKET_IFNAME": "^lo,eth"}),
+    ],
+)
+def test_it_takes_the_network_that_the_backend_is_told_to_use(kind, backend, variables):
+    outcome = run(job, kind, auto=LEAN, backend=backend, start=two_networks(2, 30, **variables))
+    assert TAKEN in outcome.said and f"on 2 hosts ({FAST}, " in outcome.said
+    assert outcome.results[0][SLOW] < outcome.results[0][FAST] / 10
+
+
+@pytest.mark.parametrize(
+    ("variables", "before"), [({"TERSUM_INTERFACE": SLOW}, None), ({}, forget_gloos_interface)]
+)
+def test_a_backend_with_a_faster_way_keeps_the_job(variables, before):
+    start = two_networks(10, 1000, **variables)
+    said = run(job, "ddp", auto=LEAN, start=start, before=before).said
+    assert f"{LEFT} there is no clear gain" in said and f"Tersum ({SLOW}, " in said
+
+
+@pytest.mark.parametrize(("hosts", "checkpoints"), [("ab", 0), ("aabb", 10)])
+def test_the_last_lines_add_up_to_the_kernels_counter(hosts, checkpoints):
+    outcome = run(job, "fsdp2", 4, checkpoints, auto=LEAN, hosts=hosts, start=two_networks(2, 20))
+    pattern = f"sent # over {FAST}: # for the steps, # for the trial, and # for all else"
+    total, *parts = numbers(pattern, outcome.said)
+    assert total == pytest.approx(outcome.results[0][FAST], rel=0.05)
+    assert sum(parts) == pytest.approx(total, rel=0.05)
+    ring = (len(hosts) - 1) / len(hosts) * 4 * sum(one.numel() for one in Net().parameters())
+    assert parts[2] == pytest.approx(checkpoints * ring, rel=0.3, abs=parts[0] / 2)
+    assert ("full checkpoints: save sharded ones" in outcome.said) == bool(checkpoints)
+    lines = [line for line in outcome.said.splitlines() if line.startswith("tersum:")]
+    assert all(len(line) <= 120 for line in lines if "to repeat this run" not in line)
+
+
+@pytest.mark.parametrize("passes", [1, 3])
+def test_after_ten_steps_it_gives_the_time_of_all_their_bytes(passes):
+    """A ring of two ranks sends each gradient once. Load can only make the trial's time longer."""
+    said = run(job, "ddp", 11, 0, passes, auto=LEAN, start=two_networks(2, 10)).said
+    plain = numbers("after 10 steps: # a step. Without Tersum its bytes alone would take #", said)[1]
+    ring = passes * 4 * sum(one.numel() for one in Net().parameters()) / (10e6 / 8)
+    assert 0.8 * ring < plain < 1.5 * ring and "under 5 %" not in said
+
+
+def computes_for_long(rank):
+    model = wrapped("ddp")
+    model.register_forward_hook(lambda *_: time.sleep(1))
+    train(model, range(5))
+    multiprocessing.util._run_finalizers(100)
+
+
+def test_it_advises_to_unset_the_variable_where_computing_sets_the_pace():
+    said = run(computes_for_long, auto=LEAN).said
+    assert "saves under 5 % of a step here: unset TERSUM_AUTO" in said
+
+
+def backward_bytes(rank):
+    model = fsdp.fully_shard(torch.nn.Linear(1024, 1024, bias=False).bfloat16())
+    for _ in range(2):
+        loss = model(torch.ones(4, 1024).bfloat16()).sum()
+        dist.barrier()
+        before = sent()[FAST]
+        loss.backward()
+        dist.barrier()
+    return sent()[FAST] - before
+
+
+@pytest.mark.parametrize("hosts", ["ab", "aabb"])
+def test_with_none_the_gradients_take_no_more_bytes_than_a_ring(hosts):
+    outcome = run(backward_bytes, auto="none", hosts=hosts, start=two_networks(2, 100))
+    ring = (len(hosts) - 1) / len(hosts) * 2 * 1024**2
+    assert TAKEN in outcome.said and outcome.results[0] < 1.15 * ring
