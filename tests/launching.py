@@ -4,7 +4,6 @@ import importlib
 import json
 import multiprocessing.util
 import os
-import re
 import runpy
 import sys
 import tempfile
@@ -24,6 +23,27 @@ class Result(NamedTuple):
     link: float  # bytes that rank 0's host has sent, but for the launcher's trial
 
 
+def count_only_bytes():
+    """Lets the trial on an emulated link count only bytes, so that load changes no choice."""
+    if os.environ.get("TERSUM_EMULATE") and os.environ.get("TERSUM_AUTO"):
+        importlib.import_module("tersum.torch._trial.common").seconds_per_byte = lambda *_: 0
+
+
+def _count_trials():
+    """Returns a list that gets this host's bytes of each trial."""
+    trial, sizes = importlib.import_module("tersum.torch._trial"), []
+    run = trial.run
+
+    def counted(*arguments):
+        before = link_bytes()
+        result = run(*arguments)
+        sizes.append(link_bytes() - before)
+        return result
+
+    trial.run = counted
+    return sizes
+
+
 def _rank(rank, words, is_launched, log, on_hosts):
     """The launcher's own code, in a process that has imported PyTorch already."""
     with open(log, "a") as file:
@@ -31,6 +51,8 @@ def _rank(rank, words, is_launched, log, on_hosts):
     os.environ.update(LOCAL_RANK=str(rank.rank), LOCAL_WORLD_SIZE=str(rank.size))
     os.environ.update(TORCHELASTIC_RUN_ID="test", GROUP_RANK="0", OMP_NUM_THREADS="1")
     sys.path += [str(SHARED), os.path.dirname(words[0])]
+    count_only_bytes()
+    probed = _count_trials() if on_hosts else []
     if is_launched:
         sys.argv = ["tersum.torch", *words]
         runpy.run_module("tersum.torch", run_name="__main__")
@@ -39,7 +61,7 @@ def _rank(rank, words, is_launched, log, on_hosts):
         importlib.import_module("tersum_auto").start()  # as `import torch` would
         runpy.run_path(words[0], run_name="__main__")
     multiprocessing.util._run_finalizers(100)  # the launcher's end
-    return link_bytes() if on_hosts else 0
+    return link_bytes() - sum(probed) if on_hosts else 0
 
 
 def unwrapped(output):
@@ -85,8 +107,7 @@ def launch(
         finally:
             print(output := log.read())
     results, output = results_in(folder, ranks), unwrapped(output)
-    probed = 1e6 * sum(map(float, re.findall(r"measured with (\S+) MB", output))) * on_hosts
-    return Result([result["hash"] for result in results], results[0], output, links[0] - probed)
+    return Result([result["hash"] for result in results], results[0], output, links[0])
 
 
 def reported_bytes(output):

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
-from launching import unwrapped
+from launching import count_only_bytes, unwrapped
 from rank_processes import run_ranks
 from torch import nn
 from torch.distributed import fsdp
@@ -119,6 +119,7 @@ def _rank(me, function, arguments, log, before, backend):
         os.dup2(file.fileno(), 2)
     os.environ.update(LOCAL_RANK=str(me.rank), LOCAL_WORLD_SIZE=str(me.size))
     os.chdir(os.path.dirname(log))
+    count_only_bytes()
     if before is not None:
         before(me.rank)
     importlib.import_module("tersum_auto").start()  # as `import torch` would

@@ -1,5 +1,6 @@
 """Holds what TERSUM_AUTO chooses and reports against measured times.
 
+    python3 bench/torch/automatic.py trial --mbit 10 1000 0
     python3 bench/torch/automatic.py reported
     python3 bench/torch/automatic.py networks
     python3 bench/torch/automatic.py choices --mbit 10 1000 0
@@ -12,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import importlib
+import itertools
 import multiprocessing
 import os
 import re
@@ -118,6 +120,17 @@ def _train(job: Job) -> float:
     return statistics.median(steps[2:])
 
 
+def _time_trial() -> float:
+    """Returns the seconds of the trial for a sharded model of a billion parameters."""
+    trials, votes = (importlib.import_module(f"tersum.torch.{one}") for one in ("_trial", "_votes"))
+    shape = trials.Shape(torch.bfloat16, 2 * 10**9, (LEAN,), True, False)
+    shape, world = shape._replace(weight_bytes=2 * 10**9, deltas=("delta",)), dist.group.WORLD
+    dist.barrier()
+    begin = time.perf_counter()
+    trials.run(votes.Voters([world]), world, shape, torch.device("cpu"))
+    return time.perf_counter() - begin
+
+
 def _rank(job: Job, variables: Variables, log: str) -> None:
     """Trains as one rank, and lets rank 0 write its times into the file `log`."""
     os.environ.update(variables)
@@ -132,7 +145,7 @@ def _rank(job: Job, variables: Variables, log: str) -> None:
     dist.init_process_group(job.backend)
     if "ONLY_GLOO_KNOWS" in variables:  # as if it had found its interface by the host's name
         del os.environ["GLOO_SOCKET_IFNAME"]
-    step = _train(job)
+    step = _time_trial() if job.entry == "trial" else _train(job)
     if dist.get_rank() == 0:
         print(f"step: {step}", file=sys.stderr, flush=True)
     dist.barrier()
@@ -165,6 +178,16 @@ def _chosen(output: str) -> str:
     """Returns what TERSUM_AUTO has turned on."""
     variables = output.partition("to repeat this run:")[2].partition("\n")[0]
     return ", ".join(re.findall(r"=(?:preset:)?(lean|delta|local)\b", variables)) or "plain"
+
+
+def trial(options: argparse.Namespace) -> None:
+    """Prints how long the trial takes."""
+    print("| Mbit/s | ranks on a host | trial, s |\n|---|---|---|")
+    for mbit, ranks in itertools.product(options.mbit, [1, 2]):
+        with netlab_ranks(Case(mbit=mbit or 1e6, ranks=ranks)) as hosts:
+            times = [run(Job("trial", 0, 0), hosts, {})[0] / 1e3 for _ in range(options.runs)]
+        rate = f"{mbit:g}" if mbit else "no limit"
+        print(f"| {rate} | {ranks} | {statistics.median(times):.1f} |", flush=True)
 
 
 def reported(options: argparse.Namespace) -> None:
@@ -273,7 +296,7 @@ def alone(options: argparse.Namespace) -> None:
 def main() -> None:
     """Prints the table that the command line names, in Markdown."""
     parser = argparse.ArgumentParser(description=__doc__)
-    tables = {one.__name__: one for one in (reported, networks, choices, alone)}
+    tables = {one.__name__: one for one in (trial, reported, networks, choices, alone)}
     parser.add_argument("table", choices=tables)
     parser.add_argument("--entries", nargs="+", choices=ENTRIES)
     parser.add_argument("--mbit", nargs="+", type=float, default=[10, 100, 1000, 0], help="0: any")

@@ -33,7 +33,7 @@ def test_an_unchanged_program(tmp_path, name):
 
     small = run(compressor=SMALL)
     assert len(set(small.hashes)) == 1
-    assert small.output.count("tersum: ") == 2
+    assert small.output.count("tersum: takes over") == small.output.count("rank 0 sent") == 1
     dense_steps = gloo.link - run("--steps", 2, plain=True).link
     small_steps = small.link - run("--steps", 2, compressor=SMALL).link
     assert small_steps <= dense_steps / 6

@@ -11,7 +11,7 @@ preload("transformers.models.llama.modeling_llama", "deepspeed.runtime.zero.stag
 preload("deepspeed.runtime.zero.muon.muon_optimizer", "deepspeed.module_inject.auto_ep_layer")
 
 ENVIRONMENT = {"SIMGPU_DEVICES": "2", "SIMGPU_MIB": "24576", "SIMGPU_LAG_US": "0"}
-CHOSEN = "chosen TERSUM_COMPRESSOR=preset:lean TERSUM_TORCH_WEIGHTS=delta:share=gpu"
+CHOSEN = "run: TERSUM_COMPRESSOR=preset:lean TERSUM_TORCH_WEIGHTS=delta:share=gpu"
 
 
 @pytest.mark.parametrize(("kind", "accumulation"), [("fsdp2", "none"), ("zero3", "local")])

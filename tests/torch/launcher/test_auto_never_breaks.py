@@ -252,7 +252,7 @@ def in_a_group_without_rank_0(rank, kind):
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 def test_the_first_rank_of_a_group_speaks_for_its_model(kind):
     said = same(in_a_group_without_rank_0, kind, auto=LEAN, hosts="abc", tolerance=LOSSY)
-    assert said.count(f"2 ranks) with {LEAN}") == 1 and "this job is not compressed" not in said
+    assert said.count(f"with {LEAN} on 2 hosts") == 1 and "this job is not compressed" not in said
 
 
 def in_a_group_of_another_library(rank):

@@ -155,7 +155,7 @@ def with_tensor_parallelism(rank):
 
 def test_ddp_with_tensor_parallelism_saves_its_state(capfd):
     assert "tersum" in run(with_tensor_parallelism, variables=LEAN)[0]
-    assert f"({MODEL_BYTES // 4:,} trained parameters" in capfd.readouterr().err
+    assert f"gradients of {MODEL_BYTES // 4:,} parameters" in capfd.readouterr().err
 
 
 def resumed_without_the_number(rank):
@@ -178,5 +178,5 @@ def test_a_resume_warns_if_steps_do_not_count_the_exchanges(capfd):
     run(resumed_without_the_number, variables=LEAN)
     before, after = capfd.readouterr().err.split("the checkpoint lacks reducer.step")
     assert "Passes2" in before
-    rates = re.findall(r"The link carries [^(]+", before + after)
+    rates = re.findall(r"on 2 hosts \(.*\)", before + after)
     assert len(rates) == 2 and rates[0] == rates[1]

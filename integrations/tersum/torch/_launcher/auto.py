@@ -162,6 +162,8 @@ class Decision:
         notes = [self._shortage(facts), *memory.advice(facts, chosen, self._fixed)]
         if not (facts.is_deepspeed or self._fixed.accumulation):
             notes.append(choices.advice_on_accumulation(facts, chosen))
+        if chosen.compressor == NONE != self._spec and not (self._fixed.compressor or notes[0]):
+            notes.append(f"{self._spec} is not used: it would save less than a fifth of that time")
         if given := [name for name, value in zip(choices.VARIABLES, self._fixed) if value]:
             notes.insert(0, f"{AUTO} has kept your {' and '.join(given)}")
         return [note for note in notes if note]

@@ -19,7 +19,7 @@ from .tersum import TersumSide
 REDUCE, GATHER = "the backend's reduction", "the backend's all-gather"
 
 _LEAST_BYTES = 4 << 20  # Even for a small model, a call may grow so far to outlast a burst.
-_RUNS = 4  # The first of them drains a shaper's burst, and does not count.
+_RUNS = 4
 
 
 class BackendSide:
@@ -76,19 +76,21 @@ class BackendSide:
         # TERSUM_EMULATE slows only Tersum's connections, but stands for a link that both use.
         least = on_link / ours.link if os.environ.get("TERSUM_EMULATE") else 0
 
-        def timed(size: int) -> float:
+        def timed(size: int, runs: int) -> float:
             """Returns the seconds of one call."""
             views = [one.zero_() for one in self._views(size, dtype)]
-            self.sent += int(on_link * size)
-            return max(self._clock.seconds(functools.partial(call, *views)), least * size)
+            self.sent += int(runs * on_link * size)
+            return max(self._clock.seconds(functools.partial(call, *views), runs), least * size)
 
-        latency = min(timed(self._unit) for _ in range(3))
-        size, times = min(self._unit * 1024, len(self._whole)), []
-        while len(times) < _RUNS:
-            times.append(timed(size))
-            if times[-1] < LONG_ENOUGH + 4 * latency and size < len(self._whole):
-                size, times = min(2 * size, len(self._whole)), []
-        each = common.seconds_per_byte((self._unit, latency), (size, min(times[1:])))
+        latency, size, most = timed(self._unit, _RUNS), 256 * self._unit, len(self._whole)
+        enough, seconds = LONG_ENOUGH + 4 * latency, 0.0
+        while seconds < enough:
+            size = min(2 * size, most)
+            if size == most or timed(size, 1) >= enough:
+                seconds = timed(size, _RUNS)
+            if size == most:
+                break
+        each = common.seconds_per_byte((self._unit, latency), (size, seconds))
         self.seconds[way] = max(each, least)
         share = ours.hosts / ranks if ours.hosts > 1 else 1  # as a rank's counters have it
         self.ring_seconds[way] = self.seconds[way] / (share * on_link)

@@ -88,11 +88,18 @@ class Clock:
             stream.synchronize()
         self.calls += 1
 
-    def seconds(self, action: Callable[[], object]) -> float:
-        """Starts action() on all ranks together, and returns the seconds until it has ended."""
+    def seconds(self, action: Callable[[], object], runs: int = 1) -> float:
+        """Starts action() on all ranks together, and returns the seconds until it has ended.
+
+        runs: So many calls follow each other at once, and the fastest after the first counts. The
+            first drains a shaper's burst, which any pause would fill again.
+        """
         self._settle()
         self._largest(0)
-        begin = time.perf_counter()
-        action()
-        self._settle()
-        return self._largest(time.perf_counter() - begin)
+        ends = [time.perf_counter()]
+        for _ in range(runs):
+            action()
+            self._settle()
+            ends.append(time.perf_counter())
+        times = [self._largest(end - begin) for begin, end in zip(ends, ends[1:])]
+        return min(times[1:] or times)

@@ -53,7 +53,7 @@ def own_hook(_, bucket):
 if kind == "ddp":
     model = DistributedDataParallel(raw)
     if options.hook == "powersgd":
-        state = powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=2)
+        state = powerSGD_hook.PowerSGDState(None)  # Once it compresses, it can hang with Gloo.
         model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     elif options.hook:
         hooks = {"bf16": default_hooks.bf16_compress_hook, "own": own_hook}
