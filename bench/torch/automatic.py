@@ -196,8 +196,8 @@ def reported(options: argparse.Namespace) -> None:
     print("|---" * 6 + "|")
     for entry in options.entries or ENTRIES:
         for name, passes, has_lora in ("whole", 1, False), ("4 passes", 4, False), ("LoRA", 1, True):
-            # Where only the adapters' gradients travel, the link is slower, to still set the pace.
-            mbit = 3 if has_lora and entry in ("ddp", "zero2") else 50
+            # The link must set the pace, beside ZeRO 3's hooks, or with only adapters' gradients.
+            mbit = 15 if entry == "zero3" else 3 if has_lora and entry != "fsdp2" else 50
             job = Job(entry, 128, 4, passes, has_lora)
             plain = _step_on_netlab(job, mbit, {})[0]
             output = _step_on_netlab(job._replace(steps=11), mbit, {"TERSUM_AUTO": LEAN})[1]
@@ -217,7 +217,7 @@ def _add_network(ranks: list[Variables], has_firewall: bool) -> None:
         commands.append("tc qdisc add dev data root tbf rate 2gbit burst 1mb latency 20ms")
         if has_firewall:
             commands.append("ip rule add iif lo ipproto tcp dport 29518-32767 blackhole")
-        subprocess.run(["nsenter", "-nt", pid, "sh", "-ec", "; ".join(commands)], check=True)
+        subprocess.run(["nsenter", "-n", "-t", pid, "sh", "-ec", "; ".join(commands)], check=True)
 
 
 def networks(options: argparse.Namespace) -> None:

@@ -13,7 +13,7 @@ from torch import Tensor
 from ... import _devices
 
 NONE = "none"
-LONG_ENOUGH = 0.025  # A timed call should take so many seconds, beyond four latencies.
+LONG_ENOUGH = 0.02  # A timed call should take so many seconds, beyond four latencies.
 COLUMNS = 139  # of a gradient that is all-reduced, since some compressors take only matrices
 ROW = 15 * COLUMNS  # A shard has a multiple of so many elements: an odd number, and over 4 KiB.
 

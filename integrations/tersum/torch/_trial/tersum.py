@@ -24,7 +24,7 @@ CHANGED, UNCHANGED = "delta after a step", "delta without a step"
 _CPU = torch.device("cpu")
 _CHECKED = 16_384  # About so many elements are compared with the backend's.
 # A timed call has so many bytes if the link is fast enough: at least, and at most on CPUs and GPUs.
-_LEAST_BYTES, _MOST_ON_CPUS, _MOST_ON_GPUS = 1 << 20, 4 << 20, 8 << 20
+_LEAST_BYTES, _MOST_ON_CPUS, _MOST_ON_GPUS = 1 << 20, 3 << 20, 8 << 20
 _RUNS = 3
 _LATE_STEP = 1 << 40  # No compressor warms up any more.
 _WEIGHT, _UPDATE = 0.02, 5e-5  # the usual sizes of a weight and of its change in a step
