@@ -1,7 +1,6 @@
 """TERSUM_AUTO's estimate of a GPU's memory is an upper bound, and leaves room for real jobs."""
 
 import importlib.util
-import math
 import types
 
 import pytest

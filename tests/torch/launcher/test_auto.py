@@ -175,7 +175,7 @@ def test_a_job_on_one_host_stays_as_it_is(train, words):
     result = train(*words, auto=LEAN)
     assert result.hashes == train(*words, plain=True).hashes
     assert result.output.count("tersum: leaves") == 1
-    assert f"beats shared memory\ntersum:   TERSUM_COMPRESSOR={LEAN} compresses it" in result.output
+    assert f"shared memory\ntersum:   add TERSUM_COMPRESSOR={LEAN} to compress" in result.output
 
 
 def test_a_hook_of_pytorch_is_replaced_and_the_programs_own_is_kept(train):

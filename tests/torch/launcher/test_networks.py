@@ -27,10 +27,12 @@ def two_networks(slow_mbit, fast_mbit, **variables):
             for number, node in enumerate(nodes, 1):
                 node.run(f"ip address add 10.8.0.{number}/24 dev {FAST}")
                 for name, mbit in (SLOW, slow_mbit), (FAST, fast_mbit):
-                    node.run(f"tc qdisc add dev {name} root tbf rate {mbit}mbit burst 32k latency 1s")
+                    node.run(
+                        f"tc qdisc add dev {name} root tbf rate {mbit}mbit burst 32k latency 1s"
+                    )
             networks = {name: f"/proc/{node.pid}/ns/net" for name, node in zip("ab", nodes)}
             own = {"MASTER_ADDR": FIRST_HOST, "TERSUM_INTERFACE": "", "GLOO_SOCKET_IFNAME": FAST}
-            own.update(TERSUM_LOCAL_RANK="0", TERSUM_LOCAL_SIZE="1")  # They are not all on one host.
+            own.update(TERSUM_LOCAL_RANK="0", TERSUM_LOCAL_SIZE="1")  # Each has its own host.
             own = {**environment, **own, "TERSUM_EMULATE": "", **variables}
             return run_ranks(*call, hosts=hosts, networks=networks, environment=own, **options)
 
@@ -114,7 +116,8 @@ def test_the_last_lines_add_up_to_the_kernels_counter(hosts, checkpoints):
 def test_after_ten_steps_it_gives_the_time_of_all_their_bytes(passes):
     """A ring of two ranks sends each gradient once. Load can only make the trial's time longer."""
     said = run(job, "ddp", 11, 0, passes, auto=LEAN, start=two_networks(2, 10)).said
-    plain = numbers("after 10 steps: # a step. Without Tersum its bytes alone would take #", said)[1]
+    line = "after 10 steps: # a step. Without Tersum its bytes alone would take #"
+    plain = numbers(line, said)[1]
     ring = passes * 4 * sum(one.numel() for one in Net().parameters()) / (10e6 / 8)
     assert 0.8 * ring < plain < 1.5 * ring and "under 5 %" not in said
 

@@ -83,7 +83,9 @@ class Decision:
         is_optional = all(self._voters.gather(settings.current.options.may_leave_alone))
         self._is_asked_for = self._is_trained and not is_optional
         if self._fixed.weights:  # One spec has several spellings.
-            self._fixed = self._fixed._replace(weights=_weights.spec_of(self._fixed.weights) or NONE)
+            self._fixed = self._fixed._replace(
+                weights=_weights.spec_of(self._fixed.weights) or NONE
+            )
         self._voters.attempt(lambda: support.require_no_own_hook(self._model))
         try:
             verdict = self._decide(taken)
@@ -189,4 +191,4 @@ class Decision:
             return reason
         if spec == NONE:
             return f"{reason}\n{AUTO}={NONE} chooses nothing lossy"
-        return f"{reason}\n{Choices(spec).as_variables(False)} compresses it all the same"
+        return f"{reason}\nadd {Choices(spec).as_variables(False)} to compress it all the same"

@@ -1,4 +1,4 @@
-"""Says for the launcher's last lines what else has crossed the link, and if that has slowed down."""
+"""Says in the last lines what else has crossed the link, and whether the link has slowed down."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ _MOST_SAMPLES = 1024
 _END = 0.1  # This fraction of the time in which the link was in use is the run's start or end.
 _CHANGED = 1.3  # A rate that differs by this factor is not the same.
 _CAUSES = [
-    "that outweighs the steps. The likely causes, with their remedies:",
+    "all else outweighs the steps. Its likely causes, with their remedies:",
     "- full checkpoints: save sharded ones, or save less often",
-    "- a model that rank 0 loads and broadcasts: load it on each host",
+    "- a model that rank 0 broadcasts: load it on each host, and give DDP init_sync=False",
     "- whole weights for generation or Muon, and tokens for experts: keep their groups in a host",
 ]
 

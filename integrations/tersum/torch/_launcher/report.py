@@ -16,12 +16,12 @@ from .._counters import amount
 from .._gradients import local
 from .._link import rate_in_words
 from .._votes import Objection, Voters
-from . import choices, memory, sizes
+from . import choices, sizes
 from .choices import NONE, Choices
 from .settings import AUTO
 from .survey import Survey, voting_groups
 
-_WIDTH, _REPEAT = 120, "to repeat this run: "
+_WIDTH, _REPEAT = 120, "add these to repeat this run: "
 _EXACT = 1e-6  # A compressor whose error in the trial is within this of none's loses nothing.
 
 
@@ -120,7 +120,7 @@ def _weights_line(plan: Plan) -> list[str]:
     if not _weights.is_delta(spec):
         return [f"weights: {'uncompressed' if spec == NONE else f'{spec}, lossy'}"]
     place = "on the GPUs of" if spec == _weights.DELTA_ON_GPU else "pinned on"
-    size = amount(memory.share_bytes(facts, spec))
+    size = amount(facts.weights.size)
     where = f"{place if facts.gradients.on_gpus else 'on'} each host"
     return [f"weights: only their changes, lossless; their last values take {size} {where}"]
 
@@ -132,7 +132,8 @@ def _trial_lines(attachment: Attachment, plan: Plan) -> list[str]:
         is_futile = not (is_dense or plan.survey.facts.can_gain)
         return ["Warning: compression saves no time over shared memory"] if is_futile else []
     words = f"the trial agreed with {result.backend}, and Tersum took {100 * plan.fraction:.0f} % "
-    lines = [f"{words}of its time (measured with {result.sent / 1e6:.2f} MB)"]
+    cost = f"measured with {result.sent / 1e6:.2f} MB" if result.sent else "measured before"
+    lines = [f"{words}of its time ({cost})"]
     if plan.fraction >= 1 and not is_dense:
         lines.append("Warning: compression saves no time on this link")
     return lines

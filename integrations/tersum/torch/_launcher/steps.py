@@ -79,7 +79,8 @@ class Steps:
 
     def before_forward(self, model: Any) -> None:
         """Notes the end of a step if there has been an update, and reports after the tenth."""
-        if self._is_done or not (self._counted and self._model and self._model() is model):
+        is_followed = self._model is not None and self._model() is model
+        if self._is_done or not (self._counted and is_followed):
             return
         if is_deepspeed(model):
             self._is_updated = model.global_steps != self._engine_steps
@@ -101,6 +102,8 @@ class Steps:
         )
         words = f"after {len(self._ends)} steps: {duration(step)} a step. "
         words += f"Without Tersum its bytes alone would take {duration(plain)}"
+        if plain < step:
+            words += ", not counting the computing"
         if step + saved < LEAST_GAIN * step:
             remedy = f"unset {settings.AUTO}" if settings.current.spec else "run without it"
             words += f"\nso Tersum saves under 5 % of a step here: {remedy}"

@@ -47,6 +47,7 @@ class Survey:
         # The trial takes the first collective that crosses hosts, or else the last.
         spans = [max(one) for one in zip(*spans_by_rank)]
         index = next((at for at, hosts in enumerate(spans) if hosts > 1), len(spans) - 1)
+        self._group: dist.ProcessGroup | None
         self._group, self._is_scattered = own.collectives[index] if spans else (None, False)
         has_weights = all(weights) and self._is_scattered and spans[index] > 1
         on_hosts = list(map(len, members_of(list(self._host_of.values()))))

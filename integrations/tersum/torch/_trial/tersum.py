@@ -124,7 +124,8 @@ class TersumSide:
         """Gathers weights. Returns the seconds, and those of the link alone, by kind of call."""
         versions, rank = [self.weights(count, steps) for steps in (0, 1)], self.group.rank()
         whole = torch.empty_like(versions[0], device=self.device)
-        own, found = whole.chunk(self.group.size())[rank], {}
+        own = whole.chunk(self.group.size())[rank]
+        found: dict[str, tuple[float, float]] = {}
         deltas = Deltas(self.group, Hosts(), Counters(), {"w": whole.nbytes}, self.device, spec)
         for call in range(2 * runs + 1):  # The first sends all, and then each version comes twice.
             expected, sent = versions[(call + 1) // 2 % 2], deltas.statistics()["link_sent_bytes"]
