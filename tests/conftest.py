@@ -2,10 +2,11 @@
 
 import functools
 import os
+import re
 from pathlib import Path
 
 import pytest
-from rank_processes import run_ranks
+from rank_processes import has_own_backend, run_ranks
 
 
 def pytest_addoption(parser):
@@ -26,6 +27,17 @@ def _tell_progress(words):
 
 def pytest_runtest_logstart(nodeid):
     _tell_progress(nodeid.rpartition("tests/")[2])
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(call):
+    """With an old PyTorch, skips a test that fails because Tersum asks for a newer one."""
+    report = yield
+    if report.failed and not has_own_backend():
+        words = " ".join(f"{call.excinfo.value} {report.longreprtext}".split())
+        if refusal := re.search(r"needs PyTorch [\d.]+ or newer, and this is", words):
+            report.outcome, report.longrepr = "skipped", (*report.location[:2], refusal[0])
+    return report
 
 
 def pytest_unconfigure():

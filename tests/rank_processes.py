@@ -7,7 +7,9 @@ import ctypes
 import dataclasses
 import datetime
 import faulthandler
+import functools
 import gc
+import importlib.metadata
 import multiprocessing
 import multiprocessing.connection
 import multiprocessing.forkserver
@@ -34,6 +36,13 @@ def preload(*modules):
 
 preload("rank_server", "rank_processes", "pytest", "torch", "torch._dynamo")
 preload("torch.distributed.fsdp", "torch.distributed.checkpoint", "tersum.torch._backend")
+
+
+@functools.cache
+def has_own_backend():
+    """Whether this PyTorch can have the backend "tersum". Else jobs that name it get Gloo."""
+    release = importlib.metadata.version("torch").split(".")[:2]
+    return tuple(map(int, release)) >= (2, 11)
 
 
 def _start_server():
@@ -76,6 +85,8 @@ def _rank_main(pipes, function, arguments, environment, device_type, backend, ti
         if device_type != "cpu":
             device = torch.device(device_type, rank % torch.accelerator.device_count())
             torch.accelerator.set_device_index(device.index)
+        if backend == "tersum" and not has_own_backend():
+            backend = "gloo"
         if backend is not None:
             dist.init_process_group(backend, timeout=datetime.timedelta(seconds=group_timeout))
         result = (True, pickle.dumps(function(Rank(rank, size, device), *arguments)))

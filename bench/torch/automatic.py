@@ -195,7 +195,11 @@ def reported(options: argparse.Namespace) -> None:
     print("| entry | job | Mbit/s | plain step, ms | reported, ms | ratio |")
     print("|---" * 6 + "|")
     for entry in options.entries or ENTRIES:
-        for name, passes, has_lora in ("whole", 1, False), ("4 passes", 4, False), ("LoRA", 1, True):
+        for name, passes, has_lora in (
+            ("whole", 1, False),
+            ("4 passes", 4, False),
+            ("LoRA", 1, True),
+        ):
             # The link must set the pace, beside ZeRO 3's hooks, or with only adapters' gradients.
             mbit = 15 if entry == "zero3" else 3 if has_lora and entry != "fsdp2" else 50
             job = Job(entry, 128, 4, passes, has_lora)

@@ -283,7 +283,7 @@ LOADED_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.load_state_dict", _after)
 
 # compress() uses these with DeepSpeed.
 ZERO_WEIGHTS = Patch("deepspeed.runtime.utils", "all_gather_dp_groups", _around, "deepspeed.")
-ZERO_MODIFIED = Patch("deepspeed.runtime.zero", "GatheredParameters._exit", _around)
+ZERO_MODIFIED = Patch("deepspeed.runtime.zero", "GatheredParameters.__exit__", _around)
 
 # compress() uses this one for FullyShardedDataParallel with weights="delta".
 FSDP1_UNSHARD = Patch(f"{_FSDP}.fully_sharded_data_parallel", "_pre_forward_unshard", _after)

@@ -18,7 +18,9 @@ from typing import Any
 
 import torch
 
-OLDEST = (2, 11)
+OLDEST = (2, 8)  # for DDP, FullyShardedDataParallel and DeepSpeed
+OLDEST_FOR_FSDP2 = (2, 9)  # It brought custom collectives.
+OLDEST_FOR_ALL = (2, 11)  # for the backend "tersum", sync(), elastic jobs and all else
 NEWEST_TESTED = (2, 16)
 SUPPORTED = "Tersum supports PyTorch {}.{} to {}.{}".format(*OLDEST, *NEWEST_TESTED)
 
@@ -66,6 +68,7 @@ NAMES = {
         _get_default_store _new_process_group_helper _register_process_group _world
         init_process_group new_group""",
     "torch.distributed.distributed_c10d:_World": "pg_map",
+    "torch.distributed.device_mesh": "_mesh_resources",
     "torch.distributed.device_mesh:DeviceMesh": "_get_root_mesh _pg_registry",
     "torch.distributed.tensor._api:DTensor": "_local_tensor",
     "torch.distributed.tensor.parallel.ddp": "_st_info",
@@ -145,6 +148,11 @@ CODE = {
 
 # Tersum does without these names of NAMES in releases before the first known to have them.
 SINCE = {
+    "_all_gather_comm": OLDEST_FOR_FSDP2,
+    "_reduce_scatter_comm": OLDEST_FOR_FSDP2,
+    "allocate": OLDEST_FOR_FSDP2,
+    "_get_root_mesh": (2, 10),
+    "_pg_registry": (2, 11),
     "_reset_iter_state": (2, 13),
     "FlightRecorderHook": (2, 14),
     "_spmd_no_typecheck": (2, 14),
@@ -154,6 +162,15 @@ SINCE = {
     "_get_sequence_number_for_group": (2, 16),
     "register_abort_hook": (2, 16),
 }
+
+
+def require_release(
+    oldest: tuple[int, int], what: str, error: type[Exception] = ValueError
+) -> None:
+    """Raises `error` if this PyTorch is older than the `oldest` with which `what` works."""
+    if tuple(map(int, torch.__version__.split(".")[:2])) < oldest:
+        wanted = "{}.{}".format(*oldest)
+        raise error(f"{what} needs PyTorch {wanted} or newer, and this is {torch.__version__}")
 
 
 def problem_with_pytorch() -> str:
@@ -186,7 +203,7 @@ def _missing_names(release: tuple[int, int]) -> Iterator[str]:
         if owner == _WRAPPER and not torch.distributed.is_gloo_available():
             continue
         due = [name for name in text.split() if SINCE.get(name, (0, 0)) <= release]
-        yield from _missing_attributes(owner, due)
+        yield from _missing_attributes(owner, due) if due else ()
     for owner, text in CODE.items():
         yield from _missing_code(owner, text.split())
 

@@ -46,6 +46,13 @@ def all_groups() -> list[dist.ProcessGroup]:
     return list(dist.distributed_c10d._world.pg_map)
 
 
+def store_of(group: dist.ProcessGroup) -> dist.Store:
+    """Returns the store through which the group's ranks have found each other."""
+    if hasattr(group, "get_group_store"):
+        return group.get_group_store()
+    return dist.distributed_c10d._world.pg_map[group][1]
+
+
 def backend_names(group: dist.ProcessGroup) -> dict[torch.device, str]:
     """Returns the names of a group's backends, by device type."""
     return {device: one.name() for device, one in zip(group._device_types, backends_of(group))}
@@ -64,7 +71,7 @@ def timeouts_in(options: list[Any]) -> list[datetime.timedelta]:
 
 def timeout_of(group: dist.ProcessGroup) -> float:
     """Returns the longest timeout of a group's backends in seconds, or if none, its store's."""
-    store: Any = group.get_group_store()
+    store: Any = store_of(group)
     return float(max(timeouts_in(options_of(group)), default=store.timeout).total_seconds())
 
 

@@ -6,7 +6,8 @@ import sys
 import pytest
 import rank_processes
 
-NEEDED = "accelerate", "deepspeed", "jax", "lightning", "optax", "peft", "transformers"
+NEEDED = "accelerate", "deepspeed", "lightning", "peft", "transformers"
+FOR_JAX = "jax", "optax"
 SKIPPED = 77  # exit status
 
 rank_processes.preload("accelerate", "deepspeed", "lightning", "peft", "transformers.trainer")
@@ -15,8 +16,11 @@ rank_processes.preload("deepspeed.runtime.zero.muon.muon_optimizer")  # every en
 rank_processes.preload("deepspeed.runtime.zero.stage3", "deepspeed.module_inject.auto_ep_layer")
 
 
-def pytest_collection():
-    missing = [name for name in NEEDED if importlib.util.find_spec(name) is None]
+def pytest_collection(session):
+    is_whole = any(not one.endswith(".py") or "jax" in one for one in session.config.args)
+    missing = [
+        name for name in NEEDED + FOR_JAX * is_whole if importlib.util.find_spec(name) is None
+    ]
     if missing:
         remedy = f"{sys.executable} -m pip install -r tests/frameworks/requirements.txt"
         pytest.exit(f"this Python lacks {', '.join(missing)}: {remedy}", SKIPPED)

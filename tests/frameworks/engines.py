@@ -2,6 +2,7 @@
 
 import functools
 import importlib
+import importlib.metadata
 import logging
 import sys
 import traceback
@@ -15,6 +16,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 ENVIRONMENT = {"DS_ACCELERATOR": "cpu", "LOCAL_RANK": "0", "TERSUM_SPIN_US": "0"}
+RELEASE = "".join(one.version for one in importlib.metadata.distributions(name="deepspeed"))
+IS_OLD = RELEASE.startswith("0.18.")  # It has faults of its own. The tests avoid them, and say so.
 BF16 = {"bf16": {"enabled": True}}
 FP16 = {
     "fp16": {"enabled": True, "initial_scale_power": 19, "loss_scale_window": 2, "hysteresis": 1}
@@ -27,6 +30,11 @@ SHARDED = {  # in ZeRO 3 only biases persist, and matrices are fetched twice, an
     "stage3_max_reuse_distance": 0,
     "stage3_prefetch_bucket_size": 20_000,
 }
+
+
+def by_dtype(tensors):
+    dtypes = dict.fromkeys(one.dtype for one in tensors)
+    return [[one for one in tensors if one.dtype == dtype] for dtype in dtypes]
 
 
 @functools.cache
@@ -44,6 +52,8 @@ def deepspeed():
         "bf16_optimizer",
     ):
         sys.modules[f"deepspeed.runtime.{module}"].see_memory_usage = lambda *_, **__: None
+    if IS_OLD:  # Without contiguous_gradients it reduces no tensor of a CPU.
+        sys.modules["deepspeed.runtime.zero.stage_1_and_2"].split_half_float_double = by_dtype
     if dist.get_backend() == "simnccl":
         importlib.import_module("simgpu_torch.deepspeed_accelerator").install()
     deepspeed.get_accelerator().is_fp16_supported = lambda: True  # slowly, on any CPU
@@ -112,8 +122,17 @@ def engine_of(net, stage, spec=None, zero=None, rules=None, weights="", given=No
     return engine
 
 
+def whole(parameter):
+    parts = [torch.empty_like(on_device(parameter.ds_tensor)) for _ in range(dist.get_world_size())]
+    dist.all_gather(parts, on_device(parameter.ds_tensor.detach()))
+    return torch.cat(parts)[: parameter.ds_numel]
+
+
 def weights(engine):
     parameters = list(engine.module.parameters())
+    if IS_OLD and hasattr(parameters[0], "ds_tensor"):
+        # Its context waits only for the last of Gloo's calls, and fails inside a step.
+        return torch.cat([whole(one).cpu().float() for one in parameters])
     with deepspeed().zero.GatheredParameters(parameters):
         return torch.cat([one.detach().cpu().float().flatten() for one in parameters])
 

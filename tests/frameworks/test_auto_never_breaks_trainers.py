@@ -64,8 +64,6 @@ def unsupported(rank, what):
         engine = engine_with_sgd(
             net, 2, parameters=split({"params": [*net.parameters()], "name": ""})
         )
-    elif what == "zero_hpz_partition_size":
-        engine = engine_with_sgd(net, 3, zero={what: 2})
     else:
         engine = engine_with_sgd(net, 2)
         if rank == 1:  # as another release would
@@ -75,11 +73,9 @@ def unsupported(rank, what):
     return weights
 
 
-@pytest.mark.parametrize(
-    "what", ["pipeline", "mixture-of-experts", "zero_hpz_partition_size", "supports DeepSpeed 0.20"]
-)
+@pytest.mark.parametrize("what", ["pipeline", "mixture-of-experts", "supports DeepSpeed 0.18.4 to"])
 def test_an_unsupported_engine_is_left_alone(what):
-    said = same(unsupported, what, auto=LEAN, hosts="aabb" if "hpz" in what else "ab", tolerance=0)
+    said = same(unsupported, what, auto=LEAN, tolerance=0)
     assert LEFT in said and what in said and TAKEN not in said
 
 

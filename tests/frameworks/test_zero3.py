@@ -94,8 +94,6 @@ def refuses_by_name():
         ("zero_quantized_weights", config, "zero_quantized_weights", True),
         ("zero_quantized_gradients", config, "zero_quantized_gradients", True),
         ("nontrainable", config, "zero_quantized_nontrainable_weights", True),
-        ("zero_hpz_partition_size", config, "zero_hpz_partition_size", 2),
-        ("zero_hpz_partition_size", weight, "ds_zero_param_process_group", alone),
         ("stage3_use_all_reduce", config, "use_all_reduce_for_fetch_params", True),
         ("NVMe", config, "offload_optimizer", offload(device="nvme")),
         ("SuperOffload", config, "offload_optimizer", offload(device="cpu", super_offload=True)),

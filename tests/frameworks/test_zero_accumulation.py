@@ -10,7 +10,9 @@ from engines import (
     BF16,
     ENVIRONMENT,
     FP16,
+    IS_OLD,
     OFFLOAD,
+    RELEASE,
     WIDE_SUMS,
     Net,
     deepspeed,
@@ -49,6 +51,11 @@ def both(program, stage, zero=None, config=None, tolerance=1e-5, steps=2):
 
 def usual(one):
     train(one, BATCHES)
+
+
+def with_all_layers(one):
+    """With offloading, DeepSpeed before 0.20 loses the gradients of a layer that a pass omits."""
+    train(one, [3 * batch + 1 for batch in BATCHES])
 
 
 def overflowing(one):
@@ -95,6 +102,11 @@ def refuses_what_would_lack_sums():
         tersum.torch.state_dict(ours)
 
 
+def refuses_what_loses_micro_batches():
+    with pytest.raises(ValueError, match="which loses micro-batches: upgrade to 0.19"):
+        engine(2, "none", OFFLOAD)
+
+
 def resumes(stage, spec, zero, folder):
     first, second = (engine(stage, spec, zero, **BF16) for _ in "12")
     train(first, BATCHES)
@@ -113,6 +125,7 @@ def changes_nothing():
 
 def cases(folder):
     small_scale = {"fp16": {**FP16["fp16"], "initial_scale_power": 8, "loss_scale_window": 100}}
+    offloaded = with_all_layers if RELEASE.startswith("0.1") else usual
     found = {
         "ZeRO 1": (changes_nothing,),
         "refusals": (refuses_what_would_lack_sums,),
@@ -123,7 +136,7 @@ def cases(folder):
             "usual": (both, usual, stage),
             "small buckets": (both, usual, stage, {"reduce_bucket_size": 3000}),
             "overlap": (both, usual, stage, {"overlap_comm": True, "contiguous_gradients": False}),
-            "offload": (both, usual, stage, OFFLOAD),
+            "offload": (both, offloaded, stage, OFFLOAD),
             "clipping": (both, usual, stage, None, {"gradient_clipping": 0.05}),
             "bf16": (both, usual, stage, None, WIDE_SUMS, 0.1),
             "overflow": (both, overflowing, stage, None, small_scale, 0.02, 3),
@@ -139,6 +152,10 @@ def cases(folder):
             "resume": (resumes, stage, "preset:lean", None, f"{folder}/lean{stage}"),
             "residuals": (resumes, stage, "qint:bits=4+ef", OFFLOAD, f"{folder}/ef{stage}"),
         }
+        if IS_OLD:
+            del own["unmanaged"]  # It has no such setting.
+        if IS_OLD and stage == 2:
+            own["offload"] = own["residuals"] = (refuses_what_loses_micro_batches,)
         found.update({f"ZeRO {stage}, {name}": case for name, case in own.items()})
     return found
 

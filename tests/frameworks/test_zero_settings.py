@@ -12,7 +12,7 @@ from tersum.torch import _launcher
 
 
 def differ_and_lower(me):
-    engine, store = engine_of(Net(), 2), dist.group.WORLD.get_group_store()
+    engine, store = engine_of(Net(), 2), dist.distributed_c10d._get_default_store()
     with pytest.raises(ValueError, match='rank 0 has compressor="none", and rank 1 "preset:lean"'):
         tersum.torch.compress(engine, "preset:lean" * me.rank)
     tersum.torch.compress(engine, "preset:lean")

@@ -7,7 +7,18 @@ import pytest
 import tersum.torch
 import torch
 import torch.distributed as dist
-from engines import BF16, ENVIRONMENT, FP16, WIDE_SUMS, Net, deepspeed, each, engine_of, train
+from engines import (
+    BF16,
+    ENVIRONMENT,
+    FP16,
+    IS_OLD,
+    WIDE_SUMS,
+    Net,
+    deepspeed,
+    each,
+    engine_of,
+    train,
+)
 from linked_hosts import link_bytes, run_on_hosts
 from rank_processes import run_ranks
 
@@ -147,6 +158,8 @@ LIVES = {
     "3 autocast": (3, {}, AUTOCAST),
     "3 offloaded": (3, {"offload_param": {"device": "cpu"}}, BF16),
 }
+if IS_OLD:
+    del LIVES["1 wide sums"]  # It cannot load its own checkpoint.
 
 
 def cases(folder):

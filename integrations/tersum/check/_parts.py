@@ -127,7 +127,9 @@ class Job:
         for name, shape in ("all-reduce", replicated), ("reduce-scatter", sharded):
             for spec, error in self._try(shape).errors.items():
                 line = f"{name} with {spec} in {shape.dtype}: {error:.1%} away from the average by "
-                yield line + self._backend_name + ", which is the compression error" * (spec != NONE)
+                yield (
+                    line + self._backend_name + ", which is the compression error" * (spec != NONE)
+                )
         if self._device != _CPU:
             yield "all these averages are bitwise identical on GPU and CPU"
         if sharded.deltas:

@@ -11,11 +11,11 @@ import torch
 
 if __package__:
     from .._paths import library, prefix
-    from .._private_names import OLDEST
+    from .._private_names import OLDEST, OLDEST_FOR_ALL, require_release
 else:  # as a program, see below
     sys.path.append(str(Path(__file__).absolute().parents[1]))
     from _paths import library, prefix
-    from _private_names import OLDEST
+    from _private_names import OLDEST, OLDEST_FOR_ALL, require_release
 
 HERE = Path(__file__).absolute().parent / "_backend"
 SOURCES = ["backend.cpp", "call.cpp", "device.cpp", "device_work.cpp",
@@ -65,12 +65,12 @@ def build(folder=None):
 
 
 def check_release():
-    if release() < OLDEST:
-        raise ImportError("tersum.torch needs PyTorch {}.{} or newer, and this is {}".format(*OLDEST, torch.__version__))
+    require_release(OLDEST, "tersum.torch", ImportError)
 
 
 def load():
     """The module: a ready one that lies here, or else compiled now."""
+    require_release(OLDEST_FOR_ALL, 'the backend "tersum"', ImportError)
     folders = [os.fspath(ready_file().parent), os.fspath(HERE.parent)]
     spec = importlib.machinery.PathFinder.find_spec(f"{__package__}.{name()}", folders)
     if spec is None:

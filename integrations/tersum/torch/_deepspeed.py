@@ -1,14 +1,20 @@
-"""Identifies the kind of a DeepSpeed engine, and refuses those that Tersum does not support."""
+"""Identifies a DeepSpeed engine, refuses unsupported ones, and hides how its releases differ."""
 
 from __future__ import annotations
 
+import contextlib
+import re
 import sys
+import types
 import warnings
+from collections.abc import Iterator
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
-_TESTED = (0, 20)
+OLDEST, NEWEST_TESTED = (0, 18, 4), (0, 20)
+SUPPORTED = "it supports DeepSpeed {}.{}.{} to {}.{}".format(*OLDEST, *NEWEST_TESTED)
 _OF_ENGINE = """
     _config _get_gradients_for_reduction _load_checkpoint _take_model_step
     buffered_allreduce_fallback communication_data_type get_data_types gradient_predivide_factor
@@ -18,19 +24,18 @@ _OF_ENGINE = """
 """.split()
 _OF_UTILITIES = ["all_gather_dp_groups"]
 _OF_STAGES_1_AND_2 = """
-    _coalesce_grad_reduction _get_compact_grad_partition_slice _use_compact_grad_partition_buffer
     allreduce_bucket bit16_groups bit16_groups_flat clear_grad_attribute clip_grad
     contiguous_gradients cpu_offload dtype flatten get_gradient_for_reduction get_param_comm_dtype
-    get_param_id grad_partition_insertion_offset grad_start_offset gradient_average
+    get_param_id grad_partition_insertion_offset grad_start_offset
     gradient_reduction_w_predivide independent_gradient_partition_epilogue
     is_param_in_current_partition loss_scale param_to_partition_ids partition_gradients
     partition_size reduce_bucket_size reduce_independent_p_g_buckets_and_remove_grads reduce_scatter
-    setup_buckets use_multi_rank_bucket_allreduce
+    sequence_parallel_size setup_buckets use_multi_rank_bucket_allreduce
 """.split()
 _OF_BF16 = ["bf16_groups", "bf16_groups_flat", "fp32_groups_gradients"]
 _OF_STAGE_3 = """
-    _add_grad_to_ipg_bucket _grad_accumulation_dtype clip_grad contiguous_gradients fp16_groups
-    get_fp32_grad_for_param get_local_fp32_grad_for_param get_param_comm_dtype
+    clip_grad contiguous_gradients dtype fp16_groups get_fp32_grad_for_param
+    get_local_fp32_grad_for_param get_param_comm_dtype gradient_accumulation_dtype
     independent_gradient_partition_epilogue loss_scale offload_optimizer partition_grads
     reduce_and_partition_stream reduce_bucket_size reduce_scatter set_fp32_grad_for_param
     set_local_grad_for_param
@@ -41,12 +46,19 @@ _OF_SHARDED_PARAMETER = [
     "ds_numel",
     "ds_persist",
     "ds_process_group",
+    "ds_secondary_tensor",
     "ds_shape",
     "ds_status",
     "ds_tensor",
 ]
-_OF_SHARDING = ["ZeroParamStatus", "get_allgather_dtype", "is_quantized_partition"]
-_OF_CONTEXT = ["_exit", "_params_to_partition", "_partition_params", "_record_deferred_updates"]
+_OF_SHARDING = ["GatheredParameters", "ZeroParamStatus", "dist", "get_allgather_dtype"]
+# ZeRO 3 has one of these methods, by its release.
+_OF_BUCKETS = ["_add_grad_to_ipg_bucket", "_DeepSpeedZeroOptimizer_Stage3__add_grad_to_ipg_bucket"]
+# Tersum does without these in releases that lack them.
+_OF_NEWER_RELEASES = """
+    _coalesce_grad_reduction _get_compact_grad_partition_slice _grad_accumulation_dtype
+    _gradient_averaging_world_size _use_compact_grad_partition_buffer gradient_average
+""".split()
 _SWITCHES_OF_STAGE_3 = {
     "zero_quantized_weights": "zero_quantized_weights",
     "zero_quantized_nontrainable_weights": "zero_quantized_nontrainable_weights",
@@ -111,6 +123,91 @@ def sharded_parameters(engine: Any) -> dict[str, Any]:
     return {name: one for name, one in engine.module.named_parameters() if hasattr(one, "ds_id")}
 
 
+def secondary_ranks(engine: Any) -> int:
+    """Returns over how many consecutive ranks hpZ shards a second copy of the weights, or 0.
+
+    The parameters tell it, since zero.Init() has a configuration of its own.
+    """
+    parameters = sharded_parameters(engine).values()
+    groups = (getattr(one, "ds_zero_param_process_group", None) for one in parameters)
+    return next((int(group.size()) for group in groups if group is not None), 0)
+
+
+def bucket_method(optimizer: Any) -> str:
+    """Returns the name of the method with which ZeRO 3 puts a gradient into a bucket."""
+    return next((name for name in _OF_BUCKETS if hasattr(optimizer, name)), _OF_BUCKETS[0])
+
+
+def partition_dtype(optimizer: Any, parameter: Any) -> torch.dtype:
+    """Returns the dtype to which ZeRO 3 rounds its part of a gradient before it accumulates it."""
+    dtype: torch.dtype = optimizer.dtype
+    if hasattr(optimizer, "_grad_accumulation_dtype"):
+        dtype = optimizer._grad_accumulation_dtype(parameter)
+    elif hasattr(optimizer, "_gradient_averaging_world_size"):
+        dtype = optimizer.gradient_accumulation_dtype
+    return dtype
+
+
+def averages(engine: Any) -> bool:
+    """Returns whether the engine divides the sum of its gradients by the number of ranks."""
+    if has_partitions(engine) and not hasattr(engine.optimizer, "gradient_average"):
+        return True
+    return bool(getattr(engine, "gradient_average", True))
+
+
+def without_division(engine: Any) -> dict[str, Any]:
+    """Returns attributes with which the optimizer of ZeRO 1 or 2 does not divide its buckets."""
+    if hasattr(engine.optimizer, "gradient_average"):
+        return {"gradient_average": False}
+    return {"sequence_parallel_size": engine.seq_dp_world_size}  # It divides by their quotient.
+
+
+def has_compact_sums(optimizer: Any, group: int) -> bool:
+    """Returns whether ZeRO 2 accumulates this group's gradients in one buffer of its own."""
+    uses = getattr(optimizer, "_use_compact_grad_partition_buffer", None)
+    return uses is not None and bool(uses(group))
+
+
+class _WithoutBroadcast:
+    """Poses as DeepSpeed's module for communication, but its broadcast() sends nothing."""
+
+    def __init__(self, module: Any) -> None:
+        self.module = module
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.module, name)
+
+    def broadcast(self, *_: Any, **__: Any) -> Any:
+        """Returns a handle of a call that has ended."""
+        return types.SimpleNamespace(wait=lambda: None)
+
+
+@contextlib.contextmanager
+def without_broadcasts() -> Iterator[None]:
+    """Returns a context in which GatheredParameters keeps each rank's own values at its exit."""
+    module = sharding()
+    usual, module.dist = module.dist, _WithoutBroadcast(module.dist)
+    try:
+        yield
+    finally:
+        module.dist = usual
+
+
+def _release() -> tuple[int, ...]:
+    """Returns the three numbers of DeepSpeed's version."""
+    return tuple(map(int, re.findall(r"\d+", sys.modules["deepspeed"].__version__)[:3]))
+
+
+def loses_micro_batches(engine: Any) -> bool:
+    """Returns whether the engine keeps only the first and the last gradient of each step.
+
+    That is a fault of ZeRO 2 with offload_optimizer before 0.19. Local accumulation would bring
+    back those of the other hosts alone, and so weigh the hosts unequally.
+    """
+    is_offloaded = getattr(engine.optimizer, "cpu_offload", False)
+    return bool(is_offloaded and engine.zero_optimization_stage() == 2 and _release() < (0, 19))
+
+
 def _missing_name(engine: Any) -> str | None:
     """Returns the name of the first attribute that Tersum needs and DeepSpeed lacks, or None.
 
@@ -119,8 +216,8 @@ def _missing_name(engine: Any) -> str | None:
     needed = [(engine, _OF_ENGINE), (sys.modules.get("deepspeed.runtime.utils"), _OF_UTILITIES)]
     if is_stage3(engine):
         needed.append((sharding(), _OF_SHARDING))
-        needed.append((getattr(sharding(), "GatheredParameters", None), _OF_CONTEXT))
-        needed.append((engine.optimizer, _OF_STAGE_3 if trains(engine) else []))
+        if trains(engine):
+            needed.append((engine.optimizer, [*_OF_STAGE_3, bucket_method(engine.optimizer)]))
         needed += [(one, _OF_SHARDED_PARAMETER) for one in sharded_parameters(engine).values()]
     elif has_partitions(engine):
         needed.append((engine.optimizer, _OF_STAGES_1_AND_2))
@@ -145,11 +242,7 @@ def _remedies_of_stage3(engine: Any) -> dict[str, Any]:
             for name, key in _SWITCHES_OF_STAGE_3.items()
         },
         "quantized partitions: remove weight quantization from the configuration": any(
-            sharding().is_quantized_partition(one.ds_tensor) for one in parameters
-        ),
-        "zero_hpz_partition_size: set it to 1, and let Tersum send only the weights' changes": (
-            config.zero_hpz_partition_size > 1
-            or any(getattr(one, "ds_zero_param_process_group", None) for one in parameters)
+            hasattr(one.ds_tensor, "ds_quant_scale") for one in parameters
         ),
         "offloading to NVMe: set its device to cpu": (
             any(one is not None and one.device == "nvme" for one in offloads)
@@ -170,19 +263,20 @@ def _refuse(remedies: dict[str, Any]) -> None:
             raise ValueError(f"Tersum does not work with {remedy}")
 
 
-def refuse_unsupported(engine: Any) -> None:
+def refuse_unsupported(engine: Any, accumulation: str = "") -> None:
     """Raises ValueError if compress() does not support this DeepSpeed engine.
 
     That is so for features such as pipelines or mixture-of-experts layers, and for a release that
     lacks an attribute that Tersum needs.
     """
-    version, tested = sys.modules["deepspeed"].__version__, "{}.{}".format(*_TESTED)
+    version = sys.modules["deepspeed"].__version__
+    _refuse({f"DeepSpeed {version}: {SUPPORTED}": _release() < OLDEST})
     missing = _missing_name(engine)
-    _refuse(
-        {f"DeepSpeed {version}, which lacks {missing}: it supports DeepSpeed {tested}": missing}
-    )
+    _refuse({f"DeepSpeed {version}, which lacks {missing}: {SUPPORTED}": missing})
     _refuse(
         {
+            "local accumulation under ZeRO 2 with offload_optimizer in DeepSpeed 0.18, which loses "
+            "micro-batches: upgrade to 0.19": accumulation and loses_micro_batches(engine),
             "a pipeline engine: use a model without PipelineModule": engine.pipeline_parallelism,
             "DeepSpeed's mixture-of-experts layers: use fully_shard()": engine.has_moe_layers,
             "tensor or sequence parallelism: use data parallelism alone": (
@@ -199,11 +293,11 @@ def refuse_unsupported(engine: Any) -> None:
 
 
 def warn_if_untested() -> None:
-    """Warns if DeepSpeed's release is not the one that Tersum is tested with."""
-    version, tested = sys.modules["deepspeed"].__version__, "{}.{}".format(*_TESTED)
-    if not version.startswith(f"{tested}."):
+    """Warns if DeepSpeed's release is newer than those that Tersum is tested with."""
+    version, tested = sys.modules["deepspeed"].__version__, "{}.{}".format(*NEWEST_TESTED)
+    if _release()[:2] > NEWEST_TESTED:
         warnings.warn(
-            f"tersum.torch is tested with DeepSpeed {tested}, and this is {version}. Compare a "
-            "short run with the compressor 'none' to one without Tersum.",
+            f"tersum.torch is tested with DeepSpeed up to {tested}, and this is {version}. Compare "
+            "a short run with the compressor 'none' to one without Tersum.",
             stacklevel=4,
         )

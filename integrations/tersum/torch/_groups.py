@@ -195,7 +195,7 @@ def join(group: dist.ProcessGroup, purpose: str, aside: Settings | None = None) 
     """
     name, timeout = f"{purpose} {group.group_name}", _torch_private.timeout_of(group)
     ranks = dist.get_process_group_ranks(group)
-    keys = dist.PrefixStore(f"tersum-{purpose}", group.get_group_store())
+    keys = dist.PrefixStore(f"tersum-{purpose}", _torch_private.store_of(group))
     suffix = "" if aside else job_name(name, ranks)
     settings = rendezvous(keys, group.rank(), group.size(), timeout, suffix)
     if not (os.environ.get("TERSUM_SHUTDOWN_TIMEOUT_MS") or os.environ.get("TERSUM_TRACE")):

@@ -61,7 +61,7 @@ def leave_own() -> None:
     if world is not None and world not in _own:
         _own[world] = False
         with contextlib.suppress(RuntimeError):  # the store may have gone with a failed rank
-            leave(world.get_group_store(), world.rank(), {})
+            leave(_torch_private.store_of(world), world.rank(), {})
 
 
 def _missing(store: dist.Store, ranks: list[int]) -> list[int]:
@@ -82,7 +82,7 @@ def read(store: dist.Store, ranks: Iterable[int]) -> dict[int, dict[str, Any]]:
 def store_of_launcher() -> dist.Store | None:
     """Returns the store with the marks, or None unless the launcher has left this rank's there."""
     world = dist.group.WORLD
-    return world.get_group_store() if world is not None and _own.get(world) else None
+    return _torch_private.store_of(world) if world is not None and _own.get(world) else None
 
 
 def without_launcher(groups: Iterable[dist.ProcessGroup | None]) -> list[int]:

@@ -15,6 +15,7 @@ from torch.nn import Module
 from .._communicator import Communicator
 from .._library import Error
 from .._parameters import ParameterClient
+from .._private_names import OLDEST_FOR_ALL, require_release
 from .._tensors import array_of, as_real, store
 from . import _replicas
 
@@ -325,5 +326,6 @@ def parameter_server(
             optimizer.step()
         optimizer.close()
     """
+    require_release(OLDEST_FOR_ALL, "parameter_server()")
     options = {"compressors": compressors, "pull_compressor": pull_compressor}
     return Served(model, optimizer, staleness, **options)

@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 
 from .. import _devices
+from .._private_names import OLDEST_FOR_FSDP2, require_release
 
 FSDP_IS_UNKNOWN = (
     "Tersum does not know how this release of PyTorch packs the buffers of fully_shard(): "
@@ -38,6 +39,11 @@ def _locals_of(function: str) -> dict[str, Any]:
     while frame is not None and frame.f_code.co_name != function:
         frame = frame.f_back
     return {} if frame is None else frame.f_locals
+
+
+def require_collectives() -> None:
+    """Raises ValueError if this PyTorch lets nobody replace the collectives of fully_shard()."""
+    require_release(OLDEST_FOR_FSDP2, "with fully_shard(), Tersum")
 
 
 def is_initialising_optimizer() -> bool:
@@ -77,8 +83,9 @@ class ShardedUnit:
         self.shards: int = self.shard_group.size() if self.shard_group else 1
         self.shard: int = self.shard_group.rank() if self.shard_group else 0
         self.replicas: int = replicas.size() if replicas else 1
-        self.all_gather = unit._all_gather_comm
-        self.reduce_scatter = unit._reduce_scatter_comm
+        # Without custom collectives a unit can be inspected, but require_collectives() refuses it.
+        self.all_gather: Any = getattr(unit, "_all_gather_comm", None)
+        self.reduce_scatter: Any = getattr(unit, "_reduce_scatter_comm", None)
         self.sizes = [one.padded_sharded_param_size.numel() for one in unit.fsdp_params]
         self.shapes = [tuple(one._orig_size) for one in unit.fsdp_params]  # before sharding
         # The dimension along which each parameter is sharded.

@@ -5,6 +5,7 @@ All other private names are in tersum/_torch_private.py. Each function has a tes
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
@@ -60,7 +61,9 @@ def set_collectives(unit: ShardedUnit, all_gather: Any, reduce_scatter: Any) -> 
 
 def root_of(mesh: Any) -> Any:
     """Returns the top-level DeviceMesh from which this one was sliced, or else this one."""
-    return mesh._get_root_mesh()
+    if hasattr(mesh, "_get_root_mesh"):
+        return mesh._get_root_mesh()
+    return sys.modules["torch.distributed.device_mesh"]._mesh_resources.get_root_mesh(mesh)
 
 
 def unflattened_dimensions(root: Any) -> list[tuple[str, frozenset[int]]]:

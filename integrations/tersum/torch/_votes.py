@@ -55,7 +55,8 @@ class Voters:
             if self.unfit.keys().isdisjoint(ranks):
                 name = hashlib.sha256(str(ranks).encode()).hexdigest()[:16]
                 rounds[name] += 1
-                keys = dist.PrefixStore(f"tersum-{name}-{rounds[name]}", world.get_group_store())
+                store = _torch_private.store_of(world)
+                keys = dist.PrefixStore(f"tersum-{name}-{rounds[name]}", store)
                 seconds = _torch_private.timeout_of(group) + _SLACK_SECONDS
                 lists = _rendezvous.gather(keys, group.rank(), len(ranks), seconds, values)
                 values = [one for some in lists for one in some]

@@ -58,13 +58,13 @@ def pause(rank, fails):
         model(torch.ones(48)).sum().backward()
     loss = model(torch.ones(48)).sum()
     if rank.rank == 0 and fails:
-        store = dist.group.WORLD.get_group_store()
+        store = dist.distributed_c10d._get_default_store()
         while not store.check(["failed"]):
             time.sleep(0.05)
     elif fails:
         with pytest.raises(dist.DistBackendError, match="Timeout"):
             loss.backward()
-        dist.group.WORLD.get_group_store().set("failed", "1")
+        dist.distributed_c10d._get_default_store().set("failed", "1")
     else:
         time.sleep(3 if rank.rank == 0 else 0)
         loss.backward()

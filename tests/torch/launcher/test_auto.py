@@ -72,7 +72,8 @@ def test_a_process_without_peers_does_not_load_tersum():
         model(torch.ones(4)).sum().backward()
         print("tersum" in sys.modules, "TERSUM_COMPRESSOR" in os.environ)
     """
-    assert python("-c", program, TERSUM_AUTO=LEAN).communicate()[0] == "False False\n"
+    output = python("-c", program, TERSUM_AUTO=LEAN).communicate()[0]
+    assert re.sub(r"\[Gloo\].*\n", "", output) == "False False\n"  # Older releases print that.
 
 
 def test_a_broken_install_ends_the_job_and_both_ranks_say_why(tmp_path, without_library):

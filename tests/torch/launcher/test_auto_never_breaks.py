@@ -30,6 +30,10 @@ from unchanged import (
     wrapped,
 )
 
+NEEDS_FSDP2 = pytest.mark.skipif(
+    not hasattr(fsdp.FSDPModule, "set_custom_reduce_scatter"), reason="no custom collectives"
+)
+
 LOSSY = 0.01  # Three steps with 4 bits move no weight further from the plain one.
 
 
@@ -50,7 +54,7 @@ def untouched(rank, kind):
     return weights
 
 
-@pytest.mark.parametrize("kind", ["ddp", "fsdp1", "fsdp2"])
+@pytest.mark.parametrize("kind", ["ddp", "fsdp1", pytest.param("fsdp2", marks=NEEDS_FSDP2)])
 def test_a_model_that_is_left_alone_is_untouched(kind):
     assert same(untouched, kind, auto=LEAN, hosts="aa", tolerance=0).count(LEFT) == 1
     with pytest.raises(AssertionError, match="traces_of_tersum"):
@@ -155,6 +159,7 @@ def with_own_collective(rank):
     return train(model)
 
 
+@NEEDS_FSDP2
 def test_a_collective_of_the_program_is_not_replaced():
     assert "its own collective Doubling" in same(with_own_collective, tolerance=0)
 
@@ -281,7 +286,7 @@ def test_megatrons_wrapper_is_named():
 
 
 def old_everywhere(rank):
-    torch.__version__ = "2.8.0"
+    torch.__version__ = "2.7.1"
 
 
 def old_on_the_last_host(rank):
@@ -297,8 +302,8 @@ def renamed_on_the_first_host(rank):
 @pytest.mark.parametrize(
     ("before", "kind", "hosts", "words"),
     [
-        (old_everywhere, "ddp", "ab", "this is PyTorch 2.8.0"),
-        (old_on_the_last_host, "ddp", "ab", "rank 1 has not loaded Tersum: this is PyTorch 2.8.0"),
+        (old_everywhere, "ddp", "ab", "this is PyTorch 2.7.1"),
+        (old_on_the_last_host, "ddp", "ab", "rank 1 has not loaded Tersum: this is PyTorch 2.7.1"),
         (old_on_the_last_host, "hsdp", "abcd", "rank 3 has not loaded Tersum"),
         (renamed_on_the_first_host, "fsdp2", "abc", "lacks GradScaler._maybe_opt_step"),
     ],
@@ -306,14 +311,14 @@ def renamed_on_the_first_host(rank):
 def test_a_job_with_an_unsupported_pytorch_is_left_alone(before, kind, hosts, words):
     said = same(usual, kind, auto=LEAN, hosts=hosts, before=before, tolerance=0)
     (line,) = re.findall("tersum:.*", said)
-    assert LEFT in line and words in line and "Tersum supports PyTorch 2.11 to" in line
+    assert LEFT in line and words in line and "Tersum supports PyTorch 2.8 to" in line
 
 
 @pytest.mark.parametrize(
     ("function", "arguments", "before", "words"),
     [
         (with_hook, ("fsdp1", 0), None, "already has a communication hook"),
-        (usual, ("fsdp1",), old_everywhere, "this is PyTorch 2.8.0"),
+        (usual, ("fsdp1",), old_everywhere, "this is PyTorch 2.7.1"),
     ],
 )
 def test_a_choice_that_the_user_has_set_keeps_its_refusal(function, arguments, before, words):

@@ -250,7 +250,7 @@ def test_the_installed_pytorch_passes_in_silence_and_without_the_rest_of_tersum(
     assert (done.stdout, done.stderr) == ("'' False False\n", "")
 
 
-@pytest.mark.parametrize("version", ["2.8.0", "2.5.1+cu124", "2.10.0", "1.13.1", "unknown"])
+@pytest.mark.parametrize("version", ["2.7.1", "2.5.1+cu124", "1.13.1", "unknown"])
 def test_an_old_release_gets_the_supported_ones(monkeypatch, version):
     monkeypatch.setattr(torch, "__version__", version)
     assert problem_with_pytorch() == f"this is PyTorch {version}, and {SUPPORTED}"

@@ -12,6 +12,7 @@ from ... import _devices, _torch_private
 from .. import _deepspeed
 from .._gradients import fsdp1, shards, tap
 from .._gradients.parallel import outside_of
+from .._private_fsdp import require_collectives
 from .._wrappers import is_deepspeed, is_fsdp1
 
 
@@ -33,6 +34,7 @@ def require_no_own_hook(model: Any) -> None:
 
 def _refuse_own_collectives(model: Any) -> None:
     """Raises ValueError if the program has replaced a collective of fully_shard()."""
+    require_collectives()
     for unit in shards.units_in(model):
         collectives = [unit.all_gather, unit.reduce_scatter]
         if unit.replicas > 1:

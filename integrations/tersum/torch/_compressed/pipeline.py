@@ -9,6 +9,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from ..._private_names import OLDEST_FOR_ALL, require_release
 from .. import _compressed
 from .._groups import Backend, all_gather_json, join
 from . import private_stages as _stages
@@ -219,6 +220,7 @@ def compress_pipeline(
         tersum.torch.compress_pipeline(stage, "qint:bits=8")
         schedule = ScheduleGPipe(stage, n_microbatches=8, loss_fn=loss_fn)
     """
+    require_release(OLDEST_FOR_ALL, "compress_pipeline()")
     listed = _listed(stages)
     specs = [activations, activations if gradients is None else gradients]
     for spec in specs:

@@ -8,6 +8,7 @@ from typing import Any
 
 from torch.nn import Module
 
+from ..._private_names import OLDEST_FOR_ALL, require_release
 from .._wrappers import left_off, parameters_of, unwrap_optimizer
 from . import order
 from .job import NO_DEMO, Job, job_of, unwrapped
@@ -66,6 +67,7 @@ def elastic(
             optimizer.step()
             optimizer.zero_grad()
     """
+    require_release(OLDEST_FOR_ALL, "elastic()")
     if not (isinstance(grace, (int, float)) and 0 <= grace < 1e9):
         raise ValueError(f"grace is {grace!r}: it must be a number of seconds, 0 or more")
     if update is not None and not callable(update):

@@ -24,6 +24,7 @@ _SEPARABLE = frozenset(
         ("Muon", "NAdam", "RAdam", "RMSprop", "Rprop", "SGD", "SparseAdam"),
     )
     for name in names
+    if hasattr(torch.optim, name)
 )
 
 

@@ -72,7 +72,9 @@ class Facts(NamedTuple):
 
 def _gathered_bytes(facts: Facts) -> int:
     """Returns the bytes of the weights that a step all-gathers."""
-    return max(1, facts.weights.gathers * facts.passes) * facts.weights.size if facts.weights else 0
+    if facts.weights is None:
+        return 0
+    return facts.weights.gathers * facts.passes * facts.weights.size or facts.weights.trained
 
 
 def pcie_seconds(facts: Facts, value: str) -> float:
@@ -149,7 +151,8 @@ def offers(facts: Facts, spec: str, fixed: Choices) -> list[Choices]:
     most = Choices(spec, NONE, NONE)
     if facts.weights is not None:
         most = most._replace(weights=DELTA)
-        if facts.is_deepspeed and facts.passes > 1 and not facts.weights.has_replicas:
+        is_possible = not (facts.weights.has_replicas or facts.gradients.forbids_local)
+        if facts.is_deepspeed and facts.passes > 1 and is_possible:
             most = most._replace(accumulation=local.LOCAL)
     if not facts.can_gain:
         most = PLAIN

@@ -25,6 +25,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from ... import _torch_private
 from .. import _groups, _interruptions
 from .._attach import Attachment, State
 from . import ending
@@ -53,7 +54,7 @@ class Collector:
         self._attachment, self._gradients = weakref.proxy(attachment), attachment.handle._source
         name = attachment.all_gather(secrets.token_hex(8))[0]
         self._store: Any = dist.PrefixStore(
-            f"tersum-collector-{name}", group.get_group_store().clone()
+            f"tersum-collector-{name}", _torch_private.store_of(group).clone()
         )
         self._rank, self._size = group.rank(), group.size()
         self._backend = _groups.backend_of(group).apart()

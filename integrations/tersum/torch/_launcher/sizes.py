@@ -11,7 +11,7 @@ import torch.distributed as dist
 
 from ... import _devices, _torch_private
 from .._attach import groups_of
-from .._deepspeed import is_stage3
+from .._deepspeed import is_stage3, loses_micro_batches, secondary_ranks
 from .._gradients.fsdp1 import replica_group
 from .._gradients.fusion import _bytes_of_setting
 from .._gradients.local import signs
@@ -43,6 +43,7 @@ class GradientSizes(NamedTuple):
     held_locally: int = 0  # the same with local accumulation
     slice_bytes: float = 0  # TERSUM_DEVICE_SLICE_BYTES, or 0
     credit_bytes: float = 0  # TERSUM_DEVICE_CREDIT_BYTES, or 0. The hosts may differ in it.
+    forbids_local: bool = False  # the framework would be wrong with local accumulation
 
 
 class WeightSizes(NamedTuple):
@@ -51,7 +52,7 @@ class WeightSizes(NamedTuple):
     size: int  # the bytes of all weights that are gathered
     trained: int  # those of them that can change
     element: int  # the bytes of one weight
-    gathers: int  # in each micro-batch; with 0, the weights are gathered once after each step
+    gathers: int  # in each micro-batch; with 0, the trained weights are gathered once in a step
     groups: list[dist.ProcessGroup]  # those that hold the shards
     has_replicas: bool
 
@@ -221,7 +222,7 @@ def gradients_of(model: Any, groups: int) -> GradientSizes:
     if is_deepspeed(model):
         stage, owners = model.zero_optimization_stage(), _owners_in_flight(model, counts)
         found = found._replace(is_scattered=stage > 0, is_all_reduced=stage < 3)
-        return found._replace(owners_in_flight=owners)
+        return found._replace(owners_in_flight=owners, forbids_local=loses_micro_batches(model))
     if is_fsdp1(model):
         return found._replace(is_scattered=_is_split(model) and groups == 1)
     placements = [one.placements[0] for one in trained if hasattr(one, "placements")]
@@ -240,6 +241,8 @@ def weights_of(model: Any) -> WeightSizes | None:
         groups = [model.seq_data_parallel_group]
         if not is_stage3(model):
             elements, size, fraction, gathers = int(fraction * elements), int(fraction * size), 1, 0
+        elif 0 < secondary_ranks(model) < model.seq_dp_world_size:  # That copy is in a host.
+            gathers = 0
     elif is_fsdp1(model) and _is_split(model):
         elements *= model.world_size
         dtype = model.mixed_precision.param_dtype

@@ -13,6 +13,7 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
 from ... import _patches
+from ..._private_names import OLDEST_FOR_ALL, require_release
 from .._wrappers import is_deepspeed, left_off
 
 _log = logging.getLogger("tersum.torch")
@@ -50,6 +51,7 @@ class LocalGradients:
         `method` is the caller's name for messages, such as "sync()". Raises ValueError for such a
         DDP with static_graph=True, and for DeepSpeed with ZeRO or over ranks of `group`.
         """
+        require_release(OLDEST_FOR_ALL, method)
         self._model, self._method = model, method
         self._ranks = set(dist.get_process_group_ranks(group or dist.group.WORLD))
         self.turned_off: weakref.WeakSet[Any] = weakref.WeakSet()

@@ -13,7 +13,13 @@ from torch import Tensor
 from ... import _devices, _patches
 from .. import _groups
 from .._counters import Hosts
-from .._deepspeed import is_stage3, sharded_parameters, sharding
+from .._deepspeed import (
+    is_stage3,
+    secondary_ranks,
+    sharded_parameters,
+    sharding,
+    without_broadcasts,
+)
 from .._takeover import Takeover
 from . import is_delta
 from .delta import Deltas
@@ -41,7 +47,7 @@ class _Weights:
         """
         group: Any = takeover.group
         self._counters, self._spread = takeover.counters, hosts.ask(group)
-        self._backend = _groups.backend_of(group)
+        self._group, self._backend = group, _groups.backend_of(group)
         self._rank, self._ranks = group.rank(), group.size()
         self._deltas: Deltas | None = None
         if is_delta(spec):
@@ -169,6 +175,10 @@ class _Sharded(_Weights):
             for name, one in parameters.items()
         }
         super().__init__(engine, takeover, hosts, planned, spec)
+        size, hosts_of_ranks = secondary_ranks(engine), hosts.arrangement(self._group)
+        self._has_copy_in_host = size > 0 and all(
+            len(set(hosts_of_ranks[at : at + size])) == 1 for at in range(0, self._ranks, size)
+        )
         takeover.at_close.callback(_patches.ZERO_MODIFIED.add_method(self._exit_gathered))
         for one in sharded_parameters(engine).values():
             takeover.replace(
@@ -210,9 +220,13 @@ class _Sharded(_Weights):
 
         It is collective, and replaces `dense`, DeepSpeed's all_gather_coalesced(), which still gets
         the parameters that need no delta all-gather. They are sorted, because the order of a set
-        differs between ranks.
+        differs between ranks. With hpZ, a parameter's later all-gathers in a step use a second
+        copy, and stay DeepSpeed's if each host has a whole one.
         """
-        flights, left = self._start(sorted(params, key=lambda one: one.ds_id), _compute_dtype)
+        parameters = sorted(params, key=lambda one: one.ds_id)
+        if self._has_copy_in_host and all(p.ds_secondary_tensor is not None for p in parameters):
+            return dense(parameters, *more, **named)
+        flights, left = self._start(parameters, _compute_dtype)
         other = dense(left, *more, **named) if left or not flights else None
         return _Handle(flights, other) if flights else other
 
@@ -247,13 +261,12 @@ class _Sharded(_Weights):
         deltas are in use, and all parameters are this engine's and equal on all ranks. Otherwise
         this calls `dense`, DeepSpeed's own exit, with the exception details in `error`.
         """
-        ours = [one for one in context.params if one.ds_id in self._keys]
-        if context.src_rank is None or not ours:
+        ours = [one for one in context.params if one.ds_id in self._keys] if context.enabled else []
+        if not ours or context.src_rank is None:
             dense(context, *error)
         elif self._deltas and len(ours) == len(context.params) and self._are_alike(ours):
-            parameters = context._params_to_partition()
-            context._record_deferred_updates(parameters)
-            context._partition_params(parameters, has_been_updated=True)
+            with without_broadcasts():
+                dense(context, *error)
         else:
             root = dist.get_group_rank(ours[0].ds_process_group, context.src_rank)
             if (self._rank + 1) % self._ranks != root:  # in a chain the last rank sends nothing

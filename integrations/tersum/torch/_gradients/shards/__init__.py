@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from ..._counters import Counters, Hosts
-from ..._private_fsdp import ShardedUnit, sharded_units
+from ..._private_fsdp import ShardedUnit, require_collectives, sharded_units
 from ..._private_parameters import is_gathered, parameters_in, set_collectives
 from ..._weights import is_delta, require_same, spec_of
 from ..._weights.ahead import Ahead
@@ -99,6 +99,7 @@ class Shards:
             empty, TERSUM_TORCH_WEIGHTS decides, and without that they are uncompressed.
         accumulation: A validated spec that keeps micro-batches inside each host, or empty.
         """
+        require_collectives()
         spec, found = spec_of(weights), _units_of(model)
         require_same(spec, [unit.shard_group for _, _, unit in found if unit.shards > 1])
         self.counters, self._hosts = Counters(), Hosts()

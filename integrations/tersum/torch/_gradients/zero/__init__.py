@@ -30,7 +30,7 @@ def attach(engine: Any, choice: Choice, weight_spec: str, accumulation: str = ""
         changes, or empty to keep DeepSpeed's own all-gathers.
     accumulation: A validated spec that keeps micro-batches inside each host, or empty.
     """
-    refuse_unsupported(engine)
+    refuse_unsupported(engine, accumulation)
     warn_if_untested()
     require_same(weight_spec, [engine.seq_data_parallel_group])
     kind: Any = Partitioned if has_partitions(engine) else AllReduce

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from ... import _groups
 from ..._counters import Hosts
-from ..._deepspeed import has_partitions, is_stage3
+from ..._deepspeed import averages, has_partitions, is_stage3
 from ..._weights import zero as weights
 from ..clipping import Clipping
 from ..local import signs
@@ -60,7 +60,7 @@ class Division(NamedTuple):
         if is_stage3(engine):
             factor = engine.gradient_predivide_factor() if engine.postscale_gradients() else 1
             return cls(late=factor, later=ranks, after=factor)
-        if not getattr(engine, "gradient_average", True):
+        if not averages(engine):
             return cls()
         if has_partitions(engine) and not optimizer.contiguous_gradients:
             return cls(late=ranks)

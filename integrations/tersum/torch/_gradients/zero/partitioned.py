@@ -11,6 +11,7 @@ from torch import Tensor
 
 from .... import _devices
 from ..._counters import all_reduce_bytes
+from ..._deepspeed import has_compact_sums, without_division
 from ..pieces import EVERY_RANK, Piece, cut
 from ..rules import Choice
 from ..window import Window
@@ -54,7 +55,7 @@ class Partitioned(Engine):
             for one in parameters:
                 key = optimizer.get_param_id(one)
                 owners = sorted(optimizer.param_to_partition_ids[group].get(key, []))
-                starts = [optimizer.grad_start_offset[group][rank][key] for rank in owners]
+                starts = [int(optimizer.grad_start_offset[group][rank][key]) for rank in owners]
                 if len(owners) > 1 and has_muon and getattr(one, "use_muon", False):
                     owners, starts = [EVERY_RANK], [0]  # each of them needs the whole matrix
                 whole = Piece(
@@ -128,7 +129,7 @@ class Partitioned(Engine):
         optimizer = self._optimizer
         return replaced(
             optimizer,
-            gradient_average=False,
+            **without_division(self._engine),
             allreduce_bucket=lambda bucket, dtype, *_, **__: optimizer.flatten(bucket).to(dtype),
             gradient_reduction_w_predivide=lambda bucket, dtype: bucket.to(dtype),
         )
@@ -169,7 +170,7 @@ class Partitioned(Engine):
         gradient = optimizer.get_gradient_for_reduction(parameter)
         _devices.keep_for_current_stream([gradient])  # DeepSpeed frees it once it is in a bucket
         self._division.end(values, gradient)
-        if values.dtype != gradient.dtype and optimizer._use_compact_grad_partition_buffer(group):
+        if values.dtype != gradient.dtype and has_compact_sums(optimizer, group):
             # DeepSpeed accumulates in fp32, and without rounding to the gradient's dtype first.
             key = optimizer.get_param_id(parameter)
             start = int(optimizer.grad_start_offset[group][rank][key])

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from ..._counters import all_reduce_bytes
+from ..._deepspeed import bucket_method, partition_dtype
 from ..local import VARIABLE
 from ..pieces import Piece, cut
 from ..rules import Choice
@@ -58,7 +59,7 @@ class Stage3(Engine):
         self._epilogue = optimizer.independent_gradient_partition_epilogue
         self.partitions.replace(
             optimizer,
-            _add_grad_to_ipg_bucket=self._take,
+            **{bucket_method(optimizer): self._take},
             independent_gradient_partition_epilogue=self._end_backward,
         )
 
@@ -155,7 +156,7 @@ class Stage3(Engine):
             size = parameter.ds_tensor.ds_numel
             own = values[rank * size : (rank + 1) * size]
             self._division.end(own, own)
-            dtype = optimizer._grad_accumulation_dtype(parameter)
+            dtype = partition_dtype(optimizer, parameter)
             averages.append(own.to(self._engine.device, dtype))
         optimizer.partition_grads(list(sums), averages)
 
