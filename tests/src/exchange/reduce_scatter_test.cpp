@@ -157,8 +157,8 @@ TEST(ReduceScatter, UncompressedGradientsCrossTheLinkInTheirOwnType) {
     for (const std::string hosts : {"ab", "aabb"}) {
       SCOPED_TRACE(hosts + " " + std::string(to_string(dtype)));
       const auto bytes = received_by_hosts(hosts, model, compressing("none"));
-      EXPECT_NEAR(static_cast<double>(bytes[0]) / kCount,
-                  static_cast<double>(element_bytes(dtype)), 0.05);
+      EXPECT_NEAR(static_cast<double>(bytes[0]) / kCount, static_cast<double>(element_bytes(dtype)),
+                  0.05);
     }
   }
 }
