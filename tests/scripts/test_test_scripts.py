@@ -28,6 +28,7 @@ TOOLS = {
     "scripts/docs.sh": COUNTS,
     "scripts/lint.sh": COUNTS,
     "scripts/test_package.sh": COUNTS,
+    "scripts/test_releases.sh": COUNTS,
     "scripts/check_cuda_syntax.py": COUNTS,
 }
 QUICK, SOAK = "build/release -LE soak", "build/release -L soak"
@@ -92,14 +93,15 @@ def test_the_two_commands_of_ci_test_every_preset_between_them(run):
     usual = {call.split()[0] for call in run(".ci/run")[2]}
     both = {call.split()[0] for call in run(".ci/run", "--long")[2]}
     assert {"build/release", "build/simgpu"} < usual
-    assert both - usual == {"build/asan-ubsan", "build/tsan", "build/cuda", "test_package.sh"}
+    scripts = {"test_package.sh", "test_releases.sh"}
+    assert both - usual == {"build/asan-ubsan", "build/tsan", "build/cuda", *scripts}
 
 
 def test_only_ci_gives_a_second_run_and_names_the_test_at_its_end(run, tmp_path):
     assert run("scripts/test.sh", "tsan", TIMES_OUT="build/tsan")[:2] == (1, "0 passed, 1 failed")
     assert run(".ci/run", "--long", TIMES_OUT="build/tsan")[:2] == (
         0,
-        "4 passed, 0 failed, 0 skipped",
+        "5 passed, 0 failed, 0 skipped",
     )
     assert (tmp_path / "output").read_text().splitlines()[-2] == (
         "== unsteady, passed only in a second run: tsan: slow (it ran past its time limit)"
