@@ -140,11 +140,13 @@ def bucket_method(optimizer: Any) -> str:
 
 def partition_dtype(optimizer: Any, parameter: Any) -> torch.dtype:
     """Returns the dtype to which ZeRO 3 rounds its part of a gradient before it accumulates it."""
-    dtype: torch.dtype = optimizer.dtype
+    dtype: torch.dtype
     if hasattr(optimizer, "_grad_accumulation_dtype"):
         dtype = optimizer._grad_accumulation_dtype(parameter)
     elif hasattr(optimizer, "_gradient_averaging_world_size"):
         dtype = optimizer.gradient_accumulation_dtype
+    else:
+        dtype = optimizer.dtype
     return dtype
 
 
