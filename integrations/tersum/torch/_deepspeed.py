@@ -8,7 +8,7 @@ import sys
 import types
 import warnings
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -140,14 +140,13 @@ def bucket_method(optimizer: Any) -> str:
 
 def partition_dtype(optimizer: Any, parameter: Any) -> torch.dtype:
     """Returns the dtype to which ZeRO 3 rounds its part of a gradient before it accumulates it."""
-    dtype: torch.dtype
     if hasattr(optimizer, "_grad_accumulation_dtype"):
         dtype = optimizer._grad_accumulation_dtype(parameter)
     elif hasattr(optimizer, "_gradient_averaging_world_size"):
         dtype = optimizer.gradient_accumulation_dtype
     else:
         dtype = optimizer.dtype
-    return dtype
+    return cast(torch.dtype, dtype)
 
 
 def averages(engine: Any) -> bool:
