@@ -191,6 +191,8 @@ class Lit(lightning.LightningModule):
             self.sums[one], one.grad = self.sums.get(one, 0) + one.grad, None
 
     def on_before_optimizer_step(self, _):
+        if self.kind == "alone":  # Otherwise rank 0 may finish before rank 1 has begun to train.
+            dist.barrier()
         for one in self.parameters():
             one.grad = self.sums.pop(one)
 
