@@ -33,7 +33,8 @@ struct Gradient {
   /// included. Empty: the settings decide. Integer and fp64 gradients take only "none".
   std::optional<std::string> compressor = {};
   /// Only this rank gets the result; the others' elements stay as they are. So a bucket of one
-  /// gradient for each rank is a reduce-scatter. Floats of up to 32 bits.
+  /// gradient for each rank is a reduce-scatter. Floats of up to 32 bits. If the exchange's
+  /// compressor is none, the sum of a host's ranks goes to other hosts in the gradient's own dtype.
   std::optional<int> owner = {};
   /// The tensor's sizes, {rows, columns} of a matrix, for compressors that look at them, as powersgd
   /// does. Empty: a vector of `count` elements.
@@ -137,6 +138,18 @@ struct SliceReport {
   std::string compressor;
 };
 
+/// Describes a gradient whose payloads wait in host memory. See GradientExchange::set_aside().
+struct WaitingGradient {
+  /// The gradients of a bucket are decoded together, once all of them have memory.
+  std::size_t bucket = 0;
+  /// The host memory that its payloads take on this rank until its exchange ends.
+  std::size_t bytes = 0;
+  /// Whether its result waits for give_memory().
+  bool lacks_memory = false;
+  /// Whether the link has carried all that this rank sends or receives for its bucket.
+  bool has_arrived = false;
+};
+
 class CurrentExchange;
 
 /// Exchanges the gradients of one model, step by step. A handle that is cheap to copy.
@@ -184,6 +197,24 @@ class GradientExchange {
   /// that were not used. All ranks must skip the same ones, or the step ends with Error Mismatch.
   /// A residual waits for its parameter's next gradient. Never blocks.
   void skip_rest();
+
+  /// From now on, submitted gradients are encoded at once, and their payloads wait in host memory
+  /// for the link. The caller bounds that memory. Results are bitwise identical. Call it between
+  /// steps, on all ranks.
+  ///
+  /// Returns false, and changes nothing, unless the exchange is in place, spans hosts, quantises
+  /// without state, and all its gradients have an owner and are not relayed.
+  bool let_payloads_wait();
+  /// Asks for the memory of a gradient that has been submitted in this step. The caller may free it
+  /// when the Work is done. If waiting() then says that the gradient lacks memory, call
+  /// give_memory() before you wait for it. Otherwise the result, if this rank gets one, is already
+  /// in the old memory. Never blocks, and only this rank needs to call it.
+  Work set_aside(std::size_t index);
+  /// Returns how far a gradient is whose Work of set_aside() is done.
+  WaitingGradient waiting(std::size_t index) const;
+  /// Gives a gradient that lacks memory the place for its result, as submit() would. Never blocks.
+  /// Error InvalidState unless the Work of set_aside() is done.
+  void give_memory(std::size_t index, void* data, Stream stream = {});
 
   /// Waits for one gradient of this step and throws its Error. InvalidState if it was not
   /// submitted. Timeout as in Work::wait().

@@ -146,6 +146,38 @@ int tersum_exchange_skip_rest(tersum_exchange_t* exchange) {
   return with(exchange, [](GradientExchange& gradients) { gradients.skip_rest(); });
 }
 
+int tersum_exchange_let_payloads_wait(tersum_exchange_t* exchange, int* is_on) {
+  return with(exchange, [&](GradientExchange& gradients) {
+    int& result = required(is_on, "is_on");
+    result = gradients.let_payloads_wait() ? 1 : 0;
+  });
+}
+
+int tersum_exchange_set_aside(tersum_exchange_t* exchange, size_t index, tersum_work_t** work) {
+  return with(exchange, [&](GradientExchange& gradients) {
+    auto& result = required(work, "work");
+    auto handle = std::make_unique<tersum_work>();
+    handle->work = gradients.set_aside(index);
+    result = handle.release();
+  });
+}
+
+int tersum_exchange_waiting(const tersum_exchange_t* exchange, size_t index,
+                            tersum_waiting_gradient_t* waiting) {
+  return with(exchange, [&](const GradientExchange& gradients) {
+    const tersum::WaitingGradient now = gradients.waiting(index);
+    required(waiting, "waiting") = {now.bucket, now.bytes, now.lacks_memory ? 1 : 0,
+                                    now.has_arrived ? 1 : 0};
+  });
+}
+
+int tersum_exchange_give_memory(tersum_exchange_t* exchange, size_t index, void* data,
+                                void* stream) {
+  return with(exchange, [&](GradientExchange& gradients) {
+    gradients.give_memory(index, data, tersum::Stream{stream});
+  });
+}
+
 int tersum_exchange_wait(tersum_exchange_t* exchange, size_t index) {
   return with(exchange, [&](GradientExchange& gradients) { gradients.wait(index); });
 }

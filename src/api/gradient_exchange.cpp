@@ -76,6 +76,25 @@ void GradientExchange::skip_rest() try { now(exchange_)->skip_rest(); } catch (.
   rethrow_as_error("skip_rest");
 }
 
+bool GradientExchange::let_payloads_wait() try {
+  return now(exchange_)->let_payloads_wait();
+} catch (...) {
+  rethrow_as_error("let_payloads_wait");
+}
+Work GradientExchange::set_aside(std::size_t index) try {
+  return now(exchange_)->set_aside(index);
+} catch (...) {
+  rethrow_as_error("set_aside");
+}
+WaitingGradient GradientExchange::waiting(std::size_t index) const {
+  return now(exchange_)->waiting(index);
+}
+void GradientExchange::give_memory(std::size_t index, void* data, Stream stream) try {
+  now(exchange_)->give_memory(index, data, stream);
+} catch (...) {
+  rethrow_as_error("give_memory");
+}
+
 void GradientExchange::wait(std::string_view key) {
   const auto exchange = now(exchange_);
   exchange->wait(exchange->plan().index_of(key));

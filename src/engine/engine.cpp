@@ -258,7 +258,8 @@ void Engine::add_group(std::shared_ptr<Group> group) {
   Group& added = *group;
   failures_->pass_job_failure(added, !stopped_);
   tables_.groups.emplace(added.id(), std::move(group));
-  for (const auto& [key, arrivals] : of_group(tables_.early, added.id())) added.on_early(key);
+  for (const auto& [key, arrivals] : of_group(tables_.early, added.id()))
+    for (const auto& [peer, signature] : arrivals) added.on_early(key, peer);
   failures_->apply_early_notices();
 }
 

@@ -131,7 +131,7 @@ transport::Listener::Verdict Engine::on_arrival(int peer, const transport::Envel
   if (group != tables_.groups.end()) {
     // It has ended here, or never will.
     if (group->second->has_started(key) || !group->second->failure().is_ok()) return Verdict::Drop;
-    group->second->on_early(key);
+    group->second->on_early(key, peer);
   }
   tables_.early[key].push_back({peer, theirs});
   if (group != tables_.groups.end() && (key.operation & kPointToPoint) &&

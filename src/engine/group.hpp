@@ -156,8 +156,8 @@ class Group {
                                     ? "send" + number + " to rank " + std::to_string(receiver)
                                     : "receive" + number + " from rank " + std::to_string(sender));
   }
-  /// A peer has started an operation that has not started here.
-  virtual void on_early(const transport::Key& /*key*/) {}
+  /// A peer, given by its world rank, has started an operation that has not started here.
+  virtual void on_early(const transport::Key& /*key*/, int /*sender*/) {}
   /// `key` has failed here or on another rank (operation kWholeGroup: everything has).
   virtual void on_operation_failed(const transport::Key& /*key*/, const Status& /*status*/) {}
   /// What the same group on another rank has given to Engine::send_letter(), in its order.

@@ -239,6 +239,10 @@ class Operation : public std::enable_shared_from_this<Operation> {
   /// If set, the time for which the body waits for messages is added to it.
   Clock::duration* message_time = nullptr;
 
+  /// If set, it queues behind others, and its timeout counts from the time there: when the queue
+  /// has last moved.
+  const Clock::time_point* queue_moved = nullptr;
+
   /// It takes a caller's place in the engine's CallRoom.
   bool takes_room = false;
 

@@ -95,13 +95,16 @@ void StallMonitor::tick() {
 /// A scheduler suspends all ranks of a job together: that time is nobody's fault.
 void StallMonitor::make_up_for_pause(Clock::time_point from, Clock::time_point to) {
   unanswered_.clear();
-  for (const auto& [key, operation] : tables_.active) {
-    if (operation->started_ > from || operation->deadline_ > Clock::time_point::max() - (to - from))
-      continue;
-    operation->paused_ += to - from;
-    operation->deadline_ += to - from;
-    operation->moved_ = to;
-  }
+  for (const auto& [key, operation] : tables_.active)
+    if (operation->started_ <= from) excuse(*operation, from, to);
+}
+
+/// The time between `from` and `to` does not count for the operation's timeout or its warnings.
+void StallMonitor::excuse(Operation& operation, Clock::time_point from, Clock::time_point to) {
+  if (to <= from || operation.deadline_ > Clock::time_point::max() - (to - from)) return;
+  operation.paused_ += to - from;
+  operation.deadline_ += to - from;
+  operation.moved_ = to;
 }
 
 /// Short enough that answers are there before a deadline or a warning.
@@ -124,6 +127,8 @@ void StallMonitor::look_at(Operation& operation, Clock::time_point now) {
     if (now >= operation.failed_at_ + drain_grace()) let_go(operation);
     return;
   }
+  if (operation.queue_moved != nullptr)
+    excuse(operation, operation.started_ + operation.paused_, *operation.queue_moved);
   if (now >= operation.deadline_) {
     look_later(operation, now + step);
     return time_out(operation);

@@ -68,6 +68,7 @@ class StallMonitor {
   void look_later(Operation& operation, Clock::time_point when);
   void schedule_tick();
   void tick();
+  static void excuse(Operation& operation, Clock::time_point from, Clock::time_point to);
   void make_up_for_pause(Clock::time_point from, Clock::time_point to);
   Clock::duration pace(const Operation& operation) const;
   Clock::duration drain_grace() const;

@@ -41,6 +41,13 @@ std::vector<Transfer> give_notice(Operation& op, const SliceJob& job, const Slic
   return notices;
 }
 
+/// Awaits SliceJob::before_decoding, and gives `between` the results that this has moved. A slice
+/// with an owner is one share, so both jobs have the same parts.
+Task<> follow_results(Operation& op, const SliceJob& job, SliceJob& between) {
+  co_await job.before_decoding(op);
+  for (std::size_t i = 0; i < job.parts.size(); ++i) between.parts[i].result = job.parts[i].result;
+}
+
 }  // namespace
 
 void InsideHost::require_whole(std::size_t got, std::size_t expected, int rank) {
@@ -96,7 +103,14 @@ Task<> exchange_by_host(Operation& op, const SliceJob& job, const SliceShares& s
   bool lacks_halfway = job.halfway && job.owner == SliceJob::kAll;
   if (shares.own != nullptr && shares.own->count > 0 && job.hosts->hosts() > 1) {
     SliceJob between = job_between_hosts(job, shares, sums);
-    if (job.owner != SliceJob::kAll) between.on_encoded = [&inside] { inside.free_sums(); };
+    if (job.owner != SliceJob::kAll) {
+      between.on_encoded = [&] {
+        inside.free_sums();
+        if (job.on_encoded) job.on_encoded();
+      };
+    }
+    if (job.before_decoding)
+      between.before_decoding = [&](Operation& same) { return follow_results(same, job, between); };
     if (lacks_halfway) {
       between.halfway = [&](Operation& same) {
         lacks_halfway = false;

@@ -88,16 +88,6 @@ bool remembers(const Compressor& compressor) {
          compressor.make_state(1) != nullptr;
 }
 
-/// Whether a sum may be encoded once more. Casts promise exact sums of what they have rounded, and
-/// residuals would have to stay with the hosts that add up.
-bool is_quantised_without_state(const PlannedGradient& gradient) {
-  const CompressorTraits& traits = gradient.method->traits();
-  const bool is_cast = traits.name == "none" || traits.name == "lossless" ||
-                       traits.name == "fp16" || traits.name == "bf16";
-  return traits.aggregation == Aggregation::Recompress && !traits.sparse && !is_cast &&
-         !gradient.has_state;
-}
-
 /// Returns the cast with which an uncompressed gradient of 16 bits crosses the link to its owner, or
 /// null. As fp32 it would take more bytes than a ring. The cast rounds the sum of a host's ranks, as
 /// a ring does at each hop, so gradients that are dense beside compressed ones keep fp32 there.
@@ -162,6 +152,16 @@ std::string description_of(const ExchangePlan& plan,
 }
 
 }  // namespace
+
+/// Whether a sum may be encoded once more. Casts promise exact sums of what they have rounded, and
+/// residuals would have to stay with the hosts that add up.
+bool is_quantised_without_state(const PlannedGradient& gradient) {
+  const CompressorTraits& traits = gradient.method->traits();
+  const bool is_cast = traits.name == "none" || traits.name == "lossless" ||
+                       traits.name == "fp16" || traits.name == "bf16";
+  return traits.aggregation == Aggregation::Recompress && !traits.sparse && !is_cast &&
+         !gradient.has_state;
+}
 
 ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gradient> list,
                            const ExchangeOptions& options)

@@ -50,6 +50,9 @@ struct PlannedGradient : Gradient {
   bool is_relayed = false;     ///< other hosts add it up for its owner: SliceJob::is_relayed
 };
 
+/// Returns whether its compressor is a dense quantiser that keeps no state, and is no mere cast.
+bool is_quantised_without_state(const PlannedGradient& gradient);
+
 struct PlannedSlice : scheduler::Slice {
   std::vector<std::size_t> gradients;
   std::string keys;        ///< of its gradients, comma-separated

@@ -68,7 +68,9 @@ class ExchangeRounds::RoundGroup final : public runtime::Group {
         [&](std::size_t gradient) { return later || !owner_.gradients_[gradient].submitted; });
     return keys.empty() ? keys : "has not submitted " + keys;
   }
-  void on_early(const transport::Key& key) override { owner_.on_arrival(key.operation, key.slice); }
+  void on_early(const transport::Key& key, int sender) override {
+    if (owner_.may_overdraw_for(sender)) owner_.on_arrival(key.operation, key.slice);
+  }
   void on_operation_failed(const transport::Key& key, const Status& status) override {
     owner_.fail_round(key.operation == runtime::kWholeGroup ? owner_.round_ : key.operation,
                       status);
@@ -123,17 +125,11 @@ void ExchangeRounds::submit(std::uint64_t round, std::vector<HandedOver> bucket,
       !bucket.front().skipped && plan_->gradients[bucket.front().gradient].on_device();
   auto take = [self = shared_from_this(), round, bucket = std::move(bucket)](
                   const Status& ready) mutable { self->take(round, std::move(bucket), ready); };
-  if (on_device)
-    memory_->device()->when_reached(stream, std::move(take));
-  else
-    engine().submit(
-        runtime::make_command([take = std::move(take)]() mutable { take(Status::ok()); }));
+  when_ready(on_device, stream, std::move(take));
 }
 
 void ExchangeRounds::abandon(const Status& status) {
-  communicator_->session->run_on_engine([&] {
-    engine().fail_operation(*group_, {group_->id(), 0, round_, 0}, status, true);
-  });
+  communicator_->session->run_on_engine([&] { fail_all_ranks(status); });
 }
 
 std::pair<std::uint64_t, std::uint64_t> ExchangeRounds::restart() {
@@ -180,6 +176,7 @@ void ExchangeRounds::begin_round(std::uint64_t round, std::uint64_t step) {
     gradients_[g].slices_to_deliver = gradients_[g].slices_to_end =
         plan_->gradients[g].slices.size();
   }
+  begin_waiting_round();
   if (auto early = early_slices_.extract(round); !early.empty())
     for (std::uint32_t slice : early.mapped()) scheduler_.on_arrival(slice);
   if (auto doomed = doomed_rounds_.extract(round); !doomed.empty())
@@ -198,7 +195,7 @@ void ExchangeRounds::advance() {
 
 void ExchangeRounds::take(std::uint64_t round, std::vector<HandedOver> bucket,
                           const Status& ready) {
-  if (!ready.is_ok()) engine().fail_operation(*group_, {group_->id(), 0, round_, 0}, ready, true);
+  if (!ready.is_ok()) fail_all_ranks(ready);
   const Status failure = group_->failure().is_ok() ? failure_ : group_->failure();
   if (round > round_ && failure.is_ok()) {
     auto& waiting = later_[round];
@@ -245,6 +242,7 @@ void ExchangeRounds::pump() {
       granting_ = false;
       return;
     }
+    slices_[grant->slice].has_credit = true;
     if (grant->overdrawn) overdrawn_count_.fetch_add(1, std::memory_order_relaxed);
     if (link_credit_) {
       slices_[grant->slice].granted = runtime::Clock::now();
@@ -262,6 +260,7 @@ void ExchangeRounds::pump() {
 }
 
 void ExchangeRounds::give_credit_back(std::uint32_t slice) {
+  if (!std::exchange(slices_[slice].has_credit, false)) return;
   scheduler_.on_done(slice);
   if (!link_credit_) return;
   const auto now = runtime::Clock::now();
@@ -319,6 +318,7 @@ void ExchangeRounds::start_slice(std::uint32_t slice) {
       engine(), group_, signature, std::make_shared<WorkState>(),
       communicator_->session->timeout_of(*communicator_->group),
       [self = shared_from_this(), job](Operation& op) { return self->run_slice(op, job); });
+  if (waiting_) let_wait(*job, *operation);
   operation->trace_label = planned.keys;
   if (link_credit_) operation->message_time = &slices_[slice].message_time;
   operation->note("waiting for a grant", slices_[slice].ready);
@@ -423,6 +423,7 @@ void ExchangeRounds::on_slice_end(std::uint32_t slice, const Status& status) {
     fail_round(round_, status);
   } else if (failure_.is_ok()) {
     give_credit_back(slice);
+    if (waiting_) let_decode(waiting_->on_arrived(slice));
     if (!slices_[slice].second_half) end_first_half();
     if (link_credit_ && slices_to_end_ == 1) fit_credit();
   }

@@ -12,6 +12,7 @@
 
 #include "src/engine/external_event.hpp"
 #include "src/exchange/exchange_plan.hpp"
+#include "src/exchange/waiting_payloads.hpp"
 
 namespace tersum {
 
@@ -55,6 +56,12 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   /// The round stays, so that ranks that disagree about the step meet and find out.
   void change_step(std::uint64_t step);
 
+  // These serve the calls of GradientExchange with the same names. Only waiting() blocks.
+  void let_payloads_wait(std::uint64_t round);
+  void set_aside(std::uint64_t round, std::size_t gradient, std::shared_ptr<WorkState> released);
+  WaitingGradient waiting(std::uint64_t round, std::size_t gradient);
+  void give_memory(std::uint64_t round, std::size_t gradient, void* data, Stream stream);
+
   /// Adds the counters of slices and bytes.
   void count(ExchangeStatistics& statistics) const noexcept;
 
@@ -71,7 +78,7 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   };
   struct SliceTrack {
     std::size_t gradients_to_come = 0;
-    bool started = false;
+    bool started = false, has_credit = false;
     runtime::Clock::time_point ready{};
     runtime::Clock::time_point granted{};      ///< if the credit follows the link
     runtime::Clock::duration message_time{0};  ///< since then
@@ -80,6 +87,16 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   };
 
   runtime::Engine& engine() const noexcept { return communicator_->session->engine(); }
+  /// Calls `function` on the engine's thread, on a device after all that is in `stream` now.
+  template <class Function>
+  void when_ready(bool on_device, Stream stream, Function function) {
+    if (on_device) return memory_->device()->when_reached(stream, std::move(function));
+    engine().submit(
+        runtime::make_command([call = std::move(function)]() mutable { call(Status::ok()); }));
+  }
+  void fail_all_ranks(const Status& status) {
+    engine().fail_operation(*group_, {group_->id(), 0, round_, 0}, status, true);
+  }
   void begin_round(std::uint64_t round, std::uint64_t step);
   void advance();
   void take(std::uint64_t round, std::vector<HandedOver> bucket, const Status& ready);
@@ -100,6 +117,12 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   void on_arrival(std::uint64_t round, std::uint32_t slice);
   void fail_round(std::uint64_t round, const Status& status);
   void complete_if_ended(GradientTrack& track);
+  // These are in waiting_rounds.cpp.
+  void begin_waiting_round();
+  bool may_overdraw_for(int world_rank) const;
+  void let_wait(runtime::SliceJob& job, runtime::Operation& op);
+  runtime::Task<> wait_for_memory(runtime::Operation& op, runtime::SliceJob& job);
+  void let_decode(std::span<const std::uint32_t> slices);
 
   const std::shared_ptr<CommunicatorState> communicator_;
   const std::shared_ptr<const ExchangePlan> plan_;
@@ -111,6 +134,8 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   std::uint64_t link_bytes_before_ = 0;        ///< sent to other hosts before this round
   std::vector<GradientTrack> gradients_;
   std::vector<SliceTrack> slices_;
+  std::optional<WaitingPayloads> waiting_;  ///< from the following round on
+  std::uint64_t first_waiting_round_ = ~std::uint64_t{0};
   std::uint64_t round_ = 0, step_ = 0;
   std::uint64_t wanted_round_ = 0;       ///< where the callers are
   std::size_t slices_to_end_ = 0;        ///< in this round

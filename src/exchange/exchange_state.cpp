@@ -309,7 +309,10 @@ std::string ExchangeState::wait_for_companions(std::size_t gradient, const WorkS
   if (plan_->schedule.policy == scheduler::Policy::Dear)  // all first halves come before
     for (std::size_t other = 0; other < plan_->gradients.size(); ++other) companions.insert(other);
   std::lock_guard lock(mutex_);
-  if (works_[gradient].get() != &work || work.done()) return {};  // perhaps of a step before
+  const auto released = released_.find(gradient);
+  const bool is_release = released != released_.end() && released->second.get() == &work;
+  if (works_[gradient].get() != &work && !is_release) return {};  // perhaps of a step before
+  if (work.done()) return {};
   const std::string missing =
       plan_->list_keys(companions, [&](std::size_t i) { return !works_[i]; });
   if (missing.empty()) return {};
@@ -385,6 +388,7 @@ void ExchangeState::rollback() {
   const std::lock_guard lock(mutex_);
   std::ranges::fill(works_, nullptr);
   earlier_.clear();
+  released_.clear();
   submitted_count_ = 0;
   committed_steps_ -= step_ - step;  // the step before has failed, too
   round_ = round;
@@ -396,6 +400,7 @@ void ExchangeState::begin_next_step() {
   std::ranges::copy_if(works_, std::back_inserter(earlier_),
                        [](const auto& work) { return !work->done(); });
   std::ranges::fill(works_, nullptr);
+  released_.clear();
   submitted_count_ = 0;
   ++step_;
   ++committed_steps_;

@@ -3,6 +3,7 @@
 
 #include <chrono>
 #include <cstdint>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <optional>
@@ -41,6 +42,10 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   bool has_state() const noexcept { return plan_->has_state; }
   Work submit(std::span<const Submission> bucket, Stream stream);
   void skip_rest();
+  bool let_payloads_wait();
+  Work set_aside(std::size_t index);
+  WaitingGradient waiting(std::size_t index) const;
+  void give_memory(std::size_t index, void* data, Stream stream);
   void wait(std::size_t index);
   void wait_all();
   void commit();
@@ -106,6 +111,7 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   mutable std::mutex mutex_;  // guards all below
   Works works_;               ///< of this round, by gradient; null: not submitted
   Works earlier_;             ///< of rounds before, which may still be under way
+  std::map<std::size_t, std::shared_ptr<WorkState>> released_;  ///< by set_aside() in this round
   std::unique_ptr<QualitySampler> sampler_;  ///< null without TERSUM_METRICS
   std::size_t submitted_count_ = 0;
   std::uint64_t round_ = 0, step_ = 0, committed_steps_ = 0;

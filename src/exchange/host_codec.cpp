@@ -5,6 +5,7 @@
 #include <cstring>
 #include <limits>
 #include <optional>
+#include <utility>
 
 #include "compressors/kernels/convert.hpp"
 #include "compressors/kernels/kernels.hpp"
@@ -125,6 +126,9 @@ class HostCodec final : public SliceCodec {
   Task<std::span<const std::byte>> encode_bodies() override;
   Task<> decode_bodies(std::span<const std::byte> bodies) override;
   Task<> encode(std::span<const Pieces> shares, std::span<std::span<std::byte>> messages) override;
+  void free_values() override {
+    if (!values_.empty()) op_.give_back(std::as_writable_bytes(std::exchange(values_, {})));
+  }
   Task<std::size_t> encode_sum(std::span<const Piece> pieces,
                                std::span<const PayloadMessage> payloads,
                                std::span<std::byte> out) override;
@@ -362,6 +366,7 @@ Task<std::size_t> HostCodec::encode_sum(std::span<const Piece> pieces,
 }
 
 Task<> HostCodec::store_sum(std::span<const PayloadMessage> payloads) {
+  if (values_.empty() && !results_are_values_) values_ = floats(count_);  // after free_values()
   auto run = op_.compute(count_ * 4, [&] { deliver(parts_, {*job_.compressor, payloads}, true); });
   co_await run;
 }

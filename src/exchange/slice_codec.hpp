@@ -129,6 +129,8 @@ class SliceCodec {
   /// a message each. Those shrink to the bytes written.
   virtual Task<> encode(std::span<const Pieces> shares,
                         std::span<std::span<std::byte>> messages) = 0;
+  /// Frees the memory of the values after encode(). Only store_sum() may follow.
+  virtual void free_values() = 0;
   /// The job's reducer encodes the sum of `payloads` in their order, or the average if that is asked for.
   /// Values of `pieces` may change. Returns the bytes written to `out`.
   virtual Task<std::size_t> encode_sum(std::span<const Piece> pieces,

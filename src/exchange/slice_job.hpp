@@ -64,6 +64,9 @@ struct SliceJob {
   std::function<Task<>(Operation&)> halfway = {};
   /// If set, a slice with an owner calls it when it has encoded the parts' data, to free them.
   std::function<void()> on_encoded = {};
+  /// If set, such a slice keeps only its payloads after that. Its owner awaits this when they have
+  /// arrived, and it may move the parts' results.
+  std::function<Task<>(Operation&)> before_decoding = {};
   /// If set, it gets what the elements were before. Only where is_one_sum().
   std::byte* backup = nullptr;
   /// If set, the ranks of each host add their elements up first: by_host.hpp.

@@ -31,6 +31,7 @@ Task<> exchange_payloads(Operation& op, const SliceJob& job, SliceCodec& codec) 
   std::span<std::byte> own = slot(rank);
   Task<> encode = codec.encode({&parts, 1}, {&own, 1});
   co_await encode;
+  if (job.before_decoding) codec.free_values();
   if (job.on_encoded) job.on_encoded();
   op.set_stage(Stage::Compressed);
   op.set_stage(Stage::Exchanging);
@@ -52,6 +53,7 @@ Task<> exchange_payloads(Operation& op, const SliceJob& job, SliceCodec& codec) 
       const std::size_t bytes = co_await arriving;
       payloads.back().bytes = slot(r).first(bytes);
     }
+    if (job.before_decoding) co_await job.before_decoding(op);
     op.set_stage(Stage::Decompressed);
     Task<> store = codec.store_sum(payloads);
     co_await store;

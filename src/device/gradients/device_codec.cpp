@@ -29,6 +29,7 @@ class DeviceCodec final : public SliceCodec {
   Task<std::span<const std::byte>> encode_bodies() override;
   Task<> decode_bodies(std::span<const std::byte> bodies) override;
   Task<> encode(std::span<const Pieces> shares, std::span<std::span<std::byte>> messages) override;
+  void free_values() override { slice_.free_values(); }
   Task<std::size_t> encode_sum(std::span<const Piece> pieces,
                                std::span<const PayloadMessage> payloads,
                                std::span<std::byte> out) override;

@@ -40,6 +40,13 @@ float* DeviceSlice::values() {
   return values_ = values_lease_.as<float>();
 }
 
+void DeviceSlice::free_values() {
+  const gpu::DeviceGuard guard(device_.device());
+  values_lease_ = {};
+  workspace_ = {};
+  values_ = nullptr;
+}
+
 void DeviceSlice::begin_share(std::span<const Piece> pieces) {
   if (pieces.empty()) return;
   share_at_ = pieces.front().at;

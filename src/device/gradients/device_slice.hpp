@@ -35,6 +35,8 @@ class DeviceSlice {
     return share_.data() != nullptr ? share_.as<float>() + (piece.at - share_at_)
                                     : values() + piece.at;
   }
+  /// Frees the values and the workspace. They are taken again when they are needed.
+  void free_values();
   /// Until end_share(), only `pieces`, which follow each other, have values, in memory of their
   /// own. A relayed slice so leaves the gradient alone, and takes no fp32 copy of all of it.
   void begin_share(std::span<const Piece> pieces);
