@@ -88,6 +88,12 @@ class ExchangeStatistics(ctypes.Structure):
                 ("slices", c_uint64), ("overdrawn_slices", c_uint64), ("link_sent_bytes", c_uint64)]
 
 
+class WaitingGradient(ctypes.Structure):
+    """tersum_waiting_gradient_t"""
+
+    _fields_ = [("bucket", c_size_t), ("bytes", c_size_t), ("lacks_memory", c_int), ("has_arrived", c_int)]
+
+
 class DeltaStatistics(ctypes.Structure):
     """tersum_delta_statistics_t"""
 
@@ -210,6 +216,10 @@ _FUNCTIONS = """
     exchange_submit        pointer size pointer pointer pointer
     exchange_submit_bucket pointer pointer size pointer pointer
     exchange_skip_rest     pointer
+    exchange_let_payloads_wait pointer pointer
+    exchange_set_aside     pointer size pointer
+    exchange_waiting       pointer size pointer
+    exchange_give_memory   pointer size pointer pointer
     exchange_wait          pointer size
     exchange_wait_all      pointer
     exchange_commit        pointer

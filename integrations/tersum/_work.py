@@ -48,6 +48,10 @@ class Work:
         """Makes wait() return None, so that this object keeps no memory alive afterwards."""
         self._result = None
 
+    def replace_arrays(self, arrays):
+        """Keeps these arrays alive in place of the earlier ones, which the call no longer uses."""
+        self._arrays = arrays
+
     def block(self):
         """wait() for a thread that needs no Ctrl-C: it sleeps until the end."""
         call("work_wait", self._handle, -1, None)

@@ -20,6 +20,7 @@ from .._library import (
     Gradient,
     InvalidArgument,
     Residual,
+    WaitingGradient,
     call,
     destructor,
     get,
@@ -53,6 +54,7 @@ class Options(NamedTuple):
     bucket_bytes: int = 0
     relay_sums: bool = False  # the other hosts add a gradient up for its owner
     sums_on_gpus: bool = False  # on one host, the GPUs add it up for its owner
+    payloads_wait: bool = False  # in host memory, if the plan allows that; see set_aside()
 
 
 def _described(one: Planned) -> Gradient:
@@ -80,7 +82,7 @@ class KeptExchange:
         self.waiting: list[Saved] = []
         self._factor = 1.0  # The residuals have been scaled by this since `waiting` was set.
         self._rank_and_size = (0, 0)
-        self._has_run = False
+        self._has_run = self.payloads_wait = False
         self._old_counts: Counter[str] = Counter()
 
     # ---- plans ----
@@ -133,6 +135,9 @@ class KeptExchange:
         arguments = table, len(table), ctypes.byref(chosen), ctypes.byref(handle)
         call("exchange_create", communicator.handle, *arguments)
         self._handle, self.gradients = handle, list(gradients)
+        self.payloads_wait = options.payloads_wait and bool(
+            get("exchange_let_payloads_wait", handle, ctypes.c_int)
+        )
         self._rank_and_size = communicator.rank, communicator.size
         note_exchange(options.compressor, options.rules)
 
@@ -217,6 +222,26 @@ class KeptExchange:
         step fails with Mismatch.
         """
         call("exchange_skip_rest", self._handle)
+
+    def set_aside(self, index: int) -> Work:
+        """Returns a Work that ends when the library no longer uses a submitted gradient's memory.
+
+        If progress_of() then says that the gradient lacks memory, it needs give_memory() to end.
+        """
+        handle = ctypes.c_void_p()
+        call("exchange_set_aside", self._handle, index, ctypes.byref(handle))
+        return Work(handle, None, [])
+
+    def progress_of(self, index: int) -> WaitingGradient:
+        """Returns how far a gradient is whose Work of set_aside() has ended."""
+        found = WaitingGradient()
+        call("exchange_waiting", self._handle, index, ctypes.byref(found))
+        return found
+
+    def give_memory(self, index: int, data: Array, stream: int | None = None) -> None:
+        """Gives a gradient that lacks memory the place for its result. The caller keeps it."""
+        stream = stream or (LEGACY_STREAM if self.gradients[index].on_device else None)
+        call("exchange_give_memory", self._handle, index, data.pointer, stream)
 
     def commit(self) -> None:
         """Waits for the step's reductions, ends the step, and keeps its new residuals.

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import collections
+import ctypes
 import os
 import socket
 from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+import torch
 import torch.distributed as dist
 
-from .. import _torch_private
+from .. import _devices, _torch_private
+from .._communicator import _DELTA_PLACES
+from .._library import get
 from . import _groups
+from ._errors import translated
 
 NAMES = (
     "sent_bytes",
@@ -95,6 +100,12 @@ class Hosts:
         self._arrangements: dict[str, list[int]] = {}
         # What each host keeps for the model in each kind of memory, all of it from one budget.
         self.kept_bytes: collections.Counter[str] = collections.Counter()
+
+    def room(self, backend: _groups.Backend, place: str, device: torch.device) -> int:
+        """Returns how many more bytes each host may keep in this kind of memory. Collective."""
+        with translated(), _devices.on_device(device):
+            arguments = ctypes.c_uint64, _DELTA_PLACES[place], self.kept_bytes[place]
+            return int(get("share_room", backend.communicator.handle, *arguments))
 
     def ask(self, group: dist.ProcessGroup) -> Spread:
         """Returns the fractions of the group's sent bytes that go to other hosts.

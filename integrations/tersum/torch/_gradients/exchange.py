@@ -21,6 +21,7 @@ from ... import _devices
 from ..._arrays import Array
 from ..._exchange import checkpoint as _checkpoint
 from ..._exchange.kept import KeptExchange, Options, Planned
+from ..._library import WaitingGradient
 from ..._tensors import ELEMENT_TYPES, array_of
 from .._errors import translated
 from .._groups import Backend, Members, Pending, all_reduce, compiled
@@ -169,6 +170,7 @@ class Exchange:
         bucket_bytes: int = 0,
         relay_sums: bool = False,
         sums_on_gpus: bool = False,
+        payloads_wait: bool = False,
     ) -> None:
         """Creates an exchange without communication. Call plan() before submit().
 
@@ -179,12 +181,15 @@ class Exchange:
             sum. That takes effect from three hosts on, with stateless quantisers.
         sums_on_gpus: If True and all ranks share a host, their GPUs add up the uncompressed
             gradients that have an owner. Otherwise these go through pinned memory there.
+        payloads_wait: If True and the plan allows it, gradients are encoded at once, and their
+            payloads wait in host memory. The caller bounds that memory.
         """
         self._options = Options(
             by_host=True,
             bucket_bytes=bucket_bytes,
             relay_sums=relay_sums,
             sums_on_gpus=sums_on_gpus,
+            payloads_wait=payloads_wait,
         )
         self._next_step: int | None = None  # from set_step(), until the library has it
         self._backend, self._choice, self.device = backend, choice, device
@@ -325,6 +330,29 @@ class Exchange:
         """
         self._kept.skip_rest()
         self._entry.unsubmitted = 0
+
+    @property
+    def payloads_wait(self) -> bool:
+        """Whether the payloads of the present plan wait in host memory."""
+        return self._kept.payloads_wait
+
+    @translated()
+    def set_aside(self, index: int) -> WaitingGradient:
+        """Blocks until a submitted gradient's memory is free, and returns how far it is then."""
+        self._kept.set_aside(index).wait()
+        return self._kept.progress_of(index)
+
+    @translated()
+    def progress_of(self, index: int) -> WaitingGradient:
+        """Returns how far a gradient is that has been set aside."""
+        return self._kept.progress_of(index)
+
+    @translated()
+    def give_memory(self, index: int, result: Tensor) -> None:
+        """Gives a gradient the tensor for its result, if it lacks one. The caller keeps that."""
+        stream = _devices.handle_of(_devices.current_stream(self.device))
+        memory = _memory_of(result, self._plan[0][index], self.device)
+        self._kept.give_memory(index, memory, stream)
 
     @translated()
     def scale_residuals(self, factor: float) -> None:

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from ... import _waits
+from ..._library import WaitingGradient
 from ..._names import present_names, renamed
 from .._errors import BackendError
 from .._groups import Backend
@@ -116,6 +117,7 @@ class PieceSums:
         fused_bytes: int = 0,
         relay_sums: bool = False,
         sums_on_gpus: bool = False,
+        payloads_wait: bool = False,
     ) -> None:
         """Creates the exchange, and plans it for the parameters named in `trainable`. Collective.
 
@@ -130,13 +132,13 @@ class PieceSums:
             only for stateless compressors: some state, such as PowerSGD's factors, loads only into
             the same plan.
         relay_sums: As for Exchange. Use it if the pieces come one owner after the other.
-        sums_on_gpus: As for Exchange.
+        sums_on_gpus, payloads_wait: As for Exchange.
         """
         self.name, self.backend, self.device, self.steps = name, backend, device, 0
         self.names = [name]  # its state is saved under these names
         self._bucket_bytes = fusion.bucket_bytes(fused_bytes) if fused_bytes else 0
         self.exchange = Exchange(
-            backend, choice, self.device, self._bucket_bytes, relay_sums, sums_on_gpus
+            backend, choice, device, self._bucket_bytes, relay_sums, sums_on_gpus, payloads_wait
         )
         self._all = list(pieces)
         self._planned: list[Piece] = []
@@ -144,7 +146,7 @@ class PieceSums:
         self._scale = 0.0  # the scale of the residuals, or 0 if there are none yet
         self._works: dict[str, Any] = {}  # by parameter; None once it has been waited for
         self._submitted: dict[int, Tensor] = {}
-        self._has_skipped = False  # whether skip_rest() has ended the library's current step
+        self.has_skipped = False  # whether skip_rest() has ended the library's current step
         self._norms: Norms | None = None
         self._plan(trainable)
 
@@ -215,7 +217,7 @@ class PieceSums:
                 self.exchange.scale_residuals(scale / self._scale)
             self._scale, self._norms = scale, norms
             self._companions.begin_step()
-        elif self._has_skipped and gradients:
+        elif self.has_skipped and gradients:
             self._resume()
         new: dict[int, Tensor] = {}
         for name, values in gradients.items():
@@ -235,9 +237,9 @@ class PieceSums:
         It does not block. Only if the compressor is stateless may the other parameters still be
         submitted in this step.
         """
-        if self._works and not self._has_skipped:
+        if self._works and not self.has_skipped:
             self.exchange.skip_rest()
-            self._has_skipped = True
+            self.has_skipped = True
 
     def _resume(self) -> None:
         """Waits for all submitted sums, and lets the step take more parameters after skip_rest().
@@ -248,11 +250,11 @@ class PieceSums:
         self.wait_for(list(self._works))
         self.exchange.repeat_step()
         self._companions.begin_step()
-        self._has_skipped = False
+        self.has_skipped = False
 
     def can_wait_for(self, name: str) -> bool:
         """Returns whether a submitted parameter's sums will arrive without more submissions."""
-        if self._has_skipped or self._works[name] is None:
+        if self.has_skipped or self._works[name] is None:
             return True
         return self._companions.are_complete(self._indices[name])
 
@@ -268,6 +270,36 @@ class PieceSums:
                 work.wait()
         self._measure({at: self._submitted.pop(at) for name in works for at in self._indices[name]})
 
+    def set_aside(self, name: str) -> list[WaitingGradient]:
+        """Blocks until a parameter is encoded, lets go of its tensor, and describes its pieces.
+
+        can_wait_for() must be true for it. If a piece lacks memory, call new_buffer() before any
+        wait for it. Otherwise this rank's sum, if it gets one, is in the tensor.
+        """
+        if (pending := self._works[name]) is None:  # It has been waited for.
+            return []
+        with _waits.counted():
+            states = [self.exchange.set_aside(index) for index in self._indices[name]]
+        pending.work.replace_arrays([])
+        self._submitted.update(dict.fromkeys(self._indices[name], torch.empty(0, device="cpu")))
+        return states
+
+    def has_arrived(self, name: str) -> bool:
+        """Returns whether the link has carried all pieces of a parameter that was set aside."""
+        return all(self.exchange.progress_of(index).has_arrived for index in self._indices[name])
+
+    def new_buffer(self, name: str, dtype: torch.dtype) -> Tensor:
+        """Returns the vector that will get this rank's sum of a parameter. Other pieces are 0."""
+        indices = self._indices[name]
+        sizes = [self._planned[index].size for index in indices]
+        allocate = torch.empty if len(sizes) == 1 else torch.zeros
+        values = allocate(sum(sizes), dtype=dtype, device=self.device)
+        self._works[name].work.replace_arrays([values])
+        for index, part in zip(indices, values.split(sizes)):
+            if self._planned[index].owner == self.backend.rank():
+                self.exchange.give_memory(index, part)
+        return values
+
     def wait(self) -> None:
         """Blocks until all submitted sums arrive, and ends and counts the step.
 
@@ -280,7 +312,7 @@ class PieceSums:
             self.wait_for(list(self._works))
             self.steps += 1
         finally:
-            self._submitted, self._works, self._has_skipped = {}, {}, False
+            self._submitted, self._works, self.has_skipped = {}, {}, False
 
     def _measure(self, arrived: Mapping[int, Tensor]) -> None:
         """Adds the squared norms of unscaled sums to the `norms` that submit() got, if it got any.

@@ -24,7 +24,7 @@ def busy_bytes(largest: int) -> int:
     return min(_DEPTH * largest, _MOST_BYTES)
 
 
-class _Held(NamedTuple):
+class Held(NamedTuple):
     """Holds a buffer in flight, the names of its parameters, and the PieceSums that sums it."""
 
     sums: PieceSums | None
@@ -61,7 +61,7 @@ class Window:
         pause: The share of `limit` that must be added between two waits.
         """
         self.limit, self._deliver, self._size_of, self._is_busy = limit, deliver, size_of, is_busy
-        self._held: dict[Any, _Held] = {}  # the oldest first
+        self._held: dict[Any, Held] = {}  # the oldest first
         self._seen: dict[Any, PieceSums | None] = {}
         self._size = self._since_wait = 0
         self._device, self._streams = device, _devices.Streams()
@@ -88,7 +88,7 @@ class Window:
                 self._since_wait = 0
                 self._make_room(size)
         finally:  # it is in flight even if an older sum has failed
-            self._held[key], self._seen[key] = _Held(sums, names, values), sums
+            self._held[key], self._seen[key] = Held(sums, names, values), sums
 
     def _make_room(self, newest: int) -> None:
         """Waits for the oldest sums and delivers them, down to 3/4 of the limit if possible.
@@ -115,18 +115,24 @@ class Window:
 
         It passes over those that are busy or need further submissions, so more may remain.
         """
-        keys = []
-        for key, (sums, names, values) in self._held.items():
+        arrived = {}
+        for key in list(self._held):
+            sums, names, _ = self._held[key]
             if self._size <= goal:
                 break
             if self._is_busy(key) or not (sums is None or all(map(sums.can_wait_for, names))):
                 continue
-            if sums is not None:
-                sums.wait_for(names)
-            self._size -= self._size_of(values)
-            keys.append(key)
-        if keys:
-            self._hand_over({key: self._held.pop(key).values for key in keys})
+            if self._take_out(key, self._held[key]):
+                arrived[key] = self._held[key].values
+            self._size -= self._size_of(self._held.pop(key).values)
+        if arrived:
+            self._hand_over(arrived)
+
+    def _take_out(self, key: Any, held: Held) -> bool:
+        """Blocks until a buffer can leave the window, and returns whether it has its sum."""
+        if held.sums is not None:
+            held.sums.wait_for(held.names)
+        return True
 
     def _hand_over(self, arrived: dict[Any, Tensor]) -> None:
         """Delivers these buffers on the current stream, which may not be the one that made them."""

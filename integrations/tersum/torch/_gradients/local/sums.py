@@ -8,7 +8,6 @@ its own pieces, and one G-th of those of the other hosts if a host has G ranks.
 from __future__ import annotations
 
 import collections
-import ctypes
 import itertools
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -19,11 +18,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from .... import _devices
-from ...._communicator import _DELTA_PLACES
-from ...._library import Error, get
+from ...._library import Error
 from ... import _groups
 from ..._counters import Counters, Hosts, amount
-from ..._errors import translated
 from ..._weights.delta import place_of
 from ..pieces import EVERY_RANK, Piece, PieceSums
 from ..rules import Choice
@@ -154,9 +151,7 @@ class HostSums:
     ) -> list[Sequence[Piece]]:
         """Returns the modules for which all hosts have room in `place`. Collective."""
         _devices.release_cached_memory(self._device)
-        with translated(), _devices.on_device(self._device):
-            arguments = ctypes.c_uint64, _DELTA_PLACES[place], hosts.kept_bytes[place]
-            room = get("share_room", backend.communicator.handle, *arguments)
+        room = hosts.room(backend, place, self._device)
         fits = torch.zeros(len(modules), dtype=torch.uint8, device="cpu")
         taken: collections.Counter[int] = collections.Counter()
         for index, module in enumerate(modules):

@@ -101,7 +101,7 @@ class Engine:
     """
 
     # Whether consecutive gradients mostly have one owner. The other hosts then add them up for it,
-    # or its link would be the only busy one.
+    # or its link would be the only busy one. With two hosts, the payloads wait in host memory.
     _comes_by_owner = False
     _local: HostSums | None = None  # keeps the micro-batches before a step's last inside each host
     _is_completing = False  # kept sums are being exchanged, whatever DeepSpeed's boundary says
@@ -128,9 +128,9 @@ class Engine:
         device = torch.device("cpu" if is_offloaded and has_state else engine.device)
         self._most_in_flight = self._limit(pieces, is_offloaded and not has_state)
         fused = 0 if has_state else self._fused_bytes(pieces)
-        self._sums = PieceSums(
-            "engine", self._backend, choice, pieces, trainable, device, fused, self._comes_by_owner
-        )
+        arguments = self._backend, choice, pieces, trainable, device, fused, self._comes_by_owner
+        may_wait = self._comes_by_owner and engine.zero_optimization_stage() == 2
+        self._sums = PieceSums("engine", *arguments, payloads_wait=may_wait)
         self.partitions = Partitions([self._sums], Clipping([self._backend]), group)
         self.partitions.applied_steps = 0
         self._weights = weights.attach(engine, self.partitions, hosts, weight_spec)

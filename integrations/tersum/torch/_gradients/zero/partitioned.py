@@ -12,8 +12,10 @@ from torch import Tensor
 from .... import _devices
 from ..._counters import all_reduce_bytes
 from ..._deepspeed import has_compact_sums, without_division
+from ..._weights.delta import place_of
 from ..pieces import EVERY_RANK, Piece, cut
 from ..rules import Choice
+from ..waiting import WaitingWindow
 from ..window import Window
 from .engine import Engine, replaced
 
@@ -31,9 +33,11 @@ class Partitioned(Engine):
         """Attaches as Engine does, and replaces the optimizer's gradient reduction. Collective."""
         super().__init__(engine, choice, weight_spec)
         optimizer = self._optimizer
-        self._window = Window(
-            self._most_in_flight, self._deliver, device=torch.device(engine.device)
-        )
+        limit, self._knows_room = self._most_in_flight, False
+        self._window = Window(limit, self._deliver, device=torch.device(engine.device))
+        if self._sums.exchange.payloads_wait:
+            release = optimizer.clear_grad_attribute
+            self._window = WaitingWindow(limit, self._deliver, release, self._sums)
         self._groups: dict[Tensor, int] = {}  # each parameter's index into the optimizer's groups
         self._put_into_bucket = optimizer.reduce_independent_p_g_buckets_and_remove_grads
         self._epilogue = optimizer.independent_gradient_partition_epilogue
@@ -75,6 +79,18 @@ class Partitioned(Engine):
         has_copies = any(piece.dtype != optimizer.dtype for piece in pieces)
         is_bounded = optimizer.partition_gradients or (is_short_of_memory and has_copies)
         return int(optimizer.reduce_bucket_size) if is_bounded else math.inf
+
+    def _step(self, *arguments: Any, **keywords: Any) -> None:
+        """Runs the optimizer step as Engine does. The first one sets the room for payloads.
+
+        An optimizer on the CPU has made its state by then. The payloads of two equal hosts get half
+        of what the shares have left of their budget.
+        """
+        super()._step(*arguments, **keywords)
+        if isinstance(self._window, WaitingWindow) and not self._knows_room:
+            self._knows_room, device = True, self._sums.device
+            room = self._hosts.room(self._backend, place_of(device, on_gpu=False), device)
+            self._window.room = room // self._backend.size()
 
     def _is_own(self, parameter: Tensor) -> bool:
         """Returns whether any part of the parameter lies in this rank's partition."""
@@ -168,6 +184,8 @@ class Partitioned(Engine):
         if self._local is not None:
             self._local.join()  # What follows may change the pieces of other ranks, too.
         gradient = optimizer.get_gradient_for_reduction(parameter)
+        if gradient is None:  # It has waited. A view would keep `values` after DeepSpeed's copy.
+            gradient = parameter.grad = values.view(parameter.shape).to(parameter.dtype).data
         _devices.keep_for_current_stream([gradient])  # DeepSpeed frees it once it is in a bucket
         self._division.end(values, gradient)
         if values.dtype != gradient.dtype and has_compact_sums(optimizer, group):
