@@ -357,6 +357,7 @@ Task<> Gathering::end_with_neighbours() {
 /// Fills the output, and ends the Work. Afterwards nothing uses the tensors or the room.
 Task<> deliver(Engine& engine, const Context& context, Answers& answers, bool is_filled) {
   const std::unique_ptr<Workspace> workspace = context.memory.site().workspace(context);
+  const auto begin = runtime::Clock::now();
   std::exception_ptr failure;
   try {
     Gathering gathering(engine, context, *workspace, answers, is_filled);
@@ -370,6 +371,9 @@ Task<> deliver(Engine& engine, const Context& context, Answers& answers, bool is
     co_await draining;
     std::rethrow_exception(failure);
   }
+  if (engine.tracing())
+    engine.trace().span("weights", "gathering changes", "weights", begin, runtime::Clock::now(),
+                        {context.call.key});
   if (context.copies != nullptr) context.copies->is_filled = true;
   context.memory.turns().linger(context.op);
 }

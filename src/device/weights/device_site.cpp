@@ -152,7 +152,9 @@ DeviceSite::DeviceSite(const CommunicatorState& state, const DeltaMemory& memory
       near_ = memory.neighbours().empty() ? 0 : ranks_;
     }
   }
-  staging_.emplace(Round::kSlots * layout_for(~std::size_t{0}).end);
+  // A rank that is alone on its host holds whole modules, so one call may need most of the slots.
+  const std::size_t calls = static_cast<std::size_t>(memory.hosts().count()) == ranks_ ? 2 : 1;
+  staging_.emplace(calls * Round::kSlots * layout_for(~std::size_t{0}).end);
 }
 
 SlotLayout DeviceSite::layout_for(std::size_t bytes) const {

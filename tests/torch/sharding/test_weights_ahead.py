@@ -1,4 +1,4 @@
-"""weights="delta" gathers the next module during the forward pass, and changes no bit by that."""
+"""weights="delta" gathers the next modules during the forward pass, and changes no bit by that."""
 
 from __future__ import annotations
 
@@ -131,7 +131,8 @@ class Job:
         return write
 
 
-IN_TURN, AHEAD = "g0 c0 g1 c1 g2 c2 g3 c3", "g0 g1 c0 g2 c1 g3 c2 c3"
+IN_TURN, ONE_AHEAD = "g0 c0 g1 c1 g2 c2 g3 c3", "g0 g1 c0 g2 c1 g3 c2 c3"
+AHEAD = "g0 g1 g2 g3 c0 c1 c2 c3"
 
 
 def runs_ahead(rank: Any) -> None:
@@ -144,8 +145,8 @@ def runs_ahead(rank: Any) -> None:
         assert sum(event.startswith("g") for event in job.events) == 8  # with the backward pass
         # A wrong guess is not repeated, and the new order is learned.
         skipping = [job.run((0, 2, 3)) for _ in range(6)]
-        assert skipping[0] == "g0 g1 c0 g2 g3 c2 c3", kind
-        assert skipping[1:] == 4 * ["g0 c0 g2 g3 c2 c3"] + ["g0 g2 c0 g3 c2 c3"], kind
+        assert skipping[0] == "g0 g1 g2 g3 c0 g2 g3 c2 c3", kind
+        assert skipping[1:] == 4 * ["g0 c0 g2 g3 c2 c3"] + ["g0 g2 g3 c0 c2 c3"], kind
         job.reducer.close()
         assert job.run() == "c0 c1 c2 c3"
         for hooks in "_forward_pre_hooks", "_forward_hooks":
@@ -249,10 +250,12 @@ def changing_orders(rank: Any, kind: str, weights: str) -> tuple[Tensor, dict[st
 def wrong_guesses(rank: Any) -> None:
     for kind in KINDS:
         right, dense, dense_memory = changing_orders(rank, kind, "none")
-        found, counters, memory = changing_orders(rank, kind, "delta")
-        assert torch.equal(found, right), kind
-        assert counters["dense_bytes"] == dense["dense_bytes"], kind
-        assert all(ours <= theirs for ours, theirs in zip(memory, dense_memory)), kind
+        for guesses in 1, 3:
+            with mock.patch.object(ahead, "_MOST_GUESSES", guesses):
+                found, counters, memory = changing_orders(rank, kind, "delta")
+            assert torch.equal(found, right), kind
+            assert counters["dense_bytes"] == dense["dense_bytes"], kind
+            assert all(ours <= theirs for ours, theirs in zip(memory, dense_memory)), kind
 
 
 def test_wrong_guesses_change_no_bit_and_leave_nothing_behind(job: Any) -> None:
@@ -261,9 +264,14 @@ def test_wrong_guesses_change_no_bit_and_leave_nothing_behind(job: Any) -> None:
 
 def holds_back(rank: Any) -> None:
     for kind in KINDS:
-        with mock.patch.object(ahead, "_SMALL_BYTES", LAYER_BYTES // 2):
+        with mock.patch.object(ahead, "MOST_BYTES", 3 * LAYER_BYTES // 2):
             job = Job(rank, kind)
-            assert [job.run(), job.run()] == [IN_TURN, AHEAD], kind
+            assert [job.run(), job.run()] == [IN_TURN, "g0 g1 g2 c0 g3 c1 c2 c3"], kind
+            with torch.no_grad():
+                assert job.run() == ONE_AHEAD, kind
+        with mock.patch.object(ahead, "MOST_BYTES", LAYER_BYTES // 2):
+            job = Job(rank, kind)
+            assert [job.run(), job.run()] == [IN_TURN, ONE_AHEAD], kind
             with torch.no_grad():  # a pass without gradients has no memory to spare
                 assert job.run() == IN_TURN, kind
             x = torch.ones(1, WIDTH, device=rank.device, dtype=torch.bfloat16)
@@ -333,11 +341,15 @@ def gathered_by_hand(rank: Any, weights: str | None, early: int) -> tuple[Tensor
 
 def one_rank_gathers_by_hand(rank: Any) -> None:
     right, _ = gathered_by_hand(rank, None, -1)
-    for early, small_bytes in (0, LAYER_BYTES * 2), (rank.size - 1, LAYER_BYTES // 2):
-        with mock.patch.object(ahead, "_SMALL_BYTES", small_bytes):
+    for early, room, guesses, events in (
+        (0, 4 * LAYER_BYTES, 3, AHEAD),
+        (0, 4 * LAYER_BYTES, 1, ONE_AHEAD),  # Each guess starts during a vote.
+        (rank.size - 1, 0, 3, ONE_AHEAD),
+    ):
+        with mock.patch.multiple(ahead, MOST_BYTES=room, _MOST_GUESSES=guesses):
             found, last = gathered_by_hand(rank, "delta", early)
         assert torch.equal(found, right), early
-        assert last == AHEAD, early
+        assert last == events, early
 
 
 def test_one_rank_may_unshard_what_the_others_leave_to_fsdp(job: Any) -> None:
@@ -380,15 +392,16 @@ def test_selective_checkpointing_does_not_see_the_early_all_gathers(job: Any) ->
 
 
 def other_modules(rank: Any) -> None:
-    for kind, layers in itertools.product(KINDS, ((1, 2), (2, 3))):
+    for kind, layers, guesses in itertools.product(KINDS, ((1, 2), (2, 3)), (1, 3)):
         job = Job(rank, kind)
         job.run()
-        with pytest.raises(dist.DistBackendError, match="the keys differ"):
-            job.run((0, layers[rank.rank]))
+        with mock.patch.object(ahead, "_MOST_GUESSES", guesses):
+            with pytest.raises(dist.DistBackendError, match="the keys differ"):
+                job.run((0, layers[rank.rank]))
 
 
 def test_ranks_that_run_different_modules_all_get_an_error(job: Any) -> None:
-    job(other_modules, hosts="ab")
+    job(other_modules, hosts="ab", group_timeout=40)
 
 
 def in_parts(rank: Any) -> None:
@@ -401,7 +414,7 @@ def in_parts(rank: Any) -> None:
     reducer = tt.compress(fsdp.fully_shard(model, mesh=mesh), "none", weights="delta")
     with recording(events), torch.no_grad():
         outputs = [model(x), model(x), model[1](model[0](x)), model(x)]
-    assert "".join(events) == "g0cg1cg2cg3c" + "g0g1cg2cg3cc" + "g0cg1c" + "g0g1cg2cg3cc"
+    assert "".join(events) == "g0cg1cg2cg3c" + "g0g1g2g3cccc" + "g0cg1c" + "g0g1g2g3cccc"
     assert torch.equal(outputs[0], outputs[1])
     reducer.close()
 
@@ -415,9 +428,9 @@ def peaks(rank: Any) -> None:
         job, found = Job(rank, kind), []
         job.net.requires_grad_(False)
         job.net.scale.requires_grad_(True)
-        with mock.patch.object(ahead, "_SMALL_BYTES", 0):
+        with mock.patch.object(ahead, "MOST_BYTES", 0):
             job.run(())
-            for events in IN_TURN, AHEAD:
+            for events in IN_TURN, ONE_AHEAD:
                 gc.collect()
                 torch.accelerator.reset_peak_memory_stats()
                 assert job.run() == events

@@ -18,7 +18,7 @@ from .._counters import _own_host, amount, duration
 from .._errors import translated
 from .._gradients.local import LOCAL, LOCAL_ON_GPU
 from .._gradients.rules import Choice
-from .._weights import DELTA, DELTA_ON_GPU
+from .._weights import DELTA, DELTA_ON_GPU, ahead
 from . import optimizer_state
 from .choices import NONE, PLAIN, VARIABLES, Choices, Facts, pcie_seconds
 
@@ -34,7 +34,8 @@ _IN_FLIGHT, _PAGES = 7, 8 * _MIB  # an element's fp32 value and payloads; what t
 _RESIDUALS = 16  # for an element and for its sum; a momentum doubles that
 _QUEUES = 64 * _MIB  # for each GPU of a single host, where kernels exchange without an outbox
 _ROUNDS = 8.6  # of delta are in flight, with their masks. Each has a slice, or 1 MiB for each host.
-_AHEAD, _CHUNKS = 64 * _MIB, 32 * _MIB  # delta's early all-gathers; pinned sums on their way
+_CHUNKS = 32 * _MIB  # of pinned sums are on their way
+_AHEAD, _OF_ZERO = ahead.MOST_BYTES + 16 * _MIB, 64 * _MIB  # what delta holds beside the framework
 
 
 def gpu_room(device: torch.device | None) -> float:
@@ -107,7 +108,8 @@ def gpu_bytes(facts: Facts, choices: Choices) -> int:
     if choices.accumulation != NONE:
         held = gradients.held_locally + min(share_bytes(facts, LOCAL), _CHUNKS)
     if choices.weights != NONE:  # The forward pass needs these, and the backward pass the others.
-        held = max(held, min(share_bytes(facts, DELTA), _AHEAD))
+        early = _OF_ZERO if facts.is_deepspeed else _AHEAD
+        held = max(held, min(share_bytes(facts, DELTA), early))
     size = held + _library_bytes(facts, choices)
     if Choice(choices.compressor, ";").can_keep_state:
         has_momentum = "momentum" in written_out(choices.compressor)

@@ -1,4 +1,4 @@
-"""Starts the delta all-gather of the next module while the present one computes its forward pass.
+"""Starts the delta all-gathers of the next modules while the present one computes a forward pass.
 
 Such an early all-gather is a guess. It is used only if the framework asks for that module next, and
 no rank's shard has changed meanwhile. So the weights have the bits that they have without it.
@@ -26,8 +26,9 @@ from ... import _devices, _patches, _torch_private
 from .delta import Deltas, bytes_of
 from .votes import Outcome, Verdict, Votes
 
-# A larger module runs ahead only where the backward pass needs its memory anyway.
-_SMALL_BYTES = 24 << 20
+# The guesses may take so much memory, and one module more where the backward pass needs that anyway.
+MOST_BYTES = 200 << 20
+_MOST_GUESSES = 3  # One is being found and packed, one is on the link, and one is being applied.
 _COMPARED_BYTES = 16 << 20  # at a time, which bounds the temporary memory
 _PATIENCE_GROWTH, _MOST_PATIENCE = 4, 1024
 
@@ -83,6 +84,7 @@ class _Guess(NamedTuple):
     work: dist.Work
     sent: Tensor  # this rank's part of the output
     source: _Successor
+    size: int  # the bytes of the output
 
 
 def _batches(tensors: Iterable[Tensor]) -> Iterator[list[Tensor]]:
@@ -128,9 +130,10 @@ def differs(sent: Tensor, tensors: Sequence[Tensor]) -> bool:
 
 
 class Ahead:
-    """Guesses the next all-gather of a model's forward pass in one process group, and starts it.
+    """Guesses the next all-gathers of a forward pass in one process group, and starts them.
 
-    It looks one module ahead, and no guess outlasts its pass. It does not keep the model alive.
+    It looks as far ahead as MOST_BYTES allow, and no guess outlasts its pass. It does not keep the
+    model alive.
     """
 
     def __init__(self, deltas: Deltas, roots: Iterable[Module]) -> None:
@@ -145,7 +148,7 @@ class Ahead:
         self._successors: dict[tuple[str, int], _Successor] = collections.defaultdict(_Successor)
         self._calls: collections.Counter[str] = collections.Counter()  # in this pass
         self._last: _Successor | None = None  # that of the latest all-gather
-        self._guesses: list[_Guess] = []  # two only during a vote
+        self._guesses: list[_Guess] = []  # in the order in which the pass should need them
         self._root: int | None = None  # the id of the module whose pass is running
         self._kind = Verdict.INFERENCE  # that of the running pass on this rank
         self._verdict = Verdict.OTHER  # that of all ranks on the latest all-gather
@@ -229,37 +232,38 @@ class Ahead:
     ) -> dist.Work | None:
         """Returns the Work of the guess if all ranks can use it for `weights`, or else drops it.
 
-        It is collective. While the votes travel it starts the next guess, if that needs little
-        memory.
+        It is collective. While the votes travel it starts one more guess, if that fits. The later
+        guesses stay only if the pass has kept its order.
 
         verdict: Why this rank needs `weights`.
         meanwhile: As in take().
         """
-        self._learn(weights)
-        guess, (following, size) = self._guesses[0], self._following()
+        guess = self._guesses[0]
         is_guessed, is_own = guess.weights is weights, verdict is not Verdict.OTHER
-        may_go_on = is_guessed and following is not weights and 0 < size <= _SMALL_BYTES
+        found = self._following() if is_guessed else None
+        self._learn(weights)
         # Selective activation checkpointing would take our operations for the module's own.
         with _torch_private.outside_of_transforms():
             if is_own and (not is_guessed or weights.has_changed(guess.sent)):
                 verdict = Verdict.STALE
-        outcome = self._votes.cast(verdict, may_go_on and is_own)
-        if may_go_on and is_own:
-            self._start(following)
+        outcome = self._votes.cast(verdict, found is not None and is_own)
+        if found and is_own:
+            self._start(*found)
         if meanwhile is not None and verdict < Verdict.STALE:
             meanwhile()
         self._verdict, has_gone_on = outcome()
-        if has_gone_on and not may_go_on:
+        if has_gone_on and not found:
             self._fail_with_the_others(guess.sent)
-        elif has_gone_on and not is_own:
-            self._start(following)
+        elif has_gone_on and found and not is_own:
+            self._start(*found)
         if self._verdict < Verdict.STALE:
             del self._guesses[0]
             guess.source.judge(True)
             return guess.work
-        self._drop_oldest()
         if self._verdict is Verdict.OTHER:
             self.interrupt()
+        else:
+            self._drop(only_oldest=is_guessed)
         return None
 
     @_torch_private.outside_of_transforms()
@@ -276,7 +280,7 @@ class Ahead:
             self.deltas.all_gather("no module", output, like.new_zeros(1)).wait()
 
     def go_on(self) -> None:
-        """Starts the all-gather that will probably come next, unless take() has. Collective.
+        """Starts the all-gathers that will probably come next. Collective.
 
         Call it once after take(), when the module has its weights and before it computes.
         """
@@ -287,40 +291,39 @@ class Ahead:
                 self.interrupt()
             else:
                 self._learn(weights)
-        if not self._guesses:
-            following, size = self._following()
-            is_training = self._verdict is Verdict.TRAINING
-            if size and (size <= _SMALL_BYTES or (is_training and following.fits_in_training())):
-                self._start(following)
+        while len(self._guesses) < _MOST_GUESSES and (found := self._following()):
+            self._start(*found)
 
-    def _following(self) -> tuple[Any, int]:
-        """Returns the Gatherable that will probably come next and its bytes, or else 0 bytes."""
-        last = self._last
-        if last is None or last.key is None or last.streak < last.patience:
-            return None, 0
-        weights = self._weights.get(last.key)
-        return weights, 0 if weights is None else weights.early_bytes()
+    def _following(self) -> tuple[Gatherable, _Successor, int] | None:
+        """Returns what will probably follow the guesses, its source and its bytes, if it fits."""
+        guessed, source = [one.weights for one in self._guesses], self._last
+        if guessed:
+            source = self._successors[guessed[-1].key, self._calls[guessed[-1].key] + 1]
+        if source is None or source.key is None or source.streak < source.patience:
+            return None
+        weights = self._weights.get(source.key)
+        if weights is None or weights in guessed or not (size := weights.early_bytes()):
+            return None
+        sizes = [*(one.size for one in self._guesses), size]
+        if self._verdict is Verdict.TRAINING and [*guessed, weights][0].fits_in_training():
+            del sizes[0]
+        return (weights, source, size) if sum(sizes) <= MOST_BYTES else None
 
     @_torch_private.outside_of_transforms()
-    def _start(self, weights: Gatherable) -> None:
-        """Starts the early all-gather of `weights`, which _following() has named."""
-        assert self._last is not None
-        self._guesses.append(_Guess(weights, *weights.start_early(), self._last))
+    def _start(self, weights: Gatherable, source: _Successor, size: int) -> None:
+        """Starts the early all-gather that _following() has named."""
+        self._guesses.append(_Guess(weights, *weights.start_early(), source, size))
 
-    def _drop_oldest(self) -> None:
-        """Waits for the oldest guess, and frees it as a wrong one."""
-        guess = self._guesses[0]
-        with contextlib.suppress(dist.DistBackendError):  # a lost rank fails the next call too
-            guess.work.wait()
-        del self._guesses[0]
-        guess.source.judge(False)
-        self.deltas.count_as_needless(guess.sent.nbytes)
-        guess.weights.free_early()
-
-    def _drop(self) -> None:
-        """Waits for all guesses, and frees them as wrong ones."""
-        while self._guesses:
-            self._drop_oldest()
+    def _drop(self, only_oldest: bool = False) -> None:
+        """Waits for the guesses, and frees them. The oldest counts as a wrong one."""
+        if self._guesses:
+            self._guesses[0].source.judge(False)
+        for guess in self._guesses[: 1 if only_oldest else None]:
+            with contextlib.suppress(dist.DistBackendError):  # a lost rank fails the next call too
+                guess.work.wait()
+            del self._guesses[0]
+            self.deltas.count_as_needless(guess.sent.nbytes)
+            guess.weights.free_early()
 
     def close(self) -> None:
         """Removes the hooks, drops any guess, and closes `deltas`."""
