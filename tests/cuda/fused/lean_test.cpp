@@ -74,10 +74,10 @@ class DeviceLean : public testing::TestWithParam<std::tuple<int, DType>> {
   }
 
   /// Compares both directions, with arrays that begin `shift` bytes after an aligned address.
-  void compare(const Floats& values, std::size_t shift) const {
+  void compare(const Floats& values, std::size_t shift, std::uint64_t offset = 640) const {
     const Stream stream;
     const std::size_t count = values.size();
-    const SliceContext context{.seed = 1, .step = 2, .key = 3, .offset = 640, .rank = 4};
+    const SliceContext context{.seed = 1, .step = 2, .key = 3, .offset = offset, .rank = 4};
     const Bytes input = narrowed(values);
     const Bytes expected = tersum::test::encode(*cpu_, widened(input), context);
     const DeviceBuffer from = uploaded(input, shift), payload(expected.size());
@@ -101,6 +101,19 @@ TEST_P(DeviceLean, ReadsAndWritesTheTypeWithTheBitsOfTheCpu) {
       compare(make_input(kind, count, 1), 0);
       compare(make_input(kind, count, 2), element_bytes(dtype()));
     }
+  }
+}
+
+// A kernel gets one slice, and its place in the gradient only chooses the random draws.
+TEST_P(DeviceLean, DrawsAsTheCpuDoesInGradientsOfBillionsOfElements) {
+  const Floats x = make_input("gaussian", 8192, 1);
+  const auto drawn_at = [&](std::uint64_t offset) {
+    return tersum::test::encode(*cpu_, x, {.offset = offset});
+  };
+  for (const unsigned bits : {31U, 32U, 35U}) {
+    const std::uint64_t border = std::uint64_t{1} << bits;
+    compare(x, 0, border - 4096);
+    EXPECT_FALSE(drawn_at(border) == drawn_at(0)) << bits;
   }
 }
 
