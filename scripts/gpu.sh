@@ -5,7 +5,7 @@
 #   scripts/gpu.sh [--no-build] [--only tests|benches|sanitizers] [directory]   (default: bench/results/gpu-<date>)
 #   scripts/gpu.sh --quick [directory]
 #
-#   --quick      the most telling things in 9 minutes, the build included: tests, a sharded model beside NCCL, training.
+#   --quick      the most telling things in 9 minutes, the build included: models beside NCCL, the loss, tests.
 #                scripts/gpu_quick.py does that, and --quick --help lists its options
 #   --no-build   takes the programs in TERSUM_GPU_BUILD as they are: no compilers are needed, and of the sources only
 #                the names in tests/src, which say what tests there are. But tersum.torch is tested where python3 has

@@ -1,21 +1,23 @@
 """Tries Tersum on a real GPU in 9 minutes, the build included: scripts/gpu.sh --quick [directory]
 
-What has run least on a card comes first: one and two bits, FSDP1, several ranks in a host, hooks on
-several streams, and the overlap of all-gathers with computing. Then it fine-tunes a sharded model
-of 1.1 B parameters beside NCCL on two emulated hosts, and runs the guide's Trainer script. Last
-come the kernels that find changes of weights, training with DDP, tersum-check, GPT-2 beside NCCL,
-and the other tests. Each step has a time limit and a log. quick.md in the directory is written anew
-after every step.
+The users' jobs come first: a model of 1.1 B parameters on two emulated hosts, with and without
+TERSUM_AUTO, at three rates. Then come the loss at a real batch size, a model of 8 B parameters, and
+a profile of the row that is furthest from its computing. The tests and the other benchmarks follow.
+Each step has a time limit and a log. quick.md in the directory is written anew after every step.
 
-It needs nvcc, the packages of scripts/setup.sh, and pytest, PyTorch, transformers, accelerate and
-peft in python3. The times suit 16 cores. With fewer, give --minutes, or run it twice: the second
-run finds the build done. --only chooses parts.
+All of it takes longer than one run. A later run with the same directory leaves out the stages that
+have passed, and --only chooses parts.
+
+It needs nvcc, the packages of scripts/setup.sh, and pytest, PyTorch, transformers, accelerate, peft
+and deepspeed in python3. The times suit 16 cores. With fewer, give --minutes.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
+import json
 import os
 import re
 import signal
@@ -23,7 +25,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -42,8 +44,10 @@ FOR_NCCL = (
     'NCCL_HOSTID=$TERSUM_HOST_ID NCCL_SOCKET_IFNAME=$TERSUM_INTERFACE NCCL_NET=Socket exec "$@"',
     "sh",
 )
-PARTS = ("first", "overlap", "llm", "trainer", "kernels", "train", "check", "gpt2", "tests")
-LLM_WAYS = ("delta", "nccl", "delta-gpu", "alone", "delta/lora", "alone/lora", "delta-gpu/lora")
+PARTS = "llm loss large profile first overlap trainer kernels train check gpt2 tests".split()
+LLM, AUTO = "bench/torch/llm.py", "preset:lean"
+RATES, WAYS = ("10gbit", "25gbit", "none"), ("fsdp", "fsdp/lora", "fsdp/4", "ddp", "zero2", "zero3")
+LARGE = ("--size", "8", "--batch", "2"), ("fsdp/bf16/recompute", "fsdp/bf16/recompute/lora")
 FIRST_TESTS = [
     f"tests/torch/gpu/test_{name}.py" for name in ("few_bits", "on_one_card", "several_streams")
 ]
@@ -110,7 +114,24 @@ class Run:
         self.folder, self.seconds, self.end = folder, seconds, time.monotonic() + seconds
         self.steps: list[Step] = []
         self.rows: list[tuple[str, bool, str]] = []  # name, passed, text
-        self.sections: list[str] = []
+        self._progress = folder / "progress.json"
+        self._passed: dict[str, list[str]] = {}  # the sections of the stages that have passed
+        if self._progress.exists():
+            self._passed = json.loads(self._progress.read_text(encoding="utf-8"))
+        self.sections = [section for its in self._passed.values() for section in its]
+
+    def stage(self, name: str, action: Callable[[], None]) -> None:
+        """Runs the action, unless it has passed in an earlier run or no time is left."""
+        if name in self._passed:
+            self.record(name, True, "passed in an earlier run")
+        elif time.monotonic() >= self.end:
+            self.record(name, False, "not run: no time was left, so run this again")
+        else:
+            rows, sections = len(self.rows), len(self.sections)
+            action()
+            if all(passed for _, passed, _ in self.rows[rows:]):
+                self._passed[name] = self.sections[sections:]
+                self._progress.write_text(json.dumps(self._passed), encoding="utf-8")
 
     def start(self, name: str, share: float, *command: object, **variables: str) -> Step:
         """Starts a step that may take `share` of the whole run's time, or what is left of it."""
@@ -206,16 +227,43 @@ def overlap(run: Run) -> None:
     """Measures whether the all-gathers of weights="delta" overlap with computing."""
     step = run.start("gather_beside_layers", 0.1, *PYTHON, "bench/torch/gather_beside_layers.py")
     keep_table(run, step, "An all-gather beside the layers of a 70 B model")
-    command = ("bench/torch/llm.py", "delta/lora", "delta/lora/ahead")
-    step = run.start("prefetch", 0.12, *two_hosts(run), *PYTHON, *command)
-    keep_table(run, step, "With and without an explicit prefetch in the forward pass")
 
 
-def fine_tune(run: Run) -> None:
-    """Times a sharded model of 1.1 B parameters, with preset:lean and delta, and with NCCL."""
-    hosts = two_hosts(run, "10gbit")
-    step = run.start("llm", 0.35, *hosts, *PYTHON, "bench/torch/llm.py", *LLM_WAYS)
-    keep_table(run, step, "A model of 1.1 B parameters under fully_shard()")
+def fine_tune(run: Run, rate: str, auto: str, *arguments: object) -> None:
+    """Times ways of bench/torch/llm.py, with this value of TERSUM_AUTO or without the variable."""
+    name = re.sub(r"\W+", "_", f"llm {rate} {auto or 'nccl'} {' '.join(map(str, arguments))}")
+    variables = {"TERSUM_AUTO": auto} if auto else {}
+    step = run.start(name, 0.6, *two_hosts(run, rate), *PYTHON, LLM, *arguments, **variables)
+    keep_table(run, step, f"Rate {rate}, {'TERSUM_AUTO=' + auto if auto else 'NCCL'}")
+
+
+def held_out_loss(run: Run) -> None:
+    """Trains with 4 and 2 bits at 32,768 tokens a step, beside two dense orders."""
+    command = ("bench/loss/large_batches.py", "none", "none/2", "preset:lean", "preset:tune")
+    keep_table(run, run.start("loss", 1, *two_hosts(run), *PYTHON, *command), "The held-out loss")
+
+
+def floor_of(way: str) -> str:
+    """Returns the way that does the same computing without an exchange."""
+    return "fsdp/alone" if way.startswith("zero") else f"{way}/alone"
+
+
+def slowest_way(sections: Sequence[str]) -> str:
+    """Returns the way whose step under the variable at the first rate is furthest from its floor."""
+    times: dict[str, int] = {}
+    for section in sections:
+        if section.startswith(f"## Rate {RATES[0]}, TERSUM_AUTO") or "/alone |" in section:
+            times.update((way, int(ms)) for way, ms in re.findall(r"(?m)^\| (\S+) \| (\d+) ", section))
+    known = [way for way in WAYS if way in times and floor_of(way) in times]
+    return max(known, key=lambda way: times[way] / times[floor_of(way)], default=WAYS[0])
+
+
+def profile(run: Run) -> None:
+    """Writes the traces of PyTorch's profiler and Tersum's timeline for the slowest way."""
+    command = (*two_hosts(run, RATES[0]), *PYTHON, LLM, slowest_way(run.sections))
+    variables = {"TERSUM_AUTO": AUTO, "TERSUM_TRACE": str(run.folder / "timeline.json")}
+    step = run.start("profile", 0.3, *command, "--profile", run.folder, **variables)
+    keep_table(run, step, "The profiled way")
 
 
 def guide_script() -> str:
@@ -287,8 +335,10 @@ def benchmark(run: Run, device: str) -> None:
         run.save()
 
 
-def test(run: Run, folder: Path, device: str, test_build: Step | None) -> None:
+def test(run: Run, folder: Path, device: str, builds: bool) -> None:
     pytest = ("-m", "pytest", "-v", "tests/torch/gpu", "tests/horovod/gpu", "--device", device)
+    command = ("nice", "cmake", "--build", folder, "--target", *TEST_PROGRAMS)
+    test_build = run.start("build_tests", 1, *command) if builds else None
     others = [f"--ignore={file}" for file in FIRST_TESTS]
     run.finish(run.start("pytest", 0.2, *PYTHON, *pytest, *others))
     if test_build is not None and not run.finish(test_build):
@@ -311,6 +361,38 @@ def test(run: Run, folder: Path, device: str, test_build: Step | None) -> None:
         run.finish(step)
 
 
+def kernels(run: Run, folder: Path) -> None:
+    """Times the kernels that find and apply the changes of weights."""
+    step = run.start("kernels", 0.05, folder / "bench/changes_cuda")
+    keep_table(run, step, "Finding and applying changes")
+
+
+def on_cards(run: Run, parts: Sequence[str]) -> None:
+    """Runs those of the parts that come first. They all need a real GPU."""
+
+    def timed(rate: str, auto: str, *arguments: str) -> None:
+        name = " ".join([rate, auto or "NCCL", *arguments])
+        run.stage(name, functools.partial(fine_tune, run, rate, auto, *arguments))
+
+    if "llm" in parts:
+        timed("none", "", *dict.fromkeys(map(floor_of, WAYS)))
+        for rate in RATES:
+            for auto in AUTO, "":  # An engine of DeepSpeed keeps its memory, so it runs alone.
+                for ways in WAYS[:4], WAYS[4:5], WAYS[5:]:
+                    timed(rate, auto, *ways)
+    if "loss" in parts:
+        run.stage("loss", lambda: held_out_loss(run))
+    if "large" in parts:
+        for auto in AUTO, "":
+            timed(RATES[0], auto, *LARGE[0], *LARGE[1])
+    if "profile" in parts:
+        run.stage("profile", lambda: profile(run))
+    if "first" in parts:
+        run.stage("first", lambda: test_first(run, "cuda"))
+    if "overlap" in parts:
+        run.stage("overlap", lambda: overlap(run))
+
+
 def run_all(run: Run, folder: Path, options: argparse.Namespace) -> None:
     if options.device == "cuda":
         query = ("--query-gpu=name,compute_cap,driver_version", "--format=csv,noheader")
@@ -320,36 +402,22 @@ def run_all(run: Run, folder: Path, options: argparse.Namespace) -> None:
         run.sections.append(f"{time.strftime('%Y-%m-%d')}, {cards.output().strip()}")
     if not options.no_build and not build(run, folder):
         return
-    parts, device = set(options.only), options.device
     has_module = run.finish(run.start("import", 0.3, *PYTHON, "-c", "import tersum.torch._backend"))
-    if device == "cuda" and "first" in parts:
-        test_first(run, device)
-    if device == "cuda" and "overlap" in parts:
-        overlap(run)
-    if device == "cuda" and "llm" in parts:
-        fine_tune(run)
-    test_build = None
-    if not options.no_build and "tests" in parts:
-        command = ("nice", "cmake", "--build", folder, "--target", *TEST_PROGRAMS)
-        test_build = run.start("build_tests", 1, *command)
-    hosts = two_hosts(run)
-    if "trainer" in parts:
-        trainer(run, hosts, device)
-    if device == "cuda" and "kernels" in parts:
-        step = run.start("kernels", 0.05, folder / "bench/changes_cuda")
-        keep_table(run, step, "Finding and applying changes")
-    if has_module and "train" in parts:
-        train(run, hosts, device)
-    if has_module and "check" in parts:
-        check(run, hosts, device)
-    if "gpt2" in parts:
-        if test_build is not None:
-            test_build.signal(signal.SIGSTOP)  # compilers would spoil the benchmark's times
-        benchmark(run, device)
-        if test_build is not None:
-            test_build.signal(signal.SIGCONT)
-    if "tests" in parts:
-        test(run, folder, device, test_build)
+    if options.device == "cuda":
+        on_cards(run, options.only)
+    hosts, device = two_hosts(run), options.device
+    stages: dict[str, Callable[[], None]] = {
+        "trainer": lambda: trainer(run, hosts, device),
+        "kernels": lambda: kernels(run, folder),
+        "train": lambda: train(run, hosts, device),
+        "check": lambda: check(run, hosts, device),
+        "gpt2": lambda: benchmark(run, device),
+        "tests": lambda: test(run, folder, device, not options.no_build),
+    }
+    impossible = ["kernels"] * (device != "cuda") + ["train", "check"] * (not has_module)
+    for name, stage in stages.items():
+        if name in options.only and name not in impossible:
+            run.stage(name, stage)
 
 
 def main() -> int:

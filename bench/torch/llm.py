@@ -1,27 +1,34 @@
-"""Fine-tunes a Llama-like model under fully_shard() beside NCCL, and times its steps.
+"""Times the steps of a Llama-like model. It knows nothing of Tersum: set TERSUM_AUTO, and compare.
 
-    bench/netlab -M -r 10gbit -- python3 bench/torch/llm.py nccl delta delta/lora alone/lora
+    [TERSUM_AUTO=preset:lean] bench/netlab -M -r 10gbit -- python3 bench/torch/llm.py fsdp fsdp/lora
 
-A way is "alone" (no exchange), "nccl", "lean" (preset:lean), "delta" (with weights="delta" besides)
-or "delta-gpu" (with the share on the GPU). With "/lora" only adapters learn. Shards are fp32, and
-the model computes in bf16. Ranks that share a GPU also share its time, so "alone" is the floor.
-With "/lora/ahead", each block also prefetches the next two in the forward pass.
+A way is ddp, fsdp, zero1, zero2 or zero3, and any of these parts after it:
+
+    /alone       Each rank trains by itself. Ranks that share a GPU take turns, so this is the floor.
+    /lora        Only adapters learn.
+    /4           A step has so many micro-batches.
+    /recompute   The layers use activation checkpointing.
+    /bf16        The shards are bf16. Otherwise those of fsdp are fp32, and it computes in bf16.
+
+Gradients are bf16 in all ways. Each rank repeats one batch of random tokens.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import faulthandler
 import gc
 import importlib
 import os
 import statistics
+import sys
 import time
+from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import tersum.torch
 import torch
 import torch.distributed as dist
 import transformers
@@ -35,15 +42,20 @@ SIZES = {
     "1.1": (2048, 5632, 22, 32000),
     "3": (3072, 8192, 28, 32000),
     "7": (4096, 14336, 32, 32000),
+    "8": (4096, 14336, 32, 128000),
 }
-WEIGHTS = {"lean": "none", "delta": "delta", "delta-gpu": "delta:share=gpu"}
-WAYS = [way + end for way in ("alone", "nccl", *WEIGHTS) for end in ("", "/lora", "/lora/ahead")]
+SHAPES, PARTS = ("ddp", "fsdp", "zero1", "zero2", "zero3"), ("alone", "lora", "recompute", "bf16")
+HEAD = ["way", "a step, ms", "forward", "backward", "update", "CPU, ms", "a host sends, MB"]
+HEAD += ["first loss", "last"]
 
 
 class Step(NamedTuple):
-    """What one step has cost this rank, and its loss."""
+    """What one step has cost this rank, in seconds and bytes, and its loss."""
 
     seconds: float
+    forward: float
+    backward: float
+    update: float
     cpu_seconds: float
     link_bytes: int
     loss: float
@@ -55,7 +67,7 @@ def sent_bytes() -> int:
     return sum(int(line.split()[9]) for line in lines[2:] if line.split()[0] != "lo:")
 
 
-def sharded_model(size: str, has_lora: bool, device: torch.device, group: Any) -> Any:
+def llama(size: str, parts: list[str], device: torch.device) -> Any:
     """Returns a model with random weights, which are the same on all ranks."""
     width, inner, layers, words = SIZES[size]
     config = transformers.LlamaConfig(
@@ -68,49 +80,114 @@ def sharded_model(size: str, has_lora: bool, device: torch.device, group: Any) -
         use_cache=False,
     )
     torch.manual_seed(0)
+    dtype = torch.bfloat16 if "bf16" in parts else torch.float32
     with device:
-        model: Any = transformers.LlamaForCausalLM(config)
-    blocks = list(model.model.layers)
-    if has_lora:
+        model: Any = transformers.AutoModelForCausalLM.from_config(config, dtype=dtype)
+    if "recompute" in parts:
+        model.gradient_checkpointing_enable({"use_reentrant": False})
+    if "lora" in parts:
         peft = importlib.import_module("peft")
-        model = peft.get_peft_model(model, peft.LoraConfig(r=16, target_modules="all-linear"))
-    mesh = DeviceMesh.from_group(group, device.type)
-    for module in (*blocks, model):
+        adapters = peft.LoraConfig(r=16, target_modules="all-linear")
+        model = peft.get_peft_model(model, adapters, autocast_adapter_dtype=False)
+    return model.train()
+
+
+def sharded_model(size: str, parts: list[str], device: torch.device, group: Any) -> Any:
+    """Returns such a model under fully_shard()."""
+    model, mesh = llama(size, parts, device), DeviceMesh.from_group(group, device.type)
+    for module in (*model.get_decoder().layers, model):
         fully_shard(module, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16))
     return model
 
 
-def train(way: str, device: torch.device, options: argparse.Namespace) -> list[Step]:
-    """Trains a new model in one way, on one batch of random tokens. All ranks must call it."""
-    exchange, _, lora = way.partition("/")
-    group = dist.new_subgroups(1)[0] if exchange == "alone" else dist.group.WORLD
-    model = sharded_model(options.size, bool(lora), device, group)
-    blocks = model.get_decoder().layers if lora.endswith("ahead") else []
-    for index, block in enumerate(blocks):
-        block.set_modules_to_forward_prefetch(list(blocks[index + 1 : index + 3]))
-    reducer = None
-    if exchange in WEIGHTS:
-        reducer = tersum.torch.compress(model, "preset:lean", weights=WEIGHTS[exchange])
-    trained = [one for one in model.parameters() if one.requires_grad]
-    optimizer = torch.optim.AdamW(trained, options.rate, fused=device.type == "cuda")
-    generator = torch.Generator().manual_seed(dist.get_rank())
-    shape = options.batch, options.length
-    tokens = torch.randint(SIZES[options.size][3], shape, generator=generator).to(device)
-    steps = []
-    for _ in range(options.warmup + options.steps):
+class Training:
+    """A model and its optimizer in one of the ways. All ranks must make it."""
+
+    def __init__(self, way: str, device: torch.device, options: argparse.Namespace) -> None:
+        self._shape, *parts = way.split("/")
+        self._passes = next((int(part) for part in parts if part.isdigit()), 1)
+        self._device, self._is_zero = device, self._shape.startswith("zero")
+        group = dist.new_subgroups(1)[0] if "alone" in parts else dist.group.WORLD
+        self.model: Any
+        if self._shape == "fsdp":
+            self.model = sharded_model(options.size, parts, device, group)
+        else:
+            self.model = llama(options.size, [*parts, "bf16"], device)
+        if self._shape == "ddp":
+            self.model = torch.nn.parallel.DistributedDataParallel(
+                self.model, process_group=group, gradient_as_bucket_view=True, init_sync=False
+            )
+        self._trained = [one for one in self.model.parameters() if one.requires_grad]
+        self._adam = torch.optim.AdamW(self._trained, options.rate, fused=device.type == "cuda")
+        if self._is_zero:
+            self.model = self._engine(options)
+        generator = torch.Generator().manual_seed(dist.get_rank())
+        shape = options.batch, options.length
+        self._tokens = torch.randint(SIZES[options.size][3], shape, generator=generator).to(device)
+
+    def _engine(self, options: argparse.Namespace) -> Any:
+        """Returns an engine with the sizes that Hugging Face's Trainer sets for "auto"."""
+        vars(importlib.import_module("deepspeed.comm.torch"))["build_shm_op"] = lambda: None
+        width = SIZES[options.size][0]
+        zero = {
+            "stage": int(self._shape[-1]),
+            "overlap_comm": True,
+            "reduce_bucket_size": width**2,
+            "stage3_prefetch_bucket_size": int(0.9 * width**2),
+            "stage3_param_persistence_threshold": 10 * width,
+        }
+        config = {
+            "train_micro_batch_size_per_gpu": options.batch,
+            "gradient_accumulation_steps": self._passes,
+            "gradient_clipping": 1.0,
+            "bf16": {"enabled": True},
+            "zero_optimization": zero,
+        }
+        initialize = sys.modules["deepspeed"].initialize
+        return initialize(model=self.model, optimizer=self._adam, config=config)[0]
+
+    def _update(self) -> None:
+        """Clips the gradients, and applies them."""
+        torch.nn.utils.clip_grad_norm_(self._trained, 1.0)
+        self._adam.step()
+        self._adam.zero_grad()
+
+    def step(self) -> Step:
+        """Runs one step of the optimizer. Each phase ends when the GPU has finished it."""
+        phases, model, tokens = [0.0, 0.0, 0.0], self.model, self._tokens
+
+        def timed(phase: int, work: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+            begin = time.perf_counter()
+            result = work(*arguments, **keywords)
+            if self._device.type != "cpu":
+                torch.accelerator.synchronize()
+            phases[phase] += time.perf_counter() - begin
+            return result
+
         begin, cpu, sent = time.perf_counter(), time.process_time(), sent_bytes()
-        loss = model(input_ids=tokens, labels=tokens).loss
-        loss.backward()
-        torch.nn.utils.clip_grad_norm_(trained, 1.0)
-        optimizer.step()
-        optimizer.zero_grad()
-        value = loss.item()
-        torch.accelerator.synchronize()
-        elapsed = time.perf_counter() - begin, time.process_time() - cpu
-        steps.append(Step(*elapsed, sent_bytes() - sent, value))
-    if reducer is not None:
-        reducer.close()
-    return steps
+        for left in reversed(range(self._passes)):
+            if self._shape == "fsdp":
+                model.set_requires_gradient_sync(not left)
+            with model.no_sync() if self._shape == "ddp" and left else contextlib.nullcontext():
+                loss = timed(0, model, input_ids=tokens, labels=tokens).loss
+                if self._is_zero:
+                    timed(1, model.backward, loss)
+                else:
+                    timed(1, (loss / self._passes).backward)
+            if self._is_zero or not left:
+                timed(2, model.step if self._is_zero else self._update)
+        seconds, cpu, sent = time.perf_counter() - begin, time.process_time() - cpu, sent_bytes() - sent
+        return Step(seconds, phases[0], phases[1], phases[2], cpu, sent, loss.item())
+
+
+def checked_way(text: str) -> str:
+    """Returns `text` if it is a way."""
+    shape, *parts = text.split("/")
+    if shape not in SHAPES or not all(part in PARTS or part.isdigit() for part in parts):
+        raise argparse.ArgumentTypeError(f"{text} is no way: see --help")
+    if shape.startswith("zero") and "alone" in parts:
+        raise argparse.ArgumentTypeError("DeepSpeed always takes all ranks: use fsdp/alone")
+    return text
 
 
 def parse(arguments: list[str] | None = None) -> argparse.Namespace:
@@ -118,16 +195,31 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("ways", nargs="+", choices=WAYS, metavar="WAY")
+    parser.add_argument("ways", nargs="+", type=checked_way, metavar="WAY")
     parser.add_argument("--size", default="1.1", choices=SIZES, help="billions of parameters")
-    parser.add_argument("--device", default="cuda", choices=("cuda", "simgpu"))
-    parser.add_argument("--steps", type=int, default=3, help="of which the median counts")
-    parser.add_argument("--warmup", type=int, default=2, help="steps before them")
+    parser.add_argument("--device", default="cuda", choices=("cuda", "simgpu", "cpu"))
+    parser.add_argument("--steps", type=int, default=5, help="of which the median counts")
+    parser.add_argument("--warmup", type=int, default=4, help="steps before them")
     parser.add_argument("--batch", type=int, default=4, help="sequences for each rank")
     parser.add_argument("--length", type=int, default=2048, help="tokens in a sequence")
     parser.add_argument("--rate", type=float, default=2e-5, help="of AdamW")
-    parser.add_argument("--timeout", type=int, default=90, help="seconds for one way")
+    parser.add_argument("--timeout", type=int, default=150, help="seconds for one way")
+    parser.add_argument("--profile", type=Path, help="a folder for traces of one more step")
     return parser.parse_args(arguments)
+
+
+def measure(way: str, device: torch.device, options: argparse.Namespace) -> str:
+    """Trains a new model in one way, and returns its row of the table."""
+    training = Training(way, device, options)
+    steps = [training.step() for _ in range(options.warmup + options.steps)]
+    if options.profile:
+        with torch.profiler.profile() as profile:
+            training.step()
+        name = f"{way.replace('/', '-')}.{dist.get_rank()}.json.gz"
+        profile.export_chrome_trace(str(options.profile / name))
+    *times, sent, _ = map(statistics.median, zip(*steps[options.warmup :]))
+    cells = [way, *(f"{1e3 * one:.0f}" for one in times), f"{sent / 1e6:.1f}"]
+    return f"| {' | '.join(cells)} | {steps[0].loss:.4f} | {steps[-1].loss:.4f} |"
 
 
 def main() -> None:
@@ -138,25 +230,23 @@ def main() -> None:
     os.environ.update(NCCL_HOSTID=f"rank-{rank}", NCCL_SOCKET_IFNAME=interface, NCCL_NET="Socket")
     os.environ.setdefault("NCCL_SOCKET_NTHREADS", "2")  # its default on AWS has 2 and 8
     os.environ.setdefault("NCCL_NSOCKS_PERTHREAD", "4")
-    device = torch.device(options.device, rank % torch.accelerator.device_count())
-    torch.accelerator.set_device_index(device.index)
-    backend = "nccl" if options.device == "cuda" else "simnccl"
+    device = torch.device("cpu")
+    if options.device != "cpu":
+        device = torch.device(options.device, rank % torch.accelerator.device_count())
+        torch.accelerator.set_device_index(device.index)
+        os.environ["LOCAL_RANK"] = str(device.index)  # DeepSpeed chooses its GPU by that.
+    backend = {"cuda": "nccl", "simgpu": "simnccl", "cpu": "gloo"}[options.device]
     dist.init_process_group(backend, timeout=timedelta(seconds=options.timeout))
     if rank == 0:
-        print("| way | a step, ms | the first | CPU, ms | a host sends, MB | first loss | last |")
-        print("|---" * 7 + "|", flush=True)
+        print(f"| {' | '.join(HEAD)} |\n{'|---' * len(HEAD)}|", flush=True)
     for way in options.ways:
         faulthandler.dump_traceback_later(options.timeout, exit=True)
-        steps = train(way, device, options)
-        seconds, cpu, sent, _ = map(statistics.median, zip(*steps[options.warmup :]))
+        row = measure(way, device, options)
         if rank == 0:
-            print(
-                f"| {way} | {1e3 * seconds:.0f} | {1e3 * steps[0].seconds:.0f} | {1e3 * cpu:.0f} "
-                f"| {sent / 1e6:.1f} | {steps[0].loss:.4f} | {steps[-1].loss:.4f} |",
-                flush=True,
-            )
+            print(row, flush=True)
         gc.collect()
-        torch.accelerator.empty_cache()
+        if options.device != "cpu":
+            torch.accelerator.empty_cache()
         dist.barrier()
     faulthandler.cancel_dump_traceback_later()
     dist.destroy_process_group()

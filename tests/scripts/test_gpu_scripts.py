@@ -88,6 +88,35 @@ def test_a_step_is_stopped_with_its_children_and_its_tests_are_counted(tmp_path)
     assert "| next | passed" in summary
 
 
+def test_a_later_run_goes_on_where_the_last_has_stopped(tmp_path):
+    def run_stages(seconds, failing):
+        run, ran = quick.Run(tmp_path, seconds), []
+
+        def action(name):
+            ran.append(name)
+            run.sections.append(f"table {name}")
+            run.record(name, name != failing, "")
+
+        for name in "abc":
+            run.stage(name, lambda name=name: action(name))
+        return "".join(ran)
+
+    assert [run_stages(0, ""), run_stages(600, "b"), run_stages(600, "")] == ["", "abc", "b"]
+    summary = (tmp_path / "quick.md").read_text()
+    assert [summary.count(f"table {name}") for name in "abc"] == [1, 1, 1]
+
+
+def test_the_profile_is_of_the_way_that_is_furthest_from_its_floor():
+    sections = [
+        "## Rate none, NCCL\n\n| fsdp/alone | 400 | 1 |\n| fsdp/4/alone | 1600 | 1 |",
+        "## Rate 10gbit, TERSUM_AUTO=preset:lean\n\n| fsdp | 500 | 1 |\n| fsdp/4 | 1800 | 1 |",
+        "## Rate 10gbit, TERSUM_AUTO=preset:lean\n\n| zero2 | 700 | 1 |",
+        "## Rate 10gbit, NCCL\n\n| fsdp | 3000 | 1 |",
+    ]
+    assert quick.slowest_way(sections) == "zero2"
+    assert quick.slowest_way([]) == "fsdp"
+
+
 def test_a_quick_run_without_a_gpu_fails_at_once(tmp_path):
     (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho no driver\nexit 9\n")
     (tmp_path / "nvidia-smi").chmod(0o755)

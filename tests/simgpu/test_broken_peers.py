@@ -44,7 +44,7 @@ def bits_of(model: nn.Module) -> bytes:
 def fine_tune_a_llama(rank: Rank) -> tuple[list[float], bytes, int, int]:
     """Returns the losses, the weights, the bytes of weights that the CPU saw, and the contexts."""
     llm = importlib.import_module("llm")
-    model = llm.sharded_model("0", False, rank.device, dist.group.WORLD)
+    model = llm.sharded_model("0", [], rank.device, dist.group.WORLD)
     reducer = tersum.torch.compress(model, "preset:tune", weights="delta")
     optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
     generator = torch.Generator().manual_seed(rank.rank)

@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import tersum.torch
 import torch
 
 sys.path.append(str(Path(__file__).parents[2] / "bench/torch"))
@@ -170,11 +171,13 @@ def test_offloading_adds_little_more_than_without_tersum(job, entries, gpus):
 def fine_tuning(rank):
     import llm
 
-    options = llm.parse("lean --size 0 --batch 1 --length 16 --steps 2 --rate 1e-3".split())
-    losses = {
-        way: [step.loss for step in llm.train(way, rank.device, options)] for way in llm.WEIGHTS
-    }
-    assert losses["delta"] == losses["delta-gpu"] == losses["lean"]
+    options, losses = llm.parse("fsdp --size 0 --batch 1 --length 16 --rate 1e-3".split()), {}
+    for weights in "none", "delta", "delta:share=gpu":
+        training = llm.Training("fsdp", rank.device, options)
+        reducer = tersum.torch.compress(training.model, "preset:lean", weights=weights)
+        losses[weights] = [training.step().loss for _ in range(4)]
+        reducer.close()
+    assert losses["delta"] == losses["delta:share=gpu"] == losses["none"]
     assert losses["delta"][-1] < losses["delta"][0] - 1
 
 
