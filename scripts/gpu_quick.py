@@ -249,11 +249,12 @@ def floor_of(way: str) -> str:
 
 
 def slowest_way(sections: Sequence[str]) -> str:
-    """Returns the way whose step under the variable at the first rate is furthest from its floor."""
+    """Returns the way that is furthest from its floor, under the variable at the first rate."""
     times: dict[str, int] = {}
     for section in sections:
         if section.startswith(f"## Rate {RATES[0]}, TERSUM_AUTO") or "/alone |" in section:
-            times.update((way, int(ms)) for way, ms in re.findall(r"(?m)^\| (\S+) \| (\d+) ", section))
+            rows = re.findall(r"(?m)^\| (\S+) \| (\d+) ", section)
+            times.update((way, int(milliseconds)) for way, milliseconds in rows)
     known = [way for way in WAYS if way in times and floor_of(way) in times]
     return max(known, key=lambda way: times[way] / times[floor_of(way)], default=WAYS[0])
 

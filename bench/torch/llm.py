@@ -4,7 +4,7 @@
 
 A way is ddp, fsdp, zero1, zero2 or zero3, and any of these parts after it:
 
-    /alone       Each rank trains by itself. Ranks that share a GPU take turns, so this is the floor.
+    /alone       Each rank trains by itself. Ranks on one GPU take turns, so this is the floor.
     /lora        Only adapters learn.
     /4           A step has so many micro-batches.
     /recompute   The layers use activation checkpointing.
@@ -176,7 +176,8 @@ class Training:
                     timed(1, (loss / self._passes).backward)
             if self._is_zero or not left:
                 timed(2, model.step if self._is_zero else self._update)
-        seconds, cpu, sent = time.perf_counter() - begin, time.process_time() - cpu, sent_bytes() - sent
+        seconds, cpu = time.perf_counter() - begin, time.process_time() - cpu
+        sent = sent_bytes() - sent
         return Step(seconds, phases[0], phases[1], phases[2], cpu, sent, loss.item())
 
 

@@ -63,10 +63,11 @@ void ExchangeRounds::let_payloads_wait(std::uint64_t round) {
 
 void ExchangeRounds::set_aside(std::uint64_t round, std::size_t gradient,
                                std::shared_ptr<WorkState> released) {
-  engine().submit(runtime::make_command([self = shared_from_this(), round, gradient, released] {
+  auto take = [self = shared_from_this(), round, gradient, work = std::move(released)] {
     if (self->waiting_ && self->round_ == round && !self->gradients_[gradient].skipped)
-      self->waiting_->set_aside(gradient, released);
-  }));
+      self->waiting_->set_aside(gradient, work);
+  };
+  engine().submit(runtime::make_command(std::move(take)));
 }
 
 WaitingGradient ExchangeRounds::waiting(std::uint64_t round, std::size_t gradient) {

@@ -1,4 +1,4 @@
-"""Under ZeRO 2 on two hosts, the backward pass runs on while encoded gradients wait for the link."""
+"""Under ZeRO 2 on two hosts, the backward pass runs on while encoded gradients wait."""
 
 import importlib.util
 import weakref

@@ -26,7 +26,7 @@ from ... import _devices, _patches, _torch_private
 from .delta import Deltas, bytes_of
 from .votes import Outcome, Verdict, Votes
 
-# The guesses may take so much memory, and one module more where the backward pass needs that anyway.
+# The guesses may take so much memory, and one module more if the backward pass needs that anyway.
 MOST_BYTES = 200 << 20
 _MOST_GUESSES = 3  # One is being found and packed, one is on the link, and one is being applied.
 _COMPARED_BYTES = 16 << 20  # at a time, which bounds the temporary memory
