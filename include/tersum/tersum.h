@@ -25,3 +25,4 @@
 #include "tersum/c_parameters.h"
 #include "tersum/c_streams.h"
 #include "tersum/c_sync.h"
+#include "tersum/exchange/c_waiting.h"

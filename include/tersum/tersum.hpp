@@ -7,6 +7,7 @@
 #include "tersum/elastic_job.hpp"
 #include "tersum/error.hpp"
 #include "tersum/exchange/checkpoint.hpp"
+#include "tersum/exchange/gradient.hpp"
 #include "tersum/gradient_exchange.hpp"
 #include "tersum/model_sync.hpp"
 #include "tersum/named_calls.hpp"

@@ -423,7 +423,7 @@ void ExchangeRounds::on_slice_end(std::uint32_t slice, const Status& status) {
     fail_round(round_, status);
   } else if (failure_.is_ok()) {
     give_credit_back(slice);
-    if (waiting_) let_decode(waiting_->on_arrived(slice));
+    if (waiting_) on_waiting_slice_end(slice);
     if (!slices_[slice].second_half) end_first_half();
     if (link_credit_ && slices_to_end_ == 1) fit_credit();
   }

@@ -12,9 +12,10 @@
 
 #include "src/engine/external_event.hpp"
 #include "src/exchange/exchange_plan.hpp"
-#include "src/exchange/waiting_payloads.hpp"
 
 namespace tersum {
+
+class WaitingPayloads;
 
 /// A gradient that a caller has handed over.
 struct HandedOver {
@@ -117,11 +118,12 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   void on_arrival(std::uint64_t round, std::uint32_t slice);
   void fail_round(std::uint64_t round, const Status& status);
   void complete_if_ended(GradientTrack& track);
-  // These are in waiting_rounds.cpp.
+  // These are in waiting/slices.cpp.
   void begin_waiting_round();
   bool may_overdraw_for(int world_rank) const;
   void let_wait(runtime::SliceJob& job, runtime::Operation& op);
   runtime::Task<> wait_for_memory(runtime::Operation& op, runtime::SliceJob& job);
+  void on_waiting_slice_end(std::uint32_t slice);
   void let_decode(std::span<const std::uint32_t> slices);
 
   const std::shared_ptr<CommunicatorState> communicator_;
@@ -134,7 +136,7 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   std::uint64_t link_bytes_before_ = 0;        ///< sent to other hosts before this round
   std::vector<GradientTrack> gradients_;
   std::vector<SliceTrack> slices_;
-  std::optional<WaitingPayloads> waiting_;  ///< from the following round on
+  std::shared_ptr<WaitingPayloads> waiting_;  ///< null before first_waiting_round_
   std::uint64_t first_waiting_round_ = ~std::uint64_t{0};
   std::uint64_t round_ = 0, step_ = 0;
   std::uint64_t wanted_round_ = 0;       ///< where the callers are

@@ -6,7 +6,7 @@ string(JOIN " or " one_of_each test_the_adapter_does_what_the_launcher_does test
   test_results_are_exact_in_place test_jax_devices.py test_training_outlives "(crosses_the_link_once and (each or lightning))"
   "(test_auto_in and zero3-3)" test_auto_never_breaks_trainers.py)
 set(zero tests/frameworks/test_zero3.py tests/frameworks/test_zero_weights.py tests/frameworks/test_zero_window.py
-  tests/frameworks/test_zero_accumulation.py tests/frameworks/test_zero_hpz.py tests/frameworks/test_zero_waiting.py)
+  tests/frameworks/test_zero_accumulation.py tests/frameworks/test_zero_hpz.py)
 list(TRANSFORM zero PREPEND --ignore= OUTPUT_VARIABLE without_zero)
 tersum_pytest(frameworks tests/frameworks ${without_zero} SOAK "not (${one_of_each})")
 tersum_pytest(frameworks.zero_and_old ${zero} tests/compatibility/test_old_frameworks.py LONG)

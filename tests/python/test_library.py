@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tersum import _library
 
-HEADERS = "".join(path.read_text(encoding="utf-8") for path in (_library.prefix() / "include/tersum").glob("c_*.h"))
+HEADERS = "".join(path.read_text(encoding="utf-8") for path in (_library.prefix() / "include/tersum").rglob("c_*.h"))
 TEXT = re.sub(r"/\*.*?\*/", "", HEADERS, flags=re.S)
 
 
@@ -34,6 +34,7 @@ class Headers(unittest.TestCase):
         for structure, name in ((_library.CallOptions, "call_options"), (_library.Gradient, "gradient"),
                                 (_library.ExchangeOptions, "exchange_options"),
                                 (_library.ExchangeStatistics, "exchange_statistics"),
+                                (_library.WaitingGradient, "waiting_gradient"),
                                 (_library.CheckpointInfo, "checkpoint_info"), (_library.Residual, "residual"),
                                 (_library.NamedTensor, "named_tensor"), (_library.NamedCall, "named_call"),
                                 (_library.Parameter, "parameter"), (_library.ParameterOptions, "parameter_options"),

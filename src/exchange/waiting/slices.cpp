@@ -3,6 +3,7 @@
 // A slice gives its credit back once it is encoded, so that the next gradients are encoded too. The
 // owner takes credit again to decode. So the credit still bounds the memory in which slices work.
 #include "src/exchange/exchange_state.hpp"
+#include "src/exchange/waiting/payloads.hpp"
 
 namespace tersum {
 
@@ -57,7 +58,7 @@ void ExchangeState::give_memory(std::size_t index, void* data, Stream stream) {
 void ExchangeRounds::let_payloads_wait(std::uint64_t round) {
   engine().submit(runtime::make_command([self = shared_from_this(), round] {
     self->first_waiting_round_ = std::min(self->first_waiting_round_, round);
-    if (self->round_ == round && !self->waiting_) self->waiting_.emplace(*self->plan_);
+    if (!self->waiting_) self->begin_waiting_round();
   }));
 }
 
@@ -96,7 +97,7 @@ void ExchangeRounds::begin_waiting_round() {
   if (waiting_)
     waiting_->begin_round();
   else if (round_ >= first_waiting_round_)
-    waiting_.emplace(*plan_);
+    waiting_ = std::make_shared<WaitingPayloads>(*plan_);
 }
 
 /// Another host's slices wait in its memory, and hold no credit there. If they overdrew the credit
@@ -128,6 +129,10 @@ Task<> ExchangeRounds::wait_for_memory(Operation& op, SliceJob& job) {
   for (runtime::SlicePart& part : job.parts)
     part.result = static_cast<std::byte*>(gradients_[part.gradient].data) +
                   part.offset * element_bytes(job.dtype);
+}
+
+void ExchangeRounds::on_waiting_slice_end(std::uint32_t slice) {
+  let_decode(waiting_->on_arrived(slice));
 }
 
 /// They are the most urgent slices, since the caller may be waiting for them.

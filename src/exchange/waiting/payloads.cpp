@@ -1,4 +1,4 @@
-#include "src/exchange/waiting_payloads.hpp"
+#include "src/exchange/waiting/payloads.hpp"
 
 #include <algorithm>
 #include <utility>
