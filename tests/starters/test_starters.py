@@ -1,20 +1,13 @@
 """Each way to start a job, by its own command, with the wheel and TERSUM_AUTO. run.sh runs this."""
 
 import json
-import os
 import re
-import shlex
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
-from linked_hosts import FIRST_HOST, linked_hosts
+from linked_hosts import FIRST_HOST
+from starting import JOB, LLAMAFACTORY, MACHINES, PORT, PROGRAMS, limit_link, start
 
-PROGRAMS, PORT = Path(__file__).parent / "programs", 29500
 TORCHRUN = f"torchrun --nnodes 2 --node-rank NODE --master-addr {FIRST_HOST} --master-port {PORT}"
-MACHINES = f"--num_processes 2 --num_machines 2 --machine_rank NODE --main_process_ip {FIRST_HOST}"
-MACHINES += f" --main_process_port {PORT}"
 TRAINER = {
     "model_name_or_path": "model",
     "output_dir": "output",
@@ -33,7 +26,6 @@ FILES = {
     "sft.yaml": json.dumps({**TRAINER, "dataset_name": "data", "loss_type": "nll"}),
     "hostfile": "node1 slots=1\nnode2 slots=1\n",
 }
-JOB = {"MASTER_ADDR": FIRST_HOST, "MASTER_PORT": str(PORT)}
 RANKS = {**JOB, "RANK": "NODE", "WORLD_SIZE": "2"}
 # The environment, the command, and what the starter itself needs in variables.
 STARTERS = {
@@ -52,34 +44,13 @@ STARTERS = {
     "submitit": ("trl", f"python {PROGRAMS}/submit.py", RANKS),
     "workers": ("trl", f"python {PROGRAMS}/worker.py", {}),
     "trl": ("trl", f"trl sft --config sft.yaml --multi_gpu {MACHINES}", {}),
-    "llamafactory": (
-        "llamafactory",
-        "llamafactory-cli train recipe.yaml",
-        {**JOB, "FORCE_TORCHRUN": 1, "NNODES": 2, "NODE_RANK": "NODE", "NPROC_PER_NODE": 1},
-    ),
+    "llamafactory": ("llamafactory", "llamafactory-cli train recipe.yaml", LLAMAFACTORY),
     "torchtitan": (
         "torchtitan",
         f"{TORCHRUN} -m torchtitan.train --module titan_recipe --config tiny",
         {},
     ),
 }
-
-
-@pytest.fixture(scope="module")
-def nodes():
-    """Two hosts with a link of 100 Mbit/s, which reach nothing else and share a folder."""
-    if "STARTERS" not in os.environ:
-        pytest.skip("tests/starters/run.sh makes the environments")
-    with linked_hosts(2) as made:
-        folder = made[0].cluster.folder
-        subprocess.run([sys.executable, PROGRAMS / "assets.py"], cwd=folder, check=True)
-        for name, text in FILES.items():
-            (folder / name).write_text(text)
-        for node in made:
-            node.run("tc qdisc add dev eth0 root tbf rate 100mbit burst 32kb latency 100ms")
-            for number, other in enumerate(made, 1):
-                node.know(f"10.9.0.{number}", other.name)
-        yield made
 
 
 def sent_by(nodes):
@@ -89,19 +60,9 @@ def sent_by(nodes):
 
 def train(nodes, starter, **more):
     """Returns the bytes that both hosts have sent, and their output."""
-    environment, command, variables = STARTERS[starter]
-    common = {
-        "PATH": f"{os.environ['STARTERS']}/{environment}/bin:{os.environ['PATH']}",
-        "PYTHONPATH": PROGRAMS,
-        "GLOO_SOCKET_IFNAME": "eth0",
-        "HF_HUB_OFFLINE": "1",
-        "HF_HOME": nodes[0].cluster.folder / "cache",
-    }
-    before, processes = sent_by(nodes), []
-    for number, node in enumerate(nodes):
-        own = {name: str(value).replace("NODE", str(number)) for name, value in variables.items()}
-        words = shlex.split(command.replace("NODE", str(number)))
-        processes.append(node.start(*words, **common, **own, **more))
+    for name, text in FILES.items():
+        (nodes[0].cluster.folder / name).write_text(text)
+    before, processes = sent_by(nodes), start(nodes, *STARTERS[starter], **more)
     for number, node in enumerate(nodes if starter == "workers" else ()):
         processes[number].wait_for("waiting for a driver")
         (order := node.cluster.folder / "order").write_text(
@@ -114,6 +75,7 @@ def train(nodes, starter, **more):
 
 @pytest.mark.parametrize("starter", STARTERS)
 def test_the_variable_alone_leaves_a_quarter_of_the_bytes_or_less(nodes, starter):
+    limit_link(nodes, "100mbit")
     ours, output = train(nodes, starter, TERSUM_AUTO="preset:lean")
     trials = re.findall(r"measured with ([\d.]+) MB", output)  # Each host sends that once.
     ours -= len(nodes) * 1e6 * sum(map(float, trials))

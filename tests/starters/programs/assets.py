@@ -10,7 +10,8 @@ from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
 letters = ["<s>", "</s>", "<pad>", *sorted(pre_tokenizers.ByteLevel.alphabet())]
 tokenizer = Tokenizer(models.BPE({one: index for index, one in enumerate(letters)}, []))
-tokenizer.pre_tokenizer, tokenizer.decoder = pre_tokenizers.ByteLevel(), decoders.ByteLevel()
+tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+tokenizer.decoder = decoders.ByteLevel()
 tokens = {"bos_token": "<s>", "eos_token": "</s>", "pad_token": "<pad>"}
 PreTrainedTokenizerFast(tokenizer_object=tokenizer, **tokens).save_pretrained("model")
 
@@ -24,5 +25,6 @@ lines = [json.dumps({"text": text[at : at + 60]}) for at in range(0, 30_000, 60)
 for name in "data/train.jsonl", "tests/assets/c4_test/data.json":  # torchtitan reads the second
     Path(name).parent.mkdir(parents=True)
     Path(name).write_text("\n".join(lines))
+Path("data/test.jsonl").write_text("\n".join(lines[:8]))
 described = {"text": {"file_name": "data/train.jsonl", "columns": {"prompt": "text"}}}
 Path("dataset_info.json").write_text(json.dumps(described))
