@@ -167,7 +167,8 @@ class Decision:
         if chosen.compressor == NONE != self._spec and not (self._fixed.compressor or notes[0]):
             notes.append(f"{self._spec} is not used: it would save less than a fifth of that time")
         if given := [name for name, value in zip(choices.VARIABLES, self._fixed) if value]:
-            notes.insert(0, f"{AUTO} has kept your {' and '.join(given)}")
+            names = " and ".join(filter(None, [", ".join(given[:-1]), given[-1]]))
+            notes.insert(0, f"{AUTO} has kept your {names}")
         return [note for note in notes if note]
 
     def _reason(self, facts: Facts, survey: Survey) -> str:
