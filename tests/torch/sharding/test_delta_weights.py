@@ -145,7 +145,7 @@ def fsdp1_waits_late(rank):
     Deltas.all_gather = lambda *given: in_flight.append(in_flight[-1] + 1) or all_gather(*given)
     _Gathering.wait = lambda self: in_flight.append(in_flight[-1] - 1) or wait(self)
     fsdp1_stack(rank, "delta", False, {})
-    assert max(in_flight) == 2 and in_flight[-1] == 0
+    assert max(in_flight) == 3 and in_flight[-1] == 0
 
 
 def test_fsdp1_keeps_prefetching_and_the_bits_of_plain_fsdp(job):
