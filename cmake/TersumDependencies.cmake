@@ -7,7 +7,6 @@ find_package(OpenSSL REQUIRED)           # HMAC, TLS
 find_package(PkgConfig REQUIRED)
 pkg_check_modules(HWY REQUIRED IMPORTED_TARGET libhwy)  # portable SIMD
 pkg_check_modules(ZSTD REQUIRED IMPORTED_TARGET libzstd)
-find_path(RANDOM123_INCLUDE_DIR Random123/philox.h REQUIRED)
 find_package(nlohmann_json 3.10 REQUIRED)
 find_package(CLI11 REQUIRED)
 find_package(spdlog REQUIRED)

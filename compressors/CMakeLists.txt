@@ -18,4 +18,3 @@ set_source_files_properties(kernels/codes.cpp kernels/small_floats.cpp PROPERTIE
 # g++ 12 can optimise a loop's addresses into offsets from null. It then takes the function for one without effects, and
 # silently drops its calls.
 set_property(SOURCE ${kernels} APPEND PROPERTY COMPILE_OPTIONS "$<$<CXX_COMPILER_ID:GNU>:-fno-delete-null-pointer-checks>")
-target_include_directories(tersum_compressors PRIVATE ${RANDOM123_INCLUDE_DIR})

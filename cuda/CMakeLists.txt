@@ -5,7 +5,6 @@ tersum_room(cuda SOURCES ${sources} ROOMS compressors LIBS CUDA::cudart_static)
 # One by one: since 3.31 CMake would put kernels together, too, which makes the longest part of the build longer.
 list(FILTER sources INCLUDE REGEX "\\.cu$")
 set_source_files_properties(${sources} PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
-target_include_directories(tersum_cuda PRIVATE ${RANDOM123_INCLUDE_DIR})
 # Shared maths is constexpr; kernels call it.
 target_compile_options(tersum_cuda PRIVATE $<$<COMPILE_LANGUAGE:CUDA>:--expt-relaxed-constexpr>)
 set_source_files_properties(twins/twins.cu PROPERTIES COMPILE_OPTIONS --extended-lambda)

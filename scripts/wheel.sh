@@ -73,18 +73,6 @@ if is_new packages.txt "$wanted"; then
   echo "$wanted" > "$work/packages.txt"
 fi
 
-# Random123 is headers only. Debian and Ubuntu have it, and give it to any user.
-random123=$work/random123
-if [ ! -d "$random123/usr/include/Random123" ]; then
-  mkdir -p "$random123"
-  if [ -f /usr/share/doc/librandom123-dev/copyright ]; then
-    cp -r --parents /usr/share/doc/librandom123-dev/copyright /usr/include/Random123 "$random123"
-  else
-    (cd "$random123" && apt-get download -q librandom123-dev && dpkg-deb -x ./*.deb .) ||
-      fail "Random123 is missing: run apt-get update, or unpack Debian's librandom123-dev into $random123"
-  fi
-fi
-
 # What the old libstdc++ has, comes from the user's system, so a process has one runtime for exceptions and locales.
 # Only what is newer is copied in.
 mkdir -p "$work/link"
@@ -97,8 +85,7 @@ export LDFLAGS="-L$work/link -Wl,--as-needed,--allow-shlib-undefined" PKG_CONFIG
 options=(-DTERSUM_CUDA=ON -DTERSUM_SPDLOG_HEADER_ONLY=ON
   "-DCMAKE_PREFIX_PATH=$tools" -DCMAKE_FIND_USE_CMAKE_SYSTEM_PATH=OFF "-Ducx_ROOT=$oldest"
   "-DCUDAToolkit_ROOT=$tools/targets/$cuda_target" "-DCMAKE_CUDA_COMPILER=$tools/bin/nvcc" -DCUDAToolkit_rt_LIBRARY=rt
-  "-DCMAKE_CUDA_FLAGS=-Xfatbin=-compress-all --compress-mode=size"
-  "-DRANDOM123_INCLUDE_DIR=$random123/usr/include" "${options[@]}")
+  "-DCMAKE_CUDA_FLAGS=-Xfatbin=-compress-all --compress-mode=size" "${options[@]}")
 if is_new options.txt "$CUDAARCHS ${options[*]}"; then  # CMake would remember the old ones
   rm -rf "$work/cmake"
   echo "$CUDAARCHS ${options[*]}" > "$work/options.txt"

@@ -20,7 +20,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: scripts/setup.sh  # for Random123, and for the check that installs from git
+      - run: scripts/setup.sh  # for the check that installs from git
       - run: scripts/wheel.sh
       - name: The tag names the wheel's version
         if: github.ref_type == 'tag'

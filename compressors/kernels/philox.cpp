@@ -3,8 +3,6 @@
 #include <hwy/foreach_target.h>  // IWYU pragma: keep
 #include <hwy/highway.h>
 
-#include <Random123/philox.h>
-
 #include <algorithm>
 #include <bit>
 #include <cstring>
@@ -45,8 +43,8 @@ struct Groups {
 
   HWY_INLINE void round(const std::uint64_t* key) {
     const D64 d;
-    const V64 p0 = wide_product(c0, hn::Set(d, 0xD2511F53u));
-    const V64 p1 = wide_product(c2, hn::Set(d, 0xCD9E8D57u));
+    const V64 p0 = wide_product(c0, hn::Set(d, kPhiloxFactor0));
+    const V64 p1 = wide_product(c2, hn::Set(d, kPhiloxFactor1));
     c0 = hn::Xor(high_words(p1), hn::Xor(c1, hn::Set(d, key[0])));
     c2 = hn::Xor(high_words(p0), hn::Xor(c3, hn::Set(d, key[1])));
     c1 = p1;
@@ -80,8 +78,8 @@ void draw_groups(const DrawStream& stream, std::uint64_t group, std::size_t grou
   constexpr std::size_t kVectors = HWY_TARGET <= HWY_AVX3 && HWY_ARCH_X86 ? 4 : 2;
   std::uint64_t keys[10][2];
   for (std::uint32_t i = 0; i < 10; ++i) {
-    keys[i][0] = stream.key[0] + i * 0x9E3779B9u;
-    keys[i][1] = stream.key[1] + i * 0xBB67AE85u;
+    keys[i][0] = stream.key[0] + i * kPhiloxStep0;
+    keys[i][1] = stream.key[1] + i * kPhiloxStep1;
   }
   HWY_ALIGN std::uint64_t order[HWY_MAX_BYTES / 8];
   for (std::size_t lane = 0; lane < lanes; ++lane) order[lane] = lane / 2 + lane % 2 * (lanes / 2);
@@ -126,14 +124,6 @@ std::uint32_t high_word(std::uint64_t value) noexcept {
   return static_cast<std::uint32_t>(value >> 32);
 }
 
-std::array<std::uint32_t, 4> philox(std::array<std::uint32_t, 4> counter,
-                                    std::array<std::uint32_t, 2> key) noexcept {
-  const philox4x32_ctr_t c = {{counter[0], counter[1], counter[2], counter[3]}};
-  const philox4x32_key_t k = {{key[0], key[1]}};
-  const philox4x32_ctr_t r = philox4x32(c, k);
-  return {r.v[0], r.v[1], r.v[2], r.v[3]};
-}
-
 }  // namespace
 
 DrawStream draw_stream(const SliceContext& context, Purpose purpose) noexcept {
@@ -146,10 +136,6 @@ DrawStream draw_stream(const SliceContext& context, Purpose purpose) noexcept {
           ? 0u
           : context.rank,
       static_cast<std::uint32_t>(purpose)};
-}
-
-std::array<std::uint32_t, 4> draw(const DrawStream& stream, std::uint64_t group) noexcept {
-  return philox({low_word(group), high_word(group), stream.rank, stream.purpose}, stream.key);
 }
 
 void draw_16(const DrawStream& stream, std::uint64_t first, std::span<std::uint16_t> out) noexcept {

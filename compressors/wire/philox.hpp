@@ -44,11 +44,35 @@ struct DrawStream {
   std::uint32_t purpose;
 };
 
+/// The constants of Philox4x32-10: a round's two multipliers, and what each round adds to the key.
+inline constexpr std::uint32_t kPhiloxFactor0 = 0xD2511F53u, kPhiloxFactor1 = 0xCD9E8D57u;
+inline constexpr std::uint32_t kPhiloxStep0 = 0x9E3779B9u, kPhiloxStep1 = 0xBB67AE85u;
+
+/// The generator's four words for a counter and a key. Kernels call it too.
+constexpr std::array<std::uint32_t, 4> philox(std::array<std::uint32_t, 4> counter,
+                                              std::array<std::uint32_t, 2> key) noexcept {
+  for (int round = 0; round < 10; ++round) {
+    const std::uint64_t first = std::uint64_t{kPhiloxFactor0} * counter[0];
+    const std::uint64_t second = std::uint64_t{kPhiloxFactor1} * counter[2];
+    counter = {static_cast<std::uint32_t>(second >> 32) ^ counter[1] ^ key[0],
+               static_cast<std::uint32_t>(second),
+               static_cast<std::uint32_t>(first >> 32) ^ counter[3] ^ key[1],
+               static_cast<std::uint32_t>(first)};
+    key = {key[0] + kPhiloxStep0, key[1] + kPhiloxStep1};
+  }
+  return counter;
+}
+
 /// The stream of a gradient in a step. Does not depend on context.offset.
 DrawStream draw_stream(const SliceContext& context, Purpose purpose) noexcept;
 
 /// The four words of one group.
-std::array<std::uint32_t, 4> draw(const DrawStream& stream, std::uint64_t group) noexcept;
+constexpr std::array<std::uint32_t, 4> draw(const DrawStream& stream,
+                                            std::uint64_t group) noexcept {
+  return philox({static_cast<std::uint32_t>(group), static_cast<std::uint32_t>(group >> 32),
+                 stream.rank, stream.purpose},
+                stream.key);
+}
 
 /// out[i] = the 16-bit draw of element `first` + i. SIMD; any thread.
 void draw_16(const DrawStream& stream, std::uint64_t first, std::span<std::uint16_t> out) noexcept;

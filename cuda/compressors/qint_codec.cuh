@@ -1,8 +1,6 @@
 // Arithmetic of qint on the device (compressors/methods/quantisers/qint.cpp): draws, division, rounding.
 #pragma once
 
-#include <Random123/philox.h>
-
 #include "compressors/wire/philox.hpp"
 #include "cuda/compressors/block_codec.cuh"
 
@@ -10,11 +8,7 @@ namespace tersum::gpu {
 
 /// One group of draws, as compressors/wire/philox.hpp lays it out.
 __device__ inline uint4 draw_group(const compressors::DrawStream& stream, std::uint64_t group) {
-  const r123::Philox4x32::ctr_type counter = {{static_cast<std::uint32_t>(group),
-                                               static_cast<std::uint32_t>(group >> 32), stream.rank,
-                                               stream.purpose}};
-  const r123::Philox4x32::key_type key = {{stream.key[0], stream.key[1]}};
-  const auto words = r123::Philox4x32()(counter, key);
+  const auto words = compressors::draw(stream, group);
   return make_uint4(words[0], words[1], words[2], words[3]);
 }
 

@@ -1,8 +1,6 @@
 // The arithmetic that twins share, for one element at a time. It gives the bits of compressors/kernels.
 #pragma once
 
-#include <Random123/philox.h>
-
 #include <cmath>
 
 #include "compressors/wire/payload.hpp"
@@ -74,10 +72,7 @@ class Draws {
     const std::uint64_t element = offset_ + i;
     if (element / 8 != group_) {
       group_ = element / 8;
-      const auto words = r123::Philox4x32()(
-          {{static_cast<std::uint32_t>(group_), static_cast<std::uint32_t>(group_ >> 32),
-            stream_.rank, stream_.purpose}},
-          {{stream_.key[0], stream_.key[1]}});
+      const auto words = compressors::draw(stream_, group_);
       low_ = std::uint64_t{words[1]} << 32 | words[0];
       high_ = std::uint64_t{words[3]} << 32 | words[2];
     }

@@ -173,9 +173,8 @@ def add_licences(work: Path, root: Path, pythons: list[str]) -> list[str]:
     # GCC's packages have only the exception to their licence. The linker's has the licence.
     gcc = [work / "tools/share/licenses/gcc/RUNTIME.LIBRARY.EXCEPTION"]
     gcc.append(licences_of(work, "ld_impl_*") / "COPYING3")
-    random123 = [work / "random123/usr/share/doc/librandom123-dev/copyright"]
     mnist = [root / "tersum/compare/data/README.md"]
-    for name, texts in (("gcc", gcc), ("random123", random123), ("mnist", mnist)):
+    for name, texts in (("gcc", gcc), ("mnist", mnist)):
         (bundled / name).mkdir()
         for text in texts:
             shutil.copy(text, bundled / name)

@@ -2,8 +2,6 @@
 
 #include <gtest/gtest.h>
 
-#include <Random123/philox.h>
-
 #include "compressors/wire/hash.hpp"
 
 namespace tersum::test {
@@ -17,28 +15,28 @@ TEST(Philox, StreamsAreKeyedAsDocumented) {
                              .key = 0x5555555566666666,
                              .offset = 99,
                              .rank = 7};
-  const philox4x32_ctr_t counter = {{0x66666666, 0x55555555, 0x44444444, 0x33333333}};
-  const philox4x32_key_t seed = {{0x22222222, 0x11111111}};
-  const auto words = philox4x32(counter, seed);
+  const auto words =
+      philox({0x66666666, 0x55555555, 0x44444444, 0x33333333}, {0x22222222, 0x11111111});
   const DrawStream rounding = draw_stream(context, Purpose::Rounding);
-  EXPECT_EQ(rounding.key[0], words.v[0]);
-  EXPECT_EQ(rounding.key[1], words.v[1]);
+  EXPECT_EQ(rounding.key[0], words[0]);
+  EXPECT_EQ(rounding.key[1], words[1]);
   EXPECT_EQ(rounding.rank, 7u);
   EXPECT_EQ(rounding.purpose, 1u);
   const DrawStream shared = draw_stream(context, Purpose::IndexSet);
   EXPECT_EQ(shared.rank, 0u);
   EXPECT_EQ(shared.purpose, 2u);
-  const philox4x32_ctr_t group = {{0x89abcdef, 0x01234567, 7, 1}};
-  const philox4x32_key_t key = {{words.v[0], words.v[1]}};
-  const auto expected = philox4x32(group, key);
-  const auto drawn = draw(rounding, 0x0123456789abcdef);
-  for (std::size_t i = 0; i < 4; ++i) EXPECT_EQ(drawn[i], expected.v[i]);
+  EXPECT_EQ(draw(rounding, 0x0123456789abcdef),
+            philox({0x89abcdef, 0x01234567, 7, 1}, {words[0], words[1]}));
 }
 
-// The known answer of the generator's authors for an all-zero counter and key.
-TEST(Philox, KnownAnswer) {
-  const auto words = draw({{0, 0}, 0, 0}, 0);
-  EXPECT_EQ(words, (std::array<std::uint32_t, 4>{0x6627e8d5, 0xe169c58d, 0xbc57ac4c, 0x9b00dbd8}));
+// The known answers of the generator's authors: for zeros, for ones, and for digits of pi.
+TEST(Philox, KnownAnswers) {
+  using Words = std::array<std::uint32_t, 4>;
+  EXPECT_EQ(philox({0, 0, 0, 0}, {0, 0}), (Words{0x6627e8d5, 0xe169c58d, 0xbc57ac4c, 0x9b00dbd8}));
+  EXPECT_EQ(philox({~0u, ~0u, ~0u, ~0u}, {~0u, ~0u}),
+            (Words{0x408f276d, 0x41c83b0e, 0xa20bc7c6, 0x6d5451fd}));
+  EXPECT_EQ(philox({0x243f6a88, 0x85a308d3, 0x13198a2e, 0x03707344}, {0xa4093822, 0x299f31d0}),
+            (Words{0xd16cfe09, 0x94fdcceb, 0x5001e420, 0x24126ea1}));
 }
 
 TEST(Philox, DrawsDependOnTheElementOnly) {

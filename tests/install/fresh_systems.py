@@ -35,7 +35,7 @@ EXAMPLE = ROOT / "examples/torch/char_transformer.py"
 ORDERS = ("torch, tersum.torch", "tersum.torch, torch")
 OTHER_UCX = "libucx-cu12==1.19.0"
 LICENSED = """cli11 cub cuda-cudart fmt gcc libboost libcudacxx libhwy mnist nlohmann nvtx openssl
-    random123 spdlog thrust ucx zstd""".split()
+    spdlog thrust ucx zstd""".split()
 ABOUT_PYTHON = """
 import importlib.metadata, importlib.util, json, pathlib, sys
 packages = pathlib.Path(importlib.util.find_spec("torch").origin).parents[1]

@@ -58,5 +58,4 @@ simgpu_rewrite(sources)
 # plant_faults.py replaces this file.
 set_source_files_properties(${PROJECT_SOURCE_DIR}/cuda/collectives/peer_probe.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 tersum_room(cuda SOURCES ${sources} ROOMS compressors LIBS simgpu)
-target_include_directories(tersum_cuda PRIVATE ${RANDOM123_INCLUDE_DIR})
 target_compile_options(tersum_cuda PRIVATE -O1)
