@@ -164,12 +164,11 @@ void CallerProgress::call_back(std::function<void()> callback) {
 // ---- their works ----
 
 bool SmallCallWork::wait_for(std::chrono::nanoseconds timeout) {
-  using Clock = CallerProgress::Clock;
   if (has_callbacks_) {
     if (!done()) progress_->wake_engine();
     return WorkState::wait_for(timeout);
   }
-  const auto now = Clock::now();
+  const auto now = CallerProgress::Clock::now();
   const bool is_at_once = now - handed_out_ < kAtOnce;
   if (is_at_once) progress_->waited_ = true;
   if (done()) return WorkState::wait_for(timeout);
@@ -178,8 +177,9 @@ bool SmallCallWork::wait_for(std::chrono::nanoseconds timeout) {
     progress_->request(*this, now);
   progress_->try_to_drive(*this, end);
   if (done()) return WorkState::wait_for(timeout);
-  const bool ended = WorkState::wait_for(timeout > kForever ? timeout : end - Clock::now());
-  last_woken = Clock::now();
+  const bool ended =
+      WorkState::wait_for(timeout > kForever ? timeout : end - CallerProgress::Clock::now());
+  last_woken = CallerProgress::Clock::now();
   return ended;
 }
 

@@ -44,7 +44,8 @@ std::string list(std::span<const std::size_t> numbers) {
 }
 
 std::string shape_text(const Terms& terms, const TensorTerms& tensor) {
-  if (!is_ragged(terms.kind) || tensor.shape.empty()) return "[" + list(tensor.shape) + "]";
+  if (!is_ragged(terms.kind) || tensor.shape.empty())
+    return std::string("[").append(list(tensor.shape)).append("]");
   const std::string rest = list(std::span(tensor.shape).subspan(1));
   return rest.empty() ? "[*]" : "[*, " + rest + "]";
 }
