@@ -275,22 +275,32 @@ TEST(Sockets, SmallMessagesPassLargeOnesInBothDirections) {
   const auto data = pattern(100 << 20, 1);
   std::vector<std::vector<std::byte>> into(4, std::vector<std::byte>(data.size()));
   std::vector<TestRequest> sends(4), receives(4);
+  std::array<TestRequest, 2> small_sends, small_receives;
   Job job(sockets(), 2);
   for (std::size_t i = 0; i < 4; ++i) {
     const int from = static_cast<int>(i % 2);
     job[1 - from].post_receive(from, envelope(i).key, room(into[i]), receives[i]);
     job[from].post_send(1 - from, envelope(i), view(data), sends[i]);
   }
+  // Each direction is judged alone, because TCP may stall one while the other finishes. A small
+  // message waits only for what the kernel has taken already, which is far less than a large one.
+  std::array<bool, 2> is_posted{}, has_arrived{};
   ASSERT_TRUE(job.pump([&] {
-    return std::ranges::all_of(into, [&](const auto& part) { return part[0] == data[0]; });
-  })) << "messages between the same ranks do not share the connection";
-  for (std::uint64_t i = 0; i < 20; ++i) {
-    TestRequest send, receive;
-    job[1].post_receive(0, envelope(100 + i).key, {}, receive);
-    job[0].post_send(1, envelope(100 + i), {}, send);
-    ASSERT_TRUE(job.pump([&] { return send.done() && receive.done(); }));
-  }
-  EXPECT_TRUE(std::ranges::none_of(receives, [](const auto& r) { return r.done(); }));
+    for (std::size_t i = 0; i < 2; ++i) {
+      const int from = static_cast<int>(i);
+      const bool is_any_done = receives[i].done() || receives[i + 2].done();
+      if (!is_posted[i] && into[i][0] == data[0] && into[i + 2][0] == data[0]) {
+        EXPECT_FALSE(is_any_done) << "messages between the same ranks do not share the connection";
+        job[1 - from].post_receive(from, envelope(100 + i).key, {}, small_receives[i]);
+        job[from].post_send(1 - from, envelope(100 + i), {}, small_sends[i]);
+        is_posted[i] = true;
+      } else if (!has_arrived[i] && small_sends[i].done() && small_receives[i].done()) {
+        EXPECT_FALSE(is_any_done) << "the small message of rank " << from << " has waited";
+        has_arrived[i] = true;
+      }
+    }
+    return has_arrived[0] && has_arrived[1];
+  }));
   ASSERT_TRUE(job.pump([&] {
     return std::ranges::all_of(receives, [](const auto& r) { return r.done(); }) &&
            std::ranges::all_of(sends, [](const auto& s) { return s.done(); });
