@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
-# Installs what building Tersum needs, on Debian 12, Ubuntu 24.04 and newer ones. Does nothing, quickly, when everything
-# is there. `scripts/setup.sh tests` installs the launchers that the tests start, too: some 200 MB; `scripts/setup.sh compare`
+# Installs what building Tersum needs, on Debian 12, Ubuntu 24.04 and newer ones. It names the packages first. On any Linux
+# it does nothing if the compiler and the libraries are there, from whatever source.
+# `scripts/setup.sh tests` installs the launchers that the tests start, too: some 200 MB; `scripts/setup.sh compare`
 # what bench/compare.py measures beside Tersum; `scripts/setup.sh rdma` what scripts/test_soft_roce.sh needs.
 # Where the machine has a UCX of its own, as NVIDIA's containers have, it installs nothing that brings the distribution's:
 # that has the same names, and would break `import torch`.
 set -euo pipefail
 
 packages=(g++ cmake ninja-build ccache pkg-config python3-dev python3-venv
-          libboost-dev libssl-dev libhwy-dev librandom123-dev libzstd-dev
+          libboost-dev libssl-dev libhwy-dev libzstd-dev
           libspdlog-dev nlohmann-json3-dev libcli11-dev libeigen3-dev zlib1g-dev
           libgtest-dev libgmock-dev libbenchmark-dev libboost-context-dev iproute2)
 other_ucx=$(sh "$(dirname "$0")/../cmake/other_ucx.sh")
@@ -18,12 +19,10 @@ other_ucx=$(sh "$(dirname "$0")/../cmake/other_ucx.sh")
   packages+=(python3-torch openmpi-bin libopenmpi-dev mpich libmpich-dev)
 [ "${1:-}" != docs ] || packages=(doxygen python3-venv)  # all that scripts/docs.sh --site needs
 [ "${1:-}" != rdma ] || packages+=(qemu-system-x86 busybox-static ibverbs-providers kmod)
-[ "${1:-}" != plots ] || packages+=(python3-matplotlib)  # scripts/demo.sh asks for it if pip cannot get it
-
-if ! command -v dpkg-query > /dev/null || ! command -v apt-get > /dev/null; then
-  echo "setup.sh: this is no Debian or Ubuntu; install what these packages hold: ${packages[*]}" >&2
-  exit 1
-fi
+[ "${1:-}" != plots ] || packages=(python3-matplotlib)  # scripts/demo.sh asks for it if pip cannot get it
+# The same from conda-forge, for users without root or apt.
+conda_forge="cxx-compiler c-compiler cmake ninja ccache pkg-config python=3.12 libboost-devel openssl libhwy zstd spdlog"
+conda_forge+=" nlohmann_json cli11 eigen zlib gtest gmock ucx"
 
 missing=()
 for package in "${packages[@]}"; do
@@ -32,15 +31,45 @@ for package in "${packages[@]}"; do
 done
 [ ${#missing[@]} -eq 0 ] && exit 0
 
-as_root=(env DEBIAN_FRONTEND=noninteractive)
-if [ "$(id -u)" -ne 0 ]; then
-  if ! command -v sudo > /dev/null; then
-    echo "setup.sh: not root and no sudo; ask for: apt-get install ${missing[*]}" >&2
-    exit 1
+# Whether CMake finds all that it needs, and Python can make an environment. If not, it prints the reason.
+can_build() {
+  local folder status=0
+  folder=$(mktemp -d)
+  { cmake -G Ninja -S "$(dirname "$0")/.." -B "$folder" -DTERSUM_CUDA=OFF && python3 -c 'import ensurepip'; } \
+    > /dev/null 2> "$folder/errors" || status=1
+  [ "$status" -eq 0 ] || grep -v '^ *$' "$folder/errors" | head -n 4 | sed 's/^/setup.sh:   /'
+  rm -rf "$folder"
+  return "$status"
+}
+
+lack=''
+if [ $# -eq 0 ] && lack=$(can_build); then exit 0; fi
+
+# cannot_install <reason>: says what the user can do in place of this script, and ends it.
+cannot_install() {
+  echo "setup.sh: $1. It would install these packages of Debian: ${missing[*]}" >&2
+  if [ "$wanted" = tests ] && lack=$(can_build); then
+    echo "setup.sh: Tersum builds without them, and tests that lack a launcher are skipped" >&2
+    exit 0
   fi
+  if [ -n "$lack" ]; then
+    printf '%s\n' "$lack" "setup.sh: conda-forge has the compiler and all libraries, and needs no root:" \
+      "  micromamba create -n tersum -c conda-forge $conda_forge" "  micromamba activate tersum" >&2
+  fi
+  exit 1
+}
+
+wanted=${1:-}
+if ! command -v dpkg-query > /dev/null || ! command -v apt-get > /dev/null; then cannot_install "this system has no apt"; fi
+as_root=(env DEBIAN_FRONTEND=noninteractive)
+if [ "$(id -u)" -eq 0 ]; then
+  echo "setup.sh: installing with apt-get: ${missing[*]}"
+else
+  command -v sudo > /dev/null || cannot_install "you are not root, and have no sudo"
+  echo "setup.sh: installing with sudo apt-get: ${missing[*]}"
+  sudo apt-get --version > /dev/null || cannot_install "sudo was refused"
   as_root=(sudo "${as_root[@]}")
 fi
-echo "setup.sh: installing ${missing[*]}"
 log=$(mktemp)
 progress=$(dirname "$0")/progress.sh
 

@@ -37,14 +37,24 @@ target_link_libraries(tersum_test_numbers PRIVATE tersum_include tersum_options)
 target_include_directories(tersum_test_numbers PRIVATE ${CMAKE_CURRENT_SOURCE_DIR})
 target_compile_options(tersum_test_numbers PRIVATE -O2 -fno-sanitize=all)
 
+# All that the tests with the label `everyday` need. `scripts/test.sh` builds and runs only these.
+add_custom_target(everyday_tests)
+
 # tersum_test(<name> SOURCES ... LIBS ... [LABELS cpu|gpu|multiprocess|slow|soak ...] [PROCESSES n] [TIMEOUT seconds]):
 # one GoogleTest binary, every test of it a CTest test (discovered when tests run, so that building stays cheap).
 # MANY: so many small tests in one thread that starting a process for each would take longer than they do. They run in a few
-# processes. So do all tests under sanitizers, which take long to start.
+# processes. So do all tests under sanitizers, which take long to start. TOGETHER: the same for tests that compute little.
+# EVERYDAY: they are everyday tests. With MANY or TOGETHER, EXCEPT lists patterns of those that are not, which run as
+# <name>.rest.N.
 function(tersum_test name)
-  cmake_parse_arguments(TEST "MANY" "PROCESSES;TIMEOUT" "SOURCES;LIBS;LABELS" ${ARGN})
+  cmake_parse_arguments(TEST "MANY;TOGETHER;EVERYDAY" "PROCESSES;TIMEOUT" "SOURCES;LIBS;LABELS;EXCEPT" ${ARGN})
   if(NOT TEST_LABELS)
     set(TEST_LABELS cpu)
+  endif()
+  set(other_labels ${TEST_LABELS})
+  if(TEST_EVERYDAY)
+    list(APPEND TEST_LABELS everyday)
+    add_dependencies(everyday_tests ${name})
   endif()
   if(NOT TEST_PROCESSES)
     set(TEST_PROCESSES 1)
@@ -62,17 +72,26 @@ function(tersum_test name)
   if(TEST_MANY)  # they compute what they expect, element by element
     target_compile_options(${name} PRIVATE $<$<NOT:$<CONFIG:Debug>>:-O1>)
   endif()
-  if(TEST_MANY OR TERSUM_SANITIZE)
+  if(TEST_MANY OR TEST_TOGETHER OR TERSUM_SANITIZE)
     set(processes 4)
     set(timeout 900)
     if(multiprocess IN_LIST TEST_LABELS)
       set(timeout 180)  # a forked child can hang in a lock of the sanitizer
     endif()
+    string(JOIN : except ${TEST_EXCEPT})
     foreach(index RANGE 1 ${processes})
       math(EXPR shard "${index} - 1")
-      add_test(NAME ${name}.${index} COMMAND ${name})
-      set_tests_properties(${name}.${index} PROPERTIES LABELS "${TEST_LABELS}" TIMEOUT ${timeout} PROCESSORS ${TEST_PROCESSES} COST 10
+      set(names ${name}.${index})
+      if(except AND NOT TERSUM_SANITIZE)
+        add_test(NAME ${name}.${index} COMMAND ${name} --gtest_filter=-${except})
+        add_test(NAME ${name}.rest.${index} COMMAND ${name} --gtest_filter=${except})
+        list(APPEND names ${name}.rest.${index})
+      else()
+        add_test(NAME ${name}.${index} COMMAND ${name})
+      endif()
+      set_tests_properties(${names} PROPERTIES LABELS "${other_labels}" TIMEOUT ${timeout} PROCESSORS ${TEST_PROCESSES} COST 10
         ENVIRONMENT "${environment};GTEST_TOTAL_SHARDS=${processes};GTEST_SHARD_INDEX=${shard}")
+      set_tests_properties(${name}.${index} PROPERTIES LABELS "${TEST_LABELS}")
     endforeach()
     return()
   endif()
@@ -104,13 +123,18 @@ function(tersum_soak_in_ci)
   set_property(TEST ${ARGN} APPEND PROPERTY LABELS soak choice)
 endfunction()
 
+# tersum_everyday(<test>...): these are everyday tests. Add the targets that they need to everyday_tests.
+function(tersum_everyday)
+  set_property(TEST ${ARGN} APPEND PROPERTY LABELS everyday)
+endfunction()
+
 # tersum_pytest(<name> <arguments of pytest>... [SOAK <expression>] [LONG]): tests in Python that need PyTorch, with the
 # package of this build. SOAK: those that `pytest -k` finds with it are a soak test of their own, <name>.soak.
-# LONG: it takes minutes, so it starts first.
+# LONG: it takes minutes, so it starts first. It leaves out what python.everyday runs.
 set(python_startup ${CMAKE_CURRENT_SOURCE_DIR}/startup)
 function(tersum_pytest name)
   cmake_parse_arguments(TEST "LONG" "SOAK" "" ${ARGN})
-  set(pytest ${TERSUM_TORCH_PYTHON} -B -m pytest -q ${TEST_UNPARSED_ARGUMENTS})
+  set(pytest ${TERSUM_TORCH_PYTHON} -B -m pytest -q ${without_everyday} ${TEST_UNPARSED_ARGUMENTS})
   set(names ${name})
   if(TEST_SOAK)
     add_test(NAME ${name} COMMAND ${pytest} -k "not (${TEST_SOAK})")
@@ -130,6 +154,17 @@ function(tersum_pytest name)
     tersum_soak(${name}.soak)
   endif()
 endfunction()
+
+set(without_everyday)
+if(NOT TERSUM_SANITIZE AND NOT TERSUM_SIMGPU)
+  tersum_pytest(python.everyday . -m everyday LONG)
+  tersum_everyday(python.everyday)
+  # The module of the backend "tersum" takes two CPU-minutes to compile, so Gloo stands in for it.
+  set_property(TEST python.everyday PROPERTY FIXTURES_REQUIRED)
+  set_property(TEST python.everyday APPEND PROPERTY ENVIRONMENT RANKS_ON_GLOO=1)
+  add_dependencies(everyday_tests tersum)
+  set(without_everyday -m "not everyday or on_gloo")
+endif()
 
 # Every folder with a CMakeLists.txt is a part of the suite.
 file(GLOB parts CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/*/CMakeLists.txt)

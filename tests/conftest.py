@@ -6,6 +6,11 @@ import re
 from pathlib import Path
 
 import pytest
+from everyday import (  # noqa: F401
+    pytest_collection_finish,
+    pytest_ignore_collect,
+    pytest_itemcollected,
+)
 from rank_processes import has_own_backend, run_ranks
 
 

@@ -34,8 +34,10 @@ def preload(*modules):
     _context.set_forkserver_preload(_preloaded)
 
 
+_ON_GLOO = bool(os.environ.get("RANKS_ON_GLOO"))  # as in the everyday tests
 preload("rank_server", "rank_processes", "pytest", "torch", "torch._dynamo")
-preload("torch.distributed.fsdp", "torch.distributed.checkpoint", "tersum.torch._backend")
+preload("torch.distributed.fsdp", "torch.distributed.checkpoint")
+preload("tersum.torch" if _ON_GLOO else "tersum.torch._backend")
 
 
 @functools.cache
@@ -85,7 +87,7 @@ def _rank_main(pipes, function, arguments, environment, device_type, backend, ti
         if device_type != "cpu":
             device = torch.device(device_type, rank % torch.accelerator.device_count())
             torch.accelerator.set_device_index(device.index)
-        if backend == "tersum" and not has_own_backend():
+        if backend == "tersum" and (_ON_GLOO or not has_own_backend()):
             backend = "gloo"
         if backend is not None:
             dist.init_process_group(backend, timeout=datetime.timedelta(seconds=group_timeout))

@@ -6,3 +6,4 @@ add_test(NAME python.package COMMAND ${TERSUM_TORCH_PYTHON} -B -m unittest -v
   WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR})
 set_tests_properties(python.package PROPERTIES LABELS cpu TIMEOUT 300 PROCESSORS 2
   ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python")
+tersum_everyday(python.package)

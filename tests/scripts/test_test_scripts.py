@@ -11,7 +11,10 @@ import pytest
 ROOT = Path(__file__).parents[2]
 COUNTS = 'echo "${0##*/}" >> calls; echo "1 passed, 0 failed"'
 TOOLS = {
-    "bin/cmake": '[ "$3" != "${BROKEN:-}" ] || { echo "error: in $3"; exit 1; }',
+    "bin/cmake": """
+        [ "$1" != --build ] || echo "$3 ${*:6}" >> builds
+        [ "$3" != "${BROKEN:-}" ] || { echo "error: in $3"; exit 1; }
+    """,
     "bin/ctest": """
         echo "$2 ${*:11}" >> calls
         [ "$3" != -R ] || exit 0  # a second run
@@ -24,14 +27,15 @@ TOOLS = {
     "bin/python": "",
     "bin/chrt": "",  # or the test would wait for idle cores
     "bin/renice": "",
-    "scripts/setup.sh": "",
+    "scripts/setup.sh": 'echo "setup.sh $*" >> builds',
     "scripts/docs.sh": COUNTS,
     "scripts/lint.sh": COUNTS,
     "scripts/test_package.sh": COUNTS,
     "scripts/test_releases.sh": COUNTS,
     "scripts/check_cuda_syntax.py": COUNTS,
 }
-QUICK, SOAK = "build/release -LE soak", "build/release -L soak"
+EVERYDAY, REST = "build/release -L everyday", "build/release -LE soak|everyday"
+SOAK = "build/release -L soak"
 CHOICE = f"{SOAK} -L choice"
 
 
@@ -42,7 +46,7 @@ def run(tmp_path):
         (tmp_path / folder).mkdir()
     for name in "scripts/test.sh", "scripts/progress.sh", "scripts/count_tests.py", ".ci/run":
         shutil.copy(ROOT / name, tmp_path / name)
-    for name in ".ci/rerun.py", ".ci/failures.py":
+    for name in "scripts/prepare.sh", ".ci/rerun.py", ".ci/failures.py":
         shutil.copy(ROOT / name, tmp_path / name)
     for name, text in TOOLS.items():
         (tmp_path / name).write_text(f"#!/usr/bin/env bash\n{text}\n")
@@ -64,7 +68,9 @@ def run(tmp_path):
 @pytest.mark.parametrize(
     ("words", "calls"),
     [
-        ([], [QUICK]),
+        ([], [EVERYDAY]),
+        (["--full"], ["build/release -LE soak"]),
+        (["--rest"], [REST]),
         (["--all"], ["build/release"]),
         (["--soak"], [SOAK]),
         (["--choice"], [CHOICE]),
@@ -75,17 +81,30 @@ def test_options_choose_the_tests(run, words, calls):
     assert run("scripts/test.sh", *words) == (0, f"{len(calls)} passed, 0 failed", calls)
 
 
+@pytest.mark.parametrize(
+    ("words", "work"),
+    [
+        ([], ["setup.sh", "release --target everyday_tests"]),
+        (["--full"], ["setup.sh tests", "release"]),
+        (["--build"], ["setup.sh tests", "release"]),
+    ],
+)
+def test_the_everyday_tests_install_and_build_only_what_they_need(run, tmp_path, words, work):
+    assert run("scripts/test.sh", *words)[0] == 0
+    assert [line.strip() for line in (tmp_path / "builds").read_text().splitlines()] == work
+
+
 def test_a_preset_that_does_not_build_fails_and_the_others_are_tested(run):
     assert run("scripts/test.sh", "--build", "release", "tsan", BROKEN="tsan")[::2] == (1, [])
     found = run("scripts/test.sh", "tsan", "release", BROKEN="tsan")
-    assert found == (1, "1 passed, 1 failed", [QUICK])
+    assert found == (1, "1 passed, 1 failed", [EVERYDAY])
 
 
 def test_ci_runs_everything_once_and_counts_a_build_that_fails_in_the_background(run):
     status, counts, calls = run(".ci/run", BROKEN="simgpu")
     assert (status, counts) == (1, f"{len(calls)} passed, 1 failed, 0 skipped")
-    assert calls[0] == QUICK and len(set(calls)) == len(calls)
-    assert {CHOICE, "docs.sh", "lint.sh", "check_cuda_syntax.py"} < set(calls)
+    assert calls[0] == EVERYDAY and len(set(calls)) == len(calls)
+    assert {REST, CHOICE, "docs.sh", "lint.sh", "check_cuda_syntax.py"} < set(calls)
 
 
 def test_the_two_commands_of_ci_test_every_preset_between_them(run):

@@ -14,14 +14,17 @@ if(TARGET tersum_cuda)
   set_source_files_properties(device/by_host_test.cpp PROPERTIES COMPILE_DEFINITIONS TERSUM_STORED_FOLDER="${CMAKE_CURRENT_SOURCE_DIR}/device/stored")
 endif()
 list(FILTER left EXCLUDE REGEX ^device/)
-src_test(collectives ^collectives/ MANY)
-src_test(delta ^delta/)
-src_test(exchange ^exchange/ MANY)
+src_test(collectives ^collectives/ MANY EVERYDAY EXCEPT *_1 *_2 *_4 *_8 *_9 */1Ranks */2Ranks */5Ranks */8Ranks */9Ranks
+  *.EqualsTheReferenceForSmallCounts/*_5 RandomCollectives.GiveTheSameOnAllRanks)
+src_test(delta ^delta/ TOGETHER EVERYDAY)
+src_test(exchange ^exchange/ MANY EVERYDAY EXCEPT With/CompressedExchange.*_1 With/CompressedExchange.*_2
+  With/CompressedExchange.*_4 *.ConvertsSixteenBitGradients/*_ef* With/Choices.*_ef* *.KeepsItsStatesWhen* *.NeverSendsMore*
+  *_momentum_0_9 RandomExchange.*)
 src_test(runtime_slow ^runtime/slow LABELS cpu slow soak)
 # A test starts up to two jobs, and device_job.hpp gives each five minutes.
 src_test(runtime_processes ^runtime/processes LABELS cpu multiprocess TIMEOUT 630)
 src_test(runtime ^runtime/)
-src_test(main .)
+src_test(main . TOGETHER EVERYDAY)
 set(c_programs c_api_program.c c_parameters_program.c)  # what a C program sees
 target_sources(src_main_test PRIVATE ${c_programs})
 set_source_files_properties(${c_programs} PROPERTIES COMPILE_OPTIONS "-std=c99;-pedantic" SKIP_PRECOMPILE_HEADERS ON)

@@ -1,0 +1,54 @@
+# shellcheck shell=bash
+# The build and the Python environment that scripts/test.sh and scripts/demo.sh share. They source this file in the
+# root of the checkout.
+jobs=$(nproc)
+python=${TERSUM_TORCH_PYTHON:-$PWD/build/torch/bin/python}
+export CCACHE_BASEDIR=$PWD  # presets and clones share the backend's module, which PyTorch compiles
+# Otherwise ccache keeps nothing that uses a precompiled header, and all C++ tests use one.
+export CCACHE_SLOPPINESS=pch_defines,time_macros,include_file_mtime,include_file_ctime
+mkdir -p build
+
+# install_python REQUIREMENTS MODULE...: fills build/torch, unless TERSUM_TORCH_PYTHON names another Python. Either must
+# have these modules afterwards.
+install_python() {
+  if [ -z "${TERSUM_TORCH_PYTHON:-}" ]; then
+    if [ ! -x build/torch/bin/pip ]; then
+      echo "== Installing PyTorch and the rest of $1 into build/torch, which takes 6 GB"
+      python3 -m venv build/torch || return
+    fi
+    scripts/progress.sh build/pip.log "$python" -m pip install --disable-pip-version-check -r "$1" |
+      sed -u 's/^ \+/   pip, /' || {
+      tail -n 20 build/pip.log
+      echo "${0##*/}: pip cannot install $1; all that it said is in build/pip.log" >&2
+      return 1
+    }
+  fi
+  "$python" -c 'import importlib.util as u, sys; sys.exit(not all(map(u.find_spec, sys.argv[1:])))' "${@:2}" && return
+  echo "${0##*/}: $python must have ${*:2}. Run: $python -m pip install -r $1" >&2
+  return 1
+}
+
+# lock PRESET: waits until nobody else builds or tests it. That lasts until the next lock.
+lock() {
+  mkdir -p "build/$1" && exec 9> "build/$1/lock" || return
+  until flock --wait 20 9; do echo "== $1: waiting for another command that uses build/$1"; done
+}
+
+# build PRESET [TARGET...]: its output goes into two files, and what is wrong with it onto the screen.
+build() {
+  local logs=("build/$1/configure.log" "build/$1/build.log") targets=() is_strict=OFF
+  # Warnings are errors with the compilers of CI. Another one may warn of more, which must not keep a user from testing.
+  [[ ! $("${CXX:-c++}" --version) =~ \((Debian\ 12|Ubuntu\ 13)\. ]] || is_strict=ON
+  local options=(-DTERSUM_TESTS=ON "-DTERSUM_TORCH_PYTHON=$python" "-DTERSUM_WARNINGS_AS_ERRORS=$is_strict")
+  [ "$1" = cuda ] || nvidia-smi -L > /dev/null 2>&1 || options+=(-DTERSUM_CUDA=OFF)  # only what can run here
+  [ $# -eq 1 ] || targets=(--target "${@:2}")
+  lock "$1"
+  rm -f "${logs[@]}"
+  {
+    scripts/progress.sh "${logs[0]}" cmake --preset "$1" "${options[@]}" &&
+      scripts/progress.sh "${logs[1]}" cmake --build --preset "$1" -j "$jobs" "${targets[@]}"
+  } 9>&- | sed -u "s/^ \+/   $1: build, /" && return
+  grep -shE -A2 'error|FAILED|CMake Error' "${logs[@]}" | head -n 40
+  echo "== $1: does not build; all of it is in ${logs[*]}"
+  return 1
+}

@@ -1,0 +1,75 @@
+"""What scripts/demo.sh runs after its build: the example on two hosts, and the comparison."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+sys.path.append(str(ROOT / "scripts/demo"))
+import comparison  # noqa: E402
+
+RUN = comparison.Run("plain", 4.0, 40.0, 30.0, 5.0, 4.0, [(4.0, 4.5)])
+TAKEN = "tersum: takes over a model"
+
+
+def cells_of(output):
+    """The table's rows, without its head."""
+    return [re.split(r" *\| *", line)[1:-1] for line in re.findall(r"^\|.*", output, re.M)[2:]]
+
+
+@pytest.mark.parametrize("has_namespaces", [True, False])
+def test_without_a_hub_both_runs_train_on_the_same_link(tmp_path, has_namespaces):
+    pytest.importorskip("transformers")
+    variables = {**os.environ, "HF_HUB_OFFLINE": "1", "HF_HUB_CACHE": str(tmp_path / "hub")}
+    variables["TERSUM_COMPRESSOR"] = "sign"  # The user's own settings must not count.
+    if not has_namespaces:
+        (tmp_path / "ip").symlink_to(shutil.which("false"))
+        variables["PATH"] = f"{tmp_path}:{os.environ['PATH']}"
+    elif subprocess.run([ROOT / "bench/netlab", "--", "true"], capture_output=True).returncode:
+        pytest.skip("this kernel allows no network namespaces")
+    command = [sys.executable, "-B", ROOT / "scripts/demo/fine_tuning.py"]
+    command += [os.environ["BUILD_UNDER_TEST"], tmp_path, "--steps", "2"]
+    done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=900)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "random weights" in done.stdout and "takes over" in done.stdout
+    assert ("the baseline is Tersum without compression" in done.stdout) != has_namespaces
+    plain, compressed, ring = (float(row[2].split()[0]) for row in cells_of(done.stdout))
+    assert plain > 0.9 * ring
+    if has_namespaces:  # The loopback interface also counts the bytes of other tests.
+        assert compressed < 0.5 * ring
+    assert "TERSUM_AUTO=preset:lean" in (tmp_path / "result.svg").read_text()
+
+
+def test_the_table_has_medians_and_the_bytes_of_a_ring(tmp_path):
+    steps = [{"seconds": one, "bytes": 2e6 * one, "loss": 3.0} for one in (90.0, 6.0, 4.0)]
+    sizes = {"parameters": 10_000_000, "in_blocks": 5_000_000}
+    result = {**sizes, "before": 5, "after": 4, "steps": steps}
+    (tmp_path / "run.json").write_text(json.dumps(result))
+    plain = comparison.read_run("plain", tmp_path / "run.json", hosts_in_counter=2)
+    text = comparison.table(plain, plain._replace(seconds=1.5, megabytes=5, loss_after=4.04), 100)
+    assert [row[1:3] for row in cells_of(text)] == [
+        ["6.00 s", "6.0 MB"],
+        ["1.50 s", "5.0 MB"],
+        ["at least 2.00 s", "25.0 MB"],
+    ]
+    assert "4.0 times as fast" in text and "20 % of a ring" in text and "+1.00 %" in text
+
+
+@pytest.mark.parametrize(
+    ("loss", "output", "words"),
+    [
+        (4.07, TAKEN, []),
+        (4.09, TAKEN, ["differ"]),
+        (float("nan"), TAKEN, ["differ"]),
+        (4.0, "tersum: leaves a model alone", ["not taken"]),
+    ],
+)
+def test_it_fails_if_the_loss_differs_or_the_job_was_left_alone(loss, output, words):
+    found = comparison.faults(RUN, RUN._replace(loss_after=loss), output)
+    assert len(found) == len(words) and all(map(str.__contains__, found, words))
