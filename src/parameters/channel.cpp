@@ -201,9 +201,8 @@ void Channel::end(const Status& why) {
 
 void Channel::close() noexcept {
   closed_ = true;
-  error_code ignored;
-  beat_timer_.cancel(ignored);
-  hold_timer_.cancel(ignored);
+  beat_timer_.cancel();
+  hold_timer_.cancel();
   link_->close();
   bulk_->close();
 }

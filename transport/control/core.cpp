@@ -123,9 +123,8 @@ void Core::start_grace() {
 void Core::close() noexcept {
   if (closed_) return;
   closed_ = true;
-  error_code ignored;
-  tick_timer_.cancel(ignored);
-  grace_timer_.cancel(ignored);
+  tick_timer_.cancel();
+  grace_timer_.cancel();
   const auto open = links();
   // After the farewell, rank 0 has all that a client ever had to say.
   if (complete_ && rank_ != 0) {

@@ -207,8 +207,8 @@ void Door::close() noexcept {
   error_code ignored;
   not_for_children_.reset();
   acceptor_.close(ignored);
-  accept_pause_.cancel(ignored);
-  expiry_.cancel(ignored);
+  accept_pause_.cancel();
+  expiry_.cancel();
 }
 
 }  // namespace tersum::transport::control
