@@ -41,7 +41,7 @@ endfunction()
 add_library(tersum_options INTERFACE)
 set(warnings -Wall -Wextra -Wconversion -Wshadow)
 if(CMAKE_UNITY_BUILD AND CMAKE_CXX_COMPILER_ID STREQUAL GNU)
-  list(APPEND warnings -Wno-subobject-linkage)  # which takes these sources for headers
+  list(APPEND warnings $<$<COMPILE_LANGUAGE:CXX>:-Wno-subobject-linkage>)  # which takes these sources for headers
 endif()
 if(TERSUM_WARNINGS_AS_ERRORS)
   list(APPEND warnings -Werror)

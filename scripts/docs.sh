@@ -40,7 +40,7 @@ check() {
 
 check "$tools/bin/python" --noconftest tests/manual/test_api.py
 if [ "${1:-}" != --site ]; then
-  [[ -x $python && -d build/release/python ]] || fail "Tersum is not built: run scripts/test.sh --build release"
+  [[ -x $python && -x build/release/src/tools/tersum-plan ]] || fail "Tersum is not built: run scripts/test.sh --build release"
   if ! "$python" -c 'import importlib.util as u, sys; sys.exit(not all(map(u.find_spec, sys.argv[1:])))' accelerate transformers; then
     { [ -z "${TERSUM_TORCH_PYTHON:-}" ] && scripts/progress.sh "$log" "$python" -m pip install -r tests/frameworks/requirements.txt; } ||
       fail "$python lacks the Trainer: $python -m pip install -r tests/frameworks/requirements.txt"

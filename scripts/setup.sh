@@ -22,7 +22,7 @@ other_ucx=$(sh "$(dirname "$0")/../cmake/other_ucx.sh")
 [ "${1:-}" != plots ] || packages=(python3-matplotlib)  # scripts/demo.sh asks for it if pip cannot get it
 # The same from conda-forge, for users without root or apt.
 conda_forge="cxx-compiler c-compiler cmake ninja ccache pkg-config python=3.12 libboost-devel openssl libhwy zstd spdlog"
-conda_forge+=" nlohmann_json cli11 eigen zlib gtest gmock ucx"
+conda_forge+=" nlohmann_json cli11 eigen zlib gtest gmock benchmark ucx"
 
 missing=()
 for package in "${packages[@]}"; do

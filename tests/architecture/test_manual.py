@@ -10,7 +10,7 @@ from compatibility.compatibility_support import BUILD, ROOT, run
 # What the README's example promises.
 AFTER_README = """
 counters = reducer.statistics()
-assert counters["dense_bytes"] // counters["sent_bytes"] == 7, counters
+assert round(100 * counters["sent_bytes"] / counters["dense_bytes"]) == 13, counters
 """
 
 

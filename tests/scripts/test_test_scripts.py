@@ -18,7 +18,7 @@ TOOLS = {
     "bin/ctest": """
         echo "$2 ${*:11}" >> calls
         [ "$3" != -R ] || exit 0  # a second run
-        echo '<testsuite><testcase status="run"/></testsuite>' > "${10}"
+        echo '<testsuite><testcase name="a.1" time="15" status="run"/></testsuite>' > "${10}"
         [ "$2" = "${TIMES_OUT:-}" ] || exit 0
         echo '1/1 Test #1: slow ....***Timeout  1.00 sec'
         echo '<testsuite><testcase name="slow" status="fail"/></testsuite>' > "${10}"
@@ -46,7 +46,7 @@ def run(tmp_path):
         (tmp_path / folder).mkdir()
     for name in "scripts/test.sh", "scripts/progress.sh", "scripts/count_tests.py", ".ci/run":
         shutil.copy(ROOT / name, tmp_path / name)
-    for name in "scripts/prepare.sh", ".ci/rerun.py", ".ci/failures.py":
+    for name in "scripts/prepare.sh", ".ci/rerun.py", ".ci/failures.py", ".ci/times.py":
         shutil.copy(ROOT / name, tmp_path / name)
     for name, text in TOOLS.items():
         (tmp_path / name).write_text(f"#!/usr/bin/env bash\n{text}\n")
@@ -105,6 +105,13 @@ def test_ci_runs_everything_once_and_counts_a_build_that_fails_in_the_background
     assert (status, counts) == (1, f"{len(calls)} passed, 1 failed, 0 skipped")
     assert calls[0] == EVERYDAY and len(set(calls)) == len(calls)
     assert {REST, CHOICE, "docs.sh", "lint.sh", "check_cuda_syntax.py"} < set(calls)
+
+
+def test_ci_stores_the_time_of_each_part_and_suite(run, tmp_path):
+    assert run(".ci/run")[0] == 0
+    rows = (tmp_path / "build/times.md").read_text().splitlines()
+    assert rows[-2:] == ["| release | a | 45 |", "| | 1 quicker suites | 15 |"]
+    assert [row.split()[1] for row in rows[2:4]] == ["everyday", "rest"]
 
 
 def test_the_two_commands_of_ci_test_every_preset_between_them(run):
