@@ -9,14 +9,14 @@ export CCACHE_SLOPPINESS=pch_defines,time_macros,include_file_mtime,include_file
 mkdir -p build
 
 # install_python REQUIREMENTS MODULE...: fills build/torch, unless TERSUM_TORCH_PYTHON names another Python. Either must
-# have these modules afterwards.
+# have these modules afterwards. Most of PyTorch is never imported, so pip need not compile it to bytecode.
 install_python() {
   if [ -z "${TERSUM_TORCH_PYTHON:-}" ]; then
     if [ ! -x build/torch/bin/pip ]; then
       echo "== Installing PyTorch and the rest of $1 into build/torch, which takes 6 GB"
       python3 -m venv build/torch || return
     fi
-    scripts/progress.sh build/pip.log "$python" -m pip install --disable-pip-version-check -r "$1" |
+    scripts/progress.sh build/pip.log "$python" -m pip install --disable-pip-version-check --no-compile -r "$1" |
       sed -u 's/^ \+/   pip, /' || {
       tail -n 20 build/pip.log
       echo "${0##*/}: pip cannot install $1; all that it said is in build/pip.log" >&2

@@ -157,11 +157,11 @@ endfunction()
 
 set(without_everyday)
 if(NOT TERSUM_SANITIZE AND NOT TERSUM_SIMGPU)
-  tersum_pytest(python.everyday . -m everyday LONG)
-  tersum_everyday(python.everyday)
-  # The module of the backend "tersum" takes two CPU-minutes to compile, so Gloo stands in for it.
-  set_property(TEST python.everyday PROPERTY FIXTURES_REQUIRED)
-  set_property(TEST python.everyday APPEND PROPERTY ENVIRONMENT RANKS_ON_GLOO=1)
+  # Unlike the others, it stores the bytecode of what it imports. The module of the backend "tersum" takes two CPU-minutes
+  # to compile, so Gloo stands in for it.
+  add_test(NAME python.everyday COMMAND ${TERSUM_TORCH_PYTHON} -m pytest -q . -m everyday WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR})
+  set_tests_properties(python.everyday PROPERTIES LABELS "cpu;multiprocess;everyday" TIMEOUT 1200 PROCESSORS 2 COST 200
+    ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python:${python_startup};RANKS_ON_GLOO=1")
   add_dependencies(everyday_tests tersum)
   set(without_everyday -m "not everyday or on_gloo")
 endif()

@@ -56,8 +56,8 @@ class Link(NamedTuple):
 
 # With either link, a step of the baseline takes about four seconds.
 NAMESPACES = Link(
-    mbit=170,
-    start=[str(ROOT / "bench/netlab"), "-M", "-r", "170mbit", "-b", "64kb", "--"],
+    mbit=200,
+    start=[str(ROOT / "bench/netlab"), "-M", "-r", "200mbit", "-b", "64kb", "--"],
     variables={},
     baseline="plain, on Gloo",
     launcher=[],
