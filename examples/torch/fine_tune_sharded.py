@@ -138,7 +138,7 @@ def parse() -> argparse.Namespace:
     add("--steps", type=int, default=12)
     add("--batch", type=int, default=2, help="samples of a rank in a step")
     add("--length", type=int, default=64, help="tokens of a sample")
-    add("--rate", type=float, default=5e-5, help="the learning rate, which falls to zero")
+    add("--rate", type=float, default=2e-5, help="the learning rate, which falls to zero")
     add("--json", type=Path, help="a file into which rank 0 writes all figures")
     options = parser.parse_args()
     if min(options.steps, options.batch, options.length - 1) < 1:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import statistics
 from pathlib import Path
@@ -22,15 +21,14 @@ class Run(NamedTuple):
     ring_megabytes: float  # It would send these with ring collectives.
     loss_before: float
     loss_after: float
-    progress: list[tuple[float, float]]  # The time at each step's end, and its training loss.
+    total_seconds: float  # All steps together take them.
 
 
 def read_run(name: str, file: Path, hosts_in_counter: int) -> Run:
     """Reads the example's JSON file, whose bytes are those of so many hosts together."""
     result = json.loads(file.read_text(encoding="utf-8"))
-    seconds, sent, losses = (
-        [step[key] for step in result["steps"]] for key in ("seconds", "bytes", "loss")
-    )
+    seconds = [step["seconds"] for step in result["steps"]]
+    sent = [step["bytes"] for step in result["steps"]]
     # A step gathers all weights, gathers the blocks again, and reduce-scatters all gradients. Each
     # of two hosts sends half of these elements, of two bytes each.
     ring = 2 * result["parameters"] + result["in_blocks"]
@@ -41,7 +39,7 @@ def read_run(name: str, file: Path, hosts_in_counter: int) -> Run:
         ring / 1e6,
         result["before"],
         result["after"],
-        list(zip(itertools.accumulate(seconds), losses)),
+        sum(seconds),
     )
 
 
@@ -65,7 +63,7 @@ def table(plain: Run, compressed: Run, mbit: float) -> str:
 
 
 def picture(plain: Run, compressed: Run, title: str, file: Path) -> None:
-    """Draws the time and the bytes of a step, and the loss over time, into an SVG file."""
+    """Draws the time and the bytes of a step, and the held-out loss, into an SVG file."""
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
@@ -82,10 +80,11 @@ def picture(plain: Run, compressed: Run, title: str, file: Path) -> None:
         sizes.bar_label(bars, fmt="%.1f")
         sizes.set(title="MB that a host sends in a step", xticks=[])
         for run, colour in zip(runs, COLOURS):
-            label = f"held-out loss at the end: {run.loss_after:.3f}"
-            losses.plot(*zip(*run.progress), "o-", markersize=3, color=colour, label=label)
-        losses.set(title="loss of each step's batch", xlabel="seconds of training", xlim=(0, None))
-        losses.legend(frameon=False)
+            end = run.total_seconds, run.loss_after
+            losses.plot([0, end[0]], [run.loss_before, end[1]], "o:", color=colour)
+            losses.annotate(f"{end[1]:.3f}", end, (6, 4), textcoords="offset points")
+        losses.set(title="held-out loss, before and after", xlabel="seconds of training")
+        losses.margins(0.12)
         for axes in times, sizes, losses:
             axes.spines[["top", "right"]].set_visible(False)
         names = [plain.name, compressed.name, f"{RING} (computed)"]
@@ -100,4 +99,6 @@ def faults(plain: Run, compressed: Run, output: str) -> list[str]:
         found.append("Tersum has not taken the job over; its lines above say why")
     if not abs(compressed.loss_after / plain.loss_after - 1) <= LARGEST_DIFFERENCE:
         found.append(f"the held-out losses differ by more than {100 * LARGEST_DIFFERENCE:.0f} %")
+    if compressed.loss_after >= compressed.loss_before:
+        found.append("the compressed run has not lowered the held-out loss")
     return found

@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[2]
 sys.path.append(str(ROOT / "scripts/demo"))
 import comparison  # noqa: E402
 
-RUN = comparison.Run("plain", 4.0, 40.0, 30.0, 5.0, 4.0, [(4.0, 4.5)])
+RUN = comparison.Run("plain", 4.0, 40.0, 30.0, 5.0, 4.0, 48.0)
 TAKEN = "tersum: takes over a model"
 
 
@@ -66,6 +66,7 @@ def test_the_table_has_medians_and_the_bytes_of_a_ring(tmp_path):
     [
         (4.07, TAKEN, []),
         (4.09, TAKEN, ["differ"]),
+        (5.0, TAKEN, ["differ", "not lowered"]),
         (float("nan"), TAKEN, ["differ"]),
         (4.0, "tersum: leaves a model alone", ["not taken"]),
     ],
