@@ -12,7 +12,14 @@ mkdir -p build
 # have these modules afterwards. Most of PyTorch is never imported, so pip need not compile it to bytecode.
 install_python() {
   if [ -z "${TERSUM_TORCH_PYTHON:-}" ]; then
+    exec 8> build/pip.lock
+    until flock --wait 20 8; do echo "== Waiting for another command that installs into build/torch"; done
     if [ ! -x build/torch/bin/pip ]; then
+      if ! python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
+        echo "${0##*/}: PyTorch 2.16 needs Python 3.11 or newer, and python3 is $(python3 --version)." \
+          "Put a newer one into PATH: docs/reference/building.md names one of conda-forge" >&2
+        return 1
+      fi
       echo "== Installing PyTorch and the rest of $1 into build/torch, which takes 6 GB"
       python3 -m venv build/torch || return
     fi
@@ -22,6 +29,7 @@ install_python() {
       echo "${0##*/}: pip cannot install $1; all that it said is in build/pip.log" >&2
       return 1
     }
+    exec 8>&-
   fi
   "$python" -c 'import importlib.util as u, sys; sys.exit(not all(map(u.find_spec, sys.argv[1:])))' "${@:2}" && return
   echo "${0##*/}: $python must have ${*:2}. Run: $python -m pip install -r $1" >&2

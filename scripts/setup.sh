@@ -24,12 +24,29 @@ other_ucx=$(sh "$(dirname "$0")/../cmake/other_ucx.sh")
 conda_forge="cxx-compiler c-compiler cmake ninja ccache pkg-config python=3.12 libboost-devel openssl libhwy zstd spdlog"
 conda_forge+=" nlohmann_json cli11 eigen zlib gtest gmock benchmark ucx"
 
-missing=()
+# suggest_conda_forge <what is wrong>
+suggest_conda_forge() {
+  printf '%s\n' "$1" "setup.sh: conda-forge has the compiler and all libraries, and needs no root:" \
+    "  micromamba create -n tersum -c conda-forge $conda_forge" "  micromamba activate tersum" >&2
+}
+
+# Ends the script. An older distribution has packages of the same names, which cannot build Tersum.
+check_releases() {
+  local cmake compiler
+  [[ $wanted =~ ^(tests)?$ ]] || exit 0
+  cmake=$(cmake --version 2> /dev/null | sed -n 's/^cmake version //p') || true
+  compiler=$("${CXX:-c++}" -dumpversion 2> /dev/null) || true
+  printf '%s\n' 3.25 "${cmake:-3.25}" | sort -VC && printf '%s\n' 12 "${compiler:-12}" | sort -VC && exit 0
+  suggest_conda_forge "setup.sh: Tersum needs CMake 3.25 and g++ 12, and this system has $cmake and $compiler"
+  exit 1
+}
+
+wanted=${1:-} missing=()
 for package in "${packages[@]}"; do
   status=$(dpkg-query -W -f='${db:Status-Status}' "$package" 2> /dev/null || true)
   [ "$status" = installed ] || missing+=("$package")
 done
-[ ${#missing[@]} -eq 0 ] && exit 0
+[ ${#missing[@]} -gt 0 ] || check_releases
 
 # Whether CMake finds all that it needs, and Python can make an environment. If not, it prints the reason.
 can_build() {
@@ -52,14 +69,10 @@ cannot_install() {
     echo "setup.sh: Tersum builds without them, and tests that lack a launcher are skipped" >&2
     exit 0
   fi
-  if [ -n "$lack" ]; then
-    printf '%s\n' "$lack" "setup.sh: conda-forge has the compiler and all libraries, and needs no root:" \
-      "  micromamba create -n tersum -c conda-forge $conda_forge" "  micromamba activate tersum" >&2
-  fi
+  [ -z "$lack" ] || suggest_conda_forge "$lack"
   exit 1
 }
 
-wanted=${1:-}
 if ! command -v dpkg-query > /dev/null || ! command -v apt-get > /dev/null; then cannot_install "this system has no apt"; fi
 as_root=(env DEBIAN_FRONTEND=noninteractive)
 if [ "$(id -u)" -eq 0 ]; then
@@ -94,3 +107,4 @@ if ! { "$progress" "$log" "${as_root[@]}" apt-get update -q && spare_other_ucx &
   exit 1
 fi
 rm "$log"
+check_releases

@@ -17,6 +17,10 @@ while [ $# -gt 0 ]; do
       torches+=("$(command -v "$python" || echo "$python")")  # before PATH changes
       shift 2
       ;;
+    -h | --help)
+      sed -n '2,/^set/{/^#/s/^# \?//p}' "scripts/${0##*/}"
+      exit
+      ;;
     --)
       shift
       for option; do options+=("-D${option#-D}"); done
@@ -66,10 +70,13 @@ if is_new packages.txt "$wanted"; then
     fail "micromamba is not in PATH; it is one file, and needs no root. Or build for this machine alone: pip install ."
   echo "== Fetching compilers and libraries"
   rm -rf "$tools" "$oldest" "$work/cmake" "$work/packages.txt"
-  from=(--quiet --yes --override-channels --channel conda-forge)
-  micromamba create "${from[@]}" --prefix "$tools" "${packages[@]}"
-  micromamba create "${from[@]}" --prefix "$oldest" "$oldest_libstdcxx"
-  micromamba install "${from[@]}" --prefix "$oldest" --no-deps "$oldest_ucx"  # without its CUDA 11
+  fetch() {
+    scripts/progress.sh "$work/fetch.log" micromamba "$1" --yes --override-channels --channel conda-forge "${@:2}" ||
+      fail "micromamba has failed: $(tail -n 10 "$work/fetch.log")"
+  }
+  fetch create --prefix "$tools" "${packages[@]}"
+  fetch create --prefix "$oldest" "$oldest_libstdcxx"
+  fetch install --prefix "$oldest" --no-deps "$oldest_ucx"  # without its CUDA 11
   echo "$wanted" > "$work/packages.txt"
 fi
 

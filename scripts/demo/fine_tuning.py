@@ -26,9 +26,9 @@ MODEL = "EleutherAI/pythia-14m"
 QUIET_SECONDS = 10
 # It prints the model's folder. A complete copy in the cache needs no network.
 FETCH = """
-import sys
+import signal, sys
 from pathlib import Path
-from huggingface_hub import snapshot_download
+from huggingface_hub import model_info, snapshot_download
 
 files = ["config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json"]
 try:
@@ -36,6 +36,10 @@ try:
     for name in files:
         Path(folder, name).stat()
 except OSError:
+    signal.signal(signal.SIGALRM, lambda *_: sys.exit("The hub has not answered within 30 s."))
+    signal.alarm(30)  # Only the downloads have a time limit of their own.
+    model_info(sys.argv[1])
+    signal.alarm(0)
     folder = snapshot_download(sys.argv[1], allow_patterns=files)
 for name in files:
     Path(folder, name).stat()

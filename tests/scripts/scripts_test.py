@@ -137,7 +137,8 @@ class Shell(unittest.TestCase):
         for script in [*ROOT.glob("scripts/*.sh"), ROOT / ".ci/run"]:
             with self.subTest(script=script.name):
                 self.assertEqual(subprocess.run(["bash", "-n", script], check=False).returncode, 0)
-                self.assertTrue(script.stat().st_mode & 0o100, "not executable")
+                is_sourced = not script.read_text().startswith("#!")
+                self.assertTrue(is_sourced or script.stat().st_mode & 0o100, "not executable")
 
     def test_an_unknown_preset_is_named(self):
         result = subprocess.run([ROOT / "scripts/test.sh", "relaese"], check=False, capture_output=True, text=True)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-USUAL = "bash cat dirname env grep head mktemp readlink rm sed sh tail tee tr".split()
+USUAL = "bash cat dirname env grep head mktemp readlink rm sed sh sort tail tee tr".split()
 BUILDS = {"cmake": "", "python3": ""}
 LACKS_UCX = {"cmake": "echo 'Could NOT find ucx' >&2; exit 1", "python3": ""}
 APT = {"dpkg-query": "exit 1", "apt-get": 'echo "apt-get $*" >> "$NOTES"'}
@@ -26,7 +26,7 @@ def setup(tmp_path):
             (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
             (tmp_path / name).chmod(0o755)
         (notes := tmp_path / "notes").touch()
-        variables = {**os.environ, "PATH": str(tmp_path), "NOTES": str(notes)}
+        variables = {**os.environ, "PATH": str(tmp_path), "NOTES": str(notes), "CXX": ""}
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         command = [ROOT / "scripts/setup.sh", *words]
         done = subprocess.run(command, env=variables, text=True, timeout=300, **pipes)
@@ -57,6 +57,13 @@ def test_where_it_cannot_install_it_names_the_lack_and_conda_forge(setup, system
     assert reason in output and "Could NOT find ucx" in output
     command = next(line.strip() for line in output.splitlines() if "micromamba create" in line)
     assert command in (ROOT / "docs/reference/building.md").read_text().replace("\\\n    ", "")
+
+
+@pytest.mark.parametrize(("cmake", "compiler"), [("3.22.1", "12"), ("3.28.3", "11")])
+def test_a_distribution_that_is_too_old_is_named(setup, cmake, compiler):
+    programs = {"cmake": f"echo cmake version {cmake}", "c++": f"echo {compiler}"}
+    status, output, _ = setup({**programs, "dpkg-query": "printf installed"})
+    assert status == 1 and f"has {cmake} and {compiler}" in output and "micromamba" in output
 
 
 def test_the_full_tests_go_on_without_their_launchers(setup):
