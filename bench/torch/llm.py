@@ -95,8 +95,9 @@ def llama(size: str, parts: list[str], device: torch.device) -> Any:
 def sharded_model(size: str, parts: list[str], device: torch.device, group: Any) -> Any:
     """Returns such a model under fully_shard()."""
     model, mesh = llama(size, parts, device), DeviceMesh.from_group(group, device.type)
+    policy = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.bfloat16)
     for module in (*model.get_decoder().layers, model):
-        fully_shard(module, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16))
+        fully_shard(module, mesh=mesh, mp_policy=policy)
     return model
 
 

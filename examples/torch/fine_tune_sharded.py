@@ -62,7 +62,11 @@ def shard(model: Any, device: torch.device) -> int:
     """Shards each block, and then the rest. Returns the number of parameters in the blocks."""
     blocks = [one for one in model.modules() if type(one).__name__ in model._no_split_modules]
     mesh = init_device_mesh(device.type, (dist.get_world_size(),))
-    policy = MixedPrecisionPolicy(torch.bfloat16, cast_forward_inputs=device.type != "cpu")
+    policy = MixedPrecisionPolicy(
+        param_dtype=torch.bfloat16,
+        reduce_dtype=torch.bfloat16,
+        cast_forward_inputs=device.type != "cpu",
+    )
     for module in (*blocks, model):
         fully_shard(module, mesh=mesh, mp_policy=policy)
     return sum(parameter.numel() for block in blocks for parameter in block.parameters())

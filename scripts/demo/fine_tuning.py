@@ -60,8 +60,8 @@ class Link(NamedTuple):
 
 # With either link, a step of the baseline takes about four seconds.
 NAMESPACES = Link(
-    mbit=200,
-    start=[str(ROOT / "bench/netlab"), "-M", "-r", "200mbit", "-b", "64kb", "--"],
+    mbit=120,
+    start=[str(ROOT / "bench/netlab"), "-M", "-r", "120mbit", "-b", "64kb", "--"],
     variables={},
     baseline="plain, on Gloo",
     launcher=[],
@@ -132,9 +132,9 @@ def choose_link() -> Link:
     if status == 0:
         return NAMESPACES
     print(
-        f"== This machine cannot make network namespaces with slow links: {last_line_of(output)}\n"
-        "So TERSUM_EMULATE slows the link down, and that does not affect Gloo. In both runs all\n"
-        "calls go through Tersum, and the baseline is Tersum without compression.",
+        f"== This machine cannot make network namespaces with slow links. {last_line_of(output)}\n"
+        "So TERSUM_EMULATE limits the loopback interface for Tersum. That does not affect Gloo,\n"
+        "so all calls go through Tersum, and the baseline is Tersum without compression.",
         flush=True,
     )
     return EMULATION

@@ -29,6 +29,9 @@ foreach(transport tcp shm)
     foreach(collective allreduce reducescatter allgather allgatherv broadcast reduce alltoall alltoallv
             sendrecv barrier)
       perf_run(${collective} ${ranks} ${transport} ${collective} ${small})
+      if("${transport}.${ranks}" MATCHES "tcp.2|shm.5")  # the other two have both transports and both numbers
+        tersum_soak(perf.${collective}.${transport}.${ranks})
+      endif()
     endforeach()
   endforeach()
   perf_run(allreduce 1 ${transport} allreduce ${small})

@@ -12,4 +12,4 @@ tersum_pytest(scripts.gpu test_gpu_scripts.py)
 tersum_pytest(scripts.sleeping_sharded test_sleeping_sharded.py)
 tersum_pytest(scripts.charts test_charts.py)  # and matplotlib and tqdm
 tersum_pytest(scripts.setup test_setup.py)
-tersum_pytest(scripts.demo test_demo_script.py)
+tersum_pytest(scripts.demo test_demo_script.py SOAK emulation)

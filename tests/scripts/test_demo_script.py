@@ -23,7 +23,7 @@ def cells_of(output):
     return [re.split(r" *\| *", line)[1:-1] for line in re.findall(r"^\|.*", output, re.M)[2:]]
 
 
-@pytest.mark.parametrize("has_namespaces", [True, False])
+@pytest.mark.parametrize("has_namespaces", [True, False], ids=["netlab", "emulation"])
 def test_without_a_hub_both_runs_train_on_the_same_link(tmp_path, has_namespaces):
     pytest.importorskip("transformers")
     variables = {**os.environ, "HF_HUB_OFFLINE": "1", "HF_HUB_CACHE": str(tmp_path / "hub")}
@@ -39,10 +39,12 @@ def test_without_a_hub_both_runs_train_on_the_same_link(tmp_path, has_namespaces
     assert done.returncode == 0, done.stdout + done.stderr
     assert "random weights" in done.stdout and "takes over" in done.stdout
     assert ("the baseline is Tersum without compression" in done.stdout) != has_namespaces
-    plain, compressed, ring = (float(row[2].split()[0]) for row in cells_of(done.stdout))
+    plain, _, ring = (float(row[2].split()[0]) for row in cells_of(done.stdout))
     assert plain > 0.9 * ring
     if has_namespaces:  # The loopback interface also counts the bytes of other tests.
-        assert compressed < 0.5 * ring
+        assert plain < 1.6 * ring  # Gloo's reduce-scatter is an all-reduce.
+        steps = json.loads((tmp_path / "compressed.json").read_text())["steps"]
+        assert steps[-1]["bytes"] / 1e6 < 0.5 * ring
     assert "TERSUM_AUTO=preset:lean" in (tmp_path / "result.svg").read_text()
 
 
