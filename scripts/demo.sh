@@ -27,4 +27,4 @@ build release tersum || is_broken=1
 wait "$installer"
 [ -z "${is_broken:-}" ]
 trap - INT TERM
-exec "$python" scripts/demo/fine_tuning.py build/release build/demo 9>&-
+exec "$python" scripts/demo/main_job.py build/release build/demo 9>&-

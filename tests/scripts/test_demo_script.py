@@ -33,7 +33,7 @@ def test_without_a_hub_both_runs_train_on_the_same_link(tmp_path, has_namespaces
         variables["PATH"] = f"{tmp_path}:{os.environ['PATH']}"
     elif subprocess.run([ROOT / "bench/netlab", "--", "true"], capture_output=True).returncode:
         pytest.skip("this kernel allows no network namespaces")
-    command = [sys.executable, "-B", ROOT / "scripts/demo/fine_tuning.py"]
+    command = [sys.executable, "-B", ROOT / "scripts/demo/main_job.py"]
     command += [os.environ["BUILD_UNDER_TEST"], tmp_path, "--steps", "2"]
     done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stdout + done.stderr

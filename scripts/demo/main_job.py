@@ -1,6 +1,6 @@
 """Fine-tunes a model on two emulated hosts, without and with TERSUM_AUTO, and compares the runs.
 
-usage: fine_tuning.py BUILD FOLDER [OPTIONS OF THE EXAMPLE...]
+usage: main_job.py BUILD FOLDER [OPTIONS OF THE EXAMPLE...]
 
 BUILD is a build of Tersum, and FOLDER gets the results. scripts/demo.sh prepares both. The exit
 status is 1 if a run fails, if Tersum has left the job alone, or if the losses differ too much.
