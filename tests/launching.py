@@ -1,5 +1,6 @@
 """Runs a program as the ranks of a job, under Tersum's launcher or without it."""
 
+import contextlib
 import importlib
 import json
 import multiprocessing.util
@@ -9,6 +10,7 @@ import sys
 import tempfile
 from pathlib import Path
 from typing import NamedTuple
+from unittest import mock
 
 from linked_hosts import link_bytes, run_on_hosts
 from rank_processes import run_ranks
@@ -24,9 +26,14 @@ class Result(NamedTuple):
 
 
 def count_only_bytes():
-    """Lets the trial on an emulated link count only bytes, so that load changes no choice."""
+    """Lets the trial on an emulated link count only bytes, so that load changes no choice.
+
+    That lasts until the process ends, or until the returned context does."""
+    patches = contextlib.ExitStack()
     if os.environ.get("TERSUM_EMULATE") and os.environ.get("TERSUM_AUTO"):
-        importlib.import_module("tersum.torch._trial.common").seconds_per_byte = lambda *_: 0
+        common = importlib.import_module("tersum.torch._trial.common")
+        patches.enter_context(mock.patch.object(common, "seconds_per_byte", lambda *_: 0))
+    return patches
 
 
 def _count_trials():

@@ -9,6 +9,7 @@ import pytest
 import tersum.torch as tt
 import torch
 import torch.distributed as dist
+from launching import count_only_bytes
 from tersum.torch import _launcher
 
 from . import references
@@ -178,7 +179,7 @@ class Auto:
         if program.hosts:
             variables["TERSUM_HOST_ID"] = program.hosts[self.rank]
             variables["TERSUM_EMULATE"] = program.link or ""
-        with mock.patch.dict(os.environ, variables):
+        with mock.patch.dict(os.environ, variables), count_only_bytes():
             cluster = program.hosts, program.link, program.sides
             self.group = _group_with(program.group, "auto", *cluster)
             _launcher.install()
