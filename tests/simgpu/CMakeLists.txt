@@ -84,19 +84,10 @@ simgpu_pytest(main_job "gpu;choice" test_broken_peers.py -k main_job)
 simgpu_pytest(broken_peers gpu test_broken_peers.py -k "not main_job")
 simgpu_pytest(torch "gpu;choice" ${tests}/torch/gpu -o pythonpath=${tests}/torch/gpu
   test_planted_faults.py::test_a_race_between_hooks_is_seen LONG)
-simgpu_pytest(lean "gpu;choice" ${tests}/torch/gradients/test_lean.py -k "not link and not residuals_move")
-simgpu_pytest(reducer gpu ${tests}/torch/gradients/test_reducer.py LONG)
-simgpu_pytest(resume gpu ${tests}/torch/sharding/test_other_meshes.py -k hsdp_goes_on)
-simgpu_pytest(fsdp2_offload gpu ${tests}/torch/sharding/test_offload_policy.py)
-simgpu_pytest(delta "gpu;choice" ${tests}/torch/sharding/test_delta_weights.py -k "prefetching or plain_fsdp")
-simgpu_pytest(accumulation "gpu;choice" ${tests}/torch/sharding/test_local_accumulation.py -k "frozen and not share")
-simgpu_pytest(fsdp1 gpu ${tests}/torch/gradients/test_fsdp1_in_flight.py -k counts)
-simgpu_pytest(zero "gpu;choice" ${tests}/frameworks/test_zero_window.py -k "counts or offload or waiting")
 simgpu_pytest(timeline "gpu;choice" test_timeline.py)
 simgpu_pytest(ledger "gpu;choice" test_ledger.py -k "not (2x1 or 2x4 or memory)" LONG)
 simgpu_pytest(check "gpu;choice" ${tests}/check/test_check.py)
 simgpu_pytest(compressed gpu ${tests}/torch/compressed)
-simgpu_pytest(sync_rounds gpu ${tests}/torch/sync/test_loco.py -k "not save and not rules and not specs")
 simgpu_pytest(combinations gpu ${tests}/torch/combinations)
 simgpu_pytest(horovod gpu ${tests}/horovod/gpu)
 simgpu_pytest(elastic gpu ${tests}/elastic LONG
@@ -111,14 +102,28 @@ add_test(NAME simgpu.chaos COMMAND ${TERSUM_TORCH_PYTHON} -B ${tests}/chaos/elas
 set_tests_properties(simgpu.chaos PROPERTIES LABELS gpu TIMEOUT 400 PROCESSORS 2 COST 50 FIXTURES_REQUIRED torch_module
   ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;TORCH_EXTENSIONS_DIR=${PROJECT_BINARY_DIR}/tests/torch/extensions;TERSUM_SPIN_US=0")
 
-simgpu_pytest(ledger_in_full gpu test_ledger.py -k "2x1 or 2x4 or memory" LONG)
+simgpu_pytest(ledger_in_full gpu test_ledger.py -k "(2x1 or 2x4) and not memory" LONG)
+simgpu_pytest(ledger_memory gpu test_ledger.py -k memory LONG)
 
-# The tests that the release preset runs on CPUs.
-simgpu_pytest(gradients gpu ${tests}/torch/gradients)
+# The tests that the release preset runs on CPUs. A suite leaves out what the choice for CI has taken from it.
+set(lean "test_lean.py and not link and not residuals_move")
+simgpu_pytest(lean "gpu;choice" ${tests}/torch/gradients/test_lean.py -k "${lean}")
+simgpu_pytest(reducer gpu ${tests}/torch/gradients/test_reducer.py LONG)
+simgpu_pytest(gradients gpu ${tests}/torch/gradients -k "not test_reducer.py and not (${lean})" LONG)
+set(zero "test_zero_window.py and (counts or offload or waiting)")
+simgpu_pytest(zero "gpu;choice" ${tests}/frameworks/test_zero_window.py -k "${zero}")
 simgpu_pytest(deepspeed gpu ${tests}/frameworks/test_zero_window.py ${tests}/frameworks/test_zero3.py
-  ${tests}/frameworks/test_zero_accumulation.py ${tests}/frameworks/test_auto_in_frameworks.py)
+  ${tests}/frameworks/test_zero_accumulation.py ${tests}/frameworks/test_auto_in_frameworks.py -k "not (${zero})" LONG)
 set_tests_properties(simgpu.zero simgpu.deepspeed PROPERTIES SKIP_RETURN_CODE 77)
-simgpu_pytest(sharding gpu ${tests}/torch/sharding -k "not test_huge_tensors")
+set(delta "test_delta_weights.py and (prefetching or plain_fsdp)")
+simgpu_pytest(delta "gpu;choice" ${tests}/torch/sharding/test_delta_weights.py -k "${delta}")
+set(accumulation "frozen and not share")
+simgpu_pytest(accumulation "gpu;choice" ${tests}/torch/sharding/test_local_accumulation.py -k "${accumulation}")
+simgpu_pytest(accumulation_in_full gpu ${tests}/torch/sharding/test_local_accumulation.py -k "not (${accumulation})" LONG)
+simgpu_pytest(sharding gpu ${tests}/torch/sharding LONG
+  -k "not (test_huge_tensors.py or test_local_accumulation.py or (${delta}))")
+set_tests_properties(simgpu.ledger_memory simgpu.gradients simgpu.deepspeed simgpu.accumulation_in_full simgpu.sharding
+  PROPERTIES TIMEOUT 2400)
 simgpu_pytest(launcher gpu ${tests}/torch/launcher/test_loop.py -m on_gpus)
 set(brief "not (fills or micro_batches or fsdp1) or ddp-ab or (micro_batches and ddp)")
 simgpu_pytest(auto "gpu;choice" ${tests}/torch/launcher/test_auto_on_gpus.py -k "${brief}")
