@@ -41,6 +41,18 @@ preload("tersum.torch" if _ON_GLOO else "tersum.torch._backend")
 
 
 @functools.cache
+def collect_until(condition):
+    """Collects garbage until the condition holds, and returns whether it does in the end.
+
+    On a GPU, autograd's thread lets go of a backward pass a little after that has returned."""
+    for _ in range(200):
+        gc.collect()
+        if condition():
+            return True
+        time.sleep(0.05)
+    return False
+
+
 def has_own_backend():
     """Whether this PyTorch can have the backend "tersum". Else jobs that name it get Gloo."""
     release = importlib.metadata.version("torch").split(".")[:2]

@@ -1,13 +1,13 @@
 """compress() and overlap() give what DDP gives on Gloo, whatever the parameters are like."""
 
 import copy
-import gc
 import weakref
 
 import pytest
 import tersum.torch as tt
 import torch
 import torch.distributed as dist
+from rank_processes import collect_until
 from small_models import Branch, Side, as_on_gloo, flat, mlp, pickled, sgd
 from tersum.torch._gradients.exchange import Declared, Exchange
 from tersum.torch._gradients.rules import Choice
@@ -172,9 +172,7 @@ def copies(rank):
     assert type(pickled(optimizer)) is torch.optim.SGD
     alive = weakref.ref(model.module)
     del model, optimizer
-    gc.collect()
-    gc.collect()
-    assert alive() is None
+    assert collect_until(lambda: alive() is None)
 
 
 def test_copies_are_plain_and_nothing_keeps_a_model_alive(job):

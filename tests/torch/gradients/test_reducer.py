@@ -2,7 +2,6 @@
 
 import contextlib
 import copy
-import gc
 import warnings
 
 import pytest
@@ -10,6 +9,7 @@ import tersum.torch as tt
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from rank_processes import collect_until
 from small_models import Side, Sums, flat, mlp, pickled, sgd
 from tersum import _patches, _torch_private
 from tersum.torch import _private_fsdp
@@ -245,7 +245,7 @@ def patched_functions(rank):
         pickled(model)
         if end == "die":
             del model, reducer
-            gc.collect()
+            collect_until(lambda: functions() == before[1])
         else:
             reducer.close() if end == "close" else tt.unpatch()
         assert functions() == before[1]

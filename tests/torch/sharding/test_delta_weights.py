@@ -3,7 +3,6 @@
 import functools
 import gc
 import os
-import time
 import warnings
 import weakref
 
@@ -13,6 +12,7 @@ import torch
 import torch.distributed as dist
 from linked_hosts import interface_bytes, link_bytes, run_on_hosts
 from meshes import Net, loss_of, mesh_of, random, shard
+from rank_processes import collect_until
 from tersum.torch._counters import Counters, Hosts
 from tersum.torch._weights.delta import Deltas, _Gathering
 from tersum.torch._weights.digest import digest_of
@@ -215,12 +215,7 @@ def leaves_nothing(rank):
     assert device_bytes(rank) - before < shards + 30_000  # the modules have 39 and 320 kB
     (deltas,) = [weakref.ref(one) for one in gc.get_objects() if type(one) is Deltas]
     del model, net
-    for _ in range(200):  # autograd's thread lets go of the last pass a little later
-        gc.collect()
-        if deltas() is None:
-            return
-        time.sleep(0.05)
-    raise AssertionError("the copy of the weights has outlived its model")
+    assert collect_until(lambda: deltas() is None), "the copy of the weights has outlived its model"
 
 
 def test_prefetching_works_and_nothing_stays_on_the_device(job):

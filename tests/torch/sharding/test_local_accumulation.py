@@ -1,7 +1,6 @@
 """accumulation="local" with fully_shard() and FullyShardedDataParallel."""
 
 import copy
-import gc
 import os
 import weakref
 
@@ -12,6 +11,7 @@ import torch.distributed as dist
 from linked_hosts import link_bytes, run_on_hosts
 from meshes import exact, flat, mesh_of, sgd, sharded_sums
 from micro_batches import KINDS, SMALL_GRADIENTS_TOO, Net, Program, accelerates_sign, shard
+from rank_processes import collect_until
 from torch.distributed import fsdp
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.nn.parallel import DistributedDataParallel
@@ -400,10 +400,8 @@ def leaves_nothing_behind(me, kind):
     assert not watches_optimizers()
     close(ours.run(STEP), plain, "after close()")
     model = weakref.ref(Program(me, kind).run(STEP + "early").net)
-    for _ in range(3):
-        gc.collect()
-    assert model() is None
-    assert not watches_optimizers()
+    assert collect_until(lambda: model() is None)
+    assert collect_until(lambda: not watches_optimizers())
 
 
 @pytest.mark.parametrize("kind", KINDS[:2])
