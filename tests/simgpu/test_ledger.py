@@ -101,12 +101,10 @@ def memory_beside_the_share(rank, entries):
                 ours = measure(setup._replace(way=way), rank.device, is_short=True)["changed"]
                 ours[place] -= setup.model_bytes / gpus
                 extra[way, layers] = [ours[name] - plain[name] for name in ("pinned", "gpu")]
-        # Under ZeRO 2, up to 0.8 bytes for each parameter wait for the link in pinned memory.
-        waiting = 0.8 * (28 - 4) * setup.width**2 / gpus if entry == "zero2" else 0
         for way in MOST:
-            pinned, on_gpu = (more - less for less, more in zip(extra[way, 4], extra[way, 28]))
+            grown = [more - less for less, more in zip(extra[way, 4], extra[way, 28])]
             # The model has grown by 12 MiB. Timing decides about a page or two of 2 MiB in a pool.
-            assert max(pinned - waiting, on_gpu) <= (4 << 20) + (64 << 10), (entry, way, extra)
+            assert max(grown) <= (4 << 20) + (64 << 10), (entry, way, extra)
 
 
 @pytest.mark.parametrize("gpus", [1, 2, 4], ids=["2x1", "2x2", "2x4"])
