@@ -40,7 +40,6 @@ preload("torch.distributed.fsdp", "torch.distributed.checkpoint")
 preload("tersum.torch" if _ON_GLOO else "tersum.torch._backend")
 
 
-@functools.cache
 def collect_until(condition):
     """Collects garbage until the condition holds, and returns whether it does in the end.
 
@@ -53,6 +52,7 @@ def collect_until(condition):
     return False
 
 
+@functools.cache
 def has_own_backend():
     """Whether this PyTorch can have the backend "tersum". Else jobs that name it get Gloo."""
     release = importlib.metadata.version("torch").split(".")[:2]
