@@ -92,9 +92,11 @@ def test_weights_cross_pcie_and_the_cpu_as_little_as_promised(job, entries, gpus
 def memory_beside_the_share(rank, entries):
     gpus = rank.size // 2
     measure(Setup(entries[0], "delta", 1, WIDTH), rank.device, is_short=True)  # makes the outboxes
+    # On eight ranks, ZeRO needs more than 4 layers to bring the pools for gradients to their bound.
+    small, large = (12, 36) if gpus == 4 and entries == ZERO else (4, 28)
     for entry in entries:
         extra = {}
-        for layers in 4, 28:
+        for layers in small, large:
             setup = Setup(entry, "plain", layers, 2 * WIDTH)
             plain = measure(setup, rank.device, is_short=True)["changed"]
             for way, place in ("delta", "pinned"), ("delta-gpu", "gpu"):
@@ -102,7 +104,7 @@ def memory_beside_the_share(rank, entries):
                 ours[place] -= setup.model_bytes / gpus
                 extra[way, layers] = [ours[name] - plain[name] for name in ("pinned", "gpu")]
         for way in MOST:
-            grown = [more - less for less, more in zip(extra[way, 4], extra[way, 28])]
+            grown = [more - less for less, more in zip(extra[way, small], extra[way, large])]
             # The model has grown by 12 MiB. Timing decides about a page or two of 2 MiB in a pool.
             assert max(grown) <= (4 << 20) + (64 << 10), (entry, way, extra)
 
