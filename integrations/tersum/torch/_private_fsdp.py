@@ -51,6 +51,22 @@ def is_initialising_optimizer() -> bool:
     return bool(_locals_of("_init_optim_state"))
 
 
+def _gradient_dtype(parameter: Any) -> torch.dtype:
+    """Returns the dtype in which an FSDPParam hands its gradient to the reduce-scatter.
+
+    Without a reduce_dtype, PyTorch 2.15 and newer use the parameter's grad_dtype, which is its own
+    dtype by default. Older releases use the dtype in which they compute.
+    """
+    policy, sharded = parameter.mp_policy, parameter.sharded_param
+    chosen = policy.reduce_dtype
+    if hasattr(parameter, "unsharded_grad_dtype"):  # FSDP can tell from its first forward pass on.
+        chosen = parameter.unsharded_grad_dtype
+    elif hasattr(type(parameter), "unsharded_grad_dtype"):
+        chosen = chosen or sharded.grad_dtype
+    dtype: torch.dtype = chosen or policy.param_dtype or sharded.dtype
+    return dtype
+
+
 class _GroupOfAllReduce:
     """Poses as a process group, so that torch.distributed.all_reduce() calls our function."""
 
@@ -143,15 +159,17 @@ class ShardedUnit:
         parameters = self._unit.fsdp_params
         return [i for i, one in enumerate(parameters) if one.sharded_param.requires_grad]
 
-    def dtype_of(self, index: int) -> torch.dtype:
-        """Returns the dtype in which the gradient of parameter `index` will probably be reduced.
+    def reduced_dtype(self) -> torch.dtype:
+        """Returns the dtype in which FSDP reduces the unit's gradients, if all of them are used.
 
-        That is the policy's reduce_dtype, or else its param_dtype, or else the parameter's dtype.
+        A frozen unit gives the widest dtype that FSDP may use once it is unfrozen.
         """
-        one = self._unit.fsdp_params[index]
-        policy = one.mp_policy
-        dtype: torch.dtype = policy.reduce_dtype or policy.param_dtype or one.sharded_param.dtype
-        return dtype
+        parameters = self._unit.fsdp_params
+        trained = {_gradient_dtype(one) for one in parameters if one.sharded_param.requires_grad}
+        if trained:
+            return functools.reduce(torch.promote_types, trained)
+        dtypes = map(_gradient_dtype, parameters)
+        return max(dtypes, key=lambda one: (one.is_floating_point, one.itemsize))
 
     def gathered_bytes(self) -> int:
         """Returns the unit's unsharded size in bytes, in the dtypes that FSDP probably gathers."""

@@ -9,7 +9,7 @@ from small_models import Branch, Side, mlp, sgd
 from tersum import _torch_private
 from tersum.torch import _private_fsdp, _private_parameters
 from tersum.torch._backend import extension
-from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+from torch.distributed.fsdp import FullyShardedDataParallel, MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.flop_counter import FlopCounterMode
@@ -87,7 +87,7 @@ def sharded(rank):
         unit.being_reduced()
     assert unit.sizes == [1152, 24, 1152, 24, 96, 2, 1152, 24]
     assert unit.trainable() == [0, 1, 4, 5, 6, 7]
-    assert (unit.dtype_of(0), unit.divide_factor()) == (torch.float32, 2.0)
+    assert (unit.reduced_dtype(), unit.divide_factor()) == (torch.float32, 2.0)
     assert (unit.shard_group.size(), unit.replica_group, unit.all_reduce_hook) == (2, None, None)
     assert callable(unit.all_gather.allocate)
     assert (unit.shapes[4], unit.dimensions[4], unit.offloads) == ((4, 48), 0, False)
@@ -108,6 +108,29 @@ def sharded(rank):
 
 def test_fully_shard(job):
     job(sharded)
+
+
+def reduced_dtypes(rank):
+    """Each case has the parameters' dtype, param_dtype, reduce_dtype and a bias's grad_dtype."""
+    bf16, fp16, fp32 = torch.bfloat16, torch.float16, torch.float32
+    cases = [(fp32, bf16, None, None), (fp32, fp16, bf16, None), (bf16, fp32, None, None)]
+    if torch.__version__ >= "2.15":
+        cases.append((bf16, None, None, fp32))
+    for own, computed, reduced, of_bias in cases:
+        model, seen = torch.nn.Linear(4, 4).to(own), []
+        if of_bias:
+            model.bias.grad_dtype = of_bias
+        policy = MixedPrecisionPolicy(computed, reduced)
+        fully_shard(model, mesh=dist.init_device_mesh("cpu", (2,)), mp_policy=policy)
+        model.set_all_reduce_hook(lambda values, seen=seen: seen.append(values.dtype))
+        (unit,) = _private_fsdp.sharded_units(model)
+        before = unit.reduced_dtype()
+        model(torch.ones(4, dtype=computed or own)).sum().backward()
+        assert seen == [before] == [unit.reduced_dtype()], (own, computed, reduced, of_bias)
+
+
+def test_the_dtype_of_a_reduction_is_known_before_the_first_pass(job):
+    job(reduced_dtypes, device="cpu")
 
 
 def parameters(rank):

@@ -51,6 +51,8 @@ def start(rank, shape, habit="", spec=TOPK):
         options["shard_placement_fn"] = lambda _: Shard(1)
     if habit == "float16":
         options["mp_policy"] = MixedPrecisionPolicy(reduce_dtype=torch.float16)
+    if habit == "computes in float16":  # From PyTorch 2.15 on, FSDP reduces this in float32.
+        options["mp_policy"] = MixedPrecisionPolicy(torch.float16)
     model = fully_shard(Sums().to(rank.device), mesh=mesh_of(rank.device.type, shape), **options)
     if habit == "sums":
         model.set_force_sum_reduction_for_comms(True)
@@ -86,7 +88,7 @@ def resume(rank, shape, habits, saved):
         again, model = pickled(tt.state_dict(model)), start(rank, shape, habit.replace("signs", ""))
         tt.load_state_dict(model, again)
         add_up(model, ZEROS[:1], with_b=False)
-        limit = 5e-3 if habit == "float16" else 1e-5
+        limit = 5e-3 if "float16" in habit else 1e-5
         torch.testing.assert_close(add_up(model, ZEROS), owed, rtol=0, atol=limit, msg=habit)
 
 
@@ -100,7 +102,7 @@ def resume(rank, shape, habits, saved):
     ],
 )
 def test_another_mesh_delivers_all_that_was_owed(job, old, old_hosts, new, new_hosts):
-    habits = ["", "columns", "float16", "sums", "unfrozen", "signs"]
+    habits = ["", "columns", "float16", "computes in float16", "sums", "unfrozen", "signs"]
     saved = job(save, old, habits, hosts=old_hosts)[0]
     job(resume, new, habits, saved, hosts=new_hosts)
 

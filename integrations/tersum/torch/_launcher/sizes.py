@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import os
 import weakref
 from typing import Any, NamedTuple
@@ -11,12 +12,12 @@ import torch.distributed as dist
 
 from ... import _devices, _torch_private
 from .._attach import groups_of
+from .._compressed import COMPRESSIBLE
 from .._deepspeed import is_stage3, loses_micro_batches, secondary_ranks
 from .._gradients.fsdp1 import replica_group
 from .._gradients.fusion import _bytes_of_setting
 from .._gradients.local import signs
 from .._gradients.shards import units_in
-from .._gradients.shards.stage import COMPRESSIBLE
 from .._gradients.tap import all_parameters
 from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
 
@@ -92,7 +93,7 @@ def _is_split(fsdp1: Any) -> bool:
 def _reduced_dtype(model: Any) -> torch.dtype | None:
     """Returns the dtype in which the framework reduces gradients, or None for each parameter's own.
 
-    For FSDP2 it is the dtype that most trainable parameters are reduced in.
+    For FSDP2 it is the dtype that most trainable elements are reduced in.
     """
     dtype: torch.dtype | None = None
     if is_deepspeed(model):
@@ -100,8 +101,10 @@ def _reduced_dtype(model: Any) -> torch.dtype | None:
     elif is_fsdp1(model):
         dtype = model.mixed_precision.reduce_dtype or model.mixed_precision.param_dtype
     else:
-        found = [unit.dtype_of(index) for unit in units_in(model) for index in unit.trainable()]
-        dtype = max(set(found), key=found.count, default=None)
+        elements: dict[torch.dtype, int] = collections.defaultdict(int)
+        for unit in units_in(model):
+            elements[unit.reduced_dtype()] += unit.shards * _trained_size(unit)
+        dtype = max(elements, key=elements.__getitem__, default=None)
     return dtype
 
 

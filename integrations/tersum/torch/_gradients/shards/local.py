@@ -25,7 +25,7 @@ from ..local.sums import HostSums
 from ..parallel import Outside
 from ..pieces import Piece
 from .saved import pieces
-from .stage import COMPRESSIBLE
+from .stage import compressible_in
 
 _HOW_TO_SIGN = (
     "Call model.set_requires_gradient_sync(False) before the others, and with True before the last."
@@ -59,17 +59,11 @@ def units_that_gain(
     return gaining
 
 
-def _members(unit: ShardedUnit) -> list[int]:
-    """Returns the indices of the parameters whose sums can be kept."""
-    return [index for index in unit.trainable() if unit.dtype_of(index) in COMPRESSIBLE]
-
-
 def _rows(name: str, unit: ShardedUnit) -> list[Piece]:
     """Returns the unit's gradient as one parameter of HostSums, with a piece for each shard."""
-    members = _members(unit)
-    size = sum(unit.sizes[index] for index in members)
+    size = sum(unit.sizes[index] for index in compressible_in(unit))
     shards = range(unit.shards if size else 0)
-    return [Piece(name, at * size, (size,), unit.dtype_of(members[0]), at) for at in shards]
+    return [Piece(name, at * size, (size,), unit.reduced_dtype(), at) for at in shards]
 
 
 class Accumulation:
@@ -165,7 +159,7 @@ class Module:
     def __init__(self, passes: Accumulation, name: str, unit: ShardedUnit, sums: HostSums) -> None:
         """Hooks into the backward pass of `unit`, whose sums have this `name` in `sums`."""
         self._passes, self._name, self._unit, self._sums = passes, name, unit, sums
-        self._members, self._fsdp = _members(unit), PostBackward(unit)
+        self._members, self._fsdp = compressible_in(unit), PostBackward(unit)
         self._kept: set[int] = set()  # the parameters that have a sum
         self._factor: float | None = None  # FSDP's divisor when the first of them was kept
         self._is_early = self._is_visible = False

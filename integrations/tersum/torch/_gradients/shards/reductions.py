@@ -10,10 +10,11 @@ from torch import Tensor
 
 from .... import _torch_private
 from ... import _private_fsdp
+from ..._compressed import COMPRESSIBLE
 from ..._counters import Counters, Spread, all_reduce_bytes
 from .flight import Flight
 from .local import Module
-from .stage import COMPRESSIBLE, Stage
+from .stage import Stage
 
 
 class DenseReduceScatter:

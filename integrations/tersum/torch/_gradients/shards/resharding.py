@@ -20,7 +20,7 @@ from ... import _groups
 from ..._private_fsdp import ShardedUnit
 from ..exchange import about, residuals_in, warn_of_strays
 from .saved import CARRIED, PACKED, Keys, Parts, Place, floats, pieces, run_names
-from .stage import COMPRESSIBLE, Stage
+from .stage import Stage, compressible_in
 
 _REMEDY = "pass the states of all ranks, as state_dict(model, all_ranks=True) returns them"
 
@@ -97,8 +97,8 @@ class _SavedResiduals:
         shard: That rank's shard index in the old mesh.
         is_scatter: True takes the residuals of its reduce-scatter, False those of its all-reduce.
         """
+        dtype = self._unit.reduced_dtype()
         for row, index, values, is_result in self._read(state, shard, is_scatter):
-            dtype = self._unit.dtype_of(index)
             scatter, reduce, after = self._unit.divisors(dtype, self._shards, self._replicas)
             if is_scatter:
                 divisor = reduce if is_result else scatter * reduce
@@ -122,7 +122,7 @@ class _SavedResiduals:
         if keys.layout in state:
             layout = keys.read_layout(state, unit)
         else:  # saved by an earlier release
-            trained = [i for i in unit.trainable() if unit.dtype_of(i) in COMPRESSIBLE]
+            trained = compressible_in(unit)
             layout = [PACKED * (index in trained) for index in range(len(unit.sizes))]
         packed = [index for index, bits in enumerate(layout) if bits & PACKED]
         for alone, members in [(None, packed), *((i, [i]) for i in range(len(layout)))]:
@@ -339,8 +339,9 @@ def load(
     carried = _gradients_of_residuals(states, name, unit)
     for stage in stages[-1:]:  # with other packs, replicas may have had different residuals
         stage.cuts.average_replicas(carried)
-    for index, values in carried.items():
-        scatter, reduce, after = unit.divisors(unit.dtype_of(index), unit.shards, unit.replicas)
+    dtype = unit.reduced_dtype()
+    for values in carried.values():
+        scatter, reduce, after = unit.divisors(dtype, unit.shards, unit.replicas)
         enters_scatter = bool(stages) and stages[-1].is_scatter
         values.mul_(after * reduce / unit.replicas * (scatter if enters_scatter else 1))
     for stage in stages[:-1]:

@@ -19,6 +19,7 @@ from torch import Tensor
 
 from .... import _devices, _waits
 from ... import _groups
+from ..._compressed import COMPRESSIBLE
 from ..._counters import Counters, Spread
 from ..._errors import BackendError
 from ..._private_fsdp import ShardedUnit
@@ -29,7 +30,10 @@ from .cuts import Cuts, Pack, Run
 from .saved import ALONE, CARRIED, PACKED, Keys, Parts, Place, floats, pieces, run_names
 from .vectors import Vectors
 
-COMPRESSIBLE = (torch.float32, torch.bfloat16, torch.float16)
+
+def compressible_in(unit: ShardedUnit) -> list[int]:
+    """Returns the indices of the unit's trainable parameters, if their dtype can be compressed."""
+    return unit.trainable() if unit.reduced_dtype() in COMPRESSIBLE else []
 
 
 def _in_this_stream(values: Tensor) -> Tensor:
@@ -107,7 +111,7 @@ class Stage:
         self._pending: dict[int, Tensor] = {}  # results that arrived when it had no gradient
         self._carried: dict[int, Tensor] = {}  # residuals of another mesh, for its next gradient
         self._unplaced: Tensor | None = None  # a state without a layout, saved for other parameters
-        self._repack(self._compressible())
+        self._repack(compressible_in(unit))
         for pack in self._packs:
             pack.plan()
 
@@ -120,10 +124,6 @@ class Stage:
         self._first_step = step - self.steps
         for exchange in self.exchanges():
             exchange.set_step(step)
-
-    def _compressible(self) -> list[int]:
-        """Returns the indices of the trainable parameters whose dtype can be compressed."""
-        return [i for i in self.unit.trainable() if self.unit.dtype_of(i) in COMPRESSIBLE]
 
     def _length(self, members: list[int]) -> int:
         """Returns the number of elements that these parameters have in one shard."""
@@ -315,7 +315,7 @@ class Stage:
         """
         if self._unplaced is not None:
             return {self.keys.exchange(): self._unplaced.clone()}
-        for index in self._compressible():
+        for index in compressible_in(self.unit):
             if index not in self._packed and index not in self._alone:
                 self._vectors_of(index).plan()
         layout = torch.zeros(len(self.unit.sizes), dtype=torch.uint8, device="cpu")

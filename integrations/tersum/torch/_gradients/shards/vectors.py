@@ -8,6 +8,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from ..._compressed import COMPRESSIBLE
 from ..._private_fsdp import ShardedUnit
 from ..exchange import Declared, Exchange, about
 from .cuts import Run
@@ -52,11 +53,13 @@ class Vectors:
 
         Raises ValueError if the compressor applies momentum.
 
-        dtype: That of the gradients. By default it is the one in which FSDP will probably reduce.
+        dtype: That of the gradients. By default it is the one in which FSDP will reduce.
         sums: If True, results are sums instead of averages. Once the exchange has state, this is
             ignored and the earlier value stays.
         """
-        dtype = dtype or self._unit.dtype_of(self.members[0])
+        dtype = dtype or self._unit.reduced_dtype()
+        if dtype not in COMPRESSIBLE:  # A stored state may have an exchange that no step has used.
+            dtype = torch.float32
         if self.is_planned(dtype, sums):
             return
         sums = self._sums(sums)
