@@ -273,6 +273,8 @@ struct PeerMap::State {
   }
 
   void close_all() noexcept {
+    if (open.empty()) return;
+    const DeviceGuard guard(device, std::nothrow);
     for (const auto& [key, mapped] : open) {
       if (cudaIpcCloseMemHandle(mapped) != cudaSuccess) cudaGetLastError();
     }

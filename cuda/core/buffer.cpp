@@ -12,6 +12,7 @@ namespace tersum::gpu {
 template <>
 DeviceBuffer::OwnedBuffer(std::size_t bytes) : bytes_(bytes) {
   if (bytes == 0) return;
+  device_ = current_device();
   void* data = nullptr;
   check(cudaMalloc(&data, bytes), "cudaMalloc");
   data_ = static_cast<std::byte*>(data);
@@ -19,12 +20,15 @@ DeviceBuffer::OwnedBuffer(std::size_t bytes) : bytes_(bytes) {
 
 template <>
 DeviceBuffer::~OwnedBuffer() {
-  if (data_ != nullptr && cudaFree(data_) != cudaSuccess) cudaGetLastError();
+  if (data_ == nullptr) return;
+  const DeviceGuard guard(device_, std::nothrow);
+  if (cudaFree(data_) != cudaSuccess) cudaGetLastError();
 }
 
 template <>
 PinnedBuffer::OwnedBuffer(std::size_t bytes) : bytes_(bytes) {
   if (bytes == 0) return;
+  device_ = current_device();
   void* data = nullptr;
   check(cudaHostAlloc(&data, bytes, cudaHostAllocPortable | cudaHostAllocMapped), "cudaHostAlloc");
   std::memset(data, 0, bytes);
@@ -33,7 +37,9 @@ PinnedBuffer::OwnedBuffer(std::size_t bytes) : bytes_(bytes) {
 
 template <>
 PinnedBuffer::~OwnedBuffer() {
-  if (data_ != nullptr && cudaFreeHost(data_) != cudaSuccess) cudaGetLastError();
+  if (data_ == nullptr) return;
+  const DeviceGuard guard(device_, std::nothrow);
+  if (cudaFreeHost(data_) != cudaSuccess) cudaGetLastError();
 }
 
 int current_device() {
@@ -58,6 +64,15 @@ DeviceGuard::DeviceGuard(int device) {
     return;
   }
   check(cudaSetDevice(device), "cudaSetDevice");
+}
+
+DeviceGuard::DeviceGuard(int device, std::nothrow_t) noexcept {
+  int former = device;
+  if (cudaGetDevice(&former) != cudaSuccess ||
+      (former != device && cudaSetDevice(device) != cudaSuccess))
+    cudaGetLastError();
+  else if (former != device)
+    former_ = former;
 }
 
 /// A new thread begins with device 0. To go back there would make a context on it, which takes

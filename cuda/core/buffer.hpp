@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstddef>
+#include <new>
 #include <utility>
 
 #include "tersum/types.hpp"
@@ -9,7 +10,8 @@
 namespace tersum::gpu {
 
 /// Owns memory; size 0 owns nothing. Movable; a moved-from buffer owns nothing. Making and
-/// destroying one blocks the host: long-lived only, see BufferPool for the others.
+/// destroying one blocks the host: long-lived only, see BufferPool for the others. Any thread may
+/// destroy one: it chooses the device that was current when it was made.
 template <MemoryType kMemory>
 class OwnedBuffer {
  public:
@@ -17,10 +19,13 @@ class OwnedBuffer {
   /// Error OutOfMemory if there is not that much.
   explicit OwnedBuffer(std::size_t bytes);
   OwnedBuffer(OwnedBuffer&& other) noexcept
-      : data_(std::exchange(other.data_, nullptr)), bytes_(std::exchange(other.bytes_, 0)) {}
+      : data_(std::exchange(other.data_, nullptr)),
+        bytes_(std::exchange(other.bytes_, 0)),
+        device_(other.device_) {}
   OwnedBuffer& operator=(OwnedBuffer&& other) noexcept {
     std::swap(data_, other.data_);
     std::swap(bytes_, other.bytes_);
+    std::swap(device_, other.device_);
     return *this;
   }
   ~OwnedBuffer();
@@ -37,6 +42,7 @@ class OwnedBuffer {
  private:
   std::byte* data_ = nullptr;
   std::size_t bytes_ = 0;
+  int device_ = 0;
 };
 
 /// Memory from cudaMalloc (so that it can be mapped by peers), on the device that is current when
@@ -62,6 +68,9 @@ int current_device();
 class DeviceGuard {
  public:
   explicit DeviceGuard(int device);
+  /// For destructors, which any thread may run. Even a call that only frees makes a context on the
+  /// thread's current device. If the device is lost, this does nothing.
+  DeviceGuard(int device, std::nothrow_t) noexcept;
   ~DeviceGuard();
   DeviceGuard(const DeviceGuard&) = delete;
   DeviceGuard& operator=(const DeviceGuard&) = delete;

@@ -1,17 +1,20 @@
 #include "cuda/core/event.hpp"
 
+#include "cuda/core/buffer.hpp"
 #include "cuda/core/error.hpp"
 
 namespace tersum::gpu {
 
 Event::Event(Timing timing) {
   const unsigned flags = timing == Timing::On ? cudaEventDefault : cudaEventDisableTiming;
+  event_.get_deleter().device = current_device();
   cudaEvent_t event = nullptr;
   check(cudaEventCreateWithFlags(&event, flags), "cudaEventCreateWithFlags");
   event_.reset(event);
 }
 
 void Event::Destroy::operator()(cudaEvent_t event) const noexcept {
+  const DeviceGuard guard(device, std::nothrow);
   if (cudaEventDestroy(event) != cudaSuccess) cudaGetLastError();
 }
 

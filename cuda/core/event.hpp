@@ -32,6 +32,7 @@ class Event {
 
  private:
   struct Destroy {
+    int device;
     void operator()(cudaEvent_t event) const noexcept;
   };
   std::unique_ptr<CUevent_st, Destroy> event_;

@@ -1,5 +1,6 @@
 #include "cuda/core/stream.hpp"
 
+#include "cuda/core/buffer.hpp"
 #include "cuda/core/error.hpp"
 #include "cuda/core/event.hpp"
 
@@ -40,6 +41,7 @@ Stream::Stream(StreamPriority priority) {
   int least = 0;
   int greatest = 0;
   check(cudaDeviceGetStreamPriorityRange(&least, &greatest), "cudaDeviceGetStreamPriorityRange");
+  stream_.get_deleter().device = current_device();
   cudaStream_t stream = nullptr;
   check(cudaStreamCreateWithPriority(&stream, cudaStreamNonBlocking,
                                      priority == StreamPriority::High ? greatest : least),
@@ -48,6 +50,7 @@ Stream::Stream(StreamPriority priority) {
 }
 
 void Stream::Destroy::operator()(cudaStream_t stream) const noexcept {
+  const DeviceGuard guard(device, std::nothrow);
   if (cudaStreamDestroy(stream) != cudaSuccess) cudaGetLastError();
 }
 

@@ -59,6 +59,7 @@ class Stream {
 
  private:
   struct Destroy {
+    int device;
     void operator()(cudaStream_t stream) const noexcept;
   };
   std::unique_ptr<CUstream_st, Destroy> stream_;

@@ -134,6 +134,7 @@ class PeerCollectives final : public DeviceCollectives,
   void abort() noexcept override { peers_.abort(); }
 
   bool drain() noexcept override {  // nobody makes calls any more
+    const gpu::DeviceGuard guard(peers_.device(), std::nothrow);
     collectives_.wait();
     for (const auto& [way, sequence] : ways_) sequence.wait();
     std::unique_lock lock(mutex_);

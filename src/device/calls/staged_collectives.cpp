@@ -274,6 +274,7 @@ bool StagedCollectives::drain() noexcept {
 }
 
 void StagedCollectives::close() noexcept {
+  const gpu::DeviceGuard guard(device_, std::nothrow);
   out_.release_all();
   in_.release_all();
   try {

@@ -63,6 +63,7 @@ std::unique_ptr<SharedPinned> SharedPinned::map(const Handle& own) {
 SharedPinned::~SharedPinned() {
   close_descriptor();
   if (::getpid() != handle_.process) return;  // a forked child has no mapping, and no CUDA
+  const gpu::DeviceGuard guard(device_, std::nothrow);
   if (is_pinned_ && cudaHostUnregister(on_host_) != cudaSuccess) cudaGetLastError();
   if (on_host_ != nullptr) ::munmap(on_host_, handle_.bytes);
 }

@@ -5,6 +5,8 @@
 #include <cstdint>
 #include <memory>
 
+#include "cuda/core/buffer.hpp"
+
 namespace tersum::runtime {
 
 /// A file in memory, mapped for the kernels of the GPU that is current. It takes no room in
@@ -34,9 +36,10 @@ class SharedPinned {
   void close_descriptor() noexcept;
 
  private:
-  explicit SharedPinned(const Handle& handle) noexcept : handle_(handle) {}
+  explicit SharedPinned(const Handle& handle) : handle_(handle) {}
   static std::unique_ptr<SharedPinned> map(const Handle& own);
 
+  const int device_ = gpu::current_device();
   Handle handle_;
   void* on_host_ = nullptr;
   bool is_pinned_ = false;
