@@ -58,6 +58,13 @@ TERSUM_API int tersum_delta_create_in(tersum_comm_t* comm, const char* const* ke
                                       const size_t* bytes, size_t count, int local_ranks,
                                       tersum_delta_place_t place, tersum_delta_t** delta);
 
+/** The same with smaller buffers: on a GPU, a call works through at most `round_bytes` of a share at
+ * a time. It can only lower that size, 0 leaves it, and the rank with the least decides. */
+TERSUM_API int tersum_delta_create_sized(tersum_comm_t* comm, const char* const* keys,
+                                         const size_t* bytes, size_t count, int local_ranks,
+                                         tersum_delta_place_t place, size_t round_bytes,
+                                         tersum_delta_t** delta);
+
 /** Collects input[bytes] of all ranks in output[bytes * ranks]. Between hosts only travels what has
  * changed since the last call with this key. With `work` NULL it blocks. */
 TERSUM_API int tersum_delta_all_gather(tersum_delta_t* delta, const char* key, const void* input,

@@ -175,6 +175,10 @@ class DeltaGather {
   /// The same for any place, on which all ranks must agree. It uses the calling thread's current GPU.
   DeltaGather(const Communicator& communicator, const std::vector<DeltaKey>& planned,
               int local_ranks, DeltaPlace place);
+  /// The same with smaller buffers: on a GPU, a call works through at most `round_bytes` of a share
+  /// at a time. It can only lower that size, 0 leaves it, and the rank with the least decides.
+  DeltaGather(const Communicator& communicator, const std::vector<DeltaKey>& planned,
+              int local_ranks, DeltaPlace place, std::size_t round_bytes);
 
   /// Collects input[bytes] of all ranks in output[bytes * ranks], both in the place's memory. The
   /// input is this rank's part of the output, or lies outside of it. Any thread; all ranks make the

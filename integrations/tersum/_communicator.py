@@ -276,19 +276,24 @@ class DeltaGather:
     memory at once. local_ranks: the processes on this host that keep such copies, if they are more than this job's.
 
     place: "host" takes arrays in host memory. "pinned" and "device" take arrays on the current GPU, whose kernels then find
-    and apply the changes. This rank's share of the copy lies in pinned memory or on the GPU."""
+    and apply the changes. This rank's share of the copy lies in pinned memory or on the GPU.
+
+    round_bytes: on a GPU, a call works through at most so much of a share at a time, which shrinks its buffers. It can only
+    lower that size, 0 leaves it, and the rank with the least decides."""
 
     _handle = None
 
-    def __init__(self, communicator, planned=None, local_ranks=0, place="host"):
+    def __init__(self, communicator, planned=None, local_ranks=0, place="host", round_bytes=0):
         planned = dict(planned or {})
         if any(size < 0 for size in planned.values()):
             raise InvalidArgument(f"planned is {planned}: sizes are not negative")
+        if round_bytes < 0:
+            raise InvalidArgument(f"round_bytes is {round_bytes}: give a size, or 0 for the usual one")
         keys = (ctypes.c_char_p * len(planned))(*(key.encode() for key in planned))
         sizes = (ctypes.c_size_t * len(planned))(*planned.values())
         handle = ctypes.c_void_p()
-        call("delta_create_in", communicator.handle, keys, sizes, len(planned), local_ranks,
-             choose("place", place, _DELTA_PLACES), ctypes.byref(handle))
+        call("delta_create_sized", communicator.handle, keys, sizes, len(planned), local_ranks,
+             choose("place", place, _DELTA_PLACES), round_bytes, ctypes.byref(handle))
         self._handle, self.size = handle, communicator.size
         _open.add(self)
 

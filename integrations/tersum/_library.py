@@ -249,6 +249,7 @@ _FUNCTIONS = """
     named_destroy          pointer
     delta_create           pointer pointer pointer size int pointer
     delta_create_in        pointer pointer pointer size int int pointer
+    delta_create_sized     pointer pointer pointer size int int size pointer
     delta_all_gather       pointer text pointer pointer size pointer
     delta_all_gather_after pointer text pointer pointer size pointer pointer
     delta_get_statistics   pointer pointer

@@ -31,7 +31,7 @@ constexpr std::size_t kMostDeltaBytes = std::size_t{1} << 48;
 
 /// What a rank tells the others at the start.
 struct DeltaOffer {
-  std::uint64_t capacity = 0, plan = 0, place = 0;
+  std::uint64_t capacity = 0, plan = 0, place = 0, round_bytes = 0;
 };
 
 std::vector<int> host_ids_of(const CommunicatorState& state) {
@@ -65,9 +65,13 @@ std::uint64_t budget_of(const CommunicatorState& state, int local_ranks, DeltaPl
 }
 
 DeltaOffer offer_of(const CommunicatorState& state, const std::vector<DeltaKey>& planned,
-                    int local_ranks, DeltaPlace place) {
+                    int local_ranks, DeltaPlace place, std::size_t round_bytes) {
   DeltaOffer offer{.capacity = budget_of(state, local_ranks, place, 0),
-                   .place = static_cast<std::uint64_t>(place)};
+                   .place = static_cast<std::uint64_t>(place),
+                   .round_bytes = delta::kMostRoundBytes};
+  // A round is no longer than a slice of gradients, so one setting shrinks the buffers of both.
+  for (const std::uint64_t limit : {round_bytes, state.session->config().device_slice_bytes})
+    if (limit > 0) offer.round_bytes = std::min(offer.round_bytes, limit);
   for (const auto& [key, bytes] : planned) {
     if (bytes > kMostDeltaBytes)
       throw Error(Code::InvalidArgument, "DeltaGather: '" + key + "' is beyond any memory");
@@ -117,10 +121,14 @@ DeltaGather::DeltaGather(const Communicator& communicator, const std::vector<Del
     : DeltaGather(communicator, planned, local_ranks, DeltaPlace::Host) {}
 
 DeltaGather::DeltaGather(const Communicator& communicator, const std::vector<DeltaKey>& planned,
-                         int local_ranks, DeltaPlace place) try
+                         int local_ranks, DeltaPlace place)
+    : DeltaGather(communicator, planned, local_ranks, place, 0) {}
+
+DeltaGather::DeltaGather(const Communicator& communicator, const std::vector<DeltaKey>& planned,
+                         int local_ranks, DeltaPlace place, std::size_t round_bytes) try
     : communicator_(Communicator(communicator).split(0)) {
   const CommunicatorState& state = *communicator_.state();
-  const DeltaOffer own = offer_of(state, planned, local_ranks, place);
+  const DeltaOffer own = offer_of(state, planned, local_ranks, place, round_bytes);
   std::vector<DeltaOffer> offers(static_cast<std::size_t>(communicator_.size()));
   // In the other group: this one counts only the bytes of its calls.
   Communicator(communicator).all_gather(&own, offers.data(), sizeof(own), DType::UInt8).wait();
@@ -132,13 +140,14 @@ DeltaGather::DeltaGather(const Communicator& communicator, const std::vector<Del
                 "DeltaGather: the ranks have their tensors or their copies in different kinds of "
                 "memory: give all the same place");
   const std::uint64_t capacity = std::ranges::min(offers, {}, &DeltaOffer::capacity).capacity;
+  const std::uint64_t round = std::ranges::min(offers, {}, &DeltaOffer::round_bytes).round_bytes;
   memory_ =
       handle_of(std::make_shared<DeltaMemory>(host_ids_of(state), communicator_.rank(), capacity,
                                               place, state.session->engine().logger()),
                 state.session->config().shutdown_timeout);
   memory_->plan(place == DeltaPlace::Host
                     ? delta::open_host_site()
-                    : delta::open_device_site(*communicator.state(), *memory_),
+                    : delta::open_device_site(*communicator.state(), *memory_, round),
                 planned);
 } catch (...) {
   rethrow_as_error("DeltaGather");
@@ -201,6 +210,12 @@ int tersum_delta_create(tersum_comm_t* comm, const char* const* keys, const size
 int tersum_delta_create_in(tersum_comm_t* comm, const char* const* keys, const size_t* bytes,
                            size_t count, int local_ranks, tersum_delta_place_t place,
                            tersum_delta_t** delta) {
+  return tersum_delta_create_sized(comm, keys, bytes, count, local_ranks, place, 0, delta);
+}
+
+int tersum_delta_create_sized(tersum_comm_t* comm, const char* const* keys, const size_t* bytes,
+                              size_t count, int local_ranks, tersum_delta_place_t place,
+                              size_t round_bytes, tersum_delta_t** delta) {
   using tersum::c_api::required;
   return tersum::c_api::guarded([&] {
     auto& result = required(delta, "delta");
@@ -208,8 +223,9 @@ int tersum_delta_create_in(tersum_comm_t* comm, const char* const* keys, const s
     for (std::size_t i = 0; i < count; ++i)
       planned.push_back(
           {&required((&required(keys, "keys"))[i], "a key"), (&required(bytes, "bytes"))[i]});
-    result = new tersum_delta{tersum::DeltaGather(required(comm, "comm").communicator, planned,
-                                                  local_ranks, tersum::place_of(place))};
+    result =
+        new tersum_delta{tersum::DeltaGather(required(comm, "comm").communicator, planned,
+                                             local_ranks, tersum::place_of(place), round_bytes)};
   });
 }
 

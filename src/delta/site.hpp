@@ -105,8 +105,13 @@ class Site {
 /// Returns the site for tensors in host memory.
 std::shared_ptr<Site> open_host_site();
 
-/// Returns the site for tensors on the current GPU. It is collective, and blocks.
-std::shared_ptr<Site> open_device_site(const CommunicatorState& state, const DeltaMemory& memory);
+/// On a GPU a round covers about so much of a share: long enough to hide the launches of its kernels.
+constexpr std::size_t kMostRoundBytes = std::size_t{16} << 20;
+
+/// Returns the site for tensors on the current GPU. It is collective, and blocks. `round_bytes` is
+/// the same on all ranks.
+std::shared_ptr<Site> open_device_site(const CommunicatorState& state, const DeltaMemory& memory,
+                                       std::size_t round_bytes);
 
 /// Returns pages that are pinned for the current GPU. Error OutOfMemory, or Unsupported without one.
 std::shared_ptr<std::byte> pin_pages(std::size_t bytes);

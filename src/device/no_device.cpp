@@ -67,7 +67,7 @@ std::unique_ptr<DeviceGradients> open_device_gradients(Session&, std::shared_ptr
 
 }  // namespace tersum::runtime
 
-auto tersum::delta::open_device_site(const CommunicatorState&, const DeltaMemory&)
+auto tersum::delta::open_device_site(const CommunicatorState&, const DeltaMemory&, std::size_t)
     -> std::shared_ptr<Site> {
   runtime::refuse_device_memory();
 }

@@ -29,9 +29,6 @@ namespace {
 
 namespace changes = compressors::changes;
 
-/// A round covers about so much of a share: long enough to hide the launches of its kernels.
-/// It is no longer than a slice of gradients, so one setting shrinks the buffers of both.
-constexpr std::size_t kRoundBytes = std::size_t{16} << 20;
 /// Parts begin at whole packets of PCIe.
 constexpr std::size_t kPartAlignment = 256;
 
@@ -39,17 +36,11 @@ std::size_t aligned_for_parts(std::size_t bytes) {
   return (bytes + kPartAlignment - 1) / kPartAlignment * kPartAlignment;
 }
 
-/// Shares an object that owns memory of `device`. To free that waits for the whole GPU, whose kernels
+/// Shares an object that owns memory of a GPU. To free that waits for the whole GPU, whose kernels
 /// may be waiting for an engine. So if an engine lets go of it last, another thread frees it.
 template <class T>
-std::shared_ptr<T> freed_outside_engines(std::unique_ptr<T> object, int device) {
-  const auto destroy = [device](T* doomed) noexcept {
-    try {
-      const gpu::DeviceGuard guard(device);
-      delete doomed;
-    } catch (const Error&) {  // NOLINT(bugprone-empty-catch): the GPU is gone, and its memory too
-    }
-  };
+std::shared_ptr<T> freed_outside_engines(std::unique_ptr<T> object) {
+  const auto destroy = [](T* doomed) noexcept { delete doomed; };
   return {object.release(), [destroy, owner = ::getpid()](T* doomed) noexcept {
             if (::getpid() != owner) return;  // a forked child must not call CUDA
             if (!runtime::Engine::on_any_engine_thread()) return destroy(doomed);
@@ -97,10 +88,8 @@ std::size_t most_of_all_ranks(const CommunicatorState& state, std::uint64_t own)
 }
 
 /// Returns the pieces of each part in a round that has room for `parts` of them.
-std::size_t pieces_for(std::size_t parts, const Config& config) {
-  const std::size_t slice = config.device_slice_bytes;
-  const std::size_t bytes = slice > 0 ? std::min(slice, kRoundBytes) : kRoundBytes;
-  return std::max<std::size_t>(bytes / changes::kPieceBytes / parts, 1);
+std::size_t pieces_for(std::size_t parts, std::size_t round_bytes) {
+  return std::max<std::size_t>(round_bytes / changes::kPieceBytes / parts, 1);
 }
 
 }  // namespace
@@ -120,6 +109,7 @@ PinnedPages::PinnedPages(std::size_t bytes) : pages_(bytes) {
 }
 
 PinnedPages::~PinnedPages() {
+  const gpu::DeviceGuard guard(device_, std::nothrow);
   if (cudaHostUnregister(pages_.bytes().data()) != cudaSuccess) cudaGetLastError();
 }
 
@@ -130,7 +120,8 @@ SlotLayout::SlotLayout(std::size_t bytes, std::size_t held, std::size_t near, st
       rooms(aligned_for_parts(fetches + ranks * sizeof(gpu::CopyEnds))),
       end(rooms + (held + near) * part_room) {}
 
-DeviceSite::DeviceSite(const CommunicatorState& state, const DeltaMemory& memory)
+DeviceSite::DeviceSite(const CommunicatorState& state, const DeltaMemory& memory,
+                       std::size_t round_bytes)
     : engine_(state.session->engine()),
       device_(gpu::current_device()),
       place_(memory.place()),
@@ -142,13 +133,13 @@ DeviceSite::DeviceSite(const CommunicatorState& state, const DeltaMemory& memory
   runtime::StreamMark::prepare();
 
   const std::size_t most_held = most_of_all_ranks(state, held_);
-  pieces_in_round_ = pieces_for(most_held, state.session->config());
+  pieces_in_round_ = pieces_for(most_held, round_bytes);
   if (static_cast<std::size_t>(memory.hosts().count()) < ranks_) {
     const SlotLayout largest(pieces_in_round_ * changes::kPieceBytes, most_held, 0, ranks_);
     outbox_ = runtime::PeerOutbox::open(*state.session, state.group, Round::kSlots * largest.end,
                                         runtime::PeerOutbox::Use::Exclusive);
     if (!outbox_) {
-      pieces_in_round_ = pieces_for(most_held + ranks_, state.session->config());
+      pieces_in_round_ = pieces_for(most_held + ranks_, round_bytes);
       near_ = memory.neighbours().empty() ? 0 : ranks_;
     }
   }
@@ -163,7 +154,7 @@ SlotLayout DeviceSite::layout_for(std::size_t bytes) const {
 
 std::shared_ptr<DeltaCopies> DeviceSite::allocate(std::size_t count, std::size_t bytes) {
   const gpu::DeviceGuard guard(device_);
-  const auto share = freed_outside_engines(std::make_unique<Share>(place_, count, bytes), device_);
+  const auto share = freed_outside_engines(std::make_unique<Share>(place_, count, bytes));
   return {share, &share->copies};
 }
 
@@ -215,14 +206,14 @@ runtime::Task<> DeviceSite::read_copy(runtime::Operation& op, const std::byte* k
   if (failure) std::rethrow_exception(failure);
 }
 
-std::shared_ptr<Site> open_device_site(const CommunicatorState& state, const DeltaMemory& memory) {
-  return freed_outside_engines(std::make_unique<DeviceSite>(state, memory), gpu::current_device());
+std::shared_ptr<Site> open_device_site(const CommunicatorState& state, const DeltaMemory& memory,
+                                       std::size_t round_bytes) {
+  return freed_outside_engines(std::make_unique<DeviceSite>(state, memory, round_bytes));
 }
 
 std::shared_ptr<std::byte> pin_pages(std::size_t bytes) {
   runtime::require_gpu("pinned memory is asked for");
-  const auto pages =
-      freed_outside_engines(std::make_unique<PinnedPages>(bytes), gpu::current_device());
+  const auto pages = freed_outside_engines(std::make_unique<PinnedPages>(bytes));
   return {pages, pages->bytes().data()};
 }
 

@@ -6,6 +6,7 @@
 #include <optional>
 #include <span>
 
+#include "cuda/core/buffer.hpp"
 #include "cuda/core/stream.hpp"
 #include "src/delta/pages.hpp"
 #include "src/delta/site.hpp"
@@ -30,6 +31,7 @@ class PinnedPages {
   }
 
  private:
+  const int device_ = gpu::current_device();
   Pages pages_;
   std::byte* on_device_ = nullptr;
 };
@@ -51,7 +53,7 @@ struct SlotLayout {
 class DeviceSite final : public Site {
  public:
   /// See open_device_site().
-  DeviceSite(const CommunicatorState& state, const DeltaMemory& memory);
+  DeviceSite(const CommunicatorState& state, const DeltaMemory& memory, std::size_t round_bytes);
 
   std::shared_ptr<DeltaCopies> allocate(std::size_t count, std::size_t bytes) override;
   Readiness admit(const Call& call, Stream stream) override;

@@ -1,4 +1,5 @@
 // A DeltaGather for tensors on GPUs: kernels find and apply the changes.
+#include <array>
 #include <random>
 
 #include "cuda/core/kernel_copy.hpp"
@@ -266,6 +267,28 @@ TEST_F(DeviceDelta, LaunchesGoByRoundsAndNotByPieces) {
   EXPECT_EQ(launches_of(job), kRanks * kRounds * 3);
 }
 #endif
+
+TEST_F(DeviceDelta, TheLeastRoundBytesOfAllRanksCountAndOnlyLowerTheSize) {
+  Config config = quiet();
+  config.device_slice_bytes = 8 * kPieceBytes;
+  GpuJob job("ab", DeltaPlace::Device, kPieceBytes + 5002, config);
+  const auto pieces_with = [&](std::array<std::size_t, 2> pieces) {
+    each_rank(2, [&](int rank) {
+      const auto r = static_cast<std::size_t>(rank);
+      GpuJob::use_gpu_of(r);
+      job.gathers[r] =
+          DeltaGather(job.world[r], {}, 0, DeltaPlace::Device, pieces[r] * kPieceBytes);
+    });
+    const std::size_t first = job.gathers[0].memory()->site().pieces_in_round();
+    EXPECT_EQ(job.gathers[1].memory()->site().pieces_in_round(), first);
+    return 2 * first;  // A round has pieces of both parts.
+  };
+  EXPECT_EQ(pieces_with({0, 0}), 8u);
+  EXPECT_EQ(pieces_with({12, 100}), 8u);
+  EXPECT_EQ(pieces_with({0, 4}), 4u);
+  EXPECT_EQ(pieces_with({2, 6}), 2u);
+  job.gather();
+}
 
 TEST_F(DeviceDelta, MendsAFlippedBitInAnyShareOfACallWithMoreRoundsThanSlots) {
   constexpr std::size_t kBytes = (delta::Round::kSlots + 1) * kPieceBytes + 1002;
