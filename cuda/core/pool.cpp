@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <bit>
+#include <list>
 #include <map>
 #include <mutex>
 #include <utility>
@@ -11,22 +12,9 @@
 #include "cuda/core/error.hpp"
 #include "cuda/core/event_pool.hpp"
 #include "cuda/core/virtual_memory.hpp"
-#include "tersum/error.hpp"
 
 namespace tersum::gpu {
-
-struct BufferLease::Block {
-  std::byte* data = nullptr;
-  std::size_t bytes = 0;
-  VirtualBuffer own;  // empty: it is a piece of a page
-  Event released;
-  StreamView last;    // the stream that used it last
-  bool fresh = true;  // nothing has used it yet
-};
-
 namespace {
-
-constexpr std::size_t kOwnPages = std::size_t{2} << 20;  // from here on a buffer has its own
 
 // Lets this thread query events and allocate while some stream is being captured: neither touches
 // that stream.
@@ -43,124 +31,115 @@ class RelaxedCapture {
   cudaStreamCaptureMode mode_ = cudaStreamCaptureModeRelaxed;
 };
 
+/// Memory in one piece, and what is lent of it.
+struct PoolSegment {
+  /// Returns the first gap of so many bytes, which is lent then, or null.
+  std::byte* take(std::size_t bytes) {
+    std::byte* begin = memory.data();
+    for (const auto& [data, length] : lent) {
+      if (static_cast<std::size_t>(data - begin) >= bytes) break;
+      begin = data + length;
+    }
+    if (static_cast<std::size_t>(memory.data() + memory.bytes() - begin) < bytes) return nullptr;
+    lent.emplace(begin, bytes);
+    return begin;
+  }
+
+  VirtualBuffer memory;
+  std::map<std::byte*, std::size_t> lent;
+};
+
+/// A stream that has had a buffer, and its place when it gave the last one back.
+struct PoolUser {
+  StreamView stream;
+  Event released;
+};
+
 }  // namespace
 
 struct BufferPool::State {
-  using Block = BufferLease::Block;
+  /// So many streams need no event to be made, which may wait for other threads (EventPool).
+  static constexpr std::size_t kUsualStreams = 2;
 
   mutable std::mutex mutex;
-  int device = 0;
-  std::size_t allocations = 0;
+  const int device = current_device();
+  std::size_t reserved = 0, largest = 0, allocations = 0;
   EventPool events;
-  PieceAllocator pieces{Place::Device};
-  std::vector<std::unique_ptr<Block>> blocks;
-  std::map<std::size_t, std::vector<Block*>> free;  // by size class, oldest first
-
-  // Takes the best free block of a class: no wait needed, or else the one that is back for longest.
-  Block* take(std::size_t bytes, StreamView stream) {
-    const auto found = free.find(bytes);
-    if (found == free.end() || found->second.empty()) return nullptr;
-    auto& blocks_of_class = found->second;
-    auto best = std::find_if(blocks_of_class.begin(), blocks_of_class.end(), [](Block* block) {
-      return block->fresh || block->released.is_done();
-    });
-    if (best == blocks_of_class.end()) {
-      best = std::find_if(blocks_of_class.begin(), blocks_of_class.end(),
-                          [&](Block* block) { return block->last == stream; });
-      if (best == blocks_of_class.end()) best = blocks_of_class.begin();
-      stream.wait((*best)->released);
-    }
-    Block* block = *best;
-    blocks_of_class.erase(best);
-    return block;
-  }
+  std::list<PoolSegment> segments;  // Those on the device come first.
+  std::vector<PoolUser> users;
 
   ~State() {
-    for (const auto& block : blocks)
-      if (!block->fresh) cudaEventSynchronize(block->released.get());
+    const DeviceGuard guard(device, std::nothrow);
+    for (const PoolUser& user : users)
+      if (cudaEventSynchronize(user.released.get()) != cudaSuccess) cudaGetLastError();
   }
 
-  void drop_idle() {
-    for (auto& [bytes, blocks_of_class] : free) {
-      std::erase_if(blocks_of_class, [&](Block* block) {
-        if (block->own.bytes() == 0 || (!block->fresh && !block->released.is_done())) return false;
-        events.give(device, std::move(block->released));
-        std::erase_if(blocks, [&](const auto& owned) { return owned.get() == block; });
-        return true;
-      });
-    }
+  void order_behind_others(StreamView stream) {
+    if (std::ranges::find(users, stream, &PoolUser::stream) == users.end())
+      users.push_back({stream, events.take(device)});
+    for (const PoolUser& user : users)
+      if (user.stream != stream && !user.released.is_done()) stream.wait(user.released);
   }
 
-  void find_memory(Block& block) {
-    if (block.bytes < kOwnPages) {
-      block.data = pieces.take(block.bytes);
-    } else {
-      block.own = VirtualBuffer(Place::Device, block.bytes);
-      block.data = block.own.data();
-    }
-  }
-
-  Block* allocate(std::size_t bytes) {
+  std::byte* take(std::size_t bytes) {
+    for (PoolSegment& segment : segments)
+      if (std::byte* const data = segment.take(bytes)) return data;
     const DeviceGuard guard(device);
-    auto block = std::make_unique<Block>(Block{nullptr, bytes, {}, events.take(device), {}, true});
-    for (int attempt = 0;; ++attempt) {
-      try {
-        find_memory(*block);
-        break;
-      } catch (const Error& error) {
-        if (error.code() != Code::OutOfMemory || attempt > 0) throw;
-        drop_idle();
-      }
-    }
-    blocks.push_back(std::move(block));
-    free[bytes].reserve(blocks.size());  // so that giving back does not allocate
+    segments.push_back({VirtualBuffer(Place::Host, bytes), {}});
     ++allocations;
-    return blocks.back().get();
+    return segments.back().take(bytes);
   }
 
-  void give_back(Block* block, StreamView stream) noexcept {
+  void give_back(std::byte* data, StreamView stream) noexcept {
+    const DeviceGuard guard(device, std::nothrow);
     const std::lock_guard lock(mutex);
-    block->last = stream;
-    block->fresh = false;
-    if (cudaEventRecord(block->released.get(), stream.get()) != cudaSuccess) {
+    const Event& released = std::ranges::find(users, stream, &PoolUser::stream)->released;
+    if (cudaEventRecord(released.get(), stream.get()) != cudaSuccess) {
       cudaGetLastError();  // what has no event is never safe again
       return;
     }
-    free[block->bytes].push_back(block);
+    for (PoolSegment& segment : segments) segment.lent.erase(data);
   }
 };
 
-std::byte* BufferLease::data() const noexcept {
-  return block_ == nullptr ? nullptr : block_->data;
-}
-
-std::size_t BufferLease::bytes() const noexcept {
-  return block_ == nullptr ? 0 : block_->bytes;
-}
-
-void BufferLease::GiveBack::operator()(Block* block) const noexcept {
-  pool->state_->give_back(block, stream);
+void BufferLease::GiveBack::operator()(std::byte* data) const noexcept {
+  pool->state_->give_back(data, stream);
 }
 
 BufferPool::BufferPool() : state_(std::make_unique<State>()) {
-  check(cudaGetDevice(&state_->device), "cudaGetDevice");
+  state_->events.reserve(state_->device, State::kUsualStreams);
 }
 
 BufferPool::~BufferPool() = default;
 
-BufferLease BufferPool::acquire(std::size_t bytes, StreamView stream) {
-  const std::size_t rounded = class_bytes(bytes);
-  const std::lock_guard lock(state_->mutex);
-  const RelaxedCapture relaxed;
-  BufferLease::Block* block = state_->take(rounded, stream);
-  if (block == nullptr) block = state_->allocate(rounded);
-  BufferLease lease;
-  lease.block_ = {block, {this, stream}};
-  return lease;
+void BufferPool::reserve(std::size_t bytes, std::size_t largest) {
+  std::unique_lock lock(state_->mutex);
+  std::size_t lacking = bytes - std::min(bytes, state_->reserved);
+  if (largest > state_->largest) lacking = std::max(lacking, largest);
+  if (lacking == 0) return;
+  lock.unlock();  // The allocation may block.
+  const DeviceGuard guard(state_->device);
+  VirtualBuffer memory(Place::Device, lease_bytes(lacking));
+  lock.lock();
+  state_->reserved += memory.bytes();
+  state_->largest = std::max(state_->largest, memory.bytes());
+  state_->segments.push_front({std::move(memory), {}});
 }
 
-void BufferPool::reserve(std::size_t count) {
-  state_->events.reserve(state_->device, count);
+std::size_t BufferPool::reserved_bytes() const {
+  const std::lock_guard lock(state_->mutex);
+  return state_->reserved;
+}
+
+BufferLease BufferPool::acquire(std::size_t bytes, StreamView stream) {
+  BufferLease lease;
+  if (bytes == 0) return lease;
+  const std::size_t rounded = lease_bytes(bytes);
+  const std::lock_guard lock(state_->mutex);
+  const RelaxedCapture relaxed;
+  state_->order_behind_others(stream);
+  lease.data_ = {state_->take(rounded), {this, stream, rounded}};
+  return lease;
 }
 
 std::size_t BufferPool::allocations() const {

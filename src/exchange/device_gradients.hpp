@@ -64,10 +64,12 @@ class DeviceGradients {
   virtual std::size_t share_unit(const std::shared_ptr<const Compressor>& compressor) = 0;
 
   /// Makes what each slice will need of its own: all of the exchange's slices in device memory,
-  /// once, after connect() and before any exchange; and memory for the messages of those that
+  /// once, after connect() and before any exchange; and the device and pinned memory of those that
   /// `credit_bytes` lets be under way at a time. From then on streams may wait for slices, and CUDA
-  /// then lets nobody allocate. Collective, as connect(): throws on all ranks if it fails on one.
+  /// then lets nobody allocate. No later step takes device memory. `warmup`: the slices that differ
+  /// in the first steps. Collective, as connect(): throws on all ranks if it fails on one.
   virtual void prepare(std::span<const std::shared_ptr<const SliceJob>> jobs,
+                       std::span<const std::shared_ptr<const SliceJob>> warmup,
                        std::size_t credit_bytes) = 0;
 
   /// Combines one slice over all ranks. [engine]

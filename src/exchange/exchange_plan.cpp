@@ -329,17 +329,19 @@ const PlannedGradient& ExchangePlan::gradient(std::size_t number) const {
                                          " is outside 0.." + std::to_string(gradients.size() - 1));
 }
 
-std::uint32_t agree(Communicator communicator, const ExchangePlan& plan) {
+std::uint32_t agree(Communicator communicator, const ExchangePlan& plan,
+                    const std::exception_ptr& lack) {
   struct Entry {
-    std::uint64_t hash, id;
-    std::uint64_t residuals_by_host, relay_sums, sums_on_gpus;
+    std::uint64_t hash, id, residuals_by_host, relay_sums, sums_on_gpus, lacks_memory;
   };
   const Session& session = *communicator.state()->session;
-  Entry mine{plan.hash, 0, plan.residuals_by_host ? 1u : 0u, plan.relay_sums ? 1u : 0u,
-             plan.sums_on_gpus ? 1u : 0u};
+  Entry mine{plan.hash, 0, plan.residuals_by_host, plan.relay_sums, plan.sums_on_gpus, bool(lack)};
   session.run_on_engine([&] { mine.id = session.engine().new_group_id(); });
   std::vector<Entry> all(static_cast<std::size_t>(communicator.size()));
   communicator.all_gather(&mine, all.data(), sizeof(Entry), DType::UInt8).wait();
+  if (lack) std::rethrow_exception(lack);
+  if (std::ranges::any_of(all, &Entry::lacks_memory))
+    throw Error(Code::OutOfMemory, "another rank lacks memory for its exchange; it says why");
   const auto other =
       std::ranges::find_if(all, [&](const Entry& entry) { return entry.hash != all.front().hash; });
   if (other != all.end()) {

@@ -3,6 +3,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <exception>
 #include <memory>
 #include <optional>
 #include <string>
@@ -128,8 +129,10 @@ struct ExchangePlan {
 };
 
 /// Compares the plans of all ranks. Error Mismatch says where they differ, on all ranks alike.
-/// Returns an id for the exchange's own group. Collective, blocks.
-std::uint32_t agree(Communicator communicator, const ExchangePlan& plan);
+/// Returns an id for the exchange's own group. Collective, blocks. `lack`: this rank's Error
+/// OutOfMemory, or null. It is thrown here, and the other ranks then throw one too.
+std::uint32_t agree(Communicator communicator, const ExchangePlan& plan,
+                    const std::exception_ptr& lack);
 
 /// Compressor states, staged results and the device. The caller's side changes states between
 /// steps. The engine's side has it as const, and makes jobs: their slices work on the states and

@@ -23,6 +23,17 @@ void require_may_wait(const std::vector<std::shared_ptr<WorkState>>& works, cons
 
 using Jobs = std::vector<std::shared_ptr<const runtime::SliceJob>>;
 
+/// Returns the slices on a GPU that are dense in the first steps, as they are then.
+Jobs warmup_jobs(const ExchangePlan& plan, const ExchangeMemory& memory) {
+  Jobs jobs;
+  for (std::uint32_t slice = 0; slice < plan.slices.size(); ++slice) {
+    const PlannedGradient& first = plan.gradients[plan.slices[slice].gradients.front()];
+    if (first.on_device() && first.method->traits().dense_steps > 0)
+      jobs.push_back(memory.make_job(slice, 0));
+  }
+  return jobs;
+}
+
 /// Says once if a sparse method sends so much that sums travel in place of payloads.
 void report_sums(const CommunicatorState& communicator, const ExchangePlan& plan,
                  const Jobs& jobs) {
@@ -157,8 +168,15 @@ std::shared_ptr<ExchangeState> ExchangeState::open(const Communicator& communica
                                                    bool ranks_keep_state) {
   const auto& members = communicator.state();
   const auto plan = std::make_shared<ExchangePlan>(*members, std::move(gradients), options);
-  const auto memory = std::make_shared<ExchangeMemory>(*members, plan);
-  const std::uint32_t id = agree(communicator, *plan);
+  std::shared_ptr<ExchangeMemory> memory;
+  std::exception_ptr lack;
+  try {
+    memory = std::make_shared<ExchangeMemory>(*members, plan);
+  } catch (const Error& error) {
+    if (error.code() != Code::OutOfMemory) throw;
+    lack = std::current_exception();
+  }
+  const std::uint32_t id = agree(communicator, *plan, lack);
   runtime::DeviceGradients* const device = memory->device();
   const bool gpus_add_up = device != nullptr && device->connect(plan->hosts, needs_of(*plan));
   plan->choose_paths(gpus_add_up && !(ranks_keep_state && plan->has_state));
@@ -173,7 +191,8 @@ std::shared_ptr<ExchangeState> ExchangeState::open(const Communicator& communica
     report_hosts(*members, *plan, jobs);
   }
   std::erase_if(jobs, [](const auto& job) { return job->device == nullptr; });
-  if (device != nullptr) device->prepare(jobs, plan->schedule.credit_bytes);
+  if (device != nullptr)
+    device->prepare(jobs, warmup_jobs(*plan, *memory), plan->schedule.credit_bytes);
   state->rounds_->open();
   return state;
 }

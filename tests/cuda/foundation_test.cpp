@@ -265,12 +265,35 @@ TEST_F(Foundation, PoolAllocatesNothingInASteadyState) {
   b.synchronize();
 }
 
+TEST_F(Foundation, PoolServesAnySizesFromItsReserveAndTheRestFromPinnedMemory) {
+  constexpr std::size_t kPart = std::size_t{1} << 20;
+  const auto is_on_device = [](const BufferLease& lease) {
+    cudaPointerAttributes attributes{};
+    check(cudaPointerGetAttributes(&attributes, lease.data()), "cudaPointerGetAttributes");
+    return attributes.type == cudaMemoryTypeDevice;
+  };
+  BufferPool pool;
+  const Stream stream;
+  pool.reserve(4 * kPart, kPart);
+  for (const std::size_t bytes : {kPart, 3 * kPart, std::size_t{256}}) {
+    const BufferLease one = pool.acquire(bytes, stream);
+    const BufferLease rest = pool.acquire(4 * kPart - bytes, stream);
+    EXPECT_TRUE(is_on_device(one) && is_on_device(rest));
+    EXPECT_EQ(rest.data(), one.data() + bytes);
+    EXPECT_EQ(pool.allocations(), bytes == kPart ? 0u : 1u);
+    EXPECT_FALSE(is_on_device(pool.acquire(1000, stream)));
+    EXPECT_EQ(pool.allocations(), 1u);
+  }
+  EXPECT_EQ(pool.reserved_bytes(), 4 * kPart);
+}
+
 TEST_F(Foundation, PoolOrdersTheNextUserAfterTheLast) {
   BufferPool pool;
   const Stream a;
   const Stream b;
   constexpr std::size_t kBytes = std::size_t{64} << 20;
   const PinnedBuffer out(kBytes);
+  pool.reserve(kBytes, kBytes);
   {
     const BufferLease lease = pool.acquire(kBytes, a);
     for (int i = 0; i < 50; ++i) {
@@ -278,7 +301,7 @@ TEST_F(Foundation, PoolOrdersTheNextUserAfterTheLast) {
     }
   }
   const BufferLease lease = pool.acquire(kBytes, b);
-  EXPECT_EQ(pool.allocations(), 1u);
+  EXPECT_EQ(pool.allocations(), 0u);
   check(cudaMemsetAsync(lease.data(), 2, kBytes, b.get()), "set");
   b.synchronize();
   a.synchronize();

@@ -1,6 +1,7 @@
 // Slices in device memory: the compressors' device compressors, on a stream of the exchange's own.
 #include <cuda_runtime_api.h>
 
+#include <algorithm>
 #include <cstring>
 #include <string>
 #include <utility>
@@ -29,7 +30,7 @@ class DeviceCodec final : public SliceCodec {
   Task<std::span<const std::byte>> encode_bodies() override;
   Task<> decode_bodies(std::span<const std::byte> bodies) override;
   Task<> encode(std::span<const Pieces> shares, std::span<std::span<std::byte>> messages) override;
-  void free_values() override { slice_.free_values(); }
+  void free_values() override {}  // No DeviceSlice::Step leaves any.
   Task<std::size_t> encode_sum(std::span<const Piece> pieces,
                                std::span<const PayloadMessage> payloads,
                                std::span<std::byte> out) override;
@@ -58,7 +59,7 @@ class DeviceCodec final : public SliceCodec {
   std::byte* unpacked(const PayloadMessage& message) const {
     return const_cast<std::byte*>(message.bytes.data()) + plan_.bytes();
   }
-  /// Values go to the results; then the stream's work is over, and what it has found is thrown.
+  /// Waits until the stream's work is over, and throws what it has found.
   Task<> deliver();
   /// Throws what the stream has found wrong with payloads, once that has been fetched.
   void require_decoded() const {
@@ -142,8 +143,8 @@ Task<std::span<const std::byte>> DeviceCodec::encode_bodies() {
   const Compressor& compressor = *job_.compressor;
   const auto bodies = message(bodies_of(compressor, parts()));
   {
-    const gpu::DeviceGuard guard(device_.device());
-    payloads_ = device_.memory().acquire(room_for(compressor, parts()), stream_);
+    const DeviceSlice::Step step(slice_);
+    payloads_ = device_.acquire(device_.shared()->held(), room_for(compressor, parts()), stream_);
     slice_.encode(compressor, parts(), false, payloads_.data());
     std::size_t at = 0, body = 0;
     for (const Piece& piece : parts()) {
@@ -162,7 +163,7 @@ Task<std::span<const std::byte>> DeviceCodec::encode_bodies() {
 Task<> DeviceCodec::decode_bodies(std::span<const std::byte> bodies) {
   const Compressor& compressor = *job_.compressor;
   {
-    const gpu::DeviceGuard guard(device_.device());
+    const DeviceSlice::Step step(slice_);
     std::size_t at = 0, body = 0;
     for (const Piece& piece : parts()) {
       const std::size_t bytes = compressor.max_payload_bytes(piece.count);
@@ -172,6 +173,7 @@ Task<> DeviceCodec::decode_bodies(std::span<const std::byte> bodies) {
     }
     const auto me = encoder_of(op_, job_, op_.rank());
     slice_.decode(compressor, parts(), {payloads_.data(), at}, me, false);
+    slice_.store();
   }
   Task<> storing = deliver();
   co_await storing;
@@ -181,7 +183,7 @@ Task<> DeviceCodec::decode_bodies(std::span<const std::byte> bodies) {
 
 void DeviceCodec::encode_with(const Compressor& compressor, std::span<const Piece> pieces,
                               bool reducing, std::span<std::byte> out) {
-  const auto payloads = device_.memory().acquire(out.size(), stream_);
+  const auto payloads = slice_.acquire(out.size());
   slice_.encode(compressor, pieces, reducing, payloads.data());
   copy(out.data(), payloads.data(), out.size());
 }
@@ -221,7 +223,7 @@ Task<> DeviceCodec::unpack(std::span<const Piece> pieces, const PayloadMessage& 
 Task<> DeviceCodec::encode(std::span<const Pieces> shares,
                            std::span<std::span<std::byte>> messages) {
   {
-    const gpu::DeviceGuard guard(device_.device());
+    const DeviceSlice::Step step(slice_);
     for (std::size_t i = 0; i < shares.size(); ++i)
       encode_with(*job_.compressor, shares[i], false, messages[i]);
   }
@@ -236,7 +238,7 @@ Task<std::size_t> DeviceCodec::encode_sum(std::span<const Piece> pieces,
                                           std::span<std::byte> out) {
   for (const PayloadMessage& payload : payloads) co_await unpack(pieces, payload);
   {
-    const gpu::DeviceGuard guard(device_.device());
+    const DeviceSlice::Step step(slice_);
     if (job_.is_relayed) slice_.begin_share(pieces);
     for (const PayloadMessage& payload : payloads)
       decode(*job_.compressor, pieces, payload, &payload != payloads.data());
@@ -273,7 +275,7 @@ void DeviceCodec::check_payloads(std::span<const Piece> pieces,
 gpu::BufferLease DeviceCodec::upload(const Compressor& compressor, std::span<const Piece> pieces,
                                      std::span<const PayloadMessage> messages) {
   const std::size_t room = room_for(compressor, pieces);
-  auto payloads = device_.memory().acquire(messages.size() * room, stream_);
+  auto payloads = slice_.acquire(messages.size() * room);
   std::byte* to = payloads.data();
   for (const PayloadMessage& message : messages) {
     check_payloads(pieces, message);
@@ -298,7 +300,7 @@ void DeviceCodec::decode(const Compressor& compressor, std::span<const Piece> pi
 
 /// Values become the mean of the payloads that are not 0 there.
 void DeviceCodec::decode_mean(std::span<const PayloadMessage> payloads) {
-  const auto room = device_.memory().acquire(2 * count() * sizeof(float), stream_);
+  const auto room = slice_.acquire(2 * count() * sizeof(float));
   gpu::check(cudaMemsetAsync(room.data(), 0, 2 * count() * sizeof(float), stream_.get()),
              "cudaMemsetAsync");
   float* const sums = room.as<float>();
@@ -312,18 +314,20 @@ void DeviceCodec::decode_mean(std::span<const PayloadMessage> payloads) {
 Task<> DeviceCodec::store_sum(std::span<const PayloadMessage> payloads) {
   for (const PayloadMessage& payload : payloads) co_await unpack(parts(), payload);
   if (job_.over_senders) {
-    const gpu::DeviceGuard guard(device_.device());
+    const DeviceSlice::Step step(slice_);
     decode_mean(payloads);
+    slice_.store();
   } else if (slice_.is_fused(*job_.compressor)) {
-    const gpu::DeviceGuard guard(device_.device());
+    const DeviceSlice::Step step(slice_);
     const auto all = upload(*job_.compressor, parts(), payloads);
     slice_.decode_results(*job_.compressor, parts(), all.data(), payloads.size(), true);
   } else {
-    const gpu::DeviceGuard guard(device_.device());
+    const DeviceSlice::Step step(slice_);
     gpu::check(cudaMemsetAsync(slice_.values(), 0, count() * sizeof(float), stream_.get()),
                "cudaMemsetAsync");
     for (const PayloadMessage& payload : payloads) decode(*job_.compressor, parts(), payload, true);
     for (const Piece& piece : parts()) slice_.average(piece);
+    slice_.store();
   }
   co_await deliver();
 }
@@ -332,7 +336,7 @@ Task<> DeviceCodec::store(std::span<const Pieces> shares,
                           std::span<const PayloadMessage> payloads) {
   for (std::size_t i = 0; i < shares.size(); ++i) co_await unpack(shares[i], payloads[i]);
   {
-    const gpu::DeviceGuard guard(device_.device());
+    const DeviceSlice::Step step(slice_);
     for (std::size_t i = 0; i < shares.size(); ++i) {
       if (job_.is_relayed) {
         slice_.begin_share(shares[i]);
@@ -347,14 +351,16 @@ Task<> DeviceCodec::store(std::span<const Pieces> shares,
         decode(*job_.reducer, shares[i], payloads[i], false);
       }
     }
+    slice_.store();
   }
   co_await deliver();
 }
 
 Task<> DeviceCodec::store(std::span<const std::byte> values) {
   {
-    const gpu::DeviceGuard guard(device_.device());
+    const DeviceSlice::Step step(slice_);
     copy(slice_.values(), values.data(), values.size());
+    slice_.store();
   }
   return deliver();
 }
@@ -362,7 +368,6 @@ Task<> DeviceCodec::store(std::span<const std::byte> values) {
 Task<> DeviceCodec::deliver() {
   {
     const gpu::DeviceGuard guard(device_.device());
-    slice_.store();
     slice_.status().fetch(stream_);
   }
   StreamEvent stored(device_.engine(), device_.device(), stream_);
@@ -372,6 +377,41 @@ Task<> DeviceCodec::deliver() {
 }
 
 }  // namespace
+
+SliceMemory codec_memory(const ExchangeDevice& device, const SliceJob& job, int ranks, int rank) {
+  if (job.dense) return {};
+  using gpu::BufferPool;
+  const Compressor& compressor = *job.compressor;
+  const Aggregation aggregation = compressor.traits().aggregation;
+  const bool has_owner = job.owner != SliceJob::kAll;
+  const bool is_fused = job.dtype != DType::Float64 && device.coder(compressor).is_fused();
+  const std::size_t room = room_for(compressor, whole_parts(job));
+  std::size_t values = values_bytes(job), payloads = room, held = 0;
+  if (aggregation == Aggregation::Linear && !has_owner) {
+    held = BufferPool::lease_bytes(std::exchange(payloads, 0));
+  } else if (job.is_relayed || (!has_owner && aggregation == Aggregation::Recompress &&
+                                !swaps_payloads(job, ranks))) {
+    std::size_t share = 0, payload = 0;
+    for (const Pieces& pieces : share_out(job, ranks)) {
+      if (pieces.empty()) continue;
+      share = std::max(share, pieces.back().at + pieces.back().count - pieces.front().at);
+      payload = std::max({payload, room_for(compressor, pieces), room_for(*job.reducer, pieces)});
+    }
+    payloads = 2 * BufferPool::lease_bytes(payload);  // A share may not fit the last one's hole.
+    if (job.is_relayed)
+      values = std::max(is_fused ? 0 : values, BufferPool::lease_bytes(share * sizeof(float)));
+  } else if (job.over_senders) {
+    values += BufferPool::lease_bytes(2 * job.count() * sizeof(float));
+  } else if (is_fused) {
+    values = 0;
+    if (job.gives_result_to(rank)) payloads *= static_cast<std::size_t>(ranks);
+  } else if (!job.gives_result_to(rank) && job.input_dtype() == DType::Float32) {
+    values = 0;
+  }
+  return {
+      .scratch = values + BufferPool::lease_bytes(payloads) + coder_workspace_bytes(device, job),
+      .held = held};
+}
 
 std::unique_ptr<SliceCodec> make_device_codec(ExchangeDevice& device, Operation& op,
                                               const SliceJob& job) {

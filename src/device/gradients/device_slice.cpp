@@ -2,7 +2,7 @@
 
 #include <cuda_runtime_api.h>
 
-#include <bit>
+#include <algorithm>
 #include <utility>
 
 #include "cuda/compressors/elementwise.hpp"
@@ -22,6 +22,38 @@ DeviceSlice::~DeviceSlice() {
   if (status_) device_.shared()->give_status(std::move(status_));
 }
 
+DeviceSlice::Step::~Step() {
+  slice_.values_lease_ = {};
+  slice_.elements_ = {};
+  slice_.workspace_ = {};
+  slice_.share_ = {};
+  slice_.values_ = nullptr;
+  slice_.inputs_read_ = false;
+}
+
+gpu::BufferLease DeviceSlice::acquire(std::size_t bytes) {
+  SharedDevice& shared = *device_.shared();
+  return device_.acquire(job_.has_rounds() ? shared.held() : shared.scratch(job_.slice), bytes,
+                         stream_);
+}
+
+std::size_t values_bytes(const SliceJob& job) {
+  if (job.dtype == DType::Float32 && job.parts.size() == 1) return 0;
+  return gpu::BufferPool::lease_bytes(job.count() * sizeof(float));
+}
+
+std::size_t coder_workspace_bytes(const ExchangeDevice& device, const SliceJob& job) {
+  const bool encodes_sums =
+      job.is_relayed || (job.owner == SliceJob::kAll &&
+                         job.compressor->traits().aggregation == Aggregation::Recompress);
+  const gpu::DeviceCompressor& coder = device.coder(*job.compressor);
+  const gpu::DeviceCompressor& reducer = encodes_sums ? device.coder(*job.reducer) : coder;
+  std::size_t most = 0;
+  for (const SlicePart& part : job.parts)
+    most = std::max({most, coder.workspace_bytes(part.count), reducer.workspace_bytes(part.count)});
+  return most;
+}
+
 /// True if its results are fp32 and lie one after the other.
 static bool results_are_values(const SliceJob& job) {
   if (job.dtype != DType::Float32) return false;
@@ -36,23 +68,15 @@ static bool results_are_values(const SliceJob& job) {
 float* DeviceSlice::values() {
   if (values_ != nullptr) return values_;
   if (results_are_values(job_)) return values_ = reinterpret_cast<float*>(job_.parts[0].result);
-  values_lease_ = device_.memory().acquire(count_ * sizeof(float), stream_);
+  values_lease_ = acquire(count_ * sizeof(float));
   return values_ = values_lease_.as<float>();
-}
-
-void DeviceSlice::free_values() {
-  const gpu::DeviceGuard guard(device_.device());
-  values_lease_ = {};
-  workspace_ = {};
-  values_ = nullptr;
 }
 
 void DeviceSlice::begin_share(std::span<const Piece> pieces) {
   if (pieces.empty()) return;
   share_at_ = pieces.front().at;
   const std::size_t count = pieces.back().at + pieces.back().count - share_at_;
-  // The pool keeps buffers of each size that it has lent, so there must be few sizes.
-  share_ = device_.memory().acquire(std::bit_ceil(count * sizeof(float)), stream_);
+  share_ = acquire(count * sizeof(float));
 }
 
 void DeviceSlice::load_own(std::span<const Piece> pieces) {
@@ -72,8 +96,14 @@ void DeviceSlice::store(std::span<const Piece> pieces) {
 }
 
 std::span<std::byte> DeviceSlice::workspace(std::size_t bytes) {
-  if (workspace_.bytes() < bytes) workspace_ = device_.memory().acquire(bytes, stream_);
+  if (workspace_.bytes() < bytes) workspace_ = acquire(bytes);
   return {workspace_.data(), workspace_.bytes()};
+}
+
+/// It is taken once for all pieces, because one that grew would leave holes in the pool.
+std::span<std::byte> DeviceSlice::coder_workspace(std::size_t bytes) {
+  if (workspace_.bytes() < bytes) bytes = std::max(bytes, coder_workspace_bytes(device_, job_));
+  return workspace(bytes);
 }
 
 const float* DeviceSlice::input_of(const Piece& piece) {
@@ -87,8 +117,7 @@ const float* DeviceSlice::input_of(const Piece& piece) {
 }
 
 std::byte* DeviceSlice::elements() {
-  if (elements_.data() == nullptr)
-    elements_ = device_.memory().acquire(count_ * element(), stream_);
+  if (elements_.data() == nullptr) elements_ = acquire(count_ * element());
   return elements_.data();
 }
 
@@ -130,7 +159,8 @@ void DeviceSlice::encode(const Compressor& compressor, std::span<const Piece> pi
                      piece.count, context, out);
     } else {
       coder.compress(stream_, reducing ? values_of(piece) : input_of(piece), piece.count, context,
-                     device_state_of(state), out, workspace(coder.workspace_bytes(piece.count)));
+                     device_state_of(state), out,
+                     coder_workspace(coder.workspace_bytes(piece.count)));
     }
     out += payload_stride(coder.payload_bytes(piece.count));
   }
@@ -143,7 +173,7 @@ void DeviceSlice::decode(const Compressor& compressor, std::span<const Piece> pi
   for (const Piece& piece : pieces) {
     const auto payload = payloads.subspan(at, coder.payload_bytes(piece.count));
     const SliceContext context = context_of(piece, encoder);
-    const auto space = workspace(coder.workspace_bytes(piece.count));
+    const auto space = coder_workspace(coder.workspace_bytes(piece.count));
     coder.decompress(stream_, payload, context, values_of(piece), piece.count, space, *status_,
                      add);
     at += payload_stride(payload.size());

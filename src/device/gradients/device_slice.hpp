@@ -13,6 +13,20 @@ namespace tersum::runtime {
 /// Engine's thread.
 class DeviceSlice {
  public:
+  /// Makes the device current. At its end the slice gives its values, elements and workspace back,
+  /// in the order of its stream. No co_await may come in between: the next slice needs that memory.
+  class Step {
+   public:
+    explicit Step(DeviceSlice& slice) : slice_(slice), guard_(slice.device_.device()) {}
+    ~Step();
+    Step(const Step&) = delete;
+    Step& operator=(const Step&) = delete;
+
+   private:
+    DeviceSlice& slice_;
+    const gpu::DeviceGuard guard_;
+  };
+
   DeviceSlice(ExchangeDevice& device, Operation& op, const SliceJob& job);
   ~DeviceSlice();
   DeviceSlice(const DeviceSlice&) = delete;
@@ -35,8 +49,6 @@ class DeviceSlice {
     return share_.data() != nullptr ? share_.as<float>() + (piece.at - share_at_)
                                     : values() + piece.at;
   }
-  /// Frees the values and the workspace. They are taken again when they are needed.
-  void free_values();
   /// Until end_share(), only `pieces`, which follow each other, have values, in memory of their
   /// own. A relayed slice so leaves the gradient alone, and takes no fp32 copy of all of it.
   void begin_share(std::span<const Piece> pieces);
@@ -73,9 +85,12 @@ class DeviceSlice {
 
   /// At least `bytes` of scratch, for what follows in the stream.
   std::span<std::byte> workspace(std::size_t bytes);
+  /// Memory until the end of the Step at most. A method with rounds has no Steps, and keeps it.
+  gpu::BufferLease acquire(std::size_t bytes);
 
  private:
   void move_elements(bool gathering);
+  std::span<std::byte> coder_workspace(std::size_t bytes);
 
   ExchangeDevice& device_;
   Operation& op_;
@@ -90,5 +105,10 @@ class DeviceSlice {
   bool inputs_read_ = false;  // gathered to values
   bool has_results_ = false;
 };
+
+/// The most that DeviceSlice::values() takes of a pool.
+std::size_t values_bytes(const SliceJob& job);
+/// The workspace in which the job's coders can encode and decode any of its pieces.
+std::size_t coder_workspace_bytes(const ExchangeDevice& device, const SliceJob& job);
 
 }  // namespace tersum::runtime

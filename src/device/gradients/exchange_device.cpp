@@ -129,6 +129,7 @@ ExchangeDevice::ExchangeDevice(Session& session, std::shared_ptr<Group> group)
 }
 
 ExchangeDevice::~ExchangeDevice() {
+  shared_->withdraw(this);
   try {
     shared_->synchronize();
   } catch (const Error&) {  // the device is lost: nothing runs there
@@ -242,13 +243,18 @@ std::size_t ExchangeDevice::share_unit(const std::shared_ptr<const Compressor>& 
 }
 
 void ExchangeDevice::prepare(std::span<const std::shared_ptr<const SliceJob>> jobs,
+                             std::span<const std::shared_ptr<const SliceJob>> warmup,
                              std::size_t credit_bytes) {
   const gpu::DeviceGuard guard(device_);
   std::exception_ptr error;
+  SharedDevice::ScratchPools former;  // To free them waits for streams, so that comes last.
   try {
     make_room_for_messages(jobs, credit_bytes);
-    // Each buffer has an event: sums, values, elements, workspace and payloads.
-    memory().reserve(8 * std::min(jobs.size(), SharedDevice::kMostUnderWay));
+    std::vector<SliceMemory> slices;
+    for (const auto& job : jobs) slices.push_back(memory_of(*job));
+    for (const auto& job : warmup) slices.push_back(memory_of(*job));
+    former = shared_->reserve_device(this, MemoryDemand::of(std::move(slices), credit_bytes));
+    session_.run_on_engine([&] { shared_->swap_scratch(former); });
   } catch (...) {
     error = std::current_exception();
   }
@@ -257,6 +263,42 @@ void ExchangeDevice::prepare(std::span<const std::shared_ptr<const SliceJob>> jo
   if (!agreed)
     throw Error(Code::OutOfMemory,
                 "another rank could not prepare its gradient exchange on its GPU; it says why");
+}
+
+/// It follows the paths of exchange().
+SliceMemory ExchangeDevice::memory_of(const SliceJob& job) const {
+  SliceMemory memory;
+  std::size_t bytes = job.count() * element_bytes(job.dtype);
+  if (job.on_host) {
+    memory = {};
+  } else if (job.has_rounds()) {
+    memory.held = gpu::BufferPool::lease_bytes(room_for_rounds(job).device) + values_bytes(job);
+  } else if (peers_ && job.may_sum_locally()) {
+    memory.scratch = peers_->scratch_bytes(job);
+  } else if (job.hosts == nullptr) {
+    memory = codec_memory(*this, job, group_->size(), group_->rank());
+  } else if (const SliceShares shares(job);
+             job.hosts->hosts() > 1 && shares.own != nullptr && shares.own->count > 0) {
+    memory = codec_memory(*this, job_between_hosts(job, shares, nullptr), job.hosts->hosts(),
+                          job.hosts->host());
+    memory.held += gpu::BufferPool::lease_bytes(shares.own->count * sizeof(float));
+    // Small shares leave room for as many slices again, which peers may start beyond the credit.
+    bytes = std::max(bytes / 2, shares.own->count * element_bytes(job.dtype));
+  }
+  memory.slice = job.slice;
+  memory.charge = std::max(bytes, kSmallestCharge);
+  return memory;
+}
+
+gpu::BufferLease ExchangeDevice::acquire(gpu::BufferPool& pool, std::size_t bytes,
+                                         gpu::StreamView stream) {
+  const std::size_t before = pool.allocations();
+  gpu::BufferLease lease = pool.acquire(bytes, stream);
+  if (pool.allocations() > before)
+    engine_.logger().debug(
+        std::string("the GPU's ") + (&pool == &shared_->held() ? "buffers" : "scratch buffers") +
+        " for slices are full, so " + std::to_string(bytes) + " bytes more lie in pinned memory");
+  return lease;
 }
 
 /// Of each size as much as is needed when as many slices as the credit lets be under way have

@@ -8,6 +8,7 @@
 #include "cuda/twins/rounds.hpp"
 #include "src/device/calls/peer_outbox.hpp"
 #include "src/device/gradients/shared_device.hpp"
+#include "src/device/gradients/slice_memory.hpp"
 #include "src/device/streams/stream_event.hpp"
 #include "src/engine/engine.hpp"
 #include "src/exchange/by_host.hpp"
@@ -31,6 +32,7 @@ class ExchangeDevice final : public DeviceGradients {
   bool connect(const HostLayout& hosts, const Needs& needs) override;
   std::size_t share_unit(const std::shared_ptr<const Compressor>& compressor) override;
   void prepare(std::span<const std::shared_ptr<const SliceJob>> jobs,
+               std::span<const std::shared_ptr<const SliceJob>> warmup,
                std::size_t credit_bytes) override;
   Task<> exchange(Operation& op, const SliceJob& job) override;
   std::unique_ptr<SliceCodec> codec(Operation& op, const SliceJob& job) override;
@@ -42,7 +44,8 @@ class ExchangeDevice final : public DeviceGradients {
   int device() const noexcept { return device_; }
   Engine& engine() const noexcept { return engine_; }
   const std::shared_ptr<SharedDevice>& shared() const noexcept { return shared_; }
-  gpu::BufferPool& memory() noexcept { return shared_->memory(); }
+  /// As gpu::BufferPool::acquire() on a pool of shared(). It logs when that has to pin memory.
+  gpu::BufferLease acquire(gpu::BufferPool& pool, std::size_t bytes, gpu::StreamView stream);
   /// Null where the ranks of a host share neither GPU memory nor pinned memory.
   const std::shared_ptr<PeerOutbox>& outbox() const noexcept { return outbox_; }
   const gpu::DeviceCompressor& coder(const Compressor& compressor) const {
@@ -52,6 +55,7 @@ class ExchangeDevice final : public DeviceGradients {
  private:
   void make_room_for_messages(std::span<const std::shared_ptr<const SliceJob>> jobs,
                               std::size_t credit_bytes);
+  SliceMemory memory_of(const SliceJob& job) const;
   std::vector<std::size_t> pinned_of(const SliceJob& job) const;
   gpu::twins::RoomSize room_for_rounds(const SliceJob& job) const;
   Task<> exchange_in_rounds(Operation& op, const SliceJob& job);
@@ -80,6 +84,9 @@ gpu::DeviceCompressorState* device_state_of(CompressorState* state) noexcept;
 inline std::size_t pinned_for(const SliceJob& job, std::size_t bytes) {
   return job.dense || job.compressor->traits().fixed_size ? bytes : 2 * bytes;
 }
+
+/// Device memory that its codec takes, as rank `rank` of `ranks`.
+SliceMemory codec_memory(const ExchangeDevice& device, const SliceJob& job, int ranks, int rank);
 
 /// Pinned memory of a slice that goes by host, if its elements reach the peers in messages.
 std::size_t pinned_inside_host(const SliceJob& job, const SliceShares& shares);

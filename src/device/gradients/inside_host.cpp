@@ -205,7 +205,7 @@ Task<> InsideHostGpus::swap(std::uint64_t hop, const std::vector<Parcel>& out,
 void InsideHostGpus::add_up(const Sources& sources) {
   const bool is_result = job_.hosts->hosts() == 1;
   if (!is_result)
-    sums_ = device_.shared()->memory().acquire(shares_.own->count * sizeof(float), stream_);
+    sums_ = device_.acquire(device_.shared()->held(), shares_.own->count * sizeof(float), stream_);
   const auto place = std::ranges::lower_bound(shares_.peers, op_.rank()) - shares_.peers.begin();
   std::size_t at = 0;
   for (const SlicePart& part : shares_.own->parts) {

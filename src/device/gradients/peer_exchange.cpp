@@ -36,7 +36,7 @@ std::uint64_t sent_bytes(const SliceJob& job, std::uint64_t ranks) {
 }  // namespace
 
 PeerExchange::PeerExchange(Session& session, std::shared_ptr<Group> group)
-    : group_(std::move(group)), device_(gpu::current_device()), peers_(session, group_) {
+    : group_(std::move(group)), peers_(session, group_) {
   peers_.connect();
 }
 
@@ -59,6 +59,19 @@ const gpu::CompressedMethod& PeerExchange::method_of(const SliceJob& job) {
       .first->second;
 }
 
+std::size_t PeerExchange::workspace_bytes(const SliceJob& job) {
+  const gpu::CompressedMethod& method = method_of(job);
+  std::size_t most = 0;
+  for (const SlicePart& part : job.parts)
+    most = std::max(most, method.workspace_bytes(part.count, group_->size()));
+  return most;
+}
+
+std::size_t PeerExchange::scratch_bytes(const SliceJob& job) {
+  if (!job.dense) return values_bytes(job) + workspace_bytes(job);
+  return job.parts.size() > 1 ? job.count() * element_bytes(job.dtype) : 0;
+}
+
 /// What a slice can do before its turn's kernels, while those of the turn before run: all memory
 /// that these use is there, and elements are in one place.
 void PeerExchange::prepare(DeviceSlice& slice) {
@@ -66,14 +79,9 @@ void PeerExchange::prepare(DeviceSlice& slice) {
     if (slice.parts().size() > 1) slice.gather();
     return;
   }
-  const gpu::CompressedMethod& method = method_of(slice.job());
-  std::size_t workspace = 0;
-  for (const Piece& piece : slice.parts()) {
-    slice.input_of(piece);
-    workspace = std::max(workspace, method.workspace_bytes(piece.count, group_->size()));
-  }
+  for (const Piece& piece : slice.parts()) slice.input_of(piece);
   slice.values();
-  slice.workspace(workspace);
+  slice.workspace(workspace_bytes(slice.job()));
 }
 
 void PeerExchange::deliver(DeviceSlice& slice) {
@@ -119,7 +127,7 @@ Task<> PeerExchange::exchange(DeviceSlice& slice) {
   Task<> turn = peers_.turns().take(op);
   co_await turn;
   {
-    const gpu::DeviceGuard guard(device_);
+    const DeviceSlice::Step step(slice);
     prepare(slice);
     peers_.launch(slice.stream(),
                   [&] { slice.job().dense ? reduce_dense(slice) : reduce_compressed(slice); });

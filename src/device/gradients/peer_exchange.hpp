@@ -24,6 +24,10 @@ class PeerExchange {
   /// [engine]
   Task<> exchange(DeviceSlice& slice);
 
+  /// The scratch memory that exchange() takes. The first call for a compressor comes before any
+  /// exchange.
+  std::size_t scratch_bytes(const SliceJob& job);
+
   /// Ends all that runs and waits, now and later. [engine]
   void abort() noexcept { peers_.abort(); }
   bool aborted() const noexcept { return peers_.aborted(); }
@@ -35,6 +39,7 @@ class PeerExchange {
  private:
   PeerExchange(Session& session, std::shared_ptr<Group> group);
 
+  std::size_t workspace_bytes(const SliceJob& job);
   void prepare(DeviceSlice& slice);
   void deliver(DeviceSlice& slice);
   void reduce_dense(DeviceSlice& slice);
@@ -42,7 +47,6 @@ class PeerExchange {
   const gpu::CompressedMethod& method_of(const SliceJob& job);
 
   const std::shared_ptr<Group> group_;
-  const int device_;
   std::map<const Compressor*, gpu::CompressedMethod> methods_;
   HostPeers peers_;
 };

@@ -3,6 +3,7 @@
 #include <cuda_runtime_api.h>
 
 #include <algorithm>
+#include <string>
 #include <utility>
 
 namespace tersum::runtime {
@@ -30,7 +31,7 @@ std::shared_ptr<SharedDevice> SharedDevice::of(const std::shared_ptr<Group>& gro
 
 SharedDevice::SharedDevice() : device_(gpu::current_device()) {
   statuses_.reserve(kMostUnderWay);
-  memory_.acquire(1, states_stream_);  // the driver's functions for it are looked up the first time
+  for (auto& pool : scratch_) pool = std::make_unique<gpu::BufferPool>();
   states_changed();
 }
 
@@ -56,7 +57,7 @@ void SharedDevice::synchronize() {
 }
 
 gpu::StreamView SharedDevice::stream(std::uint32_t slice) {
-  const gpu::Stream& stream = streams_[slice % kStreams];
+  const gpu::Stream& stream = streams_[slice % kSliceStreams];
   stream.wait(states_changed_);
   return stream.view();
 }
@@ -79,6 +80,43 @@ void SharedDevice::reserve_pinned(const std::map<std::size_t, std::size_t>& coun
     lacking.insert(lacking.end(), count - std::min(count, reserved_[bytes]), bytes);
   if (!lacking.empty()) pinned_.reserve(lacking);
   for (const std::size_t bytes : lacking) ++reserved_[bytes];
+}
+
+SharedDevice::ScratchPools SharedDevice::reserve_device(const void* exchange,
+                                                        const MemoryDemand& demand) {
+  const std::lock_guard lock(reserve_mutex_);
+  demands_[exchange] = demand;
+  MemoryDemand all;
+  for (const auto& [owner, one] : demands_) all.add(one);
+  ScratchPools larger;
+  try {
+    held_.reserve(all.held_in_flight(), all.largest_held);
+    for (std::size_t i = 0; i < kSliceStreams; ++i) {
+      if (all.scratch[i] <= scratch_[i]->reserved_bytes()) continue;
+      larger[i] = std::make_unique<gpu::BufferPool>();
+      larger[i]->reserve(all.scratch[i], all.scratch[i]);
+    }
+  } catch (const Error& error) {
+    if (error.code() != Code::OutOfMemory) throw;
+    std::size_t bytes = all.held_in_flight();
+    for (const std::size_t scratch : all.scratch) bytes += scratch;
+    throw Error(Code::OutOfMemory,
+                "the GPU has no room for the " + std::to_string(bytes) +
+                    " bytes in which a gradient exchange works; smaller slices and a smaller "
+                    "credit take less (TERSUM_DEVICE_SLICE_BYTES and TERSUM_DEVICE_CREDIT_BYTES, "
+                    "or ExchangeOptions)");
+  }
+  return larger;
+}
+
+void SharedDevice::swap_scratch(ScratchPools& pools) noexcept {
+  for (std::size_t i = 0; i < kSliceStreams; ++i)
+    if (pools[i]) std::swap(scratch_[i], pools[i]);
+}
+
+void SharedDevice::withdraw(const void* exchange) noexcept {
+  const std::lock_guard lock(reserve_mutex_);
+  demands_.erase(exchange);
 }
 
 SharedDevice::StatusWord SharedDevice::take_status(gpu::StreamView stream) {

@@ -12,6 +12,7 @@
 #include "cuda/compressors/device_compressor.hpp"
 #include "cuda/core/event.hpp"
 #include "cuda/core/pool.hpp"
+#include "src/device/gradients/slice_memory.hpp"
 #include "src/device/streams/pinned_pool.hpp"
 #include "src/engine/group.hpp"
 
@@ -23,6 +24,7 @@ class PeerExchange;
 class SharedDevice {
  public:
   using StatusWord = std::unique_ptr<gpu::DecodeStatus>;
+  using ScratchPools = std::array<std::unique_ptr<gpu::BufferPool>, kSliceStreams>;
 
   /// That of `group` on the device that is current.
   static std::shared_ptr<SharedDevice> of(const std::shared_ptr<Group>& group);
@@ -33,7 +35,13 @@ class SharedDevice {
   SharedDevice& operator=(const SharedDevice&) = delete;
 
   int device() const noexcept { return device_; }
-  gpu::BufferPool& memory() noexcept { return memory_; }
+  /// For what slices keep while they wait for other ranks.
+  gpu::BufferPool& held() noexcept { return held_; }
+  /// For what a slice needs only while the engine fills its stream. So it serves one slice at a
+  /// time, however many are in flight. [engine]
+  gpu::BufferPool& scratch(std::uint32_t slice) noexcept {
+    return *scratch_[slice % kSliceStreams];
+  }
   PinnedPool& pinned() noexcept { return pinned_; }
 
   /// The stream of a slice: a few take turns. It runs after the last change of states.
@@ -52,6 +60,15 @@ class SharedDevice {
   /// From now on the pinned pool has so many buffers of each size class at least.
   void reserve_pinned(const std::map<std::size_t, std::size_t>& counts);
 
+  /// Takes the device memory that one more exchange needs beside the others, until withdraw().
+  /// Returns larger scratch pools for swap_scratch(), and null where the present one is enough.
+  /// Error OutOfMemory.
+  ScratchPools reserve_device(const void* exchange, const MemoryDemand& demand);
+  /// Puts those of `pools` that are not null to use, and leaves the former ones there. [engine]
+  void swap_scratch(ScratchPools& pools) noexcept;
+  /// The memory of this exchange serves those that come later.
+  void withdraw(const void* exchange) noexcept;
+
   /// Clear, in the order of `stream`.
   StatusWord take_status(gpu::StreamView stream);
   void give_status(StatusWord status) noexcept;
@@ -63,17 +80,14 @@ class SharedDevice {
   static constexpr std::size_t kMostUnderWay = 16'384;
 
  private:
-  /// With two, one slice is prepared while another one is reduced. Not more: each busy stream takes
-  /// one of CUDA's few queues (most_held_streams()).
-  static constexpr std::size_t kStreams = 2;
-
   const int device_;
   // All of high priority: what trains is in the others.
   gpu::Stream ready_stream_{gpu::StreamPriority::High}, states_stream_{gpu::StreamPriority::High};
   gpu::Event ready_, states_changed_;
-  std::array<gpu::Stream, kStreams> streams_{gpu::Stream(gpu::StreamPriority::High),
-                                             gpu::Stream(gpu::StreamPriority::High)};
-  gpu::BufferPool memory_;
+  std::array<gpu::Stream, kSliceStreams> streams_{gpu::Stream(gpu::StreamPriority::High),
+                                                  gpu::Stream(gpu::StreamPriority::High)};
+  gpu::BufferPool held_;
+  ScratchPools scratch_;
   PinnedPool pinned_;
   gpu::DeviceBuffer status_words_{kMostUnderWay * sizeof(std::uint32_t)};
   gpu::PinnedBuffer status_copies_{kMostUnderWay * sizeof(std::uint32_t)};
@@ -83,6 +97,7 @@ class SharedDevice {
   std::mutex ready_mutex_, reserve_mutex_, status_mutex_, kept_mutex_;
   std::vector<PinnedLease> kept_;
   std::map<std::size_t, std::size_t> reserved_;  // pinned buffers, by size class
+  std::map<const void*, MemoryDemand> demands_;  // by exchange
   std::vector<StatusWord> statuses_;
   std::size_t statuses_made_ = 0;
 };

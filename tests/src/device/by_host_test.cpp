@@ -2,15 +2,20 @@
 // memory that it takes, and residuals of an earlier release. Ranks are processes.
 #include <gtest/gtest.h>
 
+#include <array>
+#include <chrono>
 #include <cmath>
 #include <fstream>
 #include <iterator>
 #include <string>
+#include <thread>
 #include <vector>
 
+#include "src/device/gradients/shared_device.hpp"
 #include "src/device_gradients_support.hpp"
 #include "src/device_job.hpp"
 #include "src/hosts_support.hpp"
+#include "src/session/session.hpp"
 
 namespace tersum::test {
 namespace {
@@ -101,6 +106,7 @@ class RankOfHost {
     ExchangeOptions options;
     options.compressor = kWithoutState;
     options.in_place = true;
+    options.credit_bytes = std::size_t{1} << 17;  // The first layers fill it.
     const gpu::Stream stream;
     const DeviceTensors tensors(layer);
     std::vector<GradientExchange> layers;
@@ -117,6 +123,36 @@ class RankOfHost {
     };
     const std::size_t with_few = add_layers(4);
     EXPECT_EQ(add_layers(28), with_few);
+  }
+
+  /// Host a has the sums of two slices while it waits for host b. Its credit is for one of them.
+  void keeps_sums_beyond_the_credit_in_pinned_memory() {
+    const Model model = {gradient("large", 550'000)};  // A share's sums take more than 1 MiB.
+    ExchangeOptions options = compressing(kWithoutState);
+    options.credit_bytes = 1;
+    options.slice_bytes = std::size_t{4} << 20;
+    const gpu::Stream stream;
+    const std::array tensors{DeviceTensors(model), DeviceTensors(model)};
+    std::array exchanges{GradientExchange(communicator_, on_device(model), options),
+                         GradientExchange(communicator_, on_device(model), options)};
+    const auto shared = runtime::SharedDevice::of(communicator_.state()->group);
+    const std::size_t reserved = shared->held().reserved_bytes();
+    const bool is_early = hosts_[place_] == 'a';
+    if (!is_early) communicator_.barrier().wait();
+    for (std::size_t i = 0; i < 2; ++i) {
+      tensors[i].write(gradients_of(model, rank_, 0), stream);
+      const Work work = exchanges[i].submit(0, tensors[i][0], stream.view());
+      while (is_early && work.stage() < Stage::Exchanging)
+        std::this_thread::sleep_for(std::chrono::milliseconds(1));
+    }
+    if (is_early) communicator_.barrier().wait();
+    const Tensors right = results_by_host(hosts_, model, options, 1)[place_][0];
+    for (std::size_t i = 0; i < 2; ++i) {
+      exchanges[i].commit();
+      EXPECT_TRUE(tensors[i].read(stream) == right);
+    }
+    EXPECT_EQ(shared->held().reserved_bytes(), reserved);
+    EXPECT_TRUE(!is_early || shared->held().allocations() == 1);
   }
 
   void loads_what_f07fd35_has_saved(bool residuals_by_host) {
@@ -171,6 +207,8 @@ TEST(DeviceByHostRank, Runs) {
     rank.adds_up_for_owners();
   } else if (what == "memory") {
     rank.takes_no_memory_for_further_layers();
+  } else if (what == "overdrawn") {
+    rank.keeps_sums_beyond_the_credit_in_pinned_memory();
   } else {
     rank.loads_what_f07fd35_has_saved(false);
     rank.loads_what_f07fd35_has_saved(true);
@@ -215,6 +253,10 @@ TEST_F(DeviceByHost, OneHostAddsUpForOwners) {
 TEST_F(DeviceByHost, MemoryDoesNotGrowWithTheLayers) {
   run("aabb", "memory");
   run("aa", "memory");
+}
+
+TEST_F(DeviceByHost, SlicesBeyondTheCreditTakeNoMoreOfTheGpu) {
+  run("aabb", "overdrawn");
 }
 
 TEST_F(DeviceByHost, ResidualsOfAnEarlierReleaseLoadWhole) {
