@@ -75,6 +75,12 @@ class Rank:
     device: object  # torch.device
 
 
+def _check_contexts(device_type):
+    """A rank may have used only the GPUs that it has chosen: see tests/simgpu/README.md."""
+    if device_type == "simgpu":
+        importlib.import_module("torch").simgpu.check_contexts()
+
+
 def _rank_main(pipes, function, arguments, environment, device_type, backend, timeouts):
     pipe, errors = pipes
     with errors:  # the present test's, for capfd; the server has that of the first test
@@ -106,11 +112,13 @@ def _rank_main(pipes, function, arguments, environment, device_type, backend, ti
         result = (True, pickle.dumps(function(Rank(rank, size, device), *arguments)))
         if dist.is_initialized():
             dist.destroy_process_group()
+        _check_contexts(device_type)
     except BaseException:  # pytest's failures are no Exceptions
         result = (False, traceback.format_exc())
     pipe.send(result)
     if result[0]:  # it ends without Python's exit handlers, which a slower rank takes for a death
         pipe.poll(20)
+        _check_contexts(device_type)  # Connections end in the background.
 
 
 def _collect(pipes, processes, may_die, timeout):

@@ -77,6 +77,7 @@ function(simgpu_pytest name labels)
 endfunction()
 
 simgpu_pytest(device "gpu;choice" test_simgpu_device.py)
+simgpu_pytest(shared_card "gpu;choice" test_shared_card.py test_graphs.py)
 simgpu_pytest(old_driver choice test_old_driver.py)
 set_property(TEST simgpu.old_driver APPEND PROPERTY ENVIRONMENT SIMGPU_LIBRARY=$<TARGET_FILE:simgpu>
   SIMGPU_CUDA_HEADERS=${SIMGPU_CUDA_HEADERS})

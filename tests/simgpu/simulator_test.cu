@@ -109,6 +109,46 @@ TEST(SimulatedGpu, AllocatesOnlyWhenNoThreadIsBlockedInACopy) {
   held.release();
 }
 
+/// Exits with 0 if `free` makes a context on GPU 0 in a new thread, for something of GPU 1.
+template <class Make, class Free>
+void exit_after_freeing(Make make, Free free) {
+  cudaSetDevice(1);
+  const auto thing = make();
+  const bool had_context = simgpu::has_context(0);
+  start([&] { free(thing); }).wait();
+  std::_Exit(!had_context && simgpu::has_context(0) ? 0 : 1);
+}
+
+TEST(SimulatedGpuDeathTest, MakesAContextOnTheCurrentGpuOfAThreadThatFrees) {
+  GTEST_FLAG_SET(death_test_style, "threadsafe");
+  setenv("SIMGPU_DEVICES", "2", 1);
+  const auto ends_well = testing::ExitedWithCode(0);
+  const auto on_device = [] { return (new DeviceBuffer(4))->data(); };
+  const auto pinned = [] { return (new PinnedBuffer(4))->data(); };
+  EXPECT_EXIT(exit_after_freeing(on_device, cudaFree), ends_well, "");
+  EXPECT_EXIT(exit_after_freeing(pinned, cudaFreeHost), ends_well, "");
+  EXPECT_EXIT(exit_after_freeing([] { return (new Event)->get(); }, cudaEventDestroy), ends_well,
+              "");
+  EXPECT_EXIT(exit_after_freeing([] { return (new Stream)->get(); }, cudaStreamDestroy), ends_well,
+              "");
+}
+
+TEST(SimulatedGpu, FailsAGlobalCaptureIfAnyThreadAllocates) {
+  const Stream stream;
+  for (const auto mode : {cudaStreamCaptureModeGlobal, cudaStreamCaptureModeThreadLocal}) {
+    const bool is_global = mode == cudaStreamCaptureModeGlobal;
+    void* memory = nullptr;
+    cudaGraph_t graph = nullptr;
+    check(cudaStreamBeginCapture(stream.get(), mode), "cudaStreamBeginCapture");
+    start([&] { EXPECT_EQ(cudaMalloc(&memory, 4) != cudaSuccess, is_global); }).wait();
+    EXPECT_EQ(cudaStreamEndCapture(stream.get(), &graph),
+              is_global ? cudaErrorStreamCaptureInvalidated : cudaSuccess);
+    cudaGetLastError();
+    cudaGraphDestroy(graph);
+    cudaFree(memory);
+  }
+}
+
 __global__ void sum_of_block(int* sum) {
   __shared__ int of_warp[32];
   int value = static_cast<int>(threadIdx.x);

@@ -15,7 +15,7 @@ struct Event {
   int device = 0;
   std::shared_ptr<Clock::time_point> time;  // null: it keeps none
   Mark mark;
-  Graph* capture = nullptr;
+  unsigned long long capture = 0;  // the number of the capture that it was last recorded in
   std::vector<cudaGraphNode_t> dependencies;
 };
 
@@ -36,6 +36,7 @@ cudaError_t cudaEventCreateWithFlags(cudaEvent_t* handle, unsigned flags) {
 }
 
 cudaError_t cudaEventDestroy(cudaEvent_t handle) {
+  use_current_context();
   const Lock lock = enter(event_of(handle).device);
   delete &event_of(handle);
   return cudaSuccess;
@@ -48,18 +49,22 @@ cudaError_t cudaEventRecord(cudaEvent_t handle, cudaStream_t stream) {
   if (event.time && call.stream.capture == nullptr)
     enqueue(call.lock, call.stream, {[time = event.time] { *time = Clock::now(); }, false});
   event.mark = end_of(call.lock, call.stream);
-  event.capture = call.stream.capture;
+  event.capture = number_of(call.stream.capture);
   event.dependencies = call.stream.dependencies;
   return cudaSuccess;
 }
 
 cudaError_t cudaEventQuery(cudaEvent_t handle) {
   const Lock lock = enter(event_of(handle).device);
+  Graph* const graph = running_capture(lock, event_of(handle).capture);
+  if (const cudaError_t error = check_no_capture(lock, __func__, graph)) return error;
   return event_of(handle).mark.is_reached() ? cudaSuccess : cudaErrorNotReady;
 }
 
 cudaError_t cudaEventSynchronize(cudaEvent_t handle) {
   Lock lock = enter(event_of(handle).device);
+  Graph* const graph = running_capture(lock, event_of(handle).capture);
+  if (const cudaError_t error = check_no_capture(lock, __func__, graph)) return error;
   count_wait();
   await(lock, Mark(event_of(handle).mark));  // a copy: the event may be recorded again meanwhile
   return cudaSuccess;
@@ -77,11 +82,14 @@ cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t from, cudaEven
 cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t handle, unsigned) {
   StreamCall call(stream);
   const Event& event = event_of(handle);
-  if (event.capture != nullptr) {
-    join_capture(call.stream, *event.capture, event.dependencies);
+  if (Graph* const graph = running_capture(call.lock, event.capture)) {
+    join_capture(call.stream, *graph, event.dependencies);
     return cudaSuccess;
   }
-  if (call.stream.capture != nullptr) return result(cudaErrorStreamCaptureIsolation);
+  if (call.stream.capture != nullptr) {
+    invalidate(*call.stream.capture, "a wait for an event from outside of it");
+    return result(cudaErrorStreamCaptureIsolation);
+  }
   enqueue_wait(call.lock, call.stream, event.mark);
   return cudaSuccess;
 }

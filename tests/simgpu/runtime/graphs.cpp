@@ -1,7 +1,9 @@
 #include "graphs.hpp"
 
 #include <algorithm>
+#include <cstdio>
 #include <deque>
+#include <thread>
 #include <utility>
 
 namespace simgpu {
@@ -17,9 +19,26 @@ struct Graph {
   unsigned long long id = 0;
   std::deque<Node> nodes;         ///< their addresses are the handles
   std::vector<Stream*> branches;  ///< the first one began the capture
+  cudaStreamCaptureMode mode = cudaStreamCaptureModeGlobal;
+  std::thread::id thread = std::this_thread::get_id();
+  bool is_invalid = false;
 };
 
 namespace {
+
+thread_local cudaStreamCaptureMode mode_of_thread = cudaStreamCaptureModeGlobal;
+
+std::vector<Graph*>& captures(const Lock&) {
+  static auto& all = *new std::vector<Graph*>;
+  return all;
+}
+
+bool forbids_unsafe_calls(const Graph& graph) {
+  if (graph.mode == cudaStreamCaptureModeRelaxed || mode_of_thread == cudaStreamCaptureModeRelaxed)
+    return false;
+  return graph.thread == std::this_thread::get_id() ||
+         (graph.mode == cudaStreamCaptureModeGlobal && mode_of_thread == graph.mode);
+}
 
 /// The first branch runs in the stream of the launch, each other one in a stream of its own.
 struct Executable {
@@ -47,36 +66,66 @@ void join_capture(Stream& stream, Graph& graph, const std::vector<cudaGraphNode_
   stream.dependencies.insert(stream.dependencies.end(), nodes.begin(), nodes.end());
 }
 
+unsigned long long number_of(const Graph* graph) {
+  return graph != nullptr ? graph->id : 0;
+}
+
+Graph* running_capture(const Lock& lock, unsigned long long number) {
+  const auto found = std::ranges::find(captures(lock), number, &Graph::id);
+  return found != captures(lock).end() ? *found : nullptr;
+}
+
+void invalidate(Graph& graph, const char* cause) {
+  if (!std::exchange(graph.is_invalid, true))
+    std::fprintf(stderr, "simgpu: a capture fails because of %s\n", cause);
+}
+
+cudaError_t check_no_capture(const Lock& lock, const char* call, Graph* touched) {
+  cudaError_t code = cudaSuccess;
+  for (Graph* const graph : captures(lock)) {
+    if (graph != touched && !forbids_unsafe_calls(*graph)) continue;
+    invalidate(*graph, call);
+    code = cudaErrorStreamCaptureUnsupported;
+  }
+  return result(code);
+}
+
 }  // namespace simgpu
 
 using namespace simgpu;
 
 cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode* mode) {
-  thread_local cudaStreamCaptureMode own = cudaStreamCaptureModeGlobal;
-  std::swap(own, *mode);
+  std::swap(mode_of_thread, *mode);
   return cudaSuccess;
 }
 
-cudaError_t cudaStreamBeginCapture(cudaStream_t stream, cudaStreamCaptureMode) {
-  static unsigned long long captures = 0;
+cudaError_t cudaStreamBeginCapture(cudaStream_t stream, cudaStreamCaptureMode mode) {
+  static unsigned long long begun = 0;
+  if (stream == nullptr) return result(cudaErrorStreamCaptureUnsupported);
   const StreamCall call(stream);
   if (call.stream.capture != nullptr) return result(cudaErrorIllegalState);
   auto* const graph = new Graph;
-  graph->id = ++captures;
+  graph->id = ++begun;
+  graph->mode = mode;
+  captures(call.lock).push_back(graph);
   join_capture(call.stream, *graph, {});
   return cudaSuccess;
 }
 
 cudaError_t cudaStreamEndCapture(cudaStream_t stream, cudaGraph_t* handle) {
-  const StreamCall call(stream);
+  StreamCall call(stream);
   Graph* const graph = call.stream.capture;
   if (graph == nullptr) return result(cudaErrorIllegalState);
   for (Stream* branch : graph->branches) {
     branch->capture = nullptr;
     branch->dependencies.clear();
   }
-  *handle = reinterpret_cast<cudaGraph_t>(graph);
-  return cudaSuccess;
+  std::erase(captures(call.lock), graph);
+  *handle = graph->is_invalid ? nullptr : reinterpret_cast<cudaGraph_t>(graph);
+  if (*handle != nullptr) return cudaSuccess;
+  call.lock.unlock();  // What its operations keep may call CUDA when it goes.
+  delete graph;
+  return result(cudaErrorStreamCaptureInvalidated);
 }
 
 cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatus* status,
@@ -86,6 +135,7 @@ cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatu
   const StreamCall call(stream);
   Graph* const graph = call.stream.capture;
   *status = graph != nullptr ? cudaStreamCaptureStatusActive : cudaStreamCaptureStatusNone;
+  if (graph != nullptr && graph->is_invalid) *status = cudaStreamCaptureStatusInvalidated;
   if (id != nullptr && graph != nullptr) *id = graph->id;
   if (handle != nullptr) *handle = reinterpret_cast<cudaGraph_t>(graph);
   if (dependencies != nullptr) *dependencies = call.stream.dependencies.data();

@@ -9,7 +9,9 @@
 #include <fstream>
 #include <map>
 #include <string>
+#include <utility>
 
+#include "graphs.hpp"
 #include "ledger/ledger.hpp"
 #include "streams.hpp"
 #include "traps/broken_peers.hpp"
@@ -128,16 +130,16 @@ bool is_shared_mapping(const void* data) {
 }
 
 /// cudaFree() and its kin wait for the whole device.
-cudaError_t release_when_idle(void* data) {
+cudaError_t release_when_idle(const char* call, void* data) {
+  use_current_context();
   Lock lock(state().mutex);
+  if (const cudaError_t error = check_no_capture(lock, call)) return error;
   const std::optional<Allocation> allocation = find_allocation(lock, data);
   lock.unlock();
   const bool is_on_device = allocation && allocation->device != kHost;
   const int device = is_on_device ? allocation->device : current_device();
-  if (is_on_device || data == nullptr || state().devices[device].has_context)
-    lock = enter(device);
-  else
-    lock.lock();
+  if (!state().devices[device].has_context) return result(cudaErrorInitializationError);  // forked
+  lock = enter(device);
   if (data == nullptr) return cudaSuccess;
   await_device(lock, device);
   return release(lock, data);
@@ -159,6 +161,7 @@ std::optional<Allocation> find_allocation(const Lock&, const void* address) {
 }
 
 bool has_room(const Lock&, int device, std::size_t bytes) {
+  if (device != kHost && state().devices[device].is_cached) return false;
   const std::size_t used = device == kHost ? 0 : state().devices[device].used_bytes;
   return bytes <= settings().memory_bytes - used;
 }
@@ -174,6 +177,20 @@ void place(const Lock&, std::byte* reserved, int device) {
   count_memory(allocation, static_cast<std::int64_t>(allocation.bytes));
   if (device != kHost) state().devices[device].used_bytes += allocation.bytes;
   protect(allocation);
+}
+
+void set_cache_holds_all(bool holds_all) {
+  const Lock lock(state().mutex);
+  state().devices[current_device()].is_cached = holds_all;
+}
+
+cudaError_t allocate_for_cache(void** data, std::size_t bytes) {
+  const Lock lock = enter(current_device(), CallKind::Allocating);
+  bool& is_cached = state().devices[current_device()].is_cached;
+  const bool was_cached = std::exchange(is_cached, false);
+  const cudaError_t code = allocate(lock, data, bytes, current_device(), Kind::Shareable);
+  is_cached = was_cached;
+  return code;
 }
 
 cudaError_t release(const Lock&, void* data) {
@@ -202,6 +219,7 @@ using namespace simgpu;
 
 cudaError_t cudaMalloc(void** data, std::size_t bytes) {
   const Lock lock = enter(current_device(), CallKind::Allocating);
+  if (const cudaError_t error = check_no_capture(lock, __func__)) return error;
   return allocate(lock, data, bytes, current_device(), Kind::Shareable);
 }
 
@@ -212,12 +230,14 @@ cudaError_t cudaMallocAsync(void** data, std::size_t bytes, cudaStream_t stream)
 
 cudaError_t cudaHostAlloc(void** data, std::size_t bytes, unsigned) {
   const Lock lock = enter(current_device(), CallKind::Allocating);
+  if (const cudaError_t error = check_no_capture(lock, __func__)) return error;
   return allocate(lock, data, bytes, kHost, Kind::Private);
 }
 
 cudaError_t cudaHostRegister(void* data, std::size_t bytes, unsigned) {
   if (!settings().ipc && is_shared_mapping(data)) return result(cudaErrorNotSupported);
   const Lock lock = enter(current_device(), CallKind::Allocating);
+  if (const cudaError_t error = check_no_capture(lock, __func__)) return error;
   const Allocation allocation{
       .data = static_cast<std::byte*>(data), .bytes = bytes, .kind = Kind::Registered};
   remember(allocation);
@@ -226,15 +246,15 @@ cudaError_t cudaHostRegister(void* data, std::size_t bytes, unsigned) {
 }
 
 cudaError_t cudaFree(void* data) {
-  return release_when_idle(data);
+  return release_when_idle(__func__, data);
 }
 
 cudaError_t cudaFreeHost(void* data) {
-  return release_when_idle(data);
+  return release_when_idle(__func__, data);
 }
 
 cudaError_t cudaHostUnregister(void* data) {
-  return release_when_idle(data);
+  return release_when_idle(__func__, data);
 }
 
 cudaError_t cudaFreeAsync(void* data, cudaStream_t stream) {
@@ -256,7 +276,8 @@ cudaError_t cudaHostGetDevicePointer(void** on_device, void* on_host, unsigned) 
 cudaError_t cudaMemGetInfo(std::size_t* free, std::size_t* total) {
   const Lock lock = enter(current_device());
   *total = settings().memory_bytes;
-  *free = *total - state().devices[current_device()].used_bytes;
+  const Device& device = state().devices[current_device()];
+  *free = device.is_cached ? 0 : *total - device.used_bytes;
   return cudaSuccess;
 }
 
@@ -303,5 +324,7 @@ cudaError_t cudaIpcOpenMemHandle(void** data, cudaIpcMemHandle_t bytes, unsigned
 }
 
 cudaError_t cudaIpcCloseMemHandle(void* data) {
-  return release(enter(current_device()), data);
+  const Lock lock = enter(current_device());
+  if (const cudaError_t error = check_no_capture(lock, __func__)) return error;
+  return release(lock, data);
 }

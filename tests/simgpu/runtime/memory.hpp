@@ -40,6 +40,12 @@ std::byte* reserve(const Lock& lock, std::size_t bytes);
 bool has_room(const Lock& lock, int device, std::size_t bytes);
 void place(const Lock& lock, std::byte* reserved, int device);
 
+/// While this holds, the free memory of the current device counts as held by a framework's cache.
+/// Then only allocate_for_cache() gets any.
+void set_cache_holds_all(bool holds_all);
+/// It is cudaMalloc() for that cache, and spoils no capture.
+cudaError_t allocate_for_cache(void** data, std::size_t bytes);
+
 /// Frees an allocation of any kind at once.
 cudaError_t release(const Lock& lock, void* data);
 

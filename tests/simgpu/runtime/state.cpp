@@ -1,9 +1,12 @@
 #include "state.hpp"
 
+#include <execinfo.h>
 #include <pthread.h>
 #include <sys/mman.h>
+#include <unistd.h>
 
 #include <algorithm>
+#include <cstdio>
 #include <utility>
 
 namespace simgpu {
@@ -24,8 +27,16 @@ void after_fork() {
 
 [[maybe_unused]] const int fork_handler = pthread_atfork(nullptr, nullptr, after_fork);
 
+void log_context(int device) {
+  std::array<void*, 40> frames{};
+  std::fprintf(stderr, "simgpu: a context is made on GPU %d by\n", device);
+  backtrace_symbols_fd(frames.data(), backtrace(frames.data(), frames.size()), STDERR_FILENO);
+}
+
 /// Under the mutex.
-void make_context(Device& device) {
+void make_context(int number) {
+  Device& device = state().devices[number];
+  if (setting("SIMGPU_LOG_CONTEXTS", 0) != 0) log_context(number);
   if (is_bad_fork) die("a forked process uses a GPU that its parent has used");
   if (settings().protect) device.protection_key = pkey_alloc(0, PKEY_DISABLE_ACCESS);
   device.queues.resize(settings().queues);
@@ -60,12 +71,17 @@ void set_current_device(int device) {
 Lock enter(int number, CallKind kind) {
   Lock lock(state().mutex);
   Device& device = state().devices.at(number);
-  if (!device.has_context) make_context(device);
+  if (!device.has_context) make_context(number);
   state().gate_opened.wait(lock, [&] {
     return device.loading_threads == 0 &&
            (kind == CallKind::Ordinary || device.blocked_threads == 0);
   });
   return lock;
+}
+
+void use_current_context() {
+  const Lock lock(state().mutex);
+  if (!is_bad_fork && !state().devices[current].has_context) make_context(current);
 }
 
 cudaError_t result(cudaError_t code) {

@@ -31,6 +31,7 @@ struct Device {
 
   // The rest is guarded by the mutex of the State.
   std::size_t used_bytes = 0;
+  bool is_cached = false;  ///< a framework's cache holds all memory that is not used
   std::shared_ptr<Stream> default_stream;
   std::vector<HardwareQueue> queues;
   std::size_t next_queue = 0;
@@ -65,6 +66,10 @@ enum class CallKind {
 
 /// Begins a call that needs the context of a device, and makes that context. Takes the mutex.
 [[nodiscard]] Lock enter(int device, CallKind kind = CallKind::Ordinary);
+
+/// As in CUDA, a call that frees something of any device, or waits for a stream, first makes a
+/// context on the thread's current one, which is device 0 in a new thread.
+void use_current_context();
 
 /// Adds the calling thread to Device::loading_threads or blocked_threads. Made and destroyed under
 /// the mutex.

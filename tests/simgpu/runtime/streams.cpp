@@ -176,14 +176,17 @@ cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned flags, i
 }
 
 cudaError_t cudaStreamDestroy(cudaStream_t stream) {
+  use_current_context();
   const StreamCall call(stream);
   destroy_stream(call.lock, call.stream);
   return cudaSuccess;
 }
 
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
+  use_current_context();
   StreamCall call(stream);
-  if (call.stream.capture != nullptr) return result(cudaErrorStreamCaptureUnsupported);
+  if (const cudaError_t error = check_no_capture(call.lock, __func__, call.stream.capture))
+    return error;
   count_wait();
   await(call.lock, end_of(call.lock, call.stream));
   return cudaSuccess;
@@ -191,6 +194,8 @@ cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
 
 cudaError_t cudaStreamQuery(cudaStream_t stream) {
   const StreamCall call(stream);
+  if (const cudaError_t error = check_no_capture(call.lock, __func__, call.stream.capture))
+    return error;
   return end_of(call.lock, call.stream).is_reached() ? cudaSuccess : cudaErrorNotReady;
 }
 
@@ -207,6 +212,7 @@ cudaError_t cudaStreamGetId(cudaStream_t stream, unsigned long long* id) {
 
 cudaError_t cudaDeviceSynchronize() {
   Lock lock = enter(current_device());
+  if (const cudaError_t error = check_no_capture(lock, __func__)) return error;
   await_device(lock, current_device());
   return cudaSuccess;
 }

@@ -8,11 +8,12 @@
 #include <list>
 #include <map>
 #include <mutex>
+#include <set>
 #include <tuple>
 #include <unordered_set>
 #include <vector>
 
-#include "../runtime/settings.hpp"
+#include "../runtime/memory.hpp"
 #include "streams.hpp"
 
 namespace simgpu::pytorch {
@@ -23,12 +24,25 @@ using c10::CachingDeviceAllocator::DeviceStats;
 constexpr std::size_t kGranularity = 512;
 constexpr int kPinned = -1;
 
-/// A block serves only requests of its own kind: device, stream and size.
-using Kind = std::tuple<int, c10::StreamId, std::size_t>;
+/// A block serves only requests of its own kind: device, stream, size, and the capture or 0.
+using Kind = std::tuple<int, c10::StreamId, std::size_t, unsigned long long>;
+
+/// As in PyTorch, the allocator's own calls do not spoil a capture.
+class RelaxedCapture {
+ public:
+  RelaxedCapture() { cudaThreadExchangeStreamCaptureMode(&mode_); }
+  ~RelaxedCapture() { cudaThreadExchangeStreamCaptureMode(&mode_); }
+  RelaxedCapture(const RelaxedCapture&) = delete;
+  RelaxedCapture& operator=(const RelaxedCapture&) = delete;
+
+ private:
+  cudaStreamCaptureMode mode_ = cudaStreamCaptureModeRelaxed;
+};
 
 struct Block {
   Kind kind;
   void* data = nullptr;
+  c10::Device made_on = active_device();
   std::unordered_set<c10::Stream> other_users;
   std::list<StreamProgress> pending_uses;  // once it is freed
 
@@ -59,9 +73,33 @@ class Cache {
     const std::lock_guard lock(mutex_);
     if (block->device() != kPinned)
       stats_[block->device()].allocated_bytes[0].decrease(block->bytes());
-    for (const c10::Stream& stream : block->other_users) block->pending_uses.emplace_back(stream);
-    block->other_users.clear();
-    (block->pending_uses.empty() ? free_[block->kind] : pending_).push_back(block);
+    if (captures_.empty() || block->other_users.empty())
+      retire(block);
+    else
+      deferred_.push_back(block);  // The events of a capture cannot be asked.
+  }
+
+  void begin_capture(unsigned long long capture) {
+    const std::lock_guard lock(mutex_);
+    captures_.insert(capture);
+    graphs_.insert(capture);
+  }
+
+  void end_capture(unsigned long long capture) {
+    const std::lock_guard lock(mutex_);
+    captures_.erase(capture);
+    if (!captures_.empty()) return;
+    for (Block* block : std::exchange(deferred_, {})) retire(block);
+  }
+
+  bool is_capturing() {
+    const std::lock_guard lock(mutex_);
+    return !captures_.empty();
+  }
+
+  void release_graph(unsigned long long capture) {
+    const std::lock_guard lock(mutex_);
+    graphs_.erase(capture);
   }
 
   void record(Block& block, const c10::Stream& stream) {
@@ -71,10 +109,13 @@ class Cache {
   }
 
   void empty() {
+    set_cache_holds_all(false);
     const std::lock_guard lock(mutex_);
     collect_finished();
-    for (auto& [kind, blocks] : std::exchange(free_, {})) {
-      for (Block* block : blocks) {
+    for (auto& [kind, blocks] : free_) {
+      if (graphs_.contains(std::get<3>(kind))) continue;
+      for (Block* block : std::exchange(blocks, {})) {
+        const c10::DeviceGuard guard(block->made_on);
         check(block->device() == kPinned ? cudaFreeHost(block->data) : cudaFree(block->data));
         if (block->device() != kPinned)
           stats_[block->device()].reserved_bytes[0].decrease(block->bytes());
@@ -90,19 +131,27 @@ class Cache {
   }
 
  private:
+  void retire(Block* block) {
+    for (const c10::Stream& stream : block->other_users) block->pending_uses.emplace_back(stream);
+    block->other_users.clear();
+    (block->pending_uses.empty() ? free_[block->kind] : pending_).push_back(block);
+  }
+
   Block* allocate(const Kind& kind) {
     auto block = std::make_unique<Block>();
     block->kind = kind;
     if (block->device() == kPinned) {
+      const RelaxedCapture relaxed;
       check(cudaHostAlloc(&block->data, block->bytes(), cudaHostAllocDefault));
     } else {
-      check(cudaMalloc(&block->data, block->bytes()));
+      check(allocate_for_cache(&block->data, block->bytes()));
       stats_[block->device()].reserved_bytes[0].increase(block->bytes());
     }
     return block.release();
   }
 
   void collect_finished() {
+    if (!captures_.empty()) return;
     std::erase_if(pending_, [this](Block* block) {
       block->pending_uses.remove_if([](const StreamProgress& use) { return use.is_reached(); });
       if (!block->pending_uses.empty()) return false;
@@ -113,7 +162,8 @@ class Cache {
 
   std::mutex mutex_;
   std::map<Kind, std::vector<Block*>> free_;
-  std::vector<Block*> pending_;
+  std::vector<Block*> pending_, deferred_;
+  std::set<unsigned long long> captures_, graphs_;  // that run; whose memory is kept
   std::array<DeviceStats, kMostDevices> stats_;
 };
 
@@ -121,17 +171,29 @@ void give_back(void* block) {
   Cache::instance().give_back(static_cast<Block*>(block));
 }
 
-c10::DataPtr take(int device, c10::StreamId stream, std::size_t bytes, c10::Device location) {
+/// Returns the number of the capture that the stream is in, or 0.
+unsigned long long capture_of(const c10::Stream& stream) {
+  cudaStreamCaptureStatus status = cudaStreamCaptureStatusNone;
+  unsigned long long capture = 0;
+  check(cudaStreamGetCaptureInfo(handle_of(stream), &status, &capture));
+  return capture;
+}
+
+c10::DataPtr take(int device, c10::StreamId stream, std::size_t bytes, c10::Device location,
+                  unsigned long long capture = 0) {
   if (bytes == 0) return {nullptr, location};
   const std::size_t rounded = (bytes + kGranularity - 1) / kGranularity * kGranularity;
-  Block* const block = Cache::instance().take({device, stream, rounded});
+  Block* const block = Cache::instance().take({device, stream, rounded, capture});
   return {block->data, block, give_back, location};
 }
 
 struct DeviceAllocator final : c10::DeviceAllocator {
   c10::DataPtr allocate(std::size_t bytes) override {
     const c10::Device device = active_device();
-    return take(device.index(), current_stream(device).id(), bytes, device);
+    const c10::Stream stream = current_stream(device);
+    note_choice(device.index());
+    return take(device.index(), stream.id(), bytes, device,
+                Cache::instance().is_capturing() ? capture_of(stream) : 0);
   }
   void copy_data(void* to, const void* from, std::size_t bytes) const override {
     const cudaStream_t stream = handle_of(current_stream(active_device()));
@@ -185,6 +247,23 @@ c10::Allocator& device_allocator() {
 c10::Allocator& pinned_allocator() {
   static auto& allocator = *new PinnedAllocator;
   return allocator;
+}
+
+void fill_cache() {
+  active_device();
+  set_cache_holds_all(true);
+}
+
+void begin_capture(unsigned long long capture) {
+  Cache::instance().begin_capture(capture);
+}
+
+void end_capture(unsigned long long capture) {
+  Cache::instance().end_capture(capture);
+}
+
+void release_graph_memory(unsigned long long capture) {
+  Cache::instance().release_graph(capture);
 }
 
 void record_stream(const c10::DataPtr& data, const c10::Stream& stream) {

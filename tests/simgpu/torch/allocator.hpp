@@ -14,4 +14,13 @@ c10::Allocator& pinned_allocator();
 /// Ignores memory of other allocators.
 void record_stream(const c10::DataPtr& data, const c10::Stream& stream);
 
+/// Until the cache is emptied, it holds all free memory of the active device. Only tensors get any.
+void fill_cache();
+
+/// Between these calls a stream is captured. What its tensors take is then the graph's own, and
+/// serves nothing outside of the capture until release_graph_memory().
+void begin_capture(unsigned long long capture);
+void end_capture(unsigned long long capture);
+void release_graph_memory(unsigned long long capture);
+
 }  // namespace simgpu::pytorch

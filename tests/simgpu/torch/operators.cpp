@@ -18,6 +18,7 @@
 #include <thread>
 #include <vector>
 
+#include "allocator.hpp"
 #include "simgpu/launch.hpp"
 #include "stack.hpp"
 #include "streams.hpp"
@@ -259,6 +260,8 @@ TORCH_LIBRARY(simgpu, library) {
     return std::int64_t{c10::impl::getDeviceGuardImpl(kDeviceType)->deviceCount()};
   });
   library.def("has_context", [](std::int64_t device) { return has_context(int(device)); });
+  library.def("fill_cache", fill_cache);
+  library.def("stray_contexts", stray_contexts);
 }
 
 }  // namespace

@@ -5,6 +5,7 @@
 
 import contextlib
 import ctypes
+import gc
 import sys
 from pathlib import Path
 from typing import NamedTuple
@@ -32,6 +33,68 @@ def sleep(milliseconds):
 def has_context(index):
     """Whether this process has used that GPU."""
     return torch.ops.simgpu.has_context(index)
+
+
+def check_contexts():
+    """Raises AssertionError if the process has a context on a GPU that the program has not chosen.
+
+    The main thread chooses a GPU by making it the current one, or by making a tensor there."""
+    if fault := torch.ops.simgpu.stray_contexts():
+        raise AssertionError(fault)
+
+
+def fill_cache():
+    """Until empty_cache(), PyTorch's cache holds all free memory of the current GPU.
+
+    Tensors still get memory, and other libraries get none. So it is after a long sequence."""
+    torch.ops.simgpu.fill_cache()
+
+
+def is_current_stream_capturing():
+    return torch.ops.simgpu.is_capturing()
+
+
+class CUDAGraph:
+    """What torch.cuda.CUDAGraph is for cards. Each graph has its own memory pool."""
+
+    _MODES = ("global", "thread_local", "relaxed")  # in the order of CUDA's numbers
+    _capture = 0
+
+    def capture_begin(self, pool=None, capture_error_mode="global"):
+        """From now on the work of the current stream is recorded, and does not run."""
+        if self._capture:
+            raise RuntimeError("this graph has been captured already: call reset() first")
+        self._capture = torch.ops.simgpu.capture_begin(self._MODES.index(capture_error_mode))
+
+    def capture_end(self):
+        """Raises RuntimeError if a forbidden call has spoilt the capture."""
+        torch.ops.simgpu.capture_end(self._capture)
+
+    def replay(self):
+        torch.ops.simgpu.replay(self._capture)
+
+    def reset(self):
+        if self._capture:
+            torch.ops.simgpu.release_graph(self._capture)
+            self._capture = 0
+
+    def __del__(self):
+        if not sys.is_finalizing():
+            self.reset()
+
+
+@contextlib.contextmanager
+def graph(cuda_graph, pool=None, stream=None, capture_error_mode="global"):
+    """Captures its body in a side stream, in the same steps as torch.cuda.graph()."""
+    synchronize()
+    gc.collect()
+    empty_cache()
+    with stream or Stream(current_device()):
+        cuda_graph.capture_begin(pool, capture_error_mode=capture_error_mode)
+        try:
+            yield
+        finally:
+            cuda_graph.capture_end()
 
 
 class Ledger(NamedTuple):

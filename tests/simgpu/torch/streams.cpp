@@ -2,9 +2,12 @@
 
 #include <c10/core/DeviceGuard.h>
 #include <c10/core/impl/DeviceGuardImplInterface.h>
+#include <unistd.h>
 
 #include <array>
+#include <atomic>
 #include <chrono>
+#include <cstdio>
 #include <cstdlib>
 #include <map>
 #include <mutex>
@@ -29,6 +32,17 @@ thread_local std::array<cudaStream_t, kMostDevices> current_streams{};
 
 // As in c10::cuda: a guard that returns to a device without a context does not make one.
 thread_local int deferred_device = -1;
+
+std::atomic<unsigned> chosen_devices = 0;  // a bit for each
+
+/// It is registered before Tersum is loaded, so it runs when Tersum has freed everything.
+[[maybe_unused]] const int check_at_exit = std::atexit([] {
+  const std::string fault = stray_contexts();
+  if (fault.empty()) return;
+  std::fprintf(stderr, "simgpu: %s\n", fault.c_str());
+  std::fflush(nullptr);
+  std::_Exit(EXIT_FAILURE);
+});
 
 int runtime_device() {
   int device = 0;
@@ -56,6 +70,12 @@ c10::Device this_device() {
 
 c10::Device with_index(c10::Device device) {
   return device.has_index() ? device : this_device();
+}
+
+void switch_to(c10::Device device) {
+  const int index = with_index(device).index();
+  deferred_device = -1;
+  if (index != runtime_device()) check(cudaSetDevice(index));
 }
 
 c10::Stream wrap(c10::Device device, cudaStream_t stream) {
@@ -96,13 +116,12 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   }
   c10::Device getDevice() const override { return this_device(); }
   void setDevice(c10::Device device) const override {
-    const int index = with_index(device).index();
-    deferred_device = -1;
-    if (index != runtime_device()) check(cudaSetDevice(index));
+    note_choice(with_index(device).index());
+    switch_to(device);
   }
   c10::Device exchangeDevice(c10::Device device) const override {
     const c10::Device before = this_device();
-    setDevice(device);
+    switch_to(device);
     return before;
   }
   void uncheckedSetDevice(c10::Device device) const noexcept override {
@@ -173,7 +192,12 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   void destroyEvent(void* event, c10::DeviceIndex index) const noexcept override {
     if (event == nullptr) return;
     visit_as_old_releases(index);
+    int before = 0;
+    cudaGetDevice(&before);
+    const int former = deferred_device >= 0 ? deferred_device : before;
+    cudaSetDevice(index);
     cudaEventDestroy(static_cast<cudaEvent_t>(event));
+    uncheckedSetDevice(device_numbered(former));
   }
 };
 C10_REGISTER_GUARD_IMPL(PrivateUse1, Guard);
@@ -225,6 +249,22 @@ c10::Stream current_stream(c10::Device device) {
 
 cudaStream_t handle_of(const c10::Stream& stream) {
   return reinterpret_cast<cudaStream_t>(stream.id());  // NOLINT(performance-no-int-to-ptr)
+}
+
+void note_choice(int device) {
+  if (gettid() == getpid() && device < kMostDevices) chosen_devices |= 1u << device;
+}
+
+std::string stray_contexts() {
+  if (setting("SIMGPU_CHECK_CONTEXTS", 1) == 0) return {};
+  const unsigned chosen = chosen_devices != 0 ? chosen_devices.load() : 1u;  // 0 is the default
+  for (int device = 0; device < kMostDevices; ++device) {
+    if (!has_context(device) || (chosen >> device & 1) != 0) continue;
+    return "the process has a context on GPU " + std::to_string(device) +
+           ", which its main thread has not chosen. SIMGPU_LOG_CONTEXTS=1 shows who makes it, and "
+           "SIMGPU_CHECK_CONTEXTS=0 allows it";
+  }
+  return {};
 }
 
 StreamProgress::StreamProgress(const c10::Stream& stream) : device_(stream.device_index()) {

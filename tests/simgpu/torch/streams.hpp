@@ -6,6 +6,7 @@
 #include <cuda_runtime_api.h>
 
 #include <functional>
+#include <string>
 
 namespace simgpu::pytorch {
 
@@ -18,6 +19,12 @@ void check(cudaError_t code);
 c10::Device active_device();
 c10::Stream current_stream(c10::Device device);
 cudaStream_t handle_of(const c10::Stream& stream);
+
+/// Notes that the program uses this device, if the calling thread is the main one.
+void note_choice(int device);
+/// Returns what is wrong if the process has a context on a device that the program has not chosen,
+/// and else an empty text.
+std::string stray_contexts();
 
 /// Whether a stream has come to the place where this was made.
 class StreamProgress {
