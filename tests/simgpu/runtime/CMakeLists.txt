@@ -17,7 +17,7 @@ target_include_directories(simgpu PUBLIC ${simgpu_dir}/include)
 target_include_directories(simgpu SYSTEM PUBLIC ${SIMGPU_CUDA_HEADERS})
 target_compile_definitions(simgpu INTERFACE TERSUM_SIMULATED_GPU)
 target_compile_options(simgpu PRIVATE -O2 -g1 -Wno-sign-conversion)
-target_link_libraries(simgpu PRIVATE tersum_options Threads::Threads ${SIMGPU_BOOST_CONTEXT})
+target_link_libraries(simgpu PRIVATE tersum_options Threads::Threads ${SIMGPU_BOOST_CONTEXT} ${CMAKE_DL_LIBS})
 target_link_options(simgpu PRIVATE LINKER:--version-script=${CMAKE_CURRENT_SOURCE_DIR}/symbols.map LINKER:-z,nodelete)
 add_library(CUDA::cudart_static ALIAS simgpu)
 

@@ -1,11 +1,10 @@
 #include "state.hpp"
 
-#include <execinfo.h>
 #include <pthread.h>
 #include <sys/mman.h>
-#include <unistd.h>
 
 #include <algorithm>
+#include <boost/stacktrace.hpp>
 #include <cstdio>
 #include <utility>
 
@@ -28,9 +27,8 @@ void after_fork() {
 [[maybe_unused]] const int fork_handler = pthread_atfork(nullptr, nullptr, after_fork);
 
 void log_context(int device) {
-  std::array<void*, 40> frames{};
-  std::fprintf(stderr, "simgpu: a context is made on GPU %d by\n", device);
-  backtrace_symbols_fd(frames.data(), backtrace(frames.data(), frames.size()), STDERR_FILENO);
+  const std::string calls = boost::stacktrace::to_string(boost::stacktrace::stacktrace());
+  std::fprintf(stderr, "simgpu: a context is made on GPU %d by\n%s", device, calls.c_str());
 }
 
 /// Under the mutex.
