@@ -90,6 +90,7 @@ def launch(
     hosts=None,
     device="cpu",
     environment=None,
+    timeout=None,
     **variables,
 ):
     """`program folder words...`. Variables are named without TERSUM_, in small letters.
@@ -105,6 +106,7 @@ def launch(
         words = [str(word) for word in (program, folder, *words)]
         call = _rank, words, not plain, log.name, on_hosts
         options = {"backend": None, "environment": environment, "device": device}
+        options.update({"timeout": timeout} if timeout else {})
         try:
             links = (
                 run_on_hosts(*call, **options)

@@ -8,10 +8,13 @@ and call keep_for_current_stream() before it drops the tensor.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator
+import sys
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
+
+from . import _patches
 
 _GPUS = ("cuda", "simgpu")  # the second is the simulated GPU of Tersum's tests
 # Older PyTorch releases expose a stream's native handle only for CUDA.
@@ -37,6 +40,30 @@ def current_stream(device: torch.device) -> Any:
     if device.type == "cpu":
         return None
     return (torch.accelerator if _IS_GENERIC else torch.cuda).current_stream(device)
+
+
+def is_capturing() -> bool:
+    """Returns whether this thread's current stream is being captured into a CUDA graph."""
+    modules: list[Any] = [getattr(torch, kind) for kind in _GPUS if hasattr(torch, kind)]
+    return any(one.is_initialized() and one.is_current_stream_capturing() for one in modules)
+
+
+def after_capture(action: Callable[[], object]) -> None:
+    """Calls action() now, or when the capture of a CUDA graph that is running has ended.
+
+    A capture fails if any thread frees memory of the GPU, or waits for the GPU.
+    """
+    if not is_capturing():
+        action()
+        return
+
+    def once(*_: Any) -> None:
+        """Stops listening, and calls the action."""
+        while undo:
+            undo.pop()()
+        action()
+
+    undo = [patch.add(once) for patch in _patches.CAPTURE_END if patch.module in sys.modules]
 
 
 def handle_of(stream: Any) -> int | None:
@@ -114,6 +141,15 @@ def release_cached_memory(device: torch.device) -> None:
     """
     if device.type != "cpu" and hasattr(torch.get_device_module(device), "empty_cache"):
         torch.get_device_module(device).empty_cache()
+
+
+def choose_for_new_thread(device: torch.device) -> None:
+    """Makes `device` current for good. For the CPU it does nothing.
+
+    A new thread begins on GPU 0. on_device() would return there, which may make a context on it.
+    """
+    if device.type != "cpu":
+        torch.accelerator.set_device_index(device.index)
 
 
 def on_device(device: torch.device) -> contextlib.AbstractContextManager[Any]:

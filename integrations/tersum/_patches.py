@@ -319,6 +319,7 @@ LIGHTNING = [
     Patch(package, "strategies.ParallelStrategy.connect", _before_without_dynamo)
     for package in ("lightning.pytorch", "pytorch_lightning")
 ]
+CAPTURE_END = [Patch(f"torch.{gpu}", "CUDAGraph.capture_end", _after) for gpu in ("cuda", "simgpu")]
 NEW_BACKENDS = Patch(_C10D, "_new_process_group_helper", _around)
 DEFAULT_GROUP = Patch(_C10D, "init_process_group", _around, "torch.distributed")
 SUBGROUP = Patch(_C10D, "new_group", _around, "torch.distributed")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -13,6 +14,7 @@ from ._arrays import Array
 from ._library import DTYPES
 
 ELEMENT_TYPES = {getattr(torch, name): n for name, n in DTYPES.items() if hasattr(torch, name)}
+_ROUNDED_AT_ONCE, _MOST_PARTS = 1 << 18, 64  # add_rounded() converts so many elements, or a part
 
 
 def as_real(tensor: torch.Tensor) -> torch.Tensor:
@@ -30,6 +32,16 @@ def store(target: torch.Tensor, values: torch.Tensor) -> None:
         return
     with torch.no_grad():
         target.copy_(torch.view_as_complex(values) if target.is_complex() else values)
+
+
+def add_rounded(total: torch.Tensor, values: torch.Tensor) -> None:
+    """Rounds `values` to the dtype of `total` and adds them to it, without a copy of their size."""
+    if values.dtype == total.dtype or values.numel() <= _ROUNDED_AT_ONCE:
+        total.add_(values.to(total.dtype))
+        return
+    parts = min(_MOST_PARTS, math.ceil(values.numel() / _ROUNDED_AT_ONCE))
+    for target, part in zip(total.chunk(parts), values.chunk(parts)):
+        target.add_(part.to(total.dtype))
 
 
 def array_of(tensor: torch.Tensor) -> Array:

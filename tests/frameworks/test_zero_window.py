@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 from engines import BF16, OFFLOAD, WIDE_SUMS, engine_of, failures_of, on_device, train
 from host_stops import host_stops
+from tersum.torch._budget import USUAL, Budget, budgets
 from tersum.torch._gradients.pieces import PieceSums
 from tersum.torch._gradients.waiting import WaitingWindow
 from tersum.torch._gradients.zero import engine as zero_engine
@@ -95,6 +96,34 @@ def a_compressor_with_state_has_a_window_too():
     assert bounded <= 13 * 4 * SIZE < whole
 
 
+def a_small_budget_changes_no_bit(stage, accumulation, config):
+    """The middle layer is five times as large as another, and spans partitions."""
+
+    def weights(budget):
+        net = Factors(layers=7)
+        net.layers[3].weight = nn.Parameter(1 + torch.randn(SIZE, 5) / 16)
+        net.layers[3].register_forward_hook(lambda _, __, y: y.mean(1, keepdim=True))
+        engine = engine_of(net, stage, **config, gradient_accumulation_steps=2)
+        budgets[engine] = budget
+        tersum.torch.compress(engine, LEAN, accumulation=accumulation)
+        return train(engine, range(4))
+
+    right = weights(USUAL)
+    for window in 12 * SIZE, 7 * SIZE, 0:
+        assert torch.equal(weights(Budget(window, 0, 8 << 10, 32 << 10)), right), window
+
+
+def the_bucket_is_freed_on_a_gpu_until_close():
+    right = train(engine_of(Factors(layers=4), 3), range(2))
+    engine = engine_of(Factors(layers=4), 3)
+    reducer = tersum.torch.compress(engine, "none")
+    train(engine, range(1))
+    (bucket,) = engine.optimizer.ipg_buckets.values()
+    assert (bucket.buffer.untyped_storage().nbytes() == 0) != bucket.buffer.is_cpu
+    reducer.close()
+    assert torch.equal(train(engine, range(1, 2)), right)
+
+
 def fuses_and_seldom_waits(stage):
     layers, bucket = 96, 32 * SIZE
     engine = engine_of(Factors(layers=layers), stage, LEAN, {"reduce_bucket_size": bucket})
@@ -144,6 +173,7 @@ CASES = {
     **{f"memory {name}": (holds_two_buckets_more, *case) for name, case in MEMORY.items()},
     **{f"bits {stage}": (the_window_changes_no_bit, stage, LEAN) for stage in (2, 3)},
     **{f"counts {stage}": (fuses_and_seldom_waits, stage) for stage in (2, 3)},
+    "counts on its bucket after close": (the_bucket_is_freed_on_a_gpu_until_close,),
     "state": (a_compressor_with_state_has_a_window_too,),
     "offload 2": (only_residuals_are_offloaded, 2, OFFLOAD),
     "offload 3": (only_residuals_are_offloaded, 3, {**OFFLOAD, "offload_param": {"device": "cpu"}}),
@@ -164,6 +194,21 @@ def test_two_ranks(failures, name):
     assert name not in failures, failures[name]
 
 
+BUDGETS = {
+    "1": (a_small_budget_changes_no_bit, 1, "none", {**BF16, "communication_data_type": "fp32"}),
+    "2": (a_small_budget_changes_no_bit, 2, "none", BF16),
+    "3": (a_small_budget_changes_no_bit, 3, "none", WIDE_SUMS),
+    "2 local": (a_small_budget_changes_no_bit, 2, "local", {}),
+    "3 local": (a_small_budget_changes_no_bit, 3, "local", {}),
+}
+
+
+@pytest.mark.parametrize(("hosts", "count"), [("abc", 3), ("aabb", 5)])
+def test_a_small_budget_changes_no_bit(device, hosts, count):
+    cases = dict(list(BUDGETS.items())[:count])
+    assert not failures_of(cases, device, backend="gloo", hosts=hosts)
+
+
 # Under ZeRO 2 on two hosts, the backward pass runs on while encoded gradients wait for the link.
 
 SLOW_LINK = {"TERSUM_EMULATE": "2mbit,20ms"}
@@ -172,7 +217,7 @@ SLOW_LINK = {"TERSUM_EMULATE": "2mbit,20ms"}
 def without_waiting():
     """Returns a context in which engines get the plain Window."""
     return mock.patch.object(
-        zero_engine, "PieceSums", lambda *arguments, payloads_wait: PieceSums(*arguments)
+        zero_engine, "PieceSums", lambda *arguments, **_: PieceSums(*arguments)
     )
 
 

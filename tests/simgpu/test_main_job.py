@@ -31,3 +31,32 @@ def test_it_sends_a_fifth_of_a_ring_and_resumes_bitwise(tmp_path, device, kind, 
     # One of a host's two ranks sends three quarters of these to the other host.
     ring = whole.first["passes"] * 2 * 3 / 4 * 2 * whole.first["size"]
     assert 0 < 2 * reported_bytes(whole.output) <= ring / 5
+
+
+@pytest.mark.parametrize(("kind", "mib"), [("fsdp2", 768), ("zero3", 1600)])
+def test_so_it_does_on_small_cards_that_it_fills(tmp_path, device, kind, mib):
+    """ZeRO 3 has its default bucket of 1 GB. The job scores three batches before it trains."""
+    if not all(map(importlib.util.find_spec, ("transformers", "deepspeed"))):
+        pytest.skip("needs Transformers and DeepSpeed")
+    card = mib << 20
+    vocabulary = int(0.051 * card) // (2 * 128)  # The embedding has 128 columns of bf16.
+    words = SHARED / "fine_tuning.py", tmp_path, kind, "--device", device, "--words", vocabulary
+    words += "--bucket", 0, "--micro-batches", 2, "--rate", 2e-5
+    environment = {**ENVIRONMENT, "SIMGPU_MIB": str(mib)}
+    options = {"hosts": "aabb", "device": device, "environment": environment, "timeout": 1500}
+    plain = launch(*words, plain=True, **options).first
+    words += "--ballast", int(0.9 * card) - plain["peak"]
+    job = functools.partial(launch, *words, **options, auto="preset:lean", emulate="1gbit")
+    whole, resumed = job("--score", 2), job("--resume")
+    for result in whole, resumed:
+        assert "TERSUM_COMPRESSOR=preset:lean TERSUM_TORCH_WEIGHTS=delta " in result.output
+    assert whole.first["peak"] < 0.91 * card
+    first, middle, last = whole.first["losses"]
+    assert first == plain["losses"][0] and first > middle > last
+    assert last == pytest.approx(plain["losses"][-1], abs=0.2 * (first - last))
+    assert resumed.hashes == whole.hashes
+    # Each takeover first sends a host's half of the bf16 weights. FSDP2's scoring is one of them.
+    size, takeovers = whole.first["size"], whole.output.count("tersum: takes over")
+    assert takeovers == (2 if kind == "fsdp2" else 1)
+    ring = whole.first["passes"] * 2 * 3 / 4 * 2 * size
+    assert 0 < 2 * reported_bytes(whole.output) - takeovers * size <= ring / 5

@@ -1,14 +1,19 @@
-"""TERSUM_AUTO's estimate of a GPU's memory is an upper bound, and leaves room for real jobs."""
+"""TERSUM_AUTO's estimate of a GPU's memory is an upper bound, whatever the model."""
 
 import importlib.util
-import types
 
 import pytest
 import torch
+import torch.distributed as dist
 from memory_rank import Setup, measure
 from rank_processes import preload
+from tersum.torch import _groups
+from tersum.torch._counters import Counters, Hosts
+from tersum.torch._gradients.pieces import Piece, PieceSums
+from tersum.torch._gradients.rules import Choice
 from tersum.torch._launcher import memory, sizes
 from tersum.torch._launcher.choices import Choices, Facts
+from tersum.torch._weights.delta import Deltas
 
 preload("deepspeed.runtime.zero.stage3", "deepspeed.runtime.zero.muon.muon_optimizer")
 preload("deepspeed.module_inject.auto_ep_layer")
@@ -63,34 +68,76 @@ def test_a_gpu_holds_less_than_the_estimate(job, case):
     assert library + tensors <= estimate <= 2 * (library + tensors) + 64 * MIB
 
 
-def llama(width, inner, layers, is_tied=False):
-    """Returns the number of elements of each parameter of a Llama 3."""
-    square, words = width * width, 128_256 * width
-    layer = [square, square // 4, square // 4, square, *[width * inner] * 3, width, width]
-    return [words, *layer * layers, width, *([] if is_tied else [words])]
+def taken_at_the_setup(rank, dtype, hosts):
+    """The library takes all its buffers when it plans, so no gradient need exist."""
+    group, size, found = dist.group.WORLD, 1 << 27, []
+    backend, seats = _groups.backend_of(group), rank.size // hosts
+
+    def planned(backend, spec, **options):
+        pieces = [Piece("w", at * size, (size,), dtype, at) for at in range(backend.size())]
+        return PieceSums("w", backend, Choice(spec, ";"), pieces, ["w"], rank.device, **options)
+
+    kept = [planned(backend, LEAN), Deltas(group, Hosts(), Counters(), {"w": MIB}, rank.device)]
+    found.append(torch.simgpu.ledger().device - torch.accelerator.memory_reserved())
+    first = rank.rank - rank.rank % seats
+    kept.append(planned(backend.apart([*range(first, first + seats)]), "none", sums_on_gpus=True))
+    return *found, torch.simgpu.ledger().device - torch.accelerator.memory_reserved()
 
 
-@pytest.mark.parametrize("stage", [2, 3])
-@pytest.mark.parametrize(
-    ("counts", "bucket", "mib"),
-    [
-        (llama(2048, 8192, 16, is_tied=True), 2048**2, 24_564),
-        (llama(4096, 14_336, 32), 4096**2, 81_559),
-        (llama(4096, 14_336, 32), 500_000_000, 81_559),
-        (llama(8192, 28_672, 80), 8192**2, 81_559),
-    ],
-    ids=["1B", "8B", "8B-default-bucket", "70B"],
-)
-def test_real_models_fit_with_the_trainers_settings(stage, counts, bucket, mib):
-    engine = types.SimpleNamespace(
-        zero_optimization_stage=lambda: stage,
-        zero_reduce_bucket_size=lambda: bucket,
-        get_data_types=lambda: (torch.bfloat16, torch.bfloat16),
-        communication_data_type=torch.bfloat16,
-    )
-    held, locally = sizes._held_by_zero(engine, counts)
-    size = 2 * sum(counts)
-    gradients = sizes.GradientSizes(sum(counts), size, True, True, held=held, held_locally=locally)
-    facts = facts_of(gradients, sizes.WeightSizes(size, size, 2, 2, [], False), 4, 8)
-    needed = memory.gpu_bytes(facts, Choices(LEAN, "delta", "local"))
-    assert 2 * max(counts) < needed <= memory._OF_GPU * mib * MIB
+@pytest.mark.parametrize(("hosts", "dtype"), [(2, torch.bfloat16), (3, torch.float32)])
+def test_the_library_keeps_to_its_bound_for_a_large_model(job, hosts, dtype):
+    environment = {"SIMGPU_DEVICES": "2", "SIMGPU_LAG_US": "0"}
+    options = {"hosts": "aabbcc"[: 2 * hosts], "backend": "simnccl", "environment": environment}
+    ranks = job(taken_at_the_setup, dtype, hosts, **options)
+    gradients = sizes.GradientSizes(1 << 33, dtype.itemsize << 33, True, True)
+    facts = facts_of(gradients, sizes.WeightSizes(1 << 34, 1 << 34, 2, 2, [], False), hosts, 2)
+    for accumulation, taken in zip(("none", "local"), map(max, zip(*ranks))):
+        bound = memory._library_bytes(facts, Choices(LEAN, "delta", accumulation), memory.USUAL)
+        print(f"{accumulation}: {taken / MIB:.0f} of {bound / MIB:.0f} MiB")
+        assert bound / 2 < taken <= bound
+
+
+# The embedding and the head have ten times the 7 * 256**2 elements of a layer.
+LARGE = {"weights": "delta", "words": 70}
+WITH_LARGE_EMBEDDING = {
+    "fsdp2-bf16": Setup("fsdp2", **LARGE),
+    "fsdp2-fp32": Setup("fsdp2", is_wide=True, **LARGE),
+    "fsdp2-local": Setup("fsdp2", accumulation="local", **LARGE),
+    "fsdp1-bf16": Setup("fsdp1", **LARGE),
+    "fsdp1-fp32": Setup("fsdp1", is_wide=True, **LARGE),
+    "hsdp-bf16": Setup("hsdp", words=70),
+    "hsdp-fp32": Setup("hsdp", is_wide=True, words=70),
+    "zero2-bf16": Setup("zero2", bucket=10**7, **LARGE),
+    "zero2-fp32": Setup("zero2", is_fp32=True, **LARGE),
+    "zero3-bf16": Setup("zero3", bucket=10**7, **LARGE),
+    "zero3-fp32": Setup("zero3", is_fp32=True, **LARGE),
+    "zero3-converted": Setup("zero3", is_wide=True, **LARGE),
+    "zero3-converted-in-bucket": Setup("zero3", is_wide=True, bucket=6 * 10**6, **LARGE),
+    "zero3-wide-sums": Setup("zero3", sums_in_fp32=True, **LARGE),
+    "zero3-local": Setup("zero3", accumulation="local", **LARGE),
+}
+
+
+def measured_with_the_least_budget(rank, setup):
+    """Returns the bytes in the library and in PyTorch's allocator, and the bound of each."""
+    facts = facts_of(sizes.GradientSizes(0, 0, True, True), None, 2, 2)
+    *_, budget = memory._budgets(facts)
+    model, library, tensors = measure(rank, setup, budget)
+    found, chosen = sizes.of(model, is_trained=True), Choices(*setup[1:4])
+    facts = facts._replace(gradients=found.gradients, weights=found.weights)
+    of_library = memory._library_bytes(facts, chosen, budget)
+    return library, tensors, of_library, memory._buffer_bytes(facts, chosen, budget) - of_library
+
+
+@pytest.mark.parametrize("case", WITH_LARGE_EMBEDDING)
+def test_a_large_embedding_does_not_raise_the_peak(job, case):
+    setup = WITH_LARGE_EMBEDDING[case]
+    if setup.entry.startswith("zero") and not importlib.util.find_spec("deepspeed"):
+        pytest.skip("needs DeepSpeed")
+    environment = {"SIMGPU_DEVICES": "2", "SIMGPU_LAG_US": "0", "LOCAL_RANK": "0"}
+    options = {"hosts": "aabb", "backend": "simnccl", "environment": environment, "timeout": 600}
+    ranks = job(measured_with_the_least_budget, setup, **options)
+    library, tensors, of_library, of_tensors = (max(one) / MIB for one in zip(*ranks))
+    print(f"{case}: {library:.1f} of {of_library:.1f}, and {tensors:.1f} of {of_tensors:.1f} MiB")
+    assert library <= of_library
+    assert tensors <= of_tensors < 2 * setup.words * setup.width**2 / MIB

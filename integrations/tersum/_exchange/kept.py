@@ -55,6 +55,8 @@ class Options(NamedTuple):
     relay_sums: bool = False  # the other hosts add a gradient up for its owner
     sums_on_gpus: bool = False  # on one host, the GPUs add it up for its owner
     payloads_wait: bool = False  # in host memory, if the plan allows that; see set_aside()
+    slice_bytes: int = 0  # With 0 the settings decide, also on the credit.
+    credit_bytes: int = 0
 
 
 def _described(one: Planned) -> Gradient:
@@ -125,6 +127,8 @@ class KeptExchange:
             compressor_rules=options.rules.encode() or None,
             op=OPERATORS["sum" if options.sums else "average"],
             bucket_bytes=options.bucket_bytes,
+            slice_bytes=options.slice_bytes,
+            credit_bytes=options.credit_bytes,
             in_place=True,
             momentum=options.momentum,
             residuals_by_host=options.by_host,

@@ -164,15 +164,16 @@ def _source_of_sharded(
 
     Returns the Source, which is the object that takes the model's gradients from now on.
 
-    choice: The compressor and rules for gradients. None is for a model that is not trained, where
-        Tersum only takes over the all-gathers of weights.
+    choice: The compressor and rules for gradients. With None, Tersum only takes over the
+        all-gathers of weights.
     scaler: The GradScaler or None. It is used only for FullyShardedDataParallel.
     weights: How weights are all-gathered, as in compress(). Only fully_shard() uses a lossy spec.
         Other models ignore it.
     accumulation: A validated spec that keeps micro-batches inside each host, or empty.
     """
     if is_deepspeed(model):
-        choice = choice or Choice("none", ";")  # an engine that does not train has no gradients
+        if choice is None:
+            return zero.attach_weights(model, delta_spec_of(weights))
         return zero.attach(model, choice, delta_spec_of(weights), accumulation)
     if is_fsdp1(model):
         return fsdp1.attach(model, choice, scaler, weights, accumulation)

@@ -34,11 +34,11 @@ _OF_STAGES_1_AND_2 = """
 """.split()
 _OF_BF16 = ["bf16_groups", "bf16_groups_flat", "fp32_groups_gradients"]
 _OF_STAGE_3 = """
-    clip_grad contiguous_gradients dtype fp16_groups get_fp32_grad_for_param
-    get_local_fp32_grad_for_param get_param_comm_dtype gradient_accumulation_dtype
-    independent_gradient_partition_epilogue loss_scale offload_optimizer partition_grads
-    reduce_and_partition_stream reduce_bucket_size reduce_scatter set_fp32_grad_for_param
-    set_local_grad_for_param
+    clip_grad contiguous_gradients dtype fp16_groups fp32_partitioned_groups_flat
+    get_fp32_grad_for_param get_local_fp32_grad_for_param get_param_comm_dtype
+    gradient_accumulation_dtype independent_gradient_partition_epilogue ipg_buckets loss_scale
+    offload_optimizer partition_grads reduce_and_partition_stream reduce_bucket_size reduce_scatter
+    set_fp32_grad_for_param set_local_grad_for_param
 """.split()
 _OF_SHARDED_PARAMETER = [
     "all_gather",
@@ -147,6 +147,28 @@ def partition_dtype(optimizer: Any, parameter: Any) -> torch.dtype:
     else:
         dtype = optimizer.dtype
     return cast(torch.dtype, dtype)
+
+
+def resize_buckets(buckets: dict[Any, Any], is_used: bool) -> None:
+    """Frees the GPU memory of ZeRO 3's `ipg_buckets`, or gives it back to them if it `is_used`."""
+    for bucket in buckets.values():
+        if bucket.buffer is not None and not bucket.buffer.is_cpu:
+            size, storage = bucket.buffer.nbytes if is_used else 0, bucket.buffer.untyped_storage()
+            if storage.nbytes() != size:
+                storage.resize_(size)
+
+
+def bytes_in_flight(engine: Any) -> float:
+    """Returns the bytes of a GPU that each element of a gradient takes while Tersum sums it."""
+    stage, sent = engine.zero_optimization_stage(), engine.communication_data_type
+    own, summed = engine.get_data_types()
+    if stage == 2 and sent != own:  # The owner keeps the gradient beside its copy.
+        return float(sent.itemsize + own.itemsize)
+    if (
+        stage == 3 and sent != summed
+    ):  # All that a rank holds may be its own parts, to be converted.
+        return float(sent.itemsize + summed.itemsize)
+    return float(sent.itemsize)
 
 
 def averages(engine: Any) -> bool:

@@ -17,6 +17,7 @@ import torch.distributed as dist
 
 from .. import _devices
 from .._private_names import OLDEST_FOR_FSDP2, require_release
+from .._tensors import add_rounded
 
 FSDP_IS_UNKNOWN = (
     "Tersum does not know how this release of PyTorch packs the buffers of fully_shard(): "
@@ -146,12 +147,14 @@ class ShardedUnit:
     def restore_collectives(self) -> None:
         """Restores the all-gather and reduce-scatter that FSDP had when this object was made.
 
-        It also removes a wrapper of the pre-forward. It leaves the all-reduce as it is, and does
-        nothing if the model has been freed.
+        It also removes a wrapper of the pre-forward. It leaves the all-reduce as it is, and any
+        collective that the program has set since. It does nothing if the model has been freed.
         """
         with suppress(ReferenceError):
-            self._unit._all_gather_comm = self.all_gather
-            self._unit._reduce_scatter_comm = self.reduce_scatter
+            if type(self._unit._all_gather_comm).__module__.startswith("tersum."):
+                self._unit._all_gather_comm = self.all_gather
+            if type(self._unit._reduce_scatter_comm).__module__.startswith("tersum."):
+                self._unit._reduce_scatter_comm = self.reduce_scatter
             vars(self._unit).pop("pre_forward", None)
 
     def trainable(self) -> list[int]:
@@ -243,7 +246,7 @@ class ShardedUnit:
         if shard is not None and one.sharded_size.numel() > 0:
             gradient = shard._local_tensor
             piece = padded.view(one.padded_sharded_param_size)
-            gradient += piece.narrow(dimension, 0, one.sharded_size[dimension]).to(gradient.dtype)
+            add_rounded(gradient, piece.narrow(dimension, 0, one.sharded_size[dimension]))
 
     def sharded_parameters(self) -> dict[torch.Tensor, torch.Tensor]:
         """Maps each temporary parameter that FSDP puts into the modules to the sharded parameter.

@@ -57,7 +57,19 @@ class Cache {
     return cache;
   }
 
+  /// As PyTorch does, it empties the cache before it says that the GPU is full.
   Block* take(const Kind& kind) {
+    try {
+      return take_once(kind);
+    } catch (const c10::Error&) {
+      if (is_capturing()) throw;
+    }
+    check(cudaDeviceSynchronize());
+    empty();
+    return take_once(kind);
+  }
+
+  Block* take_once(const Kind& kind) {
     const std::lock_guard lock(mutex_);
     collect_finished();
     std::vector<Block*>& blocks = free_[kind];

@@ -16,6 +16,7 @@ import tersum.torch as tt
 import torch
 import torch.distributed as dist
 from meshes import mesh_of, random
+from tersum.torch._budget import Budget
 from tersum.torch._weights import ahead
 from tersum.torch._weights.delta import Deltas
 from tersum.torch._weights.votes import Verdict, Votes
@@ -264,12 +265,12 @@ def test_wrong_guesses_change_no_bit_and_leave_nothing_behind(job: Any) -> None:
 
 def holds_back(rank: Any) -> None:
     for kind in KINDS:
-        with mock.patch.object(ahead, "MOST_BYTES", 3 * LAYER_BYTES // 2):
+        with mock.patch.object(Budget, "ahead", 3 * LAYER_BYTES // 2):
             job = Job(rank, kind)
             assert [job.run(), job.run()] == [IN_TURN, "g0 g1 g2 c0 g3 c1 c2 c3"], kind
             with torch.no_grad():
                 assert job.run() == ONE_AHEAD, kind
-        with mock.patch.object(ahead, "MOST_BYTES", LAYER_BYTES // 2):
+        with mock.patch.object(Budget, "ahead", LAYER_BYTES // 2):
             job = Job(rank, kind)
             assert [job.run(), job.run()] == [IN_TURN, ONE_AHEAD], kind
             with torch.no_grad():  # a pass without gradients has no memory to spare
@@ -346,7 +347,10 @@ def one_rank_gathers_by_hand(rank: Any) -> None:
         (0, 4 * LAYER_BYTES, 1, ONE_AHEAD),  # Each guess starts during a vote.
         (rank.size - 1, 0, 3, ONE_AHEAD),
     ):
-        with mock.patch.multiple(ahead, MOST_BYTES=room, _MOST_GUESSES=guesses):
+        with (
+            mock.patch.object(Budget, "ahead", room),
+            mock.patch.object(ahead, "_MOST_GUESSES", guesses),
+        ):
             found, last = gathered_by_hand(rank, "delta", early)
         assert torch.equal(found, right), early
         assert last == events, early
@@ -428,7 +432,7 @@ def peaks(rank: Any) -> None:
         job, found = Job(rank, kind), []
         job.net.requires_grad_(False)
         job.net.scale.requires_grad_(True)
-        with mock.patch.object(ahead, "MOST_BYTES", 0):
+        with mock.patch.object(Budget, "ahead", 0):
             job.run(())
             for events in IN_TURN, ONE_AHEAD:
                 gc.collect()

@@ -91,13 +91,13 @@ class Attachment:
         self._guessed_step: int | None = None  # taken from the optimizers, and not yet checked
         self._deferred: list[State] = []
         hook = Hook(torch.compiler.disable(self.before_forward))
-        self._hook = model.register_forward_pre_hook(hook, prepend=True)
+        self._unhook = hook.remover(model.register_forward_pre_hook(hook, prepend=True))
         self.is_first, self.is_closed = is_first_rank(groups_of(model)), False
 
     def close(self) -> None:
         """Gives a model with compress() its own collectives back. Call it on all ranks."""
         self.handle.close()
-        self._hook.remove()
+        self._unhook()
         self.is_closed = True
         _attachments.pop(self.model(), None)
 

@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 
 from ... import _momentum, _torch_private
 from .. import _groups
+from .._budget import budget_of
 from .._counters import Counters, Hosts, all_reduce_bytes
 from .accumulation import AccumulationWatch, DiscardWatch
 from .average import DdpAverager, Part
@@ -96,14 +97,14 @@ class DdpSource:
         self._backend = _groups.backend_of(self.group)
         self._optimizers, self._check_every = optimizers, check_every
         self._scaler, self._clip, self._follows = scaler, clip, follows
-        shown: dict[Tensor, str] = {p: name for name, p in model.module.named_parameters()}
-        self._names = hidden_parameters(model) or shown
+        self._names = hidden_parameters(model) or {p: n for n, p in model.module.named_parameters()}
         hosts, outside = Hosts(), outside_of(model)
         choice = keeping_replicas_equal(model, outside, hosts, choice)
         self.outside_backends = outside.backends()  # these reach the tensor-parallel ranks
         self._reduced = reduced_parameters(model)
+        backend, budget = outside.backend_of(self.group), budget_of(model, model.device)
         self._average = DdpAverager(
-            Exchange(outside.backend_of(self.group), choice, model.device),
+            Exchange(backend, choice, model.device, budget=budget),
             self._names,
             {p: p.dtype.to_real() for p, is_sparse in self._reduced.items() if not is_sparse},
             optimizers,

@@ -23,6 +23,7 @@ from ..._exchange import checkpoint as _checkpoint
 from ..._exchange.kept import KeptExchange, Options, Planned
 from ..._library import WaitingGradient
 from ..._tensors import ELEMENT_TYPES, array_of
+from .._budget import USUAL, Budget
 from .._errors import translated
 from .._groups import Backend, Members, Pending, all_reduce, compiled
 from .rules import Choice, for_gradients
@@ -171,6 +172,7 @@ class Exchange:
         relay_sums: bool = False,
         sums_on_gpus: bool = False,
         payloads_wait: bool = False,
+        budget: Budget = USUAL,
     ) -> None:
         """Creates an exchange without communication. Call plan() before submit().
 
@@ -183,6 +185,7 @@ class Exchange:
             gradients that have an owner. Otherwise these go through pinned memory there.
         payloads_wait: If True and the plan allows it, gradients are encoded at once, and their
             payloads wait in host memory. The caller bounds that memory.
+        budget: May make the library's buffers smaller.
         """
         self._options = Options(
             by_host=True,
@@ -190,6 +193,8 @@ class Exchange:
             relay_sums=relay_sums,
             sums_on_gpus=sums_on_gpus,
             payloads_wait=payloads_wait,
+            slice_bytes=budget.slice_bytes,
+            credit_bytes=budget.credit_bytes,
         )
         self._next_step: int | None = None  # from set_step(), until the library has it
         self._backend, self._choice, self.device = backend, choice, device

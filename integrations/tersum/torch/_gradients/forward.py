@@ -20,6 +20,19 @@ class Hook:
         """Calls the wrapped function and returns its result, or returns None without one."""
         return self.function and self.function(*arguments)
 
+    def remover(self, handle: Any) -> Callable[[], None]:
+        """Returns a function that removes the hook, also from a call that has begun.
+
+        handle: What the module has returned when the hook was registered.
+        """
+
+        def remove() -> None:
+            """Empties the hook too, since a running call has its own list of hooks."""
+            self.function = None
+            handle.remove()
+
+        return remove
+
     def __deepcopy__(self, _: Any) -> Hook:
         """Returns an empty hook, which does nothing."""
         return Hook()

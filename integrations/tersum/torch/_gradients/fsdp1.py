@@ -20,7 +20,9 @@ from torch import Tensor
 
 from ... import _devices, _torch_private
 from ..._names import without_wrappers
+from ..._tensors import add_rounded
 from .. import _groups
+from .._budget import Budget, budget_of
 from .._counters import Hosts, all_reduce_bytes
 from .._weights import delta_spec_of, require_same
 from .._weights.fsdp1 import replace_all_gathers
@@ -112,6 +114,12 @@ class Unit:
         return [name for name, one in pairs if one.requires_grad and name in self.places]
 
     @property
+    def own_part(self) -> slice:
+        """This rank's shard in the exchanged vector. With several replicas, that is all of it."""
+        rank = self.group.rank() if self.replicas is None and self.shards > 1 else 0
+        return slice(rank * self.shard_size, (rank + 1) * self.shard_size)
+
+    @property
     def nbytes(self) -> int:
         """The bytes of the padded flat gradient, or of one shard if there are several replicas."""
         parts = self.shards if self.replicas is None else 1
@@ -152,7 +160,9 @@ def _runs(units: list[Unit], may_share: bool, scale: float) -> list[list[Unit]]:
     return runs
 
 
-def _sums_of(run: list[Unit], choice: Choice, has_state: bool) -> PieceSums:
+def _sums_of(
+    run: list[Unit], choice: Choice, has_state: bool, payloads_wait: bool, budget: Budget
+) -> PieceSums:
     """Creates the object that sums the gradients of the modules in `run` across ranks. Collective.
 
     For several modules it is a SharedSums.
@@ -160,6 +170,7 @@ def _sums_of(run: list[Unit], choice: Choice, has_state: bool) -> PieceSums:
     choice: The compressor and the rules for single parameters.
     has_state: Whether the compressor may keep residuals. If so, and if FSDP offloads the
         parameters, the exchange runs on the CPU.
+    payloads_wait, budget: As for PieceSums.
     """
     first = run[0]
     # A job that offloads to the CPU has no room for residuals on the GPU.
@@ -172,8 +183,11 @@ def _sums_of(run: list[Unit], choice: Choice, has_state: bool) -> PieceSums:
         torch.device("cpu") if is_on_cpu else first.module.compute_device,
     )
     if len(run) == 1:
-        return PieceSums(first.name, *arguments)
-    return SharedSums({unit.name: unit.pieces for unit in run}, *arguments, _SHARED_BYTES)
+        return PieceSums(first.name, *arguments, payloads_wait=payloads_wait, budget=budget)
+    modules = {unit.name: unit.pieces for unit in run}
+    return SharedSums(
+        modules, *arguments, _SHARED_BYTES, payloads_wait=payloads_wait, budget=budget
+    )
 
 
 class _Backward:
@@ -182,12 +196,13 @@ class _Backward:
     They divide before and after the sum as FSDP would.
     """
 
-    def __init__(self, units: list[Unit], partitions: Partitions, scaler: Any) -> None:
+    def __init__(self, units: list[Unit], partitions: Partitions, scaler: Any, most: float) -> None:
         """Creates for each process group a Window, which bounds the gradient bytes in flight.
 
         units: All wrapped modules of the model.
         partitions: Holds the model's byte counters and clipping state.
         scaler: The GradScaler whose scale the residuals must follow, or None.
+        most: The bytes that each Window may hold in all.
         """
         self._partitions, self._scaler = partitions, scaler
         self._scale: float | None = None  # cached per backward pass, since get_scale() blocks
@@ -195,9 +210,10 @@ class _Backward:
         limit = min(max(busy_bytes(largest), _LEAST_WINDOW_BYTES), _WINDOW_BYTES)
         # Only the ranks of one process group are sure to agree on when their window is full.
         self._windows = {
-            group: Window(limit, self._add_sums, lambda values: values.nbytes)
+            group: Window(limit, self._add_sums, lambda values: values.nbytes, most=most)
             for group in dict.fromkeys(unit.group for unit in units)
         }
+        self._outputs: dict[Unit, Tensor] = {}  # that of the running hook, while it makes room
         self._copying: Any = None  # the stream that has last copied to an offloaded gradient
         self.local: local.Accumulation | None = None  # keeps early micro-batches inside each host
 
@@ -229,21 +245,34 @@ class _Backward:
         elif not local.is_deferred(unit):
             counters.count_replaced(unit.spread, gradient.nbytes - shard.nbytes)
         if self.local and self.local.keep(unit, gradient, lambda: self._add_kept(unit, gradient)):
-            shard.fill_(-0.0)
+            self._fit(unit, shard, functools.partial(self.local.fit, unit))
             return
         names = unit.trainable()
         self._prepare(unit, sums, run, gradient.dtype)
-        if self._may_be_late(unit, sums):
-            values = gradient.clone() if gradient is shard else gradient
+        window, needs_copy = self._windows[unit.group], gradient is shard
+        if self._may_be_late(unit, sums) and not (needs_copy and shard.nbytes > window.most):
+            values = gradient
+            if needs_copy:
+                window.fit(shard.nbytes)
+                values = gradient.clone()
             self._submit(unit, sums, names, values)
-            self._windows[unit.group].add(unit, sums, names, values)
-            shard.fill_(-0.0)  # adding -0.0 leaves every value bitwise identical
+            window.add(unit, sums, names, values, unit.own_part)
+            self._fit(unit, shard, window.fit)
         else:
             values = gradient.to(sums.device)
             self._submit(unit, sums, names, values)
             self._wait_at_once(unit, sums, names)
-            shard.copy_(self._own_part(unit, values))
+            shard.copy_(values[unit.own_part])
             self._divide(unit, shard)
+
+    def _fit(self, unit: Unit, shard: Tensor, fit: Callable[[], None]) -> None:
+        """Gives FSDP zeros in `shard`, or the module's sum if `fit` must finish that for room."""
+        shard.fill_(-0.0)  # adding -0.0 leaves every value bitwise identical
+        self._outputs[unit] = shard
+        try:
+            fit()
+        finally:
+            del self._outputs[unit]
 
     def _prepare(self, unit: Unit, sums: PieceSums, run: list[Unit], dtype: torch.dtype) -> None:
         """Makes the exchange `sums` ready to take the module's gradient, which has this `dtype`.
@@ -321,17 +350,7 @@ class _Backward:
     def _add_kept(self, unit: Unit, values: Tensor) -> None:
         """Adds this rank's shard of a flat gradient that its host has summed to the gradient."""
         self._zero_frozen(unit, unit.trainable(), values)
-        self._add_sums({unit: values})
-
-    @staticmethod
-    def _own_part(unit: Unit, values: Tensor) -> Tensor:
-        """Returns the view of the summed flat gradient `values` that is this rank's shard.
-
-        That is all of `values` if the module is unsharded, or has several replicas.
-        """
-        if unit.replicas is not None or unit.shards == 1:
-            return values
-        return values.view(unit.shards, -1)[unit.group.rank()]
+        self._add_sums({unit: values[unit.own_part]})
 
     @staticmethod
     def _divide(unit: Unit, own: Tensor) -> None:
@@ -346,13 +365,16 @@ class _Backward:
         It applies FSDP's post-divide factor first. With CPU offload, it also starts to copy the
         gradient to the CPU.
 
-        sums: Each module's flat gradient, summed across ranks.
+        sums: This rank's shard of each module's summed gradient.
         """
-        for unit, values in sums.items():
-            flat, own = unit.handle.flat_param, self._own_part(unit, values)
-            total = flat._saved_grad_shard
+        for unit, own in sums.items():
             self._divide(unit, own)
-            total.add_(own.to(total.dtype))
+            if unit in self._outputs:  # FSDP has not read the zeros yet.
+                self._outputs[unit].copy_(own)
+                continue
+            flat = unit.handle.flat_param
+            total = flat._saved_grad_shard
+            add_rounded(total, own)
             if unit.is_offloaded:
                 flat._cpu_grad.copy_(total, non_blocking=True)
                 self._copying = _devices.current_stream(total.device)
@@ -445,14 +467,17 @@ def attach(
     runs = _runs(units, not has_state, _scale_of_limits(units)) if choice else []
     for unit in units if choice else ():
         unit.spread = hosts.ask(unit.group)
-    sums = [_sums_of(run, choice, has_state) for run in runs if choice]
+    budget = budget_of(model, model.compute_device)
+    most = budget.window / max(1, len({unit.group for unit in units}))
+    payloads_wait = any(unit.nbytes > most for run in runs for unit in run)
+    sums = [_sums_of(run, choice, has_state, payloads_wait, budget) for run in runs if choice]
     groups = [group for group in (model.process_group, replica_group(model)) if group is not None]
     backends = [_groups.backend_of(group) for group in groups if choice and group.size() > 1]
     partitions = Partitions(sums, Clipping(backends), groups[0] if len(groups) == 1 else None)
     replace_all_gathers(units, partitions, hosts, weight_spec, model)
-    backward = _Backward(units, partitions, scaler)
+    backward = _Backward(units, partitions, scaler, most)
     if accumulates:
-        backward.local = local.Accumulation(model, units, partitions, hosts, accumulation)
+        backward.local = local.Accumulation(model, units, partitions, hosts, accumulation, budget)
     for run, one in zip(runs, sums):  # the model is changed only after all checks have passed
         for unit in run:
             hook = functools.partial(backward.reduce, unit, one, run)

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from ... import _patches, _torch_private
+from ... import _devices, _patches, _torch_private
 from .._counters import Counters
 from .._groups import Backend, backend_of
 from .._wrappers import is_deepspeed, is_fsdp1, is_sharded, unwrap_optimizer
@@ -117,7 +117,7 @@ class Reducer:
             source.before_backward = weakly(self._before_backward)  # type: ignore[attr-defined]
         elif backends and not (self._is_stateful or is_deepspeed(model)):
             hook = Hook(torch.compiler.disable(weakly(self._align_steps)))
-            self._undo.callback(model.register_forward_pre_hook(hook).remove)
+            self._undo.callback(hook.remover(model.register_forward_pre_hook(hook)))
 
     # ---- public methods ----
 
@@ -206,6 +206,7 @@ class Reducer:
             self._source.close()
             self._undo.close()
             self._scales = self._rollback = None
+            _devices.after_capture([self._source].clear)  # Its exchanges hold memory of the GPU.
             del self._source
 
     @property
@@ -366,7 +367,7 @@ class Reducer:
             self._watch_for_rollbacks(model, optimizers)
         if self._scales is not None or self._rollback is not None:
             hook = Hook(torch.compiler.disable(weakly(self._before_forward)))
-            self._undo.callback(model.register_forward_pre_hook(hook, prepend=True).remove)
+            self._undo.callback(hook.remover(model.register_forward_pre_hook(hook, prepend=True)))
 
     def _listen(self, patch: _patches.Patch, method: Callable[..., Any]) -> None:
         """Makes each call of the PyTorch function of `patch` also call `method`, until close().

@@ -38,29 +38,44 @@ class WaitingWindow(Window):
         deliver: Callable[[dict[Any, Tensor]], None],
         release: Callable[[Any], None],
         sums: PieceSums,
+        most: float,
     ) -> None:
         """Creates an empty window for `sums`, whose exchange lets payloads wait.
 
         release: Is called with the key of a gradient that has left without its sum. It must drop
             all references to that gradient's memory.
+        most: As for Window. The owner of a larger gradient waits for its sum.
         """
-        super().__init__(limit, deliver, device=sums.device)
+        super().__init__(limit, deliver, device=sums.device, most=most)
         self.room = 0  # the bytes of host memory for payloads. It may be changed between passes.
         self._release, self._sums = release, sums
         # The oldest come first. Sums that the library decodes together share a list.
         self._waiting: dict[int | str, list[_Waiting]] = {}
-        self._bytes = self._most = 0
+        self._bytes = self._peak = 0
 
-    def add(self, key: Any, sums: PieceSums | None, names: Sequence[str], values: Tensor) -> None:
+    def add(
+        self,
+        key: Any,
+        sums: PieceSums | None,
+        names: Sequence[str],
+        values: Tensor,
+        own: slice | None = None,
+    ) -> None:
         """Adds one parameter's gradient as Window does, and delivers the sums that have arrived."""
-        self._most = max(self._most, self._size + values.numel())
-        super().add(key, sums, names, values)
-        # After skip_rest(), the next submission waits for all earlier sums.
+        self._peak = max(self._peak, self._size + values.numel())
+        super().add(key, sums, names, values, own)
+        self.fit()
+        if self._sums.has_skipped:  # The next submission waits for all earlier sums.
+            self._deliver_oldest(-1)
         self._collect(takes_all=self._sums.has_skipped)
 
     def _take_out(self, key: Any, held: Held) -> bool:
         """Waits until a gradient is encoded. Returns whether its sum is in its buffer already."""
         (name,), values = held.names, held.values
+        if held.size > self.most and self._sums.receives(name):
+            # No later buffer could take its sum. That may be decoded together with older ones.
+            self._collect(takes_all=True)
+            return super()._take_out(key, held)
         states = self._sums.set_aside(name)
         bucket = next((one.bucket for one in states if one.lacks_memory), None)
         if bucket is None and all(one.has_arrived for one in states):
@@ -83,7 +98,8 @@ class WaitingWindow(Window):
             must_wait = takes_all or self._bytes > self.room
             if not (must_wait or all(self._sums.has_arrived(one.name) for one in group)):
                 break
-            elements, free = sum(one.elements for one in group), self._most - self._size
+            elements = sum(one.elements for one in group)
+            free = min(self._peak, self.most) - self._size
             if elements > free and not takes_all:
                 continue
             if elements + sum(one.elements for one in batch) > free:
@@ -109,5 +125,5 @@ class WaitingWindow(Window):
                 self.drain()
                 self._collect(takes_all=True)
         finally:
-            self._waiting, self._bytes, self._most = {}, 0, 0
+            self._waiting, self._bytes, self._peak = {}, 0, 0
         super().finish()

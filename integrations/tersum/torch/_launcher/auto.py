@@ -15,11 +15,12 @@ import torch.distributed as dist
 
 from .. import _agreement, _groups, _weights
 from .._attach import Options, others, support
+from .._budget import Budget
 from .._errors import InvalidError
 from .._gradients import local
 from .._votes import Objection, Voters
 from . import choices, memory, report, settings, sizes
-from .choices import NONE, PLAIN, Choices, Facts
+from .choices import BACKEND, NONE, PLAIN, Choices, Facts
 from .settings import AUTO
 from .survey import Survey, voting_groups
 
@@ -30,6 +31,15 @@ class Verdict(NamedTuple):
     options: Options
     gpu_bytes: int  # what that takes of each GPU at most
     plan: report.Plan
+    budget: Budget | None  # None on CPUs
+
+
+class Beside(NamedTuple):
+    """Describes the other models of this process."""
+
+    models: list[Any]
+    gpu_bytes: int  # what Tersum holds on this GPU for them
+    has_trained: bool  # One of them has been trained, so its optimizer exists.
 
 
 def _require_same_settings(voters: Voters) -> None:
@@ -50,9 +60,10 @@ def _require_same_settings(voters: Voters) -> None:
 class Decision:
     """Decides what Tersum does for one model. Its methods are collective."""
 
-    def __init__(self, model: Any, is_trained: bool) -> None:
+    def __init__(self, model: Any, is_trained: bool, beside: Beside) -> None:
         """Finds the ranks that decide. Unless `is_trained`, they decide only on its weights."""
-        self._model, self._is_trained = model, is_trained
+        self._model, self._is_trained, self._beside = model, is_trained, beside
+        self._may_be_first = not (is_trained or beside.has_trained)  # Training may come later.
         self._spec, self._fixed = settings.current.spec, settings.current.fixed
         if is_trained:
             self.groups = voting_groups(model)
@@ -61,15 +72,14 @@ class Decision:
             self._fixed = Choices(NONE, "", NONE)
         self._opened = [one for one in self.groups if not _groups.is_connected(one)]
         self.ranks: frozenset[int] = frozenset()  # all of them, once they have met
+        self.has_remote_shards = False  # whether the weights are known to cross hosts
         self._is_asked_for = False  # The user has set a variable that turns something on.
 
-    def carry_out(self, set_up: Callable[[Verdict], object], taken: int) -> None:
+    def carry_out(self, set_up: Callable[[Verdict], object]) -> None:
         """Decides, and calls set_up() unless the model is better left alone.
 
         Raises Objection on all ranks if it is, or if set_up() fails on any. Raises ValueError for
         the user's mistakes, and if what a further variable asks for cannot be done.
-
-        taken: The bytes that Tersum holds on this GPU for other models.
         """
         try:
             self._voters = Voters(self.groups)
@@ -88,7 +98,7 @@ class Decision:
             )
         self._voters.attempt(lambda: support.require_no_own_hook(self._model))
         try:
-            verdict = self._decide(taken)
+            verdict = self._decide()
             self._voters.attempt(lambda: set_up(verdict), ["PeerLost"])
         except Objection as objection:
             if self._is_asked_for:
@@ -107,31 +117,45 @@ class Decision:
         support.refuse_unsupported(self._model)
         return sizes.of(self._model, self._is_trained)
 
-    def _measure(self, survey: Survey, wanted: list[Choices]) -> Facts:
-        """Runs the trial for the `wanted` choices, and returns the facts with its times.
+    def _measure(self, survey: Survey, facts: Facts) -> Facts:
+        """Runs the trial for the choices that fit, and returns `facts` with its times.
 
         If a choice could pay, it connects the ranks, and finds out how much room the hosts have.
         """
+        wanted = self._fitting(facts)
         with_delta = any(_weights.is_delta(one.weights) for one in wanted)
         survey.try_out([one.compressor for one in wanted], with_delta)
-        facts = survey.facts
+        facts = facts._replace(seconds=survey.facts.seconds)
         if choices.best_of(facts, wanted) == PLAIN and not self._is_asked_for:
             return facts
         connect = self._voters.connect
         joined = [connect(functools.partial(_groups.backend_of, one)) for one in self.groups]
         if facts.weights is None:
             return facts
-        return facts._replace(host_room=memory.host_room(self._model, joined))
+        # A model of this size may be trained later, with an optimizer on the CPU.
+        to_train = facts.weights.size / facts.weights.element / facts.ranks * self._may_be_first
+        models = [self._model, *self._beside.models]
+        return facts._replace(host_room=memory.host_room(models, joined, to_train))
 
-    def _decide(self, taken: int) -> Verdict:
+    def _with_room(self, facts: Facts) -> Facts:
+        """Returns `facts` with the room that this model may take of a GPU."""
+        if any(self._voters.gather(self._may_be_first)):
+            return facts._replace(gpu_room=memory.room_before_training(facts))
+        # The user who puts a share on the GPU has said that there is room for it.
+        given = self._fixed._replace(accumulation=local.spec_of(self._fixed.accumulation))
+        return facts._replace(gpu_room=facts.gpu_room + memory.shares_on_gpu(facts, given))
+
+    def _decide(self) -> Verdict:
         """Returns how to set the model up, or raises Objection."""
         own = self._voters.attempt(self._look)
-        survey = Survey(self._voters, self._model, own, memory.gpu_room(own.gpu) - taken)
-        self.ranks, facts = survey.ranks, survey.facts
+        room = memory.gpu_room(own.gpu) - self._beside.gpu_bytes
+        survey = Survey(self._voters, self._model, own, room)
+        self.ranks, facts = survey.ranks, self._with_room(survey.facts)
+        self.has_remote_shards = facts.weights is not None
         may_be_plain = not self._is_asked_for
         if may_be_plain and self._fitting(facts) == [PLAIN]:
             raise Objection(self._reason(facts, survey))
-        facts = self._measure(survey, self._fitting(facts))
+        facts = self._measure(survey, facts)
         chosen = Choices(*self._voters.gather(choices.best_of(facts, self._fitting(facts)))[0])
         if may_be_plain and chosen == PLAIN:
             raise Objection(self._reason(facts, survey))
@@ -143,28 +167,32 @@ class Decision:
         if own.weights is None:
             values = Choices(values.compressor)
         options = dataclasses.replace(settings.current.options, **values._asdict())
-        return Verdict(options, memory.gpu_bytes(facts, chosen), plan)
+        budget = memory.budget_for(facts, chosen) if facts.gradients.on_gpus else None
+        return Verdict(options, memory.gpu_bytes(facts, chosen), plan, budget)
 
     def _fitting(self, facts: Facts) -> list[Choices]:
         """Returns the possible choices for which there is enough memory."""
         offers = choices.offers(facts, self._spec, self._fixed)
         return [one for one in offers if not memory.shortage(facts, one, offers[0])]
 
-    def _shortage(self, facts: Facts) -> str:
-        """Returns what memory has ruled out, or else ""."""
+    def _shortage(self, facts: Facts) -> tuple[str, str]:
+        """Returns what memory has ruled out, and how to overrule that. Each may be ""."""
         offers = choices.offers(facts, self._spec, self._fixed)
-        wanted = min(offers[1:] or offers, key=functools.partial(memory.gpu_bytes, facts))
-        if facts.seconds:  # What has not been tried, for lack of memory, is taken to pay.
-            tried = [one for one in offers if choices.is_tried(facts, one)]
-            wanted = choices.best_of(facts, offers) if tried == offers else offers[-1]
-        return memory.shortage(facts, wanted, offers[0])
+        wanted = offers[-1]  # What has not been tried, for lack of memory, is taken to pay.
+        if all(choices.is_tried(facts, one) for one in offers):
+            wanted = choices.best_of(facts, offers)
+        lacking = wanted
+        if not facts.seconds:
+            lacking = min(offers[1:] or offers, key=functools.partial(memory.gpu_bytes, facts))
+        return memory.shortage(facts, lacking, offers[0]), memory.override(facts, wanted, offers[0])
 
     def _notes(self, facts: Facts, chosen: Choices) -> list[str]:
         """Returns sentences on what has not been chosen, and what it would gain."""
-        notes = [self._shortage(facts), *memory.advice(facts, chosen, self._fixed)]
+        notes = [*self._shortage(facts), *memory.advice(facts, chosen, self._fixed)]
         if not (facts.is_deepspeed or self._fixed.accumulation):
             notes.append(choices.advice_on_accumulation(facts, chosen))
-        if chosen.compressor == NONE != self._spec and not (self._fixed.compressor or notes[0]):
+        is_dense = chosen.compressor in (NONE, BACKEND)
+        if is_dense and self._spec != NONE and not (self._fixed.compressor or notes[0]):
             notes.append(f"{self._spec} is not used: it would save less than a fifth of that time")
         if given := [name for name, value in zip(choices.VARIABLES, self._fixed) if value]:
             names = " and ".join(filter(None, [", ".join(given[:-1]), given[-1]]))
@@ -173,8 +201,10 @@ class Decision:
 
     def _reason(self, facts: Facts, survey: Survey) -> str:
         """Returns why nothing has been chosen, and how the user can overrule that."""
-        spec = self._spec
-        if shortage := self._shortage(facts):
+        spec, (shortage, override) = self._spec, self._shortage(facts)
+        if shortage and override:
+            return f"{shortage}\n{override}"
+        if shortage:
             reason = shortage
         elif self._fixed == PLAIN:
             reason = "its variables say so"

@@ -21,6 +21,7 @@ from .._weights import VARIABLE as WEIGHTS
 from .sizes import GradientSizes, WeightSizes
 
 NONE = "none"
+BACKEND = "backend"  # stands in place of a compressor if the job's backend keeps the gradients
 VARIABLES = ("TERSUM_COMPRESSOR", WEIGHTS, local.VARIABLE)
 
 CLEAR_GAIN = 1.25  # Nothing lossy is chosen unless it is faster by this factor.
@@ -46,6 +47,7 @@ class Choices(NamedTuple):
 
 
 PLAIN = Choices(NONE, NONE, NONE)
+ONLY_WEIGHTS = Choices(BACKEND, DELTA, NONE)
 
 
 class Facts(NamedTuple):
@@ -109,12 +111,12 @@ def _imbalance(facts: Facts, spec: str) -> float:
     return min(1 / owners, hosts)
 
 
-def _gradient_seconds(facts: Facts, choices: Choices | None) -> float:
-    """Returns the time in which Tersum, or for None the backend, reduces a step's gradients."""
+def _gradient_seconds(facts: Facts, choices: Choices) -> float:
+    """Returns the time in which Tersum, or else the backend, reduces a step's gradients."""
     gradients, seconds = facts.gradients, facts.seconds
     if not (size := gradients.size / facts.shards):
         return 0
-    if choices is None:
+    if choices.compressor == BACKEND:
         return facts.passes * size * gradients.hook_factor * seconds[REDUCE]
     small = gradients.small_elements / gradients.elements
     each = small * seconds[NONE] + (1 - small) * seconds[choices.compressor]
@@ -127,7 +129,7 @@ def _gradient_seconds(facts: Facts, choices: Choices | None) -> float:
 
 def plain_seconds(facts: Facts) -> float:
     """Returns the time of all that a step sends without Tersum, if none of it overlaps."""
-    return _gradient_seconds(facts, None) + _weight_seconds(facts, NONE)
+    return _gradient_seconds(facts, ONLY_WEIGHTS) + _weight_seconds(facts, NONE)
 
 
 def step_seconds(facts: Facts, choices: Choices) -> float:
@@ -137,7 +139,7 @@ def step_seconds(facts: Facts, choices: Choices) -> float:
 
 def is_tried(facts: Facts, choices: Choices) -> bool:
     """Returns whether the trial has timed all that step_seconds() needs for these choices."""
-    has_gradients = not facts.gradients.size or choices.compressor in facts.seconds
+    has_gradients = not facts.gradients.size or choices.compressor in (BACKEND, *facts.seconds)
     has_weights = facts.weights is None or not is_delta(choices.weights) or CHANGED in facts.seconds
     return bool(facts.seconds) and has_gradients and has_weights
 
@@ -157,7 +159,10 @@ def offers(facts: Facts, spec: str, fixed: Choices) -> list[Choices]:
     if not facts.can_gain:
         most = PLAIN
     values = [[given] if given else dict.fromkeys([NONE, one]) for given, one in zip(fixed, most)]
-    return [Choices(*one) for one in itertools.product(*values)]
+    found = [Choices(*one) for one in itertools.product(*values)]
+    if found[0] == PLAIN and most.weights == DELTA and facts.gradients.size and not fixed.weights:
+        found.insert(1, ONLY_WEIGHTS)
+    return found
 
 
 def best_of(facts: Facts, possible: list[Choices]) -> Choices:
@@ -169,6 +174,8 @@ def best_of(facts: Facts, possible: list[Choices]) -> Choices:
         """Returns the step's time, with a surcharge for each thing that is turned on."""
         if choices == PLAIN:
             return plain_seconds(facts)
+        if choices.compressor == BACKEND:  # In a tie, the program's statistics() has all bytes.
+            return step_seconds(facts, choices) * _TAKEOVER_GAIN * LEAST_GAIN
         lossless = LEAST_GAIN ** sum(one != NONE for one in choices[1:])
         lossy = CLEAR_GAIN if choices.compressor != NONE else 1
         return step_seconds(facts, choices) * max(_TAKEOVER_GAIN, lossless * lossy)
@@ -179,6 +186,8 @@ def best_of(facts: Facts, possible: list[Choices]) -> Choices:
 def advice_on_accumulation(facts: Facts, chosen: Choices) -> str:
     """Returns what local accumulation would save an FSDP model and when, or "" if nothing."""
     if facts.weights is None or facts.weights.has_replicas or facts.passes == 1:
+        return ""
+    if chosen.compressor == BACKEND:
         return ""
     with_sums = chosen._replace(accumulation=local.LOCAL)
     saved = step_seconds(facts, chosen) - step_seconds(facts, with_sums)

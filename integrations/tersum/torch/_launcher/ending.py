@@ -21,11 +21,13 @@ from .._attach import Attachment, is_first_rank
 from .._attach.others import name_of, shard_groups
 from .._counters import amount
 from .._gradients.reducer import Reducer
+from .._gradients.shards import units_in
 from .._gradients.tap import all_parameters
 from .._weights import DELTA, VARIABLE, delta_spec_of, spec_of
 from .._weights.untrained import Gatherer
 from .._wrappers import is_sharded
 from . import report
+from .choices import BACKEND
 from .link_use import LinkUse
 from .report import say
 from .sizes import elements_of
@@ -118,9 +120,10 @@ def note_start(attachment: Attachment) -> None:
 
 
 def note_weights(model: Any, gatherer: Gatherer, is_quiet: bool) -> None:
-    """Adds the weight all-gathers of a model that is not being trained to the exit summary.
+    """Adds a model of which Tersum has only the weight all-gathers to the exit summary.
 
-    Its first rank also prints a line about it, unless they are uncompressed or `is_quiet` is set.
+    Its first rank also announces that. Where TERSUM_AUTO has not decided it, the rank is silent if
+    they are uncompressed or `is_quiet` is set.
     """
     spec = (spec_of if is_sharded(model) else delta_spec_of)(gatherer.weights)
     is_first = is_first_rank(shard_groups(model))
@@ -128,7 +131,11 @@ def note_weights(model: Any, gatherer: Gatherer, is_quiet: bool) -> None:
     if not _begin_count(model, gatherer, gatherer.weights, is_first):
         return
     _follow(gatherer, plan)
-    if spec and not is_quiet:
+    if plan is not None and plan.chosen.compressor == BACKEND:
+        say(report.announcement_of_weights(model, plan))
+        if not is_sharded(model) or any(unit.replicas > 1 for unit in units_in(model)):
+            _left_out[weakref.ref(model)] = f"the gradients of {name_of(model)}"
+    elif spec and (plan is not None or not is_quiet):
         say(f"takes over the weights of {name_of(model)}, which is not being trained, with {spec}")
 
 
@@ -154,10 +161,11 @@ def note_exit(status: object = None) -> None:
         _failures.append(True)
 
 
-def _report(rank: int, seconds: float) -> None:
+def _report(rank: int, seconds: float, waited: float) -> None:
     """Prints the exit summary: the bytes that this rank has sent, and how long it has waited.
 
     seconds: The time since Tersum was applied to the first model.
+    waited: The part of that time in which the rank has waited for Tersum.
     """
     steps.finish()
     for count in _counts:
@@ -171,7 +179,7 @@ def _report(rank: int, seconds: float) -> None:
         words += f" for {len(_models)} models"
     if link:
         words += " between hosts"
-    lines = [f"{words}, and waited {_waits.seconds:.1f} of {seconds:.1f} s for it"]
+    lines = [f"{words}, and waited {waited:.1f} of {seconds:.1f} s for it"]
     if link:
         lines += link_use.lines(sent)
     if _totals["fetched"]:
@@ -191,7 +199,7 @@ def _at_exit(process: int, rank: int) -> None:
 
     process: The current process id. A forked child does not run its parent's handler.
     """
-    start = time.monotonic()
+    start, in_trial = time.monotonic(), _waits.seconds
 
     @functools.cache
     def end() -> None:
@@ -203,7 +211,7 @@ def _at_exit(process: int, rank: int) -> None:
             return
         has_failed = bool(_failures) or hasattr(sys, "last_value") or sys.exc_info()[0] is not None
         if _counts and not (has_failed or _signals):
-            _report(rank, time.monotonic() - start)
+            _report(rank, time.monotonic() - start, _waits.seconds - in_trial)
         for collector in list(collectors):
             collector.close(has_failed, bool(_signals))
 

@@ -10,15 +10,17 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import enum
+import functools
 import gc
 import weakref
 from collections.abc import Callable
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from ... import _torch_private
+from ... import _devices, _torch_private
 from ..._tensors import trainable
 from .. import _agreement, _compress
 from .._attach import (
@@ -33,16 +35,22 @@ from .._attach import (
     optimizers_of,
     others,
 )
+from .._budget import budgets
 from .._gradients import boundary
-from .._gradients.tap import all_parameters, communicate, refuse_unsupported
+from .._gradients.tap import all_parameters, communicate, refuse_unsupported, tap_of
 from .._gradients.zero.checkpoints import Loaded
 from .._optim import demo
 from .._sync.hooks import listeners
 from .._votes import Objection
 from .._weights import untrained
-from .._wrappers import is_deepspeed, unwrap_model
+from .._wrappers import is_deepspeed, reshard, unwrap_model
 from . import auto, ending, optimizer_state, report, settings, unwrapped
-from .choices import NONE
+from .choices import BACKEND, NONE
+
+_CAPTURED = (
+    "the program captures its step into a CUDA graph, which only its own backend can join. Turn "
+    "the graphs off to keep Tersum"
+)
 
 
 class Status(enum.Enum):
@@ -64,6 +72,8 @@ class Record:
     hook: tuple[Any, Any] | None = None  # PyTorch's, with its state; DDP gets it if left alone
     loaded: Loaded | None = None  # what a DeepSpeed engine has loaded before the decision
     may_take_weights: bool = True  # for as long as it is not trained
+    has_gathered: bool = False  # It has run a forward pass that all-gathers, and was not trained.
+    is_trained: bool = False  # TERSUM_AUTO has decided on its gradients.
     ranks: frozenset[int] = frozenset()  # those that TERSUM_AUTO has set up for it
     gpu_bytes: int = 0
 
@@ -154,54 +164,125 @@ def is_left_to_program(model: Any) -> bool:
     return True
 
 
+def _release_weights(model: Any) -> None:
+    """Gives a model of which Tersum has only the weight all-gathers its own ones back."""
+    untrained.release(model)
+    budgets.pop(model, None)
+    record_of(model).gpu_bytes = 0
+
+
 def leave_alone(model: Any, reason: object, is_first: bool) -> None:
     """Removes whatever Tersum has of a model, and lets its first rank say why."""
-    record = record_of(model)
-    record.status, record.carrier, record.ranks = Status.LEFT_ALONE, None, frozenset()
-    record.gpu_bytes = 0
+    record_of(model).ranks = frozenset()
     if (attachment := attachment_of(model)) is not None:
         attachment.close()
-    untrained.release(model)
-    first_pass.stop_waiting(model)
-    ending.steps.stop(model)
+    _release_weights(model)
     ending.note_left_out(model, f"{settings.AUTO} has left it alone")
     if is_first:
         report.say(f"leaves {others.name_of(model)} alone and uncompressed, because {reason}")
+    _leave_gradients_alone(model, is_first)
+
+
+def _leave_gradients_alone(model: Any, is_first: bool) -> None:
+    """Stops watching a model's passes and optimizers, and warns if that drops loaded residuals."""
+    record = record_of(model)
+    record.status, record.carrier = Status.LEFT_ALONE, None
+    first_pass.stop_waiting(model)
+    ending.steps.stop(model)
     had_residuals = record.loaded is not None and record.loaded.has_residuals
     if (optimizer_state.release(model) or had_residuals) and is_first:
         boundary.warn_of_resume(f"{settings.AUTO} leaves the model alone")
 
 
-def _decide(model: Any, is_trained: bool, set_up: Callable[[Options], object]) -> Objection | None:
-    """Lets TERSUM_AUTO decide, and calls set_up() or else returns why not. Collective."""
-    record = record_of(model)
+def _beside(model: Any) -> auto.Beside:
+    """Returns what a decision on `model` must know of the other models."""
     if any(one.gpu_bytes for one in records.values()):
         gc.collect()  # An earlier model may be gone.
-    taken = sum(one.gpu_bytes for one in records.values() if one is not record)
-    decision = auto.Decision(model, is_trained)
+    found = {other: record for other, record in records.items() if other is not model}
+    taken = sum(record.gpu_bytes for record in found.values())
+    return auto.Beside(list(found), taken, any(record.is_trained for record in found.values()))
+
+
+def _decide(model: Any, is_trained: bool, set_up: Callable[[Options], object]) -> None:
+    """Lets TERSUM_AUTO decide, and calls set_up() if Tersum is to do all that is asked. Collective.
+
+    Otherwise it takes over only the weights of a trained model, or leaves the model alone.
+
+    is_trained: If False, only the weights are asked for.
+    """
+    record = record_of(model)
+    _release_weights(model)  # Their memory counts as free.
+    decision = auto.Decision(model, is_trained, _beside(model))
+    record.is_trained = is_trained
 
     def follow(verdict: auto.Verdict) -> None:
         """Sets the model up."""
         ending.plans[model] = verdict.plan
-        set_up(verdict.options)
+        if verdict.budget is not None:
+            budgets[model] = verdict.budget
+        if verdict.plan.chosen.compressor == BACKEND:
+            reshard(model)
+            note_weights(model, _compress.gather_weights(model, verdict.options.weights))
+        else:
+            set_up(verdict.options)
         record.gpu_bytes = verdict.gpu_bytes
 
     try:
-        decision.carry_out(follow, taken)
+        decision.carry_out(follow)
     except Objection as objection:
+        is_first = is_first_rank(decision.groups)
         if is_trained:
-            leave_alone(model, objection, is_first_rank(decision.groups))
+            leave_alone(model, objection, is_first)
+        else:
+            _release_weights(model)
+            reason = str(objection).partition("\n")[0]
+            ending.note_left_out(model, reason)
+            if is_first and decision.has_remote_shards:
+                report.say(f"lets {others.name_of(model)} gather whole weights, because {reason}")
         decision.disconnect()
-        return objection
+        return
     if is_trained:
         record.ranks = decision.ranks
-    return None
+    if is_trained and attachment_of(model) is None:
+        _leave_gradients_alone(model, is_first_rank(decision.groups))
 
 
 def warn_of_replaced(model: Any, hook: Any) -> None:
     """Logs on a model's first rank that DDP will not call the program's communication hook."""
     if model.process_group.rank() == 0:
         log.warning("tersum: replaces the program's hook %s", hook.__name__)
+
+
+def _restore_hook(model: Any) -> None:
+    """Gives DDP the hook of PyTorch's that was held back until the decision, if there is one."""
+    if (hook := record_of(model).hook) is None:
+        return
+    if communicate in _torch_private.communication_hooks(model):
+        tap_of(model).otherwise = functools.partial(hook[1], hook[0])
+    elif not _torch_private.communication_hooks(model):
+        model.register_comm_hook(*hook)
+
+
+def gives_way_to_graph(model: Any) -> bool:
+    """Returns whether a forward pass is being captured into a CUDA graph, and so is the backend's.
+
+    TERSUM_AUTO then leaves the model alone from now on, since a graph cannot hold Tersum's work on
+    the CPU. Graphs that hold none of the model's collectives change nothing, so each rank may
+    capture those when it likes.
+    """
+    if not (settings.current.options.may_leave_alone and _devices.is_capturing()):
+        return False
+    if isinstance(model, DistributedDataParallel):
+        communicates = torch.is_grad_enabled() and model.require_backward_grad_sync
+    else:
+        communicates = torch.is_grad_enabled() or first_pass.will_gather(model)
+    record = record_of(model)
+    is_plain = record.status is Status.LEFT_ALONE and not untrained.gatherer_of(model)
+    if communicates and not is_plain:
+        unwrapped.stop()
+        leave_alone(model, _CAPTURED, is_first_rank(groups_of(model)))
+        _restore_hook(model)
+    return True
 
 
 def take_over(model: Any, optimizers: Any, options: Options) -> Attachment | None:
@@ -229,11 +310,11 @@ def take_over(model: Any, optimizers: Any, options: Options) -> Attachment | Non
             for group in groups_of(model):
                 _agreement.require_same_start(group, "auto")
             attach(model, optimizers, options)
-        elif _decide(model, True, lambda chosen: attach(model, optimizers, chosen)):
-            if record.hook is not None and not _torch_private.communication_hooks(model):
-                model.register_comm_hook(*record.hook)
-            return None
-    made: Any = attachment_of(model)
+        else:
+            _decide(model, True, lambda chosen: attach(model, optimizers, chosen))
+    if (made := attachment_of(model)) is None:
+        _restore_hook(model)
+        return None
     record.status = Status.TAKEN
     first_pass.stop_waiting(model)
     if options.sync:
@@ -244,37 +325,43 @@ def take_over(model: Any, optimizers: Any, options: Options) -> Attachment | Non
         made.restore(record.loaded)
     elif is_deepspeed(model):
         optimizer_state.warn_if_loaded_directly(made, model)
-    return made  # type: ignore[no-any-return]
+    return made
+
+
+def _is_beside_taken_model(model: Any) -> bool:
+    """Returns whether TERSUM_AUTO has taken a trained model over on all ranks of these shards."""
+    taken = [record.ranks for record in records.values() if record.ranks]
+    groups = others.shard_groups(model) if taken else []
+    own = {rank for group in groups for rank in dist.get_process_group_ranks(group)}
+    return any(own <= ranks for ranks in taken)
 
 
 def take_weights(model: Any) -> None:
     """Makes Tersum run a sharded model's weight all-gathers, and leaves its gradients alone.
 
     It does nothing if Tersum or the program handles the model already. Otherwise it is collective.
-    TERSUM_AUTO does it only beside a model that it has taken over, and only if that pays.
+    TERSUM_AUTO does it only if that pays. It decides in the model's second forward pass, so that a
+    single one costs no trial, or in the first beside a model that it has taken over.
     """
     record, (options, spec, fixed, _) = record_of(model), settings.current
     if record.is_decided or not record.may_take_weights or untrained.gatherer_of(model):
         return
-    trained = [one.ranks for one in records.values() if one.ranks]
-    is_wanted = not spec or (fixed.weights != NONE and (fixed.weights or trained))
+    is_wanted = not spec or (fixed.weights != NONE and (fixed.weights or not options.sync))
     if not is_wanted or is_left_to_program(model):
         return
     with _agreement.called_by(is_launcher=True):
         if fixed.weights or not spec:
             others.take_weights(model, options.weights)
         elif others.has_shards(model) and first_pass.will_gather(model):
-            record.may_take_weights = False
-            groups = others.shard_groups(model)
-            own = {rank for group in groups for rank in dist.get_process_group_ranks(group)}
-            if not any(own <= ranks for ranks in trained):  # The others might not come here.
-                return
-            if why := _decide(model, False, lambda one: others.take_weights(model, one.weights)):
-                ending.note_left_out(model, str(why).partition("\n")[0])
+            had_gathered, record.has_gathered = record.has_gathered, True
+            if had_gathered or _is_beside_taken_model(model):
+                record.may_take_weights = False
+                with torch.inference_mode(False):
+                    _decide(model, False, lambda one: others.take_weights(model, one.weights))
 
 
 def note_weights(model: Any, outcome: untrained.Gatherer | str) -> None:
-    """Adds a sharded model that is not being trained to the summary that is printed at exit.
+    """Adds a sharded model that keeps its own gradients to the summary that is printed at exit.
 
     outcome: The Gatherer that now runs its weight all-gathers, or the reason why it has none. With
         a reason, the summary lists the model as not counted.

@@ -21,7 +21,7 @@ from .. import _groups
 from .._attach import Attachment, State, checkpoints, optimizers_of, own
 from .._gradients.reducer import weakly
 from .._gradients.tap import all_parameters
-from .._wrappers import parameters_of
+from .._wrappers import is_deepspeed, parameters_of
 from .collector import Collector
 
 KEY = "tersum"
@@ -105,9 +105,15 @@ def catch_up(living: list[Any]) -> None:
         _on_load(optimizer, {"state": optimizer.state})
 
 
-def stateless_elements_on_cpu(model: Any) -> int:
-    """Returns for how many of this rank's elements an optimizer is still to make a CPU state."""
+def stateless_elements_on_cpu(model: Any, *others: Any) -> int:
+    """Returns for how many of this rank's elements an optimizer is still to make a CPU state.
+
+    It counts the parameters of `model` and of all optimizers, and the partitions of those ZeRO 3
+    engines that are `model` or among `others`. ZeRO 3 shows these to its optimizer only in a step.
+    """
     trained = {one for one in all_parameters(model) if one.requires_grad}
+    for engine in filter(is_deepspeed, (model, *others)):
+        trained.update(getattr(engine.optimizer, "fp32_partitioned_groups_flat", ()))
     trained.update(one for its in optimizers for one in parameters_of(its))
     states = [pair for its in optimizers for pair in its.state.items()]
     trained.difference_update(one for one, state in states if isinstance(state, Mapping) and state)

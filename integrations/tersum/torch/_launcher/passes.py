@@ -70,7 +70,7 @@ def _before_forward(model: Any, /, *_: Any, **__: Any) -> None:
 
     Before later passes, it lets the model restore Tersum's state from a loaded optimizer state.
     """
-    if not torch.is_grad_enabled():
+    if not torch.is_grad_enabled() or models.gives_way_to_graph(model):
         return
     record, options = record_of(model), settings.current.options
     if record.carrier is not None:
@@ -122,7 +122,7 @@ def _before_join(model: Any, /, *_: Any, **__: Any) -> None:
 
 def _before_sharded(root: Any, first: Any, /, *_: Any, **__: Any) -> None:
     """Handles the forward pass of the FSDP model root(first), which is None for an inner module."""
-    if (model := root(first)) is None:
+    if (model := root(first)) is None or models.gives_way_to_graph(model):
         return
     if torch.is_grad_enabled() and (record_of(model).is_decided or not models.is_frozen(model)):
         _before_forward(model)
@@ -132,6 +132,8 @@ def _before_sharded(root: Any, first: Any, /, *_: Any, **__: Any) -> None:
 
 def _before_deepspeed(engine: Any, /, *_: Any, **__: Any) -> None:
     """Handles the forward pass of a DeepSpeed engine. Under ZeRO 3, an evaluation decides too."""
+    if models.gives_way_to_graph(engine):
+        return
     if not _deepspeed.trains(engine):
         models.take_weights(engine)
     elif not record_of(engine).is_decided and first_pass.must_start_in_forward(engine):

@@ -6,7 +6,7 @@ import math
 import os
 import sys
 import textwrap
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ... import _torch_private
 from .. import _marks, _weights
@@ -125,9 +125,9 @@ def _weights_line(plan: Plan) -> list[str]:
     return [f"weights: only their changes, lossless; their last values take {size} {where}"]
 
 
-def _trial_lines(attachment: Attachment, plan: Plan) -> list[str]:
+def _trial_lines(plan: Plan, is_dense: bool) -> list[str]:
     """Returns what the trial has found, with a warning if compression does not pay."""
-    result, is_dense = plan.survey.result, attachment.options.is_dense
+    result = plan.survey.result
     if result is None:
         is_futile = not (is_dense or plan.survey.facts.can_gain)
         return ["Warning: compression saves no time over shared memory"] if is_futile else []
@@ -139,6 +139,21 @@ def _trial_lines(attachment: Attachment, plan: Plan) -> list[str]:
     return lines
 
 
+def announcement_of_weights(model: Any, plan: Plan) -> str:
+    """Returns the lines for a trained model whose gradients stay with the job's backend."""
+    assert plan.survey.result is not None
+    first = f"takes over only the weights of {name_of(model)} on {plan.survey.hosts} hosts"
+    lines = [
+        f"{first}{_link_of(plan.survey)}",
+        f"gradients: uncompressed, through {plan.survey.result.backend}",
+        *_weights_line(plan),
+        *_trial_lines(plan, is_dense=True),
+        *plan.notes,
+        f"the results are bitwise identical to those without {AUTO}",
+    ]
+    return "\n".join(lines)
+
+
 def announcement(attachment: Attachment, plan: Plan | None) -> str:
     """Returns the lines for a model that has just been set up, with the decision first."""
     model, options = attachment.model(), attachment.options
@@ -148,7 +163,7 @@ def announcement(attachment: Attachment, plan: Plan | None) -> str:
         hosts = plan.survey.hosts
         first += f" on {hosts} hosts{_link_of(plan.survey)}" if hosts > 1 else " on one host"
         lines += [_gradients(attachment, plan), *_weights_line(plan)]
-        lines += [*_trial_lines(attachment, plan), *plan.notes]
+        lines += [*_trial_lines(plan, options.is_dense), *plan.notes]
     names = dict.fromkeys(_torch_private.backend_names(groups_of(model)[0]).values())
     lines.append(f"all other calls go through {' and '.join(names)}")
     if plan is not None and plan.variables:

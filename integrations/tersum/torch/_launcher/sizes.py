@@ -13,7 +13,13 @@ import torch.distributed as dist
 from ... import _devices, _torch_private
 from .._attach import groups_of
 from .._compressed import COMPRESSIBLE
-from .._deepspeed import is_stage3, loses_micro_batches, secondary_ranks
+from .._deepspeed import (
+    bytes_in_flight,
+    has_partitions,
+    is_stage3,
+    loses_micro_batches,
+    secondary_ranks,
+)
 from .._gradients.fsdp1 import replica_group
 from .._gradients.fusion import _bytes_of_setting
 from .._gradients.local import signs
@@ -40,11 +46,12 @@ class GradientSizes(NamedTuple):
     hook_factor: float = 1  # the framework alone sends so many times their bytes
     small_elements: int = 0  # so many stay uncompressed, for their dtype or their small messages
     tensors: int = 0
-    held: int = 0  # the most bytes of gradients in flight that the framework alone would not hold
+    held: int = 0  # the bytes in flight beyond the framework's own, if no budget limits them
     held_locally: int = 0  # the same with local accumulation
     slice_bytes: float = 0  # TERSUM_DEVICE_SLICE_BYTES, or 0
     credit_bytes: float = 0  # TERSUM_DEVICE_CREDIT_BYTES, or 0. The hosts may differ in it.
     forbids_local: bool = False  # the framework would be wrong with local accumulation
+    without_window: int = 0  # so many of the held bytes are beyond the reach of any budget
 
 
 class WeightSizes(NamedTuple):
@@ -166,15 +173,33 @@ def _held_by_zero(engine: Any, counts: list[int]) -> tuple[int, int]:
     if stage < 2:  # All gradients are in flight at once, but in place if the dtype stays.
         size = 0 if sent == summed else sum(counts) * sent.itemsize
         return size, size
-    each = sent.itemsize + (own.itemsize if stage == 2 and sent != own else 0)
-    if stage == 3 and sent != summed:  # A rank converts its parts of the sums all at once.
-        each += summed.itemsize / engine.seq_dp_world_size
+    each = bytes_in_flight(engine)
     # The window has a bucket and one more gradient. Local sums still read the window before it.
     bucket, largest = int(engine.zero_reduce_bucket_size()), max(counts, default=0)
     neighbours = max(map(sum, zip(counts, counts[1:])), default=largest)
     newest = 0 if sent == own else largest * sent.itemsize
     held, locally = (min(one, sum(counts)) for one in (bucket + largest, 2 * bucket + neighbours))
     return int(each * held + newest), int(each * locally + newest)
+
+
+def _converted_by_zero(engine: Any, counts: list[int]) -> int:
+    """Returns the most bytes in which a gradient changes its dtype on its way through a window.
+
+    Under ZeRO 3, a gradient that is larger than the bucket does not count. DeepSpeed alone converts
+    it in the same way, and at the same time. Smaller ones have the memory of the freed bucket.
+
+    counts: The number of elements of each trained parameter.
+    """
+    sent, (own, summed) = engine.communication_data_type, engine.get_data_types()
+    each = 0 if sent == own else sent.itemsize
+    if not is_stage3(engine):
+        return int(each * max(counts, default=0))
+    if sent != summed:
+        each += summed.itemsize / engine.seq_dp_world_size
+    bucket = int(engine.zero_reduce_bucket_size())
+    largest = max((count for count in counts if count <= bucket), default=0)
+    freed = bucket * sent.itemsize if engine.optimizer.contiguous_gradients else 0
+    return int(max(0, each * largest - freed))
 
 
 def _held_by_fsdp(model: Any, element: float) -> tuple[int, int]:
@@ -225,6 +250,10 @@ def gradients_of(model: Any, groups: int) -> GradientSizes:
     if is_deepspeed(model):
         stage, owners = model.zero_optimization_stage(), _owners_in_flight(model, counts)
         found = found._replace(is_scattered=stage > 0, is_all_reduced=stage < 3)
+        if is_stage3(model) or has_partitions(model):
+            found = found._replace(without_window=_converted_by_zero(model, counts))
+        else:
+            found = found._replace(without_window=found.held)
         return found._replace(owners_in_flight=owners, forbids_local=loses_micro_batches(model))
     if is_fsdp1(model):
         return found._replace(is_scattered=_is_split(model) and groups == 1)

@@ -17,7 +17,7 @@ from .._votes import Voters
 from .._weights import DELTA, DELTA_ON_GPU
 from .._wrappers import is_deepspeed
 from . import sizes
-from .choices import NONE, Facts
+from .choices import BACKEND, NONE, Facts
 
 
 def voting_groups(model: Any) -> list[dist.ProcessGroup]:
@@ -92,7 +92,7 @@ class Survey:
         shape = _trial.Shape(
             getattr(torch, gradients.dtype),
             gradients.size // self.facts.shards,
-            tuple(one for one in dict.fromkeys(specs) if one not in ("", NONE)),
+            tuple(one for one in dict.fromkeys(specs) if one not in ("", NONE, BACKEND)),
             self._is_scattered,
             gradients.is_all_reduced or not self._is_scattered,
         )

@@ -39,6 +39,7 @@ _SETTINGS = {
     "TERSUM_METRICS": "",
     "TERSUM_STATUS_PORT": "0",
     "TERSUM_PLAN": "off",
+    "TERSUM_DELTA_BYTES": "0",
     "TERSUM_DEVICE_SLICE_BYTES": "2M",
     "TERSUM_DEVICE_CREDIT_BYTES": "4M",
 }
@@ -58,8 +59,8 @@ def _in_thread(
     def work() -> None:
         """Runs the action on the job's device."""
         try:
-            with _devices.on_device(device):
-                future.set_result(action())
+            _devices.choose_for_new_thread(device)
+            future.set_result(action())
         except Exception as error:
             traceback.clear_frames(error.__traceback__)  # They hold buffers and connections.
             future.set_exception(error)
@@ -74,14 +75,36 @@ def _in_thread(
     return future.result()
 
 
-def _is_stuck(device: torch.device) -> bool:
-    """Returns whether work on the GPU never ends. The job would then hang in its next kernel."""
+def _stays_busy(device: torch.device, seconds: float) -> bool:
+    """Returns whether any stream of the GPU still has work after so many seconds."""
     if device.type == "cpu":
         return False
-    waiting = threading.Thread(target=torch.accelerator.synchronize, args=[device], daemon=True)
+
+    def synchronize() -> None:
+        """Waits for the GPU, without making a context on this new thread's default GPU."""
+        _devices.choose_for_new_thread(device)
+        torch.accelerator.synchronize(device)
+
+    waiting = threading.Thread(target=synchronize, daemon=True)
     waiting.start()
-    waiting.join(STALL_SECONDS / 4)
+    waiting.join(seconds)
     return waiting.is_alive()
+
+
+def _await_program(device: torch.device) -> None:
+    """Waits for the work that the program has queued on the GPU, so that the trial is not blamed.
+
+    The program needs its current stream next, so that wait has no limit. Another stream may hold a
+    receive that ends only after this rank has gone on. Then it raises Objection, since the trial
+    allocates, and that may wait for all streams.
+    """
+    if stream := _devices.current_stream(device):
+        stream.synchronize()
+    if _stays_busy(device, seconds := 3 * STALL_SECONDS):
+        raise Objection(
+            f"another stream of the program has kept the GPU busy for {seconds} s, and the trial "
+            "needs an idle GPU"
+        )
 
 
 def _run_tersum(side: TersumSide, connection: _groups.Temporary) -> tuple[int, str] | None:
@@ -94,7 +117,7 @@ def _run_tersum(side: TersumSide, connection: _groups.Temporary) -> tuple[int, s
     except TimeoutError:
         connection.stays_open = True  # The stalled thread may be using it.
         side.backend.communicator.abort("the trial has stalled")
-        if _is_stuck(side.device):
+        if _stays_busy(side.device, STALL_SECONDS / 4):  # The job would hang in its next kernel.
             return _FATAL, f"Tersum's trial has left the GPU of rank {dist.get_rank()} stuck"
         return 1, f"the trial has stalled for {STALL_SECONDS} s"
     except Exception as error:
@@ -133,6 +156,8 @@ def run(voters: Voters, group: dist.ProcessGroup, shape: Shape, device: torch.de
     known, key = _known.setdefault(group, {}), (shape, *(one.group_name for one in voters.groups))
     if key in known:
         return known[key]._replace(sent=0)
+    if device.type != "cpu":
+        voters.attempt(lambda: _await_program(device))
     with _groups.Temporary(group, "trial", _SETTINGS) as connection:
         ours = TersumSide(voters.connect(connection.open), group, shape, device)
         before = _link.sent_by_interface()

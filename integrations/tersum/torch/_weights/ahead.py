@@ -23,13 +23,11 @@ from torch import Tensor
 from torch.nn import Module
 
 from ... import _devices, _patches, _torch_private
+from .._budget import USUAL
 from .delta import Deltas, bytes_of
 from .votes import Outcome, Verdict, Votes
 
-# The guesses may take so much memory, and one module more if the backward pass needs that anyway.
-MOST_BYTES = 200 << 20
 _MOST_GUESSES = 3  # One is being found and packed, one is on the link, and one is being applied.
-_COMPARED_BYTES = 16 << 20  # at a time, which bounds the temporary memory
 _PATIENCE_GROWTH, _MOST_PATIENCE = 4, 1024
 
 _memcmp = ctypes.CDLL(None).memcmp
@@ -50,8 +48,8 @@ class Gatherable(Protocol):
     def start_early(self) -> tuple[dist.Work, Tensor]:
         """Starts the all-gather, unseen by the framework. Returns its Work, and the shard sent."""
 
-    def has_changed(self, sent: Tensor) -> bool:
-        """Returns whether the shard that the framework would send now differs from `sent`."""
+    def has_changed(self, sent: Tensor, scratch: int) -> bool:
+        """Returns differs() of `sent` and the shard that the framework would send now."""
 
     def free_early(self) -> None:
         """Frees the output of the early all-gather, which has ended and is of no use."""
@@ -87,13 +85,13 @@ class _Guess(NamedTuple):
     size: int  # the bytes of the output
 
 
-def _batches(tensors: Iterable[Tensor]) -> Iterator[list[Tensor]]:
-    """Yields the bytes of the tensors in order, as lists of views of limited total size."""
+def _batches(tensors: Iterable[Tensor], most: int) -> Iterator[list[Tensor]]:
+    """Yields the bytes of the tensors in order, as lists of views of at most `most` bytes."""
     batch: list[Tensor] = []
     size = 0
     for tensor in tensors:
-        for part in bytes_of(tensor.contiguous()).split(_COMPARED_BYTES) if tensor.numel() else ():
-            if size + len(part) > _COMPARED_BYTES:
+        for part in bytes_of(tensor.contiguous()).split(most) if tensor.numel() else ():
+            if size + len(part) > most:
                 yield batch
                 batch, size = [], 0
             batch.append(part)
@@ -102,10 +100,11 @@ def _batches(tensors: Iterable[Tensor]) -> Iterator[list[Tensor]]:
         yield batch
 
 
-def differs(sent: Tensor, tensors: Sequence[Tensor]) -> bool:
+def differs(sent: Tensor, tensors: Sequence[Tensor], scratch: int = USUAL.scratch) -> bool:
     """Returns whether the bytes of `sent` differ from those of `tensors`, laid end to end.
 
-    `sent` must be contiguous. On a GPU it compares there, and waits once for the current stream.
+    `sent` must be contiguous. On a GPU it compares `scratch` bytes at a time there, and waits once
+    for the current stream.
     """
     if sent.nbytes != sum(one.nbytes for one in tensors):
         return True
@@ -118,7 +117,7 @@ def differs(sent: Tensor, tensors: Sequence[Tensor]) -> bool:
             address += one.nbytes
         return False
     rest, largest = bytes_of(sent), []
-    for batch in _batches(tensors):
+    for batch in _batches(tensors, scratch):
         size = sum(map(len, batch))
         largest.append(torch.cat(batch).bitwise_xor_(rest[:size]).amax())
         rest = rest[size:]
@@ -132,8 +131,8 @@ def differs(sent: Tensor, tensors: Sequence[Tensor]) -> bool:
 class Ahead:
     """Guesses the next all-gathers of a forward pass in one process group, and starts them.
 
-    It looks as far ahead as MOST_BYTES allow, and no guess outlasts its pass. It does not keep the
-    model alive.
+    It looks as far ahead as the budget allows, and one module further if the backward pass needs
+    that memory anyway. No guess outlasts its pass. It does not keep the model alive.
     """
 
     def __init__(self, deltas: Deltas, roots: Iterable[Module]) -> None:
@@ -244,7 +243,8 @@ class Ahead:
         self._learn(weights)
         # Selective activation checkpointing would take our operations for the module's own.
         with _torch_private.outside_of_transforms():
-            if is_own and (not is_guessed or weights.has_changed(guess.sent)):
+            scratch = self.deltas.budget.scratch
+            if is_own and (not is_guessed or weights.has_changed(guess.sent, scratch)):
                 verdict = Verdict.STALE
         outcome = self._votes.cast(verdict, found is not None and is_own)
         if found and is_own:
@@ -307,7 +307,7 @@ class Ahead:
         sizes = [*(one.size for one in self._guesses), size]
         if self._verdict is Verdict.TRAINING and [*guessed, weights][0].fits_in_training():
             del sizes[0]
-        return (weights, source, size) if sum(sizes) <= MOST_BYTES else None
+        return (weights, source, size) if sum(sizes) <= self.deltas.budget.ahead else None
 
     @_torch_private.outside_of_transforms()
     def _start(self, weights: Gatherable, source: _Successor, size: int) -> None:

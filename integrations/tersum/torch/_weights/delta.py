@@ -18,6 +18,7 @@ from ..._library import Error
 from ..._tensors import array_of
 from ..._work import Work
 from .. import _groups
+from .._budget import USUAL, Budget
 from .._counters import Counters, Hosts
 from .._errors import translated
 from . import DELTA, DELTA_ON_GPU
@@ -61,6 +62,7 @@ class Deltas:
         planned: Mapping[str, int],
         device: torch.device | None = None,
         spec: str = DELTA,
+        budget: Budget = USUAL,
     ) -> None:
         """Allocates the copies of the weights to which the changes refer. Collective.
 
@@ -72,10 +74,11 @@ class Deltas:
         device: The device of the weights. Without it, the first all-gather allocates the copies.
         spec: DELTA, or DELTA_ON_GPU to keep this rank's share of the copies on its GPU and not in
             pinned memory. CPU jobs ignore that.
+        budget: Limits the buffers on a GPU, and the weights that are gathered early.
         """
         self._backend = backend = _groups.backend_of(group)
         self._spread, self._counters = hosts.ask(group), counters
-        self._kept_bytes = hosts.kept_bytes
+        self._kept_bytes, self.budget = hosts.kept_bytes, budget
         self.size, self._planned, self._spec = backend.size(), dict(planned), spec
         self._members = _groups.Members(backend, "close() the reducer, and call compress() again")
         self.is_useful = self._spread.ring > 0  # on one host the caller keeps its own all-gather
@@ -101,7 +104,10 @@ class Deltas:
             _devices.release_cached_memory(device)
             with translated(), _devices.on_device(device):
                 self._gathers[device] = DeltaGather(
-                    self._backend.communicator, self._planned, place=place
+                    self._backend.communicator,
+                    self._planned,
+                    place=place,
+                    round_bytes=self.budget.slice_bytes,
                 )
             self._kept_bytes[place] += self._gathers[device].statistics()["remembered_bytes"]
         return self._gathers[device]
@@ -200,7 +206,7 @@ class Deltas:
         self._count()
         self._is_open = False
         while self._gathers:
-            self._gathers.popitem()[1].close()
+            _devices.after_capture(self._gathers.popitem()[1].close)
         votes, self._votes = self._votes, None
         if votes is not None:
-            votes.shutdown()
+            _devices.after_capture(votes.shutdown)

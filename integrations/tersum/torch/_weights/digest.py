@@ -7,7 +7,8 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
-_WORDS_AT_A_TIME = 1 << 22  # bounds the temporary memory at about 100 MB
+from .._budget import USUAL
+
 _PLACE, _FIRST, _SECOND = -0x61C8864680B583EB, -0x00AE502812AA7333, -0x3B314601E57A13AD
 
 
@@ -21,15 +22,17 @@ def _mixed(words: Tensor) -> Tensor:
     return words
 
 
-def digest_of(tensors: Iterable[Tensor]) -> int:
+def digest_of(tensors: Iterable[Tensor], scratch: int = USUAL.scratch) -> int:
     """Returns a 64-bit hash of the bytes of tensors on one device, and waits for the device once.
 
     Every word is mixed with its position, so rows that have changed places are noticed, too.
+
+    scratch: So many bytes are hashed at a time, which takes three times as much memory.
     """
     total: Tensor | int = 0
     position = 1
     for tensor in tensors:
-        for part in tensor.detach().reshape(-1).view(torch.uint8).split(8 * _WORDS_AT_A_TIME):
+        for part in tensor.detach().reshape(-1).view(torch.uint8).split(scratch):
             count = -(-len(part) // 8)
             words = part.new_zeros(count, dtype=torch.int64)
             words.view(torch.uint8)[: len(part)] = part

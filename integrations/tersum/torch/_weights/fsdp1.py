@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ... import _devices, _patches, _torch_private
+from .._budget import budget_of
 from .._counters import Counters, Hosts, Spread
 from .._takeover import Takeover
 from . import is_delta
@@ -132,9 +133,9 @@ class _AllGather:
                 self.free_early()
                 raise
 
-    def has_changed(self, sent: Tensor) -> bool:
+    def has_changed(self, sent: Tensor, scratch: int) -> bool:
         """Returns whether the shard that FSDP has just cast for its all-gather is not `sent`."""
-        return differs(sent, [self._unit.handle.flat_param.data])
+        return differs(sent, [self._unit.handle.flat_param.data], scratch)
 
     def free_early(self) -> None:
         """Frees the output of the early all-gather, unless FSDP is about to gather into it."""
@@ -191,7 +192,7 @@ class _AllGather:
 
 
 def _deltas_by_group(
-    units: Sequence[Unit], hosts: Hosts, counters: Counters, spec: str
+    units: Sequence[Unit], hosts: Hosts, counters: Counters, spec: str, model: Any
 ) -> dict[Any, Deltas]:
     """Returns, by process group, the Deltas that will gather these FSDP modules. Collective.
 
@@ -202,8 +203,9 @@ def _deltas_by_group(
         if unit.shards > 1:
             size = unit.shards * unit.shard_size * unit.handle._fwd_bwd_param_dtype.itemsize
             planned[unit.module.process_group][unit.name] = size
+    device = model.compute_device
     made = {
-        group: Deltas(group, hosts, counters, sizes, units[0].module.compute_device, spec)
+        group: Deltas(group, hosts, counters, sizes, device, spec, budget_of(model, device))
         for group, sizes in planned.items()
     }
     return {group: deltas for group, deltas in made.items() if deltas.is_useful}
@@ -217,7 +219,9 @@ def replace_all_gathers(
     With a delta `spec`, modules that are sharded over several hosts send only the changes of their
     weights. In all other cases FSDP's own all-gather runs, and its bytes are counted.
     """
-    deltas = _deltas_by_group(units, hosts, takeover.counters, spec) if is_delta(spec) else {}
+    deltas = (
+        _deltas_by_group(units, hosts, takeover.counters, spec, model) if is_delta(spec) else {}
+    )
     aheads = {group: Ahead(one, [model]) for group, one in deltas.items()}
     for ahead in aheads.values():
         takeover.at_close.callback(ahead.close)

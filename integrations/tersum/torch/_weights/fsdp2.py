@@ -235,10 +235,10 @@ class DeltaAllGather(AllGather):
             self._early, work, output = self._unsharding.start_aside()
         return work, output.view(self._unit.shards, -1)[self._unit.shard]
 
-    def has_changed(self, sent: Tensor) -> bool:
+    def has_changed(self, sent: Tensor, scratch: int) -> bool:
         """Returns whether the shards differ from `sent`, without waiting for the last layer."""
         with self._unsharding.copying_in():
-            return differs(sent, self._unsharding.inputs())
+            return differs(sent, self._unsharding.inputs(), scratch)
 
     def free_early(self) -> None:
         """Frees the output of the early all-gather, which has ended and is of no use."""

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from ... import _devices, _patches
 from .. import _groups
+from .._budget import budget_of
 from .._counters import Hosts
 from .._deepspeed import (
     is_stage3,
@@ -50,8 +51,10 @@ class _Weights:
         self._group, self._backend = group, _groups.backend_of(group)
         self._rank, self._ranks = group.rank(), group.size()
         self._deltas: Deltas | None = None
+        self._budget = budget_of(engine, torch.device(engine.device))
         if is_delta(spec):
-            deltas = Deltas(group, hosts, takeover.counters, planned, engine.device, spec)
+            counters, device = takeover.counters, engine.device
+            deltas = Deltas(group, hosts, counters, planned, device, spec, self._budget)
             takeover.at_close.callback(deltas.close)
             self._deltas = deltas if deltas.is_useful else None
 
@@ -275,7 +278,7 @@ class _Sharded(_Weights):
 
     def _are_alike(self, parameters: list[Any]) -> bool:
         """Returns whether these gathered parameters have the same hash on all ranks. Collective."""
-        own = digest_of(one.data for one in parameters)
+        own = digest_of((one.data for one in parameters), self._budget.scratch)
         return len(set(_groups.all_gather_json(self._backend, own))) == 1
 
 

@@ -3,6 +3,7 @@
 import argparse
 import contextlib
 import importlib
+import json
 
 import torch
 import torch.distributed as dist
@@ -19,6 +20,9 @@ parser.add_argument("--steps", type=int, default=4)
 parser.add_argument("--accumulate", type=int, default=1)
 parser.add_argument("--ballast", type=int, default=0, help="bytes that only the tenth step needs")
 parser.add_argument("--uneven", action="store_true", help="ranks have one to three micro-batches")
+parser.add_argument("--score", type=int, default=0, help="passes without gradients that come first")
+parser.add_argument("--zero", type=json.loads, default={}, help="more options of ZeRO")
+parser.add_argument("--frozen", action="store_true", help="ZeRO gets no optimizer, and only scores")
 options = parser.parse_args()
 kind, device = options.kind, torch.device(options.device)
 
@@ -47,8 +51,12 @@ if kind.startswith("zero"):
         "train_micro_batch_size_per_gpu": 2,
         "gradient_accumulation_steps": options.accumulate,
         "zero_optimization": {"stage": int(kind[-1]), "reduce_bucket_size": 128**2},
+        "zero_force_ds_cpu_optimizer": False,
         **engines.BF16,
     }
+    config["zero_optimization"].update(options.zero)
+    if options.frozen:
+        optimizer, options.steps = None, 0
     model = engines.deepspeed().initialize(model=model, optimizer=optimizer, config=config)[0]
 
 
@@ -69,7 +77,10 @@ def used_bytes():
     return total - free
 
 
-used, losses = [], []
+with torch.no_grad():
+    losses = [model(batch(number).to(device)).item() for number in range(options.score)]
+
+used = []
 for step in range(options.steps):
     count = 1 + (dist.get_rank() + step) % 3 if options.uneven else options.accumulate
     for micro in range(count):

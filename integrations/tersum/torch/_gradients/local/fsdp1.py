@@ -15,12 +15,13 @@ from torch import Tensor
 
 from .... import _devices, _torch_private
 from ... import _groups
+from ..._budget import Budget
 from ..._counters import Hosts
 from ..partitions import Partitions
 from ..reducer import weakly
 from . import signs, unsupported
 from .steps import Steps
-from .sums import HostSums
+from .sums import HostSums, Limits
 
 _HOW_TO_SIGN = "Run all but the last one inside `with model.no_sync():`."
 
@@ -68,7 +69,13 @@ class Accumulation:
     """Keeps the micro-batches of an FSDP1 model inside each host. The model keeps it alive."""
 
     def __init__(
-        self, model: Any, units: Sequence[Any], partitions: Partitions, hosts: Hosts, spec: str
+        self,
+        model: Any,
+        units: Sequence[Any],
+        partitions: Partitions,
+        hosts: Hosts,
+        spec: str,
+        budget: Budget,
     ) -> None:
         """Takes memory for the sums, and hooks into each module's backward pass. Collective.
 
@@ -81,7 +88,8 @@ class Accumulation:
             trained = [(unit, set(unit.trainable())) for unit in units if unit.group is group]
             modules = [[p for p in unit.pieces if p.parameter in names] for unit, names in trained]
             device = units[0].module.compute_device
-            self._sums[group] = HostSums(group, hosts, partitions.counters, modules, device, spec)
+            arguments = modules, device, spec, Limits(budget=budget)
+            self._sums[group] = HostSums(group, hosts, partitions.counters, *arguments)
             partitions.at_close.callback(self._sums[group].close)
         self._steps = Steps(list(map(_groups.backend_of, self._sums)), _HOW_TO_SIGN)
         partitions.at_close.callback(weakly(self._steps.close))  # It must not keep the model alive.
@@ -138,6 +146,10 @@ class Accumulation:
         sums.add_to(gradients)
         self._steps.settle(_parameters(unit, names))
         return False
+
+    def fit(self, unit: Any) -> None:
+        """Finishes sums until the rest fit the budget. That may include the one of this module."""
+        self._sums[unit.group].fit()
 
     def _drop(self, unit: Any, parameters: list[Tensor]) -> None:
         """Drops the kept sums of these parameters of a module."""

@@ -20,6 +20,7 @@ from torch import Tensor
 from .... import _devices
 from ...._library import Error
 from ... import _groups
+from ..._budget import USUAL, Budget
 from ..._counters import Counters, Hosts, amount
 from ..._weights.delta import place_of
 from ..pieces import EVERY_RANK, Piece, PieceSums
@@ -37,6 +38,7 @@ class Limits(NamedTuple):
     in_flight: float = 0  # in bytes; with 0, it follows the largest module
     fused: int = 1  # Pieces for one rank share a message up to so many bytes.
     is_busy: Callable[[Any], bool] = lambda _: False  # as for Window
+    budget: Budget = USUAL
 
 
 class _Held(NamedTuple):
@@ -92,7 +94,7 @@ class HostSums:
         modules: Sequence[Sequence[Piece]],
         device: torch.device,
         spec: str,
-        limits: Limits | None = None,
+        limits: Limits,
         others: Sequence[_groups.Backend] = (),
     ) -> None:
         """Takes memory for the modules that fit the budget, and logs if some do not. Collective.
@@ -108,7 +110,7 @@ class HostSums:
         others: They reach the groups that train replicas of these modules' parameters, as under
             tensor parallelism. All take the same modules, or the replicas would drift apart.
         """
-        self._counters, self._device, limits = counters, device, limits or Limits()
+        self._counters, self._device, self._budget = counters, device, limits.budget
         backend, layout = _groups.backend_of(group), _Layout(hosts.arrangement(group))
         self._is_first, host = backend.rank() == 0, layout.host_of[backend.rank()]
         self._local, self._others = backend.apart(host), others
@@ -135,8 +137,9 @@ class HostSums:
         self._counted = 0
         sizes = [sum(piece.size * piece.dtype.itemsize for piece in one) for one in fitting]
         limit = limits.in_flight or busy_bytes(max(sizes, default=0))
+        most = limits.budget.window / 2  # The share may still be reading as much again.
         self._window = Window(
-            limit, self._deliver, lambda values: values.nbytes, limits.is_busy, pause=0
+            limit, self._deliver, lambda values: values.nbytes, limits.is_busy, pause=0, most=most
         )
         self._started: dict[Any, tuple[Mapping[str, Tensor], Callable[[], None]]] = {}
         self.kept: dict[str, None] = {}  # the names that have a sum, in the same order on all ranks
@@ -199,7 +202,7 @@ class HostSums:
             return None
         pieces = [one._replace(dtype=self._dtypes[one.parameter]) for one in self._pieces]
         arguments = self._local, Choice("none", ";"), pieces, self._held, self._device, fused
-        return PieceSums("host", *arguments, sums_on_gpus=True)
+        return PieceSums("host", *arguments, sums_on_gpus=True, budget=self._budget)
 
     def takes(self, names: Collection[str]) -> bool:
         """Returns whether there is room for the sums of all these parameters.
@@ -250,6 +253,12 @@ class HostSums:
             self._sums.submit(gradients, 1.0)
         self._started[key] = gradients, then
         self._window.add(key, self._sums, list(gradients), buffer)
+
+    def fit(self) -> None:
+        """Finishes sums, if need be also the newest, until the rest fit the budget."""
+        if not self._window.has_room():
+            self._window.fit()
+            self.join()
 
     @torch.no_grad()
     def _deliver(self, arrived: dict[Any, Tensor]) -> None:

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from ..._budget import budget_of
 from ..._counters import Counters, Hosts
 from ..._private_fsdp import ShardedUnit, require_collectives, sharded_units
 from ..._private_parameters import is_gathered, parameters_in, set_collectives
@@ -103,7 +104,7 @@ class Shards:
         spec, found = spec_of(weights), _units_of(model)
         require_same(spec, [unit.shard_group for _, _, unit in found if unit.shards > 1])
         self.counters, self._hosts = Counters(), Hosts()
-        self._flights: dict[str, Flight] = collections.defaultdict(Flight)  # by process group
+        self._budget = budget_of(model, found[0][2].device if found else torch.device("cpu"))
         cuts = cuts_of(model, [(module, unit) for _, module, unit in found], choice)
         self._modules = [
             _Module(
@@ -112,6 +113,10 @@ class Shards:
             for (name, _, unit), own in zip(found, cuts)
         ]
         self.sums = [stage for module in self._modules for stage in module.stages]
+        # Only a module's last collective stays in flight.
+        last = {one.stages[-1].group.group_name for one in self._modules if one.stages}
+        most = self._budget.window / max(1, len(last))
+        self._flights = {stage.group.group_name: Flight(most) for stage in self.sums}
         if any(one.outside.is_opaque for one in cuts) and any(
             exchange.is_stateful for exchange in self.exchanges()
         ):
@@ -131,6 +136,7 @@ class Shards:
                 accumulation,
                 self._settled_stages,
                 outsides,
+                self._budget,
             )
         for module, own in zip(self._modules, cuts):  # only now have all checks passed
             self._install(module, own, "" if is_delta(spec) else spec)
@@ -148,7 +154,13 @@ class Shards:
                 planned[unit.shard_group][name or "root"] = unit.gathered_bytes()
         made = {
             group.group_name: Deltas(
-                group, self._hosts, self.counters, sizes, self._modules[0].unit.device, spec
+                group,
+                self._hosts,
+                self.counters,
+                sizes,
+                self._modules[0].unit.device,
+                spec,
+                self._budget,
             )
             for group, sizes in planned.items()
         }
@@ -177,8 +189,9 @@ class Shards:
             groups[False] = unit.replica_group
         if cuts.replicated:
             cuts.outside.require_same_arithmetic(list(groups.values()), self._hosts, choice)
+        hosts, counters = self._hosts, self.counters
         return [
-            Stage(name, unit, is_scatter, choice, cuts, self._hosts.ask(group), self.counters)
+            Stage(name, unit, is_scatter, choice, cuts, hosts.ask(group), counters, self._budget)
             for is_scatter, group in groups.items()
         ]
 
@@ -207,14 +220,22 @@ class Shards:
         name, unit, stages, _ = own
         if unit.shards > 1:
             spread = self._hosts.spread(unit.shard_group)
-            reduce_scatter: Any = DenseReduceScatter(unit.reduce_scatter, spread, self.counters)
+            dense = unit.reduce_scatter
+            reduce_scatter: Any = DenseReduceScatter(dense, spread, self.counters, self._fit)
             if stages and stages[0].is_scatter:
                 flight = self._flights[unit.shard_group.group_name]
-                reduce_scatter = ReduceScatter(stages[0], flight)
+                reduce_scatter = ReduceScatter(stages[0], flight, self._fit)
                 reduce_scatter.local = self._local and self._local.modules.get(name or "root")
             set_collectives(unit, self._all_gather(name, unit, cuts, spec), reduce_scatter)
         if stages and not stages[-1].is_scatter:
             unit.all_reduce = AllReduce(stages[-1], self._flights[unit.replica_group.group_name])
+
+    def _fit(self) -> None:
+        """Finishes gradients until the rest fit the budget, before FSDP allocates the next one."""
+        for flight in self._flights.values():
+            flight.fit()
+        if self._local is not None:
+            self._local.fit()
 
     def _settled_stages(self) -> list[Stage]:
         """Waits for all gradients in flight, and returns all modules' compressed collectives."""

@@ -34,10 +34,12 @@ class _Pending(NamedTuple):
 class Flight:
     """Holds a process group's gradient collectives in a Window, and adds their results to .grad."""
 
-    def __init__(self) -> None:
+    def __init__(self, most: float = math.inf) -> None:
+        """Takes the bytes that may be in flight beside those that FSDP holds anyway."""
         self._pending: dict[Stage, _Pending] = {}
         # Without a pause, even a small module frees the large gradient before it.
-        self._window = Window(0, self._deliver, lambda values: values.nbytes, pause=0)
+        self._window = Window(0, self._deliver, lambda values: values.nbytes, pause=0, most=most)
+        self.most = most
         self._largest = 0  # the bytes of the largest gradient so far
 
     def finish_earlier(self, stage: Stage) -> None:
@@ -45,11 +47,25 @@ class Flight:
         if stage in self._pending:
             self.finish()
 
+    def fit(self, coming: int = 0) -> None:
+        """Finishes the oldest collectives until the rest fit, with `coming` more bytes.
+
+        FSDP keeps the input of a reduce-scatter until it allocates the next one. So that is the
+        time for this call, and until then even the largest gradient takes no further memory.
+        """
+        if self._window.has_room(coming):
+            return
+        on_gpus = [one for one in self._pending if one.is_scatter and one.unit.device.type != "cpu"]
+        streams = {self._pending[stage].stream for stage in on_gpus}
+        self._window.fit(coming)
+        for stream in streams:  # Only then does PyTorch reuse the memory for FSDP's next buffer.
+            stream.synchronize()
+
     def add(self, stage: Stage, started: Started, after: float) -> None:
         """Takes a collective, so that its result is added to .grad by the end of backward().
 
         Call it during a backward pass, on the stream on which FSDP reduces. It waits for the oldest
-        collectives if the window is full. All-reduces hold only shards, and have no limit.
+        collectives if the window is full. All-reduces hold only shards, and only fit() limits them.
 
         started: What stage.start() returned.
         after: The divisor that FSDP applies after its collectives. The result is divided by it.

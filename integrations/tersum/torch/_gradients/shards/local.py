@@ -17,11 +17,12 @@ from torch import Tensor
 
 from .... import _devices, _torch_private
 from ... import _groups
+from ..._budget import Budget
 from ..._counters import Counters, Hosts
 from ..._private_fsdp import PostBackward, ShardedUnit
 from ..local import LOCAL, signs, unsupported
 from ..local.steps import Steps
-from ..local.sums import HostSums
+from ..local.sums import HostSums, Limits
 from ..parallel import Outside
 from ..pieces import Piece
 from .saved import pieces
@@ -78,6 +79,7 @@ class Accumulation:
         spec: str,
         finish_exchanges: Callable[[], object],
         outsides: Sequence[Outside],
+        budget: Budget,
     ) -> None:
         """Takes memory for the sums, and hooks into each unit's backward pass. Collective.
 
@@ -91,7 +93,7 @@ class Accumulation:
         for group in dict.fromkeys(unit.shard_group for _, unit in units):
             rows = [_rows(name, unit) for name, unit in units if unit.shard_group is group]
             self._sums[group] = HostSums(
-                group, hosts, counters, rows, self._device, spec, None, others
+                group, hosts, counters, rows, self._device, spec, Limits(budget=budget), others
             )
         self.steps = Steps(list(map(_groups.backend_of, self._sums)), _HOW_TO_SIGN)
         self.streams = _devices.Streams()  # those on which FSDP has reduced
@@ -126,6 +128,11 @@ class Accumulation:
         ending, self._ending = self._ending, None
         for sums in self._sums.values() if ending is not None else ():
             sums.finish(discards=True)
+
+    def fit(self) -> None:
+        """Finishes sums until the rest fit the budget."""
+        for sums in self._sums.values():
+            sums.fit()
 
     def end_pass(self) -> None:
         """Waits for all sums, and makes the current stream wait until they are in the gradients."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -20,13 +21,21 @@ from .stage import Stage
 class DenseReduceScatter:
     """Calls FSDP's own reduce-scatter, and counts its bytes."""
 
-    def __init__(self, reduce_scatter: Any, spread: Spread, counters: Counters) -> None:
+    def __init__(
+        self, reduce_scatter: Any, spread: Spread, counters: Counters, fit: Callable[[], None]
+    ) -> None:
         """Wraps FSDP's `reduce_scatter`, and will count its bytes in `counters`.
 
         spread: The fraction of those bytes that goes to other hosts.
+        fit: As for ReduceScatter.
         """
         self._reduce_scatter, self._spread, self._counters = reduce_scatter, spread, counters
-        self.allocate = reduce_scatter.allocate
+        self._fit = fit
+
+    def allocate(self, *arguments: Any, **keywords: Any) -> Any:
+        """Allocates a buffer for FSDP in its own way, once there is room for it."""
+        self._fit()
+        return self._reduce_scatter.allocate(*arguments, **keywords)
 
     def __call__(
         self,
@@ -51,10 +60,6 @@ class _Compressed:
         flight: The process group's queue of collectives whose results are added to .grad later.
         """
         self._stage, self._unit, self._flight = stage, stage.unit, flight
-
-    def allocate(self, size: Any, *, dtype: torch.dtype, device: torch.device) -> Tensor:
-        """Allocates a buffer for FSDP. It is always new, because an exchange may keep it."""
-        return torch.empty(size, dtype=dtype, device=device)
 
     def _begin(self, output: Tensor, size: float, is_extra: bool = False) -> list[int] | None:
         """Counts the `size` bytes that FSDP would send, and finds what is being reduced.
@@ -82,11 +87,11 @@ class _Compressed:
         """Reduces `whole` across ranks for `output`, divided as FSDP would. Collective.
 
         If this is the module's last collective in a backward pass, and no hook or offload reads the
-        gradient at once, `output` gets zeros and the result is added to .grad later. Otherwise this
-        blocks, and writes the result into `output`.
+        gradient at once, `output` gets zeros and the result is added to .grad later. An all-reduce
+        needs room for a copy to do so. Otherwise this blocks, and writes the result into `output`.
 
-        whole: A matrix with a row for each shard, or one row for an all-reduce. It may be
-            overwritten.
+        whole: A matrix with a row for each shard, or `output` as one row for an all-reduce. It may
+            be overwritten.
         present: The indices of the parameters whose gradients each row holds.
         """
         stage, unit = self._stage, self._unit
@@ -94,9 +99,16 @@ class _Compressed:
         divisors = unit.divisors(whole.dtype, unit.shards, unit.replicas)
         divisor = divisors.scatter if stage.is_scatter else divisors.reduce
         self._flight.finish_earlier(stage)
+        if stage.is_scatter:
+            is_late = unit.replica_group is None
+        else:
+            is_late = whole.nbytes <= self._flight.most
+        is_late = is_late and _torch_private.is_in_backward() and not unit.reads_gradients_at_once()
+        if is_late and not stage.is_scatter:
+            self._flight.fit(whole.nbytes)
+            whole = whole.clone()
         started = stage.start(whole, present, divisor, self._flight.finish)
-        is_last = not stage.is_scatter or unit.replica_group is None
-        if is_last and _torch_private.is_in_backward() and not unit.reads_gradients_at_once():
+        if is_late:
             self._flight.add(stage, started, divisors.after)
             output.fill_(-0.0)  # adding -0.0 leaves every value bitwise identical
         else:
@@ -107,6 +119,16 @@ class ReduceScatter(_Compressed):
     """The compressed reduce-scatter that fully_shard() calls across the shards of one replica."""
 
     local: Module | None = None  # keeps the micro-batches before a step's last inside each host
+
+    def __init__(self, stage: Stage, flight: Flight, fit: Callable[[], None]) -> None:
+        """Takes the arguments of _Compressed, and `fit`, which fits the model into its budget."""
+        super().__init__(stage, flight)
+        self._fit = fit
+
+    def allocate(self, size: Any, *, dtype: torch.dtype, device: torch.device) -> Tensor:
+        """Allocates a buffer for FSDP. It is always new, because an exchange may keep it."""
+        self._fit()
+        return torch.empty(size, dtype=dtype, device=device)
 
     def __call__(
         self,
@@ -150,7 +172,7 @@ class AllReduce(_Compressed):
         if present is None:
             self.dense(tensor=tensor, group=group, op=op)
         else:
-            self._reduce(tensor, tensor.clone().unsqueeze(0), present)
+            self._reduce(tensor, tensor.unsqueeze(0), present)
 
 
 class NoAllReduce:

@@ -19,6 +19,7 @@ from torch import Tensor
 
 from .... import _devices, _waits
 from ... import _groups
+from ..._budget import Budget
 from ..._compressed import COMPRESSIBLE
 from ..._counters import Counters, Spread
 from ..._errors import BackendError
@@ -81,6 +82,7 @@ class Stage:
         cuts: Cuts,
         spread: Spread,
         counters: Counters,
+        budget: Budget,
     ) -> None:
         """Creates and plans the exchanges of the parameters that are trainable now. Collective.
 
@@ -102,7 +104,7 @@ class Stage:
         # A job that offloads has no room for residuals on the GPU. Stateless work stays there.
         is_on_cpu = unit.offloads and choice.can_keep_state
         self._device = torch.device("cpu") if is_on_cpu else unit.device
-        self.spread = spread
+        self.spread, self._budget = spread, budget
         self._own = unit.shard if is_scatter else 0  # the row with this rank's result
         self._packed: list[int] = []
         self._packs: list[Vectors] = []
@@ -135,7 +137,7 @@ class Stage:
         runs: For each vector of the exchange, its name and the indices of its parameters.
         """
         choice = self.cuts.choice_for(self._choice, next(iter(runs.values()))[0])
-        exchange = Exchange(self._backend, choice, self._device)
+        exchange = Exchange(self._backend, choice, self._device, budget=self._budget)
         return Vectors(exchange, self.unit, self.is_scatter, runs)
 
     def _repack(self, members: list[int]) -> None:

@@ -9,14 +9,31 @@ from __future__ import annotations
 
 from typing import Any
 
+from ..._counters import Hosts
 from ..._deepspeed import has_partitions, is_stage3, refuse_unsupported, trains, warn_if_untested
 from ..._weights import require_same
+from ..._weights import zero as weights
+from ..clipping import Clipping
 from ..partitions import Partitions
 from ..rules import Choice
 from . import checkpoints
 from .all_reduce import AllReduce
 from .partitioned import Partitioned
 from .stage3 import Stage3, Untrained
+
+
+def attach_weights(engine: Any, weight_spec: str) -> Partitions:
+    """Takes over only the weight all-gathers of `engine`, as attach() would. Collective.
+
+    DeepSpeed keeps its gradients, its optimizer step and its checkpoints.
+    """
+    refuse_unsupported(engine)
+    warn_if_untested()
+    require_same(weight_spec, [engine.seq_data_parallel_group])
+    partitions = Partitions([], Clipping([]), engine.seq_data_parallel_group)
+    made = weights.attach(engine, partitions, Hosts(), weight_spec)
+    partitions.replace(engine, _tersum_weights=made)  # so that it lives as long as the engine
+    return partitions
 
 
 def attach(engine: Any, choice: Choice, weight_spec: str, accumulation: str = "") -> Partitions:

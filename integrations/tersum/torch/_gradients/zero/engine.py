@@ -12,9 +12,11 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from .... import _devices
 from ... import _groups
+from ..._budget import budget_of
 from ..._counters import Hosts
-from ..._deepspeed import averages, has_partitions, is_stage3
+from ..._deepspeed import averages, bytes_in_flight, has_partitions, is_stage3
 from ..._weights import zero as weights
 from ..clipping import Clipping
 from ..local import signs
@@ -126,11 +128,16 @@ class Engine:
         is_offloaded, has_state = getattr(self._optimizer, switch, False), choice.can_keep_state
         # A job that offloads has no room for residuals on the GPU.
         device = torch.device("cpu" if is_offloaded and has_state else engine.device)
-        self._most_in_flight = self._limit(pieces, is_offloaded and not has_state)
+        self._budget = budget_of(engine, torch.device(engine.device))
+        self._most = math.inf  # the elements in flight for which the GPU has room
+        if self._holds_copies(pieces):
+            each = max(bytes_in_flight(engine), *(one.dtype.itemsize for one in pieces))
+            self._most = self._budget.window / each
+        self._most_in_flight = min(self._limit(pieces, is_offloaded and not has_state), self._most)
         fused = 0 if has_state else self._fused_bytes(pieces)
         arguments = self._backend, choice, pieces, trainable, device, fused, self._comes_by_owner
-        may_wait = self._comes_by_owner and engine.zero_optimization_stage() == 2
-        self._sums = PieceSums("engine", *arguments, payloads_wait=may_wait)
+        may_wait = self._lets_payloads_wait()
+        self._sums = PieceSums("engine", *arguments, payloads_wait=may_wait, budget=self._budget)
         self.partitions = Partitions([self._sums], Clipping([self._backend]), group)
         self.partitions.applied_steps = 0
         self._weights = weights.attach(engine, self.partitions, hosts, weight_spec)
@@ -150,11 +157,11 @@ class Engine:
         pieces, partitions = self._pieces()[0], self.partitions
         modules = [list(own) for _, own in itertools.groupby(pieces, lambda one: one.parameter)]
         in_flight = self._most_in_flight * min((one.dtype.itemsize for one in pieces), default=1)
-        limits = Limits(in_flight, self._fused_bytes(pieces), self._is_busy)
+        limits = Limits(in_flight, self._fused_bytes(pieces), self._is_busy, self._budget)
         group, device = self._engine.seq_data_parallel_group, torch.device(self._engine.device)
         local = HostSums(group, self._hosts, partitions.counters, modules, device, spec, limits)
         self._local, partitions.is_unfinished = local, lambda: bool(local.kept)
-        partitions.at_close.callback(local.close)
+        partitions.at_close.callback(_devices.after_capture, local.close)
         self._complete_before("finalize_gradient_accumulation_boundary")
 
     def _complete_before(self, name: str) -> None:
@@ -193,7 +200,8 @@ class Engine:
         """Starts to sum a gradient, either across all ranks or inside the host.
 
         Returns the flat vector that is being summed, and whether it crosses the link. If so, the
-        caller waits for it. Otherwise a later call passes it to `deliver`, by its parameter.
+        caller waits for it. Otherwise a later call passes its _own_part() to `deliver`, by its
+        parameter. That may happen in this call, if the GPU has no room to keep it.
         """
         local, name = self._local, self._names[parameter]
         dtype = self._optimizer.get_param_comm_dtype(parameter)
@@ -203,7 +211,9 @@ class Engine:
         else:
             values = self._division.begin(gradient, dtype, torch.device(self._engine.device))
             if stays:
-                local.start(parameter, {name: values}, values, lambda: deliver({parameter: values}))
+                own = values[self._own_part(parameter) or slice(None)]
+                local.start(parameter, {name: values}, values, lambda: deliver({parameter: own}))
+                local.fit()
                 return values, False
             local.add_to({name: values})
             values = values.to(self._sums.device)
@@ -253,6 +263,18 @@ class Engine:
         is_short_of_memory: The optimizer is offloaded to the CPU, and the exchange is not.
         """
         return math.inf
+
+    def _holds_copies(self, pieces: list[Piece]) -> bool:
+        """Returns whether a Window holds gradients that DeepSpeed alone would not hold."""
+        return False
+
+    def _lets_payloads_wait(self) -> bool:
+        """Returns whether gradients may leave the GPU as soon as they are encoded."""
+        return False
+
+    def _own_part(self, parameter: Any) -> slice | None:
+        """Returns the part of a summed gradient that DeepSpeed gets, or None for all of it."""
+        return None
 
     def _fused_bytes(self, pieces: list[Piece]) -> int:
         """Returns the size in bytes up to which gradients for the same rank share a message.

@@ -34,10 +34,11 @@ class Partitioned(Engine):
         super().__init__(engine, choice, weight_spec)
         optimizer = self._optimizer
         limit, self._knows_room = self._most_in_flight, False
-        self._window = Window(limit, self._deliver, device=torch.device(engine.device))
+        device = torch.device(engine.device)
+        self._window = Window(limit, self._deliver, device=device, most=self._most)
         if self._sums.exchange.payloads_wait:
             release = optimizer.clear_grad_attribute
-            self._window = WaitingWindow(limit, self._deliver, release, self._sums)
+            self._window = WaitingWindow(limit, self._deliver, release, self._sums, self._most)
         self._groups: dict[Tensor, int] = {}  # each parameter's index into the optimizer's groups
         self._put_into_bucket = optimizer.reduce_independent_p_g_buckets_and_remove_grads
         self._epilogue = optimizer.independent_gradient_partition_epilogue
@@ -76,9 +77,18 @@ class Partitioned(Engine):
         `is_short_of_memory`, and any of `pieces` needs a copy in another dtype for communication.
         """
         optimizer = self._optimizer
-        has_copies = any(piece.dtype != optimizer.dtype for piece in pieces)
-        is_bounded = optimizer.partition_gradients or (is_short_of_memory and has_copies)
-        return int(optimizer.reduce_bucket_size) if is_bounded else math.inf
+        if optimizer.partition_gradients or (is_short_of_memory and self._holds_copies(pieces)):
+            return int(optimizer.reduce_bucket_size)
+        return math.inf
+
+    def _holds_copies(self, pieces: list[Piece]) -> bool:
+        """Returns True for ZeRO 2, and for ZeRO 1 if it sends gradients in another dtype."""
+        optimizer = self._optimizer
+        return any(optimizer.partition_gradients or one.dtype != optimizer.dtype for one in pieces)
+
+    def _lets_payloads_wait(self) -> bool:
+        """Returns True for ZeRO 2, whose link would otherwise work in one direction at a time."""
+        return bool(self._optimizer.partition_gradients)
 
     def _step(self, *arguments: Any, **keywords: Any) -> None:
         """Runs the optimizer step as Engine does. The first one sets the room for payloads.
@@ -133,6 +143,7 @@ class Partitioned(Engine):
             optimizer.clear_grad_attribute(parameter)
         if crosses:
             self._window.add(parameter, self._sums, [self._names[parameter]], values)
+            self._window.fit()
 
     def _take_zeros(self, parameter: Any) -> None:
         """Starts to exchange a gradient of zeros for the parameter."""

@@ -10,8 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from .... import _devices
 from ..._counters import all_reduce_bytes
-from ..._deepspeed import bucket_method, partition_dtype
+from ..._deepspeed import bucket_method, partition_dtype, resize_buckets
 from ..local import VARIABLE
 from ..pieces import Piece, cut
 from ..rules import Choice
@@ -42,9 +43,14 @@ class Stage3(Engine):
     """Compresses the gradients of a ZeRO 3 engine, and sends each rank only its partition's sums.
 
     A gradient is submitted when DeepSpeed would put it into a bucket. A rank has no room for all
-    gradients. So when more elements are in flight than a bucket holds, it waits for the oldest
-    ones, and hands its partition of them to DeepSpeed.
+    gradients. So when more elements are in flight than a bucket or the budget holds, it waits for
+    the oldest ones, and hands its partition of them to DeepSpeed.
+
+    DeepSpeed's bucket is of no use then. On a GPU it is freed, and so makes room for a copy of any
+    gradient that it could hold, if that changes its dtype.
     """
+
+    _postponed: tuple[Any, Tensor] | None = None  # a parameter and its gradient
 
     def __init__(self, engine: Any, choice: Choice, weight_spec: str) -> None:
         """Attaches as Engine does, and replaces the optimizer's gradient reduction. Collective."""
@@ -55,13 +61,16 @@ class Stage3(Engine):
             self._deliver,
             is_busy=self._is_busy,
             device=torch.device(engine.device),
+            most=self._most,
         )
+        self._streams = _devices.Streams()  # that of the postponed gradient
         self._epilogue = optimizer.independent_gradient_partition_epilogue
         self.partitions.replace(
             optimizer,
             **{bucket_method(optimizer): self._take},
             independent_gradient_partition_epilogue=self._end_backward,
         )
+        self.partitions.at_close.callback(resize_buckets, optimizer.ipg_buckets, is_used=True)
 
     def accumulate_locally(self, spec: str) -> None:
         """Does what Engine does, and follows ZeRO 3's ways to read, write and drop gradients."""
@@ -116,6 +125,20 @@ class Stage3(Engine):
         """Returns reduce_bucket_size, as the number of gradient elements that may be in flight."""
         return int(self._optimizer.reduce_bucket_size)
 
+    def _holds_copies(self, pieces: list[Piece]) -> bool:
+        """Returns whether there are gradients, all of which DeepSpeed would free."""
+        return bool(pieces)
+
+    def _lets_payloads_wait(self) -> bool:
+        """Returns whether some gradient is too large for the Window."""
+        groups = self._optimizer.fp16_groups
+        return any(one.ds_numel > self._most for group in groups for one in group)
+
+    def _own_part(self, parameter: Any) -> slice:
+        """Returns this rank's partition of a flat gradient, with its padding."""
+        rank, size = self._backend.rank(), parameter.ds_tensor.ds_numel
+        return slice(rank * size, (rank + 1) * size)
+
     @torch.no_grad()
     def _take(self, parameter: Any) -> None:
         """Starts to sum a parameter's gradient across ranks, and sets its .grad to None.
@@ -124,10 +147,36 @@ class Stage3(Engine):
         is in flight. For a second gradient in one backward pass, it first finishes all earlier
         sums.
         """
-        optimizer = self._optimizer
         gradient, parameter.grad = parameter.grad, None
         if gradient.numel() == 0:
             return
+        # DeepSpeed makes its bucket anew whenever it reloads offloaded state.
+        resize_buckets(self._optimizer.ipg_buckets, is_used=False)
+        self._take_postponed()
+        if self._is_converted(parameter) and gradient.numel() > self._optimizer.reduce_bucket_size:
+            # DeepSpeed converts it at the next gradient too, when it has freed the weights.
+            self._streams.add_current(gradient.device)
+            self._postponed = parameter, gradient
+        else:
+            self._start_counted(parameter, gradient)
+
+    def _is_converted(self, parameter: Any) -> bool:
+        """Returns whether a gradient on a GPU changes its dtype before or after the sum."""
+        optimizer = self._optimizer
+        dtypes = {optimizer.get_param_comm_dtype(parameter), partition_dtype(optimizer, parameter)}
+        return self._sums.device.type != "cpu" and dtypes != {parameter.dtype}
+
+    def _take_postponed(self) -> None:
+        """Starts to sum the gradient that _take() has postponed, if there is one."""
+        postponed, self._postponed = self._postponed, None
+        if postponed is not None:
+            self._streams.join()
+            _devices.keep_for_current_stream(postponed[1:])
+            self._start_counted(*postponed)
+
+    def _start_counted(self, parameter: Any, gradient: Tensor) -> None:
+        """Calls _start(), and counts the bytes that DeepSpeed would send."""
+        optimizer = self._optimizer
         size = all_reduce_bytes(self._start(parameter, gradient).nbytes, self._backend.size())
         is_scattered = optimizer.reduce_scatter or not optimizer.contiguous_gradients
         self.partitions.counters.count_replaced(self._spread, size / 2 if is_scattered else size)
@@ -143,18 +192,18 @@ class Stage3(Engine):
             self._window.finish()
         values, crosses = self._begin_sum(parameter, gradient, self._deliver)
         if crosses:
-            self._window.add(parameter, self._sums, [self._names[parameter]], values)
+            names, own = [self._names[parameter]], self._own_part(parameter)
+            self._window.add(parameter, self._sums, names, values, own)
+            self._window.fit()
         return values
 
     def _deliver(self, sums: dict[Any, Tensor]) -> None:
         """Turns this rank's part of each finished sum into an average, and gives it to ZeRO.
 
-        sums: The flat gradients by parameter, in which this rank's partition has been summed.
+        sums: This rank's partition of each parameter's summed gradient.
         """
-        optimizer, rank, averages = self._optimizer, self._backend.rank(), []
-        for parameter, values in sums.items():
-            size = parameter.ds_tensor.ds_numel
-            own = values[rank * size : (rank + 1) * size]
+        optimizer, averages = self._optimizer, []
+        for parameter, own in sums.items():
             self._division.end(own, own)
             dtype = partition_dtype(optimizer, parameter)
             averages.append(own.to(self._engine.device, dtype))
@@ -163,6 +212,7 @@ class Stage3(Engine):
     @torch.no_grad()
     def _end_backward(self) -> None:
         """Waits for all sums, gives them to DeepSpeed, and then runs its own gradient epilogue."""
+        self._take_postponed()
         self._finish_locally()
         self._window.finish()
         stream = self._optimizer.reduce_and_partition_stream  # DeepSpeed reads the gradients on it

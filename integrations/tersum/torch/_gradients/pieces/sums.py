@@ -1,88 +1,26 @@
-"""Sums gradients across ranks in pieces, each of which may be delivered to one rank only.
-
-FSDP1 and ZeRO both cut flat vectors of parameters into one partition per rank. A piece is the part
-of one parameter that lies in one partition. So rules and saved residuals can still refer to
-parameter names.
-"""
+"""Sums the pieces of gradients across ranks, and saves and restores the state of that."""
 
 from __future__ import annotations
 
 import contextlib
-import json
-import math
 import warnings
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from ... import _waits
-from ..._library import WaitingGradient
-from ..._names import present_names, renamed
-from .._errors import BackendError
-from .._groups import Backend
-from . import fusion
-from .clipping import Norms
-from .exchange import Declared, Exchange, about, residuals_in, warn_of_strays
-from .rules import Choice, Rule, rules_of, with_rules
-
-EVERY_RANK = -1
-
-
-class Piece(NamedTuple):
-    """A range of a flattened parameter from `start` on, and the rank that receives its sum."""
-
-    parameter: str
-    start: int
-    shape: tuple[int, ...]
-    dtype: torch.dtype
-    owner: int = EVERY_RANK
-
-    @property
-    def size(self) -> int:
-        """The number of elements."""
-        return math.prod(self.shape)
-
-    @property
-    def name(self) -> str:
-        """The piece's name in the exchange, which is "parameter@start"."""
-        return f"{self.parameter}@{self.start}"
-
-
-def cut(whole: Piece, ranges: Iterable[tuple[int, int, int]]) -> list[Piece]:
-    """Returns the non-empty parts of the parameter `whole` that lie in each of `ranges`.
-
-    A part is one-dimensional, unless it is the whole parameter.
-
-    ranges: Each is (start, stop, rank that receives the sum). The bounds count elements from the
-        parameter's first one, and may lie outside it.
-    """
-    pieces = []
-    for start, stop, owner in ranges:
-        size = min(stop, whole.size) - max(start, 0)
-        if size > 0:
-            shape = whole.shape if size == whole.size else (size,)
-            pieces.append(whole._replace(start=max(start, 0), shape=shape, owner=owner))
-    return pieces
-
-
-def choice_for(choice: Choice) -> Choice:
-    """Returns `choice` with "@*" appended to each rule's pattern.
-
-    A rule for a parameter's name then matches its pieces, which are named "parameter@start".
-    """
-    return with_rules(choice, [Rule(f"{glob}@*", spec) for glob, spec in rules_of(choice)])
-
-
-def _layout(pieces: Iterable[Piece]) -> str:
-    """Returns the parameter, start and size of each piece as JSON, for saved state."""
-    return json.dumps([[one.parameter, one.start, one.size] for one in pieces])
-
-
-def _pieces_of(layout: str) -> list[Piece]:
-    """Parses a result of _layout() into flat float32 pieces without owners."""
-    return [Piece(name, start, (size,), torch.float32) for name, start, size in json.loads(layout)]
+from .... import _devices, _waits
+from ...._library import WaitingGradient
+from ...._names import present_names, renamed
+from ..._budget import USUAL, Budget
+from ..._errors import BackendError
+from ..._groups import Backend
+from .. import fusion
+from ..clipping import Norms
+from ..exchange import Declared, Exchange, about, residuals_in, warn_of_strays
+from ..rules import Choice
+from .layout import EVERY_RANK, Piece, layout_of, pieces_of
 
 
 @contextlib.contextmanager
@@ -118,6 +56,7 @@ class PieceSums:
         relay_sums: bool = False,
         sums_on_gpus: bool = False,
         payloads_wait: bool = False,
+        budget: Budget = USUAL,
     ) -> None:
         """Creates the exchange, and plans it for the parameters named in `trainable`. Collective.
 
@@ -132,14 +71,13 @@ class PieceSums:
             only for stateless compressors: some state, such as PowerSGD's factors, loads only into
             the same plan.
         relay_sums: As for Exchange. Use it if the pieces come one owner after the other.
-        sums_on_gpus, payloads_wait: As for Exchange.
+        sums_on_gpus, payloads_wait, budget: As for Exchange.
         """
         self.name, self.backend, self.device, self.steps = name, backend, device, 0
         self.names = [name]  # its state is saved under these names
         self._bucket_bytes = fusion.bucket_bytes(fused_bytes) if fused_bytes else 0
-        self.exchange = Exchange(
-            backend, choice, device, self._bucket_bytes, relay_sums, sums_on_gpus, payloads_wait
-        )
+        options = self._bucket_bytes, relay_sums, sums_on_gpus, payloads_wait, budget
+        self.exchange = Exchange(backend, choice, device, *options)
         self._all = list(pieces)
         self._planned: list[Piece] = []
         self._indices: dict[str, list[int]] = {}
@@ -284,6 +222,30 @@ class PieceSums:
         self._submitted.update(dict.fromkeys(self._indices[name], torch.empty(0, device="cpu")))
         return states
 
+    def receives(self, name: str) -> bool:
+        """Returns whether this rank owns a piece of a parameter."""
+        return any(self._planned[at].owner == self.backend.rank() for at in self._indices[name])
+
+    def move_sums(self, names: Sequence[str], own: Tensor) -> Tensor:
+        """Blocks until parameters are encoded, and returns a copy of `own` that gets their sums.
+
+        It lets go of the submitted tensors. can_wait_for() must be true for each parameter.
+
+        own: The view of the submitted memory that has all pieces which this rank owns.
+        """
+        submitted, lacking = dict(self._submitted), []
+        for name in names:
+            states = zip(self._indices[name], self.set_aside(name))
+            lacking += [index for index, state in states if state.lacks_memory]
+        _devices.keep_for_current_stream([own])
+        moved = own.clone()  # Some sums may have arrived already.
+        for name in names:
+            self._works[name].work.replace_arrays([moved])
+        for index in lacking:
+            start = int(submitted[index].storage_offset() - own.storage_offset())
+            self.exchange.give_memory(index, moved.narrow(0, start, self._planned[index].size))
+        return moved
+
     def has_arrived(self, name: str) -> bool:
         """Returns whether the link has carried all pieces of a parameter that was set aside."""
         return all(self.exchange.progress_of(index).has_arrived for index in self._indices[name])
@@ -337,7 +299,7 @@ class PieceSums:
         "pieces" has the layout of `pieces`, and "unit" the scale of the residuals. "residuals" has
         the state of the whole exchange, and is left out if `pieces` is empty.
         """
-        layout = bytearray(_layout(pieces).encode())
+        layout = bytearray(layout_of(pieces).encode())
         scale = torch.tensor([self._scale], dtype=torch.float64, device="cpu")
         state = {
             f"{name}:pieces": torch.frombuffer(layout, dtype=torch.uint8).clone(),
@@ -352,9 +314,9 @@ class PieceSums:
 
         The parameters have their present names in it, if these differ only in wrappers.
         """
-        pieces = _pieces_of(bytes(state[f"{self.name}:pieces"].tolist()).decode())
+        pieces = pieces_of(bytes(state[f"{self.name}:pieces"].tolist()).decode())
         names = present_names((one.parameter for one in pieces), (p.parameter for p in self._all))
-        return _layout(one._replace(parameter=names[one.parameter]) for one in pieces)
+        return layout_of(one._replace(parameter=names[one.parameter]) for one in pieces)
 
     def fits(self, state: Mapping[str, Tensor]) -> bool:
         """Returns whether the parameters in `state` were cut into the same pieces as they are now.
@@ -362,8 +324,8 @@ class PieceSums:
         state: What save() returned on one rank. It must have this exchange's keys.
         """
         layout = self._saved_layout(state)
-        names = {one.parameter for one in _pieces_of(layout)}
-        return layout == _layout(one for one in self._all if one.parameter in names)
+        names = {one.parameter for one in pieces_of(layout)}
+        return layout == layout_of(one for one in self._all if one.parameter in names)
 
     def reset(self, names: Collection[str] = ()) -> None:
         """Drops the residuals, and restarts the step number of random draws at 0. Collective.
@@ -391,7 +353,7 @@ class PieceSums:
         for state in fitting or states:
             saved.setdefault(self._saved_layout(state), []).append(state[key])
         recut = {} if fitting else {layout: _of_each_rank(same) for layout, same in saved.items()}
-        self.reset({one.parameter for layout in saved for one in _pieces_of(layout)})
+        self.reset({one.parameter for layout in saved for one in pieces_of(layout)})
         if saved and self._planned:
             scale = states[0][f"{self.name}:unit"].to("cpu", copy=True).view(torch.float64)
             with _losing_shared_residuals():
@@ -413,7 +375,7 @@ class PieceSums:
         totals = [torch.zeros(one.size, dtype=torch.float32, device="cpu") for one in self._planned]
         found = set()
         for layout, same in saved.items():
-            pieces = {one.name: one for one in _pieces_of(layout)}
+            pieces = {one.name: one for one in pieces_of(layout)}
             for residuals in map(residuals_in, same):
                 for name, values in renamed(residuals, pieces).items():
                     if name in pieces and len(values) == pieces[name].size:
@@ -442,13 +404,15 @@ class SharedSums(PieceSums):
     Its state is saved as if each module had an exchange of its own.
     """
 
-    def __init__(self, modules: Mapping[str, Sequence[Piece]], *arguments: Any) -> None:
+    def __init__(
+        self, modules: Mapping[str, Sequence[Piece]], *arguments: Any, **options: Any
+    ) -> None:
         """Creates the exchange. Collective. Raises ValueError if its compressor keeps state.
 
         modules: The pieces of each module's parameters, by module name.
-        arguments: The arguments of PieceSums that follow `name`.
+        arguments, options: The arguments of PieceSums that follow `name`.
         """
-        super().__init__(next(iter(modules)), *arguments)
+        super().__init__(next(iter(modules)), *arguments, **options)
         self.names, self._modules = list(modules), modules
         if self.exchange.is_stateful:
             raise ValueError(
@@ -473,7 +437,7 @@ class SharedSums(PieceSums):
         """
         saved = [(one, name) for one in states for name in self.names if f"{name}:residuals" in one]
         layouts = {bytes(one[f"{name}:pieces"].tolist()).decode() for one, name in saved}
-        self.reset({piece.parameter for layout in layouts for piece in _pieces_of(layout)})
+        self.reset({piece.parameter for layout in layouts for piece in pieces_of(layout)})
         self.exchange.load_step([one[f"{name}:residuals"] for one, name in saved])
 
 

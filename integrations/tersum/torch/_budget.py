@@ -1,0 +1,38 @@
+"""Says how much of a GPU Tersum may hold for a model, beside what the framework holds.
+
+No size here depends on the model, and none changes a result. All ranks of a model have the same.
+"""
+
+from __future__ import annotations
+
+import math
+import weakref
+from typing import Any, NamedTuple
+
+import torch
+
+
+class Budget(NamedTuple):
+    """The limits of one model's buffers, in bytes."""
+
+    window: float = 256 << 20  # for gradients in flight that the framework would have freed
+    ahead: float = 200 << 20  # for weights that are gathered early
+    slice_bytes: int = 0  # of the library's slices, and of the rounds of delta; 0 is the default
+    credit_bytes: int = 0  # of the slices in flight; 0 is the default
+
+    @property
+    def scratch(self) -> int:
+        """The bytes of weights that are compared or hashed at a time. Eight divides it."""
+        return int(min(max(self.ahead / 8, 1 << 16), 16 << 20)) // 8 * 8
+
+
+USUAL = Budget()
+# TERSUM_AUTO enters a smaller budget here before it sets up a model whose GPU has little room.
+budgets: weakref.WeakKeyDictionary[Any, Budget] = weakref.WeakKeyDictionary()
+
+
+def budget_of(model: Any, device: torch.device) -> Budget:
+    """Returns the budget of a model that computes on `device`. A CPU's window has no limit."""
+    if model in budgets:
+        return budgets[model]
+    return USUAL._replace(window=math.inf) if device.type == "cpu" else USUAL
