@@ -1,8 +1,9 @@
 """Tries Tersum on a real GPU in 9 minutes, the build included: scripts/gpu.sh --quick [directory]
 
 The users' jobs come first: a model of 1.1 B parameters on two emulated hosts, with and without
-TERSUM_AUTO, at three rates. Then come the loss at a real batch size, a model of 8 B parameters, and
-a profile of the row that is furthest from its computing. The tests and the other benchmarks follow.
+TERSUM_AUTO, at three rates. Behind the first table come probes of the trial and of a full GPU. Then
+come the loss at a real batch size, a model of 8 B parameters, and a profile of the row that is
+furthest from its computing. The tests and the other benchmarks follow.
 Each step has a time limit and a log. quick.md in the directory is written anew after every step.
 
 All of it takes longer than one run. A later run with the same directory leaves out the stages that
@@ -44,7 +45,9 @@ FOR_NCCL = (
     'NCCL_HOSTID=$TERSUM_HOST_ID NCCL_SOCKET_IFNAME=$TERSUM_INTERFACE NCCL_NET=Socket exec "$@"',
     "sh",
 )
-PARTS = "llm loss large profile first overlap trainer kernels train check gpt2 tests".split()
+PARTS = """
+    llm probes loss large profile first overlap trainer kernels train check gpt2 tests
+""".split()
 LLM, AUTO = "bench/torch/llm.py", "preset:lean"
 RATES, WAYS = ("10gbit", "25gbit", "none"), ("fsdp", "fsdp/lora", "fsdp/4", "ddp", "zero2", "zero3")
 LARGE = ("--size", "8", "--batch", "2"), ("fsdp/bf16/recompute", "fsdp/bf16/recompute/lora")
@@ -237,6 +240,14 @@ def fine_tune(run: Run, rate: str, auto: str, *arguments: object) -> None:
     keep_table(run, step, f"Rate {rate}, {'TERSUM_AUTO=' + auto if auto else 'NCCL'}")
 
 
+def probe(run: Run, name: str) -> None:
+    """Runs one probe of bench/torch/card_probe.py. That of the trial's sizes has no rate limit."""
+    hosts = two_hosts(run, "none" if name == "size" else RATES[0])
+    variables = {} if name == "size" else {"TERSUM_AUTO": AUTO}
+    command = (*hosts, *PYTHON, "bench/torch/card_probe.py", name)
+    keep_table(run, run.start(f"probe_{name}", 0.12, *command, **variables), f"The probe {name}")
+
+
 def held_out_loss(run: Run) -> None:
     """Trains with 4 and 2 bits at 32,768 tokens a step, beside two dense orders."""
     command = ("bench/loss/large_batches.py", "none", "none/2", "preset:lean", "preset:tune")
@@ -377,6 +388,10 @@ def on_cards(run: Run, parts: Sequence[str]) -> None:
 
     if "llm" in parts:
         timed("none", "", *dict.fromkeys(map(floor_of, WAYS)))
+    if "probes" in parts:
+        for name in "size", "busy", "full":
+            run.stage(f"probe {name}", functools.partial(probe, run, name))
+    if "llm" in parts:
         for rate in RATES:
             for auto in AUTO, "":  # An engine of DeepSpeed keeps its memory, so it runs alone.
                 for ways in WAYS[:4], WAYS[4:5], WAYS[5:]:

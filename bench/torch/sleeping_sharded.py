@@ -52,6 +52,7 @@ HELP = {
     "overlap_comm": "turn on this setting of DeepSpeed",
     "spec": "of the gradients' compressor",
     "weights": "the argument of compress()",
+    "window": "the GPU's room for gradients, in bf16 matrices of a layer; if negative, the usual",
     "backward_only": "count only the backward pass, between barriers",
     "computing": "also time the computing alone",
     "steps": "timed steps in a run",
@@ -62,6 +63,8 @@ _MLP = Case("zero2", hosts=4, mbit=8, delay_ms=0, model="mlp", layers=24, weight
 _GPU = Case(device="simgpu", mbit=2, steps=2)
 ROWS = {
     "1": Case(netlab=True, scale=2),
+    "1-tight": Case(netlab=True, scale=2, window=0.75),
+    "1-no-room": Case(netlab=True, scale=2, window=0),
     "2": Case(netlab=True, scale=2, hosts=4, mbit=36),
     "3": Case(mbit=8, accumulate=4, steps=2),
     "3-local": Case(mbit=8, accumulate=4, accumulation="local", steps=2),

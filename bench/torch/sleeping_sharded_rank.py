@@ -18,6 +18,7 @@ from unittest import mock
 import tersum.torch
 import torch
 import torch.distributed as dist
+from tersum.torch._budget import USUAL, budgets
 from torch import Tensor, nn
 from torch.distributed import fsdp
 from torch.distributed.device_mesh import init_device_mesh
@@ -49,6 +50,7 @@ class Case(NamedTuple):
     overlap_comm: bool = False
     spec: str = "preset:lean"
     weights: str = "delta"
+    window: float = -1.0
     backward_only: bool = False
     computing: bool = True
     steps: int = 3
@@ -192,6 +194,8 @@ class Training:
             self._model = _with_fsdp(net, case, device)
             self._backward, self._optimizer = Tensor.backward, _sgd(self._model, case)
         self.reducer = None
+        if case.window >= 0:
+            budgets[self._model] = USUAL._replace(window=case.window * 2 * self._width**2)
         if not is_alone:
             self.reducer = tersum.torch.compress(
                 self._model, case.spec, weights=case.weights, accumulation=case.accumulation
