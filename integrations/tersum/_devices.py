@@ -148,7 +148,7 @@ def choose_for_new_thread(device: torch.device) -> None:
 
     A new thread begins on GPU 0. on_device() would return there, which may make a context on it.
     """
-    if device.type != "cpu":
+    if device.type != "cpu" and device.index is not None:
         torch.accelerator.set_device_index(device.index)
 
 

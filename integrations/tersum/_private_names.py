@@ -41,6 +41,7 @@ NAMES = {
     "torch._tensor:Tensor": "_base _post_accumulate_grad_hooks _version",
     "torch.storage:UntypedStorage": "_cdata",
     "torch.autograd": "backward",
+    "torch.cuda.graphs:CUDAGraph": "capture_end",
     "torch.autograd.variable:Variable": "_execution_engine",
     "torch.utils._python_dispatch": "_disable_current_modes",
     "torch.utils._pytree": "tree_leaves tree_map",

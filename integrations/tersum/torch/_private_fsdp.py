@@ -172,7 +172,7 @@ class ShardedUnit:
         if trained:
             return functools.reduce(torch.promote_types, trained)
         dtypes = map(_gradient_dtype, parameters)
-        return max(dtypes, key=lambda one: (one.is_floating_point, one.itemsize))
+        return max(dtypes, key=lambda dtype: (dtype.is_floating_point, dtype.itemsize))
 
     def gathered_bytes(self) -> int:
         """Returns the unit's unsharded size in bytes, in the dtypes that FSDP probably gathers."""

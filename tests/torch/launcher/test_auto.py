@@ -230,6 +230,11 @@ def facts_of(gbit, backend_gbit=None, passes=1, has_replicas=False, ranks=16, wo
     return Facts(2, ranks, gradients, weights, passes, ranks // 2, seconds=seconds)
 
 
+def with_slow_gradients(facts):
+    slow = 2 * facts.seconds[REDUCE]
+    return facts._replace(seconds={**facts.seconds, "none": slow, LEAN: slow})
+
+
 def replicated(facts):
     return facts._replace(weights=None)
 
@@ -246,6 +251,7 @@ def replicated(facts):
         (facts_of(25, backend_gbit=3200), LEAN, ("none", "none", "none")),
         (facts_of(1, backend_gbit=100), LEAN, ("none", "none", "none")),  # a management port
         (facts_of(90, backend_gbit=100), LEAN, (LEAN, "delta", "none")),  # RoCE for eight GPUs
+        (with_slow_gradients(facts_of(10)), LEAN, ("backend", "delta", "none")),
         # Tersum would take 85 % and 70 % of the backend's time.
         (replicated(facts_of(10, ranks=2, work=2.3e-10)), LEAN, ("none", "none", "none")),
         (replicated(facts_of(10, ranks=2, work=1.7e-10)), LEAN, (LEAN, "none", "none")),

@@ -80,19 +80,20 @@ def with_little_host_memory(rank):
     memory.get = lambda *_: int(1.5 * SIZE)
 
 
-def scores_beside(rank, has_trained):
-    if has_trained:
-        model = wrapped("ddp")
-        train(model, optimizer=torch.optim.AdamW(model.parameters()))
-        importlib.import_module("tersum.torch._launcher.memory")._OF_OPTIMIZER = 0
-    return scores(wrapped("fsdp2").requires_grad_(False), 3)[1][-1] is not None
+def scores_around_training(rank):
+    """Returns whether a reference model is taken over before another one is trained, and after."""
+    reference = wrapped("fsdp2").requires_grad_(False)
+    before = scores(reference, 3)[1][-1]
+    model = wrapped("ddp")
+    optimizer = torch.optim.AdamW(model.parameters())
+    train(model, optimizer=optimizer)
+    return before is not None, scores(reference, 1)[1][-1] is not None
 
 
 def test_a_host_keeps_room_for_an_optimizer_that_may_come_later():
     """Half of the free memory is 1.5 copies of the weights, and that optimizer would take 1."""
     options = {"auto": LEAN, "before": with_little_host_memory}
-    assert run(scores_beside, True, **options).results == [True, True]
-    results, said = run(scores_beside, False, **options)
-    assert results == [False, False] and "gather whole weights, because" in said
+    results, said = run(scores_around_training, **options)
+    assert results == [(False, True)] * 2 and "gather whole weights, because" in said
     variables = dict([re.search(r"With (TERSUM_DELTA_BYTES)=(\d+) it serves", said).groups()])
-    assert run(scores_beside, False, environment=variables, **options).results == [True, True]
+    assert run(scores_around_training, environment=variables, **options).results[0] == (True, True)

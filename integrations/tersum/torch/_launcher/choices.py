@@ -174,12 +174,14 @@ def best_of(facts: Facts, possible: list[Choices]) -> Choices:
         """Returns the step's time, with a surcharge for each thing that is turned on."""
         if choices == PLAIN:
             return plain_seconds(facts)
-        if choices.compressor == BACKEND:  # In a tie, the program's statistics() has all bytes.
-            return step_seconds(facts, choices) * _TAKEOVER_GAIN * LEAST_GAIN
         lossless = LEAST_GAIN ** sum(one != NONE for one in choices[1:])
-        lossy = CLEAR_GAIN if choices.compressor != NONE else 1
+        lossy = CLEAR_GAIN if choices.compressor not in (NONE, BACKEND) else 1
         return step_seconds(facts, choices) * max(_TAKEOVER_GAIN, lossless * lossy)
 
+    # With the gradients Tersum also counts all bytes, and can tell what local accumulation saves.
+    both = ONLY_WEIGHTS._replace(compressor=NONE)
+    if both in possible and cost(both) < CLEAR_GAIN * cost(ONLY_WEIGHTS):
+        possible = [one for one in possible if one != ONLY_WEIGHTS]
     return min(possible, key=cost)
 
 

@@ -72,7 +72,7 @@ class Record:
     hook: tuple[Any, Any] | None = None  # PyTorch's, with its state; DDP gets it if left alone
     loaded: Loaded | None = None  # what a DeepSpeed engine has loaded before the decision
     may_take_weights: bool = True  # for as long as it is not trained
-    has_gathered: bool = False  # It has run a forward pass that all-gathers, and was not trained.
+    untrained_passes: int = 0  # its forward passes that have all-gathered without training it
     is_trained: bool = False  # TERSUM_AUTO has decided on its gradients.
     ranks: frozenset[int] = frozenset()  # those that TERSUM_AUTO has set up for it
     gpu_bytes: int = 0
@@ -341,21 +341,24 @@ def take_weights(model: Any) -> None:
 
     It does nothing if Tersum or the program handles the model already. Otherwise it is collective.
     TERSUM_AUTO does it only if that pays. It decides in the model's second forward pass, so that a
-    single one costs no trial, or in the first beside a model that it has taken over.
+    single one costs no trial. It also decides in the first one beside a model that it has taken
+    over, when no memory need be kept for that model any more.
     """
     record, (options, spec, fixed, _) = record_of(model), settings.current
     if record.is_decided or not record.may_take_weights or untrained.gatherer_of(model):
         return
     is_wanted = not spec or (fixed.weights != NONE and (fixed.weights or not options.sync))
+    if record.untrained_passes >= 2 and not _is_beside_taken_model(model):
+        return
     if not is_wanted or is_left_to_program(model):
         return
     with _agreement.called_by(is_launcher=True):
         if fixed.weights or not spec:
             others.take_weights(model, options.weights)
         elif others.has_shards(model) and first_pass.will_gather(model):
-            had_gathered, record.has_gathered = record.has_gathered, True
-            if had_gathered or _is_beside_taken_model(model):
-                record.may_take_weights = False
+            record.untrained_passes += 1
+            record.may_take_weights = not _is_beside_taken_model(model)
+            if record.untrained_passes == 2 or not record.may_take_weights:
                 with torch.inference_mode(False):
                     _decide(model, False, lambda one: others.take_weights(model, one.weights))
 
