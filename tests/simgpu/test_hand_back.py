@@ -10,7 +10,8 @@ from torch import nn
 from torch.distributed import fsdp
 from unchanged import LEAN, LEFT, TAKEN, run
 
-WIDTH, CAPTURED = 128, "because the program captures its step into a CUDA graph"
+WIDTH, CAPTURED = 128, "because the program captures a pass of it into a CUDA graph"
+FIXED = {"TERSUM_COMPRESSOR": LEAN}
 
 
 def library_bytes():
@@ -57,15 +58,20 @@ def trained(rank, kind, plain_steps, captures_its_step=True):
         return [getattr(one, "_local_tensor", one).detach().cpu() for one in model.parameters()]
 
 
-def job(*arguments, **options):
-    environment = {"SIMGPU_DEVICES": "2", "SIMGPU_LAG_US": "0"}
+def job(*arguments, variables=(), **options):
+    environment = {"SIMGPU_DEVICES": "2", "SIMGPU_LAG_US": "0", **dict(variables)}
     options.update(device="simgpu", backend="simnccl", environment=environment)
     return run(trained, *arguments, **options)
 
 
-@pytest.mark.parametrize(("kind", "plain_steps"), [("fsdp2", 1), ("fsdp2", 0), ("ddp", 2)])
-def test_a_captured_step_replays_with_the_plain_bits(kind, plain_steps):
-    ours, plain = job(kind, plain_steps, auto=LEAN), job(kind, plain_steps)
+@pytest.mark.parametrize(
+    ("kind", "plain_steps", "variables"),
+    [("fsdp2", 1, {}), ("fsdp2", 0, {}), ("ddp", 2, {}), ("fsdp2", 1, FIXED), ("ddp", 2, FIXED)],
+)
+def test_a_captured_step_replays_with_the_plain_bits(kind, plain_steps, variables):
+    if kind == "fsdp2" and variables:
+        variables = {**variables, "TERSUM_TORCH_WEIGHTS": "delta"}
+    ours, plain = job(kind, plain_steps, auto=LEAN, variables=variables), job(kind, plain_steps)
     torch.testing.assert_close(ours.results, plain.results, rtol=0, atol=0)
     assert ours.said.count(CAPTURED) == 1 and (TAKEN in ours.said) == (plain_steps > 0)
 

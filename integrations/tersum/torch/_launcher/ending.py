@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 from ... import _patches, _waits
 from .. import _interruptions
-from .._attach import Attachment, is_first_rank
+from .._attach import Attachment, groups_of, is_first_rank
 from .._attach.others import name_of, shard_groups
 from .._counters import amount
 from .._gradients.reducer import Reducer
@@ -126,12 +126,13 @@ def note_weights(model: Any, gatherer: Gatherer, is_quiet: bool) -> None:
     they are uncompressed or `is_quiet` is set.
     """
     spec = (spec_of if is_sharded(model) else delta_spec_of)(gatherer.weights)
-    is_first = is_first_rank(shard_groups(model))
     plan = plans.pop(model, None)
+    is_trained = plan is not None and plan.chosen.compressor == BACKEND
+    is_first = is_first_rank(groups_of(model) if is_trained else shard_groups(model))
     if not _begin_count(model, gatherer, gatherer.weights, is_first):
         return
     _follow(gatherer, plan)
-    if plan is not None and plan.chosen.compressor == BACKEND:
+    if plan is not None and is_trained:
         say(report.announcement_of_weights(model, plan))
         if not is_sharded(model) or any(unit.replicas > 1 for unit in units_in(model)):
             _left_out[weakref.ref(model)] = f"the gradients of {name_of(model)}"

@@ -217,7 +217,8 @@ def shortage(facts: Facts, choices: Choices, least: Choices) -> str:
     if lacks_gpu(facts, choices, least):
         return (
             f"{names} would need {amount(gpu_bytes(facts, choices))} of a GPU, and only "
-            f"{amount(facts.gpu_room)} are sure to stay free: TERSUM_AUTO takes at most 5 %"
+            f"{amount(facts.gpu_room)} are sure to stay free: TERSUM_AUTO takes at most 5 % for "
+            "all models together"
         )
     if (size := host_bytes(facts, choices)) > max(room, host_bytes(facts, least)):
         words = f"{names} would need {amount(size)} on a host, which has {amount(room)} for it"

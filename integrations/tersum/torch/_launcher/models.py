@@ -48,8 +48,8 @@ from . import auto, ending, optimizer_state, report, settings, unwrapped
 from .choices import BACKEND, NONE
 
 _CAPTURED = (
-    "the program captures its step into a CUDA graph, which only its own backend can join. Turn "
-    "the graphs off to keep Tersum"
+    "the program captures a pass of it into a CUDA graph, which only its own backend can join. "
+    "Turn the graphs off to keep Tersum"
 )
 
 
@@ -267,10 +267,12 @@ def gives_way_to_graph(model: Any) -> bool:
     """Returns whether a forward pass is being captured into a CUDA graph, and so is the backend's.
 
     TERSUM_AUTO then leaves the model alone from now on, since a graph cannot hold Tersum's work on
-    the CPU. Graphs that hold none of the model's collectives change nothing, so each rank may
-    capture those when it likes.
+    the CPU. That holds also if the user has fixed its choices. Graphs that hold none of the model's
+    collectives change nothing, so each rank may capture those when it likes.
     """
-    if not (settings.current.options.may_leave_alone and _devices.is_capturing()):
+    if not settings.current.chooses or settings.current.options.overlap:
+        return False
+    if not _devices.is_capturing():
         return False
     if isinstance(model, DistributedDataParallel):
         communicates = torch.is_grad_enabled() and model.require_backward_grad_sync
