@@ -463,13 +463,12 @@ def compares(rank: Any) -> None:
     parts = [random(0, 0, n).to(rank.device) for n in (3, 0, 50, 1, 1, 9)]
     parts[3] = parts[3].bfloat16()
     sent = torch.cat([one.view(torch.uint8) for one in parts if one.numel()])
-    with mock.patch.object(ahead, "_COMPARED_BYTES", 32):
-        assert not ahead.differs(sent, parts)
-        assert ahead.differs(sent, parts[:-1])
-        for place in 0, 11, 12, 43, 44, 211, 213, len(sent) - 1:
-            changed = sent.clone()
-            changed[place : place + 1] ^= 128
-            assert ahead.differs(changed, parts), place
+    assert not ahead.differs(sent, parts, scratch=32)
+    assert ahead.differs(sent, parts[:-1], scratch=32)
+    for place in 0, 11, 12, 43, 44, 211, 213, len(sent) - 1:
+        changed = sent.clone()
+        changed[place : place + 1] ^= 128
+        assert ahead.differs(changed, parts, scratch=32), place
 
 
 def test_a_tensor_without_memory_of_its_own_counts_as_changed() -> None:
