@@ -67,7 +67,9 @@ class WaitingWindow(Window):
         self.fit()
         if self._sums.has_skipped:  # The next submission waits for all earlier sums.
             self._deliver_oldest(-1)
-        self._collect(takes_all=self._sums.has_skipped)
+            self._collect(takes_all=True, in_use=values.numel())
+        else:
+            self._collect(takes_all=False)
 
     def _take_out(self, key: Any, held: Held) -> bool:
         """Waits until a gradient is encoded. Returns whether its sum is in its buffer already."""
@@ -88,10 +90,12 @@ class WaitingWindow(Window):
             self._release(key)
         return bucket is None
 
-    def _collect(self, takes_all: bool) -> None:
+    def _collect(self, takes_all: bool, in_use: int = 0) -> None:
         """Delivers the oldest sums that have arrived, and waits for more while memory is short.
 
         It passes over a sum for whose buffer the window has no room now, unless it `takes_all`.
+
+        in_use: The elements of a gradient that has left the window, but that the caller still has.
         """
         batch: list[_Waiting] = []
         for place, group in list(self._waiting.items()):
@@ -99,7 +103,7 @@ class WaitingWindow(Window):
             if not (must_wait or all(self._sums.has_arrived(one.name) for one in group)):
                 break
             elements = sum(one.elements for one in group)
-            free = min(self._peak, self.most) - self._size
+            free = min(self._peak, self.most) - self._size - in_use
             if elements > free and not takes_all:
                 continue
             if elements + sum(one.elements for one in batch) > free:
