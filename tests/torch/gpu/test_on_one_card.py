@@ -35,6 +35,7 @@ def stage3_without_deepspeed(rank, names, partition_grads):
         get_param_comm_dtype=lambda _: torch.float32,
         _grad_accumulation_dtype=lambda _: torch.float32,
         reduce_scatter=True,
+        ipg_buckets={},
         partition_grads=partition_grads,
     )
     stage._engine, stage._names = SimpleNamespace(device=rank.device), names
