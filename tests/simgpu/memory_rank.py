@@ -156,5 +156,9 @@ def measure(rank: Any, setup: Setup, budget: Any = None) -> tuple[Any, int, int]
         last = 2 * setup.layers + 2
         for layer in range(1, setup.layers + 1):
             plain[layer] = max(plain[layer], plain[last - layer])
+    if is_local and setup.entry == "fsdp2":
+        # FSDP alone makes a module's flat gradient only in the last micro-batch, at the same point.
+        count = 2 * setup.layers + 3
+        plain[:count] = map(max, plain[:count], plain[count : 2 * count])
     tensors = max(ours - theirs for peaks in steps for ours, theirs in zip(peaks, plain))
     return model, _outside_of_pytorch() - before, tensors
