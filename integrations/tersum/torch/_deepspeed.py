@@ -164,9 +164,7 @@ def bytes_in_flight(engine: Any) -> float:
     own, summed = engine.get_data_types()
     if stage == 2 and sent != own:  # The owner keeps the gradient beside its copy.
         return float(sent.itemsize + own.itemsize)
-    if (
-        stage == 3 and sent != summed
-    ):  # All that a rank holds may be its own parts, to be converted.
+    if stage == 3 and sent != summed:  # A rank may hold only its own parts, and converts them.
         return float(sent.itemsize + summed.itemsize)
     return float(sent.itemsize)
 
