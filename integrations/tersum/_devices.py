@@ -57,7 +57,7 @@ def after_capture(action: Callable[[], object]) -> None:
         action()
         return
 
-    def once(*_: Any) -> None:
+    def once(*_: Any, **__: Any) -> None:
         """Stops listening, and calls the action."""
         while undo:
             undo.pop()()

@@ -15,11 +15,22 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
+import torch.distributed as dist
+
+from ._compiler import hidden_with_callees
 
 Function = Callable[..., Any]
 Undo = Callable[[], object]
+
+
+class Listeners(list[Function]):
+    """The functions that a patch calls."""
+
+    breaks_graphs = False  # One of them must run even where torch.compile() inlines the patch.
+
+
 # A Wrap builds the replacement function from the original and the list of listeners.
-Wrap = Callable[[Function, list[Function]], Function]
+Wrap = Callable[[Function, Listeners], Function]
 
 ALL: list[Patch] = []
 
@@ -36,21 +47,25 @@ class Patch:
         """
         self.module, self.name = module, f"{module}.{path}"
         self._path, self._wrap, self._package = path, wrap, aliases_in
-        self._listeners: list[Function] = []
+        self._listeners = Listeners()
         self._undo: Undo | None = None
         ALL.append(self)
 
-    def add(self, listener: Function) -> Undo:
+    def add(self, listener: Function, only_looks: bool = False) -> Undo:
         """Adds a listener, installs the patch if needed, and returns a function that removes it.
 
         The patched function calls the listener in the way that `wrap` defines. Removing the last
         listener uninstalls the patch. Raises RuntimeError if the function does not exist.
+
+        only_looks: If True, the listener is left out where torch.compile() traces the whole
+            function, so that it adds no graph break.
         """
         if self._undo is None:
-            self._listeners = []
+            self._listeners = Listeners()
             self._undo = self._install(self._listeners)
         listeners = self._listeners
         listeners.append(listener)
+        listeners.breaks_graphs |= not only_looks
 
         def remove() -> None:
             """Removes the listener, if present, and uninstalls the patch if it was the last."""
@@ -82,6 +97,11 @@ class Patch:
     def is_active(self) -> bool:
         """Whether the patch is installed."""
         return self._undo is not None
+
+    @property
+    def is_around(self) -> bool:
+        """Whether its listeners get the patched function, and call that themselves."""
+        return self._wrap is _around
 
     def undo(self) -> None:
         """Removes all listeners, and restores the original function.
@@ -122,7 +142,7 @@ class Patch:
             if value is function
         ]
 
-    def _install(self, listeners: list[Function]) -> Undo:
+    def _install(self, listeners: Listeners) -> Undo:
         """Replaces the function and its aliases by a wrapper that calls `listeners`.
 
         Returns a function that restores the original wherever the wrapper is still in place.
@@ -144,10 +164,67 @@ class Patch:
 class _Hook(Patch):
     """A patch that registers a global hook through the function at `path`, and wraps nothing."""
 
-    def _install(self, listeners: list[Function]) -> Undo:
+    def _install(self, listeners: Listeners) -> Undo:
         """Registers a hook that calls the listeners, and returns a function that removes it."""
         undo: Undo = getattr(*self._find())(self._wrap(lambda *_: None, listeners)).remove
         return undo
+
+
+class Boundary:
+    """Keeps the errors of listeners that only look at a program away from that program.
+
+    A DistBackendError passes, since it is the error of the program's backend, or says that the
+    user's settings are wrong.
+    """
+
+    def __init__(self, give_up: Callable[[Exception], None]) -> None:
+        """Takes the function that gets each error in place of the program."""
+        self._give_up, self._crossings = give_up, 0
+
+    def cross(self) -> None:
+        """Lets all errors pass until the running listener returns, since it now does real work."""
+        self._crossings += 1
+
+    def guard(self, listener: Function) -> Function:
+        """Returns a function that returns the result of `listener`, or None after its error."""
+
+        def call(*arguments: Any, **keywords: Any) -> Any:
+            """Calls the listener."""
+            before = self._crossings
+            try:
+                return listener(*arguments, **keywords)
+            except Exception as error:
+                if self._crossings != before or isinstance(error, dist.DistBackendError):
+                    raise
+                self._give_up(error)
+            return None
+
+        return call
+
+    def guard_around(self, listener: Function) -> Function:
+        """Does what guard() does, for a listener that calls the patched function itself.
+
+        That function runs even if the listener fails before it, and its own errors pass.
+        """
+
+        def call(original: Function, /, *arguments: Any, **keywords: Any) -> Any:
+            """Returns the result of the listener, or after its error that of `original`."""
+            results = []
+
+            @functools.wraps(original)
+            def noting(*given: Any, **named: Any) -> Any:
+                """Calls the original function, and keeps its result."""
+                try:
+                    results.append(original(*given, **named))
+                except Exception:
+                    self.cross()
+                    raise
+                return results[-1]
+
+            self.guard(lambda: results.append(listener(noting, *arguments, **keywords)))()
+            return results[-1] if results else original(*arguments, **keywords)
+
+        return call
 
 
 def uncompiled(function: Function) -> Function:
@@ -156,54 +233,45 @@ def uncompiled(function: Function) -> Function:
     return result
 
 
+@hidden_with_callees
 def _call_all(listeners: list[Function], /, *arguments: Any, **keywords: Any) -> None:
     """Calls each listener in order with the arguments. A listener may remove itself meanwhile."""
     for listener in list(listeners):
         listener(*arguments, **keywords)
 
 
-def _before(
-    original: Function, listeners: list[Function], tell: Function | None = None
-) -> Function:
-    """Returns a wrapper that calls the listeners with the call's arguments, then the original.
+_call_between_graphs = uncompiled(_call_all)
 
-    tell: calls the listeners, as tell(listeners, *arguments, **keywords). The default hides them
-        from torch.compile().
-    """
-    tell = tell or uncompiled(_call_all)
+
+def _tell(listeners: Listeners, /, *arguments: Any, **keywords: Any) -> None:
+    """Calls the listeners. In a function that is being compiled, it does so only if it must."""
+    if not torch.compiler.is_dynamo_compiling():
+        _call_all(listeners, *arguments, **keywords)
+    elif listeners.breaks_graphs:
+        _call_between_graphs(listeners, *arguments, **keywords)
+
+
+def _before(original: Function, listeners: Listeners) -> Function:
+    """Returns a wrapper that calls the listeners with the call's arguments, then the original."""
 
     def both(*arguments: Any, **keywords: Any) -> Any:
         """Calls the listeners, and then returns the result of the original function."""
-        tell(listeners, *arguments, **keywords)
+        _tell(listeners, *arguments, **keywords)
         return original(*arguments, **keywords)
 
     return both
 
 
-def _before_with_buckets(original: Function, listeners: list[Function]) -> Function:
-    """Does what _before() does for a method of DDP, but only if that has its usual reducer.
+def _after(original: Function, listeners: Listeners) -> Function:
+    """Returns a wrapper that calls the original, then the listeners with its result and arguments.
 
-    With the Python reducer, torch.compile() traces the method, and may allow no graph break.
-    """
-    both = _before(original, listeners)
-
-    def call(model: Any, /, *arguments: Any, **keywords: Any) -> Any:
-        """Returns the result of the original method."""
-        return (original if model._use_python_reducer else both)(model, *arguments, **keywords)
-
-    return call
-
-
-def _after(original: Function, listeners: list[Function]) -> Function:
-    """Returns a wrapper that calls the original, then each listener(result, *arguments).
-
-    The listeners do not get the keyword arguments. The wrapper returns the original's result.
+    The wrapper returns the original's result.
     """
 
     def both(*arguments: Any, **keywords: Any) -> Any:
         """Calls the original function and then the listeners, and returns the original's result."""
         result = original(*arguments, **keywords)
-        _call_all(listeners, result, *arguments)
+        _tell(listeners, result, *arguments, **keywords)
         return result
 
     return both
@@ -268,8 +336,6 @@ def _with_skips(original: Function, listeners: list[Function]) -> Function:
 _OPTIMIZER, _C10D = "torch.optim.optimizer", "torch.distributed.distributed_c10d"
 _DDP, _FSDP = "torch.nn.parallel.distributed", "torch.distributed.fsdp"
 _ENGINE = "deepspeed.runtime.engine"
-# This variant of _before() never imports PyTorch's compiler.
-_before_without_dynamo = functools.partial(_before, tell=_call_all)
 
 # compress() uses these when it has residuals, and the first also for accumulation="local".
 CLIPPING = Patch(
@@ -300,11 +366,10 @@ NEW_GROUP = Patch(_C10D, "_register_process_group", _after)
 AFTER_STEP = _Hook(_OPTIMIZER, "register_optimizer_step_post_hook", _before)
 
 # The launcher uses these.
-EXIT = Patch("sys", "exit", _before_without_dynamo)
-BACKWARD = Patch("torch.autograd", "backward", _before_without_dynamo)
+EXIT = Patch("sys", "exit", _before)
+BACKWARD = Patch("torch.autograd", "_engine_run_backward", _before)  # It gets only tuples.
+SAVED_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.state_dict", _after)
 DDP_FORWARD = Patch(_DDP, "DistributedDataParallel._pre_forward", _before)
-DDP_FORWARD_WITH_BUCKETS = Patch(_DDP, "DistributedDataParallel._pre_forward", _before_with_buckets)
-DDP_CHECK = Patch(_DDP, "_verify_param_shape_across_processes", _after)
 DDP_JOIN = Patch(_DDP, "DistributedDataParallel.join_hook", _before)
 DDP_HOOK = Patch(_DDP, "DistributedDataParallel.register_comm_hook", _around)
 FSDP1_FORWARD = Patch(_FSDP, "FullyShardedDataParallel.forward", _before)
@@ -313,10 +378,10 @@ FSDP2_FORWARD = Patch(f"{_FSDP}._fully_shard._fsdp_state", "FSDPState._root_pre_
 DEEPSPEED_FORWARD = Patch(_ENGINE, "DeepSpeedEngine.forward", _before)
 DEEPSPEED_LOAD = Patch(_ENGINE, "DeepSpeedEngine.load_checkpoint", _around)
 DEEPSPEED_SAVE = Patch(_ENGINE, "DeepSpeedEngine.save_checkpoint", _around)
-TRAINER = Patch("transformers.trainer", "Trainer.train", _before_without_dynamo)
+TRAINER = Patch("transformers.trainer", "Trainer.train", _before)
 ACCELERATE = Patch("accelerate.accelerator", "Accelerator.prepare", _after)
 LIGHTNING = [
-    Patch(package, "strategies.ParallelStrategy.connect", _before_without_dynamo)
+    Patch(package, "strategies.ParallelStrategy.connect", _before)
     for package in ("lightning.pytorch", "pytorch_lightning")
 ]
 CAPTURE_END = [Patch(f"torch.{gpu}", "CUDAGraph.capture_end", _after) for gpu in ("cuda", "simgpu")]
@@ -324,7 +389,7 @@ NEW_BACKENDS = Patch(_C10D, "_new_process_group_helper", _around)
 DEFAULT_GROUP = Patch(_C10D, "init_process_group", _around, "torch.distributed")
 SUBGROUP = Patch(_C10D, "new_group", _around, "torch.distributed")
 
-pending: list[Undo] = []  # Each cancels a patch that waits for the import of its module.
+pending: list[Undo] = []  # Each cancels a patch that waits for an import, or a default.
 
 
 def active() -> list[str]:

@@ -40,7 +40,8 @@ NAMES = {
     "torch._C:_ImperativeEngine": "queue_callback",
     "torch._tensor:Tensor": "_base _post_accumulate_grad_hooks _version",
     "torch.storage:UntypedStorage": "_cdata",
-    "torch.autograd": "backward",
+    "torch.autograd": "_engine_run_backward",
+    "torch._C:_dynamo.eval_frame": "_FrameAction _FrameExecStrategy set_code_exec_strategy",
     "torch.cuda.graphs:CUDAGraph": "capture_end",
     "torch.autograd.variable:Variable": "_execution_engine",
     "torch.utils._python_dispatch": "_disable_current_modes",
@@ -50,7 +51,8 @@ NAMES = {
     "torch.optim.optimizer": """
         hooked register_optimizer_step_post_hook register_optimizer_step_pre_hook""",
     "torch.optim.optimizer:Optimizer": """
-        _optimizer_step_post_hooks load_state_dict profile_hook_step""",
+        _optimizer_state_dict_post_hooks _optimizer_step_post_hooks load_state_dict
+        profile_hook_step state_dict""",
     "torch.optim.lr_scheduler": "_opt_called _wrapped_by_lr_sched",
     "torch.nn.utils.clip_grad": "_clip_grads_with_norm_",
     "torch.amp.grad_scaler:GradScaler": """
@@ -74,7 +76,6 @@ NAMES = {
     "torch.distributed.tensor._api:DTensor": "_local_tensor",
     "torch.distributed.tensor.parallel.ddp": "_st_info",
     # DistributedDataParallel
-    "torch.nn.parallel.distributed": "_verify_param_shape_across_processes",
     "torch.nn.parallel.distributed:DistributedDataParallel": """
         _authoritative_rank _comm_hooks _delay_all_reduce_params _divide_by_initial_world_size
         _get_ddp_logging_data _has_rebuilt_buckets _pre_forward _use_python_reducer join_hook

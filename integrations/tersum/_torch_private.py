@@ -95,6 +95,15 @@ def has_met(group: dist.ProcessGroup) -> bool:
     return False
 
 
+def count_collectives() -> int | None:
+    """Returns how many collectives this rank has started, or None if a backend cannot tell."""
+    try:
+        groups = all_groups()
+        return sum(its._get_sequence_number_for_group() for its in groups if its.size() > 1)
+    except (AttributeError, RuntimeError):
+        return None
+
+
 def set_timeout(backend: Any, timeout: datetime.timedelta) -> None:
     """Sets the timeout of the backend's later calls."""
     backend.set_timeout(timeout)
@@ -226,6 +235,11 @@ def communication_hooks(model: Any) -> list[Any]:
     return [hook for hook, _ in getattr(model, "_comm_hooks", ())]
 
 
+def list_as_communication_hook(model: Any, hook: Any) -> None:
+    """Makes a DDP model list `hook` in place of the one that was registered last."""
+    model._comm_hooks[-1] = hook, model._comm_hooks[-1][1]
+
+
 def name_of_communication_hook(model: Any) -> str:
     """Returns the name of DDP's communication hook, also of one in C++, or "" if it has none."""
     for hook in communication_hooks(model):
@@ -306,6 +320,11 @@ def mark_stepped(optimizer: Any) -> None:
 def runs_step_hooks(step: Callable[..., Any]) -> None:
     """Marks `step` as running the optimizer's hooks itself, so that PyTorch does not wrap it."""
     step.hooked = True  # type: ignore[attr-defined]
+
+
+def is_initialised(optimizer: torch.optim.Optimizer) -> bool:
+    """Returns whether Optimizer.__init__() has run for it, which a wrapper may leave out."""
+    return "_optimizer_state_dict_post_hooks" in vars(optimizer)
 
 
 def takes_step_hooks(optimizer: torch.optim.Optimizer) -> bool:

@@ -9,9 +9,6 @@ import os
 import sys
 from typing import Any
 
-# Its value tells a child process that its TERSUM_COMPRESSOR is that of TERSUM_AUTO, not the user's.
-EXPORTED = "_TERSUM_COMPRESSOR_OF_AUTO"
-
 _log = logging.getLogger("tersum")
 _settled: set[str] = set()  # the variables that were used, or have been warned about
 _hooks: list[Any] = []
@@ -37,8 +34,7 @@ def note_exchange(compressor: str | None, rules: object) -> None:
 def _warn() -> None:
     """Warns if TERSUM_COMPRESSOR or TERSUM_COMPRESSOR_RULES is set but unused, once for each."""
     for name in "TERSUM_COMPRESSOR", "TERSUM_COMPRESSOR_RULES":
-        is_users = is_lossy(name) and os.environ[name] != os.environ.get(EXPORTED)
-        if is_users and name not in _settled:
+        if is_lossy(name) and name not in _settled:
             _settled.add(name)
             _log.warning(
                 "tersum: %s=%s is set, but no model uses it. It applies to DDP, FSDP and DeepSpeed "

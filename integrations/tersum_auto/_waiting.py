@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 _C10D = "torch.distributed.distributed_c10d"
+_LAUNCHER = "tersum.torch._launcher"
 _IMPORT_HOOK = Path(__file__).parents[1] / "tersum/torch/_launcher/site/_tersum_imports.py"
 _FURTHER = ["COMPRESSOR", "COMPRESSOR_RULES", "TORCH_WEIGHTS", "TORCH_ACCUMULATION", "TORCH_SYNC"]
 _FURTHER += ["TORCH_OVERLAP", "TORCH_ALL_CALLS"]
@@ -44,7 +45,7 @@ def _problem_with_pytorch() -> str:
     if problem := names.problem_with_pytorch():
         return str(problem)
     try:
-        importlib.import_module("tersum.torch._launcher")
+        importlib.import_module(_LAUNCHER)
     except (AttributeError, ImportError) as error:
         if "'torch" not in str(error):
             raise
@@ -69,18 +70,26 @@ def _stand_aside(problem: str) -> None:
 
 
 @functools.cache
-def _launcher() -> Any:
-    """Installs Tersum's launcher, and returns its module."""
-    launcher = importlib.import_module("tersum.torch._launcher")
-    launcher.install_late()
-    return launcher
+def _install() -> str:
+    """Installs Tersum's launcher. Returns why that has failed, or "" if it has not.
+
+    Raises ValueError for an invalid variable.
+    """
+    try:
+        sys.modules[_LAUNCHER].install_late()
+    except Exception as error:
+        if isinstance(error, ValueError) and "TERSUM_" in str(error):
+            raise
+        sys.modules["tersum.torch"].unpatch()
+        return f"Tersum has met {error!r}. Please report that"
+    return ""
 
 
 def _join(original: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
     """Calls PyTorch's init_process_group(), which is `original`, with the launcher installed.
 
-    If Tersum does not support this PyTorch, the job goes on without it. Raises RuntimeError if
-    Tersum cannot be loaded for another reason. It joins the job even then, or the other ranks
+    If Tersum does not support this PyTorch, or fails to start, the job goes on without it. Raises
+    RuntimeError if Tersum cannot be imported. It joins the job even then, or the other ranks
     would wait for this one until their timeout.
     """
     given = inspect.signature(original).bind(*arguments, **keywords).arguments
@@ -88,9 +97,6 @@ def _join(original: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> 
         return original(*arguments, **keywords)
     try:
         problem = _problem_with_pytorch()
-        launcher = None if problem else _launcher()
-    except ValueError:  # It names the invalid variable.
-        raise
     except Exception as error:
         message = (
             f"TERSUM_AUTO is set, but Tersum cannot be loaded: {error}. Install Tersum again on "
@@ -99,8 +105,8 @@ def _join(original: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> 
         _log.error("tersum: the job will end, because %s", message)
         original(*arguments, **keywords)
         raise RuntimeError(message) from error
-    if launcher is not None:
-        return launcher.backends.init_process_group(original, *arguments, **keywords)
+    if not (problem := problem or _install()):
+        return sys.modules[_LAUNCHER].backends.init_process_group(original, *arguments, **keywords)
     result = original(*arguments, **keywords)
     if _is_asked_for():
         raise RuntimeError(f"TERSUM_* variables ask for more than TERSUM_AUTO does, but {problem}")

@@ -18,7 +18,7 @@ Importing the package also registers the optional backend "tersum" for torch.dis
 import torch
 import torch.distributed as dist
 
-from .. import _torch_private, _unused
+from .. import _compiler, _torch_private, _unused
 from .._patches import active as patches
 from .._patches import undo as unpatch
 from ._build import check_release, release
@@ -47,6 +47,7 @@ def _create(options, _):
 _GPUS = ["cuda", "simgpu"] if hasattr(torch, "simgpu") else ["cuda"]  # Tersum's tests have a simulated one
 dist.Backend.register_backend("tersum", _create, extended_api=True, devices=["cpu", *_GPUS])
 _unused.watch()
+_compiler.hide_package()
 
 
 def _register():

@@ -178,7 +178,7 @@ def require_same_start(group: dist.ProcessGroup, *names: str) -> None:
         for rank, its in marks.items()
         if its.keys() >= set(names)
     ):
-        raise ValueError(found)
+        raise InvalidError(found)
 
 
 def require_same_variables(

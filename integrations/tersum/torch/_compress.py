@@ -118,8 +118,7 @@ def _settings_of(choice: Choice, check_every: int | None = None) -> list[Setting
 
     The order of the rules is left out, because it may not matter. The exchange finds it if it does.
     """
-    spec = choice.compressor or os.environ.get("TERSUM_COMPRESSOR", "")
-    rules = choice.rules or os.environ.get("TERSUM_COMPRESSOR_RULES", "")
+    spec, rules = choice.spec, choice.rules or os.environ.get("TERSUM_COMPRESSOR_RULES", "")
     pairs = [rule.partition("=")[::2] for rule in rules.split(";") if rule.strip()]
     meanings = {its: _agreement.written_out(its) for its in {spec, *(its for _, its in pairs)}}
     written = sorted({f"{pattern.strip()}={meanings[its]}" for pattern, its in pairs})
@@ -154,7 +153,7 @@ def _agree(
         [*settings, following, *[accumulating] * (not is_ddp)],
         lambda: (local.spec_of(accumulation), is_ddp or spec_of(weights)),
     )
-    return not _agreement.difference(enumerate([settings, _settings_of(Choice("", ""))]))
+    return not _agreement.difference(enumerate([settings, _settings_of(Choice.of())]))
 
 
 def _source_of_sharded(
@@ -279,7 +278,7 @@ def compress(
     if isinstance(compressor, Mapping):
         rules = {**compressor, **(rules or {})}
         compressor = ""
-    choice = Choice(compressor, "; ".join(f"{name}={spec}" for name, spec in (rules or {}).items()))
+    choice = Choice.of(compressor, rules)
     if not (scaler is None or hasattr(scaler, "get_scale") or is_deepspeed(unwrap_model(model))):
         raise TypeError(f"scaler={scaler!r} is not a GradScaler: pass the GradScaler itself")
     given = optimizer if isinstance(optimizer, (list, tuple)) else [optimizer]

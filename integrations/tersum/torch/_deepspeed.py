@@ -93,6 +93,15 @@ def trains(engine: Any) -> bool:
     return getattr(engine, "basic_optimizer", engine.optimizer) is not None
 
 
+def partitioned_parameters(engine: Any) -> list[torch.Tensor]:
+    """Returns the parameters whose gradients ZeRO reduces, or [] if the engine is without ZeRO."""
+    if not trains(engine) or engine.zero_optimization_stage() == 0:
+        return []
+    names = "bit16_groups", "bf16_groups", "fp16_groups"
+    groups = next(filter(None, (getattr(engine.optimizer, name, None) for name in names)), [])
+    return [parameter for group in groups for parameter in group]
+
+
 def will_gather(engine: Any) -> bool:
     """Returns whether the coming forward pass all-gathers weights, and so is collective.
 

@@ -197,7 +197,8 @@ def join(group: dist.ProcessGroup, purpose: str, aside: Settings | None = None) 
     ranks = dist.get_process_group_ranks(group)
     keys = dist.PrefixStore(f"tersum-{purpose}", _torch_private.store_of(group))
     suffix = "" if aside else job_name(name, ranks)
-    settings = rendezvous(keys, group.rank(), group.size(), timeout, suffix)
+    patience = timeout / 2 if aside else timeout  # The other ranks may wait in the group's backend.
+    settings = rendezvous(keys, group.rank(), group.size(), patience, suffix)
     if not (os.environ.get("TERSUM_SHUTDOWN_TIMEOUT_MS") or os.environ.get("TERSUM_TRACE")):
         # A peer may wait in a call of the group's own backend until this process is gone.
         settings["TERSUM_SHUTDOWN_TIMEOUT_MS"] = "1500"

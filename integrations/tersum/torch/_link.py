@@ -24,6 +24,8 @@ _SMALLEST, _FIRST, _LARGEST = 4 << 10, 16 << 10, 64 << 20  # what a host sends i
 # A transfer should take this many seconds beyond four round trips. A longer one would overflow a
 # shallow queue, and then wait for TCP to send its last packets again.
 _TARGET = 0.01
+_USUAL_BURST = 2 << 20  # So many bytes drain it, if no transfer has taken long before.
+_BURST = 2  # A transfer that is so many times faster than the later ones shows a shaper.
 _SAMPLES, _FEWEST_SAMPLES = 7, 3
 _PATIENCE, _PATIENT_ROUND_TRIPS = 1.5, 40  # After this time, the transfers so far must do.
 
@@ -55,6 +57,7 @@ class _Ring:
         ]
         self._buffers = torch.zeros(2, 0, dtype=torch.uint8, device="cpu")
         self.sent_bytes, self.spent_seconds = 0, 0.0
+        self.pause, self._end = 0.0, time.perf_counter()  # the seconds before the last transfer
 
     def seconds(self, size: int) -> float:
         """Returns how long the slowest rank takes if each host sends `size` bytes. Collective."""
@@ -62,17 +65,20 @@ class _Ring:
         if self._buffers.shape[1] < count:
             self._buffers = torch.zeros(2, 2 * count, dtype=torch.uint8, device="cpu")
         sent, received = self._buffers[:, :count]
-        seconds = torch.zeros(1, dtype=torch.float64, device="cpu")
-        _groups.all_reduce(self._backend, seconds)  # All ranks start together.
+        times = torch.zeros(2, dtype=torch.float64, device="cpu")
+        _groups.all_reduce(self._backend, times)  # All ranks start together.
         begin = time.perf_counter()
         for before, after in self._neighbours:
             receiving = _groups.start(self._backend, "receive", received, before)
             _groups.start(self._backend, "send", sent, after).wait()
             receiving.wait()
-        seconds[0] = time.perf_counter() - begin
-        _groups.all_reduce(self._backend, seconds, "max")
-        self.sent_bytes += size
-        self.spent_seconds += float(seconds)
+        last_end, self._end = self._end, time.perf_counter()
+        times[0], times[1] = self._end - begin, (self._end - last_end) / self._backend.size()
+        _groups.all_reduce(self._backend, times[:1], "max")
+        _groups.all_reduce(self._backend, times[1:])
+        seconds, cycle = times.tolist()
+        self.sent_bytes, self.pause = self.sent_bytes + size, cycle - seconds
+        self.spent_seconds += seconds
         return float(seconds)
 
 
@@ -80,20 +86,27 @@ def _transfers(ring: _Ring, round_trip: float, cheap_bytes: float) -> list[tuple
     """Returns the bytes and seconds of consecutive transfers that have filled the link.
 
     Each size follows the time of the transfer before it. Those within a shaper's burst are left
-    out, and so are those that have stalled. If none is left, it returns the last ones.
+    out, and so are those that have stalled. If none is left, it returns the last ones. A shaper
+    saves up bytes between transfers, so behind one the pauses count too.
     """
     size, target = _FIRST, _TARGET + 4 * round_trip
-    every: list[tuple[int, float]] = []
-    steady: list[tuple[int, float]] = []
-    is_full = was_brief = False
+    every: list[tuple[int, float, float]] = []  # Each also has its seconds with the pause before.
+    steady: list[tuple[int, float, float]] = []
+    is_full = was_brief = is_past_burst = False
     while ring.spent_seconds < _PATIENCE + _PATIENT_ROUND_TRIPS * round_trip:
         seconds = ring.seconds(size)
-        every.append((size, max(seconds - round_trip, seconds / 2)))
+        every.append((size, max(seconds - round_trip, seconds / 2), seconds + ring.pause))
         has_stalled = seconds > 4 * target and size > _SMALLEST
+        # On a busy host, a transfer within the burst may take as long as one that fills the link.
+        is_past_burst = is_past_burst or seconds > 4 * target or ring.sent_bytes >= _USUAL_BURST
+        if not is_past_burst:
+            size *= 2
+            continue
         if is_full and not has_stalled:
             steady.append(every[-1])
         is_brief = seconds < target / 2 and size < _LARGEST
-        if is_brief and was_brief:  # The burst has not ended, and something else was slow before.
+        # The burst has not ended or has only just, and something else was slow before.
+        if (is_brief and was_brief) or has_stalled:
             steady, is_full = [], False
         is_full, was_brief = not has_stalled and (is_full or not is_brief), is_brief
         if len(steady) >= (_FEWEST_SAMPLES if ring.sent_bytes >= cheap_bytes else _SAMPLES):
@@ -103,7 +116,11 @@ def _transfers(ring: _Ring, round_trip: float, cheap_bytes: float) -> list[tuple
             steady, is_full = [], False
         factor = min(max(target / seconds, 0.25), 2)
         size = int(min(max(size * factor, _SMALLEST), _LARGEST))
-    return steady or every[-_FEWEST_SAMPLES:]
+    found = steady or every[-_FEWEST_SAMPLES:]
+    alone = [(size, seconds) for size, seconds, _ in found]
+    if max(size / cycle for size, _, cycle in every) > _BURST * _rate_of(alone):
+        return [(size, cycle) for size, _, cycle in found]
+    return alone
 
 
 def _rate_of(transfers: list[tuple[int, float]]) -> float:

@@ -13,12 +13,10 @@ and all ranks raise it. Rank 0 first waits until the others have read it, as it 
 
 from __future__ import annotations
 
-import json
 import os
 import secrets
 import time
 from collections.abc import Callable, Iterator
-from typing import Any
 from urllib.parse import quote, unquote
 
 import torch.distributed as dist
@@ -117,20 +115,6 @@ class _Handshake:
         if first.startswith(_PROBLEM):
             self._store.set(_HERE.format(rank), _HEARD)
         return first
-
-
-def gather(store: dist.Store, rank: int, size: int, timeout: float, value: Any) -> list[Any]:
-    """Returns the JSON `value` of all ranks, without any connection of Tersum's. Collective.
-
-    store: No other call of this job may use its keys.
-    timeout: After so many seconds without a rank, it raises DistBackendError.
-    """
-    handshake, words = _Handshake(store, size, timeout), quote(json.dumps(value))
-    if rank == 0:
-        result = handshake.lead(lambda said: _PROBLEM + ",".join(said), words)
-    else:
-        result = handshake.answer(rank, words)
-    return [json.loads(unquote(one)) for one in result.removeprefix(_PROBLEM).split(",")]
 
 
 def _address_of(store: dist.Store) -> str | None:

@@ -1,13 +1,22 @@
-"""Lets the ranks of a model agree through PyTorch's store, before Tersum has connected them."""
+"""Lets the ranks of a model agree through the job's backend, before Tersum has connected them.
+
+So a rank that is dead or late has the same effect on a vote as on the program's next collective.
+
+A rank on which Tersum has failed may never come to a vote, and the others would mistake its next
+collective for one. So the first rank that comes opens the vote in the group's store, and a failed
+rank closes it there. Only one of the two succeeds, and the failed rank joins a vote that is open.
+"""
 
 from __future__ import annotations
 
-import collections
-import hashlib
+import contextlib
+import json
+import os
 import weakref
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, TypeVar
 
+import torch
 import torch.distributed as dist
 
 from .. import _torch_private
@@ -16,51 +25,130 @@ from ._errors import InvalidError
 
 _Result = TypeVar("_Result")
 
-_SLACK_SECONDS = 30  # A rank may come so much later, after it has tried to connect.
+_OPEN = "open"
+_HANDSHAKE_SECONDS = 20  # All ranks have just voted, so one that takes longer has died.
 _MISTAKES = "Mismatch", "InvalidArgument"  # the library's codes for the user's wrong settings
+_CONSEQUENCES = "PeerLost", "Aborted"  # its codes for the failure of another rank
 _PORTS = "TERSUM_PORT_RANGE"
 
-# For each default group, it counts the votes of each set of ranks.
-_rounds: weakref.WeakKeyDictionary[Any, collections.Counter[str]] = weakref.WeakKeyDictionary()
+_counts: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()  # each group's votes
+_closed: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()
+_withdrawal: list[str] = []  # why this rank votes no more, if it has withdrawn
 
 
 class Objection(Exception):
     """Says why Tersum cannot handle a model, in words that follow "because"."""
 
 
+class Withdrawal(Objection):
+    """Says why a rank has withdrawn from all votes. That rank has told the user."""
+
+
+def in_words(error: Exception) -> str:
+    """Returns the reason that an error gives for leaving a model alone."""
+    if isinstance(error, (Objection, ValueError, dist.DistError)):
+        return str(error)
+    return f"Tersum has met {error!r}. Please report that"
+
+
+def _open_or_close(group: dist.ProcessGroup, state: str) -> str:
+    """Sets the state of the group's next vote, unless another rank has. Returns that state."""
+    key = f"tersum/vote/{os.environ.get('TORCHELASTIC_RESTART_COUNT')}/{_counts.get(group, 0)}"
+    with contextlib.suppress(RuntimeError):  # If the store's rank is dead, the backend says so.
+        state = _torch_private.store_of(group).compare_set(key, "", state).decode()
+    return state
+
+
+def _all_gather(group: dist.ProcessGroup, gpu: torch.device | None, value: Any) -> list[Any]:
+    """Returns the JSON `value` of all ranks of the group, through its backend. Collective."""
+    devices = list(_torch_private.backend_names(group))
+    device = next((one for one in devices if one.type == "cpu"), gpu or devices[0])
+
+    def of_all(own: torch.Tensor) -> torch.Tensor:
+        """Returns the ranks' vectors as the rows of a CPU tensor."""
+        rows = torch.empty(group.size(), len(own), dtype=own.dtype, device=device)
+        try:
+            dist.all_gather(list(rows), own.to(device), group)
+        except RuntimeError as error:  # Gloo's errors have no class of their own.
+            raise dist.DistBackendError(str(error)) from error
+        return rows.cpu()
+
+    text = json.dumps(value).encode()
+    with _torch_private.outside_of_transforms():
+        length = int(of_all(torch.tensor([len(text)], device="cpu")).max())
+        rows = of_all(torch.frombuffer(bytearray(text.ljust(length)), dtype=torch.uint8))
+        _counts[group] = _counts.get(group, 0) + 1
+        return [json.loads(bytes(row)) for row in rows.tolist()]
+
+
+def has_withdrawn() -> bool:
+    """Returns whether withdraw() has been called on this rank."""
+    return bool(_withdrawal)
+
+
+def withdraw(reason: str, gpu: torch.device | None = None) -> None:
+    """Makes all later votes with this rank raise Withdrawal. Any rank may call it at any time."""
+    _withdrawal[:] = _withdrawal or [reason]
+    _marks.leave_own()
+    for group in _torch_private.all_groups():
+        if group.size() > 1 and group not in _closed:
+            _closed.add(group)
+            if _open_or_close(group, _withdrawal[0]) == _OPEN:
+                _all_gather(group, gpu, _withdrawal[0])
+
+
+def _give_up_handshake(seconds: float) -> None:
+    """Raises DistBackendError if a handshake that has waited so long is not to wait longer."""
+    if seconds > _HANDSHAKE_SECONDS:
+        raise dist.DistBackendError(f"a rank has not answered within {_HANDSHAKE_SECONDS} s")
+
+
 class Voters:
     """The ranks that some process groups connect in turn. All its calls are collective."""
 
-    def __init__(self, groups: Sequence[dist.ProcessGroup]) -> None:
+    def __init__(
+        self, groups: Sequence[dist.ProcessGroup], gpu: torch.device | None = None
+    ) -> None:
         """Waits for the ranks' marks. Raises NoLauncherError if one was started without Tersum.
 
         Raises Objection for a group of another library, such as torchft, whose ranks are unknown.
+
+        gpu: The device for a backend that takes no CPU tensors. By default it is the current one.
         """
-        self.groups = list(dict.fromkeys(groups))
+        self.groups, self._gpu = list(dict.fromkeys(groups)), gpu
         if not set(self.groups) <= set(_torch_private.all_groups()):
             raise Objection("its process group was not made by torch.distributed")
-        for group in self.groups:
-            _marks.require_launcher(group)
-        self.unfit = _marks.unfit_ranks()  # These have not loaded Tersum, and never vote.
+        try:
+            for group in self.groups:
+                _torch_private.store_of(group).check([_OPEN])
+                _marks.require_launcher(group)
+            self.unfit = _marks.unfit_ranks()  # These have not loaded Tersum, and never vote.
+        except dist.DistBackendError:
+            raise
+        except RuntimeError as error:  # MPI has no store, and rank 0 may have taken it along.
+            raise Objection(f"its ranks cannot agree through PyTorch's store: {error}") from None
+
+    def _vote(self, group: dist.ProcessGroup, values: list[Any]) -> list[Any]:
+        """Returns the joined `values` of all ranks of a group, or raises Withdrawal."""
+        state = _withdrawal[0] if _withdrawal else _open_or_close(group, _OPEN)
+        answers = _all_gather(group, self._gpu, values) if state == _OPEN else [state]
+        for reason in answers:
+            if isinstance(reason, str):
+                withdraw(reason, self._gpu)  # The ranks of its other groups must hear of it too.
+                raise Withdrawal(reason)
+        return [one for some in answers for one in some]
 
     def gather(self, value: Any) -> list[Any]:
         """Returns the JSON `value` of all ranks, the first rank's first.
 
         It skips a group that has an unfit rank. All ranks of that group know of it.
         """
-        world: Any = dist.group.WORLD
-        values, rounds = [value], _rounds.setdefault(world, collections.Counter())
+        values = json.loads(json.dumps([value]))
         for group in self.groups:
             ranks = dist.get_process_group_ranks(group)
-            if self.unfit.keys().isdisjoint(ranks):
-                name = hashlib.sha256(str(ranks).encode()).hexdigest()[:16]
-                rounds[name] += 1
-                store = _torch_private.store_of(world)
-                keys = dist.PrefixStore(f"tersum-{name}-{rounds[name]}", store)
-                seconds = _torch_private.timeout_of(group) + _SLACK_SECONDS
-                lists = _rendezvous.gather(keys, group.rank(), len(ranks), seconds, values)
-                values = [one for some in lists for one in some]
-        return values
+            if len(ranks) > 1 and self.unfit.keys().isdisjoint(ranks):
+                values = self._vote(group, values)
+        return values  # type: ignore[no-any-return]
 
     def connect(self, action: Callable[[], _Result]) -> _Result:
         """Does what attempt() does, for an action that opens Tersum's connections.
@@ -70,6 +158,7 @@ class Voters:
 
         def explained() -> _Result:
             """Returns action(), and adds the likeliest remedy to its error."""
+            _rendezvous.watchers.append(_give_up_handshake)
             try:
                 return action()
             except dist.DistBackendError as error:
@@ -79,6 +168,8 @@ class Voters:
                 if _PORTS not in cause:
                     cause += f". Behind a firewall, set {_PORTS} to ports that are open"
                 raise Objection(f"Tersum cannot connect its ranks: {cause}") from None
+            finally:
+                _rendezvous.watchers.remove(_give_up_handshake)
 
         return self.attempt(explained, _MISTAKES)
 
@@ -92,15 +183,13 @@ class Voters:
         try:
             result = action()
         except Exception as error:
-            words = str(error)
-            if not isinstance(error, (Objection, ValueError, dist.DistError)):
-                words = f"Tersum has met {error!r}. Please report that"
-            failure = [dist.get_rank(), words, getattr(error, "code", "") in fatal]
+            code = getattr(error, "code", "")
+            failure = [code not in fatal, code in _CONSEQUENCES, dist.get_rank(), in_words(error)]
         votes = self.gather(failure)
-        failures = sorted(filter(None, votes), key=lambda one: not one[2])
+        failures = sorted(filter(None, votes))
         if not failures:
             return result  # type: ignore[no-any-return]
-        rank, words, is_fatal = failures[0]
-        if len(failures) < len(votes):
+        is_harmless, _, rank, words = failures[0]
+        if sum(not one[1] for one in failures) < len(votes):
             words = f"on rank {rank}, {words}"
-        raise InvalidError(words) if is_fatal else Objection(words)
+        raise Objection(words) if is_harmless else InvalidError(words)

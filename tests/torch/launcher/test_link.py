@@ -7,7 +7,7 @@ import pytest
 from launching import launch
 from rank_processes import run_ranks
 from tersum.torch import _groups, _link, _trial
-from tersum.torch._launcher import link_use
+from tersum.torch._launcher.lines import link_use
 
 LOOP = Path(__file__).parent / "programs/loop.py"
 

@@ -107,7 +107,8 @@ def test_the_last_lines_add_up_to_the_kernels_counter(hosts, checkpoints):
     assert sum(parts) == pytest.approx(total, rel=0.05)
     ring = (len(hosts) - 1) / len(hosts) * 4 * sum(one.numel() for one in Net().parameters())
     assert parts[2] == pytest.approx(checkpoints * ring, rel=0.3, abs=parts[0] / 2)
-    assert ("full checkpoints: save sharded ones" in outcome.said) == bool(checkpoints)
+    assert ("all else outweighs the steps" in outcome.said) == bool(checkpoints)
+    assert "DDP" not in outcome.said and "checkpoints" not in outcome.said
     lines = [line for line in outcome.said.splitlines() if line.startswith("tersum:")]
     assert all(len(line) <= 120 for line in lines if "to repeat this run" not in line)
 

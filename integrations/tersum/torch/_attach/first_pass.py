@@ -21,7 +21,7 @@ from ... import _patches, _torch_private
 from .. import _deepspeed
 from .._compress import is_compressed, reducer_of
 from .._gradients import fsdp1, shards
-from .._gradients.tap import all_parameters, remove_tap, tap_of
+from .._gradients.tap import all_parameters, tap_of
 from .._private_fsdp import PostBackward, sharded_units
 from .._private_parameters import (
     flat_wrappers_with_shards,
@@ -35,7 +35,8 @@ from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
 Start = Callable[[Any], object]
 
 _scheduled: weakref.WeakSet[Any] = weakref.WeakSet()
-_gates: weakref.WeakKeyDictionary[Any, _Gate] = weakref.WeakKeyDictionary()
+# These models wait for a backward pass. Each has the GradScaler that has scaled its loss, if any.
+_waiting: weakref.WeakKeyDictionary[Any, Callable[[], Any]] = weakref.WeakKeyDictionary()
 
 
 def will_gather(model: Any) -> bool:
@@ -67,9 +68,8 @@ def must_start_in_forward(model: Any) -> bool:
     return will_gather(model)
 
 
-def _reaches(tensors: Any, parameters: Iterable[torch.Tensor]) -> bool:
-    """Returns whether a backward pass from `tensors` accumulates a gradient of `parameters`."""
-    roots = [tensors] if isinstance(tensors, torch.Tensor) else tensors
+def _reaches(roots: tuple[Any, ...], parameters: Iterable[torch.Tensor]) -> bool:
+    """Returns whether a backward pass from `roots` accumulates a gradient of `parameters`."""
     nodes: list[Any] = [getattr(one, "grad_fn", getattr(one, "node", None)) for one in roots]
     own, seen = set(parameters), {None}
     while nodes:
@@ -81,17 +81,17 @@ def _reaches(tensors: Any, parameters: Iterable[torch.Tensor]) -> bool:
     return False
 
 
-def _will_reduce(model: Any, tensors: Any, inputs: Any) -> bool:
-    """Returns whether torch.autograd.backward(tensors, inputs=inputs) reduces a model's gradients.
+def _will_reduce(model: Any, roots: tuple[Any, ...], inputs: tuple[Any, ...]) -> bool:
+    """Returns whether torch.autograd.backward(roots, inputs=inputs) reduces a model's gradients.
 
     For DDP, the forward pass has decided that already, unless the model is not in the graph.
     """
-    if inputs is not None and set(model.parameters()).isdisjoint(_torch_private.leaves(inputs)):
+    if inputs and set(model.parameters()).isdisjoint(inputs):
         return False
     if is_deepspeed(model) and not _deepspeed.will_reduce(model):
         return False
     if is_deepspeed(model) or isinstance(model, DistributedDataParallel):
-        return _reaches(tensors, all_parameters(model))
+        return _reaches(roots, all_parameters(model))
     if _torch_private.is_in_backward():  # FSDP is using the weights that a setup would free.
         return False
     if is_fsdp1(model):
@@ -105,69 +105,47 @@ def _gathered_modules(model: Any) -> list[Any]:
     return [one for one in modules if any(map(is_gathered, sharded_units(one)))]
 
 
-class _Gate:
-    """Calls a function for a model just before a backward pass that reduces its gradients."""
+def wait_for_backward(model: Any) -> None:
+    """Makes start_waiting() start the model before a backward pass that reduces its gradients.
 
-    def __init__(self, model: Any, start: Start) -> None:
-        """Watches backward passes and loss scales until close(), or until it has called `start`."""
-        self._model, self._start = weakref.ref(model), start
-        self._scaler: Any = None
-        self._undo = [
-            _patches.BACKWARD.add_method(self._before_backward),
-            _patches.LOSS_SCALE.add_method(self._note_scaler),
-        ]
-        if is_fsdp1(model) or is_sharded(model):
-            self._undo.append(_patches.SHARDED_LOSS_SCALE.add_method(self._note_scaler))
-
-    def _note_scaler(self, scaler: Any, *_: Any, **__: Any) -> None:
-        """Remembers the GradScaler that scales the loss, which a later Reducer would miss."""
-        self._scaler = scaler
-
-    def _before_backward(self, tensors: Any, *_: Any, inputs: Any = None, **__: Any) -> None:
-        """Calls the function if this pass is the right one. FSDP keeps what it has unsharded."""
-        model = self._model()
-        if model is None or not _will_reduce(model, tensors, inputs):
-            return
-        self.close()
-        gathered = _gathered_modules(model)
-        view = showing_originals(model) if is_fsdp1(model) else contextlib.nullcontext()
-        with torch.enable_grad(), view:
-            self._start(model)
-        still_gathered = set(_gathered_modules(model))
-        for module in [one for one in gathered if one not in still_gathered]:
-            module.unshard()
-        if self._scaler is not None and is_compressed(model):
-            reducer_of(model)._note_scaler(self._scaler)
-
-    def close(self) -> None:
-        """Stops watching."""
-        while self._undo:
-            self._undo.pop()()
-
-
-def start_before_backward(model: Any, start: Start) -> None:
-    """Arranges for start(model) to run just before a backward pass that reduces its gradients.
-
-    Call it before each forward pass with gradients, until that has happened. Models that share a
-    backward pass start in the order of their last forward passes. Unlike start_in_backward(), it
-    gives DDP no communication hook, so stop_waiting() can leave the model as it was.
+    Call it before each forward pass with gradients, until that has happened. It does not touch the
+    model.
     """
-    if isinstance(model, DistributedDataParallel):
-        with contextlib.suppress(ValueError):  # `start` will find the model unsupported.
-            tap_of(model).watch_order()
-            tap_of(model).watch_usage()
-        if not model.require_backward_grad_sync:
-            return
-    if model in _gates:
-        _gates[model].close()
-    _gates[model] = _Gate(model, start)
+    if not isinstance(model, DistributedDataParallel) or model.require_backward_grad_sync:
+        stop_waiting(model)  # Models start in the order of their last forward passes.
+        _waiting[model] = lambda: None
 
 
 def stop_waiting(model: Any) -> None:
-    """Undoes start_before_backward(), if that was called."""
-    if model in _gates:
-        _gates.pop(model).close()
-    remove_tap(model)
+    """Undoes wait_for_backward(), if that was called."""
+    _waiting.pop(model, None)
+
+
+def note_scaler(scaler: Any, /, *_: Any, **__: Any) -> None:
+    """Remembers the GradScaler that scales a loss, which a later Reducer would miss."""
+    for model in list(_waiting):
+        _waiting[model] = weakref.ref(scaler)
+
+
+def start_waiting(start: Start, roots: tuple[Any, ...], inputs: tuple[Any, ...]) -> None:
+    """Calls start(model) for the waiting models whose gradients this backward pass will reduce.
+
+    FSDP keeps what it has unsharded.
+    """
+    for model in [one for one in list(_waiting) if _will_reduce(one, roots, inputs)]:
+        scaler, gathered = _waiting.pop(model)(), _gathered_modules(model)
+        view = showing_originals(model) if is_fsdp1(model) else contextlib.nullcontext()
+        try:
+            with torch.enable_grad(), view:
+                start(model)
+        finally:
+            still_gathered = set(_gathered_modules(model))
+            for module in [one for one in gathered if one not in still_gathered]:
+                module.unshard()
+        if is_compressed(model) and scaler is not None:
+            reducer_of(model)._note_scaler(scaler)
+        if is_compressed(model) and isinstance(model, DistributedDataParallel):
+            tap_of(model).note_earlier_passes()
 
 
 def _at_first_bucket(model: Any, start: Start) -> None:
@@ -179,7 +157,6 @@ def _at_first_bucket(model: Any, start: Start) -> None:
     """
     tap, reference, scalers = tap_of(model), weakref.ref(model), []
     tap.register()
-    tap.watch_order()
     tap.watch_usage()
     remove = _patches.LOSS_SCALE.add(lambda scaler, *_, **__: scalers.append(scaler))
     stop_listening = weakref.finalize(model, remove)
@@ -250,6 +227,8 @@ def start_in_backward(model: Any, start: Start, is_sync: bool) -> None:
     """
     if is_sync:
         model.require_backward_grad_sync = model.require_forward_param_sync = False
+    else:
+        tap_of(model).watch_order().arrived.clear()
     if model not in _scheduled:
         (_after_first_gradients if is_sync else _at_first_bucket)(model, start)
         _scheduled.add(model)

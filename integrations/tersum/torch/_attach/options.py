@@ -120,7 +120,7 @@ class Options:
     @property
     def choice(self) -> Choice:
         """The compressor spec, and the rules as one string of the form "pattern=spec; ..."."""
-        return Choice(self.compressor, "; ".join(map("=".join, self.rules.items())))
+        return Choice.of(self.compressor, self.rules)
 
     @property
     def is_dense(self) -> bool:
@@ -128,13 +128,13 @@ class Options:
 
         It takes TERSUM_COMPRESSOR and TERSUM_COMPRESSOR_RULES into account.
         """
-        return not (self.sync or self.rules) and Choice(self.compressor, "").is_dense
+        return not self.sync and self.choice.is_dense
 
     def __str__(self) -> str:
         """Describes the options for messages, as in "preset:lean and rules, overlapped"."""
         if self.sync:
             return f"sync {self.sync}"
-        words = self.compressor or os.environ.get("TERSUM_COMPRESSOR") or "no compressor"
+        words = self.choice.spec or "no compressor"
         if self.rules or os.environ.get("TERSUM_COMPRESSOR_RULES"):
             words += " and rules"
         return words + ", overlapped" * self.overlap

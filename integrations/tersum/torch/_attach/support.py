@@ -24,8 +24,10 @@ def tensor_parallel_groups(model: Any) -> list[dist.ProcessGroup]:
 
 
 def require_no_own_hook(model: Any) -> None:
-    """Raises ValueError if the program has given a DDP model a communication hook."""
+    """Raises ValueError if the program has given a DDP model a hook that Tersum cannot replace."""
     if not isinstance(model, DistributedDataParallel) or model.mixed_precision is not None:
+        return
+    if tap.switch_of(model) is not None:
         return
     if tap.communicate not in _torch_private.communication_hooks(model):  # A pickle may list it.
         if name := _torch_private.name_of_communication_hook(model):

@@ -64,7 +64,7 @@ def compress_by_default(job: Job) -> None:
     """
     order.refuse_lost_options(job._state.model)
     untrained.release(job._state.model)
-    compress_job(job, Choice("", ""))
+    compress_job(job, Choice.of())
 
 
 class _SharedScales:

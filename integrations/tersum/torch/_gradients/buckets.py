@@ -8,6 +8,13 @@ import torch
 from torch import Tensor
 
 
+def strides_in_bucket(parameter: Tensor) -> tuple[int, ...]:
+    """Returns the strides in DDP's bucket: the parameter's, unless they have gaps or overlap."""
+    if torch.empty_like(parameter, device="meta").stride() == parameter.stride():
+        return parameter.stride()
+    return torch.empty(parameter.shape, device="meta").stride()
+
+
 def view_in_bucket(parameter: Tensor, values: Tensor, strides: Sequence[int]) -> Tensor:
     """Views the flat bucket slice `values` with the parameter's shape and DDP's `strides`."""
     if parameter.is_complex():

@@ -27,13 +27,14 @@ from .accumulation import AccumulationWatch, DiscardWatch
 from .average import DdpAverager, Part
 from .clipping import Norms
 from .exchange import Exchange
-from .forward import Hook, Order
+from .forward import Hook
 from .in_flight import Overlap
 from .parallel import keeping_replicas_equal, outside_of, warn_of_residuals
 from .replicas import compare_replicas
 from .rules import Choice
 from .tap import (
     Early,
+    GradientOrder,
     communicate,
     hidden_parameters,
     reduced_parameters,
@@ -116,11 +117,10 @@ class DdpSource:
             model.register_forward_pre_hook(Hook(torch.compiler.disable(self._before_forward))),
             model.register_forward_hook(Hook(torch.compiler.disable(self._after_forward))),
         ]
-        self._order: Order | None = tap.watch_order()  # None once there is a plan
+        self._order: GradientOrder | None = tap.watch_order()  # None once there is a plan
         self._usage = tap.watch_usage() if self._average.exchange.is_stateful else None
         if self._usage is None:
             tap.end_usage()
-        self._needed: dict[torch.nn.Module, list[Tensor]] = {}
         self._frozen = [p for p in self._names if p not in trained_parameters(model)]
         self._overlap: Overlap | None = None
         self._early: Early | None = None
@@ -138,15 +138,15 @@ class DdpSource:
     def overlapped(self) -> Overlap:
         """Returns the model's one Overlap. After this, backward() need not wait for averages."""
         if self._overlap is None:
-            self._overlap = Overlap(self._model, self._needed, self._reduced)
+            self._overlap = Overlap(self._model, self._reduced)
         return self._overlap
 
     def _before_forward(self, model: DistributedDataParallel, _: Any) -> None:
-        """With autograd on, notes that training began, and raises if DDP still awaits gradients."""
+        """With autograd on, notes that a pass begins, and raises if DDP still awaits gradients."""
         if not torch.is_grad_enabled():
             return
         if self._order is not None:
-            self._order.begin_training()
+            self._order.arrived.clear()
         self._raise_if_unused(model)
 
     def _raise_if_unused(self, model: DistributedDataParallel) -> None:
@@ -221,7 +221,7 @@ class DdpSource:
         self._average.exchange.members.require_same()
         model, step = self._model, _Step()
         if self._overlap is not None:
-            step.is_overlapped = self._overlap.begin() and self._order is None
+            step.is_overlapped = self._overlap.begin(self._order is None)
         # The first step of a static graph reads the buckets right after their hooks, and gives
         # all of them the index 0.
         if model.static_graph and not self._was_static:
@@ -326,16 +326,16 @@ class DdpSource:
         elif parts:
             self._average.submit(parts)
 
-    def _plan(self, order: Order, parts: list[Part]) -> None:
+    def _plan(self, order: GradientOrder, parts: list[Part]) -> None:
         """Declares the first step's gradients `parts` to the exchange for good. Collective.
 
         It stops the recorder `order`, and gives all ranks the forward order of rank 0.
         """
-        self._needed.update(order.end())
+        self._tap.end_order()
         dtypes = {part.parameter: part.values.dtype for part in parts}
         if self._model.skip_all_reduce_unused_params:
             dtypes = {**{p: p.dtype.to_real() for p in self._average.index}, **dtypes}
-        forward = [p for parameters in self._needed.values() for p in parameters if p in dtypes]
+        forward = [p for p in order.forward_order(self._model.module) if p in dtypes]
         own = {parameter: place for place, parameter in enumerate(forward)}
         places = torch.tensor([own.get(parameter, 0) for parameter in self._names], device="cpu")
         _groups.broadcast(self._backend, places)
@@ -446,14 +446,12 @@ class DdpSource:
         """Applies the optimizer steps that overlap() deferred, and restores DDP's all-reduce."""
         if self._overlap is not None:
             self._overlap.close()
-        if self._order is not None:
-            self._order.end()
         for hook in self._hooks:
             hook.remove()
         self._early = self._usage = self._watch = self._discards = None
         with contextlib.suppress(ReferenceError):
             self._tap.on_bucket = None
-            self._tap.end_usage()
+            self._tap.stop_watching()
 
     def residuals(self) -> Tensor:
         """Returns this rank's serialized residuals. Another thread may call it between steps."""

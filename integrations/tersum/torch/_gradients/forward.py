@@ -53,8 +53,9 @@ class Order:
 
     def __init__(self, root: Module) -> None:
         """Starts to record, with a forward pre-hook on `root` and on each of its submodules."""
-        self._root, self.has_ended, self._has_begun = root, False, False
+        self._root, self.has_begun = root, False
         self._places = {root: 0}
+        self.needed: dict[Module, list[torch.Tensor]] = {}  # end() fills it by first_users().
         self._hooks = [
             module.register_forward_pre_hook(Hook(self._call)) for module in hookable_modules(root)
         ]
@@ -72,29 +73,35 @@ class Order:
 
         It forgets the order recorded so far, which came from evaluation.
         """
-        if not self._has_begun:
-            self._has_begun, self._places = True, {self._root: 0}
+        if not self.has_begun:
+            self.has_begun, self._places = True, {self._root: 0}
 
-    def end(self) -> dict[Module, list[torch.Tensor]]:
-        """Removes the hooks, and maps each called module to the parameters it is the first to use.
-
-        The keys are in call order, the root first. The parameters of a module that was not called
-        go to its nearest ancestor that was. A tied parameter is listed only once.
-        """
-        self.has_ended = True
+    def end(self) -> None:
+        """Removes the hooks and fills `needed`, unless that is done."""
         for hook in self._hooks:
             hook.remove()
-        first: dict[torch.Tensor, int] = {}
+        self._hooks = []
+        self.needed = self.needed or first_users(self._root, list(self._places))
 
-        def walk(module: Module, around: int) -> None:
-            place = self._places.get(module, around)
-            for parameter in module.parameters(recurse=False):
-                first[parameter] = min(first.get(parameter, place), place)
-            for child in module.children():
-                walk(child, place)
 
-        walk(self._root, 0)
-        needed: list[list[torch.Tensor]] = [[] for _ in self._places]
-        for parameter, place in first.items():
-            needed[place].append(parameter)
-        return dict(zip(self._places, needed))
+def first_users(root: Module, called: list[Module]) -> dict[Module, list[torch.Tensor]]:
+    """Maps each of the `called` modules to the parameters that it is the first to use.
+
+    `called` is in call order, and begins with `root`. The parameters of a module that was not
+    called go to its nearest ancestor that was. A tied parameter is listed only once.
+    """
+    places = {module: place for place, module in enumerate(called)}
+    first: dict[torch.Tensor, int] = {}
+
+    def walk(module: Module, around: int) -> None:
+        place = places.get(module, around)
+        for parameter in module.parameters(recurse=False):
+            first[parameter] = min(first.get(parameter, place), place)
+        for child in module.children():
+            walk(child, place)
+
+    walk(root, 0)
+    needed: list[list[torch.Tensor]] = [[] for _ in called]
+    for parameter, place in first.items():
+        needed[place].append(parameter)
+    return dict(zip(called, needed))

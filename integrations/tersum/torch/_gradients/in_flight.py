@@ -22,8 +22,8 @@ from torch.nn import Module, Parameter
 from ... import _beside, _devices, _torch_private
 from .average import Arrival, Part
 from .boundary import gives_up
-from .buckets import Loans, view_in_bucket
-from .forward import Hook, hookable_modules
+from .buckets import Loans, strides_in_bucket, view_in_bucket
+from .forward import Hook, Order, hookable_modules
 
 log = logging.getLogger("tersum.torch")
 
@@ -150,13 +150,6 @@ def _outside_of_forward(device: torch.device) -> Iterator[None]:
         yield
 
 
-def _strides_in_bucket(parameter: Tensor) -> tuple[int, ...]:
-    """Returns the strides in DDP's bucket: the parameter's, unless they have gaps or overlap."""
-    if torch.empty_like(parameter, device="meta").stride() == parameter.stride():
-        return parameter.stride()
-    return torch.empty(parameter.shape, device="meta").stride()
-
-
 class Overlap:
     """Lets a DDP model's gradients stay in flight after backward, and defers optimizer updates.
 
@@ -164,23 +157,19 @@ class Overlap:
     that happens on the stream on which the program has called optimizer.step().
     """
 
-    def __init__(
-        self, model: Any, needed: dict[Module, list[Tensor]], reduced: Collection[Tensor]
-    ) -> None:
+    def __init__(self, model: Any, reduced: Collection[Tensor]) -> None:
         """Installs forward hooks on the DDP model and on its modules.
 
-        needed: Maps each module to the parameters that it is the first to use in a forward pass.
-            The caller may fill it later.
         reduced: The parameters whose gradients DDP averages.
         """
         self.works: dict[Tensor, _InFlight] = {}
         self._started: list[tuple[Part, Arrival]] = []  # in the current backward pass
         self.rank: int = model.process_group.rank()
-        self._model, self._needed, self._reduced = model, needed, reduced
+        self._model, self._order, self._reduced = model, Order(model.module), reduced
         self._device = model.device
         self._stream: Any = None  # that of the last backward() or optimizer.step()
         self._has_queued = False  # whether that stream got work since the last forward pass ended
-        self._strides = {p: (p.stride(), _strides_in_bucket(p)) for p in model.module.parameters()}
+        self._strides = {p: (p.stride(), strides_in_bucket(p)) for p in model.module.parameters()}
         self._used: dict[Tensor, tuple[weakref.ref[Tensor], int]] = {}  # gradients and versions
         self._loans = Loans()
         self._keeps_zeros, self._has_warned = bool(model.find_unused_parameters), False
@@ -208,6 +197,7 @@ class Overlap:
         From then on, optimizer.step() defers nothing.
         """
         self.arrive(self.works)
+        self._order.end()
         while self._hooks:
             self._hooks.pop().remove()
 
@@ -251,12 +241,16 @@ class Overlap:
             return "NCCL in this release of PyTorch, whose process groups have no hooks"
         return ""
 
-    def begin(self) -> bool:
+    def begin(self, has_plan: bool) -> bool:
         """Begins a backward pass, and returns whether its gradients may stay in flight after it.
 
         If not, rank 0 logs the reason once. Raises RuntimeError if gradients of the previous pass
         are still pending, which means that the hooks have missed a forward pass.
+
+        has_plan: False in the exchange's first backward pass, whose gradients never stay in flight.
         """
+        if has_plan or self._order.has_begun:
+            self._order.end()
         if self.works:
             raise RuntimeError(
                 "overlap() has missed a forward pass: call model(...), not model.forward(...)"
@@ -266,7 +260,7 @@ class Overlap:
         if obstacle and not self._has_warned and self.rank == 0:
             log.warning("tersum: overlap() gains nothing with %s: backward() waits", obstacle)
         self._has_warned = self._has_warned or bool(obstacle)
-        return not obstacle
+        return has_plan and not obstacle
 
     def started(self, part: Part, arrival: Arrival) -> None:
         """Records for hide() that a gradient's averaging has started. `arrival` is its handle."""
@@ -457,11 +451,12 @@ class Overlap:
         """
         self.arrive([p for p, work in self.works.items() if work.update is None])
         if torch.is_grad_enabled():
+            self._order.begin_training()
             self._clear_used()
             self._loans.end(self.works)
         if not model.training or not torch.is_grad_enabled():  # fast paths may skip module hooks
             self.finish()
-        self.finish(self._needed.get(self._root, ()))
+        self.finish(self._order.needed.get(self._root, ()))
 
     def _after_model(self, *_: Any) -> None:
         """Applies all optimizer updates that are still deferred, as the model's forward hook."""
@@ -493,6 +488,6 @@ class Overlap:
         if torch.compiler.is_compiling():
             return
         if self.works:
-            self.finish(self._needed.get(module, ()))
+            self.finish(self._order.needed.get(module, ()))
         if self._has_queued:  # a layer on another stream may have had its weights updated
             _devices.wait_for([self._stream])

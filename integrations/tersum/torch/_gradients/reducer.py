@@ -399,7 +399,7 @@ class Reducer:
             note = weakly(self._rollback.note_optimizer)
             self._undo.callback(optimizer.register_load_state_dict_post_hook(note).remove)
 
-    def _note_optimizer(self, _: None, optimizer: Any, *__: Any) -> None:
+    def _note_optimizer(self, _: None, optimizer: Any, /, *__: Any, **___: Any) -> None:
         """Tells the rollback detector that an optimizer was created or loaded."""
         if self._rollback is not None:
             self._rollback.note_optimizer(optimizer)

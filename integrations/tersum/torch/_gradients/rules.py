@@ -24,6 +24,8 @@ from .._private_fsdp import sharded_units
 from .._private_parameters import names_inside
 from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
 
+defaults: list[str] = []  # TERSUM_AUTO's spec, for the calls of a program that name none
+
 
 class Choice(NamedTuple):
     """The compression chosen for a model: a default compressor spec, and rules by parameter name.
@@ -35,6 +37,18 @@ class Choice(NamedTuple):
     compressor: str
     rules: str
 
+    @classmethod
+    def of(cls, compressor: str = "", rules: Mapping[str, str] | None = None) -> Choice:
+        """Returns the choice for the arguments of compress()."""
+        if defaults and not compressor:
+            compressor = defaults[0]
+        return cls(compressor, "; ".join(f"{name}={spec}" for name, spec in (rules or {}).items()))
+
+    @property
+    def spec(self) -> str:
+        """The compressor spec that applies, or "" if neither the choice nor a variable has one."""
+        return self.compressor or os.environ.get("TERSUM_COMPRESSOR", "").strip()
+
     @property
     def is_dense(self) -> bool:
         """Whether all gradients are certain to be sent uncompressed.
@@ -44,9 +58,7 @@ class Choice(NamedTuple):
         """
         if self.rules or _unused.is_lossy("TERSUM_COMPRESSOR_RULES"):
             return False
-        if self.compressor:
-            return self.compressor == "none"
-        return not _unused.is_lossy("TERSUM_COMPRESSOR")
+        return self.spec in ("", "none")
 
     @property
     def can_keep_state(self) -> bool:
@@ -55,9 +67,8 @@ class Choice(NamedTuple):
         This needs no plan and no communication. It is also True for an invalid spec, which plan()
         refuses later.
         """
-        compressor = self.compressor or os.environ.get("TERSUM_COMPRESSOR", "")
         rules = self.rules or os.environ.get("TERSUM_COMPRESSOR_RULES", "")
-        specs = {compressor, *(rule.partition("=")[2] for rule in rules.split(";"))}
+        specs = {self.spec, *(rule.partition("=")[2] for rule in rules.split(";"))}
         return any(_keeps_state(spec.strip()) for spec in specs if spec.strip())
 
 

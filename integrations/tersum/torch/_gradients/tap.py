@@ -23,13 +23,14 @@ from .._private_fsdp import sharded_units
 from .._private_parameters import layout_under_ddp
 from .._wrappers import is_sharded
 from .average import Part
-from .forward import Hook, Order
+from .forward import Hook, first_users
 
 OnBucket = Callable[[dist.GradBucket], "torch.futures.Future[Tensor]"]
 
 _taps: weakref.WeakKeyDictionary[Any, Tap] = weakref.WeakKeyDictionary()
 _trained: weakref.WeakKeyDictionary[Any, set[Tensor]] = weakref.WeakKeyDictionary()
 _named: weakref.WeakKeyDictionary[Any, dict[Tensor, str]] = weakref.WeakKeyDictionary()
+_switches: weakref.WeakKeyDictionary[Any, Switch] = weakref.WeakKeyDictionary()
 
 
 def trained_parameters(model: DistributedDataParallel) -> set[Tensor]:
@@ -121,6 +122,38 @@ def refuse_unsupported(model: DistributedDataParallel) -> None:
         raise ValueError("Tersum needs a model on one device: use a process for each GPU")
 
 
+class Switch:
+    """Passes DDP's buckets to a communication hook of the program, until a Tap takes them.
+
+    DDP cannot drop a hook. So only one that it calls through a switch can be replaced later.
+    """
+
+    def __init__(self, hook: Callable[..., Any], state: Any) -> None:
+        """Takes on the hook's name and signature, which DDP checks."""
+        functools.update_wrapper(self, hook)
+        self.hook, self.state = hook, state
+        self.tap: Tap | None = None
+
+    def __call__(self, state: Any, bucket: dist.GradBucket) -> Any:
+        """Returns the future of the hook, or that of the Tap."""
+        return self.hook(state, bucket) if self.tap is None else self.tap(bucket)
+
+
+def register_replaceable(
+    register: Callable[..., object], model: DistributedDataParallel, state: Any, hook: Any
+) -> None:
+    """Calls register(model, state, hook), in such a way that compress() can replace the hook."""
+    switch = Switch(hook, state)
+    register(model, state, switch)
+    _torch_private.list_as_communication_hook(model, hook)
+    _switches[model] = switch
+
+
+def switch_of(model: Any) -> Switch | None:
+    """Returns the Switch of the model's replaceable communication hook, if it has one."""
+    return _switches.get(model)
+
+
 class Tap:
     """A DDP communication hook that passes each bucket to `on_bucket`.
 
@@ -136,18 +169,24 @@ class Tap:
         self.first_buckets = _torch_private.first_bucket_count(model)
         self._model: Any = weakref.proxy(model)
         self._hidden = hidden_parameters(model)
-        self._order: Order | None = None
+        self._switch = switch_of(model)
+        self._order: GradientOrder | None = None
         self._usage: Usage | None = None
         self._streams: set[Any] = set()  # on these, DDP copies gradients into its buckets
-        on_gpu = [one for one in reduced_parameters(model) if not one.is_cpu]
+        self._reduced = list(reduced_parameters(model))
+        on_gpu = [one for one in self._reduced if not one.is_cpu]
         self._finder: _StreamFinder | None = _StreamFinder(on_gpu, self._streams)
         self.is_registered = False
 
     def register(self) -> None:
         """Makes this DDP's communication hook for good, unless it is that already."""
-        if not self.is_registered:
+        if self.is_registered:
+            return
+        if (switch := self._switch) is None:
             self._model.register_comm_hook(Hook(self), communicate)
-            self.is_registered = True
+        else:
+            switch.tap, self.otherwise = self, functools.partial(switch.hook, switch.state)
+        self.is_registered, self._switch = True, None
 
     def __call__(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
         """Returns on_bucket(bucket), or without that callback the future of a plain all-reduce.
@@ -167,11 +206,15 @@ class Tap:
             bucket.buffer().mul_(group.size() / int(active))
         return allreduce_hook(group, bucket)
 
-    def watch_order(self) -> Order:
-        """Returns the recorder of the forward pass's module order, and starts one if none runs."""
-        if self._order is None or self._order.has_ended:
-            self._order = Order(self._model.module)
+    def watch_order(self) -> GradientOrder:
+        """Returns the recorder of the order of the gradients, and starts one if none runs."""
+        if self._order is None:
+            self._order = GradientOrder(self._reduced)
         return self._order
+
+    def end_order(self) -> None:
+        """Stops recording that order."""
+        self._order = None
 
     def watch_usage(self) -> Usage | None:
         """Returns the tracker of which parameters get gradients, and starts one if none runs.
@@ -184,15 +227,18 @@ class Tap:
             self._usage = Usage(filter(can_be_trained, parameters))
         return self._usage
 
+    def note_earlier_passes(self) -> None:
+        """Counts the parameters that have a gradient already as used, if usage is tracked."""
+        if self._usage is not None:
+            self._usage.used.update(one for one in self._reduced if one.grad is not None)
+
     def end_usage(self) -> None:
         """Stops tracking which parameters are used."""
         self._usage = None
 
     def stop_watching(self) -> None:
         """Removes the hooks of watch_order() and watch_usage()."""
-        if self._order is not None:
-            self._order.end()
-        self.end_usage()
+        self._order = self._usage = None
 
 
 def tap_of(model: DistributedDataParallel) -> Tap:
@@ -203,12 +249,6 @@ def tap_of(model: DistributedDataParallel) -> Tap:
     if model not in _taps:
         _taps[model] = Tap(model)
     return _taps[model]
-
-
-def remove_tap(model: Any) -> None:
-    """Removes the model's Tap with all its hooks, if it has one that is not registered yet."""
-    if model in _taps and not _taps[model].is_registered:
-        _taps.pop(model).stop_watching()
 
 
 def _accumulator_of(parameter: Tensor) -> Any:
@@ -270,6 +310,32 @@ class _StreamFinder(AccumulatorHooks):
         if parameter in self.unseen:
             self.unseen.remove(parameter)
             self._streams.add(_devices.current_stream(parameter.device))
+
+
+class GradientOrder(AccumulatorHooks):
+    """Tells the order of a forward pass from its backward pass, so that no module needs a hook."""
+
+    def __init__(self, parameters: Iterable[Tensor]) -> None:
+        """Hooks `parameters`."""
+        super().__init__(parameters, "register_prehook")
+        self.arrived: list[Tensor] = []
+
+    def _on_node(self, parameter: Tensor, _: Any) -> None:
+        """Notes the arrival of the parameter's gradient."""
+        self.arrived.append(parameter)
+
+    def forward_order(self, root: torch.nn.Module) -> list[Tensor]:
+        """Returns the parameters of `root` in the order in which their modules were first called.
+
+        A module counts as called just before the first use of a parameter inside it.
+        """
+        times = {parameter: -place for place, parameter in enumerate(self.arrived)}
+        called = {}
+        for module in root.modules():
+            if own := [times[one] for one in module.parameters() if one in times]:
+                called[module] = min(own)
+        needed = first_users(root, sorted(called, key=called.__getitem__) or [root])
+        return [parameter for parameters in needed.values() for parameter in parameters]
 
 
 class Usage(AccumulatorHooks):

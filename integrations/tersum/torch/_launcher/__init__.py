@@ -5,10 +5,14 @@ from __future__ import annotations
 import gc
 from pathlib import Path
 
-from ... import _patches, _unused
+from ... import _compiler, _patches, _unused
 from .. import _attach
+from .._attach import others
 from .._attach.options import is_on
-from . import backends, ending, frameworks, optimizer_state, passes, settings, unwrapped
+from . import frameworks, models, settings
+from .lines import ending, unwrapped
+from .residuals import carrier
+from .watching import backends, boundary, passes
 
 __all__ = ["SITE", "backends", "ending", "install", "install_late"]
 
@@ -27,25 +31,34 @@ def install() -> str:
     if _patches.EXIT.is_active:
         return settings.current.options.problem
     settings.current = settings.read()
-    options = settings.current.options
     if is_on(settings.ALL_CALLS):
         backends.replace()
-    _patches.NEW_BACKENDS.add(backends.with_mark)
+    boundary.listen(_patches.NEW_BACKENDS, backends.with_mark)
+    boundary.listen(_patches.EXIT, ending.note_exit)  # atexit handlers do not get the exit status
+    boundary.guarded(_watch)()
+    return settings.current.options.problem
+
+
+def _watch() -> None:
+    """Begins to watch the program for its models."""
+    _compiler.hide_package()
     ending.link_use.start_counting()
-    _attach.observers[:] = [ending.note_start]
-    _patches.EXIT.add(ending.note_exit)  # atexit handlers do not get the exit status
+    _attach.observers[:], others.observers[:] = [models.note_start], [models.note_weights]
     _unused.wait_for_exit()
     passes.watch()
-    frameworks.watch(options)
-    if options.problem or settings.current.spec or not options.is_dense:
-        unwrapped.watch()
-    return options.problem
+    frameworks.watch(settings.current.options)
+    unwrapped.watch()
+
+
+def _catch_up() -> None:
+    """Notes the optimizers and trainers that the program has created so far."""
+    living = gc.get_objects()
+    carrier.catch_up(living)
+    frameworks.catch_up(living, settings.current.options)
 
 
 def install_late() -> None:
     """Calls install() for TERSUM_AUTO, and catches up on what the program has created so far."""
     if not _patches.EXIT.is_active:
         install()
-        living = gc.get_objects()
-        optimizer_state.catch_up(living)
-        frameworks.catch_up(living, settings.current.options)
+        boundary.guarded(_catch_up)()

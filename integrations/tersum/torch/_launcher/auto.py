@@ -1,7 +1,7 @@
 """Decides for TERSUM_AUTO what Tersum does for a model, without touching that model.
 
-All ranks of a model gather the same facts, and so they come to the same decision. They use
-PyTorch's store for that, and run a trial only if the decision depends on it.
+All ranks of a model gather the same facts, and so they come to the same decision. They vote
+through the job's backend, and run a trial only if the decision depends on it.
 """
 
 from __future__ import annotations
@@ -9,9 +9,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple
-
-import torch.distributed as dist
+from typing import Any, NamedTuple, TypeVar
 
 from .. import _agreement, _groups, _weights
 from .._attach import Options, others, support
@@ -19,10 +17,13 @@ from .._budget import Budget
 from .._errors import InvalidError
 from .._gradients import local
 from .._votes import Objection, Voters
-from . import choices, memory, report, settings, sizes
+from . import choices, memory, settings, sizes
 from .choices import BACKEND, NONE, PLAIN, Choices, Facts
-from .settings import AUTO
+from .lines import report
+from .settings import AUTO, Mode
 from .survey import Survey, voting_groups
+
+_Result = TypeVar("_Result")
 
 
 class Verdict(NamedTuple):
@@ -44,7 +45,7 @@ class Beside(NamedTuple):
 
 def _require_same_settings(voters: Voters) -> None:
     """Raises ValueError unless all ranks have the same, valid variables. Collective."""
-    options, spec, fixed, _ = settings.current
+    options, _, spec, fixed = settings.current
     problem = options.problem
     try:
         _weights.spec_of(fixed.weights), local.spec_of(fixed.accumulation)
@@ -75,37 +76,53 @@ class Decision:
         self.has_remote_shards = False  # whether the weights are known to cross hosts
         self._is_asked_for = False  # The user has set a variable that turns something on.
 
-    def carry_out(self, set_up: Callable[[Verdict], object]) -> None:
-        """Decides, and calls set_up() unless the model is better left alone.
+    def meet(self) -> None:
+        """Waits for all ranks, and compares their settings.
 
-        Raises Objection on all ranks if it is, or if set_up() fails on any. Raises ValueError for
-        the user's mistakes, and if what a further variable asks for cannot be done.
+        Raises Objection if they cannot vote, and ValueError for the user's mistakes.
         """
-        try:
-            self._voters = Voters(self.groups)
-            for group in self.groups:
-                _agreement.require_same_start(group, "auto", "sync")
-            _require_same_settings(self._voters)
-        except dist.DistBackendError:
-            raise
-        except RuntimeError as error:  # MPI has no store, and rank 0 may have taken it along.
-            raise Objection(f"its ranks cannot agree through PyTorch's store: {error}") from None
-        is_optional = all(self._voters.gather(settings.current.options.may_leave_alone))
+        self._voters = Voters(self.groups, sizes.gpu_of(self._model))
+        for group in self.groups:
+            _agreement.require_same_start(group, "auto", "sync")
+        _require_same_settings(self._voters)
+        is_optional = all(self._voters.gather(settings.current.mode is Mode.AUTO))
         self._is_asked_for = self._is_trained and not is_optional
         if self._fixed.weights:  # One spec has several spellings.
             self._fixed = self._fixed._replace(
                 weights=_weights.spec_of(self._fixed.weights) or NONE
             )
+
+    def carry_out(self, set_up: Callable[[Verdict], object]) -> Verdict:
+        """Decides after meet(), and calls set_up() unless the model is better left alone.
+
+        Raises Objection on all ranks if it is, or if set_up() fails on any. Raises ValueError
+        instead if what a further variable asks for cannot be done.
+        """
         self._voters.attempt(lambda: support.require_no_own_hook(self._model))
         try:
             verdict = self._decide()
-            self._voters.attempt(lambda: set_up(verdict), ["PeerLost"])
-        except Objection as objection:
-            if self._is_asked_for:
-                raise InvalidError(str(objection)) from None
+            self._attempt(lambda: set_up(verdict))
+        except Exception as error:
+            self._disconnect()
+            if self._is_asked_for and isinstance(error, Objection):
+                raise InvalidError(str(error)) from None
             raise
+        return verdict
 
-    def disconnect(self) -> None:
+    def _attempt(self, action: Callable[[], _Result]) -> _Result:
+        """Does what Voters.attempt() does, for an action that uses Tersum's connections."""
+
+        def hanging_up() -> _Result:
+            """Returns action(). If that fails, the other ranks stop waiting for this one."""
+            try:
+                return action()
+            except Exception:
+                self._disconnect()
+                raise
+
+        return self._voters.attempt(hanging_up)
+
+    def _disconnect(self) -> None:
         """Closes the connections that this decision has opened."""
         for group in self._opened:
             _groups.disconnect(group)
@@ -135,7 +152,8 @@ class Decision:
         # A model of this size may be trained later, with an optimizer on the CPU.
         to_train = facts.weights.size / facts.weights.element / facts.ranks * self._may_be_first
         models = [self._model, *self._beside.models]
-        return facts._replace(host_room=memory.host_room(models, joined, to_train))
+        room = self._attempt(lambda: memory.host_room(models, joined, to_train))
+        return facts._replace(host_room=room)
 
     def _with_room(self, facts: Facts) -> Facts:
         """Returns `facts` with the room that this model may take of a GPU."""
@@ -162,7 +180,7 @@ class Decision:
         chosen = memory.with_shares_on_gpu(facts, chosen, self._fixed)
         variables = chosen.as_variables(own.weights is not None)
         plan = report.Plan(survey, chosen, variables, self._notes(facts, chosen))
-        # Where a value is empty, the setup reads the user's variable.
+        # Where a value is empty, the setup reads the user's variable, or takes the spec.
         values = Choices(*("" if given else one for given, one in zip(self._fixed, chosen)))
         if own.weights is None:
             values = Choices(values.compressor)

@@ -19,19 +19,19 @@ from .._attach import Attachment, Options
 from .._attach.lightning import Events
 from .._wrappers import is_data_parallel, unwrap_model
 from . import models, settings
-from .passes import when_imported
+from .watching.boundary import guarded, listen
 
 
 def _before_training(trainer: Any, *_: Any, **__: Any) -> None:
     """Adds a TersumCallback to a Hugging Face Trainer, unless that has one."""
-    if settings.current.spec and not (dist.is_initialized() and dist.get_world_size() > 1):
+    if settings.current.mode.chooses and not (dist.is_initialized() and dist.get_world_size() > 1):
         return
     kind = importlib.import_module("tersum.transformers").TersumCallback
     if not any(isinstance(one, kind) for one in trainer.callback_handler.callbacks):
         callback = kind()
         callback.attach = models.take_over
-        if settings.current.spec:
-            callback._options = settings.current.options
+        callback._options = settings.current.options
+        callback.on_train_begin = guarded(callback.on_train_begin)
         trainer.add_callback(callback)
 
 
@@ -52,9 +52,11 @@ def _watch_accelerate(options: Options) -> None:
         that the launcher leaves alone are left out.
         """
         alive = [model for reference in references if (model := reference()) is not None]
-        return [found for model in alive if (found := models.take_over(model, None, options))]
+        for model in alive:
+            guarded(models.take_over)(model, None, options)
+        return [found for model in alive if (found := models.attachment_if_taken(model))]
 
-    def prepared(result: Any, accelerator: Any, *_: Any) -> None:
+    def prepared(result: Any, accelerator: Any, /, *_: Any, **__: Any) -> None:
         """Makes the checkpoints of `accelerator` include Tersum's state for the models in `result`.
 
         It skips unwrapped models, DDP models without sync(), and those that are included already.
@@ -75,14 +77,20 @@ def _watch_accelerate(options: Options) -> None:
                 )
             in_files[accelerator].append(weakref.ref(model))
 
-    when_imported(_patches.ACCELERATE, prepared)
+    listen(_patches.ACCELERATE, prepared)
+
+
+def _on_train_batch_start(callback: Events, trainer: Any, *_: Any) -> None:
+    """Does what the callback's method of this name does, behind the boundary for errors."""
+    guarded(Events.on_train_batch_start)(callback, trainer)
 
 
 @functools.cache
 def _callback_of(package: str) -> type:
     """Returns Tersum's callback class for lightning.pytorch or pytorch_lightning."""
     base = importlib.import_module(package).Callback
-    kind = type("TersumCallback", (Events, base), {"__module__": __name__})
+    members = {"__module__": __name__, "on_train_batch_start": _on_train_batch_start}
+    kind = type("TersumCallback", (Events, base), members)
     kind.__qualname__ = package.replace(".", "_")
     return kind
 
@@ -122,7 +130,7 @@ def catch_up(living: list[Any], options: Options) -> None:
 
 def watch(options: Options) -> None:
     """Patches Transformers, Accelerate and Lightning to use Tersum, each when it is imported."""
-    when_imported(_patches.TRAINER, _before_training)
+    listen(_patches.TRAINER, _before_training)
     _watch_accelerate(options)
     for patch in _patches.LIGHTNING:
-        when_imported(patch, functools.partial(_before_connect, patch.module, options))
+        listen(patch, functools.partial(_before_connect, patch.module, options))

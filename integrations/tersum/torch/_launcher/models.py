@@ -7,11 +7,10 @@ the model is never trained, only a sharded model's weight all-gathers are taken 
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import enum
-import functools
 import gc
+import threading
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -20,8 +19,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from ... import _devices, _torch_private
-from ..._tensors import trainable
+from ... import _devices, _patches, _torch_private
 from .. import _agreement, _compress
 from .._attach import (
     Attachment,
@@ -36,16 +34,21 @@ from .._attach import (
     others,
 )
 from .._budget import budgets
-from .._gradients import boundary
-from .._gradients.tap import all_parameters, communicate, refuse_unsupported, tap_of
+from .._gradients.boundary import warn_of_resume
+from .._gradients.tap import all_parameters, communicate, refuse_unsupported, switch_of
 from .._gradients.zero.checkpoints import Loaded
 from .._optim import demo
 from .._sync.hooks import listeners
-from .._votes import Objection
+from .._votes import Objection, Withdrawal
 from .._weights import untrained
 from .._wrappers import is_deepspeed, reshard, unwrap_model
-from . import auto, ending, optimizer_state, report, settings, unwrapped
+from . import auto, optimizer_state, settings
 from .choices import BACKEND, NONE
+from .lines import ending, report, unwrapped
+from .residuals import carrier
+from .residuals.carrier import Carrier
+from .settings import Mode
+from .watching import boundary
 
 _CAPTURED = (
     "the program captures a pass of it into a CUDA graph, which only its own backend can join. "
@@ -68,8 +71,9 @@ class Record:
 
     status: Status = Status.SEEN
     is_saved_by_framework: bool = False  # or else a Carrier saves its state with the optimizer's
-    carrier: optimizer_state.Carrier | None = None
-    hook: tuple[Any, Any] | None = None  # PyTorch's, with its state; DDP gets it if left alone
+    carrier: Carrier | None = None
+    thread: threading.Thread | None = None  # It has run the last forward pass before the decision.
+    is_being_decided: bool = False
     loaded: Loaded | None = None  # what a DeepSpeed engine has loaded before the decision
     may_take_weights: bool = True  # for as long as it is not trained
     untrained_passes: int = 0  # its forward passes that have all-gathered without training it
@@ -110,26 +114,6 @@ def _is_set_up_by_program(model: Any) -> bool:
     return True
 
 
-def _optimizers_of(model: Any) -> list[Any]:
-    """Returns the live optimizers that update the model."""
-    if len(optimizers_of(all_parameters(model), optimizer_state.optimizers)) > 1:
-        gc.collect()
-    return optimizers_of(all_parameters(model), optimizer_state.optimizers)
-
-
-def _thawed(optimizers: Any) -> contextlib.ExitStack:
-    """Returns a context that unfreezes the parameters of optimizers that have only frozen ones.
-
-    Only parameters that were trainable when their optimizer was created count. A GAN freezes one
-    network like that while it trains the other.
-    """
-    stack = contextlib.ExitStack()
-    for own in [optimizer_state.optimizers.get(optimizer, []) for optimizer in optimizers]:
-        for parameter in () if any(one.requires_grad for one in own) else own:
-            stack.enter_context(trainable(parameter))
-    return stack
-
-
 def is_frozen(model: Any) -> bool:
     """Returns whether the model has no trainable parameter. A DDP model always gives False."""
     is_replicated = isinstance(model, DistributedDataParallel)
@@ -142,10 +126,10 @@ def is_left_to_program(model: Any) -> bool:
     That is so if it uses compress(), sync() or DeMo for it. Without TERSUM_AUTO, so it is for a DDP
     communication hook, which raises ValueError if the options ask for compression.
     """
-    options, spec, *_ = settings.current
+    options, mode, *_ = settings.current
     if not _is_set_up_by_program(model):
-        hooks = [] if spec or options.sync else _torch_private.communication_hooks(model)
-        if not (hooks := [hook for hook in hooks if hook is not communicate]):
+        hooks = [one for one in _torch_private.communication_hooks(model) if one is not communicate]
+        if mode is not Mode.BY_HAND or not hooks or switch_of(model) is not None:
             return False
         if not options.is_dense:
             refuse_unsupported(model)  # some of DDP's options bring a hook
@@ -157,10 +141,13 @@ def is_left_to_program(model: Any) -> bool:
     record_of(model).status = Status.LEFT_ALONE
     first_pass.stop_waiting(model)
     unwrapped.stop()
+    if (switch := switch_of(model)) is not None and switch.tap is not None:
+        warn_of_replaced(model, switch.hook)
     if attachment_of(model) is None:  # a model that an adapter has set up is still counted
         ending.note_left_out(model, "the program handles it itself")
-    if spec and is_first_rank(groups_of(model)):
-        report.say(f"leaves {others.name_of(model)} to the program, which has set it up itself")
+    if mode.chooses and is_first_rank(groups_of(model)):
+        words = f"leaves {others.name_of(model)} to the program, which has set it up itself"
+        report.say_of(model, words)
     return True
 
 
@@ -179,19 +166,20 @@ def leave_alone(model: Any, reason: object, is_first: bool) -> None:
     _release_weights(model)
     ending.note_left_out(model, f"{settings.AUTO} has left it alone")
     if is_first:
-        report.say(f"leaves {others.name_of(model)} alone and uncompressed, because {reason}")
+        words = f"leaves {others.name_of(model)} alone and uncompressed, because {reason}"
+        report.say_of(model, words)
     _leave_gradients_alone(model, is_first)
 
 
 def _leave_gradients_alone(model: Any, is_first: bool) -> None:
-    """Stops watching a model's passes and optimizers, and warns if that drops loaded residuals."""
+    """Stops watching a model's passes, and warns if that drops loaded residuals."""
     record = record_of(model)
     record.status, record.carrier = Status.LEFT_ALONE, None
     first_pass.stop_waiting(model)
     ending.steps.stop(model)
     had_residuals = record.loaded is not None and record.loaded.has_residuals
-    if (optimizer_state.release(model) or had_residuals) and is_first:
-        boundary.warn_of_resume(f"{settings.AUTO} leaves the model alone")
+    if (carrier.release(model) or had_residuals) and is_first:
+        warn_of_resume(f"{settings.AUTO} leaves the model alone")
 
 
 def _beside(model: Any) -> auto.Beside:
@@ -211,56 +199,59 @@ def _decide(model: Any, is_trained: bool, set_up: Callable[[Options], object]) -
     is_trained: If False, only the weights are asked for.
     """
     record = record_of(model)
-    _release_weights(model)  # Their memory counts as free.
     decision = auto.Decision(model, is_trained, _beside(model))
-    record.is_trained = is_trained
+    is_first = is_first_rank(decision.groups)
 
     def follow(verdict: auto.Verdict) -> None:
-        """Sets the model up."""
-        ending.plans[model] = verdict.plan
+        """Sets the model up. Its lines wait until that has worked on all ranks."""
         if verdict.budget is not None:
             budgets[model] = verdict.budget
         if verdict.plan.chosen.compressor == BACKEND:
             reshard(model)
-            note_weights(model, _compress.gather_weights(model, verdict.options.weights))
+            _compress.gather_weights(model, verdict.options.weights)
         else:
             set_up(verdict.options)
-        record.gpu_bytes = verdict.gpu_bytes
 
+    record.is_being_decided = True
     try:
-        decision.carry_out(follow)
+        decision.meet()
+        _release_weights(model)  # Their memory counts as free.
+        record.is_trained = is_trained
+        verdict = decision.carry_out(follow)
+    except Withdrawal:  # The rank that has withdrawn keeps what it has of the model.
+        record.may_take_weights = False
+        unwrapped.stop()
+        _leave_gradients_alone(model, is_first)
+        return
     except Objection as objection:
-        is_first = is_first_rank(decision.groups)
         if is_trained:
             leave_alone(model, objection, is_first)
-        else:
-            _release_weights(model)
-            reason = str(objection).partition("\n")[0]
-            ending.note_left_out(model, reason)
-            if is_first and decision.has_remote_shards:
-                report.say(f"lets {others.name_of(model)} gather whole weights, because {reason}")
-        decision.disconnect()
+            return
+        _release_weights(model)
+        reason = str(objection).partition("\n")[0]
+        ending.note_left_out(model, reason)
+        if is_first and decision.has_remote_shards:
+            words = f"lets {others.name_of(model)} gather whole weights, because {reason}"
+            report.say_of(model, words)
         return
+    finally:
+        record.is_being_decided = False
+    boundary.cross()
+    record.gpu_bytes = verdict.gpu_bytes
     if is_trained:
         record.ranks = decision.ranks
-    if is_trained and attachment_of(model) is None:
-        _leave_gradients_alone(model, is_first_rank(decision.groups))
+    if (attachment := attachment_of(model)) is not None:
+        ending.note_start(attachment, verdict.plan)
+    elif (gatherer := untrained.gatherer_of(model)) is not None:
+        ending.note_weights(model, gatherer, verdict.plan)
+    if is_trained and attachment is None:
+        _leave_gradients_alone(model, is_first)
 
 
 def warn_of_replaced(model: Any, hook: Any) -> None:
     """Logs on a model's first rank that DDP will not call the program's communication hook."""
     if model.process_group.rank() == 0:
         log.warning("tersum: replaces the program's hook %s", hook.__name__)
-
-
-def _restore_hook(model: Any) -> None:
-    """Gives DDP the hook of PyTorch's that was held back until the decision, if there is one."""
-    if (hook := record_of(model).hook) is None:
-        return
-    if communicate in _torch_private.communication_hooks(model):
-        tap_of(model).otherwise = functools.partial(hook[1], hook[0])
-    elif not _torch_private.communication_hooks(model):
-        model.register_comm_hook(*hook)
 
 
 def gives_way_to_graph(model: Any) -> bool:
@@ -270,7 +261,7 @@ def gives_way_to_graph(model: Any) -> bool:
     the CPU. That holds also if the user has fixed its choices. Graphs that hold none of the model's
     collectives change nothing, so each rank may capture those when it likes.
     """
-    if not settings.current.chooses or settings.current.options.overlap:
+    if not settings.current.mode.chooses or settings.current.options.overlap:
         return False
     if not _devices.is_capturing():
         return False
@@ -283,7 +274,6 @@ def gives_way_to_graph(model: Any) -> bool:
     if communicates and not is_plain:
         unwrapped.stop()
         leave_alone(model, _CAPTURED, is_first_rank(groups_of(model)))
-        _restore_hook(model)
     return True
 
 
@@ -300,34 +290,40 @@ def take_over(model: Any, optimizers: Any, options: Options) -> Attachment | Non
     model = unwrap_model(model)
     record = record_of(model)
     if record.status is Status.TAKEN:
+        boundary.cross()
         found = attachment_of(model)
-        options = found.options if found and settings.current.spec else options
+        options = found.options if found else options
         return found if optimizers is None else attach(model, optimizers, options)
     unwrapped.stop()
     if record.is_decided or is_left_to_program(model) or (options.sync and is_frozen(model)):
         return None
-    optimizers = _optimizers_of(model) if optimizers is None else optimizers
-    with _thawed([] if options.sync else optimizers), _agreement.called_by(is_launcher=True):
-        if not settings.current.chooses:
+    optimizers = optimizer_state.of_model(model) if optimizers is None else optimizers
+    thawed = optimizer_state.thawed(model, [] if options.sync else optimizers)
+    with thawed, _agreement.called_by(is_launcher=True):
+        if not settings.current.mode.chooses:
             for group in groups_of(model):
                 _agreement.require_same_start(group, "auto")
             attach(model, optimizers, options)
         else:
             _decide(model, True, lambda chosen: attach(model, optimizers, chosen))
     if (made := attachment_of(model)) is None:
-        _restore_hook(model)
         return None
     record.status = Status.TAKEN
     first_pass.stop_waiting(model)
     if options.sync:
         _syncs.add(made.handle)
-    if record.hook is not None:
-        warn_of_replaced(model, record.hook[1])
+    if (switch := switch_of(model)) is not None:
+        warn_of_replaced(model, switch.hook)
     if record.loaded is not None:
         made.restore(record.loaded)
     elif is_deepspeed(model):
-        optimizer_state.warn_if_loaded_directly(made, model)
+        carrier.warn_if_loaded_directly(made, model)
     return made
+
+
+def attachment_if_taken(model: Any) -> Attachment | None:
+    """Returns the Attachment of a model that the launcher has taken over, and else None."""
+    return attachment_of(model) if record_of(model).status is Status.TAKEN else None
 
 
 def _is_beside_taken_model(model: Any) -> bool:
@@ -346,16 +342,15 @@ def take_weights(model: Any) -> None:
     single one costs no trial. It also decides in the first one beside a model that it has taken
     over, when no memory need be kept for that model any more.
     """
-    record, (options, spec, fixed, _) = record_of(model), settings.current
+    record, (options, mode, _, fixed) = record_of(model), settings.current
     if record.is_decided or not record.may_take_weights or untrained.gatherer_of(model):
         return
-    is_wanted = not spec or (fixed.weights != NONE and (fixed.weights or not options.sync))
     if record.untrained_passes >= 2 and not _is_beside_taken_model(model):
         return
-    if not is_wanted or is_left_to_program(model):
+    if fixed.weights == NONE or is_left_to_program(model):
         return
     with _agreement.called_by(is_launcher=True):
-        if fixed.weights or not spec:
+        if fixed.weights or not mode.chooses:
             others.take_weights(model, options.weights)
         elif others.has_shards(model) and first_pass.will_gather(model):
             record.untrained_passes += 1
@@ -365,16 +360,25 @@ def take_weights(model: Any) -> None:
                     _decide(model, False, lambda one: others.take_weights(model, one.weights))
 
 
+def note_start(attachment: Attachment) -> None:
+    """Announces a model that has just got compress() or sync(), unless _decide() will do so.
+
+    It is collective, because it runs the trial for the lines.
+    """
+    if _patches.EXIT.is_active and not record_of(attachment.model()).is_being_decided:
+        ending.note_start(attachment, report.plan_of(attachment))
+
+
 def note_weights(model: Any, outcome: untrained.Gatherer | str) -> None:
-    """Adds a sharded model that keeps its own gradients to the summary that is printed at exit.
+    """Adds a sharded model that keeps its own gradients to the summary, unless _decide() will.
 
     outcome: The Gatherer that now runs its weight all-gathers, or the reason why it has none. With
         a reason, the summary lists the model as not counted.
     """
     if isinstance(outcome, str):
         ending.note_left_out(model, outcome)
-    else:  # a model with an optimizer gets its start line when it is trained
-        known = optimizer_state.optimizers
-        ever_trained = {one for its in known.values() for one in its}
+    elif not record_of(model).is_being_decided:  # A trained model gets its start line later.
+        known = optimizer_state.living()
+        ever_trained = {one for its in known for one in optimizer_state.trained_by(its)}
         trained = (one for one in all_parameters(model) if one.requires_grad or one in ever_trained)
         ending.note_weights(model, outcome, is_quiet=bool(optimizers_of(trained, known)))

@@ -1,108 +1,72 @@
-"""Stores residuals in optimizer.state_dict(), the one thing that every training script saves.
+"""Knows the program's optimizers, what they train, and what state they are still to make.
 
-They are fetched only when that state is pickled or copied, because scripts also call state_dict()
-in every step to read the learning rate. PyTorch ignores the extra key, so the checkpoint also loads
-without Tersum.
+It keeps no parameter alive. Nor does it refer to one weakly, because Module.to() may then fail.
 """
 
 from __future__ import annotations
 
-import collections
-import threading
-import weakref
-from collections.abc import Mapping
+import contextlib
+import gc
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
-from .. import _groups
-from .._attach import Attachment, State, checkpoints, optimizers_of, own
-from .._gradients.reducer import weakly
+from ... import _torch_private
+from ..._tensors import trainable
+from .. import _deepspeed
+from .._attach import optimizers_of
 from .._gradients.tap import all_parameters
-from .._wrappers import is_deepspeed, parameters_of
-from .collector import Collector
+from .._wrappers import is_deepspeed, parameters_of, unwrap_optimizer
 
-KEY = "tersum"
-
-# All optimizers in order of creation, each with the parameters that were trainable then.
-optimizers: weakref.WeakKeyDictionary[Optimizer, list[torch.Tensor]] = weakref.WeakKeyDictionary()
-_hooks: weakref.WeakKeyDictionary[Optimizer, list[Any]] = weakref.WeakKeyDictionary()
-_carriers: weakref.WeakKeyDictionary[Carrier, None] = weakref.WeakKeyDictionary()  # an ordered set
-# This holds the states from load_state_dict() until each model's forward pass takes its own. The
-# key is a parameter of the model, since the program may replace the optimizer first.
-_loaded = WeakIdKeyDictionary()
-# These parameters' optimizer has loaded a state since their last forward pass, with our key or not.
-_reloaded = WeakIdKeyDictionary()
+# For all optimizers in order of creation, it tells which of their parameters were trainable then.
+_flags = WeakIdKeyDictionary()
 
 
-class _LazyStates(dict[str, Any]):
-    """A placeholder in optimizer.state_dict() that becomes Tersum's states when pickled or copied.
+def note(_: None, optimizer: Optimizer, /, *__: Any, **___: Any) -> None:
+    """Records an optimizer, unless it is known, or only a wrapper of another."""
+    if _torch_private.is_initialised(optimizer) and optimizer not in _flags:
+        _flags[optimizer] = [one.requires_grad for one in parameters_of(optimizer)]
 
-    Until then it is empty, so that torch.distributed.checkpoint neither saves nor expects it.
+
+def living() -> list[Optimizer]:
+    """Returns all known optimizers in the order of their creation."""
+    return list(_flags.keys())
+
+
+def of_model(model: Any) -> list[Any]:
+    """Returns the optimizers that update the model."""
+    if len(optimizers_of(all_parameters(model), living())) > 1:
+        gc.collect()  # so that all ranks see the same ones
+    return optimizers_of(all_parameters(model), living())
+
+
+def trained_by(optimizer: Any) -> list[torch.Tensor]:
+    """Returns those parameters of an optimizer that were trainable when it was created."""
+    with contextlib.suppress(ValueError):
+        optimizer = unwrap_optimizer(optimizer)
+    flags = _flags.get(optimizer, [])
+    return [one for flag, one in zip(flags, parameters_of(optimizer) if flags else ()) if flag]
+
+
+def thawed(model: Any, optimizers: Iterable[Any]) -> contextlib.ExitStack:
+    """Returns a context that unfreezes the parameters which are frozen only for the moment.
+
+    These are all that ZeRO has partitioned, and those of an optimizer that has only frozen ones. A
+    GAN freezes one network while it trains the other, and PEFT its adapters for a reference pass.
     """
-
-    loaded: Mapping[str, list[State]] = {}
-    # The keys come from key_in(). Each Carrier has its count of forward passes at state_dict().
-    carriers: Mapping[str, tuple[Carrier, int]] = {}
-
-    def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
-        """Fetches each model's states now, which may block, and pickles them as an OrderedDict."""
-        states = {key: carrier.save(forwards) for key, (carrier, forwards) in self.carriers.items()}
-        return collections.OrderedDict, (), None, None, iter({**states, **self.loaded}.items())
-
-
-def _on_save(optimizer: Optimizer, state: dict[str, Any]) -> None:
-    """Adds a placeholder under the key "tersum" to `state`, the result of optimizer.state_dict().
-
-    The placeholder fetches Tersum's states when it is pickled or copied. Nothing is added if no
-    model's state is saved with this optimizer.
-    """
-    lazy = _LazyStates()
-    indexed = enumerate(parameters_of(optimizer) if _loaded else ())
-    lazy.loaded = {str(index): _loaded[one] for index, one in indexed if one in _loaded}
-    lazy.carriers = {
-        key: (carrier, carrier.forwards)
-        for carrier in list(_carriers)
-        if (key := carrier.key_in(optimizer)) is not None and key not in lazy.loaded
-    }
-    if lazy.loaded or lazy.carriers:
-        state[KEY] = lazy
-
-
-def _on_load(optimizer: Optimizer, state: dict[str, Any]) -> None:
-    """Keeps Tersum's part of the `state` that an optimizer loads, for its models' next step.
-
-    It also notes a load that has no such part. It ignores a state whose placeholder was never
-    pickled or copied, and one that has neither Tersum's key nor any per-parameter state.
-    """
-    saved = state.get(KEY)
-    if isinstance(saved, _LazyStates) or (saved is None and not state.get("state")):
-        return
-    saved = saved or {}
-    for index, parameter in enumerate(parameters_of(optimizer)):
-        _reloaded[parameter] = True
-        _loaded.pop(parameter, None)
-        if str(index) in saved:
-            _loaded[parameter] = saved[str(index)]
-
-
-def watch(_: None, optimizer: Optimizer, *__: Any) -> None:
-    """Records a new optimizer, and makes it save and load Tersum's state with its own."""
-    if optimizer not in optimizers:
-        optimizers[optimizer] = [one for one in parameters_of(optimizer) if one.requires_grad]
-    if optimizer not in _hooks:
-        saving = optimizer.register_state_dict_post_hook(_on_save)
-        _hooks[optimizer] = [saving, optimizer.register_load_state_dict_pre_hook(_on_load)]
-
-
-def catch_up(living: list[Any]) -> None:
-    """Watches the optimizers among `living`. If one has loaded a state, Tersum's part is lost."""
-    found = [one for one in living if Optimizer in type(one).__mro__ and "state" in vars(one)]
-    for optimizer in sorted(found, key=lambda one: [p.shape for p in parameters_of(one)]):
-        watch(None, optimizer)
-        _on_load(optimizer, {"state": optimizer.state})
+    parameters = []
+    if is_deepspeed(model):
+        parameters, optimizers = _deepspeed.partitioned_parameters(model), of_model(model)
+    for own in map(trained_by, optimizers):
+        if not any(one.requires_grad for one in own):
+            parameters += own
+    stack = contextlib.ExitStack()
+    for parameter in parameters:
+        stack.enter_context(trainable(parameter))
+    return stack
 
 
 def stateless_elements_on_cpu(model: Any, *others: Any) -> int:
@@ -114,199 +78,8 @@ def stateless_elements_on_cpu(model: Any, *others: Any) -> int:
     trained = {one for one in all_parameters(model) if one.requires_grad}
     for engine in filter(is_deepspeed, (model, *others)):
         trained.update(getattr(engine.optimizer, "fp32_partitioned_groups_flat", ()))
-    trained.update(one for its in optimizers for one in parameters_of(its))
-    states = [pair for its in optimizers for pair in its.state.items()]
+    trained.update(one for its in living() for one in parameters_of(its))
+    states = [pair for its in living() for pair in its.state.items()]
     trained.difference_update(one for one, state in states if isinstance(state, Mapping) and state)
     shards = [one.to_local() if hasattr(one, "to_local") else one for one in trained]
     return sum(one.numel() for one in shards if one.is_cpu)
-
-
-def has_loaded() -> bool:
-    """Returns whether an optimizer has loaded a state of Tersum's that no model has taken yet."""
-    return bool(_loaded)
-
-
-def release(model: Any) -> bool:
-    """Unhooks a model's own optimizers, and forgets what they have loaded for Tersum.
-
-    Returns whether that had residuals.
-    """
-    parameters = set(all_parameters(model))
-    for optimizer, its in list(optimizers.items()):
-        for hook in _hooks.pop(optimizer, ()) if its and parameters.issuperset(its) else ():
-            hook.remove()
-    states = [state for one in parameters for state in _loaded.pop(one, ())]
-    return any("step" not in state for state in states)
-
-
-def warn_if_loaded_directly(attachment: Attachment, engine: Any) -> None:
-    """Warns of missing residuals if the program has loaded a DeepSpeed optimizer's state itself.
-
-    Call it when the engine is taken over. Only load_checkpoint() restores its residuals.
-    """
-    inner = getattr(engine.optimizer, "optimizer", engine.optimizer)
-    parameters = parameters_of(inner) if _reloaded and isinstance(inner, Optimizer) else []
-    if attachment.has_state and any(one in _reloaded for one in parameters):
-        attachment.resume_without("only the engine's save_checkpoint() saves them")
-
-
-def load_own_weights(model: Any, method: str) -> None:
-    """Restores this rank's own weights under sync(), before a DDP model's first forward pass.
-
-    They come from a state that an optimizer has loaded, if that was saved with the same rank, world
-    size and sync() `method`. DDP's next broadcast of buffers is then skipped.
-    """
-    expected = model.process_group.rank(), model.process_group.size(), method
-    for parameter in all_parameters(model) if _loaded else ():
-        for state in _loaded.get(parameter, ()):
-            if (state["rank"], state["size"], state["sync"]) == expected:
-                own.load(model.module, [], state["own"])
-                model.require_forward_param_sync = False  # or DDP would broadcast rank 0's buffers
-
-
-class Carrier:
-    """Saves and restores one model's residuals or sync() state within optimizer.state_dict()."""
-
-    def __init__(self, attachment: Attachment) -> None:
-        """Makes optimizers save the model's state from now on, unless nothing is compressed.
-
-        It is collective for a DDP model with residuals, which rank 0 must be able to fetch.
-        """
-        self._attachment, self.forwards = attachment, 0
-        self._parameters = all_parameters(attachment.model())
-        self._is_replicated = attachment.is_ddp and not attachment.options.sync
-        needs_others = self._is_replicated and attachment.has_state
-        if not attachment.options.sync:
-            attachment.handle._before_change = weakly(self._before_exchange)
-        self._collector = Collector(attachment) if needs_others else None
-        for optimizer in optimizers_of(self._parameters, optimizers):
-            watch(None, optimizer)  # An earlier wrapper of the model may have been left alone.
-        if not attachment.options.is_dense:
-            _carriers[self] = None
-
-    def key_in(self, optimizer: Optimizer) -> str | None:
-        """Returns this model's key in the optimizer's state, or None if that does not carry it.
-
-        The key is the index, within the optimizer, of the model's first parameter that is trainable
-        now and has an optimizer. If all are frozen, it is the first that has an optimizer. Only
-        that optimizer carries the state, or its wrapper if any.
-        """
-        if self._attachment.is_closed:
-            return None
-        outer = optimizers_of(self._parameters, optimizers)
-        held = {parameter for one in outer for parameter in parameters_of(one)}
-        candidates = [parameter for parameter in self._parameters if parameter in held]
-        first = max(candidates, key=lambda parameter: parameter.requires_grad, default=None)
-        its = parameters_of(optimizer) if optimizer in outer else []
-        return next((str(i) for i, parameter in enumerate(its) if parameter is first), None)
-
-    def save(self, forwards: int) -> list[State]:
-        """Returns the results of Attachment.save() that this rank should pickle, as a list.
-
-        Under DDP with residuals, rank 0 fetches those of all ranks, and the others get none.
-        Otherwise each rank gets its own. Inside a step the list is empty, with a warning.
-
-        forwards: The value of `self.forwards` when state_dict() was called. If a forward pass has
-            run since, the list is empty, and rank 0 warns if more than a step number is lost.
-        """
-        attachment = self._attachment
-        if forwards != self.forwards:
-            if attachment.rank == 0:
-                attachment.warn_of_checkpoint(
-                    "training has continued since optimizer.state_dict(): save it at once, or keep "
-                    "it with copy.deepcopy()"
-                )
-            return []
-        saved = self._collector.collect() if self._collector else attachment.save(False)
-        if isinstance(saved, str):
-            attachment.warn_of_checkpoint(saved)
-            return []
-        return saved if isinstance(saved, list) else [saved]
-
-    def _take_loaded(self) -> list[State] | None:
-        """Removes and returns the Tersum states that an optimizer has loaded for this model.
-
-        Returns None if nothing was loaded, and an empty list if a checkpoint had no states for it.
-        After the first forward pass, a checkpoint without this model's key gives None too.
-        """
-        found = [
-            _loaded.pop(one) for one in (self._parameters if _loaded else ()) if one in _loaded
-        ]
-        # A load counts once, or a later wrapper of these parameters would resume a second time.
-        marks = [_reloaded.pop(one, False) for one in (self._parameters if _reloaded else ())]
-        if found:
-            return next(filter(None, found), [])
-        return [] if any(marks) and not self.forwards else None
-
-    def _agree(self, states: list[State] | None) -> list[State] | str:
-        """Returns the states that this rank should load, or the reason why no rank can. Collective.
-
-        If each rank has its own state or those of all ranks, it keeps what it has. Otherwise, under
-        DDP, rank 0 sends all ranks' states if it has them. The list is empty if no rank has loaded
-        a checkpoint.
-
-        states: What this rank's optimizers have loaded, or None if they have loaded nothing.
-        """
-        attachment = self._attachment
-        origins = [(state["rank"], state["size"]) for state in states or ()]
-        is_own = origins == [(attachment.rank, attachment.size)]
-        is_whole = bool(origins) and (
-            len(origins) == origins[0][1] or all("step" in s for s in states or ())
-        )
-        moment = states[0].get("moment") if states else None
-        found = attachment.all_gather([states is not None, is_own, is_whole, moment])
-        if not any(has_loaded for has_loaded, *_ in found):
-            return []
-        if all(its or whole for _, its, whole, _ in found):
-            if len({moment for *_, moment in found}) > 1:
-                return "a signal has made the ranks save in different steps"
-            return states or []
-        if found[0][2] and attachment.is_ddp:
-            backend = _groups.backend_of(attachment.group)
-            empty = torch.empty(0, dtype=torch.uint8, device="cpu")
-            data = checkpoints.to_bytes(states) if backend.rank() == 0 else empty
-            shared: list[State] = checkpoints.from_bytes(_groups.all_gather_bytes(backend, data)[0])
-            return shared
-        return "the loaded optimizer state does not include Tersum's state for all ranks"
-
-    def _restore(self) -> None:
-        """Applies the Tersum state that load_state_dict() has given to the model's optimizers.
-
-        If that is incomplete, the run resumes without it. It is collective both after any load, and
-        before the first forward pass. At other times, and if nothing is compressed, it does
-        nothing.
-        """
-        attachment = self._attachment
-        loaded = self._take_loaded() if self in _carriers else None
-        if self in _carriers and (loaded is not None or not self.forwards):
-            chosen = self._agree(loaded)
-            if isinstance(chosen, str):
-                attachment.resume_without(chosen)
-            elif chosen:
-                attachment.load(chosen)
-            with torch.enable_grad():
-                attachment.before_forward()
-
-    def _before_exchange(self) -> None:
-        """Restores loaded state, before a step's gradient exchange changes the residuals.
-
-        Under DDP with residuals, it first blocks until rank 0 has begun this step too.
-        """
-        if self._collector is not None:
-            self._collector.wait_for_rank_0()
-        self._restore()
-
-    def before_forward(self, thread: threading.Thread) -> None:
-        """Counts a forward pass with gradients, and first restores what the optimizers have loaded.
-
-        Restoring is collective. So after its first step, a DDP model without sync() leaves that to
-        the backward pass, as one rank may run a forward pass alone. With residuals, DDP's rank 0
-        also tells the others that the step has begun.
-
-        thread: The thread that runs the forward pass.
-        """
-        if not (self._is_replicated and self.forwards):  # otherwise one rank may run it alone
-            self._restore()
-        self.forwards += 1
-        if self._collector is not None:
-            self._collector.before_forward(thread)

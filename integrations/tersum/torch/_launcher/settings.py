@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 import os
 from typing import NamedTuple
 
-from ... import _unused
+from ... import _patches
 from ..._communicator import _configuration
 from ..._library import Error
 from .._attach import Options
+from .._gradients import rules
 from .._rendezvous import problem_with_settings
 from .choices import NONE, VARIABLES, Choices
 
@@ -17,18 +19,27 @@ AUTO, ALL_CALLS = "TERSUM_AUTO", "TERSUM_TORCH_ALL_CALLS"
 _SWITCHES = ("0", "1", "true", "false", "on", "off", "yes", "no", "auto")
 
 
-class Settings(NamedTuple):
-    """What the environment has said when the launcher was installed."""
+class Mode(enum.Enum):
+    """Says who decides what happens to a model, and what happens if Tersum cannot do it."""
 
-    options: Options
-    spec: str = ""  # the value of TERSUM_AUTO
-    fixed: Choices = Choices()  # those of its three variables that the user has set
-    has_rules: bool = False
+    BY_HAND = enum.auto()  # The launcher compresses as the variables say, or refuses.
+    AUTO = enum.auto()  # Only TERSUM_AUTO is set. Tersum chooses, or leaves the model alone.
+    AUTO_WITH_SETTINGS = enum.auto()  # It does what further variables ask for, or refuses.
+    SYNC = enum.auto()  # TERSUM_TORCH_SYNC names a method of sync(), so nothing is chosen.
 
     @property
     def chooses(self) -> bool:
         """Whether TERSUM_AUTO decides what happens to each model."""
-        return bool(self.spec) and not self.options.sync
+        return self in (Mode.AUTO, Mode.AUTO_WITH_SETTINGS)
+
+
+class Settings(NamedTuple):
+    """What the environment has said when the launcher was installed."""
+
+    options: Options
+    mode: Mode = Mode.BY_HAND
+    spec: str = ""  # the value of TERSUM_AUTO
+    fixed: Choices = Choices()  # those of its three variables that the user has set
 
 
 current = Settings(Options("", {}, "", False, ""))
@@ -61,20 +72,17 @@ def read() -> Settings:
 
     Raises ValueError for an invalid variable, unless the ranks must raise that together.
     """
-    if not (spec := _value(AUTO)):
-        return Settings(Options.of(switches=(ALL_CALLS,)))
-    fixed = Choices(*map(_value, VARIABLES))
-    if fixed.compressor in ("", os.environ.get(_unused.EXPORTED)):
-        fixed = fixed._replace(compressor="")
-        os.environ.pop("TERSUM_COMPRESSOR", None)
-    problem = _problem_with(spec)
-    if not (problem or fixed.compressor or _value("TERSUM_TORCH_SYNC")):
-        os.environ["TERSUM_COMPRESSOR"] = os.environ[_unused.EXPORTED] = spec
+    spec, fixed = _value(AUTO), Choices(*map(_value, VARIABLES))
+    problem = _problem_with(spec) if spec else ""
     options = Options.of(switches=(ALL_CALLS,), problem=problem)
+    if options.sync or not spec:
+        return Settings(options, Mode.SYNC if options.sync else Mode.BY_HAND, spec)
+    if not (problem or fixed.compressor):
+        options = dataclasses.replace(options, compressor=spec)
+        rules.defaults[:] = [spec]
+        _patches.pending.append(rules.defaults.clear)
     if has_rules := bool(_value("TERSUM_COMPRESSOR_RULES")):
         fixed = fixed._replace(compressor=fixed.compressor or spec)
-    asks = [has_rules, options.sync, options.overlap]
-    asks += [value not in ("", NONE) for value in fixed]
-    return Settings(
-        dataclasses.replace(options, may_leave_alone=not any(asks)), spec, fixed, has_rules
-    )
+    if has_rules or options.overlap or any(value not in ("", NONE) for value in fixed):
+        return Settings(options, Mode.AUTO_WITH_SETTINGS, spec, fixed)
+    return Settings(dataclasses.replace(options, may_leave_alone=True), Mode.AUTO, spec, fixed)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import collections
 import os
-import weakref
 from typing import Any, NamedTuple
 
 import torch
@@ -18,19 +17,18 @@ from .._deepspeed import (
     has_partitions,
     is_stage3,
     loses_micro_batches,
+    partitioned_parameters,
     secondary_ranks,
 )
 from .._gradients.fsdp1 import replica_group
 from .._gradients.fusion import _bytes_of_setting
 from .._gradients.local import signs
 from .._gradients.shards import units_in
-from .._gradients.tap import all_parameters
+from .._gradients.tap import all_parameters, reduced_parameters, switch_of
 from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
 
 _COMPRESS_MIN_BYTES = 4096
 _WINDOW_BYTES = 32 << 20  # FSDP has at most so many in flight, beside the newest gradient.
-
-with_16_bit_hook: weakref.WeakSet[Any] = weakref.WeakSet()  # DDP models whose hook Tersum replaces
 
 
 class GradientSizes(NamedTuple):
@@ -223,12 +221,26 @@ def _held_by_fsdp(model: Any, element: float) -> tuple[int, int]:
     return int(window + element * copies), int(2 * window)
 
 
+def _reduced_parameters(model: Any) -> list[torch.Tensor]:
+    """Returns the parameters whose dense gradients the framework hands to Tersum."""
+    if isinstance(model, torch.nn.parallel.DistributedDataParallel):
+        return [one for one, is_sparse in reduced_parameters(model).items() if not is_sparse]
+    trained = [one for one in all_parameters(model) if one.requires_grad]
+    if is_deepspeed(model):
+        partitioned = set(partitioned_parameters(model))
+        return [one for one in trained if one in partitioned or not partitioned]
+    if is_fsdp1(model):
+        return list(filter(_torch_private.is_flattened, trained))
+    return [one for one in trained if hasattr(one, "placements")]
+
+
 def gradients_of(model: Any, groups: int) -> GradientSizes:
     """Returns the size of the whole, unsharded model's gradients, and how they are reduced.
 
     groups: The number of process groups that reduce them in turn, such as 2 for hybrid sharding.
     """
-    trained = [one for one in all_parameters(model) if one.requires_grad]
+    trained = _reduced_parameters(model)
+    has_16_bits = (switch := switch_of(model)) is not None and "16" in switch.hook.__name__
     shards = model.world_size if is_fsdp1(model) and _is_split(model) else 1
     counts = [shards * elements_of(one) for one in trained]
     dtype = _reduced_dtype(model)
@@ -240,7 +252,7 @@ def gradients_of(model: Any, groups: int) -> GradientSizes:
     held = _held_by_zero(model, counts) if is_deepspeed(model) else _held_by_fsdp(model, element)
     found = GradientSizes(sum(counts), size, False, on_gpus, small_elements=small)._replace(
         dtype=str(usual if usual in COMPRESSIBLE else torch.float32).removeprefix("torch."),
-        hook_factor=2 / element if model in with_16_bit_hook and element > 2 else 1,
+        hook_factor=2 / element if has_16_bits and element > 2 else 1,
         tensors=len(trained),
         held=held[0],
         held_locally=held[1],

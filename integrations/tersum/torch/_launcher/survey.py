@@ -29,7 +29,7 @@ class Survey:
     """Knows the ranks of a model and their hosts. Its `facts` are the same on all of them."""
 
     def __init__(self, voters: Voters, model: Any, own: sizes.Sizes, room: float = math.inf):
-        """Gathers the facts through PyTorch's store. The largest sizes and the least room count.
+        """Gathers the facts by votes. The largest sizes and the least room count.
 
         room: The bytes that Tersum may take of this rank's GPU.
         """

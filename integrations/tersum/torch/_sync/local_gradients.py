@@ -132,7 +132,7 @@ class LocalGradients:
         if torch.is_grad_enabled() and reducer and not isinstance(reducer, _IdleReducer):
             ddp.reducer = _IdleReducer(reducer)
 
-    def _on_new(self, _: None, ddp: Any, *__: Any) -> None:
+    def _on_new(self, _: None, ddp: Any, /, *__: Any, **___: Any) -> None:
         """Runs after a DDP is created, and lets it keep its all-reduce if the first step is over.
 
         It ignores a DDP of another model, or with at most one of the method's ranks.

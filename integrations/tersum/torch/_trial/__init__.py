@@ -1,8 +1,8 @@
 """Runs one small exchange through Tersum and through the job's backend, on the user's hardware.
 
 Its times say what Tersum would gain, and its results must agree. Tersum goes first, on connections
-of its own and in a thread that can be given up. The backend is called only if that has ended well
-on all ranks, so a failed trial leaves the job's process group as it was.
+of its own and in a thread that can be given up. The backend's side runs only if that has ended
+well on all ranks, so a failed trial leaves the job's process group in order.
 """
 
 from __future__ import annotations
@@ -31,7 +31,6 @@ __all__ = ["CHANGED", "GATHER", "NONE", "REDUCE", "UNCHANGED", "Result", "Shape"
 _Result = TypeVar("_Result")
 
 STALL_SECONDS = 20  # Tersum's side is given up if none of its calls ends within this time.
-_FATAL = -1  # the kind of a failure after which the job cannot go on
 _REPORT = "Please report that, with the output of tersum-check"
 # The trial is no part of the job's timeline or metrics, and takes at most 64 MB of a GPU.
 _SETTINGS = {
@@ -111,6 +110,7 @@ def _run_tersum(side: TersumSide, connection: _groups.Temporary) -> tuple[int, s
     """Runs Tersum's side, and returns why it has failed, if it has.
 
     The number before the words is lowest for a cause, and highest for another rank's consequence.
+    Raises DistBackendError if the GPU is stuck, since it could not even vote.
     """
     try:
         _in_thread(side.run, side.device, lambda: side.clock.calls)
@@ -118,7 +118,10 @@ def _run_tersum(side: TersumSide, connection: _groups.Temporary) -> tuple[int, s
         connection.stays_open = True  # The stalled thread may be using it.
         side.backend.communicator.abort("the trial has stalled")
         if _stays_busy(side.device, STALL_SECONDS / 4):  # The job would hang in its next kernel.
-            return _FATAL, f"Tersum's trial has left the GPU of rank {dist.get_rank()} stuck"
+            raise dist.DistBackendError(
+                f"Tersum's trial has left the GPU of rank {dist.get_rank()} stuck. Start the job "
+                f"again with NCCL_P2P_DISABLE=1, or without Tersum. {_REPORT}"
+            ) from None
         return 1, f"the trial has stalled for {STALL_SECONDS} s"
     except Exception as error:
         words = f"the trial has failed on rank {dist.get_rank()}: {str(error).rstrip('.')}"
@@ -148,8 +151,8 @@ def run(voters: Voters, group: dist.ProcessGroup, shape: Shape, device: torch.de
     """Tries the exchange in `group`, unless that has been done. All voters call it.
 
     It raises Objection on all of them if the results differ, or if Tersum fails, stalls or cannot
-    connect. It raises DistBackendError if that has left a GPU unusable. It draws no number from
-    the program's random generators.
+    connect. It raises DistBackendError on a rank whose GPU that has left unusable. It draws no
+    number from the program's random generators.
 
     group: Each voter has one. Different groups run their trials at the same time.
     """
@@ -164,11 +167,7 @@ def run(voters: Voters, group: dist.ProcessGroup, shape: Shape, device: torch.de
         failure = _run_tersum(ours, connection)
     between = _link.sent_by_interface()
     if failures := sorted(filter(None, voters.gather(failure))):
-        kind, words = failures[0]
-        if kind == _FATAL:
-            remedy = "Start the job again with NCCL_P2P_DISABLE=1, or without Tersum"
-            raise dist.DistBackendError(f"{words}. {remedy}. {_REPORT}")
-        raise Objection(f"{words}. {_REPORT}")
+        raise Objection(f"{failures[0][1]}. {_REPORT}")
     voters.attempt(lambda: _require_none(ours.problems))
     names = _torch_private.backend_names(group)
     name = next((its for where, its in names.items() if where.type == device.type), "the backend")

@@ -7,24 +7,33 @@ import statistics
 import time
 import weakref
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from ... import _torch_private
-from .._counters import duration
-from .._link import LEAST_GAIN
-from .._trial import GATHER, REDUCE
-from .._wrappers import is_deepspeed
-from . import report, settings
-from .survey import Survey
+from .... import _torch_private
+from ..._counters import duration
+from ..._link import LEAST_GAIN
+from ..._trial import GATHER, REDUCE
+from ..._wrappers import is_deepspeed
+from .. import settings
+from ..choices import Facts
+from . import report
 
 _STEPS, _WARM_UP = 10, 2  # The first steps set things up, and send whole weights.
 
 
-def _plain_seconds(handle: Any, survey: Survey) -> float:
+class _Counted(NamedTuple):
+    """A Reducer or Gatherer with the figures of its Plan, which would keep its group alive."""
+
+    handle: weakref.ref[Any]
+    facts: Facts
+    ring_seconds: dict[str, float]
+    fraction: float
+
+
+def _plain_seconds(handle: Any, facts: Facts, rates: dict[str, float]) -> float:
     """Returns the backend's time for all that a Reducer or Gatherer has counted so far."""
-    rates, facts = survey.result.ring_seconds if survey.result else {}, survey.facts
     size = handle.statistics()["link_dense_bytes" if facts.hosts > 1 else "dense_bytes"]
     weights = handle._counters.link_dense_weight_bytes if handle._counters else 0
     gradients = (size - weights) * facts.gradients.hook_factor
@@ -38,7 +47,7 @@ class Steps:
         self._model: weakref.ref[Any] | None = None
         self._hooks: list[Any] = []
         self._is_updated, self._engine_steps, self._is_done = False, 0, False
-        self._counted: list[tuple[weakref.ref[Any], report.Plan]] = []
+        self._counted: list[_Counted] = []
         # At the end of each step: the time, and the seconds of all bytes so far without Tersum.
         self._ends: list[tuple[float, float, float]] = []
 
@@ -65,16 +74,18 @@ class Steps:
 
     def add(self, handle: Any, plan: report.Plan) -> None:
         """Counts the bytes of a Reducer or Gatherer, on the rank that prints its lines."""
-        self._counted.append((weakref.ref(handle), plan))
+        facts, result = plan.survey.facts, plan.survey.result
+        rates = result.ring_seconds if result else {}
+        self._counted.append(_Counted(weakref.ref(handle), facts, rates, plan.fraction))
 
     def _bytes_in_seconds(self) -> tuple[float, float]:
         """Returns how long the backend would have needed for all bytes, and what Tersum saves."""
         plain = saved = 0.0
-        for reference, plan in self._counted:
+        for reference, facts, rates, fraction in self._counted:
             if (handle := reference()) is not None:
                 with contextlib.suppress(dist.DistError):  # The step itself will raise it.
-                    seconds = _plain_seconds(handle, plan.survey)
-                    plain, saved = plain + seconds, saved + seconds * (1 - plan.fraction)
+                    seconds = _plain_seconds(handle, facts, rates)
+                    plain, saved = plain + seconds, saved + seconds * (1 - fraction)
         return plain, saved
 
     def before_forward(self, model: Any) -> None:
@@ -105,6 +116,6 @@ class Steps:
         if plain < step:
             words += ", not counting the computing"
         if step + saved < LEAST_GAIN * step:
-            remedy = f"unset {settings.AUTO}" if settings.current.spec else "run without it"
+            remedy = f"unset {settings.AUTO}" if settings.current.mode.chooses else "run without it"
             words += f"\nso Tersum saves under 5 % of a step here: {remedy}"
         report.say(words)

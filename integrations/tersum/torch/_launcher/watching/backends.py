@@ -8,16 +8,15 @@ from __future__ import annotations
 
 import functools
 import inspect
-import os
 import re
 from typing import Any
 
 import torch.distributed as dist
 
-from ... import _patches
-from .. import _marks, _rendezvous
-from .._attach import log
-from . import settings
+from .... import _patches
+from ... import _marks, _rendezvous, _votes
+from ..._attach import log
+from .. import settings
 
 _WARNING_SECONDS = 5
 
@@ -66,7 +65,10 @@ def init_process_group(function: Any, /, *arguments: Any, **keywords: Any) -> An
     """Calls PyTorch's `function` of that name, for a call that has begun before replace()."""
     if _undo and _patches.DEFAULT_GROUP.is_active and not _asked:
         return _with_tersum(True, function, *arguments, **keywords)
-    return function(*arguments, **keywords)
+    result = function(*arguments, **keywords)
+    if _votes.has_withdrawn():
+        _votes.withdraw("")  # It must withdraw from the new group too.
+    return result
 
 
 def _watch_backends(store: dist.Store, size: int, waited: float) -> None:
@@ -119,9 +121,9 @@ def with_mark(function: Any, /, *arguments: Any, **keywords: Any) -> Any:
     if given["global_ranks_in_group"] or given["group_size"] < 2:  # MPI gives -1, and has no store
         return function(*arguments, **keywords)
     store = dist.PrefixStore(f"{given['group_name']}/", given["store"])
-    options, compressor = settings.current.options, os.environ.get("TERSUM_COMPRESSOR") or "rules"
+    options = settings.current.options
     mark = {"backend": str(given["backend"]), "sync": options.sync, "auto": settings.current.spec}
-    mark["compressor"] = "" if options.is_dense else compressor
+    mark["compressor"] = "" if options.is_dense else options.choice.spec or "rules"
     _marks.leave(store, given["group_rank"], mark)
     made = _create_replaced(function, bound, store) if _asked else function(*arguments, **keywords)
     _marks.note_launched(made[0])

@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import collections
 import ctypes
+from typing import Any
 
-from ..._library import call
-from .. import _link, _trial
-from .._counters import amount
+from ...._library import call
+from ... import _link, _trial
+from ..._counters import amount
 
 _MOST_SAMPLES = 1024
 _END = 0.1  # This fraction of the time in which the link was in use is the run's start or end.
 _CHANGED = 1.3  # A rate that differs by this factor is not the same.
-_CAUSES = [
-    "all else outweighs the steps. Its likely causes, with their remedies:",
-    "- full checkpoints: save sharded ones, or save less often",
-    "- a model that rank 0 broadcasts: load it on each host, and give DDP init_sync=False",
-    "- whole weights for generation or Muon, and tokens for experts: keep their groups in a host",
-]
+_UNSEEN = "it counts the other calls of the job's backend, and this host's other programs"
 
 
 def _totals() -> tuple[int, float]:
@@ -40,10 +36,19 @@ class LinkUse:
         self._interfaces: dict[str, None] = {}
         self._samples: list[tuple[int, float]] = []
         self._ranks_on_host, self._link_rate, self._trial_bytes = 1, 0.0, 0
+        self._broadcast = 0  # the bytes of the weights that DDP has broadcast
 
     def start_counting(self) -> None:
         """Notes what the host has sent before this job."""
         self._at_start = _link.sent_by_interface()
+
+    def note_broadcast(self, model: Any) -> None:
+        """Notes that the constructor of this DDP model has broadcast its weights."""
+        if model.process_group.rank() == 0:
+            named = model.module.named_parameters()
+            self._broadcast += sum(
+                p.nbytes for n, p in named if n not in model.parameters_to_ignore
+            )
 
     def begin(self, trial: _trial.Result, ranks_on_host: int, link_rate: float) -> None:
         """Takes the trial of a model. All ranks of a host send about as much."""
@@ -81,6 +86,15 @@ class LinkUse:
         rates = map(_link.rate_in_words, (self._link_rate, late))
         return ["the link has slowed from {} to {} during the run".format(*rates)]
 
+    def _causes(self, other: int) -> list[str]:
+        """Returns a line on the `other` bytes, which outweigh those of the steps."""
+        if other / 2 <= self._broadcast <= _CHANGED * other:
+            return [
+                f"{amount(self._broadcast)} of that were the weights that DDP has broadcast: if "
+                "each host loads the same ones, give DDP init_sync=False"
+            ]
+        return ["all else outweighs the steps. Tersum does not see what it is: " + _UNSEEN]
+
     def lines(self, sent: int) -> list[str]:
         """Returns the lines on the link, given the bytes that this rank has sent for its models."""
         counters = _link.sent_by_interface() - self._at_start
@@ -91,5 +105,5 @@ class LinkUse:
         other = max(0, total - ours - self._trial_bytes)
         words = f"its host sent {amount(total)} over {' and '.join(self._interfaces)}: "
         words += f"{amount(ours)} for the steps, {amount(self._trial_bytes)} for the trial, "
-        causes = _CAUSES if other > ours else []
+        causes = self._causes(other) if other > ours else []
         return [f"{words}and {amount(other)} for all else", *causes, *self._slowdown()]

@@ -15,27 +15,27 @@ from typing import Any
 
 import torch.distributed as dist
 
-from ... import _patches, _waits
-from .. import _interruptions
-from .._attach import Attachment, groups_of, is_first_rank
-from .._attach.others import name_of, shard_groups
-from .._counters import amount
-from .._gradients.reducer import Reducer
-from .._gradients.shards import units_in
-from .._gradients.tap import all_parameters
-from .._weights import DELTA, VARIABLE, delta_spec_of, spec_of
-from .._weights.untrained import Gatherer
-from .._wrappers import is_sharded
+from .... import _patches, _waits
+from ... import _interruptions
+from ..._attach import Attachment, groups_of, is_first_rank
+from ..._attach.others import name_of, shard_groups
+from ..._counters import amount
+from ..._gradients.reducer import Reducer
+from ..._gradients.shards import units_in
+from ..._gradients.tap import all_parameters
+from ..._weights import DELTA, VARIABLE, delta_spec_of, spec_of
+from ..._weights.untrained import Gatherer
+from ..._wrappers import is_sharded
+from .. import settings
+from ..choices import BACKEND
+from ..sizes import elements_of
 from . import report
-from .choices import BACKEND
 from .link_use import LinkUse
 from .report import say
-from .sizes import elements_of
 from .steps import Steps
 
 collectors: list[Any] = []
 link_use, steps = LinkUse(), Steps()
-plans: weakref.WeakKeyDictionary[Any, report.Plan] = weakref.WeakKeyDictionary()  # TERSUM_AUTO's
 
 _totals: collections.Counter[str] = collections.Counter()
 _counts: list[Any] = []  # each adds a model's counters to the totals, once
@@ -90,6 +90,12 @@ def _begin_count(model: Any, handle: Any, weights: str, is_first: bool) -> bool:
     return True
 
 
+def _announce(model: Any, text: str) -> None:
+    """Prints the first lines of a model. The blocks of one network count as one model."""
+    if not report.say_of(model, text):
+        _models.discard(weakref.ref(model))
+
+
 def _follow(handle: Any, plan: report.Plan | None) -> None:
     """Lets the lines after the first steps and at exit use the trial of a model, if it has one."""
     if plan is not None and plan.survey.result is not None:
@@ -97,21 +103,18 @@ def _follow(handle: Any, plan: report.Plan | None) -> None:
         steps.add(handle, plan)
 
 
-def note_start(attachment: Attachment) -> None:
+def note_start(attachment: Attachment, plan: report.Plan | None) -> None:
     """Announces a model that has just got compress() or sync(), and adds it to the exit summary.
 
-    Its first rank prints the lines. It is collective, because it may run the trial for them.
+    All its ranks call it, and the first prints the lines.
     """
     model: Any = attachment.model()
-    if not _patches.EXIT.is_active:
-        return
-    plan = plans.pop(model, None) or report.plan_of(attachment)
     if plan is not None and not attachment.options.overlap:  # There the counters would wait.
         steps.watch(model, attachment.optimizers)
     if not _begin_count(model, attachment.handle, attachment.options.weights, attachment.is_first):
         return
     _follow(attachment.handle, plan)
-    say(report.announcement(attachment, plan))
+    _announce(model, report.announcement(attachment, plan))
     trained = [one for one in all_parameters(model) if one.requires_grad]
     plain = [one for one in trained if not hasattr(one, "full_tensor")]
     if plain and is_sharded(model) and not attachment.options.sync:
@@ -119,25 +122,27 @@ def note_start(attachment: Attachment) -> None:
         _left_out[weakref.ref(model)] = f"{what} outside of fully_shard()"
 
 
-def note_weights(model: Any, gatherer: Gatherer, is_quiet: bool) -> None:
+def note_weights(
+    model: Any, gatherer: Gatherer, plan: report.Plan | None = None, is_quiet: bool = False
+) -> None:
     """Adds a model of which Tersum has only the weight all-gathers to the exit summary.
 
     Its first rank also announces that. Where TERSUM_AUTO has not decided it, the rank is silent if
     they are uncompressed or `is_quiet` is set.
     """
     spec = (spec_of if is_sharded(model) else delta_spec_of)(gatherer.weights)
-    plan = plans.pop(model, None)
     is_trained = plan is not None and plan.chosen.compressor == BACKEND
     is_first = is_first_rank(groups_of(model) if is_trained else shard_groups(model))
     if not _begin_count(model, gatherer, gatherer.weights, is_first):
         return
     _follow(gatherer, plan)
     if plan is not None and is_trained:
-        say(report.announcement_of_weights(model, plan))
+        _announce(model, report.announcement_of_weights(model, plan))
         if not is_sharded(model) or any(unit.replicas > 1 for unit in units_in(model)):
             _left_out[weakref.ref(model)] = f"the gradients of {name_of(model)}"
     elif spec and (plan is not None or not is_quiet):
-        say(f"takes over the weights of {name_of(model)}, which is not being trained, with {spec}")
+        words = f"takes over the weights of {name_of(model)}, which is not being trained"
+        _announce(model, f"{words}, with {spec}")
 
 
 def note_left_out(model: Any, reason: str) -> None:
@@ -185,7 +190,8 @@ def _report(rank: int, seconds: float, waited: float) -> None:
         lines += link_use.lines(sent)
     if _totals["fetched"]:
         lines.append(f"it fetched {amount(_totals['fetched'])} for checkpoints")
-    if 2 * (weights := _totals["link_weight_bytes"]) > sent:
+    # TERSUM_AUTO has tried delta itself, and has said at the start if it does not fit.
+    if 2 * (weights := _totals["link_weight_bytes"]) > sent and not settings.current.mode.chooses:
         lines.append(f"{amount(weights)} were weights: {VARIABLE}={DELTA} sends only their changes")
     if _left_out:
         lines.append("not counted: " + "; ".join(dict.fromkeys(_left_out.values())))

@@ -2,27 +2,38 @@
 
 from __future__ import annotations
 
+import collections
 import math
 import os
+import re
 import sys
 import textwrap
+import traceback
 from typing import Any, NamedTuple
 
-from ... import _torch_private
-from .. import _marks, _weights
-from .._attach import Attachment, groups_of
-from .._attach.others import name_of
-from .._counters import amount
-from .._gradients import local
-from .._link import rate_in_words
-from .._votes import Objection, Voters
-from . import choices, sizes
-from .choices import NONE, Choices
-from .settings import AUTO
-from .survey import Survey, voting_groups
+import torch
+from torch.utils.weak import WeakIdKeyDictionary
+
+from .... import _torch_private
+from ... import _marks, _weights
+from ..._attach import Attachment, groups_of, optimizers_of
+from ..._attach.others import name_of
+from ..._counters import amount
+from ..._gradients import local
+from ..._gradients.tap import all_parameters
+from ..._link import rate_in_words
+from ..._votes import Objection, Voters
+from ..._wrappers import is_fsdp1, is_sharded
+from .. import choices, optimizer_state, sizes
+from ..choices import NONE, Choices
+from ..settings import AUTO
+from ..survey import Survey, voting_groups
 
 _WIDTH, _REPEAT = 120, "add these to repeat this run: "
 _EXACT = 1e-6  # A compressor whose error in the trial is within this of none's loses nothing.
+
+# For a parent module or an optimizer, it counts what has been said of the blocks that it has.
+_said = WeakIdKeyDictionary()
 
 
 class Plan(NamedTuple):
@@ -55,6 +66,36 @@ def say(text: str) -> None:
     print("\n".join(lines), file=sys.stderr, flush=True)
 
 
+def _owners_of(model: Any) -> list[Any]:
+    """Returns the optimizers and the running parent modules that a model of FSDP belongs to."""
+    if not (is_sharded(model) or is_fsdp1(model)):
+        return []
+    frames = [frame for frame, _ in traceback.walk_stack(None)]
+    callers = [one.f_locals.get("self") for one in frames if one.f_code.co_name == "_call_impl"]
+    modules = [one for one in callers if isinstance(one, torch.nn.Module) and one is not model]
+    parents = [one for one in modules if model in set(one.modules())]
+    return [*parents, *optimizers_of(all_parameters(model), optimizer_state.living())]
+
+
+def say_of(model: Any, text: str) -> bool:
+    """Prints lines on a model, and returns True, unless another block of its network had such.
+
+    A program may shard only the blocks of a network, which Tersum then sees as models.
+    """
+    first, *rest = text.splitlines()
+    gist = re.sub(r"[\d.,]+( \w?B| [MG]bit)?", "", first), *(one for one in rest if _REPEAT in one)
+    counts = [_said.setdefault(one, collections.defaultdict(set)) for one in _owners_of(model)]
+    earlier = {other for its in counts for other in its[gist]}
+    for its in counts:
+        its[gist].add(id(model))
+    if earlier <= {id(model)}:
+        say(text)
+        return True
+    if len(earlier) == 1:
+        say(f"does the same for the other blocks {name_of(model)} of this network")
+    return False
+
+
 def plan_of(attachment: Attachment) -> Plan | None:
     """Runs the trial for a model whose options the user has given. Collective.
 
@@ -65,14 +106,14 @@ def plan_of(attachment: Attachment) -> Plan | None:
     if options.sync or attachment.size == 1 or _marks.without_launcher(attachment.groups or [None]):
         return None
     chosen = Choices(
-        options.compressor or os.environ.get("TERSUM_COMPRESSOR", "").strip() or NONE,
+        options.choice.spec or NONE,
         _weights.spec_of(options.weights) or NONE,
         local.spec_of(options.accumulation) or NONE,
     )
     try:
-        voters = Voters(voting_groups(model))
+        voters = Voters(voting_groups(model), sizes.gpu_of(model))
         survey = Survey(voters, model, voters.attempt(lambda: sizes.of(model, is_trained=True)))
-    except (Objection, RuntimeError):  # A group of torchft or of MPI has no store.
+    except Objection:  # A group of torchft or of MPI has no store.
         return None
     try:
         if survey.facts.hosts > 1 or not options.is_dense:
@@ -99,11 +140,14 @@ def comparison(survey: Survey, chosen: Choices) -> str:
 def _gradients(attachment: Attachment, plan: Plan) -> str:
     """Returns the line on a model's gradients."""
     result, options, (spec, _, accumulation) = plan.survey.result, attachment.options, plan.chosen
-    words = f"gradients of {plan.survey.facts.gradients.elements:,} parameters: "
+    gradients = plan.survey.facts.gradients
+    words = f"gradients of {gradients.elements:,} parameters: "
     if options.rules or os.environ.get("TERSUM_COMPRESSOR_RULES"):
         words += "lossy where the compressor or a rule is. The trial ignores the rules"
     elif spec == NONE:
         words += "uncompressed, lossless"
+    elif gradients.small_elements == gradients.elements:
+        words += "uncompressed, because all their messages are small"
     elif result is None or spec not in result.errors:
         words += "compressed, lossy"
     else:

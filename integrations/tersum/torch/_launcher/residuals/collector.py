@@ -25,10 +25,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ... import _torch_private
-from .. import _groups, _interruptions
-from .._attach import Attachment, State
-from . import ending
+from .... import _torch_private
+from ... import _groups, _interruptions
+from ..._attach import Attachment, State
+from ..lines import ending
 from .transfer import Transfer
 
 _END = b"end"

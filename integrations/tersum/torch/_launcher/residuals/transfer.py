@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 import torch
 from torch import Tensor
 
-from .. import _groups
+from ... import _groups
 
 _SILENCE = 10.0  # seconds without a message, after which a save gives up on a rank
 _SLOWDOWN = 8  # a piece may take this many times as long as the one before, beyond the silence

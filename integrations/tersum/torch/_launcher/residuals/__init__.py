@@ -1,0 +1,1 @@
+"""Saves and restores residuals within the state of a program's optimizers."""
