@@ -12,12 +12,11 @@ import importlib
 import sys
 import weakref
 from collections.abc import Callable
+from types import CodeType
 from typing import Any
 
 import torch
 import torch.distributed as dist
-
-from ._compiler import hidden_with_callees
 
 Function = Callable[..., Any]
 Undo = Callable[[], object]
@@ -221,8 +220,18 @@ class Boundary:
                     raise
                 return results[-1]
 
-            self.guard(lambda: results.append(listener(noting, *arguments, **keywords)))()
-            return results[-1] if results else original(*arguments, **keywords)
+            def attempt() -> None:
+                """Calls the listener. After its error it calls `original`, before giving up."""
+                before = self._crossings
+                try:
+                    results.append(listener(noting, *arguments, **keywords))
+                except Exception:
+                    if not results and self._crossings == before:
+                        noting(*arguments, **keywords)
+                    raise
+
+            self.guard(attempt)()
+            return results[-1]
 
         return call
 
@@ -233,7 +242,17 @@ def uncompiled(function: Function) -> Function:
     return result
 
 
-@hidden_with_callees
+def hide_from_compiler(code: CodeType) -> None:
+    """Makes torch.compile() run this code as it is, unless it inlines it into another function.
+
+    Its callees may still be compiled. Only the listeners of a patch never are.
+    """
+    frames: Any = torch._C._dynamo.eval_frame
+    action = frames._FrameAction
+    callees = action.SKIP if code is _call_all.__code__ else action.DEFAULT
+    frames.set_code_exec_strategy(code, frames._FrameExecStrategy(action.SKIP, callees))
+
+
 def _call_all(listeners: list[Function], /, *arguments: Any, **keywords: Any) -> None:
     """Calls each listener in order with the arguments. A listener may remove itself meanwhile."""
     for listener in list(listeners):

@@ -41,7 +41,7 @@ NAMES = {
     "torch._tensor:Tensor": "_base _post_accumulate_grad_hooks _version",
     "torch.storage:UntypedStorage": "_cdata",
     "torch.autograd": "_engine_run_backward",
-    "torch._C:_dynamo.eval_frame": "_FrameAction _FrameExecStrategy set_code_exec_strategy",
+    "torch._C._dynamo.eval_frame": "_FrameAction _FrameExecStrategy set_code_exec_strategy",
     "torch.cuda.graphs:CUDAGraph": "capture_end",
     "torch.autograd.variable:Variable": "_execution_engine",
     "torch.utils._python_dispatch": "_disable_current_modes",

@@ -22,6 +22,7 @@ _FURTHER = ["COMPRESSOR", "COMPRESSOR_RULES", "TORCH_WEIGHTS", "TORCH_ACCUMULATI
 _FURTHER += ["TORCH_OVERLAP", "TORCH_ALL_CALLS"]
 
 _log = logging.getLogger("tersum")
+_is_installed: list[bool] = []
 
 
 def _has_peers(arguments: dict[str, Any]) -> bool:
@@ -69,35 +70,29 @@ def _stand_aside(problem: str) -> None:
         print(line, file=sys.stderr, flush=True)
 
 
-@functools.cache
-def _install() -> str:
-    """Installs Tersum's launcher. Returns why that has failed, or "" if it has not.
-
-    Raises ValueError for an invalid variable.
-    """
-    try:
-        sys.modules[_LAUNCHER].install_late()
-    except Exception as error:
-        if isinstance(error, ValueError) and "TERSUM_" in str(error):
-            raise
-        sys.modules["tersum.torch"].unpatch()
-        return f"Tersum has met {error!r}. Please report that"
-    return ""
+def _install(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Installs Tersum's launcher, and returns what to call in place of init_process_group()."""
+    launcher = sys.modules[_LAUNCHER]
+    if not _is_installed:
+        launcher.install_late()
+        _is_installed.append(True)  # It stays away after unpatch().
+    return launcher.backends.with_replacement(original)  # type: ignore[no-any-return]
 
 
 def _join(original: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
     """Calls PyTorch's init_process_group(), which is `original`, with the launcher installed.
 
     If Tersum does not support this PyTorch, or fails to start, the job goes on without it. Raises
-    RuntimeError if Tersum cannot be imported. It joins the job even then, or the other ranks
+    RuntimeError if files of Tersum are missing. It joins the job even then, or the other ranks
     would wait for this one until their timeout.
     """
-    given = inspect.signature(original).bind(*arguments, **keywords).arguments
-    if not os.environ.get("TERSUM_AUTO", "").strip() or not _has_peers(given):
-        return original(*arguments, **keywords)
+    call, problem = original, ""
     try:
-        problem = _problem_with_pytorch()
-    except Exception as error:
+        given = inspect.signature(original).bind(*arguments, **keywords).arguments
+        if os.environ.get("TERSUM_AUTO", "").strip() and _has_peers(given):
+            problem = _problem_with_pytorch()
+            call = original if problem else _install(original)
+    except (ImportError, OSError) as error:
         message = (
             f"TERSUM_AUTO is set, but Tersum cannot be loaded: {error}. Install Tersum again on "
             "this host, or unset TERSUM_AUTO on all hosts"
@@ -105,12 +100,17 @@ def _join(original: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> 
         _log.error("tersum: the job will end, because %s", message)
         original(*arguments, **keywords)
         raise RuntimeError(message) from error
-    if not (problem := problem or _install()):
-        return sys.modules[_LAUNCHER].backends.init_process_group(original, *arguments, **keywords)
-    result = original(*arguments, **keywords)
-    if _is_asked_for():
+    except Exception as error:
+        if isinstance(error, ValueError) and "TERSUM_" in str(error):  # A variable is invalid.
+            raise
+        if "tersum._patches" in sys.modules:
+            sys.modules["tersum._patches"].undo()
+        problem = f"Tersum has met {error!r}. Please report that"
+    result = call(*arguments, **keywords)
+    if problem and _is_asked_for():
         raise RuntimeError(f"TERSUM_* variables ask for more than TERSUM_AUTO does, but {problem}")
-    _stand_aside(problem)
+    if problem:
+        _stand_aside(problem)
     return result
 
 

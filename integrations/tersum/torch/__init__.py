@@ -18,10 +18,11 @@ Importing the package also registers the optional backend "tersum" for torch.dis
 import torch
 import torch.distributed as dist
 
-from .. import _compiler, _torch_private, _unused
+from .. import _torch_private, _unused
 from .._patches import active as patches
 from .._patches import undo as unpatch
 from ._build import check_release, release
+from ._compiler import hide_package as _hide_package
 from ._compress import compress, load_state_dict, overlap, state_dict, statistics
 from ._compressed.pipeline import compress_pipeline
 from ._elastic import elastic
@@ -47,7 +48,7 @@ def _create(options, _):
 _GPUS = ["cuda", "simgpu"] if hasattr(torch, "simgpu") else ["cuda"]  # Tersum's tests have a simulated one
 dist.Backend.register_backend("tersum", _create, extended_api=True, devices=["cpu", *_GPUS])
 _unused.watch()
-_compiler.hide_package()
+_hide_package()
 
 
 def _register():

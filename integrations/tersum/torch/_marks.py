@@ -56,8 +56,11 @@ def note_launched(world: dist.ProcessGroup) -> None:
 
 
 def leave_own() -> None:
-    """Leaves a mark without settings, unless this rank has one: it calls Tersum by itself."""
-    world = dist.group.WORLD
+    """Leaves a mark without settings, unless this rank has one: it calls Tersum by itself.
+
+    That works even just before init_process_group() returns, when its group is the only one.
+    """
+    world = dist.group.WORLD or next(iter(_torch_private.all_groups()), None)
     if world is not None and world not in _own:
         _own[world] = False
         with contextlib.suppress(RuntimeError):  # the store may have gone with a failed rank

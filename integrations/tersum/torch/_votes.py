@@ -51,11 +51,15 @@ def in_words(error: Exception) -> str:
     return f"Tersum has met {error!r}. Please report that"
 
 
+def _key_of(group: dist.ProcessGroup) -> str:
+    """Returns the key of the group's next vote. The store may outlive a restart of the job."""
+    return f"tersum/vote/{os.environ.get('TORCHELASTIC_RESTART_COUNT')}/{_counts.get(group, 0)}"
+
+
 def _open_or_close(group: dist.ProcessGroup, state: str) -> str:
     """Sets the state of the group's next vote, unless another rank has. Returns that state."""
-    key = f"tersum/vote/{os.environ.get('TORCHELASTIC_RESTART_COUNT')}/{_counts.get(group, 0)}"
     with contextlib.suppress(RuntimeError):  # If the store's rank is dead, the backend says so.
-        state = _torch_private.store_of(group).compare_set(key, "", state).decode()
+        state = _torch_private.store_of(group).compare_set(_key_of(group), "", state).decode()
     return state
 
 
@@ -95,12 +99,6 @@ def withdraw(reason: str, gpu: torch.device | None = None) -> None:
             _closed.add(group)
             if _open_or_close(group, _withdrawal[0]) == _OPEN:
                 _all_gather(group, gpu, _withdrawal[0])
-
-
-def _give_up_handshake(seconds: float) -> None:
-    """Raises DistBackendError if a handshake that has waited so long is not to wait longer."""
-    if seconds > _HANDSHAKE_SECONDS:
-        raise dist.DistBackendError(f"a rank has not answered within {_HANDSHAKE_SECONDS} s")
 
 
 class Voters:
@@ -150,6 +148,15 @@ class Voters:
                 values = self._vote(group, values)
         return values  # type: ignore[no-any-return]
 
+    def _watch_handshake(self, seconds: float) -> None:
+        """Raises DistBackendError if a handshake that has waited so long will not end."""
+        for group in self.groups:
+            store, key = _torch_private.store_of(group), _key_of(group)
+            if seconds > _HANDSHAKE_SECONDS or (
+                store.check([key]) and store.get(key).decode() != _OPEN
+            ):
+                raise dist.DistBackendError("a rank does not answer")
+
     def connect(self, action: Callable[[], _Result]) -> _Result:
         """Does what attempt() does, for an action that opens Tersum's connections.
 
@@ -158,7 +165,7 @@ class Voters:
 
         def explained() -> _Result:
             """Returns action(), and adds the likeliest remedy to its error."""
-            _rendezvous.watchers.append(_give_up_handshake)
+            _rendezvous.watchers.append(self._watch_handshake)
             try:
                 return action()
             except dist.DistBackendError as error:
@@ -169,7 +176,7 @@ class Voters:
                     cause += f". Behind a firewall, set {_PORTS} to ports that are open"
                 raise Objection(f"Tersum cannot connect its ranks: {cause}") from None
             finally:
-                _rendezvous.watchers.remove(_give_up_handshake)
+                _rendezvous.watchers.remove(self._watch_handshake)
 
         return self.attempt(explained, _MISTAKES)
 

@@ -12,11 +12,28 @@ from .model import batch
 RANGE_STEP = 8  # the first step of a range test, whose data are not those of the training
 
 
+def _short(program):
+    short = dataclasses.replace(program.without_detours(), steps=2)
+    short.reset("uneven", "restore", "compiled", "range_test", "swap", "lone")
+    short.reset("compiled_model", "second_group")
+    return short
+
+
+def train_in_another_group(training):
+    """As a first stage of training, whose process group is destroyed afterwards."""
+    entry, short = training.entry, _short(training.program)
+    other = entry.another(short)
+    other.group = dist.new_group(backend=dist.get_backend(entry.group))
+    weights, _ = type(training)(short, other).run()
+    training.observed["a weight of the first stage"] = weights["last.weight"]
+    dist.barrier()
+    dist.destroy_process_group(other.group)
+
+
 def train_an_earlier_model(training):
     """As for folds or trials. Nothing is closed, and ranks may free it at different times."""
     program, entry = training.program, training.entry
-    short = dataclasses.replace(program.without_detours(), steps=2)
-    short.reset("uneven", "restore", "compiled", "range_test", "swap", "lone")
+    short = _short(program)
     training.earlier = type(training)(short, entry.another(short))
     training.earlier.run()
     if program.earlier_model == "freed" or (program.earlier_model != "kept" and entry.rank == 0):

@@ -4,7 +4,8 @@ As there, rules only keep out what plain PyTorch rejects, and what has no single
 """
 
 HABITS = ("hosts", "link", "fsdp", "between", "accelerate", "lone", "lone_at", "lone_replica")
-HABITS += ("uneven_passes", "hook", "hook_at")
+HABITS += ("uneven_passes", "hook", "hook_at", "hook_form", "compiled_model", "lookahead")
+HABITS += ("iterators", "mixed", "second_group")
 
 
 def _fit_fsdp1(p):
@@ -64,6 +65,30 @@ def _fit_micro_batches(p):
         p.between = "scale"  # the norm would mix the sides, or be collective
 
 
+def _fit_further_habits(p):
+    if not p.hook or p.sharded:
+        p.reset("hook_form")
+    if (
+        p.hook_form
+    ):  # Such hooks take only dense real tensors, and the replicas of a subgroup drift.
+        p.avoid("embedding", "sparse", "sparse_adam")
+        p.avoid("odd", "complex")
+        p.reset("lbfgs", "scaler")
+    if p.hook_form == "subgroup":
+        p.reset("uneven", "mesh")
+        p.avoid("wrapper", "zero")
+    if p.lookahead:
+        p.wrapper = "accumulating"
+    if not p.sharded:
+        p.reset("mixed")
+    if p.mixed:  # FSDP casts only parameters and inputs.
+        p.reset("buffers", "last_dtype", "autocast", "edit")
+    if p.compiled_model:
+        p.reset("flags", "small_buckets")  # The compiler wants no bucket below DDP's first.
+    if p.mesh:
+        p.reset("second_group")
+
+
 def fit_auto(p, device):
     if p.entry != "auto":
         p.reset(*HABITS)
@@ -85,3 +110,4 @@ def fit_auto(p, device):
         p.reset("hook", "hook_at")
     elif p.uneven:  # all ranks must get as far
         p.hook_at = min(p.hook_at, p.steps - 3)
+    _fit_further_habits(p)

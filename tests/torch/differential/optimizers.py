@@ -49,6 +49,22 @@ class Accumulating(optim.Optimizer):
         self.optimizer.load_state_dict(state_dict)
 
 
+class Lookahead(Accumulating):
+    """Also pulls the weights half of the way back to where they were after its last step."""
+
+    def __init__(self, optimizer):
+        super().__init__(optimizer)
+        self.anchors = {}
+
+    def step(self, closure=None):
+        super().step(closure)
+        for group in self.param_groups if self.sync_gradients else ():
+            for one in group["params"]:
+                if one in self.anchors:
+                    one.detach().lerp_(self.anchors[one], 0.5)
+                self.anchors[one] = one.detach().clone()
+
+
 def inner(optimizer):
     return optimizer.optimizer if isinstance(optimizer, Accumulating) else optimizer
 

@@ -141,6 +141,15 @@ class Program:
     # The program's communication hook
     hook: str | None = habit(None, 0.3, "own", "own", "pytorch")
     hook_at: int = habit(0, 0.6, 1, 2, 3)
+    hook_form: str | None = habit(None, 0.6, "fp16", "wrapped", "wrapped", "subgroup")  # under DDP
+    # Habits of programs that Tersum must not disturb while it looks
+    compiled_model: str | None = habit(None, 0.12, "inside", "outside", "blocks", "step")
+    lookahead: bool = habit(False, 0.15, True)  # a wrapper without Optimizer.__init__()
+    iterators: bool = habit(False, 0.25, True)  # as arguments of backward() and of clipping
+    mixed: str | None = habit(None, 0.3, "param_dtype", "reduce_dtype")  # FSDP's precision
+    second_group: bool = habit(
+        False, 0.1, True
+    )  # An earlier model has a group, which is destroyed.
 
     def reset(self, *names):
         for name in names:
@@ -217,7 +226,8 @@ class Program:
 
     @property
     def has_16_bits(self):
-        return bool(self.autocast or self.optimizer == "muon" or self.last_dtype == "bfloat16")
+        is_cast = self.autocast or self.mixed or self.last_dtype == "bfloat16"
+        return bool(is_cast or self.optimizer == "muon")
 
 
 _HABITS = [field for field in dataclasses.fields(Program) if field.metadata]

@@ -81,7 +81,10 @@ class Entry:
         return contextlib.nullcontext()
 
     def clip_by_norm(self, training, max_norm):
-        torch.nn.utils.clip_grad_norm_(training.dense_parameters(), max_norm)
+        parameters = training.dense_parameters()
+        torch.nn.utils.clip_grad_norm_(
+            iter(parameters) if self.program.iterators else parameters, max_norm
+        )
 
     def mean(self, tensor):
         takes_cpus = dist.get_backend(self.data_group) != "simnccl"
@@ -95,6 +98,18 @@ def _damped_mean(group, bucket):
     share = bucket.buffer().mul_(0.75 / dist.get_world_size(group))
     work = dist.all_reduce(share, group=group, async_op=True)
     return work.get_future().then(lambda done: done.value()[0])
+
+
+@functools.cache
+def _alone(backend):
+    """This rank's group of one. Collective."""
+    return dist.new_subgroups(group_size=1, backend=backend)[0]
+
+
+def _precision(program, policy):
+    if not program.mixed:
+        return policy()
+    return policy(torch.bfloat16, torch.float32 if program.mixed == "reduce_dtype" else None)
 
 
 class Ddp(Entry):
@@ -114,7 +129,14 @@ class Ddp(Entry):
 
     def register_hook(self, training):
         hook = _damped_mean if self.program.hook == "own" else default_hooks.allreduce_hook
-        training.wrapped.register_comm_hook(self.data_group, hook)
+        group, form = self.data_group, self.program.hook_form
+        if form == "subgroup":
+            group = _alone(dist.get_backend(group))
+        if form == "wrapped":
+            hook = default_hooks.fp16_compress_wrapper(hook)
+        elif form and self.program.hook == "pytorch":
+            hook = default_hooks.fp16_compress_hook
+        training.wrapped.register_comm_hook(group, hook)
 
     @contextlib.contextmanager
     def no_sync(self, training):
@@ -191,14 +213,16 @@ def _split_layers(net, mesh, names):
 
 class Fsdp(Entry):
     def wrap(self, net):
-        from torch.distributed.fsdp import fully_shard
+        from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
         mesh, sides = self.meshes
+        policy = _precision(self.program, MixedPrecisionPolicy)
+        shard = functools.partial(fully_shard, mesh=mesh, mp_policy=policy)
         if self.program.mesh == "tensor":
             _split_layers(net, sides, self.program.split_layers)
         for module in [net.last] if self.program.tied else [net.last, net.middle]:
-            fully_shard(module, mesh=mesh, reshard_after_forward=self.program.reshard)
-        return fully_shard(net, mesh=mesh)
+            shard(module, reshard_after_forward=self.program.reshard)
+        return shard(net)
 
     def after_evaluation(self, training):
         for module in training.net.modules():  # without a backward pass they may stay gathered
@@ -221,7 +245,11 @@ class Fsdp(Entry):
 
 class Fsdp1(Entry):
     def wrap(self, net):
-        from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy
+        from torch.distributed.fsdp import (
+            FullyShardedDataParallel,
+            MixedPrecision,
+            ShardingStrategy,
+        )
 
         program, group = self.program, self.group
         strategy = "FULL_SHARD" if program.reshard else "SHARD_GRAD_OP"
@@ -234,6 +262,7 @@ class Fsdp1(Entry):
             sharding_strategy=ShardingStrategy[strategy],
             device_id=self.device,
             use_orig_params=True,
+            mixed_precision=_precision(program, MixedPrecision),
         )
         for name in ["last"] if program.tied else ["last", "middle"]:
             setattr(net, name, shard(getattr(net, name)))

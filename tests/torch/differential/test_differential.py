@@ -39,7 +39,10 @@ UNDER_AUTO = [
     {"fsdp": 2, "lone": "with_grad", "lone_replica": True},
     {"fsdp": 1, "reshard": False, "lone": "with_grad"},
     {"lone": "backward", "hook": "own", "hook_at": 2},
+    {"hook": "pytorch", "hook_form": "wrapped", "compiled_model": "outside", "iterators": True},
+    {"fsdp": 2, "mixed": "param_dtype", "lookahead": True, "second_group": True},
 ]
+SLOW_HABITS = ["compiled", "compiled_model"]
 
 
 def _run(programs, device):
@@ -76,7 +79,7 @@ def test_generated_programs_give_what_pytorch_gives(device):
 
 
 def test_the_variable_alone_breaks_no_generated_program(device):
-    programs = runner.choose(AUTO_PROGRAMS, 0, ["auto"], device=device, without=["compiled"])
+    programs = runner.choose(AUTO_PROGRAMS, 0, ["auto"], device=device, without=SLOW_HABITS)
     chosen = [compose(0, "auto", device, _NAMES, {"hosts": "abab", **one}) for one in UNDER_AUTO]
     outcomes = _run(programs + chosen, device)
     taken, left_alone = runner.takeovers([one for one in outcomes if one.program in programs])

@@ -8,7 +8,14 @@ import torch
 
 from . import detours, micro_batches
 from .model import Holder, Net, batch, layer, make_teacher
-from .optimizers import Accumulating, added_group, inner, make_optimizers, make_schedule
+from .optimizers import (
+    Accumulating,
+    Lookahead,
+    added_group,
+    inner,
+    make_optimizers,
+    make_schedule,
+)
 
 OVERFLOW_STEP, SPIKE_STEP = 1, 2
 
@@ -66,8 +73,15 @@ class Training:
             self._freeze(True)
 
     def _wrap(self):
+        form = self.program.compiled_model
+        for module in {"inside": [self.net], "blocks": [self.net.first, self.net.last]}.get(
+            form, ()
+        ):
+            module.compile(backend="eager")
         self.wrapped = self.entry.wrap(self.net)
         self.model = Holder(self.wrapped) if self.program.holder else self.wrapped
+        if form == "outside":
+            self.model = torch.compile(self.model, backend="eager")
         if self.program.hook and self.step >= self.program.hook_at:
             self.entry.register_hook(self)
 
@@ -77,7 +91,8 @@ class Training:
             self.schedule = make_schedule(self.program, made[0])
         self.optimizers = [self.entry.distribute(optimizer, self) for optimizer in made]
         if self.program.wrapper == "accumulating":
-            self.optimizers = [Accumulating(optimizer) for optimizer in self.optimizers]
+            wrapper = Lookahead if self.program.lookahead else Accumulating
+            self.optimizers = [wrapper(optimizer) for optimizer in self.optimizers]
 
     def _attach_optimizers(self):
         self.entry.attach(self)
@@ -196,9 +211,22 @@ class Training:
         with torch.set_grad_enabled(habit == "frozen"):
             return output, target + self.teacher(target) / 4
 
+    def _backward(self, loss):
+        program, inputs = self.program, None
+        if not program.iterators:
+            return loss.backward()
+        if program.is_ddp and program.checkpoint != "reentrant":
+            inputs = (one for one in self.net.parameters() if one.requires_grad)
+        torch.autograd.backward(iter([loss]), inputs=inputs)
+
     def _pass(self, part):
+        learn = self._learn
+        if self.program.compiled_model == "step":
+            learn = torch.compile(learn, backend="eager")
+        return learn(*batch(self.program, self.rank, self.step, part, self.device))
+
+    def _learn(self, arguments, target):
         program = self.program
-        arguments, target = batch(program, self.rank, self.step, part, self.device)
         precision = contextlib.nullcontext()
         if program.autocast:
             precision = torch.autocast(self.device.type, getattr(torch, program.autocast))
@@ -214,7 +242,7 @@ class Training:
         if overflows and self.step == OVERFLOW_STEP:
             scaled = scaled * float("inf")
         self.entry.before_backward(self, scaled)
-        scaled.backward()
+        self._backward(scaled)
         return loss.detach()
 
     def _pass_before_last(self, part):
@@ -324,6 +352,8 @@ class Training:
         program = self.program
         if program.earlier_model:
             detours.train_an_earlier_model(self)
+        if program.second_group:
+            detours.train_in_another_group(self)
         self._build()
         self.initial = self.weights()
         self.started = True

@@ -31,6 +31,8 @@ def _of_all_ranks(value):
 def _holders(program, name):
     """The other ranks that have the same part of a parameter as this one."""
     rank, sides = dist.get_rank(), program.sides
+    if program.hook_form == "subgroup":
+        return [rank]
     shards = 2 if program.mesh == "hybrid" else program.ranks if program.is_fsdp else 1
     layer, _, kind = name.partition(".")
     is_split = layer in program.split_layers and (layer, kind) != ("last", "bias")
@@ -90,7 +92,8 @@ class Worker:
         rank = self.rank.rank // program.sides
         entry = self.products[name](program, rank, self.rank.device, group)
         self.training = Training(program, entry)
-        if program.compiled:  # what Dynamo traces, and so how it rounds, depends on its cache
+        # What Dynamo traces, and so how it rounds, depends on its cache.
+        if program.compiled or program.compiled_model:
             torch.compiler.reset()
         with entry.process():
             return self.training.run()
@@ -186,7 +189,7 @@ class Worker:
                 verdict, reason = self.judge(index, program)
                 is_taken = self.training and self.training.entry.is_taken
                 self.training = None
-                if program.compiled:
+                if program.compiled or program.compiled_model:
                     torch.compiler.reset()
                 gc.collect()  # a crash in a destructor is this program's
                 self.write(index, verdict=verdict, reason=reason, is_taken=is_taken)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import gc
 from pathlib import Path
 
-from ... import _compiler, _patches, _unused
-from .. import _attach
+from ... import _patches, _unused
+from .. import _attach, _compiler
 from .._attach import others
 from .._attach.options import is_on
 from . import frameworks, models, settings
@@ -33,7 +33,7 @@ def install() -> str:
     settings.current = settings.read()
     if is_on(settings.ALL_CALLS):
         backends.replace()
-    boundary.listen(_patches.NEW_BACKENDS, backends.with_mark)
+    boundary.listen(_patches.NEW_BACKENDS, backends.on_new_group)
     boundary.listen(_patches.EXIT, ending.note_exit)  # atexit handlers do not get the exit status
     boundary.guarded(_watch)()
     return settings.current.options.problem

@@ -225,6 +225,8 @@ def _decide(model: Any, is_trained: bool, set_up: Callable[[Options], object]) -
         return
     except Objection as objection:
         if is_trained:
+            if _compress.is_compressed(model) and attachment_of(model) is None:
+                _compress.reducer_of(model).close()  # The setup has failed half way.
             leave_alone(model, objection, is_first)
             return
         _release_weights(model)

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from .... import _patches, _torch_private
+from .... import _torch_private
 from ... import _groups
 from ..._attach import Attachment, State, checkpoints, optimizers_of, own
 from ..._gradients.reducer import weakly
@@ -52,7 +52,7 @@ class _LazyStates(dict[str, Any]):
         return collections.OrderedDict, (), None, None, iter({**states, **self.loaded}.items())
 
 
-def _on_save(state: dict[str, Any], optimizer: Optimizer, /, *_: Any, **__: Any) -> None:
+def on_save(state: dict[str, Any], optimizer: Optimizer, /, *_: Any, **__: Any) -> None:
     """Adds a placeholder under the key "tersum" to `state`, the result of optimizer.state_dict().
 
     The placeholder fetches Tersum's states when it is pickled or copied. Nothing is added if no
@@ -68,12 +68,6 @@ def _on_save(state: dict[str, Any], optimizer: Optimizer, /, *_: Any, **__: Any)
     }
     if lazy.loaded or lazy.carriers:
         state[KEY] = lazy
-
-
-def _extend_saving() -> None:
-    """Makes optimizer.state_dict() include Tersum's states from now on, if it does not yet."""
-    if _patches.EXIT.is_active and not _patches.SAVED_OPTIMIZER.is_active:
-        _patches.SAVED_OPTIMIZER.add(_on_save, only_looks=True)
 
 
 def _forget_with_optimizers(*_: object) -> None:
@@ -99,7 +93,6 @@ def on_load(_: None, optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
         _loaded.pop(parameter, None)
         if saved and str(index) in saved:
             _loaded[parameter] = saved[str(index)]
-            _extend_saving()
     optimizer_state.note(None, optimizer)  # A copy of an optimizer is not known yet.
     _forget_with_optimizers()
 
@@ -167,7 +160,6 @@ class Carrier:
             attachment.handle._before_change = weakly(self._before_exchange)
         self._collector = Collector(attachment) if needs_others else None
         if not attachment.options.is_dense:
-            _extend_saving()
             _carriers[self] = None
 
     def key_in(self, optimizer: Optimizer) -> str | None:

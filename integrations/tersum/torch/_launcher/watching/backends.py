@@ -61,14 +61,11 @@ def replace() -> None:
     _undo.append(_patches.SUBGROUP.add(functools.partial(_with_tersum, False)))
 
 
-def init_process_group(function: Any, /, *arguments: Any, **keywords: Any) -> Any:
-    """Calls PyTorch's `function` of that name, for a call that has begun before replace()."""
+def with_replacement(function: _patches.Function) -> _patches.Function:
+    """Returns init_process_group(), which is `function`, as replace() would have patched it."""
     if _undo and _patches.DEFAULT_GROUP.is_active and not _asked:
-        return _with_tersum(True, function, *arguments, **keywords)
-    result = function(*arguments, **keywords)
-    if _votes.has_withdrawn():
-        _votes.withdraw("")  # It must withdraw from the new group too.
-    return result
+        return functools.partial(_with_tersum, True, function)
+    return function
 
 
 def _watch_backends(store: dist.Store, size: int, waited: float) -> None:
@@ -114,12 +111,22 @@ def _create_replaced(function: Any, bound: inspect.BoundArguments, store: dist.S
     return function(*bound.args, **bound.kwargs)
 
 
-def with_mark(function: Any, /, *arguments: Any, **keywords: Any) -> Any:
+def on_new_group(function: Any, /, *arguments: Any, **keywords: Any) -> Any:
     """Calls PyTorch's `function` that creates a group. For the default group, leaves a mark."""
     bound = inspect.signature(function).bind(*arguments, **keywords)
     given = bound.arguments
     if given["global_ranks_in_group"] or given["group_size"] < 2:  # MPI gives -1, and has no store
-        return function(*arguments, **keywords)
+        made = function(*arguments, **keywords)
+    else:
+        made = _create_with_mark(function, bound)
+    if _votes.has_withdrawn():
+        _votes.withdraw("")  # It must withdraw from the new group too.
+    return made
+
+
+def _create_with_mark(function: Any, bound: inspect.BoundArguments) -> Any:
+    """Leaves this rank's mark, and creates the default group by calling `function`."""
+    given, arguments, keywords = bound.arguments, bound.args, bound.kwargs
     store = dist.PrefixStore(f"{given['group_name']}/", given["store"])
     options = settings.current.options
     mark = {"backend": str(given["backend"]), "sync": options.sync, "auto": settings.current.spec}

@@ -194,6 +194,7 @@ def watch() -> None:
     fsdp, (options, mode, *_) = _patches.FSDP1_FORWARD.module, settings.current
     listen(_patches.NEW_OPTIMIZER, optimizer_state.note)
     listen(_patches.LOADED_OPTIMIZER, carrier.on_load)
+    listen(_patches.SAVED_OPTIMIZER, carrier.on_save)
     listen(_patches.NEW_DDP, _on_ddp)
     listen(_patches.DDP_FORWARD, _before_forward)
     listen(_patches.BACKWARD, _before_backward)
