@@ -7,6 +7,7 @@ model.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import weakref
 from collections.abc import Mapping
@@ -316,12 +317,15 @@ def compress(
         _refuse(kind, clip=clip, check_every=check_every)
         source = _source_of_sharded(model, by_name, scaler, weights, local.spec_of(accumulation))
     _unused.note_exchange(compressor, rules)
-    backends = [] if choice.is_dense else list(map(backend_of, groups_of(model)))
-    ranks = [one.rank() for one in (*backends, *getattr(source, "outside_backends", ()))]
-    is_first = not any(ranks if backends else [dist.get_rank()])
-    if names and is_first and any(one.requires_grad for one in model.parameters()):
-        _rules.report_unmatched(model, choice, names)
-    reducer = _reducers[model] = Reducer(model, source, backends)
+    with contextlib.ExitStack() as on_error:
+        on_error.callback(source.close)
+        backends = [] if choice.is_dense else list(map(backend_of, groups_of(model)))
+        ranks = [one.rank() for one in (*backends, *getattr(source, "outside_backends", ()))]
+        is_first = not any(ranks if backends else [dist.get_rank()])
+        if names and is_first and any(one.requires_grad for one in model.parameters()):
+            _rules.report_unmatched(model, choice, names)
+        reducer = _reducers[model] = Reducer(model, source, backends)
+        on_error.pop_all()
     order.reducers[reducer] = is_default
     _ever_compressed.add(untrained.module_of(model))
     reducer._follow(optimizers, scaler, watches=follow and not choice.is_dense)

@@ -110,13 +110,7 @@ class DdpSource:
             {p: p.dtype.to_real() for p, is_sparse in self._reduced.items() if not is_sparse},
             optimizers,
         )
-        (tap := tap_of(model)).register()
-        self._tap: Any = weakref.proxy(tap)
-        tap.on_bucket = self._on_bucket
-        self._hooks = [
-            model.register_forward_pre_hook(Hook(torch.compiler.disable(self._before_forward))),
-            model.register_forward_hook(Hook(torch.compiler.disable(self._after_forward))),
-        ]
+        self._tap: Any = weakref.proxy(tap := tap_of(model))
         self._order: GradientOrder | None = tap.watch_order()  # None once there is a plan
         self._usage = tap.watch_usage() if self._average.exchange.is_stateful else None
         if self._usage is None:
@@ -134,6 +128,12 @@ class DdpSource:
         self.has_scaler = scaler is not None
         # Runs before a backward pass changes the residuals, and returns where to add its norms.
         self.before_backward: Callable[[], Norms | None] = lambda: None
+        tap.register()  # This comes last, so that an error above leaves the model as it was.
+        tap.on_bucket = self._on_bucket
+        self._hooks = [
+            model.register_forward_pre_hook(Hook(torch.compiler.disable(self._before_forward))),
+            model.register_forward_hook(Hook(torch.compiler.disable(self._after_forward))),
+        ]
 
     def overlapped(self) -> Overlap:
         """Returns the model's one Overlap. After this, backward() need not wait for averages."""

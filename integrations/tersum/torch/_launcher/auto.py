@@ -92,18 +92,22 @@ class Decision:
                 weights=_weights.spec_of(self._fixed.weights) or NONE
             )
 
-    def carry_out(self, set_up: Callable[[Verdict], object]) -> Verdict:
+    def carry_out(self, set_up: Callable[[Verdict], object], undo: Callable[[], None]) -> Verdict:
         """Decides after meet(), and calls set_up() unless the model is better left alone.
 
         Raises Objection on all ranks if it is, or if set_up() fails on any. Raises ValueError
         instead if what a further variable asks for cannot be done.
+
+        undo: Removes as much as set_up() has done on this rank.
         """
         self._voters.attempt(lambda: support.require_no_own_hook(self._model))
         try:
             verdict = self._decide()
             self._attempt(lambda: set_up(verdict))
         except Exception as error:
-            self._disconnect()
+            undo()
+            for group in self._opened:
+                _groups.disconnect(group)
             if self._is_asked_for and isinstance(error, Objection):
                 raise InvalidError(str(error)) from None
             raise
@@ -116,16 +120,17 @@ class Decision:
             """Returns action(). If that fails, the other ranks stop waiting for this one."""
             try:
                 return action()
-            except Exception:
-                self._disconnect()
+            except Exception as error:
+                if not isinstance(error, ValueError):  # All ranks raise those.
+                    self._abort()
                 raise
 
         return self._voters.attempt(hanging_up)
 
-    def _disconnect(self) -> None:
-        """Closes the connections that this decision has opened."""
-        for group in self._opened:
-            _groups.disconnect(group)
+    def _abort(self) -> None:
+        """Ends the calls of all ranks on the connections that this decision has opened."""
+        for group in filter(_groups.is_connected, self._opened):
+            _groups.backend_of(group).communicator.abort("the setup has failed")
 
     def _look(self) -> sizes.Sizes:
         """Returns the model's sizes. It raises if Tersum does not support the model."""

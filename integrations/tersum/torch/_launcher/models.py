@@ -212,12 +212,20 @@ def _decide(model: Any, is_trained: bool, set_up: Callable[[Options], object]) -
         else:
             set_up(verdict.options)
 
+    def undo() -> None:
+        """Takes back a setup that has failed on some rank."""
+        if (attachment := attachment_of(model)) is not None:
+            attachment.close()
+        elif _compress.is_compressed(model):
+            _compress.reducer_of(model).close()
+        _release_weights(model)
+
     record.is_being_decided = True
     try:
         decision.meet()
         _release_weights(model)  # Their memory counts as free.
         record.is_trained = is_trained
-        verdict = decision.carry_out(follow)
+        verdict = decision.carry_out(follow, undo)
     except Withdrawal:  # The rank that has withdrawn keeps what it has of the model.
         record.may_take_weights = False
         unwrapped.stop()
@@ -225,8 +233,6 @@ def _decide(model: Any, is_trained: bool, set_up: Callable[[Options], object]) -
         return
     except Objection as objection:
         if is_trained:
-            if _compress.is_compressed(model) and attachment_of(model) is None:
-                _compress.reducer_of(model).close()  # The setup has failed half way.
             leave_alone(model, objection, is_first)
             return
         _release_weights(model)
