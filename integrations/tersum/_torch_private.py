@@ -98,7 +98,7 @@ def has_met(group: dist.ProcessGroup) -> bool:
 def count_collectives() -> int | None:
     """Returns how many collectives this rank has started, or None if a backend cannot tell."""
     try:
-        groups = all_groups()
+        groups: list[Any] = all_groups()
         return sum(its._get_sequence_number_for_group() for its in groups if its.size() > 1)
     except (AttributeError, RuntimeError):
         return None

@@ -98,7 +98,8 @@ def partitioned_parameters(engine: Any) -> list[torch.Tensor]:
     if not trains(engine) or engine.zero_optimization_stage() == 0:
         return []
     names = "bit16_groups", "bf16_groups", "fp16_groups"
-    groups = next(filter(None, (getattr(engine.optimizer, name, None) for name in names)), [])
+    found = (getattr(engine.optimizer, name, None) for name in names)
+    groups: list[list[torch.Tensor]] = next(filter(None, found), [])
     return [parameter for group in groups for parameter in group]
 
 

@@ -116,6 +116,7 @@ def release(model: Any) -> bool:
     parameters = all_parameters(model)
     _reloaded.difference_update(parameters)
     states = [state for one in parameters for state in _loaded.pop(one, ())]
+    _forget_with_optimizers()  # A framework may have given them other parameters.
     return any("step" not in state for state in states)
 
 
