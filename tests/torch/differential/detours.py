@@ -25,7 +25,7 @@ def train_in_another_group(training):
     other = entry.another(short)
     other.group = dist.new_group(backend=dist.get_backend(entry.group))
     weights, _ = type(training)(short, other).run()
-    training.observed["a weight of the first stage"] = weights["last.weight"]
+    training.observed.update({f"{name} of the first stage": one for name, one in weights.items()})
     dist.barrier()
     dist.destroy_process_group(other.group)
 

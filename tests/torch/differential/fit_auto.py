@@ -79,7 +79,7 @@ def _fit_further_habits(p):
         p.avoid("wrapper", "zero")
     if p.lookahead:
         p.wrapper = "accumulating"
-    if not p.sharded:
+    if not p.sharded or (p.is_fsdp1 and p.lone):  # With both, plain FSDP1 may hang.
         p.reset("mixed")
     if p.mixed:  # FSDP casts only parameters and inputs.
         p.reset("buffers", "last_dtype", "autocast", "edit")
