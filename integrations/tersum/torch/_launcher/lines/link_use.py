@@ -13,7 +13,6 @@ from ..._counters import amount
 _MOST_SAMPLES = 1024
 _END = 0.1  # This fraction of the time in which the link was in use is the run's start or end.
 _CHANGED = 1.3  # A rate that differs by this factor is not the same.
-_UNSEEN = "it counts the other calls of the job's backend, and this host's other programs"
 
 
 def _totals() -> tuple[int, float]:
@@ -93,7 +92,7 @@ class LinkUse:
                 f"{amount(self._broadcast)} of that were the weights that DDP has broadcast: if "
                 "each host loads the same ones, give DDP init_sync=False"
             ]
-        return ["all else outweighs the steps. Tersum does not see what it is: " + _UNSEEN]
+        return ["all else outweighs the steps: it is the job's other traffic, or other programs'"]
 
     def lines(self, sent: int) -> list[str]:
         """Returns the lines on the link, given the bytes that this rank has sent for its models."""
