@@ -63,7 +63,8 @@ if job.entry == "direct":
 def weights():
     """This rank's weights, which takes no communication."""
     if job.kind == "fsdp1":
-        return [handle.flat_param._local_shard for handle in flat_handles()]
+        flat = [handle.flat_param for handle in flat_handles()]
+        return [getattr(one, "_local_shard", one.data) for one in flat]  # The first pass sets it.
     if job.kind == "fsdp2":
         return [one.to_local() for one in net.state_dict().values()]
     return [getattr(one, "ds_tensor", one).detach() for one in net.parameters()]
