@@ -131,6 +131,8 @@ BUSY = """if True:
 
     def late_batch(number):
         small_gpt.batch, values = batch, batch(number).to("simgpu")
+        # A first launch waits for all streams, in a vote as in the program's own collective.
+        torch.distributed.all_gather([values.clone(), values.clone()], values)
         if not started and torch.distributed.get_rank() == 1:
             torch.simgpu.synchronize()
             torch.simgpu.empty_cache()
