@@ -248,6 +248,18 @@ def test_the_blocks_of_one_network_share_their_lines(is_trained, hosts, words):
     assert said.count(words) == 1 and said.count("the same for the other blocks") == 1
 
 
+def fails_to_save(rank):
+    model = wrapped("ddp")
+    train(model, optimizer=(optimizer := torch.optim.AdamW(model.parameters())))
+    sys.modules["tersum.torch._launcher.residuals.carrier"].Carrier.key_in = lambda *_: 1 / 0
+    with pytest.raises(ZeroDivisionError):
+        optimizer.state_dict()
+
+
+def test_an_error_after_a_takeover_is_not_hidden():
+    assert LEFT not in run(fails_to_save, auto=LEAN).said
+
+
 def moves_its_model_after_loading(rank):
     """Module.to() swaps the tensors of fully_shard(), which no weak reference may refer to."""
     model = wrapped("fsdp2")

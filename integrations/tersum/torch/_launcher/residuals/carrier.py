@@ -23,6 +23,7 @@ from ..._gradients.reducer import weakly
 from ..._gradients.tap import all_parameters
 from ..._wrappers import parameters_of
 from .. import optimizer_state
+from ..watching import boundary
 from .collector import Collector
 
 KEY = "tersum"
@@ -58,6 +59,8 @@ def on_save(state: dict[str, Any], optimizer: Optimizer, /, *_: Any, **__: Any) 
     The placeholder fetches Tersum's states when it is pickled or copied. Nothing is added if no
     model's state is saved with this optimizer.
     """
+    if _carriers:  # An error must not silently cost a checkpoint its residuals.
+        boundary.cross()
     lazy = _LazyStates()
     indexed = enumerate(parameters_of(optimizer) if _loaded else ())
     lazy.loaded = {str(index): _loaded[one] for index, one in indexed if one in _loaded}
