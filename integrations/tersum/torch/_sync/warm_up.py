@@ -12,6 +12,7 @@ from ..._tensors import ELEMENT_TYPES
 from .._elastic.average import ElasticAverager
 from .._elastic.gradients import Trainable
 from .._elastic.steps import Steps
+from .._gradients.rules import Choice
 from .._wrappers import parameters_of
 from . import rules
 from .hooks import ProcessHooks, StepHooks
@@ -20,12 +21,14 @@ from .hooks import ProcessHooks, StepHooks
 def _choice_of(method: str) -> tuple[str, str]:
     """Returns the compressor and the rules for gradients from a spec "bsp|compressor;rules".
 
-    For any other method it returns ("", ""). Such a method averages gradients only in its initial
-    warm-up steps, for which the settings, such as TERSUM_COMPRESSOR, choose the compressor.
+    Any other method averages gradients only in its initial warm-up steps. For these the settings
+    choose the compressor, such as TERSUM_COMPRESSOR or TERSUM_AUTO.
     """
     head, _, own_rules = method.partition(";")
     name, _, compressor = head.partition("|")
-    return (compressor.strip(), own_rules) if name.strip().startswith("bsp") else ("", "")
+    if not name.strip().startswith("bsp"):
+        compressor = own_rules = ""
+    return Choice.of(compressor.strip()).compressor, own_rules
 
 
 class WarmUp:
