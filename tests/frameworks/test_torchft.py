@@ -20,12 +20,22 @@ def tcp_store():
     return dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 
 
-def replica(rank, folder, lighthouse, is_native):
-    """Replicas 0 and 1 begin. Replica 0 is killed in a step; then replica 2 starts and heals."""
+def replica(rank, folder, is_native):
+    """Replicas 0 and 1 begin. Replica 0 is killed in a step; then replica 2 starts and heals.
+
+    Replica 1 has the lighthouse. Its threads read the environment, so it would crash in pytest's
+    process, which writes to that.
+    """
     from tersum.torchft import ProcessGroupTersum
     from torchft.checkpointing.pg_transport import PGTransport
+    from torchft.coordination import LighthouseServer
 
     board = dist.FileStore(str(folder / "board"), -1)
+    if rank.rank == 1:
+        lighthouse = LighthouseServer(
+            bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=60_000, heartbeat_timeout_ms=3_000
+        )
+        board.set("lighthouse", "http://127.0.0.1:" + lighthouse.address().rsplit(":", 1)[1])
     board.set(f"imported {rank.rank}", "")
     board.wait([f"imported {other}" for other in range(rank.size)])
     if rank.rank == 2:
@@ -48,7 +58,7 @@ def replica(rank, folder, lighthouse, is_native):
         store_addr="127.0.0.1",
         store_port=store.port,
         hostname="127.0.0.1",
-        lighthouse_addr=lighthouse,
+        lighthouse_addr=board.get("lighthouse").decode(),
         checkpoint_transport=PGTransport(group, LONG, torch.device("cpu")),
         use_async_quorum=False,
     )
@@ -76,18 +86,7 @@ def replica(rank, folder, lighthouse, is_native):
 
 @pytest.mark.parametrize("is_native", [False, True] if RECONFIGURES else [False])
 def test_training_outlives_a_killed_replica_and_heals_a_new_one(tmp_path, is_native):
-    from torchft.coordination import LighthouseServer
-
-    lighthouse = LighthouseServer(
-        bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=60_000, heartbeat_timeout_ms=3_000
-    )
-    address = "http://127.0.0.1:" + lighthouse.address().rsplit(":", 1)[1]
-    try:
-        results = run_ranks(
-            replica, tmp_path, address, is_native, ranks=3, backend=None, may_die=[0]
-        )
-    finally:
-        lighthouse.shutdown()
+    results = run_ranks(replica, tmp_path, is_native, ranks=3, backend=None, may_die=[0])
     killed, (steps, weight), (_, healed) = results
     assert killed == -signal.SIGKILL
     since_both = steps[steps.index((2, 1.5, False)) :]
