@@ -17,6 +17,7 @@ const std::vector<Preset>& presets() {
   static const std::vector<Preset> all{
       {"lean", "lean:bits=4", "a seventh of the bytes, and no state; start here"},
       {"tune", "lean:bits=2", "a fourteenth of the bytes, and no state; for fine-tuning"},
+      {"muon", "qint:bits=8,rounding=stochastic", "a quarter of the bytes, and no state; for Muon"},
       {"safe", "qint:bits=8+ef", "learns as without compression; a quarter of the bytes"},
       {"small", "qint:bits=4,block=64+ef", "a seventh of the bytes, with error feedback"},
       {"tiny", "topk:ratio=0.01+ef", "a fortieth of the bytes on 4 hosts; for SGD, not for Adam"},

@@ -5,6 +5,7 @@
 A Llama-like model learns the installed Python sources from scratch with each spec. The model of
 the first spec is then fine-tuned on C and C++ headers with each spec. No text is seen twice.
 "none/2" is dense with another order of the batches, and shows how much two dense runs differ.
+"none/70%" is dense with that share of the steps, and shows what a step is worth.
 """
 
 from __future__ import annotations
@@ -13,40 +14,26 @@ import argparse
 import copy
 import importlib
 import math
-import random
 import site
-from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import tersum.torch
 import torch
 import torch.distributed as dist
 import transformers
+from tasks import texts
 from torch import Tensor
 
 WORDS, HELD_OUT_STEPS = 8192, 4
-_CHARACTERS_OF_A_TOKEN, _MOST_OF_A_FILE = 5, 60_000
-
-
-def texts(roots: Sequence[str], suffixes: set[str], tokens: int) -> list[str]:
-    """Returns the beginnings of shuffled files, with enough characters for so many tokens."""
-    files = sorted(one for root in roots for one in Path(root).rglob("*") if one.suffix in suffixes)
-    random.Random(0).shuffle(files)
-    found, left = [], _CHARACTERS_OF_A_TOKEN * tokens
-    for file in filter(Path.is_file, files):
-        found.append(file.read_bytes()[:_MOST_OF_A_FILE].decode(errors="ignore"))
-        if (left := left - len(found[-1])) < 0:
-            break
-    return found
+_CHARACTERS_OF_A_TOKEN = 5
 
 
 def corpora(options: argparse.Namespace) -> list[Tensor]:
     """Returns the rows of tokens for training from scratch, and those for fine-tuning."""
     each, packages = dist.get_world_size() * options.rows * options.length, site.getsitepackages()
-    tokens = [(steps + HELD_OUT_STEPS) * each for steps in options.steps]
-    first = texts(packages, {".py"}, tokens[0])
-    second = texts([*packages, "/usr/include"], {".h", ".hpp", ".cuh"}, tokens[1])
+    sizes = [_CHARACTERS_OF_A_TOKEN * (steps + HELD_OUT_STEPS) * each for steps in options.steps]
+    first = texts(packages, {".py"}, sizes[0])
+    second = texts([*packages, "/usr/include"], {".h", ".hpp", ".cuh"}, sizes[1])
     coder = importlib.import_module("tokenizers").ByteLevelBPETokenizer()
     coder.train_from_iterator(first[:800], vocab_size=WORDS, show_progress=False)
     rows = []
@@ -57,20 +44,31 @@ def corpora(options: argparse.Namespace) -> list[Tensor]:
     return rows
 
 
+def optimizer_of(model: Any, name: str) -> torch.optim.Optimizer:
+    """Returns AdamW, or Muon with AdamW for the weights that are no hidden matrices."""
+    if name == "muon":
+        return tersum.torch.MuonAdamW(model, momentum=0.95)
+    is_gpu = model.device.type == "cuda"
+    return torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), weight_decay=0, fused=is_gpu)
+
+
 def train(start: Any, rows: Tensor, way: str, phase: int, options: argparse.Namespace) -> Any:
     """Trains a copy of `start`, prints its row of the table, and returns it.
 
     phase: 0 is from scratch, and 1 is fine-tuning.
     """
-    spec, _, seed = way.partition("/")
+    spec, _, variant = way.partition("/")
     rank, each, device = dist.get_rank(), dist.get_world_size() * options.rows, start.device
     held_out, rows = rows[: HELD_OUT_STEPS * each], rows[HELD_OUT_STEPS * each :]
     steps, is_gpu = min(options.steps[phase], len(rows) // each), device.type == "cuda"
-    order = torch.randperm(len(rows), generator=torch.Generator().manual_seed(int(seed or 1)))
+    seed = int(variant) if variant.isdigit() else 1
+    if variant.endswith("%"):
+        steps = steps * int(variant[:-1]) // 100
+    order = torch.randperm(len(rows), generator=torch.Generator().manual_seed(seed))
     model = copy.deepcopy(start)
     wrapped = torch.nn.parallel.DistributedDataParallel(model, init_sync=False)
     reducer = tersum.torch.compress(wrapped, "bf16" if spec == "none" and is_gpu else spec)
-    adam = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), weight_decay=0, fused=is_gpu)
+    optimizer = optimizer_of(model, options.optimizer)
 
     def loss_of(module: Any, batch: Tensor) -> Any:
         batch = batch.to(device).long()
@@ -79,12 +77,13 @@ def train(start: Any, rows: Tensor, way: str, phase: int, options: argparse.Name
 
     for step in range(steps):
         factor = min(10 * (step + 1) / steps, 0.55 + 0.45 * math.cos(math.pi * step / steps))
-        adam.param_groups[0]["lr"] = options.rates[phase] * factor
+        for group in optimizer.param_groups:
+            group["lr"] = options.rates[phase] * factor
         first = step * each + rank * options.rows
         loss_of(wrapped, rows[order[first : first + options.rows]]).backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        adam.step()
-        adam.zero_grad()
+        optimizer.step()
+        optimizer.zero_grad()
     reducer.close()
     with torch.no_grad():
         loss = torch.stack([loss_of(model, one) for one in held_out.split(options.rows)]).mean()
@@ -101,6 +100,7 @@ def main() -> None:
     )
     parser.add_argument("specs", nargs="+", help='the first should be "none"')
     parser.add_argument("--device", default="cuda", choices=("cuda", "cpu"))
+    parser.add_argument("--optimizer", default="adamw", choices=("adamw", "muon"))
     parser.add_argument("--width", type=int, default=768)
     parser.add_argument("--layers", type=int, default=12)
     parser.add_argument("--rows", type=int, default=16, help="sequences for each rank")

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import random
 import sysconfig
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +14,24 @@ from torch import nn
 WARM_UP = 0.05  # share of the steps
 CHARACTERS_OF_A_FILE = 20_000
 HELD_OUT_TOKENS = 8192
+_MOST_OF_A_FILE = 60_000
 
 
 def rate_factor(step: int, steps: int) -> float:
     """Returns the factor of the learning rate: a linear warm-up, and then a linear decay."""
     return min((step + 1) / (WARM_UP * steps), (1 - step / steps) / (1 - WARM_UP), 1)
+
+
+def texts(roots: Sequence[str], suffixes: set[str], characters: int) -> list[str]:
+    """Returns the beginnings of shuffled files, with so many characters if there are enough."""
+    files = sorted(one for root in roots for one in Path(root).rglob("*") if one.suffix in suffixes)
+    random.Random(0).shuffle(files)
+    found, left = [], characters
+    for file in filter(Path.is_file, files):
+        found.append(file.read_bytes()[:_MOST_OF_A_FILE].decode(errors="ignore"))
+        if (left := left - len(found[-1])) < 0:
+            break
+    return found
 
 
 class FineTuning:

@@ -91,11 +91,10 @@ constexpr std::uint32_t step_above(std::uint32_t bits) noexcept {
 }
 
 /// True if `ranks` ranks send each other their whole payloads, and nobody encodes the sum. For two
-/// ranks that is no more bytes. Wider codes gain too little to change their results, and methods
-/// with residuals keep one for the sum.
+/// ranks that is no more bytes. Methods with residuals keep one for the sum instead.
 inline bool swaps_payloads(const CompressorTraits& traits, int ranks) noexcept {
-  return ranks == 2 && traits.wire_id == wire_id::kLean && traits.wire_version == wire_version(2) &&
-         !traits.keeps_gradients && !traits.sends_changes;
+  return ranks == 2 && traits.wire_id == wire_id::kLean && !traits.keeps_gradients &&
+         !traits.sends_changes;
 }
 
 }  // namespace tersum::compressors::lean

@@ -96,6 +96,14 @@ JOBS = {
     "auto_frameworks_lean": _in_frameworks(auto=LEAN),
     "auto_frameworks_residuals": _in_frameworks(auto=TOPK),
 }
+# In these all-reduces of two hosts, the recorded releases encoded the sum, and today's does not.
+ENCODED_THEIR_SUMS = {
+    "reducers": ("ddp_lean",),
+    "wrapped": ("ddp_lean",),
+    "auto_lean": ("rank_0_saves", *PICKLED),
+    "auto_lean_on_two_by_two": ("hsdp",),
+    "auto_frameworks_lean": ("trainer", "accelerator", "lightning_trainer"),
+}
 
 
 def cases(with_frameworks):
@@ -180,7 +188,14 @@ def check(commit, name, program, resumes, is_left_alone=False):
     results, recorded = _repeated(commit, name, resumes, is_left_alone)
     errors = [result for result in results[program] if isinstance(result, str)]
     assert not errors, "\n".join(errors)
-    torch.testing.assert_close(results[program], recorded[program], rtol=1e-5, atol=1e-5)
+    if program not in ENCODED_THEIR_SUMS.get(name, ()):
+        torch.testing.assert_close(results[program], recorded[program], rtol=1e-5, atol=1e-5)
+        return
+    # They differ by the noise of that encoding. With a lost step number the ranks' own encodings
+    # would have other draws too, and the distance would be 1.7 times as large.
+    for ours, theirs in zip(results[program], recorded[program]):
+        assert torch.equal(ours, results[program][0])
+        assert (ours - theirs).norm() < (0.08 if resumes else 0.115) * theirs.norm()
 
 
 def _weights(job, folder, resumes):

@@ -67,7 +67,8 @@ Floats HostExchange::decoded(const Compressor& compressor, std::span<const float
 Floats HostExchange::step(const std::vector<Floats>& inputs, ReduceOp op,
                           const SliceContext& context) {
   const bool recompresses = compressor_->traits().aggregation == Aggregation::Recompress;
-  const bool swaps = inputs.size() == 2 && compressor_->spec() == "lean:bits=2";
+  const std::string spec = compressor_->spec();
+  const bool swaps = inputs.size() == 2 && spec.starts_with("lean:") && spec.find('+') == spec.npos;
   Floats result = recompresses && !swaps ? recompress(inputs, op, context) : merge(inputs, op, context);
   for (Part& part : parts_) {
     if (part.state) part.state->commit();

@@ -19,7 +19,7 @@ preload("deepspeed.runtime.zero.stage3", "deepspeed.runtime.zero.muon.muon_optim
 preload("deepspeed.module_inject.auto_ep_layer")
 
 MIB = 1 << 20
-LEAN, RESIDUALS = "preset:lean", "preset:small"
+LEAN, MUON, RESIDUALS = "preset:lean", "preset:muon", "preset:small"
 # With an eighth of the usual sizes, a model of width 512 has more gradients than may be in flight.
 EIGHTH = {"TERSUM_DEVICE_SLICE_BYTES": "2M", "TERSUM_DEVICE_CREDIT_BYTES": "8M"}
 CASES = {
@@ -28,6 +28,8 @@ CASES = {
     "usual-one-host": ("aa", Setup("ddp")),
     "usual-one-host-fsdp2": ("aa", Setup("fsdp2")),
     "ddp": ("aabb", Setup("ddp", width=512)),
+    "ddp-muon": ("aabb", Setup("ddp", MUON, width=512)),
+    "ddp-muon-alone": ("ab", Setup("ddp", MUON, width=512)),
     "ddp-residuals": ("ab", Setup("ddp", RESIDUALS, width=512)),
     "ddp-momentum": ("ab", Setup("ddp", "qint+ef+momentum=0.9", is_wide=True)),
     "ddp-powersgd": ("ab", Setup("ddp", "powersgd+ef")),
@@ -68,31 +70,32 @@ def test_a_gpu_holds_less_than_the_estimate(job, case):
     assert library + tensors <= estimate <= 2 * (library + tensors) + 64 * MIB
 
 
-def taken_at_the_setup(rank, dtype, hosts):
+def taken_at_the_setup(rank, dtype, hosts, spec):
     """The library takes all its buffers when it plans, so no gradient need exist."""
     group, size, found = dist.group.WORLD, 1 << 27, []
     backend, seats = _groups.backend_of(group), rank.size // hosts
 
-    def planned(backend, spec, **options):
+    def planned(backend, its_spec, **options):
         pieces = [Piece("w", at * size, (size,), dtype, at) for at in range(backend.size())]
-        return PieceSums("w", backend, Choice(spec, ";"), pieces, ["w"], rank.device, **options)
+        return PieceSums("w", backend, Choice(its_spec, ";"), pieces, ["w"], rank.device, **options)
 
-    kept = [planned(backend, LEAN), Deltas(group, Hosts(), Counters(), {"w": MIB}, rank.device)]
+    kept = [planned(backend, spec), Deltas(group, Hosts(), Counters(), {"w": MIB}, rank.device)]
     found.append(torch.simgpu.ledger().device - torch.accelerator.memory_reserved())
     first = rank.rank - rank.rank % seats
     kept.append(planned(backend.apart([*range(first, first + seats)]), "none", sums_on_gpus=True))
     return *found, torch.simgpu.ledger().device - torch.accelerator.memory_reserved()
 
 
+@pytest.mark.parametrize("spec", [LEAN, MUON])
 @pytest.mark.parametrize(("hosts", "dtype"), [(2, torch.bfloat16), (3, torch.float32)])
-def test_the_library_keeps_to_its_bound_for_a_large_model(job, hosts, dtype):
+def test_the_library_keeps_to_its_bound_for_a_large_model(job, hosts, dtype, spec):
     environment = {"SIMGPU_DEVICES": "2", "SIMGPU_LAG_US": "0"}
     options = {"hosts": "aabbcc"[: 2 * hosts], "backend": "simnccl", "environment": environment}
-    ranks = job(taken_at_the_setup, dtype, hosts, **options)
+    ranks = job(taken_at_the_setup, dtype, hosts, spec, **options)
     gradients = sizes.GradientSizes(1 << 33, dtype.itemsize << 33, True, True)
     facts = facts_of(gradients, sizes.WeightSizes(1 << 34, 1 << 34, 2, 2, [], False), hosts, 2)
     for accumulation, taken in zip(("none", "local"), map(max, zip(*ranks))):
-        bound = memory._library_bytes(facts, Choices(LEAN, "delta", accumulation), memory.USUAL)
+        bound = memory._library_bytes(facts, Choices(spec, "delta", accumulation), memory.USUAL)
         print(f"{accumulation}: {taken / MIB:.0f} of {bound / MIB:.0f} MiB")
         assert bound / 2 < taken <= bound
 
@@ -102,12 +105,14 @@ LARGE = {"weights": "delta", "words": 70}
 WITH_LARGE_EMBEDDING = {
     "fsdp2-bf16": Setup("fsdp2", **LARGE),
     "fsdp2-fp32": Setup("fsdp2", is_wide=True, **LARGE),
+    "fsdp2-muon": Setup("fsdp2", MUON, **LARGE),
     "fsdp2-local": Setup("fsdp2", accumulation="local", **LARGE),
     "fsdp1-bf16": Setup("fsdp1", **LARGE),
     "fsdp1-fp32": Setup("fsdp1", is_wide=True, **LARGE),
     "hsdp-bf16": Setup("hsdp", words=70),
     "hsdp-fp32": Setup("hsdp", is_wide=True, words=70),
     "zero2-bf16": Setup("zero2", bucket=10**7, **LARGE),
+    "zero2-muon": Setup("zero2", MUON, bucket=10**7, **LARGE),
     "zero2-fp32": Setup("zero2", is_fp32=True, **LARGE),
     "zero3-bf16": Setup("zero3", bucket=10**7, **LARGE),
     "zero3-fp32": Setup("zero3", is_fp32=True, **LARGE),

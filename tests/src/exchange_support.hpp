@@ -225,7 +225,8 @@ class SerialExchange {
                                   values);
     divide(values, payloads.size());
     const std::string spec = compressor_->spec();
-    const bool swaps = payloads.size() == 2 && (spec == "lean:bits=2" || spec == "lean:bits=1");
+    const bool swaps =
+        payloads.size() == 2 && spec.starts_with("lean:") && spec.find('+') == spec.npos;
     if (compressor_->traits().aggregation == Aggregation::Recompress && !swaps) {
       const Bytes again = encode(*reducer_, values, context(kReducerRank), reducer_state_.get());
       reducer_->decompress(again, context(kReducerRank), values);

@@ -62,6 +62,11 @@ def called_by(**fields: Any) -> Iterator[None]:
         _caller.reset(token)
 
 
+def is_called_by_launcher() -> bool:
+    """Returns whether the launcher has made the present call, and not the program."""
+    return _caller.get().is_launcher
+
+
 def written_out(spec: str) -> str:
     """Returns a compressor spec with all its parameters, or as it is if it is invalid."""
     text, size = ctypes.create_string_buffer(1 << 16), ctypes.c_size_t()

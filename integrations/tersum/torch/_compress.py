@@ -8,6 +8,7 @@ model.
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import weakref
 from collections.abc import Mapping
@@ -18,7 +19,7 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
 from .. import _unused
-from . import _agreement
+from . import _agreement, _muon_warning
 from ._agreement import Setting
 from ._elastic import order
 from ._elastic.job import job_of
@@ -231,8 +232,8 @@ def compress(
         rule overrides `compressor`. With fully_shard(), a pattern may also name a module that
         fully_shard() was called on.
     optimizer: The model's optimizer, or a list of them. Under DDP, compressors that send very
-        little work better if they know SGD's momentum, and with Adam a warning says if too little
-        is sent.
+        little work better if they know SGD's momentum, and a warning says if Adam or Muon gets too
+        few bits.
     scaler: The GradScaler, if there is one. Residuals, which are what compression has held back for
         later steps, are rescaled when its loss scale changes. DeepSpeed does not take it.
     clip: The maximum L2 norm of each parameter's gradient. Each rank clips its local gradient to
@@ -329,6 +330,9 @@ def compress(
     order.reducers[reducer] = is_default
     _ever_compressed.add(untrained.module_of(model))
     reducer._follow(optimizers, scaler, watches=follow and not choice.is_dense)
+    if is_first and not _agreement.is_called_by_launcher():  # That says it among its own lines.
+        if warning := _muon_warning.once(model, optimizers, choice):
+            logging.getLogger("tersum.torch").warning("tersum: %s", warning)
     return reducer
 
 

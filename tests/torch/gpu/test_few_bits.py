@@ -1,4 +1,4 @@
-"""With one and two bits, gradients on GPUs get the bits of gradients in host memory."""
+"""With the quantisers without state, gradients on GPUs get the bits of gradients in host memory."""
 
 import pytest
 import tersum.torch
@@ -6,6 +6,8 @@ import torch
 from gpu_support import TWO_HOSTS, TWO_HOSTS_OF_TWO
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+
+SPECS = {"lean:bits=1": 0.75, "lean:bits=2": 0.36, "preset:lean": 0.1, "preset:muon": 0.012}
 
 
 class Vector(nn.Module):
@@ -30,16 +32,16 @@ def average(rank, device, spec, dtype):
 
 
 def on_both(rank):
-    for spec in "lean:bits=1", "lean:bits=2":
+    for spec, error in SPECS.items():
         for dtype in torch.float32, torch.bfloat16:
             on_gpu, on_cpu, dense = (
                 average(rank, device, own, dtype).float()
                 for device, own in ((rank.device, spec), ("cpu", spec), ("cpu", "none"))
             )
             assert torch.equal(on_gpu, on_cpu), (spec, dtype)
-            assert 0.1 * dense.norm() < (on_gpu - dense).norm() < 1.5 * dense.norm()
+            assert error / 2 < (on_gpu - dense).norm() / dense.norm() < 2 * error
 
 
 @pytest.mark.parametrize("hosts", [TWO_HOSTS, TWO_HOSTS_OF_TWO])
-def test_one_and_two_bits_are_those_of_cpus(job, hosts):
+def test_the_bits_are_those_of_cpus(job, hosts):
     job(on_both, hosts=hosts)

@@ -117,6 +117,34 @@ def test_uneven_hosts_get_the_mean_of_all_ranks(job, kind):
     job(near_the_mean, kind, hosts="abbb")
 
 
+def error_of_a_step(rank, spec):
+    """Returns the squared error of an all-reduce, its bytes on the link, and its result."""
+    side = Side(rank)
+    model = side.ddp(nn.Embedding(512, 128))
+    reducer = tt.compress(model, spec)
+    draws = torch.randn(rank.size, 512, 128, generator=torch.Generator().manual_seed(0))
+    (model(torch.arange(512).to(rank.device)) * draws[rank.rank].to(rank.device)).sum().backward()
+    result, sent = model.module.weight.grad.cpu(), reducer.statistics()["link_sent_bytes"]
+    return float((result - draws.mean(0)).square().sum()), sent, result
+
+
+def errors_by_width(rank):
+    """The first step with error feedback has no residual yet, and encodes the sum again."""
+    specs = *(f"lean:bits={bits}" for bits in range(1, 5)), "lean:bits=4+ef"
+    return [error_of_a_step(rank, spec) for spec in specs]
+
+
+@pytest.mark.parametrize("hosts", ["ab", "aabb"])
+def test_two_hosts_encode_no_sum_at_any_width(job, hosts):
+    ranks = job(errors_by_width, hosts=hosts)
+    errors, sent, results = zip(*ranks[0])
+    assert all(wider < 0.5 * narrower for narrower, wider in zip(errors, errors[1:4]))
+    assert errors[3] <= 0.55 * errors[4]
+    assert sent[3] == pytest.approx(sent[4], rel=0.02)
+    for other in ranks[1:]:
+        assert all(torch.equal(result, its[2]) for result, its in zip(results, other))
+
+
 def unused_rows(rank):
     side = Side(rank)
     model = side.ddp(nn.Embedding(500, 100))

@@ -15,7 +15,7 @@ import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
 from .... import _torch_private
-from ... import _marks, _weights
+from ... import _marks, _muon_warning, _weights
 from ..._attach import Attachment, groups_of, optimizers_of
 from ..._attach.others import name_of
 from ..._counters import amount
@@ -208,6 +208,9 @@ def announcement(attachment: Attachment, plan: Plan | None) -> str:
         first += f" on {hosts} hosts{_link_of(plan.survey)}" if hosts > 1 else " on one host"
         lines += [_gradients(attachment, plan), *_weights_line(plan)]
         lines += [*_trial_lines(plan, options.is_dense), *plan.notes]
+    if not options.sync:
+        if warning := _muon_warning.once(model, attachment.optimizers, options.choice):
+            lines.append(f"Warning: {warning}")
     names = dict.fromkeys(_torch_private.backend_names(groups_of(model)[0]).values())
     lines.append(f"all other calls go through {' and '.join(names)}")
     if plan is not None and plan.variables:
