@@ -54,6 +54,10 @@ LARGE = ("--size", "8", "--batch", "2"), ("fsdp/bf16/recompute", "fsdp/bf16/reco
 FIRST_TESTS = [
     f"tests/torch/gpu/test_{name}.py" for name in ("few_bits", "on_one_card", "several_streams")
 ]
+LOSSES = {
+    "adamw": ("none", "none/2", "preset:lean", "preset:tune"),
+    "muon": ("none", "none/2", "none/70%", "preset:lean", "preset:muon"),
+}
 LOSS_TOLERANCE = 0.01
 TEST_PROGRAMS = {"cuda_test": "tests/cuda", "src_device_test": "tests/src"}
 SHARDS = 3
@@ -248,10 +252,11 @@ def probe(run: Run, name: str) -> None:
     keep_table(run, run.start(f"probe_{name}", 0.12, *command, **variables), f"The probe {name}")
 
 
-def held_out_loss(run: Run) -> None:
-    """Trains with 4 and 2 bits at 32,768 tokens a step, beside two dense orders."""
-    command = ("bench/loss/large_batches.py", "none", "none/2", "preset:lean", "preset:tune")
-    keep_table(run, run.start("loss", 1, *two_hosts(run), *PYTHON, *command), "The held-out loss")
+def held_out_loss(run: Run, optimizer: str) -> None:
+    """Trains with this optimizer at 32,768 tokens a step, dense and compressed."""
+    command = ("bench/loss/large_batches.py", *LOSSES[optimizer], "--optimizer", optimizer)
+    step = run.start(f"loss_{optimizer}", 1, *two_hosts(run), *PYTHON, *command)
+    keep_table(run, step, f"The held-out loss with {optimizer}")
 
 
 def floor_of(way: str) -> str:
@@ -397,7 +402,8 @@ def on_cards(run: Run, parts: Sequence[str]) -> None:
                 for ways in WAYS[:4], WAYS[4:5], WAYS[5:]:
                     timed(rate, auto, *ways)
     if "loss" in parts:
-        run.stage("loss", lambda: held_out_loss(run))
+        for name in LOSSES:
+            run.stage(f"loss {name}", functools.partial(held_out_loss, run, name))
     if "large" in parts:
         for auto in AUTO, "":
             timed(RATES[0], auto, *LARGE[0], *LARGE[1])

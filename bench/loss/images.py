@@ -45,7 +45,9 @@ def train(start: Any, data: tuple[Tensor, Tensor], spec: str, seed: int, steps: 
     reducer = tersum.torch.compress(model, spec)
     adam = torch.optim.AdamW(net.parameters(), fused=True)
     order = torch.randperm(len(images), generator=torch.Generator().manual_seed(seed))
-    for step, rows in enumerate(order.split(ROWS)[dist.get_rank() :: dist.get_world_size()][:steps]):
+    for step, rows in enumerate(
+        order.split(ROWS)[dist.get_rank() :: dist.get_world_size()][:steps]
+    ):
         adam.param_groups[0]["lr"] = RATE * min((step + 1) / 10, 1 - step / steps)
         adam.zero_grad()
         torch.autograd.backward(F.cross_entropy(model(images[rows]), labels[rows]))

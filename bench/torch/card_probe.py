@@ -47,7 +47,7 @@ def size() -> list[str]:
         """Returns the times of a trial. Only one of a new shape is run anew."""
         return trial.run(trial.Voters([world]), world, shape._replace(**changes), DEVICE).seconds
 
-    def count(side: Any, dtype: torch.dtype, _: int) -> int:
+    def count(side: Any, dtype: torch.dtype, *_: int) -> int:
         """Returns the elements of a large call."""
         return int(large // dtype.itemsize // side._unit * side._unit)
 

@@ -7,6 +7,8 @@ import random
 import re
 import subprocess
 import threading
+import types
+from unittest import mock
 
 import pytest
 import torch
@@ -139,6 +141,7 @@ def borrowed(rank, shape):
     ("hosts", "shape"),
     [
         ("aabb", SHARDED._replace(deltas=("delta", "delta:share=gpu"))),
+        ("ab", SHARDED._replace(deltas=("delta", "delta:share=gpu"))),
         ("aa", _trial.Shape(torch.float32, 10**9, (LEAN,))),
     ],
 )
@@ -151,6 +154,20 @@ def test_it_borrows_little_and_leaves_the_generators_alone(device, hosts, shape)
     for most, kept in run_ranks(borrowed, shape, **options):
         print(f"borrowed {most} bytes, and kept {kept}")
         assert most <= 64e6 and kept <= 1e6
+
+
+def rounds_of_the_timed_delta(rank):
+    with mock.patch.object(_trial.tersum, "Deltas", side_effect=_trial.tersum.Deltas) as made:
+        try_out(SHARDED._replace(gradient_bytes=0, deltas=("delta",)), rank.device)
+    return made.call_args.args[-1].slice_bytes
+
+
+def test_delta_is_timed_as_a_fine_tuning_would_use_it():
+    """With small rounds and half of the weights changed, a GPU's delta looks slower than NCCL."""
+    assert run_ranks(rounds_of_the_timed_delta, hosts="ab", backend="gloo") == [16 << 20] * 2
+    side = types.SimpleNamespace(shape=SHARDED)
+    before, after = (_trial.TersumSide.weights(side, 100_000, steps) for steps in (0, 1))
+    assert 0.1 < (before != after).float().mean() < 0.25
 
 
 def objections(rank, specs):

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from .. import _groups, _link
+from .._budget import USUAL
 from .._counters import Counters, Hosts, _own_host
 from .._gradients.exchange import Declared, Exchange
 from .._gradients.rules import Choice
@@ -25,9 +26,10 @@ _CPU = torch.device("cpu")
 _CHECKED = 16_384  # About so many elements are compared with the backend's.
 # A timed call has so many bytes if the link is fast enough: at least, and at most on CPUs and GPUs.
 _LEAST_BYTES, _MOST_ON_CPUS, _MOST_ON_GPUS = 1 << 20, 3 << 20, 8 << 20
+_ROUND_BYTES = 16 << 20  # what delta takes at a time in a job, unless the GPU has little room
 _RUNS = 3
 _LATE_STEP = 1 << 40  # No compressor warms up any more.
-_WEIGHT, _UPDATE = 0.02, 5e-5  # the usual sizes of a weight and of its change in a step
+_WEIGHT, _UPDATE = 0.02, 1e-5  # the usual sizes of a weight and of its change in fine-tuning
 
 
 class TersumSide:
@@ -60,10 +62,13 @@ class TersumSide:
         self.sent += int(each)
         return float(each / self.link)
 
-    def _timed_count(self, dtype: torch.dtype, model_bytes: int) -> int:
-        """Returns the elements of a call that takes long enough to be timed."""
+    def _timed_count(self, dtype: torch.dtype, model_bytes: int, round_bytes: int = 0) -> int:
+        """Returns the elements of a call that takes long enough to be timed.
+
+        round_bytes: The call may be large enough for two rounds of this size.
+        """
         filling = 3 * self.link * (LONG_ENOUGH + 4 * self._round_trip)
-        most = _MOST_ON_CPUS if self.device == _CPU else _MOST_ON_GPUS
+        most = _MOST_ON_CPUS if self.device == _CPU else max(_MOST_ON_GPUS, 2 * round_bytes)
         size = min(filling, max(model_bytes, _LEAST_BYTES), most, self.shape.most_bytes)
         return max(4 * self.count, int(size / dtype.itemsize / self._unit) * self._unit)
 
@@ -120,13 +125,16 @@ class TersumSide:
                 result = self._reduce(alone, spec, values, _CPU, 1)[0]
                 self.own_errors[spec] = self._largest(common.distance(result, values))
 
-    def _gather(self, spec: str, count: int, runs: int) -> dict[str, tuple[float, float]]:
+    def _gather(
+        self, spec: str, count: int, runs: int, round_bytes: int = 0
+    ) -> dict[str, tuple[float, float]]:
         """Gathers weights. Returns the seconds, and those of the link alone, by kind of call."""
         versions, rank = [self.weights(count, steps) for steps in (0, 1)], self.group.rank()
         whole = torch.empty_like(versions[0], device=self.device)
         own = whole.chunk(self.group.size())[rank]
         found: dict[str, tuple[float, float]] = {}
-        deltas = Deltas(self.group, Hosts(), Counters(), {"w": whole.nbytes}, self.device, spec)
+        planned, budget = {"w": whole.nbytes}, USUAL._replace(slice_bytes=round_bytes)
+        deltas = Deltas(self.group, Hosts(), Counters(), planned, self.device, spec, budget)
         for call in range(2 * runs + 1):  # The first sends all, and then each version comes twice.
             expected, sent = versions[(call + 1) // 2 % 2], deltas.statistics()["link_sent_bytes"]
             whole.zero_()
@@ -142,16 +150,22 @@ class TersumSide:
         return found
 
     def _try_weights(self) -> None:
-        """Times delta, and checks that it gives every weight its bits."""
-        shape = self.shape
-        count = self._timed_count(shape.weight_dtype, shape.weight_bytes)
-        element = shape.weight_dtype.itemsize
+        """Times delta, and checks that it gives every weight its bits.
+
+        A rank's threads pack the pieces of a round side by side. If it is alone on its host, the
+        trial's small rounds would leave all but one of them idle. Its buffers then take no GPU
+        memory, so it gets the rounds of a real job.
+        """
+        shape, element = self.shape, self.shape.weight_dtype.itemsize
+        rounds = _ROUND_BYTES if self.hosts == self.group.size() else 0
+        count = self._timed_count(shape.weight_dtype, shape.weight_bytes, rounds)
         latencies = self._gather(shape.deltas[0], self.count, 2)
-        for way, (seconds, on_link) in self._gather(shape.deltas[0], count, _RUNS).items():
+        times = self._gather(shape.deltas[0], count, _RUNS, rounds)
+        for way, (seconds, on_link) in times.items():
             small, large = (self.count * element, latencies[way][0]), (count * element, seconds)
             self.seconds[way] = max(common.seconds_per_byte(small, large), on_link / large[0])
         for spec in shape.deltas[1:]:
-            self._gather(spec, count, 1)
+            self._gather(spec, self._timed_count(shape.weight_dtype, shape.weight_bytes), 1)
 
     def run(self) -> None:
         """Measures the link, and tries all of Tersum's ways. Collective."""
