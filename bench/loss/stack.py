@@ -18,7 +18,7 @@ def _orthogonalized(matrices: Tensor) -> Tensor:
     """Returns the result of Muon's five Newton-Schulz steps for each of the matrices."""
     if matrices.shape[1] > matrices.shape[2]:
         return _orthogonalized(matrices.mT).mT
-    x = matrices / matrices.norm(dim=(1, 2), keepdim=True).clamp(min=1e-20)
+    x: Tensor = matrices / matrices.norm(dim=(1, 2), keepdim=True).clamp(min=1e-20)
     if x.is_cuda:
         x = x.bfloat16()
     for _ in range(5):
