@@ -3,8 +3,8 @@
     cmake --build BUILD --target tersum_round_trip
     harm.py BUILD [--device cuda] [--tokens N N] [SPEC...]
 
-Harm is the share of its steps that dense training could drop, and still reach the held-out loss of
-the compressed training. A shorter dense training, with a schedule of its own, shows what a step is
+A harm of 10 % means that dense training reaches the held-out loss of the compressed training with
+10 % fewer steps. A shorter dense training, with a schedule of its own, shows what a step is
 worth. Dense training with another order of the data is the noise floor.
 
 A small transformer learns the characters of the installed Python sources from scratch, and sees no
@@ -205,16 +205,16 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add, presets = parser.add_argument, ["preset:lean", "preset:tune", "preset:muon"]
-    add("build", type=Path)
-    add("specs", nargs="*", metavar="spec", default=presets, help=" ".join(presets))
+    add("build", type=Path, help="a build folder with the target tersum_round_trip")
+    add("specs", nargs="*", metavar="spec", default=presets, help=f"by default {' '.join(presets)}")
     add("--device", default="cpu", choices=("cpu", "cuda"))
-    add("--tokens", type=int, nargs="+", default=(256, 2048), help="of all hosts in a step")
-    add("--steps", type=int, default=1500)
-    add("--seeds", type=int, default=3, help="how many")
+    add("--tokens", type=int, nargs="+", default=(256, 2048), help="in a step (256 2048)")
+    add("--steps", type=int, default=1500, help="of a training (1500)")
+    add("--seeds", type=int, default=3, help="how many (3)")
     add("--rates", type=float, nargs="+", default=RATES, help="the learning rates to try")
-    add("--width", type=int, default=64)
-    add("--blocks", type=int, default=1)
-    add("--length", type=int, default=32, help="characters in a sequence")
+    add("--width", type=int, default=64, help="of the model (64)")
+    add("--blocks", type=int, default=1, help="of the model (1)")
+    add("--length", type=int, default=32, help="characters in a sequence (32)")
     add("--threads", type=int, default=torch.get_num_threads(), help="of the codec")
     options = parser.parse_intermixed_args()
     if min(options.steps, options.seeds, options.length, options.width, *options.tokens) < 1:

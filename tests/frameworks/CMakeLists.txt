@@ -4,7 +4,7 @@ if(TERSUM_SANITIZE OR NOT TERSUM_TOOLS)
 endif()
 string(JOIN " or " one_of_each test_the_adapter_does_what_the_launcher_does test_an_adapter_resumes_zero3
   test_results_are_exact_in_place test_jax_devices.py test_training_outlives "(crosses_the_link_once and (each or lightning))"
-  "(test_auto_in and zero3-3)" test_auto_never_breaks_trainers.py
+  "(test_auto_in and zero3-3)" test_auto_never_breaks_trainers.py test_muon_warning.py
   "(test_auto_only_looks.py and not on_all_ranks)")
 set(zero tests/frameworks/test_zero3.py tests/frameworks/test_zero_weights.py tests/frameworks/test_zero_window.py
   tests/frameworks/test_zero_accumulation.py tests/frameworks/test_zero_hpz.py)

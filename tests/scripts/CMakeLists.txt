@@ -10,6 +10,7 @@ tersum_pytest(scripts.test test_test_scripts.py)
 tersum_pytest(scripts.rerun test_rerun.py)
 tersum_pytest(scripts.gpu test_gpu_scripts.py)
 tersum_pytest(scripts.sleeping_sharded test_sleeping_sharded.py)
+tersum_pytest(scripts.harm test_harm.py)
 tersum_pytest(scripts.charts test_charts.py)  # and matplotlib and tqdm
 tersum_pytest(scripts.setup test_setup.py)
 tersum_pytest(scripts.demo test_demo_script.py SOAK emulation)

@@ -19,7 +19,7 @@ from ._compressed import compressed_bytes
 from ._gradients import rules
 from ._wrappers import is_deepspeed
 
-_WARNING = "Muon learns more slowly from gradients with so few bits. preset:muon avoids that"
+_WARNING = "Warning: Muon learns more slowly with fewer than 8 bits. preset:muon avoids that"
 _ENOUGH_BITS = 8
 _warned = WeakIdKeyDictionary()  # the optimizers that a warning has been about
 

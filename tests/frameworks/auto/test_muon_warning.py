@@ -10,7 +10,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from unchanged import LEAN, TAKEN, Net, batch, flat, run, wrapped
 
-WARNING = "Muon learns more slowly from gradients with so few bits. preset:muon avoids that"
+WARNING = "Warning: Muon learns more slowly with fewer than 8 bits. preset:muon avoids that"
 
 
 def muon_beside_adamw(net):
@@ -36,6 +36,7 @@ def partitioned(net):
 OPTIMIZERS = {
     "torch": muon_beside_adamw,
     "ours": lambda net: [tersum.torch.MuonAdamW(net)],
+    "late": muon_beside_adamw,
     "adamw": lambda net: [torch.optim.AdamW(net.parameters())],
     "no matrices": lambda net: [tersum.torch.MuonAdamW(net, adamw="*")],
     "chained": lambda net: [Both(net)],
@@ -50,6 +51,8 @@ def train(rank, kind, name):
         for block in net.layers:
             fully_shard(block, mesh=mesh)
     model = net if kind == "blocks" else wrapped(kind, net)
+    if name == "late":
+        model(batch(9)).backward()
     optimizers = OPTIMIZERS[name](net)
     for number in range(2):
         model(batch(number)).backward()
@@ -63,6 +66,7 @@ def train(rank, kind, name):
         ("ddp", "torch", LEAN, 1),
         ("fsdp2", "ours", "preset:tune", 1),
         ("blocks", "ours", LEAN, 1),
+        ("fsdp2", "late", LEAN, 1),
         ("ddp", "adamw", LEAN, 0),
         ("fsdp2", "ours", "preset:muon", 0),
         ("fsdp2", "ours", "none", 0),
@@ -70,11 +74,12 @@ def train(rank, kind, name):
 )
 def test_the_variable_warns_once_and_keeps_the_spec(kind, name, spec, count):
     said = run(train, kind, name, auto=spec).said
-    assert TAKEN in said and said.count(f"Warning: {WARNING}") == said.count("Muon") == count
+    assert TAKEN in said and said.count(WARNING) == said.count("Muon") == count
     assert spec == "none" or f"with {spec} on 2 hosts" in said
 
 
 def train_engine(rank):
+    torch.compiler.set_stance("force_eager")  # DeepSpeed would compile its Muon for 20 s.
     engine = engine_of(Net(), 2, optimizer={"type": "Muon", "params": {"lr": 0.01}})
     for number in range(3):
         engine.backward(engine(batch(number)))

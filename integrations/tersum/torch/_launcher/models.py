@@ -334,6 +334,15 @@ def attachment_if_taken(model: Any) -> Attachment | None:
     return attachment_of(model) if record_of(model).status is Status.TAKEN else None
 
 
+def check_new_optimizer(_: None, optimizer: Any, /, *__: Any, **___: Any) -> None:
+    """Warns if a Muon that is made after a model's takeover gets too few bits."""
+    for model, record in list(records.items()):
+        made = attachment_of(model) if record.status is Status.TAKEN else None
+        if made and made.is_first and _torch_private.is_initialised(optimizer):
+            if warning := report.muon_line(made, [optimizer]):
+                report.say(warning)
+
+
 def _is_beside_taken_model(model: Any) -> bool:
     """Returns whether TERSUM_AUTO has taken a trained model over on all ranks of these shards."""
     taken = [record.ranks for record in records.values() if record.ranks]

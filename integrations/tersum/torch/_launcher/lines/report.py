@@ -198,6 +198,13 @@ def announcement_of_weights(model: Any, plan: Plan) -> str:
     return "\n".join(lines)
 
 
+def muon_line(attachment: Attachment, optimizers: list[Any]) -> str:
+    """Returns the warning on Muon if one is due for these optimizers of a model, and else ""."""
+    if attachment.options.sync:
+        return ""
+    return _muon_warning.once(attachment.model(), optimizers, attachment.options.choice)
+
+
 def announcement(attachment: Attachment, plan: Plan | None) -> str:
     """Returns the lines for a model that has just been set up, with the decision first."""
     model, options = attachment.model(), attachment.options
@@ -208,9 +215,8 @@ def announcement(attachment: Attachment, plan: Plan | None) -> str:
         first += f" on {hosts} hosts{_link_of(plan.survey)}" if hosts > 1 else " on one host"
         lines += [_gradients(attachment, plan), *_weights_line(plan)]
         lines += [*_trial_lines(plan, options.is_dense), *plan.notes]
-    if not options.sync:
-        if warning := _muon_warning.once(model, attachment.optimizers, options.choice):
-            lines.append(f"Warning: {warning}")
+    if warning := muon_line(attachment, attachment.optimizers):
+        lines.append(warning)
     names = dict.fromkeys(_torch_private.backend_names(groups_of(model)[0]).values())
     lines.append(f"all other calls go through {' and '.join(names)}")
     if plan is not None and plan.variables:

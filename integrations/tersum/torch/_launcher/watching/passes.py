@@ -193,6 +193,7 @@ def watch() -> None:
     """Patches optimizers, DDP, FSDP and DeepSpeed, to apply the settings to each model."""
     fsdp, (options, mode, *_) = _patches.FSDP1_FORWARD.module, settings.current
     listen(_patches.NEW_OPTIMIZER, optimizer_state.note)
+    listen(_patches.NEW_OPTIMIZER, models.check_new_optimizer)
     listen(_patches.LOADED_OPTIMIZER, carrier.on_load)
     listen(_patches.SAVED_OPTIMIZER, carrier.on_save)
     listen(_patches.NEW_DDP, _on_ddp)
