@@ -30,7 +30,8 @@
 //            the last 8 bytes      the seed. compressors/wire/lean_format.hpp has the details
 // Size       24 + (8 bits + 2) B; fixed
 // Exchange   recompress. The noise of the sum's encoding does not average out over the ranks, so
-//            two ranks swap their payloads instead. With more, a sum of 1 or 2 bits gets one more.
+//            two ranks swap their payloads instead. With more ranks and fewer than 3 bits, the
+//            sum gets one bit more.
 #include "compressors/kernels/lean.hpp"
 
 #include "compressors/dense_method.hpp"

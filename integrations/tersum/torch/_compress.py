@@ -330,7 +330,8 @@ def compress(
     order.reducers[reducer] = is_default
     _ever_compressed.add(untrained.module_of(model))
     reducer._follow(optimizers, scaler, watches=follow and not choice.is_dense)
-    if is_first and not _agreement.is_called_by_launcher():  # That says it among its own lines.
+    # The launcher prints this warning among its own lines.
+    if is_first and not _agreement.is_called_by_launcher():
         if warning := _muon_warning.once(model, optimizers, choice):
             logging.getLogger("tersum.torch").warning("tersum: %s", warning)
     return reducer
