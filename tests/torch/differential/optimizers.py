@@ -71,6 +71,8 @@ def inner(optimizer):
 
 def settings(program, name):
     """The class of an optimizer, and its arguments."""
+    if name == "muon" and not hasattr(optim, "Muon"):  # PyTorch has it from 2.9 on.
+        name = "adamw"
     kind, arguments = {
         "sgd": (optim.SGD, {"lr": 0.2}),
         "momentum": (optim.SGD, {"lr": 0.1, "momentum": 0.9}),
