@@ -192,6 +192,7 @@ def join(group: dist.ProcessGroup, purpose: str, aside: Settings | None = None) 
 
     purpose: A label that tells the jobs of one group apart, in its store and in their names.
     aside: The settings of a job that only measures, and needs no name. They beat the environment.
+        Its ranks close it together, and its buffers are free when shutdown() returns.
     """
     name, timeout = f"{purpose} {group.group_name}", _torch_private.timeout_of(group)
     ranks = dist.get_process_group_ranks(group)
@@ -206,7 +207,8 @@ def join(group: dist.ProcessGroup, purpose: str, aside: Settings | None = None) 
     with translated():
         communicator = _interruptions.interruptible(lambda: Communicator(**keywords_of(settings)))
         _timeouts.follow(communicator, _torch_private.options_of(group), timeout)
-        call("comm_leave_in_background", communicator.handle)  # ranks free models at any time
+        if not aside:  # Ranks free their models at any time.
+            call("comm_leave_in_background", communicator.handle)
     backend = Backend(communicator, ranks, name, timeout)
     weakref.finalize(group, backend.shutdown)
     return backend

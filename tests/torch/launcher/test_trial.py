@@ -7,6 +7,7 @@ import random
 import re
 import subprocess
 import threading
+import time
 import types
 from unittest import mock
 
@@ -16,7 +17,7 @@ import torch.distributed as dist
 from launching import SHARED, launch
 from rank_processes import run_ranks
 from tersum._paths import program
-from tersum.torch import _trial
+from tersum.torch import _groups, _trial
 from tersum.torch._gradients.exchange import Exchange
 from tersum.torch._votes import Objection, Voters
 from tersum.torch._weights.delta import Deltas
@@ -154,6 +155,31 @@ def test_it_borrows_little_and_leaves_the_generators_alone(device, hosts, shape)
     for most, kept in run_ranks(borrowed, shape, **options):
         print(f"borrowed {most} bytes, and kept {kept}")
         assert most <= 64e6 and kept <= 1e6
+
+
+def held_after_tersums_side(rank):
+    """Returns the bytes of a GPU that the trial still holds when it has closed its connections."""
+    dist.all_reduce(torch.ones(1, device=rank.device))
+    before, close, held = torch.simgpu.ledger().device, _groups.Temporary.__exit__, []
+
+    def close_and_look(*arguments):
+        if rank.rank % 2:
+            time.sleep(0.3)  # Its neighbour's buffers must not outlast the wait for it.
+        close(*arguments)
+        torch.simgpu.empty_cache()
+        held.append(torch.simgpu.ledger().device - before)
+
+    with mock.patch.object(_groups.Temporary, "__exit__", close_and_look):
+        try_out(SHARDED._replace(gradient_bytes=1 << 20, deltas=()), rank.device)
+    return held
+
+
+def test_it_borrows_for_one_side_at_a_time(device):
+    if device != "simgpu":
+        pytest.skip("it needs the ledger of the simulated GPU")
+    options = {"hosts": "aabb", "backend": "simnccl", "environment": {"SIMGPU_DEVICES": "2"}}
+    for (held,) in run_ranks(held_after_tersums_side, device=device, **options):
+        assert held <= 1e6
 
 
 def rounds_of_the_timed_delta(rank):

@@ -41,6 +41,7 @@ _SETTINGS = {
     "TERSUM_DELTA_BYTES": "0",
     "TERSUM_DEVICE_SLICE_BYTES": "2M",
     "TERSUM_DEVICE_CREDIT_BYTES": "4M",
+    "TERSUM_SHUTDOWN_TIMEOUT_MS": "1500",  # The job waits so long for a rank that has failed.
 }
 
 _known: weakref.WeakKeyDictionary[Any, dict[Any, Result]] = weakref.WeakKeyDictionary()
