@@ -95,8 +95,8 @@ REPLICATED = [("hsdp", "preset:lean", "none"), ("hybrid", "preset:lean", "none")
 
 
 @pytest.mark.parametrize(("hosts", "cases"), [("abc", SHARDED[:3]), ("aabb", SHARDED + REPLICATED)])
-def test_a_small_budget_changes_no_bit(job, hosts, cases):
-    job(same_bits, cases, hosts=hosts, backend="gloo")
+def test_a_small_budget_changes_no_bit(job, device, hosts, cases):
+    job(same_bits, cases, hosts=hosts, backend="gloo" if device == "cpu" else "tersum")
 
 
 @pytest.mark.parametrize("shape", [(5,), (1 << 19,), (1031, 777)])
