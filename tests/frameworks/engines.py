@@ -137,10 +137,19 @@ def weights(engine):
         return torch.cat([one.detach().cpu().float().flatten() for one in parameters])
 
 
+def take_step(engine):
+    """With overlap_comm, ZeRO 3 gathers on a stream that does not wait for the optimizer step.
+
+    If the GPU lags, even plain DeepSpeed then computes with some old weights. So this waits."""
+    engine.step()
+    if engine.zero_optimization_stage() == 3 and torch.device(engine.device).type != "cpu":
+        torch.accelerator.current_stream().synchronize()
+
+
 def train(engine, inputs):
     for one in inputs:
         engine.backward(engine(one))
-        engine.step()
+        take_step(engine)
     return weights(engine)
 
 

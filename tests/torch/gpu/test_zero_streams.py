@@ -31,7 +31,7 @@ def with_zero(rank, model, case):
     engine = engines.engine_of(model, stage, spec, zero, weights=weights, **config)
     for step in range(STEPS + (STEPS % config.get("gradient_accumulation_steps", 1))):
         engine.backward(engine(rank.rank, step))
-        engine.step()
+        engines.take_step(engine)
     return engines.weights(engine)
 
 
