@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import tersum.torch
 import torch
+from tersum.torch._gradients.zero.partitioned import Partitioned
 
 sys.path.append(str(Path(__file__).parents[2] / "bench/torch"))
 from ledger_rank import Setup, in_shares, measure, pcie  # noqa: E402
@@ -91,6 +92,8 @@ def test_weights_cross_pcie_and_the_cpu_as_little_as_promised(job, entries, gpus
 
 def memory_beside_the_share(rank, entries):
     gpus = rank.size // 2
+    # ZeRO 2's waiting payloads do grow with the model. test_zero_window.py holds their bound.
+    Partitioned._lets_payloads_wait = lambda _: False
     measure(Setup(entries[0], "delta", 1, WIDTH), rank.device, is_short=True)  # makes the outboxes
     # On eight ranks, ZeRO needs more than 4 layers to bring the pools for gradients to their bound.
     small, large = (12, 36) if gpus == 4 and entries == ZERO else (4, 28)
