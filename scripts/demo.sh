@@ -18,7 +18,7 @@ scripts/setup.sh
 mkdir -p build/demo
 [ $# -eq 0 ] || exec scripts/demo/mnist.sh "$@"
 
-. scripts/prepare.sh
+. scripts/common/prepare.sh
 trap 'trap - TERM && kill 0' INT TERM
 install_python scripts/demo/requirements.txt torch transformers matplotlib &
 installer=$!

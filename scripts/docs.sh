@@ -20,7 +20,7 @@ mkdir -p build
 command -v doxygen > /dev/null || scripts/setup.sh docs || fail "Doxygen is missing: install it"
 if ! cmp -s docs/site/requirements.txt "$tools/requirements.txt"; then
   { python3 -m venv --clear "$tools" &&
-    scripts/progress.sh "$log" "$tools/bin/pip" install --no-compile -r docs/site/requirements.txt; } ||
+    scripts/common/progress.sh "$log" "$tools/bin/pip" install --no-compile -r docs/site/requirements.txt; } ||
     fail "MkDocs was not installed; all that pip said is in $log"
   cp docs/site/requirements.txt "$tools"
 fi
@@ -30,7 +30,7 @@ passed=1 failed=0
 # check PYTHON ARGUMENT...: runs pytest, and adds its counts up.
 check() {
   local pytest=("$1" -m pytest -q -rpfE --durations=3 "${@:2}")
-  scripts/progress.sh "$log" "${pytest[@]}" || python3 -B .ci/rerun.py pytest "$log" "${pytest[@]}"
+  scripts/common/progress.sh "$log" "${pytest[@]}" || python3 -B .ci/rerun.py pytest "$log" "${pytest[@]}"
   local status=$? failures
   failures=$(grep -cE '^(FAILED|ERROR) ' "$log")
   ((status == 0 || failures > 0)) || failures=1
@@ -42,7 +42,7 @@ check "$tools/bin/python" --noconftest tests/manual/test_api.py
 if [ "${1:-}" != --site ]; then
   [[ -x $python && -x build/release/src/tools/tersum-plan ]] || fail "Tersum is not built: run scripts/test.sh --build release"
   if ! "$python" -c 'import importlib.util as u, sys; sys.exit(not all(map(u.find_spec, sys.argv[1:])))' accelerate transformers; then
-    { [ -z "${TERSUM_TORCH_PYTHON:-}" ] && scripts/progress.sh "$log" "$python" -m pip install -r tests/frameworks/requirements.txt; } ||
+    { [ -z "${TERSUM_TORCH_PYTHON:-}" ] && scripts/common/progress.sh "$log" "$python" -m pip install -r tests/frameworks/requirements.txt; } ||
       fail "$python lacks the Trainer: $python -m pip install -r tests/frameworks/requirements.txt"
   fi
   PYTHONPATH=$PWD/build/release/python:$PWD/tests/startup check "$python" tests/manual/test_guide.py "$@"

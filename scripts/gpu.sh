@@ -6,7 +6,7 @@
 #   scripts/gpu.sh --quick [directory]
 #
 #   --quick      the most telling things in 9 minutes, the build included: models beside NCCL, the loss, tests.
-#                scripts/gpu_quick.py does that, and --quick --help lists its options
+#                bench/gpu_quick.py does that, and --quick --help lists its options
 #   --no-build   takes the programs in TERSUM_GPU_BUILD as they are: no compilers are needed, and of the sources only
 #                the names in tests/src, which say what tests there are. But tersum.torch is tested where python3 has
 #                a PyTorch that sees a GPU, and that compiles
@@ -18,7 +18,7 @@
 # exchange_replay, separated by spaces).
 # The last line says how many steps passed and failed. Exit status 0 only if none failed.
 set -uo pipefail
-[ "${1:-}" != --quick ] || exec python3 -B "$(dirname "$0")/gpu_quick.py" "${@:2}"
+[ "${1:-}" != --quick ] || exec python3 -B "$(dirname "$0")/../bench/gpu_quick.py" "${@:2}"
 results=$(dirname "$0")/../bench/results/gpu-$(date -u +%Y-%m-%d) only= build_it=yes
 while [ $# -gt 0 ]; do
   case $1 in

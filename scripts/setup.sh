@@ -84,7 +84,7 @@ else
   as_root=(sudo "${as_root[@]}")
 fi
 log=$(mktemp)
-progress=$(dirname "$0")/progress.sh
+progress=$(dirname "$0")/common/progress.sh
 
 # Takes those out of `missing` that depend on the distribution's UCX, as the MPIs do.
 spare_other_ucx() {

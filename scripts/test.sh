@@ -57,12 +57,12 @@ if ! scripts/setup.sh "${packages[@]}"; then
   failed=1
   finish
 fi
-. scripts/prepare.sh
+. scripts/common/prepare.sh
 install_for_tests() {
   install_python "$requirements" torch pytest || return
   [[ -z ${TERSUM_TORCH_PYTHON:-} && ${#packages[@]} -gt 0 ]] || return 0
   # The other tests start hundreds of interpreters that store no bytecode. Some packages hold files that are no Python.
-  scripts/progress.sh build/bytecode.log "$python" -m compileall -q build/torch/lib | sed -u 's/^ \+/   bytecode, /' || true
+  scripts/common/progress.sh build/bytecode.log "$python" -m compileall -q build/torch/lib | sed -u 's/^ \+/   bytecode, /' || true
 }
 install_for_tests &  # during the first build
 installer=$!
@@ -123,14 +123,14 @@ for i in "${!presets[@]}"; do
   echo "== $preset: $name (waited $((built - started)) s for its build)"
   log=build/$preset/$name.log report=$PWD/build/$preset/$name.xml
   rm -f "$report"
-  scripts/progress.sh "$log" "${wrapper[@]}" ctest --test-dir "build/$preset" -j "$at_once" --output-on-failure --no-tests=error \
+  scripts/common/progress.sh "$log" "${wrapper[@]}" ctest --test-dir "build/$preset" -j "$at_once" --output-on-failure --no-tests=error \
     --test-output-truncation head \
     --output-junit "$report" "${select[@]}" 9>&-
   status=$?
   if [ "$status" -ne 0 ]; then  # only in CI
     "${wrapper[@]}" python3 -B .ci/rerun.py ctest "$log" "$report" ctest --test-dir "build/$preset" 9>&- && status=0
   fi
-  counts=$(python3 scripts/count_tests.py "$report" "$status")
+  counts=$(python3 scripts/common/count_tests.py "$report" "$status")
   read -r p f s <<< "$counts"
   passed=$((passed + p)) failed=$((failed + f)) skipped=$((skipped + s))
   if [ "$f" -gt 0 ]; then

@@ -35,7 +35,7 @@ finish() {
 step() {
   local log=$build/$1.log
   shift
-  "$root/scripts/progress.sh" "$log" "$@" && return
+  "$root/scripts/common/progress.sh" "$log" "$@" && return
   tail -n 30 "$log"
   echo "test_package.sh: $* has failed; all that it said is in $log"
   failed=$((failed + 1))

@@ -30,7 +30,7 @@ python3 -m venv "$folder" || fail "Python cannot make an environment"
 export PATH=$folder/bin:$PATH PYTHONPATH=$build/python:$PWD/tests/startup BUILD_UNDER_TEST=$build
 export TORCH_EXTENSIONS_DIR=$folder/extensions
 log=$folder/tests.log
-scripts/progress.sh "$log" python -B -m pytest -q -rpfE -p no:cacheprovider \
+scripts/common/progress.sh "$log" python -B -m pytest -q -rpfE -p no:cacheprovider \
   tests/frameworks/test_{deepspeed,zero*}.py tests/frameworks/auto/test_muon_warning.py \
   tests/torch/gradients/test_{fsdp1,groups_and_counters,reducer,saved_residuals,sharded_gradients}.py \
   tests/torch/launcher/test_{auto,auto_never_breaks,trial}.py "${@:2}"

@@ -27,10 +27,10 @@ for count in "${counts[@]}"; do
   echo "== GPUs: $count, of compute capability ${capability%?}.${capability: -1}, with a driver for CUDA $driver"
   rm -f "$report"
   # An engine that spins would take the CPU from the simulated GPU that it waits for.
-  SIMGPU_DEVICES=$count SIMGPU_CAPABILITY=$capability SIMGPU_DRIVER=$driver TERSUM_SPIN_US=0 scripts/progress.sh "$log" \
+  SIMGPU_DEVICES=$count SIMGPU_CAPABILITY=$capability SIMGPU_DRIVER=$driver TERSUM_SPIN_US=0 scripts/common/progress.sh "$log" \
     ctest --test-dir build/simgpu -L gpu -j "$(($(nproc) + 1))" --output-on-failure --no-tests=error \
     --test-output-truncation head --output-junit "$report"
-  read -r p f s < <(python3 scripts/count_tests.py "$report" $?)
+  read -r p f s < <(python3 scripts/common/count_tests.py "$report" $?)
   passed=$((passed + p)) failed=$((failed + f)) skipped=$((skipped + s))
   [ "$f" -eq 0 ] || grep -E '^(\[  FAILED  \]|FAILED)|\*\*\*' "$log" | sort -u | head -n 40
   echo "== GPUs: $count: $p passed, $f failed, $s skipped ($((SECONDS - begin)) s; all of it is in $log)"

@@ -71,7 +71,7 @@ if is_new packages.txt "$wanted"; then
   echo "== Fetching compilers and libraries"
   rm -rf "$tools" "$oldest" "$work/cmake" "$work/packages.txt"
   fetch() {
-    scripts/progress.sh "$work/fetch.log" micromamba "$1" --yes --override-channels --channel conda-forge "${@:2}" ||
+    scripts/common/progress.sh "$work/fetch.log" micromamba "$1" --yes --override-channels --channel conda-forge "${@:2}" ||
       fail "micromamba has failed: $(tail -n 10 "$work/fetch.log")"
   }
   fetch create --prefix "$tools" "${packages[@]}"
@@ -100,7 +100,7 @@ fi
 
 echo "== Building"
 rm -rf "$work/built" "$work/modules"
-if ! PATH=$tools/bin:$PATH scripts/progress.sh "$work/build.log" pip wheel -v --no-deps --no-build-isolation \
+if ! PATH=$tools/bin:$PATH scripts/common/progress.sh "$work/build.log" pip wheel -v --no-deps --no-build-isolation \
   -w "$work/built" -C "build-dir=$work/cmake" "${options[@]/#/-Ccmake.args=}" .; then
   tail -n 30 "$work/build.log" >&2
   fail "the build has failed; all that it said is in $work/build.log"

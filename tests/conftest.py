@@ -24,7 +24,7 @@ def pytest_addoption(parser):
 
 
 def _tell_progress(words):
-    """scripts/progress.sh prints what stands in the files of its folder."""
+    """scripts/common/progress.sh prints what stands in the files of its folder."""
     folder = Path(os.environ.get("PROGRESS_FOLDER", os.devnull))
     if folder.is_dir():
         (folder / str(os.getpid())).write_text(words)

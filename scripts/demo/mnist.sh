@@ -6,7 +6,7 @@
 # Exit status 0 if accuracy holds, fewer bytes are sent, and all replicas stay identical.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-. scripts/prepare.sh
+. scripts/common/prepare.sh
 echo "== Building"
 build release tersum-run train_mnist
 export TERSUM_EMULATE=70mbit,50us

@@ -5,7 +5,7 @@ set_tests_properties(scripts.self_test PROPERTIES LABELS cpu TIMEOUT 300)
 add_test(NAME scripts.plots
   COMMAND ${TERSUM_TORCH_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/plot_test.py ${PROJECT_SOURCE_DIR})
 set_tests_properties(scripts.plots PROPERTIES LABELS cpu TIMEOUT 300)
-tersum_pytest(scripts.lint test_lint.py)  # its Python has scripts/lint-requirements.txt installed
+tersum_pytest(scripts.lint test_lint.py)  # its Python has scripts/lint/requirements.txt installed
 tersum_pytest(scripts.test test_test_scripts.py)
 tersum_pytest(scripts.rerun test_rerun.py)
 tersum_pytest(scripts.gpu test_gpu_scripts.py)

@@ -14,7 +14,7 @@ import xml.etree.ElementTree as xml
 from pathlib import Path
 
 ROOT = Path(sys.argv.pop(1)).resolve()
-sys.path.insert(0, str(ROOT / "scripts"))
+sys.path[:0] = [str(ROOT / "scripts"), str(ROOT / "scripts/common")]
 
 import compare_benchmarks  # noqa: E402
 import compare_runs  # noqa: E402

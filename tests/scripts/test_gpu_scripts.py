@@ -23,7 +23,7 @@ def load(path):
     return module
 
 
-quick = load("scripts/gpu_quick.py")
+quick = load("bench/gpu_quick.py")
 benchmark = load("bench/torch/against_nccl.py")
 
 

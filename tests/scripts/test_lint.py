@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-SCRIPTS = ["lint.sh", "lint.py", "compile_flags.py"]
+SCRIPTS = ["lint.sh", "lint/lint.py", "lint/compile_flags.py"]
 INTEGER_DIVISION = "inline double half(int count) {\n  return 1.0 * (count / 2);\n}\n"
 NEEDS_FLAGS = "#ifndef FROM_THE_BUILD\n#error no flags\n#endif\n"
 CLEAN = {
@@ -25,12 +25,12 @@ CLEAN = {
 def tree(tmp_path, tmp_path_factory, monkeypatch):
     """A tree without git, whose build has a unity file and a precompiled header."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("cache")))
-    for folder in ("scripts", "src", "tests", "build/release"):
+    for folder in ("scripts/lint", "src", "tests", "build/release"):
         (tmp_path / folder).mkdir(parents=True)
     scripts = [f"scripts/{name}" for name in SCRIPTS]
     for name in [*scripts, "pyproject.toml", ".clang-format", ".clang-tidy"]:
         shutil.copy(ROOT / name, tmp_path / name)
-    (tmp_path / "scripts/lint-exempt.txt").write_text("\n".join([*scripts, "src/old.hpp"]))
+    (tmp_path / "scripts/lint/exempt.txt").write_text("\n".join([*scripts, "src/old.hpp"]))
     (tmp_path / "src/old.hpp").write_text(INTEGER_DIVISION.replace(" ", "   "))
     build = tmp_path / "build/release"
     (build / "unity.cxx").write_text(f'#include "{tmp_path}/src/new.cpp"\n')
@@ -112,7 +112,7 @@ def test_clang_tidy_runs_again_only_if_its_input_has_changed(tree, tmp_path_fact
     assert runs({".clang-tidy": "Checks: '*'\n"}) == (0, 1)
     database = "build/release/compile_commands.json"
     assert runs({database: (tree / database).read_text().replace("-DFROM", "-DNOT")}) == (0, 1)
-    exempt = "scripts/lint-exempt.txt"
+    exempt = "scripts/lint/exempt.txt"
     assert runs({exempt: (tree / exempt).read_text().replace("src/old.hpp", "")}) == (0, 1)
     assert runs({"src/new.hpp": "// a finding\n"}) == runs({}) == (1, 1)
 
@@ -136,4 +136,4 @@ def test_a_missing_tool_fails(tree):
 
 def test_an_exempt_path_without_a_file_fails(tree):
     (tree / "src/old.hpp").unlink()
-    assert lint(tree, {})[0] == ["scripts/lint-exempt.txt"]
+    assert lint(tree, {})[0] == ["scripts/lint/exempt.txt"]

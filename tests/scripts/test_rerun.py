@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path += [str(ROOT / ".ci"), str(ROOT / "scripts")]
+sys.path += [str(ROOT / ".ci"), str(ROOT / "scripts/common")]
 
 from count_tests import count  # noqa: E402
 from failures import judge  # noqa: E402

@@ -1,4 +1,4 @@
-"""scripts/test.sh, scripts/progress.sh and .ci/run, in a tree whose tools only note their calls."""
+"""scripts/test.sh, scripts/common/progress.sh and .ci/run, in a tree whose tools only note their calls."""
 
 import itertools
 import os
@@ -32,7 +32,7 @@ TOOLS = {
     "scripts/lint.sh": COUNTS,
     "scripts/test_package.sh": COUNTS,
     "scripts/test_releases.sh": COUNTS,
-    "scripts/check_cuda_syntax.py": COUNTS,
+    "scripts/lint/check_cuda_syntax.py": COUNTS,
 }
 EVERYDAY, REST = "build/release -L everyday", "build/release -LE soak|everyday"
 SOAK = "build/release -L soak"
@@ -42,12 +42,11 @@ CHOICE = f"{SOAK} -L choice"
 @pytest.fixture
 def run(tmp_path):
     """Returns exit status, last line, and what has been tested."""
-    for folder in "bin", "scripts", ".ci":
-        (tmp_path / folder).mkdir()
-    for name in "scripts/test.sh", "scripts/progress.sh", "scripts/count_tests.py", ".ci/run":
-        shutil.copy(ROOT / name, tmp_path / name)
-    for name in "scripts/prepare.sh", ".ci/rerun.py", ".ci/failures.py", ".ci/times.py":
-        shutil.copy(ROOT / name, tmp_path / name)
+    for folder in "bin", "scripts/lint":
+        (tmp_path / folder).mkdir(parents=True)
+    for folder in "scripts/common", ".ci":
+        shutil.copytree(ROOT / folder, tmp_path / folder)
+    shutil.copy(ROOT / "scripts/test.sh", tmp_path / "scripts")
     for name, text in TOOLS.items():
         (tmp_path / name).write_text(f"#!/usr/bin/env bash\n{text}\n")
         (tmp_path / name).chmod(0o755)
@@ -140,7 +139,7 @@ def test_progress_names_what_is_running(tmp_path):
         printf '%s\n' '    Start  7: ended' '    Start 12: torch.sync' ' 1/20 Test  #7: ended ...'
         read -r; exit 3
     """
-    command = ROOT / "scripts/progress.sh", tmp_path / "log", "bash", "-c", ctest
+    command = ROOT / "scripts/common/progress.sh", tmp_path / "log", "bash", "-c", ctest
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(command, text=True, **pipes) as progress:
         line = next(line for line in progress.stdout if "1 of 20" in line)
@@ -156,7 +155,7 @@ def test_progress_reads_a_line_that_arrives_in_two_parts(tmp_path):
         printf '    Start  7: ended\\n    Start 12: torch.sync\\n 1/20 Test '
         read -r; printf ' #7: ended ...\\n'; read -r
     """
-    command = ROOT / "scripts/progress.sh", tmp_path / "log", "bash", "-c", ctest
+    command = ROOT / "scripts/common/progress.sh", tmp_path / "log", "bash", "-c", ctest
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(command, text=True, **pipes) as progress:
         next(line for line in progress.stdout if "torch.sync" in line)

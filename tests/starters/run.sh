@@ -18,7 +18,7 @@ mkdir -p "$folder"
 
 if [ -z "$wheel" ]; then
   rm -f "$folder"/tersum-*.whl
-  CCACHE_BASEDIR=$root PYTHONPATH=$folder/tools scripts/progress.sh "$folder/wheel.log" "$python" -m pip wheel -v . \
+  CCACHE_BASEDIR=$root PYTHONPATH=$folder/tools scripts/common/progress.sh "$folder/wheel.log" "$python" -m pip wheel -v . \
     --no-deps --no-build-isolation -w "$folder" -C "build-dir=$folder/cmake" -C cmake.define.TERSUM_CUDA=OFF ||
     { tail -n 30 "$folder/wheel.log" && exit 1; }
   wheel=$(echo "$folder"/tersum-*.whl)

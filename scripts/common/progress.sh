@@ -2,7 +2,7 @@
 # Runs a long command with its output in a file, and prints every 10 seconds how far it is and what it does: what ninja,
 # ctest, pip and apt-get say of it, and what pytest writes into $PROGRESS_FOLDER (tests/conftest.py). Exit status: the command's.
 #
-#   scripts/progress.sh file command [arguments]
+#   scripts/common/progress.sh file command [arguments]
 log=$1 at=started begun='' said=-5  # soon a first line
 shift
 declare -A running=()  # names of ctest's tests, by their numbers

@@ -23,7 +23,7 @@ install_python() {
       echo "== Installing PyTorch and the rest of $1 into build/torch, which takes 6 GB"
       python3 -m venv build/torch || return
     fi
-    scripts/progress.sh build/pip.log "$python" -m pip install --disable-pip-version-check --no-compile -r "$1" |
+    scripts/common/progress.sh build/pip.log "$python" -m pip install --disable-pip-version-check --no-compile -r "$1" |
       sed -u 's/^ \+/   pip, /' || {
       tail -n 20 build/pip.log
       echo "${0##*/}: pip cannot install $1; all that it said is in build/pip.log" >&2
@@ -53,8 +53,8 @@ build() {
   lock "$1"
   rm -f "${logs[@]}"
   {
-    scripts/progress.sh "${logs[0]}" cmake --preset "$1" "${options[@]}" &&
-      scripts/progress.sh "${logs[1]}" cmake --build --preset "$1" -j "$jobs" "${targets[@]}"
+    scripts/common/progress.sh "${logs[0]}" cmake --preset "$1" "${options[@]}" &&
+      scripts/common/progress.sh "${logs[1]}" cmake --build --preset "$1" -j "$jobs" "${targets[@]}"
   } 9>&- | sed -u "s/^ \+/   $1: build, /" && return
   grep -shE -A2 'error|FAILED|CMake Error' "${logs[@]}" | head -n 40
   echo "== $1: does not build; all of it is in ${logs[*]}"

@@ -1,4 +1,4 @@
-"""Checks format, lint and types of every file that scripts/lint-exempt.txt does not list.
+"""Checks format, lint and types of every file that scripts/lint/exempt.txt does not list.
 
 C and C++ get clang-format and clang-tidy, CUDA gets clang-format, Python ruff, shell shellcheck.
 Python outside tests/ also gets mypy, and GitHub's workflows get actionlint.
@@ -22,8 +22,8 @@ from pathlib import Path
 
 from compile_flags import CompileFlags, includes
 
-ROOT = Path(__file__).resolve().parent.parent
-EXEMPT = "scripts/lint-exempt.txt"
+ROOT = Path(__file__).resolve().parents[2]
+EXEMPT = "scripts/lint/exempt.txt"
 TOOLS = ("clang-format", "clang-tidy", "ruff", "mypy", "shellcheck")
 ACTIONLINT = "actionlint=1.7.12"  # of conda-forge; its makers publish none on PyPI
 HEADERS = {".h", ".hpp", ".cuh"}
@@ -187,7 +187,7 @@ def checks(files: list[str], python: str, builds: list[Path]) -> Iterator[Check]
     tool = {name: os.fspath(folder / name) for name in TOOLS}
     missing = [name for name in TOOLS if not os.access(tool[name], os.X_OK)]
     for name in missing:
-        remedy = f"{python} -m pip install -r scripts/lint-requirements.txt"
+        remedy = f"{python} -m pip install -r scripts/lint/requirements.txt"
         yield Check(name, problem=f"{tool[name]} is missing; run {remedy}")
     if missing:
         return
@@ -215,7 +215,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--python",
         default=sys.executable,
-        help="a Python that has scripts/lint-requirements.txt and PyTorch installed",
+        help="a Python that has scripts/lint/requirements.txt and PyTorch installed",
     )
     parser.add_argument(
         "--build",
