@@ -45,7 +45,7 @@ if [ "${1:-}" != --site ]; then
     { [ -z "${TERSUM_TORCH_PYTHON:-}" ] && scripts/common/progress.sh "$log" "$python" -m pip install -r tests/frameworks/requirements.txt; } ||
       fail "$python lacks the Trainer: $python -m pip install -r tests/frameworks/requirements.txt"
   fi
-  PYTHONPATH=$PWD/build/release/python:$PWD/tests/startup check "$python" tests/manual/test_guide.py "$@"
+  PYTHONPATH=$PWD/build/release/python:$PWD/tests/harness/startup check "$python" tests/manual/test_guide.py "$@"
 fi
 echo "The manual is in build/site/index.html"
 echo "$passed passed, $failed failed"

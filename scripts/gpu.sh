@@ -128,12 +128,12 @@ tests() {
 
 torch_tests() {  # each rank as a host of its own, which may share a GPU; and in one host, where there are enough
   local paths=("$PWD" "$build/src" "$build/tests/torch")
-  HOSTS=1 step torch_like_gloo_hosts 400 python3 tests/torch/like_gloo.py "${paths[@]}" cuda
-  HOSTS=1 step torch_train_hosts 300 python3 tests/torch/train.py "${paths[@]}" test_ cuda
-  [ "$cards" -lt 3 ] || step torch_like_gloo 300 python3 tests/torch/like_gloo.py "${paths[@]}" cuda
-  [ "$cards" -lt 2 ] || step torch_train 300 python3 tests/torch/train.py "${paths[@]}" test_ cuda
-  step torch_memory 120 python3 tests/torch/memory.py "${paths[@]}"
-  step torch_suite 900 python3 tests/torch/torch_suite.py "${paths[@]}" --cuda --ranks "$cards"
+  HOSTS=1 step torch_like_gloo_hosts 400 python3 tests/torch/backend/like_gloo.py "${paths[@]}" cuda
+  HOSTS=1 step torch_train_hosts 300 python3 tests/torch/backend/train.py "${paths[@]}" test_ cuda
+  [ "$cards" -lt 3 ] || step torch_like_gloo 300 python3 tests/torch/backend/like_gloo.py "${paths[@]}" cuda
+  [ "$cards" -lt 2 ] || step torch_train 300 python3 tests/torch/backend/train.py "${paths[@]}" test_ cuda
+  step torch_memory 120 python3 tests/torch/backend/memory.py "${paths[@]}"
+  step torch_suite 900 python3 tests/torch/backend/torch_suite.py "${paths[@]}" --cuda --ranks "$cards"
 }
 
 sanitizers() {

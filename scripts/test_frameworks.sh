@@ -15,7 +15,7 @@ fail() {
 
 scripts/test.sh --build release || fail "Tersum does not build"
 
-export PYTHONPATH=$build/python:$PWD/tests/startup TORCH_EXTENSIONS_DIR=$build/tests/torch/extensions
+export PYTHONPATH=$build/python:$PWD/tests/harness/startup TORCH_EXTENSIONS_DIR=$build/tests/torch/extensions
 "$python" -c 'import tersum.torch._backend' || fail "tersum.torch or its backend cannot be imported"
 if [ -z "${TERSUM_TORCH_PYTHON:-}" ]; then
   "$python" -m pip install -q --disable-pip-version-check -r tests/finetuning/requirements.txt ||

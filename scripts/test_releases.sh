@@ -27,13 +27,13 @@ python3 -m venv "$folder" || fail "Python cannot make an environment"
 "$folder/bin/python" -m pip install -q --disable-pip-version-check "${releases[@]}" \
   numpy ninja pytest setuptools accelerate lightning peft transformers || fail "pip cannot install ${releases[*]}"
 
-export PATH=$folder/bin:$PATH PYTHONPATH=$build/python:$PWD/tests/startup BUILD_UNDER_TEST=$build
+export PATH=$folder/bin:$PATH PYTHONPATH=$build/python:$PWD/tests/harness/startup BUILD_UNDER_TEST=$build
 export TORCH_EXTENSIONS_DIR=$folder/extensions
 log=$folder/tests.log
 scripts/common/progress.sh "$log" python -B -m pytest -q -rpfE -p no:cacheprovider \
-  tests/frameworks/test_{deepspeed,zero*}.py tests/frameworks/auto/test_muon_warning.py \
+  tests/frameworks/zero tests/frameworks/auto/test_muon_warning.py \
   tests/torch/gradients/test_{fsdp1,groups_and_counters,reducer,saved_residuals,sharded_gradients}.py \
-  tests/torch/launcher/test_{auto,auto_never_breaks,trial}.py "${@:2}"
+  tests/torch/auto/test_{auto,auto_never_breaks}.py tests/torch/trial "${@:2}"
 status=$?
 passed=$(grep -c '^PASSED ' "$log") failed=$(grep -cE '^(FAILED|ERROR) ' "$log")
 ((status == 0 || failed > 0)) || failed=1

@@ -21,7 +21,7 @@ for version in "${versions[@]}"; do
     continue
   fi
   for name in ${TESTS:-like_gloo train users leaving torch_suite}; do
-    if PATH=$folder/bin:$PATH python "tests/torch/$name.py" "$PWD" "$library" "$folder" > "$folder/$name.log" 2>&1; then
+    if PATH=$folder/bin:$PATH python "tests/torch/backend/$name.py" "$PWD" "$library" "$folder" > "$folder/$name.log" 2>&1; then
       echo "$version: $name passed"
       passed=$((passed + 1))
     else

@@ -31,6 +31,11 @@ foreach(header gmock/gmock.h gtest/gtest.h chrono condition_variable filesystem 
   target_precompile_headers(tersum_test_headers PRIVATE "$<$<COMPILE_LANGUAGE:CXX>:<${header}$<ANGLE-R>>")
 endforeach()
 
+# The main() of the test programs, which knows the marks of harness/marks.hpp.
+add_library(tersum_test_main STATIC harness/main.cpp)
+target_link_libraries(tersum_test_main PUBLIC GTest::gtest GTest::gmock PRIVATE tersum_options)
+target_include_directories(tersum_test_main PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})
+
 # Inputs and expected results, element by element: most of many a test's time, and nothing for a sanitizer to find.
 add_library(tersum_test_numbers STATIC src/numbers.cpp)
 target_link_libraries(tersum_test_numbers PRIVATE tersum_include tersum_options)
@@ -44,10 +49,10 @@ add_custom_target(everyday_tests)
 # one GoogleTest binary, every test of it a CTest test (discovered when tests run, so that building stays cheap).
 # MANY: so many small tests in one thread that starting a process for each would take longer than they do. They run in a few
 # processes. So do all tests under sanitizers, which take long to start. TOGETHER: the same for tests that compute little.
-# EVERYDAY: they are everyday tests. With MANY or TOGETHER, EXCEPT lists patterns of those that are not, which run as
+# EVERYDAY: they are everyday tests. With MANY or TOGETHER, WITH_REST says that some have the mark kRest. Those run as
 # <name>.rest.N.
 function(tersum_test name)
-  cmake_parse_arguments(TEST "MANY;TOGETHER;EVERYDAY" "PROCESSES;TIMEOUT" "SOURCES;LIBS;LABELS;EXCEPT" ${ARGN})
+  cmake_parse_arguments(TEST "MANY;TOGETHER;EVERYDAY;WITH_REST" "PROCESSES;TIMEOUT" "SOURCES;LIBS;LABELS" ${ARGN})
   if(NOT TEST_LABELS)
     set(TEST_LABELS cpu)
   endif()
@@ -66,8 +71,7 @@ function(tersum_test name)
     return()  # it would not be run
   endif()
   add_executable(${name} ${TEST_SOURCES})
-  target_link_libraries(${name} PRIVATE ${TEST_LIBS} tersum_options GTest::gtest GTest::gmock GTest::gtest_main)
-  target_include_directories(${name} PRIVATE ${PROJECT_SOURCE_DIR}/tests)
+  target_link_libraries(${name} PRIVATE ${TEST_LIBS} tersum_options tersum_test_main)
   target_precompile_headers(${name} REUSE_FROM tersum_test_headers)
   if(TEST_MANY)  # they compute what they expect, element by element
     target_compile_options(${name} PRIVATE $<$<NOT:$<CONFIG:Debug>>:-O1>)
@@ -78,13 +82,12 @@ function(tersum_test name)
     if(multiprocess IN_LIST TEST_LABELS)
       set(timeout 180)  # a forked child can hang in a lock of the sanitizer
     endif()
-    string(JOIN : except ${TEST_EXCEPT})
     foreach(index RANGE 1 ${processes})
       math(EXPR shard "${index} - 1")
       set(names ${name}.${index})
-      if(except AND NOT TERSUM_SANITIZE)
-        add_test(NAME ${name}.${index} COMMAND ${name} --gtest_filter=-${except})
-        add_test(NAME ${name}.rest.${index} COMMAND ${name} --gtest_filter=${except})
+      if(TEST_WITH_REST AND NOT TERSUM_SANITIZE)
+        add_test(NAME ${name}.${index} COMMAND ${name} --unmarked=rest)
+        add_test(NAME ${name}.rest.${index} COMMAND ${name} --marked=rest)
         list(APPEND names ${name}.rest.${index})
       else()
         add_test(NAME ${name}.${index} COMMAND ${name})
@@ -118,56 +121,15 @@ function(tersum_soak)
   set_property(TEST ${ARGN} APPEND PROPERTY LABELS soak)
 endfunction()
 
-# tersum_soak_in_ci(<test>...): soak tests that every CI run takes, by `scripts/test.sh --choice`.
-function(tersum_soak_in_ci)
-  set_property(TEST ${ARGN} APPEND PROPERTY LABELS soak choice)
-endfunction()
-
 # tersum_everyday(<test>...): these are everyday tests. Add the targets that they need to everyday_tests.
 function(tersum_everyday)
   set_property(TEST ${ARGN} APPEND PROPERTY LABELS everyday)
 endfunction()
 
-# tersum_pytest(<name> <arguments of pytest>... [SOAK <expression>] [LONG]): tests in Python that need PyTorch, with the
-# package of this build. SOAK: those that `pytest -k` finds with it are a soak test of their own, <name>.soak.
-# LONG: it takes minutes, so it starts first. It leaves out what python.everyday runs.
-set(python_startup ${CMAKE_CURRENT_SOURCE_DIR}/startup)
-function(tersum_pytest name)
-  cmake_parse_arguments(TEST "LONG" "SOAK" "" ${ARGN})
-  set(pytest ${TERSUM_TORCH_PYTHON} -B -m pytest -q ${without_everyday} ${TEST_UNPARSED_ARGUMENTS})
-  set(names ${name})
-  if(TEST_SOAK)
-    add_test(NAME ${name} COMMAND ${pytest} -k "not (${TEST_SOAK})")
-    add_test(NAME ${name}.soak COMMAND ${pytest} -k "${TEST_SOAK}")
-    list(APPEND names ${name}.soak)
-  else()
-    add_test(NAME ${name} COMMAND ${pytest})
-  endif()
-  set(variables PYTHONPATH=${PROJECT_BINARY_DIR}/python:${python_startup} BUILD_UNDER_TEST=${PROJECT_BINARY_DIR}
-    TORCH_EXTENSIONS_DIR=${PROJECT_BINARY_DIR}/tests/torch/extensions)
-  set_tests_properties(${names} PROPERTIES LABELS "cpu;multiprocess" TIMEOUT 1200 PROCESSORS 2 FIXTURES_REQUIRED torch_module
-    COST 50 ENVIRONMENT "${variables}" WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR})
-  if(TEST_LONG)
-    set_tests_properties(${names} PROPERTIES COST 200)
-  endif()
-  if(TEST_SOAK)
-    tersum_soak(${name}.soak)
-  endif()
-endfunction()
-
-set(without_everyday)
-if(NOT TERSUM_SANITIZE AND NOT TERSUM_SIMGPU)
-  # Unlike the others, it stores the bytecode of what it imports. The module of the backend "tersum" takes two CPU-minutes
-  # to compile, so Gloo stands in for it.
-  add_test(NAME python.everyday COMMAND ${TERSUM_TORCH_PYTHON} -m pytest -q . -m everyday WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR})
-  set_tests_properties(python.everyday PROPERTIES LABELS "cpu;multiprocess;everyday" TIMEOUT 1200 PROCESSORS 2 COST 200
-    ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python:${python_startup};RANKS_ON_GLOO=1")
-  add_dependencies(everyday_tests tersum)
-  set(without_everyday -m "not everyday or on_gloo")
-endif()
+include(harness/Pytest.cmake)
 
 # Every folder with a CMakeLists.txt is a part of the suite.
-file(GLOB parts CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/*/CMakeLists.txt)
+file(GLOB parts CONFIGURE_DEPENDS ${tests}/*/CMakeLists.txt ${tests}/torch/*/CMakeLists.txt)
 foreach(part IN LISTS parts)
   get_filename_component(folder ${part} DIRECTORY)
   if(TERSUM_SANITIZE MATCHES thread AND NOT folder MATCHES "/(elastic|src|transport)$")
@@ -175,3 +137,6 @@ foreach(part IN LISTS parts)
   endif()
   add_subdirectory(${folder})
 endforeach()
+if(NOT TERSUM_SANITIZE AND NOT TERSUM_SIMGPU)
+  add_remaining_pytest_suites()
+endif()

@@ -6,10 +6,10 @@ import re
 from pathlib import Path
 
 import pytest
-from everyday import (  # noqa: F401
-    pytest_collection_finish,
-    pytest_ignore_collect,
-    pytest_itemcollected,
+from marks import (  # noqa: F401
+    pytest_collection_modifyitems,
+    pytest_pycollect_makeitem,
+    pytest_sessionfinish,
 )
 from rank_processes import has_own_backend, run_ranks
 

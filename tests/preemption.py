@@ -24,10 +24,12 @@ import types
 from pathlib import Path
 from typing import NamedTuple, Optional
 
-from launching import results_in
-from rank_processes import preload, run_ranks
+sys.path.append(str(Path(__file__).parent / "harness"))
+from launching import results_in  # noqa: E402
+from places import PROGRAMS  # noqa: E402
+from rank_processes import preload, run_ranks  # noqa: E402
 
-PROGRAM = Path(__file__).parent / "torch/launcher/programs/preempted.py"
+PROGRAM = PROGRAMS / "preempted.py"
 LACKS, RESUMES_WITHOUT = "this checkpoint lacks", ("resumes without", "has no residuals")
 MOST_DELAY = 5.0  # seconds
 
@@ -71,7 +73,6 @@ def _rank(_, job, folder):
     with open(Path(folder, "output"), "a") as file:
         for stream in 1, 2:
             os.dup2(file.fileno(), stream)
-    sys.path.append(str(Path(__file__).parent / "frameworks"))
     sys.argv, status = [str(PROGRAM), str(folder), json.dumps(dataclasses.asdict(job))], 0
     try:
         if job.entry == "launcher":

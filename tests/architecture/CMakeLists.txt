@@ -11,8 +11,5 @@ python_test(self_test ${CMAKE_CURRENT_SOURCE_DIR}/architecture_test.py ${PROJECT
 python_test(links ${CMAKE_CURRENT_SOURCE_DIR}/links.py ${PROJECT_SOURCE_DIR})
 tersum_everyday(architecture.tree)
 if(TARGET tersum-info)
-  tersum_pytest(architecture.python_layers test_python_layers.py)
-  tersum_pytest(architecture.manual test_manual.py)
-  set_property(TEST architecture.manual APPEND PROPERTY ENVIRONMENT BUILD_UNDER_TEST=${PROJECT_BINARY_DIR})
   python_test(readme ${CMAKE_CURRENT_SOURCE_DIR}/readme.py ${PROJECT_SOURCE_DIR} $<TARGET_FILE:tersum-info>)
 endif()

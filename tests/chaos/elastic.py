@@ -245,7 +245,7 @@ class Chaos:
 
 
 def free_port():
-    sys.path.append(str(Path(__file__).parents[1]))
+    sys.path.append(str(Path(__file__).parents[1] / "harness"))
     import ports
 
     return ports.free_port()

@@ -19,7 +19,7 @@ LINGER = 3.0     # for what ranks have left behind to end
 TICK = 0.002
 PR_SET_CHILD_SUBREAPER = 36
 
-free_port = runpy.run_path(str(Path(__file__).resolve().parents[1] / "ports.py"))["free_port"]
+free_port = runpy.run_path(str(Path(__file__).resolve().parents[1] / "harness/ports.py"))["free_port"]
 
 
 class Line(NamedTuple):

@@ -13,6 +13,8 @@ from rank_processes import run_ranks
 from tersum.check import _machine, _parts, _verdict, main
 from tersum.torch._trial.tersum import TersumSide
 
+pytestmark = pytest.mark.on_gpus_in_ci
+
 SPEC = "preset:lean"
 SECRET = "the-secret-of-this-test"
 LOOPBACK = {"TERSUM_INTERFACE": "lo", "GLOO_SOCKET_IFNAME": "lo"}
@@ -76,12 +78,14 @@ def test_one_wrong_element_is_a_finding_on_all_ranks(job, device):
     assert all(finding in message for message in job(bits_with_a_fault))
 
 
+@pytest.mark.everyday
 def test_the_gain_is_large_on_a_slow_link_and_small_on_a_fast_one():
     assert _verdict.step_ms(200, 3200) == pytest.approx(3200, rel=0.1)
     assert _verdict.step_ms(200, 430) < 3200 / 4
     assert _verdict.step_ms(200, 8) == pytest.approx(200, rel=0.05)
 
 
+@pytest.mark.everyday
 @pytest.mark.parametrize(
     ("exchanges_ms", "pays"),
     [((3200, 430), True), ((120, 100), False), ((300, 500), False), ((8, 1), False)],
@@ -93,6 +97,7 @@ def test_the_verdict_is_one_sentence_that_agrees_with_its_times(exchanges_ms, pa
     assert ("does not pay" not in sentence) == pays == (theirs > 1.05 * ours)
 
 
+@pytest.mark.everyday
 @pytest.mark.parametrize(
     ("exchanges_ms", "bits"), [((40, 20, 10), 4), ((240, 125, 70), 2), ((4000, 2100, 1200), 1)]
 )

@@ -6,9 +6,9 @@ import signal
 import time
 
 import pytest
-from namespaces import HERE, PYTHON, TORCHRUN, all_is_well, start_job, wait_until
+from namespaces import PROGRAMS, PYTHON, TORCHRUN, all_is_well, start_job, wait_until
 
-TRAIN, RANK = HERE / "programs/train.py", HERE / "programs/rank.py"
+TRAIN, RANK = PROGRAMS / "train.py", PROGRAMS / "rank.py"
 DOCKER = """
     ip link add name docker0 type bridge
     ip address add 172.17.0.1/16 dev docker0
@@ -33,6 +33,7 @@ def test_the_manuals_command_where_own_names_are_loopback_and_few_ports_are_open
     assert "relays" not in all_is_well(agents)
 
 
+@pytest.mark.soak
 def test_a_url_beside_docker0_and_a_second_process_group(cluster):
     nodes = cluster.lan(2)
     for node in nodes:
@@ -42,6 +43,7 @@ def test_a_url_beside_docker0_and_a_second_process_group(cluster):
     all_is_well(start_job(nodes, "train.py", options[0], "--groups=2"))
 
 
+@pytest.mark.soak
 def test_torchrun_keeps_its_store_over_restarts_and_groups(cluster):
     (node,) = cluster.lan(1)
     node.know("127.0.1.1", "node1")
@@ -50,6 +52,7 @@ def test_torchrun_keeps_its_store_over_restarts_and_groups(cluster):
     assert "rank 1 crashes" in all_is_well([agent], ranks=2)
 
 
+@pytest.mark.soak
 def test_a_master_that_calls_itself_localhost_over_ipv6_alone(cluster):
     nodes = cluster.lan(2, "fd00::{}/64")
     by_rank = {0: {"MASTER_ADDR": "localhost"}}
@@ -119,6 +122,7 @@ PartitionName=all Nodes=node[1-2] Default=YES State=UP
 """
 
 
+@pytest.mark.soak
 def test_a_batch_script_of_slurm_with_srun_and_without(cluster):
     folder = cluster.folder
     nodes = cluster.lan(2)
@@ -145,6 +149,7 @@ def test_a_batch_script_of_slurm_with_srun_and_without(cluster):
     assert together.count("all is well") == 4
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("program", "argument", "stopped"),
     [("rank.py", "until_go", (0, 1)), ("train.py", "--until-go", (1,))],
@@ -166,6 +171,7 @@ def test_ranks_that_are_suspended_go_on(cluster, program, argument, stopped):
     all_is_well(job)
 
 
+@pytest.mark.soak
 def test_a_firewall_with_a_range_of_ports(cluster):
     nodes = cluster.lan(2)
     for node in nodes:
@@ -186,6 +192,7 @@ def test_a_firewall_with_a_range_of_ports(cluster):
         assert "widen TERSUM_PORT_RANGE" in rank.end(passes=False)
 
 
+@pytest.mark.soak
 def test_a_blocked_join_says_early_what_it_tries(cluster):
     nodes = cluster.lan(2)
     nodes[0].filter_input("tcp dport 29500 accept")

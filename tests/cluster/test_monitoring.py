@@ -17,6 +17,7 @@ def status(host, *arguments, passes=True, **variables):
     return host.start(program("tersum-status"), *arguments, **variables).end(passes)
 
 
+@pytest.mark.soak(but=["5-sleep"])
 @pytest.mark.parametrize(("stuck", "how"), [(5, "sleep"), (5, "stop"), (0, "stop")])
 def test_status_names_the_one_of_eight_ranks_that_is_stuck(cluster, stuck, how):
     *nodes, desk = cluster.lan(3)
@@ -99,6 +100,7 @@ def test_metrics_in_a_place_that_cannot_be_written_are_refused(cluster):
     assert "TERSUM_METRICS: no file can be written in /proc/metrics" in rank.end(passes=False)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("way", [("--backend=gloo",), ("--diloco=0",)], ids=["compress", "sync"])
 def test_torchfrtrace_names_the_rank_that_did_not_come(cluster, way):
     (node,) = cluster.lan(1)

@@ -8,7 +8,3 @@ foreach(program checkpoints model_sync program)
   # Without this tree's warnings: an old program need not name the members that a struct has gained.
   target_compile_options(compatibility_${program} PRIVATE -O0 -ffp-contract=off)
 endforeach()
-foreach(part binaries elastic_state old_programs old_trainings stored_state)
-  tersum_pytest(compatibility.${part} test_${part}.py)
-endforeach()
-tersum_soak_in_ci(compatibility.old_trainings)

@@ -8,6 +8,8 @@ import pytest
 from compatibility_support import HERE
 from training_jobs import JOBS, cases, cases_left_alone, check
 
+pytestmark = pytest.mark.soak_in_ci
+
 
 def need(*packages):
     for package in packages:

@@ -3,6 +3,8 @@
 import pytest
 from training_jobs import JOBS, cases, cases_left_alone, check
 
+pytestmark = pytest.mark.soak_in_ci
+
 
 @pytest.mark.parametrize(("job", "program", "resumes"), cases(with_frameworks=False))
 def test_it_gives_the_recorded_weights(job, program, resumes):

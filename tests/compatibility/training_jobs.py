@@ -2,7 +2,8 @@
 
 usage: training_jobs.py COMMIT [JOB...]     records them into stored/trainings/COMMIT.zip
 
-To record, that commit's package and tests/ must be on PYTHONPATH, and the frameworks installed.
+To record, that commit's package and tests/harness must be on PYTHONPATH.
+The frameworks must be installed.
 """
 
 import ast

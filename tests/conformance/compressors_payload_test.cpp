@@ -8,6 +8,7 @@
 
 #include "compressors/kernels/convert.hpp"
 #include "conformance/compressors_support.hpp"
+#include "harness/marks.hpp"
 
 namespace tersum::test {
 namespace {
@@ -58,6 +59,7 @@ TEST_P(CompressorPayload, SpecIsCanonicalAndReadsBack) {
   EXPECT_EQ(encode(*again, x), encode(*compressor_, x));
 }
 
+MARK(kRest);
 TEST_P(CompressorPayload, SizesKeepTheirPromise) {
   auto all = counts();
   all.push_back(1'000'003);

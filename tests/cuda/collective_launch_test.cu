@@ -6,6 +6,9 @@
 #include "cuda/core/device.hpp"
 #include "cuda/core/driver.hpp"
 #include "cuda/core/launch.cuh"
+#include "harness/marks.hpp"
+
+MARK_FILE(kSoak);
 
 namespace tersum::gpu {
 namespace {

@@ -1,9 +1,12 @@
 // What the host decides about collectives. Needs no GPU.
 #include "cuda/collectives/plan.hpp"
+#include "harness/marks.hpp"
 
 #include <gtest/gtest.h>
 
 #include <cstdint>
+
+MARK_FILE(kSoak);
 
 namespace tersum::gpu {
 namespace {

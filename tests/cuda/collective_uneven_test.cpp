@@ -13,6 +13,7 @@
 #include "cuda/collective_cases.hpp"
 #include "cuda/core/device.hpp"
 #include "cuda/core/error.hpp"
+#include "harness/marks.hpp"
 
 namespace tersum::gpu {
 namespace {
@@ -143,6 +144,7 @@ TEST_P(UnevenOfRanks, GatherRunsOfAnyLength) {
   });
 }
 
+MARK(kSoak);
 TEST_P(UnevenOfRanks, ExchangeRunsOfAnyLength) {
   in_ranks([](CollectiveRank&, UnevenRank& rank, const RankRole&) {
     for (const std::size_t scale : kScales) {
@@ -161,6 +163,7 @@ TEST_P(UnevenOfRanks, ExchangeRunsOfAnyLength) {
   });
 }
 
+MARK(kSoak);
 TEST_P(UnevenOfRanks, ExchangesOfACopyEngineAreOnesOfAPair) {
   if (GetParam() != 2) GTEST_SKIP() << "copy engines serve two ranks";
   in_ranks([](CollectiveRank&, UnevenRank& rank, const RankRole&) {
@@ -174,6 +177,7 @@ TEST_P(UnevenOfRanks, ExchangesOfACopyEngineAreOnesOfAPair) {
   });
 }
 
+MARK(kSoak);
 TEST_P(UnevenOfRanks, ACommunicatorIsRenewedAfterAFailure) {
   in_ranks([](CollectiveRank& rank, UnevenRank& uneven, const RankRole& role) {
     const Counts counts(uneven.size(), 100'000);

@@ -12,6 +12,7 @@
 #include "cuda/compressed_support.hpp"
 #include "cuda/core/device.hpp"
 #include "cuda/core/error.hpp"
+#include "harness/marks.hpp"
 #include "simgpu/sized.hpp"
 
 namespace tersum::gpu::test {
@@ -62,6 +63,8 @@ class CompressedTest : public testing::Test {
 
 class CompressedOfRanks : public CompressedTest, public testing::WithParamInterface<int> {};
 
+MARK_BUT(kSoak, "2");
+MARK_ONLY(kTuring, "2");
 TEST_P(CompressedOfRanks, GivesTheHostsBitsForEveryMethod) {
   in_ranks(GetParam(), [](CompressedRank& rank) {
     for (const char* spec : {"fp16",
@@ -101,6 +104,7 @@ TEST_P(CompressedOfRanks, GivesTheHostsBitsForEveryMethod) {
   });
 }
 
+MARK(kSoak);
 TEST_P(CompressedOfRanks, TakesLargeTensorsThroughSmallQueues) {
   in_ranks(GetParam(), [](CompressedRank& rank) {
     for (const char* spec :
@@ -112,6 +116,7 @@ TEST_P(CompressedOfRanks, TakesLargeTensorsThroughSmallQueues) {
   });
 }
 
+MARK(kSoak);
 TEST_P(CompressedOfRanks, TakesTensorsAtAnyAddressAndInPlace) {
   in_ranks(GetParam(), [](CompressedRank& rank) {
     for (const char* spec : {"bf16", "qint:bits=4+ef", "sign"}) {
@@ -125,6 +130,8 @@ TEST_P(CompressedOfRanks, TakesTensorsAtAnyAddressAndInPlace) {
   });
 }
 
+MARK_BUT(kSoak, "2");
+MARK_ONLY(kTuring, "2");
 TEST_P(CompressedOfRanks, PassesOnWhatIsNotFinite) {
   in_ranks(GetParam(), [](CompressedRank& rank) {
     for (const char* spec : {"fp16+ef", "bf16", "qint:bits=8+ef", "qint:bits=4,block=32",
@@ -139,6 +146,7 @@ TEST_P(CompressedOfRanks, PassesOnWhatIsNotFinite) {
   });
 }
 
+MARK(kSoak);
 TEST_P(CompressedOfRanks, ComposesWhatOneKernelCannotDo) {
   in_ranks(GetParam(), [](CompressedRank& rank) {
     for (const char* spec :
@@ -155,6 +163,7 @@ TEST_P(CompressedOfRanks, ComposesWhatOneKernelCannotDo) {
   });
 }
 
+MARK(kSoak);
 TEST_P(CompressedOfRanks, MergesWhatIsSparse) {
   in_ranks(GetParam(), [](CompressedRank& rank) {
     for (const char* spec : {"topk:ratio=0.01", "topk:ratio=0.05+ef", "topk:k=7+ef+momentum=0.9",
@@ -177,6 +186,7 @@ TEST_P(CompressedOfRanks, MergesWhatIsSparse) {
 INSTANTIATE_TEST_SUITE_P(Ranks, CompressedOfRanks, testing::Values(1, 2, 3, 4),
                          testing::PrintToStringParamName());
 
+MARK(kSoak);
 TEST_F(CompressedTest, TwoCommunicatorsRunAtOnce) {
   run_threads(2, [&](const RankRole& role) {
     CompressedRank first(role, devices_, test_settings(), {40});
@@ -248,6 +258,7 @@ TEST_F(CompressedTest, AbortEndsWhatRuns) {
 
 // Without a GPU, too.
 
+MARK(kSoak);
 TEST(CompressedPlan, SharesOutWholeBlocksEvenly) {
   for (const std::size_t count : {0u, 1u, 511u, 512u, 513u, 5'000u, 1u << 20}) {
     for (int ranks = 1; ranks <= kMaxPeers; ++ranks) {
@@ -264,6 +275,7 @@ TEST(CompressedPlan, SharesOutWholeBlocksEvenly) {
   }
 }
 
+MARK(kSoak);
 TEST(CompressedPlan, FindsTheFormOfEveryMethod) {
   using Form = CompressedMethod::Form;
   const auto form = [](const char* spec) { return CompressedMethod(make_compressor(spec)).form(); };
@@ -278,6 +290,7 @@ TEST(CompressedPlan, FindsTheFormOfEveryMethod) {
   EXPECT_THROW(form("none"), Error);
 }
 
+MARK(kSoak);
 TEST(CompressedPlan, FeedsBackSumsThatAreEncodedAgain) {
   const auto feeds_back = [](const char* spec) {
     return CompressedMethod(make_compressor(spec)).feeds_back_sums();
@@ -292,6 +305,7 @@ TEST(CompressedPlan, FeedsBackSumsThatAreEncodedAgain) {
   EXPECT_FALSE(feeds_back("topk:ratio=0.1+ef"));
 }
 
+MARK(kSoak);
 TEST(CompressedPlan, DividesAveragesExactly) {
   const CompressedMethod method(make_compressor("qint:bits=4"));
   CompressedSlice slice;

@@ -8,6 +8,7 @@
 #include "cuda/compressor_support.hpp"
 #include "cuda/compressors/methods.hpp"
 #include "cuda/core/error.hpp"
+#include "harness/marks.hpp"
 #include "simgpu/sized.hpp"
 
 namespace tersum::gpu::test {
@@ -87,6 +88,8 @@ class DeviceCompressorBytes : public testing::TestWithParam<std::string> {
   }
 };
 
+MARK_BUT(kSoak, "topk_ef", "qint_ef", "lean", "sign_ef");
+MARK_ONLY(kTuring, "qint_ef");
 TEST_P(DeviceCompressorBytes, EncodesTheBytesOfTheCpuStepAfterStep) {
   Bench bench(GetParam(), kLarge);
   if (!bench.has_coder()) GTEST_SKIP() << "has no coder";
@@ -107,6 +110,7 @@ TEST_P(DeviceCompressorBytes, EncodesTheSameFromMemoryOfAnyAlignment) {
   }
 }
 
+MARK_BUT(kSoak, "*_ef_momentum_0_9", "lean");
 TEST_P(DeviceCompressorBytes, DecodesWhatTheCpuEncoded) {
   Bench bench(GetParam(), kLarge, 1);
   if (!bench.has_coder()) GTEST_SKIP() << "has no coder";
@@ -132,6 +136,7 @@ TEST_P(DeviceCompressorBytes, DecodesWhatTheCpuEncoded) {
   }
 }
 
+MARK_BUT(kSoak, "lean");
 TEST_P(DeviceCompressorBytes, EncodesSlicesOfAGradientAsTheCpuDoes) {
   Bench bench(GetParam(), 10'000);
   if (!bench.has_coder()) GTEST_SKIP() << "has no coder";
@@ -160,6 +165,7 @@ TEST_P(DeviceCompressorBytes, EncodesSlicesOfAGradientAsTheCpuDoes) {
   }
 }
 
+MARK_BUT(kSoak, "lean");
 TEST_P(DeviceCompressorBytes, DrawsByThePlaceInTheGradient) {
   Bench bench(GetParam(), 3000);
   if (!bench.has_coder()) GTEST_SKIP() << "has no coder";
@@ -175,6 +181,7 @@ TEST_P(DeviceCompressorBytes, DrawsByThePlaceInTheGradient) {
   }
 }
 
+MARK_BUT(kSoak, "lean");
 TEST_P(DeviceCompressorBytes, RefusesExactlyThePayloadsThatTheCpuRefuses) {
   constexpr std::size_t kCount = 1500;
   Bench bench(GetParam(), kCount);

@@ -23,6 +23,7 @@
 #include "cuda/core/pool.hpp"
 #include "cuda/core/stream.hpp"
 #include "cuda/core/virtual_memory.hpp"
+#include "harness/marks.hpp"
 #include "tersum/error.hpp"
 
 namespace tersum::gpu {
@@ -47,6 +48,7 @@ Code code_of(cudaError_t error) {
   return Code::Ok;
 }
 
+MARK(kSoak);
 TEST(GpuError, NamesTheCallAndTheCodeOfCuda) {
   EXPECT_EQ(code_of(cudaSuccess), Code::Ok);
   EXPECT_EQ(code_of(cudaErrorMemoryAllocation), Code::OutOfMemory);
@@ -60,6 +62,7 @@ TEST(GpuError, NamesTheCallAndTheCodeOfCuda) {
   }
 }
 
+MARK(kSoak);
 TEST(BufferPoolClasses, AreAtMostAQuarterTooLarge) {
   EXPECT_EQ(BufferPool::class_bytes(0), 256u);
   EXPECT_EQ(BufferPool::class_bytes(256), 256u);

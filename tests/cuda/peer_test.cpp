@@ -18,6 +18,7 @@
 #include "cuda/copies.hpp"
 #include "cuda/core/device.hpp"
 #include "cuda/core/error.hpp"
+#include "harness/marks.hpp"
 
 namespace tersum::gpu {
 namespace {
@@ -89,6 +90,7 @@ TEST_F(PeerTest, MapsMemoryOfAnotherProcessAtAnyOffset) {
   EXPECT_TRUE(results.all_succeeded()) << results.to_string();
 }
 
+MARK(kSoak);
 TEST_F(PeerTest, SaysWhichMemoryCannotBeMapped) {
   const auto results = in_processes([&](const RankRole& role) {
     const DeviceGuard guard(role.rank);
@@ -106,6 +108,7 @@ TEST_F(PeerTest, SaysWhichMemoryCannotBeMapped) {
   EXPECT_TRUE(results.all_succeeded()) << results.to_string();
 }
 
+MARK(kSoak);
 TEST_F(PeerTest, CollectivesBetweenProcessesGiveTheHostsBits) {
   const auto results = in_processes([&](const RankRole& role) {
     CollectiveRank rank(role, devices_, test_settings());
@@ -127,6 +130,7 @@ TEST_F(PeerTest, CollectivesBetweenProcessesGiveTheHostsBits) {
   EXPECT_TRUE(results.all_succeeded()) << results.to_string();
 }
 
+MARK(kSoak);
 TEST_F(PeerTest, TensorsOfAMemoryPoolAreUsedInPlace) {
   const auto results = in_processes([&](const RankRole& role) {
     CollectiveRank rank(role, devices_, test_settings());
@@ -173,6 +177,7 @@ struct Footprint {
   }
 };
 
+MARK(kSoak);
 TEST_F(PeerTest, AHundredThousandCollectivesLeaveMemoryAndFilesAsTheyWere) {
   const auto results = in_processes([&](const RankRole& role) {
     CollectiveRank rank(role, devices_, test_settings());
@@ -259,6 +264,7 @@ class PeerLoss : public PeerTest,
 };
 
 // Nobody tells the survivor: its kernels notice.
+MARK_BUT(kSoak, "*eager_killed");
 TEST_P(PeerLoss, EndsTheSurvivorWithTimeoutAndLeavesItsContextUsable) {
   const auto [form, in_graph, signal] = GetParam();
   expect_only_the_victim_lost(in_processes(

@@ -16,6 +16,7 @@
 #include "cuda/compressor_support.hpp"
 #include "cuda/core/device.hpp"
 #include "cuda/core/error.hpp"
+#include "harness/marks.hpp"
 
 namespace tersum::gpu::test {
 namespace {
@@ -164,6 +165,7 @@ TEST_F(Random, CollectivesDoAsTheHost) {
   }
 }
 
+MARK(kSoak);
 TEST_F(Random, CompressedAllReducesDoAsTheHost) {
   const int gpus = static_cast<int>(devices().size());
   CompressedSettings compressed;

@@ -11,7 +11,7 @@ FOR_JAX = "jax", "optax"
 SKIPPED = 77  # exit status
 
 rank_processes.preload("accelerate", "deepspeed", "lightning", "peft", "transformers.trainer")
-rank_processes.preload("transformers.models.gpt2.modeling_gpt2", "frameworks.warm_up")
+rank_processes.preload("transformers.models.gpt2.modeling_gpt2", "warm_frameworks")
 rank_processes.preload("deepspeed.runtime.zero.muon.muon_optimizer")  # every engine imports it
 rank_processes.preload("deepspeed.runtime.zero.stage3", "deepspeed.module_inject.auto_ep_layer")
 

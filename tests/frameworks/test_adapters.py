@@ -8,23 +8,25 @@ import sys
 from pathlib import Path
 
 import pytest
-from launching import SHARED, launch, reported_bytes, results_in
+from launching import launch, reported_bytes, results_in
+from places import PROGRAMS
 from ports import free_port
 
-PROGRAMS = Path(__file__).parent / "programs"
+TRAINERS = Path(__file__).parent / "programs"
 SMALL, DILOCO = "preset:small", "diloco:steps=3"
 FRAMEWORKS = ["trainer", "accelerate", "lightning", "fabric"]
 
 
 def runner(tmp_path, name):
     program, *words = name.split()
-    return functools.partial(launch, PROGRAMS / f"with_{program}.py", tmp_path, *words)
+    return functools.partial(launch, TRAINERS / f"with_{program}.py", tmp_path, *words)
 
 
 def adapter(**keywords):
     return "--adapter", json.dumps(keywords)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("name", [*FRAMEWORKS, "trainer --lora"])
 def test_an_unchanged_program(tmp_path, name):
     run = functools.partial(runner(tmp_path, name), on_hosts=True)
@@ -53,6 +55,7 @@ def test_the_adapter_does_what_the_launcher_does(tmp_path, name):
     assert run(*adapter(compressor=SMALL), "--resume", plain=True).hashes == whole.hashes
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("name", FRAMEWORKS)
 def test_sync_resumes_in_the_middle_of_a_round(tmp_path, name):
     run = functools.partial(runner(tmp_path, name), *adapter(sync=DILOCO), plain=True)
@@ -61,6 +64,7 @@ def test_sync_resumes_in_the_middle_of_a_round(tmp_path, name):
     assert run("--resume").hashes == whole.hashes
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("name", FRAMEWORKS[:3])
 def test_a_variable_chooses_sync(tmp_path, name):
     run = functools.partial(runner(tmp_path, name), "--steps", 9, torch_sync=DILOCO)
@@ -70,32 +74,38 @@ def test_a_variable_chooses_sync(tmp_path, name):
     assert run("--resume").hashes == whole.hashes
 
 
+@pytest.mark.soak
 def test_the_programs_own_adapter_wins_over_the_launcher(tmp_path):
     run = runner(tmp_path, "trainer")
     assert run(*adapter(compressor="none"), compressor=SMALL).hashes == run(plain=True).hashes
 
 
+@pytest.mark.soak
 def test_accelerate_may_save_on_one_rank(tmp_path):
     run = functools.partial(runner(tmp_path, "accelerate --main-saves"), compressor=SMALL)
     assert run("--save").hashes == run("--resume").hashes
 
 
+@pytest.mark.soak
 def test_the_callback_resumes_deepspeed_with_its_residuals(tmp_path):
     run = functools.partial(runner(tmp_path, "trainer --shard zero2"), *adapter(compressor=SMALL))
     assert run("--save", plain=True).hashes == run("--resume", plain=True).hashes
 
 
+@pytest.mark.soak
 def test_accelerate_resumes_fsdp2_with_its_residuals(tmp_path):
     run = functools.partial(runner(tmp_path, "accelerate --shard fsdp2"), compressor=SMALL)
     assert run("--save").hashes == run("--resume").hashes
 
 
+@pytest.mark.soak
 def test_engines_that_never_train_are_left_alone(tmp_path):
     run = functools.partial(runner(tmp_path, "deepspeed --teachers"), "--steps", 1)
     assert run(compressor=SMALL).output.count("takes over") == 1
     assert run(torch_weights="delta").output.count("takes over") == 2  # one gathers its weights
 
 
+@pytest.mark.soak
 def test_trainer_overlaps_when_it_does_not_clip(tmp_path):
     run = runner(tmp_path, "trainer --unclipped")
     overlapped = run(*adapter(compressor=SMALL, overlap=True), plain=True)
@@ -103,6 +113,7 @@ def test_trainer_overlaps_when_it_does_not_clip(tmp_path):
     assert overlapped.hashes == run(compressor=SMALL).hashes
 
 
+@pytest.mark.soak
 def test_trainer_resumes_on_other_ranks_and_without_residuals(tmp_path):
     run = functools.partial(runner(tmp_path, "trainer"), compressor=SMALL)
     run("--save")
@@ -111,6 +122,7 @@ def test_trainer_resumes_on_other_ranks_and_without_residuals(tmp_path):
     assert run("--resume").output.count("rank 1 finds no tersum_state_1.pt") == 1
 
 
+@pytest.mark.soak
 def test_processes_that_lightning_starts_get_the_launcher(tmp_path):
     expected = runner(tmp_path, "lightning")(compressor=SMALL).hashes
     variables = {
@@ -118,8 +130,8 @@ def test_processes_that_lightning_starts_get_the_launcher(tmp_path):
         "TERSUM_COMPRESSOR": SMALL,
         "MASTER_PORT": str(free_port()),
         "OMP_NUM_THREADS": "1",
-        "PYTHONPATH": f"{os.environ.get('PYTHONPATH', '')}:{SHARED}",
+        "PYTHONPATH": f"{os.environ.get('PYTHONPATH', '')}:{PROGRAMS}",
     }
-    command = [sys.executable, "-B", "-m", "tersum.torch", PROGRAMS / "with_lightning.py", tmp_path]
+    command = [sys.executable, "-B", "-m", "tersum.torch", TRAINERS / "with_lightning.py", tmp_path]
     subprocess.run(command, env=variables, check=True, timeout=180)
     assert [result["hash"] for result in results_in(tmp_path)] == expected

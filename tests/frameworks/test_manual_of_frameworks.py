@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 from launching import launch
 
+pytestmark = pytest.mark.soak
+
 PAGE = (Path(__file__).parents[2] / "docs/guide/frameworks.md").read_text()
 BEFORE = """
 import os, sys, lightning, torch

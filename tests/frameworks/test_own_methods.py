@@ -9,9 +9,12 @@ import torch
 from rank_processes import run_ranks
 from torch import nn
 
-pytestmark = pytest.mark.skipif(
-    not all(map(importlib.util.find_spec, ["accelerate", "lightning"])), reason="no frameworks"
-)
+pytestmark = [
+    pytest.mark.soak,
+    pytest.mark.skipif(
+        not all(map(importlib.util.find_spec, ["accelerate", "lightning"])), reason="no frameworks"
+    ),
+]
 
 
 def network():

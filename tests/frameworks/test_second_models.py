@@ -21,6 +21,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 from transformers import Trainer, TrainingArguments
 
+pytestmark = pytest.mark.soak
+
 LEAN, WIDTH = "preset:lean", 128
 MODEL_BYTES = 2 * 4 * (WIDTH * WIDTH + WIDTH)
 ROWS = torch.randn(32, WIDTH, generator=torch.Generator().manual_seed(0))

@@ -24,6 +24,8 @@ from torchft.checkpointing.pg_transport import PGTransport  # noqa: E402
 from torchft.coordination import LighthouseServer  # noqa: E402
 from torchft.local_sgd import DiLoCo, LocalSGD  # noqa: E402
 
+pytestmark = pytest.mark.soak
+
 LONG = datetime.timedelta(seconds=60)
 STEPS, KILL = 120, 50
 

@@ -9,4 +9,3 @@ set_tests_properties(horovod.interface PROPERTIES ENVIRONMENT "PYTHONPATH=${pyth
 set_tests_properties(horovod.elastic PROPERTIES ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python:${python_startup}")
 set_tests_properties(horovod.interface horovod.elastic PROPERTIES LABELS "cpu;multiprocess" TIMEOUT 300 PROCESSORS 2
   COST 20 SKIP_RETURN_CODE 77)
-add_subdirectory(gpu)

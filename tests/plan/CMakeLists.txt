@@ -11,8 +11,7 @@ if(TERSUM_TOOLS)
   add_test(NAME plan.tersum_plan COMMAND Python3::Interpreter ${CMAKE_CURRENT_SOURCE_DIR}/tersum_plan_test.py
     $<TARGET_FILE:tersum-plan> $<TARGET_FILE:tersum-run>)
   set_tests_properties(plan.tersum_plan PROPERTIES LABELS "cpu;multiprocess" TIMEOUT 300)
-  tersum_pytest(plan.repeats test_plan_repeats.py)
-  if(NOT TERSUM_SANITIZE)  # it starts the planner more than a hundred times
-    tersum_pytest(plan.evidence test_plan_evidence.py SOAK "not test_the_advice_follows_the_optimizer")
+  if(TERSUM_SANITIZE)  # The other file starts the planner more than a hundred times.
+    tersum_pytest(plan test_plan_repeats.py)
   endif()
 endif()

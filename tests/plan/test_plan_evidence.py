@@ -72,6 +72,7 @@ def test_the_advice_follows_the_optimizer(plan):
     assert entry(adamw, TOPK)["evidence"][0]["loses_percent"] == 30
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("alias", "name"),
     [("Adam", "adamw"), ("torch.optim.AdamW", "adamw"), ("SGD", "sgd"), ("MuonAdamW", "muon")],
@@ -80,11 +81,13 @@ def test_optimizers_have_their_usual_names(plan, alias, name):
     assert plan(USUAL, "--optimizer", alias)["optimizer"] == name
 
 
+@pytest.mark.soak
 def test_an_optimizer_of_ones_own_is_known_by_its_evidence(plan):
     rows = "Lion,compressor,none,4,1,1000,2,2,500\nLion,compressor,sign+ef,4,1,1000,2,2,500\n"
     assert plan(rows, "--optimizer", "lion")["advice"]["compressor"] == "sign+ef"
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("optimizer", ["muon", "other"])
 def test_without_evidence_it_says_so_and_stays_dense(plan, optimizer):
     found = plan(USUAL, "--optimizer", optimizer)
@@ -94,6 +97,7 @@ def test_without_evidence_it_says_so_and_stays_dense(plan, optimizer):
     assert entry(found, "preset:hundredth")["kind"] == "sync"
 
 
+@pytest.mark.soak
 def test_without_an_optimizer_a_method_must_train_with_all(plan):
     found = plan(USUAL + "adamw,sync,diloco,4,3,1000,2,2,500\n")
     assert (found["advice"]["compressor"], found["advice"]["sync"]) == (SMALL, None)
@@ -102,6 +106,7 @@ def test_without_an_optimizer_a_method_must_train_with_all(plan):
     assert found["advice"]["compressor"] == "none"
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("results", "verdict"),
     [
@@ -119,18 +124,21 @@ def test_the_worst_result_decides(plan, results, verdict):
     assert found["advice"]["compressor"] == ("fp16" if verdict == "trains" else "none")
 
 
+@pytest.mark.soak
 def test_a_result_without_a_dense_one_recommends_nothing(plan):
     found = plan("sgd,compressor,fp16,4,1,1000,2,2,500\n", "--optimizer", "sgd", header=HEADER)
     assert found["advice"]["compressor"] == "none"
     assert entry(found, "fp16")["verdict"] == "no evidence"
 
 
+@pytest.mark.soak
 def test_accuracy_counts_the_other_way_round(plan):
     header = HEADER.replace(",loss,dense_loss,", ",accuracy,dense_accuracy,") + DENSE
     rows = "sgd,compressor,fp16,4,1,1000,99,90,500\nsgd,compressor,topk+ef,4,1,1000,80,90,500\n"
     assert plan(rows, "--optimizer", "sgd", header=header)["advice"]["compressor"] == "fp16"
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("steps", "advised"), [(100, SMALL), (700, SMALL), (1000, "fp8")])
 def test_a_quicker_step_does_not_make_up_for_many_more_steps(plan, steps, advised):
     rows = f"sgd,compressor,fp8,4,1,1000,2,2,500\nsgd,compressor,{SMALL},4,1,1000,2,2,{steps}\n"
@@ -143,6 +151,7 @@ def test_a_quicker_step_does_not_make_up_for_many_more_steps(plan, steps, advise
     assert small["relative_time"] == pytest.approx(small["relative_steps"] * relative_step)
 
 
+@pytest.mark.soak
 def test_a_named_method_is_advised_with_a_caution_unless_it_is_known_to_lose(plan):
     assert plan(USUAL, "-c", TOPK, "--optimizer", "adamw")["advice"]["compressor"] == "none"
     for options, why in ([], "30.0 % worse"), (["--optimizer", "muon"], "no evidence with Muon"):
@@ -154,11 +163,13 @@ def test_a_named_method_is_advised_with_a_caution_unless_it_is_known_to_lose(pla
     assert advice["sync"] == spec and "Caution" in advice["text"]
 
 
+@pytest.mark.soak
 def test_lack_of_evidence_is_no_advantage(plan):
     found = plan(USUAL, "-c", f"{SMALL};qint:bits=4,block=64", "--optimizer", "adamw")
     assert found["advice"]["compressor"] == SMALL
 
 
+@pytest.mark.soak
 def test_a_sync_preset_is_advised_where_it_pays(plan, output, tmp_path):
     rows = USUAL + "adamw,sync,preset:hundredth,4,3,1000,2.02,2,700\n"
     rows += "adamw,sync,preset:thousandth,4,3,1000,2.1,2,\n"
@@ -185,11 +196,13 @@ def test_a_sync_preset_is_advised_where_it_pays(plan, output, tmp_path):
     )
 
 
+@pytest.mark.soak
 def test_a_sync_method_that_trains_is_weighed_without_being_named(plan):
     rows = 'muon,sync,"diloco:steps=50,rate=1",4,1,1000,2,2,600\nmuon,sync,sgp,4,1,1000,2,2,500\n'
     assert plan(rows, "--optimizer", "muon")["advice"]["sync"] == "diloco:steps=50,rate=1"
 
 
+@pytest.mark.soak
 def test_a_plan_that_encodes_on_the_host_gains_nothing_from_gpus(plan):
     specs = [f"diloco:steps=1,offload={where}|qint" for where in ("none", "all")]
     found = plan("", "--gpu", "--sync", specs[0], "--sync", specs[1], gbit=400)
@@ -197,6 +210,7 @@ def test_a_plan_that_encodes_on_the_host_gains_nothing_from_gpus(plan):
     assert on_gpu < 5 and on_host > 200
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("rows", "options", "message"),
     [
@@ -217,10 +231,12 @@ def test_errors_name_the_remedy(output, rows, options, message):
     assert done.returncode == 1 and message in done.stdout
 
 
+@pytest.mark.soak
 def test_a_missing_column_is_named(output):
     assert "needs one column kind" in output("", header="optimizer,spec\n", check=False).stdout
 
 
+@pytest.mark.soak
 def test_the_evidence_of_the_short_tasks_is_that_of_the_manual():
     assert short_tasks.EVIDENCE.read_text() == short_tasks.evidence(), short_tasks.__doc__
 
@@ -259,6 +275,7 @@ def committed_rows_of(spec, optimizer):
     ]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("optimizer", [None, "sgd", "adamw", "muon"])
 def test_it_never_advises_what_the_committed_tables_show_to_lose(tmp_path, optimizer):
     networks = [

@@ -1,4 +1,4 @@
-"""What tersum-compare makes of results; tests/torch/compare.py has the whole command."""
+"""What tersum-compare makes of results; tests/torch/backend/compare.py has the whole command."""
 
 import re
 import unittest

@@ -23,6 +23,7 @@ def cells_of(output):
     return [re.split(r" *\| *", line)[1:-1] for line in re.findall(r"^\|.*", output, re.M)[2:]]
 
 
+@pytest.mark.soak(only=["emulation"])
 @pytest.mark.parametrize("has_namespaces", [True, False], ids=["netlab", "emulation"])
 def test_without_a_hub_both_runs_train_on_the_same_link(tmp_path, has_namespaces):
     pytest.importorskip("transformers")

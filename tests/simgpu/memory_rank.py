@@ -81,7 +81,7 @@ def _engine(net: Net, setup: Setup) -> Any:
             "stage3_prefetch_bucket_size": setup.width**2,
         },
     }
-    deepspeed = importlib.import_module("frameworks.engines").deepspeed()
+    deepspeed = importlib.import_module("engines").deepspeed()
     optimizer = torch.optim.SGD(net.parameters(), 1e-3)
     return deepspeed.initialize(model=net, optimizer=optimizer, config=config)[0]
 

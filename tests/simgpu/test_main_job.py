@@ -4,7 +4,8 @@ import functools
 import importlib.util
 
 import pytest
-from launching import SHARED, launch, reported_bytes
+from launching import launch, reported_bytes
+from places import PROGRAMS
 from rank_processes import preload
 
 preload("transformers.models.llama.modeling_llama", "deepspeed.runtime.zero.stage3")
@@ -18,7 +19,7 @@ CHOSEN = "run: TERSUM_COMPRESSOR=preset:lean TERSUM_TORCH_WEIGHTS=delta:share=gp
 def test_it_sends_a_fifth_of_a_ring_and_resumes_bitwise(tmp_path, device, kind, accumulation):
     if not all(map(importlib.util.find_spec, ("transformers", "deepspeed"))):
         pytest.skip("needs Transformers and DeepSpeed")
-    words = SHARED / "fine_tuning.py", tmp_path, kind, "--device", device
+    words = PROGRAMS / "fine_tuning.py", tmp_path, kind, "--device", device
     options = {"hosts": "aabb", "device": device, "environment": ENVIRONMENT}
     job = functools.partial(launch, *words, **options, auto="preset:lean", emulate="20mbit")
     whole, resumed = job(), job("--resume")
@@ -33,6 +34,7 @@ def test_it_sends_a_fifth_of_a_ring_and_resumes_bitwise(tmp_path, device, kind, 
     assert 0 < 2 * reported_bytes(whole.output) <= ring / 5
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("kind", "mib"), [("fsdp2", 768), ("zero3", 1600)])
 def test_so_it_does_on_small_cards_that_it_fills(tmp_path, device, kind, mib):
     """ZeRO 3 has its default bucket of 1 GB. The job scores three batches before it trains."""
@@ -40,7 +42,7 @@ def test_so_it_does_on_small_cards_that_it_fills(tmp_path, device, kind, mib):
         pytest.skip("needs Transformers and DeepSpeed")
     card = mib << 20
     vocabulary = int(0.051 * card) // (2 * 128)  # The embedding has 128 columns of bf16.
-    words = SHARED / "fine_tuning.py", tmp_path, kind, "--device", device, "--words", vocabulary
+    words = PROGRAMS / "fine_tuning.py", tmp_path, kind, "--device", device, "--words", vocabulary
     words += "--bucket", 0, "--micro-batches", 2, "--rate", 2e-5
     environment = {**ENVIRONMENT, "SIMGPU_MIB": str(mib)}
     options = {"hosts": "aabb", "device": device, "environment": environment, "timeout": 1500}

@@ -56,6 +56,7 @@ def measured_and_estimated(rank, setup, hosts):
     return library, tensors, memory.gpu_bytes(facts, Choices(*setup[1:4]))
 
 
+@pytest.mark.soak(but=["usual-zero3"])
 @pytest.mark.parametrize("case", CASES)
 def test_a_gpu_holds_less_than_the_estimate(job, case):
     hosts, setup = CASES[case]
@@ -86,6 +87,7 @@ def taken_at_the_setup(rank, dtype, hosts, spec):
     return *found, torch.simgpu.ledger().device - torch.accelerator.memory_reserved()
 
 
+@pytest.mark.soak(only=["3-dtype1-preset:lean", "3-dtype1-preset:muon"])
 @pytest.mark.parametrize("spec", [LEAN, MUON])
 @pytest.mark.parametrize(("hosts", "dtype"), [(2, torch.bfloat16), (3, torch.float32)])
 def test_the_library_keeps_to_its_bound_for_a_large_model(job, hosts, dtype, spec):
@@ -134,6 +136,7 @@ def measured_with_the_least_budget(rank, setup):
     return library, tensors, of_library, memory._buffer_bytes(facts, chosen, budget) - of_library
 
 
+@pytest.mark.soak(but=["fsdp2-fp32", "zero3-bf16"])
 @pytest.mark.parametrize("case", WITH_LARGE_EMBEDDING)
 def test_a_large_embedding_does_not_raise_the_peak(job, case):
     setup = WITH_LARGE_EMBEDDING[case]

@@ -1,19 +1,23 @@
 """The tests of tests/torch/gpu fail on the simulated GPU when a fault is planted in Tersum.
 
 Faults in C++ need the package that plant_faults.py makes: `ctest -R simgpu.planted_faults` sees to
-that. Those in Python are planted in the ranks, and CI runs them with `simgpu.torch`.
+that. Those in Python are planted in the ranks, and CI runs them with `simgpu.device`.
 """
 
 import contextlib
 import functools
+import sys
 
 import pytest
-import test_gpu_streams as streams
-import test_gpu_training as training
-import test_on_one_card as one_card
-import test_several_streams as several
+from places import ROOT
 from rank_processes import run_ranks
 from tersum import _devices
+
+sys.path.append(str(ROOT / "tests/torch/gpu"))
+import test_gpu_streams as streams  # noqa: E402
+import test_gpu_training as training  # noqa: E402
+import test_on_one_card as one_card  # noqa: E402
+import test_several_streams as several  # noqa: E402
 
 WRONG_VALUE = r"^(?!rank)"  # the test's own assertion, not a rank's failure
 HANG = "Timeout|PeerLost|ended with status 1|have not ended"
@@ -23,6 +27,7 @@ def on_two_hosts(test):
     return functools.partial(test, hosts="ab")
 
 
+@pytest.mark.planted
 @pytest.mark.parametrize(
     ("fault", "test", "symptom"),
     [

@@ -48,7 +48,7 @@ def trainer(entry: str, device: torch.device) -> tuple[Any, Callable[[], float]]
             "zero_allow_untested_optimizer": True,
             "zero_optimization": {"stage": 2, "reduce_bucket_size": WIDTH**2},
         }
-        deepspeed = importlib.import_module("frameworks.engines").deepspeed()
+        deepspeed = importlib.import_module("engines").deepspeed()
         model = deepspeed.initialize(model=model, optimizer=optimizer, config=config)[0]
 
     def step() -> float:

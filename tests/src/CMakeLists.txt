@@ -11,15 +11,12 @@ endfunction()
 
 if(TARGET tersum_cuda)
   src_test(device ^device/ MANY LABELS gpu)  # they skip where there is no GPU
-  set_source_files_properties(device/by_host_test.cpp PROPERTIES COMPILE_DEFINITIONS TERSUM_STORED_FOLDER="${CMAKE_CURRENT_SOURCE_DIR}/device/stored")
+  set_source_files_properties(device/by_host_test.cpp PROPERTIES COMPILE_DEFINITIONS TERSUM_STORED_FOLDER="${PROJECT_SOURCE_DIR}/tests/compatibility/stored/gpus")
 endif()
 list(FILTER left EXCLUDE REGEX ^device/)
-src_test(collectives ^collectives/ MANY EVERYDAY EXCEPT *_1 *_2 *_4 *_8 *_9 */1Ranks */2Ranks */5Ranks */8Ranks */9Ranks
-  *.EqualsTheReferenceForSmallCounts/*_5 RandomCollectives.GiveTheSameOnAllRanks)
+src_test(collectives ^collectives/ MANY EVERYDAY WITH_REST)
 src_test(delta ^delta/ TOGETHER EVERYDAY)
-src_test(exchange ^exchange/ MANY EVERYDAY EXCEPT With/CompressedExchange.*_1 With/CompressedExchange.*_2
-  With/CompressedExchange.*_4 *.ConvertsSixteenBitGradients/*_ef* With/Choices.*_ef* *.KeepsItsStatesWhen* *.NeverSendsMore*
-  *_momentum_0_9 RandomExchange.*)
+src_test(exchange ^exchange/ MANY EVERYDAY WITH_REST)
 src_test(runtime_slow ^runtime/slow LABELS cpu slow soak)
 # A test starts up to two jobs, and device_job.hpp gives each five minutes.
 src_test(runtime_processes ^runtime/processes LABELS cpu multiprocess TIMEOUT 630)

@@ -31,5 +31,4 @@ foreach(test IN LISTS tests)
   tersum_test(transport_${stem} SOURCES ${test} LIBS tersum_transport_support
     LABELS cpu ${${stem}_LABELS} PROCESSES ${processes} TIMEOUT ${timeout})
 endforeach()
-tersum_test(transport_test SOURCES ${together} LIBS tersum_transport_support TIMEOUT 300 TOGETHER
-  EVERYDAY EXCEPT *.WithstandsAStorm*/encrypted* *.KeepsTheOrderOfMessages*/encrypted*)
+tersum_test(transport_test SOURCES ${together} LIBS tersum_transport_support TIMEOUT 300 TOGETHER EVERYDAY WITH_REST)

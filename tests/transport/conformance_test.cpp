@@ -4,6 +4,7 @@
 #include <random>
 #include <thread>
 
+#include "harness/marks.hpp"
 #include "transport/support.hpp"
 
 namespace tersum::transport::testing {
@@ -76,6 +77,7 @@ TEST_P(Conformance, ShowsEachArrivalWithItsEnvelopeBeforeItIsMatched) {
   EXPECT_TRUE(job.listener(0).arrivals.empty());
 }
 
+MARK_ONLY(kRest, "encrypted*");
 TEST_P(Conformance, KeepsTheOrderOfMessagesWithEqualKeys) {
   constexpr int kMessages = 1000;
   Job job(GetParam(), 2);
@@ -440,6 +442,7 @@ void storm_rank(Transport& transport, int rank, int ranks, ::testing::AssertionR
   }
 }
 
+MARK_ONLY(kRest, "encrypted*");
 TEST_P(Conformance, WithstandsAStormOfEightRanksInThreads) {
   constexpr int kRanks = 8;
   auto transports = GetParam().make(kRanks);

@@ -12,6 +12,9 @@
 #include "cuda/core/buffer.hpp"
 #include "cuda/core/device.hpp"
 #include "cuda/core/error.hpp"
+#include "harness/marks.hpp"
+
+MARK_FILE(kTuring);
 
 namespace tersum::gpu {
 namespace {

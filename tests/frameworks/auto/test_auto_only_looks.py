@@ -166,6 +166,7 @@ LISTENERS = {
 }
 
 
+@pytest.mark.soak(only=["*-on_all_ranks"])
 @pytest.mark.parametrize("ranks", [(1,), (0, 1)], ids=["on_one_rank", "on_all_ranks"])
 @pytest.mark.parametrize(
     ("kind", "name"), [(kind, name) for kind, names in LISTENERS.items() for name in names.split()]

@@ -9,6 +9,8 @@ import tersum.horovod.torch as hvd
 import torch
 from horovod_support import Given, distributed, flat, init, loss_of, mlp, rand, run, train
 
+pytestmark = pytest.mark.on_gpus
+
 ELEMENTS = 64 * 64 + 33 * 70 + 5
 
 

@@ -5,6 +5,8 @@ import tersum.horovod.torch as hvd
 import torch
 from horovod_support import flat, loss_of, mlp, rand, run
 
+pytestmark = pytest.mark.on_gpus
+
 
 def check(rank, result, expected):
     assert result.device == rank.device
@@ -53,6 +55,7 @@ def operations(rank):
         check(rank, hvd.synchronize(handle), [2 * i + 1])
 
 
+@pytest.mark.everyday
 def test_operations(job):
     run(job, operations)
 

@@ -9,6 +9,7 @@
 #include <tuple>
 #include <vector>
 
+#include "harness/marks.hpp"
 #include "src/numbers.hpp"
 #include "src/support.hpp"
 
@@ -90,6 +91,7 @@ std::string label(const Communicator& c, DType dtype, std::size_t count) {
          std::string(to_string(dtype));
 }
 
+MARK_BUT(kRest, "3Ranks", "4Ranks");
 TEST_P(Collective, ReduceScatterGivesEachRankItsPart) {
   ReducedOnce references;
   everywhere([&](Communicator& c, DType dtype, std::size_t count) {
@@ -114,6 +116,7 @@ TEST_P(Collective, ReduceScatterGivesEachRankItsPart) {
   });
 }
 
+MARK_BUT(kRest, "3Ranks", "4Ranks");
 TEST_P(Collective, AllGatherLaysPartsInRankOrder) {
   everywhere([&](Communicator& c, DType dtype, std::size_t count) {
     Bytes whole;
@@ -134,6 +137,7 @@ TEST_P(Collective, AllGatherLaysPartsInRankOrder) {
   });
 }
 
+MARK_BUT(kRest, "3Ranks", "4Ranks");
 TEST_P(Collective, AllGatherVTakesAnyCounts) {
   everywhere([&](Communicator& c, DType dtype, std::size_t count) {
     std::vector<std::size_t> per_rank(size());
@@ -152,6 +156,7 @@ TEST_P(Collective, AllGatherVTakesAnyCounts) {
   });
 }
 
+MARK_BUT(kRest, "3Ranks", "4Ranks");
 TEST_P(Collective, BroadcastCopiesEveryRoot) {
   everywhere([&](Communicator& c, DType dtype, std::size_t count) {
     for (int root = 0; root<ranks(); root += count> 1000 ? 3 : 1) {
@@ -164,6 +169,7 @@ TEST_P(Collective, BroadcastCopiesEveryRoot) {
   });
 }
 
+MARK_BUT(kRest, "3Ranks", "4Ranks");
 TEST_P(Collective, ReduceGivesTheRootTheResult) {
   ReducedOnce references;
   everywhere([&](Communicator& c, DType dtype, std::size_t count) {
@@ -190,6 +196,7 @@ TEST_P(Collective, ReduceGivesTheRootTheResult) {
   });
 }
 
+MARK_BUT(kRest, "3Ranks", "4Ranks");
 TEST_P(Collective, AllToAllTransposesParts) {
   everywhere([&](Communicator& c, DType dtype, std::size_t count) {
     Bytes own, expected;
@@ -204,6 +211,7 @@ TEST_P(Collective, AllToAllTransposesParts) {
   });
 }
 
+MARK_BUT(kRest, "3Ranks", "4Ranks");
 TEST_P(Collective, AllToAllVTakesAnyCounts) {
   everywhere([&](Communicator& c, DType dtype, std::size_t count) {
     // From a to b: nothing for some pairs.
@@ -226,6 +234,7 @@ TEST_P(Collective, AllToAllVTakesAnyCounts) {
   });
 }
 
+MARK_BUT(kRest, "3Ranks", "4Ranks");
 TEST_P(Collective, NobodyLeavesABarrierBeforeAllHaveCome) {
   World world = make_world(ranks());
   std::atomic<int> came{0};
@@ -238,6 +247,7 @@ TEST_P(Collective, NobodyLeavesABarrierBeforeAllHaveCome) {
   });
 }
 
+MARK_BUT(kRest, "3Ranks", "4Ranks");
 TEST_P(Collective, ManyOperationsOfOneCommunicatorAreInFlightAtOnce) {
   constexpr int kCalls = 60;
   World world = make_world(ranks());
@@ -269,6 +279,7 @@ TEST_P(Collective, ManyOperationsOfOneCommunicatorAreInFlightAtOnce) {
   });
 }
 
+MARK_BUT(kRest, "3Ranks", "4Ranks");
 TEST_P(Collective, SentBytesCountWhatGoesToOthers) {
   World world = make_world(ranks());
   each_rank(ranks(), [&](int rank) {

@@ -1,4 +1,5 @@
 // A call of a DeltaGather on GPUs does not wait for answers.
+#include "harness/marks.hpp"
 #include "src/delta/answers_cases.hpp"
 #include "src/device_support.hpp"
 
@@ -22,6 +23,7 @@ struct WeightsOnGpu {
 struct PinnedCopies : WeightsOnGpu<DeltaPlace::Pinned> {};
 struct CopiesOnGpu : WeightsOnGpu<DeltaPlace::Device> {};
 using PlacesOfCopies = ::testing::Types<PinnedCopies, CopiesOnGpu>;
+MARK_SUITE(kSoak, "Device/DeltaAnswers/*");
 INSTANTIATE_TYPED_TEST_SUITE_P(Device, DeltaAnswers, PlacesOfCopies);
 
 }  // namespace tersum::test

@@ -11,6 +11,7 @@
 #include <thread>
 #include <vector>
 
+#include "harness/marks.hpp"
 #include "src/device/gradients/shared_device.hpp"
 #include "src/device_gradients_support.hpp"
 #include "src/device_job.hpp"
@@ -191,6 +192,7 @@ class RankOfHost {
   const std::size_t place_ = static_cast<std::size_t>(rank_);
 };
 
+MARK(kSoak);
 TEST(DeviceByHostRank, Runs) {
   const std::string given = role();
   if (given.empty()) GTEST_SKIP() << "a rank of the tests below";

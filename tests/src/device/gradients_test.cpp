@@ -8,6 +8,7 @@
 #include <string>
 #include <vector>
 
+#include "harness/marks.hpp"
 #include "src/device_gradients_support.hpp"
 
 namespace tersum::test {
@@ -77,6 +78,7 @@ std::vector<GradientCase> gradient_cases() {
   return all;
 }
 
+MARK_BUT(kSoak, "*_fp32_3", "qint*", "lean*");
 TEST_P(DeviceGradientMethods, GivesTheBitsOfTheHost) {
   const auto& [spec, dtype, ranks, one_host] = GetParam();
   if (one_host && ranks > std::max(gpus(), 1))
@@ -282,6 +284,7 @@ TEST_P(DeviceGradients, ARankThatRollsBackEndsTheStepOfAll) {
 
 /// When so many streams wait that the next one's caller has to, gradients that never come do not
 /// keep it for ever.
+MARK(kSoak);
 TEST(DeviceGradientWaits, GradientsThatAreNeverSubmittedAreATimeoutThatNamesThem) {
   if (gpus() == 0) GTEST_SKIP() << "no GPU here";
   const Model model = on_device({gradient("first", 100), gradient("second", 100)});  // one bucket
@@ -307,6 +310,7 @@ TEST(DeviceGradientWaits, GradientsThatAreNeverSubmittedAreATimeoutThatNamesThem
   EXPECT_EQ(tensors.read(stream), inputs);
 }
 
+MARK(kSoak);
 TEST(DeviceGradientMemory, ExchangesThatComeAndGoAndRollBackLeaveNoneTaken) {
   if (gpus() < 2) GTEST_SKIP() << "needs two GPUs that map each other's memory";
   constexpr std::size_t kAllowed = std::size_t{64} << 20;  // of the driver's own

@@ -1,5 +1,6 @@
 // LaunchOrder of slices, and operations that work among some ranks of their group for a while. No
 // GPU.
+#include "harness/marks.hpp"
 #include "src/device/gradients/launch_order.hpp"
 
 #include <gtest/gtest.h>
@@ -15,6 +16,8 @@
 
 #include "src/collectives/collectives.hpp"
 #include "src/support.hpp"
+
+MARK_FILE(kSoak);
 
 namespace tersum::test {
 namespace {

@@ -8,6 +8,7 @@
 #include <string>
 #include <tuple>
 
+#include "harness/marks.hpp"
 #include "src/device_gradients_support.hpp"
 #include "src/device_job.hpp"
 
@@ -47,6 +48,7 @@ void train_until_loss(int signal) {
   EXPECT_EQ(tensors.read(stream), inputs);
 }
 
+MARK(kSoak);
 TEST(DeviceLossRank, Runs) {
   if (role().empty()) GTEST_SKIP() << "a rank of the tests below";
   train_until_loss(role() == "killed" ? SIGKILL : SIGSTOP);

@@ -8,6 +8,7 @@
 #include <string>
 #include <vector>
 
+#include "harness/marks.hpp"
 #include "src/device_checks.hpp"
 #include "src/device_job.hpp"
 
@@ -123,6 +124,7 @@ void make_groups(Communicator& communicator, gpu::StreamView stream) {
   meet();
 }
 
+MARK(kSoak);
 TEST(DeviceMessagesRank, Runs) {
   const std::string what = role();
   if (what.empty()) GTEST_SKIP() << "a rank of the tests below";
@@ -153,14 +155,17 @@ class DeviceMessages : public testing::TestWithParam<const char*> {
 
 INSTANTIATE_TEST_SUITE_P(Hosts, DeviceMessages, testing::Values("aa", "ab", "abc"));
 
+MARK_BUT(kSoak, "0");
 TEST_P(DeviceMessages, CanBeTheFirstCalls) {
   run("messages first");
 }
 
+MARK_BUT(kSoak, "0");
 TEST_P(DeviceMessages, WaitForNoCollectives) {
   run("collectives first");
 }
 
+MARK(kSoak);
 TEST(DeviceGroups, SixteenOfTwoRanksTakeAGibibyteAtMost) {
   if (!gpu::has_device()) GTEST_SKIP() << "no GPU here";
   Job job("aa", "groups");

@@ -17,6 +17,7 @@
 #include "cuda/collectives/peer_map.hpp"
 #include "cuda/core/driver.hpp"
 #include "cuda/core/kernel_copy.hpp"
+#include "harness/marks.hpp"
 #include "src/device/calls/set_up.hpp"
 #include "src/device/streams/shared_pinned.hpp"
 #include "src/device/streams/stream_mark.hpp"
@@ -102,6 +103,7 @@ void listen_to_a_stream_of_another_gpu() {
   EXPECT_EQ(has_context, 0);
 }
 
+MARK(kSoak);
 TEST(PeerAccessRank, Runs) {
   if (role().empty()) GTEST_SKIP() << "a rank of the tests below";
   std::string work;

@@ -9,6 +9,7 @@
 #include <thread>
 #include <vector>
 
+#include "harness/marks.hpp"
 #include "src/device_gradients_support.hpp"
 #include "src/device_job.hpp"
 #include "src/engine/stream_wait.hpp"
@@ -16,6 +17,7 @@
 namespace tersum::test {
 namespace {
 
+MARK(kSoak);
 TEST(HeldStreams, LeaveQueuesToTheWorksThatTheyWaitFor) {
   EXPECT_EQ(runtime::most_held_streams(nullptr), 1u);
   EXPECT_EQ(runtime::most_held_streams("1"), 0u);
@@ -98,6 +100,7 @@ std::vector<Tensors> train_ahead(Communicator& communicator, const Model& model,
   return results;
 }
 
+MARK(kSoak);
 TEST(DeviceQueuesRank, Runs) {
   if (role().empty()) GTEST_SKIP() << "a rank of the tests below";
   Communicator communicator = Communicator::connect();
@@ -151,6 +154,7 @@ INSTANTIATE_TEST_SUITE_P(Few, DeviceQueues,
                                          QueueCase{"aa", "2"}, QueueCase{"aa", "12"},
                                          QueueCase{"abab", ""}, QueueCase{"abab", "1"}));
 
+MARK_BUT(kSoak, "0");
 TEST_P(DeviceQueues, WorksEndWithCopiesBehindAWait) {
   if (gpus() == 0) GTEST_SKIP() << "no GPU here";
   const std::string hosts = GetParam().hosts;

@@ -7,9 +7,12 @@
 #include <string>
 #include <vector>
 
+#include "harness/marks.hpp"
 #include "src/collectives_random.hpp"
 #include "src/device_gradients_support.hpp"
 #include "src/exchange_random.hpp"
+
+MARK_FILE(kSoak);
 
 namespace tersum::test {
 namespace {

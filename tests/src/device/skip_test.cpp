@@ -5,6 +5,7 @@
 #include <string>
 #include <vector>
 
+#include "harness/marks.hpp"
 #include "src/device_gradients_support.hpp"
 #include "src/device_job.hpp"
 #include "src/hosts_support.hpp"
@@ -46,6 +47,7 @@ std::vector<Tensors> train_with_skips(Communicator& communicator, const Model& m
   return results;
 }
 
+MARK(kSoak);
 TEST(DeviceSkipRank, Runs) {
   const std::string given = role();
   if (given.empty()) GTEST_SKIP() << "a rank of the tests below";

@@ -8,6 +8,7 @@
 #include <string>
 #include <vector>
 
+#include "harness/marks.hpp"
 #include "src/device_gradients_support.hpp"
 #include "src/device_job.hpp"
 #include "src/exchange/device_gradients.hpp"
@@ -197,6 +198,7 @@ void run_two_ranks() {
   });
 }
 
+MARK(kSoak);
 TEST(DeviceThreeStepsRank, Runs) {
   const std::string what = role();
   if (what.empty()) GTEST_SKIP() << "a rank of the tests below";
@@ -227,10 +229,12 @@ class DeviceThreeSteps : public testing::Test {
   }
 };
 
+MARK(kSoak);
 TEST_F(DeviceThreeSteps, AllMethodsExchangeWhatHostsHaveTogether) {
   run("abab", "methods");
 }
 
+MARK(kSoak);
 TEST_F(DeviceThreeSteps, OneProcessWithSeveralGpus) {
   run("ab", "threads");
 }
@@ -239,6 +243,7 @@ TEST_F(DeviceThreeSteps, ThreeHosts) {
   run("abcabc", "three hosts");
 }
 
+MARK(kSoak);
 TEST_F(DeviceThreeSteps, IntegersBytesAndFailures) {
   run("abab", "the rest");
 }

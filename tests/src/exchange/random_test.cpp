@@ -4,7 +4,10 @@
 #include <string>
 #include <vector>
 
+#include "harness/marks.hpp"
 #include "src/exchange_random.hpp"
+
+MARK_FILE(kRest);
 
 namespace tersum::test {
 namespace {

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-sys.path[0:1] = [str(HERE.parent), str(HERE.parents[1])]  # this package, and rank_processes.py
+sys.path[0:1] = [str(HERE.parent), str(HERE.parents[1] / "harness")]
 
 from differential import runner  # noqa: E402
 from differential.program import ENTRIES  # noqa: E402

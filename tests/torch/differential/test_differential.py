@@ -3,8 +3,12 @@
 import dataclasses
 import gc
 
+import pytest
+
 from . import entries, runner
 from .program import ENTRIES, Program, compose
+
+pytestmark = [pytest.mark.on_gpus, pytest.mark.soak_in_ci]
 
 PROGRAMS = 198
 AUTO_PROGRAMS = 16

@@ -2,9 +2,13 @@
 
 import dataclasses
 
+import pytest
+
 from . import runner
 from .planted import FAULTS, Deferring, Forgetful, Planted, Unfollowing
 from .program import ENTRIES, Program, compose
+
+pytestmark = [pytest.mark.on_gpus, pytest.mark.soak_in_ci]
 
 
 def verdicts(faults, ranks, limit=60):

@@ -3,9 +3,9 @@
 import importlib.util
 import traceback
 
+import engines
 import pytest
 from branches import SIZE, STEPS, compare_streams
-from frameworks import engines
 from gpu_support import TWO_HOSTS, join_beside_nccl
 
 pytestmark = pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed")

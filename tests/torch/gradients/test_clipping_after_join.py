@@ -2,12 +2,15 @@
 
 import contextlib
 
+import pytest
 import tersum.torch as tt
 import torch
 from small_models import Side, mlp, sgd
 from tersum.torch._gradients.clipping import Clipping
 from torch import nn
 from torch.distributed.algorithms.join import Join
+
+pytestmark = pytest.mark.on_gpus
 
 
 class Run:

@@ -14,6 +14,8 @@ from tersum.torch._gradients.rules import Choice
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+
 
 def connect(side, model, optimizer, how):
     if side.is_ours and how == "overlap":
@@ -42,6 +44,7 @@ def convolutions(side, how, options, converts_late):
     return flat(model.parameters())
 
 
+@pytest.mark.everyday(only=["options0-False-none", "options2-False-overlap"])
 @pytest.mark.parametrize("how", ["none", "overlap"])
 @pytest.mark.parametrize(
     ("options", "converts_late"),
@@ -87,6 +90,7 @@ def odd_parameters(side, kind, how, options):
     return side.train(model, optimizer, range(5))
 
 
+@pytest.mark.everyday(only=["none-options0-sparse"])
 @pytest.mark.parametrize("kind", ["sparse", "complex", "double", "gaps", "empty"])
 @pytest.mark.parametrize(
     ("how", "options"),
@@ -156,6 +160,7 @@ def frozen_before_compress(side):
         return side.train(model, optimizer, [4])
 
 
+@pytest.mark.everyday
 def test_ddp_decides_which_parameters_are_averaged(job):
     job(as_on_gloo, frozen_before_compress)
 
@@ -217,5 +222,6 @@ def lost_rank(rank):
             side.loss(model, 3).backward()
 
 
+@pytest.mark.everyday
 def test_backward_raises_the_error_of_the_exchange(job):
     job(lost_rank)

@@ -16,6 +16,8 @@ from torch.distributed.algorithms._comm_hooks.default_hooks import allreduce_hoo
 from torch.distributed.fsdp import FullyShardedDataParallel, MixedPrecision, ShardingStrategy
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 
+pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+
 TOP_K = "topk:ratio=0.25+ef"
 
 
@@ -98,6 +100,7 @@ def like_gloo(rank):
         assert tersum.torch.statistics(model)["steps"] == 8
 
 
+@pytest.mark.everyday
 def test_lossless_gradients_give_the_bits_of_gloo(job):
     job(like_gloo)
 
@@ -191,6 +194,7 @@ def clipped_and_scaled(rank):
     torch.testing.assert_close(first / 4 + rest / 16, noise(0), rtol=0, atol=1e-7)
 
 
+@pytest.mark.everyday
 def test_error_feedback_survives_clipping_and_loss_scales(job):
     job(clipped_and_scaled)
 

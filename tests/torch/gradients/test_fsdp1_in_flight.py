@@ -16,6 +16,8 @@ from torch.distributed.fsdp import CPUOffload, FullyShardedDataParallel, MixedPr
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 from torch.distributed.optim import _apply_optimizer_in_backward
 
+pytestmark = pytest.mark.on_gpus
+
 LEAN, LAYERS = "preset:lean", 16
 LAYER_BYTES = 48 * 48 * 4
 OUT_OF_TURN = [*range(0, LAYERS, 2), *range(1, LAYERS - 2, 2)]  # One layer is unused.

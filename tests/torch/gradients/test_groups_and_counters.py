@@ -11,6 +11,8 @@ from tersum.torch import _groups
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+
 
 def on_group(rank, members, backend):
     group = dist.new_group(members, backend=backend) if members else dist.group.WORLD
@@ -70,6 +72,7 @@ def pause(rank, fails):
         loss.backward()
 
 
+@pytest.mark.soak(only=["tersum"])
 @pytest.mark.parametrize("backend", ["tersum", "gloo"])
 def test_the_timeout_is_that_of_the_group(job, backend):
     job(pause, False, backend=backend, environment={"TERSUM_TIMEOUT_MS": "1500"})
@@ -85,6 +88,7 @@ def counters(rank, dtype, spec):
     return tt.statistics(model)
 
 
+@pytest.mark.everyday
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64])
 def test_a_dense_exchange_reports_no_saving(job, dtype):
     for found in job(counters, dtype, "none"):
@@ -131,5 +135,6 @@ def drifting(rank):
     assert torch.equal(flat(model.parameters()), before)
 
 
+@pytest.mark.everyday
 def test_the_check_of_replicas_names_the_first_parameter_that_differs(job):
     job(drifting)

@@ -14,6 +14,8 @@ from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 
+pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+
 LEAN = "preset:lean"
 KINDS = ["ddp", "fsdp2", "fsdp1"]
 
@@ -112,6 +114,8 @@ def near_the_mean(rank, kind):
     assert 0 < (ours - exact).norm() < 0.3 * exact.norm()
 
 
+@pytest.mark.everyday
+@pytest.mark.on_gpus_in_ci
 @pytest.mark.parametrize("kind", KINDS)
 def test_uneven_hosts_get_the_mean_of_all_ranks(job, kind):
     job(near_the_mean, kind, hosts="abbb")
@@ -134,6 +138,7 @@ def errors_by_width(rank):
     return [error_of_a_step(rank, spec) for spec in specs]
 
 
+@pytest.mark.on_gpus_in_ci
 @pytest.mark.parametrize("hosts", ["ab", "aabb"])
 def test_two_hosts_encode_no_sum_at_any_width(job, hosts):
     ranks = job(errors_by_width, hosts=hosts)
@@ -155,6 +160,7 @@ def unused_rows(rank):
     assert torch.equal(is_used, torch.arange(500) % 7 < rank.size)
 
 
+@pytest.mark.on_gpus_in_ci
 def test_rows_that_no_rank_has_used_stay_zero(job):
     job(unused_rows, hosts="aabb")
 
@@ -181,6 +187,8 @@ def resume(rank, kind, folder):
     assert nn.utils.clip_grad_norm_ is clip and "clip_grad_norm_" not in vars(old)
 
 
+@pytest.mark.everyday
+@pytest.mark.on_gpus_in_ci
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_run_resumes_with_the_same_bits_without_files_or_patches(job, kind, tmp_path):
     job(resume, kind, tmp_path, hosts="aabb")
@@ -202,6 +210,7 @@ def load_that_of_rank_0(rank):
     assert torch.equal(*(flat(p.grad for p in model.parameters()) for model in (old, new)))
 
 
+@pytest.mark.on_gpus_in_ci
 def test_the_state_of_one_rank_serves_all(job):
     job(load_that_of_rank_0)
 
@@ -219,6 +228,7 @@ def change_the_compressor(rank):
     return [record.getMessage() for record in said]
 
 
+@pytest.mark.on_gpus_in_ci
 def test_residuals_that_lean_cannot_take_get_a_warning(job):
     (message,), others = job(change_the_compressor)
     assert "resumes without those of the checkpoint" in message and not others

@@ -10,6 +10,8 @@ from small_models import Side, Sums, as_on_gloo, flat, mlp, sgd
 from tersum import _momentum
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
+pytestmark = [pytest.mark.on_gpus, pytest.mark.soak]
+
 HABITS = [
     "plain",
     "no_sync",

@@ -13,6 +13,8 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.utils.checkpoint import checkpoint
 from torch.utils.flop_counter import FlopCounterMode
 
+pytestmark = [pytest.mark.on_gpus, pytest.mark.soak]
+
 
 def overlap(side, optimizer, model):
     return tt.overlap(optimizer, model) if side.is_ours else optimizer

@@ -17,6 +17,8 @@ from tersum.torch._gradients import average
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel
 
+pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+
 SMALL, TINY = "preset:small", "topk:ratio=0.05+ef"
 
 
@@ -51,6 +53,7 @@ def closed_midway(rank, kind):
         reducer.state_dict()
 
 
+@pytest.mark.everyday
 @pytest.mark.parametrize("kind", ["ddp", "overlap", "fsdp2", "fsdp1"])
 def test_after_close_the_model_trains_as_without_it(job, device, kind):
     if (device, kind) == ("simgpu", "fsdp1"):
@@ -86,6 +89,7 @@ def resumed_through_dcp(rank, folder, kind):
     assert torch.equal(*results)
 
 
+@pytest.mark.everyday
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 def test_a_clipped_run_resumes_exactly_through_dcp(job, device, tmp_path, kind):
     if device == "simgpu":
@@ -156,6 +160,7 @@ def no_rollback(rank, kind, habits):
     assert all(torch.equal(results[0], other) for other in results)
 
 
+@pytest.mark.everyday
 def test_weights_that_are_put_back_keep_their_residuals(job):
     job(no_rollback, "ddp", ["swap", "round trip", "alone", "probe"])
     job(no_rollback, "fsdp2", ["round trip"])
@@ -179,6 +184,7 @@ def rarely_used(rank, options):
     torch.testing.assert_close(arrived, sent.cpu(), rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.everyday
 @pytest.mark.parametrize("options", [{}, {"gradient_as_bucket_view": True}])
 def test_the_residual_of_an_unused_parameter_waits(job, options):
     job(rarely_used, options)
@@ -208,6 +214,7 @@ def handed_over(rank, options):
     return counts[-1]
 
 
+@pytest.mark.everyday(only=["options0"])
 @pytest.mark.parametrize("options", [{}, {"gradient_as_bucket_view": True}])
 def test_a_gradient_does_not_wait_for_its_bucket(job, options):
     assert job(handed_over, options) == [3, 3]
@@ -253,6 +260,7 @@ def patched_functions(rank):
     side.train(model, sgd(model), range(3))
 
 
+@pytest.mark.everyday
 def test_patches_go_with_the_reducer(job):
     job(patched_functions)
 

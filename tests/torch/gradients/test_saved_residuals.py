@@ -1,12 +1,14 @@
 """state_dict() and load_state_dict(): files, torch.distributed.checkpoint, the last release."""
 
-import old_state
+import old_reducers
 import pytest
 import tersum.torch as tt
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from small_models import Branch, Side, flat, mlp, pickled, sgd
+
+pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
 
 
 def start(side, kind):
@@ -84,18 +86,19 @@ def wrong_states(rank):
         tt.load_state_dict(sharded, [tt.state_dict(sharded)] * 3)
 
 
+@pytest.mark.everyday
 def test_wrong_states_are_refused(job):
     job(wrong_states)
 
 
 def of_last_release(rank, run):
     side = Side(rank)
-    saved = torch.load(old_state.path_of(run, 0 if "all ranks" in run else rank.rank))
-    net, model, optimizer = old_state.start(side, run)
+    saved = torch.load(old_reducers.path_of(run, 0 if "all ranks" in run else rank.rank))
+    net, model, optimizer = old_reducers.start(side, run)
     tt.load_state_dict(model, saved["tersum"])
     if "buffer" in saved:
         optimizer.state[net.weight]["momentum_buffer"] = saved["buffer"].to(rank.device)
-    old_state.train(side, model, optimizer, range(3, 6))
+    old_reducers.train(side, model, optimizer, range(3, 6))
     # The state is of CPUs. GPUs have another plan and merge its second residual into the first.
     # Nothing is lost, but each of two stages may round to the next of 16 levels between -1 and 1.
     is_merged = run == "ddp" and rank.device.type != "cpu"
@@ -103,7 +106,8 @@ def of_last_release(rank, run):
     torch.testing.assert_close(flat([net.weight]), saved["change"], **limits)
 
 
-@pytest.mark.parametrize("run", old_state.RUNS)
+@pytest.mark.everyday
+@pytest.mark.parametrize("run", old_reducers.RUNS)
 def test_state_of_the_last_release_goes_on_as_it_did_there(job, run):
     job(of_last_release, run)
 
@@ -111,10 +115,10 @@ def test_state_of_the_last_release_goes_on_as_it_did_there(job, run):
 def folder_of_last_release(rank, run, folder):
     """Loads as the manual says. Ranks needed keys of their own, or the state of all ranks."""
     all_ranks = "all ranks" in run
-    saved = torch.load(old_state.path_of(run, 0 if all_ranks else rank.rank))["tersum"]
+    saved = torch.load(old_reducers.path_of(run, 0 if all_ranks else rank.rank))["tersum"]
     key = "tersum" if all_ranks else f"tersum {rank.rank}"
     dcp.save({key: saved}, checkpoint_id=folder)
-    _, model, _ = old_state.start(Side(rank), run)
+    _, model, _ = old_reducers.start(Side(rank), run)
     own = tt.state_dict(model, all_ranks)
     if all_ranks:
         state = {key: {"exchanges": own["exchanges"]}}

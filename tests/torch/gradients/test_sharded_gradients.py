@@ -7,6 +7,8 @@ import torch.distributed as dist
 from small_models import Branch, Side, Sums, as_on_gloo, flat, mlp, sgd
 from torch.distributed.fsdp import MixedPrecisionPolicy
 
+pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus, pytest.mark.soak]
+
 
 def changing(side, change, resumes):
     model = side.shard(Branch())
@@ -55,6 +57,7 @@ def reductions(side, habit):
     return flat(model.parameters())
 
 
+@pytest.mark.everyday
 @pytest.mark.parametrize("habit", ["sums", "factor", "half", "double"])
 def test_other_reductions(job, habit):
     job(as_on_gloo, reductions, habit)

@@ -13,6 +13,8 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 
+pytestmark = pytest.mark.on_gpus
+
 # These compressors draw no random numbers, which would depend on the names.
 TOPK = "topk:ratio=0.1+ef"
 SPECS = {

@@ -3,18 +3,18 @@
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 import tersum.torch
 import torch
 import torch.distributed as dist
 from launching import launch, results_in
+from places import PROGRAMS
 from ports import free_port
 from rank_processes import run_ranks
 from tersum._paths import program
 
-LOOP = Path(__file__).parent / "programs/loop.py"
+LOOP = PROGRAMS / "loop.py"
 SMALL = {"TERSUM_COMPRESSOR": "preset:small"}
 
 
@@ -25,6 +25,7 @@ def run(*command):
     return done.stderr
 
 
+@pytest.mark.soak
 def test_torchrun_and_tersum_run_compress_alike(tmp_path):
     expected = launch(LOOP, tmp_path, compressor="preset:small").hashes
     torchrun = sys.executable, "-m", "torch.distributed.run", f"--master_port={free_port()}"
@@ -65,6 +66,7 @@ def test_checkpoints_do_not_write_over_the_metrics_of_the_gradients(tmp_path):
     assert file.name == "tersum-default-rank-0.prom"
 
 
+@pytest.mark.soak
 def test_a_rank_that_fails_does_not_wait_for_a_checkpoint(tmp_path):
     """With its patience, it would wait until rank 0's barrier has timed out."""
     code = (

@@ -1,15 +1,15 @@
 """What the launcher measures and says of the link."""
 
 import re
-from pathlib import Path
 
 import pytest
 from launching import launch
+from places import PROGRAMS
 from rank_processes import run_ranks
 from tersum.torch import _groups, _link, _trial
 from tersum.torch._launcher.lines import link_use
 
-LOOP = Path(__file__).parent / "programs/loop.py"
+LOOP = PROGRAMS / "loop.py"
 
 
 def _measure_on_paper(me, rate, cheap_bytes, burst, delays):
@@ -44,6 +44,7 @@ def test_neither_bursts_nor_stalls_are_taken_for_the_rate(rate, cheap_bytes, bur
     assert link.rate == pytest.approx(rate, rel=0.25)
 
 
+@pytest.mark.everyday
 @pytest.mark.parametrize(
     ("early", "late", "words"),
     [

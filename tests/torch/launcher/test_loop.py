@@ -1,13 +1,13 @@
 """An unchanged training loop under the launcher."""
 
 import functools
-from pathlib import Path
 
 import pytest
 import torch
 from launching import launch, reported_bytes
+from places import PROGRAMS
 
-LOOP = Path(__file__).parent / "programs/loop.py"
+LOOP = PROGRAMS / "loop.py"
 SMALL, DILOCO = "preset:small", "diloco:steps=3"
 
 
@@ -25,6 +25,7 @@ def loop(tmp_path, device):
     return on_gpus
 
 
+@pytest.mark.everyday
 @pytest.mark.on_gpus
 def test_without_loss_it_gives_the_bits_of_gloo(loop):
     gloo, dense = loop(plain=True), loop(compressor="none")
@@ -52,6 +53,7 @@ def test_the_link_carries_a_sixth_and_the_last_line_tells_it(tmp_path):
     assert reported_bytes(output) / 12 == pytest.approx(small, rel=0.05)
 
 
+@pytest.mark.on_gpus
 @pytest.mark.parametrize(
     ("compressor", "words"),
     [
@@ -62,7 +64,6 @@ def test_the_link_carries_a_sixth_and_the_last_line_tells_it(tmp_path):
         (SMALL, ["--each-rank", "--sharded", "fully_shard", "--spike", 3]),
     ],
 )
-@pytest.mark.on_gpus
 def test_a_resumed_run_gives_the_same_bits(loop, compressor, words):
     whole = loop(*words, "--save", 4, compressor=compressor)
     resumed = loop(*words, "--resume", 4, compressor=compressor)
@@ -109,6 +110,7 @@ def test_a_clipped_spike_does_not_come_back_through_error_feedback(tmp_path):
     assert coarse == pytest.approx(dense, rel=0.05)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("words", [[], ["--sharded", "fully_shard"]])
 def test_clipping_does_not_cut_what_error_feedback_delivers_late(tmp_path, words):
     """Top-k delivers bursts that are longer than the limit. The gradients are shorter."""
@@ -128,8 +130,9 @@ def test_a_variable_chooses_sync(loop):
     assert resumed.hashes == whole.hashes
 
 
-@pytest.mark.parametrize("preset", ["preset:hundredth,steps=3", "preset:thousandth,steps=3"])
+@pytest.mark.soak
 @pytest.mark.on_gpus
+@pytest.mark.parametrize("preset", ["preset:hundredth,steps=3", "preset:thousandth,steps=3"])
 def test_the_presets_of_sync_work_with_muon(loop, preset):
     words = "--muon", "--each-rank", "--steps", 9
     whole = loop(*words, "--save", 4, torch_sync=preset)
@@ -173,6 +176,7 @@ def test_a_wrong_variable_is_refused(tmp_path, variables, words):
         launch(LOOP, tmp_path, **variables)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("kind", ["fully_shard", "fsdp1"])
 def test_the_last_line_suggests_delta_which_changes_no_bit(tmp_path, kind):
     run = functools.partial(launch, LOOP, tmp_path, "--sharded", kind, compressor=SMALL)

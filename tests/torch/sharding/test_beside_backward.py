@@ -11,6 +11,8 @@ from meshes import Net, flat, loss_of, mesh_of, sgd, shard, train
 from torch.distributed.fsdp import MixedPrecisionPolicy
 from torch.utils.checkpoint import checkpoint
 
+pytestmark = pytest.mark.on_gpus
+
 MESHES = pytest.mark.parametrize("shape", [(2,), (2, 1)])
 
 

@@ -16,6 +16,8 @@ from tersum.torch._gradients.pieces import PieceSums
 from tersum.torch._gradients.window import Window
 from torch.distributed import fsdp
 
+pytestmark = pytest.mark.on_gpus
+
 WIDTH = 257
 LARGEST = 4 * WIDTH * (WIDTH + 1)  # the bytes of the second layer's gradient
 # The largest gradient fits; only a rank's part of it fits; nothing fits.
@@ -94,6 +96,7 @@ SHARDED = [
 REPLICATED = [("hsdp", "preset:lean", "none"), ("hybrid", "preset:lean", "none")]
 
 
+@pytest.mark.soak(only=["abc-cases0"])
 @pytest.mark.parametrize(("hosts", "cases"), [("abc", SHARDED[:3]), ("aabb", SHARDED + REPLICATED)])
 def test_a_small_budget_changes_no_bit(job, device, hosts, cases):
     job(same_bits, cases, hosts=hosts, backend="gloo" if device == "cpu" else "tersum")

@@ -2,8 +2,11 @@
 
 from unittest import mock
 
+import pytest
 import torch
 from tersum.torch._gradients.shards.flight import Flight
+
+pytestmark = pytest.mark.on_gpus
 
 
 def test_a_small_module_after_a_large_one_frees_the_large_gradient():

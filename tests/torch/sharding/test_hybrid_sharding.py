@@ -10,6 +10,8 @@ from tersum.torch import _private_fsdp
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import Shard
 
+pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+
 HABITS = {
     "plain": {},
     "no all-reduce": {},
@@ -75,6 +77,7 @@ def test_without_loss_the_bits_are_those_of_gloo(job):
     job(as_on_gloo, (2, 2), list(HABITS), hosts="aabb")
 
 
+@pytest.mark.everyday(only=["shape0-aa"])
 @pytest.mark.parametrize(("shape", "hosts"), [((2, 1), "aa"), ((2, 2), "abcd"), ((1, 2), "ab")])
 def test_so_they_are_on_other_meshes(job, shape, hosts):
     job(as_on_gloo, shape, ["no all-reduce", "changes", "reduces in float16"], hosts=hosts)

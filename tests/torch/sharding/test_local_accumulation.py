@@ -16,6 +16,8 @@ from torch.distributed import fsdp
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+
 STEP = "early early early last step "
 LEAN, SMALL = "preset:lean", "qint:bits=4+ef"
 BOTH = ("fsdp", "none"), (None, None)  # the sign and the compressor, with and without Tersum
@@ -45,6 +47,8 @@ def gives_the_plain_gradients(me, kind):
             close(ours, plain, name)
 
 
+@pytest.mark.everyday(only=["fsdp2-ab"])
+@pytest.mark.soak(only=["*-aabb"])
 @pytest.mark.parametrize("hosts", ["ab", "aabb", "aba"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_gradients_are_those_of_plain_fsdp(job, kind, hosts):
@@ -73,6 +77,8 @@ def other_models(me, kind):
     close(Program(me, kind, dtype=torch.bfloat16).run(words), plain, "bf16", tolerance=5e-3)
 
 
+@pytest.mark.soak(only=["fsdp1-local:share=gpu"])
+@pytest.mark.on_gpus_in_ci(only=["fsdp2-local", "fsdp1-local"])
 @pytest.mark.parametrize("place", ["local", "local:share=gpu"])
 @pytest.mark.parametrize("kind", KINDS[:2])
 def test_frozen_layers_recomputation_offloading_and_bf16(job, kind, place):
@@ -249,6 +255,7 @@ def bytes_of_a_step(me):
         assert 100_000 < sent[1] <= 1.1 * sent[0], (kind, sent)
 
 
+@pytest.mark.soak(only=["aabb"])
 @pytest.mark.parametrize("hosts", ["ab", "aabb", "aabbcc"])
 def test_four_micro_batches_send_the_bytes_of_one(device, hosts):
     if device != "cpu":
@@ -295,6 +302,7 @@ def unfreezes(me, kind):
     close(*programs, "unfrozen")
 
 
+@pytest.mark.on_gpus_in_ci
 @pytest.mark.parametrize("kind", KINDS[:2])
 def test_modules_that_are_unfrozen_later_cross_in_every_pass(job, capfd, kind):
     job(unfreezes, kind, hosts="aab")
@@ -387,6 +395,7 @@ def has_nothing_to_keep(me, kind):
     reducer.close()
 
 
+@pytest.mark.on_gpus_in_ci
 @pytest.mark.parametrize("kind", KINDS[:2])
 def test_a_frozen_model_that_gradients_pass_through(job, kind):
     job(has_nothing_to_keep, kind, hosts="aab")

@@ -20,6 +20,8 @@ from torch.distributed.tensor.parallel import (
 )
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = pytest.mark.on_gpus
+
 LEAN, SMALL = "preset:lean", "preset:small"
 WIDTH = 64
 

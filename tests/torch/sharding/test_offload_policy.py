@@ -7,6 +7,8 @@ from meshes import Net, mesh_of, shard
 from torch.distributed.fsdp import CPUOffloadPolicy, OffloadPolicy
 from torch.utils._python_dispatch import TorchDispatchMode
 
+pytestmark = pytest.mark.on_gpus
+
 
 class Transfers(TorchDispatchMode):
     """Counts the bytes that PyTorch copies between the host and a GPU."""

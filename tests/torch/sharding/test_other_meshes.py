@@ -1,15 +1,16 @@
 """The state of a sharded model: the same bits on the same mesh, and nothing lost on another."""
 
-from pathlib import Path
-
 import pytest
 import tersum.torch as tt
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from meshes import Net, Sums, add_up, exact, mesh_of, pickled, sgd, shard, train
+from places import STORED
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import Shard
+
+pytestmark = pytest.mark.on_gpus
 
 TOPK = "topk:ratio=0.25+ef"
 ZEROS = [torch.zeros(1)] * 10
@@ -109,7 +110,7 @@ def test_another_mesh_delivers_all_that_was_owed(job, old, old_hosts, new, new_h
 
 def of_last_release(rank, folder):
     """Its reduce-scatter had the residuals, which now go into the all-reduce."""
-    saved = torch.load(Path(__file__).parent / "stored/hsdp-4c092c3.pt")
+    saved = torch.load(STORED / "sharding/hsdp-4c092c3.pt")
     states, owed = saved["states"], still_owed(4, saved["weights"])
     dcp.save({"tersum": states[rank.rank]}, checkpoint_id=folder)
     entries = dcp.FileSystemReader(folder).read_metadata().state_dict_metadata

@@ -2,16 +2,18 @@
 
 import logging
 import lzma
-from pathlib import Path
 
 import pytest
 import tersum.torch as tt
 import torch
 import torch.distributed as dist
 from meshes import Net, add_up, exact, loss_of, mesh_of, pickled, shard, sharded_sums
+from places import STORED
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
+
+pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
 
 LEAN, TOPK = "preset:lean", "topk:ratio=0.25+ef"
 WEIGHTS = {"extra.weight", "first.weight", "second.weight"}  # the others are too small to compress
@@ -80,6 +82,7 @@ def rules_by_name(rank):
                 gradients(rank, kind, LEAN, rules)
 
 
+@pytest.mark.everyday
 def test_rules_name_parameters_and_are_reported_once(job, capfd):
     job(rules_by_name, hosts="ab")
     assert "matches no gradient" not in capfd.readouterr().err
@@ -119,7 +122,7 @@ def assert_delivers(model, kind, weights):
 
 
 def other_cuts(rank, kind):
-    with lzma.open(Path(__file__).parent / "stored/uncut-8793d78.pt.xz") as file:
+    with lzma.open(STORED / "sharding/uncut-8793d78.pt.xz") as file:
         old = torch.load(file)[kind]
     for rules in None, {"b": "none"}, {"b": "topk:ratio=0.5+ef"}, {"?": "none"}:
         for state in old["states"][rank.rank], old["states"]:

@@ -8,6 +8,8 @@ import torch.distributed.checkpoint as dcp
 from meshes import Net, flat, loss_of, mesh_of, pickled, sgd, shard, train
 from torch.distributed.fsdp import fully_shard
 
+pytestmark = pytest.mark.on_gpus
+
 DILOCO = "diloco:steps=2"
 
 

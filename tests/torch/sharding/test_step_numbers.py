@@ -2,10 +2,13 @@
 
 import copy
 
+import pytest
 import tersum.torch as tt
 import torch
 from meshes import Net, loss_of, mesh_of, pickled
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+
+pytestmark = pytest.mark.on_gpus
 
 
 def start(rank, kind):

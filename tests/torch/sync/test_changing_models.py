@@ -13,6 +13,8 @@ import torch
 from sync_support import assert_all_close, flat, loss_of, mlp, rand, sgd, without_local_rank
 from torch import nn
 
+pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+
 SETTINGS = {"lr": 0.05, "momentum": 0.9, "weight_decay": 0.1}
 ENTRIES = ["sync bsp", "servers", "horovod", "horovod spec"]
 
@@ -78,6 +80,7 @@ def changing(rank, entry, sparse):
     return flat(model)
 
 
+@pytest.mark.everyday
 @pytest.mark.parametrize("entry", ENTRIES)
 def test_frozen_unfrozen_added_unused_and_loaded_parameters(job, entry):
     backend = "tersum" if "sync" in entry else None

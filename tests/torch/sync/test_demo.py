@@ -11,6 +11,8 @@ import torch.distributed.checkpoint as dcp
 from demo_support import Model, Reference, drawn_gradient, train, weights
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
+pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+
 SETTINGS = [
     {"k": 32, "beta": 0.999, "alpha": 1.0, "update": "sign", "average": "senders"},
     {"k": 300, "beta": 0.9, "alpha": 0.2, "update": "orthogonal", "average": "all"},
@@ -30,6 +32,7 @@ def step_by_drawn_gradients(rank, settings):
     return {name: value.cpu() for name, value in model.state_dict().items()}
 
 
+@pytest.mark.everyday
 @pytest.mark.parametrize("settings", SETTINGS)
 def test_all_ranks_have_the_weights_of_the_reference(job, settings):
     # Neither of these may change an optimizer's mathematics.

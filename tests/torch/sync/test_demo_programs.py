@@ -13,6 +13,8 @@ from demo_support import Model, batch, train, weights
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = pytest.mark.on_gpus
+
 
 def make(rank, **options):
     model = Model().to(rank.device)

@@ -4,6 +4,8 @@ import pytest
 import torch
 from tersum.torch._replicas import digest, digests
 
+pytestmark = pytest.mark.on_gpus
+
 
 @pytest.mark.parametrize("count", [2, 4099, 4100, 64 * 1024])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64, torch.complex64])

@@ -13,6 +13,8 @@ from tersum._model_sync import ModelSync
 from tersum._tensors import array_of
 from tersum.torch._groups import backend_of
 
+pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+
 SMALL = ("0.bias", "2.bias", "4.weight", "4.bias")  # below 4096 bytes
 HALVES = (("0.",), ("2.", "4."))
 MULOCO = {"code": four_levels, "rate": 0.8, "momentum": 0.9, "memory": 0.9}
@@ -49,6 +51,7 @@ def beside_the_reference(rank):
     return trained(rank, CASES), expected
 
 
+@pytest.mark.everyday
 def test_each_method_is_its_mathematics(job):
     results = job(beside_the_reference, ranks=3)
     for rank, (found, _) in enumerate(results):

@@ -8,6 +8,8 @@ import torch
 from sync_support import flat, mlp, train
 from torch import nn
 
+pytestmark = pytest.mark.on_gpus
+
 
 class Transformer(nn.Module):
     def __init__(self, tied=False):
@@ -36,6 +38,7 @@ def test_muon_gets_the_hidden_matrices(tied):
     assert list(tt.split_for_muon(mlp())[0]) == ["0.weight", "2.weight"]
 
 
+@pytest.mark.everyday
 def test_steps_are_those_of_pytorchs_optimizers():
     model, theirs = mlp(), mlp()
     start = flat(model)

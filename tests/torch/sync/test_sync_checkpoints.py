@@ -3,7 +3,6 @@
 import copy
 import io
 import warnings
-from pathlib import Path
 
 import pytest
 import tersum.horovod.torch as hvd
@@ -11,11 +10,14 @@ import tersum.torch as tt
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from places import STORED
 from sync_support import flat, mlp, sgd, train, two_optimizers, without_local_rank
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
-OLD = Path(__file__).parent / "old_state"
+pytestmark = pytest.mark.on_gpus
+
+OLD = STORED / "sync"
 ALL_SIZES = {"TERSUM_COMPRESS_MIN_BYTES": "1"}
 
 

@@ -22,6 +22,8 @@ from sync_support import (
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = pytest.mark.on_gpus
+
 
 class Wrapper(torch.optim.Optimizer):
     """Like Accelerate's."""
@@ -387,6 +389,7 @@ def with_a_pause(rank, seconds):
         return str(error)
 
 
+@pytest.mark.soak(only=["tersum"])
 @pytest.mark.parametrize("backend", ["tersum", "gloo"])
 def test_the_timeout_is_that_of_the_group(job, backend):
     short = {"TERSUM_TIMEOUT_MS": "500"}

@@ -1,0 +1,65 @@
+"""Hooks of pytest for the marks that say when a test runs. pyproject.toml lists these marks.
+
+A mark on a function may choose among its parameters. It takes their ids, or patterns as in a shell:
+
+    @pytest.mark.everyday(only=["ddp-ab"])
+    @pytest.mark.soak(but=["fsdp2-*"])
+"""
+
+import fnmatch
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+TESTS = Path(__file__).resolve().parents[1]
+SKIPPED = 77  # the exit status that CTest counts as a skip
+
+
+def _has(item, pattern):
+    """Returns whether the id of the item's parameters fits the pattern."""
+    return fnmatch.fnmatchcase(item.name.partition("[")[2].removesuffix("]"), pattern)
+
+
+def _narrow(mark, items):
+    """Takes a mark away from those items of one function that it does not choose."""
+    patterns = mark.kwargs.get("only") or mark.kwargs["but"]
+    for pattern in patterns:
+        if not any(_has(item, pattern) for item in items):
+            name = items[0].originalname
+            pytest.fail(f"The mark {mark.name} names '{pattern}', which {name} lacks.", False)
+    for item in items:
+        if any(_has(item, pattern) for pattern in patterns) != ("only" in mark.kwargs):
+            item.own_markers.remove(mark)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem(obj):
+    items = yield
+    if isinstance(items, list):
+        for mark in getattr(obj, "pytestmark", ()):
+            if mark.kwargs.keys() & {"only", "but"}:
+                _narrow(mark, items)
+    return items
+
+
+def pytest_collection_modifyitems(config, items):
+    """Keeps the tests that `scripts/test.sh --changed` has chosen, if that is running."""
+    if "CHOSEN_TESTS" not in os.environ:
+        return
+    chosen = json.loads(os.environ["CHOSEN_TESTS"])
+
+    def is_chosen(item):
+        folder = item.path.parent.relative_to(TESTS).as_posix()
+        is_quick = item.get_closest_marker("everyday") or item.get_closest_marker("quick")
+        return folder in chosen["whole"] or (folder in chosen["quick"] and is_quick)
+
+    config.hook.pytest_deselected(items=[item for item in items if not is_chosen(item)])
+    items[:] = filter(is_chosen, items)
+
+
+def pytest_sessionfinish(session, exitstatus):
+    """A suite of CTest is skipped if the marks leave none of its tests."""
+    if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and session.config.getoption("markexpr"):
+        session.exitstatus = SKIPPED

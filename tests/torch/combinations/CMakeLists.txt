@@ -1,2 +1,0 @@
-tersum_pytest(torch.combinations . LONG)
-tersum_soak(torch.combinations)

@@ -1,1 +1,0 @@
-tersum_pytest(torch.compressed .)

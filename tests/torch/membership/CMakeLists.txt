@@ -1,2 +1,0 @@
-# reconfigure() and shrink_group() of torch.distributed.
-tersum_pytest(torch.membership .)
