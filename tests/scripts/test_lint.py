@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-SCRIPTS = ["lint.sh", "lint/lint.py", "lint/compile_flags.py"]
+SCRIPTS = ["lint.sh", "lint/lint.py", "lint/compile_flags.py", "lint/one_check.py", "lint/tidy.py"]
 INTEGER_DIVISION = "inline double half(int count) {\n  return 1.0 * (count / 2);\n}\n"
 NEEDS_FLAGS = "#ifndef FROM_THE_BUILD\n#error no flags\n#endif\n"
 CLEAN = {
@@ -90,6 +90,19 @@ def test_a_workflow_without_a_runner_fails(tree):
 def test_a_finding_in_a_new_header_fails_the_source_that_includes_it(tree):
     files = {"src/new.cpp": CLEAN["src/new.cpp"], "src/new.hpp": INTEGER_DIVISION}
     assert lint(tree, files)[0] == ["clang-tidy src/new.cpp"]
+
+
+def test_the_sources_of_a_folder_are_one_check_that_names_the_file_of_a_finding(tree, capsys):
+    files = {**CLEAN, "src/other.cpp": '#include "new.hpp"\n'}
+    assert lint(tree, files) == ([], 6)
+    assert "checked alone" not in capsys.readouterr().out
+    assert lint(tree, {"src/other.cpp": INTEGER_DIVISION})[0] == ["clang-tidy src"]
+    assert "src/other.cpp:2:" in capsys.readouterr().out
+
+
+def test_two_sources_of_a_folder_may_use_the_same_name(tree):
+    own = "static int count = 0;\n"
+    assert lint(tree, {"src/new.cpp": own, "src/other.cpp": own}) == ([], 2)
 
 
 def test_clang_tidy_runs_again_only_if_its_input_has_changed(tree, tmp_path_factory):

@@ -1,0 +1,141 @@
+"""Runs clang-tidy, which spends most of its time on the headers that all sources include.
+
+So the sources of a folder are written one after the other into one file. If that fails, by a
+finding or because two of them use the same name, each is checked by itself. Input that has passed
+is not checked again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import re
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+from compile_flags import CompileFlags, includes
+from one_check import ROOT, Check
+
+HEADERS = {".h", ".hpp", ".cuh"}
+MAIN = re.compile(r"^int main\(", re.MULTILINE)
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "tersum/clang-tidy")
+NEED_PYTORCH = ("integrations/tersum/torch/", "tests/simgpu/torch/")
+PRINT_PYTORCH_INCLUDES = """
+import importlib.util, sysconfig
+torch = importlib.util.find_spec("torch").submodule_search_locations[0]
+print(f"{torch}/include", f"{torch}/include/torch/csrc/api/include", sep="\\n")
+print(sysconfig.get_path("include"))
+"""
+
+
+class TidyCheck(Check):
+    """Remembers a pass in CACHE, for all clones, by a hash of all that the result depends on."""
+
+    def __init__(self, tool: str, files: list[str], flags: list[str], reported: str) -> None:
+        """Takes files of one folder, and a pattern for the headers whose findings count."""
+        super().__init__(f"clang-tidy {files[0] if len(files) == 1 else Path(files[0]).parent}")
+        self._tool, self._files, self._flags, self._reported = tool, files, flags, reported
+
+    def _inputs(self) -> list[Path]:
+        """The files, all that they include, and the configuration. Empty if they are not known."""
+        command = ["c++", *self._flags, "-M", "-MT", "object", *self._files]
+        found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+        if found.returncode:
+            return []
+        names = dict.fromkeys(re.findall(r"(?:\\ |[^\s\\])+", found.stdout))
+        sources = [ROOT / name.replace("\\ ", " ") for name in names if name != "object:"]
+        if not all(source.exists() for source in sources):
+            return []
+        return [*sources, ROOT / ".clang-tidy"]
+
+    def _entry(self, inputs: list[Path]) -> Path:
+        """The file in CACHE that stands for a pass with these inputs as they are now."""
+        words = [subprocess.check_output([self._tool, "--version"], text=True), *self._flags]
+        is_reported = re.compile(self._reported).search
+        for path in inputs:
+            counts = ROOT in path.parents and is_reported(os.path.normpath(path))
+            words.append(f"{path} {bool(counts)} {hashlib.sha256(path.read_bytes()).hexdigest()}")
+        return CACHE / hashlib.sha256("\n".join(words).replace(str(ROOT), "").encode()).hexdigest()
+
+    def _findings_in(self, file: str, *flags: str) -> str:
+        """Runs clang-tidy on one file."""
+        options = ["--quiet", "--config-file=.clang-tidy", f"--header-filter={self._reported}"]
+        return Check(self.name, [self._tool, *options, file, "--", *flags, *self._flags]).run()
+
+    def _findings(self) -> str:
+        """Checks the files together, and each by itself if that fails."""
+        first = Path(self._files[0])
+        if len(self._files) == 1:
+            return self._findings_in(self._files[0])
+        with tempfile.NamedTemporaryFile(suffix=first.suffix) as unit:
+            unit.write(b"\n".join((ROOT / file).read_bytes() for file in self._files))
+            unit.flush()
+            if not self._findings_in(unit.name, "-iquote", os.fspath(ROOT / first.parent)):
+                return ""
+        print(f"== {self.name}: its sources do not pass as one unit, so each is checked alone")
+        alone = (TidyCheck(self._tool, [x], self._flags, self._reported) for x in self._files)
+        return "\n".join(filter(None, (check.run() for check in alone)))
+
+    def run(self) -> str:
+        inputs = self._inputs()
+        entry = self._entry(inputs) if inputs else None
+        if entry and entry.exists():
+            return ""
+        findings = self._findings()
+        if entry and not findings and entry == self._entry(inputs):  # nothing was edited meanwhile
+            with contextlib.suppress(OSError):  # without a cache it is only slower
+                CACHE.mkdir(parents=True, exist_ok=True)
+                entry.touch()
+        return findings
+
+
+def pytorch_flags(python: str) -> list[str] | None:
+    """The flags for a file that includes PyTorch's headers. None if `python` has no PyTorch."""
+    found = subprocess.run([python, "-c", PRINT_PYTORCH_INCLUDES], capture_output=True, text=True)
+    if found.returncode:
+        return None
+    return ["-DTORCH_EXTENSION_NAME=lint", *(f"-isystem{f}" for f in found.stdout.splitlines())]
+
+
+def tidy_checks(tool: str, files: list[str], python: str, builds: list[Path]) -> Iterator[Check]:
+    """One check for the sources of each folder, and for each header that none of them includes."""
+    missing = [build for build in builds if not (build / "compile_commands.json").exists()]
+    if missing:
+        yield Check("clang-tidy", problem=f"{missing[0]} is not configured; run cmake there first")
+        return
+    known = CompileFlags(builds)
+    pytorch = pytorch_flags(python)
+    included = {
+        path
+        for file in files
+        for name in includes(ROOT / file)
+        for path in (name, f"include/{name}", f"tests/{name}", f"{Path(file).parent}/{name}")
+    }
+    # Builds reach headers through symbolic links, so only the end of a path is certain.
+    reported = "(^|/)(" + "|".join(file.replace(".", r"\.") for file in files) + ")$"
+    units: dict[tuple[Path, tuple[str, ...]], list[str]] = {}
+    for file in files:
+        suffix = Path(file).suffix
+        if suffix in HEADERS and file in included:
+            continue
+        if suffix in (".cu", ".cuh"):
+            continue  # device code is not C++: its compilers' warnings check it
+        name = f"clang-tidy {file}"
+        flags = known.of(ROOT / file)
+        extra = pytorch if file.startswith(NEED_PYTORCH) else []
+        if flags is None:
+            yield Check(name, problem="no build compiles such a file; add --build build/simgpu")
+        elif extra is None:
+            yield Check(name, problem=f"needs PyTorch's headers; install torch for {python}")
+        else:
+            dialect = ["-xc", "-std=gnu11"] if suffix == ".c" else ["-xc++", "-std=c++20"]
+            flags = [*dialect, *flags, f"-I{ROOT / 'include'}", *extra, "-w"]
+            # A program has a main() of its own, and a header has `#pragma once`.
+            is_alone = suffix in HEADERS or MAIN.search((ROOT / file).read_text(encoding="utf-8"))
+            place = Path(file) if is_alone else Path(file).parent
+            units.setdefault((place, tuple(flags)), []).append(file)
+    for (_, own_flags), sources in sorted(units.items(), key=lambda unit: -len(unit[1])):
+        yield TidyCheck(tool, sources, list(own_flags), reported)
