@@ -2,6 +2,7 @@
 # Builds and runs the tests:
 #
 #   scripts/test.sh                       the everyday tests: every module, DDP, FSDP2 and TERSUM_AUTO
+#   scripts/test.sh --changed [COMMIT]    the tests of what differs from COMMIT (HEAD), and the quick ones of the layers above
 #   scripts/test.sh --full                all but the soak tests; it installs the frameworks, Slurm and two MPIs
 #   scripts/test.sh --rest                only what --full adds
 #   scripts/test.sh --all                 also the soak tests and the exhaustive variants
@@ -21,9 +22,12 @@
 # if everything was built and nothing failed.
 set -uo pipefail
 cd "$(dirname "$0")/.."
-only_build='' chosen=(-L everyday) run=everyday presets=()
-for argument in "$@"; do
+only_build='' chosen=(-L everyday) run=everyday presets=() since=''
+unset CHOSEN_TESTS
+while [ $# -gt 0 ]; do
+  argument=$1 && shift
   case $argument in
+    --changed) since=HEAD run=changed && [[ ${1:--} != -* ]] && since=$1 && shift ;;
     --build) only_build=1 run=test ;;
     --full) chosen=(-LE soak) run=test ;;
     --rest) chosen=(-LE 'soak|everyday') run=rest ;;
@@ -32,10 +36,23 @@ for argument in "$@"; do
     --choice) chosen=(-L soak -L choice) run=soak ;;
     release | dev | debug | asan-ubsan | tsan | simgpu | cuda) presets+=("$argument") ;;
     -h | --help) sed -n '2,/^set/{/^#/s/^# \?//p}' "scripts/${0##*/}" && exit ;;
-    -*) echo "test.sh: unknown option $argument; there are --full, --rest, --all, --soak, --choice, --build" >&2 && exit 2 ;;
+    -*) echo "test.sh: unknown option $argument; there are --changed, --full, --rest, --all, --soak, --choice, --build" >&2 && exit 2 ;;
     *) echo "test.sh: unknown preset $argument; there are release, dev, debug, asan-ubsan, tsan, simgpu, cuda" >&2 && exit 2 ;;
   esac
 done
+
+# planned <key>: a list in the plan of --changed, with an entry in each line.
+planned() { python3 -c 'import json, sys; print(*json.loads(sys.argv[1])[sys.argv[2]], sep="\n")' "$CHOSEN_TESTS" "$1"; }
+
+if [ -n "$since" ]; then
+  if [[ $run != changed || ${#presets[@]} -gt 0 ]]; then
+    echo "test.sh: --changed chooses the tests and presets itself, so give it no other argument than a commit" >&2 && exit 2
+  fi
+  CHOSEN_TESTS=$(python3 -B scripts/common/changed.py plan "$since") || exit 2
+  export CHOSEN_TESTS
+  [ -n "$(planned presets)" ] || { echo "0 passed, 0 failed" && exit; }
+  mapfile -t presets < <(planned presets)
+fi
 [ ${#presets[@]} -gt 0 ] || presets=(release)
 packages=(tests) requirements=tests/frameworks/requirements.txt
 if [[ ! ${presets[*]} =~ release|dev|debug ]]; then
@@ -113,8 +130,9 @@ for i in "${!presets[@]}"; do
   # Tests often wait; not so under sanitizers. A job in Python counts as two.
   select=("${chosen[@]}") wrapper=() at_once=$((jobs + 2))
   case $preset in
+    release) [ -z "$since" ] || select=(-I "$(python3 -B scripts/common/changed.py ctest build/release)") ;;
     asan-ubsan | tsan) select=(-LE slow -E '^(architecture|install|scripts)\.') at_once=$jobs ;;
-    simgpu) select=(-L choice -LE soak) at_once=$((jobs + 1)) ;;
+    simgpu) select=(-L choice -LE soak) at_once=$((jobs + 1)) wrapper=(env -u CHOSEN_TESTS) ;;
     cuda) select=(-R '^cuda_test\.') ;;
   esac
   # Thread sanitizer of older compilers cannot live with much randomised addresses.
@@ -141,4 +159,9 @@ for i in "${!presets[@]}"; do
 done
 exec 9>&-
 wait
+if [ -n "$since" ] && grep -qx manual <<< "$(planned whole)"; then
+  scripts/docs.sh 2>&1 | tee build/changed-docs.log | sed -uE 's/^[0-9]+ passed, /== the manual: &/'
+  [[ $(tail -n 1 build/changed-docs.log) =~ ^([0-9]+)\ passed,\ ([0-9]+)\ failed$ ]]
+  passed=$((passed + ${BASH_REMATCH[1]:-0})) failed=$((failed + ${BASH_REMATCH[2]:-1}))
+fi
 finish

@@ -239,6 +239,7 @@ def main():
     root = Path(sys.argv[1] if len(sys.argv) > 1 else ".").resolve()
     violations = check_tree(root, read_rules(root))
     violations += map(Violation._make, python_layers.check(root))
+    violations += map(Violation._make, python_layers.check_tests(root))
     for violation in violations:
         print(violation)
     print(f"{len(violations)} violations of docs/design/architecture.md")

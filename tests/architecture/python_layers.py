@@ -12,20 +12,31 @@ import importlib.util
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 PAGE = "docs/design/python.md"
 PACKAGE = "integrations/tersum"
 
 
-def read_order(root: Path) -> list[str]:
-    """Returns the full names of the modules and packages in the table of layers, lowest first."""
+class Layer(NamedTuple):
+    """One row of the table of layers."""
+
+    name: str
+    entries: list[str]  # the full names of its modules and packages
+    tests: list[str]  # its folders below tests/
+
+
+def read_layers(root: Path) -> list[Layer]:
+    """Returns the layers, lowest first."""
     text = (root / PAGE).read_text(encoding="utf-8")
     rows = text.split("<!-- layers:begin -->")[1].split("<!-- layers:end -->")[0]
-    order = []
+    layers = []
     for row in rows.strip().splitlines()[2:]:
-        folder, entries = (re.findall(r"`([^`]+)`", cell) for cell in row.split("|")[2:4])
-        order += [(folder[0] + entry).replace("/", ".") for entry in entries]
-    return order
+        _, name, *cells = row.split("|")
+        folder, entries, tests = (re.findall(r"`([^`]+)`", cell) for cell in cells[:3])
+        names = [(folder[0] + entry).replace("/", ".") for entry in entries]
+        layers.append(Layer(name.strip(), names, tests))
+    return layers
 
 
 def _name_of(path: Path, root: Path) -> str:
@@ -61,7 +72,8 @@ def read_imports(root: Path) -> dict[str, dict[str, int]]:
 
 def check(root: Path) -> Iterator[tuple[str, int, str]]:
     """Yields the file, line and description of each violation."""
-    order, imports = read_order(root), read_imports(root)
+    order = [entry for layer in read_layers(root) for entry in layer.entries]
+    imports = read_imports(root)
 
     def file_of(module: str) -> str:
         return f"integrations/{module.replace('.', '/')}.py"
@@ -89,3 +101,18 @@ def check(root: Path) -> Iterator[tuple[str, int, str]]:
         circle = error.args[1][::-1]
         line = imports[circle[0]][circle[1]]
         yield file_of(circle[0]), line, f"the imports form a circle: {' -> '.join(circle)}"
+
+
+def check_tests(root: Path) -> Iterator[tuple[str, int, str]]:
+    """Yields a violation for each layer without tests, and for tests without a layer."""
+    layers, tests = read_layers(root), root / "tests"
+    for layer in layers:
+        if not layer.tests:
+            yield PAGE, 1, f"the layer '{layer.name}' names no folder of tests"
+        for folder in layer.tests:
+            if not any(any((tests / folder).glob(one)) for one in ("test_*.py", "CMakeLists.txt")):
+                yield PAGE, 1, f"the layer '{layer.name}' names tests/{folder}, which has no tests"
+    named = {tests / folder for layer in layers for folder in layer.tests}
+    for top in "torch", "frameworks":
+        for folder in sorted({path.parent for path in (tests / top).rglob("test_*.py")} - named):
+            yield folder.relative_to(root).as_posix(), 1, f"no layer in {PAGE} names this folder"

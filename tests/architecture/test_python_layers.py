@@ -72,3 +72,12 @@ def test_the_check_of_the_tree_fails_for_a_circle(copy):
     assert done.returncode == 1
     assert "the imports form a circle" in done.stdout
     assert "tersum.torch._elastic must not import tersum.torch._compress" in done.stdout
+
+
+def test_layers_and_folders_of_tests_must_name_each_other(copy):
+    shutil.copytree(ROOT / "tests", copy / "tests", ignore=shutil.ignore_patterns("stored"))
+    assert not list(python_layers.check_tests(copy))
+    (copy / "tests/torch/trial").rename(copy / "tests/torch/attempt")
+    lacking, unnamed = python_layers.check_tests(copy)
+    assert lacking[2].endswith("names tests/torch/trial, which has no tests")
+    assert unnamed[0] == "tests/torch/attempt"

@@ -48,10 +48,10 @@ def pytest_collection_modifyitems(config, items):
     """Keeps the tests that `scripts/test.sh --changed` has chosen, if that is running."""
     if "CHOSEN_TESTS" not in os.environ:
         return
-    chosen = json.loads(os.environ["CHOSEN_TESTS"])
+    chosen = json.loads(os.environ.pop("CHOSEN_TESTS"))  # A test may start another pytest.
 
     def is_chosen(item):
-        folder = item.path.parent.relative_to(TESTS).as_posix()
+        folder = os.path.relpath(item.path.resolve().parent, TESTS)
         is_quick = item.get_closest_marker("everyday") or item.get_closest_marker("quick")
         return folder in chosen["whole"] or (folder in chosen["quick"] and is_quick)
 

@@ -90,6 +90,7 @@ def exact_results(me):
     check_dense_average(me.rank, me.size)
 
 
+@pytest.mark.quick
 def test_results_are_exact_in_place_and_through_copies():
     job(exact_results, ranks=3)
 
