@@ -39,7 +39,7 @@ def seconds_of_suites(reports: Iterable[Path]) -> dict[tuple[str, str], float]:
 def page(parts: str, seconds: dict[tuple[str, str], float]) -> str:
     """Returns a table of the parts, and one of the suites with the slowest first."""
     lines = ["| part | seconds |", "|---|---|"]
-    lines += [f"| {' | '.join(line.split())} |" for line in parts.splitlines()]
+    lines += [f"| {' | '.join(line.rsplit(maxsplit=1))} |" for line in parts.splitlines()]
     lines += ["", "| preset | suite | seconds |", "|---|---|---|"]
     for (preset, suite), time in sorted(seconds.items(), key=lambda pair: -pair[1]):
         if time >= LEAST_SECONDS:

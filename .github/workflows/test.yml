@@ -1,4 +1,4 @@
-# .ci/run and .ci/run --long, side by side.
+# The parts of .ci/run and .ci/run --long, side by side.
 name: Test
 
 on:
@@ -18,23 +18,37 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        option: ['', --long]
+        parts: [everyday rest, soak docs, simgpu lint, nvcc cuda, sanitizers, package releases]
     runs-on: ubuntu-24.04
     timeout-minutes: 150
     container:
       image: nvidia/cuda:13.0.0-devel-ubuntu24.04  # nvcc compiles the GPU code, which needs no GPU
       options: --privileged --init --shm-size=4g   # tests make network namespaces
+    env:
+      CCACHE_MAXSIZE: 600M  # GitHub keeps 10 GB of caches.
     steps:
-      - run: apt-get update -q && apt-get install -y -q --no-install-recommends bzip2 ca-certificates git
+      - run: apt-get update -q && apt-get install -y -q --no-install-recommends bzip2 ca-certificates git zstd
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2  # for actionlint
         with:
           init-shell: none
-      - run: bash .ci/run ${{ matrix.option }}
+      - uses: actions/cache@v4  # Each run stores its own, and begins with the newest.
+        with:
+          path: |
+            ~/.cache/ccache
+            ~/.cache/tersum
+          key: compiled ${{ matrix.parts }} ${{ github.sha }}
+          restore-keys: compiled ${{ matrix.parts }}
+      - uses: actions/cache@v4  # The jobs share one, because PyTorch's wheels take 3 GB.
+        if: matrix.parts != 'sanitizers' && matrix.parts != 'nvcc cuda' && matrix.parts != 'package releases'
+        with:
+          path: ~/.cache/pip
+          key: pip ${{ hashFiles('tests/*requirements.txt', 'tests/frameworks/requirements.txt', 'scripts/lint/requirements.txt') }}
+      - run: bash .ci/run ${{ matrix.parts }}
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
-          name: logs${{ matrix.option }}
+          name: logs of ${{ matrix.parts }}
           path: build/ci-*.log

@@ -1,7 +1,8 @@
-"""scripts/test.sh, scripts/common/progress.sh and .ci/run, in a tree whose tools only note their calls."""
+"""scripts/test.sh, progress.sh and .ci/run, in a tree whose tools only note their calls."""
 
 import itertools
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -120,6 +121,17 @@ def test_the_two_commands_of_ci_test_every_preset_between_them(run):
     assert {"build/release", "build/simgpu"} < usual
     scripts = {"test_package.sh", "test_releases.sh"}
     assert both - usual == {"build/asan-ubsan", "build/tsan", "build/cuda", *scripts}
+
+
+def test_the_jobs_of_the_workflow_run_all_parts_of_both_commands(run, tmp_path):
+    run(".ci/run")
+    whole = sorted(run(".ci/run", "--long")[2])
+    (tmp_path / "calls").write_text("")
+    workflow = (ROOT / ".github/workflows/test.yml").read_text()
+    for job in re.search(r"parts: \[(.*)\]", workflow)[1].split(", "):
+        status, _, calls = run(".ci/run", *job.split())
+        assert status == 0
+    assert sorted(calls) == whole
 
 
 def test_only_ci_gives_a_second_run_and_names_the_test_at_its_end(run, tmp_path):
