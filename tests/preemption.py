@@ -231,7 +231,6 @@ def main():
     parser.add_argument("--weights", default="")
     parser.add_argument("--overlap", action="store_true")
     given = parser.parse_args()
-    preload("tersum.torch._launcher")
     if any(kind.startswith("zero") for kind in given.kinds):
         os.environ["DS_ACCELERATOR"] = "cpu"
         preload("deepspeed", "deepspeed.runtime.zero.stage3")

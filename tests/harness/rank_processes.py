@@ -37,7 +37,7 @@ def preload(*modules):
 _ON_GLOO = bool(os.environ.get("RANKS_ON_GLOO"))  # as in the everyday tests
 preload("rank_server", "rank_processes", "pytest", "torch", "torch._dynamo")
 preload("torch.distributed.fsdp", "torch.distributed.checkpoint")
-preload("tersum.torch" if _ON_GLOO else "tersum.torch._backend")
+preload("tersum.torch" if _ON_GLOO else "tersum.torch._backend", "warm_tersum")
 
 
 def collect_until(condition):
