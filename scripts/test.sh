@@ -142,7 +142,7 @@ for i in "${!presets[@]}"; do
   log=build/$preset/$name.log report=$PWD/build/$preset/$name.xml
   rm -f "$report"
   scripts/common/progress.sh "$log" "${wrapper[@]}" ctest --test-dir "build/$preset" -j "$at_once" --output-on-failure --no-tests=error \
-    --test-output-truncation head \
+    --test-output-truncation head --test-output-size-passed 65536 \
     --output-junit "$report" "${select[@]}" 9>&-
   status=$?
   if [ "$status" -ne 0 ]; then  # only in CI

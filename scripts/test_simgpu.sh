@@ -29,7 +29,7 @@ for count in "${counts[@]}"; do
   # An engine that spins would take the CPU from the simulated GPU that it waits for.
   SIMGPU_DEVICES=$count SIMGPU_CAPABILITY=$capability SIMGPU_DRIVER=$driver TERSUM_SPIN_US=0 scripts/common/progress.sh "$log" \
     ctest --test-dir build/simgpu -L gpu -j "$(($(nproc) + 1))" --output-on-failure --no-tests=error \
-    --test-output-truncation head --output-junit "$report"
+    --test-output-truncation head --test-output-size-passed 65536 --output-junit "$report"
   read -r p f s < <(python3 scripts/common/count_tests.py "$report" $?)
   passed=$((passed + p)) failed=$((failed + f)) skipped=$((skipped + s))
   [ "$f" -eq 0 ] || grep -E '^(\[  FAILED  \]|FAILED)|\*\*\*' "$log" | sort -u | head -n 40
