@@ -21,6 +21,12 @@ ADAPTERS = [
 PROGRAMS = ["tersum-run", "tersum-info", "tersum-perf", "tersum-plan", "tersum-server"]
 
 
+def recorded():
+    """Returns what each release has offered, by its commit."""
+    files = sorted(Path(__file__).parent.glob("interface-*.json"))
+    return {file.stem.removeprefix("interface-"): json.loads(file.read_text()) for file in files}
+
+
 def parameters_of(function):
     """As in a signature, but with "=" alone for a default value: ["model", "rules=", "*", ...]."""
     words = []

@@ -1,11 +1,9 @@
 """As test_old_trainings.py, for what needs frameworks. scripts/test_frameworks.sh runs it."""
 
 import importlib.util
-import json
 
 import interface
 import pytest
-from compatibility_support import HERE
 from training_jobs import JOBS, cases, cases_left_alone, check
 
 pytestmark = pytest.mark.soak_in_ci
@@ -29,9 +27,8 @@ def test_state_with_residuals_opens_in_a_job_that_is_left_alone(job, program):
     check(JOBS[job].since, job, program, resumes=True, is_left_alone=True)
 
 
-@pytest.mark.parametrize("commit", ["f07fd35", "8793d78", "9334523", "4d97f50"])
+@pytest.mark.parametrize("commit", [x for x in interface.recorded() if x != "0343c3a"])
 @pytest.mark.parametrize("module", interface.ADAPTERS)
 def test_an_adapter_keeps_its_functions_classes_and_arguments(module, commit):
     need(module.removeprefix("tersum."))
-    offered = json.loads((HERE / f"interface-{commit}.json").read_text())
-    assert interface.broken_names(offered, [module]) == {}
+    assert interface.broken_names(interface.recorded()[commit], [module]) == {}

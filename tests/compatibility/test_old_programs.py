@@ -1,16 +1,12 @@
 """Programs that were written against 0343c3a keep working, and the names of releases stay."""
 
-import json
 import sys
 
 import interface
 import pytest
 from compatibility_support import BUILD, HERE, run
 
-OFFERED = {
-    commit: json.loads((HERE / f"interface-{commit}.json").read_text())
-    for commit in ("0343c3a", "f07fd35", "8793d78", "9334523", "4d97f50")
-}
+OFFERED = interface.recorded()
 
 
 @pytest.mark.parametrize(
