@@ -17,12 +17,12 @@ TOOLS = {
         [ "$3" != "${BROKEN:-}" ] || { echo "error: in $3"; exit 1; }
     """,
     "bin/ctest": """
-        echo "$2 ${*:11}" >> calls
+        echo "$2 ${*:13}" >> calls
         [ "$3" != -R ] || exit 0  # a second run
-        echo '<testsuite><testcase name="a.1" time="15" status="run"/></testsuite>' > "${10}"
+        echo '<testsuite><testcase name="a.1" time="15" status="run"/></testsuite>' > "${12}"
         [ "$2" = "${TIMES_OUT:-}" ] || exit 0
         echo '1/1 Test #1: slow ....***Timeout  1.00 sec'
-        echo '<testsuite><testcase name="slow" status="fail"/></testsuite>' > "${10}"
+        echo '<testsuite><testcase name="slow" status="fail"/></testsuite>' > "${12}"
         exit 8
     """,
     "bin/python": "",
