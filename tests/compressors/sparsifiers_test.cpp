@@ -64,6 +64,11 @@ TEST(Dryden, SendsTheMeanOfEitherSign) {
   EXPECT_EQ(std::count(output.begin(), output.end(), -1.0f), 10);
 }
 
+TEST(Dryden, CountsZerosForNeitherSign) {
+  EXPECT_EQ(round_trip(*make_compressor("dryden:ratio=0.5"), Floats{4, 2, 0, 0, -1, -3}),
+            (Floats{4, 0, 0, 0, 0, -3}));
+}
+
 TEST(Sbc, SendsTheSideWithTheLargerMean) {
   const auto sbc = make_compressor("sbc:k=2");
   const Floats x = {1, 5, -2, 3, -4, 0, -8, -1};

@@ -5,12 +5,14 @@ import json
 import os
 import subprocess
 import sys
+import types
 from pathlib import Path
 
 import pytest
 from launching import launch, reported_bytes, results_in
 from places import PROGRAMS
 from ports import free_port
+from rank_processes import run_ranks
 
 TRAINERS = Path(__file__).parent / "programs"
 SMALL, DILOCO = "preset:small", "diloco:steps=3"
@@ -112,6 +114,28 @@ def test_trainer_overlaps_when_it_does_not_clip(tmp_path):
     overlapped = run(*adapter(compressor=SMALL, overlap=True), plain=True)
     assert overlapped.first["in_flight"] > 10
     assert overlapped.hashes == run(compressor=SMALL).hashes
+
+
+def steps_with_a_norm(rank):
+    from tersum.transformers import _skip_unlogged_norms
+
+    class Trainer:
+        state = types.SimpleNamespace(global_step=0, logging_steps=3)
+
+        def _get_grad_norm(self, model, grad_norm):
+            return self.state.global_step + 1
+
+    _skip_unlogged_norms(trainer := Trainer())
+    norms = []
+    for done in range(7):
+        trainer.state.global_step = done
+        norms.append(trainer._get_grad_norm(None))
+    return norms
+
+
+def test_an_overlapping_trainer_computes_the_norm_in_the_steps_that_log_it():
+    (norms,) = run_ranks(steps_with_a_norm, ranks=1, backend=None)
+    assert norms == [1, None, 3, None, None, 6, None]
 
 
 @pytest.mark.soak

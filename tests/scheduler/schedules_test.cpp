@@ -81,6 +81,12 @@ TEST(Fusion, WaitsForAGradientThatComesWithinAStartUp) {
   EXPECT_THAT(fuse_while_it_pays(layers, {Time{0}, 1.0}), ElementsAre(1, 1, 1));
 }
 
+TEST(Fusion, JoinsTheGradientsThatComeWhileTheLinkIsBusy) {
+  // Made after 10, 20 and 30 ms. The first keeps the link busy until 32 ms.
+  const Layers layers = {layer(1, 10, 1), layer(1, 10, 1), layer(1, 10, 20)};
+  EXPECT_THAT(fuse_while_it_pays(layers, {milliseconds(2), 1.0}), ElementsAre(1, 2));
+}
+
 TEST(Fusion, OptimalIsTheBestOfAllGroupings) {
   std::mt19937_64 random(5);
   int greedy_is_slower = 0;

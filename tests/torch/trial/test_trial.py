@@ -203,6 +203,15 @@ def test_delta_is_timed_as_a_fine_tuning_would_use_it():
     assert 0.1 < (before != after).float().mean() < 0.25
 
 
+def agreed_times(rank):
+    own = _trial.Result({"none": 1 + rank.rank, LEAN: 4 - rank.rank}, {}, {}, {}, 1, "Gloo", (), 0)
+    return _trial._agreed(Voters([dist.group.WORLD]), own, SHARDED).seconds
+
+
+def test_the_slowest_rank_sets_each_time():
+    assert run_ranks(agreed_times, backend="gloo") == [{"none": 2, LEAN: 4}] * 2
+
+
 def objections(rank, specs):
     found = {}
     for spec, is_scattered in itertools.product(specs, [False, True]):
