@@ -75,13 +75,7 @@ if ! scripts/setup.sh "${packages[@]}"; then
   finish
 fi
 . scripts/common/prepare.sh
-install_for_tests() {
-  install_python "$requirements" torch pytest || return
-  [[ -z ${TERSUM_TORCH_PYTHON:-} && ${#packages[@]} -gt 0 ]] || return 0
-  # The other tests start hundreds of interpreters that store no bytecode. Some packages hold files that are no Python.
-  scripts/common/progress.sh build/bytecode.log "$python" -m compileall -q build/torch/lib | sed -u 's/^ \+/   bytecode, /' || true
-}
-install_for_tests &  # during the first build
+install_python "$requirements" torch pytest &  # during the first build
 installer=$!
 [ "${presets[0]}" != simgpu ] || wait "$installer"  # that build needs PyTorch's headers
 

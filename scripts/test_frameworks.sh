@@ -27,7 +27,7 @@ fi
 # suite NAME PATHS...: in a pytest of its own, because importing TRL patches the other frameworks.
 status=0 arguments=("$@")
 suite() {
-  scripts/common/progress.sh "$build/$1.log" "$python" -B -m pytest -q -rpfEs --durations=5 "${@:2}" "${arguments[@]}"
+  PYTHONDONTWRITEBYTECODE='' scripts/common/progress.sh "$build/$1.log" "$python" -m pytest -q -rpfEs --durations=5 "${@:2}" "${arguments[@]}"
   case $? in
     0 | 5) ;;  # 5: the arguments choose none of its tests
     *) status=1 ;;

@@ -14,6 +14,7 @@ rank_processes.preload("accelerate", "deepspeed", "lightning", "peft", "transfor
 rank_processes.preload("transformers.models.gpt2.modeling_gpt2", "warm_frameworks")
 rank_processes.preload("deepspeed.runtime.zero.muon.muon_optimizer")  # every engine imports it
 rank_processes.preload("deepspeed.runtime.zero.stage3", "deepspeed.module_inject.auto_ep_layer")
+rank_processes.preload("torch.export._trace", "torch.distributed.tensor.experimental")  # to compile
 
 
 def pytest_collection(session):

@@ -72,15 +72,14 @@ function(pytest_suite name)
   if(NOT SUITE_PROCESSES)
     set(SUITE_PROCESSES 2)
   endif()
-  set(variables PYTHONPATH=${PROJECT_BINARY_DIR}/python:${python_startup} BUILD_UNDER_TEST=${PROJECT_BINARY_DIR}
+  # pip has stored no bytecode, so a suite stores that of what it imports, also where a container turns that off.
+  set(variables PYTHONDONTWRITEBYTECODE= PYTHONPATH=${PROJECT_BINARY_DIR}/python:${python_startup} BUILD_UNDER_TEST=${PROJECT_BINARY_DIR}
     TORCH_EXTENSIONS_DIR=${PROJECT_BINARY_DIR}/tests/torch/extensions ${SUITE_VARIABLES})
-  set(python ${TERSUM_TORCH_PYTHON} -B)
   set(fixture torch_module)
-  if(everyday IN_LIST SUITE_LABELS)  # It stores the bytecode of what it imports, and does without the backend's module.
-    set(python ${TERSUM_TORCH_PYTHON})
+  if(everyday IN_LIST SUITE_LABELS)  # It does without the backend's module.
     set(fixture "")
   endif()
-  add_test(NAME ${name} COMMAND ${python} -m pytest -q ${files} -m ${SUITE_MARKS} ${SUITE_OPTIONS})
+  add_test(NAME ${name} COMMAND ${TERSUM_TORCH_PYTHON} -m pytest -q ${files} -m ${SUITE_MARKS} ${SUITE_OPTIONS})
   set_tests_properties(${name} PROPERTIES LABELS "${SUITE_LABELS}" TIMEOUT ${timeout} PROCESSORS ${SUITE_PROCESSES} COST ${cost}
     FIXTURES_REQUIRED "${fixture}" SKIP_RETURN_CODE 77 ENVIRONMENT "${variables}" WORKING_DIRECTORY ${PROJECT_SOURCE_DIR})
 endfunction()
