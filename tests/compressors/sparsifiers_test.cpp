@@ -128,6 +128,16 @@ TEST(AdaComp, SendsWhatComesNearTheLargestOfItsBin) {
             (Floats{1.625f, 0, 0, 0, 0, -1.625f}));
 }
 
+TEST(AdaComp, TheFactorSaysHowNearAnElementMustCome) {
+  const auto sent = [](const char* spec) {
+    const auto adacomp = make_compressor(spec);
+    const auto state = adacomp->make_state(3);
+    return decode(*adacomp, encode(*adacomp, Floats{4, 1.5f, 2}, {}, state.get()), 3);
+  };
+  EXPECT_EQ(sent("adacomp:bin=3,factor=2"), (Floats{4, 0, 4}));
+  EXPECT_EQ(sent("adacomp:bin=3,factor=3"), (Floats{4, 4, 4}));
+}
+
 TEST(SketchMl, GoldenPayload) {
   // 4 and 5 are groups 1 and 3 of the positive elements, -2 is group 3 of the others. Their indices are
   // bitmaps; groups of one element need no table.

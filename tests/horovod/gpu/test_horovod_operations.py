@@ -13,6 +13,19 @@ def check(rank, result, expected):
     assert result.cpu().tolist() == expected
 
 
+def samples_around_a_reset(rank):
+    sampler = hvd.elastic.ElasticSampler(range(12))
+    first = list(sampler)[:2]
+    sampler.record_batch(0, 2)
+    sampler.reset()
+    return first + list(sampler)
+
+
+def test_after_a_reset_the_sampler_deals_out_only_the_rest(job):
+    first, second = run(job, samples_around_a_reset)
+    assert sorted(first + second) == list(range(12))
+
+
 def operations(rank):
     def of(*values, dtype=torch.float32):
         return torch.tensor(values, dtype=dtype).to(rank.device)

@@ -51,6 +51,17 @@ def test_it_goes_on_as_the_run_that_saved_it(method, format):
     torch.testing.assert_close(resumed, run_ranks(train, method), rtol=1e-6, atol=1e-5)
 
 
+def ranks_whose_state_is_read(rank):
+    model = torch.nn.parallel.DistributedDataParallel(Model())
+    attachment = attach(model, [], Options.of(**METHODS["compress"]))
+    return [state["rank"] for state in checkpoints.read_files(attachment, FOLDER / "compress-2")]
+
+
+@pytest.mark.parametrize("ranks", [1, 3])
+def test_with_another_number_of_ranks_each_reads_all_that_was_saved(ranks):
+    assert run_ranks(ranks_whose_state_is_read, ranks=ranks) == [[0, 1]] * ranks
+
+
 def keep_the_step(rank, stored):
     """Frameworks keep this state in their own files."""
     model = torch.nn.parallel.DistributedDataParallel(Model())

@@ -203,6 +203,15 @@ def test_delta_is_timed_as_a_fine_tuning_would_use_it():
     assert 0.1 < (before != after).float().mean() < 0.25
 
 
+def seconds_of_a_slow_compressor(rank):
+    with mock.patch.object(_trial.common, "seconds_per_byte", lambda *_: 1.0):
+        return try_out(_trial.Shape(torch.bfloat16, 1 << 20, (LEAN,)), rank.device).seconds[LEAN]
+
+
+def test_a_compressor_that_is_slower_than_the_link_sets_the_time():
+    assert run_ranks(seconds_of_a_slow_compressor, hosts="ab", backend="gloo") == [1.0] * 2
+
+
 def agreed_times(rank):
     own = _trial.Result({"none": 1 + rank.rank, LEAN: 4 - rank.rank}, {}, {}, {}, 1, "Gloo", (), 0)
     return _trial._agreed(Voters([dist.group.WORLD]), own, SHARDED).seconds
