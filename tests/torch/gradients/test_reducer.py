@@ -97,6 +97,29 @@ def test_a_clipped_run_resumes_exactly_through_dcp(job, device, tmp_path, kind):
     job(resumed_through_dcp, tmp_path, kind)
 
 
+def weights_with_scales_that_grow(rank):
+    side, results = Side(rank), []
+    for interval in 1000, 1:
+        model = wrapped(side, "ddp")
+        optimizer, reducer = sgd(model), tt.compress(model, TINY)
+        scaler = torch.amp.GradScaler(side.device.type, 4.0, growth_interval=interval)
+        for step in range(5):
+            optimizer.zero_grad()
+            scaler.scale(side.loss(model, step)).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        results.append(flat(model.parameters()))
+        reducer.close()
+    assert torch.equal(*results)
+
+
+@pytest.mark.everyday
+def test_residuals_follow_the_loss_scale(job, device):
+    if device == "simgpu":
+        pytest.skip("GradScaler does not know the simulated GPU")
+    job(weights_with_scales_that_grow)
+
+
 def range_test(rank, kind, spec, how):
     side, results = Side(rank), []
     for searches in False, True:
