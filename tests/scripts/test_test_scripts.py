@@ -111,7 +111,7 @@ def test_ci_stores_the_time_of_each_part_and_suite(run, tmp_path):
     assert run(".ci/run")[0] == 0
     rows = (tmp_path / "build/times.md").read_text().splitlines()
     assert rows[-2:] == ["| release | a | 45 |", "| | 1 quicker suites | 15 |"]
-    assert {"everyday", "rest", "lint", "all"} < {row.split()[1] for row in rows if " " in row}
+    assert {"everyday", "rest", "lint,", "all"} < {row.split()[1] for row in rows if " " in row}
 
 
 def test_the_two_commands_of_ci_test_every_preset_between_them(run):
