@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import python_layers
+from forgotten_tests import forgotten_tests
 
 SOURCE_SUFFIXES = {".cpp", ".cc", ".c", ".hpp", ".h", ".cu", ".cuh", ".inc", ".inl", ".ipp"}
 HEADER_SUFFIXES = {".hpp", ".h", ".cuh"}
@@ -240,6 +241,7 @@ def main():
     violations = check_tree(root, read_rules(root))
     violations += map(Violation._make, python_layers.check(root))
     violations += map(Violation._make, python_layers.check_tests(root))
+    violations += [Violation(str(file), 1, words) for file, words in forgotten_tests(root)]
     for violation in violations:
         print(violation)
     print(f"{len(violations)} violations of docs/design/architecture.md")
