@@ -27,7 +27,7 @@ unset CHOSEN_TESTS
 while [ $# -gt 0 ]; do
   argument=$1 && shift
   case $argument in
-    --changed) since=HEAD run=changed && [[ ${1:--} != -* ]] && since=$1 && shift ;;
+    --changed) since=HEAD && [[ ${1:--} != -* ]] && since=$1 && shift ;;
     --build) only_build=1 run=test ;;
     --full) chosen=(-LE soak) run=test ;;
     --rest) chosen=(-LE 'soak|everyday') run=rest ;;
@@ -45,9 +45,10 @@ done
 planned() { python3 -c 'import json, sys; print(*json.loads(sys.argv[1])[sys.argv[2]], sep="\n")' "$CHOSEN_TESTS" "$1"; }
 
 if [ -n "$since" ]; then
-  if [[ $run != changed || ${#presets[@]} -gt 0 ]]; then
+  if [[ $run != everyday || ${#presets[@]} -gt 0 ]]; then
     echo "test.sh: --changed chooses the tests and presets itself, so give it no other argument than a commit" >&2 && exit 2
   fi
+  run=changed
   CHOSEN_TESTS=$(python3 -B scripts/common/changed.py plan "$since") || exit 2
   export CHOSEN_TESTS
   [ -n "$(planned presets)" ] || { echo "0 passed, 0 failed" && exit; }

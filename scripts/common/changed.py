@@ -67,6 +67,26 @@ def parts_of_tests() -> list[Part]:
     return [Part(f"tests/{x}", [f"tests/{x}"], [x], []) for x in sorted(names, reverse=True)]
 
 
+def users_of(file: str) -> list[str]:
+    """Returns the folders below tests/ whose tests need this helper, pin or fixture."""
+    path = ROOT / file
+    is_test = path.match("test_*.py") or path.match("*_test.cpp")
+    if TESTS not in path.parents or is_test or path.suffix == ".md":
+        return []
+    tests = [one for one in TESTS.rglob("*") if one.suffix in (".py", ".cpp", ".hpp")]
+    if path.name in ("conftest.py", "requirements.txt") and path.parent != TESTS:
+        users = [one for one in tests if path.parent in one.parents]
+    else:
+        imported = rf"^(from|import) {re.escape(path.stem)}\b"
+        uses = re.compile(rf'{imported}|["/]{re.escape(path.name)}"', re.MULTILINE)
+        users = [one for one in tests if uses.search(one.read_text(encoding="utf-8"))]
+    parts = parts_of_tests()
+    folders = []
+    for name in (one.relative_to(ROOT).as_posix() for one in users):
+        folders += next((part.whole for part in parts if part.has(name)), [])
+    return folders
+
+
 def changed_files(commit: str) -> list[str]:
     """Returns the files that differ from the commit, also new ones. A moved file counts twice."""
     files = []
@@ -86,6 +106,7 @@ def plan(files: list[str]) -> dict[str, list[str]]:
     parts = read_parts()
     changed = [next(part for part in parts if part.has(file)) for file in files]
     whole = {folder for part in changed for folder in part.whole}
+    whole |= {folder for file in files for folder in users_of(file)}
     quick = {folder for part in changed for folder in part.quick} - whole - ON_GPUS
     names = list(dict.fromkeys(part.name for part in changed))
     presets = ["release"] * bool(whole - ON_GPUS or quick) + ["simgpu"] * bool(whole & ON_GPUS)
@@ -127,6 +148,8 @@ def main(action: str, argument: str) -> None:
         return
     chosen = plan(changed_files(argument))
     lines = [f"== Changed since {argument}: {'; '.join(chosen['parts']) or 'nothing'}"]
+    if not chosen["parts"]:
+        lines.append("== To test what you have committed, name an earlier commit")
     for kind, words in ("whole", "All of CI's tests in"), ("quick", "The quick tests in"):
         if chosen[kind]:
             lines.append(f"== {words}: {', '.join(chosen[kind])}")

@@ -45,6 +45,25 @@ def test_each_file_has_a_part(file, whole, presets):
     assert (chosen["whole"], chosen["presets"]) == (whole, presets)
 
 
+@pytest.mark.parametrize(
+    ("file", "user"),
+    [
+        ("tests/frameworks/requirements.txt", "frameworks/zero"),
+        ("tests/harness/programs/fine_tuning.py", "simgpu"),
+        ("tests/harness/unchanged.py", "torch/auto"),
+        ("tests/conformance/draw.hpp", "src"),
+    ],
+)
+def test_a_helper_gets_the_tests_that_use_it(file, user):
+    assert user in changed["plan"]([file])["whole"]
+
+
+@pytest.mark.parametrize("words", [("--full", "--changed"), ("--changed", "--build")])
+def test_another_choice_beside_it_is_refused(words):
+    done = subprocess.run([ROOT / "scripts/test.sh", *words], capture_output=True, text=True)
+    assert done.returncode == 2 and "chooses the tests" in done.stderr
+
+
 def test_the_tables_name_only_what_exists():
     for part in changed["read_parts"]():
         assert all((ROOT / "tests" / folder).is_dir() for folder in part.whole + part.quick)
