@@ -1,11 +1,11 @@
 """Meshes, and small models whose parameters no number of shards divides."""
 
 import functools
-import io
 import os
 
 import torch
 import torch.distributed as dist
+from small_models import sgd
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
@@ -71,16 +71,6 @@ def flat(model):
     """All parameters as one vector on the CPU."""
     values = [p.full_tensor() if hasattr(p, "full_tensor") else p for p in model.parameters()]
     return torch.cat([one.detach().cpu().float().flatten() for one in values])
-
-
-def sgd(model, **options):
-    return torch.optim.SGD(model.parameters(), **{"lr": 0.1, **options})
-
-
-def pickled(value):
-    file = io.BytesIO()
-    torch.save(value, file)
-    return torch.load(io.BytesIO(file.getvalue()), weights_only=False)
 
 
 class Sums(nn.Module):

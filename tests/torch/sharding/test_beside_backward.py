@@ -7,7 +7,8 @@ import pytest
 import tersum.torch as tt
 import torch
 import torch.distributed as dist
-from meshes import Net, flat, loss_of, mesh_of, sgd, shard, train
+from meshes import Net, flat, loss_of, mesh_of, shard, train
+from small_models import sgd
 from torch.distributed.fsdp import MixedPrecisionPolicy
 from torch.utils.checkpoint import checkpoint
 

@@ -9,7 +9,8 @@ import pytest
 import tersum.torch as tt
 import torch
 import torch.distributed as dist
-from meshes import Net, loss_of, mesh_of, sgd, shard
+from meshes import Net, loss_of, mesh_of, shard
+from small_models import sgd
 from tersum._tensors import add_rounded
 from tersum.torch._budget import USUAL, Budget, budgets
 from tersum.torch._gradients.pieces import PieceSums

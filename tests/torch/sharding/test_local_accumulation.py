@@ -9,9 +9,10 @@ import tersum.torch
 import torch
 import torch.distributed as dist
 from linked_hosts import link_bytes, run_on_hosts
-from meshes import exact, flat, mesh_of, sgd, sharded_sums
+from meshes import exact, flat, mesh_of, sharded_sums
 from micro_batches import KINDS, SMALL_GRADIENTS_TOO, Net, Program, accelerates_sign, shard
 from rank_processes import collect_until
+from small_models import sgd
 from torch.distributed import fsdp
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.nn.parallel import DistributedDataParallel

@@ -5,8 +5,9 @@ import tersum.torch as tt
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from meshes import Net, Sums, add_up, exact, mesh_of, pickled, sgd, shard, train
+from meshes import Net, Sums, add_up, exact, mesh_of, shard, train
 from places import STORED
+from small_models import pickled, sgd
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import Shard
 

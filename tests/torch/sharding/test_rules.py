@@ -7,8 +7,9 @@ import pytest
 import tersum.torch as tt
 import torch
 import torch.distributed as dist
-from meshes import Net, add_up, exact, loss_of, mesh_of, pickled, shard, sharded_sums
+from meshes import Net, add_up, exact, loss_of, mesh_of, shard, sharded_sums
 from places import STORED
+from small_models import pickled
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel

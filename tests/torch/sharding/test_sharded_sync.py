@@ -5,7 +5,8 @@ import tersum.torch as tt
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from meshes import Net, flat, loss_of, mesh_of, pickled, sgd, shard, train
+from meshes import Net, flat, loss_of, mesh_of, shard, train
+from small_models import pickled, sgd
 from torch.distributed.fsdp import fully_shard
 
 pytestmark = pytest.mark.on_gpus

@@ -5,7 +5,8 @@ import copy
 import pytest
 import tersum.torch as tt
 import torch
-from meshes import Net, loss_of, mesh_of, pickled
+from meshes import Net, loss_of, mesh_of
+from small_models import pickled
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 
 pytestmark = pytest.mark.on_gpus

@@ -5,7 +5,8 @@ import os
 import pytest
 import tersum.torch as tt
 import torch
-from meshes import Net, flat, mesh_of, sgd, shard, train
+from meshes import Net, flat, mesh_of, shard, train
+from small_models import sgd
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
