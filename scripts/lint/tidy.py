@@ -1,8 +1,8 @@
 """Runs clang-tidy, which spends most of its time on the headers that all sources include.
 
-So the sources of a folder are written one after the other into one file. If that fails, by a
-finding or because two of them use the same name, each is checked by itself. Input that has passed
-is not checked again.
+So the sources of a top-level folder that have the same flags are written one after the other into
+one file. If that fails, by a finding or because two of them use the same name, each subfolder is
+checked in this way, and at last each source by itself. Input that has passed is not checked again.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from compile_flags import CompileFlags, includes
 from one_check import ROOT, Check
 
 HEADERS = {".h", ".hpp", ".cuh"}
-MAIN = re.compile(r"^int main\(", re.MULTILINE)
+# A program has a main() of its own, and Highway includes a source again for each instruction set.
+STANDS_ALONE = re.compile(r"^(int main\(|#define HWY_TARGET_INCLUDE )", re.MULTILINE)
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "tersum/clang-tidy")
 NEED_PYTORCH = ("integrations/tersum/torch/", "tests/simgpu/torch/")
 PRINT_PYTORCH_INCLUDES = """
@@ -35,13 +36,15 @@ class TidyCheck(Check):
     """Remembers a pass in CACHE, for all clones, by a hash of all that the result depends on."""
 
     def __init__(self, tool: str, files: list[str], flags: list[str], reported: str) -> None:
-        """Takes files of one folder, and a pattern for the headers whose findings count."""
-        super().__init__(f"clang-tidy {files[0] if len(files) == 1 else Path(files[0]).parent}")
+        """Takes files that share their flags, and a pattern for the headers whose findings count."""
+        self._place = os.path.commonpath(files)
+        super().__init__(f"clang-tidy {self._place}")
         self._tool, self._files, self._flags, self._reported = tool, files, flags, reported
 
     def _inputs(self) -> list[Path]:
         """The files, all that they include, and the configuration. Empty if they are not known."""
-        command = ["c++", *self._flags, "-M", "-MT", "object", *self._files]
+        others = [word for file in self._files[:-1] for word in ("-include", file)]
+        command = ["c++", *self._flags, "-M", "-MT", "object", *others, self._files[-1]]
         found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
         if found.returncode:
             return []
@@ -65,19 +68,32 @@ class TidyCheck(Check):
         options = ["--quiet", "--config-file=.clang-tidy", f"--header-filter={self._reported}"]
         return Check(self.name, [self._tool, *options, file, "--", *flags, *self._flags]).run()
 
-    def _findings(self) -> str:
-        """Checks the files together, and each by itself if that fails."""
-        first = Path(self._files[0])
-        if len(self._files) == 1:
-            return self._findings_in(self._files[0])
-        with tempfile.NamedTemporaryFile(suffix=first.suffix) as unit:
+    def _findings_together(self) -> str:
+        """Runs clang-tidy on one file with the text of all."""
+        folders = dict.fromkeys((ROOT / file).parent for file in self._files)
+        with tempfile.NamedTemporaryFile(suffix=Path(self._files[0]).suffix) as unit:
             unit.write(b"\n".join((ROOT / file).read_bytes() for file in self._files))
             unit.flush()
-            if not self._findings_in(unit.name, "-iquote", os.fspath(ROOT / first.parent)):
-                return ""
-        print(f"== {self.name}: its sources do not pass as one unit, so each is checked alone")
-        alone = (TidyCheck(self._tool, [x], self._flags, self._reported) for x in self._files)
-        return "\n".join(filter(None, (check.run() for check in alone)))
+            return self._findings_in(unit.name, *(f"-iquote{folder}" for folder in folders))
+
+    def _parts(self) -> list[list[str]]:
+        """Splits the files by their folders, or into single ones if they share a folder."""
+        folders: dict[Path, list[str]] = {}
+        for file in self._files:
+            folders.setdefault(Path(file).parent, []).append(file)
+        if len(folders) == 1:
+            return [[file] for file in self._files]
+        return list(folders.values())
+
+    def _findings(self) -> str:
+        """Checks the files together, and in parts if that fails."""
+        if len(self._files) == 1:
+            return self._findings_in(self._files[0])
+        if not self._findings_together():
+            return ""
+        print(f"== {self.name}: its sources do not pass as one unit, so they are checked in parts")
+        parts = (TidyCheck(self._tool, x, self._flags, self._reported) for x in self._parts())
+        return "\n".join(filter(None, (check.run() for check in parts)))
 
     def run(self) -> str:
         inputs = self._inputs()
@@ -100,8 +116,14 @@ def pytorch_flags(python: str) -> list[str] | None:
     return ["-DTORCH_EXTENSION_NAME=lint", *(f"-isystem{f}" for f in found.stdout.splitlines())]
 
 
+def _top_folder(file: str) -> str:
+    """Returns the file's top-level folder, or its folder of tests, which has names of its own."""
+    depth = 2 if file.startswith("tests/") else 1
+    return "/".join(Path(file).parts[:depth])
+
+
 def tidy_checks(tool: str, files: list[str], python: str, builds: list[Path]) -> Iterator[Check]:
-    """One check for the sources of each folder, and for each header that none of them includes."""
+    """One check for each unit of sources, and for each header that none of them includes."""
     missing = [build for build in builds if not (build / "compile_commands.json").exists()]
     if missing:
         yield Check("clang-tidy", problem=f"{missing[0]} is not configured; run cmake there first")
@@ -116,7 +138,7 @@ def tidy_checks(tool: str, files: list[str], python: str, builds: list[Path]) ->
     }
     # Builds reach headers through symbolic links, so only the end of a path is certain.
     reported = "(^|/)(" + "|".join(file.replace(".", r"\.") for file in files) + ")$"
-    units: dict[tuple[Path, tuple[str, ...]], list[str]] = {}
+    units: dict[tuple[str, tuple[str, ...]], list[str]] = {}
     for file in files:
         suffix = Path(file).suffix
         if suffix in HEADERS and file in included:
@@ -133,9 +155,9 @@ def tidy_checks(tool: str, files: list[str], python: str, builds: list[Path]) ->
         else:
             dialect = ["-xc", "-std=gnu11"] if suffix == ".c" else ["-xc++", "-std=c++20"]
             flags = [*dialect, *flags, f"-I{ROOT / 'include'}", *extra, "-w"]
-            # A program has a main() of its own, and a header has `#pragma once`.
-            is_alone = suffix in HEADERS or MAIN.search((ROOT / file).read_text(encoding="utf-8"))
-            place = Path(file) if is_alone else Path(file).parent
+            text = (ROOT / file).read_text(encoding="utf-8")
+            is_alone = suffix in HEADERS or STANDS_ALONE.search(text)
+            place = file if is_alone else _top_folder(file)
             units.setdefault((place, tuple(flags)), []).append(file)
     for (_, own_flags), sources in sorted(units.items(), key=lambda unit: -len(unit[1])):
         yield TidyCheck(tool, sources, list(own_flags), reported)

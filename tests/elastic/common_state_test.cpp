@@ -22,17 +22,17 @@ using testing::FloatNear;
 using testing::Pointwise;
 using Values = std::vector<float>;
 
-constexpr std::size_t kRows = 48, kColumns = 64, kCount = kRows * kColumns;
+constexpr std::size_t kRows = 48, kColumns = 64, kElements = kRows * kColumns;
 
 Values noise(std::uint64_t seed) {
   std::mt19937_64 random(seed);
-  Values values(kCount);
+  Values values(kElements);
   for (float& value : values) value = std::uniform_real_distribution<float>(-1, 1)(random);
   return values;
 }
 
 void add(Values& to, float factor, const Values& values) {
-  for (std::size_t i = 0; i < kCount; ++i) to[i] += factor * values[i];
+  for (std::size_t i = 0; i < kElements; ++i) to[i] += factor * values[i];
 }
 
 Config quiet() {
@@ -48,9 +48,10 @@ class Members {
   struct Member {
     Member(std::uint64_t its_id, const std::string& spec)
         : id(its_id),
-          exchange(make_local_world(1, quiet()).front(),
-                   {{.key = "w", .count = kCount, .compressor = spec, .shape = {kRows, kColumns}}},
-                   {}) {
+          exchange(
+              make_local_world(1, quiet()).front(),
+              {{.key = "w", .count = kElements, .compressor = spec, .shape = {kRows, kColumns}}},
+              {}) {
       exchange.fit(buffer);
     }
 
@@ -59,7 +60,7 @@ class Members {
     elastic::StepBuffer buffer;
 
     Values result(double factor = 1) const {
-      Values values(kCount);
+      Values values(kElements);
       const std::optional<elastic::Submitted> to = elastic::Submitted{values.data()};
       exchange.deliver(buffer, factor, {&to, 1});
       return values;
@@ -146,7 +147,7 @@ class Members {
 
   void submit(const GradientOf& gradient) {
     for (Member& member : all_) {
-      Values sum(kCount);
+      Values sum(kElements);
       add(sum, static_cast<float>(member.weight), gradient(member.id));
       member.exchange.set_weight(member.weight);
       member.exchange.submit(0, {member.weight > 0 ? sum.data() : nullptr}, member.buffer);
@@ -178,17 +179,17 @@ class Ef21Reference {
  public:
   Values step(const Members::GradientOf& gradient) {
     for (auto& [id, estimate] : estimates) {
-      Values change = gradient(id), sizes(kCount);
+      Values change = gradient(id), sizes(kElements);
       add(change, -1, estimate);
       std::ranges::transform(change, sizes.begin(), [](float x) { return std::fabs(x); });
       std::ranges::sort(sizes, std::greater());
-      for (std::size_t i = 0; i < kCount; ++i)
-        if (std::fabs(change[i]) >= sizes[kCount / 16 - 1]) estimate[i] += change[i];
+      for (std::size_t i = 0; i < kElements; ++i)
+        if (std::fabs(change[i]) >= sizes[kElements / 16 - 1]) estimate[i] += change[i];
     }
     return mean();
   }
   Values mean() const {
-    Values sum(kCount);
+    Values sum(kElements);
     for (const auto& [id, estimate] : estimates)
       add(sum, 1 / static_cast<float>(estimates.size()), estimate);
     return sum;
@@ -200,7 +201,7 @@ class Ef21Reference {
 TEST(CommonState, TheResultOfEf21StaysTheMeanOfTheMembersEstimates) {
   Members members("topk:ratio=0.0625+ef21", 5);
   Ef21Reference reference;
-  for (std::uint64_t id = 0; id < 5; ++id) reference.estimates[id] = Values(kCount);
+  for (std::uint64_t id = 0; id < 5; ++id) reference.estimates[id] = Values(kElements);
   std::uint64_t steps = 0;
   const auto compare = [&](const char* after) {
     for (int i = 0; i < 3; ++i, ++steps) {
@@ -239,7 +240,7 @@ TEST(CommonState, TheResultOfEf21StaysTheMeanOfTheMembersEstimates) {
 TEST(CommonState, Ef21ReachesTheMeanOfThoseWhoAreLeftWhenOwnersOfShardsChange) {
   Members members("qint:bits=4+ef21", 4);
   const auto mean_of = [](const std::vector<std::uint64_t>& ids) {
-    Values mean(kCount);
+    Values mean(kElements);
     for (const std::uint64_t id : ids) add(mean, 1 / static_cast<float>(ids.size()), noise(id));
     return mean;
   };
@@ -278,11 +279,12 @@ Values power_step(const Values& matrix, const Values& before) {
   std::array<double, kRows> left{};
   std::array<double, kColumns> right{};
   double square = 0;
-  for (std::size_t i = 0; i < kCount; ++i) left[i / kColumns] += matrix[i] * before[i % kColumns];
+  for (std::size_t i = 0; i < kElements; ++i)
+    left[i / kColumns] += matrix[i] * before[i % kColumns];
   for (const double value : left) square += value * value;
-  for (std::size_t i = 0; i < kCount; ++i) right[i % kColumns] += matrix[i] * left[i / kColumns];
-  Values result(kCount);
-  for (std::size_t i = 0; i < kCount; ++i)
+  for (std::size_t i = 0; i < kElements; ++i) right[i % kColumns] += matrix[i] * left[i / kColumns];
+  Values result(kElements);
+  for (std::size_t i = 0; i < kElements; ++i)
     result[i] = static_cast<float>(left[i / kColumns] * right[i % kColumns] / square);
   return result;
 }
@@ -292,7 +294,7 @@ TEST(CommonState, PowerSgdGoesOnFromTheFactorOfTheLastStepThatHasCounted) {
   std::uint64_t steps = 0;
   Values last = members.step(of_step(steps++));
   const auto compare = [&](const std::vector<std::uint64_t>& ids, const char* after) {
-    Values mean(kCount);
+    Values mean(kElements);
     for (const std::uint64_t id : ids)
       add(mean, 1 / static_cast<float>(ids.size()), of_step(steps)(id));
     const Values expected = power_step(mean, last);

@@ -93,9 +93,10 @@ def test_a_finding_in_a_new_header_fails_the_source_that_includes_it(tree):
 
 
 def test_the_sources_of_a_folder_are_one_check_that_names_the_file_of_a_finding(tree, capsys):
-    files = {**CLEAN, "src/other.cpp": '#include "new.hpp"\n'}
+    (tree / "src/below").mkdir()
+    files = {**CLEAN, "src/other.cpp": '#include "new.hpp"\n', "src/below/third.cpp": ""}
     assert lint(tree, files) == ([], 6)
-    assert "checked alone" not in capsys.readouterr().out
+    assert "in parts" not in capsys.readouterr().out
     assert lint(tree, {"src/other.cpp": INTEGER_DIVISION})[0] == ["clang-tidy src"]
     assert "src/other.cpp:2:" in capsys.readouterr().out
 

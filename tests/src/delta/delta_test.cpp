@@ -22,7 +22,7 @@ namespace {
 using Bytes = std::vector<std::byte>;
 using delta::kPieceBytes;
 
-Bytes noise(std::size_t size, std::uint64_t seed) {
+Bytes random_bytes(std::size_t size, std::uint64_t seed) {
   std::mt19937_64 random(seed);
   Bytes bytes(size + 8);
   for (std::size_t i = 0; i < size; i += 8) {
@@ -72,7 +72,7 @@ TEST(DeltaDifferences, AreAMaskAndFoldedSteps) {
 }
 
 TEST_F(DeltaCode, OfAnUnchangedPieceIsItsHash) {
-  const Bytes zeros(100), longer(101), piece = noise(100, 1);
+  const Bytes zeros(100), longer(101), piece = random_bytes(100, 1);
   EXPECT_EQ(code_of(piece, piece).size(), 16u);
   EXPECT_NE(code_of(piece, piece), code_of(zeros, zeros));
   EXPECT_NE(code_of(longer, longer), code_of(zeros, zeros));
@@ -83,7 +83,7 @@ TEST_F(DeltaCode, GivesThePieceAtEveryLengthOnEveryInstructionSet) {
     hwy::SetSupportedTargetsForTest(target);
     for (const std::size_t size : {255u, 256u, 257u, 1001u, 70'000u}) {
       for (const std::size_t rarity : {1u, 20u, 5000u}) {
-        Bytes copy = noise(size, size), now = copy;
+        Bytes copy = random_bytes(size, size), now = copy;
         nudge(now, rarity, 1);
         now.back() ^= std::byte{0x80};
         const Bytes code = code_of(now, copy);
@@ -100,7 +100,7 @@ TEST_F(DeltaCode, GivesThePieceAtEveryLengthOnEveryInstructionSet) {
 }
 
 TEST_F(DeltaCode, SpendsOneBitOnATileWithoutChanges) {
-  const Bytes before = noise(kPieceBytes - 3, 1);
+  const Bytes before = random_bytes(kPieceBytes - 3, 1);
   Bytes now = before, copy = before, piece(before.size());
   for (const std::size_t at : {std::size_t{2047}, std::size_t{2048}, std::size_t{500'000}})
     now[at] ^= std::byte{1};
@@ -110,7 +110,7 @@ TEST_F(DeltaCode, SpendsOneBitOnATileWithoutChanges) {
 }
 
 TEST(DeltaHash, NoticesEachBitAndWordsThatChangePlaces) {
-  Bytes piece = noise(77, 1);
+  Bytes piece = random_bytes(77, 1);
   const auto right = delta::hash_of(piece);
   for (std::size_t bit = 0; bit < 8 * piece.size(); ++bit) {
     piece[bit / 8] ^= std::byte{1} << bit % 8;
@@ -134,11 +134,11 @@ TEST(DeltaPages, AreNotInAForkedChild) {
 
 TEST_F(DeltaCode, IsLeftOutWhereItSavesNothing) {
   for (const std::size_t size : {1u, 16u, 17u, 5000u})
-    EXPECT_TRUE(code_of(noise(size, 1), noise(size, 2)).empty()) << size;
+    EXPECT_TRUE(code_of(random_bytes(size, 1), random_bytes(size, 2)).empty()) << size;
 }
 
 TEST_F(DeltaCode, NeverGivesAWrongPieceWhenItIsDamaged) {
-  const Bytes before = noise(3001, 1);
+  const Bytes before = random_bytes(3001, 1);
   Bytes now = before;
   nudge(now, 20, 1);
   const Bytes code = code_of(now, before);
@@ -175,7 +175,7 @@ struct Job {
 
   void resize(std::size_t bytes) {
     parts.clear();
-    for (std::size_t r = 0; r < world.size(); ++r) parts.push_back(noise(bytes, ++seed));
+    for (std::size_t r = 0; r < world.size(); ++r) parts.push_back(random_bytes(bytes, ++seed));
   }
   void step() {
     for (Bytes& part : parts) nudge(part, 20, ++seed);
