@@ -80,7 +80,8 @@ def test_the_variable_warns_once_and_keeps_the_spec(kind, name, spec, count):
 
 def train_engine(rank):
     torch.compiler.set_stance("force_eager")  # DeepSpeed would compile its Muon for 20 s.
-    engine = engine_of(Net(), 2, optimizer={"type": "Muon", "params": {"lr": 0.01}})
+    options = {"lr": 0.01, "torch_adam": True}  # Its own Adam takes two CPU-minutes to compile.
+    engine = engine_of(Net(), 2, optimizer={"type": "Muon", "params": options})
     for number in range(3):
         engine.backward(engine(batch(number)))
         engine.step()
