@@ -8,6 +8,16 @@ export CCACHE_BASEDIR=$PWD  # presets and clones share the backend's module, whi
 export CCACHE_SLOPPINESS=pch_defines,time_macros,include_file_mtime,include_file_ctime
 mkdir -p build
 
+# Prints the Python from which build/torch is made. One that was compiled without optimisations, as pyenv's are, takes a
+# seventh longer for the tests. So the distribution's stands in for it, if that is of the same release and is complete.
+base_python() {
+  local release check='import ensurepip, os, sys, sysconfig
+sys.exit(sysconfig.get_python_version() != sys.argv[1] or not os.path.exists(sysconfig.get_config_h_filename()))'
+  release=$(python3 -c 'import sysconfig as s
+if "--enable-optimizations" not in (s.get_config_var("CONFIG_ARGS") or ""): print(s.get_python_version())')
+  if /usr/bin/python3 -c "$check" "$release" 2> /dev/null; then echo /usr/bin/python3; else echo python3; fi
+}
+
 # install_python REQUIREMENTS MODULE...: fills build/torch, unless TERSUM_TORCH_PYTHON names another Python. Either must
 # have these modules afterwards. Most of PyTorch is never imported, so pip need not compile it to bytecode.
 install_python() {
@@ -21,7 +31,7 @@ install_python() {
         return 1
       fi
       echo "== Installing PyTorch and the rest of $1 into build/torch, which takes 6 GB"
-      python3 -m venv build/torch || return
+      "$(base_python)" -m venv build/torch || return
     fi
     scripts/common/progress.sh build/pip.log "$python" -m pip install --disable-pip-version-check --no-compile -r "$1" |
       sed -u 's/^ \+/   pip, /' || {
