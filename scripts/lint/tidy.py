@@ -36,7 +36,7 @@ class TidyCheck(Check):
     """Remembers a pass in CACHE, for all clones, by a hash of all that the result depends on."""
 
     def __init__(self, tool: str, files: list[str], flags: list[str], reported: str) -> None:
-        """Takes files that share their flags, and a pattern for the headers whose findings count."""
+        """Takes files with the same flags, and a pattern for the headers whose findings count."""
         self._place = os.path.commonpath(files)
         super().__init__(f"clang-tidy {self._place}")
         self._tool, self._files, self._flags, self._reported = tool, files, flags, reported
