@@ -5,6 +5,7 @@ usage: changed.py plan COMMIT    says what will run, and prints that plan as JSO
 
 A changed part gets all the tests that CI has for it, and the parts above it get their quick ones.
 The parts are the layers in docs/design/python.md, and the rows of a table in tests/README.md.
+A changed layer also gets the first case of each soak test, since CI has no case of many of them.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from typing import Any, NamedTuple
 ROOT = Path(__file__).resolve().parents[2]
 TESTS = ROOT / "tests"
 ON_GPUS = {"cuda", "simgpu", "src/device", "torch/gpu"}  # These run only in the preset simgpu.
+PLAIN_SOAK_MARK = re.compile(r"mark\.soak\b(?!\()")  # tests/harness/marks.py samples such tests
 
 
 class Part(NamedTuple):
@@ -31,6 +33,7 @@ class Part(NamedTuple):
     paths: list[str]  # files, folders, or patterns as in a shell
     whole: list[str]
     quick: list[str]
+    is_layer: bool = False
 
     def has(self, file: str) -> bool:
         """Returns whether the file belongs to this part."""
@@ -45,7 +48,7 @@ def read_parts() -> list[Part]:
         stems = [f"integrations/{entry.replace('.', '/')}" for entry in layer.entries]
         above = [folder for other in layers[index + 1 :] for folder in other.tests]
         paths = [*stems, *(f"{stem}.py" for stem in stems)]
-        parts.append(Part(layer.name, paths, layer.tests, above))
+        parts.append(Part(layer.name, paths, layer.tests, above, is_layer=True))
     text = (TESTS / "README.md").read_text(encoding="utf-8")
     table = text.split("<!-- changed:begin -->")[1].split("<!-- changed:end -->")[0]
     others = []
@@ -110,16 +113,19 @@ def plan(files: list[str]) -> dict[str, list[str]]:
     quick = {folder for part in changed for folder in part.quick} - whole - ON_GPUS
     names = list(dict.fromkeys(part.name for part in changed))
     presets = ["release"] * bool(whole - ON_GPUS or quick) + ["simgpu"] * bool(whole & ON_GPUS)
-    return {"parts": names, "whole": sorted(whole), "quick": sorted(quick), "presets": presets}
+    sampled = {folder for part in changed if part.is_layer for folder in part.whole} - ON_GPUS
+    folders = {"whole": sorted(whole), "sampled": sorted(sampled), "quick": sorted(quick)}
+    return {"parts": names, **folders, "presets": presets}
 
 
 def is_chosen(test: dict[str, Any], build: Path, chosen: dict[str, list[str]]) -> bool:
     """Returns whether a test in CTest's list runs. A suite of pytest then chooses further."""
     properties = {one["name"]: one["value"] for one in test["properties"]}
     labels, command = properties.get("LABELS", []), test.get("command", [])
-    if "soak" in labels and "choice" not in labels:
-        return False
+    is_soak = "soak" in labels and "choice" not in labels
     if "pytest" not in command:
+        if is_soak:
+            return False
         place = Path(properties["WORKING_DIRECTORY"]).resolve()
         top = build / "tests" if build in place.parents else TESTS
         folder = os.path.relpath(place, top)
@@ -127,8 +133,12 @@ def is_chosen(test: dict[str, Any], build: Path, chosen: dict[str, list[str]]) -
         return folder in chosen["whole"] or is_quick or test["name"] == "architecture.tree"
     for file in (Path(word).resolve() for word in command if word.endswith(".py")):
         folder = os.path.relpath(file.parent, TESTS)
-        is_quick = "everyday" in labels or "mark.quick" in file.read_text(encoding="utf-8")
-        if folder in chosen["whole"] or (folder in chosen["quick"] and is_quick):
+        text = file.read_text(encoding="utf-8")
+        is_quick = "everyday" in labels or "mark.quick" in text
+        if is_soak:
+            if folder in chosen["sampled"] and PLAIN_SOAK_MARK.search(text):
+                return True
+        elif folder in chosen["whole"] or (folder in chosen["quick"] and is_quick):
             return True
     return False
 
@@ -150,7 +160,11 @@ def main(action: str, argument: str) -> None:
     lines = [f"== Changed since {argument}: {'; '.join(chosen['parts']) or 'nothing'}"]
     if not chosen["parts"]:
         lines.append("== To test what you have committed, name an earlier commit")
-    for kind, words in ("whole", "All of CI's tests in"), ("quick", "The quick tests in"):
+    for kind, words in (
+        ("whole", "All of CI's tests in"),
+        ("sampled", "One case of each short soak test in"),
+        ("quick", "The quick tests in"),
+    ):
         if chosen[kind]:
             lines.append(f"== {words}: {', '.join(chosen[kind])}")
     print(*lines, sep="\n", file=sys.stderr)

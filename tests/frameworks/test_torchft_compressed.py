@@ -123,6 +123,7 @@ def example_loop(me, folder, compressor):
     return weights_of(model), loss_of(model, 0, 4096).item(), sent
 
 
+@pytest.mark.soak(long=True)
 def test_the_example_loop_outlives_a_kill_with_a_sixth_of_the_bytes_and_the_dense_loss(tmp_path):
     losses, sent = [], []
     for compressor in None, "preset:lean":

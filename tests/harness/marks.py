@@ -44,14 +44,30 @@ def pytest_pycollect_makeitem(obj):
     return items
 
 
+def _samples_of_soak_tests(items):
+    """Returns the first case of each soak test whose mark has no arguments.
+
+    With `only` or `but` CI has some of its cases, and with `long` even one takes too long.
+    """
+    firsts = {}
+    for item in items:
+        marks = list(item.iter_markers("soak"))
+        if marks and not any(mark.kwargs for mark in marks):
+            firsts.setdefault(item.nodeid.partition("[")[0], item)
+    return set(firsts.values())
+
+
 def pytest_collection_modifyitems(config, items):
     """Keeps the tests that `scripts/test.sh --changed` has chosen, if that is running."""
     if "CHOSEN_TESTS" not in os.environ:
         return
     chosen = json.loads(os.environ.pop("CHOSEN_TESTS"))  # A test may start another pytest.
+    samples = _samples_of_soak_tests(items)
 
     def is_chosen(item):
         folder = os.path.relpath(item.path.resolve().parent, TESTS)
+        if item.get_closest_marker("soak"):
+            return folder in chosen["sampled"] and item in samples
         is_quick = item.get_closest_marker("everyday") or item.get_closest_marker("quick")
         return folder in chosen["whole"] or (folder in chosen["quick"] and is_quick)
 

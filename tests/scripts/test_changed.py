@@ -78,6 +78,12 @@ def test_ctest_runs_the_suites_of_the_plan(monkeypatch):
     assert {"torch.trial", "python.everyday"} < found and "torch.trial.soak" not in found
 
 
+def test_only_a_changed_layer_gets_suites_of_soak_tests(monkeypatch):
+    found = suites_for(monkeypatch, "integrations/tersum/_velocity.py")
+    assert {"torch.gradients.soak", "torch.sync.soak"} < found and "frameworks.soak" not in found
+    assert "torch.sync.soak" not in suites_for(monkeypatch, "tests/torch/sync/test_habits.py")
+
+
 def test_an_unknown_commit_is_refused():
     command = ROOT / "scripts/test.sh", "--changed", "no-such-commit"
     done = subprocess.run(command, capture_output=True, text=True)
@@ -101,6 +107,17 @@ def collected(folder, mark, expression):
 def test_a_mark_chooses_among_parameters(tmp_path, mark, in_ci):
     lines = collected(tmp_path, mark, "not soak").stdout.splitlines()
     assert "".join(line[-2] for line in lines if "::" in line) == in_ci
+
+
+@pytest.mark.parametrize(
+    ("mark", "samples"), [("soak", "a"), ("soak(long=True)", ""), ("soak(only=['b'])", "")]
+)
+def test_a_change_gets_one_case_of_a_short_soak_test(tmp_path, monkeypatch, mark, samples):
+    folders = [os.path.relpath(tmp_path.resolve(), ROOT.resolve() / "tests")]
+    plan = {"whole": folders, "sampled": folders, "quick": []}
+    monkeypatch.setenv("CHOSEN_TESTS", json.dumps(plan))
+    lines = collected(tmp_path, mark, "soak").stdout.splitlines()
+    assert "".join(line[-2] for line in lines if "::" in line) == samples
 
 
 @pytest.mark.parametrize(

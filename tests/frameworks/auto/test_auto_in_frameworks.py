@@ -30,7 +30,7 @@ def test_zero_gets_delta_and_accumulates_locally(tmp_path, device, kind, passes,
     assert result.hashes == by_hand.hashes
 
 
-@pytest.mark.soak
+@pytest.mark.soak(long=True)
 @pytest.mark.parametrize(
     ("way", "accumulation"),
     [

@@ -329,12 +329,14 @@ def two_ranks(tmp_path_factory):
     shutil.rmtree(folder)
 
 
+@pytest.mark.soak(long=True)
 @pytest.mark.parametrize("name", cases_of_two_ranks(""))
 def test_two_ranks(two_ranks, name):
     _, failures = two_ranks
     assert name not in failures, failures[name]
 
 
+@pytest.mark.soak(long=True)
 def test_three_ranks_take_over_the_residuals_of_two(two_ranks):
     folder, _ = two_ranks
     cases = {n: (delivers_what_two_ranks_left, f"{folder}/left {n}", n) for n in (0, 2)}

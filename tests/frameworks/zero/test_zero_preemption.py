@@ -14,6 +14,7 @@ def test_save_checkpoint_in_a_handler_has_residuals_only_between_steps(tmp_path,
     assert check(job, tmp_path).has_residuals == (trigger == "loading")
 
 
+@pytest.mark.soak(long=True)
 @pytest.mark.parametrize("entry", ["launcher", "direct"])
 def test_random_moments_of_zero_2(tmp_path_factory, entry):
     for job, fraction in preemption.moments(Job("zero2", entry), 4, seed=2):

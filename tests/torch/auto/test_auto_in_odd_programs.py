@@ -122,7 +122,7 @@ def test_a_takeover_compiles_the_graphs_of_the_plain_job(kind, form):
     assert TAKEN in same(compiled, kind, form, auto=LEAN, tolerance=LOSSY)
 
 
-@pytest.mark.soak
+@pytest.mark.soak(long=True)
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 def test_a_model_trains_with_inductor(kind, tmp_path_factory):
     cache = {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path_factory.getbasetemp() / "inductor")}

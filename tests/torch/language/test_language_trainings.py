@@ -153,7 +153,7 @@ def test_a_misspelt_method_is_refused_before_anything_trains(tmp_path):
     assert not (tmp_path / "language").exists()
 
 
-@pytest.mark.soak
+@pytest.mark.soak(long=True)
 def test_the_command_trains_a_users_task_and_keeps_what_has_ended(tmp_path):
     arguments = "muon/preset:hundredth@0.001,0.01", "demo/k=-1", "--model", OWN_TASK
     result = compare(tmp_path, *arguments)
@@ -181,7 +181,7 @@ def test_a_file_that_is_no_task_is_refused(tmp_path):
     assert "must define batch(generator) and held_out(split)" in result.stderr
 
 
-@pytest.mark.soak
+@pytest.mark.soak(long=True)
 def test_the_example_trains_in_six_ways(tmp_path):
     example = HERE.parents[2] / "examples/torch/language_model.py"
     command = [program("tersum-run"), "-n", "2", "--no-prefix", "--", sys.executable, "-B", example]

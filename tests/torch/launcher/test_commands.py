@@ -25,7 +25,7 @@ def run(*command):
     return done.stderr
 
 
-@pytest.mark.soak
+@pytest.mark.soak(long=True)
 def test_torchrun_and_tersum_run_compress_alike(tmp_path):
     expected = launch(LOOP, tmp_path, compressor="preset:small").hashes
     torchrun = sys.executable, "-m", "torch.distributed.run", f"--master_port={free_port()}"
@@ -66,7 +66,7 @@ def test_checkpoints_do_not_write_over_the_metrics_of_the_gradients(tmp_path):
     assert file.name == "tersum-default-rank-0.prom"
 
 
-@pytest.mark.soak
+@pytest.mark.soak(long=True)
 def test_a_rank_that_fails_does_not_wait_for_a_checkpoint(tmp_path):
     """With its patience, it would wait until rank 0's barrier has timed out."""
     code = (

@@ -67,7 +67,7 @@ def test_all_entries_keep_their_state_between_steps(tmp_path, setup):
     assert check(job, tmp_path).has_residuals
 
 
-@pytest.mark.soak
+@pytest.mark.soak(long=True)
 @pytest.mark.parametrize(
     "setup",
     [
@@ -98,7 +98,7 @@ def test_a_save_gives_up_on_a_silent_rank_and_the_next_one_is_whole(tmp_path):
     assert ranks_in(torch.load(tmp_path / "with.pt")) == [0, 1]
 
 
-@pytest.mark.soak
+@pytest.mark.soak(long=True)
 def test_a_slow_link_may_take_longer_than_a_silent_rank(tmp_path):
     """A megabyte of residuals needs 8 s, and the program gives a silent rank 3 s."""
     link = {"transport": "tcp", "rate_limit": "1mbit"}
