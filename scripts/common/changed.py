@@ -5,7 +5,7 @@ usage: changed.py plan COMMIT    says what will run, and prints that plan as JSO
 
 A changed part gets all the tests that CI has for it, and the parts above it get their quick ones.
 The parts are the layers in docs/design/python.md, and the rows of a table in tests/README.md.
-A changed layer also gets the first case of each soak test, since CI has no case of many of them.
+A changed layer also gets the first case of each test with a plain soak mark, which CI never runs.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 ROOT = Path(__file__).resolve().parents[2]
 TESTS = ROOT / "tests"
 ON_GPUS = {"cuda", "simgpu", "src/device", "torch/gpu"}  # These run only in the preset simgpu.
-PLAIN_SOAK_MARK = re.compile(r"mark\.soak\b(?!\()")  # tests/harness/marks.py samples such tests
+PLAIN_SOAK_MARK = re.compile(r"mark\.soak\b(?!\(\s*(only|but|long=True))")  # as in marks.py
 
 
 class Part(NamedTuple):
@@ -104,6 +104,12 @@ def changed_files(commit: str) -> list[str]:
     return files
 
 
+def has_plain_soak_tests(folder: str) -> bool:
+    """Returns whether this folder below tests/ has tests of which a change runs one case."""
+    files = (TESTS / folder).glob("test_*.py")
+    return any(PLAIN_SOAK_MARK.search(file.read_text(encoding="utf-8")) for file in files)
+
+
 def plan(files: list[str]) -> dict[str, list[str]]:
     """Returns the changed parts, and the folders whose tests run, whole or only the quick ones."""
     parts = read_parts()
@@ -113,7 +119,8 @@ def plan(files: list[str]) -> dict[str, list[str]]:
     quick = {folder for part in changed for folder in part.quick} - whole - ON_GPUS
     names = list(dict.fromkeys(part.name for part in changed))
     presets = ["release"] * bool(whole - ON_GPUS or quick) + ["simgpu"] * bool(whole & ON_GPUS)
-    sampled = {folder for part in changed if part.is_layer for folder in part.whole} - ON_GPUS
+    of_layers = {folder for part in changed if part.is_layer for folder in part.whole}
+    sampled = filter(has_plain_soak_tests, of_layers - ON_GPUS)
     folders = {"whole": sorted(whole), "sampled": sorted(sampled), "quick": sorted(quick)}
     return {"parts": names, **folders, "presets": presets}
 
@@ -133,10 +140,9 @@ def is_chosen(test: dict[str, Any], build: Path, chosen: dict[str, list[str]]) -
         return folder in chosen["whole"] or is_quick or test["name"] == "architecture.tree"
     for file in (Path(word).resolve() for word in command if word.endswith(".py")):
         folder = os.path.relpath(file.parent, TESTS)
-        text = file.read_text(encoding="utf-8")
-        is_quick = "everyday" in labels or "mark.quick" in text
+        is_quick = "everyday" in labels or "mark.quick" in file.read_text(encoding="utf-8")
         if is_soak:
-            if folder in chosen["sampled"] and PLAIN_SOAK_MARK.search(text):
+            if folder in chosen["sampled"]:
                 return True
         elif folder in chosen["whole"] or (folder in chosen["quick"] and is_quick):
             return True

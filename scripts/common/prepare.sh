@@ -30,8 +30,10 @@ install_python() {
           "Put a newer one into PATH: docs/reference/building.md names one of conda-forge" >&2
         return 1
       fi
-      echo "== Installing PyTorch and the rest of $1 into build/torch, which takes 6 GB"
-      "$(base_python)" -m venv build/torch || return
+      local base
+      base=$(base_python)
+      echo "== Installing PyTorch and the rest of $1 with $base into build/torch, which takes 6 GB"
+      "$base" -m venv build/torch || return
     fi
     scripts/common/progress.sh build/pip.log "$python" -m pip install --disable-pip-version-check --no-compile -r "$1" |
       sed -u 's/^ \+/   pip, /' || {

@@ -44,15 +44,20 @@ def pytest_pycollect_makeitem(obj):
     return items
 
 
+def _is_left_to_a_release(item):
+    """An everyday test runs in CI, also in a file of soak tests."""
+    return item.get_closest_marker("soak") and not item.get_closest_marker("everyday")
+
+
 def _samples_of_soak_tests(items):
-    """Returns the first case of each soak test whose mark has no arguments.
+    """Returns the first case of each soak test whose mark is plain.
 
     With `only` or `but` CI has some of its cases, and with `long` even one takes too long.
     """
     firsts = {}
-    for item in items:
+    for item in filter(_is_left_to_a_release, items):
         marks = list(item.iter_markers("soak"))
-        if marks and not any(mark.kwargs for mark in marks):
+        if not any(mark.kwargs.get(name) for mark in marks for name in ("only", "but", "long")):
             firsts.setdefault(item.nodeid.partition("[")[0], item)
     return set(firsts.values())
 
@@ -66,7 +71,7 @@ def pytest_collection_modifyitems(config, items):
 
     def is_chosen(item):
         folder = os.path.relpath(item.path.resolve().parent, TESTS)
-        if item.get_closest_marker("soak"):
+        if _is_left_to_a_release(item):
             return folder in chosen["sampled"] and item in samples
         is_quick = item.get_closest_marker("everyday") or item.get_closest_marker("quick")
         return folder in chosen["whole"] or (folder in chosen["quick"] and is_quick)

@@ -110,7 +110,13 @@ def test_a_mark_chooses_among_parameters(tmp_path, mark, in_ci):
 
 
 @pytest.mark.parametrize(
-    ("mark", "samples"), [("soak", "a"), ("soak(long=True)", ""), ("soak(only=['b'])", "")]
+    ("mark", "samples"),
+    [
+        ("soak", "a"),
+        ("soak(long=True)", ""),
+        ("soak(only=['b'])", ""),
+        ("soak\n@pytest.mark.everyday", "abc"),
+    ],
 )
 def test_a_change_gets_one_case_of_a_short_soak_test(tmp_path, monkeypatch, mark, samples):
     folders = [os.path.relpath(tmp_path.resolve(), ROOT.resolve() / "tests")]

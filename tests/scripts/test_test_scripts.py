@@ -145,6 +145,27 @@ def test_only_ci_gives_a_second_run_and_names_the_test_at_its_end(run, tmp_path)
     )
 
 
+@pytest.mark.parametrize(
+    ("suffix", "options", "chosen"),
+    [("", "", "/usr/bin/python3"), ("", "--enable-optimizations", "python3"), ("0", "", "python3")],
+    ids=["unoptimised", "optimised", "another release"],
+)
+def test_the_distributions_python_replaces_an_unoptimised_one(tmp_path, suffix, options, chosen):
+    if subprocess.run(
+        "dpkg -s python3-dev python3-venv", shell=True, capture_output=True
+    ).returncode:
+        pytest.skip("the distribution's Python is not complete")
+    (tmp_path / "sysconfig.py").write_text(
+        f"import sys\ndef get_config_var(_): return {options!r}\n"
+        f"def get_python_version(): return '3.%d{suffix}' % sys.version_info.minor\n"
+    )
+    script = f'python3() {{ PYTHONPATH={tmp_path} /usr/bin/python3 -S "$@"; }}\n'
+    script += f"mkdir elsewhere; cd elsewhere; . {ROOT}/scripts/common/prepare.sh; base_python"
+    assert (
+        subprocess.check_output(["bash", "-c", script], cwd=tmp_path, text=True).strip() == chosen
+    )
+
+
 def test_progress_names_what_is_running(tmp_path):
     ctest = """
         echo "tests/test_a.py::test_b" > "$PROGRESS_FOLDER/$$"
