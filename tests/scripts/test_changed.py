@@ -24,9 +24,10 @@ def suites_for(monkeypatch, *files):
 
 def test_a_layer_gets_its_own_tests_and_the_quick_ones_above_it():
     chosen = changed["plan"](["integrations/tersum/torch/_weights/delta.py"])
-    assert chosen["parts"] == ["Weights of sharded models"] and chosen["whole"] == ["torch/weights"]
+    assert chosen["parts"] == ["Weights of sharded models"]
+    assert chosen["whole"] == ["frameworks/weights", "torch/weights"]
     assert {"torch/gradients", "torch/auto", "frameworks"} < set(chosen["quick"])
-    assert not {"python", "torch/groups", "compressors"} & set(chosen["quick"])
+    assert not {"horovod", "torch/groups", "compressors"} & set(chosen["quick"])
 
 
 @pytest.mark.parametrize(

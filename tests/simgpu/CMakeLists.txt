@@ -99,7 +99,7 @@ endforeach()
 set_tests_properties(simgpu.test_ledger.soak simgpu.test_main_job.soak simgpu.test_memory_bound.soak
   simgpu.torch.differential.soak PROPERTIES COST 1000)  # They have little code, but take longest.
 set(in_ci WITH on_gpus_in_ci MARKS on_gpus_in_ci LABELS gpu choice)
-take_pytest_files(files ${tests}/frameworks ${tests}/frameworks/auto ${tests}/frameworks/zero)
+take_pytest_files(files ${tests}/frameworks ${tests}/frameworks/auto ${tests}/frameworks/weights ${tests}/frameworks/zero)
 simgpu_pytest(frameworks FILES ${files} ${in_ci})
 take_pytest_files(files ${tests}/torch/auto ${tests}/torch/trial)
 simgpu_pytest(auto FILES ${files} ${in_ci})

@@ -191,5 +191,5 @@ def test_two_hosts(failures, name):
 def test_ranks_of_a_host_share_its_copy(tmp_path):
     """Three ranks add up in another order than Gloo, so the other life has Tersum's gradients."""
     lives = {n: (sees_the_same_bits, f"{tmp_path}/{n}", n, {}, BF16, "none") for n in (2, 3)}
-    options = {"backend": "gloo", "environment": ENVIRONMENT, "timeout": 600}
+    options = {"backend": "gloo", "environment": ENVIRONMENT}
     assert run_ranks(each, lives, hosts="aab", **options) == [{}] * 3
