@@ -11,7 +11,7 @@ from tersum.torch._compressed import (
     sent_bytes,
 )
 from tersum.torch._compressed.all_reduce import CompressedAllReduce
-from tersum.torch._groups import _Borrowed, backend_of
+from tersum.torch._groups import backend_of
 
 pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
 
@@ -96,7 +96,7 @@ def test_compressed_bytes_are_those_that_leave(job, device):
 
 
 def sum_and_average(me):
-    reduce = CompressedAllReduce(_Borrowed(backend_of()), "qint:bits=8", "salt")
+    reduce = CompressedAllReduce(backend_of().communicator, "qint:bits=8", "salt")
     results = [values(me.rank).to(me.device) for _ in range(2)]
     for result, sums in zip(results, (True, False)):
         reduce.start(result, sums).wait()
