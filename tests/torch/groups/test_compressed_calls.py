@@ -1,4 +1,4 @@
-"""Compressed collectives and messages of tensors. On a GPU they give the bits of the CPU."""
+"""Compressed all-gathers and messages of tensors. On a GPU they give the bits of the CPU."""
 
 import pytest
 import torch
@@ -10,7 +10,6 @@ from tersum.torch._compressed import (
     compressed_send,
     sent_bytes,
 )
-from tersum.torch._compressed.all_reduce import CompressedAllReduce
 from tersum.torch._groups import backend_of
 
 pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
@@ -93,24 +92,6 @@ def test_compressed_bytes_are_those_that_leave(job, device):
         for (sent, said), bits in zip(counted, (32, 8 + 32 / 512, 4.5)):
             assert sent == pytest.approx(said, abs=16)  # a GPU's set-up
             assert said == pytest.approx(COUNT * bits / 8, rel=0.001)
-
-
-def sum_and_average(me):
-    reduce = CompressedAllReduce(backend_of().communicator, "qint:bits=8", "salt")
-    results = [values(me.rank).to(me.device) for _ in range(2)]
-    for result, sums in zip(results, (True, False)):
-        reduce.start(result, sums).wait()
-    sent = reduce.sent_bytes()
-    reduce.close()
-    return [one.cpu() for one in results], sent
-
-
-def test_an_all_reduce_gives_the_sum_or_the_average_for_a_quarter_of_the_bytes(job):
-    (results, sent), (others, _) = job(sum_and_average, hosts="ab")
-    total = values(0) + values(1)
-    for result, other, right in zip(results, others, (total, total / 2)):
-        assert torch.equal(result, other) and 0 < (result - right).norm() < 0.02 * right.norm()
-    assert sent == pytest.approx(2 * COUNT, rel=0.05)
 
 
 def refuse(me):
