@@ -78,6 +78,14 @@ def test_a_variable_chooses_sync(tmp_path, name):
 
 
 @pytest.mark.soak
+def test_the_rules_of_each_adapter_go_before_its_compressor(tmp_path):
+    for name in FRAMEWORKS:
+        run = functools.partial(runner(tmp_path, name), plain=True)
+        exempt = run(*adapter(compressor=SMALL, rules={"*": "none"}))
+        assert exempt.hashes == run(*adapter(compressor="none")).hashes, name
+
+
+@pytest.mark.soak
 def test_the_programs_own_adapter_wins_over_the_launcher(tmp_path):
     run = runner(tmp_path, "trainer")
     assert run(*adapter(compressor="none"), compressor=SMALL).hashes == run(plain=True).hashes

@@ -43,6 +43,17 @@ class Exchange(unittest.TestCase):
             return first, step(restarted, [0, 0, 0, 0])
         self.assertEqual(ranks.run(2, function, compress_min_bytes=1), [([4, 0, 0, 0], [0, 3, 0, 0])] * 2)
 
+    def test_a_rollback_keeps_no_residual_of_its_step(self):
+        def function(comm):
+            exchange = tersum.GradientExchange(comm, {"x": array.array("f", bytes(16))}, "topk:k=1+ef")
+            exchange.submit("x", array.array("f", [4, 3, 0, 0])).wait()
+            exchange.rollback()
+            x = array.array("f", [0, 0, 1, 0])
+            exchange.submit("x", x).wait()
+            exchange.commit()
+            return list(x)
+        self.assertEqual(ranks.run(2, function, compress_min_bytes=1), [[0, 0, 1, 0]] * 2)
+
     def test_what_a_rank_owes_goes_on_in_a_job_of_others(self):
         def step(exchange, values):
             x = array.array("f", values)
