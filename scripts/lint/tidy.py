@@ -2,7 +2,7 @@
 
 So the sources of a top-level folder that have the same flags are written one after the other into
 one file. If that fails, by a finding or because two of them use the same name, each subfolder is
-checked in this way, and at last each source by itself. Input that has passed is not checked again.
+checked in this way, and finally each source by itself. Input that has passed is not checked again.
 """
 
 from __future__ import annotations
@@ -37,8 +37,7 @@ class TidyCheck(Check):
 
     def __init__(self, tool: str, files: list[str], flags: list[str], reported: str) -> None:
         """Takes files with the same flags, and a pattern for the headers whose findings count."""
-        self._place = os.path.commonpath(files)
-        super().__init__(f"clang-tidy {self._place}")
+        super().__init__(f"clang-tidy {os.path.commonpath(files)}")
         self._tool, self._files, self._flags, self._reported = tool, files, flags, reported
 
     def _inputs(self) -> list[Path]:
