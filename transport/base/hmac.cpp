@@ -9,6 +9,7 @@
 #include <openssl/rand.h>
 
 #include "tersum/error.hpp"
+#include "transport/base/openssl_use.hpp"
 
 namespace tersum::transport::control {
 namespace {
@@ -17,16 +18,8 @@ struct ContextDeleter {
   void operator()(EVP_MAC_CTX* context) const noexcept { EVP_MAC_CTX_free(context); }
 };
 
-/// Before OpenSSL is used: at exit() it would take away what a thread that is joining a job still
-/// needs. The process's memory goes anyway.
-void use_openssl() {
-  static const int done = OPENSSL_init_crypto(OPENSSL_INIT_NO_ATEXIT, nullptr);
-  (void)done;
-}
-
 // Fetched once: the look-up among OpenSSL's providers costs more than a short digest.
 EVP_MAC* hmac_method() {
-  use_openssl();
   static EVP_MAC* const method = EVP_MAC_fetch(nullptr, "HMAC", nullptr);
   return method;
 }
@@ -51,6 +44,7 @@ Bytes joined(std::initializer_list<ByteView> parts) {
 }
 
 Digest hmac_sha256(ByteView key, std::initializer_list<ByteView> parts) {
+  const OpensslUse use;
   std::unique_ptr<EVP_MAC_CTX, ContextDeleter> context(EVP_MAC_CTX_new(hmac_method()));
   if (!context) refuse("HMAC");
   char digest_name[] = "SHA256";
@@ -77,7 +71,7 @@ bool equal_in_constant_time(ByteView a, ByteView b) noexcept {
 }
 
 Nonce random_nonce() {
-  use_openssl();
+  const OpensslUse use;
   Nonce nonce;
   if (RAND_bytes(reinterpret_cast<unsigned char*>(nonce.data()), static_cast<int>(nonce.size())) !=
       1) {

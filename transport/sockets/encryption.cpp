@@ -11,6 +11,7 @@
 #include <string_view>
 
 #include "tersum/error.hpp"
+#include "transport/base/openssl_use.hpp"
 
 namespace tersum::transport {
 
@@ -81,6 +82,7 @@ SSL_CTX* context() {
 }  // namespace
 
 void Encryption::Delete::operator()(ssl_st* tls) const noexcept {
+  const OpensslUse use;
   ::SSL_free(tls);
 }
 
@@ -126,8 +128,9 @@ struct Encryption::Wire {
   }
 };
 
-Encryption::Encryption(Side side, const control::Digest& key)
-    : key_(key), tls_(::SSL_new(context())) {
+Encryption::Encryption(Side side, const control::Digest& key) : key_(key) {
+  const OpensslUse use;
+  tls_.reset(::SSL_new(context()));
   BIO* const wire = tls_ ? ::BIO_new(Wire::method()) : nullptr;
   if (wire == nullptr) refuse("cannot encrypt a connection");
   ::BIO_set_data(wire, this);
@@ -184,6 +187,7 @@ ssize_t Encryption::unseal(std::span<const iovec> parts) {
 }
 
 ssize_t Encryption::receive(int socket, std::span<const iovec> parts) {
+  const OpensslUse use;
   socket_ = socket;
   const ssize_t read = unseal(parts);
   const int error = errno;
@@ -195,6 +199,7 @@ ssize_t Encryption::receive(int socket, std::span<const iovec> parts) {
 }
 
 ssize_t Encryption::send(int socket, std::span<const iovec> parts) {
+  const OpensslUse use;
   socket_ = socket;
   if (!is_open()) {
     ::ERR_clear_error();
