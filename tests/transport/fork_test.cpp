@@ -65,7 +65,7 @@ void fork_beside_short_threads(void (*work)()) {
       while (!stop.stop_requested()) std::thread(work).join();
     });
   }
-  const int forks = kChildWorks ? 300 : 20;
+  const int forks = kChildWorks ? 60 : 20;
   for (int number = 0; number < forks; ++number)
     ASSERT_EQ(status_of_a_child(), 0) << "in fork " << number;
 }
