@@ -273,3 +273,35 @@ def wrong_checkpoints(host):
 
 def test_checkpoints_that_do_not_fit_are_refused(job):
     run(job, wrong_checkpoints)
+
+
+def through_the_handle(host):
+    """Saves and loads through what compress() and sync() return, in place of the job."""
+    for method in EF, ROUNDS:
+        saved, ends = None, []
+        for _ in range(2):
+            model = host.model("plain")
+            optimizer = torch.optim.SGD(model.parameters(), 0.003, momentum=0.5)
+            job = host.elastic(model, optimizer)
+            if method == EF:
+                handle = tt.compress(model, method)
+                assert handle.has_state
+            else:
+                handle = tt.sync(model, optimizer, method.removeprefix("sync "))
+            parts = model, optimizer, handle
+            for part, state in zip(parts, opened(saved) if saved else ()):
+                part.load_state_dict(state)
+            assert job.step == (STOP if saved else 0)
+            for number in job.steps(12):
+                step(model, optimizer, [2 * number + job.rank])
+                if job.step == STOP:
+                    saved = through_a_file([part.state_dict() for part in parts])
+            job.close()
+            ends.append(shards(model))
+        assert torch.equal(*ends), method
+
+
+@pytest.mark.soak
+def test_the_state_of_compress_and_sync_is_that_of_the_job(job):
+    environment = {"TERSUM_COMPRESS_MIN_BYTES": "1024", "TERSUM_STATUS_PORT": "0"}
+    run(job, through_the_handle, ranks=1, environment=environment)

@@ -420,3 +420,25 @@ def sparse_adam(rank):
 
 def test_sparse_gradients_keep_their_entries(job):
     job(sparse_adam)
+
+
+def with_a_new_length_of_rounds(rank):
+    model = mlp(rank.device)
+    optimizer = sgd(model)
+    rounds = tt.sync(model, optimizer, "local:steps=4")
+    train(model, optimizer, rank.rank, range(4))
+    with pytest.raises(ValueError):
+        rounds.set_steps(0)
+    rounds.set_steps(2)
+    weights = train(model, optimizer, rank.rank, range(4, 12))
+    assert (rounds.statistics()["steps"], rounds.statistics()["meetings"]) == (12, 4)
+    return weights
+
+
+@pytest.mark.soak
+def test_set_steps_holds_from_the_next_round_on(job):
+    pair = Pair(mlp())
+    for steps in range(4), range(4, 8), range(8, 10), range(10, 12):
+        pair.local_steps(steps)
+        expected = pair.average()
+    assert_all_close(job(with_a_new_length_of_rounds), expected)
