@@ -1,0 +1,215 @@
+"""Windows deliver the oldest sums that can arrive, and only as many as their bounds demand."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+from tersum.torch._gradients import fusion
+from tersum.torch._gradients.waiting import WaitingWindow
+from tersum.torch._gradients.window import Window, busy_bytes
+
+MIB = 1 << 20
+
+
+@pytest.fixture(autouse=True)
+def without_settings(monkeypatch):
+    for name in "BUCKET_BYTES", "DEVICE_SLICE_BYTES", "PLAN", "POLICY":
+        monkeypatch.delenv(f"TERSUM_{name}", raising=False)
+
+
+def test_sizes_of_buckets_and_windows(monkeypatch):
+    assert [busy_bytes(size * MIB) // MIB for size in (5, 7)] == [20, 24]
+    assert [fusion.bucket_bytes(size) for size in (0, 77, 26 * MIB)] == [1, 77, 25 * MIB]
+    sizes = {"300": 300, " 3k ": 3072, "2MB": 2 * MIB, "1GiB": 1 << 30, "0": 25 * MIB, "?": 1 << 50}
+    for text, right in sizes.items():
+        monkeypatch.setenv("TERSUM_BUCKET_BYTES", text)
+        assert fusion.bucket_bytes(1 << 50) == right
+
+
+def test_small_pieces_come_first_and_owners_stay_together():
+    sizes, owners = [4096, 4095, 9000, 5000, 8, 8], [1, 1, 0, 1, -1, 0]
+    assert fusion.positions(sizes, owners, by_owner=True) == [5, 2, 3, 4, 0, 1]
+    places = fusion.positions(sizes, owners, by_owner=False)
+    assert sorted(range(6), key=places.__getitem__) == [4, 5, 1, 0, 2, 3]
+    assert len(set(places)) == 6 and min(places) >= 0
+
+
+@pytest.mark.parametrize(
+    ("chosen", "variables", "right"),
+    [
+        (29, {}, "a b cd cd e"),
+        (30, {}, "ab ab cd cd e"),
+        (36, {"PLAN": "Auto"}, "abcd abcd abcd abcd e"),
+        (1, {"POLICY": "dear"}, "abcde abcde abcde abcde abcde"),
+        (0, {"BUCKET_BYTES": "35", "DEVICE_SLICE_BYTES": "1"}, "ab abc bcd cd e"),
+        (0, {"BUCKET_BYTES": "1", "DEVICE_SLICE_BYTES": "40"}, "ab abcd bcd bcd e"),
+    ],
+)
+def test_a_piece_waits_for_those_that_may_share_its_bucket(monkeypatch, chosen, variables, right):
+    for name, value in variables.items():
+        monkeypatch.setenv(f"TERSUM_{name}", value)
+    # In the order of their positions, a to d have 10, 20, 15 and 5 bytes. e has another owner.
+    names, found = "cadeb", dict.fromkeys("abcde", "")
+    companions = fusion.Companions([15, 10, 5, 1, 20], [0, 0, 0, 1, 0], [4, 0, 6, 8, 2], chosen)
+    for missing in "abcde":
+        companions.begin_step()
+        companions.note_submitted(at for at, name in enumerate(names) if name != missing)
+        assert not companions.are_complete(range(5))
+        for at, name in enumerate(names):
+            found[name] += missing * (not companions.are_complete([at]))
+    assert " ".join(found.values()) == right
+
+
+class Link:
+    """Stands for the sums of a model, and notes what a window does. A payload has 10 bytes.
+
+    The event "a" is the wait for a sum, "A" its delivery, and "-a" the release of its memory.
+    """
+
+    device, has_skipped = torch.device("cpu"), False
+
+    def __init__(self, held_back="", is_stateful=False, payloads_wait=False):
+        self.exchange = SimpleNamespace(is_stateful=is_stateful, payloads_wait=payloads_wait)
+        self.held_back, self.arrived, self.foreign, self.buckets = held_back, "", "", {}
+        self.events, self.delivered = [], {}
+
+    def add(self, window, name, size, **options):
+        self.events = []
+        window.add(name, self, [name], torch.arange(size), **options)
+        return " ".join(self.events)
+
+    def call(self, method, *arguments):
+        self.events = []
+        method(*arguments)
+        return " ".join(self.events)
+
+    def deliver(self, arrived):
+        self.events += ["".join(arrived).upper()] * bool(arrived)
+        self.delivered.update({name: one.tolist() for name, one in arrived.items()})
+
+    def release(self, name):
+        self.events.append(f"-{name}")
+
+    def can_wait_for(self, name):
+        return name not in self.held_back
+
+    def wait_for(self, names):
+        self.events += names
+
+    def skip_rest(self):
+        self.events += ["skip"] * bool(self.held_back)
+        self.held_back = ""
+
+    def wait(self):
+        self.events.append("end")
+
+    def move_sums(self, _, own):
+        return -own
+
+    def receives(self, name):
+        return name not in self.foreign
+
+    def has_arrived(self, name):
+        return name in self.arrived
+
+    def set_aside(self, name):
+        state = {"bytes": 10, "bucket": self.buckets.get(name, ord(name))}
+        lacks = self.receives(name) and not self.has_arrived(name)
+        return [SimpleNamespace(lacks_memory=lacks, has_arrived=self.has_arrived(name), **state)]
+
+    def new_buffer(self, _, dtype):
+        return torch.ones(1, dtype=dtype)
+
+
+def test_a_full_window_goes_down_to_three_quarters():
+    link = Link()
+    window = Window(12, link.deliver)
+    for _ in range(2):
+        assert not window.has_seen("a")
+        events = [link.add(window, name, size) for name, size in zip("abcdef", [2, 2, 3, 5, 1, 4])]
+        assert events == ["", "", "", "", "a b AB", "c d CD"]
+        assert window.has_seen("a")
+        assert link.call(window.finish) == "end EF"
+
+
+def test_a_window_pauses_between_two_waits():
+    link = Link()
+    window = Window(16, link.deliver, lambda one: 2 * len(one), pause=1 / 2)
+    events = [link.add(window, name, size) for name, size in zip("abc", [9, 3, 1])]
+    assert events == ["", "", "a A"]
+
+
+@pytest.mark.parametrize(
+    ("held_back", "busy", "is_stateful", "right", "drained"),
+    [
+        ("a", "", False, "b B", "skip a c AC"),
+        ("ab", "", False, "skip a b AB", "c C"),
+        ("ab", "", True, "", "c C"),
+        ("", "a", False, "b B", "c C"),
+    ],
+)
+def test_a_window_passes_over_sums_that_cannot_arrive(held_back, busy, is_stateful, right, drained):
+    link = Link(held_back, is_stateful)
+    window = Window(8, link.deliver, is_busy=busy.__contains__)
+    assert [link.add(window, name, 4) for name in "abc"] == ["", "", right]
+    assert link.call(window.drain) == drained
+
+
+def test_fit_makes_room_for_the_next_gradient():
+    link = Link("b")
+    window = Window(100, link.deliver, most=10)
+    assert window.has_room(11)
+    link.add(window, "a", 4)
+    link.add(window, "b", 4)
+    assert [link.call(window.fit, size) for size in (2, 3, 6, 7)] == ["", "a A", "", "skip b B"]
+
+
+@pytest.mark.parametrize(
+    ("payloads_wait", "right", "own"),
+    [(True, "a A skip", [-8, -9]), (False, "a A skip c C", [8, 9])],
+)
+def test_of_a_huge_gradient_only_the_own_part_stays(payloads_wait, right, own):
+    link = Link("c", payloads_wait=payloads_wait)
+    window = Window(100, link.deliver, most=6)
+    link.add(window, "a", 2)
+    link.add(window, "c", 10, own=slice(8, 12))
+    assert link.call(window.fit, 1) == right
+    assert (window.has_room(2), window.has_room(3)) == (True, not payloads_wait)
+    window.finish()
+    assert link.delivered["c"] == own
+
+
+def waiting(room, most=100):
+    link = Link(payloads_wait=True)
+    window = WaitingWindow(4, link.deliver, link.release, link, most)
+    window.room = room
+    return link, window
+
+
+def test_payloads_wait_until_they_arrive_or_lack_room():
+    link, window = waiting(room=20)
+    for _ in range(2):
+        link.arrived = ""
+        assert [link.add(window, name, 4) for name in "abcd"] == ["", "-a", "-b", "-c a A"]
+        link.arrived = "bcd"  # Beside the newest gradient, the window has room for one sum.
+        assert link.add(window, "e", 4) == "D b B c C"
+        assert link.call(window.finish) == "end E"
+    assert link.delivered["a"] == [1] and link.delivered["d"] == [0, 1, 2, 3]
+
+
+def test_sums_of_one_bucket_arrive_together_and_those_of_other_owners_need_no_buffer():
+    link, window = waiting(room=100)
+    link.buckets, link.foreign = {"a": 0, "b": 0}, "c"
+    assert [link.add(window, name, 4) for name in "abcd"] == ["", "-a", "-b", "C"]
+    link.arrived = "abc"
+    assert link.add(window, "e", 4) == "-d c"
+    assert link.call(window.finish) == "-e a b AB d e DE end"
+
+
+def test_all_sums_are_taken_after_a_skip_and_before_a_huge_gradient():
+    link, window = waiting(room=100, most=8)
+    assert [link.add(window, name, 4) for name in "ab"] == ["", "-a"]
+    link.has_skipped = True
+    assert link.add(window, "c", 4) == "-b -c a A b B c C"
+    link.has_skipped = False
+    assert [link.add(window, *pair) for pair in zip("de", [4, 9])] == ["", "-d d D e E"]
