@@ -86,18 +86,23 @@ def drops_what_does_not_belong(_, root):
 
 def keeps_only_the_step(_, root):
     saved_with_residuals(root)
-    engine, source = compressed("preset:lean")
+    engine = engine_of(Vectors(), 0)
+    reducer = tersum.torch.compress(engine, "preset:lean")
+    source = reducer._source
     train(engine, map(noise, range(3)))
     engine.save_checkpoint(root, "lean")
     right = train(engine, [noise(3)])
     engine_of(Vectors(), 0).save_checkpoint(root, "plain")
     for tag, step in ("plain", 0), ("global_step1", 1), ("lean", 3):
         engine.load_checkpoint(root, tag)
-        assert source.next_step == step, tag
+        assert reducer.step == step, tag
     engine.backward(engine(noise(3)))
     assert (source.steps, source.applied_steps) == (5, 4)
     engine.step()
     assert source.applied_steps == 5 and torch.equal(weights(engine), right)
+    assert reducer.step == 4
+    reducer.step = 9
+    assert reducer.step == 9
     with pytest.warns(UserWarning, match=r"lean has no residuals.*zero\.$"):
         compressed(TOP_K)[0].load_checkpoint(root, "lean")
 

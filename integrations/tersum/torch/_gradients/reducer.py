@@ -235,6 +235,9 @@ class Reducer:
             checkpoint["step"] = reducer.step    # when saving
             reducer.step = checkpoint["step"]    # when resuming
         """
+        source: Any = self._open_source()
+        if is_deepspeed(self._model()):  # Its checkpoints are loaded without the reducer.
+            return int(source.next_step)
         return max(self._steps_made(), default=0) + self._first_step
 
     @step.setter
@@ -253,10 +256,7 @@ class Reducer:
     # ---- step numbers, which seed random draws ----
 
     def _counts(self) -> list[int]:
-        """Returns the source's counts of backward passes. Raises ValueError if it is closed.
-
-        DDP and DeepSpeed have one count. FSDP has one for each collective that reduces gradients.
-        """
+        """Returns the counts of backward passes. Only FSDP has several, one for each reduction."""
         source = self._open_source()
         return [one.steps for one in getattr(source, "sums", [source])]
 
