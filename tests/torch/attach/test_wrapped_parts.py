@@ -4,6 +4,7 @@ import dataclasses
 import gc
 import logging.handlers
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import tersum.torch as tt
@@ -255,3 +256,21 @@ def start_late(me):
 @pytest.mark.soak
 def test_a_model_starts_once_in_the_backward_pass_that_reduces_its_gradients():
     run_ranks(start_late, backend="gloo")
+
+
+def warn_of_rules(_):
+    for rule, is_applied in ("b.weight", True), ("b.module.weight", False):
+        parent = nn.ModuleDict({name: ddp(8192) for name in "ab"})
+        optimizers = [torch.optim.SGD(parent.parameters())]
+        with mock.patch.object(logging.getLogger("tersum.torch"), "warning") as warning:
+            Parts(parent, optimizers, Options.of("none", {rule: "bf16"}))
+        parent["b"](torch.ones(8192)).backward()
+        counters = tt.statistics(parent["b"])
+        assert (counters["sent_bytes"] < counters["dense_bytes"]) == is_applied
+        if dist.get_rank() == 0:
+            assert warning.call_count == (not is_applied), warning.call_args_list
+
+
+@pytest.mark.soak
+def test_a_rule_for_a_part_is_either_applied_or_warned_of():
+    run_ranks(warn_of_rules, backend="gloo")

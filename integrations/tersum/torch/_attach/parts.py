@@ -64,6 +64,21 @@ def _trained_parts(model: Any, optimizers: Sequence[Any]) -> dict[str, tuple[Any
     return found
 
 
+def _place_for_rules(model: Any, parts: dict[str, Any], options: Options) -> None:
+    """Lets rules name a parameter relative to the parent `model`, or to any of its parts.
+
+    The first of the trained `parts` is told which rules match anywhere, and warns of the others.
+    """
+    for name, part in parts.items():
+        rules.parents[part] = rules.Parent(name, None)
+    # A rule is applied by a name without the "module" that DDP and DeepSpeed insert.
+    matched = rules.matching(model, options.choice, tuple(f"{name}.module." for name in parts))
+    for part in wrapped_in(model).values():
+        matched |= rules.matching(part, options.choice)
+    name, first = next(iter(parts.items()))
+    rules.parents[first] = rules.Parent(name, matched)
+
+
 class Parts:
     """The compress() or sync() setups of all trained DDP, FSDP and DeepSpeed modules of a model.
 
@@ -89,12 +104,9 @@ class Parts:
             if not options.may_leave_alone:
                 raise
             parts = {}  # The launcher says in the first steps that nothing is compressed.
-        # A rule may name a parameter relative to the parent, or to any of its parts.
-        named = [] if "" in parts else [model, *wrapped_in(model).values()]
-        matched = {rule for one in named for rule in rules.matching(one, options.choice)}
-        for number, (name, (part, own)) in enumerate(parts.items()):
-            if name:
-                rules.parents[part] = rules.Parent(name, None if number else matched)
+        if parts and "" not in parts:
+            _place_for_rules(model, {name: part for name, (part, _) in parts.items()}, options)
+        for part, own in parts.values():
             if (attachment := how(part, own, options)) is not None:
                 self._made.append(attachment)
         self._watcher = Watcher(options.weights) if how is attach else None

@@ -215,10 +215,14 @@ def _matches_a_module(rule: Rule, model: Any) -> bool:
     )
 
 
-def matching(model: Any, choice: Choice) -> set[Rule]:
-    """Returns the rules of `choice` that match any parameter or fully_shard() module of `model`."""
+def matching(model: Any, choice: Choice, skipped: tuple[str, ...] = ()) -> set[Rule]:
+    """Returns the rules of `choice` that match any parameter or fully_shard() module of `model`.
+
+    skipped: The prefixes of parameter names that do not count.
+    """
     rules = rules_of(choice)
     known = [one for some in parameter_names(model).values() for one in some] if rules else []
+    known = [one for one in known if not one.startswith(skipped)]
     return {rule for rule in rules if rule.matches(known) or _matches_a_module(rule, model)}
 
 
