@@ -43,7 +43,7 @@ def translated() -> Iterator[None]:
         kind = InvalidError if isinstance(error, InvalidArgument) else BackendError
         # Programs look for the words that Gloo and NCCL use.
         ours = kind("Timed out: " * isinstance(error, Timeout) + str(error))
-        vars(ours).update(vars(error))
+        vars(ours).update(vars(error), code=error.code)  # That may be an attribute of the class.
         raise ours from None
 
 
