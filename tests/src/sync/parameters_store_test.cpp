@@ -131,11 +131,11 @@ TEST(ParameterStore, ComparesWithAdamByHand) {
   Store store = open(agree(1, 0, "adam:lr=0.1,beta1=0.9,beta2=0.99"));
   double mean = 0, square = 0, value = 0;
   for (int step = 1; step <= 5; ++step) {
-    const double gradient = step % 2 ? 0.5 : -2;
-    push(store, 0, std::vector<float>(kCount, float(gradient)));
+    const double gradient = step % 2 ? 0.5 : -2, rate = 1.0 / step;
+    push(store, 0, std::vector<float>(kCount, float(gradient)), rate);
     mean = 0.9 * mean + 0.1 * gradient;
     square = 0.99 * square + 0.01 * gradient * gradient;
-    value -= 0.1 * (mean / (1 - std::pow(0.9, step))) /
+    value -= 0.1 * rate * (mean / (1 - std::pow(0.9, step))) /
              (std::sqrt(square / (1 - std::pow(0.99, step))) + 1e-8);
   }
   EXPECT_THAT(values(store, 0),
