@@ -45,8 +45,9 @@ def rounds_and_counts_as_deepspeed(stage, zero, config, itemsize, halves):
     gradient = noise(0) * (torch.arange(4 * SIZE) % 3 == dist.get_rank())
     plain, ours = (engine_of(Vectors(), stage, spec, zero, **config) for spec in (None, "none"))
     arrived = -train(ours, [gradient])
-    torch.testing.assert_close(arrived, noise(0) / 3, rtol=0.03, atol=1e-7)
     assert torch.equal(arrived, -train(plain, [gradient]))
+    if (stage, config) != (1, WIDE_SUMS):  # There DeepSpeed 0.18.4 itself divides by 65536.
+        torch.testing.assert_close(arrived, noise(0) / 3, rtol=0.03, atol=1e-7)
     counters = tersum.torch.statistics(ours)
     replaced = counters["dense_bytes"] - counters["bypassed_bytes"]
     assert replaced == pytest.approx(halves * 4 * SIZE * itemsize * 2 / 3, abs=1)
