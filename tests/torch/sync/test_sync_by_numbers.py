@@ -89,7 +89,7 @@ def a_frozen_parameter_starts_equal_and_is_not_counted(rank, own):
     model.register_buffer("large", torch.full((10_000,), float(rank)))
     optimizer = adding(*model.parameters())
     sync = tt.sync(model, optimizer, "local:steps=2")
-    assert values(model) == [10, 10] and 0 <= sync.statistics()["sent_bytes"] < 1000
+    assert values(model) == [10, 10] and sync.statistics()["sent_bytes"] == 0
     assert rank or sync.statistics()["setup_bytes"] >= 40_000
     assert step(model, optimizer, times=2) == [14, 10] and counters(sync) == [2, 1, 2 * 4 * 3]
     model.b.requires_grad_(True).data.fill_(own)

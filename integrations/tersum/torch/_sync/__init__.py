@@ -92,10 +92,10 @@ class Sync:
             if other is not self and not any(one in other._steps for one in optimizers):
                 self._ceded |= other._held() - own
                 other._cede(own)
+        before = self._rounds.communicator.sent_bytes
         for optimizer in optimizers:
             self._make_parts(optimizer)
             self._check_optimizer(optimizer)
-        before = self._rounds.communicator.sent_bytes
         if not self._steps:
             parts = {p for part in self._rounds.parts for p in part.named.values()}
             rest = {n: p for n, p in self._named().items() if p not in parts}
