@@ -76,13 +76,27 @@ def test_ctest_runs_the_suites_of_the_plan(monkeypatch):
     assert {"compressors_conformance_test.rest.1", "src_exchange_test.1", "frameworks"} < found
     assert not {"src_exchange_test.rest.1", "transport_test.1", "torch.gradients"} & found
     found = suites_for(monkeypatch, "integrations/tersum/torch/_trial/backend.py")
-    assert {"torch.trial", "python.everyday"} < found and "torch.trial.soak" not in found
+    assert {"torch.trial", "python.everyday"} < found and "torch.groups" not in found
 
 
 def test_only_a_changed_layer_gets_suites_of_soak_tests(monkeypatch):
     found = suites_for(monkeypatch, "integrations/tersum/_velocity.py")
     assert {"torch.gradients.soak", "torch.sync.soak"} < found and "frameworks.soak" not in found
     assert "torch.sync.soak" not in suites_for(monkeypatch, "tests/torch/sync/test_habits.py")
+
+
+@pytest.mark.parametrize(
+    ("mark", "is_plain"),
+    [
+        ("soak", True),
+        ("soak(but=['a'])", False),
+        ("soak(\n    only=['a']\n)", False),
+        ("soak(long=True)", False),
+    ],
+)
+def test_only_a_plain_mark_starts_a_suite_of_soak_tests(tmp_path, mark, is_plain):
+    (tmp_path / "test_new.py").write_text(f"@pytest.mark.{mark}\ndef test_it(): ...\n")
+    assert changed["has_plain_soak_tests"](tmp_path) == is_plain
 
 
 def test_an_unknown_commit_is_refused():
