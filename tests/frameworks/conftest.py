@@ -2,12 +2,14 @@
 
 import importlib.util
 import sys
+from pathlib import Path
 
 import pytest
 import rank_processes
 
 NEEDED = "accelerate", "deepspeed", "lightning", "peft", "transformers"
 FOR_JAX = "jax", "optax"
+JAX_TESTS = Path(__file__).resolve().parent / "jax"
 SKIPPED = 77  # exit status
 
 rank_processes.preload("accelerate", "deepspeed", "lightning", "peft", "transformers.trainer")
@@ -18,10 +20,11 @@ rank_processes.preload("torch.export._trace", "torch.distributed.tensor.experime
 
 
 def pytest_collection(session):
-    is_whole = any(not one.endswith(".py") or "jax" in one for one in session.config.args)
-    missing = [
-        name for name in NEEDED + FOR_JAX * is_whole if importlib.util.find_spec(name) is None
-    ]
+    paths = [Path(one.split("::")[0]).resolve() for one in session.config.args]
+    needed = NEEDED
+    if any(path.is_relative_to(JAX_TESTS) or JAX_TESTS.is_relative_to(path) for path in paths):
+        needed += FOR_JAX
+    missing = [name for name in needed if importlib.util.find_spec(name) is None]
     if missing:
         remedy = f"{sys.executable} -m pip install -r tests/frameworks/requirements.txt"
         pytest.exit(f"this Python lacks {', '.join(missing)}: {remedy}", SKIPPED)
