@@ -69,8 +69,8 @@ export PATH TORCH_EXTENSIONS_DIR=$build/extensions CCACHE_BASEDIR=$root
 
 # An isolated build has its tools in another folder each time, so CMake would begin anew.
 step tools python -m pip install scikit-build-core pytest numpy
-install=(python -m pip install -v --no-build-isolation -C "build-dir=$build/cmake")
-for option in "${options[@]}"; do install+=(-C "cmake.define.${option#-D}"); done
+install=(python -m pip install -v --no-build-isolation --config-settings "build-dir=$build/cmake")
+for option in "${options[@]}"; do install+=(--config-settings "cmake.define.${option#-D}"); done
 cp -r tests/python tests/install/test_{package,ucx}.py tests/harness/{rank_processes,ports}.py "$outside"
 
 echo "== pip install ."

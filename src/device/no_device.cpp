@@ -12,7 +12,8 @@ namespace {
   throw Error(Code::Unsupported,
               "this build has no support for device memory, because it found no CUDA toolkit of "
               "12.5 or newer, or TERSUM_CUDA was OFF. Install the toolkit (PyTorch's wheels have "
-              "no nvcc), and build again: pip install . -C cmake.define.TERSUM_CUDA=ON");
+              "no nvcc), and build again: "
+              "pip install . --config-settings cmake.define.TERSUM_CUDA=ON");
 }
 
 }  // namespace

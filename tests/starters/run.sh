@@ -19,7 +19,8 @@ mkdir -p "$folder"
 if [ -z "$wheel" ]; then
   rm -f "$folder"/tersum-*.whl
   CCACHE_BASEDIR=$root PYTHONPATH=$folder/tools scripts/common/progress.sh "$folder/wheel.log" "$python" -m pip wheel -v . \
-    --no-deps --no-build-isolation -w "$folder" -C "build-dir=$folder/cmake" -C cmake.define.TERSUM_CUDA=OFF ||
+    --no-deps --no-build-isolation -w "$folder" --config-settings "build-dir=$folder/cmake" \
+    --config-settings cmake.define.TERSUM_CUDA=OFF ||
     { tail -n 30 "$folder/wheel.log" && exit 1; }
   wheel=$(echo "$folder"/tersum-*.whl)
 fi
