@@ -146,7 +146,7 @@ DeltaGather::DeltaGather(const Communicator& communicator, const std::vector<Del
                                               place, state.session->engine().logger()),
                 state.session->config().shutdown_timeout);
   memory_->plan(place == DeltaPlace::Host
-                    ? delta::open_host_site()
+                    ? delta::open_host_site(*memory_)
                     : delta::open_device_site(*communicator.state(), *memory_, round),
                 planned);
 } catch (...) {

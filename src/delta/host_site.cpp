@@ -93,6 +93,8 @@ class HostWorkspace final : public Workspace {
 
 class HostSite final : public Site {
  public:
+  explicit HostSite(std::size_t held) : held_(held) {}
+
   std::shared_ptr<DeltaCopies> allocate(std::size_t count, std::size_t bytes) override {
     struct Owner {
       Owner(std::size_t parts, std::size_t part_bytes)
@@ -115,6 +117,7 @@ class HostSite final : public Site {
 
   std::size_t pieces_in_round() const noexcept override { return kHostPiecesInRound; }
   bool has_outboxes() const noexcept override { return false; }
+  Sizes sizes() const override { return {.round_bytes = held_ * kHostPiecesInRound * kPieceBytes}; }
   Room room_for(const Call& /*call*/) override { return {}; }
   std::unique_ptr<Workspace> workspace(const Context& context) override {
     return std::make_unique<HostWorkspace>(context);
@@ -124,12 +127,15 @@ class HostSite final : public Site {
     std::memcpy(to.data(), kept, to.size());
     co_return;
   }
+
+ private:
+  const std::size_t held_;
 };
 
 }  // namespace
 
-std::shared_ptr<Site> open_host_site() {
-  return std::make_shared<HostSite>();
+std::shared_ptr<Site> open_host_site(const DeltaMemory& memory) {
+  return std::make_shared<HostSite>(memory.held().size());
 }
 
 }  // namespace tersum::delta

@@ -10,6 +10,7 @@
 
 #include "src/delta/call.hpp"
 #include "src/delta/memory.hpp"
+#include "src/delta/sizes.hpp"
 #include "src/delta/turns.hpp"
 #include "src/engine/operation.hpp"
 #include "src/engine/task.hpp"
@@ -93,6 +94,9 @@ class Site {
   virtual std::size_t pieces_in_round() const noexcept = 0;
   virtual bool has_outboxes() const noexcept = 0;
 
+  /// Returns what this rank really has. Any thread.
+  virtual Sizes sizes() const = 0;
+
   /// Returns the staging memory for the next call. Calls whose rooms overlap must take turns.
   virtual Room room_for(const Call& call) = 0;
   virtual std::unique_ptr<Workspace> workspace(const Context& context) = 0;
@@ -103,15 +107,12 @@ class Site {
 };
 
 /// Returns the site for tensors in host memory.
-std::shared_ptr<Site> open_host_site();
+std::shared_ptr<Site> open_host_site(const DeltaMemory& memory);
 
-/// On a GPU a round covers about so much of a share: long enough to hide the launches of its kernels.
-constexpr std::size_t kMostRoundBytes = std::size_t{16} << 20;
-
-/// Returns the site for tensors on the current GPU. It is collective, and blocks. `round_bytes` is
-/// the same on all ranks.
+/// Returns the site for tensors on the current GPU. It is collective, and blocks. `round_limit` is
+/// the same on all ranks, and means what it does for sizes_of().
 std::shared_ptr<Site> open_device_site(const CommunicatorState& state, const DeltaMemory& memory,
-                                       std::size_t round_bytes);
+                                       std::size_t round_limit);
 
 /// Returns pages that are pinned for the current GPU. Error OutOfMemory, or Unsupported without one.
 std::shared_ptr<std::byte> pin_pages(std::size_t bytes);

@@ -4,6 +4,8 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <array>
+#include <cstdio>
 #include <cstring>
 #include <exception>
 #include <optional>
@@ -28,13 +30,6 @@ namespace tersum::delta {
 namespace {
 
 namespace changes = compressors::changes;
-
-/// Parts begin at whole packets of PCIe.
-constexpr std::size_t kPartAlignment = 256;
-
-std::size_t aligned_for_parts(std::size_t bytes) {
-  return (bytes + kPartAlignment - 1) / kPartAlignment * kPartAlignment;
-}
 
 /// Shares an object that owns memory of a GPU. To free that waits for the whole GPU, whose kernels
 /// may be waiting for an engine. So if an engine lets go of it last, another thread frees it.
@@ -87,14 +82,22 @@ std::size_t most_of_all_ranks(const CommunicatorState& state, std::uint64_t own)
   return most;
 }
 
-/// Returns the pieces of each part in a round that has room for `parts` of them.
-std::size_t pieces_for(std::size_t parts, std::size_t round_bytes) {
-  return std::max<std::size_t>(round_bytes / changes::kPieceBytes / parts, 1);
+std::optional<int> node_of_gpu(int device) {
+  const auto number = [&](cudaDeviceAttr attribute) {
+    int value = 0;
+    gpu::check(cudaDeviceGetAttribute(&value, attribute, device), "cudaDeviceGetAttribute");
+    return static_cast<unsigned>(value);
+  };
+  std::array<char, 64> folder{};
+  (void)std::snprintf(folder.data(), folder.size(), "/sys/bus/pci/devices/%04x:%02x:%02x.0",
+                      number(cudaDevAttrPciDomainId), number(cudaDevAttrPciBusId),
+                      number(cudaDevAttrPciDeviceId));
+  return numa_node_in(folder.data());
 }
 
 }  // namespace
 
-PinnedPages::PinnedPages(std::size_t bytes) : pages_(bytes) {
+PinnedPages::PinnedPages(std::size_t bytes) : pages_(bytes, node_of_gpu(device_)) {
   void* const data = pages_.bytes().data();
   if (const cudaError_t code = cudaHostRegister(data, bytes, cudaHostRegisterMapped)) {
     cudaGetLastError();
@@ -113,43 +116,31 @@ PinnedPages::~PinnedPages() {
   if (cudaHostUnregister(pages_.bytes().data()) != cudaSuccess) cudaGetLastError();
 }
 
-SlotLayout::SlotLayout(std::size_t bytes, std::size_t held, std::size_t near, std::size_t ranks)
-    : pieces(changes::pieces_of(bytes)),
-      part_room(aligned_for_parts(changes::tiles_of(bytes) * changes::kRecordBytes)),
-      fetches(held * pieces * sizeof(gpu::WeightPiece)),
-      rooms(aligned_for_parts(fetches + ranks * sizeof(gpu::CopyEnds))),
-      end(rooms + (held + near) * part_room) {}
-
 DeviceSite::DeviceSite(const CommunicatorState& state, const DeltaMemory& memory,
-                       std::size_t round_bytes)
+                       std::size_t round_limit)
     : engine_(state.session->engine()),
       device_(gpu::current_device()),
       place_(memory.place()),
-      held_(memory.held().size()),
-      ranks_(static_cast<std::size_t>(state.group->size())) {
+      geometry_{.ranks = static_cast<std::size_t>(state.group->size()),
+                .hosts = static_cast<std::size_t>(memory.hosts().count()),
+                .held = memory.held().size(),
+                .has_neighbours = !memory.neighbours().empty(),
+                .round_limit = round_limit} {
   runtime::report_card(engine_.logger());
   gpu::load_module(gpu::kernel_copy_kernel());
   gpu::load_change_kernels();
   runtime::StreamMark::prepare();
 
-  const std::size_t most_held = most_of_all_ranks(state, held_);
-  pieces_in_round_ = pieces_for(most_held, round_bytes);
-  if (static_cast<std::size_t>(memory.hosts().count()) < ranks_) {
-    const SlotLayout largest(pieces_in_round_ * changes::kPieceBytes, most_held, 0, ranks_);
-    outbox_ = runtime::PeerOutbox::open(*state.session, state.group, Round::kSlots * largest.end,
+  geometry_.most_held = most_of_all_ranks(state, geometry_.held);
+  if (geometry_.hosts < geometry_.ranks)
+    outbox_ = runtime::PeerOutbox::open(*state.session, state.group, geometry_.outbox_bytes(),
                                         runtime::PeerOutbox::Use::Exclusive);
-    if (!outbox_) {
-      pieces_in_round_ = pieces_for(most_held + ranks_, round_bytes);
-      near_ = memory.neighbours().empty() ? 0 : ranks_;
-    }
-  }
-  // A rank that is alone on its host holds whole modules, so one call may need most of the slots.
-  const std::size_t calls = static_cast<std::size_t>(memory.hosts().count()) == ranks_ ? 2 : 1;
-  staging_.emplace(calls * Round::kSlots * layout_for(~std::size_t{0}).end);
+  geometry_.has_outboxes = outbox_ != nullptr;
+  staging_.emplace(geometry_.staging_bytes());
 }
 
-SlotLayout DeviceSite::layout_for(std::size_t bytes) const {
-  return {std::min(bytes, pieces_in_round_ * changes::kPieceBytes), held_, near_, ranks_};
+Sizes DeviceSite::sizes() const {
+  return geometry_.sizes(outbox_ && outbox_->has_peer_access());
 }
 
 std::shared_ptr<DeltaCopies> DeviceSite::allocate(std::size_t count, std::size_t bytes) {
@@ -172,9 +163,8 @@ Site::Readiness DeviceSite::admit(const Call& call, Stream stream) {
 
 /// The staging memory is a ring. A small call takes little of it, so many of them are in flight.
 Room DeviceSite::room_for(const Call& call) {
-  const std::size_t pieces = changes::pieces_of(call.bytes);
-  const std::size_t rounds = (pieces + pieces_in_round_ - 1) / pieces_in_round_;
-  const std::size_t bytes = std::min(rounds, Round::kSlots) * layout_for(call.bytes).end;
+  const std::size_t rounds = Rounds{changes::pieces_of(call.bytes), pieces_in_round()}.count();
+  const std::size_t bytes = std::min(rounds, Round::kSlots) * geometry_.layout_for(call.bytes).end;
   if (next_room_ + bytes > staging_->bytes().size()) next_room_ = 0;
   next_room_ += bytes;
   return {next_room_ - bytes, next_room_};
@@ -207,8 +197,8 @@ runtime::Task<> DeviceSite::read_copy(runtime::Operation& op, const std::byte* k
 }
 
 std::shared_ptr<Site> open_device_site(const CommunicatorState& state, const DeltaMemory& memory,
-                                       std::size_t round_bytes) {
-  return freed_outside_engines(std::make_unique<DeviceSite>(state, memory, round_bytes));
+                                       std::size_t round_limit) {
+  return freed_outside_engines(std::make_unique<DeviceSite>(state, memory, round_limit));
 }
 
 std::shared_ptr<std::byte> pin_pages(std::size_t bytes) {

@@ -16,7 +16,8 @@
 
 namespace tersum::delta {
 
-/// Pages that the kernels of the current GPU can use, too. Error OutOfMemory.
+/// Pages that the kernels of the current GPU can use, too. They lie on its NUMA node, if that has
+/// room. Error OutOfMemory.
 class PinnedPages {
  public:
   explicit PinnedPages(std::size_t bytes);
@@ -36,29 +37,18 @@ class PinnedPages {
   std::byte* on_device_ = nullptr;
 };
 
-/// Where the buffers of one round lie in its slot, both in pinned memory and in the outbox.
-struct SlotLayout {
-  /// A round has up to `bytes` of each part. `held`: the parts of this rank's share. `near`: the
-  /// parts that travel inside the host as messages. `ranks`: of the group.
-  SlotLayout(std::size_t bytes, std::size_t held, std::size_t near, std::size_t ranks);
-
-  std::size_t pieces;      ///< of each part; a gpu::WeightPiece for each held piece comes first
-  std::size_t part_room;   ///< holds the records of a part, or its bytes at any alignment
-  std::size_t fetches;     ///< where the gpu::CopyEnds of the neighbours' parts lie
-  std::size_t rooms, end;  ///< where the rooms of the held and then the near parts lie
-};
-
 /// No stream of it ever waits: the engine launches a kernel when all that it needs is there. So it
 /// works beside NCCL, and what it has launched always ends.
 class DeviceSite final : public Site {
  public:
   /// See open_device_site().
-  DeviceSite(const CommunicatorState& state, const DeltaMemory& memory, std::size_t round_bytes);
+  DeviceSite(const CommunicatorState& state, const DeltaMemory& memory, std::size_t round_limit);
 
   std::shared_ptr<DeltaCopies> allocate(std::size_t count, std::size_t bytes) override;
   Readiness admit(const Call& call, Stream stream) override;
-  std::size_t pieces_in_round() const noexcept override { return pieces_in_round_; }
+  std::size_t pieces_in_round() const noexcept override { return geometry_.pieces_in_round(); }
   bool has_outboxes() const noexcept override { return outbox_ != nullptr; }
+  Sizes sizes() const override;
   Room room_for(const Call& call) override;
   std::unique_ptr<Workspace> workspace(const Context& context) override;
   runtime::Task<> read_copy(runtime::Operation& op, const std::byte* kept,
@@ -67,14 +57,10 @@ class DeviceSite final : public Site {
  private:
   friend class DeviceWorkspace;
 
-  /// Returns the layout for calls in which each rank gives `bytes`.
-  SlotLayout layout_for(std::size_t bytes) const;
-
   runtime::Engine& engine_;
   const int device_;
   const DeltaPlace place_;
-  const std::size_t held_, ranks_;
-  std::size_t near_ = 0, pieces_in_round_ = 1;
+  Geometry geometry_;
   // One stream is busy with PCIe while the other one reads the neighbours' outboxes.
   gpu::Stream changes_{gpu::StreamPriority::High}, fetches_{gpu::StreamPriority::High};
   std::shared_ptr<runtime::PeerOutbox> outbox_;

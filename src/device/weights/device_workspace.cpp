@@ -18,6 +18,9 @@
 
 namespace tersum::delta {
 
+static_assert(sizeof(gpu::WeightPiece) == SlotLayout::kTaskBytes);
+static_assert(sizeof(gpu::CopyEnds) == SlotLayout::kFetchBytes);
+
 class DeviceWorkspace final : public Workspace {
  public:
   DeviceWorkspace(DeviceSite& site, const Context& context)
@@ -25,7 +28,7 @@ class DeviceWorkspace final : public Workspace {
         context_(context),
         call_(context.call),
         held_(context.memory.held()),
-        layout_(site.layout_for(call_.bytes)) {}
+        layout_(site.geometry_.layout_for(call_.bytes)) {}
 
   void find(const Round& round) override {
     Slot& slot = slots_[round.slot] = {};

@@ -108,6 +108,9 @@ cudaError_t cudaDeviceGetAttribute(int* value, cudaDeviceAttr attribute, int dev
       {cudaDevAttrMaxSharedMemoryPerMultiprocessor, limits().shared_bytes},
       {cudaDevAttrMaxSharedMemoryPerBlockOptin, limits().shared_bytes_of_block},
       {cudaDevAttrHostNumaId, 0},
+      {cudaDevAttrPciDomainId, 0xfff0},
+      {cudaDevAttrPciBusId, device + 1},
+      {cudaDevAttrPciDeviceId, 0},
   };
   for (const auto& [which, answer] : known) {
     if (which != attribute) continue;

@@ -290,6 +290,23 @@ TEST_F(DeviceDelta, TheLeastRoundBytesOfAllRanksCountAndOnlyLowerTheSize) {
   job.gather();
 }
 
+TEST_F(DeviceDelta, HasTheSizesThatItAnnounces) {
+  for (const std::string hosts : {"ab", "aabb", "abacb"}) {
+    const GpuJob job(hosts, DeltaPlace::Pinned, 1);
+    const delta::Sizes announced = delta::sizes_of({hosts.begin(), hosts.end()}, kPieceBytes);
+    std::size_t round = 0, buffers = 0;
+    for (const DeltaGather& gather : job.gathers) {
+      const delta::Sizes own = gather.memory()->site().sizes();
+      round = std::max(round, own.round_bytes);
+      buffers = std::max(buffers, own.gpu_bytes + own.pinned_bytes);
+    }
+    EXPECT_EQ(round, announced.round_bytes) << hosts;
+    if (hosts != "ab" && !job.gathers[0].memory()->site().has_outboxes()) continue;
+    EXPECT_LE(buffers, announced.gpu_bytes + announced.pinned_bytes) << hosts;
+    EXPECT_GE(buffers, announced.pinned_bytes) << hosts;
+  }
+}
+
 TEST_F(DeviceDelta, MendsAFlippedBitInAnyShareOfACallWithMoreRoundsThanSlots) {
   constexpr std::size_t kBytes = (delta::Round::kSlots + 1) * kPieceBytes + 1002;
   for (const DeltaPlace place : {DeltaPlace::Pinned, DeltaPlace::Device}) {
