@@ -173,6 +173,14 @@ T atomicAnd(T* address, std::type_identity_t<T> value) {
   return __atomic_fetch_and(address, value, __ATOMIC_RELAXED);
 }
 template <class T>
+T atomicOr(T* address, std::type_identity_t<T> value) {
+  return __atomic_fetch_or(address, value, __ATOMIC_RELAXED);
+}
+template <class T>
+T atomicExch(T* address, std::type_identity_t<T> value) {
+  return __atomic_exchange_n(address, value, __ATOMIC_RELAXED);
+}
+template <class T>
 T atomicCAS(T* address, std::type_identity_t<T> expected, std::type_identity_t<T> value) {
   return __sync_val_compare_and_swap(address, expected, value);
 }
@@ -194,6 +202,15 @@ SIMGPU_INLINE int __popc(unsigned x) {
 }
 SIMGPU_INLINE int __ffs(int x) {
   return __builtin_ffs(x);
+}
+SIMGPU_INLINE int __clz(int x) {
+  return x == 0 ? 32 : __builtin_clz(static_cast<unsigned>(x));
+}
+SIMGPU_INLINE unsigned __vadd2(unsigned a, unsigned b) {
+  return ((a + b) & 0xffffu) | ((a >> 16) + (b >> 16)) << 16;
+}
+SIMGPU_INLINE unsigned __vsub2(unsigned a, unsigned b) {
+  return ((a - b) & 0xffffu) | ((a >> 16) - (b >> 16)) << 16;
 }
 SIMGPU_INLINE unsigned __funnelshift_r(unsigned low, unsigned high, unsigned bits) {
   return static_cast<unsigned>((std::uint64_t{high} << 32 | low) >> (bits & 31));
