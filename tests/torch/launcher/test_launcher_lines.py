@@ -163,13 +163,13 @@ FUTILE = "\ntersum:   so Tersum saves under 5 % of a step here: run without it"
     [
         (12, 5000, "after 10 steps: 6.5 s a step. # 10 s"),
         (12, 400, f"after 10 steps: 6.5 s a step. # 800 ms{NOT_COMPUTING}"),
-        (12, 300, f"after 10 steps: 6.5 s a step. # 600 ms{NOT_COMPUTING}{FUTILE}"),
+        (12, 150, f"after 10 steps: 6.5 s a step. # 300 ms{NOT_COMPUTING}{FUTILE}"),
         (4, 5000, "after 4 steps: 3.5 s a step. # 10 s"),
         (3, 5000, ""),
     ],
 )
 def test_the_median_step_leaves_out_the_first_two(monkeypatch, capsys, count, size, words):
-    """Step n takes n seconds and has two micro-batches. Tersum halves the time of its bytes."""
+    """Step n takes n seconds and has two micro-batches."""
     clock, module = SimpleNamespace(now=0), SimpleNamespace(DeepSpeedEngine=Engine)
     monkeypatch.setattr(steps, "time", SimpleNamespace(perf_counter=lambda: clock.now))
     monkeypatch.setitem(sys.modules, "deepspeed.runtime.engine", module)

@@ -1,18 +1,80 @@
-"""What the line after ten steps counts as saved."""
+"""What the line after ten steps concludes from a job's own times."""
 
 import types
 
 import pytest
+from tersum import _waits
+from tersum.torch._launcher import settings
+from tersum.torch._launcher.choices import Facts
 from tersum.torch._launcher.lines import steps
+from tersum.torch._launcher.sizes import GradientSizes
+from tersum.torch._trial import REDUCE
+from torch import nn, optim
 
 
 class Handle:
-    """Stands in for a reducer."""
+    """Stands in for a reducer whose dense bytes take a second each."""
+
+    _counters, size = None, 0.0
+
+    def statistics(self):
+        return {"link_dense_bytes": self.size}
 
 
-def test_tersum_saves_what_its_own_exchange_does_not_take(monkeypatch):
-    monkeypatch.setattr(steps, "_plain_seconds", lambda *_: 10.0)
-    survey = types.SimpleNamespace(facts=None, result=None)
-    counted, handle = steps.Steps(), Handle()
-    counted.add(handle, types.SimpleNamespace(survey=survey, fraction=0.2))
-    assert counted._bytes_in_seconds() == pytest.approx((10, 8))
+@pytest.fixture
+def lines_of(monkeypatch, capsys):
+    """Returns a function that gives the lines of five steps with these seconds."""
+    clock = types.SimpleNamespace(now=0.0)
+    monkeypatch.setattr(steps, "time", types.SimpleNamespace(perf_counter=lambda: clock.now))
+    monkeypatch.setattr(settings, "current", settings.current._replace(mode=settings.Mode.AUTO))
+
+    def lines(step, waited, plain, share_in_trial):
+        followed, handle, model = steps.Steps(), Handle(), nn.Linear(1, 1)
+        optimizer = optim.SGD(model.parameters())
+        facts = Facts(2, 2, GradientSizes(1, 1, True, False), None, 1, 1)
+        result = types.SimpleNamespace(ring_seconds={REDUCE: 1})
+        survey = types.SimpleNamespace(facts=facts, result=result)
+        followed.watch(model, [optimizer])
+        followed.add(handle, types.SimpleNamespace(survey=survey, fraction=share_in_trial))
+        for _ in range(5):
+            clock.now, handle.size = clock.now + step, handle.size + plain
+            monkeypatch.setattr(_waits, "seconds", _waits.seconds + waited)
+            optimizer.step()
+            followed.before_forward(model)
+        followed.finish()
+        return [line[len("tersum:") :].strip() for line in capsys.readouterr().err.splitlines()]
+
+    return lines
+
+
+@pytest.mark.parametrize("share_in_trial", [0.3, 0.999, 1.2])
+@pytest.mark.parametrize("waited", [0, 1.8])
+def test_steps_that_beat_the_plain_bytes_get_no_advice_against_tersum(
+    lines_of, waited, share_in_trial
+):
+    first, *rest = lines_of(1.9, waited, 11, share_in_trial)
+    assert first == "after 5 steps: 1.9 s a step. Without Tersum its bytes alone would take 11 s"
+    assert rest == ["so Tersum does save time here, in spite of the trial"] * (share_in_trial > 1)
+
+
+@pytest.mark.parametrize("share_in_trial", [0.1, 1.2])
+@pytest.mark.parametrize(
+    ("waited", "plain", "advice"),
+    [
+        (0, 0.4, ["so Tersum saves under 5 % of a step here: unset TERSUM_AUTO"]),
+        (0.5, 0.6, []),
+        (1, 9, []),
+        (
+            4,
+            2,
+            [
+                "a step waits 4.0 s for Tersum or for slower ranks. To compare the times, unset "
+                "TERSUM_AUTO once"
+            ],
+        ),
+    ],
+)
+def test_the_advice_for_longer_steps_does_not_depend_on_the_trial(
+    lines_of, waited, plain, advice, share_in_trial
+):
+    assert lines_of(10, waited, plain, share_in_trial)[1:] == advice

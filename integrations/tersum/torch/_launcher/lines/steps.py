@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from .... import _torch_private
+from .... import _torch_private, _waits
 from ..._counters import duration
 from ..._link import LEAST_GAIN
 from ..._trial import GATHER, REDUCE
@@ -29,7 +29,7 @@ class _Counted(NamedTuple):
     handle: weakref.ref[Any]
     facts: Facts
     ring_seconds: dict[str, float]
-    fraction: float
+    was_futile: bool  # The trial has found that Tersum saves no time.
 
 
 def _plain_seconds(handle: Any, facts: Facts, rates: dict[str, float]) -> float:
@@ -40,6 +40,26 @@ def _plain_seconds(handle: Any, facts: Facts, rates: dict[str, float]) -> float:
     return float(gradients * rates.get(REDUCE, 0) + weights * rates.get(GATHER, 0))
 
 
+def _conclusion(step: float, waited: float, plain: float, was_futile: bool) -> str:
+    """Returns what follows from a job's own steps, or "" if they settle nothing.
+
+    Without Tersum, a step takes at least as long as its bytes, and at most as long as its bytes and
+    its computing in a row. The trial's time for Tersum plays no part in that.
+
+    step, waited: The measured seconds of a step, and those in which the rank has waited in Tersum.
+    plain: The backend's seconds for the bytes of a step.
+    """
+    if step < plain:
+        return "so Tersum does save time here, in spite of the trial" if was_futile else ""
+    remedy = f"unset {settings.AUTO}" if settings.current.mode.chooses else "run without it"
+    if step + plain < LEAST_GAIN * step:
+        return f"so Tersum saves under 5 % of a step here: {remedy}"
+    if waited > LEAST_GAIN * plain:  # The plain job would wait for slower ranks too.
+        words = f"a step waits {duration(waited)} for Tersum or for slower ranks"
+        return f"{words}. To compare the times, {remedy} once"
+    return ""
+
+
 class Steps:
     """Follows the first model that is trained. A step ends at the forward pass after an update."""
 
@@ -48,7 +68,7 @@ class Steps:
         self._hooks: list[Any] = []
         self._is_updated, self._engine_steps, self._is_done = False, 0, False
         self._counted: list[_Counted] = []
-        # At the end of each step: the time, and the seconds of all bytes so far without Tersum.
+        # At the end of each step: the time, all waits so far, and the plain time of all bytes.
         self._ends: list[tuple[float, float, float]] = []
 
     def watch(self, model: Any, optimizers: Sequence[Any]) -> None:
@@ -76,17 +96,16 @@ class Steps:
         """Counts the bytes of a Reducer or Gatherer, on the rank that prints its lines."""
         facts, result = plan.survey.facts, plan.survey.result
         rates = result.ring_seconds if result else {}
-        self._counted.append(_Counted(weakref.ref(handle), facts, rates, plan.fraction))
+        self._counted.append(_Counted(weakref.ref(handle), facts, rates, plan.fraction >= 1))
 
-    def _bytes_in_seconds(self) -> tuple[float, float]:
-        """Returns how long the backend would have needed for all bytes, and what Tersum saves."""
-        plain = saved = 0.0
-        for reference, facts, rates, fraction in self._counted:
+    def _bytes_in_seconds(self) -> float:
+        """Returns how long the backend would have needed for all bytes so far."""
+        seconds = 0.0
+        for reference, facts, rates, _ in self._counted:
             if (handle := reference()) is not None:
                 with contextlib.suppress(dist.DistError):  # The step itself will raise it.
-                    seconds = _plain_seconds(handle, facts, rates)
-                    plain, saved = plain + seconds, saved + seconds * (1 - fraction)
-        return plain, saved
+                    seconds += _plain_seconds(handle, facts, rates)
+        return seconds
 
     def before_forward(self, model: Any) -> None:
         """Notes the end of a step if there has been an update, and reports after the tenth."""
@@ -98,7 +117,7 @@ class Steps:
             self._engine_steps = model.global_steps
         if self._is_updated:
             self._is_updated = False
-            self._ends.append((time.perf_counter(), *self._bytes_in_seconds()))
+            self._ends.append((time.perf_counter(), _waits.seconds, self._bytes_in_seconds()))
         if len(self._ends) == _STEPS:
             self.finish()
 
@@ -107,7 +126,7 @@ class Steps:
         ends, was_done, self._is_done = self._ends[_WARM_UP - 1 :], self._is_done, True
         if was_done or len(ends) < 3:
             return
-        step, plain, saved = (
+        step, waited, plain = (
             statistics.median(after - before for before, after in zip(column, column[1:]))
             for column in zip(*ends)
         )
@@ -115,7 +134,5 @@ class Steps:
         words += f"Without Tersum its bytes alone would take {duration(plain)}"
         if plain < step:
             words += ", not counting the computing"
-        if step + saved < LEAST_GAIN * step:
-            remedy = f"unset {settings.AUTO}" if settings.current.mode.chooses else "run without it"
-            words += f"\nso Tersum saves under 5 % of a step here: {remedy}"
-        report.say(words)
+        was_futile = any(one.was_futile for one in self._counted)
+        report.say(f"{words}\n{_conclusion(step, waited, plain, was_futile)}")
