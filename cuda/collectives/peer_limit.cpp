@@ -1,5 +1,7 @@
 #include "cuda/collectives/peer_limit.hpp"
 
+#include <dlfcn.h>
+
 #include <algorithm>
 #include <cstdlib>
 #include <fstream>
@@ -42,15 +44,16 @@ std::optional<NcclVariable> nccl_variable(const std::string& name) {
   return std::nullopt;
 }
 
-PeerDistance distance_of_level(const std::string& level) {
+/// Returns nothing for a value that NCCL ignores.
+std::optional<PeerDistance> distance_of_level(const std::string& level) {
   using enum PeerDistance;
   constexpr std::pair<std::string_view, PeerDistance> kNamed[] = {
-      {"LOC", SameGpu},  {"NVL", NvLink},    {"NVB", NvLink},
-      {"C2C", NvLink},   {"PIX", OneSwitch}, {"PXB", Switches},
-      {"P2C", Switches}, {"PXN", Switches},  {"PHB", HostBridge}};
+      {"LOC", SameGpu},    {"NVL", NvLink},   {"NVB", NvLink},   {"C2C", NvLink},
+      {"PIX", OneSwitch},  {"PXB", Switches}, {"P2C", Switches}, {"PXN", Switches},
+      {"PHB", HostBridge}, {"SYS", System}};
   for (const auto& [name, distance] : kNamed)
     if (level == name) return distance;
-  if (level.empty() || level.front() < '0' || level.front() > '9') return System;
+  if (level.empty() || level.front() < '0' || level.front() > '9') return std::nullopt;
   constexpr PeerDistance kNumbered[] = {SameGpu, OneSwitch, Switches, HostBridge};
   const unsigned long number = std::strtoul(level.c_str(), nullptr, 0);
   return number < std::size(kNumbered) ? kNumbered[number] : System;
@@ -72,14 +75,53 @@ std::optional<int> numa_node_of(const std::filesystem::path& device) {
   return std::nullopt;
 }
 
+/// The few functions of NVML that are needed. Each returns 0 if it succeeds.
+struct Nvml {
+  int (*device_at)(const char* address, void** device) = nullptr;
+  int (*peer_status)(void* device, void* other, int capability, int* status) = nullptr;
+
+  /// Leaves both null unless the library can be started. It stays loaded.
+  Nvml() {
+    void* const library = ::dlopen("libnvidia-ml.so.1", RTLD_NOW | RTLD_LOCAL);
+    if (library == nullptr) return;
+    const auto start = reinterpret_cast<int (*)()>(::dlsym(library, "nvmlInit_v2"));
+    if (start == nullptr || start() != 0) return;
+    device_at =
+        reinterpret_cast<decltype(device_at)>(::dlsym(library, "nvmlDeviceGetHandleByPciBusId_v2"));
+    peer_status =
+        reinterpret_cast<decltype(peer_status)>(::dlsym(library, "nvmlDeviceGetP2PStatus"));
+  }
+};
+
 }  // namespace
 
-PeerLimit PeerLimit::of_nccl() {
+bool has_cpu_of_amd() noexcept {
+#if defined(__x86_64__)
+  return __builtin_cpu_is("amd") != 0;
+#else
+  return false;
+#endif
+}
+
+bool nvml_shows_nvlink(const std::string& one, const std::string& other) {
+  constexpr int kNvLink = 2, kOk = 0;  // NVML_P2P_CAPS_INDEX_NVLINK and NVML_P2P_STATUS_OK
+  static const Nvml nvml;
+  if (nvml.device_at == nullptr || nvml.peer_status == nullptr) return false;
+  void* first = nullptr;
+  void* second = nullptr;
+  int status = -1;
+  return nvml.device_at(one.c_str(), &first) == 0 && nvml.device_at(other.c_str(), &second) == 0 &&
+         nvml.peer_status(first, second, kNvLink, &status) == 0 && status == kOk;
+}
+
+PeerLimit PeerLimit::of_nccl(std::size_t gpus, bool is_amd) {
   const auto disable = nccl_variable("NCCL_P2P_DISABLE");
   if (disable && std::strtol(disable->value.c_str(), nullptr, 0) == 1)
     return {PeerDistance::SameGpu, disable->setting};
-  const auto level = nccl_variable("NCCL_P2P_LEVEL");
-  return level ? PeerLimit{distance_of_level(level->value), level->setting} : PeerLimit{};
+  if (const auto level = nccl_variable("NCCL_P2P_LEVEL"))
+    if (const auto distance = distance_of_level(level->value)) return {*distance, level->setting};
+  if (is_amd && gpus <= 2) return {PeerDistance::System, "NCCL's default level SYS", true};
+  return {PeerDistance::Switches, "NCCL's default level PXB", true};
 }
 
 PeerDistance pci_distance(const std::string& one, const std::string& other,

@@ -178,19 +178,23 @@ struct PeerMap::State {
     return {};
   }
 
-  // Says what this rank's settings for NCCL forbid. Empty if they allow all of its peers.
+  // Says what NCCL's default or this rank's settings forbid. Empty if they allow all of its peers.
   std::string forbidden() const {
-    const PeerLimit limit = PeerLimit::of_nccl();
+    std::set<std::array<char, 16>> gpus;
+    for (const Introduction& peer : ranks) gpus.insert(peer.gpu);
+    const PeerLimit limit = PeerLimit::of_nccl(gpus.size());
     if (limit.farthest == PeerDistance::System) return {};
     for (const Introduction& peer : ranks) {
       if (peer.gpu == own().gpu) continue;
       if (limit.farthest == PeerDistance::SameGpu) return limit.setting + " turns peer access off";
       const int other = device_with(peer.gpu);
-      if (other >= 0 && has_nvlink(device, other)) continue;
-      if (pci_distance(own().pci.data(), peer.pci.data()) <= limit.farthest) continue;
+      const std::string here = own().pci.data(), there = peer.pci.data();
+      if (other >= 0 ? has_nvlink(device, other) : nvml_shows_nvlink(here, there)) continue;
+      if (pci_distance(here, there) <= limit.farthest) continue;
+      const std::string remedy =
+          limit.is_default ? ". If it works across this host's CPUs, set NCCL_P2P_LEVEL=SYS" : "";
       return limit.setting + " forbids peer access between " + own().name() + " and " +
-             peer.name() +
-             (other < 0 ? "; Tersum sees NVLink only to GPUs that CUDA_VISIBLE_DEVICES shows" : "");
+             peer.name() + remedy;
     }
     return {};
   }

@@ -150,11 +150,11 @@ ordered_json algorithm_facts(const tersum::Config& config) {
 }
 
 /// Only a job can test peer access, because that needs a context on each GPU.
-std::string route_between_gpus() {
+std::string route_between_gpus([[maybe_unused]] std::size_t gpus) {
   std::string where = "where CUDA offers it and the test at a job's start passes";
 #if TERSUM_BUILD_CUDA
   using tersum::gpu::PeerDistance;
-  const auto limit = tersum::gpu::PeerLimit::of_nccl();
+  const auto limit = tersum::gpu::PeerLimit::of_nccl(gpus);
   if (limit.farthest == PeerDistance::SameGpu)
     return "through host memory, because of " + limit.setting;
   if (limit.farthest != PeerDistance::System) where += ", within " + limit.setting;
@@ -164,7 +164,7 @@ std::string route_between_gpus() {
 
 /// How tensors in GPU memory travel, as src/device chooses it.
 ordered_json device_routes(const tersum::Config& config, const ordered_json& ucx,
-                           const ordered_json& routes) {
+                           const ordered_json& routes, std::size_t gpus) {
   const std::string network = routes.value("between_hosts", "");
   const bool has_gpudirect = tersum::transport::rdma_reaches_gpus() && !network.empty() &&
                              !network.starts_with("tcp/") && ucx.value("device_memory", false);
@@ -173,7 +173,7 @@ ordered_json device_routes(const tersum::Config& config, const ordered_json& ucx
   between += network.empty() ? "no network" : network;
   if (!as_it_is && has_gpudirect) between += "; TERSUM_DEVICE_STAGING=ucx would use GPUDirect RDMA";
   if (as_it_is && !ucx.value("device_memory", false)) between = "not: this UCX is without CUDA";
-  return {{"inside_host", route_between_gpus()}, {"between_hosts", between}};
+  return {{"inside_host", route_between_gpus(gpus)}, {"between_hosts", between}};
 }
 
 const char* name_of(Bias bias) {
@@ -257,7 +257,7 @@ ordered_json gather(const tersum::Config& config, const tersum::SettingsEnvironm
   const ordered_json ucx = ucx_facts(config);
   ordered_json devices = device_facts();
   const ordered_json routes = route_facts(config);
-  devices["routes"] = device_routes(config, ucx, routes);
+  devices["routes"] = device_routes(config, ucx, routes, devices["list"].size());
   return {{"build", build_facts()},
           {"cpu", cpu_facts()},
           {"routes", routes},

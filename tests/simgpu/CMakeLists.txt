@@ -8,8 +8,10 @@ add_subdirectory(torch)
 
 set(sources ${CMAKE_CURRENT_SOURCE_DIR}/simulator_test.cu)
 simgpu_rewrite(sources)
-add_executable(simulator_test ${sources})
-target_link_libraries(simulator_test PRIVATE tersum_cuda GTest::gtest GTest::gtest_main)
+add_executable(simulator_test ${sources} nvml_test.cpp)
+add_library(simulated_nvml SHARED nvml.cpp)
+set_target_properties(simulated_nvml PROPERTIES OUTPUT_NAME nvidia-ml SOVERSION 1 CXX_VISIBILITY_PRESET default)
+target_link_libraries(simulator_test PRIVATE tersum_cuda simulated_nvml GTest::gtest GTest::gtest_main)
 add_test(NAME simgpu.simulator COMMAND simulator_test)
 set_tests_properties(simgpu.simulator PROPERTIES LABELS "gpu;choice" TIMEOUT 120)
 
@@ -55,7 +57,7 @@ endfunction()
 
 simgpu_choice(kernels 2 SIMGPU_DEVICES=4 cuda_test --unmarked=soak)
 simgpu_choice(runtime 3 SIMGPU_DEVICES=4 src_device_test --unmarked=soak)
-simgpu_choice(turing 1 "SIMGPU_DEVICES=2;SIMGPU_CAPABILITY=75;SIMGPU_NVLINK=0;SIMGPU_REVERSE=1;SIMGPU_DRIVER=13000"
+simgpu_choice(turing 1 "SIMGPU_DEVICES=2;SIMGPU_CAPABILITY=75;SIMGPU_NVLINK=0;NCCL_P2P_LEVEL=SYS;SIMGPU_REVERSE=1;SIMGPU_DRIVER=13000"
   cuda_test --marked=turing)
 
 add_test(NAME simgpu.chaos COMMAND ${TERSUM_TORCH_PYTHON} -B ${tests}/chaos/elastic.py ${PROJECT_BINARY_DIR}

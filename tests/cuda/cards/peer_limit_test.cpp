@@ -50,26 +50,36 @@ TEST_F(PeerLimits, LevelsHaveNamesAndNumbers) {
   const std::map<std::string, PeerDistance> levels = {
       {"LOC", SameGpu},  {"0", SameGpu},  {"NVL", NvLink},     {"PIX", OneSwitch}, {"1", OneSwitch},
       {"PXB", Switches}, {"2", Switches}, {"PHB", HostBridge}, {"3", HostBridge},  {"SYS", System},
-      {"4", System},     {"99", System},  {"", System},        {"near", System}};
+      {"4", System},     {"99", System},  {"", Switches},      {"near", Switches}};
   setenv("NCCL_P2P_DISABLE", "0", 1);
   for (const auto& [level, distance] : levels) {
     setenv("NCCL_P2P_LEVEL", level.c_str(), 1);
-    EXPECT_EQ(PeerLimit::of_nccl().farthest, distance) << level;
+    EXPECT_EQ(PeerLimit::of_nccl(4).farthest, distance) << level;
   }
   setenv("NCCL_P2P_DISABLE", "1", 1);
-  EXPECT_EQ(PeerLimit::of_nccl().farthest, SameGpu);
+  EXPECT_EQ(PeerLimit::of_nccl(4).farthest, SameGpu);
+}
+
+TEST_F(PeerLimits, ByDefaultOnlyTwoGpusOnACpuOfAmdMayCrossIt) {
+  EXPECT_EQ(PeerLimit::of_nccl(2, false).farthest, PeerDistance::Switches);
+  EXPECT_EQ(PeerLimit::of_nccl(3, true).farthest, PeerDistance::Switches);
+  EXPECT_EQ(PeerLimit::of_nccl(2, true).farthest, PeerDistance::System);
+  EXPECT_TRUE(PeerLimit::of_nccl(2, true).is_default);
+  setenv("NCCL_P2P_LEVEL", "PIX", 1);
+  EXPECT_EQ(PeerLimit::of_nccl(2, true).farthest, PeerDistance::OneSwitch);
+  EXPECT_FALSE(PeerLimit::of_nccl(2, true).is_default);
 }
 
 TEST_F(PeerLimits, TheEnvironmentOverridesNcclsFiles) {
   std::ofstream(folder_ / ".nccl.conf") << "#NCCL_P2P_DISABLE=0\nNCCL_P2P_DISABLE=1\n";
   std::ofstream(folder_ / "named") << "NCCL_P2P_DISABLE=0\nNCCL_P2P_LEVEL=PXB\n";
   setenv("HOME", folder_.c_str(), 1);
-  EXPECT_EQ(PeerLimit::of_nccl().setting,
+  EXPECT_EQ(PeerLimit::of_nccl(4).setting,
             "NCCL_P2P_DISABLE=1 in " + (folder_ / ".nccl.conf").string());
   setenv("NCCL_CONF_FILE", (folder_ / "named").c_str(), 1);
-  EXPECT_EQ(PeerLimit::of_nccl().farthest, PeerDistance::Switches);
+  EXPECT_EQ(PeerLimit::of_nccl(4).farthest, PeerDistance::Switches);
   setenv("NCCL_P2P_LEVEL", "NVL", 1);
-  EXPECT_EQ(PeerLimit::of_nccl().farthest, PeerDistance::NvLink);
+  EXPECT_EQ(PeerLimit::of_nccl(4).farthest, PeerDistance::NvLink);
 }
 
 TEST_F(PeerLimits, DistancesFollowTheTreeOfPcie) {

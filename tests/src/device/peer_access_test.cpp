@@ -259,6 +259,14 @@ TEST_F(PeerAccess, TheLevelNvlNeedsNvLink) {
               AllOf(HasSubstr("NCCL_P2P_LEVEL=NVL forbids"), Not(HasSubstr("mapped"))));
 }
 
+TEST_F(PeerAccess, ByDefaultNoPathCrossesACpu) {
+  const Outcome usual = run("aaa", "sum", {"SIMGPU_NVLINK=0"});
+  expect_one_warning(usual.logs[0], "NCCL's default level PXB forbids");
+  EXPECT_THAT(usual.logs[0], HasSubstr("set NCCL_P2P_LEVEL=SYS"));
+  EXPECT_THAT(run("aaa", "sum", {"SIMGPU_NVLINK=0", "NCCL_P2P_LEVEL=SYS"}).logs[0],
+              Not(HasSubstr(kWarning)));
+}
+
 TEST_F(PeerAccess, RanksThatShareAGpuNeedNone) {
   const Settings settings = {"SIMGPU_DEVICES=1", "SIMGPU_BROKEN_PEERS=all", "NCCL_P2P_DISABLE=1"};
   EXPECT_THAT(run("aa", "sum", settings).logs[0], Not(HasSubstr(kWarning)));
