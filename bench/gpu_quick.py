@@ -1,9 +1,9 @@
 """Tries Tersum on a real GPU in 9 minutes, the build included: scripts/gpu.sh --quick [directory]
 
-The users' jobs come first: a model of 1.1 B parameters on two emulated hosts, with and without
-TERSUM_AUTO, at three rates. Behind the first table come probes of the trial and of a full GPU. Then
-come the loss at a real batch size, a model of 8 B parameters, and a profile of the row that is
-furthest from its computing. The tests and the other benchmarks follow.
+Three plain jobs on two emulated hosts come first, and show what TERSUM_AUTO chooses on fast links.
+Probes of the trial and of a full GPU follow, and then a model of 1.1 B parameters in many ways:
+alone, with the variable, with NCCL and with ZeRO++. Then come the loss at a real batch size, a
+model of 8 B, a profile of the row that is furthest from its computing, tests and other benchmarks.
 Each step has a time limit and a log. quick.md in the directory is written anew after every step.
 
 All of it takes longer than one run. A later run with the same directory leaves out the stages that
@@ -46,11 +46,14 @@ FOR_NCCL = (
     "sh",
 )
 PARTS = """
-    llm probes loss large profile first overlap trainer kernels train check gpt2 tests
+    choices probes llm loss large profile first overlap trainer kernels train check gpt2 tests
 """.split()
 LLM, AUTO = "bench/torch/llm.py", "preset:lean"
-RATES, WAYS = ("10gbit", "25gbit", "none"), ("fsdp", "fsdp/lora", "fsdp/4", "ddp", "zero2", "zero3")
+RATES = "10gbit", "25gbit", "none"
+WAYS = "fsdp", "fsdp/lora", "fsdp/4", "fsdp/moe", "ddp", "zero2", "zero3"
 LARGE = ("--size", "8", "--batch", "2"), ("fsdp/bf16/recompute", "fsdp/bf16/recompute/lora")
+# On these links the variable must choose both the compressor and delta.
+CHOICES = (("25gbit", *LARGE[0], LARGE[1][0]), ("none", "fsdp"), ("10gbit", "zero2"))
 FIRST_TESTS = [
     f"tests/torch/gpu/test_{name}.py" for name in ("few_bits", "on_one_card", "several_streams")
 ]
@@ -127,7 +130,7 @@ class Run:
             self._passed = json.loads(self._progress.read_text(encoding="utf-8"))
         self.sections = [section for its in self._passed.values() for section in its]
 
-    def stage(self, name: str, action: Callable[[], None]) -> None:
+    def stage(self, name: str, action: Callable[[], object]) -> None:
         """Runs the action, unless it has passed in an earlier run or no time is left."""
         if name in self._passed:
             self.record(name, True, "passed in an earlier run")
@@ -236,12 +239,23 @@ def overlap(run: Run) -> None:
     keep_table(run, step, "An all-gather beside the layers of a 70 B model")
 
 
-def fine_tune(run: Run, rate: str, auto: str, *arguments: object) -> None:
+def fine_tune(run: Run, rate: str, auto: str, *arguments: object) -> Step:
     """Times ways of bench/torch/llm.py, with this value of TERSUM_AUTO or without the variable."""
     name = re.sub(r"\W+", "_", f"llm {rate} {auto or 'nccl'} {' '.join(map(str, arguments))}")
     variables = {"TERSUM_AUTO": auto} if auto else {}
     step = run.start(name, 0.6, *two_hosts(run, rate), *PYTHON, LLM, *arguments, **variables)
     keep_table(run, step, f"Rate {rate}, {'TERSUM_AUTO=' + auto if auto else 'NCCL'}")
+    return step
+
+
+def choose(run: Run, rate: str, *arguments: str) -> None:
+    """Runs a job with only the variable, keeps Tersum's lines, and checks what it has chosen."""
+    step = fine_tune(run, rate, AUTO, *arguments)
+    lines = re.findall(r"(?m)^tersum: .*", step.output())
+    run.sections.append("```text\n" + "\n".join(lines) + "\n```")
+    has_both = f"TERSUM_COMPRESSOR={AUTO} TERSUM_TORCH_WEIGHTS=delta" in step.output()
+    text = "passed" if has_both else f"FAILED: it has not chosen {AUTO} and delta"
+    run.record(f"{step.name}_choice", has_both, text)
 
 
 def probe(run: Run, name: str) -> None:
@@ -391,20 +405,24 @@ def on_cards(run: Run, parts: Sequence[str]) -> None:
         name = " ".join([rate, auto or "NCCL", *arguments])
         run.stage(name, functools.partial(fine_tune, run, rate, auto, *arguments))
 
-    if "llm" in parts:
-        timed("none", "", *dict.fromkeys(map(floor_of, WAYS)))
+    if "choices" in parts:
+        for job in CHOICES:
+            run.stage(f"choice {' '.join(job)}", functools.partial(choose, run, *job))
     if "probes" in parts:
         for name in "size", "busy", "full":
             run.stage(f"probe {name}", functools.partial(probe, run, name))
     if "llm" in parts:
+        timed("none", "", *dict.fromkeys(map(floor_of, WAYS)))
         for rate in RATES:
             for auto in AUTO, "":  # An engine of DeepSpeed keeps its memory, so it runs alone.
-                for ways in WAYS[:4], WAYS[4:5], WAYS[5:]:
+                for ways in WAYS[:-2], WAYS[-2:-1], WAYS[-1:]:
                     timed(rate, auto, *ways)
+            timed(rate, "", "zero3/plus")
     if "loss" in parts:
         for name in LOSSES:
             run.stage(f"loss {name}", functools.partial(held_out_loss, run, name))
     if "large" in parts:
+        timed("none", "", *LARGE[0], *map(floor_of, LARGE[1]))
         for auto in AUTO, "":
             timed(RATES[0], auto, *LARGE[0], *LARGE[1])
     if "profile" in parts:

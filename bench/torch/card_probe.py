@@ -4,7 +4,7 @@
     TERSUM_AUTO=preset:lean bench/netlab -M -r 10gbit -- python3 bench/torch/card_probe.py busy
 
 size: It divides the trial's time for a byte by that of the same calls with 256 MiB. A ratio beyond
-    two means that the trial misjudges this link.
+    1.5 means that the trial misjudges this link.
 busy: The GPU has 12 s of the program's own work before the trial, whose patience is cut to 4 s.
 full: PyTorch's cache holds all but 8 MiB of the GPU when the last micro-batch of ZeRO 2 begins.
 
@@ -15,13 +15,15 @@ Without a GPU it runs on CPUs, which shows only that the script works.
 from __future__ import annotations
 
 import argparse
+import functools
 import importlib
+import itertools
 import os
 import sys
 import time
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
-from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -29,7 +31,14 @@ from torch.distributed.fsdp import fully_shard
 
 HAS_GPU = torch.cuda.is_available()
 DEVICE, WIDTH = torch.device("cuda:0" if HAS_GPU else "cpu"), 4096 if HAS_GPU else 256
-MIB = 1 << 20
+MIB, MAX = 1 << 20, dist.ReduceOp.MAX
+LARGE = (256 if HAS_GPU else 32) * MIB
+
+
+def settle() -> None:
+    """Waits for the GPU, if there is one."""
+    if HAS_GPU:
+        torch.cuda.synchronize()
 
 
 def layers() -> torch.nn.Module:
@@ -37,33 +46,69 @@ def layers() -> torch.nn.Module:
     return torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH, device=DEVICE) for _ in range(8)))
 
 
+def fastest(call: Callable[[], object], prepare: Callable[[], object] = lambda: None) -> float:
+    """Returns the seconds for a byte in the fastest of five large calls, by the slowest rank."""
+    times = []
+    for _ in range(5):
+        prepare()
+        dist.all_reduce(torch.zeros(1, device=DEVICE))
+        settle()
+        begin = time.perf_counter()
+        call()
+        settle()
+        dist.all_reduce(took := torch.tensor(time.perf_counter() - begin).to(DEVICE), MAX)
+        times.append(float(took) / LARGE)
+    return min(times[1:])
+
+
+def large_calls(spec: str) -> dict[str, float]:
+    """Times single large calls without the trial's code. `spec` is that of delta."""
+    trial, groups, exchanges, rules, counters, delta = (
+        importlib.import_module(f"tersum.torch._{name}")
+        for name in "trial groups gradients.exchange gradients.rules counters weights.delta".split()
+    )
+    world, ranks = dist.group.WORLD, dist.get_world_size()
+    torch.manual_seed(0)
+    noise = torch.randn(LARGE // 2 // ranks * ranks, device=DEVICE)
+    whole, found = noise.bfloat16(), {}
+    rows, own = whole.chunk(ranks), whole.chunk(ranks)[dist.get_rank()]
+    for name in "none", "preset:lean":
+        exchange = exchanges.Exchange(groups.backend_of(world), rules.Choice.of(name), DEVICE)
+        row = (len(own),), own.dtype, 0
+        exchange.plan([exchanges.Declared(f"g{owner}", *row, owner) for owner in range(ranks)])
+        submit = functools.partial(exchange.submit, range(ranks), rows)
+        found[name] = fastest(lambda: submit().wait(), lambda: whole.copy_(noise))  # noqa: B023
+    deltas = delta.Deltas(world, counters.Hosts(), counters.Counters(), {}, DEVICE, spec)
+    versions = itertools.cycle([0.02 * noise, 0.02 * noise + 1e-5 * noise.roll(1)])
+
+    def gather() -> None:
+        """Gathers the weights."""
+        deltas.all_gather("w", whole, own).wait()
+
+    found[trial.CHANGED] = fastest(gather, lambda: whole.copy_(next(versions)))
+    found[trial.UNCHANGED] = fastest(gather)
+    deltas.close()
+    found[trial.REDUCE] = fastest(lambda: dist.reduce_scatter_tensor(own, whole))
+    found[trial.GATHER] = fastest(lambda: dist.all_gather_into_tensor(whole, own))
+    return found
+
+
 def size() -> list[str]:
-    """Runs two usual trials, and one with large calls. Returns the rows of their comparison."""
+    """Returns rows that compare large calls with the trial of a model of 1.1 B, for both shares."""
     trial: Any = importlib.import_module("tersum.torch._trial")
-    world, large = dist.group.WORLD, (256 if HAS_GPU else 6) * MIB
-    shape = trial.Shape(torch.bfloat16, 16 << 30, ("preset:lean",), True, False, deltas=("delta",))
-
-    def seconds(**changes: int) -> Any:
-        """Returns the times of a trial. Only one of a new shape is run anew."""
-        return trial.run(trial.Voters([world]), world, shape._replace(**changes), DEVICE).seconds
-
-    def count(side: Any, dtype: torch.dtype, *_: int) -> int:
-        """Returns the elements of a large call."""
-        return int(large // dtype.itemsize // side._unit * side._unit)
-
-    usual = [seconds(weight_bytes=(16 << 30) + number) for number in range(2)]
-    sizes = dict.fromkeys(["TERSUM_DEVICE_SLICE_BYTES", "TERSUM_DEVICE_CREDIT_BYTES"], "0")
-    with (
-        mock.patch.dict(trial._SETTINGS, sizes),
-        mock.patch.object(trial.backend, "LONG_ENOUGH", 10),
-        mock.patch.object(trial.TersumSide, "_timed_count", count),
-    ):
-        real = seconds(weight_bytes=16 << 30, most_bytes=large)
-    rows = ["| call | seconds for a GB in large calls | the trials say so many times that |"]
-    rows.append("|---|---|---|")
-    for name, each in real.items():
-        ratios = ", ".join(f"{one[name] / each:.2f}" for one in usual)
-        rows.append(f"| {name} | {1e9 * each:.4f} | {ratios} |")
+    world, model, layer = dist.group.WORLD, 2_200_000_000, 88_000_000
+    shape = trial.Shape(torch.bfloat16, model, ("preset:lean",), True, False, weight_bytes=model)
+    shape = shape._replace(most_bytes=200 * MIB, gradient_call=layer, weight_call=layer)
+    rows = [
+        "| share | call | seconds for a GB in large calls | the trial says so many times that |"
+    ]
+    rows.append("|---|---|---|---|")
+    for spec in ("delta:share=gpu", "delta") if HAS_GPU else ("delta",):
+        tried = trial.run(trial.Voters([world]), world, shape._replace(deltas=(spec,)), DEVICE)
+        for name, each in large_calls(spec).items():
+            rows.append(
+                f"| {spec} | {name} | {1e9 * each:.4f} | {tried.seconds[name] / each:.2f} |"
+            )
     return rows
 
 
@@ -126,6 +171,7 @@ def main() -> None:
     parser.add_argument("probe", choices=probes)
     name = parser.parse_args().probe
     os.environ.update(NCCL_HOSTID=f"host{os.environ['RANK']}", NCCL_NET="Socket", LOCAL_RANK="0")
+    os.environ.update(NCCL_SOCKET_NTHREADS="2", NCCL_NSOCKS_PERTHREAD="4")  # as in llm.py
     if HAS_GPU:
         torch.cuda.set_device(0)
     dist.init_process_group("nccl" if HAS_GPU else "gloo", timeout=timedelta(seconds=120))

@@ -9,8 +9,11 @@ A way is ddp, fsdp, zero1, zero2 or zero3, and any of these parts after it:
     /4           A step has so many micro-batches.
     /recompute   The layers use activation checkpointing.
     /bf16        The shards are bf16. Otherwise those of fsdp are fp32, and it computes in bf16.
+    /moe         The model is a mixture of 32 experts, with a quarter of the layers.
+    /plus        ZeRO++ sends weights in 8 bits and gradients in 4. It needs zero3, computes in
+                 fp16, and compiles DeepSpeed's quantizer.
 
-Gradients are bf16 in all ways. Each rank repeats one batch of random tokens.
+Otherwise gradients are bf16. Each step has new random tokens, unless --repeat is given.
 """
 
 from __future__ import annotations
@@ -44,9 +47,10 @@ SIZES = {
     "7": (4096, 14336, 32, 32000),
     "8": (4096, 14336, 32, 128000),
 }
-SHAPES, PARTS = ("ddp", "fsdp", "zero1", "zero2", "zero3"), ("alone", "lora", "recompute", "bf16")
+SHAPES = "ddp", "fsdp", "zero1", "zero2", "zero3"
+PARTS = "alone", "lora", "recompute", "bf16", "moe", "plus"
 HEAD = ["way", "a step, ms", "forward", "backward", "update", "CPU, ms", "a host sends, MB"]
-HEAD += ["first loss", "last"]
+HEAD += ["first loss", "last", "the first step, ms"]
 
 
 class Step(NamedTuple):
@@ -70,15 +74,19 @@ def sent_bytes() -> int:
 def llama(size: str, parts: list[str], device: torch.device) -> Any:
     """Returns a model with random weights, which are the same on all ranks."""
     width, inner, layers, words = SIZES[size]
-    config = transformers.LlamaConfig(
-        vocab_size=words,
-        hidden_size=width,
-        intermediate_size=inner,
-        num_hidden_layers=layers,
-        num_attention_heads=width // 64,
-        num_key_value_heads=max(1, width // 512),
-        use_cache=False,
-    )
+    shape: dict[str, Any] = {
+        "vocab_size": words,
+        "hidden_size": width,
+        "intermediate_size": inner,
+        "num_hidden_layers": max(2, layers // 4) if "moe" in parts else layers,
+        "num_attention_heads": width // 64,
+        "num_key_value_heads": max(1, width // 512),
+        "use_cache": False,
+    }
+    config: Any = transformers.LlamaConfig(**shape)
+    if "moe" in parts:
+        shape.update(num_experts=32, num_experts_per_tok=4, moe_intermediate_size=inner // 8)
+        config = transformers.Qwen3MoeConfig(**shape)
     torch.manual_seed(0)
     dtype = torch.bfloat16 if "bf16" in parts else torch.float32
     with device:
@@ -121,12 +129,18 @@ class Training:
         self._trained = [one for one in self.model.parameters() if one.requires_grad]
         self._adam = torch.optim.AdamW(self._trained, options.rate, fused=device.type == "cuda")
         if self._is_zero:
-            self.model = self._engine(options)
-        generator = torch.Generator().manual_seed(dist.get_rank())
-        shape = options.batch, options.length
-        self._tokens = torch.randint(SIZES[options.size][3], shape, generator=generator).to(device)
+            self.model = self._engine(options, is_plus="plus" in parts)
+        self._options, self._generator = options, torch.Generator().manual_seed(dist.get_rank())
 
-    def _engine(self, options: argparse.Namespace) -> Any:
+    def _tokens(self) -> torch.Tensor:
+        """Returns the next batch."""
+        options = self._options
+        if options.repeat:
+            self._generator.manual_seed(dist.get_rank())
+        words, shape = SIZES[options.size][3], (options.batch, options.length)
+        return torch.randint(words, shape, generator=self._generator).to(self._device)
+
+    def _engine(self, options: argparse.Namespace, is_plus: bool) -> Any:
         """Returns an engine with the sizes that Hugging Face's Trainer sets for "auto"."""
         vars(importlib.import_module("deepspeed.comm.torch"))["build_shm_op"] = lambda: None
         width = SIZES[options.size][0]
@@ -136,12 +150,15 @@ class Training:
             "reduce_bucket_size": width**2,
             "stage3_prefetch_bucket_size": int(0.9 * width**2),
             "stage3_param_persistence_threshold": 10 * width,
+            "zero_quantized_weights": is_plus,
+            "zero_quantized_gradients": is_plus,
         }
         config = {
             "train_micro_batch_size_per_gpu": options.batch,
             "gradient_accumulation_steps": self._passes,
             "gradient_clipping": 1.0,
-            "bf16": {"enabled": True},
+            "bf16": {"enabled": not is_plus},
+            "fp16": {"enabled": is_plus, "loss_scale": 128},
             "zero_optimization": zero,
         }
         initialize = sys.modules["deepspeed"].initialize
@@ -155,7 +172,7 @@ class Training:
 
     def step(self) -> Step:
         """Runs one step of the optimizer. Each phase ends when the GPU has finished it."""
-        phases, model, tokens = [0.0, 0.0, 0.0], self.model, self._tokens
+        phases, model, tokens = [0.0, 0.0, 0.0], self.model, self._tokens()
 
         def timed(phase: int, work: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
             begin = time.perf_counter()
@@ -189,6 +206,8 @@ def checked_way(text: str) -> str:
         raise argparse.ArgumentTypeError(f"{text} is no way: see --help")
     if shape.startswith("zero") and "alone" in parts:
         raise argparse.ArgumentTypeError("DeepSpeed always takes all ranks: use fsdp/alone")
+    if "plus" in parts and shape != "zero3":
+        raise argparse.ArgumentTypeError("ZeRO++ builds on ZeRO 3: use zero3/plus")
     return text
 
 
@@ -205,6 +224,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--batch", type=int, default=4, help="sequences for each rank")
     parser.add_argument("--length", type=int, default=2048, help="tokens in a sequence")
     parser.add_argument("--rate", type=float, default=2e-5, help="of AdamW")
+    parser.add_argument("--repeat", action="store_true", help="one batch, so that the loss falls")
     parser.add_argument("--timeout", type=int, default=150, help="seconds for one way")
     parser.add_argument("--profile", type=Path, help="a folder for traces of one more step")
     return parser.parse_args(arguments)
@@ -221,7 +241,8 @@ def measure(way: str, device: torch.device, options: argparse.Namespace) -> str:
         profile.export_chrome_trace(str(options.profile / name))
     *times, sent, _ = map(statistics.median, zip(*steps[options.warmup :]))
     cells = [way, *(f"{1e3 * one:.0f}" for one in times), f"{sent / 1e6:.1f}"]
-    return f"| {' | '.join(cells)} | {steps[0].loss:.4f} | {steps[-1].loss:.4f} |"
+    cells += [f"{steps[0].loss:.4f}", f"{steps[-1].loss:.4f}", f"{1e3 * steps[0].seconds:.0f}"]
+    return f"| {' | '.join(cells)} |"
 
 
 def main() -> None:

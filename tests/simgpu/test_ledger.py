@@ -180,7 +180,8 @@ def test_offloading_adds_little_more_than_without_tersum(job, entries, gpus):
 def fine_tuning(rank):
     import llm
 
-    options, losses = llm.parse("fsdp --size 0 --batch 1 --length 16 --rate 1e-3".split()), {}
+    options = llm.parse("fsdp --size 0 --batch 1 --length 16 --rate 1e-3 --repeat".split())
+    losses = {}
     for weights in "none", "delta", "delta:share=gpu":
         training = llm.Training("fsdp", rank.device, options)
         reducer = tersum.torch.compress(training.model, "preset:lean", weights=weights)
