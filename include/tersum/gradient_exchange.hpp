@@ -238,6 +238,8 @@ class GradientExchange {
   /// Equal on all ranks, and for equal gradients and options.
   std::uint64_t plan_hash() const;
   ExchangeStatistics statistics() const;
+  /// For the library's own use.
+  const std::shared_ptr<CurrentExchange>& state() const noexcept { return exchange_; }
 
  private:
   std::shared_ptr<CurrentExchange> exchange_;

@@ -233,6 +233,7 @@ _FUNCTIONS = """
     exchange_set_step      pointer uint64
     exchange_momentum      pointer size pointer
     exchange_get_statistics pointer pointer
+    exchange_get_slices    pointer pointer pointer
     exchange_destroy       pointer
     exchange_set_residuals pointer pointer size
     exchange_reset         pointer
@@ -253,7 +254,10 @@ _FUNCTIONS = """
     delta_all_gather       pointer text pointer pointer size pointer
     delta_all_gather_after pointer text pointer pointer size pointer pointer
     delta_get_statistics   pointer pointer
+    delta_get_rounds       pointer pointer
     delta_destroy          pointer
+    host_id                int pointer
+    sizes_of               pointer pointer
     link_use               pointer pointer
     estimate_exchange      text int real int pointer
     has_nvlink             int int pointer

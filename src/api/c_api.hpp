@@ -87,6 +87,18 @@ T versioned(const T& given, const T& defaults, std::size_t first_bytes, const ch
   return copy;
 }
 
+/// Fills a struct that the caller has made. Error InvalidArgument if result.size is less than that
+/// of this version. Fields that this library does not know stay as they are.
+template <class T>
+void copy_versioned(T values, T& result, const char* name) {
+  if (result.size < sizeof(T)) {
+    throw Error(Code::InvalidArgument, std::string(name) + ".size is " +
+                                           std::to_string(result.size) + ": set it to sizeof");
+  }
+  values.size = result.size;
+  result = values;
+}
+
 /// Sizes of the tensor `name`, from given.shape[given.dimensions].
 template <class Given>
 std::vector<std::size_t> shape_of(const Given& given, const std::string& name) {

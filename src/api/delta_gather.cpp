@@ -4,8 +4,11 @@
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
+#include <limits>
 #include <memory>
+#include <mutex>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "compressors/wire/hash.hpp"
@@ -17,7 +20,22 @@
 #include "transport/control/launch.hpp"
 
 struct tersum_delta {
+  tersum_delta(tersum::DeltaGather made, int size) : gather(std::move(made)), ranks(size) {}
+
+  /// Counts a call that has just begun, and whose result has so many bytes.
+  void count(const tersum::Work& work, std::uint64_t bytes) {
+    const std::lock_guard lock(mutex);
+    std::erase_if(in_flight, [](const tersum::Work& one) { return one.done(); });
+    in_flight.push_back(work);
+    most_calls = std::max<std::uint64_t>(most_calls, in_flight.size());
+    largest_call_bytes = std::max(largest_call_bytes, bytes);
+  }
+
   tersum::DeltaGather gather;
+  const int ranks;
+  mutable std::mutex mutex;  // of the rest
+  std::vector<tersum::Work> in_flight;
+  std::uint64_t most_calls = 0, largest_call_bytes = 0;
 };
 
 struct tersum_share {
@@ -44,9 +62,19 @@ DeltaPlace place_of(tersum_delta_place_t place) {
   return DeltaPlace{static_cast<std::uint8_t>(std::min(static_cast<unsigned>(place), 255u))};
 }
 
+/// Returns how many of the ranks run on this rank's machine, in whatever container. Collective.
+std::uint64_t ranks_of_machine(Communicator communicator) {
+  const std::string id = kernel_id();
+  const std::uint64_t own = compressors::key_hash(id);
+  std::vector<std::uint64_t> all(static_cast<std::size_t>(communicator.size()));
+  communicator.all_gather(&own, all.data(), sizeof(own), DType::UInt8).wait();
+  return id.empty() ? 1 : static_cast<std::uint64_t>(std::ranges::count(all, own));
+}
+
 /// Returns what this host may keep in all, of which `taken` bytes have already left its free memory.
+/// `on_machine`: the result of ranks_of_machine().
 std::uint64_t budget_of(const CommunicatorState& state, int local_ranks, DeltaPlace place,
-                        std::uint64_t taken) {
+                        std::uint64_t on_machine, std::uint64_t taken) {
   if (place > DeltaPlace::Device)
     throw Error(Code::InvalidArgument, "DeltaGather: the place is none of host, pinned and device");
   const Session& session = *state.session;
@@ -58,17 +86,18 @@ std::uint64_t budget_of(const CommunicatorState& state, int local_ranks, DeltaPl
                       : transport::local_ranks(transport::process_environment()).count,
       std::ranges::count(session.engine().options().hosts, host)));
   const std::uint64_t on_gpu = place == DeltaPlace::Host ? 0 : delta::free_device_memory();
-  const std::uint64_t share =
-      (place == DeltaPlace::Device ? on_gpu : free_memory() / all) * members + taken;
+  const std::uint64_t on_host =
+      std::min(free_memory() / all, free_memory_of_machine() / on_machine);
+  const std::uint64_t share = (place == DeltaPlace::Device ? on_gpu : on_host) * members + taken;
   const std::uint64_t wish = session.config().delta_bytes;
   return wish > 0 ? std::min(wish, share) : share / 2;
 }
 
 DeltaOffer offer_of(const CommunicatorState& state, const std::vector<DeltaKey>& planned,
-                    int local_ranks, DeltaPlace place, std::size_t round_bytes) {
-  DeltaOffer offer{.capacity = budget_of(state, local_ranks, place, 0),
+                    std::uint64_t capacity, DeltaPlace place, std::size_t round_bytes) {
+  DeltaOffer offer{.capacity = capacity,
                    .place = static_cast<std::uint64_t>(place),
-                   .round_bytes = delta::kMostRoundBytes};
+                   .round_bytes = std::numeric_limits<std::size_t>::max()};
   // A round is no longer than a slice of gradients, so one setting shrinks the buffers of both.
   for (const std::uint64_t limit : {round_bytes, state.session->config().device_slice_bytes})
     if (limit > 0) offer.round_bytes = std::min(offer.round_bytes, limit);
@@ -128,7 +157,9 @@ DeltaGather::DeltaGather(const Communicator& communicator, const std::vector<Del
                          int local_ranks, DeltaPlace place, std::size_t round_bytes) try
     : communicator_(Communicator(communicator).split(0)) {
   const CommunicatorState& state = *communicator_.state();
-  const DeltaOffer own = offer_of(state, planned, local_ranks, place, round_bytes);
+  const std::uint64_t room =
+      budget_of(state, local_ranks, place, ranks_of_machine(communicator), 0);
+  const DeltaOffer own = offer_of(state, planned, room, place, round_bytes);
   std::vector<DeltaOffer> offers(static_cast<std::size_t>(communicator_.size()));
   // In the other group: this one counts only the bytes of its calls.
   Communicator(communicator).all_gather(&own, offers.data(), sizeof(own), DType::UInt8).wait();
@@ -223,9 +254,10 @@ int tersum_delta_create_sized(tersum_comm_t* comm, const char* const* keys, cons
     for (std::size_t i = 0; i < count; ++i)
       planned.push_back(
           {&required((&required(keys, "keys"))[i], "a key"), (&required(bytes, "bytes"))[i]});
-    result =
-        new tersum_delta{tersum::DeltaGather(required(comm, "comm").communicator, planned,
-                                             local_ranks, tersum::place_of(place), round_bytes)};
+    const tersum::Communicator& communicator = required(comm, "comm").communicator;
+    tersum::DeltaGather gather(communicator, planned, local_ranks, tersum::place_of(place),
+                               round_bytes);
+    result = new tersum_delta(std::move(gather), communicator.size());
   });
 }
 
@@ -239,8 +271,9 @@ int tersum_delta_all_gather_after(tersum_delta_t* delta, const char* key, const 
   using tersum::c_api::required;
   return tersum::c_api::guarded([&] {
     auto handle = std::make_unique<tersum_work>();  // before the call: afterwards nothing may fail
-    handle->work = required(delta, "delta")
-                       .gather.all_gather(&required(key, "key"), input, output, bytes, {stream});
+    auto& own = required(delta, "delta");
+    handle->work = own.gather.all_gather(&required(key, "key"), input, output, bytes, {stream});
+    own.count(handle->work, bytes * static_cast<std::uint64_t>(own.ranks));
     if (work == nullptr) return handle->work.wait();
     *work = handle.release();
   });
@@ -264,6 +297,18 @@ int tersum_delta_get_statistics(const tersum_delta_t* delta,
   });
 }
 
+int tersum_delta_get_rounds(const tersum_delta_t* delta, tersum_delta_rounds_t* rounds) {
+  using tersum::c_api::required;
+  return tersum::c_api::guarded([&] {
+    auto& result = required(rounds, "rounds");
+    const auto& own = required(delta, "delta");
+    const std::uint64_t round_bytes = own.gather.memory()->site().sizes().round_bytes;
+    const std::lock_guard lock(own.mutex);
+    tersum::c_api::copy_versioned<tersum_delta_rounds_t>(
+        {0, round_bytes, own.largest_call_bytes, own.most_calls}, result, "rounds");
+  });
+}
+
 int tersum_delta_destroy(tersum_delta_t* delta) {
   return tersum::c_api::guarded([&] { delete delta; });
 }
@@ -275,8 +320,9 @@ int tersum_share_room(tersum_comm_t* comm, tersum_delta_place_t place, uint64_t 
     auto& result = required(bytes, "bytes");
     tersum::Communicator& communicator = required(comm, "comm").communicator;
     const std::uint64_t used = std::min<std::uint64_t>(taken, tersum::kMostDeltaBytes);
-    const std::uint64_t budget =
-        tersum::budget_of(tersum::delta_state(communicator), 0, tersum::place_of(place), used);
+    const auto& state = tersum::delta_state(communicator);
+    const std::uint64_t budget = tersum::budget_of(state, 0, tersum::place_of(place),
+                                                   tersum::ranks_of_machine(communicator), used);
     auto room = static_cast<std::int64_t>(budget - std::min(budget, used));
     communicator.all_reduce(&room, &room, 1, tersum::DType::Int64, tersum::ReduceOp::Min).wait();
     result = static_cast<std::uint64_t>(room);

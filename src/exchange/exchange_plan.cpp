@@ -13,23 +13,21 @@
 #include "compressors/text.hpp"
 #include "compressors/wire/hash.hpp"
 #include "src/base/config.hpp"
+#include "src/exchange/sizes/device_sizes.hpp"
 #include "tersum/rounds.hpp"
 
 namespace tersum {
 namespace {
 
-constexpr std::size_t kMiB = std::size_t{1} << 20;
 constexpr std::size_t kMostElements = std::size_t{1} << 48;
 
-/// The settings with those for gradients that are all on GPUs in their places. A slice has a price
-/// whatever its bytes: some 15 us between GPUs of one host, which move 5 MiB in that time, and the
-/// steps of the staging pipeline between hosts.
+/// The settings with those for gradients that are all on GPUs in their places.
 Config sizes_for(const std::vector<PlannedGradient>& gradients, Config config, bool one_host) {
   if (!std::ranges::all_of(gradients, &PlannedGradient::on_device)) return config;
-  config.slice_bytes = config.device_slice_bytes;
-  config.credit_bytes = config.device_credit_bytes;
-  if (config.slice_bytes == 0) config.slice_bytes = (one_host ? 32 : 16) * kMiB;
-  if (config.credit_bytes == 0) config.credit_bytes = (one_host ? 256 : 64) * kMiB;
+  const runtime::SliceSizes sizes = runtime::device_slice_sizes(
+      {config.device_slice_bytes, config.device_credit_bytes}, one_host);
+  config.slice_bytes = sizes.slice_bytes;
+  config.credit_bytes = sizes.credit_bytes;
   config.bucket_bytes = std::max(config.bucket_bytes, config.slice_bytes);
   return config;
 }

@@ -97,13 +97,18 @@ bool is_the_launchers(const cpu_set_t& mask, const std::filesystem::path& proc) 
 
 }  // namespace
 
-std::string machine_id() {
+std::string kernel_id() {
   std::string id;
   for (const char* file : {"/proc/sys/kernel/random/boot_id", "/etc/machine-id"}) {
     std::string line;
     std::ifstream in(file);
     if (std::getline(in, line)) id += line + ":";
   }
+  return id;
+}
+
+std::string machine_id() {
+  std::string id = kernel_id();
   for (const char* space : {"/proc/self/ns/pid", "/proc/self/ns/ipc"}) {
     std::error_code unknown;
     id += std::filesystem::read_symlink(space, unknown).string() + ":";
@@ -153,11 +158,15 @@ ThreadCounts thread_counts(int setting, int cores) {
   return {count, count > 1 ? std::min(count, kMost) : 0};
 }
 
-std::uint64_t free_memory(const std::filesystem::path& cgroup, const std::filesystem::path& proc) {
+std::uint64_t free_memory_of_machine(const std::filesystem::path& proc) {
   const auto available = number_in(proc / "meminfo", "MemAvailable:");
-  std::uint64_t room = available ? *available * 1024
-                                 : static_cast<std::uint64_t>(::sysconf(_SC_AVPHYS_PAGES)) *
-                                       static_cast<std::uint64_t>(::getpagesize());
+  return available ? *available * 1024
+                   : static_cast<std::uint64_t>(::sysconf(_SC_AVPHYS_PAGES)) *
+                         static_cast<std::uint64_t>(::getpagesize());
+}
+
+std::uint64_t free_memory(const std::filesystem::path& cgroup, const std::filesystem::path& proc) {
+  std::uint64_t room = free_memory_of_machine(proc);
   for (const auto& [group, is_second] : groups_of("memory", cgroup, proc))
     room = std::min(room, room_in(group, is_second));
   return room;

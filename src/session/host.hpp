@@ -7,6 +7,9 @@
 
 namespace tersum {
 
+/// Equal for the processes of one machine, in whatever container. Empty if the kernel does not say.
+std::string kernel_id();
+
 /// Equal for processes that can share memory. Two containers may have one kernel and one name, so
 /// their namespaces are a part of it.
 std::string machine_id();
@@ -27,6 +30,9 @@ struct ThreadCounts {
 };
 /// For TERSUM_THREADS=`setting`, in a rank that has so many cores.
 ThreadCounts thread_counts(int setting, int cores);
+
+/// Returns the bytes that the machine has available, for all its containers together.
+std::uint64_t free_memory_of_machine(const std::filesystem::path& proc = "/proc");
 
 /// Bytes that this process can still take: what the machine has available, or less under the limit
 /// of its control group or of one above that. Cached files count as free.

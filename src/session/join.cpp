@@ -33,14 +33,6 @@ std::vector<std::uint16_t> first_ports_of(const transport::PortRange& range) {
   return ports;
 }
 
-std::string host_id_of(const Config& config, int rank) {
-  if (!config.host_id.empty()) return config.host_id;
-  if (transport::parse_emulation(config.emulate, rank).link) {
-    return "emulated-" + std::to_string(rank);
-  }
-  return machine_id();
-}
-
 /// UCX chooses by itself, so rank 0 says what came of it where that may be a surprise.
 void say_what_ucx_does(const transport::RouterOptions& router, const Logger& log) {
   if (router.transports != "ucx") return;
@@ -107,6 +99,14 @@ Rendezvous find_rendezvous(Config& config) {
   request.root_may_be_forwarded =
       !found.is_local && (is_a_name || root.empty() || !config.advertise_address.empty());
   return found;
+}
+
+std::string host_id_of(const Config& config, int rank) {
+  if (!config.host_id.empty()) return config.host_id;
+  if (transport::parse_emulation(config.emulate, rank).link) {
+    return "emulated-" + std::to_string(rank);
+  }
+  return machine_id();
 }
 
 JoinedJob join_job(Config& config, const Rendezvous& rendezvous) {

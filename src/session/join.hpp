@@ -21,6 +21,9 @@ struct Rendezvous {
 };
 Rendezvous find_rendezvous(Config& config);
 
+/// Returns the id of the host on which this process runs as `rank`.
+std::string host_id_of(const Config& config, int rank);
+
 struct JoinedJob {
   std::unique_ptr<boost::asio::io_context> context = std::make_unique<boost::asio::io_context>();
   std::unique_ptr<transport::ControlPlane> control;

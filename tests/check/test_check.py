@@ -60,10 +60,11 @@ def bits_with_a_fault(rank):
     check = _parts.Job(argparse.Namespace(compressor=SPEC, megabytes=0.25))
     check._device, reduce = rank.device, TersumSide._reduce
 
-    def faulty(side, backend, spec, gradient, device, runs):
-        result, *rest = reduce(side, backend, spec, gradient, device, runs)
+    def faulty(side, backend, spec, values, calls, runs):
+        (result, *rest), device = reduce(side, backend, spec, values, calls, runs), values.device
         # On GPUs all ranks are wrong alike, so only the CPU can tell.
-        if spec == SPEC and (device.type != "cpu" or (device == rank.device and rank.rank == 1)):
+        is_checked = spec == SPEC and result is not None
+        if is_checked and (device.type != "cpu" or (device == rank.device and rank.rank == 1)):
             result[7] += 0.1
         return result, *rest
 

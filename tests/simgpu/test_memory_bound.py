@@ -1,19 +1,30 @@
 """TERSUM_AUTO's estimate of a GPU's memory is an upper bound, whatever the model."""
 
 import importlib.util
+import os
+import re
 
 import pytest
+import tersum.torch
 import torch
 import torch.distributed as dist
 from memory_rank import Setup, measure
 from rank_processes import preload
+from tersum._exchange.sizes import Load, sizes_of
 from tersum.torch import _groups
 from tersum.torch._counters import Counters, Hosts
+from tersum.torch._gradients.exchange import Declared, Exchange
 from tersum.torch._gradients.pieces import Piece, PieceSums
 from tersum.torch._gradients.rules import Choice
 from tersum.torch._launcher import memory, sizes
 from tersum.torch._launcher.choices import Choices, Facts
+from tersum.torch._launcher.lines import report
+from tersum.torch._launcher.survey import Survey, voting_groups
+from tersum.torch._votes import Voters
 from tersum.torch._weights.delta import Deltas
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor, Shard
 
 preload("deepspeed.runtime.zero.stage3", "deepspeed.runtime.zero.muon.muon_optimizer")
 preload("deepspeed.module_inject.auto_ep_layer")
@@ -71,6 +82,43 @@ def test_a_gpu_holds_less_than_the_estimate(job, case):
     assert library + tensors <= estimate <= 2 * (library + tensors) + 64 * MIB
 
 
+def buffers_taken(rank, cases):
+    """Returns the bytes of the GPU that the exchanges of each load take, on new connections."""
+    found = []
+    for spec, dtype, has_owners, exchanges in cases:
+        backend, size = _groups.join(dist.group.WORLD, f"case {len(found)}"), 1 << 26
+        declared = [Declared("g", (rank.size * size,), dtype, 0)]
+        if has_owners:
+            declared = [Declared(f"g{at}", (size,), dtype, 0, at) for at in range(rank.size)]
+        before = torch.simgpu.ledger().device
+        KEPT.extend(Exchange(backend, Choice.of(spec), rank.device) for _ in range(exchanges))
+        for exchange in KEPT[-exchanges:]:
+            exchange.plan(declared)
+        found.append(torch.simgpu.ledger().device - before)
+    return found
+
+
+KEPT = []  # Nothing may be freed while the next load is measured.
+
+
+@pytest.mark.soak(but=["aabb"])
+@pytest.mark.parametrize("hosts", ["ab", "abc", "aabb", "aabbcc", "aab"])
+def test_the_library_knows_its_buffers_within_a_tenth(job, hosts):
+    cases = [(LEAN, torch.bfloat16, True, 3), (LEAN, torch.float32, True, 1)]
+    cases += [(LEAN, torch.bfloat16, False, 1), (MUON, torch.bfloat16, False, 3)]
+    cases += [("none", torch.bfloat16, True, 3), ("none", torch.float32, False, 1)]
+    environment = {"SIMGPU_DEVICES": "2", "SIMGPU_LAG_US": "0"}
+    ranks = job(buffers_taken, cases, hosts=hosts, backend="simnccl", environment=environment)
+    counts, wrong = tuple(map(hosts.count, sorted(set(hosts)))), []
+    for (spec, dtype, has_owners, exchanges), taken in zip(cases, map(max, zip(*ranks))):
+        elements = exchanges * len(hosts) << 26
+        load = Load(counts, 0, 0, spec, elements, elements * dtype.itemsize, exchanges, has_owners)
+        bound = sizes_of(load).exchange_bytes
+        print(f"{load}: {taken / MIB:.1f} of {bound / MIB:.1f} MiB")
+        wrong += [load] * (not taken <= bound <= (1.2 if hosts == "aab" else 1.1) * taken + 4 * MIB)
+    assert not wrong
+
+
 def taken_at_the_setup(rank, dtype, hosts, spec):
     """The library takes all its buffers when it plans, so no gradient need exist."""
     group, size, found = dist.group.WORLD, 1 << 27, []
@@ -99,7 +147,66 @@ def test_the_library_keeps_to_its_bound_for_a_large_model(job, hosts, dtype, spe
     for accumulation, taken in zip(("none", "local"), map(max, zip(*ranks))):
         bound = memory._library_bytes(facts, Choices(spec, "delta", accumulation), memory.USUAL)
         print(f"{accumulation}: {taken / MIB:.0f} of {bound / MIB:.0f} MiB")
-        assert bound / 2 < taken <= bound
+        assert bound / 1.2 < taken <= bound  # Slices that fuse gradients of fp32 would take more.
+
+
+class Experts(nn.Module):
+    """Its matrix may be cut along a dimension of a mesh, as for tensor or expert parallelism."""
+
+    def __init__(self, mesh, device):
+        super().__init__()
+        values = torch.zeros(8 if mesh is None else 4, 512, 512, device=device)
+        if mesh is not None:
+            values = DTensor.from_local(values, mesh, [Shard(0)], run_check=False)
+        self.w = nn.Parameter(values)
+
+
+def with_meshes(way, device):
+    """The last dimension of the grid lies inside a host, or with "-across" between the hosts."""
+    os.environ["LOCAL_RANK"] = str(device.index)
+    world = dist.init_device_mesh(device.type, (4,))
+    grid = dist.init_device_mesh(device.type, (2, 2), mesh_dim_names=("fsdp", "inner"))
+    if way == "hsdp-across":
+        grid = dist.DeviceMesh(device.type, [[0, 2], [1, 3]], mesh_dim_names=("copy", "shard"))
+    inner = grid["inner"] if way in ("tensor", "experts") else None
+    model = nn.Sequential(*(Experts(inner, device) for _ in range(3)))
+    model.append(Experts(inner if way == "tensor" else None, device))
+    mesh = grid["fsdp"] if inner is not None else world if way == "plain" else grid
+    for module in model[:3]:
+        fully_shard(module, mesh=mesh)
+    return fully_shard(model, mesh=world if way == "experts" else mesh)
+
+
+def announced_and_taken(rank, ways):
+    """Returns the bytes that the lines name for a host, and this GPU's expected and taken ones."""
+    chosen, kept, announced, expected = Choices(LEAN, "delta:share=gpu", "none"), [], 0, 0
+    for way in ways:
+        model = with_meshes(way, rank.device)
+        survey = Survey(Voters(voting_groups(model), rank.device), model, sizes.of(model, True))
+        for line in report._weights_line(report.Plan(survey, chosen)):
+            announced += 1e6 * float(re.search(r"take (\S+) MB on the GPUs of each host", line)[1])
+        expected += memory.shares_on_gpu(survey.facts, chosen)
+        kept.append(model)
+    taken = []
+    for weights in "delta", "delta:share=gpu":  # The buffers are the same for both.
+        reducers = [tersum.torch.compress(one, LEAN, weights=weights) for one in kept]
+        taken.append(torch.simgpu.ledger().device - torch.accelerator.memory_reserved())
+        for reducer in reducers:
+            reducer.close()
+    return announced, expected, taken[1] - taken[0]
+
+
+@pytest.mark.soak(but=["experts"])
+@pytest.mark.parametrize("ways", ["tensor", "experts", "hsdp", "hsdp-across", "plain tensor"])
+def test_the_first_lines_name_the_shares_that_the_gpus_hold(job, ways):
+    environment = {"SIMGPU_DEVICES": "2", "SIMGPU_LAG_US": "0"}
+    options = {"hosts": "aabb", "backend": "simnccl", "environment": environment}
+    (announced, expected, first), (_, _, second), *_ = job(
+        announced_and_taken, ways.split(), **options
+    )
+    assert (first > 0) == (ways != "hsdp")  # There the shards lie inside a host.
+    assert expected == pytest.approx(first, rel=0.02)
+    assert announced == pytest.approx(first + second, rel=0.02)
 
 
 # The embedding and the head have ten times the 7 * 256**2 elements of a layer.

@@ -28,6 +28,7 @@ from .._library import (
 from .._unused import note_exchange
 from .._work import Work
 from .checkpoint import Saved, about, copy_of
+from .sizes import Slices, slices_of
 
 
 class Planned(NamedTuple):
@@ -184,6 +185,10 @@ class KeptExchange:
             one.name: get("exchange_momentum", self._handle, ctypes.c_double, index)
             for index, one in enumerate(self.gradients)
         }
+
+    def slices(self) -> Slices:
+        """Returns the sizes with which the library works on the present plan."""
+        return slices_of(self._handle)
 
     def counters(self) -> Counter[str]:
         """Returns this rank's counters, such as steps and sent_bytes, summed over all plans."""

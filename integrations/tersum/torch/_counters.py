@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import collections
 import ctypes
-import os
-import socket
 from collections.abc import Iterable
-from pathlib import Path
 from typing import NamedTuple, Protocol
 
 import torch
@@ -15,6 +12,7 @@ import torch.distributed as dist
 
 from .. import _devices, _torch_private
 from .._communicator import _DELTA_PLACES
+from .._exchange.sizes import host_id
 from .._library import get
 from . import _groups
 from ._errors import translated
@@ -69,15 +67,8 @@ def duration(seconds: float) -> str:
 
 
 def _own_host() -> str:
-    """Returns a string that is the same for exactly the ranks on this host.
-
-    It is TERSUM_HOST_ID if that is set. If only TERSUM_EMULATE is set, each rank counts as a host.
-    """
-    if host := os.environ.get("TERSUM_HOST_ID"):
-        return host
-    if os.environ.get("TERSUM_EMULATE"):
-        return f"emulated-{dist.get_rank()}"
-    return socket.gethostname() + Path("/proc/sys/kernel/random/boot_id").read_text()
+    """Returns a string that is the same for exactly the ranks that share this rank's host."""
+    return host_id(dist.get_rank())
 
 
 def _spread_over(hosts: list[str], group: dist.ProcessGroup) -> Spread:

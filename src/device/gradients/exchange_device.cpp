@@ -34,12 +34,6 @@ int device_for_gradients() {
   return gpu::current_device();
 }
 
-/// The outbox has room for the slices of one credit, and for some that peers have started.
-std::size_t outbox_bytes(std::size_t credit_bytes) {
-  constexpr std::size_t kLeast = std::size_t{1} << 16, kMost = std::size_t{256} << 20;
-  return std::clamp(credit_bytes, kLeast, kMost) / 2 * 3;
-}
-
 /// A device compressor's state as the exchange keeps it.
 class DeviceState final : public CompressorState {
  public:

@@ -6,11 +6,9 @@
 #include <cstdint>
 #include <vector>
 
-namespace tersum::runtime {
+#include "src/exchange/sizes/device_sizes.hpp"
 
-/// With two, one slice is prepared while another one is reduced. Not more: each busy stream takes
-/// one of CUDA's few queues (most_held_streams()).
-inline constexpr std::size_t kSliceStreams = 2;
+namespace tersum::runtime {
 
 /// What one slice needs on this rank, in bytes.
 struct SliceMemory {

@@ -5,10 +5,12 @@ import types
 
 import pytest
 import torch
+from tersum._exchange.sizes import Load, sizes_of
 from tersum.torch._budget import USUAL, Budget
+from tersum.torch._counters import amount
 from tersum.torch._launcher import auto, choices, memory
 from tersum.torch._launcher.choices import ONLY_WEIGHTS, PLAIN, Choices, Facts
-from tersum.torch._launcher.sizes import GradientSizes, WeightSizes
+from tersum.torch._launcher.sizes import GradientSizes, Part, WeightSizes
 from tersum.torch._trial import CHANGED, GATHER, REDUCE, UNCHANGED, Result
 
 LEAN, EF, M = "preset:lean", "topk:ratio=0.1+ef", 1 << 20
@@ -63,7 +65,7 @@ REPLICATED = TIMED._replace(weights=None)
         (REPLICATED._replace(shards=5), ONLY_WEIGHTS, 6),
         (REPLICATED, PLAIN, 3 * 2 * 4 + 0.015),
         (REPLICATED, ONLY_LEAN, 3 * 2 * (0.1 * 4 + 0.9) + 0.015),
-        (REPLICATED, LEAN_LOCAL, 2.6 + 0.015 + 2 * 3 / 12 / 2),
+        (weights(TIMED, gathers=0, trained=0), LEAN_LOCAL, 2.6 + 0.015 + 2 * 3 / 12 / 2),
         (gradients(REPLICATED, on_gpus=False), LEAN_LOCAL, 2.6 + 0.015),
         (gradients(REPLICATED, owners_in_flight=0.5), PLAIN, 24 * 2 + 0.015),
         (gradients(REPLICATED, owners_in_flight=0.1), PLAIN, 24 * 4 + 0.015),
@@ -140,79 +142,133 @@ def test_the_variables_are_quoted_for_a_shell():
     assert Choices("a b", "delta", "none").as_variables(False) == "TERSUM_COMPRESSOR='a b'"
 
 
-# The terms are held gradients, the pool's rounding, elements in flight, the outbox, and the rest.
+def of_library(facts, chosen):
+    return memory._library_bytes(facts, chosen, USUAL) / M
+
+
+# The terms are what Python holds on the way, and then residuals or shares.
 @pytest.mark.parametrize(
     ("facts", "chosen", "mebibytes"),
     [
-        (SMALL, PLAIN, 0),
-        (gradients(SMALL, on_gpus=False), ALL, 0),
-        (SMALL, ONLY_LEAN, 30 + 8 + 70 + 96),
-        (SMALL._replace(ranks_on_host=1), LEAN_DELTA, 30 + 8 + 70),
-        (SMALL, ONLY_EF, 204 + 16 * 10),
-        (SMALL, Choices(f"{EF}+momentum=0.9", "none", "none"), 204 + 32 * 10),
-        (SMALL, LEAN_DELTA, 204 + 8.6 * 16),
-        (SMALL, Choices(LEAN, "delta:share=gpu", "none"), 204 + 8.6 * 16 + 24 / 2),
-        (SMALL, LEAN_LOCAL, 50 + 20 + 8 + 70 + 96),
-        (SMALL, Choices(LEAN, "none", "local:share=gpu"), 244 + 20 / 2),
-        (SMALL, ONLY_WEIGHTS, 24 + 8 + 8.6 * 16),
-        (SMALL._replace(hosts=32, ranks=65), ONLY_WEIGHTS, 24 + 8 + 8.6 * 33),
-        (weights(SMALL, size=999 * M), ONLY_WEIGHTS, 200 + 16 + 8 + 8.6 * 16),
-        (weights(SMALL._replace(is_deepspeed=True), size=999 * M), ONLY_WEIGHTS, 64 + 8 + 8.6 * 16),
-        (SMALL._replace(hosts=1), LEAN_DELTA, 30 + 8 + 70),
-        (gradients(SMALL._replace(hosts=1), is_all_reduced=True), ONLY_LEAN, 108 + 384),
-        (gradients(SMALL._replace(hosts=1, ranks_on_host=8), is_scattered=False), ONLY_LEAN, 620),
-        (LARGE, ONLY_LEAN, 256 + 8 + 7 * 40 + 96),
-        (LARGE, LEAN_LOCAL, 50 + 32 + 8 + 280 + 96),
-        (LARGE._replace(hosts=10), ONLY_LEAN, 640 + 2 * 1.2 * 8),
-        (gradients(LARGE, without_window=100 * M), ONLY_LEAN, 640 + 100),
-        (gradients(LARGE, slice_bytes=4 * M, credit_bytes=8 * M), ONLY_LEAN, 256 + 8 + 42 + 12),
-        (gradients(SMALL, credit_bytes=512 * M), ONLY_LEAN, 108 + 384),
-        (gradients(SMALL, held=400 * M), ONLY_EF, 400 + 174 + 160),  # No window limits it.
+        (SMALL, ONLY_LEAN, 30),
+        (SMALL, ONLY_EF, 30 + 16 * 10),
+        (SMALL, Choices(f"{EF}+momentum=0.9", "none", "none"), 30 + 32 * 10),
+        (SMALL, LEAN_DELTA, 30),
+        (SMALL, Choices(LEAN, "delta:share=gpu", "none"), 30 + 24 / 2),
+        (SMALL, LEAN_LOCAL, 50 + 20),
+        (SMALL, Choices(LEAN, "none", "local:share=gpu"), 70 + 20 / 2),
+        (SMALL, ONLY_WEIGHTS, 24),
+        (weights(SMALL, size=999 * M), ONLY_WEIGHTS, 200 + 16),
+        (weights(SMALL._replace(is_deepspeed=True), size=999 * M), ONLY_WEIGHTS, 64),
+        (LARGE, ONLY_LEAN, 256),
+        (LARGE, LEAN_LOCAL, 50 + 32),
+        (gradients(LARGE, without_window=100 * M), ONLY_LEAN, 256 + 100),
+        (gradients(SMALL, held=400 * M), ONLY_EF, 400 + 160),  # No window limits it.
     ],
 )
 def test_a_gpu_holds_the_buffers_residuals_and_shares(facts, chosen, mebibytes):
-    assert memory.gpu_bytes(facts, chosen) / M == pytest.approx(mebibytes)
+    assert memory.gpu_bytes(facts, chosen) / M - of_library(facts, chosen) == mebibytes
+
+
+def test_the_plain_job_and_cpus_take_nothing_of_a_gpu():
+    assert memory.gpu_bytes(SMALL, PLAIN) == 0
+    assert memory.gpu_bytes(gradients(SMALL, on_gpus=False), ALL) == 0
+
+
+def test_each_group_has_its_own_buffers_and_its_own_share():
+    """Experts lie in groups with one rank on each host, and all else in a group of all ranks."""
+    parts = [Part(4, 100 * M, 0, 50 * M), Part(2, 900 * M, 30 * M, 450 * M)]
+    facts = weights(gradients(LARGE, parts=parts, credit_bytes=8 * M), parts=parts)
+    expected = 0
+    for on_hosts, size, exchanges in ((2, 2), 100 * M, 1), ((1, 1), 900 * M, 30):
+        load = Load(on_hosts, 0, 8 * M, LEAN, size // 2, size, exchanges, True, False, size)
+        expected += sizes_of(load).exchange_bytes + sizes_of(load).delta_bytes
+    assert of_library(facts, LEAN_DELTA) == expected / M
+    assert memory.share_bytes(facts, "delta") == (100 / 2 + 900) * M
+    assert memory.host_bytes(facts, LEAN_DELTA) == (100 + 2 * 900) * M
+    assert memory.share_bytes(facts, "local") == (100 / 2 + 900) * M
+
+
+def test_rules_for_other_compressors_get_room():
+    assert of_library(gradients(LARGE, has_rules=True), ONLY_LEAN) > of_library(LARGE, ONLY_LEAN)
 
 
 HALF = Budget(128 * M, 100 * M, 8 * M, 32 * M)
 
 
 @pytest.mark.parametrize(
-    ("facts", "chosen", "room", "expected"),
+    ("facts", "chosen", "spare", "expected"),
     [
-        (LARGE, ONLY_LEAN, 640, USUAL),
-        (LARGE, ONLY_LEAN, 639, HALF),
-        (LARGE, ONLY_LEAN, 0, Budget(4 * M, 200 * M / 64, M // 4, M)),
-        (gradients(LARGE, slice_bytes=16 * M), ONLY_LEAN, 639, HALF._replace(slice_bytes=0)),
-        (gradients(LARGE, credit_bytes=64 * M), ONLY_LEAN, 639, HALF._replace(credit_bytes=0)),
-        (SMALL, ONLY_EF, 364, USUAL),
-        (SMALL, ONLY_EF, 363, HALF),
-        (gradients(LARGE, held=30 * M), ONLY_EF, 1000, HALF),  # Buffers keep a quarter.
-        (gradients(LARGE, without_window=400 * M), ONLY_LEAN, math.inf, HALF),  # over a gigabyte
+        (LARGE, ONLY_LEAN, 0, USUAL),
+        (LARGE, ONLY_LEAN, -1, HALF),
+        (LARGE, ONLY_LEAN, -math.inf, Budget(4 * M, 200 * M / 64, M // 4, M)),
+        (gradients(LARGE, slice_bytes=16 * M), ONLY_LEAN, -1, HALF._replace(slice_bytes=0)),
+        (gradients(LARGE, credit_bytes=64 * M), ONLY_LEAN, -1, HALF._replace(credit_bytes=0)),
+        (SMALL, ONLY_EF, 0, USUAL),
+        (SMALL, ONLY_EF, -1, HALF),
+        (gradients(LARGE, held=30 * M), ONLY_EF, -15_400, HALF),  # Buffers keep a quarter.
+        (gradients(LARGE, without_window=500 * M), ONLY_LEAN, math.inf, HALF),  # over a gigabyte
         (LARGE._replace(hosts=1), ONLY_LEAN, math.inf, USUAL),
     ],
 )
-def test_the_budget_is_halved_until_it_fits(facts, chosen, room, expected):
-    assert memory.budget_for(facts._replace(gpu_room=room * M), chosen) == expected
+def test_the_budget_is_halved_until_it_fits(facts, chosen, spare, expected):
+    """The GPU has so many MiB more than the usual budget needs."""
+    room = max(0, memory.gpu_bytes(facts, chosen) + spare * M)
+    assert memory.budget_for(facts._replace(gpu_room=room), chosen) == expected
 
 
 def test_a_share_moves_to_the_gpu_if_it_fits_and_is_not_fixed():
-    """Buffers take 381.6 MiB. On the GPU, the shares take 12 and 10 more."""
+    """On the GPU, the shares take 12 and 10 MiB beside the buffers."""
 
-    def moved(room, fixed=OPEN, facts=SMALL):
-        return memory.with_shares_on_gpu(facts._replace(gpu_room=room * M), ALL, fixed)[1:]
+    def moved(spare, fixed=OPEN, facts=SMALL):
+        room = memory.gpu_bytes(SMALL, ALL) + spare * M
+        return memory.with_shares_on_gpu(facts._replace(gpu_room=room), ALL, fixed)[1:]
 
-    assert moved(404) == ("delta:share=gpu", "local:share=gpu")
-    assert moved(403) == ("delta:share=gpu", "local")
-    assert moved(393) == moved(404, Choices(weights="delta")) == ("delta", "local:share=gpu")
-    assert moved(391) == moved(404, facts=gradients(SMALL, on_gpus=False)) == ("delta", "local")
+    assert moved(22) == ("delta:share=gpu", "local:share=gpu")
+    assert moved(21) == ("delta:share=gpu", "local")
+    assert moved(11) == moved(22, Choices(weights="delta")) == ("delta", "local:share=gpu")
+    assert moved(9) == moved(22, facts=gradients(SMALL, on_gpus=False)) == ("delta", "local")
 
 
 def test_an_untrained_model_gets_a_quarter_of_the_room_but_at_least_what_it_needs():
-    least = 200 / 64 * 9 / 8 + 8 + 8.6 * 2
-    for room, expected in (400, 100), (40, least), (20, 20):
+    least = 200 / 64 * 9 / 8 + sizes_of(Load((2, 2), M // 4, weight_bytes=1)).delta_bytes / M
+    for room, expected in (400, 100), (2 * least, least), (least / 2, least / 2):
         found = memory.room_before_training(SMALL._replace(gpu_room=room * M))
         assert found / M == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("facts", "chosen", "spare", "mebibytes"),
+    [
+        (LARGE, LEAN_DELTA, 0, 256),
+        (gradients(LARGE, without_window=100 * M), LEAN_DELTA, 0, 256),
+        (LARGE, LEAN_DELTA, -1, 128),
+        (gradients(LARGE, held=0, is_scattered=False), ONLY_LEAN, 999, 48),  # as under DDP
+        (gradients(LARGE, held=0, is_scattered=False), ONLY_LEAN, 5, 5),
+        (SMALL, ONLY_EF, 0, 48 / 9),  # Each byte of bf16 has eight of residuals.
+    ],
+)
+def test_a_trial_gets_the_budget_and_the_memory_of_the_takeover(facts, chosen, spare, mebibytes):
+    facts = facts._replace(gpu_room=memory.gpu_bytes(facts, chosen) + spare * M)
+    budget, size = memory.for_trial(facts, chosen, chosen.weights)
+    assert budget == memory.budget_for(facts, chosen) and size / M == pytest.approx(mebibytes)
+
+
+def test_a_trial_leaves_room_for_the_buffers_of_uncompressed_gradients():
+    facts = LARGE._replace(gpu_room=memory.gpu_bytes(LARGE, ONLY_LEAN))
+    assert of_library(facts, PLAIN) > of_library(facts, ONLY_LEAN)
+    assert memory.for_trial(facts, ONLY_LEAN, "none")[1] + of_library(facts, PLAIN) * M == (
+        facts.gpu_room
+    )
+
+
+def test_a_host_sends_the_trials_share_of_each_byte():
+    traffic = {"none": 0.75, LEAN: 0.2, CHANGED: 0.06, UNCHANGED: 0.001}
+    of_pass = 2 * (0.1 * 0.75 + 0.9 * 0.2)
+    assert choices.step_bytes(TIMED, ONLY_LEAN, traffic) == pytest.approx(
+        1e9 * (3 * of_pass + 13.5)
+    )
+    assert choices.step_bytes(TIMED, ALL, traffic) == pytest.approx(1e9 * (of_pass + 0.06 + 0.017))
 
 
 def test_a_gpu_gives_under_5_percent_and_at_most_four_fifths_of_what_is_free(monkeypatch):
@@ -270,15 +326,20 @@ def test_a_model_that_is_left_alone_hears_why_and_what_overrules_that():
         "TERSUM_AUTO=none chooses nothing lossy",
     ]
     result = Result({}, {}, {}, {}, 125e6, "NCCL", ("ib0",), 0)
-    assert reason(TIMED, LEAN, result=result) == [  # It names the fastest: 5.6 s against 66.
+    assert reason(TIMED, LEAN, result=result) == [  # It names the fastest.
         "there is no clear gain",
-        "in the trial, Tersum (ib0, 1 Gbit/s) took 8 % of NCCL's time",
-        add,
+        "in the trial, Tersum (ib0, 1 Gbit/s) took 8 % of NCCL's time: "
+        "5.6 s for a step's exchange, against 66 s",
+        f"add TERSUM_COMPRESSOR={LEAN} TERSUM_TORCH_WEIGHTS=delta:share=gpu "
+        "TERSUM_TORCH_ACCUMULATION=local:share=gpu to take it over all the same",
     ]
-    # The smallest budget needs 30 + 8 + 4.375 + 1.5 MiB, and the residuals 160.
-    shortage, override = reason(SMALL._replace(weights=None, gpu_room=1e6), EF)
-    assert shortage.startswith(f"TERSUM_COMPRESSOR={EF} would need 213.8 MB of a GPU, and only 1.0")
-    assert override == f"if each GPU has 213.8 MB to spare, add TERSUM_COMPRESSOR={EF}"
+    assert reason(TIMED._replace(passes=1), "none", result=result)[-1] == (
+        "add TERSUM_TORCH_WEIGHTS=delta:share=gpu to take it over all the same"
+    )
+    tight = SMALL._replace(weights=None, gpu_room=1e6)
+    (shortage, override), size = reason(tight, EF), amount(memory.gpu_bytes(tight, ONLY_EF))
+    assert shortage.startswith(f"TERSUM_COMPRESSOR={EF} would need {size} of a GPU, and only 1.0")
+    assert override == f"if each GPU has {size} to spare, add TERSUM_COMPRESSOR={EF}"
 
 
 def test_the_notes_name_what_the_user_has_fixed_and_what_is_not_used():
@@ -286,6 +347,10 @@ def test_the_notes_name_what_the_user_has_fixed_and_what_is_not_used():
     fsdp = on_cpus._replace(is_deepspeed=False)
     assert decision(LEAN)._notes(on_cpus, LEAN_DELTA) == []
     assert decision("none")._notes(on_cpus, DENSE_DELTA) == []
+    assert decision(LEAN)._notes(on_cpus, ONLY_LEAN) == [
+        "TERSUM_TORCH_WEIGHTS=delta is not used: in the trial, a step's exchange took 11 s with "
+        "it, and 44 s without"
+    ]
     for chosen in DENSE_DELTA, ONLY_WEIGHTS:
         assert decision(LEAN)._notes(on_cpus, chosen) == [
             f"{LEAN} is not used: it would save less than a fifth of that time"

@@ -1,19 +1,24 @@
 """The sizes that TERSUM_AUTO reads from a model, and the facts on which its ranks agree."""
 
+import ctypes
 import functools
 import math
 import os
+import re
 import sys
 import types
+from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
 from rank_processes import run_ranks
 from tersum.torch import _groups
+from tersum.torch._counters import Counters, Hosts
 from tersum.torch._launcher import memory, sizes
 from tersum.torch._launcher.survey import Survey
 from tersum.torch._votes import Voters
+from tersum.torch._weights.delta import Deltas
 from torch import nn
 from torch.distributed import fsdp
 
@@ -117,8 +122,8 @@ def check_survey_of_replicas(rank):
 
 
 def check_host_room(rank):
-    """The tightest host has 1 MB. The first has two ranks, whose optimizers will grow."""
-    memory.get = lambda *_: 10**6 + 1000 * (3 - rank)
+    """Each host has 1 MB. The first has two ranks, whose optimizers will grow."""
+    memory.get = lambda *_: 10**6
     room = functools.partial(memory.host_room, [layers()], [_groups.backend_of()])
     assert room() == 10**6 - 2 * 12 * TRAINED / 2
     assert room(to_train=20_000) == 10**6 - 2 * 16 * 20_000 / 2
@@ -136,6 +141,30 @@ def check_all(me):
 @pytest.mark.soak
 def test_ddp_and_fsdp_models_have_their_sizes_and_the_tightest_rank_counts():
     run_ranks(check_all, hosts="aabc", backend="gloo")
+
+
+def hosts_in_containers(me):
+    """Returns Python's hosts and the library's, and the room of a host, for ranks in containers."""
+    ipc_namespace = 0x0800_0000
+    if me.rank > 1 and ctypes.CDLL(None).unshare(ipc_namespace) != 0:
+        os.environ["TERSUM_HOST_ID"] = f"container {me.rank}"  # Only root may make a namespace.
+    dist.init_process_group("gloo")
+    model = fsdp2(4)
+    facts = Survey(Voters([dist.group.WORLD]), model, sizes.of(model, is_trained=True)).facts
+    deltas = Deltas(dist.group.WORLD, Hosts(), Counters(), {}, me.device)
+    deltas.all_gather(
+        "w", torch.empty(4 << 20, dtype=torch.uint8), torch.ones(1 << 18).view(torch.uint8)
+    ).wait()
+    counted = deltas.statistics()
+    deltas.close()
+    return facts.weight_parts[0].on_hosts, counted["link_sent_bytes"], counted["capacity_bytes"]
+
+
+def test_containers_of_one_machine_are_hosts_and_share_its_memory():
+    available = int(re.search(r"MemAvailable: +(\d+)", Path("/proc/meminfo").read_text())[1]) << 10
+    for on_hosts, sent, capacity in run_ranks(hosts_in_containers, ranks=4, backend=None):
+        assert on_hosts == (2, 1, 1) and round(sent / 2**20) == 2  # Two other hosts get its part.
+        assert 0 < capacity < 1.5 * available / 4 / 2
 
 
 class Engine(nn.Module):

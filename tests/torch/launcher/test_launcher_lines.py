@@ -23,6 +23,7 @@ SECONDS = {REDUCE: 3, GATHER: 1, "none": 3, LEAN: 1, CHANGED: 0.2, UNCHANGED: 0}
 ERRORS = {"none": 0.003, LEAN: 0.1, EXACT: 0.003, "bf16+lossless": 0.004, "bf16": 0.003}
 BITS = {LEAN: 4.27, EXACT: 11.2, "bf16+lossless": 11.2, "bf16": 16}
 RESULT = Result(SECONDS, ERRORS, BITS, {REDUCE: 2e-3, GATHER: 1e-3}, 0, "NCCL", ("a", "b"), 10**6)
+RESULT = RESULT._replace(traffic={"none": 0.5, LEAN: 0.1, CHANGED: 0.04, UNCHANGED: 0})
 
 
 def plan(*chosen, result=RESULT, hosts=2, weights=WEIGHTS, **gradients):
@@ -77,10 +78,12 @@ def test_a_compressor_that_saves_no_time_gets_a_warning():
         "Warning: compression saves no time on this link",
         took.format(100, "with 1.00 MB"),
     )
-    again = plan(LEAN, result=RESULT._replace(sent=0))
-    assert report._trial_lines(again, False) == [took.format(50, "before")]
-    assert report._trial_lines(plan("none"), False) == [whole, warning]
-    assert report._trial_lines(plan("none"), True) == [whole]
+    expects = "it expects {} s for a step's exchange, against 12000 s, and a host to send {} kB"
+    again, dense = plan(LEAN, result=RESULT._replace(sent=0)), expects.format(12000, 3.0)
+    lines = [took.format(50, "before"), expects.format(6000, 1.8)]
+    assert report._trial_lines(again, False) == lines
+    assert report._trial_lines(plan("none"), False) == [whole, dense, warning]
+    assert report._trial_lines(plan("none"), True) == [whole, dense]
     assert report._trial_lines(plan("none", result=None, hosts=1), True) == []
     assert report._trial_lines(plan(LEAN, result=None), False) == []
 

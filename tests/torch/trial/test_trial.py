@@ -17,8 +17,10 @@ import torch.distributed as dist
 from launching import launch
 from places import PROGRAMS
 from rank_processes import run_ranks
+from tersum._exchange.sizes import Load, sizes_of
 from tersum._paths import program
 from tersum.torch import _groups, _trial
+from tersum.torch._budget import Budget
 from tersum.torch._gradients.exchange import Exchange
 from tersum.torch._votes import Objection, Voters
 from tersum.torch._weights.delta import Deltas
@@ -152,15 +154,22 @@ def borrowed(rank, shape):
         ("aa", _trial.Shape(torch.float32, 10**9, (LEAN,))),
     ],
 )
-def test_it_borrows_little_and_leaves_the_generators_alone(device, hosts, shape):
+def test_it_borrows_what_it_may_and_leaves_the_generators_alone(device, hosts, shape):
     if device == "cuda":
         pytest.skip("it needs the ledger of the simulated GPU")
     backend = "gloo" if device == "cpu" else "simnccl"
     environment = {"SIMGPU_DEVICES": "2", "SIMGPU_LAG_US": "0"}
     options = {"hosts": hosts, "device": device, "backend": backend, "environment": environment}
+    counts = tuple(map(hosts.count, sorted(set(hosts))))
+    load = Load(counts, 2 << 20, 4 << 20, LEAN, 10**9 // shape.dtype.itemsize, 10**9)
+    library = sizes_of(load._replace(has_owners=shape.is_scattered, weight_bytes=10**9))
+    shape = shape._replace(
+        most_bytes=16 << 20, budget=Budget(slice_bytes=2 << 20, credit_bytes=4 << 20)
+    )
     for most, kept in run_ranks(borrowed, shape, **options):
         print(f"borrowed {most} bytes, and kept {kept}")
-        assert most <= 64e6 and kept <= 1e6
+        assert most <= shape.most_bytes + library.exchange_bytes + library.delta_bytes
+        assert kept <= 1e6
 
 
 def held_after_tersums_side(rank):
@@ -189,17 +198,10 @@ def test_it_borrows_for_one_side_at_a_time(device):
         assert held <= 1e6
 
 
-def rounds_of_the_timed_delta(rank):
-    with mock.patch.object(_trial.tersum, "Deltas", side_effect=_trial.tersum.Deltas) as made:
-        try_out(SHARDED._replace(gradient_bytes=0, deltas=("delta",)), rank.device)
-    return made.call_args.args[-1].slice_bytes
-
-
 def test_delta_is_timed_as_a_fine_tuning_would_use_it():
-    """With small rounds and half of the weights changed, a GPU's delta looks slower than NCCL."""
-    assert run_ranks(rounds_of_the_timed_delta, hosts="ab", backend="gloo") == [16 << 20] * 2
+    """With half of the weights changed, delta would look slower than it is."""
     side = types.SimpleNamespace(shape=SHARDED)
-    before, after = (_trial.TersumSide.weights(side, 100_000, steps) for steps in (0, 1))
+    before, after = (_trial.TersumSide.weights(side, steps) for steps in (0, 1))
     assert 0.1 < (before != after).float().mean() < 0.25
 
 

@@ -29,7 +29,10 @@ def test_results_are_compared_by_relative_norm_or_by_bits():
         values = torch.tensor([0.0, math.nan, 1.0], dtype=dtype)
         assert common.is_identical(values, values.clone())
         assert not common.is_identical(values[:1], -values[:1])
-    assert common.repeated(torch.arange(3), 7).tolist() == [0, 1, 2, 0, 1, 2, 0]
+    filled = common.fill(torch.empty(7), torch.arange(3.0))
+    assert filled.tolist() == [0, 1, 2, 0, 1, 2, 0] and common.repeats(filled, torch.arange(3.0))
+    filled[6] = -0.0
+    assert not common.repeats(filled, torch.arange(3.0))
 
 
 @pytest.mark.parametrize(("durations", "expected"), [([3], 30), ([1, 5, 4, 6], 40)])
@@ -50,24 +53,59 @@ def side_of(shape, device=CPU, **measured):
 
 
 @pytest.mark.parametrize(
-    ("device", "link", "model_bytes", "round_bytes", "most_bytes", "expected"),
+    ("device", "link", "model_bytes", "most_bytes", "expected"),
     [
-        ("cpu", math.inf, 10**9, 16 * M, 32 * M, 3 * M),
-        ("cpu", math.inf, 2 * M, 0, 32 * M, 2 * M),
-        ("cpu", math.inf, 1, 0, 32 * M, M),
-        ("cpu", 1e7, 10**9, 0, 32 * M, 3 * 1e7 * (0.02 + 4 * 0.01)),
-        ("cpu", 1, 10**9, 0, 32 * M, 4 * 2 * 16_680),  # four times the elements that are checked
-        ("cuda", math.inf, 10**9, 0, 32 * M, 8 * M),
-        ("cuda", math.inf, 10**9, 5 * M, 32 * M, 10 * M),
-        ("cuda", math.inf, 10**9, 16 * M, 20 * M, 20 * M),
+        ("cpu", math.inf, 10**9, 32 * M, 3 * M),
+        ("cpu", math.inf, 2 * M, 32 * M, 2 * M),
+        ("cpu", math.inf, 1, 32 * M, M),
+        ("cpu", 1e7, 10**9, 32 * M, 3 * 1e7 * (0.02 + 4 * 0.01)),
+        ("cpu", 1, 10**9, 32 * M, 4 * 2 * 16_680),  # four times the elements that are checked
+        ("cuda", math.inf, 10**9, 32 * M, 8 * M),
+        ("cuda", math.inf, 10**9, 5 * M, 5 * M),
     ],
 )
-def test_a_timed_call_fills_the_link_within_its_limits(
-    device, link, model_bytes, round_bytes, most_bytes, expected
+def test_a_brief_call_fills_the_link_within_its_limits(
+    device, link, model_bytes, most_bytes, expected
 ):
     shape, row = DDP._replace(most_bytes=most_bytes), 4 * common.ROW
     side = side_of(shape, torch.device(device), link=link, _round_trip=0.01)
-    assert side._timed_count(torch.bfloat16, model_bytes, round_bytes) == expected // 2 // row * row
+    assert side._brief_call(torch.bfloat16, model_bytes) == (expected // 2 // row * row, 1, 1)
+
+
+@pytest.mark.parametrize(
+    ("gigabits", "seconds", "model", "call", "memory", "expected"),
+    [
+        (25, 0.003, 2200, 88, 200, (88, 5, 2)),  # the layers of 1.1 B parameters
+        (25, 0.003, 16_000, 436, 256, (128, 4, 2)),  # Those of 8 B exceed the window.
+        (25, 0.003, 2200, 0, 48, (24, 21, 2)),  # One call has all.
+        (25, 0.003, 2200, 10, 200, (10, 32, 8)),
+        (25, 0.003, 40, 88, 200, (20, 2, 2)),
+        (25, 0.02, 2200, 88, 200, (50, 2, 2)),  # A slow device may take a quarter of a second.
+        (25, 0.2, 2200, 88, 200, None),
+        (25, 0.0003, 2200, 88, 200, None),  # The brief call has filled the link.
+        (1, 0.01, 2200, 88, 200, None),  # The link is too slow.
+        (25, 0.003, 10, 88, 200, None),
+    ],
+)
+def test_calls_like_the_jobs_follow_as_far_as_they_can_tell_more(
+    gigabits, seconds, model, call, memory, expected
+):
+    """Sizes are in MiB. The brief call has had 8, and has sent 1."""
+    side = side_of(DDP._replace(most_bytes=memory * M), link=125e6 * gigabits)
+    brief = _trial.tersum._Timing(8 * M, seconds, M)
+    calls = side._calls_of_job(torch.bfloat16, model * M, call * M, brief)
+    assert (calls and (round(2 * calls.elements / M), *calls[1:])) == expected
+
+
+def test_no_more_calls_are_in_flight_than_have_a_tensor():
+    events = []
+
+    def start(index):
+        events.append(f"+{index}")
+        return SimpleNamespace(wait=lambda: events.append(f"-{index}"))
+
+    _trial.tersum._overlapped(start, _trial.tersum._Calls(1, number=3, in_flight=2))
+    assert " ".join(events) == "+0 +1 -0 +0 -1 -0"
 
 
 @pytest.mark.parametrize(
@@ -140,7 +178,7 @@ def test_a_trial_times_each_way_once_and_leaves_no_file(tmp_path):
 def compares(me):
     """Returns the problems with averages that are off in different ways."""
     ours, found = TersumSide(None, dist.group.WORLD, DDP, CPU), []
-    exact = (common.normal(ours.count, 0) + common.normal(ours.count, 1)) / 2
+    exact = (common.normal(0) + common.normal(1))[: ours.count] / 2
     spike = exact.clone()
     spike[7] += 1e-3
     ours.own_errors = {LEAN: 0.1}  # Twice that is 14.2 %, and half as much again is allowed.
@@ -152,8 +190,8 @@ def compares(me):
     ):
         ours.averages = {spec: average}
         found.append(BackendSide(ours, "Gloo")._compare_gradients())
-    right = ours.weights(ours.count)
-    ours.weights = lambda _: right * (1 + me.rank)
+    right = ours.weights()
+    ours.weights = lambda: right * (1 + me.rank)
     return [*found, BackendSide(ours, "Gloo")._compare_weights()]
 
 

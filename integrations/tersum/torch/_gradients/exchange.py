@@ -21,6 +21,7 @@ from ... import _devices
 from ..._arrays import Array
 from ..._exchange import checkpoint as _checkpoint
 from ..._exchange.kept import KeptExchange, Options, Planned
+from ..._exchange.sizes import Slices
 from ..._library import WaitingGradient
 from ..._tensors import ELEMENT_TYPES, array_of
 from .._budget import USUAL, Budget
@@ -414,6 +415,10 @@ class Exchange:
         """
         if not self.is_stateful and self._backend.rank() == 0 and has_residuals():
             _warn_of_dropped_residuals()
+
+    def slices(self) -> Slices:
+        """Returns the sizes with which the library works on the present plan."""
+        return self._kept.slices()
 
     def counters(self) -> Counter[str]:
         """Returns this rank's counts of bytes sent and the like, summed over all plans so far."""

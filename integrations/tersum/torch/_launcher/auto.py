@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 from .. import _agreement, _groups, _weights
 from .._attach import Options, others, support
 from .._budget import Budget
+from .._counters import duration
 from .._errors import InvalidError
 from .._gradients import local
 from .._votes import Objection, Voters
@@ -145,8 +146,7 @@ class Decision:
         If a choice could pay, it connects the ranks, and finds out how much room the hosts have.
         """
         wanted = self._fitting(facts)
-        with_delta = any(_weights.is_delta(one.weights) for one in wanted)
-        survey.try_out([one.compressor for one in wanted], with_delta)
+        survey.try_out(facts, wanted, self._fixed)
         facts = facts._replace(seconds=survey.facts.seconds)
         if choices.best_of(facts, wanted) == PLAIN and not self._is_asked_for:
             return facts
@@ -217,6 +217,14 @@ class Decision:
         is_dense = chosen.compressor in (NONE, BACKEND)
         if is_dense and self._spec != NONE and not (self._fixed.compressor or notes[0]):
             notes.append(f"{self._spec} is not used: it would save less than a fifth of that time")
+        with_delta = chosen._replace(weights=_weights.DELTA)
+        is_open = facts.weights is not None and not (self._fixed.weights or notes[0])
+        if is_open and chosen.weights == NONE and choices.is_tried(facts, with_delta):
+            times = [duration(choices.step_seconds(facts, one)) for one in (with_delta, chosen)]
+            notes.append(
+                f"{memory.assignments(with_delta, chosen)} is not used: in the trial, a step's "
+                f"exchange took {times[0]} with it, and {times[1]} without"
+            )
         if given := [name for name, value in zip(choices.VARIABLES, self._fixed) if value]:
             names = " and ".join(filter(None, [", ".join(given[:-1]), given[-1]]))
             notes.insert(0, f"{AUTO} has kept your {names}")
@@ -234,7 +242,10 @@ class Decision:
         elif survey.result is not None:
             others = [one for one in self._fitting(facts) if one != PLAIN]
             fastest = min(others, key=functools.partial(choices.step_seconds, facts))
-            reason = f"there is no clear gain\n{report.comparison(survey, fastest)}"
+            placed = memory.with_shares_on_gpu(facts, fastest, self._fixed)
+            override = memory.assignments(placed, PLAIN)
+            times = report.comparison(survey, fastest)
+            return f"there is no clear gain\n{times}\nadd {override} to take it over all the same"
         elif facts.hosts == 1:
             reason = "its ranks share one host"
             if not facts.gradients.on_gpus:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import math
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from .._counters import duration
@@ -18,7 +18,7 @@ from .._link import LEAST_GAIN
 from .._trial import CHANGED, GATHER, REDUCE, UNCHANGED
 from .._weights import DELTA, is_delta
 from .._weights import VARIABLE as WEIGHTS
-from .sizes import GradientSizes, WeightSizes
+from .sizes import GradientSizes, Part, WeightSizes
 
 NONE = "none"
 BACKEND = "backend"  # stands in place of a compressor if the job's backend keeps the gradients
@@ -60,7 +60,7 @@ class Facts(NamedTuple):
     passes: int  # so many backward passes of a step would cross the link
     ranks_on_host: int
     is_deepspeed: bool = True  # Under FSDP a program could tell local accumulation by its .grad.
-    fewest_ranks_on_host: int = 1
+    fewest_ranks_on_host: int = 0  # 0: all hosts have the same number
     shards: int = 1  # That group reduces one of so many shards of the gradients.
     gpu_room: float = math.inf  # the bytes that Tersum may take
     host_room: float = math.inf
@@ -70,6 +70,50 @@ class Facts(NamedTuple):
     def can_gain(self) -> bool:
         """Whether there is a link to relieve. Between the CPUs of one host there is none."""
         return self.hosts > 1 or (self.gradients.on_gpus and self.ranks > 1)
+
+    def _placed(self, parts: Sequence[Part]) -> list[Part]:
+        """Returns the parts with their hosts. Where no Survey has named them, they are spread."""
+        found = []
+        for part in parts:
+            hosts = min(self.hosts, part.ranks)
+            each = min(self.fewest_ranks_on_host or part.ranks, part.ranks // hosts)
+            others = (each,) * (hosts - 1)
+            spread = *others, part.ranks - sum(others)
+            found.append(part._replace(on_hosts=part.on_hosts or spread))
+        return found
+
+    @property
+    def gradient_parts(self) -> list[Part]:
+        """The gradients that Tersum would reduce, by process group."""
+        own = self.gradients
+        size, elements = own.size // self.shards, own.elements // self.shards
+        whole = Part(self.ranks, size, 0, elements, own.is_scattered)
+        # If replicas are the first to cross hosts, the backend keeps the sums of the shards.
+        ours = [one for one in own.parts if self.shards == 1 or not one.is_scattered]
+        return self._placed([one for one in ours or [whole] if one.size and own.size])
+
+    @property
+    def weight_parts(self) -> list[Part]:
+        """The weights whose shards lie on several hosts, by process group."""
+        if self.weights is None:
+            return []
+        parts = self._placed(self.weights.parts or [Part(self.ranks, self.weights.size)])
+        return [one for one in parts if len(one.on_hosts) > 1]
+
+    def on_host(self, parts: Sequence[Part]) -> int:
+        """Returns the bytes of these parts for all groups of a host, as with tensor parallelism."""
+        return sum(one.size * self.ranks_on_host // max(one.on_hosts) for one in parts)
+
+    def kept_parts(self, value: str) -> list[Part]:
+        """Returns what each group keeps on a host for a value of weights= or accumulation=."""
+        if value.startswith(DELTA):
+            return self.weight_parts
+        if self.weights is None or not value.startswith(local.LOCAL):
+            return []
+        return [  # These are the fp32 sums for the other hosts.
+            one._replace(size=4 * one.elements * (len(one.on_hosts) - 1) // len(one.on_hosts))
+            for one in self.gradient_parts
+        ]
 
 
 def _gathered_bytes(facts: Facts) -> int:
@@ -81,10 +125,10 @@ def _gathered_bytes(facts: Facts) -> int:
 
 def pcie_seconds(facts: Facts, value: str) -> float:
     """Returns how long a GPU reads or writes its pinned share in a step, for DELTA or LOCAL."""
-    if value == DELTA:
-        return _gathered_bytes(facts) / _READ_RATE / facts.ranks_on_host
-    kept = 4 * facts.gradients.elements * (facts.hosts - 1) / facts.hosts
-    return (facts.passes - 1) * kept / _SUM_RATE / facts.ranks_on_host
+    kept = sum(one.size / max(one.on_hosts) for one in facts.kept_parts(value))
+    if value == DELTA and facts.weights is not None:
+        return kept * _gathered_bytes(facts) / facts.weights.size / _READ_RATE
+    return (facts.passes - 1) * kept / _SUM_RATE
 
 
 def _weight_seconds(facts: Facts, spec: str) -> float:
@@ -114,7 +158,7 @@ def _imbalance(facts: Facts, spec: str) -> float:
 def _gradient_seconds(facts: Facts, choices: Choices) -> float:
     """Returns the time in which Tersum, or else the backend, reduces a step's gradients."""
     gradients, seconds = facts.gradients, facts.seconds
-    if not (size := gradients.size / facts.shards):
+    if not (size := sum(one.size for one in facts.gradient_parts)):
         return 0
     if choices.compressor == BACKEND:
         return facts.passes * size * gradients.hook_factor * seconds[REDUCE]
@@ -135,6 +179,22 @@ def plain_seconds(facts: Facts) -> float:
 def step_seconds(facts: Facts, choices: Choices) -> float:
     """Returns the same with Tersum and these choices."""
     return _gradient_seconds(facts, choices) + _weight_seconds(facts, choices.weights)
+
+
+def step_bytes(facts: Facts, choices: Choices, traffic: Mapping[str, float]) -> float:
+    """Returns what a host would send in a step, from the trial's `traffic` for each byte."""
+    gradients, dense = facts.gradients, (facts.hosts - 1) / facts.hosts
+    small = gradients.small_elements / max(1, gradients.elements)
+    each = small * traffic.get(NONE, dense) + (1 - small) * traffic.get(choices.compressor, dense)
+    each *= facts.passes if choices.accumulation == NONE else 1
+    sent = each * facts.on_host(facts.gradient_parts)
+    if facts.weights is not None:
+        gathered, trained = _gathered_bytes(facts), facts.weights.trained
+        size = dense * gathered
+        if is_delta(choices.weights):
+            size = trained * traffic[CHANGED] + (gathered - trained) * traffic[UNCHANGED]
+        sent += size / facts.weights.size * facts.on_host(facts.weight_parts)
+    return sent
 
 
 def is_tried(facts: Facts, choices: Choices) -> bool:

@@ -1,4 +1,7 @@
-"""Finds out for TERSUM_AUTO what fits into host memory and GPU memory."""
+"""Finds out for TERSUM_AUTO what fits into host memory and GPU memory.
+
+The library says what its buffers and shares take. This module adds the tensors that Python holds.
+"""
 
 from __future__ import annotations
 
@@ -12,17 +15,19 @@ from typing import Any
 import torch
 
 from ..._communicator import _DELTA_PLACES
+from ..._exchange.sizes import Load, Sizes, sizes_of
 from ..._library import get
 from .. import _groups
-from .._agreement import written_out
 from .._budget import USUAL, Budget
 from .._counters import _own_host, amount, duration
 from .._errors import translated
 from .._gradients.local import LOCAL, LOCAL_ON_GPU
 from .._gradients.rules import Choice
-from .._weights import DELTA, DELTA_ON_GPU
+from .._trial import USUAL_BYTES
+from .._weights import DELTA, DELTA_ON_GPU, is_delta
 from . import optimizer_state
 from .choices import BACKEND, NONE, ONLY_WEIGHTS, PLAIN, VARIABLES, Choices, Facts, pcie_seconds
+from .sizes import Part
 
 # Any later step may need 95 % of a GPU. The rest of the 5 % is for the allocators' rounding.
 _OF_GPU = 0.048
@@ -31,17 +36,9 @@ _HALVINGS = 6  # The smallest budget has slices of 256 KiB.
 _OF_OPTIMIZER = 12  # the bytes that an optimizer may make for each parameter in its first step
 _OF_LATER_OPTIMIZER = 16  # One that does not exist yet may copy the parameters, too.
 _LEAST_PART = 0.1  # A smaller part of a share is not worth the user's trouble.
+_ON_HOST = _DELTA_PLACES["host"]
 _ON_GPU = {DELTA: DELTA_ON_GPU, LOCAL: LOCAL_ON_GPU}
-# tests/simgpu/test_memory_bound.py holds the following numbers against measurements.
-_MIB = 1 << 20
-_ON_ONE_HOST, _ON_SEVERAL = (32 * _MIB, 256 * _MIB), (16 * _MIB, 64 * _MIB)  # slice and credit
-_MOST_CREDIT = 256 * _MIB  # for which an outbox has room
-_IN_FLIGHT, _PAGES = 7, 8 * _MIB  # an element's fp32 value and payloads; what the pool rounds up
-# Beyond so many hosts, each further one adds bytes for each element of the slices being decoded.
-_FEW_HOSTS, _PAYLOADS = 8, 1.2
-_RESIDUALS = 16  # for an element and for its sum; a momentum doubles that
-_QUEUES = 64 * _MIB  # for each GPU of a single host, where kernels exchange without an outbox
-_ROUNDS = 8.6  # of delta are in flight, with their masks. Each has a slice, or 1 MiB for each host.
+# tests/simgpu/test_memory_bound.py holds this number against measurements.
 _HASHING = 4  # Under ZeRO 3, delta hashes weights with so many times the budget's scratch memory.
 
 
@@ -66,53 +63,63 @@ def host_room(models: Sequence[Any], backends: list[_groups.Backend], to_train: 
     """
     if os.environ.get("TERSUM_DELTA_BYTES"):  # The user has set the budget, and a part is enough.
         return math.inf
-    with translated():
-        arguments = ctypes.c_uint64, _DELTA_PLACES["host"], 0
-        half = min(get("share_room", one.communicator.handle, *arguments) for one in backends)
+    halves = []  # For each group the library counts only the group's own ranks of this host.
+    for one in backends:
+        with translated():
+            half = get("share_room", one.communicator.handle, ctypes.c_uint64, _ON_HOST, 0)
+        halves.append(half / _groups.all_gather_json(one, _own_host()).count(_own_host()))
     own = _OF_OPTIMIZER * optimizer_state.stateless_elements_on_cpu(*models)
     own = max(own, int(_OF_LATER_OPTIMIZER * to_train))
-    ranks = _groups.gather(backends, [_own_host(), own, half])
-    to_come: collections.Counter[str] = collections.Counter()
-    for host, size, _ in ranks:
-        to_come[host] += size
-    return float(max(0, min(one[2] for one in ranks) - max(to_come.values()) / 2))
-
-
-def share_bytes(facts: Facts, value: str) -> int:
-    """Returns the bytes that a host keeps for this value of weights= or accumulation=."""
-    if facts.weights is None:
-        return 0
-    if value.startswith(DELTA):
-        return facts.weights.size
-    hosts = facts.hosts
-    return 4 * facts.gradients.elements * (hosts - 1) // hosts if value.startswith(LOCAL) else 0
+    ranks = _groups.gather(backends, [_own_host(), own, min(halves)])
+    rooms: collections.defaultdict[str, float] = collections.defaultdict(float)
+    for host, to_come, half in ranks:
+        rooms[host] += half - to_come / 2
+    return max(0, min(rooms.values()))
 
 
 def host_bytes(facts: Facts, choices: Choices) -> int:
     """Returns the memory that the shares of these choices take on a host."""
-    return sum(share_bytes(facts, value) for value in choices[1:])
+    return sum(facts.on_host(facts.kept_parts(value)) for value in choices[1:])
+
+
+def _answer(facts: Facts, part: Part, budget: Budget, **load: Any) -> Sizes:
+    """Returns the library's sizes for a load of one process group."""
+    own = facts.gradients  # The setup refuses a variable that has no size.
+    given = [int(one) if math.isfinite(one) else 0 for one in (own.slice_bytes, own.credit_bytes)]
+    slices = budget.slice_bytes or given[0], budget.credit_bytes or given[1]
+    with translated():
+        return sizes_of(Load(part.on_hosts, *slices, **load))
+
+
+def _answers(facts: Facts, choices: Choices, budget: Budget) -> Iterator[Sizes]:
+    """Yields the library's sizes for the weights and the gradients of each process group."""
+    for part in facts.kept_parts(choices.weights):
+        yield _answer(facts, part, budget, weight_bytes=part.size)
+    for part in facts.gradient_parts if choices.compressor != BACKEND else []:
+        yield _answer(
+            facts,
+            part,
+            budget,
+            compressor=choices.compressor,
+            gradient_elements=part.elements,
+            gradient_bytes=part.size,
+            exchanges=math.ceil(part.size / (part.call or part.size)),
+            has_owners=part.is_scattered,
+            has_rules=facts.gradients.has_rules,
+        )
+
+
+def share_bytes(facts: Facts, value: str) -> float:
+    """Returns the most bytes that a rank keeps for this value of weights= or accumulation=."""
+    parts = facts.kept_parts(value)
+    if is_delta(value):
+        return sum(_answer(facts, one, USUAL, weight_bytes=one.size).share_bytes for one in parts)
+    return sum(one.size / min(one.on_hosts) for one in parts)
 
 
 def _library_bytes(facts: Facts, choices: Choices, budget: Budget) -> float:
     """Returns the bytes of a GPU that the library takes for buffers. They stay until the end."""
-    gradients, is_one_host = facts.gradients, facts.hosts == 1
-    usual = _ON_ONE_HOST if is_one_host else _ON_SEVERAL
-    slice_bytes = budget.slice_bytes or gradients.slice_bytes or usual[0]
-    credit = budget.credit_bytes or gradients.credit_bytes or usual[1]
-    size: float = _PAGES
-    if choices.weights != NONE and not is_one_host and facts.ranks_on_host > 1:
-        parts = math.ceil(facts.ranks / facts.fewest_ranks_on_host)
-        size += _ROUNDS * max(min(slice_bytes, usual[0]), parts * _MIB)
-    if choices.compressor == BACKEND or not gradients.size:
-        return size
-    size += _IN_FLIGHT * min(1, (credit + slice_bytes) / gradients.size) * gradients.elements
-    payloads = _PAYLOADS * max(0, facts.hosts - _FEW_HOSTS)
-    size += payloads * min(1, slice_bytes / gradients.size) * gradients.elements
-    outbox = 1.5 * min(credit, _MOST_CREDIT)  # where the GPUs of a host hand each other gradients
-    if is_one_host:  # There only all-reduces go from GPU to GPU.
-        all_reduces = gradients.is_all_reduced or not gradients.is_scattered
-        return size + max(outbox, _QUEUES * facts.ranks_on_host) * all_reduces
-    return size + outbox * (facts.ranks_on_host > 1)
+    return sum(one.exchange_bytes + one.delta_bytes for one in _answers(facts, choices, budget))
 
 
 def _held_gradients(facts: Facts, choices: Choices, budget: Budget) -> float:
@@ -125,7 +132,8 @@ def _held_gradients(facts: Facts, choices: Choices, budget: Budget) -> float:
         most = math.inf
     if choices.accumulation == NONE:
         return min(gradients.held, most)
-    return min(gradients.held_locally, most) + min(share_bytes(facts, LOCAL), 2 * budget.scratch)
+    sums = sum(one.size for one in facts.kept_parts(LOCAL))
+    return min(gradients.held_locally, most) + min(sums, 2 * budget.scratch)
 
 
 def _keeps_state(choices: Choices) -> bool:
@@ -138,34 +146,30 @@ def _buffer_bytes(facts: Facts, choices: Choices, budget: Budget) -> float:
     held = _held_gradients(facts, choices, budget)
     if choices.weights != NONE:  # The forward pass needs these, and the backward pass the others.
         early = _HASHING * budget.scratch if facts.is_deepspeed else budget.ahead + budget.scratch
-        held = max(held, min(share_bytes(facts, DELTA), early))
+        held = max(held, min(sum(one.size for one in facts.weight_parts), early))
     return held + _library_bytes(facts, choices, budget)
 
 
 def _residual_bytes(facts: Facts, choices: Choices) -> int:
     """Returns the bytes of a GPU that the compressor's state takes."""
-    if not _keeps_state(choices):
-        return 0
-    has_momentum = "momentum" in written_out(choices.compressor)
-    return _RESIDUALS * facts.gradients.elements * (2 if has_momentum else 1)
+    return sum(one.state_bytes for one in _answers(facts, choices, USUAL))
 
 
 def shares_on_gpu(facts: Facts, choices: Choices) -> float:
     """Returns the bytes of a GPU that the shares take which these choices put there."""
-    shares = sum(share_bytes(facts, one) for one in choices[1:] if one in _ON_GPU.values())
-    return shares / facts.fewest_ranks_on_host
+    return sum(share_bytes(facts, one) for one in choices[1:] if one in _ON_GPU.values())
 
 
 def _budgets(facts: Facts) -> Iterator[Budget]:
     """Yields the usual budget, and then halves it. A size that the user has set stays as it is."""
     yield USUAL
-    gradients, usual = facts.gradients, _ON_ONE_HOST if facts.hosts == 1 else _ON_SEVERAL
+    gradients, usual = facts.gradients, sizes_of(Load((1,) * facts.hosts))
     for shift in range(1, _HALVINGS + 1):
         yield Budget(
             USUAL.window / 2**shift,
             USUAL.ahead / 2**shift,
-            0 if gradients.slice_bytes else usual[0] >> shift,
-            0 if gradients.credit_bytes else usual[1] >> shift,
+            0 if gradients.slice_bytes else usual.slice_bytes >> shift,
+            0 if gradients.credit_bytes else usual.credit_bytes >> shift,
         )
 
 
@@ -191,13 +195,34 @@ def gpu_bytes(facts: Facts, choices: Choices) -> int:
     return int(buffers + _residual_bytes(facts, choices) + shares_on_gpu(facts, choices))
 
 
+def for_trial(facts: Facts, choices: Choices, weights: str) -> tuple[Budget, int]:
+    """Returns the budget for a trial of these choices, and the bytes that it may hold in tensors.
+
+    It gets what a takeover would hold on its way. If that is little, it gets its usual size. Both
+    shrink as far as the GPU lacks room for the other things that it tries.
+
+    weights: The spec of delta that it tries, or NONE.
+    """
+    if not facts.gradients.on_gpus:
+        return USUAL, USUAL_BYTES
+    room, largest = max(facts.gpu_room, gpu_bytes(facts, choices)), budget_for(facts, choices)
+    ways = PLAIN, choices._replace(accumulation=NONE), Choices(BACKEND, weights, NONE)
+    for budget in (one for one in _budgets(facts) if one <= largest):
+        taken = max(_library_bytes(facts, one, budget) + shares_on_gpu(facts, one) for one in ways)
+        if taken < room:
+            break
+    held = _buffer_bytes(facts, choices, budget) - _library_bytes(facts, choices, budget)
+    size = min(max(min(held, budget.window), USUAL_BYTES), max(0, room - taken))
+    return budget, int(size / (1 + _residual_bytes(facts, choices) / max(1, facts.gradients.size)))
+
+
 def room_before_training(facts: Facts) -> float:
     """Returns what a model's weights may take of a GPU on which another model may be trained."""
     least = gpu_bytes(facts._replace(gpu_room=0), ONLY_WEIGHTS)
     return min(facts.gpu_room, max(facts.gpu_room / 4, least))
 
 
-def _variables(choices: Choices, least: Choices) -> str:
+def assignments(choices: Choices, least: Choices) -> str:
     """Returns the assignments that turn on what `choices` have beyond `least`."""
     added = zip(VARIABLES, choices, least)
     return " ".join(f"{name}={value}" for name, value, had in added if value not in (had, BACKEND))
@@ -213,7 +238,7 @@ def shortage(facts: Facts, choices: Choices, least: Choices) -> str:
 
     least: What the user has set. It fits in any case, and so does what needs no more.
     """
-    names, room = _variables(choices, least), facts.host_room
+    names, room = assignments(choices, least), facts.host_room
     if lacks_gpu(facts, choices, least):
         return (
             f"{names} would need {amount(gpu_bytes(facts, choices))} of a GPU, and only "
@@ -233,7 +258,7 @@ def override(facts: Facts, choices: Choices, least: Choices) -> str:
     if not lacks_gpu(facts, choices, least):
         return ""
     size = amount(gpu_bytes(facts, choices))
-    return f"if each GPU has {size} to spare, add {_variables(choices, least)}"
+    return f"if each GPU has {size} to spare, add {assignments(choices, least)}"
 
 
 def with_shares_on_gpu(facts: Facts, choices: Choices, fixed: Choices) -> Choices:
@@ -258,7 +283,7 @@ def advice(facts: Facts, choices: Choices, fixed: Choices) -> list[str]:
     return [
         f"{name}={_ON_GPU[value]} would spare each step about "
         f"{duration(pcie_seconds(facts, value))} of copies over PCIe, if each GPU has "
-        f"{amount(share_bytes(facts, value) / facts.fewest_ranks_on_host)} more to spare"
+        f"{amount(share_bytes(facts, value))} more to spare"
         for name, value, given in zip(VARIABLES, choices, fixed)
         if facts.gradients.on_gpus and value in _ON_GPU and not given
         if choices.compressor != BACKEND

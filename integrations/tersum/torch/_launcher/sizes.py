@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import collections
+import itertools
 import os
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -31,6 +33,18 @@ _COMPRESS_MIN_BYTES = 4096
 _WINDOW_BYTES = 32 << 20  # FSDP has at most so many in flight, beside the newest gradient.
 
 
+class Part(NamedTuple):
+    """The gradients or the weights that one of a rank's process groups carries."""
+
+    ranks: int
+    size: int  # bytes
+    call: int = 0  # the bytes of its usual call; 0: one call has them all
+    elements: int = 0  # of gradients
+    is_scattered: bool = True
+    group: Any = None  # A Survey replaces it by the next field.
+    on_hosts: tuple[int, ...] = ()  # the number of its ranks on each of its hosts
+
+
 class GradientSizes(NamedTuple):
     """The size of a whole model's gradients, and how they are reduced."""
 
@@ -50,6 +64,8 @@ class GradientSizes(NamedTuple):
     credit_bytes: float = 0  # TERSUM_DEVICE_CREDIT_BYTES, or 0. The hosts may differ in it.
     forbids_local: bool = False  # the framework would be wrong with local accumulation
     without_window: int = 0  # so many of the held bytes are beyond the reach of any budget
+    has_rules: bool = False  # TERSUM_COMPRESSOR_RULES is set
+    parts: Sequence[Part] = ()
 
 
 class WeightSizes(NamedTuple):
@@ -59,7 +75,7 @@ class WeightSizes(NamedTuple):
     trained: int  # those of them that can change
     element: int  # the bytes of one weight
     gathers: int  # in each micro-batch; with 0, the trained weights are gathered once in a step
-    groups: list[dist.ProcessGroup]  # those that hold the shards
+    parts: Sequence[Part]
     has_replicas: bool
 
 
@@ -71,6 +87,13 @@ class Sizes(NamedTuple):
     passes: int  # so many backward passes of a step are known to exchange their gradients
     gpu: torch.device | None
     collectives: list[tuple[dist.ProcessGroup, bool]]  # True for that of the shards
+
+
+def _part(group: Any, calls: list[int], elements: int = 0, is_scattered: bool = True) -> Part:
+    """Returns the part of a group whose calls have these bytes. Half of them lie in larger ones."""
+    calls, size = sorted(calls), sum(calls)
+    halves = (one for one, below in zip(calls, itertools.accumulate(calls)) if 2 * below >= size)
+    return Part(group.size(), size, next(halves, 0), elements, is_scattered, group)
 
 
 def _has_nccl() -> bool:
@@ -234,6 +257,38 @@ def _reduced_parameters(model: Any) -> list[torch.Tensor]:
     return [one for one in trained if hasattr(one, "placements")]
 
 
+def _flat_parameters(fsdp1: Any) -> list[torch.Tensor]:
+    """Returns a rank's shards of the modules of a FullyShardedDataParallel."""
+    return [one for module in fsdp1.fsdp_modules(fsdp1) for one in module.params]
+
+
+def _gradient_parts(
+    model: Any, found: GradientSizes, collectives: list[tuple[dist.ProcessGroup, bool]]
+) -> list[Part]:
+    """Returns the gradients of each of this rank's groups. Replicas reduce only their shards."""
+    if not (units := units_in(model)):
+        calls, parts = [found.elements], []
+        if is_fsdp1(model):
+            shards = model.world_size if _is_split(model) else 1
+            calls = [shards * one.numel() for one in _flat_parameters(model) if one.requires_grad]
+        element = found.size / max(1, found.elements)
+        for group, is_scattered in collectives:
+            parts.append(_part(group, [int(element * n) for n in calls], sum(calls), is_scattered))
+            calls = [one // group.size() for one in calls]
+        return parts
+    by_group = collections.defaultdict(list)
+    for unit in filter(_trained_size, units):
+        count, element = _trained_size(unit), unit.reduced_dtype().itemsize
+        if unit.shards > 1:
+            by_group[unit.shard_group, True].append((unit.shards * count, element))
+        if unit.replicas > 1:
+            by_group[unit.replica_group, False].append((count, element))
+    return [
+        _part(group, [n * element for n, element in its], sum(n for n, _ in its), is_scattered)
+        for (group, is_scattered), its in by_group.items()
+    ]
+
+
 def gradients_of(model: Any, groups: int) -> GradientSizes:
     """Returns the size of the whole, unsharded model's gradients, and how they are reduced.
 
@@ -258,6 +313,7 @@ def gradients_of(model: Any, groups: int) -> GradientSizes:
         held_locally=held[1],
         slice_bytes=_bytes_of_setting("TERSUM_DEVICE_SLICE_BYTES", 0),
         credit_bytes=_bytes_of_setting("TERSUM_DEVICE_CREDIT_BYTES", 0),
+        has_rules=bool(os.environ.get("TERSUM_COMPRESSOR_RULES", "").strip("; ")),
     )
     if is_deepspeed(model):
         stage, owners = model.zero_optimization_stage(), _owners_in_flight(model, counts)
@@ -281,29 +337,33 @@ def weights_of(model: Any) -> WeightSizes | None:
     fraction = sum(elements_of(one) for one in parameters if one.requires_grad) / max(1, elements)
     gathers, has_replicas = 2, False
     if is_deepspeed(model) and model.zero_optimization_stage() > 0:
-        size = sum(elements_of(one) * one.dtype.itemsize for one in parameters)
-        groups = [model.seq_data_parallel_group]
+        calls = [elements_of(one) * one.dtype.itemsize for one in parameters]
         if not is_stage3(model):
-            elements, size, fraction, gathers = int(fraction * elements), int(fraction * size), 1, 0
+            calls = [size for size, one in zip(calls, parameters) if one.requires_grad]
+            elements, calls, fraction, gathers = int(fraction * elements), [sum(calls)], 1, 0
         elif 0 < secondary_ranks(model) < model.seq_dp_world_size:  # That copy is in a host.
             gathers = 0
+        parts = [_part(model.seq_data_parallel_group, calls)]
     elif is_fsdp1(model) and _is_split(model):
-        elements *= model.world_size
-        dtype = model.mixed_precision.param_dtype
-        size = model.world_size * sum(p.numel() * (dtype or p.dtype).itemsize for p in parameters)
-        groups = [model.process_group]
+        shards, dtype = _flat_parameters(model), model.mixed_precision.param_dtype
+        elements = model.world_size * sum(one.numel() for one in shards)
+        calls = [model.world_size * one.numel() * (dtype or one.dtype).itemsize for one in shards]
+        parts = [_part(model.process_group, calls)]
         gathers = 1 if "GRAD_OP" in model.sharding_strategy.name else 2
         modules = model.fsdp_modules(model)
         has_replicas = any(replica_group(one) or not _is_split(one) for one in modules)
     elif units := [unit for unit in units_in(model) if unit.shards > 1]:
         elements = sum(unit.shards * sum(unit.sizes) for unit in units)
-        size = sum(unit.gathered_bytes() for unit in units)
-        groups = list(dict.fromkeys(unit.shard_group for unit in units))
+        parts = [
+            _part(group, [unit.gathered_bytes() for unit in units if unit.shard_group is group])
+            for group in dict.fromkeys(unit.shard_group for unit in units)
+        ]
         has_replicas = any(unit.replicas > 1 for unit in units)
     else:
         return None
+    size = sum(part.size for part in parts)
     element = round(size / max(1, elements))
-    return WeightSizes(size, int(fraction * size), element, gathers, groups, has_replicas)
+    return WeightSizes(size, int(fraction * size), element, gathers, parts, has_replicas)
 
 
 def _collectives(model: Any, is_split: bool) -> list[tuple[dist.ProcessGroup, bool]]:
@@ -328,4 +388,6 @@ def of(model: Any, is_trained: bool) -> Sizes:
         passes = int(model.gradient_accumulation_steps())
     elif is_fsdp1(model) or is_sharded(model):
         passes = signs.undeferred_passes(model)
-    return Sizes(gradients_of(model, len(groups_of(model))), weights, passes, gpu, collectives)
+    gradients = gradients_of(model, len(groups_of(model)))
+    gradients = gradients._replace(parts=_gradient_parts(model, gradients, collectives))
+    return Sizes(gradients, weights, passes, gpu, collectives)

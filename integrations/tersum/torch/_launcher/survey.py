@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import collections
 import math
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -14,15 +15,38 @@ from .._attach import groups_of, support
 from .._counters import _own_host
 from .._link import members_of
 from .._votes import Voters
-from .._weights import DELTA, DELTA_ON_GPU
+from .._weights import is_delta
 from .._wrappers import is_deepspeed
-from . import sizes
-from .choices import BACKEND, NONE, Facts
+from . import memory, sizes
+from .choices import BACKEND, NONE, Choices, Facts
+from .sizes import GradientSizes, Part, WeightSizes
+
+_Sizes = TypeVar("_Sizes", GradientSizes, WeightSizes)
 
 
 def voting_groups(model: Any) -> list[dist.ProcessGroup]:
     """Returns the process groups whose ranks must treat a trained model alike."""
     return [*groups_of(model), *support.tensor_parallel_groups(model)]
+
+
+def _largest(kind: type[_Sizes], ranks: Sequence[Sequence[Any]]) -> _Sizes:
+    """Returns the largest of the ranks' sizes, which have come as JSON, with the largest share."""
+    every = [kind(*one) for one in ranks]
+    for at, one in enumerate(every):
+        parts = tuple(Part(*part[:-1], tuple(part[-1])) for part in one.parts)
+        every[at] = one._replace(parts=parts)
+    shares = max((one.parts for one in every), key=_share_of)
+    return max(one._replace(parts=()) for one in every)._replace(parts=shares)
+
+
+def _share_of(parts: Sequence[Part]) -> float:
+    """Returns about how many bytes of these parts fall to one rank."""
+    return sum(one.size / min(one.on_hosts) for one in parts if len(one.on_hosts) > 1)
+
+
+def _usual_call(parts: Sequence[Part]) -> int:
+    """Returns the bytes of the usual call of the largest part."""
+    return max(((one.size, one.call) for one in parts), default=(0, 0))[1]
 
 
 class Survey:
@@ -38,11 +62,11 @@ class Survey:
         self.ranks = frozenset(self._host_of)
         self.result: _trial.Result | None = None
         self.ranks_here = list(self._host_of.values()).count(_own_host())
-        shared = None
-        if own.weights is not None and any(len(self._hosts(g)) > 1 for g in own.weights.groups):
-            shared = own.weights._replace(groups=[])
+        shared = self._with_hosts(own.weights) if own.weights is not None else None
+        if shared is not None and all(len(one.on_hosts) == 1 for one in shared.parts):
+            shared = None
         spans = [len(self._hosts(group)) for group, _ in own.collectives]
-        ranks = voters.gather([own.gradients, shared, own.passes, room, spans])
+        ranks = voters.gather([self._with_hosts(own.gradients), shared, own.passes, room, spans])
         gradients, weights, passes, rooms, spans_by_rank = zip(*ranks)
         # The trial takes the first collective that crosses hosts, or else the last.
         spans = [max(one) for one in zip(*spans_by_rank)]
@@ -54,8 +78,8 @@ class Survey:
         self.facts = Facts(
             spans[index] if spans else 1,
             self._group.size() if self._group else 1,
-            sizes.GradientSizes(*max(gradients)),
-            sizes.WeightSizes(*max(weights)) if has_weights else None,
+            _largest(GradientSizes, gradients),
+            _largest(WeightSizes, weights) if has_weights else None,
             min(passes),
             max(on_hosts),
             is_deepspeed=is_deepspeed(model),
@@ -64,9 +88,17 @@ class Survey:
             gpu_room=max(0, min(rooms)),
         )
 
-    def _hosts(self, group: dist.ProcessGroup) -> set[str | None]:
-        """Returns the hosts of a group's ranks."""
-        return {self._host_of.get(rank) for rank in dist.get_process_group_ranks(group)}
+    def _hosts(self, group: dist.ProcessGroup) -> collections.Counter[str | None]:
+        """Returns how many ranks of a group each of its hosts has."""
+        return collections.Counter(map(self._host_of.get, dist.get_process_group_ranks(group)))
+
+    def _with_hosts(self, own: _Sizes) -> _Sizes:
+        """Returns the sizes with the hosts of each part in place of its group."""
+        parts = [
+            one._replace(group=None, on_hosts=tuple(self._hosts(one.group).values()))
+            for one in own.parts
+        ]
+        return own._replace(parts=parts)
 
     @property
     def hosts(self) -> int:
@@ -78,30 +110,41 @@ class Survey:
         """The bytes per second of this host's link, which several groups may have shared."""
         if self.result is None or self._group is None:
             return math.inf
-        hosts = [self._host_of.get(one) for one in dist.get_process_group_ranks(self._group)]
-        return self.result.link * max(1, self.ranks_here // max(1, hosts.count(_own_host())))
+        members = max(1, self._hosts(self._group)[_own_host()])
+        return self.result.link * max(1, self.ranks_here // members)
 
-    def try_out(self, specs: Sequence[str], with_delta: bool) -> None:
-        """Runs the trial, and adds its times to `facts`. It is collective, and may raise Objection.
+    def try_out(self, facts: Facts, wanted: Sequence[Choices], fixed: Choices) -> None:
+        """Runs the trial, and adds its times to `self.facts`. Collective.
 
-        It does nothing where Tersum cannot gain.
+        It may raise Objection. It does nothing where Tersum cannot gain.
+
+        facts: The survey's facts, with the room that the model may take.
+        wanted: The choices to time. The trial takes the sizes of the last, which has most.
+        fixed: The values that the user has set.
         """
-        gradients, weights = self.facts.gradients, self.facts.weights
-        if self._group is None or not self.facts.can_gain:
+        gradients, weights = facts.gradients, facts.weights
+        if self._group is None or not facts.can_gain:
             return
+        placed = [memory.with_shares_on_gpu(facts, one, fixed) for one in reversed(wanted)]
+        delta = next((one.weights for one in placed if is_delta(one.weights)), NONE)
+        budget, most_bytes = memory.for_trial(facts, placed[0], delta)
+        specs = dict.fromkeys(one.compressor for one in wanted)
         shape = _trial.Shape(
             getattr(torch, gradients.dtype),
-            gradients.size // self.facts.shards,
-            tuple(one for one in dict.fromkeys(specs) if one not in ("", NONE, BACKEND)),
+            sum(one.size for one in facts.gradient_parts),
+            tuple(one for one in specs if one not in ("", NONE, BACKEND)),
             self._is_scattered,
             gradients.is_all_reduced or not self._is_scattered,
+            most_bytes=most_bytes,
+            gradient_call=_usual_call(facts.gradient_parts),
+            budget=budget,
         )
         if weights is not None:
-            deltas = (DELTA, DELTA_ON_GPU) if gradients.on_gpus else (DELTA,)
             shape = shape._replace(
                 weight_dtype=torch.float32 if weights.element > 2 else torch.bfloat16,
                 weight_bytes=weights.size,
-                deltas=deltas if with_delta else (),
+                deltas=() if delta == NONE else (delta,),
+                weight_call=_usual_call(facts.weight_parts),
             )
         self.result = _trial.run(self._voters, self._group, shape, self._device)
         self.facts = self.facts._replace(seconds=self.result.seconds)

@@ -1,4 +1,4 @@
-"""Runs one small exchange through Tersum and through the job's backend, on the user's hardware.
+"""Runs the same exchanges through Tersum and through the job's backend, on the user's hardware.
 
 Its times say what Tersum would gain, and its results must agree. Tersum goes first, on connections
 of its own and in a thread that can be given up. The backend's side runs only if that has ended
@@ -21,26 +21,35 @@ import torch.distributed as dist
 
 from ... import _devices, _torch_private
 from .. import _groups, _link, _marks
+from .._budget import USUAL
 from .._votes import Objection, Voters
 from .backend import GATHER, REDUCE, BackendSide
-from .common import NONE, Result, Shape
+from .common import NONE, USUAL_BYTES, Result, Shape
 from .tersum import CHANGED, UNCHANGED, TersumSide
 
-__all__ = ["CHANGED", "GATHER", "NONE", "REDUCE", "UNCHANGED", "Result", "Shape", "run"]
+__all__ = [
+    "CHANGED",
+    "GATHER",
+    "NONE",
+    "REDUCE",
+    "UNCHANGED",
+    "USUAL_BYTES",
+    "Result",
+    "Shape",
+    "run",
+]
 
 _Result = TypeVar("_Result")
 
 STALL_SECONDS = 20  # Tersum's side is given up if none of its calls ends within this time.
 _REPORT = "Please report that, with the output of tersum-check"
-# The trial is no part of the job's timeline or metrics, and takes at most 64 MB of a GPU.
+# The trial is no part of the job's timeline or metrics. All sizes are the job's.
 _SETTINGS = {
     "TERSUM_TRACE": "",
     "TERSUM_METRICS": "",
     "TERSUM_STATUS_PORT": "0",
     "TERSUM_PLAN": "off",
     "TERSUM_DELTA_BYTES": "0",
-    "TERSUM_DEVICE_SLICE_BYTES": "2M",
-    "TERSUM_DEVICE_CREDIT_BYTES": "4M",
     "TERSUM_SHUTDOWN_TIMEOUT_MS": "1500",  # The job waits so long for a rank that has failed.
 }
 
@@ -143,7 +152,8 @@ def _agreed(voters: Voters, own: Result, shape: Shape) -> Result:
     store = _marks.store_of_launcher()
     if store is not None and len(ranks) < dist.get_world_size():
         # Groups that train replicas beside each other must choose alike, even without a mesh.
-        name = hashlib.sha256(repr((shape, len(ranks), sorted(seconds))).encode()).hexdigest()
+        alike = shape._replace(deltas=(), most_bytes=0, budget=USUAL), len(ranks), sorted(seconds)
+        name = hashlib.sha256(repr(alike).encode()).hexdigest()
         seconds = json.loads(store.compare_set(f"tersum/trial/{name}", "", json.dumps(seconds)))
     return own._replace(seconds=seconds)
 
@@ -179,7 +189,11 @@ def run(voters: Voters, group: dist.ProcessGroup, shape: Shape, device: torch.de
     used = _link.busiest(before, between, ours.sent), _link.busiest(between, after, theirs.sent)
     interfaces = tuple(dict.fromkeys(filter(None, used))) if used[0] else ()
     sent = sum(after[one] - before[one] for one in interfaces) or ours.sent + theirs.sent
-    seconds = {**ours.seconds, **theirs.seconds}
-    measured = seconds, theirs.errors, ours.bits, theirs.ring_seconds, ours.link
-    known[key] = _agreed(voters, Result(*measured, name, interfaces, sent), shape)
+    seconds, traffic = {**ours.seconds, **theirs.seconds}, ours.traffic
+    dense = traffic.get(NONE, 0) / (8 * shape.dtype.itemsize) or 1  # what is sent for a bit
+    bits = {spec: traffic[spec] / dense for spec in theirs.errors}
+    measured = seconds, theirs.errors, bits, theirs.ring_seconds, ours.link
+    theirs.close()
+    result = Result(*measured, name, interfaces, sent, traffic, ours.reports)
+    known[key] = _agreed(voters, result, shape)
     return known[key]

@@ -30,7 +30,8 @@ class BackendSide:
         self._ours, self._name, self._group, shape = ours, name, ours.group, ours.shape
         size = max(shape.gradient_bytes, shape.weight_bytes, _LEAST_BYTES)
         self._unit = 16 * self._group.size()  # divides the bytes of each call
-        size = math.ceil(max(min(size, shape.most_bytes), 4 * ours.count) / self._unit) * self._unit
+        size = max(min(size, shape.most_bytes * 2 // 3), 4 * ours.count)  # A shard comes on top.
+        size = math.ceil(size / self._unit) * self._unit
         _devices.release_cached_memory(ours.device)  # Tersum's side has left its tensors there.
         shard = size // self._group.size()
         memory = torch.empty(size + shard, dtype=torch.uint8, device=ours.device)
@@ -99,7 +100,7 @@ class BackendSide:
         """Returns what is wrong with Tersum's averages. The backend adds up in fp32."""
         ours, ranks, problems = self._ours, self._group.size(), []
         whole, shard = self._views(4 * ours.count, torch.float32)
-        self._reduce(whole.copy_(ours.gradient(ours.count).float()), shard)
+        self._reduce(common.fill(whole, ours.gradient()[: ours.count].float()), shard)
         if ours.shape.is_all_reduced:
             shard = whole.chunk(ranks)[self._group.rank()] if ours.shape.is_scattered else whole
         exact, rounding = shard.cpu() / ranks, max(2 * torch.finfo(ours.shape.dtype).eps, 1e-5)
@@ -116,11 +117,17 @@ class BackendSide:
 
     def _compare_weights(self) -> list[str]:
         """Returns a problem unless the backend gathers the bits that delta had to give."""
-        expected = self._ours.weights(self._ours.count)
+        values = self._ours.weights()
+        expected = common.fill(values.new_empty(self._ours.count), values)
         whole, shard = self._views(expected.nbytes, expected.dtype)
         self._gather(whole, shard.copy_(expected.chunk(self._group.size())[self._group.rank()]))
         is_right = common.is_identical(whole.cpu(), expected)
         return [] if is_right else [f"{self._name} has gathered other weights"]
+
+    def close(self) -> None:
+        """Gives its memory back to the GPU, so that the job finds it as it was."""
+        del self._whole, self._shard
+        _devices.release_cached_memory(self._ours.device)
 
     def run(self) -> list[str]:
         """Times the collectives that the model has, and returns the problems found. Collective."""

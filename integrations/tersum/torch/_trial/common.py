@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-import math
+import functools
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from ... import _devices
+from ..._exchange.sizes import Rounds, Slices
+from .._budget import USUAL, Budget
 
 NONE = "none"
 LONG_ENOUGH = 0.02  # A timed call should take so many seconds, beyond four latencies.
 COLUMNS = 139  # of a gradient that is all-reduced, since some compressors take only matrices
 ROW = 15 * COLUMNS  # A shard has a multiple of so many elements: an odd number, and over 4 KiB.
+USUAL_BYTES = 48 << 20  # A trial may have so many in tensors, if its GPU has room.
 
 _PERIOD = 524_309  # a prime, and more elements than a lossless coder sees at a time
 
@@ -31,7 +34,10 @@ class Shape(NamedTuple):
     weight_dtype: torch.dtype = torch.bfloat16
     weight_bytes: int = 0  # those that are all-gathered across hosts
     deltas: tuple[str, ...] = ()  # the specs of delta to try. The first is timed.
-    most_bytes: int = 32 << 20  # of one call
+    most_bytes: int = USUAL_BYTES  # of the tensors that the trial holds at a time
+    gradient_call: int = 0  # the bytes of the job's usual call; 0: it has one for all
+    weight_call: int = 0
+    budget: Budget = USUAL  # that of the job
 
 
 class Result(NamedTuple):
@@ -45,17 +51,33 @@ class Result(NamedTuple):
     backend: str
     interfaces: tuple[str, ...]  # Tersum's and the backend's, as far as the kernel has seen them
     sent: int  # the bytes that this host has sent for the trial
+    traffic: Mapping[str, float] = {}  # what a host sends for each byte, by Tersum's ways
+    reports: Mapping[str, Slices | Rounds] = {}  # what the library says it has worked with, by spec
 
 
-def normal(count: int, seed: int) -> Tensor:
-    """Returns up to `count` fp32 values of the standard normal distribution, for repeated()."""
-    generator, count = torch.Generator().manual_seed(seed), min(count, _PERIOD)
-    return torch.randn(count, generator=generator, dtype=torch.float32, device="cpu")
+@functools.lru_cache(maxsize=2)
+def normal(seed: int) -> Tensor:
+    """Returns fp32 values of the standard normal distribution, for fill(). Do not change them."""
+    generator = torch.Generator().manual_seed(seed)
+    return torch.randn(_PERIOD, generator=generator, dtype=torch.float32, device="cpu")
 
 
-def repeated(values: Tensor, count: int) -> Tensor:
-    """Returns `count` elements that repeat the values. That is quicker than drawing them all."""
-    return values.repeat(math.ceil(count / len(values)))[:count]
+def fill(tensor: Tensor, values: Tensor) -> Tensor:
+    """Repeats the values all over a vector, and returns it. A GPU needs no CPU for that."""
+    for piece in tensor.split(len(values)):
+        piece.copy_(values[: len(piece)])
+    return tensor
+
+
+def _bits(tensor: Tensor) -> Tensor:
+    """Returns a view of floats as integers."""
+    return tensor.view(torch.int32 if tensor.element_size() == 4 else torch.int16)
+
+
+def repeats(tensor: Tensor, values: Tensor) -> bool:
+    """Returns whether a vector has the bits that fill() would give it."""
+    words, pieces = _bits(values), _bits(tensor).split(len(values))
+    return not torch.stack([(one != words[: len(one)]).any() for one in pieces]).any()
 
 
 def distance(found: Tensor, exact: Tensor) -> float:
@@ -63,10 +85,9 @@ def distance(found: Tensor, exact: Tensor) -> float:
     return float((found.float() - exact.float()).norm() / exact.float().norm())
 
 
-def is_identical(one: Tensor, other: Tensor) -> bool:
+def is_identical(one: Tensor, other: Tensor | None) -> bool:
     """Returns whether two contiguous CPU tensors are bitwise identical."""
-    words = torch.int32 if one.element_size() == 4 else torch.int16
-    return torch.equal(one.view(words), other.view(words))
+    return other is not None and torch.equal(_bits(one), _bits(other))
 
 
 def seconds_per_byte(small: tuple[int, float], large: tuple[int, float]) -> float:

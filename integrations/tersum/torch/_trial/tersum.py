@@ -1,15 +1,24 @@
-"""Tersum's side of a trial. It uses the classes through which a model's tensors would go."""
+"""Tersum's side of a trial. It uses the classes through which a model's tensors would go.
+
+Each way is timed with a tiny call for its latency, and with a brief call whose result is checked.
+On a fast link, calls like the job's follow, several at a time.
+"""
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import functools
 import math
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from ... import _devices
+from ..._exchange.sizes import Rounds, Slices
 from .. import _groups, _link
 from .._budget import USUAL
 from .._counters import Counters, Hosts, _own_host
@@ -24,12 +33,43 @@ CHANGED, UNCHANGED = "delta after a step", "delta without a step"
 
 _CPU = torch.device("cpu")
 _CHECKED = 16_384  # About so many elements are compared with the backend's.
-# A timed call has so many bytes if the link is fast enough: at least, and at most on CPUs and GPUs.
+# A brief call has so many bytes if the link is fast enough: at least, and at most on CPUs and GPUs.
 _LEAST_BYTES, _MOST_ON_CPUS, _MOST_ON_GPUS = 1 << 20, 3 << 20, 8 << 20
-_ROUND_BYTES = 16 << 20  # what delta takes at a time in a job, unless the GPU has little room
+# Beyond this rate, a link gets longer runs in proportion, since the costs of a call count for more.
+_FAST_LINK = 125e6
+# A run of the job's calls has at most so many bytes, seconds, calls, and calls in flight.
+_RUN_BYTES, _RUN_SECONDS, _RUN_CALLS, _IN_FLIGHT = 512 << 20, 0.25, 32, 8
+_LINK_BOUND = 1.1  # Larger calls cannot gain on one that is within this factor of the link's time.
 _RUNS = 3
 _LATE_STEP = 1 << 40  # No compressor warms up any more.
 _WEIGHT, _UPDATE = 0.02, 1e-5  # the usual sizes of a weight and of its change in fine-tuning
+
+
+class _Calls(NamedTuple):
+    """The calls of one timed run."""
+
+    elements: int  # of each
+    number: int = 1
+    in_flight: int = 1
+
+
+class _Timing(NamedTuple):
+    """The fastest of some runs."""
+
+    size: int  # the bytes of its tensors
+    seconds: float
+    sent: float  # the bytes that a host has sent, or a rank if there is one host
+
+
+def _overlapped(start: Callable[[int], Any], calls: _Calls) -> None:
+    """Makes the calls, and waits for them. start() gets the index of a tensor that is free."""
+    works: collections.deque[Any] = collections.deque()
+    for number in range(calls.number):
+        if len(works) == calls.in_flight:
+            works.popleft().wait()
+        works.append(start(number % calls.in_flight))
+    for work in works:
+        work.wait()
 
 
 class TersumSide:
@@ -45,7 +85,8 @@ class TersumSide:
         self.count = self._unit * math.ceil(_CHECKED / self._unit)  # the elements that are checked
         self.hosts, self.link, self._round_trip, self.sent = 1, math.inf, 0.0, 0
         self.seconds: dict[str, float] = {}
-        self.bits: dict[str, float] = {}
+        self.traffic: dict[str, float] = {}  # as in Result
+        self.reports: dict[str, Slices | Rounds] = {}
         self.averages: dict[str, Tensor] = {}  # this rank's part of each result, by spec
         self.own_errors: dict[str, float] = {}  # of each compressor, when it is applied once
         self.problems: list[str] = []
@@ -56,116 +97,177 @@ class TersumSide:
         _groups.all_reduce(self.backend, values, "max")
         return float(values)
 
-    def _on_link(self, size: float) -> float:
-        """Returns the seconds of the link for the `size` bytes that each rank has sent over it."""
-        each = sum(_groups.all_gather_json(self.backend, size)) / self.hosts
+    def _of_host(self, sent: float) -> float:
+        """Returns a host's mean of the bytes that the ranks have sent over their links."""
+        if self.hosts == 1:
+            return sent
+        each = sum(_groups.all_gather_json(self.backend, sent)) / self.hosts
         self.sent += int(each)
-        return float(each / self.link)
+        return float(each)
 
-    def _timed_count(self, dtype: torch.dtype, model_bytes: int, round_bytes: int = 0) -> int:
-        """Returns the elements of a call that takes long enough to be timed.
-
-        round_bytes: The call may be large enough for two rounds of this size.
-        """
-        filling = 3 * self.link * (LONG_ENOUGH + 4 * self._round_trip)
-        most = _MOST_ON_CPUS if self.device == _CPU else max(_MOST_ON_GPUS, 2 * round_bytes)
-        size = min(filling, max(model_bytes, _LEAST_BYTES), most, self.shape.most_bytes)
+    def _elements(self, size: float, dtype: torch.dtype) -> int:
+        """Returns the elements of a timed call of about `size` bytes."""
         return max(4 * self.count, int(size / dtype.itemsize / self._unit) * self._unit)
 
-    def gradient(self, count: int) -> Tensor:
-        """Returns this rank's gradient of `count` elements, on the CPU."""
-        return common.repeated(common.normal(count, self.group.rank()).to(self.shape.dtype), count)
+    def _filling(self) -> float:
+        """Returns the bytes with which a compressed call takes long enough to be timed."""
+        return 3 * self.link * (LONG_ENOUGH + 4 * self._round_trip)
 
-    def weights(self, count: int, steps: int = 0) -> Tensor:
-        """Returns whole weights on the CPU, which are the same on all ranks."""
-        noise = common.normal(count, 0)
-        values = _WEIGHT * noise + steps * _UPDATE * noise.roll(1)
-        return common.repeated(values.to(self.shape.weight_dtype), count)
+    def _brief_call(self, dtype: torch.dtype, model_bytes: int) -> _Calls:
+        """Returns a call that fills a slow link, and whose result a CPU can check."""
+        most = _MOST_ON_CPUS if self.device == _CPU else _MOST_ON_GPUS
+        size = min(self._filling(), max(model_bytes, _LEAST_BYTES), most, self.shape.most_bytes)
+        return _Calls(self._elements(size, dtype))
 
-    def _reduce(
-        self, backend: _groups.Backend, spec: str, gradient: Tensor, device: torch.device, runs: int
-    ) -> tuple[Tensor, float, int]:
-        """Returns this rank's part of the average, the seconds for it, and the bytes sent."""
-        whole, dtype = torch.empty_like(gradient, device=device), gradient.dtype
-        rows, declared = [whole], [Declared("g", (len(whole) // COLUMNS, COLUMNS), dtype, 0)]
+    def _calls_of_job(
+        self, dtype: torch.dtype, model_bytes: int, call_bytes: int, brief: _Timing
+    ) -> _Calls | None:
+        """Returns calls like the job's, or None if the brief one says all that is needed."""
+        if brief.seconds <= _LINK_BOUND * brief.sent / self.link:
+            return None
+        affordable = min(
+            self._filling() * max(1, self.link / _FAST_LINK),
+            brief.size * _RUN_SECONDS / brief.seconds,
+        )
+        total, memory = min(affordable, model_bytes, _RUN_BYTES), self.shape.most_bytes
+        elements = self._elements(min(call_bytes or total, total / 2, memory / 2), dtype)
+        size = elements * dtype.itemsize
+        number = min(int(total / size), _RUN_CALLS)
+        in_flight = min(number, memory // size, _IN_FLIGHT)
+        if total < 2 * brief.size or in_flight < 2:
+            return None
+        return _Calls(elements, number, in_flight)
+
+    def _note(self, way: str, tiny: _Timing, large: _Timing) -> None:
+        """Keeps the time and the traffic for a byte."""
+        each = common.seconds_per_byte(tiny[:2], large[:2])
+        self.traffic[way] = large.sent / large.size
+        # A shaper's burst lets a few bytes pass faster than the link would carry many.
+        self.seconds[way] = max(each, self.traffic[way] / self.link)
+
+    def gradient(self) -> Tensor:
+        """Returns the values that this rank's gradients repeat, on the CPU."""
+        return common.normal(self.group.rank()).to(self.shape.dtype)
+
+    def weights(self, steps: int = 0) -> Tensor:
+        """Returns the values that whole weights repeat, on the CPU. All ranks have the same."""
+        noise = common.normal(0)
+        return (_WEIGHT * noise + steps * _UPDATE * noise.roll(1)).to(self.shape.weight_dtype)
+
+    def _exchange(self, backend: _groups.Backend, spec: str, count: int, device: Any) -> Exchange:
+        """Returns an exchange for one gradient of `count` elements, with the job's budget."""
+        dtype, ranks = self.shape.dtype, backend.size()
+        declared = [Declared("g", (count // COLUMNS, COLUMNS), dtype, 0)]
         if self.shape.is_scattered:
-            rows = list(whole.chunk(backend.size()))
-            declared = [Declared(f"g{r}", (len(row),), dtype, 0, r) for r, row in enumerate(rows)]
-        exchange, times = Exchange(backend, Choice(spec, ";"), device), []
+            declared = [Declared(f"g{r}", (count // ranks,), dtype, 0, r) for r in range(ranks)]
+        budget = self.shape.budget if device == self.device else USUAL
+        exchange = Exchange(backend, Choice(spec, ";"), device, budget=budget)
         exchange.plan(declared)
         exchange.set_step(_LATE_STEP)
-        for run in range(runs):
-            whole.copy_(gradient)
-            times.append(self.clock.seconds(lambda: exchange.submit(range(len(rows)), rows).wait()))
-            if run == 0:
-                result = rows[backend.rank() % len(rows)].to(_CPU, copy=True)
-        sent = exchange.counters()["link_sent_bytes" if self.hosts > 1 else "sent_bytes"]
-        return result, min(times), sent // runs
+        return exchange
 
-    def _try_gradients(self, spec: str, small: Tensor, large: Tensor) -> None:
+    def _reduce(
+        self, backend: _groups.Backend, spec: str, values: Tensor, calls: _Calls, runs: int
+    ) -> tuple[Tensor | None, _Timing]:
+        """Averages gradients that repeat `values`, and that lie on their device.
+
+        Returns this rank's part of the first average if there is one call, and the timing.
+        """
+        device, count, result = values.device, calls.elements, None
+        exchanges = [self._exchange(backend, spec, count, device) for _ in range(calls.in_flight)]
+        wholes = [values.new_empty(count) for _ in exchanges]
+        rows = [one.chunk(backend.size() if self.shape.is_scattered else 1) for one in wholes]
+
+        def start(index: int) -> Any:
+            """Submits one of the gradients."""
+            return exchanges[index].submit(range(len(rows[index])), rows[index])
+
+        times = []
+        for run in range(runs):
+            for whole in wholes:
+                common.fill(whole, values)
+            times.append(self.clock.seconds(lambda: _overlapped(start, calls)))
+            if run == 0 and calls.number == 1:
+                result = rows[0][backend.rank() % len(rows[0])].to(_CPU, copy=True)
+        if backend is self.backend and device == self.device:
+            self.reports[spec] = exchanges[0].slices()
+        name = "link_sent_bytes" if self.hosts > 1 else "sent_bytes"
+        sent = self._of_host(sum(one.counters()[name] for one in exchanges)) / runs
+        return result, _Timing(calls.number * wholes[0].nbytes, min(times), sent)
+
+    def _try_gradients(self, spec: str) -> None:
         """Times the exchange with one compressor, and checks what needs no backend."""
+        shape, on_cpu = self.shape, self.gradient()
         reduce = functools.partial(self._reduce, self.backend, spec)
-        self.averages[spec], latency, _ = reduce(small, self.device, _RUNS)
-        result, seconds, self.bits[spec] = reduce(large, self.device, _RUNS)
-        each = common.seconds_per_byte((small.nbytes, latency), (large.nbytes, seconds))
-        # A shaper's burst lets a few bytes pass faster than the link would carry many.
-        self.seconds[spec] = max(each, self._on_link(self.bits[spec]) / large.nbytes)
-        if self.device != _CPU and not common.is_identical(result, reduce(large, _CPU, 1)[0]):
+        values, brief = on_cpu.to(self.device), self._brief_call(shape.dtype, shape.gradient_bytes)
+        average, tiny = reduce(values, _Calls(self.count), _RUNS)
+        result, timing = reduce(values, brief, _RUNS)
+        assert average is not None and result is not None
+        self.averages[spec] = average
+        if self.device != _CPU and not common.is_identical(result, reduce(on_cpu, brief, 1)[0]):
             self.problems.append(f"the average with {spec} differs between GPU and CPU")
         digests = _groups.all_gather_json(self.backend, digest(result))
-        if not self.shape.is_scattered and len(set(digests)) > 1:
+        if not shape.is_scattered and len(set(digests)) > 1:
             self.problems.append(f"the average with {spec} differs between the ranks")
+        if calls := self._calls_of_job(
+            shape.dtype, shape.gradient_bytes, shape.gradient_call, timing
+        ):
+            timing = reduce(values, calls, 2)[1]
+        self._note(spec, tiny, timing)
 
-    def _measure_own_errors(self, gradient: Tensor) -> None:
+    def _measure_own_errors(self) -> None:
         """Lets each rank compress a gradient of the size of an average by itself."""
         alone = self.backend.apart([self.backend.rank()])
         with contextlib.closing(alone.communicator):
-            values = gradient / math.sqrt(self.group.size())
+            values = self.gradient()[: self.count] / math.sqrt(self.group.size())
             for spec in self.shape.specs:
-                result = self._reduce(alone, spec, values, _CPU, 1)[0]
-                self.own_errors[spec] = self._largest(common.distance(result, values))
+                result = self._reduce(alone, spec, values, _Calls(self.count), 1)[0]
+                assert result is not None
+                expected = common.fill(torch.empty_like(result), values)
+                self.own_errors[spec] = self._largest(common.distance(result, expected))
 
-    def _gather(
-        self, spec: str, count: int, runs: int, round_bytes: int = 0
-    ) -> dict[str, tuple[float, float]]:
-        """Gathers weights. Returns the seconds, and those of the link alone, by kind of call."""
-        versions, rank = [self.weights(count, steps) for steps in (0, 1)], self.group.rank()
-        whole = torch.empty_like(versions[0], device=self.device)
-        own = whole.chunk(self.group.size())[rank]
-        found: dict[str, tuple[float, float]] = {}
-        planned, budget = {"w": whole.nbytes}, USUAL._replace(slice_bytes=round_bytes)
-        deltas = Deltas(self.group, Hosts(), Counters(), planned, self.device, spec, budget)
-        for call in range(2 * runs + 1):  # The first sends all, and then each version comes twice.
-            expected, sent = versions[(call + 1) // 2 % 2], deltas.statistics()["link_sent_bytes"]
-            whole.zero_()
-            own.copy_(expected.chunk(self.group.size())[rank])
-            seconds = self.clock.seconds(lambda: deltas.all_gather("w", whole, own).wait())
-            times = seconds, self._on_link(deltas.statistics()["link_sent_bytes"] - sent)
-            way = CHANGED if call % 2 else UNCHANGED
-            if call > 0:
-                found[way] = min(times, found.get(way, times))
-            if not common.is_identical(whole.cpu(), expected):
-                self.problems.append(f"{spec} has gathered wrong weights")
-        deltas.close()
+    def _gather(self, deltas: Deltas, calls: _Calls, runs: int) -> dict[str, _Timing]:
+        """Gathers weights that have changed and weights that have not, each so many times."""
+        _devices.release_cached_memory(self.device)
+        versions = [self.weights(steps).to(self.device) for steps in (0, 1)]
+        wholes = [versions[0].new_empty(calls.elements) for _ in range(calls.in_flight)]
+        length, calls = calls.elements // self.group.size(), calls._replace(number=calls.in_flight)
+        own = slice(self.group.rank() * length, (self.group.rank() + 1) * length)
+
+        def start(index: int) -> Any:
+            """Gathers one of the tensors."""
+            return deltas.all_gather(f"{calls} {index}", wholes[index], wholes[index][own])
+
+        found: dict[str, _Timing] = {}
+        for run in range(2 * runs + 1):  # The first sends all, and then each version comes twice.
+            values, before = versions[(run + 1) // 2 % 2], deltas.statistics()["link_sent_bytes"]
+            for whole in wholes:
+                common.fill(whole, values)[: own.start].zero_()
+                whole[own.stop :].zero_()
+            seconds = self.clock.seconds(lambda: _overlapped(start, calls))
+            sent = self._of_host(deltas.statistics()["link_sent_bytes"] - before)
+            timing = _Timing(calls.number * wholes[0].nbytes, seconds, sent)
+            way = CHANGED if run % 2 else UNCHANGED
+            if run > 0:
+                found[way] = min(timing, found.get(way, timing))
+            if not all(common.repeats(whole, values) for whole in wholes):
+                self.problems.append("delta has gathered wrong weights")
         return found
 
-    def _try_weights(self) -> None:
-        """Times delta, and checks that it gives every weight its bits.
-
-        A rank's threads pack the pieces of a round side by side. If it is alone on its host, the
-        trial's small rounds would leave all but one of them idle. Its buffers then take no GPU
-        memory, so it gets the rounds of a real job.
-        """
-        shape, element = self.shape, self.shape.weight_dtype.itemsize
-        rounds = _ROUND_BYTES if self.hosts == self.group.size() else 0
-        count = self._timed_count(shape.weight_dtype, shape.weight_bytes, rounds)
-        latencies = self._gather(shape.deltas[0], self.count, 2)
-        times = self._gather(shape.deltas[0], count, _RUNS, rounds)
-        for way, (seconds, on_link) in times.items():
-            small, large = (self.count * element, latencies[way][0]), (count * element, seconds)
-            self.seconds[way] = max(common.seconds_per_byte(small, large), on_link / large[0])
-        for spec in shape.deltas[1:]:
-            self._gather(spec, self._timed_count(shape.weight_dtype, shape.weight_bytes), 1)
+    def _try_weights(self, spec: str, is_timed: bool) -> None:
+        """Checks that delta gives every weight its bits, and times it."""
+        shape, dtype = self.shape, self.shape.weight_dtype
+        deltas = Deltas(self.group, Hosts(), Counters(), {}, self.device, spec, shape.budget)
+        timings = self._gather(deltas, self._brief_call(dtype, shape.weight_bytes), 1 + is_timed)
+        if is_timed:
+            tiny = self._gather(deltas, _Calls(self.count), 2)
+            brief = timings[CHANGED]
+            if calls := self._calls_of_job(dtype, shape.weight_bytes, shape.weight_call, brief):
+                timings = self._gather(deltas, calls, _RUNS)
+            for way, timing in timings.items():
+                self._note(way, tiny[way], timing)
+            self.reports[spec] = deltas.rounds()
+        deltas.close()
 
     def run(self) -> None:
         """Measures the link, and tries all of Tersum's ways. Collective."""
@@ -177,11 +279,9 @@ class TersumSide:
             self.hosts, self.link, self._round_trip = len(hosts), link.rate, link.round_trip
             self.sent = link.probed_bytes
         if shape.gradient_bytes:
-            large = self.gradient(self._timed_count(shape.dtype, shape.gradient_bytes))
             for spec in NONE, *shape.specs:
-                self._try_gradients(spec, self.gradient(self.count), large)
-            dense = max(1, self.bits[NONE])
-            self.bits = {one: 8 * shape.dtype.itemsize * n / dense for one, n in self.bits.items()}
-            self._measure_own_errors(self.gradient(self.count))
-        if shape.deltas and self.hosts > 1:
-            self._try_weights()
+                self._try_gradients(spec)
+            self._measure_own_errors()
+        if self.hosts > 1:
+            for spec in shape.deltas:
+                self._try_weights(spec, is_timed=spec == shape.deltas[0])

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from ... import _devices, _waits
 from ..._communicator import DeltaGather
+from ..._exchange.sizes import Rounds, rounds_of
 from ..._library import Error
 from ..._tensors import array_of
 from ..._work import Work
@@ -187,6 +188,10 @@ class Deltas:
         for gather in self._gathers.values():
             total.update(gather.statistics())
         return total
+
+    def rounds(self) -> Rounds:
+        """Returns how the library has worked so far. Call it after an all-gather."""
+        return max(rounds_of(gather.handle) for gather in self._gathers.values())
 
     def _count(self) -> None:
         """Adds the bytes that were sent since the last call to the model's counters."""

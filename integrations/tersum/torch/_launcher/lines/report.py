@@ -18,13 +18,13 @@ from .... import _torch_private
 from ... import _marks, _muon_warning, _weights
 from ..._attach import Attachment, groups_of, optimizers_of
 from ..._attach.others import name_of
-from ..._counters import amount
+from ..._counters import amount, duration
 from ..._gradients import local
 from ..._gradients.tap import all_parameters
 from ..._link import rate_in_words
 from ..._votes import Objection, Voters
 from ..._wrappers import is_fsdp1, is_sharded
-from .. import choices, optimizer_state, sizes
+from .. import choices, memory, optimizer_state, sizes
 from ..choices import NONE, Choices
 from ..settings import AUTO
 from ..survey import Survey, voting_groups
@@ -112,12 +112,13 @@ def plan_of(attachment: Attachment) -> Plan | None:
     )
     try:
         voters = Voters(voting_groups(model), sizes.gpu_of(model))
-        survey = Survey(voters, model, voters.attempt(lambda: sizes.of(model, is_trained=True)))
+        own = voters.attempt(lambda: sizes.of(model, is_trained=True))
+        survey = Survey(voters, model, own, memory.gpu_room(own.gpu))
     except Objection:  # A group of torchft or of MPI has no store.
         return None
     try:
         if survey.facts.hosts > 1 or not options.is_dense:
-            survey.try_out([chosen.compressor], _weights.is_delta(chosen.weights))
+            survey.try_out(survey.facts, [chosen], chosen)
     except Objection as objection:
         return Plan(survey, chosen, notes=[f"Warning: {objection}"])
     return Plan(survey, chosen)
@@ -133,8 +134,16 @@ def _link_of(survey: Survey) -> str:
 def comparison(survey: Survey, chosen: Choices) -> str:
     """Returns what the trial has found for choices that were not taken."""
     assert survey.result is not None
-    fraction, name = Plan(survey, chosen).fraction, survey.result.backend
-    return f"in the trial, Tersum{_link_of(survey)} took {100 * fraction:.0f} % of {name}'s time"
+    plan, name = Plan(survey, chosen), survey.result.backend
+    share = f"Tersum{_link_of(survey)} took {100 * plan.fraction:.0f} % of {name}'s time"
+    return f"in the trial, {share}: {_exchange_times(plan)}"
+
+
+def _exchange_times(plan: Plan) -> str:
+    """Returns the trial's times for a step's exchange, with Tersum and without it."""
+    facts = plan.survey.facts
+    ours, theirs = choices.step_seconds(facts, plan.chosen), choices.plain_seconds(facts)
+    return f"{duration(ours)} for a step's exchange, against {duration(theirs)}"
 
 
 def _gradients(attachment: Attachment, plan: Plan) -> str:
@@ -164,7 +173,7 @@ def _weights_line(plan: Plan) -> list[str]:
     if not _weights.is_delta(spec):
         return [f"weights: {'uncompressed' if spec == NONE else f'{spec}, lossy'}"]
     place = "on the GPUs of" if spec == _weights.DELTA_ON_GPU else "pinned on"
-    size = amount(facts.weights.size)
+    size = amount(facts.on_host(facts.weight_parts))
     where = f"{place if facts.gradients.on_gpus else 'on'} each host"
     return [f"weights: only their changes, lossless; their last values take {size} {where}"]
 
@@ -178,6 +187,9 @@ def _trial_lines(plan: Plan, is_dense: bool) -> list[str]:
     words = f"the trial agreed with {result.backend}, and Tersum took {100 * plan.fraction:.0f} % "
     cost = f"measured with {result.sent / 1e6:.2f} MB" if result.sent else "measured before"
     lines = [f"{words}of its time ({cost})"]
+    if plan.survey.facts.hosts > 1 and plan.chosen.compressor != choices.BACKEND:
+        sent = amount(choices.step_bytes(plan.survey.facts, plan.chosen, result.traffic))
+        lines.append(f"it expects {_exchange_times(plan)}, and a host to send {sent}")
     if plan.fraction >= 1 and not is_dense:
         lines.append("Warning: compression saves no time on this link")
     return lines

@@ -1,0 +1,106 @@
+// tests/simgpu/test_memory_bound.py holds these sizes against what the simulated GPU has counted.
+#include "src/exchange/sizes/device_sizes.hpp"
+
+#include <cmath>
+#include <string>
+#include <string_view>
+
+#include "compressors/wire/lean_format.hpp"
+#include "compressors/wire/payload.hpp"
+
+namespace tersum::runtime {
+namespace {
+
+constexpr double kGpuPage = kGpuPageBytes;
+/// The bytes for an element in flight that serve any compressor: its fp32 value and its payloads.
+constexpr double kAnyElement = 7;
+/// Beyond so many hosts, each further one adds a payload for each element that is being decoded.
+constexpr double kFewHosts = 8, kAnyPayload = 1.2;
+/// On one host, kernels that wait for their peers need so much for each GPU.
+constexpr double kPeerQueues = 64 << 20;
+
+double in_pages(double bytes) {
+  return std::ceil(bytes / kGpuPage) * kGpuPage;
+}
+
+/// Returns how many elements of the load have so many bytes, but no more than it has.
+double elements_in(const DeviceLoad& load, double bytes) {
+  return static_cast<double>(load.elements) *
+         std::min(1.0, bytes / static_cast<double>(load.bytes));
+}
+
+double bound_for_any_compressor(const DeviceLoad& load) {
+  const auto slice = static_cast<double>(load.sizes.slice_bytes);
+  const double further_hosts = std::max(0.0, static_cast<double>(load.hosts) - kFewHosts);
+  return kAnyElement * elements_in(load, static_cast<double>(load.sizes.credit_bytes) + slice) +
+         kAnyPayload * further_hosts * elements_in(load, slice) + (kSliceStreams + 2) * kGpuPage;
+}
+
+/// Returns the scratch memory of one stream, in which `count` elements cross the link.
+double scratch_between_hosts(const DeviceLoad& load, const Compressor& compressor, double count) {
+  const double values = sizeof(float) * count;
+  if (compressor.traits().name == "none") {  // Without an owner it needs no payloads.
+    const double element = static_cast<double>(load.bytes) / static_cast<double>(load.elements);
+    return load.has_owners ? values + element * count + compressors::kHeaderBytes : 0;
+  }
+  const auto hosts = static_cast<double>(load.hosts);
+  const auto payload =
+      static_cast<double>(compressor.max_payload_bytes(static_cast<std::size_t>(count)));
+  const bool swaps =
+      compressors::lean::swaps_payloads(compressor.traits(), static_cast<int>(load.hosts));
+  if (!load.has_owners && !swaps) return values + 2 * payload / hosts;
+  // Only lean decodes all payloads in one kernel, which needs no fp32 values.
+  return compressor.traits().name == "lean" ? hosts * payload : values + payload;
+}
+
+double bytes_between_hosts(const DeviceLoad& load, const Compressor& compressor) {
+  const auto slice = static_cast<double>(load.sizes.slice_bytes);
+  const auto holders = static_cast<double>(load.fewest_on_host);
+  const double share = load.has_owners ? slice : slice / holders;  // of a slice, for one holder
+  const double own = static_cast<double>(load.bytes) / holders;
+  const double largest = load.has_owners ? static_cast<double>(load.bytes / load.ranks) : own;
+  const double count = std::ceil(elements_in(load, std::min(share, largest)));
+  const double scratch = kSliceStreams * in_pages(scratch_between_hosts(load, compressor, count));
+  if (load.most_on_host == 1) return scratch;
+  // A holder keeps the fp32 sums of its host for all slices in flight.
+  const double charge = std::max(slice / 2, share);
+  const double slices = std::ceil(static_cast<double>(load.sizes.credit_bytes) / charge) +
+                        (load.exchanges > 1 ? 1 : 0);
+  return scratch + in_pages(sizeof(float) * elements_in(load, std::min(own, slices * share)));
+}
+
+}  // namespace
+
+SliceSizes device_slice_sizes(SliceSizes given, bool is_one_host) noexcept {
+  if (given.slice_bytes == 0) given.slice_bytes = std::size_t{is_one_host ? 32U : 16U} << 20;
+  if (given.credit_bytes == 0) given.credit_bytes = std::size_t{is_one_host ? 256U : 64U} << 20;
+  return given;
+}
+
+std::uint64_t device_buffer_bytes(const DeviceLoad& load, const Compressor& compressor) {
+  if (load.bytes == 0 || load.elements == 0) return 0;
+  const auto outbox = static_cast<double>(outbox_bytes(load.sizes.credit_bytes));
+  double bytes = bound_for_any_compressor(load);
+  if (load.hosts == 1) {  // There only all-reduces go from GPU to GPU.
+    if (!load.has_owners) bytes += std::max(outbox, kPeerQueues * static_cast<double>(load.ranks));
+    return static_cast<std::uint64_t>(bytes);
+  }
+  const std::string_view name = compressor.traits().name;
+  const bool is_known = name == "lean" || name == "qint" || name == "none";
+  if (is_known && !load.has_rules && !compressor.make_state(1))
+    bytes = bytes_between_hosts(load, compressor) + kGpuPage;
+  if (load.most_on_host > 1) bytes += outbox + kGpuPage;
+  return static_cast<std::uint64_t>(bytes);
+}
+
+std::uint64_t device_state_bytes(const Compressor& compressor, std::uint64_t elements) {
+  // An element and its sum each have a residual for this step, and one for the next.
+  constexpr std::uint64_t kResiduals = 4 * sizeof(float);
+  const auto reducer = compressor.reducer();
+  const bool has_state = compressor.traits().aggregation == Aggregation::Rounds ||
+                         compressor.make_state(1) || (reducer && reducer->make_state(1));
+  if (!has_state) return 0;
+  return kResiduals * elements * (compressor.spec().find("momentum") == std::string::npos ? 1 : 2);
+}
+
+}  // namespace tersum::runtime
