@@ -138,5 +138,4 @@ class BackendSide:
         if shape.weight_bytes:
             problems += self._compare_weights()
             self._time(GATHER, self._gather, shape.weight_dtype, 1)
-        del self._whole, self._shard  # The clock keeps this object until a garbage collection.
         return problems
