@@ -124,6 +124,11 @@ class BackendSide:
         is_right = common.is_identical(whole.cpu(), expected)
         return [] if is_right else [f"{self._name} has gathered other weights"]
 
+    def close(self) -> None:
+        """Gives its memory back to the GPU, so that the job finds it as it was."""
+        del self._whole, self._shard
+        _devices.release_cached_memory(self._ours.device)
+
     def run(self) -> list[str]:
         """Times the collectives that the model has, and returns the problems found. Collective."""
         shape, problems = self._ours.shape, []
