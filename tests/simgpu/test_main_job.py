@@ -15,7 +15,10 @@ ENVIRONMENT = {"SIMGPU_DEVICES": "2", "SIMGPU_MIB": "24576", "SIMGPU_LAG_US": "0
 CHOSEN = "run: TERSUM_COMPRESSOR=preset:lean TERSUM_TORCH_WEIGHTS=delta:share=gpu"
 
 
-@pytest.mark.parametrize(("kind", "accumulation"), [("fsdp2", "none"), ("zero3", "local")])
+@pytest.mark.soak(only=["zero2-local"])
+@pytest.mark.parametrize(
+    ("kind", "accumulation"), [("fsdp2", "none"), ("zero2", "local"), ("zero3", "local")]
+)
 def test_it_sends_a_fifth_of_a_ring_and_resumes_bitwise(tmp_path, device, kind, accumulation):
     if not all(map(importlib.util.find_spec, ("transformers", "deepspeed"))):
         pytest.skip("needs Transformers and DeepSpeed")

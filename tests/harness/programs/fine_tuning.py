@@ -15,7 +15,7 @@ STEPS, SAVED = 3, 2
 
 parser = argparse.ArgumentParser()
 parser.add_argument("folder", type=Path)
-parser.add_argument("kind", choices=["fsdp2", "zero3"])
+parser.add_argument("kind", choices=["fsdp2", "zero2", "zero3"])
 parser.add_argument("--device", default="cpu")
 parser.add_argument("--resume", action="store_true")
 parser.add_argument("--words", type=int, default=128, help="with more, the head is tied")
@@ -26,7 +26,7 @@ parser.add_argument("--score", type=int, default=0, help="batches that are score
 parser.add_argument("--ballast", type=int, default=0, help="bytes that stand for activations")
 options = parser.parse_args()
 MICRO_BATCHES = options.micro_batches
-device, is_zero = torch.device(options.device), options.kind == "zero3"
+device, is_zero = torch.device(options.device), options.kind.startswith("zero")
 
 dist.init_process_group("gloo" if device.type == "cpu" else "simnccl")
 config = transformers.LlamaConfig(
@@ -53,7 +53,7 @@ if is_zero:
         "gradient_clipping": 1.0,
         "bf16": {"enabled": True},
         "zero_optimization": {  # as the Trainer fills in "auto"
-            "stage": 3,
+            "stage": int(options.kind[-1]),
             **({"reduce_bucket_size": options.bucket} if options.bucket else {}),
             "stage3_prefetch_bucket_size": int(0.9 * config.hidden_size**2),
             "stage3_param_persistence_threshold": 10 * config.hidden_size,

@@ -213,7 +213,7 @@ def test_a_job_whose_tenth_step_fills_its_gpus_to_95_percent_still_runs(
 ):
     """Its GPUs are the smallest on which it gets all that pays, so no room is left by chance."""
     job = functools.partial(train, kind, "--accumulate", 2, hosts=hosts, emulate=SLOW)
-    output, mib = job("--steps", 1, auto=LEAN, mib=128).output, 0
+    output, mib = job("--steps", 1, auto=LEAN, mib=64).output, 0
     while "would need" in output:
         mib = mib_for(output)
         output = job("--steps", 1, auto=LEAN, mib=mib).output
