@@ -80,7 +80,7 @@ def test_a_brief_call_fills_the_link_within_its_limits(
         (25, 0.003, 2200, 0, 48, (24, 21, 2)),  # One call has all.
         (25, 0.003, 2200, 10, 200, (10, 32, 8)),
         (25, 0.003, 40, 88, 200, (20, 2, 2)),
-        (25, 0.02, 2200, 88, 200, (50, 2, 2)),  # A slow device may take a quarter of a second.
+        (25, 0.021, 2200, 88, 200, (50, 2, 2)),  # A slow device may take a quarter of a second.
         (25, 0.2, 2200, 88, 200, None),
         (25, 0.0003, 2200, 88, 200, None),  # The brief call has filled the link.
         (1, 0.01, 2200, 88, 200, None),  # The link is too slow.
@@ -92,8 +92,8 @@ def test_calls_like_the_jobs_follow_as_far_as_they_can_tell_more(
 ):
     """Sizes are in MiB. The brief call has had 8, and has sent 1."""
     side = side_of(DDP._replace(most_bytes=memory * M), link=125e6 * gigabits)
-    brief = _trial.tersum._Timing(8 * M, seconds, M)
-    calls = side._calls_of_job(torch.bfloat16, model * M, call * M, brief)
+    tiny, brief = _trial.tersum._Timing(1, 0.001, 0), _trial.tersum._Timing(8 * M, seconds, M)
+    calls = side._calls_of_job(torch.bfloat16, model * M, call * M, tiny, brief)
     assert (calls and (round(2 * calls.elements / M), *calls[1:])) == expected
 
 

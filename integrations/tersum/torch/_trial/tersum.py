@@ -101,7 +101,8 @@ class TersumSide:
         """Returns a host's mean of the bytes that the ranks have sent over their links."""
         if self.hosts == 1:
             return sent
-        each = sum(_groups.all_gather_json(self.backend, sent)) / self.hosts
+        each = torch.tensor([sent / self.hosts], dtype=torch.float64, device=_CPU)
+        _groups.all_reduce(self.backend, each)
         self.sent += int(each)
         return float(each)
 
@@ -120,14 +121,14 @@ class TersumSide:
         return _Calls(self._elements(size, dtype))
 
     def _calls_of_job(
-        self, dtype: torch.dtype, model_bytes: int, call_bytes: int, brief: _Timing
+        self, dtype: torch.dtype, model_bytes: int, call_bytes: int, tiny: _Timing, brief: _Timing
     ) -> _Calls | None:
         """Returns calls like the job's, or None if the brief one says all that is needed."""
         if brief.seconds <= _LINK_BOUND * brief.sent / self.link:
             return None
         affordable = min(
             self._filling() * max(1, self.link / _FAST_LINK),
-            brief.size * _RUN_SECONDS / brief.seconds,
+            brief.size * _RUN_SECONDS / max(brief.seconds - tiny.seconds, brief.seconds / 4),
         )
         total, memory = min(affordable, model_bytes, _RUN_BYTES), self.shape.most_bytes
         elements = self._elements(min(call_bytes or total, total / 2, memory / 2), dtype)
@@ -209,9 +210,8 @@ class TersumSide:
         digests = _groups.all_gather_json(self.backend, digest(result))
         if not shape.is_scattered and len(set(digests)) > 1:
             self.problems.append(f"the average with {spec} differs between the ranks")
-        if calls := self._calls_of_job(
-            shape.dtype, shape.gradient_bytes, shape.gradient_call, timing
-        ):
+        sizes = shape.dtype, shape.gradient_bytes, shape.gradient_call
+        if calls := self._calls_of_job(*sizes, tiny, timing):
             timing = reduce(values, calls, 2)[1]
         self._note(spec, tiny, timing)
 
@@ -261,8 +261,8 @@ class TersumSide:
         timings = self._gather(deltas, self._brief_call(dtype, shape.weight_bytes), 1 + is_timed)
         if is_timed:
             tiny = self._gather(deltas, _Calls(self.count), 2)
-            brief = timings[CHANGED]
-            if calls := self._calls_of_job(dtype, shape.weight_bytes, shape.weight_call, brief):
+            sizes = dtype, shape.weight_bytes, shape.weight_call
+            if calls := self._calls_of_job(*sizes, tiny[CHANGED], timings[CHANGED]):
                 timings = self._gather(deltas, calls, _RUNS)
             for way, timing in timings.items():
                 self._note(way, tiny[way], timing)
