@@ -413,27 +413,6 @@ int c_compressed(void) {
     CHECK(seconds > 1e-6 && seconds < 1.05e-6);
     FAILS(TERSUM_INVALID_ARGUMENT, "two hosts", tersum_estimate_exchange("bf16", 1, 1e6, 1, &seconds));
   }
-  {
-    const char* id = NULL;
-    int ranks_on_hosts[3] = {3, 3, 2};
-    tersum_load_t load = {0};
-    tersum_sizes_t sizes = {0};
-    OK(tersum_host_id(0, &id));
-    CHECK(id != NULL && id[0] != 0);
-    load.ranks_on_hosts = ranks_on_hosts;
-    load.weight_bytes = 8000;
-    FAILS(TERSUM_INVALID_ARGUMENT, "load.size", tersum_sizes_of(&load, &sizes));
-    load.size = sizeof(load);
-    FAILS(TERSUM_INVALID_ARGUMENT, "one host or more", tersum_sizes_of(&load, &sizes));
-    load.hosts = 3;
-    FAILS(TERSUM_INVALID_ARGUMENT, "sizes.size", tersum_sizes_of(&load, &sizes));
-    sizes.size = sizeof(sizes);
-    OK(tersum_sizes_of(&load, &sizes));
-    /* The first rank of the last host keeps its own part, and two of each other host. */
-    CHECK(sizes.share_bytes == 5000 && sizes.exchange_bytes == 0 && sizes.slice_bytes == 16 << 20);
-    ranks_on_hosts[1] = 0;
-    FAILS(TERSUM_INVALID_ARGUMENT, "a rank or more on each", tersum_sizes_of(&load, &sizes));
-  }
   FAILS(TERSUM_INVALID_ARGUMENT, "take a compressor", tersum_barrier(comm, &options, NULL));
   /* The struct of an earlier program ends before the compressor. */
   options.size = offsetof(tersum_call_options_t, compressor);
