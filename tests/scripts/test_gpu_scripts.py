@@ -117,6 +117,12 @@ def test_the_profile_is_of_the_way_that_is_furthest_from_its_floor():
     assert quick.slowest_way([]) == "fsdp"
 
 
+def test_the_first_pages_chart_shows_the_manuals_table():
+    chart = load("bench/torch/card_chart.py")
+    assert set(chart.recorded()["ZeRO 3"]) >= {"NCCL", "ZeRO++", "`TERSUM_AUTO`"}
+    assert chart.CHART.read_text() == chart.drawn(chart.recorded())
+
+
 def test_a_quick_run_without_a_gpu_fails_at_once(tmp_path):
     (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho no driver\nexit 9\n")
     (tmp_path / "nvidia-smi").chmod(0o755)
