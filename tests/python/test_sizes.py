@@ -13,9 +13,9 @@ MIB = 1 << 20
 
 class Sizes(unittest.TestCase):
     def test_the_first_rank_of_the_smallest_host_has_the_largest_share(self):
-        """It keeps its own part of eight, and two of each other host."""
+        """Its host has two ranks, which divide the eight parts."""
         sizes = sizes_of(Load((3, 3, 2), weight_bytes=8000))
-        self.assertEqual((sizes.share_bytes, sizes.exchange_bytes), (5000, 0))
+        self.assertEqual((sizes.share_bytes, sizes.exchange_bytes), (4000, 0))
 
     def test_one_host_keeps_no_share_and_has_larger_slices(self):
         one, two = (sizes_of(Load(hosts, weight_bytes=8000)) for hosts in ((4,), (2, 2)))
