@@ -8,7 +8,6 @@ and call keep_for_current_stream() before it drops the tensor.
 from __future__ import annotations
 
 import contextlib
-import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -63,7 +62,7 @@ def after_capture(action: Callable[[], object]) -> None:
             undo.pop()()
         action()
 
-    undo = [patch.add(once) for patch in _patches.CAPTURE_END if patch.module in sys.modules]
+    undo = [patch.add(once) for patch in _patches.CAPTURE_END if patch.exists]
 
 
 def handle_of(stream: Any) -> int | None:

@@ -98,6 +98,13 @@ class Patch:
         return self._undo is not None
 
     @property
+    def exists(self) -> bool:
+        """Whether the function's module is imported, and this release has the function."""
+        with contextlib.suppress(RuntimeError):
+            return self.module in sys.modules and bool(self._find())
+        return False
+
+    @property
     def is_around(self) -> bool:
         """Whether its listeners get the patched function, and call that themselves."""
         return self._wrap is _around
@@ -354,7 +361,7 @@ def _with_skips(original: Function, listeners: list[Function]) -> Function:
 
 _OPTIMIZER, _C10D = "torch.optim.optimizer", "torch.distributed.distributed_c10d"
 _DDP, _FSDP = "torch.nn.parallel.distributed", "torch.distributed.fsdp"
-_ENGINE = "deepspeed.runtime.engine"
+_ENGINE, _OFFLOAD = "deepspeed.runtime.engine", "deepspeed.runtime.zero.parameter_offload"
 
 # compress() uses these when it has residuals, and the first also for accumulation="local".
 CLIPPING = Patch(
@@ -394,6 +401,17 @@ DDP_HOOK = Patch(_DDP, "DistributedDataParallel.register_comm_hook", _around)
 FSDP1_FORWARD = Patch(_FSDP, "FullyShardedDataParallel.forward", _before)
 FSDP1_HOOK = Patch(_FSDP, "FullyShardedDataParallel.register_comm_hook", _before)
 FSDP2_FORWARD = Patch(f"{_FSDP}._fully_shard._fsdp_state", "FSDPState._root_pre_forward", _before)
+FSDP2_UNSHARD = Patch(f"{_FSDP}._fully_shard._fsdp_param_group", "FSDPParamGroup.unshard", _before)
+FSDP2_SETTERS = [
+    Patch(_FSDP, "FSDPModule.set_custom_all_gather", _before),
+    Patch(_FSDP, "FSDPModule.set_custom_reduce_scatter", _before),
+    Patch(_FSDP, "FSDPModule.set_custom_all_reduce", _before),
+    Patch(_FSDP, "FSDPModule.set_allocate_memory_from_process_group_for_comm", _before),
+    Patch(_FSDP, "FSDPModule.set_symm_mem_for_comm", _before),
+]
+NEW_FSDP1 = Patch(_FSDP, "FullyShardedDataParallel.__init__", _after)
+NEW_ENGINE = Patch(_ENGINE, "DeepSpeedEngine.__init__", _after)
+ZERO_FETCH = Patch(_OFFLOAD, "DeepSpeedZeRoOffload.pre_sub_module_forward_function", _before)
 DEEPSPEED_FORWARD = Patch(_ENGINE, "DeepSpeedEngine.forward", _before)
 DEEPSPEED_LOAD = Patch(_ENGINE, "DeepSpeedEngine.load_checkpoint", _around)
 DEEPSPEED_SAVE = Patch(_ENGINE, "DeepSpeedEngine.save_checkpoint", _around)
@@ -404,6 +422,7 @@ LIGHTNING = [
     for package in ("lightning.pytorch", "pytorch_lightning")
 ]
 CAPTURE_END = [Patch(f"torch.{gpu}", "CUDAGraph.capture_end", _after) for gpu in ("cuda", "simgpu")]
+CAPTURE_END.append(Patch("torch.accelerator", "Graph.capture_end", _after))
 NEW_BACKENDS = Patch(_C10D, "_new_process_group_helper", _around)
 DEFAULT_GROUP = Patch(_C10D, "init_process_group", _around, "torch.distributed")
 SUBGROUP = Patch(_C10D, "new_group", _around, "torch.distributed")

@@ -43,6 +43,7 @@ NAMES = {
     "torch.autograd": "_engine_run_backward",
     "torch._C._dynamo.eval_frame": "_FrameAction _FrameExecStrategy set_code_exec_strategy",
     "torch.cuda.graphs:CUDAGraph": "capture_end",
+    "torch.accelerator.graphs:Graph": "capture_end",
     "torch.autograd.variable:Variable": "_execution_engine",
     "torch.utils._python_dispatch": "_disable_current_modes",
     "torch.utils._pytree": "tree_leaves tree_map",
@@ -101,7 +102,7 @@ NAMES = {
     f"{_FSDP1}._flat_param:FlatParameter": """
         _cpu_grad _fqns _full_param_padded _is_padding_mask _local_shard _numels_with_padding
         _param_extensions _param_infos _params _post_backward_called _saved_grad_shard _shapes
-        _shared_param_infos _shared_params""",
+        _sharded_size _shared_param_infos _shared_params""",
     f"{_FSDP1}._flat_param:ParamInfo": "module param_name",
     f"{_FSDP1}._flat_param:SharedParamInfo": "module param_name",
     f"{_FSDP1}._flat_param:FlatParamHandle": """
@@ -110,16 +111,18 @@ NAMES = {
         _training_state _writeback_orig_params flat_param needs_unshard
         prepare_gradient_for_backward prepare_gradient_for_optim rank uses_sharded_strategy""",
     # fully_shard()
-    f"{_FSDP2}._fully_shard:FSDPModule": "_get_fsdp_state",
+    f"{_FSDP2}._fully_shard:FSDPModule": """
+        _get_fsdp_state set_allocate_memory_from_process_group_for_comm set_custom_all_gather
+        set_custom_all_reduce set_custom_reduce_scatter set_symm_mem_for_comm""",
     f"{_FSDP2}._fsdp_state:FSDPState": """
         _fsdp_param_groups|_fsdp_param_group _is_root _modules _root_pre_forward _state_ctx""",
-    f"{_FSDP2}._fsdp_state:FSDPStateContext": "iter_forward_root",
+    f"{_FSDP2}._fsdp_state:FSDPStateContext": "all_states iter_forward_root",
     f"{_FSDP2}._fsdp_param_group:FSDPParamGroup": """
         _all_gather_comm _all_gather_result _all_reduce_comm _all_reduce_hook
         _post_backward_pending _reduce_scatter_comm _reset_iter_state _reshard_after_forward
         _to_sharded _training_state all_reduce_grads comm_ctx device device_handle
         force_sum_reduction_for_comms fsdp_params gradient_divide_factor is_sharded is_unsharded
-        mesh_info post_backward pre_forward reduce_grads reshard_after_backward unshard
+        mesh_info modules post_backward pre_forward reduce_grads reshard_after_backward unshard
         unshard_async_op use_training_state""",
     f"{_FSDP2}._fsdp_param_group:FSDPCommContext": "get_all_gather_streams",
     f"{_FSDP2}._fsdp_param:FSDPParam": """
@@ -148,11 +151,13 @@ CODE = {
     "torch._inductor.cudagraph_trees": "",
 }
 
-# Tersum does without these names of NAMES in releases before the first known to have them.
+# Tersum does without these names and owners in releases before the first known to have them.
 SINCE = {
     "_all_gather_comm": OLDEST_FOR_FSDP2,
     "_reduce_scatter_comm": OLDEST_FOR_FSDP2,
     "allocate": OLDEST_FOR_FSDP2,
+    "set_custom_all_gather": OLDEST_FOR_FSDP2,
+    "set_custom_reduce_scatter": OLDEST_FOR_FSDP2,
     "_get_root_mesh": (2, 10),
     "_pg_registry": (2, 11),
     "_reset_iter_state": (2, 13),
@@ -164,6 +169,10 @@ SINCE = {
     "_dump_fr_trace_file": (2, 16),
     "_get_sequence_number_for_group": (2, 16),
     "register_abort_hook": (2, 16),
+    "set_allocate_memory_from_process_group_for_comm": (2, 16),
+    "set_custom_all_reduce": (2, 16),
+    "set_symm_mem_for_comm": (2, 16),
+    "torch.accelerator.graphs:Graph": (2, 16),
 }
 
 
@@ -205,7 +214,8 @@ def _missing_names(release: tuple[int, int]) -> Iterator[str]:
     for owner, text in NAMES.items():
         if owner == _WRAPPER and not torch.distributed.is_gloo_available():
             continue
-        due = [name for name in text.split() if SINCE.get(name, (0, 0)) <= release]
+        since = SINCE.get(owner, (0, 0))
+        due = [name for name in text.split() if SINCE.get(name, since) <= release]
         yield from _missing_attributes(owner, due) if due else ()
     for owner, text in CODE.items():
         yield from _missing_code(owner, text.split())

@@ -12,12 +12,15 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from torch.nn.parallel import DistributedDataParallel
+
 from .torch._attach import Attachment, Options, checkpoints, log
 from .torch._attach.parts import Parts
 
 __all__ = ["attach"]
 
-_attached: weakref.WeakKeyDictionary[Any, list[Attachment]] = weakref.WeakKeyDictionary()
+# For each Accelerator and each of its Attachments, it tells whether the former has made the model.
+_attached: weakref.WeakKeyDictionary[Any, dict[Attachment, bool]] = weakref.WeakKeyDictionary()
 
 
 class _Alone:
@@ -31,19 +34,41 @@ class _Alone:
         return {"steps": 0, "sent_bytes": 0, "dense_bytes": 0}
 
 
-def keep_in_checkpoints(accelerator: Any, find: Callable[[], Iterable[Attachment]]) -> None:
+def still_prepared(accelerator: Any, models: Iterable[Any]) -> list[Any]:
+    """Returns those of the wrapped models that the Accelerator's checkpoints include.
+
+    That is the same on all ranks, whichever of them have collected the others. None is ignored.
+    """
+    held = {module for model in accelerator._models for module in model.modules()}
+    latest = {}
+    for model in models:  # Of DDP it holds only the module, which may have been wrapped again.
+        module = model.module if isinstance(model, DistributedDataParallel) else model
+        if module in held:
+            latest[module] = model
+    return list(latest.values())
+
+
+def _attachments_of(accelerator: Any) -> list[Attachment]:
+    """Returns what attach() has set up, but for the models that the Accelerator has let go of."""
+    known = _attached[accelerator]
+    kept = still_prepared(accelerator, [one.model() for one in known])
+    return [one for one, was_prepared in known.items() if one.model() in kept or not was_prepared]
+
+
+def keep_in_checkpoints(accelerator: Any, find: Callable[[Any], Iterable[Attachment]]) -> None:
     """Registers hooks so that the Accelerator's save_state() and load_state() include residuals.
 
-    find: returns the Attachments, Tersum's objects for the compressed models, at each save and
-        load. Those of freed models are left out, and so are those of DeepSpeed, whose engine saves
-        their state itself.
+    find: gets the Accelerator at each save and load, and returns the Attachments, Tersum's objects
+        for the compressed models. Those of freed models are left out, and so are those of
+        DeepSpeed, whose engine saves their state itself.
 
-    A loaded state takes effect in the model's next forward pass with gradients.
+    A loaded state takes effect in the model's next step.
     """
+    reference = weakref.ref(accelerator)
 
     def numbered() -> Iterable[tuple[int, Attachment]]:
         """Enumerates the attachments whose model is alive and does not use DeepSpeed."""
-        return enumerate(one for one in find() if one.model() and not one.is_deepspeed)
+        return enumerate(one for one in find(reference()) if one.model() and not one.is_deepspeed)
 
     def save(models: Any, weights: Any, folder: str) -> None:
         """Writes this rank's state of each attachment into `folder`, if it has any to save."""
@@ -106,9 +131,8 @@ def attach(
     optimizers = optimizer if isinstance(optimizer, (list, tuple)) else [optimizer]
     parts = Parts(model, optimizers, options)
     if accelerator not in _attached:
-        attachments = _attached.setdefault(accelerator, [])
-        keep_in_checkpoints(accelerator, lambda: attachments)
-    _attached[accelerator] += [
-        one for one in parts.attachments if one not in _attached[accelerator]
-    ]
+        _attached[accelerator] = {}
+        keep_in_checkpoints(accelerator, _attachments_of)
+    for one in parts.attachments:
+        _attached[accelerator].setdefault(one, bool(still_prepared(accelerator, [one.model()])))
     return parts

@@ -66,7 +66,14 @@ def job(*arguments, variables=(), **options):
 
 @pytest.mark.parametrize(
     ("kind", "plain_steps", "variables"),
-    [("fsdp2", 1, {}), ("fsdp2", 0, {}), ("ddp", 2, {}), ("fsdp2", 1, FIXED), ("ddp", 2, FIXED)],
+    [
+        ("fsdp2", 1, {}),
+        ("fsdp2", 0, {}),
+        ("ddp", 2, {}),
+        ("fsdp2", 1, FIXED),
+        ("fsdp2", 1, {**FIXED, "TERSUM_TORCH_ACCUMULATION": "local"}),
+        ("ddp", 2, FIXED),
+    ],
 )
 def test_a_captured_step_replays_with_the_plain_bits(kind, plain_steps, variables):
     if kind == "fsdp2" and variables:

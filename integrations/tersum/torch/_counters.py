@@ -77,7 +77,8 @@ def _spread_over(hosts: list[str], group: dist.ProcessGroup) -> Spread:
     hosts: The name of the host of each of the group's ranks.
     """
     count = len(set(hosts))
-    ring, once = count / len(hosts) * (count > 1), (count - 1) / max(1, len(hosts) - 1)
+    ring = (count > 1) / hosts.count(hosts[group.rank()])  # One of a host's ranks sends it all.
+    once = (count - 1) / max(1, len(hosts) - 1)
     is_ours = set(_torch_private.backend_names(group).values()) == {"tersum"}
     return Spread(ring, once, once if is_ours else ring)
 

@@ -103,12 +103,12 @@ def partitioned_parameters(engine: Any) -> list[torch.Tensor]:
     return [parameter for group in groups for parameter in group]
 
 
-def will_gather(engine: Any) -> bool:
-    """Returns whether the coming forward pass all-gathers weights, and so is collective.
+def will_gather(module: Any) -> bool:
+    """Returns whether the forward pass of an engine, or of a module in it, all-gathers weights.
 
     It does not before ZeRO 3, nor inside a GatheredParameters of the whole model.
     """
-    statuses = (getattr(one, "ds_status", None) for one in engine.module.parameters())
+    statuses = (getattr(one, "ds_status", None) for one in module.parameters())
     return any(getattr(one, "name", "") == "NOT_AVAILABLE" for one in statuses)
 
 

@@ -21,6 +21,7 @@ import torch.distributed as dist
 from .. import _torch_private
 
 _KEY = "tersum/mark/{}"
+_ATTEMPT, _STARTED = "tersum/attempt", "tersum/started/{}/{}"
 _GRACE_MS = 5000
 _MOST_NAMED = 16
 
@@ -48,6 +49,23 @@ class NoLauncherError(dist.DistBackendError):
 def leave(store: dist.Store, rank: int, settings: Mapping[str, str]) -> None:
     """Writes the mark of `rank`, which holds `settings`, into the default group's `store`."""
     store.set(_KEY.format(rank), json.dumps(settings))
+
+
+def note_start(store: dist.Store, rank: int) -> None:
+    """Begins a new attempt of the job, if the default group's `store` has seen this rank before.
+
+    A store may outlive a restart, which torchrun counts only on the hosts whose workers failed.
+    """
+    number = store.compare_set(_ATTEMPT, "", "0").decode()
+    if store.check([_STARTED.format(number, rank)]):
+        number = store.compare_set(_ATTEMPT, number, str(int(number) + 1)).decode()
+    store.set(_STARTED.format(number, rank), "")
+
+
+def attempt() -> str:
+    """Returns a name for the job's present attempt, which all its ranks share."""
+    world = dist.group.WORLD or _torch_private.all_groups()[0]
+    return str(_torch_private.store_of(world).compare_set(_ATTEMPT, "", "0").decode())
 
 
 def note_launched(world: dist.ProcessGroup) -> None:

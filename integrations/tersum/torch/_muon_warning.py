@@ -5,7 +5,10 @@ docs/reference/performance.md has the measurements.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import collections
+import itertools
+import types
+from collections.abc import Collection, Iterable
 from typing import Any
 
 import torch
@@ -21,18 +24,35 @@ from ._wrappers import is_deepspeed
 
 _WARNING = "Warning: Muon learns more slowly with fewer than 8 bits. preset:muon avoids that"
 _ENOUGH_BITS = 8
+_MOST_LEVELS, _MOST_MEMBERS = 6, 1000  # A wrapper may also refer to a trainer and all its data.
+_LEAVES = torch.Tensor, torch.nn.Module, type, types.ModuleType, types.FunctionType
 _warned = WeakIdKeyDictionary()  # the optimizers that a warning has been about
 
 
-def _with_inner(optimizers: Iterable[Any], depth: int = 3) -> Iterator[Any]:
-    """Yields the optimizers and those that they hold, by themselves or in lists."""
-    for optimizer in optimizers:
-        yield optimizer
-        if depth == 0:
-            continue
-        for value in vars(optimizer).values():
-            held = value if isinstance(value, (list, tuple)) else [value]
-            yield from _with_inner([one for one in held if isinstance(one, Optimizer)], depth - 1)
+def _with_inner(optimizers: Iterable[Any]) -> list[Any]:
+    """Returns the optimizers and those that they hold, in any container or other object."""
+    found = {id(one): one for one in optimizers}
+    level, seen = list(found.values()), set(found)
+    for _ in range(_MOST_LEVELS):
+        level = [one for owner in level for one in _held_by(owner) if id(one) not in seen]
+        seen.update(map(id, level))
+        found.update((id(one), one) for one in level if issubclass(type(one), Optimizer))
+    return list(found.values())
+
+
+def _held_by(owner: Any) -> Collection[Any]:
+    """Returns the members of a container, or the attributes that may lead to an optimizer."""
+    kind = type(owner)  # isinstance() would run the code of a proxy.
+    if issubclass(kind, _LEAVES):
+        return ()
+    if issubclass(kind, (dict, list, tuple, set, frozenset, collections.deque)):
+        members = owner.values() if issubclass(kind, dict) else owner
+        return list(itertools.islice(members, _MOST_MEMBERS))
+    try:
+        attributes = object.__getattribute__(owner, "__dict__")
+    except AttributeError:
+        return ()
+    return [one for name, one in attributes.items() if name not in ("state", "param_groups")]
 
 
 def _matrices_of(optimizer: Any) -> list[torch.Tensor]:

@@ -446,6 +446,19 @@ def sharded_units(module: Any) -> list[ShardedUnit]:
     return [ShardedUnit(unit) for unit in units or [state._fsdp_param_group] if unit is not None]
 
 
+def root_of_unit(unit: Any) -> Any:
+    """Returns the outermost module around an FSDPParamGroup, or None before the first pass."""
+    state = unit.modules[0]._get_fsdp_state()
+    return None if state._is_root is None else state._state_ctx.all_states[0]._modules[0]
+
+
+def will_gather_unit(unit: Any) -> bool:
+    """Returns whether unshard() of an FSDPParamGroup would now gather all of several shards."""
+    group = getattr(unit.mesh_info, "shard_process_group", None)
+    is_split = group is not None and group.size() > 1
+    return bool(is_split and unit.is_sharded and unit._all_gather_result is None)
+
+
 def root_about_to_run(state: Any) -> Any:
     """Returns the module of an FSDPState whose forward pass starts, if it is the outermost one.
 

@@ -106,6 +106,34 @@ def flat_wrappers_with_shards(model: Any) -> list[Any]:
     return [one for one in wrappers if one._handle.uses_sharded_strategy and one.world_size > 1]
 
 
+def flat_parameters(model: Any) -> list[Any]:
+    """Returns the flat parameters of an FSDP1 model, in which autograd accumulates."""
+    return [one._handle.flat_param for one in model.fsdp_modules(model) if one._handle is not None]
+
+
+def shard_elements(flat: Any) -> int:
+    """Returns the elements of a flat parameter's shard, also while it shows the whole weights."""
+    return int(flat._sharded_size.numel())
+
+
+def trainable_flat_elements(model: Any) -> int:
+    """Returns how many elements of an FSDP1 model require gradients, on all its shards together."""
+    count = 0
+    for flat in flat_parameters(model):
+        originals = flat._params or [flat] * len(flat._shapes)
+        count += sum(its.numel() for one, its in zip(originals, flat._shapes) if one.requires_grad)
+    return count
+
+
+def will_gather_flat(wrapper: Any) -> bool:
+    """Returns whether this FullyShardedDataParallel must gather its own weights to run."""
+    handle = wrapper._handle
+    if handle is None or not handle.uses_sharded_strategy or wrapper.world_size == 1:
+        return False
+    whole = getattr(handle.flat_param, "_full_param_padded", None)  # The first pass makes it.
+    return not is_summoned(wrapper) and (whole is None or whole.untyped_storage().nbytes() == 0)
+
+
 @contextmanager
 def showing_originals(model: Any) -> Iterator[None]:
     """Returns a context in which an FSDP1 model with use_orig_params lists its own parameters.

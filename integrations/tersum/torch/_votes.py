@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import weakref
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, TypeVar
@@ -25,7 +24,7 @@ from ._errors import InvalidError
 
 _Result = TypeVar("_Result")
 
-_OPEN = "open"
+_OPEN = "open on "  # The type of the device whose backend carries the vote follows.
 _HANDSHAKE_SECONDS = 20  # All ranks have just voted, so one that takes longer has died.
 _MISTAKES = "Mismatch", "InvalidArgument"  # the library's codes for the user's wrong settings
 _CONSEQUENCES = "PeerLost", "Aborted"  # its codes for the failure of another rank
@@ -53,7 +52,7 @@ def in_words(error: Exception) -> str:
 
 def _key_of(group: dist.ProcessGroup) -> str:
     """Returns the key of the group's next vote. The store may outlive a restart of the job."""
-    return f"tersum/vote/{os.environ.get('TORCHELASTIC_RESTART_COUNT')}/{_counts.get(group, 0)}"
+    return f"tersum/vote/{_marks.attempt()}/{_counts.get(group, 0)}"
 
 
 def _open_or_close(group: dist.ProcessGroup, state: str) -> str:
@@ -63,10 +62,25 @@ def _open_or_close(group: dist.ProcessGroup, state: str) -> str:
     return state
 
 
-def _all_gather(group: dist.ProcessGroup, gpu: torch.device | None, value: Any) -> list[Any]:
-    """Returns the JSON `value` of all ranks of the group, through its backend. Collective."""
-    devices = list(_torch_private.backend_names(group))
-    device = next((one for one in devices if one.type == "cpu"), gpu or devices[0])
+def _opening(group: dist.ProcessGroup, gpu: torch.device | None) -> str:
+    """Returns the state with which a rank that computes on `gpu`, or on the CPU, opens a vote.
+
+    It takes the backend of the model's own collectives. Another thread may be using the group's
+    other one, as torch.distributed.checkpoint.async_save() uses Gloo beside NCCL.
+    """
+    names = {device.type: name for device, name in _torch_private.backend_names(group).items()}
+    if gpu is not None and names.get(gpu.type) not in (None, names.get("cpu")):
+        return _OPEN + gpu.type
+    return _OPEN + ("cpu" if "cpu" in names else next(iter(names)))
+
+
+def _all_gather(
+    group: dist.ProcessGroup, state: str, gpu: torch.device | None, value: Any
+) -> list[Any]:
+    """Returns the JSON `value` of all ranks in a vote that is open with `state`. Collective."""
+    device = torch.device(state.removeprefix(_OPEN))
+    if gpu is not None and gpu.type == device.type:
+        device = gpu
 
     def of_all(own: torch.Tensor) -> torch.Tensor:
         """Returns the ranks' vectors as the rows of a CPU tensor."""
@@ -97,8 +111,8 @@ def withdraw(reason: str, gpu: torch.device | None = None) -> None:
     for group in _torch_private.all_groups():
         if group.size() > 1 and group not in _closed:
             _closed.add(group)
-            if _open_or_close(group, _withdrawal[0]) == _OPEN:
-                _all_gather(group, gpu, _withdrawal[0])
+            if (state := _open_or_close(group, _withdrawal[0])).startswith(_OPEN):
+                _all_gather(group, state, gpu, _withdrawal[0])
 
 
 class Voters:
@@ -111,7 +125,7 @@ class Voters:
 
         Raises Objection for a group of another library, such as torchft, whose ranks are unknown.
 
-        gpu: The device for a backend that takes no CPU tensors. By default it is the current one.
+        gpu: The device of the model. Without it, a backend for GPUs gets the current one.
         """
         self.groups, self._gpu = list(dict.fromkeys(groups)), gpu
         if not set(self.groups) <= set(_torch_private.all_groups()):
@@ -128,8 +142,9 @@ class Voters:
 
     def _vote(self, group: dist.ProcessGroup, values: list[Any]) -> list[Any]:
         """Returns the joined `values` of all ranks of a group, or raises Withdrawal."""
-        state = _withdrawal[0] if _withdrawal else _open_or_close(group, _OPEN)
-        answers = _all_gather(group, self._gpu, values) if state == _OPEN else [state]
+        state = _withdrawal[0] if _withdrawal else _open_or_close(group, _opening(group, self._gpu))
+        is_open = state.startswith(_OPEN)
+        answers = _all_gather(group, state, self._gpu, values) if is_open else [state]
         for reason in answers:
             if isinstance(reason, str):
                 withdraw(reason, self._gpu)  # The ranks of its other groups must hear of it too.
@@ -153,7 +168,7 @@ class Voters:
         for group in self.groups:
             store, key = _torch_private.store_of(group), _key_of(group)
             if seconds > _HANDSHAKE_SECONDS or (
-                store.check([key]) and store.get(key).decode() != _OPEN
+                store.check([key]) and not store.get(key).decode().startswith(_OPEN)
             ):
                 raise dist.DistBackendError("a rank does not answer")
 

@@ -97,9 +97,9 @@ def refuse_tensor_parallelism_alone(model: Any, is_known: bool = False) -> None:
     parameters = model.parameters() if isinstance(model, torch.nn.Module) else ()
     if is_known or any(hasattr(one, "full_tensor") for one in parameters):
         raise ValueError(
-            f"{type(model).__name__} uses tensor parallelism alone, and Tersum compresses only "
-            "the exchange of data parallelism: add fully_shard() on another dimension of the mesh, "
-            "or train without Tersum"
+            f"{type(model).__name__} uses tensor parallelism alone, or DTensors in another way, "
+            "and Tersum compresses only the exchange of DDP, FSDP and DeepSpeed: add fully_shard() "
+            "on another dimension of the mesh, or train without Tersum"
         )
 
 

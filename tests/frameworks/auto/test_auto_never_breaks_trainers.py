@@ -224,7 +224,8 @@ def test_fsdp_under_lightning_shows_whole_gradients_after_each_micro_batch():
 
 
 @pytest.mark.parametrize(
-    ("kind", "words"), [("tensor", "tensor parallelism"), ("alone", "no model")]
+    ("kind", "words"),
+    [("tensor", "are DTensors that fully_shard() does not"), ("alone", "no model")],
 )
 def test_a_trainer_without_data_parallelism_runs(kind, words):
     said = same(fit, kind, hosts="aa", backend="gloo" if kind == "alone" else None, tolerance=0)

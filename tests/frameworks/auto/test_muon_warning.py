@@ -1,6 +1,7 @@
 """A line says when Muon gets gradients with few bits, and names the preset for it."""
 
 import logging
+import types
 
 import pytest
 import tersum.torch
@@ -28,6 +29,14 @@ class Both(torch.optim.Optimizer):
         self.inner = muon_beside_adamw(net)
 
 
+class ByName(torch.optim.Optimizer):
+    """Holds them in a dict inside another object."""
+
+    def __init__(self, net):
+        super().__init__(net.parameters(), {})
+        self.parts = types.SimpleNamespace(by_name=dict(enumerate(muon_beside_adamw(net))))
+
+
 def partitioned(net):
     hidden = tersum.torch.split_for_muon(net)[0].values()
     return [ZeroRedundancyOptimizer(list(hidden), type("MuonLike", (torch.optim.SGD,), {}))]
@@ -40,6 +49,7 @@ OPTIMIZERS = {
     "adamw": lambda net: [torch.optim.AdamW(net.parameters())],
     "no matrices": lambda net: [tersum.torch.MuonAdamW(net, adamw="*")],
     "chained": lambda net: [Both(net)],
+    "by name": lambda net: [ByName(net)],
     "partitioned": partitioned,
 }
 
@@ -99,6 +109,7 @@ def test_deepspeeds_muon_gets_the_warning_and_its_preset_stays_nearer_to_plain()
 CALLS = [
     ("torch", LEAN, None, True),
     ("chained", "preset:small", None, True),
+    ("by name", LEAN, None, True),
     ("partitioned", "powersgd+ef", None, True),
     ("ours", "none", {"layers.0.*": "topk:ratio=0.01+ef"}, True),
     ("ours", LEAN, {"*st.*": "preset:muon", "layers.*": "preset:safe"}, False),

@@ -151,12 +151,7 @@ def test_a_load_before_compress_is_made_up_for_once_and_in_any_partitioning(tmp_
 
 def test_an_early_load_tells_whether_the_run_goes_on_with_residuals():
     files = {"number": 1, "ranks": 2, "folder": "run"}
-    for note, is_module_only, right in [
-        (files, False, True),
-        (files, True, False),
-        ({"step": 3}, False, False),
-        (None, False, False),
-    ]:
+    for note, right in (files, True), ({"step": 3}, False), (None, False):
         client_state = {"epoch": 7, **({"tersum_residuals": note} if note else {})}
-        assert Loaded.of("run/model.pt", client_state, is_module_only).has_residuals == right
+        assert Loaded.of("run/model.pt", client_state).has_residuals == right
         assert client_state == {"epoch": 7}

@@ -179,13 +179,12 @@ def take_over(me):
     others.observers.append(lambda _, outcome: heard.append(outcome))
     model.unshard()
     assert not first_pass.must_start_in_forward(model)
-    assert others.take_weights(model, "") is None
     model.reshard()
     assert first_pass.must_start_in_forward(model)
     assert not first_pass.must_start_in_forward(ddp())
     made = [others.take_weights(model, spec) for spec in ("", "", "qint:bits=8", "fp16", "")]
     assert [one and one.weights for one in made] == ["", None, "qint:bits=8", None, None]
-    assert heard == ["the program gathers its weights itself", made[0], made[2]]
+    assert heard == [made[0], made[2]]
     assert [dist.get_process_group_ranks(one) for one in others.shard_groups(model)] == [[0, 1]]
 
     heard.clear()
@@ -205,7 +204,7 @@ def take_over(me):
 
 @pytest.mark.soak
 @with_fully_shard
-def test_the_weights_of_another_model_are_taken_over_once_and_only_if_it_gathers_them():
+def test_the_weights_of_another_model_are_taken_over_once():
     run_ranks(take_over, backend="gloo")
 
 

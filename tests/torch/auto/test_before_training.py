@@ -46,8 +46,10 @@ def test_a_job_that_never_trains_sends_its_weights_twice_and_gets_the_plain_bits
 
 
 @pytest.mark.parametrize(("passes", "hosts"), [(1, "ab"), (3, "aa")])
-def test_a_single_pass_or_a_single_host_gets_no_trial_and_no_line(passes, hosts):
-    assert "tersum" not in run(only_scores, passes, auto=LEAN, hosts=hosts).said
+def test_a_single_pass_or_a_single_host_gets_no_trial_and_a_line_only_for_the_link(passes, hosts):
+    lines = re.findall("tersum.*", run(only_scores, passes, auto=LEAN, hosts=hosts).said)
+    line = "tersum: not counted: FSDPNet (it has gathered its weights only once)"
+    assert lines == [line] * (hosts == "ab")
 
 
 def only_scores(rank, passes):

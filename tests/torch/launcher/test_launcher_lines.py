@@ -129,7 +129,7 @@ def test_the_hosts_bytes_are_split_by_cause(monkeypatch, sent, broadcast, steps_
     use.begin(RESULT._replace(interfaces=("a",), sent=4000), 3, 1e9)
     use.begin(RESULT._replace(interfaces=("b",), sent=6000), 1, 1e9)
     kernel.update(a=70_000, b=30_000, other=10**6)
-    first, *causes = use.lines(sent)
+    first, *causes = use.lines(3 * sent)
     words = "{} kB for the steps, 10.0 kB for the trial, and {} kB for all else"
     assert first == f"its host sent 100.0 kB over a and b: {words.format(*steps_and_else)}"
     assert [one.partition(":")[0] for one in causes] == [cause] * bool(cause)
@@ -202,7 +202,7 @@ def summary(monkeypatch, capsys):
     def lines(*handles):
         for handle in handles:
             ending._models.add(handle)
-            ending._count(handle, "")
+            ending._count(handle, "", ending._totals)
         ending._report(3, 10, 2.5)
         return [
             line.removeprefix("tersum:").strip() for line in capsys.readouterr().err.splitlines()

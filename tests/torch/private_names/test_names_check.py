@@ -35,7 +35,7 @@ INTERNAL_OBJECTS = {
 OF_OTHERS = {
     *("_asdict", "_field_defaults", "_fields", "_make", "_replace"),  # named tuples
     *("_current_frames", "_getframe", "_run_module_as_main", "_signal"),  # sys, runpy and signal
-    *("_is_accelerate_prepared", "_shared_state"),  # Accelerate
+    *("_is_accelerate_prepared", "_models", "_shared_state"),  # Accelerate
     *("_should_accumulate", "_trainer"),  # Lightning
     *("_get_grad_norm", "_get_output_dir"),  # Transformers
 }

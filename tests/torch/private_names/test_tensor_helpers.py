@@ -173,6 +173,11 @@ def during_a_capture(_):
     for _ in range(2):
         torch.cuda.CUDAGraph.capture_end(None)
     assert calls == ["at once", "end", "later", "end"]
+    if hasattr(torch.accelerator, "Graph"):
+        torch.accelerator.Graph.capture_end = lambda graph: calls.append("its end")
+        _devices.after_capture(lambda: calls.append("later"))
+        torch.accelerator.Graph.capture_end(None)
+        assert calls[4:] == ["its end", "later"]
 
 
 @pytest.mark.soak

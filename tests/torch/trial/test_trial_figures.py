@@ -121,7 +121,8 @@ def test_the_backend_is_timed_without_its_latency(
 ):
     """A call takes 5 ms and 1 µs for each byte, so that 64 KiB is the first to take 40 ms."""
     monkeypatch.setenv("TERSUM_EMULATE", "1mbit" if emulated_rate else "")
-    side = BackendSide(side_of(DDP, hosts=hosts, link=emulated_rate or 1), "Gloo")
+    ours = side_of(DDP, hosts=hosts, ranks_here=4 // hosts, link=emulated_rate or 1)
+    side = BackendSide(ours, "Gloo")
     sizes = []
 
     def seconds(action, runs):

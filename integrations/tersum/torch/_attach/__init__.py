@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from .. import _agreement, _compress, _groups, _interruptions, _sync
 from .._gradients import boundary
-from .._gradients.forward import Hook
+from .._gradients.forward import Hook, weakly
 from .._gradients.reducer import Reducer
 from .._gradients.rollback import steps_of
 from .._gradients.zero.checkpoints import Loaded, catch_up
@@ -25,6 +25,7 @@ from .._wrappers import (
     unwrap_model,
     unwrap_optimizer,
 )
+from . import first_pass
 from . import own as _own
 from .options import Options
 
@@ -117,7 +118,7 @@ class Attachment:
             weights=options.weights,
             accumulation=options.accumulation,
         )
-        reducer._is_attached = True
+        reducer._is_attached, reducer._before_change = True, weakly(self.complete_load)
         if options.overlap and self.is_ddp:  # FSDP and DeepSpeed overlap by themselves
             for optimizer in self.optimizers:
                 _compress.overlap(optimizer, model)
@@ -158,23 +159,30 @@ class Attachment:
                 _compress.overlap(optimizer, self.model())
 
     def before_forward(self, *_: Any) -> None:
-        """Completes the loading of a checkpoint. It is the model's forward pre-hook.
+        """Calls complete_load() before a forward pass with gradients. It is the model's pre-hook.
 
-        It loads the states from load_later(). If the checkpoint lacked the step number, it takes
-        the highest step count of any rank's optimizers, and warns later if that was too low.
-
-        It is collective if it has something to restore, and does nothing under no_grad(). It may
-        run several times per forward pass.
+        If one rank may run that pass alone, it leaves the call to the Reducer's next exchange.
         """
         if not torch.is_grad_enabled():  # one rank may evaluate alone
             return
+        if self._deferred or self._lacks_step:
+            has_votes = not self.options.sync and self.handle._rollback is not None
+            if not has_votes or first_pass.must_start_in_forward(self.model()):
+                self.complete_load()
+        elif self._guessed_step is not None and self._guessed_step != self.handle.step:
+            self._check_guessed_step()
+
+    def complete_load(self) -> None:
+        """Completes the loading of a checkpoint. It is collective if there is one.
+
+        It loads the states from load_later(). If the checkpoint lacked the step number, it takes
+        the highest step count of any rank's optimizers, and warns later if that was too low.
+        """
         if self._deferred:
             self.load(self._deferred)
         if self._lacks_step:
             self.set_step(max(self.all_gather(steps_of(self.optimizers))))
             self._guessed_step = self.handle.step
-        elif self._guessed_step is not None and self._guessed_step != self.handle.step:
-            self._check_guessed_step()
 
     def _check_guessed_step(self) -> None:
         """Warns on rank 0 if the step number that was taken from the optimizers was too low.
@@ -280,7 +288,7 @@ class Attachment:
     def set_step(self, step: int) -> None:
         """Sets the step number that seeds the compressors' random draws. Call it on all ranks.
 
-        before_forward() will then not take a step number from the optimizers.
+        complete_load() will then not take a step number from the optimizers.
         """
         self.handle.step, self._lacks_step, self._guessed_step = step, False, None
 
@@ -298,7 +306,7 @@ class Attachment:
         loaded.restore(self.handle._source)
 
     def load_later(self, states: list[State]) -> None:
-        """Keeps `states`, so that the next forward pass with gradients passes them to load()."""
+        """Keeps `states`, so that the next step's complete_load() passes them to load()."""
         self._deferred = states
 
     def load(self, states: list[State]) -> None:
@@ -347,7 +355,7 @@ class Attachment:
         """Notes that a checkpoint was loaded without Tersum's state. Call it on all ranks.
 
         With sync() or residuals, rank 0 logs a warning with `reason`, and nothing else changes.
-        With a stateless compressor, the next before_forward() takes the step number from the
+        With a stateless compressor, the next complete_load() takes the step number from the
         optimizers.
         """
         self._lacks_step = not (self.has_state or self.options.is_dense)

@@ -8,9 +8,10 @@ backward pass that reduces gradients.
 from __future__ import annotations
 
 import contextlib
+import gc
 import sys
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -24,6 +25,7 @@ from .._gradients import fsdp1, shards
 from .._gradients.tap import all_parameters, tap_of
 from .._private_fsdp import PostBackward, sharded_units
 from .._private_parameters import (
+    flat_parameters,
     flat_wrappers_with_shards,
     is_gathered,
     is_summoned,
@@ -68,23 +70,33 @@ def must_start_in_forward(model: Any) -> bool:
     return will_gather(model)
 
 
-def _reaches(roots: tuple[Any, ...], parameters: Iterable[torch.Tensor]) -> bool:
-    """Returns whether a backward pass from `roots` accumulates a gradient of `parameters`."""
+def _nodes_behind(roots: tuple[Any, ...]) -> Iterator[Any]:
+    """Yields each node of the graph that a backward pass from `roots` runs through."""
     nodes: list[Any] = [getattr(one, "grad_fn", getattr(one, "node", None)) for one in roots]
-    own, seen = set(parameters), {None}
+    seen = {None}
     while nodes:
         if (node := nodes.pop()) not in seen:
-            if getattr(node, "variable", None) in own:
-                return True
+            yield node
             seen.add(node)
             nodes += [following for following, _ in node.next_functions]
-    return False
+
+
+def _reaches(roots: tuple[Any, ...], parameters: Iterable[torch.Tensor]) -> bool:
+    """Returns whether a backward pass from `roots` accumulates a gradient of `parameters`."""
+    own = set(parameters)
+    return any(getattr(node, "variable", None) in own for node in _nodes_behind(roots))
+
+
+def _may_reach(roots: tuple[Any, ...], parameters: Iterable[torch.Tensor]) -> bool:
+    """Does what _reaches() does, but counts a reentrant checkpoint, which hides its parameters."""
+    is_hiding = ("checkpoint" in type(node).__name__.lower() for node in _nodes_behind(roots))
+    return _reaches(roots, parameters) or any(is_hiding)
 
 
 def _will_reduce(model: Any, roots: tuple[Any, ...], inputs: tuple[Any, ...]) -> bool:
     """Returns whether torch.autograd.backward(roots, inputs=inputs) reduces a model's gradients.
 
-    For DDP, the forward pass has decided that already, unless the model is not in the graph.
+    The model must be in the graph. One that the program has dropped may wait on only some ranks.
     """
     if inputs and set(model.parameters()).isdisjoint(inputs):
         return False
@@ -95,8 +107,9 @@ def _will_reduce(model: Any, roots: tuple[Any, ...], inputs: tuple[Any, ...]) ->
     if _torch_private.is_in_backward():  # FSDP is using the weights that a setup would free.
         return False
     if is_fsdp1(model):
-        return reduces_gradients(model)
-    return any(PostBackward(unit).reaches_all_ranks for unit in shards.units_in(model))
+        return reduces_gradients(model) and _may_reach(roots, flat_parameters(model))
+    units = [unit for unit in shards.units_in(model) if PostBackward(unit).reaches_all_ranks]
+    return bool(units) and _may_reach(roots, [p for one in units for p in one.sharded_parameters()])
 
 
 def _gathered_modules(model: Any) -> list[Any]:
@@ -111,6 +124,10 @@ def wait_for_backward(model: Any) -> None:
     Call it before each forward pass with gradients, until that has happened. It does not touch the
     model.
     """
+    own = set(all_parameters(model)) if _waiting else set()
+    for other in list(_waiting):  # Only some ranks may still have an earlier wrapper.
+        if other is not model and not own.isdisjoint(all_parameters(other)):
+            stop_waiting(other)
     if not isinstance(model, DistributedDataParallel) or model.require_backward_grad_sync:
         stop_waiting(model)  # Models start in the order of their last forward passes.
         _waiting[model] = lambda: None
@@ -132,7 +149,10 @@ def start_waiting(start: Start, roots: tuple[Any, ...], inputs: tuple[Any, ...])
 
     FSDP keeps what it has unsharded.
     """
-    for model in [one for one in list(_waiting) if _will_reduce(one, roots, inputs)]:
+    due = [weakref.ref(one) for one in list(_waiting) if _will_reduce(one, roots, inputs)]
+    if any(is_sharded(one()) or is_fsdp1(one()) for one in due):
+        gc.collect()  # Then no rank has a model that the program has dropped.
+    for model in [one for reference in due if (one := reference()) is not None]:
         scaler, gathered = _waiting.pop(model)(), _gathered_modules(model)
         view = showing_originals(model) if is_fsdp1(model) else contextlib.nullcontext()
         try:

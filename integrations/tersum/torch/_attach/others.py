@@ -1,13 +1,12 @@
 """Takes over the weight all-gathers of sharded models that run beside the trained ones.
 
-A reference model, a teacher or a reward model may be anywhere in a program, so it is found at its
-forward pass. That forward pass is collective in the groups that share the model's shards, and so is
-everything in this module.
+A reference model, a teacher or a reward model may be anywhere in a program, so it is found where
+its framework gathers weights. That is collective in the groups that share the model's shards, and
+so is everything in this module.
 """
 
 from __future__ import annotations
 
-import functools
 import sys
 import weakref
 from collections import Counter
@@ -17,25 +16,19 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ... import _patches
-from .. import _compress, _private_fsdp
+from ... import _torch_private
+from .. import _compress
 from .._deepspeed import is_stage3, trains
 from .._elastic import job_of
 from .._gradients import shards
-from .._private_parameters import flat_root_about_to_run, flat_wrappers_with_shards
+from .._private_parameters import flat_wrappers_with_shards
 from .._weights import spec_of
 from .._weights.untrained import Gatherer, gatherer_of
 from .._wrappers import is_deepspeed, is_fsdp1
-from . import attachment_of, groups_of, is_first_rank, log
-from .first_pass import will_gather
+from . import attachment_of, gathers, groups_of, is_first_rank, log
 
 # Each is called with a model and its Gatherer, or else the reason why it has none.
 observers: list[Callable[[Any, Gatherer | str], None]] = []
-# Each maps the `self` of a patched method to the outermost sharded model, or else to None.
-FSDP_ROOTS: dict[_patches.Patch, Callable[[Any], Any]] = {
-    _patches.FSDP2_FORWARD: _private_fsdp.root_about_to_run,
-    _patches.FSDP1_FORWARD: flat_root_about_to_run,
-}
 _refused: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
@@ -65,13 +58,12 @@ def _notify_observers(model: Any, outcome: Gatherer | str) -> None:
 
 
 def take_weights(model: Any, weights: str) -> Gatherer | None:
-    """Makes Tersum run the weight all-gathers of a sharded model whose forward pass is starting.
+    """Makes Tersum run the weight all-gathers of a sharded model that is about to gather.
 
     Returns the new Gatherer, the object that runs them. Creating it is collective. Returns None if
-    Tersum handles the model already, if it has no shards, or if the program has unsharded it. If
-    its setup is not supported, it also returns None, and never tries that model again. The
-    functions in `observers` get the Gatherer, or a reason if the model is unsharded by the program
-    or unsupported.
+    Tersum handles the model already, or if it has no shards. If its setup is not supported, it also
+    returns None, and never tries that model again. The functions in `observers` get the Gatherer,
+    or the reason why it is not supported.
 
     weights: As for compress(). If it is not empty, it also replaces a Gatherer that was made
         without this argument.
@@ -83,13 +75,9 @@ def take_weights(model: Any, weights: str) -> Gatherer | None:
         return None
     if _compress.has_had_reducer(model) or not has_shards(model):
         return None
-    if not will_gather(model):
-        if present is None:
-            _notify_observers(model, "the program gathers its weights itself")
-        return None
     spec = spec_of(weights)
     try:
-        with torch.inference_mode(False):
+        with torch.inference_mode(False), _torch_private.outside_of_transforms():
             made = _compress.gather_weights(model, weights)
     except ValueError as error:  # the program did not ask for this, so it must not fail
         _refused.add(model)
@@ -110,7 +98,7 @@ def name_of(model: Any) -> str:
 class Watcher:
     """Finds sharded models that run beside the trained ones, and takes over their all-gathers.
 
-    It calls take_weights() before each forward pass, until stop() or the next Watcher. Garbage
+    It calls take_weights() before each all-gather, until stop() or the next Watcher. Garbage
     collection does not stop it, because ranks collect at different times.
     """
 
@@ -119,7 +107,7 @@ class Watcher:
     def __init__(self, weights: str) -> None:
         """Stops the previous Watcher, and starts to watch. Call it on all ranks.
 
-        It patches the forward passes of FSDP and DeepSpeed, as far as these are imported.
+        It patches the all-gathers of FSDP and DeepSpeed, as far as these are imported.
 
         weights: How the weights are sent, as for compress().
         """
@@ -128,24 +116,12 @@ class Watcher:
         Watcher._latest, self._weights = self, weights
         self._gatherers: list[weakref.finalize[..., Any]] = []
         self._ended: Counter[str] = Counter()  # the counters of models that have been freed
-        roots = {**FSDP_ROOTS, _patches.DEEPSPEED_FORWARD: lambda engine: engine}
-        self._undo = [
-            patch.add(functools.partial(self._before_forward, root))
-            for patch, root in roots.items()
-            if patch.module in sys.modules
-        ]
+        listeners = gathers.listeners(self._before_gather).items()
+        self._undo = [patch.add(one) for patch, one in listeners if patch.module in sys.modules]
 
-    def _before_forward(
-        self, root: Callable[[Any], Any], first: Any, /, *_: Any, **__: Any
-    ) -> None:
-        """Calls take_weights() for the model that is about to run, and tracks its counters.
-
-        root: Maps `first` to the outermost sharded model, or to None for a nested one, which is
-            skipped.
-        first: The `self` of the patched method: an FSDP module or state, or a DeepSpeed engine.
-        """
-        model = root(first)
-        if model is not None and (made := take_weights(model, self._weights)):
+    def _before_gather(self, model: Any, part: int | None) -> None:
+        """Calls take_weights() for a model that is about to gather, and tracks its counters."""
+        if part is not None and (made := take_weights(model, self._weights)):
             self._gatherers.append(weakref.finalize(model, self._count, made))
             self._gatherers[-1].atexit = False
 

@@ -6,6 +6,7 @@ LightningModule with a student and a teacher.
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Sequence
 from typing import Any
 
@@ -18,7 +19,7 @@ from .._wrappers import (
     unwrap_model,
     wrapped_in,
 )
-from . import Attach, Attachment, Options, attach, optimizers_of
+from . import Attach, Attachment, Options, attach, attachment_of, optimizers_of
 from .others import Watcher
 
 
@@ -97,7 +98,8 @@ class Parts:
             to skip the module. Only with the default does a Watcher also take over the all-gathers
             of untrained sharded models: the launcher, which passes its own, finds them itself.
         """
-        self._made: list[Attachment] = []
+        self._made: dict[weakref.ref[Any], Attachment | None] = {}
+        self._is_launched = how is not attach
         try:
             parts = _trained_parts(model, optimizers)
         except ValueError:
@@ -107,14 +109,16 @@ class Parts:
         if parts and "" not in parts:
             _place_for_rules(model, {name: part for name, (part, _) in parts.items()}, options)
         for part, own in parts.values():
-            if (attachment := how(part, own, options)) is not None:
-                self._made.append(attachment)
+            self._made[weakref.ref(part)] = how(part, own, options)
         self._watcher = Watcher(options.weights) if how is attach else None
 
     @property
     def attachments(self) -> list[Attachment]:
         """The Attachments of the parts that Tersum handles at present."""
-        return [one for one in self._made if not one.is_closed]
+        for reference in self._made if self._is_launched else ():  # It may have decided anew.
+            if (part := reference()) is not None:
+                self._made[reference] = attachment_of(part)
+        return [one for one in self._made.values() if one is not None and not one.is_closed]
 
     def statistics(self) -> dict[str, int]:
         """Returns the first Attachment's counters, with those of bytes summed over all models.

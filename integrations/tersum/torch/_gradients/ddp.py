@@ -39,6 +39,7 @@ from .tap import (
     hidden_parameters,
     reduced_parameters,
     refuse_unsupported,
+    release_with,
     tap_of,
     trained_parameters,
 )
@@ -130,6 +131,7 @@ class DdpSource:
         self.before_backward: Callable[[], Norms | None] = lambda: None
         tap.register()  # This comes last, so that an error above leaves the model as it was.
         tap.on_bucket = self._on_bucket
+        release_with(model, self)
         self._hooks = [
             model.register_forward_pre_hook(Hook(torch.compiler.disable(self._before_forward))),
             model.register_forward_hook(Hook(torch.compiler.disable(self._after_forward))),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -23,12 +24,16 @@ class Hook:
     def remover(self, handle: Any) -> Callable[[], None]:
         """Returns a function that removes the hook, also from a call that has begun.
 
+        It does not keep the hook alive, so the owner of the hook's function may store it.
+
         handle: What the module has returned when the hook was registered.
         """
+        reference = weakref.ref(self)
 
         def remove() -> None:
             """Empties the hook too, since a running call has its own list of hooks."""
-            self.function = None
+            if (hook := reference()) is not None:
+                hook.function = None
             handle.remove()
 
         return remove
@@ -40,6 +45,15 @@ class Hook:
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickles as a function that ignores its arguments, and loads where Tersum is missing."""
         return getattr, (contextlib.nullcontext(), "__exit__")
+
+
+def weakly(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Wraps a bound method without keeping its object alive.
+
+    The wrapper takes only positional arguments. Once the object is gone, it just returns None.
+    """
+    reference = weakref.WeakMethod(method)
+    return lambda *arguments: (living := reference()) and living(*arguments)
 
 
 def hookable_modules(root: Module) -> list[Module]:
@@ -92,15 +106,13 @@ def first_users(root: Module, called: list[Module]) -> dict[Module, list[torch.T
     """
     places = {module: place for place, module in enumerate(called)}
     first: dict[torch.Tensor, int] = {}
-
-    def walk(module: Module, around: int) -> None:
+    waiting = [(root, 0)]
+    while waiting:
+        module, around = waiting.pop()
         place = places.get(module, around)
-        for parameter in module.parameters(recurse=False):
-            first[parameter] = min(first.get(parameter, place), place)
-        for child in module.children():
-            walk(child, place)
-
-    walk(root, 0)
+        for own in module.parameters(recurse=False):
+            first[own] = min(first.get(own, place), place)
+        waiting += [(child, place) for child in reversed(list(module.children()))]
     needed: list[list[torch.Tensor]] = [[] for _ in called]
     for parameter, place in first.items():
         needed[place].append(parameter)

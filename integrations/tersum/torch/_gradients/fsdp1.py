@@ -247,6 +247,7 @@ class _Backward:
         if self.local and self.local.keep(unit, gradient, lambda: self._add_kept(unit, gradient)):
             self._fit(unit, shard, functools.partial(self.local.fit, unit))
             return
+        self._partitions.before_reduction()
         names = unit.trainable()
         self._prepare(unit, sums, run, gradient.dtype)
         window, needs_copy = self._windows[unit.group], gradient is shard

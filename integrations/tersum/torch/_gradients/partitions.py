@@ -35,6 +35,7 @@ class Partitions(Takeover):
         self.sums, self.clipping, self._first_step = sums, clipping, 0
         self.applied_steps: int | None = None  # `steps` at DeepSpeed's last optimizer step
         self.is_unfinished: Callable[[], bool] = bool  # whether sums of micro-batches are kept
+        self.before_reduction: Callable[[], None] = lambda: None  # of all ranks, under FSDP1
 
     @property
     def steps(self) -> int:

@@ -15,14 +15,15 @@ import torch
 from torch import Tensor
 
 from ... import _devices, _patches, _torch_private
+from .. import _agreement
 from .._counters import Counters
 from .._groups import Backend, backend_of
-from .._wrappers import is_deepspeed, is_fsdp1, is_sharded, unwrap_optimizer
+from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
 from . import boundary
 from . import state as _state
 from .clipping import Norms
 from .exchange import Exchange, any_stateful
-from .forward import Hook, hookable_modules
+from .forward import Hook, weakly
 from .rollback import Rollback, warn_of_rollback
 from .scales import Scales, state_of
 
@@ -64,15 +65,6 @@ class Source(Protocol):
         """Waits for gradients in flight, and restores the model's own collectives."""
 
 
-def weakly(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Wraps a bound method without keeping its object alive.
-
-    The wrapper takes only positional arguments. Once the object is gone, it just returns None.
-    """
-    reference = weakref.WeakMethod(method)
-    return lambda *arguments: (living := reference()) and living(*arguments)
-
-
 class Reducer:
     """Controls the gradient compression of one model. compress() creates and returns it.
 
@@ -110,12 +102,17 @@ class Reducer:
         self._may_be_scaled = True  # a loss that is scaled now may be this model's
         self._sees_forward = False  # calling model.forward() directly skips the hook
         self._before_change: Callable[[], None] = lambda: None  # runs before residuals change
+        # If the launcher has seen this rank load a state, this returns Rollback.check()'s argument.
+        self._take_loaded: Callable[[], Callable[[bool], None] | None] = lambda: None
+        self._is_new_pass = False  # No gradient has been sent since the last forward pass.
         self._counters: Counters | None = getattr(source, "counters", None)  # sharded models only
         self._undo = contextlib.ExitStack()
         weakref.finalize(self, self._undo.close).atexit = False
         if self._is_ddp:
             source.before_backward = weakly(self._before_backward)  # type: ignore[attr-defined]
-        elif backends and not (self._is_stateful or is_deepspeed(model)):
+        elif backends:
+            source.before_reduction = weakly(self._before_reduction)  # type: ignore[attr-defined]
+        if backends and not (self._is_ddp or self._is_stateful):
             hook = Hook(torch.compiler.disable(weakly(self._align_steps)))
             self._undo.callback(hook.remover(model.register_forward_pre_hook(hook)))
 
@@ -363,8 +360,14 @@ class Reducer:
             if self._is_ddp:
                 _torch_private.begin_join(model)
                 self._listen(_patches.JOIN, self._note_join)
-        if watches and (self._is_stateful or optimizers):
-            self._watch_for_rollbacks(model, optimizers)
+        # The launcher finds optimizers by weak references, which may differ between ranks.
+        if watches and (self._is_stateful or optimizers or _agreement.is_called_by_launcher()):
+            self._rollback = Rollback(self._backends, list(model.parameters()), self._is_ddp)
+            for handle in self._rollback.watch(model, [] if self._is_stateful else optimizers):
+                self._undo.callback(handle.remove)
+        if watches and self._is_stateful:  # Then all optimizers of the process count.
+            self._listen(_patches.NEW_OPTIMIZER, self._note_optimizer)
+            self._listen(_patches.LOADED_OPTIMIZER, self._note_optimizer)
         if self._scales is not None or self._rollback is not None:
             hook = Hook(torch.compiler.disable(weakly(self._before_forward)))
             self._undo.callback(hook.remover(model.register_forward_pre_hook(hook, prepend=True)))
@@ -375,29 +378,6 @@ class Reducer:
         It installs that monkey patch for the whole process, if it is not installed yet.
         """
         self._undo.callback(patch.add_method(method))
-
-    def _watch_for_rollbacks(self, model: Any, optimizers: Sequence[Any]) -> None:
-        """Starts to detect that model and optimizer are reloaded. It is collective for DDP.
-
-        If compressors keep state, it watches all optimizers that the process creates or loads.
-        Otherwise it watches only loads of `optimizers`.
-        """
-        self._rollback = Rollback(self._backends, list(model.parameters()), self._is_ddp)
-        is_plain = self._is_ddp and model.module in hookable_modules(model)
-        hook = Hook(weakly(self._rollback.before_load))
-        loading = model.module if is_plain else model
-        self._undo.callback(loading.register_load_state_dict_pre_hook(hook).remove)
-        if self._is_stateful:
-            self._listen(_patches.NEW_OPTIMIZER, self._note_optimizer)
-            self._listen(_patches.LOADED_OPTIMIZER, self._note_optimizer)
-            return
-        inner = []
-        for optimizer in optimizers:  # A wrapper like Accelerate's runs no hooks of its own.
-            with contextlib.suppress(ValueError):
-                inner.append(unwrap_optimizer(optimizer))
-        for optimizer in filter(_torch_private.takes_step_hooks, inner):
-            note = weakly(self._rollback.note_optimizer)
-            self._undo.callback(optimizer.register_load_state_dict_post_hook(note).remove)
 
     def _note_optimizer(self, _: None, optimizer: Any, /, *__: Any, **___: Any) -> None:
         """Tells the rollback detector that an optimizer was created or loaded."""
@@ -441,22 +421,27 @@ class Reducer:
         return self._scales.limit(max_norm, norm)
 
     def _before_forward(self, *_: Any) -> None:
-        """Notes a forward pass with gradients, and adjusts a sharded model's residuals for it.
+        """Notes a forward pass with gradients, and lets a sharded model follow scales and clipping.
 
-        _begin_backward() does that for rollbacks, loss scales and clipping, and may be collective.
-        It is skipped when activations are recomputed. DDP calls it in its backward pass instead,
-        because one rank may run a forward pass alone.
+        The latter is skipped when activations are recomputed. One rank may run a forward pass
+        alone, so all that is collective waits for the backward pass.
         """
         if not torch.is_grad_enabled():
             return
-        self._may_be_scaled, self._sees_forward = True, True
+        self._may_be_scaled = self._sees_forward = self._is_new_pass = True
         if not self._is_ddp and not _torch_private.is_in_backward():
-            norms = self._begin_backward()
-            if is_sharded(self._model()):
-                self._source.measure(norms)  # type: ignore[attr-defined]
+            self._follow_scales()
+
+    def _before_reduction(self) -> None:
+        """Follows what a sharded model has loaded, before a pass's first gradient. Collective."""
+        if self._is_new_pass:
+            self._is_new_pass = False
+            self._follow_loads()
+            if self._scales is not None and self._scales.is_just_loaded:
+                self._follow_scales()
 
     def _before_backward(self) -> Norms | None:
-        """Records the weights' version counters, and lets _begin_backward() adjust the residuals.
+        """Records the weights' version counters, and adjusts the residuals. Collective.
 
         Returns the accumulator for this pass's gradient norms, or None if clipping does not need
         them. DDP's source calls it on all ranks, before it sends the first gradient of a backward
@@ -466,24 +451,30 @@ class Reducer:
         self._is_uneven = _torch_private.may_run_out_of_inputs(self._model())
         if self._scales is not None:
             self._versions = {one: _torch_private.version_of(one) for one in self._trained}
-        return self._begin_backward()
+        self._follow_loads()
+        return self._follow_scales()
 
-    def _begin_backward(self) -> Norms | None:
-        """Adjusts the residuals for a rollback, the loss scale and clipping. Call it on all ranks.
-
-        A rollback is a reload of model and optimizer, and drops them. Returns the accumulator for
-        the next backward pass's gradient norms, or None if clipping does not need them.
-        """
+    def _follow_loads(self) -> None:
+        """Restores a loaded state, or drops the residuals after a rollback. Collective."""
         self._before_change()
-        self._boundary.note(self._source.steps)
-        if self._rollback is not None and (step := self._rollback.check()) is not None:
+        if self._rollback and (step := self._rollback.check(self._take_loaded())) is not None:
             self._roll_back_to(step)
+
+    def _follow_scales(self) -> Norms | None:
+        """Adjusts the residuals for the loss scale and clipping.
+
+        Returns the accumulator for the next gradient norms, or None if clipping does not need them.
+        """
+        self._boundary.note(self._source.steps)
         if self._scales is None:
             return None
         self._scales.follow()
         version = sum(map(_torch_private.version_of, self._trained[:1]))
         norms = self._scales.norms_of_backward(version, adds_up=not self._is_ddp)
-        return norms if _patches.CLIPPING.is_active else None
+        norms = norms if _patches.CLIPPING.is_active else None
+        if is_sharded(self._model()):
+            self._source.measure(norms)  # type: ignore[attr-defined]
+        return norms
 
     def _roll_back_to(self, step: int) -> None:
         """Drops residuals and clipping history, and sets the step number to `step`. Collective.

@@ -3,6 +3,9 @@
 The residuals then belong to discarded steps. A rollback is a load_state_dict() of the model on all
 ranks, together with one of its optimizer or with a new optimizer. Loading weights alone is no
 rollback, because programs do that for other reasons, such as evaluating a moving average.
+
+One rank may load alone. So all ranks vote once in each step, where they exchange gradients anyway.
+A rank that has loaded nothing knows the outcome, and does not wait for it.
 """
 
 from __future__ import annotations
@@ -10,14 +13,17 @@ from __future__ import annotations
 import functools
 import logging
 import numbers
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
 
+from ... import _torch_private
 from .. import _groups, _replicas
-from .._wrappers import parameters_of
+from .._wrappers import parameters_of, unwrap_optimizer
+from .forward import Hook, hookable_modules, weakly
 
 
 def steps_of(optimizers: Iterable[Any]) -> int:
@@ -48,13 +54,13 @@ class Rollback:
     def __init__(
         self, backends: list[_groups.Backend], parameters: list[Tensor], is_replicated: bool
     ) -> None:
-        """Creates the detector. The caller must hook before_load() and note_optimizer() up.
+        """Creates the detector, which sees nothing until watch().
 
         backends: An all-reduce on each in turn must reach all ranks of the model.
-        is_replicated: Each rank has the full weights, as under DDP, and so may also load them
-            alone. The constructor is then collective.
+        is_replicated: Each rank has the full weights, as under DDP. The constructor is then
+            collective.
         """
-        self._parameters, self._is_replicated = parameters, is_replicated
+        self._parameters = parameters
         # FSDP1's parameters change their storage, so each of its loads counts as a change.
         self._can_compare = is_replicated or all(
             _replicas.is_spread(one) and _is_plain(one) for one in parameters
@@ -104,24 +110,45 @@ class Rollback:
         if self._has_stepped and not set(self._parameters).isdisjoint(parameters_of(optimizer)):
             self._step = steps_of([optimizer])
 
-    def check(self) -> int | None:
+    def check(self, restore: Callable[[bool], None] | None) -> int | None:
         """Returns the optimizers' highest step count after a rollback, and otherwise None.
 
         It is a rollback if, since the last call, all ranks have loaded the model and loaded or
-        created an optimizer, and the weights of any rank have changed. Call it on all ranks before
-        each step. Only a rank that has loaded both waits for the others.
+        created an optimizer, and the weights of any rank have changed. Call it on all ranks, before
+        a step's first gradient is sent.
+
+        restore: Is given if this rank has loaded a state of Tersum's. It is told whether all ranks
+            have. If it then calls forget(), there is no rollback.
         """
         has_loaded = self._before is not None and self._step is not None
         has_changed = has_loaded and not (self._before and self._before == self._hashes())
-        vote = torch.tensor([not has_loaded, has_changed, self._step or 0], device="cpu")
-        self._has_stepped, self._before, self._step = True, None, None
-        if has_loaded:
-            for backend in self._backends:
+        own = [not has_loaded, has_changed, self._step or 0, restore is None]
+        vote = torch.tensor(own, dtype=torch.int64, device="cpu")
+        for backend in self._backends:
+            if has_loaded or restore is not None:
                 _groups.all_reduce(backend, vote, "max")
-        elif self._is_replicated:
-            _groups.start(self._backends[0], "all_reduce", vote, op="max")
-        has_stayed, has_changed, step = vote.tolist() if has_loaded else (True, False, 0)
-        return step if has_changed and not has_stayed else None
+            else:
+                _groups.start(backend, "all_reduce", vote.clone(), op="max")
+        has_stayed, has_changed, step, lacks_state = vote.tolist()
+        if restore is not None:
+            restore(not lacks_state)
+        is_rollback = has_changed and not has_stayed and self._has_stepped
+        self._has_stepped, self._before, self._step = True, None, None
+        return step if is_rollback else None
+
+    def watch(self, model: Any, optimizers: Iterable[Any]) -> list[Any]:
+        """Hooks the loads of the model and of these optimizers, and returns the hooks' handles."""
+        is_plain = isinstance(model, DistributedDataParallel)
+        loading = model.module if is_plain and model.module in hookable_modules(model) else model
+        hooks = [loading.register_load_state_dict_pre_hook(Hook(weakly(self.before_load)))]
+        for optimizer in optimizers:
+            try:
+                inner = unwrap_optimizer(optimizer)  # A wrapper like Accelerate's runs no hooks.
+            except ValueError:
+                continue
+            if _torch_private.takes_step_hooks(inner):
+                hooks.append(inner.register_load_state_dict_post_hook(weakly(self.note_optimizer)))
+        return hooks
 
 
 @functools.cache

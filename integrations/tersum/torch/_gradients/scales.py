@@ -79,6 +79,11 @@ class Scales:
         return max_norm * self._stretch
 
     @property
+    def is_just_loaded(self) -> bool:
+        """Whether no backward pass with a version has been counted since load()."""
+        return self._version is None
+
+    @property
     def has_clipped(self) -> bool:
         """Whether the program has clipped, so that a checkpoint needs the clipping history."""
         return self._has_clipped

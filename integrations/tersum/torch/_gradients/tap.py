@@ -196,7 +196,8 @@ class Tap:
         """
         if self._finder is not None and not self._finder.unseen:
             self._finder = None
-        _devices.wait_for(list(self._streams))
+        if self._streams and not _devices.is_capturing():  # They may lie outside of the capture.
+            _devices.wait_for(list(self._streams))
         if (on_bucket := self.on_bucket or self.otherwise) is not None:
             return on_bucket(bucket)
         group = self._model.process_group
@@ -291,6 +292,22 @@ class AccumulatorHooks:
             incoming gradient.
         """
         raise NotImplementedError
+
+
+def release_with(model: DistributedDataParallel, owner: object) -> None:
+    """Makes the AccumulatorHooks among the owner's attributes drop their nodes when `model` goes.
+
+    The owner may live longer. Autograd would reuse the nodes for a parameter with a new shape.
+    """
+    reference = weakref.ref(owner)
+
+    def release() -> None:
+        """Lets go of the nodes, unless the owner has gone first."""
+        for one in list(getattr(reference(), "__dict__", {}).values()):
+            if issubclass(type(one), AccumulatorHooks):  # isinstance() would follow a proxy.
+                one._nodes.clear()
+
+    weakref.finalize(model, release).atexit = False
 
 
 class _StreamFinder(AccumulatorHooks):

@@ -45,13 +45,13 @@ def _watch_accelerate(options: Options) -> None:
 
     in_files: weakref.WeakKeyDictionary[Any, list[Any]] = weakref.WeakKeyDictionary()
 
-    def find(references: list[Any]) -> list[Attachment]:
-        """Returns the Attachments of the weakly referenced models that are still alive.
+    def find(accelerator: Any) -> list[Attachment]:
+        """Returns the Attachments of the Accelerator's models, but for those that are left alone.
 
-        It first applies compress() or sync() to any that lacks one, which is collective. Models
-        that the launcher leaves alone are left out.
+        It first applies compress() or sync() to any that lacks one, which is collective.
         """
-        alive = [model for reference in references if (model := reference()) is not None]
+        known = [reference() for reference in in_files[accelerator]]
+        alive = importlib.import_module("tersum.accelerate").still_prepared(accelerator, known)
         for model in alive:
             guarded(models.take_over)(model, None, options)
         return [found for model in alive if (found := models.attachment_if_taken(model))]
@@ -72,9 +72,7 @@ def _watch_accelerate(options: Options) -> None:
             models.record_of(model).is_saved_by_framework = True
             if accelerator not in in_files:
                 in_files[accelerator] = []
-                importlib.import_module("tersum.accelerate").keep_in_checkpoints(
-                    accelerator, functools.partial(find, in_files[accelerator])
-                )
+                importlib.import_module("tersum.accelerate").keep_in_checkpoints(accelerator, find)
             in_files[accelerator].append(weakref.ref(model))
 
     listen(_patches.ACCELERATE, prepared)

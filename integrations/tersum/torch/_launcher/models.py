@@ -7,6 +7,7 @@ the model is never trained, only a sharded model's weight all-gathers are taken 
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import enum
 import gc
@@ -38,10 +39,11 @@ from .._gradients.boundary import warn_of_resume
 from .._gradients.tap import all_parameters, communicate, refuse_unsupported, switch_of
 from .._gradients.zero.checkpoints import Loaded
 from .._optim import demo
+from .._private_parameters import trainable_flat_elements
 from .._sync.hooks import listeners
 from .._votes import Objection, Withdrawal
 from .._weights import untrained
-from .._wrappers import is_deepspeed, reshard, unwrap_model
+from .._wrappers import is_deepspeed, is_fsdp1, is_sharded, reshard, unwrap_model
 from . import auto, optimizer_state, settings
 from .choices import BACKEND, NONE
 from .lines import ending, report, unwrapped
@@ -54,6 +56,7 @@ _CAPTURED = (
     "the program captures a pass of it into a CUDA graph, which only its own backend can join. "
     "Turn the graphs off to keep Tersum"
 )
+_GROWTH = 1.5  # An uncompressed model is looked at again if it trains so many times more elements.
 
 
 class Status(enum.Enum):
@@ -76,9 +79,13 @@ class Record:
     is_being_decided: bool = False
     loaded: Loaded | None = None  # what a DeepSpeed engine has loaded before the decision
     may_take_weights: bool = True  # for as long as it is not trained
-    untrained_passes: int = 0  # its forward passes that have all-gathered without training it
+    has_run: bool = False  # A part of it has needed its sharded weights.
+    gathered: set[int] = dataclasses.field(default_factory=set)  # the parts that have gathered
+    has_had_choice: bool = False  # TERSUM_AUTO has decided on its weights alone.
+    takeovers: int = 0  # So many of the job's takeovers have been compared with its ranks.
     is_trained: bool = False  # TERSUM_AUTO has decided on its gradients.
-    ranks: frozenset[int] = frozenset()  # those that TERSUM_AUTO has set up for it
+    uncompressed_elements: int = 0  # It trained so many when it got no compressor.
+    has_own_collective: bool = False  # The program has set one after the takeover.
     gpu_bytes: int = 0
 
     @property
@@ -89,6 +96,9 @@ class Record:
 
 records: weakref.WeakKeyDictionary[Any, Record] = weakref.WeakKeyDictionary()
 _syncs: weakref.WeakSet[Any] = weakref.WeakSet()  # those that the launcher has made
+# For a default group, it has the ranks of each trained model that TERSUM_AUTO has taken over. The
+# models that are gone stay in it, because each rank frees them at another time.
+_takeovers: weakref.WeakKeyDictionary[Any, list[frozenset[int]]] = weakref.WeakKeyDictionary()
 
 
 def record_of(model: Any) -> Record:
@@ -101,23 +111,49 @@ def _is_set_up_by_program(model: Any) -> bool:
 
     DeMo is an optimizer that communicates by itself. The check may run the garbage collector.
     """
-    try:
-        _compress.reducer_of(model)
-    except ValueError:
-        own = set(all_parameters(model))
-        if listeners or demo.living:
-            gc.collect()  # so that all ranks see the same live objects
-        if optimizers_of(own, demo.living):
+    with contextlib.suppress(ValueError):
+        reducer = _compress.reducer_of(model)
+        if not (reducer.is_closed and record_of(model).is_trained):  # or else it was the launcher's
             return True
-        synced = [one for one in listeners if one not in _syncs]
-        return any(not own.isdisjoint(all_parameters(one.model)) for one in synced)
-    return True
+    own = set(all_parameters(model))
+    if listeners or demo.living:
+        gc.collect()  # so that all ranks see the same live objects
+    synced = [one for one in listeners if one not in _syncs]
+    is_synced = any(not own.isdisjoint(all_parameters(one.model)) for one in synced)
+    return is_synced or bool(optimizers_of(own, demo.living))
 
 
 def is_frozen(model: Any) -> bool:
     """Returns whether the model has no trainable parameter. A DDP model always gives False."""
     is_replicated = isinstance(model, DistributedDataParallel)
     return not (is_replicated or any(one.requires_grad for one in model.parameters()))
+
+
+def _trained_elements(model: Any) -> int:
+    """Returns how many elements of an FSDP model require gradients. Other wrappers give 0.
+
+    They reduce only those that did so at their creation.
+    """
+    if is_sharded(model):
+        return sum(one.numel() for one in all_parameters(model) if one.requires_grad)
+    return trainable_flat_elements(model) if is_fsdp1(model) else 0
+
+
+def is_outgrown(model: Any) -> bool:
+    """Returns whether the program has unfrozen much of a model that has got no compressor."""
+    record = record_of(model)
+    if not record.uncompressed_elements:
+        return False
+    is_ours = record.status is Status.TAKEN or not _compress.is_compressed(model)
+    return is_ours and _trained_elements(model) >= _GROWTH * record.uncompressed_elements
+
+
+def reopen(model: Any) -> None:
+    """Makes a model undecided again. Call it on all ranks."""
+    record = record_of(model)
+    record.status, record.carrier, record.uncompressed_elements = Status.WAITING, None, 0
+    if (attachment := attachment_of(model)) is not None:
+        attachment.close()
 
 
 def is_left_to_program(model: Any) -> bool:
@@ -160,7 +196,7 @@ def _release_weights(model: Any) -> None:
 
 def leave_alone(model: Any, reason: object, is_first: bool) -> None:
     """Removes whatever Tersum has of a model, and lets its first rank say why."""
-    record_of(model).ranks = frozenset()
+    record_of(model).uncompressed_elements = 0
     if (attachment := attachment_of(model)) is not None:
         attachment.close()
     _release_weights(model)
@@ -189,6 +225,24 @@ def _beside(model: Any) -> auto.Beside:
     found = {other: record for other, record in records.items() if other is not model}
     taken = sum(record.gpu_bytes for record in found.values())
     return auto.Beside(list(found), taken, any(record.is_trained for record in found.values()))
+
+
+def _decline(model: Any, is_trained: bool, decision: auto.Decision, objection: Objection) -> None:
+    """Leaves a model or its weights alone after a decision, and says why."""
+    is_first = is_first_rank(decision.groups)
+    if is_trained:
+        leave_alone(model, objection, is_first)
+        if decision.ranks:  # The decision has come as far as the model's sizes.
+            record_of(model).uncompressed_elements = _trained_elements(model)
+        return
+    _release_weights(model)
+    reason = str(objection).partition("\n")[0]
+    if not decision.has_remote_shards:
+        ending.note_unannounced(model, reason, decision.groups)
+        return
+    ending.note_left_out(model, reason)
+    if is_first:
+        report.say_of(model, f"lets {others.name_of(model)} gather whole weights, because {reason}")
 
 
 def _decide(model: Any, is_trained: bool, set_up: Callable[[Options], object]) -> None:
@@ -228,26 +282,24 @@ def _decide(model: Any, is_trained: bool, set_up: Callable[[Options], object]) -
         verdict = decision.carry_out(follow, undo)
     except Withdrawal:  # The rank that has withdrawn keeps what it has of the model.
         record.may_take_weights = False
+        ending.note_left_out(model, "a rank has left the job alone")
         unwrapped.stop()
         _leave_gradients_alone(model, is_first)
         return
     except Objection as objection:
-        if is_trained:
-            leave_alone(model, objection, is_first)
-            return
-        _release_weights(model)
-        reason = str(objection).partition("\n")[0]
-        ending.note_left_out(model, reason)
-        if is_first and decision.has_remote_shards:
-            words = f"lets {others.name_of(model)} gather whole weights, because {reason}"
-            report.say_of(model, words)
+        _decline(model, is_trained, decision, objection)
         return
     finally:
         record.is_being_decided = False
     boundary.cross()
     record.gpu_bytes = verdict.gpu_bytes
     if is_trained:
-        record.ranks = decision.ranks
+        _takeovers.setdefault(dist.group.WORLD, []).append(decision.ranks)
+    wanted = settings.current.fixed.compressor or settings.current.spec
+    if is_trained and verdict.plan.chosen.compressor in {NONE, BACKEND} - {wanted}:
+        record.uncompressed_elements = _trained_elements(model)
+    if record.gathered:
+        ending.note_earlier_passes(model)
     if (attachment := attachment_of(model)) is not None:
         ending.note_start(attachment, verdict.plan)
     elif (gatherer := untrained.gatherer_of(model)) is not None:
@@ -262,12 +314,14 @@ def warn_of_replaced(model: Any, hook: Any) -> None:
         log.warning("tersum: replaces the program's hook %s", hook.__name__)
 
 
-def gives_way_to_graph(model: Any) -> bool:
+def gives_way_to_graph(model: Any, is_gathering: bool = False) -> bool:
     """Returns whether a forward pass is being captured into a CUDA graph, and so is the backend's.
 
     TERSUM_AUTO then leaves the model alone from now on, since a graph cannot hold Tersum's work on
     the CPU. That holds also if the user has fixed its choices. Graphs that hold none of the model's
     collectives change nothing, so each rank may capture those when it likes.
+
+    is_gathering: A part of the model is about to gather its weights.
     """
     if not settings.current.mode.chooses or settings.current.options.overlap:
         return False
@@ -276,13 +330,18 @@ def gives_way_to_graph(model: Any) -> bool:
     if isinstance(model, DistributedDataParallel):
         communicates = torch.is_grad_enabled() and model.require_backward_grad_sync
     else:
-        communicates = torch.is_grad_enabled() or first_pass.will_gather(model)
-    record = record_of(model)
-    is_plain = record.status is Status.LEFT_ALONE and not untrained.gatherer_of(model)
-    if communicates and not is_plain:
+        communicates = is_gathering or torch.is_grad_enabled() or first_pass.will_gather(model)
+    if communicates:
+        record_of(model).uncompressed_elements = 0
+    if communicates and (is_handled(model) or not record_of(model).is_decided):
         unwrapped.stop()
         leave_alone(model, _CAPTURED, is_first_rank(groups_of(model)))
     return True
+
+
+def is_handled(model: Any) -> bool:
+    """Returns whether the launcher has taken over a model, or its weights."""
+    return record_of(model).status is Status.TAKEN or untrained.gatherer_of(model) is not None
 
 
 def take_over(model: Any, optimizers: Any, options: Options) -> Attachment | None:
@@ -305,7 +364,10 @@ def take_over(model: Any, optimizers: Any, options: Options) -> Attachment | Non
     unwrapped.stop()
     if record.is_decided or is_left_to_program(model) or (options.sync and is_frozen(model)):
         return None
-    optimizers = optimizer_state.of_model(model) if optimizers is None else optimizers
+    if optimizers is None:
+        optimizers = optimizer_state.of_model(model, options.choice.can_keep_state)
+    else:  # A trainer has named them. Its adapter saves the state, also after a new decision.
+        record.is_saved_by_framework = True
     thawed = optimizer_state.thawed(model, [] if options.sync else optimizers)
     with thawed, _agreement.called_by(is_launcher=True):
         if not settings.current.mode.chooses:
@@ -343,38 +405,68 @@ def check_new_optimizer(_: None, optimizer: Any, /, *__: Any, **___: Any) -> Non
                 report.say(warning)
 
 
-def _is_beside_taken_model(model: Any) -> bool:
-    """Returns whether TERSUM_AUTO has taken a trained model over on all ranks of these shards."""
-    taken = [record.ranks for record in records.values() if record.ranks]
-    groups = others.shard_groups(model) if taken else []
+def _has_come_beside_taken_model(model: Any) -> bool:
+    """Returns whether a trained model has been taken over on these shards since the last call."""
+    record, taken = record_of(model), _takeovers.get(dist.group.WORLD, [])
+    new, record.takeovers = taken[record.takeovers :], len(taken)
+    groups = others.shard_groups(model) if new else []
     own = {rank for group in groups for rank in dist.get_process_group_ranks(group)}
-    return any(own <= ranks for ranks in taken)
+    return any(own <= ranks for ranks in new)
 
 
-def take_weights(model: Any) -> None:
+def _note_undecided(model: Any, reason: str) -> None:
+    """Lists a sharded model as not counted, until a line announces it."""
+    ending.note_unannounced(model, reason, others.shard_groups(model))
+
+
+def take_weights(model: Any, part: int | None) -> None:
     """Makes Tersum run a sharded model's weight all-gathers, and leaves its gradients alone.
 
     It does nothing if Tersum or the program handles the model already. Otherwise it is collective.
-    TERSUM_AUTO does it only if that pays. It decides in the model's second forward pass, so that a
-    single one costs no trial. It also decides in the first one beside a model that it has taken
+    TERSUM_AUTO does it only if that pays. It decides when a part gathers for the second time, so
+    that a single pass costs no trial. It also decides at once beside a model that it has taken
     over, when no memory need be kept for that model any more.
+
+    part: The part that is about to gather its weights, or None if it has them.
     """
     record, (options, mode, _, fixed) = record_of(model), settings.current
     if record.is_decided or not record.may_take_weights or untrained.gatherer_of(model):
         return
-    if record.untrained_passes >= 2 and not _is_beside_taken_model(model):
+    if not record.has_run:
+        record.has_run = True
+        if is_left_to_program(model) or not others.has_shards(model):
+            record.may_take_weights = False
+            return
+        reason = ending.UNTRAINED if part else "the program gathers its weights itself"
+        _note_undecided(model, reason)
+    if part is None or (torch.is_grad_enabled() and not (is_deepspeed(model) or is_frozen(model))):
         return
-    if fixed.weights == NONE or is_left_to_program(model):
+    if fixed.weights == NONE or _compress.has_had_reducer(model):
         return
-    with _agreement.called_by(is_launcher=True):
-        if fixed.weights or not mode.chooses:
+    if mode.chooses and not fixed.weights:
+        _choose_weights(model, part)
+    elif not is_left_to_program(model):
+        record.may_take_weights = False
+        with _agreement.called_by(is_launcher=True):
             others.take_weights(model, options.weights)
-        elif others.has_shards(model) and first_pass.will_gather(model):
-            record.untrained_passes += 1
-            record.may_take_weights = not _is_beside_taken_model(model)
-            if record.untrained_passes == 2 or not record.may_take_weights:
-                with torch.inference_mode(False):
-                    _decide(model, False, lambda one: others.take_weights(model, one.weights))
+
+
+def _choose_weights(model: Any, part: int) -> None:
+    """Lets TERSUM_AUTO decide on the weights of a model that is not trained, if that is due."""
+    record = record_of(model)
+    if _has_come_beside_taken_model(model):
+        record.may_take_weights = False
+    elif record.has_had_choice or part not in record.gathered:
+        if not record.gathered:
+            _note_undecided(model, "it has gathered its weights only once")
+        record.gathered.add(part)
+        return
+    record.has_had_choice = True
+    if is_left_to_program(model):
+        return
+    with _agreement.called_by(is_launcher=True), _torch_private.outside_of_transforms():
+        with torch.inference_mode(False):
+            _decide(model, False, lambda one: others.take_weights(model, one.weights))
 
 
 def note_start(attachment: Attachment) -> None:

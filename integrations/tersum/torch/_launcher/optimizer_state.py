@@ -36,9 +36,12 @@ def living() -> list[Optimizer]:
     return list(_flags.keys())
 
 
-def of_model(model: Any) -> list[Any]:
-    """Returns the optimizers that update the model."""
-    if len(optimizers_of(all_parameters(model), living())) > 1:
+def of_model(model: Any, is_any_decisive: bool = False) -> list[Any]:
+    """Returns the optimizers that update the model, without those that the program has dropped.
+
+    is_any_decisive: If False, the only one may be a dropped one, which spares a collection.
+    """
+    if len(optimizers_of(all_parameters(model), living())) > (0 if is_any_decisive else 1):
         gc.collect()  # so that all ranks see the same ones
     return optimizers_of(all_parameters(model), living())
 

@@ -27,6 +27,7 @@ from .._gradients.fusion import _bytes_of_setting
 from .._gradients.local import signs
 from .._gradients.shards import units_in
 from .._gradients.tap import all_parameters, reduced_parameters, switch_of
+from .._private_parameters import flat_parameters, shard_elements
 from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
 
 _COMPRESS_MIN_BYTES = 4096
@@ -257,11 +258,6 @@ def _reduced_parameters(model: Any) -> list[torch.Tensor]:
     return [one for one in trained if hasattr(one, "placements")]
 
 
-def _flat_parameters(fsdp1: Any) -> list[torch.Tensor]:
-    """Returns a rank's shards of the modules of a FullyShardedDataParallel."""
-    return [one for module in fsdp1.fsdp_modules(fsdp1) for one in module.params]
-
-
 def _gradient_parts(
     model: Any, found: GradientSizes, collectives: list[tuple[dist.ProcessGroup, bool]]
 ) -> list[Part]:
@@ -270,7 +266,7 @@ def _gradient_parts(
         calls, parts = [found.elements], []
         if is_fsdp1(model):
             shards = model.world_size if _is_split(model) else 1
-            calls = [shards * one.numel() for one in _flat_parameters(model) if one.requires_grad]
+            calls = [shards * shard_elements(p) for p in flat_parameters(model) if p.requires_grad]
         element = found.size / max(1, found.elements)
         for group, is_scattered in collectives:
             parts.append(_part(group, [int(element * n) for n in calls], sum(calls), is_scattered))
@@ -345,9 +341,9 @@ def weights_of(model: Any) -> WeightSizes | None:
             gathers = 0
         parts = [_part(model.seq_data_parallel_group, calls)]
     elif is_fsdp1(model) and _is_split(model):
-        shards, dtype = _flat_parameters(model), model.mixed_precision.param_dtype
-        elements = model.world_size * sum(one.numel() for one in shards)
-        calls = [model.world_size * one.numel() * (dtype or one.dtype).itemsize for one in shards]
+        shards, dtype = flat_parameters(model), model.mixed_precision.param_dtype
+        elements = model.world_size * sum(map(shard_elements, shards))
+        calls = [model.world_size * shard_elements(p) * (dtype or p.dtype).itemsize for p in shards]
         parts = [_part(model.process_group, calls)]
         gathers = 1 if "GRAD_OP" in model.sharding_strategy.name else 2
         modules = model.fsdp_modules(model)

@@ -93,7 +93,7 @@ class BackendSide:
                 break
         each = common.seconds_per_byte((self._unit, latency), (size, seconds))
         self.seconds[way] = max(each, least)
-        share = ours.hosts / ranks if ours.hosts > 1 else 1  # as a rank's counters have it
+        share = 1 / ours.ranks_here if ours.hosts > 1 else 1  # as a rank's counters have it
         self.ring_seconds[way] = self.seconds[way] / (share * on_link)
 
     def _compare_gradients(self) -> list[str]:

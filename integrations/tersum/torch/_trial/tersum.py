@@ -84,6 +84,7 @@ class TersumSide:
         self._unit = ROW * group.size()
         self.count = self._unit * math.ceil(_CHECKED / self._unit)  # the elements that are checked
         self.hosts, self.link, self._round_trip, self.sent = 1, math.inf, 0.0, 0
+        self.ranks_here = 1  # those of the group on this host
         self.seconds: dict[str, float] = {}
         self.traffic: dict[str, float] = {}  # as in Result
         self.reports: dict[str, Slices | Rounds] = {}
@@ -272,7 +273,8 @@ class TersumSide:
     def run(self) -> None:
         """Measures the link, and tries all of Tersum's ways. Collective."""
         shape = self.shape
-        hosts = _link.members_of(_groups.all_gather_json(self.backend, _own_host()))
+        names = _groups.all_gather_json(self.backend, _own_host())
+        hosts, self.ranks_here = _link.members_of(names), names.count(_own_host())
         if len(hosts) > 1:
             cheap = max(shape.gradient_bytes, shape.weight_bytes) / 8
             link = _link.measure(self.backend, hosts, cheap)

@@ -17,8 +17,8 @@ from .... import _devices, _torch_private
 from ... import _groups
 from ..._budget import Budget
 from ..._counters import Hosts
+from ..forward import weakly
 from ..partitions import Partitions
-from ..reducer import weakly
 from . import signs, unsupported
 from .steps import Steps
 from .sums import HostSums, Limits
@@ -90,7 +90,7 @@ class Accumulation:
             device = units[0].module.compute_device
             arguments = modules, device, spec, Limits(budget=budget)
             self._sums[group] = HostSums(group, hosts, partitions.counters, *arguments)
-            partitions.at_close.callback(self._sums[group].close)
+            partitions.at_close.callback(_devices.after_capture, self._sums[group].close)
         self._steps = Steps(list(map(_groups.backend_of, self._sums)), _HOW_TO_SIGN)
         partitions.at_close.callback(weakly(self._steps.close))  # It must not keep the model alive.
         partitions.is_unfinished = weakly(self._steps.is_unfinished)

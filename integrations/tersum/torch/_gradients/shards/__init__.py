@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import warnings
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
@@ -104,6 +105,7 @@ class Shards:
         spec, found = spec_of(weights), _units_of(model)
         require_same(spec, [unit.shard_group for _, _, unit in found if unit.shards > 1])
         self.counters, self._hosts = Counters(), Hosts()
+        self.before_reduction: Callable[[], None] = lambda: None  # of all ranks
         self._budget = budget_of(model, found[0][2].device if found else torch.device("cpu"))
         cuts = cuts_of(model, [(module, unit) for _, module, unit in found], choice)
         self._modules = [
@@ -224,11 +226,16 @@ class Shards:
             reduce_scatter: Any = DenseReduceScatter(dense, spread, self.counters, self._fit)
             if stages and stages[0].is_scatter:
                 flight = self._flights[unit.shard_group.group_name]
-                reduce_scatter = ReduceScatter(stages[0], flight, self._fit)
+                reduce_scatter = ReduceScatter(stages[0], flight, self._announce, self._fit)
                 reduce_scatter.local = self._local and self._local.modules.get(name or "root")
             set_collectives(unit, self._all_gather(name, unit, cuts, spec), reduce_scatter)
         if stages and not stages[-1].is_scatter:
-            unit.all_reduce = AllReduce(stages[-1], self._flights[unit.replica_group.group_name])
+            flight = self._flights[unit.replica_group.group_name]
+            unit.all_reduce = AllReduce(stages[-1], flight, self._announce)
+
+    def _announce(self) -> None:
+        """Tells the Reducer that all ranks of the model are about to reduce a gradient."""
+        self.before_reduction()
 
     def _fit(self) -> None:
         """Finishes gradients until the rest fit the budget, before FSDP allocates the next one."""

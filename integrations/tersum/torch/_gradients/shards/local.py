@@ -153,7 +153,7 @@ class Accumulation:
         for module in self.modules.values():
             module.close()
         for sums in self._sums.values():
-            sums.close()
+            _devices.after_capture(sums.close)
 
 
 class Module:

@@ -53,13 +53,15 @@ class DenseReduceScatter:
 class _Compressed:
     """The base class of the compressed reduce-scatter and all-reduce that fully_shard() calls."""
 
-    def __init__(self, stage: Stage, flight: Flight) -> None:
+    def __init__(self, stage: Stage, flight: Flight, announce: Callable[[], None]) -> None:
         """Stores its arguments.
 
         stage: Runs one module's collective, and keeps its residuals.
         flight: The process group's queue of collectives whose results are added to .grad later.
+        announce: Is called before each reduction in which all ranks of the model take part.
         """
         self._stage, self._unit, self._flight = stage, stage.unit, flight
+        self._announce = announce
 
     def _begin(self, output: Tensor, size: float, is_extra: bool = False) -> list[int] | None:
         """Counts the `size` bytes that FSDP would send, and finds what is being reduced.
@@ -95,6 +97,8 @@ class _Compressed:
         present: The indices of the parameters whose gradients each row holds.
         """
         stage, unit = self._stage, self._unit
+        if unit.replicas == 1 or _private_fsdp.PostBackward(unit).reaches_all_ranks:
+            self._announce()
         stage.steps += 1
         divisors = unit.divisors(whole.dtype, unit.shards, unit.replicas)
         divisor = divisors.scatter if stage.is_scatter else divisors.reduce
@@ -120,9 +124,11 @@ class ReduceScatter(_Compressed):
 
     local: Module | None = None  # keeps the micro-batches before a step's last inside each host
 
-    def __init__(self, stage: Stage, flight: Flight, fit: Callable[[], None]) -> None:
+    def __init__(
+        self, stage: Stage, flight: Flight, announce: Callable[[], None], fit: Callable[[], None]
+    ) -> None:
         """Takes the arguments of _Compressed, and `fit`, which fits the model into its budget."""
-        super().__init__(stage, flight)
+        super().__init__(stage, flight, announce)
         self._fit = fit
 
     def allocate(self, size: Any, *, dtype: torch.dtype, device: torch.device) -> Tensor:
@@ -157,9 +163,9 @@ class ReduceScatter(_Compressed):
 class AllReduce(_Compressed):
     """The compressed all-reduce across the replicas of one shard, as in HSDP."""
 
-    def __init__(self, stage: Stage, flight: Flight) -> None:
+    def __init__(self, stage: Stage, flight: Flight, announce: Callable[[], None]) -> None:
         """Remembers the module's current all-reduce as `dense`. The arguments are _Compressed's."""
-        super().__init__(stage, flight)
+        super().__init__(stage, flight, announce)
         self.dense = stage.unit.all_reduce
 
     def __call__(self, tensor: Tensor, group: dist.ProcessGroup, op: Any) -> None:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ... import _groups
+from ... import _agreement, _groups
 from .. import boundary
 from ..partitions import Partitions
 
@@ -136,13 +136,15 @@ def loading(load: Callable[..., Any], partitions: Partitions) -> Callable[..., A
     load: Loads a checkpoint like the engine's _load_checkpoint(). It returns the path of the
         model's file, or None if it has failed, and the client state.
     """
+    is_launched = _agreement.is_called_by_launcher()
 
     def load_with_residuals(*arguments: Any, **keywords: Any) -> Any:
         """Calls `load`, restores the residuals, and returns the path and client state. Collective.
 
         Tersum's note is removed from the client state. If the path is None, nothing changes. With
-        load_module_only=True the residuals are dropped. If they are missing, they are dropped with
-        a warning, but a stateless compressor needs only the saved step number.
+        load_module_only=True the residuals are dropped, but not under the launcher, where one rank
+        may make that call alone. If they are missing, they are dropped with a warning, but a
+        stateless compressor needs only the saved step number.
         """
         path, client_state = load(*arguments, **keywords)
         if path is None:
@@ -151,7 +153,8 @@ def loading(load: Callable[..., Any], partitions: Partitions) -> Callable[..., A
         note, folder = client_state.pop(_NOTE, None), Path(path).parent
         has_files = note is not None and "step" not in note
         if keywords.get("load_module_only"):
-            partitions.reset()
+            if not is_launched:
+                partitions.reset()
         elif not _is_stateful(partitions) and not has_files:
             partitions.set_step(note["step"] if note else 0)
         elif not (has_files and _restore(partitions, note, folder)):
@@ -172,22 +175,20 @@ class Loaded(NamedTuple):
 
     path: str  # that of the model's file
     note: dict[str, Any] | None
-    is_module_only: bool
 
     @classmethod
-    def of(cls, path: str, client_state: dict[str, Any], is_module_only: bool) -> Loaded:
+    def of(cls, path: str, client_state: dict[str, Any]) -> Loaded:
         """Takes the results of load_checkpoint(), and removes Tersum's note from `client_state`."""
-        return cls(path, client_state.pop(_NOTE, None), is_module_only)
+        return cls(path, client_state.pop(_NOTE, None))
 
     @property
     def has_residuals(self) -> bool:
         """Whether the run is meant to go on with residuals."""
-        return self.note is not None and "step" not in self.note and not self.is_module_only
+        return self.note is not None and "step" not in self.note
 
     def restore(self, partitions: Partitions) -> None:
         """Does what a load after the setup would have done to `partitions`. Collective."""
-        load = loading(lambda **_: (self.path, {_NOTE: self.note}), partitions)
-        load(load_module_only=self.is_module_only)
+        loading(lambda: (self.path, {_NOTE: self.note}), partitions)()
 
 
 def catch_up(partitions: Partitions, checkpoint: str | os.PathLike[str]) -> None:
@@ -207,4 +208,4 @@ def catch_up(partitions: Partitions, checkpoint: str | os.PathLike[str]) -> None
     saved = {}
     if file.is_file():  # DeepSpeed has just unpickled it, too
         saved = torch.load(file, map_location="cpu", weights_only=False, mmap=True)
-    Loaded.of(os.fspath(file), saved, False).restore(partitions)
+    Loaded.of(os.fspath(file), saved).restore(partitions)

@@ -16,7 +16,7 @@ from typing import Any
 import torch.distributed as dist
 
 from .... import _patches, _waits
-from ... import _interruptions
+from ... import _interruptions, _marks, _votes
 from ..._attach import Attachment, groups_of, is_first_rank
 from ..._attach.others import name_of, shard_groups
 from ..._counters import amount
@@ -29,24 +29,28 @@ from ..._wrappers import is_sharded
 from .. import settings
 from ..choices import BACKEND
 from ..sizes import elements_of
-from . import report
+from . import host, report
 from .link_use import LinkUse
 from .report import say
 from .steps import Steps
 
+UNTRAINED = "Tersum has seen no training step of it"
+
 collectors: list[Any] = []
-link_use, steps = LinkUse(), Steps()
+link_use, steps, neighbours = LinkUse(), Steps(), host.Neighbours()
 
 _totals: collections.Counter[str] = collections.Counter()
 _counts: list[Any] = []  # each adds a model's counters to the totals, once
 _models: set[weakref.ref[Any]] = set()  # the models that the summary counts
-_left_out: dict[weakref.ref[Any], str] = {}  # describes what the summary does not count
+_left_out: dict[object, str] = {}  # describes what the summary does not count
+_unannounced: set[weakref.ref[Any]] = set()  # These span hosts, and no line has named them yet.
+_starts: list[tuple[float, float]] = []  # the time and all waits so far, at the first such model
 _failures: list[bool] = []
 _signals: list[bool] = []  # not empty if a signal handler ends the program
 
 
-def _count(handle: Any, weights: str) -> None:
-    """Adds the byte counters of a Reducer, Sync or Gatherer to the totals of the exit summary.
+def _count(handle: Any, weights: str, totals: collections.Counter[str]) -> None:
+    """Adds the byte counters of a Reducer, Sync or Gatherer to the `totals` of an exit summary.
 
     It adds nothing if reading them raises DistError, or if a signal ends the program, since reading
     waits for gradients in flight.
@@ -59,35 +63,43 @@ def _count(handle: Any, weights: str) -> None:
     with contextlib.suppress(dist.DistError):
         counters = handle.statistics()
         for name in "sent_bytes", "dense_bytes", "link_sent_bytes", "link_dense_bytes":
-            _totals[name] += counters.get(name, 0)
+            totals[name] += counters.get(name, 0)
         if (
             isinstance(handle, (Reducer, Gatherer))
             and handle._counters
             and not delta_spec_of(weights)
         ):
-            _totals["link_weight_bytes"] += round(handle._counters.link_weight_bytes)
+            totals["link_weight_bytes"] += round(handle._counters.link_weight_bytes)
 
 
-def _begin_count(model: Any, handle: Any, weights: str, is_first: bool) -> bool:
+def _begin_count(
+    model: Any, handle: Any, weights: str, groups: list[Any], plan: report.Plan | None
+) -> bool:
     """Registers the exit handler, and adds a model to the summary of its first rank.
 
-    Returns True on that rank, which prints the model's lines. After the launcher's patches have
-    been removed, it does nothing and returns False.
+    Returns True on that rank, which prints the model's lines. The other ranks of its host count for
+    it too. After the launcher's patches have been removed, it does nothing and returns False.
 
     handle: The model's Reducer, Sync or Gatherer, whose counters are read when the model is freed
         or at exit.
     weights: The model's `weights` option.
+    groups: They connect the model's ranks.
     """
     if not _patches.EXIT.is_active:  # the launcher's patches have been removed
         return False
     _at_exit(os.getpid(), dist.get_rank())
-    if not is_first:
-        return False
-    _models.add(weakref.ref(model))
     _left_out.pop(weakref.ref(model), None)
-    _counts.append(weakref.finalize(model, _count, handle, weights))
-    _counts[-1].atexit = False
-    return True
+    _unannounced.discard(weakref.ref(model))
+    is_first = is_first_rank(groups)
+    totals = neighbours.join(plan.survey.ranks if plan else host.ranks_of(groups), is_first)
+    if is_first:
+        _starts[:] = _starts or [(time.monotonic(), _waits.seconds)]
+        _models.add(weakref.ref(model))
+        totals = _totals
+    if totals is not None:
+        _counts.append(weakref.finalize(model, _count, handle, weights, totals))
+        _counts[-1].atexit = False
+    return is_first
 
 
 def _announce(model: Any, text: str) -> None:
@@ -111,7 +123,8 @@ def note_start(attachment: Attachment, plan: report.Plan | None) -> None:
     model: Any = attachment.model()
     if plan is not None and not attachment.options.overlap:  # There the counters would wait.
         steps.watch(model, attachment.optimizers)
-    if not _begin_count(model, attachment.handle, attachment.options.weights, attachment.is_first):
+    weights = attachment.options.weights
+    if not _begin_count(model, attachment.handle, weights, groups_of(model), plan):
         return
     _follow(attachment.handle, plan)
     _announce(model, report.announcement(attachment, plan))
@@ -132,8 +145,8 @@ def note_weights(
     """
     spec = (spec_of if is_sharded(model) else delta_spec_of)(gatherer.weights)
     is_trained = plan is not None and plan.chosen.compressor == BACKEND
-    is_first = is_first_rank(groups_of(model) if is_trained else shard_groups(model))
-    if not _begin_count(model, gatherer, gatherer.weights, is_first):
+    groups = groups_of(model) if is_trained else shard_groups(model)
+    if not _begin_count(model, gatherer, gatherer.weights, groups, plan):
         return
     _follow(gatherer, plan)
     if plan is not None and is_trained:
@@ -148,6 +161,25 @@ def note_weights(
 def note_left_out(model: Any, reason: str) -> None:
     """Makes the exit summary list this model as "Not counted", with `reason`."""
     _left_out[weakref.ref(model)] = f"{name_of(model)} ({reason})"
+    _unannounced.discard(weakref.ref(model))
+
+
+def note_unannounced(model: Any, reason: str, groups: list[Any]) -> None:
+    """Does what note_left_out() does, for a model that no line has named so far.
+
+    If its `groups` span hosts, its first rank lists it at exit even without a summary.
+    """
+    if is_first_rank(groups):
+        note_left_out(model, reason)
+        if host.are_on_several(host.ranks_of(groups)):
+            _unannounced.add(weakref.ref(model))
+            _at_exit(os.getpid(), dist.get_rank())
+
+
+def note_earlier_passes(model: Any) -> None:
+    """Makes the exit summary say that a model has gathered weights before it was counted."""
+    words = f"the weights that {name_of(model)} gathered before its takeover"
+    _left_out[words] = words
 
 
 def note_fetched(size: int) -> None:
@@ -168,15 +200,18 @@ def note_exit(status: object = None) -> None:
 
 
 def _report(rank: int, seconds: float, waited: float) -> None:
-    """Prints the exit summary: the bytes that this rank has sent, and how long it has waited.
+    """Prints the exit summary: the bytes of this rank's models, and how long it has waited.
+
+    The bytes between hosts are those of the whole host, whose ranks may send unequal parts.
 
     seconds: The time since Tersum was applied to the first model.
     waited: The part of that time in which the rank has waited for Tersum.
     """
     steps.finish()
-    for count in _counts:
-        count()
     link = "link_" if _totals["link_dense_bytes"] else ""
+    others, missing = neighbours.add_to(_totals) if link else (0, [])
+    if missing:
+        _left_out["ranks"] = f"{_marks.in_words(missing)} of this host (no figures have come)"
     sent, dense = _totals[f"{link}sent_bytes"], _totals[f"{link}dense_bytes"]
     words = f"rank {rank} sent {amount(sent)} in place of {amount(dense)}"
     if dense:
@@ -186,6 +221,8 @@ def _report(rank: int, seconds: float, waited: float) -> None:
     if link:
         words += " between hosts"
     lines = [f"{words}, and waited {waited:.1f} of {seconds:.1f} s for it"]
+    if others:
+        lines.append("those bytes include the other ranks of its host")
     if link:
         lines += link_use.lines(sent)
     if _totals["fetched"]:
@@ -193,9 +230,12 @@ def _report(rank: int, seconds: float, waited: float) -> None:
     # TERSUM_AUTO has tried delta itself, and has said at the start if it does not fit.
     if 2 * (weights := _totals["link_weight_bytes"]) > sent and not settings.current.mode.chooses:
         lines.append(f"{amount(weights)} were weights: {VARIABLE}={DELTA} sends only their changes")
-    if _left_out:
-        lines.append("not counted: " + "; ".join(dict.fromkeys(_left_out.values())))
-    say("\n".join(lines))
+    say("\n".join([*lines, _not_counted()]))
+
+
+def _not_counted() -> str:
+    """Returns the line on what the summary leaves out, or ""."""
+    return "not counted: " + "; ".join(dict.fromkeys(_left_out.values())) if _left_out else ""
 
 
 @functools.cache
@@ -206,7 +246,6 @@ def _at_exit(process: int, rank: int) -> None:
 
     process: The current process id. A forked child does not run its parent's handler.
     """
-    start, in_trial = time.monotonic(), _waits.seconds
 
     @functools.cache
     def end() -> None:
@@ -217,8 +256,14 @@ def _at_exit(process: int, rank: int) -> None:
         if os.getpid() != process:
             return
         has_failed = bool(_failures) or hasattr(sys, "last_value") or sys.exc_info()[0] is not None
-        if _counts and not (has_failed or _signals):
-            _report(rank, time.monotonic() - start, _waits.seconds - in_trial)
+        if not (has_failed or _signals):
+            for count in _counts:
+                count()
+            neighbours.publish()
+            if _starts:
+                _report(rank, time.monotonic() - _starts[0][0], _waits.seconds - _starts[0][1])
+            elif _unannounced and not _votes.has_withdrawn():  # That has had its own line.
+                say(_not_counted())
         for collector in list(collectors):
             collector.close(has_failed, bool(_signals))
 

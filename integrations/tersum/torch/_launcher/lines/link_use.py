@@ -95,10 +95,10 @@ class LinkUse:
         return ["all else outweighs the steps: it is the job's other traffic, or other programs'"]
 
     def lines(self, sent: int) -> list[str]:
-        """Returns the lines on the link, given the bytes that this rank has sent for its models."""
+        """Returns the lines on the link, given the bytes that this host has sent for the models."""
         counters = _link.sent_by_interface() - self._at_start
         total = sum(counters[name] for name in self._interfaces)
-        ours = min(self._ranks_on_host * sent, max(0, total - self._trial_bytes))
+        ours = min(sent, max(0, total - self._trial_bytes))
         if not total:
             return ["other traffic is not counted: no interface of the kernel shows this link"]
         other = max(0, total - ours - self._trial_bytes)

@@ -66,7 +66,7 @@ def _remedy() -> str:
         return "Call DeepSpeed's engine for the forward pass, and not the module inside it"
     parameters = (one for its in optimizer_state.living() for one in parameters_of(its))
     if any(hasattr(one, "full_tensor") for one in parameters):
-        return "Tersum does not compress tensor parallelism, but only data parallelism beside it"
+        return "Its parameters are DTensors that fully_shard() does not manage"
     if "transformers.trainer" in callers:
         return "If evaluate() comes before train(), the Trainer skips DDP: use eval_on_start=True"
     if _count.with_collectives < _DUE - 1:

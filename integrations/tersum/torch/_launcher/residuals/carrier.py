@@ -8,9 +8,10 @@ without Tersum.
 from __future__ import annotations
 
 import collections
+import functools
 import threading
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -19,7 +20,7 @@ from torch.optim import Optimizer
 from .... import _torch_private
 from ... import _groups
 from ..._attach import Attachment, State, checkpoints, optimizers_of, own
-from ..._gradients.reducer import weakly
+from ..._gradients.forward import weakly
 from ..._gradients.tap import all_parameters
 from ..._wrappers import parameters_of
 from .. import optimizer_state
@@ -158,10 +159,10 @@ class Carrier:
         """
         self._attachment, self.forwards = attachment, 0
         self._parameters = all_parameters(attachment.model())
-        self._is_replicated = attachment.is_ddp and not attachment.options.sync
-        needs_others = self._is_replicated and attachment.has_state
+        needs_others = attachment.is_ddp and not attachment.options.sync and attachment.has_state
         if not attachment.options.sync:
             attachment.handle._before_change = weakly(self._before_exchange)
+            attachment.handle._take_loaded = weakly(self._restorer)
         self._collector = Collector(attachment) if needs_others else None
         if not attachment.options.is_dense:
             _carriers[self] = None
@@ -253,44 +254,44 @@ class Carrier:
             return shared
         return "the loaded optimizer state does not include Tersum's state for all ranks"
 
-    def _restore(self) -> None:
-        """Applies the Tersum state that load_state_dict() has given to the model's optimizers.
+    def _restore(self, loaded: list[State] | None, have_all: bool = True) -> None:
+        """Applies a result of _take_loaded(). If that is incomplete, the run resumes without it.
 
-        If that is incomplete, the run resumes without it. It is collective both after any load, and
-        before the first forward pass. At other times, and if nothing is compressed, it does
-        nothing.
+        have_all: Whether all ranks call it. If not, the others go on with the present state, as
+            after a broadcast of it or a test of a checkpoint, and so does this rank.
         """
-        attachment = self._attachment
-        loaded = self._take_loaded() if self in _carriers else None
-        if self in _carriers and (loaded is not None or not self.forwards):
-            chosen = self._agree(loaded)
-            if isinstance(chosen, str):
-                attachment.resume_without(chosen)
-            elif chosen:
-                attachment.load(chosen)
-            with torch.enable_grad():
-                attachment.before_forward()
+        if not have_all:
+            return
+        chosen = self._agree(loaded)
+        if isinstance(chosen, str):
+            self._attachment.resume_without(chosen)
+        elif chosen:
+            self._attachment.load(chosen)
+        self._attachment.complete_load()
+
+    def _restorer(self) -> Callable[[bool], None] | None:
+        """Returns what restores the state that this rank has loaded, for the step's vote on it."""
+        loaded = self._take_loaded()
+        return None if loaded is None else functools.partial(self._restore, loaded)
 
     def _before_exchange(self) -> None:
-        """Restores loaded state, before a step's gradient exchange changes the residuals.
-
-        Under DDP with residuals, it first blocks until rank 0 has begun this step too.
-        """
+        """Runs before a step changes the residuals. Those of DDP wait until rank 0 has begun it."""
         if self._collector is not None:
             self._collector.wait_for_rank_0()
-        self._restore()
+        self._attachment.complete_load()
 
     def before_forward(self, thread: threading.Thread) -> None:
-        """Counts a forward pass with gradients, and first restores what the optimizers have loaded.
+        """Counts a forward pass with gradients. The first call restores what has been loaded.
 
-        Restoring is collective. So after its first step, a DDP model without sync() leaves that to
-        the backward pass, as one rank may run a forward pass alone. With residuals, DDP's rank 0
-        also tells the others that the step has begun.
+        That call is collective. Later loads wait for the vote of the next exchange, but sync() has
+        none. With residuals, DDP's rank 0 also tells the others that the step has begun.
 
         thread: The thread that runs the forward pass.
         """
-        if not (self._is_replicated and self.forwards):  # otherwise one rank may run it alone
-            self._restore()
+        if self in _carriers and (self._attachment.options.sync or not self.forwards):
+            loaded = self._take_loaded()
+            if loaded is not None or not self.forwards:
+                self._restore(loaded)
         self.forwards += 1
         if self._collector is not None:
             self._collector.before_forward(thread)

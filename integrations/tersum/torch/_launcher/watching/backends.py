@@ -14,9 +14,11 @@ from typing import Any
 import torch.distributed as dist
 
 from .... import _patches
+from ...._exchange.sizes import host_id
 from ... import _marks, _rendezvous, _votes
 from ..._attach import log
 from .. import settings
+from ..lines import host
 
 _WARNING_SECONDS = 5
 
@@ -131,6 +133,8 @@ def _create_with_mark(function: Any, bound: inspect.BoundArguments) -> Any:
     options = settings.current.options
     mark = {"backend": str(given["backend"]), "sync": options.sync, "auto": settings.current.spec}
     mark["compressor"] = "" if options.is_dense else options.choice.spec or "rules"
+    mark.update(host=host_id(given["group_rank"]), totals=host.address())
+    _marks.note_start(store, given["group_rank"])
     _marks.leave(store, given["group_rank"], mark)
     made = _create_replaced(function, bound, store) if _asked else function(*arguments, **keywords)
     _marks.note_launched(made[0])

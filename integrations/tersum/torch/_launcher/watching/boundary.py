@@ -43,13 +43,16 @@ def guarded(listener: _patches.Function, is_around: bool = False) -> _patches.Fu
     return _boundary.guard_around(listener) if is_around else _boundary.guard(listener)
 
 
-def listen(patch: _patches.Patch, listener: _patches.Function, module: str = "") -> None:
+def listen(
+    patch: _patches.Patch, listener: _patches.Function, module: str = "", is_optional: bool = False
+) -> None:
     """Adds a guarded listener to a patch once `module` is imported, or now if it is already.
 
     An empty `module` stands for the module that the patch changes. unpatch() cancels the wait.
-    TERSUM_AUTO does without the patch if a framework lacks its function.
+    If a framework lacks the function, TERSUM_AUTO does without the patch, and so do all modes if it
+    `is_optional`.
     """
-    is_optional = settings.current.mode is Mode.AUTO
+    is_optional = is_optional or settings.current.mode is Mode.AUTO
     # Asked for by name, Tersum must see a model even at the price of a graph break.
     only_looks = is_optional or patch is not _patches.DDP_FORWARD
 

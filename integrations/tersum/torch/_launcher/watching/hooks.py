@@ -1,4 +1,4 @@
-"""Handles the communication hooks that a program gives to DDP and FSDP1."""
+"""Handles the communication hooks and the collectives that a program gives to DDP and FSDP."""
 
 from __future__ import annotations
 
@@ -10,8 +10,11 @@ import torch.distributed as dist
 
 from .... import _torch_private
 from ..._attach import groups_of, is_first_rank
+from ..._attach.others import name_of
 from ..._gradients import tap
+from ..._wrappers import is_sharded
 from .. import models, settings
+from ..lines import ending, report
 from ..models import Status, record_of
 from ..settings import Mode
 from . import boundary
@@ -24,6 +27,7 @@ _COMPRESSORS = {
     "quantization_hooks": ["quantization_pertensor_hook", "quantization_perchannel_hook"],
 }
 _LATE_HOOK = "the program has now registered a communication hook of its own"
+_LATE_COLLECTIVE = "the program has now replaced a collective of fully_shard()"
 
 
 def _is_among(hook: Any, table: dict[str, list[str]]) -> bool:
@@ -56,6 +60,26 @@ def give_way(model: Any, /, *_: Any, **__: Any) -> bool:
     boundary.cross()
     models.leave_alone(model, _LATE_HOOK, is_first_rank(groups_of(model)))
     return True
+
+
+def before_own_collective(module: Any, /, *_: Any, **__: Any) -> None:
+    """Gives way if the program replaces a collective that Tersum runs for a sharded module.
+
+    If a variable has asked for Tersum, it keeps the model's other collectives, and warns.
+    """
+    for model in filter(is_sharded, list(models.records)):
+        if not (models.is_handled(model) and module in set(model.modules())):
+            continue
+        boundary.cross()
+        record, is_first = record_of(model), is_first_rank(groups_of(model))
+        if settings.current.mode is Mode.AUTO:
+            models.leave_alone(model, _LATE_COLLECTIVE, is_first)
+        elif not record.has_own_collective:
+            record.has_own_collective = True
+            ending.note_left_out(model, "the collectives that the program has replaced")
+            if is_first:
+                words = f"{name_of(model)} now bypasses Tersum in a collective of the program's own"
+                report.say(f"Warning: {words}")
 
 
 def register(original: Any, model: Any, /, state: Any, hook: Any) -> None:

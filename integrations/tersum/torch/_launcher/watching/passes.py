@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import gc
 import inspect
 import threading
 from typing import Any
@@ -12,9 +13,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 from .... import _patches, _torch_private
 from ... import _agreement, _deepspeed, _marks
-from ..._attach import first_pass, groups_of, is_first_rank, optimizers_of, others
+from ..._attach import first_pass, gathers, groups_of, is_first_rank, optimizers_of
 from ..._gradients.tap import all_parameters, trained_parameters
 from ..._gradients.zero.checkpoints import Loaded
+from ..._private_fsdp import root_about_to_run
+from ..._private_parameters import flat_root_about_to_run
 from ..._wrappers import is_deepspeed
 from .. import models, optimizer_state, settings
 from ..lines import ending, unwrapped
@@ -28,12 +31,14 @@ _BEFORE_INIT_SYNC = 5  # So many of DDP's positional arguments come before `init
 
 
 def _start(model: Any) -> None:
-    """Decides on a model during its first training step, unless that is done. Collective.
+    """Decides on a model during its first training step, or anew after unfreezing. Collective.
 
     Unless a framework saves Tersum's state, it makes optimizer.state_dict() include that. Then it
     runs the new forward pre-hooks, which this step has missed.
     """
     record, options = record_of(model), settings.current.options
+    if models.is_outgrown(model):
+        models.reopen(model)
     if is_deepspeed(model) and not record.is_decided:  # An engine saves Tersum's state itself.
         _marks.met.add(groups_of(model)[0])  # its optimizer was set up collectively
         models.take_over(model, [], options)
@@ -44,7 +49,7 @@ def _start(model: Any) -> None:
             raise _marks.NoLauncherError.of(ranks)
         record.carrier = carrier.Carrier(attachment)
         record.carrier.before_forward(record.thread or threading.current_thread())
-    attachment.before_forward()
+    attachment.complete_load()
     if not options.sync:
         attachment.handle._before_forward()
 
@@ -65,9 +70,10 @@ def _before_forward(model: Any, /, *_: Any, **__: Any) -> None:
         ending.steps.before_forward(model)
     elif record.is_decided and mode.chooses and carrier.has_loaded():
         carrier.release(model)  # or later checkpoints would pass that state on
-    if record.is_decided or models.is_left_to_program(model):
-        return
-    _note_forward(model)
+    if not models.is_outgrown(model):
+        if record.is_decided or models.is_left_to_program(model):
+            return
+        _note_forward(model)
     if mode.chooses or is_deepspeed(model):
         if first_pass.must_start_in_forward(model):
             _start(model)
@@ -117,21 +123,28 @@ def _before_sharded(root: Any, first: Any, /, *_: Any, **__: Any) -> None:
         return
     if torch.is_grad_enabled() and (record_of(model).is_decided or not models.is_frozen(model)):
         _before_forward(model)
-    else:
-        models.take_weights(model)
 
 
 def _before_deepspeed(engine: Any, /, *_: Any, **__: Any) -> None:
-    """Handles the forward pass of a DeepSpeed engine. Under ZeRO 3, an evaluation decides too."""
-    if models.gives_way_to_graph(engine):
-        return
-    if not _deepspeed.trains(engine):
-        models.take_weights(engine)
-    elif not record_of(engine).is_decided and first_pass.must_start_in_forward(engine):
-        with torch.inference_mode(False):
-            _start(engine)
-    else:
+    """Handles the forward pass of a DeepSpeed engine."""
+    if not models.gives_way_to_graph(engine) and _deepspeed.trains(engine):
         _before_forward(engine)
+
+
+def _before_gather(model: Any, part: int | None) -> None:
+    """Handles a part of a sharded model that needs its weights. ZeRO 3 then decides on all."""
+    if part is not None and models.gives_way_to_graph(model, is_gathering=True):
+        return
+    if not (is_deepspeed(model) and _deepspeed.trains(model)):
+        models.take_weights(model, part)
+    elif part is not None and not record_of(model).is_decided:
+        with torch.inference_mode(False):
+            _start(model)
+
+
+def _on_engine(_: None, engine: Any, /, *__: Any, **___: Any) -> None:
+    """Lists a new DeepSpeed engine, which has broadcast its weights, until a line announces it."""
+    ending.note_unannounced(engine, ending.UNTRAINED, groups_of(engine))
 
 
 def _load_checkpoint(load: Any, engine: Any, /, *arguments: Any, **keywords: Any) -> Any:
@@ -142,7 +155,9 @@ def _load_checkpoint(load: Any, engine: Any, /, *arguments: Any, **keywords: Any
     path, client_state = load(engine, *arguments, **keywords)
     if path is not None and not record.is_decided:
         given = inspect.signature(load).bind(engine, *arguments, **keywords).arguments
-        record.loaded = Loaded.of(path, client_state, given.get("load_module_only", False))
+        loaded = Loaded.of(path, client_state)
+        if not given.get("load_module_only"):  # One rank may load the weights alone.
+            record.loaded = loaded
     return path, client_state
 
 
@@ -161,6 +176,7 @@ def _on_ddp(_: None, model: Any, /, *arguments: Any, **keywords: Any) -> None:
     record_of(model)
     trained_parameters(model)
     unwrapped.note_ddp()
+    ending.note_unannounced(model, ending.UNTRAINED, groups_of(model))
     if keywords.get("init_sync", True) and len(arguments) <= _BEFORE_INIT_SYNC:
         _marks.met.add(model.process_group)
         ending.link_use.note_broadcast(model)
@@ -170,19 +186,24 @@ def _on_ddp(_: None, model: Any, /, *arguments: Any, **keywords: Any) -> None:
         models.leave_alone(model, reason, is_first_rank(groups_of(model)))
 
 
-def _before_step(optimizer: Any, arguments: Any, keywords: Any) -> None:
-    """Applies sync() to the DDP models that `optimizer` updates and that lack it, before a step.
+def _due_for_sync(optimizer: Any, has_closure: bool) -> list[Any]:
+    """Returns the DDP models that `optimizer` updates, and that must get sync() before its step.
 
     A model qualifies if it has run a forward pass with gradients, or if the step has a closure:
     sync() must see the start of a step, and a closure runs forward and backward only after that.
-    Applying sync() is collective.
     """
+    due = (Status.WAITING, Status.SEEN) if has_closure else (Status.WAITING,)
+    found = [model for model, record in list(models.records.items()) if record.status in due]
+    replicated = [one for one in found if isinstance(one, DistributedDataParallel)]
+    return [one for one in replicated if optimizers_of(all_parameters(one), [optimizer])]
+
+
+def _before_step(optimizer: Any, arguments: Any, keywords: Any) -> None:
+    """Applies sync() to the DDP models for which that is due before this step. Collective."""
     has_closure = any(arguments[1:2]) or keywords.get("closure")
-    for model, record in list(models.records.items()):
-        is_due = record.status is Status.WAITING or (has_closure and record.status is Status.SEEN)
-        if not (is_due and isinstance(model, DistributedDataParallel)):
-            continue
-        if optimizers_of(all_parameters(model), [optimizer]):
+    if _due_for_sync(optimizer, bool(has_closure)):
+        gc.collect()  # Then no rank has an earlier wrapper that the program has dropped.
+        for model in _due_for_sync(optimizer, bool(has_closure)):
             if not models.is_left_to_program(model):
                 _note_forward(model)
                 model.require_backward_grad_sync = False
@@ -199,9 +220,14 @@ def watch() -> None:
     listen(_patches.NEW_DDP, _on_ddp)
     listen(_patches.DDP_FORWARD, _before_forward)
     listen(_patches.BACKWARD, _before_backward)
-    for patch, root in others.FSDP_ROOTS.items():
-        listen(patch, functools.partial(_before_sharded, root), fsdp)
+    listen(_patches.FSDP1_FORWARD, functools.partial(_before_sharded, flat_root_about_to_run))
+    listen(_patches.FSDP2_FORWARD, functools.partial(_before_sharded, root_about_to_run), fsdp)
+    listen(_patches.NEW_ENGINE, _on_engine)
     listen(_patches.DEEPSPEED_FORWARD, _before_deepspeed)
+    for patch, listener in gathers.listeners(_before_gather).items():
+        listen(patch, listener, fsdp if patch.module.startswith(fsdp) else "")
+    for patch in _patches.FSDP2_SETTERS:
+        listen(patch, hooks.before_own_collective, is_optional=True)
     listen(_patches.DEEPSPEED_LOAD, _load_checkpoint)
     if mode is Mode.SYNC:
         _patches.BEFORE_STEP.add(_before_step)

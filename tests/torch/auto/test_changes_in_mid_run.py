@@ -1,0 +1,179 @@
+"""TERSUM_AUTO follows programs that reload, wrap again, unfreeze or replace things in mid-run."""
+
+import copy
+import gc
+import importlib
+import re
+import weakref
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+from unchanged import LEAN, LEFT, TAKEN, Net, batch, flat, run, same, train, wrapped
+
+RESIDUALS = "qint:bits=4+ef"
+
+
+def with_momentum(model):
+    return torch.optim.SGD(model.parameters(), 0.05, momentum=0.5)
+
+
+def reloads(rank, kind):
+    """Returns the weights of a run for each way to load the present state, and of one without."""
+    found = {}
+    for way in "never", "all", "first", "last", "broadcast":
+        model = wrapped(kind)
+        optimizer = with_momentum(model)
+        train(model, range(2), optimizer)
+        is_loading = {"all": True, "first": rank == 0, "last": rank == dist.get_world_size() - 1}
+        state = copy.deepcopy(optimizer.state_dict()) if is_loading.get(way) else None
+        if way == "broadcast" and kind == "ddp":
+            dist.broadcast_object_list(states := [optimizer.state_dict() if rank == 0 else None])
+            (state,) = states
+        if state is not None and kind != "fsdp1":  # Its model cannot be loaded on one rank.
+            model.load_state_dict(copy.deepcopy(model.state_dict()))
+        if state is not None:
+            optimizer.load_state_dict(state)
+        dist.barrier()
+        found[way] = train(model, range(2, 4), optimizer)
+    return found
+
+
+@pytest.mark.soak(but=["ddp-*", "fsdp2-qint*"])
+@pytest.mark.parametrize("spec", [LEAN, RESIDUALS])
+@pytest.mark.parametrize("kind", ["ddp", "fsdp1", "fsdp2", "hsdp"])
+def test_loading_the_present_state_on_any_ranks_changes_no_bit(kind, spec):
+    results, said = run(reloads, kind, auto=spec, hosts="aabb" if kind == "hsdp" else "ab")
+    assert said.count(f"with {spec} on 2 hosts") == 5 and "residuals" not in said
+    for found in results:
+        assert [way for way, weights in found.items() if not weights.equal(found["never"])] == []
+
+
+def rolls_back(rank, kind):
+    """Before the step after the load, one rank runs a forward pass by itself."""
+    model = wrapped(kind)
+    optimizer = with_momentum(model)
+    train(model, range(2), optimizer)
+    states = copy.deepcopy([model.state_dict(), optimizer.state_dict()])
+    first = train(model, range(2, 4), optimizer)
+    model.load_state_dict(states[0])
+    optimizer.load_state_dict(states[1])
+    for module in model.modules():
+        getattr(module, "unshard", tuple)()
+    if rank == 0:
+        model(batch(9))
+    dist.barrier()
+    flat(model)
+    return first, train(model, range(2, 4), optimizer)
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
+def test_a_state_that_all_ranks_load_restores_the_residuals(kind):
+    results, said = run(rolls_back, kind, auto=RESIDUALS)
+    assert TAKEN in said and all(first.equal(again) for first, again in results)
+
+
+def wraps_again(rank, has_residuals):
+    gc.disable()
+    net = nn.Linear(96, 96)
+    for width in 96, 128:
+        net.weight.data, net.bias.data = torch.ones(width, 96), torch.zeros(width)
+        net.zero_grad()
+        model = wrapped("ddp", net)
+        optimizer = with_momentum(model)
+        for _ in range(4):
+            model(torch.ones(96)).sum().backward()
+            optimizer.step()
+        reducer = weakref.ref(importlib.import_module("tersum.torch._compress").reducer_of(model))
+        state = optimizer.state_dict() if has_residuals else None  # It refers to Tersum's state.
+        del model
+        assert state or reducer() is None
+
+
+@pytest.mark.parametrize("spec", [LEAN, RESIDUALS])
+def test_a_dropped_ddp_takes_its_autograd_nodes_along_without_the_collector(spec):
+    assert run(wraps_again, spec == RESIDUALS, auto=spec).said.count(TAKEN) == 2
+
+
+def unfreezes(rank, kind):
+    net = Net().requires_grad_(False)
+    net.last.bias.requires_grad_(True)
+    model = wrapped(kind, net)
+    train(model, range(2))
+    model.requires_grad_(True)
+    return train(model, range(2, 5))
+
+
+@pytest.mark.soak(only=["hsdp-*"])
+@pytest.mark.parametrize(("kind", "hosts"), [("fsdp1", "ab"), ("fsdp2", "ab"), ("hsdp", "aabb")])
+def test_a_model_gets_the_compressor_once_enough_of_it_is_unfrozen(kind, hosts):
+    said = same(unfreezes, kind, auto=LEAN, hosts=hosts, tolerance=0.01)
+    before, _, after = said.partition(f"with {LEAN} on 2 hosts")
+    count = sum(one.numel() for one in Net().parameters())
+    assert "tersum: " in before and f"gradients of {count:,} parameters: 4." in after
+    assert "left it alone" not in after
+
+
+def waits_and_is_dropped(rank):
+    """The second model's parameters are all hidden in a reentrant checkpoint."""
+    gc.disable()
+    wrapped("hsdp")(batch(0))
+    if rank == 0:
+        gc.collect()
+        nn.Linear(1, 1)(torch.ones(1)).sum().backward()
+    net = Net().requires_grad_(False)
+    net.layers.requires_grad_(True)
+    inner = net.layers.forward
+    net.layers.forward = lambda x: checkpoint(inner, x.requires_grad_(), use_reentrant=True)
+    return train(wrapped("hsdp", net))
+
+
+def test_a_backward_pass_decides_only_on_the_models_in_its_graph():
+    said = same(waits_and_is_dropped, auto=LEAN, hosts="aabb", tolerance=0.01)
+    assert said.count(TAKEN) == 1
+
+
+class Averaging:
+    def allocate(self, size, **keywords):
+        return torch.empty(size, **keywords)
+
+    def __call__(self, output_tensor, input_tensor, group, op, async_op=False):
+        dist.all_reduce(input_tensor, op, group=group)
+        output_tensor.copy_(input_tensor.view(2, -1)[group.rank()])
+
+
+def replaces_a_collective(rank):
+    model = wrapped("fsdp2")
+    train(model, range(1))
+    for module in model.layers:
+        module.set_custom_reduce_scatter(Averaging())
+    return train(model, range(1, 3))
+
+
+@pytest.mark.parametrize(
+    ("variables", "words"),
+    [
+        ({}, f"{LEFT} the program has now replaced a collective"),
+        ({"TERSUM_TORCH_WEIGHTS": "delta"}, "Warning: FSDPNet now bypasses Tersum"),
+    ],
+)
+def test_a_late_collective_of_the_programs_own_gets_a_line(variables, words):
+    said = same(replaces_a_collective, auto="none", environment=variables)
+    assert said.count(TAKEN) == said.count(words) == said.count("tersum:   not counted") == 1
+
+
+def trains_ddp(rank):
+    train(wrapped("ddp"), range(4))
+
+
+def test_the_figures_are_those_of_a_whole_host_whichever_has_rank_0():
+    size = 4 * sum(one.numel() for one in Net().parameters())
+    for hosts in "abb", "aab":
+        said = run(trains_ddp, auto=LEAN, hosts=hosts).said
+        sent, ring = re.search(r"rank 0 sent (\S+) kB in place of (\S+) MB", said).groups()
+        assert float(re.search(r"(\S+) bits each", said)[1]) == pytest.approx(4.3, abs=0.15)
+        assert float(sent) == pytest.approx(4 * size * 4.5 / 32 / 1e3, rel=0.1)
+        assert float(ring) == pytest.approx(4 * size * 4 / 3 / 1e6, abs=0.05)
+        assert ("include the other ranks of its host" in said) == (hosts == "aab")
