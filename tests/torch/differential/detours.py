@@ -15,7 +15,7 @@ RANGE_STEP = 8  # the first step of a range test, whose data are not those of th
 def _short(program):
     short = dataclasses.replace(program.without_detours(), steps=2)
     short.reset("uneven", "restore", "compiled", "range_test", "swap", "lone")
-    short.reset("compiled_model", "second_group")
+    short.reset("compiled_model", "second_group", "dropped")
     return short
 
 

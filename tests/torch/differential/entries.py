@@ -10,7 +10,7 @@ import tersum.torch as tt
 import torch
 import torch.distributed as dist
 from launching import count_only_bytes
-from tersum.torch import _launcher
+from tersum.torch import _launcher, _votes
 
 from . import references
 from .optimizers import inner
@@ -189,6 +189,7 @@ class Auto:
                 tt.unpatch()
 
     def finish(self, training):
+        assert not _votes.has_withdrawn(), "an error of Tersum's has left the job alone"
         try:
             self.is_taken = tt.statistics(training.wrapped)["dense_bytes"] > 0
         except ValueError:

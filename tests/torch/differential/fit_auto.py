@@ -5,7 +5,8 @@ As there, rules only keep out what plain PyTorch rejects, and what has no single
 
 HABITS = ("hosts", "link", "fsdp", "between", "accelerate", "lone", "lone_at", "lone_replica")
 HABITS += ("uneven_passes", "hook", "hook_at", "hook_form", "compiled_model", "lookahead")
-HABITS += ("iterators", "mixed", "second_group")
+HABITS += ("iterators", "mixed", "second_group", "extra_work", "collections", "dropped")
+HABITS += ("wrapped_again", "head_first", "first", "uneven_hosts")
 
 
 def _fit_fsdp1(p):
@@ -89,6 +90,35 @@ def _fit_further_habits(p):
         p.reset("second_group")
 
 
+def _fit_changes(p):
+    if p.uneven_hosts and p.hosts:
+        p.hosts, p.ranks = p.uneven_hosts, 3
+    else:
+        p.reset("uneven_hosts")
+    if p.head_first:
+        p.change = "unfreeze"
+        p.reset("toggled", "lbfgs", "uneven")
+        p.avoid("checkpoint", "reentrant")  # its inputs need gradients
+    if p.sharded or p.lone or p.alone:  # In its second pass, DDP makes new buckets with all ranks.
+        p.reset("wrapped_again")
+    if p.wrapped_again or p.dropped:
+        p.reset("uneven")
+    if p.wrapped_again:
+        p.avoid("change", "freeze", "thaw")  # DDP leaves out what is frozen when it is made
+    if p.mesh:
+        p.reset("dropped")
+
+
+def fit_reloading(p):
+    """Comes after all other rules. The launcher has this habit too, since it keeps residuals."""
+    if p.entry not in ("auto", "launcher") or p.uneven or p.wrapper == "zero" or p.overlapped:
+        p.reset("reloaded")
+    if p.reloaded == "broadcast" and (p.sharded or p.mesh or p.hook_form == "subgroup"):
+        p.reloaded = "own"  # The ranks have different states.
+    if p.wrapper == "zero":  # Its state must be gathered first.
+        p.avoid("extra_work", "save")
+
+
 def fit_auto(p, device):
     if p.entry != "auto":
         p.reset(*HABITS)
@@ -102,6 +132,7 @@ def fit_auto(p, device):
         p.avoid("embedding", "sparse", "sparse_adam")  # NCCL takes no sparse tensors
     if p.fsdp != 2:
         p.reset("edit")
+    _fit_changes(p)
     _fit_micro_batches(p)
     _fit_lone_pass(p)
     if p.is_fsdp1:

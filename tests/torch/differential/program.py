@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import random
 
-from .fit_auto import fit_auto
+from .fit_auto import fit_auto, fit_reloading
 
 ENTRIES = (
     "backend",
@@ -150,6 +150,15 @@ class Program:
     second_group: bool = habit(
         False, 0.1, True
     )  # An earlier model has a group, which is destroyed.
+    # What the ranks do not share, and what changes in the middle of a run
+    extra_work: str | None = habit(None, 0.3, "log", "probe", "save")  # of one rank
+    collections: str | None = habit(None, 0.5, "never_and_always", "in_turns")
+    dropped: str | None = habit(None, 0.35, "scored", "scored", "unfinished", "reshaped")
+    wrapped_again: bool = habit(False, 0.15, True)  # DDP, before step 2
+    reloaded: str | None = habit(None, 0.3, "own", "broadcast", "one_rank")  # the optimizers
+    head_first: bool = habit(False, 0.2, True)  # The other layers are unfrozen later.
+    first: str | None = habit(None, 0.3, "scores", "generates")
+    uneven_hosts: str | None = habit(None, 0.15, "abbb", "aaba")
 
     def reset(self, *names):
         for name in names:
@@ -470,6 +479,7 @@ def compose(seed, entry, device="cpu", without=(), given=None):
     fit_auto(program, device)
     for fit in _fit_entry, _fit_method, _fit_mesh, _fit_frameworks, _fit_pytorch:
         fit(program)
+    fit_reloading(program)
     if device == "simgpu" and (entry != "sync" or program.sync_in):
         program.group = "tersum"  # DDP and FSDP use the group themselves, and Gloo lacks the device
     if device != "cpu" and entry == "auto":  # NCCL itself would need a GPU for each rank

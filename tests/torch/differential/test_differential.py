@@ -45,6 +45,9 @@ UNDER_AUTO = [
     {"lone": "backward", "hook": "own", "hook_at": 2},
     {"hook": "pytorch", "hook_form": "wrapped", "compiled_model": "outside", "iterators": True},
     {"fsdp": 2, "mixed": "param_dtype", "lookahead": True, "second_group": True},
+    {"fsdp": 1, "first": "generates", "head_first": True, "collections": "never_and_always"},
+    {"fsdp": 2, "dropped": "scored", "extra_work": "probe", "uneven_hosts": "aaba"},
+    {"dropped": "reshaped", "wrapped_again": True, "reloaded": "broadcast"},
 ]
 SLOW_HABITS = ["compiled", "compiled_model"]
 

@@ -6,7 +6,7 @@ import io
 
 import torch
 
-from . import detours, micro_batches
+from . import detours, micro_batches, unshared
 from .model import Holder, Net, batch, layer, make_teacher
 from .optimizers import (
     Accumulating,
@@ -107,6 +107,9 @@ class Training:
         self.hook_calls += 1
 
     def _freeze(self, frozen):
+        if self.program.head_first:
+            self.net.first.requires_grad_(not frozen)
+            self.net.middle.requires_grad_(not frozen)
         first = self.program.seed % 2 and self.program.checkpoint != "reentrant"
         (self.net.first if first else self.net.middle).requires_grad_(not frozen)
 
@@ -345,7 +348,7 @@ class Training:
 
     def run(self):
         """Returns the weights at the end, and all else that the program has seen."""
-        with micro_batches.accelerator(self.program):
+        with micro_batches.accelerator(self.program), unshared.collector(self):
             return self._run()
 
     def _run(self):
@@ -354,11 +357,15 @@ class Training:
             detours.train_an_earlier_model(self)
         if program.second_group:
             detours.train_in_another_group(self)
+        if program.dropped:
+            unshared.drop_a_model(self)
         self._build()
         self.initial = self.weights()
         self.started = True
         if program.restore == "weights":
             other = {name: p.detach() * 0.95 for name, p in self.net.named_parameters()}
+        if program.first:
+            unshared.run_before_training(self)
         short = program.uneven and self.rank == program.ranks - 1
         with self.entry.loop(self):
             for self.step in range(program.steps - 2 if short else program.steps):
@@ -377,7 +384,11 @@ class Training:
                         self.initial = self.weights()
                 if program.evaluate and self.step % 2 == 0:
                     self._evaluate()
+                if program.wrapped_again and self.step == 2:
+                    self.wrapped = self.model = None
+                    self._wrap()
                 detours.between_steps(self)
+                unshared.between_steps(self)
                 self._train_step()
         self.entry.finish(self)
         weights = self.weights()
