@@ -31,6 +31,7 @@ if(TERSUM_BENCH AND TARGET tersum_cuda)
     target_sources(${name} PRIVATE ${PROJECT_SOURCE_DIR}/tests/cuda/collective_support.cpp)
     target_include_directories(${name} PRIVATE ${PROJECT_SOURCE_DIR}/tests)
   endforeach()
+  target_include_directories(changes_cuda PRIVATE ${PROJECT_SOURCE_DIR}/tests)  # Its weights are those of the tests.
   target_sources(collectives_cuda PRIVATE collectives_cuda_options.cpp)
   if(TERSUM_TOOLS)
     add_subdirectory(exchange)

@@ -1,131 +1,202 @@
-// How fast a GPU finds and applies the changes of weights, beside a plain copy in its memory.
+// How fast a GPU packs and unpacks the changes of bf16 weights, beside a plain copy in its memory.
 //
-// usage: changes_cuda
+// usage: changes_cuda [options of Google Benchmark]
 //
-// One word in twenty changes. A launch has 32 pieces, and the weights are several
-// times as large as the GPU's cache. The bandwidth counts weights that are read and written, whether
-// in device memory or in pinned memory.
+// The weights are several times as large as the GPU's cache. Each figure is the median of five runs,
+// in GB of weights per second. Both kernels also hash the weights, and write them to an output.
+#include <benchmark/benchmark.h>
 #include <cuda_runtime_api.h>
 
+#include <array>
 #include <cstdint>
 #include <cstdio>
-#include <cstring>
-#include <functional>
-#include <random>
+#include <map>
 #include <span>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "cuda/core/buffer.hpp"
 #include "cuda/core/error.hpp"
 #include "cuda/core/event.hpp"
 #include "cuda/delta/changes.hpp"
-#include "timing_cuda.hpp"
+#include "cuda/delta/updates.hpp"
+#include "tersum/error.hpp"
 
 namespace tersum::gpu {
 namespace {
 
+using compressors::changes::Hash;
 using compressors::changes::kPieceBytes;
 
-constexpr std::size_t kPieces = 512, kLaunchPieces = 32, kBytes = kPieces * kPieceBytes;
-constexpr std::size_t kRecordsBytes = kPieces * WeightPiece::kRoom;
+constexpr std::size_t kPieces = 256, kBytes = kPieces * kPieceBytes;
+constexpr std::size_t kDrawnBytes = 8 * kPieceBytes;  // They repeat.
+constexpr std::array kUpdates{"0", "1e-7", "1e-6", "1e-5", "1e-4", "1e-3"};
+
+/// Where the kernels' memory lies, and how many pieces one launch has.
+struct Setting {
+  const char* name;
+  std::size_t launch_pieces;
+  bool has_pinned_messages, has_pinned_share;
+};
+constexpr std::array<Setting, 4> kSettings{{{"all on the GPU", kPieces, false, false},
+                                            {"messages pinned", kPieces, true, false},
+                                            {"the same in rounds of 8 MiB", 8, true, false},
+                                            {"share pinned too", 8, true, true}}};
 
 class Bench {
  public:
   Bench() {
-    std::mt19937_64 random(1);
-    const std::span words(pinned_share_.as<std::uint16_t>(), kBytes / 2);
-    for (std::uint16_t& word : words) word = static_cast<std::uint16_t>(random());
-    copy(before_.data(), pinned_share_.data());
-    for (std::size_t i = 0; i < words.size(); i += 1 + random() % 39) ++words[i];
-    copy(after_.data(), pinned_share_.data());
+    load_change_kernels();
+    check(cudaMemsetAsync(tallies_.data(), 0, tallies_.bytes(), stream_.get()), "cudaMemsetAsync");
   }
 
-  double plain_copy() {
-    return microseconds([&] { enqueue_copy(output_.data(), after_.data()); });
-  }
-
-  /// `finds`: otherwise it applies what it has found before.
-  double run(bool finds, bool changes, bool share_is_pinned, bool records_are_pinned) {
-    std::byte* const share = share_is_pinned ? pinned_share_.data() : share_.data();
-    std::byte* const records = records_are_pinned ? pinned_records_.data() : records_.data();
-    const std::byte* const input = changes ? after_.data() : before_.data();
-    auto* const pieces = pieces_.as<WeightPiece>();
-    for (std::size_t i = 0; i < kPieces; ++i) {
-      pieces[i] = {.task = {.input = input + i * kPieceBytes,
-                            .share = share + i * kPieceBytes,
-                            .output = output_.data() + i * kPieceBytes,
-                            .outbox = nullptr,
-                            .records = records + i * WeightPiece::kRoom,
-                            .bytes = kPieceBytes,
-                            .is_whole = false}};
+  void copy(benchmark::State& state) {
+    for ([[maybe_unused]] auto run : state) {
+      begin_.record(stream_);
+      enqueue_copy(output_.data(), now_.data(), kBytes);
+      state.SetIterationTime(seconds_since_begin());
     }
-    const auto launch = [&](bool is_find) {
-      for (std::size_t i = 0; i < kPieces; i += kLaunchPieces) {
-        const WeightBatch batch{pieces + i, kLaunchPieces, kPieceBytes, share_is_pinned};
-        (is_find ? find_changes : apply_changes)(stream_, batch);
+  }
+
+  void code(benchmark::State& state, const std::string& update, const Setting& setting,
+            bool packs) {
+    draw(update);
+    for ([[maybe_unused]] auto run : state) {
+      fill_share(setting);
+      for (WeightPiece& piece : pieces()) {
+        piece.input = now_.data() + (piece.input - before_.data());
+        piece.message = (setting.has_pinned_messages ? pinned_messages_.data() : messages_.data()) +
+                        (piece.input - now_.data());
+        piece.search = piece.hashes ? WeightPiece::Search::ByHashes : WeightPiece::Search::Compare;
       }
-    };
-    copy(share, before_.data());
-    const double finding = microseconds([&] { launch(true); });
-    if (finds) return finding;
-    copy(share, before_.data());
-    return microseconds([&] { launch(false); });
+      const double packing = launch(pack_changes, setting);
+      enqueue_copy(pieces()[0].share, before_.data(), kBytes);
+      state.SetIterationTime(packs ? packing : launch(unpack_changes, setting));
+    }
+    double bytes = 0;
+    for (const WeightPiece& piece : pieces()) {
+      bytes += piece.message_bytes;
+      if (!packs && piece.verdict != WeightPiece::Verdict::Right)
+        throw Error(Code::Internal, "a piece has come back wrong");
+    }
+    state.counters["bits"] = 16 * bytes / kBytes;
   }
 
  private:
-  void enqueue_copy(void* to, const void* from) {
-    check(cudaMemcpyAsync(to, from, kBytes, cudaMemcpyDefault, stream_.get()), "cudaMemcpyAsync");
-  }
-  void copy(void* to, const void* from) {
-    enqueue_copy(to, from);
+  std::span<WeightPiece> pieces() const { return {pieces_.as<WeightPiece>(), kPieces}; }
+
+  void draw(const std::string& update) {
+    if (std::exchange(drawn_, update) == update) return;
+    const test::Update weights = test::update_of(kDrawnBytes, std::stof(update));
+    for (std::size_t at = 0; at < kBytes; at += kDrawnBytes) {
+      enqueue_copy(before_.data() + at, weights.before.data(), kDrawnBytes);
+      enqueue_copy(now_.data() + at, weights.now.data(), kDrawnBytes);
+    }
     stream_.synchronize();
   }
-  double microseconds(const std::function<void()>& work) {
+
+  /// Does what the first call of a job does, and leaves its tasks in the table.
+  void fill_share(const Setting& setting) {
+    stream_.synchronize();
+    for (std::size_t at = 0; WeightPiece & piece : pieces()) {
+      piece = {.input = before_.data() + at,
+               .share = (setting.has_pinned_share ? pinned_share_.data() : share_.data()) + at,
+               .output = output_.data() + at,
+               .bytes = kPieceBytes};
+      if (setting.has_pinned_share) piece.hashes = hashes_.as<Hash>() + WeightPiece::tiles_of(at);
+      at += kPieceBytes;
+    }
+    launch(pack_changes, setting);
+  }
+
+  double launch(void (*kernel)(StreamView, const WeightBatch&), const Setting& setting) {
     begin_.record(stream_);
-    work();
+    for (std::size_t i = 0; i < kPieces; i += setting.launch_pieces)
+      kernel(stream_, {&pieces()[i], tallies_.as<PieceTally>(), setting.launch_pieces, kPieceBytes,
+                       setting.has_pinned_share});
+    return seconds_since_begin();
+  }
+  void enqueue_copy(void* to, const void* from, std::size_t bytes) {
+    check(cudaMemcpyAsync(to, from, bytes, cudaMemcpyDefault, stream_.get()), "cudaMemcpyAsync");
+  }
+  double seconds_since_begin() {
     end_.record(stream_);
     end_.synchronize();
-    return 1e3 * end_.milliseconds_since(begin_);
+    return end_.milliseconds_since(begin_) / 1e3;
   }
 
   Stream stream_;
   Event begin_{Event::Timing::On}, end_{Event::Timing::On};
-  DeviceBuffer before_{kBytes}, after_{kBytes}, share_{kBytes}, output_{kBytes};
-  DeviceBuffer records_{kRecordsBytes};
+  DeviceBuffer before_{kBytes}, now_{kBytes}, share_{kBytes}, output_{kBytes}, messages_{kBytes};
+  DeviceBuffer tallies_{kPieces * sizeof(PieceTally)};
   PinnedBuffer pieces_{kPieces * sizeof(WeightPiece)};
-  PinnedBuffer pinned_share_{kBytes}, pinned_records_{kRecordsBytes};
+  PinnedBuffer pinned_share_{kBytes}, pinned_messages_{kBytes};
+  PinnedBuffer hashes_{WeightPiece::tiles_of(kBytes) * sizeof(Hash)};
+  std::string drawn_;
+};
+
+std::string name_of(const std::string& update, const Setting& setting, bool packs) {
+  return std::string(packs ? "pack/" : "unpack/") + update + "/" + setting.name;
+}
+
+/// Prints the medians as one table. What a filter has left out is 0 there.
+class Table final : public benchmark::BenchmarkReporter {
+ public:
+  bool ReportContext(const Context& /*context*/) override { return true; }
+  void ReportRuns(const std::vector<Run>& runs) override {
+    for (const Run& run : runs) {
+      if (run.aggregate_name != "median") continue;
+      const std::string& name = run.run_name.function_name;
+      rates_[name] = kBytes / run.GetAdjustedRealTime();  // bytes in a nanosecond
+      if (run.counters.contains("bits")) bits_[name] = run.counters.at("bits");
+    }
+  }
+  void Finalize() override {
+    std::printf("| update | bits for a weight | a copy, GB/s |");
+    for (const Setting& setting : kSettings) std::printf(" %s: pack, unpack |", setting.name);
+    std::printf("\n|---|---|---|---|---|---|---|\n");
+    for (const char* update : kUpdates) {
+      const double bits = bits_[name_of(update, kSettings[0], true)];
+      std::printf("| %s | %.3f | %.0f |", update, bits, rates_["copy"]);
+      for (const Setting& setting : kSettings)
+        std::printf(" %.0f, %.0f |", rates_[name_of(update, setting, true)],
+                    rates_[name_of(update, setting, false)]);
+      std::printf("\n");
+    }
+  }
+
+ private:
+  std::map<std::string, double> rates_, bits_;
 };
 
 void measure() {
   Bench bench;
-  std::vector<Timed> all{{"a copy | device | ", [&] { return bench.plain_copy(); }}};
-  std::vector<int> passes{2};
-  for (const int pinned : {0, 1, 2}) {  // nothing, the records, and the share too
-    for (const bool finds : {true, false}) {
-      for (const bool changes : {false, true}) {
-        if (pinned == 1 && !changes) continue;
-        const std::string name =
-            std::string(finds ? "find, " : "apply, ") + (changes ? "5 % changed" : "unchanged") +
-            (pinned == 2 ? " | pinned" : " | device") + (pinned > 0 ? " | pinned" : " | device");
-        all.push_back(
-            {name, [=, &bench] { return bench.run(finds, changes, pinned == 2, pinned > 0); }});
-        passes.push_back(2 + (finds ? 1 : 0) + (changes ? 1 : 0));
-      }
-    }
-  }
-  const std::vector<Times> times = time_in_turn(all, 1, 5);
-  std::printf("| kernel | share | records | GB/s of weights | bandwidth, of the copy's |\n");
-  std::printf("|---|---|---|---|---|\n");
-  for (std::size_t i = 0; i < all.size(); ++i)
-    std::printf("| %s | %.0f | %.0f %% |\n", all[i].name.c_str(), kBytes / times[i].median_us / 1e3,
-                50.0 * passes[i] * times[0].median_us / times[i].median_us);
+  const auto add = [](const std::string& name, const auto& function) {
+    // NOLINTNEXTLINE(clang-analyzer-cplusplus.NewDeleteLeaks): the library keeps it.
+    benchmark::RegisterBenchmark(name.c_str(), function)
+        ->UseManualTime()
+        ->Iterations(1)
+        ->Repetitions(5);
+  };
+  add("copy", [&](benchmark::State& state) { bench.copy(state); });
+  for (const char* update : kUpdates)
+    for (const Setting& setting : kSettings)
+      for (const bool packs : {true, false})
+        add(name_of(update, setting, packs),
+            [=, &bench](benchmark::State& state) { bench.code(state, update, setting, packs); });
+  Table table;
+  benchmark::RunSpecifiedBenchmarks(&table);
 }
 
 }  // namespace
 }  // namespace tersum::gpu
 
-int main() try { tersum::gpu::measure(); } catch (const std::exception& error) {
+int main(int count, char** arguments) try {
+  benchmark::Initialize(&count, arguments);
+  if (benchmark::ReportUnrecognizedArguments(count, arguments)) return 2;
+  tersum::gpu::measure();
+} catch (const std::exception& error) {
   std::fprintf(stderr, "changes_cuda: %s\n", error.what());
   return 1;
 }

@@ -124,12 +124,11 @@ def print_measured(results: Results, ranks: int) -> None:
             [setup.entry, setup.way, setup.model_bytes / 1e6]
             + [counts[name] / 1e6 for name in amounts]
             + [round(counts[name]) for name in ("contexts", "waits", "peer_waits")]
-            + [1e3 * counts["tersum-pool"]]
         )
     head = ["entry", "way", "model", "to the GPU", "to the host", "between GPUs", "read by the CPU"]
     head += ["link", "pinned", "GPU memory", "contexts", "waits for the GPU", "for peers"]
     title = f"Measured on {HOSTS} x {ranks} simulated GPUs: MB for each rank and step."
-    print_table(title, [*head, "coding thread, ms"], rows)
+    print_table(title, head, rows)
     shares = [
         [setup.entry, setup.way, setup.layers]
         + list(
@@ -158,8 +157,6 @@ def print_computed(results: Results, engine: float, options: argparse.Namespace)
     for setup in results:
         if setup.layers != max(options.layers) or not setup.way.startswith("delta"):
             continue
-        # Times are too noisy for a slope. This ratio includes the fixed costs, so it is too high.
-        coding = ranks * results[setup]["changed"]["tersum-pool"] / setup.model_bytes
         for billions in BILLIONS:
             size = 2e9 * billions
             link, ring = size * slope(setup, "link"), size * slope(setup, "ring") * longer_ring
@@ -168,11 +165,11 @@ def print_computed(results: Results, engine: float, options: argparse.Namespace)
             rows.append(
                 [setup.entry, setup.way, f"{billions} B"]
                 + [f"{8e-9 * link / rate:.3g} ({8e-9 * ring / rate:.3g})" for rate in GIGABITS]
-                + [bus / 1e9 / options.pcie, size * coding / gpus, link / gpus * engine]
+                + [bus / 1e9 / options.pcie, link / gpus * engine]
                 + ([copy, 0] if setup.way == "delta" else [0, copy / gpus])
             )
     head = ["entry", "way", "model", *(f"link at {rate} Gbit/s" for rate in GIGABITS), "PCIe"]
-    head += ["one coding thread", "engine", "pinned GB, a host", "GB on a GPU"]
+    head += ["engine", "pinned GB, a host", "GB on a GPU"]
     title = (
         f"Computed for {HOSTS} x {gpus} GPUs and {options.pcie:g} GB/s of PCIe each way: seconds "
         "in a step, with a dense ring's in brackets. Memory is that of the copy of the weights."

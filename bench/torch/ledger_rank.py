@@ -32,7 +32,7 @@ ENTRIES = ("fsdp2", "fsdp1", "zero1", "zero2", "zero3")
 WEIGHTS = {"lean": "none", "delta": "delta", "delta-gpu": "delta:share=gpu"}
 CHANGING = 0.05
 _FLOWS = ("to_device", "to_host", "between_devices", "waits")
-_THREADS = ("tersum-pool", "tersum-engine")
+_THREADS = ("tersum-engine",)
 
 Counts = dict[str, float]
 
@@ -205,7 +205,7 @@ def _counted(step: Callable[[], None], reducer: Any, seen: set[Deltas]) -> Count
     simgpu.synchronize()
     simgpu.ledger(reset_peaks=True)
     torch.accelerator.reset_peak_memory_stats()
-    before, threads = totals(), thread_seconds()
+    before = totals()
     calls = collections.Counter(peer_waits=0, gathered=0)
     with _watching(calls, seen):
         step()
@@ -222,7 +222,7 @@ def _counted(step: Callable[[], None], reducer: Any, seen: set[Deltas]) -> Count
         "host_copy": sum(deltas.statistics()["remembered_bytes"] for deltas in seen),
         "contexts": ledger.contexts,
     }
-    return {**counts, **calls, **memory, **busiest_since(threads)}
+    return {**counts, **calls, **memory}
 
 
 def _memory() -> Counts:
@@ -268,11 +268,9 @@ def measure(setup: Setup, device: torch.device, is_short: bool = False) -> dict[
     _counted(step, reducer, seen)  # the first step sends all weights
     counts = {"changed": {**_counted(step, reducer, seen), **taken}}
     if seen and not is_short:
-        if setup.entry not in ("zero1", "zero2"):  # the others gather the last step's changes
-            optimizer.changing = 0.0
-        again = _counted(step, reducer, seen)["tersum-pool"]  # now its buffers are warm
-        counts["changed"]["tersum-pool"] = min(again, counts["changed"]["tersum-pool"])
         optimizer.changing = 0.0
+        if setup.entry not in ("zero1", "zero2"):  # the others gather the last step's changes
+            step()
         counts["unchanged"] = _counted(step, reducer, seen)
     if reducer is not None:
         reducer.close()

@@ -1,255 +1,279 @@
 // Each kernel makes one pass: a warp holds a tile in registers, and hashes it, compares or changes
-// it, and writes it to all places that need it. Records pass through shared memory, so that they
-// cross PCIe in whole vectors. A block reads its tasks from the batch and writes its results there,
-// so a launch needs no copy before or after it, and no block depends on another one.
+// it, and writes it to all places that need it. Codes pass through shared memory, so that they cross
+// PCIe in whole rows. A warp reads its tasks from the batch, and the last one of a piece writes the
+// result there. So a launch needs no copy before or after it, and no warp waits for another one.
 #include <algorithm>
+#include <bit>
 #include <cstdint>
 
 #include "cuda/core/error.hpp"
 #include "cuda/core/kernels.hpp"
+#include "cuda/core/launch.cuh"
 #include "cuda/delta/changes.hpp"
-#include "cuda/delta/tile.cuh"
+#include "cuda/delta/tile_code.cuh"
 
 namespace tersum::gpu {
 namespace {
 
-using namespace compressors::changes;
 using namespace weights;
+using compressors::changes::Hash;
+using Search = WeightPiece::Search;
+using Verdict = WeightPiece::Verdict;
 
-constexpr unsigned kWarps = 16, kThreads = kWarps * kWarpLanes;
+constexpr unsigned kWarps = 8, kThreads = kWarps * kWarpLanes;
 constexpr unsigned kSlowBlocks = 16;  // as many as copy_by_kernel() needs to keep PCIe busy
-constexpr unsigned kFastBlocks = 256;
-/// A warp works on a strip of so many consecutive tiles of its block's section.
-constexpr unsigned kStripTiles = WeightPiece::kSectionTiles / kWarps;
-constexpr std::size_t kSectionBytes = WeightPiece::kSectionTiles * kTileBytes;
-constexpr unsigned kMaskVectors = kTileMaskBytes / kVectorBytes;
+constexpr unsigned kFastBlocks = 512;
+/// A warp takes a strip of consecutive tiles at a time, so that it reads its task seldom.
+constexpr unsigned kLeastStripTiles = 4, kMostStripTiles = kWarpLanes;
+constexpr unsigned kHashWords = sizeof(Hash) / 4;
 
-/// One warp's record in shared memory.
-struct Record {
-  uint4 vectors[kRecordBytes / kVectorBytes];
+/// One warp's shared memory.
+struct Desk {
+  Coding coding;
+  WeightPiece task;
+};
+static_assert(kWarps * sizeof(Desk) < 63 << 10, "A T4 gives a block no more than 64 KiB.");
 
-  __device__ std::uint8_t& mask_of(unsigned row) {
-    return reinterpret_cast<std::uint8_t*>(vectors)[row * kWarpLanes + own_lane()];
+/// A changed tile's entry in the message.
+struct Entry {
+  std::uint32_t bits;
+
+  __device__ static Entry of(unsigned offset, unsigned words, bool is_wide) {
+    return {offset | words << 18 | unsigned{is_wide} << 29};
   }
-  __device__ std::uint16_t* differences() {
-    return reinterpret_cast<std::uint16_t*>(vectors + kMaskVectors);
+  __device__ unsigned offset() const { return bits & 0x3ffffu; }
+  __device__ unsigned words() const { return bits >> 18 & 0x7ffu; }
+  __device__ bool is_wide() const { return (bits >> 29 & 1) != 0; }
+  __device__ bool has_stray_bits() const { return bits >> 30 != 0; }
+};
+
+/// The tiles that a warp works on together. Lane t looks after the entry and the hash of tile t.
+struct Strip {
+  const WeightPiece& task;
+  PieceTally& tally;
+  unsigned first_tile, most_tiles;
+  unsigned piece_tiles = (task.bytes + kTileBytes - 1) / kTileBytes;
+  unsigned tiles = min(most_tiles, piece_tiles - min(piece_tiles, first_tile));
+  Hash hash{};  ///< of this lane's words
+
+  /// Returns where its tile `t` begins in the piece.
+  __device__ unsigned at(unsigned t) const { return (first_tile + t) * kTileBytes; }
+  __device__ unsigned length(unsigned t) const { return min(task.bytes - at(t), kTileBytes); }
+  __device__ std::uint32_t* message() const {
+    return reinterpret_cast<std::uint32_t*>(task.message);
+  }
+  __device__ unsigned own_entry() const { return kHashWords + first_tile + own_lane(); }
+  __device__ unsigned first_code() const { return kHashWords + piece_tiles; }
+
+  /// Adds a tile to the strip's hash, and returns this lane's part of that.
+  __device__ Hash add_hash(unsigned t, const Tile& tile) {
+    Hash own;
+    add_to_hash(own, tile, at(t), length(t));
+    hash = {hash.sum + own.sum, hash.products + own.products};
+    return own;
+  }
+  __device__ void hand_out(unsigned t, const Tile& tile) const {
+    store_tile(task.output, at(t), length(t), tile);
+    store_tile(task.outbox, at(t), length(t), tile);
+  }
+
+  /// Adds the hash to the tally. In one lane of the piece's last strip it returns true, and moves the
+  /// tally to `total`, with the piece's length added as on the wire.
+  __device__ bool finish(PieceTally& total) const {
+    const Hash all = sum_of_all_lanes(hash);
+    if (own_lane() != 0) return false;
+    atomicAdd(&tally.sum, static_cast<unsigned long long>(all.sum));
+    atomicAdd(&tally.products, static_cast<unsigned long long>(all.products));
+    __threadfence();
+    if ((atomicAdd(&tally.strips, 1u) + 1) * most_tiles < piece_tiles) return false;
+    __threadfence();
+    total = {atomicExch(&tally.sum, 0ull) + task.bytes, atomicExch(&tally.products, 0ull),
+             atomicExch(&tally.words, 0u), atomicExch(&tally.strips, 0u),
+             atomicExch(&tally.faults, 0u)};
+    return true;
   }
 };
 
-/// Where this lane's differences stand in a record.
-struct Places {
-  unsigned first[kRows];  ///< by row
-  unsigned count;         ///< of the whole tile
+/// All loads of a lane are in flight at once, because each may cross PCIe.
+__device__ void copy_words(std::uint32_t* to, const std::uint32_t* from, unsigned words) {
+  constexpr unsigned kEach = 8;
+  for (unsigned first = own_lane(); first < words; first += kEach * kWarpLanes) {
+    std::uint32_t some[kEach];
+#pragma unroll
+    for (unsigned i = 0; i < kEach; ++i)
+      if (first + i * kWarpLanes < words) some[i] = from[first + i * kWarpLanes];
+#pragma unroll
+    for (unsigned i = 0; i < kEach; ++i)
+      if (first + i * kWarpLanes < words) to[first + i * kWarpLanes] = some[i];
+  }
+}
 
-  /// One scan serves all rows, because each row's count has 16 bits of its own.
-  __device__ explicit Places(const unsigned (&masks)[kRows]) : count(0) {
-    unsigned long long counts = 0, totals = 0;
-#pragma unroll
-    for (unsigned row = 0; row < kRows; ++row)
-      counts |= static_cast<unsigned long long>(__popc(masks[row])) << 16 * row;
-    const unsigned long long lower = sum_of_lower_lanes(counts, totals);
-#pragma unroll
-    for (unsigned row = 0; row < kRows; ++row) {
-      first[row] = count + static_cast<std::uint16_t>(lower >> 16 * row);
-      count += static_cast<std::uint16_t>(totals >> 16 * row);
+/// Appends the code of tile `t` to the message, unless that has become as long as the piece.
+__device__ Entry append(const Strip& strip, unsigned t, const LaneChanges& changes,
+                        Coding& coding) {
+  const unsigned plain = (strip.length(t) + 3) / 4;
+  const unsigned coded = encode(changes, coding, min(plain - 1, kMostCodeWords));
+  const unsigned words = coded > 0 ? coded : plain;
+  unsigned offset = 0;
+  if (own_lane() == 0) offset = strip.first_code() + atomicAdd(&strip.tally.words, words);
+  offset = __shfl_sync(kAllLanes, offset, 0);
+  __syncwarp();
+  if (4 * (offset + words) < strip.task.bytes)
+    copy_words(strip.message() + offset, coded > 0 ? coding.code : coding.plain(), words);
+  __syncwarp();
+  return Entry::of(offset, words, changes.is_wide);
+}
+
+/// Keeps the hash of tile `t`, whose last one is `kept` in lane t. Returns whether they differ.
+__device__ bool renew_hash(const Strip& strip, unsigned t, const Hash& own, const Hash& kept) {
+  const Hash now = sum_of_all_lanes(own);
+  const bool is_new = own_lane() == t && (strip.task.search != Search::ByHashes ||
+                                          now.sum != kept.sum || now.products != kept.products);
+  if (is_new) strip.task.hashes[strip.first_tile + t] = now;
+  return __any_sync(kAllLanes, is_new) != 0;
+}
+
+__device__ void pack_strip(Strip& strip, Coding& coding, WeightPiece& result) {
+  const WeightPiece& task = strip.task;
+  const Search search = task.search;
+  Hash kept;
+  if (search == Search::ByHashes && own_lane() < strip.tiles)
+    kept = task.hashes[strip.first_tile + own_lane()];
+  Entry own{};
+  for (unsigned t = 0; t < strip.tiles; ++t) {
+    const unsigned at = strip.at(t), length = strip.length(t);
+    const Tile now = load_tile(task.input + at, length);
+    Tile before{};
+    if (search == Search::Compare) before = load_tile(task.share + at, length);
+    strip.hand_out(t, now);
+    if (search != Search::None || task.hashes != nullptr) {
+      const Hash hash = strip.add_hash(t, now);
+      if (task.hashes != nullptr && !renew_hash(strip, t, hash, kept)) continue;
     }
+    if (search == Search::ByHashes) before = load_tile(task.share + at, length);
+    if (search != Search::None && !differ(now, before)) continue;
+    store_tile(task.share, at, length, now);
+    if (search == Search::None) {
+      store_tile(task.message, at, length, now);
+      continue;
+    }
+    const Entry entry = append(strip, t, subtract(now, before, coding), coding);
+    if (own_lane() == t) own = entry;
   }
+  if (search == Search::None) return;
+  if (own_lane() < strip.tiles && 4 * strip.first_code() < task.bytes)
+    strip.message()[strip.own_entry()] = own.bits;
+  PieceTally total;
+  if (!strip.finish(total)) return;
+  const unsigned bytes = 4 * (total.words == 0 ? kHashWords : strip.first_code() + total.words);
+  if (bytes < task.bytes) *reinterpret_cast<Hash*>(task.message) = {total.sum, total.products};
+  result.message_bytes = bytes < task.bytes ? bytes : 0;
+}
 
-  /// Returns the length of the record in vectors.
-  __device__ unsigned vectors() const {
-    return kMaskVectors + (count + kVectorWords - 1) / kVectorWords;
-  }
-};
-
-/// Writes the record of a tile to `to`. Returns false, and writes nothing, if it has not changed.
-__device__ bool write_record(const Tile& now, const Tile& before, Record& record, std::byte* to) {
-  unsigned masks[kRows] = {};
-#pragma unroll
-  for (unsigned row = 0; row < kRows; ++row) {
-#pragma unroll
-    for (unsigned i = 0; i < kVectorWords; ++i)
-      masks[row] |= unsigned{now.rows[row].word(i) != before.rows[row].word(i)} << i;
-  }
-  const Places places(masks);
-  if (places.count == 0) return false;
-#pragma unroll
-  for (unsigned row = 0; row < kRows; ++row) {
-    record.mask_of(row) = static_cast<std::uint8_t>(masks[row]);
-    std::uint16_t* next = record.differences() + places.first[row];
-#pragma unroll
-    for (unsigned i = 0; i < kVectorWords; ++i)
-      if ((masks[row] >> i & 1) != 0)
-        *next++ = fold(now.rows[row].word(i), before.rows[row].word(i));
-  }
+/// Applies the code that `entry` names to tile `t`. Returns false if there is no such code.
+__device__ bool apply(const Strip& strip, unsigned t, Entry entry, Coding& coding, Tile& tile) {
+  const unsigned words = entry.words(), plain = (strip.length(t) + 3) / 4;
+  if (entry.has_stray_bits() || entry.offset() < strip.first_code() ||
+      entry.offset() + words > strip.task.message_bytes / 4 || words == 0 || words > plain ||
+      (words < plain && words > kMostCodeWords))
+    return false;
   __syncwarp();
-  for (unsigned i = own_lane(); i < places.vectors(); i += kWarpLanes)
-    __stcs(reinterpret_cast<uint4*>(to) + i, record.vectors[i]);
+  copy_words(words == plain ? coding.plain() : coding.code, strip.message() + entry.offset(),
+             words);
+  if (words == plain)
+    for (unsigned i = words + own_lane(); i < kTileWords; i += kWarpLanes) coding.plain()[i] = 0;
   __syncwarp();
+  if (words < plain && !decode(coding, words, entry.is_wide())) return false;
+  add(coding, entry.is_wide(), tile);
   return true;
 }
 
-/// Applies the record at `from` to a tile.
-__device__ void apply_record(const std::byte* from, Record& record, Tile& tile) {
-  const auto* const vectors = reinterpret_cast<const uint4*>(from);
-  if (own_lane() < kMaskVectors) record.vectors[own_lane()] = __ldcs(vectors + own_lane());
-  __syncwarp();
-  unsigned masks[kRows];
-#pragma unroll
-  for (unsigned row = 0; row < kRows; ++row) masks[row] = record.mask_of(row);
-  const Places places(masks);
-  for (unsigned i = kMaskVectors + own_lane(); i < places.vectors(); i += kWarpLanes)
-    record.vectors[i] = __ldcs(vectors + i);
-  __syncwarp();
-#pragma unroll
-  for (unsigned row = 0; row < kRows; ++row) {
-    const std::uint16_t* next = record.differences() + places.first[row];
-#pragma unroll
-    for (unsigned i = 0; i < kVectorWords; ++i)
-      if ((masks[row] >> i & 1) != 0)
-        tile.rows[row].set_word(i, unfold(*next++, tile.rows[row].word(i)));
-  }
-  __syncwarp();
+__device__ Verdict verdict_of(const Strip& strip, const PieceTally& total) {
+  const unsigned bytes = 4 * (total.words == 0 ? kHashWords : strip.first_code() + total.words);
+  if (total.faults != 0 || bytes != strip.task.message_bytes) return Verdict::Malformed;
+  const Hash sent = *reinterpret_cast<const Hash*>(strip.task.message);
+  return sent.sum == total.sum && sent.products == total.products ? Verdict::Right : Verdict::Wrong;
 }
 
-using Task = WeightPiece::Task;
-
-/// The tiles that a warp works on together.
-struct Strip {
-  unsigned first_tile;  ///< in the piece
-  unsigned changed;     ///< a bit for each of its tiles that has a record
-  Hash hash;            ///< of this lane's words
-
-  /// Returns where its tile `t` begins in the piece.
-  __device__ unsigned at(unsigned t) const { return (first_tile + t) * unsigned{kTileBytes}; }
-  /// Returns the bytes of its tile `t`, which are 0 behind the end of the piece.
-  __device__ unsigned length(unsigned t, const Task& task) const {
-    if (at(t) >= task.bytes) return 0;
-    return task.bytes - at(t) < kTileBytes ? task.bytes - at(t) : unsigned{kTileBytes};
+__device__ void unpack_strip(Strip& strip, Coding& coding, WeightPiece& result) {
+  const WeightPiece& task = strip.task;
+  const bool is_whole = task.message_bytes == task.bytes;
+  Entry own{};
+  if (!is_whole && own_lane() < strip.tiles && 4 * strip.first_code() <= task.message_bytes)
+    own.bits = strip.message()[strip.own_entry()];
+  unsigned words = 0, faults = 0;
+  for (unsigned t = 0; t < strip.tiles; ++t) {
+    const unsigned at = strip.at(t), length = strip.length(t);
+    Tile tile = load_tile((is_whole ? task.message : task.share) + at, length);
+    const Entry entry{__shfl_sync(kAllLanes, own.bits, static_cast<int>(t))};
+    if (entry.bits != 0 && !apply(strip, t, entry, coding, tile)) ++faults;
+    words += entry.words();
+    if (is_whole || entry.bits != 0) store_tile(task.share, at, length, tile);
+    strip.hand_out(t, tile);
+    if (!is_whole) strip.add_hash(t, tile);
   }
-  __device__ std::byte* record(unsigned t, const Task& task) const {
-    return task.records + (first_tile + t) * kRecordBytes;
-  }
-  __device__ bool has_changed(unsigned t) const { return (changed >> t & 1) != 0; }
-
-  /// Writes the present weights of tile `t` to all places that need them.
-  __device__ void store(unsigned t, const Task& task, unsigned bytes, const Tile& now) const {
-    if (task.is_whole || has_changed(t)) store_tile(task.share, at(t), bytes, now);
-    store_tile(task.output, at(t), bytes, now);
-    store_tile(task.outbox, at(t), bytes, now);
-  }
-};
-
-__device__ void find_in_strip(const Task& task, Strip& strip, Record& record) {
-  for (unsigned t = 0; t < kStripTiles && strip.length(t, task) > 0; ++t) {
-    const unsigned at = strip.at(t), length = strip.length(t, task);
-    const Tile now = load_tile(task.input + at, length);
-    if (task.is_whole) {
-      store_tile(task.records, at, length, now);
-    } else {
-      const Tile before = load_tile(task.share + at, length);
-      add_to_hash(strip.hash, now, at, length);
-      if (write_record(now, before, record, strip.record(t, task))) strip.changed |= 1u << t;
-    }
-    strip.store(t, task, length, now);
-  }
+  if (is_whole) return;
+  if (own_lane() == 0 && words != 0) atomicAdd(&strip.tally.words, words);
+  if (own_lane() == 0 && faults != 0) atomicAdd(&strip.tally.faults, faults);
+  PieceTally total;
+  if (strip.finish(total)) result.verdict = verdict_of(strip, total);
 }
 
-__device__ void apply_to_strip(const Task& task, Strip& strip, Record& record) {
-  for (unsigned t = 0; t < kStripTiles && strip.length(t, task) > 0; ++t) {
-    const unsigned at = strip.at(t), length = strip.length(t, task);
-    Tile now = load_tile((task.is_whole ? task.records : task.share) + at, length);
-    if (!task.is_whole) {
-      if (strip.has_changed(t)) apply_record(strip.record(t, task), record, now);
-      add_to_hash(strip.hash, now, at, length);
-    }
-    strip.store(t, task, length, now);
-  }
-}
-
-/// What a block knows about its section, in shared memory.
-struct Board {
-  Task task;
-  std::uint64_t given_tiles;
-  unsigned long long sums[kWarps], products[kWarps];
-  unsigned changed[kWarps];
-
-  /// All lanes of a warp call it.
-  __device__ void report(unsigned warp, const Strip& strip) {
-    const auto sum = sum_in_first_lane<unsigned long long>(strip.hash.sum);
-    __syncwarp();  // CUB uses its storage again
-    const auto product = sum_in_first_lane<unsigned long long>(strip.hash.products);
-    if (own_lane() != 0) return;
-    sums[warp] = sum;
-    products[warp] = product;
-    changed[warp] = strip.changed;
-  }
-
-  __device__ WeightPiece::Section total() const {
-    WeightPiece::Section all;
-    for (unsigned warp = 0; warp < blockDim.x / kWarpLanes; ++warp) {
-      all.hash.sum += sums[warp];
-      all.hash.products += products[warp];
-      all.tiles |= std::uint64_t{changed[warp]} << warp * kStripTiles;
-    }
-    return all;
-  }
-};
-
-/// Works on the first `sections` of each of `count` pieces. Only a block's first thread touches the
-/// pieces, and it has the board to itself from the second barrier to the next first one.
-template <bool kFinds>
-__global__ __launch_bounds__(kThreads) void changes_kernel(WeightPiece* pieces, unsigned count,
-                                                           unsigned sections) {
-  __shared__ Record records[kWarps];
-  __shared__ Board board;
-  const unsigned warp = threadIdx.x / kWarpLanes;
-  for (unsigned i = blockIdx.x; i < count * sections; i += gridDim.x) {
-    WeightPiece& piece = pieces[i / sections];
-    const unsigned section = i % sections;
-    if (threadIdx.x == 0) {
-      const std::uint64_t tiles = kFinds ? 0 : piece.sections[section].tiles;
-      board.task = piece.task;
-      board.given_tiles = tiles;
-    }
-    __syncthreads();
-    const auto given = static_cast<unsigned>(board.given_tiles >> warp * kStripTiles);
-    Strip strip{(section * kWarps + warp) * kStripTiles, given % (1u << kStripTiles), {}};
-    const Task task = board.task;
-    if constexpr (kFinds)
-      find_in_strip(task, strip, records[warp]);
+/// Works on the first `strips` of each of `count` pieces.
+template <bool kPacks>
+__global__ __launch_bounds__(kThreads, 2) void changes_kernel(WeightPiece* pieces,
+                                                              PieceTally* tallies, unsigned count,
+                                                              unsigned strips,
+                                                              unsigned strip_tiles) {
+  extern __shared__ uint4 memory[];
+  const unsigned warps = blockDim.x / kWarpLanes, warp = threadIdx.x / kWarpLanes;
+  Desk& desk = reinterpret_cast<Desk*>(memory)[warp];
+  for (unsigned i = blockIdx.x * warps + warp; i < count * strips; i += gridDim.x * warps) {
+    WeightPiece& piece = pieces[i / strips];
+    __syncwarp();
+    if (own_lane() < sizeof(WeightPiece) / sizeof(uint4))
+      reinterpret_cast<uint4*>(&desk.task)[own_lane()] =
+          reinterpret_cast<const uint4*>(&piece)[own_lane()];
+    __syncwarp();
+    Strip strip{desk.task, tallies[i / strips], i % strips * strip_tiles, strip_tiles};
+    if (strip.tiles == 0) continue;
+    if constexpr (kPacks)
+      pack_strip(strip, desk.coding, piece);
     else
-      apply_to_strip(task, strip, records[warp]);
-    if (!task.is_whole) board.report(warp, strip);
-    __syncthreads();
-    if (threadIdx.x == 0 && !task.is_whole) piece.sections[section] = board.total();
+      unpack_strip(strip, desk.coding, piece);
   }
 }
 
-template <bool kFinds>
+template <bool kPacks>
 void launch_batch(StreamView stream, const WeightBatch& batch) {
   const auto count = static_cast<unsigned>(batch.count);
-  const auto sections = static_cast<unsigned>((batch.longest + kSectionBytes - 1) / kSectionBytes);
-  const unsigned blocks = std::min(count * sections, batch.is_slow ? kSlowBlocks : kFastBlocks);
-  if (blocks == 0) return;
-  const std::size_t strips = (tiles_of(batch.longest) + kStripTiles - 1) / kStripTiles;
-  const auto threads = static_cast<unsigned>(std::min<std::size_t>(strips, kWarps)) * kWarpLanes;
-  changes_kernel<kFinds><<<blocks, threads, 0, stream.get()>>>(batch.pieces, count, sections);
+  const auto tiles = static_cast<unsigned>(WeightPiece::tiles_of(batch.longest));
+  if (count * tiles == 0) return;
+  const unsigned most_warps = (batch.is_slow ? kSlowBlocks : kFastBlocks) * kWarps;
+  const unsigned strip_tiles =
+      std::clamp(std::bit_floor(count * tiles / most_warps), kLeastStripTiles, kMostStripTiles);
+  const unsigned strips = (tiles + strip_tiles - 1) / strip_tiles;
+  const unsigned all_warps = std::min(count * strips, most_warps);
+  const unsigned warps = std::min(all_warps, kWarps), blocks = (all_warps + warps - 1) / warps;
+  changes_kernel<kPacks><<<blocks, warps * kWarpLanes, warps * sizeof(Desk), stream.get()>>>(
+      batch.pieces, batch.tallies, count, strips, strip_tiles);
   check_launch("changes_kernel");
 }
 
 }  // namespace
 
-void find_changes(StreamView stream, const WeightBatch& batch) {
+void pack_changes(StreamView stream, const WeightBatch& batch) {
   launch_batch<true>(stream, batch);
 }
 
-void apply_changes(StreamView stream, const WeightBatch& batch) {
+void unpack_changes(StreamView stream, const WeightBatch& batch) {
   launch_batch<false>(stream, batch);
 }
 
 void load_change_kernels() {
   load_module(reinterpret_cast<const void*>(&changes_kernel<true>));
-  load_module(reinterpret_cast<const void*>(&changes_kernel<false>));
+  load_kernel(&changes_kernel<true>, kWarps * sizeof(Desk));
+  load_kernel(&changes_kernel<false>, kWarps * sizeof(Desk));
 }
 
 }  // namespace tersum::gpu

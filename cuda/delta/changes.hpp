@@ -1,4 +1,12 @@
-// Kernels that find and apply the changes of weights. compressors/wire/changes.hpp has the layout.
+// Kernels that pack the changes of weights into the bytes that cross the link, and unpack them.
+//
+// Wire, in 32-bit words. A message is a piece's code if it is shorter than the piece, and else the
+// piece itself.
+//   word 0          the piece's Hash (compressors/wire/changes.hpp), with its length added
+//   word 4          nothing if it has not changed. Else an entry for each tile: 0 if it is unchanged,
+//                   or from the lowest bit on: where its code begins (18 bits), the words of that
+//                   code (11 bits), and whether its values have 32 bits instead of 16 (1 bit)
+//   word 4 + tiles  the codes of the changed tiles in any order; tile_code.cuh describes them
 #pragma once
 
 #include <cstddef>
@@ -9,75 +17,74 @@
 
 namespace tersum::gpu {
 
-/// A kernel's task for one piece of weights, and its result.
-struct WeightPiece {
-  /// The most bytes that the records of a piece take.
-  static constexpr std::size_t kRoom =
-      compressors::changes::kTilesInPiece * compressors::changes::kRecordBytes;
-  /// One block of a kernel works on a section of so many tiles at a time.
-  static constexpr std::size_t kSectionTiles = 64;
+/// A kernel's task for one piece of weights, and its result. `share`, `message` and `hashes` are
+/// aligned to 16 bytes, and may lie in pinned memory. The other weights may have any alignment, but
+/// are fastest with 16 bytes.
+struct alignas(16) WeightPiece {
+  /// One warp codes so many bytes at a time.
+  static constexpr unsigned kTileBytes = 4096;
 
-  /// `share` and `records` are aligned to 16 bytes, and may lie in pinned memory. The other weights
-  /// may have any alignment, but are fastest with 16 bytes.
-  struct alignas(16) Task {
-    const std::byte* input;  ///< the present weights; only find_changes() reads them
-    std::byte* share;        ///< the kept copy; it may be null if the piece is whole
-    std::byte* output;       ///< gets the present weights, unless it is null
-    std::byte* outbox;       ///< gets them too, unless it is null
-    std::byte* records;      ///< the records of the piece, or the piece itself if it is whole
-    std::uint32_t bytes;
-    bool is_whole;  ///< It is copied, and not compared or hashed.
-  };
-
-  /// A section's part of the summary. Only one block writes it, so it needs no atomic operation.
-  struct alignas(16) Section {
-    compressors::changes::Hash hash;
-    std::uint64_t tiles = 0;  ///< a bit for each changed tile
-  };
-
-  Task task{};
-  Section sections[compressors::changes::kTilesInPiece / kSectionTiles] = {};
-
-  /// Names the tiles whose records apply_changes() reads.
-  void set_tiles(const compressors::changes::Summary& summary) noexcept {
-    for (const std::uint32_t* words = summary.tiles; Section & section : sections) {
-      section.tiles = std::uint64_t{words[1]} << 32 | words[0];
-      words += 2;
-    }
+  static constexpr std::size_t tiles_of(std::size_t bytes) noexcept {
+    return (bytes + kTileBytes - 1) / kTileBytes;
   }
 
-  /// Returns the changed tiles and the hash of the present weights, after the kernel has ended.
-  compressors::changes::Summary summary() const noexcept {
-    compressors::changes::Summary all;
-    for (std::uint32_t* words = all.tiles; const Section& section : sections) {
-      all.hash.sum += section.hash.sum;
-      all.hash.products += section.hash.products;
-      *words++ = static_cast<std::uint32_t>(section.tiles);
-      *words++ = static_cast<std::uint32_t>(section.tiles >> 32);
-    }
-    return all;
-  }
+  /// How pack_changes() finds the changes.
+  enum class Search : std::uint32_t {
+    None,     ///< The piece travels whole. `share` and `message` may be null.
+    Compare,  ///< It reads all of the share.
+    ByHashes  ///< It reads only those tiles of the share whose input has another hash than before.
+  };
+
+  /// What unpack_changes() says of a code.
+  enum class Verdict : std::uint32_t {
+    Unknown,
+    Right,     ///< The result has the sender's hash.
+    Wrong,     ///< It has another hash: a copy or the message was damaged.
+    Malformed  ///< The message is no code of such a piece.
+  };
+
+  const std::byte* input = nullptr;  ///< the present weights; only pack_changes() reads them
+  std::byte* share = nullptr;        ///< the kept copy; it may be null if the piece is whole
+  std::byte* output = nullptr;       ///< gets the present weights, unless it is null
+  std::byte* outbox = nullptr;       ///< gets them too, unless it is null
+  std::byte* message = nullptr;      ///< has room for `bytes`
+  /// Unless it is null, pack_changes() keeps the hash of each tile of the share there.
+  compressors::changes::Hash* hashes = nullptr;
+  std::uint32_t bytes = 0;  ///< from 1 to kPieceBytes
+  /// unpack_changes() reads it. pack_changes() writes it if it searches: the length of the code, or
+  /// 0 if that would be no shorter than the piece.
+  std::uint32_t message_bytes = 0;
+  Search search = Search::None;
+  Verdict verdict = Verdict::Unknown;  ///< stays Unknown for a whole piece
+};
+
+/// Where the warps that work on a piece add up their results. It must be zero before the first
+/// launch, and each launch leaves it so.
+struct alignas(16) PieceTally {
+  unsigned long long sum, products;  ///< of the hash
+  unsigned words, strips, faults;
 };
 
 /// The pieces of one launch. They may be any number, and belong to any ranks.
 struct WeightBatch {
   WeightPiece* pieces = nullptr;  ///< in pinned or device memory; leave them alone while it runs
+  PieceTally* tallies = nullptr;  ///< one for each piece in device memory, for one stream at a time
   std::size_t count = 0;
   std::size_t longest = 0;  ///< No piece has more bytes.
   /// Most bytes cross PCIe. A few blocks fill that link, and more would only keep training waiting.
   bool is_slow = false;
 };
 
-/// Compares each piece's input with its share, and makes the share equal to it. Writes a record for
-/// each changed tile, and the summary. With null `records` a whole piece is not written there.
-/// Puts one kernel into `stream`.
-void find_changes(StreamView stream, const WeightBatch& batch);
+/// Makes each piece's share equal to its input, and writes the message that does the same to another
+/// copy. Puts one kernel into `stream`.
+void pack_changes(StreamView stream, const WeightBatch& batch);
 
-/// Applies the records of the tiles that set_tiles() has named to each piece's share, and writes the
-/// hash of the result. Puts one kernel into `stream`.
-void apply_changes(StreamView stream, const WeightBatch& batch);
+/// Applies each piece's message to its share. Whatever the message holds, it reads only
+/// `message_bytes` of it, and writes only the piece's weights and its verdict. Puts one kernel into
+/// `stream`.
+void unpack_changes(StreamView stream, const WeightBatch& batch);
 
-/// Loads both kernels onto the current device. It may block; see load_kernels().
+/// Loads both kernels onto the current device. Call it before them. It may block; see load_kernels().
 void load_change_kernels();
 
 }  // namespace tersum::gpu

@@ -1,4 +1,4 @@
-// A tile of weights in the registers of a warp: four rows of 512 bytes, with 16 bytes for each lane.
+// A tile of weights in the registers of a warp: eight rows of 512 bytes, with 16 bytes for each lane.
 #pragma once
 
 #include <cuda_runtime.h>
@@ -7,12 +7,12 @@
 #include <cstdint>
 
 #include "compressors/wire/changes.hpp"
+#include "cuda/delta/changes.hpp"
 #include "cuda/delta/warp_sums.cuh"
 
 namespace tersum::gpu::weights {
 
-using compressors::changes::kTileBytes;
-
+inline constexpr unsigned kTileBytes = WeightPiece::kTileBytes;
 inline constexpr unsigned kVectorBytes = 16, kVectorWords = 8;
 inline constexpr unsigned kRows = kTileBytes / (kWarpLanes * kVectorBytes);
 
@@ -52,6 +52,10 @@ __device__ inline bool has_alignment(const void* address, std::size_t bytes) {
 /// Reads up to 16 of the `left` bytes at an address of any alignment.
 __device__ __noinline__ static Vector load_slowly(const std::byte* from, unsigned left) {
   Vector vector{};
+  if (left >= kVectorBytes && has_alignment(from, kVectorBytes)) {
+    const uint4 v = __ldcs(reinterpret_cast<const uint4*>(from));
+    return {{v.x, v.y, v.z, v.w}};
+  }
   if (left >= kVectorBytes && has_alignment(from, 2)) {
 #pragma unroll
     for (unsigned i = 0; i < kVectorWords; ++i)
@@ -66,6 +70,10 @@ __device__ __noinline__ static Vector load_slowly(const std::byte* from, unsigne
 
 /// Writes up to 16 of the `left` bytes at an address of any alignment.
 __device__ __noinline__ static void store_slowly(std::byte* to, unsigned left, Vector vector) {
+  if (left >= kVectorBytes && has_alignment(to, kVectorBytes)) {
+    const std::uint32_t* const pairs = vector.pairs;
+    return __stcs(reinterpret_cast<uint4*>(to), uint4{pairs[0], pairs[1], pairs[2], pairs[3]});
+  }
   if (left >= kVectorBytes && has_alignment(to, 2)) {
 #pragma unroll
     for (unsigned i = 0; i < kVectorWords; ++i)
@@ -100,17 +108,19 @@ __device__ inline void store_tile(std::byte* weights, std::size_t at, unsigned l
                                   const Tile& tile) {
   if (weights == nullptr) return;
   std::byte* const to = weights + at;
-  const bool is_regular = length == kTileBytes && has_alignment(to, kVectorBytes);
+  if (length == kTileBytes && has_alignment(to, kVectorBytes)) {
 #pragma unroll
-  for (unsigned row = 0; row < kRows; ++row) {
-    const Vector& v = tile.rows[row];
-    const unsigned offset = offset_of(row);
-    if (is_regular)
-      __stcs(reinterpret_cast<uint4*>(to + offset),
+    for (unsigned row = 0; row < kRows; ++row) {
+      const Vector& v = tile.rows[row];
+      __stcs(reinterpret_cast<uint4*>(to + offset_of(row)),
              uint4{v.pairs[0], v.pairs[1], v.pairs[2], v.pairs[3]});
-    else if (offset < length)
-      store_slowly(to + offset, length - offset, v);
+    }
+    return;
   }
+#pragma unroll
+  for (unsigned row = 0; row < kRows; ++row)
+    if (const unsigned offset = offset_of(row); offset < length)
+      store_slowly(to + offset, length - offset, tile.rows[row]);
 }
 
 /// Adds this lane's words of a tile that begins `at` bytes into its piece.

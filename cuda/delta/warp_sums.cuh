@@ -1,14 +1,16 @@
 // Sums over the lanes of a warp, by CUB. All 32 lanes of the warp must call these functions.
 #pragma once
 
-#include <cub/warp/warp_reduce.cuh>
 #include <cub/warp/warp_scan.cuh>
+
+#include "compressors/wire/changes.hpp"
 
 namespace tersum::gpu {
 
-inline constexpr unsigned kWarpLanes = 32, kMostWarpsInBlock = 32;
+inline constexpr unsigned kWarpLanes = 32, kMostWarpsInBlock = 32, kAllLanes = ~0u;
 
 /// Returns the sum of `value` over all lower lanes. `total` gets the sum over all lanes.
+/// For a whole warp CUB only shuffles, so its storage needs no barrier between two calls.
 template <class T>
 __device__ T sum_of_lower_lanes(T value, T& total) {
   using Scan = cub::WarpScan<T>;
@@ -17,12 +19,17 @@ __device__ T sum_of_lower_lanes(T value, T& total) {
   return value;
 }
 
-/// Returns the sum of `value` over all lanes. Only the result of lane 0 is defined.
+/// Returns the sum of `value` over all lanes.
 template <class T>
-__device__ T sum_in_first_lane(T value) {
-  using Reduce = cub::WarpReduce<T>;
-  __shared__ typename Reduce::TempStorage storage[kMostWarpsInBlock];
-  return Reduce(storage[threadIdx.x / kWarpLanes]).Sum(value);
+__device__ T sum_of_all_lanes(T value) {
+  T total{};
+  sum_of_lower_lanes(value, total);
+  return total;
+}
+
+__device__ inline compressors::changes::Hash sum_of_all_lanes(compressors::changes::Hash hash) {
+  return {sum_of_all_lanes<unsigned long long>(hash.sum),
+          sum_of_all_lanes<unsigned long long>(hash.products)};
 }
 
 }  // namespace tersum::gpu

@@ -15,6 +15,7 @@ from ._library import DTYPES
 
 ELEMENT_TYPES = {getattr(torch, name): n for name, n in DTYPES.items() if hasattr(torch, name)}
 _ROUNDED_AT_ONCE, _MOST_PARTS = 1 << 18, 64  # add_rounded() converts so many elements, or a part
+_ROUNDED_AT_ONCE_ON_GPU = 1 << 22  # There a launch costs more than a copy that misses the cache.
 
 
 def as_real(tensor: torch.Tensor) -> torch.Tensor:
@@ -36,10 +37,14 @@ def store(target: torch.Tensor, values: torch.Tensor) -> None:
 
 def add_rounded(total: torch.Tensor, values: torch.Tensor) -> None:
     """Rounds `values` to the dtype of `total` and adds them to it, without a copy of their size."""
-    if values.dtype == total.dtype or values.numel() <= _ROUNDED_AT_ONCE:
+    at_once = _ROUNDED_AT_ONCE if total.is_cpu else _ROUNDED_AT_ONCE_ON_GPU
+    if not total.is_cpu and torch.promote_types(total.dtype, values.dtype) == total.dtype:
+        total.add_(values)  # Widening is exact, and a GPU does it without a copy.
+        return
+    if values.dtype == total.dtype or values.numel() <= at_once:
         total.add_(values.to(total.dtype))
         return
-    parts = min(_MOST_PARTS, math.ceil(values.numel() / _ROUNDED_AT_ONCE))
+    parts = min(_MOST_PARTS, math.ceil(values.numel() / at_once))
     for target, part in zip(total.chunk(parts), values.chunk(parts)):
         target.add_(part.to(total.dtype))
 

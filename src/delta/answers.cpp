@@ -54,6 +54,7 @@ Task<> Answers::hear() {
 /// The deputy has posted its receives before it has asked, so this waits for nothing but the link.
 Task<> Answers::send_again(int deputy, const Round& round, std::span<const std::byte> is_wrong) {
   runtime::Operation& op = context_.op;
+  context_.copies->is_suspect = true;
   std::vector<std::pair<std::span<std::byte>, Transfer>> sends;
   for (std::size_t piece = round.first; piece < round.end; ++piece) {
     if (is_wrong[piece - round.first] == std::byte{0}) continue;

@@ -16,17 +16,30 @@ namespace tersum::delta {
 namespace {
 
 using compressors::changes::Hash;
-using compressors::changes::kRecordBytes;
-using compressors::changes::kTileBytes;
-using compressors::changes::kTileMaskBytes;
-using compressors::changes::tiles_of;
 
+/// A tile without a change costs one bit.
+constexpr std::size_t kTileBytes = 2048;
 constexpr ZSTD_cParameter kLiteralMode = ZSTD_c_experimentalParam5;  // literalCompressionMode
 constexpr unsigned kZstdWithOtherParameters = 10600;
 /// Where fewer words change than one in so many bytes, the mask is mostly runs of zeros.
 constexpr std::size_t kSparseBytes = 128;
-/// Records lie too far apart for the CPU to see by itself which one comes next.
-constexpr std::size_t kRecordsAhead = 4, kLineBytes = 64;
+
+constexpr std::size_t tiles_of(std::size_t bytes) noexcept {
+  return (bytes + kTileBytes - 1) / kTileBytes;
+}
+
+}  // namespace
+
+/// What is known about a piece besides its masks and differences.
+struct Summary {
+  Hash hash;
+  /// Bit t % 32 of word t / 32 says that tile t has changed.
+  std::uint32_t tiles[tiles_of(kPieceBytes) / 32] = {};
+
+  bool has(std::size_t tile) const noexcept { return (tiles[tile / 32] >> tile % 32 & 1) != 0; }
+};
+
+namespace {
 
 /// Returns the bytes of the bits that say which tiles of a piece have changed.
 std::size_t tile_bits_bytes(std::size_t bytes) noexcept {
@@ -47,12 +60,6 @@ std::size_t words_of_changed_tiles(const Summary& summary, std::size_t bytes) no
 
 void advance(Differences& next, std::size_t words, std::size_t count) noexcept {
   next = {next.mask + words, next.low + count, next.high + count};
-}
-
-void prefetch_record(const std::byte* records, std::size_t tile, std::size_t tiles) noexcept {
-  if (tile + kRecordsAhead >= tiles) return;
-  for (std::size_t at = 0; at < 2 * kTileMaskBytes; at += kLineBytes)
-    __builtin_prefetch(records + (tile + kRecordsAhead) * kRecordBytes + at);
 }
 
 template <class T>
@@ -126,7 +133,6 @@ std::size_t Coder::pack(const Summary& summary, std::size_t bytes, std::size_t c
                         std::byte* out) {
   const std::size_t words = words_of_changed_tiles(summary, bytes);
   const std::size_t masks = tile_bits_bytes(bytes) + words * sizeof(std::uint64_t);
-  unpacked_bytes_ = count == 0 ? 0 : masks + 2 * count;
   if (bytes <= sizeof(Hash)) return 0;
   const Hash sent{summary.hash.sum + bytes, summary.hash.products};
   std::memcpy(out, &sent, sizeof(sent));
@@ -153,18 +159,17 @@ Hash hash_in(std::span<const std::byte> code, std::size_t bytes) {
 /// Checks the code, fills `summary`, and returns the changes of the tiles that it names.
 Differences Coder::unpack(std::span<const std::byte> code, std::size_t bytes, Summary& summary) {
   summary = {.hash = hash_in(code, bytes)};
-  unpacked_bytes_ = 0;
   const auto frames = code.subspan(sizeof(Hash));
   if (frames.empty()) return {};
-  unpacked_bytes_ = libraries_->unpack(frames, room_.first(room_for(bytes)));
-  if (unpacked_bytes_ < tile_bits_bytes(bytes)) throw Error(Code::Protocol, "the mask is cut off");
+  const std::size_t unpacked = libraries_->unpack(frames, room_.first(room_for(bytes)));
+  if (unpacked < tile_bits_bytes(bytes)) throw Error(Code::Protocol, "the mask is cut off");
   std::memcpy(summary.tiles, room_.data(), tile_bits_bytes(bytes));
   const std::size_t words = words_of_changed_tiles(summary, bytes);
   const std::size_t masks = tile_bits_bytes(bytes) + words * sizeof(std::uint64_t);
-  if (unpacked_bytes_ < masks) throw Error(Code::Protocol, "the mask is cut off");
+  if (unpacked < masks) throw Error(Code::Protocol, "the mask is cut off");
   std::uint64_t* const mask = room_to_find(bytes).mask;
   const std::size_t count = count_differences(mask, words);
-  if (unpacked_bytes_ != masks + 2 * count)
+  if (unpacked != masks + 2 * count)
     throw Error(Code::Protocol, "the differences are not as many as the mask says");
   auto* const low = reinterpret_cast<std::uint8_t*>(mask + words);
   return {mask, low, low + count};
@@ -201,41 +206,6 @@ bool Coder::decode(std::span<const std::byte> code, std::byte* copy, std::span<s
   }
   std::memcpy(piece.data(), copy, bytes);
   return hash_of(piece) == summary.hash;
-}
-
-std::size_t Coder::encode_records(const Summary& summary, const std::byte* records,
-                                  std::size_t bytes, std::byte* out) {
-  const Differences found = room_to_find(bytes);
-  Differences next = found;
-  for (std::size_t tile = 0; tile < tiles_of(bytes); ++tile) {
-    if (!summary.has(tile)) continue;
-    prefetch_record(records, tile, tiles_of(bytes));
-    const std::byte* const record = records + tile * kRecordBytes;
-    const std::size_t words = mask_words(tile, tile + 1, bytes);
-    std::memcpy(next.mask, record, words * sizeof(std::uint64_t));
-    const std::size_t count = count_differences(next.mask, words);
-    split_bytes(record + kTileMaskBytes, count, next);
-    advance(next, words, count);
-  }
-  return pack(summary, bytes, static_cast<std::size_t>(next.low - found.low), out);
-}
-
-Summary Coder::decode_records(std::span<const std::byte> code, std::size_t bytes,
-                              std::byte* records) {
-  Summary summary;
-  Differences next = unpack(code, bytes, summary);
-  for (std::size_t tile = 0; tile < tiles_of(bytes); ++tile) {
-    if (!summary.has(tile)) continue;
-    prefetch_record(records, tile, tiles_of(bytes));
-    std::byte* const record = records + tile * kRecordBytes;
-    const std::size_t words = mask_words(tile, tile + 1, bytes);
-    const std::size_t count = count_differences(next.mask, words);
-    std::memset(record, 0, kTileMaskBytes);  // the last tile may be shorter
-    std::memcpy(record, next.mask, words * sizeof(std::uint64_t));
-    join_bytes(next, count, record + kTileMaskBytes);
-    advance(next, words, count);
-  }
-  return summary;
 }
 
 }  // namespace tersum::delta

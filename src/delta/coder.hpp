@@ -1,8 +1,8 @@
-// A piece of a tensor as its changes against a copy.
+// A piece of a tensor in host memory as its changes against a copy.
 //
 // Wire: byte 0   the piece's Hash (compressors/wire/changes.hpp), with its length added
 //       byte 16  nothing if it has not changed. Else three zstd frames. The first has a bit for each
-//                tile, in whole 64-bit words, and then the masks of the changed tiles. The others
+//                tile of 2 KiB, in whole 64-bit words, and then the masks of the changed tiles. The others
 //                have the low bytes and the high bytes of the Differences
 // A code is always shorter than its piece. So the length tells it from a piece that travels whole.
 #pragma once
@@ -17,7 +17,8 @@
 namespace tersum::delta {
 
 using compressors::changes::kPieceBytes;
-using compressors::changes::Summary;
+
+struct Summary;
 
 /// Returns the hash that the piece of `bytes` has, if `code` is its code. Error Protocol if the code
 /// is too short or too long for that.
@@ -44,17 +45,6 @@ class Coder {
   /// bytes that are no code of such a piece.
   bool decode(std::span<const std::byte> code, std::byte* copy, std::span<std::byte> piece);
 
-  /// Does what encode() does, for a piece of `bytes` whose changes a GPU has found.
-  std::size_t encode_records(const Summary& summary, const std::byte* records, std::size_t bytes,
-                             std::byte* out);
-
-  /// Writes the records that a GPU needs to apply `code`, which may lie in them. The result has the
-  /// hash that the piece must have afterwards. Errors are those of decode().
-  Summary decode_records(std::span<const std::byte> code, std::size_t bytes, std::byte* records);
-
-  /// Returns the bytes of the masks and differences that the last call has handled.
-  std::size_t unpacked_bytes() const noexcept { return unpacked_bytes_; }
-
  private:
   class Libraries;
 
@@ -64,7 +54,6 @@ class Coder {
 
   std::span<std::byte> room_;
   std::unique_ptr<Libraries> libraries_;
-  std::size_t unpacked_bytes_ = 0;
 };
 
 }  // namespace tersum::delta

@@ -21,6 +21,17 @@ namespace changes = compressors::changes;
 constexpr std::size_t kBlockWords = kBlockBytes / 2;
 constexpr std::size_t kAheadBytes = 2048;
 
+/// Returns the difference modulo 2^16, with -1, 1, -2, ... mapped to 1, 2, 3, ...
+HWY_INLINE std::uint16_t fold(std::uint16_t now, std::uint16_t before) {
+  const auto difference = static_cast<std::int16_t>(now - before);
+  return static_cast<std::uint16_t>((2 * difference) ^ (difference >> 15));
+}
+
+/// Returns the word from which fold() has made `folded`.
+HWY_INLINE std::uint16_t unfold(std::uint16_t folded, std::uint16_t before) {
+  return static_cast<std::uint16_t>(before + ((folded >> 1) ^ -(folded & 1)));
+}
+
 HWY_INLINE std::uint16_t word_at(const std::byte* block, std::size_t index) {
   std::uint16_t word = 0;
   std::memcpy(&word, block + 2 * index, sizeof(word));
@@ -55,7 +66,7 @@ HWY_INLINE void find_in_block(const std::byte* now, std::byte* copy, Differences
   if (mask == 0) return;
   for (; mask != 0; mask &= mask - 1) {
     const auto i = static_cast<std::size_t>(std::countr_zero(mask));
-    const std::uint16_t folded = changes::fold(word_at(now, i), word_at(copy, i));
+    const std::uint16_t folded = fold(word_at(now, i), word_at(copy, i));
     *next.low++ = static_cast<std::uint8_t>(folded);
     *next.high++ = static_cast<std::uint8_t>(folded >> 8);
   }
@@ -66,7 +77,7 @@ HWY_INLINE void apply_to_block(Differences& next, std::byte* copy) {
   for (std::uint64_t mask = *next.mask++; mask != 0; mask &= mask - 1) {
     const auto i = static_cast<std::size_t>(std::countr_zero(mask));
     const auto folded = static_cast<std::uint16_t>(*next.low++ | *next.high++ << 8);
-    const std::uint16_t word = changes::unfold(folded, word_at(copy, i));
+    const std::uint16_t word = unfold(folded, word_at(copy, i));
     std::memcpy(copy + 2 * i, &word, sizeof(word));
   }
 }
@@ -112,24 +123,7 @@ void apply_all(Differences given, std::span<std::byte> copy) {
   std::memcpy(copy.data() + whole, last.data(), rest);
 }
 
-// The compiler turns the next three loops into vector code for each instruction set.
-
-void split_all(const std::uint8_t* HWY_RESTRICT folded, std::size_t count,
-               std::uint8_t* HWY_RESTRICT low, std::uint8_t* HWY_RESTRICT high) {
-  for (std::size_t i = 0; i < count; ++i) {
-    low[i] = folded[2 * i];
-    high[i] = folded[2 * i + 1];
-  }
-}
-
-void join_all(const std::uint8_t* HWY_RESTRICT low, const std::uint8_t* HWY_RESTRICT high,
-              std::size_t count, std::uint8_t* HWY_RESTRICT folded) {
-  for (std::size_t i = 0; i < count; ++i) {
-    folded[2 * i] = low[i];
-    folded[2 * i + 1] = high[i];
-  }
-}
-
+// The compiler turns this loop into vector code for each instruction set.
 changes::Hash hash_all(std::span<const std::byte> piece) {
   constexpr std::size_t kWord = sizeof(std::uint64_t);
   const std::size_t words = piece.size() / kWord, rest = piece.size() % kWord;
@@ -157,8 +151,6 @@ namespace {
 HWY_EXPORT(find_all);
 HWY_EXPORT(count_all);
 HWY_EXPORT(apply_all);
-HWY_EXPORT(split_all);
-HWY_EXPORT(join_all);
 HWY_EXPORT(hash_all);
 }  // namespace
 
@@ -172,16 +164,6 @@ std::size_t count_differences(const std::uint64_t* mask, std::size_t blocks) {
 
 void apply_differences(Differences given, std::span<std::byte> copy) {
   HWY_DYNAMIC_DISPATCH(apply_all)(given, copy);
-}
-
-void split_bytes(const std::byte* folded, std::size_t count, Differences to) {
-  const auto* const bytes = reinterpret_cast<const std::uint8_t*>(folded);
-  HWY_DYNAMIC_DISPATCH(split_all)(bytes, count, to.low, to.high);
-}
-
-void join_bytes(Differences from, std::size_t count, std::byte* folded) {
-  auto* const bytes = reinterpret_cast<std::uint8_t*>(folded);
-  HWY_DYNAMIC_DISPATCH(join_all)(from.low, from.high, count, bytes);
 }
 
 compressors::changes::Hash hash_of(std::span<const std::byte> piece) {

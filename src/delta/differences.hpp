@@ -33,12 +33,6 @@ std::size_t count_differences(const std::uint64_t* mask, std::size_t blocks);
 /// Does to another `copy` what find_differences() has done to its own.
 void apply_differences(Differences given, std::span<std::byte> copy);
 
-/// Cuts `count` folded differences of 16 bits into the rows `to.low` and `to.high`.
-void split_bytes(const std::byte* folded, std::size_t count, Differences to);
-
-/// Undoes split_bytes().
-void join_bytes(Differences from, std::size_t count, std::byte* folded);
-
 /// Returns the hash that a GPU computes for this piece, too.
 compressors::changes::Hash hash_of(std::span<const std::byte> piece);
 

@@ -2,9 +2,10 @@
 
 #include <algorithm>
 #include <array>
-#include <atomic>
+#include <chrono>
 #include <cstring>
 #include <exception>
+#include <string_view>
 #include <utility>
 #include <vector>
 
@@ -12,7 +13,6 @@
 #include "src/delta/answers.hpp"
 #include "src/delta/coder.hpp"
 #include "src/delta/messages.hpp"
-#include "src/engine/external_event.hpp"
 
 namespace tersum::delta {
 namespace {
@@ -22,43 +22,11 @@ using runtime::Operation;
 using runtime::Task;
 using runtime::Transfer;
 
-/// Work on fewer bytes is shorter than a trip to the pool and back.
-constexpr std::size_t kInlineBytes = std::size_t{64} << 10;
-
-/// Calls function(i) for all i < count, on all threads of the pool if that touches many `bytes`.
-Task<> for_each_on_pool(Engine& engine, Operation& op, std::size_t count, std::size_t bytes,
-                        const std::function<void(std::size_t)>& function) {
-  runtime::WorkerPool& pool = engine.pool(kPieceBytes);
-  if (count == 0 || bytes < kInlineBytes || !pool.available()) {
-    for (std::size_t i = 0; i < count; ++i) function(i);
-    co_return;
-  }
-  std::vector<std::exception_ptr> errors(count);
-  std::atomic<std::size_t> left = count;
-  runtime::ExternalEvent done;
-  for (std::size_t i = 0; i < count; ++i) {
-    pool.run([&, i] {
-      try {
-        function(i);
-      } catch (...) {
-        errors[i] = std::current_exception();
-      }
-      if (--left == 0) engine.submit(runtime::make_command([&done] { done.happen(); }));
-    });
-  }
-  auto ending = done.in(op);
-  co_await ending;
-  for (const std::exception_ptr& error : errors)
-    if (error) std::rethrow_exception(error);
-}
-
 /// All that one call does on one rank until its output is right.
 class Gathering : private Messages {
  public:
-  Gathering(Engine& engine, const Context& context, Workspace& workspace, Answers& answers,
-            bool is_filled)
+  Gathering(const Context& context, Workspace& workspace, Answers& answers, bool is_filled)
       : Messages(context),
-        engine_(engine),
         context_(context),
         op_(context.op),
         memory_(context.memory),
@@ -72,46 +40,66 @@ class Gathering : private Messages {
   /// A pipeline. In each turn every step takes its next round, and the steps lag behind each other
   /// so that the GPU, the CPU and the link all have work. All ranks go through it in one order.
   Task<> run() {
-    using Step = Task<> (Gathering::*)(const Round&);
-    static constexpr std::array<std::pair<Step, std::size_t>, 6> kSteps{{
-        {&Gathering::release, Round::kSlots},
-        {&Gathering::begin, 0},
-        {&Gathering::answer, 5},  // before the next pieces, which it would have to queue behind
-        {&Gathering::send_own, 1},
-        {&Gathering::spread, 7},
-        {&Gathering::take, 4},
+    static constexpr std::array<Step, 7> kSteps{{
+        {&Gathering::release, Round::kSlots, "passing on inside the host"},
+        {&Gathering::begin, 0, "finding and packing"},
+        // It comes before the next pieces, which it would have to queue behind.
+        {&Gathering::answer, 5, "unpacking and applying"},
+        {&Gathering::send_own, 1, "finding and packing"},
+        {&Gathering::spread, 7, "passing on inside the host"},
+        {&Gathering::hear, 4, "waiting for the link"},
+        {&Gathering::take, 4, "unpacking and applying"},
     }};
     const std::size_t rounds = rounds_.count();
     for (std::size_t turn = 0; turn < rounds + Round::kSlots; ++turn) {
-      for (const auto& [step, lag] : kSteps) {
-        if (turn < lag || turn - lag >= rounds) continue;
-        const Round round = rounds_[turn - lag];
-        Task<> task = (this->*step)(round);
+      for (const Step& step : kSteps) {
+        if (turn < step.lag || turn - step.lag >= rounds) continue;
+        const Round round = rounds_[turn - step.lag];
+        const auto begin = now_if_tracing();
+        Task<> task = (this->*step.function)(round);
         co_await task;
+        trace(step.name, begin);
       }
     }
     Task<> ending = end_with_neighbours();
     co_await ending;
-    for (const Slot& slot : slots_) op_.give_back(slot.codes);
+    workspace_.finish();
+  }
+
+  /// Cancels all messages in flight. What the workspace is unpacking stays until this is destroyed.
+  void cancel() {
+    for (Slot& slot : slots_) {
+      for (auto* pieces : {&slot.arriving, &slot.again, &slot.passed}) pieces->clear();
+      slot.offers.clear();
+      slot.rest.clear();
+    }
   }
 
  private:
+  struct Step {
+    Task<> (Gathering::*function)(const Round&);
+    std::size_t lag;        ///< in turns, behind the round's first step
+    std::string_view name;  ///< in timelines
+  };
+
   /// A piece that is on its way to this rank.
   struct Awaited {
     int from;
     std::size_t held, piece;
     Transfer transfer;
+    std::size_t bytes = 0;  ///< that have come
+    bool is_right = false;
     compressors::changes::Hash hash{};  ///< that it must have, once its changes have come
   };
 
   /// What one round has in flight. Its buffers are scratch memory of the operation.
   struct Slot {
     std::vector<Awaited> arriving, again, passed;
+    std::vector<Received> unpacking;
     std::vector<Transfer> offers;  ///< by neighbour
     std::vector<Transfer> rest;    ///< sends, and the neighbours' confirmations
-    std::span<std::byte> codes;
-    std::span<std::byte> said;    ///< this rank's answers, by held part
-    std::span<std::byte> places;  ///< the neighbours' offers, and then this rank's
+    std::span<std::byte> said;     ///< this rank's answers, by held part
+    std::span<std::byte> places;   ///< the neighbours' offers, and then this rank's
   };
 
   Awaited await_piece(Hop kind, const Round& round, std::size_t held, std::size_t piece) {
@@ -130,8 +118,20 @@ class Gathering : private Messages {
     if (bytes != call_.length_of(awaited.piece)) refuse(awaited.from, "a piece is cut off");
   }
 
+  runtime::Clock::time_point now_if_tracing() const {
+    return context_.engine.tracing() ? runtime::Clock::now() : runtime::Clock::time_point{};
+  }
+  /// A span is the time for which a step has held up its call. Most steps only start something, and
+  /// their spans would push all else out of the timeline.
+  void trace(std::string_view name, runtime::Clock::time_point begin) const {
+    constexpr std::chrono::microseconds kShortestSpan{50};
+    if (const auto end = now_if_tracing(); end - begin >= kShortestSpan)
+      context_.engine.trace().span("steps of weights", name, "weights", begin, end, {call_.key});
+  }
+
   Task<> begin(const Round& round);
   Task<> send_own(const Round& round);
+  Task<> hear(const Round& round);
   Task<> take(const Round& round);
   Task<> answer(const Round& round);
   Task<> mend(const Round& round);
@@ -140,7 +140,6 @@ class Gathering : private Messages {
   Task<> release(const Round& round);
   Task<> end_with_neighbours();
 
-  Engine& engine_;
   const Context& context_;
   Operation& op_;
   DeltaMemory& memory_;
@@ -160,8 +159,6 @@ Task<> Gathering::begin(const Round& round) {
   if (slot.said.empty()) {
     slot.said = op_.scratch(held.size() * (1 + rounds_.pieces_in_round));
     slot.places = op_.scratch((neighbours.size() + 1) * sizeof(std::uint64_t));
-    if (context_.sends_changes)
-      slot.codes = op_.scratch(call_.bytes_of(0, rounds_.pieces_in_round));
   }
   for (const std::size_t piece : round.pieces())
     for (std::size_t i = 1; i < held.size(); ++i)
@@ -180,78 +177,64 @@ Task<> Gathering::begin(const Round& round) {
       }
     }
   }
-  workspace_.find(round);
+  workspace_.pack(round);
   co_return;
 }
 
 Task<> Gathering::send_own(const Round& round) {
-  Slot& slot = slots_[round.slot];
-  Task<std::size_t> finding = workspace_.found(round);
-  const std::size_t cost = co_await finding;
-  if (memory_.deputies().empty()) co_return;
-  std::vector<std::size_t> lengths(round.size());
-  const auto code_at = [&](std::size_t i) {
-    return slot.codes.empty() ? nullptr : &slot.codes[i * kPieceBytes];
-  };
-  const std::function<void(std::size_t)> encode = [&](std::size_t i) {
-    lengths[i] = workspace_.encode(round, round.first + i, code_at(i));
-  };
-  Task<> encoding = for_each_on_pool(engine_, op_, round.size(), cost, encode);
-  co_await encoding;
-  for (std::size_t i = 0; i < round.size(); ++i) {
-    std::span<const std::byte> message(code_at(i), lengths[i]);
-    if (message.empty()) {
-      Task<std::span<const std::byte>> copying = workspace_.whole(round, round.first + i);
-      message = co_await copying;
-    }
+  Task<> packing = workspace_.packed(round);
+  co_await packing;
+  for (const std::size_t piece : round.pieces())
     for (const int to : memory_.deputies())
-      slot.rest.push_back(send(to, hop(Hop::Piece, op_.rank(), round.first + i), message));
-  }
+      slots_[round.slot].rest.push_back(
+          send(to, hop(Hop::Piece, op_.rank(), piece), workspace_.message(round, piece)));
+}
+
+Task<> Gathering::hear(const Round& round) {
+  for (Awaited& arriving : slots_[round.slot].arriving) arriving.bytes = co_await arriving.transfer;
 }
 
 Task<> Gathering::take(const Round& round) {
   Slot& slot = slots_[round.slot];
-  std::vector<std::size_t> lengths;
-  std::size_t cost = 0;
-  for (Awaited& arriving : slot.arriving) {
-    const std::size_t bytes = co_await arriving.transfer;
-    lengths.push_back(bytes);
-    cost += workspace_.cost_of_taking(arriving.piece, bytes);
-  }
-  const std::function<void(std::size_t)> take_one = [&](std::size_t i) {
-    Awaited& arrived = slot.arriving[i];
+  slot.unpacking.clear();
+  for (Awaited& arrived : slot.arriving) {
     const auto inbox = workspace_.inbox(round, arrived.held, arrived.piece);
-    const bool is_code = lengths[i] < inbox.size();
-    try {
-      if (is_code) arrived.hash = hash_in(inbox.first(lengths[i]), inbox.size());
-      // Changes are of no use without a copy, so that piece has to come again.
-      if (!is_code || is_filled_) workspace_.take(round, arrived.held, arrived.piece, lengths[i]);
-    } catch (const Error& error) {
-      if (error.code() != Code::Protocol) throw;
-      refuse(arrived.from, error.status().message());
-    }
-  };
-  Task<> taking = for_each_on_pool(engine_, op_, lengths.size(), cost, take_one);
-  co_await taking;
-  workspace_.apply(round);
+    const bool is_code = arrived.bytes < inbox.size();
+    if (is_code && arrived.bytes < sizeof(arrived.hash))
+      refuse(arrived.from, "the changes of a piece are cut off");
+    if (is_code) arrived.hash = hash_in(inbox.first(arrived.bytes), inbox.size());
+    // Changes are of no use without a copy, so that piece has to come again.
+    if (!is_code || is_filled_)
+      slot.unpacking.push_back({arrived.held, arrived.piece, arrived.bytes});
+  }
+  workspace_.unpack(round, slot.unpacking);
+  co_return;
 }
 
 Task<> Gathering::answer(const Round& round) {
   Slot& slot = slots_[round.slot];
-  Task<> applying = workspace_.applied(round);
-  co_await applying;
+  Task<> unpacking = workspace_.unpacked(round);
+  co_await unpacking;
   const std::size_t owners = memory_.held().size() - 1;
+  const auto arrived = [&](std::size_t held, std::size_t piece) -> Awaited& {
+    return slot.arriving[(piece - round.first) * owners + held - 1];
+  };
+  for (const Received& one : slot.unpacking) {
+    if (one.outcome == Received::Outcome::Malformed)
+      refuse(memory_.held()[one.held], "the changes of a piece are damaged or cut off");
+    arrived(one.held, one.piece).is_right = one.outcome == Received::Outcome::Right;
+  }
   for (std::size_t held = 1; held <= owners; ++held) {
     const int owner = memory_.held()[held];
     const auto said = answer_at(round, held);
     said[0] = std::byte{context_.copies != nullptr};
     std::size_t wrong = 0;
     for (const std::size_t piece : round.pieces()) {
-      const bool is_wrong = !workspace_.is_right(round, held, piece);
+      const bool is_wrong = !arrived(held, piece).is_right;
       said[1 + piece - round.first] = std::byte{is_wrong};
       if (!is_wrong) continue;
       slot.again.push_back(await_piece(Hop::Again, round, held, piece));
-      slot.again.back().hash = slot.arriving[(piece - round.first) * owners + held - 1].hash;
+      slot.again.back().hash = arrived(held, piece).hash;
       ++wrong;
     }
     if (wrong == 0) {
@@ -268,20 +251,22 @@ Task<> Gathering::answer(const Round& round) {
 Task<> Gathering::mend(const Round& round) {
   Slot& slot = slots_[round.slot];
   if (slot.again.empty()) co_return;
+  slot.unpacking.clear();
   for (Awaited& again : slot.again) {
     const std::size_t bytes = co_await again.transfer;
     require_whole(again, bytes);
     op_.count_sent(again.from, bytes);
+    memory_.count_cpu(bytes);
     if (hash_of(workspace_.inbox(round, again.held, again.piece)) != again.hash)
       refuse(again.from,
              "a piece that came again from its copy fails its hash too: check the "
              "memory of that host");
-    workspace_.take(round, again.held, again.piece, bytes);
+    slot.unpacking.push_back({again.held, again.piece, bytes});
   }
   slot.again.clear();
-  workspace_.apply(round);
-  Task<> applying = workspace_.applied(round);
-  co_await applying;
+  workspace_.unpack(round, slot.unpacking);
+  Task<> unpacking = workspace_.unpacked(round);
+  co_await unpacking;
 }
 
 /// Hands this rank's share of the round to its neighbours.
@@ -359,14 +344,15 @@ Task<> deliver(Engine& engine, const Context& context, Answers& answers, bool is
   const std::unique_ptr<Workspace> workspace = context.memory.site().workspace(context);
   const auto begin = runtime::Clock::now();
   std::exception_ptr failure;
+  Gathering gathering(context, *workspace, answers, is_filled);
   try {
-    Gathering gathering(engine, context, *workspace, answers, is_filled);
     Task<> running = gathering.run();
     co_await running;
   } catch (...) {
     failure = std::current_exception();
   }
   if (failure) {
+    gathering.cancel();
     Task<> draining = workspace->drain();
     co_await draining;
     std::rethrow_exception(failure);
@@ -408,9 +394,11 @@ Task<> gather_changes(Engine& engine, Operation& op, std::shared_ptr<Request> re
   }
   const bool is_filled = copies != nullptr && std::exchange(copies->is_filled, false);
   const bool is_shared = copies != nullptr && std::exchange(copies->is_shared, false);
+  const bool is_suspect = copies != nullptr && std::exchange(copies->is_suspect, false);
   const std::size_t pieces = compressors::changes::pieces_of(call.bytes);
   const Rounds rounds{pieces, std::min(pieces, memory.site().pieces_in_round())};
-  const Context context{op, memory, call, copies, is_filled && is_shared, room, rounds};
+  const Context context{engine,      op,   memory, call, copies, is_filled && is_shared,
+                        !is_suspect, room, rounds};
   Answers answers(context);
   try {
     Task<> both = op.run_both(deliver(engine, context, answers, is_filled), answers.hear());

@@ -1,6 +1,6 @@
 // One call of a DeltaGather. It goes through the pieces in rounds, several of which are in flight.
 //
-// 1. Each owner sends each piece of its part to its deputies: as a code (coder.hpp), or whole.
+// 1. Each owner sends each piece of its part to its deputies: as a code of its changes, or whole.
 // 2. A deputy makes the piece from its copy, and checks it.
 // 3. It answers the owner: a byte that says whether it keeps the part. If pieces have failed their
 //    hash, a byte for each piece of the round follows, 1 for these. The owner sends these whole,

@@ -1,70 +1,108 @@
 // A DeltaGather for tensors in host memory. Messages arrive in the output, also codes.
 #include <array>
+#include <atomic>
 #include <cstring>
+#include <exception>
+#include <functional>
+#include <memory>
+#include <utility>
 #include <vector>
 
 #include "src/collectives/device_collectives.hpp"
 #include "src/delta/coder.hpp"
 #include "src/delta/pages.hpp"
 #include "src/delta/site.hpp"
+#include "src/engine/engine.hpp"
+#include "src/engine/external_event.hpp"
 
 namespace tersum::delta {
 namespace {
 
 constexpr std::size_t kHostPiecesInRound = 16;
+/// Work on fewer bytes is shorter than a trip to the pool and back.
+constexpr std::size_t kInlineBytes = std::size_t{64} << 10;
 
-/// The CPU does all work in encode() and take(), so the other steps have nothing to start or await.
+/// Calls of one function that run on the pool while the engine goes on.
+class PoolJobs {
+ public:
+  /// Starts function(i) for all i < count, which touch so many `bytes` together.
+  PoolJobs(runtime::Engine& engine, std::size_t count, std::size_t bytes,
+           std::function<void(std::size_t)> function)
+      : function_(std::move(function)), errors_(count), left_(count) {
+    runtime::WorkerPool& pool = engine.pool(kPieceBytes);
+    if (count == 0 || bytes < kInlineBytes || !pool.available()) {
+      for (std::size_t i = 0; i < count; ++i) call(i);
+      done_.happen();
+      return;
+    }
+    for (std::size_t i = 0; i < count; ++i) {
+      pool.run([this, &engine, i] {
+        call(i);
+        if (--left_ == 0) engine.submit(runtime::make_command([this] { done_.happen(); }));
+      });
+    }
+  }
+
+  /// Waits for the jobs, if there are any, and destroys them. Returns their first exception.
+  static runtime::Task<std::exception_ptr> end(runtime::Operation& op,
+                                               std::unique_ptr<PoolJobs> jobs) {
+    if (!jobs) co_return nullptr;
+    auto ending = jobs->done_.in(op);
+    co_await ending;
+    for (const std::exception_ptr& error : jobs->errors_)
+      if (error) co_return error;
+    co_return nullptr;
+  }
+
+ private:
+  void call(std::size_t i) noexcept {
+    try {
+      function_(i);
+    } catch (...) {
+      errors_[i] = std::current_exception();
+    }
+  }
+
+  const std::function<void(std::size_t)> function_;
+  std::vector<std::exception_ptr> errors_;
+  std::atomic<std::size_t> left_;
+  runtime::ExternalEvent done_;
+};
+
+/// The pool packs and unpacks, one job for each piece.
 class HostWorkspace final : public Workspace {
  public:
   explicit HostWorkspace(const Context& context) : context_(context), call_(context.call) {}
 
-  void find(const Round& round) override {
-    is_right_[round.slot].assign(context_.memory.held().size() * round.size(), 0);
+  void pack(const Round& round) override {
+    Slot& slot = slots_[round.slot];
+    if (context_.sends_changes && slot.codes.empty())
+      slot.codes = context_.op.scratch(call_.bytes_of(0, context_.rounds.pieces_in_round));
+    slot.messages.resize(round.size());
+    slot.packing = std::make_unique<PoolJobs>(
+        context_.engine, round.size(), call_.bytes_of(round.first, round.end),
+        [this, &slot, round](std::size_t i) { slot.messages[i] = pack_piece(round, i); });
   }
-  runtime::Task<std::size_t> found(const Round& round) override {
-    co_return call_.bytes_of(round.first, round.end);
-  }
-
-  std::size_t encode(const Round& round, std::size_t piece, std::byte* code) override {
-    const auto own = input(piece);
-    std::size_t coded = 0;
-    if (context_.sends_changes)
-      coded = Coder::of_this_thread().encode(own, copy_of(0, piece), code);
-    else if (context_.copies != nullptr)
-      std::memcpy(copy_of(0, piece), own.data(), own.size());
-    if (std::byte* const place = inbox(round, 0, piece).data(); place != own.data())
-      std::memcpy(place, own.data(), own.size());
-    context_.memory.count_cpu(own.size());
-    return coded;
-  }
-
-  runtime::Task<std::span<const std::byte>> whole(const Round& /*round*/,
-                                                  std::size_t piece) override {
-    co_return input(piece);
+  runtime::Task<> packed(const Round& round) override { return end(slots_[round.slot].packing); }
+  std::span<const std::byte> message(const Round& round, std::size_t piece) const override {
+    return slots_[round.slot].messages[piece - round.first];
   }
 
   std::span<std::byte> inbox(const Round& round, std::size_t held, std::size_t piece) override {
     return near(round, context_.memory.held()[held], piece);
   }
-  std::size_t cost_of_taking(std::size_t piece, std::size_t /*bytes*/) const override {
-    return context_.copies != nullptr ? call_.length_of(piece) : 0;
+  void unpack(const Round& round, std::span<Received> pieces) override {
+    std::size_t bytes = 0;
+    for (const Received& one : pieces) bytes += call_.length_of(one.piece);
+    context_.memory.count_cpu(bytes);
+    slots_[round.slot].unpacking = std::make_unique<PoolJobs>(
+        context_.engine, pieces.size(), context_.copies != nullptr ? bytes : 0,
+        [this, round, pieces](std::size_t i) {
+          pieces[i].outcome = unpack_piece(round, pieces[i]);
+        });
   }
-
-  void take(const Round& round, std::size_t held, std::size_t piece, std::size_t bytes) override {
-    const auto place = inbox(round, held, piece);
-    bool is_right = true;
-    if (bytes < place.size())
-      is_right = Coder::of_this_thread().decode(place.first(bytes), copy_of(held, piece), place);
-    else if (context_.copies != nullptr)
-      std::memcpy(copy_of(held, piece), place.data(), bytes);
-    is_right_[round.slot][index_of(round, held, piece)] = is_right ? 1 : 0;
-    context_.memory.count_cpu(place.size());
-  }
-
-  void apply(const Round& /*round*/) override {}
-  runtime::Task<> applied(const Round& /*round*/) override { co_return; }
-  bool is_right(const Round& round, std::size_t held, std::size_t piece) const override {
-    return is_right_[round.slot][index_of(round, held, piece)] != 0;
+  runtime::Task<> unpacked(const Round& round) override {
+    return end(slots_[round.slot].unpacking);
   }
 
   std::uint64_t offer(const Round& /*round*/) const override { return 0; }
@@ -73,22 +111,73 @@ class HostWorkspace final : public Workspace {
   }
   void fetch(const Round& /*round*/, const Neighbour& /*from*/, std::uint64_t /*offer*/) override {}
   runtime::Task<> fetched(const Round& /*round*/) override { co_return; }
-  runtime::Task<> drain() override { co_return; }
+
+  void finish() override {
+    for (const Slot& slot : slots_) context_.op.give_back(slot.codes);
+  }
+  runtime::Task<> drain() override {
+    for (Slot& slot : slots_) {
+      for (std::unique_ptr<PoolJobs>* jobs : {&slot.packing, &slot.unpacking}) {
+        runtime::Task<std::exception_ptr> ending = PoolJobs::end(context_.op, std::move(*jobs));
+        co_await ending;
+      }
+    }
+  }
 
  private:
-  static std::size_t index_of(const Round& round, std::size_t held, std::size_t piece) {
-    return held * round.size() + piece - round.first;
+  struct Slot {
+    std::span<std::byte> codes;  ///< scratch memory of the operation
+    std::vector<std::span<const std::byte>> messages;
+    std::unique_ptr<PoolJobs> packing, unpacking;
+  };
+
+  runtime::Task<> end(std::unique_ptr<PoolJobs>& jobs) const {
+    runtime::Task<std::exception_ptr> ending = PoolJobs::end(context_.op, std::move(jobs));
+    const std::exception_ptr error = co_await ending;
+    if (error) std::rethrow_exception(error);
   }
-  std::span<const std::byte> input(std::size_t piece) const {
-    return {call_.input + piece * kPieceBytes, call_.length_of(piece)};
+
+  /// Returns the message of the round's own piece number `i`.
+  std::span<const std::byte> pack_piece(const Round& round, std::size_t i) {
+    const std::size_t piece = round.first + i;
+    const std::span own(call_.input + piece * kPieceBytes, call_.length_of(piece));
+    std::span<const std::byte> code;
+    if (context_.sends_changes) {
+      std::byte* const room = &slots_[round.slot].codes[i * kPieceBytes];
+      code = {room, Coder::of_this_thread().encode(own, copy_of(0, piece), room)};
+    } else if (context_.copies != nullptr) {
+      std::memcpy(copy_of(0, piece), own.data(), own.size());
+    }
+    if (std::byte* const place = inbox(round, 0, piece).data(); place != own.data())
+      std::memcpy(place, own.data(), own.size());
+    context_.memory.count_cpu(own.size());
+    return code.empty() ? own : code;
   }
+
+  Received::Outcome unpack_piece(const Round& round, const Received& one) {
+    const auto place = inbox(round, one.held, one.piece);
+    if (one.bytes == place.size()) {
+      if (context_.copies != nullptr)
+        std::memcpy(copy_of(one.held, one.piece), place.data(), one.bytes);
+      return Received::Outcome::Right;
+    }
+    try {
+      std::byte* const copy = copy_of(one.held, one.piece);
+      const bool is_right = Coder::of_this_thread().decode(place.first(one.bytes), copy, place);
+      return is_right ? Received::Outcome::Right : Received::Outcome::Wrong;
+    } catch (const Error& error) {
+      if (error.code() != Code::Protocol) throw;
+      return Received::Outcome::Malformed;
+    }
+  }
+
   std::byte* copy_of(std::size_t held, std::size_t piece) const {
     return context_.copies->part(held) + piece * kPieceBytes;
   }
 
   const Context& context_;
   const Call& call_;
-  std::array<std::vector<std::uint8_t>, Round::kSlots> is_right_;  // bytes, for several threads
+  std::array<Slot, Round::kSlots> slots_;
 };
 
 class HostSite final : public Site {

@@ -15,6 +15,7 @@
 #include <unordered_map>
 #include <vector>
 
+#include "compressors/wire/changes.hpp"
 #include "src/base/log.hpp"
 #include "src/collectives/routes.hpp"
 #include "tersum/named_calls.hpp"
@@ -34,13 +35,17 @@ struct Neighbour {
 
 }  // namespace delta
 
-/// This rank's share of one key. The two flags belong to the engine's thread.
+/// This rank's share of one key. The flags belong to the engine's thread.
 struct DeltaCopies {
   /// The parts of DeltaMemory::held(), one after the other, in host or device memory.
   std::span<std::byte> parts;
   std::size_t part_bytes = 0, stride = 0;
+  /// In a pinned share, the hash of each tile of the own part. They save reading that over PCIe.
+  compressors::changes::Hash* hashes = nullptr;
   bool is_filled = false;  ///< by the last call, whose result was right on this rank
   bool is_shared = false;  ///< and all deputies of this rank have said that they keep its part
+  bool is_suspect =
+      false;  ///< A deputy has asked for a piece again, so the own part may be damaged.
 
   std::byte* part(std::size_t held) const noexcept { return parts.data() + held * stride; }
 };
@@ -71,7 +76,7 @@ class DeltaMemory : public std::enable_shared_from_this<DeltaMemory> {
   delta::Turns& turns() const noexcept { return *turns_; }
 
   void note_mended(const std::string& key, int owner, std::size_t pieces);
-  /// Counts weights, or masks and differences of them, that a CPU thread has passed over.
+  /// Counts weights that a CPU thread has coded, decoded, hashed or passed on inside its host.
   void count_cpu(std::size_t bytes) noexcept { cpu_bytes_ += bytes; }
 
   /// All but the bytes that were sent.

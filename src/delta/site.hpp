@@ -23,43 +23,52 @@ namespace delta {
 
 /// What a call knows when its turn has come. All of it outlives the Workspace.
 struct Context {
+  runtime::Engine& engine;
   runtime::Operation& op;
   DeltaMemory& memory;
   const Call& call;
-  DeltaCopies* copies;  ///< null if the key is not remembered
-  bool sends_changes;   ///< the own copy is valid, and all deputies keep theirs
+  DeltaCopies* copies;   ///< null if the key is not remembered
+  bool sends_changes;    ///< the own copy is valid, and all deputies keep theirs
+  bool trusts_own_copy;  ///< Nothing has hinted that it is damaged.
   Room room;
   Rounds rounds;
 };
 
+/// A message that has come from another host into its inbox.
+struct Received {
+  enum class Outcome : std::uint8_t {
+    Right,     ///< The piece has been applied, and has its owner's hash.
+    Wrong,     ///< It has to come again whole.
+    Malformed  ///< The message is no code of such a piece.
+  };
+
+  std::size_t held, piece;
+  std::size_t bytes;  ///< fewer than the piece has if it is a code, which needs a filled copy
+  Outcome outcome = Outcome::Wrong;
+};
+
 /// One call's work on the weights. `held` is an index of DeltaMemory::held(), and 0 is the own part.
-/// Its functions run on the engine's thread, unless they say otherwise.
+/// Each step is started for a whole round and awaited later, so that the steps of several rounds run
+/// at once. All functions run on the engine's thread.
 class Workspace {
  public:
   virtual ~Workspace() = default;
 
-  /// Starts to bring the own pieces into the output and the copy, and to find their changes.
-  virtual void find(const Round& round) = 0;
-  /// Waits for find(). Returns about how many bytes of weights encode() will have to describe.
-  virtual runtime::Task<std::size_t> found(const Round& round) = 0;
-  /// Writes the code of an own piece, and returns its length, or 0 if it travels whole. Any thread.
-  virtual std::size_t encode(const Round& round, std::size_t piece, std::byte* code) = 0;
-  /// Returns an own piece in host memory. It stays there until the slot is used again.
-  virtual runtime::Task<std::span<const std::byte>> whole(const Round& round,
-                                                          std::size_t piece) = 0;
+  /// Starts to bring the own pieces into the output and the copy, and to make their messages.
+  virtual void pack(const Round& round) = 0;
+  /// Waits for pack().
+  virtual runtime::Task<> packed(const Round& round) = 0;
+  /// Returns the code of an own piece in host memory, or the piece itself if that is no longer. It
+  /// stays there until the slot is used again.
+  virtual std::span<const std::byte> message(const Round& round, std::size_t piece) const = 0;
 
   /// Returns the host memory in which a piece or its code arrives from another host.
   virtual std::span<std::byte> inbox(const Round& round, std::size_t held, std::size_t piece) = 0;
-  /// Returns about how many bytes take() touches for a message of `bytes`.
-  virtual std::size_t cost_of_taking(std::size_t piece, std::size_t bytes) const = 0;
-  /// Takes the first `bytes` of an inbox. Error Protocol if they are no code. Any thread.
-  virtual void take(const Round& round, std::size_t held, std::size_t piece, std::size_t bytes) = 0;
-  /// Starts to bring what take() has got since the last apply() into the output and the copies.
-  virtual void apply(const Round& round) = 0;
-  /// Waits for find() and apply().
-  virtual runtime::Task<> applied(const Round& round) = 0;
-  /// Returns whether a piece has been applied, and has its owner's hash.
-  virtual bool is_right(const Round& round, std::size_t held, std::size_t piece) const = 0;
+  /// Starts to bring these pieces into the output and the copies. They must live until unpacked() or
+  /// drain() has returned. After unpacked() it may be called again for the round.
+  virtual void unpack(const Round& round, std::span<Received> pieces) = 0;
+  /// Waits for unpack(). Then its pieces have their outcomes.
+  virtual runtime::Task<> unpacked(const Round& round) = 0;
 
   /// Returns where the held pieces lie in this rank's outbox, if the Site has outboxes.
   virtual std::uint64_t offer(const Round& round) const = 0;
@@ -70,6 +79,8 @@ class Workspace {
   /// Waits for fetch().
   virtual runtime::Task<> fetched(const Round& round) = 0;
 
+  /// Frees the messages. Call it when all of them have left.
+  virtual void finish() = 0;
   /// Waits until nothing that it has started runs any more. Call it after a failure.
   virtual runtime::Task<> drain() = 0;
 };

@@ -12,6 +12,9 @@ namespace {
 
 namespace changes = compressors::changes;
 
+/// A part lies in its room at the offset from 16 bytes that it has in the output.
+constexpr std::size_t kMostSkew = 15;
+
 /// Returns the geometry of one rank, but for `most_held`.
 Geometry geometry_of(const std::vector<int>& host_ids, int rank, std::size_t round_limit) {
   const runtime::Hosts hosts(host_ids, rank);
@@ -34,7 +37,7 @@ Geometry geometry_of(const std::vector<int>& host_ids, int rank, std::size_t rou
 
 SlotLayout::SlotLayout(std::size_t bytes, std::size_t held, std::size_t near, std::size_t ranks)
     : pieces(changes::pieces_of(bytes)),
-      part_room(aligned_for_parts(changes::tiles_of(bytes) * changes::kRecordBytes)),
+      part_room(aligned_for_parts(bytes + kMostSkew)),
       fetches(held * pieces * kTaskBytes),
       rooms(aligned_for_parts(fetches + ranks * kFetchBytes)),
       end(rooms + (held + near) * part_room) {}
@@ -64,6 +67,7 @@ std::size_t Geometry::staging_bytes() const {
 
 Sizes Geometry::sizes(bool has_peer_access) const {
   Sizes all{.round_bytes = held * pieces_in_round() * changes::kPieceBytes,
+            .gpu_bytes = tally_bytes(),
             .pinned_bytes = staging_bytes() + changes::kPieceBytes};  // and Site::read_copy()
   if (has_neighbours && has_outboxes)
     (has_peer_access ? all.gpu_bytes : all.pinned_bytes) += outbox_bytes();

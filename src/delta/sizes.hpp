@@ -33,20 +33,23 @@ constexpr std::size_t aligned_for_parts(std::size_t bytes) noexcept {
 /// Where the buffers of one round lie in its slot, both in pinned memory and in the outbox.
 struct SlotLayout {
   /// The room for a kernel's task for one piece, and for one copy from a neighbour.
-  static constexpr std::size_t kTaskBytes = 304, kFetchBytes = 16;
+  static constexpr std::size_t kTaskBytes = 64, kFetchBytes = 16;
 
   /// A round has up to `bytes` of each part. `held`: the parts of this rank's share. `near`: the
   /// parts that travel inside the host as messages. `ranks`: of the group.
   SlotLayout(std::size_t bytes, std::size_t held, std::size_t near, std::size_t ranks);
 
   std::size_t pieces;      ///< of each part; a gpu::WeightPiece for each held piece comes first
-  std::size_t part_room;   ///< holds the records of a part, or its bytes at any alignment
+  std::size_t part_room;   ///< holds the messages of a part, or its bytes at any alignment
   std::size_t fetches;     ///< where the gpu::CopyEnds of the neighbours' parts lie
   std::size_t rooms, end;  ///< where the rooms of the held and then the near parts lie
 };
 
 /// The facts about one rank from which all its buffers follow.
 struct Geometry {
+  /// The GPU memory in which a kernel adds up its results for one piece.
+  static constexpr std::size_t kTallyBytes = 32;
+
   std::size_t ranks = 1, hosts = 1;  ///< of the group
   std::size_t held = 1;              ///< the parts of this rank's share
   std::size_t most_held = 1;         ///< the parts of the group's largest share
@@ -61,6 +64,7 @@ struct Geometry {
   /// Returns the size of an outbox, which is the same on all ranks.
   std::size_t outbox_bytes() const;
   std::size_t staging_bytes() const;
+  std::size_t tally_bytes() const noexcept { return held * pieces_in_round() * kTallyBytes; }
   /// Returns the sizes for an outbox that lies on the GPU, or else in pinned memory.
   Sizes sizes(bool has_peer_access) const;
 };

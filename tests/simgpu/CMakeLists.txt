@@ -15,6 +15,19 @@ target_link_libraries(simulator_test PRIVATE tersum_cuda simulated_nvml GTest::g
 add_test(NAME simgpu.simulator COMMAND simulator_test)
 set_tests_properties(simgpu.simulator PROPERTIES LABELS "gpu;choice" TIMEOUT 120)
 
+# The kernels that read other hosts' bytes, with their tests, under the address and undefined-behaviour sanitizers.
+set(kernels ${SIMGPU_REWRITTEN}/cuda/delta/changes.cu.cpp)
+set_source_files_properties(${kernels} PROPERTIES GENERATED ON COMPILE_OPTIONS "-iquote${SIMGPU_REWRITTEN};-w;-fno-strict-aliasing")
+add_executable(sanitized_changes_test ${kernels} ${tests}/cuda/delta/changes_test.cpp)
+set_target_properties(sanitized_changes_test PROPERTIES UNITY_BUILD OFF)
+target_link_libraries(sanitized_changes_test PRIVATE tersum_cuda tersum_test_main)
+target_compile_options(sanitized_changes_test PRIVATE -O1 -g1 -fsanitize=address,undefined -fno-sanitize-recover=all)
+target_link_options(sanitized_changes_test PRIVATE -fsanitize=address,undefined)
+add_test(NAME simgpu.sanitized_changes COMMAND sanitized_changes_test)
+# A kernel's threads are fibers, of whose stacks the sanitizer knows nothing.
+set_tests_properties(simgpu.sanitized_changes PROPERTIES LABELS "gpu;choice" TIMEOUT 300
+  ENVIRONMENT ASAN_OPTIONS=detect_stack_use_after_return=0:detect_leaks=0)
+
 # A copy of package and library with faults in them.
 set(planted ${CMAKE_CURRENT_BINARY_DIR}/planted)
 set(sources ${planted}/stream_mark.cpp ${planted}/peer_probe.cpp)
@@ -43,7 +56,7 @@ simgpu_planted(peers "peer access is trusted" "the results differ from a sound h
 
 add_custom_target(simgpu_tests)
 add_dependencies(simgpu_tests simulator_test cuda_test src_device_test simgpu_torch tersum tersum_planted tersum-run tersum-server
-  planted_test tersum-info tersum-plan)
+  planted_test sanitized_changes_test tersum-info tersum-plan)
 
 # simgpu_choice(<name> <parts> <variables> <command>...): those tests of a program that CI takes. The label gpu runs it whole.
 function(simgpu_choice name parts variables)

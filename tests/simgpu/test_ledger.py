@@ -1,20 +1,24 @@
 """What a sharded step may cost, by the counts of bench/torch/ledger.py."""
 
+import functools
 import importlib.util
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import tersum.torch
 import torch
+from tersum._tensors import add_rounded
 from tersum.torch._gradients.zero.partitioned import Partitioned
 
 sys.path.append(str(Path(__file__).parents[2] / "bench/torch"))
 from ledger_rank import Setup, in_shares, measure, pcie  # noqa: E402
 
 WIDTH = 256
-# In shares: PCIe for an unchanged gather and for a changed one.
-MOST = {"delta": (1.1, 2.3), "delta-gpu": (0.01, 0.25)}
+# In shares: the least PCIe for an unchanged gather and for a changed one, beside the link's bytes.
+# On two hosts, half of a pinned share is the rank's own, and is read only where it has changed.
+FLOORS = {"delta": (0.5, 2.0), "delta-gpu": (0.0, 0.0)}
 FSDP, ZERO = ["fsdp2", "fsdp1"], ["zero1", "zero2", "zero3"]
 
 
@@ -52,6 +56,9 @@ def known_amounts(rank):
     assert after.device_peak - before.device >= 1000
     assert (before.contexts, after.contexts) == (1, 2)
     assert after.waits - before.waits >= 3
+    there.neg_().neg_()
+    torch.simgpu.synchronize()
+    assert torch.simgpu.ledger().launches - after.launches == 2
 
 
 def test_the_ledger_counts_known_amounts(job):
@@ -64,24 +71,23 @@ def weights_in_shares(rank, entries):
         setup = Setup(entry, "lean", 2, WIDTH * (2 if gpus == 4 else 1))
         dense = measure(setup, rank.device)
         share = setup.model_bytes / gpus
-        for way, (unchanged, changed) in MOST.items():
+        for way, (unchanged, changed) in FLOORS.items():
             counts = measure(setup._replace(way=way), rank.device)
             found, step = in_shares(counts, dense, setup, gpus), counts["changed"]
             what = entry, way, found, step
             # The lower bounds show that the simulation sees what the kernels move.
-            assert (way == "delta") <= found["unchanged"] <= unchanged, what
-            assert 0.05 + 1.9 * (way == "delta") < found["changed"] <= changed, what
-            assert 0.05 < found["cpu"] <= 0.25, what
+            assert unchanged < found["unchanged"] <= unchanged + 0.01, what
+            assert changed + 0.01 < found["changed"] <= changed + 0.05, what
+            assert found["cpu"] == 0, what
             assert step["contexts"] == 1, what
             inside = step["between_devices"] - dense["changed"]["between_devices"]
             assert inside == pytest.approx(step["gathered"] * (gpus - 1) / gpus, abs=0.02 * share)
             assert step["waits"] <= dense["changed"]["waits"] + 1, what
         lora = setup._replace(way="delta", lora=True, width=512)
-        read = torch.tensor(
-            measure(lora, rank.device, is_short=True)["changed"]["cpu_bytes"], device=rank.device
-        )
-        torch.distributed.all_reduce(read, torch.distributed.ReduceOp.MAX)
-        assert 0 < read < lora.model_bytes / gpus / 50, entry
+        step = measure(lora, rank.device, is_short=True)["changed"]
+        assert step["cpu_bytes"] == 0, entry
+        if entry not in ("zero1", "zero2"):  # These gather only the adapters.
+            assert 0.5 < pcie(step) / (step["gathered"] / gpus) <= 0.6, (entry, step)
 
 
 @pytest.mark.soak(only=["*-2x1", "*-2x4"])
@@ -107,7 +113,7 @@ def memory_beside_the_share(rank, entries):
                 ours = measure(setup._replace(way=way), rank.device, is_short=True)["changed"]
                 ours[place] -= setup.model_bytes / gpus
                 extra[way, layers] = [ours[name] - plain[name] for name in ("pinned", "gpu")]
-        for way in MOST:
+        for way in FLOORS:
             grown = [more - less for less, more in zip(extra[way, small], extra[way, large])]
             # The model has grown by 12 MiB. Timing decides about a page or two of 2 MiB in a pool.
             assert max(grown) <= (4 << 20) + (64 << 10), (entry, way, extra)
@@ -194,3 +200,49 @@ def fine_tuning(rank):
 def test_a_llama_fine_tunes_on_two_hosts_of_two_gpus(job):
     pytest.importorskip("transformers")
     run(job, fine_tuning, 2)
+
+
+def launches_of(work):
+    torch.simgpu.synchronize()
+    before = torch.simgpu.ledger().launches
+    work()
+    torch.simgpu.synchronize()
+    return torch.simgpu.ledger().launches - before
+
+
+def launches_for_a_layer(rank):
+    import llm
+
+    options, counts = llm.parse("fsdp --size 0 --batch 1 --length 8 --rate 1e-5".split()), {}
+    for is_ours in False, True:
+        for layers in 1, 2:
+            with mock.patch.dict(llm.SIZES, {"0": (128, 256, layers, 500)}):
+                training = llm.Training("fsdp", rank.device, options)
+            if is_ours:
+                reducer = tersum.torch.compress(training.model, "preset:lean", weights="delta")
+                training.step()
+            training.step()
+            counts[is_ours, layers] = launches_of(training.step)
+            if is_ours:
+                reducer.close()
+    ours, plain = (counts[one, 2] - counts[one, 1] for one in (True, False))
+    print(f"launches for a layer: {ours}, and {plain} without Tersum", file=sys.stderr)
+    assert 4 < ours - plain <= 120, counts
+
+
+def test_we_launch_at_most_120_kernels_for_a_layer_of_a_llama(job):
+    pytest.importorskip("transformers")
+    # A layer's gradients then take as many slices as those of a model of 1.1 B take by default.
+    run(job, launches_for_a_layer, 1, TERSUM_DEVICE_SLICE_BYTES="64K")
+
+
+def rounded_sums(rank):
+    for kept, added, most in (torch.float32, torch.bfloat16, 1), (torch.bfloat16, torch.float32, 4):
+        total, values = torch.randn(2100, 2048).to(kept), torch.randn(2100, 2048).to(added)
+        there, more = total.to(rank.device), values.to(rank.device)
+        assert 0 < launches_of(functools.partial(add_rounded, there, more)) <= most
+        assert torch.equal(there.cpu(), total + values.to(kept))
+
+
+def test_a_large_gradient_is_rounded_and_added_by_a_few_kernels(job):
+    job(rounded_sums, ranks=1, backend=None)

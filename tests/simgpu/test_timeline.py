@@ -1,5 +1,6 @@
 """A timeline of FSDP2 with delta shows the changes of several modules on their way at once."""
 
+import collections
 import json
 
 import pytest
@@ -9,6 +10,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
+STEPS = {"finding and packing", "waiting for the link", "unpacking and applying"}
 WIDTH = 1200  # With rounds of 1 MiB, a layer takes six of the eight slots, as one of a 1.1 B model.
 
 
@@ -44,3 +46,10 @@ def test_the_changes_of_two_modules_travel_at_once(job, device, tmp_path):
     assert len(spans) == 8
     assert not any(overlaps[:4])  # The first pass only learns the order.
     assert any(overlaps[4:])
+    steps = collections.Counter()
+    for one in events:
+        if one["name"] in STEPS and one["pid"] == 0:
+            assert any(begin - 1 <= one["ts"] <= end + 1 - one["dur"] for begin, end in spans)
+            steps[one["name"]] += one["dur"]
+    assert set(steps) == STEPS
+    assert sum(steps.values()) <= sum(end - begin + 1 for begin, end in spans)

@@ -92,6 +92,9 @@ std::unique_ptr<Transport> make_faulty_transport(std::unique_ptr<Transport> inne
 void FaultyTransport::post_send(int peer, const Envelope& envelope, ConstBuffer buffer,
                                 Request& request) {
   if (plan_.on_send) plan_.on_send(peer, buffer.bytes);
+  if (plan_.damages)
+    buffer.bytes =
+        plan_.damages({static_cast<std::byte*>(const_cast<void*>(buffer.data)), buffer.bytes});
   check_peer(peer, static_cast<int>(sent_.size()));
   const std::uint64_t message = ++sent_[static_cast<std::size_t>(peer)];
   if (++messages_ == plan_.silent_from) silent_ = true;

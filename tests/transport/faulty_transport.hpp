@@ -5,6 +5,7 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
+#include <span>
 #include <vector>
 
 #include "transport/base/transport.hpp"
@@ -40,6 +41,8 @@ struct FaultPlan {
 
   /// Hears of each message that this rank posts.
   std::function<void(int peer, std::size_t bytes)> on_send = {};
+  /// May change a message in its sender's memory, and returns how many of its bytes are sent.
+  std::function<std::size_t(std::span<std::byte> message)> damages = {};
   /// Holds a message back for as long as it returns true. Other messages overtake that one.
   std::function<bool(int peer, std::size_t bytes)> holds = {};
 };

@@ -51,12 +51,14 @@ std::shared_ptr<T> freed_outside_engines(std::unique_ptr<T> object) {
 struct Share {
   Share(DeltaPlace place, std::size_t count, std::size_t bytes) {
     const std::size_t stride = aligned_for_parts(bytes), total = count * stride;
-    if (place == DeltaPlace::Device)
+    if (place == DeltaPlace::Device) {
       on_device = gpu::DeviceBuffer(total);
-    else
-      pinned.emplace(total);
-    std::byte* const data = pinned ? pinned->for_kernels(pinned->bytes().data()) : on_device.data();
-    copies = {{data, total}, bytes, stride};
+      copies = {{on_device.data(), total}, bytes, stride};
+      return;
+    }
+    pinned.emplace(total + gpu::WeightPiece::tiles_of(bytes) * sizeof(changes::Hash));
+    std::byte* const data = pinned->for_kernels(pinned->bytes().data());
+    copies = {{data, total}, bytes, stride, reinterpret_cast<changes::Hash*>(data + total)};
   }
 
   std::optional<PinnedPages> pinned;
@@ -137,6 +139,11 @@ DeviceSite::DeviceSite(const CommunicatorState& state, const DeltaMemory& memory
                                         runtime::PeerOutbox::Use::Exclusive);
   geometry_.has_outboxes = outbox_ != nullptr;
   staging_.emplace(geometry_.staging_bytes());
+  tallies_ = gpu::DeviceBuffer(geometry_.tally_bytes());
+  // New pages hold zeros, and a kernel never waits behind the copies of other streams.
+  gpu::copy_by_kernel(packs_, tallies_.data(), staging_->for_kernels(staging_->bytes().data()),
+                      tallies_.bytes());
+  packs_.synchronize();
 }
 
 Sizes DeviceSite::sizes() const {
@@ -183,9 +190,9 @@ runtime::Task<> DeviceSite::read_copy(runtime::Operation& op, const std::byte* k
     std::byte* const buffer = read_buffer_.bytes().data();
     {
       const gpu::DeviceGuard guard(device_);
-      gpu::copy_by_kernel(changes_, read_buffer_.for_kernels(buffer), kept, to.size());
+      gpu::copy_by_kernel(packs_, read_buffer_.for_kernels(buffer), kept, to.size());
     }
-    runtime::StreamEvent copied(engine_, device_, changes_);
+    runtime::StreamEvent copied(engine_, device_, packs_);
     auto copying = copied.in(op);
     co_await copying;
     std::memcpy(to.data(), buffer, to.size());

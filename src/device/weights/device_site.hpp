@@ -61,8 +61,10 @@ class DeviceSite final : public Site {
   const int device_;
   const DeltaPlace place_;
   Geometry geometry_;
-  // One stream is busy with PCIe while the other one reads the neighbours' outboxes.
-  gpu::Stream changes_{gpu::StreamPriority::High}, fetches_{gpu::StreamPriority::High};
+  // The rounds of a call are in different steps at once, so each step has its stream.
+  gpu::Stream packs_{gpu::StreamPriority::High}, unpacks_{gpu::StreamPriority::High},
+      fetches_{gpu::StreamPriority::High};
+  gpu::DeviceBuffer tallies_;  ///< one for each held piece of a round; the own ones come first
   std::shared_ptr<runtime::PeerOutbox> outbox_;
   std::optional<PinnedPages> staging_;
   std::size_t next_room_ = 0;

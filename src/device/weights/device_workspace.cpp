@@ -1,10 +1,8 @@
-// One call of a DeltaGather on a GPU. Kernels pass over the weights. The CPU sees the summaries and
-// the records of changed tiles, and whole pieces only if those have to cross the link.
-// A round launches one kernel to find, one to apply and one to fetch. Each reads its tasks from the
+// One call of a DeltaGather on a GPU. Kernels pass over the weights, and write and read the link's
+// bytes in pinned memory. The CPU only learns how long a code is, and whether it was right.
+// A round launches one kernel to pack, one to unpack and one to fetch. Each reads its tasks from the
 // round's slot, so neither the launches nor their parameters grow with the ranks.
-#include <algorithm>
 #include <array>
-#include <bit>
 #include <memory>
 #include <optional>
 #include <utility>
@@ -12,13 +10,13 @@
 
 #include "cuda/core/kernel_copy.hpp"
 #include "cuda/delta/changes.hpp"
-#include "src/delta/coder.hpp"
 #include "src/device/streams/stream_event.hpp"
 #include "src/device/weights/device_site.hpp"
 
 namespace tersum::delta {
 
 static_assert(sizeof(gpu::WeightPiece) == SlotLayout::kTaskBytes);
+static_assert(sizeof(gpu::PieceTally) == Geometry::kTallyBytes);
 static_assert(sizeof(gpu::CopyEnds) == SlotLayout::kFetchBytes);
 
 class DeviceWorkspace final : public Workspace {
@@ -28,115 +26,77 @@ class DeviceWorkspace final : public Workspace {
         context_(context),
         call_(context.call),
         held_(context.memory.held()),
-        layout_(site.geometry_.layout_for(call_.bytes)) {}
+        layout_(site.geometry_.layout_for(call_.bytes)),
+        search_(search_for(context)) {}
 
-  void find(const Round& round) override {
+  void pack(const Round& round) override {
     Slot& slot = slots_[round.slot] = {};
-    slot.pieces.resize(held_.size() * layout_.pieces);
     gpu::WeightBatch batch = batch_of(round, 0);
+    batch.is_slow = batch.is_slow || search_ == Search::None;
+    compressors::changes::Hash* const hashes = context_.copies ? context_.copies->hashes : nullptr;
     for (const std::size_t piece : round.pieces()) {
-      gpu::WeightPiece::Task task = task_of(round, 0, piece, !context_.sends_changes);
+      gpu::WeightPiece task = task_of(round, 0, piece);
       task.input = call_.input + piece * kPieceBytes;
+      task.search = search_;
+      if (hashes != nullptr) task.hashes = hashes + gpu::WeightPiece::tiles_of(piece * kPieceBytes);
       if (task.output == task.input) task.output = nullptr;
-      if (context_.memory.deputies().empty()) task.records = nullptr;
-      state_of(round, 0, piece).form = task.is_whole ? Form::Whole : Form::Changes;
-      add(batch, round, 0, task);
+      if (context_.memory.deputies().empty()) task.message = nullptr;
+      table_of(round, 0)[batch.count++] = task;
     }
     const gpu::DeviceGuard guard(site_.device_);
-    gpu::find_changes(site_.changes_, batch);
-    slot.found = slot.applied = mark(site_.changes_);
+    gpu::pack_changes(site_.packs_, batch);
+    slot.packed = mark(site_.packs_);
   }
 
-  runtime::Task<std::size_t> found(const Round& round) override {
-    runtime::Task<> waiting = await(slots_[round.slot].found);
-    co_await waiting;
-    if (!context_.sends_changes) co_return 0;
-    std::size_t tiles = 0;
-    for (const std::size_t piece : round.pieces()) {
-      Summary& summary = state_of(round, 0, piece).summary;
-      summary = table_of(round, 0)[piece - round.first].summary();
-      for (const std::uint32_t bits : summary.tiles)
-        tiles += static_cast<std::size_t>(std::popcount(bits));
-    }
-    co_return compressors::changes::kTileBytes* tiles;
+  runtime::Task<> packed(const Round& round) override {
+    Slot& slot = slots_[round.slot];
+    runtime::Task<> packing = await(slot.packed);
+    co_await packing;
+    for (std::size_t i = 0; i < round.size(); ++i)
+      slot.code_bytes.push_back(table_of(round, 0)[i].message_bytes);
+    if (search_ == Search::None) co_return;
+    runtime::Task<> staging = await(stage_whole_pieces(round));
+    co_await staging;
   }
 
-  std::size_t encode(const Round& round, std::size_t piece, std::byte* code) override {
-    if (!context_.sends_changes) return 0;
-    Coder& coder = Coder::of_this_thread();
-    const auto room = inbox(round, 0, piece);
-    Piece& state = state_of(round, 0, piece);
-    const std::size_t bytes = coder.encode_records(state.summary, room.data(), room.size(), code);
-    if (bytes == 0) state.form = Form::Missing;
-    context_.memory.count_cpu(coder.unpacked_bytes());
-    return bytes;
-  }
-
-  runtime::Task<std::span<const std::byte>> whole(const Round& round, std::size_t piece) override {
-    const auto room = inbox(round, 0, piece);
-    context_.memory.count_cpu(room.size());
-    if (state_of(round, 0, piece).form == Form::Whole) co_return room;
-    state_of(round, 0, piece).form = Form::Missing;
-    stage_missing(round);
-    runtime::Task<> waiting = await(mark(site_.changes_));
-    co_await waiting;
-    co_return room;
+  std::span<const std::byte> message(const Round& round, std::size_t piece) const override {
+    const std::size_t code = slots_[round.slot].code_bytes[piece - round.first];
+    return {staged_piece(round, 0, piece), code > 0 ? code : call_.length_of(piece)};
   }
 
   std::span<std::byte> inbox(const Round& round, std::size_t held, std::size_t piece) override {
-    std::byte* const room = site_.staging_->bytes().data() + room_of(round, held);
-    return {room + (piece - round.first) * gpu::WeightPiece::kRoom, call_.length_of(piece)};
+    return {staged_piece(round, held, piece), call_.length_of(piece)};
   }
 
-  std::size_t cost_of_taking(std::size_t piece, std::size_t bytes) const override {
-    const bool has_frames = bytes > sizeof(Hash) && bytes < call_.length_of(piece);
-    return has_frames ? call_.length_of(piece) : 0;
-  }
-
-  void take(const Round& round, std::size_t held, std::size_t piece, std::size_t bytes) override {
-    const auto room = inbox(round, held, piece);
-    Piece& state = state_of(round, held, piece);
-    if (bytes == room.size()) {
-      state = {Form::Whole};
-      return context_.memory.count_cpu(bytes);
-    }
-    Coder& coder = Coder::of_this_thread();
-    state = {Form::Changes, coder.decode_records(room.first(bytes), room.size(), room.data())};
-    context_.memory.count_cpu(coder.unpacked_bytes());
-  }
-
-  /// It writes over the tasks of the round's last apply(), so applied() must have returned for that.
-  void apply(const Round& round) override {
+  void unpack(const Round& round, std::span<Received> pieces) override {
     Slot& slot = slots_[round.slot];
+    if (pieces.empty()) return;
     gpu::WeightBatch batch = batch_of(round, 1);
-    for (std::size_t held = 1; held < held_.size(); ++held) {
-      for (const std::size_t piece : round.pieces()) {
-        Piece& state = state_of(round, held, piece);
-        if (state.form == Form::Missing || std::exchange(state.is_applied, true)) continue;
-        const auto task = task_of(round, held, piece, state.form == Form::Whole);
-        add(batch, round, 1, task).set_tiles(state.summary);
-        slot.applying.push_back(&state);
-      }
+    for (const Received& one : pieces) {
+      gpu::WeightPiece task = task_of(round, one.held, one.piece);
+      task.message_bytes = static_cast<std::uint32_t>(one.bytes);
+      batch.is_slow = batch.is_slow || task.message_bytes == task.bytes;
+      table_of(round, 1)[batch.count++] = task;
     }
-    if (batch.count == 0) return;
+    slot.unpacking = pieces;
     const gpu::DeviceGuard guard(site_.device_);
-    gpu::apply_changes(site_.changes_, batch);
-    slot.applied = mark(site_.changes_);
+    gpu::unpack_changes(site_.unpacks_, batch);
+    slot.unpacked = mark(site_.unpacks_);
   }
 
-  runtime::Task<> applied(const Round& round) override {
+  runtime::Task<> unpacked(const Round& round) override {
+    using Verdict = gpu::WeightPiece::Verdict;
     Slot& slot = slots_[round.slot];
-    runtime::Task<> waiting = await(slot.applied);
+    runtime::Task<> waiting = await(slot.unpacked);
     co_await waiting;
     const gpu::WeightPiece* result = table_of(round, 1);
-    for (Piece* const state : std::exchange(slot.applying, {})) {
-      const Hash hash = result++->summary().hash;
-      state->is_right = state->form == Form::Whole || state->summary.hash == hash;
+    for (Received& one : std::exchange(slot.unpacking, {})) {
+      const Verdict verdict = result++->verdict;
+      if (verdict == Verdict::Right || one.bytes == call_.length_of(one.piece))
+        one.outcome = Received::Outcome::Right;
+      else if (verdict == Verdict::Malformed)
+        one.outcome = Received::Outcome::Malformed;
     }
-  }
-
-  bool is_right(const Round& round, std::size_t held, std::size_t piece) const override {
-    return slots_[round.slot].pieces[index_of(round, held, piece)].is_right;
   }
 
   std::uint64_t offer(const Round& round) const override { return room_of(round, 0); }
@@ -167,39 +127,32 @@ class DeviceWorkspace final : public Workspace {
 
   runtime::Task<> fetched(const Round& round) override { return await(slots_[round.slot].fetched); }
 
+  void finish() override {}
   runtime::Task<> drain() override {
-    for (const gpu::Stream* stream : {&site_.changes_, &site_.fetches_}) {
+    for (const gpu::Stream* stream : {&site_.packs_, &site_.unpacks_, &site_.fetches_}) {
       runtime::Task<> waiting = await(mark(*stream));
       co_await waiting;
     }
   }
 
  private:
-  using Hash = compressors::changes::Hash;
+  using Search = gpu::WeightPiece::Search;
   using Mark = std::optional<runtime::StreamMark>;
-
-  /// What a piece's room in pinned memory holds.
-  enum class Form : std::uint8_t { Missing, Whole, Changes };
-
-  struct Piece {
-    Form form = Form::Missing;
-    Summary summary{};  ///< as its owner has found it
-    bool is_applied = false, is_right = false;
-  };
+  static constexpr std::size_t kPieceBytes = compressors::changes::kPieceBytes;
 
   struct Slot {
-    std::vector<Piece> pieces;
-    std::vector<Piece*> applying;             ///< in the order of the running kernel's tasks
+    std::vector<std::size_t> code_bytes;      ///< of the own pieces; 0 for a whole one
+    std::span<Received> unpacking;            ///< in the order of the running kernel's tasks
     std::size_t neighbours = 0, fetches = 0;  ///< that fetch() has collected
-    Mark found, applied, fetched;
+    Mark packed, unpacked, fetched;
   };
 
-  std::size_t index_of(const Round& round, std::size_t held, std::size_t piece) const {
-    return held * layout_.pieces + piece - round.first;
+  static Search search_for(const Context& context) {
+    if (!context.sends_changes) return Search::None;
+    return context.copies->hashes != nullptr && context.trusts_own_copy ? Search::ByHashes
+                                                                        : Search::Compare;
   }
-  Piece& state_of(const Round& round, std::size_t held, std::size_t piece) {
-    return slots_[round.slot].pieces[index_of(round, held, piece)];
-  }
+
   template <class T>
   T* staged(std::size_t offset) const {
     return reinterpret_cast<T*>(site_.staging_->bytes().data() + offset);
@@ -216,6 +169,9 @@ class DeviceWorkspace final : public Workspace {
   std::size_t room_of(const Round& round, std::size_t part) const {
     return slot_of(round) + layout_.rooms + part * layout_.part_room;
   }
+  std::byte* staged_piece(const Round& round, std::size_t held, std::size_t piece) const {
+    return staged<std::byte>(room_of(round, held) + (piece - round.first) * kPieceBytes);
+  }
   /// Returns the room for the tasks of the parts from `held` on.
   gpu::WeightPiece* table_of(const Round& round, std::size_t held) const {
     return staged<gpu::WeightPiece>(slot_of(round)) + held * layout_.pieces;
@@ -230,14 +186,12 @@ class DeviceWorkspace final : public Workspace {
            skew_of(owner);
   }
 
-  gpu::WeightPiece::Task task_of(const Round& round, std::size_t held, std::size_t piece,
-                                 bool is_whole) {
+  gpu::WeightPiece task_of(const Round& round, std::size_t held, std::size_t piece) {
     const int owner = held_[held];
-    gpu::WeightPiece::Task task{};
+    gpu::WeightPiece task;
     task.bytes = static_cast<std::uint32_t>(call_.length_of(piece));
-    task.is_whole = is_whole;
     task.output = call_.place_of(owner, piece);
-    task.records = for_kernels(inbox(round, held, piece));
+    task.message = for_kernels(inbox(round, held, piece));
     if (context_.copies != nullptr) task.share = context_.copies->part(held) + piece * kPieceBytes;
     if (context_.memory.neighbours().empty()) return task;
     task.outbox = site_.outbox_ ? in_outbox(context_.op.rank(), offer(round), held, owner) +
@@ -251,31 +205,26 @@ class DeviceWorkspace final : public Workspace {
     const bool offers_over_pcie = !context_.memory.neighbours().empty() &&
                                   (!site_.outbox_ || !site_.outbox_->has_peer_access());
     return {.pieces = for_kernels(table_of(round, held)),
+            .tallies = site_.tallies_.as<gpu::PieceTally>() + held * site_.pieces_in_round(),
             .longest = call_.length_of(round.first),
             .is_slow = site_.place_ == DeltaPlace::Pinned || offers_over_pcie};
   }
 
-  /// Adds a task to batch_of(round, held).
-  gpu::WeightPiece& add(gpu::WeightBatch& batch, const Round& round, std::size_t held,
-                        const gpu::WeightPiece::Task& task) const {
-    batch.is_slow = batch.is_slow || task.is_whole;
-    return table_of(round, held)[batch.count++] = {.task = task};
-  }
-
-  /// Starts to copy all own pieces of the round that have to travel whole into their rooms.
-  void stage_missing(const Round& round) {
+  /// Starts to copy the own pieces that have got no code into their rooms, if there are any.
+  Mark stage_whole_pieces(const Round& round) {
     gpu::WeightBatch batch = batch_of(round, 0);
+    batch.is_slow = true;
     for (const std::size_t piece : round.pieces()) {
-      Form& form = state_of(round, 0, piece).form;
-      if (form != Form::Missing) continue;
-      form = Form::Whole;
-      gpu::WeightPiece::Task task = task_of(round, 0, piece, true);
-      task.input = call_.input + piece * kPieceBytes;
-      task.share = task.output = task.outbox = nullptr;
-      add(batch, round, 0, task);
+      if (slots_[round.slot].code_bytes[piece - round.first] > 0) continue;
+      table_of(round, 0)[batch.count++] = {
+          .input = call_.input + piece * kPieceBytes,
+          .message = for_kernels(inbox(round, 0, piece)),
+          .bytes = static_cast<std::uint32_t>(call_.length_of(piece))};
     }
+    if (batch.count == 0) return std::nullopt;
     const gpu::DeviceGuard guard(site_.device_);
-    gpu::find_changes(site_.changes_, batch);
+    gpu::pack_changes(site_.packs_, batch);
+    return mark(site_.packs_);
   }
 
   Mark mark(const gpu::Stream& stream) const { return runtime::StreamMark(site_.device_, stream); }
@@ -293,6 +242,7 @@ class DeviceWorkspace final : public Workspace {
   const Call& call_;
   const std::vector<int>& held_;
   const SlotLayout layout_;
+  const Search search_;
   std::array<Slot, Round::kSlots> slots_;
 };
 

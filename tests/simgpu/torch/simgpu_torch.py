@@ -109,6 +109,7 @@ class Ledger(NamedTuple):
     device_peak: int
     contexts: int
     waits: int
+    launches: int  # of kernels, also those of PyTorch's operators
 
 
 def ledger(reset_peaks=False):

@@ -105,7 +105,10 @@ TEST_F(DeltaCode, SpendsOneBitOnATileWithoutChanges) {
   for (const std::size_t at : {std::size_t{2047}, std::size_t{2048}, std::size_t{500'000}})
     now[at] ^= std::byte{1};
   const Bytes code = code_of(now, before);
-  EXPECT_EQ(coder_.unpacked_bytes(), 512 / 8 + 3 * (128 + 2));
+  // The first frame has the tiles' bits and their masks. Its header gives their size less 256.
+  std::uint16_t size = 0;
+  std::memcpy(&size, &code.at(16 + 5), sizeof(size));
+  EXPECT_EQ(size + 256, 512 / 8 + 3 * 128);
   EXPECT_TRUE(coder_.decode(code, copy.data(), piece) && piece == now);
 }
 

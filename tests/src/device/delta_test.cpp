@@ -1,9 +1,10 @@
-// A DeltaGather for tensors on GPUs: kernels find and apply the changes.
+// A DeltaGather for tensors on GPUs: kernels pack and unpack the changes.
 #include <array>
 #include <random>
 
 #include "cuda/core/kernel_copy.hpp"
-#include "cuda/delta/changes.hpp"
+#include "cuda/delta/updates.hpp"
+#include "harness/marks.hpp"
 #include "src/delta/coder.hpp"
 #include "src/delta/site.hpp"
 #include "src/device_support.hpp"
@@ -54,51 +55,6 @@ class DeviceDelta : public ::testing::Test {
   }
 };
 
-TEST_F(DeviceDelta, KernelsGiveTheCodeOfTheCpuAtEveryAlignment) {
-  delta::Coder& coder = delta::Coder::of_this_thread();
-  const gpu::PinnedBuffer records(gpu::WeightPiece::kRoom), table(sizeof(gpu::WeightPiece));
-  for (const std::size_t size : {300u, 2048u, 2049u, 8191u, 140'008u}) {
-    for (const auto& [rarity, skew] :
-         {std::pair<std::size_t, std::size_t>{1, 0}, {20, 2}, {20, 7}, {5000, 0}}) {
-      SCOPED_TRACE(std::to_string(size) + " bytes, rarity " + std::to_string(rarity));
-      const Weights before = random_weights(size, size);
-      Weights now = before, copy = before, right(size), code(size);
-      move_weights(now, rarity, 1);
-      right.resize(coder.encode(now, copy.data(), right.data()));
-      ASSERT_FALSE(right.empty());
-
-      const gpu::DeviceBuffer input(size + skew), share(size), output(size + skew);
-      const gpu::WeightPiece::Task task{.input = input.data() + skew,
-                                        .share = share.data(),
-                                        .output = output.data() + skew,
-                                        .outbox = nullptr,
-                                        .records = records.data(),
-                                        .bytes = static_cast<std::uint32_t>(size),
-                                        .is_whole = false};
-      const auto run_with = [&](const delta::Summary& given, const auto& kernel) {
-        gpu::WeightPiece& piece = *table.as<gpu::WeightPiece>() = {.task = task};
-        piece.set_tiles(given);
-        copy_weights(task.share, before.data(), size);
-        copy_weights(task.output, before.data(), size);
-        kernel({}, {&piece, 1, size});
-        gpu::check(cudaDeviceSynchronize(), "cudaDeviceSynchronize");
-        EXPECT_TRUE(read_weights(task.share, size) == now);
-        EXPECT_TRUE(read_weights(task.output, size) == now);
-        return piece.summary();
-      };
-      copy_weights(input.data() + skew, now.data(), size);
-      const auto found = run_with({}, gpu::find_changes);
-      code.resize(coder.encode_records(found, records.data(), size, code.data()));
-      EXPECT_TRUE(code == right);
-
-      std::memset(records.data(), 0xff, records.bytes());
-      delta::Summary decoded = coder.decode_records(right, size, records.data());
-      const auto hash = std::exchange(decoded.hash, {});
-      EXPECT_TRUE(run_with(decoded, gpu::apply_changes).hash == hash);
-    }
-  }
-}
-
 TEST_F(DeviceDelta, OneKernelMakesManyCopiesAtEveryAlignment) {
   // Blocks that take several copies, blocks that end inside a copy, and a single short copy.
   for (const auto& [count, bytes] :
@@ -131,8 +87,8 @@ Config short_rounds() {
 /// Ranks on hosts, each with weights of its own on a GPU. Odd ranks gather in place.
 struct GpuJob {
   GpuJob(const std::string& hosts, DeltaPlace place, std::size_t bytes,
-         const Config& config = short_rounds())
-      : world(make_hosts(hosts, config)), gathers(hosts.size()) {
+         const Config& config = short_rounds(), const TransportDecorator& decorate = {})
+      : world(make_hosts(hosts, config, decorate)), gathers(hosts.size()) {
     each_rank(static_cast<int>(hosts.size()), [&](int rank) {
       const auto r = static_cast<std::size_t>(rank);
       use_gpu_of(r);
@@ -208,7 +164,7 @@ struct GpuJob {
   std::uint64_t seed = 0;
 };
 
-TEST_F(DeviceDelta, SendsOnlyChangesAndTheCpuSeesLittleMore) {
+TEST_F(DeviceDelta, SendsOnlyChangesAndTheCpuSeesNoWeights) {
   constexpr std::size_t kBytes = 300'001;
   for (const DeltaPlace place : {DeltaPlace::Pinned, DeltaPlace::Device}) {
     for (const auto& [hosts, count] :
@@ -217,20 +173,109 @@ TEST_F(DeviceDelta, SendsOnlyChangesAndTheCpuSeesLittleMore) {
       GpuJob job(hosts, place, kBytes);
       const std::size_t crossings = hosts.size() * (count - 1);
       EXPECT_EQ(job.gather(), crossings * (kBytes + 1));
-      const std::uint64_t seen = job.gathers[0].cpu_bytes();
       EXPECT_EQ(job.gather(), crossings * (16 + 1));
       job.step();
       EXPECT_LE(job.gather(), crossings * kBytes / 30);
-      if (job.gathers[0].memory()->site().has_outboxes() || hosts == "ab") {
-        const std::size_t share = job.gathers[0].memory()->held().size() * kBytes;
-        EXPECT_LT(job.gathers[0].cpu_bytes() - seen, share / 8);
-      }
       job.resize(kBytes);  // as after a checkpoint of another model
       EXPECT_EQ(job.gather(), crossings * (kBytes + 1));
       EXPECT_EQ(job.gather(), crossings * (16 + 1));
       EXPECT_EQ(job.sum(&DeltaStatistics::mended_pieces), 0u);
+      if (job.gathers[0].memory()->site().has_outboxes() || hosts == "ab") {
+        EXPECT_EQ(job.gathers[0].cpu_bytes(), 0u);
+      }
     }
   }
+}
+
+TEST_F(DeviceDelta, SendsAtMostATenthMoreThanTheCoderForCpus) {
+  GpuJob job("ab", DeltaPlace::Device, kPieceBytes);
+  for (const auto& [size, is_bf16] : {std::pair(1e-6f, true),
+                                      {1e-5f, true},
+                                      {1e-4f, true},
+                                      {1e-3f, true},
+                                      {1e-6f, false},
+                                      {1e-3f, false}}) {
+    gpu::test::Update update = gpu::test::update_of(kPieceBytes, size, is_bf16);
+    job.parts[0] = update.before;
+    job.gather();
+    job.parts[0] = update.now;
+    Weights code(kPieceBytes);
+    const std::size_t on_cpu =
+        delta::Coder::of_this_thread().encode(update.now, update.before.data(), code.data());
+    const std::uint64_t sent = job.gather();
+    EXPECT_LE(sent, on_cpu * 11 / 10) << size << (is_bf16 ? " in bf16" : " in fp32");
+  }
+}
+
+class DeviceDeltaOnHosts : public DeviceDelta, public ::testing::WithParamInterface<std::string> {};
+
+MARK_BUT(kSoak, "abcdefghijklmnop", "aabbcc");
+TEST_P(DeviceDeltaOnHosts, KeepsEveryBitFromNoChangeToAll) {
+  constexpr std::size_t kBytes = 9002;  // The parts lie at every even offset from 16 bytes.
+  for (const DeltaPlace place : {DeltaPlace::Pinned, DeltaPlace::Device}) {
+    GpuJob job(GetParam(), place, kBytes);
+    const std::size_t crossings = GetParam().size() * std::size_t(GetParam().back() - 'a');
+    job.gather();
+    EXPECT_EQ(job.gather(), crossings * 17);
+    for (std::size_t r = 0; r < job.parts.size(); ++r)
+      if (r % 4 != 3) move_weights(job.parts[r], std::array{1u, 20u, 900u}[r % 4], r);
+    EXPECT_LT(job.gather(), crossings * kBytes / 4);
+    job.resize(kBytes);
+    EXPECT_EQ(job.gather(), crossings * (kBytes + 1));
+    EXPECT_EQ(job.sum(&DeltaStatistics::mended_pieces), 0u);
+  }
+}
+
+INSTANTIATE_TEST_SUITE_P(, DeviceDeltaOnHosts,
+                         ::testing::Values("abcdefghijklmnop", "aabbcc", "aabbccddeeffgghh",
+                                           "aabbccddeeffgghhiijjkkllmmnnoopp"),
+                         [](const auto& one) { return one.param; });
+
+TEST_F(DeviceDelta, ADamagedCodeGivesAnErrorOrComesAgainWhole) {
+  enum Damage { kNone, kInsideTheHash, kLastWord, kEntry, kAllButTheHash };
+  const auto damage = std::make_shared<std::atomic<Damage>>(kNone);
+  GpuJob job("ab", DeltaPlace::Pinned, 9000, short_rounds(), [&](int rank, auto inner) {
+    transport::FaultPlan plan;
+    plan.damages = [damage, rank](std::span<std::byte> message) -> std::size_t {
+      const bool is_code = rank == 0 && message.size() > 200 && message.size() < 1000;
+      const Damage now = is_code ? damage->exchange(kNone) : kNone;
+      if (now == kEntry) message[17] = std::byte{0xff};
+      return std::array<std::size_t, 5>{message.size(), 15, message.size() - 4, message.size(),
+                                        16}[now];
+    };
+    return transport::make_faulty_transport(std::move(inner), plan);
+  });
+  for (const Damage one : {kInsideTheHash, kLastWord, kEntry}) {
+    job.gather();
+    job.gather();  // After a failure, this is the first call that surely sends a code.
+    job.step();
+    *damage = one;
+    GpuJob::Tensors call = job.prepare();
+    for (std::size_t r = 0; r < 2; ++r) job.start(call, r, "w");
+    const Status status = outcome(call.works[1]);
+    EXPECT_EQ(status.code(), Code::Protocol) << one;
+    EXPECT_NE(status.message().find("'w' of rank 0: the changes of a piece"), std::string::npos);
+    (void)outcome(call.works[0]);  // The sender may have ended before it hears of that.
+  }
+  job.gather();
+  job.step();
+  *damage = kAllButTheHash;
+  EXPECT_GT(job.gather(), 9000u);
+  EXPECT_EQ(job.sum(&DeltaStatistics::mended_pieces), 1u);
+}
+
+TEST_F(DeviceDelta, ReadsOfItsOwnPinnedPartOnlyTheTilesThatHaveChanged) {
+  constexpr std::size_t kBytes = 40'000, kAt = 20'000;
+  GpuJob job("ab", DeltaPlace::Pinned, kBytes);
+  job.gather();
+  job.gathers[0].memory()->copies_of("w", kBytes)->part(0)[kAt] ^= std::byte{4};
+  job.parts[0][0] ^= std::byte{1};
+  EXPECT_LT(job.gather(), 200u);
+  EXPECT_EQ(job.sum(&DeltaStatistics::mended_pieces), 0u);
+  job.parts[0][kAt + 2] ^= std::byte{1};  // Now the damaged tile is read, and its hash fails.
+  job.gather();
+  EXPECT_EQ(job.sum(&DeltaStatistics::mended_pieces), 1u);
+  EXPECT_EQ(job.gather(), 2u * 17);
 }
 
 #ifdef TERSUM_SIMULATED_GPU

@@ -8,6 +8,7 @@
 #include <atomic>
 
 #include "../traps/broken_peers.hpp"
+#include "simgpu/launch_count.hpp"
 #include "simgpu/threads.hpp"
 
 namespace simgpu {
@@ -24,6 +25,7 @@ enum Entry {
   kDevicePeak,
   kContexts,
   kWaits,
+  kLaunches,
   kEntries
 };
 std::array<std::atomic<std::int64_t>, kEntries> entries{};
@@ -118,6 +120,7 @@ void simgpuReadLedger(std::int64_t* values, int resets_peaks) {
   const Lock lock(state().mutex);
   entries[kContexts] = std::ranges::count_if(
       state().devices, [](const Device& device) { return device.has_context.load(); });
+  entries[kLaunches] = static_cast<std::int64_t>(launch_count());
   std::ranges::copy(entries, values);
   if (resets_peaks == 0) return;
   entries[kPinnedPeak] = entries[kPinned].load();
