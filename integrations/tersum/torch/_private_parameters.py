@@ -116,6 +116,11 @@ def shard_elements(flat: Any) -> int:
     return int(flat._sharded_size.numel())
 
 
+def is_thawed(flat: Any) -> bool:
+    """Returns whether a flat parameter will get gradients. Its own flag follows a pass later."""
+    return any(one.requires_grad for one in flat._params or [flat])
+
+
 def trainable_flat_elements(model: Any) -> int:
     """Returns how many elements of an FSDP1 model require gradients, on all its shards together."""
     count = 0

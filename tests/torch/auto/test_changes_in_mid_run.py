@@ -114,6 +114,7 @@ def test_a_model_gets_the_compressor_once_enough_of_it_is_unfrozen(kind, hosts):
     count = sum(one.numel() for one in Net().parameters())
     assert "tersum: " in before and f"gradients of {count:,} parameters: 4." in after
     assert "left it alone" not in after
+    assert "measured before" not in after  # The trial of the head alone says nothing of the rest.
 
 
 def waits_and_is_dropped(rank):

@@ -61,6 +61,8 @@ def _fit_micro_batches(p):
     if p.uneven_passes:  # Nothing but a step's first and last pass may be collective.
         p.no_sync, p.reshard = True, False
         p.reset("teacher", "uneven")
+    if p.uneven_passes and (p.between, p.change) == ("clear", "freeze"):
+        p.avoid("zero_grad", "to_zero")  # Only some ranks would keep zeros for the frozen layer.
     has_sides = p.mesh and not (p.sharded and p.mesh == "hybrid")
     if p.between == "clip" and (has_sides or (p.sharded and p.uneven_passes)):
         p.between = "scale"  # the norm would mix the sides, or be collective

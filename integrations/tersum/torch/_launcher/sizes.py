@@ -27,7 +27,7 @@ from .._gradients.fusion import _bytes_of_setting
 from .._gradients.local import signs
 from .._gradients.shards import units_in
 from .._gradients.tap import all_parameters, reduced_parameters, switch_of
-from .._private_parameters import flat_parameters, shard_elements
+from .._private_parameters import flat_parameters, is_thawed, shard_elements
 from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
 
 _COMPRESS_MIN_BYTES = 4096
@@ -266,7 +266,7 @@ def _gradient_parts(
         calls, parts = [found.elements], []
         if is_fsdp1(model):
             shards = model.world_size if _is_split(model) else 1
-            calls = [shards * shard_elements(p) for p in flat_parameters(model) if p.requires_grad]
+            calls = [shards * shard_elements(p) for p in flat_parameters(model) if is_thawed(p)]
         element = found.size / max(1, found.elements)
         for group, is_scattered in collectives:
             parts.append(_part(group, [int(element * n) for n in calls], sum(calls), is_scattered))
