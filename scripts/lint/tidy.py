@@ -154,6 +154,8 @@ def tidy_checks(tool: str, files: list[str], python: str, builds: list[Path]) ->
         else:
             dialect = ["-xc", "-std=gnu11"] if suffix == ".c" else ["-xc++", "-std=c++20"]
             flags = [*dialect, *flags, f"-I{ROOT / 'include'}", *extra, "-w"]
+            if file.startswith("bench/"):  # Those for GPUs borrow helpers of the tests.
+                flags.append(f"-I{ROOT / 'tests'}")
             text = (ROOT / file).read_text(encoding="utf-8")
             is_alone = suffix in HEADERS or STANDS_ALONE.search(text)
             place = file if is_alone else _top_folder(file)

@@ -58,7 +58,8 @@ double bytes_between_hosts(const DeviceLoad& load, const Compressor& compressor)
   const auto holders = static_cast<double>(load.fewest_on_host);
   const double share = load.has_owners ? slice : slice / holders;  // of a slice, for one holder
   const double own = static_cast<double>(load.bytes) / holders;
-  const double largest = load.has_owners ? static_cast<double>(load.bytes / load.ranks) : own;
+  const double shard = static_cast<double>(load.bytes) / static_cast<double>(load.ranks);
+  const double largest = load.has_owners ? shard : own;
   const double count = std::ceil(elements_in(load, std::min(share, largest)));
   const double scratch = kSliceStreams * in_pages(scratch_between_hosts(load, compressor, count));
   if (load.most_on_host == 1) return scratch;

@@ -61,7 +61,7 @@ def listeners(on_gather: OnGather) -> dict[_patches.Patch, _patches.Function]:
         """Runs before each module under ZeRO 3."""
         tell(_root_of(offload.module), sub_module, _deepspeed.will_gather)
 
-    found: dict[_patches.Patch, _patches.Function] = {
+    found: dict[_patches.Patch, Any] = {
         _patches.FSDP2_UNSHARD: before_unshard,
         _patches.NEW_FSDP1: _note_wrapper,
         _patches.FSDP1_FORWARD: before_wrapper,
