@@ -43,6 +43,7 @@ def engine_of(stage, changes=()):
     parameters = {"unsharded": object(), "first": first, "last": last}
     engine = having(_deepspeed._OF_ENGINE, optimizer=having(names, kind), last=last)
     engine.module = SimpleNamespace(named_parameters=parameters.items, parameters=parameters.values)
+    engine.parameters = parameters.values  # An engine is a module, too.
     engine.zero = SimpleNamespace(offload_param=None, offload_optimizer=None)
     engine._config = SimpleNamespace(zero_config=engine.zero)
     engine.zero_optimization_stage, engine.seq_data_parallel_group = lambda: stage, (0, 1)
