@@ -127,6 +127,7 @@ constexpr Since kTable[] = {
     {"cudaDevAttrPciDeviceId", kCuda12},
     {"cudaDevAttrPciDomainId", kCuda12},
     {"cudaDevP2PAttrNativeAtomicSupported", kCuda12},
+    {"cudaDeviceAttr", kCuda12},
     {"cudaDeviceProp", kCuda12},
     {"cudaDriverEntryPointQueryResult", kCuda12},
     {"cudaDriverEntryPointSuccess", kCuda12},
@@ -160,6 +161,10 @@ constexpr Since kTable[] = {
     {"cudaStreamPerThread", kCuda12},
     {"cudaStreamSetCaptureDependencies", kCuda12},
     {"cudaTriggerProgrammaticLaunchCompletion", 11080},
+    // Functions of the driver's library NVML.
+    {"nvmlDeviceGetHandleByPciBusId_v2", kCuda12},
+    {"nvmlDeviceGetP2PStatus", kCuda12},
+    {"nvmlInit_v2", kCuda12},
 };
 
 }  // namespace
