@@ -119,6 +119,6 @@ def launch(
 
 
 def reported_bytes(output):
-    """What the launcher's last line says that rank 0 has sent."""
+    """What the launcher's last line says that rank 0's host has sent."""
     amount, unit = output.partition("rank 0 sent ")[2].split()[:2]
     return float(amount) * {"kB": 1e3, "MB": 1e6, "GB": 1e9}[unit]

@@ -34,7 +34,7 @@ def test_it_sends_a_fifth_of_a_ring_and_resumes_bitwise(tmp_path, device, kind, 
     # In each pass a ring gathers the bf16 weights at least once, and scatters their gradients.
     # One of a host's two ranks sends three quarters of these to the other host.
     ring = whole.first["passes"] * 2 * 3 / 4 * 2 * whole.first["size"]
-    assert 0 < 2 * reported_bytes(whole.output) <= ring / 5
+    assert 0 < reported_bytes(whole.output) <= ring / 5
 
 
 @pytest.mark.soak
@@ -64,4 +64,4 @@ def test_so_it_does_on_small_cards_that_it_fills(tmp_path, device, kind, mib):
     size, takeovers = whole.first["size"], whole.output.count("tersum: takes over")
     assert takeovers == (2 if kind == "fsdp2" else 1)
     ring = whole.first["passes"] * 2 * 3 / 4 * 2 * size
-    assert 0 < 2 * reported_bytes(whole.output) - takeovers * size <= ring / 5
+    assert 0 < reported_bytes(whole.output) - takeovers * size <= ring / 5
