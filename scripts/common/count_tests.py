@@ -3,8 +3,8 @@
 usage: count_tests.py REPORT CTEST_EXIT_STATUS
 
 Prints "passed failed skipped". A test that could not be started has failed, and so has a run that
-left no report or that ctest calls bad without naming a test. A GoogleTest program or a run of pytest
-counts as many tests as it ran.
+left no report or that ctest calls bad without naming a test. A GoogleTest program and a run of
+pytest or unittest count as many tests as they ran, also if some of them have failed.
 """
 
 import re
@@ -13,13 +13,20 @@ import xml.etree.ElementTree as xml
 
 
 def tests_in(case):
-    """(passed, skipped) of a program that has passed."""
+    """Returns (passed, failed, skipped) by a program's own summary, or None if it has printed none."""
     output = case.findtext("system-out") or ""
-    passed, skipped = (re.findall(rf"^\[  {word} \] (\d+) tests?", output, re.M) for word in ("PASSED ", "SKIPPED"))
-    if not passed:
-        summary = "".join(re.findall(r"^\d+ passed.* in [\d.]+s", output, re.M)[-1:])
-        passed, skipped = (re.findall(rf"(\d+) {word}", summary) for word in ("passed", "skipped"))
-    return (int(passed[-1]), int(skipped[-1]) if skipped else 0) if passed else (1, 0)
+    found = [re.findall(rf"^\[  {word} \] (\d+) tests?", output, re.M) for word in ("PASSED ", "FAILED ", "SKIPPED")]
+    if found[0]:
+        return tuple(int(numbers[-1]) if numbers else 0 for numbers in found)
+    if summaries := re.findall(r"^\d+ (?:passed|failed|skipped)\b.* in [\d.]+s", output, re.M):
+        words = "passed", "(?:failed|error)", "skipped"
+        return tuple(sum(map(int, re.findall(rf"(\d+) {word}", summaries[-1]))) for word in words)
+    if summaries := re.findall(r"^Ran (\d+) tests? in [\d.]+s\s+(?:OK|FAILED)(.*)", output, re.M):
+        ran, rest = summaries[-1]
+        words = "(?<!expected )(?:failures|errors)", "skipped"
+        failed, skipped = (sum(map(int, re.findall(rf"{word}=(\d+)", rest))) for word in words)
+        return max(0, int(ran) - failed - skipped), failed, skipped
+    return None
 
 
 def count(report, status):
@@ -33,13 +40,16 @@ def count(report, status):
         note = case.find("skipped")
         reason = "" if note is None else note.get("message", "")
         if case.get("status") == "run":
-            ran, left_out = tests_in(case)
+            ran, _, left_out = tests_in(case) or (1, 0, 0)
             passed += ran
             skipped += left_out
         elif case.get("status") == "disabled" or reason.startswith("SKIP_"):
             skipped += 1
         else:
-            failed += 1
+            ran, wrong, left_out = tests_in(case) or (0, 0, 0)
+            passed += ran
+            failed += max(1, wrong)
+            skipped += left_out
     if failed == 0 and (status != 0 or passed == 0):
         failed = 1
     return passed, failed, skipped

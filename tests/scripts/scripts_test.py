@@ -47,6 +47,18 @@ class Counting(unittest.TestCase):
         run = '<testcase name="e" status="run"><system-out>..s\n12 passed, 3 skipped in 1.50s\n</system-out></testcase>'
         self.assertEqual(self.count(run), (12, 0, 3))
 
+    def test_each_runners_summary_is_read_also_after_a_failure(self):
+        for status, output, counts in [
+            ("run", "Ran 30 tests in 1.5s\n\nOK (skipped=2)\n", (28, 0, 2)),
+            ("fail", "Ran 30 tests in 1.5s\n\nFAILED (failures=1, errors=2)\n", (27, 3, 0)),
+            ("fail", "2 failed, 900 passed, 4 deselected, 1 error in 9.00s\n", (900, 3, 0)),
+            ("fail", "[  PASSED  ] 38 tests.\n[  FAILED  ] 2 tests, listed below:\n", (38, 2, 0)),
+            ("fail", "[  PASSED  ] 40 tests.\nLeakSanitizer: detected memory leaks\n", (40, 1, 0)),
+            ("run", "5 skipped, 2 deselected in 0.10s\n", (0, 0, 5)),
+        ]:
+            case = f'<testcase name="e" status="{status}"><system-out>{output}</system-out></testcase>'
+            self.assertEqual(self.count(PASSED, case), (counts[0] + 1, *counts[1:]), output)
+
     def test_a_test_that_cannot_be_started_has_failed(self):
         self.assertEqual(self.count(PASSED, MISSING, status=8), (1, 1, 0))
 

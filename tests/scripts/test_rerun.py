@@ -178,12 +178,12 @@ def test_ctest_runs_only_the_cases_again_that_load_may_have_failed(tmp_path):
     (tmp_path / "CTestTestfile.cmake").write_text("\n".join([*tests, limit]))
     ctest, report = ("ctest", "--test-dir", tmp_path), tmp_path / "report.xml"
     (tmp_path / "log").write_text(run(*ctest, "-j5", "--output-junit", report, folder=tmp_path)[1])
-    assert count(report, 8) == (0, 5, 0)
+    assert count(report, 8) == (4, 5, 0)
 
     (tmp_path / "again").touch()
     (tmp_path / "CTestTestfile.cmake").write_text("\n".join(tests))
     status, unsteady, runs = rerun(tmp_path, "ctest", "log", report, *ctest)
-    assert (status, count(report, 8)) == (1, (5, 2, 0))
+    assert (status, count(report, 8)) == (1, (7, 2, 0))
     assert [line.partition(": ")[2] for line in unsteady] == [
         "gtest, A.B/0 (Timeout: rank 1 is late)",
         "slow(1) (it ran past its time limit)",
