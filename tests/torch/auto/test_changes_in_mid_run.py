@@ -113,6 +113,7 @@ def test_a_model_gets_the_compressor_once_enough_of_it_is_unfrozen(kind, hosts):
     before, _, after = said.partition(f"with {LEAN} on 2 hosts")
     count = sum(one.numel() for one in Net().parameters())
     assert "tersum: " in before and f"gradients of {count:,} parameters: 4." in after
+    assert before.count("decides again on") == 1 and "decides again" not in after
     assert "left it alone" not in after
     assert "measured before" not in after  # The trial of the head alone says nothing of the rest.
 

@@ -149,8 +149,10 @@ def is_outgrown(model: Any) -> bool:
 
 
 def reopen(model: Any) -> None:
-    """Makes a model undecided again. Call it on all ranks."""
+    """Makes an outgrown model undecided again, and says why. Call it on all ranks."""
     record = record_of(model)
+    if is_first_rank(groups_of(model)):
+        report.say_of(model, report.reopening(model))
     record.status, record.carrier, record.uncompressed_elements = Status.WAITING, None, 0
     if (attachment := attachment_of(model)) is not None:
         attachment.close()

@@ -210,6 +210,12 @@ def announcement_of_weights(model: Any, plan: Plan) -> str:
     return "\n".join(lines)
 
 
+def reopening(model: Any) -> str:
+    """Returns the lines for a model of which the program has unfrozen much."""
+    first = f"decides again on {name_of(model)}, because the program now trains more of it"
+    return f"{first}\nthe earlier lines on it, and the variables in them, no longer hold"
+
+
 def muon_line(attachment: Attachment, optimizers: list[Any]) -> str:
     """Returns the warning on Muon if one is due for these optimizers of a model, and else ""."""
     if attachment.options.sync:
