@@ -26,7 +26,8 @@ def flat_weights():
         train(ours, [1])
         size = sum(one.nbytes for one in ours.optimizer.bit16_groups_flat)
         assert counted(reducer)[1] == (size * 2 / 3 if weights == "none" else 0)
-        assert reducer._counters.link_dense_weight_bytes == pytest.approx(size * 2 / 3 * 2 / 3)
+        here = 1 if torch.distributed.get_rank() == 2 else 2  # They share a ring's bytes.
+        assert reducer._counters.link_dense_weight_bytes == pytest.approx(size * 2 / 3 / here)
 
 
 def sharded_weights(rank):
