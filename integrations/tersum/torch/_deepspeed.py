@@ -239,6 +239,17 @@ def loses_micro_batches(engine: Any) -> bool:
     return bool(is_offloaded and engine.zero_optimization_stage() == 2 and _release() < (0, 19))
 
 
+def reads_unfinished_weights(engine: Any) -> bool:
+    """Returns whether a blocking all-gather of several parameters may return too early.
+
+    Before 0.19.8, ZeRO 3 starts one call for each parameter, and waits only for the last. That is
+    enough on a GPU's stream, but Gloo's threads finish their calls in any order.
+    """
+    is_on_gloo = dist.get_backend(engine.seq_data_parallel_group) == "gloo"
+    is_on_cpus = torch.device(engine.device).type == "cpu"
+    return (is_on_gloo or is_on_cpus) and _release() < (0, 19, 8)
+
+
 def _missing_name(engine: Any) -> str | None:
     """Returns the name of the first attribute that Tersum needs and DeepSpeed lacks, or None.
 

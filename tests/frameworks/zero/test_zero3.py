@@ -53,6 +53,20 @@ def trains_like_plain(*arguments):
     assert torch.equal(train(ours, range(3)), train(plain, range(3)))
 
 
+def gathers_all_before_it_returns():
+    """Gloo finishes the small call first, and DeepSpeed before 0.19.8 waits only for that."""
+    shapes = [(2048, 2048), (2, 2)]
+    wanted = Chain(shapes).layers[0].weight.detach()[:, -1]
+    engine = engine_of(Chain(shapes), 3, "none")
+    large, small = engine.module.parameters()
+    for _ in range(3):
+        large.ds_tensor.detach().neg_()
+        wanted = -wanted
+        with deepspeed().zero.GatheredParameters([large, small]):
+            seen = large.detach()[:, -1].clone()
+        assert torch.equal(seen.cpu(), wanted)
+
+
 def holds_few_gradients():
     engine = engine_of(Chain([(128, 128)] * 8), 3, "preset:lean", {"reduce_bucket_size": 40_000})
     seen, alive = [], []
@@ -123,6 +137,7 @@ CASES = {
     "a part of one rank only": (trains_like_plain, [(128, 128), (1, 1), (128, 128)], [1, 2, 0]),
     "an unused layer": (trains_like_plain, [(23, 89), (128, 128), (128, 128)], [2, 1]),
     "two gradients in a pass": (trains_like_plain, [(128, 128)] * 2, [0, 1, 0], True),
+    "a blocking all-gather": (gathers_all_before_it_returns,),
     "memory": (holds_few_gradients,),
     "low rank": (low_rank_compressors_get_matrices,),
     "close": (close_gives_everything_back,),

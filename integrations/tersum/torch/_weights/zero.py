@@ -16,6 +16,7 @@ from .._budget import budget_of
 from .._counters import Hosts
 from .._deepspeed import (
     is_stage3,
+    reads_unfinished_weights,
     secondary_ranks,
     sharded_parameters,
     sharding,
@@ -173,6 +174,7 @@ class _Sharded(_Weights):
         parameters = {name: p for name, p in sharded_parameters(engine).items() if p.ds_numel}
         self._keys = {one.ds_id: name for name, one in parameters.items()}
         self._device, self._ranks = engine.device, engine.seq_dp_world_size
+        self._gathers_singly = reads_unfinished_weights(engine)
         planned = {
             name: self._size(one, _own_dtype if one.ds_persist else _compute_dtype)
             for name, one in parameters.items()
@@ -250,9 +252,13 @@ class _Sharded(_Weights):
         """
         flights, left = self._start([parameter] if param_list is None else param_list, _own_dtype)
         handle = _Handle(flights)
-        others = dense(left, async_op=async_op, hierarchy=hierarchy)
         if async_op:
-            return [*others, *[handle] * len(flights)]
+            return [*dense(left, async_op=True, hierarchy=hierarchy), *[handle] * len(flights)]
+        if self._gathers_singly:
+            for one in filter(_is_absent, left):
+                dense([one], async_op=False, hierarchy=hierarchy)
+        else:
+            dense(left, async_op=False, hierarchy=hierarchy)
         handle.wait()
         return None
 
