@@ -11,12 +11,13 @@ import contextlib
 import functools
 import math
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 import torch
 
 from .... import _devices, _torch_private
+from ... import _interruptions
 from ..window import Window, busy_bytes
 from .saved import pieces
 from .stage import Stage, Started
@@ -86,17 +87,29 @@ class Flight:
         """
         if self._pending:
             self._window.finish()
+            self._deliver(list(self._pending))  # A signal has interrupted their delivery.
 
     def _end_backward(self, device: torch.device, stream: Any) -> None:
         """Finishes all collectives, and makes the current stream wait for FSDP's `stream`."""
         self.finish()
         torch.get_device_module(device).current_stream(device).wait_stream(stream)
 
-    def _deliver(self, oldest: dict[Stage, torch.Tensor]) -> None:
-        """Finishes the collectives of these stages in order, all of them even if one fails."""
-        with contextlib.ExitStack() as stack:
-            for stage in reversed(oldest):
-                stack.callback(self._add_result, stage, self._pending.pop(stage))
+    def _deliver(self, oldest: Iterable[Stage]) -> None:
+        """Finishes the collectives of these stages in order, and raises the first error after all.
+
+        But the exception of a signal handler passes at once, since the other ranks may be gone and
+        the program must get that exception to save. The next finish() then takes the rest.
+        """
+        stages = iter(oldest)
+        try:
+            for stage in stages:
+                self._add_result(stage, self._pending.pop(stage))
+        except Exception:
+            if not _interruptions.is_urgent():
+                for stage in stages:
+                    with contextlib.suppress(RuntimeError):
+                        self._add_result(stage, self._pending.pop(stage))
+            raise
 
     @staticmethod
     def _add_result(stage: Stage, pending: _Pending) -> None:
