@@ -56,7 +56,7 @@ def test_a_ticket_alone_opens_no_job_that_has_a_secret(cluster):
 )
 def test_under_pytorch_all_hear_of_one_ranks_wrong_setting(cluster, wrong, setting, words):
     for rank in start_job(cluster.lan(2), "train.py", by_rank={wrong: setting}):
-        output = rank.end(passes=False).partition(f"DistBackendError: rank {wrong}: ")
+        output = rank.end(passes=False).partition(f"InvalidError: rank {wrong}: ")
         assert words in output[2], output
 
 

@@ -175,8 +175,8 @@ if job.trigger == "connecting" and rank == 1:
 measured, flags = {}, []
 reasons_to_save = (Preempted, dist.DistError) if job.handler == "flags" else Preempted
 signal.signal(signal.SIGTERM, leave)
-dist.barrier()
 try:
+    dist.barrier()  # A faster rank may send the signal while this one is still here.
     for step in range(load() if job.resumes else 0, STEPS):
         counts, start = {"lines": 0, "our lines": 0}, time.monotonic()
         is_chosen = step == job.step and rank == job.rank

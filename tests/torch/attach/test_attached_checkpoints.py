@@ -173,7 +173,7 @@ def count_steps(me, folder):
     state["step"].fill_(20 + me.rank)
     attachment.resume_without("no file")
     assert attachment.save()["step"] == 20 + me.rank
-    attachment.before_forward()
+    attachment.complete_load()
     assert attachment.handle.step == 21
     state["step"].fill_(21)
     run.train(range(2))

@@ -18,7 +18,8 @@ from torch.distributed import fsdp
 
 pytestmark = pytest.mark.soak
 
-HOSTS, RING, ONCE = "aaab", 1 / 2, 1 / 3
+HOSTS, ONCE = "aaab", 1 / 3
+RING = 1 / 3, 1 / 3, 1 / 3, 1  # The ranks of a host share the bytes that a ring puts on its link.
 SPEC = "qint:bits=8,block=64"
 
 
@@ -39,7 +40,7 @@ def deltas_alone(me):
     assert deltas.count == 3 and _waits.seconds > waited
     deltas.count_as_needless(4000)
     found, measured = counters.read(0, []), deltas.statistics()
-    assert (found["dense_bytes"], found["link_dense_bytes"]) == (24_000, 24_000 * RING)
+    assert (found["dense_bytes"], found["link_dense_bytes"]) == (24_000, 24_000 * RING[me.rank])
     assert found["sent_bytes"] == measured["sent_bytes"] > 0
     assert found["link_sent_bytes"] == measured["link_sent_bytes"]
 
@@ -87,7 +88,7 @@ def quantised(me):
         dense, exact = 3 * 4 * sum(lengths), 3 * 4 * sum(n for n in lengths if n < 64)
         sent = 3 * compressed_bytes(SPEC, torch.empty(padded))
         assert counted(model, "dense", "bypassed", "sent") == [dense, exact, exact + sent]
-        on_link = [round(dense * RING), round(exact * RING + sent * ONCE)]
+        on_link = [round(dense * RING[me.rank]), round(exact * RING[me.rank] + sent * ONCE)]
         assert counted(model, "link_dense", "link_sent") == on_link
 
     # The backward pass gathers in pairs what the forward pass has quantised already.
@@ -118,7 +119,8 @@ def flat_parameters(me):
         reducer = tt.compress(model, "none", weights=weights)
         with torch.no_grad():
             model(torch.ones(3))
-        assert counted(model, "dense", "bypassed", "link_dense") == [size, bypassed, size * RING]
+        on_link = round(size * RING[me.rank])
+        assert counted(model, "dense", "bypassed", "link_dense") == [size, bypassed, on_link]
         with model.summon_full_params(model):
             assert counted(model, "dense", "bypassed") == [3 * size, bypassed + 2 * size]
         reducer.close()

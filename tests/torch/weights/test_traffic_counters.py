@@ -60,12 +60,13 @@ def three_ranks_and_one(me):
     with pytest.raises(KeyError):
         hosts.spread(world)
     assert hosts.arrangement(world) == [0, 0, 2, 0]
-    assert hosts.ask(world) == (1 / 2, 1 / 3, 1 / 3 if dist.get_backend() == "tersum" else 1 / 2)
+    ring = 1 if me.rank == 2 else 1 / 3  # The ranks of a host share a ring's bytes.
+    assert hosts.ask(world) == (ring, 1 / 3, 1 / 3 if dist.get_backend() == "tersum" else ring)
     if me.rank < 2:
         assert hosts.spread(pair) == (0, 0, 0)
     if me.rank > 0:
-        fresh = Hosts()
-        assert hosts.spread(three) == fresh.ask(three) == (2 / 3, 1 / 2, 2 / 3)
+        fresh, ring = Hosts(), 1 if me.rank == 2 else 1 / 2
+        assert hosts.spread(three) == fresh.ask(three) == (ring, 1 / 2, ring)
         assert fresh.arrangement(three) == [0, 1, 0]
 
     hosts.kept_bytes.update(host=300_000, pinned=50_000)
