@@ -55,7 +55,6 @@ tersum_sizes_t sizes_of_load(const tersum_load_t& load) {
       .bytes = load.gradient_bytes,
       .has_owners = load.has_owners != 0,
       .has_rules = load.has_rules != 0,
-      .exchanges = load.exchanges,
       .sizes = runtime::device_slice_sizes({load.slice_bytes, load.credit_bytes}, load.hosts == 1)};
   const auto compressor = make_compressor(load.compressor != nullptr ? load.compressor : "none");
   tersum_sizes_t sizes{};

@@ -25,7 +25,7 @@ typedef struct tersum_load {
   const char* compressor; /**< of the gradients, which are reduced in place; NULL stands for none */
   uint64_t gradient_elements;
   uint64_t gradient_bytes;
-  size_t exchanges; /**< They are spread over so many exchanges. */
+  size_t exchanges; /**< They are spread over so many exchanges. The sizes hold for any number. */
   int has_owners;   /**< 1: each rank gets only its shard of the sums */
   int has_rules;    /**< 1: some gradients may have any other compressor */
 

@@ -63,10 +63,10 @@ double bytes_between_hosts(const DeviceLoad& load, const Compressor& compressor)
   const double count = std::ceil(elements_in(load, std::min(share, largest)));
   const double scratch = kSliceStreams * in_pages(scratch_between_hosts(load, compressor, count));
   if (load.most_on_host == 1) return scratch;
-  // A holder keeps the fp32 sums of its host for all slices in flight.
+  // A holder keeps the fp32 sums of its host for all slices in flight. A slice may start while any
+  // credit is left, so uneven ones let one more in.
   const double charge = std::max(slice / 2, share);
-  const double slices = std::ceil(static_cast<double>(load.sizes.credit_bytes) / charge) +
-                        (load.exchanges > 1 ? 1 : 0);
+  const double slices = std::ceil(static_cast<double>(load.sizes.credit_bytes) / charge) + 1;
   return scratch + in_pages(sizeof(float) * elements_in(load, std::min(own, slices * share)));
 }
 

@@ -38,10 +38,9 @@ struct DeviceLoad {
   std::size_t ranks = 1, hosts = 1;
   std::size_t fewest_on_host = 1, most_on_host = 1;  ///< ranks
   std::uint64_t elements = 0, bytes = 0;
-  bool has_owners = false;    ///< Each rank gets only its shard of the sums.
-  bool has_rules = false;     ///< Some gradients may have any other compressor.
-  std::size_t exchanges = 1;  ///< that share the credit
-  SliceSizes sizes;           ///< Neither is 0.
+  bool has_owners = false;  ///< Each rank gets only its shard of the sums.
+  bool has_rules = false;   ///< Some gradients may have any other compressor.
+  SliceSizes sizes;         ///< Neither is 0.
 };
 
 /// Returns the most bytes that the buffers for `load` take of one GPU. It follows

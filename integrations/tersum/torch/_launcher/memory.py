@@ -103,7 +103,6 @@ def _answers(facts: Facts, choices: Choices, budget: Budget) -> Iterator[Sizes]:
             compressor=choices.compressor,
             gradient_elements=part.elements,
             gradient_bytes=part.size,
-            exchanges=math.ceil(part.size / (part.call or part.size)),
             has_owners=part.is_scattered,
             has_rules=facts.gradients.has_rules,
         )
