@@ -19,3 +19,11 @@ def nodes():
             for number, other in enumerate(made, 1):
                 node.know(f"10.9.0.{number}", other.name)
         yield made
+
+
+@pytest.fixture(autouse=True)
+def no_job_outlives_its_test(nodes):
+    """A job that has hung would keep its port, and fail all later tests."""
+    yield
+    for node in nodes:
+        node.start("pkill", "-KILL", "-f", os.environ["STARTERS"]).child.wait()

@@ -98,7 +98,8 @@ def test_a_job_without_room_says_what_overrules_that_and_a_larger_share_stays_pi
 @pytest.mark.on_gpus_in_ci(only=["fsdp2"])
 @pytest.mark.parametrize("kind", ["fsdp1", "fsdp2", "zero2", "zero3"])
 def test_weights_are_taken_over_alone_if_only_they_fit(train, kind):
-    job = functools.partial(train, kind, "--steps", 2, hosts="ab", emulate=SLOW, mib=190)
+    mib = 190 if kind == "fsdp2" else 110  # Its gradients need more room than those of the others.
+    job = functools.partial(train, kind, "--steps", 2, hosts="ab", emulate=SLOW, mib=mib)
     result = job(auto=LEAN)
     assert "takes over only the weights" in result.output and LEFT_ALONE not in result.output
     assert "gradients: uncompressed, through simnccl" in result.output
