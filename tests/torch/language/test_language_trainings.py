@@ -73,6 +73,30 @@ def test_neither_tests_nor_a_stop_change_a_training_or_its_bytes(job, method, tm
     assert resumed["link_bytes"] > resumed["payload_bytes"] > 0
 
 
+def train_briefly(rank, specs, folder):
+    trainer = _training.Trainer(load_task(OWN_TASK, None), rank.device, steps=5)
+
+    def train(spec, report):
+        training = Training(Method("adamw", "sync", spec), rank.size, 1, 0.01)
+        return trainer.train(training, Always(folder / str(specs.index(spec))), report)
+
+    def stop(part):
+        if part == 0.8:
+            raise Stop
+
+    with pytest.raises(Stop):  # Its only round comes before the stop.
+        train(specs[-1], stop)
+    dist.barrier()
+    return [train(spec, lambda part: None) for spec in specs]
+
+
+def test_a_run_that_ends_before_its_first_sync_round_gives_no_figures(job, tmp_path):
+    specs = ["diloco", "bsp", "postlocal", "diloco:warmup=2", "local:steps=3"]
+    for early, *others in job(train_briefly, specs, tmp_path, backend="gloo"):
+        assert list(early) == ["error"] and "use more `--steps`" in early["error"]
+        assert all(run.get("payload_bytes", 0) > 1000 for run in others), others
+
+
 def read_both(link):
     """Returns the sockets' count and the interface's, from a moment in which nothing was sent.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import random
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -23,6 +24,7 @@ from ._task import Evaluator, Task, to_device
 TESTS = 20  # evaluations in each run
 WARM_UP = 0.05  # the fraction of the steps in which the learning rate rises
 WEIGHT_DECAY = 0.1
+AVERAGES_GRADIENTS = re.compile(r"^\s*(bsp|postlocal)|warmup\s*=")  # matches specs of sync methods
 
 
 def schedule(step: int, steps: int) -> float:
@@ -44,6 +46,7 @@ class Replica:
         time for a method of sync(). Raises ValueError if the method is refused.
         """
         self.model = self.wrapped = model
+        self._method = method
         self.optimizer = self._optimizer(method, group)
         self._parts: dict[str, tuple[Callable[[], Any], Callable[[Any], Any]]] = {
             "model": (model.state_dict, model.load_state_dict),
@@ -80,6 +83,12 @@ class Replica:
         return torch.optim.AdamW(
             parameters, betas=(0.9, 0.95), weight_decay=WEIGHT_DECAY, fused=is_fused
         )
+
+    def has_synchronized(self) -> bool:
+        """Returns whether this object's steps have exchanged gradients or had a sync round."""
+        if self._method.kind != "sync" or AVERAGES_GRADIENTS.search(self._method.spec):
+            return True
+        return self.statistics()["meetings"] > 0
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's state of model, optimizer and Tersum, for load_state_dict()."""
@@ -124,8 +133,8 @@ class Trainer:
 
         It returns the results, which are equal on all ranks. They are those of _run(), and two
         averages over the ranks: host_bytes, the growth of malloc's memory, and device_bytes, the
-        peak growth of PyTorch's GPU memory. If setting up the method raises ValueError, the result
-        is only {"error": message}.
+        peak growth of PyTorch's GPU memory. If setting up the method raises ValueError, or the run
+        ends before the ranks have synchronized, the result is only {"error": message}.
 
         report: is called with the progress, from 0 to 1.
         """
@@ -143,6 +152,9 @@ class Trainer:
             result = self._run(replica, training, checkpoints, report, link)
             sizes = _mean_of_ranks([memory.host_bytes(), memory.device_bytes()])
             result.update(host_bytes=round(sizes[0]), device_bytes=round(sizes[1]))
+            # A run without a round says nothing of the method, and would seem to save all bytes.
+            if result.pop("is_apart") and result["validation"] is not None:
+                result = {"error": "ended before its first sync round; use more `--steps`"}
             replica.finish()
         dist.barrier()
         dist.destroy_process_group(group)
@@ -167,6 +179,7 @@ class Trainer:
         step_ms, payload_bytes, link_bytes: the time, the bytes by Tersum's count, and the bytes by
             the count of `link`, each for an average step and rank.
         parameters: the model's parameter count.
+        is_apart: whether the ranks have never synchronized, before or after a checkpoint.
         """
 
         def counters() -> torch.Tensor:
@@ -174,7 +187,8 @@ class Trainer:
             sent = [replica.statistics()["sent_bytes"], link.sent_bytes()]
             return torch.tensor(sent, dtype=torch.float64)
 
-        state = checkpoints.load() or {"step": 0, "progress": [], "seconds": 0.0, "sent": 0}
+        first = {"step": 0, "progress": [], "seconds": 0.0, "sent": 0, "is_apart": True}
+        state: dict[str, Any] = {"is_apart": False, **(checkpoints.load() or first)}
         if state["step"]:
             replica.load_state_dict(state.pop("replica"))
         dist.barrier()
@@ -189,6 +203,7 @@ class Trainer:
             loss = self._evaluator.loss("test")
             state["progress"].append([end, loss])
             state["sent"] = counters() - start
+            state["is_apart"] = state["is_apart"] and not replica.has_synchronized()
             if loss is None:
                 break
             if end < self._steps and checkpoints.is_due():
@@ -203,6 +218,7 @@ class Trainer:
             "payload_bytes": round(payload_bytes, 1),
             "link_bytes": round(link_bytes, 1),
             "parameters": self._evaluator.parameters,
+            "is_apart": state["is_apart"],
         }
 
     def _step(self, replica: Replica, training: Training, step: int) -> None:
