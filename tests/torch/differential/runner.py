@@ -17,6 +17,7 @@ VERDICTS = ("equal", "refused", *FAILURES, "invalid")
 MOST_REFUSED = 0.05
 MOST_INVALID = 0.05  # more would mean that the test itself is broken
 PROGRAMS_OF_A_JOB = 2000
+IN_THE_REFERENCE = " in the reference"
 
 
 @dataclasses.dataclass
@@ -52,10 +53,11 @@ def _verdict(records, statuses, logs):
     """From each rank's last record about a program, and its exit status if it has ended there."""
     errors = sorted((r for r in records if "raised" in r), key=lambda r: r["raised"])
     ended = {rank: status for rank, status in enumerate(statuses) if status}
-    where = " in the reference" * any(r.get("stage") == "reference" for r in records)
+    where = IN_THE_REFERENCE * any(r.get("stage") == "reference" for r in records)
     for rank, status in ended.items():  # also in the reference: an earlier program may be to blame
         if status < 0:
-            return "crash", f"rank {rank} died of {signal.Signals(-status).name}{where}"
+            verdict = "invalid" if records[rank].get("is_plain") else "crash"
+            return verdict, f"rank {rank} died of {signal.Signals(-status).name}{where}"
     if errors and errors[0]["verdict"] != "refused":
         return errors[0]["verdict"], errors[0]["reason"]
     for rank, status in ended.items():
@@ -116,6 +118,11 @@ def run(programs, device="cpu", limit=30, products=None):
         waiting = [program for program in programs if program.processes == size]
         while waiting:
             outcomes = _run_job(waiting[:PROGRAMS_OF_A_JOB], device, limit, products)
+            last = outcomes[-1]
+            if last.verdict == "crash" and last.reason.endswith(IN_THE_REFERENCE):
+                (alone,) = _run_job([last.program], device, limit, products)
+                if (alone.verdict, alone.reason) == ("invalid", last.reason):
+                    outcomes[-1] = alone  # Plain PyTorch dies of it in new processes too.
             yield from outcomes
             waiting = waiting[len(outcomes) :]
 

@@ -1,6 +1,7 @@
 """The differential test finds what it is meant to find."""
 
 import dataclasses
+import signal
 
 import pytest
 
@@ -30,6 +31,12 @@ def test_the_tolerance_of_three_ranks_finds_half_a_percent_of_one_gradient():
 def test_new_ranks_go_on_after_a_crash():
     expected = {"error": "crash", "death": "crash", "none": "equal"}
     assert verdicts(expected, ranks=2) == expected
+
+
+@pytest.mark.parametrize(("is_plain", "verdict"), [(True, "invalid"), (False, "crash")])
+def test_a_death_in_the_reference_counts_if_tersum_has_run_before(is_plain, verdict):
+    records = [{"stage": "reference", "is_plain": is_plain}] * 2
+    assert runner._verdict(records, [0, -signal.SIGABRT], ["", ""])[0] == verdict
 
 
 def test_a_rank_that_hangs_is_found():

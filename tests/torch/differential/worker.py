@@ -65,6 +65,7 @@ class Worker:
         self.store = dist.FileStore(f"{folder}/store", rank.size)
         self.groups = {"gloo": None}
         self.stage = self.training = None
+        self.is_plain = True  # whether this process has run nothing of Tersum's
 
     def write(self, index, **record):
         record.update(index=index, cpu_seconds=time.process_time())
@@ -72,7 +73,8 @@ class Worker:
 
     def begin(self, index, stage):
         self.stage, self.training, self.began = stage, None, time.monotonic()
-        self.write(index, stage=stage)
+        self.is_plain = self.is_plain and stage == "reference"
+        self.write(index, stage=stage, is_plain=self.is_plain)
         faulthandler.dump_traceback_later(self.limit, exit=True)
 
     def reference(self, index, program, reading):
@@ -182,6 +184,7 @@ class Worker:
     def run(self, programs):
         if any(program.group == "tersum" for _, program in programs):
             self.groups["tersum"] = dist.new_group(backend="tersum")
+            self.is_plain = False
         if any(program.accelerate for _, program in programs):
             micro_batches.gradient_state()  # the import is not part of a program's time
         for index, program in programs:
