@@ -28,6 +28,7 @@ MODULE = "torch.testing._internal.distributed.distributed_test"
 IMPOSSIBLE = {
     "monitored_barrier": "torch.distributed.monitored_barrier() refuses all back ends but Gloo",
     "ddp_logging_data_cpu": "DistributedDataParallel's log calls all back ends from outside 'custom'",
+    "barrier_timeout_arg": "It expects Gloo's wording, and races with a peer that leaves; PyTorch 2.13 skips it too",
 }
 
 
