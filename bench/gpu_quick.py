@@ -1,8 +1,8 @@
 """Tries Tersum on a real GPU in 9 minutes, the build included: scripts/gpu.sh --quick [directory]
 
 Three plain jobs on two emulated hosts come first, and show what TERSUM_AUTO chooses on fast links.
-Probes of the trial and of a full GPU follow, and then a model of 1.1 B parameters in many ways:
-alone, with the variable, with NCCL and with ZeRO++. Then come the loss at a real batch size, a
+A model of 1.1 B parameters follows, with the variable and with NCCL: LoRA under ZeRO 3, replicas,
+PyTorch's hooks, and after some probes many other ways. Then come the loss at a real batch size, a
 model of 8 B, a profile of the row that is furthest from its computing, tests and other benchmarks.
 Each step has a time limit and a log. quick.md in the directory is written anew after every step.
 
@@ -46,7 +46,8 @@ FOR_NCCL = (
     "sh",
 )
 PARTS = """
-    choices probes llm loss large profile first overlap trainer kernels train check gpt2 tests
+    choices lora replicas hooks probes llm loss large profile first overlap trainer kernels train
+    check tests gpt2
 """.split()
 LLM, AUTO = "bench/torch/llm.py", "preset:lean"
 RATES = "10gbit", "25gbit", "none"
@@ -54,6 +55,14 @@ WAYS = "fsdp", "fsdp/lora", "fsdp/4", "fsdp/moe", "ddp", "zero2", "zero3"
 LARGE = ("--size", "8", "--batch", "2"), ("fsdp/bf16/recompute", "fsdp/bf16/recompute/lora")
 # On these links the variable must choose both the compressor and delta.
 CHOICES = (("25gbit", *LARGE[0], LARGE[1][0]), ("none", "fsdp"), ("10gbit", "zero2"))
+# The ways that a part times at the first rate, with the variable and with NCCL. DeepSpeed's own
+# second step with LoRA is slow, so allow 150 s for that run.
+ZERO_LORA, LAYOUTS = "--timeout 200 zero3/lora", "fsdp ddp hsdp fsdp/4 ddp/4 hsdp/4"
+RIVALS = {
+    "lora": ([ZERO_LORA], [ZERO_LORA, "ddp/lora", "fsdp/lora/alone ddp/lora/alone"]),
+    "replicas": ([LAYOUTS], [f"--warmup 2 --steps 3 {LAYOUTS}", "fsdp/alone fsdp/4/alone"]),
+    "hooks": (["ddp/fp32"], ["ddp/fp32 ddp/fp32/bf16hook ddp/fp32/powersgd", "ddp/fp32/alone"]),
+}
 FIRST_TESTS = [
     f"tests/torch/gpu/test_{name}.py" for name in ("few_bits", "on_one_card", "several_streams")
 ]
@@ -245,14 +254,15 @@ def fine_tune(run: Run, rate: str, auto: str, *arguments: object) -> Step:
     variables = {"TERSUM_AUTO": auto} if auto else {}
     step = run.start(name, 0.6, *two_hosts(run, rate), *PYTHON, LLM, *arguments, **variables)
     keep_table(run, step, f"Rate {rate}, {'TERSUM_AUTO=' + auto if auto else 'NCCL'}")
+    if lines := re.findall(r"(?m)^tersum: .*", step.output()):
+        run.sections.append("```text\n" + "\n".join(lines) + "\n```")
+        run.save()
     return step
 
 
 def choose(run: Run, rate: str, *arguments: str) -> None:
-    """Runs a job with only the variable, keeps Tersum's lines, and checks what it has chosen."""
+    """Runs a job with only the variable, and checks what it has chosen."""
     step = fine_tune(run, rate, AUTO, *arguments)
-    lines = re.findall(r"(?m)^tersum: .*", step.output())
-    run.sections.append("```text\n" + "\n".join(lines) + "\n```")
     has_both = f"TERSUM_COMPRESSOR={AUTO} TERSUM_TORCH_WEIGHTS=delta" in step.output()
     text = "passed" if has_both else f"FAILED: it has not chosen {AUTO} and delta"
     run.record(f"{step.name}_choice", has_both, text)
@@ -353,19 +363,6 @@ def check(run: Run, hosts: Sequence[object], device: str) -> None:
     run.save()
 
 
-def benchmark(run: Run, device: str) -> None:
-    seconds = min(0.38 * run.seconds, run.end - time.monotonic())
-    command = ["bench/torch/against_nccl.py", "--json", run.folder / "gpt2.json", "--rounds", 2]
-    command += ["--timeout", 40, "--seconds", round(seconds - 15), "--device", device]
-    command += ["--tiny"] if device == "cpu" else []
-    table = run.folder / "gpt2.md"
-    table.unlink(missing_ok=True)
-    run.finish(run.start("gpt2", 0.38, *PYTHON, *command))
-    if table.exists():
-        run.sections.append("## GPT-2 beside NCCL\n\n" + table.read_text(encoding="utf-8"))
-        run.save()
-
-
 def test(run: Run, folder: Path, device: str, builds: bool) -> None:
     pytest = ("-m", "pytest", "-v", "tests/torch/gpu", "tests/horovod/gpu", "--device", device)
     command = ("nice", "cmake", "--build", folder, "--target", *TEST_PROGRAMS)
@@ -408,6 +405,10 @@ def on_cards(run: Run, parts: Sequence[str]) -> None:
     if "choices" in parts:
         for job in CHOICES:
             run.stage(f"choice {' '.join(job)}", functools.partial(choose, run, *job))
+    for part in filter(parts.__contains__, RIVALS):
+        for auto, commands in zip((AUTO, ""), RIVALS[part]):
+            for command in commands:
+                timed(RATES[0], auto, *command.split())
     if "probes" in parts:
         for name in "size", "busy", "full":
             run.stage(f"probe {name}", functools.partial(probe, run, name))
@@ -451,7 +452,6 @@ def run_all(run: Run, folder: Path, options: argparse.Namespace) -> None:
         "kernels": lambda: kernels(run, folder),
         "train": lambda: train(run, hosts, device),
         "check": lambda: check(run, hosts, device),
-        "gpt2": lambda: benchmark(run, device),
         "tests": lambda: test(run, folder, device, not options.no_build),
     }
     impossible = ["kernels"] * (device != "cuda") + ["train", "check"] * (not has_module)
@@ -473,6 +473,7 @@ def main() -> int:
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda", help="cpu: a trial")
     parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="these parts")
     options = parser.parse_args()
+    options.only = ["hooks" if part == "gpt2" else part for part in options.only]  # its old name
     # Tersum's programs refuse TERSUM_* names that are no settings.
     folder = Path(os.environ.pop("TERSUM_GPU_BUILD", ROOT / "build/gpu")).resolve()
     paths = [str(folder / "python"), os.environ.get("PYTHONPATH", "")]

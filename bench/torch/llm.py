@@ -2,18 +2,23 @@
 
     [TERSUM_AUTO=preset:lean] bench/netlab -M -r 10gbit -- python3 bench/torch/llm.py fsdp fsdp/lora
 
-A way is ddp, fsdp, zero1, zero2 or zero3, and any of these parts after it:
+A way is ddp, hsdp, fsdp, zero1, zero2 or zero3, and any of these parts after it:
 
     /alone       Each rank trains by itself. Ranks on one GPU take turns, so this is the floor.
     /lora        Only adapters learn.
     /4           A step has so many micro-batches.
     /recompute   The layers use activation checkpointing.
-    /bf16        The shards are bf16. Otherwise those of fsdp are fp32, and it computes in bf16.
+    /bf16        The shards of fsdp and hsdp are bf16. Otherwise they are fp32.
     /moe         The model is a mixture of 32 experts, with a quarter of the layers.
     /plus        ZeRO++ sends weights in 8 bits and gradients in 4. It needs zero3, computes in
                  fp16, and compiles DeepSpeed's quantizer.
+    /fp32        The weights and gradients of ddp are fp32.
+    /bf16hook    PyTorch's hook sends the gradients of ddp/fp32 in bf16.
+    /powersgd    PyTorch's PowerSGD hook compresses those of ddp to rank 1, from the third step on.
 
-Otherwise gradients are bf16. Each step has new random tokens, unless --repeat is given.
+Otherwise the model computes in bf16, and gradients travel in bf16. Under ddp each rank holds a
+replica, and under hsdp each host. With both, gradients cross the link once in a step.
+Each step has new random tokens, unless --repeat is given.
 """
 
 from __future__ import annotations
@@ -35,7 +40,8 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 import transformers
-from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 # Width, width of the MLP, layers and vocabulary, by billions of parameters.
@@ -47,8 +53,9 @@ SIZES = {
     "7": (4096, 14336, 32, 32000),
     "8": (4096, 14336, 32, 128000),
 }
-SHAPES = "ddp", "fsdp", "zero1", "zero2", "zero3"
-PARTS = "alone", "lora", "recompute", "bf16", "moe", "plus"
+SHAPES = "ddp", "hsdp", "fsdp", "zero1", "zero2", "zero3"
+DDP_PARTS = "fp32", "bf16hook", "powersgd"
+PARTS = "alone", "lora", "recompute", "bf16", "moe", "plus", *DDP_PARTS
 HEAD = ["way", "a step, ms", "forward", "backward", "update", "CPU, ms", "a host sends, MB"]
 HEAD += ["first loss", "last", "the first step, ms"]
 
@@ -101,11 +108,36 @@ def llama(size: str, parts: list[str], device: torch.device) -> Any:
 
 
 def sharded_model(size: str, parts: list[str], device: torch.device, group: Any) -> Any:
-    """Returns such a model under fully_shard()."""
-    model, mesh = llama(size, parts, device), DeviceMesh.from_group(group, device.type)
+    """Returns such a model under fully_shard(), over a process group or a mesh."""
+    model, mesh = llama(size, parts, device), group
+    if not isinstance(group, DeviceMesh):
+        mesh = DeviceMesh.from_group(group, device.type)
     policy = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.bfloat16)
     for module in (*model.get_decoder().layers, model):
         fully_shard(module, mesh=mesh, mp_policy=policy)
+    return model
+
+
+def mesh_of_hosts(device: torch.device) -> DeviceMesh:
+    """Returns the mesh of HSDP, in which each host holds one replica."""
+    shards = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+    shape = dist.get_world_size() // shards, shards
+    return init_device_mesh(device.type, shape, mesh_dim_names=("replicate", "shard"))
+
+
+def replicated_model(size: str, parts: list[str], device: torch.device, group: Any) -> Any:
+    """Returns such a model under DDP, with the hook that `parts` name."""
+    module = llama(size, parts if "fp32" in parts else [*parts, "bf16"], device)
+    keywords: dict[str, Any] = {"gradient_as_bucket_view": True, "init_sync": False}
+    if "powersgd" in parts and device.type == "cpu":
+        # On Gloo the hook's callbacks start their all-reduces in any order, so it gets one bucket.
+        keywords["bucket_cap_mb"] = 1 << 16
+    model = torch.nn.parallel.DistributedDataParallel(module, process_group=group, **keywords)
+    if "bf16hook" in parts:
+        model.register_comm_hook(group, default_hooks.bf16_compress_hook)
+    if "powersgd" in parts:  # By default it would stay dense for 1,000 steps.
+        state = powerSGD_hook.PowerSGDState(group, start_powerSGD_iter=2)
+        model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     return model
 
 
@@ -117,15 +149,16 @@ class Training:
         self._passes = next((int(part) for part in parts if part.isdigit()), 1)
         self._device, self._is_zero = device, self._shape.startswith("zero")
         group = dist.new_subgroups(1)[0] if "alone" in parts else dist.group.WORLD
+        self._is_autocast = "fp32" in parts
         self.model: Any
         if self._shape == "fsdp":
             self.model = sharded_model(options.size, parts, device, group)
+        elif self._shape == "hsdp":
+            self.model = sharded_model(options.size, parts, device, mesh_of_hosts(device))
+        elif self._shape == "ddp":
+            self.model = replicated_model(options.size, parts, device, group)
         else:
             self.model = llama(options.size, [*parts, "bf16"], device)
-        if self._shape == "ddp":
-            self.model = torch.nn.parallel.DistributedDataParallel(
-                self.model, process_group=group, gradient_as_bucket_view=True, init_sync=False
-            )
         self._trained = [one for one in self.model.parameters() if one.requires_grad]
         self._adam = torch.optim.AdamW(self._trained, options.rate, fused=device.type == "cuda")
         if self._is_zero:
@@ -164,6 +197,13 @@ class Training:
         initialize = sys.modules["deepspeed"].initialize
         return initialize(model=self.model, optimizer=self._adam, config=config)[0]
 
+    def _loss(self, tokens: torch.Tensor) -> Any:
+        """Runs the forward pass."""
+        with contextlib.ExitStack() as stack:
+            if self._is_autocast:
+                stack.enter_context(torch.autocast(self._device.type, torch.bfloat16))
+            return self.model(input_ids=tokens, labels=tokens).loss
+
     def _update(self) -> None:
         """Clips the gradients, and applies them."""
         torch.nn.utils.clip_grad_norm_(self._trained, 1.0)
@@ -174,9 +214,9 @@ class Training:
         """Runs one step of the optimizer. Each phase ends when the GPU has finished it."""
         phases, model, tokens = [0.0, 0.0, 0.0], self.model, self._tokens()
 
-        def timed(phase: int, work: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        def timed(phase: int, work: Callable[..., Any], *arguments: Any) -> Any:
             begin = time.perf_counter()
-            result = work(*arguments, **keywords)
+            result = work(*arguments)
             if self._device.type != "cpu":
                 torch.accelerator.synchronize()
             phases[phase] += time.perf_counter() - begin
@@ -186,8 +226,10 @@ class Training:
         for left in reversed(range(self._passes)):
             if self._shape == "fsdp":
                 model.set_requires_gradient_sync(not left)
+            if self._shape == "hsdp":  # Each micro-batch is still summed inside its host.
+                model.set_requires_all_reduce(not left)
             with model.no_sync() if self._shape == "ddp" and left else contextlib.nullcontext():
-                loss = timed(0, model, input_ids=tokens, labels=tokens).loss
+                loss = timed(0, self._loss, tokens)
                 if self._is_zero:
                     timed(1, model.backward, loss)
                 else:
@@ -206,6 +248,14 @@ def checked_way(text: str) -> str:
         raise argparse.ArgumentTypeError(f"{text} is no way: see --help")
     if shape.startswith("zero") and "alone" in parts:
         raise argparse.ArgumentTypeError("DeepSpeed always takes all ranks: use fsdp/alone")
+    if shape == "hsdp" and "alone" in parts:
+        raise argparse.ArgumentTypeError("HSDP always takes all ranks: use fsdp/alone")
+    if shape != "ddp" and set(parts) & set(DDP_PARTS):
+        raise argparse.ArgumentTypeError(f"only ddp takes {', '.join(DDP_PARTS)}")
+    if "bf16hook" in parts and ("fp32" not in parts or "powersgd" in parts):
+        raise argparse.ArgumentTypeError("the bf16 hook needs fp32, and no other hook")
+    if "fp32" in parts and "bf16" in parts:
+        raise argparse.ArgumentTypeError("the weights are either fp32 or bf16")
     if "plus" in parts and shape != "zero3":
         raise argparse.ArgumentTypeError("ZeRO++ builds on ZeRO 3: use zero3/plus")
     return text

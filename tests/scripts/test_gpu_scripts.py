@@ -1,8 +1,6 @@
-"""What prepares and measures on a real GPU: the choice of cards, gpu.sh --quick, the benchmark."""
+"""What prepares and measures on a real GPU: the choice of cards, gpu.sh --quick, the chart."""
 
 import importlib.util
-import json
-import multiprocessing
 import os
 import subprocess
 import sys
@@ -24,7 +22,6 @@ def load(path):
 
 
 quick = load("bench/gpu_quick.py")
-benchmark = load("bench/torch/against_nccl.py")
 
 
 def choose(folder, wanted, cards, known):
@@ -132,35 +129,3 @@ def test_a_quick_run_without_a_gpu_fails_at_once(tmp_path):
     assert result.returncode == 1
     assert result.stdout.endswith("0 passed, 1 failed\n")
     assert "| gpus | FAILED with status 9" in (tmp_path / "quick.md").read_text()
-
-
-def test_a_contender_that_hangs_is_killed_and_reported(tmp_path):
-    results = benchmark.Results(tmp_path / "out.json", ["silent"], ["none"])
-    pair = benchmark.Pair("silent", timeout=0.1)
-    ranks = []
-    for rank in range(2):
-        ours, theirs = multiprocessing.Pipe()
-        ranks.append(subprocess.Popen(["sleep", "600"], pass_fds=[theirs.fileno()]))
-        theirs.close()
-        pair.ranks[rank] = (ours, ranks[-1].pid)
-    with benchmark.surviving(pair, results):
-        pair.call("turn", 1)
-    assert all(rank.wait() < 0 for rank in ranks)
-    failures = json.loads((tmp_path / "out.json").read_text())["failures"]
-    assert failures == {"silent": "no answer to 'turn' in 0.1 s"}
-
-
-def test_the_benchmark_goes_on_after_a_contender_fails_and_without_namespaces(tmp_path):
-    command = [sys.executable, "-B", ROOT / "bench/torch/against_nccl.py", "--loopback", "--tiny"]
-    command += ["--device", "cpu", "--batch", "1", "--rounds", "1", "--steps", "2"]
-    command += ["--compressor", "nonsense", "--only", "nonsense$|dense", "--links", "1gbit", "none"]
-    result = subprocess.run([*command, "--json", tmp_path / "out.json"], check=False)
-    document = json.loads((tmp_path / "out.json").read_text())
-    assert result.returncode == 1
-    assert list(document["failures"]) == ["tersum nonsense"]
-    assert "1gbit was not measured: network namespaces are not available" in document["notes"]
-    alone, dense = document["rows"]
-    assert (alone["name"], dense["name"], dense["link"]) == ("no exchange", "tersum dense", "none")
-    assert len(dense["steps_ms"]) == 2
-    assert dense["exposed_ms"] == dense["step_ms"] - alone["step_ms"]
-    assert dense["sent_bytes"] >= 0.9 * 4 * document["parameters"]
