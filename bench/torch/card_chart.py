@@ -2,6 +2,8 @@
 
 python3 bench/torch/card_chart.py            writes docs/guide/card.svg
 python3 bench/torch/card_chart.py --check    fails if that file does not show the table
+
+A cell of that table may have a note in parentheses, which stands beside its bar.
 """
 
 from __future__ import annotations
@@ -9,51 +11,87 @@ from __future__ import annotations
 import argparse
 import sys
 from pathlib import Path
+from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE, CHART = ROOT / "docs/reference/performance.md", ROOT / "docs/guide/card.svg"
-JOBS = {"fsdp": "FSDP2", "zero3": "ZeRO 3", "ddp": "DDP"}
-COLOURS = {
-    "NCCL": "#8c8c8c",
-    "ZeRO++": "#d08a2e",
-    "`TERSUM_AUTO`": "#1f6fb5",
-    "computing alone": "#bcd4e6",
+NCCL, TERSUM, ALONE = "NCCL", "`TERSUM_AUTO`", "computing alone"  # the table's columns
+COLOURS = {NCCL: "#8c8c8c", TERSUM: "#1f6fb5", ALONE: "#bcd4e6"}
+# The bars of each job: a label, a way and a column. An empty cell gets no bar.
+JOBS = {
+    "Full fine-tuning": [
+        ("shards on NCCL", "fsdp", NCCL),
+        ("replicas on NCCL", "ddp", NCCL),
+        ("ZeRO++ on NCCL", "zero3/plus", NCCL),
+        ("shards with Tersum", "fsdp", TERSUM),
+        ("replicas with Tersum", "ddp", TERSUM),
+        (ALONE, "fsdp", ALONE),
+    ],
+    "Four micro-batches": [
+        ("shards on NCCL", "fsdp/4", NCCL),
+        ("replicas on NCCL", "ddp/4", NCCL),
+        ("shards with Tersum", "fsdp/4", TERSUM),
+        ("replicas with Tersum", "ddp/4", TERSUM),
+        (ALONE, "fsdp/4", ALONE),
+    ],
+    "LoRA": [
+        ("shards on NCCL", "fsdp/lora", NCCL),
+        ("replicas on NCCL", "ddp/lora", NCCL),
+        ("shards with Tersum", "fsdp/lora", TERSUM),
+        (ALONE, "fsdp/lora", ALONE),
+    ],
 }
 TITLE = "A step of 1.1 B parameters at 10 Gbit/s. Two emulated hosts share one H200."
-WIDTH, LEFT, LONGEST, ROW = 720, 200, 440, 22  # in pixels
+FOOT = "Shards: FSDP2. Replicas: DDP. Tersum is 1.4.0, but one bar is 1.5.0 on a second machine."
+WIDTH, LEFT, LONGEST, ROW = 780, 290, 330, 22  # in pixels
 
 
-def recorded() -> dict[str, dict[str, int]]:
-    """Returns the milliseconds of each job's step, by the table's columns that have a figure."""
+class Bar(NamedTuple):
+    """One cell of the table."""
+
+    label: str
+    column: str
+    milliseconds: int
+    note: str
+
+
+def recorded() -> dict[str, list[Bar]]:
+    """Returns the bars of each job."""
     section = PAGE.read_text(encoding="utf-8").partition("## A sharded model beside NCCL")[2]
     table = next(block for block in section.split("\n\n") if block.startswith("|"))
     head, _, *rows = ([cell.strip() for cell in row.split("|")] for row in table.splitlines())
     by_way = {row[head.index("way")].strip("`"): dict(zip(head, row)) for row in rows}
-    return {
-        job: {
-            name: int(by_way[way][name].replace(",", "")) for name in COLOURS if by_way[way][name]
-        }
-        for way, job in JOBS.items()
-    }
+    jobs: dict[str, list[Bar]] = {job: [] for job in JOBS}
+    for job, bars in JOBS.items():
+        for label, way, column in bars:
+            time, _, note = by_way[way][column].partition(" ")
+            if time:
+                jobs[job].append(Bar(label, column, int(time.replace(",", "")), note))
+    return jobs
 
 
-def drawn(jobs: dict[str, dict[str, int]]) -> str:
-    """Returns an SVG with a group of bars for each job."""
-    longest = max(max(times.values()) for times in jobs.values())
+def drawn(jobs: dict[str, list[Bar]]) -> str:
+    """Returns an SVG with a group of bars for each job. Computed bars are hollow."""
+    longest = max(bar.milliseconds for bars in jobs.values() for bar in bars)
     parts, top = [f'<text x="12" y="24" font-weight="bold">{TITLE}</text>'], 2 * ROW
-    for job, times in jobs.items():
+    for job, bars in jobs.items():
         parts.append(f'<text x="12" y="{top + 14}" font-weight="bold">{job}</text>')
-        for name, time in times.items():
+        for label, column, time, note in bars:
             length, line = round(LONGEST * time / longest), top + 14
+            paint = f'fill="{COLOURS[column]}"'
+            if "computed" in note:
+                paint = f'fill="none" stroke="{COLOURS[column]}" stroke-dasharray="4 2"'
+            figure = f"{time:,} ms {note}".strip()
             parts += [
-                f'<text x="{LEFT - 8}" y="{line}" text-anchor="end">{name.strip("`")}</text>',
-                f'<rect x="{LEFT}" y="{top}" width="{length}" height="18" fill="{COLOURS[name]}"/>',
-                f'<text x="{LEFT + length + 6}" y="{line}">{time:,} ms</text>',
+                f'<text x="{LEFT - 8}" y="{line}" text-anchor="end">{label}</text>',
+                f'<rect x="{LEFT}" y="{top}" width="{length}" height="18" {paint}/>',
+                f'<text x="{LEFT + length + 6}" y="{line}">{figure}</text>',
             ]
             top += ROW
         top += ROW // 2
-    style = 'font-family="sans-serif" font-size="13"'
-    start = f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{top}" {style}>'
+    parts.append(f'<text x="12" y="{top + 10}" fill="#555">{FOOT}</text>')
+    size = f'width="{WIDTH}" height="{top + ROW}" font-family="sans-serif" font-size="13"'
+    start = f'<svg xmlns="http://www.w3.org/2000/svg" {size}>'
     return "\n".join([start, '<rect width="100%" height="100%" fill="white"/>', *parts, "</svg>\n"])
 
 

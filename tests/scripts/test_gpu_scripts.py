@@ -116,7 +116,8 @@ def test_the_profile_is_of_the_way_that_is_furthest_from_its_floor():
 
 def test_the_first_pages_chart_shows_the_manuals_table():
     chart = load("bench/torch/card_chart.py")
-    assert set(chart.recorded()["ZeRO 3"]) >= {"NCCL", "ZeRO++", "`TERSUM_AUTO`"}
+    for bars in chart.recorded().values():
+        assert {bar.label for bar in bars} >= {"replicas on NCCL", "shards with Tersum"}
     assert chart.CHART.read_text() == chart.drawn(chart.recorded())
 
 
