@@ -22,7 +22,7 @@ PROGRAMS = ["tersum-run", "tersum-info", "tersum-perf", "tersum-plan", "tersum-s
 
 
 def recorded():
-    """Returns what each release has offered, by its commit."""
+    """Returns what the releases have offered, by commit. A record covers all earlier releases."""
     files = sorted(Path(__file__).parent.glob("interface-*.json"))
     return {file.stem.removeprefix("interface-"): json.loads(file.read_text()) for file in files}
 

@@ -27,7 +27,7 @@ def test_state_with_residuals_opens_in_a_job_that_is_left_alone(job, program):
     check(JOBS[job].since, job, program, resumes=True, is_left_alone=True)
 
 
-@pytest.mark.parametrize("commit", [x for x in interface.recorded() if x != "0343c3a"])
+@pytest.mark.parametrize("commit", interface.recorded())
 @pytest.mark.parametrize("module", interface.ADAPTERS)
 def test_an_adapter_keeps_its_functions_classes_and_arguments(module, commit):
     need(module.removeprefix("tersum."))
