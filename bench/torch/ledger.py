@@ -185,7 +185,8 @@ def main() -> None:
     parser.add_argument("--entries", nargs="+", choices=counting.ENTRIES, default=counting.ENTRIES)
     parser.add_argument("--ranks", type=int, choices=range(1, 9), default=1, help="on each host")
     parser.add_argument("--layers", type=int, nargs="+", default=[3, 7])
-    parser.add_argument("--width", type=int, default=1024)
+    # With other widths a slice's sums can overflow the GPU's pool, and add to the bytes over PCIe.
+    parser.add_argument("--width", type=int, default=1024, help="best a power of two")
     parser.add_argument("--lora", action="store_true", help="only adapters learn")
     parser.add_argument("--offload", action="store_true", help="the optimizer runs on the CPU")
     parser.add_argument("--micro-batches", type=int, default=1, help="in a step")
