@@ -1,36 +1,46 @@
 #include "src/delta/pages.hpp"
 
-#include <linux/mempolicy.h>
+#include <sched.h>
 #include <sys/mman.h>
-#include <sys/syscall.h>
 #include <unistd.h>
 
-#include <array>
 #include <fstream>
 #include <string>
+#include <system_error>
+#include <thread>
 
+#include "src/session/host.hpp"
 #include "tersum/error.hpp"
 
 namespace tersum::delta {
-namespace {
-
-/// Only prefers the node, because a share may be larger than its memory. Containers often refuse
-/// the call, and then the pages lie where the thread runs.
-void prefer_node(std::span<std::byte> pages, int node) {
-  constexpr int kWordBits = 64, kMostNodes = 1024;
-  if (node < 0 || node >= kMostNodes) return;
-  std::array<unsigned long, kMostNodes / kWordBits> nodes{};
-  nodes[static_cast<std::size_t>(node / kWordBits)] = 1ul << node % kWordBits;
-  (void)::syscall(SYS_mbind, pages.data(), pages.size(), long{MPOL_PREFERRED}, nodes.data(),
-                  long{kMostNodes + 1}, 0l);
-}
-
-}  // namespace
 
 std::optional<int> numa_node_in(const std::filesystem::path& device) {
   int node = 0;
   if (std::ifstream(device / "numa_node") >> node && node >= 0) return node;
   return std::nullopt;
+}
+
+bool run_on_node(int node, const std::function<void()>& action,
+                 const std::filesystem::path& nodes) try {
+  const cpu_set_t cores = cores_listed_in(nodes / ("node" + std::to_string(node)) / "cpulist");
+  bool is_bound = false;
+  std::thread([&] {
+    is_bound = ::sched_setaffinity(0, sizeof(cores), &cores) == 0;
+    if (is_bound) action();
+  }).join();
+  return is_bound;
+} catch (const std::system_error&) {  // The process may start no more threads.
+  return false;
+}
+
+// Linux takes a page from the node of the thread that writes it first, and from another node if
+// that one is full. mbind() would do the same, but containers refuse it.
+void place_on_node(std::span<std::byte> pages, std::optional<int> node) {
+  if (!node) return;
+  const auto page = static_cast<std::size_t>(::sysconf(_SC_PAGESIZE));
+  (void)run_on_node(*node, [&] {
+    for (std::size_t at = 0; at < pages.size(); at += page) pages[at] = std::byte{0};
+  });
 }
 
 Pages::Pages(std::size_t bytes, std::optional<int> node) : owner_(::getpid()) {
@@ -42,7 +52,7 @@ Pages::Pages(std::size_t bytes, std::optional<int> node) : owner_(::getpid()) {
   // Both are hints: without them the copies still work.
   (void)::madvise(memory, bytes, MADV_DONTFORK);
   (void)::madvise(memory, bytes, MADV_HUGEPAGE);
-  if (node) prefer_node(bytes_, *node);
+  place_on_node(bytes_, node);
 }
 
 Pages::~Pages() {

@@ -44,20 +44,6 @@ std::uint64_t room_in(const std::filesystem::path& group, bool is_second) {
   return *limit - std::min(*limit, used);
 }
 
-/// How many cores a file lists, as in "0-3,8". 0 if there is no such file.
-int cores_listed_in(const std::filesystem::path& file) {
-  std::ifstream in(file);
-  int count = 0;
-  for (std::string range; std::getline(in, range, ',');) {
-    std::istringstream words(range);
-    int first = 0;
-    int last = 0;
-    char dash = 0;
-    if (words >> first) count += words >> dash >> last ? last - first + 1 : 1;
-  }
-  return count;
-}
-
 struct ControlGroup {
   std::filesystem::path folder;
   bool is_second = false;  ///< of the two versions of control groups
@@ -118,6 +104,22 @@ std::string machine_id() {
   return id + name.data();
 }
 
+cpu_set_t cores_listed_in(const std::filesystem::path& file) {
+  cpu_set_t cores{};
+  std::ifstream in(file);
+  for (std::string range; std::getline(in, range, ',');) {
+    std::istringstream words(range);
+    std::size_t first = 0;
+    std::size_t last = 0;
+    char dash = 0;
+    if (!(words >> first)) continue;
+    if (!(words >> dash >> last)) last = first;
+    for (std::size_t core = first; core <= last && core < CPU_SETSIZE; ++core)
+      CPU_SET(core, &cores);
+  }
+  return cores;
+}
+
 int usable_cores(const std::filesystem::path& cgroup, const std::filesystem::path& proc) {
   auto cores = static_cast<long>(std::thread::hardware_concurrency());
   for (const auto& [group, is_second] : groups_of("cpu", cgroup, proc)) {
@@ -140,9 +142,8 @@ int share_of_cores(int ranks, const std::filesystem::path& cgroup,
   // The cores of a control group show in the affinity mask too, but ranks may each have a part.
   for (const auto& [group, is_second] : groups_of("cpuset", cgroup, proc)) {
     const char* const file = is_second ? "cpuset.cpus.effective" : "cpuset.effective_cpus";
-    if (const int listed = cores_listed_in(group / file); listed > 0) {
-      cores = std::min(cores, listed);
-    }
+    const cpu_set_t listed = cores_listed_in(group / file);
+    if (CPU_COUNT(&listed) > 0) cores = std::min(cores, CPU_COUNT(&listed));
   }
   int share = cores / ranks;
   if (cpu_set_t bound; ::sched_getaffinity(0, sizeof(bound), &bound) == 0) {

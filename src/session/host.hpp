@@ -1,6 +1,8 @@
 // What a rank needs to know of the machine or container that it runs in.
 #pragma once
 
+#include <sched.h>
+
 #include <cstdint>
 #include <filesystem>
 #include <string>
@@ -13,6 +15,9 @@ std::string kernel_id();
 /// Equal for processes that can share memory. Two containers may have one kernel and one name, so
 /// their namespaces are a part of it.
 std::string machine_id();
+
+/// Returns the cores that a file lists, as in "0-3,8". There are none if there is no such file.
+cpu_set_t cores_listed_in(const std::filesystem::path& file);
 
 /// The machine's cores, or fewer if this process's control group or one above it has a quota.
 int usable_cores(const std::filesystem::path& cgroup = "/sys/fs/cgroup",

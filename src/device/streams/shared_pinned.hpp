@@ -4,10 +4,14 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <optional>
 
 #include "cuda/core/buffer.hpp"
 
 namespace tersum::runtime {
+
+/// Returns the NUMA node of a GPU, if the system names one.
+std::optional<int> numa_node_of_gpu(int device);
 
 /// A file in memory, mapped for the kernels of the GPU that is current. It takes no room in
 /// /dev/shm, lasts while any process maps it, and is not inherited by a forked child.
@@ -20,7 +24,7 @@ class SharedPinned {
     std::int32_t process = 0, descriptor = -1;
   };
 
-  /// Returns null if the system or CUDA refuses.
+  /// Its pages lie on the GPU's NUMA node, if they can. Returns null if the system or CUDA refuses.
   static std::unique_ptr<SharedPinned> make(std::size_t bytes);
   /// Returns null also if the owner is out of reach, as in another PID namespace.
   static std::unique_ptr<SharedPinned> open(const Handle& handle);
@@ -37,7 +41,7 @@ class SharedPinned {
 
  private:
   explicit SharedPinned(const Handle& handle) : handle_(handle) {}
-  static std::unique_ptr<SharedPinned> map(const Handle& own);
+  static std::unique_ptr<SharedPinned> map(const Handle& own, std::optional<int> node);
 
   const int device_ = gpu::current_device();
   Handle handle_;

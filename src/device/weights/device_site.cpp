@@ -4,8 +4,6 @@
 #include <unistd.h>
 
 #include <algorithm>
-#include <array>
-#include <cstdio>
 #include <cstring>
 #include <exception>
 #include <optional>
@@ -21,6 +19,7 @@
 #include "cuda/delta/changes.hpp"
 #include "src/device/calls/set_up.hpp"
 #include "src/device/streams/card.hpp"
+#include "src/device/streams/shared_pinned.hpp"
 #include "src/device/streams/stream_event.hpp"
 #include "src/device/streams/stream_mark.hpp"
 #include "src/device/weights/readiness.hpp"
@@ -84,22 +83,9 @@ std::size_t most_of_all_ranks(const CommunicatorState& state, std::uint64_t own)
   return most;
 }
 
-std::optional<int> node_of_gpu(int device) {
-  const auto number = [&](cudaDeviceAttr attribute) {
-    int value = 0;
-    gpu::check(cudaDeviceGetAttribute(&value, attribute, device), "cudaDeviceGetAttribute");
-    return static_cast<unsigned>(value);
-  };
-  std::array<char, 64> folder{};
-  (void)std::snprintf(folder.data(), folder.size(), "/sys/bus/pci/devices/%04x:%02x:%02x.0",
-                      number(cudaDevAttrPciDomainId), number(cudaDevAttrPciBusId),
-                      number(cudaDevAttrPciDeviceId));
-  return numa_node_in(folder.data());
-}
-
 }  // namespace
 
-PinnedPages::PinnedPages(std::size_t bytes) : pages_(bytes, node_of_gpu(device_)) {
+PinnedPages::PinnedPages(std::size_t bytes) : pages_(bytes, runtime::numa_node_of_gpu(device_)) {
   void* const data = pages_.bytes().data();
   if (const cudaError_t code = cudaHostRegister(data, bytes, cudaHostRegisterMapped)) {
     cudaGetLastError();

@@ -2,14 +2,15 @@
 #include "src/delta/sizes.hpp"
 
 #include <gtest/gtest.h>
-#include <linux/mempolicy.h>
-#include <sys/syscall.h>
+#include <sched.h>
+#include <sys/mman.h>
 #include <unistd.h>
 
-#include <array>
+#include <algorithm>
 #include <filesystem>
 #include <fstream>
 #include <string>
+#include <vector>
 
 #include "src/delta/pages.hpp"
 #include "tersum/error.hpp"
@@ -46,20 +47,40 @@ TEST(DeltaSizes, BuffersShrinkWithTheRoundAndOnlyNeighboursNeedAnOutbox) {
   EXPECT_LT(delta::sizes_of(hosts_with(2, 1), 0).gpu_bytes, kMebibyte);
 }
 
-TEST(DeltaPages, PreferTheirNodeAndDoWithoutOneThatDoesNotExist) {
-  const auto policy_of = [](const delta::Pages& pages) {
-    int mode = -1;
-    std::array<unsigned long, 16> nodes{};
-    pages.bytes().back() = std::byte{1};
-    ::syscall(SYS_get_mempolicy, &mode, nodes.data(), 1025l, &pages.bytes().back(),
-              long{MPOL_F_ADDR});
-    return std::pair(mode, nodes[0]);
+TEST(DeltaPages, AreTakenAtOnceOnTheirNodeAndDoWithoutOneThatDoesNotExist) {
+  const auto is_taken = [](const delta::Pages& pages) {
+    std::vector<unsigned char> flags(kMebibyte / static_cast<std::size_t>(::getpagesize()));
+    EXPECT_EQ(::mincore(pages.bytes().data(), kMebibyte, flags.data()), 0);
+    return std::ranges::all_of(flags, [](unsigned char flag) { return (flag & 1) != 0; });
   };
-  const auto usual = policy_of(delta::Pages(kMebibyte));
-  EXPECT_EQ(policy_of(delta::Pages(kMebibyte, 1000)), usual);
-  EXPECT_EQ(policy_of(delta::Pages(kMebibyte, 1 << 20)), usual);
-  if (usual.first != MPOL_DEFAULT) GTEST_SKIP() << "this process may not choose NUMA nodes";
-  EXPECT_EQ(policy_of(delta::Pages(kMebibyte, 0)), std::pair(int{MPOL_PREFERRED}, 1ul));
+  EXPECT_FALSE(is_taken(delta::Pages(kMebibyte)));
+  EXPECT_FALSE(is_taken(delta::Pages(kMebibyte, 1 << 20)));
+  if (!delta::run_on_node(0, [] {})) GTEST_SKIP() << "this process may not run on NUMA node 0";
+  EXPECT_TRUE(is_taken(delta::Pages(kMebibyte, 0)));
+}
+
+TEST(DeltaPages, AreWrittenByAThreadOfTheirOwnOnTheCoresOfTheNode) {
+  const auto nodes =
+      std::filesystem::path(::testing::TempDir()) / ("nodes-" + std::to_string(::getpid()));
+  std::filesystem::create_directories(nodes / "node3");
+  const auto affinity = [] {
+    cpu_set_t cores{};
+    EXPECT_EQ(::sched_getaffinity(0, sizeof(cores), &cores), 0);
+    return cores;
+  };
+  const cpu_set_t before = affinity();
+  const auto core = static_cast<std::size_t>(::sched_getcpu());
+  std::ofstream(nodes / "node3/cpulist") << core << ",5000-5003\n";
+  cpu_set_t inside{};
+  EXPECT_TRUE(delta::run_on_node(
+      3, [&] { inside = affinity(); }, nodes));
+  EXPECT_TRUE(CPU_COUNT(&inside) == 1 && CPU_ISSET(core, &inside));
+  const cpu_set_t after = affinity();
+  EXPECT_TRUE(CPU_EQUAL(&before, &after));
+  std::ofstream(nodes / "node3/cpulist") << "\n";  // a node that has only memory
+  EXPECT_FALSE(delta::run_on_node(
+      3, [] { ADD_FAILURE(); }, nodes));
+  std::filesystem::remove_all(nodes);
 }
 
 TEST(DeltaPages, TakeTheNodeOfADeviceFromSysfs) {
