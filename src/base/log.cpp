@@ -1,10 +1,12 @@
 #include "src/base/log.hpp"
 
 #include <spdlog/logger.h>
-#include <spdlog/sinks/stdout_sinks.h>
+#include <spdlog/sinks/base_sink.h>
 
 #include <array>
+#include <mutex>
 
+#include "src/base/standard_streams.hpp"
 #include "tersum/error.hpp"
 
 namespace tersum {
@@ -48,16 +50,25 @@ spdlog::level::level_enum to_spdlog(LogLevel level) noexcept {
   return spdlog::level::off;
 }
 
+class StandardErrorSink final : public spdlog::sinks::base_sink<std::mutex> {
+  void sink_it_(const spdlog::details::log_msg& message) override {
+    spdlog::memory_buf_t line;
+    formatter_->format(message, line);
+    write_to_standard_error({line.data(), line.size()});
+  }
+  void flush_() override {}
+};
+
 }  // namespace
 
 class Logger::Sink {
  public:
   explicit Sink(int rank)
       : logger_(rank < 0 ? "tersum" : "tersum rank " + std::to_string(rank),
-                std::make_shared<spdlog::sinks::stderr_sink_mt>()) {
+                std::make_shared<StandardErrorSink>()) {
     logger_.set_level(spdlog::level::trace);  // Logger has decided before it asks
     logger_.set_pattern("[%n] %H:%M:%S.%e %l: %v");
-    logger_.flush_on(spdlog::level::trace);
+    logger_.set_error_handler([](const std::string&) {});  // spdlog's own would print
   }
 
   // The message is data: it never passes through a format string.

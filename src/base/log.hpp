@@ -12,7 +12,7 @@ enum class LogLevel : std::uint8_t { Trace, Debug, Info, Warn, Error, Off };
 
 /// Writes lines such as "[tersum rank 2] 12:00:01.250 warn: rank 1 is silent" to stderr. A cheap
 /// shared handle; any thread; never throws. Several loggers of one process do not mix their lines.
-/// Nothing secret is ever handed to it.
+/// A line that cannot be written is dropped. Nothing secret is ever handed to it.
 class Logger {
  public:
   /// `level`: a value of TERSUM_LOG; Error InvalidArgument for any other. rank -1: not known yet,

@@ -5,6 +5,7 @@
 #include "src/base/config.hpp"
 #include "src/base/log.hpp"
 #include "src/base/rethrow.hpp"
+#include "src/base/standard_streams.hpp"
 #include "src/collectives/device_collectives.hpp"
 #include "src/session/host.hpp"
 #include "tersum/communicator.hpp"
@@ -46,6 +47,7 @@ void say_what_ucx_does(const transport::RouterOptions& router, const Logger& log
 }  // namespace
 
 std::string make_ticket(const Config& config) try {
+  reserve_closed_standard_streams();
   transport::TicketOptions options;
   try {
     const auto launch = transport::detect_launch({}, transport::process_environment());

@@ -9,6 +9,7 @@
 #include "src/base/config.hpp"
 #include "src/base/rethrow.hpp"
 #include "src/base/slow_thread.hpp"
+#include "src/base/standard_streams.hpp"
 #include "src/monitor/monitor.hpp"
 #include "src/session/elastic_launcher.hpp"
 #include "src/session/host.hpp"
@@ -278,6 +279,7 @@ Communicator Communicator::connect(const Config& settings) try {
     throw Error(Code::InvalidState, "the process is ending");
   }
   settings.validate();
+  reserve_closed_standard_streams();
   ElasticLauncher().before_connect(settings);
   Config config = settings;
   const Rendezvous rendezvous = find_rendezvous(config);
