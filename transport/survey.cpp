@@ -56,6 +56,7 @@ class Survey {
   [[noreturn]] void refuse_pair(std::size_t one, std::size_t other);
   void look_at_all_pairs();
   int choose_connections();
+  int affordable_connections() const;
   int choose_flows() const;
   int connections_at_relay(std::size_t relay) const;
   Path path_to(std::size_t peer);
@@ -111,7 +112,7 @@ Network Survey::run() {
     exchange_findings();
     look_at_all_pairs();
     if (router.connections == 0 && !router.emulated) {
-      network_.connections = choose_connections();
+      network_.connections = std::min(choose_connections(), affordable_connections());
       flows_ = choose_flows();
     }
     make_paths();
@@ -291,22 +292,31 @@ int Survey::choose_connections() {
   return connections_for(bytes);
 }
 
+/// How many connections each pair of ranks may have, so that they take at most an eighth of any
+/// rank's free descriptors. The rest is for the program, and for its other process groups.
+int Survey::affordable_connections() const {
+  constexpr std::size_t kPartsOfDescriptors = 8;
+  std::size_t count = kMostConnections;
+  for (std::size_t rank = 0; rank < offers_.size(); ++rank) {
+    if (const std::size_t peers = offers_.size() - ranks_on_[host_of_[rank]]; peers > 0)
+      count = std::min(count, offers_[rank].open_files / kPartsOfDescriptors / (2 * peers));
+  }
+  return std::max(1, static_cast<int>(count));
+}
+
 /// Whether the network limits each flow is not measured: that would fill the link at every start,
 /// and clouds let bursts pass. There are always enough, unless descriptors are short or a rate
 /// limit makes them needless.
 int Survey::choose_flows() const {
   constexpr double kBytesPerSecondOfOne = 2e9 / 8;
-  constexpr std::size_t kJobsOfAProcess = 8;  // each process group joins as a job of its own
   if (leaders_.size() < 2) return 1;
   const std::size_t sharing = std::max<std::size_t>(
       std::ranges::min(ranks_on_),
       std::ranges::min(offers_, {}, &HostOffer::ranks_on_machine).ranks_on_machine);
-  auto count = static_cast<std::size_t>(connections_to_fill_link(leaders_.size(), sharing));
+  const int count =
+      std::min(connections_to_fill_link(leaders_.size(), sharing), affordable_connections());
   double needed = 0;
-  for (std::size_t rank = 0; rank < offers_.size(); ++rank) {
-    const HostOffer& offer = offers_[rank];
-    const std::size_t peers = offers_.size() - ranks_on_[host_of_[rank]];
-    count = std::min(count, offer.open_files / kJobsOfAProcess / (2 * peers));
+  for (const HostOffer& offer : offers_) {
     const double limit = offer.rate_limit;
     needed = std::max(needed, limit > 0 ? std::ceil(limit / kBytesPerSecondOfOne) : HUGE_VAL);
   }

@@ -19,7 +19,7 @@ limit, folder = int(sys.argv[1]), sys.argv[2]
 def in_write(_):
     for number in os.listdir("/proc/self/fd"):
         link = f"/proc/self/fd/{number}"
-        if os.path.isfile(link) and os.path.dirname(os.readlink(link)) == folder:
+        if os.path.isfile(link) and os.readlink(link).startswith(folder):
             if os.stat(link).st_size == limit:
                 os.write(1, os.readlink(link).encode() + b"\\n")
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -35,7 +35,7 @@ QUEUE, BUFFERS = 4096, 1 << 20  # limits that hit the first segment, and the sec
 class KilledWhileItMakesASegment(unittest.TestCase):
     def is_left(self, limit, **variables):
         environment = {name: text for name, text in os.environ.items() if "UCX_" not in name}
-        folder = os.path.realpath(variables.get("UCX_POSIX_DIR", "/dev/shm"))
+        folder = os.path.realpath(variables.get("UCX_POSIX_DIR", "/memfd:tersum-segment"))
         rank = subprocess.run(
             [sys.executable, "-B", "-c", RANK, str(limit), folder],
             cwd=os.path.dirname(os.path.abspath(__file__)),
@@ -51,7 +51,7 @@ class KilledWhileItMakesASegment(unittest.TestCase):
             os.remove(path)
         return is_left
 
-    def test_nothing_is_left(self):
+    def test_segments_lie_outside_of_dev_shm_and_nothing_is_left(self):
         for limit in (QUEUE, BUFFERS):
             self.assertFalse(self.is_left(limit))
 

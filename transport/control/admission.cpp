@@ -224,8 +224,10 @@ std::string Admission::absent(const std::string& when) const {
   std::string message = name_ranks(ranks, request_.size) + (ranks.size() == 1 ? " has" : " have") +
                         " not joined " + when + " at " +
                         endpoint_text(request_.root_host, door_->port());
-  if (!door_->accept_error().empty())
-    message += " (accepting connections failed: " + door_->accept_error() + ")";
+  if (!door_->accept_error().empty()) {
+    return message + " (accepting connections failed: " + door_->accept_error() +
+           "; raise the limit of open files with ulimit -n)";
+  }
   const auto refused = std::ranges::find_if(ranks, [&](int r) { return refused_.contains(r); });
   if (refused == ranks.end())
     return message + " (if a firewall blocks that port, open it, or set TERSUM_PORT_RANGE)";

@@ -8,6 +8,7 @@
 
 #include <boost/asio/steady_timer.hpp>
 
+#include "transport/base/descriptor.hpp"
 #include "transport/base/network_interfaces.hpp"
 #include "transport/control/join.hpp"
 #include "transport/control/text.hpp"
@@ -83,6 +84,7 @@ class Search : public std::enable_shared_from_this<Search> {
   std::map<std::string, std::string> unknown_names_;  ///< with the resolver's error
   std::optional<FoundRoot> found_;
   std::optional<Status> failure_;
+  bool lacks_descriptors_ = false;
 };
 
 FoundRoot Search::run() {
@@ -145,6 +147,7 @@ void Search::try_host(const std::string& host) {
 void Search::connect(const Endpoint& endpoint, Place& place) {
   place.attempt = std::make_shared<Attempt>(context_);
   if (const ErrorCode error = open(place.attempt->socket, endpoint)) {
+    lacks_descriptors_ |= out_of_descriptors(error.value());
     return give_up(place, error.message());
   }
   place.attempt->socket.async_connect(endpoint, during_attempt(place, &Search::on_connect));
@@ -222,9 +225,11 @@ std::string Search::complaint(const std::string& when) const {
   const std::string other_ports = request_.root_setting == "TERSUM_SERVERS"
                                       ? ""
                                       : ", or choose open ones with TERSUM_PORT_RANGE";
-  return "rank " + std::to_string(request_.rank) + " cannot reach " + request_.root_name + " at " +
-         root_text(request_) + " " + when + ": " + tried +
-         ". Check that it runs. If a firewall is in the way, open the port" + other_ports +
+  const std::string what = "rank " + std::to_string(request_.rank) + " cannot reach " +
+                           request_.root_name + " at " + root_text(request_) + " " + when + ": " +
+                           tried;
+  if (lacks_descriptors_) return what + ". Raise its limit of open files (ulimit -n)";
+  return what + ". Check that it runs. If a firewall is in the way, open the port" + other_ports +
          ". If its host has another address, set " + request_.root_setting + " or TERSUM_INTERFACE";
 }
 

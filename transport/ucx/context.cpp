@@ -33,6 +33,9 @@ namespace tersum::transport {
 
 namespace {
 
+constexpr const char* kFewDescriptors =
+    "this process has hardly any file descriptors left: raise its limit (ulimit -n)";
+
 bool user_has_set(std::string_view key) {
   return std::getenv(("UCX_" + std::string(key)).c_str()) != nullptr;
 }
@@ -53,19 +56,23 @@ bool ucx_has_taken_signals() {
          std::string_view(where.dli_fname).find("libucs") != std::string_view::npos;
 }
 
-/// Once per process: a library must not write to the user's terminal when a peer dies, nor take
-/// over the signals of its process.
+/// Once per process: a library must not write to the user's terminal when a peer dies.
 void quieten() {
   static std::once_flag once;
   std::call_once(once, [] {
     set_global("LOG_LEVEL", "fatal");
     set_global("WARN_UNUSED_ENV_VARS", "n");
     set_global("MEMTYPE_CACHE", "n");  // memory types are passed, not guessed
-    if (!user_has_set("HANDLE_ERRORS") && !user_has_set("ERROR_SIGNALS") &&
-        ucs_debug_disable_signals != nullptr && ucx_has_taken_signals()) {
-      ucs_debug_disable_signals();
-    }
   });
+}
+
+/// UCX takes its signals when it is loaded, also in a process that never uses it. Later the program
+/// may have set handlers of its own, which giving the signals back would remove.
+[[gnu::constructor]] void give_signals_back() {
+  if (!user_has_set("HANDLE_ERRORS") && !user_has_set("ERROR_SIGNALS") &&
+      ucs_debug_disable_signals != nullptr && ucx_has_taken_signals()) {
+    ucs_debug_disable_signals();
+  }
 }
 
 /// Our words for sets of transports, in UCX's.
@@ -213,6 +220,13 @@ std::string describe(ucs_status_t status) {
   return std::string(ucs_status_string(status)) + " (UCS " + std::to_string(int{status}) + ")";
 }
 
+std::string likely_shortage() {
+  if (!has_spare_descriptors()) return "; " + std::string(kFewDescriptors);
+  return "; shared memory may have run out. It takes the host's memory, or else room in /dev/shm "
+         "(docker run --shm-size) or UCX_POSIX_DIR if UCX_POSIX_* variables are set. "
+         "TERSUM_TRANSPORT=tcp needs none";
+}
+
 bool has_spare_descriptors() {
   std::array<Descriptor, 16> spare;  // a peer takes 2 sockets, more while it connects
   return std::ranges::all_of(spare, [](Descriptor& descriptor) {
@@ -221,13 +235,13 @@ bool has_spare_descriptors() {
 }
 
 UcxContext::UcxContext(const UcxOptions& options) {
+  // UCX 1.13 ends the process if it cannot open the descriptors of its thread.
+  if (!has_spare_descriptors()) throw Error(Code::System, kFewDescriptors);
   try {
+    thread_.emplace();
     open_context(options);
     open_worker();
-    if (!has_spare_descriptors()) {
-      throw Error(Code::System,
-                  "this process has hardly any file descriptors left; raise its limit (ulimit -n)");
-    }
+    if (!has_spare_descriptors()) throw Error(Code::System, kFewDescriptors);
   } catch (...) {
     destroy();
     throw;
@@ -245,6 +259,7 @@ void UcxContext::open_context(const UcxOptions& options) {
   const ucs_status_t status = open(config, context_);
   if (status != UCS_OK) {
     context_ = nullptr;
+    if (!has_spare_descriptors()) throw Error(Code::System, kFewDescriptors);
     throw Error(Code::System,
                 "UCX " + ucx_version() + " does not start with transports '" + options.transports +
                     "'" + (user_has_set("TLS") ? " (UCX_TLS is set)" : "") + " and interface '" +
@@ -268,12 +283,8 @@ void UcxContext::open_worker() {
   params.thread_mode = UCS_THREAD_MODE_SERIALIZED;
   ucs_status_t status = ucp_worker_create(context_, &params, &worker_);
   if (status == UCS_OK) status = ucp_worker_get_efd(worker_, &descriptor_);
-  if (status != UCS_OK) {
-    std::string remedy;
-    if (status == UCS_ERR_NO_RESOURCE)
-      remedy = "; is /dev/shm full? Give it room (docker run --shm-size), or TERSUM_TRANSPORT=tcp";
-    throw Error(Code::System, "UCX cannot make a worker: " + describe(status) + remedy);
-  }
+  if (status != UCS_OK)
+    throw Error(Code::System, "UCX cannot make a worker: " + describe(status) + likely_shortage());
 }
 
 std::vector<std::string> UcxContext::resources() const {

@@ -29,6 +29,10 @@ std::string lanes_of(ucp_ep_h endpoint);
 /// that it may not.
 bool has_spare_descriptors();
 
+/// The end of a message on something that UCX could not make. UCX does not say what it has lacked,
+/// so call this at once, while the descriptors are still taken.
+std::string likely_shortage();
+
 /// One UCX context with one worker for active messages and wake-ups. Used by one thread at a time.
 class UcxContext {
  public:
@@ -59,7 +63,7 @@ class UcxContext {
   void open_context(const UcxOptions& options);
   void open_worker();
 
-  std::optional<UcxThreadInForks> thread_{std::in_place};
+  std::optional<UcxThreadInForks> thread_;
   ucp_context_h context_ = nullptr;
   ucp_worker_h worker_ = nullptr;
   std::vector<ucp_mem_h> mapped_;

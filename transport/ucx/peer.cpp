@@ -61,7 +61,7 @@ bool UcxTransport::open_endpoint(Peer& peer) {
              "rank " + std::to_string(rank()) + " cannot connect to it over " + transports_ + ": " +
                  describe(status) +
                  (status == UCS_ERR_UNREACHABLE ? "; has it died, or is the way to it blocked?"
-                                                : "; is there room in /dev/shm?"));
+                                                : likely_shortage()));
   return false;
 }
 

@@ -4,6 +4,7 @@
 #include <fcntl.h>
 #include <sys/auxv.h>
 #include <sys/mman.h>
+#include <sys/statvfs.h>
 #include <unistd.h>
 
 #include <array>
@@ -24,6 +25,9 @@ namespace {
 
 /// At the end of a folder's path. It leads to the same folder, and tells our segments from others'.
 constexpr std::string_view kMark = "/.//.";
+/// The same, for segments that lie in that folder only if the system has no files in memory.
+constexpr std::string_view kMemoryMark = "/.//.//.";
+static_assert(kMemoryMark.ends_with(kMark));
 
 /// Empty unless `path` is that of one of our segments.
 std::string_view folder_of_segment(std::string_view path) {
@@ -40,6 +44,9 @@ int open_for_uct(const char* path, int flags, ...) {  // NOLINT(cert-dcl50-cpp):
     va_end(more);
   }
   if (const auto folder = folder_of_segment(path); !folder.empty() && (flags & O_CREAT) != 0) {
+    if (folder.ends_with(kMemoryMark)) {
+      if (const int file = ::memfd_create("tersum-segment", MFD_CLOEXEC); file >= 0) return file;
+    }
     std::array<char, PATH_MAX> name{};
     folder.copy(name.data(), name.size() - 1);
     const int file = ::open(name.data(), (flags & ~O_CREAT) | O_TMPFILE, mode);
@@ -51,6 +58,16 @@ int open_for_uct(const char* path, int flags, ...) {  // NOLINT(cert-dcl50-cpp):
 int unlink_for_uct(const char* path) {
   const int result = ::unlink(path);
   return result != 0 && errno == ENOENT && !folder_of_segment(path).empty() ? 0 : result;
+}
+
+/// UCX turns shared memory off if its folder is missing or nearly full. Files in memory need none.
+int statvfs_for_uct(const char* path, struct statvfs* about) {
+  if (!std::string_view(path).ends_with(kMemoryMark)) return ::statvfs(path, about);
+  *about = {};
+  about->f_bsize = about->f_frsize = ::getauxval(AT_PAGESZ);
+  about->f_blocks = about->f_bfree = about->f_bavail =
+      static_cast<fsblkcnt_t>(::sysconf(_SC_PHYS_PAGES));
+  return 0;
 }
 
 /// The table in which a loaded library finds the functions of other libraries.
@@ -123,6 +140,8 @@ bool lead_uct_here() {
   if (sizeof(void*) != sizeof(Elf64_Addr) || function == nullptr || ::dladdr(function, &uct) == 0)
     return false;
   const Imports imports(uct.dli_fbase);
+  if (!imports.replace("statvfs", statvfs_for_uct))
+    (void)imports.replace("statvfs64", statvfs_for_uct);  // Not every version asks.
   // In this order: UCX gives a segment up if it cannot remove its name.
   return imports.replace("unlink", unlink_for_uct) &&
          (imports.replace("open", open_for_uct) || imports.replace("open64", open_for_uct));
@@ -158,7 +177,9 @@ std::string folder_for_unnamed_segments() {
   static const bool is_led_here = lead_uct_here();
   if (!is_led_here || posix_setting("USE_PROC_LINK") != "y") return {};
   const std::string folder = posix_setting("DIR");
-  return folder.empty() ? folder : folder + std::string(kMark);
+  if (folder.empty()) return {};
+  const bool is_default = folder == "/dev/shm" || folder.starts_with("/dev/shm/tersum-run-");
+  return folder + std::string(is_default ? kMemoryMark : kMark);
 }
 
 }  // namespace tersum::transport
