@@ -88,6 +88,7 @@ nav:
           - reference/settings.md
           - reference/tools.md
           - reference/clusters.md
+          - reference/resources.md
           - reference/gpu.md
           - reference/monitoring.md
           - reference/formats.md

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
+import os
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar, cast
 
@@ -15,6 +17,8 @@ from . import _recorder, _timeouts
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
+RAISE_LIMIT = "Raise the limit of open files (ulimit -n)"
+
 
 class BackendError(dist.DistBackendError):
     """A DistBackendError with the attributes of the original tersum.Error, such as `code`."""
@@ -24,6 +28,11 @@ class BackendError(dist.DistBackendError):
 
 class InvalidError(ValueError, BackendError):
     """A ValueError and DistBackendError, which says that Tersum has rejected an argument."""
+
+
+def is_out_of_descriptors(error: BaseException) -> bool:
+    """Returns whether an error, also one of the library, says that no file could be opened."""
+    return any(os.strerror(number) in str(error) for number in (errno.EMFILE, errno.ENFILE))
 
 
 @contextlib.contextmanager

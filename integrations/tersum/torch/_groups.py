@@ -324,8 +324,16 @@ def disconnect(group: dist.ProcessGroup) -> None:
         _joined.pop(group).shutdown()
 
 
+def has_destroyed_group() -> bool:
+    """Returns whether a destroyed process group has not been freed, and so keeps its connections.
+
+    A sharded model is a reference cycle, which holds its group until the garbage collector runs.
+    """
+    return not set(_joined) <= set(_torch_private.all_groups())
+
+
 class Temporary:
-    """A context in which backend_of(group) gives other connections, which end with the context."""
+    """A context in which backend_of(group) gives another communicator, which ends with it."""
 
     def __init__(self, group: dist.ProcessGroup, purpose: str, settings: Settings) -> None:
         """Takes the arguments of join(). Only open() connects."""
@@ -337,9 +345,21 @@ class Temporary:
         self._was_before_nccl = self._group in _before_nccl
         return self
 
-    def open(self) -> Backend:
-        """Connects the group's ranks. Collective."""
-        _joined[self._group] = join(self._group, self._purpose, self._settings)
+    @property
+    def can_share(self) -> bool:
+        """Whether backend_of() had opened connections for the group before the context."""
+        return self._usual is not None and not self._usual.is_borrowed
+
+    def open(self, shares: bool = False) -> Backend:
+        """Connects the group's ranks. Collective.
+
+        shares: If `can_share`, the communicator uses those connections, and has their settings.
+            Its failures do not affect their other communicators.
+        """
+        if shares and self.can_share and self._usual is not None:
+            _joined[self._group] = _interruptions.interruptible(self._usual.apart)
+        else:
+            _joined[self._group] = join(self._group, self._purpose, self._settings)
         return backend_of(self._group)
 
     def __exit__(self, *_: object) -> None:

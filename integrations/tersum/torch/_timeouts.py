@@ -38,9 +38,13 @@ class _Follower:
         self.thread: threading.Thread | None = None
 
     def poll(self) -> None:
-        """Calls update() at intervals, until the process exits."""
+        """Calls update() at intervals, until nothing is followed or the process exits."""
         while not self.has_ended.wait(_POLL_SECONDS):
             update()
+            with self.lock:
+                if not self.followed:
+                    self.thread = None
+                    return
 
 
 _follower = _Follower()

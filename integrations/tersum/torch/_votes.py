@@ -20,7 +20,7 @@ import torch.distributed as dist
 
 from .. import _torch_private
 from . import _marks, _rendezvous
-from ._errors import InvalidError
+from ._errors import RAISE_LIMIT, InvalidError, is_out_of_descriptors
 
 _Result = TypeVar("_Result")
 
@@ -28,6 +28,7 @@ _OPEN = "open on "  # The type of the device whose backend carries the vote foll
 _HANDSHAKE_SECONDS = 20  # All ranks have just voted, so one that takes longer has died.
 _MISTAKES = "Mismatch", "InvalidArgument"  # the library's codes for the user's wrong settings
 _CONSEQUENCES = "PeerLost", "Aborted"  # its codes for the failure of another rank
+_SHORTAGES = "System", "OutOfMemory"  # its codes for what a rank has lacked
 _PORTS = "TERSUM_PORT_RANGE"
 
 _counts: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()  # each group's votes
@@ -38,6 +39,8 @@ _withdrawal: list[str] = []  # why this rank votes no more, if it has withdrawn
 class Objection(Exception):
     """Says why Tersum cannot handle a model, in words that follow "because"."""
 
+    code = ""  # that of the library's error, if it matters
+
 
 class Withdrawal(Objection):
     """Says why a rank has withdrawn from all votes. That rank has told the user."""
@@ -47,7 +50,23 @@ def in_words(error: Exception) -> str:
     """Returns the reason that an error gives for leaving a model alone."""
     if isinstance(error, (Objection, ValueError, dist.DistError)):
         return str(error)
+    if is_out_of_descriptors(error):
+        return f"its process has run out of file descriptors. {RAISE_LIMIT}"
     return f"Tersum has met {error!r}. Please report that"
+
+
+def _with_advice(error: dist.DistBackendError) -> Objection:
+    """Returns the objection for connections that have failed, with the remedy for that cause."""
+    code, cause = getattr(error, "code", ""), str(error).removeprefix("Timed out: ").rstrip(".")
+    if is_out_of_descriptors(error) and "ulimit" not in cause:
+        cause += f". {RAISE_LIMIT}"
+    if "ulimit" in cause:
+        code = "System"
+    elif code == "Timeout" and _PORTS not in cause:
+        cause += f". Behind a firewall, set {_PORTS} to ports that are open"
+    objection = Objection(f"Tersum cannot connect its ranks: {cause}")
+    objection.code = code if code in _SHORTAGES else ""
+    return objection
 
 
 def _key_of(group: dist.ProcessGroup) -> str:
@@ -186,10 +205,7 @@ class Voters:
             except dist.DistBackendError as error:
                 if getattr(error, "code", "") in _MISTAKES and "UCX" not in str(error):
                     raise
-                cause = str(error).removeprefix("Timed out: ").rstrip(".")
-                if _PORTS not in cause:
-                    cause += f". Behind a firewall, set {_PORTS} to ports that are open"
-                raise Objection(f"Tersum cannot connect its ranks: {cause}") from None
+                raise _with_advice(error) from None
             finally:
                 _rendezvous.watchers.remove(self._watch_handshake)
 
@@ -206,12 +222,14 @@ class Voters:
             result = action()
         except Exception as error:
             code = getattr(error, "code", "")
-            failure = [code not in fatal, code in _CONSEQUENCES, dist.get_rank(), in_words(error)]
+            # While one rank lacks something, the others time out or lose it.
+            order = 0 if code in _SHORTAGES else 2 if code in _CONSEQUENCES else 1
+            failure = [code not in fatal, order, dist.get_rank(), in_words(error)]
         votes = self.gather(failure)
         failures = sorted(filter(None, votes))
         if not failures:
             return result  # type: ignore[no-any-return]
-        is_harmless, _, rank, words = failures[0]
-        if sum(not one[1] for one in failures) < len(votes):
+        is_harmless, order, rank, words = failures[0]
+        if sum(one[1] == order < 2 for one in failures) < len(votes):
             words = f"on rank {rank}, {words}"
         raise Objection(words) if is_harmless else InvalidError(words)

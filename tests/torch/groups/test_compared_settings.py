@@ -169,15 +169,19 @@ def vote(me):
     assert message_of(_votes.Objection, voters.attempt, raising(ValueError("no"))) == "no"
     cannot = "Tersum cannot connect its ranks: "
     firewall = ". Behind a firewall, set TERSUM_PORT_RANGE to ports that are open"
+    no_files = "Too many open files. Raise the limit of open files (ulimit -n)"
     for error, kind, words in (
         (KeyError("k"), _votes.Objection, "Tersum has met KeyError('k'). Please report that"),
         (Timeout("late."), _votes.Objection, f"{cannot}late{firewall}"),
         (Timeout("see TERSUM_PORT_RANGE"), _votes.Objection, f"{cannot}see TERSUM_PORT_RANGE"),
-        (Mismatch("no UCX"), _votes.Objection, f"{cannot}no UCX{firewall}"),
+        (Mismatch("no UCX"), _votes.Objection, f"{cannot}no UCX"),
+        (Timeout("Too many open files"), _votes.Objection, f"{cannot}{no_files}"),
         (Mismatch("other secret"), ValueError, "other secret"),
     ):
         action = raising(error if me.rank == 2 else None)
         assert message_of(kind, voters.connect, action) == f"on rank 2, {words}"
+    action = raising(Timeout("Too many open files" if me.rank == 2 else "late"))
+    assert message_of(_votes.Objection, voters.connect, action) == f"on rank 2, {cannot}{no_files}"
     assert _rendezvous.watchers == [] and not _votes.has_withdrawn()
 
     if me.rank == 3:

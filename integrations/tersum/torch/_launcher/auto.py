@@ -17,6 +17,7 @@ from .._budget import Budget
 from .._counters import duration
 from .._errors import InvalidError
 from .._gradients import local
+from .._trial import resources
 from .._votes import Objection, Voters
 from . import choices, memory, settings, sizes
 from .choices import BACKEND, NONE, PLAIN, Choices, Facts
@@ -140,13 +141,21 @@ class Decision:
         support.refuse_unsupported(self._model)
         return sizes.of(self._model, self._is_trained)
 
+    def _require_resources(self, survey: Survey) -> None:
+        """Raises Objection if the program cannot spare what new connections would take."""
+        if reason := resources.shortage([one.size() for one in self._opened], survey.ranks_here):
+            raise Objection(reason)
+
     def _measure(self, survey: Survey, facts: Facts) -> Facts:
         """Runs the trial for the choices that fit, and returns `facts` with its times.
 
         If a choice could pay, it connects the ranks, and finds out how much room the hosts have.
         """
+        if not self._is_asked_for:
+            self._voters.attempt(lambda: self._require_resources(survey))
         wanted = self._fitting(facts)
         survey.try_out(facts, wanted, self._fixed)
+        resources.return_freed_memory()
         facts = facts._replace(seconds=survey.facts.seconds)
         if choices.best_of(facts, wanted) == PLAIN and not self._is_asked_for:
             return facts

@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from ... import _devices, _patches, _torch_private
-from .. import _agreement, _compress
+from .. import _agreement, _compress, _groups
 from .._attach import (
     Attachment,
     Options,
@@ -222,7 +222,7 @@ def _leave_gradients_alone(model: Any, is_first: bool) -> None:
 
 def _beside(model: Any) -> auto.Beside:
     """Returns what a decision on `model` must know of the other models."""
-    if any(one.gpu_bytes for one in records.values()):
+    if _groups.has_destroyed_group() or any(one.gpu_bytes for one in records.values()):
         gc.collect()  # An earlier model may be gone.
     found = {other: record for other, record in records.items() if other is not model}
     taken = sum(record.gpu_bytes for record in found.values())

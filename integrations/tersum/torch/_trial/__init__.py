@@ -1,7 +1,7 @@
 """Runs the same exchanges through Tersum and through the job's backend, on the user's hardware.
 
-Its times say what Tersum would gain, and its results must agree. Tersum goes first, on connections
-of its own and in a thread that can be given up. The backend's side runs only if that has ended
+Its times say what Tersum would gain, and its results must agree. Tersum goes first, on its own
+communicator and in a thread that can be given up. The backend's side runs only if that has ended
 well on all ranks, so a failed trial leaves the job's process group in order.
 """
 
@@ -10,6 +10,7 @@ from __future__ import annotations
 import concurrent.futures
 import hashlib
 import json
+import os
 import threading
 import traceback
 import weakref
@@ -23,6 +24,7 @@ from ... import _devices, _torch_private
 from .. import _groups, _link, _marks
 from .._budget import USUAL
 from .._votes import Objection, Voters
+from . import resources
 from .backend import GATHER, REDUCE, BackendSide
 from .common import NONE, USUAL_BYTES, Result, Shape
 from .tersum import CHANGED, UNCHANGED, TersumSide
@@ -52,6 +54,7 @@ _SETTINGS = {
     "TERSUM_DELTA_BYTES": "0",
     "TERSUM_SHUTDOWN_TIMEOUT_MS": "1500",  # The job waits so long for a rank that has failed.
 }
+_NOT_FOR_TRIALS = "TERSUM_TRACE", "TERSUM_METRICS", "TERSUM_PLAN", "TERSUM_DELTA_BYTES"
 
 _known: weakref.WeakKeyDictionary[Any, dict[Any, Result]] = weakref.WeakKeyDictionary()
 
@@ -139,6 +142,18 @@ def _run_tersum(side: TersumSide, connection: _groups.Temporary) -> tuple[int, s
     return None
 
 
+def _shares_connections(voters: Voters, group: dist.ProcessGroup, device: torch.device) -> bool:
+    """Returns whether the trial should use an earlier takeover's connections, if there are any.
+
+    Those would keep its buffers on a GPU, and the user's settings may count or change it there. In
+    these cases it prefers its own, as long as all ranks can spare them. Collective.
+    """
+    prefers_own = device.type != "cpu" or any(map(os.environ.get, _NOT_FOR_TRIALS))
+    own = prefers_own, bool(resources.shortage([group.size()], group.size()))
+    preferences, shortages = zip(*voters.gather(own))
+    return any(shortages) or not any(preferences)
+
+
 def _require_none(problems: list[str]) -> None:
     """Raises Objection with the first of the problems, if there are any."""
     if problems:
@@ -173,7 +188,8 @@ def run(voters: Voters, group: dist.ProcessGroup, shape: Shape, device: torch.de
     if device.type != "cpu":
         voters.attempt(lambda: _await_program(device))
     with _groups.Temporary(group, "trial", _SETTINGS) as connection:
-        ours = TersumSide(voters.connect(connection.open), group, shape, device)
+        shares = _shares_connections(voters, group, device)
+        ours = TersumSide(voters.connect(lambda: connection.open(shares)), group, shape, device)
         before = _link.sent_by_interface()
         failure = _run_tersum(ours, connection)
     between = _link.sent_by_interface()

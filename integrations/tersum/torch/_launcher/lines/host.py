@@ -1,19 +1,18 @@
 """Adds up what the ranks of a host have sent, for the summary of a model's first rank.
 
 The end of a program is no place for a collective, and its process groups may be gone by then. So
-each rank writes its totals into an anonymous file in memory, which the first rank has opened.
+each rank appends its totals to an anonymous file in memory, which the first rank has made.
 """
 
 from __future__ import annotations
 
 import collections
 import contextlib
-import functools
 import json
 import os
-import secrets
 import time
 from collections.abc import Collection, Iterable
+from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
@@ -22,30 +21,34 @@ from .... import _torch_private
 from ... import _marks
 
 _PATIENCE = 5.0  # The first rank waits so many seconds for ranks that are still running.
+_NAME = "tersum-totals-{}"
 
 
-@functools.cache
-def _own_file(process: int) -> tuple[int, str]:
-    """Returns the descriptor and the address of this process's file. A forked child has its own."""
-    name = f"tersum-totals-{secrets.token_hex(8)}"
-    descriptor = os.memfd_create(name)
-    return descriptor, f"/proc/{process}/fd/{descriptor} {name}"
+def _address_of(process: object) -> str:
+    """Returns a process's id with its start time, or "" if it has ended or is not visible."""
+    with contextlib.suppress(OSError):
+        state, *fields = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()
+        return "" if state == b"Z" else f"{process}-{int(fields[18])}"
+    return ""
 
 
 def address() -> str:
-    """Returns the text by which the other ranks of this host find this rank's totals, or ""."""
-    try:
-        return _own_file(os.getpid())[1]
-    except (AttributeError, OSError):  # Not every Python and kernel has such files.
-        return ""
+    """Returns the text by which the other ranks of this host find this rank, or ""."""
+    return _address_of(os.getpid())
 
 
 def _is_alive(its_address: str) -> bool:
     """Returns whether the rank with this address runs, and is visible to this one."""
-    path, _, name = its_address.partition(" ")
-    with contextlib.suppress(OSError):
-        return name in os.readlink(path)
-    return False
+    return bool(its_address) and _address_of(its_address.partition("-")[0]) == its_address
+
+
+def _file_of(its_address: str) -> Path | None:
+    """Returns the file in which the first rank with this address collects totals, or None."""
+    for path in Path(f"/proc/{its_address.partition('-')[0]}/fd").iterdir():
+        with contextlib.suppress(OSError):
+            if os.readlink(path).startswith(f"/memfd:{_NAME.format(its_address)} "):
+                return path
+    return None
 
 
 def ranks_of(groups: Iterable[Any]) -> set[int]:
@@ -73,7 +76,8 @@ class Neighbours:
 
     def __init__(self) -> None:
         self._owed: dict[str, collections.Counter[str]] = {}  # by the address of a first rank
-        self._files: dict[str, tuple[int, int | None]] = {}  # rank and descriptor, by address
+        self._expected: dict[str, int] = {}  # the ranks that owe this one totals, by address
+        self._file: int | None = None
 
     def join(self, ranks: Collection[int], is_first: bool) -> collections.Counter[str] | None:
         """Notes a model of these ranks, which all call it once they have met.
@@ -88,42 +92,37 @@ class Neighbours:
             return None
         if not is_first:
             return self._owed.setdefault(here[first]["totals"], collections.Counter())
-        for rank, mark in here.items():
-            if rank != own and mark["totals"] not in self._files:
-                self._files[mark["totals"]] = rank, self._open(mark["totals"])
-        return None
-
-    @staticmethod
-    def _open(its_address: str) -> int | None:
-        """Returns a descriptor of a rank's file, which outlives that rank, or None."""
-        with contextlib.suppress(OSError):
-            if _is_alive(its_address):
-                return os.open(its_address.partition(" ")[0], os.O_RDONLY)
+        self._expected.update((its["totals"], rank) for rank, its in here.items() if rank != own)
+        if self._expected and self._file is None:
+            with contextlib.suppress(AttributeError, OSError):  # Not every system has such files.
+                self._file = os.memfd_create(_NAME.format(address()))
         return None
 
     def publish(self) -> None:
         """Writes the totals that this rank owes. Call it once, at exit."""
-        if self._owed and address():
-            os.pwrite(_own_file(os.getpid())[0], json.dumps(self._owed).encode(), 0)
+        for its_address, totals in self._owed.items():
+            line = json.dumps([address(), totals]).encode() + b"\n"
+            with contextlib.suppress(OSError):  # That rank may have ended.
+                if path := _file_of(its_address):
+                    with path.open("ab", buffering=0) as file:
+                        file.write(line)
 
-    @staticmethod
-    def _read(descriptor: int, its_address: str, deadline: float) -> dict[str, int] | None:
+    def _read(self, its_address: str, deadline: float) -> dict[str, int] | None:
         """Returns what a rank has published for this one. It waits while that rank runs."""
-        while True:
+        while self._file is not None:
             may_come = _is_alive(its_address) and time.monotonic() < deadline
-            with contextlib.suppress(ValueError):  # The file is empty until then.
-                text = os.pread(descriptor, os.fstat(descriptor).st_size, 0)
-                return json.loads(text).get(address())  # type: ignore[no-any-return]
-            if not may_come:
-                return None
+            *lines, _ = os.pread(self._file, os.fstat(self._file).st_size, 0).split(b"\n")
+            found: dict[str, dict[str, int]] = dict(map(json.loads, lines))
+            if its_address in found or not may_come:
+                return found.get(its_address)
             time.sleep(0.01)
+        return None
 
     def add_to(self, totals: collections.Counter[str]) -> tuple[int, list[int]]:
         """Adds the others' totals. Returns how many it has got, and the ranks that it has not."""
         deadline, missing = time.monotonic() + _PATIENCE, []
-        for its_address, (rank, descriptor) in self._files.items():
-            found = None if descriptor is None else self._read(descriptor, its_address, deadline)
-            if found is None:
+        for its_address, rank in self._expected.items():
+            if (found := self._read(its_address, deadline)) is None:
                 missing.append(rank)
             totals.update(found)
-        return len(self._files) - len(missing), missing
+        return len(self._expected) - len(missing), missing
