@@ -76,6 +76,10 @@ TERSUM_API int tersum_delta_all_gather_after(tersum_delta_t* delta, const char* 
                                              const void* input, void* output, size_t bytes,
                                              void* stream, tersum_work_t** work);
 
+/** Lets each host keep at most `bytes` of copies. It can only lower that limit, and frees nothing.
+ * Keys that do not fit then travel whole, without a warning. All ranks give the same number. */
+TERSUM_API int tersum_delta_limit(tersum_delta_t* delta, uint64_t bytes);
+
 TERSUM_API int tersum_delta_get_statistics(const tersum_delta_t* delta,
                                            tersum_delta_statistics_t* statistics);
 

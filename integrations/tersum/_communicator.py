@@ -308,6 +308,13 @@ class DeltaGather:
         work = Work(handle, result, (source, target))
         return work if async_op else work.wait()
 
+    def limit(self, size):
+        """Lets each host keep at most `size` bytes of copies. It can only lower that limit, and frees nothing. Keys that do
+        not fit then travel whole, without a warning. All ranks give the same size."""
+        if size < 0:
+            raise InvalidArgument(f"size is {size}: sizes are not negative")
+        call("delta_limit", self.handle, size)
+
     def statistics(self):
         """Of this rank: sent_bytes, and link_sent_bytes of them to other hosts; capacity_bytes and remembered_bytes of each
         host; mended_pieces, which failed their hash and came again; cpu_bytes, the weights and changes that its CPU has

@@ -253,6 +253,7 @@ _FUNCTIONS = """
     delta_create_sized     pointer pointer pointer size int int size pointer
     delta_all_gather       pointer text pointer pointer size pointer
     delta_all_gather_after pointer text pointer pointer size pointer pointer
+    delta_limit            pointer uint64
     delta_get_statistics   pointer pointer
     delta_get_rounds       pointer pointer
     delta_destroy          pointer

@@ -279,6 +279,11 @@ int tersum_delta_all_gather_after(tersum_delta_t* delta, const char* key, const 
   });
 }
 
+int tersum_delta_limit(tersum_delta_t* delta, uint64_t bytes) {
+  return tersum::c_api::guarded(
+      [&] { tersum::c_api::required(delta, "delta").gather.memory()->limit(bytes); });
+}
+
 int tersum_delta_get_statistics(const tersum_delta_t* delta,
                                 tersum_delta_statistics_t* statistics) {
   using tersum::c_api::required;

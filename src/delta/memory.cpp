@@ -73,6 +73,12 @@ void DeltaMemory::plan(std::shared_ptr<delta::Site> site, const std::vector<Delt
                            " tensors travel whole, with " + amount_of_memory(needed - remembered_));
 }
 
+void DeltaMemory::limit(std::uint64_t bytes) {
+  const std::lock_guard lock(mutex_);
+  capacity_ = std::clamp(bytes, remembered_.load(), capacity_.load());
+  is_silent_ = true;
+}
+
 std::shared_ptr<DeltaCopies> DeltaMemory::copies_of(const std::string& key,
                                                     std::size_t part_bytes) {
   const std::lock_guard lock(mutex_);

@@ -61,6 +61,9 @@ class DeltaMemory : public std::enable_shared_from_this<DeltaMemory> {
   /// Takes memory of `site` for the keys that fit, and says if some do not. Call it once, first.
   void plan(std::shared_ptr<delta::Site> site, const std::vector<DeltaKey>& planned);
 
+  /// Lowers the capacity, but not below what is taken. The caller knows that some keys do not fit.
+  void limit(std::uint64_t bytes);
+
   /// Returns the copies of `key` for parts of so many bytes: new ones if it had another length, and
   /// null if they do not fit. It may block, so the engine's thread must not call it.
   std::shared_ptr<DeltaCopies> copies_of(const std::string& key, std::size_t part_bytes);
@@ -95,7 +98,7 @@ class DeltaMemory : public std::enable_shared_from_this<DeltaMemory> {
   const runtime::Hosts hosts_;
   const int rank_;
   const std::size_t ranks_;
-  const std::uint64_t capacity_;
+  std::atomic<std::uint64_t> capacity_;
   const DeltaPlace place_;
   const Logger logger_;
   std::vector<int> held_, deputies_;

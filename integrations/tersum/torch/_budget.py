@@ -1,12 +1,13 @@
 """Says how much of a GPU Tersum may hold for a model, beside what the framework holds.
 
-No size here depends on the model, and none changes a result. All ranks of a model have the same.
+No size here grows with the model, and none changes a result. All ranks of a model have the same.
 """
 
 from __future__ import annotations
 
 import math
 import weakref
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -19,6 +20,20 @@ class Budget(NamedTuple):
     ahead: float = 200 << 20  # for weights that are gathered early
     slice_bytes: int = 0  # of the library's slices, and of the rounds of delta; 0 is the default
     credit_bytes: int = 0  # of the slices in flight; 0 is the default
+    copied: float = 1  # For delta, a host keeps a copy of at most this fraction of the weights.
+
+    def fitting(self, planned: Mapping[str, int]) -> dict[str, int]:
+        """Returns those of these weights that get a copy. Both have their bytes, by name.
+
+        Large ones come first, so that small ones fill the rest. FSDP's root comes last, since it
+        is gathered half as often.
+        """
+        room, kept = round(self.copied * sum(planned.values())), set()
+        for name in sorted(planned, key=lambda one: (one == "root", -planned[one])):
+            if planned[name] <= room:
+                room -= planned[name]
+                kept.add(name)
+        return {name: size for name, size in planned.items() if name in kept}
 
     @property
     def scratch(self) -> int:
@@ -26,8 +41,8 @@ class Budget(NamedTuple):
         return int(min(max(self.ahead / 8, 1 << 16), 16 << 20)) // 8 * 8
 
 
-USUAL = Budget()
-# TERSUM_AUTO enters a smaller budget here before it sets up a model whose GPU has little room.
+USUAL, ON_CPUS = Budget(), Budget(window=math.inf)
+# TERSUM_AUTO enters a smaller budget here before it sets up a model for which there is little room.
 budgets: weakref.WeakKeyDictionary[Any, Budget] = weakref.WeakKeyDictionary()
 
 
@@ -35,4 +50,4 @@ def budget_of(model: Any, device: torch.device) -> Budget:
     """Returns the budget of a model that computes on `device`. A CPU's window has no limit."""
     if model in budgets:
         return budgets[model]
-    return USUAL._replace(window=math.inf) if device.type == "cpu" else USUAL
+    return ON_CPUS if device.type == "cpu" else USUAL

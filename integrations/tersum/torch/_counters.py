@@ -138,6 +138,16 @@ class Counters:
         self._sums: dict[str, float] = dict.fromkeys(NAMES, 0.0)
         self.link_weight_bytes = 0.0  # the part of link_sent_bytes that was uncompressed weights
         self.link_dense_weight_bytes = 0.0  # the part of link_dense_bytes that stands for weights
+        self._copied, self._to_copy = 0, 0
+
+    def count_copy(self, kept: int, planned: int) -> None:
+        """Notes that delta keeps a copy of so many bytes of the `planned` weights."""
+        self._copied, self._to_copy = self._copied + kept, self._to_copy + planned
+
+    @property
+    def copied(self) -> float:
+        """The fraction of the weights of which delta keeps a copy, or 1 if it has planned none."""
+        return min(1, self._copied / self._to_copy) if self._to_copy else 1
 
     def count_dense(self, spread: Spread, size: float) -> None:
         """Counts `size` bytes that this rank has sent uncompressed, as it would without Tersum.

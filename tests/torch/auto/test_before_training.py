@@ -1,12 +1,13 @@
 """TERSUM_AUTO takes a sharded model's weights over before anything has been trained."""
 
+import gc
 import importlib
 import os
 import re
 
 import pytest
 import torch
-from unchanged import LEAN, LEFT, TAKEN, Net, batch, run, same, train, wrapped
+from unchanged import LEAN, LEFT, TAKEN, Block, Net, batch, run, same, train, wrapped
 
 ONLY_WEIGHTS = "which is not being trained, with delta"
 SIZE = 4 * sum(one.numel() for one in Net().parameters())
@@ -82,20 +83,73 @@ def with_little_host_memory(rank):
     memory.get = lambda *_: int(1.5 * SIZE)
 
 
+def sent_in_a_pass(model):
+    *_, before, after = scores(model, 4)[1]
+    return after - before
+
+
 def scores_around_training(rank):
-    """Returns whether a reference model is taken over before another one is trained, and after."""
+    """Returns what a pass of a reference model sends before another one is trained, and after."""
     reference = wrapped("fsdp2").requires_grad_(False)
-    before = scores(reference, 3)[1][-1]
+    before = sent_in_a_pass(reference)
     model = wrapped("ddp")
     optimizer = torch.optim.AdamW(model.parameters())
     train(model, optimizer=optimizer)
-    return before is not None, scores(reference, 1)[1][-1] is not None
+    return before, sent_in_a_pass(reference)
 
 
 def test_a_host_keeps_room_for_an_optimizer_that_may_come_later():
     """Half of the free memory is 1.5 copies of the weights, and that optimizer would take 1."""
     options = {"auto": LEAN, "before": with_little_host_memory}
     results, said = run(scores_around_training, **options)
-    assert results == [(False, True)] * 2 and "gather whole weights, because" in said
-    variables = dict([re.search(r"With (TERSUM_DELTA_BYTES)=(\d+) it serves", said).groups()])
-    assert run(scores_around_training, environment=variables, **options).results[0] == (True, True)
+    assert all(after < SIZE / 20 < SIZE / 5 < before for before, after in results)
+    assert said.count(ONLY_WEIGHTS) == 2 and said.count("only the changes of") == 1
+    variables = {"TERSUM_DELTA_BYTES": "1G"}  # The user's limit needs no room beside it.
+    assert run(scores_around_training, environment=variables, **options).results[0][0] < SIZE / 20
+
+
+class Tuned(Net):
+    """Only its small last layer is trained."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers = torch.nn.Sequential(*(Block() for _ in range(10)))
+        self.requires_grad_(False).last.requires_grad_()
+        self.first.requires_grad_()
+
+
+TUNED = 4 * sum(one.numel() for one in Tuned().parameters())
+
+
+def with_room_for_most(rank):
+    memory = importlib.import_module("tersum.torch._launcher.memory")
+    memory.get = lambda *_: int(0.8 * TUNED) + 6 * 4 * 32 * 96  # SGD may make a state.
+
+
+def tunes(rank, kind):
+    model = wrapped(kind, Tuned())
+    train(model, range(1))
+    if "TERSUM_AUTO" not in os.environ:
+        return train(model, range(1, 3))
+    statistics = importlib.import_module("tersum.torch").statistics
+    before, weights, after = statistics(model), train(model, range(1, 3)), statistics(model)
+    sent, plain = (after[name] - before[name] for name in ("link_sent_bytes", "link_dense_bytes"))
+    assert 0.15 * plain < sent < 0.3 * plain
+    gathers = [one for one in gc.get_objects() if type(one).__name__ == "DeltaGather"]
+    assert 0.7 * TUNED < sum(one.statistics()["remembered_bytes"] for one in gathers) < 0.83 * TUNED
+    return weights
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        ("fsdp2", {"before": with_room_for_most}),
+        ("fsdp1", {"environment": {"TERSUM_DELTA_BYTES": str(int(0.8 * TUNED))}}),
+    ],
+)
+def test_a_host_with_room_for_most_of_the_copy_keeps_that_part_and_says_so(kind, options):
+    said = same(tunes, kind, auto="none", **options)
+    line = r"only the changes of (\d+) %, lossless; their last values take (\S+) MB on each host"
+    percent, size = map(float, re.search(line, said).groups())
+    assert 70 < percent < 83 and size == pytest.approx(percent * TUNED / 1e8, abs=0.06)
+    assert "travel whole" not in said  # The library does not warn of what was chosen.

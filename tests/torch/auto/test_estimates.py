@@ -286,9 +286,38 @@ def test_a_host_must_have_room_for_both_shares_unless_the_user_has_set_them():
     need = "TERSUM_TORCH_WEIGHTS=delta TERSUM_TORCH_ACCUMULATION=local would need 6.0 GB on a host"
     assert shortage(6e9) == shortage(0, ALL) == ""
     assert shortage(5e8) == f"{need}, which has 500.0 MB for it"
-    assert shortage(7e8).endswith(
-        "With TERSUM_DELTA_BYTES=700000000 it serves the modules that fit"
-    )
+    assert shortage(5e9) == f"{need}, which has 5.0 GB for it"  # The one module does not fit.
+
+
+LAYERED = weights(TIMED, parts=[Part(8, 3 * 10**9, 10**8)])
+
+
+def test_a_part_of_the_copy_is_enough_and_the_rest_travels_whole():
+    facts = LAYERED._replace(host_room=2.45e9)
+    assert memory.shortage(facts, LEAN_DELTA, PLAIN) == ""
+    assert choices.step_seconds(facts, ONLY_WEIGHTS) == pytest.approx(30 + 0.8 * 2.7 + 0.2 * 36)
+    assert memory.budget_of_setup(facts, LEAN_DELTA, OPEN).copied == pytest.approx(2.45 / 3)
+    assert memory.budget_of_setup(facts, LEAN_DELTA, Choices(weights="delta")).copied == 1
+    with_sums = LAYERED._replace(host_room=4.5e9)
+    assert memory.budget_of_setup(with_sums, ALL, OPEN).copied == 0.5
+    assert memory.shortage(with_sums, ALL, Choices(LEAN, "delta", "none"))
+    assert memory.shortage(LAYERED._replace(host_room=2e8), LEAN_DELTA, PLAIN)
+
+
+def test_large_modules_get_their_copy_first_and_the_root_last():
+    planned = {"root": 30, "a": 10, "b": 25, "c": 25, "d": 10}
+    assert list(Budget(copied=0.65).fitting(planned)) == ["a", "b", "c"]
+    assert Budget().fitting(planned) == planned
+
+
+def test_a_gpu_that_shares_the_memory_of_its_host_gets_no_copy(monkeypatch):
+    for flag in 0, 1:
+        found = types.SimpleNamespace(is_integrated=flag)
+        monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _, found=found: found)
+        assert memory.is_integrated(torch.device("cuda", 0)) == flag
+    facts = LAYERED._replace(host_room=0, is_integrated=True)
+    assert decision(LEAN)._fitting(facts) == [PLAIN, ONLY_LEAN]
+    assert decision(LEAN)._notes(facts, ONLY_LEAN)[0].endswith("whose GPU has no other memory")
 
 
 def test_a_pinned_share_gets_advice_unless_the_user_has_pinned_it():

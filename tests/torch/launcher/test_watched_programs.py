@@ -59,11 +59,11 @@ def knows_optimizers(_):
     first.bias.requires_grad_(False)
     ours, other = (torch.optim.AdamW(one.parameters()) for one in (first, second))
     assert optimizer_state.of_model(second) == [other]
-    assert optimizer_state.stateless_elements_on_cpu(nn.Linear(1, 1)) == 2 + 20 + 42
+    assert optimizer_state.stateless_elements_on_cpu(nn.Linear(1, 1)) == 2 + 15 + 42
     second.weight.grad = torch.ones(7, 5)
     other.step()
-    assert optimizer_state.stateless_elements_on_cpu(first) == 20 + 7
-    assert optimizer_state.stateless_elements_on_cpu(nn.Linear(9, 9, device="meta")) == 27
+    assert optimizer_state.stateless_elements_on_cpu(first) == 15 + 7
+    assert optimizer_state.stateless_elements_on_cpu(nn.Linear(9, 9, device="meta")) == 22
     # Only an optimizer whose parameters are all frozen counts as frozen for the moment.
     first.requires_grad_(False)
     second.bias.requires_grad_(False)

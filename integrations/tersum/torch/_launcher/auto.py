@@ -34,7 +34,7 @@ class Verdict(NamedTuple):
     options: Options
     gpu_bytes: int  # what that takes of each GPU at most
     plan: report.Plan
-    budget: Budget | None  # None on CPUs
+    budget: Budget
 
 
 class Beside(NamedTuple):
@@ -161,7 +161,7 @@ class Decision:
             return facts
         connect = self._voters.connect
         joined = [connect(functools.partial(_groups.backend_of, one)) for one in self.groups]
-        if facts.weights is None:
+        if facts.weights is None or facts.is_integrated:
             return facts
         # A model of this size may be trained later, with an optimizer on the CPU.
         to_train = facts.weights.size / facts.weights.element / facts.ranks * self._may_be_first
@@ -188,6 +188,7 @@ class Decision:
         if may_be_plain and self._fitting(facts) == [PLAIN]:
             raise Objection(self._reason(facts, survey))
         facts = self._measure(survey, facts)
+        survey.facts = survey.facts._replace(host_room=facts.host_room)
         chosen = Choices(*self._voters.gather(choices.best_of(facts, self._fitting(facts)))[0])
         if may_be_plain and chosen == PLAIN:
             raise Objection(self._reason(facts, survey))
@@ -199,7 +200,7 @@ class Decision:
         if own.weights is None:
             values = Choices(values.compressor)
         options = dataclasses.replace(settings.current.options, **values._asdict())
-        budget = memory.budget_for(facts, chosen) if facts.gradients.on_gpus else None
+        budget = memory.budget_of_setup(facts, chosen, self._fixed)
         return Verdict(options, memory.gpu_bytes(facts, chosen), plan, budget)
 
     def _fitting(self, facts: Facts) -> list[Choices]:

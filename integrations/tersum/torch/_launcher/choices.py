@@ -65,6 +65,8 @@ class Facts(NamedTuple):
     gpu_room: float = math.inf  # the bytes that Tersum may take
     host_room: float = math.inf
     seconds: Mapping[str, float] = {}  # of the trial, for each byte
+    is_integrated: bool = False  # A GPU shares the memory of its host.
+    copied: float | None = None  # After the setup, delta has a copy of this fraction of the weights.
 
     @property
     def can_gain(self) -> bool:
@@ -116,6 +118,25 @@ class Facts(NamedTuple):
         ]
 
 
+def copied_fraction(facts: Facts, choices: Choices) -> float:
+    """Returns the fraction of the weights for whose copy a host has room, beside local sums."""
+    if facts.copied is not None:
+        return facts.copied
+    size = facts.on_host(facts.weight_parts)
+    room = facts.host_room - facts.on_host(facts.kept_parts(choices.accumulation))
+    return 1 if choices.weights != DELTA or room >= size else max(0, room / size)
+
+
+def served_fraction(facts: Facts, choices: Choices) -> float:
+    """Returns the fraction of the weights that travel as changes. A module fits whole or not."""
+    if not is_delta(choices.weights):
+        return 0
+    if (fraction := copied_fraction(facts, choices)) == 1 or facts.copied is not None:
+        return fraction
+    parts = [(one.size, one.call or one.size) for one in facts.weight_parts if one.size]
+    return sum(fraction * size // call * call for size, call in parts) / sum(n for n, _ in parts)
+
+
 def _gathered_bytes(facts: Facts) -> int:
     """Returns the bytes of the weights that a step all-gathers."""
     if facts.weights is None:
@@ -131,15 +152,24 @@ def pcie_seconds(facts: Facts, value: str) -> float:
     return (facts.passes - 1) * kept / _SUM_RATE
 
 
-def _weight_seconds(facts: Facts, spec: str) -> float:
-    """Returns the time of a step's all-gathers, with delta or else with the job's backend."""
-    seconds, gathered = facts.seconds, _gathered_bytes(facts)
+def _weight_cost(facts: Facts, choices: Choices, whole: float, costs: Mapping[str, float]) -> float:
+    """Returns the seconds or the bytes of a step's all-gathers.
+
+    whole, costs: Those for a byte that travels whole, and for a byte in each of delta's ways.
+    """
+    assert facts.weights is not None
+    gathered, trained = _gathered_bytes(facts), facts.weights.trained
+    if not (served := served_fraction(facts, choices)):
+        return gathered * whole
+    changes = trained * costs[CHANGED] + (gathered - trained) * costs[UNCHANGED]
+    return served * changes + (1 - served) * gathered * whole
+
+
+def _weight_seconds(facts: Facts, choices: Choices) -> float:
+    """Returns the time of a step's all-gathers. Whole weights take the backend's time."""
     if facts.weights is None:
         return 0
-    if not is_delta(spec):
-        return gathered * seconds[GATHER]
-    trained = facts.weights.trained
-    return trained * seconds[CHANGED] + (gathered - trained) * seconds[UNCHANGED]
+    return _weight_cost(facts, choices, facts.seconds[GATHER], facts.seconds)
 
 
 def _imbalance(facts: Facts, spec: str) -> float:
@@ -173,12 +203,12 @@ def _gradient_seconds(facts: Facts, choices: Choices) -> float:
 
 def plain_seconds(facts: Facts) -> float:
     """Returns the time of all that a step sends without Tersum, if none of it overlaps."""
-    return _gradient_seconds(facts, ONLY_WEIGHTS) + _weight_seconds(facts, NONE)
+    return _gradient_seconds(facts, ONLY_WEIGHTS) + _weight_seconds(facts, PLAIN)
 
 
 def step_seconds(facts: Facts, choices: Choices) -> float:
     """Returns the same with Tersum and these choices."""
-    return _gradient_seconds(facts, choices) + _weight_seconds(facts, choices.weights)
+    return _gradient_seconds(facts, choices) + _weight_seconds(facts, choices)
 
 
 def step_bytes(facts: Facts, choices: Choices, traffic: Mapping[str, float]) -> float:
@@ -189,10 +219,7 @@ def step_bytes(facts: Facts, choices: Choices, traffic: Mapping[str, float]) -> 
     each *= facts.passes if choices.accumulation == NONE else 1
     sent = each * facts.on_host(facts.gradient_parts)
     if facts.weights is not None:
-        gathered, trained = _gathered_bytes(facts), facts.weights.trained
-        size = dense * gathered
-        if is_delta(choices.weights):
-            size = trained * traffic[CHANGED] + (gathered - trained) * traffic[UNCHANGED]
+        size = _weight_cost(facts, choices, dense, traffic)
         sent += size / facts.weights.size * facts.on_host(facts.weight_parts)
     return sent
 

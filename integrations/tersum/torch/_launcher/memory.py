@@ -8,7 +8,6 @@ from __future__ import annotations
 import collections
 import ctypes
 import math
-import os
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -18,15 +17,27 @@ from ..._communicator import _DELTA_PLACES
 from ..._exchange.sizes import Load, Sizes, sizes_of
 from ..._library import get
 from .. import _groups
-from .._budget import USUAL, Budget
+from .._budget import ON_CPUS, USUAL, Budget
 from .._counters import _own_host, amount, duration
 from .._errors import translated
+from .._gradients.fusion import _bytes_of_setting
 from .._gradients.local import LOCAL, LOCAL_ON_GPU
 from .._gradients.rules import Choice
 from .._trial import USUAL_BYTES
 from .._weights import DELTA, DELTA_ON_GPU, is_delta
 from . import optimizer_state
-from .choices import BACKEND, NONE, ONLY_WEIGHTS, PLAIN, VARIABLES, Choices, Facts, pcie_seconds
+from .choices import (
+    BACKEND,
+    NONE,
+    ONLY_WEIGHTS,
+    PLAIN,
+    VARIABLES,
+    Choices,
+    Facts,
+    copied_fraction,
+    pcie_seconds,
+    served_fraction,
+)
 from .sizes import Part
 
 # Any later step may need 95 % of a GPU. The rest of the 5 % is for the allocators' rounding.
@@ -35,7 +46,7 @@ _MOST_BUFFERS = 1e9  # Between hosts, one model's buffers take no more of any GP
 _HALVINGS = 6  # The smallest budget has slices of 256 KiB.
 _OF_OPTIMIZER = 12  # the bytes that an optimizer may make for each parameter in its first step
 _OF_LATER_OPTIMIZER = 16  # One that does not exist yet may copy the parameters, too.
-_LEAST_PART = 0.1  # A smaller part of a share is not worth the user's trouble.
+_LEAST_PART = 0.1  # A copy of a smaller part of the weights is not worth its memory.
 _ON_HOST = _DELTA_PLACES["host"]
 _ON_GPU = {DELTA: DELTA_ON_GPU, LOCAL: LOCAL_ON_GPU}
 # tests/simgpu/test_memory_bound.py holds this number against measurements.
@@ -53,16 +64,21 @@ def gpu_room(device: torch.device | None) -> float:
     return float(min(_OF_GPU * total, 0.8 * (free + cached)))  # The setup empties that cache.
 
 
+def is_integrated(device: torch.device | None) -> bool:
+    """Returns whether this GPU has no memory of its own, as on a GB10 or a Jetson."""
+    read = device and getattr(torch.get_device_module(device), "get_device_properties", None)
+    return bool(read and getattr(read(device), "is_integrated", False))
+
+
 def host_room(models: Sequence[Any], backends: list[_groups.Backend], to_train: float = 0) -> float:
     """Returns the bytes that each host may keep for delta and local accumulation. Collective.
 
-    That is half of what will be free once the optimizers on the CPU have made their state.
+    That is half of what will be free once the optimizers on the CPU have made their state, or
+    what TERSUM_DELTA_BYTES says.
 
     models: All wrapped models of this process.
     to_train: For so many elements, this rank may get an optimizer that does not exist yet.
     """
-    if os.environ.get("TERSUM_DELTA_BYTES"):  # The user has set the budget, and a part is enough.
-        return math.inf
     halves = []  # For each group the library counts only the group's own ranks of this host.
     for one in backends:
         with translated():
@@ -70,6 +86,7 @@ def host_room(models: Sequence[Any], backends: list[_groups.Backend], to_train: 
         halves.append(half / _groups.all_gather_json(one, _own_host()).count(_own_host()))
     own = _OF_OPTIMIZER * optimizer_state.stateless_elements_on_cpu(*models)
     own = max(own, int(_OF_LATER_OPTIMIZER * to_train))
+    own = 0 if _bytes_of_setting("TERSUM_DELTA_BYTES", 0) else own
     ranks = _groups.gather(backends, [_own_host(), own, min(halves)])
     rooms: collections.defaultdict[str, float] = collections.defaultdict(float)
     for host, to_come, half in ranks:
@@ -186,6 +203,12 @@ def budget_for(facts: Facts, choices: Choices) -> Budget:
     return next(one for one, size in sizes.items() if size <= enough)
 
 
+def budget_of_setup(facts: Facts, choices: Choices, fixed: Choices) -> Budget:
+    """Returns the budget with which a model is set up. The library limits what the user has set."""
+    budget = budget_for(facts, choices) if facts.gradients.on_gpus else ON_CPUS
+    return budget._replace(copied=1 if fixed.weights else copied_fraction(facts, choices))
+
+
 def gpu_bytes(facts: Facts, choices: Choices) -> int:
     """Returns the most memory that a GPU holds with these choices, beyond that of the plain job."""
     if choices == PLAIN or not facts.gradients.on_gpus:
@@ -235,6 +258,8 @@ def lacks_gpu(facts: Facts, choices: Choices, least: Choices) -> bool:
 def shortage(facts: Facts, choices: Choices, least: Choices) -> str:
     """Returns which memory is too small for `choices`, or "" if they fit.
 
+    For delta it is enough if a host has room for a part of the weights.
+
     least: What the user has set. It fits in any case, and so does what needs no more.
     """
     names, room = assignments(choices, least), facts.host_room
@@ -245,10 +270,12 @@ def shortage(facts: Facts, choices: Choices, least: Choices) -> str:
             "all models together"
         )
     if (size := host_bytes(facts, choices)) > max(room, host_bytes(facts, least)):
-        words = f"{names} would need {amount(size)} on a host, which has {amount(room)} for it"
-        if room >= _LEAST_PART * size:
-            words += f". With TERSUM_DELTA_BYTES={int(room)} it serves the modules that fit"
-        return words
+        words = f"{names} would need {amount(size)} on a host"
+        if facts.is_integrated:
+            return f"{words}, whose GPU has no other memory"
+        may_be_partial = choices.weights == DELTA != least.weights
+        if not may_be_partial or served_fraction(facts, choices) < _LEAST_PART:
+            return f"{words}, which has {amount(room)} for it"
     return ""
 
 
@@ -285,5 +312,5 @@ def advice(facts: Facts, choices: Choices, fixed: Choices) -> list[str]:
         f"{amount(share_bytes(facts, value))} more to spare"
         for name, value, given in zip(VARIABLES, choices, fixed)
         if facts.gradients.on_gpus and value in _ON_GPU and not given
-        if choices.compressor != BACKEND
+        if choices.compressor != BACKEND and copied_fraction(facts, choices) == 1
     ]

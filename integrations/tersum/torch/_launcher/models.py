@@ -34,22 +34,22 @@ from .._attach import (
     optimizers_of,
     others,
 )
-from .._budget import budgets
+from .._budget import USUAL, budgets
 from .._gradients.boundary import warn_of_resume
 from .._gradients.tap import all_parameters, communicate, refuse_unsupported, switch_of
 from .._gradients.zero.checkpoints import Loaded
 from .._optim import demo
-from .._private_parameters import trainable_flat_elements
 from .._sync.hooks import listeners
 from .._votes import Objection, Withdrawal
 from .._weights import untrained
-from .._wrappers import is_deepspeed, is_fsdp1, is_sharded, reshard, unwrap_model
+from .._wrappers import is_deepspeed, reshard, unwrap_model
 from . import auto, optimizer_state, settings
 from .choices import BACKEND, NONE
 from .lines import ending, report, unwrapped
 from .residuals import carrier
 from .residuals.carrier import Carrier
 from .settings import Mode
+from .sizes import trained_elements
 from .watching import boundary
 
 _CAPTURED = (
@@ -129,23 +129,13 @@ def is_frozen(model: Any) -> bool:
     return not (is_replicated or any(one.requires_grad for one in model.parameters()))
 
 
-def _trained_elements(model: Any) -> int:
-    """Returns how many elements of an FSDP model require gradients. Other wrappers give 0.
-
-    They reduce only those that did so at their creation.
-    """
-    if is_sharded(model):
-        return sum(one.numel() for one in all_parameters(model) if one.requires_grad)
-    return trainable_flat_elements(model) if is_fsdp1(model) else 0
-
-
 def is_outgrown(model: Any) -> bool:
     """Returns whether the program has unfrozen much of a model that has got no compressor."""
     record = record_of(model)
     if not record.uncompressed_elements:
         return False
     is_ours = record.status is Status.TAKEN or not _compress.is_compressed(model)
-    return is_ours and _trained_elements(model) >= _GROWTH * record.uncompressed_elements
+    return is_ours and trained_elements(model) >= _GROWTH * record.uncompressed_elements
 
 
 def reopen(model: Any) -> None:
@@ -235,7 +225,7 @@ def _decline(model: Any, is_trained: bool, decision: auto.Decision, objection: O
     if is_trained:
         leave_alone(model, objection, is_first)
         if decision.ranks:  # The decision has come as far as the model's sizes.
-            record_of(model).uncompressed_elements = _trained_elements(model)
+            record_of(model).uncompressed_elements = trained_elements(model)
         return
     _release_weights(model)
     reason = str(objection).partition("\n")[0]
@@ -260,8 +250,7 @@ def _decide(model: Any, is_trained: bool, set_up: Callable[[Options], object]) -
 
     def follow(verdict: auto.Verdict) -> None:
         """Sets the model up. Its lines wait until that has worked on all ranks."""
-        if verdict.budget is not None:
-            budgets[model] = verdict.budget
+        budgets[model] = verdict.budget
         if verdict.plan.chosen.compressor == BACKEND:
             reshard(model)
             _compress.gather_weights(model, verdict.options.weights)
@@ -299,7 +288,7 @@ def _decide(model: Any, is_trained: bool, set_up: Callable[[Options], object]) -
         _takeovers.setdefault(dist.group.WORLD, []).append(decision.ranks)
     wanted = settings.current.fixed.compressor or settings.current.spec
     if is_trained and verdict.plan.chosen.compressor in {NONE, BACKEND} - {wanted}:
-        record.uncompressed_elements = _trained_elements(model)
+        record.uncompressed_elements = trained_elements(model)
     if record.gathered:
         ending.note_earlier_passes(model)
     if (attachment := attachment_of(model)) is not None:
@@ -432,8 +421,10 @@ def take_weights(model: Any, part: int | None) -> None:
     part: The part that is about to gather its weights, or None if it has them.
     """
     record, (options, mode, _, fixed) = record_of(model), settings.current
-    if record.is_decided or not record.may_take_weights or untrained.gatherer_of(model):
+    if record.is_decided or not record.may_take_weights:
         return
+    if untrained.gatherer_of(model) and budgets.get(model, USUAL).copied == 1:
+        return  # A partial copy may grow once no room need be kept for an optimizer.
     if not record.has_run:
         record.has_run = True
         if is_left_to_program(model) or not others.has_shards(model):

@@ -75,13 +75,15 @@ def thawed(model: Any, optimizers: Iterable[Any]) -> contextlib.ExitStack:
 def stateless_elements_on_cpu(model: Any, *others: Any) -> int:
     """Returns for how many of this rank's elements an optimizer is still to make a CPU state.
 
-    It counts the parameters of `model` and of all optimizers, and the partitions of those ZeRO 3
-    engines that are `model` or among `others`. ZeRO 3 shows these to its optimizer only in a step.
+    It counts the trained parameters of `model` and of all optimizers, and the partitions of the
+    ZeRO 3 engines among `model` and `others`. ZeRO 3 shows these to its optimizer only in a step.
     """
     trained = {one for one in all_parameters(model) if one.requires_grad}
     for engine in filter(is_deepspeed, (model, *others)):
         trained.update(getattr(engine.optimizer, "fp32_partitioned_groups_flat", ()))
-    trained.update(one for its in living() for one in parameters_of(its))
+    for optimizer in living():
+        trained.update(trained_by(optimizer))
+        trained.update(one for one in parameters_of(optimizer) if one.requires_grad)
     states = [pair for its in living() for pair in its.state.items()]
     trained.difference_update(one for one, state in states if isinstance(state, Mapping) and state)
     shards = [one.to_local() if hasattr(one, "to_local") else one for one in trained]

@@ -27,7 +27,7 @@ from .._gradients.fusion import _bytes_of_setting
 from .._gradients.local import signs
 from .._gradients.shards import units_in
 from .._gradients.tap import all_parameters, reduced_parameters, switch_of
-from .._private_parameters import flat_parameters, is_thawed, shard_elements
+from .._private_parameters import flat_parameters, is_thawed, shard_elements, trainable_flat_elements
 from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
 
 _COMPRESS_MIN_BYTES = 4096
@@ -160,6 +160,16 @@ def _owners_in_flight(engine: Any, counts: list[int]) -> float:
 def elements_of(parameter: Any) -> int:
     """Returns the number of a parameter's elements, counting those of ZeRO 3 in full."""
     return int(getattr(parameter, "ds_numel", parameter.numel()))
+
+
+def trained_elements(model: Any) -> int:
+    """Returns how many elements of an FSDP model require gradients. Other wrappers give 0.
+
+    They reduce only those that did so at their creation.
+    """
+    if is_sharded(model):
+        return sum(one.numel() for one in all_parameters(model) if one.requires_grad)
+    return trainable_flat_elements(model) if is_fsdp1(model) else 0
 
 
 def _trained_size(unit: Any) -> int:

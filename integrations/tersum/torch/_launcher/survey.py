@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from .. import _trial
 from .._attach import groups_of, support
-from .._counters import _own_host
+from .._counters import Counters, _own_host
 from .._link import members_of
 from .._votes import Voters
 from .._weights import is_delta
@@ -66,8 +66,9 @@ class Survey:
         if shared is not None and all(len(one.on_hosts) == 1 for one in shared.parts):
             shared = None
         spans = [len(self._hosts(group)) for group, _ in own.collectives]
-        ranks = voters.gather([self._with_hosts(own.gradients), shared, own.passes, room, spans])
-        gradients, weights, passes, rooms, spans_by_rank = zip(*ranks)
+        of_gpu = room, memory.is_integrated(own.gpu)
+        ranks = voters.gather([self._with_hosts(own.gradients), shared, own.passes, spans, *of_gpu])
+        gradients, weights, passes, spans_by_rank, rooms, integrated = zip(*ranks)
         # The trial takes the first collective that crosses hosts, or else the last.
         spans = [max(one) for one in zip(*spans_by_rank)]
         index = next((at for at, hosts in enumerate(spans) if hosts > 1), len(spans) - 1)
@@ -86,6 +87,9 @@ class Survey:
             fewest_ranks_on_host=min(on_hosts),
             shards=own.collectives[0][0].size() if index > 0 else 1,
             gpu_room=max(0, min(rooms)),
+            # The job's own tensors are still to come out of that pool, and their size is unknown.
+            host_room=0 if any(integrated) else math.inf,
+            is_integrated=any(integrated),
         )
 
     def _hosts(self, group: dist.ProcessGroup) -> collections.Counter[str | None]:
@@ -112,6 +116,10 @@ class Survey:
             return math.inf
         members = max(1, self._hosts(self._group)[_own_host()])
         return self.result.link * max(1, self.ranks_here // members)
+
+    def note_setup(self, counters: Counters | None) -> None:
+        """Notes for the lines how much of the weights' copy a model has really got."""
+        self.facts = self.facts._replace(copied=counters.copied if counters else 1)
 
     def try_out(self, facts: Facts, wanted: Sequence[Choices], fixed: Choices) -> None:
         """Runs the trial, and adds its times to `self.facts`. Collective.

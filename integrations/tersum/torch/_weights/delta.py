@@ -103,14 +103,14 @@ class Deltas:
             _devices.check_device(tensor)
             place = place_of(device, on_gpu=self._spec == DELTA_ON_GPU)
             _devices.release_cached_memory(device)
+            fitting, limit = self.budget.fitting(self._planned), self.budget.slice_bytes
             with translated(), _devices.on_device(device):
-                self._gathers[device] = DeltaGather(
-                    self._backend.communicator,
-                    self._planned,
-                    place=place,
-                    round_bytes=self.budget.slice_bytes,
-                )
-            self._kept_bytes[place] += self._gathers[device].statistics()["remembered_bytes"]
+                made = DeltaGather(self._backend.communicator, fitting, 0, place, limit)
+                self._gathers[device] = made
+                if self.budget.copied < 1:
+                    made.limit(sum(fitting.values()))
+            self._kept_bytes[place] += (kept := made.statistics()["remembered_bytes"])
+            self._counters.count_copy(kept, sum(self._planned.values()))
         return self._gathers[device]
 
     def all_gather(self, key: str, output: Tensor, own: Tensor) -> dist.Work:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import weakref
 from typing import Any
 
+from .._budget import budgets
 from .._wrappers import is_deepspeed
 
 
@@ -27,6 +28,7 @@ class Gatherer:
         """
         self.weights, self._counters = weights, source.counters
         self._source: Any = source
+        self._model = weakref.ref(model)
         self._last_counters: dict[str, int] = {}
         _gatherers[module_of(model)] = self
 
@@ -40,6 +42,8 @@ class Gatherer:
         A second call raises AttributeError, and so does a release() after a direct call.
         """
         self._source.close()
+        if (model := self._model()) is not None:  # That budget was for the weights alone.
+            budgets.pop(model, None)
         self._last_counters, self._source = self._source.statistics(), None
 
 

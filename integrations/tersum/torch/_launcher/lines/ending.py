@@ -112,6 +112,7 @@ def _follow(handle: Any, plan: report.Plan | None) -> None:
     """Lets the lines after the first steps and at exit use the trial of a model, if it has one."""
     if plan is not None and plan.survey.result is not None:
         link_use.begin(plan.survey.result, plan.survey.ranks_here, plan.survey.link_rate)
+        plan.survey.note_setup(handle._counters)
         steps.add(handle, plan)
 
 
@@ -154,8 +155,7 @@ def note_weights(
         if not is_sharded(model) or any(unit.replicas > 1 for unit in units_in(model)):
             _left_out[weakref.ref(model)] = f"the gradients of {name_of(model)}"
     elif spec and (plan is not None or not is_quiet):
-        words = f"takes over the weights of {name_of(model)}, which is not being trained"
-        _announce(model, f"{words}, with {spec}")
+        _announce(model, report.announcement_of_untrained(model, spec, plan))
 
 
 def note_left_out(model: Any, reason: str) -> None:

@@ -173,8 +173,12 @@ def _weights_line(plan: Plan) -> list[str]:
     if not _weights.is_delta(spec):
         return [f"weights: {'uncompressed' if spec == NONE else f'{spec}, lossy'}"]
     place = "on the GPUs of" if spec == _weights.DELTA_ON_GPU else "pinned on"
-    size = amount(facts.on_host(facts.weight_parts))
+    copied = choices.copied_fraction(facts, plan.chosen)
+    size = amount(copied * facts.on_host(facts.weight_parts))
     where = f"{place if facts.gradients.on_gpus else 'on'} each host"
+    if copied < 1:
+        part = f"only the changes of {min(99, round(100 * copied))} %, lossless"
+        return [f"weights: {part}; their last values take {size} {where}, and no more fit"]
     return [f"weights: only their changes, lossless; their last values take {size} {where}"]
 
 
@@ -207,6 +211,14 @@ def announcement_of_weights(model: Any, plan: Plan) -> str:
         *plan.notes,
         f"the results are bitwise identical to those without {AUTO}",
     ]
+    return "\n".join(lines)
+
+
+def announcement_of_untrained(model: Any, spec: str, plan: Plan | None) -> str:
+    """Returns the lines for a model that is not being trained, whose weights get `spec`."""
+    lines = [f"takes over the weights of {name_of(model)}, which is not being trained, with {spec}"]
+    if plan is not None and choices.copied_fraction(plan.survey.facts, plan.chosen) < 1:
+        lines += _weights_line(plan)
     return "\n".join(lines)
 
 
