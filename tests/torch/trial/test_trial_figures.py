@@ -59,7 +59,7 @@ def side_of(shape, device=CPU, **measured):
         ("cpu", math.inf, 2 * M, 32 * M, 2 * M),
         ("cpu", math.inf, 1, 32 * M, M),
         ("cpu", 1e7, 10**9, 32 * M, 3 * 1e7 * (0.02 + 4 * 0.01)),
-        ("cpu", 1, 10**9, 32 * M, 4 * 2 * 16_680),  # four times the elements that are checked
+        ("cpu", 1, 10**9, 32 * M, 2 * 106_752),  # over three times the elements that are checked
         ("cuda", math.inf, 10**9, 32 * M, 8 * M),
         ("cuda", math.inf, 10**9, 5 * M, 5 * M),
     ],
@@ -67,9 +67,19 @@ def side_of(shape, device=CPU, **measured):
 def test_a_brief_call_fills_the_link_within_its_limits(
     device, link, model_bytes, most_bytes, expected
 ):
-    shape, row = DDP._replace(most_bytes=most_bytes), 4 * common.ROW
+    shape, row = DDP._replace(most_bytes=most_bytes), 4 * 64 * common.COLUMNS
     side = side_of(shape, torch.device(device), link=link, _round_trip=0.01)
     assert side._brief_call(torch.bfloat16, model_bytes) == (expected // 2 // row * row, 1, 1)
+
+
+@pytest.mark.parametrize(("shard", "alignment"), [(M, 0), (M + 16, 0), (M + 4, 4), (M + 2, 2)])
+def test_timed_shards_are_aligned_like_the_jobs_and_checked_ones_are_odd(shard, alignment):
+    side = side_of(DDP._replace(is_scattered=True, most_bytes=48 * M), link=3e9)
+    tiny, brief = _trial.tersum._Timing(1, 0.001, 0), _trial.tersum._Timing(M, 0.003, 1)
+    sizes = torch.bfloat16, 1000 * M, 4 * shard
+    for calls in side._brief_call(*sizes), side._calls_of_job(*sizes, tiny, brief):
+        assert math.gcd(2 * calls.elements // 4, 16) % 16 == alignment
+    assert side.count // 4 % 2 == 1
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from .._budget import USUAL, Budget
 NONE = "none"
 LONG_ENOUGH = 0.02  # A timed call should take so many seconds, beyond four latencies.
 COLUMNS = 139  # of a gradient that is all-reduced, since some compressors take only matrices
-ROW = 15 * COLUMNS  # A shard has a multiple of so many elements: an odd number, and over 4 KiB.
+ROW = 15 * COLUMNS  # A checked shard has an odd multiple of so many elements, over 4 KiB.
 USUAL_BYTES = 48 << 20  # A trial may have so many in tensors, if its GPU has room.
 
 _PERIOD = 524_309  # a prime, and more elements than a lossless coder sees at a time

@@ -1,7 +1,8 @@
 """Tersum's side of a trial. It uses the classes through which a model's tensors would go.
 
 Each way is timed with a tiny call for its latency, and with a brief call whose result is checked.
-On a fast link, calls like the job's follow, several at a time.
+On a fast link, calls like the job's follow, several at a time. The shards of the tiny call have an
+odd length, to check the kernels for misaligned ones. All others are aligned as the job's are.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ _FAST_LINK = 125e6
 _RUN_BYTES, _RUN_SECONDS, _RUN_CALLS, _IN_FLIGHT = 512 << 20, 0.25, 32, 8
 _LINK_BOUND = 1.1  # Larger calls cannot gain on one that is within this factor of the link's time.
 _RUNS = 3
+_LINE, _VECTOR = 128, 16  # the bytes of a cache line, and of the widest access of a kernel
 _LATE_STEP = 1 << 40  # No compressor warms up any more.
 _WEIGHT, _UPDATE = 0.02, 1e-5  # the usual sizes of a weight and of its change in fine-tuning
 
@@ -81,8 +83,8 @@ class TersumSide:
         """Takes Tersum's connection to the ranks of `group`. It does not communicate."""
         self.backend, self.group, self.shape, self.device = backend, group, shape, device
         self.clock = Clock(self._largest, device)
-        self._unit = ROW * group.size()
-        self.count = self._unit * math.ceil(_CHECKED / self._unit)  # the elements that are checked
+        unit = ROW * group.size()
+        self.count = unit * (math.ceil(_CHECKED / unit) | 1)  # the elements that are checked
         self.hosts, self.link, self._round_trip, self.sent = 1, math.inf, 0.0, 0
         self.ranks_here = 1  # those of the group on this host
         self.seconds: dict[str, float] = {}
@@ -107,19 +109,27 @@ class TersumSide:
         self.sent += int(each)
         return float(each)
 
-    def _elements(self, size: float, dtype: torch.dtype) -> int:
-        """Returns the elements of a timed call of about `size` bytes."""
-        return max(4 * self.count, int(size / dtype.itemsize / self._unit) * self._unit)
+    def _elements(self, size: float, dtype: torch.dtype, call_bytes: int) -> int:
+        """Returns the elements of a timed call of about `size` bytes.
+
+        Its shards are aligned like those of the job's call of `call_bytes`.
+        """
+        ranks, element = self.group.size(), dtype.itemsize
+        shard = math.ceil(call_bytes / element / ranks) if self.shape.is_scattered else 0
+        step = math.gcd(shard, _LINE // element)
+        unit = COLUMNS * step * ranks
+        units = max(math.ceil(3 * self.count / unit), int(size / element / unit))
+        return unit * ((units - 1) | 1 if step * element < _VECTOR else units)
 
     def _filling(self) -> float:
         """Returns the bytes with which a compressed call takes long enough to be timed."""
         return 3 * self.link * (LONG_ENOUGH + 4 * self._round_trip)
 
-    def _brief_call(self, dtype: torch.dtype, model_bytes: int) -> _Calls:
+    def _brief_call(self, dtype: torch.dtype, model_bytes: int, call_bytes: int = 0) -> _Calls:
         """Returns a call that fills a slow link, and whose result a CPU can check."""
         most = _MOST_ON_CPUS if self.device == _CPU else _MOST_ON_GPUS
         size = min(self._filling(), max(model_bytes, _LEAST_BYTES), most, self.shape.most_bytes)
-        return _Calls(self._elements(size, dtype))
+        return _Calls(self._elements(size, dtype, call_bytes or model_bytes))
 
     def _calls_of_job(
         self, dtype: torch.dtype, model_bytes: int, call_bytes: int, tiny: _Timing, brief: _Timing
@@ -132,7 +142,8 @@ class TersumSide:
             brief.size * _RUN_SECONDS / max(brief.seconds - tiny.seconds, brief.seconds / 4),
         )
         total, memory = min(affordable, model_bytes, _RUN_BYTES), self.shape.most_bytes
-        elements = self._elements(min(call_bytes or total, total / 2, memory / 2), dtype)
+        wanted = min(call_bytes or total, total / 2, memory / 2)
+        elements = self._elements(wanted, dtype, call_bytes or model_bytes)
         size = elements * dtype.itemsize
         number = min(int(total / size), _RUN_CALLS)
         in_flight = min(number, memory // size, _IN_FLIGHT)
@@ -201,17 +212,18 @@ class TersumSide:
         """Times the exchange with one compressor, and checks what needs no backend."""
         shape, on_cpu = self.shape, self.gradient()
         reduce = functools.partial(self._reduce, self.backend, spec)
-        values, brief = on_cpu.to(self.device), self._brief_call(shape.dtype, shape.gradient_bytes)
-        average, tiny = reduce(values, _Calls(self.count), _RUNS)
+        sizes = shape.dtype, shape.gradient_bytes, shape.gradient_call
+        values, odd, brief = on_cpu.to(self.device), _Calls(self.count), self._brief_call(*sizes)
+        average, tiny = reduce(values, odd, _RUNS)
         result, timing = reduce(values, brief, _RUNS)
         assert average is not None and result is not None
         self.averages[spec] = average
-        if self.device != _CPU and not common.is_identical(result, reduce(on_cpu, brief, 1)[0]):
-            self.problems.append(f"the average with {spec} differs between GPU and CPU")
+        for found, checked in [(average, odd), (result, brief)] if self.device != _CPU else []:
+            if not common.is_identical(found, reduce(on_cpu, checked, 1)[0]):
+                self.problems.append(f"the average with {spec} differs between GPU and CPU")
         digests = _groups.all_gather_json(self.backend, digest(result))
         if not shape.is_scattered and len(set(digests)) > 1:
             self.problems.append(f"the average with {spec} differs between the ranks")
-        sizes = shape.dtype, shape.gradient_bytes, shape.gradient_call
         if calls := self._calls_of_job(*sizes, tiny, timing):
             timing = reduce(values, calls, 2)[1]
         self._note(spec, tiny, timing)
@@ -257,12 +269,12 @@ class TersumSide:
 
     def _try_weights(self, spec: str, is_timed: bool) -> None:
         """Checks that delta gives every weight its bits, and times it."""
-        shape, dtype = self.shape, self.shape.weight_dtype
+        shape = self.shape
+        sizes = shape.weight_dtype, shape.weight_bytes, shape.weight_call
         deltas = Deltas(self.group, Hosts(), Counters(), {}, self.device, spec, shape.budget)
-        timings = self._gather(deltas, self._brief_call(dtype, shape.weight_bytes), 1 + is_timed)
+        timings = self._gather(deltas, self._brief_call(*sizes), 1 + is_timed)
+        tiny = self._gather(deltas, _Calls(self.count), 1 + is_timed)
         if is_timed:
-            tiny = self._gather(deltas, _Calls(self.count), 2)
-            sizes = dtype, shape.weight_bytes, shape.weight_call
             if calls := self._calls_of_job(*sizes, tiny[CHANGED], timings[CHANGED]):
                 timings = self._gather(deltas, calls, _RUNS)
             for way, timing in timings.items():
