@@ -1,6 +1,6 @@
 """Momentum belongs to the optimizer or to compressors, which apply it before they leave something out. Twice learns nothing."""
 
-import warnings
+from ._output import warn
 
 
 def _is_plain(group):
@@ -28,10 +28,10 @@ def momenta_to_undo(optimizer, momenta):
         for momentum in {momenta[parameter] for parameter in group["params"] if parameter in momenta}:
             if "dampening" not in group:
                 raise ValueError(f"the compressor applies momentum, which does not go with {type(optimizer).__name__}: use SGD, or "
-                                 "another compressor")
+                        "another compressor")
             if group.get("momentum") and not (_is_plain(group) and momentum in (group["momentum"], _first(group))):
                 raise ValueError(f"the compressor applies a momentum of {momentum:g} in place of the optimizer's, which is "
-                                 f"{group['momentum']:g}: make them equal, without nesterov, dampening and maximize")
+                        f"{group['momentum']:g}: make them equal, without nesterov, dampening and maximize")
     left = {parameter for group in optimizer.param_groups if not group.get("momentum") for parameter in group["params"]}
     return {parameter: momentum for parameter, momentum in momenta.items() if parameter not in left}
 
@@ -40,6 +40,6 @@ def warn_if_too_coarse(optimizer, counters):
     """Adam divides by the size of past gradients. What arrives seldom and in bursts looks large to it, and learns slowly."""
     sent, dense = counters["sent_bytes"], counters["dense_bytes"]
     if "betas" in optimizer.defaults and 15 * sent < dense:  # preset:tune sends a fourteenth
-        warnings.warn(f"tersum: {type(optimizer).__name__} learns more slowly from gradients that are compressed "
-                      f"{dense / max(1, sent):.0f} times. Compare the loss with that of "
-                      '"preset:lean"; see docs/reference/compressors.md', stacklevel=2)
+        warn(f"tersum: {type(optimizer).__name__} learns more slowly from gradients that are compressed "
+             f"{dense / max(1, sent):.0f} times. Compare the loss with that of "
+             '"preset:lean"; see docs/reference/compressors.md', stacklevel=2)

@@ -10,7 +10,6 @@ import gc
 import os
 import re
 import sys
-import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, cast
@@ -19,13 +18,14 @@ import torch
 import torch.distributed as dist
 from torch.utils import _python_dispatch, _pytree
 
+from ._output import warn
 from ._private_names import NEWEST_TESTED
 
 
 def warn_if_untested(release: tuple[int, ...]) -> None:
     """Warns if PyTorch's `release`, as (major, minor), is newer than any tested with Tersum."""
     if release > NEWEST_TESTED:
-        warnings.warn(
+        warn(
             "tersum.torch is tested with PyTorch up to {}.{}, and this is {}.{}. Compare a short "
             "run with plain PyTorch, or update Tersum.".format(*NEWEST_TESTED, *release),
             stacklevel=3,

@@ -18,11 +18,18 @@ from typing import Any
 _C10D = "torch.distributed.distributed_c10d"
 _LAUNCHER = "tersum.torch._launcher"
 _IMPORT_HOOK = Path(__file__).parents[1] / "tersum/torch/_launcher/site/_tersum_imports.py"
+_OUTPUT = Path(__file__).parents[1] / "tersum/_output/__init__.py"
 _FURTHER = ["COMPRESSOR", "COMPRESSOR_RULES", "TORCH_WEIGHTS", "TORCH_ACCUMULATION", "TORCH_SYNC"]
 _FURTHER += ["TORCH_OVERLAP", "TORCH_ALL_CALLS"]
 
 _log = logging.getLogger("tersum")
 _is_installed: list[bool] = []
+
+
+def _say(words: str) -> None:
+    """Writes a line, or drops it. Importing the writer by its name would load the library."""
+    with contextlib.suppress(OSError):
+        runpy.run_path(os.fspath(_OUTPUT))["write"](f"tersum: {words}")
 
 
 def _has_peers(arguments: dict[str, Any]) -> bool:
@@ -66,8 +73,7 @@ def _stand_aside(problem: str) -> None:
         store = getattr(world, "get_group_store", dist._get_default_store)()
         store.set(f"tersum/mark/{dist.get_rank()}", json.dumps(mark))
     if dist.get_rank() == 0:
-        line = f"tersum: leaves this job alone and uncompressed, because {problem}"
-        print(line, file=sys.stderr, flush=True)
+        _say(f"leaves this job alone and uncompressed, because {problem}")
 
 
 def _install(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -140,8 +146,8 @@ def _warn_in_fit() -> None:
     def fit(*arguments: Any, **keywords: Any) -> Any:
         runtime = ray.get_runtime_context().runtime_env if ray.is_initialized() else {}
         if "TERSUM_AUTO" not in runtime.get("env_vars", {}):
-            _log.warning(
-                "tersum: TERSUM_AUTO is set in this driver, but the workers of a running Ray "
+            _say(
+                "TERSUM_AUTO is set in this driver, but the workers of a running Ray "
                 "cluster do not inherit it. Unless their log says that Tersum takes the model "
                 'over, pass runtime_env={"env_vars": {"TERSUM_AUTO": ...}} to ray.init(), and '
                 "install Tersum on all hosts"

@@ -10,10 +10,12 @@ from pathlib import Path
 import torch
 
 if __package__:
+    from .._output import write
     from .._paths import library, prefix
     from .._private_names import OLDEST, OLDEST_FOR_ALL, require_release
 else:  # as a program, see below
     sys.path.append(str(Path(__file__).absolute().parents[1]))
+    from _output import write
     from _paths import library, prefix
     from _private_names import OLDEST, OLDEST_FOR_ALL, require_release
 
@@ -47,8 +49,7 @@ def build(folder=None):
             raise ImportError(f'tersum.torch: the backend "tersum" has no ready module for PyTorch {torch.__version__}, and to compile it, '
                               f"{' and '.join(missing)} is missing: install g++ 12 or newer, and ninja (pip install ninja). "
                               'Or use "nccl" or "gloo": compress() and all other functions need no compiler beside them')
-        print(f"tersum.torch: compiling for PyTorch {torch.__version__}, once; this takes a minute", file=sys.stderr,
-              flush=True)
+        write(f"tersum.torch: compiling for PyTorch {torch.__version__}, once; this takes a minute")
     # PyTorch's headers take most of the time, so the sources share them. Those of Python are for the module alone.
     unit = folder / "sources.cpp"
     folder.mkdir(parents=True, exist_ok=True)

@@ -6,12 +6,13 @@ import contextlib
 import re
 import sys
 import types
-import warnings
 from collections.abc import Iterator
 from typing import Any, cast
 
 import torch
 import torch.distributed as dist
+
+from .._output import warn
 
 OLDEST, NEWEST_TESTED = (0, 18, 4), (0, 20)
 SUPPORTED = "it supports DeepSpeed {}.{}.{} to {}.{}".format(*OLDEST, *NEWEST_TESTED)
@@ -338,7 +339,7 @@ def warn_if_untested() -> None:
     """Warns if DeepSpeed's release is newer than those that Tersum is tested with."""
     version, tested = sys.modules["deepspeed"].__version__, "{}.{}".format(*NEWEST_TESTED)
     if _release()[:2] > NEWEST_TESTED:
-        warnings.warn(
+        warn(
             f"tersum.torch is tested with DeepSpeed up to {tested}, and this is {version}. Compare "
             "a short run with the compressor 'none' to one without Tersum.",
             stacklevel=4,

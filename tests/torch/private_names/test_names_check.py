@@ -38,6 +38,7 @@ OF_OTHERS = {
     *("_is_accelerate_prepared", "_models", "_shared_state"),  # Accelerate
     *("_should_accumulate", "_trainer"),  # Lightning
     *("_get_grad_norm", "_get_output_dir"),  # Transformers
+    "_instances",  # tqdm
 }
 OURS_IN_STRICT_FILES = {"_unit"}  # of ShardedUnit
 # PyTorch 2.16 has dropped this method of its NCCL backend, so has_met() must do without it.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterable
 from typing import Any
 
@@ -10,6 +9,7 @@ import torch
 from torch import Tensor
 
 from ... import _torch_private
+from ..._output import warn
 from .. import _interruptions
 from .._groups import Backend, start
 from .tap import AccumulatorHooks
@@ -93,7 +93,7 @@ class DiscardWatch(AccumulatorHooks):
         elif self._was_updated and (parameter.grad is None or not parameter.grad.any()):
             self._was_updated, self._discarded = False, self._discarded + 1
             if self._discarded == _DISCARDS_UNTIL_WARNING:
-                warnings.warn(
+                warn(
                     "tersum: gradients of this model are exchanged and then cleared without an "
                     "update, as happens to the discriminator of a GAN. Error feedback adds their "
                     "residuals to later steps. Run such forward and backward passes inside "

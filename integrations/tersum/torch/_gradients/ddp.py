@@ -8,7 +8,6 @@ on Tersum's threads, no GPU stream waits, and errors reach the caller of backwar
 from __future__ import annotations
 
 import contextlib
-import warnings
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -20,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ... import _momentum, _torch_private
+from ..._output import warn
 from .. import _groups
 from .._budget import budget_of
 from .._counters import Counters, Hosts, all_reduce_bytes
@@ -272,7 +272,7 @@ class DdpSource:
         """Gives SGD's momentum back to the optimizer, drops residuals, and warns. Collective."""
         self._watch = None
         self._average.reset(gives_up_momentum=True)
-        warnings.warn(
+        warn(
             "tersum: gradients are accumulated without model.no_sync(), which breaks momentum in "
             "the compressor. From now on the optimizer applies momentum, unless the spec sets one. "
             "Use no_sync() for all backward passes of a step but the last one.",
@@ -404,7 +404,7 @@ class DdpSource:
         if any(parameter.requires_grad for parameter in self._frozen):
             name = next(self._names[p] for p in self._frozen if p.requires_grad)
             self._frozen = []
-            warnings.warn(
+            warn(
                 f"tersum: {name} was frozen when DistributedDataParallel was created, so DDP does "
                 "not average its gradient. Wrap the model again, and set the new one up like the "
                 "old one.",
@@ -491,7 +491,7 @@ class DdpSource:
             average.reset(gives_up_momentum=True)
         self._watch_accumulation()
         if mark is not None and took_momentum:
-            warnings.warn(
+            warn(
                 "tersum: this checkpoint comes from a run that accumulated gradients without "
                 "model.no_sync(), so the optimizer applies momentum, not the compressor. If the "
                 "loop uses no_sync() now, resume once without Tersum's state: see "

@@ -9,7 +9,6 @@ from __future__ import annotations
 import functools
 import logging
 import math
-import warnings
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
@@ -23,6 +22,7 @@ from ..._exchange import checkpoint as _checkpoint
 from ..._exchange.kept import KeptExchange, Options, Planned
 from ..._exchange.sizes import Slices
 from ..._library import WaitingGradient
+from ..._output import warn
 from ..._tensors import ELEMENT_TYPES, array_of
 from .._budget import USUAL, Budget
 from .._errors import translated
@@ -82,7 +82,7 @@ def warn_of_strays(names: Collection[str]) -> None:
     """
     if names:
         more = f" and of {len(names) - 1} more" if len(names) > 1 else ""
-        warnings.warn(
+        warn(
             f"tersum: the saved residuals of {min(names) or 'the root module'}{more} are dropped, "
             "because no trained parameter has such a name. To keep them, resume with the model "
             "that was saved",

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 
 import torch.distributed as dist
 from torch import Tensor
 
+from ..._output import warn
 from .._takeover import Takeover
 from .clipping import Clipping
 from .exchange import Exchange, about, warn_of_strays
@@ -114,7 +114,7 @@ class Partitions(Takeover):
             )
         names = [name for one in self.sums for name in one.names]
         if lost := [name for name in names if f"{name}:pieces" not in states[0]]:
-            warnings.warn(
+            warn(
                 f"tersum: the state has no residuals of {', '.join(lost)}. Wrap the same modules "
                 "as the run that saved it.",
                 stacklevel=4,

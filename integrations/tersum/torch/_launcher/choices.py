@@ -66,7 +66,9 @@ class Facts(NamedTuple):
     host_room: float = math.inf
     seconds: Mapping[str, float] = {}  # of the trial, for each byte
     is_integrated: bool = False  # A GPU shares the memory of its host.
-    copied: float | None = None  # After the setup, delta has a copy of this fraction of the weights.
+    copied: float | None = (
+        None  # After the setup, delta has a copy of this fraction of the weights.
+    )
 
     @property
     def can_gain(self) -> bool:

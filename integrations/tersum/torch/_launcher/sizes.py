@@ -27,7 +27,12 @@ from .._gradients.fusion import _bytes_of_setting
 from .._gradients.local import signs
 from .._gradients.shards import units_in
 from .._gradients.tap import all_parameters, reduced_parameters, switch_of
-from .._private_parameters import flat_parameters, is_thawed, shard_elements, trainable_flat_elements
+from .._private_parameters import (
+    flat_parameters,
+    is_thawed,
+    shard_elements,
+    trainable_flat_elements,
+)
 from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
 
 _COMPRESS_MIN_BYTES = 4096

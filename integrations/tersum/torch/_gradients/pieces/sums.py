@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import warnings
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -13,6 +12,7 @@ from torch import Tensor
 from .... import _devices, _waits
 from ...._library import WaitingGradient
 from ...._names import present_names, renamed
+from ...._output import warn
 from ..._budget import USUAL, Budget
 from ..._errors import BackendError
 from ..._groups import Backend
@@ -34,7 +34,7 @@ def _losing_shared_residuals() -> Iterator[None]:
     except BackendError as error:
         if error.reason != "SharedResiduals":
             raise
-        warnings.warn(f"tersum: training continues without residuals. {error}", stacklevel=1)
+        warn(f"tersum: training continues without residuals. {error}", stacklevel=1)
 
 
 class PieceSums:

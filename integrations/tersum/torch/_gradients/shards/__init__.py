@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import collections
 import contextlib
-import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from ...._output import warn
 from ..._budget import budget_of
 from ..._counters import Counters, Hosts
 from ..._private_fsdp import ShardedUnit, require_collectives, sharded_units
@@ -339,6 +339,6 @@ class Shards:
         names = {key.partition(":")[0] for state in states for key in state}
         stages = self._settled_stages()
         if stages and not any(stage.name in names for stage in stages):
-            warnings.warn("tersum: the state has no residuals of this model", stacklevel=4)
+            warn("tersum: the state has no residuals of this model", stacklevel=4)
         for module in self._modules:
             resharding.load(states, *module)

@@ -8,7 +8,6 @@ the last compressed collective. Error feedback keeps whatever that collective do
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Iterator
 
 import torch
@@ -16,6 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ...._names import present_names
+from ...._output import warn
 from ... import _groups
 from ..._private_fsdp import ShardedUnit
 from ..exchange import about, residuals_in, warn_of_strays
@@ -164,7 +164,7 @@ class _SavedResiduals:
                 for index, values in pieces(residual, runs[name], self._sizes).items():
                     yield int(shard), index, values, False
         if not (has_found or has_layout) and len(saved) > sum(lengths.values()):
-            warnings.warn(
+            warn(
                 f"tersum: the state does not say which parameters of module '{self._name}' "
                 "had gradients, so their residuals are lost on another mesh.",
                 stacklevel=1,

@@ -8,7 +8,6 @@ other parameter gets an exchange of its own.
 
 from __future__ import annotations
 
-import warnings
 import zlib
 from collections.abc import Callable
 from typing import NamedTuple
@@ -18,6 +17,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from .... import _devices, _waits
+from ...._output import warn
 from ... import _groups
 from ..._budget import Budget
 from ..._compressed import COMPRESSIBLE
@@ -418,7 +418,7 @@ class Stage:
             if bits & ALONE and self.keys.exchange(index) in state:
                 self._vectors_of(index).load(state[self.keys.exchange(index)])
             elif bits & ALONE or (bits & CARRIED and index not in pending):
-                warnings.warn(
+                warn(
                     f"tersum: the state lacks residuals of module '{self.name}', which are lost. "
                     "Freeze and unfreeze parameters as in the saved run before you load it.",
                     stacklevel=1,

@@ -10,7 +10,6 @@ from __future__ import annotations
 import functools
 import itertools
 import os
-import warnings
 import weakref
 from collections.abc import Callable
 from pathlib import Path
@@ -18,6 +17,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from ...._output import warn
 from ... import _agreement, _groups
 from .. import boundary
 from ..partitions import Partitions
@@ -160,7 +160,7 @@ def loading(load: Callable[..., Any], partitions: Partitions) -> Callable[..., A
         elif not (has_files and _restore(partitions, note, folder)):
             partitions.reset()
             remedy = f" All ranks need the files {_file(folder, 0).name} and so on." * has_files
-            warnings.warn(
+            warn(
                 f"tersum: the checkpoint {folder} has no residuals, so error feedback restarts "
                 f"from zero.{remedy}",
                 stacklevel=3,

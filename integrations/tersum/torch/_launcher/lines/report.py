@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
-from .... import _torch_private
+from .... import _output, _torch_private
 from ... import _marks, _muon_warning, _weights
 from ..._attach import Attachment, groups_of, optimizers_of
 from ..._attach.others import name_of
@@ -63,7 +63,7 @@ def say(text: str) -> None:
             break_long_words=False,
             break_on_hyphens=False,
         )
-    print("\n".join(lines), file=sys.stderr, flush=True)
+    _output.write("\n".join(lines))
 
 
 def _owners_of(model: Any) -> list[Any]:

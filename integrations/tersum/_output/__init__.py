@@ -1,0 +1,93 @@
+"""Writes Tersum's lines to the program's stderr, or drops them if that fails.
+
+The program may have replaced print() or sys.stderr, and the disk of its log may be full. None of
+that may end it. This file imports nothing of Tersum, so that tersum_auto can run it by its path.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import io
+import logging
+import os
+import select
+import stat
+import sys
+import warnings
+from typing import Any
+
+_WAIT_MS = 1000  # A pipe that stays full for so long has no reader.
+
+
+def _descriptor_of(stream: Any) -> int | None:
+    """Returns the descriptor to which a stream would write its text unchanged, or None."""
+    if type(stream) is not io.TextIOWrapper or "write" in vars(stream):
+        return None
+    raw = getattr(stream.buffer, "raw", stream.buffer)
+    return raw.fileno() if type(raw) is io.FileIO else None
+
+
+def _has_ended_line(descriptor: int) -> bool:
+    """Returns whether the output is known to stand at the start of a line. Only a file tells."""
+    with contextlib.suppress(OSError):
+        if stat.S_ISREG((status := os.fstat(descriptor)).st_mode):
+            with open(f"/proc/self/fd/{descriptor}", "rb", buffering=0) as file:
+                return os.pread(file.fileno(), 1, max(0, status.st_size - 1)) in (b"", b"\n")
+    return False
+
+
+def _has_progress_bar() -> bool:
+    """Returns whether tqdm shows a bar, which never ends its line."""
+    kind = getattr(sys.modules.get("tqdm.std"), "tqdm", None)
+    return bool(getattr(kind, "_instances", None))
+
+
+def write(text: str) -> None:
+    """Writes whole lines, of which the first begins at column 0. It drops them if that fails."""
+    with contextlib.suppress(Exception):
+        stream = sys.stderr
+        if (descriptor := _descriptor_of(stream)) is None:
+            stream.write("\n" * _has_progress_bar() + text + "\n")
+            stream.flush()
+            return
+        # Text that failed in the stream's buffer would fail again at exit, and change the status.
+        stream.flush()
+        lines = "\n" * (not _has_ended_line(descriptor)) + text + "\n"
+        poll = select.poll()
+        poll.register(descriptor, select.POLLOUT)
+        if poll.poll(_WAIT_MS) == [(descriptor, select.POLLOUT)]:  # or else SIGPIPE might come
+            os.write(descriptor, lines.encode(stream.encoding, "replace"))
+
+
+_write_once = functools.cache(write)
+
+
+def _is_unasked() -> bool:
+    """Returns whether TERSUM_AUTO is set, so that the program need not know of Tersum."""
+    return bool(os.environ.get("TERSUM_AUTO", "").strip())
+
+
+def warn(message: str, stacklevel: int = 1) -> None:
+    """Calls warnings.warn(). Under TERSUM_AUTO it writes a line, since warnings may be errors."""
+    if _is_unasked():
+        _write_once(message)
+    else:
+        warnings.warn(message, stacklevel=stacklevel + 1)
+
+
+def _deliver(record: logging.LogRecord) -> bool:
+    """Filters Tersum's loggers. Under TERSUM_AUTO it hands a record on itself, without raising."""
+    if not _is_unasked():
+        return True
+    logger = logging.getLogger(record.name)
+    with contextlib.suppress(Exception):
+        if logger.hasHandlers():
+            logger.callHandlers(record)
+        elif record.levelno >= logging.WARNING:
+            write(record.getMessage())
+    return False
+
+
+logging.getLogger("tersum").addFilter(_deliver)
+logging.getLogger("tersum.torch").addFilter(_deliver)
