@@ -88,6 +88,12 @@ def is_urgent() -> bool:
     return _interrupted() is not None
 
 
+def is_from_signal(error: BaseException) -> bool:
+    """Returns whether a signal handler has raised `error`, which is then meant for the program."""
+    stack = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return not isinstance(error, Exception) or _below_handler(stack) is not None
+
+
 def patience() -> datetime.timedelta | None:
     """Returns how long the caller may wait for other ranks: None unless it runs after a signal."""
     return datetime.timedelta(seconds=PATIENCE) if is_urgent() else None

@@ -21,6 +21,7 @@ import torch.distributed as dist
 from .. import _torch_private
 from . import _marks, _rendezvous
 from ._errors import RAISE_LIMIT, InvalidError, is_out_of_descriptors
+from ._interruptions import is_from_signal
 
 _Result = TypeVar("_Result")
 
@@ -107,6 +108,8 @@ def _all_gather(
         try:
             dist.all_gather(list(rows), own.to(device), group)
         except RuntimeError as error:  # Gloo's errors have no class of their own.
+            if is_from_signal(error):
+                raise
             raise dist.DistBackendError(str(error)) from error
         return rows.cpu()
 
@@ -221,6 +224,8 @@ class Voters:
         try:
             result = action()
         except Exception as error:
+            if is_from_signal(error):
+                raise
             code = getattr(error, "code", "")
             # While one rank lacks something, the others time out or lose it.
             order = 0 if code in _SHORTAGES else 2 if code in _CONSEQUENCES else 1

@@ -106,7 +106,7 @@ class Decision:
         try:
             verdict = self._decide()
             self._attempt(lambda: set_up(verdict))
-        except Exception as error:
+        except BaseException as error:  # The program may catch an interrupt, and go on.
             undo()
             for group in self._opened:
                 _groups.disconnect(group)
@@ -122,7 +122,7 @@ class Decision:
             """Returns action(). If that fails, the other ranks stop waiting for this one."""
             try:
                 return action()
-            except Exception as error:
+            except BaseException as error:
                 if not isinstance(error, ValueError):  # All ranks raise those.
                     self._abort()
                 raise

@@ -7,15 +7,12 @@ well on all ranks, so a failed trial leaves the job's process group in order.
 
 from __future__ import annotations
 
-import concurrent.futures
 import hashlib
 import json
 import os
 import threading
-import traceback
 import weakref
-from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -28,6 +25,7 @@ from . import resources
 from .backend import GATHER, REDUCE, BackendSide
 from .common import NONE, USUAL_BYTES, Result, Shape
 from .tersum import CHANGED, UNCHANGED, TersumSide
+from .threads import Worker
 
 __all__ = [
     "CHANGED",
@@ -41,9 +39,8 @@ __all__ = [
     "run",
 ]
 
-_Result = TypeVar("_Result")
-
 STALL_SECONDS = 20  # Tersum's side is given up if none of its calls ends within this time.
+_STOP_SECONDS = 4  # After an interrupt, it gets so long to reach its next timed call.
 _REPORT = "Please report that, with the output of tersum-check"
 # The trial is no part of the job's timeline or metrics. All sizes are the job's.
 _SETTINGS = {
@@ -57,34 +54,6 @@ _SETTINGS = {
 _NOT_FOR_TRIALS = "TERSUM_TRACE", "TERSUM_METRICS", "TERSUM_PLAN", "TERSUM_DELTA_BYTES"
 
 _known: weakref.WeakKeyDictionary[Any, dict[Any, Result]] = weakref.WeakKeyDictionary()
-
-
-def _in_thread(
-    action: Callable[[], _Result], device: torch.device, progress: Callable[[], int] | None = None
-) -> _Result:
-    """Returns action(), from a thread that has none of the program's modes, such as autocast.
-
-    progress: Counts the action's calls. If that stands still, TimeoutError is raised.
-    """
-    future: concurrent.futures.Future[_Result] = concurrent.futures.Future()
-
-    def work() -> None:
-        """Runs the action on the job's device."""
-        try:
-            _devices.choose_for_new_thread(device)
-            future.set_result(action())
-        except Exception as error:
-            traceback.clear_frames(error.__traceback__)  # They hold buffers and connections.
-            future.set_exception(error)
-
-    threading.Thread(target=work, name="tersum-trial", daemon=True).start()
-    seen, idle = 0, 0
-    while not concurrent.futures.wait([future], timeout=1).done:
-        before, seen = seen, progress() if progress else seen + 1
-        idle = idle + 1 if seen == before else 0
-        if idle >= STALL_SECONDS:
-            raise TimeoutError
-    return future.result()
 
 
 def _stays_busy(device: torch.device, seconds: float) -> bool:
@@ -125,18 +94,23 @@ def _run_tersum(side: TersumSide, connection: _groups.Temporary) -> tuple[int, s
     The number before the words is lowest for a cause, and highest for another rank's consequence.
     Raises DistBackendError if the GPU is stuck, since it could not even vote.
     """
+    worker = Worker(side.run, side.device)
     try:
-        _in_thread(side.run, side.device, lambda: side.clock.calls)
-    except TimeoutError:
+        has_ended = worker.run_while(lambda: side.clock.calls, STALL_SECONDS)
+    except BaseException:  # A signal handler has raised it.
+        side.is_interrupted = True
+        connection.stays_open = not worker.has_ended(_STOP_SECONDS)
+        raise
+    if not has_ended:
         connection.stays_open = True  # The stalled thread may be using it.
         side.backend.communicator.abort("the trial has stalled")
         if _stays_busy(side.device, STALL_SECONDS / 4):  # The job would hang in its next kernel.
             raise dist.DistBackendError(
                 f"Tersum's trial has left the GPU of rank {dist.get_rank()} stuck. Start the job "
                 f"again with NCCL_P2P_DISABLE=1, or without Tersum. {_REPORT}"
-            ) from None
+            )
         return 1, f"the trial has stalled for {STALL_SECONDS} s"
-    except Exception as error:
+    if (error := worker.error) is not None:
         words = f"the trial has failed on rank {dist.get_rank()}: {str(error).rstrip('.')}"
         return 2 if getattr(error, "code", "") in ("PeerLost", "Aborted") else 0, words
     return None
@@ -199,8 +173,8 @@ def run(voters: Voters, group: dist.ProcessGroup, shape: Shape, device: torch.de
     names = _torch_private.backend_names(group)
     name = next((its for where, its in names.items() if where.type == device.type), "the backend")
     name = {"nccl": "NCCL", "gloo": "Gloo"}.get(name, name)
-    theirs = voters.attempt(lambda: _in_thread(lambda: BackendSide(ours, name), device))
-    voters.attempt(lambda: _require_none(_in_thread(theirs.run, device)))
+    theirs = voters.attempt(Worker(lambda: BackendSide(ours, name), device).run_to_end)
+    voters.attempt(lambda: _require_none(Worker(theirs.run, device).run_to_end()))
     after = _link.sent_by_interface()
     used = _link.busiest(before, between, ours.sent), _link.busiest(between, after, theirs.sent)
     interfaces = tuple(dict.fromkeys(filter(None, used))) if used[0] else ()

@@ -93,12 +93,15 @@ class TersumSide:
         self.averages: dict[str, Tensor] = {}  # this rank's part of each result, by spec
         self.own_errors: dict[str, float] = {}  # of each compressor, when it is applied once
         self.problems: list[str] = []
+        self.is_interrupted = False  # If any rank sets it, all stop before their next timed call.
 
     def _largest(self, value: float) -> float:
-        """Returns the largest of the ranks' values."""
-        values = torch.tensor([value], dtype=torch.float64, device=_CPU)
+        """Returns the largest of the ranks' values. All raise if one has been interrupted."""
+        values = torch.tensor([value, self.is_interrupted], dtype=torch.float64, device=_CPU)
         _groups.all_reduce(self.backend, values, "max")
-        return float(values)
+        if values[1]:
+            raise InterruptedError("a signal has interrupted a rank")
+        return float(values[0])
 
     def _of_host(self, sent: float) -> float:
         """Returns a host's mean of the bytes that the ranks have sent over their links."""

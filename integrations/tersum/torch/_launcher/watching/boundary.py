@@ -12,7 +12,7 @@ import contextlib
 import torch.distributed as dist
 
 from .... import _patches
-from ... import _votes
+from ... import _interruptions, _votes
 from .. import settings
 from ..lines import report
 from ..settings import Mode
@@ -20,7 +20,9 @@ from ..site._tersum_imports import after_import
 
 
 def _give_up(error: Exception) -> None:
-    """Leaves the job alone because of `error`, and says so once."""
+    """Leaves the job alone because of `error`, and says so once. A signal's error passes."""
+    if _interruptions.is_from_signal(error):
+        raise error
     reason = _votes.in_words(error)
     if dist.is_initialized():
         reason = f"on rank {dist.get_rank()}, {reason}"

@@ -1,0 +1,92 @@
+"""An interrupt during TERSUM_AUTO's decision reaches the program, and leaves nothing running."""
+
+import importlib
+import os
+import random
+import signal
+import subprocess
+import sys
+import threading
+
+import pytest
+import torch
+import torch.distributed as dist
+from ports import free_port
+from unchanged import LEAN, SLOW, TAKEN, run, train, wrapped
+
+# The signal comes in the first call of one of these functions.
+MOMENTS = {
+    "survey": ("_launcher.sizes", "", "of"),
+    "link": ("_link", "", "measure"),
+    "weights": ("_trial.tersum", "TersumSide", "_try_weights"),
+    "backend": ("_trial.backend", "BackendSide", "_time"),
+    "setup": ("_weights.delta", "Deltas", "keeps_all"),
+}
+
+
+class Preempted(RuntimeError):
+    pass
+
+
+def preempt(number, frame):
+    dist.barrier()  # It would meet a call of the trial, if that were still using the backend.
+    raise Preempted
+
+
+def interrupted(rank, moment, kind):
+    module, owner, name = MOMENTS[moment]
+    module = importlib.import_module(f"tersum.torch.{module}")
+    owner = getattr(module, owner, module)
+    original = getattr(owner, name)
+
+    def send(*arguments):
+        setattr(owner, name, original)
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+        return original(*arguments)
+
+    setattr(owner, name, send)
+    signal.signal(signal.SIGINT, preempt if kind is Preempted else signal.default_int_handler)
+    with pytest.raises(kind):
+        train(wrapped("fsdp2"))
+    assert "tersum-trial" not in [one.name for one in threading.enumerate()]
+    dist.all_reduce(total := torch.ones(1))
+    assert total == 2
+    train(wrapped("ddp"), range(1))
+
+
+@pytest.mark.soak(but=["weights-KeyboardInterrupt", "backend-Preempted"])
+@pytest.mark.parametrize("kind", [KeyboardInterrupt, Preempted])
+@pytest.mark.parametrize("moment", MOMENTS)
+def test_the_program_gets_its_exception_and_can_go_on(moment, kind):
+    said = run(interrupted, moment, kind, auto=LEAN).said
+    assert said.count(TAKEN) == 1 and "leaves" not in said
+
+
+PROGRAM = """
+import os, signal, sys, threading, torch, unchanged
+signal.signal(signal.SIGINT, signal.default_int_handler)
+torch.distributed.init_process_group("gloo")
+model = unchanged.wrapped("fsdp2")
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+torch.distributed.barrier()
+threading.Timer(float(sys.argv[1]), os.kill, (os.getpid(), signal.SIGINT)).start()
+unchanged.train(model, range(10**6), optimizer)
+"""
+
+
+@pytest.mark.soak(long=True)
+@pytest.mark.parametrize("seed", range(8))
+def test_each_process_ends_by_its_interrupt(seed):
+    variables = {**os.environ, "TERSUM_AUTO": LEAN, "TERSUM_EMULATE": SLOW, "WORLD_SIZE": "2"}
+    variables.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(free_port()))
+    variables.update(PYTHONPATH=os.pathsep.join(sys.path))
+    command = [sys.executable, "-c", PROGRAM, str(random.Random(seed).uniform(0, 1.5))]
+    ranks = [
+        subprocess.Popen(command, env={**variables, "RANK": rank, "TERSUM_HOST_ID": rank})
+        for rank in "01"
+    ]
+    try:  # A rank that waits in Gloo for one that has ended may get Gloo's error first.
+        assert {one.wait(120) for one in ranks} <= {-signal.SIGINT, 1}
+    finally:
+        for one in ranks:
+            one.kill()
