@@ -5,6 +5,7 @@ import importlib
 import json
 import multiprocessing.util
 import os
+import re
 import runpy
 import sys
 import tempfile
@@ -120,5 +121,5 @@ def launch(
 
 def reported_bytes(output):
     """What the launcher's last line says that rank 0's host has sent."""
-    amount, unit = output.partition("rank 0 sent ")[2].split()[:2]
+    amount, unit = re.search(r"(?:rank 0|this host) sent (\S+) (\w+)", output).groups()
     return float(amount) * {"kB": 1e3, "MB": 1e6, "GB": 1e9}[unit]

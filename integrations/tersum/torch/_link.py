@@ -28,6 +28,7 @@ _USUAL_BURST = 2 << 20  # So many bytes drain it, if no transfer has taken long 
 _BURST = 2  # A transfer that is so many times faster than the later ones shows a shaper.
 _SAMPLES, _FEWEST_SAMPLES = 7, 3
 _PATIENCE, _PATIENT_ROUND_TRIPS = 1.5, 40  # After this time, the transfers so far must do.
+_RDMA_DEVICES = Path("/sys/class/infiniband")
 
 
 class Link(NamedTuple):
@@ -167,6 +168,16 @@ def busiest(before: collections.Counter[str], after: collections.Counter[str], s
     """
     name, sent = max((after - before).items(), key=lambda one: one[1], default=("", 0))
     return name if sent >= size / 2 > 0 else ""
+
+
+def rdma_ports() -> list[str]:
+    """Returns this host's active InfiniBand and RoCE ports, such as "mlx5_0:1"."""
+    found = []
+    with contextlib.suppress(OSError):
+        for state in sorted(_RDMA_DEVICES.glob("*/ports/*/state")):
+            if state.read_text().strip() == "4: ACTIVE":
+                found.append(f"{state.parts[-4]}:{state.parts[-2]}")
+    return found
 
 
 def rate_in_words(bytes_per_second: float) -> str:

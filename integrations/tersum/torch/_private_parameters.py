@@ -121,13 +121,20 @@ def is_thawed(flat: Any) -> bool:
     return any(one.requires_grad for one in flat._params or [flat])
 
 
+def trainable_sizes(flat: Any) -> list[int]:
+    """Returns the elements of each trained parameter in a flat one, on all shards together."""
+    originals = flat._params or [flat] * len(flat._shapes)
+    return [its.numel() for one, its in zip(originals, flat._shapes) if one.requires_grad]
+
+
 def trainable_flat_elements(model: Any) -> int:
     """Returns how many elements of an FSDP1 model require gradients, on all its shards together."""
-    count = 0
-    for flat in flat_parameters(model):
-        originals = flat._params or [flat] * len(flat._shapes)
-        count += sum(its.numel() for one, its in zip(originals, flat._shapes) if one.requires_grad)
-    return count
+    return sum(sum(trainable_sizes(flat)) for flat in flat_parameters(model))
+
+
+def has_originals(flat: Any) -> bool:
+    """Returns whether a flat parameter was made with use_orig_params."""
+    return bool(flat._params)
 
 
 def will_gather_flat(wrapper: Any) -> bool:

@@ -125,7 +125,7 @@ def generates(rank, kind):
 def test_a_model_that_only_generates_gets_delta(kind):
     said = same(generates, kind, auto=LEAN, tolerance=0)
     assert said.count(ONLY_WEIGHTS) == 1
-    assert float(re.search(r"rank 0 sent .*\((\S+) %\)", said)[1]) < 20
+    assert float(re.search(r" sent .*\((\S+) %\)", said)[1]) < 20
     assert re.search("not counted: the weights that .* gathered before its takeover", said)
 
 

@@ -91,7 +91,7 @@ def test_a_job_without_room_says_what_overrules_that_and_a_larger_share_stays_pi
     mib = mib_for(output, "if each GPU has")
     output = job(mib=mib).output
     assert chosen_in(output) == [LEAN, "delta", "none"]
-    followed = job(mib=mib, **advised_in(output, r"(\S+=delta:share=gpu) would spare each step"))
+    followed = job(mib=mib, **advised_in(output, r"(\S+=delta:share=gpu) would spare each"))
     assert chosen_in(followed.output) == [LEAN, "delta:share=gpu", "none"]
 
 
@@ -116,7 +116,7 @@ def test_a_zero3_engine_without_an_optimizer_gets_delta_in_its_second_pass(train
     result = job(auto=LEAN)
     assert "which is not being trained, with delta" in result.output
     assert result.first["losses"] == job(plain=True).first["losses"]
-    assert float(re.search(r"rank 0 sent .*\((\S+) %\)", result.output)[1]) < 40  # one of three
+    assert float(re.search(r" sent .*\((\S+) %\)", result.output)[1]) < 40  # one of three
 
 
 @pytest.mark.on_gpus_in_ci

@@ -174,8 +174,8 @@ def test_the_figures_are_those_of_a_whole_host_whichever_has_rank_0():
     size = 4 * sum(one.numel() for one in Net().parameters())
     for hosts in "abb", "aab":
         said = run(trains_ddp, auto=LEAN, hosts=hosts).said
-        sent, ring = re.search(r"rank 0 sent (\S+) kB in place of (\S+) MB", said).groups()
+        sent, ring = re.search(r" sent (\S+) kB in place of (\S+) MB", said).groups()
         assert float(re.search(r"(\S+) bits each", said)[1]) == pytest.approx(4.3, abs=0.15)
         assert float(sent) == pytest.approx(4 * size * 4.5 / 32 / 1e3, rel=0.1)
         assert float(ring) == pytest.approx(4 * size * 4 / 3 / 1e6, abs=0.05)
-        assert ("include the other ranks of its host" in said) == (hosts == "aab")
+        assert ("this host sent" in said) == (hosts == "aab")

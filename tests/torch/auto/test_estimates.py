@@ -59,6 +59,10 @@ REPLICATED = TIMED._replace(weights=None)
     [
         (TIMED, Choices("backend", "none", "none"), 3 * 2 * 5 + 18 * 2),
         (TIMED, ONLY_WEIGHTS, 30 + 1 + 17 * 0.1),
+        (TIMED._replace(micro_batches=8), Choices("backend", "none", "none"), 30 + 48 * 2),
+        (weights(TIMED, held_for_backward=10**9), Choices("backend", "none", "none"), 30 + 15 * 2),
+        (weights(TIMED, persistent=10**9), Choices("backend", "none", "none"), 30 + 13 * 2),
+        (gradients(REPLICATED, trained_fraction=0.25), PLAIN, 3 * 2 + 0.015),
         (weights(TIMED, gathers=0), ONLY_WEIGHTS, 30 + 1),  # as under ZeRO 2
         (gradients(TIMED, size=0), LEAN_DELTA, 2.7),
         (gradients(REPLICATED, hook_factor=0.5), ONLY_WEIGHTS, 15),
@@ -119,6 +123,23 @@ def test_a_takeover_must_gain_a_tenth_a_loss_a_quarter_and_delta_5_percent(
     sizes = GradientSizes(1, 1, True, False), WeightSizes(1, 1, 2, 0, [], False)
     facts = Facts(2, 2, *sizes, 1, 1, seconds=seconds)
     assert choices.best_of(facts, choices.offers(facts, LEAN, OPEN)) == expected
+
+
+@pytest.mark.parametrize(
+    ("bits", "fields", "is_offered"),
+    [
+        (8, {}, True),
+        (15.9, {}, False),
+        (8, {"hook_factor": 0.5}, False),  # The program's own hook sends as little.
+        (4, {"small_elements": 10**9}, False),
+    ],
+)
+def test_a_compressor_that_saves_no_bytes_is_never_chosen(bits, fields, is_offered):
+    facts = gradients(REPLICATED, **fields)._replace(bits={"none": 16, "bf16": bits})
+    assert len(choices.offers(facts, "bf16", OPEN)) == 1 + is_offered
+    if not is_offered:
+        reason = decision("bf16")._reason(facts, types.SimpleNamespace(result=True))
+        assert reason == "bf16 would save no bytes of its gradients"
 
 
 def test_a_choice_is_tried_if_the_trial_has_all_its_times():
@@ -322,9 +343,7 @@ def test_a_gpu_that_shares_the_memory_of_its_host_gets_no_copy(monkeypatch):
 
 def test_a_pinned_share_gets_advice_unless_the_user_has_pinned_it():
     facts = TIMED._replace(fewest_ranks_on_host=2)
-    words = (
-        "would spare each step about {} of copies over PCIe, if each GPU has 1.5 GB more to spare"
-    )
+    words = "would spare each step about {}, for 1.5 GB of a GPU"
     expected = [
         f"TERSUM_TORCH_WEIGHTS=delta:share=gpu {words.format('360 ms')}",
         f"TERSUM_TORCH_ACCUMULATION=local:share=gpu {words.format('250 ms')}",

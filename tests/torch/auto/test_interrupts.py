@@ -39,10 +39,10 @@ def interrupted(rank, moment, kind):
     owner = getattr(module, owner, module)
     original = getattr(owner, name)
 
-    def send(*arguments):
+    def send(*arguments, **keywords):
         setattr(owner, name, original)
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
-        return original(*arguments)
+        return original(*arguments, **keywords)
 
     setattr(owner, name, send)
     signal.signal(signal.SIGINT, preempt if kind is Preempted else signal.default_int_handler)

@@ -57,9 +57,9 @@ def check_ddp():
     found = sizes.of(model, is_trained=True)
     require(found.gradients, elements=TRAINED, size=4 * TRAINED, tensors=5, small_elements=392)
     require(found.gradients, dtype="float32", is_scattered=False, on_gpus=False, held=0)
-    assert found[1:] == (None, 1, None, [(dist.group.WORLD, False)])
+    assert found[1:6] == (None, 1, None, [(dist.group.WORLD, False)], 0)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("TERSUM_COMPRESS_MIN_BYTES", "1024")
+        patch.setenv("TERSUM_COMPRESS_MIN_BYTES", "1K")
         patch.setenv("TERSUM_DEVICE_SLICE_BYTES", "2M")
         patch.setenv("TERSUM_DEVICE_CREDIT_BYTES", "3K")
         found = sizes.gradients_of(model, 1)
@@ -88,6 +88,12 @@ def check_fsdp():
     found = sizes.of(fsdp1("FULL_SHARD", mixed_precision=mixed), is_trained=True)
     require(found.gradients, elements=ALL, size=4 * ALL, tensors=3, is_scattered=True, held=window)
     require(found.weights, size=2 * ALL, trained=2 * ALL, element=2, gathers=2, has_replicas=False)
+    require(found.weights, held_for_backward=2 * 264, persistent=0)
+    model = fsdp1("FULL_SHARD", use_orig_params=True).requires_grad_(False)
+    model.module[0].weight.requires_grad_()  # The last rank has a smaller part of it.
+    found = sizes.of(model, is_trained=True)
+    require(found.gradients, elements=8192, tensors=1, trained_fraction=8192 / 8320)
+    require(found.weights, trained=4 * 8192)
     assert sizes.weights_of(fsdp1("SHARD_GRAD_OP")).gathers == 1
     found = sizes.of(fsdp1("NO_SHARD"), is_trained=True)
     require(found.gradients, elements=ALL, is_scattered=False, held=2 * window)

@@ -15,6 +15,7 @@ from unchanged import LEAN, TAKEN, run, train, wrapped
 
 PROGRAM = """
 import logging, os, runpy, signal, sys
+DEFAULT = signal.SIG_DFL
 {}
 output = runpy.run_path({!r})
 output["write"]("tersum: a line")
@@ -37,7 +38,7 @@ def python(setup, **options):
         "sys.stderr = open('/dev/full', 'w')",
         "sys.stderr = None",
         "sys.stderr.close()",
-        "r, w = os.pipe(); os.close(r); os.dup2(w, 2); signal.signal(signal.SIGPIPE, signal.SIG_DFL)",
+        "r, w = os.pipe(); os.close(r); os.dup2(w, 2); signal.signal(signal.SIGPIPE, DEFAULT)",
         "h = logging.Handler(); logging.root.addHandler(h)",  # Its emit() raises.
     ],
 )

@@ -39,7 +39,8 @@ def plan(*chosen, result=RESULT, hosts=2, weights=WEIGHTS, **gradients):
         (plan(LEAN), {}, "4.3 bits each, lossy"),
         (plan(EXACT), {}, "11 bits each, lossless"),
         (plan("bf16+lossless"), {}, "11 bits each, lossy"),
-        (plan("bf16"), {}, "16 bits each, lossy"),
+        (plan("bf16", dtype="float32"), {}, "16 bits each, lossy"),
+        (plan("bf16"), {}, "uncompressed, because they are bf16 already"),
         (plan(LEAN, result=None), {}, "compressed, lossy"),
         (plan(LEAN, small_elements=1500), {}, "uncompressed, because all their messages are small"),
         (
@@ -96,7 +97,8 @@ def test_a_model_whose_gradients_stay_with_the_backend_is_announced():
         "weights: only their changes, lossless; their last values take 3.0 kB on each host",
         "the trial agreed with NCCL, and Tersum took 80 % of its time (measured with 1.00 MB)",
         "a note",
-        "the results are bitwise identical to those without TERSUM_AUTO",
+        "the results are bitwise identical to those without TERSUM_AUTO. Unset it to turn "
+        "Tersum off",
     ]
 
 

@@ -21,7 +21,7 @@ from .._trial import resources
 from .._votes import Objection, Voters
 from . import choices, memory, settings, sizes
 from .choices import BACKEND, NONE, PLAIN, Choices, Facts
-from .lines import report
+from .lines import rdma, report
 from .settings import AUTO, Mode
 from .survey import Survey, voting_groups
 
@@ -156,8 +156,9 @@ class Decision:
         wanted = self._fitting(facts)
         survey.try_out(facts, wanted, self._fixed)
         resources.return_freed_memory()
-        facts = facts._replace(seconds=survey.facts.seconds)
-        if choices.best_of(facts, wanted) == PLAIN and not self._is_asked_for:
+        rdma.say_if_unused(survey)
+        facts = facts._replace(seconds=survey.facts.seconds, bits=survey.facts.bits)
+        if choices.best_of(facts, self._fitting(facts)) == PLAIN and not self._is_asked_for:
             return facts
         connect = self._voters.connect
         joined = [connect(functools.partial(_groups.backend_of, one)) for one in self.groups]
@@ -221,19 +222,21 @@ class Decision:
 
     def _notes(self, facts: Facts, chosen: Choices) -> list[str]:
         """Returns sentences on what has not been chosen, and what it would gain."""
-        notes = [*self._shortage(facts), *memory.advice(facts, chosen, self._fixed)]
+        notes = [*self._shortage(facts), *memory.advice(facts, chosen, self._fixed)[:1]]
         if not (facts.is_deepspeed or self._fixed.accumulation):
             notes.append(choices.advice_on_accumulation(facts, chosen))
         is_dense = chosen.compressor in (NONE, BACKEND)
         if is_dense and self._spec != NONE and not (self._fixed.compressor or notes[0]):
-            notes.append(f"{self._spec} is not used: it would save less than a fifth of that time")
+            gain = "less than a fifth of that time"
+            gain = gain if choices.saves_bytes(facts, self._spec) else "no bytes"
+            notes.append(f"{self._spec} is not used: it would save {gain}")
         with_delta = chosen._replace(weights=_weights.DELTA)
         is_open = facts.weights is not None and not (self._fixed.weights or notes[0])
         if is_open and chosen.weights == NONE and choices.is_tried(facts, with_delta):
             times = [duration(choices.step_seconds(facts, one)) for one in (with_delta, chosen)]
             notes.append(
-                f"{memory.assignments(with_delta, chosen)} is not used: in the trial, a step's "
-                f"exchange took {times[0]} with it, and {times[1]} without"
+                f"{memory.assignments(with_delta, chosen)} is not used: in the trial, "
+                f"{facts.unit}'s exchange took {times[0]} with it, and {times[1]} without"
             )
         if given := [name for name, value in zip(choices.VARIABLES, self._fixed) if value]:
             names = " and ".join(filter(None, [", ".join(given[:-1]), given[-1]]))
@@ -249,6 +252,8 @@ class Decision:
             reason = shortage
         elif self._fixed == PLAIN:
             reason = "its variables say so"
+        elif survey.result is not None and self._fitting(facts) == [PLAIN]:
+            return f"{spec} would save no bytes of its gradients"
         elif survey.result is not None:
             others = [one for one in self._fitting(facts) if one != PLAIN]
             fastest = min(others, key=functools.partial(choices.step_seconds, facts))

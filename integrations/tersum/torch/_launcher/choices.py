@@ -30,6 +30,7 @@ CLEAR_GAIN = 1.25  # Nothing lossy is chosen unless it is faster by this factor.
 # backward pass, and a lossless choice must be faster by this factor: `automatic.py choices`.
 _HOOK_SECONDS, _TAKEOVER_GAIN = 1e-4, 1.1
 _READ_RATE, _SUM_RATE = 25e9, 12e9  # the bytes of a pinned share that a GPU reads, and adds to
+_CALL_BYTES = 300  # With their headers, a rank's messages to a host take so many in an all-gather.
 _RELAY_STALLS = 1.25  # Links idle between the two hops of a sum. This is fitted to measured times.
 
 
@@ -65,10 +66,17 @@ class Facts(NamedTuple):
     gpu_room: float = math.inf  # the bytes that Tersum may take
     host_room: float = math.inf
     seconds: Mapping[str, float] = {}  # of the trial, for each byte
+    bits: Mapping[str, float] = {}  # of the trial, for each element
+    micro_batches: int = 1  # of a step. With 0 they are unknown, and a step stands for one of them.
     is_integrated: bool = False  # A GPU shares the memory of its host.
     copied: float | None = (
         None  # After the setup, delta has a copy of this fraction of the weights.
     )
+
+    @property
+    def unit(self) -> str:
+        """What the estimates are for."""
+        return "a step" if self.micro_batches or self.passes > 1 else "a micro-batch"
 
     @property
     def can_gain(self) -> bool:
@@ -141,9 +149,13 @@ def served_fraction(facts: Facts, choices: Choices) -> float:
 
 def _gathered_bytes(facts: Facts) -> int:
     """Returns the bytes of the weights that a step all-gathers."""
-    if facts.weights is None:
+    if (weights := facts.weights) is None:
         return 0
-    return facts.weights.gathers * facts.passes * facts.weights.size or facts.weights.trained
+    if not weights.gathers:
+        return weights.trained
+    first = weights.size - weights.persistent
+    again = (weights.gathers - 1) * (first - weights.held_for_backward)
+    return max(facts.micro_batches, facts.passes) * (first + again) + weights.persistent
 
 
 def pcie_seconds(facts: Facts, value: str) -> float:
@@ -196,7 +208,7 @@ def _gradient_seconds(facts: Facts, choices: Choices) -> float:
         return facts.passes * size * gradients.hook_factor * seconds[REDUCE]
     small = gradients.small_elements / gradients.elements
     each = small * seconds[NONE] + (1 - small) * seconds[choices.compressor]
-    exchange = size * each * _imbalance(facts, choices.compressor)
+    exchange = size * gradients.trained_fraction * each * _imbalance(facts, choices.compressor)
     hooks = facts.passes * gradients.tensors * _HOOK_SECONDS
     if choices.accumulation == NONE:
         return facts.passes * exchange + hooks
@@ -219,10 +231,12 @@ def step_bytes(facts: Facts, choices: Choices, traffic: Mapping[str, float]) -> 
     small = gradients.small_elements / max(1, gradients.elements)
     each = small * traffic.get(NONE, dense) + (1 - small) * traffic.get(choices.compressor, dense)
     each *= facts.passes if choices.accumulation == NONE else 1
-    sent = each * facts.on_host(facts.gradient_parts)
+    sent = each * gradients.trained_fraction * facts.on_host(facts.gradient_parts)
     if facts.weights is not None:
         size = _weight_cost(facts, choices, dense, traffic)
         sent += size / facts.weights.size * facts.on_host(facts.weight_parts)
+        calls = facts.weights.calls * _gathered_bytes(facts) / facts.weights.size
+        sent += calls * facts.ranks_on_host * (facts.hosts - 1) * _CALL_BYTES
     return sent
 
 
@@ -233,13 +247,23 @@ def is_tried(facts: Facts, choices: Choices) -> bool:
     return bool(facts.seconds) and has_gradients and has_weights
 
 
+def saves_bytes(facts: Facts, spec: str) -> bool:
+    """Returns whether a compressor sends fewer bytes than the job does, or has not been tried."""
+    gradients = facts.gradients
+    if spec == NONE or spec not in facts.bits:
+        return True
+    small = gradients.small_elements / max(1, gradients.elements)
+    sent = small + (1 - small) * facts.bits[spec] / facts.bits[NONE]
+    return LEAST_GAIN * sent < gradients.hook_factor
+
+
 def offers(facts: Facts, spec: str, fixed: Choices) -> list[Choices]:
     """Returns the choices that may pay, whatever the link. The first adds nothing to `fixed`.
 
     spec: The only compressor that may be chosen, beside none.
     fixed: The values that are not to be chosen.
     """
-    most = Choices(spec, NONE, NONE)
+    most = Choices(spec if saves_bytes(facts, spec) else NONE, NONE, NONE)
     if facts.weights is not None:
         most = most._replace(weights=DELTA)
         is_possible = not (facts.weights.has_replicas or facts.gradients.forbids_local)

@@ -307,9 +307,8 @@ def advice(facts: Facts, choices: Choices, fixed: Choices) -> list[str]:
     It returns nothing if the backend keeps the gradients, which such a variable would change.
     """
     return [
-        f"{name}={_ON_GPU[value]} would spare each step about "
-        f"{duration(pcie_seconds(facts, value))} of copies over PCIe, if each GPU has "
-        f"{amount(share_bytes(facts, value))} more to spare"
+        f"{name}={_ON_GPU[value]} would spare each {facts.unit.removeprefix('a ')} about "
+        f"{duration(pcie_seconds(facts, value))}, for {amount(share_bytes(facts, value))} of a GPU"
         for name, value, given in zip(VARIABLES, choices, fixed)
         if facts.gradients.on_gpus and value in _ON_GPU and not given
         if choices.compressor != BACKEND and copied_fraction(facts, choices) == 1

@@ -293,10 +293,10 @@ def _decide(model: Any, is_trained: bool, set_up: Callable[[Options], object]) -
         ending.note_earlier_passes(model)
     if (attachment := attachment_of(model)) is not None:
         ending.note_start(attachment, verdict.plan)
-    elif (gatherer := untrained.gatherer_of(model)) is not None:
-        ending.note_weights(model, gatherer, verdict.plan)
-    if is_trained and attachment is None:
+    elif is_trained:
         _leave_gradients_alone(model, is_first)
+    if (gatherer := untrained.gatherer_of(model)) is not None:
+        ending.note_weights(model, gatherer, verdict.plan)
 
 
 def warn_of_replaced(model: Any, hook: Any) -> None:

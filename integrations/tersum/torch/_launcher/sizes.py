@@ -27,13 +27,17 @@ from .._gradients.fusion import _bytes_of_setting
 from .._gradients.local import signs
 from .._gradients.shards import units_in
 from .._gradients.tap import all_parameters, reduced_parameters, switch_of
+from .._private_fsdp import Unsharding
 from .._private_parameters import (
     flat_parameters,
+    has_originals,
     is_thawed,
     shard_elements,
     trainable_flat_elements,
+    trainable_sizes,
 )
 from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
+from . import changes
 
 _COMPRESS_MIN_BYTES = 4096
 _WINDOW_BYTES = 32 << 20  # FSDP has at most so many in flight, beside the newest gradient.
@@ -72,6 +76,7 @@ class GradientSizes(NamedTuple):
     without_window: int = 0  # so many of the held bytes are beyond the reach of any budget
     has_rules: bool = False  # TERSUM_COMPRESSOR_RULES is set
     parts: Sequence[Part] = ()
+    trained_fraction: float = 1  # FSDP1 also reduces zeros for the frozen parts of a module.
 
 
 class WeightSizes(NamedTuple):
@@ -83,6 +88,9 @@ class WeightSizes(NamedTuple):
     gathers: int  # in each micro-batch; with 0, the trained weights are gathered once in a step
     parts: Sequence[Part]
     has_replicas: bool
+    held_for_backward: int = 0  # so many bytes are gathered only once in a micro-batch
+    persistent: int = 0  # so many are gathered only once in a step
+    calls: int = 0  # so many all-gathers have all the weights
 
 
 class Sizes(NamedTuple):
@@ -93,6 +101,8 @@ class Sizes(NamedTuple):
     passes: int  # so many backward passes of a step are known to exchange their gradients
     gpu: torch.device | None
     collectives: list[tuple[dist.ProcessGroup, bool]]  # True for that of the shards
+    micro_batches: int = 0  # of a step; 0: no framework tells
+    sample: changes.Sample = changes.Sample()
 
 
 def _part(group: Any, calls: list[int], elements: int = 0, is_scattered: bool = True) -> Part:
@@ -195,8 +205,8 @@ def _small_elements(model: Any, counts: list[int], element: float) -> int:
         parts = max((unit.shards for unit in units), default=1)
     elif is_deepspeed(model) and is_stage3(model):
         parts = model.seq_dp_world_size
-    given = os.environ.get("TERSUM_COMPRESS_MIN_BYTES", "").strip()
-    least = int(given) if given.isdigit() else _COMPRESS_MIN_BYTES
+    is_given = bool(os.environ.get("TERSUM_COMPRESS_MIN_BYTES", "").strip())
+    least = _bytes_of_setting("TERSUM_COMPRESS_MIN_BYTES", 0) if is_given else _COMPRESS_MIN_BYTES
     return sum(count for count in counts if count * element < least * parts)
 
 
@@ -268,9 +278,18 @@ def _reduced_parameters(model: Any) -> list[torch.Tensor]:
     if is_deepspeed(model):
         partitioned = set(partitioned_parameters(model))
         return [one for one in trained if one in partitioned or not partitioned]
-    if is_fsdp1(model):
-        return list(filter(_torch_private.is_flattened, trained))
     return [one for one in trained if hasattr(one, "placements")]
+
+
+def _reduced_tensors(model: Any) -> list[tuple[int, torch.dtype]]:
+    """Returns the elements and the dtype of each whole gradient that Tersum gets."""
+    if not is_fsdp1(model):
+        return [(elements_of(one), one.dtype) for one in _reduced_parameters(model)]
+    shards, found = model.world_size if _is_split(model) else 1, []
+    for flat in filter(is_thawed, flat_parameters(model)):
+        counts = trainable_sizes(flat) if has_originals(flat) else [shards * shard_elements(flat)]
+        found += [(count, flat.dtype) for count in counts]
+    return found
 
 
 def _gradient_parts(
@@ -305,16 +324,14 @@ def gradients_of(model: Any, groups: int) -> GradientSizes:
 
     groups: The number of process groups that reduce them in turn, such as 2 for hybrid sharding.
     """
-    trained = _reduced_parameters(model)
+    trained = _reduced_tensors(model)
     has_16_bits = (switch := switch_of(model)) is not None and "16" in switch.hook.__name__
-    shards = model.world_size if is_fsdp1(model) and _is_split(model) else 1
-    counts = [shards * elements_of(one) for one in trained]
-    dtype = _reduced_dtype(model)
-    size = sum(count * (dtype or one.dtype).itemsize for count, one in zip(counts, trained))
+    counts, dtype = [count for count, _ in trained], _reduced_dtype(model)
+    size = sum(count * (dtype or own).itemsize for count, own in trained)
     element = size / max(1, sum(counts))
     on_gpus = gpu_of(model) is not None
     small = _small_elements(model, counts, element) if element <= 4 else sum(counts)
-    usual = dtype or getattr(max(trained, key=elements_of, default=None), "dtype", None)
+    usual = dtype or max(trained, key=lambda one: one[0], default=(0, None))[1]
     held = _held_by_zero(model, counts) if is_deepspeed(model) else _held_by_fsdp(model, element)
     found = GradientSizes(sum(counts), size, False, on_gpus, small_elements=small)._replace(
         dtype=str(usual if usual in COMPRESSIBLE else torch.float32).removeprefix("torch."),
@@ -335,10 +352,31 @@ def gradients_of(model: Any, groups: int) -> GradientSizes:
             found = found._replace(without_window=found.held)
         return found._replace(owners_in_flight=owners, forbids_local=loses_micro_batches(model))
     if is_fsdp1(model):
+        shards = model.world_size if _is_split(model) else 1
+        whole = shards * sum(map(shard_elements, filter(is_thawed, flat_parameters(model))))
+        found = found._replace(trained_fraction=found.elements / max(1, whole))
         return found._replace(is_scattered=_is_split(model) and groups == 1)
-    placements = [one.placements[0] for one in trained if hasattr(one, "placements")]
+    placements = [p.placements[0] for p in _reduced_parameters(model) if hasattr(p, "placements")]
     is_replicated = not placements or any(one.is_replicate() for one in placements)
     return found._replace(is_scattered=not is_replicated)
+
+
+def _kept_by_zero(engine: Any, calls: list[int]) -> tuple[int, int]:
+    """Returns WeightSizes.held_for_backward and persistent for ZeRO 3.
+
+    It holds a parameter if the backward pass needs it again within the reuse distance.
+
+    calls: The bytes of each parameter.
+    """
+    distance = getattr(engine, "zero_max_reuse_distance", int)()
+    held = persistent = 0
+    for size, parameter in reversed(list(zip(calls, all_parameters(engine)))):
+        if getattr(parameter, "ds_persist", False):
+            persistent += size
+        elif distance > 0:
+            held += size
+        distance -= 2 * elements_of(parameter)
+    return held, persistent
 
 
 def weights_of(model: Any) -> WeightSizes | None:
@@ -346,7 +384,7 @@ def weights_of(model: Any) -> WeightSizes | None:
     parameters = all_parameters(model)
     elements = sum(map(elements_of, parameters))
     fraction = sum(elements_of(one) for one in parameters if one.requires_grad) / max(1, elements)
-    gathers, has_replicas = 2, False
+    gathers, has_replicas, held, persistent = 2, False, 0, 0
     if is_deepspeed(model) and model.zero_optimization_stage() > 0:
         calls = [elements_of(one) * one.dtype.itemsize for one in parameters]
         if not is_stage3(model):
@@ -354,27 +392,40 @@ def weights_of(model: Any) -> WeightSizes | None:
             elements, calls, fraction, gathers = int(fraction * elements), [sum(calls)], 1, 0
         elif 0 < secondary_ranks(model) < model.seq_dp_world_size:  # That copy is in a host.
             gathers = 0
+        else:
+            held, persistent = _kept_by_zero(model, calls)
         parts = [_part(model.seq_data_parallel_group, calls)]
     elif is_fsdp1(model) and _is_split(model):
         shards, dtype = flat_parameters(model), model.mixed_precision.param_dtype
         elements = model.world_size * sum(map(shard_elements, shards))
         calls = [model.world_size * shard_elements(p) * (dtype or p.dtype).itemsize for p in shards]
         parts = [_part(model.process_group, calls)]
+        fraction = trainable_flat_elements(model) / max(1, elements)
+        held = calls[0] if model.params else 0  # the root's
         gathers = 1 if "GRAD_OP" in model.sharding_strategy.name else 2
+        if gathers == 1 and signs.undeferred_passes(model) == 1:  # It keeps them under no_sync().
+            held, persistent = 0, sum(calls)
         modules = model.fsdp_modules(model)
         has_replicas = any(replica_group(one) or not _is_split(one) for one in modules)
     elif units := [unit for unit in units_in(model) if unit.shards > 1]:
         elements = sum(unit.shards * sum(unit.sizes) for unit in units)
+        calls = [unit.gathered_bytes() for unit in units]
         parts = [
             _part(group, [unit.gathered_bytes() for unit in units if unit.shard_group is group])
             for group in dict.fromkeys(unit.shard_group for unit in units)
         ]
         has_replicas = any(unit.replicas > 1 for unit in units)
+        inner = {unit.identity for child in model.children() for unit in units_in(child)}
+        staying = [
+            u for u in units if u.identity not in inner or Unsharding(u).stays_after_forward()
+        ]
+        held = sum(unit.gathered_bytes() for unit in staying)
     else:
         return None
     size = sum(part.size for part in parts)
     element = round(size / max(1, elements))
-    return WeightSizes(size, int(fraction * size), element, gathers, parts, has_replicas)
+    found = WeightSizes(size, int(fraction * size), element, gathers, parts, has_replicas)
+    return found._replace(held_for_backward=held, persistent=persistent, calls=len(calls))
 
 
 def _collectives(model: Any, is_split: bool) -> list[tuple[dist.ProcessGroup, bool]]:
@@ -390,15 +441,17 @@ def _collectives(model: Any, is_split: bool) -> list[tuple[dist.ProcessGroup, bo
 
 def of(model: Any, is_trained: bool) -> Sizes:
     """Returns the sizes of a model. Unless it `is_trained`, it only gathers unchanging weights."""
-    weights, gpu, passes = weights_of(model), gpu_of(model), 1
+    weights, gpu = weights_of(model), gpu_of(model)
     collectives = _collectives(model, weights is not None)
     if not is_trained:
-        frozen = weights._replace(trained=0, gathers=1) if weights else None
+        frozen = weights._replace(trained=0, gathers=1, persistent=0) if weights else None
         return Sizes(GradientSizes(0, 0, True, gpu is not None), frozen, 1, gpu, collectives)
-    if is_deepspeed(model) and model.zero_optimization_stage() >= 2:
-        passes = int(model.gradient_accumulation_steps())
-    elif is_fsdp1(model) or is_sharded(model):
-        passes = signs.undeferred_passes(model)
+    if is_deepspeed(model):
+        micro_batches = int(model.gradient_accumulation_steps())
+        passes = micro_batches if model.zero_optimization_stage() >= 2 else 1
+    else:
+        micro_batches, passes = signs.micro_batches(model), signs.undeferred_passes(model)
     gradients = gradients_of(model, len(groups_of(model)))
     gradients = gradients._replace(parts=_gradient_parts(model, gradients, collectives))
-    return Sizes(gradients, weights, passes, gpu, collectives)
+    sample = changes.sample_of(model, gradients.elements) if weights else changes.Sample()
+    return Sizes(gradients, weights, passes, gpu, collectives, micro_batches, sample)

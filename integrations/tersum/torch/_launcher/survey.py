@@ -17,7 +17,7 @@ from .._link import members_of
 from .._votes import Voters
 from .._weights import is_delta
 from .._wrappers import is_deepspeed
-from . import memory, sizes
+from . import changes, memory, sizes
 from .choices import BACKEND, NONE, Choices, Facts
 from .sizes import GradientSizes, Part, WeightSizes
 
@@ -67,8 +67,10 @@ class Survey:
             shared = None
         spans = [len(self._hosts(group)) for group, _ in own.collectives]
         of_gpu = room, memory.is_integrated(own.gpu)
-        ranks = voters.gather([self._with_hosts(own.gradients), shared, own.passes, spans, *of_gpu])
-        gradients, weights, passes, spans_by_rank, rooms, integrated = zip(*ranks)
+        of_step = self._with_hosts(own.gradients), shared, own.passes, own.micro_batches
+        ranks = voters.gather([*of_step, spans, *of_gpu, own.sample])
+        gradients, weights, passes, batches, spans_by_rank, rooms, integrated, samples = zip(*ranks)
+        self._change = changes.change_of([changes.Sample(*one) for one in samples])
         # The trial takes the first collective that crosses hosts, or else the last.
         spans = [max(one) for one in zip(*spans_by_rank)]
         index = next((at for at, hosts in enumerate(spans) if hosts > 1), len(spans) - 1)
@@ -87,6 +89,7 @@ class Survey:
             fewest_ranks_on_host=min(on_hosts),
             shards=own.collectives[0][0].size() if index > 0 else 1,
             gpu_room=max(0, min(rooms)),
+            micro_batches=min(batches),
             # The job's own tensors are still to come out of that pool, and their size is unknown.
             host_room=0 if any(integrated) else math.inf,
             is_integrated=any(integrated),
@@ -153,6 +156,7 @@ class Survey:
                 weight_bytes=weights.size,
                 deltas=() if delta == NONE else (delta,),
                 weight_call=_usual_call(facts.weight_parts),
+                change=self._change,
             )
         self.result = _trial.run(self._voters, self._group, shape, self._device)
-        self.facts = self.facts._replace(seconds=self.result.seconds)
+        self.facts = self.facts._replace(seconds=self.result.seconds, bits=self.result.bits)

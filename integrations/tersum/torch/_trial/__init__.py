@@ -23,7 +23,7 @@ from .._budget import USUAL
 from .._votes import Objection, Voters
 from . import resources
 from .backend import GATHER, REDUCE, BackendSide
-from .common import NONE, USUAL_BYTES, Result, Shape
+from .common import NONE, USUAL_BYTES, Change, Result, Shape
 from .tersum import CHANGED, UNCHANGED, TersumSide
 from .threads import Worker
 
@@ -34,6 +34,7 @@ __all__ = [
     "REDUCE",
     "UNCHANGED",
     "USUAL_BYTES",
+    "Change",
     "Result",
     "Shape",
     "run",
@@ -135,13 +136,18 @@ def _require_none(problems: list[str]) -> None:
 
 
 def _agreed(voters: Voters, own: Result, shape: Shape) -> Result:
-    """Returns the result with the longest times of all ranks, since the slowest sets the pace."""
-    ranks = voters.gather(own.seconds)
+    """Returns the result with the longest times of all ranks, since the slowest sets the pace.
+
+    It has the first rank's bits, and keeps an unused RDMA port only if all hosts have one.
+    """
+    ranks, bits, ports = zip(*voters.gather([own.seconds, own.bits, _link.rdma_ports()]))
+    own = own._replace(bits=bits[0], unused_rdma=own.unused_rdma if all(ports) else ())
     seconds = {way: max(one.get(way, 0) for one in ranks) for some in ranks for way in some}
     store = _marks.store_of_launcher()
     if store is not None and len(ranks) < dist.get_world_size():
         # Groups that train replicas beside each other must choose alike, even without a mesh.
-        alike = shape._replace(deltas=(), most_bytes=0, budget=USUAL), len(ranks), sorted(seconds)
+        plain = shape._replace(deltas=(), most_bytes=0, budget=USUAL, change=Change())
+        alike = plain, len(ranks), sorted(seconds)
         name = hashlib.sha256(repr(alike).encode()).hexdigest()
         seconds = json.loads(store.compare_set(f"tersum/trial/{name}", "", json.dumps(seconds)))
     return own._replace(seconds=seconds)
@@ -185,5 +191,7 @@ def run(voters: Voters, group: dist.ProcessGroup, shape: Shape, device: torch.de
     measured = seconds, theirs.errors, bits, theirs.ring_seconds, ours.link
     theirs.close()
     result = Result(*measured, name, interfaces, sent, traffic, ours.reports)
+    if ours.hosts > 1 and used[1] and (ports := _link.rdma_ports()):
+        result = result._replace(unused_rdma=(used[1], ports[0]))
     known[key] = _agreed(voters, result, shape)
     return known[key]

@@ -44,7 +44,9 @@ _LINK_BOUND = 1.1  # Larger calls cannot gain on one that is within this factor 
 _RUNS = 3
 _LINE, _VECTOR = 128, 16  # the bytes of a cache line, and of the widest access of a kernel
 _LATE_STEP = 1 << 40  # No compressor warms up any more.
-_WEIGHT, _UPDATE = 0.02, 1e-5  # the usual sizes of a weight and of its change in fine-tuning
+_WEIGHT = 0.02  # the usual size of a weight
+# Weights that begin at zero have grown to so many updates, and recur after so many elements.
+_AGE, _TENSOR = 6, 1 << 15
 
 
 class _Calls(NamedTuple):
@@ -167,8 +169,10 @@ class TersumSide:
 
     def weights(self, steps: int = 0) -> Tensor:
         """Returns the values that whole weights repeat, on the CPU. All ranks have the same."""
-        noise = common.normal(0)
-        return (_WEIGHT * noise + steps * _UPDATE * noise.roll(1)).to(self.shape.weight_dtype)
+        noise, (update, zeros) = common.normal(0), self.shape.change
+        is_young = torch.arange(len(noise), device=_CPU) % _TENSOR < zeros * _TENSOR
+        values = torch.where(is_young, _AGE * update * noise, noise)
+        return (_WEIGHT * (values + steps * update * noise.roll(1))).to(self.shape.weight_dtype)
 
     def _exchange(self, backend: _groups.Backend, spec: str, count: int, device: Any) -> Exchange:
         """Returns an exchange for one gradient of `count` elements, with the job's budget."""

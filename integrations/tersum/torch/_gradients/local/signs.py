@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import sys
 import threading
+import traceback
 from typing import Any
 
 from . import LOCAL
@@ -46,12 +47,32 @@ def _lightning_accumulates() -> bool:
     return trainer is not None and bool(trainer.fit_loop._should_accumulate())
 
 
+def _trainer_of_transformers() -> Any:
+    """Returns Hugging Face's Trainer while its train() runs in this thread, and else None."""
+    kind = getattr(sys.modules.get("transformers.trainer"), "Trainer", None)
+    for frame, _ in traceback.walk_stack(None) if kind else ():
+        if frame.f_code.co_name == "train" and kind in type(frame.f_locals.get("self")).__mro__:
+            return frame.f_locals["self"]
+    return None
+
+
+def micro_batches(model: Any) -> int:
+    """Returns the micro-batches of a step if a framework runs them, and else 0."""
+    if (trainer := _trainer_of_transformers()) is not None:
+        return int(trainer.args.gradient_accumulation_steps)
+    if (trainer := _lightning_trainer("fit_loop", "_FitLoop")) is not None:
+        is_automatic = trainer.lightning_module.automatic_optimization
+        return int(trainer.accumulate_grad_batches) if is_automatic else 0
+    count = int(_state_of_accelerate(model).get("plugin_kwargs", {}).get("num_steps", 1))
+    return count if count > 1 else 0  # With its default, the program may accumulate by itself.
+
+
 def undeferred_passes(model: Any) -> int:
-    """Returns the micro-batches of a step if a framework lets FSDP reduce in each, and else 1."""
+    """Returns a step's micro-batches if a framework lets a model reduce in each, and else 1."""
     plugin = _state_of_accelerate(model).get("plugin_kwargs", {})
     if plugin.get("sync_each_batch"):
-        least = 2 if "transformers.trainer" in sys.modules else 1  # It hides its count.
-        return max(least, int(plugin.get("num_steps", 1)))
+        # Outside of its train(), the Trainer hides its count.
+        return micro_batches(model) or (2 if "transformers.trainer" in sys.modules else 1)
     if hasattr(model, "no_sync"):  # Lightning calls it.
         return 1
     trainer = _lightning_trainer("fit_loop", "_FitLoop")

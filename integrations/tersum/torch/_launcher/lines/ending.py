@@ -26,7 +26,7 @@ from ..._gradients.tap import all_parameters
 from ..._weights import DELTA, VARIABLE, delta_spec_of, spec_of
 from ..._weights.untrained import Gatherer
 from ..._wrappers import is_sharded
-from .. import settings
+from .. import optimizer_state, settings
 from ..choices import BACKEND
 from ..sizes import elements_of
 from . import host, report
@@ -123,7 +123,8 @@ def note_start(attachment: Attachment, plan: report.Plan | None) -> None:
     """
     model: Any = attachment.model()
     if plan is not None and not attachment.options.overlap:  # There the counters would wait.
-        steps.watch(model, attachment.optimizers)
+        has_estimate = plan.survey.result is not None and plan.survey.facts.hosts > 1
+        steps.watch(model, attachment.optimizers, plan.survey.facts if has_estimate else None)
     weights = attachment.options.weights
     if not _begin_count(model, attachment.handle, weights, groups_of(model), plan):
         return
@@ -134,6 +135,11 @@ def note_start(attachment: Attachment, plan: report.Plan | None) -> None:
     if plain and is_sharded(model) and not attachment.options.sync:
         what = f"{sum(map(elements_of, plain)):,} trained parameters of {name_of(model)}"
         _left_out[weakref.ref(model)] = f"{what} outside of fully_shard()"
+
+
+def _counts_gradients(model: Any) -> bool:
+    """Returns whether a model's Gatherer sees the bytes of the gradients too."""
+    return is_sharded(model) and all(unit.replicas == 1 for unit in units_in(model))
 
 
 def note_weights(
@@ -147,12 +153,15 @@ def note_weights(
     spec = (spec_of if is_sharded(model) else delta_spec_of)(gatherer.weights)
     is_trained = plan is not None and plan.chosen.compressor == BACKEND
     groups = groups_of(model) if is_trained else shard_groups(model)
+    if is_trained:
+        what = "its" if _counts_gradients(model) else "its weights'"
+        steps.watch(model, optimizer_state.of_model(model), what=what)
     if not _begin_count(model, gatherer, gatherer.weights, groups, plan):
         return
     _follow(gatherer, plan)
     if plan is not None and is_trained:
         _announce(model, report.announcement_of_weights(model, plan))
-        if not is_sharded(model) or any(unit.replicas > 1 for unit in units_in(model)):
+        if not _counts_gradients(model):
             _left_out[weakref.ref(model)] = f"the gradients of {name_of(model)}"
     elif spec and (plan is not None or not is_quiet):
         _announce(model, report.announcement_of_untrained(model, spec, plan))
@@ -213,16 +222,16 @@ def _report(rank: int, seconds: float, waited: float) -> None:
     if missing:
         _left_out["ranks"] = f"{_marks.in_words(missing)} of this host (no figures have come)"
     sent, dense = _totals[f"{link}sent_bytes"], _totals[f"{link}dense_bytes"]
-    words = f"rank {rank} sent {amount(sent)} in place of {amount(dense)}"
+    senders = "this host" if others else f"rank {rank}"
+    words = f"{senders} sent {amount(sent)} in place of {amount(dense)}"
     if dense:
         words += f" ({100 * sent / dense:.1f} %)"
     if len(_models) > 1:
         words += f" for {len(_models)} models"
     if link:
         words += " between hosts"
-    lines = [f"{words}, and waited {waited:.1f} of {seconds:.1f} s for it"]
-    if others:
-        lines.append("those bytes include the other ranks of its host")
+    waiter = f"rank {rank} " if others else ""
+    lines = [f"{words}, and {waiter}waited {waited:.1f} of {seconds:.1f} s for it"]
     if link:
         lines += link_use.lines(sent)
     if _totals["fetched"]:

@@ -28,8 +28,10 @@ from .. import choices, memory, optimizer_state, sizes
 from ..choices import NONE, Choices
 from ..settings import AUTO
 from ..survey import Survey, voting_groups
+from . import rdma
 
 _WIDTH, _REPEAT = 120, "add these to repeat this run: "
+_CASTS = {"bf16": "bfloat16", "fp16": "float16"}
 _EXACT = 1e-6  # A compressor whose error in the trial is within this of none's loses nothing.
 
 # For a parent module or an optimizer, it counts what has been said of the blocks that it has.
@@ -57,7 +59,7 @@ def say(text: str) -> None:
     for line in text.splitlines():
         lines += textwrap.wrap(
             line,
-            sys.maxsize if line.startswith(_REPEAT) else _WIDTH,
+            sys.maxsize if _REPEAT in line else _WIDTH,
             initial_indent="tersum:   " if lines else "tersum: ",
             subsequent_indent="tersum:     ",
             break_long_words=False,
@@ -121,6 +123,7 @@ def plan_of(attachment: Attachment) -> Plan | None:
             survey.try_out(survey.facts, [chosen], chosen)
     except Objection as objection:
         return Plan(survey, chosen, notes=[f"Warning: {objection}"])
+    rdma.say_if_unused(survey)
     return Plan(survey, chosen)
 
 
@@ -140,10 +143,10 @@ def comparison(survey: Survey, chosen: Choices) -> str:
 
 
 def _exchange_times(plan: Plan) -> str:
-    """Returns the trial's times for a step's exchange, with Tersum and without it."""
+    """Returns the trial's times for an exchange, with Tersum and without it."""
     facts = plan.survey.facts
     ours, theirs = choices.step_seconds(facts, plan.chosen), choices.plain_seconds(facts)
-    return f"{duration(ours)} for a step's exchange, against {duration(theirs)}"
+    return f"{duration(ours)} for {facts.unit}'s exchange, against {duration(theirs)}"
 
 
 def _gradients(attachment: Attachment, plan: Plan) -> str:
@@ -157,6 +160,8 @@ def _gradients(attachment: Attachment, plan: Plan) -> str:
         words += "uncompressed, lossless"
     elif gradients.small_elements == gradients.elements:
         words += "uncompressed, because all their messages are small"
+    elif _CASTS.get(spec) == gradients.dtype:
+        words += f"uncompressed, because they are {spec} already"
     elif result is None or spec not in result.errors:
         words += "compressed, lossy"
     else:
@@ -192,7 +197,8 @@ def _trial_lines(plan: Plan, is_dense: bool) -> list[str]:
     cost = f"measured with {result.sent / 1e6:.2f} MB" if result.sent else "measured before"
     lines = [f"{words}of its time ({cost})"]
     if plan.survey.facts.hosts > 1 and plan.chosen.compressor != choices.BACKEND:
-        sent = amount(choices.step_bytes(plan.survey.facts, plan.chosen, result.traffic))
+        size = choices.step_bytes(plan.survey.facts, plan.chosen, result.traffic)
+        sent = f"{size / 1e6:.2f} MB" if 1e6 <= size < 1e7 else amount(size)
         lines.append(f"it expects {_exchange_times(plan)}, and a host to send {sent}")
     if plan.fraction >= 1 and not is_dense:
         lines.append("Warning: compression saves no time on this link")
@@ -209,7 +215,7 @@ def announcement_of_weights(model: Any, plan: Plan) -> str:
         *_weights_line(plan),
         *_trial_lines(plan, is_dense=True),
         *plan.notes,
-        f"the results are bitwise identical to those without {AUTO}",
+        f"the results are bitwise identical to those without {AUTO}. Unset it to turn Tersum off",
     ]
     return "\n".join(lines)
 
@@ -248,8 +254,9 @@ def announcement(attachment: Attachment, plan: Plan | None) -> str:
     if warning := muon_line(attachment, attachment.optimizers):
         lines.append(warning)
     names = dict.fromkeys(_torch_private.backend_names(groups_of(model)[0]).values())
-    lines.append(f"all other calls go through {' and '.join(names)}")
-    if plan is not None and plan.variables:
-        lines[-1] += f". To turn Tersum off, unset {AUTO}"
-        lines.append(_REPEAT + plan.variables)
+    variables = plan.variables if plan is not None else ""
+    if not variables or "tersum" in names:
+        lines.append(f"all other calls go through {' and '.join(names)}")
+    if variables:
+        lines.append(f"To turn Tersum off, unset {AUTO}. Or {_REPEAT}{variables}")
     return "\n".join([first, *lines])

@@ -17,10 +17,11 @@ from ..._link import LEAST_GAIN
 from ..._trial import GATHER, REDUCE
 from ..._wrappers import is_deepspeed
 from .. import settings
-from ..choices import Facts
+from ..choices import Facts, plain_seconds
 from . import report
 
 _STEPS, _WARM_UP = 10, 2  # The first steps set things up, and send whole weights.
+_SAME = 1.15  # Within this factor, the counted bytes bear out the estimate at the start.
 
 
 class _Counted(NamedTuple):
@@ -66,15 +67,25 @@ class Steps:
     def __init__(self) -> None:
         self._model: weakref.ref[Any] | None = None
         self._hooks: list[Any] = []
+        self._facts: Facts | None = None
+        self._what = "its"
         self._is_updated, self._engine_steps, self._is_done = False, 0, False
         self._counted: list[_Counted] = []
         # At the end of each step: the time, all waits so far, and the plain time of all bytes.
         self._ends: list[tuple[float, float, float]] = []
 
-    def watch(self, model: Any, optimizers: Sequence[Any]) -> None:
-        """Begins to follow a model, unless there is one. All ranks call it."""
+    def watch(
+        self, model: Any, optimizers: Sequence[Any], facts: Facts | None = None, what: str = "its"
+    ) -> None:
+        """Begins to follow a model, unless there is another. All ranks call it.
+
+        facts: Those from which its first lines have estimated the time without Tersum, if any.
+        what: Says whose bytes are counted.
+        """
+        self.stop(model)
         if self._is_done or (self._model and self._model() is not None):
             return
+        self._facts, self._what = facts, what
         self._model, self._ends = weakref.ref(model), []
         self._engine_steps = model.global_steps if is_deepspeed(model) else 0
 
@@ -131,8 +142,20 @@ class Steps:
             for column in zip(*ends)
         )
         words = f"after {len(self._ends)} steps: {duration(step)} a step. "
-        words += f"Without Tersum its bytes alone would take {duration(plain)}"
-        if plain < step:
+        shown, correction = self._beside_estimate(plain)
+        words += f"Without Tersum {self._what} bytes alone would take {duration(shown)}"
+        if shown < step:
             words += ", not counting the computing"
         was_futile = any(one.was_futile for one in self._counted)
-        report.say(f"{words}\n{_conclusion(step, waited, plain, was_futile)}")
+        report.say(f"{words}\n{correction}\n{_conclusion(step, waited, plain, was_futile)}")
+
+    def _beside_estimate(self, plain: float) -> tuple[float, str]:
+        """Returns the one figure for the time without Tersum, and a line if it replaces another."""
+        if self._facts is None:
+            return plain, ""
+        first = plain_seconds(self._facts)
+        if first / _SAME <= plain <= first * _SAME:
+            return first, ""
+        if self._facts.unit != "a step":
+            return plain, ""
+        return plain, f"that is for the counted bytes, and replaces the {duration(first)} above"

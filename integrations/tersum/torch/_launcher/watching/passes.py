@@ -66,10 +66,11 @@ def _before_forward(model: Any, /, *_: Any, **__: Any) -> None:
         boundary.cross()
         if record.carrier is not None:
             record.carrier.before_forward(threading.current_thread())
-        ending.link_use.sample()
-        ending.steps.before_forward(model)
     elif record.is_decided and mode.chooses and carrier.has_loaded():
         carrier.release(model)  # or later checkpoints would pass that state on
+    if record.is_decided and models.is_handled(model):
+        ending.link_use.sample()
+        ending.steps.before_forward(model)
     if not models.is_outgrown(model):
         if record.is_decided or models.is_left_to_program(model):
             return
