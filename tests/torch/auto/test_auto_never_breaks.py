@@ -410,4 +410,4 @@ def test_a_host_keeps_room_for_the_state_that_its_optimizer_will_make(has_state)
     options = {"before": with_little_host_memory}
     options["environment"] = {"HALF_OF_WHAT_IS_FREE": str(int(1.5 * size))}  # and 0.75 for Adam
     said = run(offloaded, has_state, auto="none", **options).said
-    assert ("WEIGHTS=delta would need" in said) != has_state and (TAKEN in said) == has_state
+    assert ("and no more fit" in said) != has_state and TAKEN in said

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import math
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
@@ -214,7 +215,7 @@ class Decision:
         offers = choices.offers(facts, self._spec, self._fixed)
         wanted = offers[-1]  # What has not been tried, for lack of memory, is taken to pay.
         if all(choices.is_tried(facts, one) for one in offers):
-            wanted = choices.best_of(facts, offers)
+            wanted = choices.best_of(facts._replace(host_room=math.inf), offers)
         lacking = wanted
         if not facts.seconds:
             lacking = min(offers[1:] or offers, key=functools.partial(memory.gpu_bytes, facts))
