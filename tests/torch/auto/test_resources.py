@@ -9,6 +9,7 @@ import ctypes
 import functools
 import gc
 import importlib
+import multiprocessing.util
 import os
 import re
 import resource
@@ -23,6 +24,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from linked_hosts import run_on_hosts
+from rank_processes import collect_until
 from unchanged import LEAN, LEFT, TAKEN, batch, run, train, wrapped
 
 CLONE_NEWNS = 0x20000
@@ -114,6 +116,15 @@ def test_a_full_dev_shm_matters_only_if_the_user_puts_segments_there(tmp_path, s
     assert "firewall" not in said
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("size", ["4k", "1m"])
+def test_shared_memory_that_runs_out_is_named_as_the_cause(tmp_path, size):
+    with container(tmp_path, size):
+        variables = {"UCX_POSIX_DIR": str(tmp_path)}
+        said = run(trains, auto=LEAN, hosts="aab", environment=variables).said
+    assert LEFT in said and "shared memory may have run out" in said and "firewall" not in said
+
+
 def opens_files_later(rank, free):
     """Only rank 1 is short of descriptors. Returns what the rank holds at the end."""
     model = wrapped("ddp")
@@ -151,6 +162,26 @@ def test_connections_that_run_out_of_descriptors_name_that_cause(free):
     said = run(runs_out_while_it_connects, free, auto=LEAN, hosts="aab", environment=variables).said
     assert LEFT in said and "ulimit -n" in said
     assert "firewall" not in said and "/dev/shm" not in said
+
+
+def uses_up_descriptors(rank, kind):
+    model = wrapped(kind)
+    train(model, range(2))
+    limit_to(0)
+    with contextlib.ExitStack() as files:
+        with contextlib.suppress(OSError):
+            while True:
+                files.enter_context(open(os.devnull))
+        train(model, range(12))
+        dist.barrier()
+        multiprocessing.util._run_finalizers(100)  # the launcher's end
+
+
+@pytest.mark.soak(only=["fsdp2"])
+@pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
+def test_a_job_that_is_taken_over_goes_on_without_a_free_descriptor(kind):
+    said = run(uses_up_descriptors, kind, auto=LEAN, hosts="aabb").said
+    assert TAKEN in said and "Traceback" not in said
 
 
 def decides_twice(rank, trial_fails):
@@ -224,8 +255,38 @@ def test_a_takeover_holds_no_more_descriptors_than_it_has_expected(hosts, thread
         assert 0 < total(held["descriptors"]) <= expected + flows
 
 
+def gains_nothing(rank):
+    model = wrapped("ddp")
+    before = holdings()
+    plain = sys.modules["tersum.torch._launcher.choices"].PLAIN
+    with mock.patch("tersum.torch._launcher.choices.best_of", return_value=plain):
+        train(model)
+    dist.barrier()
+    names = "descriptors", "threads", "ports"
+    collect_until(lambda: all(holdings()[name] == before[name] for name in names))
+    return [holdings()[name] - before[name] for name in names]
+
+
+def test_a_job_that_is_left_alone_after_the_trial_gets_all_back():
+    outcome = run(gains_nothing, auto=LEAN, hosts="aab")
+    assert f"{LEFT} there is no clear gain" in outcome.said
+    assert outcome.results == [[{}, {}, {}]] * 3
+
+
+def allocated():
+    """Returns the bytes that malloc() has handed out."""
+
+    class Figures(ctypes.Structure):
+        _fields_ = [("values", ctypes.c_size_t * 10)]
+
+    function = ctypes.CDLL(None).mallinfo2
+    function.restype = Figures
+    values = function().values
+    return values[4] + values[7]  # hblkhd and uordblks
+
+
 def trains_in_new_groups(rank, count):
-    """Returns the resident MB and the descriptors after each training."""
+    """Returns the allocated MB, the descriptors and the resident MB after each training."""
     gc.disable()  # A large process collects its old objects that rarely.
     found = []
     for number in range(count):
@@ -234,7 +295,7 @@ def trains_in_new_groups(rank, count):
         store = dist.FileStore(f"store-{number}", 2)
         dist.init_process_group("gloo", store=store, rank=rank, world_size=2)
         train(wrapped("fsdp2"), range(2))
-        found.append((status("RssAnon") // 1000, total(descriptors())))
+        found.append((allocated() // MB, total(descriptors()), status("RssAnon") // 1000))
     return found
 
 
@@ -243,9 +304,10 @@ def test_memory_and_descriptors_are_bounded_over_a_hundred_process_groups():
     outcome = run(trains_in_new_groups, 100, auto=LEAN, timeout=1200)
     assert outcome.said.count(TAKEN) == 100
     for found in outcome.results:
-        print("MB and descriptors after 1, 10, 20, ... groups:", found[0], *found[9::10])
-        first, second = ([max(its) for its in zip(*half)] for half in (found[:50], found[50:]))
-        assert second[0] - first[0] < 20 and second[1] - first[1] < 20
+        print("after 1, 10, 20, ... groups:", found[0], *found[9::10])
+        early, late = ([min(its) for its in zip(*part)] for part in (found[10:20], found[90:]))
+        assert late[0] - early[0] < 8 and late[1] <= early[1]
+        assert late[2] - early[2] < 100  # Each arena of malloc() keeps some free memory.
 
 
 def test_the_connections_of_destroyed_groups_do_not_pile_up():
