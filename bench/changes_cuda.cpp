@@ -26,23 +26,21 @@
 namespace tersum::gpu {
 namespace {
 
-using compressors::changes::Hash;
 using compressors::changes::kPieceBytes;
 
 constexpr std::size_t kPieces = 256, kBytes = kPieces * kPieceBytes;
 constexpr std::size_t kDrawnBytes = 8 * kPieceBytes;  // They repeat.
 constexpr std::array kUpdates{"0", "1e-7", "1e-6", "1e-5", "1e-4", "1e-3"};
 
-/// Where the kernels' memory lies, and how many pieces one launch has.
+/// Where the messages lie, and how many pieces one launch has.
 struct Setting {
   const char* name;
   std::size_t launch_pieces;
-  bool has_pinned_messages, has_pinned_share;
+  bool has_pinned_messages;
 };
-constexpr std::array<Setting, 4> kSettings{{{"all on the GPU", kPieces, false, false},
-                                            {"messages pinned", kPieces, true, false},
-                                            {"the same in rounds of 8 MiB", 8, true, false},
-                                            {"share pinned too", 8, true, true}}};
+constexpr std::array<Setting, 3> kSettings{{{"all on the GPU", kPieces, false},
+                                            {"messages pinned", kPieces, true},
+                                            {"the same in rounds of 8 MiB", 8, true}}};
 
 class Bench {
  public:
@@ -63,15 +61,10 @@ class Bench {
             bool packs) {
     draw(update);
     for ([[maybe_unused]] auto run : state) {
-      fill_share(setting);
-      for (WeightPiece& piece : pieces()) {
-        piece.input = now_.data() + (piece.input - before_.data());
-        piece.message = (setting.has_pinned_messages ? pinned_messages_.data() : messages_.data()) +
-                        (piece.input - now_.data());
-        piece.search = piece.hashes ? WeightPiece::Search::ByHashes : WeightPiece::Search::Compare;
-      }
+      enqueue_copy(share_.data(), before_.data(), kBytes);
+      write_tasks(setting);
       const double packing = launch(pack_changes, setting);
-      enqueue_copy(pieces()[0].share, before_.data(), kBytes);
+      enqueue_copy(share_.data(), before_.data(), kBytes);
       state.SetIterationTime(packs ? packing : launch(unpack_changes, setting));
     }
     double bytes = 0;
@@ -96,25 +89,28 @@ class Bench {
     stream_.synchronize();
   }
 
-  /// Does what the first call of a job does, and leaves its tasks in the table.
-  void fill_share(const Setting& setting) {
+  void write_tasks(const Setting& setting) {
     stream_.synchronize();
+    std::byte* const messages =
+        setting.has_pinned_messages ? pinned_messages_.data() : messages_.data();
     for (std::size_t at = 0; WeightPiece & piece : pieces()) {
-      piece = {.input = before_.data() + at,
-               .share = (setting.has_pinned_share ? pinned_share_.data() : share_.data()) + at,
+      piece = {.input = now_.data() + at,
+               .before = share_.data() + at,
+               .share = share_.data() + at,
                .output = output_.data() + at,
-               .bytes = kPieceBytes};
-      if (setting.has_pinned_share) piece.hashes = hashes_.as<Hash>() + WeightPiece::tiles_of(at);
+               .message = messages + at,
+               .code = codes_.data() + at,
+               .bytes = kPieceBytes,
+               .search = WeightPiece::Search::Compare};
       at += kPieceBytes;
     }
-    launch(pack_changes, setting);
   }
 
   double launch(void (*kernel)(StreamView, const WeightBatch&), const Setting& setting) {
     begin_.record(stream_);
     for (std::size_t i = 0; i < kPieces; i += setting.launch_pieces)
-      kernel(stream_, {&pieces()[i], tallies_.as<PieceTally>(), setting.launch_pieces, kPieceBytes,
-                       setting.has_pinned_share});
+      kernel(stream_,
+             {&pieces()[i], tallies_.as<PieceTally>(), setting.launch_pieces, kPieceBytes});
     return seconds_since_begin();
   }
   void enqueue_copy(void* to, const void* from, std::size_t bytes) {
@@ -129,10 +125,9 @@ class Bench {
   Stream stream_;
   Event begin_{Event::Timing::On}, end_{Event::Timing::On};
   DeviceBuffer before_{kBytes}, now_{kBytes}, share_{kBytes}, output_{kBytes}, messages_{kBytes};
-  DeviceBuffer tallies_{kPieces * sizeof(PieceTally)};
+  DeviceBuffer codes_{kBytes}, tallies_{kPieces * sizeof(PieceTally)};
   PinnedBuffer pieces_{kPieces * sizeof(WeightPiece)};
-  PinnedBuffer pinned_share_{kBytes}, pinned_messages_{kBytes};
-  PinnedBuffer hashes_{WeightPiece::tiles_of(kBytes) * sizeof(Hash)};
+  PinnedBuffer pinned_messages_{kBytes};
   std::string drawn_;
 };
 
@@ -155,7 +150,7 @@ class Table final : public benchmark::BenchmarkReporter {
   void Finalize() override {
     std::printf("| update | bits for a weight | a copy, GB/s |");
     for (const Setting& setting : kSettings) std::printf(" %s: pack, unpack |", setting.name);
-    std::printf("\n|---|---|---|---|---|---|---|\n");
+    std::printf("\n|---|---|---|---|---|---|\n");
     for (const char* update : kUpdates) {
       const double bits = bits_[name_of(update, kSettings[0], true)];
       std::printf("| %s | %.3f | %.0f |", update, bits, rates_["copy"]);

@@ -11,28 +11,51 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <span>
 
 #include "compressors/wire/changes.hpp"
 #include "cuda/core/stream.hpp"
 
 namespace tersum::gpu {
 
-/// A kernel's task for one piece of weights, and its result. `share`, `message` and `hashes` are
-/// aligned to 16 bytes, and may lie in pinned memory. The other weights may have any alignment, but
-/// are fastest with 16 bytes.
+/// One warp codes so many bytes at a time.
+inline constexpr unsigned kChangeTileBytes = 4096;
+
+/// A bit for each tile of a piece.
+struct alignas(16) TileSet {
+  static constexpr unsigned kTiles = compressors::changes::kPieceBytes / kChangeTileBytes;
+  static constexpr unsigned kWordTiles = 32, kWords = kTiles / kWordTiles;
+
+  std::uint32_t words[kWords]{};
+
+  static constexpr TileSet all() noexcept {
+    TileSet set;
+    for (std::uint32_t& word : set.words) word = ~0u;
+    return set;
+  }
+  constexpr bool has(std::size_t tile) const noexcept {
+    return (words[tile / kWordTiles] >> tile % kWordTiles & 1) != 0;
+  }
+  constexpr void add(std::size_t tile) noexcept {
+    words[tile / kWordTiles] |= 1u << tile % kWordTiles;
+  }
+};
+
+/// A kernel's task for one piece of weights, and its result. `message`, `code` and `hashes` are
+/// aligned to 16 bytes. The weights may have any alignment, but are fastest with 16 bytes. What is
+/// aligned is written 16 bytes at a time, but for the end of the weights.
 struct alignas(16) WeightPiece {
-  /// One warp codes so many bytes at a time.
-  static constexpr unsigned kTileBytes = 4096;
+  static constexpr unsigned kTileBytes = kChangeTileBytes;
 
   static constexpr std::size_t tiles_of(std::size_t bytes) noexcept {
     return (bytes + kTileBytes - 1) / kTileBytes;
   }
 
-  /// How pack_changes() finds the changes.
+  /// How pack_changes() looks for changes.
   enum class Search : std::uint32_t {
-    None,     ///< The piece travels whole. `share` and `message` may be null.
-    Compare,  ///< It reads all of the share.
-    ByHashes  ///< It reads only those tiles of the share whose input has another hash than before.
+    None,    ///< Every tile counts as changed, and there is no message.
+    Hashes,  ///< It sets `tiles` to those whose hash is new. The message says that none is.
+    Compare  ///< It compares `tiles` with `before`, and writes the code of their changes.
   };
 
   /// What unpack_changes() says of a code.
@@ -43,26 +66,30 @@ struct alignas(16) WeightPiece {
     Malformed  ///< The message is no code of such a piece.
   };
 
-  const std::byte* input = nullptr;  ///< the present weights; only pack_changes() reads them
-  std::byte* share = nullptr;        ///< the kept copy; it may be null if the piece is whole
-  std::byte* output = nullptr;       ///< gets the present weights, unless it is null
-  std::byte* outbox = nullptr;       ///< gets them too, unless it is null
-  std::byte* message = nullptr;      ///< has room for `bytes`
-  /// Unless it is null, pack_changes() keeps the hash of each tile of the share there.
+  const std::byte* input = nullptr;   ///< the present weights; only pack_changes() reads them
+  const std::byte* before = nullptr;  ///< the weights to which a code refers
+  std::byte* share = nullptr;         ///< gets the tiles that have changed, unless it is null
+  std::byte* output = nullptr;        ///< gets all present weights, unless it is null
+  std::byte* outbox = nullptr;        ///< gets them too, unless it is null
+  std::byte* message = nullptr;       ///< pack_changes() needs room for `bytes`, rounded up to 16
+  std::byte* code = nullptr;  ///< as much device memory, in which Compare collects the message
+  /// Unless it is null, pack_changes() keeps the hash of each tile of the input there.
   compressors::changes::Hash* hashes = nullptr;
   std::uint32_t bytes = 0;  ///< from 1 to kPieceBytes
-  /// unpack_changes() reads it. pack_changes() writes it if it searches: the length of the code, or
-  /// 0 if that would be no shorter than the piece.
+  /// pack_changes() writes it if it searches: the length of the code, or 0 if that would be no
+  /// shorter than the piece. unpack_changes() reads it, and for `bytes` it only copies `before`.
   std::uint32_t message_bytes = 0;
   Search search = Search::None;
   Verdict verdict = Verdict::Unknown;  ///< stays Unknown for a whole piece
+  TileSet tiles = TileSet::all();
 };
 
 /// Where the warps that work on a piece add up their results. It must be zero before the first
 /// launch, and each launch leaves it so.
 struct alignas(16) PieceTally {
   unsigned long long sum, products;  ///< of the hash
-  unsigned words, strips, faults;
+  unsigned words, blocks, faults;
+  alignas(16) unsigned tiles[TileSet::kWords];
 };
 
 /// The pieces of one launch. They may be any number, and belong to any ranks.
@@ -71,18 +98,20 @@ struct WeightBatch {
   PieceTally* tallies = nullptr;  ///< one for each piece in device memory, for one stream at a time
   std::size_t count = 0;
   std::size_t longest = 0;  ///< No piece has more bytes.
-  /// Most bytes cross PCIe. A few blocks fill that link, and more would only keep training waiting.
-  bool is_slow = false;
 };
 
-/// Makes each piece's share equal to its input, and writes the message that does the same to another
+/// Looks for the changes of each piece's input, and writes the message that brings them to another
 /// copy. Puts one kernel into `stream`.
 void pack_changes(StreamView stream, const WeightBatch& batch);
 
-/// Applies each piece's message to its share. Whatever the message holds, it reads only
-/// `message_bytes` of it, and writes only the piece's weights and its verdict. Puts one kernel into
-/// `stream`.
+/// Applies each piece's message to its weights of `before`. Whatever the message holds, it reads
+/// only `message_bytes` of it, and writes only the piece's weights and its verdict. Puts one kernel
+/// into `stream`.
 void unpack_changes(StreamView stream, const WeightBatch& batch);
+
+/// Returns the tiles that unpack_changes() changes by this code of a piece of `bytes`. The code lies
+/// in host memory, and may hold anything.
+TileSet tiles_changed_by(std::span<const std::byte> code, std::size_t bytes) noexcept;
 
 /// Loads both kernels onto the current device. Call it before them. It may block; see load_kernels().
 void load_change_kernels();

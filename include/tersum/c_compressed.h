@@ -80,6 +80,27 @@ TERSUM_API int tersum_delta_all_gather_after(tersum_delta_t* delta, const char* 
  * Keys that do not fit then travel whole, without a warning. All ranks give the same number. */
 TERSUM_API int tersum_delta_limit(tersum_delta_t* delta, uint64_t bytes);
 
+/** One of the contiguous tensors that a framework lays end to end as its input of an all-gather. */
+typedef struct tersum_delta_shard {
+  const void* data;
+  size_t count; /**< of elements */
+  tersum_dtype_t dtype;
+  tersum_dtype_t sent_as; /**< `dtype`, or fp16 or bf16 to which fp32 is rounded to nearest */
+} tersum_delta_shard_t;
+
+/** Finds out on all ranks whether an all-gather that has started early has sent the present weights.
+ *
+ * It compares sent[bytes] with shards[shard_count], which lie in the memory that `delta` takes. In
+ * host memory it does that before it returns, and on a GPU by one kernel in `stream`. If any bit or
+ * the length differs, it raises votes[0] to at least `if_changed`. A NaN that is cast may count as
+ * changed. Then votes[count] get their maxima over `voters`, whose other ranks may take part by
+ * tersum_all_reduce() with TERSUM_INT64 and TERSUM_MAX. The votes lie in host memory, and belong to
+ * the call until its work is done. With `work` NULL it blocks. */
+TERSUM_API int tersum_delta_vote(tersum_delta_t* delta, const void* sent, size_t bytes,
+                                 const tersum_delta_shard_t* shards, size_t shard_count,
+                                 void* stream, int64_t if_changed, tersum_comm_t* voters,
+                                 int64_t* votes, size_t count, tersum_work_t** work);
+
 TERSUM_API int tersum_delta_get_statistics(const tersum_delta_t* delta,
                                            tersum_delta_statistics_t* statistics);
 

@@ -15,6 +15,7 @@
 #include "src/api/c_api.hpp"
 #include "src/base/rethrow.hpp"
 #include "src/delta/gather.hpp"
+#include "src/delta/vote.hpp"
 #include "src/session/host.hpp"
 #include "src/session/session.hpp"
 #include "transport/control/launch.hpp"
@@ -282,6 +283,34 @@ int tersum_delta_all_gather_after(tersum_delta_t* delta, const char* key, const 
 int tersum_delta_limit(tersum_delta_t* delta, uint64_t bytes) {
   return tersum::c_api::guarded(
       [&] { tersum::c_api::required(delta, "delta").gather.memory()->limit(bytes); });
+}
+
+int tersum_delta_vote(tersum_delta_t* delta, const void* sent, size_t bytes,
+                      const tersum_delta_shard_t* shards, size_t shard_count, void* stream,
+                      int64_t if_changed, tersum_comm_t* voters, int64_t* votes, size_t count,
+                      tersum_work_t** work) {
+  using tersum::c_api::dtype_of;
+  using tersum::c_api::required;
+  return tersum::c_api::guarded([&] {
+    auto handle = std::make_unique<tersum_work>();  // before the call: afterwards nothing may fail
+    tersum::delta::Site& site = required(delta, "delta").gather.memory()->site();
+    const tersum::Communicator& communicator = required(voters, "voters").communicator;
+    if (count == 0) throw tersum::Error(tersum::Code::InvalidArgument, "a vote needs a number");
+    const tersum::delta::Ballot ballot{{&required(votes, "votes"), count}, if_changed};
+    if (bytes > 0) required(static_cast<const char*>(sent), "sent");
+    std::vector<tersum::delta::Shard> tensors;
+    for (std::size_t i = 0; i < shard_count; ++i) {
+      const tersum_delta_shard_t& one = (&required(shards, "shards"))[i];
+      tensors.push_back({static_cast<const std::byte*>(one.data), one.count, dtype_of(one.dtype),
+                         dtype_of(one.sent_as)});
+    }
+    tersum::delta::Site::Difference difference = true;
+    if (tersum::delta::check_shards(tensors) == bytes)
+      difference = site.compare(static_cast<const std::byte*>(sent), tensors, {stream});
+    handle->work = tersum::delta::vote(communicator, std::move(difference), ballot);
+    if (work == nullptr) return handle->work.wait();
+    *work = handle.release();
+  });
 }
 
 int tersum_delta_get_statistics(const tersum_delta_t* delta,

@@ -40,19 +40,24 @@ class Gathering : private Messages {
   /// A pipeline. In each turn every step takes its next round, and the steps lag behind each other
   /// so that the GPU, the CPU and the link all have work. All ranks go through it in one order.
   Task<> run() {
-    static constexpr std::array<Step, 7> kSteps{{
+    // With a pinned share, packing and unpacking each take two turns.
+    const std::size_t late = memory_.place() == DeltaPlace::Pinned ? 1 : 0;
+    const std::array<Step, 9> steps{{
         {&Gathering::release, Round::kSlots, "passing on inside the host"},
+        // It comes before the next round's kernel, behind which its copies would have to queue.
+        {&Gathering::resume_packing, 1, "finding and packing"},
         {&Gathering::begin, 0, "finding and packing"},
         // It comes before the next pieces, which it would have to queue behind.
-        {&Gathering::answer, 5, "unpacking and applying"},
-        {&Gathering::send_own, 1, "finding and packing"},
+        {&Gathering::answer, 5 + late, "unpacking and applying"},
+        {&Gathering::send_own, 1 + late, "finding and packing"},
         {&Gathering::spread, 7, "passing on inside the host"},
         {&Gathering::hear, 4, "waiting for the link"},
         {&Gathering::take, 4, "unpacking and applying"},
+        {&Gathering::resume_unpacking, 4 + late, "unpacking and applying"},
     }};
     const std::size_t rounds = rounds_.count();
     for (std::size_t turn = 0; turn < rounds + Round::kSlots; ++turn) {
-      for (const Step& step : kSteps) {
+      for (const Step& step : steps) {
         if (turn < step.lag || turn - step.lag >= rounds) continue;
         const Round round = rounds_[turn - step.lag];
         const auto begin = now_if_tracing();
@@ -130,12 +135,14 @@ class Gathering : private Messages {
   }
 
   Task<> begin(const Round& round);
+  Task<> resume_packing(const Round& round) { return workspace_.resume_packing(round); }
   Task<> send_own(const Round& round);
   Task<> hear(const Round& round);
   Task<> take(const Round& round);
+  Task<> resume_unpacking(const Round& round) { return workspace_.resume_unpacking(round); }
   Task<> answer(const Round& round);
   Task<> mend(const Round& round);
-  void offer(const Round& round);
+  Task<> offer(const Round& round);
   Task<> spread(const Round& round);
   Task<> release(const Round& round);
   Task<> end_with_neighbours();
@@ -270,10 +277,11 @@ Task<> Gathering::mend(const Round& round) {
 }
 
 /// Hands this rank's share of the round to its neighbours.
-void Gathering::offer(const Round& round) {
+Task<> Gathering::offer(const Round& round) {
   Slot& slot = slots_[round.slot];
   const auto place = offer_at(round, memory_.neighbours().size());
-  const std::uint64_t offset = workspace_.offer(round);
+  Task<std::uint64_t> offering = workspace_.offer(round);
+  const std::uint64_t offset = co_await offering;
   std::memcpy(place.data(), &offset, sizeof(offset));
   const std::size_t bytes = memory_.held().size() * call_.bytes_of(round.first, round.end);
   for (const Neighbour& to : memory_.neighbours()) {
@@ -294,7 +302,8 @@ Task<> Gathering::spread(const Round& round) {
   Slot& slot = slots_[round.slot];
   Task<> mending = mend(round);
   co_await mending;
-  offer(round);
+  Task<> handing_out = offer(round);
+  co_await handing_out;
   for (Awaited& passed : slot.passed) {
     const std::size_t bytes = co_await passed.transfer;
     require_whole(passed, bytes);

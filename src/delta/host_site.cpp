@@ -1,4 +1,5 @@
 // A DeltaGather for tensors in host memory. Messages arrive in the output, also codes.
+#include <algorithm>
 #include <array>
 #include <atomic>
 #include <cstring>
@@ -105,7 +106,7 @@ class HostWorkspace final : public Workspace {
     return end(slots_[round.slot].unpacking);
   }
 
-  std::uint64_t offer(const Round& /*round*/) const override { return 0; }
+  runtime::Task<std::uint64_t> offer(const Round& /*round*/) override { co_return 0; }
   std::span<std::byte> near(const Round& /*round*/, int owner, std::size_t piece) override {
     return {call_.place_of(owner, piece), call_.length_of(piece)};
   }
@@ -202,6 +203,16 @@ class HostSite final : public Site {
                       "': this DeltaGather takes host memory. For tensors on a GPU, make one whose "
                       "place is pinned or device memory");
     return {};
+  }
+
+  Difference compare(const std::byte* sent, std::span<const Shard> shards,
+                     Stream /*stream*/) override {
+    const auto is_on_gpu = [](const Shard& one) { return runtime::is_device_memory(one.data); };
+    if (runtime::is_device_memory(sent) || std::ranges::any_of(shards, is_on_gpu))
+      throw Error(Code::InvalidArgument,
+                  "this DeltaGather compares shards in host memory. For tensors on a GPU, make one "
+                  "whose place is pinned or device memory");
+    return differ_on_host(sent, shards);
   }
 
   std::size_t pieces_in_round() const noexcept override { return kHostPiecesInRound; }

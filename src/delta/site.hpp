@@ -7,9 +7,11 @@
 #include <functional>
 #include <memory>
 #include <span>
+#include <variant>
 
 #include "src/delta/call.hpp"
 #include "src/delta/memory.hpp"
+#include "src/delta/shards.hpp"
 #include "src/delta/sizes.hpp"
 #include "src/delta/turns.hpp"
 #include "src/engine/operation.hpp"
@@ -56,6 +58,9 @@ class Workspace {
 
   /// Starts to bring the own pieces into the output and the copy, and to make their messages.
   virtual void pack(const Round& round) = 0;
+  /// With a pinned share, pack() only finds the changed tiles. This waits for that, and starts to
+  /// bring their old weights to the GPU and to code them. packed() calls it if nobody else has.
+  virtual runtime::Task<> resume_packing(const Round& /*round*/) { co_return; }
   /// Waits for pack().
   virtual runtime::Task<> packed(const Round& round) = 0;
   /// Returns the code of an own piece in host memory, or the piece itself if that is no longer. It
@@ -67,16 +72,20 @@ class Workspace {
   /// Starts to bring these pieces into the output and the copies. They must live until unpacked() or
   /// drain() has returned. After unpacked() it may be called again for the round.
   virtual void unpack(const Round& round, std::span<Received> pieces) = 0;
+  /// Waits for the weights that unpack() copies to the GPU, and starts to apply the codes to them.
+  /// unpacked() calls it if nobody else has.
+  virtual runtime::Task<> resume_unpacking(const Round& /*round*/) { co_return; }
   /// Waits for unpack(). Then its pieces have their outcomes.
   virtual runtime::Task<> unpacked(const Round& round) = 0;
 
-  /// Returns where the held pieces lie in this rank's outbox, if the Site has outboxes.
-  virtual std::uint64_t offer(const Round& round) const = 0;
+  /// Waits until neighbours can get the held pieces. Returns where these lie in this rank's outbox,
+  /// if the Site has outboxes.
+  virtual runtime::Task<std::uint64_t> offer(const Round& round) = 0;
   /// Otherwise pieces travel inside the host as messages, from and to this host memory.
   virtual std::span<std::byte> near(const Round& round, int owner, std::size_t piece) = 0;
   /// Starts to bring a neighbour's pieces into the output: from its offer(), or else from near().
   virtual void fetch(const Round& round, const Neighbour& from, std::uint64_t offer) = 0;
-  /// Waits for fetch().
+  /// Waits for fetch(), and until the copies have all pieces of the round.
   virtual runtime::Task<> fetched(const Round& round) = 0;
 
   /// Frees the messages. Call it when all of them have left.
@@ -91,6 +100,9 @@ class Site {
   /// Waits until a call may touch its tensors.
   using Readiness = std::function<runtime::Task<>(runtime::Operation&)>;
 
+  /// Says whether shards differ from what was sent of them: at once, or when a GPU has found out.
+  using Difference = std::variant<bool, std::function<runtime::Task<bool>(runtime::Operation&)>>;
+
   virtual ~Site() = default;
 
   /// Returns memory for `count` parts of `bytes`. Error OutOfMemory. It may block, so the engine's
@@ -100,6 +112,11 @@ class Site {
   /// Runs in the caller's thread. Error InvalidArgument if the tensors are in other memory. The
   /// result is empty if there is nothing to wait for.
   virtual Readiness admit(const Call& call, Stream stream) = 0;
+
+  /// Compares `sent` with `shards`, which have passed check_shards() and are as long. It runs in
+  /// the caller's thread, and on a GPU it puts one kernel into `stream`. Errors as for admit().
+  virtual Difference compare(const std::byte* sent, std::span<const Shard> shards,
+                             Stream stream) = 0;
 
   /// Both are the same on all ranks.
   virtual std::size_t pieces_in_round() const noexcept = 0;

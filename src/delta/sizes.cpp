@@ -65,9 +65,14 @@ std::size_t Geometry::staging_bytes() const {
   return calls * Round::kSlots * layout_for(~std::size_t{0}).end;
 }
 
+std::size_t Geometry::work_bytes() const noexcept {
+  if (hosts == 1) return 0;
+  return (1 + (has_pinned_share ? held : 0)) * pieces_in_round() * changes::kPieceBytes;
+}
+
 Sizes Geometry::sizes(bool has_peer_access) const {
   Sizes all{.round_bytes = held * pieces_in_round() * changes::kPieceBytes,
-            .gpu_bytes = tally_bytes(),
+            .gpu_bytes = tally_bytes() + work_bytes(),
             .pinned_bytes = staging_bytes() + changes::kPieceBytes};  // and Site::read_copy()
   if (has_neighbours && has_outboxes)
     (has_peer_access ? all.gpu_bytes : all.pinned_bytes) += outbox_bytes();

@@ -20,7 +20,7 @@ struct Sizes {
 };
 
 /// Returns the largest sizes over the ranks of a group on GPUs. Ranks with equal `host_ids` share a
-/// host, and are assumed to get outboxes on their GPUs. `round_limit` can only lower the size of a
+/// host, and are assumed to get outboxes on their GPUs and to pin their shares. `round_limit` can only lower the size of a
 /// round, and 0 stands for the default. Error InvalidArgument if there is no rank.
 Sizes sizes_of(const std::vector<int>& host_ids, std::size_t round_limit);
 
@@ -33,7 +33,7 @@ constexpr std::size_t aligned_for_parts(std::size_t bytes) noexcept {
 /// Where the buffers of one round lie in its slot, both in pinned memory and in the outbox.
 struct SlotLayout {
   /// The room for a kernel's task for one piece, and for one copy from a neighbour.
-  static constexpr std::size_t kTaskBytes = 64, kFetchBytes = 16;
+  static constexpr std::size_t kTaskBytes = 112, kFetchBytes = 16;
 
   /// A round has up to `bytes` of each part. `held`: the parts of this rank's share. `near`: the
   /// parts that travel inside the host as messages. `ranks`: of the group.
@@ -48,13 +48,14 @@ struct SlotLayout {
 /// The facts about one rank from which all its buffers follow.
 struct Geometry {
   /// The GPU memory in which a kernel adds up its results for one piece.
-  static constexpr std::size_t kTallyBytes = 32;
+  static constexpr std::size_t kTallyBytes = 64;
 
   std::size_t ranks = 1, hosts = 1;  ///< of the group
   std::size_t held = 1;              ///< the parts of this rank's share
   std::size_t most_held = 1;         ///< the parts of the group's largest share
   bool has_neighbours = false;       ///< Other ranks of the group run on its host.
   bool has_outboxes = true;          ///< Otherwise pieces travel inside a host as messages.
+  bool has_pinned_share = true;      ///< Otherwise the share lies on the GPU.
   std::size_t round_limit = 0;       ///< as for sizes_of()
 
   /// Returns the pieces of each part in a round, which are the same on all ranks.
@@ -65,6 +66,9 @@ struct Geometry {
   std::size_t outbox_bytes() const;
   std::size_t staging_bytes() const;
   std::size_t tally_bytes() const noexcept { return held * pieces_in_round() * kTallyBytes; }
+  /// Returns the GPU memory that kernels work in: for the codes of a round's own pieces, and beside
+  /// a pinned share for these pieces' old weights and for the codes of the other hosts.
+  std::size_t work_bytes() const noexcept;
   /// Returns the sizes for an outbox that lies on the GPU, or else in pinned memory.
   Sizes sizes(bool has_peer_access) const;
 };

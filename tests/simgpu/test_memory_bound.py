@@ -1,5 +1,6 @@
 """TERSUM_AUTO's estimate of a GPU's memory is an upper bound, whatever the model."""
 
+import gc
 import importlib.util
 import os
 import re
@@ -188,9 +189,12 @@ def announced_and_taken(rank, ways):
         expected += memory.shares_on_gpu(survey.facts, chosen)
         kept.append(model)
     taken = []
-    for weights in "delta", "delta:share=gpu":  # The buffers are the same for both.
+    for weights in "delta", "delta:share=gpu":
         reducers = [tersum.torch.compress(one, LEAN, weights=weights) for one in kept]
         taken.append(torch.simgpu.ledger().device - torch.accelerator.memory_reserved())
+        if weights == "delta":  # A pinned share needs one round more in the GPU's buffers.
+            gathers = [one for one in gc.get_objects() if type(one) is Deltas and one._gathers]
+            taken[0] -= sum(one.rounds().round_bytes for one in gathers)
         for reducer in reducers:
             reducer.close()
     return announced, expected, taken[1] - taken[0]

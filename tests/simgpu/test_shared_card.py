@@ -194,4 +194,4 @@ def bytes_of_delta_gathers(rank: Rank) -> list[int]:
 def test_shorter_rounds_shrink_the_buffers_of_a_delta_gather(job: Any) -> None:
     options = {"hosts": "aabb", "backend": None, "environment": ENVIRONMENT}
     for usual, short in job(bytes_of_delta_gathers, **options):
-        assert usual > 8 * (16 << 20) and short < 10 * (2 << 20)
+        assert usual > 9 * (16 << 20) and short < 11 * (2 << 20)

@@ -17,6 +17,7 @@
 #include "cuda/core/kernel_copy.hpp"
 #include "cuda/core/kernels.hpp"
 #include "cuda/delta/changes.hpp"
+#include "cuda/delta/comparison.hpp"
 #include "src/device/calls/set_up.hpp"
 #include "src/device/streams/card.hpp"
 #include "src/device/streams/shared_pinned.hpp"
@@ -46,7 +47,7 @@ std::shared_ptr<T> freed_outside_engines(std::unique_ptr<T> object) {
           }};
 }
 
-/// The memory behind one DeltaCopies. Kernels use it in the same way in both places.
+/// The memory behind one DeltaCopies.
 struct Share {
   Share(DeltaPlace place, std::size_t count, std::size_t bytes) {
     const std::size_t stride = aligned_for_parts(bytes), total = count * stride;
@@ -70,6 +71,22 @@ bool lies_on(int device, const void* data) {
   gpu::check(cudaPointerGetAttributes(&attributes, data), "cudaPointerGetAttributes");
   return attributes.type == cudaMemoryTypeManaged ||
          (attributes.type == cudaMemoryTypeDevice && attributes.device == device);
+}
+
+/// A table of this size serves a module of 2,000 tensors.
+constexpr std::size_t kLeastTableBytes = std::size_t{64} << 10;
+
+gpu::SentTensor::Cast cast_of(const Shard& shard) {
+  using Cast = gpu::SentTensor::Cast;
+  if (shard.sent_as == shard.dtype) return Cast::None;
+  return shard.sent_as == DType::Float16 ? Cast::ToFloat16 : Cast::ToBFloat16;
+}
+
+runtime::Task<bool> result_of_comparison(runtime::Operation& op, Site::Readiness has_ended,
+                                         std::shared_ptr<PinnedPages> table) {
+  runtime::Task<> comparing = has_ended(op);
+  co_await comparing;
+  co_return reinterpret_cast<const gpu::Inequality*>(table->bytes().data())->is_found();
 }
 
 std::size_t most_of_all_ranks(const CommunicatorState& state, std::uint64_t own) {
@@ -113,10 +130,12 @@ DeviceSite::DeviceSite(const CommunicatorState& state, const DeltaMemory& memory
                 .hosts = static_cast<std::size_t>(memory.hosts().count()),
                 .held = memory.held().size(),
                 .has_neighbours = !memory.neighbours().empty(),
+                .has_pinned_share = place_ == DeltaPlace::Pinned,
                 .round_limit = round_limit} {
   runtime::report_card(engine_.logger());
   gpu::load_module(gpu::kernel_copy_kernel());
   gpu::load_change_kernels();
+  gpu::load_comparison_kernel();
   runtime::StreamMark::prepare();
 
   geometry_.most_held = most_of_all_ranks(state, geometry_.held);
@@ -126,6 +145,8 @@ DeviceSite::DeviceSite(const CommunicatorState& state, const DeltaMemory& memory
   geometry_.has_outboxes = outbox_ != nullptr;
   staging_.emplace(geometry_.staging_bytes());
   tallies_ = gpu::DeviceBuffer(geometry_.tally_bytes());
+  work_ = gpu::DeviceBuffer(geometry_.work_bytes());
+  table_for(kLeastTableBytes);
   // New pages hold zeros, and a kernel never waits behind the copies of other streams.
   gpu::copy_by_kernel(packs_, tallies_.data(), staging_->for_kernels(staging_->bytes().data()),
                       tallies_.bytes());
@@ -154,6 +175,46 @@ Site::Readiness DeviceSite::admit(const Call& call, Stream stream) {
   return readiness_of(engine_, stream);
 }
 
+std::shared_ptr<PinnedPages> DeviceSite::table_for(std::size_t bytes) {
+  const std::lock_guard lock(tables_mutex_);
+  for (const auto& table : tables_)
+    if (table.use_count() == 1 && table->bytes().size() >= bytes) return table;
+  return tables_.emplace_back(
+      freed_outside_engines(std::make_unique<PinnedPages>(std::max(bytes, kLeastTableBytes))));
+}
+
+/// The table has the result, and then an entry for each shard that is not empty.
+Site::Difference DeviceSite::compare(const std::byte* sent, std::span<const Shard> shards,
+                                     Stream stream) {
+  const gpu::DeviceGuard guard(device_);
+  if (gpu::StreamView(stream).is_capturing())
+    throw Error(Code::Unsupported,
+                "a comparison of shards cannot be captured into a CUDA graph: call it outside");
+  const auto require_on_gpu = [&](const std::byte* data) {
+    if (!lies_on(device_, data))
+      throw Error(Code::InvalidArgument, "this DeltaGather compares shards in the memory of GPU " +
+                                             std::to_string(device_) + ": copy them there");
+  };
+  auto table = table_for(sizeof(gpu::Inequality) + shards.size() * sizeof(gpu::SentTensor));
+  auto* const result = new (table->bytes().data()) gpu::Inequality;
+  auto* const tensors = reinterpret_cast<gpu::SentTensor*>(result + 1);
+  std::size_t count = 0, bytes = 0;
+  for (const Shard& shard : shards) {
+    if (shard.count == 0) continue;
+    require_on_gpu(shard.data);
+    tensors[count++] = {bytes, bytes + shard.sent_bytes(), shard.data, cast_of(shard)};
+    bytes += shard.sent_bytes();
+  }
+  if (bytes == 0) return false;
+  require_on_gpu(sent);
+  gpu::compare_with_sent(stream, sent, bytes,
+                         reinterpret_cast<gpu::SentTensor*>(table->for_kernels(tensors)), count,
+                         reinterpret_cast<gpu::Inequality*>(table->for_kernels(result)));
+  return [has_ended = readiness_of(engine_, stream, table), table](runtime::Operation& op) {
+    return result_of_comparison(op, has_ended, table);
+  };
+}
+
 /// The staging memory is a ring. A small call takes little of it, so many of them are in flight.
 Room DeviceSite::room_for(const Call& call) {
   const std::size_t rounds = Rounds{changes::pieces_of(call.bytes), pieces_in_round()}.count();
@@ -164,6 +225,7 @@ Room DeviceSite::room_for(const Call& call) {
 }
 
 /// All pieces pass through one pinned buffer, one after the other. No read waits for a peer.
+/// It follows the copies that are still bringing the piece into a pinned share.
 runtime::Task<> DeviceSite::read_copy(runtime::Operation& op, const std::byte* kept,
                                       std::span<std::byte> to) {
   const auto end = std::make_shared<runtime::ExternalEvent>();
@@ -176,9 +238,9 @@ runtime::Task<> DeviceSite::read_copy(runtime::Operation& op, const std::byte* k
     std::byte* const buffer = read_buffer_.bytes().data();
     {
       const gpu::DeviceGuard guard(device_);
-      gpu::copy_by_kernel(packs_, read_buffer_.for_kernels(buffer), kept, to.size());
+      gpu::copy_by_kernel(downloads_, read_buffer_.for_kernels(buffer), kept, to.size());
     }
-    runtime::StreamEvent copied(engine_, device_, packs_);
+    runtime::StreamEvent copied(engine_, device_, downloads_);
     auto copying = copied.in(op);
     co_await copying;
     std::memcpy(to.data(), buffer, to.size());

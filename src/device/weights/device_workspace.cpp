@@ -1,7 +1,10 @@
-// One call of a DeltaGather on a GPU. Kernels pass over the weights, and write and read the link's
-// bytes in pinned memory. The CPU only learns how long a code is, and whether it was right.
-// A round launches one kernel to pack, one to unpack and one to fetch. Each reads its tasks from the
-// round's slot, so neither the launches nor their parameters grow with the ranks.
+// One call of a DeltaGather on a GPU. Kernels pass over the weights in the GPU's memory, and copy
+// engines move them across PCIe. The CPU only learns which tiles have changed, how long a code is,
+// and whether it was right. Each kernel reads its tasks from the round's slot, so neither the
+// launches nor their parameters grow with the ranks.
+//
+// The other hosts' parts of a pinned share are copied into the output, get their changes there, and
+// are copied back from there. So they need no room of their own on the GPU.
 #include <array>
 #include <memory>
 #include <optional>
@@ -12,6 +15,7 @@
 #include "cuda/delta/changes.hpp"
 #include "src/device/streams/stream_event.hpp"
 #include "src/device/weights/device_site.hpp"
+#include "src/device/weights/engine_copies.hpp"
 
 namespace tersum::delta {
 
@@ -27,109 +31,45 @@ class DeviceWorkspace final : public Workspace {
         call_(context.call),
         held_(context.memory.held()),
         layout_(site.geometry_.layout_for(call_.bytes)),
-        search_(search_for(context)) {}
+        is_pinned_(context.copies != nullptr && site.place_ == DeltaPlace::Pinned),
+        is_outbox_on_gpu_(site.outbox_ && site.outbox_->has_peer_access()) {}
 
-  void pack(const Round& round) override {
-    Slot& slot = slots_[round.slot] = {};
-    gpu::WeightBatch batch = batch_of(round, 0);
-    batch.is_slow = batch.is_slow || search_ == Search::None;
-    compressors::changes::Hash* const hashes = context_.copies ? context_.copies->hashes : nullptr;
-    for (const std::size_t piece : round.pieces()) {
-      gpu::WeightPiece task = task_of(round, 0, piece);
-      task.input = call_.input + piece * kPieceBytes;
-      task.search = search_;
-      if (hashes != nullptr) task.hashes = hashes + gpu::WeightPiece::tiles_of(piece * kPieceBytes);
-      if (task.output == task.input) task.output = nullptr;
-      if (context_.memory.deputies().empty()) task.message = nullptr;
-      table_of(round, 0)[batch.count++] = task;
-    }
-    const gpu::DeviceGuard guard(site_.device_);
-    gpu::pack_changes(site_.packs_, batch);
-    slot.packed = mark(site_.packs_);
-  }
-
-  runtime::Task<> packed(const Round& round) override {
-    Slot& slot = slots_[round.slot];
-    runtime::Task<> packing = await(slot.packed);
-    co_await packing;
-    for (std::size_t i = 0; i < round.size(); ++i)
-      slot.code_bytes.push_back(table_of(round, 0)[i].message_bytes);
-    if (search_ == Search::None) co_return;
-    runtime::Task<> staging = await(stage_whole_pieces(round));
-    co_await staging;
-  }
-
+  void pack(const Round& round) override;
+  runtime::Task<> resume_packing(const Round& round) override;
+  runtime::Task<> packed(const Round& round) override;
   std::span<const std::byte> message(const Round& round, std::size_t piece) const override {
-    const std::size_t code = slots_[round.slot].code_bytes[piece - round.first];
+    const std::size_t code = slots_[round.slot].own[piece - round.first].code_bytes;
     return {staged_piece(round, 0, piece), code > 0 ? code : call_.length_of(piece)};
   }
 
   std::span<std::byte> inbox(const Round& round, std::size_t held, std::size_t piece) override {
     return {staged_piece(round, held, piece), call_.length_of(piece)};
   }
+  void unpack(const Round& round, std::span<Received> pieces) override;
+  runtime::Task<> resume_unpacking(const Round& round) override;
+  runtime::Task<> unpacked(const Round& round) override;
 
-  void unpack(const Round& round, std::span<Received> pieces) override {
-    Slot& slot = slots_[round.slot];
-    if (pieces.empty()) return;
-    gpu::WeightBatch batch = batch_of(round, 1);
-    for (const Received& one : pieces) {
-      gpu::WeightPiece task = task_of(round, one.held, one.piece);
-      task.message_bytes = static_cast<std::uint32_t>(one.bytes);
-      batch.is_slow = batch.is_slow || task.message_bytes == task.bytes;
-      table_of(round, 1)[batch.count++] = task;
-    }
-    slot.unpacking = pieces;
-    const gpu::DeviceGuard guard(site_.device_);
-    gpu::unpack_changes(site_.unpacks_, batch);
-    slot.unpacked = mark(site_.unpacks_);
+  runtime::Task<std::uint64_t> offer(const Round& round) override {
+    runtime::Task<> offering = await(slots_[round.slot].offered);
+    co_await offering;
+    co_return room_of(round, 0);
   }
-
-  runtime::Task<> unpacked(const Round& round) override {
-    using Verdict = gpu::WeightPiece::Verdict;
-    Slot& slot = slots_[round.slot];
-    runtime::Task<> waiting = await(slot.unpacked);
-    co_await waiting;
-    const gpu::WeightPiece* result = table_of(round, 1);
-    for (Received& one : std::exchange(slot.unpacking, {})) {
-      const Verdict verdict = result++->verdict;
-      if (verdict == Verdict::Right || one.bytes == call_.length_of(one.piece))
-        one.outcome = Received::Outcome::Right;
-      else if (verdict == Verdict::Malformed)
-        one.outcome = Received::Outcome::Malformed;
-    }
-  }
-
-  std::uint64_t offer(const Round& round) const override { return room_of(round, 0); }
-
   std::span<std::byte> near(const Round& round, int owner, std::size_t piece) override {
     const std::size_t room = room_of(round, held_.size() + static_cast<std::size_t>(owner));
-    return {site_.staging_->bytes().data() + room + skew_of(owner) +
-                (piece - round.first) * kPieceBytes,
+    return {staged<std::byte>(room + skew_of(owner) + (piece - round.first) * kPieceBytes),
             call_.length_of(piece)};
   }
-
-  /// Collects the neighbours' parts, and launches with the last neighbour.
-  void fetch(const Round& round, const Neighbour& from, std::uint64_t offer) override {
-    Slot& slot = slots_[round.slot];
-    auto* const copies = staged<gpu::CopyEnds>(slot_of(round) + layout_.fetches);
-    for (std::size_t held = 0; held < from.owners.size(); ++held) {
-      const int owner = from.owners[held];
-      const std::byte* const source = site_.outbox_ ? in_outbox(from.rank, offer, held, owner)
-                                                    : for_kernels(near(round, owner, round.first));
-      copies[slot.fetches++] = {call_.place_of(owner, round.first), source};
+  void fetch(const Round& round, const Neighbour& from, std::uint64_t offer) override;
+  runtime::Task<> fetched(const Round& round) override {
+    for (const Mark& awaited : {slots_[round.slot].fetched, slots_[round.slot].kept}) {
+      runtime::Task<> waiting = await(awaited);
+      co_await waiting;
     }
-    if (++slot.neighbours < context_.memory.neighbours().size()) return;
-    const gpu::DeviceGuard guard(site_.device_);
-    gpu::copy_all_by_kernel(site_.fetches_, for_kernels(copies), slot.fetches,
-                            call_.bytes_of(round.first, round.end));
-    slot.fetched = mark(site_.fetches_);
   }
-
-  runtime::Task<> fetched(const Round& round) override { return await(slots_[round.slot].fetched); }
 
   void finish() override {}
   runtime::Task<> drain() override {
-    for (const gpu::Stream* stream : {&site_.packs_, &site_.unpacks_, &site_.fetches_}) {
+    for (const gpu::Stream* stream : site_.streams()) {
       runtime::Task<> waiting = await(mark(*stream));
       co_await waiting;
     }
@@ -140,18 +80,19 @@ class DeviceWorkspace final : public Workspace {
   using Mark = std::optional<runtime::StreamMark>;
   static constexpr std::size_t kPieceBytes = compressors::changes::kPieceBytes;
 
-  struct Slot {
-    std::vector<std::size_t> code_bytes;      ///< of the own pieces; 0 for a whole one
-    std::span<Received> unpacking;            ///< in the order of the running kernel's tasks
-    std::size_t neighbours = 0, fetches = 0;  ///< that fetch() has collected
-    Mark packed, unpacked, fetched;
+  struct OwnPiece {
+    std::size_t code_bytes = 0;  ///< 0 if it travels whole
+    gpu::TileSet to_keep{};      ///< the tiles that copy engines must bring into a pinned share
   };
 
-  static Search search_for(const Context& context) {
-    if (!context.sends_changes) return Search::None;
-    return context.copies->hashes != nullptr && context.trusts_own_copy ? Search::ByHashes
-                                                                        : Search::Compare;
-  }
+  struct Slot {
+    std::vector<OwnPiece> own;
+    std::vector<std::size_t> packing;  ///< indices of `own`, in the order of the kernel's tasks
+    std::span<Received> unpacking;     ///< in the order of the kernel's tasks
+    bool must_resume_packing = false, must_resume_unpacking = false;
+    std::size_t neighbours = 0, fetches = 0;  ///< that fetch() has collected
+    Mark packed, brought, unpacked, offered, kept, fetched;
+  };
 
   template <class T>
   T* staged(std::size_t offset) const {
@@ -161,7 +102,6 @@ class DeviceWorkspace final : public Workspace {
   T* for_kernels(T* in_staging) const {
     return reinterpret_cast<T*>(site_.staging_->for_kernels(in_staging));
   }
-  std::byte* for_kernels(std::span<std::byte> room) const { return for_kernels(room.data()); }
   std::size_t slot_of(const Round& round) const {
     return context_.room.begin + round.slot * layout_.end;
   }
@@ -176,6 +116,32 @@ class DeviceWorkspace final : public Workspace {
   gpu::WeightPiece* table_of(const Round& round, std::size_t held) const {
     return staged<gpu::WeightPiece>(slot_of(round)) + held * layout_.pieces;
   }
+  /// Returns an empty batch in table_of(round, held).
+  gpu::WeightBatch batch_of(const Round& round, std::size_t held) const {
+    return {.pieces = for_kernels(table_of(round, held)),
+            .tallies = site_.tallies_.as<gpu::PieceTally>() + held * site_.pieces_in_round(),
+            .longest = call_.length_of(round.first)};
+  }
+
+  /// Returns a piece's room in one part of Geometry::work_bytes(). All rounds and calls use the
+  /// same, so only one stream may touch each part.
+  std::byte* in_work(const Round& round, std::size_t part, std::size_t piece) const {
+    return site_.work_.data() +
+           (part * site_.pieces_in_round() + piece - round.first) * kPieceBytes;
+  }
+  std::byte* code_on_gpu(const Round& round, std::size_t held, std::size_t piece) const {
+    return in_work(round, held == 0 ? 0 : 1 + held, piece);
+  }
+  std::byte* old_weights_on_gpu(const Round& round, std::size_t piece) const {
+    return in_work(round, 1, piece);
+  }
+  std::byte* in_output(std::size_t held, std::size_t piece) const {
+    return call_.place_of(held_[held], piece);
+  }
+  std::byte* in_share(std::size_t held, std::size_t piece) const {
+    return context_.copies ? context_.copies->part(held) + piece * kPieceBytes : nullptr;
+  }
+
   /// Neighbours get a part at the alignment that it has in the output, so they copy whole vectors.
   std::size_t skew_of(int owner) const {
     return static_cast<std::size_t>(owner) * call_.bytes % 16;
@@ -185,49 +151,53 @@ class DeviceWorkspace final : public Workspace {
     return site_.outbox_->at(context_.op.world(rank), offer, at + layout_.part_room) + at +
            skew_of(owner);
   }
+  /// Returns where this rank's neighbours get a held piece, or null if it has none.
+  std::byte* for_neighbours(const Round& round, std::size_t held, std::size_t piece) {
+    if (context_.memory.neighbours().empty()) return nullptr;
+    if (!site_.outbox_) return near(round, held_[held], piece).data();
+    return in_outbox(context_.op.rank(), room_of(round, 0), held, held_[held]) +
+           (piece - round.first) * kPieceBytes;
+  }
 
+  /// Returns the task of a piece, with all places on the GPU that get its weights.
   gpu::WeightPiece task_of(const Round& round, std::size_t held, std::size_t piece) {
-    const int owner = held_[held];
-    gpu::WeightPiece task;
-    task.bytes = static_cast<std::uint32_t>(call_.length_of(piece));
-    task.output = call_.place_of(owner, piece);
-    task.message = for_kernels(inbox(round, held, piece));
-    if (context_.copies != nullptr) task.share = context_.copies->part(held) + piece * kPieceBytes;
-    if (context_.memory.neighbours().empty()) return task;
-    task.outbox = site_.outbox_ ? in_outbox(context_.op.rank(), offer(round), held, owner) +
-                                      (piece - round.first) * kPieceBytes
-                                : for_kernels(near(round, owner, piece));
-    return task;
+    return {.share = is_pinned_ ? nullptr : in_share(held, piece),
+            .output = in_output(held, piece),
+            .outbox = is_outbox_on_gpu_ ? for_neighbours(round, held, piece) : nullptr,
+            .message = for_kernels(staged_piece(round, held, piece)),
+            .bytes = static_cast<std::uint32_t>(call_.length_of(piece))};
   }
 
-  /// Returns an empty batch in table_of(round, held).
-  gpu::WeightBatch batch_of(const Round& round, std::size_t held) const {
-    const bool offers_over_pcie = !context_.memory.neighbours().empty() &&
-                                  (!site_.outbox_ || !site_.outbox_->has_peer_access());
-    return {.pieces = for_kernels(table_of(round, held)),
-            .tallies = site_.tallies_.as<gpu::PieceTally>() + held * site_.pieces_in_round(),
-            .longest = call_.length_of(round.first),
-            .is_slow = site_.place_ == DeltaPlace::Pinned || offers_over_pcie};
+  /// Collects the copies that bring a finished piece from the output into pinned memory.
+  void hand_to_host(const Round& round, std::size_t held, std::size_t piece,
+                    const gpu::TileSet& to_keep) {
+    const std::byte* const from = in_output(held, piece);
+    const std::size_t bytes = call_.length_of(piece);
+    std::byte* const offered = is_outbox_on_gpu_ ? nullptr : for_neighbours(round, held, piece);
+    if (offered != nullptr) offers_.add(offered, from, bytes);
+    if (is_pinned_) keeps_.add(in_share(held, piece), from, bytes, to_keep);
   }
-
-  /// Starts to copy the own pieces that have got no code into their rooms, if there are any.
-  Mark stage_whole_pieces(const Round& round) {
-    gpu::WeightBatch batch = batch_of(round, 0);
-    batch.is_slow = true;
-    for (const std::size_t piece : round.pieces()) {
-      if (slots_[round.slot].code_bytes[piece - round.first] > 0) continue;
-      table_of(round, 0)[batch.count++] = {
-          .input = call_.input + piece * kPieceBytes,
-          .message = for_kernels(inbox(round, 0, piece)),
-          .bytes = static_cast<std::uint32_t>(call_.length_of(piece))};
-    }
-    if (batch.count == 0) return std::nullopt;
-    const gpu::DeviceGuard guard(site_.device_);
-    gpu::pack_changes(site_.packs_, batch);
-    return mark(site_.packs_);
+  /// Starts these copies. Neighbours wait for theirs, so those come first.
+  void start_handing_to_host(Slot& slot) {
+    if (const Mark offered = start(offers_, site_.downloads_)) slot.offered = offered;
+    if (const Mark kept = start(keeps_, site_.downloads_)) slot.kept = kept;
   }
 
   Mark mark(const gpu::Stream& stream) const { return runtime::StreamMark(site_.device_, stream); }
+  Mark start(EngineCopies& copies, const gpu::Stream& stream) const {
+    const gpu::DeviceGuard guard(site_.device_);
+    return copies.start(stream) ? mark(stream) : std::nullopt;
+  }
+  /// Launches a kernel behind the copies that it reads.
+  Mark launch(void (*kernel)(gpu::StreamView, const gpu::WeightBatch&),
+              const gpu::WeightBatch& batch, const gpu::Stream& stream,
+              EngineCopies copies = {}) const {
+    if (batch.count == 0) return std::nullopt;
+    const gpu::DeviceGuard guard(site_.device_);
+    copies.start(stream);
+    kernel(stream, batch);
+    return mark(stream);
+  }
 
   runtime::Task<> await(Mark awaited) {
     if (!awaited) co_return;
@@ -242,9 +212,181 @@ class DeviceWorkspace final : public Workspace {
   const Call& call_;
   const std::vector<int>& held_;
   const SlotLayout layout_;
-  const Search search_;
+  const bool is_pinned_;  ///< The call has a share, and that lies in pinned memory.
+  const bool is_outbox_on_gpu_;
   std::array<Slot, Round::kSlots> slots_;
+  EngineCopies offers_, keeps_;
 };
+
+/// Only this kernel reads the input. All later steps take the own pieces from the output.
+void DeviceWorkspace::pack(const Round& round) {
+  Slot& slot = slots_[round.slot] = {};
+  slot.own.assign(round.size(), {.to_keep = gpu::TileSet::all()});
+  slot.must_resume_packing = is_pinned_ && context_.sends_changes;
+  gpu::WeightBatch batch = batch_of(round, 0);
+  for (const std::size_t piece : round.pieces()) {
+    gpu::WeightPiece task = task_of(round, 0, piece);
+    task.input = call_.input + piece * kPieceBytes;
+    if (task.output == task.input) task.output = nullptr;
+    if (is_pinned_) {
+      task.hashes = context_.copies->hashes + gpu::WeightPiece::tiles_of(piece * kPieceBytes);
+      if (context_.sends_changes && context_.trusts_own_copy) task.search = Search::Hashes;
+    } else if (context_.sends_changes) {
+      task.search = Search::Compare;
+      task.before = task.share;
+      task.code = code_on_gpu(round, 0, piece);
+      slot.packing.push_back(batch.count);
+    }
+    table_of(round, 0)[batch.count++] = task;
+  }
+  slot.packed = launch(gpu::pack_changes, batch, site_.packs_);
+}
+
+runtime::Task<> DeviceWorkspace::resume_packing(const Round& round) {
+  Slot& slot = slots_[round.slot];
+  if (!std::exchange(slot.must_resume_packing, false)) co_return;
+  runtime::Task<> searching = await(slot.packed);
+  co_await searching;
+  gpu::WeightBatch batch = batch_of(round, 0);
+  EngineCopies old_weights;
+  for (const std::size_t piece : round.pieces()) {
+    const std::size_t i = piece - round.first;
+    const gpu::WeightPiece found = table_of(round, 0)[i];
+    slot.own[i] = {found.message_bytes, found.tiles};
+    const std::size_t runs = runs_in(found.tiles, found.bytes);
+    if (runs == 0) continue;
+    gpu::WeightPiece task{.input = in_output(0, piece),
+                          .before = old_weights_on_gpu(round, piece),
+                          .message = found.message,
+                          .code = code_on_gpu(round, 0, piece),
+                          .bytes = found.bytes,
+                          .search = Search::Compare,
+                          .tiles = found.tiles};
+    old_weights.add(old_weights_on_gpu(round, piece), in_share(0, piece), task.bytes, task.tiles);
+    if (runs > kMostRunsInPiece) {
+      task.share = in_share(0, piece);
+      slot.own[i].to_keep = {};
+    }
+    slot.packing.push_back(i);
+    table_of(round, 0)[batch.count++] = task;
+  }
+  slot.packed = launch(gpu::pack_changes, batch, site_.packs_, std::move(old_weights));
+}
+
+runtime::Task<> DeviceWorkspace::packed(const Round& round) {
+  Slot& slot = slots_[round.slot];
+  runtime::Task<> resuming = resume_packing(round);
+  co_await resuming;
+  runtime::Task<> packing = await(slot.packed);
+  co_await packing;
+  for (const gpu::WeightPiece* result = table_of(round, 0); const std::size_t i : slot.packing)
+    slot.own[i].code_bytes = result++->message_bytes;
+  EngineCopies whole_pieces;
+  for (const std::size_t piece : round.pieces()) {
+    const OwnPiece& own = slot.own[piece - round.first];
+    if (own.code_bytes == 0 && !context_.memory.deputies().empty())
+      whole_pieces.add(staged_piece(round, 0, piece), in_output(0, piece), call_.length_of(piece));
+    hand_to_host(round, 0, piece, own.to_keep);
+  }
+  runtime::Task<> staging = await(start(whole_pieces, site_.downloads_));
+  start_handing_to_host(slot);
+  co_await staging;
+}
+
+/// Copies into the output each piece that has come whole, and the old weights of a pinned share.
+void DeviceWorkspace::unpack(const Round& round, std::span<Received> pieces) {
+  Slot& slot = slots_[round.slot];
+  EngineCopies weights;
+  for (const Received& one : pieces) {
+    std::byte* const place = in_output(one.held, one.piece);
+    const std::size_t bytes = call_.length_of(one.piece);
+    if (one.bytes == bytes)
+      weights.add(place, staged_piece(round, one.held, one.piece), bytes);
+    else if (is_pinned_)
+      weights.add(place, in_share(one.held, one.piece), bytes);
+  }
+  slot.unpacking = pieces;
+  slot.must_resume_unpacking = true;
+  slot.brought = start(weights, site_.uploads_);
+}
+
+/// The `tiles` of each task get those that copy engines must bring back into a pinned share.
+runtime::Task<> DeviceWorkspace::resume_unpacking(const Round& round) {
+  Slot& slot = slots_[round.slot];
+  if (!std::exchange(slot.must_resume_unpacking, false)) co_return;
+  runtime::Task<> bringing = await(slot.brought);
+  co_await bringing;
+  gpu::WeightBatch batch = batch_of(round, 1);
+  EngineCopies codes;
+  bool needs_kernel = false;
+  for (const Received& one : slot.unpacking) {
+    gpu::WeightPiece task = task_of(round, one.held, one.piece);
+    task.message_bytes = static_cast<std::uint32_t>(one.bytes);
+    const bool is_whole = one.bytes == task.bytes;
+    task.before = is_whole || is_pinned_ ? task.output : task.share;
+    if (is_whole) {
+      task.output = nullptr;
+    } else if (is_pinned_) {
+      const std::byte* const code = staged_piece(round, one.held, one.piece);
+      task.tiles = gpu::tiles_changed_by({code, one.bytes}, task.bytes);
+      const std::size_t runs = runs_in(task.tiles, task.bytes);
+      if (runs > 0) {
+        task.message = code_on_gpu(round, one.held, one.piece);
+        codes.add(task.message, code, one.bytes);
+      }
+      if (runs <= kMostRunsInPiece) {
+        task.share = std::exchange(task.output, nullptr);  // Only its changed tiles are written.
+      } else {
+        task.share = in_share(one.held, one.piece);
+        task.tiles = {};
+      }
+    }
+    needs_kernel = needs_kernel || task.share != nullptr || task.outbox != nullptr;
+    table_of(round, 1)[batch.count++] = task;
+  }
+  if (needs_kernel)
+    slot.unpacked = launch(gpu::unpack_changes, batch, site_.unpacks_, std::move(codes));
+}
+
+runtime::Task<> DeviceWorkspace::unpacked(const Round& round) {
+  using Verdict = gpu::WeightPiece::Verdict;
+  Slot& slot = slots_[round.slot];
+  runtime::Task<> resuming = resume_unpacking(round);
+  co_await resuming;
+  runtime::Task<> unpacking = await(slot.unpacked);
+  co_await unpacking;
+  const gpu::WeightPiece* results = table_of(round, 1);
+  for (Received& one : std::exchange(slot.unpacking, {})) {
+    const gpu::WeightPiece& result = *results++;
+    if (result.verdict == Verdict::Malformed) one.outcome = Received::Outcome::Malformed;
+    if (result.verdict != Verdict::Right && one.bytes != call_.length_of(one.piece)) continue;
+    one.outcome = Received::Outcome::Right;
+    hand_to_host(round, one.held, one.piece, result.tiles);
+  }
+  start_handing_to_host(slot);
+}
+
+/// Copy engines read pinned memory. A kernel reads the GPUs of all neighbours at once.
+void DeviceWorkspace::fetch(const Round& round, const Neighbour& from, std::uint64_t offer) {
+  Slot& slot = slots_[round.slot];
+  const std::size_t bytes = call_.bytes_of(round.first, round.end);
+  auto* const from_gpus = staged<gpu::CopyEnds>(slot_of(round) + layout_.fetches);
+  EngineCopies from_host;
+  for (std::size_t held = 0; held < from.owners.size(); ++held) {
+    const int owner = from.owners[held];
+    const std::byte* const source = site_.outbox_ ? in_outbox(from.rank, offer, held, owner)
+                                                  : near(round, owner, round.first).data();
+    if (is_outbox_on_gpu_)
+      from_gpus[slot.fetches++] = {call_.place_of(owner, round.first), source};
+    else
+      from_host.add(call_.place_of(owner, round.first), source, bytes);
+  }
+  const gpu::DeviceGuard guard(site_.device_);
+  from_host.start(site_.fetches_);
+  if (++slot.neighbours < context_.memory.neighbours().size()) return;
+  gpu::copy_all_by_kernel(site_.fetches_, for_kernels(from_gpus), slot.fetches, bytes);
+  slot.fetched = mark(site_.fetches_);
+}
 
 std::unique_ptr<Workspace> DeviceSite::workspace(const Context& context) {
   return std::make_unique<DeviceWorkspace>(*this, context);

@@ -14,6 +14,8 @@ namespace {
 /// Keeps itself alive until the stream has come to its mark, which may be after the engine's end.
 class Arrival final : public runtime::StreamListener, public std::enable_shared_from_this<Arrival> {
  public:
+  explicit Arrival(std::shared_ptr<void> kept) : kept_(std::move(kept)) {}
+
   void listen_to(gpu::StreamView stream) {
     self_ = shared_from_this();
     try {
@@ -41,6 +43,7 @@ class Arrival final : public runtime::StreamListener, public std::enable_shared_
  private:
   void on_reached(const Status& status) noexcept override {
     const auto self = std::move(self_);
+    kept_ = nullptr;
     end(status);
   }
 
@@ -55,6 +58,7 @@ class Arrival final : public runtime::StreamListener, public std::enable_shared_
   }
 
   std::shared_ptr<Arrival> self_;
+  std::shared_ptr<void> kept_;
   runtime::ExternalEvent event_;  // for the engine's thread
   std::mutex mutex_;              // of the rest
   std::optional<Status> outcome_;
@@ -63,8 +67,9 @@ class Arrival final : public runtime::StreamListener, public std::enable_shared_
 
 }  // namespace
 
-Site::Readiness readiness_of(runtime::Engine& engine, gpu::StreamView stream) {
-  const auto arrival = std::make_shared<Arrival>();
+Site::Readiness readiness_of(runtime::Engine& engine, gpu::StreamView stream,
+                             std::shared_ptr<void> kept) {
+  const auto arrival = std::make_shared<Arrival>(std::move(kept));
   arrival->listen_to(stream);
   return [&engine, arrival](runtime::Operation& op) { return arrival->wait(engine, op); };
 }

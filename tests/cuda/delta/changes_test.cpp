@@ -72,23 +72,33 @@ class ChangeKernels : public ::testing::Test {
   Octets pack(const Update& update, Search search = Search::Compare, std::size_t skew = 0) {
     const std::size_t bytes = update.now.size();
     Exact input(update.now, skew), share(update.before), output(Octets(bytes), skew);
-    Exact message{Octets(bytes)}, hashes(Octets(WeightPiece::tiles_of(bytes) * sizeof(Hash)));
-    WeightPiece task{.input = share.data(), .bytes = static_cast<std::uint32_t>(bytes)};
-    if (search == Search::ByHashes) {
+    Exact message{Octets((bytes + 15) / 16 * 16)}, collected{Octets((bytes + 15) / 16 * 16)};
+    Exact hashes(Octets(WeightPiece::tiles_of(bytes) * sizeof(Hash)));
+    WeightPiece task{.input = share.data(),
+                     .message = message.data(),
+                     .bytes = static_cast<std::uint32_t>(bytes)};
+    if (search == Search::Hashes) {  // They say which tiles to compare.
       task.hashes = reinterpret_cast<Hash*>(hashes.data());
       run(pack_changes, task);
+      task.input = input.data();
+      task.search = search;
+      task.tiles = run(pack_changes, task).tiles;
+      task.hashes = nullptr;
     }
     task.input = input.data();
-    task.share = share.data();
+    task.before = task.share = share.data();
     task.output = output.data();
-    task.message = message.data();
-    task.search = search;
+    task.code = collected.data();
+    task.search = Search::Compare;
     const std::size_t length = run(pack_changes, task).message_bytes;
     EXPECT_TRUE(share.read() == update.now);
     EXPECT_TRUE(output.read() == update.now);
     EXPECT_LT(length, bytes);
     Octets code = message.read();
     code.resize(length);
+    if (search == Search::Hashes && length > 0) {
+      EXPECT_TRUE(std::ranges::equal(tiles_changed_by(code, bytes).words, task.tiles.words));
+    }
     return code;
   }
 
@@ -97,13 +107,19 @@ class ChangeKernels : public ::testing::Test {
     const std::size_t bytes = update.now.size();
     Exact message(code), share(update.before), output(Octets(bytes), skew), outbox{Octets(bytes)};
     const Verdict verdict =
-        run(unpack_changes, {.share = share.data(),
+        run(unpack_changes, {.before = share.data(),
+                             .share = share.data(),
                              .output = output.data(),
                              .outbox = outbox.data(),
                              .message = message.data(),
                              .bytes = static_cast<std::uint32_t>(bytes),
                              .message_bytes = static_cast<std::uint32_t>(code.size())})
             .verdict;
+    const Octets kept = share.read();  // Whatever the code holds, only its tiles have changed.
+    const TileSet changed = tiles_changed_by(code, bytes);
+    for (std::size_t at = 0; at < bytes; at += kTile)
+      EXPECT_TRUE(changed.has(at / kTile) ||
+                  std::memcmp(&kept[at], &update.before[at], std::min(kTile, bytes - at)) == 0);
     if (verdict != Verdict::Right) return verdict;
     for (Exact* const copy : {&share, &output, &outbox}) EXPECT_TRUE(copy->read() == update.now);
     return verdict;
@@ -158,7 +174,7 @@ TEST_F(ChangeKernels, KeepEveryBitAtAnyLengthAndAlignment) {
       const Octets code = pack(update, Search::Compare, skew);
       EXPECT_EQ(code.size() == sizeof(Hash), update.before == update.now);
       EXPECT_EQ(unpack(update, code, skew), Verdict::Right);
-      const Octets by_hashes = pack(update, Search::ByHashes);
+      const Octets by_hashes = pack(update, Search::Hashes);
       EXPECT_EQ(by_hashes.size(), code.size());
       EXPECT_EQ(unpack(update, by_hashes), Verdict::Right);
     }
@@ -167,7 +183,7 @@ TEST_F(ChangeKernels, KeepEveryBitAtAnyLengthAndAlignment) {
 
 TEST_F(ChangeKernels, KeepEveryBitOfAFullPiece) {
   const Update update = update_of(compressors::changes::kPieceBytes, 3e-5f);
-  EXPECT_EQ(unpack(update, pack(update, Search::ByHashes)), Verdict::Right);
+  EXPECT_EQ(unpack(update, pack(update, Search::Hashes)), Verdict::Right);
 }
 
 TEST_F(ChangeKernels, MakeNoCodeThatIsAsLongAsItsPiece) {

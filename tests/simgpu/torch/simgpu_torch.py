@@ -110,6 +110,9 @@ class Ledger(NamedTuple):
     contexts: int
     waits: int
     launches: int  # of kernels, also those of PyTorch's operators
+    copies: int  # by copy engines
+    kernels_from_host: int  # that part of to_device which kernels have read
+    narrow_stores_to_host: int  # the stores of kernels that had fewer than 16 bytes
 
 
 def ledger(reset_peaks=False):

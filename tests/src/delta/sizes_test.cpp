@@ -40,11 +40,12 @@ TEST(DeltaSizes, ARoundHasWholePiecesOfEveryHeldPart) {
 TEST(DeltaSizes, BuffersShrinkWithTheRoundAndOnlyNeighboursNeedAnOutbox) {
   const delta::Sizes usual = delta::sizes_of(hosts_with(2, 8), 0);
   const delta::Sizes small = delta::sizes_of(hosts_with(2, 8), 2 * kMebibyte);
-  EXPECT_GE(usual.gpu_bytes, 8 * usual.round_bytes);
-  EXPECT_LT(usual.gpu_bytes, 9 * usual.round_bytes);
+  EXPECT_GE(usual.gpu_bytes, 9 * usual.round_bytes);
+  EXPECT_LT(usual.gpu_bytes, 10 * usual.round_bytes);
   EXPECT_LT(small.gpu_bytes, usual.gpu_bytes / 7);
   EXPECT_LT(small.pinned_bytes, usual.pinned_bytes / 7);
-  EXPECT_LT(delta::sizes_of(hosts_with(2, 1), 0).gpu_bytes, kMebibyte);
+  EXPECT_LT(delta::sizes_of(hosts_with(2, 1), 0).gpu_bytes, 25 * kMebibyte);
+  EXPECT_LT(delta::sizes_of(hosts_with(1, 1), 0).gpu_bytes, kMebibyte);
 }
 
 TEST(DeltaPages, AreTakenAtOnceOnTheirNodeAndDoWithoutOneThatDoesNotExist) {

@@ -278,6 +278,22 @@ TEST_F(DeviceDelta, ReadsOfItsOwnPinnedPartOnlyTheTilesThatHaveChanged) {
   EXPECT_EQ(job.gather(), 2u * 17);
 }
 
+TEST_F(DeviceDelta, KeepsAPinnedShareRightWithFewAndWithManyRunsOfChangedTiles) {
+  constexpr std::size_t kTile = 4096, kBytes = 2 * kPieceBytes + 40 * kTile + 6;
+  GpuJob job("aab", DeltaPlace::Pinned, kBytes, quiet());
+  job.gather();
+  // Copy engines write back up to 16 runs in a piece. Some strides mix both ways in one round.
+  for (const std::size_t stride : {100u, 16u, 15u, 2u, 3u}) {
+    for (Weights& part : job.parts)
+      for (std::size_t at = stride; at < kBytes; at += stride * kTile) part[at] ^= std::byte{1};
+    EXPECT_LT(job.gather(), kBytes / 50) << stride;
+  }
+  EXPECT_EQ(job.gather(), 3u * (3 * 16 + 1));
+  job.step();  // This reads every tile of the shares.
+  job.gather();
+  EXPECT_EQ(job.sum(&DeltaStatistics::mended_pieces), 0u);
+}
+
 #ifdef TERSUM_SIMULATED_GPU
 /// Checks a call, and returns the kernels that all ranks launch for it.
 std::uint64_t launches_of(const GpuJob& job) {
@@ -286,19 +302,23 @@ std::uint64_t launches_of(const GpuJob& job) {
   return simgpu::launch_count() - before;
 }
 
-TEST_F(DeviceDelta, ARoundLaunchesThreeKernelsWhateverTheHostsAndRanks) {
+TEST_F(DeviceDelta, ARoundLaunchesAtMostFourKernelsWhateverTheHostsAndRanks) {
   // Each rank finds. It applies if it holds parts of other hosts, and fetches if it has neighbours.
+  // With a pinned share, a further kernel codes the tiles that the first one has found.
   for (const auto& [hosts, kernels] : {std::pair<std::string, std::size_t>{"ab", 2 * 2},
                                        {"abcde", 5 * 2},
                                        {"aaa", 3 * 2},
                                        {"aaaabbbb", 8 * 3},
                                        {"aabbccdd", 8 * 3}}) {
     SCOPED_TRACE(hosts);
-    GpuJob job(hosts, hosts.size() % 2 == 0 ? DeltaPlace::Pinned : DeltaPlace::Device, 5002);
-    EXPECT_EQ(launches_of(job), kernels) << "whole";
-    EXPECT_EQ(launches_of(job), kernels) << "unchanged";
+    const bool is_pinned = hosts.size() % 2 == 0;
+    GpuJob job(hosts, is_pinned ? DeltaPlace::Pinned : DeltaPlace::Device, 5002);
+    EXPECT_LE(launches_of(job), kernels) << "whole";
+    const std::uint64_t unchanged = launches_of(job);
+    EXPECT_LE(unchanged, kernels);
+    EXPECT_GE(unchanged, kernels - hosts.size());  // Without peer access, copy engines fetch.
     job.step();
-    EXPECT_EQ(launches_of(job), kernels) << "changed";
+    EXPECT_EQ(launches_of(job), unchanged + (is_pinned ? hosts.size() : 0)) << "changed";
   }
 }
 
@@ -308,8 +328,8 @@ TEST_F(DeviceDelta, LaunchesGoByRoundsAndNotByPieces) {
   constexpr std::size_t kBytes = 2 * kPieceBytes + 5002, kRanks = 2, kRounds = 2;
   GpuJob job("ab", DeltaPlace::Device, kBytes, config);
   EXPECT_EQ(launches_of(job), kRanks * kRounds * 2);
-  job.resize(kBytes);  // no piece gets a code, so one more kernel copies them to the host
-  EXPECT_EQ(launches_of(job), kRanks * kRounds * 3);
+  job.resize(kBytes);  // no piece gets a code, so a copy engine brings them to the host
+  EXPECT_EQ(launches_of(job), kRanks * kRounds * 2);
 }
 #endif
 

@@ -162,7 +162,12 @@ SIMGPU_INLINE T __ldcs(const T* from) {
 }
 template <class T>
 SIMGPU_INLINE void __stcs(T* to, std::type_identity_t<T> value) {
-  *simgpu::aligned(to) = value;
+  if constexpr (sizeof(T) == 16) {  // The ledger must see one store, which g++ would split.
+    using Whole = unsigned __attribute__((vector_size(16), may_alias));
+    *reinterpret_cast<volatile Whole*>(simgpu::aligned(to)) = __builtin_bit_cast(Whole, value);
+  } else {
+    *simgpu::aligned(to) = value;
+  }
 }
 template <class T>
 T atomicAdd(T* address, std::type_identity_t<T> value) {

@@ -26,6 +26,9 @@ enum Entry {
   kContexts,
   kWaits,
   kLaunches,
+  kCopies,
+  kKernelsFromHost,
+  kNarrowStoresToHost,
   kEntries
 };
 std::array<std::atomic<std::int64_t>, kEntries> entries{};
@@ -39,6 +42,7 @@ struct KernelCounts {
   int device = 0;
   SpoiledKernel spoiled{device};
   std::array<std::array<std::int64_t, 2>, 3> bytes{};  ///< by Place: read and written
+  std::int64_t narrow_stores_to_host = 0;
   std::array<std::uintptr_t, kKnownPages> pages{};
   std::array<Place, kKnownPages> places{};
 };
@@ -69,6 +73,8 @@ inline void count_access(const void* address, std::size_t bytes, bool is_write) 
   }
   counts->bytes[static_cast<std::size_t>(counts->places[entry])][is_write] +=
       static_cast<std::int64_t>(bytes);
+  if (is_write && bytes < 16 && counts->places[entry] == Place::Host)
+    ++counts->narrow_stores_to_host;
 }
 
 }  // namespace
@@ -76,6 +82,7 @@ inline void count_access(const void* address, std::size_t bytes, bool is_write) 
 void count_copy(const std::optional<Allocation>& from, const std::optional<Allocation>& to,
                 std::size_t bytes) {
   const auto count = static_cast<std::int64_t>(bytes);
+  ++entries[kCopies];
   if (is_host(from) != is_host(to)) entries[is_host(from) ? kToDevice : kToHost] += count;
   if (is_host(from) || is_host(to)) return;
   constexpr auto kImported = Allocation::Kind::Imported;
@@ -104,6 +111,8 @@ CountedKernel::~CountedKernel() {
   const auto& peer = kernel_counts->bytes[static_cast<std::size_t>(Place::Peer)];
   entries[kToDevice] += host[0];
   entries[kToHost] += host[1];
+  entries[kKernelsFromHost] += host[0];
+  entries[kNarrowStoresToHost] += kernel_counts->narrow_stores_to_host;
   entries[kBetweenDevices] += peer[0] + peer[1];
   delete kernel_counts;
   kernel_counts = nullptr;
