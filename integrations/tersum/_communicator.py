@@ -10,7 +10,8 @@ import string
 import weakref
 
 from ._arrays import view
-from ._library import DTYPES, OPERATORS, CallOptions, DeltaStatistics, InvalidArgument, call, choose, destructor, get
+from ._library import (DTYPES, OPERATORS, CallOptions, DeltaShard, DeltaStatistics, InvalidArgument, call, choose,
+                       destructor, get)
 from ._work import Work
 
 _TICKET_BYTES = 128
@@ -342,6 +343,15 @@ class DeltaGather:
 
     def __exit__(self, *_):
         self.close()
+
+
+def vote_on_shards(gather, sent, shards, stream, if_changed, voters, votes):
+    """Starts tersum_delta_vote(), and returns its Work. `sent` is an Array of bytes, `shards` is a list of DeltaShard, and
+    `votes` is an array.array of int64."""
+    handle = ctypes.c_void_p()
+    call("delta_vote", gather.handle, sent.pointer, sent.count, (DeltaShard * len(shards))(*shards), len(shards), stream,
+         if_changed, voters.handle, *votes.buffer_info(), ctypes.byref(handle))
+    return Work(handle, None, (votes,))
 
 
 def _call_options(on_device, timeout=None, stream=None, pre_scale=1.0, post_scale=1.0, tag=0, may_spoil=False,

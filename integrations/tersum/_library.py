@@ -101,6 +101,12 @@ class DeltaStatistics(ctypes.Structure):
                 ("remembered_bytes", c_uint64), ("mended_pieces", c_uint64), ("cpu_bytes", c_uint64)]
 
 
+class DeltaShard(ctypes.Structure):
+    """tersum_delta_shard_t"""
+
+    _fields_ = [("data", c_void_p), ("count", c_size_t), ("dtype", c_int), ("sent_as", c_int)]
+
+
 class CheckpointInfo(ctypes.Structure):
     """tersum_checkpoint_info_t"""
 
@@ -254,6 +260,7 @@ _FUNCTIONS = """
     delta_all_gather       pointer text pointer pointer size pointer
     delta_all_gather_after pointer text pointer pointer size pointer pointer
     delta_limit            pointer uint64
+    delta_vote             pointer pointer size pointer size pointer int64 pointer pointer size pointer
     delta_get_statistics   pointer pointer
     delta_get_rounds       pointer pointer
     delta_destroy          pointer

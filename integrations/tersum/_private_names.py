@@ -128,8 +128,8 @@ NAMES = {
     f"{_FSDP2}._fsdp_param:FSDPParam": """
         'fsdp_pre_all_gather' _module_info _orig_size _sharded_local_tensor _sharded_param_data
         _sharded_post_forward_param _unsharded_dtensor_spec|_tp_spec _unsharded_param
-        fsdp_placement is_dtensor mp_policy offload_to_cpu padded_sharded_param_size sharded_param
-        sharded_size unsharded_grad_dtype unsharded_param""",
+        fsdp_placement is_dtensor mp_policy offload_to_cpu padded_sharded_param_size param_dtype
+        sharded_param sharded_size unsharded_grad_dtype unsharded_param""",
     f"{_FSDP2}._fsdp_param:ParamModuleInfo": "module param_name shared_modules shared_param_names",
     f"{_FSDP2}._fsdp_common:HSDPMeshInfo": "mesh replicate_process_group shard_process_group",
     f"{_FSDP2}._fsdp_common:TrainingState": "FORWARD",

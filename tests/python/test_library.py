@@ -39,6 +39,7 @@ class Headers(unittest.TestCase):
                                 (_library.NamedTensor, "named_tensor"), (_library.NamedCall, "named_call"),
                                 (_library.Parameter, "parameter"), (_library.ParameterOptions, "parameter_options"),
                                 (_library.ElasticStep, "elastic_step"), (_library.DeltaStatistics, "delta_statistics"),
+                                (_library.DeltaShard, "delta_shard"),
                                 (_library.SyncParameter, "sync_parameter"), (_library.SyncStatistics, "sync_statistics")):
             body = re.search(rf"struct tersum_{name} \{{(.*?)\}}", TEXT, re.S).group(1)
             members = [re.match(r"\s*(.*?)(\w+)$", member, re.S).groups() for member in body.split(";") if member.strip()]

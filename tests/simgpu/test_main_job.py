@@ -38,6 +38,24 @@ def test_it_sends_a_fifth_of_a_ring_and_resumes_bitwise(tmp_path, device, kind, 
 
 
 @pytest.mark.soak
+def test_lora_under_zero3_sends_few_bytes_and_learns_as_the_plain_job_does(tmp_path, device):
+    if not all(map(importlib.util.find_spec, ("transformers", "deepspeed", "peft"))):
+        pytest.skip("needs Transformers, DeepSpeed and PEFT")
+    words = PROGRAMS / "fine_tuning.py", tmp_path, "zero3", "--device", device, "--lora"
+    words += "--micro-batches", 2, "--rate", 3e-3
+    options = {"hosts": "aabb", "device": device, "environment": ENVIRONMENT, "timeout": 900}
+    plain = launch(*words, plain=True, **options).first
+    ours = launch(*words, **options, auto="preset:lean", emulate="20mbit")
+    assert "weights: only their changes" in ours.output
+    first, middle, last = ours.first["losses"]
+    assert first == plain["losses"][0] and first > middle > last
+    assert last == pytest.approx(plain["losses"][-1], abs=0.2 * (first - last))
+    # The first pass sends a host's half of the bf16 weights. A ring sends 3/4 of them in each pass.
+    size = ours.first["size"]
+    assert 0 < reported_bytes(ours.output) - size <= ours.first["passes"] * 3 / 4 * 2 * size / 5
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize(("kind", "mib"), [("fsdp2", 768), ("zero3", 1600)])
 def test_so_it_does_on_small_cards_that_it_fills(tmp_path, device, kind, mib):
     """ZeRO 3 has its default bucket of 1 GB. The job scores three batches before it trains."""

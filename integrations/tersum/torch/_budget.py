@@ -37,7 +37,7 @@ class Budget(NamedTuple):
 
     @property
     def scratch(self) -> int:
-        """The bytes of weights that are compared or hashed at a time. Eight divides it."""
+        """The bytes that are hashed or added at a time. Eight divides it."""
         return int(min(max(self.ahead / 8, 1 << 16), 16 << 20)) // 8 * 8
 
 

@@ -174,11 +174,16 @@ class ShardedUnit:
         dtypes = map(_gradient_dtype, parameters)
         return max(dtypes, key=lambda dtype: (dtype.is_floating_point, dtype.itemsize))
 
-    def gathered_bytes(self) -> int:
-        """Returns the unit's unsharded size in bytes, in the dtypes that FSDP probably gathers."""
-        parameters = self._unit.fsdp_params
-        dtypes = [one.mp_policy.param_dtype or one.sharded_param.dtype for one in parameters]
-        return self.shards * sum(size * dtype.itemsize for size, dtype in zip(self.sizes, dtypes))
+    def gathered_bytes(self, only_trained: bool = False) -> int:
+        """Returns the unit's unsharded size in bytes, in the dtypes that FSDP probably gathers.
+
+        only_trained: Whether to count only the parameters that require gradients.
+        """
+        return self.shards * sum(
+            size * (one.mp_policy.param_dtype or one.sharded_param.dtype).itemsize
+            for size, one in zip(self.sizes, self._unit.fsdp_params)
+            if not only_trained or one.sharded_param.requires_grad
+        )
 
     def divide_factor(self) -> float:
         """Returns the factor from set_gradient_divide_factor(). Raises TypeError if it is unset."""
@@ -298,23 +303,29 @@ class Unsharding:
         """Returns whether the unit stays unsharded after its forward pass."""
         return not self._unit._reshard_after_forward
 
-    def _copy_in_stream(self) -> Any:
+    def copy_in_stream(self) -> Any:
         """Returns the stream in which FSDP reads the shards in a forward pass."""
         unit = self._unit
         forward = type(unit._training_state).FORWARD
         return unit.comm_ctx.get_all_gather_streams(unit.unshard_async_op, forward)[0]
 
-    @contextmanager
-    def copying_in(self) -> Iterator[None]:
-        """Returns a context whose operators are ordered as FSDP's reading of the shards is."""
-        with _as_inside_fsdp(), self._unit.device_handle.stream(self._copy_in_stream()):
-            yield
+    def unpadded_shards(self) -> list[tuple[torch.Tensor, torch.dtype]] | None:
+        """Returns the plain shards in FSDP's order, each with the dtype in which it is gathered.
+
+        It returns None if FSDP would have to pad one of them first.
+        """
+        parameters = self._unit.fsdp_params
+        if any(getattr(one, "needs_nonzero_dim_padding", False) for one in parameters):
+            return None
+        shards = [(one._sharded_param_data, one.param_dtype) for one in parameters]
+        return [(shard, dtype or shard.dtype) for shard, dtype in shards]
 
     def inputs(self) -> list[torch.Tensor]:
-        """Returns the shards as FSDP would gather them now: cast, padded, and in its order."""
+        """Returns the shards as FSDP would gather them now, cast and padded in its stream."""
         collectives = importlib.import_module(_COLLECTIVES)
-        lists = collectives._get_param_all_gather_inputs(self._unit.fsdp_params)
-        return [tensor for tensors in lists for tensor in tensors]
+        with _as_inside_fsdp(), self._unit.device_handle.stream(self.copy_in_stream()):
+            lists = collectives._get_param_all_gather_inputs(self._unit.fsdp_params)
+            return [tensor.contiguous() for tensors in lists for tensor in tensors]
 
     def start_aside(self) -> tuple[Any, dist.Work, torch.Tensor]:
         """Starts the unit's all-gather behind the current stream's work, and hides it from FSDP.
@@ -322,7 +333,7 @@ class Unsharding:
         Returns FSDP's record of it for hand_back(), its Work, and its flat output.
         """
         unit = self._unit
-        self._copy_in_stream().wait_stream(unit.device_handle.current_stream())
+        self.copy_in_stream().wait_stream(unit.device_handle.current_stream())
         with _as_inside_fsdp(), unit.use_training_state(type(unit._training_state).FORWARD):
             unit.unshard(unit.unshard_async_op)
         result, unit._all_gather_result = unit._all_gather_result, None
@@ -439,11 +450,26 @@ class PostBackward:
                 whole.grad = torch.zeros_like(whole, dtype=getattr(whole, "grad_dtype", None))
 
 
-def sharded_units(module: Any) -> list[ShardedUnit]:
-    """Returns the FSDP parameter groups of a module itself, without those of its children."""
+def _groups_of(module: Any) -> list[Any]:
+    """Returns the FSDPParamGroups of a module itself, without those of its children."""
     state = module._get_fsdp_state()
     units = getattr(state, "_fsdp_param_groups", None)
-    return [ShardedUnit(unit) for unit in units or [state._fsdp_param_group] if unit is not None]
+    return [unit for unit in units or [state._fsdp_param_group] if unit is not None]
+
+
+def sharded_units(module: Any) -> list[ShardedUnit]:
+    """Returns the FSDP parameter groups of a module itself, without those of its children."""
+    return [ShardedUnit(unit) for unit in _groups_of(module)]
+
+
+def trainable_sharded_elements(modules: Iterable[Any]) -> int:
+    """Returns how many elements require gradients in these modules of fully_shard().
+
+    It is quick enough for every forward pass. Modules that share a group count it once.
+    """
+    units = {id(unit): unit for module in modules for unit in _groups_of(module)}
+    parameters = (one.sharded_param for unit in units.values() for one in unit.fsdp_params)
+    return sum(one.numel() for one in parameters if one.requires_grad)
 
 
 def root_of_unit(unit: Any) -> Any:

@@ -24,6 +24,7 @@ parser.add_argument("--micro-batches", type=int, default=4)
 parser.add_argument("--bucket", type=int, default=128**2, help="of ZeRO; 0 leaves the default")
 parser.add_argument("--score", type=int, default=0, help="batches that are scored before training")
 parser.add_argument("--ballast", type=int, default=0, help="bytes that stand for activations")
+parser.add_argument("--lora", action="store_true", help="trains only adapters")
 options = parser.parse_args()
 MICRO_BATCHES = options.micro_batches
 device, is_zero = torch.device(options.device), options.kind.startswith("zero")
@@ -40,12 +41,15 @@ config = transformers.LlamaConfig(
 )
 torch.manual_seed(0)
 model = llama = transformers.LlamaForCausalLM(config).to(device)
+if options.lora:
+    peft = importlib.import_module("peft")
+    peft.inject_adapter_in_model(peft.LoraConfig(r=2, target_modules="all-linear"), llama)
 size = sum(parameter.numel() for parameter in llama.parameters())
 if not is_zero:
     mesh = init_device_mesh(device.type, (dist.get_world_size(),))
     for module in (*llama.model.layers, llama):
         fsdp.fully_shard(module, mesh=mesh, mp_policy=fsdp.MixedPrecisionPolicy(torch.bfloat16))
-optimizer = torch.optim.AdamW(llama.parameters(), options.rate)
+optimizer = torch.optim.AdamW([p for p in llama.parameters() if p.requires_grad], options.rate)
 if is_zero:
     settings = {
         "train_micro_batch_size_per_gpu": 2,

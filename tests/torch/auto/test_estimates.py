@@ -179,7 +179,7 @@ def of_library(facts, chosen):
         (SMALL, LEAN_LOCAL, 50 + 20),
         (SMALL, Choices(LEAN, "none", "local:share=gpu"), 70 + 20 / 2),
         (SMALL, ONLY_WEIGHTS, 24),
-        (weights(SMALL, size=999 * M), ONLY_WEIGHTS, 200 + 16),
+        (weights(SMALL, size=999 * M), ONLY_WEIGHTS, 200),
         (weights(SMALL._replace(is_deepspeed=True), size=999 * M), ONLY_WEIGHTS, 64),
         (LARGE, ONLY_LEAN, 256),
         (LARGE, LEAN_LOCAL, 50 + 32),
@@ -252,7 +252,7 @@ def test_a_share_moves_to_the_gpu_if_it_fits_and_is_not_fixed():
 
 
 def test_an_untrained_model_gets_a_quarter_of_the_room_but_at_least_what_it_needs():
-    least = 200 / 64 * 9 / 8 + sizes_of(Load((2, 2), M // 4, weight_bytes=1)).delta_bytes / M
+    least = 200 / 64 + sizes_of(Load((2, 2), M // 4, weight_bytes=1)).delta_bytes / M
     for room, expected in (400, 100), (2 * least, least), (least / 2, least / 2):
         found = memory.room_before_training(SMALL._replace(gpu_room=room * M))
         assert found / M == pytest.approx(expected)

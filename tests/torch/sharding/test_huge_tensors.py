@@ -66,7 +66,7 @@ def weights(rank):
     planned = {"w": whole.nbytes}
     deltas = Deltas(dist.group.WORLD, Hosts(), Counters(), planned, rank.device)
     with contextlib.closing(deltas):
-        assert deltas.keeps_all()
+        assert deltas.statistics()["remembered_bytes"] == whole.nbytes
         for first in 1, 11:
             marked(whole, first)
             other.fill_(-1)

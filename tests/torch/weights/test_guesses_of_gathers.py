@@ -18,23 +18,28 @@ class Weights:
 
     def __init__(self, key, events):
         self.key, self.events = key, events
-        self.size, self.fits, self.is_stale = 100, False, False
+        self.size, self.room, self.is_stale = 100, 0, False
 
     def early_bytes(self):
         return self.size
 
-    def fits_in_training(self):
-        return self.fits
+    def room_in_training(self):
+        return self.room
 
     def start_early(self):
         self.events.append(f"+{self.key}")
         return SimpleNamespace(wait=lambda: self.events.append(self.key)), torch.zeros(5)
 
-    def has_changed(self, sent, scratch):
+    def shards(self):
         return self.is_stale
 
     def free_early(self):
         self.events.append(f"-{self.key}")
+
+
+def vote_alone(*numbers, check=(None, False, None)):
+    _, is_stale, if_changed = check
+    return lambda: (if_changed, *numbers[1:]) if is_stale else numbers
 
 
 class Model(nn.Module):
@@ -45,8 +50,8 @@ class Model(nn.Module):
         self.events, self.needless, self.inner = [], [], nn.Identity()
         self.weights = {key: Weights(key, self.events) for key in "abcde"}
         deltas = SimpleNamespace(device="cpu", count=0, budget=Budget(ahead=room))
-        deltas.keeps_all, deltas.count_as_needless = lambda: True, self.needless.append
-        deltas.vote = lambda *numbers: lambda: numbers
+        deltas.keeps_most, deltas.count_as_needless = lambda: True, self.needless.append
+        deltas.vote = vote_alone
         deltas.close = lambda: self.events.append("closed")
         self.ahead = Ahead(deltas, [self, self.inner])
 
@@ -95,9 +100,14 @@ def test_a_changed_shard_costs_only_its_own_guess_whose_bytes_do_not_count():
 
 
 def test_only_the_next_module_may_use_the_memory_that_training_needs_anyway():
-    for key, events in ("b", "A +b +c b c"), ("c", "A +b b +c c"):
-        model = Model(100)
-        model.weights[key].fits = True
+    for key, budget, room, events in (
+        ("b", 100, 100, "A +b +c b c"),
+        ("c", 100, 100, "A +b b +c c"),
+        ("b", 0, 200, "A +b +c b c"),
+        ("b", 0, 199, "A +b b C"),
+    ):
+        model = Model(budget)
+        model.weights[key].room = room
         assert model.run("abc", "abc") == events
 
 

@@ -22,7 +22,6 @@ from tersum.torch._weights.delta import Deltas
 from tersum.torch._weights.votes import Verdict, Votes
 from torch import Tensor, nn
 from torch.distributed import fsdp
-from torch.testing._internal.two_tensor import TwoTensor
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
 pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
@@ -135,7 +134,7 @@ class Job:
 
 
 IN_TURN, ONE_AHEAD = "g0 c0 g1 c1 g2 c2 g3 c3", "g0 g1 c0 g2 c1 g3 c2 c3"
-AHEAD = "g0 g1 g2 g3 c0 c1 c2 c3"
+TWO_AHEAD, AHEAD = "g0 g1 g2 c0 g3 c1 c2 c3", "g0 g1 g2 g3 c0 c1 c2 c3"
 
 
 def runs_ahead(rank: Any) -> None:
@@ -210,6 +209,7 @@ def one_rank_writes(rank: Any) -> None:
 
 
 @pytest.mark.everyday
+@pytest.mark.on_gpus_in_ci
 def test_a_write_of_one_rank_in_the_middle_of_a_pass_is_seen(job: Any) -> None:
     job(one_rank_writes, hosts="aab")
 
@@ -271,12 +271,12 @@ def holds_back(rank: Any) -> None:
     for kind in KINDS:
         with mock.patch.object(Budget, "ahead", 3 * LAYER_BYTES // 2):
             job = Job(rank, kind)
-            assert [job.run(), job.run()] == [IN_TURN, "g0 g1 g2 c0 g3 c1 c2 c3"], kind
+            assert [job.run(), job.run()] == [IN_TURN, AHEAD], kind
             with torch.no_grad():
                 assert job.run() == ONE_AHEAD, kind
         with mock.patch.object(Budget, "ahead", LAYER_BYTES // 2):
             job = Job(rank, kind)
-            assert [job.run(), job.run()] == [IN_TURN, ONE_AHEAD], kind
+            assert [job.run(), job.run()] == [IN_TURN, TWO_AHEAD], kind
             with torch.no_grad():  # a pass without gradients has no memory to spare
                 assert job.run() == IN_TURN, kind
             x = torch.ones(1, WIDTH, device=rank.device, dtype=torch.bfloat16)
@@ -349,7 +349,7 @@ def one_rank_gathers_by_hand(rank: Any) -> None:
     for early, room, guesses, events in (
         (0, 4 * LAYER_BYTES, 3, AHEAD),
         (0, 4 * LAYER_BYTES, 1, ONE_AHEAD),  # Each guess starts during a vote.
-        (rank.size - 1, 0, 3, ONE_AHEAD),
+        (rank.size - 1, 0, 3, TWO_AHEAD),
     ):
         with (
             mock.patch.object(Budget, "ahead", room),
@@ -432,19 +432,21 @@ def test_layers_that_are_called_outside_of_the_model_guess_nothing(job: Any) -> 
 
 
 def peaks(rank: Any) -> None:
-    for kind in KINDS:
+    # Only a module that is trained has changes to send, and its gradient's room to receive them.
+    for kind, is_trained in itertools.product(KINDS, (False, True)):
         job, found = Job(rank, kind), []
-        job.net.requires_grad_(False)
+        job.net.requires_grad_(is_trained)
         job.net.scale.requires_grad_(True)
         with mock.patch.object(Budget, "ahead", 0):
             job.run(())
-            for events in IN_TURN, ONE_AHEAD:
+            for events in IN_TURN, TWO_AHEAD if is_trained else ONE_AHEAD:
+                job.model.zero_grad()
                 gc.collect()
                 torch.accelerator.reset_peak_memory_stats()
                 assert job.run() == events
                 job.seen.clear()
                 found.append(torch.accelerator.max_memory_allocated())
-        assert found[1] <= found[0], kind
+        assert found[1] <= found[0], (kind, is_trained)
 
 
 def test_large_modules_do_not_raise_the_peak_of_a_step(job: Any, device: str) -> None:
@@ -453,33 +455,13 @@ def test_large_modules_do_not_raise_the_peak_of_a_step(job: Any, device: str) ->
     job(peaks, hosts="ab")
 
 
-def without_copies(rank: Any) -> None:
+def with_some_copies(rank: Any, events: str) -> None:
     for kind in KINDS:
         job = Job(rank, kind)
-        assert [job.run(), job.run()] == [IN_TURN, IN_TURN], kind
+        assert [job.run(), job.run()] == [IN_TURN, events], kind
 
 
-def test_weights_without_a_copy_are_not_guessed(job: Any) -> None:
-    job(without_copies, hosts="ab", environment={"TERSUM_DELTA_BYTES": str(2 * LAYER_BYTES)})
-
-
-def compares(rank: Any) -> None:
-    parts = [random(0, 0, n).to(rank.device) for n in (3, 0, 50, 1, 1, 9)]
-    parts[3] = parts[3].bfloat16()
-    sent = torch.cat([one.view(torch.uint8) for one in parts if one.numel()])
-    assert not ahead.differs(sent, parts, scratch=32)
-    assert ahead.differs(sent, parts[:-1], scratch=32)
-    for place in 0, 11, 12, 43, 44, 211, 213, len(sent) - 1:
-        changed = sent.clone()
-        changed[place : place + 1] ^= 128
-        assert ahead.differs(changed, parts, scratch=32), place
-
-
-def test_a_tensor_without_memory_of_its_own_counts_as_changed() -> None:
-    wrapper = TwoTensor(torch.zeros(4), torch.zeros(4))
-    assert ahead.differs(torch.zeros(4), [wrapper])
-
-
-@pytest.mark.everyday
-def test_the_comparison_sees_one_bit_in_any_tensor(job: Any) -> None:
-    job(compares, ranks=1, backend=None)
+@pytest.mark.parametrize(("layers", "events"), [(2, IN_TURN), (3, AHEAD)], ids=["few", "most"])
+def test_weights_are_guessed_only_if_most_have_a_copy(job: Any, layers: int, events: str) -> None:
+    environment = {"TERSUM_DELTA_BYTES": str(layers * LAYER_BYTES)}
+    job(with_some_copies, events, hosts="ab", environment=environment)

@@ -161,7 +161,7 @@ def _buffer_bytes(facts: Facts, choices: Choices, budget: Budget) -> float:
     """Returns the bytes of a GPU that hold gradients and weights on their way."""
     held = _held_gradients(facts, choices, budget)
     if choices.weights != NONE:  # The forward pass needs these, and the backward pass the others.
-        early = _HASHING * budget.scratch if facts.is_deepspeed else budget.ahead + budget.scratch
+        early = _HASHING * budget.scratch if facts.is_deepspeed else budget.ahead
         held = max(held, min(sum(one.size for one in facts.weight_parts), early))
     return held + _library_bytes(facts, choices, budget)
 

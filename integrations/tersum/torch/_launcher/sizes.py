@@ -27,7 +27,7 @@ from .._gradients.fusion import _bytes_of_setting
 from .._gradients.local import signs
 from .._gradients.shards import units_in
 from .._gradients.tap import all_parameters, reduced_parameters, switch_of
-from .._private_fsdp import Unsharding
+from .._private_fsdp import Unsharding, trainable_sharded_elements
 from .._private_parameters import (
     flat_parameters,
     has_originals,
@@ -183,7 +183,7 @@ def trained_elements(model: Any) -> int:
     They reduce only those that did so at their creation.
     """
     if is_sharded(model):
-        return sum(one.numel() for one in all_parameters(model) if one.requires_grad)
+        return trainable_sharded_elements(filter(is_sharded, model.modules()))
     return trainable_flat_elements(model) if is_fsdp1(model) else 0
 
 

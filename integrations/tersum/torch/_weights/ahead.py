@@ -11,10 +11,9 @@ from __future__ import annotations
 
 import collections
 import contextlib
-import ctypes
 import dataclasses
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -22,16 +21,12 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.nn import Module
 
-from ... import _devices, _patches, _torch_private
-from .._budget import USUAL
-from .delta import Deltas, bytes_of
+from ... import _patches, _torch_private
+from .delta import Deltas, Shards
 from .votes import Outcome, Verdict, Votes
 
 _MOST_GUESSES = 3  # One is being found and packed, one is on the link, and one is being applied.
 _PATIENCE_GROWTH, _MOST_PATIENCE = 4, 1024
-
-_memcmp = ctypes.CDLL(None).memcmp
-_memcmp.argtypes = ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t
 
 
 class Gatherable(Protocol):
@@ -42,14 +37,17 @@ class Gatherable(Protocol):
     def early_bytes(self) -> int:
         """Returns the size of the gathered weights, or 0 if they must not be gathered early now."""
 
-    def fits_in_training(self) -> bool:
-        """Returns whether a training step holds these weights beside another module's anyway."""
+    def room_in_training(self) -> int:
+        """Returns the bytes that a step holds anyway for this module, beside the previous one.
+
+        These are its weights if the backward pass holds both modules, and its unsharded gradient.
+        """
 
     def start_early(self) -> tuple[dist.Work, Tensor]:
         """Starts the all-gather, unseen by the framework. Returns its Work, and the shard sent."""
 
-    def has_changed(self, sent: Tensor, scratch: int) -> bool:
-        """Returns differs() of `sent` and the shard that the framework would send now."""
+    def shards(self) -> Shards:
+        """Returns what the framework would send now, for a comparison with the shard sent."""
 
     def free_early(self) -> None:
         """Frees the output of the early all-gather, which has ended and is of no use."""
@@ -85,60 +83,17 @@ class _Guess(NamedTuple):
     size: int  # the bytes of the output
 
 
-def _batches(tensors: Iterable[Tensor], most: int) -> Iterator[list[Tensor]]:
-    """Yields the bytes of the tensors in order, as lists of views of at most `most` bytes."""
-    batch: list[Tensor] = []
-    size = 0
-    for tensor in tensors:
-        for part in bytes_of(tensor.contiguous()).split(most) if tensor.numel() else ():
-            if size + len(part) > most:
-                yield batch
-                batch, size = [], 0
-            batch.append(part)
-            size += len(part)
-    if batch:
-        yield batch
-
-
-def differs(sent: Tensor, tensors: Sequence[Tensor], scratch: int = USUAL.scratch) -> bool:
-    """Returns whether the bytes of `sent` differ from those of `tensors`, laid end to end.
-
-    `sent` must be contiguous. On a GPU it compares `scratch` bytes at a time there, and waits once
-    for the current stream.
-    """
-    if sent.nbytes != sum(one.nbytes for one in tensors):
-        return True
-    if sent.is_cpu:  # one pass over the bytes, where the operators below make three
-        address = sent.data_ptr()
-        for one in map(Tensor.contiguous, tensors):
-            # A subclass that only wraps other tensors has no address, and counts as changed.
-            if one.numel() and (not one.data_ptr() or _memcmp(address, one.data_ptr(), one.nbytes)):
-                return True
-            address += one.nbytes
-        return False
-    rest, largest = bytes_of(sent), []
-    for batch in _batches(tensors, scratch):
-        size = sum(map(len, batch))
-        largest.append(torch.cat(batch).bitwise_xor_(rest[:size]).amax())
-        rest = rest[size:]
-    if not largest:
-        return False
-    found = torch.stack(largest).to("cpu", non_blocking=True)
-    _devices.current_stream(sent.device).synchronize()
-    return any(found.tolist())
-
-
 class Ahead:
     """Guesses the next all-gathers of a forward pass in one process group, and starts them.
 
-    It looks as far ahead as the budget allows, and one module further if the backward pass needs
-    that memory anyway. No guess outlasts its pass. It does not keep the model alive.
+    It looks as far ahead as the budget allows, and further where the backward pass needs that
+    memory anyway. No guess outlasts its pass. It does not keep the model alive.
     """
 
     def __init__(self, deltas: Deltas, roots: Iterable[Module]) -> None:
         """Registers hooks that tell where passes begin and end, until close(). Collective.
 
-        deltas: Gathers the weights. If it lacks a copy of some, nothing is guessed, because a wrong
+        deltas: Gathers the weights. If it lacks a copy of most, nothing is guessed, because a wrong
             guess would send them whole.
         roots: A call of one of these modules is a pass, unless it lies inside another pass.
         """
@@ -153,11 +108,9 @@ class Ahead:
         self._verdict = Verdict.OTHER  # that of all ranks on the latest all-gather
         self._open: tuple[Gatherable, Callable[[], Outcome]] | None = None  # a vote for go_on()
         self._hooks: list[Any] = []
-        if not deltas.keeps_all():
+        if not deltas.keeps_most():
             return
-        # A first vote loads kernels and allocates, which waits for the whole GPU. So it comes now.
-        byte = torch.zeros(1, dtype=torch.uint8, device=deltas.device)
-        deltas.vote(differs(byte, [byte]))()
+        deltas.vote(0)()  # The first vote makes a communicator, so it comes before any pass.
         for root in roots:
             self._hooks.append(root.register_forward_pre_hook(self._begin, prepend=True))
             self._hooks.append(root.register_forward_hook(self._end, always_call=True))
@@ -241,12 +194,10 @@ class Ahead:
         is_guessed, is_own = guess.weights is weights, verdict is not Verdict.OTHER
         found = self._following() if is_guessed else None
         self._learn(weights)
-        # Selective activation checkpointing would take our operations for the module's own.
-        with _torch_private.outside_of_transforms():
-            scratch = self.deltas.budget.scratch
-            if is_own and (not is_guessed or weights.has_changed(guess.sent, scratch)):
-                verdict = Verdict.STALE
-        outcome = self._votes.cast(verdict, found is not None and is_own)
+        if is_own and not is_guessed:
+            verdict = Verdict.STALE
+        compared = (guess.sent, weights.shards()) if is_own and is_guessed else None
+        outcome = self._votes.cast(verdict, found is not None and is_own, compared)
         if found and is_own:
             self._start(*found)
         if meanwhile is not None and verdict < Verdict.STALE:
@@ -304,11 +255,13 @@ class Ahead:
         weights = self._weights.get(source.key)
         if weights is None or weights in guessed or not (size := weights.early_bytes()):
             return None
-        sizes = [*(one.size for one in self._guesses), size]
-        if self._verdict is Verdict.TRAINING and [*guessed, weights][0].fits_in_training():
-            del sizes[0]
-        return (weights, source, size) if sum(sizes) <= self.deltas.budget.ahead else None
+        room = self.deltas.budget.ahead
+        if self._verdict is Verdict.TRAINING:
+            room += [*guessed, weights][0].room_in_training()
+        fits = sum(one.size for one in self._guesses) + size <= room
+        return (weights, source, size) if fits else None
 
+    # Selective activation checkpointing would take our operations for the module's own.
     @_torch_private.outside_of_transforms()
     def _start(self, weights: Gatherable, source: _Successor, size: int) -> None:
         """Starts the early all-gather that _following() has named."""

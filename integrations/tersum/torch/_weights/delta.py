@@ -5,18 +5,19 @@ from __future__ import annotations
 import array
 import collections
 import contextlib
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from ... import _devices, _waits
-from ..._communicator import DeltaGather
+from ..._arrays import Array
+from ..._communicator import DeltaGather, vote_on_shards
 from ..._exchange.sizes import Rounds, rounds_of
-from ..._library import Error
-from ..._tensors import array_of
+from ..._library import DTYPES, DeltaShard, Error
+from ..._tensors import ELEMENT_TYPES
 from ..._work import Work
 from .. import _groups
 from .._budget import USUAL, Budget
@@ -24,10 +25,35 @@ from .._counters import Counters, Hosts
 from .._errors import translated
 from . import DELTA, DELTA_ON_GPU
 
+_BYTE = DTYPES["uint8"]
 
-def bytes_of(tensor: Tensor) -> Tensor:
-    """Returns a flat uint8 view that shares the tensor's memory, but not its version counter."""
-    return tensor.data.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+
+class Shards(NamedTuple):
+    """The contiguous tensors that a framework would now lay end to end as its part of weights."""
+
+    tensors: Sequence[tuple[Tensor, torch.dtype]]  # each with its own dtype, or one for can_cast()
+    stream: Any  # the stream in which the framework would read them, or None on a CPU
+
+
+def can_cast(source: torch.dtype, target: torch.dtype) -> bool:
+    """Returns whether the library can compare a shard with what was sent of it as `target`."""
+    is_rounded = source == torch.float32 and target in (torch.float16, torch.bfloat16)
+    return source == target or is_rounded
+
+
+def _described(tensor: Tensor, sent_as: torch.dtype) -> DeltaShard:
+    """Describes a shard. A subclass that only wraps tensors is left out, and counts as changed."""
+    address = tensor.data_ptr()
+    if address and tensor.dtype != sent_as:
+        source, target = ELEMENT_TYPES[tensor.dtype], ELEMENT_TYPES[sent_as]
+        return DeltaShard(address, tensor.numel(), source, target)
+    return DeltaShard(address, tensor.nbytes if address else 0, _BYTE, _BYTE)
+
+
+def _bytes_of(tensor: Tensor) -> Array:
+    """Describes the memory of a contiguous tensor as bytes, and keeps it alive."""
+    size = tensor.nbytes
+    return Array(tensor.data_ptr(), size, _BYTE, not tensor.is_cpu, tensor.data, (size,))
 
 
 def place_of(device: torch.device, on_gpu: bool) -> str:
@@ -136,7 +162,7 @@ class Deltas:
             raise ValueError(f"all_gather of '{key}': the tensors must be contiguous")
         self._members.require_same()
         gather = self._gather_on(output)
-        source, target = array_of(bytes_of(own)), array_of(bytes_of(output))
+        source, target = _bytes_of(own), _bytes_of(output)
         stream = None if own.is_cpu else _devices.handle_of(_devices.current_stream(own.device))
         with translated():
             work = gather.all_gather(key, source, target, async_op=True, stream=stream)
@@ -148,28 +174,37 @@ class Deltas:
         self._counters.count_replaced_weights(self._spread, own.nbytes * (self.size - 1))
         return _Gathering(work, self._count)
 
-    def keeps_all(self) -> bool:
-        """Returns whether the hosts have room for a copy of all planned weights."""
-        return self.statistics()["capacity_bytes"] >= sum(self._planned.values())
+    def keeps_most(self) -> bool:
+        """Returns whether the hosts have room for a copy of half the planned weights, or more."""
+        return 2 * self.statistics()["capacity_bytes"] >= sum(self._planned.values())
 
     def count_as_needless(self, shard_bytes: int) -> None:
         """Takes an all-gather that the framework has not used out of the uncompressed bytes."""
         self._counters.count_replaced_weights(self._spread, -shard_bytes * (self.size - 1))
 
-    def vote(self, *numbers: int) -> Callable[[], list[int]]:
+    def vote(
+        self, *numbers: int, check: tuple[Tensor, Shards, int] | None = None
+    ) -> Callable[[], list[int]]:
         """Starts to find the maximum over all ranks of each of `numbers`. Collective.
 
         Returns a function that waits for the result. A vote does not wait for the all-gathers in
         flight.
+
+        check: The part that an all-gather has sent, the present shards, and what the first number
+            becomes if they differ. On a GPU one kernel compares them, and the library then votes.
         """
         self._members.require_same()
         if self._votes is None:  # a communicator of their own counts only their bytes
             self._votes = self._backend.apart()
-        votes = array.array("q", numbers)
+        votes, voters = array.array("q", numbers), self._votes.communicator
         with translated():
-            work = self._votes.communicator.all_reduce(
-                votes, op="max", async_op=True, may_spoil=True
-            )
+            if check is None:
+                work = voters.all_reduce(votes, op="max", async_op=True, may_spoil=True)
+            else:
+                sent, (tensors, stream), if_changed = check
+                shards, gather = [_described(*one) for one in tensors], self._gather_on(sent)
+                compared = _bytes_of(sent), shards, _devices.handle_of(stream)
+                work = vote_on_shards(gather, *compared, if_changed, voters, votes)
 
         def result() -> list[int]:
             """Waits for the votes of all ranks."""

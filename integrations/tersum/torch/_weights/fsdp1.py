@@ -16,8 +16,8 @@ from .._budget import budget_of
 from .._counters import Counters, Hosts, Spread
 from .._takeover import Takeover
 from . import is_delta
-from .ahead import Ahead, differs
-from .delta import Deltas
+from .ahead import Ahead
+from .delta import Deltas, Shards
 
 _WEIGHTS_STAY = ("SHARD_GRAD_OP", "_HYBRID_SHARD_ZERO2")
 _FORWARD_OR_BACKWARD = ("FORWARD", "BACKWARD_PRE")
@@ -113,14 +113,14 @@ class _AllGather:
         is_freed = whole.untyped_storage().nbytes() == 0
         return whole.nbytes if is_freed and shard.untyped_storage().nbytes() > 0 else 0
 
-    def fits_in_training(self) -> bool:
-        """Returns whether the weights stay, or the backward pass holds two modules' worth."""
-        module = self._unit.module
-        if module.sharding_strategy.name in _WEIGHTS_STAY:
-            return True
+    def room_in_training(self) -> int:
+        """Returns the bytes of the gradient, and of the weights if they stay or are prefetched."""
+        module, flat = self._unit.module, self._unit.handle.flat_param
+        stays = module.sharding_strategy.name in _WEIGHTS_STAY
+        if not (stays or self._is_regathered):
+            return 0
         is_prefetched = getattr(module.backward_prefetch, "name", "") == "BACKWARD_PRE"
-        has_gradient: bool = self._unit.handle.flat_param.requires_grad
-        return self._is_regathered and (is_prefetched or has_gradient)
+        return int(((stays or is_prefetched) + flat.requires_grad) * flat._full_param_padded.nbytes)
 
     def start_early(self) -> tuple[dist.Work, Tensor]:
         """Starts the all-gather in FSDP's stream for it. Returns its Work, and the shard sent."""
@@ -133,9 +133,11 @@ class _AllGather:
                 self.free_early()
                 raise
 
-    def has_changed(self, sent: Tensor, scratch: int) -> bool:
-        """Returns whether the shard that FSDP has just cast for its all-gather is not `sent`."""
-        return differs(sent, [self._unit.handle.flat_param.data], scratch)
+    def shards(self) -> Shards:
+        """Returns the shard that FSDP has just cast for its all-gather."""
+        shard = self._unit.handle.flat_param.data
+        stream = None if shard.is_cpu else _devices.current_stream(shard.device)
+        return Shards([(shard, shard.dtype)], stream)
 
     def free_early(self) -> None:
         """Frees the output of the early all-gather, unless FSDP is about to gather into it."""

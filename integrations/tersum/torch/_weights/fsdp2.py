@@ -16,7 +16,8 @@ from .. import _groups
 from .._compressed import COMPRESSIBLE, compressed_all_gather, compressed_bytes
 from .._counters import Counters, Hosts
 from .._private_fsdp import ShardedUnit, Unsharding
-from .ahead import Ahead, differs
+from .ahead import Ahead
+from .delta import Shards, can_cast
 from .packed import look_like_codes
 
 _USUAL_BLOCK = 512  # the number of elements that share one scale
@@ -225,9 +226,11 @@ class DeltaAllGather(AllGather):
         is_fit = self._unsharding.would_call(self) and self._unsharding.has_plain_shards()
         return self._unit.gathered_bytes() if is_fit else 0
 
-    def fits_in_training(self) -> bool:
-        """Returns whether the backward pass prefetches the weights, or they stay until then."""
-        return self._is_regathered or self._unsharding.stays_after_forward()
+    def room_in_training(self) -> int:
+        """Returns the bytes of the weights and their gradient, if the backward pass needs them."""
+        if not (self._is_regathered or self._unsharding.stays_after_forward()):
+            return 0
+        return self._unit.gathered_bytes() + self._unit.gathered_bytes(only_trained=True)
 
     def start_early(self) -> tuple[dist.Work, Tensor]:
         """Lets FSDP start the all-gather and forget it. Returns its Work, and the shard sent."""
@@ -235,10 +238,14 @@ class DeltaAllGather(AllGather):
             self._early, work, output = self._unsharding.start_aside()
         return work, output.view(self._unit.shards, -1)[self._unit.shard]
 
-    def has_changed(self, sent: Tensor, scratch: int) -> bool:
-        """Returns whether the shards differ from `sent`, without waiting for the last layer."""
-        with self._unsharding.copying_in():
-            return differs(sent, self._unsharding.inputs(), scratch)
+    def shards(self) -> Shards:
+        """Returns the shards where they lie, or FSDP's copies if it pads or casts them oddly."""
+        tensors = self._unsharding.unpadded_shards()
+        if tensors is None or not all(can_cast(one.dtype, dtype) for one, dtype in tensors):
+            with _torch_private.outside_of_transforms():
+                tensors = [(one, one.dtype) for one in self._unsharding.inputs()]
+        is_on_cpu = self._unit.device.type == "cpu"
+        return Shards(tensors, None if is_on_cpu else self._unsharding.copy_in_stream())
 
     def free_early(self) -> None:
         """Frees the output of the early all-gather, which has ended and is of no use."""

@@ -10,7 +10,9 @@ import enum
 from collections.abc import Callable
 from typing import NamedTuple
 
-from .delta import Deltas
+from torch import Tensor
+
+from .delta import Deltas, Shards
 
 
 class Verdict(enum.IntEnum):
@@ -50,23 +52,30 @@ class Votes:
             self._deltas.vote(Verdict.OTHER, -2 * (count - earlier))
         self._skipped = 0
 
-    def cast(self, verdict: Verdict, goes_on: bool = False) -> Callable[[], Outcome]:
+    def cast(
+        self, verdict: Verdict, goes_on: bool = False, guess: tuple[Tensor, Shards] | None = None
+    ) -> Callable[[], Outcome]:
         """Starts the vote on the present all-gather. Collective.
 
         Returns a function that waits for the outcome.
 
         goes_on: Whether this rank starts the next guess before it has the outcome.
+        guess: What an early all-gather has sent, and the shards. It says STALE if they differ.
         """
         # The maximum of the second number tells the earliest all-gather that any rank has voted on.
         count, self._skipped = self._deltas.count, 0
-        numbers = verdict, -2 * count + goes_on
-        first = self._deltas.vote(*numbers)
+        place = -2 * count + goes_on
+        if guess is None:
+            first, again = self._deltas.vote(verdict, place), verdict
+        else:  # A repeated vote no longer knows the result of the comparison.
+            first = self._deltas.vote(verdict, place, check=(*guess, Verdict.STALE))
+            again = Verdict.STALE
 
         def outcome() -> Outcome:
             """Waits for the votes of all ranks, and repeats its own until all are on one gather."""
             highest, earliest = first()
             while -(earliest // 2) < count:
-                highest, earliest = self._deltas.vote(*numbers)()
+                highest, earliest = self._deltas.vote(again, place)()
             return Outcome(Verdict(highest), bool(earliest % 2))
 
         return outcome
