@@ -43,21 +43,33 @@ def _has_progress_bar() -> bool:
     return bool(getattr(kind, "_instances", None))
 
 
-def write(text: str) -> None:
-    """Writes whole lines, of which the first begins at column 0. It drops them if that fails."""
-    with contextlib.suppress(Exception):
-        stream = sys.stderr
-        if (descriptor := _descriptor_of(stream)) is None:
-            stream.write("\n" * _has_progress_bar() + text + "\n")
+def _write_to(stream: Any, text: str) -> bool:
+    """Writes whole lines to a stream. Returns False, or raises, if it has not taken them."""
+    if (descriptor := _descriptor_of(stream)) is None:
+        stream.write("\n" * _has_progress_bar() + text + "\n")
+        with contextlib.suppress(AttributeError):
             stream.flush()
-            return
-        # Text that failed in the stream's buffer would fail again at exit, and change the status.
-        stream.flush()
-        lines = "\n" * (not _has_ended_line(descriptor)) + text + "\n"
-        poll = select.poll()
-        poll.register(descriptor, select.POLLOUT)
-        if poll.poll(_WAIT_MS) == [(descriptor, select.POLLOUT)]:  # or else SIGPIPE might come
-            os.write(descriptor, lines.encode(stream.encoding, "replace"))
+        return True
+    # Text that failed in the stream's buffer would fail again at exit, and change the status.
+    stream.flush()
+    lines = "\n" * (not _has_ended_line(descriptor)) + text + "\n"
+    poll = select.poll()
+    poll.register(descriptor, select.POLLOUT)
+    if poll.poll(_WAIT_MS) != [(descriptor, select.POLLOUT)]:  # A write might raise SIGPIPE.
+        return False
+    return os.write(descriptor, lines.encode(stream.encoding, "replace")) > 0
+
+
+def write(text: str) -> None:
+    """Writes whole lines, of which the first begins at column 0. It never raises.
+
+    If the program's own sys.stderr fails, it tries the one that the process began with, so that
+    compression is not silent.
+    """
+    for stream in sys.stderr, sys.__stderr__:
+        with contextlib.suppress(Exception):
+            if stream is None or _write_to(stream, text):
+                return
 
 
 _write_once = functools.cache(write)

@@ -54,6 +54,11 @@ def test_in_a_file_only_an_unfinished_line_is_ended(tmp_path, before):
     assert (tmp_path / "log").read_bytes().decode().split("\n") == expected
 
 
+def test_if_the_programs_log_fails_the_lines_go_to_the_first_stderr():
+    said = python("sys.stderr = open('/dev/full', 'w')", stderr=subprocess.PIPE).stderr
+    assert set(LINES) < set(said.split("\n"))
+
+
 def test_in_a_pipe_each_line_begins_behind_any_bar():
     said = python("sys.stderr.write('10%|#  ')", stderr=subprocess.PIPE).stderr
     assert set(LINES) < set(said.split("\n"))
