@@ -126,7 +126,7 @@ def test_a_host_keeps_room_for_the_offloaded_optimizer_of_zero3(train):
     size = 2 * sum(one.numel() for one in net.parameters())
     offload = json.dumps({"offload_optimizer": {"device": "cpu"}})
     job = functools.partial(train, "zero3", "--steps", 1, hosts="ab", auto=LEAN, emulate=SLOW)
-    prelude = f"from tersum.torch._launcher import memory\nmemory.get = lambda *_: {2 * size}"
+    prelude = f"from tersum.torch._launcher import memory\nmemory.get = lambda *_: {3 * size // 2}"
     assert chosen_in(job(prelude=prelude).output)[1].startswith("delta")
     output = job("--zero", offload, prelude=prelude).output
     assert chosen_in(output)[1] == "none" and "on a host, which has" in output

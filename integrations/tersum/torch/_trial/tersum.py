@@ -122,7 +122,7 @@ class TersumSide:
         ranks, element = self.group.size(), dtype.itemsize
         shard = math.ceil(call_bytes / element / ranks) if self.shape.is_scattered else 0
         step = math.gcd(shard, _LINE // element)
-        unit = COLUMNS * step * ranks
+        unit = step * ranks * (1 if self.shape.is_scattered else COLUMNS)
         units = max(math.ceil(3 * self.count / unit), int(size / element / unit))
         return unit * ((units - 1) | 1 if step * element < _VECTOR else units)
 
