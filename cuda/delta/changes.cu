@@ -57,7 +57,12 @@ __device__ unsigned code_bytes(const WeightPiece& task, unsigned words) {
   return 4 * (words == 0 ? kHashWords : kHashWords + tiles + words);
 }
 
-/// A store of 16 bytes is one write over PCIe.
+/// A hash crosses PCIe in one access of 16 bytes.
+__device__ Hash load_hash(const void* from) {
+  const uint4 words = __ldcs(static_cast<const uint4*>(from));
+  return {std::uint64_t{words.y} << 32 | words.x, std::uint64_t{words.w} << 32 | words.z};
+}
+
 __device__ void store_hash(void* to, std::uint64_t sum, std::uint64_t products) {
   __stcs(static_cast<uint4*>(to),
          uint4{static_cast<unsigned>(sum), static_cast<unsigned>(sum >> 32),
@@ -171,7 +176,7 @@ __device__ void pack_strip(Strip& strip, Coding& coding) {
   const Search search = task.search;
   Hash kept;
   if (search == Search::Hashes && own_lane() < strip.tiles)
-    kept = task.hashes[strip.first_tile + own_lane()];
+    kept = load_hash(task.hashes + strip.first_tile + own_lane());
   Entry own{};
   for (unsigned t = 0; t < strip.tiles; ++t) {
     const unsigned at = strip.at(t), length = strip.length(t), tile = strip.first_tile + t;
@@ -250,7 +255,7 @@ __device__ bool apply(const Strip& strip, unsigned t, Entry entry, Coding& codin
 __device__ Verdict verdict_of(const WeightPiece& task, const PieceTally& total) {
   if (total.faults != 0 || code_bytes(task, total.words) != task.message_bytes)
     return Verdict::Malformed;
-  const Hash sent = *reinterpret_cast<const Hash*>(task.message);
+  const Hash sent = load_hash(task.message);
   return sent.sum == total.sum && sent.products == total.products ? Verdict::Right : Verdict::Wrong;
 }
 

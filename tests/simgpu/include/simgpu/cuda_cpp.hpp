@@ -156,15 +156,23 @@ template <class T>
 SIMGPU_INLINE T __ldcg(const T* from) {
   return *simgpu::aligned(from);
 }
+/// The ledger must see 16 bytes as one access, which g++ would split or repeat.
+using SimgpuVector = unsigned __attribute__((vector_size(16), may_alias));
 template <class T>
 SIMGPU_INLINE T __ldcs(const T* from) {
-  return *simgpu::aligned(from);
+  if constexpr (sizeof(T) == 16) {
+    const SimgpuVector whole =
+        *reinterpret_cast<const volatile SimgpuVector*>(simgpu::aligned(from));
+    return __builtin_bit_cast(T, whole);
+  } else {
+    return *simgpu::aligned(from);
+  }
 }
 template <class T>
 SIMGPU_INLINE void __stcs(T* to, std::type_identity_t<T> value) {
-  if constexpr (sizeof(T) == 16) {  // The ledger must see one store, which g++ would split.
-    using Whole = unsigned __attribute__((vector_size(16), may_alias));
-    *reinterpret_cast<volatile Whole*>(simgpu::aligned(to)) = __builtin_bit_cast(Whole, value);
+  if constexpr (sizeof(T) == 16) {
+    *reinterpret_cast<volatile SimgpuVector*>(simgpu::aligned(to)) =
+        __builtin_bit_cast(SimgpuVector, value);
   } else {
     *simgpu::aligned(to) = value;
   }
