@@ -51,7 +51,8 @@ def _is_handler(frame: FrameType, caller: FrameType, installed: set[CodeType | N
         return True  # it has deleted its unused arguments
     rest = found.get(code.co_varnames[len(names) + code.co_kwonlyargcount]) if has_rest else ()
     values = [*map(found.get, names), *(rest if isinstance(rest, tuple) else ())]
-    return any(value is caller for value in values)
+    has_number = any(isinstance(value, int) for value in values)  # A profiler gets a frame too.
+    return any(value is caller for value in values) and (has_number or code in installed)
 
 
 def _below_handler(stack: list[FrameType]) -> list[FrameType] | None:
