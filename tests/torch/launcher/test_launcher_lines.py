@@ -96,6 +96,7 @@ def test_a_model_whose_gradients_stay_with_the_backend_is_announced():
         "gradients: uncompressed, through NCCL",
         "weights: only their changes, lossless; their last values take 3.0 kB on each host",
         "the trial agreed with NCCL, and Tersum took 80 % of its time (measured with 1.00 MB)",
+        "it expects 9600 s for a step's exchange, against 12000 s, and a host to send 1.6 kB",
         "a note",
         "the results are bitwise identical to those without TERSUM_AUTO. Unset it to turn "
         "Tersum off",

@@ -230,8 +230,11 @@ def step_bytes(facts: Facts, choices: Choices, traffic: Mapping[str, float]) -> 
     gradients, dense = facts.gradients, (facts.hosts - 1) / facts.hosts
     small = gradients.small_elements / max(1, gradients.elements)
     each = small * traffic.get(NONE, dense) + (1 - small) * traffic.get(choices.compressor, dense)
+    each *= gradients.trained_fraction
+    if choices.compressor == BACKEND:
+        each = gradients.hook_factor * traffic.get(REDUCE, dense)
     each *= facts.passes if choices.accumulation == NONE else 1
-    sent = each * gradients.trained_fraction * facts.on_host(facts.gradient_parts)
+    sent = each * facts.on_host(facts.gradient_parts)
     if facts.weights is not None:
         size = _weight_cost(facts, choices, dense, traffic)
         sent += size / facts.weights.size * facts.on_host(facts.weight_parts)

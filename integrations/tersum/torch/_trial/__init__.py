@@ -185,7 +185,7 @@ def run(voters: Voters, group: dist.ProcessGroup, shape: Shape, device: torch.de
     used = _link.busiest(before, between, ours.sent), _link.busiest(between, after, theirs.sent)
     interfaces = tuple(dict.fromkeys(filter(None, used))) if used[0] else ()
     sent = sum(after[one] - before[one] for one in interfaces) or ours.sent + theirs.sent
-    seconds, traffic = {**ours.seconds, **theirs.seconds}, ours.traffic
+    seconds, traffic = {**ours.seconds, **theirs.seconds}, {**ours.traffic, **theirs.traffic}
     dense = traffic.get(NONE, 0) / (8 * shape.dtype.itemsize) or 1  # what is sent for a bit
     bits = {spec: traffic[spec] / dense for spec in theirs.errors}
     measured = seconds, theirs.errors, bits, theirs.ring_seconds, ours.link

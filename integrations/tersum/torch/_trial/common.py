@@ -59,7 +59,7 @@ class Result(NamedTuple):
     backend: str
     interfaces: tuple[str, ...]  # Tersum's and the backend's, as far as the kernel has seen them
     sent: int  # the bytes that this host has sent for the trial
-    traffic: Mapping[str, float] = {}  # what a host sends for each byte, by Tersum's ways
+    traffic: Mapping[str, float] = {}  # what a host sends for each byte, by way
     reports: Mapping[str, Slices | Rounds] = {}  # what the library says it has worked with, by spec
     unused_rdma: tuple[str, ...] = ()  # the backend's interface, and an active port beside it
 

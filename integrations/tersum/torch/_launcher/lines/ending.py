@@ -154,8 +154,11 @@ def note_weights(
     is_trained = plan is not None and plan.chosen.compressor == BACKEND
     groups = groups_of(model) if is_trained else shard_groups(model)
     if is_trained:
-        what = "its" if _counts_gradients(model) else "its weights'"
-        steps.watch(model, optimizer_state.of_model(model), what=what)
+        optimizers = optimizer_state.of_model(model)
+        if plan is not None and _counts_gradients(model):
+            steps.watch(model, optimizers, plan.survey.facts)
+        else:
+            steps.watch(model, optimizers, what="its weights'")
     if not _begin_count(model, gatherer, gatherer.weights, groups, plan):
         return
     _follow(gatherer, plan)

@@ -196,7 +196,7 @@ def _trial_lines(plan: Plan, is_dense: bool) -> list[str]:
     words = f"the trial agreed with {result.backend}, and Tersum took {100 * plan.fraction:.0f} % "
     cost = f"measured with {result.sent / 1e6:.2f} MB" if result.sent else "measured before"
     lines = [f"{words}of its time ({cost})"]
-    if plan.survey.facts.hosts > 1 and plan.chosen.compressor != choices.BACKEND:
+    if plan.survey.facts.hosts > 1:
         size = choices.step_bytes(plan.survey.facts, plan.chosen, result.traffic)
         sent = f"{size / 1e6:.2f} MB" if 1e6 <= size < 1e7 else amount(size)
         lines.append(f"it expects {_exchange_times(plan)}, and a host to send {sent}")
