@@ -88,18 +88,28 @@ def warn(message: str, stacklevel: int = 1) -> None:
         warnings.warn(message, stacklevel=stacklevel + 1)
 
 
-def _deliver(record: logging.LogRecord) -> bool:
-    """Filters Tersum's loggers. Under TERSUM_AUTO it hands a record on itself, without raising."""
-    if not _is_unasked():
-        return True
-    logger = logging.getLogger(record.name)
-    with contextlib.suppress(Exception):
-        if logger.hasHandlers():
-            logger.callHandlers(record)
-        elif record.levelno >= logging.WARNING:
-            write(record.getMessage())
-    return False
+class Log:
+    """Passes messages to one of Tersum's loggers. Under TERSUM_AUTO it never raises."""
 
+    def __init__(self, name: str = "tersum.torch") -> None:
+        """Takes the name of the logger."""
+        self._logger = logging.getLogger(name)
 
-logging.getLogger("tersum").addFilter(_deliver)
-logging.getLogger("tersum.torch").addFilter(_deliver)
+    def _log(self, level: int, message: str, values: tuple[Any, ...]) -> None:
+        """Logs a message. Without a handler, logging would write into the buffer of sys.stderr."""
+        if not _is_unasked():
+            self._logger.log(level, message, *values, stacklevel=3)
+            return
+        with contextlib.suppress(Exception):
+            if self._logger.hasHandlers():
+                self._logger.log(level, message, *values, stacklevel=3)
+            elif self._logger.isEnabledFor(level):
+                write(message % values if values else message)
+
+    def warning(self, message: str, *values: Any) -> None:
+        """Does what Logger.warning() does."""
+        self._log(logging.WARNING, message, values)
+
+    def error(self, message: str, *values: Any) -> None:
+        """Does what Logger.error() does."""
+        self._log(logging.ERROR, message, values)

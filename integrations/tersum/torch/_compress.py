@@ -8,7 +8,6 @@ model.
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import weakref
 from collections.abc import Mapping
@@ -19,6 +18,7 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
 from .. import _unused
+from .._output import Log
 from . import _agreement, _muon_warning
 from ._agreement import Setting
 from ._elastic import order
@@ -333,7 +333,7 @@ def compress(
     # The launcher prints this warning among its own lines.
     if is_first and not _agreement.is_called_by_launcher():
         if warning := _muon_warning.once(model, optimizers, choice):
-            logging.getLogger("tersum.torch").warning("tersum: %s", warning)
+            Log().warning("tersum: %s", warning)
     return reducer
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import ctypes
 import functools
 import json
-import logging
 import os
 import sys
 import weakref
@@ -22,6 +21,7 @@ from torch import Tensor
 from .. import _beside, _patches, _torch_private
 from .._communicator import Communicator
 from .._library import call
+from .._output import Log
 from .._tensors import array_of, as_real, store
 from .._work import Work
 from . import _interruptions, _timeouts
@@ -287,7 +287,7 @@ def _watch_for_other_library() -> None:
             _torch_private.all_groups()
         ):
             _before_nccl.clear()
-            logging.getLogger("tersum.torch").warning(
+            Log().warning(
                 "tersum: an NCCL process group was created after Tersum has set a model up. Its "
                 "kernels may deadlock with Tersum's within a host: create all NCCL groups first"
             )

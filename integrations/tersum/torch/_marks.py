@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import logging
 import os
 import time
 import weakref
@@ -19,6 +18,7 @@ from typing import Any
 import torch.distributed as dist
 
 from .. import _torch_private
+from .._output import Log
 
 _KEY = "tersum/mark/{}"
 _ATTEMPT, _STARTED = "tersum/attempt", "tersum/started/{}/{}"
@@ -169,7 +169,5 @@ def require_launcher(group: dist.ProcessGroup) -> None:
             raise dist.DistBackendError(f"{doubt}: {remedy()}")
         if waited > grace and not has_warned:
             has_warned = True
-            logging.getLogger("tersum.torch").warning(
-                "tersum: %s. Unless that is a late start, %s", doubt, remedy()
-            )
+            Log().warning("tersum: %s. Unless that is a late start, %s", doubt, remedy())
         time.sleep(min(0.01 + waited / 4, 0.5))

@@ -20,7 +20,7 @@ DEFAULT = signal.SIG_DFL
 output = runpy.run_path({!r})
 output["write"]("tersum: a line")
 output["warn"]("tersum: a warning")
-logging.getLogger("tersum.torch").warning("tersum: a record")
+output["Log"]().warning("tersum: a %s", "record")
 """
 LINES = "tersum: a line", "tersum: a warning", "tersum: a record"
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Optional
@@ -11,6 +10,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from ..._output import Log
 from .. import _agreement, _compress, _groups, _interruptions, _sync
 from .._gradients import boundary
 from .._gradients.forward import Hook, weakly
@@ -33,7 +33,7 @@ FORMAT = 2  # the version of Attachment.save()'s result; version 1 always had th
 State = dict[str, Any]
 Attach = Callable[[Any, Sequence[Any], Options], Optional["Attachment"]]
 
-log = logging.getLogger("tersum.torch")
+log = Log()
 observers: list[Callable[[Attachment], None]] = []  # each is called with every new Attachment
 _attachments: weakref.WeakKeyDictionary[Any, weakref.ref[Attachment]] = weakref.WeakKeyDictionary()
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import logging
 import os
 from collections.abc import Mapping
 
+from ..._output import Log
 from .._gradients.rules import Choice
 from .._rendezvous import problem_with_settings
 
@@ -34,7 +34,7 @@ def _others_would_wait() -> bool:
 @functools.cache
 def _announce(problem: str) -> None:
     """Logs, once, an error that is raised only later."""
-    logging.getLogger("tersum.torch").error("tersum: the job will end, because %s", problem)
+    Log().error("tersum: the job will end, because %s", problem)
 
 
 def _check_variables(switches: list[str], problem: str) -> str:

@@ -7,7 +7,6 @@ rest needs ranks that may never come. Such a checkpoint is saved without residua
 from __future__ import annotations
 
 import datetime
-import logging
 import time
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -16,6 +15,7 @@ import torch.distributed as dist
 from torch.nn import Module
 
 from ... import _torch_private
+from ..._output import Log
 from .. import _interruptions
 from . import state as _state
 from .scales import Scales
@@ -28,7 +28,7 @@ SIGNAL = (
     "handler, and save between steps"
 )
 
-log = logging.getLogger("tersum.torch")
+log = Log()
 
 
 class Boundary:

@@ -7,7 +7,6 @@ the gradients that it takes. The plan may change between steps without loss of r
 from __future__ import annotations
 
 import functools
-import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -22,7 +21,7 @@ from ..._exchange import checkpoint as _checkpoint
 from ..._exchange.kept import KeptExchange, Options, Planned
 from ..._exchange.sizes import Slices
 from ..._library import WaitingGradient
-from ..._output import warn
+from ..._output import Log, warn
 from ..._tensors import ELEMENT_TYPES, array_of
 from .._budget import USUAL, Budget
 from .._errors import translated
@@ -69,7 +68,7 @@ def residuals_in(saved: Tensor) -> dict[str, Tensor]:
 @functools.cache  # a sharded model has many exchanges
 def _warn_of_dropped_residuals() -> None:
     """Logs once per process that a stateless compressor ignores loaded residuals."""
-    logging.getLogger("tersum.torch").warning(
+    Log().warning(
         "tersum: this compressor keeps no residuals, so the run resumes without those of the "
         "checkpoint. They hold what compression had left out of the last steps' gradients"
     )

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import enum
-import logging
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, ClassVar
@@ -20,12 +19,13 @@ from torch import Tensor
 from torch.nn import Module, Parameter
 
 from ... import _beside, _devices, _torch_private
+from ..._output import Log
 from .average import Arrival, Part
 from .boundary import gives_up
 from .buckets import Loans, strides_in_bucket, view_in_bucket
 from .forward import Hook, Order, hookable_modules
 
-log = logging.getLogger("tersum.torch")
+log = Log()
 
 Update = Callable[[list[Tensor]], None]  # applies an optimizer's step to some of its parameters
 

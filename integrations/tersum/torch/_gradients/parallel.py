@@ -9,7 +9,6 @@ in the same way.
 from __future__ import annotations
 
 import functools
-import logging
 import math
 import os
 import re
@@ -21,6 +20,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from ... import _beside
+from ..._output import Log
 from .. import _groups
 from .._counters import Hosts
 from .._private_parameters import layout_under_ddp, root_of, unflattened_dimensions
@@ -233,7 +233,7 @@ def keeping_replicas_equal(
 def warn_of_residuals(reason: str) -> None:
     """Warns on rank 0, once per `reason`, that error feedback may let replicas drift apart."""
     if dist.get_rank() == 0:
-        logging.getLogger("tersum.torch").warning(
+        Log().warning(
             "tersum: %s. With error feedback, replicas of a parameter in different data-parallel "
             'groups can then drift apart: use "preset:lean", which keeps them equal',
             reason,

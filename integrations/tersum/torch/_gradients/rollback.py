@@ -11,7 +11,6 @@ A rank that has loaded nothing knows the outcome, and does not wait for it.
 from __future__ import annotations
 
 import functools
-import logging
 import numbers
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -21,6 +20,7 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from ... import _torch_private
+from ..._output import Log
 from .. import _groups, _replicas
 from .._wrappers import parameters_of, unwrap_optimizer
 from .forward import Hook, hookable_modules, weakly
@@ -155,7 +155,7 @@ class Rollback:
 def warn_of_rollback(rank: int) -> None:
     """Logs once, if `rank` is 0, that reloading model and optimizer has dropped the residuals."""
     if rank == 0:
-        logging.getLogger("tersum.torch").warning(
+        Log().warning(
             "tersum: model and optimizer were loaded without residuals, so error feedback restarts "
             "from zero. To restore them, also load Tersum's state: see docs/guide/checkpoints.md"
         )

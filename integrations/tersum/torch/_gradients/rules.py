@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import difflib
 import functools
-import logging
 import os
 import re
 import weakref
@@ -18,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from ... import _unused
 from ..._library import Error, InvalidArgument
 from ..._names import without_wrappers
+from ..._output import Log
 from .._compressed import compressed_bytes
 from .._errors import translated
 from .._private_fsdp import sharded_units
@@ -245,7 +245,7 @@ def report_unmatched(model: Any, choice: Choice, names: Mapping[str, Sequence[st
             _settled.add(rule)
         if not (rule in in_parent or rule.matches(known) or _matches_a_module(rule, model)):
             near = difflib.get_close_matches(rule.glob, known, 1, cutoff=0.4)
-            logging.getLogger("tersum.torch").warning(
+            Log().warning(
                 "tersum: the compressor rule '%s=%s' matches no parameter of %s%s",
                 *rule,
                 type(getattr(model, "module", model)).__name__,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 import weakref
 from typing import Any
@@ -13,10 +12,11 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
 from ... import _patches
+from ..._output import Log
 from ..._private_names import OLDEST_FOR_ALL, require_release
 from .._wrappers import is_deepspeed, left_off
 
-_log = logging.getLogger("tersum.torch")
+_log = Log()
 
 
 class _IdleReducer:

@@ -5,12 +5,12 @@ These frameworks know it even where they do not tell FSDP. It uses their private
 
 from __future__ import annotations
 
-import logging
 import sys
 import threading
 import traceback
 from typing import Any
 
+from ...._output import Log
 from . import LOCAL
 
 _LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
@@ -87,7 +87,7 @@ def framework_accumulates(model: Any) -> bool:
 
 def explain(how: str) -> None:
     """Logs that the program accumulates gradients without a sign, and `how` it can give one."""
-    logging.getLogger("tersum.torch").warning(
+    Log().warning(
         'tersum: accumulation="%s" saves nothing yet, because the training loop does not say which '
         "micro-batch is the last of a step. So each one crosses the link. %s",
         LOCAL,

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import collections
 import itertools
-import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -19,6 +18,7 @@ from torch import Tensor
 
 from .... import _devices
 from ...._library import Error
+from ...._output import Log
 from ... import _groups
 from ..._budget import USUAL, Budget
 from ..._counters import Counters, Hosts, amount
@@ -29,7 +29,7 @@ from ..window import Window, busy_bytes
 from . import LOCAL, LOCAL_ON_GPU
 from .share import Share
 
-log = logging.getLogger("tersum.torch")
+log = Log()
 
 
 class Limits(NamedTuple):
