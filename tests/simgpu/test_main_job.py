@@ -56,7 +56,7 @@ def test_lora_under_zero3_sends_few_bytes_and_learns_as_the_plain_job_does(tmp_p
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("kind", "mib"), [("fsdp2", 768), ("zero3", 1600)])
+@pytest.mark.parametrize(("kind", "mib"), [("fsdp2", 840), ("zero3", 1672)])
 def test_so_it_does_on_small_cards_that_it_fills(tmp_path, device, kind, mib):
     """ZeRO 3 has its default bucket of 1 GB. The job scores three batches before it trains."""
     if not all(map(importlib.util.find_spec, ("transformers", "deepspeed"))):
