@@ -2,6 +2,7 @@
 
 #include <poll.h>
 #include <pthread.h>
+#include <fcntl.h>
 #include <sys/eventfd.h>
 #include <unistd.h>
 
@@ -48,7 +49,7 @@ Engine::Engine(const EngineOptions& options, std::unique_ptr<boost::asio::io_con
   const int wake = ::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
   if (wake < 0) throw Error(Code::System, std::string("eventfd: ") + std::strerror(errno));
   wake_descriptor_.assign(wake);
-  transport_descriptor_.assign(::dup(transport_->descriptor()));
+  transport_descriptor_.assign(::fcntl(transport_->descriptor(), F_DUPFD_CLOEXEC, 0));
   thread_ = std::thread([this] { loop(); });
 }
 
