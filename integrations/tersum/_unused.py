@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import atexit
 import functools
+import logging
 import os
 import sys
 from typing import Any
 
-from ._output import Log
-
-_log = Log("tersum")
+_log = logging.getLogger("tersum")
 _settled: set[str] = set()  # the variables that were used, or have been warned about
 _hooks: list[Any] = []
 
