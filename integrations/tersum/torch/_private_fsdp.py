@@ -468,8 +468,8 @@ def trainable_sharded_elements(modules: Iterable[Any]) -> int:
     It is quick enough for every forward pass. Modules that share a group count it once.
     """
     units = {id(unit): unit for module in modules for unit in _groups_of(module)}
-    parameters = (one.sharded_param for unit in units.values() for one in unit.fsdp_params)
-    return sum(one.numel() for one in parameters if one.requires_grad)
+    parameters = (one for unit in units.values() for one in unit.fsdp_params)
+    return sum(one.sharded_param.numel() for one in parameters if one.sharded_param.requires_grad)
 
 
 def root_of_unit(unit: Any) -> Any:
