@@ -11,12 +11,6 @@ BOUNDS = {
     "lossless": {"weights": 0.03, "scale": 0.06, "loss": 0.01, "norm": 0.03},
     "lean": {"weights": 0.25, "scale": 0.06, "loss": 0.02, "norm": 0.15},
 }
-# The waits for the GPU that Tersum is known to add, by their file and their line of code.
-KNOWN_WAITS = {
-    ("_weights/ahead.py", "_devices.current_stream(sent.device).synchronize()"): (
-        "delta checks on the CPU that a shard has not changed since its early all-gather"
-    ),
-}
 
 
 @dataclasses.dataclass
@@ -29,7 +23,7 @@ class Stage:
     losses: list = dataclasses.field(default_factory=list)
     norms: list = dataclasses.field(default_factory=list)  # of the gradients
     facts: list = dataclasses.field(default_factory=list)  # Tersum must change none of these.
-    waits: set = dataclasses.field(default_factory=set)  # in the form of KNOWN_WAITS' keys
+    waits: set = dataclasses.field(default_factory=set)  # for the GPU: a file and a line of code
 
 
 class Verdict(NamedTuple):
@@ -37,7 +31,6 @@ class Verdict(NamedTuple):
 
     worst: dict  # the largest difference of any stage, for each key of the bounds
     faults: list
-    known_waits: set
 
 
 def _relative_difference(ours, plain):
@@ -71,8 +64,8 @@ def _are_replicas(ranks):
 def compare(ours, plain, bounds):
     """Returns the Verdict on a run. Each run is a list of stages, with a Stage for each rank."""
     if not plain or [ranks[0].name for ranks in ours] != [ranks[0].name for ranks in plain]:
-        return Verdict({}, ["it has not recorded the stages of the plain run"], set())
-    worst, faults, known_waits = dict.fromkeys(bounds, 0.0), [], set()
+        return Verdict({}, ["it has not recorded the stages of the plain run"])
+    worst, faults = dict.fromkeys(bounds, 0.0), []
     for our_ranks, plain_ranks in zip(ours, plain):
         name, pairs = plain_ranks[0].name, list(zip(our_ranks, plain_ranks))
         if not all(numpy.array_equal(a.start, b.start) for a, b in pairs):
@@ -88,10 +81,9 @@ def compare(ours, plain, bounds):
             f"{name}: {a.facts} in place of {b.facts}" for a, b in pairs if a.facts != b.facts
         ]
         added = {wait for a, b in pairs for wait in a.waits - b.waits}
-        known_waits |= added & KNOWN_WAITS.keys()
-        for file, code in sorted(added - KNOWN_WAITS.keys()):
+        for file, code in sorted(added):
             faults.append(f"{name}: a new wait for the GPU in {file}: {code}")
-    return Verdict(worst, faults, known_waits)
+    return Verdict(worst, faults)
 
 
 def takeover_faults(log, models, compressor):

@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 
 from cases import CASES
-from comparison import BOUNDS, KNOWN_WAITS, compare, takeover_faults
+from comparison import BOUNDS, compare, takeover_faults
 from loops import ON_GPU
 
 HERE = Path(__file__).resolve().parent
@@ -106,8 +106,6 @@ def check(name, options, environment):
             verdict = compare(ours, plain, BOUNDS[way])
             figures = ", ".join(f"{key} {value:.2g}" for key, value in verdict.worst.items())
             lines.append(f"{way}: {figures}")
-            for wait in sorted(verdict.known_waits):
-                lines.append(f"{way}: a known wait for the GPU in {wait[0]}: {KNOWN_WAITS[wait]}")
             found = verdict.faults + takeover_faults(log, CASES[name].models, compressor)
             faults += [f"{way}: {fault}" for fault in found]
     except JobFailed as error:

@@ -4,8 +4,7 @@ import dataclasses
 
 import numpy
 import pytest
-from comparison import BOUNDS, KNOWN_WAITS, Stage, compare, takeover_faults
-from places import ROOT
+from comparison import BOUNDS, Stage, compare, takeover_faults
 
 START, MOVEMENT, NOISE = numpy.random.default_rng(0).normal(size=(3, 10_000))
 PLAIN = Stage("trained", START, START + MOVEMENT, losses=[7.0, 6.0], norms=[2.0], facts=[1024])
@@ -46,14 +45,6 @@ def test_replicas_must_stay_identical():
     other = dataclasses.replace(PLAIN, end=PLAIN.end + 1e-7)
     verdict = compare([(PLAIN, other)], [(PLAIN, PLAIN)], BOUNDS["lean"])
     assert verdict.faults == ["trained: the replicas differ"]
-
-
-@pytest.mark.parametrize("wait", KNOWN_WAITS)
-def test_a_known_wait_is_reported_and_still_exists(wait):
-    verdict = verdict_on("lossless", waits={wait})
-    assert verdict.known_waits == {wait} and not verdict.faults
-    file, code = wait
-    assert code in (ROOT / "integrations/tersum/torch" / file).read_text()
 
 
 def test_each_model_must_be_taken_over_with_the_compressor():

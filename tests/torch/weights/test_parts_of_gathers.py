@@ -9,7 +9,7 @@ import torch
 from tersum.torch._budget import USUAL, Budget, budget_of, budgets
 from tersum.torch._private_parameters import ShardedParameter
 from tersum.torch._takeover import Takeover
-from tersum.torch._weights import VARIABLE, ahead, delta_spec_of, spec_of, untrained
+from tersum.torch._weights import VARIABLE, delta_spec_of, spec_of, untrained
 from tersum.torch._weights.delta import place_of
 from tersum.torch._weights.digest import digest_of
 from tersum.torch._weights.packed import is_packed, look_like_codes
@@ -49,8 +49,8 @@ def test_a_share_is_pinned_unless_the_spec_asks_for_the_gpu():
 def test_a_budget_belongs_to_one_model_and_only_a_gpu_has_a_window():
     small, other = nn.Identity(), nn.Identity()
     budgets[small] = Budget(1, 2, 3, 4)
-    assert budget_of(small, CPU) == budget_of(small, GPU) == (1, 2, 3, 4)
-    assert budget_of(other, GPU) == (256 << 20, 200 << 20, 0, 0)
+    assert budget_of(small, CPU) == budget_of(small, GPU) == (1, 2, 3, 4, 1)
+    assert budget_of(other, GPU) == (256 << 20, 200 << 20, 0, 0, 1)
     assert budget_of(other, CPU) == (math.inf, *USUAL[1:])
 
 
@@ -97,12 +97,6 @@ def test_a_hash_does_not_depend_on_the_scratch_and_sees_every_byte():
     assert len({digest_of([one], 8) for one in (values, *changed)}) == 5
     # A plain weighted sum would lose the top bits of two words.
     assert digest_of([torch.tensor([0.0, 0.0]).double()]) != digest_of([-torch.zeros(2).double()])
-
-
-def test_the_batches_of_a_comparison_have_all_bytes_in_order_and_fit_the_scratch():
-    tensors = torch.arange(16, dtype=torch.uint8).split([3, 0, 1, 9, 3])
-    batches = [torch.cat(batch).tolist() for batch in ahead._batches(tensors, 4)]
-    assert batches == torch.arange(16).view(4, 4).tolist()
 
 
 def test_a_takeover_restores_the_first_values_after_its_callbacks_and_keeps_nothing_alive():
