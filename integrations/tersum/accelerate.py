@@ -14,7 +14,8 @@ from typing import Any
 
 from torch.nn.parallel import DistributedDataParallel
 
-from .torch._attach import Attachment, Options, checkpoints, log
+from ._output import Log
+from .torch._attach import Attachment, Options, Policy, checkpoints
 from .torch._attach.parts import Parts
 
 __all__ = ["attach"]
@@ -68,7 +69,9 @@ def keep_in_checkpoints(accelerator: Any, find: Callable[[Any], Iterable[Attachm
 
     def numbered() -> Iterable[tuple[int, Attachment]]:
         """Enumerates the attachments whose model is alive and does not use DeepSpeed."""
-        return enumerate(one for one in find(reference()) if one.model() and not one.is_deepspeed)
+        return enumerate(
+            one for one in find(reference()) if one.model() and not one.is_saved_by_engine
+        )
 
     def save(models: Any, weights: Any, folder: str) -> None:
         """Writes this rank's state of each attachment into `folder`, if it has any to save."""
@@ -126,10 +129,10 @@ def attach(
     """
     options = Options.of(compressor, rules, sync, overlap, weights, accumulation=accumulation)
     if accelerator.num_processes == 1:
-        log.warning("tersum: the world size is 1, so there is nothing to compress")
+        Log().warning("tersum: the world size is 1, so there is nothing to compress")
         return _Alone()
     optimizers = optimizer if isinstance(optimizer, (list, tuple)) else [optimizer]
-    parts = Parts(model, optimizers, options)
+    parts = Parts(model, optimizers, Policy(options))
     if accelerator not in _attached:
         _attached[accelerator] = {}
         keep_in_checkpoints(accelerator, _attachments_of)

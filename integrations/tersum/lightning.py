@@ -16,10 +16,11 @@ from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
 from lightning.pytorch import Callback
 from lightning.pytorch.strategies import DDPStrategy
 
-from .torch._attach import Attachment, Options, attach, checkpoints, optimizers_of
-from .torch._attach.first_pass import start_in_backward
+from .torch._attach import Attachment, Options, Policy, attach, checkpoints
+from .torch._attach.kinds.ddp import start_in_backward
 from .torch._attach.lightning import KEY, Events
-from .torch._attach.others import Watcher
+from .torch._attach.optimizer_state import optimizers_of
+from .torch._attach.parts import Watcher
 from .torch._gradients.forward import Hook
 from .torch._gradients.tap import trained_parameters
 
@@ -149,7 +150,7 @@ class TersumFabricStrategy(FabricDDPStrategy):
         """
         model = super().setup_module(module)
         self._models.append(model)
-        self._watcher = self._watcher or Watcher("")
+        self._watcher = self._watcher or Watcher(Policy(self._options))
         trained_parameters(model)
         model.register_forward_pre_hook(Hook(torch.compiler.disable(self._before_forward)))
         return model

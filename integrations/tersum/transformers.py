@@ -14,7 +14,8 @@ from typing import Any
 import torch.distributed as dist
 from transformers import Trainer, TrainerCallback
 
-from .torch._attach import Attach, Options, attach, checkpoints, log
+from ._output import Log
+from .torch._attach import Options, Policy, checkpoints
 from .torch._attach.parts import Parts
 from .torch._wrappers import refuse_tensor_parallelism_alone, wrapped_in
 
@@ -126,12 +127,16 @@ class TersumCallback(TrainerCallback):
         tersum.torch.overlap() on. `sync` is a method of tersum.torch.sync() to use instead, and
         raises ValueError together with any of them.
         """
-        self._options = Options.of(
-            compressor, rules, sync, overlap, weights, accumulation=accumulation
-        )
+        options = Options.of(compressor, rules, sync, overlap, weights, accumulation=accumulation)
+        self._policy = Policy(options)  # The launcher replaces it with its own.
         self._parts: Parts | None = None
         self._folder = ""
-        self.attach: Attach = attach  # the launcher replaces it with its own
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Restores a pickled callback. Up to version 1.5.0 it had options in place of a policy."""
+        vars(self).update(state)
+        if "_options" in state:
+            self._policy = Policy(state["_options"])
 
     def statistics(self) -> dict[str, int]:
         """Returns this rank's counters of steps and bytes, such as sent_bytes and dense_bytes.
@@ -152,23 +157,23 @@ class TersumCallback(TrainerCallback):
         the gradient norms that it does not log.
         """
         if not dist.is_initialized() or dist.get_world_size() == 1:
-            log.warning("tersum: the world size is 1, so there is nothing to compress")
+            Log().warning("tersum: the world size is 1, so there is nothing to compress")
             return
         try:
             training = _locals_of_training()
         except RuntimeError:
-            if not self._options.may_leave_alone:
+            if not self._policy.may_leave_alone:
                 raise
             return  # The launcher finds the model as in a training loop of the program's own.
         trainer, resumed = training["self"], training["resume_from_checkpoint"]
-        if not (wrapped_in(trainer.model_wrapped) or self._options.may_leave_alone):
+        if not (wrapped_in(trainer.model_wrapped) or self._policy.may_leave_alone):
             _refuse_unwrapped(trainer)
         self._folder = trainer._get_output_dir(training.get("trial"))
-        self._parts = Parts(trainer.model_wrapped, [trainer.optimizer], self._options, self.attach)
+        self._parts = Parts(trainer.model_wrapped, [trainer.optimizer], self._policy)
         for index, attachment in enumerate(self._parts.attachments):
-            if self._options.overlap and attachment.is_ddp and not args.max_grad_norm:
+            if self._policy.options.overlap and attachment.is_replicated and not args.max_grad_norm:
                 _skip_unlogged_norms(trainer)
-            if resumed and attachment.is_deepspeed:
+            if resumed and attachment.is_saved_by_engine:
                 attachment.catch_up(resumed)
             elif resumed:
                 if states := checkpoints.read_files(attachment, resumed, index):
@@ -184,7 +189,7 @@ class TersumCallback(TrainerCallback):
         """
         folder = f"{self._folder}/checkpoint-{state.global_step}"
         for index, attachment in enumerate(self._parts.attachments if self._parts else ()):
-            if not (attachment.is_deepspeed or args.save_only_model):
+            if not (attachment.is_saved_by_engine or args.save_only_model):
                 checkpoints.save_file(attachment, folder, index, state.global_step)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:

@@ -13,14 +13,17 @@ from memory_rank import Setup, measure
 from rank_processes import preload
 from tersum._exchange.sizes import Load, sizes_of
 from tersum.torch import _groups
+from tersum.torch._attach import sizes
+from tersum.torch._attach.driver.survey import Survey, model_sizes
+from tersum.torch._attach.estimates import memory
+from tersum.torch._attach.estimates.choices import Choices, Facts
+from tersum.torch._attach.estimates.plans import Plan
+from tersum.torch._attach.kinds import kind_of
+from tersum.torch._attach.lines import report
 from tersum.torch._counters import Counters, Hosts
 from tersum.torch._gradients.exchange import Declared, Exchange
 from tersum.torch._gradients.pieces import Piece, PieceSums
 from tersum.torch._gradients.rules import Choice
-from tersum.torch._launcher import memory, sizes
-from tersum.torch._launcher.choices import Choices, Facts
-from tersum.torch._launcher.lines import report
-from tersum.torch._launcher.survey import Survey, voting_groups
 from tersum.torch._votes import Voters
 from tersum.torch._weights.delta import Deltas
 from torch import nn
@@ -63,7 +66,7 @@ def facts_of(gradients, weights, hosts, gpus):
 def measured_and_estimated(rank, setup, hosts):
     """Returns the bytes in the library and in PyTorch's allocator, and the bound of their sum."""
     model, library, tensors = measure(rank, setup)
-    found = sizes.of(model, is_trained=True)
+    found = model_sizes(model)
     facts = facts_of(found.gradients, found.weights, hosts, rank.size // hosts)
     return library, tensors, memory.gpu_bytes(facts, Choices(*setup[1:4]))
 
@@ -183,8 +186,10 @@ def announced_and_taken(rank, ways):
     chosen, kept, announced, expected = Choices(LEAN, "delta:share=gpu", "none"), [], 0, 0
     for way in ways:
         model = with_meshes(way, rank.device)
-        survey = Survey(Voters(voting_groups(model), rank.device), model, sizes.of(model, True))
-        for line in report._weights_line(report.Plan(survey, chosen)):
+        survey = Survey(
+            Voters(kind_of(model).voting_groups(), rank.device), model, model_sizes(model)
+        )
+        for line in report._weights_line(Plan(survey.findings(), chosen)):
             announced += 1e6 * float(re.search(r"take (\S+) MB on the GPUs of each host", line)[1])
         expected += memory.shares_on_gpu(survey.facts, chosen)
         kept.append(model)
@@ -241,7 +246,7 @@ def measured_with_the_least_budget(rank, setup):
     facts = facts_of(sizes.GradientSizes(0, 0, True, True), None, 2, 2)
     *_, budget = memory._budgets(facts)
     model, library, tensors = measure(rank, setup, budget)
-    found, chosen = sizes.of(model, is_trained=True), Choices(*setup[1:4])
+    found, chosen = model_sizes(model), Choices(*setup[1:4])
     facts = facts._replace(gradients=found.gradients, weights=found.weights)
     of_library = memory._library_bytes(facts, chosen, budget)
     return library, tensors, of_library, memory._buffer_bytes(facts, chosen, budget) - of_library

@@ -19,10 +19,10 @@ from torch.nn.parallel import DistributedDataParallel
 from .. import __version__, _devices
 from ..compare.text import Model, batch_of, read_text
 from ..torch import _groups, _link, _trial, compress, overlap, statistics
+from ..torch._attach.estimates import choices
+from ..torch._attach.estimates.choices import NONE, PLAIN, Choices, Facts
+from ..torch._attach.sizes import GradientSizes
 from ..torch._counters import _own_host
-from ..torch._launcher import choices
-from ..torch._launcher.choices import NONE, PLAIN, Choices, Facts
-from ..torch._launcher.sizes import GradientSizes
 from ..torch._replicas import digest
 from ..torch._votes import Objection, Voters
 from ..torch._weights import DELTA, DELTA_ON_GPU

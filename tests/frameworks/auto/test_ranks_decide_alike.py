@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from engines import deepspeed, engine_of
 from linked_hosts import link_bytes, run_on_hosts
-from tersum.torch._launcher import sizes
+from tersum.torch._attach.kinds import kind_of
 from torch.distributed import fsdp
 from transformers import GPT2Config, GPT2LMHeadModel
 from transformers.models.gpt2.modeling_gpt2 import GPT2Block
@@ -132,7 +132,7 @@ def test_a_model_that_only_generates_gets_delta(kind):
 def sizes_inside_a_summon(rank):
     model = wrapped("fsdp1")
     with fsdp.FullyShardedDataParallel.summon_full_params(model, recurse=False):
-        return sizes.weights_of(model).size
+        return kind_of(model).weights().size
 
 
 def test_a_root_that_shows_its_whole_weights_counts_them_once():

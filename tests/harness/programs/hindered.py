@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from small_gpt import write_result
-from tersum.torch._launcher.residuals import transfer
+from tersum.torch._attach.residuals import transfer
 
 folder, how = Path(sys.argv[1]), sys.argv[2]
 transfer._SILENCE = 1.0 if how == "stopped" else 3.0

@@ -47,7 +47,7 @@ elif is_zero:
 if job.is_patient:
     os.environ["TERSUM_JOIN_TIMEOUT_MS"] = "600000"
     importlib.import_module("tersum.torch._interruptions").PATIENCE = 60
-    collector = importlib.import_module("tersum.torch._launcher.residuals.collector")
+    collector = importlib.import_module("tersum.torch._attach.residuals.collector")
     collector._SIGNAL_EXIT_TIMEOUT, collector._EXIT_TIMEOUT = 60, 600
 parts = {"optimizer": optimizer}
 if job.entry == "direct":

@@ -1,7 +1,7 @@
 """An adapter's arguments go before the environment."""
 
 import pytest
-from tersum.torch._attach.options import Options
+from tersum.torch._attach.policy import Options
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 import pytest
 import torch
 from tersum.torch._attach import attach, attachment_of
-from tersum.torch._attach.options import Options
+from tersum.torch._attach.policy import Options
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 

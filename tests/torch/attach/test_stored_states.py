@@ -7,7 +7,8 @@ import pytest
 import torch
 from places import STORED
 from rank_processes import run_ranks
-from tersum.torch._attach import FORMAT, Options, attach, checkpoints
+from tersum.torch._attach import Options, attach, checkpoints
+from tersum.torch._attach.attachment import FORMAT
 
 FOLDER = STORED / "launcher"
 METHODS = {"compress": {"compressor": "topk:ratio=0.1+ef"}, "sync": {"sync": "diloco:steps=2"}}

@@ -11,9 +11,13 @@ import tersum.torch as tt
 import torch
 import torch.distributed as dist
 from rank_processes import run_ranks
-from tersum.torch import _attach
-from tersum.torch._attach import Options, attach, attachment_of, first_pass, others, support
-from tersum.torch._attach.parts import Parts
+from tersum.torch._attach import Options, Policy, attach, attachment_of, driver, first_pass, policy
+from tersum.torch._attach.kinds import is_first_rank, kind_of
+from tersum.torch._attach.kinds.ddp import start_in_backward
+from tersum.torch._attach.optimizer_state import optimizers_of
+from tersum.torch._attach.parts import Parts, Watcher
+from tersum.torch._attach.records import name_of, record_of
+from tersum.torch._attach.states import Event
 from tersum.torch._weights.untrained import gatherer_of
 from torch import nn
 from torch.distributed import init_device_mesh
@@ -45,7 +49,7 @@ def loss_of(model, value=1.0):
 def test_the_options_keep_each_argument_and_ignore_how_they_came_about(monkeypatch):
     options = Options.of("fp16", {"a": "none"}, "", True, "delta", accumulation="local")
     named = {"weights": "delta", "accumulation": "local", "overlap": True, "sync": ""}
-    assert options == Options("fp16", {"a": "none"}, problem="p", may_leave_alone=True, **named)
+    assert options == Options("fp16", {"a": "none"}, problem="p", **named)
     monkeypatch.setenv("TERSUM_COMPRESSOR_RULES", "a=bf16")
     assert str(Options.of("fp16")) == "fp16 and rules"
     monkeypatch.setenv("TERSUM_TORCH_OVERLAP", "maybe")
@@ -58,7 +62,7 @@ def test_the_options_keep_each_argument_and_ignore_how_they_came_about(monkeypat
     for word in "1", " True", "YES", "on", "0", "Off", "false", "no", "":
         monkeypatch.setenv("SWITCH", word)
         assert Options.of(switches=("SWITCH",)).problem == ""
-        assert _attach.options.is_on("SWITCH") == (word in ("1", " True", "YES", "on"))
+        assert policy.is_on("SWITCH") == (word in ("1", " True", "YES", "on"))
     monkeypatch.setenv("SWITCH", "2")
     with pytest.raises(ValueError, match="SWITCH=2 is not a boolean"):
         Options.of(switches=("SWITCH",))
@@ -85,17 +89,17 @@ def test_a_problem_waits_for_the_ranks_that_nothing_would_end(monkeypatch, varia
 
 
 def train_parts(me):
-    handler, made = logging.handlers.BufferingHandler(100), []
+    handler = logging.handlers.BufferingHandler(100)
     logging.getLogger("tersum.torch").addHandler(handler)
-    _attach.observers.append(made.append)
     parent = nn.ModuleDict({"net": ddp(), "net2": ddp(8192), "teacher": ddp()})
     nets, frozen = [parent["net"], parent["net2"]], sharded().requires_grad_(False)
     optimizers = list(map(sgd, nets))
     wrapper = SimpleNamespace(param_groups=optimizers[1].param_groups, inner=optimizers[1])
-    assert _attach.optimizers_of(nets[1].parameters(), [*optimizers, wrapper]) == [wrapper]
+    assert optimizers_of(nets[1].parameters(), [*optimizers, wrapper]) == [wrapper]
     options = Options.of("fp16", {"net2.*": "bf16", "*.typo": "none"}, overlap=True)
-    parts = Parts(parent, [*optimizers, wrapper], options)
-    assert parts.attachments == made == list(map(attachment_of, nets))
+    parts = Parts(parent, [*optimizers, wrapper], Policy(options))
+    made = list(map(attachment_of, nets))
+    assert parts.attachments == made
     assert [one.optimizers for one in made] == [[one] for one in optimizers]
     unmatched = [one.args[0] for one in handler.buffer if "matches no parameter" in one.msg]
     assert unmatched == ["*.typo"] * (me.rank == 0)
@@ -141,11 +145,12 @@ def refuse(me):
         (plain, "Linear is not wrapped in DDP"),
     ):
         with pytest.raises(ValueError, match=words):
-            Parts(model, [sgd(plain)], options)
-        lenient = dataclasses.replace(options, may_leave_alone=True)
+            Parts(model, [sgd(plain)], Policy(options))
+        lenient = Policy(options, may_leave_alone=True)
         assert Parts(model, [sgd(plain)], lenient).attachments == []
-    assert Parts(ddp(), [], options, lambda *_: None).attachments == []
-    assert len(Parts(nn.Sequential(ddp()), [], options).attachments) == 1
+    tt.compress(own := ddp(), "bf16")
+    assert Parts(own, [], Policy(options, is_launcher=True)).attachments == []
+    assert len(Parts(nn.Sequential(ddp()), [], Policy(options)).attachments) == 1
     with pytest.raises(ValueError, match="needs an optimizer, but none has the parameters of Lin"):
         attach(ddp(), [], Options.of(sync="local"))
     with pytest.raises(ValueError, match="^rank 1: it is wrong$"):
@@ -155,15 +160,15 @@ def refuse(me):
     for group, place in (None, (me.rank, 2, me.rank == 0)), (alone, (0, 1, True)):
         attachment = attach(model := ddp(process_group=group), [], options)
         assert (attachment.rank, attachment.size, attachment.is_first) == place
-        support.require_no_own_hook(model)
-    assert _attach.is_first_rank([alone, dist.group.WORLD]) == (me.rank == 0)
+        kind_of(model).require_no_own_hook()
+    assert is_first_rank([alone, dist.group.WORLD]) == (me.rank == 0)
     (model := ddp()).register_comm_hook(None, fp16_compress_hook)
     with pytest.raises(ValueError, match="has the communication hook fp16_compress_hook"):
-        support.require_no_own_hook(model)
+        kind_of(model).require_no_own_hook()
     model.is_multi_device_module = True
     with pytest.raises(ValueError, match="a model on one device"):
-        support.refuse_unsupported(model)
-    assert [others.name_of(one) for one in (model, plain)] == [
+        kind_of(model).refuse_unsupported()
+    assert [name_of(one) for one in (model, plain)] == [
         "DistributedDataParallel of Linear",
         "Linear",
     ]
@@ -174,30 +179,36 @@ def test_a_model_that_cannot_be_set_up_is_refused_with_its_reason():
     run_ranks(refuse, backend="gloo")
 
 
-def take_over(me):
-    heard, model = [], sharded().requires_grad_(False)
-    others.observers.append(lambda _, outcome: heard.append(outcome))
-    model.unshard()
-    assert not first_pass.must_start_in_forward(model)
-    model.reshard()
-    assert first_pass.must_start_in_forward(model)
-    assert not first_pass.must_start_in_forward(ddp())
-    made = [others.take_weights(model, spec) for spec in ("", "", "qint:bits=8", "fp16", "")]
-    assert [one and one.weights for one in made] == ["", None, "qint:bits=8", None, None]
-    assert heard == [made[0], made[2]]
-    assert [dist.get_process_group_ranks(one) for one in others.shard_groups(model)] == [[0, 1]]
+def take_weights(model, spec):
+    """Returns the Gatherer that an adapter's policy gives the model, or None."""
+    before = gatherer_of(model)
+    driver.tell(Policy(Options.of(weights=spec)), model, Event.GATHERS, 0)
+    return None if gatherer_of(model) is before else gatherer_of(model)
 
-    heard.clear()
+
+def take_over(me):
+    model = sharded().requires_grad_(False)
+    model.unshard()
+    assert not kind_of(model).must_start_in_forward()
+    model.reshard()
+    assert kind_of(model).must_start_in_forward()
+    assert not kind_of(ddp()).must_start_in_forward()
+    made = [take_weights(model, spec) for spec in ("", "", "qint:bits=8", "fp16", "")]
+    assert [one and one.weights for one in made] == ["", None, "qint:bits=8", None, None]
+    assert gatherer_of(model) is made[2]
+    assert [dist.get_process_group_ranks(one) for one in kind_of(model).shard_groups()] == [[0, 1]]
+
     refused, compressed, replicated = sharded(), sharded(), sharded((2, 1), ("copies", "shards"))
     tt.compress(compressed, "fp16").close()
-    assert others.take_weights(refused, f"qint:bits={4 + me.rank}") is None
+    assert take_weights(refused, f"qint:bits={4 + me.rank}") is None
     for one in refused, compressed, replicated:
-        assert others.take_weights(one, "") is None
-    assert heard == ["Tersum does not support its options"]
-    assert others.shard_groups(replicated) == []
+        assert take_weights(one, "") is None
+    reasons = [record_of(one).reason for one in (refused, compressed, replicated)]
+    assert reasons == ["Tersum does not support its options", "", ""]
+    assert kind_of(replicated).shard_groups() == []
 
-    others.Watcher("fp16")
-    others.Watcher("qint:bits=8")
+    Watcher(Policy(Options.of(weights="fp16")))
+    Watcher(Policy(Options.of(weights="qint:bits=8")))
     loss_of(model := sharded().requires_grad_(False))
     assert gatherer_of(model).weights == "qint:bits=8"
 
@@ -233,7 +244,7 @@ def start_late(me):
     declines, compresses = calls.append, lambda one: tt.compress(one, "bf16")
     for starts, dtype in ([declines, compresses], torch.float32), ([compresses], torch.bfloat16):
         for start in starts:
-            first_pass.start_in_backward(model, start, is_sync=False)
+            start_in_backward(model, start, is_sync=False)
         model.zero_grad()
         loss_of(model, 0.1).backward()
         assert model.module.weight.grad[0, 0] == torch.tensor(0.1).to(dtype).float()
@@ -247,7 +258,7 @@ def start_late(me):
         one.module.count.fill_(7)
 
     for _ in range(2):
-        first_pass.start_in_backward(model, overwrite, is_sync=True)
+        start_in_backward(model, overwrite, is_sync=True)
         loss_of(model, 2.0 + me.rank).backward()
     assert (calls, model.module.count) == ([[True, 2 + me.rank, 1]], me.rank)
 
@@ -261,8 +272,8 @@ def warn_of_rules(_):
     for rule, is_applied in ("b.weight", True), ("b.module.weight", False):
         parent = nn.ModuleDict({name: ddp(8192) for name in "ab"})
         optimizers = [torch.optim.SGD(parent.parameters())]
-        with mock.patch.object(logging.getLogger("tersum.torch"), "warning") as warning:
-            Parts(parent, optimizers, Options.of("none", {rule: "bf16"}))
+        with mock.patch.object(logging.getLogger("tersum.torch"), "log") as warning:
+            Parts(parent, optimizers, Policy(Options.of("none", {rule: "bf16"})))
         parent["b"](torch.ones(8192)).backward()
         counters = tt.statistics(parent["b"])
         assert (counters["sent_bytes"] < counters["dense_bytes"]) == is_applied

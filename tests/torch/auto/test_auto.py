@@ -15,8 +15,8 @@ import tersum_auto
 from launching import launch
 from places import PROGRAMS
 from ports import free_port
-from tersum.torch._launcher.choices import Choices, Facts, best_of, offers
-from tersum.torch._launcher.sizes import GradientSizes, WeightSizes
+from tersum.torch._attach.estimates.choices import Choices, Facts, best_of, offers
+from tersum.torch._attach.sizes import GradientSizes, WeightSizes
 from tersum.torch._trial import CHANGED, GATHER, REDUCE, UNCHANGED
 
 PLAIN, LEAN, SLOW = PROGRAMS / "plain.py", "preset:lean", "100mbit"
@@ -272,8 +272,8 @@ def test_the_choice_follows_the_trial_and_the_model(facts, spec, expected):
 def _with_little_host_memory(folder):
     program = folder / "little.py"
     program.write_text(
-        "import os, runpy\nfrom tersum.torch._launcher import memory\n"
-        "memory.get = lambda *_: 1000 if os.environ['RANK'] == '1' else 10**12\n"
+        "import os, runpy\nfrom tersum.torch._attach.driver import survey\n"
+        "survey.get = lambda *_: 1000 if os.environ['RANK'] == '1' else 10**12\n"
         f"runpy.run_path({json.dumps(str(PLAIN))})"
     )
     return program

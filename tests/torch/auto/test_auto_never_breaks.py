@@ -389,9 +389,9 @@ def test_a_firewall_that_opens_only_the_backends_ports_ends_no_job(
 
 
 def with_little_host_memory(rank):
-    from tersum.torch._launcher import memory
+    from tersum.torch._attach.driver import survey
 
-    memory.get = lambda *_: int(os.environ["HALF_OF_WHAT_IS_FREE"])
+    survey.get = lambda *_: int(os.environ["HALF_OF_WHAT_IS_FREE"])
 
 
 def offloaded(rank, has_state):

@@ -14,7 +14,7 @@ import pytest
 from launching import launch
 from places import PROGRAMS
 from rank_processes import preload
-from tersum.torch._launcher.memory import _OF_GPU
+from tersum.torch._attach.estimates.memory import _OF_GPU
 
 pytestmark = pytest.mark.on_gpus
 
@@ -126,7 +126,8 @@ def test_a_host_keeps_room_for_the_offloaded_optimizer_of_zero3(train):
     size = 2 * sum(one.numel() for one in net.parameters())
     offload = json.dumps({"offload_optimizer": {"device": "cpu"}})
     job = functools.partial(train, "zero3", "--steps", 1, hosts="ab", auto=LEAN, emulate=SLOW)
-    prelude = f"from tersum.torch._launcher import memory\nmemory.get = lambda *_: {3 * size // 2}"
+    prelude = "from tersum.torch._attach.driver import survey\n"
+    prelude += f"survey.get = lambda *_: {3 * size // 2}"
     assert chosen_in(job(prelude=prelude).output)[1].startswith("delta")
     output = job("--zero", offload, prelude=prelude).output
     assert chosen_in(output)[1] == "none" and "on a host, which has" in output
@@ -173,7 +174,7 @@ def test_the_trial_waits_for_the_programs_own_work(train, stream, seconds, words
 def test_memory_in_pytorchs_cache_counts_as_free(train):
     prelude = """if True:
         import torch
-        from tersum.torch._launcher import memory
+        from tersum.torch._attach.estimates import memory
         room = memory.gpu_room
 
         def with_full_cache(device):

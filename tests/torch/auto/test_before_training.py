@@ -79,8 +79,8 @@ def test_training_after_scoring_gets_the_bits_of_training_alone(kind):
 
 
 def with_little_host_memory(rank):
-    memory = importlib.import_module("tersum.torch._launcher.memory")
-    memory.get = lambda *_: int(1.5 * SIZE)
+    survey = importlib.import_module("tersum.torch._attach.driver.survey")
+    survey.get = lambda *_: int(1.5 * SIZE)
 
 
 def sent_in_a_pass(model):
@@ -122,8 +122,8 @@ TUNED = 4 * sum(one.numel() for one in Tuned().parameters())
 
 
 def with_room_for_most(rank):
-    memory = importlib.import_module("tersum.torch._launcher.memory")
-    memory.get = lambda *_: int(0.8 * TUNED) + 6 * 4 * 32 * 96  # SGD may make a state.
+    survey = importlib.import_module("tersum.torch._attach.driver.survey")
+    survey.get = lambda *_: int(0.8 * TUNED) + 6 * 4 * 32 * 96  # SGD may make a state.
 
 
 def tunes(rank, kind):

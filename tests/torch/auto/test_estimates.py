@@ -6,11 +6,13 @@ import types
 import pytest
 import torch
 from tersum._exchange.sizes import Load, sizes_of
+from tersum.torch._attach.estimates import choices, memory
+from tersum.torch._attach.estimates.choices import ONLY_WEIGHTS, PLAIN, Choices, Facts
+from tersum.torch._attach.estimates.plans import Findings
+from tersum.torch._attach.lines import reasons
+from tersum.torch._attach.sizes import GradientSizes, Part, WeightSizes
 from tersum.torch._budget import USUAL, Budget
 from tersum.torch._counters import amount
-from tersum.torch._launcher import auto, choices, memory
-from tersum.torch._launcher.choices import ONLY_WEIGHTS, PLAIN, Choices, Facts
-from tersum.torch._launcher.sizes import GradientSizes, Part, WeightSizes
 from tersum.torch._trial import CHANGED, GATHER, REDUCE, UNCHANGED, Result
 
 LEAN, EF, M = "preset:lean", "topk:ratio=0.1+ef", 1 << 20
@@ -37,7 +39,7 @@ SMALL = Facts(
     weights=WeightSizes(24 * M, 24 * M, 2, 2, [], False),
     passes=3,
     ranks_on_host=2,
-    is_deepspeed=False,
+    owns_step=False,
     fewest_ranks_on_host=2,
 )
 
@@ -94,7 +96,7 @@ def test_a_step_takes_the_time_of_its_bytes(facts, chosen, seconds):
         (TIMED._replace(passes=1), LEAN, Choices(weights="none"), [PLAIN, ONLY_LEAN]),
         (gradients(TIMED._replace(passes=1), size=0), "none", OPEN, [PLAIN, DENSE_DELTA]),
         (TIMED._replace(passes=2), EF, Choices(LEAN), [ONLY_LEAN, LEAN_LOCAL, LEAN_DELTA, ALL]),
-        (TIMED._replace(is_deepspeed=False), EF, Choices(LEAN), [ONLY_LEAN, LEAN_DELTA]),
+        (TIMED._replace(owns_step=False), EF, Choices(LEAN), [ONLY_LEAN, LEAN_DELTA]),
         (gradients(TIMED, forbids_local=True), EF, Choices(LEAN), [ONLY_LEAN, LEAN_DELTA]),
     ],
 )
@@ -138,7 +140,7 @@ def test_a_compressor_that_saves_no_bytes_is_never_chosen(bits, fields, is_offer
     facts = gradients(REPLICATED, **fields)._replace(bits={"none": 16, "bf16": bits})
     assert len(choices.offers(facts, "bf16", OPEN)) == 1 + is_offered
     if not is_offered:
-        reason = decision("bf16")._reason(facts, types.SimpleNamespace(result=True))
+        reason = reasons.of_refusal(facts, Findings(facts, True, 2), "bf16", OPEN)
         assert reason == "bf16 would save no bytes of its gradients"
 
 
@@ -180,7 +182,7 @@ def of_library(facts, chosen):
         (SMALL, Choices(LEAN, "none", "local:share=gpu"), 70 + 20 / 2),
         (SMALL, ONLY_WEIGHTS, 24),
         (weights(SMALL, size=999 * M), ONLY_WEIGHTS, 200),
-        (weights(SMALL._replace(is_deepspeed=True), size=999 * M), ONLY_WEIGHTS, 64),
+        (weights(SMALL._replace(owns_step=True), size=999 * M), ONLY_WEIGHTS, 64),
         (LARGE, ONLY_LEAN, 256),
         (LARGE, LEAN_LOCAL, 50 + 32),
         (gradients(LARGE, without_window=100 * M), ONLY_LEAN, 256 + 100),
@@ -337,8 +339,8 @@ def test_a_gpu_that_shares_the_memory_of_its_host_gets_no_copy(monkeypatch):
         monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _, found=found: found)
         assert memory.is_integrated(torch.device("cuda", 0)) == flag
     facts = LAYERED._replace(host_room=0, is_integrated=True)
-    assert decision(LEAN)._fitting(facts) == [PLAIN, ONLY_LEAN]
-    assert decision(LEAN)._notes(facts, ONLY_LEAN)[0].endswith("whose GPU has no other memory")
+    assert memory.fitting(facts, LEAN, OPEN) == [PLAIN, ONLY_LEAN]
+    assert reasons.notes(facts, ONLY_LEAN, LEAN, OPEN)[0].endswith("whose GPU has no other memory")
 
 
 def test_a_pinned_share_gets_advice_unless_the_user_has_pinned_it():
@@ -354,17 +356,10 @@ def test_a_pinned_share_gets_advice_unless_the_user_has_pinned_it():
     assert memory.advice(gradients(facts, on_gpus=False), ALL, OPEN) == []
 
 
-def decision(spec, fixed=OPEN):
-    """Returns a Decision without ranks, which is enough to word its result."""
-    made = object.__new__(auto.Decision)
-    made._spec, made._fixed = spec, fixed
-    return made
-
-
 def test_a_model_that_is_left_alone_hears_why_and_what_overrules_that():
-    def reason(facts, *settings, result=None):
-        survey = types.SimpleNamespace(facts=facts, result=result, link_rate=125e6)
-        return decision(*settings)._reason(facts, survey).splitlines()
+    def reason(facts, spec, fixed=OPEN, result=None):
+        findings = Findings(facts, result, facts.hosts, 125e6)
+        return reasons.of_refusal(facts, findings, spec, fixed).splitlines()
 
     add = f"add TERSUM_COMPRESSOR={LEAN} to compress it all the same"
     assert reason(REPLICATED._replace(hosts=1), LEAN) == ["its ranks share one host", add]
@@ -392,20 +387,20 @@ def test_a_model_that_is_left_alone_hears_why_and_what_overrules_that():
 
 def test_the_notes_name_what_the_user_has_fixed_and_what_is_not_used():
     on_cpus = gradients(TIMED, on_gpus=False)
-    fsdp = on_cpus._replace(is_deepspeed=False)
-    assert decision(LEAN)._notes(on_cpus, LEAN_DELTA) == []
-    assert decision("none")._notes(on_cpus, DENSE_DELTA) == []
-    assert decision(LEAN)._notes(on_cpus, ONLY_LEAN) == [
+    fsdp = on_cpus._replace(owns_step=False)
+    assert reasons.notes(on_cpus, LEAN_DELTA, LEAN, OPEN) == []
+    assert reasons.notes(on_cpus, DENSE_DELTA, "none", OPEN) == []
+    assert reasons.notes(on_cpus, ONLY_LEAN, LEAN, OPEN) == [
         "TERSUM_TORCH_WEIGHTS=delta is not used: in the trial, a step's exchange took 11 s with "
         "it, and 44 s without"
     ]
     for chosen in DENSE_DELTA, ONLY_WEIGHTS:
-        assert decision(LEAN)._notes(on_cpus, chosen) == [
+        assert reasons.notes(on_cpus, chosen, LEAN, OPEN) == [
             f"{LEAN} is not used: it would save less than a fifth of that time"
         ]
-    (note,) = decision(LEAN)._notes(fsdp, LEAN_DELTA)
+    (note,) = reasons.notes(fsdp, LEAN_DELTA, LEAN, OPEN)
     assert note.startswith("TERSUM_TORCH_ACCUMULATION=local would send gradients once")
-    assert decision(LEAN, DENSE_DELTA)._notes(fsdp, DENSE_DELTA) == [
+    assert reasons.notes(fsdp, DENSE_DELTA, LEAN, DENSE_DELTA) == [
         "TERSUM_AUTO has kept your TERSUM_COMPRESSOR, TERSUM_TORCH_WEIGHTS and "
         "TERSUM_TORCH_ACCUMULATION"
     ]

@@ -16,7 +16,7 @@ from unchanged import LEAN, SLOW, TAKEN, run, train, wrapped
 
 # The signal comes in the first call of one of these functions.
 MOMENTS = {
-    "survey": ("_launcher.sizes", "", "of"),
+    "survey": ("_attach.kinds", "Kind", "sizes"),
     "link": ("_link", "", "measure"),
     "weights": ("_trial.tersum", "TersumSide", "_try_weights"),
     "backend": ("_trial.backend", "BackendSide", "_time"),

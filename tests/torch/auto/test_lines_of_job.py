@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
-from tersum.torch._launcher.lines import rdma
+from tersum.torch._attach.lines import rdma
 from unchanged import LEAN, LEFT, TAKEN, Net, batch, run, train, wrapped
 
 
@@ -27,7 +27,7 @@ def test_a_usual_job_has_ten_lines_at_most_and_one_time_of_the_plain_job():
 
 
 def prefers_weights_alone(rank):
-    choices = importlib.import_module("tersum.torch._launcher.choices")
+    choices = importlib.import_module("tersum.torch._attach.estimates.choices")
     choices.best_of = lambda *_: choices.ONLY_WEIGHTS
 
 
@@ -55,7 +55,7 @@ def trains_in_bf16(rank):
 
 
 def with_a_slow_backend(rank):
-    choices = importlib.import_module("tersum.torch._launcher.choices")
+    choices = importlib.import_module("tersum.torch._attach.estimates.choices")
     choices.plain_seconds = lambda _: 1000
 
 

@@ -6,8 +6,11 @@ import pytest
 import torch
 import torch.distributed as dist
 from rank_processes import run_ranks
-from tersum.torch._launcher import choices, memory, sizes
-from tersum.torch._launcher.choices import Choices, Facts
+from tersum.torch._attach import sizes
+from tersum.torch._attach.driver.survey import model_sizes
+from tersum.torch._attach.estimates import choices, memory
+from tersum.torch._attach.estimates.choices import Choices, Facts
+from tersum.torch._attach.kinds import deepspeed
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.testing._internal.distributed.fake_pg import FakeStore
@@ -39,7 +42,7 @@ def fsdp_facts(name, hosts, gpus, reduced, is_hybrid):
         model[index] = fully_shard(
             nn.Sequential(unit), mesh=mesh, mp_policy=MixedPrecisionPolicy(BF16, reduced)
         )
-    found = sizes.of(fully_shard(model, mesh=mesh), is_trained=True)
+    found = model_sizes(fully_shard(model, mesh=mesh), is_trained=True)
     dist.destroy_process_group()
     gradients = found.gradients._replace(on_gpus=True)
     if is_hybrid:
@@ -57,9 +60,9 @@ def zero_facts(name, hosts, gpus, stage, bucket, sent=BF16, summed=BF16):
         seq_dp_world_size=hosts * gpus,
         optimizer=types.SimpleNamespace(contiguous_gradients=True),
     )
-    (held, locally), size = sizes._held_by_zero(engine, counts), 2 * sum(counts)
+    (held, locally), size = deepspeed._held_by_zero(engine, counts), 2 * sum(counts)
     gradients = sizes.GradientSizes(sum(counts), size, True, True, held=held, held_locally=locally)
-    gradients = gradients._replace(without_window=sizes._converted_by_zero(engine, counts))
+    gradients = gradients._replace(without_window=deepspeed._converted_by_zero(engine, counts))
     weights = sizes.WeightSizes(size, size, 2, 2, [], False)
     return Facts(hosts, hosts * gpus, gradients, weights, 4, gpus, True, gpus)
 

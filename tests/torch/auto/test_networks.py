@@ -70,10 +70,10 @@ def numbers(pattern, said):
 
 def forget_gloos_interface(rank):
     """Only the backend knows the fast network, as if it had a plugin for it."""
-    from tersum.torch._launcher import auto
+    from tersum.torch._attach.driver.decision import Decision
 
-    decide = auto.Decision.carry_out
-    auto.Decision.carry_out = lambda *words: (os.environ.pop("GLOO_SOCKET_IFNAME"), decide(*words))
+    decide = Decision.carry_out
+    Decision.carry_out = lambda *words: (os.environ.pop("GLOO_SOCKET_IFNAME"), decide(*words))
 
 
 @pytest.mark.parametrize(

@@ -258,8 +258,8 @@ def test_a_takeover_holds_no_more_descriptors_than_it_has_expected(hosts, thread
 def gains_nothing(rank):
     model = wrapped("ddp")
     before = holdings()
-    plain = sys.modules["tersum.torch._launcher.choices"].PLAIN
-    with mock.patch("tersum.torch._launcher.choices.best_of", return_value=plain):
+    plain = sys.modules["tersum.torch._attach.estimates.choices"].PLAIN
+    with mock.patch("tersum.torch._attach.estimates.choices.best_of", return_value=plain):
         train(model)
     dist.barrier()
     names = "descriptors", "threads", "ports"

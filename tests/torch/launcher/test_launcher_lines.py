@@ -7,11 +7,14 @@ from types import SimpleNamespace
 
 import pytest
 from tersum.torch import _link
-from tersum.torch._attach import Options
-from tersum.torch._launcher import settings
-from tersum.torch._launcher.choices import Choices, Facts
-from tersum.torch._launcher.lines import ending, link_use, report, steps
-from tersum.torch._launcher.sizes import GradientSizes, WeightSizes
+from tersum.torch._attach import Options, Policy, policy, records
+from tersum.torch._attach.estimates.choices import Choices, Facts
+from tersum.torch._attach.estimates.plans import Findings, Plan
+from tersum.torch._attach.kinds import ddp
+from tersum.torch._attach.lines import ending, link_use, report, steps
+from tersum.torch._attach.records import Record
+from tersum.torch._attach.sizes import GradientSizes, WeightSizes
+from tersum.torch._attach.states import State
 from tersum.torch._trial import CHANGED, GATHER, REDUCE, UNCHANGED, Result
 from torch import nn
 
@@ -28,8 +31,8 @@ RESULT = RESULT._replace(traffic={"none": 0.5, LEAN: 0.1, CHANGED: 0.04, UNCHANG
 
 def plan(*chosen, result=RESULT, hosts=2, weights=WEIGHTS, **gradients):
     facts = Facts(hosts, 4, GRADIENTS._replace(**gradients), weights, 1, 2, seconds=SECONDS)
-    survey = SimpleNamespace(facts=facts, result=result, hosts=hosts, link_rate=125e7)
-    return report.Plan(survey, Choices(*chosen, *["none"] * (3 - len(chosen))))
+    findings = Findings(facts, result, hosts, 125e7)
+    return Plan(findings, Choices(*chosen, *["none"] * (3 - len(chosen))))
 
 
 @pytest.mark.parametrize(
@@ -56,8 +59,8 @@ def plan(*chosen, result=RESULT, hosts=2, weights=WEIGHTS, **gradients):
     ],
 )
 def test_the_line_on_gradients_says_whether_they_lose_anything(given, rules, words):
-    attachment = SimpleNamespace(options=dataclasses.replace(OPTIONS, rules=rules))
-    assert report._gradients(attachment, given) == f"gradients of 1,500 parameters: {words}"
+    options = dataclasses.replace(OPTIONS, rules=rules)
+    assert report._gradients(options, given) == f"gradients of 1,500 parameters: {words}"
 
 
 def test_the_line_on_weights_says_where_their_last_values_lie():
@@ -91,7 +94,7 @@ def test_a_compressor_that_saves_no_time_gets_a_warning():
 
 def test_a_model_whose_gradients_stay_with_the_backend_is_announced():
     given = plan("backend", "delta")._replace(notes=["a note"])
-    assert report.announcement_of_weights(nn.Tanh(), given).splitlines() == [
+    assert report.line_on_state(Record("Tanh", State.ONLY_WEIGHTS, plan=given)).splitlines() == [
         "takes over only the weights of Tanh on 2 hosts (a, 10 Gbit/s)",
         "gradients: uncompressed, through NCCL",
         "weights: only their changes, lossless; their last values take 3.0 kB on each host",
@@ -125,14 +128,15 @@ def test_the_hosts_bytes_are_split_by_cause(monkeypatch, sent, broadcast, steps_
     monkeypatch.setattr(_link, "sent_by_interface", kernel.copy)
     use, module = link_use.LinkUse(), nn.Linear(broadcast or 1, 1, device="meta")
     use.start_counting()
+    counted = 0
     for rank in 0, 1:
         group = SimpleNamespace(rank=lambda rank=rank: rank)
         model = SimpleNamespace(process_group=group, module=module, parameters_to_ignore={"bias"})
-        use.note_broadcast(model)
+        counted += ddp._broadcast_bytes(model)
     use.begin(RESULT._replace(interfaces=("a",), sent=4000), 3, 1e9)
     use.begin(RESULT._replace(interfaces=("b",), sent=6000), 1, 1e9)
     kernel.update(a=70_000, b=30_000, other=10**6)
-    first, *causes = use.lines(3 * sent)
+    first, *causes = use.lines(3 * sent, counted)
     words = "{} kB for the steps, 10.0 kB for the trial, and {} kB for all else"
     assert first == f"its host sent 100.0 kB over a and b: {words.format(*steps_and_else)}"
     assert [one.partition(":")[0] for one in causes] == [cause] * bool(cause)
@@ -149,9 +153,9 @@ class Handle:
 
 def test_gradients_and_weights_take_the_backends_time_for_each():
     handle, rates = Handle(link_dense_bytes=100, dense_bytes=700), {REDUCE: 3, GATHER: 5}
-    assert steps._plain_seconds(handle, plan(hosts=1).survey.facts, rates) == 2100
+    assert steps._plain_seconds(handle, plan(hosts=1).findings.facts, rates) == 2100
     handle._counters = SimpleNamespace(link_dense_weight_bytes=40)
-    assert steps._plain_seconds(handle, plan(hook_factor=0.5).survey.facts, rates) == 90 + 200
+    assert steps._plain_seconds(handle, plan(hook_factor=0.5).findings.facts, rates) == 90 + 200
 
 
 class Engine:
@@ -198,14 +202,14 @@ def test_the_median_step_leaves_out_the_first_two(monkeypatch, capsys, count, si
 @pytest.fixture
 def summary(monkeypatch, capsys):
     """Returns a function that gives the lines at exit for models with these counters."""
-    fresh = {"_totals": collections.Counter(), "_counts": [], "_models": set(), "_left_out": {}}
-    for name, value in {**fresh, "steps": steps.Steps(), "link_use": link_use.LinkUse()}.items():
+    monkeypatch.setattr(records, "every", [])
+    for name, value in {"steps": steps.Steps(), "link_use": link_use.LinkUse()}.items():
         monkeypatch.setattr(ending, name, value)
 
     def lines(*handles):
         for handle in handles:
-            ending._models.add(handle)
-            ending._count(handle, "", ending._totals)
+            records.every.append(Record("Net", State.TAKEN, is_counted=True))
+            ending._count(handle, "", records.every[-1].counters)
         ending._report(3, 10, 2.5)
         return [
             line.removeprefix("tersum:").strip() for line in capsys.readouterr().err.splitlines()
@@ -215,11 +219,9 @@ def summary(monkeypatch, capsys):
 
 
 def test_the_last_line_adds_up_the_models_of_one_host(summary):
-    ending.note_fetched(1000)
-    ending.note_fetched(500)
-    frozen = nn.Tanh(), nn.Tanh(), nn.ReLU()
-    for model in frozen:
-        ending.note_left_out(model, "why")
+    for name, fetched in ("Tanh", 1000), ("Tanh", 500), ("ReLU", 0):
+        counters = collections.Counter(fetched=fetched)
+        records.every.append(Record(name, reason="why", counters=counters))
     handles = Handle(sent_bytes=1000, dense_bytes=5000), Handle(sent_bytes=2000, dense_bytes=3000)
     assert summary(*handles) == [
         "rank 3 sent 3.0 kB in place of 8.0 kB (37.5 %) for 2 models, "
@@ -236,8 +238,8 @@ def test_the_last_line_adds_up_the_models_of_one_host(summary):
 def test_delta_is_advised_if_weights_are_most_of_the_bytes_between_hosts(
     monkeypatch, summary, weights, mode, is_advised
 ):
-    monkeypatch.setattr(settings, "current", settings.Settings(OPTIONS, settings.Mode[mode]))
-    ending._totals["link_weight_bytes"] = weights
+    monkeypatch.setattr(policy, "launched", Policy(OPTIONS, True, chooses=mode == "AUTO"))
+    records.every.append(Record("Net", counters=collections.Counter(link_weight_bytes=weights)))
     handle = Handle(sent_bytes=7000, dense_bytes=9000, link_sent_bytes=1000, link_dense_bytes=4000)
     first, _, *advice = summary(handle)
     assert first.startswith("rank 3 sent 1.0 kB in place of 4.0 kB (25.0 %) between hosts, and")

@@ -12,10 +12,10 @@ import tersum.torch
 import torch.distributed as dist
 from rank_processes import run_ranks
 from tersum.torch import _launcher
+from tersum.torch._attach import policy
 from tersum.torch._gradients.rules import Choice
-from tersum.torch._launcher import settings
+from tersum.torch._launcher import backends
 from tersum.torch._launcher.site._tersum_imports import after_import
-from tersum.torch._launcher.watching import backends
 
 LEAN, SMALL, SYNC = "preset:lean", "preset:small", "local:steps=2"
 WITH_SETTINGS = "AUTO_WITH_SETTINGS"
@@ -30,6 +30,7 @@ MODES = [
     ({"AUTO": LEAN, "TORCH_ACCUMULATION": "local"}, WITH_SETTINGS, LEAN, ("", "", "local")),
     ({"AUTO": LEAN, "TORCH_OVERLAP": "1"}, WITH_SETTINGS, LEAN, ("", "", "")),
     ({"AUTO": LEAN, "COMPRESSOR_RULES": "a=bf16"}, WITH_SETTINGS, LEAN, (LEAN, "", "")),
+    ({"AUTO": LEAN, "COMPRESSOR_RULES": ";"}, "AUTO", LEAN, ("", "", "")),
     ({"AUTO": "none", "COMPRESSOR_RULES": "a=bf16"}, WITH_SETTINGS, "none", ("none", "", "")),
     (
         {"AUTO": LEAN, "COMPRESSOR": SMALL, "COMPRESSOR_RULES": "a=bf16"},
@@ -52,17 +53,18 @@ def read(variables):
     with pytest.MonkeyPatch.context() as patch:
         for name, value in variables.items():
             patch.setenv(f"TERSUM_{name}", value)
-        found = settings.read()
+        found = policy.read()
         return found, (found.options.choice.spec, Choice.of().spec)
 
 
 def check_modes(_):
     for variables, mode, spec, fixed in MODES:
         found, specs = read(variables)
-        assert (found.mode.name, specs, found.fixed) == (mode, (spec, spec), fixed), variables
+        assert (specs, found.fixed) == ((spec, spec), fixed), variables
+        assert bool(found.options.sync) == (mode == "SYNC")
         assert found.spec == variables.get("AUTO", "").strip()
-        assert found.options.may_leave_alone == (mode == "AUTO")
-        assert found.mode.chooses == mode.startswith("AUTO")
+        assert found.may_leave_alone == (mode == "AUTO")
+        assert found.chooses == mode.startswith("AUTO")
         tersum.torch.unpatch()
         assert Choice.of().spec == ""
     for variables, words in PROBLEMS:

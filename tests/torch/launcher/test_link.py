@@ -7,7 +7,7 @@ from launching import launch
 from places import PROGRAMS
 from rank_processes import run_ranks
 from tersum.torch import _groups, _link, _trial
-from tersum.torch._launcher.lines import link_use
+from tersum.torch._attach.lines import link_use
 
 LOOP = PROGRAMS / "loop.py"
 

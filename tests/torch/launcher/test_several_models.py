@@ -11,6 +11,7 @@ import torch.distributed as dist
 from launching import unwrapped
 from rank_processes import run_ranks
 from tersum.torch import _launcher
+from tersum.torch._attach.kinds import kind_of
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FullyShardedDataParallel, MixedPrecisionPolicy, fully_shard
@@ -162,7 +163,7 @@ def resumed_without_the_number(rank):
     for passes in 1, 2:
         model = model_of(f"Passes{passes}", "plain")
         fully_shard(model, mp_policy=MixedPrecisionPolicy(reduce_dtype=torch.bfloat16))
-        assert _launcher.sizes.gradients_of(model, 1).size == MODEL_BYTES // 2
+        assert kind_of(model).gradients().size == MODEL_BYTES // 2
         optimizer = torch.optim.AdamW(model.parameters())
         for parameter in model.parameters():
             parameter.grad = torch.zeros_like(parameter)

@@ -1,13 +1,14 @@
 """What the line after ten steps concludes from a job's own times."""
 
+import dataclasses
 import types
 
 import pytest
 from tersum import _waits
-from tersum.torch._launcher import settings
-from tersum.torch._launcher.choices import Facts
-from tersum.torch._launcher.lines import steps
-from tersum.torch._launcher.sizes import GradientSizes
+from tersum.torch._attach import policy
+from tersum.torch._attach.estimates.choices import Facts
+from tersum.torch._attach.lines import steps
+from tersum.torch._attach.sizes import GradientSizes
 from tersum.torch._trial import REDUCE
 from torch import nn, optim
 
@@ -26,16 +27,16 @@ def lines_of(monkeypatch, capsys):
     """Returns a function that gives the lines of five steps with these seconds."""
     clock = types.SimpleNamespace(now=0.0)
     monkeypatch.setattr(steps, "time", types.SimpleNamespace(perf_counter=lambda: clock.now))
-    monkeypatch.setattr(settings, "current", settings.current._replace(mode=settings.Mode.AUTO))
+    monkeypatch.setattr(policy, "launched", dataclasses.replace(policy.launched, chooses=True))
 
     def lines(step, waited, plain, share_in_trial):
         followed, handle, model = steps.Steps(), Handle(), nn.Linear(1, 1)
         optimizer = optim.SGD(model.parameters())
         facts = Facts(2, 2, GradientSizes(1, 1, True, False), None, 1, 1)
         result = types.SimpleNamespace(ring_seconds={REDUCE: 1})
-        survey = types.SimpleNamespace(facts=facts, result=result)
+        findings = types.SimpleNamespace(facts=facts, result=result)
         followed.watch(model, [optimizer])
-        followed.add(handle, types.SimpleNamespace(survey=survey, fraction=share_in_trial))
+        followed.add(handle, types.SimpleNamespace(findings=findings, fraction=share_in_trial))
         for _ in range(5):
             clock.now, handle.size = clock.now + step, handle.size + plain
             monkeypatch.setattr(_waits, "seconds", _waits.seconds + waited)

@@ -3,6 +3,7 @@
 import concurrent.futures
 import contextlib
 import copy
+import dataclasses
 import logging
 import multiprocessing.util
 import sys
@@ -14,10 +15,11 @@ import torch
 import torch.distributed as dist
 from rank_processes import run_ranks
 from tersum.torch import _launcher
-from tersum.torch._launcher import models, optimizer_state, settings, sizes
-from tersum.torch._launcher.lines import ending
-from tersum.torch._launcher.residuals import carrier, transfer
-from tersum.torch._launcher.watching import hooks
+from tersum.torch._attach import optimizer_state, policy, records
+from tersum.torch._attach.driver import actions
+from tersum.torch._attach.kinds import ddp, kind_of
+from tersum.torch._attach.residuals import carrier, transfer
+from tersum.torch._launcher import models
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
@@ -68,16 +70,16 @@ def knows_optimizers(_):
     first.requires_grad_(False)
     second.bias.requires_grad_(False)
     parameters = [*first.parameters(), *second.parameters()]
-    with optimizer_state.thawed(first, [ours, other]):
+    with kind_of(first).thawed([ours, other]):
         assert [one.requires_grad for one in parameters] == [True, False, True, False]
     assert not first.weight.requires_grad
 
     third = nn.Tanh()
     for model, size in (first, 1), (second, 20), (third, 300):
-        models.record_of(model).gpu_bytes = size
-    models.record_of(first).is_trained = True
-    assert models._beside(first) == ([second, third], 320, False)
-    assert models._beside(third) == ([first, second], 21, True)
+        records.record_of(model).gpu_bytes = size
+    records.record_of(first).is_trained = True
+    assert actions._beside(first) == ([second, third], 320, False)
+    assert actions._beside(third) == ([first, second], 21, True)
 
 
 @pytest.mark.soak
@@ -135,7 +137,9 @@ def test_each_model_has_its_key_and_a_save_at_a_bad_moment_says_why():
 def test_ranks_resume_only_with_states_that_are_complete_and_of_one_moment():
     def chosen(states, other):
         """`other` says if rank 0 has loaded, has its own state or all states, and when it saved."""
-        attachment = SimpleNamespace(rank=1, size=2, is_ddp=False, all_gather=lambda x: [other, x])
+        attachment = SimpleNamespace(
+            rank=1, size=2, is_replicated=False, all_gather=lambda x: [other, x]
+        )
         return carrier.Carrier._agree(SimpleNamespace(_attachment=attachment), states)
 
     def of(ranks, size, **more):
@@ -164,19 +168,19 @@ def has_hooks(rank):
     half, low_rank = default_hooks.fp16_compress_hook, powerSGD_hook.powerSGD_hook
     cases = [(None, half), (same, half), (fewer, half), (world, default_hooks.allreduce_hook)]
     cases += [(SimpleNamespace(process_group=one), low_rank) for one in (None, fewer)]
-    found = [hooks._is_superseded(model, *one) for one in cases]
+    found = [ddp._is_superseded(model, *one, policy.launched) for one in cases]
     assert found == [True, True, False, True, True, False]
     model.register_comm_hook(None, half)
-    assert sizes.gradients_of(model, 1).hook_factor == 0.5
+    assert kind_of(model).gradients().hook_factor == 0.5
     own = DistributedDataParallel(nn.Linear(64, 64))
     own.register_comm_hook(fewer, half)
     with pytest.raises(ValueError, match="hook fp16_compress_hook, and DDP allows only one"):
         loss_of(own)
     # Only constructors that broadcast count, on the rank that sends.
     DistributedDataParallel(nn.Linear(3, 3), init_sync=False)
-    assert ending.link_use._broadcast == (0 if rank else 2 * 4 * 64 * 65)
-    settings.current = settings.current._replace(mode=settings.Mode.AUTO)
-    assert not hooks._is_superseded(model, *cases[4])
+    assert sum(one.broadcast for one in records.every) == (0 if rank else 2 * 4 * 64 * 65)
+    unasked = dataclasses.replace(policy.launched, chooses=True, may_leave_alone=True)
+    assert not ddp._is_superseded(model, *cases[4], unasked)
 
 
 @pytest.mark.soak

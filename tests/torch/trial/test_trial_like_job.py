@@ -10,8 +10,8 @@ import torch.distributed as dist
 from launching import count_only_bytes
 from rank_processes import run_ranks
 from tersum.torch import _trial
+from tersum.torch._attach.estimates import memory
 from tersum.torch._gradients.exchange import Exchange
-from tersum.torch._launcher import memory
 from tersum.torch._weights.delta import Deltas
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 

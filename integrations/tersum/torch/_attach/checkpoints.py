@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from .. import _groups
-from . import Attachment, State
+from .attachment import Attachment, State
 
 
 def to_bytes(value: Any) -> Tensor:

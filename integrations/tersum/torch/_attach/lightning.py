@@ -7,8 +7,11 @@ from typing import Any
 
 import torch.distributed as dist
 
-from . import Attach, Options, State, attach, checkpoints, log
+from ..._output import Log
+from . import checkpoints
+from .attachment import State
 from .parts import Parts
+from .policy import Options, Policy
 
 KEY = "tersum"  # the key in a checkpoint; further trained parts use "tersum1" and so on
 _KEYS = rf"{KEY}\d*"
@@ -20,19 +23,19 @@ class Events:
     It is a mixin, to be combined with Lightning's Callback class.
     """
 
-    def __init__(self, options: Options, how: Attach = attach) -> None:
-        """Stores its arguments. The model is set up only at the first training batch.
-
-        how: Is called as how(model, optimizers, options) for each wrapped model, and returns its
-            Attachment, or None to skip it. The launcher passes its own function.
-        """
-        self._options, self._attach, self._is_due = options, how, False
+    def __init__(self, options: Options) -> None:
+        """Stores the options. The model is set up only at the first training batch."""
+        self._options, self._is_due = options, False
         self._parts: Parts | None = None
         self._loaded: dict[str, list[State]] | None = None  # empty if the checkpoint had no states
 
     def __getstate__(self) -> dict[str, Any]:
         """Returns the attributes to pickle, without the attached models and the loaded states."""
         return {**vars(self), "_parts": None, "_loaded": None}
+
+    def _policy(self) -> Policy:
+        """Returns the policy for its models. The launcher's callback has another."""
+        return Policy(self._options)
 
     def join(self, trainer: Any) -> None:
         """Inserts itself as the first callback, unless the Trainer has one of Tersum's."""
@@ -74,13 +77,13 @@ class Events:
             return
         self._is_due, loaded, self._loaded = False, self._loaded, None
         if not dist.is_initialized() or dist.get_world_size() == 1:
-            log.warning("tersum: the world size is 1, so there is nothing to compress")
+            Log().warning("tersum: the world size is 1, so there is nothing to compress")
             return
-        self._parts = Parts(trainer.strategy.model, trainer.optimizers, self._options, self._attach)
+        self._parts = Parts(trainer.strategy.model, trainer.optimizers, self._policy())
         for index, attachment in enumerate(self._parts.attachments):
             if loaded is None:
                 return
-            if attachment.is_deepspeed:
+            if attachment.is_saved_by_engine:
                 attachment.catch_up(trainer.ckpt_path)
             elif states := loaded.get(f"{KEY}{index or ''}"):
                 attachment.load(states)
@@ -97,7 +100,7 @@ class Events:
             checkpoint.update(self._loaded or {})
             return
         for index, attachment in enumerate(self._parts.attachments):
-            if not attachment.is_deepspeed and "optimizer_states" in checkpoint:
+            if not attachment.is_saved_by_engine and "optimizer_states" in checkpoint:
                 checkpoint[f"{KEY}{index or ''}"] = checkpoints.gather(attachment)
 
     def on_train_end(self, trainer: Any, module: Any) -> None:

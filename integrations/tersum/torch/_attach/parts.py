@@ -6,21 +6,22 @@ LightningModule with a student and a teacher.
 
 from __future__ import annotations
 
+import sys
 import weakref
+from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
 from .._gradients import rules
 from .._gradients.tap import all_parameters
-from .._wrappers import (
-    is_data_parallel,
-    is_deepspeed,
-    refuse_tensor_parallelism_alone,
-    unwrap_model,
-    wrapped_in,
-)
-from . import Attach, Attachment, Options, attach, attachment_of, optimizers_of
-from .others import Watcher
+from .._weights.untrained import Gatherer, gatherer_of
+from .._wrappers import refuse_tensor_parallelism_alone, unwrap_model, wrapped_in
+from . import driver
+from .attachment import Attachment, attachment_of
+from .kinds import KINDS, kind_of
+from .optimizer_state import optimizers_of
+from .policy import Options, Policy
+from .states import Event
 
 
 def _refuse_unwrapped(model: Any, frozen: list[str]) -> None:
@@ -53,12 +54,12 @@ def _trained_parts(model: Any, optimizers: Sequence[Any]) -> dict[str, tuple[Any
     If `model` is such a module itself, it is the only entry, named "". Otherwise these are its
     outermost such submodules. Raises ValueError if none is trained.
     """
-    if is_data_parallel(model):
+    if kind_of(model).wraps(model):
         return {"": (model, optimizers)}
     whole, wrapped, found = unwrap_model(model), wrapped_in(model), {}
     for name, part in wrapped.items():
         own = optimizers_of([one for one in all_parameters(part) if one.requires_grad], optimizers)
-        if part is whole or own or is_deepspeed(part):
+        if part is whole or own or kind_of(part).owns_step:
             found[name] = part, optimizers if part is whole else own
     if not found:
         _refuse_unwrapped(model, list(wrapped))
@@ -80,43 +81,87 @@ def _place_for_rules(model: Any, parts: dict[str, Any], options: Options) -> Non
     rules.parents[first] = rules.Parent(name, matched)
 
 
+class Watcher:
+    """Finds sharded models that run beside the trained ones, and takes over their all-gathers.
+
+    A reference model or a teacher may be anywhere in a program, so it is found where its framework
+    gathers weights. That goes on until stop() or the next Watcher. Garbage collection does not stop
+    it, because ranks collect at different times.
+    """
+
+    _latest: Watcher | None = None
+
+    def __init__(self, policy: Policy) -> None:
+        """Stops the previous Watcher, and starts to watch. Call it on all ranks.
+
+        It patches the all-gathers of FSDP and DeepSpeed, as far as these are imported.
+        """
+        if Watcher._latest is not None:
+            Watcher._latest.stop()
+        Watcher._latest, self._policy = self, policy
+        self._gatherers: list[weakref.finalize[..., Any]] = []
+        self._ended: Counter[str] = Counter()  # the counters of models that have been freed
+        listeners = [one for kind in KINDS for one in kind.gather_patches(self._tell).items()]
+        self._undo = [patch.add(one) for patch, one in listeners if patch.module in sys.modules]
+
+    def _tell(self, model: Any, part: int | None) -> None:
+        """Tells the driver of a model that is about to gather, and tracks its counters."""
+        if part is None:
+            return
+        before = gatherer_of(model)
+        driver.tell(self._policy, model, Event.GATHERS, part)
+        if (made := gatherer_of(model)) is not None and made is not before:
+            self._gatherers.append(weakref.finalize(model, self._count, made))
+            self._gatherers[-1].atexit = False
+
+    def _count(self, gatherer: Gatherer) -> None:
+        """Keeps the counters of a Gatherer whose model has been freed."""
+        self._ended.update(gatherer.statistics())
+
+    def statistics(self) -> Counter[str]:
+        """Returns the summed counters of all models that it has taken over, even freed ones."""
+        total = Counter(self._ended)
+        for living in filter(None, (one.peek() for one in self._gatherers)):
+            total.update(living[2][0].statistics())
+        return total
+
+    def stop(self) -> None:
+        """Stops looking for models. Those that were found keep their Gatherers."""
+        while self._undo:
+            self._undo.pop()()
+
+
 class Parts:
     """The compress() or sync() setups of all trained DDP, FSDP and DeepSpeed modules of a model.
 
     Each such module is a part, and has an Attachment. Other sharded models are watched for, too.
     """
 
-    def __init__(
-        self, model: Any, optimizers: Sequence[Any], options: Options, how: Attach = attach
-    ) -> None:
+    def __init__(self, model: Any, optimizers: Sequence[Any], policy: Policy) -> None:
         """Sets up each trained wrapped module in `model`, which may be the model itself.
 
-        It is collective, and raises ValueError if there is no such module, unless `options` allow
-        to leave the model alone.
-
-        how: Is called as how(module, its optimizers, options), and returns an Attachment, or None
-            to skip the module. Only with the default does a Watcher also take over the all-gathers
-            of untrained sharded models: the launcher, which passes its own, finds them itself.
+        It is collective, and raises ValueError if there is no such module, unless the policy allows
+        to leave the model alone. The launcher needs no Watcher, since it finds all models itself.
         """
         self._made: dict[weakref.ref[Any], Attachment | None] = {}
-        self._is_launched = how is not attach
         try:
             parts = _trained_parts(model, optimizers)
         except ValueError:
-            if not options.may_leave_alone:
+            if not policy.may_leave_alone:
                 raise
             parts = {}  # The launcher says in the first steps that nothing is compressed.
         if parts and "" not in parts:
-            _place_for_rules(model, {name: part for name, (part, _) in parts.items()}, options)
+            _place_for_rules(model, {name: one for name, (one, _) in parts.items()}, policy.options)
         for part, own in parts.values():
-            self._made[weakref.ref(part)] = how(part, own, options)
-        self._watcher = Watcher(options.weights) if how is attach else None
+            driver.take_over(part, policy, own)
+            self._made[weakref.ref(part)] = attachment_of(part)
+        self._watcher = None if policy.is_launcher else Watcher(policy)
 
     @property
     def attachments(self) -> list[Attachment]:
         """The Attachments of the parts that Tersum handles at present."""
-        for reference in self._made if self._is_launched else ():  # It may have decided anew.
-            if (part := reference()) is not None:
+        for reference in self._made:
+            if (part := reference()) is not None:  # The launcher may have decided anew.
                 self._made[reference] = attachment_of(part)
         return [one for one in self._made.values() if one is not None and not one.is_closed]
 

@@ -6,13 +6,11 @@ import gc
 from pathlib import Path
 
 from ... import _patches, _unused
-from .. import _attach, _compiler
-from .._attach import others
-from .._attach.options import is_on
-from . import frameworks, models, settings
-from .lines import ending, unwrapped
-from .residuals import carrier
-from .watching import backends, boundary, passes
+from .. import _compiler
+from .._attach import boundary, policy
+from .._attach.lines import ending, unwrapped
+from .._attach.residuals import carrier
+from . import backends, frameworks, models
 
 __all__ = ["SITE", "backends", "ending", "install", "install_late"]
 
@@ -28,25 +26,23 @@ def install() -> str:
 
     Returns the message on an invalid variable that the ranks will raise together, or else "".
     """
-    if _patches.EXIT.is_active:
-        return settings.current.options.problem
-    settings.current = settings.read()
-    if is_on(settings.ALL_CALLS):
-        backends.replace()
-    boundary.listen(_patches.NEW_BACKENDS, backends.on_new_group)
-    boundary.listen(_patches.EXIT, ending.note_exit)  # atexit handlers do not get the exit status
-    boundary.guarded(_watch)()
-    return settings.current.options.problem
+    if not _patches.EXIT.is_active:
+        policy.launched = policy.read()
+        if policy.launched.has_all_calls:
+            backends.replace()
+        models.listen(_patches.NEW_BACKENDS, backends.on_new_group)
+        models.listen(_patches.EXIT, ending.note_exit)  # atexit handlers do not get the status.
+        boundary.guarded(_watch)()
+    return policy.launched.options.problem
 
 
 def _watch() -> None:
     """Begins to watch the program for its models."""
     _compiler.hide_package()
     ending.link_use.start_counting()
-    _attach.observers[:], others.observers[:] = [models.note_start], [models.note_weights]
     _unused.wait_for_exit()
-    passes.watch()
-    frameworks.watch(settings.current.options)
+    models.watch()
+    frameworks.watch()
     unwrapped.watch()
 
 
@@ -54,7 +50,7 @@ def _catch_up() -> None:
     """Notes the optimizers and trainers that the program has created so far."""
     living = gc.get_objects()
     carrier.catch_up(living)
-    frameworks.catch_up(living, settings.current.options)
+    frameworks.catch_up(living)
 
 
 def install_late() -> None:

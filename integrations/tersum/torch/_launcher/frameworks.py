@@ -5,6 +5,7 @@ The adapters put Tersum's state into these frameworks' checkpoints.
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import importlib
 import sys
@@ -12,30 +13,31 @@ import weakref
 from typing import Any
 
 import torch.distributed as dist
-from torch.nn.parallel import DistributedDataParallel
 
 from ... import _patches
-from .._attach import Attachment, Options
+from .._attach import Attachment, Policy, policy
+from .._attach.boundary import guarded
+from .._attach.kinds import kind_of
 from .._attach.lightning import Events
-from .._wrappers import is_data_parallel, unwrap_model
-from . import models, settings
-from .watching.boundary import guarded, listen
+from .._attach.records import record_of
+from .._wrappers import unwrap_model
+from . import models
+from .models import listen
 
 
 def _before_training(trainer: Any, *_: Any, **__: Any) -> None:
     """Adds a TersumCallback to a Hugging Face Trainer, unless that has one."""
-    if settings.current.mode.chooses and not (dist.is_initialized() and dist.get_world_size() > 1):
+    if policy.launched.chooses and not (dist.is_initialized() and dist.get_world_size() > 1):
         return
     kind = importlib.import_module("tersum.transformers").TersumCallback
     if not any(isinstance(one, kind) for one in trainer.callback_handler.callbacks):
         callback = kind()
-        callback.attach = models.take_over
-        callback._options = settings.current.options
+        callback._policy = policy.launched
         callback.on_train_begin = guarded(callback.on_train_begin)
         trainer.add_callback(callback)
 
 
-def _watch_accelerate(options: Options) -> None:
+def _watch_accelerate() -> None:
     """Patches Accelerate, once it is imported, so that checkpoints include Tersum's state.
 
     That covers save_state() and load_state() for the wrapped models from Accelerator.prepare(). DDP
@@ -53,7 +55,7 @@ def _watch_accelerate(options: Options) -> None:
         known = [reference() for reference in in_files[accelerator]]
         alive = importlib.import_module("tersum.accelerate").still_prepared(accelerator, known)
         for model in alive:
-            guarded(models.take_over)(model, None, options)
+            guarded(models.take_over)(model)
         return [found for model in alive if (found := models.attachment_if_taken(model))]
 
     def prepared(result: Any, accelerator: Any, /, *_: Any, **__: Any) -> None:
@@ -64,12 +66,12 @@ def _watch_accelerate(options: Options) -> None:
         result: What Accelerator.prepare() has just returned.
         """
         for model in map(unwrap_model, result if isinstance(result, (tuple, list)) else [result]):
-            is_replicated = isinstance(model, DistributedDataParallel) and not options.sync
-            if is_replicated or not is_data_parallel(model):
+            kind = kind_of(model)
+            if not kind.wraps(model) or (kind.is_replicated and not policy.launched.options.sync):
                 continue
-            if models.record_of(model).is_saved_by_framework:
+            if record_of(model).is_saved_by_framework:
                 continue
-            models.record_of(model).is_saved_by_framework = True
+            record_of(model).is_saved_by_framework = True
             if accelerator not in in_files:
                 in_files[accelerator] = []
                 importlib.import_module("tersum.accelerate").keep_in_checkpoints(accelerator, find)
@@ -83,12 +85,17 @@ def _on_train_batch_start(callback: Events, trainer: Any, *_: Any) -> None:
     guarded(Events.on_train_batch_start)(callback, trainer)
 
 
+def _policy_of(callback: Events) -> Policy:
+    """Returns the launcher's policy, with the options of the process that has made the callback."""
+    return dataclasses.replace(policy.launched, options=callback._options)
+
+
 @functools.cache
 def _callback_of(package: str) -> type:
     """Returns Tersum's callback class for lightning.pytorch or pytorch_lightning."""
     base = importlib.import_module(package).Callback
     members = {"__module__": __name__, "on_train_batch_start": _on_train_batch_start}
-    kind = type("TersumCallback", (Events, base), members)
+    kind = type("TersumCallback", (Events, base), {**members, "_policy": _policy_of})
     kind.__qualname__ = package.replace(".", "_")
     return kind
 
@@ -104,17 +111,17 @@ def __getattr__(name: str) -> type:
     raise AttributeError(name)
 
 
-def _before_connect(package: str, options: Options, strategy: Any, model: Any) -> None:
+def _before_connect(package: str, strategy: Any, model: Any) -> None:
     """Adds Tersum's callback to a Lightning model's Trainer, unless that has one.
 
     It runs before strategy.connect(model).
 
     package: "lightning.pytorch" or "pytorch_lightning".
     """
-    _callback_of(package)(options, models.take_over).join(model.trainer)
+    _callback_of(package)(policy.launched.options).join(model.trainer)
 
 
-def catch_up(living: list[Any], options: Options) -> None:
+def catch_up(living: list[Any]) -> None:
     """Adds Tersum's callback to those Lightning Trainers that had connected their model before.
 
     living: All objects of the process.
@@ -123,12 +130,12 @@ def catch_up(living: list[Any], options: Options) -> None:
         kind = sys.modules[package].strategies.ParallelStrategy
         for strategy in [one for one in living if kind in type(one).__mro__]:
             if getattr(strategy.lightning_module, "_trainer", None) is not None:
-                _before_connect(package, options, strategy, strategy.lightning_module)
+                _before_connect(package, strategy, strategy.lightning_module)
 
 
-def watch(options: Options) -> None:
+def watch() -> None:
     """Patches Transformers, Accelerate and Lightning to use Tersum, each when it is imported."""
     listen(_patches.TRAINER, _before_training)
-    _watch_accelerate(options)
+    _watch_accelerate()
     for patch in _patches.LIGHTNING:
-        listen(patch, functools.partial(_before_connect, patch.module, options))
+        listen(patch, functools.partial(_before_connect, patch.module))

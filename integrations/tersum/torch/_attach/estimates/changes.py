@@ -8,12 +8,9 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ... import _torch_private
-from .._attach import optimizers_of
-from .._gradients.tap import all_parameters
-from .._trial import Change
-from .._wrappers import is_deepspeed
-from . import optimizer_state
+from .... import _torch_private
+from ..._gradients.tap import all_parameters
+from ..._trial import Change
 
 _OF_RATE = 0.4  # Adam moves a weight by about this fraction of its learning rate.
 _OF_DEVIATION = 0.53  # the geometric mean of the magnitudes of standard normal values
@@ -29,11 +26,8 @@ class Sample(NamedTuple):
     logarithms: float = 0  # the sum of those of the others' magnitudes, to the base 2
 
 
-def _update(model: Any, elements: int) -> float:
+def _update(optimizers: Sequence[Any], elements: int) -> float:
     """Returns Sample.update for so many trained elements. SGD is taken to get a norm of 1."""
-    optimizers = optimizers_of(all_parameters(model), optimizer_state.living())
-    if is_deepspeed(model):
-        optimizers = [model.optimizer]
     update = 0.0
     for group in (one for its in optimizers for one in getattr(its, "param_groups", ())):
         rate = float(group.get("initial_lr") or group.get("lr") or 0)  # A warm-up begins at 0.
@@ -47,7 +41,7 @@ def _is_readable(shard: torch.Tensor) -> bool:
     return is_plain and shard.is_contiguous() and 0 < shard.nbytes <= shard.untyped_storage().size()
 
 
-def sample_of(model: Any, elements: int) -> Sample:
+def sample_of(model: Any, optimizers: Sequence[Any], elements: int) -> Sample:
     """Reads the learning rate, and some of this rank's part of the `elements` trained weights."""
     with torch.no_grad(), _torch_private.outside_of_transforms():
         trained = [getattr(p, "ds_tensor", p) for p in all_parameters(model) if p.requires_grad]
@@ -58,7 +52,7 @@ def sample_of(model: Any, elements: int) -> Sample:
         values = torch.cat(parts).abs() if parts else torch.empty(0, device="cpu")
         others = values[(values > 0) & values.isfinite()]
         counts = len(values) - len(others), len(others), float(others.log2().sum())
-    return Sample(_update(model, elements), *(stride * one for one in counts))
+    return Sample(_update(optimizers, elements), *(stride * one for one in counts))
 
 
 def change_of(samples: Sequence[Sample]) -> Change:

@@ -5,27 +5,21 @@ The library says what its buffers and shares take. This module adds the tensors 
 
 from __future__ import annotations
 
-import collections
-import ctypes
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 import torch
 
-from ..._communicator import _DELTA_PLACES
-from ..._exchange.sizes import Load, Sizes, sizes_of
-from ..._library import get
-from .. import _groups
-from .._budget import ON_CPUS, USUAL, Budget
-from .._counters import _own_host, amount, duration
-from .._errors import translated
-from .._gradients.fusion import _bytes_of_setting
-from .._gradients.local import LOCAL, LOCAL_ON_GPU
-from .._gradients.rules import Choice
-from .._trial import USUAL_BYTES
-from .._weights import DELTA, DELTA_ON_GPU, is_delta
-from . import optimizer_state
+from ...._exchange.sizes import Load, Sizes, sizes_of
+from ..._budget import ON_CPUS, USUAL, Budget
+from ..._counters import amount, duration
+from ..._errors import translated
+from ..._gradients.local import LOCAL, LOCAL_ON_GPU
+from ..._gradients.rules import Choice
+from ..._trial import USUAL_BYTES
+from ..._weights import DELTA, DELTA_ON_GPU, is_delta
+from ..sizes import Part
 from .choices import (
     BACKEND,
     NONE,
@@ -35,19 +29,16 @@ from .choices import (
     Choices,
     Facts,
     copied_fraction,
+    offers,
     pcie_seconds,
     served_fraction,
 )
-from .sizes import Part
 
 # Any later step may need 95 % of a GPU. The rest of the 5 % is for the allocators' rounding.
 _OF_GPU = 0.048
 _MOST_BUFFERS = 1e9  # Between hosts, one model's buffers take no more of any GPU.
 _HALVINGS = 6  # The smallest budget has slices of 256 KiB.
-_OF_OPTIMIZER = 12  # the bytes that an optimizer may make for each parameter in its first step
-_OF_LATER_OPTIMIZER = 16  # One that does not exist yet may copy the parameters, too.
 _LEAST_PART = 0.1  # A copy of a smaller part of the weights is not worth its memory.
-_ON_HOST = _DELTA_PLACES["host"]
 _ON_GPU = {DELTA: DELTA_ON_GPU, LOCAL: LOCAL_ON_GPU}
 # tests/simgpu/test_memory_bound.py holds this number against measurements.
 _HASHING = 4  # Under ZeRO 3, delta hashes weights with so many times the budget's scratch memory.
@@ -68,30 +59,6 @@ def is_integrated(device: torch.device | None) -> bool:
     """Returns whether this GPU has no memory of its own, as on a GB10 or a Jetson."""
     read = device and getattr(torch.get_device_module(device), "get_device_properties", None)
     return bool(read and getattr(read(device), "is_integrated", False))
-
-
-def host_room(models: Sequence[Any], backends: list[_groups.Backend], to_train: float = 0) -> float:
-    """Returns the bytes that each host may keep for delta and local accumulation. Collective.
-
-    That is half of what will be free once the optimizers on the CPU have made their state, or
-    what TERSUM_DELTA_BYTES says.
-
-    models: All wrapped models of this process.
-    to_train: For so many elements, this rank may get an optimizer that does not exist yet.
-    """
-    halves = []  # For each group the library counts only the group's own ranks of this host.
-    for one in backends:
-        with translated():
-            half = get("share_room", one.communicator.handle, ctypes.c_uint64, _ON_HOST, 0)
-        halves.append(half / _groups.all_gather_json(one, _own_host()).count(_own_host()))
-    own = _OF_OPTIMIZER * optimizer_state.stateless_elements_on_cpu(*models)
-    own = max(own, int(_OF_LATER_OPTIMIZER * to_train))
-    own = 0 if _bytes_of_setting("TERSUM_DELTA_BYTES", 0) else own
-    ranks = _groups.gather(backends, [_own_host(), own, min(halves)])
-    rooms: collections.defaultdict[str, float] = collections.defaultdict(float)
-    for host, to_come, half in ranks:
-        rooms[host] += half - to_come / 2
-    return max(0, min(rooms.values()))
 
 
 def host_bytes(facts: Facts, choices: Choices) -> int:
@@ -161,7 +128,7 @@ def _buffer_bytes(facts: Facts, choices: Choices, budget: Budget) -> float:
     """Returns the bytes of a GPU that hold gradients and weights on their way."""
     held = _held_gradients(facts, choices, budget)
     if choices.weights != NONE:  # The forward pass needs these, and the backward pass the others.
-        early = _HASHING * budget.scratch if facts.is_deepspeed else budget.ahead
+        early = _HASHING * budget.scratch if facts.owns_step else budget.ahead
         held = max(held, min(sum(one.size for one in facts.weight_parts), early))
     return held + _library_bytes(facts, choices, budget)
 
@@ -277,6 +244,12 @@ def shortage(facts: Facts, choices: Choices, least: Choices) -> str:
         if not may_be_partial or served_fraction(facts, choices) < _LEAST_PART:
             return f"{words}, which has {amount(room)} for it"
     return ""
+
+
+def fitting(facts: Facts, spec: str, fixed: Choices) -> list[Choices]:
+    """Returns those of choices.offers() for which there is enough memory."""
+    found = offers(facts, spec, fixed)
+    return [one for one in found if not shortage(facts, one, found[0])]
 
 
 def override(facts: Facts, choices: Choices, least: Choices) -> str:

@@ -4,31 +4,28 @@ from __future__ import annotations
 
 import collections
 import math
-import os
 import re
 import sys
 import textwrap
 import traceback
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
-from .... import _output, _torch_private
-from ... import _marks, _muon_warning, _weights
-from ..._attach import Attachment, groups_of, optimizers_of
-from ..._attach.others import name_of
+from .... import _output
+from ... import _muon_warning, _weights
 from ..._counters import amount, duration
-from ..._gradients import local
-from ..._gradients.tap import all_parameters
 from ..._link import rate_in_words
-from ..._votes import Objection, Voters
-from ..._wrappers import is_fsdp1, is_sharded
-from .. import choices, memory, optimizer_state, sizes
-from ..choices import NONE, Choices
-from ..settings import AUTO
-from ..survey import Survey, voting_groups
-from . import rdma
+from .. import policy
+from ..attachment import Attachment
+from ..estimates import choices
+from ..estimates.choices import NONE, Choices
+from ..estimates.plans import Findings, Plan
+from ..kinds import kind_of
+from ..policy import AUTO, Options
+from ..records import Record, name_of
+from ..states import State
 
 _WIDTH, _REPEAT = 120, "add these to repeat this run: "
 _CASTS = {"bf16": "bfloat16", "fp16": "float16"}
@@ -36,21 +33,6 @@ _EXACT = 1e-6  # A compressor whose error in the trial is within this of none's 
 
 # For a parent module or an optimizer, it counts what has been said of the blocks that it has.
 _said = WeakIdKeyDictionary()
-
-
-class Plan(NamedTuple):
-    """Says what Tersum does for a model, and what it knows of the model's link."""
-
-    survey: Survey
-    chosen: Choices
-    variables: str = ""  # those that TERSUM_AUTO has chosen, for a shell
-    notes: list[str] = []
-
-    @property
-    def fraction(self) -> float:
-        """Tersum's time for a step's communication, over that of the job's backend."""
-        facts = self.survey.facts
-        return choices.step_seconds(facts, self.chosen) / max(choices.plain_seconds(facts), 1e-12)
 
 
 def say(text: str) -> None:
@@ -70,13 +52,13 @@ def say(text: str) -> None:
 
 def _owners_of(model: Any) -> list[Any]:
     """Returns the optimizers and the running parent modules that a model of FSDP belongs to."""
-    if not (is_sharded(model) or is_fsdp1(model)):
+    if not (kind := kind_of(model)).nests:
         return []
     frames = [frame for frame, _ in traceback.walk_stack(None)]
     callers = [one.f_locals.get("self") for one in frames if one.f_code.co_name == "_call_impl"]
     modules = [one for one in callers if isinstance(one, torch.nn.Module) and one is not model]
     parents = [one for one in modules if model in set(one.modules())]
-    return [*parents, *optimizers_of(all_parameters(model), optimizer_state.living())]
+    return [*parents, *kind.optimizers()]
 
 
 def say_of(model: Any, text: str) -> bool:
@@ -98,63 +80,34 @@ def say_of(model: Any, text: str) -> bool:
     return False
 
 
-def plan_of(attachment: Attachment) -> Plan | None:
-    """Runs the trial for a model whose options the user has given. Collective.
-
-    The trial decides nothing there, so its failure is only a note. Returns None under sync(), and
-    if the ranks cannot vote.
-    """
-    options, model = attachment.options, attachment.model()
-    if options.sync or attachment.size == 1 or _marks.without_launcher(attachment.groups or [None]):
-        return None
-    chosen = Choices(
-        options.choice.spec or NONE,
-        _weights.spec_of(options.weights) or NONE,
-        local.spec_of(options.accumulation) or NONE,
-    )
-    try:
-        voters = Voters(voting_groups(model), sizes.gpu_of(model))
-        own = voters.attempt(lambda: sizes.of(model, is_trained=True))
-        survey = Survey(voters, model, own, memory.gpu_room(own.gpu))
-    except Objection:  # A group of torchft or of MPI has no store.
-        return None
-    try:
-        if survey.facts.hosts > 1 or not options.is_dense:
-            survey.try_out(survey.facts, [chosen], chosen)
-    except Objection as objection:
-        return Plan(survey, chosen, notes=[f"Warning: {objection}"])
-    rdma.say_if_unused(survey)
-    return Plan(survey, chosen)
-
-
-def _link_of(survey: Survey) -> str:
+def _link_of(findings: Findings) -> str:
     """Returns the interface and the rate of this host's link in brackets, or ""."""
-    if survey.result is None or math.isinf(survey.link_rate):
+    if findings.result is None or math.isinf(findings.link_rate):
         return ""
-    return f" ({', '.join([*survey.result.interfaces[:1], rate_in_words(survey.link_rate)])})"
+    return f" ({', '.join([*findings.result.interfaces[:1], rate_in_words(findings.link_rate)])})"
 
 
-def comparison(survey: Survey, chosen: Choices) -> str:
+def comparison(findings: Findings, chosen: Choices) -> str:
     """Returns what the trial has found for choices that were not taken."""
-    assert survey.result is not None
-    plan, name = Plan(survey, chosen), survey.result.backend
-    share = f"Tersum{_link_of(survey)} took {100 * plan.fraction:.0f} % of {name}'s time"
+    assert findings.result is not None
+    plan, name = Plan(findings, chosen), findings.result.backend
+    share = f"Tersum{_link_of(findings)} took {100 * plan.fraction:.0f} % of {name}'s time"
     return f"in the trial, {share}: {_exchange_times(plan)}"
 
 
 def _exchange_times(plan: Plan) -> str:
     """Returns the trial's times for an exchange, with Tersum and without it."""
-    facts = plan.survey.facts
+    facts = plan.findings.facts
     ours, theirs = choices.step_seconds(facts, plan.chosen), choices.plain_seconds(facts)
     return f"{duration(ours)} for {facts.unit}'s exchange, against {duration(theirs)}"
 
 
-def _gradients(attachment: Attachment, plan: Plan) -> str:
+def _gradients(options: Options, plan: Plan) -> str:
     """Returns the line on a model's gradients."""
-    result, options, (spec, _, accumulation) = plan.survey.result, attachment.options, plan.chosen
-    gradients = plan.survey.facts.gradients
+    result, (spec, _, accumulation) = plan.findings.result, plan.chosen
+    gradients = plan.findings.facts.gradients
     words = f"gradients of {gradients.elements:,} parameters: "
-    if options.rules or os.environ.get("TERSUM_COMPRESSOR_RULES"):
+    if options.rules or policy.has_rules():
         words += "lossy where the compressor or a rule is. The trial ignores the rules"
     elif spec == NONE:
         words += "uncompressed, lossless"
@@ -172,7 +125,7 @@ def _gradients(attachment: Attachment, plan: Plan) -> str:
 
 def _weights_line(plan: Plan) -> list[str]:
     """Returns the line on a model's weights, if they cross hosts."""
-    facts, spec = plan.survey.facts, plan.chosen.weights
+    facts, spec = plan.findings.facts, plan.chosen.weights
     if facts.weights is None:
         return []
     if not _weights.is_delta(spec):
@@ -189,15 +142,15 @@ def _weights_line(plan: Plan) -> list[str]:
 
 def _trial_lines(plan: Plan, is_dense: bool) -> list[str]:
     """Returns what the trial has found, with a warning if compression does not pay."""
-    result = plan.survey.result
+    result = plan.findings.result
     if result is None:
-        is_futile = not (is_dense or plan.survey.facts.can_gain)
+        is_futile = not (is_dense or plan.findings.facts.can_gain)
         return ["Warning: compression saves no time over shared memory"] if is_futile else []
     words = f"the trial agreed with {result.backend}, and Tersum took {100 * plan.fraction:.0f} % "
     cost = f"measured with {result.sent / 1e6:.2f} MB" if result.sent else "measured before"
     lines = [f"{words}of its time ({cost})"]
-    if plan.survey.facts.hosts > 1:
-        size = choices.step_bytes(plan.survey.facts, plan.chosen, result.traffic)
+    if plan.findings.facts.hosts > 1:
+        size = choices.step_bytes(plan.findings.facts, plan.chosen, result.traffic)
         sent = f"{size / 1e6:.2f} MB" if 1e6 <= size < 1e7 else amount(size)
         lines.append(f"it expects {_exchange_times(plan)}, and a host to send {sent}")
     if plan.fraction >= 1 and not is_dense:
@@ -205,13 +158,13 @@ def _trial_lines(plan: Plan, is_dense: bool) -> list[str]:
     return lines
 
 
-def announcement_of_weights(model: Any, plan: Plan) -> str:
+def _announcement_of_weights(name: str, plan: Plan) -> str:
     """Returns the lines for a trained model whose gradients stay with the job's backend."""
-    assert plan.survey.result is not None
-    first = f"takes over only the weights of {name_of(model)} on {plan.survey.hosts} hosts"
+    assert plan.findings.result is not None
+    first = f"takes over only the weights of {name} on {plan.findings.hosts} hosts"
     lines = [
-        f"{first}{_link_of(plan.survey)}",
-        f"gradients: uncompressed, through {plan.survey.result.backend}",
+        f"{first}{_link_of(plan.findings)}",
+        f"gradients: uncompressed, through {plan.findings.result.backend}",
         *_weights_line(plan),
         *_trial_lines(plan, is_dense=True),
         *plan.notes,
@@ -220,18 +173,63 @@ def announcement_of_weights(model: Any, plan: Plan) -> str:
     return "\n".join(lines)
 
 
-def announcement_of_untrained(model: Any, spec: str, plan: Plan | None) -> str:
-    """Returns the lines for a model that is not being trained, whose weights get `spec`."""
-    lines = [f"takes over the weights of {name_of(model)}, which is not being trained, with {spec}"]
-    if plan is not None and choices.copied_fraction(plan.survey.facts, plan.chosen) < 1:
+def _announcement_of_untrained(record: Record) -> str:
+    """Returns the lines for a model that is not being trained, whose weights Tersum gathers."""
+    first = f"takes over the weights of {record.name}, which is not being trained"
+    lines, plan = [f"{first}, with {record.weights}"], record.plan
+    if plan is not None and choices.copied_fraction(plan.findings.facts, plan.chosen) < 1:
         lines += _weights_line(plan)
     return "\n".join(lines)
 
 
-def reopening(model: Any) -> str:
+def _announcement(record: Record) -> str:
+    """Returns the lines for a model that has got compress() or sync(), with the decision first."""
+    options, plan = record.options, record.plan
+    assert options is not None
+    how = "without a compressor" if options.is_dense and not options.overlap else f"with {options}"
+    first, lines = f"takes over {record.name} {how}", []
+    if plan is not None:
+        hosts = plan.findings.hosts
+        first += f" on {hosts} hosts{_link_of(plan.findings)}" if hosts > 1 else " on one host"
+        lines += [_gradients(options, plan), *_weights_line(plan)]
+        lines += [*_trial_lines(plan, options.is_dense), *plan.notes]
+    if record.warning:
+        lines.append(record.warning)
+    variables = plan.variables if plan is not None else ""
+    if not variables or "tersum" in record.backends:
+        lines.append(f"all other calls go through {' and '.join(record.backends)}")
+    if variables:
+        lines.append(f"To turn Tersum off, unset {AUTO}. Or {_REPEAT}{variables}")
+    return "\n".join([first, *lines])
+
+
+def line_on_state(record: Record) -> str:
+    """Returns the lines that announce a model's state, or "" if only the summary names it."""
+    state, name = record.state, record.name
+    if state is State.WEIGHTS:
+        return _announcement_of_untrained(record)
+    if state is State.ONLY_WEIGHTS and record.plan is not None:
+        return _announcement_of_weights(name, record.plan)
+    if state in (State.TAKEN, State.ADAPTED):
+        return _announcement(record)
+    if state is State.PASSED:
+        return f"lets {name} gather whole weights, because {record.reason}"
+    if state in (State.DECLINED, State.RELEASED):
+        return f"leaves {name} alone and uncompressed, because {record.reason}"
+    if state is State.OWN:
+        return f"leaves {name} to the program, which has set it up itself"
+    return ""
+
+
+def reopening(record: Record) -> str:
     """Returns the lines for a model of which the program has unfrozen much."""
-    first = f"decides again on {name_of(model)}, because the program now trains more of it"
+    first = f"decides again on {record.name}, because the program now trains more of it"
     return f"{first}\nthe earlier lines on it, and the variables in them, no longer hold"
+
+
+def bypass(record: Record) -> str:
+    """Returns the warning for a model of which the program has replaced a collective."""
+    return f"Warning: {record.name} now bypasses Tersum in a collective of the program's own"
 
 
 def muon_line(attachment: Attachment, optimizers: list[Any]) -> str:
@@ -239,24 +237,3 @@ def muon_line(attachment: Attachment, optimizers: list[Any]) -> str:
     if attachment.options.sync:
         return ""
     return _muon_warning.once(attachment.model(), optimizers, attachment.options.choice)
-
-
-def announcement(attachment: Attachment, plan: Plan | None) -> str:
-    """Returns the lines for a model that has just been set up, with the decision first."""
-    model, options = attachment.model(), attachment.options
-    how = "without a compressor" if options.is_dense and not options.overlap else f"with {options}"
-    first, lines = f"takes over {name_of(model)} {how}", []
-    if plan is not None:
-        hosts = plan.survey.hosts
-        first += f" on {hosts} hosts{_link_of(plan.survey)}" if hosts > 1 else " on one host"
-        lines += [_gradients(attachment, plan), *_weights_line(plan)]
-        lines += [*_trial_lines(plan, options.is_dense), *plan.notes]
-    if warning := muon_line(attachment, attachment.optimizers):
-        lines.append(warning)
-    names = dict.fromkeys(_torch_private.backend_names(groups_of(model)[0]).values())
-    variables = plan.variables if plan is not None else ""
-    if not variables or "tersum" in names:
-        lines.append(f"all other calls go through {' and '.join(names)}")
-    if variables:
-        lines.append(f"To turn Tersum off, unset {AUTO}. Or {_REPEAT}{variables}")
-    return "\n".join([first, *lines])

@@ -11,14 +11,14 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from .._counters import duration
-from .._gradients import local
-from .._gradients.rules import Choice
-from .._link import LEAST_GAIN
-from .._trial import CHANGED, GATHER, REDUCE, UNCHANGED
-from .._weights import DELTA, is_delta
-from .._weights import VARIABLE as WEIGHTS
-from .sizes import GradientSizes, Part, WeightSizes
+from ..._counters import duration
+from ..._gradients import local
+from ..._gradients.rules import Choice
+from ..._link import LEAST_GAIN
+from ..._trial import CHANGED, GATHER, REDUCE, UNCHANGED
+from ..._weights import DELTA, is_delta
+from ..._weights import VARIABLE as WEIGHTS
+from ..sizes import GradientSizes, Part, WeightSizes
 
 NONE = "none"
 BACKEND = "backend"  # stands in place of a compressor if the job's backend keeps the gradients
@@ -60,7 +60,7 @@ class Facts(NamedTuple):
     weights: WeightSizes | None  # None unless the model's shards lie on several hosts
     passes: int  # so many backward passes of a step would cross the link
     ranks_on_host: int
-    is_deepspeed: bool = True  # Under FSDP a program could tell local accumulation by its .grad.
+    owns_step: bool = True  # Otherwise a program could tell local accumulation by its .grad.
     fewest_ranks_on_host: int = 0  # 0: all hosts have the same number
     shards: int = 1  # That group reduces one of so many shards of the gradients.
     gpu_room: float = math.inf  # the bytes that Tersum may take
@@ -270,7 +270,7 @@ def offers(facts: Facts, spec: str, fixed: Choices) -> list[Choices]:
     if facts.weights is not None:
         most = most._replace(weights=DELTA)
         is_possible = not (facts.weights.has_replicas or facts.gradients.forbids_local)
-        if facts.is_deepspeed and facts.passes > 1 and is_possible:
+        if facts.owns_step and facts.passes > 1 and is_possible:
             most = most._replace(accumulation=local.LOCAL)
     if not facts.can_gain:
         most = PLAIN

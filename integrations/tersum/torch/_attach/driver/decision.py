@@ -8,23 +8,24 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import math
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
-from .. import _agreement, _groups, _weights
-from .._attach import Options, others, support
-from .._budget import Budget
-from .._counters import duration
-from .._errors import InvalidError
-from .._gradients import local
-from .._trial import resources
-from .._votes import Objection, Voters
-from . import choices, memory, settings, sizes
-from .choices import BACKEND, NONE, PLAIN, Choices, Facts
-from .lines import rdma, report
-from .settings import AUTO, Mode
-from .survey import Survey, voting_groups
+from ... import _agreement, _groups, _marks, _weights
+from ..._budget import Budget
+from ..._errors import InvalidError
+from ..._gradients import local
+from ..._trial import resources
+from ..._votes import Objection, Voters
+from ..attachment import Attachment
+from ..estimates import choices, memory
+from ..estimates.choices import NONE, PLAIN, Choices, Facts
+from ..estimates.plans import Plan
+from ..kinds import kind_of
+from ..lines import rdma, reasons
+from ..policy import AUTO, Options, Policy
+from ..sizes import Sizes
+from .survey import Survey, host_room, model_sizes
 
 _Result = TypeVar("_Result")
 
@@ -34,7 +35,7 @@ class Verdict(NamedTuple):
 
     options: Options
     gpu_bytes: int  # what that takes of each GPU at most
-    plan: report.Plan
+    plan: Plan
     budget: Budget
 
 
@@ -46,10 +47,9 @@ class Beside(NamedTuple):
     has_trained: bool  # One of them has been trained, so its optimizer exists.
 
 
-def _require_same_settings(voters: Voters) -> None:
+def _require_same_settings(voters: Voters, policy: Policy) -> None:
     """Raises ValueError unless all ranks have the same, valid variables. Collective."""
-    options, _, spec, fixed = settings.current
-    problem = options.problem
+    spec, fixed, problem = policy.spec, policy.fixed, policy.options.problem
     try:
         _weights.spec_of(fixed.weights), local.spec_of(fixed.accumulation)
     except ValueError as error:
@@ -64,15 +64,16 @@ def _require_same_settings(voters: Voters) -> None:
 class Decision:
     """Decides what Tersum does for one model. Its methods are collective."""
 
-    def __init__(self, model: Any, is_trained: bool, beside: Beside) -> None:
+    def __init__(self, model: Any, policy: Policy, is_trained: bool, beside: Beside) -> None:
         """Finds the ranks that decide. Unless `is_trained`, they decide only on its weights."""
         self._model, self._is_trained, self._beside = model, is_trained, beside
         self._may_be_first = not (is_trained or beside.has_trained)  # Training may come later.
-        self._spec, self._fixed = settings.current.spec, settings.current.fixed
+        self._policy, self._spec, self._fixed = policy, policy.spec, policy.fixed
+        self._kind = kind_of(model)
         if is_trained:
-            self.groups = voting_groups(model)
+            self.groups = self._kind.voting_groups()
         else:
-            self.groups = others.shard_groups(model)
+            self.groups = self._kind.shard_groups()
             self._fixed = Choices(NONE, "", NONE)
         self._opened = [one for one in self.groups if not _groups.is_connected(one)]
         self.ranks: frozenset[int] = frozenset()  # all of them, once they have met
@@ -84,11 +85,11 @@ class Decision:
 
         Raises Objection if they cannot vote, and ValueError for the user's mistakes.
         """
-        self._voters = Voters(self.groups, sizes.gpu_of(self._model))
+        self._voters = Voters(self.groups, self._kind.gpu())
         for group in self.groups:
             _agreement.require_same_start(group, "auto", "sync")
-        _require_same_settings(self._voters)
-        is_optional = all(self._voters.gather(settings.current.mode is Mode.AUTO))
+        _require_same_settings(self._voters, self._policy)
+        is_optional = all(self._voters.gather(self._policy.may_leave_alone))
         self._is_asked_for = self._is_trained and not is_optional
         if self._fixed.weights:  # One spec has several spellings.
             self._fixed = self._fixed._replace(
@@ -103,7 +104,7 @@ class Decision:
 
         undo: Removes as much as set_up() has done on this rank.
         """
-        self._voters.attempt(lambda: support.require_no_own_hook(self._model))
+        self._voters.attempt(self._kind.require_no_own_hook)
         try:
             verdict = self._decide()
             self._attempt(lambda: set_up(verdict))
@@ -135,12 +136,16 @@ class Decision:
         for group in filter(_groups.is_connected, self._opened):
             _groups.backend_of(group).communicator.abort("the setup has failed")
 
-    def _look(self) -> sizes.Sizes:
+    def _fitting(self, facts: Facts) -> list[Choices]:
+        """Returns the possible choices for which there is enough memory."""
+        return memory.fitting(facts, self._spec, self._fixed)
+
+    def _look(self) -> Sizes:
         """Returns the model's sizes. It raises if Tersum does not support the model."""
         for rank, reason in self._voters.unfit.items():
             raise Objection(f"rank {rank} has not loaded Tersum: {reason}")
-        support.refuse_unsupported(self._model)
-        return sizes.of(self._model, self._is_trained)
+        self._kind.refuse_unsupported()
+        return model_sizes(self._model, self._is_trained)
 
     def _require_resources(self, survey: Survey) -> None:
         """Raises Objection if the program cannot spare what new connections would take."""
@@ -157,7 +162,7 @@ class Decision:
         wanted = self._fitting(facts)
         survey.try_out(facts, wanted, self._fixed)
         resources.return_freed_memory()
-        rdma.say_if_unused(survey)
+        rdma.say_if_unused(survey.findings())
         facts = facts._replace(seconds=survey.facts.seconds, bits=survey.facts.bits)
         if choices.best_of(facts, self._fitting(facts)) == PLAIN and not self._is_asked_for:
             return facts
@@ -168,7 +173,7 @@ class Decision:
         # A model of this size may be trained later, with an optimizer on the CPU.
         to_train = facts.weights.size / facts.weights.element / facts.ranks * self._may_be_first
         models = [self._model, *self._beside.models]
-        room = self._attempt(lambda: memory.host_room(models, joined, to_train))
+        room = self._attempt(lambda: host_room(models, joined, to_train))
         return facts._replace(host_room=room)
 
     def _with_room(self, facts: Facts) -> Facts:
@@ -188,88 +193,49 @@ class Decision:
         self.has_remote_shards = facts.weights is not None
         may_be_plain = not self._is_asked_for
         if may_be_plain and self._fitting(facts) == [PLAIN]:
-            raise Objection(self._reason(facts, survey))
+            raise Objection(reasons.of_refusal(facts, survey.findings(), self._spec, self._fixed))
         facts = self._measure(survey, facts)
         survey.facts = survey.facts._replace(host_room=facts.host_room)
         chosen = Choices(*self._voters.gather(choices.best_of(facts, self._fitting(facts)))[0])
         if may_be_plain and chosen == PLAIN:
-            raise Objection(self._reason(facts, survey))
+            raise Objection(reasons.of_refusal(facts, survey.findings(), self._spec, self._fixed))
         chosen = memory.with_shares_on_gpu(facts, chosen, self._fixed)
         variables = chosen.as_variables(own.weights is not None)
-        plan = report.Plan(survey, chosen, variables, self._notes(facts, chosen))
+        notes = reasons.notes(facts, chosen, self._spec, self._fixed)
+        plan = Plan(survey.findings(), chosen, variables, notes)
         # Where a value is empty, the setup reads the user's variable, or takes the spec.
         values = Choices(*("" if given else one for given, one in zip(self._fixed, chosen)))
         if own.weights is None:
             values = Choices(values.compressor)
-        options = dataclasses.replace(settings.current.options, **values._asdict())
+        options = dataclasses.replace(self._policy.options, **values._asdict())
         budget = memory.budget_of_setup(facts, chosen, self._fixed)
         return Verdict(options, memory.gpu_bytes(facts, chosen), plan, budget)
 
-    def _fitting(self, facts: Facts) -> list[Choices]:
-        """Returns the possible choices for which there is enough memory."""
-        offers = choices.offers(facts, self._spec, self._fixed)
-        return [one for one in offers if not memory.shortage(facts, one, offers[0])]
 
-    def _shortage(self, facts: Facts) -> tuple[str, str]:
-        """Returns what memory has ruled out, and how to overrule that. Each may be ""."""
-        offers = choices.offers(facts, self._spec, self._fixed)
-        wanted = offers[-1]  # What has not been tried, for lack of memory, is taken to pay.
-        if all(choices.is_tried(facts, one) for one in offers):
-            wanted = choices.best_of(facts._replace(host_room=math.inf), offers)
-        lacking = wanted
-        if not facts.seconds:
-            lacking = min(offers[1:] or offers, key=functools.partial(memory.gpu_bytes, facts))
-        return memory.shortage(facts, lacking, offers[0]), memory.override(facts, wanted, offers[0])
+def plan_of(attachment: Attachment) -> Plan | None:
+    """Runs the trial for a model whose options the user has given. Collective.
 
-    def _notes(self, facts: Facts, chosen: Choices) -> list[str]:
-        """Returns sentences on what has not been chosen, and what it would gain."""
-        notes = [*self._shortage(facts), *memory.advice(facts, chosen, self._fixed)[:1]]
-        if not (facts.is_deepspeed or self._fixed.accumulation):
-            notes.append(choices.advice_on_accumulation(facts, chosen))
-        is_dense = chosen.compressor in (NONE, BACKEND)
-        if is_dense and self._spec != NONE and not (self._fixed.compressor or notes[0]):
-            gain = "less than a fifth of that time"
-            gain = gain if choices.saves_bytes(facts, self._spec) else "no bytes"
-            notes.append(f"{self._spec} is not used: it would save {gain}")
-        with_delta = chosen._replace(weights=_weights.DELTA)
-        is_open = facts.weights is not None and not (self._fixed.weights or notes[0])
-        if is_open and chosen.weights == NONE and choices.is_tried(facts, with_delta):
-            times = [duration(choices.step_seconds(facts, one)) for one in (with_delta, chosen)]
-            notes.append(
-                f"{memory.assignments(with_delta, chosen)} is not used: in the trial, "
-                f"{facts.unit}'s exchange took {times[0]} with it, and {times[1]} without"
-            )
-        if given := [name for name, value in zip(choices.VARIABLES, self._fixed) if value]:
-            names = " and ".join(filter(None, [", ".join(given[:-1]), given[-1]]))
-            notes.insert(0, f"{AUTO} has kept your {names}")
-        return [note for note in notes if note]
-
-    def _reason(self, facts: Facts, survey: Survey) -> str:
-        """Returns why nothing has been chosen, and how the user can overrule that."""
-        spec, (shortage, override) = self._spec, self._shortage(facts)
-        if shortage and override:
-            return f"{shortage}\n{override}"
-        if shortage:
-            reason = shortage
-        elif self._fixed == PLAIN:
-            reason = "its variables say so"
-        elif survey.result is not None and self._fitting(facts) == [PLAIN]:
-            return f"{spec} would save no bytes of its gradients"
-        elif survey.result is not None:
-            others = [one for one in self._fitting(facts) if one != PLAIN]
-            fastest = min(others, key=functools.partial(choices.step_seconds, facts))
-            placed = memory.with_shares_on_gpu(facts, fastest, self._fixed)
-            override = memory.assignments(placed, PLAIN)
-            times = report.comparison(survey, fastest)
-            return f"there is no clear gain\n{times}\nadd {override} to take it over all the same"
-        elif facts.hosts == 1:
-            reason = "its ranks share one host"
-            if not facts.gradients.on_gpus:
-                reason += ", where nothing beats shared memory"
-        else:
-            reason = "it has no weights sharded across hosts, and only a compressor would save time"
-        if self._fixed.compressor:
-            return reason
-        if spec == NONE:
-            return f"{reason}\n{AUTO}={NONE} chooses nothing lossy"
-        return f"{reason}\nadd {Choices(spec).as_variables(False)} to compress it all the same"
+    The trial decides nothing there, so its failure is only a note. Returns None under sync(), and
+    if the ranks cannot vote.
+    """
+    options, model = attachment.options, attachment.model()
+    if options.sync or attachment.size == 1 or _marks.without_launcher(attachment.groups or [None]):
+        return None
+    chosen = Choices(
+        options.choice.spec or NONE,
+        _weights.spec_of(options.weights) or NONE,
+        local.spec_of(options.accumulation) or NONE,
+    )
+    try:
+        voters = Voters(kind_of(model).voting_groups(), kind_of(model).gpu())
+        own = voters.attempt(lambda: model_sizes(model))
+        survey = Survey(voters, model, own, memory.gpu_room(own.gpu))
+    except Objection:  # A group of torchft or of MPI has no store.
+        return None
+    try:
+        if survey.facts.hosts > 1 or not options.is_dense:
+            survey.try_out(survey.facts, [chosen], chosen)
+    except Objection as objection:
+        return Plan(survey.findings(), chosen, notes=[f"Warning: {objection}"])
+    rdma.say_if_unused(survey.findings())
+    return Plan(survey.findings(), chosen)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import collections
 import functools
-import threading
 import weakref
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -19,12 +18,12 @@ from torch.optim import Optimizer
 
 from .... import _torch_private
 from ... import _groups
-from ..._attach import Attachment, State, checkpoints, optimizers_of, own
 from ..._gradients.forward import weakly
 from ..._gradients.tap import all_parameters
 from ..._wrappers import parameters_of
-from .. import optimizer_state
-from ..watching import boundary
+from .. import boundary, checkpoints, optimizer_state, own
+from ..attachment import Attachment, State
+from ..optimizer_state import optimizers_of
 from .collector import Collector
 
 KEY = "tersum"
@@ -124,12 +123,12 @@ def release(model: Any) -> bool:
     return any("step" not in state for state in states)
 
 
-def warn_if_loaded_directly(attachment: Attachment, engine: Any) -> None:
+def warn_if_loaded_directly(attachment: Attachment, optimizer: Any) -> None:
     """Warns of missing residuals if the program has loaded a DeepSpeed optimizer's state itself.
 
     Call it when the engine is taken over. Only load_checkpoint() restores its residuals.
     """
-    inner = getattr(engine.optimizer, "optimizer", engine.optimizer)
+    inner = getattr(optimizer, "optimizer", optimizer)
     parameters = parameters_of(inner) if _reloaded and isinstance(inner, Optimizer) else []
     if attachment.has_state and any(one in _reloaded for one in parameters):
         attachment.resume_without("only the engine's save_checkpoint() saves them")
@@ -159,7 +158,9 @@ class Carrier:
         """
         self._attachment, self.forwards = attachment, 0
         self._parameters = all_parameters(attachment.model())
-        needs_others = attachment.is_ddp and not attachment.options.sync and attachment.has_state
+        needs_others = (
+            attachment.is_replicated and not attachment.options.sync and attachment.has_state
+        )
         if not attachment.options.sync:
             attachment.handle._before_change = weakly(self._before_exchange)
             attachment.handle._take_loaded = weakly(self._restorer)
@@ -246,7 +247,7 @@ class Carrier:
             if len({moment for *_, moment in found}) > 1:
                 return "a signal has made the ranks save in different steps"
             return states or []
-        if found[0][2] and attachment.is_ddp:
+        if found[0][2] and attachment.is_replicated:
             backend = _groups.backend_of(attachment.group)
             empty = torch.empty(0, dtype=torch.uint8, device="cpu")
             data = checkpoints.to_bytes(states) if backend.rank() == 0 else empty
@@ -280,13 +281,13 @@ class Carrier:
             self._collector.wait_for_rank_0()
         self._attachment.complete_load()
 
-    def before_forward(self, thread: threading.Thread) -> None:
+    def before_forward(self, thread: int) -> None:
         """Counts a forward pass with gradients. The first call restores what has been loaded.
 
         That call is collective. Later loads wait for the vote of the next exchange, but sync() has
         none. With residuals, DDP's rank 0 also tells the others that the step has begun.
 
-        thread: The thread that runs the forward pass.
+        thread: The id of the thread that runs the forward pass.
         """
         if self in _carriers and (self._attachment.options.sync or not self.forwards):
             loaded = self._take_loaded()

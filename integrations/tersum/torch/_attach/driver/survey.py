@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import ctypes
 import math
 from collections.abc import Sequence
 from typing import Any, TypeVar
@@ -10,23 +11,59 @@ from typing import Any, TypeVar
 import torch
 import torch.distributed as dist
 
-from .. import _trial
-from .._attach import groups_of, support
-from .._counters import Counters, _own_host
-from .._link import members_of
-from .._votes import Voters
-from .._weights import is_delta
-from .._wrappers import is_deepspeed
-from . import changes, memory, sizes
-from .choices import BACKEND, NONE, Choices, Facts
-from .sizes import GradientSizes, Part, WeightSizes
+from ...._communicator import _DELTA_PLACES
+from ...._library import get
+from ... import _groups, _trial
+from ..._counters import _own_host
+from ..._errors import translated
+from ..._link import members_of
+from ..._votes import Voters
+from ..._weights import is_delta
+from .. import optimizer_state, policy
+from ..estimates import changes, memory
+from ..estimates.choices import BACKEND, NONE, Choices, Facts
+from ..estimates.plans import Findings
+from ..kinds import kind_of
+from ..sizes import GradientSizes, Part, Sizes, WeightSizes
 
 _Sizes = TypeVar("_Sizes", GradientSizes, WeightSizes)
 
+_OF_OPTIMIZER = 12  # the bytes that an optimizer may make for each parameter in its first step
+_OF_LATER_OPTIMIZER = 16  # One that does not exist yet may copy the parameters, too.
+_ON_HOST = _DELTA_PLACES["host"]
 
-def voting_groups(model: Any) -> list[dist.ProcessGroup]:
-    """Returns the process groups whose ranks must treat a trained model alike."""
-    return [*groups_of(model), *support.tensor_parallel_groups(model)]
+
+def model_sizes(model: Any, is_trained: bool = True) -> Sizes:
+    """Returns a model's sizes on this rank, with a sample of its weights if these will change."""
+    own = (kind := kind_of(model)).sizes(is_trained)
+    if not (is_trained and own.weights):
+        return own
+    return own._replace(sample=changes.sample_of(model, kind.optimizers(), own.gradients.elements))
+
+
+def host_room(models: Sequence[Any], backends: list[_groups.Backend], to_train: float = 0) -> float:
+    """Returns the bytes that each host may keep for delta and local accumulation. Collective.
+
+    That is half of what will be free once the optimizers on the CPU have made their state, or
+    what TERSUM_DELTA_BYTES says.
+
+    models: All wrapped models of this process.
+    to_train: For so many elements, this rank may get an optimizer that does not exist yet.
+    """
+    halves = []  # For each group the library counts only the group's own ranks of this host.
+    for one in backends:
+        with translated():
+            half = get("share_room", one.communicator.handle, ctypes.c_uint64, _ON_HOST, 0)
+        halves.append(half / _groups.all_gather_json(one, _own_host()).count(_own_host()))
+    hidden = [one for model in models for one in kind_of(model).hidden_parameters()]
+    own = _OF_OPTIMIZER * optimizer_state.stateless_elements_on_cpu(models[0], hidden)
+    own = max(own, int(_OF_LATER_OPTIMIZER * to_train))
+    own = 0 if policy.limits().delta_bytes else own
+    ranks = _groups.gather(backends, [_own_host(), own, min(halves)])
+    rooms: collections.defaultdict[str, float] = collections.defaultdict(float)
+    for host, to_come, half in ranks:
+        rooms[host] += half - to_come / 2
+    return max(0, min(rooms.values()))
 
 
 def _largest(kind: type[_Sizes], ranks: Sequence[Sequence[Any]]) -> _Sizes:
@@ -52,7 +89,7 @@ def _usual_call(parts: Sequence[Part]) -> int:
 class Survey:
     """Knows the ranks of a model and their hosts. Its `facts` are the same on all of them."""
 
-    def __init__(self, voters: Voters, model: Any, own: sizes.Sizes, room: float = math.inf):
+    def __init__(self, voters: Voters, model: Any, own: Sizes, room: float = math.inf):
         """Gathers the facts by votes. The largest sizes and the least room count.
 
         room: The bytes that Tersum may take of this rank's GPU.
@@ -85,7 +122,7 @@ class Survey:
             _largest(WeightSizes, weights) if has_weights else None,
             min(passes),
             max(on_hosts),
-            is_deepspeed=is_deepspeed(model),
+            owns_step=kind_of(model).owns_step,
             fewest_ranks_on_host=min(on_hosts),
             shards=own.collectives[0][0].size() if index > 0 else 1,
             gpu_room=max(0, min(rooms)),
@@ -108,11 +145,6 @@ class Survey:
         return own._replace(parts=parts)
 
     @property
-    def hosts(self) -> int:
-        """The number of hosts that have ranks of the model."""
-        return len(set(self._host_of.values()))
-
-    @property
     def link_rate(self) -> float:
         """The bytes per second of this host's link, which several groups may have shared."""
         if self.result is None or self._group is None:
@@ -120,9 +152,10 @@ class Survey:
         members = max(1, self._hosts(self._group)[_own_host()])
         return self.result.link * max(1, self.ranks_here // members)
 
-    def note_setup(self, counters: Counters | None) -> None:
-        """Notes for the lines how much of the weights' copy a model has really got."""
-        self.facts = self.facts._replace(copied=counters.copied if counters else 1)
+    def findings(self) -> Findings:
+        """Returns what is known so far."""
+        hosts = len(set(self._host_of.values()))
+        return Findings(self.facts, self.result, hosts, self.link_rate, self.ranks, self.ranks_here)
 
     def try_out(self, facts: Facts, wanted: Sequence[Choices], fixed: Choices) -> None:
         """Runs the trial, and adds its times to `self.facts`. Collective.

@@ -7,7 +7,7 @@ import statistics
 import time
 import weakref
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch.distributed as dist
 
@@ -15,22 +15,14 @@ from .... import _torch_private, _waits
 from ..._counters import duration
 from ..._link import LEAST_GAIN
 from ..._trial import GATHER, REDUCE
-from ..._wrappers import is_deepspeed
-from .. import settings
-from ..choices import Facts, plain_seconds
+from .. import policy
+from ..estimates.choices import Facts, plain_seconds
+from ..estimates.plans import Plan
+from ..kinds import kind_of
 from . import report
 
 _STEPS, _WARM_UP = 10, 2  # The first steps set things up, and send whole weights.
 _SAME = 1.15  # Within this factor, the counted bytes bear out the estimate at the start.
-
-
-class _Counted(NamedTuple):
-    """A Reducer or Gatherer with the figures of its Plan, which would keep its group alive."""
-
-    handle: weakref.ref[Any]
-    facts: Facts
-    ring_seconds: dict[str, float]
-    was_futile: bool  # The trial has found that Tersum saves no time.
 
 
 def _plain_seconds(handle: Any, facts: Facts, rates: dict[str, float]) -> float:
@@ -52,7 +44,7 @@ def _conclusion(step: float, waited: float, plain: float, was_futile: bool) -> s
     """
     if step < plain:
         return "so Tersum does save time here, in spite of the trial" if was_futile else ""
-    remedy = f"unset {settings.AUTO}" if settings.current.mode.chooses else "run without it"
+    remedy = f"unset {policy.AUTO}" if policy.launched.chooses else "run without it"
     if step + plain < LEAST_GAIN * step:
         return f"so Tersum saves under 5 % of a step here: {remedy}"
     if waited > LEAST_GAIN * plain:  # The plain job would wait for slower ranks too.
@@ -70,7 +62,7 @@ class Steps:
         self._facts: Facts | None = None
         self._what = "its"
         self._is_updated, self._engine_steps, self._is_done = False, 0, False
-        self._counted: list[_Counted] = []
+        self._counted: list[tuple[weakref.ref[Any], Plan]] = []
         # At the end of each step: the time, all waits so far, and the plain time of all bytes.
         self._ends: list[tuple[float, float, float]] = []
 
@@ -87,7 +79,7 @@ class Steps:
             return
         self._facts, self._what = facts, what
         self._model, self._ends = weakref.ref(model), []
-        self._engine_steps = model.global_steps if is_deepspeed(model) else 0
+        self._engine_steps = kind_of(model).steps() or 0
 
         def note_update(*_: Any) -> None:
             """Only sets a flag, so that torch.compile() can trace it."""
@@ -103,19 +95,18 @@ class Steps:
             while self._hooks:
                 self._hooks.pop().remove()
 
-    def add(self, handle: Any, plan: report.Plan) -> None:
+    def add(self, handle: Any, plan: Plan) -> None:
         """Counts the bytes of a Reducer or Gatherer, on the rank that prints its lines."""
-        facts, result = plan.survey.facts, plan.survey.result
-        rates = result.ring_seconds if result else {}
-        self._counted.append(_Counted(weakref.ref(handle), facts, rates, plan.fraction >= 1))
+        self._counted.append((weakref.ref(handle), plan))
 
     def _bytes_in_seconds(self) -> float:
         """Returns how long the backend would have needed for all bytes so far."""
         seconds = 0.0
-        for reference, facts, rates, _ in self._counted:
-            if (handle := reference()) is not None:
+        for reference, plan in self._counted:
+            facts, result = plan.findings.facts, plan.findings.result
+            if (handle := reference()) is not None and result is not None:
                 with contextlib.suppress(dist.DistError):  # The step itself will raise it.
-                    seconds += _plain_seconds(handle, facts, rates)
+                    seconds += _plain_seconds(handle, facts, result.ring_seconds)
         return seconds
 
     def before_forward(self, model: Any) -> None:
@@ -123,9 +114,8 @@ class Steps:
         is_followed = self._model is not None and self._model() is model
         if self._is_done or not (self._counted and is_followed):
             return
-        if is_deepspeed(model):
-            self._is_updated = model.global_steps != self._engine_steps
-            self._engine_steps = model.global_steps
+        if (steps := kind_of(model).steps()) is not None:
+            self._is_updated, self._engine_steps = steps != self._engine_steps, steps
         if self._is_updated:
             self._is_updated = False
             self._ends.append((time.perf_counter(), _waits.seconds, self._bytes_in_seconds()))
@@ -146,7 +136,7 @@ class Steps:
         words += f"Without Tersum {self._what} bytes alone would take {duration(shown)}"
         if shown < step:
             words += ", not counting the computing"
-        was_futile = any(one.was_futile for one in self._counted)
+        was_futile = any(plan.fraction >= 1 for _, plan in self._counted)
         report.say(f"{words}\n{correction}\n{_conclusion(step, waited, plain, was_futile)}")
 
     def _beside_estimate(self, plain: float) -> tuple[float, str]:

@@ -27,8 +27,9 @@ from torch import Tensor
 
 from .... import _torch_private
 from ... import _groups, _interruptions
-from ..._attach import Attachment, State
+from ..attachment import Attachment, State
 from ..lines import ending
+from ..records import record_of
 from .transfer import Transfer
 
 _END = b"end"
@@ -61,7 +62,7 @@ class Collector:
         self._poll_seconds = 0.2 + self._size / 500
         self._requests = itertools.count()
         self._announcement: tuple[int, dist.Work] | None = None  # the step, and its broadcast
-        self._training_thread = threading.current_thread()
+        self._training_thread, self._record = 0, record_of(attachment.model())
         self._stop, self._is_closed = threading.Event(), False
         self._transfer = Transfer(self._backend, self._stop)
         self._reading = threading.Lock()  # held while the thread reads the residuals
@@ -90,13 +91,13 @@ class Collector:
             self._announcement = self._gradients.steps, work
         return self._announcement[1]
 
-    def before_forward(self, thread: threading.Thread) -> None:
+    def before_forward(self, thread: int) -> None:
         """Starts the broadcast by which rank 0 says that it has begun this step, without blocking.
 
         Call it on all ranks, before each forward pass with gradients. Under no_sync() it starts
         none.
 
-        thread: The thread that runs the forward pass. Only that thread can then use collect().
+        thread: The id of the thread that runs the pass. Only that thread can then use collect().
         """
         self._training_thread = thread
         if self._attachment.model().require_backward_grad_sync:
@@ -137,7 +138,7 @@ class Collector:
         training thread, if the residuals would fill more than half of the host's memory, or if a
         rank does not send them. After a signal, they must arrive within seconds.
         """
-        if threading.current_thread() is not self._training_thread:
+        if threading.get_native_id() != self._training_thread:
             return "another thread saves it: pass that thread copy.deepcopy(optimizer.state_dict())"
         if self._has_begun():
             return self._attachment.obstacle() or (
@@ -162,7 +163,7 @@ class Collector:
         reason = self._transfer.follow(self._thread, limit)
         if reason := reason or next((one for one in found if isinstance(one, str)), ""):
             return reason
-        ending.note_fetched(sum(map(len, found)))
+        self._record.counters["fetched"] += sum(map(len, found))
         parts = [{**own["exchange"], "": residuals} for residuals in found]
         return [own, *({**own, "rank": r, "exchange": one} for r, one in enumerate(parts, 1))]
 

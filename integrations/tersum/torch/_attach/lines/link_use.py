@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import collections
 import ctypes
-from typing import Any
 
 from ...._library import call
 from ... import _link, _trial
@@ -35,19 +34,10 @@ class LinkUse:
         self._interfaces: dict[str, None] = {}
         self._samples: list[tuple[int, float]] = []
         self._ranks_on_host, self._link_rate, self._trial_bytes = 1, 0.0, 0
-        self._broadcast = 0  # the bytes of the weights that DDP has broadcast
 
     def start_counting(self) -> None:
         """Notes what the host has sent before this job."""
         self._at_start = _link.sent_by_interface()
-
-    def note_broadcast(self, model: Any) -> None:
-        """Notes that the constructor of this DDP model has broadcast its weights."""
-        if model.process_group.rank() == 0:
-            named = model.module.named_parameters()
-            self._broadcast += sum(
-                p.nbytes for n, p in named if n not in model.parameters_to_ignore
-            )
 
     def begin(self, trial: _trial.Result, ranks_on_host: int, link_rate: float) -> None:
         """Takes the trial of a model. All ranks of a host send about as much."""
@@ -85,17 +75,17 @@ class LinkUse:
         rates = map(_link.rate_in_words, (self._link_rate, late))
         return ["the link has slowed from {} to {} during the run".format(*rates)]
 
-    def _causes(self, other: int) -> list[str]:
+    def _causes(self, other: int, broadcast: int) -> list[str]:
         """Returns a line on the `other` bytes, which outweigh those of the steps."""
-        if other / 2 <= self._broadcast <= _CHANGED * other:
+        if other / 2 <= broadcast <= _CHANGED * other:
             return [
-                f"{amount(self._broadcast)} of that were the weights that DDP has broadcast: if "
+                f"{amount(broadcast)} of that were the weights that DDP has broadcast: if "
                 "each host loads the same ones, give DDP init_sync=False"
             ]
         return ["all else outweighs the steps: it is the job's other traffic, or other programs'"]
 
-    def lines(self, sent: int) -> list[str]:
-        """Returns the lines on the link, given the bytes that this host has sent for the models."""
+    def lines(self, sent: int, broadcast: int = 0) -> list[str]:
+        """Returns the lines on the link, given the bytes for this host's steps and DDP's start."""
         counters = _link.sent_by_interface() - self._at_start
         total = sum(counters[name] for name in self._interfaces)
         ours = min(sent, max(0, total - self._trial_bytes))
@@ -104,5 +94,5 @@ class LinkUse:
         other = max(0, total - ours - self._trial_bytes)
         words = f"its host sent {amount(total)} over {' and '.join(self._interfaces)}: "
         words += f"{amount(ours)} for the steps, {amount(self._trial_bytes)} for the trial, "
-        causes = self._causes(other) if other > ours else []
+        causes = self._causes(other, broadcast) if other > ours else []
         return [f"{words}and {amount(other)} for all else", *causes, *self._slowdown()]

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import ctypes
 import functools
-import os
 from pathlib import Path
 
 import torch.distributed as dist
 
 from .... import _output
-from ..survey import Survey
+from .. import policy
+from ..estimates.plans import Findings
 
 _DEVICE_FILES = Path("/dev/infiniband")
 _say_once = functools.cache(_output.write)
@@ -20,11 +20,8 @@ def _remedy(backend: str) -> str:
     """Returns what to check, by the first cause that this host shows."""
     if backend != "NCCL":
         return "check whether the job can use NCCL, which takes RDMA"
-    disable, net = (os.environ.get(name, "").strip() for name in ("NCCL_IB_DISABLE", "NCCL_NET"))
-    if disable not in ("", "0"):
-        return f"check why NCCL_IB_DISABLE={disable} is set"
-    if net.lower() == "socket":
-        return f"check why NCCL_NET={net} is set"
+    if setting := policy.setting_against_rdma():
+        return f"check why {setting} is set"
     if not _DEVICE_FILES.exists():
         return f"check why {_DEVICE_FILES} is missing"
     try:
@@ -34,10 +31,10 @@ def _remedy(backend: str) -> str:
     return "check NCCL_IB_HCA, and the log of NCCL_DEBUG=INFO"
 
 
-def say_if_unused(survey: Survey) -> None:
+def say_if_unused(findings: Findings) -> None:
     """Prints the line on the first rank of a model, if its trial has shown that."""
-    result = survey.result
-    if result is not None and result.unused_rdma and dist.get_rank() == min(survey.ranks):
+    result = findings.result
+    if result is not None and result.unused_rdma and dist.get_rank() == min(findings.ranks):
         interface, port = result.unused_rdma
         words = f"{result.backend} sends over {interface}, although the RDMA port {port} is active"
         _say_once(f"tersum: {words}: {_remedy(result.backend)}")

@@ -13,12 +13,12 @@ from typing import Any
 
 import torch.distributed as dist
 
-from .... import _patches
-from ...._exchange.sizes import host_id
-from ... import _marks, _rendezvous, _votes
-from ..._attach import log
-from .. import settings
-from ..lines import host
+from ... import _patches
+from ..._exchange.sizes import host_id
+from ..._output import Log
+from .. import _marks, _rendezvous, _votes
+from .._attach import policy
+from .._attach.lines import host
 
 _WARNING_SECONDS = 5
 
@@ -84,7 +84,7 @@ def _watch_backends(store: dist.Store, size: int, waited: float) -> None:
     if any("tersum" not in key for key in getattr(store, "list_keys", list)()):
         raise _OtherBackendError(f"or the launcher is missing on {_marks.in_words(missing)}")
     if _WARNING_SECONDS <= waited < _WARNING_SECONDS + 1:
-        log.warning(
+        Log().warning(
             "tersum: there is no sign of the launcher on %s. Unless that is a late start, %s",
             _marks.in_words(missing),
             _marks.remedy(),
@@ -102,8 +102,8 @@ def _create_replaced(function: Any, bound: inspect.BoundArguments, store: dist.S
     try:
         return function(*bound.args, **bound.kwargs)
     except _OtherBackendError as error:
-        log.warning(
-            "tersum: all ranks keep the program's backend, because %s %s", settings.ALL_CALLS, error
+        Log().warning(
+            "tersum: all ranks keep the program's backend, because %s %s", policy.ALL_CALLS, error
         )
     finally:
         _rendezvous.watchers.remove(watcher)
@@ -130,8 +130,8 @@ def _create_with_mark(function: Any, bound: inspect.BoundArguments) -> Any:
     """Leaves this rank's mark, and creates the default group by calling `function`."""
     given, arguments, keywords = bound.arguments, bound.args, bound.kwargs
     store = dist.PrefixStore(f"{given['group_name']}/", given["store"])
-    options = settings.current.options
-    mark = {"backend": str(given["backend"]), "sync": options.sync, "auto": settings.current.spec}
+    options = policy.launched.options
+    mark = {"backend": str(given["backend"]), "sync": options.sync, "auto": policy.launched.spec}
     mark["compressor"] = "" if options.is_dense else options.choice.spec or "rules"
     mark.update(host=host_id(given["group_rank"]), totals=host.address())
     _marks.note_start(store, given["group_rank"])

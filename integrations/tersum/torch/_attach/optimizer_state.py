@@ -16,10 +16,8 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from ... import _torch_private
 from ..._tensors import trainable
-from .. import _deepspeed
-from .._attach import optimizers_of
 from .._gradients.tap import all_parameters
-from .._wrappers import is_deepspeed, parameters_of, unwrap_optimizer
+from .._wrappers import parameters_of, unwrap_optimizer
 
 # For all optimizers in order of creation, it tells which of their parameters were trainable then.
 _flags = WeakIdKeyDictionary()
@@ -34,6 +32,14 @@ def note(_: None, optimizer: Optimizer, /, *__: Any, **___: Any) -> None:
 def living() -> list[Optimizer]:
     """Returns all known optimizers in the order of their creation."""
     return list(_flags.keys())
+
+
+def optimizers_of(parameters: Iterable[torch.Tensor], optimizers: Iterable[Any]) -> list[Any]:
+    """Returns the optimizers that update any of `parameters`, except those wrapped by another."""
+    own = set(parameters)
+    found = [one for one in optimizers if not own.isdisjoint(parameters_of(one))]
+    inside = {id(value) for one in found for value in vars(one).values()}
+    return [one for one in found if id(one) not in inside]
 
 
 def of_model(model: Any, is_any_decisive: bool = False) -> list[Any]:
@@ -54,15 +60,14 @@ def trained_by(optimizer: Any) -> list[torch.Tensor]:
     return [one for flag, one in zip(flags, parameters_of(optimizer) if flags else ()) if flag]
 
 
-def thawed(model: Any, optimizers: Iterable[Any]) -> contextlib.ExitStack:
-    """Returns a context that unfreezes the parameters which are frozen only for the moment.
+def thawed(optimizers: Iterable[Any], more: Iterable[torch.Tensor] = ()) -> contextlib.ExitStack:
+    """Returns a context that unfreezes the parameters of each optimizer that has only frozen ones.
 
-    These are all that ZeRO has partitioned, and those of an optimizer that has only frozen ones. A
-    GAN freezes one network while it trains the other, and PEFT its adapters for a reference pass.
+    A GAN freezes one network while it trains the other, and PEFT its adapters for a reference pass.
+
+    more: Further parameters to unfreeze.
     """
-    parameters = []
-    if is_deepspeed(model):
-        parameters, optimizers = _deepspeed.partitioned_parameters(model), of_model(model)
+    parameters = list(more)
     for own in map(trained_by, optimizers):
         if not any(one.requires_grad for one in own):
             parameters += own
@@ -72,15 +77,13 @@ def thawed(model: Any, optimizers: Iterable[Any]) -> contextlib.ExitStack:
     return stack
 
 
-def stateless_elements_on_cpu(model: Any, *others: Any) -> int:
+def stateless_elements_on_cpu(model: Any, hidden: Iterable[torch.Tensor] = ()) -> int:
     """Returns for how many of this rank's elements an optimizer is still to make a CPU state.
 
-    It counts the trained parameters of `model` and of all optimizers, and the partitions of the
-    ZeRO 3 engines among `model` and `others`. ZeRO 3 shows these to its optimizer only in a step.
+    It counts the trained parameters of `model` and of all optimizers, and the `hidden` ones that a
+    framework shows to its optimizer only in a step.
     """
-    trained = {one for one in all_parameters(model) if one.requires_grad}
-    for engine in filter(is_deepspeed, (model, *others)):
-        trained.update(getattr(engine.optimizer, "fp32_partitioned_groups_flat", ()))
+    trained = {one for one in all_parameters(model) if one.requires_grad}.union(hidden)
     for optimizer in living():
         trained.update(trained_by(optimizer))
         trained.update(one for one in parameters_of(optimizer) if one.requires_grad)

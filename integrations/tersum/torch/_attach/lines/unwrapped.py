@@ -10,11 +10,11 @@ import traceback
 import torch.distributed as dist
 
 from .... import _communicator, _torch_private
+from ...._output import Log
 from ... import _marks
-from ..._attach import log
 from ..._errors import InvalidError
 from ..._wrappers import parameters_of
-from .. import optimizer_state, settings
+from .. import optimizer_state, policy, records
 
 # The warning is due from the third backward pass on. One pass earlier, each rank notes in the store
 # that it has no wrapped model, since others may have one.
@@ -27,7 +27,6 @@ class _Count:
     """Counts the backward passes without a wrapped model, and those that collectives precede."""
 
     is_running: bool = False
-    has_ddp: bool = False  # The program has made a DDP model, but has not called it.
     passes: int = 0
     with_collectives: int = 0
     collectives: int | None = None  # that this rank had started by the last pass
@@ -38,14 +37,9 @@ _count = _Count()
 
 def watch() -> None:
     """Arranges a warning on rank 0 if all ranks train together before stop() is called."""
-    options, mode, *_ = settings.current
-    _count.is_running = bool(options.problem) or mode.chooses or not options.is_dense
-    _count.has_ddp, _count.passes, _count.with_collectives = False, 0, 0
-
-
-def note_ddp() -> None:
-    """Notes that the program has made a DDP model."""
-    _count.has_ddp = True
+    options = policy.launched.options
+    _count.is_running = bool(options.problem) or policy.launched.chooses or not options.is_dense
+    _count.passes, _count.with_collectives = 0, 0
 
 
 def stop() -> None:
@@ -71,7 +65,7 @@ def _remedy() -> str:
         return "If evaluate() comes before train(), the Trainer skips DDP: use eval_on_start=True"
     if _count.with_collectives < _DUE - 1:
         return ""
-    if _count.has_ddp:
+    if any(one.is_replicated for one in records.every):
         return "Call DistributedDataParallel for the forward pass, and not the module inside it"
     if any(name.partition(".")[0] == "megatron" for name in list(sys.modules)):
         return (
@@ -84,7 +78,7 @@ def note_backward() -> None:
     """Counts a backward pass, and warns if that is due. It raises if a variable is invalid."""
     if not _count.is_running or not dist.is_initialized() or dist.get_world_size() == 1:
         return
-    options, _, spec, _ = settings.current
+    options, spec = policy.launched.options, policy.launched.spec
     if options.problem:
         raise InvalidError(options.problem)
     if _torch_private.is_in_backward():
@@ -104,9 +98,9 @@ def note_backward() -> None:
             return
         if store is None or store.check(list(keys)):
             _count.is_running = False
-            log.warning(
+            Log().warning(
                 "tersum: this job is not compressed, in spite of %s: its first steps have "
                 "trained no model through DDP, FSDP or a DeepSpeed engine. %s",
-                f"{settings.AUTO}={spec}" if spec else options,
+                f"{policy.AUTO}={spec}" if spec else options,
                 remedy,
             )

@@ -1,0 +1,1 @@
+"""Estimates what each choice costs in time, bytes and memory. Nothing here communicates."""

@@ -1,0 +1,256 @@
+"""Prints the launcher's start and summary lines, and closes the Collectors at exit."""
+
+from __future__ import annotations
+
+import atexit
+import collections
+import contextlib
+import functools
+import multiprocessing.util
+import os
+import sys
+import time
+import weakref
+from typing import Any
+
+import torch.distributed as dist
+
+from .... import _patches, _torch_private, _waits
+from ... import _interruptions, _marks, _votes
+from ..._counters import amount
+from ..._gradients.reducer import Reducer
+from ..._gradients.tap import all_parameters
+from ..._weights import DELTA, VARIABLE, delta_spec_of
+from ..._weights.untrained import Gatherer, gatherer_of
+from .. import optimizer_state, policy, records
+from ..attachment import Attachment
+from ..estimates.plans import Plan
+from ..kinds import is_first_rank, kind_of
+from ..records import Record, record_of
+from ..states import State
+from . import host, report
+from .link_use import LinkUse
+from .report import say
+from .steps import Steps
+
+UNTRAINED = "Tersum has seen no training step of it"
+
+collectors: list[Any] = []
+link_use, steps, neighbours = LinkUse(), Steps(), host.Neighbours()
+
+_counts: list[Any] = []  # each adds a model's counters to its totals, once
+_starts: list[tuple[float, float]] = []  # the time and all waits so far, at the first such model
+_failures: list[bool] = []
+_signals: list[bool] = []  # not empty if a signal handler ends the program
+
+
+def _count(handle: Any, weights: str, totals: collections.Counter[str]) -> None:
+    """Adds the byte counters of a Reducer, Sync or Gatherer to the `totals` of an exit summary.
+
+    It adds nothing if reading them raises DistError, or if a signal ends the program, since reading
+    waits for gradients in flight.
+
+    weights: The model's `weights` option. Unless it is delta, weight bytes are also counted on
+        their own, for the advice to use delta.
+    """
+    if _signals:
+        return
+    with contextlib.suppress(dist.DistError):
+        counters = handle.statistics()
+        for name in "sent_bytes", "dense_bytes", "link_sent_bytes", "link_dense_bytes":
+            totals[name] += counters.get(name, 0)
+        if (
+            isinstance(handle, (Reducer, Gatherer))
+            and handle._counters
+            and not delta_spec_of(weights)
+        ):
+            totals["link_weight_bytes"] += round(handle._counters.link_weight_bytes)
+
+
+def _begin_count(model: Any, handle: Any, weights: str, groups: list[Any], says: bool) -> None:
+    """Registers the exit handler, and lets the model's first rank announce and count it.
+
+    The other ranks of that rank's host count for it too. Without the launcher it does nothing.
+
+    handle: The model's Reducer, Sync or Gatherer, whose counters are read when the model is freed
+        or at exit.
+    weights: The model's `weights` option.
+    groups: They connect the model's ranks.
+    says: If False, the model is only counted.
+    """
+    if not _patches.EXIT.is_active:
+        return
+    _at_exit(os.getpid(), dist.get_rank())
+    record, is_first = record_of(model), is_first_rank(groups)
+    ranks = record.plan.findings.ranks if record.plan else host.ranks_of(groups)
+    owed = neighbours.join(ranks, is_first)
+    if (totals := record.counters if is_first else owed) is not None:
+        _counts.append(weakref.finalize(model, _count, handle, weights, totals))
+        _counts[-1].atexit = False
+    if not is_first:
+        return
+    _starts[:] = _starts or [(time.monotonic(), _waits.seconds)]
+    if (plan := record.plan) is not None and (found := plan.findings).result is not None:
+        link_use.begin(found.result, found.ranks_here, found.link_rate)
+        facts = found.facts._replace(copied=handle._counters.copied if handle._counters else 1)
+        record.plan = plan._replace(findings=found._replace(facts=facts))
+        steps.add(handle, record.plan)
+    # The blocks of one network count as one model.
+    record.is_counted = not says or report.say_of(model, report.line_on_state(record))
+
+
+def count_gradients(attachment: Attachment, plan: Plan | None) -> None:
+    """Announces a model that has just got compress() or sync(), and adds it to the exit summary.
+
+    All its ranks call it, and the first prints the lines.
+    """
+    model, options = attachment.model(), attachment.options
+    record, kind = record_of(model), kind_of(model)
+    record.plan, record.options, record.missing = plan, options, ""
+    if plan is not None and not options.overlap:  # There the counters would wait.
+        has_estimate = plan.findings.result is not None and plan.findings.facts.hosts > 1
+        steps.watch(model, attachment.optimizers, plan.findings.facts if has_estimate else None)
+    if attachment.is_first:
+        names = _torch_private.backend_names(kind.groups()[0]).values()
+        record.backends = tuple(dict.fromkeys(names))
+        record.warning = report.muon_line(attachment, attachment.optimizers)
+        if not options.sync and (count := kind.unreduced_elements()):
+            what = f"{count:,} trained parameters of {record.name}"
+            record.missing = f"{what} outside of fully_shard()"
+    _begin_count(model, attachment.handle, options.weights, kind.groups(), says=True)
+
+
+def _has_optimizer(model: Any) -> bool:
+    """Returns whether an optimizer has a parameter of the model that is or was trainable."""
+    known = optimizer_state.living()
+    ever_trained = {one for its in known for one in optimizer_state.trained_by(its)}
+    trained = (one for one in all_parameters(model) if one.requires_grad or one in ever_trained)
+    return bool(optimizer_state.optimizers_of(trained, known))
+
+
+def count_weights(model: Any, plan: Plan | None) -> None:
+    """Does what count_gradients() does, for a model of which Tersum has only the all-gathers.
+
+    No line announces uncompressed ones. Without a `plan`, none announces a model that has an
+    optimizer either, since that gets its lines when it is trained.
+    """
+    record, kind, gatherer = record_of(model), kind_of(model), gatherer_of(model)
+    assert gatherer is not None
+    record.plan, record.weights, record.missing = plan, kind.spec_of_weights(gatherer.weights), ""
+    is_trained = record.state is State.ONLY_WEIGHTS
+    if is_trained and plan is not None and kind.gatherer_sees_gradients():
+        steps.watch(model, optimizer_state.of_model(model), plan.findings.facts)
+    elif is_trained:
+        steps.watch(model, optimizer_state.of_model(model), what="its weights'")
+        record.missing = f"the gradients of {record.name}" if is_first_rank(kind.groups()) else ""
+    groups = kind.groups() if is_trained else kind.shard_groups()
+    says = bool(record.weights) and (plan is not None or not _has_optimizer(model))
+    _begin_count(model, gatherer, gatherer.weights, groups, says)
+
+
+def list_model(record: Record, reason: str, groups: list[Any]) -> None:
+    """Makes the summary of its first rank list a model that no line has named, with `reason`.
+
+    If its `groups` span hosts, that rank lists it at exit even without a summary.
+    """
+    if is_first_rank(groups):
+        record.reason = reason
+        record.is_unannounced = host.are_on_several(host.ranks_of(groups))
+        if record.is_unannounced:
+            _at_exit(os.getpid(), dist.get_rank())
+
+
+def note_exit(status: object = None) -> None:
+    """Notes that the program has failed, if the argument of sys.exit() is not 0, None or empty.
+
+    The process then prints no summary at exit, and does not wait for rank 0's last checkpoint. If a
+    signal ends the program, with whatever status, it prints none either, and waits only briefly.
+    """
+    if _interruptions.is_urgent():
+        _signals.append(True)
+    if status:
+        _failures.append(True)
+
+
+def _report(rank: int, seconds: float, waited: float) -> None:
+    """Prints the exit summary: the bytes of this rank's models, and how long it has waited.
+
+    The bytes between hosts are those of the whole host, whose ranks may send unequal parts.
+
+    seconds: The time since Tersum was applied to the first model.
+    waited: The part of that time in which the rank has waited for Tersum.
+    """
+    steps.finish()
+    totals = sum((one.counters for one in records.every), collections.Counter[str]())
+    link = "link_" if totals["link_dense_bytes"] else ""
+    others, missing = neighbours.add_to(totals) if link else (0, [])
+    silent = f"{_marks.in_words(missing)} of this host (no figures have come)" if missing else ""
+    sent, dense = totals[f"{link}sent_bytes"], totals[f"{link}dense_bytes"]
+    senders = "this host" if others else f"rank {rank}"
+    words = f"{senders} sent {amount(sent)} in place of {amount(dense)}"
+    if dense:
+        words += f" ({100 * sent / dense:.1f} %)"
+    if (count := sum(one.is_counted for one in records.every)) > 1:
+        words += f" for {count} models"
+    if link:
+        words += " between hosts"
+    waiter = f"rank {rank} " if others else ""
+    lines = [f"{words}, and {waiter}waited {waited:.1f} of {seconds:.1f} s for it"]
+    if link:
+        lines += link_use.lines(sent, sum(one.broadcast for one in records.every))
+    if totals["fetched"]:
+        lines.append(f"it fetched {amount(totals['fetched'])} for checkpoints")
+    # TERSUM_AUTO has tried delta itself, and has said at the start if it does not fit.
+    if 2 * (weights := totals["link_weight_bytes"]) > sent and not policy.launched.chooses:
+        lines.append(f"{amount(weights)} were weights: {VARIABLE}={DELTA} sends only their changes")
+    say("\n".join([*lines, _not_counted(silent)]))
+
+
+def _left_out(record: Record) -> list[str]:
+    """Returns what the summary does not count of a model. Each entry may be ""."""
+    is_left = record.state in (State.DECLINED, State.RELEASED)
+    reason = f"{policy.AUTO} has left it alone" if is_left else record.reason
+    earlier = f"the weights that {record.name} gathered before its takeover"
+    own = f"{record.name} ({reason})" if reason else record.missing
+    return [earlier if record.has_earlier_passes else "", own]
+
+
+def _not_counted(ranks: str = "") -> str:
+    """Returns the line on what the summary leaves out, or "". `ranks` names silent ones."""
+    entries = [one for record in records.every for one in _left_out(record)]
+    found = dict.fromkeys(filter(None, [*entries, ranks]))
+    return "not counted: " + "; ".join(found) if found else ""
+
+
+@functools.cache
+def _at_exit(process: int, rank: int) -> None:
+    """Arranges, once, to print the summary and close the Collectors when this process exits.
+
+    Collectors are the objects that fetch residuals for checkpoints.
+
+    process: The current process id. A forked child does not run its parent's handler.
+    """
+
+    @functools.cache
+    def end() -> None:
+        """Prints this rank's summary, unless the program has failed, and closes the Collectors.
+
+        It runs only once, and not in a forked child.
+        """
+        if os.getpid() != process:
+            return
+        has_failed = bool(_failures) or hasattr(sys, "last_value") or sys.exc_info()[0] is not None
+        if not (has_failed or _signals):
+            for count in _counts:
+                count()
+            neighbours.publish()
+            if _starts:
+                _report(rank, time.monotonic() - _starts[0][0], _waits.seconds - _starts[0][1])
+            elif any(one.is_unannounced for one in records.every) and not _votes.has_withdrawn():
+                say(_not_counted())  # A withdrawal has had its own line.
+        for collector in list(collectors):
+            collector.close(has_failed, bool(_signals))
+
+    atexit.register(end)
+    # Children of multiprocessing may skip atexit.
+    multiprocessing.util.Finalize(None, end, exitpriority=100)

@@ -1,0 +1,84 @@
+"""Words why TERSUM_AUTO has not chosen something, and how the user can overrule that.
+
+Each function gets the value of TERSUM_AUTO as `spec`, and the choices that the user has `fixed`.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+
+from ..._counters import duration
+from ..._weights import DELTA
+from ..estimates import choices, memory
+from ..estimates.choices import BACKEND, NONE, PLAIN, Choices, Facts
+from ..estimates.plans import Findings
+from ..policy import AUTO
+from . import report
+
+
+def _shortage(facts: Facts, spec: str, fixed: Choices) -> tuple[str, str]:
+    """Returns what memory has ruled out, and how to overrule that. Each may be ""."""
+    offers = choices.offers(facts, spec, fixed)
+    wanted = offers[-1]  # What has not been tried, for lack of memory, is taken to pay.
+    if all(choices.is_tried(facts, one) for one in offers):
+        wanted = choices.best_of(facts._replace(host_room=math.inf), offers)
+    lacking = wanted
+    if not facts.seconds:
+        lacking = min(offers[1:] or offers, key=functools.partial(memory.gpu_bytes, facts))
+    return memory.shortage(facts, lacking, offers[0]), memory.override(facts, wanted, offers[0])
+
+
+def notes(facts: Facts, chosen: Choices, spec: str, fixed: Choices) -> list[str]:
+    """Returns sentences on what has not been chosen, and what it would gain."""
+    found = [*_shortage(facts, spec, fixed), *memory.advice(facts, chosen, fixed)[:1]]
+    if not (facts.owns_step or fixed.accumulation):
+        found.append(choices.advice_on_accumulation(facts, chosen))
+    is_dense = chosen.compressor in (NONE, BACKEND)
+    if is_dense and spec != NONE and not (fixed.compressor or found[0]):
+        gain = "less than a fifth of that time"
+        gain = gain if choices.saves_bytes(facts, spec) else "no bytes"
+        found.append(f"{spec} is not used: it would save {gain}")
+    with_delta = chosen._replace(weights=DELTA)
+    is_open = facts.weights is not None and not (fixed.weights or found[0])
+    if is_open and chosen.weights == NONE and choices.is_tried(facts, with_delta):
+        times = [duration(choices.step_seconds(facts, one)) for one in (with_delta, chosen)]
+        found.append(
+            f"{memory.assignments(with_delta, chosen)} is not used: in the trial, "
+            f"{facts.unit}'s exchange took {times[0]} with it, and {times[1]} without"
+        )
+    if given := [name for name, value in zip(choices.VARIABLES, fixed) if value]:
+        names = " and ".join(filter(None, [", ".join(given[:-1]), given[-1]]))
+        found.insert(0, f"{AUTO} has kept your {names}")
+    return [note for note in found if note]
+
+
+def of_refusal(facts: Facts, findings: Findings, spec: str, fixed: Choices) -> str:
+    """Returns why nothing has been chosen, and how the user can overrule that."""
+    shortage, override = _shortage(facts, spec, fixed)
+    others = [one for one in memory.fitting(facts, spec, fixed) if one != PLAIN]
+    if shortage and override:
+        return f"{shortage}\n{override}"
+    if shortage:
+        reason = shortage
+    elif fixed == PLAIN:
+        reason = "its variables say so"
+    elif findings.result is not None and not others:
+        return f"{spec} would save no bytes of its gradients"
+    elif findings.result is not None:
+        fastest = min(others, key=functools.partial(choices.step_seconds, facts))
+        placed = memory.with_shares_on_gpu(facts, fastest, fixed)
+        override = memory.assignments(placed, PLAIN)
+        times = report.comparison(findings, fastest)
+        return f"there is no clear gain\n{times}\nadd {override} to take it over all the same"
+    elif facts.hosts == 1:
+        reason = "its ranks share one host"
+        if not facts.gradients.on_gpus:
+            reason += ", where nothing beats shared memory"
+    else:
+        reason = "it has no weights sharded across hosts, and only a compressor would save time"
+    if fixed.compressor:
+        return reason
+    if spec == NONE:
+        return f"{reason}\n{AUTO}={NONE} chooses nothing lossy"
+    return f"{reason}\nadd {Choices(spec).as_variables(False)} to compress it all the same"

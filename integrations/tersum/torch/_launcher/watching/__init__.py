@@ -1,1 +1,0 @@
-"""Watches a program through patches, for its process groups and for the passes of its models."""
