@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import python_layers
+import python_owners
 from forgotten_tests import forgotten_tests
 
 SOURCE_SUFFIXES = {".cpp", ".cc", ".c", ".hpp", ".h", ".cu", ".cuh", ".inc", ".inl", ".ipp"}
@@ -241,6 +242,7 @@ def main():
     violations = check_tree(root, read_rules(root))
     violations += map(Violation._make, python_layers.check(root))
     violations += map(Violation._make, python_layers.check_tests(root))
+    violations += map(Violation._make, python_owners.check(root))
     violations += [Violation(str(file), 1, words) for file, words in forgotten_tests(root)]
     for violation in violations:
         print(violation)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import python_layers
+import python_owners
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -81,3 +82,24 @@ def test_layers_and_folders_of_tests_must_name_each_other(copy):
     lacking, unnamed = python_layers.check_tests(copy)
     assert lacking[2].endswith("names tests/torch/trial, which has no tests")
     assert unnamed[0] == "tests/torch/attempt"
+
+
+@pytest.mark.parametrize(
+    ("code", "owner", "words"),
+    [
+        ("from ..._votes import Voters as Ranks", "driver/survey.py", "only the driver starts"),
+        ("dist.barrier()", "driver/survey.py", "only the driver starts"),
+        ("Attachment(model, [], options)", "driver/actions.py", "only the driver starts"),
+        ("_compress.compress(model)", "attachment.py", "only the driver starts"),
+        ("record.state, other = 1, 2", "driver/actions.py", "only the driver changes"),
+        ("isinstance(model, nn.DistributedDataParallel)", "kinds/ddp.py", "only the frameworks'"),
+        ("filter(is_sharded, modules)", "kinds/fsdp2.py", "only the frameworks'"),
+        ("os.environ.get('TERSUM_AUTO')", "policy.py", "only the policy"),
+    ],
+)
+def test_a_job_behind_the_variable_is_reported_outside_its_owner(copy, code, owner, words):
+    plant(copy, f"torch/_attach/{owner}", code)
+    assert not list(python_owners.check(copy))
+    plant(copy, "torch/_attach/lines/report.py", code)
+    ((file, _, text),) = python_owners.check(copy)
+    assert file.endswith("lines/report.py") and text.startswith(words)

@@ -41,9 +41,9 @@ class Choices(NamedTuple):
     weights: str = ""
     accumulation: str = ""
 
-    def as_variables(self, is_sharded: bool) -> str:
+    def as_variables(self, has_shards: bool) -> str:
         """Returns the assignments for a shell. Only a sharded model has all three."""
-        pairs = zip(VARIABLES, self if is_sharded else self[:1])
+        pairs = zip(VARIABLES, self if has_shards else self[:1])
         return " ".join(f"{name}={shlex.quote(value)}" for name, value in pairs)
 
 

@@ -1,0 +1,75 @@
+"""Checks that three jobs behind TERSUM_AUTO each stay with their owner in docs/design/python.md.
+
+architecture.py runs this check. It looks for the names without which a module cannot do the job.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+PACKAGE = "integrations/tersum/torch"
+FOLDERS = "_attach", "_launcher"
+
+
+class Rule(NamedTuple):
+    """Says which modules may use some names."""
+
+    words: str
+    owners: tuple[str, ...]  # the beginnings of their paths
+    names: str  # a pattern for the end of a dotted name. It is followed by () if it is called.
+
+
+_DRIVER = "only the driver starts or orders a collective of a decision"
+_CALLS = "all_gather|all_reduce|all_to_all|barrier|broadcast|gather|reduce|scatter|send|recv"
+RULES = [
+    Rule(
+        _DRIVER,
+        ("_attach/driver/",),
+        rf"Voters|Decision|Survey|_trial\.run|gather_weights|require_same(_variables|_method)?"
+        rf"|all_gather_json|Attachment\(\)|dist\.({_CALLS})\w*",
+    ),
+    # An Attachment makes these calls, and only the driver makes an Attachment.
+    Rule(_DRIVER, ("_attach/driver/", "_attach/attachment.py"), r"compress\(\)|sync\(\)"),
+    Rule(_DRIVER, ("_attach/driver/", "_attach/attachment.py"), r"_groups\.gather"),
+    Rule("only the driver changes a model's state", ("_attach/driver/actions.py",), r"\w+\.state="),
+    Rule(
+        "only the frameworks' classes ask which framework a model has",
+        ("_attach/kinds/",),
+        r"is_(deepspeed|fsdp1|sharded|data_parallel|ddp)|Ddp|Fsdp[12]|DeepSpeed(Engine)?"
+        r"|(Distributed|FullySharded)DataParallel|FSDPModule",
+    ),
+    Rule(
+        "only the policy reads the environment",
+        ("_attach/policy.py",),
+        r"environb?|getenvb?|_bytes_of_setting",
+    ),
+]
+
+
+def _uses(tree: ast.AST) -> Iterator[tuple[int, str]]:
+    """Yields the line and the text of each name, with () after a call and = after a target."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Call):
+            yield node.lineno, f"{ast.unparse(node.func)}()"
+        elif isinstance(node, (ast.Name, ast.Attribute)):
+            yield node.lineno, ast.unparse(node) + "=" * isinstance(node.ctx, ast.Store)
+        elif isinstance(node, ast.ImportFrom):
+            yield from ((node.lineno, f"{node.module}.{one.name}") for one in node.names)
+
+
+def check(root: Path) -> Iterator[tuple[str, int, str]]:
+    """Yields the file, line and description of each violation."""
+    paths = [path for folder in FOLDERS for path in sorted((root / PACKAGE / folder).rglob("*.py"))]
+    for path in paths:
+        name, text = path.relative_to(root / PACKAGE).as_posix(), path.read_text(encoding="utf-8")
+        if (length := len(text.splitlines())) > 400:
+            yield f"{PACKAGE}/{name}", length, "a file in this folder has at most 400 lines"
+        rules = [rule for rule in RULES if not name.startswith(rule.owners)]
+        for line, use in sorted(set(_uses(ast.parse(text)))):
+            for rule in rules:
+                if re.search(rf"(^|\.)({rule.names})$", use):
+                    yield f"{PACKAGE}/{name}", line, f"{rule.words}, and this uses {use}"
