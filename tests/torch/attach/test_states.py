@@ -87,6 +87,12 @@ def test_the_launcher_never_sets_up_what_it_has_let_go():
             assert states.action(state, event, policy) not in {*SETUPS, Action.REOPEN}
 
 
+def test_an_adapter_gathers_alike_on_a_rank_that_has_failed_and_on_its_peers():
+    for state in State.SEEN, State.PASSED, State.WITHDRAWN:
+        assert states.action(state, Event.GATHERS, ADAPTER) is Action.TAKE_WEIGHTS
+    assert states.action(State.DECLINED, Event.GATHERS, ADAPTER) is Action.NOTHING
+
+
 def test_only_the_variable_decides_or_gives_a_model_back():
     chosen = {Action.DECIDE, Action.DECIDE_WEIGHTS, Action.REOPEN, Action.RELEASE}
     assert all(POLICIES[key[2]].chooses for key, action in TABLE.items() if action in chosen)
@@ -130,3 +136,8 @@ def test_a_record_outlives_its_model(monkeypatch):
 def test_the_names_in_pickled_callbacks_still_load(name):
     module, member = name.split()
     assert pickle.loads(f"ctersum.torch.{module}\n{member}\n.".encode()).__name__ == member
+
+
+def test_new_pickles_name_the_options_as_old_ones_do():
+    assert b"tersum.torch._attach.options" in pickle.dumps(LEAN)
+    assert pickle.loads(pickle.dumps(LEAN)) == LEAN

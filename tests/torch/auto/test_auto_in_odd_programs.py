@@ -70,6 +70,32 @@ def test_iterators_are_neither_used_up_nor_misread(kind, hosts):
     assert TAKEN in same(with_iterators, kind, auto=LEAN, hosts=hosts, tolerance=LOSSY)
 
 
+class WithTeacher(nn.Module):
+    """DDP averages the student's gradients, and ignores the frozen, sharded teacher."""
+
+    def __init__(self):
+        super().__init__()
+        self.teacher, self.student = wrapped("fsdp2").requires_grad_(False), Net()
+        ignored = [f"teacher.{name}" for name, _ in self.teacher.named_parameters()]
+        self._ddp_params_and_buffers_to_ignore = ignored
+
+    def forward(self, x):
+        with torch.no_grad():
+            target = self.teacher(x)
+        return (self.student(x) - 2 * target).square()
+
+
+def with_teacher_inside(rank):
+    model = nn.parallel.DistributedDataParallel(WithTeacher())
+    train(model)
+    return flat(model.module.student)
+
+
+def test_sharded_modules_that_ddp_ignores_do_not_make_it_a_sharded_model():
+    said = same(with_teacher_inside, auto=LEAN, tolerance=LOSSY)
+    assert f"{TAKEN} DistributedDataParallel" in said and LEFT not in said
+
+
 class Wrapper(torch.optim.Optimizer):
     """Like timm's Lookahead, it does not call Optimizer.__init__()."""
 

@@ -12,7 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from ports import free_port
-from unchanged import LEAN, SLOW, TAKEN, run, train, wrapped
+from unchanged import LEAN, SLOW, TAKEN, batch, run, train, wrapped
 
 # The signal comes in the first call of one of these functions.
 MOMENTS = {
@@ -33,7 +33,7 @@ def preempt(number, frame):
     raise Preempted
 
 
-def interrupted(rank, moment, kind):
+def interrupt_at(moment, kind):
     module, owner, name = MOMENTS[moment]
     module = importlib.import_module(f"tersum.torch.{module}")
     owner = getattr(module, owner, module)
@@ -46,6 +46,10 @@ def interrupted(rank, moment, kind):
 
     setattr(owner, name, send)
     signal.signal(signal.SIGINT, preempt if kind is Preempted else signal.default_int_handler)
+
+
+def interrupted(rank, moment, kind):
+    interrupt_at(moment, kind)
     with pytest.raises(kind):
         train(wrapped("fsdp2"))
     assert "tersum-trial" not in [one.name for one in threading.enumerate()]
@@ -60,6 +64,22 @@ def interrupted(rank, moment, kind):
 def test_the_program_gets_its_exception_and_can_go_on(moment, kind):
     said = run(interrupted, moment, kind, auto=LEAN).said
     assert said.count(TAKEN) == 1 and "leaves" not in said
+
+
+def interrupted_while_scoring(rank):
+    interrupt_at("link", KeyboardInterrupt)
+    model = wrapped("fsdp2")
+    with torch.no_grad():
+        first = model(batch(0))
+        with pytest.raises(KeyboardInterrupt):
+            model(batch(0))
+        assert all(torch.equal(model(batch(0)), first) for _ in range(3))
+
+
+def test_an_interrupted_decision_on_weights_is_not_repeated():
+    said = run(interrupted_while_scoring, auto=LEAN).said
+    assert TAKEN not in said and "gather whole weights" not in said
+    assert "not counted" in said
 
 
 PROGRAM = """

@@ -157,6 +157,9 @@ class Options:
         return words + ", overlapped" * self.overlap
 
 
+Options.__module__ = f"{__package__}.options"  # Pickles keep the name of earlier releases.
+
+
 @dataclasses.dataclass(frozen=True)
 class Policy:
     """Says who decides what happens to a model, and what happens if Tersum cannot do it.

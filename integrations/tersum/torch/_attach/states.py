@@ -119,6 +119,8 @@ def action(state: State, event: Event, policy: Policy) -> Action:
         return Action.NOTE_LOAD
     if event in (Event.GATHERS, Event.GATHERS_AGAIN, Event.GATHERS_BESIDE) and state in UNTRAINED:
         return _on_gather(state, event, policy)
+    if event is Event.GATHERS and state is State.WITHDRAWN and not policy.is_launcher:
+        return _on_gather(state, event, policy)  # The rank that has failed knows no such state.
     if event is Event.TRAINS:
         return _on_training(state, policy)
     if event is Event.UNFROZEN and state in _REVISABLE and policy.chooses:

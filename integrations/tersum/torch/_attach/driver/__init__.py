@@ -128,6 +128,7 @@ def take_over(model: Any, policy: Policy, optimizers: Sequence[Any] | None = Non
     """
     model = unwrap_model(model)
     if policy.is_launcher and not record_of(model).is_decided:
+        unwrapped.stop()
         if is_left_to_program(model, policy):
             return
         if policy.options.sync and not kind_of(model).can_train():

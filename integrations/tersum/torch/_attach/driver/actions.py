@@ -234,6 +234,8 @@ def _pass_over(model: Any, choice: decision.Decision, reason: str) -> None:
 
 def _decide_weights(model: Any, policy: Policy, _: int) -> None:
     """Takes over the all-gathers of an untrained model, if that pays."""
+    if record_of(model).state is State.SEEN:  # A program that catches an error gets no second try.
+        record_of(model).state = State.PASSED
     with _agreement.called_by(is_launcher=True), _torch_private.outside_of_transforms():
         with torch.inference_mode(False):
             plan = _choose(model, policy, False, lambda one: _gather_weights(model, one.weights))
