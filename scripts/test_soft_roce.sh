@@ -6,7 +6,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 scripts/setup.sh rdma
 scripts/test.sh --build release
-work=$PWD/build/soft-roce
+work=$PWD/build/soft-roce python=${TERSUM_TORCH_PYTHON:-$PWD/build/torch/bin/python}
 mkdir -p "$work"
 
 if [ ! -d "$work/kernel" ]; then
@@ -33,7 +33,7 @@ cat > "$work/initrd/init" <<INIT
 for module in $(xargs -n 1 basename < "$work/modules" | xargs); do insmod /modules/\$module; done
 mount -t 9p -o trans=virtio,ro,cache=loose,msize=512000 host /host
 mount -t 9p -o trans=virtio out "/host$work/out"
-chroot /host bash "$PWD/tests/soft_roce/guest.sh" "\$rank" "$PWD/build/release" "$work/out"
+chroot /host bash "$PWD/tests/soft_roce/guest.sh" "\$rank" "$PWD/build/release" "$work/out" "$python"
 poweroff -f
 INIT
 chmod +x "$work/initrd/init"
@@ -43,7 +43,7 @@ cable=$(mktemp -d)
 trap 'rm -rf "$cable"' EXIT
 for rank in 0 1; do
   ends=local.type=unix,local.path=$cable/$rank,remote.type=unix,remote.path=$cable/$((1 - rank))
-  timeout 1200 qemu-system-x86_64 -cpu Nehalem -m 1536 -display none -no-reboot \
+  timeout 2400 qemu-system-x86_64 -cpu Nehalem -m 1536 -display none -no-reboot \
     -serial "file:$work/out/console-$rank.log" -kernel "$work/kernel/boot/vmlinuz-$version" \
     -initrd "$work/initrd.cpio" -append "console=ttyS0 quiet panic=-1 rank=$rank" \
     -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap \

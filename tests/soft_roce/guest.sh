@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# What each of the two virtual machines of scripts/test_soft_roce.sh does: guest.sh RANK BUILD OUT
+# What each of the two virtual machines of scripts/test_soft_roce.sh does: guest.sh RANK BUILD OUT PYTHON
 set -uo pipefail
-rank=$1 build=$2 out=$3
+rank=$1 build=$2 out=$3 python=$4
 export PATH=$build/src/tools:$build/bench/perf:/usr/sbin:/usr/bin:/sbin:/bin
 mount -t proc proc /proc
 mount -t sysfs sysfs /sys
@@ -57,11 +57,22 @@ peer_is_killed() {
   kill -KILL $!
 }
 
+# Whether TERSUM_AUTO runs its trial, and then names the unused port so many times.
+names_port() {
+  local line="tersum: Gloo sends over eth0, although the RDMA port rxe0:1 is active"
+  env -u TERSUM_RANK -u TERSUM_SIZE -u TERSUM_ROOT -u TERSUM_LOG TERSUM_AUTO=preset:lean \
+    RANK="$rank" WORLD_SIZE=2 MASTER_ADDR=10.0.0.1 MASTER_PORT=29400 GLOO_SOCKET_IFNAME=eth0 \
+    TMPDIR=/dev/shm PYTHONPATH="$build/python" "$python" -B "${0%/*}/train.py" || return
+  [ "$rank" = 1 ] || { says "^tersum:.* trial " && [ "$(grep -c "^$line" "$log")" = "$1" ]; }
+}
+
 check info-without-a-port info_says "no active InfiniBand or RoCE port"
 [ "$rank" = 1 ] || rdma link add rxe0 type rxe netdev eth0
 check one-host-has-a-port sums_go_over tcp
+check no-line-on-rdma names_port 0
 [ "$rank" = 0 ] || rdma link add rxe0 type rxe netdev eth0
 check info-with-a-port info_says "rxe0:1"
+check line-on-rdma names_port 1
 check auto sums_go_over rdma
 check compressed sums_go_over rdma --compressor preset:safe
 TERSUM_INTERFACE=eth0 check interface sums_go_over rdma
