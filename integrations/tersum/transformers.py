@@ -7,6 +7,7 @@ Example:
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 from collections.abc import Mapping
 from typing import Any
@@ -15,7 +16,7 @@ import torch.distributed as dist
 from transformers import Trainer, TrainerCallback
 
 from ._output import Log
-from .torch._attach import Options, Policy, checkpoints
+from .torch._attach import Options, Policy, checkpoints, policy
 from .torch._attach.parts import Parts
 from .torch._wrappers import refuse_tensor_parallelism_alone, wrapped_in
 
@@ -111,6 +112,8 @@ class TersumCallback(TrainerCallback):
         print(callback.statistics())
     """
 
+    _is_from_launcher = False
+
     def __init__(
         self,
         compressor: str = "",
@@ -127,16 +130,24 @@ class TersumCallback(TrainerCallback):
         tersum.torch.overlap() on. `sync` is a method of tersum.torch.sync() to use instead, and
         raises ValueError together with any of them.
         """
-        options = Options.of(compressor, rules, sync, overlap, weights, accumulation=accumulation)
-        self._policy = Policy(options)  # The launcher replaces it with its own.
+        self._options = Options.of(
+            compressor, rules, sync, overlap, weights, accumulation=accumulation
+        )
         self._parts: Parts | None = None
         self._folder = ""
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        """Restores a pickled callback. Up to version 1.5.0 it had options in place of a policy."""
-        vars(self).update(state)
-        if "_options" in state:
-            self._policy = Policy(state["_options"])
+    def __getstate__(self) -> dict[str, Any]:
+        """Returns the attributes to copy or pickle, without those that belong to a training."""
+        state = {**vars(self), "_parts": None}
+        state.pop("on_train_begin", None)  # The launcher guards that method anew.
+        return state
+
+    @property
+    def _policy(self) -> Policy:
+        """The policy for its models."""
+        if self._is_from_launcher:
+            return dataclasses.replace(policy.launched, options=self._options)
+        return Policy(self._options)
 
     def statistics(self) -> dict[str, int]:
         """Returns this rank's counters of steps and bytes, such as sent_bytes and dense_bytes.

@@ -1,12 +1,15 @@
 """Programs of DeepSpeed, Lightning and Accelerate give their plain results under TERSUM_AUTO."""
 
+import copy
 import os
+import pickle
 import sys
 
 import lightning
 import pytest
 import torch
 import torch.distributed as dist
+import transformers
 from engines import deepspeed, engine_of
 from lightning.fabric.plugins.environments import TorchElasticEnvironment
 from programs.options import take_cpus_for_gpus
@@ -272,3 +275,25 @@ def test_with_sync_each_batch_a_program_reads_whole_gradients(version):
 def test_accelerates_sign_is_only_for_the_models_that_it_has_prepared(version):
     said = same(accelerated, version, True, environment=dict([LOCAL.split("=")]))
     assert said.count(TAKEN) == 2 and "saves nothing" not in said
+
+
+class Scored(Net):
+    def forward(self, x):
+        return {"loss": super().forward(x)}
+
+
+def with_copied_callbacks(rank):
+    rows, callbacks = [{"x": row} for row in torch.ones(32, 32).cumsum(0) / 32], []
+    options = {"max_steps": 2, "use_cpu": True, "save_strategy": "no", "optim": "sgd"}
+    for copied in copy.deepcopy, lambda one: pickle.loads(pickle.dumps(one)):
+        arguments = transformers.TrainingArguments("output", report_to="none", **options)
+        trainer = transformers.Trainer(Scored(), arguments, train_dataset=rows, callbacks=callbacks)
+        trainer.train()
+        found = trainer.callback_handler.callbacks
+        callbacks = copied([one for one in found if type(one).__module__.startswith("tersum")])
+        assert len(callbacks) == 1
+
+
+def test_a_program_may_copy_the_callbacks_of_its_trainer_and_use_them_again():
+    said = run(with_copied_callbacks, auto=LEAN).said
+    assert TAKEN in said and "for 2 models" in said

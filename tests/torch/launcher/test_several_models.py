@@ -137,9 +137,12 @@ def beside_sync(rank):
         model_of("Forgotten")(x)
 
 
-def test_a_frozen_model_needs_no_optimizer_under_sync():
+def test_a_frozen_model_needs_no_optimizer_under_sync_and_both_are_counted(capfd):
     variables = {"TERSUM_TORCH_SYNC": "local:steps=2", "TERSUM_TORCH_WEIGHTS": "delta"}
     run(beside_sync, variables=variables)
+    dense = re.search(r"in place of (\S+) kB .* for 2 models,", capfd.readouterr().err)[1]
+    # In each of the three steps, a rank would send one whole gradient and half of the weights.
+    assert float(dense) * 1e3 >= 3 * 1.5 * MODEL_BYTES - 100
 
 
 def with_tensor_parallelism(rank):

@@ -30,11 +30,13 @@ def _before_training(trainer: Any, *_: Any, **__: Any) -> None:
     if policy.launched.chooses and not (dist.is_initialized() and dist.get_world_size() > 1):
         return
     kind = importlib.import_module("tersum.transformers").TersumCallback
-    if not any(isinstance(one, kind) for one in trainer.callback_handler.callbacks):
-        callback = kind()
-        callback._policy = policy.launched
-        callback.on_train_begin = guarded(callback.on_train_begin)
+    found = [one for one in trainer.callback_handler.callbacks if isinstance(one, kind)]
+    callback = found[0] if found else kind()
+    if not found:
+        callback._options, callback._is_from_launcher = policy.launched.options, True
         trainer.add_callback(callback)
+    if callback._is_from_launcher and "on_train_begin" not in vars(callback):
+        callback.on_train_begin = guarded(callback.on_train_begin)
 
 
 def _watch_accelerate() -> None:

@@ -182,7 +182,8 @@ def _report(rank: int, seconds: float, waited: float) -> None:
     """
     steps.finish()
     totals = sum((one.counters for one in records.every), collections.Counter[str]())
-    link = "link_" if totals["link_dense_bytes"] else ""
+    has_sync = any(one.options and one.options.sync for one in records.every)
+    link = "link_" if totals["link_dense_bytes"] and not has_sync else ""  # sync() knows no hosts.
     others, missing = neighbours.add_to(totals) if link else (0, [])
     silent = f"{_marks.in_words(missing)} of this host (no figures have come)" if missing else ""
     sent, dense = totals[f"{link}sent_bytes"], totals[f"{link}dense_bytes"]
