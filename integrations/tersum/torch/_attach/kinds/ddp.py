@@ -157,7 +157,7 @@ def _warn_of_replaced(model: Any, hook: Any) -> None:
         Log().warning("tersum: replaces the program's hook %s", hook.__name__)
 
 
-def _register(
+def register(
     on: Listeners, launched: Policy, original: Any, model: Any, /, state: Any, hook: Any
 ) -> None:
     """Stands in for DDP's register_comm_hook(), which is `original`.
@@ -182,7 +182,7 @@ def _broadcast_bytes(model: Any) -> int:
     return sum(one.nbytes for name, one in named if name not in model.parameters_to_ignore)
 
 
-def _on_new(on: Listeners, _: None, model: Any, /, *arguments: Any, **keywords: Any) -> None:
+def _on_ddp(on: Listeners, _: None, model: Any, /, *arguments: Any, **keywords: Any) -> None:
     """Records a newly constructed DDP model, and which of its parameters are trainable."""
     record_of(model).is_replicated = True
     _tap.trained_parameters(model)
@@ -236,7 +236,7 @@ class Ddp(Kind):
     @staticmethod
     def patches(on: Listeners, launched: Policy) -> Patches:
         found: Patches = {
-            _patches.NEW_DDP: functools.partial(_on_new, on),
+            _patches.NEW_DDP: functools.partial(_on_ddp, on),
             _patches.DDP_FORWARD: lambda model, /, *_, **__: on.forward(model),
         }
         if launched.options.sync:
@@ -244,7 +244,7 @@ class Ddp(Kind):
         else:
             found[_patches.DDP_JOIN] = functools.partial(_before_join, on, launched)
         if launched.chooses or not launched.options.is_dense:
-            found[_patches.DDP_HOOK] = functools.partial(_register, on, launched)
+            found[_patches.DDP_HOOK] = functools.partial(register, on, launched)
         return found
 
     def voting_groups(self) -> list[dist.ProcessGroup]:

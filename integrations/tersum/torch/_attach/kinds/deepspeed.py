@@ -116,33 +116,37 @@ class DeepSpeed(Kind):
 
     @staticmethod
     def patches(on: Listeners, launched: Policy) -> Patches:
-        def load(original: Any, engine: Any, /, *arguments: Any, **keywords: Any) -> Any:
+        def _load_checkpoint(original: Any, engine: Any, /, *args: Any, **kwargs: Any) -> Any:
             """Loads a checkpoint. TERSUM_AUTO does not decide here: ranks may load in turns."""
             if not launched.chooses and trains(engine):
                 on.start(engine)
-            path, client_state = original(engine, *arguments, **keywords)
+            path, client_state = original(engine, *args, **kwargs)
             if path is not None and not record_of(engine).is_decided:
-                given = inspect.signature(original).bind(engine, *arguments, **keywords).arguments
+                given = inspect.signature(original).bind(engine, *args, **kwargs).arguments
                 loaded = Loaded.of(path, client_state)
                 if not given.get("load_module_only"):  # One rank may load the weights alone.
                     on.tell(engine, Event.LOADED, loaded)
             return path, client_state
 
-        def save(original: Any, engine: Any, /, *arguments: Any, **keywords: Any) -> Any:
+        def _save_checkpoint(original: Any, engine: Any, /, *args: Any, **kwargs: Any) -> Any:
             """Saves a checkpoint. All ranks first decide, if a loaded state would be lost."""
             record = record_of(engine)
             if not record.is_decided and record.loaded is not None and trains(engine):
                 on.start(engine)
                 if record.state is State.TAKEN and "save_checkpoint" in vars(engine):
-                    return engine.save_checkpoint(*arguments, **keywords)
-            return original(engine, *arguments, **keywords)
+                    return engine.save_checkpoint(*args, **kwargs)
+            return original(engine, *args, **kwargs)
+
+        def _before_deepspeed(engine: Any, /, *_: Any, **__: Any) -> None:
+            """Handles the forward pass of an engine."""
+            on.forward(engine)
 
         found: Patches = {
             _patches.NEW_ENGINE: lambda _, engine, /, *__, **___: on.tell(engine, Event.MADE),
-            _patches.DEEPSPEED_FORWARD: lambda engine, /, *_, **__: on.forward(engine),
-            _patches.DEEPSPEED_LOAD: load,
+            _patches.DEEPSPEED_FORWARD: _before_deepspeed,
+            _patches.DEEPSPEED_LOAD: _load_checkpoint,
         }
-        return {**found, _patches.DEEPSPEED_SAVE: save} if launched.chooses else found
+        return {**found, _patches.DEEPSPEED_SAVE: _save_checkpoint} if launched.chooses else found
 
     @staticmethod
     def gather_patches(on_gather: OnGather) -> Patches:

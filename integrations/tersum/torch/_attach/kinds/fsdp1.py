@@ -46,10 +46,12 @@ class Fsdp1(Kind):
             if (model := flat.flat_root_about_to_run(wrapper)) is not None:
                 on.forward(model)
 
+        def give_way(model: Any, /, *_: Any, **__: Any) -> None:
+            """Runs before the program registers a communication hook."""
+            on.tell(model, Event.OWN_HOOK)
+
         found: Patches = {_patches.FSDP1_FORWARD: before_forward}
-        if launched.chooses:
-            found[_patches.FSDP1_HOOK] = lambda model, /, *_, **__: on.tell(model, Event.OWN_HOOK)
-        return found
+        return {**found, _patches.FSDP1_HOOK: give_way} if launched.chooses else found
 
     @staticmethod
     def gather_patches(on_gather: OnGather) -> Patches:

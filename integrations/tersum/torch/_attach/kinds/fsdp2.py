@@ -40,7 +40,7 @@ class Fsdp2(Kind):
 
     @staticmethod
     def patches(on: Listeners, launched: Policy) -> Patches:
-        def before_forward(state: Any, /, *_: Any, **__: Any) -> None:
+        def _before_sharded(state: Any, /, *_: Any, **__: Any) -> None:
             """Handles the forward pass of a module, unless that is an inner one."""
             if (model := _private_fsdp.root_about_to_run(state)) is not None:
                 on.forward(model)
@@ -52,7 +52,7 @@ class Fsdp2(Kind):
                     on.tell(model, Event.OWN_COLLECTIVE)
 
         setters: Patches = dict.fromkeys(_patches.FSDP2_SETTERS, before_own_collective)
-        return {_patches.FSDP2_FORWARD: before_forward, **setters}
+        return {_patches.FSDP2_FORWARD: _before_sharded, **setters}
 
     @staticmethod
     def gather_patches(on_gather: OnGather) -> Patches:
