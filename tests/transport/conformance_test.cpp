@@ -339,6 +339,27 @@ TEST_P(Conformance, LosesNothingWhenAPeerIsSlow) {
   EXPECT_TRUE(job.listener(0).failures.empty());
 }
 
+// A rank's engine may then block in CUDA until its peer has gone on, as in a kernel's first launch.
+TEST_P(Conformance, NeedsNoMoreOfARankWhoseRequestHasEnded) {
+  Job job(GetParam(), 2);
+  expect_delivery(job, 0, 1);
+  expect_delivery(job, 1, 0);
+  for (const std::size_t bytes : {100, 50'000, 4 << 20, 4 << 20}) {
+    const auto data = pattern(bytes, 1);
+    std::vector<std::byte> into(bytes);
+    TestRequest send, receive;
+    job[1].post_receive(0, envelope(7).key, room(into), receive);
+    job[0].post_send(1, envelope(7), view(data), send);
+    const auto end = std::chrono::steady_clock::now() + kHang;
+    while (!(send.done() && receive.done()) && std::chrono::steady_clock::now() < end) {
+      if (!send.done()) job[0].progress();
+      if (!receive.done()) job[1].progress();
+    }
+    EXPECT_TRUE(send.done() && receive.done()) << bytes << " bytes; sent: " << send.done();
+    ASSERT_TRUE(job.pump([&] { return send.done() && receive.done(); }));
+  }
+}
+
 TEST_P(Conformance, LetsCallbacksPost) {
   Job job(GetParam(), 2);
   struct Echo : TestRequest {

@@ -88,7 +88,7 @@ class EmulatedTransport final : public BasicTransport, private Listener {
     std::uint64_t number = 0;
     std::uint64_t bytes = 0;         ///< of the message, of the piece, or asked for
     std::vector<std::byte> content;  ///< of Message and Offer
-    Transfer* transfer = nullptr;    ///< whose buffer it uses
+    Transfer* transfer = nullptr;    ///< whose bytes it moves
     bool comes = false;
     bool here = false;
     Status status;

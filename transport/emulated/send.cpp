@@ -20,8 +20,6 @@ void EmulatedTransport::say(int peer, Kind kind, std::uint64_t number, std::uint
     buffer = message->buffer;
     buffer.data = static_cast<const std::byte*>(buffer.data) + message->moved;
     buffer.bytes = bytes;
-    frame.transfer = message;
-    ++message->touched;
   } else if (message != nullptr) {
     const auto envelope = control::view_of(message->envelope);
     frame.content.assign(envelope.begin(), envelope.end());
@@ -30,6 +28,11 @@ void EmulatedTransport::say(int peer, Kind kind, std::uint64_t number, std::uint
       frame.content.insert(frame.content.end(), data, data + bytes);
     }
     buffer = {frame.content.data(), frame.content.size()};
+  }
+  // A send ends only when the carrier has sent it, since its rank may stop polling then.
+  if (kind == Kind::Piece || kind == Kind::Message) {
+    frame.transfer = message;
+    ++message->touched;
   }
   Envelope said{.key = kSaid};
   const auto moment = static_cast<std::uint64_t>(now().time_since_epoch().count());

@@ -178,6 +178,10 @@ bool SocketTransport::move_on() {
   }
   if (flows_ && !flows_->is_idle()) {
     move_flows();
+    // A sender needs its acknowledgement, and this rank may stop polling once a receive has ended.
+    for (Peer* peer : std::vector(active_)) {
+      if (peer->alive && peer->spread && peer->spread->owes_acknowledgement) serve(*peer);
+    }
     any = true;
   }
   if (timer_.readable) any |= tick();
