@@ -11,7 +11,7 @@ from .program import ENTRIES, Program, compose
 pytestmark = [pytest.mark.on_gpus, pytest.mark.soak_in_ci]
 
 PROGRAMS = 198
-AUTO_PROGRAMS = 16
+AUTO_PROGRAMS = 17
 # Rare combinations: a static graph with two dtypes; an empty gradient in one of Horovod's groups;
 # a second optimizer's layer that is unfrozen in the last step of a warm-up.
 RARE = ((900523, "compress"), (900523, "overlap"), (900507, "horovod"), (415790, "sync"))
@@ -39,7 +39,8 @@ UNDER_AUTO = [
     {"fsdp": 2, "between": "read", "accelerate": True, "no_sync": False},
     {"fsdp": 1, "between": "move_and_zero", "accelerate": True, "no_sync": False},
     {"fsdp": 2, "lone": "with_grad"},
-    {"fsdp": 2, "lone": "backward", "uneven_passes": True},
+    # It never reshards, so at this learning rate delta pays only with several ranks in a host.
+    {"fsdp": 2, "lone": "backward", "uneven_passes": True, "hosts": "aabb", "ranks": 4},
     {"fsdp": 2, "lone": "with_grad", "lone_replica": True},
     {"fsdp": 1, "reshard": False, "lone": "with_grad"},
     {"lone": "backward", "hook": "own", "hook_at": 2},

@@ -162,13 +162,15 @@ def test_it_borrows_what_it_may_and_leaves_the_generators_alone(device, hosts, s
     options = {"hosts": hosts, "device": device, "backend": backend, "environment": environment}
     counts = tuple(map(hosts.count, sorted(set(hosts))))
     load = Load(counts, 2 << 20, 4 << 20, LEAN, 10**9 // shape.dtype.itemsize, 10**9)
-    library = sizes_of(load._replace(has_owners=shape.is_scattered, weight_bytes=10**9))
+    load = load._replace(has_owners=shape.is_scattered, weight_bytes=10**9)
+    lean, dense = sizes_of(load), sizes_of(load._replace(compressor="none"))
+    library = max(dense.exchange_bytes, lean.exchange_bytes + lean.delta_bytes)  # It tries both.
     shape = shape._replace(
         most_bytes=16 << 20, budget=Budget(slice_bytes=2 << 20, credit_bytes=4 << 20)
     )
     for most, kept in run_ranks(borrowed, shape, **options):
         print(f"borrowed {most} bytes, and kept {kept}")
-        assert most <= shape.most_bytes + library.exchange_bytes + library.delta_bytes
+        assert most <= shape.most_bytes + library
         assert kept <= 1e6
 
 
