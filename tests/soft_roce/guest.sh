@@ -63,7 +63,7 @@ names_port() {
   env -u TERSUM_RANK -u TERSUM_SIZE -u TERSUM_ROOT -u TERSUM_LOG TERSUM_AUTO=preset:lean \
     RANK="$rank" WORLD_SIZE=2 MASTER_ADDR=10.0.0.1 MASTER_PORT=29400 GLOO_SOCKET_IFNAME=eth0 \
     TMPDIR=/dev/shm PYTHONPATH="$build/python" "$python" -B "${0%/*}/train.py" || return
-  [ "$rank" = 1 ] || { says "^tersum:.* trial " && [ "$(grep -c "^$line" "$log")" = "$1" ]; }
+  [ "$rank" = 1 ] || { says "^tersum:.* the trial" && [ "$(grep -c "^$line" "$log")" = "$1" ]; }
 }
 
 check info-without-a-port info_says "no active InfiniBand or RoCE port"
