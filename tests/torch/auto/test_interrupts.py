@@ -20,7 +20,7 @@ MOMENTS = {
     "link": ("_link", "", "measure"),
     "weights": ("_trial.tersum", "TersumSide", "_try_weights"),
     "backend": ("_trial.backend", "BackendSide", "_time"),
-    "setup": ("_weights.delta", "Deltas", "keeps_all"),
+    "setup": ("_weights.delta", "Deltas", "keeps_most"),
 }
 
 
