@@ -39,7 +39,8 @@ passed=$(grep -c '^PASSED ' "$log") failed=$(grep -cE '^(FAILED|ERROR) ' "$log")
 ((status == 0 || failed > 0)) || failed=1
 [ "$failed" -eq 0 ] || tail -n 200 "$log"
 
-if python -B tests/torch/differential --entry auto --programs 200 --seed 30000; then
+# The pipe waits for Python's resource tracker, whose warnings would follow the count.
+if python -B tests/torch/differential --entry auto --programs 200 --seed 30000 2>&1 | cat; then
   passed=$((passed + 1))
 else
   failed=$((failed + 1))
