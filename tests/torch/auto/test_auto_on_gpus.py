@@ -59,7 +59,7 @@ def mib_for(output, words="would need"):
 @pytest.mark.on_gpus_in_ci
 def test_on_one_host_the_trial_decides(train):
     """The simulated kernels of a compressor are far slower than the copies of simnccl."""
-    output = train("ddp", "--steps", 1, auto=LEAN, nvlink=0).output
+    output = train("ddp", "--steps", 1, hosts="aa", auto=LEAN, nvlink=0).output
     assert LEFT_ALONE in output and re.search(r"Tersum took \d{3,} % of simnccl's time", output)
 
 
