@@ -132,33 +132,37 @@ def test_fsdp1_counts_its_dtype_and_gathers_full_precision_without_deltas(job):
 
 
 def spare_memory(me):
-    def fits_before_and_after_a_step(model, gather):
-        before = gather.fits_in_training()
+    def room_before_and_after_a_step(model, gather):
+        with torch.no_grad():  # Only a module that has run before is gathered early.
+            model(torch.ones(3, dtype=torch.bfloat16))
+        before = gather.room_in_training()
         model(torch.ones(3, dtype=torch.bfloat16)).sum().backward()
         assert gather.early_bytes() == 2 * 40
-        return before, gather.fits_in_training()
+        return before, gather.room_in_training()
 
     late = fsdp.BackwardPrefetch.BACKWARD_POST
-    for options, fits in (
-        ({"sharding_strategy": fsdp.ShardingStrategy.SHARD_GRAD_OP}, (True, True)),
-        ({"backward_prefetch": late}, (False, True)),
-        ({"trains": False}, (False, True)),
-        ({"backward_prefetch": late, "trains": False}, (False, False)),
+    weights = gradient = 2 * 40
+    both = weights + gradient
+    for options, room in (
+        ({"sharding_strategy": fsdp.ShardingStrategy.SHARD_GRAD_OP}, (both, both)),
+        ({"backward_prefetch": late}, (0, gradient)),
+        ({"trains": False}, (0, weights)),
+        ({"backward_prefetch": late, "trains": False}, (0, 0)),
     ):
         model = wrapped(me, **options)
         tt.compress(model, "none", weights="delta")
         gather = model.module[1]._handle._all_gather_flat_param
-        assert fits_before_and_after_a_step(model, gather) == fits, options
+        assert room_before_and_after_a_step(model, gather) == room, options
         assert sorted(gather._ahead.deltas._planned.values()) == [2 * 28, 2 * 40]
     for reshards in True, False:
         model, mesh = nn.Sequential(nn.Linear(3, 9), nn.Linear(9, 4)), mesh_of("cpu", (2,))
         fsdp.fully_shard(model.bfloat16()[1], mesh=mesh, reshard_after_forward=reshards)
         tt.compress(fsdp.fully_shard(model, mesh=mesh), "none", weights="delta")
         gather = sharded_units(model[1])[0].all_gather
-        assert fits_before_and_after_a_step(model, gather) == (not reshards, True)
+        assert room_before_and_after_a_step(model, gather) == (0 if reshards else both, both)
         model[1].unshard()
         assert gather.early_bytes() == 0
 
 
-def test_early_weights_are_free_only_where_a_step_holds_two_modules_anyway(job):
+def test_early_weights_get_only_the_room_that_a_step_holds_anyway(job):
     job(spare_memory, hosts="ab", backend="gloo")
