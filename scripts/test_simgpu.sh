@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Runs all GPU tests of C++, PyTorch and Horovod on simulated GPUs (tests/simgpu/README.md):
 #
-#   scripts/test_simgpu.sh          on 1, 2, 4 and 8 GPUs
-#   scripts/test_simgpu.sh 2 4      on these numbers
+#   scripts/test_simgpu.sh          all on 4 GPUs; those of C++ and CI's choice on 1, 2 and 8 too
+#   scripts/test_simgpu.sh 2 4      all on each of these numbers
 #
 # Each number stands for another card and driver, unless SIMGPU_CAPABILITY and SIMGPU_DRIVER are set.
 # The last line counts: "N passed, N failed, N skipped". Exit status 0 only if nothing failed.
@@ -25,10 +25,12 @@ for count in "${counts[@]}"; do
   driver=${SIMGPU_DRIVER:-${drivers[$count]:-12040}}
   log=build/simgpu/on-$count.log report=$PWD/build/simgpu/on-$count.xml
   echo "== GPUs: $count, of compute capability ${capability%?}.${capability: -1}, with a driver for CUDA $driver"
+  chosen=(-L gpu)
+  if [ $# -eq 0 ] && [ "$count" -ne 4 ]; then chosen+=(-L 'choice|each_count'); fi
   rm -f "$report"
   # An engine that spins would take the CPU from the simulated GPU that it waits for.
   SIMGPU_DEVICES=$count SIMGPU_CAPABILITY=$capability SIMGPU_DRIVER=$driver TERSUM_SPIN_US=0 scripts/common/progress.sh "$log" \
-    ctest --test-dir build/simgpu -L gpu -j "$(($(nproc) + 1))" --output-on-failure --no-tests=error \
+    ctest --test-dir build/simgpu "${chosen[@]}" -j "$(($(nproc) + 1))" --output-on-failure --no-tests=error \
     --test-output-truncation head --test-output-size-passed 65536 --output-junit "$report"
   read -r p f s < <(python3 scripts/common/count_tests.py "$report" $?)
   passed=$((passed + p)) failed=$((failed + f)) skipped=$((skipped + s))

@@ -129,7 +129,7 @@ def is_chosen(test: dict[str, Any], build: Path, chosen: dict[str, list[str]]) -
     """Returns whether a test in CTest's list runs. A suite of pytest then chooses further."""
     properties = {one["name"]: one["value"] for one in test["properties"]}
     labels, command = properties.get("LABELS", []), test.get("command", [])
-    is_soak = "soak" in labels and "choice" not in labels
+    is_soak = "soak" in labels and not {"choice", "on_change"} & set(labels)
     if "pytest" not in command:
         if is_soak:
             return False

@@ -34,13 +34,24 @@ def _narrow(mark, items):
             item.own_markers.remove(mark)
 
 
+def _keep_one_case_in_ci(items):
+    """Makes soak tests of the cases of one function, but for its everyday ones or its first."""
+    kept = [item for item in items if item.get_closest_marker("everyday")] or items[:1]
+    for item in items:
+        if item not in kept and item.get_closest_marker("one_case_in_ci"):
+            item.add_marker(pytest.mark.soak(long=True))
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem(obj):
     items = yield
     if isinstance(items, list):
-        for mark in getattr(obj, "pytestmark", ()):
+        marks = getattr(obj, "pytestmark", ())
+        for mark in marks:
             if mark.kwargs.keys() & {"only", "but"}:
                 _narrow(mark, items)
+        if not any(mark.name == "soak" for mark in marks):
+            _keep_one_case_in_ci(items)
     return items
 
 

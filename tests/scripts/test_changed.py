@@ -79,6 +79,11 @@ def test_ctest_runs_the_suites_of_the_plan(monkeypatch):
     assert {"torch.trial", "python.everyday"} < found and "torch.groups" not in found
 
 
+def test_the_tests_of_scripts_run_after_a_change_to_them(monkeypatch):
+    assert {"scripts", "scripts.self_test"} < suites_for(monkeypatch, "scripts/gpu.sh")
+    assert "scripts" not in suites_for(monkeypatch, "scheduler/plan.cpp")
+
+
 def test_only_a_changed_layer_gets_suites_of_soak_tests(monkeypatch):
     found = suites_for(monkeypatch, "integrations/tersum/_velocity.py")
     assert {"torch.gradients.soak", "torch.sync.soak"} < found and "frameworks.soak" not in found
@@ -117,7 +122,14 @@ def collected(folder, mark, expression):
 
 
 @pytest.mark.parametrize(
-    ("mark", "in_ci"), [("soak(only=['a'])", "bc"), ("soak(but=['a', 'c*'])", "ac")]
+    ("mark", "in_ci"),
+    [
+        ("soak(only=['a'])", "bc"),
+        ("soak(but=['a', 'c*'])", "ac"),
+        ("one_case_in_ci", "a"),
+        ("one_case_in_ci\n@pytest.mark.everyday(only=['b'])", "b"),
+        ("one_case_in_ci\n@pytest.mark.soak(only=['a'])", "bc"),
+    ],
 )
 def test_a_mark_chooses_among_parameters(tmp_path, mark, in_ci):
     lines = collected(tmp_path, mark, "not soak").stdout.splitlines()

@@ -10,7 +10,7 @@ function(src_test name pattern)
 endfunction()
 
 if(TARGET tersum_cuda)
-  src_test(device ^device/ MANY LABELS gpu)  # they skip where there is no GPU
+  src_test(device ^device/ MANY LABELS gpu each_count)  # they skip where there is no GPU
   set_source_files_properties(device/by_host_test.cpp PROPERTIES COMPILE_DEFINITIONS TERSUM_STORED_FOLDER="${PROJECT_SOURCE_DIR}/tests/compatibility/stored/gpus")
 endif()
 list(FILTER left EXCLUDE REGEX ^device/)

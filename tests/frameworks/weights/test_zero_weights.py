@@ -24,6 +24,7 @@ from rank_processes import run_ranks
 
 pytestmark = [
     pytest.mark.soak_in_ci,
+    pytest.mark.one_case_in_ci,
     pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed"),
 ]
 

@@ -26,6 +26,7 @@ from linked_hosts import link_bytes, run_on_hosts
 pytestmark = [
     pytest.mark.on_gpus,
     pytest.mark.soak_in_ci,
+    pytest.mark.one_case_in_ci,
     pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed"),
 ]
 

@@ -19,6 +19,7 @@ from torch import nn
 pytestmark = [
     pytest.mark.on_gpus,
     pytest.mark.soak_in_ci,
+    pytest.mark.one_case_in_ci,
     pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed"),
 ]
 

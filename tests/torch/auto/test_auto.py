@@ -19,6 +19,8 @@ from tersum.torch._attach.estimates.choices import Choices, Facts, best_of, offe
 from tersum.torch._attach.sizes import GradientSizes, WeightSizes
 from tersum.torch._trial import CHANGED, GATHER, REDUCE, UNCHANGED
 
+pytestmark = pytest.mark.one_case_in_ci
+
 PLAIN, LEAN, SLOW = PROGRAMS / "plain.py", "preset:lean", "100mbit"
 LOSSLESS = "TERSUM_TORCH_WEIGHTS=delta TERSUM_TORCH_ACCUMULATION=none"
 

@@ -19,6 +19,8 @@ from torch.distributed import fsdp
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from unchanged import LEAN, LEFT, TAKEN, Net, batch, flat, run, same, train, wrapped
 
+pytestmark = pytest.mark.one_case_in_ci
+
 LOSSY = 0.01  # Three steps with 4 bits move no weight further from the plain one.
 
 

@@ -30,6 +30,8 @@ from unchanged import (
     wrapped,
 )
 
+pytestmark = pytest.mark.one_case_in_ci
+
 NEEDS_FSDP2 = pytest.mark.skipif(
     not hasattr(fsdp.FSDPModule, "set_custom_reduce_scatter"), reason="no custom collectives"
 )

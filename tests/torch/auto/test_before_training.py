@@ -9,6 +9,8 @@ import pytest
 import torch
 from unchanged import LEAN, LEFT, TAKEN, Block, Net, batch, run, same, train, wrapped
 
+pytestmark = pytest.mark.one_case_in_ci
+
 ONLY_WEIGHTS = "which is not being trained, with delta"
 SIZE = 4 * sum(one.numel() for one in Net().parameters())
 

@@ -13,6 +13,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 from unchanged import LEAN, LEFT, TAKEN, Net, batch, flat, run, same, train, wrapped
 
+pytestmark = pytest.mark.one_case_in_ci
+
 RESIDUALS = "qint:bits=4+ef"
 
 
