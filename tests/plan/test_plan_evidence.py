@@ -4,6 +4,7 @@ import csv
 import functools
 import itertools
 import json
+import re
 from xml.etree import ElementTree
 
 import pytest
@@ -223,7 +224,7 @@ def test_a_plan_that_encodes_on_the_host_gains_nothing_from_gpus(plan):
         ("sgd,compressor,fp16,4,1,10,2,0,5\n", [], "dense_loss is '0'"),
         ("sgd,compressor,fp16,4,1.5,10,2,2,5\n", [], "seeds is no whole number"),
         ('sgd,compressor,fp16,4,1,10,"2,100",2,5\n', [], "with a decimal point"),
-        ("sgd,compressor,qint:bits=4,block=64,4,1,10,2,2,5\n", [], "put quotes around a spec"),
+        ("sgd,compressor,qint:bits=4,block=64,4,1,10,2,2,5\n", [], "put quotes around a cell"),
     ],
 )
 def test_errors_name_the_remedy(output, rows, options, message):
@@ -231,9 +232,26 @@ def test_errors_name_the_remedy(output, rows, options, message):
     assert done.returncode == 1 and message in done.stdout
 
 
+@pytest.mark.parametrize(("separator", "mark"), [(";", ","), (";", "."), ("\t", ","), ("|", ".")])
+def test_evidence_is_read_as_spreadsheets_save_it(plan, separator, mark):
+    def saved(text):
+        text = re.sub(r"(?<=\d)\.(?=\d)", mark, text.replace(",", separator))
+        return text.replace("\n", "\r\n")
+
+    header = saved("Our runs\n\n" + HEADER.replace("dense_loss,", "Dense loss,") + DENSE)
+    found = plan(saved(USUAL + "\nMeasured in May\n"), "--optimizer", "adamw", header=header)
+    assert found["ranking"] == plan(USUAL, "--optimizer", "adamw")["ranking"]
+
+
+def test_a_mark_that_may_group_thousands_is_refused(output):
+    header = (HEADER + DENSE).replace(",", ";")
+    done = output("sgd;compressor;fp16;4;1;10;2,100;2;5\n", header=header, check=False)
+    assert done.returncode == 1 and "may begin decimals or group thousands" in done.stdout
+
+
 @pytest.mark.soak
 def test_a_missing_column_is_named(output):
-    assert "needs one column kind" in output("", header="optimizer,spec\n", check=False).stdout
+    assert "has no column kind" in output("", header="optimizer,spec\n", check=False).stdout
 
 
 @pytest.mark.soak

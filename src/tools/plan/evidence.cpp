@@ -9,7 +9,7 @@
 #include "compressors/text.hpp"
 #include "src/sync/plan.hpp"
 #include "src/tools/plan/csv.hpp"
-#include "src/tools/plan/text_file.hpp"
+#include "src/tools/plan/table.hpp"
 #include "tersum/compressor.hpp"
 #include "tersum/error.hpp"
 
@@ -38,29 +38,48 @@ std::string usual_name(const std::string& optimizer) {
   throw Error(Code::InvalidArgument, what);
 }
 
+/// Returns the cell of a row in the column of this name. It is empty if there is none.
+std::string cell_of(const Table& table, const CsvRow& row, const std::string& column) {
+  if (!table.has_column(column)) return "";
+  const std::size_t index = table.column(column);
+  return index < row.cells.size() ? row.cells[index] : "";
+}
+
+/// Returns the mark of the first number that can have only one, or none if no number shows it.
+std::optional<char> decimal_mark_of(const Table& table) {
+  if (table.separator() == ',') return '.';
+  for (const CsvRow& row : table.rows()) {
+    for (const char* column : {"loss", "dense_loss", "accuracy", "dense_accuracy"}) {
+      const std::string cell = cell_of(table, row, column);
+      const bool has_point = read_number(cell, '.').has_value();
+      if (has_point != read_number(cell, ',').has_value()) return has_point ? '.' : ',';
+    }
+  }
+  return std::nullopt;
+}
+
 /// The cells of a row by the names of their columns.
 class NamedCells {
  public:
-  NamedCells(const std::vector<std::string>& header, const CsvRow& row)
-      : header_(header), row_(row) {
-    if (row.has_open_quote) refuse_evidence("has a quote that is never closed");
-    if (row.cells.size() > header.size())
-      refuse_evidence("has more cells than the header; put quotes around a spec with a comma");
-  }
+  NamedCells(const Table& table, const CsvRow& row, std::optional<char> decimal_mark)
+      : table_(table), row_(row), decimal_mark_(decimal_mark) {}
 
   /// Empty if the row or the table has no such cell.
-  std::string text(const std::string& column) const {
-    const auto index = std::ranges::find(header_, column) - header_.begin();
-    return index < std::ssize(row_.cells) ? row_.cells[static_cast<std::size_t>(index)] : "";
-  }
+  std::string text(const std::string& column) const { return cell_of(table_, row_, column); }
 
   double number(const std::string& column, bool may_be_zero = false) const {
     const std::string cell = text(column);
-    const std::optional<double> value = read_number(cell, '.');
-    if (!value || cell.find(',') != std::string::npos || *value > 1e9 ||
+    const std::optional<double> value = read_number(cell, decimal_mark_.value_or('.'));
+    if (!decimal_mark_ && value != read_number(cell, ','))
+      refuse_evidence(column + " is " + compressors::quoted(cell) +
+                      ", whose mark may begin decimals or group thousands. Write it without the "
+                      "mark, or with more or fewer than three decimals");
+    const bool has_comma = decimal_mark_ == ',';
+    if (!value || (!has_comma && cell.find(',') != std::string::npos) || *value > 1e9 ||
         *value < (may_be_zero ? 0 : 1e-9))
       refuse_evidence(column + " is " + compressors::quoted(cell) +
-                      "; write a positive number up to 1e9, with a decimal point");
+                      "; write a positive number up to 1e9, with a decimal " +
+                      (has_comma ? "comma, as the other cells have" : "point"));
     return *value;
   }
 
@@ -71,8 +90,9 @@ class NamedCells {
   }
 
  private:
-  const std::vector<std::string>& header_;
+  const Table& table_;
   const CsvRow& row_;
+  std::optional<char> decimal_mark_;
 };
 
 double loses_percent_of(const NamedCells& cells) {
@@ -128,19 +148,19 @@ std::optional<double> dense_steps_for(const Training& training,
   return steps;
 }
 
-std::vector<std::string> evidence_header(CsvReader& reader, const std::string& path) {
-  std::vector<std::string> header = reader.next().value_or(CsvRow()).cells;
-  for (std::string& name : header) name = in_lower_case(name);
-  const bool has_loss = std::ranges::count(header, "dense_accuracy") == 0 ||
-                        std::ranges::count(header, "dense_loss") > 0;
+Table evidence_table(std::string bytes, const std::string& path) {
+  Table table(
+      std::move(bytes), path,
+      {"optimizer", "kind", "spec", "ranks", "seeds", "steps", "loss", "dense_loss",
+       "steps_to_dense_loss"},
+      "optimizer, kind, spec, ranks, seeds, steps, loss, dense_loss and steps_to_dense_loss");
+  const bool has_loss = !table.has_column("dense_accuracy") || table.has_column("dense_loss");
   for (const char* column :
        {"optimizer", "kind", "spec", "ranks", "seeds", "steps", has_loss ? "loss" : "accuracy",
         has_loss ? "dense_loss" : "dense_accuracy", "steps_to_dense_loss"}) {
-    if (std::ranges::count(header, column) != 1)
-      refuse_evidence(path + " needs one column " + column +
-                      " in its first row, whose cells are separated by commas");
+    (void)table.column(column);  // It throws unless there is just one.
   }
-  return header;
+  return table;
 }
 
 }  // namespace
@@ -151,17 +171,16 @@ std::string identity_of(MethodKind kind, const std::string& spec) {
 
 std::vector<Training> parse_evidence(std::string bytes, const std::string& path,
                                      const std::string& task, std::vector<std::string>* left_out) {
-  const std::string text = plain_text(std::move(bytes), path);
-  CsvReader reader(text, ',');
-  const std::vector<std::string> header = evidence_header(reader, path);
+  const Table table = evidence_table(std::move(bytes), path);
+  const std::optional<char> decimal_mark = decimal_mark_of(table);
   std::vector<Training> trainings, dense;
-  while (const std::optional<CsvRow> row = reader.next()) {
+  for (const CsvRow& row : table.rows()) {
     try {
-      if (auto training = training_of(NamedCells(header, *row), task))
+      if (auto training = training_of(NamedCells(table, row, decimal_mark), task))
         (training->identity == "none" ? dense : trainings).push_back(std::move(*training));
     } catch (const Error& error) {
       const std::string message =
-          path + ", line " + std::to_string(row->line) + ": " + error.status().message();
+          path + ", line " + std::to_string(row.line) + ": " + error.status().message();
       if (left_out == nullptr) refuse_evidence(message);
       left_out->push_back(message);
     }

@@ -61,8 +61,9 @@ std::vector<double> leading_numbers(const std::vector<CsvRow>& rows,
 
 }  // namespace
 
-Table::Table(std::string bytes, std::string path, const std::vector<std::string>& known_columns)
-    : path_(std::move(path)) {
+Table::Table(std::string bytes, std::string path, const std::vector<std::string>& known_columns,
+             std::string needed)
+    : path_(std::move(path)), needed_(std::move(needed)) {
   const std::string text = plain_text(std::move(bytes), path_);
   find_header(text, known_columns);
   read_rows(text);
@@ -88,11 +89,10 @@ void Table::find_header(std::string_view text, const std::vector<std::string>& k
       header_ = std::move(names);
     }
   }
-  if (most < 0) refuse("is empty; it needs the columns name, numel and gap_us");
+  if (most < 0) refuse("is empty; it needs the columns " + needed_);
   if (most == 0)
-    refuse(
-        "has no header row with the columns name, numel and gap_us, separated by commas, "
-        "semicolons, tabs or '|'");
+    refuse("has no header row with the columns " + needed_ +
+           ", separated by commas, semicolons, tabs or '|'");
 }
 
 void Table::read_rows(std::string_view text) {

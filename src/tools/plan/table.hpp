@@ -23,12 +23,17 @@ class Table {
   };
 
   /// `bytes` are those of the file `path`. The header is the first row with most of `known_columns`.
-  Table(std::string bytes, std::string path, const std::vector<std::string>& known_columns);
+  /// `needed` names the columns for the error about a file without a header.
+  Table(std::string bytes, std::string path, const std::vector<std::string>& known_columns,
+        std::string needed);
 
   /// Letter case, blanks and punctuation do not count: "Gap (us)" is "gap_us".
   bool has_column(const std::string& name) const;
   /// The column's index. Error if there is none of this name, or more than one.
   std::size_t column(const std::string& name) const;
+
+  /// What separates the cells.
+  char separator() const noexcept { return separator_; }
 
   /// The rows below the header.
   const std::vector<CsvRow>& rows() const noexcept { return rows_; }
@@ -46,7 +51,7 @@ class Table {
   void find_header(std::string_view text, const std::vector<std::string>& known_columns);
   void read_rows(std::string_view text);
 
-  std::string path_;
+  std::string path_, needed_;
   char separator_ = ',';
   int header_line_ = 0;
   std::vector<std::string> header_;

@@ -118,7 +118,7 @@ void stretch(std::vector<TracedGradient>& gradients, nanoseconds compute) {
 
 std::vector<TracedGradient> parse_table(std::string bytes, const std::string& path,
                                         bool may_count_operations) {
-  Table table(std::move(bytes), path, known_columns());
+  Table table(std::move(bytes), path, known_columns(), "name, numel and gap_us");
   const auto known = std::ranges::find_if(
       formats(), [&](const Format& format) { return table.has_column(format.first_time()); });
   const Format& format = known == formats().end() ? formats().front() : *known;
