@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "src/monitor/monitor.hpp"
+#include "src/tools/own_secrets.hpp"
 #include "src/tools/standard_streams.hpp"
 #include "transport/base/network_interfaces.hpp"
 #include "transport/control/join.hpp"
@@ -81,6 +82,17 @@ Answer ask(const std::string& host, std::uint16_t port, const std::string& secre
   }
 }
 
+/// Tries the secrets in their order, until one is not refused.
+Answer ask_with_any(const std::string& host, std::uint16_t port,
+                    const std::vector<std::string>& secrets) {
+  Answer answer;
+  for (const std::string& secret : secrets) {
+    answer = ask(host, port, secret);
+    if (!answer.was_refused) break;
+  }
+  return answer;
+}
+
 /// The reports of all jobs at the place, each once. Throws Error if there is none.
 Json ask_all(const std::string& place, const tersum::Config& config) {
   boost::system::error_code is_no_address;
@@ -91,10 +103,15 @@ Json ask_all(const std::string& place, const tersum::Config& config) {
                                  : std::pair(place, static_cast<std::uint16_t>(config.status_port));
   if (first == 0) throw tersum::Error(tersum::Code::InvalidArgument, "TERSUM_STATUS_PORT is 0");
   const int last = std::min(first + tersum::monitor::kStatusPorts - 1, 65535);
+  std::vector<std::string> secrets{config.secret};
+  if (config.secret.empty() && (host == "127.0.0.1" || host == "localhost")) {
+    for (const std::string& secret : tersum::tools::secrets_of_own_jobs())
+      secrets.push_back(secret);
+  }
   std::vector<std::future<Answer>> answers;
   for (int port = first; port <= last; ++port) {
-    answers.push_back(
-        std::async(std::launch::async, ask, host, static_cast<std::uint16_t>(port), config.secret));
+    answers.push_back(std::async(std::launch::async, ask_with_any, host,
+                                 static_cast<std::uint16_t>(port), secrets));
   }
   Json jobs = Json::array();
   std::set<std::string> seen;  // processes: a job answers at several ports
@@ -199,9 +216,9 @@ void print_job(const Json& job) {
 int run(int count, char** arguments) {
   CLI::App app("Asks running jobs what their ranks do, and who waits for whom.", "tersum-status");
   app.footer(
-      "TERSUM_SECRET must be that of the job. Exit status: 0 if a job has answered, 1 if none "
-      "has,\n"
-      "2 for wrong arguments.");
+      "TERSUM_SECRET must be that of the job, unless you ask on this machine and tersum-run has\n"
+      "made the secret for you. Exit status: 0 if a job has answered, 1 if none has, 2 for wrong\n"
+      "arguments.");
   std::string place = "127.0.0.1";
   bool as_json = false;
   app.add_option("host", place,

@@ -3,6 +3,7 @@
 import json
 import re
 import signal
+from pathlib import Path
 
 import pytest
 from namespaces import PYTHON, all_is_well, start_job, wait_until
@@ -63,6 +64,17 @@ def test_status_needs_the_secret_and_without_one_answers_on_its_host_alone(clust
     all_is_well(guarded)
     all_is_well(open_one)
     assert "no job answers" in status(nodes[0], passes=False)
+
+
+def test_the_owner_of_a_job_of_tersum_run_needs_no_secret(cluster):
+    (node,) = cluster.lan(1)
+    rank = *PYTHON, Path(__file__).with_name("programs") / "rank.py", "until_go"
+    job = node.start(program("tersum-run"), "-n", 2, "--", *rank)
+    job.wait_for("is running")
+    assert re.search(r"(?m)^job tersum-run-\w+, 2 ranks", status(node))
+    assert "refuses the secret" in status(node, passes=False, TERSUM_SECRET="a guess")
+    (cluster.folder / "go").touch()
+    assert job.end().count("all is well") == 2
 
 
 def read_metrics(file):
