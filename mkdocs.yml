@@ -60,6 +60,9 @@ nav:
       - guide/failures.md
       - guide/checkpoints.md
       - guide/troubleshooting.md
+      - guide/linking.md
+      - guide/horovod.md
+      - guide/benchmarks.md
   - Reference:
       - PyTorch:
           - reference/torch-api.md

@@ -36,6 +36,7 @@ configure_file(${PROJECT_SOURCE_DIR}/cmake/tersum.pc.in ${PROJECT_BINARY_DIR}/te
 install(FILES ${PROJECT_BINARY_DIR}/tersum.pc DESTINATION ${pkgconfig_dir})
 
 install(FILES ${PROJECT_SOURCE_DIR}/LICENSE ${PROJECT_SOURCE_DIR}/README.md DESTINATION ${CMAKE_INSTALL_DOCDIR})
+install(DIRECTORY ${PROJECT_SOURCE_DIR}/examples/linking DESTINATION ${CMAKE_INSTALL_DOCDIR}/examples)
 install(DIRECTORY ${PROJECT_SOURCE_DIR}/docs DESTINATION ${CMAKE_INSTALL_DOCDIR} FILES_MATCHING PATTERN "*.md" PATTERN "*.svg")
 
 # Libraries outside the system's folders (an UCX of one's own) are found where they were at build time. That is a RUNPATH,

@@ -6,6 +6,12 @@ find_package(ZLIB REQUIRED)                  # .gz files
 add_executable(quick_start quick_start.cpp)
 target_link_libraries(quick_start PRIVATE tersum::tersum tersum_options)
 
+# linking/ is a project of its own. These targets give its sources the warnings of this one.
+foreach(language c cpp)
+  add_executable(train_${language} linking/train.${language})
+  target_link_libraries(train_${language} PRIVATE tersum::tersum tersum_options m)
+endforeach()
+
 # Everything of train_mnist that knows nothing of communication.
 add_library(mnist STATIC mnist/dataset.cpp mnist/layers.cpp mnist/network.cpp mnist/optimizer.cpp)
 target_include_directories(mnist PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})

@@ -1,6 +1,9 @@
 // Everything of the public C++ interface.
 #pragma once
 
+#if __cplusplus <= 201703L
+#error "Tersum needs C++20: compile with -std=c++20, or include tersum/tersum.h, the C interface."
+#else
 #include "tersum/communicator.hpp"
 #include "tersum/compressor.hpp"
 #include "tersum/config.hpp"
@@ -17,3 +20,4 @@
 #include "tersum/types.hpp"
 #include "tersum/version.hpp"
 #include "tersum/work.hpp"
+#endif

@@ -19,11 +19,11 @@ def blocks(text, language):
     return re.findall(rf"^```{language}\n(.*?)^```", text, re.S | re.M)
 
 
-def shell(script, folder):
+def shell(script, folder, **more):
     folders = [Path(sys.executable).parent, BUILD / "src/tools", os.environ["PATH"]]
     path = os.pathsep.join(map(str, folders))
     variables = {"PATH": path, "OMP_NUM_THREADS": 1, "CUDA_VISIBLE_DEVICES": ""}
-    return run("bash", "-eu", "-c", script, cwd=folder, **variables).stdout
+    return run("bash", "-eu", "-c", script, cwd=folder, **variables, **more).stdout
 
 
 def check_the_plan(output):
@@ -49,7 +49,19 @@ def check_failures(output):
     assert sorted(re.findall(r"rank (\d) of 4 ends after step 16", output)) == list("0123"), output
 
 
+def check_the_trainers(output):
+    """The three runs are dense, with 4 bits and with top-k. Each has two ranks."""
+    line = r"loss ([\d.]+), weights (\w+), sent ([\d.]+) MB in place of ([\d.]+) MB"
+    found = re.findall(line, output)
+    assert len(found) == 6 and "tersum:" not in output, output
+    for first, second, most in zip(found[::2], found[1::2], (1.1, 0.25, 0.2)):
+        assert first[1] == second[1] and float(first[0]) < 0.5, output
+        assert float(first[2]) < most * float(first[3]), output
+    assert len({hash_of_weights for _, hash_of_weights, _, _ in found}) == 3, output
+
+
 CHECKS = {
+    "linking.md": check_the_trainers,
     "will-it-pay.md": check_the_plan,
     "ddp.md": check_ddp,
     "fsdp.md": check_the_trainer,
@@ -68,7 +80,13 @@ def test_the_commands_run(tmp_path, page):
     script = "".join(blocks(PAGES[page], "sh"))
     if page == "fsdp.md":  # as that page says for CPUs
         script = script.replace("train.py", f"{ROOT}/bench/torch/as_on_gpus.py train.py")
-    output = shell(script, tmp_path)
+    home = {}
+    if page in ("linking.md", "benchmarks.md"):  # The finished build is installed, not a new one.
+        installation = f'cmake --install {BUILD} --prefix "$HOME/tersum" > /dev/null\n'
+        script = installation + script.replace(blocks(PAGES["linking.md"], "sh")[0], "")
+        script = f'PATH="$HOME/tersum/bin:$PATH"\n{script}'
+        home = {"HOME": tmp_path}
+    output = shell(script, tmp_path, **home)
     assert output
     if page in CHECKS:
         CHECKS[page](output)
@@ -88,5 +106,18 @@ def test_the_fragments_run(tmp_path):
     assert sections and all(output.count(f"ran {name}\n") == 2 for name in sections), output
 
 
+def test_the_code_for_linking_is_that_of_the_example():
+    source = "".join((ROOT / "examples/linking/train.cpp").read_text().split())
+    shown = blocks(PAGES["linking.md"], "cpp")
+    assert shown and all("".join(block.split()) in source for block in shown)
+
+
+def test_an_older_standard_of_cpp_gets_one_error(tmp_path):
+    (tmp_path / "old.cpp").write_text("#include <tersum/tersum.hpp>\n")
+    compiler = "g++", "-std=c++17", "-fsyntax-only", f"-I{ROOT}/include"
+    errors = re.findall(r": error: .*", run(*compiler, tmp_path / "old.cpp", check=False).stdout)
+    assert len(errors) == 1 and "-std=c++20" in errors[0]
+
+
 def test_the_guide_is_short():
-    assert len([word for word in " ".join(PAGES.values()).split() if word != "|"]) <= 8000
+    assert len([word for word in " ".join(PAGES.values()).split() if word != "|"]) <= 10_000
