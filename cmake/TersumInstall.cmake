@@ -103,3 +103,7 @@ foreach(path IN LISTS modules ITEMS ${PROJECT_SOURCE_DIR}/include)
 endforeach()
 file(CREATE_LINK ${PROJECT_BINARY_DIR}/src ${package}/lib SYMBOLIC)
 file(CREATE_LINK ${PROJECT_SOURCE_DIR}/integrations/tersum_auto ${package}_auto SYMBOLIC)
+# The build folder also has what the distribution tersum-horovod installs.
+file(CREATE_LINK ${PROJECT_SOURCE_DIR}/integrations/tersum_horovod/horovod ${PROJECT_BINARY_DIR}/python/horovod SYMBOLIC)
+configure_file(${CMAKE_CURRENT_LIST_DIR}/horovodrun.in ${PROJECT_BINARY_DIR}/src/tools/horovodrun @ONLY
+  FILE_PERMISSIONS OWNER_READ OWNER_WRITE OWNER_EXECUTE GROUP_READ GROUP_EXECUTE WORLD_READ WORLD_EXECUTE)

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Makes a manylinux_2_28 wheel in dist/, for every Python and PyTorch. It needs micromamba, and no root:
+# Makes a manylinux_2_28 wheel in dist/, for every Python and PyTorch, and the small wheel tersum-horovod.
+# It needs micromamba, and no root:
 #
 #   scripts/wheel.sh                              the backend "tersum" is compiled where it is first used
 #   scripts/wheel.sh --torch ~/venv/bin/python    ready for this Python and its PyTorch, too; repeatable
@@ -109,3 +110,5 @@ grep -E "Tersum(: GPU code for| is built without GPU code)" "$work/build.log" ||
 
 echo "== Packing"
 PATH=$tools/bin:$PATH "$tools/bin/python" -B scripts/wheel/pack.py "$work" dist "${torches[@]}"
+"$tools/bin/python" -m pip wheel --quiet --no-deps --no-build-isolation -w dist integrations/tersum_horovod
+ls dist/tersum_horovod-*.whl

@@ -6,6 +6,6 @@ To leave a program as it is, start it with `tersum-run --horovod` or `python -m 
 `import horovod.torch` means this package. docs/reference/horovod.md has the rest.
 """
 
-from ._run import run
+from .runner import run
 
 __version__ = "0.28.1"  # of Horovod, whose interface this is

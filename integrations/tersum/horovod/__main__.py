@@ -13,6 +13,7 @@ def main():
         sys.exit("usage: python -m tersum.horovod PROGRAM.py [ARGUMENT...]\n"
                  "       python -m tersum.horovod -m MODULE [ARGUMENT...]")
     _alias.install()
+    _alias.pass_on()
     if arguments[0] == "-m":
         sys.argv = arguments[1:]
         sys.path[0] = ""
