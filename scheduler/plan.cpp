@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <limits>
+#include <map>
 #include <numeric>
 #include <string_view>
 #include <unordered_set>
@@ -195,9 +196,81 @@ void append_slices(const std::vector<PlanInput>& gradients, int bucket,
   slices.push_back(std::move(slice));
 }
 
+std::vector<Bucket> reaching_buckets(const std::vector<PlanInput>& gradients, const Plan& runs,
+                                     std::size_t bucket_bytes) {
+  struct Open {
+    std::size_t bucket = 0;
+    std::size_t start = 0;  ///< bytes of the backward pass before it
+  };
+  std::vector<Bucket> buckets;
+  std::map<std::string_view, Open> open;  // by group
+  std::size_t passed_bytes = 0;
+  int owner = -1;
+  for (const Bucket& run : runs.buckets) {
+    for (const std::size_t index : run) {
+      const PlanInput& gradient = gradients[index];
+      if (std::exchange(owner, gradient.owner) != gradient.owner) open.clear();
+      const auto [entry, is_new] = open.try_emplace(gradient.group);
+      const std::size_t reach = passed_bytes - entry->second.start;
+      if (is_new || reach > bucket_bytes || bytes_of(gradient) > bucket_bytes - reach) {
+        entry->second = {buckets.size(), passed_bytes};
+        buckets.emplace_back();
+      }
+      buckets[entry->second.bucket].push_back(index);
+      passed_bytes += bytes_of(gradient);
+    }
+  }
+  return buckets;
+}
+
+/// Returns for each bucket what it has of the slices of `runs`. A bucket may end inside a slice.
+std::vector<std::vector<Slice>> pieces_by_bucket(const std::vector<PlanInput>& gradients,
+                                                 const Plan& runs,
+                                                 const std::vector<Bucket>& buckets) {
+  std::vector<std::size_t> bucket_of(gradients.size());
+  for (std::size_t bucket = 0; bucket < buckets.size(); ++bucket)
+    for (const std::size_t index : buckets[bucket]) bucket_of[index] = bucket;
+  std::vector<std::vector<Slice>> pieces(buckets.size());
+  for (std::size_t source = 0; source < runs.slices.size(); ++source) {
+    for (const Segment& segment : runs.slices[source].segments) {
+      const std::size_t bucket = bucket_of[segment.gradient];
+      if (pieces[bucket].empty() || pieces[bucket].back().sources.front() != source)
+        pieces[bucket].push_back({static_cast<int>(bucket), 0, 0, {}, {source}});
+      Slice& piece = pieces[bucket].back();
+      piece.priority = gradients[segment.gradient].position;  // positions only fall
+      piece.bytes += segment.count * gradients[segment.gradient].element_bytes;
+      piece.segments.push_back(segment);
+    }
+  }
+  return pieces;
+}
+
+/// Appends the `pieces` of one bucket to `slices`. Those of one run stay apart, as they were cut.
+void append_joined(std::vector<Slice> pieces, const Plan& runs, std::size_t period,
+                   std::size_t slice_bytes, std::vector<Slice>& slices) {
+  std::map<std::size_t, std::size_t> open;  // the last slice, by its sources modulo the period
+  for (Slice& piece : pieces) {
+    const std::size_t source = piece.sources.front();
+    const auto [entry, is_new] = open.try_emplace(source % period);
+    Slice* const last = is_new ? nullptr : &slices[entry->second];
+    const bool joins = last != nullptr && last->bytes <= slice_bytes &&
+                       piece.bytes <= slice_bytes - last->bytes &&
+                       runs.slices[last->sources.back()].bucket != runs.slices[source].bucket;
+    if (!joins) {
+      entry->second = slices.size();
+      slices.push_back(std::move(piece));
+      continue;
+    }
+    last->priority = piece.priority;
+    last->bytes += piece.bytes;
+    last->segments.insert(last->segments.end(), piece.segments.begin(), piece.segments.end());
+    last->sources.push_back(source);
+  }
+}
+
 }  // namespace
 
-Plan make_plan(const std::vector<PlanInput>& gradients, const PlanOptions& options) {
+Plan plan_runs(const std::vector<PlanInput>& gradients, const PlanOptions& options) {
   check_options(options);
   check_gradients(gradients);
   Plan plan;
@@ -217,8 +290,27 @@ Plan make_plan(const std::vector<PlanInput>& gradients, const PlanOptions& optio
     append_slices(gradients, static_cast<int>(bucket), extents, slice_ends(extents, total, parts),
                   plan.slices);
   }
+  for (std::size_t slice = 0; slice < plan.slices.size(); ++slice)
+    plan.slices[slice].sources = {slice};
   plan.hash = fnv1a64(describe(gradients, plan));
   return plan;
+}
+
+Plan join_runs(const std::vector<PlanInput>& gradients, Plan runs, const PlanOptions& options) {
+  if (!options.buckets.empty()) return runs;
+  Plan plan;
+  plan.buckets = reaching_buckets(gradients, runs, options.bucket_bytes);
+  if (plan.buckets == runs.buckets) return runs;
+  for (std::vector<Slice>& pieces : pieces_by_bucket(gradients, runs, plan.buckets)) {
+    const std::size_t period = gradients[pieces.front().segments.front().gradient].period;
+    append_joined(std::move(pieces), runs, period, options.slice_bytes, plan.slices);
+  }
+  plan.hash = fnv1a64(describe(gradients, plan));
+  return plan;
+}
+
+Plan make_plan(const std::vector<PlanInput>& gradients, const PlanOptions& options) {
+  return join_runs(gradients, plan_runs(gradients, options), options);
 }
 
 }  // namespace tersum::scheduler

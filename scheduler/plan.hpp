@@ -16,6 +16,9 @@ struct PlanInput {
   int position = 0;   ///< in the forward pass; 0 is needed first
   std::string group;  ///< only gradients of equal group travel together (dtype, compressor spec)
   std::size_t block_count = 1;  ///< may be cut at multiples of this many elements; 0: never
+  int owner = -1;               ///< no bucket reaches across a gradient of another owner
+  /// Slices of runs are joined only if their numbers are equal modulo this. Equal within a group.
+  std::size_t period = 1;
 };
 
 /// A run of elements of one gradient.
@@ -31,6 +34,8 @@ struct Slice {
   int priority = 0;               ///< smallest position of its gradients; 0 is most urgent
   std::size_t bytes = 0;          ///< uncompressed
   std::vector<Segment> segments;  ///< in order, at least one; of 0 elements for an empty gradient
+  /// The slices of plan_runs() from which it has its segments, in their order.
+  std::vector<std::size_t> sources = {};
 };
 
 struct Plan {
@@ -48,7 +53,8 @@ struct PlanOptions {
   Fusion buckets = {};  ///< if not empty, it decides in place of bucket_bytes
 };
 
-/// Makes the plan. It is the same on every machine.
+/// Makes a plan whose buckets are runs of neighbours. It is the same on every machine. Its slices
+/// decide which rank keeps which residual, so checkpoints depend on it, and it must never change.
 /// 1. Order: as the backward pass makes them (position descending, then index descending).
 /// 2. Buckets: neighbours of equal group are fused up to bucket_bytes, or as `buckets` says.
 /// 3. Slices: each bucket is cut into about equal parts of about slice_bytes. A gradient is cut at
@@ -57,6 +63,18 @@ struct PlanOptions {
 /// Error InvalidArgument for duplicate or empty keys, negative positions, sizes of 0 bytes or
 /// beyond std::size_t, more than 4,194,304 slices, and `buckets` that do not hold every gradient
 /// once or mix groups.
+Plan plan_runs(const std::vector<PlanInput>& gradients, const PlanOptions& options);
+
+/// Lets the buckets of `runs`, which plan_runs() has made, reach across gradients of other groups.
+/// 1. Buckets: a bucket takes the gradients of its group as long as these, with all that lie
+///    between them, have at most bucket_bytes. So no gradient waits for more of the backward pass
+///    than it could if all were of one group. Buckets are numbered as they begin.
+/// 2. Slices: within a bucket, slices of different runs are joined up to slice_bytes. All segments
+///    stay as they are.
+/// It changes nothing if `options` gives the buckets.
+Plan join_runs(const std::vector<PlanInput>& gradients, Plan runs, const PlanOptions& options);
+
+/// Makes the plan that an exchange follows: plan_runs(), then join_runs().
 Plan make_plan(const std::vector<PlanInput>& gradients, const PlanOptions& options);
 
 /// The plan as canonical text: a line for each gradient, bucket and slice. Plan::hash is its

@@ -4,6 +4,7 @@
 #include <cmath>
 #include <cstdint>
 #include <map>
+#include <numeric>
 #include <optional>
 #include <string>
 #include <utility>
@@ -104,14 +105,19 @@ class Exchange {
         options_(options),
         ready_(std::move(ready)),
         scheduler_(options.scheduler),
-        synced_(ready_.size(), Time{0}) {}
+        synced_(ready_.size(), Time{0}),
+        order_(plan.slices.size()) {
+    std::iota(order_.begin(), order_.end(), SliceId{0});
+    std::ranges::stable_sort(order_, std::greater(),
+                             [&](SliceId slice) { return plan.slices[slice].priority; });
+  }
 
   void run() {
     Time now{0};
     for (std::size_t done = 0; done < plan_.slices.size();) {
       for (; next_slice_ < plan_.slices.size() && slice_ready() <= now; ++next_slice_) {
-        const Slice& slice = plan_.slices[next_slice_];
-        scheduler_.on_ready(static_cast<SliceId>(next_slice_), slice.priority, slice.bytes);
+        const Slice& slice = plan_.slices[order_[next_slice_]];
+        scheduler_.on_ready(order_[next_slice_], slice.priority, slice.bytes);
       }
       for (; link_.next_end() && *link_.next_end() <= now; ++done) finish(now);
       while (!options_.sees_link || link_.free() <= now) {
@@ -137,9 +143,8 @@ class Exchange {
     return inputs_[slice.segments.front().gradient].group.empty() ? options_.link
                                                                   : options_.small_link;
   }
-  /// Slices are numbered in backward order, so they become ready in that order.
   Time slice_ready() const {
-    return ready_[layer_of(plan_.slices[next_slice_].segments.back().gradient)];
+    return ready_[layer_of(plan_.slices[order_[next_slice_]].segments.back().gradient)];
   }
   void finish(Time now) {
     const SliceId id = link_.pop();
@@ -164,7 +169,8 @@ class Exchange {
   Scheduler scheduler_;
   Link link_;
   std::vector<Time> synced_;
-  std::size_t next_slice_ = 0;
+  std::vector<SliceId> order_;  // in which the slices become ready
+  std::size_t next_slice_ = 0;  // in that order
 };
 
 }  // namespace

@@ -111,7 +111,7 @@ struct SliceReport {
   int priority = 0;
   /// Size before compression.
   std::size_t bytes = 0;
-  /// Spec with all parameters.
+  /// Spec with all parameters. "none" also where a low-rank method has no matrix to compress.
   std::string compressor;
 };
 

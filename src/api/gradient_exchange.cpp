@@ -170,8 +170,8 @@ std::vector<SliceReport> GradientExchange::plan() const try {
   const auto exchange = exchange_->now();
   const ExchangePlan& plan = exchange->plan();
   for (const PlannedSlice& slice : plan.slices)
-    reports.push_back({slice.keys, slice.bucket, slice.priority, slice.bytes,
-                       plan.gradients[slice.gradients.front()].method->spec()});
+    reports.push_back(
+        {slice.keys, slice.bucket, slice.priority, slice.bytes, compressor_of(plan, slice)});
   return reports;
 } catch (...) {
   rethrow_as_error("plan");

@@ -217,7 +217,9 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
                       std::string(to_string(gradient.dtype)) + "|" + gradient.method->spec() +
                           (gradient.on_device() ? "|cuda" : "") +
                           (gradient.owner ? "|to rank " + std::to_string(*gradient.owner) : ""),
-                      traits.name == "none" ? 1 : traits.block_count});
+                      traits.name == "none" ? 1 : traits.block_count, gradient.owner.value_or(-1)});
+    if (residuals_by_host && gradient.has_state && !gradient.owner && may_go_by_host(gradient))
+      inputs.back().period = hosts.period();
     elements += gradient.count * (gradient.owner ? 1 : 2);
     keys.push_back(gradient.key);
     index.emplace(gradient.key, index.size());
@@ -235,7 +237,8 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
                                  session.share_a_host(*communicator.group) && !sums_on_gpus);
   cuts = {options.bucket_bytes.value_or(sizes.bucket_bytes),
           options.slice_bytes.value_or(sizes.slice_bytes), options.buckets};
-  scheduler::Plan plan = scheduler::make_plan(inputs, cuts);
+  runs = scheduler::plan_runs(inputs, cuts);
+  scheduler::Plan plan = scheduler::join_runs(inputs, runs, cuts);
   schedule.policy = scheduler::parse_policy(options.policy.value_or(config.policy));
   schedule.credit_bytes = options.credit_bytes.value_or(sizes.credit_bytes);
   scheduler::Scheduler{schedule};  // refuses what is wrong with it
@@ -247,7 +250,9 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
   if (!has_credit && !has_owners && hosts.hosts() > 1 && schedule.policy != scheduler::Policy::Fifo)
     link_credit.emplace(schedule.credit_bytes, usual);
   description = description_of(*this, inputs, plan);
-  hash = hash_without_hosts = runtime::mix(plan.hash, compressors::key_hash(description));
+  hash = runtime::mix(plan.hash, compressors::key_hash(description));
+  state_hash = hash_without_hosts =
+      runtime::mix(runs.hash, compressors::key_hash(description_of(*this, inputs, runs)));
 
   for (scheduler::Slice& planned : plan.slices) {
     const auto number = static_cast<std::uint32_t>(slices.size());
@@ -302,13 +307,15 @@ void ExchangePlan::choose_paths(bool gpus_add_up) {
                                                (gpus_add_up && is_summed_by_gpus(gradient)));
     hosts_keep_state = hosts_keep_state || (gradient.by_host && gradient.has_state);
   }
-  if (hosts_keep_state) hash = runtime::mix(hash, hosts.digest());
+  if (!hosts_keep_state) return;
+  hash = runtime::mix(hash, hosts.digest());
+  state_hash = runtime::mix(state_hash, hosts.digest());
 }
 
 std::uint64_t ExchangePlan::hash_with_keys(const std::vector<std::string>& keys) const {
   std::vector<scheduler::PlanInput> named = inputs;
   for (std::size_t g = 0; g < named.size(); ++g) named[g].key = keys[g];
-  const scheduler::Plan cut = scheduler::make_plan(named, cuts);
+  const scheduler::Plan cut = scheduler::plan_runs(named, cuts);
   const std::uint64_t own =
       runtime::mix(cut.hash, compressors::key_hash(description_of(*this, named, cut)));
   return hosts_keep_state ? runtime::mix(own, hosts.digest()) : own;
@@ -325,52 +332,6 @@ const PlannedGradient& ExchangePlan::gradient(std::size_t number) const {
   if (number < gradients.size()) return gradients[number];
   throw Error(Code::InvalidArgument, "gradient index " + std::to_string(number) +
                                          " is outside 0.." + std::to_string(gradients.size() - 1));
-}
-
-std::uint32_t agree(Communicator communicator, const ExchangePlan& plan,
-                    const std::exception_ptr& lack) {
-  struct Entry {
-    std::uint64_t hash, id, residuals_by_host, relay_sums, sums_on_gpus, lacks_memory;
-  };
-  const Session& session = *communicator.state()->session;
-  Entry mine{plan.hash, 0, plan.residuals_by_host, plan.relay_sums, plan.sums_on_gpus, bool(lack)};
-  session.run_on_engine([&] { mine.id = session.engine().new_group_id(); });
-  std::vector<Entry> all(static_cast<std::size_t>(communicator.size()));
-  communicator.all_gather(&mine, all.data(), sizeof(Entry), DType::UInt8).wait();
-  if (lack) std::rethrow_exception(lack);
-  if (std::ranges::any_of(all, &Entry::lacks_memory))
-    throw Error(Code::OutOfMemory, "another rank lacks memory for its exchange; it says why");
-  const auto other =
-      std::ranges::find_if(all, [&](const Entry& entry) { return entry.hash != all.front().hash; });
-  if (other != all.end()) {
-    // The two descriptions go to everybody, so that all say the same.
-    const auto text_of = [&](int rank) {
-      std::string text = communicator.rank() == rank ? plan.description : std::string();
-      std::uint64_t bytes = text.size();
-      communicator.broadcast(&bytes, sizeof(bytes), DType::UInt8, rank).wait();
-      text.resize(bytes);
-      communicator.broadcast(text.data(), bytes, DType::UInt8, rank).wait();
-      return text;
-    };
-    const int rank = static_cast<int>(other - all.begin());
-    const std::string first = text_of(0), second = text_of(rank);
-    throw Error(Code::Mismatch, "the gradient exchange differs between rank 0 (mine) and rank " +
-                                    std::to_string(rank) +
-                                    " (theirs): " + scheduler::first_difference(first, second));
-  }
-  const auto require_equal = [&](std::uint64_t Entry::*option, const std::string& name) {
-    if (std::ranges::count(all, mine.*option, option) == std::ssize(all)) return;
-    throw Error(Code::Mismatch, "the gradient exchange differs between the ranks: set " + name +
-                                    " on all of them, or on none");
-  };
-  require_equal(&Entry::residuals_by_host, "residuals_by_host");
-  require_equal(&Entry::relay_sums, "relay_sums");
-  require_equal(&Entry::sums_on_gpus, "sums_on_gpus");
-  if (all.front().id == 0)
-    throw Error(Code::Unsupported,
-                "rank " + std::to_string(communicator.state()->group->world(0)) +
-                    " has been the first of too many groups: make fewer exchanges");
-  return static_cast<std::uint32_t>(all.front().id);
 }
 
 // ---- memory ----
@@ -488,7 +449,13 @@ std::shared_ptr<runtime::SliceJob> ExchangeMemory::make_job(std::uint32_t slice,
          {plan_->seed, step, plan_->gradients[gradient].name_hash, offset, rank_},
          plan_->gradients[gradient].shape});
   }
-  if ((begins ? first.dense_by_host : first.by_host) && job->count() > 0) plan_->hosts.cut(*job);
+  if (job->count() == 0) return job;
+  const bool shares_state = first.has_state && !first.owner && !begins &&
+                            (first.by_host || traits.aggregation == Aggregation::Recompress);
+  if (shares_state)
+    plan_->place_residuals(*job);
+  else if (begins ? first.dense_by_host : first.by_host)
+    plan_->hosts.cut(*job);
   return job;
 }
 

@@ -3,9 +3,9 @@
 
 #include <cstddef>
 #include <cstdint>
-#include <exception>
 #include <memory>
 #include <optional>
+#include <span>
 #include <string>
 #include <string_view>
 #include <unordered_map>
@@ -78,7 +78,12 @@ struct ExchangePlan {
   /// It goes by host where the GPUs add up first, even if it has residuals.
   bool is_summed_by_gpus(const PlannedGradient& gradient) const;
 
-  /// What `hash` would be if the gradients had these keys.
+  /// Brings the parts of a job to the ranks that keep their residuals: those that would have them
+  /// in the slices of `runs`. So no checkpoint depends on which runs a slice joins. It does what
+  /// HostLayout::cut() does, too. In checkpoints/placement.cpp.
+  void place_residuals(runtime::SliceJob& job) const;
+
+  /// What `state_hash` would be if the gradients had these keys.
   std::uint64_t hash_with_keys(const std::vector<std::string>& keys) const;
 
   /// Error InvalidArgument if there is no such gradient.
@@ -123,16 +128,19 @@ struct ExchangePlan {
   std::uint64_t dense_bytes_per_step = 0;
   std::vector<scheduler::PlanInput> inputs;  ///< of which the slices were made
   scheduler::PlanOptions cuts;               ///< and how
+  scheduler::Plan runs;                      ///< before they were joined
   std::string description;  ///< what ranks compare
   std::uint64_t hash = 0;
-  std::uint64_t hash_without_hosts = 0;  ///< what it is unless hosts keep state
+  std::uint64_t state_hash = 0;          ///< the same of `runs`; checkpoints hold it
+  std::uint64_t hash_without_hosts = 0;  ///< what that is unless hosts keep state
 };
 
-/// Compares the plans of all ranks. Error Mismatch says where they differ, on all ranks alike.
-/// Returns an id for the exchange's own group. Collective, blocks. `lack`: this rank's Error
-/// OutOfMemory, or null. It is thrown here, and the other ranks then throw one too.
-std::uint32_t agree(Communicator communicator, const ExchangePlan& plan,
-                    const std::exception_ptr& lack);
+// These two are in notes.cpp.
+/// Returns the spec of a slice's compressor, or "none" if that sends all its gradients as they are.
+std::string compressor_of(const ExchangePlan& plan, const PlannedSlice& slice);
+/// Logs what a user should know of a new exchange. `jobs`: its slices after any warm-up.
+void log_notes(const ExchangePlan& plan,
+               std::span<const std::shared_ptr<const runtime::SliceJob>> jobs, const Logger& log);
 
 /// Compressor states, staged results and the device. The caller's side changes states between
 /// steps. The engine's side has it as const, and makes jobs: their slices work on the states and

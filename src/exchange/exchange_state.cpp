@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <atomic>
+#include <exception>
 #include <iterator>
 #include <ranges>
 #include <set>
@@ -34,25 +35,53 @@ Jobs warmup_jobs(const ExchangePlan& plan, const ExchangeMemory& memory) {
   return jobs;
 }
 
-/// Says once if a sparse method sends so much that sums travel in place of payloads.
-void report_sums(const CommunicatorState& communicator, const ExchangePlan& plan,
-                 const Jobs& jobs) {
-  for (const auto& job : jobs) {
-    const int ranks = job->hosts != nullptr ? plan.hosts.hosts() : plan.hosts.ranks();
-    if (const std::string note = runtime::note_on_sums(*job, ranks); !note.empty())
-      return communicator.session->engine().logger().warn(
-          "gradient " + plan.slices[job->slice].keys + ": " + note);
+/// Compares the plans of all ranks. Error Mismatch says where they differ, on all ranks alike.
+/// Returns an id for the exchange's own group. Collective, blocks. `lack`: this rank's Error
+/// OutOfMemory, or null. It is thrown here, and the other ranks then throw one too.
+std::uint32_t agree(Communicator communicator, const ExchangePlan& plan,
+                    const std::exception_ptr& lack) {
+  struct Entry {
+    std::uint64_t hash, id, residuals_by_host, relay_sums, sums_on_gpus, lacks_memory;
+  };
+  const Session& session = *communicator.state()->session;
+  Entry mine{plan.hash, 0, plan.residuals_by_host, plan.relay_sums, plan.sums_on_gpus, bool(lack)};
+  session.run_on_engine([&] { mine.id = session.engine().new_group_id(); });
+  std::vector<Entry> all(static_cast<std::size_t>(communicator.size()));
+  communicator.all_gather(&mine, all.data(), sizeof(Entry), DType::UInt8).wait();
+  if (lack) std::rethrow_exception(lack);
+  if (std::ranges::any_of(all, &Entry::lacks_memory))
+    throw Error(Code::OutOfMemory, "another rank lacks memory for its exchange; it says why");
+  const auto other =
+      std::ranges::find_if(all, [&](const Entry& entry) { return entry.hash != all.front().hash; });
+  if (other != all.end()) {
+    // The two descriptions go to everybody, so that all say the same.
+    const auto text_of = [&](int rank) {
+      std::string text = communicator.rank() == rank ? plan.description : std::string();
+      std::uint64_t bytes = text.size();
+      communicator.broadcast(&bytes, sizeof(bytes), DType::UInt8, rank).wait();
+      text.resize(bytes);
+      communicator.broadcast(text.data(), bytes, DType::UInt8, rank).wait();
+      return text;
+    };
+    const int rank = static_cast<int>(other - all.begin());
+    const std::string first = text_of(0), second = text_of(rank);
+    throw Error(Code::Mismatch, "the gradient exchange differs between rank 0 (mine) and rank " +
+                                    std::to_string(rank) +
+                                    " (theirs): " + scheduler::first_difference(first, second));
   }
-}
-
-/// Says once if gradients on GPUs are compressed on the host.
-void report_hosts(const CommunicatorState& communicator, const ExchangePlan& plan,
-                  const Jobs& jobs) {
-  for (const auto& job : jobs)
-    if (job->on_host)
-      return communicator.session->engine().logger().warn(
-          "gradient " + plan.slices[job->slice].keys + ": " + job->compressor->spec() +
-          " has no GPU form, so gradients are copied to host memory and compressed there");
+  const auto require_equal = [&](std::uint64_t Entry::*option, const std::string& name) {
+    if (std::ranges::count(all, mine.*option, option) == std::ssize(all)) return;
+    throw Error(Code::Mismatch, "the gradient exchange differs between the ranks: set " + name +
+                                    " on all of them, or on none");
+  };
+  require_equal(&Entry::residuals_by_host, "residuals_by_host");
+  require_equal(&Entry::relay_sums, "relay_sums");
+  require_equal(&Entry::sums_on_gpus, "sums_on_gpus");
+  if (all.front().id == 0)
+    throw Error(Code::Unsupported,
+                "rank " + std::to_string(communicator.state()->group->world(0)) +
+                    " has been the first of too many groups: make fewer exchanges");
+  return static_cast<std::uint32_t>(all.front().id);
 }
 
 runtime::DeviceGradients::Needs needs_of(const ExchangePlan& plan) {
@@ -186,10 +215,7 @@ std::shared_ptr<ExchangeState> ExchangeState::open(const Communicator& communica
   Jobs jobs;
   for (std::uint32_t slice = 0; slice < plan->slices.size(); ++slice)
     jobs.push_back(memory->make_job(slice, ExchangeMemory::kAfterWarmup));
-  if (communicator.rank() == 0) {
-    report_sums(*members, *plan, jobs);
-    report_hosts(*members, *plan, jobs);
-  }
+  if (communicator.rank() == 0) log_notes(*plan, jobs, members->session->engine().logger());
   std::erase_if(jobs, [](const auto& job) { return job->device == nullptr; });
   if (device != nullptr)
     device->prepare(jobs, warmup_jobs(*plan, *memory), plan->schedule.credit_bytes);

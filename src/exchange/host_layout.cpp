@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <map>
+#include <numeric>
 
 #include "src/exchange/slice_codec.hpp"
 
@@ -36,11 +37,27 @@ std::size_t HostLayout::shares(const SliceJob& job) const noexcept {
   return job.owner == SliceJob::kAll ? smallest_ : 1;
 }
 
+std::size_t HostLayout::period() const noexcept {
+  constexpr std::size_t kBeyondAllSlices = std::size_t{1} << 32U;
+  std::size_t slices = 1;
+  if (is_even()) return slices;
+  for (const std::vector<int>& host : members_)
+    slices = std::min(std::lcm(slices, host.size()), kBeyondAllSlices);
+  return slices;
+}
+
+// Where gradients are not cut, or a host has more ranks than there are shares, the ranks take turns
+// from slice to slice. Otherwise the first ones would do all the work.
 void HostLayout::cut(SliceJob& job) const {
   job.hosts = this;
+  if (!is_even()) job.first_seat = job.slice;
   if (shares(job) == 1) return;
   std::vector<SlicePart> parts;
-  const auto shared = share_out(job, static_cast<int>(shares(job)), share_block(job));
+  auto shared = share_out(job, static_cast<int>(shares(job)), share_block(job));
+  if (is_even() && share_block(job) == 0) {
+    const auto turn = static_cast<std::ptrdiff_t>(job.slice % shared.size());
+    std::ranges::rotate(shared, shared.end() - turn);
+  }
   for (std::size_t share = 0; share < shared.size(); ++share) {
     for (const Piece& piece : shared[share]) {
       SlicePart& part = parts.emplace_back(*piece.part);
@@ -55,11 +72,8 @@ void HostLayout::cut(SliceJob& job) const {
 }
 
 int HostLayout::holder(const SliceJob& job, std::size_t share, std::size_t host) const noexcept {
-  std::size_t seat = share;
-  if (job.owner != SliceJob::kAll)
-    seat = seats_[static_cast<std::size_t>(job.owner)];
-  else if (share_block(job) == 0 || !is_even())
-    seat += job.slice;  // or the first ranks would do all the work
+  std::size_t seat = share + job.first_seat;
+  if (job.owner != SliceJob::kAll) seat = seats_[static_cast<std::size_t>(job.owner)];
   return members_[host][seat % members_[host].size()];
 }
 

@@ -29,6 +29,9 @@ class HostLayout {
   /// Equal on all ranks, and for equal layouts. Checkpoints of format 4 hold it.
   std::uint64_t digest() const noexcept { return digest_; }
 
+  /// Slices whose numbers are equal modulo this have the same holders for their shares.
+  std::size_t period() const noexcept;
+
   /// Cuts the parts of `job` into shares of whole blocks, and makes it go by host. Call it before
   /// skipped gradients are taken out: residuals must stay with their ranks.
   void cut(SliceJob& job) const;

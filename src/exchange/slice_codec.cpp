@@ -40,13 +40,13 @@ std::vector<Pieces> share_out(const SliceJob& job, int ranks, std::size_t block)
   if (block == 0) block = std::max<std::size_t>(1, job.count());
   std::size_t total = 0;
   for (const auto& part : job.parts) total += (part.count + block - 1) / block;
-  if (!job.parts.empty()) total = std::max(total, job.parts[0].planned_blocks);
-  const Partition shares{total, ranks};
   std::vector<Pieces> owned(static_cast<std::size_t>(ranks));
   std::size_t first = 0, element = 0;  // first block of the part; its first element in the slice
   for (const auto& part : job.parts) {
     const std::size_t blocks = (part.count + block - 1) / block;
-    first = std::max(first, part.blocks_before);
+    const bool is_pinned = part.planned_blocks > 0;
+    const Partition shares{is_pinned ? part.planned_blocks : total, ranks};
+    if (is_pinned) first = part.blocks_before;
     for (int r = 0; r < ranks; ++r) {
       const std::size_t begin = std::max(first, shares.offset(r)),
                         end = std::min(first + blocks, shares.offset(r + 1));

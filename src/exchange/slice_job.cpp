@@ -3,26 +3,59 @@
 #include <algorithm>
 #include <map>
 
+#include "compressors/kernels/convert.hpp"
+#include "src/collectives/collectives.hpp"
 #include "src/exchange/by_host.hpp"
 #include "src/exchange/device_gradients.hpp"
 #include "src/exchange/slice_codec.hpp"
 
 namespace tersum::runtime {
 
+void SliceJob::pin_blocks() {
+  if (compressor->traits().aggregation != Aggregation::Recompress) return;
+  if (std::ranges::any_of(parts, [](const SlicePart& part) { return part.planned_blocks > 0; }))
+    return;
+  const std::size_t block = std::max<std::size_t>(1, compressor->traits().block_count);
+  std::map<std::size_t, std::size_t> blocks;  // by share
+  for (SlicePart& part : parts) {
+    part.blocks_before = blocks[part.share];
+    blocks[part.share] += (part.count + block - 1) / block;
+  }
+  for (SlicePart& part : parts) part.planned_blocks = blocks[part.share];
+}
+
 void SliceJob::leave_out(const std::function<bool(std::size_t)>& is_skipped) {
   if (std::ranges::none_of(parts, is_skipped, &SlicePart::gradient)) return;
-  if (compressor->traits().aggregation == Aggregation::Recompress) {
-    const std::size_t block = std::max<std::size_t>(1, compressor->traits().block_count);
-    std::map<std::size_t, std::size_t> blocks;  // by share
-    for (SlicePart& part : parts) {
-      part.blocks_before = blocks[part.share];
-      blocks[part.share] += (part.count + block - 1) / block;
-    }
-    for (SlicePart& part : parts) part.planned_blocks = blocks[part.share];
-  }
+  pin_blocks();
   std::erase_if(parts, [&](const SlicePart& part) { return is_skipped(part.gradient); });
   lacks_parts = true;
   if (parts.empty()) is_relayed = false;  // fewer messages compare what was skipped
+}
+
+Task<bool> all_finite(Operation& op, const SliceJob& job, std::optional<bool> seen) {
+  constexpr std::uint64_t kVerdict = std::uint64_t{1} << 32;  // a hop that no exchange has
+  bool finite = seen.value_or(true);
+  if (!seen && job.gives_result_to(op.rank())) {
+    auto look = op.compute(job.count() * element_bytes(job.dtype), [&] {
+      for (const SlicePart& part : job.parts)
+        finite = finite && compressors::all_finite(job.dtype, part.result, part.count);
+    });
+    co_await look;
+  }
+  if (job.owner == SliceJob::kAll) co_return finite;
+  // Only the owner has seen the result.
+  const auto verdict = op.scratch(1);
+  if (job.owner != op.rank()) {
+    Transfer arriving = op.receive(job.owner, kVerdict, write_view(verdict.data(), 0, 1));
+    co_await arriving;
+    co_return verdict[0] != std::byte{0};
+  }
+  verdict[0] = std::byte{finite};
+  std::vector<Transfer> sends;
+  for (int r = 0; r < op.size(); ++r)
+    if (r != job.owner) sends.push_back(op.send(r, kVerdict, read_view(verdict.data(), 0, 1)));
+  for (Transfer& sending : sends) co_await sending;
+  co_return finite;
 }
 
 /// A slice on a device whose compressor has no GPU form.

@@ -29,7 +29,7 @@ struct SlicePart {
   SliceContext context;                ///< of the part: offset is that of its first element
   std::span<const std::size_t> shape;  ///< of the gradient
   std::size_t share = 0;               ///< of a slice that goes by host
-  /// After SliceJob::leave_out(): the blocks of its share that the plan has before it, and in all.
+  /// After SliceJob::pin_blocks(): the blocks that its share had before it, and in all.
   std::size_t blocks_before = 0, planned_blocks = 0;
 };
 
@@ -71,9 +71,14 @@ struct SliceJob {
   std::byte* backup = nullptr;
   /// If set, the ranks of each host add their elements up first: by_host.hpp.
   const HostLayout* hosts = nullptr;
+  /// Where hosts differ in size: which rank of each holds the first share, counted round.
+  std::size_t first_seat = 0;
 
   bool lacks_parts = false;  ///< leave_out() has taken some
 
+  /// Recompress: from now on each block stays with the rank that adds it up, whichever parts leave
+  /// or join the job. A second call changes nothing.
+  void pin_blocks();
   /// Takes the parts of skipped gradients out. The others' blocks stay with the ranks that add them
   /// up in other steps, because the residuals of their sums are there.
   void leave_out(const std::function<bool(std::size_t gradient)>& is_skipped);

@@ -75,4 +75,29 @@ inline std::vector<PlanInput> gpt2() {
   return model;
 }
 
+/// BERT-base (Devlin et al. 2019) with its pooler: 199 gradients, 109,482,240 elements.
+inline std::vector<PlanInput> bert_base() {
+  std::vector<PlanInput> model;
+  constexpr std::size_t kWidth = 768;
+  const auto with_bias = [&](const std::string& key, std::size_t in, std::size_t out) {
+    add_gradient(model, key + ".weight", in * out);
+    add_gradient(model, key + ".bias", out);
+  };
+  add_gradient(model, "words.weight", 30522 * kWidth);
+  add_gradient(model, "positions.weight", 512 * kWidth);
+  add_gradient(model, "types.weight", 2 * kWidth);
+  with_bias("norm", 1, kWidth);
+  for (int layer = 0; layer < 12; ++layer) {
+    const std::string key = "layer." + std::to_string(layer);
+    for (const char* name : {".query", ".key", ".value", ".output"})
+      with_bias(key + name, kWidth, kWidth);
+    with_bias(key + ".norm_1", 1, kWidth);
+    with_bias(key + ".up", kWidth, 4 * kWidth);
+    with_bias(key + ".down", 4 * kWidth, kWidth);
+    with_bias(key + ".norm_2", 1, kWidth);
+  }
+  with_bias("pooler", kWidth, kWidth);
+  return model;
+}
+
 }  // namespace tersum::scheduler::testing

@@ -4,9 +4,11 @@
 #include <algorithm>
 #include <functional>
 #include <limits>
+#include <map>
 #include <random>
 #include <set>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "models.hpp"
@@ -120,8 +122,63 @@ void check_sizes(const Inputs& gradients, const Plan& plan, std::size_t slice_by
   }
 }
 
+/// Each group has no more buckets than one group of all gradients has, and none reaches further.
+void check_reach(const Inputs& gradients, const Plan& runs, const Plan& plan,
+                 const PlanOptions& options) {
+  std::vector<std::size_t> start(gradients.size());
+  std::size_t passed = 0;
+  for (const auto& run : runs.buckets)
+    for (const std::size_t g : run)
+      start[g] = std::exchange(passed, passed + bytes_of(gradients[g]));
+  Inputs alike = gradients;
+  for (PlanInput& gradient : alike) gradient.group = "alike";
+  const std::size_t most = make_plan(alike, options).buckets.size();
+  std::map<std::string, std::size_t> counts;
+  for (const auto& bucket : plan.buckets) {
+    const PlanInput& last = gradients[bucket.back()];
+    for (const std::size_t g : bucket) EXPECT_EQ(gradients[g].group, last.group);
+    EXPECT_LE(++counts[last.group], most);
+    const std::size_t reach = start[bucket.back()] + bytes_of(last) - start[bucket.front()];
+    EXPECT_TRUE(reach <= options.bucket_bytes || bucket.size() == 1);
+  }
+}
+
+/// Joined slices have the segments of their sources, each once, and stay within slice_bytes.
+void check_sources(const Inputs& gradients, const Plan& runs, const Plan& plan,
+                   std::size_t slice_bytes) {
+  std::vector<std::vector<Segment>> found(runs.slices.size());
+  for (const Slice& slice : plan.slices) {
+    EXPECT_TRUE(slice.bytes <= slice_bytes || slice.sources.size() == 1);
+    const std::size_t period = gradients[slice.segments.front().gradient].period;
+    auto next = slice.segments.begin();
+    std::size_t bytes = 0;
+    int priority = std::numeric_limits<int>::max();
+    for (const std::size_t source : slice.sources) {
+      EXPECT_EQ(source % period, slice.sources.front() % period);
+      for (const Segment& segment : runs.slices[source].segments) {
+        if (next == slice.segments.end() || next->gradient != segment.gradient) continue;
+        found[source].push_back(*next++);
+        const PlanInput& gradient = gradients[segment.gradient];
+        bytes += segment.count * gradient.element_bytes;
+        priority = std::min(priority, gradient.position);
+        EXPECT_EQ(std::ranges::count(plan.buckets[static_cast<std::size_t>(slice.bucket)],
+                                     segment.gradient),
+                  1);
+      }
+    }
+    EXPECT_EQ(next, slice.segments.end());
+    EXPECT_EQ(slice.bytes, bytes);
+    EXPECT_EQ(slice.priority, priority);
+  }
+  for (std::size_t source = 0; source < found.size(); ++source)
+    EXPECT_EQ(found[source], runs.slices[source].segments);
+}
+
 void check(const Inputs& gradients, const PlanOptions& options) {
-  const Plan plan = make_plan(gradients, options);
+  const Plan plan = plan_runs(gradients, options);
+  const Plan joined = make_plan(gradients, options);
+  check_reach(gradients, plan, joined, options);
+  check_sources(gradients, plan, joined, options.slice_bytes);
   check_buckets(gradients, plan, options.bucket_bytes);
   check_coverage(gradients, plan);
   check_sizes(gradients, plan, options.slice_bytes);
@@ -150,7 +207,8 @@ TEST(PlanProperties, HoldForRandomInputs) {
   std::mt19937_64 random(1);
   for (int trial = 0; trial < 3000 && !::testing::Test::HasFailure(); ++trial) {
     SCOPED_TRACE("trial " + std::to_string(trial));
-    const Inputs gradients = random_inputs(random);
+    Inputs gradients = random_inputs(random);
+    for (PlanInput& gradient : gradients) gradient.period = trial % 4 == 0 ? 3 : 1;
     std::uniform_int_distribution<std::size_t> bytes(1, 60000);
     check(gradients, {.bucket_bytes = bytes(random), .slice_bytes = 1 + bytes(random) / 4});
   }
@@ -170,6 +228,26 @@ TEST(PlanProperties, HoldForRealModels) {
   }
 }
 
+TEST(PlanProperties, SmallGradientsBetweenLargeOnesAtMostDoubleTheBuckets) {
+  const PlanOptions on_gpus{.bucket_bytes = 32u << 20, .slice_bytes = 32u << 20};
+  for (const Inputs& dense : {resnet50(), gpt2(), testing::bert_base()}) {
+    for (const std::size_t block : {0, 64}) {
+      Inputs gradients = dense;
+      for (PlanInput& gradient : gradients) {
+        if (bytes_of(gradient) < 4096) continue;
+        gradient.group = "fp32/compressed";
+        gradient.block_count = block;
+      }
+      for (const PlanOptions& options : {PlanOptions(), on_gpus}) {
+        check(gradients, options);
+        const std::size_t most = 2 * make_plan(dense, options).buckets.size();
+        EXPECT_LE(make_plan(gradients, options).buckets.size(), most);
+        EXPECT_GT(plan_runs(gradients, options).buckets.size(), most);
+      }
+    }
+  }
+}
+
 TEST(PlanProperties, RealModelsHaveTheirKnownSizes) {
   const auto elements = [](const Inputs& model) {
     std::size_t sum = 0;
@@ -178,6 +256,7 @@ TEST(PlanProperties, RealModelsHaveTheirKnownSizes) {
   };
   EXPECT_EQ(elements(resnet50()), 25'557'032u);
   EXPECT_EQ(elements(gpt2()), 124'439'808u);
+  EXPECT_EQ(elements(testing::bert_base()), 109'482'240u);
   EXPECT_EQ(make_plan(resnet50(), {}).buckets.size(), 5u);
   // The embedding alone fills 148 of the slices and is the most urgent.
   const Plan plan = make_plan(gpt2(), {});

@@ -69,7 +69,27 @@ TEST(Plan, NeverFusesDifferentGroups) {
   const Plan plan = make_plan(
       {gradient("a", 1, 0, "fp32"), gradient("b", 1, 1, "fp16"), gradient("c", 1, 2, "fp32")},
       {.bucket_bytes = 400, .slice_bytes = 400});
-  EXPECT_THAT(plan.buckets, ElementsAre(ElementsAre(2), ElementsAre(1), ElementsAre(0)));
+  EXPECT_THAT(plan.buckets, ElementsAre(ElementsAre(2, 0), ElementsAre(1)));
+  ASSERT_EQ(plan.slices.size(), 2u);
+  EXPECT_THAT(plan.slices[0].segments, ElementsAre(Segment{2, 0, 1}, Segment{0, 0, 1}));
+  EXPECT_EQ(plan.slices[0].priority, 0);
+  EXPECT_EQ(plan.slices[1].priority, 1);
+}
+
+TEST(Plan, CountsWhatABucketReachesAcross) {
+  const std::vector<PlanInput> gradients = {gradient("bias0", 1, 0, "none"),
+                                            gradient("weight", 100, 1, "lean"),
+                                            gradient("bias1", 1, 2, "none")};
+  EXPECT_EQ(make_plan(gradients, {.bucket_bytes = 408}).buckets.size(), 2u);
+  EXPECT_EQ(make_plan(gradients, {.bucket_bytes = 407}).buckets.size(), 3u);
+}
+
+TEST(Plan, NeverReachesAcrossAnotherOwner) {
+  std::vector<PlanInput> gradients = {gradient("a", 1, 0, "to 0"), gradient("b", 1, 1, "to 1"),
+                                      gradient("c", 1, 2, "to 0")};
+  gradients[0].owner = gradients[2].owner = 0;
+  gradients[1].owner = 1;
+  EXPECT_EQ(make_plan(gradients, {}).buckets.size(), 3u);
 }
 
 TEST(Plan, CutsALargeGradientEvenlyWithoutACrumb) {

@@ -203,5 +203,18 @@ TEST(Simulator, SmallGradientsTravelAtTheirOwnCost) {
   EXPECT_EQ(prediction.communication, std::chrono::microseconds(1'500));
 }
 
+TEST(SmallGradients, ShareAMessageThatHoldsNoLargeOneBack) {
+  SimulationOptions options;
+  options.link = {Time{0}, 1.0};
+  options.small_link = {Time{0}, 0.0};
+  options.small_bytes = 2 * kMegabyte;
+  options.plan = {.bucket_bytes = 100 * kMegabyte, .slice_bytes = 5 * kMegabyte};
+  options.gating = Gating::Iteration;
+  const Prediction prediction =
+      simulate({layer(10, 20, 1), layer(10, 20, 5), layer(10, 20, 1)}, options);
+  EXPECT_EQ(prediction.slices, 2u);
+  EXPECT_EQ(prediction.exposed, Time{0});
+}
+
 }  // namespace
 }  // namespace tersum::scheduler

@@ -10,6 +10,7 @@
 #include <numeric>
 #include <optional>
 #include <random>
+#include <set>
 #include <span>
 #include <string>
 #include <vector>
@@ -44,6 +45,23 @@ inline Model odd_model(DType dtype = DType::Float32) {
     model.push_back(
         gradient("layer" + std::to_string(i) + ".weight", counts[i], dtype, static_cast<int>(i)));
   return model;
+}
+
+/// Layers of a weight with 16 KiB, which is compressed, and a bias, which is too small for that.
+inline Model model_with_biases(int layers, DType bias_dtype = DType::Float32) {
+  Model model;
+  for (int layer = 0; layer < layers; ++layer) {
+    model.push_back(gradient("w" + std::to_string(layer), 4096, DType::Float32, layer));
+    model.back().shape = {64, 64};
+    model.push_back(gradient("b" + std::to_string(layer), 64, bias_dtype, layer));
+  }
+  return model;
+}
+
+inline std::size_t count_buckets(const GradientExchange& exchange) {
+  std::set<int> buckets;
+  for (const SliceReport& slice : exchange.plan()) buckets.insert(slice.bucket);
+  return buckets.size();
 }
 
 /// What rank `rank` computes in step `step`: numbers of many magnitudes (small whole ones for

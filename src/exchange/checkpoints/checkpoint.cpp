@@ -107,7 +107,7 @@ Kind kind_of(const PlannedGradient& gradient) {
 
 /// True if every saved state can be taken as it is.
 bool is_of_plan(const Saved& saved, const ExchangePlan& plan) {
-  return saved.header.plan_hash == plan.hash &&
+  return saved.header.plan_hash == plan.state_hash &&
          std::ranges::all_of(plan.gradients, [&](const PlannedGradient& gradient) {
            const auto found = saved.gradients.find(gradient.key);
            return found == saved.gradients.end() ||
@@ -179,7 +179,7 @@ std::vector<std::byte> ExchangeState::save() {
   std::lock_guard lock(mutex_);
   require_between_steps("save");
   Header header = this->header();
-  header.plan_hash = plan_->hash;
+  header.plan_hash = plan_->state_hash;
   header.hosts = plan_->hosts_keep_state ? static_cast<std::uint64_t>(plan_->hosts.hosts()) : 0;
   Bytes bytes(sizeof(header));
   const auto append = [&](View part) { checkpoint::append_part(bytes, part); };

@@ -58,10 +58,8 @@ std::uint64_t hash_with_slices(const ExchangePlan& plan, std::size_t mebibytes) 
                       traits.name == "none" ? 1 : traits.block_count});
   }
   scheduler::PlanOptions options{.slice_bytes = mebibytes << 20};
-  options.buckets.resize(static_cast<std::size_t>(plan.slices.back().bucket) + 1);
-  for (const PlannedGradient& gradient : plan.gradients)
-    ++options.buckets[static_cast<std::size_t>(plan.slices[gradient.slices.front()].bucket)];
-  const scheduler::Plan old = scheduler::make_plan(inputs, options);
+  for (const auto& run : plan.runs.buckets) options.buckets.push_back(run.size());
+  const scheduler::Plan old = scheduler::plan_runs(inputs, options);
   const std::string description = "operator " + std::string(to_string(plan.op)) + ", seed " +
                                   std::to_string(plan.seed) + "\n" +
                                   scheduler::describe(inputs, old);

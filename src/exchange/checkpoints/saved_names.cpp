@@ -90,7 +90,7 @@ void PlannedNames::rename(Saved& saved) const {
     former.push_back(wrapped_name(plain_name(gradient.key), wrappers));
   const bool are_unique = std::set(former.begin(), former.end()).size() == former.size();
   if (are_unique && saved.header.plan_hash == plan_.hash_with_keys(former))
-    saved.header.plan_hash = plan_.hash;
+    saved.header.plan_hash = plan_.state_hash;
 }
 
 void warn_of_strays(const Saved& saved, const ExchangePlan& plan, const Logger& log) {

@@ -99,6 +99,21 @@ INSTANTIATE_TEST_SUITE_P(All, DeviceGradientMethods, testing::ValuesIn(gradient_
                                   (test.param.one_host ? "_one_host" : "");
                          });
 
+TEST_P(DeviceGradients, BucketsReachAcrossBiasesAndKeepTheBitsOfTheHost) {
+  const Model model = model_with_biases(5);
+  for (const char* spec : {"preset:lean", "topk+ef", "qint+ef"}) {
+    SCOPED_TRACE(spec);
+    ExchangeOptions fused;
+    fused.compressor = spec;
+    ExchangeOptions apart = fused;
+    apart.bucket_bytes = 1;
+    EXPECT_EQ(count_buckets({make_world(1).front(), on_device(model), fused}), 2U);
+    World world = make_emulated_hosts(2, GetParam());
+    EXPECT_TRUE(train_on_devices(world, on_device(model), fused, 2) ==
+                train(world, model, apart, 2));
+  }
+}
+
 TEST_P(DeviceGradients, OwnersAloneGetTheBitsOfTheHost) {
   for (const char* spec : {"none", "qint:bits=4+ef", "topk:ratio=0.1+ef", "thc+ef", "dgc"})
     for (const DType dtype : {DType::Float32, DType::BFloat16}) {
