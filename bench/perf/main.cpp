@@ -10,7 +10,7 @@
 
 #include "perf/options.hpp"
 #include "perf/sweep.hpp"
-#include "src/tools/run_job.hpp"
+#include "src/tools/run/job.hpp"
 #include "src/tools/standard_streams.hpp"
 #include "tersum/communicator.hpp"
 #include "transport/control/launch.hpp"

@@ -19,8 +19,9 @@ target_compile_definitions(tersum-info PRIVATE
 install(TARGETS tersum-info RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR})
 
 # tersum-run: starts processes and knows nothing else of Tersum, so it links none of its libraries.
-add_library(tersum_launcher STATIC run_job.cpp run_elastic.cpp run_child.cpp run_output.cpp
-  run_family.cpp run_guard.cpp run_shared_memory.cpp standard_streams.cpp)
+add_library(tersum_launcher STATIC run/job.cpp run/elastic.cpp run/child.cpp run/output.cpp
+  run/family.cpp run/guard.cpp run/shared_memory.cpp standard_streams.cpp
+  run/agent.cpp run/hosts.cpp run/launcher.cpp run/link.cpp run/relay.cpp)
 target_link_libraries(tersum_launcher PUBLIC tersum_include PRIVATE tersum_options CLI11::CLI11)
 target_include_directories(tersum_launcher PUBLIC ${TERSUM_ROOMS_DIR}/src)
 add_executable(tersum-run tersum_run.cpp)

@@ -1,7 +1,7 @@
 # tersum-run: its lines, and the whole program with real processes. tersum-info: its output.
 if(TERSUM_TOOLS)
   tersum_test(multiprocess_run_output_test
-    SOURCES run_output_test.cpp ${PROJECT_SOURCE_DIR}/src/tools/run_output.cpp LIBS tersum_include EVERYDAY)
+    SOURCES run_output_test.cpp ${PROJECT_SOURCE_DIR}/src/tools/run/output.cpp LIBS tersum_include EVERYDAY)
   target_include_directories(multiprocess_run_output_test PRIVATE ${TERSUM_ROOMS_DIR}/src)
 
   add_executable(multiprocess_join_program join_program.cpp)

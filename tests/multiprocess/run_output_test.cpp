@@ -8,7 +8,7 @@
 #include <random>
 #include <string>
 
-#include "src/tools/run_output.hpp"
+#include "src/tools/run/output.hpp"
 
 namespace tersum::tools {
 namespace {

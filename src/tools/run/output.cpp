@@ -1,4 +1,4 @@
-#include "src/tools/run_output.hpp"
+#include "src/tools/run/output.hpp"
 
 #include <unistd.h>
 

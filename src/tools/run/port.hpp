@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include <cerrno>
+#include <cstdint>
 #include <system_error>
 
 namespace tersum::tools {
@@ -27,6 +28,23 @@ class ReservedPort {
       throw std::system_error(errno, std::generic_category(), "cannot reserve a port of 127.0.0.1");
     }
     port_ = ntohs(address.sin_port);
+  }
+  /// Reserves this port at all addresses. It binds without SO_REUSEADDR, and so fails if another
+  /// launcher has reserved the port.
+  explicit ReservedPort(int port)
+      : socket_(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0)), port_(port) {
+    const int on = 1;
+    sockaddr_in address{};
+    address.sin_family = AF_INET;
+    address.sin_port = htons(static_cast<std::uint16_t>(port));
+    if (socket_ >= 0 &&
+        ::bind(socket_, reinterpret_cast<sockaddr*>(&address), sizeof(address)) == 0 &&
+        ::setsockopt(socket_, SOL_SOCKET, SO_REUSEADDR, &on, sizeof(on)) == 0) {
+      return;
+    }
+    const int error = errno;
+    if (socket_ >= 0) ::close(socket_);
+    throw std::system_error(error, std::generic_category(), "cannot reserve a port");
   }
   ~ReservedPort() { ::close(socket_); }
   ReservedPort(const ReservedPort&) = delete;

@@ -19,8 +19,21 @@ struct ElasticOptions {
   std::chrono::milliseconds hang_timeout{600'000};
 };
 
+class LauncherLink;
+
+/// This host's part in a job of several hosts.
+struct HostPart {
+  std::vector<int> layout;  ///< the number of ranks on each host
+  std::size_t index = 0;    ///< of this host
+  std::string name;         ///< as the user has given it
+  std::string root;         ///< HOST:PORT of rank 0
+  std::string master_address;
+  int master_port = 0;
+  LauncherLink* link = nullptr;
+};
+
 struct JobOptions {
-  int ranks = 1;
+  int ranks = 1;  ///< on this host
   std::vector<std::string> command;
   std::vector<std::pair<std::string, std::string>> environment;  ///< for all ranks
   /// If not empty: ranks get HOROVOD_RANK and so on, and Python finds modules in this folder first.
@@ -32,7 +45,16 @@ struct JobOptions {
   std::chrono::milliseconds grace{10'000};
   /// If set: the others go on when a rank fails, and it is replaced.
   std::optional<ElasticOptions> elastic;
+  /// If not empty: each rank's output is also written to rank.N/stdout and stderr in this folder.
+  std::string output_folder;
+  /// After this much silence, the launcher and an agent take each other for dead.
+  std::chrono::milliseconds host_timeout{30'000};
+  std::optional<HostPart> part;
 };
+
+/// TERSUM_JOB and TERSUM_SECRET if they are set, or else new random ones.
+std::string job_name();
+std::string job_secret();
 
 /// True if run_job() gives every rank a value of its own making for this variable.
 bool is_set_by_job(std::string_view variable) noexcept;

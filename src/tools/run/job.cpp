@@ -1,4 +1,4 @@
-#include "src/tools/run_job.hpp"
+#include "src/tools/run/job.hpp"
 
 #include <poll.h>
 #include <signal.h>
@@ -11,17 +11,20 @@
 #include <array>
 #include <cerrno>
 #include <cstring>
+#include <filesystem>
 #include <iostream>
+#include <numeric>
 #include <optional>
 #include <system_error>
 
-#include "src/tools/run_child.hpp"
-#include "src/tools/run_elastic.hpp"
-#include "src/tools/run_family.hpp"
-#include "src/tools/run_guard.hpp"
-#include "src/tools/run_output.hpp"
-#include "src/tools/run_port.hpp"
-#include "src/tools/run_shared_memory.hpp"
+#include "src/tools/run/child.hpp"
+#include "src/tools/run/elastic.hpp"
+#include "src/tools/run/family.hpp"
+#include "src/tools/run/guard.hpp"
+#include "src/tools/run/link.hpp"
+#include "src/tools/run/port.hpp"
+#include "src/tools/run/relay.hpp"
+#include "src/tools/run/shared_memory.hpp"
 
 namespace tersum::tools {
 namespace {
@@ -34,18 +37,14 @@ constexpr auto kBetweenKills = 20ms;
 constexpr auto kBetweenLooks = 200ms;
 constexpr auto kHangs = 4s;  // without a sign of activity: a pause of a few seconds is none yet
 constexpr auto kMoment = 200ms;
-constexpr std::size_t kMaxBacklogBytes = 1u << 20;  // then ranks wait for the reader of our output
-constexpr int kInterruptsToKill = 3;
 constexpr auto kOneRequest = 1s;
-constexpr std::size_t kReadBytes = 16384;
-constexpr int kReadsToEmptyPipe = 64;  // a pipe holds 1 MiB at most, unless made larger
 // What tells a rank who it is: Tersum's variables, and PyTorch's.
-constexpr std::array<std::string_view, 4> kRankVariables = {"TERSUM_RANK", "TERSUM_LOCAL_RANK",
-                                                            "RANK", "LOCAL_RANK"};
-constexpr std::array<std::string_view, 4> kSizeVariables = {"TERSUM_SIZE", "TERSUM_LOCAL_SIZE",
-                                                            "WORLD_SIZE", "LOCAL_WORLD_SIZE"};
-constexpr std::array<std::string_view, 2> kHorovodRanks = {"HOROVOD_RANK", "HOROVOD_LOCAL_RANK"},
-                                          kHorovodSizes = {"HOROVOD_SIZE", "HOROVOD_LOCAL_SIZE"};
+constexpr std::array<std::string_view, 4> kTersumPlace = {"TERSUM_RANK", "TERSUM_SIZE",
+                                                          "TERSUM_LOCAL_RANK", "TERSUM_LOCAL_SIZE"};
+constexpr std::array<std::string_view, 4> kTorchPlace = {"RANK", "WORLD_SIZE", "LOCAL_RANK",
+                                                         "LOCAL_WORLD_SIZE"};
+constexpr std::array<std::string_view, 4> kHorovodPlace = {
+    "HOROVOD_RANK", "HOROVOD_SIZE", "HOROVOD_LOCAL_RANK", "HOROVOD_LOCAL_SIZE"};
 constexpr std::array<std::string_view, 5> kJobVariables = {
     "TERSUM_ROOT", "TERSUM_SECRET", "TERSUM_JOB", "MASTER_ADDR", "MASTER_PORT"};
 
@@ -66,13 +65,6 @@ std::string random_hex(std::size_t bytes) {
   return text;
 }
 
-/// One end of a rank's pipe and the lines that come out of it.
-struct Stream {
-  int descriptor;
-  LinePrefixer lines;
-  OutputSink* sink;
-};
-
 struct Rank {
   pid_t pid = -1;
   bool running = false;
@@ -80,10 +72,9 @@ struct Rank {
 
 class Job {
  public:
-  Job(const JobOptions& options, int port, int torch_port, const SharedMemoryFolder& shared_memory)
-      : options_(options), port_(port), torch_port_(torch_port), shared_memory_(shared_memory) {}
+  Job(const JobOptions& options, HostPart part, const SharedMemoryFolder& shared_memory)
+      : options_(options), part_(std::move(part)), shared_memory_(shared_memory) {}
   ~Job() {
-    for (const Stream& stream : streams_) ::close(stream.descriptor);
     if (signals_ >= 0) ::close(signals_);
   }
   Job(const Job&) = delete;
@@ -94,7 +85,6 @@ class Job {
  private:
   enum class Stage { Running, Grace, Terminated, Killed };
 
-  void take_over_signals();
   void start_all();
   bool try_start(int rank);
   void start(int rank);
@@ -103,8 +93,8 @@ class Job {
   bool tend();
   void turn();
   int poll_timeout() const;
-  void read_stream(Stream& stream);
-  void end_stream(Stream& stream);
+  void follow_launcher(bool has_input);
+  void abandon();
   void on_signal();
   void forward(int signal);
   bool reap();
@@ -113,21 +103,24 @@ class Job {
   void advance();
   void enter(Stage stage, Clock::duration until_next);
   bool any_running() const;
-  void drain_streams();
   void write_backlog();
-  void say(const std::string& text) { error_.add("tersum-run: " + text + "\n"); }
+  void say(const std::string& text) { relay_.say(part_.link ? part_.name + ": " + text : text); }
+  void set_failure(int code);
+  /// The number of ranks on the first `hosts` hosts.
+  int ranks_before(std::size_t hosts) const {
+    return std::accumulate(part_.layout.data(), part_.layout.data() + hosts, 0);
+  }
+  int global(int rank) const { return ranks_before(part_.index) + rank; }
 
   const JobOptions& options_;
-  int port_, torch_port_;
+  const HostPart part_;
   const SharedMemoryFolder& shared_memory_;
-  OutputSink output_{STDOUT_FILENO};
-  OutputSink error_{STDERR_FILENO};
+  Relay relay_;
   int signals_ = -1;
   std::optional<Clock::time_point> terminated_at_;
   std::string name_, secret_;
   std::optional<ElasticSlots> slots_;
   std::vector<Rank> ranks_;
-  std::vector<Stream> streams_;
   Stage stage_ = Stage::Running;
   std::optional<Clock::time_point> next_stage_;
   int interrupts_ = 0;
@@ -142,10 +135,11 @@ class Job {
 };
 
 int Job::run() {
-  take_over_signals();
+  signals_ = watch_signals();
   adopt_orphans();
   direct_ = options_.ranks == 1 && ::isatty(STDOUT_FILENO) == 1;
   direct_ |= options_.elastic && !options_.prefix;
+  direct_ &= !part_.link && options_.output_folder.empty();
   start_all();
   while (tend()) {
     // What the ranks have left behind ends with them.
@@ -155,11 +149,10 @@ int Job::run() {
     if (stage_ == Stage::Killed && !any_running() && !next_stage_) break;
     turn();
   }
-  drain_streams();
+  relay_.finish();
   write_backlog();
-  if (output_.error() != 0 && exit_code_ == 0) {
+  if (exit_code_ == 0 && relay_.report_lost_output()) {
     exit_code_ = 1;
-    say(std::string("cannot write the standard output: ") + std::strerror(output_.error()));
     write_backlog();
   }
   return exit_code_;
@@ -168,24 +161,14 @@ int Job::run() {
 void Job::write_backlog() {
   next_stage_.reset();
   if (abandoned_) next_stage_ = Clock::now() + kTermToKill;  // then a slow reader is not waited for
-  while (output_.backlog_bytes() + error_.backlog_bytes() > 0 &&
-         (!next_stage_ || Clock::now() < *next_stage_)) {
-    turn();
-  }
-}
-
-void Job::take_over_signals() {
-  const sigset_t set = block_signals();
-  ::signal(SIGPIPE, SIG_IGN);
-  signals_ = ::signalfd(-1, &set, SFD_CLOEXEC | SFD_NONBLOCK);
-  if (signals_ < 0) fail("cannot watch signals");
+  while (relay_.has_backlog() && (!next_stage_ || Clock::now() < *next_stage_)) turn();
 }
 
 void Job::start_all() {
   // Given ones are those of parameter servers, which are no ranks.
   const bool is_open = options_.elastic && !options_.elastic->host.empty();  // to other hosts
-  name_ = inherited("TERSUM_JOB", is_open ? "default" : "tersum-run-" + random_hex(8));
-  secret_ = inherited("TERSUM_SECRET", random_hex(32));
+  name_ = is_open ? inherited("TERSUM_JOB", "default") : job_name();
+  secret_ = job_secret();
   ranks_.resize(static_cast<std::size_t>(options_.ranks));
   if (options_.elastic) slots_.emplace(options_, [this](const std::string& text) { say(text); });
   for (int rank = 0; !slots_ && rank < options_.ranks && try_start(rank);) ++rank;
@@ -212,30 +195,33 @@ bool Job::try_start(int rank) try {
 } catch (const std::system_error& error) {
   const int code = error.code().value();
   say(code == ENOENT ? "program not found: " + options_.command.front()
-                     : "cannot start rank " + std::to_string(rank) + ": " + error.what());
-  exit_code_ = code == ENOENT ? 127 : 126;
+                     : "cannot start rank " + std::to_string(global(rank)) + ": " + error.what());
+  set_failure(code == ENOENT ? 127 : 126);
   enter(Stage::Killed, kTermToKill);
   return false;
 }
 
 /// Tells a rank of a fixed group who it is.
 void Job::place(int rank, ChildOptions& child) const {
-  const std::string host = "127.0.0.1";
   const std::array<std::string, kJobVariables.size()> values = {
-      host + ":" + std::to_string(port_), secret_, name_, host, std::to_string(torch_port_)};
-  for (const auto name : kRankVariables) child.environment.emplace_back(name, std::to_string(rank));
-  for (const auto name : kSizeVariables)
-    child.environment.emplace_back(name, std::to_string(options_.ranks));
+      part_.root, secret_, name_, part_.master_address, std::to_string(part_.master_port)};
   for (std::size_t i = 0; i < values.size(); ++i)
     child.environment.emplace_back(kJobVariables[i], values[i]);
-  if (!options_.horovod.empty()) {
-    for (const auto name : kHorovodRanks)
-      child.environment.emplace_back(name, std::to_string(rank));
-    for (const auto name : kHorovodSizes)
-      child.environment.emplace_back(name, std::to_string(options_.ranks));
-    child.environment.emplace_back("HOROVOD_CROSS_RANK", "0");
-    child.environment.emplace_back("HOROVOD_CROSS_SIZE", "1");
+  const auto set = [&](std::string_view name, auto number) {
+    child.environment.emplace_back(name, std::to_string(number));
+  };
+  const std::array place = {global(rank), ranks_before(part_.layout.size()), rank, options_.ranks};
+  for (std::size_t i = 0; i < place.size(); ++i) {
+    set(kTersumPlace[i], place[i]);
+    set(kTorchPlace[i], place[i]);
+    if (!options_.horovod.empty()) set(kHorovodPlace[i], place[i]);
   }
+  if (options_.horovod.empty()) return;
+  const auto has_this_local_rank = [rank](int ranks) { return ranks > rank; };
+  const int* const hosts = part_.layout.data();
+  set("HOROVOD_CROSS_RANK", std::count_if(hosts, hosts + part_.index, has_this_local_rank));
+  set("HOROVOD_CROSS_SIZE", std::ranges::count_if(part_.layout, has_this_local_rank));
+  child.environment.emplace_back("HOROVOD_HOSTNAME", part_.name);
 }
 
 void Job::start(int rank) {
@@ -254,16 +240,21 @@ void Job::start(int rank) {
     child.python_path.append(child.python_path.empty() ? "" : ":").append(options_.torch);
   if (!shared_memory_.path().empty()) child.defaults = {{"UCX_POSIX_DIR", shared_memory_.path()}};
   // Ranks run in the background of a terminal, where reading from it would stop them.
-  child.inherit_stdin = (rank == 0 || slots_) && ::isatty(STDIN_FILENO) != 1;
+  child.inherit_stdin = (rank == 0 || slots_) && !part_.link && ::isatty(STDIN_FILENO) != 1;
   child.inherit_output = direct_;
+  RelayOptions output;
+  const std::string number = std::to_string(global(rank));
+  if (options_.prefix) output.prefix.append("[").append(number).append("] ");
+  if (!options_.output_folder.empty()) {
+    const std::size_t digits = std::to_string(ranks_before(part_.layout.size()) - 1).size();
+    const std::string zeros(digits - number.size(), '0');
+    output.folder = options_.output_folder + "/rank." + zeros + number;
+    std::filesystem::create_directories(output.folder);
+  }
   const Child started = start_child(child);
   ranks_[static_cast<std::size_t>(rank)] = {started.pid, true};
   if (slots_) slots_->on_start(rank, started.pid);
-  if (direct_) return;
-  std::string prefix;  // in steps: g++ 12 warns of "[" + a temporary
-  if (options_.prefix) prefix.append("[").append(std::to_string(rank)).append("] ");
-  streams_.push_back({started.output, LinePrefixer(prefix), &output_});
-  streams_.push_back({started.error, LinePrefixer(prefix), &error_});
+  if (!direct_) relay_.add(started, output);
 }
 
 int Job::poll_timeout() const {
@@ -275,57 +266,47 @@ int Job::poll_timeout() const {
 }
 
 void Job::turn() {
-  std::vector<pollfd> polled{{signals_, POLLIN, 0}};
-  for (OutputSink* sink : {&output_, &error_}) {
-    const short events = sink->backlog_bytes() > 0 ? POLLOUT : 0;
-    polled.push_back({events ? sink->descriptor() : -1, events, 0});
-  }
-  for (const Stream& stream : streams_) {
-    const bool wanted = stream.sink->backlog_bytes() < kMaxBacklogBytes;
-    polled.push_back({wanted ? stream.descriptor : -1, POLLIN, 0});
-  }
-  if (::poll(polled.data(), polled.size(), poll_timeout()) <= 0) return;
+  const bool is_linked = part_.link && !abandoned_;
+  std::vector<pollfd> polled{{signals_, POLLIN, 0}, {is_linked ? STDIN_FILENO : -1, POLLIN, 0}};
+  int timeout = poll_timeout();
+  if (is_linked && (timeout < 0 || timeout > part_.link->heartbeat.interval_ms()))
+    timeout = part_.link->heartbeat.interval_ms();
+  relay_.wait(polled, timeout);
   if (polled[0].revents) on_signal();
-  if (polled[1].revents) output_.write_some();
-  if (polled[2].revents) error_.write_some();
-  for (std::size_t i = 0; i < streams_.size(); ++i) {
-    if (polled[3 + i].revents) read_stream(streams_[i]);
-  }
-  std::erase_if(streams_, [](const Stream& stream) { return stream.descriptor < 0; });
+  if (is_linked) follow_launcher(polled[1].revents != 0);
 }
 
-void Job::read_stream(Stream& stream) {
-  std::array<char, kReadBytes> chunk;
-  const ssize_t count = ::read(stream.descriptor, chunk.data(), chunk.size());
-  if (count > 0) {
-    stream.sink->add(stream.lines.add({chunk.data(), static_cast<std::size_t>(count)}));
-  } else if (count == 0 || (errno != EAGAIN && errno != EINTR)) {
-    end_stream(stream);
+void Job::follow_launcher(bool has_input) {
+  LauncherLink& link = *part_.link;
+  if (has_input) link.read();
+  for (Message message; !(message = link.next()).empty();) {
+    if (message[0] == "signal") forward(std::stoi(message.at(1)));
+    if (message[0] != "failed" || stage_ != Stage::Running || !any_running()) continue;
+    exit_code_ = 1;
+    first_failure_ = last_active_ = Clock::now();
+    enter(Stage::Grace, options_.grace);
   }
+  if (link.heartbeat.is_due()) relay_.print(encode_answer("beat"));
+  if (!link.is_broken()) return;
+  if (exit_code_ == 0) exit_code_ = 1;
+  abandon();
 }
 
-void Job::end_stream(Stream& stream) {
-  stream.sink->add(stream.lines.finish());
-  ::close(stream.descriptor);
-  stream.descriptor = -1;
+void Job::abandon() {
+  abandoned_ = true;
+  enter(Stage::Killed, kTermToKill);
 }
 
-/// All ranks are gone: takes what is left in their pipes. A process that could not be killed may
-/// keep a pipe open; nobody waits for that.
-void Job::drain_streams() {
-  for (Stream& stream : streams_) {
-    for (int i = 0; i < kReadsToEmptyPipe && stream.descriptor >= 0; ++i) read_stream(stream);
-    if (stream.descriptor >= 0) end_stream(stream);
-  }
-  streams_.clear();
+void Job::set_failure(int code) {
+  exit_code_ = code;
+  if (part_.link) relay_.print(encode_answer("failed " + std::to_string(code)));
 }
 
 void Job::on_signal() {
   signalfd_siginfo info;
   while (::read(signals_, &info, sizeof(info)) == sizeof(info)) {
     if (info.ssi_signo == kAbandoned) {
-      abandoned_ = true;
-      enter(Stage::Killed, kTermToKill);
+      abandon();
     } else if (info.ssi_signo != SIGCHLD) {
       forward(static_cast<int>(info.ssi_signo));
     }
@@ -345,8 +326,7 @@ void Job::forward(int signal) {
   }
   if (!any_running()) {
     // Only the reader of our output keeps us.
-    output_.drop();
-    error_.drop();
+    relay_.drop();
     return;
   }
   for (const Rank& rank : ranks_) {
@@ -384,10 +364,10 @@ void Job::on_exit(int rank, int wait_status) {
                                  : "exited with code " + std::to_string(code);
   if (slots_) return replaces() ? slots_->on_exit(rank, wait_status, how) : void();
   if (code == 0 || !is_first_failure(killed)) return;
-  exit_code_ = code;
+  set_failure(code);
   first_was_killed_ = killed;
   const bool ending = any_running() && stage_ == Stage::Running;
-  say("rank " + std::to_string(rank) + " " + how +
+  say("rank " + std::to_string(global(rank)) + " " + how +
       (ending ? "; the others have " + std::to_string(options_.grace.count()) + " ms to finish"
               : ""));
   if (stage_ != Stage::Running) return;
@@ -436,21 +416,32 @@ bool Job::any_running() const {
 /// The job in a process of its own, with two guards: whichever two of the three are killed, the
 /// third ends what they leave behind.
 int run_guarded(const JobOptions& options) {
+  if (!options.output_folder.empty()) std::filesystem::create_directories(options.output_folder);
   const ReservedPort port, torch_port;
   const SharedMemoryFolder shared_memory;  // goes with the last of them
   for (int i = 0; i < 2; ++i) {
     if (const auto exit_code = guard()) return *exit_code;
   }
-  return Job(options, port.port(), torch_port.port(), shared_memory).run();
+  const std::string host = "127.0.0.1", root = host + ":" + std::to_string(port.port());
+  const HostPart alone{{options.ranks}, 0, "localhost", root, host, torch_port.port()};
+  return Job(options, options.part.value_or(alone), shared_memory).run();
 }
 
 }  // namespace
+
+std::string job_name() {
+  return inherited("TERSUM_JOB", "tersum-run-" + random_hex(8));
+}
+
+std::string job_secret() {
+  return inherited("TERSUM_SECRET", random_hex(32));
+}
 
 bool is_set_by_job(std::string_view variable) noexcept {
   const auto is_one_of = [&](const auto& names) {
     return std::ranges::find(names, variable) != names.end();
   };
-  return is_one_of(kRankVariables) || is_one_of(kSizeVariables) || is_one_of(kJobVariables);
+  return is_one_of(kTersumPlace) || is_one_of(kTorchPlace) || is_one_of(kJobVariables);
 }
 
 int run_job(const JobOptions& options) {

@@ -1,4 +1,4 @@
-#include "src/tools/run_shared_memory.hpp"
+#include "src/tools/run/shared_memory.hpp"
 
 #include <fcntl.h>
 #include <sys/file.h>

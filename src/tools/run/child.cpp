@@ -1,4 +1,4 @@
-#include "src/tools/run_child.hpp"
+#include "src/tools/run/child.hpp"
 
 #include <fcntl.h>
 #include <signal.h>
@@ -84,14 +84,14 @@ std::vector<char*> pointers(std::vector<std::string>& texts) {
 
 /// Everything between fork and exec: only calls that are safe there. Returns only on failure.
 void become(char* const* arguments, char* const* environment, const ChildOptions& options,
-            const Pipe& output, const Pipe& error, pid_t parent) {
+            const Pipe& input, const Pipe& output, const Pipe& error, pid_t parent) {
   ::setpgid(0, 0);
   ::prctl(PR_SET_PDEATHSIG, SIGKILL);
   if (::getppid() != parent) ::_exit(127);  // the parent died before the line above
   if (!options.inherit_stdin) {
-    const int null = ::open("/dev/null", O_RDONLY);
-    if (null < 0 || ::dup2(null, STDIN_FILENO) < 0) return;
-    if (null != STDIN_FILENO) ::close(null);
+    const int source = options.pipe_stdin ? input.ends[0] : ::open("/dev/null", O_RDONLY);
+    if (source < 0 || ::dup2(source, STDIN_FILENO) < 0) return;
+    if (source != STDIN_FILENO) ::close(source);
   }
   if (!options.inherit_output &&
       (::dup2(output.ends[1], STDOUT_FILENO) < 0 || ::dup2(error.ends[1], STDERR_FILENO) < 0)) {
@@ -111,11 +111,16 @@ std::string inherited(const char* name, std::string otherwise) {
   return value != nullptr && *value != '\0' ? value : otherwise;
 }
 
+std::vector<std::string> all_inherited() {
+  return merged_environment({});
+}
+
 Child start_child(const ChildOptions& options) {
   std::vector<std::string> command = options.command;
   std::vector<std::string> environment = merged_environment(options);
   const std::vector<char*> arguments = pointers(command);
   const std::vector<char*> variables = pointers(environment);
+  Pipe input(options.pipe_stdin);
   Pipe output(!options.inherit_output);
   Pipe error(!options.inherit_output);
   Pipe failure;  // closed by exec, or carries errno
@@ -124,7 +129,7 @@ Child start_child(const ChildOptions& options) {
   const pid_t pid = ::fork();
   if (pid < 0) fail(errno, "cannot fork");
   if (pid == 0) {
-    become(arguments.data(), variables.data(), options, output, error, parent);
+    become(arguments.data(), variables.data(), options, input, output, error, parent);
     const int why = errno;
     const ssize_t ignored = ::write(failure.ends[1], &why, sizeof(why));
     ::_exit(ignored == sizeof(why) ? 127 : 126);
@@ -143,7 +148,7 @@ Child start_child(const ChildOptions& options) {
   for (Pipe* pipe : {&output, &error}) {
     if (pipe->ends[0] >= 0) ::fcntl(pipe->ends[0], F_SETFL, O_NONBLOCK);
   }
-  return {pid, output.release(0), error.release(0)};
+  return {pid, output.release(0), error.release(0), input.release(1)};
 }
 
 }  // namespace tersum::tools

@@ -15,6 +15,7 @@ struct ChildOptions {
   std::vector<std::pair<std::string, std::string>> defaults;     ///< where neither has the variable
   std::string python_path;      ///< if not empty, where Python looks for modules first
   bool inherit_stdin = false;   ///< otherwise /dev/null
+  bool pipe_stdin = false;      ///< a pipe in place of /dev/null
   bool inherit_output = false;  ///< otherwise pipes
 };
 
@@ -22,10 +23,14 @@ struct Child {
   pid_t pid = -1;
   int output = -1;  ///< read end, non-blocking; -1 if inherited
   int error = -1;
+  int input = -1;  ///< write end, if a pipe was asked for
 };
 
 /// A variable of this process; `otherwise` if it is not set or empty.
 std::string inherited(const char* name, std::string otherwise);
+
+/// All variables of this process, as NAME=VALUE.
+std::vector<std::string> all_inherited();
 
 /// Starts a process in a process group of its own (its id is the pid); it dies when the caller
 /// does. Signals are unblocked and SIGPIPE is as usual in it. Throws std::system_error with the

@@ -10,11 +10,16 @@ namespace tersum::tools {
 
 /// Signals that a job's user sends to tersum-run and means for the ranks.
 inline constexpr std::array kForwarded = {SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2};
+/// After so many of those that ask to end, the ranks are killed.
+inline constexpr int kInterruptsToKill = 3;
 /// Comes when whoever guards this process is gone: end all that you have started.
 inline constexpr int kAbandoned = SIGALRM;
 
 /// Blocks these and SIGCHLD, so that they can be waited for, and returns them.
 sigset_t block_signals();
+
+/// Blocks them, ignores SIGPIPE, and returns a non-blocking signalfd. Throws std::system_error.
+int watch_signals();
 
 /// Goes on in a new process, where it returns nothing. The calling process hands it the signals
 /// that it gets, waits for its end, ends whatever it has left running, and returns its exit code

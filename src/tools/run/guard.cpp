@@ -1,6 +1,7 @@
-#include "src/tools/run_guard.hpp"
+#include "src/tools/run/guard.hpp"
 
 #include <sys/prctl.h>
+#include <sys/signalfd.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -11,7 +12,7 @@
 #include <string_view>
 #include <system_error>
 
-#include "src/tools/run_family.hpp"
+#include "src/tools/run/family.hpp"
 
 namespace tersum::tools {
 namespace {
@@ -38,6 +39,15 @@ sigset_t block_signals() {
   ::sigaddset(&set, SIGTTOU);  // then a process in the background may write to any terminal
   ::sigprocmask(SIG_BLOCK, &set, nullptr);
   return set;
+}
+
+int watch_signals() {
+  const sigset_t set = block_signals();
+  ::signal(SIGPIPE, SIG_IGN);
+  const int descriptor = ::signalfd(-1, &set, SFD_CLOEXEC | SFD_NONBLOCK);
+  if (descriptor < 0)
+    throw std::system_error(errno, std::generic_category(), "cannot watch signals");
+  return descriptor;
 }
 
 std::optional<int> guard() {

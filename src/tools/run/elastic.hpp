@@ -12,9 +12,9 @@
 #include <string>
 #include <vector>
 
-#include "src/tools/run_child.hpp"
-#include "src/tools/run_job.hpp"
-#include "src/tools/run_port.hpp"
+#include "src/tools/run/child.hpp"
+#include "src/tools/run/job.hpp"
+#include "src/tools/run/port.hpp"
 
 namespace tersum::tools {
 

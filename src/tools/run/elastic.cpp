@@ -1,4 +1,4 @@
-#include "src/tools/run_elastic.hpp"
+#include "src/tools/run/elastic.hpp"
 
 #include <signal.h>
 #include <sys/mman.h>

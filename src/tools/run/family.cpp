@@ -1,4 +1,4 @@
-#include "src/tools/run_family.hpp"
+#include "src/tools/run/family.hpp"
 
 #include <signal.h>
 #include <sys/prctl.h>
