@@ -15,7 +15,7 @@ project(tersum VERSION ${numbers} LANGUAGES C CXX
 option(TERSUM_TESTS "Build the tests" ${PROJECT_IS_TOP_LEVEL})
 option(TERSUM_BENCH "Build the component benchmarks" OFF)
 option(TERSUM_EXAMPLES "Build the examples" ${PROJECT_IS_TOP_LEVEL})
-option(TERSUM_TOOLS "Build tersum-run, tersum-info and tersum-perf" ON)
+option(TERSUM_TOOLS "Build tersum-run, tersum-perf and the other tools" ON)
 option(TERSUM_WARNINGS_AS_ERRORS "Fail on warnings (for developers)" OFF)
 option(TERSUM_QUICK "Hardly optimise code without loops over tensors (for developers)" OFF)
 option(TERSUM_SIMGPU "Run the GPU code on the simulated GPU of tests/simgpu (for tests only)" OFF)

@@ -41,7 +41,7 @@ install(DIRECTORY ${PROJECT_SOURCE_DIR}/docs DESTINATION ${CMAKE_INSTALL_DOCDIR}
 
 # Libraries outside the system's folders (an UCX of one's own) are found where they were at build time. That is a RUNPATH,
 # whatever the linker's default: LD_LIBRARY_PATH goes first, so a UCX that PyTorch needs from there is not hidden.
-foreach(target tersum tersum-status)
+foreach(target tersum tersum-bench tersum-status)
   if(TARGET ${target})
     set_target_properties(${target} PROPERTIES INSTALL_RPATH_USE_LINK_PATH ON)
     target_link_options(${target} PRIVATE LINKER:--enable-new-dtags)
@@ -49,7 +49,7 @@ foreach(target tersum tersum-status)
 endforeach()
 # These programs fit only their own libtersum. So they have an RPATH, which goes before another release in LD_LIBRARY_PATH.
 cmake_path(RELATIVE_PATH CMAKE_INSTALL_FULL_LIBDIR BASE_DIRECTORY ${CMAKE_INSTALL_FULL_BINDIR} OUTPUT_VARIABLE lib_from_bin)
-foreach(target tersum-info tersum-perf tersum-plan tersum-server)
+foreach(target tersum-info tersum-nccl-tests tersum-perf tersum-plan tersum-server)
   if(TARGET ${target})
     set_target_properties(${target} PROPERTIES INSTALL_RPATH "$ORIGIN/${lib_from_bin}" INSTALL_RPATH_USE_LINK_PATH ON)
     target_link_options(${target} PRIVATE LINKER:--disable-new-dtags)

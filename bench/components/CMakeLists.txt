@@ -11,3 +11,4 @@ if(TERSUM_BENCH)
 else()  # the tests only look whether it works
   target_compile_options(tersum-bench PRIVATE "${TERSUM_QUICK_BUILD}")
 endif()
+install(TARGETS tersum-bench RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR})

@@ -4,6 +4,7 @@
 #include <random>
 
 #include "components/component.hpp"
+#include "compressors/spec.hpp"
 #include "tersum/compressor.hpp"
 
 namespace tersum::bench {
@@ -111,6 +112,9 @@ void add_compressors() {
   specs.insert(specs.end(), {"lean:bits=2", "lean:bits=1"});
   for (const std::string& spec : specs) {
     const auto compressor = make_compressor(spec);
+    // compress() has no shape, so it would only copy. exchange/step times these methods.
+    if (compressors::needs_of(compressor->traits().name).find("shape") != std::string::npos)
+      continue;
     add("compressors/encode/" + spec,
         [=] { return [coder = Coder(compressor)]() mutable { coder.encode(); }; });
     add("compressors/decode/" + spec, [=] {

@@ -107,6 +107,10 @@ auto with_element(DType dtype, Function&& function) {
       return function(PlainElement<std::int32_t>{});
     case DType::Int64:
       return function(PlainElement<std::int64_t>{});
+    case DType::UInt32:
+      return function(PlainElement<std::uint32_t>{});
+    case DType::UInt64:
+      return function(PlainElement<std::uint64_t>{});
     case DType::Bool:
       return function(BoolElement{});
     case DType::Float16:

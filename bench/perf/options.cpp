@@ -3,6 +3,7 @@
 #include <CLI/CLI.hpp>
 #include <algorithm>
 #include <chrono>
+#include <cstdlib>
 #include <map>
 
 #include "load_compressors.hpp"
@@ -19,7 +20,8 @@ constexpr std::size_t kLargestBytes = std::size_t{1} << 40;
 struct Words {
   std::string collective, minimum = "4", maximum = "16M", dtype = "fp32", op = "sum";
   bool check = false, no_check = false, only_in_place = false, only_out_of_place = false;
-  std::string device = "host", compare;
+  std::string device = "host", compare, changed;
+  bool has_dtype = false;
 };
 
 [[noreturn]] void refuse(const std::string& what) {
@@ -92,7 +94,10 @@ void add_options(CLI::App& app, Options& options, Words& words) {
   app.add_option("--nccl-library", options.nccl_library,
                  "file of NCCL, such as libnccl.so.2 (default: searched for)");
   app.add_option("--compressor", options.compressor,
-                 "all-reduce through a gradient exchange with this compressor (a spec)");
+                 "spec with which allreduce, reducescatter or allgather is compressed; allgather "
+                 "also takes delta, and delta:share=gpu");
+  app.add_option("--changed", words.changed,
+                 "with delta: share of the weights that change in a step, as 0.05 or 5% (default)");
   app.add_option("--load", options.load,
                  "shared library with compressors from outside; see bench/README.md");
   app.add_option("--json", options.json, "file for the results as JSON");
@@ -130,6 +135,60 @@ void check_compare(const Words& words, const Options& options) {
   }
   if (options.dtype == DType::Int16 || options.dtype == DType::Bool) {
     refuse("--compare nccl: NCCL has no --dtype " + words.dtype);
+  }
+}
+
+double share_of(const std::string& text) {
+  char* end = nullptr;
+  double share = std::strtod(text.c_str(), &end);
+  const std::string_view unit = end;
+  if (unit == "%") share /= 100;
+  if (end == text.c_str() || (!unit.empty() && unit != "%") || !(share >= 0 && share <= 1)) {
+    refuse("--changed " + text + ": give a share from 0 to 1, such as 0.05 or 5%");
+  }
+  return share;
+}
+
+void interpret_delta(const Words& words, Options& options) {
+  const std::string spec = CLI::detail::to_lower(options.compressor);
+  options.delta_on_gpu = spec == "delta:share=gpu";
+  if (spec != "delta" && spec != "delta:share=pinned" && !options.delta_on_gpu) {
+    refuse("--compressor " + spec +
+           ": write delta or delta:share=gpu, and the share of changed "
+           "weights as --changed 0.05");
+  }
+  if (options.collective->collective != Collective::AllGather) {
+    refuse("--compressor delta belongs to allgather, because it sends weights");
+  }
+  if (spec != "delta" && !options.device) refuse("--compressor " + spec + " needs --device cuda");
+  if (!words.changed.empty()) options.changed = share_of(words.changed);
+  if (!words.has_dtype) options.dtype = DType::BFloat16;
+}
+
+void interpret_compressor(const Words& words, Options& options) {
+  const Collective collective = options.collective->collective;
+  if (collective != Collective::AllReduce && collective != Collective::ReduceScatter &&
+      collective != Collective::AllGather) {
+    refuse("--compressor belongs to allreduce, reducescatter and allgather");
+  }
+  if (!is_floating(options.dtype)) {
+    refuse("--compressor needs a floating --dtype, not " + words.dtype);
+  }
+  if (options.op != ReduceOp::Sum && options.op != ReduceOp::Average) {
+    refuse("--compressor goes with --op sum or average, not " + words.op);
+  }
+  if (words.only_out_of_place) refuse("a compressed call is always measured in place");
+  options.out_of_place = false;
+  if (options.delta) interpret_delta(words, options);
+  // make_compressor() says what is wrong with a spec.
+  const bool is_dense =
+      !options.delta && make_compressor(options.compressor)->traits().name == "none";
+  if (options.dtype == DType::Float64 && !(is_dense && collective == Collective::AllReduce)) {
+    refuse("--compressor " + options.compressor + " works on --dtype fp32, fp16 and bf16, not " +
+           words.dtype);
+  }
+  if (collective == Collective::AllGather && !options.delta) {
+    compressed_bytes(options.compressor, 1, options.dtype);  // It refuses methods with state.
   }
 }
 
@@ -176,21 +235,10 @@ void interpret(const Words& words, Options& options) {
   }
   if (options.device) check_device(words, options);
   if (!options.load.empty()) load_compressors(options.load);
-  if (options.compressor.empty()) return;
-  if (!all_reduce) refuse("--compressor belongs to allreduce");
-  if (!is_floating(options.dtype)) {
-    refuse("--compressor needs a floating --dtype, not " + words.dtype);
-  }
-  if (options.op != ReduceOp::Sum && options.op != ReduceOp::Average) {
-    refuse("--compressor goes with --op sum or average, not " + words.op);
-  }
-  if (words.only_out_of_place) refuse("a gradient exchange is always in place");
-  options.out_of_place = false;
-  const auto compressor = make_compressor(options.compressor);  // says what is wrong with it
-  if (options.dtype == DType::Float64 && compressor->traits().name != "none") {
-    refuse("--compressor " + options.compressor + " works on --dtype fp32, fp16 and bf16, not " +
-           words.dtype);
-  }
+  const std::string method = options.compressor.substr(0, options.compressor.find_first_of(":+"));
+  options.delta = CLI::detail::to_lower(method) == "delta";
+  if (!words.changed.empty() && !options.delta) refuse("--changed needs --compressor delta");
+  if (!options.compressor.empty()) interpret_compressor(words, options);
 }
 
 std::string one_line(std::string text) {
@@ -204,6 +252,12 @@ std::string one_line(std::string text) {
 std::vector<std::size_t> Options::sizes() const {
   if (collective->collective == Collective::Barrier) return {0};
   std::vector<std::size_t> sizes;
+  if (step_bytes > 0) {
+    for (std::size_t bytes = min_bytes; bytes <= max_bytes; bytes += step_bytes) {
+      sizes.push_back(bytes);
+    }
+    return sizes;
+  }
   for (std::size_t bytes = min_bytes; bytes <= max_bytes; bytes *= factor) {
     sizes.push_back(bytes);
     if (bytes == 0) bytes = 1;  // 0, then factor, factor^2, ...
@@ -228,12 +282,20 @@ ParsedOptions parse_options(const std::vector<std::string>& arguments) {
       "algbw * 2(n-1)/n for allreduce, (n-1)/n for reducescatter, allgather and alltoall, 1 for\n"
       "others. Sizes are whole buffers (all ranks' parts together). Start it alone, or under\n"
       "tersum-run, mpirun, torchrun or srun. Exit code: 0, 1 if a result is wrong or a call\n"
-      "fails, 2 for a wrong command line.");
+      "fails, 2 for a wrong command line.\n\n"
+      "These flags are not those of nccl-tests. There -n counts iterations and -i is a step in\n"
+      "bytes; here -n counts ranks and -i iterations. -g and -c do not exist here. For command\n"
+      "lines of nccl-tests use tersum-nccl-tests.");
   app.set_version_flag("--version", std::string("tersum-perf ") + version());
   add_options(app, parsed.options, words);
   try {
     app.parse(std::vector<std::string>(arguments.rbegin(), arguments.rend()));
+    words.has_dtype = app.count("--dtype") > 0;
     interpret(words, parsed.options);
+  } catch (const CLI::ExtrasError& error) {
+    parsed.exit_code = kUsageExitCode;
+    parsed.text = "tersum-perf: " + one_line(error.what()) +
+                  "; --help lists all options, and tersum-nccl-tests takes those of nccl-tests\n";
   } catch (const CLI::ParseError& error) {
     std::ostringstream output, complaint;
     parsed.exit_code = app.exit(error, output, complaint) == 0 ? 0 : kUsageExitCode;

@@ -3,6 +3,7 @@
 
 #include <cstddef>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "perf/problem.hpp"
@@ -12,6 +13,15 @@ namespace tersum::perf {
 
 /// Exit code for a wrong command line.
 inline constexpr int kUsageExitCode = 2;
+
+/// The command line does not fit the job; thrown on all ranks.
+class UsageError : public Error {
+ public:
+  explicit UsageError(std::string what) : Error(Code::InvalidArgument, std::move(what)) {}
+};
+
+/// Says what follows each timed call. Calls on host memory are always waited for.
+enum class Blocking { No, TimedBarrier, Wait, UntimedBarrier };
 
 struct Options {
   const CollectiveTraits* collective = nullptr;
@@ -38,6 +48,15 @@ struct Options {
   std::string nccl_library;   ///< its file; empty: searched for
   std::string json;           ///< file for rank 0's results; empty: none
   int timeout_ms = 0;         ///< 0: TERSUM_TIMEOUT_MS
+  bool delta = false;         ///< The compressor is `delta`, which is none of the registry.
+  bool delta_on_gpu = false;  ///< It keeps its copies in GPU memory.
+  double changed = 0.05;      ///< The share of the weights that differ from call to call.
+
+  // Only tersum-nccl-tests sets these.
+  std::size_t step_bytes = 0;  ///< Unless it is 0, sizes grow by it and not by the factor.
+  int check_passes = 1;
+  int batches = 7;  ///< A GPU runs so many batches of `iterations` calls.
+  Blocking blocking = Blocking::No;
 
   /// Sizes in bytes from min to max, by factor. A barrier has one size, 0.
   std::vector<std::size_t> sizes() const;

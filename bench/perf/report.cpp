@@ -1,19 +1,14 @@
 #include "perf/report.hpp"
 
-#include <sys/utsname.h>
-
 #include <algorithm>
-#include <array>
 #include <cstdarg>
 #include <cstdio>
 #include <cstring>
 #include <fstream>
-#include <map>
-#include <thread>
+#include <utility>
 
 #include "perf/gpu/device.hpp"
 #include "tersum/version.hpp"
-#include "transport/ucx/ucx_transport.hpp"
 
 namespace tersum::perf {
 namespace {
@@ -43,76 +38,28 @@ std::string count_or_none(std::int64_t wrong) {
   return wrong < 0 ? "N/A" : std::to_string(wrong);
 }
 
-std::string first_line(const char* file) {
-  std::string line;
-  std::ifstream in(file);
-  std::getline(in, line);
-  return line.empty() ? "unknown" : line;
-}
-
 }  // namespace
 
-std::string Environment::placement() const {
-  std::map<std::string, int> counts;
-  for (const std::string& host : hosts) ++counts[host];
-  std::string text;
-  for (const auto& [host, count] : counts) {
-    text += (text.empty() ? "" : ", ") + host + ": " + std::to_string(count) +
-            (count == 1 ? " rank" : " ranks");
-  }
-  return text;
-}
-
-bool Environment::one_host() const {
-  return std::all_of(hosts.begin(), hosts.end(),
-                     [&](const std::string& host) { return host == hosts.front(); });
-}
-
-Environment gather_environment(Communicator& communicator) {
-  utsname names{};
-  ::uname(&names);
-  Environment environment;
-  environment.ranks = communicator.size();
-  environment.transport = communicator.config().transport;
-  environment.algorithm = communicator.config().algorithm;
-  environment.ucx = transport::ucx_version();
-  environment.kernel = std::string(names.sysname) + " " + names.release;
-  environment.congestion_control = first_line("/proc/sys/net/ipv4/tcp_congestion_control");
-  environment.cores = std::thread::hardware_concurrency();
-
-  using Name = std::array<char, 128>;
-  Name mine{};
-  std::strncpy(mine.data(), names.nodename, mine.size() - 1);
-  std::vector<Name> all(static_cast<std::size_t>(communicator.size()));
-  communicator.all_gather(mine.data(), all.data(), mine.size(), DType::Int8).wait();
-  for (const Name& name : all) environment.hosts.emplace_back(name.data());
-  return environment;
-}
-
-Report::Report(const Options& options, const Environment& environment, bool prints)
-    : options_(options), environment_(environment), prints_(prints) {
-  document_ = {{"tool", "tersum-perf"},
-               {"version", version()},
-               {"collective", options.collective->name},
-               {"ranks", environment.ranks},
-               {"hosts", environment.hosts},
-               {"cores", environment.cores},
-               {"kernel", environment.kernel},
-               {"transport", environment.transport},
-               {"algorithm", environment.algorithm},
-               {"ucx", environment.ucx},
-               {"tcp_congestion_control", environment.congestion_control},
-               {"dtype", to_string(options.dtype)},
-               {"op", options.collective->reduces ? to_string(options.op) : "none"},
-               {"root", options.collective->rooted ? options.root : -1},
-               {"iterations", options.iterations},
-               {"warmup", options.warmup},
-               {"checked", options.check},
-               {"memory", options.device ? "cuda" : "host"},
-               {"device", options.device ? device_name() : ""},
-               {"graph", options.graph},
-               {"compressor", options.compressor},
-               {"results", ordered_json::array()}};
+Report::Report(const Options& options, const Environment& environment, bool prints,
+               std::string note)
+    : options_(options), environment_(environment), prints_(prints), note_(std::move(note)) {
+  document_ = {
+      {"tool", "tersum-perf"}, {"version", version()}, {"collective", options.collective->name}};
+  document_.update(environment.json());
+  document_.update({
+      {"dtype", to_string(options.dtype)},
+      {"op", options.collective->reduces ? to_string(options.op) : "none"},
+      {"root", options.collective->rooted ? options.root : -1},
+      {"iterations", options.iterations},
+      {"warmup", options.warmup},
+      {"checked", options.check},
+      {"memory", options.device ? "cuda" : "host"},
+      {"device", options.device ? device_name() : ""},
+      {"graph", options.graph},
+      {"compressor", options.compressor},
+      {"results", ordered_json::array()},
+  });
+  if (options.delta) document_["changed"] = options.changed;
   if (prints_ && !options.json.empty() && !std::ofstream(options.json)) {
     throw Error(Code::System, "--json " + options.json + ": cannot write that file (" +
                                   std::strerror(errno) + ")");
@@ -129,18 +76,15 @@ void Report::print(const char* format, ...) {
 }
 
 void Report::header(const Peer& nccl) {
-  const bool fixed = !options_.algorithm.empty() || environment_.algorithm != "auto";
   print("# tersum-perf %s: %d %s, tersum %s, UCX %s\n", options_.collective->name.data(),
         environment_.ranks, environment_.ranks == 1 ? "rank" : "ranks", version(),
         environment_.ucx.c_str());
-  print("# %s; %u cores on the host of rank 0, %s\n", environment_.placement().c_str(),
-        environment_.cores, environment_.kernel.c_str());
-  print("# transport %s, TCP congestion control %s%s%s\n", environment_.transport.c_str(),
-        environment_.congestion_control.c_str(), fixed ? ", algorithm " : "",
-        fixed ? environment_.algorithm.c_str() : "");
+  print("%s%s", environment_.lines(options_).c_str(), note_.c_str());
   print("# iterations %d, warm-up %d, results %s; time: median of the slowest rank's\n",
         options_.iterations, options_.warmup, options_.check ? "checked" : "not checked");
-  if (options_.device) {
+  if (options_.device && !options_.compressor.empty()) {
+    print("# %s; each call is waited for\n", device_name().c_str());
+  } else if (options_.device) {
     print("# %s; calls follow each other in a stream%s, timed in batches\n", device_name().c_str(),
           options_.graph ? " as a CUDA graph" : "");
   }
@@ -149,21 +93,32 @@ void Report::header(const Peer& nccl) {
           nccl.version.c_str(), nccl.library.c_str());
     document_["nccl"] = {{"version", nccl.version}, {"library", nccl.library}};
   }
-  if (!options_.compressor.empty()) {
-    print("# compressor %s; bandwidths are those of an uncompressed all-reduce in this time\n",
-          options_.compressor.c_str());
-  }
+  if (!options_.compressor.empty()) print_compressor();
   print("#\n");
   print_titles();
+}
+
+void Report::print_compressor() {
+  std::string collective(options_.collective->name);
+  std::replace(collective.begin(), collective.end(), '_', '-');
+  print("# compressor %s; bandwidths are those of an uncompressed %s in this time\n",
+        options_.compressor.c_str(), collective.c_str());
+  print("# ratio: the bytes of that %s in %s over those that were sent\n", collective.c_str(),
+        options_.collective->reduces ? "fp32" : to_string(options_.dtype).data());
+  if (options_.delta) {
+    print("# %g %% of the weights change from call to call\n", 100 * options_.changed);
+  }
 }
 
 void Report::print_titles() {
   const char* start = "#       size         count    type    redop   root";
   const char* units = "#        (B)    (elements)                        ";
   if (!options_.compressor.empty()) {
-    print("%s     time eq.algbw eq.busbw  #wrong      wire    ratio    rel.L2   max.abs\n", start);
-    print("%s     (us)   (GB/s)   (GB/s)          (B/rank)                               \n",
-          units);
+    const bool has_shapes = !make_layout(options_, 1, 1).shape.empty();
+    print("%s     time eq.algbw eq.busbw  #wrong      wire    ratio    rel.L2   max.abs%s%s\n",
+          start, shows_link() ? "      link    ratio" : "", has_shapes ? "       shape" : "");
+    print("%s     (us)   (GB/s)   (GB/s)          (B/rank)                             %s\n", units,
+          shows_link() ? "  (B/host)   (link)" : "");
     return;
   }
   const bool compare = options_.compare_nccl;
@@ -242,24 +197,40 @@ void Report::add(const Row& row) {
                                   {"in_place", std::move(in_place)}});
 }
 
-void Report::add(std::size_t elements, const CompressedResult& result) {
-  const std::size_t bytes = elements * element_bytes(options_.dtype);
+void Report::add(std::size_t asked_bytes, const CompressedResult& result) {
+  if (!result.left_out.empty()) {
+    print("# left out: %zu bytes, because %s\n", asked_bytes, result.left_out.c_str());
+    document_["left_out"].push_back({{"size_bytes", asked_bytes}, {"reason", result.left_out}});
+    return;
+  }
+  const std::size_t bytes = result.layout.elements() * element_bytes(options_.dtype);
+  const std::size_t elements = result.layout.part;
+  const std::vector<std::size_t>& shape = result.layout.shape;
   ordered_json json = {{"size_bytes", bytes}, {"count", elements}};
   json.update(timing_json(bytes, result.timing, "equivalent_"));
   json["wire_bytes_per_rank"] = result.wire_bytes;
+  json["dense_bytes_per_rank"] = result.dense_bytes;
   json["ratio"] = result.ratio;
+  json["link_bytes_per_host"] = result.link_bytes;
+  json["link_ratio"] = result.link_ratio;
+  if (!shape.empty()) json["shape"] = shape;
   json["relative_l2_error"] = options_.check ? ordered_json(result.relative_l2_error) : nullptr;
   json["max_abs_error"] = options_.check ? ordered_json(result.max_abs_error) : nullptr;
   json["wrong"] = options_.check ? ordered_json(result.wrong) : nullptr;
   wrong_ += result.wrong;
   const auto checked = [&](const std::string& text) { return options_.check ? text : "N/A"; };
-  print("%s  %s  %s  %s %7s %9.0f %8.2f %9s %9s\n", row_start(bytes, elements).c_str(),
+  print("%s  %s  %s  %s %7s %9.0f %8.2f %9s %9s", row_start(bytes, elements).c_str(),
         short_number(result.timing.median_us).c_str(),
         short_number(json["equivalent_algbw_gb_per_s"]).c_str(),
         short_number(json["equivalent_busbw_gb_per_s"]).c_str(),
         checked(std::to_string(result.wrong)).c_str(), result.wire_bytes, result.ratio,
         checked(formatted("%.2e", result.relative_l2_error)).c_str(),
         checked(formatted("%.2e", result.max_abs_error)).c_str());
+  if (shows_link()) print(" %9.0f %8.2f", result.link_bytes, result.link_ratio);
+  if (!shape.empty()) {
+    print(" %11s", (std::to_string(shape[0]) + "x" + std::to_string(shape[1])).c_str());
+  }
+  print("\n");
   document_["results"].push_back(std::move(json));
 }
 

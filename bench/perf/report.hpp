@@ -8,27 +8,13 @@
 #include <string>
 #include <vector>
 
-#include "perf/compressed.hpp"
+#include "perf/compressed/measure.hpp"
+#include "perf/environment.hpp"
 #include "perf/options.hpp"
 #include "perf/timing.hpp"
 #include "tersum/communicator.hpp"
 
 namespace tersum::perf {
-
-/// What the numbers depend on. The same on all ranks.
-struct Environment {
-  int ranks = 1;
-  std::vector<std::string> hosts;  ///< of each rank
-  std::string transport, algorithm, ucx, kernel, congestion_control;
-  unsigned cores = 0;
-
-  /// "alpha: 4 ranks, beta: 4 ranks".
-  std::string placement() const;
-  bool one_host() const;
-};
-
-/// Collective.
-Environment gather_environment(Communicator& communicator);
 
 /// The NCCL that ours is measured against; empty: none.
 struct Peer {
@@ -58,18 +44,23 @@ struct Row {
 /// Prints if it is rank 0's, and counts on every rank.
 class Report {
  public:
-  /// Opens the JSON file at once. Error System if that cannot be.
-  Report(const Options& options, const Environment& environment, bool prints);
+  /// Opens the JSON file at once. Error System if that cannot be. `note`: lines for the header.
+  Report(const Options& options, const Environment& environment, bool prints, std::string note);
 
   void header(const Peer& nccl = {});
   void add(const Row& row);
-  void add(std::size_t elements, const CompressedResult& result);
+  void add(std::size_t asked_bytes, const CompressedResult& result);
   /// Prints the last lines and writes the JSON file. Returns true if nothing was wrong.
   bool finish();
 
  private:
   void print(const char* format, ...) __attribute__((format(printf, 2, 3)));
+  void print_compressor();
   void print_titles();
+  /// The link has columns of its own where ranks also send inside their hosts.
+  bool shows_link() const {
+    return environment_.host_count > 1 && environment_.host_count < environment_.ranks;
+  }
   nlohmann::ordered_json add_measurement(const Row& row,
                                          const std::optional<Measurement>& measurement);
   void add_comparison(const Measurement& measurement, nlohmann::ordered_json& json);
@@ -80,6 +71,7 @@ class Report {
   const Options& options_;
   const Environment& environment_;
   bool prints_;
+  std::string note_;
   nlohmann::ordered_json document_;
   double bus_sum_ = 0;
   int bus_count_ = 0;

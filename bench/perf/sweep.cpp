@@ -8,7 +8,7 @@
 
 #include "perf/buffers.hpp"
 #include "perf/check.hpp"
-#include "perf/compressed.hpp"
+#include "perf/compressed/measure.hpp"
 #include "perf/gpu/device.hpp"
 #include "perf/gpu/nccl.hpp"
 #include "perf/problem.hpp"
@@ -32,7 +32,7 @@ class Sweep {
         inputs_(largest_bytes(options)),
         outputs_(largest_bytes(options)) {
     if (!options.device) return;
-    device_ = DeviceMemory::make(communicator.rank(), inputs_, outputs_);
+    device_ = DeviceMemory::make(communicator.world_rank(communicator.rank()), inputs_, outputs_);
     start_ = make_start(communicator, problem_, device_->stream());
     call_ = on_device([this](const Shape& shape, const void* input, void* output) {
       start_(shape, input, output).wait();
@@ -88,7 +88,10 @@ class Sweep {
   /// Wrong elements on all ranks.
   std::int64_t check(std::size_t bytes, const Shape& shape, bool in_place, const Call& call) {
     cut(shape);
-    std::int64_t wrong = check_here(bytes, shape, in_place, call);
+    std::int64_t wrong = 0;
+    for (int pass = 0; pass < options_.check_passes; ++pass) {
+      wrong += check_here(bytes, shape, in_place, call);
+    }
     communicator_.all_reduce(&wrong, &wrong, 1, DType::Int64).wait();
     return wrong;
   }
@@ -126,7 +129,7 @@ class Sweep {
     fill(shape, in_place);
     const std::uint64_t before = communicator_.sent_bytes();
     int calls = options_.warmup + options_.iterations;
-    if (device_) {
+    if (device_ && options_.blocking == Blocking::No) {
       const auto enqueue = [&](const auto& start) {
         return [&](int number) {
           with_buffers(number, [&](const void* input, void* output) {
@@ -137,16 +140,24 @@ class Sweep {
       std::vector<DeviceMemory::Enqueue> contenders{enqueue(start_)};
       if (nccl_.start) contenders.push_back(enqueue(nccl_.start));
       const auto timings = device_->time(communicator_, options_.warmup, options_.iterations,
-                                         options_.graph, contenders);
-      calls = device_->calls(options_.warmup, options_.iterations);
+                                         options_.batches, options_.graph, contenders);
+      calls = device_->calls(options_.warmup, options_.iterations, options_.batches);
       result.timing = timings.front();
       if (result.nccl) result.nccl->timing = timings.back();
     } else {
-      result.timing =
-          time_calls(communicator_, options_.warmup, options_.iterations, [&](int number) {
-            with_buffers(number,
-                         [&](const void* input, void* output) { call_(shape, input, output); });
-          });
+      const auto barrier_if = [&](Blocking blocking) {
+        if (options_.blocking == blocking) communicator_.barrier().wait();
+      };
+      const auto call = [&](int number) {
+        with_buffers(number, [&](const void* input, void* output) {
+          if (!device_) return call_(shape, input, output);
+          start_(shape, device_->image(input), device_->image(output));
+          device_->synchronize();
+        });
+        barrier_if(Blocking::TimedBarrier);
+      };
+      result.timing = time_calls(communicator_, options_.warmup, options_.iterations, call,
+                                 [&](int) { barrier_if(Blocking::UntimedBarrier); });
     }
     const std::uint64_t after = communicator_.sent_bytes();
     result.wire_bytes = options_.graph ? std::numeric_limits<double>::quiet_NaN()  // not counted
@@ -198,22 +209,47 @@ void check_ranks(const Communicator& communicator, const Options& options) {
   }
 }
 
+bool run_compressed(Communicator& communicator, const Options& options,
+                    const Environment& environment, Report& report) {
+  report.header();
+  bool has_rows = false;
+  std::string reason;
+  for (const std::size_t bytes : options.sizes()) {
+    const CompressedResult result = measure_compressed(
+        communicator, options, environment.host_count, bytes / element_bytes(options.dtype));
+    report.add(bytes, result);
+    has_rows = has_rows || result.left_out.empty();
+    reason = result.left_out;
+  }
+  if (!has_rows) {
+    throw UsageError("--compressor " + options.compressor +
+                     " was timed at no size from --min to "
+                     "--max, because " +
+                     reason);
+  }
+  return report.finish();
+}
+
 }  // namespace
 
-bool run_sweep(Communicator& communicator, const Options& options) {
+void measure_sizes(Communicator& communicator, const Options& options,
+                   const Environment& environment, const std::function<void(const Row&)>& take) {
+  Sweep sweep(communicator, options, environment);
+  for (const std::size_t bytes : options.sizes()) take(sweep.measure(bytes));
+}
+
+bool run_sweep(Communicator& communicator, Options options) {
   check_ranks(communicator, options);
-  const Environment environment = gather_environment(communicator);
-  Report report(options, environment, communicator.rank() == 0);
-  if (!options.compressor.empty()) {
-    report.header();
-    for (const std::size_t bytes : options.sizes()) {
-      const std::size_t elements = bytes / element_bytes(options.dtype);
-      if (elements > 0) {
-        report.add(elements, measure_compressed(communicator, options, elements));
-      }
-    }
-    return report.finish();
+  const Environment environment = gather_environment(communicator, options);
+  if (options.delta && environment.host_count == 1) {
+    throw UsageError(
+        "--compressor delta sends changes only between hosts, and this job has one: start several "
+        "ranks, and give each its own TERSUM_HOST_ID");
   }
+  const std::string note = fit_sizes_to_memory(communicator, environment, 1, options);
+  Report report(options, environment, communicator.rank() == 0, note);
+  if (!options.compressor.empty())
+    return run_compressed(communicator, options, environment, report);
   Sweep sweep(communicator, options, environment);
   report.header(sweep.peer());
   for (const std::size_t bytes : options.sizes()) report.add(sweep.measure(bytes));

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <chrono>
 #include <cmath>
+#include <numeric>
 #include <vector>
 
 namespace tersum::perf {
@@ -20,12 +21,13 @@ Timing time_calls(Communicator& communicator, int warmup, int iterations,
     const std::chrono::duration<double, std::micro> time = Clock::now() - start;
     if (turn >= warmup) times.push_back(time.count());
   }
+  const double own_mean = std::accumulate(times.begin(), times.end(), 0.0) / iterations;
   communicator.all_reduce(times.data(), times.data(), times.size(), DType::Float64, ReduceOp::Max)
       .wait();
   std::sort(times.begin(), times.end());
   const std::size_t count = times.size();
   const auto p99 = static_cast<std::size_t>(std::ceil(0.99 * static_cast<double>(count))) - 1;
-  return {(times[(count - 1) / 2] + times[count / 2]) / 2, times.front(), times[p99]};
+  return {(times[(count - 1) / 2] + times[count / 2]) / 2, times.front(), times[p99], own_mean};
 }
 
 }  // namespace tersum::perf

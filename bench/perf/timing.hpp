@@ -12,6 +12,7 @@ struct Timing {
   double median_us = 0;
   double min_us = 0;
   double p99_us = 0;
+  double own_mean_us = 0;  ///< This one is of this rank alone.
 };
 
 /// Makes `warmup` calls, then `iterations` calls, one after the other and without barriers between

@@ -48,7 +48,8 @@ Values::Values(DType dtype, ReduceOp op, int ranks, std::uint64_t round)
       exact_ = op != ReduceOp::Average && (!sums || largest * ranks <= Element::kExactIntegers);
     }
   });
-  low_ = dtype == DType::UInt8 ? 0 : -static_cast<std::int64_t>(largest);
+  const bool is_unsigned = dtype == DType::UInt8 || dtype >= DType::UInt16;
+  low_ = is_unsigned ? 0 : -static_cast<std::int64_t>(largest);
   span_ = static_cast<std::uint64_t>(static_cast<std::int64_t>(largest) - low_ + 1);
   if (dtype == DType::Bool) {
     // About one rank in ranks + 1 decides the result, which so has both values in it.

@@ -134,6 +134,8 @@ def tools(options):
     call([folder / "tersum-info"], LD_LIBRARY_PATH=f"{other}:{os.environ.get('LD_LIBRARY_PATH', '')}")
     call([folder / "tersum-plan", "--help"])
     call([folder / "tersum-server", "--help"])
+    call([folder / "tersum-nccl-tests", "all_reduce_perf", "-b", "8", "-e", "8", "-g", "2"])
+    call([folder / "tersum-bench", "--help"])
     if not options.sanitize:  # Python cannot load such a library
         call([folder / "tersum-check", "--help"])
     output = call([folder / "tersum-run", "-n", "2", "--no-prefix", "--", folder / "tersum-perf", "allreduce",

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <array>
 #include <deque>
+#include <numeric>
 
 #include "cuda/core/buffer.hpp"
 #include "cuda/core/device.hpp"
@@ -14,8 +15,6 @@
 
 namespace tersum::perf {
 namespace {
-
-constexpr int kBatches = 7;
 
 struct Image {
   BufferRing& ring;
@@ -79,10 +78,11 @@ class CudaMemory final : public DeviceMemory {
                "cudaMemcpyAsync");
     stream_.synchronize();
   }
-  std::vector<Timing> time(Communicator& communicator, int warmup, int iterations, bool graph,
-                           const std::vector<Enqueue>& contenders) override;
-  int calls(int warmup, int iterations) const override {
-    return std::max(warmup, 1) + (1 + kBatches) * iterations;
+  void synchronize() override { stream_.synchronize(); }
+  std::vector<Timing> time(Communicator& communicator, int warmup, int iterations, int batch_count,
+                           bool graph, const std::vector<Enqueue>& contenders) override;
+  int calls(int warmup, int iterations, int batches) const override {
+    return std::max(warmup, 1) + (1 + batches) * iterations;
   }
 
  private:
@@ -105,16 +105,18 @@ class CudaMemory final : public DeviceMemory {
 };
 
 std::vector<Timing> CudaMemory::time(Communicator& communicator, int warmup, int iterations,
-                                     bool graph, const std::vector<Enqueue>& contenders) {
+                                     int batch_count, bool graph,
+                                     const std::vector<Enqueue>& contenders) {
+  const auto turns = static_cast<std::size_t>(batch_count);
   std::deque<Batch> batches;
   for (const Enqueue& call : contenders) {
     for (int i = 0; i < std::max(warmup, 1); ++i) call(i);
     stream_.synchronize();
     batches.emplace_back(stream_, iterations, graph, call).launch();
   }
-  std::vector<std::array<double, kBatches>> times(batches.size());
+  std::vector<std::vector<double>> times(batches.size(), std::vector<double>(turns));
   const gpu::Event begin(gpu::Event::Timing::On), end(gpu::Event::Timing::On);
-  for (std::size_t turn = 0; turn < kBatches; ++turn) {
+  for (std::size_t turn = 0; turn < turns; ++turn) {
     for (std::size_t c = 0; c < batches.size(); ++c) {
       stream_.synchronize();
       communicator.barrier().wait();
@@ -127,10 +129,11 @@ std::vector<Timing> CudaMemory::time(Communicator& communicator, int warmup, int
   }
   std::vector<Timing> timings;
   for (auto& mine : times) {
+    const double own_mean = std::accumulate(mine.begin(), mine.end(), 0.0) / batch_count;
     communicator.all_reduce(mine.data(), mine.data(), mine.size(), DType::Float64, ReduceOp::Max)
         .wait();
     std::sort(mine.begin(), mine.end());
-    timings.push_back({mine[kBatches / 2], mine.front(), mine.back()});
+    timings.push_back({mine[turns / 2], mine.front(), mine.back(), own_mean});
   }
   return timings;
 }
@@ -139,11 +142,25 @@ std::vector<Timing> CudaMemory::time(Communicator& communicator, int warmup, int
 
 std::unique_ptr<DeviceMemory> DeviceMemory::make(int rank, BufferRing& inputs,
                                                  BufferRing& outputs) {
+  select_device(rank);
+  return std::make_unique<CudaMemory>(inputs, outputs);
+}
+
+bool has_device() {
+  return gpu::why_no_device().empty();
+}
+
+void select_device(int rank) {
   const int devices = static_cast<int>(gpu::devices().size());
   if (devices == 0)
     throw Error(Code::Unsupported, "--device cuda: no GPU here: " + gpu::why_no_device());
   gpu::check(cudaSetDevice(rank % devices), "cudaSetDevice");
-  return std::make_unique<CudaMemory>(inputs, outputs);
+}
+
+std::size_t free_device_bytes() {
+  std::size_t free = 0, total = 0;
+  gpu::check(cudaMemGetInfo(&free, &total), "cudaMemGetInfo");
+  return free;
 }
 
 std::string device_name() {

@@ -33,14 +33,27 @@ class DeviceMemory {
   /// Puts call number i into the stream.
   using Enqueue = std::function<void(int i)>;
 
-  /// Times batches of `iterations` calls that follow each other in the stream, as a graph if asked
-  /// for, by the device's clock; a call's time is its batch's, divided. Batches of the contenders
-  /// take turns. Returns a timing for each of them. Collective.
+  /// Waits for all that is in the stream.
+  virtual void synchronize() = 0;
+
+  /// Times `batches` batches of `iterations` calls that follow each other in the stream, as a graph
+  /// if asked for, by the device's clock; a call's time is its batch's, divided. Batches of the
+  /// contenders take turns. Returns a timing for each of them. Collective.
   virtual std::vector<Timing> time(Communicator& communicator, int warmup, int iterations,
-                                   bool graph, const std::vector<Enqueue>& contenders) = 0;
+                                   int batches, bool graph,
+                                   const std::vector<Enqueue>& contenders) = 0;
   /// Calls of each contender that time() lets the device make.
-  virtual int calls(int warmup, int iterations) const = 0;
+  virtual int calls(int warmup, int iterations, int batches) const = 0;
 };
+
+/// Returns whether this build has CUDA, and this process a GPU.
+bool has_device();
+
+/// Makes GPU rank % GPUs the current one. Error Unsupported if there is none.
+void select_device(int rank);
+
+/// Returns the free memory of the current GPU.
+std::size_t free_device_bytes();
 
 /// Of GPU 0, with its driver; "none" without.
 std::string device_name();

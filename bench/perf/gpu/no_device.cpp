@@ -3,7 +3,20 @@
 
 namespace tersum::perf {
 
-std::unique_ptr<DeviceMemory> DeviceMemory::make(int, BufferRing&, BufferRing&) {
+std::unique_ptr<DeviceMemory> DeviceMemory::make(int rank, BufferRing&, BufferRing&) {
+  select_device(rank);
+  return nullptr;
+}
+
+bool has_device() {
+  return false;
+}
+
+std::size_t free_device_bytes() {
+  return 0;
+}
+
+void select_device(int) {
   throw Error(Code::Unsupported,
               "--device cuda: this build has no CUDA; build again with -DTERSUM_CUDA=ON");
 }
