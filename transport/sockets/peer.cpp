@@ -38,6 +38,7 @@ void SocketTransport::hear_goodbye(Peer& peer) {
   peer.in.readable = false;
   peer.begin = peer.end;
   peer.stage = Peer::Stage::Ended;
+  end_unanswered(peer, peer.unanswered.size());
   peer.spread->doubted = Clock::now();
   judge_flows(peer);
 }
@@ -47,6 +48,7 @@ void SocketTransport::hear_goodbye(Peer& peer) {
 void SocketTransport::lose_voice(Peer& peer, const std::string& why) {
   peer.stage = Peer::Stage::Ended;
   hang_up(peer.out);
+  end_unanswered(peer, peer.unanswered.size());
   if (!peer.in.socket) return break_peer(peer, why);
   peer.doubt = why;
   peer.doubted = Clock::now();
@@ -80,6 +82,7 @@ void SocketTransport::end_loans(Peer& peer) {
 /// Ends all requests that are under way with a peer.
 void SocketTransport::end_transfers(Peer& peer, const Status& cause) {
   end_loans(peer);
+  end_unanswered(peer, peer.unanswered.size());
   if (peer.spread) end_spreading(peer);
   peer.loans.clear();
   peer.transfers.clear();

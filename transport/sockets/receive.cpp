@@ -111,13 +111,35 @@ void SocketTransport::take_piece(Peer& peer, std::size_t bytes) {
     end_incoming(peer, to);
 }
 
-/// No more of it comes. Its receive, if it still has one, is done.
+/// No more of it comes. If it was lent, its receive ends only when the answer that ends the send is
+/// written. After the receive this thread may block, as in CUDA, until the peer has gone on.
 void SocketTransport::end_incoming(Peer& peer, Incoming& incoming) {
+  peer.asked.erase(incoming.number);
+  if (!incoming.lent || peer.stage == Peer::Stage::Ended) return end_receive(incoming);
+  incoming.awaits_answer = true;
+  peer.unanswered.push_back(&incoming);
+  if (peer.spread) {
+    peer.spread->owes_acknowledgement = true;
+    ++peer.spread->owed_answers;
+  } else {
+    say(peer, Kind::Release, incoming.number);
+    peer.frames.back().answers = 1;
+  }
+}
+
+/// Its receive, if it still has one, is done.
+void SocketTransport::end_receive(Incoming& incoming) {
   if (incoming.request != nullptr)
     completions_.push(*incoming.request, Status::ok(), incoming.bytes);
-  if (incoming.lent) say(peer, Kind::Release, incoming.number);
-  peer.asked.erase(incoming.number);
   incoming_.give(incoming);
+}
+
+/// Ends the oldest receives that wait for their answers: these are written, or never will be.
+void SocketTransport::end_unanswered(Peer& peer, std::size_t count) {
+  for (; count > 0 && !peer.unanswered.empty(); --count) {
+    end_receive(*peer.unanswered.front());
+    peer.unanswered.pop_front();
+  }
 }
 
 /// Takes all whole frames out of the buffer. What is left waits for more.
@@ -244,6 +266,7 @@ void SocketTransport::ask(Peer& peer, std::uint64_t number, const Key& key, std:
   incoming.bytes = bytes;
   incoming.received = 0;
   incoming.lent = false;
+  incoming.awaits_answer = false;
   incoming.number = number;
   RequestAccess::data(request) = static_cast<Operation*>(&incoming);
   peer.asked.emplace(number, &incoming);

@@ -189,13 +189,14 @@ bool SocketTransport::resume_paced() {
 /// Ends the frames that have gone out, and the messages that end with them.
 void SocketTransport::written(Peer& peer, std::size_t bytes) {
   peer.written += bytes;
+  // What TLS has just taken may not be in the socket yet. All that it has taken before is.
+  const std::size_t unsent = peer.out.encryption && peer.out.encryption->unsent() ? bytes : 0;
   while (!peer.frames.empty()) {
     const Frame frame = peer.frames.front();
-    const std::size_t length =
-        sizeof(frame.header) + (frame.of == nullptr ? 0 : frame.header.bytes);
-    if (peer.written < length) return;
-    peer.written -= length;
+    if (peer.written - unsent < frame.length()) return;
+    peer.written -= frame.length();
     peer.frames.pop_front();
+    end_unanswered(peer, frame.answers);
     if (frame.header.kind == Kind::Piece || frame.header.kind == Kind::LentPiece)
       peer.has_piece = false;
     if (frame.of == nullptr) continue;
@@ -244,7 +245,9 @@ void SocketTransport::withdraw(Outgoing& sent, const Status& cause) {
     to.loans.emplace(sent.number, &sent);
     return;
   }
-  const auto untouched = to.frames.begin() + (to.written > 0 ? 1 : 0);
+  auto untouched = to.frames.begin();
+  for (std::size_t begun = 0; begun < to.written && untouched != to.frames.end(); ++untouched)
+    begun += untouched->length();
   const auto frame = std::find_if(untouched, to.frames.end(), [&](const Frame& queued) {
     return queued.of == &sent && queued.header.kind == Kind::Message;
   });

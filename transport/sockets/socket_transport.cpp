@@ -130,8 +130,12 @@ void SocketTransport::withdraw(Operation& operation, const Status& cause) {
   if (operation.kind == Operation::Kind::Send) {
     return withdraw(static_cast<Outgoing&>(operation), cause);
   }
-  // What still arrives of it is thrown away.
   auto& incoming = static_cast<Incoming&>(operation);
+  if (incoming.awaits_answer) {
+    return completions_.push(*std::exchange(incoming.request, nullptr), Status::ok(),
+                             incoming.bytes);
+  }
+  // What still arrives of it is thrown away.
   take_buffer_back(peer(incoming.peer), incoming.number);
   completions_.push(*std::exchange(incoming.request, nullptr), cause, 0);
   incoming.buffer = {};

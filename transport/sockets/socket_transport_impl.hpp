@@ -79,6 +79,7 @@ class SocketTransport final : public BasicTransport {
     std::size_t bytes = 0;
     std::size_t received = 0;
     bool lent = false;
+    bool awaits_answer = false;  ///< it is whole, and in Peer::unanswered
     std::uint64_t number = 0;
   };
   /// A message that no receive has met: `whole`, or on offer.
@@ -90,6 +91,11 @@ class SocketTransport final : public BasicTransport {
     FrameHeader header;
     const std::byte* data = nullptr;  ///< the bytes that follow it
     Outgoing* of = nullptr;           ///< whose bytes they are
+    std::size_t answers = 0;          ///< so many of Peer::unanswered end when it is written
+
+    std::size_t length() const noexcept {
+      return sizeof(header) + (of == nullptr ? 0 : header.bytes);
+    }
   };
   /// What the rate limit allows one sender.
   struct Pace {
@@ -135,6 +141,7 @@ class SocketTransport final : public BasicTransport {
     std::unordered_map<std::uint64_t, Pushed> pushed;
     PieceCounts arrived{};
     bool owes_acknowledgement = false;
+    std::size_t owed_answers = 0;  ///< Frame::answers of that acknowledgement
     std::string doubt;  ///< why the first flow has ended
     Clock::time_point doubted{};
   };
@@ -162,6 +169,7 @@ class SocketTransport final : public BasicTransport {
     Incoming* unsealed = nullptr;  // all its bytes are there
     std::uint64_t next_heard = 0;
     std::unordered_map<std::uint64_t, Incoming*> asked;
+    std::deque<Incoming*> unanswered;  // whole, but the peer's send still needs a frame of ours
 
     // What this rank says.
     enum class Stage { None, Connecting, Open, Ended };
@@ -172,7 +180,7 @@ class SocketTransport final : public BasicTransport {
     Pace pace;
     std::uint64_t next_said = 0;
     std::deque<Frame> frames;
-    std::size_t written = 0;  // of the first frame
+    std::size_t written = 0;  // from the first frame on; with TLS it may cover several
     bool has_piece = false;   // among frames
     std::deque<Outgoing*> transfers;
     std::unordered_map<std::uint64_t, Outgoing*> offers;
@@ -275,6 +283,8 @@ class SocketTransport final : public BasicTransport {
   void sort_out(Peer& peer);
   void take_piece(Peer& peer, std::size_t bytes);
   void end_incoming(Peer& peer, Incoming& incoming);
+  void end_receive(Incoming& incoming);
+  void end_unanswered(Peer& peer, std::size_t count);
   bool handle(Peer& peer, const FrameHeader& header, const std::byte* bytes);
   void arrive(Peer& peer, const FrameHeader& header, const std::byte* bytes);
   void ask(Peer& peer, std::uint64_t number, const Key& key, std::size_t bytes, Buffer buffer,

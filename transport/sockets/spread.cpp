@@ -222,6 +222,7 @@ bool SocketTransport::take_piece(Peer& peer, const FlowEvent& event) {
     return false;
   }
   incoming.received += piece.bytes;
+  incoming.lent |= piece.kind == PieceHeader::Kind::Lent;
   if (incoming.received == incoming.bytes) end_incoming(peer, incoming);
   return true;
 }
@@ -233,6 +234,7 @@ void SocketTransport::acknowledge(Peer& peer) {
   counts.note = std::bit_cast<decltype(counts.note)>(std::exchange(spread.arrived, {}));
   const std::chrono::nanoseconds now = Clock::now().time_since_epoch();
   say(peer, Kind::Acknowledge, static_cast<std::uint64_t>(now.count()), 0, counts);
+  peer.frames.back().answers = std::exchange(spread.owed_answers, 0);
 }
 
 /// It takes its place among the peer's messages now, whether or not its bytes are here. False if

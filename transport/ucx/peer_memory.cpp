@@ -87,11 +87,15 @@ void UcxTransport::end_offer(const Peer& peer, std::uint64_t number) {
   flight_pool_.give(flight);
 }
 
-void UcxTransport::thank(Peer& peer, const Offer& offer) {
-  if (!peer.alive || peer.broken || peer.endpoint == nullptr) return;
+/// The `receive` that has read the offer ends when this answer is in the peer's queue.
+void UcxTransport::thank(Peer& peer, const Offer& offer, Request* receive) {
+  if (!peer.alive || peer.broken || peer.endpoint == nullptr) {
+    if (receive != nullptr) completions_.push(*receive, Status::ok(), offer.bytes);
+    return;
+  }
   Envelope envelope;
   envelope.key.operation = offer.number;
-  send(peer, WireHeader::Kind::Taken, envelope, {}, nullptr);
+  send(peer, WireHeader::Kind::Taken, envelope, {}, receive, offer.bytes);
 }
 
 class UcxTransport::OfferedBytes final : public RemoteBytes {
@@ -142,8 +146,7 @@ bool UcxTransport::read_on() {
   if (left(*next) > 0) return true;
   const Reading done = *next;
   readings_.erase(readings_.begin() + (next - readings_.data()));
-  completions_.push(*done.request, Status::ok(), done.done);
-  thank(from, done.offer);
+  thank(from, done.offer, done.request);
   return true;
 }
 

@@ -145,9 +145,11 @@ void UcxTransport::send(int rank, const Envelope& envelope, ConstBuffer buffer, 
   send(to, WireHeader::Kind::Data, envelope, buffer, &request);
 }
 
+/// `answered_bytes`: what `request` has received, if it is a receive that ends with this answer.
 void UcxTransport::send(Peer& peer, WireHeader::Kind kind, const Envelope& envelope,
-                        ConstBuffer buffer, Request* request) {
-  Flight& flight = take_off(Operation::Kind::Send, peer.rank, buffer.bytes, request);
+                        ConstBuffer buffer, Request* request, std::size_t answered_bytes) {
+  Flight& flight =
+      take_off(Operation::Kind::Send, peer.rank, buffer.bytes + answered_bytes, request);
   if (peer.endpoint == nullptr && !open_endpoint(peer)) {
     return land(flight, UCS_ERR_UNREACHABLE);
   }

@@ -80,7 +80,7 @@ class UcxTransport final : public BasicTransport {
   bool move_on() override;
   bool arm_worker();
   void send(Peer& peer, WireHeader::Kind kind, const Envelope& envelope, ConstBuffer buffer,
-            Request* request);
+            Request* request, std::size_t answered_bytes = 0);
   Flight& take_off(Operation::Kind kind, int peer, std::size_t bytes, Request* request);
   static ucp_request_param_t flight_param(Flight& flight, MemoryType memory, void* registration);
   void follow(Flight& flight, ucs_status_ptr_t started);
@@ -106,7 +106,7 @@ class UcxTransport final : public BasicTransport {
   // peer_memory.cpp
   void offer(Peer& peer, const Envelope& envelope, ConstBuffer buffer, Request& request);
   void end_offer(const Peer& peer, std::uint64_t number);
-  void thank(Peer& peer, const Offer& offer);
+  void thank(Peer& peer, const Offer& offer, Request* receive = nullptr);
   void take_offered(int peer, const Offer& offer, Buffer buffer, Request& request);
   bool read_on();
   bool can_go_on(const Reading& reading) const;
