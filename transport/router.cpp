@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <array>
+#include <atomic>
 #include <cstring>
 #include <numeric>
 #include <utility>
@@ -28,6 +29,8 @@ struct RouterAddress {
   std::array<std::uint32_t, kWays> bytes{};
   control::Digest host{};  ///< of its name
 };
+
+std::atomic<bool> rdma_was_used = false, rdma_is_avoided = false;
 
 using Address = std::vector<std::byte>;
 
@@ -129,13 +132,28 @@ UcxOptions ucx_options(const RouterOptions& options) {
           options.device_memory,
           options.sockets.tcp.traffic_class,
           options.sockets.ports,
-          options.is_alone_on_host};
+          options.is_alone_on_host || options.neighbours != NeighbourPath::SharedMemory};
 }
 
 SocketOptions socket_options(const RouterOptions& options) {
   return {options.interface, options.root_host,   options.secret,
           options.job,       options.encrypt,     options.sockets,
           options.paths,     options.connections, options.threads};
+}
+
+/// The transport between the ranks of this host. Its sockets cross no link, so they are neither
+/// emulated nor limited.
+std::unique_ptr<Transport> near_transport(const RouterOptions& options) {
+  if (options.neighbours == NeighbourPath::SharedMemory)
+    return make_ucx_transport(ucx_options(options));
+  SocketOptions sockets{.secret = options.secret, .job = options.job};
+  if (options.neighbours == NeighbourPath::Network) {
+    sockets.interface = options.interface;
+    sockets.root_host = options.root_host;
+    sockets.encrypt = options.encrypt;
+    sockets.settings.ports = options.sockets.ports;
+  }
+  return make_socket_transport(sockets);
 }
 
 /// Empty if UCX has none.
@@ -167,17 +185,35 @@ bool all_by_ucx(const RouterOptions& options) {
 
 std::string why_no_rdma(const RouterOptions& options) {
   if (options.transports != "auto") return "TERSUM_TRANSPORT is " + options.transports;
-  if (rdma_ports("").empty()) return "this host has no active InfiniBand or RoCE port";
-  if (rdma_ports(options.interface).empty())
-    return "no active InfiniBand or RoCE port belongs to TERSUM_INTERFACE";
+  if (rdma_is_avoided) return "this process has given RDMA up";
+  if (const RdmaChoice choice = choose_rdma_ports(options.interface); choice.ports.empty())
+    return choice.obstacle;
   if (options.encrypt) return "RDMA is not encrypted, and TERSUM_ENCRYPT is set";
   if (options.sockets.rate_limit) return "RDMA takes no TERSUM_RATE_LIMIT";
   if (options.emulated) return "TERSUM_EMULATE is set";
   return {};
 }
 
+bool may_use_rdma(const RouterOptions& options) {
+  if (!all_by_ucx(options)) return why_no_rdma(options).empty();
+  return ucx_options(options).transports == "auto" && !rdma_ports(options.interface).empty();
+}
+
+bool has_used_rdma() {
+  return rdma_was_used;
+}
+
+void avoid_rdma() {
+  rdma_is_avoided = true;
+  rdma_was_used = false;
+}
+
 UcxOptions rdma_options(const RouterOptions& options) {
-  return {"rdma", options.interface, options.host, false, options.sockets.tcp.traffic_class};
+  UcxOptions rdma{"rdma", options.interface, options.host, false,
+                  options.sockets.tcp.traffic_class};
+  if (const RdmaChoice choice = choose_rdma_ports(options.interface); choice.is_by_nccl)
+    rdma.rdma_ports = choice.ports;
+  return rdma;
 }
 
 void check_options(const RouterOptions& options) {
@@ -200,6 +236,11 @@ void check_options(const RouterOptions& options) {
 
 std::unique_ptr<Transport> make_transport(const RouterOptions& options) {
   check_options(options);
+  if (options.transports == "shm" && options.neighbours != NeighbourPath::SharedMemory) {
+    throw Error(Code::Unsupported,
+                "TERSUM_TRANSPORT is shm, but the ranks of this host cannot open each other's "
+                "shared memory: run them as one user in one container, or unset TERSUM_TRANSPORT");
+  }
   if (all_by_ucx(options)) return emulated(options, make_ucx_transport(ucx_options(options)));
   SocketOptions of_sockets = socket_options(options);
   if (options.emulated) {  // It needs messages in their order, and limits no flow.
@@ -210,10 +251,11 @@ std::unique_ptr<Transport> make_transport(const RouterOptions& options) {
   if (options.transports == "tcp") return sockets;
   std::vector<std::unique_ptr<Transport>> parts;
   std::array<Transport*, kWays> ways{};
-  if (!options.is_alone_on_host)
-    ways[kNear] = parts.emplace_back(make_ucx_transport(ucx_options(options))).get();
-  if (std::ranges::any_of(options.paths, &Path::is_rdma))
+  if (!options.is_alone_on_host) ways[kNear] = parts.emplace_back(near_transport(options)).get();
+  if (std::ranges::any_of(options.paths, &Path::is_rdma)) {
+    rdma_was_used = true;
     ways[kRdma] = parts.emplace_back(make_ucx_transport(rdma_options(options))).get();
+  }
   ways[kSockets] = parts.emplace_back(std::move(sockets)).get();
   return std::make_unique<Router>(std::move(parts), ways, options);
 }

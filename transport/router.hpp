@@ -7,6 +7,7 @@
 
 #include "transport/base/transport.hpp"
 #include "transport/emulated/link.hpp"
+#include "transport/paths/neighbours.hpp"
 #include "transport/sockets/socket_transport.hpp"
 #include "transport/ucx/ucx_transport.hpp"
 
@@ -31,6 +32,7 @@ struct RouterOptions {
   std::vector<Path> paths = {};  ///< see SocketOptions; they also say where RDMA is used
   bool is_alone_on_host = false;  ///< then it needs no shared memory, and makes none
   int threads = 0;                ///< see SocketOptions
+  NeighbourPath neighbours = NeighbourPath::SharedMemory;  ///< the same on all ranks of a host
 };
 
 /// True if UCX carries everything.
@@ -41,6 +43,14 @@ void check_options(const RouterOptions& options);
 
 /// Why "auto" does not try RDMA with these options on this host; empty: it does.
 std::string why_no_rdma(const RouterOptions& options);
+
+/// True if ranks with these options may use RDMA on this host, under "auto" or because UCX chooses.
+bool may_use_rdma(const RouterOptions& options);
+
+/// True if "auto" has taken RDMA for a transport of this process, since the last avoid_rdma().
+bool has_used_rdma();
+/// From now on "auto" does not try RDMA in this process. Transports that exist keep it.
+void avoid_rdma();
 
 /// Of the transport that carries RDMA under "auto".
 UcxOptions rdma_options(const RouterOptions& options);

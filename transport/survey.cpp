@@ -13,6 +13,7 @@
 #include "transport/base/matcher.hpp"
 #include "transport/base/network_interfaces.hpp"
 #include "transport/control/frames.hpp"
+#include "transport/paths/neighbours.hpp"
 #include "transport/paths/plan.hpp"
 #include "transport/paths/probes.hpp"
 #include "transport/paths/rdma_probe.hpp"
@@ -48,6 +49,7 @@ class Survey {
   bool is_needed() const;
   bool is_leader() const { return leaders_[host_] == rank_; }
   std::string name_of(std::size_t host) const { return "rank " + std::to_string(leaders_[host]); }
+  void try_neighbours();
   HostOffer open_port();
   void open_rdma();
   void exchange_offers();
@@ -107,6 +109,7 @@ Survey::Survey(boost::asio::io_context& context, ControlPlane& control, int rank
 Network Survey::run() {
   RouterOptions& router = options_.router;
   network_.connections = std::max(router.connections, 1);
+  try_neighbours();
   if (is_needed()) {
     exchange_offers();
     exchange_findings();
@@ -116,7 +119,8 @@ Network Survey::run() {
       flows_ = choose_flows();
     }
     make_paths();
-  } else if (!all_by_ucx(router)) {  // no socket leaves this machine
+  } else if (!all_by_ucx(router) && router.neighbours != NeighbourPath::Network) {
+    // No socket leaves this machine.
     router.sockets.ports = {};
     if (!options_.is_local) router.root_host = "127.0.0.1";
   }
@@ -131,6 +135,17 @@ bool Survey::is_needed() const {
   const auto wishes_it = [](const Member& member) { return !member.address.empty(); };
   return !all_by_ucx(options_.router) && std::ranges::any_of(control_.members(), wishes_it) &&
          (leaders_.size() > 1 || options_.router.transports == "tcp");
+}
+
+void Survey::try_neighbours() {
+  RouterOptions& router = options_.router;
+  if (router.transports == "tcp" || leaders_.size() == host_of_.size()) return;
+  router.neighbours = probe_neighbours(
+      host_of_, rank_, [&](Bytes own) { return control_.all_gather(std::move(own)); });
+  if (router.neighbours == NeighbourPath::SharedMemory || !is_leader()) return;
+  network_.notes.emplace_back(
+      "the ranks of this host use sockets, because they cannot open each other's shared memory, as "
+      "between users or user namespaces");
 }
 
 HostOffer Survey::open_port() {
@@ -176,7 +191,9 @@ void Survey::open_rdma() {
 void Survey::exchange_offers() {
   HostOffer own = open_port();
   open_rdma();
-  const Bytes rdma = rdma_ ? rdma_->address() : Bytes();
+  // Behind its offer a leader gives its RDMA address, and any other rank a byte to refuse RDMA.
+  Bytes rdma = rdma_ ? rdma_->address() : Bytes();
+  if (!is_leader() && !why_no_rdma(options_.router).empty()) rdma.resize(1);
   for (const Bytes& bytes : control_.all_gather(control::joined({control::view_of(own), rdma}))) {
     const std::size_t rank = offers_.size();
     HostOffer& offer = offers_.emplace_back();
@@ -184,8 +201,11 @@ void Survey::exchange_offers() {
     if (!offer.is_plausible()) refuse_address(static_cast<int>(rank), bytes);
     if (leaders_[host_of_[rank]] == rank) {
       rdma_addresses_.emplace_back(bytes.begin() + sizeof(offer), bytes.end());
+    } else if (bytes.size() > sizeof(offer)) {
+      rdma_addresses_[host_of_[rank]].clear();
     }
   }
+  if (rdma_addresses_[host_].empty()) rdma_.reset();
 }
 
 void Survey::exchange_findings() {

@@ -12,37 +12,10 @@
 #include <utility>
 #include <vector>
 
+#include "transport/base/nccl_settings.hpp"
+
 namespace tersum::gpu {
 namespace {
-
-struct NcclVariable {
-  std::string value;
-  std::string setting;  ///< name, value and file, for messages
-};
-
-/// In the order of their precedence.
-std::vector<std::string> nccl_files() {
-  constexpr auto kOfSystem = "/etc/nccl.conf";
-  const char* const named = std::getenv("NCCL_CONF_FILE");
-  if (named != nullptr && *named != '\0') return {named, kOfSystem};
-  if (const char* const home = std::getenv("HOME"))
-    return {std::string(home) + "/.nccl.conf", kOfSystem};
-  return {kOfSystem};
-}
-
-std::optional<NcclVariable> nccl_variable(const std::string& name) {
-  const std::string prefix = name + "=";
-  if (const char* const value = std::getenv(name.c_str())) return {{value, prefix + value}};
-  for (const std::string& path : nccl_files()) {
-    std::ifstream file(path);
-    for (std::string line; std::getline(file, line);) {
-      if (!line.starts_with(prefix)) continue;
-      const std::string value = line.substr(prefix.size());
-      return {{value, line.append(" in ").append(path)}};
-    }
-  }
-  return std::nullopt;
-}
 
 /// Returns nothing for a value that NCCL ignores.
 std::optional<PeerDistance> distance_of_level(const std::string& level) {
@@ -115,10 +88,10 @@ bool nvml_shows_nvlink(const std::string& one, const std::string& other) {
 }
 
 PeerLimit PeerLimit::of_nccl(std::size_t gpus, bool is_amd) {
-  const auto disable = nccl_variable("NCCL_P2P_DISABLE");
+  const auto disable = transport::nccl_variable("NCCL_P2P_DISABLE");
   if (disable && std::strtol(disable->value.c_str(), nullptr, 0) == 1)
     return {PeerDistance::SameGpu, disable->setting};
-  if (const auto level = nccl_variable("NCCL_P2P_LEVEL"))
+  if (const auto level = transport::nccl_variable("NCCL_P2P_LEVEL"))
     if (const auto distance = distance_of_level(level->value)) return {*distance, level->setting};
   if (is_amd && gpus <= 2) return {PeerDistance::System, "NCCL's default level SYS", true};
   return {PeerDistance::Switches, "NCCL's default level PXB", true};

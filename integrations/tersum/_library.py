@@ -7,7 +7,7 @@ import ctypes
 from collections.abc import Callable
 from ctypes import POINTER, c_char_p, c_double, c_int, c_int64, c_size_t, c_uint64, c_void_p
 
-from ._paths import library, load_ucx, prefix  # noqa: F401
+from ._paths import library, load_library, prefix  # noqa: F401
 
 DTYPES = {"float32": 0, "float64": 1, "float16": 2, "bfloat16": 3, "int8": 4, "uint8": 5, "int16": 6, "int32": 7,
           "int64": 8, "bool": 9, "uint16": 10, "uint32": 11, "uint64": 12}
@@ -265,6 +265,7 @@ _FUNCTIONS = """
     delta_get_rounds       pointer pointer
     delta_destroy          pointer
     host_id                int pointer
+    rdma_was_used          pointer
     sizes_of               pointer pointer
     link_use               pointer pointer
     estimate_exchange      text int real int pointer
@@ -326,8 +327,7 @@ _FUNCTIONS = """
 
 
 def _load():
-    load_ucx()
-    functions = ctypes.CDLL(str(library()))  # its calls run without Python's lock
+    functions = load_library()  # its calls run without Python's lock
     for name in ("version", "last_error", "error_name"):
         getattr(functions, f"tersum_{name}").restype = c_char_p
     for line in _FUNCTIONS.strip().splitlines():
@@ -355,6 +355,18 @@ def call(name, *arguments):
         rank = _functions.tersum_last_error_rank()
         error.rank = rank if rank >= 0 else None
         raise error
+
+
+def has_used_rdma() -> bool:
+    """Returns whether a connection of this process has chosen RDMA since the last avoid_rdma()."""
+    was_used = c_int()
+    call("rdma_was_used", ctypes.byref(was_used))
+    return bool(was_used.value)
+
+
+def avoid_rdma() -> None:
+    """Makes this process's later connections use TCP between hosts. Open ones stay as they are."""
+    call("rdma_avoid")
 
 
 def destructor(name: str, attribute: str = "_handle") -> Callable[[object], None]:

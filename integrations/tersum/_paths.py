@@ -1,7 +1,7 @@
-"""Finds Tersum's library, headers and programs, and the UCX that the wheel uses.
+"""Finds Tersum's library, headers and programs, and loads the library with its UCX.
 
 No other module searches for them. This one imports nothing from the package, because
-torch/_build.py also loads it where the library cannot be loaded.
+torch/_build.py and tersum_auto also run it without the package.
 """
 
 from __future__ import annotations
@@ -16,6 +16,9 @@ import sys
 from pathlib import Path
 
 OLDEST_UCX = (1, 13)
+_OLDEST = "{}.{}".format(*OLDEST_UCX)
+_HOOKS = b"UCX_MEM_EVENTS"
+_CACHES_WITH_HOOKS = b"UCX_RCACHE_ENABLE", b"UCX_MEMTYPE_CACHE"
 
 
 def _candidates() -> list[Path]:
@@ -117,19 +120,20 @@ def _packaged_ucx() -> Path | None:
     return next((lib.resolve() for lib in folders if (lib / "libucp.so.0").exists()), None)
 
 
-def load_ucx() -> None:
-    """Loads the UCX libraries if Tersum was installed from its wheel, and otherwise does nothing.
+def _ucx_of_wheel() -> Path:
+    """Returns the folder of the UCX that is already loaded, or else the system's, or else pip's.
 
-    It takes the UCX that is already loaded, or else the system's if that is usable, or else pip's.
-    Raises ImportError if the chosen one fails to load or is too old, or if there is none.
+    Raises ImportError if there is none.
     """
-    if not _is_wheel():
-        return
-    oldest = "{}.{}".format(*OLDEST_UCX)
     folder = _loaded_ucx() or _system_ucx() or _packaged_ucx()
     if folder is None:
-        raise ImportError(f"tersum: UCX {oldest} or newer was not found: pip install libucx-cu12")
-    remedy = f"Put the libraries of UCX {oldest} or newer first in LD_LIBRARY_PATH"
+        raise ImportError(f"tersum: UCX {_OLDEST} or newer was not found: pip install libucx-cu12")
+    return folder
+
+
+def _load_ucx(folder: Path) -> None:
+    """Loads the UCX libraries in `folder`. Raises ImportError if that fails or they are too old."""
+    remedy = f"Put the libraries of UCX {_OLDEST} or newer first in LD_LIBRARY_PATH"
     try:
         *_, ucp = [ctypes.CDLL(f"{folder}/lib{part}.so.0") for part in ("ucs", "uct", "ucp")]
     except OSError as error:
@@ -140,6 +144,43 @@ def load_ucx() -> None:
             f"tersum: this process has loaded UCX {major}.{minor} from {folder}, which is too old. "
             f"{remedy}, or import tersum first"
         )
+
+
+def _are_hooks_settled() -> bool:
+    """Returns whether UCX is loaded already, or the user has said whether it may hook memory."""
+    getenv = ctypes.CDLL(None).getenv  # os.environ misses what native code has set.
+    getenv.restype = ctypes.c_char_p
+    caches = ((getenv(name) or b"").lower() for name in _CACHES_WITH_HOOKS)
+    if getenv(_HOOKS) is not None or any(value in (b"y", b"yes", b"on", b"1") for value in caches):
+        return True
+    try:
+        ctypes.CDLL("libucs.so.0", os.RTLD_NOLOAD)
+    except OSError:
+        return False
+    return True
+
+
+def load_library() -> ctypes.CDLL:
+    """Loads libtersum and its UCX, and leaves the environment as it was.
+
+    UCX's memory hooks overwrite munmap() and more of the C library, which may crash other threads.
+    So UCX gets them only if RDMA may be used, or if the user asks.
+    Raises ImportError or OSError if a library is missing or unfit.
+    """
+    path, folder = library(), _ucx_of_wheel() if _is_wheel() else None
+    withholds_hooks = not _are_hooks_settled()
+    try:
+        if withholds_hooks:
+            os.putenv(_HOOKS, b"no")  # UCX reads it only while it loads.
+        if folder is not None:
+            _load_ucx(folder)
+        functions = ctypes.CDLL(str(path))
+    finally:
+        if withholds_hooks:
+            os.unsetenv(_HOOKS)
+    if withholds_hooks and (folder is None or folder != _packaged_ucx()):
+        functions.tersum_rdma_install_hooks()  # The first connection reports invalid settings.
+    return functions
 
 
 def environment_for(name: str) -> dict[str, str]:

@@ -11,5 +11,6 @@ def start() -> None:
     if os.environ.get("TERSUM_AUTO", "").strip():
         from . import _waiting
 
+        _waiting.load_early_for_rdma()
         _waiting.wait_for_process_group()
         _waiting.watch_ray()

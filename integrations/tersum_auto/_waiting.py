@@ -19,6 +19,7 @@ _C10D = "torch.distributed.distributed_c10d"
 _LAUNCHER = "tersum.torch._launcher"
 _IMPORT_HOOK = Path(__file__).parents[1] / "tersum/torch/_launcher/site/_tersum_imports.py"
 _OUTPUT = Path(__file__).parents[1] / "tersum/_output/__init__.py"
+_PATHS = Path(__file__).parents[1] / "tersum/_paths.py"
 _FURTHER = ["COMPRESSOR", "COMPRESSOR_RULES", "TORCH_WEIGHTS", "TORCH_ACCUMULATION", "TORCH_SYNC"]
 _FURTHER += ["TORCH_OVERLAP", "TORCH_ALL_CALLS"]
 
@@ -118,6 +119,18 @@ def _join(original: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> 
     if problem:
         _stand_aside(problem)
     return result
+
+
+@functools.cache
+def load_early_for_rdma() -> None:
+    """Loads the library now if this host has an active RDMA port, unless the job has one rank.
+
+    RDMA needs UCX's memory hooks, and installing them may crash threads that have started since.
+    """
+    with contextlib.suppress(Exception):  # _join() loads it again, and reports what is wrong.
+        states = Path("/sys/class/infiniband").glob("*/ports/*/state")
+        if _has_peers({}) and any(state.read_text().strip() == "4: ACTIVE" for state in states):
+            runpy.run_path(os.fspath(_PATHS))["load_library"]()
 
 
 @functools.cache

@@ -180,5 +180,66 @@ TEST(RdmaPorts, AreTheActiveOnesOfTheInterface) {
   fs::remove_all(sysfs);
 }
 
+/// A host with four active ports, and a file of NCCL's settings.
+class RdmaUnderNccl : public ::testing::Test {
+ protected:
+  using Variables = std::vector<std::pair<const char*, const char*>>;
+
+  RdmaUnderNccl() {
+    for (const char* port :
+         {"mlx5_1/ports/1", "mlx5_1/ports/2", "mlx5_10/ports/1", "rxe0/ports/1"}) {
+      std::filesystem::create_directories(folder_ / "class/infiniband" / port);
+      std::ofstream(folder_ / "class/infiniband" / port / "state") << "4: ACTIVE\n";
+    }
+    std::filesystem::create_directories(folder_ / "class/infiniband/rxe0/device/net/eth1");
+  }
+  ~RdmaUnderNccl() override { std::filesystem::remove_all(folder_); }
+
+  /// Returns the chosen ports, or why there are none.
+  std::string chosen(const Variables& variables, const std::string& interface = {}) const {
+    ::setenv("NCCL_CONF_FILE", file_.c_str(), 1);
+    for (const auto& [name, value] : variables) ::setenv(name, value, 1);
+    const RdmaChoice choice = choose_rdma_ports(interface, folder_);
+    for (const auto& [name, value] : variables) ::unsetenv(name);
+    ::unsetenv("NCCL_CONF_FILE");
+    std::string text = choice.obstacle;
+    for (const std::string& port : choice.ports) text += (text.empty() ? "" : " ") + port;
+    return text;
+  }
+
+  const std::string all_ = "mlx5_1:1 mlx5_1:2 mlx5_10:1 rxe0:1";
+  const std::filesystem::path folder_ =
+      std::filesystem::temp_directory_path() / ("tersum-nccl-" + std::to_string(::getpid()));
+  const std::filesystem::path file_ = folder_ / "nccl.conf";
+};
+
+TEST_F(RdmaUnderNccl, IsOffWhereNcclMustNotUseIt) {
+  EXPECT_EQ(chosen({{"NCCL_IB_DISABLE", "0"}, {"NCCL_NET", "IB"}}), all_);
+  EXPECT_EQ(chosen({{"NCCL_IB_DISABLE", "1"}}, "eth1"), "NCCL_IB_DISABLE=1 turns RDMA off");
+  EXPECT_EQ(chosen({{"NCCL_NET", "SOCKET"}}), "NCCL_NET=SOCKET turns RDMA off");
+  std::ofstream(file_) << "#NCCL_NET=Socket\nNCCL_IB_DISABLE=2\r\n";
+  EXPECT_EQ(chosen({}), "NCCL_IB_DISABLE=2 in " + file_.string() + " turns RDMA off");
+  EXPECT_EQ(chosen({{"NCCL_IB_DISABLE", "0"}}), all_);
+}
+
+TEST_F(RdmaUnderNccl, TakesThePortsOfItsList) {
+  const std::pair<const char*, std::string> rows[] = {
+      {"", all_},
+      {"mlx5_1", "mlx5_1:1 mlx5_1:2 mlx5_10:1"},
+      {"=mlx5_1", "mlx5_1:1 mlx5_1:2"},
+      {"mlx5:2,,rxe", "mlx5_1:2 rxe0:1"},
+      {"=mlx5_1:1:0:0,rxe0::1", "mlx5_1:1 rxe0:1"},
+      {"^mlx5_1", "rxe0:1"},
+      {"^=mlx5_1:2,rxe0", "mlx5_1:1 mlx5_10:1"},
+      {"=mlx5", "NCCL_IB_HCA==mlx5 leaves no active InfiniBand or RoCE port"}};
+  for (const auto& [list, ports] : rows) EXPECT_EQ(chosen({{"NCCL_IB_HCA", list}}), ports) << list;
+}
+
+TEST_F(RdmaUnderNccl, PrefersAnInterfaceOrDevicesThatAreNamed) {
+  EXPECT_EQ(chosen({{"NCCL_IB_HCA", "mlx5"}}, "eth1"), "rxe0:1");
+  EXPECT_EQ(chosen({{"NCCL_IB_HCA", "rxe"}, {"UCX_NET_DEVICES", "mlx5_1:1"}}), all_);
+  EXPECT_EQ(chosen({{"NCCL_IB_HCA", "rxe"}, {"UCX_NET_DEVICES", "all"}}), "rxe0:1");
+}
+
 }  // namespace
 }  // namespace tersum::transport::testing

@@ -8,6 +8,7 @@
 #include <sys/socket.h>
 
 #include <algorithm>
+#include <cstdlib>
 #include <array>
 #include <cerrno>
 #include <cstdint>
@@ -145,7 +146,8 @@ address outer_address() {
   return found;
 }
 
-std::optional<std::size_t> place_in(std::string_view list, std::string_view interface) {
+std::optional<std::size_t> place_in(std::string_view list, std::string_view interface,
+                                    std::optional<long> port) {
   const bool excludes = list.starts_with('^');
   if (excludes) list.remove_prefix(1);
   const bool is_exact = list.starts_with('=');
@@ -155,6 +157,11 @@ std::optional<std::size_t> place_in(std::string_view list, std::string_view inte
     list.remove_prefix(std::min(list.size(), entry.size() + 1));
     const std::string_view name = entry.substr(0, entry.find(':'));  // NCCL allows a port.
     if (name.empty() || !(is_exact ? interface == name : interface.starts_with(name))) continue;
+    const std::string rest(entry.substr(std::min(entry.size(), name.size() + 1)));
+    if (port && !rest.empty() && rest.front() != ':') {  // Further fields may follow the port.
+      const long listed = std::strtol(rest.c_str(), nullptr, 10);
+      if (listed != -1 && listed != *port) continue;
+    }
     return excludes ? std::nullopt : std::optional(place);
   }
   return excludes ? std::optional<std::size_t>(0) : std::nullopt;

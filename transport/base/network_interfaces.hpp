@@ -30,8 +30,10 @@ boost::asio::ip::address outer_address();
 
 /// Returns the index of the entry by which `list` chooses an interface, or nothing if it does not.
 /// The list has the syntax of NCCL_SOCKET_IFNAME: prefixes of names, separated by commas. After a
-/// leading '=' they are whole names. A leading '^' chooses all others, with the index 0.
-std::optional<std::size_t> place_in(std::string_view list, std::string_view interface);
+/// leading '=' they are whole names. A leading '^' chooses all others, with the index 0. If a
+/// `port` is given, as for NCCL_IB_HCA, an entry such as "mlx5_0:2" stands for only that port.
+std::optional<std::size_t> place_in(std::string_view list, std::string_view interface,
+                                    std::optional<long> port = {});
 
 /// The addresses at which other hosts may reach this one, the most promising first: those that the
 /// lists in `wanted` choose, `preferred`, that on the default route, those of network cards, those

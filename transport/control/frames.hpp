@@ -19,7 +19,7 @@
 
 namespace tersum::transport::control {
 
-inline constexpr std::uint16_t kProtocolVersion = 6;
+inline constexpr std::uint16_t kProtocolVersion = 7;
 
 // Limits on what a peer may send.
 inline constexpr std::size_t kMaxNameBytes = 1024;  ///< job name, host id

@@ -133,10 +133,12 @@ std::string device_list(const UcxOptions& options) {
   const bool automatic = options.transports == "auto";
   if (!automatic && options.transports != "tcp" && options.transports != "rdma")
     return options.interface;
-  const std::vector<std::string> ports =
-      options.transports == "tcp" ? std::vector<std::string>() : rdma_ports(options.interface);
-  // An interface names no RDMA port as well as the user's own list does.
-  if (user_has_set("NET_DEVICES") && (options.interface.empty() || !ports.empty())) return {};
+  std::vector<std::string> ports = options.rdma_ports;
+  if (ports.empty()) {
+    if (options.transports != "tcp") ports = rdma_ports(options.interface);
+    // An interface names no RDMA port as well as the user's own list does.
+    if (user_has_set("NET_DEVICES") && (options.interface.empty() || !ports.empty())) return {};
+  }
   if (options.interface.empty() && automatic && user_has_set("TLS")) return {};
   // One for TCP: with several (the loopback among them) versions before 1.18 may pick a pair that
   // cannot reach each other.
@@ -155,6 +157,13 @@ bool misreads_datagrams(const UcxOptions& options) {
   return major == 1 && minor < 18 && std::ranges::any_of(rdma_ports(options.interface), is_other);
 }
 
+/// Whether these options leave UCX anything whose registrations are worth a cache.
+bool registers_memory(const UcxOptions& options) {
+  if (options.device_memory) return true;
+  if (options.transports == "auto") return !rdma_ports(options.interface).empty();
+  return options.transports != "shm" && options.transports != "tcp";
+}
+
 void configure(Config& config, const UcxOptions& options) {
   const bool automatic = options.transports == "auto";
   if (!automatic || !user_has_set("TLS")) config.set("TLS", transport_list(options));
@@ -169,6 +178,9 @@ void configure(Config& config, const UcxOptions& options) {
         std::to_string(options.ports.first) + "-" + std::to_string(options.ports.last);
     config.prefer_for("TCP_", "PORT_RANGE", range.c_str());
   }
+  // For that cache UCX would patch the allocators of the C library and of CUDA, under running
+  // threads, unless it was loaded without its memory hooks.
+  if (!registers_memory(options)) config.prefer("RCACHE_ENABLE", "n");
   // Shared memory offers itself to endpoints with error handling only if told to.
   if (!user_has_set("POSIX_ERROR_HANDLING")) config.prefer("MM_ERROR_HANDLING", "y");
   if (const std::string folder = folder_for_unnamed_segments(); !folder.empty())

@@ -1,7 +1,13 @@
 #include "transport/ucx/rdma_ports.hpp"
 
 #include <algorithm>
+#include <cctype>
+#include <cstdlib>
 #include <fstream>
+
+#include "transport/base/nccl_settings.hpp"
+#include "transport/base/network_interfaces.hpp"
+#include "transport/control/launch.hpp"
 
 namespace tersum::transport {
 namespace {
@@ -30,6 +36,26 @@ bool belongs_to(const std::filesystem::path& card, const std::filesystem::path& 
                              [&](const auto& file) { return first_line(file) == interface; });
 }
 
+/// Returns the setting that keeps NCCL from RDMA, or an empty text.
+std::string setting_against_rdma() {
+  const auto disable = nccl_variable("NCCL_IB_DISABLE");
+  if (disable && std::strtoll(disable->value.c_str(), nullptr, 0) != 0) return disable->setting;
+  const auto lower = [](unsigned char letter) { return std::tolower(letter); };
+  const auto net = nccl_variable("NCCL_NET");
+  if (net && std::ranges::equal(net->value, std::string_view("socket"), {}, lower))
+    return net->setting;
+  return {};
+}
+
+/// Whether a value of NCCL_IB_HCA allows a port such as "mlx5_0:1".
+bool is_allowed_by(const std::string& list, const std::string& port) {
+  // To NCCL a list without names stands for all ports.
+  if (list.find_first_not_of("^=,") == std::string::npos) return !list.starts_with('^');
+  const std::size_t colon = port.rfind(':');
+  const long number = std::strtol(port.c_str() + colon + 1, nullptr, 10);
+  return control::place_in(list, port.substr(0, colon), number).has_value();
+}
+
 }  // namespace
 
 std::vector<std::string> rdma_ports(const std::string& interface,
@@ -45,6 +71,20 @@ std::vector<std::string> rdma_ports(const std::string& interface,
     }
   }
   return found;
+}
+
+RdmaChoice choose_rdma_ports(const std::string& interface, const std::filesystem::path& sysfs) {
+  if (rdma_ports("", sysfs).empty()) return {{}, "this host has no active InfiniBand or RoCE port"};
+  if (const std::string setting = setting_against_rdma(); !setting.empty())
+    return {{}, setting + " turns RDMA off"};
+  std::vector<std::string> ports = rdma_ports(interface, sysfs);
+  if (ports.empty()) return {{}, "no active InfiniBand or RoCE port belongs to TERSUM_INTERFACE"};
+  const auto list = nccl_variable("NCCL_IB_HCA");
+  const std::string devices = process_environment()("UCX_NET_DEVICES").value_or("all");
+  if (!list || !interface.empty() || devices != "all") return {ports, {}};
+  std::erase_if(ports, [&](const std::string& port) { return !is_allowed_by(list->value, port); });
+  if (ports.empty()) return {{}, list->setting + " leaves no active InfiniBand or RoCE port"};
+  return {ports, {}, true};
 }
 
 bool rdma_reaches_gpus(const std::filesystem::path& sysfs) {

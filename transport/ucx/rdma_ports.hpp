@@ -11,6 +11,18 @@ namespace tersum::transport {
 std::vector<std::string> rdma_ports(const std::string& interface,
                                     const std::filesystem::path& sysfs = "/sys");
 
+/// The ports that Tersum may take by itself.
+struct RdmaChoice {
+  std::vector<std::string> ports;
+  std::string obstacle;     ///< why there are none
+  bool is_by_nccl = false;  ///< NCCL_IB_HCA has chosen them
+};
+
+/// Returns those of rdma_ports() that NCCL_IB_DISABLE, NCCL_NET and NCCL_IB_HCA leave. The last one
+/// does not count if there is an `interface`, or if UCX_NET_DEVICES lists devices.
+RdmaChoice choose_rdma_ports(const std::string& interface,
+                             const std::filesystem::path& sysfs = "/sys");
+
 /// True if the kernel lets network cards reach GPU memory (GPUDirect RDMA).
 bool rdma_reaches_gpus(const std::filesystem::path& sysfs = "/sys");
 

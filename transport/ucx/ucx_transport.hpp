@@ -28,6 +28,8 @@ struct UcxOptions {
   int traffic_class = 0;  ///< of RoCE's packets
   PortRange ports = {};   ///< of its TCP, if they are required
   bool is_alone_on_host = false;  ///< then "auto" leaves shared memory out
+  /// If there are any, "rdma" takes exactly these ports.
+  std::vector<std::string> rdma_ports = {};
 };
 
 /// Opens UCX. Any two ranks need a transport in common: if two have none, connect() throws Error

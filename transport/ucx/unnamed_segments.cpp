@@ -173,6 +173,11 @@ std::string posix_setting(const char* key) {
 
 }  // namespace
 
+bool opens_segments_by_name() {
+  return ::dlsym(RTLD_DEFAULT, "uct_query_components") != nullptr &&
+         posix_setting("USE_PROC_LINK") == "n";
+}
+
 std::string folder_for_unnamed_segments() {
   static const bool is_led_here = lead_uct_here();
   if (!is_led_here || posix_setting("USE_PROC_LINK") != "y") return {};

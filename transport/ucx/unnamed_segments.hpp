@@ -16,4 +16,7 @@ namespace tersum::transport {
 /// peers are to open segments by name (POSIX_USE_PROC_LINK=n).
 std::string folder_for_unnamed_segments();
 
+/// True if the user has told UCX to open its peers' segments by name, and not through /proc.
+bool opens_segments_by_name();
+
 }  // namespace tersum::transport

@@ -14,6 +14,19 @@ extern "C" {
  * is this process's rank in the job. The text lasts until this thread's next call. */
 TERSUM_API int tersum_host_id(int rank, const char** id);
 
+/** For a program that has just loaded UCX with UCX_MEM_EVENTS=no, and has unset it again:
+ * installs UCX's memory hooks if this host and the environment allow RDMA, which is slower without
+ * them. They overwrite functions of the C library, so call it before other threads start. */
+TERSUM_API int tersum_rdma_install_hooks(void);
+
+/** Sets *was_used to whether a communicator of this process has chosen RDMA since the last
+ * tersum_rdma_avoid(). What UCX chooses when it carries all data does not count. */
+TERSUM_API int tersum_rdma_was_used(int* was_used);
+
+/** Makes the communicators that this process connects from now on use TCP where they would have
+ * chosen RDMA. Their other ranks follow, and need not call it. */
+TERSUM_API int tersum_rdma_avoid(void);
+
 /** Describes what one group of ranks is to carry, with its tensors on GPUs. */
 typedef struct tersum_load {
   size_t size;               /**< set it to sizeof(tersum_load_t) */

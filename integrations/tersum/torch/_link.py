@@ -180,6 +180,14 @@ def rdma_ports() -> list[str]:
     return found
 
 
+def driver_of(port: str) -> str:
+    """Returns the kernel's driver for one of rdma_ports(), such as "efa", or ""."""
+    try:
+        return (_RDMA_DEVICES / port.rpartition(":")[0] / "device/driver").readlink().name
+    except OSError:
+        return ""
+
+
 def rate_in_words(bytes_per_second: float) -> str:
     """Formats a bandwidth in Gbit/s or Mbit/s."""
     megabits = 8e-6 * bytes_per_second

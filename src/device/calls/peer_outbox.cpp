@@ -1,5 +1,7 @@
 #include "src/device/calls/peer_outbox.hpp"
 
+#include <unistd.h>
+
 #include <algorithm>
 #include <cstring>
 #include <string>
@@ -9,6 +11,7 @@
 #include "src/device/calls/set_up.hpp"
 #include "src/device/streams/card.hpp"
 #include "src/session/session.hpp"
+#include "transport/paths/neighbours.hpp"
 
 namespace tersum::runtime {
 namespace {
@@ -123,17 +126,31 @@ void PeerOutbox::map_on_gpus(const Session& session, const std::shared_ptr<Group
 /// Collective over `host`. Returns false on all its ranks if one of them cannot map all buffers.
 bool PeerOutbox::map_pinned(const Session& session, const std::shared_ptr<Group>& host) {
   std::unique_ptr<SharedPinned> own = SharedPinned::make(bytes_);
-  SharedPinned::Handle handle = own ? own->handle() : SharedPinned::Handle{};
-  for (const auto& blob : exchange_blobs(session, host, std::as_bytes(std::span(&handle, 1)))) {
-    std::memcpy(&handle, blob.data(), sizeof(handle));
+  const SharedPinned::Handle given = own ? own->handle() : SharedPinned::Handle{};
+  const auto gather = [&](std::span<const std::byte> blob) {
+    return exchange_blobs(session, host, blob);
+  };
+  std::vector<SharedPinned::Handle> handles;
+  for (const auto& blob : gather(std::as_bytes(std::span(&given, 1)))) {
+    std::memcpy(&handles.emplace_back(), blob.data(), sizeof(given));
     const bool is_own = std::ssize(pinned_) == host->rank();
-    pinned_.push_back(is_own ? std::exchange(own, nullptr) : SharedPinned::open(handle));
+    pinned_.push_back(is_own ? std::exchange(own, nullptr) : SharedPinned::open(handles.back()));
+  }
+  if (!agree(session, host, std::count(pinned_.begin(), pinned_.end(), nullptr) == 0)) {
+    // Ranks in separate user namespaces cannot open each other's files, but can hand them over.
+    const std::vector<transport::Descriptor> files =
+        transport::pass_files(given.descriptor, gather);
+    for (std::size_t rank = 0; rank < files.size(); ++rank) {
+      if (pinned_[rank] != nullptr || !files[rank]) continue;
+      pinned_[rank] = SharedPinned::open(
+          {handles[rank].number, handles[rank].bytes, ::getpid(), files[rank].get()});
+    }
   }
   if (!agree(session, host, std::count(pinned_.begin(), pinned_.end(), nullptr) == 0)) {
     pinned_.clear();
     warn_once(session.engine().logger(),
               "the ranks of this host cannot share pinned memory, so the CPU copies all that their "
-              "GPUs pass to each other: run them as one user, in one PID namespace");
+              "GPUs pass to each other: run them in one container");
     return false;
   }
   for (const auto& memory : pinned_) {

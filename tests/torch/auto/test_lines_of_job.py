@@ -107,6 +107,6 @@ def test_the_advice_on_rdma_follows_the_cause(monkeypatch, tmp_path):
     monkeypatch.setattr(os, "environ", {"NCCL_IB_DISABLE": "1", "NCCL_NET": "Socket"})
     monkeypatch.setattr(rdma, "_DEVICE_FILES", tmp_path / "infiniband")
     for name in list(os.environ):
-        assert name in rdma._remedy("NCCL")
+        assert name in rdma._remedy("NCCL", "mlx5_0:1")
         del os.environ[name]
-    assert rdma._remedy("NCCL").endswith("infiniband is missing")
+    assert rdma._remedy("NCCL", "mlx5_0:1").endswith("infiniband is missing")
