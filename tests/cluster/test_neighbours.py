@@ -5,6 +5,15 @@ import pytest
 from namespaces import all_is_well, start_job
 
 APART = "use sockets, because they cannot open each other's shared memory"
+TRIED = "UCX cannot use this host's RDMA ports"
+AVOIDS = """
+import tersum
+tersum._library.avoid_rdma()
+with tersum.Communicator() as world:
+    world.barrier()
+    assert not tersum._library.has_used_rdma()
+    print(f"rank {world.rank}: all is well")
+"""
 # A rank with SEPARATE runs in a user namespace of its own.
 WRAPPER = ("sh", "-c", 'exec ${SEPARATE:+unshare --map-root-user} "$@"', "sh")
 
@@ -32,11 +41,16 @@ def test_who_demands_shared_memory_is_refused(cluster):
         assert "run them as one user in one container" in rank.end(passes=False)
 
 
-@pytest.mark.parametrize("variables", [{}, {"NCCL_IB_DISABLE": 1}])
-def test_a_port_is_not_tried_if_nccl_must_not_use_it(cluster, variables):
+def test_containers_with_one_host_id_and_networks_of_their_own_connect(cluster):
+    all_is_well(start_job(cluster.lan(2), "rank.py", "sums", TERSUM_HOST_ID="one"))
+
+
+def test_a_port_is_tried_unless_nccl_must_not_use_it_or_rdma_was_given_up(cluster, tmp_path):
     hosts = cluster.lan(2)
     for host in hosts:
         port = "/sys/class/infiniband/mlx5_0/ports/1"
         host.run(f"mount -t tmpfs none /sys/class; mkdir -p {port}; echo 4: ACTIVE > {port}/state")
-    output = all_is_well(start_job(hosts, "rank.py", "sums", **variables))
-    assert ("UCX cannot use this host's RDMA ports" in output) == (not variables)
+    (program := tmp_path / "avoids.py").write_text(AVOIDS)
+    assert TRIED in all_is_well(start_job(hosts, "rank.py"))
+    assert TRIED not in all_is_well(start_job(hosts, "rank.py", NCCL_IB_DISABLE=1))
+    assert TRIED not in all_is_well(start_job(hosts, program))
