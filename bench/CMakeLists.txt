@@ -23,17 +23,8 @@ if(TERSUM_BENCH AND TARGET tersum_cuda)
   foreach(source IN LISTS gpu_benches)
     get_filename_component(name ${source} NAME_WE)
     add_executable(${name} ${source})
-    target_link_libraries(${name} PRIVATE tersum_nccl_loader tersum_cuda tersum_options nlohmann_json::nlohmann_json
+    target_link_libraries(${name} PRIVATE tersum_cuda tersum_options nlohmann_json::nlohmann_json
       benchmark::benchmark)
   endforeach()
-  # Their ranks are started as those of the tests.
-  foreach(name collectives_cuda compressed_cuda)
-    target_sources(${name} PRIVATE ${PROJECT_SOURCE_DIR}/tests/cuda/collective_support.cpp)
-    target_include_directories(${name} PRIVATE ${PROJECT_SOURCE_DIR}/tests)
-  endforeach()
   target_include_directories(changes_cuda PRIVATE ${PROJECT_SOURCE_DIR}/tests)  # Its weights are those of the tests.
-  target_sources(collectives_cuda PRIVATE collectives_cuda_options.cpp)
-  if(TERSUM_TOOLS)
-    add_subdirectory(exchange)
-  endif()
 endif()

@@ -14,8 +14,7 @@
 #                memcheck and racecheck, without those that measure times or kill ranks
 #
 # Environment: TERSUM_GPU_BUILD (build directory, default build/gpu), NCCL_LIBRARY (path of libnccl.so.2; found in
-# Python's nvidia-nccl package if not set; without it nothing is compared with NCCL), TERSUM_TRACES (CSV files for
-# exchange_replay, separated by spaces).
+# Python's nvidia-nccl package if not set; without it nothing is compared with NCCL).
 # The last line says how many steps passed and failed. Exit status 0 only if none failed.
 set -uo pipefail
 [ "${1:-}" != --quick ] || exec python3 -B "$(dirname "$0")/../bench/gpu_quick.py" "${@:2}"
@@ -39,8 +38,7 @@ done
 mkdir -p "$results" || exit 2
 results=$(cd "$results" && pwd)
 build=$(realpath -m "${TERSUM_GPU_BUILD:-$(dirname "$0")/../build/gpu}")
-traces=${TERSUM_TRACES:-}
-export -n TERSUM_GPU_BUILD TERSUM_TRACES  # programs refuse TERSUM_* names that are no settings
+export -n TERSUM_GPU_BUILD  # programs refuse TERSUM_* names that are no settings
 cd "$(dirname "$0")/.." || exit 2
 export NCCL_NVLS_ENABLE=${NCCL_NVLS_ENABLE:-0}  # plain NVLink on both sides
 passed=0 failed=0
@@ -85,7 +83,7 @@ device_steps() {  # device_steps <prefix> <filter, begins with "-"> <command...>
 if [ -n "$build_it" ]; then
   step configure 300 cmake -S . -B "$build" -G Ninja -DCMAKE_BUILD_TYPE=Release -DTERSUM_CUDA=ON -DTERSUM_BENCH=ON
   step build 3600 cmake --build "$build" --target tersum cuda_test transport_test src_device_test \
-    collectives_cuda compressed_cuda compressors_cuda queues_cuda exchange_replay tersum-perf tersum-run
+    compressors_cuda queues_cuda tersum-perf tersum-run
   [ "$failed" -eq 0 ] || finish
 fi
 {
@@ -161,27 +159,26 @@ sanitizers() {
 }
 
 benches() {
-  local nccl ranks dtype trace name count
+  local nccl ranks collective spec name count
   nccl=${NCCL_LIBRARY:-$(python3 -c "import nvidia.nccl, os
 print(os.path.join(list(nvidia.nccl.__path__)[0], 'lib', 'libnccl.so.2'))" 2> /dev/null)}
   local compare=()
   [ -n "$nccl" ] && compare=(--compare nccl --nccl-library "$nccl")
   for ranks in 2 4 8; do
     [ "$cards" -ge "$ranks" ] || continue
-    local run=("$build/bench/collectives_cuda" --ranks "$ranks" "${compare[@]}")
-    for dtype in fp32 bf16; do
-      step "all_reduce_${dtype}_x$ranks" 120 "${run[@]}" --eager --dtype "$dtype" \
-        --variant tersum --json "$results/all_reduce_${dtype}_x$ranks.json"
+    local perf=("$build/bench/perf/tersum-perf" -n "$ranks" --device cuda --min 1K --max 256M --factor 8)
+    step "all_reduce_eager_x$ranks" 120 "${perf[@]}" allreduce "${compare[@]}" --iterations 100 \
+      --json "$results/all_reduce_eager_x$ranks.json"
+    step "all_reduce_bf16_x$ranks" 120 "${perf[@]}" allreduce "${compare[@]}" --graph --dtype bf16 \
+      --json "$results/all_reduce_bf16_x$ranks.json"
+    for collective in all_reduce reduce_scatter all_gather broadcast reduce all_to_all; do
+      step "${collective}_x$ranks" 120 "${perf[@]}" "$collective" "${compare[@]}" --graph \
+        --json "$results/${collective}_x$ranks.json"
     done
-    step "others_x$ranks" 120 "${run[@]}" --json "$results/others_x$ranks.json" \
-      --collectives reduce_scatter,all_gather,broadcast,reduce,all_to_all,send_receive
-    step "compressed_x$ranks" 120 "$build/bench/compressed_cuda" --ranks "$ranks" "${compare[@]}" \
-      --json "$results/compressed_x$ranks.json"
-    local perf=("$build/bench/perf/tersum-perf" allreduce -n "$ranks" --device cuda "${compare[@]}"
-      --min 1K --max 64M --factor 16)
-    step "communicators_graph_x$ranks" 120 "${perf[@]}" --graph --iterations 50 \
-      --json "$results/communicators_graph_x$ranks.json"
-    step "communicators_eager_x$ranks" 120 "${perf[@]}" --iterations 300 --json "$results/communicators_eager_x$ranks.json"
+    for spec in fp16 qint:bits=4+ef topk:ratio=0.01+ef; do
+      name=compressed_x${ranks}_${spec%%:*}
+      step "$name" 120 "${perf[@]}" allreduce --compressor "$spec" --json "$results/$name.json"
+    done
   done
   if [ "$(id -u)" -eq 0 ] && command -v ip > /dev/null && command -v tc > /dev/null && [ "$cards" -ge 1 ]; then
     for ranks in 1 2; do
@@ -195,12 +192,6 @@ print(os.path.join(list(nvidia.nccl.__path__)[0], 'lib', 'libnccl.so.2'))" 2> /d
       done
     done
   fi
-  for trace in $traces; do
-    [ "$cards" -ge 2 ] || continue
-    name=replay_$(basename "$trace" .csv)
-    step "$name" 120 "$build/src/tools/tersum-run" -n 2 -- "$build/bench/exchange/exchange_replay" "$trace" \
-      --json "$results/$name.json"
-  done
   if [ "$cards" -ge 1 ]; then
     step queues 120 "$build/bench/queues_cuda"
     for count in 1 2 3 4 16 32; do
@@ -209,10 +200,6 @@ print(os.path.join(list(nvidia.nccl.__path__)[0], 'lib', 'libnccl.so.2'))" 2> /d
     step compressors 600 "$build/bench/compressors_cuda" --json "$results/compressors.json"
     step compressors_shift 120 "$build/bench/compressors_cuda" --shift --count 268435456 --spec topk --spec topk+ef \
       --json "$results/compressors_shift.json"
-    if has_torch; then
-      step compressors_torch 240 python3 bench/compressors_torch.py "$build/bench/compressors_cuda" \
-        --json "$results/compressors_torch.json"
-    fi
   fi
   step plots 60 python3 -B scripts/plot_results.py "$results"
 }

@@ -2,8 +2,8 @@
 
 usage: plot_results.py DIRECTORY
 
-Reads DIRECTORY/*.json (of compare, tersum-bench, collectives_cuda, compressed_cuda, compressors_cuda, compressors_torch.py,
-exchange_replay and tersum-perf) and machine.txt, and writes DIRECTORY/summary.md and, with matplotlib, SVG files. Files of other programs are
+Reads DIRECTORY/*.json (of compare, tersum-bench, compressors_cuda and tersum-perf) and machine.txt,
+and writes DIRECTORY/summary.md and, with matplotlib, SVG files. Files of other programs are
 left alone. Exit status 1 if a file cannot be read or something in it is marked as wrong.
 """
 
@@ -13,8 +13,6 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).absolute().parents[1] / "integrations/tersum/compare"))  # works without a build
 from _charts import Mark, Series, bar_chart, can_draw, line_chart, number_name, size_name  # noqa: E402
-
-EVEN = Mark(1, "as fast as NCCL")
 
 
 def table(titles, rows):
@@ -45,10 +43,6 @@ def short_name(spec):
     return spec.replace(",block=512", "").replace(":block=512", "").replace(",rounding=nearest", "")
 
 
-def time_and_ratio(row):
-    return f"{row['us']:.4g} ({row['ratio']:.2f})"
-
-
 class Report:
     """What has been read so far."""
 
@@ -73,50 +67,6 @@ class Report:
         """With what machine.txt adds to it."""
         return "; ".join([what, *(part for part in self.machine.split(", ") if part not in what)])
 
-    def check(self, name, rows):
-        bad = sum(1 for row in rows if not row.get("right", True))
-        if bad:
-            self.wrong.append(f"{name}: {bad} rows are wrong")
-
-    def collectives(self, name, document):
-        rows = document["rows"]
-        self.check(name, rows)
-        reference = rows[-1]["name"]  # the last contender
-        several = len({row["collective"] for row in rows}) > 1
-
-        def name_of(row):
-            return f"{row['collective']}, {row['mode']}" + ("" if several else f", {row['name']}")
-
-        ours = [row for row in rows if row["name"] != reference] or rows
-        title = f"Collectives of {document['dtype']} between {document['ranks']} GPUs"
-        subtitle = self.subtitle(document["card"])
-        plots = {}
-        if reference.startswith("nccl"):
-            plots[name] = line_chart(title + f" against {reference}", subtitle, "time of NCCL / time of Tersum",
-                                     lines_of(ours, name_of, lambda row: row["ratio"]), mark=EVEN)
-        if not several:
-            plots[name + "_time"] = line_chart(title, subtitle, "microseconds", lines_of(
-                rows, lambda row: f"{row['name']}, {row['mode']}", lambda row: row["us"]), logarithmic=True)
-        self.section(f"{title} ({name})", plots,
-                     ["Microseconds (and the time of the last contender over it).", ""] +
-                     by_size(rows, lambda row: f"{row['collective']}, {row['mode']}, {row['name']}", time_and_ratio,
-                             "operation"))
-
-    def compressed(self, name, document):
-        rows = document["rows"]
-        self.check(name, rows)
-        reference = rows[-1]["name"]
-        title = f"Compressed all-reduces of fp32 between {document['ranks']} GPUs"
-        plots = {}
-        if reference.startswith("nccl"):
-            ours = [row for row in rows if row["name"] != reference]
-            plots[name] = line_chart(title + f" against {reference}, dense", self.subtitle(document["card"]),
-                                     "time of NCCL / time of Tersum",
-                                     lines_of(ours, lambda row: row["name"], lambda row: row["ratio"]), mark=EVEN)
-        self.section(f"{title} ({name})", plots,
-                     ["Microseconds (and NCCL's dense time over it).", ""] +
-                     by_size(rows, lambda row: f"`{row['name']}`", time_and_ratio, "method"))
-
     def compressors(self, name, document):
         largest = max(row["count"] for row in document["rows"])
         rows = [row for row in document["rows"] if row["count"] == largest]
@@ -136,16 +86,6 @@ class Report:
                                  "time / floor", [short_name(row["spec"]) for row in rows],
                                  [Series(kind.replace("_", "-"), values) for kind, values in zip(kinds, over)],
                                  mark=Mark(1, "floor"))}
-        if "torch_encode_us" in rows[0]:
-            titles += ["torch encode µs (ratio)", "torch decode-add µs (ratio)"]
-            for row, line in zip(rows, cells):
-                line += [f"{row['torch_encode_us']:.0f} ({row['encode_ratio']:.1f})",
-                         f"{row['torch_decode_add_us']:.0f} ({row['decode_add_ratio']:.1f})"]
-            plots[name] = bar_chart(f"Compressors against torch, {largest} fp32 elements",
-                                    self.subtitle(f"{document['device']}, torch {document['torch']}"),
-                                    "time of torch / time of Tersum", [short_name(row["spec"]) for row in rows],
-                                    [Series("encode", [row["encode_ratio"] for row in rows]),
-                                     Series("decode-add", [row["decode_add_ratio"] for row in rows])])
         self.section(f"Compressors ({name})", plots, table(titles, cells))
 
     def components(self, _, document):
@@ -173,31 +113,11 @@ class Report:
                 [""] + operations, [[f"`{subject}`"] + [cell(rows[subject, operation]) for operation in operations]
                                     for subject in subjects]))
 
-    def replay(self, name, document):
-        rows = document["rows"]
-        has_bound = any(row["bound_ms"] > 0 for row in rows)
-        bars = [Series("step", [row["iteration_ms"] for row in rows]),
-                Series("exposed communication", [max(0, row["iteration_ms"] - row["compute_ms"]) for row in rows])]
-        if has_bound:
-            bars.append(Series("bound of the step", [row["bound_ms"] for row in rows]))
-        compute = rows[0]["compute_ms"]
-        title = f"Replay of {document['trace']} on {document['ranks']} GPUs"
-        if document["link_gbit"]:
-            title += f", {document['link_gbit']:g} Gbit/s"
-        self.section(f"{title} ({name})", {name: bar_chart(
-            title, self.subtitle(document["card"]), "milliseconds", [row["compressor"] for row in rows], bars,
-            mark=Mark(compute, "compute alone"))},
-            table(["compressor", "step ms", "exposed ms", "bound ms", "wire MB"],
-                  [[f"`{row['compressor']}`", f"{row['iteration_ms']:.2f}",
-                    f"{row['iteration_ms'] - row['compute_ms']:.2f}",
-                    f"{row['bound_ms']:.2f}" if row["bound_ms"] > 0 else "", f"{row['wire_bytes'] / 1e6:.1f}"]
-                   for row in rows]))
-
     def perf(self, name, document):
         if document["out_of_bounds_values"]:
             self.wrong.append(f"{name}: {document['out_of_bounds_values']} wrong values")
         if document["compressor"]:
-            return
+            return self.compressed(name, document)
         rows = [{"bytes": result["size_bytes"], "form": form.replace("_", " "), **result[form]}
                 for result in document["results"] for form in ("out_of_place", "in_place") if result[form]]
 
@@ -215,6 +135,12 @@ class Report:
         what = "Microseconds (and NCCL's time over it)." if "nccl" in document else "Microseconds."
         self.section(f"{title} ({name})", plots, [what, ""] + by_size(rows, lambda row: row["form"], cell, "form"))
 
+    def compressed(self, name: str, document: dict) -> None:
+        rows = [{"bytes": result["size_bytes"], **result} for result in document["results"]]
+        title = f"Compressed {document['collective']}, {document['ranks']} ranks ({name})"
+        cells = by_size(rows, lambda _: f"`{document['compressor']}`",
+                        lambda row: f"{row['time_us']:.4g} ({row['ratio']:.2f})", "method")
+        self.section(title, {}, ["Microseconds (and the dense bytes over those sent).", "", *cells])
 
     def comparison(self, name, document):
         where = f"hosts with links of {document['network']}" if document["network"] else "ranks on one host"
@@ -238,10 +164,8 @@ class Report:
                 rows, lambda row: f"{row['collective']}, {row['name']}", lambda row: number_name(row["us"]), "operation"))
 
 
-READERS = {"collectives_cuda": Report.collectives, "compressed_cuda": Report.compressed,
-           "compressors_cuda": Report.compressors, "compressors_torch": Report.compressors,
-           "exchange_replay": Report.replay, "compare": Report.comparison, "tersum-bench": Report.components,
-           "tersum-perf": Report.perf}
+READERS = {"compressors_cuda": Report.compressors, "compare": Report.comparison,
+           "tersum-bench": Report.components, "tersum-perf": Report.perf}
 
 
 def main():

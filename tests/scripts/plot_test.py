@@ -17,34 +17,17 @@ ROOT = Path(sys.argv.pop(1)).resolve()
 SIZES = [1 << 10, 1 << 16, 1 << 20]
 
 
-def collectives(right=True, collective_names=("all_reduce",)):
-    """As collectives_cuda writes it."""
-    rows = [{"collective": collective, "bytes": size, "mode": "graph", "name": name, "us": us * size / 1024,
-             "ratio": ratio, "right": right}
-            for collective in collective_names for size in SIZES
-            for name, us, ratio in (("tersum", 2.5, 3.0), ("nccl-2.28.9", 7.5, 1.0))]
-    return {"tool": "collectives_cuda", "card": "Card <1>", "ranks": 2, "dtype": "fp32", "graph_ops": 50, "rows": rows}
-
-
 def compressed():
-    """As compressed_cuda writes it."""
-    rows = [{"bytes": size, "name": name, "us": us, "ratio": 30 / us, "error": 0.1, "right": True}
-            for size in SIZES for name, us in (("qint:bits=4+ef", 12), ("nccl-2.28.9", 30))]
-    return {"tool": "compressed_cuda", "card": "Card", "ranks": 2, "rows": rows}
+    """As tersum-perf --compressor writes it."""
+    return perf() | {"compressor": "qint:bits=4+ef",
+                     "results": [{"size_bytes": size, "time_us": 12.0, "ratio": 7.5} for size in SIZES]}
 
 
 def compressors(**more):
-    """As compressors_cuda writes it, or with `more` as compressors_torch.py does."""
+    """As compressors_cuda writes it."""
     row = {"spec": "topk+ef", "count": 1 << 28, "payload_bytes": 5, "encode_us": 1200.0, "encode_floor_us": 800.0,
            "decode_us": 400.0, "decode_floor_us": 300.0, "decode_add_us": 150.0, "decode_add_floor_us": 100.0}
     return {"tool": "compressors_cuda", "device": "Card", "rows": [dict(row, count=1 << 20), {**row, **more}]}
-
-
-def replay():
-    """As exchange_replay writes it."""
-    rows = [{"compressor": name, "iteration_ms": ms, "compute_ms": 20.0, "wire_bytes": 1e8, "bound_ms": 25.0}
-            for name, ms in (("none", 90.0), ("topk", 26.0))]
-    return {"tool": "exchange_replay", "card": "Card", "ranks": 2, "trace": "bert.csv", "link_gbit": 10.0, "rows": rows}
 
 
 def components():
@@ -89,28 +72,22 @@ class Plots(unittest.TestCase):
 
     def test_all_results_are_shown(self):
         status, summary, pictures, errors = self.run_script(
-            all_reduce=collectives(), others=collectives(collective_names=("broadcast", "reduce")), small=compressed(),
-            compressors=compressors(), torch=compressors(torch_encode_us=9600.0, torch_decode_add_us=300.0,
-                                                         encode_ratio=8.0, decode_add_ratio=2.0) | {"torch": "2.11"},
-            shift=compressors(encode_slowest_us=1600.0, steps=23, missed=20) | {"shift": True},
-            replay=replay(), perf=perf(), tests={"tests": 3})
+            small=compressed(), compressors=compressors(), perf=perf(), tests={"tests": 3},
+            shift=compressors(encode_slowest_us=1600.0, steps=23, missed=20) | {"shift": True})
         self.assertEqual((status, errors), (0, ""))
-        self.assertEqual(set(pictures), {"all_reduce", "all_reduce_time", "others", "small", "compressors", "torch",
-                                         "shift", "replay", "perf"})
+        self.assertEqual(set(pictures), {"compressors", "shift", "perf"})
         self.assertIn("2026-11-28, Card, 580.1", summary)
-        self.assertIn("| all_reduce, graph, tersum | 2.5 (3.00) | 160 (3.00) | 2560 (3.00) |", summary)
-        self.assertIn("| `qint:bits=4+ef` | 12 (2.50) | 12 (2.50) | 12 (2.50) |", summary)
-        self.assertIn("| `topk+ef` | 1200 (1.50) | 400 (1.33) | 150 (1.50) | 9600 (8.0) | 300 (2.0) |", summary)
+        self.assertIn("| `qint:bits=4+ef` | 12 (7.50) | 12 (7.50) | 12 (7.50) |", summary)
+        self.assertIn("| `topk+ef` | 1200 (1.50) | 400 (1.33) | 150 (1.50) |\n", summary)
         self.assertIn("| `topk+ef` | 1200 (1.50) | 400 (1.33) | 150 (1.50) | 1600 (2.00) | 20 of 23 |", summary)
-        self.assertIn("| `none` | 90.00 | 70.00 | 25.00 | 100.0 |", summary)
         self.assertIn("| out of place | 5 (2.50) | 5 (2.50) | 5 (2.50) |", summary)
         for name, picture in pictures.items():
             with self.subTest(picture=name):
                 self.assertTrue(any("Card" in text for text in self.texts(picture)))
                 self.assertIn(f"(plots/{name}.svg)", summary)
-        self.assertIn("tersum, graph", self.texts(pictures["all_reduce_time"]))
+        self.assertIn("NCCL, out of place", self.texts(pictures["perf"]))
         for size in ("1K", "64K", "1M"):
-            self.assertIn(size, self.texts(pictures["all_reduce"]))
+            self.assertIn(size, self.texts(pictures["perf"]))
 
     def test_components_have_a_table_each_and_a_plot_where_copies_count(self):
         status, summary, pictures, errors = self.run_script(components=components())
@@ -134,16 +111,15 @@ class Plots(unittest.TestCase):
         self.assertEqual(heights[0], heights[1])
 
     def test_wrong_results_are_named(self):
-        status, summary, _, errors = self.run_script(bad=collectives(right=False), worse=perf(wrong=4))
+        status, summary, _, errors = self.run_script(bad=perf(wrong=4))
         self.assertEqual(status, 1)
-        for text in ("bad: 6 rows are wrong", "worse: 4 wrong values"):
-            self.assertIn(text, errors)
-            self.assertIn(text, summary)
+        self.assertIn("bad: 4 wrong values", errors)
+        self.assertIn("bad: 4 wrong values", summary)
 
     def test_files_that_cannot_be_read_are_named(self):
-        broken = collectives()
-        del broken["rows"][0]["us"]
-        status, _, _, errors = self.run_script(cut='{"tool": ', broken=broken, empty={"tool": "exchange_replay"})
+        broken = compressed()
+        del broken["results"][0]["time_us"]
+        status, _, _, errors = self.run_script(cut='{"tool": ', broken=broken, empty={"tool": "tersum-perf"})
         self.assertEqual(status, 1)
         for name in ("cut.json", "broken.json", "empty.json"):
             self.assertIn(name, errors)

@@ -98,8 +98,10 @@ def test_compare_gives_its_tables_without_the_extra(without_extra, tmp_path):
 
 
 def test_benchmarks_get_their_summary_without_matplotlib(without_extra, tmp_path):
-    rows = [{"bytes": 1024, "name": name, "us": 12, "ratio": 1} for name in ("fp16", "nccl")]
-    document = {"tool": "compressed_cuda", "card": "Card", "ranks": 2, "rows": rows}
+    row = {"spec": "fp16", "count": 1024}
+    for kind in ("encode", "decode", "decode_add"):
+        row |= {f"{kind}_us": 12, f"{kind}_floor_us": 12}
+    document = {"tool": "compressors_cuda", "device": "Card", "rows": [row]}
     (tmp_path / "small.json").write_text(json.dumps(document))
     without_extra(SCRIPTS / "plot_results.py", tmp_path)
     summary = (tmp_path / "summary.md").read_text()

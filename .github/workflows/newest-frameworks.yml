@@ -1,5 +1,5 @@
 # Tries the newest PyTorch and DeepSpeed, and PyTorch's nightly build, once a week.
-name: Releases
+name: Newest frameworks
 
 on:
   schedule:

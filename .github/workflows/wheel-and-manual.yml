@@ -1,5 +1,5 @@
 # Builds the wheel and the manual, and keeps them as artifacts. It publishes nothing: see docs/design/releasing.md.
-name: Release
+name: Wheel and manual
 
 on:
   push:
