@@ -143,6 +143,11 @@ nlohmann::ordered_json Environment::json() const {
   return json;
 }
 
+/// Of the ways that such collectives can take, only that one carries messages too.
+bool uses_peer_memory(const Communicator& communicator) {
+  return communicator.state()->device().carries_messages();
+}
+
 Environment gather_environment(Communicator& communicator, const Options& options) {
   utsname names{};
   ::uname(&names);
@@ -168,9 +173,7 @@ Environment gather_environment(Communicator& communicator, const Options& option
   find_transport(communicator, environment);
   if (!options.device) return environment;
   select_device(communicator.rank());
-  // Of the ways that collectives on GPUs can take, only that through peer memory carries messages.
-  if (options.compressor.empty() && environment.ranks > 1 &&
-      communicator.state()->device().carries_messages()) {
+  if (options.compressor.empty() && environment.ranks > 1 && uses_peer_memory(communicator)) {
     environment.transport = "peer-memory";
     environment.routes.clear();
   }

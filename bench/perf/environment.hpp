@@ -36,6 +36,9 @@ struct Environment {
   nlohmann::ordered_json json() const;
 };
 
+/// Returns whether collectives on GPU memory go straight from GPU to GPU. All ranks call it.
+bool uses_peer_memory(const Communicator& communicator);
+
 /// All ranks call it. With `options.device` it makes each rank's GPU the current one.
 Environment gather_environment(Communicator& communicator, const Options& options);
 

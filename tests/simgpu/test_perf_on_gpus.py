@@ -2,7 +2,7 @@
 
 import pytest
 from compatibility.compatibility_support import BUILD, run
-from perf.perf_programs import NCCL_TESTS, measure, rows_of
+from perf.perf_programs import NCCL_TESTS, measure, refusal, rows_of
 
 pytestmark = pytest.mark.soak
 
@@ -47,3 +47,9 @@ def test_command_lines_of_nccl_tests_take_the_gpus(flags):
     output = run(NCCL_TESTS, *words).stdout
     assert "# transport peer-memory," in output and "# tensors in the memory of" in output
     assert {row[8] for row in rows_of(output)} == {"0"}
+
+
+@pytest.mark.parametrize(("flags", "link"), [("-d uint64 -o max", ""), ("-G 2", "10gbit")])
+def test_what_gpus_cannot_do_is_refused_by_its_flag(flags, link):
+    words = f"all_reduce_perf -b 1K -e 1K -g 2 {flags}".split()
+    assert f": {flags[:2]} " in refusal(NCCL_TESTS, *words, TERSUM_EMULATE=link)

@@ -59,6 +59,13 @@ class Batch {
   cudaGraphExec_t replay_ = nullptr;
 };
 
+/// Returns the one stream of this process, which is never destroyed. A communicator orders its next
+/// call behind the stream of the last stream-ordered one, so that stream must still exist.
+const gpu::Stream& lasting_stream() {
+  static const auto* const stream = new gpu::Stream;
+  return *stream;
+}
+
 class CudaMemory final : public DeviceMemory {
  public:
   CudaMemory(BufferRing& inputs, BufferRing& outputs) : images_{Image(inputs), Image(outputs)} {}
@@ -100,7 +107,7 @@ class CudaMemory final : public DeviceMemory {
     stream_.synchronize();
   }
 
-  gpu::Stream stream_;
+  const gpu::Stream& stream_ = lasting_stream();
   std::array<Image, 2> images_;
 };
 

@@ -46,6 +46,36 @@ void check_group_size(const Command& command, int smallest) {
   }
 }
 
+/// On GPUs the library only adds and multiplies unsigned integers of 32 and 64 bits.
+bool is_supported(const Options& options, DType dtype, ReduceOp op) {
+  const bool is_wide_unsigned = dtype == DType::UInt32 || dtype == DType::UInt64;
+  return !options.device || !is_wide_unsigned || op == ReduceOp::Sum || op == ReduceOp::Product;
+}
+
+/// Returns a line that names the pairs of type and operator that are left out, if there are any.
+std::string note_on_operators(const Command& command) {
+  std::string pairs;
+  for (const DType dtype : command.dtypes) {
+    for (const ReduceOp op : command.ops) {
+      if (is_supported(command.options, dtype, op)) continue;
+      pairs += (pairs.empty() ? "-d " : ", -d ") + std::string(name_of(dtype)) + " -o " +
+               std::string(name_of(op));
+    }
+  }
+  if (pairs.empty()) return {};
+  if (command.dtypes.size() * command.ops.size() == 1) {
+    throw UsageError(pairs + " is not supported on GPUs; add --device host");
+  }
+  return "# left out, because they are not supported on GPUs: " + pairs + "\n";
+}
+
+/// Only calls through peer memory can be captured.
+void check_graph(Communicator& world, const Communicator& group) {
+  const bool captures = group.size() == 1 || uses_peer_memory(group);
+  if (least_of(world, captures ? 1 : 0) == 1) return;
+  throw UsageError("-G needs GPUs of one host with access to each other's memory; leave it out");
+}
+
 /// Returns true if no result was wrong.
 bool run_test(Communicator& world, Command& command, std::optional<int> color) {
   choose_device(world, command);
@@ -54,6 +84,8 @@ bool run_test(Communicator& world, Command& command, std::optional<int> color) {
   check_group_size(command, smallest);
   const Environment environment = gather_environment(world, command.options);
   std::string notes = fit_sizes_to_memory(world, environment, kShareOfMemory, command.options);
+  if (command.options.graph) check_graph(world, group);
+  notes += note_on_operators(command);
   if (color) {
     notes += "# NCCL_TESTS_SPLIT: bandwidths are those of one group; that of rank 0 has " +
              std::to_string(group.size()) + " of the ranks\n";
@@ -66,6 +98,7 @@ bool run_test(Communicator& world, Command& command, std::optional<int> color) {
   for (const DType dtype : command.dtypes) {
     options.dtype = dtype;
     for (const ReduceOp op : command.ops) {
+      if (!is_supported(options, dtype, op)) continue;
       options.op = op;
       for (options.root = first_root; options.root <= last_root; ++options.root) {
         for (int cycle = 0; command.cycles == 0 || cycle++ < command.cycles;) {
