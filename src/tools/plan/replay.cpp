@@ -46,6 +46,7 @@ GradientExchange make_exchange(const Communicator& communicator,
     gradient.position = static_cast<int>(traced.size() - 1 - i);
   }
   ExchangeOptions settings;
+  settings.counts_steps = false;
   settings.compressor = compressor;
   settings.compressor_rules = "";
   settings.plan = "off";
