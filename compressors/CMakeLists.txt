@@ -1,5 +1,5 @@
 file(GLOB_RECURSE sources CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/*.cpp)
-tersum_room(compressors SOURCES ${sources} LIBS PkgConfig::HWY PkgConfig::ZSTD)
+tersum_room(compressors SOURCES ${sources} LIBS PkgConfig::HWY PkgConfig::ZSTD ${CMAKE_DL_LIBS})
 # Highway compiles each of these once for every instruction set.
 file(GLOB kernels ${CMAKE_CURRENT_SOURCE_DIR}/kernels/*.cpp)
 set_source_files_properties(${kernels} PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)

@@ -6,6 +6,7 @@
 #include "compressors/decorators.hpp"
 #include "compressors/feedback.hpp"
 #include "compressors/methods.hpp"
+#include "compressors/plugins.hpp"
 #include "compressors/spec.hpp"
 #include "compressors/text.hpp"
 #include "tersum/compressor.hpp"
@@ -27,10 +28,10 @@ const std::vector<Preset>& presets() {
 
 std::string expand_preset(std::string_view spec) {
   constexpr std::string_view kPrefix = "preset:";
-  if (!trim(spec).starts_with(kPrefix)) return std::string(spec);
+  if (!lower_case(trim(spec)).starts_with(kPrefix)) return std::string(spec);
   const std::string_view rest = trim(spec).substr(kPrefix.size());
   const std::size_t end = std::min(rest.find('+'), rest.size());
-  const std::string_view name = trim(rest.substr(0, end));
+  const std::string name = lower_case(trim(rest.substr(0, end)));
   std::vector<std::string> names;
   for (const Preset& preset : presets()) {
     if (preset.name == name) return std::string(preset.spec) + std::string(rest.substr(end));
@@ -193,23 +194,51 @@ bool is_name(const std::string& name) {
   });
 }
 
-std::shared_ptr<const Compressor> make_method(const std::string& name,
-                                              const std::map<std::string, std::string>& values) {
-  std::vector<std::string> names;
-  for (const CompressorEntry& entry : compressor_entries()) {
-    names.push_back(entry.name);
-    if (entry.name != name) continue;
-    SpecParameters parameters(name, values);
-    auto method = entry.make(parameters);
-    parameters.finish();
-    if (!method) {
-      throw Error(Code::Internal, "the factory of '" + entry.name + "' returned nothing");
+using SpecValues = std::map<std::string, std::string>;
+
+std::shared_ptr<const Compressor> make_exactly(const CompressorEntry& entry,
+                                               const SpecValues& values) {
+  SpecParameters parameters(entry.name, values);
+  auto method = entry.make(parameters);
+  parameters.finish();
+  if (!method) throw Error(Code::Internal, "the factory of '" + entry.name + "' returned nothing");
+  return method;
+}
+
+// A method from outside may have capitals in its parameters, so the user's spelling comes first.
+std::shared_ptr<const Compressor> make_in_any_case(const CompressorEntry& entry,
+                                                   const SpecValues& values) {
+  SpecValues lower;
+  for (const auto& [key, value] : values) lower[lower_case(key)] = lower_case(value);
+  try {
+    return make_exactly(entry, values);
+  } catch (const Error&) {
+    if (lower == values || lower.size() < values.size()) throw;
+    if (entry.wire_id < wire_id::kFirstOutOfTree) return make_exactly(entry, lower);
+    try {
+      return make_exactly(entry, lower);
+    } catch (const Error&) {  // NOLINT(bugprone-empty-catch): the first error has the user's words
     }
-    return method;
+    throw;
   }
-  if (std::ranges::find(presets(), name, &Preset::name) != presets().end())
-    throw Error(Code::InvalidArgument, "there is no method '" + name + "'; write preset:" + name);
-  throw Error(Code::InvalidArgument, "there is no method '" + name + "'" + suggestion(name, names));
+}
+
+std::shared_ptr<const Compressor> make_method(const std::string& name, const SpecValues& values) {
+  const std::vector<CompressorEntry> entries = compressor_entries();
+  const std::string lower = lower_case(name);
+  auto found = std::ranges::find(entries, name, &CompressorEntry::name);
+  if (found == entries.end())
+    found = std::ranges::find(entries, lower,
+                              [](const CompressorEntry& entry) { return lower_case(entry.name); });
+  if (found != entries.end()) return make_in_any_case(*found, values);
+  if (std::ranges::find(presets(), lower, &Preset::name) != presets().end())
+    throw Error(Code::InvalidArgument, "there is no method '" + name + "'; write preset:" + lower);
+  std::vector<std::string> names{"preset"};
+  for (const CompressorEntry& entry : entries) names.push_back(entry.name);
+  std::string advice = suggestion(name, names);
+  if (advice.empty())
+    advice = "; tersum-info lists all methods, and TERSUM_PLUGINS adds your own on each host";
+  throw Error(Code::InvalidArgument, "there is no method '" + name + "'" + advice);
 }
 
 // For what changes payloads: methods with rounds have none.
@@ -296,12 +325,14 @@ void register_compressor(CompressorEntry entry) {
 }
 
 std::vector<CompressorEntry> compressor_entries() {
+  load_plugins_of_environment();
   Registry& all = registry();
   const std::lock_guard lock(all.mutex);
   return all.entries;
 }
 
 std::shared_ptr<const Compressor> make_compressor(std::string_view spec) {
+  load_plugins_of_environment();  // Its error is not one of this spec.
   const std::string expanded = expand_preset(spec);
   try {
     ParsedSpec parsed = parse_spec(expanded);

@@ -35,9 +35,9 @@ ParsedSpec::Method parse_method(std::string_view text) {
 
 ParsedSpec::Decorator parse_decorator(std::string_view text) {
   const std::size_t equals = text.find('=');
-  ParsedSpec::Decorator decorator{std::string(trim(text.substr(0, equals))), std::nullopt};
+  ParsedSpec::Decorator decorator{lower_case(trim(text.substr(0, equals))), std::nullopt};
   if (decorator.name.empty()) refuse_syntax("there is no decorator name after a '+'");
-  if (equals != std::string_view::npos) decorator.value = trim(text.substr(equals + 1));
+  if (equals != std::string_view::npos) decorator.value = lower_case(trim(text.substr(equals + 1)));
   return decorator;
 }
 
@@ -122,10 +122,12 @@ std::optional<std::uint64_t> Decorators::take_count(std::string_view name,
 }
 
 void Decorators::finish() const {
+  std::string list;
+  for (const std::string& name : known_) list += (list.empty() ? "+" : ", +") + name;
   for (const ParsedSpec::Decorator& one : given_)
     if (std::find(known_.begin(), known_.end(), one.name) == known_.end())
-      throw Error(Code::InvalidArgument,
-                  "there is no decorator '+" + one.name + "'" + suggestion(one.name, known_));
+      throw Error(Code::InvalidArgument, "there is no decorator '+" + one.name + "'" +
+                                             suggestion(one.name, known_) + "; there are " + list);
 }
 
 }  // namespace tersum::compressors

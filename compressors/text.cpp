@@ -3,38 +3,127 @@
 #include <algorithm>
 #include <array>
 #include <charconv>
-#include <limits>
-#include <numeric>
+#include <utility>
 
 namespace tersum::compressors {
 namespace {
 
-char lower(char c) {
-  return c >= 'A' && c <= 'Z' ? static_cast<char>(c - 'A' + 'a') : c;
+// ASCII's blanks; then no-break, figure, thin, zero-width, narrow and ideographic space, and the
+// byte order mark.
+constexpr auto kBlanks = std::to_array<std::string_view>(
+    {" ", "\t", "\r", "\n", "\v", "\f", "\xc2\xa0", "\xe2\x80\x87", "\xe2\x80\x89", "\xe2\x80\x8b",
+     "\xe2\x80\xaf", "\xe3\x80\x80", "\xef\xbb\xbf"});
+
+// A word of ours, and what other libraries call it, as comparable() writes that.
+constexpr auto kSynonyms = std::to_array<std::pair<std::string_view, std::string_view>>({
+    {"ef", "errorfeedback feedback errorcompensation residual residuals memory"},
+    {"lossless", "zstd"},
+    {"hadamard", "rotate rotation"},
+    {"none", "fp32 float32 dense identity off"},
+    {"fp16", "half float16 f16"},
+    {"bf16", "bfloat16"},
+    {"fp8", "float8"},
+    {"qint", "int8 int4"},
+    {"onebit", "1bit"},
+    {"twobit", "2bit"},
+    {"randomk", "randk"},
+    {"terngrad", "ternary"},
+    {"ratio", "density fraction compressratio"},
+    {"block", "blocksize"},
+    {"rank", "matrixapproximationrank"},
+    {"tcp", "socket sockets"},
+    {"shm", "sharedmemory"},
+    {"tls", "ssl"},
+    {"debug", "verbose"},
+});
+
+// Returns the bytes of the blank that `text` begins with, or 0.
+std::size_t leading_blank(std::string_view text) noexcept {
+  for (const std::string_view blank : kBlanks)
+    if (text.starts_with(blank)) return blank.size();
+  return 0;
 }
 
-// Levenshtein's distance without regard to case, one row at a time.
+std::size_t trailing_blank(std::string_view text) noexcept {
+  for (const std::string_view blank : kBlanks)
+    if (text.ends_with(blank)) return blank.size();
+  return 0;
+}
+
+std::string comparable(std::string_view word) {
+  std::string text = lower_case(word);
+  std::erase_if(text, [](char c) { return c == '-' || c == '_' || c == ' '; });
+  return text;
+}
+
+// Counts insertions, deletions, replacements and swaps of neighbours, with three rows at a time.
 std::size_t edit_distance(std::string_view a, std::string_view b) {
-  std::vector<std::size_t> row(b.size() + 1);
-  std::iota(row.begin(), row.end(), std::size_t{0});
-  for (std::size_t i = 0; i < a.size(); ++i) {
-    std::size_t diagonal = row[0];
-    row[0] = i + 1;
-    for (std::size_t j = 0; j < b.size(); ++j) {
-      const std::size_t replaced = diagonal + (lower(a[i]) == lower(b[j]) ? 0 : 1);
-      diagonal = row[j + 1];
-      row[j + 1] = std::min({replaced, row[j] + 1, row[j + 1] + 1});
+  std::vector<std::size_t> before_last(b.size() + 1), last(b.size() + 1), row(b.size() + 1);
+  for (std::size_t j = 0; j <= b.size(); ++j) row[j] = j;
+  for (std::size_t i = 1; i <= a.size(); ++i) {
+    before_last.swap(last);
+    last.swap(row);
+    row[0] = i;
+    for (std::size_t j = 1; j <= b.size(); ++j) {
+      row[j] =
+          std::min({last[j - 1] + (a[i - 1] == b[j - 1] ? 0 : 1), last[j] + 1, row[j - 1] + 1});
+      if (i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1])
+        row[j] = std::min(row[j], before_last[j - 2] + 1);
     }
   }
   return row.back();
 }
 
+std::string digits_of(std::string text) {
+  std::erase_if(text, [](char c) { return c < '0' || c > '9'; });
+  return text;
+}
+
+constexpr std::size_t kNoTypo = 3;
+
+// Returns how many slips turn `right` into `typed`, or kNoTypo if it is rather another word: "fp4"
+// is no "fp8", and "lifo" no "fifo".
+std::size_t slips_between(const std::string& typed, const std::string& right) {
+  constexpr std::size_t kLongWord = 8;
+  const auto [shorter, longer] = std::minmax({typed.size(), right.size()});
+  if (shorter == 0 || longer - shorter >= kNoTypo || digits_of(typed) != digits_of(right))
+    return kNoTypo;
+  const bool begins_alike = typed[0] == right[0] || std::ranges::is_permutation(typed, right);
+  const std::size_t allowed = (longer >= kLongWord ? 1U : 0U) + (begins_alike ? 1U : 0U);
+  const std::size_t slips = edit_distance(typed, right);
+  return slips <= allowed ? slips : kNoTypo;
+}
+
 }  // namespace
 
 std::string_view trim(std::string_view text) noexcept {
-  const std::size_t first = text.find_first_not_of(" \t");
-  if (first == std::string_view::npos) return {};
-  return text.substr(first, text.find_last_not_of(" \t") - first + 1);
+  while (const std::size_t bytes = leading_blank(text)) text.remove_prefix(bytes);
+  while (const std::size_t bytes = trailing_blank(text)) text.remove_suffix(bytes);
+  return text;
+}
+
+std::string_view unquoted(std::string_view text) noexcept {
+  text = trim(text);
+  const bool has_quotes =
+      text.size() >= 2 && text.front() == text.back() && (text[0] == '"' || text[0] == '\'');
+  return has_quotes ? trim(text.substr(1, text.size() - 2)) : text;
+}
+
+std::string with_plain_blanks(std::string_view text) {
+  std::string plain;
+  while (!text.empty()) {
+    const std::size_t bytes = leading_blank(text);
+    plain += bytes > 0 ? ' ' : text.front();
+    text.remove_prefix(std::max<std::size_t>(bytes, 1));
+  }
+  return plain;
+}
+
+std::string lower_case(std::string_view text) {
+  std::string lower(text);
+  for (char& c : lower)
+    if (c >= 'A' && c <= 'Z') c = static_cast<char>(c - 'A' + 'a');
+  return lower;
 }
 
 std::vector<std::string_view> split(std::string_view text, char separator) {
@@ -48,21 +137,26 @@ std::vector<std::string_view> split(std::string_view text, char separator) {
 }
 
 std::string nearest_word(std::string_view word, const std::vector<std::string>& words) {
+  const std::string typed = comparable(word);
+  for (const auto& [ours, theirs] : kSynonyms)
+    if (std::ranges::count(words, ours) > 0 && std::ranges::count(split(theirs, ' '), typed) > 0)
+      return std::string(ours);
   std::string nearest;
-  std::size_t smallest = std::numeric_limits<std::size_t>::max();
+  std::size_t fewest = kNoTypo;
   for (const std::string& candidate : words) {
-    const std::size_t distance = edit_distance(word, candidate);
-    if (distance < smallest) {
-      smallest = distance;
+    const std::size_t slips = slips_between(typed, comparable(candidate));
+    if (slips < fewest)
       nearest = candidate;
-    }
+    else if (slips == fewest && candidate != nearest)
+      nearest.clear();
+    fewest = std::min(fewest, slips);
   }
   return nearest;
 }
 
 std::string suggestion(std::string_view word, const std::vector<std::string>& words) {
-  if (words.empty()) return {};
-  return " (did you mean " + quoted(nearest_word(word, words)) + "?)";
+  const std::string nearest = nearest_word(word, words);
+  return nearest.empty() ? "" : " (did you mean " + quoted(nearest) + "?)";
 }
 
 std::string quoted(std::string_view text) {

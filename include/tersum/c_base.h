@@ -119,7 +119,7 @@ enum {
 typedef struct tersum_config tersum_config_t;
 
 /** Makes settings: the defaults, with what the TERSUM_* variables of this process set.
- * TERSUM_INVALID_ARGUMENT for an unknown variable or a bad value. Free them with
+ * TERSUM_INVALID_ARGUMENT for a misspelt variable or a bad value. Free them with
  * tersum_config_destroy(). */
 TERSUM_API int tersum_config_create(tersum_config_t** config);
 
@@ -133,6 +133,12 @@ TERSUM_API int tersum_config_set(tersum_config_t* config, const char* name, cons
  * that exceeds `capacity`. */
 TERSUM_API int tersum_config_agreement(const tersum_config_t* config, char* text, size_t capacity,
                                        size_t* bytes);
+
+/** Gives the usual spelling of a variable's value, for front ends that read it themselves: "info"
+ * for " INFO", "1536K" for "1.5mb", and "" if the default applies. An invalid value is only
+ * trimmed. *usual is valid until this thread's next call of this function. TERSUM_INVALID_ARGUMENT
+ * if `name` is a misspelling of a TERSUM_* variable. */
+TERSUM_API int tersum_setting_spelling(const char* name, const char* value, const char** usual);
 
 /** Frees settings; NULL is allowed. Communicators made with them go on. */
 TERSUM_API int tersum_config_destroy(tersum_config_t* config);

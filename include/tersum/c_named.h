@@ -119,6 +119,11 @@ TERSUM_API int tersum_membership_destroy(tersum_membership_t* membership);
  *   the longest timeout of such groups in the job, and at least 5 s. */
 TERSUM_API int tersum_comm_lead_timeouts(tersum_comm_t* comm, int64_t timeout_ms);
 
+/** For a front end that is about to send gradients by plain collectives, because nothing has named
+ * a compressor. If TERSUM_AUTO names one, rank 0 logs once that TERSUM_COMPRESSOR is the variable
+ * to set. A gradient exchange does that by itself. Never blocks. */
+TERSUM_API int tersum_comm_warn_of_auto(const tersum_comm_t* comm);
+
 #ifdef __cplusplus
 }
 #endif

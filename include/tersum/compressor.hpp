@@ -194,11 +194,11 @@ struct CompressorEntry {
 /// Error InvalidArgument if the name or the wire id is taken. Any thread may call it.
 void register_compressor(CompressorEntry entry);
 
-/// All methods: those of Tersum, then the registered ones.
+/// All methods: those of Tersum, then those of TERSUM_PLUGINS and register_compressor().
 std::vector<CompressorEntry> compressor_entries();
 
 /// Makes the compressor of a spec, "method:key=value,...+decorator=value". Error InvalidArgument
-/// says what is wrong, and names the nearest right word.
+/// says what is wrong, and names the right word for a typo. Letter case does not count.
 std::shared_ptr<const Compressor> make_compressor(std::string_view spec);
 
 /// Every payload starts with these 16 bytes, little-endian. They are checked before the rest is

@@ -129,8 +129,8 @@ struct Config {
   /// TERSUM_DELTA_BYTES: the most that a DeltaGather keeps on each host; 0: half of the free memory
   std::size_t delta_bytes = 0;
 
-  /// The defaults, with what the environment sets. Error InvalidArgument for an unknown TERSUM_*
-  /// name or a bad value; the message says what is allowed.
+  /// The defaults, with what the environment sets. Error InvalidArgument for a misspelt TERSUM_*
+  /// name or a bad value. It warns of other unknown names, and loads TERSUM_PLUGINS.
   static Config from_environment();
 
   /// Checks all members as from_environment() does. Communicator::connect() calls it.

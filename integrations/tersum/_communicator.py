@@ -3,46 +3,30 @@
 import atexit
 import contextlib
 import ctypes
-import difflib
-import os
-import re
 import string
 import weakref
 
 from ._arrays import view
 from ._library import (DTYPES, OPERATORS, CallOptions, DeltaShard, DeltaStatistics, InvalidArgument, call, choose,
                        destructor, get)
+from ._settings import check_torch_variables
 from ._work import Work
 
 _TICKET_BYTES = 128
 _DELTA_PLACES = {"host": 0, "pinned": 1, "device": 2}
 LEGACY_STREAM = 1  # CUDA's name for the default stream
 _ELEMENT_BYTES = {number: int(name.lstrip(string.ascii_letters) or 8) // 8 for name, number in DTYPES.items()}
-# The library leaves all variables with this prefix to the package. Tersum's scripts use TERSUM_TORCH_PYTHON.
-_TORCH = "TERSUM_TORCH_"
-_TORCH_NAMES = ["SYNC", "OVERLAP", "WEIGHTS", "ACCUMULATION", "ALL_CALLS"]
-_OF_KUBERNETES = re.compile(r"_SERVICE_HOST=|_SERVICE_PORT\w*=|_PORT_\d\w*=|_PORT=\w+://")
-
-
-def _check_torch_variables():
-    """Raises InvalidArgument if an unknown TERSUM_TORCH_* variable is set, and names the nearest known one."""
-    for variable in [one for one in os.environ if one.startswith(_TORCH)]:
-        name = variable.removeprefix(_TORCH)
-        if name not in (*_TORCH_NAMES, "PYTHON") and not _OF_KUBERNETES.search(f"{variable}={os.environ[variable]}"):
-            known = {one: _TORCH + one for one in _TORCH_NAMES}
-            known.update({one: f"TERSUM_{one}" for one in ("COMPRESSOR", "COMPRESSOR_RULES")})
-            nearest = difflib.get_close_matches(name.upper(), known, 1, 0)[0]
-            raise InvalidArgument(f"{variable} is not a known setting; did you mean {known[nearest]}?")
 
 
 @contextlib.contextmanager
 def _configuration(settings):
     """Settings: those of the environment, then these: timeout_ms=5000 is TERSUM_TIMEOUT_MS=5000."""
-    _check_torch_variables()
+    check_torch_variables()
     config = ctypes.c_void_p()
     call("config_create", ctypes.byref(config))
     try:
-        for name, value in settings.items():
+        # Plug-ins come first, because specs may name their methods.
+        for name, value in sorted(settings.items(), key=lambda item: item[0] != "plugins"):
             call("config_set", config, f"TERSUM_{name.upper()}".encode(), str(value).encode())
         yield config
     finally:

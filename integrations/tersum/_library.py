@@ -189,6 +189,7 @@ _FUNCTIONS = """
     config_set             pointer text text
     config_agreement       pointer pointer size pointer
     config_destroy         pointer
+    setting_spelling       text text pointer
     ticket_create          pointer pointer
     connect                pointer pointer
     comm_rank              pointer pointer
@@ -199,6 +200,7 @@ _FUNCTIONS = """
     comm_status            pointer
     comm_set_timeout       pointer int64
     comm_lead_timeouts     pointer int64
+    comm_warn_of_auto      pointer
     comm_watch             pointer pointer
     comm_sent_bytes        pointer pointer
     comm_destroy           pointer

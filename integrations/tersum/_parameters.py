@@ -3,12 +3,12 @@
 import ctypes
 
 from ._arrays import view
-from ._communicator import _check_torch_variables
 from ._library import DTYPES, InvalidArgument, Parameter, ParameterOptions, call, destructor, get
 from ._work import Work
 
 ANY_STALENESS = 2 ** 64 - 1
 _NO_VALUES = ctypes.c_float()  # stands for an empty array, which may have no address
+from ._settings import check_torch_variables
 
 
 class ParameterServer:
@@ -19,7 +19,7 @@ class ParameterServer:
     def __init__(self, address="127.0.0.1", state=None):
         self._handle = None
         handle = ctypes.c_void_p()
-        _check_torch_variables()
+        check_torch_variables()
         call("server_create", None, address.encode(), state and str(state).encode(), ctypes.byref(handle))
         self._handle = handle
 
@@ -58,7 +58,7 @@ class ParameterClient:
         options = ParameterOptions(ctypes.sizeof(ParameterOptions), optimizer.encode(),
                                    ANY_STALENESS if staleness is None else staleness, pull_compressor.encode())
         handle = ctypes.c_void_p()
-        _check_torch_variables()
+        check_torch_variables()
         call("parameters_create", None, communicator and communicator.handle, described, len(described),
              ctypes.byref(options), ctypes.byref(handle))
         self._handle = handle

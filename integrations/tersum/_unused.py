@@ -9,6 +9,9 @@ import os
 import sys
 from typing import Any
 
+from . import _settings
+from ._library import call
+
 _log = logging.getLogger("tersum")
 _settled: set[str] = set()  # the variables that were used, or have been warned about
 _hooks: list[Any] = []
@@ -16,7 +19,7 @@ _hooks: list[Any] = []
 
 def is_lossy(name: str) -> bool:
     """Returns whether the environment variable `name` is set to anything but "" or "none"."""
-    return os.environ.get(name, "").strip() not in ("", "none")
+    return _settings.variable(name) not in ("", "none")
 
 
 def note_exchange(compressor: str | None, rules: object) -> None:
@@ -31,6 +34,14 @@ def note_exchange(compressor: str | None, rules: object) -> None:
         _settled.add("TERSUM_COMPRESSOR_RULES")
 
 
+def warn_of_auto(communicator: Any) -> None:
+    """Lets the library say that TERSUM_AUTO does not compress this front end's gradients.
+
+    Call it if they travel by plain collectives only because nothing has named a compressor.
+    """
+    call("comm_warn_of_auto", communicator.handle)
+
+
 def _warn() -> None:
     """Warns if TERSUM_COMPRESSOR or TERSUM_COMPRESSOR_RULES is set but unused, once for each."""
     for name in "TERSUM_COMPRESSOR", "TERSUM_COMPRESSOR_RULES":
@@ -40,7 +51,7 @@ def _warn() -> None:
                 "tersum: %s=%s is set, but no model uses it. It applies to DDP, FSDP and DeepSpeed "
                 "under `python -m tersum.torch`, and to compress(model) without a compressor.",
                 name,
-                os.environ[name],
+                _settings.variable(name),
             )
 
 
@@ -50,7 +61,7 @@ def _is_first_rank() -> bool:
 
     if dist.is_initialized():
         return dist.get_rank() == 0
-    return os.environ.get("RANK", os.environ.get("TERSUM_RANK")) == "0"
+    return os.environ.get("RANK", _settings.variable("TERSUM_RANK")) == "0"
 
 
 def _after_step(*_: Any) -> None:

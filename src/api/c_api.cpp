@@ -3,7 +3,9 @@
 
 #include <new>
 
+#include "src/base/setting_kinds.hpp"
 #include "src/engine/link_meter.hpp"
+#include "src/session/package_variables.hpp"
 #include "tersum/stage.hpp"
 #include "tersum/version.hpp"
 
@@ -166,7 +168,7 @@ int tersum_config_create(tersum_config_t** config) {
   return guarded([&] {
     auto& result = required(config, "config");
     auto settings = tersum::read_settings_environment();
-    tersum::config_from(settings);  // throws if something is wrong with them
+    tersum::warn_of_unknown(settings, tersum::config_from(settings));  // throws if one is wrong
     result = new tersum_config{std::move(settings)};
   });
 }
@@ -175,6 +177,7 @@ int tersum_config_set(tersum_config_t* config, const char* name, const char* val
   return guarded([&] {
     auto& settings = required(config, "config").settings;
     const std::string variable = &required(name, "name"), text = &required(value, "value");
+    tersum::require_known(variable);
     // Whether settings contradict each other is seen when all of them are known.
     tersum::config_from({{variable, text}});
     settings[variable] = text;
@@ -188,6 +191,15 @@ int tersum_config_agreement(const tersum_config_t* config, char* text, size_t ca
         tersum::agreement_text(tersum::config_from(required(config, "config").settings));
     required(bytes, "bytes") = lines.size();
     if (lines.size() <= capacity) lines.copy(&required(text, "text"), lines.size());
+  });
+}
+
+int tersum_setting_spelling(const char* name, const char* value, const char** usual) {
+  return guarded([&] {
+    auto& result = required(usual, "usual");
+    thread_local std::string text;
+    text = tersum::usual_spelling(&required(name, "name"), &required(value, "value"));
+    result = text.c_str();
   });
 }
 

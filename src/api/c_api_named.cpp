@@ -3,6 +3,7 @@
 #include <memory>
 
 #include "src/api/c_api.hpp"
+#include "src/session/package_variables.hpp"
 
 struct tersum_named {
   tersum::NamedCalls calls;
@@ -106,6 +107,13 @@ int tersum_named_last_joined(const tersum_work_t* work, int* rank) {
 
 int tersum_named_sent_bytes(const tersum_named_t* named, uint64_t* bytes) {
   return guarded([&] { required(bytes, "bytes") = required(named, "named").calls.sent_bytes(); });
+}
+
+int tersum_comm_warn_of_auto(const tersum_comm_t* comm) {
+  return guarded([&] {
+    const std::vector<tersum::Gradient> any_gradient(1);
+    tersum::warn_if_auto_is_ignored(required(comm, "comm").communicator, any_gradient, {});
+  });
 }
 
 int tersum_named_destroy(tersum_named_t* named) {

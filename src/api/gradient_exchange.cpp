@@ -3,6 +3,7 @@
 #include "compressors/feedback.hpp"
 #include "src/base/rethrow.hpp"
 #include "src/planner/current_exchange.hpp"
+#include "src/session/package_variables.hpp"
 
 namespace tersum {
 namespace {
@@ -37,7 +38,8 @@ GradientExchange::GradientExchange(Communicator communicator, std::vector<Gradie
     throw Error(Code::InvalidState, "a gradient exchange needs a connected communicator");
   runtime::Engine::require_may_block("a new gradient exchange");
   communicator.state()->session->require_usable();
-  exchange_ = std::make_shared<CurrentExchange>(communicator, std::move(gradients), options);
+  exchange_ = std::make_shared<CurrentExchange>(communicator, gradients, options);
+  warn_if_auto_is_ignored(communicator, gradients, options);
 } catch (...) {
   rethrow_as_error("a gradient exchange cannot be made");
 }

@@ -51,10 +51,11 @@ struct Range {
   Algorithm algorithm;
 };
 
-std::string nearest_name(const std::string& name) {
+std::string suggested_name(const std::string& name) {
   std::vector<std::string> names;
   for (const auto& [known, algorithm] : kNames) names.emplace_back(known);
-  return compressors::nearest_word(name, names);
+  const std::string nearest = compressors::nearest_word(name, names);
+  return nearest.empty() ? "" : "; did you mean " + nearest + "?";
 }
 
 Range parse_range(const std::string& text, bool is_last) {
@@ -62,8 +63,8 @@ Range parse_range(const std::string& text, bool is_last) {
   const std::string name = colon == std::string::npos ? text : text.substr(colon + 1);
   const auto* const known = std::ranges::find(kNames, name, &decltype(kNames)::value_type::first);
   if (known == kNames.end())
-    throw Error(Code::InvalidArgument, "there is no all-reduce algorithm " + name +
-                                           "; did you mean " + nearest_name(name) + "?");
+    throw Error(Code::InvalidArgument,
+                "there is no all-reduce algorithm " + name + suggested_name(name));
   std::uint64_t bytes = kAnySize;
   if (is_last ? colon != std::string::npos
               : colon == std::string::npos || !parse_bytes(text.substr(0, colon), bytes))

@@ -8,15 +8,19 @@
 #include <array>
 #include <bit>
 #include <cstdlib>
-#include <map>
+#include <mutex>
 #include <optional>
+#include <set>
 #include <string>
 #include <string_view>
 
+#include "compressors/plugins.hpp"
 #include "compressors/text.hpp"
 #include "src/base/launcher_board.hpp"
+#include "src/base/log.hpp"
 #include "src/base/rethrow.hpp"
 #include "src/base/setting_kinds.hpp"
+#include "transport/control/launch.hpp"
 
 namespace tersum {
 namespace {
@@ -105,6 +109,8 @@ const std::vector<SettingRow>& table() {
        "Algorithm of plain all-reduces, not of gradient exchanges; auto: by bytes and ranks, as "
        "tersum-info shows"},
 
+      {compressors::kPluginsVariable, Kind::Plugins, {}, true, 0, 0, {},
+       "Shared libraries with your own compressors; their paths may differ between ranks"},
       {"TERSUM_COMPRESSOR", Kind::Spec, &Config::compressor, true, 1, kTextLength, {},
        "Compressor of all gradients that no rule names"},
       {"TERSUM_COMPRESSOR_RULES", Kind::Rules, &Config::compressor_rules, true, 0, kRulesLength, {},
@@ -112,7 +118,8 @@ const std::vector<SettingRow>& table() {
       {"TERSUM_COMPRESS_MIN_BYTES", Kind::Bytes, &Config::compress_min_bytes, true, 0, 1024 * kGiB,
        {}, "Smaller gradients are not compressed unless their own spec says so"},
       {"TERSUM_BUCKET_BYTES", Kind::Bytes, &Config::bucket_bytes, true, 1, 1024 * kGiB, {},
-       "Gradients are fused up to this size; on GPUs, up to the slice size if that is larger"},
+       "A bucket reaches over this many bytes of gradients, and fuses those with the same dtype "
+       "and compressor; on GPUs, over the slice size if that is larger"},
       {"TERSUM_SLICE_BYTES", Kind::Bytes, &Config::slice_bytes, true, 0, kGiB, {},
        "Buckets are cut into slices of about this size; 0: 1M, and up to 4M for large models on three ranks or more"},
       {"TERSUM_CREDIT_BYTES", Kind::Bytes, &Config::credit_bytes, false, 0, 1024 * kGiB, {},
@@ -131,11 +138,11 @@ const std::vector<SettingRow>& table() {
       {"TERSUM_SEED", Kind::Unsigned, &Config::seed, true, 0, 0, {},
        "Seed of all randomised methods"},
 
-      {"TERSUM_TRACE", Kind::Text, &Config::trace, false, 0, kTextLength, {},
+      {"TERSUM_TRACE", Kind::Directory, &Config::trace, false, 0, kTextLength, {},
        "Directory for the timeline of all ranks (Chrome trace); empty: off"},
       {"TERSUM_STATUS_PORT", Kind::Integer, &Config::status_port, false, 0, 65'535, {},
        "The first of 32 ports at which tersum-status finds the job; 0: none"},
-      {"TERSUM_METRICS", Kind::Text, &Config::metrics, false, 0, kTextLength, {},
+      {"TERSUM_METRICS", Kind::Directory, &Config::metrics, false, 0, kTextLength, {},
        "Directory for each rank's metrics (Prometheus text files); empty: off"},
       {"TERSUM_METRICS_INTERVAL_MS", Kind::Milliseconds, &Config::metrics_interval, false, 100, kDay,
        {}, "Time between two versions of a metrics file"},
@@ -146,17 +153,21 @@ const std::vector<SettingRow>& table() {
   return rows;
 }
 
-/// Variables of benchmarks, tests, tersum.torch and tersum-run, which are no settings of the core.
-constexpr std::array<std::string_view, 7> kInternalPrefixes = {
-    "TERSUM_BENCH_",      "TERSUM_TEST_",   "TERSUM_TORCH_",         board::kListenVariable,
-    board::kJoinVariable, board::kVariable, board::kMayFoundVariable};
+/// These variables are no settings of the library: the Python package and elastic jobs read them.
+constexpr auto kOtherVariables = std::to_array<std::string_view>(
+    {"TERSUM_AUTO", "TERSUM_TORCH_SYNC", "TERSUM_TORCH_OVERLAP", "TERSUM_TORCH_WEIGHTS",
+     "TERSUM_TORCH_ACCUMULATION", "TERSUM_TORCH_ALL_CALLS", board::kListenVariable,
+     board::kJoinVariable, board::kVariable, board::kMayFoundVariable});
 
-constexpr std::string_view kAutoVariable = "TERSUM_AUTO";
+/// Only the Python package and tersum-info refuse a misspelt name with this prefix.
+constexpr std::string_view kTorchPrefix = "TERSUM_TORCH_";
 
-bool is_internal(std::string_view variable) {
-  return variable == kAutoVariable ||
-         std::any_of(kInternalPrefixes.begin(), kInternalPrefixes.end(),
-                     [&](std::string_view prefix) { return variable.starts_with(prefix); });
+bool is_known(std::string_view variable) {
+  const bool is_of_tests = variable.starts_with("TERSUM_BENCH_") ||
+                           variable.starts_with("TERSUM_TEST_") ||
+                           variable == "TERSUM_TORCH_PYTHON";
+  return is_of_tests || find_setting(variable) != nullptr ||
+         std::ranges::count(kOtherVariables, variable) > 0;
 }
 
 /// Kubernetes gives each pod such variables for every Service, also for one called "tersum" or
@@ -170,26 +181,29 @@ bool is_of_a_service(std::string_view variable, std::string_view value) {
          (variable.ends_with("_PORT") && value.find("://") != value.npos);
 }
 
-const SettingRow* find_row(std::string_view variable) {
-  const auto row = std::find_if(table().begin(), table().end(),
-                                [&](const SettingRow& r) { return r.variable == variable; });
-  return row == table().end() ? nullptr : &*row;
+/// Returns the variable that an unknown name is close to, or "".
+std::string suggested_variable(const std::string& variable) {
+  std::vector<std::string> known(kOtherVariables.begin(), kOtherVariables.end());
+  for (const SettingRow& row : table()) known.emplace_back(row.variable);
+  return meant_variable(variable, known);
 }
 
 std::string unknown_text(const std::string& variable) {
-  std::vector<std::string> known;
-  for (const SettingRow& row : table()) known.emplace_back(row.variable);
-  // Users also misspell the variables of tersum.torch, or leave their "TORCH_" out.
-  std::map<std::string, std::string> meant;
-  for (const std::string name : {"SYNC", "OVERLAP", "WEIGHTS", "ACCUMULATION", "ALL_CALLS"})
-    meant["TERSUM_" + name] = meant["TERSUM_TORCH_" + name] = "TERSUM_TORCH_" + name;
-  meant["TERSUM_AUTO"] = kAutoVariable;
-  for (const auto& entry : meant) known.push_back(entry.first);
-  const std::string nearest = compressors::nearest_word(variable, known);
-  if (meant.contains(nearest) && meant[nearest] == variable)
-    return variable + ": only the environment of tersum.torch can set it";
-  return variable + ": unknown setting; did you mean " +
-         (meant.contains(nearest) ? meant[nearest] : nearest) + "?";
+  const std::string meant = suggested_variable(variable);
+  if (meant == variable) return variable + ": only the environment can set it";
+  return variable + ": unknown setting; " +
+         (meant.empty() ? "tersum-info lists all settings" : "did you mean " + meant + "?");
+}
+
+bool is_first_on_its_host(const Config& config) {
+  try {
+    const transport::Launch launch = transport::detect_launch(
+        {config.rank, config.size, config.local_rank, config.local_size, config.root},
+        transport::process_environment());
+    return launch.local_rank <= 0;
+  } catch (const Error&) {  // Whoever connects reports that.
+    return true;
+  }
 }
 
 /// What is wrong between members that are right one by one.
@@ -240,6 +254,41 @@ std::string shown_value(const SettingRow& row, const Config& config) {
 }
 
 }  // namespace
+
+const SettingRow* find_setting(std::string_view variable) {
+  const auto row = std::ranges::find(table(), variable, &SettingRow::variable);
+  return row == table().end() ? nullptr : &*row;
+}
+
+std::string misspelling_text(const std::string& variable, std::string_view value) {
+  if (is_known(variable) || is_of_a_service(variable, value)) return {};
+  return suggested_variable(variable).empty() ? "" : unknown_text(variable);
+}
+
+std::vector<std::string> warnings_of_unknown(const SettingsEnvironment& environment) {
+  std::vector<std::string> warnings;
+  for (const auto& [variable, text] : environment) {
+    if (is_known(variable) || is_of_a_service(variable, text)) continue;
+    if (suggested_variable(variable).empty())
+      warnings.push_back(variable + " is not a setting, and is ignored; tersum-info lists all");
+  }
+  return warnings;
+}
+
+void warn_of_unknown(const SettingsEnvironment& environment, const Config& config) {
+  static std::mutex mutex;
+  static auto& logged = *new std::set<std::string>;  // never destroyed, as the table
+  const std::vector<std::string> warnings = warnings_of_unknown(environment);
+  if (warnings.empty() || !is_first_on_its_host(config)) return;
+  const std::lock_guard lock(mutex);
+  for (const std::string& warning : warnings)
+    if (logged.insert(warning).second) Logger(config.log).warn(warning);
+}
+
+void require_known(const std::string& variable) {
+  if (!is_known(variable) && !variable.starts_with(kTorchPrefix))
+    throw Error(Code::InvalidArgument, unknown_text(variable));
+}
 
 transport::RouterOptions transport_options(const Config& config, const std::string& root_host,
                                            const std::string& host, int rank, int size) {
@@ -310,13 +359,22 @@ SettingsEnvironment read_settings_environment() {
 
 std::vector<std::string> apply_environment(const SettingsEnvironment& environment, Config& config) {
   std::vector<std::string> problems;
-  for (const auto& [variable, text] : environment) {
-    if (is_of_a_service(variable, text)) continue;
-    const SettingRow* row = find_row(variable);
+  try {  // Specs may name their methods, so plug-ins come first.
+    const auto files = environment.find(compressors::kPluginsVariable);
+    if (files != environment.end()) compressors::load_plugins(files->second);
+  } catch (const Error& error) {
+    problems.push_back(error.status().message());
+  }
+  for (const auto& [variable, typed] : environment) {
+    if (is_of_a_service(variable, typed)) continue;
+    const SettingRow* row = find_setting(variable);
     if (row == nullptr) {
-      if (!is_internal(variable)) problems.push_back(unknown_text(variable));
+      std::string misspelling = misspelling_text(variable, typed);
+      if (!misspelling.empty() && !variable.starts_with(kTorchPrefix))
+        problems.push_back(std::move(misspelling));
       continue;
     }
+    const std::string text = spelling_of(*row, typed);
     if (text.empty()) continue;
     Config candidate = config;
     if (!read_value(*row, text, candidate)) {
@@ -339,7 +397,10 @@ Config config_from(const SettingsEnvironment& environment) {
 
 Config Config::from_environment() {
   try {
-    return config_from(read_settings_environment());
+    const SettingsEnvironment environment = read_settings_environment();
+    Config config = config_from(environment);
+    warn_of_unknown(environment, config);
+    return config;
   } catch (...) {
     rethrow_as_error("the settings cannot be read");
   }
@@ -366,13 +427,16 @@ std::vector<Setting> settings() {
 
 SettingValue setting_value(const Config& config, const std::string& variable,
                            const SettingsEnvironment& environment) {
-  const SettingRow* row = find_row(variable);
+  const SettingRow* row = find_setting(variable);
   if (row == nullptr) throw Error(Code::InvalidArgument, unknown_text(variable));
   const std::string value = value_text(*row, config);
   const auto from_environment = environment.find(variable);
-  if (from_environment != environment.end() && !from_environment->second.empty()) {
+  const std::string text =
+      from_environment == environment.end() ? "" : spelling_of(*row, from_environment->second);
+  if (!text.empty()) {
+    if (row->kind == Kind::Plugins) return {text, "environment"};
     Config parsed;
-    if (read_value(*row, from_environment->second, parsed) && value_text(*row, parsed) == value) {
+    if (read_value(*row, text, parsed) && value_text(*row, parsed) == value) {
       return {shown_value(*row, config), "environment"};
     }
   }

@@ -49,8 +49,8 @@ Config with_slice_sizes(Config config, std::size_t model_bytes, int ranks);
 /// it was not set.
 const char* cuda_connections();
 
-/// Bytes with an optional suffix: 4096, 64K, 1M, 8MiB, 1G (powers of 1024). False if `text` is none
-/// or too large.
+/// Bytes with an optional suffix in any case: 4096, 64K, 1.5M, 8MiB, 1 gb (powers of 1024). False
+/// if `text` is none or too large.
 bool parse_bytes(const std::string& text, std::uint64_t& bytes) noexcept;
 
 /// "500mbit" in bytes a second. Error InvalidArgument.

@@ -1,10 +1,13 @@
 #include "src/base/setting_kinds.hpp"
 
 #include <algorithm>
+#include <array>
 #include <charconv>
+#include <cmath>
 #include <limits>
 #include <type_traits>
 
+#include "compressors/plugins.hpp"
 #include "compressors/rules.hpp"
 #include "compressors/text.hpp"
 #include "src/base/algorithm.hpp"
@@ -28,8 +31,11 @@ Overloaded(Cases...) -> Overloaded<Cases...>;  // Clang deduces it by itself fro
 template <class Integer>
 bool parse_integer(const std::string& text, Integer& value) noexcept {
   const char* end = text.data() + text.size();
-  const auto result = std::from_chars(text.data(), end, value);
-  return result.ec == std::errc{} && result.ptr == end;
+  Integer parsed = 0;
+  const auto result = std::from_chars(text.data(), end, parsed);
+  if (result.ec != std::errc{} || result.ptr != end) return false;
+  value = parsed;
+  return true;
 }
 
 std::string join(const std::vector<std::string>& words, std::string_view separator) {
@@ -93,8 +99,8 @@ std::optional<std::string> text_problem(const SettingRow& row, const std::string
     if (std::find(row.choices.begin(), row.choices.end(), text) != row.choices.end()) {
       return std::nullopt;
     }
-    return bad_value_text(row, text,
-                          "did you mean " + compressors::nearest_word(text, row.choices) + "?");
+    const std::string nearest = compressors::nearest_word(text, row.choices);
+    return bad_value_text(row, text, nearest.empty() ? "" : "did you mean " + nearest + "?");
   }
   const auto is_control = [](char c) { return static_cast<unsigned char>(c) < 0x20 || c == 0x7f; };
   if (std::any_of(text.begin(), text.end(), is_control)) {
@@ -109,7 +115,158 @@ std::optional<std::string> text_problem(const SettingRow& row, const std::string
   return std::nullopt;
 }
 
+std::string without_blanks(std::string_view text) {
+  std::string compact = compressors::with_plain_blanks(text);
+  std::erase(compact, ' ');
+  return compact;
+}
+
+/// A number with what follows it, as in "1.5 MB".
+struct Quantity {
+  double number = 0;
+  std::string unit;  ///< as it was typed
+};
+
+std::optional<Quantity> quantity_of(std::string_view text) {
+  text = compressors::trim(text);
+  if (text.starts_with('+') && !text.starts_with("+-")) text.remove_prefix(1);
+  double number = 0;
+  const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), number);
+  if (error != std::errc{} || !std::isfinite(number)) return std::nullopt;
+  return Quantity{number, without_blanks(text.substr(static_cast<std::size_t>(end - text.data())))};
+}
+
+constexpr double kLargestExact = 0x1p53;  // Up to here a double holds every integer.
+
+/// Returns how many of a row's own units one `unit` is, or 0 if the row does not take it.
+double units_in(SettingKind kind, const std::string& unit) {
+  static constexpr auto kMicroseconds = std::to_array<std::pair<std::string_view, double>>(
+      {{"us", 1}, {"ms", 1e3}, {"s", 1e6}, {"sec", 1e6}, {"min", 60e6}, {"h", 3600e6}});
+  if (unit.empty()) return 1;
+  if (kind != SettingKind::Milliseconds && kind != SettingKind::Microseconds) return 0;
+  for (const auto& [name, microseconds] : kMicroseconds)
+    if (unit == name) return kind == SettingKind::Milliseconds ? microseconds / 1e3 : microseconds;
+  return 0;
+}
+
+std::string number_spelling(const SettingRow& row, const std::string& text) {
+  const std::int64_t usual = number_of(row, Config{});
+  const std::string word = compressors::lower_case(text);
+  const bool is_seed = row.kind == SettingKind::Unsigned;
+  if (word == "auto" && usual <= 0 && !is_seed) return {};
+  // Where the default is positive and 0 is allowed, 0 turns something off.
+  if (word != "0" && !switch_of(word).value_or(true) && usual > 0 && row.minimum == 0) return "0";
+  if (row.kind == SettingKind::Bytes) {
+    std::uint64_t bytes = 0;
+    return parse_bytes(text, bytes) ? format_bytes(bytes) : text;
+  }
+  const auto quantity = quantity_of(word);
+  const double units = quantity ? units_in(row.kind, quantity->unit) : 0;
+  if (!quantity || units == 0) return text;
+  const double count = quantity->number * units;
+  if (std::abs(count) >= kLargestExact || std::abs(count - std::round(count)) > 1e-6) return text;
+  return std::to_string(std::llround(count));
+}
+
+std::string choice_spelling(const SettingRow& row, const std::string& text) {
+  const auto has = [&](std::string_view choice) { return std::ranges::count(row.choices, choice); };
+  std::string word = compressors::lower_case(text);
+  if (has(word) > 0) return word;
+  // These are the levels of Horovod, NCCL and Python.
+  if (word == "warning" && has("warn") > 0) return "warn";
+  if ((word == "fatal" || word == "critical") && has("error") > 0) return "error";
+  const std::optional<bool> is_on = switch_of(word);
+  std::string off = has("off") > 0 ? "off" : "none";
+  if (!is_on || has(off) == 0) return text;
+  if (!*is_on) return off;
+  if (has("info") > 0) return "info";
+  return row.choices.front() == off ? row.choices.back() : row.choices.front();
+}
+
+/// Returns a rate, a delay or a slowness as transport/emulated reads it: "10gbit" for "10 Gb/s".
+std::string link_part_spelling(std::string_view part) {
+  const auto quantity = quantity_of(part);
+  if (!quantity || quantity->unit.empty()) return std::string(part);
+  const std::string& typed = quantity->unit;
+  std::string unit = compressors::lower_case(typed);
+  const std::string_view rest = std::string_view(unit).substr(1);
+  // Only a capital tells "MB/s" from "Mb/s". It means bytes, and such a rate is refused.
+  const bool counts_bytes =
+      typed.ends_with("Bps") || (typed.size() > 2 && typed.substr(1, 2) == "B/");
+  for (const std::string_view bits : {"bits", "bit/s", "bits/s", "bit/sec", "bitps", "bps", "b/s"})
+    if (rest == bits && !counts_bytes)
+      return compressors::number_text(quantity->number) + unit[0] + "bit";
+  if (unit == "\xc2\xb5s" || unit == "\xce\xbcs") unit = "us";  // with the micro sign, or with mu
+  if (counts_bytes) return std::string(part);
+  const std::string compact = without_blanks(part);
+  return compact.substr(0, compact.size() - typed.size()) + unit;
+}
+
+std::string link_spelling(std::string_view text) {
+  std::string spelt;
+  while (!text.empty()) {
+    const std::size_t end = std::min(text.find_first_of(";=,"), text.size());
+    spelt += link_part_spelling(compressors::trim(text.substr(0, end)));
+    spelt += text.substr(end, 1);
+    text.remove_prefix(std::min(end + 1, text.size()));
+  }
+  return spelt;
+}
+
 }  // namespace
+
+std::optional<bool> switch_of(std::string_view text) {
+  const std::string word = compressors::lower_case(text);
+  for (const std::string_view on : {"1", "on", "true", "yes", "y", "enable", "enabled"})
+    if (word == on) return true;
+  for (const std::string_view off : {"0", "off", "false", "no", "n", "none", "disable", "disabled"})
+    if (word == off) return false;
+  return std::nullopt;
+}
+
+std::string spec_spelling(const std::string& text) {
+  std::string plain = compressors::with_plain_blanks(text);
+  std::string lower = compressors::lower_case(plain);
+  try {
+    if (lower != plain && make_compressor(lower)->spec() == make_compressor(plain)->spec())
+      return lower;
+  } catch (const Error&) {  // NOLINT(bugprone-empty-catch): whoever uses the spec reports it
+  }
+  return plain;
+}
+
+std::string spelling_of(const SettingRow& row, const std::string& typed) {
+  if (row.kind == SettingKind::Secret) {
+    // A secret of spaces alone must not turn into no secret.
+    const bool is_spaces = typed.find_first_not_of(' ') == std::string::npos;
+    return is_spaces ? typed : std::string(compressors::trim(typed));
+  }
+  std::string text(compressors::unquoted(typed));
+  if (text.empty()) return text;
+  const bool is_off = !switch_of(text).value_or(true);
+  switch (row.kind) {
+    case SettingKind::Choice:
+      return choice_spelling(row, text);
+    case SettingKind::Link:
+    case SettingKind::Rate:
+      return is_off ? "" : link_spelling(text);
+    case SettingKind::Directory:
+      return is_off ? "" : text;
+    case SettingKind::Spec:
+      return is_off ? "none" : spec_spelling(text);
+    case SettingKind::Rules:
+      return is_off ? "" : compressors::with_plain_blanks(text);
+    case SettingKind::Algorithm:
+      return compressors::lower_case(without_blanks(text));
+    case SettingKind::Ports: {
+      const auto ends = compressors::split(text, '-');
+      return ends.size() == 2 ? std::string(ends[0]) + "-" + std::string(ends[1]) : text;
+    }
+    default:
+      return is_number(row.kind) || row.kind == SettingKind::Unsigned ? number_spelling(row, text)
+                                                                      : text;
+  }
+}
 
 std::string_view to_string(SettingKind kind) noexcept {
   switch (kind) {
@@ -125,8 +282,11 @@ std::string_view to_string(SettingKind kind) noexcept {
     case SettingKind::Choice:
       return "choice";
     case SettingKind::Text:
+    case SettingKind::Directory:
     case SettingKind::Secret:
       return "text";
+    case SettingKind::Plugins:
+      return "files";
     case SettingKind::Endpoint:
       return "endpoint";
     case SettingKind::Link:
@@ -173,7 +333,10 @@ std::string allowed_text(const SettingRow& row) {
       return "method:key=value,...+decorator";
     case SettingKind::Rules:
       return "pattern=spec; pattern=spec; ...";
+    case SettingKind::Plugins:
+      return "libone.so:libtwo.so";
     case SettingKind::Text:
+    case SettingKind::Directory:
     case SettingKind::Secret:
       return (row.minimum > 0 ? std::to_string(row.minimum) + " to " : "up to ") +
              std::to_string(row.maximum) + " characters, no control characters";
@@ -183,6 +346,7 @@ std::string allowed_text(const SettingRow& row) {
 }
 
 std::string value_text(const SettingRow& row, const Config& config) {
+  if (row.kind == SettingKind::Plugins) return {};
   if (row.kind == SettingKind::Bytes) {
     return format_bytes(config.*std::get<std::uint64_t Config::*>(row.member));
   }
@@ -194,6 +358,8 @@ std::string value_text(const SettingRow& row, const Config& config) {
 }
 
 std::string agreed_text(const SettingRow& row, const Config& config) {
+  // Hosts may keep their plug-ins in different places.
+  if (row.kind == SettingKind::Plugins) return compressors::methods_of_plugins();
   const std::string text = value_text(row, config);
   if (!kind_problem(row.kind, text).empty()) return text;
   if (row.kind == SettingKind::Spec) return make_compressor(text)->spec();
@@ -202,6 +368,7 @@ std::string agreed_text(const SettingRow& row, const Config& config) {
 }
 
 bool read_value(const SettingRow& row, const std::string& text, Config& config) {
+  if (row.kind == SettingKind::Plugins) return true;
   if (row.kind == SettingKind::Bytes) {
     return parse_bytes(text, config.*std::get<std::uint64_t Config::*>(row.member));
   }
@@ -225,7 +392,7 @@ bool read_value(const SettingRow& row, const std::string& text, Config& config) 
 }
 
 std::optional<std::string> value_problem(const SettingRow& row, const Config& config) {
-  if (row.kind == SettingKind::Unsigned) return std::nullopt;
+  if (row.kind == SettingKind::Unsigned || row.kind == SettingKind::Plugins) return std::nullopt;
   if (!is_number(row.kind)) {
     return text_problem(row, config.*std::get<std::string Config::*>(row.member));
   }
@@ -234,42 +401,53 @@ std::optional<std::string> value_problem(const SettingRow& row, const Config& co
   return bad_value_text(row, value_text(row, config));
 }
 
+std::string refusal_text(std::string_view variable, std::string_view text,
+                         const std::string& reason) {
+  constexpr std::string_view kHex = "0123456789abcdef";
+  std::string shown;
+  for (const char c : text) {
+    const auto byte = static_cast<unsigned char>(c);
+    if (byte >= 0x20 && byte < 0x7f)
+      shown += c;
+    else
+      shown += {'\\', 'x', kHex[byte / 16U], kHex[byte % 16U]};
+  }
+  return std::string(variable) + ": \"" + shown + "\" is not allowed" +
+         (reason.empty() ? "" : " (" + reason + ")");
+}
+
 std::string bad_value_text(const SettingRow& row, const std::string& text,
                            const std::string& reason) {
-  const std::string shown = row.kind == SettingKind::Secret ? "***" : text;
-  return std::string(row.variable) + ": \"" + shown + "\" is not allowed" +
-         (reason.empty() ? "" : " (" + reason + ")") +
+  return refusal_text(row.variable, row.kind == SettingKind::Secret ? "***" : text, reason) +
          "; allowed: " + std::string(to_string(row.kind)) + ", " + allowed_text(row);
 }
 
 double parse_rate(const std::string& text) {
-  const std::string unit =
-      text.substr(std::min(text.find_first_not_of("0123456789."), text.size()));
-  if (unit == text || (unit != "kbit" && unit != "mbit" && unit != "gbit"))
-    throw Error(Code::InvalidArgument, "write it as 500mbit or 2gbit, in lower case");
-  return transport::parse_link(text).bytes_per_second;
+  const std::string rate = link_part_spelling(text);
+  const auto quantity = quantity_of(rate);
+  const std::string unit = quantity ? quantity->unit : "";
+  if (unit != "kbit" && unit != "mbit" && unit != "gbit")
+    throw Error(Code::InvalidArgument, "write it in bits a second, as 500mbit or 2gbit");
+  return transport::parse_link(rate).bytes_per_second;
 }
 
-bool parse_bytes(const std::string& text, std::uint64_t& bytes) noexcept {
-  std::uint64_t number = 0;
-  const char* end = text.data() + text.size();
-  const auto result = std::from_chars(text.data(), end, number);
-  if (result.ec != std::errc{}) return false;
-  std::string_view suffix(result.ptr, static_cast<std::size_t>(end - result.ptr));
-  int shift = 0;
-  if (!suffix.empty()) {
-    const std::size_t unit = std::string_view("KMGT").find(suffix.front() & ~0x20);
-    if (unit == std::string_view::npos) {
-      if (suffix != "B") return false;
-    } else {
-      shift = 10 * (static_cast<int>(unit) + 1);
-      suffix.remove_prefix(1);
-      if (!suffix.empty() && suffix != "B" && suffix != "iB") return false;
-    }
-  }
-  if (number > std::numeric_limits<std::uint64_t>::max() >> shift) return false;
-  bytes = number << shift;
+bool parse_bytes(const std::string& text, std::uint64_t& bytes) noexcept try {
+  if (parse_integer(text, bytes)) return true;
+  const auto quantity = quantity_of(text);
+  if (!quantity || quantity->number < 0) return false;
+  std::string unit = compressors::lower_case(quantity->unit);
+  const std::size_t prefix = unit.empty() ? unit.npos : std::string_view("kmgt").find(unit[0]);
+  const bool has_prefix = prefix != unit.npos;
+  if (has_prefix) unit.erase(0, unit.size() > 1 && unit[1] == 'i' ? 2 : 1);
+  if (!unit.empty() && unit != "b" && unit != "byte" && unit != "bytes") return false;
+  const double count =
+      std::ldexp(quantity->number, has_prefix ? 10 * (static_cast<int>(prefix) + 1) : 0);
+  if (count > kLargestExact || (!has_prefix && count != std::round(count))) return false;
+  if (count > 0 && count < 1) return false;  // 0 often means something else
+  bytes = static_cast<std::uint64_t>(std::llround(count));
   return true;
+} catch (const std::bad_alloc&) {
+  return false;
 }
 
 std::string format_bytes(std::uint64_t bytes) {

@@ -1,6 +1,7 @@
 #include "src/session/join.hpp"
 
 #include <algorithm>
+#include <set>
 
 #include "src/base/config.hpp"
 #include "src/base/log.hpp"
@@ -9,6 +10,7 @@
 #include "src/collectives/device_collectives.hpp"
 #include "src/session/host.hpp"
 #include "tersum/communicator.hpp"
+#include "tersum/version.hpp"
 #include "transport/base/network_interfaces.hpp"
 #include "transport/control/ticket.hpp"
 
@@ -44,7 +46,31 @@ void say_what_ucx_does(const transport::RouterOptions& router, const Logger& log
   }
 }
 
+/// Says what the job uses. Where the survey has chosen a path to each host, its notes follow.
+void say_what_the_job_uses(const Config& config, const transport::RouterOptions& router,
+                           const JoinedJob& job, const Logger& log) {
+  if (!log.enabled(LogLevel::Info)) return;
+  const std::size_t hosts = std::set(job.hosts.begin(), job.hosts.end()).size();
+  std::string text = job_text(job.hosts.size(), hosts);
+  try {
+    const transport::Lanes lanes = transport::lanes(router);
+    if (hosts < job.hosts.size()) text += "; transport inside a host: " + lanes.inside_host;
+    if (hosts > 1 && job.network.notes.empty())
+      text += "; transport between hosts: " + lanes.between_hosts;
+  } catch (const Error& error) {  // A line of the log must not end the job.
+    text += "; the transport has no name: " + error.status().message();
+  }
+  if (!config.emulate.empty()) text += "; emulated: " + config.emulate;
+  log.info(text);
+}
+
 }  // namespace
+
+std::string job_text(std::size_t ranks, std::size_t hosts) {
+  return "Tersum " + std::string(version()) + ": " + std::to_string(ranks) +
+         (ranks == 1 ? " rank on " : " ranks on ") + std::to_string(hosts) +
+         (hosts == 1 ? " host" : " hosts");
+}
 
 std::string make_ticket(const Config& config) try {
   reserve_closed_standard_streams();
@@ -153,6 +179,7 @@ JoinedJob join_job(Config& config, const Rendezvous& rendezvous) {
   log.debug("threads beside the engine's: " + std::to_string(threads.compression) +
             " for compression, " + std::to_string(threads.sockets) + " for sockets");
   job.network = transport::survey_network(*job.context, *job.control, launch.rank, survey);
+  if (launch.rank == 0) say_what_the_job_uses(config, survey.router, job, log);
   for (const std::string& note : job.network.notes) log.info(note);
   for (const std::string& warning : job.network.warnings) log.warn(warning);
   if (launch.rank == 0 && std::ranges::count(job.hosts, host) < launch.size) {

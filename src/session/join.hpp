@@ -24,6 +24,9 @@ Rendezvous find_rendezvous(Config& config);
 /// Returns the id of the host on which this process runs as `rank`.
 std::string host_id_of(const Config& config, int rank);
 
+/// Returns the first words of a job's log: Tersum's version, and the numbers of ranks and hosts.
+std::string job_text(std::size_t ranks, std::size_t hosts);
+
 struct JoinedJob {
   std::unique_ptr<boost::asio::io_context> context = std::make_unique<boost::asio::io_context>();
   std::unique_ptr<transport::ControlPlane> control;

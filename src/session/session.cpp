@@ -296,7 +296,10 @@ Communicator Communicator::connect(const Config& settings) try {
       session.run_on_engine([&] { monitor::start(session.engine(), config, placement); });
     return world;
   };
-  if (launch.size == 1) return watched(make_local_world(1, config).front());
+  if (launch.size == 1) {
+    Logger(config.log, 0).info(job_text(1, 1) + "; transport: loopback");
+    return watched(make_local_world(1, config).front());
+  }
 
   auto trace = make_trace(config, launch.rank);
   JoinedJob job = join_job(config, rendezvous);

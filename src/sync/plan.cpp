@@ -200,7 +200,7 @@ SyncSpec take_apart(std::string_view spec) {
   constexpr std::string_view kPreset = "preset:";
   const std::size_t end = std::min(spec.find(';'), spec.size());
   const std::size_t bar = std::min(spec.find('|'), end);
-  const std::string_view method = compressors::trim(spec.substr(0, bar));
+  const std::string method = compressors::lower_case(compressors::trim(spec.substr(0, bar)));
   SyncSpec parts;
   if (method.starts_with(kPreset)) {
     const std::size_t comma = std::min(method.find(','), method.size());
@@ -218,7 +218,7 @@ SyncSpec take_apart(std::string_view spec) {
       parts.method.decorators = changes.decorators;
     }
   } else {
-    parts.method = compressors::parse_spec(spec.substr(0, bar));
+    parts.method = compressors::parse_spec(method);
   }
   if (bar < end) parts.compressor = spec.substr(bar + 1, end - bar - 1);
   if (end < spec.size()) parts.rules = spec.substr(end + 1);

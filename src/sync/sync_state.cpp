@@ -43,6 +43,9 @@ std::vector<Gradient> like_the_model(const sync::Scene& scene) {
 
 GradientExchange exchange_of_gradients(const sync::Scene& scene) {
   ExchangeOptions options;
+  // Otherwise only a warm-up exchanges gradients, which is no reason to warn that they are dense.
+  if (scene.plan.content != SyncContent::Gradients)
+    options.compressor = scene.communicator.config().compressor;
   if (scene.plan.content == SyncContent::Gradients && !scene.plan.compressor.empty())
     options.compressor = scene.plan.compressor;
   if (scene.plan.content == SyncContent::Gradients && !scene.plan.rules.empty())

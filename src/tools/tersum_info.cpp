@@ -20,7 +20,9 @@
 #include "compressors/spec.hpp"
 #include "src/base/algorithm.hpp"
 #include "src/base/config.hpp"
+#include "src/base/setting_kinds.hpp"
 #include "src/exchange/device_gradients.hpp"
+#include "src/session/package_variables.hpp"
 #include "src/sync/plan.hpp"
 #include "src/tools/standard_streams.hpp"
 #include "tersum/compressor.hpp"
@@ -252,6 +254,17 @@ ordered_json setting_facts(const tersum::Config& config,
   return settings;
 }
 
+ordered_json package_facts(const tersum::SettingsEnvironment& environment) {
+  ordered_json variables = ordered_json::array();
+  for (const auto& [variable, value, help] : tersum::package_variables(environment)) {
+    variables.push_back({{"variable", variable},
+                         {"value", value},
+                         {"origin", value.empty() ? "default" : "environment"},
+                         {"help", help}});
+  }
+  return variables;
+}
+
 ordered_json gather(const tersum::Config& config, const tersum::SettingsEnvironment& environment,
                     const std::vector<std::string>& problems) {
   const ordered_json ucx = ucx_facts(config);
@@ -269,6 +282,8 @@ ordered_json gather(const tersum::Config& config, const tersum::SettingsEnvironm
           {"sync_presets", preset_facts(tersum::sync::presets())},
           {"compressors", compressor_facts()},
           {"settings", setting_facts(config, environment)},
+          {"python_variables", package_facts(environment)},
+          {"warnings", tersum::warnings_of_unknown(environment)},
           {"problems", problems}};
 }
 
@@ -342,6 +357,12 @@ void print_text(const ordered_json& info) {
         text_of(s["variable"]).c_str(), text_of(s["value"]).c_str(), text_of(s["origin"]).c_str(),
         text_of(s["help"]).c_str(), text_of(s["type"]).c_str(), text_of(s["allowed"]).c_str());
   }
+  std::printf("Variables of the Python package\n");
+  for (const ordered_json& v : info["python_variables"]) {
+    std::printf("   %s=%s  [%s]\n      %s\n", text_of(v["variable"]).c_str(),
+                text_of(v["value"]).c_str(), text_of(v["origin"]).c_str(),
+                text_of(v["help"]).c_str());
+  }
 }
 
 /// Text for a cell of a Markdown table.
@@ -401,7 +422,9 @@ int run(int argc, char** argv) {
   try {
     const tersum::SettingsEnvironment environment = tersum::read_settings_environment();
     tersum::Config config;
-    const std::vector<std::string> problems = tersum::apply_environment(environment, config);
+    std::vector<std::string> problems = tersum::apply_environment(environment, config);
+    for (std::string& problem : tersum::package_problems(environment))
+      problems.push_back(std::move(problem));
     const ordered_json info = gather(config, environment, problems);
     if (as_json) {
       std::printf("%s\n", info.dump(2, ' ', false, ordered_json::error_handler_t::replace).c_str());
@@ -411,6 +434,9 @@ int run(int argc, char** argv) {
       print_text(info);
     }
     std::fflush(stdout);
+    for (const ordered_json& warning : info["warnings"]) {
+      std::fprintf(stderr, "tersum-info: warning: %s\n", text_of(warning).c_str());
+    }
     for (const std::string& problem : problems) {
       std::fprintf(stderr, "tersum-info: %s\n", problem.c_str());
     }

@@ -49,8 +49,8 @@ TEST(Spec, CanonicalFormNamesAllParametersAndOrdersDecorators) {
 
 TEST(Spec, MistakesNameTheNearestRightWord) {
   EXPECT_THAT(refusal("topkk"), AllOf(HasSubstr("topkk"), HasSubstr("did you mean 'topk'")));
-  EXPECT_THAT(refusal("TOPK"), HasSubstr("did you mean 'topk'"));
-  EXPECT_THAT(refusal("sign+EF"), HasSubstr("did you mean 'ef'"));
+  EXPECT_THAT(refusal("TOP-K"), HasSubstr("did you mean 'topk'"));
+  EXPECT_THAT(refusal("sign+error_feedback"), HasSubstr("did you mean 'ef'"));
   EXPECT_THAT(refusal("qint:bit=4"), AllOf(HasSubstr("'bit'"), HasSubstr("did you mean 'bits'")));
   EXPECT_THAT(refusal("qint:rounding=nearst"), HasSubstr("did you mean 'nearest'"));
   EXPECT_THAT(refusal("sign+eff"), AllOf(HasSubstr("+eff"), HasSubstr("did you mean 'ef'")));
@@ -118,6 +118,17 @@ TEST(Registry, RegisteredMethodsWorkInSpecs) {
   EXPECT_EQ(make_compressor("mine:block=96+ef")->spec(), "sign:block=96+ef");
   EXPECT_THAT(refusal("mine:blok=96"), HasSubstr("did you mean 'block'"));
   EXPECT_EQ(compressor_entries().back().name, "mine");
+}
+
+TEST(Registry, MethodsFromOutsideKeepTheirCapitals) {
+  register_compressor({"TopK", 0x9010, "for a test", [](SpecParameters& parameters) {
+                         const auto block = parameters.get_integer("B", 64, 32, 128);
+                         return make_compressor("sign:block=" + std::to_string(block));
+                       }});
+  EXPECT_EQ(make_compressor("TopK:B=96+EF")->spec(), "sign:block=96+ef");
+  EXPECT_THAT(refusal("TopK:B=1"), HasSubstr("B=1 is not an integer from 32"));
+  EXPECT_EQ(make_compressor("TOPK:K=3")->spec(), make_compressor("topk:k=3")->spec());
+  EXPECT_THAT(refusal("topk:k=3,K=4"), HasSubstr("'K'"));
 }
 
 TEST(Registry, RefusesWhatIsTakenOrReserved) {

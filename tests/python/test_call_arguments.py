@@ -9,7 +9,8 @@ from unittest import mock
 import ranks
 import tersum
 from tersum._arrays import view
-from tersum._communicator import _call_options, _check_torch_variables
+from tersum._communicator import _call_options
+from tersum._settings import check_torch_variables
 
 
 def floats(*values):
@@ -23,7 +24,6 @@ class Arguments(unittest.TestCase):
             ("TERSUM_TORCH_overlap", "TERSUM_TORCH_OVERLAP"),
             ("TERSUM_TORCH_COMPRESSOR", "TERSUM_COMPRESSOR"),
             ("TERSUM_TORCH_COMPRESSOR_RULES", "TERSUM_COMPRESSOR_RULES"),
-            ("TERSUM_TORCH_PORT", r"\w+"),
         ]:
             for function in tersum.make_ticket, tersum.ParameterServer:
                 with mock.patch.dict(os.environ, {wrong: "1"}):
@@ -32,10 +32,10 @@ class Arguments(unittest.TestCase):
 
     def test_known_variables_and_those_of_kubernetes_hide_no_wrong_one(self):
         names = "SYNC OVERLAP WEIGHTS ACCUMULATION ALL_CALLS PYTHON"
-        names += " SERVICE_HOST SERVICE_PORT_WEB PORT_80_TCP JOB_PORT LAST"
+        names += " SERVICE_HOST SERVICE_PORT_WEB PORT_80_TCP JOB_PORT SYNK"
         with mock.patch.dict(os.environ, {f"TERSUM_TORCH_{n}": "tcp://x" for n in names.split()}):
-            with self.assertRaisesRegex(tersum.InvalidArgument, "^TERSUM_TORCH_LAST is not"):
-                _check_torch_variables()
+            with self.assertRaisesRegex(tersum.InvalidArgument, "^TERSUM_TORCH_SYNK is not"):
+                check_torch_variables()
 
     def test_each_keyword_fills_its_own_field(self):
         found = _call_options(True, 2.5, 9, pre_scale=2, post_scale=3, tag=4, may_spoil=True)

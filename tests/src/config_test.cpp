@@ -131,7 +131,7 @@ TEST(Config, LetsVariablesOfKubernetesServicesPass) {
                                      {"TERSUM_STATUS_PORT", "tcp://10.0.0.7:80"},
                                      {"TERSUM_PORT_80_TCP_PROTO", "tcp"}});
   EXPECT_EQ(config.status_port, Config().status_port);
-  EXPECT_THAT(error_of({{"TERSUM_PORT", "80"}}), HasSubstr("unknown setting"));
+  EXPECT_THAT(error_of({{"TERSUM_STATUS_PROT", "80"}}), HasSubstr("unknown setting"));
 }
 
 TEST(Config, RefusesBadPortsRatesAndAddresses) {
@@ -141,7 +141,7 @@ TEST(Config, RefusesBadPortsRatesAndAddresses) {
   EXPECT_THAT(error_of({{"TERSUM_ADVERTISE_ADDRESS", "a:1"}}), HasSubstr("without a port"));
   for (const char* address : {"10.0.0.999", "0.0.0.0", "::"})
     EXPECT_THAT(error_of({{"TERSUM_ADVERTISE_ADDRESS", address}}), HasSubstr("not the address"));
-  EXPECT_THAT(error_of({{"TERSUM_RATE_LIMIT", "200Mbit"}}), HasSubstr("in lower case"));
+  EXPECT_THAT(error_of({{"TERSUM_RATE_LIMIT", "200MB/s"}}), HasSubstr("in bits a second"));
   EXPECT_EQ(config_from({{"TERSUM_ADVERTISE_ADDRESS", "fd00::1"}}).advertise_address, "fd00::1");
 }
 
@@ -188,7 +188,7 @@ TEST(Threads, FollowTheCoresUnlessTheyAreSet) {
 TEST(Config, NamesVariableValueAndRangeOfABadNumber) {
   EXPECT_EQ(error_of({{"TERSUM_THREADS", "257"}}),
             "TERSUM_THREADS: \"257\" is not allowed; allowed: integer, -1 to 256");
-  for (const char* text : {"abc", "1.5", "1 ", " 1", "+1", "0x10", "99999999999999999999", "-2"}) {
+  for (const char* text : {"abc", "1.5", "1 1", "1s", "0x10", "99999999999999999999", "-2"}) {
     EXPECT_THAT(error_of({{"TERSUM_THREADS", text}}),
                 AllOf(StartsWith("TERSUM_THREADS: \""), HasSubstr(text), HasSubstr("-1 to 256")));
   }
@@ -199,7 +199,7 @@ TEST(Config, NamesChoicesAndTheNearestOne) {
   EXPECT_EQ(error_of({{"TERSUM_POLICY", "fiof"}}),
             "TERSUM_POLICY: \"fiof\" is not allowed (did you mean fifo?); allowed: choice, "
             "priority, fifo, dear");
-  EXPECT_THAT(error_of({{"TERSUM_POLICY", "FIFO"}}), HasSubstr("did you mean fifo?"));
+  EXPECT_THAT(error_of({{"TERSUM_POLICY", "lifo"}}), Not(HasSubstr("did you mean")));
   EXPECT_THAT(error_of({{"TERSUM_ALGORITHM", "rign"}}), HasSubstr("did you mean ring?"));
 }
 
@@ -244,7 +244,7 @@ TEST(Config, ValidatesMembersThatAProgramHasSet) {
 }
 
 TEST(Config, NeverNamesTheSecret) {
-  const std::string message = error_of({{"TERSUM_SECRET", "hunter2\n"}});
+  const std::string message = error_of({{"TERSUM_SECRET", "hunter2\nb"}});
   EXPECT_THAT(message, AllOf(HasSubstr("TERSUM_SECRET: \"***\""), Not(HasSubstr("hunter2"))));
   Config config;
   config.secret = "hunter2";
@@ -286,7 +286,8 @@ TEST(Config, ComparesExactlyTheSettingsThatMustAgree) {
           "TERSUM_ALGORITHM", "TERSUM_BUCKET_BYTES", "TERSUM_COMPRESSOR", "TERSUM_COMPRESSOR_RULES",
           "TERSUM_COMPRESS_MIN_BYTES", "TERSUM_CONNECTIONS", "TERSUM_DEVICE_SLICE_BYTES",
           "TERSUM_DEVICE_STAGING", "TERSUM_EMULATE", "TERSUM_ENCRYPT", "TERSUM_PLAN",
-          "TERSUM_POLICY", "TERSUM_SEED", "TERSUM_SLICE_BYTES", "TERSUM_TRANSPORT"}));
+          "TERSUM_PLUGINS", "TERSUM_POLICY", "TERSUM_SEED", "TERSUM_SLICE_BYTES",
+          "TERSUM_TRANSPORT"}));
   Config other;
   other.credit_bytes = 1;
   other.trace = "elsewhere";
@@ -386,7 +387,7 @@ TEST(Bytes, AreReadWithSuffixes) {
     EXPECT_EQ(bytes, expected) << text;
   }
   for (const char* text :
-       {"", "K", "-1", "1.5M", "1 K", "1KK", "1X", "1Ki", "18014398509481985K"}) {
+       {"", "K", "-1", "1.5", "1,5M", "1KK", "1X", "0.0001K", "infM", "18014398509481985K"}) {
     std::uint64_t bytes = 1;
     EXPECT_FALSE(parse_bytes(text, bytes)) << text;
     EXPECT_EQ(bytes, 1u) << text;

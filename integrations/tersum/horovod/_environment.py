@@ -4,6 +4,8 @@ import os
 import re
 import warnings
 
+from tersum import _settings
+
 # Settings of Tersum, with how their values follow.
 _TRANSLATED = {
     "HOROVOD_FUSION_THRESHOLD": ("bucket_bytes", lambda value: max(1, int(value))),
@@ -70,7 +72,7 @@ def settings():
             continue
         if name in _TRANSLATED:
             setting, convert = _TRANSLATED[name]
-            if f"TERSUM_{setting.upper()}" in os.environ:
+            if _settings.variable(f"TERSUM_{setting.upper()}"):
                 continue
             try:
                 result[setting] = convert(value)
@@ -79,6 +81,6 @@ def settings():
         elif name not in _NEEDLESS or is_on(name):
             reason = _NEEDLESS.get(name, "docs/reference/settings.md lists Tersum's settings")
             warnings.warn(f"{name} has no meaning here: {reason}. Unset it.", stacklevel=4)
-    if is_on("HOROVOD_STALL_CHECK_DISABLE") and "TERSUM_STALL_WARNING_MS" not in os.environ:
+    if is_on("HOROVOD_STALL_CHECK_DISABLE") and not _settings.variable("TERSUM_STALL_WARNING_MS"):
         result["stall_warning_ms"] = 0
     return result

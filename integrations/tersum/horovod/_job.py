@@ -2,12 +2,11 @@
 
 import collections
 import ctypes
-import os
 import socket
 import threading
 
 import tersum
-from tersum import _library
+from tersum import _library, _settings
 from tersum._library import NAMED_KINDS, OPERATORS, NamedCall, NamedTensor
 from tersum._work import Work
 
@@ -76,7 +75,7 @@ class _Job:
         _environment.check_size(self.size)
         self.sets = {0: _Set(list(range(self.size)), communicator)}
         self.next_set = 1
-        host = os.environ.get("TERSUM_HOST_ID") or socket.gethostname()
+        host = _settings.variable("TERSUM_HOST_ID") or socket.gethostname()
         hosts = (ctypes.c_char * (64 * self.size))()
         communicator.all_gather(host.encode()[:64].ljust(64), out=hosts)
         self.hosts = [hosts.raw[64 * r:64 * r + 64] for r in range(self.size)]

@@ -8,7 +8,6 @@ model.
 from __future__ import annotations
 
 import contextlib
-import os
 import weakref
 from collections.abc import Mapping
 from typing import Any, TypeVar
@@ -17,7 +16,7 @@ import torch.distributed as dist
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
-from .. import _unused
+from .. import _settings, _unused
 from .._output import Log
 from . import _agreement, _muon_warning
 from ._agreement import Setting
@@ -120,7 +119,7 @@ def _settings_of(choice: Choice, check_every: int | None = None) -> list[Setting
 
     The order of the rules is left out, because it may not matter. The exchange finds it if it does.
     """
-    spec, rules = choice.spec, choice.rules or os.environ.get("TERSUM_COMPRESSOR_RULES", "")
+    spec, rules = choice.spec, choice.rules or _settings.variable("TERSUM_COMPRESSOR_RULES")
     pairs = [rule.partition("=")[::2] for rule in rules.split(";") if rule.strip()]
     meanings = {its: _agreement.written_out(its) for its in {spec, *(its for _, its in pairs)}}
     written = sorted({f"{pattern.strip()}={meanings[its]}" for pattern, its in pairs})
@@ -148,7 +147,7 @@ def _agree(
     following = Setting("follow", "", str(follow), str(bool(follow) or choice.is_dense))
     groups = [model.seq_data_parallel_group] if is_deepspeed(model) else groups_of(model)
     is_ddp = isinstance(model, DistributedDataParallel)  # it ignores TERSUM_TORCH_WEIGHTS
-    given = str(accumulation or os.environ.get(local.VARIABLE, ""))
+    given = str(accumulation or _settings.variable(local.VARIABLE))
     accumulating = Setting("accumulation", local.VARIABLE, given, local.meaning_of(given))
     _agreement.require_same(
         groups,

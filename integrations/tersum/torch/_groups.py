@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from .. import _beside, _patches, _torch_private
+from .. import _beside, _patches, _settings, _torch_private
 from .._communicator import Communicator
 from .._library import call
 from .._output import Log
@@ -200,7 +200,7 @@ def join(group: dist.ProcessGroup, purpose: str, aside: Settings | None = None) 
     suffix = "" if aside else job_name(name, ranks)
     patience = timeout / 2 if aside else timeout  # The other ranks may wait in the group's backend.
     settings = rendezvous(keys, group.rank(), group.size(), patience, suffix)
-    if not (os.environ.get("TERSUM_SHUTDOWN_TIMEOUT_MS") or os.environ.get("TERSUM_TRACE")):
+    if not (_settings.variable("TERSUM_SHUTDOWN_TIMEOUT_MS") or _settings.variable("TERSUM_TRACE")):
         # A peer may wait in a call of the group's own backend until this process is gone.
         settings["TERSUM_SHUTDOWN_TIMEOUT_MS"] = "1500"
     settings.update(aside or {})

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import time
 import weakref
 from collections.abc import Iterable, Mapping
@@ -17,7 +16,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from .. import _torch_private
+from .. import _settings, _torch_private
 from .._output import Log
 
 _KEY = "tersum/mark/{}"
@@ -32,7 +31,7 @@ met: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()  # these have had a 
 
 def remedy() -> str:
     """Returns what to do about ranks that lack the launcher, by how this one has got it."""
-    if os.environ.get("TERSUM_AUTO", "").strip():
+    if _settings.variable("TERSUM_AUTO"):
         return "install Tersum on all hosts, and set TERSUM_AUTO before their workers import torch"
     return "start the program with -m tersum.torch on all hosts"
 
@@ -155,7 +154,7 @@ def require_launcher(group: dist.ProcessGroup) -> None:
     """
     if (store := store_of_launcher()) is None:
         return
-    given = os.environ.get("TERSUM_JOIN_TIMEOUT_MS", "").strip()
+    given = _settings.variable("TERSUM_JOIN_TIMEOUT_MS")
     grace = (int(given) if given.isdigit() else _GRACE_MS) / 1000
     missing, begin, has_warned = dist.get_process_group_ranks(group), time.monotonic(), False
     while missing := _missing(store, missing):

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch.nn import Module
 
+from .. import _settings
 from .._communicator import Communicator
 from .._library import Error
 from .._parameters import ParameterClient
@@ -97,7 +98,7 @@ class Served:
         _replicas.require_whole(model, "parameter_server()")
         self._model, self._options = model, {"optimizer": optimizer, "staleness": staleness}
         self._options.update(options)
-        communicator = None if os.environ.get("TERSUM_SERVERS") else Communicator()
+        communicator = None if _settings.variable("TERSUM_SERVERS") else Communicator()
         self._connection = _Connection(communicator, communicator is not None and staleness == 0)
         self._can_shift = self._connection.is_lockstep
         self._client_of: dict[str, Any] = {}

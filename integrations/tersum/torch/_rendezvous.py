@@ -13,7 +13,6 @@ and all ranks raise it. Rank 0 first waits until the others have read it, as it 
 
 from __future__ import annotations
 
-import os
 import secrets
 import time
 from collections.abc import Callable, Iterator
@@ -21,6 +20,7 @@ from urllib.parse import quote, unquote
 
 import torch.distributed as dist
 
+from .. import _settings
 from .._communicator import _configuration, make_ticket
 from .._library import Error
 from ._errors import InvalidError, translated
@@ -137,8 +137,8 @@ def problem_with_settings(needs_secret: bool = True) -> str:
             pass
     except Error as error:
         return str(error)
-    is_encrypted = os.environ.get("TERSUM_ENCRYPT") == "tls"
-    if needs_secret and is_encrypted and not os.environ.get("TERSUM_SECRET"):
+    is_encrypted = _settings.variable("TERSUM_ENCRYPT") == "tls"
+    if needs_secret and is_encrypted and not _settings.variable("TERSUM_SECRET"):
         return (
             "TERSUM_ENCRYPT=tls needs TERSUM_SECRET on all ranks: without it the key would be in "
             "PyTorch's store, which anybody can read"
@@ -174,7 +174,7 @@ def _defaults(store: dist.Store, size: int, timeout: float) -> Settings:
         "TERSUM_HEARTBEAT_TIMEOUT_MS": milliseconds(max(timeout, 5)),
         "TERSUM_ROOT": _address_of(store),
     }
-    return {name: v for name, v in defaults.items() if v and not os.environ.get(name)}
+    return {name: v for name, v in defaults.items() if v and not _settings.variable(name)}
 
 
 def reconfigure_settings(store: dist.Store, size: int, timeout: float) -> Settings:
@@ -222,7 +222,9 @@ def rendezvous(
     settings = {**_defaults(store, size, timeout), **(more or {})}
     settings.update(TERSUM_RANK=str(rank), TERSUM_SIZE=str(size))
     if subgroup:  # its metrics get files of their own
-        settings["TERSUM_JOB"] = f"{os.environ.get('TERSUM_JOB') or 'default'}-{subgroup}"[-256:]
+        settings["TERSUM_JOB"] = f"{_settings.variable('TERSUM_JOB') or 'default'}-{subgroup}"[
+            -256:
+        ]
     problem = problem_with_settings(needs_secret=size > 1)
     if size == 1 and problem:
         raise InvalidError(problem)

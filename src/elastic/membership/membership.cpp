@@ -8,8 +8,10 @@
 #include <boost/asio/executor_work_guard.hpp>
 #include <boost/asio/post.hpp>
 
+#include "compressors/text.hpp"
 #include "src/base/launcher_board.hpp"
 #include "src/base/process.hpp"
+#include "src/base/setting_kinds.hpp"
 #include "transport/base/network_interfaces.hpp"
 #include "transport/control/launch.hpp"
 #include "transport/control/text.hpp"
@@ -47,11 +49,14 @@ std::vector<std::string> split_addresses(const std::string& list) {
 }
 
 std::string given_or_variable(const std::string& given, const char* variable) {
-  return given.empty() ? transport::process_environment()(variable).value_or("") : given;
+  if (!given.empty()) return given;
+  const std::string typed = transport::process_environment()(variable).value_or("");
+  return std::string(compressors::unquoted(typed));
 }
 
 bool is_allowed_to_found() {
   const std::string text = given_or_variable({}, board::kMayFoundVariable);
+  if (const std::optional<bool> is_on = switch_of(text)) return *is_on;
   return !text.empty() && transport::parse_number(board::kMayFoundVariable, text, 0, 1) == 1;
 }
 

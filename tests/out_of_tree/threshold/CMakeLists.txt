@@ -8,7 +8,7 @@ add_executable(out_of_tree main.cpp threshold.cpp)
 target_compile_features(out_of_tree PRIVATE cxx_std_20)
 target_link_libraries(out_of_tree PRIVATE tersum::tersum)
 
-# The method alone, for programs that load it: tersum-perf allreduce --load build/libthreshold.so --compressor above
+# The method alone, as a plug-in for any program: TERSUM_PLUGINS=build/libthreshold.so TERSUM_COMPRESSOR=above+ef
 add_library(threshold MODULE threshold.cpp)
 target_compile_features(threshold PRIVATE cxx_std_20)
 target_link_libraries(threshold PRIVATE tersum::tersum)

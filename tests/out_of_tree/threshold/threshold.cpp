@@ -154,7 +154,7 @@ tersum::CompressorEntry threshold_entry() {
 
 }  // namespace example
 
-/// For programs that load this file as a shared library, such as `tersum-perf --load`.
+/// Tersum calls it if TERSUM_PLUGINS names this file's shared library.
 extern "C" void tersum_compressors(void (*add)(tersum::CompressorEntry)) {
   add(example::threshold_entry());
 }

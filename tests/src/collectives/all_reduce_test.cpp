@@ -211,7 +211,7 @@ TEST(AllReduceAlgorithms, AnUnknownNameIsRefusedByName) {
   const Status status = thrown_by([&] { world[0].all_reduce(&value, &value, 1, DType::Float32); });
   EXPECT_EQ(status.code(), Code::InvalidArgument);
   EXPECT_NE(status.message().find("tree"), std::string::npos);
-  EXPECT_NE(status.message().find("did you mean"), std::string::npos);
+  EXPECT_EQ(status.message().find("did you mean"), std::string::npos);
 }
 
 TEST(AllReduceAlgorithms, RunOverTransportsThatDelayAndReorder) {

@@ -9,7 +9,7 @@ import torch
 
 from tersum import Error, _patches, _torch_private
 from tersum._tensors import as_real, store
-from tersum._unused import is_lossy, watch
+from tersum._unused import is_lossy, warn_of_auto, watch
 
 from .. import _job
 from ..common.exceptions import HorovodInternalError
@@ -270,6 +270,8 @@ def DistributedOptimizer(optimizer, named_parameters=None, compression=Compressi
         is_asked = is_lossy("TERSUM_COMPRESSOR") or is_lossy("TERSUM_COMPRESSOR_RULES")
         if is_asked and compression is Compression.none and op in (Average, Sum):
             compression = Spec("")
+        elif compression is Compression.none and op in (Average, Sum):
+            warn_of_auto(_job.job().sets[0].communicator)
         result = _made_of(optimizer, _DistributedOptimizer)
         result._begin(named_parameters, compression, backward_passes_per_step, op, gradient_predivide_factor, groups,
                       sparse_as_dense, process_set)

@@ -8,7 +8,7 @@ import os
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from ... import _patches
+from ... import _patches, _settings
 from ..._communicator import _configuration
 from ..._library import Error
 from ..._output import Log
@@ -24,8 +24,8 @@ _COMPRESS_MIN_BYTES = 4096
 
 
 def _value(name: str) -> str:
-    """Returns the value of an environment variable, or "" if it is not set."""
-    return os.environ.get(name, "").strip()
+    """Returns the value of an environment variable in its usual spelling, or "" without one."""
+    return _settings.variable(name)
 
 
 def _word(name: str) -> str:

@@ -9,9 +9,10 @@ from __future__ import annotations
 import bisect
 import itertools
 import math
-import os
 import re
 from collections.abc import Iterable, Sequence
+
+from ... import _settings
 
 _SMALL = 4096  # smaller pieces, in bytes, stay uncompressed unless TERSUM_COMPRESS_MIN_BYTES is set
 _MIB = 1 << 20
@@ -22,7 +23,7 @@ def _bytes_of_setting(name: str, default: int) -> float:
 
     Returns `default` if it is unset, empty or 0, and infinity if it cannot be parsed.
     """
-    found = re.fullmatch(r"(\d*)([KMGT]?)I?B?", os.environ.get(name, "").strip().upper())
+    found = re.fullmatch(r"(\d*)([KMGT]?)", _settings.variable(name))
     if found is None:
         return math.inf
     return int(found[1] or 0) << 10 * " KMGT".index(found[2] or " ") or default
@@ -63,7 +64,7 @@ def _largest_bucket(chosen: int) -> float:
     It is infinite with TERSUM_PLAN=auto. Otherwise it is `chosen`, the bucket size that the
     exchange asked for. If that is 0, it is the larger of the configured bucket and slice sizes.
     """
-    if os.environ.get("TERSUM_PLAN", "").strip().lower() == "auto":
+    if _settings.variable("TERSUM_PLAN") == "auto":
         return math.inf
     return chosen or max(
         _bytes_of_setting("TERSUM_BUCKET_BYTES", 25 * _MIB),
@@ -91,7 +92,7 @@ class Companions:
         self._places = _places_in(order)
         self._missing = bytearray(b"\1") * len(order)  # indexed by position
         self._ranges = [(0, len(order))] * len(order)
-        if os.environ.get("TERSUM_POLICY", "").strip().lower() == "dear":
+        if _settings.variable("TERSUM_POLICY") == "dear":
             return  # Under this policy no slice finishes before all have started.
         reach, first = _largest_bucket(chosen), 0
         starts = [0, *itertools.accumulate(sizes[index] for index in order)]

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import functools
 import math
-import os
 import re
 import weakref
 from collections.abc import Iterable, Sequence
@@ -19,7 +18,7 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from ... import _beside
+from ... import _beside, _settings
 from ..._output import Log
 from .. import _groups
 from .._counters import Hosts
@@ -176,7 +175,7 @@ class Outside:
                 "the same way, or replicas of a parameter would drift apart: keep each "
                 "tensor-parallel group inside a host, and give all hosts the same number of ranks"
             )
-        if os.environ.get("TERSUM_PLAN", "").strip() == "auto":
+        if _settings.variable("TERSUM_PLAN") == "auto":
             raise ValueError(
                 "with tensor parallelism, TERSUM_PLAN=auto would give each data-parallel group its "
                 "own plan, and replicas of a parameter would drift apart: unset it"

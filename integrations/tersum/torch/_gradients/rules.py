@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import difflib
 import functools
-import os
 import re
 import weakref
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -14,7 +13,7 @@ import torch
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
-from ... import _unused
+from ... import _settings, _unused
 from ..._library import Error, InvalidArgument
 from ..._names import without_wrappers
 from ..._output import Log
@@ -47,7 +46,7 @@ class Choice(NamedTuple):
     @property
     def spec(self) -> str:
         """The compressor spec that applies, or "" if neither the choice nor a variable has one."""
-        return self.compressor or os.environ.get("TERSUM_COMPRESSOR", "").strip()
+        return self.compressor or _settings.variable("TERSUM_COMPRESSOR")
 
     @property
     def is_dense(self) -> bool:
@@ -67,7 +66,7 @@ class Choice(NamedTuple):
         This needs no plan and no communication. It is also True for an invalid spec, which plan()
         refuses later.
         """
-        rules = self.rules or os.environ.get("TERSUM_COMPRESSOR_RULES", "")
+        rules = self.rules or _settings.variable("TERSUM_COMPRESSOR_RULES")
         specs = {self.spec, *(rule.partition("=")[2] for rule in rules.split(";"))}
         return any(_keeps_state(spec.strip()) for spec in specs if spec.strip())
 
@@ -129,7 +128,7 @@ def rules_of(choice: Choice) -> list[Rule]:
     Raises BackendError for a rule that is not of the form pattern=spec. Specs are not checked.
     """
     found = []
-    for text in (choice.rules or os.environ.get("TERSUM_COMPRESSOR_RULES", "")).split(";"):
+    for text in (choice.rules or _settings.variable("TERSUM_COMPRESSOR_RULES")).split(";"):
         glob, equals, spec = (word.strip() for word in text.partition("="))
         if glob and equals:
             found.append(Rule(glob, spec))

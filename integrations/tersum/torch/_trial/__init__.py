@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 import threading
 import weakref
 from typing import Any
@@ -17,7 +16,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ... import _devices, _torch_private
+from ... import _devices, _settings, _torch_private
 from .. import _groups, _link, _marks
 from .._budget import USUAL
 from .._votes import Objection, Voters
@@ -123,7 +122,7 @@ def _shares_connections(voters: Voters, group: dist.ProcessGroup, device: torch.
     Those would keep its buffers on a GPU, and the user's settings may count or change it there. In
     these cases it prefers its own, as long as all ranks can spare them. Collective.
     """
-    prefers_own = device.type != "cpu" or any(map(os.environ.get, _NOT_FOR_TRIALS))
+    prefers_own = device.type != "cpu" or any(map(_settings.variable, _NOT_FOR_TRIALS))
     own = prefers_own, bool(resources.shortage([group.size()], group.size()))
     preferences, shortages = zip(*voters.gather(own))
     return any(shortages) or not any(preferences)

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import functools
 import math
-import os
 from collections.abc import Callable
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ... import _devices
+from ... import _devices, _settings
 from .. import _link
 from . import common
 from .common import LONG_ENOUGH, NONE, Clock
@@ -77,7 +76,7 @@ class BackendSide:
         ours, ranks = self._ours, self._group.size()
         on_link = phases * (ranks - 1) / ranks
         # TERSUM_EMULATE slows only Tersum's connections, but stands for a link that both use.
-        least = on_link / ours.link if os.environ.get("TERSUM_EMULATE") else 0
+        least = on_link / ours.link if _settings.variable("TERSUM_EMULATE") else 0
 
         def timed(size: int, runs: int) -> float:
             """Returns the seconds of one call."""

@@ -13,6 +13,7 @@ import resource
 import shutil
 from collections.abc import Sequence
 
+from ... import _settings
 from .._errors import RAISE_LIMIT, is_out_of_descriptors
 
 # A process group's connections take at most so many descriptors, without further flows and their
@@ -54,7 +55,7 @@ def _lack_of_shared_memory(segments: int) -> str:
     variable, folder = "UCX_POSIX_USE_PROC_LINK", os.environ.get("UCX_POSIX_DIR", "/dev/shm")
     if os.environ.get(variable, "y").lower() not in ("n", "no", "0", "off"):
         return ""
-    if os.environ.get("TERSUM_TRANSPORT") == "tcp":
+    if _settings.variable("TERSUM_TRANSPORT") == "tcp":
         return ""
     with contextlib.suppress(OSError):
         if (free := shutil.disk_usage(folder).free) < _PARTS * segments * _SEGMENT_BYTES:

@@ -5,12 +5,12 @@ This module parses weights=. fsdp1.py, fsdp2.py and zero.py hook into the framew
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable
 
 import torch
 import torch.distributed as dist
 
+from ... import _settings
 from ..._library import InvalidArgument
 from .. import _agreement
 from .._compressed import compressed_bytes
@@ -34,7 +34,7 @@ def spec_of(weights: str | None) -> str:
     """
     if weights and not isinstance(weights, str):
         raise TypeError(f'weights={weights!r}: give "{DELTA}", or a spec like "qint:bits=8"')
-    spec = (weights or os.environ.get(VARIABLE, "")).strip()
+    spec = (weights or _settings.variable(VARIABLE)).strip()
     source = "weights" if weights else VARIABLE
     if spec in ("", "none"):
         return ""

@@ -9,7 +9,7 @@ This module parses the option. sums.py does the work for all frameworks.
 
 from __future__ import annotations
 
-import os
+from .... import _settings
 
 VARIABLE = "TERSUM_TORCH_ACCUMULATION"
 LOCAL, LOCAL_ON_GPU = "local", "local:share=gpu"
@@ -31,7 +31,7 @@ def spec_of(accumulation: str | None) -> str:
             f'accumulation={accumulation!r} is not a spec: give "{LOCAL}" or "none". The number of '
             "micro-batches stays a setting of the framework"
         )
-    spec = (accumulation or os.environ.get(VARIABLE, "")).replace(" ", "")
+    spec = (accumulation or _settings.variable(VARIABLE)).replace(" ", "")
     if spec not in _SPECS:
         raise ValueError(
             f'{"accumulation" if accumulation else VARIABLE}="{spec}": write "{LOCAL}", which '

@@ -1,0 +1,37 @@
+"""Reads TERSUM_* variables as the library does, so that all their spellings work in Python too."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+
+from .._library import InvalidArgument, call
+
+
+def variable(name: str) -> str:
+    """Returns the value of an environment variable in its usual spelling, or "" if it is not set.
+
+    So " INFO" is "info", "1.5mb" is "1536K", and a switch is "1" or "0". An invalid value is only
+    trimmed, and is reported by whoever uses it. Raises InvalidArgument if `name` is misspelt.
+    """
+    return _spelling(name, os.environ[name]) if name in os.environ else ""
+
+
+def _spelling(name: str, value: str) -> str:
+    """Returns the usual spelling of `value` for the variable `name`."""
+    usual = ctypes.c_char_p()
+    call("setting_spelling", os.fsencode(name), os.fsencode(value), ctypes.byref(usual))
+    return os.fsdecode(usual.value or b"")
+
+
+def check_torch_variables() -> None:
+    """Raises InvalidArgument if the name of a TERSUM_TORCH_* variable is misspelt.
+
+    The library leaves that to the package, because these variables mean nothing to other programs.
+    """
+    for name in [name for name in os.environ if name.startswith("TERSUM_TORCH_")]:
+        try:
+            variable(name)
+        except InvalidArgument as error:
+            advice = str(error).partition("; ")[2]
+            raise InvalidArgument(f"{name} is not a known setting; {advice}") from None
