@@ -3,6 +3,7 @@
 # it does nothing if the compiler and the libraries are there, from whatever source.
 # `scripts/setup.sh tests` installs the launchers that the tests start, too: some 200 MB; `scripts/setup.sh compare`
 # what bench/compare.py measures beside Tersum; `scripts/setup.sh rdma` what scripts/test_soft_roce.sh needs.
+# Those for the tests include sshd, which the distribution may start as a service; the tests start their own.
 # Where the machine has a UCX of its own, as NVIDIA's containers have, it installs nothing that brings the distribution's:
 # that has the same names, and would break `import torch`.
 set -euo pipefail

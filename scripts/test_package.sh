@@ -75,6 +75,7 @@ cp -r tests/python tests/install/test_{package,ucx}.py tests/harness/{rank_proce
 
 echo "== pip install ."
 step installed "${install[@]}" ".[compare]"
+step horovod python -m pip install --no-build-isolation integrations/tersum_horovod
 check installed test_package.py test_ucx.py python
 
 echo "== pip install -e ."

@@ -36,7 +36,7 @@ jobs:
       - uses: actions/upload-artifact@v4
         with:
           name: wheel
-          path: dist/tersum-*.whl
+          path: dist/tersum*.whl
           if-no-files-found: error
 
   manual:

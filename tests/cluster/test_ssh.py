@@ -152,9 +152,8 @@ def test_no_rank_starts_unless_every_host_is_known_and_accepts_the_key(site):
     assert "HOST IDENTIFICATION HAS CHANGED" in refusal(*FOUR)
     site.know_keys(a="host_key", b="host_key")
     assert "Permission denied" in refusal(*FOUR, "-i", site.ssh / "other_key")
-    assert "a: no network interface ib7" in refusal(
-        "-np", 2, "-H", "a:2", "--network-interface=ib7"
-    ).replace("node1", "a")
+    output = refusal("-np", 2, "-H", "a:2", "--network-interface=ib7")
+    assert "node1: no network interface ib7" in output
     site.b.filter_input()
     assert "b: it has not answered" in refusal("-np", 2, "-H", "b:2", "--start-timeout=1")
 
@@ -193,7 +192,7 @@ def test_a_killed_ssh_or_agent_ends_all_hosts(site, victim):
     job = site.waiting_job(TERSUM_RUN, "--timeout-kill=100")
     where = (site.login, rb"\0--\0b\0") if victim == "ssh" else (site.b, rb"tersum-run\0--agent")
     os.kill(site.find(*where)[0], signal.SIGKILL)
-    assert "lost the connection to b" in job.end(passes=False)
+    assert re.search("lost the connection to b|b: tersum-run was killed", job.end(passes=False))
     site.wait_until_clean()
 
 
@@ -203,20 +202,49 @@ def test_a_slow_reader_of_the_output_loses_no_line_and_no_host(site):
     assert site.launch("bash", "-o", "pipefail", "-c", command).end() == "2000000\n"
 
 
+@pytest.mark.soak
+def test_a_host_that_lacks_the_program_the_directory_or_tersum_is_named(site):
+    output = site.launch(TERSUM_RUN, "-n1", "-Hb", "./train").end(passes=False)
+    assert "b: program not found: ./train" in output
+    site.login.run("mkdir private; mount -t tmpfs none private; mkdir private/work")
+    command = f"cd private/work; exec {TERSUM_RUN} -n2 -Ha,b true"
+    assert "cannot enter" in site.launch("sh", "-c", command).end(passes=False)
+    site.b.run(f"mount -t tmpfs none {TOOLS}")
+    output = site.launch(TERSUM_RUN, *FOUR, "true").end(passes=False)
+    assert "cannot start ranks on b. Each host needs" in output
+    site.wait_until_clean()
+
+
+@pytest.mark.soak
+def test_an_alias_of_ssh_and_an_address_of_ipv6_name_hosts(site):
+    for number, host in enumerate(site.hosts, 1):
+        host.run(f"ip address add fd00::{number}/64 dev eth0 nodad")
+    aliases = "Host first\n HostName fd00::1\n HostKeyAlias a\nHost fd00::2\n HostKeyAlias b\n"
+    (site.ssh / "config").write_text(aliases)
+    job = site.launch(TERSUM_RUN, "-n2", "-H", "root@first,[fd00::2]:1", *LAUNCHED, TASK="sum")
+    assert [rank["sum"] for rank in reports(job.end())] == [11, 11]
+
+
+@pytest.mark.soak
+def test_horovod_run_returns_the_results_of_other_hosts(site):
+    call = "horovod.run(socket.gethostname, num_proc=2, hosts='b:1,a:1', ssh_port=2222)"
+    job = site.launch(*PYTHON, "-c", f"import horovod, socket; print({call})")
+    assert job.end() == "['node2', 'node1']\n"
+
+
 ELASTIC = """
 import os, signal, socket, torch, horovod.torch as hvd
 hvd.init()
 @hvd.elastic.run
 def train(state):
-    while state.step < 6:
-        if state.step == 3 and socket.gethostname() == "node1":
+    while state.sizes[-4:] != [2, 2, 1, 1]:
+        if state.sizes[-2:] == [2, 2] and socket.gethostname() == "node1":
             os.kill(os.getppid(), signal.SIGKILL)  # The whole host leaves the job.
             signal.pause()
         state.sizes.append(int(hvd.allreduce(torch.ones(1), op=hvd.Sum)))
-        state.step += 1
         state.commit()
-    print("sizes", state.sizes)
-train(hvd.elastic.TorchState(step=0, sizes=[]))
+    print("finished on", socket.gethostname())
+train(hvd.elastic.TorchState(sizes=[]))
 """
 
 
@@ -224,5 +252,5 @@ train(hvd.elastic.TorchState(step=0, sizes=[]))
 def test_an_elastic_job_outlives_its_first_host(site):
     options = ("-np", 2, "--min-np", 1, "-H", "a:1,b:1")
     output = site.launch(HOROVODRUN, *options, *PYTHON, "-c", ELASTIC).end()
-    assert "sizes [2, 2, 2, 1, 1, 1]" in output
+    assert "[1] finished on node2" in output and "a with code 137" in output
     site.wait_until_clean()

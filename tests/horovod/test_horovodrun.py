@@ -2,11 +2,13 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from places import ROOT
 
 BUILD = Path(os.environ["BUILD_UNDER_TEST"])
 REPORT = "import json, os, sys; print(json.dumps([sys.argv[1:], dict(os.environ)]))"
@@ -91,6 +93,14 @@ def test_the_distribution_refuses_to_run_beside_a_real_horovod(tmp_path, file):
         assert done.returncode == 1 and f"beside the real Horovod in {tmp_path}" in done.stderr
     by_choice = ("tersum-run", "-n1", "--horovod", "python3", "-c", "import horovod.runner")
     assert start(*by_choice, path=path).returncode == 0
+
+
+@pytest.mark.soak
+def test_the_example_for_pytorch_learns_with_few_bytes():
+    example = ROOT / "examples/horovod/torch_regression.py"
+    done = start("horovodrun", "-np", "2", "TERSUM_COMPRESSOR=preset:lean", "python3", example)
+    first, _, last = map(float, re.findall(r"loss (\S+)", done.stdout))
+    assert last < first / 2 and float(re.search(r"sent (\S+)%", done.stdout)[1]) < 20
 
 
 WORKERS = """

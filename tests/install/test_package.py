@@ -61,6 +61,13 @@ def test_a_program_for_horovod_runs_unchanged():
     assert output_of(*launcher, sys.executable, "-c", program).count(expected) == 2
 
 
+def test_the_distribution_for_horovod_needs_nothing_else(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text("import horovod; print(horovod.run(lambda: horovod.__name__, num_proc=2))")
+    assert output_of(sys.executable, script) == "['tersum.horovod', 'tersum.horovod']\n"
+    assert output_of(ENVIRONMENT / "bin/horovodrun", "-np", "1", "echo", "hi") == "[0] hi\n"
+
+
 def compressed_gradient(rank):
     import tersum.torch
     import torch

@@ -306,6 +306,10 @@ void Job::on_signal() {
   signalfd_siginfo info;
   while (::read(signals_, &info, sizeof(info)) == sizeof(info)) {
     if (info.ssi_signo == kAbandoned) {
+      if (part_.link && exit_code_ == 0) {
+        say("tersum-run was killed on this host");
+        set_failure(128 + SIGKILL);
+      }
       abandon();
     } else if (info.ssi_signo != SIGCHLD) {
       forward(static_cast<int>(info.ssi_signo));

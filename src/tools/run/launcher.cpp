@@ -58,6 +58,7 @@ class Launcher {
   void on_output(Agent& agent, std::string& lines);
   void on_signal(int signal);
   void reap();
+  void explain_end(const std::string& name, int code);
   void check_deadlines();
   void fail(int code);
   void abort();
@@ -198,21 +199,22 @@ void Launcher::reap() {
     has_finished_host_ |= status == 0 && has_started_;
     if (status == 0 && has_started_) continue;
     const int code = WIFSIGNALED(status) || status == 0 ? kHostLost : WEXITSTATUS(status);
-    const std::string& name = agent.host.name;
-    if (!agent.is_explained && !kill_at_) {
-      if (has_started_) {
-        if (code == kHostLost) relay_.say("lost the connection to " + name);
-        if (code != kHostLost && exit_code_ == 0 && interrupts_ == 0)
-          relay_.say("the job has ended on " + name + " with code " + std::to_string(code));
-      } else if (code == kHostLost) {
-        relay_.say("cannot reach " + name + ": `ssh " + name + " true` must work without a " +
-                   "question, so ssh must know the host's key, and the host must accept yours");
-      } else {
-        relay_.say("cannot start ranks on " + name + ". Each host needs this directory, and " +
-                   launch_.version + " at the same path");
-      }
-    }
+    if (!agent.is_explained && !kill_at_) explain_end(agent.host.name, code);
     fail(code);
+  }
+}
+
+void Launcher::explain_end(const std::string& name, int code) {
+  if (!has_started_ && code == kHostLost) {
+    relay_.say("cannot reach " + name + ": `ssh " + name + " true` must work without a question. " +
+               "Check its name, that ssh knows its key, and that it accepts yours");
+  } else if (!has_started_) {
+    relay_.say("cannot start ranks on " + name + ". Each host needs this directory, and " +
+               launch_.version + " at the same path");
+  } else if (code == kHostLost) {
+    relay_.say("lost the connection to " + name);
+  } else if (exit_code_ == 0 && interrupts_ == 0) {
+    relay_.say("the job has ended on " + name + " with code " + std::to_string(code));
   }
 }
 
