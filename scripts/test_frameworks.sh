@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Tests Tersum under Trainer, Accelerate, Lightning, DeepSpeed, JAX and torchft: the part of
-# `scripts/test.sh --all` that needs them. Then under TRL and QLoRA, which only this script runs.
+# `scripts/test.sh --all` that needs them. Then under TRL and QLoRA, which only this script runs,
+# and all of scripts/test_tensorflow.sh.
 # Further arguments are for pytest. The last line counts the tests.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
@@ -35,7 +36,9 @@ suite() {
 }
 suite frameworks tests/frameworks tests/compatibility/test_old_frameworks.py
 suite finetuning tests/finetuning
-cat "$build/finetuning.log" >> "$build/frameworks.log"
+: > "$build/tensorflow.log"
+scripts/test_tensorflow.sh "$@" || status=1
+cat "$build/finetuning.log" "$build/tensorflow.log" >> "$build/frameworks.log"
 count() { grep -cE "^($1) " "$build/frameworks.log"; }
 passed=$(count PASSED) failed=$(count 'FAILED|ERROR') skipped=$(count SKIPPED)
 (((status == 0 && passed + skipped > 0) || failed > 0)) || failed=1

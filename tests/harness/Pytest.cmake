@@ -4,7 +4,7 @@ set(python_startup ${tests}/harness/startup)
 
 file(GLOB_RECURSE pytest_files CONFIGURE_DEPENDS ${tests}/test_*.py)
 # These need an environment of their own, and have the commands that tests/README.md names.
-foreach(folder finetuning install manual python starters)
+foreach(folder finetuning horovod/keras_jobs install manual python starters)
   file(GLOB others ${tests}/${folder}/test_*.py)
   list(REMOVE_ITEM pytest_files ${others})
 endforeach()

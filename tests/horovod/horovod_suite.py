@@ -1,11 +1,13 @@
-"""Runs Horovod's own tests of horovod.torch, unmodified, against Tersum.
+"""Runs Horovod's own tests, unmodified, against Tersum.
 
-usage: horovod_suite.py HOROVOD_SOURCES TERSUM_RUN [RANKS [PYTEST_ARGUMENT...]]
+usage: horovod_suite.py [--suite NAME] HOROVOD_SOURCES TERSUM_RUN [RANKS [PYTEST_ARGUMENT...]]
+
+NAME: that of a file test/parallel/test_NAME.py: torch (the default), tensorflow, tensorflow2_keras, ...
 
 HOROVOD_SOURCES: a copy of Horovod's repository, which has test/parallel/test_torch.py. Their helpers need the Python
-packages pytest, mock, cloudpickle and packaging.
+packages pytest, mock, cloudpickle and packaging, and those for Keras need parameterized.
 
-Of the 115 tests 105 pass on 2 ranks with CPUs. The others are skipped:
+Of the 115 tests of PyTorch 105 pass on 2 ranks with CPUs. The others are skipped:
 - They need GPUs: gpu_required, allreduce_multi_gpu, allreduce_cpu_gpu_error, grouped_allreduce_cpu_gpu_error,
   alltoall_splits_on_gpu, model_parallelism, horovod_sync_batch_norm, and delta_optimizer, which needs MPI, too.
 - Horovod itself skips broadcast_state_gpu and timeline_api.
@@ -14,6 +16,12 @@ On 3 ranks 102 pass. Three cannot, with any library: allreduce_prescale, reduces
 grouped_reducescatter_prescale want three times an fp16 number m exactly, as fp16. 3m needs up to 13 bits, and fp16 has 11: of the
 17 numbers that the first of these tests expects 12 do not exist. Horovod adds fp16 numbers in fp32 and rounds each sum, so it
 returns the fp16 number next to 3m, too, and fails there.
+
+The tests of TensorFlow run only eagerly here, since Tersum refuses TensorFlow 1's graphs.
+- test_tensorflow.py: on 2 ranks with Keras 3, 85 pass. Three are skipped because they are for such graphs, and the other
+  skipped ones need GPUs. test_elastic_state fails, since TensorFlowState is refused. test_horovod_syncbn_cpu and
+  test_partial_distributed_gradient_tape use `fused` and Variable.ref(), which Keras 3 has removed. They pass with tf-keras.
+- test_tensorflow2_keras.py: with TF_USE_LEGACY_KERAS=1 all 13 pass.
 """
 
 import subprocess
@@ -30,24 +38,39 @@ def in_thread(target, args=(), daemon=True):
     return thread
 
 
-def run_rank(sources, arguments):
+def prepare_torch():
     import horovod.torch  # noqa: F401  (the alias is there, and stays first)
-    import pytest
     import torch
     if hasattr(torch.optim, "Muon"):  # newer than the tests, which give biases to all optimizers of PyTorch: it refuses them
         torch.optim.Muon.__module__ = "newer"
+
+
+def prepare_tensorflow():
+    import horovod.tensorflow  # noqa: F401
+    from tensorflow.python.framework import test_util
+    test_util.run_all_in_graph_and_eager_modes = lambda tests: tests
+
+
+def run_rank(suite, sources, arguments):
+    import pytest
+    prepare_torch() if suite == "torch" else prepare_tensorflow()
     for name in ("horovod.runner", "horovod.runner.util", "horovod.runner.util.threads"):
         sys.modules[name] = types.ModuleType(name)
     sys.modules[name].in_thread = in_thread
     return pytest.main(["-q", "-p", "no:cacheprovider", "--rootdir", f"{sources}/test",
-                        f"{sources}/test/parallel/test_torch.py", *arguments])
+                        f"{sources}/test/parallel/test_{suite}.py", *arguments])
 
 
 def main():
     if sys.argv[1] == "--rank":
-        sys.exit(run_rank(Path(sys.argv[2]), sys.argv[3:]))
+        sys.exit(run_rank(sys.argv[2], Path(sys.argv[3]), sys.argv[4:]))
+    suite = "torch"
+    if sys.argv[1] == "--suite":
+        suite = sys.argv[2]
+        del sys.argv[1:3]
     sources, launcher, ranks = sys.argv[1], sys.argv[2], (sys.argv[3:] or ["2"])[0]
-    command = [launcher, "-n", ranks, "--horovod", "--", sys.executable, "-B", __file__, "--rank", sources, *sys.argv[4:]]
+    command = [launcher, "-n", ranks, "--horovod", "--", sys.executable, "-B", __file__, "--rank", suite, sources,
+               *sys.argv[4:]]
     sys.exit(subprocess.run(command).returncode)
 
 

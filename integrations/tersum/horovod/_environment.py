@@ -49,7 +49,7 @@ _NEEDLESS = {
 
 
 def is_on(name):
-    return os.environ.get(name, "0").strip().lower() not in ("", "0", "false", "no")
+    return os.environ.get(name, "0").strip().lower() not in ("", "0", "false", "no", "off")
 
 
 def job_goes_on_without_joined():

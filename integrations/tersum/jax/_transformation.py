@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -15,10 +15,8 @@ from ._averager import FIRST_STAMP, Averager, Saved, Step
 from ._private import HostCall, jax, steps_skipped_by_caller, wait_for_calls
 from ._trees import Flat
 
-try:
+if TYPE_CHECKING:
     import optax  # type: ignore[import-untyped]
-except ImportError as error:
-    raise ImportError(f"tersum.jax needs optax ({error}): pip install optax") from error
 
 
 class AverageState(NamedTuple):
@@ -109,6 +107,10 @@ def average_gradients(
     if momentum is not None and not 0 <= momentum < 1:
         raise InvalidArgument(f"momentum is {momentum}: it must be in [0, 1), or None")
     momentum = None if momentum is None else float(momentum)
+    try:  # The collectives and horovod.keras do without it.
+        import optax
+    except ImportError as error:
+        raise ImportError(f"tersum.jax needs optax ({error}): pip install optax") from error
     return optax.GradientTransformation(_init, _Update(Averager(compressor, rules or {}, momentum)))
 
 

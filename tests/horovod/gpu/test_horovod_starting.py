@@ -72,8 +72,8 @@ def test_programs_learn_what_is_built():
     assert not any(ask() for ask in (hvd.mpi_built, hvd.mpi_enabled, hvd.nccl_built))
     assert list(filter(util.num_rank_is_power_2, range(9))) == [1, 2, 4, 8]
     util.check_extension("horovod.torch")
-    with pytest.raises(ImportError, match="no horovod.keras"):
-        util.check_extension("horovod.keras")
+    with pytest.raises(ImportError, match="no horovod.mxnet"):
+        util.check_extension("horovod.mxnet")
 
 
 def programs(rank, folder):
@@ -89,8 +89,8 @@ def programs(rank, folder):
             command_line.main()
         assert ended.value.code == ("__main__", ["--rate", "2"], "tersum.horovod.torch")
         os.chdir(folder)
-    with pytest.raises(ModuleNotFoundError, match="horovod.keras"):
-        importlib.import_module("horovod.keras")
+    with pytest.raises(ModuleNotFoundError, match="horovod.mxnet"):
+        importlib.import_module("horovod.mxnet")
 
 
 @pytest.mark.soak

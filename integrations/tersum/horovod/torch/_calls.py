@@ -11,6 +11,7 @@ import tersum
 from tersum._library import DTYPES
 
 from .. import _job, _timeline
+from .._basics import guarded
 from ..common.exceptions import HorovodInternalError
 from ..._devices import check_device
 
@@ -92,16 +93,6 @@ def check(tensors):
             raise ValueError("Tensor is required to be contiguous.")
     if len({tensor.is_cpu for tensor in tensors}) > 1:
         raise HorovodInternalError("some tensors of the group are on a GPU, and others are not: use two groups")
-
-
-def guarded(function, *arguments, **options):
-    """Starts something. A wrong argument is a ValueError, anything else HorovodInternalError."""
-    try:
-        return function(*arguments, **options)
-    except tersum.InvalidArgument as error:
-        raise ValueError(str(error)) from error
-    except tersum.Error as error:
-        raise HorovodInternalError(str(error)) from error
 
 
 def first(results):

@@ -3,86 +3,29 @@
 Tensors are dense and contiguous. Each operation has a form that ends in _async: it returns a handle at once, for poll()
 and synchronize(). Without that the result can be differentiated, but for the forms that work in place, which end in _."""
 
-import atexit
 import ctypes
-import os
-import warnings
 
 import torch
 
 from tersum import _library
 
-from .. import _job, _timeline
+from .. import _job
+from .._basics import OPERATORS as _OPERATORS
+from .._basics import (Adasum, Average, Max, Min, Product, Sum, at_start, gloo_enabled, init, mpi_enabled,
+                       mpi_threads_supported, shutdown)
+from .._basics import operator_of as _operator
 from .._job import cross_rank, cross_size, is_homogeneous, is_initialized, local_rank, local_size, rank, size
 from .._timeline import start_timeline, stop_timeline
 from ..common.exceptions import HorovodInternalError
-from ..common.process_sets import (ProcessSet, add_process_set, global_process_set, register, remove_process_set)
+from ..common.process_sets import (ProcessSet, add_process_set, global_process_set, remove_process_set)
 from ..common.util import ccl_built, cuda_built, ddl_built, gloo_built, mpi_built, nccl_built, rocm_built
 from ._calls import Call, add_handle, first, forget_handles, guarded, poll, start, synchronize, without_rows
 from .compression import Compression
 
-Average, Sum, Adasum, Min, Max, Product = range(6)
-_OPERATORS = {Average: "average", Sum: "sum", Min: "min", Max: "max", Product: "product"}
-
-
-# ---- the job ----
-
-def init(comm=None, process_sets=None):
-    """Joins the job. Once; later calls do nothing.
-
-    process_sets: a list of ProcessSet, the same on all ranks; or "dynamic", to allow add_process_set()."""
-    if process_sets == "dynamic":
-        os.environ["HOROVOD_DYNAMIC_PROCESS_SETS"] = "1"
-        process_sets = None
-    if comm is not None and not isinstance(comm, (list, tuple)):
-        raise ValueError("there is no MPI: init() takes no communicator of it")
-    if comm and list(comm) != list(range(len(comm))):
-        raise ValueError(f"init(comm={comm}): use process sets for a part of the ranks")
-    process_sets = list(process_sets or ())
-    if not _job.start_job():
-        return
-    forget_handles()
-    try:
-        register(process_sets)
-    except Exception:
-        _job.end_job()
-        raise
-    _timeline.start_with_job()
-
-
-def shutdown():
-    """Leaves the job. Operations that are pending fail, here and on the ranks that wait for this one."""
-    _job.end_job()
-    _timeline.end()
-
-
-atexit.register(shutdown)
-
-
-def mpi_enabled():
-    return False
-
-
-def mpi_threads_supported():
-    """There is no MPI."""
-    raise ValueError("mpi_threads_supported(): there is no MPI in Tersum")
-
-
-def gloo_enabled():
-    return True
+at_start.append(forget_handles)
 
 
 # ---- allreduce ----
-
-def _operator(op, average):
-    if average is not None:
-        warnings.warn("the argument average is deprecated: use op=hvd.Average or op=hvd.Sum", DeprecationWarning,
-                      stacklevel=4)
-        if op is not None:
-            raise ValueError("give op or average, not both")
-        return Average if average else Sum
-    return Average if op is None else op
-
 
 def _empty_like(tensor):
     return torch.empty_like(tensor, requires_grad=False)

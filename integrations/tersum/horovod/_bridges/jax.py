@@ -1,0 +1,58 @@
+"""Calls the host from Keras on JAX, through the ordered callback of tersum.jax."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+
+from ...jax._private import Arrays, HostCall, jax, wait_for_calls
+from .._host.reducer import Reducer
+from .._host.sources import source_of
+
+wait = wait_for_calls
+to_tensor = np.asarray  # JAX must not be called from its own callback.
+
+
+def reduce(
+    reducer: Reducer, variables: Sequence[Any], gradients: Sequence[Any], scale: Any, applies: bool
+) -> tuple[Any, list[Any]]:
+    """Returns whether the step has had all its backward passes, and the reduced gradients."""
+    call = _Reduction(reducer, variables, gradients, applies)
+    inputs = [True, jax.numpy.float32(scale), *(g for g in gradients if g is not None)]
+    is_due, _, *results = HostCall("DistributedOptimizer", call)([*map(jax.numpy.asarray, inputs)])
+    rest = iter(results)
+    return is_due, [None if gradient is None else next(rest) for gradient in gradients]
+
+
+class _Reduction:
+    """The callback. Equal ones share a compiled program, so eager steps compile only once."""
+
+    def __init__(
+        self, reducer: Reducer, variables: Sequence[Any], gradients: Sequence[Any], applies: bool
+    ) -> None:
+        has_gradient = tuple(gradient is not None for gradient in gradients)
+        self._key = reducer, tuple(map(source_of, variables)), has_gradient, applies
+
+    def __hash__(self) -> int:
+        return hash(self._key)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Reduction) and self._key == other._key
+
+    def __call__(self, _: Arrays, arrays: Arrays) -> None:
+        reducer, sources, has_gradient, applies = self._key
+        is_due, scale, *buffers = arrays
+        rest = iter(buffers)
+        local = [next(rest) if is_there else None for is_there in has_gradient]
+        results = reducer.reduce(sources, local, float(scale), applies=applies, is_graph=True)
+        is_due[...] = results is not None
+        for buffer, result in zip(local, results or ()):
+            if buffer is not None:
+                buffer[...] = result
+
+
+def when(condition: Any, then: Callable[[], Any], otherwise: Callable[[], Any]) -> None:
+    """Runs one of two functions for its effect, which JAX allows only outside `jit`."""
+    (then if condition else otherwise)()

@@ -1,0 +1,162 @@
+"""Implements Horovod's collectives on NumPy arrays and on objects. All of them block."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from tersum import _library
+
+from .. import _job, _timeline
+from .._basics import OPERATORS, Adasum, Average, Sum, guarded
+from ..common.process_sets import global_process_set
+
+try:  # It also knows the functions and classes of the main program.
+    import cloudpickle as pickle  # type: ignore[import-not-found, import-untyped, unused-ignore]
+except ImportError:
+    import pickle  # type: ignore[no-redef, unused-ignore]
+
+Array = NDArray[Any]
+
+
+def type_code(dtype: np.dtype[Any]) -> int:
+    """Returns the library's code for a dtype, or raises ValueError if it has none."""
+    if dtype.name not in _library.DTYPES:
+        raise ValueError(
+            f"tensors of type {dtype.name} cannot be exchanged: "
+            f"use one of {', '.join(_library.DTYPES)}"
+        )
+    return _library.DTYPES[dtype.name]
+
+
+def _run(
+    kind: str, arrays: Sequence[Array], name: str | None, process_set: Any, **options: Any
+) -> list[tuple[Array, list[int]]]:
+    """Makes a named call. It returns each result, with the rows from each rank if those vary.
+
+    A call that blocks ends before the next one begins, so all calls without a name can share one.
+    Ranks that make different calls then get an error, and do not wait for each other.
+    """
+    members = _job.process_set(process_set)
+    inputs = [np.asarray(array, order="C") for array in arrays]
+    keeps_shapes = kind in ("all_reduce", "adasum", "broadcast")
+    outputs = [np.empty_like(array) for array in inputs] if keeps_shapes else []
+    tensors = _job.Tensors(
+        [array.ctypes.data for array in inputs],
+        [array.ctypes.data for array in outputs] or [None] * len(inputs),
+        [type_code(array.dtype) for array in inputs],
+        [array.shape for array in inputs],
+    )
+    operation = kind.replace("_", "")
+    full_name = "noname" if name is None else f"{operation}.{name}"
+    work = guarded(members.start, kind, full_name, tensors, keep=(inputs, outputs), **options)
+    _timeline.record(full_name, operation, work)
+    guarded(work.wait)
+    if keeps_shapes:
+        return [(output, []) for output in outputs]
+    results = []
+    for index, array in enumerate(inputs):
+        address, rows = members.result(work, index)
+        count = rows[members.communicator.rank] if kind == "reduce_scatter" else sum(rows)
+        result = np.empty((count, *array.shape[1:]), array.dtype)
+        ctypes.memmove(result.ctypes.data, address, result.nbytes)
+        results.append((result, rows))
+    return results
+
+
+def allreduce(
+    arrays: Sequence[Array], op: int, process_set: Any, name: str | None = None, **options: Any
+) -> list[Array]:
+    """Reduces the arrays of all ranks. The options are `scales` and `remark`."""
+    if op == Adasum:
+        return [result for result, _ in _run("adasum", arrays, name, process_set, **options)]
+    if op not in OPERATORS:
+        raise ValueError(f"unknown op {op}: use hvd.Average, Sum, Adasum, Min, Max or Product")
+    results = _run("all_reduce", arrays, name, process_set, op=OPERATORS[op], **options)
+    return [result for result, _ in results]
+
+
+def allgather(
+    arrays: Sequence[Array], process_set: Any, name: str | None = None
+) -> list[tuple[Array, list[int]]]:
+    """Concatenates the arrays of all ranks, and tells how many rows came from each."""
+    return _run("all_gather", [np.atleast_1d(array) for array in arrays], name, process_set)
+
+
+def broadcast(
+    arrays: Sequence[Array], root_rank: int, process_set: Any, name: str | None = None
+) -> list[Array]:
+    """Returns the arrays of `root_rank`, which is a rank of the whole job."""
+    ranks = _job.process_set(process_set).ranks
+    if root_rank not in ranks:
+        raise ValueError(f"broadcast from rank {root_rank}: the ranks are {ranks}")
+    results = _run("broadcast", arrays, name, process_set, root=ranks.index(root_rank))
+    return [result for result, _ in results]
+
+
+def alltoall(
+    array: Array, splits: Sequence[int], process_set: Any, name: str | None = None
+) -> tuple[Array, list[int]]:
+    """Sends splits[r] rows to rank r, or equal parts if `splits` is empty."""
+    size = len(_job.process_set(process_set).ranks)
+    if len(splits) not in (0, size) or any(rows < 0 for rows in splits):
+        raise ValueError(
+            f"alltoall: splits is {splits}, but needs a count for each of {size} ranks"
+        )
+    return _run("all_to_all", [array], name, process_set, splits=splits or None)[0]
+
+
+def reducescatter(
+    arrays: Sequence[Array], op: int, process_set: Any, name: str | None = None, **options: Any
+) -> list[Array]:
+    """Reduces the arrays of all ranks, and returns this rank's share of the rows."""
+    if op not in (Average, Sum):
+        raise ValueError("reducescatter takes op=hvd.Average or op=hvd.Sum")
+    results = _run("reduce_scatter", arrays, name, process_set, op=OPERATORS[op], **options)
+    return [result for result, _ in results]
+
+
+def join() -> int:
+    """Blocks until all ranks have called it, and returns the one that was last."""
+    work = guarded(_job.process_set(global_process_set).join)
+    guarded(work.wait)
+    return int(_library.get("named_last_joined", work._handle, ctypes.c_int))
+
+
+def sent_bytes(process_set: Any) -> int:
+    """Returns the bytes that this rank has sent for all named calls of a process set."""
+    return int(
+        _library.get("named_sent_bytes", _job.process_set(process_set)._handle, ctypes.c_uint64)
+    )
+
+
+def _pickled(value: Any) -> Array:
+    return np.frombuffer(pickle.dumps(value), np.uint8)
+
+
+def allgather_object(
+    obj: Any, session: Any = None, name: str | None = None, process_set: Any = global_process_set
+) -> list[Any]:
+    """Returns the objects of all ranks. They must be picklable. `session` has no effect."""
+    ((data, lengths),) = allgather([_pickled(obj)], process_set, name)
+    return [pickle.loads(part.tobytes()) for part in np.split(data, np.cumsum(lengths)[:-1])]
+
+
+def broadcast_object(
+    obj: Any,
+    root_rank: int = 0,
+    session: Any = None,
+    name: str | None = None,
+    process_set: Any = global_process_set,
+) -> Any:
+    """Returns the object of `root_rank`, which must be picklable. `session` has no effect."""
+    is_root = _job.rank() == root_rank
+    data = _pickled(obj if is_root else None)
+    (length,) = broadcast([np.array(len(data))], root_rank, process_set, name)
+    buffer = data if is_root else np.empty(length, np.uint8)
+    (data,) = broadcast([buffer], root_rank, process_set, name)
+    return obj if is_root else pickle.loads(data.tobytes())

@@ -1,0 +1,180 @@
+"""Keeps the gradient exchange of an optimizer, or that of all tapes with the same options."""
+
+from __future__ import annotations
+
+import collections
+import math
+import secrets
+import weakref
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+
+from tersum._arrays import Array as Memory
+from tersum._exchange import kept
+
+from .. import _job, _timeline
+from .._basics import Sum, at_end
+from . import calls
+from .calls import Array
+from .options import FP16Compressor, Options
+from .sources import Source, is_finite
+
+_plans: weakref.WeakSet[Plan] = weakref.WeakSet()
+
+
+class Plan:
+    """An exchange for all variables that have had a dense gradient, with their residuals.
+
+    It grows when further variables get gradients. A step skips those that have none.
+    """
+
+    def __init__(self, options: Options) -> None:
+        self._options = options
+        self._exchange = kept.KeptExchange()
+        self._names: weakref.WeakKeyDictionary[Source, str] = weakref.WeakKeyDictionary()
+        self._identity = ""  # the same on all ranks, and new whenever the plan changes
+        self._scale = 1.0  # the loss scale that the residuals have
+        self._momenta: dict[str, float] = {}  # those that compressors apply, and that we undo
+        self._velocities: dict[str, Array] = {}  # the last results of these compressors
+        self.other_counts: collections.Counter[str] = collections.Counter()
+        _plans.add(self)
+
+    def close(self) -> None:
+        """Frees the exchange and drops its residuals. The next step plans anew."""
+        self._exchange.forget()
+        self._exchange.close()
+        self._names.clear()
+        self._identity, self._velocities = "", {}
+
+    def counters(self) -> collections.Counter[str]:
+        """Returns this rank's counters, with those of the gradients that take other ways."""
+        counters = self._exchange.counters()
+        del counters["steps"]  # A step may have no dense gradient.
+        return counters + self.other_counts
+
+    def signature(self, sources: Sequence[Source]) -> str:
+        """Returns a text that is equal on the ranks whose plans hold these variables alike."""
+        return repr((self._identity, [self._names.get(source) for source in sources]))
+
+    def include(self, sources: Sequence[Source]) -> None:
+        """Adds the variables that are missing, and keeps the residuals. This is collective."""
+        new = [source for source in sources if source not in self._names]
+        if not new:
+            return
+        options = self._options
+        own = set(self._names.values()), [source.name for source in new], secrets.token_hex(8)
+        answers = calls.allgather_object(own, process_set=options.process_set)
+        # Ranks free dropped variables at different times, and may name their variables differently.
+        alive = set.intersection(*(names for names, _, _ in answers))
+        _, new_names, self._identity = answers[0]
+        for source, name in list(self._names.items()):
+            if name not in alive:
+                del self._names[source]
+        planned = [gradient for gradient in self._exchange.gradients if gradient.name in alive]
+        taken = {gradient.name for gradient in self._exchange.gradients}
+        for source, name in zip(new, new_names):
+            while name in taken:
+                name = f"{len(taken)}.{name}"
+            taken.add(name)
+            self._names[source] = name
+            planned.append(kept.Planned(name, source.shape, calls.type_code(source.dtype), 0))
+        try:
+            self._exchange.replan(
+                _job.process_set(options.process_set).communicator,
+                [gradient._replace(position=index) for index, gradient in enumerate(planned)],
+                kept.Options(
+                    options.spec or "",
+                    "*=fp16" if options.compression is FP16Compressor else "",
+                    sums=options.op == Sum,
+                    momentum=options.momentum or 0.0,
+                ),
+            )
+            self._exchange.restore()
+            self._find_momenta()
+        except BaseException:
+            self.close()
+            raise
+
+    def _find_momenta(self) -> None:
+        """Notes where a compressor applies the optimizer's momentum, which must not count twice."""
+        applied = {name: value for name, value in self._exchange.momenta().items() if value}
+        own = self._options.momentum
+        for momentum in set(applied.values()):
+            if own is None or (own and not math.isclose(own, momentum, rel_tol=1e-6)):
+                raise ValueError(
+                    f"the compressor applies a momentum of {momentum:g}: use a "
+                    "DistributedOptimizer of SGD with that momentum or none, and without "
+                    "nesterov, or use another compressor"
+                )
+        self._momenta = applied if own else {}
+        self._velocities = {k: v for k, v in self._velocities.items() if k in self._momenta}
+
+    def reduce(
+        self, gradients: Mapping[Source, Array], scale: float, has_overflow: bool
+    ) -> dict[Source, Array]:
+        """Returns the reduced gradients of variables that the plan includes, in new arrays.
+
+        scale: the factor by which the loss was multiplied.
+        has_overflow: whether any gradient of the step is not finite on some rank. Such a step
+            leaves the residuals as they were, since loss scaling will skip it.
+        """
+        if scale != self._scale and 0 < scale < math.inf:
+            self._exchange.scale_residuals(scale / self._scale)
+            for velocity in self._velocities.values():
+                velocity *= scale / self._scale
+            self._scale = scale
+        predivide = self._options.predivide
+        results = {source: np.array(array, order="C") for source, array in gradients.items()}
+        places = {gradient.name: gradient for gradient in self._exchange.gradients}
+        bucket = {}
+        for source, array in results.items():
+            if predivide != 1:
+                array /= predivide
+            code = calls.type_code(array.dtype)
+            memory = Memory(array.ctypes.data, array.size, code, False, array, array.shape)
+            bucket[places[self._names[source]].position] = memory
+        try:
+            work = self._exchange.submit(bucket)
+            self._exchange.skip_rest()
+            _timeline.record("gradients", "allreduce", work)
+            work.wait()
+            if has_overflow or not all(map(is_finite, results.values())):
+                self._exchange.rollback()
+                return results
+            self._exchange.commit()
+        except BaseException:
+            self.close()
+            raise
+        for source, array in results.items():
+            self._undo_momentum(self._names[source], array)
+            if predivide != 1:
+                array *= predivide
+        return results
+
+    def _undo_momentum(self, name: str, result: Array) -> None:
+        """Turns a compressor's velocity m v + g into g, from which SGD computes it again."""
+        if name in self._momenta:
+            last, self._velocities[name] = self._velocities.get(name), result.copy()
+            if last is not None:
+                result -= (self._momenta[name] * last).astype(result.dtype)
+
+
+_of_tapes: dict[tuple[object, ...], Plan] = {}
+
+
+def plan_of_tapes(options: Options) -> Plan:
+    """Returns the plan that tapes with such options share, since a tape lasts for only one step."""
+    key = options.spec, options.op, options.predivide, options.process_set
+    if key not in _of_tapes:
+        _of_tapes[key] = Plan(options)
+    return _of_tapes[key]
+
+
+def _close_all() -> None:
+    """Frees all exchanges, which would otherwise outlive their job."""
+    for plan in list(_plans):
+        plan.close()
+
+
+at_end.append(_close_all)

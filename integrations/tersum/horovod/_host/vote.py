@@ -1,0 +1,139 @@
+"""Lets the ranks agree, in one small all-reduce, on what they have in a step."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import zlib
+from collections.abc import Sequence
+
+import numpy as np
+
+import tersum
+
+from .._basics import Max
+from ..common.exceptions import HorovodInternalError
+from . import calls
+from .options import Options
+from .sources import Gradient, Reduced, Source, Sparse
+
+# The columns of a variable. The first four hold 1 + the last rank to which they apply, or 0.
+# A number that is sent with both signs is equal on all ranks if its maxima add up to 0.
+_DENSE, _SPARSE, _NEEDS_NONE, _NEEDS_SPARSE, _CHECKSUM, _MINUS_CHECKSUM = range(6)
+_NO_CHECKSUM = 1 << 32
+
+
+def _checksum(gradient: Gradient) -> int:
+    checksum = 0
+    for array in gradient if isinstance(gradient, Sparse) else [gradient]:
+        if array is not None:
+            checksum = zlib.crc32(np.ravel(array).view(np.uint8).data, checksum)
+    return checksum
+
+
+def _digest(text: str) -> int:
+    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:7], "little")
+
+
+class Vote:
+    """What all ranks of a process set know of a step, before its gradients travel."""
+
+    def __init__(
+        self,
+        options: Options,
+        sources: Sequence[Source],
+        gradients: Sequence[Gradient],
+        *,
+        fixed_kinds: Sequence[type] | None,
+        may_be_reduced: bool,
+        signature: str,
+        has_overflow: bool,
+    ) -> None:
+        """Takes the vote, which is collective. Its errors are raised on all ranks.
+
+        fixed_kinds: the type that each result must have, if a graph has fixed that.
+        may_be_reduced: whether to look for gradients that a tape has reduced already.
+        signature: that of this rank's plan.
+        has_overflow: whether this rank has a gradient that is not finite.
+        """
+        self._ranks = options.process_set.ranks
+        own = options.process_set.rank()
+        table = np.zeros((len(sources), 6), np.int64)
+        for index, (source, gradient) in enumerate(zip(sources, gradients)):
+            row = table[index]
+            if gradient is not None:
+                row[_SPARSE if isinstance(gradient, Sparse) else _DENSE] = own + 1
+            if fixed_kinds is not None and fixed_kinds[index] is not np.ndarray:
+                row[_NEEDS_SPARSE if fixed_kinds[index] is Sparse else _NEEDS_NONE] = own + 1
+            if may_be_reduced and source.reduced is Reduced.SHARED:
+                row[_CHECKSUM] = _checksum(gradient)
+                row[_MINUS_CHECKSUM] = -row[_CHECKSUM]
+            else:
+                row[_CHECKSUM] = _NO_CHECKSUM
+        header = np.zeros(3 + len(self._ranks), np.int64)
+        header[:3] = _digest(signature), -_digest(signature), has_overflow
+        header[3 + own] = 1
+        header, self._table = self._cast(options, sources, gradients, [header, table])
+        self.has_same_plan = bool(header[0] + header[1] == 0)
+        self.has_overflow = bool(header[2])
+        self.has_all_ranks = bool(header[3:].all())  # The others wait in hvd.join().
+        self._check_kinds(sources)
+
+    @staticmethod
+    def _cast(
+        options: Options,
+        sources: Sequence[Source],
+        gradients: Sequence[Gradient],
+        arrays: list[calls.Array],
+    ) -> list[calls.Array]:
+        """Returns the maxima of `arrays`, if all ranks have the same shapes and options."""
+        shapes = [getattr(g, "shape", source.shape) for source, g in zip(sources, gradients)]
+        layout = shapes, [(source.dtype.name, source.is_variable) for source in sources]
+        chosen = (
+            options.op,
+            options.spec,
+            options.passes,
+            options.averages_passes,
+            options.predivide,
+        )
+        elements = sum(math.prod(size or 0 for size in shape) for shape in shapes)
+        remark = (
+            f"{len(shapes)} gradients with {elements} elements (hash of shapes and dtypes "
+            f"{_digest(repr(layout)):x}, of options {_digest(repr(chosen)):x})"
+        )
+        try:
+            return calls.allreduce(arrays, Max, options.process_set, remark=remark)
+        except HorovodInternalError as error:
+            if not isinstance(error.__cause__, tersum.Mismatch):
+                raise
+            raise HorovodInternalError(
+                "the gradients cannot be reduced, since all ranks need variables of the same "
+                f"shapes, the same options, and the same number of steps: {error}"
+            ) from error.__cause__
+
+    def _check_kinds(self, sources: Sequence[Source]) -> None:
+        """Raises ValueError if some rank's graph has no place for the result of a variable."""
+        for source, row in zip(sources, self._table.tolist()):
+            if row[_NEEDS_NONE] and (row[_DENSE] or row[_SPARSE]):
+                raise ValueError(
+                    f"{source.name} has a gradient on rank "
+                    f"{self._ranks[max(row[_DENSE], row[_SPARSE]) - 1]}, but None in the graph of "
+                    f"rank {self._ranks[row[_NEEDS_NONE] - 1]}, which so cannot apply the average: "
+                    'pass unconnected_gradients="zero" to tape.gradient(), or run eagerly'
+                )
+            if row[_NEEDS_SPARSE] and row[_DENSE]:
+                raise ValueError(
+                    f"{source.name} has a dense gradient on rank {self._ranks[row[_DENSE] - 1]}, "
+                    f"but a sparse one in the graph of rank {self._ranks[row[_NEEDS_SPARSE] - 1]}: "
+                    "pass sparse_as_dense=True"
+                )
+
+    def is_reduced(self, index: int) -> bool:
+        """Returns whether a tape has reduced a gradient, and it is still the same on all ranks."""
+        return bool(self._table[index, _CHECKSUM] + self._table[index, _MINUS_CHECKSUM] == 0)
+
+    def kind(self, index: int) -> type:
+        """Returns the type of a variable's result: np.ndarray, Sparse or that of None."""
+        if self._table[index, _DENSE]:
+            return np.ndarray
+        return Sparse if self._table[index, _SPARSE] else type(None)

@@ -1,0 +1,52 @@
+"""Finds the Keras that the program uses, and the bridge to its backend."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+from typing import Any
+
+import numpy as np
+
+# TensorFlow chooses tf.keras by the same variable.
+_IS_LEGACY = os.environ.get("TF_USE_LEGACY_KERAS") in ("true", "True", "1")
+keras: Any = importlib.import_module("tf_keras" if _IS_LEGACY else "keras")
+
+
+def loaded() -> list[Any]:
+    """Returns the packages of Keras that the program has imported. There may be two."""
+    return [sys.modules[name] for name in ("keras", "tf_keras") if sys.modules.get(name)]
+
+
+def package_of(thing: Any) -> Any:
+    """Returns the package of Keras from which an optimizer or model comes, or None."""
+    roots = {kind.__module__.partition(".")[0] for kind in type(thing).__mro__}
+    return next((package for package in loaded() if package.__name__ in roots), None)
+
+
+def bridge_of(package: Any) -> Any:
+    """Returns the module of tersum.horovod._bridges for the backend of a package of Keras."""
+    backend = package.backend.backend()
+    if backend not in ("tensorflow", "jax", "torch"):
+        raise ValueError(
+            f"Keras's backend {backend} cannot train: set KERAS_BACKEND to tensorflow, jax or torch"
+        )
+    return importlib.import_module(f"tersum.horovod._bridges.{backend}")
+
+
+def wait_for_steps() -> None:
+    """Waits for the steps that JAX runs in the background, so that calls keep their order."""
+    if bridge := sys.modules.get("tersum.horovod._bridges.jax"):
+        bridge.wait()
+
+
+def to_numpy(value: Any) -> Any:
+    """Returns the value of a variable or tensor of any backend as a NumPy array."""
+    if keras.backend.backend() == "torch":
+        return keras.ops.convert_to_numpy(value) if hasattr(value, "shape") else np.asarray(value)
+    return np.asarray(value.numpy() if hasattr(value, "numpy") else value)
+
+
+if keras.backend.backend() == "jax":
+    bridge_of(keras)  # It divides the GPUs among the ranks, which must be done before JAX starts.

@@ -1,0 +1,130 @@
+"""Patches Keras's compile() and LossScaleOptimizer, which offer no hooks. These are all patches.
+
+compile() would choose XLA, which cannot call the host. And it puts a LossScaleOptimizer around a
+distributed optimizer, where each rank would decide by its own gradients whether to skip a step.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import warnings
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+from tersum import _output
+
+from .. import _job
+from .._bridges import LOSS_SCALE, XLA_REFUSAL, without_autograph
+from ._backend import loaded, package_of
+from ._distributed import Distributed, distribute, reducer_of
+
+_holders: weakref.WeakSet[Any] = weakref.WeakSet()  # compiled models, and LossScaleOptimizers
+
+
+def _after(kind: Any, name: str, listener: Callable[[Any, dict[str, Any]], None]) -> None:
+    """Calls `listener` with the result and the arguments after each call of a method."""
+    # Keras would take a compile() in a subclass for the program's own, and load no optimizer.
+    owner = next(base for base in kind.__mro__ if name in vars(base))
+    original = vars(owner)[name]
+    signature = inspect.signature(original)
+
+    @functools.wraps(original)
+    def patched(*arguments: Any, **options: Any) -> Any:
+        result = original(*arguments, **options)
+        listener(result, signature.bind(*arguments, **options).arguments)
+        return result
+
+    setattr(owner, name, without_autograph(patched))
+
+
+@functools.cache
+def _say_that_xla_is_off() -> None:
+    if not _job.is_initialized() or _job.rank() == 0:
+        _output.write("tersum: Keras's XLA is turned off, since it cannot compile Horovod's calls")
+
+
+def _uses_xla(model: Any) -> bool:
+    """Returns whether a model's steps are compiled in a way that cannot call the host."""
+    return bool(model.jit_compile) and package_of(model).backend.backend() != "jax"
+
+
+def _turn_xla_off(model: Any) -> None:
+    if _uses_xla(model):
+        model.jit_compile = False
+        _say_that_xla_is_off()
+
+
+_distributed_models: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+def _compiled(_: None, arguments: dict[str, Any]) -> None:
+    model = arguments["self"]
+    _holders.add(model)
+    is_distributed = isinstance(model.optimizer, Distributed)
+    if arguments.get("jit_compile", "auto") != "auto":
+        if is_distributed and _uses_xla(model):
+            raise ValueError(XLA_REFUSAL)
+    elif is_distributed or _job.is_initialized():  # A train_step() may use a tape.
+        _turn_xla_off(model)
+    if is_distributed:
+        _distributed_models.add(model)
+    elif model in _distributed_models:
+        _distributed_models.remove(model)
+        warnings.warn(
+            f"{model.name} is compiled again without a DistributedOptimizer, so each rank would "
+            "train it alone: wrap the new optimizer too",
+            stacklevel=3,
+        )
+
+
+def _scaler_made(_: None, arguments: dict[str, Any]) -> None:
+    scaler, inner = arguments["self"], arguments["inner_optimizer"]
+    _holders.add(scaler)
+    if isinstance(inner, Distributed):
+        distribute(scaler, reducer_of(inner))
+    elif any(isinstance(member, Distributed) for member in getattr(inner, "optimizers", ())):
+        raise ValueError(
+            "under loss scaling all ranks must skip a step together: pass the "
+            f"{type(inner).__name__} to DistributedOptimizer(), and not its members"
+        )
+
+
+def _loss_scaled(loss: Any, arguments: dict[str, Any]) -> None:
+    """Notes the scale on TensorFlow's scaled loss, where a DistributedGradientTape finds it."""
+    scaler = arguments["self"]
+    if package_of(scaler).backend.backend() != "tensorflow" or callable(loss):
+        return
+    if hasattr(scaler, "loss_scale"):
+        setattr(loss, LOSS_SCALE, scaler.loss_scale)
+    else:
+        setattr(loss, LOSS_SCALE, scaler.dynamic_scale if scaler.built else scaler.initial_scale)
+
+
+@functools.cache
+def _patch(package: Any) -> None:
+    _after(package.Model, "compile", _compiled)
+    scaler = package.mixed_precision.LossScaleOptimizer
+    is_keras_3 = hasattr(scaler, "scale_loss")
+    for kind in [scaler] if is_keras_3 else scaler.__subclasses__():
+        _after(kind, "__init__", _scaler_made)
+        _after(kind, "scale_loss" if is_keras_3 else "get_scaled_loss", _loss_scaled)
+
+
+def install() -> None:
+    """Patches each package of Keras that the program has imported, once."""
+    for package in loaded():
+        _patch(package)
+
+
+def update_holders(optimizer: Any) -> None:
+    """Adapts what was built around an optimizer before that became a distributed one."""
+    for holder in list(_holders):
+        if getattr(holder, "inner_optimizer", None) is optimizer:
+            distribute(holder, reducer_of(optimizer))
+            update_holders(holder)
+        elif getattr(holder, "optimizer", None) is optimizer:
+            holder.train_function = None  # It may have been traced without the reduction.
+            _distributed_models.add(holder)
+            _turn_xla_off(holder)

@@ -1,0 +1,283 @@
+"""Defines Horovod's callbacks for Keras 3 and tf-keras."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from .. import _job
+from .._basics import not_built
+from .._host import calls
+from .._host.sources import source_of
+from ..common.process_sets import global_process_set
+from ._backend import keras, to_numpy, wait_for_steps
+from ._collectives import broadcast_variables
+from ._distributed import Distributed, reducer_of
+from ._optimizer import innermost, is_of_class
+
+BestModelCheckpoint = not_built(
+    "BestModelCheckpoint", "Horovod on Spark", "use ModelCheckpoint(save_best_only=True)"
+)
+
+
+class _Callback(keras.callbacks.Callback):
+    """A callback that tf-keras accepts even if it derives from that of Keras 3."""
+
+    def _implements_train_batch_hooks(self) -> bool:
+        return True
+
+    def _implements_test_batch_hooks(self) -> bool:
+        return False
+
+    _implements_predict_batch_hooks = _implements_test_batch_hooks
+
+
+def _weights(model: Any, kind: str = "weights") -> list[Any]:
+    """Returns the model's variables. tf-keras raises for a model that is not built."""
+    try:
+        return list(getattr(model, kind))
+    except ValueError:
+        return []
+
+
+def state_of(optimizer: Any) -> list[Any]:
+    """Returns the variables of an optimizer of any package of Keras, or none for None."""
+    variables = getattr(optimizer, "variables", [])
+    return list(variables() if callable(variables) else variables)
+
+
+class BroadcastGlobalVariablesCallback(_Callback):
+    """Gives all ranks the weights and the optimizer's state of rank `root_rank`.
+
+    It does so when training begins, and again after the first batch, which may have created
+    variables. It raises an error if the next batch changes weights differently on the ranks,
+    because nothing averages their gradients.
+
+    local_variables: the variables that each rank keeps for itself.
+    device: it has no effect.
+    """
+
+    def __init__(
+        self,
+        root_rank: int,
+        device: str = "",
+        local_variables: Any = None,
+        process_set: Any = global_process_set,
+    ) -> None:
+        super().__init__()
+        self.root_rank, self.process_set = root_rank, process_set
+        self.broadcast_done = False
+        self._local: set[Any] = set()
+        # For the weights that a broadcast has just made equal, their Source.reductions until then.
+        self._reductions: dict[Any, int] | None = None
+        if hasattr(local_variables, "assign"):
+            local_variables = [local_variables]
+        for variable in local_variables or ():
+            self.register_local_var(variable)
+
+    def register_local_var(self, var: Any) -> None:
+        """Leaves a variable to each rank."""
+        if not hasattr(var, "assign"):
+            raise ValueError(f"local_variables must be variables, and one is {var!r}")
+        self._local.add(source_of(var))
+
+    def _shared(self, variables: list[Any]) -> list[Any]:
+        return [variable for variable in variables if source_of(variable) not in self._local]
+
+    def _groups(self) -> list[list[Any]]:
+        """Returns the shared weights, and the state of each optimizer of the model."""
+        members = vars(self.model).values()
+        optimizers = {id(m): m for m in members if hasattr(type(m), "apply_gradients")}.values()
+        for optimizer in optimizers:
+            if isinstance(optimizer, Distributed):
+                self._local |= reducer_of(optimizer).local
+        weights = self._shared(_weights(self.model))
+        if self._local:  # Nothing tells which of an optimizer's variables belong to local ones.
+            states = [[v for v in state_of(o) if len(v.shape) == 0] for o in optimizers]
+            return [weights, *states]
+        return [weights, *map(state_of, optimizers)]
+
+    def _gathered(self, value: Any) -> list[Any]:
+        wait_for_steps()
+        return calls.allgather_object(value, process_set=self.process_set)
+
+    def on_train_begin(self, logs: Any = None) -> None:
+        """Broadcasts what exists on all ranks, so that the first step has the same weights."""
+        self.broadcast_done = False
+        model = self.model
+        is_built = getattr(model.optimizer, "built", None)
+        # If only one rank has loaded a checkpoint, the others need a place for its state.
+        if any(self._gathered(is_built)) and is_built is False and model.built:
+            if hasattr(model.optimizer, "stateless_apply"):
+                model.optimizer.build(model.trainable_variables)
+        groups = self._groups()
+        counts = self._gathered([len(group) for group in groups])
+        is_complete = [len(set(lengths)) == 1 for lengths in zip(*counts)]
+        complete = [group if is_so else [] for group, is_so in zip(groups, is_complete)]
+        broadcast_variables(sum(complete, []), self.root_rank, self.process_set)
+        self._note_as_equal(complete[0])
+
+    def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
+        """Broadcasts everything after the first batch, and checks the first two batches."""
+        if self._reductions is None:
+            return
+        groups = self._groups()
+        self._check_that_gradients_are_reduced(self._reductions)
+        self._reductions = None
+        if not self.broadcast_done:
+            broadcast_variables(sum(groups, []), self.root_rank, self.process_set)
+            self._note_as_equal(groups[0])
+            self.broadcast_done = True
+
+    def _note_as_equal(self, weights: list[Any]) -> None:
+        self._reductions = {source: source.reductions for source in map(source_of, weights)}
+
+    def _check_that_gradients_are_reduced(self, reductions: dict[Any, int]) -> None:
+        """Raises RuntimeError on all ranks if the last batch has trained a variable locally."""
+        trainable = self._shared(_weights(self.model, "trainable_weights"))
+        checksums = {
+            index: zlib.crc32(to_numpy(variable).tobytes())
+            for index, variable in enumerate(trainable)
+            if reductions.get(source_of(variable)) == source_of(variable).reductions
+        }
+        answers = self._gathered(checksums)
+        for index in sorted(set.intersection(*map(set, answers))):
+            if len({answer[index] for answer in answers}) > 1:
+                raise RuntimeError(
+                    f"a batch has changed {source_of(trainable[index]).name} differently on "
+                    "the ranks, since nothing averages its gradient: pass each optimizer to "
+                    "hvd.DistributedOptimizer(), load with hvd.load_model(), or list the variable "
+                    "in the callback's local_variables"
+                )
+
+
+class MetricAverageCallback(_Callback):
+    """Replaces each metric of an epoch by its average over the ranks that have it.
+
+    Put it before the callbacks that read metrics. `device` has no effect.
+    """
+
+    def __init__(self, device: str = "", process_set: Any = global_process_set) -> None:
+        super().__init__()
+        self.process_set = process_set
+
+    def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
+        """Averages `logs` in place."""
+        arrays = {name: to_numpy(value) for name, value in (logs or {}).items()}
+        own = {name: array for name, array in arrays.items() if array.dtype.kind in "iuf"}
+        wait_for_steps()
+        answers = calls.allgather_object(own, process_set=self.process_set)
+        for name in own:
+            mean = np.mean([answer[name] for answer in answers if name in answer], 0, np.float64)
+            logs[name] = mean if mean.ndim else float(mean)
+
+
+def _velocities(optimizer: Any) -> list[Any]:
+    """Returns the momentum buffers that contain the learning rate as a factor."""
+    if not is_of_class(optimizer, "SGD", "RMSprop"):
+        return []
+    if hasattr(optimizer, "get_slot"):  # a legacy optimizer
+        return [slot for slot in optimizer.weights if slot.name.endswith("/momentum:0")]
+    buffers = getattr(optimizer, "momentums", None) or getattr(optimizer, "_momentums", ())
+    return [buffer for buffer in buffers if buffer is not None] if optimizer.momentum else []
+
+
+class LearningRateScheduleCallback(_Callback):
+    """Sets the learning rate to initial_lr * multiplier(epoch), from start_epoch until end_epoch.
+
+    multiplier: a function of the epoch, or a number that is applied once for each epoch since
+        start_epoch.
+    staircase: whether the rate changes only between epochs. Otherwise the epoch has a fraction.
+    momentum_correction: scales the momentum buffers of SGD and RMSprop along with the rate.
+    steps_per_epoch: it is needed only without `staircase`, if Keras does not know it.
+    """
+
+    def __init__(
+        self,
+        initial_lr: float,
+        multiplier: Callable[[float], float] | float,
+        start_epoch: int = 0,
+        end_epoch: float | None = None,
+        staircase: bool = True,
+        momentum_correction: bool = True,
+        steps_per_epoch: int | None = None,
+    ) -> None:
+        super().__init__()
+        if initial_lr is None:
+            raise ValueError("the callback needs initial_lr")
+        self.initial_lr, self.multiplier = initial_lr, multiplier
+        self.start_epoch, self.end_epoch, self.staircase = start_epoch, end_epoch, staircase
+        self.momentum_correction, self.steps_per_epoch = momentum_correction, steps_per_epoch
+        self.current_epoch = 0
+
+    def _rate(self) -> float:
+        return float(to_numpy(self.model.optimizer.learning_rate))
+
+    def _steps(self) -> int:
+        steps = self.steps_per_epoch or self.params.get("steps")
+        if not steps:
+            raise ValueError(
+                f"Keras cannot tell an epoch's length: give {type(self).__name__}() steps_per_epoch"
+            )
+        return int(steps)
+
+    def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
+        """Notes the epoch."""
+        self.current_epoch = epoch
+
+    def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
+        """Sets the learning rate, if the epoch is one of this callback's."""
+        epoch: float = self.current_epoch
+        if epoch < self.start_epoch or (self.end_epoch is not None and epoch >= self.end_epoch):
+            return
+        if self.staircase and batch > 0:
+            return
+        if not self.staircase:
+            epoch += batch / self._steps()
+        if callable(self.multiplier):
+            rate = self.initial_lr * self.multiplier(epoch)
+        else:
+            rate = self.initial_lr * self.multiplier ** (epoch - self.start_epoch)
+        optimizer, before = innermost(self.model.optimizer), self._rate()
+        optimizer.learning_rate = rate
+        if self.momentum_correction and before and self._rate() != before:
+            for velocity in _velocities(optimizer):
+                velocity.assign(velocity * (rate / before))
+
+    def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
+        """Adds the learning rate to `logs`, as "lr"."""
+        if logs is not None:
+            logs["lr"] = self._rate()
+
+
+class LearningRateWarmupCallback(LearningRateScheduleCallback):
+    """Raises the learning rate linearly from initial_lr / size() to initial_lr, in warmup_epochs.
+
+    This is the warm-up of Goyal et al., arXiv 1706.02677. With `verbose`, rank 0 reports its end.
+    """
+
+    def __init__(
+        self,
+        initial_lr: float,
+        warmup_epochs: float = 5,
+        momentum_correction: bool = True,
+        steps_per_epoch: int | None = None,
+        verbose: int = 0,
+    ) -> None:
+        def multiplier(epoch: float) -> float:
+            progress = min(1.0, (epoch + 1 / self._steps()) / warmup_epochs)  # after this batch
+            return float(1 + progress * (_job.size() - 1)) / int(_job.size())
+
+        super().__init__(
+            initial_lr, multiplier, 0, warmup_epochs, False, momentum_correction, steps_per_epoch
+        )
+        self.verbose = verbose
+
+    def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
+        """Adds the learning rate to `logs`, and reports the end of the warm-up."""
+        super().on_epoch_end(epoch, logs)
+        if self.verbose and epoch + 1 == self.end_epoch and _job.rank() == 0:
+            print(f"\nEpoch {epoch + 1}: the learning rate has warmed up to {self._rate():g}.")

@@ -1,0 +1,4 @@
+"""Provides horovod.tensorflow.keras, which has the names of horovod.keras."""
+
+# ruff: noqa: F403
+from ...keras import *

@@ -1,0 +1,38 @@
+"""Defines batch normalization over the batches of all ranks."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from .. import _job
+from .._basics import Sum
+from .._bridges import without_autograph
+from .._bridges.tensorflow import tf
+from .mpi_ops import allreduce
+
+
+class SyncBatchNormalization(tf.keras.layers.BatchNormalization):
+    """BatchNormalization that trains with the mean and variance of all ranks' batches.
+
+    The batches may differ in size. It takes the arguments of tf.keras.layers.BatchNormalization.
+    """
+
+    def __init__(self, fused: bool | None = False, **kwargs: Any) -> None:
+        if fused is not False:
+            raise ValueError("SyncBatchNormalization cannot be fused: pass fused=False")
+        if hasattr(self, "_fused_batch_norm"):  # Only tf-keras has that argument.
+            kwargs["fused"] = False
+        super().__init__(**kwargs)
+
+    @without_autograph
+    def _moments(self, inputs: Any, *arguments: Any, **options: Any) -> tuple[Any, Any]:
+        mean, variance = super()._moments(inputs, *arguments, **options)
+        if _job.size() == 1:
+            return mean, variance
+        # The variance is a difference of large numbers, so they travel with 64 bits.
+        own_mean, own_variance = tf.cast(mean, tf.float64), tf.cast(variance, tf.float64)
+        moments = tf.stack([tf.ones_like(own_mean), own_mean, own_variance + own_mean**2])
+        weighted = tf.math.multiply_no_nan(moments, tf.cast(tf.size(inputs), tf.float64))
+        count, total, squares = tf.unstack(allreduce(weighted, op=Sum), 3)
+        joint_variance = tf.maximum(squares / count - (total / count) ** 2, 0)
+        return tf.cast(total / count, mean.dtype), tf.cast(joint_variance, variance.dtype)

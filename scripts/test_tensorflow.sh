@@ -1,0 +1,47 @@
+#!/usr/bin/env bash
+# Tests horovod.tensorflow and horovod.keras. The last line counts the tests.
+#
+#   scripts/test_tensorflow.sh --quick          one job with Keras 3 on TensorFlow, as in CI
+#   scripts/test_tensorflow.sh [ARGUMENT...]    also with tf-keras, JAX and PyTorch; the arguments are for pytest
+#
+# It needs the release build, and without --quick also build/torch: `scripts/test.sh --build release` makes both.
+# TensorFlow goes into build/tensorflow, and Keras without it into build/keras, so that no other test imports them.
+set -uo pipefail
+[[ ${1:-} != @(-h|--help) ]] || { sed -n '2,/^set/{/^#/s/^# \?//p}' "$0" && exit; }
+cd "$(dirname "$0")/.." || exit 1
+. scripts/common/prepare.sh
+folder=tests/horovod/keras_jobs log=build/release/tensorflow.log
+
+fail() {
+  echo "test_tensorflow.sh: $1" >&2
+  echo "0 passed, 1 failed"
+  exit 1
+}
+
+# install ENVIRONMENT ARGUMENT...: pip install, into an environment that is made if it is missing.
+install() {
+  [ -x "$1/bin/pip" ] || "$(base_python)" -m venv "$1" || fail "cannot make $1"
+  "$1/bin/pip" install -q --disable-pip-version-check --no-compile "${@:2}" || fail "pip cannot install ${*:2}"
+}
+
+[ -x build/release/src/tools/tersum-run ] || fail "there is no build: run scripts/test.sh --build release"
+install build/tensorflow -r $folder/requirements.txt
+if [ "${1:-}" = --quick ]; then
+  set -- -m quick
+else
+  install build/tensorflow --no-deps 'tf-keras==2.22.*'  # It would bring a second TensorFlow, for GPUs.
+  [ -x build/keras/bin/pip ] || "$python" -m venv build/keras || fail "cannot make build/keras"
+  packages='import sysconfig; print(sysconfig.get_path("purelib"))'
+  "$python" -c "$packages" > "$(build/keras/bin/python -c "$packages")/frameworks.pth"
+  install build/keras "$(grep '^keras=' $folder/requirements.txt)"
+fi
+
+export PYTHONPATH=$PWD/build/release/python PYTHONDONTWRITEBYTECODE='' KERAS_PYTHON=$PWD/build/keras/bin/python
+scripts/common/progress.sh $log build/tensorflow/bin/python -m pytest --noconftest -q -rpfEs $folder "$@"
+status=$?
+count() { grep -cE "^($1) [^ ]*test_keras_jobs" $log; }
+passed=$(count PASSED) failed=$(count 'FAILED|ERROR')
+((status == 0 || status == 5 || failed > 0)) || failed=1  # 5: the arguments choose no test
+[ "$failed" -eq 0 ] || tail -n 200 $log
+echo "$passed passed, $failed failed"
+[ "$failed" -eq 0 ]

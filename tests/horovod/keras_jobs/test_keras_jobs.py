@@ -1,0 +1,92 @@
+"""Starts the jobs that test horovod.tensorflow and horovod.keras.
+
+scripts/test_tensorflow.sh runs this, with TensorFlow's Python. KERAS_PYTHON names another one that
+has Keras, JAX and PyTorch, but no TensorFlow. A job imports its framework once for all its cases.
+"""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from tersum._paths import program
+
+HERE = Path(__file__).absolute().parent
+
+
+def run_job(*arguments, backend="tensorflow", **variables):
+    """Runs Python on two ranks, and returns the status and the output."""
+    python = sys.executable if backend == "tensorflow" else os.environ["KERAS_PYTHON"]
+    ended = subprocess.run(
+        [program("tersum-run"), "-n", "2", "--horovod", "--", python, *arguments],
+        env={**os.environ, "KERAS_BACKEND": backend, "TF_CPP_MIN_LOG_LEVEL": "2", **variables},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        cwd=HERE,
+        timeout=900,
+    )
+    return ended.returncode, ended.stdout
+
+
+def assert_cases_pass(*arguments, **options):
+    status, output = run_job("-m", "pytest", "--noconftest", "-qx", *arguments, **options)
+    assert status == 0 and len(re.findall(r"\d+ passed", output)) == 2, output
+
+
+@pytest.mark.quick
+def test_fit_and_a_tape_train_like_one_process():
+    chosen = (
+        "two_ranks_train or (sums_its_gradients and graph) or different_shapes or skip_the_step"
+    )
+    assert_cases_pass("keras_cases.py", "tensorflow_cases.py", "-k", f"({chosen}) and not side")
+
+
+@pytest.mark.parametrize("is_legacy", ["", "1"], ids=["keras-3", "tf-keras"])
+def test_all_cases_with_tensorflow(is_legacy):
+    assert_cases_pass("keras_cases.py", "tensorflow_cases.py", TF_USE_LEGACY_KERAS=is_legacy)
+
+
+@pytest.mark.parametrize("backend", ["jax", "torch"])
+def test_all_cases_without_tensorflow(backend):
+    assert_cases_pass("keras_cases.py", backend=backend)
+
+
+def test_the_variables_choose_the_compressor_by_name():
+    variables = {"TERSUM_COMPRESSOR": "preset:lean", "TERSUM_COMPRESSOR_RULES": "*b.kernel=fp16"}
+    assert_cases_pass("keras_cases.py", "-k", "variables_choose", **variables)
+
+
+DYING = """
+import os, keras, numpy as np, horovod.keras as hvd
+hvd.init()
+model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(1)])
+model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD()), "mse")
+model.train_on_batch(np.ones((2, 3)), np.ones(2))
+hvd.allgather_object(None)
+if hvd.rank() == 1:
+    os._exit(0)  # With this status the launcher leaves rank 0 to find out by itself.
+try:
+    model.fit(np.ones((2, 3)), np.ones(2), verbose=0)
+except Exception as error:
+    raise SystemExit("fit() has failed: " + " ".join(str(error).split()))
+"""
+
+
+@pytest.mark.parametrize("backend", ["tensorflow", "jax"])
+def test_a_dead_rank_ends_a_compiled_step_with_its_name(backend):
+    status, output = run_job("-c", DYING, backend=backend)
+    assert status != 0 and re.search(
+        r"fit\(\) has failed: .*HorovodInternalError: .*rank 1", output
+    ), output
+
+
+def test_the_example_learns_with_a_seventh_of_the_bytes():
+    example = HERE.parents[2] / "examples/horovod/keras_mnist.py"
+    status, output = run_job(example, TERSUM_COMPRESSOR="preset:lean")
+    assert status == 0, output
+    assert float(re.search(r"test accuracy (\S+)", output)[1]) > 0.88
+    sent, dense = map(int, re.search(r"sent (\d+) bytes in place of (\d+)", output).groups())
+    assert 7 * sent < dense
