@@ -31,7 +31,9 @@ void exchange(benchmark::State& state, const std::string& spec) {
   Gradient weight;
   weight.key = "weight";
   weight.count = gradient().size();
-  weight.shape = {1024, weight.count / 1024};
+  // atomo decomposes the whole matrix, which takes seconds for a square one.
+  const std::size_t rows = spec.starts_with("atomo") ? 32 : 1024;
+  weight.shape = {rows, weight.count / rows};
   weight.compressor = spec;
   std::vector<GradientExchange> ranks = make_exchanges({weight});
   std::vector<std::vector<float>> values(kRanks, gradient());
