@@ -307,7 +307,8 @@ TEST(Config, ComparesExactlyTheSettingsThatMustAgree) {
 TEST(Config, ChoosesAllReduceAlgorithmsBySize) {
   using runtime::Algorithm;
   const std::string setting = "4K:doubling,1M:oneshot,twoshot";
-  EXPECT_EQ(config_from({{"TERSUM_ALGORITHM", setting}}).algorithm, setting);
+  const std::string read = config_from({{"TERSUM_ALGORITHM", setting}}).algorithm;
+  EXPECT_EQ(runtime::describe_algorithms(read, 4), setting);
   EXPECT_EQ(runtime::parse_algorithm(setting, 4096), Algorithm::Doubling);
   EXPECT_EQ(runtime::parse_algorithm(setting, 4097), Algorithm::OneShot);
   EXPECT_EQ(runtime::parse_algorithm(setting, (1 << 20) + 1), Algorithm::TwoShot);
