@@ -1,6 +1,6 @@
 # The manual as a site. scripts/docs.sh builds it.
 site_name: Tersum
-site_description: Gradient compression for distributed training
+site_description: Gradient compression and communication scheduling for distributed training
 site_dir: build/site
 use_directory_urls: false
 strict: true

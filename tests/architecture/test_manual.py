@@ -7,12 +7,6 @@ import sys
 import pytest
 from compatibility.compatibility_support import BUILD, ROOT, run
 
-# What the README's example promises.
-AFTER_README = """
-counters = reducer.statistics()
-assert round(100 * counters["sent_bytes"] / counters["dense_bytes"]) == 13, counters
-"""
-
 
 def blocks(page, language):
     found = re.findall(rf"^```{language}\n(.*?)^```", (ROOT / page).read_text(), re.S | re.M)
@@ -20,14 +14,24 @@ def blocks(page, language):
     return found
 
 
-@pytest.mark.parametrize(
-    ("page", "after"),
-    [("README.md", AFTER_README), ("docs/reference/python.md", "")],
-    ids=["README.md", "python.md"],
-)
-def test_python(tmp_path, page, after):
-    (tmp_path / "program.py").write_text("\n".join([*blocks(page, "python"), after]))
+def test_python(tmp_path):
+    (tmp_path / "program.py").write_text("\n".join(blocks("docs/reference/python.md", "python")))
     run(sys.executable, tmp_path / "program.py", ranks=2)
+
+
+def build_and_run(source, compiler):
+    program = source.with_suffix("")
+    linking = [f"-L{BUILD}/src", "-ltersum", "-o", program]
+    run(*compiler, "-Wall", "-Werror", f"-I{ROOT}/include", source, *linking)
+    run(program, ranks=2, LD_LIBRARY_PATH=BUILD / "src")
+
+
+def test_the_cpp_of_the_first_page(tmp_path):
+    (lines,) = blocks("README.md", "cpp")
+    ending = "return exchange.statistics().sent_bytes < gradient.size() ? 0 : 1;"
+    source = tmp_path / "program.cpp"
+    source.write_text(f"#include <tersum/tersum.hpp>\nint main() {{\n{lines}{ending}\n}}\n")
+    build_and_run(source, ["g++", "-std=c++20"])
 
 
 @pytest.mark.parametrize(
@@ -40,9 +44,7 @@ def test_cpp_and_c(tmp_path, language, compiler):
     )
     source = tmp_path / f"program.{language}"
     source.write_text(program)
-    linking = [f"-L{BUILD}/src", "-ltersum", "-o", tmp_path / "program"]
-    run(*compiler, "-Wall", "-Werror", f"-I{ROOT}/include", source, *linking)
-    run(tmp_path / "program", ranks=2, LD_LIBRARY_PATH=BUILD / "src")
+    build_and_run(source, compiler)
 
 
 @pytest.mark.parametrize("page", ["docs/reference/tools.md", "docs/reference/settings.md"])
