@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        parts: [everyday rest, soak docs, simgpu lint, nvcc cuda, sanitizers, package releases]
+        parts: [everyday rest, soak tensorflow docs, simgpu lint, nvcc cuda, sanitizers, package releases]
     runs-on: ubuntu-24.04
     timeout-minutes: 150
     container:

@@ -22,6 +22,8 @@ MODULES = {
     "tersum.horovod": "horovod",
     "tersum.horovod.torch": "horovod",
     "tersum.horovod.torch.elastic": "horovod",
+    "tersum.horovod.tensorflow": "horovod",
+    "tersum.horovod.keras": "horovod",
 }
 
 

@@ -33,6 +33,7 @@ TOOLS = {
     "scripts/lint.sh": COUNTS,
     "scripts/test_package.sh": COUNTS,
     "scripts/test_releases.sh": COUNTS,
+    "scripts/test_tensorflow.sh": COUNTS,
     "scripts/lint/check_cuda_syntax.py": COUNTS,
 }
 EVERYDAY, REST = "build/release -L everyday", "build/release -LE soak|everyday"
