@@ -12,6 +12,9 @@ A way is ddp, hsdp, fsdp, zero1, zero2 or zero3, and any of these parts after it
     /moe         The model is a mixture of 32 experts, with a quarter of the layers.
     /plus        ZeRO++ sends weights in 8 bits and gradients in 4. It needs zero3, computes in
                  fp16, and compiles DeepSpeed's quantizer.
+    /leaf        ZeRO 3 gathers a whole layer at once, as a leaf module. It needs zero3.
+    /offload     The shards of fsdp lie in host memory, where the CPU updates them without
+                 clipping. With /alone that is a replica which need not fit the GPU.
     /fp32        The weights and gradients of ddp are fp32.
     /bf16hook    PyTorch's hook sends the gradients of ddp/fp32 in bf16.
     /powersgd    PyTorch's PowerSGD hook compresses those of ddp to rank 1, from the third step on.
@@ -42,7 +45,12 @@ import torch.distributed as dist
 import transformers
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import (
+    CPUOffloadPolicy,
+    MixedPrecisionPolicy,
+    OffloadPolicy,
+    fully_shard,
+)
 
 # Width, width of the MLP, layers and vocabulary, by billions of parameters.
 SIZES = {
@@ -55,7 +63,7 @@ SIZES = {
 }
 SHAPES = "ddp", "hsdp", "fsdp", "zero1", "zero2", "zero3"
 DDP_PARTS = "fp32", "bf16hook", "powersgd"
-PARTS = "alone", "lora", "recompute", "bf16", "moe", "plus", *DDP_PARTS
+PARTS = "alone", "lora", "recompute", "bf16", "moe", "plus", "leaf", "offload", *DDP_PARTS
 HEAD = ["way", "a step, ms", "forward", "backward", "update", "CPU, ms", "a host sends, MB"]
 HEAD += ["first loss", "last", "the first step, ms"]
 
@@ -113,8 +121,11 @@ def sharded_model(size: str, parts: list[str], device: torch.device, group: Any)
     if not isinstance(group, DeviceMesh):
         mesh = DeviceMesh.from_group(group, device.type)
     policy = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.bfloat16)
+    offload = OffloadPolicy()
+    if "offload" in parts:
+        offload = CPUOffloadPolicy(pin_memory=device.type == "cuda")
     for module in (*model.get_decoder().layers, model):
-        fully_shard(module, mesh=mesh, mp_policy=policy)
+        fully_shard(module, mesh=mesh, mp_policy=policy, offload_policy=offload)
     return model
 
 
@@ -149,7 +160,7 @@ class Training:
         self._passes = next((int(part) for part in parts if part.isdigit()), 1)
         self._device, self._is_zero = device, self._shape.startswith("zero")
         group = dist.new_subgroups(1)[0] if "alone" in parts else dist.group.WORLD
-        self._is_autocast = "fp32" in parts
+        self._is_autocast, self._is_offloaded = "fp32" in parts, "offload" in parts
         self.model: Any
         if self._shape == "fsdp":
             self.model = sharded_model(options.size, parts, device, group)
@@ -160,9 +171,10 @@ class Training:
         else:
             self.model = llama(options.size, [*parts, "bf16"], device)
         self._trained = [one for one in self.model.parameters() if one.requires_grad]
-        self._adam = torch.optim.AdamW(self._trained, options.rate, fused=device.type == "cuda")
+        is_fused = device.type == "cuda" and not self._is_offloaded
+        self._adam = torch.optim.AdamW(self._trained, options.rate, fused=is_fused)
         if self._is_zero:
-            self.model = self._engine(options, is_plus="plus" in parts)
+            self.model = self._engine(options, is_plus="plus" in parts, has_leaves="leaf" in parts)
         self._options, self._generator = options, torch.Generator().manual_seed(dist.get_rank())
 
     def _tokens(self) -> torch.Tensor:
@@ -173,7 +185,7 @@ class Training:
         words, shape = SIZES[options.size][3], (options.batch, options.length)
         return torch.randint(words, shape, generator=self._generator).to(self._device)
 
-    def _engine(self, options: argparse.Namespace, is_plus: bool) -> Any:
+    def _engine(self, options: argparse.Namespace, is_plus: bool, has_leaves: bool) -> Any:
         """Returns an engine with the sizes that Hugging Face's Trainer sets for "auto"."""
         vars(importlib.import_module("deepspeed.comm.torch"))["build_shm_op"] = lambda: None
         width = SIZES[options.size][0]
@@ -194,8 +206,12 @@ class Training:
             "fp16": {"enabled": is_plus, "loss_scale": 128},
             "zero_optimization": zero,
         }
-        initialize = sys.modules["deepspeed"].initialize
-        return initialize(model=self.model, optimizer=self._adam, config=config)[0]
+        deepspeed = sys.modules["deepspeed"]
+        if has_leaves:
+            self.model.enable_input_require_grads()  # With LoRA the first layer fails without it.
+            layer = type(self.model.get_decoder().layers[0])
+            deepspeed.utils.set_z3_leaf_modules(self.model, [layer])
+        return deepspeed.initialize(model=self.model, optimizer=self._adam, config=config)[0]
 
     def _loss(self, tokens: torch.Tensor) -> Any:
         """Runs the forward pass."""
@@ -206,7 +222,8 @@ class Training:
 
     def _update(self) -> None:
         """Clips the gradients, and applies them."""
-        torch.nn.utils.clip_grad_norm_(self._trained, 1.0)
+        if not self._is_offloaded:  # NCCL cannot sum the norms of gradients in host memory.
+            torch.nn.utils.clip_grad_norm_(self._trained, 1.0)
         self._adam.step()
         self._adam.zero_grad()
 
@@ -258,6 +275,10 @@ def checked_way(text: str) -> str:
         raise argparse.ArgumentTypeError("the weights are either fp32 or bf16")
     if "plus" in parts and shape != "zero3":
         raise argparse.ArgumentTypeError("ZeRO++ builds on ZeRO 3: use zero3/plus")
+    if "leaf" in parts and shape != "zero3":
+        raise argparse.ArgumentTypeError("only ZeRO 3 has leaf modules: use zero3/leaf")
+    if "offload" in parts and shape != "fsdp":
+        raise argparse.ArgumentTypeError("only fsdp takes offload")
     return text
 
 

@@ -8,6 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from rank_processes import preload, run_ranks
+from torch.distributed.fsdp import CPUOffloadPolicy, FSDPModule
 
 pytest.importorskip("transformers")
 sys.path += [str(Path(__file__).parents[2] / folder) for folder in ("bench", "bench/torch")]
@@ -47,7 +48,35 @@ def test_powersgd_compresses_from_the_third_step_on():
     assert 0 < reduced < 100_000  # of 1.7 MB
 
 
-@pytest.mark.parametrize("way", ["hsdp/alone", "fsdp/powersgd", "ddp/bf16hook", "ddp/fp32/bf16"])
+def leaves_and_offload(_):
+    """Returns the third loss of each way, and the number of its leaves or offloaded modules."""
+    options = llm.parse("fsdp --size 0 --batch 1 --length 8 --rate 1e-3 --repeat".split())
+    found = {}
+    for way in "fsdp/lora", "fsdp/lora/offload", "zero3/lora", "zero3/lora/leaf":
+        training = llm.Training(way, torch.device("cpu"), options)
+        modules = list(training.model.modules())
+        states = [module._get_fsdp_state() for module in modules if isinstance(module, FSDPModule)]
+        policies = [state._fsdp_param_group.offload_policy for state in states]
+        count = sum(isinstance(policy, CPUOffloadPolicy) for policy in policies)
+        count += sum(getattr(module, "_z3_leaf", False) for module in modules)
+        found[way] = [training.step().loss for _ in range(3)][-1], count
+    return found
+
+
+def test_leaf_modules_and_offload_train_as_the_plain_ways_do():
+    pytest.importorskip("deepspeed")
+    pytest.importorskip("peft")
+    variables = {"DS_ACCELERATOR": "cpu", "LOCAL_RANK": "0"}
+    found = run_ranks(leaves_and_offload, backend="gloo", environment=variables)[0]
+    losses, counts = zip(*found.values())
+    assert losses == pytest.approx([losses[0]] * 4, rel=0.01)
+    assert counts == (0, 3, 0, 2)
+
+
+@pytest.mark.parametrize(
+    "way",
+    ["hsdp/alone", "fsdp/powersgd", "ddp/bf16hook", "ddp/fp32/bf16", "zero2/leaf", "ddp/offload"],
+)
 def test_a_way_that_would_measure_something_else_is_refused(way):
     with pytest.raises(SystemExit):
         llm.parse([way])
