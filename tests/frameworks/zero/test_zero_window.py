@@ -259,19 +259,30 @@ def same_bits_and_memory(net, zero, config):
     assert peak <= plain_peak, (peak, plain_peak)
 
 
-def one_host_ends_its_pass_before_the_other_begins():
+class WithStub(Factors):
+    """The border between two ranks cuts a few elements off its middle layer, as off a Llama's."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers[0].scale = nn.Parameter(torch.ones(8))
+        self.layers[-1].scale = nn.Parameter(torch.ones(72))
+        for layer in self.layers[0], self.layers[-1]:
+            layer.register_forward_hook(lambda module, _, y: y * module.scale.mean())
+
+
+def one_host_ends_its_pass_before_the_other_begins(net, bucket):
     """The first host sends the later layers. It reaches its own before any of them has arrived."""
     with without_waiting():
-        right = train(engine_of(Factors(), 2, LEAN, {"reduce_bucket_size": 2 * SIZE}), range(2))
-    engine = engine_of(Factors(), 2, LEAN, {"reduce_bucket_size": 2 * SIZE})
+        right = train(engine_of(net(), 2, LEAN, {"reduce_bucket_size": bucket}), range(2))
+    engine = engine_of(net(), 2, LEAN, {"reduce_bucket_size": bucket})
     train(engine, range(1))
     store, is_first = dist.distributed_c10d._get_default_store(), dist.get_rank() == 0
-    loss = engine(1)
+    loss, sign = engine(1), f"{net.__name__} is at its first layer"
     if is_first:
         weight = engine.module.layers[0].weight
-        weight.register_hook(lambda _: store.set("at the first layer", ""))
+        weight.register_hook(lambda _: store.set(sign, ""))
     else:
-        store.wait(["at the first layer"])
+        store.wait([sign])
     engine.backward(loss)
     engine.step()
     assert torch.equal(train(engine, ()), right)
@@ -307,7 +318,8 @@ SETTINGS = {
 }
 WAITING = {
     **{name: (same_bits_and_memory, *case) for name, case in SETTINGS.items()},
-    "runs on": (one_host_ends_its_pass_before_the_other_begins,),
+    "runs on": (one_host_ends_its_pass_before_the_other_begins, Factors, 2 * SIZE),
+    "runs on past a stub": (one_host_ends_its_pass_before_the_other_begins, WithStub, SIZE),
     "room": (payloads_keep_to_their_room,),
 }
 ON_FOUR = {name: WAITING[name] for name in ("split parameter", "fused", "wide messages")}

@@ -34,6 +34,20 @@ def test_small_pieces_come_first_and_owners_stay_together():
     assert len(set(places)) == 6 and min(places) >= 0
 
 
+def test_the_stub_of_a_large_gradient_waits_for_no_other_gradient():
+    # The borders of three owners cut a head off b and a tail off d. The others are small.
+    names, owners = "abbcdde", [0, 0, 1, 1, 1, 2, 2]
+    sizes = [5000, 8, 30000, 5000, 30000, 6000, 5000]
+    stubs = fusion.stubs_of(sizes, names, 20000)
+    assert stubs == {1: 2, 5: 4}
+    places = fusion.positions(sizes, owners, True, stubs)
+    companions = fusion.Companions(sizes, owners, places, 20000)
+    for pieces in [1, 2], [4, 5]:
+        companions.begin_step()
+        companions.note_submitted(pieces)
+        assert companions.are_complete(pieces)
+
+
 @pytest.mark.parametrize(
     ("chosen", "variables", "right"),
     [
@@ -213,3 +227,9 @@ def test_all_sums_are_taken_after_a_skip_and_before_a_huge_gradient():
     assert link.add(window, "c", 4) == "-b -c a A b B c C"
     link.has_skipped = False
     assert [link.add(window, *pair) for pair in zip("de", [4, 9])] == ["", "-d d D e E"]
+
+
+def test_the_sender_of_a_huge_gradient_waits_where_its_owner_does():
+    link, window = waiting(room=100, most=8)
+    link.foreign = "a"
+    assert link.add(window, "a", 9) == "a A"

@@ -10,7 +10,7 @@ import bisect
 import itertools
 import math
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from ... import _settings
 
@@ -34,7 +34,29 @@ def bucket_bytes(wanted: int) -> int:
     return max(1, int(min(wanted, _bytes_of_setting("TERSUM_BUCKET_BYTES", 25 * _MIB))))
 
 
-def positions(sizes: Sequence[int], owners: Sequence[int], by_owner: bool) -> list[int]:
+def stubs_of(sizes: Sequence[int], parameters: Sequence[str], bucket: int) -> dict[int, int]:
+    """Returns the small pieces of large parameters, each with its parameter's largest piece.
+
+    The border between two ranks cuts such a stub off, as in the middle layer of a Llama. If it
+    waited for the rest of a bucket, its whole gradient would have to stay in memory.
+
+    sizes, parameters: The bytes of each piece, and its parameter. The result has their indices.
+    bucket: The bytes from which on a piece shares no message.
+    """
+    stubs = {}
+    for _, run in itertools.groupby(range(len(sizes)), parameters.__getitem__):
+        pieces = list(run)
+        largest = max(pieces, key=sizes.__getitem__)
+        stubs.update({at: largest for at in pieces if sizes[at] < bucket <= sizes[largest]})
+    return stubs
+
+
+def positions(
+    sizes: Sequence[int],
+    owners: Sequence[int],
+    by_owner: bool,
+    stubs: Mapping[int, int] | None = None,
+) -> list[int]:
     """Returns a position for each piece of a gradient. Neighbours may then share a message.
 
     Lower positions have priority. Pieces below 4096 bytes get the lowest, grouped by owner.
@@ -44,13 +66,20 @@ def positions(sizes: Sequence[int], owners: Sequence[int], by_owner: bool) -> li
     by_owner: If True, the larger pieces are grouped by owner too, and each owner's pieces are in
         reverse order, as the backward pass computes them. Otherwise the larger ones keep their
         order.
+    stubs: A result of stubs_of(), for `by_owner`. Each stub follows its largest piece. So it lies
+        among the pieces of another owner, and travels alone.
     """
     count = len(sizes)
     if not by_owner:
         pairs = enumerate(zip(sizes, owners))
         return [owner + 1 if size < _SMALL else 2 * count + at for at, (size, owner) in pairs]
-    order = sorted(range(count), key=lambda at: (sizes[at] >= _SMALL, owners[at], -at))
-    return _places_in(order)
+
+    def order_of(index: int) -> tuple[bool, int, int, bool]:
+        """Returns the key by which a piece is sorted."""
+        leader = (stubs or {}).get(index, index)
+        return sizes[leader] >= _SMALL, owners[leader], -leader, index != leader
+
+    return _places_in(sorted(range(count), key=order_of))
 
 
 def _places_in(order: Sequence[int]) -> list[int]:

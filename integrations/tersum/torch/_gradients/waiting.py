@@ -44,7 +44,7 @@ class WaitingWindow(Window):
 
         release: Is called with the key of a gradient that has left without its sum. It must drop
             all references to that gradient's memory.
-        most: As for Window. The owner of a larger gradient waits for its sum.
+        most: As for Window. All ranks wait until a larger gradient has reached its owner.
         """
         super().__init__(limit, deliver, device=sums.device, most=most)
         self.room = 0  # the bytes of host memory for payloads. It may be changed between passes.
@@ -74,8 +74,10 @@ class WaitingWindow(Window):
     def _take_out(self, key: Any, held: Held) -> bool:
         """Waits until a gradient is encoded. Returns whether its sum is in its buffer already."""
         (name,), values = held.names, held.values
-        if held.size > self.most and self._sums.receives(name):
+        if held.size > self.most:
             # No later buffer could take its sum. That may be decoded together with older ones.
+            # The senders wait too: one that went on into a call of NCCL could block its engine,
+            # and with it the payloads without which the owner never reaches that call.
             self._collect(takes_all=True)
             return super()._take_out(key, held)
         states = self._sums.set_aside(name)

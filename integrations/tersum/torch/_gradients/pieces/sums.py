@@ -78,6 +78,7 @@ class PieceSums:
         self._bucket_bytes = fusion.bucket_bytes(fused_bytes) if fused_bytes else 0
         options = self._bucket_bytes, relay_sums, sums_on_gpus, payloads_wait, budget
         self.exchange = Exchange(backend, choice, device, *options)
+        self._comes_by_owner = relay_sums
         self._all = list(pieces)
         self._planned: list[Piece] = []
         self._indices: dict[str, list[int]] = {}
@@ -99,7 +100,11 @@ class PieceSums:
             self._indices.setdefault(piece.parameter, []).append(index)
         sizes = [one.size * one.dtype.itemsize for one in self._planned]
         owners = [one.owner for one in self._planned]
-        places = fusion.positions(sizes, owners, by_owner=self._bucket_bytes > 0)
+        stubs: dict[int, int] = {}
+        if self._comes_by_owner:
+            parameters = [piece.parameter for piece in self._planned]
+            stubs = fusion.stubs_of(sizes, parameters, self._bucket_bytes)
+        places = fusion.positions(sizes, owners, self._bucket_bytes > 0, stubs)
         self._companions = fusion.Companions(sizes, owners, places, self._bucket_bytes)
         declared = [
             Declared(one.name, one.shape, one.dtype, place, one.owner)
@@ -221,10 +226,6 @@ class PieceSums:
         pending.work.replace_arrays([])
         self._submitted.update(dict.fromkeys(self._indices[name], torch.empty(0, device="cpu")))
         return states
-
-    def receives(self, name: str) -> bool:
-        """Returns whether this rank owns a piece of a parameter."""
-        return any(self._planned[at].owner == self.backend.rank() for at in self._indices[name])
 
     def move_sums(self, names: Sequence[str], own: Tensor) -> Tensor:
         """Blocks until parameters are encoded, and returns a copy of `own` that gets their sums.
