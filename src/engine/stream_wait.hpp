@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <functional>
 
+#include "src/base/log.hpp"
 #include "src/engine/work_state.hpp"
 #include "tersum/types.hpp"
 
@@ -27,5 +28,8 @@ bool has_nvlink(int device, int other);
 /// (docs/design/gpu.md). `connections` is what CUDA_DEVICE_MAX_CONNECTIONS says, null if it
 /// is not set: CUDA has 8 then.
 std::size_t most_held_streams(const char* connections) noexcept;
+
+/// If no stream at all may be held, the next hold_until() warns there that it blocks its caller.
+void report_blocking_waits_to(const Logger& logger);
 
 }  // namespace tersum::runtime

@@ -15,14 +15,15 @@ ENVIRONMENT = {"SIMGPU_DEVICES": "2", "SIMGPU_MIB": "24576", "SIMGPU_LAG_US": "0
 CHOSEN = "run: TERSUM_COMPRESSOR=preset:lean TERSUM_TORCH_WEIGHTS=delta:share=gpu"
 
 
-@pytest.mark.soak(only=["zero2-local"])
+@pytest.mark.soak(only=["zero2-local", "zero3 --leaf-local"])
 @pytest.mark.parametrize(
-    ("kind", "accumulation"), [("fsdp2", "none"), ("zero2", "local"), ("zero3", "local")]
+    ("kind", "accumulation"),
+    [("fsdp2", "none"), ("zero2", "local"), ("zero3", "local"), ("zero3 --leaf", "local")],
 )
 def test_it_sends_a_fifth_of_a_ring_and_resumes_bitwise(tmp_path, device, kind, accumulation):
     if not all(map(importlib.util.find_spec, ("transformers", "deepspeed"))):
         pytest.skip("needs Transformers and DeepSpeed")
-    words = PROGRAMS / "fine_tuning.py", tmp_path, kind, "--device", device
+    words = PROGRAMS / "fine_tuning.py", tmp_path, *kind.split(), "--device", device
     options = {"hosts": "aabb", "device": device, "environment": ENVIRONMENT}
     job = functools.partial(launch, *words, **options, auto="preset:lean", emulate="20mbit")
     whole, resumed = job(), job("--resume")

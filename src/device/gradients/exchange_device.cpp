@@ -12,7 +12,6 @@
 #include "cuda/core/error.hpp"
 #include "cuda/core/kernels.hpp"
 #include "cuda/core/virtual_memory.hpp"
-#include "src/base/config.hpp"
 #include "src/device/calls/set_up.hpp"
 #include "src/device/gradients/device_slice.hpp"
 #include "src/device/gradients/peer_exchange.hpp"
@@ -138,8 +137,7 @@ std::unique_ptr<CompressorState> ExchangeDevice::make_state(const Compressor& co
   auto& twin = twins_[&compressor];
   if (!twin) twin = gpu::twins::RoundsTwin::make(compressor);
   if (twin) {
-    auto arrays =
-        std::make_unique<gpu::DeviceCompressorState>(twin->arrays(), count, stream);
+    auto arrays = std::make_unique<gpu::DeviceCompressorState>(twin->arrays(), count, stream);
     return std::make_unique<DeviceState>(*shared_, std::move(arrays), twin->make_host_state(shape));
   }
   auto& coder = coders_[&compressor];
@@ -200,11 +198,7 @@ void ExchangeDevice::when_reached(Stream stream, std::function<void(const Status
 
 bool ExchangeDevice::connect(const HostLayout& hosts, const Needs& needs) {
   const bool is_first = shared_.use_count() == 1;  // FSDP has an exchange for each module
-  if (const char* connections = cuda_connections(); is_first && most_held_streams(connections) == 0)
-    engine_.logger().warn("CUDA_DEVICE_MAX_CONNECTIONS=" + std::string(connections) +
-                          " leaves no queue for a stream that waits for a work: "
-                          "Work::wait_on() will block its caller. Leave it unset, or let it be 8 "
-                          "to 32");
+  if (is_first) report_blocking_waits_to(engine_.logger());
   if (is_first && engine_.transport().takes_device_memory())
     engine_.logger().warn(
         "UCX uses CUDA here (GPUDirect RDMA, or a UCX_TLS that lets it): what makes a "

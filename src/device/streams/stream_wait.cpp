@@ -4,6 +4,7 @@
 #include <charconv>
 #include <cstring>
 #include <map>
+#include <string>
 
 #include "cuda/collectives/peer_map.hpp"
 #include "cuda/core/error.hpp"
@@ -62,8 +63,14 @@ class HeldStreams {
   bool add(int device, Id stream) {
     const std::lock_guard lock(mutex_);
     auto& held = held_[device];
-    if (!held.contains(stream) && held.size() >= most_ && !Engine::on_any_engine_thread())
+    if (!held.contains(stream) && held.size() >= most_ && !Engine::on_any_engine_thread()) {
+      if (most_ == 0)
+        warn_once(logger_, "CUDA_DEVICE_MAX_CONNECTIONS=" + std::string(cuda_connections()) +
+                               " leaves no queue for a stream that waits for a work: "
+                               "Work::wait_on() blocks its caller. Leave it unset, or let it be 8 "
+                               "to 32");
       return false;
+    }
     ++held[stream];
     return true;
   }
@@ -73,9 +80,14 @@ class HeldStreams {
     const auto found = held.find(stream);
     if (--found->second == 0) held.erase(found);
   }
+  void report_to(const Logger& logger) {
+    const std::lock_guard lock(mutex_);
+    logger_ = logger;
+  }
 
  private:
   std::mutex mutex_;
+  Logger logger_;
   const std::size_t most_ = most_held_streams(cuda_connections());
   std::map<int, std::map<Id, std::size_t>> held_;  // how many works each one waits for
 };
@@ -92,6 +104,10 @@ std::size_t most_held_streams(const char* connections) noexcept {
   }
   const std::size_t half = std::clamp<std::size_t>(count, 1, kMost) / 2;
   return half - std::min(half, kOthers);
+}
+
+void report_blocking_waits_to(const Logger& logger) {
+  HeldStreams::instance().report_to(logger);
 }
 
 namespace {

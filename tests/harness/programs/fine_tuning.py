@@ -25,6 +25,7 @@ parser.add_argument("--bucket", type=int, default=128**2, help="of ZeRO; 0 leave
 parser.add_argument("--score", type=int, default=0, help="batches that are scored before training")
 parser.add_argument("--ballast", type=int, default=0, help="bytes that stand for activations")
 parser.add_argument("--lora", action="store_true", help="trains only adapters")
+parser.add_argument("--leaf", action="store_true", help="makes each layer a leaf module of ZeRO 3")
 options = parser.parse_args()
 MICRO_BATCHES = options.micro_batches
 device, is_zero = torch.device(options.device), options.kind.startswith("zero")
@@ -44,6 +45,8 @@ model = llama = transformers.LlamaForCausalLM(config).to(device)
 if options.lora:
     peft = importlib.import_module("peft")
     peft.inject_adapter_in_model(peft.LoraConfig(r=2, target_modules="all-linear"), llama)
+    if options.leaf:
+        llama.enable_input_require_grads()
 size = sum(parameter.numel() for parameter in llama.parameters())
 if not is_zero:
     mesh = init_device_mesh(device.type, (dist.get_world_size(),))
@@ -59,6 +62,7 @@ if is_zero:
         "zero_optimization": {  # as the Trainer fills in "auto"
             "stage": int(options.kind[-1]),
             **({"reduce_bucket_size": options.bucket} if options.bucket else {}),
+            **({"leaf_module": {"classes": ["LlamaDecoderLayer"]}} if options.leaf else {}),
             "stage3_prefetch_bucket_size": int(0.9 * config.hidden_size**2),
             "stage3_param_persistence_threshold": 10 * config.hidden_size,
         },
