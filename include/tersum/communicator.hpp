@@ -47,6 +47,7 @@ struct CallOptions {
   /// host; elsewhere it changes nothing.
   /// - The stream's order says when the result is there.
   /// - The communicator may be destroyed once the stream has come past the call.
+  /// - The stream must exist until the communicator's next call.
   /// - An address that was GPU memory in one such call must not become host memory later.
   bool stream_ordered = false;
   /// A failed call may leave anything in the output. That saves large calls in host memory a
