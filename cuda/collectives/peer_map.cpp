@@ -178,6 +178,13 @@ struct PeerMap::State {
     return {};
   }
 
+  // Also for a GPU that this process cannot see.
+  bool has_nvlink_to(const Introduction& peer) const {
+    const int other = device_with(peer.gpu);
+    if (other >= 0) return has_nvlink(device, other);
+    return nvml_shows_nvlink(own().pci.data(), peer.pci.data());
+  }
+
   // Says what NCCL's default or this rank's settings forbid. Empty if they allow all of its peers.
   std::string forbidden() const {
     std::set<std::array<char, 16>> gpus;
@@ -187,10 +194,8 @@ struct PeerMap::State {
     for (const Introduction& peer : ranks) {
       if (peer.gpu == own().gpu) continue;
       if (limit.farthest == PeerDistance::SameGpu) return limit.setting + " turns peer access off";
-      const int other = device_with(peer.gpu);
-      const std::string here = own().pci.data(), there = peer.pci.data();
-      if (other >= 0 ? has_nvlink(device, other) : nvml_shows_nvlink(here, there)) continue;
-      if (pci_distance(here, there) <= limit.farthest) continue;
+      if (has_nvlink_to(peer)) continue;
+      if (pci_distance(own().pci.data(), peer.pci.data()) <= limit.farthest) continue;
       const std::string remedy =
           limit.is_default ? ". If it works across this host's CPUs, set NCCL_P2P_LEVEL=SYS" : "";
       return limit.setting + " forbids peer access between " + own().name() + " and " +
@@ -360,6 +365,12 @@ CardSize PeerMap::smallest_card() const noexcept {
     least.reserved_bytes = std::max(least.reserved_bytes, peer.size.reserved_bytes);
   }
   return least;
+}
+
+bool PeerMap::avoids_pcie() const {
+  return std::ranges::all_of(state_->ranks, [this](const Introduction& peer) {
+    return peer.gpu == state_->own().gpu || state_->has_nvlink_to(peer);
+  });
 }
 
 bool PeerMap::keeps_lines_whole() const {

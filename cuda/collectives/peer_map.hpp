@@ -80,6 +80,9 @@ class PeerMap {
   /// close() and throw Error Unsupported.
   PeerBuffers map_on_all(Buffer own);
 
+  /// True if this rank's GPU is joined to all others by NVLink, or is the same.
+  bool avoids_pcie() const;
+
   /// True if all GPUs are of one capability that keeps lines whole, and this rank's is joined to all
   /// others by NVLink, or is the same.
   bool keeps_lines_whole() const;

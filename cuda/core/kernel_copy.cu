@@ -11,8 +11,7 @@ namespace tersum::gpu {
 namespace {
 
 constexpr unsigned kThreads = 512;
-constexpr unsigned kMostBlocks = 16;  // keep a PCIe link busy
-constexpr std::size_t kEach = 8;      // words that a thread has under way
+constexpr std::size_t kEach = 8;  // words that a thread has under way
 
 /// [words] words, and before and after them a few bytes, fewer than a word each.
 template <class Word>
@@ -60,11 +59,12 @@ __global__ __launch_bounds__(kThreads) void copy_words(Run<Word> run) {
 }
 
 template <class Word>
-void launch_copy(StreamView stream, std::byte* to, const std::byte* from, std::size_t bytes) {
+void launch_copy(StreamView stream, std::byte* to, const std::byte* from, std::size_t bytes,
+                 unsigned most_blocks) {
   const Run<Word> run = run_of<Word>(to, from, bytes);
   constexpr std::size_t kBlockWords = kThreads * kEach;
   const std::size_t blocks = (run.words + kBlockWords - 1) / kBlockWords;
-  copy_words<<<static_cast<unsigned>(std::clamp<std::size_t>(blocks, 1, kMostBlocks)), kThreads, 0,
+  copy_words<<<static_cast<unsigned>(std::clamp<std::size_t>(blocks, 1, most_blocks)), kThreads, 0,
                stream.get()>>>(run);
   check_launch("copy_words");
 }
@@ -101,23 +101,24 @@ __global__ __launch_bounds__(kThreads) void copy_all(const CopyEnds* copies, std
 
 }  // namespace
 
-void copy_by_kernel(StreamView stream, void* to, const void* from, std::size_t bytes) {
+void copy_by_kernel(StreamView stream, void* to, const void* from, std::size_t bytes,
+                    unsigned most_blocks) {
   if (bytes == 0) return;
   auto* const target = static_cast<std::byte*>(to);
   const auto* const source = static_cast<const std::byte*>(from);
   const std::uintptr_t apart =
       reinterpret_cast<std::uintptr_t>(to) ^ reinterpret_cast<std::uintptr_t>(from);
-  if (apart % 16 == 0) return launch_copy<uint4>(stream, target, source, bytes);
-  if (apart % 8 == 0) return launch_copy<uint2>(stream, target, source, bytes);
-  if (apart % 4 == 0) return launch_copy<std::uint32_t>(stream, target, source, bytes);
-  if (apart % 2 == 0) return launch_copy<std::uint16_t>(stream, target, source, bytes);
-  launch_copy<std::uint8_t>(stream, target, source, bytes);
+  if (apart % 16 == 0) return launch_copy<uint4>(stream, target, source, bytes, most_blocks);
+  if (apart % 8 == 0) return launch_copy<uint2>(stream, target, source, bytes, most_blocks);
+  if (apart % 4 == 0) return launch_copy<std::uint32_t>(stream, target, source, bytes, most_blocks);
+  if (apart % 2 == 0) return launch_copy<std::uint16_t>(stream, target, source, bytes, most_blocks);
+  launch_copy<std::uint8_t>(stream, target, source, bytes, most_blocks);
 }
 
 void copy_all_by_kernel(StreamView stream, const CopyEnds* copies, std::size_t count,
-                        std::size_t bytes) {
+                        std::size_t bytes, unsigned most_blocks) {
   const std::size_t steps = (bytes + kStepBytes - 1) / kStepBytes;
-  const auto blocks = static_cast<unsigned>(std::min<std::size_t>(count * steps, kMostBlocks));
+  const auto blocks = static_cast<unsigned>(std::min<std::size_t>(count * steps, most_blocks));
   if (blocks == 0) return;
   copy_all<<<blocks, kThreads, 0, stream.get()>>>(copies, count, bytes, steps);
   check_launch("copy_all");

@@ -37,7 +37,8 @@ struct Round {
   static constexpr std::size_t kSlots = 8;
 
   std::size_t first = 0, end = 0;
-  std::size_t slot = 0;  ///< names the buffers that it uses
+  std::size_t number = 0;  ///< in its call
+  std::size_t slot = 0;    ///< tells it from the call's other rounds in flight
 
   std::size_t size() const noexcept { return end - first; }
   auto pieces() const noexcept { return std::views::iota(first, end); }
@@ -50,7 +51,7 @@ struct Rounds {
   std::size_t count() const noexcept { return (pieces + pieces_in_round - 1) / pieces_in_round; }
   Round operator[](std::size_t number) const noexcept {
     const std::size_t first = number * pieces_in_round;
-    return {first, std::min(pieces, first + pieces_in_round), number % Round::kSlots};
+    return {first, std::min(pieces, first + pieces_in_round), number, number % Round::kSlots};
   }
 };
 

@@ -42,10 +42,11 @@ class Gathering : private Messages {
   Task<> run() {
     // With a pinned share, packing and unpacking each take two turns.
     const std::size_t late = memory_.place() == DeltaPlace::Pinned ? 1 : 0;
-    const std::array<Step, 9> steps{{
+    const std::array<Step, 10> steps{{
         {&Gathering::release, Round::kSlots, "passing on inside the host"},
         // It comes before the next round's kernel, behind which its copies would have to queue.
         {&Gathering::resume_packing, 1, "finding and packing"},
+        {&Gathering::claim, 0, "waiting for an earlier all-gather"},
         {&Gathering::begin, 0, "finding and packing"},
         // It comes before the next pieces, which it would have to queue behind.
         {&Gathering::answer, 5 + late, "unpacking and applying"},
@@ -134,6 +135,7 @@ class Gathering : private Messages {
       context_.engine.trace().span("steps of weights", name, "weights", begin, end, {call_.key});
   }
 
+  Task<> claim(const Round& round) { return context_.turn.await_room(round.number); }
   Task<> begin(const Round& round);
   Task<> resume_packing(const Round& round) { return workspace_.resume_packing(round); }
   Task<> send_own(const Round& round);
@@ -324,7 +326,7 @@ Task<> Gathering::spread(const Round& round) {
   slot.offers.clear();
 }
 
-/// Returns when nothing uses the round's slot any more.
+/// Waits until nothing uses the round's slot any more, and hands its room on.
 Task<> Gathering::release(const Round& round) {
   Slot& slot = slots_[round.slot];
   Task<> fetching = workspace_.fetched(round);
@@ -334,6 +336,7 @@ Task<> Gathering::release(const Round& round) {
       slot.rest.push_back(send(to.rank, hop(Hop::Read, op_.rank(), round.first), {}));
   for (Transfer& transfer : slot.rest) co_await transfer;
   slot.rest.clear();
+  context_.turn.free_room(round.number);
 }
 
 /// A neighbour whose call fails uses its outbox again without waiting for its readers. So what was
@@ -370,7 +373,7 @@ Task<> deliver(Engine& engine, const Context& context, Answers& answers, bool is
     engine.trace().span("weights", "gathering changes", "weights", begin, runtime::Clock::now(),
                         {context.call.key});
   if (context.copies != nullptr) context.copies->is_filled = true;
-  context.memory.turns().linger(context.op);
+  context.turn.linger();
 }
 
 /// Logs a failure that the Work may have come too early for. The end of the group needs no line,
@@ -394,9 +397,13 @@ Task<> gather_changes(Engine& engine, Operation& op, std::shared_ptr<Request> re
     co_return;
   }
   DeltaCopies* const copies = request->copies.get();
-  const Room room = memory.site().room_for(call);
-  Task<> turn = memory.turns().take(op, copies, room);
-  co_await turn;
+  const std::size_t pieces = compressors::changes::pieces_of(call.bytes);
+  const Rounds rounds{pieces, std::min(pieces, memory.site().pieces_in_round())};
+  const auto turn = memory.turns().join(op, copies, memory.site().rooms_for(call, rounds));
+  Task<> copies_free = turn->await_copies();
+  co_await copies_free;
+  Task<> first_room_free = turn->await_room(0);  // A timeline shows the call from then on.
+  co_await first_room_free;
   if (request->readiness) {
     Task<> ready = request->readiness(op);
     co_await ready;
@@ -404,10 +411,8 @@ Task<> gather_changes(Engine& engine, Operation& op, std::shared_ptr<Request> re
   const bool is_filled = copies != nullptr && std::exchange(copies->is_filled, false);
   const bool is_shared = copies != nullptr && std::exchange(copies->is_shared, false);
   const bool is_suspect = copies != nullptr && std::exchange(copies->is_suspect, false);
-  const std::size_t pieces = compressors::changes::pieces_of(call.bytes);
-  const Rounds rounds{pieces, std::min(pieces, memory.site().pieces_in_round())};
-  const Context context{engine,      op,   memory, call, copies, is_filled && is_shared,
-                        !is_suspect, room, rounds};
+  const Context context{engine,      op,    memory, call, copies, is_filled && is_shared,
+                        !is_suspect, *turn, rounds};
   Answers answers(context);
   try {
     Task<> both = op.run_both(deliver(engine, context, answers, is_filled), answers.hear());

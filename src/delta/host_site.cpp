@@ -218,7 +218,9 @@ class HostSite final : public Site {
   std::size_t pieces_in_round() const noexcept override { return kHostPiecesInRound; }
   bool has_outboxes() const noexcept override { return false; }
   Sizes sizes() const override { return {.round_bytes = held_ * kHostPiecesInRound * kPieceBytes}; }
-  Room room_for(const Call& /*call*/) override { return {}; }
+  std::vector<Room> rooms_for(const Call& /*call*/, const Rounds& /*rounds*/) override {
+    return {};
+  }
   std::unique_ptr<Workspace> workspace(const Context& context) override {
     return std::make_unique<HostWorkspace>(context);
   }

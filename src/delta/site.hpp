@@ -8,6 +8,7 @@
 #include <memory>
 #include <span>
 #include <variant>
+#include <vector>
 
 #include "src/delta/call.hpp"
 #include "src/delta/memory.hpp"
@@ -32,7 +33,7 @@ struct Context {
   DeltaCopies* copies;   ///< null if the key is not remembered
   bool sends_changes;    ///< the own copy is valid, and all deputies keep theirs
   bool trusts_own_copy;  ///< Nothing has hinted that it is damaged.
-  Room room;
+  Turn& turn;
   Rounds rounds;
 };
 
@@ -64,13 +65,13 @@ class Workspace {
   /// Waits for pack().
   virtual runtime::Task<> packed(const Round& round) = 0;
   /// Returns the code of an own piece in host memory, or the piece itself if that is no longer. It
-  /// stays there until the slot is used again.
+  /// stays there until the round frees its room.
   virtual std::span<const std::byte> message(const Round& round, std::size_t piece) const = 0;
 
   /// Returns the host memory in which a piece or its code arrives from another host.
   virtual std::span<std::byte> inbox(const Round& round, std::size_t held, std::size_t piece) = 0;
   /// Starts to bring these pieces into the output and the copies. They must live until unpacked() or
-  /// drain() has returned. After unpacked() it may be called again for the round.
+  /// drain() has returned, and may change their order. Their inboxes are spoilt. After unpacked() it may be called again for the round.
   virtual void unpack(const Round& round, std::span<Received> pieces) = 0;
   /// Waits for the weights that unpack() copies to the GPU, and starts to apply the codes to them.
   /// unpacked() calls it if nobody else has.
@@ -125,8 +126,10 @@ class Site {
   /// Returns what this rank really has. Any thread.
   virtual Sizes sizes() const = 0;
 
-  /// Returns the staging memory for the next call. Calls whose rooms overlap must take turns.
-  virtual Room room_for(const Call& call) = 0;
+  /// Returns the staging memory for each round of the next call, or nothing if it needs none. Rooms
+  /// of one call overlap only if their rounds are at least Round::kSlots apart. Other calls must
+  /// take turns with it.
+  virtual std::vector<Room> rooms_for(const Call& call, const Rounds& rounds) = 0;
   virtual std::unique_ptr<Workspace> workspace(const Context& context) = 0;
 
   /// Fills host memory `to` with at most a piece of a copy, from `kept` on. It needs no room.

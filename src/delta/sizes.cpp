@@ -60,7 +60,7 @@ std::size_t Geometry::outbox_bytes() const {
 }
 
 std::size_t Geometry::staging_bytes() const {
-  // A rank that is alone on its host holds whole modules, so one call may need most of the slots.
+  // A rank that is alone on its host holds whole modules, and has the host's link to fill.
   const std::size_t calls = hosts == ranks ? 2 : 1;
   return calls * Round::kSlots * layout_for(~std::size_t{0}).end;
 }

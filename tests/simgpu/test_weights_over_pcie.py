@@ -15,6 +15,7 @@ from torch.distributed import fsdp
 from torch.distributed.device_mesh import init_device_mesh
 
 TILE = 2048  # weights
+SCATTERED = slice(0, None, 2 * TILE)  # a weight of every second tile
 
 
 def counted(work):
@@ -55,7 +56,7 @@ def pinned_share(rank):
         (1e-5, slice(None), 2.0),
         (1e-3, slice(None), 2.0),
         (1e-4, slice(30 * TILE, 60 * TILE), 0.5 + 1.5 / 10),  # as the adapters of LoRA do
-        (1.0, slice(0, None, 2 * TILE), 0.5 + 1.5 / 2),  # every second tile
+        (1.0, SCATTERED, 0.5 + 1.5 / 2),
     ):
         before = weights.deltas.statistics()["link_sent_bytes"]
         counts = weights.gather(update, part)
@@ -64,7 +65,10 @@ def pinned_share(rank):
         found = (total - link) / share, counts.kernels_from_host / total
         print(f"update {update}: %.4f shares, of which kernels read %.4f" % found, file=sys.stderr)
         assert least - 0.002 < found[0] <= least + 0.01, (update, counts)
-        assert found[1] <= 0.01, (update, counts)
+        # Kernels read the own part's scattered tiles, which are a quarter of the share.
+        assert found[1] <= 0.01 + (part is SCATTERED) * 0.25 / least, (update, counts)
+        # Each part's old weights come and its new ones go back, and one copy brings all codes.
+        assert counts.copies <= 5, (update, counts)
         assert counts.narrow_stores_to_host == 0, (update, counts)
     weights.deltas.close()
 
@@ -83,7 +87,7 @@ def misaligned_parts(rank):
             if spec == "delta":
                 assert counts.kernels_from_host <= 0.01 * (counts.to_device + counts.to_host)
         # Kernels write scattered tiles into the share themselves. Its last one has a single weight.
-        counts = weights.gather(1.0, slice(0, None, 2 * TILE))
+        counts = weights.gather(1.0, SCATTERED)
         assert counts.narrow_stores_to_host <= 2 * rank.size, (spec, counts)
         assert weights.deltas.statistics()["mended_pieces"] == 0
         weights.deltas.close()

@@ -7,6 +7,7 @@
 #include <string>
 #include <utility>
 
+#include "cuda/collectives/plan.hpp"
 #include "src/device/calls/device_pools.hpp"
 #include "src/device/calls/set_up.hpp"
 #include "src/device/streams/card.hpp"
@@ -121,6 +122,9 @@ void PeerOutbox::map_on_gpus(const Session& session, const std::shared_ptr<Group
     if (error.code() == Code::Unsupported) memory_ = {};  // nobody has it mapped
     throw;
   }
+  if (!map_->avoids_pcie()) return;
+  const int multiprocessors = map_->smallest_card().multiprocessors;
+  copy_blocks_ = static_cast<unsigned>(gpu::fit_grids({}, multiprocessors, host->size()).push);
 }
 
 /// Collective over `host`. Returns false on all its ranks if one of them cannot map all buffers.

@@ -11,6 +11,7 @@
 
 #include "cuda/collectives/peer_map.hpp"
 #include "cuda/core/buffer.hpp"
+#include "cuda/core/kernel_copy.hpp"
 #include "src/device/streams/shared_pinned.hpp"
 #include "src/engine/group.hpp"
 
@@ -43,6 +44,9 @@ class PeerOutbox {
   bool has_peer_access() const noexcept { return has_peer_access_; }
   /// True if CUDA offers this host peer access, even if that is broken or forbidden.
   bool is_offered_peer_access() const noexcept { return has_peer_access_ || is_withheld_; }
+  /// The most blocks for a kernel that copies from or into the buffers. Over NVLink it gets as many
+  /// as a collective does, and else the few that fill PCIe.
+  unsigned copy_blocks() const noexcept { return copy_blocks_; }
 
   /// The offset of `bytes` in this rank's buffer; none if there is no room now. Never waits.
   std::optional<std::size_t> take(std::size_t bytes);
@@ -76,6 +80,7 @@ class PeerOutbox {
   const std::size_t wanted_bytes_;
   std::size_t bytes_ = 0;  // of each buffer: the least that a member wants
   bool is_mapped_ = false, has_peer_access_ = false, is_withheld_ = false;
+  unsigned copy_blocks_ = gpu::kPcieBlocks;
   gpu::DeviceBuffer memory_;
   std::optional<gpu::PeerMap> map_;
   std::vector<std::unique_ptr<SharedPinned>> pinned_;

@@ -129,7 +129,8 @@ Task<> InsideHostGpus::offer(std::uint64_t hop, const std::vector<Parcel>& out,
         std::byte* to = room + place;
         for (const SlicePart& part : share->parts) {
           const std::byte* const from = hop == kReduceHop ? part.data : part.result;
-          gpu::copy_by_kernel(stream_, to, from, part.count * element_);
+          gpu::copy_by_kernel(stream_, to, from, part.count * element_,
+                              slot ? outbox->copy_blocks() : gpu::kPcieBlocks);
           to += part.count * element_;
         }
       }
@@ -243,10 +244,13 @@ Task<> InsideHostGpus::spread() {
   for (const SliceShare& share : shares_.all)
     if (&share != shares_.own) in.push_back({share.holder, &share});
   const auto use = [&](const Sources& sources) {
+    const PeerOutbox* const outbox = device_.outbox().get();
+    const bool has_messages = outbox == nullptr || rooms_->pinned.data() != nullptr;
+    const unsigned blocks = has_messages ? gpu::kPcieBlocks : outbox->copy_blocks();
     for (std::size_t i = 0; i < in.size(); ++i) {
       const std::byte* from = sources[i];
       for (const SlicePart& part : in[i].share->parts) {
-        gpu::copy_by_kernel(stream_, part.result, from, part.count * element_);
+        gpu::copy_by_kernel(stream_, part.result, from, part.count * element_, blocks);
         from += part.count * element_;
       }
     }

@@ -215,13 +215,19 @@ Site::Difference DeviceSite::compare(const std::byte* sent, std::span<const Shar
   };
 }
 
-/// The staging memory is a ring. A small call takes little of it, so many of them are in flight.
-Room DeviceSite::room_for(const Call& call) {
-  const std::size_t rounds = Rounds{changes::pieces_of(call.bytes), pieces_in_round()}.count();
-  const std::size_t bytes = std::min(rounds, Round::kSlots) * geometry_.layout_for(call.bytes).end;
-  if (next_room_ + bytes > staging_->bytes().size()) next_room_ = 0;
-  next_room_ += bytes;
-  return {next_room_ - bytes, next_room_};
+/// The staging memory is a ring, of which each round takes the next bytes. So a call begins where
+/// the one before it frees its first rooms. A small call takes little, so many are in flight.
+std::vector<Room> DeviceSite::rooms_for(const Call& call, const Rounds& rounds) {
+  const std::size_t bytes = geometry_.layout_for(call.bytes).end;
+  // The ring holds kSlots whole rounds only if none of it is left over at its end.
+  if (rounds.count() >= Round::kSlots) next_room_ = (next_room_ + bytes - 1) / bytes * bytes;
+  std::vector<Room> rooms(rounds.count());
+  for (Room& room : rooms) {
+    if (next_room_ + bytes > staging_->bytes().size()) next_room_ = 0;
+    room = {next_room_, next_room_ + bytes};
+    next_room_ = room.end;
+  }
+  return rooms;
 }
 
 /// All pieces pass through one pinned buffer, one after the other. No read waits for a peer.

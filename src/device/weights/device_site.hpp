@@ -53,7 +53,7 @@ class DeviceSite final : public Site {
   std::size_t pieces_in_round() const noexcept override { return geometry_.pieces_in_round(); }
   bool has_outboxes() const noexcept override { return outbox_ != nullptr; }
   Sizes sizes() const override;
-  Room room_for(const Call& call) override;
+  std::vector<Room> rooms_for(const Call& call, const Rounds& rounds) override;
   std::unique_ptr<Workspace> workspace(const Context& context) override;
   runtime::Task<> read_copy(runtime::Operation& op, const std::byte* kept,
                             std::span<std::byte> to) override;

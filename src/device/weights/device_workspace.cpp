@@ -5,7 +5,9 @@
 //
 // The other hosts' parts of a pinned share are copied into the output, get their changes there, and
 // are copied back from there. So they need no room of their own on the GPU.
+#include <algorithm>
 #include <array>
+#include <cstring>
 #include <memory>
 #include <optional>
 #include <utility>
@@ -102,9 +104,7 @@ class DeviceWorkspace final : public Workspace {
   T* for_kernels(T* in_staging) const {
     return reinterpret_cast<T*>(site_.staging_->for_kernels(in_staging));
   }
-  std::size_t slot_of(const Round& round) const {
-    return context_.room.begin + round.slot * layout_.end;
-  }
+  std::size_t slot_of(const Round& round) const { return context_.turn.room(round.number).begin; }
   /// Returns the offset of a part's room, both in the staging memory and in the outbox.
   std::size_t room_of(const Round& round, std::size_t part) const {
     return slot_of(round) + layout_.rooms + part * layout_.part_room;
@@ -129,11 +129,15 @@ class DeviceWorkspace final : public Workspace {
     return site_.work_.data() +
            (part * site_.pieces_in_round() + piece - round.first) * kPieceBytes;
   }
-  std::byte* code_on_gpu(const Round& round, std::size_t held, std::size_t piece) const {
-    return in_work(round, held == 0 ? 0 : 1 + held, piece);
+  std::byte* own_code_on_gpu(const Round& round, std::size_t piece) const {
+    return in_work(round, 0, piece);
   }
   std::byte* old_weights_on_gpu(const Round& round, std::size_t piece) const {
     return in_work(round, 1, piece);
+  }
+  /// The other hosts' codes lie one after the other, in the rest of it.
+  std::byte* received_codes_on_gpu(const Round& round) const {
+    return in_work(round, 2, round.first);
   }
   std::byte* in_output(std::size_t held, std::size_t piece) const {
     return call_.place_of(held_[held], piece);
@@ -167,6 +171,8 @@ class DeviceWorkspace final : public Workspace {
             .message = for_kernels(staged_piece(round, held, piece)),
             .bytes = static_cast<std::uint32_t>(call_.length_of(piece))};
   }
+
+  EngineCopies join_codes(const Round& round);
 
   /// Collects the copies that bring a finished piece from the output into pinned memory.
   void hand_to_host(const Round& round, std::size_t held, std::size_t piece,
@@ -234,7 +240,7 @@ void DeviceWorkspace::pack(const Round& round) {
     } else if (context_.sends_changes) {
       task.search = Search::Compare;
       task.before = task.share;
-      task.code = code_on_gpu(round, 0, piece);
+      task.code = own_code_on_gpu(round, piece);
       slot.packing.push_back(batch.count);
     }
     table_of(round, 0)[batch.count++] = task;
@@ -258,13 +264,14 @@ runtime::Task<> DeviceWorkspace::resume_packing(const Round& round) {
     gpu::WeightPiece task{.input = in_output(0, piece),
                           .before = old_weights_on_gpu(round, piece),
                           .message = found.message,
-                          .code = code_on_gpu(round, 0, piece),
+                          .code = own_code_on_gpu(round, piece),
                           .bytes = found.bytes,
                           .search = Search::Compare,
                           .tiles = found.tiles};
-    old_weights.add(old_weights_on_gpu(round, piece), in_share(0, piece), task.bytes, task.tiles);
-    if (runs > kMostRunsInPiece) {
-      task.share = in_share(0, piece);
+    if (runs <= kMostRunsInPiece) {
+      old_weights.add(old_weights_on_gpu(round, piece), in_share(0, piece), task.bytes, task.tiles);
+    } else {
+      task.before = task.share = in_share(0, piece);
       slot.own[i].to_keep = {};
     }
     slot.packing.push_back(i);
@@ -296,6 +303,9 @@ runtime::Task<> DeviceWorkspace::packed(const Round& round) {
 /// Copies into the output each piece that has come whole, and the old weights of a pinned share.
 void DeviceWorkspace::unpack(const Round& round, std::span<Received> pieces) {
   Slot& slot = slots_[round.slot];
+  // This is the order of their inboxes, which join_codes() needs.
+  std::ranges::sort(pieces, {},
+                    [](const Received& piece) { return std::pair(piece.held, piece.piece); });
   EngineCopies weights;
   for (const Received& one : pieces) {
     std::byte* const place = in_output(one.held, one.piece);
@@ -317,8 +327,7 @@ runtime::Task<> DeviceWorkspace::resume_unpacking(const Round& round) {
   runtime::Task<> bringing = await(slot.brought);
   co_await bringing;
   gpu::WeightBatch batch = batch_of(round, 1);
-  EngineCopies codes;
-  bool needs_kernel = false;
+  bool needs_kernel = false, has_changes_for_pinned = false;
   for (const Received& one : slot.unpacking) {
     gpu::WeightPiece task = task_of(round, one.held, one.piece);
     task.message_bytes = static_cast<std::uint32_t>(one.bytes);
@@ -330,10 +339,7 @@ runtime::Task<> DeviceWorkspace::resume_unpacking(const Round& round) {
       const std::byte* const code = staged_piece(round, one.held, one.piece);
       task.tiles = gpu::tiles_changed_by({code, one.bytes}, task.bytes);
       const std::size_t runs = runs_in(task.tiles, task.bytes);
-      if (runs > 0) {
-        task.message = code_on_gpu(round, one.held, one.piece);
-        codes.add(task.message, code, one.bytes);
-      }
+      has_changes_for_pinned = has_changes_for_pinned || runs > 0;
       if (runs <= kMostRunsInPiece) {
         task.share = std::exchange(task.output, nullptr);  // Only its changed tiles are written.
       } else {
@@ -344,8 +350,28 @@ runtime::Task<> DeviceWorkspace::resume_unpacking(const Round& round) {
     needs_kernel = needs_kernel || task.share != nullptr || task.outbox != nullptr;
     table_of(round, 1)[batch.count++] = task;
   }
-  if (needs_kernel)
-    slot.unpacked = launch(gpu::unpack_changes, batch, site_.unpacks_, std::move(codes));
+  if (!needs_kernel) co_return;
+  EngineCopies codes = has_changes_for_pinned ? join_codes(round) : EngineCopies{};
+  slot.unpacked = launch(gpu::unpack_changes, batch, site_.unpacks_, std::move(codes));
+}
+
+/// Moves the received codes together, over the inboxes, and returns the one copy that brings them to
+/// the GPU. Their tasks then read them there. Whole pieces must have left their inboxes.
+EngineCopies DeviceWorkspace::join_codes(const Round& round) {
+  constexpr std::size_t kAlignment = 16;
+  std::byte* const joined = staged_piece(round, 1, round.first);
+  std::size_t bytes = 0;
+  gpu::WeightPiece* tasks = table_of(round, 1);
+  for (const Received& code : slots_[round.slot].unpacking) {
+    gpu::WeightPiece& task = *tasks++;
+    if (code.bytes == task.bytes) continue;
+    std::memmove(joined + bytes, staged_piece(round, code.held, code.piece), code.bytes);
+    task.message = received_codes_on_gpu(round) + bytes;
+    bytes += (code.bytes + kAlignment - 1) / kAlignment * kAlignment;
+  }
+  EngineCopies copy;
+  copy.add(received_codes_on_gpu(round), joined, bytes);
+  return copy;
 }
 
 runtime::Task<> DeviceWorkspace::unpacked(const Round& round) {
@@ -384,7 +410,9 @@ void DeviceWorkspace::fetch(const Round& round, const Neighbour& from, std::uint
   const gpu::DeviceGuard guard(site_.device_);
   from_host.start(site_.fetches_);
   if (++slot.neighbours < context_.memory.neighbours().size()) return;
-  gpu::copy_all_by_kernel(site_.fetches_, for_kernels(from_gpus), slot.fetches, bytes);
+  if (is_outbox_on_gpu_)
+    gpu::copy_all_by_kernel(site_.fetches_, for_kernels(from_gpus), slot.fetches, bytes,
+                            site_.outbox_->copy_blocks());
   slot.fetched = mark(site_.fetches_);
 }
 

@@ -34,8 +34,8 @@ class EngineCopies {
 /// Returns how many runs of consecutive tiles the set has in a piece of `bytes`.
 std::size_t runs_in(const gpu::TileSet& tiles, std::size_t bytes) noexcept;
 
-/// Each run takes a call of CUDA. If a piece has more runs than this, a kernel writes them into a
-/// pinned share itself, which it need not wait for.
+/// Each run takes a call of CUDA. If a piece has more runs than this, a kernel reads and writes
+/// them in a pinned share itself.
 inline constexpr std::size_t kMostRunsInPiece = 16;
 
 }  // namespace tersum::delta
