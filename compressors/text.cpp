@@ -14,7 +14,8 @@ constexpr auto kBlanks = std::to_array<std::string_view>(
     {" ", "\t", "\r", "\n", "\v", "\f", "\xc2\xa0", "\xe2\x80\x87", "\xe2\x80\x89", "\xe2\x80\x8b",
      "\xe2\x80\xaf", "\xe3\x80\x80", "\xef\xbb\xbf"});
 
-// A word of ours, and what other libraries call it, as comparable() writes that.
+// A word of ours, with the parameters that give it that meaning, and what other libraries call it,
+// as comparable() writes that.
 constexpr auto kSynonyms = std::to_array<std::pair<std::string_view, std::string_view>>({
     {"ef", "errorfeedback feedback errorcompensation residual residuals memory"},
     {"lossless", "zstd"},
@@ -23,7 +24,8 @@ constexpr auto kSynonyms = std::to_array<std::pair<std::string_view, std::string
     {"fp16", "half float16 f16"},
     {"bf16", "bfloat16"},
     {"fp8", "float8"},
-    {"qint", "int8 int4"},
+    {"qint", "int4"},
+    {"qint:bits=8", "int8"},
     {"onebit", "1bit"},
     {"twobit", "2bit"},
     {"randomk", "randk"},
@@ -138,9 +140,10 @@ std::vector<std::string_view> split(std::string_view text, char separator) {
 
 std::string nearest_word(std::string_view word, const std::vector<std::string>& words) {
   const std::string typed = comparable(word);
-  for (const auto& [ours, theirs] : kSynonyms)
-    if (std::ranges::count(words, ours) > 0 && std::ranges::count(split(theirs, ' '), typed) > 0)
-      return std::string(ours);
+  for (const auto& [ours, theirs] : kSynonyms) {
+    const bool is_offered = std::ranges::count(words, ours.substr(0, ours.find(':'))) > 0;
+    if (is_offered && std::ranges::count(split(theirs, ' '), typed) > 0) return std::string(ours);
+  }
   std::string nearest;
   std::size_t fewest = kNoTypo;
   for (const std::string& candidate : words) {

@@ -188,6 +188,8 @@ std::string link_part_spelling(std::string_view part) {
   const auto quantity = quantity_of(part);
   if (!quantity || quantity->unit.empty()) return std::string(part);
   const std::string& typed = quantity->unit;
+  // Two numbers, as in "1gbit 50us", are refused, and the error must show them as they were typed.
+  if (typed.find_first_of("0123456789") != std::string::npos) return std::string(part);
   std::string unit = compressors::lower_case(typed);
   const std::string_view rest = std::string_view(unit).substr(1);
   // Only a capital tells "MB/s" from "Mb/s". It means bytes, and such a rate is refused.
@@ -418,8 +420,11 @@ std::string refusal_text(std::string_view variable, std::string_view text,
 
 std::string bad_value_text(const SettingRow& row, const std::string& text,
                            const std::string& reason) {
+  // Before a list of words, the name of the kind would read as one of them.
+  const bool lists_words = row.kind == SettingKind::Choice || row.kind == SettingKind::Algorithm;
+  const std::string kind = lists_words ? "" : std::string(to_string(row.kind)) + ", ";
   return refusal_text(row.variable, row.kind == SettingKind::Secret ? "***" : text, reason) +
-         "; allowed: " + std::string(to_string(row.kind)) + ", " + allowed_text(row);
+         "; allowed: " + kind + allowed_text(row);
 }
 
 double parse_rate(const std::string& text) {

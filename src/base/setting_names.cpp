@@ -63,6 +63,11 @@ std::string without_unit(std::string name) {
   return name;
 }
 
+std::string without_underscores(std::string name) {
+  std::erase(name, '_');
+  return name;
+}
+
 /// Returns the variable of the name that `name` nearly is, or "".
 std::string nearest_variable(const std::string& name,
                              const std::map<std::string, std::string>& variable_of_name) {
@@ -77,10 +82,11 @@ std::string nearest_variable(const std::string& name,
 
 std::string meant_variable(std::string_view variable, const std::vector<std::string>& known) {
   const std::string name = bare_name(variable);
+  const std::string letters = without_underscores(name);
   for (const auto& [ours, theirs] : kOtherNames) {
     for (const std::string_view other : compressors::split(theirs, ' ')) {
-      const std::string other_name = compressors::lower_case(other);
-      if (name == other_name || name == "gloo_" + other_name)
+      const std::string other_letters = without_underscores(compressors::lower_case(other));
+      if (letters == other_letters || letters == "gloo" + other_letters)
         return std::string(kVariablePrefix) + std::string(ours);
     }
   }

@@ -111,7 +111,10 @@ def test_a_secret_of_spaces_stays_a_secret():
         ("RATE_LIMIT", "10GB/s", "in bits a second"),
         ("RATE_LIMIT", "10 MBps", "in bits a second"),
         ("EMULATE", "1GB/s", "neither a rate"),
-        ("TRANSPORT", "1", "auto, tcp, shm, ucx"),
+        ("EMULATE", "1gbit 50us", '"1gbit 50us" is not allowed'),
+        ("TRANSPORT", "1", "allowed: auto, tcp, shm, ucx"),
+        ("ALGORITHM", "tree", "allowed: auto, direct"),
+        ("COMPRESSOR", "int8", "did you mean 'qint:bits=8'?"),
     ],
 )
 def test_an_ambiguous_value_is_refused_and_shown_in_full(name, value, words):
@@ -121,13 +124,13 @@ def test_an_ambiguous_value_is_refused_and_shown_in_full(name, value, words):
 @pytest.mark.everyday
 def test_another_name_of_a_setting_is_an_error_that_suggests_ours():
     for right, names in {
-        "SIZE": "WORLD_SIZE RANKS GLOBAL_SIZE",
+        "SIZE": "WORLD_SIZE WORLDSIZE RANKS GLOBAL_SIZE",
         "RANK": "GLOBAL_RANK",
         "LOCAL_SIZE": "LOCAL_WORLD_SIZE",
         "ROOT": "MASTER_ADDR COMM_ID",
         "BUCKET_BYTES": "FUSION_THRESHOLD BUCKET_SIZE BUCKET_MB BUCKETBYTES",
         "TRACE": "TIMELINE HOROVOD_TIMELINE",
-        "LOG": "DEBUG LOG_LEVEL NCCL_DEBUG Log",
+        "LOG": "DEBUG LOG_LEVEL LOGLEVEL NCCL_DEBUG Log",
         "INTERFACE": "SOCKET_IFNAME GLOO_IFACE GLOO_SOCKET_IFNAME INTERFCAE",
         "ALGORITHM": "ALGO",
         "PLAN": "AUTOTUNE",

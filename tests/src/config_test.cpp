@@ -197,7 +197,7 @@ TEST(Config, NamesVariableValueAndRangeOfABadNumber) {
 
 TEST(Config, NamesChoicesAndTheNearestOne) {
   EXPECT_EQ(error_of({{"TERSUM_POLICY", "fiof"}}),
-            "TERSUM_POLICY: \"fiof\" is not allowed (did you mean fifo?); allowed: choice, "
+            "TERSUM_POLICY: \"fiof\" is not allowed (did you mean fifo?); allowed: "
             "priority, fifo, dear");
   EXPECT_THAT(error_of({{"TERSUM_POLICY", "lifo"}}), Not(HasSubstr("did you mean")));
   EXPECT_THAT(error_of({{"TERSUM_ALGORITHM", "rign"}}), HasSubstr("did you mean ring?"));
