@@ -57,12 +57,15 @@ typedef struct tersum_exchange_options {
   /** 1: if all ranks share a host, their GPUs add up uncompressed gradients that have an owner, as
    * they always do in a job of several hosts. That takes GPU memory, and spares pinned memory. */
   uint64_t sums_on_gpus;
+  /** 1: the rounds are no training steps, as in a benchmark. tersum-status and the metrics do not
+   * count them, and nobody is advised on the compressor. */
+  uint64_t is_probe;
 } tersum_exchange_options_t;
 
 #define TERSUM_EXCHANGE_OPTIONS_INIT                                                             \
   {                                                                                              \
     sizeof(tersum_exchange_options_t), NULL, NULL, NULL, 0, 0, 0, 0, NULL, TERSUM_AVERAGE, 0, 0, \
-        0, NULL, 0, 0, 0, 0                                                                      \
+        0, NULL, 0, 0, 0, 0, 0                                                                   \
   }
 
 /** One gradient of a bucket that is handed over. */

@@ -78,7 +78,8 @@ class ExchangeOptions(ctypes.Structure):
                 ("compress_min_bytes", c_size_t), ("bucket_bytes", c_size_t), ("slice_bytes", c_size_t),
                 ("credit_bytes", c_size_t), ("seed", POINTER(c_uint64)), ("op", c_int), ("allow_integers", c_int),
                 ("in_place", c_int), ("momentum", c_double), ("buckets", POINTER(c_size_t)), ("bucket_count", c_size_t),
-                ("residuals_by_host", c_uint64), ("relay_sums", c_uint64), ("sums_on_gpus", c_uint64)]
+                ("residuals_by_host", c_uint64), ("relay_sums", c_uint64), ("sums_on_gpus", c_uint64),
+                ("is_probe", c_uint64)]
 
 
 class ExchangeStatistics(ctypes.Structure):

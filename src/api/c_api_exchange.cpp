@@ -38,6 +38,7 @@ ExchangeOptions exchange_options_of(const tersum_exchange_options_t* options) {
   result.residuals_by_host = given.residuals_by_host != 0;
   result.relay_sums = given.relay_sums != 0;
   result.sums_on_gpus = given.sums_on_gpus != 0;
+  result.counts_steps = given.is_probe == 0;
   if (given.bucket_count > 0) {
     const std::size_t* const first = &required(given.buckets, "options.buckets");
     result.buckets.assign(first, first + given.bucket_count);

@@ -53,7 +53,9 @@ std::string count_of(std::size_t number, const std::string& noun) {
 }
 
 void log_summary(const ExchangePlan& plan, const Logger& log) {
-  if (!log.enabled(LogLevel::Info)) return;
+  // The exchange of a trial or a measurement says nothing about what the job uses.
+  const LogLevel level = plan.counts_steps ? LogLevel::Info : LogLevel::Debug;
+  if (!log.enabled(level)) return;
   std::map<std::string, std::size_t> counts;
   std::size_t bytes = 0;
   for (const PlannedGradient& gradient : plan.gradients) {
@@ -66,7 +68,7 @@ void log_summary(const ExchangePlan& plan, const Logger& log) {
                      count_of(plan.slices.size(), "slice");
   for (const auto& [spec, count] : counts)
     line += "; compressor " + spec + " for " + count_of(count, "gradient");
-  log_once(log, LogLevel::Info, line, line);
+  log_once(log, level, line, line);
 }
 
 /// A model's biases are vectors, too, so it warns only if vectors have most of the bytes.
@@ -89,14 +91,16 @@ void warn_of_missing_shapes(const ExchangePlan& plan, const Users& users, const 
            name + " compresses only matrices, but " + (vector_bytes == bytes ? "all" : "most") +
                " of its bytes are in gradients without such a shape, as " + largest->key +
                ", and are sent uncompressed. Give the gradients their shapes (Gradient::shape in "
-               "C++), or use a compressor that needs none, such as preset:lean");
+               "C++). If they are flat, as a sharded model's are, use a compressor that needs no "
+               "shapes, such as preset:lean");
 }
 
 void warn_of_missing_feedback(const Compressor& method, const Logger& log) {
   const CompressorTraits& traits = method.traits();
   const bool has_feedback = traits.keeps_gradients || traits.sends_changes;
   if (has_feedback || !traits.feeds_back || traits.bias == Bias::Unbiased) return;
-  if (!registry_says(method, "+ef")) return;
+  // A biased method that drops most elements needs it, whether it is ours or a plug-in's.
+  if (!traits.sparse && !registry_says(method, "+ef")) return;
   log_once(log, LogLevel::Warn, "feedback for " + method.spec(),
            "the compressor " + method.spec() +
                " has no error feedback, so what it leaves out of a gradient is lost, and the model "

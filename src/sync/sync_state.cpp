@@ -100,6 +100,8 @@ SyncState::SyncState(const Communicator& communicator, std::vector<SyncParameter
                              std::to_string(scene_.model.count()) + " elements" +
                              (on_host ? ", " : " on a GPU (offload=all goes with CPUs), ") +
                              sync::describe(plan()));
+  if (communicator.rank() == 0)
+    communicator.state()->session->engine().logger().info("sync: " + sync::describe(plan()));
   warn_of_idle_rules(scene_);
   try {
     if (averages_gradients(plan()) && !scene_.elsewhere)

@@ -1,13 +1,14 @@
 """What a job says at its start: what it uses, and that TERSUM_AUTO does not reach it."""
 
 import re
+import sys
 
 import pytest
 import tersum
 from compatibility.compatibility_support import run
 from launching import launch
 from places import PROGRAMS
-from settings_support import QUICK_START, exchange, horovod, with_prefix
+from settings_support import PLUGIN, QUICK_START, exchange, horovod, with_prefix
 
 LEAN = "preset:lean"
 ADVICE = "To compress them, set TERSUM_COMPRESSOR="
@@ -71,3 +72,60 @@ def test_whoever_has_chosen_is_not_told(options, variables):
 def test_the_exchanges_of_tersum_auto_are_not_told(tmp_path, kind, variables):
     output = launch(PROGRAMS / "plain.py", tmp_path, kind, emulate="100Mbit/s", **variables).output
     assert "tersum:" in output and ADVICE not in output
+
+
+@pytest.mark.parametrize(
+    ("spec", "warnings"),
+    [
+        ("randomk", 1),
+        ("threshold", 1),
+        ("above", 1),
+        ("above+ef", 0),
+        ("randomk:scale=unbiased", 0),
+        ("adacomp", 0),
+    ],
+)
+def test_a_method_that_drops_most_elements_for_good_is_warned_of(spec, warnings):
+    output = exchange(COMPRESSOR=spec, PLUGINS=PLUGIN)
+    assert output.count("has no error feedback") == warnings, output
+
+
+PROBE = """
+import sys, tersum
+from tersum._exchange.kept import KeptExchange, Options, Planned
+with tersum.Communicator() as world:
+    exchange = KeptExchange()
+    options = Options("topk", is_probe=sys.argv[1] == "True")
+    exchange.replan(world, [Planned("g", (4096,), 0, 0)], options)
+    exchange.close()
+"""
+
+
+@pytest.mark.parametrize("is_probe", [False, True])
+def test_an_exchange_that_only_measures_is_neither_described_nor_warned_of(is_probe):
+    output = run(sys.executable, "-c", PROBE, is_probe, ranks=2, TERSUM_LOG="info").stdout
+    for words in "gradient exchange: ", "has no error feedback":
+        assert (words in output) != is_probe, output
+
+
+SYNC = """
+import array, tersum
+from tersum._arrays import view
+from tersum._model_sync import ModelSync
+with tersum.Communicator() as world:
+    values = view(array.array("f", [0.0] * 4096), "w", writable=True)
+    ModelSync(world, {"w": (values, None)}, "diloco:steps=7").close()
+"""
+
+
+def test_the_log_names_the_method_of_sync():
+    output = run(sys.executable, "-c", SYNC, ranks=2, TERSUM_LOG="info").stdout
+    assert len(re.findall("sync: .*steps=7, .*compressor=", output)) == 1, output
+
+
+@pytest.mark.soak
+def test_the_trial_of_tersum_auto_is_not_taken_for_training(tmp_path):
+    variables = {"auto": "topk", "compressor": "topk", "log": "info", "emulate": "100Mbit/s"}
+    output = launch(PROGRAMS / "plain.py", tmp_path, "ddp", **variables).output
+    assert "the trial agreed" in output and output.count("has no error feedback") == 1, output
+    assert "gradient exchange: " in output and "exchange: 1 gradient " not in output, output

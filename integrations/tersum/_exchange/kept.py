@@ -58,6 +58,7 @@ class Options(NamedTuple):
     payloads_wait: bool = False  # in host memory, if the plan allows that; see set_aside()
     slice_bytes: int = 0  # With 0 the settings decide, also on the credit.
     credit_bytes: int = 0
+    is_probe: bool = False  # Its rounds are no training steps.
 
 
 def _described(one: Planned) -> Gradient:
@@ -135,6 +136,7 @@ class KeptExchange:
             residuals_by_host=options.by_host,
             relay_sums=options.relay_sums,
             sums_on_gpus=options.sums_on_gpus,
+            is_probe=options.is_probe,
         )
         handle = ctypes.c_void_p()
         arguments = table, len(table), ctypes.byref(chosen), ctypes.byref(handle)

@@ -173,6 +173,7 @@ class Exchange:
         sums_on_gpus: bool = False,
         payloads_wait: bool = False,
         budget: Budget = USUAL,
+        is_probe: bool = False,
     ) -> None:
         """Creates an exchange without communication. Call plan() before submit().
 
@@ -186,6 +187,7 @@ class Exchange:
         payloads_wait: If True and the plan allows it, gradients are encoded at once, and their
             payloads wait in host memory. The caller bounds that memory.
         budget: May make the library's buffers smaller.
+        is_probe: If True, the log, the metrics and tersum-status do not take it for training.
         """
         self._options = Options(
             by_host=True,
@@ -195,6 +197,7 @@ class Exchange:
             payloads_wait=payloads_wait,
             slice_bytes=budget.slice_bytes,
             credit_bytes=budget.credit_bytes,
+            is_probe=is_probe,
         )
         self._next_step: int | None = None  # from set_step(), until the library has it
         self._backend, self._choice, self.device = backend, choice, device

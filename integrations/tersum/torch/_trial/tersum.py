@@ -181,7 +181,7 @@ class TersumSide:
         if self.shape.is_scattered:
             declared = [Declared(f"g{r}", (count // ranks,), dtype, 0, r) for r in range(ranks)]
         budget = self.shape.budget if device == self.device else USUAL
-        exchange = Exchange(backend, Choice(spec, ";"), device, budget=budget)
+        exchange = Exchange(backend, Choice(spec, ";"), device, budget=budget, is_probe=True)
         exchange.plan(declared)
         exchange.set_step(_LATE_STEP)
         return exchange
