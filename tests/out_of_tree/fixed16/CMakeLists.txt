@@ -8,3 +8,7 @@ find_package(Threads REQUIRED)
 add_executable(out_of_tree main.cpp fixed16.cpp)
 target_compile_features(out_of_tree PRIVATE cxx_std_20)
 target_link_libraries(out_of_tree PRIVATE tersum::tersum Threads::Threads)
+
+add_library(fixed16 MODULE plugin.cpp fixed16.cpp)
+target_compile_features(fixed16 PRIVATE cxx_std_20)
+target_link_libraries(fixed16 PRIVATE tersum::tersum)
