@@ -167,6 +167,20 @@ def test_several_optimizers_in_one_are_averaged_or_refused():
         LossScaleOptimizer(several(hvd.DistributedOptimizer))
 
 
+@only_keras_3
+def test_a_loop_may_apply_some_gradients_and_accumulate_them():
+    first, second = (keras.Variable(np.zeros(2, "float32")) for _ in range(2))
+    optimizer = hvd.DistributedOptimizer(optimizers.SGD(1.0), backward_passes_per_step=2)
+    optimizer.build([first, second])
+    own = keras.ops.full((2,), RANK + 1.0)
+    for _ in range(2):
+        assert first.numpy().tolist() == [0, 0]
+        optimizer.apply([own, None])
+    for _ in range(2):
+        optimizer.apply_gradients([(2 * own, second)])
+    assert (first.numpy().tolist(), second.numpy().tolist()) == ([-3, -3], [-6, -6])
+
+
 def test_unfreezing_and_compiling_again_trains_like_one_process():
     model, reference = make_model(), make_model()
     for is_trainable in False, True:

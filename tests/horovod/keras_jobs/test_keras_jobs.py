@@ -37,11 +37,11 @@ def assert_cases_pass(*arguments, **options):
 
 
 @pytest.mark.quick
-def test_fit_and_a_tape_train_like_one_process():
-    chosen = (
-        "two_ranks_train or (sums_its_gradients and graph) or different_shapes or skip_the_step"
-    )
-    assert_cases_pass("keras_cases.py", "tensorflow_cases.py", "-k", f"({chosen}) and not side")
+def test_fit_and_a_tape_train_like_one_process_and_names_stay():
+    chosen = "two_ranks_train or different_shapes or by_compile or (once and graph) or recorded"
+    path = os.pathsep.join([os.environ["PYTHONPATH"], str(HERE.parents[1] / "compatibility")])
+    files = "keras_cases.py", "tensorflow_cases.py", "interface_cases.py"
+    assert_cases_pass(*files, "-k", chosen, PYTHONPATH=path)
 
 
 @pytest.mark.parametrize("is_legacy", ["", "1"], ids=["keras-3", "tf-keras"])

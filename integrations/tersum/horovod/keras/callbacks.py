@@ -18,6 +18,14 @@ from ._collectives import broadcast_variables
 from ._distributed import Distributed, reducer_of
 from ._optimizer import innermost, is_of_class
 
+__all__ = [
+    "BestModelCheckpoint",
+    "BroadcastGlobalVariablesCallback",
+    "LearningRateScheduleCallback",
+    "LearningRateWarmupCallback",
+    "MetricAverageCallback",
+]
+
 BestModelCheckpoint = not_built(
     "BestModelCheckpoint", "Horovod on Spark", "use ModelCheckpoint(save_best_only=True)"
 )

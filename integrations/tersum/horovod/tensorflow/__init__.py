@@ -9,7 +9,6 @@ Example:
 """
 
 # ruff: noqa: F401, F403
-from .._basics import not_built as _not_built
 from .._common import *
 from . import compression, elastic, util
 from ._gradients import (
@@ -36,11 +35,4 @@ from .mpi_ops import (
     size_op,
 )
 from .sync_batch_norm import SyncBatchNormalization
-from .util import _executing_eagerly
-
-BroadcastGlobalVariablesHook = _not_built(
-    "BroadcastGlobalVariablesHook", "TensorFlow 1", "use hvd.broadcast_variables()"
-)
-broadcast_object_fn = _not_built(
-    "broadcast_object_fn()", "TensorFlow 1", "use hvd.broadcast_object()"
-)
+from .util import BroadcastGlobalVariablesHook, _executing_eagerly, broadcast_object_fn
