@@ -22,8 +22,11 @@ The tests of TensorFlow run only eagerly here, since Tersum refuses TensorFlow 1
   skipped ones need GPUs. test_elastic_state fails, since TensorFlowState is refused. test_horovod_syncbn_cpu and
   test_partial_distributed_gradient_tape use `fused` and Variable.ref(), which Keras 3 has removed. They pass with tf-keras.
 - test_tensorflow2_keras.py: with TF_USE_LEGACY_KERAS=1 all 13 pass.
+- test_tensorflow_process_sets.py: on 3 ranks 22 pass, and the skipped ones need GPUs. The gradient of reducescatter is exact,
+  but its test wants an fp16 error below 1e-8, which NumPy 2 rounds to 0.
 """
 
+import os
 import subprocess
 import sys
 import threading
@@ -57,6 +60,9 @@ def run_rank(suite, sources, arguments):
     for name in ("horovod.runner", "horovod.runner.util", "horovod.runner.util.threads"):
         sys.modules[name] = types.ModuleType(name)
     sys.modules[name].in_thread = in_thread
+    for name in ("horovod.runner.common", "horovod.runner.common.util", "horovod.runner.common.util.env"):
+        sys.modules[name] = types.ModuleType(name)
+    sys.modules[name].get_env_rank_and_size = lambda: (int(os.environ["HOROVOD_RANK"]), int(os.environ["HOROVOD_SIZE"]))
     return pytest.main(["-q", "-p", "no:cacheprovider", "--rootdir", f"{sources}/test",
                         f"{sources}/test/parallel/test_{suite}.py", *arguments])
 

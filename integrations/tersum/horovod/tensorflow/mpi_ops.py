@@ -73,7 +73,7 @@ def grouped_allreduce(
 ) -> Tensors:
     """Does allreduce() for several tensors at once."""
     reduction, scales = operator_of(op, average), (prescale_factor, postscale_factor)
-    results = list(tensors)
+    results, size = list(tensors), process_set.size()
     sparse = [i for i, tensor in enumerate(results) if isinstance(tensor, tf.IndexedSlices)]
     dense = [i for i, tensor in enumerate(results) if not isinstance(tensor, tf.IndexedSlices)]
     if sparse and (reduction not in (Average, Sum) or scales != (1, 1)):
@@ -85,7 +85,7 @@ def grouped_allreduce(
     gathered = grouped_allgather(parts, name, process_set=process_set)
     for index, values, indices in zip(sparse, gathered[::2], gathered[1::2]):
         if reduction == Average:
-            values = values / tf.cast(process_set.size(), values.dtype)
+            values = values / tf.cast(size, values.dtype)
         results[index] = tf.IndexedSlices(values, indices, results[index].dense_shape)
     reduced = _compressed(
         compression,
