@@ -394,6 +394,7 @@ AFTER_STEP = _Hook(_OPTIMIZER, "register_optimizer_step_post_hook", _before)
 # The launcher uses these.
 EXIT = Patch("sys", "exit", _before)
 BACKWARD = Patch("torch.autograd", "_engine_run_backward", _before)  # It gets only tuples.
+AFTER_BACKWARD = Patch("torch.autograd", "_engine_run_backward", _after)
 SAVED_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.state_dict", _after)
 DDP_FORWARD = Patch(_DDP, "DistributedDataParallel._pre_forward", _before)
 DDP_JOIN = Patch(_DDP, "DistributedDataParallel.join_hook", _before)
@@ -437,7 +438,7 @@ def active() -> list[str]:
 
         print(tersum.torch.patches())
     """
-    return [patch.name for patch in ALL if patch.is_active]
+    return list(dict.fromkeys(patch.name for patch in ALL if patch.is_active))
 
 
 def undo() -> None:
@@ -455,5 +456,5 @@ def undo() -> None:
     """
     while pending:
         pending.pop()()
-    for patch in ALL:
+    for patch in reversed(ALL):  # Two patches may wrap one function.
         patch.undo()

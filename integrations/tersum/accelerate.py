@@ -49,28 +49,30 @@ def still_prepared(accelerator: Any, models: Iterable[Any]) -> list[Any]:
     return list(latest.values())
 
 
-def _attachments_of(accelerator: Any) -> list[Attachment]:
+def _attachments_of(accelerator: Any, _: str | None) -> list[Attachment]:
     """Returns what attach() has set up, but for the models that the Accelerator has let go of."""
     known = _attached[accelerator]
     kept = still_prepared(accelerator, [one.model() for one in known])
     return [one for one, was_prepared in known.items() if one.model() in kept or not was_prepared]
 
 
-def keep_in_checkpoints(accelerator: Any, find: Callable[[Any], Iterable[Attachment]]) -> None:
+def keep_in_checkpoints(
+    accelerator: Any, find: Callable[[Any, str | None], Iterable[Attachment]]
+) -> None:
     """Registers hooks so that the Accelerator's save_state() and load_state() include residuals.
 
-    find: gets the Accelerator at each save and load, and returns the Attachments, Tersum's objects
-        for the compressed models. Those of freed models are left out, and so are those of
-        DeepSpeed, whose engine saves their state itself.
+    find: gets the Accelerator at each save and load, and the folder of a load. It returns the
+        Attachments, Tersum's objects for the compressed models. Those of freed models are left out,
+        and so are those of DeepSpeed, whose engine saves their state itself.
 
     A loaded state takes effect in the model's next step.
     """
     reference = weakref.ref(accelerator)
 
-    def numbered() -> Iterable[tuple[int, Attachment]]:
+    def numbered(loaded: str | None = None) -> Iterable[tuple[int, Attachment]]:
         """Enumerates the attachments whose model is alive and does not use DeepSpeed."""
         return enumerate(
-            one for one in find(reference()) if one.model() and not one.is_saved_by_engine
+            one for one in find(reference(), loaded) if one.model() and not one.is_saved_by_engine
         )
 
     def save(models: Any, weights: Any, folder: str) -> None:
@@ -80,7 +82,7 @@ def keep_in_checkpoints(accelerator: Any, find: Callable[[Any], Iterable[Attachm
 
     def load(models: Any, folder: str) -> None:
         """Reads the states in `folder`, to apply them at the next training pass. Collective."""
-        for index, attachment in numbered():  # Accelerate has loaded nothing yet
+        for index, attachment in numbered(folder):  # Accelerate has loaded nothing yet
             attachment.load_later(checkpoints.read_files(attachment, folder, index))
 
     accelerator.register_save_state_pre_hook(save)

@@ -180,6 +180,8 @@ class TersumCallback(TrainerCallback):
         if not (wrapped_in(trainer.model_wrapped) or self._policy.may_leave_alone):
             _refuse_unwrapped(trainer)
         self._folder = trainer._get_output_dir(training.get("trial"))
+        if resumed:
+            checkpoints.note_resume_from(resumed, wrapped_in(trainer.model_wrapped).values())
         self._parts = Parts(trainer.model_wrapped, [trainer.optimizer], self._policy)
         for index, attachment in enumerate(self._parts.attachments):
             if self._policy.options.overlap and attachment.is_replicated and not args.max_grad_norm:

@@ -129,7 +129,7 @@ def load_early_for_rdma() -> None:
     """
     with contextlib.suppress(Exception):  # _join() loads it again, and reports what is wrong.
         states = Path("/sys/class/infiniband").glob("*/ports/*/state")
-        if _has_peers({}) and any(state.read_text().strip() == "4: ACTIVE" for state in states):
+        if any(state.read_text().strip() == "4: ACTIVE" for state in states) and _has_peers({}):
             runpy.run_path(os.fspath(_PATHS))["load_library"]()
 
 

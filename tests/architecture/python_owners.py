@@ -35,7 +35,9 @@ RULES = [
     # An Attachment makes these calls, and only the driver makes an Attachment.
     Rule(_DRIVER, ("_attach/driver/", "_attach/attachment.py"), r"compress\(\)|sync\(\)"),
     Rule(_DRIVER, ("_attach/driver/", "_attach/attachment.py"), r"_groups\.gather"),
-    Rule("only the driver changes a model's state", ("_attach/driver/actions.py",), r"\w+\.state="),
+    Rule(
+        "only the driver changes a model's state", ("_attach/driver/__init__.py",), r"\w+\.state="
+    ),
     Rule(
         "only the frameworks' classes ask which framework a model has",
         ("_attach/kinds/",),

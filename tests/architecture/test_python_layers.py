@@ -91,7 +91,7 @@ def test_layers_and_folders_of_tests_must_name_each_other(copy):
         ("dist.barrier()", "driver/survey.py", "only the driver starts"),
         ("Attachment(model, [], options)", "driver/actions.py", "only the driver starts"),
         ("_compress.compress(model)", "attachment.py", "only the driver starts"),
-        ("record.state, other = 1, 2", "driver/actions.py", "only the driver changes"),
+        ("record.state, other = 1, 2", "driver/__init__.py", "only the driver changes"),
         ("isinstance(model, nn.DistributedDataParallel)", "kinds/ddp.py", "only the frameworks'"),
         ("filter(is_sharded, modules)", "kinds/fsdp2.py", "only the frameworks'"),
         ("os.environ.get('TERSUM_AUTO')", "policy.py", "only the policy"),

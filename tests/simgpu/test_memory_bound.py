@@ -14,7 +14,7 @@ from rank_processes import preload
 from tersum._exchange.sizes import Load, sizes_of
 from tersum.torch import _groups
 from tersum.torch._attach import sizes
-from tersum.torch._attach.driver.survey import Survey, model_sizes
+from tersum.torch._attach.driver.survey import Survey
 from tersum.torch._attach.estimates import memory
 from tersum.torch._attach.estimates.choices import Choices, Facts
 from tersum.torch._attach.estimates.plans import Plan
@@ -66,7 +66,7 @@ def facts_of(gradients, weights, hosts, gpus):
 def measured_and_estimated(rank, setup, hosts):
     """Returns the bytes in the library and in PyTorch's allocator, and the bound of their sum."""
     model, library, tensors = measure(rank, setup)
-    found = model_sizes(model)
+    found = kind_of(model).sizes()
     facts = facts_of(found.gradients, found.weights, hosts, rank.size // hosts)
     return library, tensors, memory.gpu_bytes(facts, Choices(*setup[1:4]))
 
@@ -187,7 +187,7 @@ def announced_and_taken(rank, ways):
     for way in ways:
         model = with_meshes(way, rank.device)
         survey = Survey(
-            Voters(kind_of(model).voting_groups(), rank.device), model, model_sizes(model)
+            Voters(kind_of(model).voting_groups(), rank.device), model, kind_of(model).sizes()
         )
         for line in report._weights_line(Plan(survey.findings(), chosen)):
             announced += 1e6 * float(re.search(r"take (\S+) MB on the GPUs of each host", line)[1])
@@ -246,7 +246,7 @@ def measured_with_the_least_budget(rank, setup):
     facts = facts_of(sizes.GradientSizes(0, 0, True, True), None, 2, 2)
     *_, budget = memory._budgets(facts)
     model, library, tensors = measure(rank, setup, budget)
-    found, chosen = model_sizes(model), Choices(*setup[1:4])
+    found, chosen = kind_of(model).sizes(), Choices(*setup[1:4])
     facts = facts._replace(gradients=found.gradients, weights=found.weights)
     of_library = memory._library_bytes(facts, chosen, budget)
     return library, tensors, of_library, memory._buffer_bytes(facts, chosen, budget) - of_library

@@ -137,6 +137,7 @@ class Counters:
     def __init__(self) -> None:
         self._sums: dict[str, float] = dict.fromkeys(NAMES, 0.0)
         self.link_weight_bytes = 0.0  # the part of link_sent_bytes that was uncompressed weights
+        self.link_coded_weight_bytes = 0.0  # the part that was changes, or quantised weights
         self.link_dense_weight_bytes = 0.0  # the part of link_dense_bytes that stands for weights
         self._copied, self._to_copy = 0, 0
 
@@ -194,6 +195,7 @@ class Counters:
         """Adds `size` to sent_bytes, and `on_link`, what left the host, to link_sent_bytes."""
         self._sums["sent_bytes"] += size
         self._sums["link_sent_bytes"] += on_link
+        self.link_coded_weight_bytes += on_link
 
     def count_ended(self, exchanges: Iterable[_Exchange]) -> None:
         """Adds to these counters what the exchanges have sent. Call it before discarding them."""

@@ -111,6 +111,7 @@ class Backend:
         self.communicator, self.timeout = communicator, timeout
         self._ranks, self._name, self._process = ranks, name, os.getpid()
         self._recorder: tuple[int, Recorder] | None = None
+        self._is_split = False  # apart() has made it.
 
     def rank(self) -> int:
         """Returns this process's rank in the group."""
@@ -146,7 +147,9 @@ class Backend:
             among them. By default these are all.
         """
         ranks = [self._ranks[rank] for rank in members] if members else self._ranks
-        return Backend(self.split(members[0] if members else 0), ranks, self._name, self.timeout)
+        part = Backend(self.split(members[0] if members else 0), ranks, self._name, self.timeout)
+        part._is_split = True
+        return part
 
     def begin_flight_entry(self) -> Callable[[bool], None]:
         """Opens an entry in PyTorch's flight recorder, and returns a function `end(has_failed)`.
@@ -157,7 +160,9 @@ class Backend:
         if self._recorder is None or self._recorder[0] != self.epoch:
             ranks = self._ranks if len(self._ranks) == self.size() else list(range(self.size()))
             write = compiled().write_flight_recorder if self.is_borrowed else None
-            recorder = Recorder(self.communicator, ranks, self._name, self.timeout, write)
+            recorder = Recorder(
+                self.communicator, ranks, self._name, self.timeout, write, self._is_split
+            )
             self._recorder = self.epoch, recorder
         return self._recorder[1].begin()
 

@@ -108,6 +108,7 @@ class Recorder:
         name: str,
         timeout: float,
         write: Callable[[], None] | None,
+        is_split: bool = False,
     ) -> None:
         """Sets up recording, unless this PyTorch has no flight recorder for it. Not collective.
 
@@ -116,6 +117,8 @@ class Recorder:
         timeout: The timeout in seconds that the entries show.
         write: The dump function of a backend that detects failures itself. With None, a thread is
             started that dumps when `communicator` has a timeout or loses a peer.
+        is_split: The communicator is split off another. It gets no such thread, which would last as
+            long as the whole job.
         """
         self._group: Any = None
         if not _torch_private.HAS_FLIGHT_RECORDER:
@@ -129,7 +132,7 @@ class Recorder:
         self._nothing = [torch.empty(0, device="cpu")]
         rank = ranks[communicator.rank]
         _writers[:] = [write or functools.partial(_torch_private.write_recorded_calls, rank)]
-        if write is not None:
+        if write is not None or is_split:
             return
         # The rank that the others wait for is in no call, yet its dump is needed most.
         watch = threading.Thread(target=_dump_on_failure, args=(communicator._watch(),))

@@ -20,7 +20,7 @@ from transformers import GPT2Config, GPT2LMHeadModel
 from transformers.models.gpt2.modeling_gpt2 import GPT2Block
 from unchanged import LEAN, LEFT, TAKEN, Net, batch, flat, run, same, wrapped
 
-ONLY_WEIGHTS = "which is not being trained, with delta"
+ONLY_WEIGHTS = "takes over the weights of"
 UNITS = {"kB": 1e3, "MB": 1e6}
 
 

@@ -10,7 +10,8 @@ import pytest
 import torch
 import torch.distributed as dist
 from rank_processes import run_ranks
-from tersum.torch._attach import Options, attach, checkpoints, lightning, own
+from tersum.torch._attach import Options, attach, checkpoints, lightning
+from tersum.torch._sync import own
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 

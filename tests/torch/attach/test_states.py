@@ -15,7 +15,7 @@ from tersum.torch._attach.estimates.plans import Findings, Plan
 from tersum.torch._attach.lines import ending, report
 from tersum.torch._attach.records import Record
 from tersum.torch._attach.sizes import GradientSizes
-from tersum.torch._attach.states import OUTCOMES, Action, Event, State
+from tersum.torch._attach.states import OUTCOMES, Action, Event, Notes, State
 from tersum.torch._trial import REDUCE, Result
 from torch import nn
 
@@ -35,15 +35,24 @@ POLICIES = [
     Policy(Options("", {}, "local", False, ""), is_launcher=True),
     ADAPTER,
 ]
+NOTES = [Notes(), Notes(0.5), Notes(1), Notes(is_barred=True), Notes(is_tried=True)]
+NOTES += [Notes(is_settled=True), Notes(1, is_bypassed=True)]
+
+
+def action(state, event, policy, notes=NOTES[0]):
+    return states.action(state, event, policy, notes)
+
+
 TABLE = {
-    key: states.action(*key[:2], POLICIES[key[2]])
-    for key in itertools.product(State, Event, range(len(POLICIES)))
+    key: action(*key[:2], POLICIES[key[2]], NOTES[key[3]])
+    for key in itertools.product(State, Event, range(len(POLICIES)), range(len(NOTES)))
 }
 SETUPS = {Action.DECIDE, Action.DECIDE_WEIGHTS, Action.TAKE_WEIGHTS, Action.SET_UP, Action.ADAPT}
 
 
 def successors(state, event, policy):
-    return OUTCOMES.get(states.action(state, event, policy), set()) - {state}
+    found = [action(state, event, policy, notes) for notes in NOTES]
+    return set().union(*(OUTCOMES.get(each, ()) for each in found)) - {state}
 
 
 def test_no_local_event_changes_a_state():
@@ -77,27 +86,27 @@ def test_each_state_has_a_line_since_each_may_send_over_the_link(state, monkeypa
 
 def test_a_model_is_listed_before_any_decision_on_it():
     for event, policy in itertools.product((Event.MADE, Event.SCORED), POLICIES):
-        assert states.action(State.SEEN, event, policy) is Action.LIST
+        assert action(State.SEEN, event, policy) is Action.LIST
 
 
 def test_the_launcher_never_sets_up_what_it_has_let_go():
     final = State.RELEASED, State.OWN, State.WITHDRAWN, State.ADAPTED
     for state, event, policy in itertools.product(final, Event, POLICIES):
         if policy.is_launcher:
-            assert states.action(state, event, policy) not in {*SETUPS, Action.REOPEN}
+            assert action(state, event, policy) not in {*SETUPS, Action.REOPEN}
 
 
 def test_an_adapter_gathers_alike_on_a_rank_that_has_failed_and_on_its_peers():
     for state in State.SEEN, State.PASSED, State.WITHDRAWN:
-        assert states.action(state, Event.GATHERS, ADAPTER) is Action.TAKE_WEIGHTS
-    assert states.action(State.DECLINED, Event.GATHERS, ADAPTER) is Action.NOTHING
+        assert action(state, Event.GATHERS, ADAPTER) is Action.TAKE_WEIGHTS
+    assert action(State.DECLINED, Event.GATHERS, ADAPTER) is Action.NOTHING
 
 
 def test_only_the_variable_decides_or_gives_a_model_back():
     chosen = {Action.DECIDE, Action.DECIDE_WEIGHTS, Action.REOPEN, Action.RELEASE}
-    assert all(POLICIES[key[2]].chooses for key, action in TABLE.items() if action in chosen)
-    assert states.action(State.TAKEN, Event.OWN_COLLECTIVE, UNASKED) is Action.RELEASE
-    assert states.action(State.TAKEN, Event.OWN_COLLECTIVE, ASKED) is Action.WARN
+    assert all(POLICIES[key[2]].chooses for key, found in TABLE.items() if found in chosen)
+    assert action(State.TAKEN, Event.OWN_COLLECTIVE, UNASKED) is Action.RELEASE
+    assert action(State.TAKEN, Event.OWN_COLLECTIVE, ASKED) is Action.WARN
 
 
 def test_a_scored_model_costs_a_trial_at_its_second_pass_and_another_when_it_trains():
@@ -111,7 +120,20 @@ def test_a_scored_model_costs_a_trial_at_its_second_pass_and_another_when_it_tra
         (State.DECLINED, Event.TRAINS, Action.NOTHING),
         (State.DECLINED, Event.UNFROZEN, Action.REOPEN),
     ]
-    assert [(*one[:2], states.action(*one[:2], UNASKED)) for one in story] == story
+    assert [(*one[:2], action(*one[:2], UNASKED)) for one in story] == story
+
+
+def test_the_notes_hold_each_guard_on_the_weights():
+    def on(event, notes, state=State.WEIGHTS):
+        return action(state, event, UNASKED, notes)
+
+    assert on(Event.GATHERS_BESIDE, Notes(0.5)) is Action.DECIDE_WEIGHTS
+    for notes in Notes(1), Notes(0.5, is_settled=True), Notes(is_barred=True):
+        assert on(Event.GATHERS_BESIDE, notes) is Action.NOTHING
+    assert on(Event.GATHERS_AGAIN, Notes(is_tried=True), State.SEEN) is Action.NOTHING
+    assert on(Event.CLOSED, Notes()) is Action.FORGET_WEIGHTS
+    assert on(Event.CAPTURED, Notes(1), State.OWN) is Action.RELEASE
+    assert on(Event.CAPTURED, Notes(), State.OWN) is Action.NOTHING
 
 
 def test_the_design_page_names_each_state_and_event():

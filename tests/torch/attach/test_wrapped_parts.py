@@ -254,13 +254,13 @@ def start_late(me):
     model.module.register_buffer("count", torch.tensor(me.rank))
 
     def overwrite(one):
-        calls.append([torch.is_grad_enabled(), *(p.grad.item() for p in one.parameters())])
+        calls.append([p.grad.item() for p in one.parameters()])
         one.module.count.fill_(7)
 
     for _ in range(2):
         start_in_backward(model, overwrite, is_sync=True)
         loss_of(model, 2.0 + me.rank).backward()
-    assert (calls, model.module.count) == ([[True, 2 + me.rank, 1]], me.rank)
+    assert (calls, model.module.count) == ([[2 + me.rank, 1]], me.rank)
 
 
 @pytest.mark.soak

@@ -202,7 +202,7 @@ def test_a_hook_that_may_send_less_than_tersum_is_kept(train):
 
 def test_a_teacher_sends_its_weights_once(train):
     output = train("fsdp2", "--teacher", auto=LEAN, emulate=SLOW).output
-    assert "which is not being trained, with delta" in output
+    assert re.search("takes over the weights of .* with delta", output)
 
 
 @pytest.mark.parametrize("start", [{"auto": LEAN}, {"compressor": LEAN}], ids=["auto", "launcher"])
@@ -285,4 +285,4 @@ def test_one_host_without_room_rules_delta_out_for_all(tmp_path):
     program = _with_little_host_memory(tmp_path)
     output = launch(program, tmp_path, "fsdp2", auto=LEAN, emulate=SLOW).output
     assert chosen(output)["torch_weights"] == "none"
-    assert re.search(r"WEIGHTS=delta would need \S+ kB on a host, which has 0.0 kB", output)
+    assert re.search(r"WEIGHTS=delta would need \S+ kB on a host, which has 1.0 kB", output)

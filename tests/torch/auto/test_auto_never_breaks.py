@@ -393,7 +393,8 @@ def test_a_firewall_that_opens_only_the_backends_ports_ends_no_job(
 def with_little_host_memory(rank):
     from tersum.torch._attach.driver import survey
 
-    survey.get = lambda *_: int(os.environ["HALF_OF_WHAT_IS_FREE"])
+    half = int(os.environ["HALF_OF_WHAT_IS_FREE"])
+    survey.get = lambda *arguments: max(0, half - arguments[-1] // 2)
 
 
 def offloaded(rank, has_state):

@@ -91,7 +91,7 @@ def test_a_job_without_room_says_what_overrules_that_and_a_larger_share_stays_pi
     mib = mib_for(output, "if each GPU has")
     output = job(mib=mib).output
     assert chosen_in(output) == [LEAN, "delta", "none"]
-    followed = job(mib=mib, **advised_in(output, r"(\S+=delta:share=gpu) would spare each"))
+    followed = job(mib=mib, **advised_in(output, r"(\S+=delta:share=gpu) keeps its share"))
     assert chosen_in(followed.output) == [LEAN, "delta:share=gpu", "none"]
 
 
@@ -114,7 +114,7 @@ def test_a_zero3_engine_without_an_optimizer_gets_delta_in_its_second_pass(train
     words = "--frozen", "--score", 4, "--zero", json.dumps(zero)
     job = functools.partial(train, "zero3", *words, hosts="ab", emulate=SLOW)
     result = job(auto=LEAN)
-    assert "which is not being trained, with delta" in result.output
+    assert re.search("takes over the weights of .* with delta", result.output)
     assert result.first["losses"] == job(plain=True).first["losses"]
     assert float(re.search(r" sent .*\((\S+) %\)", result.output)[1]) < 40  # one of three
 
@@ -127,7 +127,7 @@ def test_a_host_keeps_room_for_the_offloaded_optimizer_of_zero3(train):
     offload = json.dumps({"offload_optimizer": {"device": "cpu"}})
     job = functools.partial(train, "zero3", "--steps", 1, hosts="ab", auto=LEAN, emulate=SLOW)
     prelude = "from tersum.torch._attach.driver import survey\n"
-    prelude += f"survey.get = lambda *_: {3 * size // 2}"
+    prelude += f"survey.get = lambda *arguments: max(0, {3 * size // 2} - arguments[-1] // 2)"
     assert chosen_in(job(prelude=prelude).output)[1].startswith("delta")
     output = job("--zero", offload, prelude=prelude).output
     assert chosen_in(output)[1] == "none" and "on a host, which has" in output

@@ -11,7 +11,7 @@ from unchanged import LEAN, LEFT, TAKEN, Block, Net, batch, run, same, train, wr
 
 pytestmark = pytest.mark.one_case_in_ci
 
-ONLY_WEIGHTS = "which is not being trained, with delta"
+ONLY_WEIGHTS = "takes over the weights of"
 SIZE = 4 * sum(one.numel() for one in Net().parameters())
 
 
@@ -82,7 +82,7 @@ def test_training_after_scoring_gets_the_bits_of_training_alone(kind):
 
 def with_little_host_memory(rank):
     survey = importlib.import_module("tersum.torch._attach.driver.survey")
-    survey.get = lambda *_: int(1.5 * SIZE)
+    survey.get = lambda *arguments: max(0, int(1.5 * SIZE) - arguments[-1] // 2)
 
 
 def sent_in_a_pass(model):
@@ -125,7 +125,7 @@ TUNED = 4 * sum(one.numel() for one in Tuned().parameters())
 
 def with_room_for_most(rank):
     survey = importlib.import_module("tersum.torch._attach.driver.survey")
-    survey.get = lambda *_: int(0.8 * TUNED) + 6 * 4 * 32 * 96  # SGD may make a state.
+    survey.get = lambda *_: int(0.8 * TUNED)
 
 
 def tunes(rank, kind):

@@ -1,4 +1,4 @@
-"""The times and the memory that TERSUM_AUTO expects of each choice, and the reasons it gives."""
+"""The times and the memory that TERSUM_AUTO estimates for each choice, and the reasons it gives."""
 
 import math
 import types
@@ -61,9 +61,6 @@ REPLICATED = TIMED._replace(weights=None)
     [
         (TIMED, Choices("backend", "none", "none"), 3 * 2 * 5 + 18 * 2),
         (TIMED, ONLY_WEIGHTS, 30 + 1 + 17 * 0.1),
-        (TIMED._replace(micro_batches=8), Choices("backend", "none", "none"), 30 + 48 * 2),
-        (weights(TIMED, held_for_backward=10**9), Choices("backend", "none", "none"), 30 + 15 * 2),
-        (weights(TIMED, persistent=10**9), Choices("backend", "none", "none"), 30 + 13 * 2),
         (gradients(REPLICATED, trained_fraction=0.25), PLAIN, 3 * 2 + 0.015),
         (weights(TIMED, gathers=0), ONLY_WEIGHTS, 30 + 1),  # as under ZeRO 2
         (gradients(TIMED, size=0), LEAN_DELTA, 2.7),
@@ -113,11 +110,11 @@ def test_only_what_can_pay_and_is_not_fixed_is_offered(facts, spec, fixed, expec
         (1.26, 2, 0, ONLY_WEIGHTS),
         (1, 0.83, 0, LEAN_DELTA),
         (1, 0.85, 0, DENSE_DELTA),
-        (1, 0.1, 0.94, LEAN_DELTA),
-        (1, 0.1, 0.96, ONLY_LEAN),
+        (1, 0.1, 1.05, LEAN_DELTA),
+        (1, 0.1, 1.06, ONLY_LEAN),
     ],
 )
-def test_a_takeover_must_gain_a_tenth_a_loss_a_quarter_and_delta_5_percent(
+def test_a_takeover_must_gain_a_tenth_a_loss_a_quarter_and_a_doubt_favours_delta(
     dense, lean, delta, expected
 ):
     """The backend needs a second for the gradients, and another for the weights."""
@@ -155,7 +152,7 @@ def test_a_choice_is_tried_if_the_trial_has_all_its_times():
 
 def test_local_accumulation_is_advised_only_where_it_saves_time():
     advice = choices.advice_on_accumulation(TIMED, PLAIN)
-    assert "once in a step instead of 3 times, and save about 16 s." in advice
+    assert "once in a step instead of 3 times. Set it only" in advice
     fast = TIMED._replace(seconds={**TIMED.seconds, "none": 1e-11})
     for facts in REPLICATED, weights(TIMED, has_replicas=True), TIMED._replace(passes=1), fast:
         assert choices.advice_on_accumulation(facts, PLAIN) == ""
@@ -285,15 +282,6 @@ def test_a_trial_leaves_room_for_the_buffers_of_uncompressed_gradients():
     )
 
 
-def test_a_host_sends_the_trials_share_of_each_byte():
-    traffic = {"none": 0.75, LEAN: 0.2, CHANGED: 0.06, UNCHANGED: 0.001}
-    of_pass = 2 * (0.1 * 0.75 + 0.9 * 0.2)
-    assert choices.step_bytes(TIMED, ONLY_LEAN, traffic) == pytest.approx(
-        1e9 * (3 * of_pass + 13.5)
-    )
-    assert choices.step_bytes(TIMED, ALL, traffic) == pytest.approx(1e9 * (of_pass + 0.06 + 0.017))
-
-
 def test_a_gpu_gives_under_5_percent_and_at_most_four_fifths_of_what_is_free(monkeypatch):
     monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: 700)
     monkeypatch.setattr(torch.cuda, "memory_allocated", lambda _: 400)
@@ -345,10 +333,10 @@ def test_a_gpu_that_shares_the_memory_of_its_host_gets_no_copy(monkeypatch):
 
 def test_a_pinned_share_gets_advice_unless_the_user_has_pinned_it():
     facts = TIMED._replace(fewest_ranks_on_host=2)
-    words = "would spare each step about {}, for 1.5 GB of a GPU"
+    words = "keeps its share off PCIe, for 1.5 GB of a GPU"
     expected = [
-        f"TERSUM_TORCH_WEIGHTS=delta:share=gpu {words.format('360 ms')}",
-        f"TERSUM_TORCH_ACCUMULATION=local:share=gpu {words.format('250 ms')}",
+        f"TERSUM_TORCH_WEIGHTS=delta:share=gpu {words}",
+        f"TERSUM_TORCH_ACCUMULATION=local:share=gpu {words}",
     ]
     assert memory.advice(facts, ALL, OPEN) == expected
     assert memory.advice(facts, ALL, Choices(weights="delta")) == expected[1:]
@@ -391,12 +379,11 @@ def test_the_notes_name_what_the_user_has_fixed_and_what_is_not_used():
     assert reasons.notes(on_cpus, LEAN_DELTA, LEAN, OPEN) == []
     assert reasons.notes(on_cpus, DENSE_DELTA, "none", OPEN) == []
     assert reasons.notes(on_cpus, ONLY_LEAN, LEAN, OPEN) == [
-        "TERSUM_TORCH_WEIGHTS=delta is not used: in the trial, a step's exchange took 11 s with "
-        "it, and 44 s without"
+        "TERSUM_TORCH_WEIGHTS=delta is not used: in the trial it was slower than whole weights"
     ]
     for chosen in DENSE_DELTA, ONLY_WEIGHTS:
         assert reasons.notes(on_cpus, chosen, LEAN, OPEN) == [
-            f"{LEAN} is not used: it would save less than a fifth of that time"
+            f"{LEAN} is not used: in the trial it saved less than a fifth of that time"
         ]
     (note,) = reasons.notes(fsdp, LEAN_DELTA, LEAN, OPEN)
     assert note.startswith("TERSUM_TORCH_ACCUMULATION=local would send gradients once")

@@ -82,6 +82,33 @@ def test_an_interrupted_decision_on_weights_is_not_repeated():
     assert "not counted" in said
 
 
+BUSY_GPU = """
+import signal, threading, torch
+from tersum.torch import _trial
+gpu = torch.futures.Future()
+
+def synchronize(device):
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+    gpu.wait()
+    print("the thread has left PyTorch", flush=True)
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+torch.accelerator.synchronize = synchronize
+try:
+    _trial._stays_busy(torch.device("meta"), 60)
+finally:
+    stream = threading.Timer(1, gpu.set_result, [None])
+    stream.daemon = True
+    stream.start()
+"""
+
+
+@pytest.mark.soak
+def test_a_thread_that_waits_for_a_busy_gpu_ends_before_the_interpreter():
+    done = subprocess.run([sys.executable, "-c", BUSY_GPU], capture_output=True, text=True)
+    assert done.returncode == -signal.SIGINT and "has left PyTorch" in done.stdout, done.stderr
+
+
 PROGRAM = """
 import os, signal, sys, threading, torch, unchanged
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -18,12 +18,16 @@ def trains(rank, kind, steps=11):
     multiprocessing.util._run_finalizers(100)
 
 
-def test_a_usual_job_has_ten_lines_at_most_and_one_time_of_the_plain_job():
+def test_a_usual_job_has_ten_lines_at_most_and_forecasts_nothing():
     said = run(trains, "fsdp2", auto=LEAN, hosts="aabb").said
     assert len(re.findall("^tersum:", said, re.M)) <= 10
-    first = re.search(r"for a micro-batch's exchange, against (\S+ \w+)", said)[1]
-    assert f"its bytes alone would take {first}" in said
+    assert "after 10 steps" in said and "expects" not in said and "exchange" not in said
     assert "this host sent" in said and "To turn Tersum off, unset TERSUM_AUTO" in said
+
+
+def test_the_estimate_that_decides_is_printed_for_those_who_ask():
+    said = run(trains, "ddp", 1, auto=LEAN, environment={"TERSUM_LOG": "info"}).said
+    assert re.search(r"\d m?s for a step's exchange, against \d", said)
 
 
 def prefers_weights_alone(rank):

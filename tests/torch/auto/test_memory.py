@@ -7,10 +7,9 @@ import torch
 import torch.distributed as dist
 from rank_processes import run_ranks
 from tersum.torch._attach import sizes
-from tersum.torch._attach.driver.survey import model_sizes
 from tersum.torch._attach.estimates import choices, memory
 from tersum.torch._attach.estimates.choices import Choices, Facts
-from tersum.torch._attach.kinds import deepspeed
+from tersum.torch._attach.kinds import deepspeed, kind_of
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.testing._internal.distributed.fake_pg import FakeStore
@@ -42,7 +41,7 @@ def fsdp_facts(name, hosts, gpus, reduced, is_hybrid):
         model[index] = fully_shard(
             nn.Sequential(unit), mesh=mesh, mp_policy=MixedPrecisionPolicy(BF16, reduced)
         )
-    found = model_sizes(fully_shard(model, mesh=mesh), is_trained=True)
+    found = kind_of(fully_shard(model, mesh=mesh)).sizes()
     dist.destroy_process_group()
     gradients = found.gradients._replace(on_gpus=True)
     if is_hybrid:

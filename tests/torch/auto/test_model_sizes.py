@@ -15,7 +15,7 @@ import torch.distributed as dist
 from rank_processes import run_ranks
 from tersum.torch import _groups
 from tersum.torch._attach.driver import survey as surveys
-from tersum.torch._attach.driver.survey import Survey, host_room, model_sizes
+from tersum.torch._attach.driver.survey import Survey, host_room
 from tersum.torch._attach.kinds import kind_of
 from tersum.torch._counters import Counters, Hosts
 from tersum.torch._votes import Voters
@@ -55,10 +55,10 @@ def fsdp1(strategy, **options):
 
 def check_ddp():
     model = nn.parallel.DistributedDataParallel(layers())
-    found = model_sizes(model)
+    found = kind_of(model).sizes()
     require(found.gradients, elements=TRAINED, size=4 * TRAINED, tensors=5, small_elements=392)
     require(found.gradients, dtype="float32", is_scattered=False, on_gpus=False, held=0)
-    assert found[1:6] == (None, 1, None, [(dist.group.WORLD, False)], 0)
+    assert found[1:] == (None, 1, None, [(dist.group.WORLD, False)])
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("TERSUM_COMPRESS_MIN_BYTES", "1K")
         patch.setenv("TERSUM_DEVICE_SLICE_BYTES", "2M")
@@ -71,32 +71,31 @@ def check_ddp():
 
 def check_fsdp():
     window = 5 * 4 * 8320  # Five gradients of the largest inner module are in flight.
-    found = model_sizes(model := fsdp2(4), is_trained=True)
+    found = kind_of(model := fsdp2(4)).sizes()
     require(found.gradients, elements=TRAINED, small_elements=264, is_scattered=True)
     require(found.gradients, held=window, held_locally=2 * window, is_all_reduced=False)
     require(found.weights, size=4 * ALL, trained=4 * TRAINED, gathers=2, has_replicas=False)
-    found = model_sizes(model, is_trained=False)
+    found = kind_of(model).sizes(is_trained=False)
     require(found.weights, size=4 * ALL, trained=0, gathers=1, element=4)
     assert found.gradients.size == 0
-    found = model_sizes(fsdp2(4, mp_policy=fsdp.MixedPrecisionPolicy(BF16, BF16)), is_trained=True)
+    found = kind_of(fsdp2(4, mp_policy=fsdp.MixedPrecisionPolicy(BF16, BF16))).sizes()
     require(found.gradients, size=2 * TRAINED, dtype="bfloat16", small_elements=4096 + 264)
     require(found.weights, size=2 * ALL, element=2)
-    found = model_sizes(fsdp2(2, 2), is_trained=True)
+    found = kind_of(fsdp2(2, 2)).sizes()
     require(found.gradients, is_scattered=False, held=window + 4 * TRAINED // 2)
     assert found.weights.has_replicas
 
     mixed = fsdp.MixedPrecision(param_dtype=BF16, reduce_dtype=FP32)
-    found = model_sizes(fsdp1("FULL_SHARD", mixed_precision=mixed), is_trained=True)
+    found = kind_of(fsdp1("FULL_SHARD", mixed_precision=mixed)).sizes()
     require(found.gradients, elements=ALL, size=4 * ALL, tensors=3, is_scattered=True, held=window)
     require(found.weights, size=2 * ALL, trained=2 * ALL, element=2, gathers=2, has_replicas=False)
-    require(found.weights, held_for_backward=2 * 264, persistent=0)
     model = fsdp1("FULL_SHARD", use_orig_params=True).requires_grad_(False)
     model.module[0].weight.requires_grad_()  # The last rank has a smaller part of it.
-    found = model_sizes(model)
+    found = kind_of(model).sizes()
     require(found.gradients, elements=8192, tensors=1, trained_fraction=8192 / 8320)
     require(found.weights, trained=4 * 8192)
     assert kind_of(fsdp1("SHARD_GRAD_OP")).weights().gathers == 1
-    found = model_sizes(fsdp1("NO_SHARD"), is_trained=True)
+    found = kind_of(fsdp1("NO_SHARD")).sizes()
     require(found.gradients, elements=ALL, is_scattered=False, held=2 * window)
     assert found.weights is None
 
@@ -104,7 +103,7 @@ def check_fsdp():
 def check_survey(rank):
     """Ranks 0 and 1 share a host. The other two have one each."""
     voters, model = Voters([dist.group.WORLD]), fsdp2(4)
-    own = model_sizes(model)._replace(passes=[3, 4, 2, 5][rank])
+    own = kind_of(model).sizes()._replace(passes=[3, 4, 2, 5][rank])
     own = own._replace(gradients=own.gradients._replace(credit_bytes=[1, 7, 2, 3][rank]))
     survey = Survey(voters, model, own, [90, 80, 70, 100][rank])
     require(survey.facts, hosts=3, ranks=4, passes=2, ranks_on_host=2, fewest_ranks_on_host=1)
@@ -114,7 +113,7 @@ def check_survey(rank):
     assert Survey(voters, model, own, rank - 1).facts.gpu_room == 0
     # Only the second group of shards crosses hosts, and the first ranks must follow it.
     model = fsdp2(2, 2)
-    facts = Survey(voters, model, model_sizes(model)).facts
+    facts = Survey(voters, model, kind_of(model).sizes()).facts
     require(facts, hosts=2, ranks=2, shards=1, weights=None)
 
 
@@ -122,7 +121,7 @@ def check_survey_of_replicas(rank):
     """The ranks that hold a copy of the model lie on one host."""
     os.environ["TERSUM_HOST_ID"] = "aabb"[rank]
     model = fsdp2(2, 2)
-    survey = Survey(Voters([dist.group.WORLD]), model, model_sizes(model))
+    survey = Survey(Voters([dist.group.WORLD]), model, kind_of(model).sizes())
     require(survey.facts, hosts=2, ranks=2, shards=2, weights=None)
     survey.result = types.SimpleNamespace(link=5)
     assert survey.link_rate == 10  # Two groups have shared the link.
@@ -130,7 +129,7 @@ def check_survey_of_replicas(rank):
 
 def check_host_room(rank):
     """Each host has 1 MB. The first has two ranks, whose optimizers will grow."""
-    surveys.get = lambda *_: 10**6
+    surveys.get = lambda *arguments: max(0, 10**6 - arguments[-1] // 2)
     room = functools.partial(host_room, [layers()], [_groups.backend_of()])
     assert room() == 10**6 - 2 * 12 * TRAINED / 2
     assert room(to_train=20_000) == 10**6 - 2 * 16 * 20_000 / 2
@@ -157,7 +156,7 @@ def hosts_in_containers(me):
         os.environ["TERSUM_HOST_ID"] = f"container {me.rank}"  # Only root may make a namespace.
     dist.init_process_group("gloo")
     model = fsdp2(4)
-    facts = Survey(Voters([dist.group.WORLD]), model, model_sizes(model)).facts
+    facts = Survey(Voters([dist.group.WORLD]), model, kind_of(model).sizes()).facts
     deltas = Deltas(dist.group.WORLD, Hosts(), Counters(), {}, me.device)
     deltas.all_gather(
         "w", torch.empty(4 << 20, dtype=torch.uint8), torch.ones(1 << 18).view(torch.uint8)
@@ -219,7 +218,7 @@ class Engine(nn.Module):
 def test_each_stage_of_zero_has_its_sizes(monkeypatch, options, passes, weights, gradients):
     module = types.SimpleNamespace(DeepSpeedEngine=Engine)
     monkeypatch.setitem(sys.modules, "deepspeed.runtime.engine", module)
-    found = model_sizes(Engine(*options), is_trained=True)
+    found = kind_of(Engine(*options)).sizes()
     require(found.gradients, elements=40_100, tensors=11, forbids_local=False, **gradients)
     assert found.passes == passes and (found.weights is None) == (weights is None)
     if weights:

@@ -26,7 +26,6 @@ SECONDS = {REDUCE: 3, GATHER: 1, "none": 3, LEAN: 1, CHANGED: 0.2, UNCHANGED: 0}
 ERRORS = {"none": 0.003, LEAN: 0.1, EXACT: 0.003, "bf16+lossless": 0.004, "bf16": 0.003}
 BITS = {LEAN: 4.27, EXACT: 11.2, "bf16+lossless": 11.2, "bf16": 16}
 RESULT = Result(SECONDS, ERRORS, BITS, {REDUCE: 2e-3, GATHER: 1e-3}, 0, "NCCL", ("a", "b"), 10**6)
-RESULT = RESULT._replace(traffic={"none": 0.5, LEAN: 0.1, CHANGED: 0.04, UNCHANGED: 0})
 
 
 def plan(*chosen, result=RESULT, hosts=2, weights=WEIGHTS, **gradients):
@@ -82,12 +81,10 @@ def test_a_compressor_that_saves_no_time_gets_a_warning():
         "Warning: compression saves no time on this link",
         took.format(100, "with 1.00 MB"),
     )
-    expects = "it expects {} s for a step's exchange, against 12000 s, and a host to send {} kB"
-    again, dense = plan(LEAN, result=RESULT._replace(sent=0)), expects.format(12000, 3.0)
-    lines = [took.format(50, "before"), expects.format(6000, 1.8)]
-    assert report._trial_lines(again, False) == lines
-    assert report._trial_lines(plan("none"), False) == [whole, dense, warning]
-    assert report._trial_lines(plan("none"), True) == [whole, dense]
+    again = plan(LEAN, result=RESULT._replace(sent=0))
+    assert report._trial_lines(again, False) == [took.format(50, "before")]
+    assert report._trial_lines(plan("none"), False) == [whole, warning]
+    assert report._trial_lines(plan("none"), True) == [whole]
     assert report._trial_lines(plan("none", result=None, hosts=1), True) == []
     assert report._trial_lines(plan(LEAN, result=None), False) == []
 
@@ -99,7 +96,6 @@ def test_a_model_whose_gradients_stay_with_the_backend_is_announced():
         "gradients: uncompressed, through NCCL",
         "weights: only their changes, lossless; their last values take 3.0 kB on each host",
         "the trial agreed with NCCL, and Tersum took 80 % of its time (measured with 1.00 MB)",
-        "it expects 9600 s for a step's exchange, against 12000 s, and a host to send 1.6 kB",
         "a note",
         "the results are bitwise identical to those without TERSUM_AUTO. Unset it to turn "
         "Tersum off",
@@ -107,7 +103,7 @@ def test_a_model_whose_gradients_stay_with_the_backend_is_announced():
 
 
 def test_long_lines_are_broken_but_not_the_variables_to_copy(capsys):
-    word, repeat = "a-" * 35 + "b", "add these to repeat this run:"
+    word, repeat = "a-" * 35 + "b", "To turn Tersum off, unset TERSUM_AUTO. Or add these:"
     report.say(f"{word} {word}\n{repeat} {word} {word}")
     expected = f"tersum: {word}\ntersum:     {word}\ntersum:   {repeat} {word} {word}\n"
     assert capsys.readouterr().err == expected
@@ -165,7 +161,7 @@ class Engine:
 
 
 NOT_COMPUTING = ", not counting the computing"
-FUTILE = "\ntersum:   so Tersum saves under 5 % of a step here: run without it"
+FUTILE = "Tersum saves under 5 % of a step here: run without it"
 
 
 @pytest.mark.parametrize(
@@ -173,7 +169,7 @@ FUTILE = "\ntersum:   so Tersum saves under 5 % of a step here: run without it"
     [
         (12, 5000, "after 10 steps: 6.5 s a step. # 10 s"),
         (12, 400, f"after 10 steps: 6.5 s a step. # 800 ms{NOT_COMPUTING}"),
-        (12, 150, f"after 10 steps: 6.5 s a step. # 300 ms{NOT_COMPUTING}{FUTILE}"),
+        (12, 150, f"after 10 steps: 6.5 s a step. # 300 ms{NOT_COMPUTING}"),
         (4, 5000, "after 4 steps: 3.5 s a step. # 10 s"),
         (3, 5000, ""),
     ],
@@ -187,14 +183,14 @@ def test_the_median_step_leaves_out_the_first_two(monkeypatch, capsys, count, si
     for model in engine, other:
         followed.watch(model, [])
     followed.stop(other)
-    followed.add(handle, plan(LEAN))
+    followed.counted[handle] = plan(LEAN)
     for step in range(count + 1):
         clock.now += step
         handle.statistics()["link_dense_bytes"] += size
         engine.global_steps += step > 0
         for model in engine, other, engine:
             followed.before_forward(model)
-    followed.finish()
+    assert followed.finish() == FUTILE * (size == 150)
     words = words.replace("#", "Without Tersum its bytes alone would take")
     assert capsys.readouterr().err == f"tersum: {words}\n" * bool(words)
 

@@ -80,8 +80,8 @@ def test_frozen_weights_travel_once_and_the_last_line_counts_them(kind, capfd):
         for one in counters[1:]:
             assert one["link_dense_bytes"] >= 2 * MODEL_BYTES
             assert (one["link_sent_bytes"] < 0.51 * MODEL_BYTES) == (variables is DELTA)
-        assert said.count("takes over the weights of") == 2 * (variables is DELTA)
-        assert said.count("takes over") == 1 + 2 * (variables is DELTA)
+        assert said.count("takes over the weights of") == 3 * (variables is DELTA)
+        assert said.count("takes over") == 1 + 3 * (variables is DELTA)
         number, unit = re.search(r"in place of ([\d.]+) (.B) .* for 3 models", said).groups()
         dense = sum(one["link_dense_bytes"] for one in counters) + MODEL_BYTES / 2
         assert float(number) * {"kB": 1e3, "MB": 1e6}[unit] == pytest.approx(dense, rel=0.04)

@@ -17,6 +17,7 @@ import torch.distributed as dist
 from launching import launch
 from places import PROGRAMS
 from rank_processes import run_ranks
+from tersum import _library
 from tersum._exchange.sizes import Load, sizes_of
 from tersum._paths import program
 from tersum.torch import _groups, _trial
@@ -223,6 +224,37 @@ def agreed_times(rank):
 
 def test_the_slowest_rank_sets_each_time():
     assert run_ranks(agreed_times, backend="gloo") == [{"none": 2, LEAN: 4}] * 2
+
+
+def fails_over_rdma(rank, has_rdma, failures):
+    """Only the last rank uses RDMA, and only the first fails. Returns the outcome and the runs."""
+    run, runs = _trial.TersumSide.run, []
+
+    def failing(side):
+        runs.append(side)
+        if rank.rank == 0 and len(runs) <= failures:
+            raise RuntimeError("the port has dropped a message")
+        run(side)
+
+    _trial.TersumSide.run, _library.has_used_rdma = failing, lambda: has_rdma and rank.rank == 1
+    try:
+        result = try_out(_trial.Shape(torch.float32, 1 << 16, (LEAN,)), rank.device)
+    except Objection as objection:
+        return "dropped a message" in str(objection) and "left alone", len(runs)
+    return LEAN in result.seconds and "tried", len(runs)
+
+
+@pytest.mark.soak(but=["True-1-*"])
+@pytest.mark.parametrize(
+    ("has_rdma", "failures", "outcome", "runs"),
+    [(True, 1, "tried", 2), (True, 2, "left alone", 2), (False, 1, "left alone", 1)],
+)
+def test_all_ranks_repeat_a_trial_that_has_failed_over_rdma(
+    capfd, has_rdma, failures, outcome, runs
+):
+    found = run_ranks(fails_over_rdma, has_rdma, failures, hosts="ab", backend="gloo")
+    assert found == [(outcome, runs)] * 2
+    assert capfd.readouterr().err.count("repeats its trial over TCP, because over RDMA") == has_rdma
 
 
 def objections(rank, specs):

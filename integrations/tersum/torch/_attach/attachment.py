@@ -16,11 +16,13 @@ from .._gradients.forward import Hook, weakly
 from .._gradients.reducer import Reducer
 from .._gradients.rollback import steps_of
 from .._gradients.zero.checkpoints import catch_up
+from .._sync import own as _own
 from .._weights import untrained
 from .._wrappers import reshard, unwrap_model, unwrap_optimizer
-from . import own as _own
+from . import policy
 from .kinds import is_first_rank, kind_of
 from .policy import Options
+from .records import name_of
 
 FORMAT = 2  # the version of Attachment.save()'s result; version 1 always had the exchanges' bytes
 State = dict[str, Any]
@@ -43,7 +45,7 @@ class Attachment:
         model: A DDP or FSDP model, or a DeepSpeed engine.
         optimizers: Those that update the model. They are ignored for DeepSpeed.
         """
-        self.options, self.model = options, weakref.ref(model)
+        self.options, self.model, self._name = options, weakref.ref(model), name_of(model)
         untrained.release(model)
         kind = kind_of(model)
         self.is_replicated = kind.is_replicated
@@ -78,6 +80,12 @@ class Attachment:
         """Whether checkpoints need more than the step number, as with sync() or residuals."""
         return bool(self.options.sync or self.handle.has_state)
 
+    @property
+    def has_sent_gradients(self) -> bool:
+        """Whether a backward pass has submitted any. That is assumed where nothing counts them."""
+        is_counted = self.size > 1 and not (self.options.sync or self.handle.is_closed)
+        return not is_counted or self.handle._source.steps > 0
+
     def _start_exchange(self, model: Any) -> Reducer:
         """Calls compress() and, for DDP if the options say so, overlap(). Returns the Reducer."""
         options = self.options
@@ -107,6 +115,7 @@ class Attachment:
                 f"{type(getattr(model, 'module', model)).__name__}: make one before the forward "
                 "pass. If this model is not trained, freeze it, or run it under torch.no_grad()"
             )
+        untrained.release(inner)
         rounds: Any = _sync.sync(inner, self.optimizers, self.options.sync, self.group)
         if self.is_replicated:
             rounds.local_gradients.turn_off(model)
@@ -235,6 +244,8 @@ class Attachment:
             state["step"] = self._step_to_save()
         else:
             state.update(self.handle._save_own())
+        if policy.launched.chooses:  # A resumed run may choose otherwise.
+            state.update(model=self._name, compressor=self.options.choice.spec or "none")
         if _interruptions.is_urgent():  # it may have reached the other ranks in other steps
             steps = self.handle.statistics()["steps"] if self.options.sync else self.handle.step
             state["moment"] = state.get("step", steps)
@@ -245,12 +256,14 @@ class Attachment:
 
         It must with sync() or residuals, and need not without compression. With a stateless
         compressor it must only if Tersum's step number differs from `steps`, as when gradients are
-        accumulated without no_sync().
+        accumulated without no_sync(). Under TERSUM_AUTO the first rank must, to name the spec.
 
         steps: The step count that the framework will restore. None stands for the optimizers'.
         """
         if self.has_state or self.options.is_dense:
             return self.has_state
+        if self.is_first and policy.launched.chooses:
+            return True
         step = self._deferred[0].get("step") if self._deferred else self._step_to_save()
         return step != (steps_of(self.optimizers) if steps is None else steps)
 

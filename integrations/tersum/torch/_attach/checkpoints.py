@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from .. import _groups
+from . import policy
 from .attachment import Attachment, State
+from .kinds import kind_of
+from .records import record_of
 
 
 def to_bytes(value: Any) -> Tensor:
@@ -100,6 +104,24 @@ def _read(path: Path) -> State | None:
         return None
     state: State = torch.load(path, map_location="cpu", weights_only=True)
     return state
+
+
+def note_resume(models: Collection[Any], states: list[State]) -> None:
+    """Notes for undecided models which compressor this rank's `states` of a checkpoint name."""
+    if not policy.launched.chooses or any("compressor" not in state for state in states):
+        return  # Earlier releases have not named it.
+    saved = {state["model"]: state["compressor"] for state in states}
+    otherwise = states[0]["compressor"] if states and len(models) == 1 else ""
+    for model in models:  # DeepSpeed's own checkpoint names it.
+        if not ((record := record_of(model)).is_decided or kind_of(model).owns_step):
+            record.resumed = saved.get(record.name, otherwise)
+
+
+def note_resume_from(folder: str | os.PathLike[str], models: Collection[Any]) -> None:
+    """Calls note_resume() for the files of save_file()."""
+    if policy.launched.chooses:
+        paths = sorted(Path(folder).glob(f"tersum*_state_{dist.get_rank()}.pt"))
+        note_resume(models, [torch.load(one, "cpu", weights_only=True, mmap=True) for one in paths])
 
 
 def read_files(

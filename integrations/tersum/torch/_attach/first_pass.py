@@ -12,8 +12,6 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-import torch
-
 from .._compress import is_compressed, reducer_of
 from .._gradients.tap import all_parameters
 from .kinds import kind_of
@@ -67,7 +65,7 @@ def start_waiting(
         gc.collect()  # Then no rank has a model that the program has dropped.
     for model in [one for reference in due if (one := reference()) is not None]:
         scaler = _waiting.pop(model)()
-        with kind_of(model).before_backward(), torch.enable_grad():
+        with kind_of(model).before_backward():
             start(model)
         if is_compressed(model) and scaler is not None:
             reducer_of(model)._note_scaler(scaler)

@@ -8,6 +8,7 @@ from typing import Any
 import torch.distributed as dist
 
 from ..._output import Log
+from .._wrappers import wrapped_in
 from . import checkpoints
 from .attachment import State
 from .parts import Parts
@@ -79,6 +80,9 @@ class Events:
         if not dist.is_initialized() or dist.get_world_size() == 1:
             Log().warning("tersum: the world size is 1, so there is nothing to compress")
             return
+        if loaded is not None:
+            firsts = [state for of_model in loaded.values() for state in of_model[:1]]
+            checkpoints.note_resume(wrapped_in(trainer.strategy.model).values(), firsts)
         self._parts = Parts(trainer.strategy.model, trainer.optimizers, self._policy())
         for index, attachment in enumerate(self._parts.attachments):
             if loaded is None:

@@ -109,7 +109,7 @@ class Watcher:
         if part is None:
             return
         before = gatherer_of(model)
-        driver.tell(self._policy, model, Event.GATHERS, part)
+        driver.tell(self._policy, model, Event.GATHERS)
         if (made := gatherer_of(model)) is not None and made is not before:
             self._gatherers.append(weakref.finalize(model, self._count, made))
             self._gatherers[-1].atexit = False

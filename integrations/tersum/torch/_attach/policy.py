@@ -43,6 +43,11 @@ def is_on(name: str) -> bool:
     return _word(name) in _ON
 
 
+def is_verbose() -> bool:
+    """Returns whether TERSUM_LOG asks for more than warnings."""
+    return _word("TERSUM_LOG") in ("trace", "debug", "info")
+
+
 def _others_would_wait() -> bool:
     """Returns whether the job has other ranks that nothing would end if this process exited now."""
     size = _word("WORLD_SIZE") or _word("SLURM_NTASKS") or "1"

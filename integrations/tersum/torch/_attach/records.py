@@ -10,7 +10,7 @@ from typing import Any
 from .._gradients.zero.checkpoints import Loaded
 from .estimates.plans import Plan
 from .policy import Options
-from .states import UNDECIDED, State
+from .states import UNDECIDED, Notes, State
 
 
 @dataclasses.dataclass(eq=False)
@@ -19,12 +19,13 @@ class Record:
 
     name: str
     state: State = State.SEEN
-    reason: str = ""  # why Tersum does not handle it, or only in part
+    reason: str = ""  # why Tersum does not handle it, or only in part. It decides nothing.
 
     # These are notes on what the program has done.
     is_replicated: bool = False  # DDP has wrapped it.
     thread: int = 0  # It has run the last forward pass with gradients before the decision, if any.
     loaded: Loaded | None = None  # what a DeepSpeed engine has loaded before the decision
+    resumed: str | None = None  # the compressor that its checkpoint names; "": it names none
     has_scored: bool = False  # A part of it has needed its sharded weights.
     gathered: set[int] = dataclasses.field(default_factory=set)  # the parts that have gathered
     is_saved_by_framework: bool = False  # or else a Carrier saves its state with the optimizer's
@@ -32,19 +33,18 @@ class Record:
     # These come from its decisions.
     plan: Plan | None = None
     options: Options | None = None  # those of compress() or sync()
-    weights: str = ""  # the spec of its all-gathers, if Tersum has only these
+    weights: str = ""  # the spec of its all-gathers, if Tersum has or had only these
     backends: tuple[str, ...] = ()  # the names of those that carry its other calls
     warning: str = ""  # on its optimizers
     gpu_bytes: int = 0
     is_trained: bool = False  # TERSUM_AUTO has decided on its gradients.
-    is_settled: bool = False  # The launcher looks at its weights again only if it is trained.
+    notes: Notes = dataclasses.field(default_factory=Notes)  # `copied` is looked up each time.
     takeovers: int = 0  # So many of the job's takeovers have been compared with its ranks.
-    uncompressed_elements: int = 0  # It trained so many when it got no compressor.
+    uncompressed_elements: int | None = None  # It trained so many when it got no compressor.
 
     # These serve the last lines.
     is_unannounced: bool = False  # It spans hosts, and no line has named it yet.
     is_counted: bool = False  # This rank has announced it, and counts it as a model of its own.
-    has_earlier_passes: bool = False  # It has gathered weights before its takeover.
     missing: str = ""  # the part of its traffic that Tersum does not see
     broadcast: int = 0  # the bytes of the weights that DDP's constructor has sent from this rank
     counters: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence, Sized
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -60,19 +60,16 @@ class WeightSizes(NamedTuple):
     size: int  # the bytes of all weights that are gathered
     trained: int  # those of them that can change
     element: int  # the bytes of one weight
-    gathers: int  # in each micro-batch; with 0, the trained weights are gathered once in a step
+    gathers: int  # at most, in each pass; with 0, the trained weights are gathered once in a step
     parts: Sequence[Part]
     has_replicas: bool
-    held_for_backward: int = 0  # so many bytes are gathered only once in a micro-batch
-    persistent: int = 0  # so many are gathered only once in a step
-    calls: int = 0  # so many all-gathers have all the weights
 
     @classmethod
-    def of(cls, parts: list[Part], elements: int, trained: float, calls: Sized) -> WeightSizes:
-        """Returns the sizes for two all-gathers a micro-batch. `trained` is a fraction."""
+    def of(cls, parts: list[Part], elements: int, trained: float) -> WeightSizes:
+        """Returns the sizes for two all-gathers in a pass. `trained` is a fraction."""
         size = sum(part.size for part in parts)
         element = round(size / max(1, elements))
-        return cls(size, int(trained * size), element, 2, parts, False, calls=len(calls))
+        return cls(size, int(trained * size), element, 2, parts, False)
 
 
 class Sizes(NamedTuple):
@@ -83,8 +80,6 @@ class Sizes(NamedTuple):
     passes: int  # so many backward passes of a step are known to exchange their gradients
     gpu: torch.device | None
     collectives: list[tuple[dist.ProcessGroup, bool]]  # True for that of the shards
-    micro_batches: int = 0  # of a step; 0: no framework tells
-    sample: Sequence[float] = ()  # a Sample of the trained weights, if these are sharded
 
 
 def elements_of(parameter: Any) -> int:

@@ -15,7 +15,7 @@ from typing import Any
 import torch.distributed as dist
 
 from ... import _patches
-from .._attach import Attachment, Policy, policy
+from .._attach import Attachment, Policy, checkpoints, policy
 from .._attach.boundary import guarded
 from .._attach.kinds import kind_of
 from .._attach.lightning import Events
@@ -49,14 +49,23 @@ def _watch_accelerate() -> None:
 
     in_files: weakref.WeakKeyDictionary[Any, list[Any]] = weakref.WeakKeyDictionary()
 
-    def find(accelerator: Any) -> list[Attachment]:
+    def find(accelerator: Any, loaded: str | None) -> list[Attachment]:
         """Returns the Attachments of the Accelerator's models, but for those that are left alone.
 
-        It first applies compress() or sync() to any that lacks one, which is collective.
+        It first applies compress() or sync() to any that lacks one, which is collective. A save
+        skips the undecided models behind the last trained one, such as a teacher. They have no
+        state, and do not change the numbers of the others' files.
+
+        loaded: The folder that is being loaded, or None for a save.
         """
         known = [reference() for reference in in_files[accelerator]]
         alive = importlib.import_module("tersum.accelerate").still_prepared(accelerator, known)
-        for model in alive:
+        due, trained = alive, [at for at, model in enumerate(alive) if record_of(model).is_trained]
+        if loaded is not None:
+            guarded(checkpoints.note_resume_from)(loaded, alive)
+        elif trained and not policy.launched.options.choice.can_keep_state:
+            due = alive[: trained[-1] + 1]  # With residuals, a load would miss the others' files.
+        for model in due:
             guarded(models.take_over)(model)
         return [found for model in alive if (found := models.attachment_if_taken(model))]
 

@@ -12,7 +12,7 @@ from ... import _patches, _torch_private
 from .._attach import boundary, driver, first_pass, optimizer_state, policy, records
 from .._attach.attachment import Attachment, attachment_of
 from .._attach.kinds import KINDS, Listeners, kind_of
-from .._attach.lines import report, unwrapped
+from .._attach.lines import ending, report, unwrapped
 from .._attach.records import record_of
 from .._attach.residuals import carrier
 from .._attach.states import Event, State
@@ -32,6 +32,12 @@ def attachment_if_taken(model: Any) -> Attachment | None:
 def _start(model: Any) -> None:
     """Decides on a model in a training pass of all its ranks."""
     driver.start(policy.launched, model)
+
+
+def _start_in_backward(model: Any) -> None:
+    """Decides on a model whose gradients are about to travel."""
+    _start(model)
+    ending.say_pending(record_of(model))
 
 
 def _note_pass(model: Any) -> bool:
@@ -68,7 +74,7 @@ def _before_forward(model: Any) -> None:
 def _before_backward(outputs: Any, /, *more: Any, accumulate_grad: bool = False, **_: Any) -> None:
     """Handles a call of autograd's engine. torch.autograd.grad() accumulates no gradient."""
     if accumulate_grad:
-        first_pass.start_waiting(_start, outputs, inputs=more[3])
+        first_pass.start_waiting(_start_in_backward, outputs, inputs=more[3])
         unwrapped.note_backward()
 
 
@@ -81,13 +87,14 @@ def _before_gather(model: Any, part: int | None) -> None:
     if not ((kind := kind_of(model)).owns_step and kind.can_train()):
         driver.gather(model, policy.launched, part)
     elif part is not None:
-        with torch.inference_mode(False):
-            _start(model)
+        _start(model)
 
 
 def _on_optimizer(_: None, optimizer: Any, /, *__: Any, **___: Any) -> None:
     """Notes a new optimizer, and warns if a Muon gets too few bits from an earlier takeover."""
     optimizer_state.note(None, optimizer)
+    if _torch_private.is_initialised(optimizer):
+        ending.steps.follow(optimizer)
     for made in filter(None, map(attachment_if_taken, list(records.living))):
         if made.is_first and _torch_private.is_initialised(optimizer):
             if warning := report.muon_line(made, [optimizer]):
@@ -122,6 +129,7 @@ def watch() -> None:
     listen(_patches.LOADED_OPTIMIZER, carrier.on_load)
     listen(_patches.SAVED_OPTIMIZER, carrier.on_save)
     listen(_patches.BACKWARD, _before_backward)
+    listen(_patches.AFTER_BACKWARD, lambda *_, **__: ending.announce_learners())
     on = Listeners(_before_forward, _note_pass, _start, functools.partial(driver.tell, launched))
     for kind in KINDS:
         for patches in kind.patches(on, launched), kind.gather_patches(_before_gather):

@@ -7,22 +7,24 @@ well on all ranks, so a failed trial leaves the job's process group in order.
 
 from __future__ import annotations
 
+import atexit
 import hashlib
 import json
+import os
 import threading
-import weakref
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from ... import _devices, _settings, _torch_private
+from ... import _devices, _library, _output, _settings, _torch_private
 from .. import _groups, _link, _marks
 from .._budget import USUAL
+from .._counters import _own_host
 from .._votes import Objection, Voters
 from . import resources
 from .backend import GATHER, REDUCE, BackendSide
-from .common import NONE, USUAL_BYTES, Change, Result, Shape
+from .common import NONE, USUAL_BYTES, Result, Shape
 from .tersum import CHANGED, UNCHANGED, TersumSide
 from .threads import Worker
 
@@ -33,7 +35,6 @@ __all__ = [
     "REDUCE",
     "UNCHANGED",
     "USUAL_BYTES",
-    "Change",
     "Result",
     "Shape",
     "run",
@@ -53,7 +54,7 @@ _SETTINGS = {
 }
 _NOT_FOR_TRIALS = "TERSUM_TRACE", "TERSUM_METRICS", "TERSUM_PLAN", "TERSUM_DELTA_BYTES"
 
-_known: weakref.WeakKeyDictionary[Any, dict[Any, Result]] = weakref.WeakKeyDictionary()
+_known: dict[Any, Result] = {}  # by _key_of()
 
 
 def _stays_busy(device: torch.device, seconds: float) -> bool:
@@ -61,15 +62,22 @@ def _stays_busy(device: torch.device, seconds: float) -> bool:
     if device.type == "cpu":
         return False
 
+    is_idle = threading.Event()
+
     def synchronize() -> None:
         """Waits for the GPU, without making a context on this new thread's default GPU."""
-        _devices.choose_for_new_thread(device)
-        torch.accelerator.synchronize(device)
+        try:
+            _devices.choose_for_new_thread(device)
+            torch.accelerator.synchronize(device)
+        finally:
+            is_idle.set()
 
-    waiting = threading.Thread(target=synchronize, daemon=True)
-    waiting.start()
-    waiting.join(seconds)
-    return waiting.is_alive()
+    try:
+        threading.Thread(target=synchronize, name="tersum-trial", daemon=True).start()
+        return not is_idle.wait(seconds)
+    finally:
+        if not is_idle.is_set():  # If it left PyTorch while Python ends, the process would abort.
+            atexit.register(is_idle.wait, STALL_SECONDS)
 
 
 def _await_program(device: torch.device) -> None:
@@ -145,27 +153,17 @@ def _agreed(voters: Voters, own: Result, shape: Shape) -> Result:
     store = _marks.store_of_launcher()
     if store is not None and len(ranks) < dist.get_world_size():
         # Groups that train replicas beside each other must choose alike, even without a mesh.
-        plain = shape._replace(deltas=(), most_bytes=0, budget=USUAL, change=Change())
+        plain = shape._replace(deltas=(), most_bytes=0, budget=USUAL)
         alike = plain, len(ranks), sorted(seconds)
         name = hashlib.sha256(repr(alike).encode()).hexdigest()
         seconds = json.loads(store.compare_set(f"tersum/trial/{name}", "", json.dumps(seconds)))
     return own._replace(seconds=seconds)
 
 
-def run(voters: Voters, group: dist.ProcessGroup, shape: Shape, device: torch.device) -> Result:
-    """Tries the exchange in `group`, unless that has been done. All voters call it.
-
-    It raises Objection on all of them if the results differ, or if Tersum fails, stalls or cannot
-    connect. It raises DistBackendError on a rank whose GPU that has left unusable. It draws no
-    number from the program's random generators.
-
-    group: Each voter has one. Different groups run their trials at the same time.
-    """
-    known, key = _known.setdefault(group, {}), (shape, *(one.group_name for one in voters.groups))
-    if key in known:
-        return known[key]._replace(sent=0)
-    if device.type != "cpu":
-        voters.attempt(lambda: _await_program(device))
+def _measure(
+    voters: Voters, group: dist.ProcessGroup, shape: Shape, device: torch.device
+) -> Result:
+    """Runs both sides once, as run() says."""
     with _groups.Temporary(group, "trial", _SETTINGS) as connection:
         shares = _shares_connections(voters, group, device)
         ours = TersumSide(voters.connect(lambda: connection.open(shares)), group, shape, device)
@@ -184,13 +182,67 @@ def run(voters: Voters, group: dist.ProcessGroup, shape: Shape, device: torch.de
     used = _link.busiest(before, between, ours.sent), _link.busiest(between, after, theirs.sent)
     interfaces = tuple(dict.fromkeys(filter(None, used))) if used[0] else ()
     sent = sum(after[one] - before[one] for one in interfaces) or ours.sent + theirs.sent
-    seconds, traffic = {**ours.seconds, **theirs.seconds}, {**ours.traffic, **theirs.traffic}
+    seconds, traffic = {**ours.seconds, **theirs.seconds}, ours.traffic
     dense = traffic.get(NONE, 0) / (8 * shape.dtype.itemsize) or 1  # what is sent for a bit
     bits = {spec: traffic[spec] / dense for spec in theirs.errors}
     measured = seconds, theirs.errors, bits, theirs.ring_seconds, ours.link
     theirs.close()
-    result = Result(*measured, name, interfaces, sent, traffic, ours.reports)
+    result = Result(*measured, name, interfaces, sent, ours.reports)
     if ours.hosts > 1 and used[1] and (ports := _link.rdma_ports()):
         result = result._replace(unused_rdma=(used[1], ports[0]))
-    known[key] = _agreed(voters, result, shape)
-    return known[key]
+    return _agreed(voters, result, shape)
+
+
+def _turn_to_tcp(voters: Voters, objection: Objection) -> bool:
+    """Makes all voters avoid RDMA after a failed trial, if any has used it. Returns whether so.
+
+    A takeover would use the connections of an earlier one, so with those a new trial is no help.
+    """
+    is_connected = any(map(_groups.is_connected, voters.groups))
+    ranks, used, connected = zip(
+        *voters.gather([dist.get_rank(), _library.has_used_rdma(), is_connected])
+    )
+    if any(connected) or not any(used):
+        return False
+    _library.avoid_rdma()
+    if dist.get_rank() == min(ranks):
+        cause = str(objection).removesuffix(f". {_REPORT}")
+        _output.write(f"tersum: repeats its trial over TCP, because over RDMA {cause}")
+    return True
+
+
+def _key_of(voters: Voters, group: dist.ProcessGroup, shape: Shape, device: torch.device) -> Any:
+    """Returns what is equal for the trials of two models with the same shape on the same ranks.
+
+    The second model may have new process groups, and less memory since the first is still alive.
+    """
+    plain = shape._replace(deltas=(), most_bytes=0, budget=USUAL), bool(shape.deltas)
+    ranks = [tuple(dist.get_process_group_ranks(one)) for one in (group, *voters.groups)]
+    backends = frozenset(_torch_private.backend_names(group).items())
+    settings = frozenset(pair for pair in os.environ.items() if pair[0].startswith("TERSUM_"))
+    return plain, tuple(ranks), backends, settings, _own_host(), device
+
+
+def run(voters: Voters, group: dist.ProcessGroup, shape: Shape, device: torch.device) -> Result:
+    """Tries the exchange in `group`, unless that has been done for this shape. All voters call it.
+
+    It raises Objection on all of them if the results differ, or if Tersum fails, stalls or cannot
+    connect. If that has happened over RDMA, it first tries again over TCP. It raises
+    DistBackendError on a rank whose GPU is left unusable. It draws no number from the program's
+    random generators.
+
+    group: Each voter has one. Different groups run their trials at the same time.
+    """
+    key = _key_of(voters, group, shape, device)
+    times = voters.gather(_known[key].seconds if key in _known else None)
+    if times[0] is not None and times.count(times[0]) == len(times):  # A rank may be a new process.
+        return _known[key]._replace(sent=0)
+    if device.type != "cpu":
+        voters.attempt(lambda: _await_program(device))
+    try:
+        _known[key] = _measure(voters, group, shape, device)
+    except Objection as objection:
+        if not _turn_to_tcp(voters, objection):
+            raise
+        _known[key] = _measure(voters, group, shape, device)
+    return _known[key]

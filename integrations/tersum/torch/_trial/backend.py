@@ -11,7 +11,6 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ... import _devices, _settings
-from .. import _link
 from . import common
 from .common import LONG_ENOUGH, NONE, Clock
 from .tersum import TersumSide
@@ -41,7 +40,6 @@ class BackendSide:
         self.seconds: dict[str, float] = {}
         self.errors: dict[str, float] = {}
         self.ring_seconds: dict[str, float] = {}
-        self.traffic: dict[str, float] = {}  # as in Result
         self.sent = 0
 
     def _largest(self, value: float) -> float:
@@ -84,7 +82,6 @@ class BackendSide:
             self.sent += int(runs * on_link * size)
             return max(self._clock.seconds(functools.partial(call, *views), runs), least * size)
 
-        counters, ring_bytes = _link.sent_by_interface(), self.sent
         latency, size, most = timed(self._unit, _RUNS), 256 * self._unit, len(self._whole)
         enough, seconds = LONG_ENOUGH + 4 * latency, 0.0
         while seconds < enough:
@@ -95,9 +92,6 @@ class BackendSide:
                 break
         each = common.seconds_per_byte((self._unit, latency), (size, seconds))
         self.seconds[way] = max(each, least)
-        # Gloo's reduce-scatter sends twice a ring's bytes. More would be other programs' traffic.
-        counted = max((_link.sent_by_interface() - counters).values(), default=0)
-        self.traffic[way] = on_link * min(max(counted / (self.sent - ring_bytes), 1), 2)
         share = 1 / ours.ranks_here if ours.hosts > 1 else 1  # as a rank's counters have it
         self.ring_seconds[way] = self.seconds[way] / (share * on_link)
 

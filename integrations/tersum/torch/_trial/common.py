@@ -23,13 +23,6 @@ USUAL_BYTES = 48 << 20  # A trial may have so many in tensors, if its GPU has ro
 _PERIOD = 524_309  # a prime, and more elements than a lossless coder sees at a time
 
 
-class Change(NamedTuple):
-    """Describes what a step does to the trained weights. The default is a fine-tuning's."""
-
-    update: float = 5e-4  # how far it moves a weight, over the weights' standard deviation
-    zeros: float = 0  # the fraction that begins at zero, as half of a LoRA adapter does
-
-
 class Shape(NamedTuple):
     """Describes a model's collectives. It is the same on all ranks."""
 
@@ -45,7 +38,6 @@ class Shape(NamedTuple):
     gradient_call: int = 0  # the bytes of the job's usual call; 0: it has one for all
     weight_call: int = 0
     budget: Budget = USUAL  # that of the job
-    change: Change = Change()
 
 
 class Result(NamedTuple):
@@ -59,7 +51,6 @@ class Result(NamedTuple):
     backend: str
     interfaces: tuple[str, ...]  # Tersum's and the backend's, as far as the kernel has seen them
     sent: int  # the bytes that this host has sent for the trial
-    traffic: Mapping[str, float] = {}  # what a host sends for each byte, by way
     reports: Mapping[str, Slices | Rounds] = {}  # what the library says it has worked with, by spec
     unused_rdma: tuple[str, ...] = ()  # the backend's interface, and an active port beside it
 

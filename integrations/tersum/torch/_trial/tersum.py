@@ -45,8 +45,7 @@ _RUNS = 3
 _LINE, _VECTOR = 128, 16  # the bytes of a cache line, and of the widest access of a kernel
 _LATE_STEP = 1 << 40  # No compressor warms up any more.
 _WEIGHT = 0.02  # the usual size of a weight
-# Weights that begin at zero have grown to so many updates, and recur after so many elements.
-_AGE, _TENSOR = 6, 1 << 15
+_UPDATE = 5e-4  # A step moves a weight by this fraction of that size, as a fine-tuning does.
 
 
 class _Calls(NamedTuple):
@@ -90,7 +89,7 @@ class TersumSide:
         self.hosts, self.link, self._round_trip, self.sent = 1, math.inf, 0.0, 0
         self.ranks_here = 1  # those of the group on this host
         self.seconds: dict[str, float] = {}
-        self.traffic: dict[str, float] = {}  # as in Result
+        self.traffic: dict[str, float] = {}  # what a host sends for each byte, by way
         self.reports: dict[str, Slices | Rounds] = {}
         self.averages: dict[str, Tensor] = {}  # this rank's part of each result, by spec
         self.own_errors: dict[str, float] = {}  # of each compressor, when it is applied once
@@ -169,10 +168,8 @@ class TersumSide:
 
     def weights(self, steps: int = 0) -> Tensor:
         """Returns the values that whole weights repeat, on the CPU. All ranks have the same."""
-        noise, (update, zeros) = common.normal(0), self.shape.change
-        is_young = torch.arange(len(noise), device=_CPU) % _TENSOR < zeros * _TENSOR
-        values = torch.where(is_young, _AGE * update * noise, noise)
-        return (_WEIGHT * (values + steps * update * noise.roll(1))).to(self.shape.weight_dtype)
+        noise = common.normal(0)
+        return (_WEIGHT * (noise + steps * _UPDATE * noise.roll(1))).to(self.shape.weight_dtype)
 
     def _exchange(self, backend: _groups.Backend, spec: str, count: int, device: Any) -> Exchange:
         """Returns an exchange for one gradient of `count` elements, with the job's budget."""

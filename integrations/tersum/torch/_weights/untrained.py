@@ -9,6 +9,8 @@ from __future__ import annotations
 import weakref
 from typing import Any
 
+from torch.nn.parallel import DistributedDataParallel
+
 from .._budget import budgets
 from .._wrappers import is_deepspeed
 
@@ -66,8 +68,11 @@ def gatherer_of(model: Any) -> Gatherer | None:
 def release(model: Any) -> None:
     """Gives the model and its submodules their own all-gathers back, by closing their Gatherers.
 
-    Only models whose gradients Tersum does not handle have one. Call it on all ranks.
+    Only models whose gradients Tersum does not handle have one. Call it on all ranks. DDP runs no
+    all-gather, so a sharded model inside it keeps its Gatherer.
     """
+    if isinstance(model, DistributedDataParallel):
+        return
     for module in model.modules() if _gatherers and hasattr(model, "modules") else ():
         if module in _gatherers:
             _gatherers.pop(module).close()

@@ -8,14 +8,15 @@ only a sharded model's weight all-gathers are taken over.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import gc
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
 
-from .... import _devices
+from .... import _devices, _torch_private
 from ... import _compress, _marks
 from ..._budget import USUAL, budgets
 from ..._gradients.tap import all_parameters
@@ -23,7 +24,7 @@ from ..._optim import demo
 from ..._sync.hooks import listeners
 from ..._weights.untrained import gatherer_of
 from ..._wrappers import unwrap_model
-from .. import boundary, states
+from .. import boundary, first_pass, states
 from ..attachment import attachment_of
 from ..kinds import kind_of
 from ..lines import ending, unwrapped
@@ -45,18 +46,43 @@ _REASONS = {
 }
 
 
+@contextlib.contextmanager
+def _outside_of_modes() -> Iterator[None]:
+    """Leaves the program's modes for a setup, whose tensors and hooks must serve in training."""
+    with _torch_private.outside_of_transforms(), torch.inference_mode(False), torch.enable_grad():
+        yield
+
+
+def _action(policy: Policy, model: Any, event: Event) -> Action:
+    """Returns the table's action for an event."""
+    record = record_of(model)
+    copied = budgets.get(model, USUAL).copied if gatherer_of(model) else None
+    is_barred = record.notes.is_barred or _compress.has_had_reducer(model)
+    notes = dataclasses.replace(record.notes, copied=copied, is_barred=is_barred)
+    return states.action(record.state, event, policy, notes)
+
+
 def tell(policy: Policy, model: Any, event: Event, detail: Any = None) -> Action:
     """Carries out the table's action for an event, and returns it. It may be collective.
 
+    No other function sets a model's state.
+
     detail: What the action's function needs to know. By default it is the event in words.
     """
-    record = record_of(model)
-    before, action = record.state, states.action(record.state, event, policy)
-    if action is not Action.NOTHING:
-        actions.BY_NAME[action](model, policy, _REASONS.get(event) if detail is None else detail)
-        assert record.state in (before, *states.OUTCOMES.get(action, ()))
-        if record.is_decided or event is Event.RAN:
-            unwrapped.stop()
+    record, action = record_of(model), _action(policy, model, event)
+    if action is Action.NOTHING:
+        return action
+    detail = _REASONS.get(event) if detail is None else detail
+    with _outside_of_modes():
+        if (outcome := actions.BY_NAME[action](model, policy, detail)) is not None:
+            assert outcome.state in states.OUTCOMES[action]
+            record.state, record.reason = outcome.state, outcome.reason
+            record.is_unannounced = False
+            outcome.announce()
+    if record.is_decided:
+        first_pass.stop_waiting(model)
+    if record.is_decided or event is Event.RAN:
+        unwrapped.stop()
     return action
 
 
@@ -95,10 +121,11 @@ def is_left_to_program(model: Any, policy: Policy) -> bool:
 def is_outgrown(model: Any) -> bool:
     """Returns whether the program has unfrozen much of a model that has got no compressor."""
     record = record_of(model)
-    if not record.uncompressed_elements:
+    if record.uncompressed_elements is None:
         return False
     is_ours = record.state is State.TAKEN or not _compress.is_compressed(model)
-    return is_ours and kind_of(model).trained_elements() >= _GROWTH * record.uncompressed_elements
+    enough = max(1, _GROWTH * record.uncompressed_elements)  # It may have been frozen altogether.
+    return is_ours and kind_of(model).trained_elements() >= enough
 
 
 def gives_way_to_graph(model: Any, policy: Policy, is_gathering: bool = False) -> bool:
@@ -136,6 +163,7 @@ def take_over(model: Any, policy: Policy, optimizers: Sequence[Any] | None = Non
     tell(policy, model, Event.TRAINS, optimizers)
 
 
+@_outside_of_modes()
 def start(policy: Policy, model: Any) -> None:
     """Decides on a model during its first training step, or anew after unfreezing. Collective.
 
@@ -172,9 +200,7 @@ def follow_pass(model: Any, policy: Policy) -> None:
             actions.carriers[model].before_forward(threading.get_native_id())
     elif policy.chooses and carrier.has_loaded():
         carrier.release(model)  # or later checkpoints would pass that state on
-    if actions.holds(model):
-        ending.link_use.sample()
-        ending.steps.before_forward(model)
+    ending.before_pass(model)
 
 
 def gather(model: Any, policy: Policy, part: int | None) -> None:
@@ -183,26 +209,22 @@ def gather(model: Any, policy: Policy, part: int | None) -> None:
     part: The part that is about to gather its weights, or None if it has them.
     """
     record, kind = record_of(model), kind_of(model)
-    if record.is_decided or record.is_settled:
-        return
-    if gatherer_of(model) and budgets.get(model, USUAL).copied == 1:
-        return  # A partial copy may grow once no room need be kept for an optimizer.
     if not record.has_scored:
         record.has_scored = True
-        if is_left_to_program(model, policy) or not kind.has_shards():
-            record.is_settled = True
-            return
-        reason = ending.UNTRAINED if part else "the program gathers its weights itself"
-        tell(policy, model, Event.SCORED, reason)
-    if part is None or (torch.is_grad_enabled() and kind.can_train()):
+        record.notes.is_settled |= not kind.has_shards()
+        if not is_left_to_program(model, policy) and not record.notes.is_settled:
+            reason = ending.UNTRAINED if part else "the program gathers its weights itself"
+            tell(policy, model, Event.SCORED, reason)
+    if part is None:
         return
-    if _compress.has_had_reducer(model):
-        return
-    event = Event.GATHERS_AGAIN if part in record.gathered else Event.GATHERS
-    if actions.has_come_beside_taken_model(model):
-        event = Event.GATHERS_BESIDE
-    action = states.action(record.state, event, policy)
-    if action in states.OUTCOMES and is_left_to_program(model, policy):
-        return
-    record.is_settled = event is Event.GATHERS_BESIDE or action is Action.TAKE_WEIGHTS
-    tell(policy, model, event, part)
+    if gatherer_of(model) is None:
+        tell(policy, model, Event.CLOSED)
+    is_open = _action(policy, model, Event.GATHERS_BESIDE) is not Action.NOTHING  # to any gather
+    if is_open and not (torch.is_grad_enabled() and kind.can_train()):
+        event = Event.GATHERS_AGAIN if part in record.gathered else Event.GATHERS
+        if actions.has_come_beside_taken_model(model):
+            event = Event.GATHERS_BESIDE
+        if _action(policy, model, event) in states.OUTCOMES:
+            is_left_to_program(model, policy)  # That would change the state.
+        tell(policy, model, event, part)
+        record.notes.is_settled |= event is Event.GATHERS_BESIDE

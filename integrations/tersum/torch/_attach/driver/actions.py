@@ -1,7 +1,7 @@
-"""Carries out the actions of the table in states.py. Only this module changes a model's state.
+"""Carries out the actions of the table in states.py.
 
-Each function gets the model, the policy and a detail of the event. All of a model's ranks call
-those that may change its state.
+Each function gets the model, the policy and a detail of the event. It returns an Outcome if the
+model's state is to change, and all of a model's ranks call those that may do so.
 """
 
 from __future__ import annotations
@@ -11,12 +11,11 @@ import gc
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
-import torch
 import torch.distributed as dist
 
-from .... import _patches, _torch_private
+from .... import _patches
 from ...._output import Log
 from ... import _agreement, _compress, _groups
 from ..._budget import budgets
@@ -25,22 +24,18 @@ from ..._gradients.boundary import warn_of_resume
 from ..._votes import Objection, Withdrawal
 from ..._weights import spec_of, untrained
 from ..._wrappers import reshard
-from .. import boundary, first_pass, optimizer_state, records
+from .. import boundary, optimizer_state, records
 from ..attachment import Attachment, attachment_of
 from ..estimates.choices import BACKEND, NONE
-from ..estimates.plans import Plan
 from ..kinds import is_first_rank, kind_of
-from ..lines import ending, report
+from ..lines import ending
 from ..policy import AUTO, Options, Policy
 from ..records import record_of
 from ..residuals import carrier
-from ..states import Action, State
+from ..states import Action, Notes, State
 from . import decision
 
 Groups = list[dist.ProcessGroup]
-
-_UNSUPPORTED = "Tersum does not support its options"
-_REPLACED = "the collectives that the program has replaced"
 
 carriers: weakref.WeakKeyDictionary[Any, carrier.Carrier] = weakref.WeakKeyDictionary()
 syncs: weakref.WeakSet[Any] = weakref.WeakSet()  # the results of the launcher's calls of sync()
@@ -49,9 +44,12 @@ syncs: weakref.WeakSet[Any] = weakref.WeakSet()  # the results of the launcher's
 _takeovers: weakref.WeakKeyDictionary[Any, list[frozenset[int]]] = weakref.WeakKeyDictionary()
 
 
-def holds(model: Any) -> bool:
-    """Returns whether the launcher has a model's gradients, or Tersum has only its weights."""
-    return record_of(model).state is State.TAKEN or untrained.gatherer_of(model) is not None
+class Outcome(NamedTuple):
+    """The state to which an action has led."""
+
+    state: State
+    reason: str = ""
+    announce: Callable[[], object] = lambda: None  # runs once the driver has set that state
 
 
 def has_come_beside_taken_model(model: Any) -> bool:
@@ -63,27 +61,17 @@ def has_come_beside_taken_model(model: Any) -> bool:
     return any(own <= ranks for ranks in new)
 
 
-def _enter(model: Any, state: State, reason: str = "", groups: Groups | None = None) -> None:
-    """Changes a model's state. If `groups` are given, their first rank prints the line for it."""
-    record = record_of(model)
-    record.state, record.reason, record.is_unannounced = state, reason, False
-    if record.is_decided:
-        first_pass.stop_waiting(model)
-    if groups is not None and is_first_rank(groups):
-        report.say_of(model, report.line_on_state(record))
-
-
 def _tear_down(model: Any, keeps_weights: bool = False) -> None:
     """Undoes all that any action has set up for a model, even if that has failed halfway.
 
     keeps_weights: Whether all-gathers that Tersum has without the gradients stay for now.
     """
     record = record_of(model)
+    ending.stop(model)
     if (attachment := attachment_of(model)) is not None:
         attachment.close()
     carriers.pop(model, None)
-    ending.steps.stop(model)
-    record.uncompressed_elements = 0
+    record.uncompressed_elements = None
     if not keeps_weights:
         untrained.release(model)
         budgets.pop(model, None)
@@ -130,8 +118,8 @@ def _note_gather(model: Any, policy: Policy, part: int) -> None:
     record_of(model).gathered.add(part)
 
 
-def _gather_weights(model: Any, weights: str) -> bool:
-    """Makes Tersum run the all-gathers of an untrained model, and returns whether it has done so.
+def _gather_weights(model: Any, weights: str) -> None:
+    """Makes Tersum run the all-gathers of an untrained model.
 
     It does nothing if Tersum handles the model already, or if it has no shards. If its setup is not
     supported, it never tries that model again.
@@ -140,28 +128,40 @@ def _gather_weights(model: Any, weights: str) -> bool:
         without this argument.
     """
     record, kind, present = record_of(model), kind_of(model), untrained.gatherer_of(model)
-    if record.reason == _UNSUPPORTED or (present is not None and (present.weights or not weights)):
-        return False
-    if job_of(model) or _compress.has_had_reducer(model) or not kind.has_shards():
-        return False
+    is_served = present is not None and (present.weights or not weights)
+    if is_served or job_of(model) or not kind.has_shards():
+        return
     spec = spec_of(weights)
     try:
-        with torch.inference_mode(False), _torch_private.outside_of_transforms():
-            _compress.gather_weights(model, weights)
+        _compress.gather_weights(model, weights)
     except ValueError as error:  # The program did not ask for this, so it must not fail.
-        _enter(model, State.PASSED, _UNSUPPORTED)
+        record.notes.is_barred = True
         if spec and is_first_rank(kind.shard_groups()):
             Log().warning("tersum: the weights of %s are sent in full: %s", record.name, error)
-        return False
-    return True
 
 
-def _take_weights(model: Any, policy: Policy, _: int) -> None:
+def _gathering(model: Any) -> Outcome:
+    """Returns the outcome of a call of _gather_weights() that has tried a setup."""
+    if untrained.gatherer_of(model) is None:
+        return Outcome(State.PASSED, "Tersum does not support its options")
+    return Outcome(State.WEIGHTS, announce=lambda: ending.count_weights(model))
+
+
+def _take_weights(model: Any, policy: Policy, _: int | None) -> Outcome | None:
     """Takes over the all-gathers of an untrained model with the given options."""
+    notes, before = record_of(model).notes, untrained.gatherer_of(model)
+    notes.is_settled |= policy.is_launcher
     with _agreement.called_by(is_launcher=policy.is_launcher):
-        if _gather_weights(model, policy.options.weights):
-            _enter(model, State.WEIGHTS)
-            ending.count_weights(model, None)
+        _gather_weights(model, policy.options.weights)
+    has_tried = notes.is_barred or untrained.gatherer_of(model) is not before
+    return _gathering(model) if has_tried else None
+
+
+def _forget_weights(model: Any, *_: Any) -> Outcome:
+    """Makes a model whose all-gathers have been closed wait for a new decision on them."""
+    _tear_down(model)
+    record_of(model).notes = Notes()
+    return Outcome(State.SEEN)
 
 
 def _beside(model: Any) -> decision.Beside:
@@ -175,15 +175,16 @@ def _beside(model: Any) -> decision.Beside:
 
 def _choose(
     model: Any, policy: Policy, is_trained: bool, set_up: Callable[[Options], object]
-) -> Plan | None:
+) -> Outcome | None:
     """Lets TERSUM_AUTO decide, and calls set_up() if Tersum is to do all that is asked.
 
-    Otherwise it takes over only the weights of a trained model. It returns None if it has left the
-    model alone, and has entered the state for that.
+    Otherwise it takes over only the weights of a trained model. In both cases it records the plan.
+    It returns an Outcome only if it has left the model alone.
 
     is_trained: If False, only the weights are asked for.
     """
     record, choice = record_of(model), decision.Decision(model, policy, is_trained, _beside(model))
+    groups = choice.groups
 
     def follow(verdict: decision.Verdict) -> None:
         """Sets the model up. Its lines wait until that has worked on all ranks."""
@@ -206,44 +207,32 @@ def _choose(
         record.is_trained = is_trained
         verdict = choice.carry_out(follow, undo)
     except Withdrawal:  # The rank that has withdrawn keeps what it has of the model.
-        _enter(model, State.WITHDRAWN, "a rank has left the job alone")
+        _drop_loaded(model, groups)
+        return Outcome(State.WITHDRAWN, "a rank has left the job alone")
     except Objection as objection:
         _tear_down(model)
-        if not is_trained:
-            _pass_over(model, choice, str(objection).partition("\n")[0])
-            return None
-        _enter(model, State.DECLINED, str(objection), choice.groups)
+        if not is_trained:  # A line says so if its all-gathers cross hosts.
+            reason = str(objection).partition("\n")[0]
+            if choice.has_remote_shards:
+                return Outcome(State.PASSED, reason, lambda: ending.announce(model, groups))
+            return Outcome(State.PASSED, "", lambda: ending.list_model(record, reason, groups))
         if choice.ranks:  # The decision has come as far as the model's sizes.
             record.uncompressed_elements = kind_of(model).trained_elements()
-    else:
-        boundary.cross()
-        record.gpu_bytes, record.has_earlier_passes = verdict.gpu_bytes, bool(record.gathered)
-        return verdict.plan
-    _drop_loaded(model, choice.groups)
+        _drop_loaded(model, groups)
+        return Outcome(State.DECLINED, str(objection), lambda: ending.announce(model, groups))
+    boundary.cross()
+    record.plan, record.gpu_bytes = verdict.plan, verdict.gpu_bytes
     return None
 
 
-def _pass_over(model: Any, choice: decision.Decision, reason: str) -> None:
-    """Lets an untrained model keep its all-gathers. A line says so if these cross hosts."""
-    if choice.has_remote_shards:
-        _enter(model, State.PASSED, reason, choice.groups)
-    else:
-        _enter(model, State.PASSED)
-        ending.list_model(record_of(model), reason, choice.groups)
-
-
-def _decide_weights(model: Any, policy: Policy, _: int) -> None:
+def _decide_weights(model: Any, policy: Policy, _: int) -> Outcome:
     """Takes over the all-gathers of an untrained model, if that pays."""
-    if record_of(model).state is State.SEEN:  # A program that catches an error gets no second try.
-        record_of(model).state = State.PASSED
-    with _agreement.called_by(is_launcher=True), _torch_private.outside_of_transforms():
-        with torch.inference_mode(False):
-            plan = _choose(model, policy, False, lambda one: _gather_weights(model, one.weights))
-    if plan is not None and untrained.gatherer_of(model) is not None:
-        _enter(model, State.WEIGHTS)
-        ending.count_weights(model, plan)
-    elif plan is not None:
-        _enter(model, State.PASSED, record_of(model).reason)
+    record_of(model).notes.is_tried = True
+    if record_of(model).state is State.SEEN:
+        _list(model, policy, "an error has interrupted the decision on its weights")
+    with _agreement.called_by(is_launcher=True):
+        left = _choose(model, policy, False, lambda chosen: _gather_weights(model, chosen.weights))
+    return left or _gathering(model)
 
 
 @contextlib.contextmanager
@@ -271,52 +260,54 @@ def _training(model: Any, options: Options, named: Sequence[Any] | None) -> Iter
         carrier.warn_if_loaded_directly(made, kind.optimizers()[0])
 
 
-def _decide(model: Any, policy: Policy, named: Sequence[Any] | None) -> None:
+def _decide(model: Any, policy: Policy, named: Sequence[Any] | None) -> Outcome:
     """Takes over as much of a trained model as pays."""
+    record, kind = record_of(model), kind_of(model)
     with _training(model, policy.options, named) as optimizers:
-        plan = _choose(model, policy, True, lambda one: Attachment(model, optimizers, one))
-        if plan is None:
-            return
+        if record.loaded is not None:
+            record.resumed = record.loaded.note.get("compressor") if record.loaded.note else ""
+        elif not record.is_saved_by_framework:
+            carrier.note_resume(model)
+        if outcome := _choose(model, policy, True, lambda one: Attachment(model, optimizers, one)):
+            return outcome
+        plan = record.plan
+        assert plan is not None
         _takeovers.setdefault(dist.group.WORLD, []).append(plan.findings.ranks)
         if plan.chosen.compressor in {NONE, BACKEND} - {policy.fixed.compressor or policy.spec}:
-            record_of(model).uncompressed_elements = kind_of(model).trained_elements()
-        if (attachment := attachment_of(model)) is not None:
-            _enter(model, State.TAKEN)
-            ending.count_gradients(attachment, plan)
-        else:
-            _enter(model, State.ONLY_WEIGHTS)
-            _drop_loaded(model, kind_of(model).voting_groups())
-            ending.count_weights(model, plan)
+            record.uncompressed_elements = kind.trained_elements()
+    if attachment_of(model) is not None:
+        return Outcome(State.TAKEN, announce=lambda: ending.count_gradients(model))
+    _drop_loaded(model, kind.voting_groups())
+    return Outcome(State.ONLY_WEIGHTS, announce=lambda: ending.count_weights(model))
 
 
-def _attach(model: Any, optimizers: Sequence[Any], options: Options, state: State) -> None:
+def _attach(model: Any, optimizers: Sequence[Any], options: Options, state: State) -> Outcome:
     """Sets a model up with the given options. Under the launcher, a trial serves the lines."""
     attachment = Attachment(model, optimizers, options)
-    _enter(model, state)
-    if _patches.EXIT.is_active:
-        ending.count_gradients(attachment, decision.plan_of(attachment))
+    if not _patches.EXIT.is_active:
+        return Outcome(state)
+    record_of(model).plan = decision.plan_of(attachment)
+    return Outcome(state, announce=lambda: ending.count_gradients(model))
 
 
-def _set_up(model: Any, policy: Policy, named: Sequence[Any] | None) -> None:
+def _set_up(model: Any, policy: Policy, named: Sequence[Any] | None) -> Outcome:
     """Takes over a trained model as the launcher's variables say."""
     with _training(model, policy.options, named) as optimizers:
         for group in kind_of(model).groups():
             _agreement.require_same_start(group, "auto")
-        _attach(model, optimizers, policy.options, State.TAKEN)
+        return _attach(model, optimizers, policy.options, State.TAKEN)
 
 
-def _adapt(model: Any, policy: Policy, optimizers: Sequence[Any]) -> None:
+def _adapt(model: Any, policy: Policy, optimizers: Sequence[Any]) -> Outcome | None:
     """Takes over a trained model as an adapter says. An earlier setup must be the same."""
     options = policy.options
     if (found := attachment_of(model)) is None:
-        was_decided = record_of(model).is_decided
-        _attach(model, optimizers, options, State.ADAPTED)
-        if was_decided:  # The launcher has had its say on this model.
-            _enter(model, State.OWN)
-    elif found.options != options:
+        is_decided = record_of(model).is_decided  # The launcher has had its say on this model.
+        return _attach(model, optimizers, options, State.OWN if is_decided else State.ADAPTED)
+    if found.options != options:
         raise ValueError(f"the model already uses {found.options}: wrap it again for {options}")
-    else:
-        found.set_optimizers(optimizers)
+    found.set_optimizers(optimizers)
+    return None
 
 
 def _renew(model: Any, _: Policy, optimizers: Sequence[Any] | None) -> None:
@@ -326,51 +317,50 @@ def _renew(model: Any, _: Policy, optimizers: Sequence[Any] | None) -> None:
         attachment.set_optimizers(optimizers)
 
 
-def _reopen(model: Any, *_: Any) -> None:
+def _reopen(model: Any, *_: Any) -> Outcome:
     """Makes a model undecided again, and says why."""
-    if is_first_rank(kind_of(model).groups()):
-        report.say_of(model, report.reopening(record_of(model)))
+    ending.remark(model, "decides again on {}, because the program now trains more of it")
     _tear_down(model, keeps_weights=True)  # A rank that has withdrawn would keep them too.
-    _enter(model, State.WEIGHTS if untrained.gatherer_of(model) else State.SEEN)
+    return Outcome(State.WEIGHTS if untrained.gatherer_of(model) else State.SEEN)
 
 
-def _release(model: Any, _: Policy, reason: str) -> None:
-    """Leaves a model alone for good, and says why, unless a line has said so already."""
+def _release(model: Any, _: Policy, reason: str) -> Outcome:
+    """Leaves a model alone for good, and says why, unless it is left alone already."""
     record, groups = record_of(model), kind_of(model).groups()
-    record.uncompressed_elements = 0
-    if holds(model):
+    if record.state is State.DECLINED:
+        record.uncompressed_elements = None
+        return Outcome(State.RELEASED, record.reason)
+    if record.state not in (State.SEEN, State.PASSED):
         boundary.cross()
-    elif record.state not in (State.SEEN, State.PASSED):
-        return
     _tear_down(model)
-    _enter(model, State.RELEASED, reason, groups)
     _drop_loaded(model, groups)
+    return Outcome(State.RELEASED, reason, lambda: ending.announce(model, groups))
 
 
-def _step_aside(model: Any, policy: Policy, _: None) -> None:
+def _step_aside(model: Any, policy: Policy, _: None) -> Outcome:
     """Leaves a model to the program. One that an adapter has set up is still counted."""
-    kind = kind_of(model)
-    kind.warn_of_replaced_hook(is_certain=False)
-    reason = "" if attachment_of(model) else "the program handles it itself"
-    _enter(model, State.OWN, reason, kind.groups() if policy.chooses else None)
+    kind_of(model).warn_of_replaced_hook(is_certain=False)
+    if policy.chooses:
+        ending.remark(model, "leaves {} to the program, which has set it up itself")
+    return Outcome(State.OWN, "" if attachment_of(model) else "the program handles it itself")
 
 
 def _warn(model: Any, *_: Any) -> None:
-    """Says once that the program has replaced a collective, although a variable asks for Tersum."""
+    """Says that the program has replaced a collective, although a variable asks for Tersum."""
     record = record_of(model)
-    if holds(model) and record.reason != _REPLACED:
-        record.reason = _REPLACED
-        if is_first_rank(kind_of(model).groups()):
-            report.say(report.bypass(record))
+    record.notes.is_bypassed, record.reason = True, "the collectives that the program has replaced"
+    ending.say_pending(record)
+    ending.remark(model, "Warning: {} now bypasses Tersum in a collective of the program's own")
 
 
-BY_NAME: dict[Action, Callable[[Any, Policy, Any], None]] = {
+BY_NAME: dict[Action, Callable[[Any, Policy, Any], Outcome | None]] = {
     Action.LIST: _list,
     Action.NOTE_PASS: _note_pass,
     Action.NOTE_LOAD: _note_load,
     Action.NOTE_GATHER: _note_gather,
     Action.DECIDE_WEIGHTS: _decide_weights,
     Action.TAKE_WEIGHTS: _take_weights,
+    Action.FORGET_WEIGHTS: _forget_weights,
     Action.DECIDE: _decide,
     Action.SET_UP: _set_up,
     Action.ADAPT: _adapt,

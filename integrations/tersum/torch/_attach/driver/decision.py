@@ -25,7 +25,7 @@ from ..kinds import kind_of
 from ..lines import rdma, reasons
 from ..policy import AUTO, Options, Policy
 from ..sizes import Sizes
-from .survey import Survey, host_room, model_sizes
+from .survey import Survey, host_room
 
 _Result = TypeVar("_Result")
 
@@ -145,7 +145,7 @@ class Decision:
         for rank, reason in self._voters.unfit.items():
             raise Objection(f"rank {rank} has not loaded Tersum: {reason}")
         self._kind.refuse_unsupported()
-        return model_sizes(self._model, self._is_trained)
+        return self._kind.sizes(self._is_trained)
 
     def _require_resources(self, survey: Survey) -> None:
         """Raises Objection if the program cannot spare what new connections would take."""
@@ -228,7 +228,7 @@ def plan_of(attachment: Attachment) -> Plan | None:
     )
     try:
         voters = Voters(kind_of(model).voting_groups(), kind_of(model).gpu())
-        own = voters.attempt(lambda: model_sizes(model))
+        own = voters.attempt(kind_of(model).sizes)
         survey = Survey(voters, model, own, memory.gpu_room(own.gpu))
     except Objection:  # A group of torchft or of MPI has no store.
         return None

@@ -20,7 +20,7 @@ from ..._link import members_of
 from ..._votes import Voters
 from ..._weights import is_delta
 from .. import optimizer_state, policy
-from ..estimates import changes, memory
+from ..estimates import memory
 from ..estimates.choices import BACKEND, NONE, Choices, Facts
 from ..estimates.plans import Findings
 from ..kinds import kind_of
@@ -33,14 +33,6 @@ _OF_LATER_OPTIMIZER = 16  # One that does not exist yet may copy the parameters,
 _ON_HOST = _DELTA_PLACES["host"]
 
 
-def model_sizes(model: Any, is_trained: bool = True) -> Sizes:
-    """Returns a model's sizes on this rank, with a sample of its weights if these will change."""
-    own = (kind := kind_of(model)).sizes(is_trained)
-    if not (is_trained and own.weights):
-        return own
-    return own._replace(sample=changes.sample_of(model, kind.optimizers(), own.gradients.elements))
-
-
 def host_room(models: Sequence[Any], backends: list[_groups.Backend], to_train: float = 0) -> float:
     """Returns the bytes that each host may keep for delta and local accumulation. Collective.
 
@@ -50,20 +42,18 @@ def host_room(models: Sequence[Any], backends: list[_groups.Backend], to_train: 
     models: All wrapped models of this process.
     to_train: For so many elements, this rank may get an optimizer that does not exist yet.
     """
-    halves = []  # For each group the library counts only the group's own ranks of this host.
-    for one in backends:
-        with translated():
-            half = get("share_room", one.communicator.handle, ctypes.c_uint64, _ON_HOST, 0)
-        halves.append(half / _groups.all_gather_json(one, _own_host()).count(_own_host()))
     hidden = [one for model in models for one in kind_of(model).hidden_parameters()]
     own = _OF_OPTIMIZER * optimizer_state.stateless_elements_on_cpu(models[0], hidden)
-    own = max(own, int(_OF_LATER_OPTIMIZER * to_train))
-    own = 0 if policy.limits().delta_bytes else own
-    ranks = _groups.gather(backends, [_own_host(), own, min(halves)])
-    rooms: collections.defaultdict[str, float] = collections.defaultdict(float)
-    for host, to_come, half in ranks:
-        rooms[host] += half - to_come / 2
-    return max(0, min(rooms.values()))
+    own = 0 if policy.limits().delta_bytes else max(own, int(_OF_LATER_OPTIMIZER * to_train))
+    host, rooms = _own_host(), []
+    to_come = [size for name, size in _groups.gather(backends, [host, own]) if name == host]
+    for backend in backends:  # The library counts only a group's own ranks of each host.
+        part = _groups.all_gather_json(backend, host).count(host) / len(to_come)
+        # Each host's needs come out of its own room, before the library takes the least.
+        arguments = ctypes.c_uint64, _ON_HOST, int(part * sum(to_come))
+        with translated():
+            rooms.append(get("share_room", backend.communicator.handle, *arguments) / part)
+    return float(min(_groups.gather(backends, min(rooms))))
 
 
 def _largest(kind: type[_Sizes], ranks: Sequence[Sequence[Any]]) -> _Sizes:
@@ -104,10 +94,9 @@ class Survey:
             shared = None
         spans = [len(self._hosts(group)) for group, _ in own.collectives]
         of_gpu = room, memory.is_integrated(own.gpu)
-        of_step = self._with_hosts(own.gradients), shared, own.passes, own.micro_batches
-        ranks = voters.gather([*of_step, spans, *of_gpu, own.sample])
-        gradients, weights, passes, batches, spans_by_rank, rooms, integrated, samples = zip(*ranks)
-        self._change = changes.change_of([changes.Sample(*one) for one in samples])
+        of_step = self._with_hosts(own.gradients), shared, own.passes
+        ranks = voters.gather([*of_step, spans, *of_gpu])
+        gradients, weights, passes, spans_by_rank, rooms, integrated = zip(*ranks)
         # The trial takes the first collective that crosses hosts, or else the last.
         spans = [max(one) for one in zip(*spans_by_rank)]
         index = next((at for at, hosts in enumerate(spans) if hosts > 1), len(spans) - 1)
@@ -126,7 +115,6 @@ class Survey:
             fewest_ranks_on_host=min(on_hosts),
             shards=own.collectives[0][0].size() if index > 0 else 1,
             gpu_room=max(0, min(rooms)),
-            micro_batches=min(batches),
             # The job's own tensors are still to come out of that pool, and their size is unknown.
             host_room=0 if any(integrated) else math.inf,
             is_integrated=any(integrated),
@@ -189,7 +177,6 @@ class Survey:
                 weight_bytes=weights.size,
                 deltas=() if delta == NONE else (delta,),
                 weight_call=_usual_call(facts.weight_parts),
-                change=self._change,
             )
         self.result = _trial.run(self._voters, self._group, shape, self._device)
         self.facts = self.facts._replace(seconds=self.result.seconds, bits=self.result.bits)

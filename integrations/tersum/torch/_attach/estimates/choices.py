@@ -11,7 +11,6 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from ..._counters import duration
 from ..._gradients import local
 from ..._gradients.rules import Choice
 from ..._link import LEAST_GAIN
@@ -29,8 +28,7 @@ CLEAR_GAIN = 1.25  # Nothing lossy is chosen unless it is faster by this factor.
 # The trial has no framework in it. Tersum's hooks take about so many seconds for each tensor and
 # backward pass, and a lossless choice must be faster by this factor: `automatic.py choices`.
 _HOOK_SECONDS, _TAKEOVER_GAIN = 1e-4, 1.1
-_READ_RATE, _SUM_RATE = 25e9, 12e9  # the bytes of a pinned share that a GPU reads, and adds to
-_CALL_BYTES = 300  # With their headers, a rank's messages to a host take so many in an all-gather.
+_SUM_RATE = 12e9  # the bytes of a pinned share that a GPU adds to in a second
 _RELAY_STALLS = 1.25  # Links idle between the two hops of a sum. This is fitted to measured times.
 
 
@@ -67,16 +65,8 @@ class Facts(NamedTuple):
     host_room: float = math.inf
     seconds: Mapping[str, float] = {}  # of the trial, for each byte
     bits: Mapping[str, float] = {}  # of the trial, for each element
-    micro_batches: int = 1  # of a step. With 0 they are unknown, and a step stands for one of them.
     is_integrated: bool = False  # A GPU shares the memory of its host.
-    copied: float | None = (
-        None  # After the setup, delta has a copy of this fraction of the weights.
-    )
-
-    @property
-    def unit(self) -> str:
-        """What the estimates are for."""
-        return "a step" if self.micro_batches or self.passes > 1 else "a micro-batch"
+    copied: float | None = None  # After the setup, delta has a copy of this part of the weights.
 
     @property
     def can_gain(self) -> bool:
@@ -147,43 +137,16 @@ def served_fraction(facts: Facts, choices: Choices) -> float:
     return sum(fraction * size // call * call for size, call in parts) / sum(n for n, _ in parts)
 
 
-def _gathered_bytes(facts: Facts) -> int:
-    """Returns the bytes of the weights that a step all-gathers."""
-    if (weights := facts.weights) is None:
-        return 0
-    if not weights.gathers:
-        return weights.trained
-    first = weights.size - weights.persistent
-    again = (weights.gathers - 1) * (first - weights.held_for_backward)
-    return max(facts.micro_batches, facts.passes) * (first + again) + weights.persistent
-
-
-def pcie_seconds(facts: Facts, value: str) -> float:
-    """Returns how long a GPU reads or writes its pinned share in a step, for DELTA or LOCAL."""
-    kept = sum(one.size / max(one.on_hosts) for one in facts.kept_parts(value))
-    if value == DELTA and facts.weights is not None:
-        return kept * _gathered_bytes(facts) / facts.weights.size / _READ_RATE
-    return (facts.passes - 1) * kept / _SUM_RATE
-
-
-def _weight_cost(facts: Facts, choices: Choices, whole: float, costs: Mapping[str, float]) -> float:
-    """Returns the seconds or the bytes of a step's all-gathers.
-
-    whole, costs: Those for a byte that travels whole, and for a byte in each of delta's ways.
-    """
-    assert facts.weights is not None
-    gathered, trained = _gathered_bytes(facts), facts.weights.trained
-    if not (served := served_fraction(facts, choices)):
-        return gathered * whole
-    changes = trained * costs[CHANGED] + (gathered - trained) * costs[UNCHANGED]
-    return served * changes + (1 - served) * gathered * whole
-
-
 def _weight_seconds(facts: Facts, choices: Choices) -> float:
     """Returns the time of a step's all-gathers. Whole weights take the backend's time."""
-    if facts.weights is None:
+    if (weights := facts.weights) is None:
         return 0
-    return _weight_cost(facts, choices, facts.seconds[GATHER], facts.seconds)
+    gathered = (facts.passes * weights.gathers * weights.size) or weights.trained
+    seconds = facts.seconds
+    if not (served := served_fraction(facts, choices)):
+        return gathered * seconds[GATHER]
+    changes = weights.trained * seconds[CHANGED] + (gathered - weights.trained) * seconds[UNCHANGED]
+    return served * changes + (1 - served) * gathered * seconds[GATHER]
 
 
 def _imbalance(facts: Facts, spec: str) -> float:
@@ -212,7 +175,8 @@ def _gradient_seconds(facts: Facts, choices: Choices) -> float:
     hooks = facts.passes * gradients.tensors * _HOOK_SECONDS
     if choices.accumulation == NONE:
         return facts.passes * exchange + hooks
-    return exchange + hooks + (pcie_seconds(facts, local.LOCAL) if gradients.on_gpus else 0)
+    kept = sum(one.size / max(one.on_hosts) for one in facts.kept_parts(local.LOCAL))
+    return exchange + hooks + ((facts.passes - 1) * kept / _SUM_RATE if gradients.on_gpus else 0)
 
 
 def plain_seconds(facts: Facts) -> float:
@@ -223,24 +187,6 @@ def plain_seconds(facts: Facts) -> float:
 def step_seconds(facts: Facts, choices: Choices) -> float:
     """Returns the same with Tersum and these choices."""
     return _gradient_seconds(facts, choices) + _weight_seconds(facts, choices)
-
-
-def step_bytes(facts: Facts, choices: Choices, traffic: Mapping[str, float]) -> float:
-    """Returns what a host would send in a step, from the trial's `traffic` for each byte."""
-    gradients, dense = facts.gradients, (facts.hosts - 1) / facts.hosts
-    small = gradients.small_elements / max(1, gradients.elements)
-    each = small * traffic.get(NONE, dense) + (1 - small) * traffic.get(choices.compressor, dense)
-    each *= gradients.trained_fraction
-    if choices.compressor == BACKEND:
-        each = gradients.hook_factor * traffic.get(REDUCE, dense)
-    each *= facts.passes if choices.accumulation == NONE else 1
-    sent = each * facts.on_host(facts.gradient_parts)
-    if facts.weights is not None:
-        size = _weight_cost(facts, choices, dense, traffic)
-        sent += size / facts.weights.size * facts.on_host(facts.weight_parts)
-        calls = facts.weights.calls * _gathered_bytes(facts) / facts.weights.size
-        sent += calls * facts.ranks_on_host * (facts.hosts - 1) * _CALL_BYTES
-    return sent
 
 
 def is_tried(facts: Facts, choices: Choices) -> bool:
@@ -282,7 +228,7 @@ def offers(facts: Facts, spec: str, fixed: Choices) -> list[Choices]:
 
 
 def best_of(facts: Facts, possible: list[Choices]) -> Choices:
-    """Returns the choices with the shortest step. Each must gain over doing without it."""
+    """Returns the choices with the shortest step. All but delta must gain to be chosen."""
     if len(possible) == 1:
         return possible[0]
 
@@ -298,21 +244,23 @@ def best_of(facts: Facts, possible: list[Choices]) -> Choices:
     both = ONLY_WEIGHTS._replace(compressor=NONE)
     if both in possible and cost(both) < CLEAR_GAIN * cost(ONLY_WEIGHTS):
         possible = [one for one in possible if one != ONLY_WEIGHTS]
-    return min(possible, key=cost)
+    best = min(possible, key=cost)
+    # Nobody knows how many weights a step will change, so a doubt favours delta.
+    if best != PLAIN and (with_delta := best._replace(weights=DELTA)) in possible:
+        if step_seconds(facts, with_delta) < LEAST_GAIN * step_seconds(facts, best):
+            return with_delta
+    return best
 
 
 def advice_on_accumulation(facts: Facts, chosen: Choices) -> str:
-    """Returns what local accumulation would save an FSDP model and when, or "" if nothing."""
+    """Returns when an FSDP model may have local accumulation, or "" if that would not pay."""
     if facts.weights is None or facts.weights.has_replicas or facts.passes == 1:
         return ""
-    if chosen.compressor == BACKEND:
-        return ""
     with_sums = chosen._replace(accumulation=local.LOCAL)
-    saved = step_seconds(facts, chosen) - step_seconds(facts, with_sums)
-    if saved <= 0:
+    if step_seconds(facts, with_sums) >= step_seconds(facts, chosen):  # as with BACKEND
         return ""
     return (
         f"{local.VARIABLE}={local.LOCAL} would send gradients once in a step instead of "
-        f"{facts.passes} times, and save about {duration(saved)}. Set it only if the program "
-        "neither reads nor changes .grad between micro-batches"
+        f"{facts.passes} times. Set it only if the program neither reads nor changes .grad "
+        "between micro-batches"
     )

@@ -13,7 +13,7 @@ import torch
 
 from ...._exchange.sizes import Load, Sizes, sizes_of
 from ..._budget import ON_CPUS, USUAL, Budget
-from ..._counters import amount, duration
+from ..._counters import amount
 from ..._errors import translated
 from ..._gradients.local import LOCAL, LOCAL_ON_GPU
 from ..._gradients.rules import Choice
@@ -30,7 +30,6 @@ from .choices import (
     Facts,
     copied_fraction,
     offers,
-    pcie_seconds,
     served_fraction,
 )
 
@@ -275,13 +274,13 @@ def with_shares_on_gpu(facts: Facts, choices: Choices, fixed: Choices) -> Choice
 
 
 def advice(facts: Facts, choices: Choices, fixed: Choices) -> list[str]:
-    """Returns for each share that TERSUM_AUTO keeps pinned what its place on the GPU would gain.
+    """Returns for each share that TERSUM_AUTO keeps pinned how to move it to the GPU.
 
     It returns nothing if the backend keeps the gradients, which such a variable would change.
     """
     return [
-        f"{name}={_ON_GPU[value]} would spare each {facts.unit.removeprefix('a ')} about "
-        f"{duration(pcie_seconds(facts, value))}, for {amount(share_bytes(facts, value))} of a GPU"
+        f"{name}={_ON_GPU[value]} keeps its share off PCIe, for "
+        f"{amount(share_bytes(facts, value))} of a GPU"
         for name, value, given in zip(VARIABLES, choices, fixed)
         if facts.gradients.on_gpus and value in _ON_GPU and not given
         if choices.compressor != BACKEND and copied_fraction(facts, choices) == 1

@@ -329,9 +329,9 @@ class Kind:
             calls = [one // group.size() for one in calls]
         return parts
 
-    def _passes(self) -> tuple[int, int]:
-        """Returns Sizes.micro_batches and Sizes.passes."""
-        return signs.micro_batches(self.model), signs.undeferred_passes(self.model)
+    def _passes(self) -> int:
+        """Returns Sizes.passes."""
+        return signs.undeferred_passes(self.model)
 
     def sizes(self, is_trained: bool = True) -> Sizes:
         """Returns the model's sizes. Unless it `is_trained`, it only gathers unchanging weights."""
@@ -339,8 +339,8 @@ class Kind:
         found = self._reductions(weights is not None)
         collectives = [one for one in found if one[0] is not None and one[0].size() > 1]
         if not is_trained:
-            frozen = weights._replace(trained=0, gathers=1, persistent=0) if weights else None
+            frozen = weights._replace(trained=0, gathers=1) if weights else None
             return Sizes(GradientSizes(0, 0, True, gpu is not None), frozen, 1, gpu, collectives)
-        (micro_batches, passes), gradients = self._passes(), self.gradients()
+        gradients = self.gradients()
         gradients = gradients._replace(parts=self._gradient_parts(gradients, collectives))
-        return Sizes(gradients, weights, passes, gpu, collectives, micro_batches)
+        return Sizes(gradients, weights, self._passes(), gpu, collectives)

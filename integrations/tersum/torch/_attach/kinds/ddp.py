@@ -60,8 +60,7 @@ def _at_first_bucket(model: Any, start: Start) -> None:
         """Calls start(model), and then starts to reduce the bucket and returns its future."""
         model = reference()
         assert model is not None
-        with torch.enable_grad():
-            start(model)
+        start(model)
         stop_listening()
         if not is_compressed(model):
             tap.on_bucket = None
@@ -75,14 +74,13 @@ def _at_first_bucket(model: Any, start: Start) -> None:
 
 
 def _start_keeping_buffers(model: Any, start: Start) -> None:
-    """Calls start(model) with gradients enabled, and then restores the model's buffers.
+    """Calls start(model), and then restores the model's buffers.
 
     `start` calls sync(), which may overwrite this rank's buffers. The model has already run forward
     passes, before which DDP synchronized the buffers, so each rank keeps its own updates.
     """
     buffers = [(buffer, buffer.clone()) for buffer in model.buffers()]
-    with torch.enable_grad():
-        start(model)
+    start(model)
     for buffer, own in buffers:
         buffer.data.copy_(own)
 
@@ -197,8 +195,7 @@ def _on_ddp(on: Listeners, _: None, model: Any, /, *arguments: Any, **keywords: 
 def _before_join(on: Listeners, launched: Policy, model: Any, /, *_: Any, **__: Any) -> None:
     """Handles a model that enters join(), which all ranks do, but maybe without any pass."""
     if launched.chooses:
-        with torch.enable_grad():
-            on.start(model)
+        on.start(model)
     elif not record_of(model).is_decided:
         on.forward(model)
 

@@ -85,24 +85,6 @@ def _converted_by_zero(engine: Any, counts: list[int]) -> int:
     return int(max(0, each * largest - freed))
 
 
-def _kept_by_zero(engine: Any, calls: list[int]) -> tuple[int, int]:
-    """Returns WeightSizes.held_for_backward and persistent for ZeRO 3.
-
-    It holds a parameter if the backward pass needs it again within the reuse distance.
-
-    calls: The bytes of each parameter.
-    """
-    distance = getattr(engine, "zero_max_reuse_distance", int)()
-    held = persistent = 0
-    for size, parameter in reversed(list(zip(calls, all_parameters(engine)))):
-        if getattr(parameter, "ds_persist", False):
-            persistent += size
-        elif distance > 0:
-            held += size
-        distance -= 2 * elements_of(parameter)
-    return held, persistent
-
-
 def _note_engine(engine: Any, /, *_: Any, **__: Any) -> None:
     """Takes an engine for the root of its module."""
     base.roots[engine.module] = weakref.ref(engine)
@@ -215,15 +197,11 @@ class DeepSpeed(Kind):
             calls = [sum(size for size, one in zip(calls, parameters) if one.requires_grad)]
             elements, fraction = int(fraction * elements), 1
         parts = [Part.of(engine.seq_data_parallel_group, calls)]
-        found = WeightSizes.of(parts, elements, fraction, calls)
-        # The secondary copy of ZeRO++ lies in a host.
-        if (
-            not is_stage3(engine)
-            or 0 < _deepspeed.secondary_ranks(engine) < engine.seq_dp_world_size
-        ):
+        found = WeightSizes.of(parts, elements, fraction)
+        if not is_stage3(engine):
             return found._replace(gathers=0)
-        held, persistent = _kept_by_zero(engine, calls)
-        return found._replace(held_for_backward=held, persistent=persistent)
+        has_secondary = 0 < _deepspeed.secondary_ranks(engine) < engine.seq_dp_world_size
+        return found._replace(gathers=0) if has_secondary else found  # ZeRO++ keeps it in a host.
 
     def _reduced_tensors(self) -> list[tuple[int, torch.dtype]]:
         partitioned = set(_deepspeed.partitioned_parameters(self.model))
@@ -250,6 +228,6 @@ class DeepSpeed(Kind):
             forbids_local=_deepspeed.loses_micro_batches(engine),
         )
 
-    def _passes(self) -> tuple[int, int]:
-        micro_batches = int(self.model.gradient_accumulation_steps())
-        return micro_batches, micro_batches if self.model.zero_optimization_stage() >= 2 else 1
+    def _passes(self) -> int:
+        is_deferred = self.model.zero_optimization_stage() < 2
+        return 1 if is_deferred else int(self.model.gradient_accumulation_steps())

@@ -13,7 +13,6 @@ import torch.distributed as dist
 from .... import _patches, _torch_private
 from ... import _private_parameters as flat
 from ..._gradients import fsdp1
-from ..._gradients.local import signs
 from ..._wrappers import is_fsdp1
 from ..policy import Policy
 from ..sizes import GradientSizes, Part, WeightSizes
@@ -113,12 +112,9 @@ class Fsdp1(Kind):
         elements = sum(map(self._whole, shards))
         calls = [self._whole(one) * (dtype or one.dtype).itemsize for one in shards]
         fraction = self.trained_elements() / max(1, elements)
-        found = WeightSizes.of([Part.of(model.process_group, calls)], elements, fraction, calls)
+        found = WeightSizes.of([Part.of(model.process_group, calls)], elements, fraction)
         gathers = 1 if "GRAD_OP" in model.sharding_strategy.name else 2
-        found = found._replace(gathers=gathers, has_replicas=self._has_replicas())
-        if gathers == 1 and signs.undeferred_passes(model) == 1:  # It keeps them under no_sync().
-            return found._replace(persistent=sum(calls))
-        return found._replace(held_for_backward=calls[0] if model.params else 0)  # the root's
+        return found._replace(gathers=gathers, has_replicas=self._has_replicas())
 
     def _reduced_tensors(self) -> list[tuple[int, torch.dtype]]:
         precision, found = self.model.mixed_precision, []

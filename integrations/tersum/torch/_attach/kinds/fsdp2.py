@@ -14,7 +14,7 @@ from ... import _private_fsdp
 from ..._gradients import shards
 from ..._gradients.shards import units_in
 from ..._gradients.tap import all_parameters
-from ..._private_fsdp import PostBackward, ShardedUnit, Unsharding
+from ..._private_fsdp import PostBackward, ShardedUnit
 from ..._weights import spec_of
 from ..._wrappers import is_sharded
 from .. import records
@@ -109,10 +109,6 @@ class Fsdp2(Kind):
     def gatherer_sees_gradients(self) -> bool:
         return all(unit.replicas == 1 for unit in units_in(self.model))
 
-    def _inner_units(self) -> list[ShardedUnit]:
-        """Returns all units but the root's."""
-        return [unit for child in self.model.children() for unit in units_in(child)]
-
     def weights(self) -> WeightSizes | None:
         if not (units := [unit for unit in units_in(self.model) if unit.shards > 1]):
             return None
@@ -120,13 +116,9 @@ class Fsdp2(Kind):
             Part.of(group, [unit.gathered_bytes() for unit in units if unit.shard_group is group])
             for group in self.shard_groups()
         ]
-        inner = {unit.identity for unit in self._inner_units()}
-        held = [u for u in units if u.identity not in inner or Unsharding(u).stays_after_forward()]
         elements = sum(unit.shards * sum(unit.sizes) for unit in units)
-        return WeightSizes.of(parts, elements, self._trained_fraction(), units)._replace(
-            has_replicas=any(unit.replicas > 1 for unit in units),
-            held_for_backward=sum(unit.gathered_bytes() for unit in held),
-        )
+        found = WeightSizes.of(parts, elements, self._trained_fraction())
+        return found._replace(has_replicas=any(unit.replicas > 1 for unit in units))
 
     def _reduced_parameters(self) -> list[Any]:
         """Returns the trained parameters that fully_shard() manages."""
@@ -147,7 +139,8 @@ class Fsdp2(Kind):
         return [unit.shards * _trained_size(unit) for unit in units], parts
 
     def _completed(self, found: GradientSizes, counts: list[int], element: float) -> GradientSizes:
-        largest = max((one.shards * _trained_size(one) for one in self._inner_units()), default=0)
+        inner = [unit for child in self.model.children() for unit in units_in(child)]
+        largest = max((unit.shards * _trained_size(unit) for unit in inner), default=0)
         copies = sum(_trained_size(unit) for unit in units_in(self.model) if unit.replicas > 1)
         placements = [one.placements[0] for one in self._reduced_parameters()]
         is_scattered = bool(placements) and not any(one.is_replicate() for one in placements)

@@ -17,20 +17,18 @@ import torch.distributed as dist
 
 from .... import _patches, _torch_private, _waits
 from ... import _interruptions, _marks, _votes
-from ..._counters import amount
-from ..._gradients.reducer import Reducer
-from ..._gradients.tap import all_parameters
-from ..._weights import DELTA, VARIABLE, delta_spec_of
-from ..._weights.untrained import Gatherer, gatherer_of
+from ..._counters import Counters, amount
+from ..._weights import DELTA, VARIABLE, advice, delta_spec_of
+from ..._weights.untrained import gatherer_of
 from .. import optimizer_state, policy, records
-from ..attachment import Attachment
-from ..estimates.plans import Plan
+from ..attachment import attachment_of
+from ..estimates.choices import NONE
 from ..kinds import is_first_rank, kind_of
 from ..records import Record, record_of
 from ..states import State
 from . import host, report
 from .link_use import LinkUse
-from .report import say
+from .report import Tallies, say
 from .steps import Steps
 
 UNTRAINED = "Tersum has seen no training step of it"
@@ -38,6 +36,8 @@ UNTRAINED = "Tersum has seen no training step of it"
 collectors: list[Any] = []
 link_use, steps, neighbours = LinkUse(), Steps(), host.Neighbours()
 
+# These models are decided, and wait with their lines until they learn. Only their first rank knows.
+_pending: dict[Record, tuple[weakref.ref[Any], Tallies]] = {}
 _counts: list[Any] = []  # each adds a model's counters to its totals, once
 _starts: list[tuple[float, float]] = []  # the time and all waits so far, at the first such model
 _failures: list[bool] = []
@@ -57,14 +57,75 @@ def _count(handle: Any, weights: str, totals: collections.Counter[str]) -> None:
         return
     with contextlib.suppress(dist.DistError):
         counters = handle.statistics()
-        for name in "sent_bytes", "dense_bytes", "link_sent_bytes", "link_dense_bytes":
+        for name in "steps", "sent_bytes", "dense_bytes", "link_sent_bytes", "link_dense_bytes":
             totals[name] += counters.get(name, 0)
-        if (
-            isinstance(handle, (Reducer, Gatherer))
-            and handle._counters
-            and not delta_spec_of(weights)
-        ):
+        if isinstance(getattr(handle, "_counters", None), Counters) and not delta_spec_of(weights):
             totals["link_weight_bytes"] += round(handle._counters.link_weight_bytes)
+
+
+def say_pending(record: Record) -> None:
+    """Prints a model's lines, if they have waited. The blocks of one network count as one model."""
+    if record in _pending:
+        record.is_counted &= report.announce(record, _pending.pop(record)[1])
+
+
+def announce(model: Any, groups: list[Any]) -> None:
+    """Lets the first rank of `groups` print the lines on a model's state, now or when it learns.
+
+    A forward pass or a checkpoint leads to a decision on a teacher too. So the lines of a sharded
+    model that is taken over wait until its gradients travel.
+    """
+    if not is_first_rank(groups):
+        return
+    record = record_of(model)
+    _pending[record] = weakref.ref(model), report.tallies_of(model)
+    if record.state is not State.TAKEN or kind_of(model).is_replicated:
+        say_pending(record)
+    announce_learners()
+
+
+def announce_learners() -> None:
+    """Prints the lines of the models whose gradients have begun to travel through Tersum."""
+    for record, (reference, _) in list(_pending.items()):
+        attachment = attachment_of(model) if (model := reference()) is not None else None
+        if attachment.has_sent_gradients if attachment else record.counters["steps"]:
+            say_pending(record)
+
+
+def _announce_gathers() -> None:
+    """Says what has become of the weights of the models that have not learned so far."""
+    for record, (_, tallies) in _pending.items():
+        plan = record.plan
+        spec = plan.chosen.weights if plan and plan.findings.facts.weights else NONE
+        if spec == NONE and record.weights:
+            say(f"lets {record.name} gather whole weights again")
+        had_line, record.weights = bool(record.weights), "" if spec == NONE else spec
+        if record.weights and not had_line:
+            report.say_of(record, tallies, report.announcement_of_gathers(record))
+
+
+def before_pass(model: Any) -> None:
+    """Runs before a forward pass with gradients of a decided model."""
+    record = record_of(model)
+    announce_learners()
+    if record not in _pending and (record.state is State.TAKEN or gatherer_of(model)):
+        link_use.sample(record)
+        if steps.before_forward(model):
+            _announce_gathers()
+
+
+def stop(model: Any) -> None:
+    """Stops following a model, before its setup is undone."""
+    announce_learners()
+    _pending.pop(record_of(model), None)
+    steps.stop(model)
+
+
+def remark(model: Any, words: str) -> None:
+    """Prints `words` with the model's name for {}, on its first rank, unless its lines wait."""
+    announce_learners()
+    if (record := record_of(model)) not in _pending and is_first_rank(kind_of(model).groups()):
+        report.say_of(record, report.tallies_of(model), words.format(record.name))
 
 
 def _begin_count(model: Any, handle: Any, weights: str, groups: list[Any], says: bool) -> None:
@@ -93,23 +154,24 @@ def _begin_count(model: Any, handle: Any, weights: str, groups: list[Any], says:
     if (plan := record.plan) is not None and (found := plan.findings).result is not None:
         link_use.begin(found.result, found.ranks_here, found.link_rate)
         facts = found.facts._replace(copied=handle._counters.copied if handle._counters else 1)
-        record.plan = plan._replace(findings=found._replace(facts=facts))
-        steps.add(handle, record.plan)
-    # The blocks of one network count as one model.
-    record.is_counted = not says or report.say_of(model, report.line_on_state(record))
+        notes = [*plan.notes, *advice.lines_for(model, facts.gradients.on_gpus)]
+        record.plan = plan._replace(findings=found._replace(facts=facts), notes=notes)
+        steps.counted[handle] = record.plan
+    record.is_counted = True
+    if says:
+        announce(model, groups)
 
 
-def count_gradients(attachment: Attachment, plan: Plan | None) -> None:
+def count_gradients(model: Any) -> None:
     """Announces a model that has just got compress() or sync(), and adds it to the exit summary.
 
     All its ranks call it, and the first prints the lines.
     """
-    model, options = attachment.model(), attachment.options
-    record, kind = record_of(model), kind_of(model)
-    record.plan, record.options, record.missing = plan, options, ""
-    if plan is not None and not options.overlap:  # There the counters would wait.
-        has_estimate = plan.findings.result is not None and plan.findings.facts.hosts > 1
-        steps.watch(model, attachment.optimizers, plan.findings.facts if has_estimate else None)
+    attachment, record, kind = attachment_of(model), record_of(model), kind_of(model)
+    assert attachment is not None
+    record.options, record.missing = (options := attachment.options), ""
+    if record.plan is not None and not options.overlap:  # There the counters would wait.
+        steps.watch(model, attachment.optimizers)
     if attachment.is_first:
         names = _torch_private.backend_names(kind.groups()[0]).values()
         record.backends = tuple(dict.fromkeys(names))
@@ -120,32 +182,22 @@ def count_gradients(attachment: Attachment, plan: Plan | None) -> None:
     _begin_count(model, attachment.handle, options.weights, kind.groups(), says=True)
 
 
-def _has_optimizer(model: Any) -> bool:
-    """Returns whether an optimizer has a parameter of the model that is or was trainable."""
-    known = optimizer_state.living()
-    ever_trained = {one for its in known for one in optimizer_state.trained_by(its)}
-    trained = (one for one in all_parameters(model) if one.requires_grad or one in ever_trained)
-    return bool(optimizer_state.optimizers_of(trained, known))
-
-
-def count_weights(model: Any, plan: Plan | None) -> None:
+def count_weights(model: Any) -> None:
     """Does what count_gradients() does, for a model of which Tersum has only the all-gathers.
 
-    No line announces uncompressed ones. Without a `plan`, none announces a model that has an
-    optimizer either, since that gets its lines when it is trained.
+    No line announces uncompressed ones.
     """
     record, kind, gatherer = record_of(model), kind_of(model), gatherer_of(model)
     assert gatherer is not None
-    record.plan, record.weights, record.missing = plan, kind.spec_of_weights(gatherer.weights), ""
-    is_trained = record.state is State.ONLY_WEIGHTS
-    if is_trained and plan is not None and kind.gatherer_sees_gradients():
-        steps.watch(model, optimizer_state.of_model(model), plan.findings.facts)
+    is_trained, record.missing = record.state is State.ONLY_WEIGHTS, ""
+    record.weights = kind.spec_of_weights(gatherer.weights)
+    if is_trained and kind.gatherer_sees_gradients():
+        steps.watch(model, optimizer_state.of_model(model))
     elif is_trained:
         steps.watch(model, optimizer_state.of_model(model), what="its weights'")
         record.missing = f"the gradients of {record.name}" if is_first_rank(kind.groups()) else ""
     groups = kind.groups() if is_trained else kind.shard_groups()
-    says = bool(record.weights) and (plan is not None or not _has_optimizer(model))
-    _begin_count(model, gatherer, gatherer.weights, groups, says)
+    _begin_count(model, gatherer, gatherer.weights, groups, bool(record.weights))
 
 
 def list_model(record: Record, reason: str, groups: list[Any]) -> None:
@@ -180,7 +232,7 @@ def _report(rank: int, seconds: float, waited: float) -> None:
     seconds: The time since Tersum was applied to the first model.
     waited: The part of that time in which the rank has waited for Tersum.
     """
-    steps.finish()
+    verdict = steps.finish()
     totals = sum((one.counters for one in records.every), collections.Counter[str]())
     has_sync = any(one.options and one.options.sync for one in records.every)
     link = "link_" if totals["link_dense_bytes"] and not has_sync else ""  # sync() knows no hosts.
@@ -204,7 +256,7 @@ def _report(rank: int, seconds: float, waited: float) -> None:
     # TERSUM_AUTO has tried delta itself, and has said at the start if it does not fit.
     if 2 * (weights := totals["link_weight_bytes"]) > sent and not policy.launched.chooses:
         lines.append(f"{amount(weights)} were weights: {VARIABLE}={DELTA} sends only their changes")
-    say("\n".join([*lines, _not_counted(silent)]))
+    say("\n".join([*lines, verdict, _not_counted(silent)]))
 
 
 def _left_out(record: Record) -> list[str]:
@@ -213,7 +265,7 @@ def _left_out(record: Record) -> list[str]:
     reason = f"{policy.AUTO} has left it alone" if is_left else record.reason
     earlier = f"the weights that {record.name} gathered before its takeover"
     own = f"{record.name} ({reason})" if reason else record.missing
-    return [earlier if record.has_earlier_passes else "", own]
+    return [earlier if record.gathered and record.plan else "", own]
 
 
 def _not_counted(ranks: str = "") -> str:
@@ -241,6 +293,8 @@ def _at_exit(process: int, rank: int) -> None:
         if os.getpid() != process:
             return
         has_failed = bool(_failures) or hasattr(sys, "last_value") or sys.exc_info()[0] is not None
+        announce_learners()
+        _announce_gathers()
         if not (has_failed or _signals):
             for count in _counts:
                 count()

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import collections
 import ctypes
+import statistics
 
 from ...._library import call
 from ... import _link, _trial
 from ..._counters import amount
 
-_MOST_SAMPLES = 1024
-_END = 0.1  # This fraction of the time in which the link was in use is the run's start or end.
-_CHANGED = 1.3  # A rate that differs by this factor is not the same.
+_WINDOW = 0.1  # Samples are this fraction of the link's use so far apart, or one pass at first.
+_FEWEST_SAMPLES = 16
+_CHANGED, _SLOWED = 1.3, 1.5  # Figures differ by the first factor, and a rate falls by the second.
 
 
 def _totals() -> tuple[int, float]:
@@ -21,11 +22,6 @@ def _totals() -> tuple[int, float]:
     return sent.value, seconds.value
 
 
-def _rate(first: tuple[int, float], last: tuple[int, float]) -> float:
-    """Returns the bytes per second between two results of _totals(), or 0 if nothing was sent."""
-    return (last[0] - first[0]) / (last[1] - first[1]) if last[1] > first[1] else 0
-
-
 class LinkUse:
     """Keeps the kernel's counters from the job's start, and samples of what this rank has sent."""
 
@@ -33,6 +29,7 @@ class LinkUse:
         self._at_start: collections.Counter[str] = collections.Counter()
         self._interfaces: dict[str, None] = {}
         self._samples: list[tuple[int, float]] = []
+        self._sampled: object = None
         self._ranks_on_host, self._link_rate, self._trial_bytes = 1, 0.0, 0
 
     def start_counting(self) -> None:
@@ -43,19 +40,18 @@ class LinkUse:
         """Takes the trial of a model. All ranks of a host send about as much."""
         self._interfaces.update(dict.fromkeys(trial.interfaces))
         self._trial_bytes += trial.sent
-        if not self._samples:
-            self._samples = [_totals()]
-            self._ranks_on_host, self._link_rate = ranks_on_host, link_rate
+        self._ranks_on_host, self._link_rate, self._sampled = ranks_on_host, link_rate, None
 
-    def sample(self) -> None:
-        """Takes a sample, if begin() has been called. Call it before each forward pass."""
-        if not self._samples:
-            return
-        now, first, last = _totals(), self._samples[0], self._samples[-1]
-        if now[1] - last[1] > (now[1] - first[1]) / _MOST_SAMPLES:
+    def sample(self, record: object) -> None:
+        """Takes a sample before a training pass of the model with this record.
+
+        Another model's transfers have other sizes and wait differently, so it then starts anew.
+        """
+        now = _totals()
+        if record is not self._sampled:
+            self._sampled, self._samples = record, [now]
+        elif now[1] - self._samples[-1][1] > _WINDOW * (now[1] - self._samples[0][1]):
             self._samples.append(now)
-        if len(self._samples) > 2 * _MOST_SAMPLES:
-            del self._samples[1::2]
 
     def _slowdown(self) -> list[str]:
         """Returns a line if transfers ran at the link's rate at first, and slower in the end.
@@ -63,17 +59,15 @@ class LinkUse:
         Clouds lower that rate after some minutes. Transfers that never filled the link have waited
         for compression or for other ranks, and say nothing of it.
         """
-        if len(self._samples) < 2 / _END:
+        if len(self._samples) < _FEWEST_SAMPLES:
             return []
-        first, now = self._samples[0], _totals()
-        span = _END * (now[1] - first[1])
-        early = _rate(first, min(one for one in [*self._samples, now] if one[1] >= first[1] + span))
-        late = _rate(max(one for one in self._samples if one[1] <= now[1] - span), now)
-        early, late = self._ranks_on_host * early, self._ranks_on_host * late
-        if _CHANGED * early < self._link_rate or _CHANGED * late > min(early, self._link_rate):
+        pairs = zip(self._samples, self._samples[1:])
+        rates = [self._ranks_on_host * (new[0] - old[0]) / (new[1] - old[1]) for old, new in pairs]
+        early, late = statistics.median(rates[:10]), max(rates[-2:])
+        if _CHANGED * early < self._link_rate or _SLOWED * late > min(early, self._link_rate):
             return []
-        rates = map(_link.rate_in_words, (self._link_rate, late))
-        return ["the link has slowed from {} to {} during the run".format(*rates)]
+        words = "the link has slowed from {} to {} during the run, unless a rank has become late"
+        return [words.format(_link.rate_in_words(self._link_rate), _link.rate_in_words(late))]
 
     def _causes(self, other: int, broadcast: int) -> list[str]:
         """Returns a line on the `other` bytes, which outweigh those of the steps."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 import functools
 import math
 
-from ..._counters import duration
 from ..._weights import DELTA
 from ..estimates import choices, memory
 from ..estimates.choices import BACKEND, NONE, PLAIN, Choices, Facts
@@ -38,15 +37,12 @@ def notes(facts: Facts, chosen: Choices, spec: str, fixed: Choices) -> list[str]
     if is_dense and spec != NONE and not (fixed.compressor or found[0]):
         gain = "less than a fifth of that time"
         gain = gain if choices.saves_bytes(facts, spec) else "no bytes"
-        found.append(f"{spec} is not used: it would save {gain}")
+        found.append(f"{spec} is not used: in the trial it saved {gain}")
     with_delta = chosen._replace(weights=DELTA)
     is_open = facts.weights is not None and not (fixed.weights or found[0])
     if is_open and chosen.weights == NONE and choices.is_tried(facts, with_delta):
-        times = [duration(choices.step_seconds(facts, one)) for one in (with_delta, chosen)]
-        found.append(
-            f"{memory.assignments(with_delta, chosen)} is not used: in the trial, "
-            f"{facts.unit}'s exchange took {times[0]} with it, and {times[1]} without"
-        )
+        name = memory.assignments(with_delta, chosen)
+        found.append(f"{name} is not used: in the trial it was slower than whole weights")
     if given := [name for name, value in zip(choices.VARIABLES, fixed) if value]:
         names = " and ".join(filter(None, [", ".join(given[:-1]), given[-1]]))
         found.insert(0, f"{AUTO} has kept your {names}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import math
 import re
+import shlex
 import sys
 import textwrap
 import traceback
@@ -24,15 +25,18 @@ from ..estimates.choices import NONE, Choices
 from ..estimates.plans import Findings, Plan
 from ..kinds import kind_of
 from ..policy import AUTO, Options
-from ..records import Record, name_of
+from ..records import Record
 from ..states import State
 
-_WIDTH, _REPEAT = 120, "add these to repeat this run: "
+_WIDTH, _TURN_OFF = 120, f"To turn Tersum off, unset {AUTO}."
 _CASTS = {"bf16": "bfloat16", "fp16": "float16"}
 _EXACT = 1e-6  # A compressor whose error in the trial is within this of none's loses nothing.
 
 # For a parent module or an optimizer, it counts what has been said of the blocks that it has.
 _said = WeakIdKeyDictionary()
+Tallies = list[collections.defaultdict[Any, set[int]]]
+# It has the variables of each trained model so far, or "" for one that no variables would repeat.
+_chosen: list[str] = []
 
 
 def say(text: str) -> None:
@@ -41,7 +45,7 @@ def say(text: str) -> None:
     for line in text.splitlines():
         lines += textwrap.wrap(
             line,
-            sys.maxsize if _REPEAT in line else _WIDTH,
+            sys.maxsize if _TURN_OFF in line else _WIDTH,
             initial_indent="tersum:   " if lines else "tersum: ",
             subsequent_indent="tersum:     ",
             break_long_words=False,
@@ -50,33 +54,33 @@ def say(text: str) -> None:
     _output.write("\n".join(lines))
 
 
-def _owners_of(model: Any) -> list[Any]:
-    """Returns the optimizers and the running parent modules that a model of FSDP belongs to."""
+def tallies_of(model: Any) -> Tallies:
+    """Returns the entries of `_said` for the optimizers and running parents of a model of FSDP."""
     if not (kind := kind_of(model)).nests:
         return []
     frames = [frame for frame, _ in traceback.walk_stack(None)]
     callers = [one.f_locals.get("self") for one in frames if one.f_code.co_name == "_call_impl"]
     modules = [one for one in callers if isinstance(one, torch.nn.Module) and one is not model]
     parents = [one for one in modules if model in set(one.modules())]
-    return [*parents, *kind.optimizers()]
+    owners = [*parents, *kind.optimizers()]
+    return [_said.setdefault(owner, collections.defaultdict(set)) for owner in owners]
 
 
-def say_of(model: Any, text: str) -> bool:
+def say_of(record: Record, counts: Tallies, text: str) -> bool:
     """Prints lines on a model, and returns True, unless another block of its network had such.
 
     A program may shard only the blocks of a network, which Tersum then sees as models.
     """
     first, *rest = text.splitlines()
-    gist = re.sub(r"[\d.,]+( \w?B| [MG]bit)?", "", first), *(one for one in rest if _REPEAT in one)
-    counts = [_said.setdefault(one, collections.defaultdict(set)) for one in _owners_of(model)]
+    gist = re.sub(r"[\d.,]+( \w?B| [MG]bit)?", "", first), *(x for x in rest if _TURN_OFF in x)
     earlier = {other for its in counts for other in its[gist]}
     for its in counts:
-        its[gist].add(id(model))
-    if earlier <= {id(model)}:
+        its[gist].add(id(record))
+    if earlier <= {id(record)}:
         say(text)
         return True
     if len(earlier) == 1:
-        say(f"does the same for the other blocks {name_of(model)} of this network")
+        say(f"does the same for the other blocks {record.name} of this network")
     return False
 
 
@@ -88,18 +92,13 @@ def _link_of(findings: Findings) -> str:
 
 
 def comparison(findings: Findings, chosen: Choices) -> str:
-    """Returns what the trial has found for choices that were not taken."""
+    """Returns what the trial has found for some choices, with its times scaled to a step."""
     assert findings.result is not None
-    plan, name = Plan(findings, chosen), findings.result.backend
+    plan, name, facts = Plan(findings, chosen), findings.result.backend, findings.facts
     share = f"Tersum{_link_of(findings)} took {100 * plan.fraction:.0f} % of {name}'s time"
-    return f"in the trial, {share}: {_exchange_times(plan)}"
-
-
-def _exchange_times(plan: Plan) -> str:
-    """Returns the trial's times for an exchange, with Tersum and without it."""
-    facts = plan.findings.facts
-    ours, theirs = choices.step_seconds(facts, plan.chosen), choices.plain_seconds(facts)
-    return f"{duration(ours)} for {facts.unit}'s exchange, against {duration(theirs)}"
+    ours, theirs = choices.step_seconds(facts, chosen), choices.plain_seconds(facts)
+    times = f"{duration(ours)} for a step's exchange, against {duration(theirs)}"
+    return f"in the trial, {share}: {times}"
 
 
 def _gradients(options: Options, plan: Plan) -> str:
@@ -149,10 +148,8 @@ def _trial_lines(plan: Plan, is_dense: bool) -> list[str]:
     words = f"the trial agreed with {result.backend}, and Tersum took {100 * plan.fraction:.0f} % "
     cost = f"measured with {result.sent / 1e6:.2f} MB" if result.sent else "measured before"
     lines = [f"{words}of its time ({cost})"]
-    if plan.findings.facts.hosts > 1:
-        size = choices.step_bytes(plan.findings.facts, plan.chosen, result.traffic)
-        sent = f"{size / 1e6:.2f} MB" if 1e6 <= size < 1e7 else amount(size)
-        lines.append(f"it expects {_exchange_times(plan)}, and a host to send {sent}")
+    if policy.is_verbose():
+        lines.append(comparison(plan.findings, plan.chosen))
     if plan.fraction >= 1 and not is_dense:
         lines.append("Warning: compression saves no time on this link")
     return lines
@@ -173,13 +170,18 @@ def _announcement_of_weights(name: str, plan: Plan) -> str:
     return "\n".join(lines)
 
 
-def _announcement_of_untrained(record: Record) -> str:
-    """Returns the lines for a model that is not being trained, whose weights Tersum gathers."""
-    first = f"takes over the weights of {record.name}, which is not being trained"
-    lines, plan = [f"{first}, with {record.weights}"], record.plan
+def announcement_of_gathers(record: Record) -> str:
+    """Returns the lines for a model whose weights Tersum gathers, and that sends no gradients."""
+    lines, plan = [f"takes over the weights of {record.name} with {record.weights}"], record.plan
     if plan is not None and choices.copied_fraction(plan.findings.facts, plan.chosen) < 1:
         lines += _weights_line(plan)
     return "\n".join(lines)
+
+
+def _repeating() -> str:
+    """Returns the variables that give each trained model so far its choices, or "" if none do."""
+    longest = max(_chosen, key=len, default="")
+    return longest if all(f"{longest} ".startswith(f"{each} ") for each in _chosen) else ""
 
 
 def _announcement(record: Record) -> str:
@@ -199,7 +201,9 @@ def _announcement(record: Record) -> str:
     if not variables or "tersum" in record.backends:
         lines.append(f"all other calls go through {' and '.join(record.backends)}")
     if variables:
-        lines.append(f"To turn Tersum off, unset {AUTO}. Or {_REPEAT}{variables}")
+        offer = f"Or add these to repeat this run: {_repeating()}"
+        words = offer if _repeating() else f"For this model alone it has chosen {variables}"
+        lines.append(f"{_TURN_OFF} {words}")
     return "\n".join([first, *lines])
 
 
@@ -207,29 +211,47 @@ def line_on_state(record: Record) -> str:
     """Returns the lines that announce a model's state, or "" if only the summary names it."""
     state, name = record.state, record.name
     if state is State.WEIGHTS:
-        return _announcement_of_untrained(record)
+        return announcement_of_gathers(record)
     if state is State.ONLY_WEIGHTS and record.plan is not None:
         return _announcement_of_weights(name, record.plan)
-    if state in (State.TAKEN, State.ADAPTED):
+    if state in (State.TAKEN, State.ADAPTED, State.OWN):  # An adapter has set the last two up.
         return _announcement(record)
     if state is State.PASSED:
         return f"lets {name} gather whole weights, because {record.reason}"
     if state in (State.DECLINED, State.RELEASED):
         return f"leaves {name} alone and uncompressed, because {record.reason}"
-    if state is State.OWN:
-        return f"leaves {name} to the program, which has set it up itself"
     return ""
 
 
-def reopening(record: Record) -> str:
-    """Returns the lines for a model of which the program has unfrozen much."""
-    first = f"decides again on {record.name}, because the program now trains more of it"
-    return f"{first}\nthe earlier lines on it, and the variables in them, no longer hold"
+def _resumption(record: Record, now: str) -> str:
+    """Returns the line for a model that resumes with the compressor `now`, if that is another."""
+    if record.resumed is None or (record.resumed or NONE) == now:
+        return ""
+    words = f"{record.name} resumes with {'no compressor' if now == NONE else now}, but "
+    if record.resumed:
+        words += f"its checkpoint was trained with {record.resumed}: "
+    else:
+        words += "its checkpoint names no compressor. If it was trained without one, "
+    return f"{words}add {choices.VARIABLES[0]}={shlex.quote(record.resumed or NONE)} to keep that"
 
 
-def bypass(record: Record) -> str:
-    """Returns the warning for a model of which the program has replaced a collective."""
-    return f"Warning: {record.name} now bypasses Tersum in a collective of the program's own"
+def announce(record: Record, counts: Tallies) -> bool:
+    """Does what say_of() does with the lines on a model's state, and on what its choices change."""
+    plan = record.plan if record.state is State.TAKEN else None
+    is_left = record.state in (State.ONLY_WEIGHTS, State.DECLINED, State.RELEASED)
+    if not (is_left or (plan and plan.variables)):
+        return say_of(record, counts, line_on_state(record))
+    offered = _repeating()
+    is_whole = plan and choices.copied_fraction(plan.findings.facts, plan.chosen) == 1
+    _chosen.append(plan.variables if plan and is_whole else "")
+    text = line_on_state(record)
+    if offered and not _repeating():
+        text += "\nthe variables further up no longer repeat this run"
+    is_said = say_of(record, counts, text)
+    if is_said and (line := _resumption(record, plan.chosen.compressor if plan else NONE)):
+        say(line)
+    record.resumed = None
+    return is_said
 
 
 def muon_line(attachment: Attachment, optimizers: list[Any]) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import collections
 import functools
+import traceback
 import weakref
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -20,8 +21,9 @@ from .... import _torch_private
 from ... import _groups
 from ..._gradients.forward import weakly
 from ..._gradients.tap import all_parameters
+from ..._sync import own
 from ..._wrappers import parameters_of
-from .. import boundary, checkpoints, optimizer_state, own
+from .. import boundary, checkpoints, optimizer_state
 from ..attachment import Attachment, State
 from ..optimizer_state import optimizers_of
 from .collector import Collector
@@ -35,6 +37,7 @@ _loaded: dict[torch.Tensor, list[State]] = {}
 # These parameters' optimizer has loaded a state since their last forward pass, with our key or not.
 _reloaded: set[torch.Tensor] = set()
 _watches: list[weakref.ref[Optimizer]] = []
+_lost_keys: list[bool] = []  # not empty once a state has been loaded in a way that drops our key
 
 
 class _LazyStates(dict[str, Any]):
@@ -91,6 +94,9 @@ def on_load(_: None, optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
     saved = state_dict.get(KEY)
     if isinstance(saved, _LazyStates) or (saved is None and not state_dict.get("state")):
         return
+    callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
+    if any(name.startswith("torch.distributed.checkpoint") for name in callers):
+        _lost_keys[:] = [True]
     for index, parameter in enumerate(parameters_of(optimizer)):
         _reloaded.add(parameter)
         _loaded.pop(parameter, None)
@@ -107,6 +113,15 @@ def catch_up(living: list[Any]) -> None:
     for optimizer in sorted(found, key=lambda one: [p.shape for p in parameters_of(one)]):
         optimizer_state.note(None, optimizer)
         on_load(None, optimizer, {"state": optimizer.state})
+    _lost_keys[:] = [True] * bool(_reloaded)
+
+
+def note_resume(model: Any) -> None:
+    """Notes the compressor in what a model's optimizers have loaded, as far as that can tell."""
+    reloaded = [one for one in all_parameters(model) if one in _reloaded] if _reloaded else []
+    found = [_loaded[one] for one in reloaded if one in _loaded]
+    if any(found) or (reloaded and not (found or _lost_keys)):
+        checkpoints.note_resume([model], max(found, key=len, default=[])[:1])
 
 
 def has_loaded() -> bool:

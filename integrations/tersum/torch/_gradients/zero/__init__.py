@@ -59,7 +59,7 @@ def attach(engine: Any, choice: Choice, weight_spec: str, accumulation: str = ""
     partitions: Partitions = made.partitions
     partitions.replace(
         engine,
-        save_checkpoint=checkpoints.saving(engine, partitions),
+        save_checkpoint=checkpoints.saving(engine, partitions, choice.spec or "none"),
         # This cannot be load_checkpoint(), which is running when the launcher calls compress().
         _load_checkpoint=checkpoints.loading(engine._load_checkpoint, partitions),
     )

@@ -102,10 +102,10 @@ def _restore(partitions: Partitions, note: dict[str, Any], folder: Path) -> bool
     return True
 
 
-def saving(engine: Any, partitions: Partitions) -> Callable[..., Any]:
+def saving(engine: Any, partitions: Partitions, compressor: str) -> Callable[..., Any]:
     """Returns a wrapper of the engine's save_checkpoint() that also saves the residuals.
 
-    It is collective, so that the wrapper need not be.
+    It is collective, so that the wrapper need not be. The note also names the `compressor`.
     """
     save = engine.save_checkpoint
     first = torch.tensor([int.from_bytes(os.urandom(7), "little")], device="cpu")
@@ -124,7 +124,8 @@ def saving(engine: Any, partitions: Partitions) -> Callable[..., Any]:
         if save_dir:  # otherwise DeepSpeed raises its own error
             name = f"global_step{engine.global_steps}" if tag is None else str(tag)
             # Residuals come first, so they are complete when DeepSpeed marks this as "latest".
-            client_state[_NOTE] = _write(partitions, Path(save_dir, name), next(numbers))
+            note = _write(partitions, Path(save_dir, name), next(numbers))
+            client_state[_NOTE] = {**note, "compressor": compressor}
         return save(save_dir, tag, client_state, *more, **keywords)
 
     return save_checkpoint
