@@ -1,6 +1,10 @@
 // Communicator: a fixed group of ranks and the collectives between them.
 #pragma once
 
+#if __cplusplus <= 201703L
+#error "Tersum needs C++20: compile with -std=c++20."
+#endif
+
 #include <chrono>
 #include <cstddef>
 #include <memory>

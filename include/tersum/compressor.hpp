@@ -1,6 +1,10 @@
 // Compressor: the interface of a compression method. See docs/design/adding-a-compressor.md.
 #pragma once
 
+#if __cplusplus <= 201703L
+#error "Tersum needs C++20: compile with -std=c++20."
+#endif
+
 #include <cstddef>
 #include <cstdint>
 #include <functional>
