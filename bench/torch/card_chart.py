@@ -2,8 +2,6 @@
 
 python3 bench/torch/card_chart.py            writes docs/guide/card.svg
 python3 bench/torch/card_chart.py --check    fails if that file does not show the table
-
-A cell of that table may have a note in parentheses, which stands beside its bar.
 """
 
 from __future__ import annotations
@@ -28,22 +26,20 @@ JOBS = {
         (ALONE, "fsdp", ALONE),
     ],
     "Four micro-batches": [
-        ("shards on NCCL", "fsdp/4", NCCL),
         ("replicas on NCCL", "ddp/4", NCCL),
-        ("shards with Tersum", "fsdp/4", TERSUM),
         ("replicas with Tersum", "ddp/4", TERSUM),
-        (ALONE, "fsdp/4", ALONE),
     ],
     "LoRA": [
         ("shards on NCCL", "fsdp/lora", NCCL),
         ("replicas on NCCL", "ddp/lora", NCCL),
+        ("offloaded, no exchange", "fsdp/bf16/lora/offload", ALONE),
         ("shards with Tersum", "fsdp/lora", TERSUM),
         (ALONE, "fsdp/lora", ALONE),
     ],
 }
 TITLE = "A step of 1.1 B parameters at 10 Gbit/s. Two emulated hosts share one H200."
-FOOT = "Shards: FSDP2. Replicas: DDP. Tersum is 1.4.0, but one bar is 1.5.0 on a second machine."
-WIDTH, LEFT, LONGEST, ROW = 780, 290, 330, 22  # in pixels
+FOOT = "Shards: FSDP2. Replicas: DDP. Offloaded: replicas whose weights lie in host memory."
+WIDTH, LEFT, LONGEST, ROW = 780, 310, 330, 22  # in pixels
 
 
 class Bar(NamedTuple):
@@ -52,7 +48,6 @@ class Bar(NamedTuple):
     label: str
     column: str
     milliseconds: int
-    note: str
 
 
 def recorded() -> dict[str, list[Bar]]:
@@ -64,24 +59,21 @@ def recorded() -> dict[str, list[Bar]]:
     jobs: dict[str, list[Bar]] = {job: [] for job in JOBS}
     for job, bars in JOBS.items():
         for label, way, column in bars:
-            time, _, note = by_way[way][column].partition(" ")
-            if time:
-                jobs[job].append(Bar(label, column, int(time.replace(",", "")), note))
+            if time := by_way[way][column]:
+                jobs[job].append(Bar(label, column, int(time.replace(",", ""))))
     return jobs
 
 
 def drawn(jobs: dict[str, list[Bar]]) -> str:
-    """Returns an SVG with a group of bars for each job. Computed bars are hollow."""
+    """Returns an SVG with a group of bars for each job."""
     longest = max(bar.milliseconds for bars in jobs.values() for bar in bars)
     parts, top = [f'<text x="12" y="24" font-weight="bold">{TITLE}</text>'], 2 * ROW
     for job, bars in jobs.items():
         parts.append(f'<text x="12" y="{top + 14}" font-weight="bold">{job}</text>')
-        for label, column, time, note in bars:
+        for label, column, time in bars:
             length, line = round(LONGEST * time / longest), top + 14
             paint = f'fill="{COLOURS[column]}"'
-            if "computed" in note:
-                paint = f'fill="none" stroke="{COLOURS[column]}" stroke-dasharray="4 2"'
-            figure = f"{time:,} ms {note}".strip()
+            figure = f"{time:,} ms"
             parts += [
                 f'<text x="{LEFT - 8}" y="{line}" text-anchor="end">{label}</text>',
                 f'<rect x="{LEFT}" y="{top}" width="{length}" height="18" {paint}/>',

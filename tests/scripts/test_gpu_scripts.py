@@ -117,7 +117,8 @@ def test_the_profile_is_of_the_way_that_is_furthest_from_its_floor():
 def test_the_first_pages_chart_shows_the_manuals_table():
     chart = load("bench/torch/card_chart.py")
     for bars in chart.recorded().values():
-        assert {bar.label for bar in bars} >= {"replicas on NCCL", "shards with Tersum"}
+        assert "replicas on NCCL" in {bar.label for bar in bars}
+        assert chart.TERSUM in {bar.column for bar in bars}
     assert chart.CHART.read_text() == chart.drawn(chart.recorded())
 
 
