@@ -50,7 +50,6 @@ HELP = {
     "accumulation": "the argument of compress(); with local, the loop gives FSDP's sign",
     "keep": "keep the gathered weights for the backward pass",
     "overlap_comm": "turn on this setting of DeepSpeed",
-    "round_robin_gradients": "turn on this setting of DeepSpeed",
     "spec": "of the gradients' compressor",
     "weights": "the argument of compress()",
     "window": "the GPU's room for gradients, in bf16 matrices of a layer; if negative, the usual",

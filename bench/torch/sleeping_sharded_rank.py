@@ -48,7 +48,6 @@ class Case(NamedTuple):
     accumulation: str = "none"
     keep: bool = False
     overlap_comm: bool = False
-    round_robin_gradients: bool = False
     spec: str = "preset:lean"
     weights: str = "delta"
     window: float = -1.0
@@ -155,7 +154,6 @@ def _with_zero(net: nn.Module, case: Case, width: int) -> Any:
         # The default would keep all weights of so small a model for the backward pass.
         **({} if case.keep else {"stage3_max_reuse_distance": 0}),
         **({"overlap_comm": True} if case.overlap_comm else {}),
-        "round_robin_gradients": case.round_robin_gradients,
     }
     config = {
         "train_micro_batch_size_per_gpu": 1,
