@@ -80,7 +80,8 @@ def trains_in_stages(rank, count):
     net = Net()
     for stage in range(2):
         net.requires_grad_(bool(stage)).layers[0].norm.requires_grad_()
-        steps(engine(2, net), count)
+        steps(model := engine(2, net), count)
+        model.destroy()  # or its hooks would take the gradients of the next engine
     multiprocessing.util._run_finalizers(100)
 
 
@@ -160,7 +161,7 @@ class Lit(lightning.LightningModule):
         wrapped("fsdp2", self.net, mesh=self.device_mesh["data_parallel"])
 
     def configure_optimizers(self):
-        return torch.optim.SGD(self.parameters(), 0.1)
+        return torch.optim.SGD(self.parameters(), 0.1, momentum=0.5)
 
     def training_step(self, x, _):
         return self.net(x)
