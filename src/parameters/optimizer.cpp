@@ -32,7 +32,8 @@ Optimizer::Optimizer(std::string_view spec) try {
   } else {
     throw Error(Code::InvalidArgument,
                 "there is no method " + compressors::quoted(parsed.method) +
-                    compressors::suggestion(parsed.method, {"sgd", "adam", "add"}));
+                    compressors::suggestion(parsed.method, {"sgd", "adam", "add"}) +
+                    "; there are sgd, adam and add");
   }
   given.finish();
 } catch (const Error& error) {

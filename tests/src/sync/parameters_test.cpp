@@ -175,7 +175,7 @@ TEST(Parameters, SayWhatIsWrong) {
   EXPECT_THAT(attempt(other, {.staleness = 4}), HasSubstr("staleness differs"));
   EXPECT_THAT(attempt(other, {}, {{"w", 11}}), HasSubstr("parameters"));
   EXPECT_THAT(refusal([&] { client.push(0, std::vector<float>(11)); }), HasSubstr("10 elements"));
-  EXPECT_THAT(refusal([&] { client.index("v"); }), HasSubstr("'w'"));
+  EXPECT_THAT(refusal([&] { client.index("ww"); }), HasSubstr("'w'"));
 }
 
 TEST(Parameters, AreThereForC) {
