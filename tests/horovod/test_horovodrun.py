@@ -83,6 +83,20 @@ for line in "import horovod.spark.keras", "from horovod import ray", "import hor
     assert names == ["Spark", "Ray", "MXNet"]
 
 
+def test_a_missing_package_is_named_before_any_rank_starts():
+    program = """
+import sys, horovod, horovod.runner.launch
+sys.modules.update(yaml=None, cloudpickle=None)
+try:
+    horovod.run(lambda: 0)
+except ImportError as error:
+    print(error)
+horovod.runner.launch.run_commandline()
+"""
+    done = start("python3", "-c", program, "-np", "1", "--config-file", "job.yaml", "true")
+    assert "pip install cloudpickle" in done.stdout and "pip install pyyaml" in done.stderr
+
+
 @pytest.mark.parametrize("file", ["horovod/__init__.py", "horovod-0.28.1.dist-info/METADATA"])
 def test_the_distribution_refuses_to_run_beside_a_real_horovod(tmp_path, file):
     (tmp_path / file).parent.mkdir()

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import tempfile
 import warnings
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Callable
 
@@ -35,6 +36,11 @@ def run(
     ranks' Python, and `np` an older name of `num_proc`. The job is never elastic. Raises
     subprocess.CalledProcessError if it fails.
     """
+    if getattr(func, "__module__", "") == "__main__" and not find_spec("cloudpickle"):
+        raise ImportError(
+            "horovod.run() needs cloudpickle to send a function of the main script: pip install "
+            "cloudpickle, or move the function into a module"
+        )
     ranks = np or num_proc
     options = {name: others.pop(name, None) for name in _USED}
     ignored = [name for name, value in others.items() if value and name not in _NEEDLESS]

@@ -87,8 +87,10 @@ def _parser() -> argparse.ArgumentParser:
 
 def _flags_in(path: str) -> list[str]:
     """Returns the settings of a --config-file as flags. Raises ValueError if it is unreadable."""
-    import yaml  # type: ignore[import-untyped, unused-ignore]
-
+    try:
+        import yaml  # type: ignore[import-untyped, unused-ignore]
+    except ImportError:
+        raise ValueError("--config-file needs PyYAML: pip install pyyaml") from None
     try:
         with open(path, "rb") as file:
             sections = yaml.safe_load(file) or {}
