@@ -1,8 +1,10 @@
 """Keras's own training loop, on two ranks. test_keras_jobs.py runs this with each backend."""
 
+import copy
 import importlib.util
 import os
 import sys
+import warnings
 
 import horovod.keras as hvd
 import numpy as np
@@ -193,11 +195,16 @@ def test_unfreezing_and_compiling_again_trains_like_one_process():
     assert_trained_like(model, reference)
 
 
-def test_an_optimizer_that_is_wrapped_after_training_averages():
+@pytest.mark.parametrize("is_new", [False, True])
+def test_an_optimizer_that_is_wrapped_after_training_averages(is_new):
     model, reference = make_model(), make_model()
     for each in model, reference:
         each.compile(optimizers.SGD(0.05, 0.9), "mse")
         fit(each, data(0))
+    if is_new:
+        model.optimizer = optimizers.SGD(0.02)
+        model.optimizer.build(model.trainable_variables)
+        reference.compile(optimizers.SGD(0.02), "mse")
     model.optimizer = hvd.DistributedOptimizer(model.optimizer)
     fit(model)
     fit(reference, data(), 2 * BATCH)
@@ -207,10 +214,43 @@ def test_an_optimizer_that_is_wrapped_after_training_averages():
 def test_training_without_a_distributed_optimizer_is_refused():
     model = make_model()
     model.compile(hvd.DistributedOptimizer(optimizers.SGD()), "mse")
-    with pytest.warns(UserWarning, match="compiled again without a DistributedOptimizer"):
-        model.compile("sgd", "mse")
-    with pytest.raises(RuntimeError, match="nothing averages its gradient"):
-        fit(model, callbacks=broadcast())
+    model.compile("sgd", "mse")
+    with pytest.warns(UserWarning, match="has no DistributedOptimizer"):
+        with pytest.raises(RuntimeError, match="nothing averages its gradient"):
+            fit(model, callbacks=broadcast())
+
+
+def test_a_model_that_keras_has_loaded_warns_once_when_it_trains(tmp_path):
+    model, path = make_model(), str(tmp_path / "model.keras")
+    model.compile(hvd.DistributedOptimizer(optimizers.SGD()), "mse")
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        model.train_on_batch(*data(RANK))
+        model.save(path)
+        loaded = keras.models.load_model(path)
+        loaded.test_on_batch(*data(RANK))
+        assert not any("DistributedOptimizer" in str(entry.message) for entry in caught)
+        for _ in range(2):
+            loaded.train_on_batch(*data(RANK))
+    assert sum("hvd.load_model()" in str(entry.message) for entry in caught) == 1
+
+
+def test_an_update_step_of_the_programs_own_is_refused():
+    model, optimizer = make_model(), hvd.DistributedOptimizer(optimizers.SGD())
+    optimizer.build(model.trainable_variables)
+    bias = model.trainable_variables[-1]
+    with pytest.raises(ValueError, match="does not average its gradient"):
+        optimizer.update_step(bias + RANK, bias, *[0.1] * IS_KERAS_3)
+
+
+def test_variables_in_different_orders_are_refused():
+    biases = [layer.bias for layer in make_model().layers[:2]]
+    optimizer = hvd.DistributedOptimizer(optimizers.SGD())
+    optimizer.build(biases)
+    pairs = [(bias + 1, bias) for bias in biases]
+    with pytest.raises(Exception, match="rank 0 and rank 1 list their variables in different"):
+        optimizer.apply_gradients(pairs[::-1] if RANK else pairs)
+    optimizer.apply_gradients(pairs)
 
 
 @keras.utils.register_keras_serializable("cases")
@@ -243,10 +283,13 @@ def test_a_job_resumes_from_a_file_that_only_rank_0_loads(kind, tmp_path):
 
 
 @only_tf_keras
-@pytest.mark.parametrize("name", ["model.h5", "saved_model"])
+@pytest.mark.parametrize("name", ["model.h5", "saved_model", "saved_with_xla"])
 def test_the_older_formats_load_with_a_distributed_optimizer(name, tmp_path):
-    model = make_model()
-    model.compile(hvd.DistributedOptimizer(optimizers.legacy.SGD(0.05)), "mse")
+    model, optimizer = make_model(), optimizers.legacy.SGD(0.05)
+    if name == "saved_with_xla":
+        optimizer = optimizers.SGD(0.05)
+        optimizer.jit_compile = True  # as on a GPU
+    model.compile(hvd.DistributedOptimizer(optimizer), "mse")
     fit(model)
     model.save(str(tmp_path / name))
     resumed = hvd.load_model(str(tmp_path / name))
@@ -255,9 +298,15 @@ def test_the_older_formats_load_with_a_distributed_optimizer(name, tmp_path):
     assert_trained_like(resumed, model)
 
 
-def test_a_copy_of_a_distributed_optimizer_averages():
+COPIES = {"config": lambda original: type(original).from_config(original.get_config())}
+if IS_KERAS_3:  # tf-keras cannot copy its optimizers.
+    COPIES.update(deep=copy.deepcopy, shallow=copy.copy)
+
+
+@pytest.mark.parametrize("way", COPIES)
+def test_a_copy_of_a_distributed_optimizer_averages(way):
     original, model = hvd.DistributedOptimizer(optimizers.SGD(0.1)), make_model()
-    model.compile(type(original).from_config(original.get_config()), "mse")
+    model.compile(COPIES[way](original), "mse")
     fit(model)
     assert_trained_like(model, trained_alone(optimizers.SGD(0.1)))
 

@@ -70,13 +70,17 @@ class Vote:
                 row[_MINUS_CHECKSUM] = -row[_CHECKSUM]
             else:
                 row[_CHECKSUM] = _NO_CHECKSUM
-        header = np.zeros(3 + len(self._ranks), np.int64)
-        header[:3] = _digest(signature), -_digest(signature), has_overflow
-        header[3 + own] = 1
+        names = [source.name for source in sources]
+        plan, any_order = _digest(signature), _digest(repr(sorted(names)))
+        header = np.zeros(5 + len(self._ranks), np.int64)
+        header[:5] = plan, -plan, has_overflow, any_order, -any_order
+        header[5 + own] = 1 + _digest(repr(names))
         header, self._table = self._cast(options, sources, gradients, [header, table])
         self.has_same_plan = bool(header[0] + header[1] == 0)
         self.has_overflow = bool(header[2])
-        self.has_all_ranks = bool(header[3:].all())  # The others wait in hvd.join().
+        self.has_all_ranks = bool(header[5:].all())  # The others wait in hvd.join().
+        if header[3] + header[4] == 0:
+            self._check_order(header[5:].tolist())
         self._check_kinds(sources)
 
     @staticmethod
@@ -110,6 +114,17 @@ class Vote:
                 "the gradients cannot be reduced, since all ranks need variables of the same "
                 f"shapes, the same options, and the same number of steps: {error}"
             ) from error.__cause__
+
+    def _check_order(self, orders: list[int]) -> None:
+        """Raises ValueError if ranks list the same names in different orders."""
+        listed = [(rank, order) for rank, order in zip(self._ranks, orders) if order]
+        for rank, order in listed:
+            if order != listed[0][1]:
+                raise ValueError(
+                    f"rank {listed[0][0]} and rank {rank} list their variables in different "
+                    "orders, so gradients of different variables would be averaged: use a list "
+                    "such as model.trainable_variables, and not a set"
+                )
 
     def _check_kinds(self, sources: Sequence[Source]) -> None:
         """Raises ValueError if some rank's graph has no place for the result of a variable."""

@@ -37,11 +37,15 @@ def _within(phase: str) -> Iterator[bool]:
         setattr(_inside, phase, was_inside)
 
 
+def _new_reducer(optimizer: Any) -> Reducer:
+    to_tensor = bridge_of(package_of(optimizer)).to_tensor
+    return Reducer(optimizer._horovod_options, to_tensor, is_tape=False)
+
+
 def reducer_of(optimizer: Any) -> Reducer:
     """Returns a distributed optimizer's Reducer. A copy of the optimizer gets a new one."""
     if optimizer not in _reducers:
-        to_tensor = bridge_of(package_of(optimizer)).to_tensor
-        _reducers[optimizer] = Reducer(optimizer._horovod_options, to_tensor, is_tape=False)
+        _reducers[optimizer] = _new_reducer(optimizer)
     return _reducers[optimizer]
 
 
@@ -84,6 +88,15 @@ class Distributed:
 
 class _OfKeras3(Distributed):
     """Reduces in apply(), apply_gradients() and stateless_apply()."""
+
+    def __deepcopy__(self: Any, memo: Any = None) -> Any:
+        """Keras copies an optimizer by saving and loading it, which gives the plain one."""
+        load, arguments = self.__reduce__()
+        copied = load(*arguments)
+        distribute(copied, _new_reducer(self))
+        return copied
+
+    __copy__ = __deepcopy__
 
     @without_autograph
     def apply(self: Any, grads: Any, trainable_variables: Any = None) -> Any:
@@ -191,6 +204,26 @@ def _unzipped(pairs: Any) -> tuple[list[Any], list[Any]]:
     return [gradient for gradient, _ in pairs], [variable for _, variable in pairs]
 
 
+def _update_step(self: Any, *arguments: Any, **options: Any) -> Any:
+    """Refuses a program's own call of update_step(), which would apply a local gradient."""
+    if not getattr(_inside, "applying", False) and not reducer_of(self).is_alone():
+        raise ValueError(
+            "update_step() does not average its gradient, so the replicas would diverge: call "
+            "apply_gradients() of the DistributedOptimizer"
+        )
+    return self._horovod_base.update_step(self, *arguments, **options)
+
+
+def _as_applying(method: Any) -> Any:
+    """Returns `method` as one that may call update_step()."""
+
+    def applying(*arguments: Any, **options: Any) -> Any:
+        with _within("applying"):
+            return method(*arguments, **options)
+
+    return without_autograph(applying)
+
+
 def distribute(optimizer: Any, reducer: Reducer) -> None:
     """Makes `optimizer` reduce its gradients with `reducer`, in place of any earlier one."""
     base: Any = getattr(type(optimizer), "_horovod_base", type(optimizer))
@@ -198,6 +231,12 @@ def distribute(optimizer: Any, reducer: Reducer) -> None:
     # Keras saves a class by its module and name. So a file holds the plain optimizer.
     name = package_of(optimizer).utils.get_registered_name(base)
     members = {"__module__": base.__module__, "_horovod_base": base}
+    if hasattr(base, "update_step"):
+        members["update_step"] = without_autograph(_update_step)
+    # A SavedModel traces the first again, and tf.distribute runs the second in another thread.
+    for caller in "_update_step", "_distributed_tf_update_step":
+        if hasattr(base, caller):
+            members[caller] = _as_applying(getattr(base, caller))
     kind = type(base)(name, (mixin, base), {**members, "_horovod_options": reducer.options})
     object.__setattr__(optimizer, "__class__", kind)
     _reducers[optimizer] = reducer

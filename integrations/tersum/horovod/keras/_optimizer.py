@@ -83,7 +83,7 @@ def DistributedOptimizer(
     )
     _patches.install()
     distribute(optimizer, Reducer(options, bridge_of(package).to_tensor, is_tape=False))
-    _patches.update_holders(optimizer)
+    _patches.update_scalers(optimizer)
     return optimizer
 
 

@@ -1,7 +1,8 @@
-"""Patches Keras's compile() and LossScaleOptimizer, which offer no hooks. These are all patches.
+"""Patches Keras's Model and LossScaleOptimizer, which offer no hooks. These are all patches.
 
 compile() would choose XLA, which cannot call the host. And it puts a LossScaleOptimizer around a
 distributed optimizer, where each rank would decide by its own gradients whether to skip a step.
+make_train_function() would train with a plain optimizer, or with a replaced one, in silence.
 """
 
 from __future__ import annotations
@@ -20,13 +21,30 @@ from .._bridges import LOSS_SCALE, XLA_REFUSAL, without_autograph
 from ._backend import loaded, package_of
 from ._distributed import Distributed, distribute, reducer_of
 
-_holders: weakref.WeakSet[Any] = weakref.WeakSet()  # compiled models, and LossScaleOptimizers
+_scalers: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+def _owner(kind: Any, name: str) -> Any:
+    """Returns the class that defines a method. Keras takes one in a subclass for the program's."""
+    return next(base for base in kind.__mro__ if name in vars(base))
+
+
+def _before(kind: Any, name: str, listener: Callable[[Any], None]) -> None:
+    """Calls `listener` with the object before each call of a method."""
+    owner = _owner(kind, name)
+    original = vars(owner)[name]
+
+    @functools.wraps(original)
+    def patched(self: Any, *arguments: Any, **options: Any) -> Any:
+        listener(self)
+        return original(self, *arguments, **options)
+
+    setattr(owner, name, without_autograph(patched))
 
 
 def _after(kind: Any, name: str, listener: Callable[[Any, dict[str, Any]], None]) -> None:
     """Calls `listener` with the result and the arguments after each call of a method."""
-    # Keras would take a compile() in a subclass for the program's own, and load no optimizer.
-    owner = next(base for base in kind.__mro__ if name in vars(base))
+    owner = _owner(kind, name)
     original = vars(owner)[name]
     signature = inspect.signature(original)
 
@@ -57,11 +75,12 @@ def _turn_xla_off(model: Any) -> None:
 
 
 _distributed_models: weakref.WeakSet[Any] = weakref.WeakSet()
+# The class of the optimizer with which a model has last trained. A distributed one has its own.
+_trained_with: weakref.WeakKeyDictionary[Any, type] = weakref.WeakKeyDictionary()
 
 
 def _compiled(_: None, arguments: dict[str, Any]) -> None:
     model = arguments["self"]
-    _holders.add(model)
     is_distributed = isinstance(model.optimizer, Distributed)
     if arguments.get("jit_compile", "auto") != "auto":
         if is_distributed and _uses_xla(model):
@@ -70,18 +89,40 @@ def _compiled(_: None, arguments: dict[str, Any]) -> None:
         _turn_xla_off(model)
     if is_distributed:
         _distributed_models.add(model)
-    elif model in _distributed_models:
-        _distributed_models.remove(model)
+
+
+def _has_distributed_part(optimizer: Any) -> bool:
+    """Returns whether an optimizer is distributed, or keeps one that is, as MultiOptimizer does."""
+    parts = [optimizer, *getattr(optimizer, "optimizers", ()), *vars(optimizer).values()]
+    return any(isinstance(part, Distributed) for part in parts)
+
+
+def _training_begins(model: Any) -> None:
+    """Makes a model use the optimizer that it has now, and warns if nothing would average."""
+    optimizer = getattr(model, "optimizer", None)
+    if not hasattr(optimizer, "apply_gradients") or _trained_with.get(model) is type(optimizer):
+        return
+    _trained_with[model] = type(optimizer)
+    if _has_distributed_part(optimizer):
+        model.train_function = None  # It may have been traced without the reduction.
+        _distributed_models.add(model)
+        _turn_xla_off(model)
+        return
+    # A train_step() of the program's own may average with a tape, or with other optimizers.
+    package = getattr(model.train_step, "__module__", "").partition(".")[0]
+    needs_wrapper = package == package_of(model).__name__ or model in _distributed_models
+    if needs_wrapper and _job.is_initialized() and _job.size() > 1:
         warnings.warn(
-            f"{model.name} is compiled again without a DistributedOptimizer, so each rank would "
-            "train it alone: wrap the new optimizer too",
-            stacklevel=3,
+            f"{model.name} has no DistributedOptimizer, so each rank trains it alone, and the "
+            "replicas diverge: wrap the optimizer of each compile(), and load with "
+            "hvd.load_model(). Keras's own loading and copying of a model drop the wrapper",
+            stacklevel=2,
         )
 
 
 def _scaler_made(_: None, arguments: dict[str, Any]) -> None:
     scaler, inner = arguments["self"], arguments["inner_optimizer"]
-    _holders.add(scaler)
+    _scalers.add(scaler)
     if isinstance(inner, Distributed):
         distribute(scaler, reducer_of(inner))
     elif any(isinstance(member, Distributed) for member in getattr(inner, "optimizers", ())):
@@ -105,6 +146,8 @@ def _loss_scaled(loss: Any, arguments: dict[str, Any]) -> None:
 @functools.cache
 def _patch(package: Any) -> None:
     _after(package.Model, "compile", _compiled)
+    if hasattr(package.Model, "make_train_function"):  # Some backends cannot train.
+        _before(package.Model, "make_train_function", _training_begins)
     scaler = package.mixed_precision.LossScaleOptimizer
     is_keras_3 = hasattr(scaler, "scale_loss")
     for kind in [scaler] if is_keras_3 else scaler.__subclasses__():
@@ -118,13 +161,8 @@ def install() -> None:
         _patch(package)
 
 
-def update_holders(optimizer: Any) -> None:
-    """Adapts what was built around an optimizer before that became a distributed one."""
-    for holder in list(_holders):
-        if getattr(holder, "inner_optimizer", None) is optimizer:
-            distribute(holder, reducer_of(optimizer))
-            update_holders(holder)
-        elif getattr(holder, "optimizer", None) is optimizer:
-            holder.train_function = None  # It may have been traced without the reduction.
-            _distributed_models.add(holder)
-            _turn_xla_off(holder)
+def update_scalers(optimizer: Any) -> None:
+    """Adapts each LossScaleOptimizer that was built around an optimizer while that was plain."""
+    for scaler in list(_scalers):
+        if getattr(scaler, "inner_optimizer", None) is optimizer:
+            distribute(scaler, reducer_of(optimizer))
