@@ -58,7 +58,8 @@ _OF_BUCKETS = ["_add_grad_to_ipg_bucket", "_DeepSpeedZeroOptimizer_Stage3__add_g
 # Tersum does without these in releases that lack them.
 _OF_NEWER_RELEASES = """
     _coalesce_grad_reduction _get_compact_grad_partition_slice _grad_accumulation_dtype
-    _gradient_averaging_world_size _use_compact_grad_partition_buffer gradient_average
+    _gradient_averaging_world_size _running_engine_backward _use_compact_grad_partition_buffer
+    backward_prologue gradient_average
 """.split()
 _SWITCHES_OF_STAGE_3 = {
     "zero_quantized_weights": "zero_quantized_weights",

@@ -80,8 +80,7 @@ def trains_in_stages(rank, count):
     net = Net()
     for stage in range(2):
         net.requires_grad_(bool(stage)).layers[0].norm.requires_grad_()
-        steps(model := engine(2, net), count)
-        model.destroy()  # or its hooks would take the gradients of the next engine
+        steps(engine(2, net), count)
     multiprocessing.util._run_finalizers(100)
 
 

@@ -18,6 +18,7 @@ from ..rules import Choice
 from ..waiting import WaitingWindow
 from ..window import Window
 from .engine import Engine, replaced
+from .passes import OwnPasses
 
 
 class Partitioned(Engine):
@@ -42,9 +43,10 @@ class Partitioned(Engine):
         self._groups: dict[Tensor, int] = {}  # each parameter's index into the optimizer's groups
         self._put_into_bucket = optimizer.reduce_independent_p_g_buckets_and_remove_grads
         self._epilogue = optimizer.independent_gradient_partition_epilogue
+        self._passes = OwnPasses(engine, self.partitions, self._take)
         self.partitions.replace(
             optimizer,
-            reduce_independent_p_g_buckets_and_remove_grads=self._take,
+            reduce_independent_p_g_buckets_and_remove_grads=self._passes.offer,
             independent_gradient_partition_epilogue=self._end_backward,
         )
 
@@ -178,6 +180,7 @@ class Partitioned(Engine):
 
         It then runs DeepSpeed's own gradient epilogue, with its collectives turned off.
         """
+        self._passes.end()
         self._finish_locally()
         self._window.finish()
         with self._without_collectives():

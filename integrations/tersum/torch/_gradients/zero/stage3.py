@@ -18,6 +18,7 @@ from ..pieces import Piece, cut
 from ..rules import Choice
 from ..window import Window
 from .engine import Engine
+from .passes import OwnPasses
 
 
 def _with_rows(piece: Piece, whole: Piece) -> Piece:
@@ -65,9 +66,10 @@ class Stage3(Engine):
         )
         self._streams = _devices.Streams()  # that of the postponed gradient
         self._epilogue = optimizer.independent_gradient_partition_epilogue
+        self._passes = OwnPasses(engine, self.partitions, self._take)
         self.partitions.replace(
             optimizer,
-            **{bucket_method(optimizer): self._take},
+            **{bucket_method(optimizer): self._passes.offer},
             independent_gradient_partition_epilogue=self._end_backward,
         )
         self.partitions.at_close.callback(resize_buckets, optimizer.ipg_buckets, is_used=True)
@@ -212,6 +214,7 @@ class Stage3(Engine):
     @torch.no_grad()
     def _end_backward(self) -> None:
         """Waits for all sums, gives them to DeepSpeed, and then runs its own gradient epilogue."""
+        self._passes.end()
         self._take_postponed()
         self._finish_locally()
         self._window.finish()
