@@ -97,8 +97,8 @@ def test_a_model_whose_gradients_stay_with_the_backend_is_announced():
         "weights: only their changes, lossless; their last values take 3.0 kB on each host",
         "the trial agreed with NCCL, and Tersum took 80 % of its time (measured with 1.00 MB)",
         "a note",
-        "the results are bitwise identical to those without TERSUM_AUTO. Unset it to turn "
-        "Tersum off",
+        "with this alone, the results are bitwise identical to those without TERSUM_AUTO. "
+        "Unset it to turn Tersum off",
     ]
 
 

@@ -165,7 +165,8 @@ def _announcement_of_weights(name: str, plan: Plan) -> str:
         *_weights_line(plan),
         *_trial_lines(plan, is_dense=True),
         *plan.notes,
-        f"the results are bitwise identical to those without {AUTO}. Unset it to turn Tersum off",
+        f"with this alone, the results are bitwise identical to those without {AUTO}. "
+        "Unset it to turn Tersum off",
     ]
     return "\n".join(lines)
 
