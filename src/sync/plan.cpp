@@ -218,7 +218,7 @@ SyncSpec take_apart(std::string_view spec) {
       parts.method.decorators = changes.decorators;
     }
   } else {
-    parts.method = compressors::parse_spec(method);
+    parts.method = compressors::parse_spec(compressors::lower_case(spec.substr(0, bar)));
   }
   if (bar < end) parts.compressor = spec.substr(bar + 1, end - bar - 1);
   if (end < spec.size()) parts.rules = spec.substr(end + 1);

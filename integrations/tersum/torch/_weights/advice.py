@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from typing import Any
 
 from torch import nn
@@ -48,7 +49,7 @@ def _on_leaf_modules(network: nn.Module) -> list[str]:
     # The name of a plain container would also match modules that are no layers.
     if type(layers[0]) in (nn.Sequential, nn.ModuleList, nn.ModuleDict):
         return []
-    leaves = [module for module in network.modules() if getattr(module, "_z3_leaf", False)]
+    leaves = sys.modules["deepspeed"].utils.get_z3_leaf_modules(network)
     if any(layers[0] in leaf.modules() for leaf in leaves):
         return []
     setting = f'"leaf_module": {{"classes": ["{type(layers[0]).__name__}"]}}'
