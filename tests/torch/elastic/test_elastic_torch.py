@@ -14,6 +14,8 @@ from ports import free_port
 from tersum._elastic.assigner import Assigner
 from torch import nn
 
+pytestmark = pytest.mark.one_case_in_ci
+
 SAMPLES, BATCH, EPOCHS = 41, 3, 4
 PATIENT = {"TERSUM_HEARTBEAT_TIMEOUT_MS": "20000", "TERSUM_STATUS_PORT": "0"}
 

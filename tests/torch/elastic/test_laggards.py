@@ -10,6 +10,8 @@ from ports import free_port
 from test_elastic_torch import PATIENT, SAMPLES, loss_of, make, wait_until, weights
 from torch import nn
 
+pytestmark = pytest.mark.one_case_in_ci
+
 
 def updater(model, optimizer, schedule, clips):
     def update():

@@ -15,6 +15,8 @@ from members import SAMPLES, Host, loss_of, run, sgd, shards, step, weights
 from tersum._elastic.assigner import Assigner
 from torch import nn
 
+pytestmark = pytest.mark.one_case_in_ci
+
 
 def on_the_cpu():
     return Host.model(types.SimpleNamespace(device="cpu"), "plain")

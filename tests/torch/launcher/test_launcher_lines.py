@@ -18,6 +18,8 @@ from tersum.torch._attach.states import State
 from tersum.torch._trial import CHANGED, GATHER, REDUCE, UNCHANGED, Result
 from torch import nn
 
+pytestmark = pytest.mark.one_case_in_ci
+
 LEAN, EXACT = "preset:lean", "lossless"
 OPTIONS = Options(LEAN, {}, "", False, "")
 GRADIENTS = GradientSizes(1500, 3000, True, False)

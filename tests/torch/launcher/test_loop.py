@@ -7,6 +7,8 @@ import torch
 from launching import launch, reported_bytes
 from places import PROGRAMS
 
+pytestmark = pytest.mark.one_case_in_ci
+
 LOOP = PROGRAMS / "loop.py"
 SMALL, DILOCO = "preset:small", "diloco:steps=3"
 

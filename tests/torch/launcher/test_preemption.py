@@ -17,6 +17,8 @@ from preemption import Job, check
 from rank_processes import run_ranks
 from tersum.torch import _interruptions
 
+pytestmark = pytest.mark.one_case_in_ci
+
 HINDERED = preemption.PROGRAM.with_name("hindered.py")
 LEAN = "preset:lean"
 

@@ -12,7 +12,7 @@ from small_models import sgd
 from torch.distributed.fsdp import MixedPrecisionPolicy
 from torch.utils.checkpoint import checkpoint
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = [pytest.mark.on_gpus, pytest.mark.one_case_in_ci]
 
 MESHES = pytest.mark.parametrize("shape", [(2,), (2, 1)])
 

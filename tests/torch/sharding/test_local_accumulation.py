@@ -17,7 +17,7 @@ from torch.distributed import fsdp
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+pytestmark = [pytest.mark.one_case_in_ci, pytest.mark.on_gloo, pytest.mark.on_gpus]
 
 STEP = "early early early last step "
 LEAN, SMALL = "preset:lean", "qint:bits=4+ef"

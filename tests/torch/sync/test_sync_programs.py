@@ -22,7 +22,7 @@ from sync_support import (
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = [pytest.mark.on_gpus, pytest.mark.one_case_in_ci]
 
 
 class Wrapper(torch.optim.Optimizer):
