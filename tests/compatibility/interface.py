@@ -19,6 +19,7 @@ ADAPTERS = [
     f"tersum.{name}" for name in ("accelerate", "jax", "lightning", "torchft", "transformers")
 ]
 PROGRAMS = ["tersum-run", "tersum-info", "tersum-perf", "tersum-plan", "tersum-server"]
+PROGRAMS += ["tersum-nccl-tests", "tersum-status", "horovodrun"]
 
 
 def recorded():
