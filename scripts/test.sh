@@ -148,6 +148,7 @@ for i in "${!presets[@]}"; do
   passed=$((passed + p)) failed=$((failed + f)) skipped=$((skipped + s))
   if [ "$f" -gt 0 ]; then
     grep -vE '^ *([0-9]+/[0-9]+ Test|Start) .*( Passed|: )' "$log" | head -n 200
+    grep -E '^(FAILED|ERROR) |^\[  FAILED  \] .* ms\)$|Test +#[0-9]+: .*\*\*\*[^S]' "$log" | sed 's/^ */== failed: /' | cut -c 1-300 | head -n 20
     echo "== $preset: all of it is in $log"
   fi
   echo "== $preset: $p passed, $f failed, $s skipped ($((SECONDS - built)) s)"

@@ -108,6 +108,15 @@ def test_ci_runs_everything_once_and_counts_a_build_that_fails_in_the_background
     assert {REST, CHOICE, "docs.sh", "lint.sh", "check_cuda_syntax.py"} < set(calls)
 
 
+def test_ci_names_what_has_failed_at_its_end(run, tmp_path):
+    (tmp_path / ".ci/rerun.py").write_text("raise SystemExit(1)")
+    assert run(".ci/run", "sanitizers", "package", TIMES_OUT="build/tsan")[0] == 1
+    assert (tmp_path / "output").read_text().splitlines()[-3:-1] == [
+        "== the part sanitizers has failed, see build/ci-sanitizers.log",
+        "== failed: 1/1 Test #1: slow ....***Timeout  1.00 sec",
+    ]
+
+
 def test_ci_stores_the_time_of_each_part_and_suite(run, tmp_path):
     assert run(".ci/run")[0] == 0
     rows = (tmp_path / "build/times.md").read_text().splitlines()
