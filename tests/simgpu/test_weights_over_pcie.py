@@ -77,6 +77,20 @@ def test_copy_engines_move_a_pinned_share_and_only_its_changed_tiles(job):
     job(pinned_share, hosts="ab", backend="simnccl", environment={"SIMGPU_LAG_US": "0"})
 
 
+def model_with_an_embedding(rank):
+    embedding, layers = Weights(rank, 256 * TILE), Weights(rank, 4 * 256 * TILE)
+    embedding.gather(), layers.gather()
+    step = embedding.gather(1.0, SCATTERED), layers.gather(1e-5)
+    total = sum(counts.to_device + counts.to_host for counts in step)
+    assert sum(counts.kernels_from_host for counts in step) <= 0.05 * total, step
+    embedding.deltas.close(), layers.deltas.close()
+
+
+def test_kernels_read_a_twentieth_at_most_if_a_fifth_of_the_model_has_scattered_changes(job):
+    environment = {"SIMGPU_LAG_US": "0"}
+    job(model_with_an_embedding, hosts="ab", backend="simnccl", environment=environment)
+
+
 def misaligned_parts(rank):
     for spec in "delta", "delta:share=gpu":
         weights = Weights(rank, 40 * TILE + 1, spec)
