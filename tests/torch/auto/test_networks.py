@@ -1,10 +1,12 @@
 """TERSUM_AUTO on hosts with real networks: which one it takes, and what its lines say of them."""
 
+import importlib
 import multiprocessing.util
 import os
 import re
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -115,19 +117,32 @@ def test_the_last_lines_add_up_to_the_kernels_counter(hosts, checkpoints):
     assert all(len(line) <= 120 for line in lines if "to repeat this run" not in line)
 
 
+def eleven_steps(rank, passes):
+    """Returns the seconds that the trial has measured for a byte of the backend's ring."""
+    trial, results = importlib.import_module("tersum.torch._trial"), []
+    run_trial = trial.run
+    trial.run = lambda *arguments: results.append(run_trial(*arguments)) or results[-1]
+    job(rank, "ddp", 11, 0, passes)
+    return results[-1].ring_seconds[trial.REDUCE]
+
+
 @pytest.mark.parametrize("passes", [1, 3])
 def test_after_ten_steps_it_gives_the_time_of_all_their_bytes(passes):
     """A ring of two ranks sends each gradient once. Load can only make the trial's time longer."""
-    said = run(job, "ddp", 11, 0, passes, auto=LEAN, start=two_networks(2, 10)).said
+    (seconds_per_byte, _), said = run(eleven_steps, passes, auto=LEAN, start=two_networks(2, 10))
     line = "after 10 steps: # a step. Without Tersum its bytes alone would take #"
     plain = numbers(line, said)[1]
-    ring = passes * 4 * sum(one.numel() for one in Net().parameters()) / (10e6 / 8)
-    assert 0.8 * ring < plain < 1.5 * ring and "under 5 %" not in said
+    ring_bytes = passes * 4 * sum(one.numel() for one in Net().parameters())
+    assert seconds_per_byte > 0.8 / (10e6 / 8)
+    assert plain == pytest.approx(ring_bytes * seconds_per_byte, rel=0.1)
 
 
 def computes_for_long(rank):
-    model = wrapped("ddp")
-    model.register_forward_hook(lambda *_: time.sleep(1))
+    """Each forward pass moves the steps' clock an hour on, which outweighs any load."""
+    model, passes = wrapped("ddp"), []
+    clock = SimpleNamespace(perf_counter=lambda: time.perf_counter() + 3600 * len(passes))
+    importlib.import_module("tersum.torch._attach.lines.steps").time = clock
+    model.register_forward_hook(lambda *_: passes.append(None))
     train(model, range(5))
     multiprocessing.util._run_finalizers(100)
 
