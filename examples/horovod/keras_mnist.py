@@ -4,14 +4,14 @@ TERSUM_COMPRESSOR=preset:lean horovodrun -np 2 python examples/horovod/keras_mni
 """
 
 import gzip
-from pathlib import Path
+from importlib import resources
 from typing import Any
 
 import horovod.keras as hvd  # type: ignore[import-not-found, import-untyped, unused-ignore]
 import keras  # type: ignore[import-not-found, import-untyped, unused-ignore]
 import numpy as np
 
-DATA = Path(__file__).absolute().parents[1] / "data"
+DATA = resources.files("tersum") / "compare/data"  # Tersum comes with a part of MNIST.
 
 
 def read(part: str) -> tuple[Any, Any]:

@@ -174,7 +174,10 @@ def main() -> None:
     seconds = statistics.median(step["seconds"] for step in steps)
     sent = statistics.median(step["bytes"] for step in steps)
     say(f"held-out loss: {before:.4f} before, {after:.4f} after")
-    say(f"the median step took {seconds:.2f} s, and this host sent {sent / 1e6:.1f} MB in it")
+    line = f"the median step took {seconds:.2f} s"
+    if os.environ.get("LOCAL_WORLD_SIZE") != os.environ["WORLD_SIZE"]:  # One host has no link.
+        line += f", and this host sent {sent / 1e6:.1f} MB in it"
+    say(line)
     if options.json and dist.get_rank() == 0:
         sizes = {"parameters": model.num_parameters(), "in_blocks": in_blocks}
         result = {**sizes, "before": before, "after": after, "steps": steps}

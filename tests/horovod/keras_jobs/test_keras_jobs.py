@@ -6,6 +6,7 @@ has Keras, JAX and PyTorch, but no TensorFlow. A job imports its framework once 
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -83,8 +84,8 @@ def test_a_dead_rank_ends_a_compiled_step_with_its_name(backend):
     ), output
 
 
-def test_the_example_learns_with_a_seventh_of_the_bytes():
-    example = HERE.parents[2] / "examples/horovod/keras_mnist.py"
+def test_the_example_learns_with_a_seventh_of_the_bytes(tmp_path):
+    example = shutil.copy(HERE.parents[2] / "examples/horovod/keras_mnist.py", tmp_path)
     status, output = run_job(example, TERSUM_COMPRESSOR="preset:lean")
     assert status == 0, output
     assert float(re.search(r"test accuracy (\S+)", output)[1]) > 0.88
