@@ -74,9 +74,22 @@ def it_is_given_only_where_it_applies():
         assert advice.lines_for(model, on_gpus=False) == []
 
 
+class Encoder(Block):
+    pass
+
+
+def it_covers_every_stack_and_any_frozen_parameter():
+    net = Stack()
+    net.encoder = nn.Sequential(Encoder(), Encoder())
+    net.encoder[0].up.requires_grad_(False)
+    (line,) = advice.lines_for(engine_of(net, 3), on_gpus=False)
+    assert '{"classes": ["Block", "Encoder"]}' in line and "enable_input_require_grads()" in line
+
+
 CASES = {
     "all weights": (following_it_keeps_the_bits, False),
     "adapters": (following_it_keeps_the_bits, True),
+    "two stacks": (it_covers_every_stack_and_any_frozen_parameter,),
     "elsewhere": (it_is_given_only_where_it_applies,),
 }
 
