@@ -51,7 +51,7 @@ def test_a_ticket_alone_opens_no_job_that_has_a_secret(cluster):
     ("wrong", "setting", "words"),
     [
         (1, {"TERSUM_ENCRYPT": "tls"}, "TERSUM_ENCRYPT=tls needs TERSUM_SECRET"),
-        (0, {"TERSUM_RATE_LIMIT": "200Mbit"}, "TERSUM_RATE_LIMIT"),
+        (0, {"TERSUM_RATE_LIMIT": "quick"}, "TERSUM_RATE_LIMIT"),
     ],
 )
 def test_under_pytorch_all_hear_of_one_ranks_wrong_setting(cluster, wrong, setting, words):
