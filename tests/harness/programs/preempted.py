@@ -88,7 +88,7 @@ def save():
 
 
 def load():
-    """Returns the number of steps that all ranks' optimizers have made."""
+    """Returns the steps that the state of sync() has counted, or else that all ranks have made."""
     if job.saver == "engine":
         model.load_checkpoint(folder, "last")
     else:
@@ -103,6 +103,8 @@ def load():
         del inner.state[parameter]  # the signal came while Adam was creating this state
     steps = torch.tensor(max((int(one.get("step", 0)) for one in inner.state.values()), default=0))
     dist.all_reduce(steps, dist.ReduceOp.MIN)
+    if job.sync and job.entry == "direct":
+        return parts["tersum"].statistics()["steps"] or int(steps)
     return int(steps)
 
 
@@ -143,6 +145,8 @@ def trace(frame, event, _):
 def arrive(place):
     if step == job.step and job.trigger == place and job.rank in (None, rank):
         send()
+    if job.trigger == "apart" and place == "loading" and step == job.step - 1 + rank:
+        send()  # A rank that makes local steps can be a step ahead when the signal comes.
 
 
 def hold_up(*_, **__):

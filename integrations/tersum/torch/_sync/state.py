@@ -80,6 +80,25 @@ def _with_names(part: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:
     return result
 
 
+def _steps_in(entry: tuple[Any, ...] | None) -> int | None:
+    """Returns the optimizer steps that a rank's entry has counted, or None if it has no count."""
+    counts = [part["steps"] for part in entry[0] if "steps" in part] if entry else []
+    return max(counts, default=None)
+
+
+def _warn_of_different_steps(steps: set[int]) -> None:
+    """Warns if `steps`, the counts of the ranks' entries, has more than one, as after a signal."""
+    if len(steps) > 1:
+        boundary.log.warning(
+            "tersum: the ranks have saved %s after %d to %d steps. Let each rank continue from "
+            'its own step, which statistics()["steps"] gives. Otherwise the ranks reach their '
+            "sync rounds in different steps of your loop",
+            _WHAT,
+            min(steps),
+            max(steps),
+        )
+
+
 def load(
     rounds: Rounds,
     state: dict[str, Any],
@@ -90,6 +109,7 @@ def load(
     """Restores `rounds` from this rank's entry `key` in a result of save(). Call it on all ranks.
 
     If any rank's entry is empty, it only warns. The method then restarts from the loaded weights.
+    It also warns if the ranks have saved in different steps, and then each keeps its own count.
 
     If the saved parts have other parameters than the present ones, it recreates the parts, which is
     collective. Raises ValueError if `key` is missing, if the model lacks a saved parameter, or if
@@ -98,10 +118,14 @@ def load(
     named: the model's parameters by name.
     first: the names of the parameters that were trainable at sync(), for states of Tersum 0.1.
     """
-    if any(_replicas.gather(rounds.communicator, state.get(key) == ())):
+    entry = state.get(key)
+    answers = _replicas.gather(rounds.communicator, [entry == (), _steps_in(entry)])
+    if any(is_empty for is_empty, _ in answers):
         if rounds.communicator.rank == 0:
             boundary.warn_of_resume("a rank has saved inside a step", _WHAT)
         return
+    if rounds.communicator.rank == 0:
+        _warn_of_different_steps({count for _, count in answers if count is not None})
     if "sync" in state:  # of Tersum 0.1: one part with all parameters
         saved = [{"names": first, "library": state["sync"]}]
         checksum, steps = state.get("checksum"), rounds.steps_per_round
