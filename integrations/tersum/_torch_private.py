@@ -124,8 +124,11 @@ def process_group_of(backend: Any, store: Any, devices: list[torch.device]) -> d
 
 _C10D: Any = torch._C._distributed_c10d
 BACKEND = _C10D.Backend
-HAS_FLIGHT_RECORDER = hasattr(_C10D, "FlightRecorderHook") and hasattr(
-    BACKEND, "register_abort_hook"
+# PyTorch 2.14 has both hooks, but its recorder takes no ranks and cannot write a file.
+HAS_FLIGHT_RECORDER = (
+    hasattr(_C10D, "FlightRecorderHook")
+    and hasattr(_C10D, "_dump_fr_trace_file")
+    and hasattr(BACKEND, "register_abort_hook")
 )
 
 
