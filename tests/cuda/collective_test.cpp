@@ -16,6 +16,7 @@
 #include "cuda/core/device.hpp"
 #include "cuda/core/error.hpp"
 #include "harness/marks.hpp"
+#include "src/device_queues.hpp"
 
 namespace tersum::gpu {
 namespace {
@@ -25,8 +26,6 @@ using std::chrono::milliseconds;
 class CollectiveTest : public testing::Test {
  protected:
   void SetUp() override {
-    // Ranks that share a GPU wait for each other's kernels: their streams must not share queues.
-    setenv("CUDA_DEVICE_MAX_CONNECTIONS", "32", 1);
     if (!has_device()) GTEST_SKIP() << "no GPU";
     devices_ = static_cast<int>(devices().size());
   }

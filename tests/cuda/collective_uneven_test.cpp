@@ -14,6 +14,7 @@
 #include "cuda/core/device.hpp"
 #include "cuda/core/error.hpp"
 #include "harness/marks.hpp"
+#include "src/device_queues.hpp"
 
 namespace tersum::gpu {
 namespace {
@@ -105,7 +106,6 @@ class UnevenRank {
 class UnevenOfRanks : public testing::TestWithParam<int> {
  protected:
   void SetUp() override {
-    setenv("CUDA_DEVICE_MAX_CONNECTIONS", "32", 1);  // as in collective_test.cpp
     if (!has_device()) GTEST_SKIP() << "no GPU";
   }
 

@@ -14,6 +14,7 @@
 #include "cuda/core/error.hpp"
 #include "harness/marks.hpp"
 #include "simgpu/sized.hpp"
+#include "src/device_queues.hpp"
 
 namespace tersum::gpu::test {
 namespace {
@@ -32,8 +33,6 @@ PeerSettings test_settings() {
 class CompressedTest : public testing::Test {
  protected:
   void SetUp() override {
-    // Ranks that share a GPU wait for each other's kernels: their streams must not share queues.
-    setenv("CUDA_DEVICE_MAX_CONNECTIONS", "32", 1);
     if (!has_device()) GTEST_SKIP() << "no GPU";
     devices_ = static_cast<int>(devices().size());
   }

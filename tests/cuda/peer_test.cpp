@@ -37,7 +37,8 @@ PeerSettings test_settings() {
 class PeerTest : public testing::Test {
  protected:
   void SetUp() override {
-    unsetenv("CUDA_DEVICE_MAX_CONNECTIONS");  // other tests set it; start-up is slow with it
+    // Other tests need many queues (src/device_queues.hpp), but start-up is slow with them.
+    if (is_rank_process()) unsetenv("CUDA_DEVICE_MAX_CONNECTIONS");
     if (!has_device()) GTEST_SKIP() << "no GPU";
     devices_ = static_cast<int>(devices().size());
     if (devices_ < 2) GTEST_SKIP() << "one GPU: ranks in processes need one each";

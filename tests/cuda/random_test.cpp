@@ -17,6 +17,7 @@
 #include "cuda/core/device.hpp"
 #include "cuda/core/error.hpp"
 #include "harness/marks.hpp"
+#include "src/device_queues.hpp"
 
 namespace tersum::gpu::test {
 namespace {
@@ -40,7 +41,6 @@ Floats draw_input(Draw& draw, std::size_t count) {
 class Random : public testing::Test {
  protected:
   void SetUp() override {
-    setenv("CUDA_DEVICE_MAX_CONNECTIONS", "32", 1);  // as in collective_test.cpp
     if (!has_device()) GTEST_SKIP() << "no GPU";
   }
 };
