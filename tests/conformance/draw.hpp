@@ -19,9 +19,7 @@ namespace tersum::test {
 class Draw {
  public:
   /// Of case `number` of a test.
-  explicit Draw(std::uint64_t number)
-      : generator_(number * 1'000'003 +
-                   static_cast<std::uint64_t>(testing::UnitTest::GetInstance()->random_seed())) {}
+  explicit Draw(std::uint64_t number) : generator_(number * 1'000'003 + seed_of_run()) {}
 
   /// 0 ... n - 1.
   std::size_t below(std::size_t n) { return generator_() % n; }
@@ -43,6 +41,12 @@ class Draw {
   unsigned seed() { return static_cast<unsigned>(generator_()); }
 
  private:
+  /// Without --gtest_shuffle, gtest's seed comes from the clock, so a failure could not be repeated.
+  static std::uint64_t seed_of_run() {
+    if (!GTEST_FLAG_GET(shuffle)) return 0;
+    return static_cast<std::uint64_t>(testing::UnitTest::GetInstance()->random_seed());
+  }
+
   std::mt19937_64 generator_;
 };
 
