@@ -66,7 +66,10 @@ def weights():
         flat = [handle.flat_param for handle in flat_handles()]
         return [getattr(one, "_local_shard", one.data) for one in flat]  # The first pass sets it.
     if job.kind == "fsdp2":
-        return [one.to_local() for one in net.state_dict().values()]
+        # A signal inside FSDP's own swap of a module's parameters leaves some of them unsharded.
+        pairs = zip(net.state_dict().values(), inner.param_groups[0]["params"])
+        shards = [value if hasattr(value, "to_local") else own.detach() for value, own in pairs]
+        return [shard.to_local() for shard in shards]
     return [getattr(one, "ds_tensor", one).detach() for one in net.parameters()]
 
 
