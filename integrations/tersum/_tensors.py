@@ -12,9 +12,11 @@ import torch
 from . import _torch_private
 from ._arrays import Array
 from ._library import DTYPES
+from ._exchange.replicas import mixed
 
 ELEMENT_TYPES = {getattr(torch, name): n for name, n in DTYPES.items() if hasattr(torch, name)}
 _ROUNDED_AT_ONCE, _MOST_PARTS = 1 << 18, 64  # add_rounded() converts so many elements, or a part
+_HASHED_AT_ONCE = 1 << 22
 _ROUNDED_AT_ONCE_ON_GPU = 1 << 22  # There a launch costs more than a copy that misses the cache.
 
 
@@ -47,6 +49,17 @@ def add_rounded(total: torch.Tensor, values: torch.Tensor) -> None:
     parts = min(_MOST_PARTS, math.ceil(values.numel() / at_once))
     for target, part in zip(total.chunk(parts), values.chunk(parts)):
         target.add_(part.to(total.dtype))
+
+
+def digest_of(tensor: torch.Tensor) -> int:
+    """Returns a hash of a tensor's values, which its device computes in small parts."""
+    values = as_real(tensor if tensor.layout == torch.strided else tensor.detach().to_dense())
+    total = torch.zeros((), dtype=torch.int64, device=tensor.device)
+    for part in values.reshape(-1).split(_HASHED_AT_ONCE):
+        words = part.float().masked_fill(part.isnan(), math.inf).view(torch.int32)
+        positions = torch.arange(len(part), dtype=torch.int32, device=part.device)
+        total = 31 * total + mixed(words, positions).sum()
+    return int(total)
 
 
 def array_of(tensor: torch.Tensor) -> Array:

@@ -156,8 +156,8 @@ const std::vector<SettingRow>& table() {
 /// These variables are no settings of the library: the Python package and elastic jobs read them.
 constexpr auto kOtherVariables = std::to_array<std::string_view>(
     {"TERSUM_AUTO", "TERSUM_TORCH_SYNC", "TERSUM_TORCH_OVERLAP", "TERSUM_TORCH_WEIGHTS",
-     "TERSUM_TORCH_ACCUMULATION", "TERSUM_TORCH_ALL_CALLS", board::kListenVariable,
-     board::kJoinVariable, board::kVariable, board::kMayFoundVariable});
+     "TERSUM_TORCH_ACCUMULATION", "TERSUM_TORCH_ALL_CALLS", "TERSUM_CHECK_REPLICAS",
+     board::kListenVariable, board::kJoinVariable, board::kVariable, board::kMayFoundVariable});
 
 /// Only the Python package and tersum-info refuse a misspelt name with this prefix.
 constexpr std::string_view kTorchPrefix = "TERSUM_TORCH_";

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import dataclasses
 import threading
-import warnings
 import zlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -22,6 +21,7 @@ from numpy.typing import NDArray
 from .._communicator import Communicator
 from .._exchange.kept import KeptExchange
 from .._library import InvalidArgument
+from .._exchange.replicas import compare
 from . import _job
 from ._exchange import Exchange
 from ._private import Arrays
@@ -78,8 +78,12 @@ class Averager:
         self._committed_stamp = FIRST_STAMP
         self._provisional_stamp: int | None = None
         self._counters: Counter[str] = Counter()
+        # The stamp with which a tree's first step began, or None once its replicas have agreed.
+        self._first_stamps: dict[Sequence[Leaf], int | None] = {}
 
-    def step(self, leaves: Sequence[Leaf], arrays: Arrays, stamp: int, skipped: int) -> int:
+    def step(
+        self, leaves: Sequence[Leaf], arrays: Arrays, stamp: int, skipped: int, has_params: bool
+    ) -> int:
         """Averages `arrays` over all ranks in place, and returns a stamp that identifies the step.
 
         It is collective and blocks. It raises Mismatch if the ranks' calls differ, and
@@ -90,22 +94,40 @@ class Averager:
         stamp: The number in the optimizer state that the program has passed. If it is the result of
             the last step, that step is committed. If it is that step's input, it is rolled back.
         skipped: How many steps an enclosing optax.apply_if_finite() has skipped. It is only
-            compared between ranks.
+            compared between ranks, and so is `has_params`.
         """
         world = _job.world()
         with self._lock:
-            self._counters["sent_bytes"] += _job.agree(
-                world, self._describe(leaves, stamp, skipped)
-            )
+            lines = [*self._describe(leaves, stamp, skipped), f"{'' if has_params else 'no '}params"]
+            self._counters["sent_bytes"] += _job.agree(world, lines)
             if not leaves:
                 return stamp
             exchange = self._exchange_for(world, leaves, stamp)
             self._committed_stamp = stamp
+            if stamp == FIRST_STAMP or leaves not in self._first_stamps:
+                self._first_stamps[leaves] = stamp
             exchange.average(arrays)
             self._provisional_stamp = _next_stamp(stamp, arrays)
             self._counters["steps"] += 1
             self._counters["dense_bytes"] += 2 * (world.size - 1) * byte_count(leaves) // world.size
             return self._provisional_stamp
+
+    def must_check(self, leaves: Sequence[Leaf], stamp: int) -> bool:
+        """Returns whether the first step was kept, and the replicas have not been compared since."""
+        return self._first_stamps.get(leaves) not in (None, stamp)
+
+    def check(self, leaves: Sequence[Leaf], names: Sequence[str], digests: Sequence[int]) -> None:
+        """Raises RuntimeError on all ranks if their digests of the parameters differ. Collective."""
+
+        def maxima(own: list[int]) -> list[int]:
+            numbers = np.array(own, np.int64)
+            _job.world().all_reduce(numbers, op="max")
+            return list(map(int, numbers))
+
+        found = dict(zip(names, digests))
+        every = [leaf.name for leaf in leaves]
+        compare(every, [found.get(name) for name in every], maxima, "tersum.jax.broadcast()")
+        self._first_stamps[leaves] = None
 
     def _describe(self, leaves: Sequence[Leaf], stamp: int, skipped: int) -> list[str]:
         """Describes a call of step() in lines of text, which the caller compares between ranks."""
@@ -166,10 +188,11 @@ class Averager:
         if self._loaded is not None:
             _restore_on_all(made, self._loaded)
         elif made.has_state and stamp != FIRST_STAMP:
-            warnings.warn(
-                "tersum.jax: this run resumes from an optimizer state without its residuals, so "
-                "those are lost. Save and restore them with state_dict() and load_state_dict()",
-                stacklevel=1,
+            raise InvalidArgument(
+                "this run resumes from an optimizer state without its residuals: save them with "
+                "tersum.jax.state_dict(average, opt_state, all_ranks=True), and restore them with "
+                "tersum.jax.load_state_dict(average, residuals). To resume without them, call "
+                "tersum.jax.load_state_dict(average, None)"
             )
         self._exchange, self._loaded = made, None
         return made
@@ -198,6 +221,7 @@ class Averager:
         with self._lock:
             self._exchange, self._provisional_stamp = None, None
             self._residuals.close()
+            self._first_stamps.clear()
             self._residuals.waiting, self._loaded = saved
 
     def statistics(self) -> dict[str, int]:
@@ -238,8 +262,25 @@ class Step:
     def __call__(self, _inputs: Arrays, outputs: Arrays) -> None:
         """Averages the gradients in `outputs` over all ranks, in place. Collective and blocking.
 
-        `outputs` holds the gradients and then two scalars: the stamp, which identifies the last
-        step and is overwritten with the new one, and the number of steps that optax has skipped.
+        `outputs` holds the gradients and then three scalars. The first is the stamp, which
+        identifies the last step and is overwritten with the new one. The second is the number of
+        steps that optax has skipped. The third says whether update() has the parameters, and stays
+        true only if their replicas must be compared now.
         """
-        *gradients, stamp, skipped = outputs
-        stamp[...] = self.averager.step(self.leaves, gradients, int(stamp), int(skipped))
+        *gradients, stamp, skipped, checks = outputs
+        last = int(stamp)
+        stamp[...] = self.averager.step(self.leaves, gradients, last, int(skipped), bool(checks))
+        checks[...] = checks and self.averager.must_check(self.leaves, last)
+
+
+@dataclasses.dataclass(frozen=True)
+class Check:
+    """The callback through which a JAX program compares the replicas of the parameters `names`."""
+
+    averager: Averager
+    leaves: tuple[Leaf, ...]
+    names: tuple[str, ...]
+
+    def __call__(self, _inputs: Arrays, outputs: Arrays) -> None:
+        """Takes one array with a digest for each name. Collective and blocking."""
+        self.averager.check(self.leaves, self.names, outputs[0].tolist())

@@ -11,7 +11,8 @@ import numpy as np
 from .._exchange.checkpoint import about
 from .._library import InvalidArgument
 from . import _job
-from ._averager import FIRST_STAMP, Averager, Saved, Step
+from ._averager import FIRST_STAMP, Averager, Check, Saved, Step
+from ._digests import pass_digests_if
 from ._private import HostCall, jax, steps_skipped_by_caller, wait_for_calls
 from ._trees import Flat
 
@@ -47,8 +48,8 @@ class _Update:
     def __call__(self, updates: Any, state: Any, params: Any = None) -> tuple[Any, AverageState]:
         """Returns `updates` averaged over all ranks, and the new state. All ranks must call it.
 
-        `params` is ignored. Raises InvalidArgument for a leaf of integers or booleans, and warns if
-        it runs inside optax.apply_if_finite().
+        The second step fails if `params` differ between the ranks. Raises InvalidArgument for a
+        leaf of integers or booleans, and warns if it runs inside optax.apply_if_finite().
         """
         flat = Flat(updates)
         for leaf in flat.leaves:
@@ -65,11 +66,16 @@ class _Update:
                 stacklevel=1,
             )
         _job.world()  # so that a bad setting raises here, and not as an error of XLA
-        call = HostCall("average_gradients", Step(self.averager, tuple(flat.leaves)))
+        leaves, replicas = tuple(flat.leaves), flat.counterparts_in(params)
+        call = HostCall("average_gradients", Step(self.averager, leaves))
         stamp = jax.numpy.asarray(state.stamp, np.uint32)
-        *results, stamp, _ = call(
-            [*flat.arrays, stamp, np.int32(0) if skipped is None else skipped]
+        has_params = np.bool_(bool(replicas))
+        *results, stamp, _, must_check = call(
+            [*flat.arrays, stamp, np.int32(0) if skipped is None else skipped, has_params]
         )
+        if replicas:
+            check = HostCall("average_gradients", Check(self.averager, leaves, tuple(replicas)))
+            pass_digests_if(must_check, list(replicas.values()), check)
         return flat.tree_of(results), AverageState(stamp)
 
 
@@ -218,12 +224,14 @@ def _require_own_or_all(exchanges: list[bytes]) -> None:
 
 
 def load_state_dict(
-    average: optax.GradientTransformation, state: Mapping[str, Any] | Sequence[Mapping[str, Any]]
+    average: optax.GradientTransformation,
+    state: Mapping[str, Any] | Sequence[Mapping[str, Any]] | None,
 ) -> None:
     """Restores the residuals that state_dict() returned. Call it on all ranks.
 
     average: the result of average_gradients().
     state: this rank's own state, one saved with all_ranks=True, or a list of every rank's state.
+        With None the run resumes without residuals, which is an error otherwise.
 
     Raises tersum.InvalidArgument if `state` is none of these. The next step checks that it fits the
     gradients.
@@ -233,6 +241,9 @@ def load_state_dict(
         tersum.jax.load_state_dict(average, residuals)
     """
     averager = _averager(average)
+    if state is None:
+        averager.load(Saved([], {}))
+        return
     states = list(state) if isinstance(state, Sequence) else [state]
     if not states:
         raise InvalidArgument("the list of states is empty: pass every rank's state")

@@ -78,11 +78,11 @@ class Flat:
         Raises InvalidArgument if a leaf is no array or number, or has a dtype that cannot be sent.
         """
         pairs, self._structure = jax.tree_util.tree_flatten_with_path(tree)
-        self._all = [leaf for _, leaf in pairs]
+        self._paths, self._all = [path for path, _ in pairs], [leaf for _, leaf in pairs]
         self.originals: dict[int, Any] = {}
         self.arrays: list[Any] = []
         self.leaves: list[Leaf] = []
-        for index, name in enumerate(_names([path for path, _ in pairs])):
+        for index, name in enumerate(_names(self._paths)):
             leaf = self._all[index]
             if getattr(leaf, "dtype", None) == jax.dtypes.float0:
                 continue
@@ -98,6 +98,12 @@ class Flat:
                 raise InvalidArgument(
                     f"{self.leaves[-1]} cannot be exchanged: cast it to one of {', '.join(DTYPES)}"
                 )
+
+    def counterparts_in(self, tree: Any) -> dict[str, Any]:
+        """Returns by name the leaves of another tree that lie where this one has its `arrays`."""
+        others = dict(jax.tree_util.tree_flatten_with_path(tree)[0])
+        paths = {leaf.name: self._paths[i] for leaf, i in zip(self.leaves, self.originals)}
+        return {name: others[path] for name, path in paths.items() if path in others}
 
     def tree_of(self, results: Sequence[Any]) -> Any:
         """Returns a tree like the original, with `results` in place of the flattened `arrays`.

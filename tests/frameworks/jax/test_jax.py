@@ -225,8 +225,8 @@ def first_run(me):
 def resumed_run(me, saved):
     state, own, of_all, expected = saved[me.rank]
     average, _, train = make_training()
-    with pytest.warns(UserWarning, match="without its residuals"):
-        without = train(state, range(5, 9))
+    tj.load_state_dict(average, None)
+    without = train(state, range(5, 9))
     assert not np.array_equal(without[0][-2]["w"], expected[0][-2]["w"])
     with pytest.raises(jax.errors.JaxRuntimeError, match="call load_state_dict"):
         train(state, [5])

@@ -2,26 +2,39 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 
+from ...jax._digests import pass_digests_if
 from ...jax._private import Arrays, HostCall, jax, wait_for_calls
 from .._host.reducer import Reducer
 from .._host.sources import source_of
 
+_NAME = "DistributedOptimizer"
 wait = wait_for_calls
 to_tensor = np.asarray  # JAX must not be called from its own callback.
 
 
 def reduce(
-    reducer: Reducer, variables: Sequence[Any], gradients: Sequence[Any], scale: Any, applies: bool
+    reducer: Reducer,
+    variables: Sequence[Any],
+    values: Sequence[Any],
+    gradients: Sequence[Any],
+    scale: Any,
+    applies: bool,
 ) -> tuple[Any, list[Any]]:
-    """Returns whether the step has had all its backward passes, and the reduced gradients."""
+    """Returns whether the step has had all its backward passes, and the reduced gradients.
+
+    values: the variables again, or the tensors that stand for them in a stateless call.
+    """
     call = _Reduction(reducer, variables, gradients, applies)
-    inputs = [True, jax.numpy.float32(scale), *(g for g in gradients if g is not None)]
-    is_due, _, *results = HostCall("DistributedOptimizer", call)([*map(jax.numpy.asarray, inputs)])
+    inputs = [True, False, jax.numpy.float32(scale), *(g for g in gradients if g is not None)]
+    is_due, must_check, _, *results = HostCall(_NAME, call)([*map(jax.numpy.asarray, inputs)])
+    arrays = [value.value if hasattr(value, "assign") else value for value in values]
+    pass_digests_if(must_check, arrays, HostCall(_NAME, _Check(reducer)))
     rest = iter(results)
     return is_due, [None if gradient is None else next(rest) for gradient in gradients]
 
@@ -43,14 +56,25 @@ class _Reduction:
 
     def __call__(self, _: Arrays, arrays: Arrays) -> None:
         reducer, sources, has_gradient, applies = self._key
-        is_due, scale, *buffers = arrays
+        is_due, must_check, scale, *buffers = arrays
         rest = iter(buffers)
         local = [next(rest) if is_there else None for is_there in has_gradient]
         results = reducer.reduce(sources, local, float(scale), applies=applies, is_graph=True)
-        is_due[...] = results is not None
+        is_due[...], must_check[...] = results is not None, reducer.check is not None
         for buffer, result in zip(local, results or ()):
             if buffer is not None:
                 buffer[...] = result
+
+
+@dataclasses.dataclass(frozen=True)
+class _Check:
+    """The callback that gets the digests of the variables."""
+
+    reducer: Reducer
+
+    def __call__(self, _: Arrays, arrays: Arrays) -> None:
+        assert self.reducer.check is not None
+        self.reducer.check(arrays[0].tolist())
 
 
 def when(condition: Any, then: Callable[[], Any], otherwise: Callable[[], Any]) -> None:

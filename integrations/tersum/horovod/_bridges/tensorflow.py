@@ -13,6 +13,7 @@ from tensorflow.python.saved_model import (  # type: ignore[import-not-found, im
 )
 
 import tersum
+from tersum._exchange.replicas import mixed
 
 from .._host.calls import Array
 from .._host.reducer import Reducer
@@ -121,10 +122,47 @@ def _prepared(gradient: Any, sparse_as_dense: bool) -> Any:
     return None if gradient is None else tf.convert_to_tensor(gradient)
 
 
+@functools.cache
+def _digester(dtype: Any) -> Any:
+    """Returns the function that computes a digest. A step that skips it has no ops of it to skip."""
+
+    def digest(tensor: Any) -> Any:
+        flat = tf.cast(tf.reshape(tensor, [-1]), tf.float32)
+        words = tf.bitcast(tf.where(tf.math.is_nan(flat), np.inf, flat), tf.int32)
+        positions = tf.range(tf.size(flat, tf.int64))  # GPUs lack most kernels for 32 bits.
+        return tf.reduce_sum(mixed(tf.cast(words, tf.int64), positions, tf.bitwise.right_shift))
+
+    signature = [tf.TensorSpec(None, dtype)]
+    return tf.function(
+        digest, signature, autograph=False, experimental_attributes={"_noinline": True}
+    )
+
+
+def _check_replicas(reducer: Reducer, values: Sequence[Any]) -> None:
+    """Passes the digests of the variables to `reducer.check`."""
+
+    def check(*digests: Array) -> list[Array]:
+        assert reducer.check is not None
+        reducer.check([int(digest) for digest in digests])
+        return [np.array(True)]
+
+    tensors = [tf.stop_gradient(tf.convert_to_tensor(value)) for value in values]
+    digests = [_digester(tensor.dtype)(tensor) for tensor in tensors]
+    on_host(check, digests, [tf.TensorSpec([], tf.bool)])
+
+
 def reduce(
-    reducer: Reducer, variables: Sequence[Any], gradients: Sequence[Any], scale: Any, applies: bool
+    reducer: Reducer,
+    variables: Sequence[Any],
+    values: Sequence[Any],
+    gradients: Sequence[Any],
+    scale: Any,
+    applies: bool,
 ) -> tuple[Any, list[Any]]:
-    """Returns whether the step has had all its backward passes, and the reduced gradients."""
+    """Returns whether the step has had all its backward passes, and the reduced gradients.
+
+    values: the variables again, or the tensors that stand for them in a stateless call.
+    """
     if tf.distribute.get_strategy().num_replicas_in_sync > 1:
         raise ValueError("Horovod cannot run under a tf.distribute strategy: use one of the two")
     sources = [source_of(v) if hasattr(v, "assign") else Source(v, False) for v in variables]
@@ -142,18 +180,23 @@ def reduce(
 
     def run_in_graph(*arrays: Array) -> list[Array]:
         is_due, reduced = run(*arrays)
-        return [np.array(is_due), *(part for gradient in reduced for part in _parts(gradient))]
+        flags = np.array(is_due), np.array(reducer.check is not None)
+        return [*flags, *(part for gradient in reduced for part in _parts(gradient))]
 
+    checked = [value if source.is_variable else 0.0 for source, value in zip(sources, values)]
     inputs = [tf.cast(scale, tf.float32), *parts]
     if is_graph:
-        outputs = [tf.TensorSpec([], tf.bool)]
+        outputs = [tf.TensorSpec([], tf.bool)] * 2
         for gradient in prepared:
             spec_of = rows_spec if isinstance(gradient, Sparse) else same_spec
             outputs += map(spec_of, _parts(gradient))
-        is_due, *tensors = on_host(run_in_graph, inputs, outputs)
+        is_due, must_check, *tensors = on_host(run_in_graph, inputs, outputs)
+        when(must_check, lambda: _check_replicas(reducer, checked), lambda: None)
         results = _regrouped(tensors, prepared)
     else:
         is_due, results = _eagerly(run, *map(np.asarray, inputs))
+        if reducer.check:
+            _check_replicas(reducer, checked)
     return is_due, list(map(_as_tensor, results, gradients, sources))
 
 

@@ -18,6 +18,7 @@ from .._basics import Sum, at_end
 from . import calls
 from .calls import Array
 from .options import FP16Compressor, Options
+from .replicas import Replicas
 from .sources import Source, is_finite
 
 _plans: weakref.WeakSet[Plan] = weakref.WeakSet()
@@ -38,6 +39,7 @@ class Plan:
         self._momenta: dict[str, float] = {}  # those that compressors apply, and that we undo
         self._velocities: dict[str, Array] = {}  # the last results of these compressors
         self.other_counts: collections.Counter[str] = collections.Counter()
+        self.replicas = Replicas()
         _plans.add(self)
 
     def close(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -44,6 +45,8 @@ class Reducer:
         self._plan = plan_of_tapes(options) if is_tape else Plan(options)
         self._sums: dict[Source, Gradient] = {}
         self._lock = threading.Lock()
+        # If reduce() has set it, the caller passes it the digest of each variable, on all ranks.
+        self.check: Callable[[Sequence[int]], None] | None = None
 
     def is_alone(self) -> bool:
         """Returns whether this rank has nobody to share its gradients with."""
@@ -76,6 +79,7 @@ class Reducer:
         """
         kinds = [type(gradient) for gradient in gradients] if is_graph else None
         with self._lock:
+            self.check = None
             for source in sources:
                 source.reductions += 1
             if self.options.passes > 1:
@@ -120,7 +124,13 @@ class Reducer:
             may_be_reduced=applies,
             signature=self._plan.signature(shared_sources),
             has_overflow=not all(map(is_finite, gradients)),
+            wants_check=any(
+                gradient is not None and self._plan.replicas.is_open(source)
+                for source, gradient in zip(shared_sources, shared_gradients)
+            ),
         )
+        if vote.wants_check:
+            self.check = functools.partial(self._check, vote, shared, shared_sources, applies)
         if not vote.has_same_plan:  # as when one rank has loaded its model again
             self._plan.close()
         reduced = self._exchange(vote, shared_sources, shared_gradients, scale)
@@ -132,6 +142,20 @@ class Reducer:
         for source, mark in zip(sources, marks):
             source.reduced = Reduced.NO if applies else mark
         return results
+
+    def _check(
+        self,
+        vote: Vote,
+        shared: Sequence[int],
+        sources: Sequence[Source],
+        applies: bool,
+        digests: Sequence[int],
+    ) -> None:
+        """Compares the replicas of `sources`, whose indices among `digests` are `shared`."""
+        self.check = None
+        own = [int(digests[index]) for index in shared]
+        kinds = [vote.kind(index) for index in range(len(shared))]
+        self._plan.replicas.check(sources, own, kinds, applies, self.options.process_set)
 
     def _exchange(
         self,

@@ -43,6 +43,7 @@ class Source:
         name = (getattr(value, "path", None) or value.name) if is_variable else "a tensor"
         self.name = re.sub(r":\d+$", "", name).replace("/", ".")
         self.reduced = Reduced.NO
+        self.may_differ = False  # whether a broadcast callback leaves it to each rank
         self.reductions = 0  # how often a Reducer has been given its gradient
 
 

@@ -50,16 +50,26 @@ def reducer_of(optimizer: Any) -> Reducer:
 
 
 def _reduce(
-    optimizer: Any, variables: Sequence[Any], gradients: Sequence[Any], scale: Any, applies: bool
+    optimizer: Any,
+    variables: Sequence[Any],
+    gradients: Sequence[Any],
+    scale: Any,
+    applies: bool,
+    values: Sequence[Any] | None = None,
 ) -> tuple[Any, list[Any]]:
-    """Returns whether the step has had all its backward passes, and the reduced gradients."""
+    """Returns whether the step has had all its backward passes, and the reduced gradients.
+
+    values: the tensors that stand for the variables in a stateless call.
+    """
     reducer = reducer_of(optimizer)
     if len(gradients) != len(variables):
         raise ValueError(f"there are {len(gradients)} gradients for {len(variables)} variables")
     if not variables or (reducer.is_alone() and reducer.options.passes == 1):
         return True, list(gradients)
     bridge = bridge_of(package_of(optimizer))
-    is_due, reduced = bridge.reduce(reducer, variables, gradients, scale, applies)
+    is_due, reduced = bridge.reduce(
+        reducer, variables, values or variables, gradients, scale, applies
+    )
     return reducer.options.passes == 1 or is_due, reduced
 
 
@@ -137,7 +147,8 @@ class _OfKeras3(Distributed):
                 return apply(grads)
             with keras.StatelessScope(state_mapping=list(zip(self.variables, optimizer_variables))):
                 scale = self.scale_loss(1.0)
-            is_due, reduced = _reduce(self, self._trainable_variables, list(grads), scale, True)
+            variables, values = self._trainable_variables, list(trainable_variables)
+            is_due, reduced = _reduce(self, variables, list(grads), scale, True, values)
             if is_due is True:
                 return apply(reduced)
             return keras.ops.cond(

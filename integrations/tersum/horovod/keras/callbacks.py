@@ -11,6 +11,7 @@ import numpy as np
 from .. import _job
 from .._basics import not_built
 from .._host import calls
+from .._host.replicas import coming_broadcasts
 from .._host.sources import source_of
 from ..common.process_sets import global_process_set
 from ._backend import keras, to_numpy, wait_for_steps
@@ -91,6 +92,7 @@ class BroadcastGlobalVariablesCallback(_Callback):
         if not hasattr(var, "assign"):
             raise ValueError(f"local_variables must be variables, and one is {var!r}")
         self._local.add(source_of(var))
+        source_of(var).may_differ = True
 
     def _shared(self, variables: list[Any]) -> list[Any]:
         return [variable for variable in variables if source_of(variable) not in self._local]
@@ -127,11 +129,18 @@ class BroadcastGlobalVariablesCallback(_Callback):
         complete = [group if is_so else [] for group, is_so in zip(groups, is_complete)]
         broadcast_variables(sum(complete, []), self.root_rank, self.process_set)
         self._note_as_equal(complete[0])
+        coming_broadcasts.add(self)
+
+    def on_train_end(self, logs: Any = None) -> None:
+        """Notes that no broadcast follows, if there was no batch."""
+        coming_broadcasts.discard(self)
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
         """Broadcasts everything after the first batch, and checks the first two batches."""
         if self._reductions is None:
             return
+        wait_for_steps()
+        coming_broadcasts.discard(self)
         groups = self._groups()
         self._check_that_gradients_are_reduced(self._reductions)
         self._reductions = None

@@ -52,8 +52,9 @@ class _Tape(tf.GradientTape):
         if self._reducer.is_alone():
             return local
         gradients, scale = tf.nest.flatten(local), getattr(target, LOSS_SCALE, 1.0)
-        _, results = bridge.reduce(self._reducer, tf.nest.flatten(sources), gradients, scale, False)
-        self._connect(tf.nest.flatten(sources), gradients, results)
+        variables = tf.nest.flatten(sources)
+        _, results = bridge.reduce(self._reducer, variables, variables, gradients, scale, False)
+        self._connect(variables, gradients, results)
         return tf.nest.pack_sequence_as(local, results)
 
     def _connect(self, sources: list[Any], gradients: list[Any], results: list[Any]) -> None:

@@ -161,7 +161,7 @@ class Reducer(ReducerState):
         It returns at once if they are already reduced, or if no parameter is hooked. Otherwise it
         takes part even without a backward pass. After any error it sets the gradients to None.
         Failed communication raises HorovodInternalError, and so does each further call until a new
-        step begins or begin_anew() is called.
+        step begins or begin_anew() is called. Replicas that differ raise RuntimeError.
         """
         with self.lock:
             self.streams.join()  # also if a read on another stream has completed the step
@@ -183,6 +183,7 @@ class Reducer(ReducerState):
                 raise
             self.step, self.is_combined = None, True
             self._passes.clear()
+            step.check_replicas()
 
     def raise_failure(self) -> None:
         """Raises HorovodInternalError if the last reduction failed, to prevent an update."""

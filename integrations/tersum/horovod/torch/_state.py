@@ -15,6 +15,7 @@ from tersum._tensors import StandIns, release, writable
 
 from ... import _devices
 from ._exchanges import Exchanges
+from ._replicas import Replicas
 from .compression import FP16Compressor, NoneCompressor, Spec
 from .mpi_ops import Average, Sum
 
@@ -64,6 +65,7 @@ class ReducerState:
         self.layout: list[Any] | None = None
         self.gathered: set[torch.Tensor] = set()  # parameters whose last gradients were sparse
         self.stand_ins = StandIns()
+        self.replicas = Replicas()
         self.failure: BaseException | None = None  # the error of the last step
         self._optimizer = weakref.ref(optimizer)
         self._passes: collections.Counter[torch.Tensor] = collections.Counter()

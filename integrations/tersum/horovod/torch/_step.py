@@ -166,7 +166,7 @@ class Step:
         """Starts an all-reduce that tells how many ranks have a gradient for each parameter.
 
         It gives four counts for each: the ranks with a dense gradient, with a sparse one, with
-        requires_grad, and all that take part.
+        requires_grad, and all that take part. A last row counts those that want to compare replicas.
         """
         rows = []
         for parameter in self._parameters:
@@ -176,6 +176,7 @@ class Step:
             rows.append([is_dense, is_sparse, parameter.requires_grad, True])
             if parameter in self._guarded:
                 self.guard(parameter)
+        rows.append([bool(self._reducer.replicas.due)] * 4)
         self._census = _FlagSum(f"{self.key}.census", rows, self._reducer.process_set)
 
     # ---- sending, through the exchange or by named calls ----
@@ -322,6 +323,14 @@ class Step:
                 self._exchanges.hold(parameter, self._packed[parameter].tensor)
         self._deliver(dense | gathered, sparse_dims, dropped)
         reducer.count_step([p for p, row in census.items() if any(row[:3])], self._size)
+        reducer.replicas.note_averaged(dense | gathered)
+
+    def check_replicas(self) -> None:
+        """Compares the ranks' parameters if some are due on any rank. Call it after complete()."""
+        assert self._census is not None
+        if self._census.wait()[-1][0]:
+            names = {parameter: self._reducer.names[parameter] for parameter in self._parameters}
+            self._reducer.replicas.check(names, self.key, self._reducer.process_set)
 
     def _release(self) -> set[torch.Tensor]:
         """Undoes guard() on all gradients, so that they can be read without completing the step.

@@ -15,6 +15,7 @@ from .. import _job
 from ..common.exceptions import HorovodInternalError
 from ._exchanges import RESIDUALS
 from ._reducer import Reducer
+from ._replicas import Replicas
 from .compression import Compression, Spec
 from .mpi_ops import Adasum, Average, Sum, allreduce, allreduce_async_, global_process_set, size, synchronize
 
@@ -120,6 +121,7 @@ class _DistributedOptimizer(_Distributed):
         reducer.stand_ins.remove_all()
         self._told_to_synchronize = False
         loss = self.local_step(closure and (lambda: self._evaluate(closure)), *arguments, **options)
+        reducer.replicas.note_step()
         reducer.begin_anew()
         return loss
 
@@ -175,7 +177,7 @@ class _AdasumOptimizer(_Distributed):
 
     def _begin(self, named_parameters, compression, backward_passes_per_step):
         self._prepare(named_parameters, backward_passes_per_step)
-        self._compression = compression
+        self._compression, self._replicas = compression, Replicas()
 
     def synchronize(self):
         """Nothing to wait for: step() does all."""
@@ -198,9 +200,13 @@ class _AdasumOptimizer(_Distributed):
                     tensor, context = self._compression.compress(as_real(change))
                     name = self._parameter_names.setdefault(parameter, f"allreduce.noname.added.{len(self._parameter_names)}")
                     sent.append((allreduce_async_(tensor.contiguous(), name=name, op=Adasum), context))
+                is_due = torch.tensor([len(self._replicas.due)], device="cpu")
+                sent.append((allreduce_async_(is_due, name="adasum.due", op=Sum), None))
                 for change in changes:
                     handle, context = sent.popleft()
                     store(change, self._compression.decompress(synchronize(handle), context))
+                if synchronize(sent.popleft()[0]):
+                    self._replicas.check({p: self._parameter_names[p] for p in parameters}, "adasum", global_process_set)
             except HorovodInternalError:
                 for handle, _ in sent:  # or the next step would find their names taken
                     with contextlib.suppress(HorovodInternalError):
@@ -208,6 +214,8 @@ class _AdasumOptimizer(_Distributed):
                 raise
             for parameter, change in zip(parameters, changes):
                 parameter.add_(change)
+        self._replicas.note_averaged(parameters)
+        self._replicas.note_step()
         return loss
 
 

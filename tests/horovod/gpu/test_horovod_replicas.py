@@ -1,0 +1,104 @@
+"""The error for a forgotten broadcast, and the programs that must not get it."""
+
+import os
+
+import pytest
+import tersum.horovod.torch as hvd
+import torch
+from horovod_support import Given, distributed, run, train
+from tersum._tensors import digest_of
+
+MESSAGE = r"weights\.1 differs between the ranks.*broadcast_parameters.*TERSUM_CHECK_REPLICAS=0"
+WAYS = [{}, {"spec": "sign+ef"}, {"op": hvd.Adasum}, {"op": hvd.Sum, "groups": 2}]
+
+
+def apart(rank):
+    """Returns a model of which the last rank has one other element."""
+    model = Given(rank.device)
+    model.weights[1].data[3, 4] += 1e-3 * (rank.rank == hvd.size() - 1)
+    return model
+
+
+def forgotten(rank):
+    for options in WAYS:
+        model = apart(rank)
+        optimizer = distributed(model, **options)
+        train(model, optimizer, rank.rank, [0])
+        for _ in range(2):  # A program that catches the error cannot go on in silence.
+            with pytest.raises(RuntimeError, match=MESSAGE):
+                train(model, optimizer, rank.rank, [1])
+        hvd.broadcast_parameters(model.state_dict(), 0)
+        train(model, optimizer, rank.rank, [1])
+        model.weights[1].data += rank.rank  # Nothing is compared after that.
+        train(model, optimizer, rank.rank, [2])
+
+
+def test_all_ranks_raise_in_the_second_step(job):
+    run(job, forgotten, ranks=3)
+
+
+def late_parameters_and_process_sets(rank):
+    model, pair = apart(rank), hvd.add_process_set([0, 1])
+    train(model, distributed(model, process_set=pair), rank.rank, range(3))
+    model.weights[1].requires_grad = False
+    optimizer = distributed(model)
+    hvd.broadcast_parameters([model.weights[0], model.weights[2]], 0)
+    train(model, optimizer, rank.rank, range(3))
+    model.weights[1].requires_grad = True
+    train(model, optimizer, rank.rank, [3])
+    with pytest.raises(RuntimeError, match=MESSAGE):
+        train(model, optimizer, rank.rank, [4])
+
+
+def test_only_parameters_that_these_ranks_average_are_compared(job):
+    variables = {"HOROVOD_DYNAMIC_PROCESS_SETS": "1"}
+    run(job, late_parameters_and_process_sets, ranks=3, environment=variables)
+
+
+def broadcast_after_the_first_step(rank):
+    """That step has several passes and reductions, and one weight is a NaN of either sign."""
+    model = apart(rank)
+    optimizer = distributed(model, backward_passes_per_step=2)
+    for step in range(3):
+        for _ in range(2):
+            optimizer.zero_grad()
+            for _ in range(2):
+                model(rank.rank, step).backward()
+            optimizer.synchronize()
+        with optimizer.skip_synchronize():
+            optimizer.step()
+        if step == 0:
+            hvd.broadcast_parameters(model.state_dict(), 0)
+            model.weights[2].data[0] = [torch.nan, -torch.nan][rank.rank]
+
+
+def uneven_steps(rank):
+    """The ranks reach their second steps at different times, and then one has a new optimizer."""
+    model = Given(rank.device)
+    optimizer = distributed(model)
+    for epoch, steps in enumerate([1 + 2 * rank.rank, 2, 3]):
+        if epoch == 2 and rank.rank == 1:
+            optimizer = distributed(model)
+        train(model, optimizer, rank.rank, range(steps))
+        hvd.broadcast_parameters(model.state_dict(), hvd.join())
+
+
+def waived(rank):
+    if rank.rank == 1:
+        os.environ["TERSUM_CHECK_REPLICAS"] = "off"
+    for options in WAYS:
+        model = apart(rank)
+        train(model, distributed(model, **options), rank.rank, range(3))
+
+
+@pytest.mark.parametrize("program", [broadcast_after_the_first_step, uneven_steps, waived])
+def test_no_error_and_no_hang(job, program):
+    run(job, program)
+
+
+def test_digests_see_signs_and_order_but_no_layout():
+    ones, ramp = torch.ones(1024), torch.arange(1024.0)
+    different = [ones, -ones, 0 * ones, 2 * ones, ramp, ramp.flip(0), ramp + 1j]
+    assert len({digest_of(tensor) % 2**32 for tensor in different}) == len(different)
+    square = ramp.view(32, 32).bfloat16()
+    assert digest_of(square.t()) == digest_of(square.t().contiguous())
