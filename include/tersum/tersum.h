@@ -25,5 +25,6 @@
 #include "tersum/c_parameters.h"
 #include "tersum/c_streams.h"
 #include "tersum/c_sync.h"
+#include "tersum/exchange/c_fetch.h"
 #include "tersum/exchange/c_sizes.h"
 #include "tersum/exchange/c_waiting.h"

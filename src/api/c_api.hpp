@@ -16,6 +16,10 @@
 #include "tersum/named_calls.hpp"
 #include "tersum/tersum.h"
 
+namespace tersum::fetch {
+class Residuals;
+}
+
 struct tersum_config {
   tersum::SettingsEnvironment settings;  // what the environment said, and what the program has set
 };
@@ -29,6 +33,7 @@ struct tersum_work {
 struct tersum_exchange {
   tersum::GradientExchange exchange;
   std::unordered_map<std::string, std::size_t> index;
+  std::shared_ptr<tersum::fetch::Residuals> offered = {};  // it must go before the exchange
 };
 struct tersum_elastic {
   tersum::ElasticJob job;

@@ -449,6 +449,7 @@ void ExchangeState::begin_next_step() {
   submitted_count_ = 0;
   ++step_;
   ++committed_steps_;
+  scale_ = 1;
   rounds_->begin(++round_);
 }
 

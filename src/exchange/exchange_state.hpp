@@ -39,6 +39,7 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   void require_usable() const { communicator_->session->require_usable(); }
 
   const ExchangePlan& plan() const noexcept { return *plan_; }
+  Communicator communicator() const { return Communicator(communicator_); }
   bool has_state() const noexcept { return plan_->has_state; }
   Work submit(std::span<const Submission> bucket, Stream stream);
   void skip_rest();
@@ -58,6 +59,15 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   /// Between steps, on all ranks: the next step has this number, for warm-ups and random draws.
   void set_step(std::uint64_t step);
   std::vector<std::byte> save();
+  /// Where a rank stands between two steps.
+  struct Moment {
+    std::uint64_t round = 0, commits = 0, step = 0;
+    double scale = 1;  ///< of the residuals since the last commit
+  };
+  Moment moment() const;
+  /// What save() gives at a moment of any rank, also if this one is in the next step or has scaled
+  /// its residuals since. Nothing if it has yet to end a step. Error if it is further ahead.
+  std::optional<std::vector<std::byte>> save_at(const Moment& moment);
   /// What this rank would save now if it had these residuals, and no other state, in another plan.
   std::vector<std::byte> checkpoint_of(std::span<const Residual> residuals) const;
   void reset();
@@ -95,6 +105,8 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   bool all_submitted_and_done() const;
   void require_between_steps(const char* call) const;
   checkpoint::Header header() const;
+  /// The committed states, with the residuals multiplied by `factor`.
+  std::vector<std::byte> saved_as(std::uint64_t step, double factor) const;
   void begin_next_step();
   std::string what_is_missing() const;
 
@@ -115,6 +127,7 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   std::unique_ptr<QualitySampler> sampler_;  ///< null without TERSUM_METRICS
   std::size_t submitted_count_ = 0;
   std::uint64_t round_ = 0, step_ = 0, committed_steps_ = 0;
+  double scale_ = 1;  ///< as in Moment
 };
 
 /// What save() does last: the checkpoint gets the check of its bytes, without which load() refuses it.

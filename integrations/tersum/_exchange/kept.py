@@ -27,6 +27,7 @@ from .._library import (
 )
 from .._unused import note_exchange
 from .._work import Work
+from . import fetch as _fetch
 from .checkpoint import Saved, about, copy_of
 from .sizes import Slices, slices_of
 
@@ -59,6 +60,7 @@ class Options(NamedTuple):
     slice_bytes: int = 0  # With 0 the settings decide, also on the credit.
     credit_bytes: int = 0
     is_probe: bool = False  # Its rounds are no training steps.
+    fetchable: bool = False  # Rank 0 can get all ranks' state by fetch().
 
 
 def _described(one: Planned) -> Gradient:
@@ -95,10 +97,12 @@ class KeptExchange:
         """Frees the library's exchange, and keeps its residuals in host memory for restore().
 
         Saving commits the current step first. It saves nothing if the exchange is unused, or if
-        states already await restore().
+        states already await restore(). If rank 0 may fetch, it waits until rank 0 has come here.
         """
         if self._has_run and not self.waiting:
             self.waiting, self._factor = [self.save_plan()], 1.0
+        if self._handle:
+            call("exchange_withdraw_state", self._handle, _fetch.linger_milliseconds())
         self.close()
 
     def close(self) -> None:
@@ -146,6 +150,10 @@ class KeptExchange:
             get("exchange_let_payloads_wait", handle, ctypes.c_int)
         )
         self._rank_and_size = communicator.rank, communicator.size
+        if options.fetchable:
+            call("exchange_offer_state", handle)
+            if self.is_stateful:
+                _fetch.finish_at_exit()
         note_exchange(options.compressor, options.rules)
 
     def restore(self, takes_over: bool = False) -> None:
@@ -296,6 +304,20 @@ class KeptExchange:
         own = bytearray(size.value)
         self._between_steps("exchange_save", view(own, "bytes").pointer, size, ctypes.byref(size))
         return own
+
+    def fetch(self, exact: bool = False, factor: float = 1.0, limit: float = 0.0) -> _fetch.Fetched:
+        """Commits the current step, and returns what this rank writes to a checkpoint.
+
+        That is its own state. On rank 0 the other ranks' follow, or one merged state of all, or else
+        the reason why they are missing. It needs the option `fetchable`, and is not collective.
+
+        exact: If True, the states are merged only if they would fill half of the host's memory.
+        factor: The copies are as after scale_residuals(factor).
+        limit: The seconds that it may take. With 0 it waits as long as bytes keep arriving.
+        """
+        self.commit()
+        deadlines = _fetch.deadlines(limit)
+        return _fetch.states_from("exchange_fetch", self._handle, exact, factor, deadlines)
 
     def load(self, saved: Sequence[Saved], takes_over: bool = False) -> None:
         """Commits the current step, and loads results of save() into the current plan.

@@ -31,6 +31,15 @@ SavedBuffers copy_of(View bytes) {
   return SavedBuffers(Bytes(bytes.begin(), bytes.end()));
 }
 
+/// What `state` would save after its arrays were multiplied by `factor`.
+Bytes scaled(const CompressorState& state, double factor) {
+  SavedBuffers saved(state.save());
+  for (std::size_t a = 0; a < saved.arrays(); ++a)
+    compressors::kernels::multiply(saved.array(a).data(), static_cast<float>(factor),
+                                   saved.array(a).data(), saved.count());
+  return std::move(saved).bytes();
+}
+
 /// What ranks owe of one gradient becomes one state, `into`. A rank's own residuals count as its
 /// gradients do; owners' of shards are parts of the result. So the latter weigh as many times more
 /// as there were ranks, if these average.
@@ -170,6 +179,7 @@ void ExchangeState::reset() {
   const std::lock_guard lock(mutex_);
   require_between_steps("reset");
   memory_->reset();
+  scale_ = 1;
   step_ = 0;
   rounds_->change_step(step_);
 }
@@ -178,7 +188,12 @@ std::vector<std::byte> ExchangeState::save() {
   rounds_->settle();
   std::lock_guard lock(mutex_);
   require_between_steps("save");
+  return saved_as(step_, 1);
+}
+
+std::vector<std::byte> ExchangeState::saved_as(std::uint64_t step, double factor) const {
   Header header = this->header();
+  header.step = step;
   header.plan_hash = plan_->state_hash;
   header.hosts = plan_->hosts_keep_state ? static_cast<std::uint64_t>(plan_->hosts.hosts()) : 0;
   Bytes bytes(sizeof(header));
@@ -188,8 +203,9 @@ std::vector<std::byte> ExchangeState::save() {
     // On a GPU even a compressor that remembers nothing has a state, with hints for its kernels.
     if (!plan_->gradients[g].has_state || (state == nullptr && reducer == nullptr)) continue;
     append(std::as_bytes(std::span(plan_->gradients[g].key)));
-    append(state != nullptr ? state->save() : Bytes());
-    append(reducer != nullptr ? reducer->save() : Bytes());
+    const bool scales = factor != 1 && plan_->gradients[g].method->traits().keeps_gradients;
+    for (const CompressorState* const one : {state, reducer})
+      append(one == nullptr ? Bytes() : scales ? scaled(*one, factor) : one->save());
     checkpoint::append_kind(bytes, kind_of(plan_->gradients[g]));
   }
   std::memcpy(bytes.data(), &header, sizeof(header));
@@ -288,6 +304,7 @@ void ExchangeState::load(std::span<const View> given, Source source) {
   }
   if (communicator_->group->rank() == 0)
     checkpoint::warn_of_strays(*chosen.front(), *plan_, communicator_->session->engine().logger());
+  scale_ = 1;
   // Steps are counted anew: ranks that are new know no other number.
   if (source == Source::Survivor) return;
   step_ = header.step;
@@ -303,15 +320,10 @@ void ExchangeState::scale_residuals(double factor) {
   require_between_steps("scale_residuals");
   for (std::size_t g = 0; g < plan_->gradients.size(); ++g) {
     if (!plan_->gradients[g].method->traits().keeps_gradients) continue;
-    for (CompressorState* const state : {memory_->state(g), memory_->reducer_state(g)}) {
-      if (state == nullptr) continue;
-      SavedBuffers saved(state->save());
-      for (std::size_t a = 0; a < saved.arrays(); ++a)
-        compressors::kernels::multiply(saved.array(a).data(), static_cast<float>(factor),
-                                       saved.array(a).data(), saved.count());
-      state->load(saved.bytes());
-    }
+    for (CompressorState* const state : {memory_->state(g), memory_->reducer_state(g)})
+      if (state != nullptr) state->load(scaled(*state, factor));
   }
+  scale_ *= factor;
 }
 
 }  // namespace tersum

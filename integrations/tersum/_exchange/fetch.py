@@ -1,0 +1,204 @@
+"""Lets rank 0 fetch the other ranks' state for a checkpoint, and hands a loaded one out.
+
+tersum/exchange/c_fetch.h describes each call of the library. KeptExchange.fetch() is the call for
+residuals, and Fetcher serves any other state.
+"""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import functools
+import multiprocessing.util
+import os
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from .._arrays import view
+from .._communicator import Communicator
+from .._library import DTYPES, Error, call, destructor, get
+from .checkpoint import Saved, copy_of
+
+SILENCE = 10.0  # seconds without a message, after which rank 0 gives up on a rank
+LINGER = 60.0  # seconds that a rank stays in case rank 0 writes a last checkpoint
+
+_Read = ctypes.CFUNCTYPE(None, ctypes.c_void_p, ctypes.c_uint64, ctypes.c_void_p)
+_WIDTHS = {  # the bytes of an element, by its code
+    code: int("".join(filter(str.isdigit, name)) or 8) // 8 for name, code in DTYPES.items()
+}
+_limits: list[float] = []  # from hurry()
+_answering: list[Fetcher] = []  # The library may still call their read().
+
+
+class Missing(Exception):
+    """Says which rank has given no answer, and why."""
+
+
+class Fetched(NamedTuple):
+    """Holds what a rank writes to a checkpoint.
+
+    saved: This rank's own state, and on rank 0 then the states of the others, or one merged state.
+    missing: Why rank 0 has only its own, or "".
+    """
+
+    saved: list[bytearray]
+    missing: str
+
+
+class HandedOut(NamedTuple):
+    """Holds what a rank loads from a checkpoint.
+
+    saved: The states for KeptExchange.load(). It is empty on all ranks if none has read any.
+    holder: The rank whose checkpoint was chosen, or -1.
+    missing: Names the ranks whose states no rank has read, or is "". It is equal on all ranks.
+    """
+
+    saved: list[bytearray]
+    holder: int
+    missing: str
+
+
+def _milliseconds(seconds: float) -> int:
+    """Converts a time for the library."""
+    return round(1000 * seconds)
+
+
+def deadlines(limit: float) -> Any:
+    """Returns a tersum_fetch_deadlines_t that allows `limit` seconds in all, or any time for 0."""
+    return (ctypes.c_int64 * 2)(_milliseconds(SILENCE), _milliseconds(limit))
+
+
+def states_from(name: str, *arguments: Any) -> Fetched:
+    """Calls tersum_`name`(), whose last argument gets a list of states, and returns copies."""
+    states, count, missing = ctypes.c_void_p(), ctypes.c_size_t(), ctypes.c_char_p()
+    data, size, saved = ctypes.c_void_p(), ctypes.c_size_t(), []
+    try:
+        call(name, *arguments, ctypes.byref(states))
+        call("states_describe", states, ctypes.byref(count), ctypes.byref(missing))
+        for index in range(count.value):
+            call("states_get", states, index, ctypes.byref(data), ctypes.byref(size))
+            saved.append(copy_of(data.value or 0, size.value))
+        return Fetched(saved, (missing.value or b"").decode(errors="replace"))
+    finally:
+        call("states_destroy", states)
+
+
+def hand_out(communicator: Communicator, saved: Sequence[Saved]) -> HandedOut:
+    """Returns what this rank must load, so that each saved residual arrives once. Collective.
+
+    saved: The states of an exchange that this rank has read, of any ranks of an earlier job of any
+        size. It may be empty.
+
+    Raises InvalidArgument on all ranks if a state is damaged.
+    """
+    views = [view(one, "a saved exchange") for one in saved]
+    data = (ctypes.c_void_p * len(views))(*(one.pointer for one in views))
+    sizes = (ctypes.c_size_t * len(views))(*(one.count for one in views))
+    holder = ctypes.c_int()
+    arguments = communicator.handle, data, sizes, len(views), ctypes.byref(holder)
+    own, missing = states_from("hand_out", *arguments)
+    return HandedOut(own, holder.value, missing)
+
+
+def _reply(read: Callable[[int], Any], _: Any, question: int, reply: int) -> None:
+    """Gives the library the result of read(), or its exception as a refusal."""
+    try:
+        answer = read(question)
+        if isinstance(answer, str):
+            raise Missing(answer)
+        data = view(answer, "the answer")
+        call("reply_set", reply, data.pointer, data.count * _WIDTHS[data.dtype])
+    except Exception as error:
+        call("reply_refuse", reply, str(error).encode())
+
+
+class Fetcher:
+    """Lets rank 0 ask the other ranks for bytes, without any call by their programs."""
+
+    def __init__(self, communicator: Communicator, read: Callable[[int], Any]) -> None:
+        """Connects the ranks. Collective.
+
+        read: Gets rank 0's question, and returns an array in host memory, or else the reason why
+            it has none. It runs on the other ranks, in a thread of the library, and may block for
+            up to the communicator's timeout. It is kept until rank 0 has closed its Fetcher.
+        """
+        _forget_ended()
+        self._size, self._is_first = communicator.size, communicator.rank == 0
+        self._read = _Read(functools.partial(_reply, read))
+        self._handle = get("fetcher_create", communicator.handle, ctypes.c_void_p, self._read, None)
+        if not self._is_first:
+            _answering.append(self)
+        finish_at_exit()
+
+    def ask(self, question: int, limit: float = 0.0) -> Iterator[bytearray]:
+        """Asks all other ranks at once, and yields their answers in turn. Call it on rank 0.
+
+        limit: The seconds that all may take. With 0 it waits as long as bytes keep arriving.
+
+        Raises Missing if a rank refuses, is silent or is gone. A later call may succeed.
+        """
+        try:
+            call("fetcher_ask", self._handle, question, deadlines(limit))
+            for rank in range(1, self._size):
+                yield states_from("fetcher_receive", self._handle, rank).saved[0]
+        except Error as error:
+            raise Missing(str(error)) from error
+
+    def close(self) -> None:
+        """On rank 0, says that it asks no more. The other ranks answer until then. Never blocks."""
+        if self._is_first:
+            self.__del__()
+        _forget_ended()
+
+    __del__ = destructor("fetcher_destroy")
+
+
+def _forget_ended() -> None:
+    """Lets go of the Fetchers whose read() will not be called again."""
+    _answering[:] = [
+        one for one in _answering if not get("fetcher_has_ended", one._handle, ctypes.c_int)
+    ]
+
+
+def hurry(seconds: float) -> None:
+    """Limits how long the next finish() waits for rank 0, as after a failure or a signal."""
+    _limits.append(seconds)
+
+
+def linger_milliseconds() -> int:
+    """Returns how long a rank waits for rank 0 to end its fetching."""
+    return _milliseconds(min([LINGER, *_limits]))
+
+
+def finish() -> None:
+    """Ends all fetching in this process. It runs at exit by itself.
+
+    The other ranks block until rank 0 has called it, has left, or waits for them in a call of
+    Tersum, but at most for 60 seconds. So rank 0 can write a checkpoint after they have ended.
+    """
+    linger = linger_milliseconds()
+    _limits.clear()
+    call("fetch_finish", linger)
+    _forget_ended()
+
+
+def finish_at_exit() -> None:
+    """Arranges that this process calls finish() when it exits."""
+    _register(os.getpid())
+
+
+@functools.cache
+def _register(process: int) -> None:
+    """Implements finish_at_exit(), once for the process with this id."""
+
+    def end() -> None:
+        """Calls finish(), without a wait if the program has failed. A forked child skips it."""
+        if os.getpid() == process:
+            if not _limits and (hasattr(sys, "last_value") or sys.exc_info()[0] is not None):
+                hurry(0)
+            finish()
+
+    atexit.register(end)
+    # Children of multiprocessing may skip atexit.
+    multiprocessing.util.Finalize(None, end, exitpriority=99)

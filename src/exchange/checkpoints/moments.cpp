@@ -1,0 +1,51 @@
+// Saves an exchange as it was when another rank stood between two steps.
+//
+// Compressors keep their committed states until the next step is committed, and that step cannot
+// end without the other rank. So this rank may be in it already.
+#include <algorithm>
+
+#include "src/exchange/exchange_state.hpp"
+
+namespace tersum {
+namespace {
+
+/// Returns whether all of `works` have ended. Throws the Error of one that has failed.
+bool have_succeeded(const std::vector<std::shared_ptr<WorkState>>& works) {
+  if (!std::ranges::all_of(works, [](const auto& work) { return work->done(); })) return false;
+  for (const auto& work : works)
+    if (Status status = work->status(); !status.is_ok()) throw Error(status);
+  return true;
+}
+
+}  // namespace
+
+ExchangeState::Moment ExchangeState::moment() const {
+  const std::lock_guard lock(mutex_);
+  require_between_steps("fetch");
+  return {round_, committed_steps_, step_, scale_};
+}
+
+std::optional<std::vector<std::byte>> ExchangeState::save_at(const Moment& moment) {
+  require_usable();
+  const auto require_not_past = [&] {
+    if (round_ > moment.round) throw Error(Code::InvalidState, "training has continued");
+  };
+  std::unique_lock lock(mutex_);
+  require_not_past();
+  if (!have_succeeded(earlier_)) return std::nullopt;
+  if (round_ < moment.round) {
+    const bool lacks_commit = round_ + 1 == moment.round &&
+                              committed_steps_ + 1 == moment.commits &&
+                              submitted_count_ == works_.size();
+    if (!lacks_commit || !have_succeeded(works_)) return std::nullopt;
+    // The other rank has committed this step, so all will. The caller may still wait for it.
+    rounds_->begin(moment.round);
+  }
+  lock.unlock();
+  rounds_->settle();
+  lock.lock();
+  require_not_past();
+  return saved_as(moment.step, moment.scale / (round_ == moment.round ? scale_ : 1));
+}
+
+}  // namespace tersum

@@ -1,0 +1,111 @@
+#include "src/fetch/residuals.hpp"
+
+#include <unistd.h>
+
+#include <cmath>
+#include <cstring>
+#include <thread>
+
+#include "src/exchange/checkpoints/merged.hpp"
+
+namespace tersum::fetch {
+namespace {
+
+using Moment = ExchangeState::Moment;
+
+constexpr std::chrono::milliseconds kPoll{2};  // for the end of a step
+
+/// Blocks until this rank has ended the steps before `moment`.
+Bytes saved_at(ExchangeState& exchange, const Moment& moment,
+               const std::function<bool()>& is_wanted) {
+  for (; is_wanted(); std::this_thread::sleep_for(kPoll))
+    if (auto saved = exchange.save_at(moment)) return std::move(*saved);
+  throw Error(Code::Aborted, "it has not ended that step");
+}
+
+bool fits_host(std::size_t bytes) {
+  const auto pages = static_cast<std::size_t>(::sysconf(_SC_PHYS_PAGES));
+  return bytes <= pages * static_cast<std::size_t>(::sysconf(_SC_PAGE_SIZE)) / 2;
+}
+
+}  // namespace
+
+/// The exchange, or its last states. Any thread.
+class Residuals::Source {
+ public:
+  explicit Source(std::shared_ptr<CurrentExchange> exchange) : exchange_(std::move(exchange)) {}
+
+  std::shared_ptr<ExchangeState> now() const {
+    const std::lock_guard lock(mutex_);
+    return exchange_ ? exchange_->now() : last_;
+  }
+  /// Lets go of the exchange, so that its last handle ends what is pending.
+  void keep_only_states() {
+    const std::lock_guard lock(mutex_);
+    last_ = exchange_->now();
+    exchange_.reset();
+  }
+
+ private:
+  mutable std::mutex mutex_;
+  std::shared_ptr<CurrentExchange> exchange_;
+  std::shared_ptr<ExchangeState> last_;
+};
+
+Residuals::Residuals(std::shared_ptr<CurrentExchange> exchange)
+    : source_(std::make_shared<Source>(exchange)) {
+  const Communicator communicator = exchange->now()->communicator();
+  if (!exchange->has_state() || communicator.size() == 1) return;
+  fetcher_ = Fetcher::open(communicator, [source = source_](std::string_view question,
+                                                            const auto& is_wanted) {
+    Moment moment;
+    if (question.size() != sizeof(moment)) LetterReader::refuse();
+    std::memcpy(&moment, question.data(), sizeof(moment));
+    return saved_at(*source->now(), moment, is_wanted);
+  });
+}
+
+Residuals::~Residuals() {
+  if (!fetcher_) return;
+  source_->keep_only_states();
+  fetcher_->retire();
+}
+
+void Residuals::close(std::chrono::milliseconds linger) noexcept {
+  if (fetcher_) fetcher_->close(linger);
+}
+
+States Residuals::fetch(bool is_exact, double factor, const Deadlines& deadlines) {
+  if (!(factor > 0) || !std::isfinite(factor))
+    throw Error(Code::InvalidArgument, "fetch: the factor must be positive");
+  const auto exchange = source_->now();
+  exchange->require_usable();
+  runtime::Engine::require_may_block("fetch");
+  Moment moment = exchange->moment();
+  moment.scale *= factor;
+  States states;
+  states.saved.push_back(saved_at(*exchange, moment, [] { return true; }));
+  if (!fetcher_ || fetcher_->rank() != 0) return states;
+
+  const int ranks = fetcher_->size();
+  const std::size_t total = states.saved[0].size() * static_cast<std::size_t>(ranks);
+  const bool merges =
+      ranks > 2 && (!fits_host(total) ||
+                    (!is_exact && checkpoint::has_only_residuals(states.saved[0], exchange->plan())));
+  try {
+    fetcher_->ask({reinterpret_cast<const char*>(&moment), sizeof(moment)}, deadlines);
+    checkpoint::Merged merged;
+    if (merges) merged.add(states.saved[0]);
+    for (int rank = 1; rank < ranks; ++rank)
+      merges ? merged.add(fetcher_->receive(rank)) : states.saved.push_back(fetcher_->receive(rank));
+    if (merges) states.saved.push_back(std::move(merged).finish());
+  } catch (const Error& error) {
+    states.missing = error.status().message();
+  } catch (const std::bad_alloc&) {
+    states.missing = "rank 0 lacks the memory for them";
+  }
+  if (!states.missing.empty()) states.saved.resize(1);
+  return states;
+}
+
+}  // namespace tersum::fetch

@@ -1,0 +1,47 @@
+// Whole checkpoints of an exchange: rank 0 fetches them, and a new job hands them out.
+#pragma once
+
+#include <memory>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "src/fetch/fetcher.hpp"
+#include "src/planner/current_exchange.hpp"
+
+namespace tersum::fetch {
+
+/// Checkpoints of an exchange, and what they lack.
+struct States {
+  std::vector<Bytes> saved = {};
+  std::string missing = {};  ///< empty if nothing is
+  int holder = -1;           ///< of hand_out(): the rank whose checkpoints were chosen
+};
+
+/// Lets rank 0 fetch the compressors' states of one exchange. That needs nothing of the other
+/// ranks' programs, and no call in a step.
+class Residuals {
+ public:
+  /// Collective, blocks, unless the exchange has no state or only one rank.
+  explicit Residuals(std::shared_ptr<CurrentExchange> exchange);
+  /// Never blocks. The states stay, without their exchange, until rank 0 has done this too.
+  ~Residuals();
+  Residuals(const Residuals&) = delete;
+  Residuals& operator=(const Residuals&) = delete;
+
+  /// As tersum_exchange_fetch() describes it.
+  States fetch(bool is_exact, double factor, const Deadlines& deadlines);
+  /// As Fetcher::close().
+  void close(std::chrono::milliseconds linger) noexcept;
+
+ private:
+  class Source;
+
+  const std::shared_ptr<Source> source_;
+  std::shared_ptr<Fetcher> fetcher_;  ///< null if there is nothing to fetch
+};
+
+/// As tersum_hand_out() describes it.
+States hand_out(Communicator communicator, std::span<const std::span<const std::byte>> loaded);
+
+}  // namespace tersum::fetch
