@@ -59,9 +59,9 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   /// Between steps, on all ranks: the next step has this number, for warm-ups and random draws.
   void set_step(std::uint64_t step);
   std::vector<std::byte> save();
-  /// Where a rank stands between two steps.
+  /// Where a rank stands since its last commit.
   struct Moment {
-    std::uint64_t round = 0, commits = 0, step = 0;
+    std::uint64_t commits = 0, step = 0;
     double scale = 1;  ///< of the residuals since the last commit
   };
   Moment moment() const;

@@ -39,8 +39,9 @@ TERSUM_API int tersum_states_destroy(tersum_states_t* states);
  * has destroyed its exchange too. */
 TERSUM_API int tersum_exchange_offer_state(tersum_exchange_t* exchange);
 
-/** Returns what this rank should write to a checkpoint. Call it between steps, after
- * tersum_exchange_offer_state(). It is not collective. No rank may roll the last step back later.
+/** Returns what this rank should write to a checkpoint. It needs
+ * tersum_exchange_offer_state(), and is not collective. The states are those of this rank's last
+ * commit, so a step that is still open is left out.
  *
  * The first state is this rank's own, as tersum_exchange_save() gives it. On rank 0 there follow
  * those of the other ranks. With three ranks or more, one merged state of all ranks replaces these

@@ -79,6 +79,7 @@ class KeptExchange:
     """
 
     _handle: Any = None
+    holds_step = False  # While it is set, a save leaves the current step out, and open.
     _submitting: Mapping[int, Array] | None = None
 
     def __init__(self) -> None:
@@ -315,7 +316,8 @@ class KeptExchange:
         factor: The copies are as after scale_residuals(factor).
         limit: The seconds that it may take. With 0 it waits as long as bytes keep arriving.
         """
-        self.commit()
+        if not self.holds_step:
+            self.commit()
         deadlines = _fetch.deadlines(limit)
         return _fetch.states_from("exchange_fetch", self._handle, exact, factor, deadlines)
 
