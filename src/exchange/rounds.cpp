@@ -3,6 +3,7 @@
 #include <cstring>
 #include <map>
 #include <memory>
+#include <set>
 #include <variant>
 
 #include "compressors/kernels/convert.hpp"
@@ -46,6 +47,25 @@ Task<> reduce_together(Operation& op, std::vector<const Reduce*> group) {
   for_each_place([](std::byte* place, void* own, std::size_t n) { std::memcpy(own, place, n); });
 }
 
+/// Empty messages between the ranks that have none for each other in this round. So a slice's first
+/// message reaches every rank, and starts the slice there even beyond the credit.
+std::vector<Transfer> announce(Operation& op, const std::vector<Lane>& lanes) {
+  std::set<int> told{op.rank()}, heard{op.rank()};
+  for (const Lane& lane : lanes) {
+    const auto* messages = lane.round<Messages>();
+    if (messages == nullptr) continue;
+    for (const Messages::Out& out : messages->out) told.insert(out.to);
+    for (const Messages::In& in : messages->in) heard.insert(in.from);
+  }
+  const std::uint64_t hop = lanes.size();  // which no lane has
+  std::vector<Transfer> notices;
+  for (int rank = 0; rank < op.size(); ++rank) {
+    if (!told.contains(rank)) notices.push_back(op.send(rank, hop, read_view(nullptr, 0, 0)));
+    if (!heard.contains(rank)) notices.push_back(op.receive(rank, hop, write_view(nullptr, 0, 0)));
+  }
+  return notices;
+}
+
 Task<> deliver(Operation& op, const std::vector<Lane>& lanes) {
   std::vector<Transfer> sends, receives;
   std::vector<Messages::In*> inbox;
@@ -82,6 +102,7 @@ Task<> run_rounds(Operation& op, std::vector<Rounds>& methods, const RoundsWorke
   op.keep(kept);  // messages lie in the coroutines' memory
   std::vector<Lane>& lanes = *kept;
   for (Rounds& rounds : methods) lanes.push_back({std::move(rounds)});
+  std::vector<Transfer> notices;
   for (bool begins = true;; begins = false) {
     bool goes_on = false;
     Task<> compute = work([&] {
@@ -95,7 +116,7 @@ Task<> run_rounds(Operation& op, std::vector<Rounds>& methods, const RoundsWorke
       op.set_stage(Stage::Compressed);
       op.set_stage(Stage::Exchanging);
     }
-    if (!goes_on) co_return;
+    if (!goes_on) break;
     std::map<std::pair<DType, ReduceOp>, std::vector<const Reduce*>> groups;
     for (const Lane& lane : lanes)
       if (const auto* reduce = lane.round<Reduce>())
@@ -106,9 +127,11 @@ Task<> run_rounds(Operation& op, std::vector<Rounds>& methods, const RoundsWorke
       co_await reduce;
     }
     op.begin_phase();
+    if (begins && groups.empty()) notices = announce(op, lanes);  // a reduction reaches all
     Task<> delivery = deliver(op, lanes);
     co_await delivery;
   }
+  for (Transfer& notice : notices) co_await notice;
 }
 
 Contribution contribution_of(const Operation& op, const SliceJob& job, const Piece& piece,
