@@ -203,8 +203,8 @@ TERSUM_API int tersum_work_done(const tersum_work_t* work, int* done);
 /** Blocks until the operation has ended, at most timeout_ms milliseconds; negative: without limit.
  * - Returns the operation's outcome with *done = 1.
  * - Returns TERSUM_OK with *done = 0 if it is still pending. It goes on; wait again.
- * - Without limit, `done` may be NULL. TERSUM_TIMEOUT with *done = 0 then means that the gradient
- *   travels with others that were never submitted. The last error names them. */
+ * - Without limit, `done` may be NULL. An error with *done = 0 means that the gradient cannot
+ *   leave ahead of others that were not submitted. The last error names them. */
 TERSUM_API int tersum_work_wait(const tersum_work_t* work, int64_t timeout_ms, int* done);
 
 /** Makes `stream` (a cudaStream_t of the current device) wait for the operation instead of the

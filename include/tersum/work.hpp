@@ -28,12 +28,12 @@ class Work {
 
   /// Blocks until the operation has ended. Throws its Error if it failed.
   ///
-  /// Some gradients travel together. If one of them is never submitted, waiting for the others
-  /// throws Error Timeout, which names the missing one. The operation is still pending then.
+  /// A gradient leaves ahead of its bucket for this. If it cannot, as when another rank has filled
+  /// the bucket, Error InvalidState or Timeout names what is missing, and it is still pending.
   void wait() const;
 
   /// As wait(), for at most `timeout`. Returns false if the operation is still pending then; it
-  /// goes on.
+  /// goes on. Such waits for a gradient add up to the deadline of wait().
   bool wait(std::chrono::nanoseconds timeout) const;
 
   /// Makes `stream` wait for the operation instead of the host: what is put into the stream from

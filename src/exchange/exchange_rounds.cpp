@@ -64,13 +64,14 @@ class ExchangeRounds::RoundGroup final : public runtime::Group {
     if (has_started(key) || key.slice >= owner_.slices_.size()) return {};
     const bool later = key.operation > owner_.round_;
     const std::string keys = owner_.plan_->list_keys(
-        owner_.plan_->slices[key.slice].gradients,
+        owner_.planned(key.slice).gradients,
         [&](std::size_t gradient) { return later || !owner_.gradients_[gradient].submitted; });
     return keys.empty() ? keys : "has not submitted " + keys;
   }
   void on_early(const transport::Key& key, int sender) override {
     if (owner_.may_overdraw_for(sender)) owner_.on_arrival(key.operation, key.slice);
   }
+  void on_letter(int member, std::string text) override { owner_.on_letter(member, text); }
   void on_operation_failed(const transport::Key& key, const Status& status) override {
     owner_.fail_round(key.operation == runtime::kWholeGroup ? owner_.round_ : key.operation,
                       status);
@@ -90,7 +91,8 @@ ExchangeRounds::ExchangeRounds(std::shared_ptr<CommunicatorState> communicator,
       scheduler_(plan_->schedule),
       link_credit_(plan_->link_credit),
       gradients_(plan_->gradients.size()),
-      slices_(plan_->slices.size()) {}
+      singles_(singles_of(*plan_)),
+      slices_(plan_->slices.size() + singles_.size()) {}
 
 // ---- any thread ----
 
@@ -168,9 +170,9 @@ void ExchangeRounds::begin_round(std::uint64_t round, std::uint64_t step) {
   scheduler_.reset();
   if (link_credit_) link_credit_->begin_round();
   link_bytes_before_ = group_->link_sent_bytes;
-  slices_to_end_ = first_halves_to_end_ = slices_.size();
-  for (std::size_t s = 0; s < slices_.size(); ++s)
-    slices_[s] = {.gradients_to_come = plan_->slices[s].gradients.size()};
+  slices_to_end_ = first_halves_to_end_ = plan_->slices.size();
+  for (std::uint32_t s = 0; s < slices_.size(); ++s)
+    slices_[s] = {.gradients_to_come = planned(s).gradients.size()};
   for (std::size_t g = 0; g < gradients_.size(); ++g) {
     gradients_[g] = {};
     gradients_[g].slices_to_deliver = gradients_[g].slices_to_end =
@@ -181,6 +183,7 @@ void ExchangeRounds::begin_round(std::uint64_t round, std::uint64_t step) {
     for (std::uint32_t slice : early.mapped()) scheduler_.on_arrival(slice);
   if (auto doomed = doomed_rounds_.extract(round); !doomed.empty())
     fail_round(round, doomed.mapped());
+  count_early_votes();
 }
 
 /// Goes on to where the callers are, as far as rounds have ended.
@@ -214,19 +217,20 @@ void ExchangeRounds::take(std::uint64_t round, std::vector<HandedOver> bucket,
     track.data = given.data;
     track.skipped = given.skipped;
     track.work = std::move(given.work);
-    for (std::uint32_t slice : plan_->gradients[given.gradient].slices) {
-      if (--slices_[slice].gradients_to_come > 0) continue;
-      set_stage(slice, Stage::Ready);
-      slices_[slice].ready = runtime::Clock::now();
-      enqueue(slice);
-    }
+    for (std::uint32_t slice : plan_->gradients[given.gradient].slices)
+      on_gradient(slice, given.gradient);
   }
   pump();
 }
 
+void ExchangeRounds::on_ready(std::uint32_t slice) {
+  set_stage(slice, Stage::Ready);
+  slices_[slice].ready = runtime::Clock::now();
+  enqueue(slice);
+}
+
 void ExchangeRounds::enqueue(std::uint32_t slice) {
-  const PlannedSlice& planned = plan_->slices[slice];
-  scheduler_.on_ready(slice, planned.turn, planned.charge);
+  scheduler_.on_ready(slice, planned(slice).turn, planned(slice).charge);
 }
 
 void ExchangeRounds::pump_later() {
@@ -265,7 +269,7 @@ void ExchangeRounds::give_credit_back(std::uint32_t slice) {
   if (!link_credit_) return;
   const auto now = runtime::Clock::now();
   SliceTrack& track = slices_[slice];
-  link_credit_->on_done(now.time_since_epoch(), plan_->slices[slice].charge,
+  link_credit_->on_done(now.time_since_epoch(), planned(slice).charge,
                         now - track.granted - std::exchange(track.message_time, {}));
 }
 
@@ -282,10 +286,13 @@ void ExchangeRounds::fit_credit() {
                           std::to_string(link_credit_->bytes()) + " bytes now");
 }
 
-/// Without the gradients that are skipped.
+/// Without the gradients that are skipped, and for a single without the others of its slice.
 std::shared_ptr<SliceJob> ExchangeRounds::job_of(std::uint32_t slice) const {
-  auto job = memory_->make_job(slice, step_);
-  job->leave_out([this](std::size_t gradient) { return gradients_[gradient].skipped; });
+  auto job = memory_->make_job(whole_of(slice), step_);
+  job->leave_out([&](std::size_t gradient) {
+    return gradients_[gradient].skipped ||
+           (slice != job->slice && gradient != planned(slice).gradients.front());
+  });
   if (job->parts.empty()) job->device = nullptr;  // the ranks only compare what they have skipped
   for (runtime::SlicePart& part : job->parts) {
     std::byte* const data = static_cast<std::byte*>(gradients_[part.gradient].data) +
@@ -304,7 +311,7 @@ void ExchangeRounds::start_slice(std::uint32_t slice) {
     job->halfway = [this, slice](Operation& op) { return halfway(op, slice); };
   std::uint64_t detail = runtime::mix(plan_->hash, slice);
   const auto is_skipped = [&](std::size_t gradient) { return gradients_[gradient].skipped; };
-  if (std::ranges::any_of(plan_->slices[slice].gradients, is_skipped))
+  if (std::ranges::any_of(planned(slice).gradients, is_skipped))
     for (const runtime::SlicePart& part : job->parts) detail = runtime::mix(detail, part.gradient);
   const runtime::Signature signature{.kind = runtime::CallKind::ExchangeSlice,
                                      .dtype = job->dtype,
@@ -312,14 +319,13 @@ void ExchangeRounds::start_slice(std::uint32_t slice) {
                                      .count = job->count(),
                                      .detail = detail,
                                      .step = step_};
-  const PlannedSlice& planned = plan_->slices[slice];
-  for (std::size_t gradient : planned.gradients) ++gradients_[gradient].slices_in_flight;
+  for (std::size_t gradient : planned(slice).gradients) ++gradients_[gradient].slices_in_flight;
   auto operation = std::make_shared<Operation>(
       engine(), group_, signature, std::make_shared<WorkState>(),
       communicator_->session->timeout_of(*communicator_->group),
-      [self = shared_from_this(), job](Operation& op) { return self->run_slice(op, job); });
+      [self = shared_from_this(), slice, job](auto& op) { return self->run_slice(op, slice, job); });
   if (waiting_) let_wait(*job, *operation);
-  operation->trace_label = planned.keys;
+  operation->trace_label = planned(slice).keys;
   if (link_credit_) operation->message_time = &slices_[slice].message_time;
   operation->note("waiting for a grant", slices_[slice].ready);
   operation->on_stage = [this, slice](Stage stage) { set_stage(slice, stage); };
@@ -330,11 +336,11 @@ void ExchangeRounds::start_slice(std::uint32_t slice) {
 }
 
 void ExchangeRounds::set_stage(std::uint32_t slice, Stage stage) noexcept {
-  for (std::size_t gradient : plan_->slices[slice].gradients)
+  for (std::size_t gradient : planned(slice).gradients)
     if (const auto& work = gradients_[gradient].work) work->set_stage(stage);
 }
 
-Task<> ExchangeRounds::run_slice(Operation& op, std::shared_ptr<SliceJob> job) {
+Task<> ExchangeRounds::run_slice(Operation& op, std::uint32_t slice, std::shared_ptr<SliceJob> job) {
   op.set_stage(Stage::Granted);
   const bool gets_result = job->gives_result_to(op.rank());
   if (job->device == nullptr && !plan_->in_place && gets_result) {
@@ -352,7 +358,7 @@ Task<> ExchangeRounds::run_slice(Operation& op, std::shared_ptr<SliceJob> job) {
     finite_ = finite_ && finite;
   }
   if (job->device == nullptr) co_return;
-  if (gets_result) co_await deliver_on_device(op, *job);
+  if (gets_result) co_await deliver_on_device(op, slice, *job);
   if (plan_->has_state && job->owner != SliceJob::kAll) {
     Task<bool> verdict = all_finite(op, *job, finite_);
     const bool finite = co_await verdict;
@@ -398,8 +404,8 @@ Task<> ExchangeRounds::back_up(Operation& op, const SliceJob& job) {
 
 /// Gradients whose last slice this is: their results are whole. Unless they were written in place,
 /// only now the user's memory changes.
-Task<> ExchangeRounds::deliver_on_device(Operation& op, const SliceJob& job) {
-  for (std::size_t gradient : plan_->slices[job.slice].gradients) {
+Task<> ExchangeRounds::deliver_on_device(Operation& op, std::uint32_t slice, const SliceJob& job) {
+  for (std::size_t gradient : planned(slice).gradients) {
     const std::size_t count = plan_->gradients[gradient].count;
     if (--gradients_[gradient].slices_to_deliver > 0 || count == 0) continue;
     if (gradients_[gradient].skipped) continue;
@@ -414,7 +420,7 @@ Task<> ExchangeRounds::deliver_on_device(Operation& op, const SliceJob& job) {
 }
 
 void ExchangeRounds::on_slice_end(std::uint32_t slice, const Status& status) {
-  const auto& gradients = plan_->slices[slice].gradients;
+  const auto& gradients = planned(slice).gradients;
   for (std::size_t gradient : gradients) {
     --gradients_[gradient].slices_in_flight;
     if (status.is_ok()) --gradients_[gradient].slices_to_end;

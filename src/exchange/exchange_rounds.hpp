@@ -26,6 +26,12 @@ struct HandedOver {
   std::shared_ptr<WorkState> work;
 };
 
+/// The gradients that one gradient travels with in a round, whether submitted or not.
+struct Companions {
+  std::set<std::size_t> all;
+  std::set<std::size_t> inseparable;  ///< no vote can part it from these any more
+};
+
 /// A round is one attempt at a step: commit() and rollback() both begin the next round, only
 /// commit() the next step; so messages of a discarded attempt can never be taken for those of the
 /// next. Callers may be ahead: what they hand over for later rounds waits here until those before
@@ -63,6 +69,11 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   WaitingGradient waiting(std::uint64_t round, std::size_t gradient);
   void give_memory(std::uint64_t round, std::size_t gradient, void* data, Stream stream);
 
+  /// Asks all ranks to send each gradient of these slices by itself in `round`.
+  void ask_to_split(std::uint64_t round, std::vector<std::uint32_t> slices);
+  /// Blocks.
+  Companions companions(std::uint64_t round, std::size_t gradient);
+
   /// Adds the counters of slices and bytes.
   void count(ExchangeStatistics& statistics) const noexcept;
 
@@ -77,8 +88,21 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
     Status failure;
     std::shared_ptr<WorkState> work;  ///< until it is completed
   };
+  /// One gradient of a slice of the plan, which takes that slice's place if it is split. Singles are
+  /// numbered behind the plan's slices.
+  struct Single {
+    PlannedSlice planned;
+    std::uint32_t whole = 0;
+  };
+  enum class Split { Unasked, Asked, Agreed, Refused };
+  struct Vote {
+    std::uint64_t round = 0;
+    std::uint32_t slice = 0, agrees = 0;
+  };
   struct SliceTrack {
     std::size_t gradients_to_come = 0;
+    Split split = Split::Unasked;
+    int votes = 0;  ///< for a split
     bool started = false, has_credit = false;
     runtime::Clock::time_point ready{};
     runtime::Clock::time_point granted{};      ///< if the credit follows the link
@@ -101,6 +125,7 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   void begin_round(std::uint64_t round, std::uint64_t step);
   void advance();
   void take(std::uint64_t round, std::vector<HandedOver> bucket, const Status& ready);
+  void on_ready(std::uint32_t slice);
   void enqueue(std::uint32_t slice);
   void pump();
   void pump_later();
@@ -108,16 +133,28 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   void fit_credit();
   void start_slice(std::uint32_t slice);
   std::shared_ptr<runtime::SliceJob> job_of(std::uint32_t slice) const;
-  runtime::Task<> run_slice(runtime::Operation& op, std::shared_ptr<runtime::SliceJob> job);
+  runtime::Task<> run_slice(runtime::Operation& op, std::uint32_t slice,
+                            std::shared_ptr<runtime::SliceJob> job);
   runtime::Task<> halfway(runtime::Operation& op, std::uint32_t slice);
   void end_first_half();
   runtime::Task<> back_up(runtime::Operation& op, const runtime::SliceJob& job);
-  runtime::Task<> deliver_on_device(runtime::Operation& op, const runtime::SliceJob& job);
+  runtime::Task<> deliver_on_device(runtime::Operation& op, std::uint32_t slice,
+                                    const runtime::SliceJob& job);
   void set_stage(std::uint32_t slice, Stage stage) noexcept;
   void on_slice_end(std::uint32_t slice, const Status& status);
   void on_arrival(std::uint64_t round, std::uint32_t slice);
   void fail_round(std::uint64_t round, const Status& status);
   void complete_if_ended(GradientTrack& track);
+  // These are in early_waits/splits.cpp.
+  static std::vector<Single> singles_of(const ExchangePlan& plan);
+  const PlannedSlice& planned(std::uint32_t slice) const;
+  std::uint32_t whole_of(std::uint32_t slice) const;
+  std::uint32_t single_of(std::uint32_t slice, std::size_t gradient) const;
+  void on_gradient(std::uint32_t slice, std::size_t gradient);
+  void on_letter(int member, const std::string& text);
+  void on_vote(int member, const Vote& vote);
+  void count_early_votes();
+  void split(std::uint32_t slice);
   // These are in waiting/slices.cpp.
   void begin_waiting_round();
   bool may_overdraw_for(int world_rank) const;
@@ -135,7 +172,8 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   std::optional<scheduler::Time> round_trip_;  ///< for it, once the transport knows
   std::uint64_t link_bytes_before_ = 0;        ///< sent to other hosts before this round
   std::vector<GradientTrack> gradients_;
-  std::vector<SliceTrack> slices_;
+  const std::vector<Single> singles_;  ///< sorted by their slices
+  std::vector<SliceTrack> slices_;     ///< of the plan, and then the singles
   std::shared_ptr<WaitingPayloads> waiting_;  ///< null before first_waiting_round_
   std::uint64_t first_waiting_round_ = ~std::uint64_t{0};
   std::uint64_t round_ = 0, step_ = 0;
@@ -148,6 +186,7 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   bool finite_ = true;                                      ///< all results of the round are
   bool granting_ = false;  ///< pump() is at it, or a later turn of the engine will be
   std::map<std::uint64_t, std::set<std::uint32_t>> early_slices_;  ///< arrivals for later rounds
+  std::map<std::uint64_t, std::vector<std::pair<int, Vote>>> early_votes_;  ///< with their ranks
   std::map<std::uint64_t, Status> doomed_rounds_;
   std::atomic<std::uint64_t> slice_count_{0}, overdrawn_count_{0};
 };

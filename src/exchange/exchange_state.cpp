@@ -1,17 +1,20 @@
 #include "src/exchange/exchange_state.hpp"
 
 #include <algorithm>
-#include <atomic>
 #include <exception>
 #include <iterator>
 #include <ranges>
-#include <set>
 
 #include "src/exchange/slice_codec.hpp"
 
 namespace tersum {
 
 namespace {
+
+/// For works that are sure to end, so that nothing is asked for or thrown.
+void wait_for_end(const std::vector<std::shared_ptr<WorkState>>& works) {
+  for (const auto& work : works) work->WorkState::wait_for(std::chrono::nanoseconds::max());
+}
 
 bool all_done(const std::vector<std::shared_ptr<WorkState>>& works) {
   return std::ranges::all_of(works, [](const auto& work) { return work->done(); });
@@ -98,90 +101,6 @@ runtime::DeviceGradients::Needs needs_of(const ExchangePlan& plan) {
 
 }  // namespace
 
-/// Who waits for one is not kept for ever by gradients that are never submitted; those that were
-/// have deadlines and warnings of their own.
-class ExchangeState::GradientWork final : public WorkState {
- public:
-  static constexpr auto kNever = std::chrono::milliseconds::max();
-
-  GradientWork(std::weak_ptr<const ExchangeState> exchange, std::size_t gradient,
-               const Config& config, std::chrono::milliseconds timeout)
-      : exchange_(std::move(exchange)),
-        gradient_(gradient),
-        timeout_(timeout),
-        warning_(config.stall_warning.count() > 0 ? config.stall_warning : kNever),
-        is_traced_(!config.trace.empty()) {}
-
-  void wait() override {
-    const auto begin = runtime::Clock::now();
-    std::chrono::milliseconds waited{0}, deadline = timeout_, warning = warning_;
-    while (!wait_for(std::min(warning, deadline) - waited)) {
-      waited = std::min(warning, deadline);
-      const auto exchange = exchange_.lock();
-      const std::string reason =
-          exchange ? exchange->wait_for_companions(gradient_, *this, waited) : std::string();
-      if (waited == warning) {
-        warning *= 2;
-        if (!reason.empty()) exchange->communicator_->session->engine().logger().warn(reason);
-      }
-      if (waited < deadline) continue;
-      deadline += timeout_;
-      if (!reason.empty()) throw Error(Code::Timeout, reason);
-    }
-    if (!is_traced_) return;
-    const Submission self{gradient_};
-    if (const auto exchange = exchange_.lock()) exchange->trace("wait", {&self, 1}, begin);
-  }
-
- private:
-  const std::weak_ptr<const ExchangeState> exchange_;
-  const std::size_t gradient_;
-  const std::chrono::milliseconds timeout_, warning_;
-  const bool is_traced_;
-};
-
-/// Ends when the works of all its gradients have.
-class ExchangeState::BucketWork final : public WorkState {
- public:
-  static std::shared_ptr<WorkState> of(Works parts) {
-    if (parts.size() == 1) return parts.front();
-    const auto bucket = std::make_shared<BucketWork>();
-    bucket->parts_ = std::move(parts);
-    bucket->pending_ = bucket->parts_.size();
-    for (const auto& part : bucket->parts_)
-      part->on_complete([bucket](const Status&) { bucket->end_part(); });
-    return bucket;
-  }
-
-  Stage stage() const noexcept override {
-    if (done()) return WorkState::stage();
-    return std::ranges::min(parts_ | std::views::transform(&WorkState::stage));
-  }
-  void wait() override {
-    for (const auto& part : parts_) part->wait();
-    WorkState::wait();
-  }
-
-  /// The works of the gradients are done a little earlier than their callbacks.
-  bool look() noexcept override {
-    if (!done() && all_done(parts_)) end();
-    return done();
-  }
-
- private:
-  void end_part() {
-    if (pending_.fetch_sub(1) == 1) end();
-  }
-  void end() {
-    const auto failed =
-        std::ranges::find_if(parts_, [](const auto& part) { return !part->status().is_ok(); });
-    complete(failed == parts_.end() ? Status::ok() : (*failed)->status());
-  }
-
-  Works parts_;
-  std::atomic<std::size_t> pending_{0};
-};
-
 ExchangeState::ExchangeState(std::shared_ptr<CommunicatorState> communicator,
                              std::shared_ptr<const ExchangePlan> plan,
                              std::shared_ptr<ExchangeMemory> memory, std::uint32_t id)
@@ -210,6 +129,10 @@ std::shared_ptr<ExchangeState> ExchangeState::open(const Communicator& communica
   const bool gpus_add_up = device != nullptr && device->connect(plan->hosts, needs_of(*plan));
   plan->choose_paths(gpus_add_up && !(ranks_keep_state && plan->has_state));
   const std::shared_ptr<ExchangeState> state(new ExchangeState(members, plan, memory, id));
+  state->rounds_->open();
+  // A vote on a split would be lost at a rank that has not opened the exchange yet.
+  if (std::ranges::any_of(plan->slices, [](const auto& one) { return one.gradients.size() > 1; }))
+    Communicator(communicator).barrier().wait();
   if (Session& session = *members->session; !session.config().metrics.empty())
     state->sampler_ = QualitySampler::make(*plan, *memory, session.engine().counters());
   Jobs jobs;
@@ -219,7 +142,6 @@ std::shared_ptr<ExchangeState> ExchangeState::open(const Communicator& communica
   std::erase_if(jobs, [](const auto& job) { return job->device == nullptr; });
   if (device != nullptr)
     device->prepare(jobs, warmup_jobs(*plan, *memory), plan->schedule.credit_bytes);
-  state->rounds_->open();
   return state;
 }
 
@@ -231,7 +153,7 @@ void ExchangeState::close() noexcept {
   }
   rounds_->close();
   if (session.engine().on_engine_thread()) return;  // in a callback: nothing may block
-  for (const auto& work : submitted()) work->wait_for(std::chrono::nanoseconds::max());
+  wait_for_end(submitted());
 }
 
 void ExchangeState::trace(const char* call, std::span<const Submission> gradients,
@@ -259,12 +181,6 @@ void ExchangeState::check(const Submission& given, Stream stream) const {
     gradient.refuse(
         " was registered in host memory, but data is in device memory (Gradient::memory)");
   }
-}
-
-std::shared_ptr<WorkState> ExchangeState::make_work(std::size_t gradient) const {
-  const Session& session = *communicator_->session;
-  return std::make_shared<GradientWork>(weak_from_this(), gradient, session.config(),
-                                        session.timeout_of(*communicator_->group));
 }
 
 Work ExchangeState::submit(std::span<const Submission> bucket, Stream stream) {
@@ -314,8 +230,10 @@ Work ExchangeState::submit(std::span<const Submission> bucket, Stream stream) {
     throw;
   }
   submitted_count_ += works.size();
+  const auto before = std::exchange(submitter_, std::this_thread::get_id());
+  if (before != std::thread::id() && before != submitter_) has_several_submitters_ = true;
   trace("submit", bucket, begin);
-  return Work(BucketWork::of(std::move(works)));
+  return Work(work_of_all(std::move(works)));
 }
 
 void ExchangeState::skip_rest() {
@@ -343,27 +261,6 @@ void ExchangeState::wait(std::size_t index) {
   lock.unlock();
   if (!work) gradient.refuse(" has not been submitted in this step", Code::InvalidState);
   Work(std::move(work)).wait();
-}
-
-std::string ExchangeState::wait_for_companions(std::size_t gradient, const WorkState& work,
-                                               std::chrono::milliseconds waited) const {
-  const PlannedGradient& waits = plan_->gradients[gradient];
-  std::set<std::size_t> companions;
-  for (const std::uint32_t slice : waits.slices)
-    companions.insert(plan_->slices[slice].gradients.begin(), plan_->slices[slice].gradients.end());
-  if (plan_->schedule.policy == scheduler::Policy::Dear)  // all first halves come before
-    for (std::size_t other = 0; other < plan_->gradients.size(); ++other) companions.insert(other);
-  std::lock_guard lock(mutex_);
-  const auto released = released_.find(gradient);
-  const bool is_release = released != released_.end() && released->second.get() == &work;
-  if (works_[gradient].get() != &work && !is_release) return {};  // perhaps of a step before
-  if (work.done()) return {};
-  const std::string missing =
-      plan_->list_keys(companions, [&](std::size_t i) { return !works_[i]; });
-  if (missing.empty()) return {};
-  return "gradient " + waits.key + " has waited for " + std::to_string(waited.count()) +
-         " ms: rank " + std::to_string(communicator_->group->world()) + " has not submitted " +
-         missing + ", which it travels with";
 }
 
 ExchangeState::Works ExchangeState::submitted() const {
@@ -405,11 +302,11 @@ void ExchangeState::abandon() {
   const Works pending = submitted();
   require_may_wait(pending, "rollback()");
   // Steps before this one are to be kept, unless they fail.
-  for (const auto& work : earlier) work->wait_for(std::chrono::nanoseconds::max());
+  wait_for_end(earlier);
   if (pending.size() < earlier.size() + works_.size() || !all_done(pending))
     rounds_->abandon(Status(Code::Aborted, "rank " + std::to_string(communicator_->group->world()) +
                                                " has rolled the step back"));
-  for (const auto& work : pending) work->wait_for(std::chrono::nanoseconds::max());
+  wait_for_end(pending);
 }
 
 void ExchangeState::keep_abandoned_step() {

@@ -9,6 +9,7 @@
 #include <optional>
 #include <span>
 #include <string>
+#include <thread>
 #include <vector>
 
 #include "src/exchange/exchange_rounds.hpp"
@@ -95,7 +96,6 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
                 std::shared_ptr<const ExchangePlan> plan, std::shared_ptr<ExchangeMemory> memory,
                 std::uint32_t id);
 
-  std::shared_ptr<WorkState> make_work(std::size_t gradient) const;
   void check(const Submission& given, Stream stream) const;
   void trace(const char* call, std::span<const Submission> gradients,
              runtime::Clock::time_point begin) const;
@@ -110,10 +110,18 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   void begin_next_step();
   std::string what_is_missing() const;
 
-  /// What `work`, of a gradient of this step, has waited for if that is gradients in its slices
-  /// that have not been submitted: a sentence that names them. Else empty.
-  std::string wait_for_companions(std::size_t gradient, const WorkState& work,
-                                  std::chrono::milliseconds waited) const;
+  // These are in early_waits/works.cpp. `work` is that of `gradient`, and is being waited for.
+  std::shared_ptr<WorkState> make_work(std::size_t gradient) const;
+  static std::shared_ptr<WorkState> work_of_all(Works parts);
+  /// With the lock held: the work is of this step, of which some gradients have not been submitted.
+  bool may_lack_companions(std::size_t gradient, const WorkState& work) const;
+  /// Has the gradient's incomplete slices split. Returns false if that is put off, because the wait
+  /// `has_just_begun` and another thread is submitting.
+  bool send_early(std::size_t gradient, const WorkState& work, bool has_just_begun) const;
+  /// Returns the names of the unsubmitted gradients that it waits for. Error InvalidState if it cannot
+  /// do without some of them, `may_give_up`, and no other thread has ever submitted. Blocks.
+  std::string missing_companions(std::size_t gradient, const WorkState& work,
+                                 bool may_give_up) const;
 
   const std::shared_ptr<CommunicatorState> communicator_;
   const std::shared_ptr<const ExchangePlan> plan_;
@@ -126,6 +134,8 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   std::map<std::size_t, std::shared_ptr<WorkState>> released_;  ///< by set_aside() in this round
   std::unique_ptr<QualitySampler> sampler_;  ///< null without TERSUM_METRICS
   std::size_t submitted_count_ = 0;
+  std::thread::id submitter_;  ///< of the last gradient
+  bool has_several_submitters_ = false;
   std::uint64_t round_ = 0, step_ = 0, committed_steps_ = 0;
   double scale_ = 1;  ///< as in Moment
 };

@@ -26,6 +26,15 @@ class Exchange(unittest.TestCase):
             return [list(x) for x in mine.values()]
         self.assertEqual(ranks.run(2, function), [[[1.5] * 4, [0, 50, 0, 0]]] * 2)
 
+    def test_a_gradient_arrives_before_its_bucket_is_full(self):
+        def function(comm):
+            exchange, mine = tersum.GradientExchange(comm, gradients(0)), gradients(comm.rank)
+            early = list(exchange.submit("second", mine["second"]).wait())
+            exchange.submit("first", mine["first"])
+            exchange.commit()
+            return [list(mine["first"]), early]
+        self.assertEqual(ranks.run(2, function), [[[1.5] * 4, [0, 50, 0, 0]]] * 2)
+
     def test_what_compression_left_out_comes_later_also_after_a_restart(self):
         def function(comm):
             def make():

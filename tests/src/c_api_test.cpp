@@ -239,10 +239,8 @@ TEST(CInterface, LeavesWorkPendingWhenATimedWaitEnds) {
   });
 }
 
-TEST(CInterface, AWaitForAGradientTellsThatItIsPendingWhenOthersNeverCome) {
-  Config config;
-  config.timeout = std::chrono::milliseconds(100);
-  auto* comm = new tersum_comm{make_local_world(std::vector<Config>{config})[0]};
+TEST(CInterface, AWaitForAGradientEndsBeforeItsBucketIsFull) {
+  auto* comm = new tersum_comm{make_local_world(std::vector<Config>{Config()})[0]};
   std::array<tersum_gradient_t, 2> gradients{};
   for (tersum_gradient_t& gradient : gradients) {
     gradient.count = 1;
@@ -257,14 +255,11 @@ TEST(CInterface, AWaitForAGradientTellsThatItIsPendingWhenOthersNeverCome) {
   tersum_work_t* work = nullptr;
   ASSERT_EQ(tersum_exchange_submit(exchange, 1, &second, nullptr, &work), TERSUM_OK)
       << tersum_last_error();
-  int done = 1;
-  EXPECT_EQ(tersum_work_wait(work, -1, &done), TERSUM_TIMEOUT);
-  EXPECT_EQ(done, 0);
-  EXPECT_NE(std::string(tersum_last_error()).find("first"), std::string::npos)
-      << tersum_last_error();
-  ASSERT_EQ(tersum_exchange_submit(exchange, 0, &first, nullptr, nullptr), TERSUM_OK);
+  int done = 0;
   EXPECT_EQ(tersum_work_wait(work, -1, &done), TERSUM_OK) << tersum_last_error();
   EXPECT_EQ(done, 1);
+  ASSERT_EQ(tersum_exchange_submit(exchange, 0, &first, nullptr, nullptr), TERSUM_OK);
+  EXPECT_EQ(tersum_exchange_wait(exchange, 0), TERSUM_OK) << tersum_last_error();
   EXPECT_EQ(tersum_work_free(work), TERSUM_OK);
   EXPECT_EQ(tersum_exchange_destroy(exchange), TERSUM_OK);
   EXPECT_EQ(tersum_comm_destroy(comm), TERSUM_OK);

@@ -297,10 +297,10 @@ TEST_P(DeviceGradients, ARankThatRollsBackEndsTheStepOfAll) {
   });
 }
 
-/// When so many streams wait that the next one's caller has to, gradients that never come do not
-/// keep it for ever.
+/// When so many streams wait that the next one's caller has to, the gradient leaves ahead of its
+/// bucket.
 MARK(kSoak);
-TEST(DeviceGradientWaits, GradientsThatAreNeverSubmittedAreATimeoutThatNamesThem) {
+TEST(DeviceGradientWaits, ACallerThatBlocksGetsItsGradientBeforeTheBucketIsFull) {
   if (gpus() == 0) GTEST_SKIP() << "no GPU here";
   const Model model = on_device({gradient("first", 100), gradient("second", 100)});  // one bucket
   World world = make_local_world(std::vector<Config>{quiet()});
@@ -309,16 +309,10 @@ TEST(DeviceGradientWaits, GradientsThatAreNeverSubmittedAreATimeoutThatNamesThem
   const DeviceTensors tensors(model);
   const Tensors inputs = gradients_of(model, 0, 0);
   tensors.write(inputs, stream);
-  world[0].set_timeout(std::chrono::milliseconds(300));
   const Work work = exchange.submit("second", tensors[1], stream.view());
   const std::vector<gpu::Stream> nexts(32);
-  std::size_t held = 0;
-  Status status;
-  while (status.is_ok() && held < nexts.size())
-    status = thrown_by([&] { work.wait_on(nexts[held++].view()); });
-  EXPECT_EQ(status.code(), Code::Timeout) << status.to_string();
-  EXPECT_NE(status.message().find("first"), std::string::npos) << status.message();
-  world[0].set_timeout(kHang);
+  for (const gpu::Stream& next : nexts) work.wait_on(next.view());
+  EXPECT_TRUE(work.done());  // one of these calls has blocked
   exchange.submit("first", tensors[0], stream.view());
   exchange.wait_all();
   for (const gpu::Stream& next : nexts) next.synchronize();

@@ -159,7 +159,7 @@ TEST(ExchangeFailure, DestructionInTheMiddleOfAStepEndsItsWorks) {
       2, [&](int rank) { EXPECT_TRUE(succeeds(world[static_cast<std::size_t>(rank)].barrier())); });
 }
 
-TEST(ExchangeFailure, AGradientThatARankNeverSubmitsIsATimeoutThatNamesIt) {
+TEST(ExchangeFailure, AnEarlyWaitThatALateRankNeverAnswersIsATimeout) {
   const Model model{gradient("first", 100, DType::Float32, 0),
                     gradient("second", 100, DType::Float32, 1)};
   World world = make_world(2);
@@ -167,21 +167,28 @@ TEST(ExchangeFailure, AGradientThatARankNeverSubmitsIsATimeoutThatNamesIt) {
   each_rank(2, [&](int rank) {
     const auto r = static_cast<std::size_t>(rank);
     GradientExchange exchange(world[r], model);  // both in one bucket
-    world[r].set_timeout(std::chrono::milliseconds(300));
     Tensors tensors = gradients_of(model, rank, 0);
+    for (const std::size_t g : backward_order(model)) exchange.submit(g, tensors[g].data());
+    exchange.wait_all();
+    if (rank == 1) return both.arrive_and_wait();  // it never comes to the next step
+    world[r].set_timeout(std::chrono::milliseconds(300));
     const Tensors before = tensors;
     const Work work = exchange.submit("second", tensors[1].data());
+    const auto in_short_waits = [&] {
+      while (!work.wait(std::chrono::milliseconds(7))) continue;
+    };
     for (const auto& wait :
          std::vector<std::function<void()>>{[&] { exchange.wait("second"); },
-                                            [&] { exchange.wait_all(); }, [&] { work.wait(); }}) {
+                                            [&] { exchange.wait_all(); }, [&] { work.wait(); },
+                                            in_short_waits}) {
       const Status status = thrown_by(wait);
       EXPECT_EQ(status.code(), Code::Timeout) << status.to_string();
       EXPECT_NE(status.message().find("first"), std::string::npos) << status.message();
     }
     EXPECT_FALSE(work.done());
-    both.arrive_and_wait();  // a rollback here would end the wait there
     exchange.rollback();
     EXPECT_EQ(tensors, before);
+    both.arrive_and_wait();
   });
 }
 

@@ -154,12 +154,14 @@ TEST(Waits, GradientsThatNobodySubmitsAreLogged) {
   ErrorOutput log;
   const Model model{gradient("first", 10), gradient("second", 10)};
   World world = make_world(2, loud(milliseconds(100)));
+  ExchangeOptions options;
+  options.policy = "dear";  // under which no gradient leaves ahead of the others
   each_rank(2, [&](int rank) {
-    GradientExchange exchange(world[static_cast<std::size_t>(rank)], model, {});
+    GradientExchange exchange(world[static_cast<std::size_t>(rank)], model, options);
     Tensors tensors = gradients_of(model, rank, 0);
     const Work work = exchange.submit(0, tensors[0].data());
     std::thread waiting([&] { work.wait(); });
-    EXPECT_TRUE(log.comes("gradient first has waited for 100 ms: rank ", 2));
+    EXPECT_TRUE(log.comes("gradient first has waited for ", 2));
     EXPECT_TRUE(log.comes(" has not submitted second, which it travels with", 2));
     EXPECT_TRUE(succeeds(exchange.submit(1, tensors[1].data())));
     waiting.join();
