@@ -28,7 +28,8 @@ if(TERSUM_NVTX_INCLUDE_DIR)
 endif()
 # Highway compiles it once for every instruction set.
 set_source_files_properties(delta/differences.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
-# The folder base stays apart, so that tersum-status can read settings without linking the rest and its GPU code.
+# This file and the folder base stay apart, so that tersum-status can use them without linking the rest and its GPU code.
+set_source_files_properties(session/secret_file.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 tersum_unity_by_folder(tersum_runtime api+planner+session collectives+engine+monitor delta+exchange+named
   elastic+parameters+sync)
 target_include_directories(tersum_runtime PUBLIC $<BUILD_INTERFACE:${TERSUM_ROOMS_DIR}/src>)

@@ -15,7 +15,7 @@ inline constexpr const char* kStatusJob = "tersum-status";
 
 struct Placement {
   int rank = 0;
-  std::string secret;    ///< TERSUM_SECRET, without that of a ticket
+  std::string secret;  ///< the job's, without a ticket's; empty: only this host's same user may ask
   bool listens = true;   ///< false in worlds inside one process
   bool is_local = true;  ///< all ranks are on this machine
 };

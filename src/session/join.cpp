@@ -9,6 +9,7 @@
 #include "src/base/standard_streams.hpp"
 #include "src/collectives/device_collectives.hpp"
 #include "src/session/host.hpp"
+#include "src/session/secret_file.hpp"
 #include "tersum/communicator.hpp"
 #include "tersum/version.hpp"
 #include "transport/base/network_interfaces.hpp"
@@ -34,6 +35,41 @@ std::vector<std::uint16_t> first_ports_of(const transport::PortRange& range) {
     if (port != launchers || range.count() == 1) ports.push_back(static_cast<std::uint16_t>(port));
   }
   return ports;
+}
+
+/// Says how the ranks on all hosts get one TERSUM_SECRET from this launcher.
+std::string how_to_pass_a_secret(const std::string& launcher) {
+  const std::string make = "run `export TERSUM_SECRET=$(openssl rand -hex 32)`, and ";
+  if (launcher == "openmpi") return make + "pass it on with `mpirun -x TERSUM_SECRET`";
+  if (launcher == "mpich") return make + "pass it on with `mpiexec -genvall`";
+  if (launcher == "slurm") return make + "pass it on with `srun --export=ALL`";
+  return make + "export the same TERSUM_SECRET on each other host before you start " +
+         (launcher == "torchrun" ? "torchrun or the ranks there" : "its ranks");
+}
+
+/// Finds the secret of a job that has neither TERSUM_SECRET nor a ticket.
+std::string default_secret(Rendezvous& found) {
+  const transport::Launch& launch = found.launch;
+  if (!launch.key.empty() || found.is_local) return launch.key;
+  const std::string remedy = how_to_pass_a_secret(launch.launcher);
+  try {
+    const std::string path = secret_file_path();
+    found.request.secret_advice = "It is not set here, so this rank has taken the secret in " +
+                                  path + ". If the hosts share no home, copy that file to all of " +
+                                  "them. Or " + remedy;
+    return read_or_make_secret_file(path);
+  } catch (const Error& error) {
+    throw Error(error.code(), error.status().message() + ". To do without that file, " + remedy);
+  }
+}
+
+/// Gives a job without a secret one for its further connections. Such a job has joined at a
+/// loopback address, where only its user's processes have taken part and nobody can listen in.
+std::string secret_from_rank_zero(transport::ControlPlane& control, int rank) {
+  const std::string own = rank == 0 ? new_secret() : "";
+  const auto all =
+      control.all_gather(transport::control::joined({transport::control::as_bytes(own)}));
+  return {reinterpret_cast<const char*>(all.front().data()), all.front().size()};
 }
 
 /// UCX chooses by itself, so rank 0 says what came of it where that may be a surprise.
@@ -95,6 +131,7 @@ Rendezvous find_rendezvous(Config& config) {
   Rendezvous found;
   transport::JoinRequest& request = found.request;
   std::string root = config.root;
+  found.status_secret = config.secret;
   if (!config.ticket.empty()) {
     const transport::Ticket ticket = transport::read_ticket(config.ticket);
     root = transport::control::endpoint_text(ticket.hosts.front(), ticket.port);
@@ -116,11 +153,12 @@ Rendezvous find_rendezvous(Config& config) {
       others.insert(others.begin(), known);
     }
   }
-  if (root.empty()) {
+  if (root.empty() && !config.port_range.empty() && !found.is_local)
+    request.root_ports = first_ports_of(transport::parse_port_range(config.port_range));
+  if (config.ticket.empty() && launch.size > 1) {
     request.run = launch.run;
-    if (!config.port_range.empty() && !found.is_local) {
-      request.root_ports = first_ports_of(transport::parse_port_range(config.port_range));
-    }
+    request.run_name = launch.run_name;
+    if (config.secret.empty()) found.status_secret = config.secret = default_secret(found);
   }
   boost::system::error_code is_a_name;
   (void)boost::asio::ip::make_address(launch.root_host, is_a_name);
@@ -167,6 +205,8 @@ JoinedJob join_job(Config& config, const Rendezvous& rendezvous) {
 
   JoinedJob job;
   job.control = transport::ControlPlane::join(*job.context, request);
+  if (config.secret.empty())
+    survey.router.secret = config.secret = secret_from_rank_zero(*job.control, launch.rank);
   for (const transport::Member& member : job.control->members()) {
     job.hosts.push_back(member.host_id);
   }

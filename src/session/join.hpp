@@ -13,11 +13,13 @@
 
 namespace tersum {
 
-/// Who this process is, and where rank 0 may be. A ticket's secret becomes a part of config.secret.
+/// Who this process is, and where rank 0 may be. config.secret becomes the job's secret: a ticket's
+/// is added to it, and without both it is the launcher's key, or that of the user's file.
 struct Rendezvous {
   transport::Launch launch;
   transport::JoinRequest request;  ///< but for what join_job() adds
   bool is_local = false;           ///< rank 0 listens at a loopback address alone
+  std::string status_secret;       ///< the job's secret without that of a ticket
 };
 Rendezvous find_rendezvous(Config& config);
 

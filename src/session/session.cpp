@@ -290,7 +290,7 @@ Communicator Communicator::connect(const Config& settings) try {
   if (!config.metrics.empty()) monitor::prepare_metrics_directory(config.metrics);
   const auto watched = [&](Communicator world) {
     const Session& session = *world.state()->session;
-    const monitor::Placement placement{launch.rank, settings.secret, launch.size > 1,
+    const monitor::Placement placement{launch.rank, rendezvous.status_secret, launch.size > 1,
                                        rendezvous.is_local};
     if (launch.size > 1 || !config.metrics.empty())
       session.run_on_engine([&] { monitor::start(session.engine(), config, placement); });

@@ -1,4 +1,4 @@
-// Finds the secrets that tersum-run has generated for this user's jobs on this machine.
+// Finds the secrets that launchers have generated for this user's jobs on this machine.
 #pragma once
 
 #include <sys/stat.h>
@@ -11,6 +11,8 @@
 #include <string_view>
 #include <system_error>
 
+#include "transport/control/launch.hpp"
+
 namespace tersum::tools {
 
 /// Returns the generated secrets in the environments of this user's processes. A secret that the
@@ -18,6 +20,7 @@ namespace tersum::tools {
 inline std::set<std::string> secrets_of_own_jobs() {
   constexpr std::string_view kPrefix = "TERSUM_SECRET=";
   constexpr std::size_t kGeneratedLength = 64;
+  const std::string key_prefix = std::string(transport::kOpenMpiKey) + "=";
   std::set<std::string> secrets;
   std::error_code error;
   for (std::filesystem::directory_iterator process("/proc", error), end; !error && process != end;
@@ -31,6 +34,7 @@ inline std::set<std::string> secrets_of_own_jobs() {
           entry.find_first_not_of("0123456789abcdef", kPrefix.size()) == std::string::npos) {
         secrets.insert(entry.substr(kPrefix.size()));
       }
+      if (entry.starts_with(key_prefix)) secrets.insert(entry.substr(key_prefix.size()));
     }
   }
   return secrets;

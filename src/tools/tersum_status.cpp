@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "src/monitor/monitor.hpp"
+#include "src/session/secret_file.hpp"
 #include "src/tools/own_secrets.hpp"
 #include "src/tools/standard_streams.hpp"
 #include "transport/base/network_interfaces.hpp"
@@ -29,7 +30,8 @@ constexpr std::size_t kLargestReport = 256 << 20;
 /// What one port has said.
 struct Answer {
   Json report;
-  bool was_refused = false;
+  bool was_refused = false;  ///< for the secret
+  bool is_of_another_user = false;
 };
 
 bool is_open(boost::asio::io_context& context, const std::string& host, std::uint16_t port) {
@@ -77,8 +79,10 @@ Answer ask(const std::string& host, std::uint16_t port, const std::string& secre
     const control::Enrolled enrolled = control::enrol(context, request);
     return {read_report(context, *enrolled.link)};
   } catch (const tersum::Error& error) {  // a stopped rank, another job, or another program
-    const std::string refusal = to_string(control::Refusal::Secret);
-    return {{}, error.status().message().find(refusal) != std::string::npos};
+    const auto is_for = [&](control::Refusal refusal) {
+      return error.status().message().find(to_string(refusal)) != std::string::npos;
+    };
+    return {{}, is_for(control::Refusal::Secret), is_for(control::Refusal::User)};
   }
 }
 
@@ -93,6 +97,21 @@ Answer ask_with_any(const std::string& host, std::uint16_t port,
   return answer;
 }
 
+/// Returns the secrets to try: TERSUM_SECRET, or else all that this user's jobs may have.
+std::vector<std::string> secrets_to_try(const tersum::Config& config) {
+  if (!config.secret.empty()) return {config.secret};
+  std::vector<std::string> secrets;
+  try {
+    if (const auto secret = tersum::read_secret_file(tersum::secret_file_path()))
+      secrets.push_back(*secret);
+  } catch (const tersum::Error& error) {  // the job may not need it
+    (void)std::fprintf(stderr, "tersum-status: %s\n", error.status().message().c_str());
+  }
+  for (const std::string& secret : tersum::tools::secrets_of_own_jobs()) secrets.push_back(secret);
+  secrets.emplace_back();
+  return secrets;
+}
+
 /// The reports of all jobs at the place, each once. Throws Error if there is none.
 Json ask_all(const std::string& place, const tersum::Config& config) {
   boost::system::error_code is_no_address;
@@ -103,11 +122,7 @@ Json ask_all(const std::string& place, const tersum::Config& config) {
                                  : std::pair(place, static_cast<std::uint16_t>(config.status_port));
   if (first == 0) throw tersum::Error(tersum::Code::InvalidArgument, "TERSUM_STATUS_PORT is 0");
   const int last = std::min(first + tersum::monitor::kStatusPorts - 1, 65535);
-  std::vector<std::string> secrets{config.secret};
-  if (config.secret.empty() && (host == "127.0.0.1" || host == "localhost")) {
-    for (const std::string& secret : tersum::tools::secrets_of_own_jobs())
-      secrets.push_back(secret);
-  }
+  const std::vector<std::string> secrets = secrets_to_try(config);
   std::vector<std::future<Answer>> answers;
   for (int port = first; port <= last; ++port) {
     answers.push_back(std::async(std::launch::async, ask_with_any, host,
@@ -115,10 +130,11 @@ Json ask_all(const std::string& place, const tersum::Config& config) {
   }
   Json jobs = Json::array();
   std::set<std::string> seen;  // processes: a job answers at several ports
-  bool was_refused = false;
+  bool was_refused = false, is_of_another_user = false;
   for (auto& future : answers) {
     Answer answer = future.get();
     was_refused |= answer.was_refused;
+    is_of_another_user |= answer.is_of_another_user;
     if (answer.report.is_null()) continue;
     bool is_new = true;
     for (const Json& rank : answer.report.at("ranks")) {
@@ -129,13 +145,15 @@ Json ask_all(const std::string& place, const tersum::Config& config) {
     if (is_new) jobs.push_back(std::move(answer.report));
   }
   if (!jobs.empty()) return jobs;
+  if (is_of_another_user && !was_refused)
+    throw tersum::Error(tersum::Code::System, "the jobs at " + host + " belong to other users");
   throw tersum::Error(
       tersum::Code::System,
       was_refused ? "a job at " + host + " refuses the secret: set TERSUM_SECRET to the job's"
                   : "no job answers at " + host + ", ports " + std::to_string(first) + " to " +
                         std::to_string(last) +
                         ": name a host with one of its ranks, and let these ports through its "
-                        "firewall. A job on one host, or without "
+                        "firewall. A job on one host, or a process group without "
                         "TERSUM_SECRET, answers only there");
 }
 
@@ -216,9 +234,11 @@ void print_job(const Json& job) {
 int run(int count, char** arguments) {
   CLI::App app("Asks running jobs what their ranks do, and who waits for whom.", "tersum-status");
   app.footer(
-      "TERSUM_SECRET must be that of the job, unless you ask on this machine and tersum-run has\n"
-      "made the secret for you. Exit status: 0 if a job has answered, 1 if none has, 2 for wrong\n"
-      "arguments.");
+      "If you have given the job a TERSUM_SECRET, set the same here. Otherwise tersum-status "
+      "takes\n"
+      "the secret from ~/.tersum-secret, or from your ranks on this machine. Exit status: 0 if a "
+      "job\n"
+      "has answered, 1 if none has, 2 for wrong arguments.");
   std::string place = "127.0.0.1";
   bool as_json = false;
   app.add_option("host", place,

@@ -13,4 +13,7 @@ add_library(cluster_pretended_cores MODULE pretended_cores.c)
 target_compile_definitions(cluster_pretended_cores PRIVATE _GNU_SOURCE)
 target_link_libraries(cluster_pretended_cores PRIVATE ${CMAKE_DL_LIBS})
 
+add_library(cluster_prctl_calls MODULE prctl_calls.c)
+target_compile_definitions(cluster_prctl_calls PRIVATE _GNU_SOURCE)
+
 tersum_pytest(cluster . PROCESSES 1)  # They mostly wait.

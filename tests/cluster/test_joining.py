@@ -1,12 +1,12 @@
 """Ranks find each other on the networks, launchers and containers that users have."""
 
-import os
 import re
 import signal
 import time
 
 import pytest
-from namespaces import PROGRAMS, PYTHON, TORCHRUN, all_is_well, start_job, wait_until
+from namespaces import PROGRAMS, PYTHON, TORCHRUN, all_is_well, start_job
+from slurm_daemons import start_slurm
 
 TRAIN, RANK = PROGRAMS / "train.py", PROGRAMS / "rank.py"
 DOCKER = """
@@ -100,46 +100,12 @@ def test_pods_whose_names_come_late_beside_services_called_tersum(cluster):
     all_is_well(job)
 
 
-SLURM = """
-ClusterName=test
-SlurmctldHost=node1(10.9.0.1)
-SlurmUser=root
-AuthType=auth/munge
-CredType=cred/munge
-AuthInfo=socket={0}/munge.socket
-StateSaveLocation={0}
-SlurmdSpoolDir={0}/spool-%n
-SlurmctldPidFile={0}/slurmctld.pid
-SlurmdPidFile={0}/slurmd-%n.pid
-ProctrackType=proctrack/linuxproc
-TaskPlugin=task/none
-SelectType=select/linear
-MpiDefault=none
-SlurmdParameters=config_overrides
-NodeName=node1 NodeAddr=10.9.0.1 CPUs=2
-NodeName=node2 NodeAddr=10.9.0.2 CPUs=2
-PartitionName=all Nodes=node[1-2] Default=YES State=UP
-"""
-
-
 @pytest.mark.soak
 def test_a_batch_script_of_slurm_with_srun_and_without(cluster):
     folder = cluster.folder
     nodes = cluster.lan(2)
     name_them_as_debian_does(nodes)
-    (folder / "slurm.conf").write_text(SLURM.format(folder))
-    (folder / "munge.key").write_bytes(os.urandom(1024))
-    (folder / "munge.key").chmod(0o400)
-    slurm = {"SLURM_CONF": folder / "slurm.conf"}
-    files = [f"--{kind}-file={folder}/munge.{kind}" for kind in ("key", "pid", "log", "seed")]
-    nodes[0].start("munged", "--foreground", "--force", f"--socket={folder}/munge.socket", *files)
-    wait_until((folder / "munge.socket").exists)
-    daemons = [nodes[0].start("slurmctld", "-D", **slurm)]
-    daemons += [node.start("slurmd", "-D", **slurm) for node in nodes]
-    wait_until(
-        lambda: nodes[0].start("sinfo", "-h", "-o", "%T %D", **slurm).end() == "idle 2\n",
-        lambda: [daemon.output for daemon in daemons],
-    )
+    slurm = start_slurm(folder, nodes)
     program = " ".join(map(str, (*PYTHON, RANK, "sums")))
     script = f"{program} && echo then && srun {program}"
     batch = ("sbatch", "--wait", "--nodes=2", "--ntasks=4", "--output=batch.out", "--wrap", script)

@@ -50,19 +50,19 @@ def test_status_names_the_one_of_eight_ranks_that_is_stuck(cluster, stuck, how):
     all_is_well(job)
 
 
-def test_status_needs_the_secret_and_without_one_answers_on_its_host_alone(cluster):
+def test_status_shows_only_the_jobs_whose_secret_it_has(cluster):
     nodes = cluster.lan(2)
     guarded = start_job(nodes, "rank.py", "until_go", TERSUM_JOB="guarded", **SECRET)
-    open_one = start_job(nodes, "rank.py", "until_go", root="10.9.0.1:29700", TERSUM_JOB="open")
-    for rank in guarded + open_one:
+    plain = start_job(nodes, "rank.py", "until_go", root="10.9.0.1:29700", TERSUM_JOB="plain")
+    for rank in guarded + plain:
         rank.wait_for("is running")
-    for wrong in {}, {"TERSUM_SECRET": "a guess"}:
+    for wrong in {"HOME": cluster.folder / "other"}, {"TERSUM_SECRET": "a guess"}:
         assert "refuses the secret" in status(nodes[1], "10.9.0.1", passes=False, **wrong)
     assert re.findall(r"(?m)^job (\w+), 2 ranks", status(nodes[1], **SECRET)) == ["guarded"]
-    assert re.findall(r"(?m)^job (\w+), 2 ranks", status(nodes[1])) == ["open"]
+    assert re.findall(r"(?m)^job (\w+), 2 ranks", status(nodes[1])) == ["plain"]
     (cluster.folder / "go").touch()
     all_is_well(guarded)
-    all_is_well(open_one)
+    all_is_well(plain)
     assert "no job answers" in status(nodes[0], passes=False)
 
 

@@ -21,6 +21,7 @@ TORCHRUN = (*PYTHON, "-m", "torch.distributed.run")
 PATIENCE = 240  # seconds; never reached by a job that works
 ENVIRONMENT = {name: v for name, v in os.environ.items() if not name.startswith("TERSUM_")}
 ENVIRONMENT.update(PYTHONUNBUFFERED="1", OMP_NUM_THREADS="1")
+ENVIRONMENT.setdefault("XDG_CACHE_HOME", str(Path.home() / ".cache"))  # hosts have another home
 
 
 def wait_until(condition, explain=lambda: ""):
@@ -85,6 +86,7 @@ class Host:
         enter = ["nsenter", f"--target={self.pid}", "--net", "--mount", "--uts", "--ipc"]
         enter += [f"--pid=/proc/{self.pid}/ns/pid_for_children", f"--wdns={self.cluster.folder}"]
         log = self.cluster.folder / f"{len(self.cluster.processes)}-{self.name}.log"
+        variables.setdefault("HOME", self.cluster.folder)
         self.cluster.processes.append(Process([*enter, *command], variables, log))
         return self.cluster.processes[-1]
 

@@ -23,6 +23,7 @@ free_port = runpy.run_path(os.path.join(os.path.dirname(os.path.abspath(__file__
 SKIPPED = 77
 PATIENCE = 100  # seconds; never reached by a job that works
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("TERSUM_")}
+HOME = tempfile.TemporaryDirectory()  # for the file with the secret
 
 
 def start(command, **variables):
@@ -97,7 +98,8 @@ class Torchrun(Job):
             names.flush()
             script = f'mount --bind {names.name} /etc/hosts && exec "$0"'  # for this process alone
             ranks.append(start(["ip", "netns", "exec", host, "sh", "-c", script, PROGRAM], RANK=str(rank),
-                               WORLD_SIZE="2", MASTER_ADDR="first", MASTER_PORT="29500", TERSUM_HOST_ID=host))
+                               WORLD_SIZE="2", MASTER_ADDR="first", MASTER_PORT="29500", TERSUM_HOST_ID=host,
+                               HOME=HOME.name))
         self.expect_all_ranks(2, *ranks)
 
 
@@ -125,7 +127,7 @@ class OpenMpi(Job):
 
 
 class Mpich(OpenMpi):
-    """mpirun of MPICH, which gives a job no id."""
+    """mpirun of MPICH, which gives a job no id in its variables."""
 
     commands = ("mpirun.mpich",)
     command = ["mpirun.mpich", "-n", 3, PROGRAM]

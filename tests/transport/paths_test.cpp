@@ -207,6 +207,18 @@ class RdmaUnderNccl : public ::testing::Test {
     return text;
   }
 
+  /// Returns what UCX is told for a port.
+  std::string settings(const Variables& variables, int traffic_class = 0) const {
+    ::setenv("NCCL_CONF_FILE", file_.c_str(), 1);
+    for (const auto& [name, value] : variables) ::setenv(name, value, 1);
+    std::string text;
+    for (const auto& [key, value] : rdma_settings({"mlx5_1:1"}, traffic_class, folder_))
+      text += key + "=" + std::to_string(value) + " ";
+    for (const auto& [name, value] : variables) ::unsetenv(name);
+    ::unsetenv("NCCL_CONF_FILE");
+    return text;
+  }
+
   const std::string all_ = "mlx5_1:1 mlx5_1:2 mlx5_10:1 rxe0:1";
   const std::filesystem::path folder_ =
       std::filesystem::temp_directory_path() / ("tersum-nccl-" + std::to_string(::getpid()));
@@ -220,6 +232,17 @@ TEST_F(RdmaUnderNccl, IsOffWhereNcclMustNotUseIt) {
   std::ofstream(file_) << "#NCCL_NET=Socket\nNCCL_IB_DISABLE=2\r\n";
   EXPECT_EQ(chosen({}), "NCCL_IB_DISABLE=2 in " + file_.string() + " turns RDMA off");
   EXPECT_EQ(chosen({{"NCCL_IB_DISABLE", "0"}}), all_);
+}
+
+TEST_F(RdmaUnderNccl, FollowsItsTrafficClassServiceLevelAndGidUnlessUcxHasItsOwn) {
+  EXPECT_EQ(settings({}), "");
+  std::ofstream(file_) << "NCCL_IB_TC=0x88\nNCCL_IB_SL=0\nNCCL_IB_GID_INDEX=3\n";
+  EXPECT_EQ(settings({}), "GID_INDEX=3 SL=0 TRAFFIC_CLASS=136 ");
+  EXPECT_EQ(settings({{"NCCL_IB_SL", "5"}}, 32), "GID_INDEX=3 SL=5 TRAFFIC_CLASS=32 ");
+  EXPECT_EQ(settings({{"NCCL_IB_SL", "16"}, {"NCCL_IB_TC", "x"}, {"NCCL_IB_GID_INDEX", "-1"}}), "");
+  EXPECT_EQ(settings({{"UCX_IB_TRAFFIC_CLASS", "1"}, {"UCX_RC_VERBS_SL", "1"}}), "GID_INDEX=3 ");
+  std::ofstream(folder_ / "class/infiniband/mlx5_1/ports/1/link_layer") << "InfiniBand\n";
+  EXPECT_EQ(settings({}), "SL=0 TRAFFIC_CLASS=136 ");
 }
 
 TEST_F(RdmaUnderNccl, TakesThePortsOfItsList) {

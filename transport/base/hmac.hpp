@@ -6,6 +6,7 @@
 #include <cstdint>
 #include <initializer_list>
 #include <span>
+#include <string>
 #include <string_view>
 #include <vector>
 
@@ -41,6 +42,9 @@ template <class T>
 ByteView view_of(const T& value) noexcept {
   return std::as_bytes(std::span(&value, 1));
 }
+
+/// Two hexadecimal digits for each byte.
+std::string hex_of(ByteView bytes);
 
 /// All parts, one behind the other.
 Bytes joined(std::initializer_list<ByteView> parts);

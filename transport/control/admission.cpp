@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <map>
 #include <optional>
+#include <thread>
 #include <utility>
 
 #include <boost/asio/steady_timer.hpp>
@@ -19,6 +20,7 @@ using namespace std::chrono_literals;
 using Clock = std::chrono::steady_clock;
 
 constexpr auto kSweepInterval = 50ms;
+constexpr auto kPortInterval = 50ms;  // between tries for a port that another job has
 constexpr auto kTellLatecomers = 2s;  // how long a failed join waits to tell those not yet in
 constexpr auto kFlush = 1s;           // of what ends a join
 
@@ -47,6 +49,7 @@ class Admission : public std::enable_shared_from_this<Admission> {
       if (!self.finished_) action(self, std::forward<decltype(news)>(news)...);
     });
   }
+  void open_door();
   void on_hello(const GuestPtr& guest, Hello hello);
   void on_end(const GuestPtr& guest, const Status& why);
   void on_refusal(int rank, Refusal refusal);
@@ -73,6 +76,7 @@ class Admission : public std::enable_shared_from_this<Admission> {
   Clock::time_point told_until_{};
   std::vector<bool> told_ = std::vector<bool>(links_.size());
   std::map<int, Refusal> refused_;  // by the rank that they have claimed
+  std::string other_job_;           // that had the port before
   std::chrono::milliseconds warn_after_ = 10s;
   bool finished_ = false;
 };
@@ -89,7 +93,7 @@ Admitted Admission::run() {
                   while_running([](Admission& self, int rank, Refusal refusal) {
                     self.on_refusal(rank, refusal);
                   })});
-  door_->open();
+  open_door();
   sweep();
   while (!finished_) {
     if (context_.stopped()) context_.restart();
@@ -108,6 +112,29 @@ Admitted Admission::run() {
   }
   hand_out_table();
   return {std::move(links_), std::move(members_)};
+}
+
+/// A job frees its port as soon as its ranks have joined, so two jobs can use it in turn.
+void Admission::open_door() {
+  for (bool may_be_a_job = true;; std::this_thread::sleep_for(kPortInterval)) {
+    try {
+      return door_->open();
+    } catch (const Error&) {
+      if (!door_->is_taken() || !may_be_a_job) throw;
+    }
+    // Without a greeting there is one more try, since the job may have left just now.
+    const std::optional<Greeting> other = greeting_at_root(context_, request_);
+    may_be_a_job = other && other->run != request_.run && !other->run_name.empty();
+    if (!other || !may_be_a_job) continue;
+    const bool is_news = std::exchange(other_job_, other_job_text(*other)).empty();
+    const std::string taken = root_text(request_) + " is taken by " + other_job_;
+    if (Clock::now() >= deadline_) {
+      throw Error(Code::Timeout, taken + ", and has not become free within " +
+                                     duration_text(request_.join_timeout) + ". " +
+                                     shared_address_advice(request_));
+    }
+    if (is_news && request_.warn) request_.warn(taken + "; rank 0 waits until that job has joined");
+  }
 }
 
 void Admission::on_hello(const GuestPtr& guest, Hello hello) {
@@ -168,7 +195,8 @@ void Admission::on_end(const GuestPtr& guest, const Status& why) {
 void Admission::on_refusal(int rank, Refusal refusal) {
   if (rank < 1 || rank >= request_.size || links_[static_cast<std::size_t>(rank)]) return;
   if (refused_.emplace(rank, refusal).second && request_.warn)
-    request_.warn("rank " + std::to_string(rank) + " was refused: " + to_string(refusal));
+    request_.warn("rank " + std::to_string(rank) + " was refused: " +
+                  refusal_text(refusal, request_));
 }
 
 void Admission::complete() {
@@ -229,10 +257,12 @@ std::string Admission::absent(const std::string& when) const {
            "; raise the limit of open files with ulimit -n)";
   }
   const auto refused = std::ranges::find_if(ranks, [&](int r) { return refused_.contains(r); });
+  if (refused == ranks.end() && !other_job_.empty())
+    return message + ", which " + other_job_ + " had first. " + shared_address_advice(request_);
   if (refused == ranks.end())
     return message + " (if a firewall blocks that port, open it, or set TERSUM_PORT_RANGE)";
   return message + " (rank " + std::to_string(*refused) +
-         " was refused: " + to_string(refused_.at(*refused)) + ")";
+         " was refused: " + refusal_text(refused_.at(*refused), request_) + ")";
 }
 
 Status Admission::timeout() const {

@@ -29,11 +29,14 @@ struct JoinRequest {
   /// Rank 0 listens on the first that is free; the others look for it on all of them.
   std::vector<std::uint16_t> root_ports;
   std::uint64_t run = 0;  ///< ranks with another one belong to another job that uses the same ports
+  std::string run_name;   ///< what errors call that run, in other jobs too; may be empty
   std::string root_name = "rank 0";          ///< what errors call it
   std::string root_setting = "TERSUM_ROOT";  ///< what says where it is
   std::string interface;  ///< bind and connect through this interface; empty: any
   std::string job;
-  std::string secret;    ///< empty: no protection, the job's name only prevents mix-ups
+  /// Empty: only for loopback addresses, where the processes of other users are refused.
+  std::string secret;
+  std::string secret_advice;  ///< what errors add if a rank has another secret; may be empty
   std::string settings;  ///< "NAME=value" lines that must be equal on all ranks
   std::string host_id;
   std::vector<std::byte> address;  ///< what the other ranks need to know first

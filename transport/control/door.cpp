@@ -9,6 +9,7 @@
 #include "transport/base/network_interfaces.hpp"
 #include "transport/control/text.hpp"
 #include "transport/control/ticket.hpp"
+#include "transport/host/processes.hpp"
 
 namespace tersum::transport::control {
 namespace {
@@ -76,7 +77,8 @@ void Door::open() {
     if (error != boost::asio::error::address_in_use) break;
   }
   const std::string root = root_text(request_);
-  if (error == boost::asio::error::address_in_use) {
+  is_taken_ = error == boost::asio::error::address_in_use;
+  if (is_taken_) {
     throw Error(Code::System, root + " is taken by another program: choose another port with " +
                                   request_.root_setting + " (" + error.message() + ")");
   }
@@ -131,6 +133,7 @@ void Door::on_accept(tcp::socket socket) {
     if (oldest != guests_.end()) forget(*oldest);
   }
   auto guest = std::make_shared<Guest>();
+  guest->is_other_user = request_.secret.empty() && leads_to_another_user(socket.native_handle());
   guest->link = std::make_shared<Link>(std::move(socket), kHelloCap);
   guest->nonce = random_nonce();
   guests_.push_back(guest);
@@ -145,6 +148,7 @@ void Door::on_accept(tcp::socket socket) {
   Greeting greeting;
   greeting.nonce = guest->nonce;
   greeting.run = request_.run;
+  greeting.run_name = request_.run_name;
   guest->link->send(FrameType::Greeting, encode(greeting));
 }
 
@@ -161,6 +165,7 @@ void Door::on_frame(const GuestPtr& guest, FrameType type, ByteView body) {
   if (hello.version != kProtocolVersion) return refuse(guest, Refusal::Version);
   if (hello.job != request_.job) return refuse(guest, Refusal::Job, hello.rank);
   if (!is_authentic(body, key_, guest->nonce)) return refuse(guest, Refusal::Secret, hello.rank);
+  if (guest->is_other_user) return refuse(guest, Refusal::User, hello.rank);
   guest->link->seal(session_key(key_, guest->nonce, hello.nonce), true);
   if (!closed_) owner_.on_hello(guest, std::move(hello));
 }

@@ -18,7 +18,8 @@
 namespace tersum::transport::control {
 
 /// Listens at request.root_host, on the first of its ports that is free. Strangers (wrong secret,
-/// garbage, silence) are turned away and change nothing. All calls on the io_context's thread.
+/// garbage, silence) are turned away and change nothing. Without a secret, so are this host's other
+/// users. All calls on the io_context's thread.
 class Door : public std::enable_shared_from_this<Door> {
  public:
   using Clock = std::chrono::steady_clock;
@@ -28,6 +29,7 @@ class Door : public std::enable_shared_from_this<Door> {
     std::shared_ptr<Link> link;
     Nonce nonce;
     Clock::time_point since = Clock::now();
+    bool is_other_user = false;  ///< only a door without a secret asks
     int rank = -1;  ///< set by the door's owner: this one may stay
   };
   using GuestPtr = std::shared_ptr<Guest>;
@@ -51,6 +53,8 @@ class Door : public std::enable_shared_from_this<Door> {
   void close() noexcept;
 
   std::uint16_t port() const noexcept { return port_; }
+  /// Whether open() has failed because other programs listen at all ports.
+  bool is_taken() const noexcept { return is_taken_; }
   /// Why the last connection could not be accepted; empty: all could.
   const std::string& accept_error() const noexcept { return accept_error_; }
 
@@ -91,7 +95,7 @@ class Door : public std::enable_shared_from_this<Door> {
   std::uint16_t port_ = 0;
   std::list<GuestPtr> guests_;
   std::string accept_error_;
-  bool closed_ = false;
+  bool closed_ = false, is_taken_ = false;
 };
 
 }  // namespace tersum::transport::control

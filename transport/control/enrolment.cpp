@@ -93,7 +93,7 @@ void Enrolment::say_hello() {
 void Enrolment::on_frame(FrameType type, ByteView body) {
   if (type == FrameType::Refused && !accepted_) {
     return fail({Code::Protocol, root() + " refused rank " + std::to_string(request_.rank) + ": " +
-                                     to_string(decode_refusal(body))});
+                                     refusal_text(decode_refusal(body), request_)});
   }
   if (type == FrameType::Verdict) return fail(decode_status(body));
   if (type == FrameType::Accepted && !accepted_) {

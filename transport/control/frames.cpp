@@ -116,6 +116,8 @@ std::string to_string(Refusal refusal) {
       return "wrong secret: check TERSUM_SECRET";
     case Refusal::Malformed:
       return "the hello was malformed: install the same version of Tersum everywhere";
+    case Refusal::User:
+      return "the job belongs to another user: ranks of several users need the same TERSUM_SECRET";
   }
   return "unknown reason";
 }
@@ -136,6 +138,7 @@ Bytes encode(const Greeting& greeting) {
       .number(greeting.version)
       .raw(greeting.nonce)
       .number(greeting.run)
+      .text(std::string_view(greeting.run_name).substr(0, kMaxRunNameBytes))
       .take();
 }
 
@@ -195,6 +198,8 @@ Greeting decode_greeting(ByteView body) {
   if (greeting.version != kProtocolVersion) return greeting;
   greeting.nonce = reader.nonce();
   greeting.run = reader.number<std::uint64_t>();
+  greeting.run_name = reader.text(kMaxRunNameBytes);
+  std::ranges::replace_if(greeting.run_name, [](char c) { return c < ' ' || c > '~'; }, '?');
   reader.finish();
   return greeting;
 }
@@ -228,7 +233,7 @@ Refusal decode_refusal(ByteView body) {
   Reader reader(body, "refusal");
   const auto value = reader.number<std::uint8_t>();
   reader.finish();
-  if (value < 1 || value > 4) reader.fail("has an unknown reason");
+  if (value < 1 || value > 5) reader.fail("has an unknown reason");
   return static_cast<Refusal>(value);
 }
 

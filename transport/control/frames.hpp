@@ -19,10 +19,11 @@
 
 namespace tersum::transport::control {
 
-inline constexpr std::uint16_t kProtocolVersion = 7;
+inline constexpr std::uint16_t kProtocolVersion = 8;
 
 // Limits on what a peer may send.
 inline constexpr std::size_t kMaxNameBytes = 1024;  ///< job name, host id
+inline constexpr std::size_t kMaxRunNameBytes = 256;  ///< longer ones are cut
 inline constexpr std::size_t kMaxAddressBytes = 64u << 10;
 inline constexpr std::size_t kMaxSettingsBytes = 32u << 10;
 inline constexpr std::size_t kMaxMessageBytes = 64u << 10;  ///< of a Status; longer ones are cut
@@ -32,7 +33,7 @@ inline constexpr int kMaxSize = 65536;
 inline constexpr std::size_t kTagBytes = 16;
 
 /// Largest frames: of a server to somebody unknown, of a client before and after it is known.
-inline constexpr std::size_t kGreetingCap = 128;
+inline constexpr std::size_t kGreetingCap = kMaxRunNameBytes + 128;
 inline constexpr std::size_t kHelloCap =
     2 * kMaxNameBytes + kMaxAddressBytes + kMaxSettingsBytes + 512;
 inline constexpr std::size_t kMemberCap = 512u << 10;
@@ -40,7 +41,7 @@ inline constexpr std::size_t kMemberCap = 512u << 10;
 std::size_t table_cap(int size) noexcept;
 
 enum class FrameType : std::uint8_t {
-  Greeting = 0x01,   ///< server: magic, version, nonce, run
+  Greeting = 0x01,   ///< server: magic, version, nonce, run and its name
   Hello = 0x02,      ///< client: who it is, with HMAC under the job's secret
   Refused = 0x03,    ///< server, to one that has not proved to know the secret: reason
   Accepted = 0x10,   ///< server: known; its steady clock in ns. Wait for the table
@@ -65,6 +66,7 @@ struct Greeting {
   std::uint16_t version = kProtocolVersion;
   Nonce nonce{};
   std::uint64_t run = 0;  ///< JoinRequest::run of rank 0
+  std::string run_name = {};  ///< JoinRequest::run_name of rank 0; printable once it is decoded
 };
 
 struct Hello {
@@ -79,12 +81,11 @@ struct Hello {
 };
 
 /// Why rank 0 turns away somebody who has not proved to know the secret.
-enum class Refusal : std::uint8_t { Version = 1, Job = 2, Secret = 3, Malformed = 4 };
+enum class Refusal : std::uint8_t { Version = 1, Job = 2, Secret = 3, Malformed = 4, User = 5 };
 /// What it means for the one refused, with the remedy: "wrong secret: check TERSUM_SECRET".
 std::string to_string(Refusal refusal);
 
-/// The key of the join: the secret, or without one (no protection, only against mix-ups) the job's
-/// name.
+/// The key of the join: the secret, or without one the job's name, which only prevents mix-ups.
 Bytes join_key(const std::string& secret, const std::string& job);
 /// The key of one connection after the hello.
 Digest session_key(ByteView key, const Nonce& server, const Nonce& client);

@@ -4,6 +4,7 @@
 
 #include <chrono>
 #include <memory>
+#include <optional>
 #include <vector>
 
 #include <boost/asio/io_context.hpp>
@@ -21,7 +22,8 @@ struct Admitted {
 /// Listens at request.root_host, on the first of its ports that is free, until all ranks are in,
 /// then hands everybody the table and stops listening. Strangers (wrong secret, garbage, silence)
 /// are turned away and change nothing. Runs `context`. Throws Error as ControlPlane::join() says;
-/// all ranks that are in, or come within two seconds, have been told then.
+/// all ranks that are in, or come within two seconds, have been told then. If another launcher's
+/// run is joining at those ports, it first waits for that to end.
 Admitted admit_all(boost::asio::io_context& context, const JoinRequest& request);
 
 struct FoundRoot {
@@ -30,10 +32,15 @@ struct FoundRoot {
   std::string where;  ///< "10.0.0.1:29500"
 };
 
-/// Tries all addresses and ports of rank 0 until it greets. Runs `context`. Error Timeout at the
-/// `deadline` says what was tried; Protocol and Mismatch if somebody else answers.
+/// Tries all addresses and ports of rank 0 until it greets, and passes over those of other runs.
+/// Runs `context`. Error Timeout at the `deadline` says what was tried; Protocol and Mismatch if
+/// somebody else answers.
 FoundRoot find_root(boost::asio::io_context& context, const JoinRequest& request,
                     std::chrono::steady_clock::time_point deadline);
+
+/// Returns the greeting of whichever job listens where this one's rank 0 should, or nothing if no
+/// job greets there within a second. Runs `context`.
+std::optional<Greeting> greeting_at_root(boost::asio::io_context& context, JoinRequest request);
 
 struct Enrolled {
   std::shared_ptr<Link> link;  ///< to rank 0; paused

@@ -13,6 +13,7 @@
 #include "tersum/error.hpp"
 #include "transport/base/hmac.hpp"
 #include "transport/control/slurm.hpp"
+#include "transport/host/processes.hpp"
 
 namespace tersum::transport {
 namespace {
@@ -52,7 +53,18 @@ pid_t peer_process(int socket) {
   return ::getsockopt(socket, SOL_SOCKET, SO_PEERCRED, &peer, &length) == 0 ? peer.pid : 0;
 }
 
-/// One launcher's names for the same four numbers, and for what tells a run from others.
+/// Returns the host and port at which MPICH's mpiexec listens; empty if it has not started this
+/// process. MPICH gives the ranks no id, but each host's proxy gets this address as an argument.
+std::string address_of_mpiexec() {
+  for (const Ancestor& process : ancestors()) {
+    if (process.name != "hydra_pmi_proxy") continue;
+    const auto option = std::ranges::find(process.arguments, "--control-port");
+    return process.arguments.end() - option > 1 ? option[1] : "";
+  }
+  return {};
+}
+
+/// One launcher's names for the same four numbers, and for the ids from which ports are derived.
 struct Launcher {
   const char* source;
   const char* rank;
@@ -82,6 +94,7 @@ class Detection {
     Launch launch = find();
     apply_overrides(launch);
     check(launch);
+    if (launch.size > 1) identify(launch);
     return launch;
   }
 
@@ -93,8 +106,9 @@ class Detection {
   bool slurm_is_complete() const;
   bool slurm_says_the_same(const Launcher& launcher) const;
   void find_root(Launch& launch, std::vector<const char*> ids) const;
-  std::uint64_t run_of(const std::string& source, const std::vector<const char*>& ids,
-                       bool one_host) const;
+  void identify(Launch& launch) const;
+  void identify_starter(Launch& launch, const std::string& processes) const;
+  std::string name_of_mpich_run(bool one_host) const;
   void apply_overrides(Launch& launch) const;
   void check(const Launch& launch) const;
   void reject_half_set() const;
@@ -188,20 +202,65 @@ void Detection::find_root(Launch& launch, std::vector<const char*> ids) const {
   const bool one_host = local_size == launch.size;
   if (one_host) launch.root_host = "127.0.0.1";
   if (launch.root_host.empty()) return;
-  launch.run = run_of(launch.source, ids, one_host);
-  launch.root_ports = derived_ports(launch.run);
+  std::string shared = launch.source + '\n';  // by all ranks of this run, and few other runs
+  for (const char* id : ids) shared += text(id) + '\n';
+  if (launch.source == kMpich.source) shared += name_of_mpich_run(one_host);
+  launch.root_ports = derived_ports(control::hash_of(shared));
 }
 
-std::uint64_t Detection::run_of(const std::string& source, const std::vector<const char*>& ids,
-                                bool one_host) const {
-  std::string shared = source + '\n';  // by all ranks of this run, and no other run
-  for (const char* id : ids) shared += text(id) + '\n';
-  // MPICH gives no id, but each host's ranks a socket to one process of the launcher.
-  if (source == kMpich.source && one_host && has("PMI_FD")) {
-    const int launcher = number("PMI_FD", 0, std::numeric_limits<int>::max());
-    shared += std::to_string(peer_process(launcher)) + '\n';
+/// Only what is equal on all ranks of a run counts. So torchrun's count of restarts does not, and
+/// nor does the id of a launcher that has started only some of the ranks, such as one host's.
+void Detection::identify(Launch& launch) const {
+  const std::string size = std::to_string(launch.size), id = text("TORCHELASTIC_RUN_ID");
+  const bool is_by_torchrun = has("TORCHELASTIC_RUN_ID") && text(kTorchrun.size) == size;
+  launch.launcher = launch.source;
+  if (is_by_torchrun && id != "none") {  // "none" is what it has without --rdzv-id
+    launch.run_name = "torchrun's run " + id;
+  } else {
+    // Without an id, torchrun's agents are those of one run if one launcher has started them all.
+    identify_starter(launch, is_by_torchrun ? text("GROUP_WORLD_SIZE") : size);
   }
-  return std::max<std::uint64_t>(control::hash_of(shared), 1);
+  const bool has_no_other = launch.run_name.empty() && overrides_.root.empty();
+  if (has("MASTER_PORT") && (launch.source == kTorchrun.source || has_no_other)) {
+    if (launch.run_name.empty()) launch.run_name = "the job";
+    launch.run_name += " with MASTER_PORT=" + text("MASTER_PORT");
+  }
+  if (launch.run_name.empty()) return;
+  // Before version 5, Open MPI's id has only 16 bits that vary. The address of mpirun adds to them.
+  const std::string more = launch.launcher == kOpenMpi.source ? text("OMPI_MCA_orte_hnp_uri") : "";
+  launch.run = control::hash_of(launch.run_name + more) | 1;
+}
+
+/// Takes the id of the innermost launcher that has started exactly so many `processes`.
+void Detection::identify_starter(Launch& launch, const std::string& processes) const {
+  const auto has_started = [&](const char* size) { return environment_(size) == processes; };
+  if (has_started(kOpenMpi.size)) {
+    launch.launcher = kOpenMpi.source;
+    for (const char* id : kOpenMpi.ids)
+      if (launch.run_name.empty() && has(id)) launch.run_name = "Open MPI's job " + text(id);
+    // In version 5 that variable comes from a network's plug-in, and need not be random.
+    if (!has("PRTE_LAUNCHED")) launch.key = text(kOpenMpiKey);
+    return;
+  }
+  if (has_started(kMpich.size) && !slurm_says_the_same(kMpich)) {
+    launch.launcher = kMpich.source;
+    launch.run_name = name_of_mpich_run(text(kMpich.local_size) == processes);
+  } else if (has_started("SLURM_STEP_NUM_TASKS")) {
+    launch.launcher = "slurm";
+    if (has("SLURM_JOB_ID"))
+      launch.run_name = "Slurm's step " + text("SLURM_JOB_ID") + "." + text("SLURM_STEP_ID");
+  }
+}
+
+std::string Detection::name_of_mpich_run(bool one_host) const {
+  if (const std::string address = address_of_mpiexec(); !address.empty())
+    return "the job of mpiexec at " + address;
+  for (const char* id : {"PMI_JOBID", "I_MPI_HYDRA_UUID"})
+    if (has(id)) return "the MPI job " + text(id);
+  if (!one_host || !has("PMI_FD")) return {};
+  // A host's ranks have a socket to one process of the launcher.
+  const pid_t process = peer_process(number("PMI_FD", 0, std::numeric_limits<int>::max()));
+  return process > 0 ? "the MPI job of process " + std::to_string(process) : "";
 }
 
 bool Detection::slurm_is_complete() const {

@@ -20,8 +20,13 @@ struct Launch {
   /// Rank 0 listens on the first that is free. With TERSUM_ROOT there is one, otherwise all ranks
   /// of a run derive the same few; empty: the launcher does not say where rank 0 is.
   std::vector<std::uint16_t> root_ports;
-  std::uint64_t run = 0;  ///< tells this run from others that meet at derived ports; 0: TERSUM_ROOT
-  std::string source;     ///< "tersum", "torchrun", "openmpi", "mpich", "slurm" or "single"
+  std::string source;  ///< "tersum", "torchrun", "openmpi", "mpich", "slurm" or "single"
+  /// The launcher that has started all ranks. It differs from `source` if a script or the program
+  /// has copied that launcher's numbers to RANK or TERSUM_RANK.
+  std::string launcher;
+  std::uint64_t run = 0;  ///< tells this run from all others; 0: no launcher gives it an id
+  std::string run_name;   ///< that id, for errors: "Slurm's step 77.0"
+  std::string key;        ///< the random key that the launcher has given all ranks, if any
 };
 
 /// Reads a variable; nullopt if it is not set.
@@ -47,6 +52,9 @@ struct LocalRanks {
 /// Unlike Launch::local_size, this holds for any process group of theirs. It refuses nothing:
 /// variables that cannot be read count as unset.
 LocalRanks local_ranks(const Environment& environment);
+
+/// The variable in which Open MPI up to version 4 gives the ranks of a run 128 random bits.
+inline constexpr const char* kOpenMpiKey = "OMPI_MCA_orte_precondition_transports";
 
 /// Whether another process, given as its folder in /proc, was started with this variable.
 bool was_started_with(const std::string& process, const std::string& variable);

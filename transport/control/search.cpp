@@ -12,6 +12,7 @@
 #include "transport/base/network_interfaces.hpp"
 #include "transport/control/join.hpp"
 #include "transport/control/text.hpp"
+#include "transport/host/processes.hpp"
 
 namespace tersum::transport::control {
 namespace {
@@ -20,8 +21,11 @@ class Search : public std::enable_shared_from_this<Search> {
  public:
   using Clock = std::chrono::steady_clock;
 
-  Search(boost::asio::io_context& context, const JoinRequest& request, Clock::time_point deadline)
-      : context_(context), request_(request), deadline_(deadline), timer_(context) {
+  enum class Goal : std::uint8_t { OwnRun, AnyRun };
+
+  Search(boost::asio::io_context& context, const JoinRequest& request, Clock::time_point deadline,
+         Goal goal)
+      : context_(context), request_(request), goal_(goal), deadline_(deadline), timer_(context) {
     hosts_.push_back(request.root_host);
     hosts_.insert(hosts_.end(), request.other_root_hosts.begin(), request.other_root_hosts.end());
   }
@@ -43,6 +47,7 @@ class Search : public std::enable_shared_from_this<Search> {
     explicit Attempt(boost::asio::io_context& context) : socket(context) {}
     Socket socket;
     std::shared_ptr<Link> link;
+    int descriptor = -1;  ///< of the link's socket
     Clock::time_point since = Clock::now();
   };
   struct Place {
@@ -69,12 +74,14 @@ class Search : public std::enable_shared_from_this<Search> {
   ErrorCode open(Socket& socket, const Endpoint& endpoint) const;
   void on_connect(Place& place, const ErrorCode& error);
   void on_frame(Place& place, const FrameType& type, const ByteView& body);
+  std::string why_not_own(const Place& place, const Greeting& greeting) const;
   void on_end(Place& place, const Status& why);
   static void give_up(Place& place, std::string error);
   std::string complaint(const std::string& when) const;
 
   boost::asio::io_context& context_;
   const JoinRequest& request_;
+  const Goal goal_;
   const Clock::time_point deadline_, begun_ = Clock::now();
   std::vector<std::string> hosts_;
   boost::asio::steady_timer timer_;
@@ -84,6 +91,7 @@ class Search : public std::enable_shared_from_this<Search> {
   std::map<std::string, std::string> unknown_names_;  ///< with the resolver's error
   std::optional<FoundRoot> found_;
   std::optional<Status> failure_;
+  std::string other_job_;  ///< who has answered in rank 0's place, and what to do
   bool lacks_descriptors_ = false;
 };
 
@@ -176,6 +184,7 @@ void Search::on_connect(Place& place, const ErrorCode& error) {
     return give_up(place, "connection refused");
   }
   place.error = "connected, but " + request_.root_name + " does not answer";
+  place.attempt->descriptor = socket.native_handle();
   place.attempt->link = std::make_shared<Link>(std::move(socket), kGreetingCap);
   place.attempt->link->read(during_attempt(place, &Search::on_frame),
                             during_attempt(place, &Search::on_end));
@@ -193,12 +202,23 @@ void Search::on_frame(Place& place, const FrameType& type, const ByteView& body)
                          std::to_string(request_.rank) + " speaks " +
                          std::to_string(kProtocolVersion) +
                          ": install the same version of Tersum everywhere");
-  } else if (request_.run != 0 && greeting.run != request_.run) {
+  } else if (const std::string why = why_not_own(place, greeting); !why.empty()) {
+    other_job_ = "At " + place.name + ", " + why;
     give_up(place, request_.root_name + " of another job answers");
   } else {
     place.attempt->link->pause();
     found_ = FoundRoot{std::move(place.attempt->link), greeting, place.name};
   }
+}
+
+/// Empty if the greeting is the one that is looked for.
+std::string Search::why_not_own(const Place& place, const Greeting& greeting) const {
+  if (goal_ == Goal::AnyRun) return {};
+  if (greeting.run != request_.run && (request_.run != 0 || !greeting.run_name.empty()))
+    return other_job_text(greeting) + " has answered. " + shared_address_advice(request_);
+  if (request_.secret.empty() && leads_to_another_user(place.attempt->descriptor))
+    return to_string(Refusal::User);
+  return {};
 }
 
 void Search::on_end(Place& place, const Status& why) {
@@ -229,6 +249,7 @@ std::string Search::complaint(const std::string& when) const {
                            request_.root_name + " at " + root_text(request_) + " " + when + ": " +
                            tried;
   if (lacks_descriptors_) return what + ". Raise its limit of open files (ulimit -n)";
+  if (!other_job_.empty()) return what + ". " + other_job_;
   return what + ". Check that it runs. If a firewall is in the way, open the port" + other_ports +
          ". If its host has another address, set " + request_.root_setting + " or TERSUM_INTERFACE";
 }
@@ -237,7 +258,19 @@ std::string Search::complaint(const std::string& when) const {
 
 FoundRoot find_root(boost::asio::io_context& context, const JoinRequest& request,
                     std::chrono::steady_clock::time_point deadline) {
-  return std::make_shared<Search>(context, request, deadline)->run();
+  return std::make_shared<Search>(context, request, deadline, Search::Goal::OwnRun)->run();
+}
+
+std::optional<Greeting> greeting_at_root(boost::asio::io_context& context,
+                                         JoinRequest request) try {
+  request.other_root_hosts.clear();
+  const auto deadline = std::chrono::steady_clock::now() + std::chrono::seconds(1);
+  FoundRoot found =
+      std::make_shared<Search>(context, request, deadline, Search::Goal::AnyRun)->run();
+  found.link->close();
+  return std::move(found.greeting);
+} catch (const Error&) {
+  return std::nullopt;
 }
 
 }  // namespace tersum::transport::control

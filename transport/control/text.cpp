@@ -60,6 +60,21 @@ std::string root_text(const JoinRequest& request) {
   return request.root_ports.size() > 1 ? text + ")" : text;
 }
 
+std::string refusal_text(Refusal refusal, const JoinRequest& request) {
+  const bool has_advice = refusal == Refusal::Secret && !request.secret_advice.empty();
+  return to_string(refusal) + (has_advice ? ". " + request.secret_advice : "");
+}
+
+std::string other_job_text(const Greeting& greeting) {
+  return "another job" + (greeting.run_name.empty() ? "" : " (" + greeting.run_name + ")");
+}
+
+std::string shared_address_advice(const JoinRequest& request) {
+  return "This rank belongs to " +
+         (request.run_name.empty() ? "no launcher's run" : request.run_name) +
+         ". Give each job its own port in " + request.root_setting;
+}
+
 std::string duration_text(std::chrono::milliseconds duration) {
   const auto count = duration.count();
   return count % 1000 == 0 ? std::to_string(count / 1000) + " s" : std::to_string(count) + " ms";

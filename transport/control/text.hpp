@@ -5,7 +5,7 @@
 #include <string>
 #include <vector>
 
-#include "transport/control/control.hpp"
+#include "transport/control/frames.hpp"
 
 namespace tersum::transport::control {
 
@@ -16,6 +16,15 @@ std::string settings_difference(const std::string& root_settings, const std::str
 
 /// Where rank 0 may be: "node1:29500", "node1:20001 (or port 20002, 20003)".
 std::string root_text(const JoinRequest& request);
+
+/// Says why a rank was refused, with the request's advice if it was for its secret.
+std::string refusal_text(Refusal refusal, const JoinRequest& request);
+
+/// Names the job that has greeted: "another job (Slurm's step 77.0)".
+std::string other_job_text(const Greeting& greeting);
+
+/// Names the request's own run, and says what to do about a second one at its address.
+std::string shared_address_advice(const JoinRequest& request);
 
 /// "1500 ms", "60 s".
 std::string duration_text(std::chrono::milliseconds duration);

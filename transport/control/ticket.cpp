@@ -25,14 +25,8 @@ Listeners& listeners() {
 constexpr std::size_t kLongestTicket = 127, kSecretBytes = 16;
 
 std::string random_secret() {
-  constexpr char kDigits[] = "0123456789abcdef";
   const control::Nonce random = control::random_nonce();
-  std::string text;
-  for (const auto byte : std::span(random).first(kSecretBytes)) {
-    text += kDigits[static_cast<unsigned>(byte) >> 4];
-    text += kDigits[static_cast<unsigned>(byte) & 15];
-  }
-  return text;
+  return control::hex_of(std::span(random).first(kSecretBytes));
 }
 
 }  // namespace

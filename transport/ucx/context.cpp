@@ -18,6 +18,7 @@
 
 #include "transport/base/descriptor.hpp"
 #include "transport/base/network_interfaces.hpp"
+#include "transport/ucx/ptracer.hpp"
 #include "transport/ucx/rdma_ports.hpp"
 #include "transport/ucx/unnamed_segments.hpp"
 
@@ -63,6 +64,8 @@ void quieten() {
     set_global("LOG_LEVEL", "fatal");
     set_global("WARN_UNUSED_ENV_VARS", "n");
     set_global("MEMTYPE_CACHE", "n");  // memory types are passed, not guessed
+    // Under Yama this module opens the process to all others of its user, even if it is not used.
+    if (yama_asks_for_permission()) set_global("MODULES", "^cma");
   });
 }
 
@@ -79,10 +82,11 @@ void quieten() {
 std::string transport_list(const UcxOptions& options) {
   const std::string cuda = options.device_memory ? ",cuda" : "";
   if (options.transports == "tcp") return "tcp" + cuda;
-  if (options.transports == "shm") return "posix,cma" + cuda;
+  const std::string shared_memory = yama_asks_for_permission() ? "posix" : "posix,cma";
+  if (options.transports == "shm") return shared_memory + cuda;
   if (options.transports == "rdma") return "ib";
   if (options.transports != "auto") return options.transports;
-  const std::string inside_host = options.is_alone_on_host ? "" : "posix,cma,";
+  const std::string inside_host = options.is_alone_on_host ? "" : shared_memory + ",";
   return inside_host + (rdma_ports(options.interface).empty() ? "tcp" : "ib,tcp") + cuda;
 }
 
@@ -169,8 +173,10 @@ void configure(Config& config, const UcxOptions& options) {
   if (!automatic || !user_has_set("TLS")) config.set("TLS", transport_list(options));
   if (const std::string devices = device_list(options); !devices.empty())
     config.set("NET_DEVICES", devices);
-  if (options.traffic_class != 0)
-    config.prefer_for("IB_", "TRAFFIC_CLASS", std::to_string(options.traffic_class).c_str());
+  const auto ports =
+      options.rdma_ports.empty() ? rdma_ports(options.interface) : options.rdma_ports;
+  for (const auto& [key, value] : rdma_settings(ports, options.traffic_class))
+    config.set_for("IB_", key, std::to_string(value).c_str());
   if (misreads_datagrams(options) && !user_has_set("UD_VERBS_ETH_DGID_CHECK"))
     config.prefer_for("UD_", "ETH_DGID_CHECK", "n");
   if (options.ports.is_required) {

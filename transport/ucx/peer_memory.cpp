@@ -1,6 +1,5 @@
 #include "transport/ucx/peer_memory.hpp"
 
-#include <sys/prctl.h>
 #include <sys/uio.h>
 
 #include <algorithm>
@@ -8,6 +7,7 @@
 #include <random>
 
 #include "transport/base/copy.hpp"
+#include "transport/ucx/ptracer.hpp"
 #include "transport/ucx/ucx_transport_impl.hpp"
 
 namespace tersum::transport {
@@ -39,7 +39,7 @@ MemoryProof open_memory() {
     std::random_device random;
     return std::uint64_t{random()} << 32 | random();
   }();
-  (void)::prctl(PR_SET_PTRACER, PR_SET_PTRACER_ANY);  // fails where there is no Yama
+  admit_the_job();
   return {reinterpret_cast<std::uint64_t>(&value), value};
 }
 

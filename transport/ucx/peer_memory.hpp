@@ -26,8 +26,7 @@ struct MemoryProof {
   std::uint64_t value = 0;
 };
 
-/// Allows processes of the same user to read this one's memory, if the system restricts that to a
-/// process's parents (Yama).
+/// Allows the job's processes to read this one's memory, as far as admit_the_job() can.
 MemoryProof open_memory();
 /// False: the system does not let this process read that one's memory.
 bool can_read(const ProcessIdentity& process, const MemoryProof& proof);

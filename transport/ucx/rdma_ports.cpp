@@ -56,6 +56,22 @@ bool is_allowed_by(const std::string& list, const std::string& port) {
   return control::place_in(list, port.substr(0, colon), number).has_value();
 }
 
+bool is_infiniband(const std::string& port, const std::filesystem::path& sysfs) {
+  const std::size_t colon = port.rfind(':');
+  return first_line(sysfs / "class/infiniband" / port.substr(0, colon) / "ports" /
+                    port.substr(colon + 1) / "link_layer") == "InfiniBand";
+}
+
+/// Whether a variable sets this key for any of UCX's RDMA transports.
+bool is_set_for_ucx(const std::string& key) {
+  const auto prefixes = {"UCX_",         "UCX_IB_",     "UCX_RC_",      "UCX_RC_VERBS_",
+                         "UCX_RC_MLX5_", "UCX_UD_",     "UCX_UD_MLX5_", "UCX_UD_VERBS_",
+                         "UCX_DC_",      "UCX_DC_MLX5_"};
+  return std::ranges::any_of(prefixes, [&](const char* prefix) {
+    return process_environment()(prefix + key).has_value();
+  });
+}
+
 }  // namespace
 
 std::vector<std::string> rdma_ports(const std::string& interface,
@@ -85,6 +101,26 @@ RdmaChoice choose_rdma_ports(const std::string& interface, const std::filesystem
   std::erase_if(ports, [&](const std::string& port) { return !is_allowed_by(list->value, port); });
   if (ports.empty()) return {{}, list->setting + " leaves no active InfiniBand or RoCE port"};
   return {ports, {}, true};
+}
+
+std::map<std::string, long> rdma_settings(const std::vector<std::string>& ports, int traffic_class,
+                                          const std::filesystem::path& sysfs) {
+  std::map<std::string, long> settings;
+  const auto follow = [&](const char* name, const char* key, long largest) {
+    const std::string text = nccl_variable(name).value_or(NcclVariable()).value;
+    char* end = nullptr;
+    const long value = std::strtol(text.c_str(), &end, 0);
+    // NCCL takes its default for -1, and for what is no number.
+    if (end != text.c_str() && value >= 0 && value <= largest) settings[key] = value;
+  };
+  follow("NCCL_IB_TC", "TRAFFIC_CLASS", 255);
+  follow("NCCL_IB_SL", "SL", 15);
+  // NCCL uses this index only for RoCE. On InfiniBand, UCX would fail for lack of such a GID.
+  if (std::ranges::none_of(ports, [&](const auto& port) { return is_infiniband(port, sysfs); }))
+    follow("NCCL_IB_GID_INDEX", "GID_INDEX", 255);
+  if (traffic_class != 0) settings["TRAFFIC_CLASS"] = traffic_class;
+  std::erase_if(settings, [](const auto& setting) { return is_set_for_ucx(setting.first); });
+  return settings;
 }
 
 bool rdma_reaches_gpus(const std::filesystem::path& sysfs) {

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <filesystem>
+#include <map>
 #include <string>
 #include <vector>
 
@@ -22,6 +23,12 @@ struct RdmaChoice {
 /// does not count if there is an `interface`, or if UCX_NET_DEVICES lists devices.
 RdmaChoice choose_rdma_ports(const std::string& interface,
                              const std::filesystem::path& sysfs = "/sys");
+
+/// Returns what UCX's TRAFFIC_CLASS, SL and GID_INDEX must be on these ports to follow NCCL_IB_TC,
+/// NCCL_IB_SL and NCCL_IB_GID_INDEX. A `traffic_class` other than 0 replaces NCCL's. A key is left
+/// out if the user has set it for UCX.
+std::map<std::string, long> rdma_settings(const std::vector<std::string>& ports, int traffic_class,
+                                          const std::filesystem::path& sysfs = "/sys");
 
 /// True if the kernel lets network cards reach GPU memory (GPUDirect RDMA).
 bool rdma_reaches_gpus(const std::filesystem::path& sysfs = "/sys");

@@ -53,7 +53,6 @@ Variables with(Variables base, const Variables& more) {
 void expect_derived_ports(const Launch& launch) {
   EXPECT_THAT(launch.root_ports, Each(AllOf(Ge(20000), Lt(32768))));
   EXPECT_EQ(std::set(launch.root_ports.begin(), launch.root_ports.end()).size(), 4u);
-  EXPECT_NE(launch.run, 0u);
 }
 
 const Variables kTorchrun = {{"RANK", "5"},
@@ -156,7 +155,7 @@ TEST(Launch, OfMpiOnSeveralHostsAsksForTheRoot) {
   EXPECT_EQ(launch.source, "openmpi");
   EXPECT_EQ(launch.root_host, "node1");
   EXPECT_EQ(launch.root_ports, Ports{5000});
-  EXPECT_EQ(launch.run, 0u);
+  EXPECT_EQ(launch.run, detect(kOpenMpi).run);
   EXPECT_EQ(detect(with(spread, {{"MASTER_ADDR", "m"}, {"MASTER_PORT", "1"}})).root_host, "m");
 }
 
@@ -230,6 +229,51 @@ TEST(Launch, LocalOverridesJoinTheLaunchersValues) {
   EXPECT_EQ(launch.source, "slurm");
   EXPECT_EQ(launch.local_rank, 1);
   EXPECT_EQ(launch.local_size, 2);
+}
+
+TEST(Launch, KeepsTheRunsIdUnderAnyRootAndAnyCopyOfItsNumbers) {
+  const LaunchOverrides root{.root = "node1:5000"};
+  const Variables named = with(kTorchrun, {{"TORCHELASTIC_RUN_ID", "one"}});
+  const Variables copied = with(kSlurm, {{"RANK", "3"}, {"WORLD_SIZE", "5"}});
+  const Variables agents =
+      with(with(kSlurm, kTorchrun), {{"TORCHELASTIC_RUN_ID", "none"}, {"GROUP_WORLD_SIZE", "5"}});
+  const std::vector<std::pair<Variables, const char*>> ids = {
+      {kOpenMpi, "PMIX_NAMESPACE"},   {with(kSlurm, kOpenMpi), "PMIX_NAMESPACE"},
+      {kSlurm, "SLURM_JOB_ID"},       {kSlurm, "SLURM_STEP_ID"},
+      {copied, "SLURM_JOB_ID"},       {agents, "SLURM_JOB_ID"},
+      {named, "TORCHELASTIC_RUN_ID"}, {with(kMpich, {{"PMI_JOBID", "1"}}), "PMI_JOBID"}};
+  for (const auto& [variables, id] : ids) {
+    const Launch one = detect(variables, root);
+    const Launch other = detect(with(variables, {{id, "4711"}}), root);
+    EXPECT_NE(one.run, other.run) << id;
+    EXPECT_THAT(other.run_name, HasSubstr("4711"));
+    const auto by_hand = tersum(0, one.size, root.root);
+    EXPECT_NE(detect(variables, by_hand).run, detect(with(variables, {{id, "4711"}}), by_hand).run);
+  }
+}
+
+TEST(Launch, IgnoresIdsThatMayDifferBetweenTheRanksOfARun) {
+  const LaunchOverrides root{.root = "node1:5000"};
+  EXPECT_EQ(detect(kSlurm, tersum(3, 10, root.root)).run, 0u);  // one srun for each half
+  EXPECT_EQ(detect(kOpenMpi, tersum(3, 8, root.root)).run, 0u);
+  const Variables agent = with(kTorchrun, {{"TORCHELASTIC_RUN_ID", "none"},
+                                           {"GROUP_WORLD_SIZE", "2"},
+                                           {"SLURM_STEP_NUM_TASKS", "1"},
+                                           {"SLURM_JOB_ID", "1"}});
+  const Variables other_agent = with(
+      agent, {{"SLURM_JOB_ID", "2"}, {"TORCHELASTIC_RESTART_COUNT", "1"}, {"MASTER_ADDR", "::1"}});
+  EXPECT_EQ(detect(agent, root).run, detect(other_agent, root).run);
+  // mpirun's own host has variables that the others do not get.
+  const Variables at_home = with(with(kSlurm, kOpenMpi), {{"MASTER_PORT", "29500"}});
+  EXPECT_EQ(detect(at_home, root).run, detect(kOpenMpi, root).run);
+}
+
+TEST(Launch, TakesOpenMpisKeyOnlyIfAllRanksHaveIt) {
+  const Variables keyed = with(kOpenMpi, {{kOpenMpiKey, "12ab-34cd"}});
+  EXPECT_EQ(detect(keyed).key, "12ab-34cd");
+  EXPECT_EQ(detect(keyed, tersum(3, 8, "node1:5000")).key, "");
+  EXPECT_EQ(detect(with(keyed, {{"PRTE_LAUNCHED", "1"}})).key, "");
+  EXPECT_EQ(detect(with(kSlurm, {{kOpenMpiKey, "made-of-the-id"}})).key, "");
 }
 
 TEST(Launch, NamesVariablesThatAreHalfSet) {

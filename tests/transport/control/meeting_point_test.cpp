@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "control_support.hpp"
+#include "transport/control/join.hpp"
 
 namespace tersum::transport::testing {
 namespace {
@@ -51,6 +52,34 @@ TEST(MeetingPoint, OfTwoRunsAtTheSamePortsFindsTheirOwn) {
     }
   }
   for (auto& rank : ranks) rank->plane.reset();
+}
+
+TEST(MeetingPoint, NamesTheJobThatHasItAndLeavesThatJobAlone) {
+  FreePort port;
+  auto ranks = make_ranks(2, port.port());
+  for (auto& rank : ranks) {
+    rank->request.run = 1;
+    rank->request.run_name = "the first\x1b";
+  }
+  const auto expect_failure = [&](int rank, std::uint64_t run) {
+    JoinRequest request = request_of(rank, 2, port.port());
+    request.run = run;
+    request.join_timeout = 500ms;
+    TestRank other(request);
+    ASSERT_FALSE(other.join());
+    EXPECT_THAT(other.join_error->message(), HasSubstr("another job (the first?)"));
+  };
+  run_ranks(ranks, [&](TestRank& rank) {
+    if (rank.request.rank == 1) {
+      boost::asio::io_context context;
+      while (!control::greeting_at_root(context, rank.request)) {
+      }
+      expect_failure(0, 2);
+      expect_failure(1, 2);
+      expect_failure(1, 0);  // of a job without a launcher
+    }
+    EXPECT_TRUE(rank.join());
+  });
 }
 
 TEST(MeetingPoint, NamesAllPortsWhereRankZeroMayBe) {
