@@ -7,6 +7,7 @@
 #include "compressors/feedback.hpp"
 #include "compressors/methods.hpp"
 #include "compressors/plugins.hpp"
+#include "compressors/rules.hpp"
 #include "compressors/spec.hpp"
 #include "compressors/text.hpp"
 #include "tersum/compressor.hpp"
@@ -26,15 +27,28 @@ const std::vector<Preset>& presets() {
   return all;
 }
 
-std::string expand_preset(std::string_view spec) {
+/// Returns the name in "preset:name+decorators", and the decorators. Nothing for other specs.
+static std::optional<std::pair<std::string, std::string>> parse_preset(std::string_view spec) {
   constexpr std::string_view kPrefix = "preset:";
-  if (!lower_case(trim(spec)).starts_with(kPrefix)) return std::string(spec);
+  if (!lower_case(trim(spec)).starts_with(kPrefix)) return std::nullopt;
   const std::string_view rest = trim(spec).substr(kPrefix.size());
   const std::size_t end = std::min(rest.find('+'), rest.size());
-  const std::string name = lower_case(trim(rest.substr(0, end)));
+  return std::pair(lower_case(trim(rest.substr(0, end))), std::string(rest.substr(end)));
+}
+
+std::optional<std::string> preset_for_muon(std::string_view spec) {
+  const auto preset = parse_preset(spec);
+  if (!preset || (preset->first != "lean" && preset->first != "tune")) return std::nullopt;
+  return "preset:muon" + preset->second;
+}
+
+std::string expand_preset(std::string_view spec) {
+  const auto parsed = parse_preset(spec);
+  if (!parsed) return std::string(spec);
+  const auto& [name, decorators] = *parsed;
   std::vector<std::string> names;
   for (const Preset& preset : presets()) {
-    if (preset.name == name) return std::string(preset.spec) + std::string(rest.substr(end));
+    if (preset.name == name) return std::string(preset.spec) + decorators;
     names.emplace_back(preset.name);
   }
   std::string list;

@@ -21,6 +21,7 @@ bool compressible(DType dtype) noexcept {
 CompressorRules::CompressorRules(std::string default_spec, std::string rules, std::size_t min_bytes)
     : none_(make_compressor("none")),
       default_(make_compressor(default_spec)),
+      default_for_muon_(preset_for_muon(default_spec)),
       min_bytes_(min_bytes) {
   constexpr std::size_t kLongest = std::size_t{16} << 20;
   if (rules.size() > kLongest)
@@ -37,7 +38,8 @@ CompressorRules::CompressorRules(std::string default_spec, std::string rules, st
       refuse_rule(number, rule, "write name=compressor, as in '*.bias=none'");
     }
     try {
-      rules_.push_back({glob, make_compressor(trim(rule.substr(equals + 1)))});
+      const std::string_view spec = trim(rule.substr(equals + 1));
+      rules_.push_back({glob, make_compressor(spec), preset_for_muon(spec)});
     } catch (const Error& error) {
       refuse_rule(number, rule, error.status().message());
     }
@@ -82,6 +84,20 @@ std::vector<std::string> CompressorRules::without_match(
       notes.push_back("the compressor rule '" + rule.glob + "=" + rule.compressor->spec() +
                       "' matches no gradient of this exchange" + suggestion(rule.glob, keys));
   return notes;
+}
+
+std::string CompressorRules::rules_for_muon(const std::vector<std::string>& keys) const {
+  std::string text;
+  for (std::string key : keys) {
+    const auto rule =
+        std::ranges::find_if(rules_, [&](const Rule& one) { return glob_match(one.glob, key); });
+    const auto& spec = rule == rules_.end() ? default_for_muon_ : rule->for_muon;
+    if (!spec) continue;
+    const auto is_syntax = [](char c) { return c == ';' || c == '=' || c == ' ' || c == '*'; };
+    std::ranges::replace_if(key, is_syntax, '?');
+    text += key + "=" + *spec + ";";
+  }
+  return text;
 }
 
 std::string CompressorRules::rules() const {

@@ -12,6 +12,10 @@
 
 namespace tersum::compressors {
 
+/// What `spec` stands for if Muon takes the gradient: another preset for those with too few bits, and
+/// else nothing. It is in registry.cpp, beside the presets.
+std::optional<std::string> preset_for_muon(std::string_view spec);
+
 /// The general setting, the rules by name and the size limit of one exchange. Immutable; any
 /// thread.
 class CompressorRules {
@@ -34,6 +38,9 @@ class CompressorRules {
   /// A sentence for each rule that matches none of `keys`, with the rule and the nearest key.
   std::vector<std::string> without_match(const std::vector<std::string>& keys) const;
 
+  /// The rules that must come before these if Muon takes the gradients `keys`. Often none.
+  std::string rules_for_muon(const std::vector<std::string>& keys) const;
+
   /// The rules with canonical specs: the same text for all spellings of the same rules.
   std::string rules() const;
 
@@ -41,10 +48,12 @@ class CompressorRules {
   struct Rule {
     std::string glob;
     std::shared_ptr<const Compressor> compressor;
+    std::optional<std::string> for_muon;
   };
 
   std::shared_ptr<const Compressor> none_;
   std::shared_ptr<const Compressor> default_;
+  std::optional<std::string> default_for_muon_;
   std::vector<Rule> rules_;
   std::size_t min_bytes_;
 };

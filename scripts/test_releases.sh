@@ -31,7 +31,7 @@ export PATH=$folder/bin:$PATH PYTHONPATH=$build/python:$PWD/tests/harness/startu
 export TORCH_EXTENSIONS_DIR=$folder/extensions
 log=$folder/tests.log
 scripts/common/progress.sh "$log" python -B -m pytest -q -rpfE -p no:cacheprovider \
-  tests/frameworks/zero tests/frameworks/weights tests/frameworks/auto/test_muon_warning.py \
+  tests/frameworks/zero tests/frameworks/weights tests/frameworks/auto/test_muon_presets.py \
   tests/torch/gradients/test_{fsdp1,groups_and_counters,reducer,saved_residuals,sharded_gradients}.py \
   tests/torch/auto/test_{auto,auto_never_breaks}.py tests/torch/trial "${@:2}"
 status=$?

@@ -204,7 +204,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    add, presets = parser.add_argument, ["preset:lean", "preset:tune", "preset:muon"]
+    add, presets = parser.add_argument, ["lean:bits=4", "lean:bits=2", "preset:muon"]
     add("build", type=Path, help="a build folder with the target tersum_round_trip")
     add("specs", nargs="*", metavar="spec", default=presets, help=f"by default {' '.join(presets)}")
     add("--device", default="cpu", choices=("cpu", "cuda"))

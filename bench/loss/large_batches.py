@@ -1,6 +1,6 @@
 """Measures the loss with few bits at a real batch size, through DDP and compress() on a GPU.
 
-    bench/netlab -M -- python3 bench/loss/large_batches.py none none/2 preset:lean preset:tune
+    bench/netlab -M -- python3 bench/loss/large_batches.py none none/2 lean:bits=4 lean:bits=2
 
 A Llama-like model learns the installed Python sources from scratch with each spec. The model of
 the first spec is then fine-tuned on C and C++ headers with each spec. No text is seen twice.

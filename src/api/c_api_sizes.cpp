@@ -6,6 +6,7 @@
 #include <string>
 #include <vector>
 
+#include "compressors/rules.hpp"
 #include "src/api/c_api.hpp"
 #include "src/delta/memory.hpp"
 #include "src/delta/sizes.hpp"
@@ -91,6 +92,22 @@ int tersum_sizes_of(const tersum_load_t* load, tersum_sizes_t* sizes) {
     auto& result = required(sizes, "sizes");
     const auto given = versioned(required(load, "load"), {}, sizeof(tersum_load_t), "load");
     copy_versioned(sizes_of_load(given), result, "sizes");
+  });
+}
+
+int tersum_rules_for_muon(const char* compressor, const char* rules, const char* const* keys,
+                          size_t count, const char** added) {
+  using tersum::c_api::required;
+  return tersum::c_api::guarded([&] {
+    auto& result = required(added, "added");
+    const tersum::compressors::CompressorRules given(&required(compressor, "compressor"),
+                                                     &required(rules, "rules"), 0);
+    std::vector<std::string> names;
+    for (const char* key : std::span(&required(keys, "keys"), count))
+      names.emplace_back(&required(key, "a key"));
+    thread_local std::string text;
+    text = given.rules_for_muon(names);
+    result = text.c_str();
   });
 }
 

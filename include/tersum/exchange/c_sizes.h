@@ -68,6 +68,12 @@ TERSUM_API int tersum_sizes_of(const tersum_load_t* load, tersum_sizes_t* sizes)
 TERSUM_API int tersum_exchange_get_slices(const tersum_exchange_t* exchange, uint64_t* slice_bytes,
                                           uint64_t* credit_bytes);
 
+/** A preset names an intent, and Muon needs more bits than some presets send. Sets *added to the
+ * rules that must come before `rules` if Muon takes the gradients `keys`[count], or to "" if these
+ * keep their compressors. No setting is read. The text lasts until this thread's next call. */
+TERSUM_API int tersum_rules_for_muon(const char* compressor, const char* rules,
+                                     const char* const* keys, size_t count, const char** added);
+
 /** How a tersum_delta_t has worked on this rank so far. */
 typedef struct tersum_delta_rounds {
   size_t size;                 /**< set it to sizeof(tersum_delta_rounds_t) */

@@ -17,8 +17,7 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
 from .. import _settings, _unused
-from .._output import Log
-from . import _agreement, _muon_warning
+from . import _agreement
 from ._agreement import Setting
 from ._elastic import order
 from ._elastic.job import job_of
@@ -26,6 +25,7 @@ from ._elastic.reducer import ElasticReducer, compress_job
 from ._gradients import fsdp1, local, zero
 from ._gradients import rules as _rules
 from ._gradients.ddp import DdpSource
+from ._gradients.muon import MuonWatch
 from ._gradients.optimizer import attach
 from ._gradients.reducer import Reducer, Source
 from ._gradients.rules import Choice
@@ -231,8 +231,8 @@ def compress(
         rule overrides `compressor`. With fully_shard(), a pattern may also name a module that
         fully_shard() was called on.
     optimizer: The model's optimizer, or a list of them. Under DDP, compressors that send very
-        little work better if they know SGD's momentum, and a warning says if Adam or Muon gets too
-        few bits.
+        little work better if they know SGD's momentum, and a warning says if Adam gets too few
+        bits. Muon is found without it, and then preset:lean and preset:tune send 8 bits for it.
     scaler: The GradScaler, if there is one. Residuals, which are what compression has held back for
         later steps, are rescaled when its loss scale changes. DeepSpeed does not take it.
     clip: The maximum L2 norm of each parameter's gradient. Each rank clips its local gradient to
@@ -324,15 +324,14 @@ def compress(
         is_first = not any(ranks if backends else [dist.get_rank()])
         if names and is_first and any(one.requires_grad for one in model.parameters()):
             _rules.report_unmatched(model, choice, names)
+        muon = None if choice.is_dense else MuonWatch(model, source, by_name, optimizers, is_first)
+        if muon is not None:
+            muon.look([backend_of(source.group)] if is_deepspeed(model) else backends)
         reducer = _reducers[model] = Reducer(model, source, backends)
         on_error.pop_all()
     order.reducers[reducer] = is_default
     _ever_compressed.add(untrained.module_of(model))
-    reducer._follow(optimizers, scaler, watches=follow and not choice.is_dense)
-    # The launcher prints this warning among its own lines.
-    if is_first and not _agreement.is_called_by_launcher():
-        if warning := _muon_warning.once(model, optimizers, choice):
-            Log().warning("tersum: %s", warning)
+    reducer._follow(optimizers, scaler, follow and not choice.is_dense, muon)
     return reducer
 
 

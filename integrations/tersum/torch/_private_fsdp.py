@@ -162,6 +162,10 @@ class ShardedUnit:
         parameters = self._unit.fsdp_params
         return [i for i, one in enumerate(parameters) if one.sharded_param.requires_grad]
 
+    def parameters(self) -> list[torch.Tensor]:
+        """Returns the sharded parameters, as optimizers have them."""
+        return [one.sharded_param for one in self._unit.fsdp_params]
+
     def reduced_dtype(self) -> torch.dtype:
         """Returns the dtype in which FSDP reduces the unit's gradients, if all of them are used.
 

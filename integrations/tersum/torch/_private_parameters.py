@@ -87,6 +87,19 @@ def layout_under_ddp(parameter: Tensor) -> Any:
     return getattr(parameter, "_st_info", None)
 
 
+def original_parameters(model: Any) -> dict[Tensor, str]:
+    """Maps the parameters of an FSDP1 model with use_orig_params=True to their names.
+
+    Unlike named_parameters(), it does so inside a forward or backward pass too.
+    """
+    wrapped, found = set(model.fsdp_modules(model)), {}
+    for prefix, module in model.named_modules():
+        if module in wrapped and module._handle is not None:
+            flat = module._handle.flat_param
+            found.update(zip(flat._params or (), (f"{prefix}.{name}" for name in flat._fqns)))
+    return found
+
+
 def names_inside(parameter: Tensor) -> list[str]:
     """Returns the names of the parameters in an FSDP1 flat parameter; [] for other tensors."""
     return list(getattr(parameter, "_fqns", ()))

@@ -1,4 +1,4 @@
-"""The options and limits of MuonAdamW and DeMo, and the warning about Muon with few bits."""
+"""The options and limits of MuonAdamW and DeMo."""
 
 import math
 from types import SimpleNamespace
@@ -8,8 +8,6 @@ import tersum.torch as tt
 import torch
 from demo_support import _newton_schulz
 from sync_support import mlp, train
-from tersum.torch import _muon_warning
-from tersum.torch._gradients.rules import Choice
 from tersum.torch._optim import agreement, demo, muon
 from tersum.torch._optim.momenta import Momenta
 from torch import nn
@@ -78,26 +76,6 @@ def test_muon_refuses_what_it_cannot_update_and_stays_usable():
     table(torch.tensor([1])).sum().backward()
     with pytest.raises(RuntimeError, match="needs dense gradients"):
         optimizer.step()
-
-
-@pytest.mark.soak
-def test_the_warning_is_given_once_if_a_matrix_of_muon_gets_fewer_than_8_bits():
-    for spec, rules, is_due in [
-        ("none", None, False),
-        ("bf16", None, False),
-        ("qint:bits=8+ef", None, False),
-        ("qint:bits=4+ef", None, True),
-        ("powersgd", None, True),
-        ("bf16", {"2.weight": "sign"}, True),
-        ("bf16", {"4.weight": "sign", "*.bias": "sign"}, False),
-        ("sign", {"0.*": "bf16", "2.*": "bf16", "*": "sign"}, False),
-    ]:
-        model, choice = mlp(), Choice.of(spec, rules)
-        outer = torch.optim.SGD(model.parameters())
-        assert not _muon_warning.once(model, [outer], choice)
-        outer.inner = [tt.MuonAdamW(model)]
-        assert ("preset:muon" in _muon_warning.once(model, [outer], choice)) == is_due, spec
-        assert not _muon_warning.once(model, outer.inner, choice)
 
 
 @pytest.mark.parametrize(

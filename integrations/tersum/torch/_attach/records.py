@@ -35,7 +35,6 @@ class Record:
     options: Options | None = None  # those of compress() or sync()
     weights: str = ""  # the spec of its all-gathers, if Tersum has or had only these
     backends: tuple[str, ...] = ()  # the names of those that carry its other calls
-    warning: str = ""  # on its optimizers
     gpu_bytes: int = 0
     is_trained: bool = False  # TERSUM_AUTO has decided on its gradients.
     notes: Notes = dataclasses.field(default_factory=Notes)  # `copied` is looked up each time.

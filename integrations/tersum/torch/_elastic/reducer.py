@@ -6,7 +6,9 @@ import contextlib
 import weakref
 from typing import Any, NoReturn
 
-from ... import _momentum, _patches
+from ... import _momentum, _muon, _patches
+from ..._exchange import muon as presets
+from ..._output import Log
 from .._gradients.clipping import Norms
 from .._gradients.forward import Hook
 from .._gradients.reducer import Reducer
@@ -45,14 +47,19 @@ def compress_job(
     """
     spec = spec_of(weights) if job._member.is_sharded else ""
     given = job._state.optimizers if has_optimizer and not job._member.is_sharded else []
+    for_muon = _muon.names_among(job._member.module.named_parameters(), job._state.optimizers)
+    rules, line = presets.rules_for(for_muon, *choice)
+    choice = choice._replace(rules=rules)
     gradients = job._choose(lambda steps: ElasticGradients(steps, choice, clip, check_every))
 
-    def warn_if_too_coarse() -> None:
-        """Warns on rank 0 if an Adam-like optimizer gets gradients compressed over 15 times."""
+    def report() -> None:
+        """Says on rank 0 what Muon gets, and warns if Adam's gradients are compressed too much."""
+        if line and job.rank == 0:
+            Log().warning("%s", line)
         for optimizer in given if job.rank == 0 else ():
             _momentum.warn_if_too_coarse(optimizer, job._statistics())
 
-    gradients.after_first_steps = warn_if_too_coarse
+    gradients.after_first_steps = report
     return ElasticReducer(job, gradients, scaler, follow, spec)
 
 

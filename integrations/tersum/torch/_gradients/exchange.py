@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from typing import NamedTuple
 
 import torch
@@ -18,6 +18,7 @@ from torch import Tensor
 from ... import _devices
 from ..._arrays import Array
 from ..._exchange import checkpoint as _checkpoint
+from ..._exchange import muon as _muon
 from ..._exchange.kept import KeptExchange, Options, Planned
 from ..._exchange.sizes import Slices
 from ..._library import WaitingGradient
@@ -204,6 +205,7 @@ class Exchange:
         self.members = Members(backend, "wrap the model again, and call compress() for the new one")
         self._plan: tuple[list[Declared], bool, float] = ([], False, 0.0)
         self._kept = KeptExchange()
+        self._for_muon: set[str] = set()  # the names of the gradients that Muon takes
         self.loaded_step = 0  # the step of the most recently loaded state
         self._entry = _RecorderEntry(backend, 0)
 
@@ -281,11 +283,24 @@ class Exchange:
         self._kept.release()
         self._plan, self._entry = ([], sums, momentum), _RecorderEntry(self._backend, len(planned))
         spec, rules = for_gradients(self._choice, [one.name for one in gradients])
+        for_muon = [one.name for one in gradients if one.name in self._for_muon]
+        rules, _ = _muon.rules_for(for_muon, spec, rules)
         options = self._options._replace(compressor=spec, rules=rules, sums=sums, momentum=momentum)
         with _devices.on_device(self.device):
             self._kept.replan(self._backend.communicator, planned, options)
         self._kept.restore()
         self._plan = gradients, sums, momentum
+
+    def note_muon(self, names: Set[str]) -> None:
+        """Lets presets stand for what suits Muon in these gradients. Call it between steps.
+
+        It is collective if the present plan has such a gradient that is new to it.
+        """
+        new, (gradients, sums, momentum) = names - self._for_muon, self._plan
+        self._for_muon |= new
+        if any(one.name in new for one in gradients):
+            self._plan = [], sums, momentum
+            self.plan(gradients, sums, momentum)
 
     def forget(self) -> None:
         """Makes the next change of plan start without residuals, if it comes before any other use.

@@ -332,7 +332,7 @@ class Reducer:
 
     # ---- following loss scales, clipping and rollbacks ----
 
-    def _follow(self, optimizers: Sequence[Any], scaler: Any, watches: bool) -> None:
+    def _follow(self, optimizers: Sequence[Any], scaler: Any, watches: bool, muon: Any) -> None:
         """Installs the hooks that adjust residuals for loss scales, clipping and rollbacks.
 
         A rollback is a reload of model and optimizer. This call does nothing for DeepSpeed, whose
@@ -340,6 +340,7 @@ class Reducer:
 
         scaler: The GradScaler to follow. If None, one is detected when its scale() is called.
         watches: If False, only the given `scaler` is followed, and PyTorch is not patched.
+        muon: The model's MuonWatch, or None if nothing is compressed.
         """
         model: Any = self._model()
         if is_deepspeed(model):
@@ -361,8 +362,10 @@ class Reducer:
                 _torch_private.begin_join(model)
                 self._listen(_patches.JOIN, self._note_join)
         # The launcher finds optimizers by weak references, which may differ between ranks.
-        if watches and (self._is_stateful or optimizers or _agreement.is_called_by_launcher()):
-            self._rollback = Rollback(self._backends, list(model.parameters()), self._is_ddp)
+        sees_loads = self._is_stateful or optimizers or _agreement.is_called_by_launcher()
+        if watches and (sees_loads or muon.has_presets):
+            self._rollback = Rollback(self._backends, list(model.parameters()), self._is_ddp, muon)
+        if self._rollback is not None and sees_loads:
             for handle in self._rollback.watch(model, [] if self._is_stateful else optimizers):
                 self._undo.callback(handle.remove)
         if watches and self._is_stateful:  # Then all optimizers of the process count.

@@ -24,6 +24,7 @@ from ..._output import Log
 from .. import _groups, _replicas
 from .._wrappers import parameters_of, unwrap_optimizer
 from .forward import Hook, hookable_modules, weakly
+from .muon import MuonWatch
 
 
 def steps_of(optimizers: Iterable[Any]) -> int:
@@ -52,15 +53,20 @@ class Rollback:
     """Detects that a model and its optimizer were both reloaded since the last step."""
 
     def __init__(
-        self, backends: list[_groups.Backend], parameters: list[Tensor], is_replicated: bool
+        self,
+        backends: list[_groups.Backend],
+        parameters: list[Tensor],
+        is_replicated: bool,
+        muon: MuonWatch | None = None,
     ) -> None:
         """Creates the detector, which sees nothing until watch().
 
         backends: An all-reduce on each in turn must reach all ranks of the model.
         is_replicated: Each rank has the full weights, as under DDP. The constructor is then
             collective.
+        muon: Looks again when all ranks have a new Muon, which they learn from the same vote.
         """
-        self._parameters = parameters
+        self._parameters, self._muon = parameters, muon
         # FSDP1's parameters change their storage, so each of its loads counts as a change.
         self._can_compare = is_replicated or all(
             _replicas.is_spread(one) and _is_plain(one) for one in parameters
@@ -122,16 +128,19 @@ class Rollback:
         """
         has_loaded = self._before is not None and self._step is not None
         has_changed = has_loaded and not (self._before and self._before == self._hashes())
-        own = [not has_loaded, has_changed, self._step or 0, restore is None]
+        muon = self._muon if self._muon is not None and self._muon.has_news() else None
+        own = [not has_loaded, has_changed, self._step or 0, restore is None, muon is None]
         vote = torch.tensor(own, dtype=torch.int64, device="cpu")
         for backend in self._backends:
-            if has_loaded or restore is not None:
+            if has_loaded or restore is not None or muon is not None:
                 _groups.all_reduce(backend, vote, "max")
             else:
                 _groups.start(backend, "all_reduce", vote.clone(), op="max")
-        has_stayed, has_changed, step, lacks_state = vote.tolist()
+        has_stayed, has_changed, step, lacks_state, lacks_muon = vote.tolist()
         if restore is not None:
             restore(not lacks_state)
+        if muon is not None and not lacks_muon:
+            muon.look(self._backends)
         is_rollback = has_changed and not has_stayed and self._has_stepped
         self._has_stepped, self._before, self._step = True, None, None
         return step if is_rollback else None

@@ -9,10 +9,10 @@ from typing import Any
 import torch
 
 from ... import _patches, _torch_private
-from .._attach import boundary, driver, first_pass, optimizer_state, policy, records
+from .._attach import boundary, driver, first_pass, optimizer_state, policy
 from .._attach.attachment import Attachment, attachment_of
 from .._attach.kinds import KINDS, Listeners, kind_of
-from .._attach.lines import ending, report, unwrapped
+from .._attach.lines import ending, unwrapped
 from .._attach.records import record_of
 from .._attach.residuals import carrier
 from .._attach.states import Event, State
@@ -91,14 +91,10 @@ def _before_gather(model: Any, part: int | None) -> None:
 
 
 def _on_optimizer(_: None, optimizer: Any, /, *__: Any, **___: Any) -> None:
-    """Notes a new optimizer, and warns if a Muon gets too few bits from an earlier takeover."""
+    """Notes a new optimizer."""
     optimizer_state.note(None, optimizer)
     if _torch_private.is_initialised(optimizer):
         ending.steps.follow(optimizer)
-    for made in filter(None, map(attachment_if_taken, list(records.living))):
-        if made.is_first and _torch_private.is_initialised(optimizer):
-            if warning := report.muon_line(made, [optimizer]):
-                report.say(warning)
 
 
 def listen(

@@ -175,7 +175,6 @@ def count_gradients(model: Any) -> None:
     if attachment.is_first:
         names = _torch_private.backend_names(kind.groups()[0]).values()
         record.backends = tuple(dict.fromkeys(names))
-        record.warning = report.muon_line(attachment, attachment.optimizers)
         if not options.sync and (count := kind.unreduced_elements()):
             what = f"{count:,} trained parameters of {record.name}"
             record.missing = f"{what} outside of fully_shard()"

@@ -15,11 +15,10 @@ import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
 from .... import _output
-from ... import _muon_warning, _weights
+from ... import _weights
 from ..._counters import amount, duration
 from ..._link import rate_in_words
 from .. import policy
-from ..attachment import Attachment
 from ..estimates import choices
 from ..estimates.choices import NONE, Choices
 from ..estimates.plans import Findings, Plan
@@ -196,8 +195,6 @@ def _announcement(record: Record) -> str:
         first += f" on {hosts} hosts{_link_of(plan.findings)}" if hosts > 1 else " on one host"
         lines += [_gradients(options, plan), *_weights_line(plan)]
         lines += [*_trial_lines(plan, options.is_dense), *plan.notes]
-    if record.warning:
-        lines.append(record.warning)
     variables = plan.variables if plan is not None else ""
     if not variables or "tersum" in record.backends:
         lines.append(f"all other calls go through {' and '.join(record.backends)}")
@@ -253,10 +250,3 @@ def announce(record: Record, counts: Tallies) -> bool:
         say(line)
     record.resumed = None
     return is_said
-
-
-def muon_line(attachment: Attachment, optimizers: list[Any]) -> str:
-    """Returns the warning on Muon if one is due for these optimizers of a model, and else ""."""
-    if attachment.options.sync:
-        return ""
-    return _muon_warning.once(attachment.model(), optimizers, attachment.options.choice)

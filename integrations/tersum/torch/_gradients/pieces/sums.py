@@ -117,6 +117,10 @@ class PieceSums:
                 "not support: use a compressor without momentum"
             )
 
+    def note_muon(self, names: Collection[str]) -> None:
+        """Notes that Muon updates these parameters. Collective. Call it between steps."""
+        self.exchange.note_muon({one.name for one in self._all if one.parameter in names})
+
     @property
     def is_between_steps(self) -> bool:
         """Whether nothing has been submitted since wait()."""

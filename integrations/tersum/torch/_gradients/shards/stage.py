@@ -9,7 +9,7 @@ other parameter gets an exchange of its own.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from typing import NamedTuple
 
 import torch
@@ -106,6 +106,7 @@ class Stage:
         self._device = torch.device("cpu") if is_on_cpu else unit.device
         self.spread, self._budget = spread, budget
         self._own = unit.shard if is_scatter else 0  # the row with this rank's result
+        self._for_muon: set[int] = set()
         self._packed: list[int] = []
         self._packs: list[Vectors] = []
         self._alone: dict[int, Vectors] = {}
@@ -127,6 +128,12 @@ class Stage:
         for exchange in self.exchanges():
             exchange.set_step(step)
 
+    def note_muon(self, matrices: Set[Tensor]) -> None:
+        """Notes that Muon updates these parameters. Collective. Call it between steps."""
+        self._for_muon |= {i for i, one in enumerate(self.unit.parameters()) if one in matrices}
+        for vectors in (*self._packs, *self._alone.values()):
+            vectors.note_muon(self._for_muon)
+
     def _length(self, members: list[int]) -> int:
         """Returns the number of elements that these parameters have in one shard."""
         return sum(self.unit.sizes[index] for index in members)
@@ -138,7 +145,9 @@ class Stage:
         """
         choice = self.cuts.choice_for(self._choice, next(iter(runs.values()))[0])
         exchange = Exchange(self._backend, choice, self._device, budget=self._budget)
-        return Vectors(exchange, self.unit, self.is_scatter, runs)
+        vectors = Vectors(exchange, self.unit, self.is_scatter, runs)
+        vectors.note_muon(self._for_muon)
+        return vectors
 
     def _repack(self, members: list[int]) -> None:
         """Makes `members` the parameters that share exchanges, unless they already are.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 
 import torch
 import torch.distributed as dist
@@ -76,6 +76,11 @@ class Vectors:
                 "compressor without momentum"
             )
         self._planned = dtype, sums
+
+    def note_muon(self, indices: Set[int]) -> None:
+        """Notes that Muon updates these parameters, and so takes the vectors that have one."""
+        names = [name for name, run in zip(self._names, self.runs) if not indices.isdisjoint(run)]
+        self.exchange.note_muon({f"{name}[{shard}]" for name in names for shard in self._owners})
 
     def submit(self, blocks: Sequence[Tensor]) -> dist.Work:
         """Starts to reduce `blocks` in place across ranks, and returns the Work to wait for.

@@ -1,0 +1,36 @@
+"""Asks the library what presets stand for where Muon takes the gradients."""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+from collections.abc import Sequence
+
+from .. import _settings
+from .._library import call
+
+
+def rules_for(names: Sequence[str], compressor: str, rules: str) -> tuple[str, str]:
+    """Returns the rules that apply if Muon takes the gradients `names`, and a line for the user.
+
+    These are `rules` and "" if all keep their compressors. For an empty `compressor` or `rules` the
+    TERSUM_* settings apply.
+    """
+    if not names:
+        return rules, ""
+    spec = compressor or _settings.variable("TERSUM_COMPRESSOR") or "none"
+    given = rules or _settings.variable("TERSUM_COMPRESSOR_RULES")
+    keys, text = (ctypes.c_char_p * len(names))(*map(str.encode, names)), ctypes.c_char_p()
+    call("rules_for_muon", spec.encode(), given.encode(), keys, len(keys), ctypes.byref(text))
+    if not text.value:
+        return rules, ""
+    added = text.value.decode()
+    preset = added.partition(";")[0].partition("=")[2]
+    line = f"tersum: Muon needs 8 bits, so buffers with its matrices are sent with {preset}"
+    return added + given, line
+
+
+@functools.cache
+def line_for(spec: str) -> str:
+    """Returns the line of rules_for() for a valid spec, which is "" if the spec stays."""
+    return rules_for(["gradient"], spec or "none", ";")[1]
