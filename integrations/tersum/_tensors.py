@@ -11,8 +11,8 @@ import torch
 
 from . import _torch_private
 from ._arrays import Array
-from ._library import DTYPES
 from ._exchange.replicas import mixed
+from ._library import DTYPES
 
 ELEMENT_TYPES = {getattr(torch, name): n for name, n in DTYPES.items() if hasattr(torch, name)}
 _ROUNDED_AT_ONCE, _MOST_PARTS = 1 << 18, 64  # add_rounded() converts so many elements, or a part

@@ -12,6 +12,9 @@ Of the 115 tests of PyTorch 105 pass on 2 ranks with CPUs. The others are skippe
   alltoall_splits_on_gpu, model_parallelism, horovod_sync_batch_norm, and delta_optimizer, which needs MPI, too.
 - Horovod itself skips broadcast_state_gpu and timeline_api.
 
+Two of them, broadcast_state_options and dynamic_requires_grad, train replicas that they never broadcast. They alone get the
+waiver TERSUM_CHECK_REPLICAS=0.
+
 On 3 ranks 102 pass. Three cannot, with any library: allreduce_prescale, reducescatter_prescale and
 grouped_reducescatter_prescale want three times an fp16 number m exactly, as fp16. 3m needs up to 13 bits, and fp16 has 11: of the
 17 numbers that the first of these tests expects 12 do not exist. Horovod adds fp16 numbers in fp32 and rounds each sum, so it
@@ -41,6 +44,14 @@ def in_thread(target, args=(), daemon=True):
     return thread
 
 
+class Waiver:
+    """A plug-in of pytest that lets the replicas of these tests differ."""
+    TESTS = ("test_broadcast_state_options", "test_dynamic_requires_grad")
+
+    def pytest_runtest_setup(self, item):
+        os.environ["TERSUM_CHECK_REPLICAS"] = "0" if item.name in self.TESTS else "1"
+
+
 def prepare_torch():
     import horovod.torch  # noqa: F401  (the alias is there, and stays first)
     import torch
@@ -64,7 +75,7 @@ def run_rank(suite, sources, arguments):
         sys.modules[name] = types.ModuleType(name)
     sys.modules[name].get_env_rank_and_size = lambda: (int(os.environ["HOROVOD_RANK"]), int(os.environ["HOROVOD_SIZE"]))
     return pytest.main(["-q", "-p", "no:cacheprovider", "--rootdir", f"{sources}/test",
-                        f"{sources}/test/parallel/test_{suite}.py", *arguments])
+                        f"{sources}/test/parallel/test_{suite}.py", *arguments], plugins=[Waiver()])
 
 
 def main():

@@ -29,6 +29,7 @@ import torch
 import horovod.torch as hvd
 hvd.init()
 model = torch.nn.Linear(256, 256)
+hvd.broadcast_parameters(model.state_dict(), 0)
 plain = torch.optim.SGD(model.parameters(), lr=0.1)
 optimizer = hvd.DistributedOptimizer(plain, model.named_parameters())
 for _ in range(3):

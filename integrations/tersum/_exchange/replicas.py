@@ -27,26 +27,27 @@ def mixed(words: Any, positions: Any, shift: Callable[[Any, int], Any] = operato
     return words ^ shift(words, 15)
 
 
-def compare(
-    names: Sequence[str],
-    digests: Sequence[int | None],
-    maxima: Callable[[list[int]], Sequence[int]],
-    remedy: str,
-    is_final: bool = True,
-) -> list[bool]:
-    """Returns for each variable whether its replicas agree. This is collective.
+def table_of(digests: Sequence[int | None], is_final: bool = True) -> list[int]:
+    """Returns the numbers of which compare() needs the maxima over all ranks.
+
+    digests: this rank's digest of each variable, or None to leave it to the other ranks.
+    is_final: if it is true on any rank, a difference is an error.
+    """
+    table = [int(variable(WAIVER) == "0"), int(is_final)]
+    for digest in digests:
+        table += [0, 0] if digest is None else [digest % _DIGESTS, _DIGESTS - digest % _DIGESTS]
+    return table
+
+
+def compare(names: Sequence[str], maxima: Sequence[int], remedy: str) -> list[bool]:
+    """Returns for each variable whether its replicas agree, or raises RuntimeError on all ranks.
 
     If a rank has waived the check, all variables count as agreeing.
 
-    digests: this rank's digest of each variable, or None to leave it to the other ranks.
-    maxima: returns the maxima of all ranks' lists. A rank in hvd.join() may count as zeros.
+    maxima: those of the ranks' results of table_of(). A rank in hvd.join() may count as zeros.
     remedy: the call that makes the replicas equal.
-    is_final: if it is true on any rank, a difference raises RuntimeError on all.
     """
-    own = [int(variable(WAIVER) == "0"), int(is_final)]
-    for digest in digests:
-        own += [0, 0] if digest is None else [digest % _DIGESTS, _DIGESTS - digest % _DIGESTS]
-    is_waived, must_agree, *table = maxima(own)
+    is_waived, must_agree, *table = maxima
     agree = [bool(is_waived or a + b <= _DIGESTS) for a, b in zip(table[::2], table[1::2])]
     different = [name for name, is_so in zip(names, agree) if not is_so]
     if different and must_agree:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import atexit
 import os
+import sys
 import warnings
 from collections.abc import Callable
 from typing import Any, NoReturn
 
 import tersum
+from tersum._exchange import fetch
 
 from . import _job, _timeline
 from .common.exceptions import HorovodInternalError
@@ -48,14 +50,24 @@ def init(comm: Any = None, process_sets: Any = None) -> None:
 
 
 def shutdown() -> None:
-    """Leaves the job. Pending operations fail, here and on the ranks that wait for this one."""
+    """Leaves the job. Pending operations fail, here and on the ranks that wait for this one.
+
+    With error feedback, the other ranks first wait for rank 0, which may save a last checkpoint.
+    """
     for function in at_end:
         function()
     _job.end_job()
     _timeline.end()
 
 
-atexit.register(shutdown)
+def _at_exit() -> None:
+    if hasattr(sys, "last_value"):  # After an uncaught exception no rank waits for a checkpoint.
+        fetch.hurry(0)
+    shutdown()
+
+
+fetch.finish_at_exit()  # That then runs after shutdown(), which first fails the others' calls.
+atexit.register(_at_exit)
 
 
 def mpi_enabled() -> bool:

@@ -7,6 +7,7 @@ import threading
 
 import tersum
 from tersum import _library, _settings
+from tersum._exchange import fetch
 from tersum._library import NAMED_KINDS, OPERATORS, NamedCall, NamedTensor
 from tersum._work import Work
 
@@ -61,9 +62,14 @@ class _Set:
         _library.call("named_result", work._handle, index, ctypes.byref(data), rows)
         return data.value, list(rows)
 
+    def leave(self):
+        """Calls that wait for this rank fail."""
+        handle, self._handle = self._handle, ctypes.c_void_p()
+        _library.call("named_destroy", handle)
+
     def close(self):
+        self.leave()
         if self.communicator is not None:
-            _library.call("named_destroy", self._handle)
             self.communicator.close()
 
 
@@ -102,6 +108,9 @@ class _Job:
         return number
 
     def close(self):
+        for process_set in reversed(self.sets.values()):
+            process_set.leave()
+        fetch.finish()  # rank 0 may still write a checkpoint
         for process_set in reversed(self.sets.values()):
             process_set.close()
 

@@ -20,8 +20,8 @@ from numpy.typing import NDArray
 
 from .._communicator import Communicator
 from .._exchange.kept import KeptExchange
+from .._exchange.replicas import compare, table_of
 from .._library import InvalidArgument
-from .._exchange.replicas import compare
 from . import _job
 from ._exchange import Exchange
 from ._private import Arrays
@@ -98,7 +98,10 @@ class Averager:
         """
         world = _job.world()
         with self._lock:
-            lines = [*self._describe(leaves, stamp, skipped), f"{'' if has_params else 'no '}params"]
+            lines = [
+                *self._describe(leaves, stamp, skipped),
+                f"{'' if has_params else 'no '}params",
+            ]
             self._counters["sent_bytes"] += _job.agree(world, lines)
             if not leaves:
                 return stamp
@@ -113,20 +116,15 @@ class Averager:
             return self._provisional_stamp
 
     def must_check(self, leaves: Sequence[Leaf], stamp: int) -> bool:
-        """Returns whether the first step was kept, and the replicas have not been compared since."""
+        """Returns whether the first step was kept, and the replicas are yet to be compared."""
         return self._first_stamps.get(leaves) not in (None, stamp)
 
     def check(self, leaves: Sequence[Leaf], names: Sequence[str], digests: Sequence[int]) -> None:
-        """Raises RuntimeError on all ranks if their digests of the parameters differ. Collective."""
-
-        def maxima(own: list[int]) -> list[int]:
-            numbers = np.array(own, np.int64)
-            _job.world().all_reduce(numbers, op="max")
-            return list(map(int, numbers))
-
+        """Raises RuntimeError on all ranks if their parameters' digests differ. Collective."""
         found = dict(zip(names, digests))
-        every = [leaf.name for leaf in leaves]
-        compare(every, [found.get(name) for name in every], maxima, "tersum.jax.broadcast()")
+        table = np.array(table_of([found.get(leaf.name) for leaf in leaves]), np.int64)
+        _job.world().all_reduce(table, op="max")
+        compare([leaf.name for leaf in leaves], table.tolist(), "tersum.jax.broadcast()")
         self._first_stamps[leaves] = None
 
     def _describe(self, leaves: Sequence[Leaf], stamp: int, skipped: int) -> list[str]:

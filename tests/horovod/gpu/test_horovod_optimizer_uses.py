@@ -206,12 +206,9 @@ def resumed(rank):
     optimizer.load_state_dict(optimizer.state_dict())
     hvd.broadcast_optimizer_state(optimizer, 0)
     assert torch.equal(train(model, optimizer, rank.rank, range(2, 4)), expected)
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
-        optimizer.load_state_dict(hvd.broadcast_object(state, 0))
-    assert ["no residuals of rank 1" in str(one.message) for one in said] == [True] * rank.rank
-    first, second = hvd.allgather_object(train(model, optimizer, rank.rank, range(2)))
-    assert torch.equal(first, second)
+    model.load_state_dict(weights)
+    optimizer.load_state_dict(hvd.broadcast_object(state, 0))
+    assert torch.equal(train(model, optimizer, rank.rank, range(2, 4)), expected)
 
 
 def test_a_new_optimizer_resumes_with_its_ranks_residuals_and_momentum(job):

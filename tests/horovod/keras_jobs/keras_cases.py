@@ -4,7 +4,6 @@ import copy
 import importlib.util
 import os
 import sys
-import warnings
 
 import horovod.keras as hvd
 import numpy as np
@@ -220,21 +219,6 @@ def test_training_without_a_distributed_optimizer_is_refused():
             fit(model, callbacks=broadcast())
 
 
-def test_a_model_that_keras_has_loaded_warns_once_when_it_trains(tmp_path):
-    model, path = make_model(), str(tmp_path / "model.keras")
-    model.compile(hvd.DistributedOptimizer(optimizers.SGD()), "mse")
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        model.train_on_batch(*data(RANK))
-        model.save(path)
-        loaded = keras.models.load_model(path)
-        loaded.test_on_batch(*data(RANK))
-        assert not any("DistributedOptimizer" in str(entry.message) for entry in caught)
-        for _ in range(2):
-            loaded.train_on_batch(*data(RANK))
-    assert sum("hvd.load_model()" in str(entry.message) for entry in caught) == 1
-
-
 def test_an_update_step_of_the_programs_own_is_refused():
     model, optimizer = make_model(), hvd.DistributedOptimizer(optimizers.SGD())
     optimizer.build(model.trainable_variables)
@@ -271,7 +255,6 @@ def test_a_job_resumes_from_a_file_that_only_rank_0_loads(kind, tmp_path):
     model.compile(hvd.DistributedOptimizer(SAVED[kind]()), "mse")
     fit(model)
     model.save(path)
-    assert not hasattr(keras.models.load_model(path).optimizer, "statistics")
     if RANK == 0:
         resumed = hvd.load_model(path)
     else:

@@ -15,6 +15,7 @@ import pytest
 from tersum._paths import program
 
 HERE = Path(__file__).absolute().parent
+OF_KERAS = "keras_cases.py", "replica_cases.py", "checkpoint_cases.py"
 
 
 def run_job(*arguments, backend="tensorflow", **variables):
@@ -40,19 +41,20 @@ def assert_cases_pass(*arguments, **options):
 @pytest.mark.quick
 def test_fit_and_a_tape_train_like_one_process_and_names_stay():
     chosen = "two_ranks_train or different_shapes or by_compile or (once and graph) or recorded"
+    chosen += " or (forgotten and 1-False) or (rank_0s_file and model.keras)"
     path = os.pathsep.join([os.environ["PYTHONPATH"], str(HERE.parents[1] / "compatibility")])
-    files = "keras_cases.py", "tensorflow_cases.py", "interface_cases.py"
+    files = *OF_KERAS, "tensorflow_cases.py", "interface_cases.py"
     assert_cases_pass(*files, "-k", chosen, PYTHONPATH=path)
 
 
 @pytest.mark.parametrize("is_legacy", ["", "1"], ids=["keras-3", "tf-keras"])
 def test_all_cases_with_tensorflow(is_legacy):
-    assert_cases_pass("keras_cases.py", "tensorflow_cases.py", TF_USE_LEGACY_KERAS=is_legacy)
+    assert_cases_pass(*OF_KERAS, "tensorflow_cases.py", TF_USE_LEGACY_KERAS=is_legacy)
 
 
 @pytest.mark.parametrize("backend", ["jax", "torch"])
 def test_all_cases_without_tensorflow(backend):
-    assert_cases_pass("keras_cases.py", backend=backend)
+    assert_cases_pass(*OF_KERAS, backend=backend)
 
 
 def test_the_variables_choose_the_compressor_by_name():

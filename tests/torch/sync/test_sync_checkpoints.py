@@ -173,30 +173,6 @@ def own_port():
     return {"TERSUM_ROOT": f"127.0.0.1:{free_port()}"}
 
 
-def horovod_saved_on_rank_0(rank, all_load):
-    model, optimizer, _ = start_horovod(rank, "sign+ef")
-    train(model, optimizer, rank.rank, range(6))
-    saved = hvd.broadcast_object(
-        through_a_file(optimizer.state_dict()) if not rank.rank else None, 0, "s"
-    )
-    optimizer = hvd.DistributedOptimizer(
-        sgd(model, momentum=0.9), model.named_parameters(), hvd.Compression.spec("sign+ef")
-    )
-    if rank.rank == 0:
-        optimizer.load_state_dict(saved)
-    elif all_load:
-        with pytest.warns(UserWarning, match="no residuals of rank 1"):
-            optimizer.load_state_dict(saved)
-    hvd.broadcast_optimizer_state(optimizer, 0)
-    return train(model, optimizer, rank.rank, range(6, 12))
-
-
-@pytest.mark.parametrize("all_load", [False, True])
-def test_horovod_goes_on_from_the_state_of_rank_0(job, all_load):
-    first, second = job(horovod_saved_on_rank_0, all_load, backend=None, environment=ALL_SIZES)
-    assert torch.equal(first, second) and first.abs().max() < 2
-
-
 def horovod_of_the_old_release(rank):
     saved = torch.load(OLD / f"horovod-{rank.rank}.pt", weights_only=True)
     model, optimizer, _ = start_horovod(rank, "none", seed=1)

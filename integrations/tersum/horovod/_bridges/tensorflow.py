@@ -124,7 +124,7 @@ def _prepared(gradient: Any, sparse_as_dense: bool) -> Any:
 
 @functools.cache
 def _digester(dtype: Any) -> Any:
-    """Returns the function that computes a digest. A step that skips it has no ops of it to skip."""
+    """Returns the function for a digest. It is one op, so the steps that skip it pay little."""
 
     def digest(tensor: Any) -> Any:
         flat = tf.cast(tf.reshape(tensor, [-1]), tf.float32)

@@ -5,18 +5,23 @@ from __future__ import annotations
 import collections
 import math
 import secrets
+import threading
+import warnings
 import weakref
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import numpy as np
 
 from tersum._arrays import Array as Memory
 from tersum._exchange import kept
+from tersum._exchange.fetch import hand_out
 
 from .. import _job, _timeline
 from .._basics import Sum, at_end
 from . import calls
 from .calls import Array
+from .checkpoints import Saved
 from .options import FP16Compressor, Options
 from .replicas import Replicas
 from .sources import Source, is_finite
@@ -40,13 +45,20 @@ class Plan:
         self._velocities: dict[str, Array] = {}  # the last results of these compressors
         self.other_counts: collections.Counter[str] = collections.Counter()
         self.replicas = Replicas()
+        self.lock = threading.RLock()  # for a step, since any thread may save
+        # The names under which a checkpoint has put variables into the exchange, until their step.
+        self._reserved: weakref.WeakKeyDictionary[Source, str] = weakref.WeakKeyDictionary()
+        self._failure = ""  # why the residuals are gone
         _plans.add(self)
 
-    def close(self) -> None:
+    def close(self, reason: str = "a step has failed") -> None:
         """Frees the exchange and drops its residuals. The next step plans anew."""
+        if self._exchange.is_stateful:
+            self._failure = f"they were dropped before the model was saved, when {reason}"
         self._exchange.forget()
         self._exchange.close()
         self._names.clear()
+        self._reserved.clear()
         self._identity, self._velocities = "", {}
 
     def counters(self) -> collections.Counter[str]:
@@ -64,23 +76,35 @@ class Plan:
         new = [source for source in sources if source not in self._names]
         if not new:
             return
-        options = self._options
-        own = set(self._names.values()), [source.name for source in new], secrets.token_hex(8)
-        answers = calls.allgather_object(own, process_set=options.process_set)
+        reserved = [self._reserved.get(source) for source in new], set(self._reserved.values())
+        own = set(self._names.values()), [s.name for s in new], secrets.token_hex(8), reserved
+        answers = calls.allgather_object(own, process_set=self._options.process_set)
         # Ranks free dropped variables at different times, and may name their variables differently.
-        alive = set.intersection(*(names for names, _, _ in answers))
-        _, new_names, self._identity = answers[0]
+        alive = set.intersection(*(answer[0] for answer in answers))
+        _, new_names, self._identity, _ = answers[0]
+        # Only the rank whose checkpoint was chosen has reserved names.
+        saved_names, kept_free = max((answer[3] for answer in answers), key=lambda one: len(one[1]))
         for source, name in list(self._names.items()):
             if name not in alive:
                 del self._names[source]
-        planned = [gradient for gradient in self._exchange.gradients if gradient.name in alive]
-        taken = {gradient.name for gradient in self._exchange.gradients}
-        for source, name in zip(new, new_names):
-            while name in taken:
-                name = f"{len(taken)}.{name}"
-            taken.add(name)
-            self._names[source] = name
-            planned.append(kept.Planned(name, source.shape, calls.type_code(source.dtype), 0))
+        present = self._exchange.gradients
+        planned = [one for one in present if one.name in alive or one.name in kept_free]
+        taken = {gradient.name for gradient in present}
+        for source, name, saved_name in zip(new, new_names, saved_names):
+            self._reserved.pop(source, None)
+            source.plan = weakref.ref(self)
+            if saved_name is None:
+                while name in taken:
+                    name = f"{len(taken)}.{name}"
+                taken.add(name)
+                planned.append(kept.Planned(name, source.shape, calls.type_code(source.dtype), 0))
+            self._names[source] = saved_name or name
+        if planned != present:
+            self._replan(planned)
+
+    def _replan(self, planned: Sequence[kept.Planned], states: Sequence[Any] = ()) -> None:
+        """Makes a new exchange, with these states or the present residuals. This is collective."""
+        options = self._options
         try:
             self._exchange.replan(
                 _job.process_set(options.process_set).communicator,
@@ -90,13 +114,57 @@ class Plan:
                     "*=fp16" if options.compression is FP16Compressor else "",
                     sums=options.op == Sum,
                     momentum=options.momentum or 0.0,
+                    fetchable=True,
                 ),
             )
-            self._exchange.restore()
+            if states:
+                self._exchange.load(states)
+            else:
+                self._exchange.restore()
             self._find_momenta()
+            self._failure = ""
         except BaseException:
             self.close()
             raise
+
+    @property
+    def has_state(self) -> bool:
+        """Whether a checkpoint needs an entry for it: it has residuals, or has lost them."""
+        return self._exchange.is_stateful or bool(self._failure)
+
+    def saved(self) -> Saved | None:
+        """Returns the state for a checkpoint, if any. Rank 0 fetches that of the other ranks."""
+        with self.lock:
+            if not self._exchange.is_stateful:
+                return Saved([], [], 1.0, {}, {}, self._failure) if self._failure else None
+            states, missing = self._exchange.fetch()
+            if missing:
+                message = f"the checkpoint lacks the other ranks' residuals: {missing}"
+                warnings.warn(message, stacklevel=2)
+            velocities = {name: velocity.copy() for name, velocity in self._velocities.items()}
+            names = {**self._reserved, **self._names}
+            return Saved(self._exchange.gradients, states, self._scale, velocities, names)
+
+    def resume(self, sources: Sequence[Source]) -> None:
+        """Goes on from the checkpoint that some rank has loaded for `sources`. Collective."""
+        loaded = collections.Counter(source.loaded for source in sources if source.loaded)
+        saved = max(loaded, key=loaded.__getitem__, default=Saved([], [], 1.0, {}, {}))
+        for source in [*sources, *(s for s in saved.names if s.loaded is saved)]:
+            source.loaded = None
+        process_set = self._options.process_set
+        members = _job.process_set(process_set)
+        states, holder, missing = hand_out(members.communicator, saved.states)
+        if missing:
+            message = f"training resumes without some residuals of compression: {missing}"
+            warnings.warn(message, stacklevel=2)
+        self.close()
+        common = saved.planned, saved.scale, saved.velocities
+        planned, self._scale, self._velocities = calls.broadcast_object(
+            common, members.ranks[holder], process_set=process_set
+        )
+        self._replan(planned, states)
+        if holder == process_set.rank():
+            self._reserved.update(saved.names)
 
     def _find_momenta(self) -> None:
         """Notes where a compressor applies the optimizer's momentum, which must not count twice."""
@@ -176,7 +244,7 @@ def plan_of_tapes(options: Options) -> Plan:
 def _close_all() -> None:
     """Frees all exchanges, which would otherwise outlive their job."""
     for plan in list(_plans):
-        plan.close()
+        plan.close("hvd.shutdown() was called")
 
 
 at_end.append(_close_all)

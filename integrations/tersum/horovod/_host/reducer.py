@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -12,6 +12,7 @@ import numpy as np
 from .._basics import Average, Sum, guarded
 from .._compression import NoneCompressor, Spec
 from . import calls
+from .checkpoints import load_deferred
 from .options import Options
 from .plan import Plan, plan_of_tapes
 from .sources import (
@@ -48,14 +49,20 @@ class Reducer:
         # If reduce() has set it, the caller passes it the digest of each variable, on all ranks.
         self.check: Callable[[Sequence[int]], None] | None = None
 
-    def is_alone(self) -> bool:
-        """Returns whether this rank has nobody to share its gradients with."""
+    def is_alone(self, sources: Iterable[Source | None] = ()) -> bool:
+        """Returns whether this rank has nobody to share its gradients with.
+
+        A lone rank still needs an exchange if it has loaded residuals for some of `sources`.
+        """
+        load_deferred()
         process_set = self.options.process_set
         if process_set.process_set_id is None:
             raise ValueError(
                 f"{process_set} is not registered: pass it to hvd.init() or hvd.add_process_set()"
             )
-        return not process_set.included() or process_set.size() == 1
+        if not process_set.included() or process_set.size() > 1:
+            return not process_set.included()
+        return not (self._plan.has_state or any(source and source.loaded for source in sources))
 
     def statistics(self) -> dict[str, int]:
         """Returns this rank's totals of steps, sent_bytes and dense_bytes."""
@@ -78,7 +85,7 @@ class Reducer:
         is_graph: whether each result must be None, sparse or dense just like its input.
         """
         kinds = [type(gradient) for gradient in gradients] if is_graph else None
-        with self._lock:
+        with self._lock, self._plan.lock:
             self.check = None
             for source in sources:
                 source.reductions += 1
@@ -91,7 +98,7 @@ class Reducer:
                 factor = 1 / self.options.passes if self.options.averages_passes else 1
                 # Variables that only an earlier pass has used wait for their next step.
                 gradients = [times(self._sums.pop(source, None), factor) for source in sources]
-            if self.is_alone():
+            if self.is_alone(sources):
                 return list(gradients)
             results: list[Gradient] = guarded(self._step, sources, gradients, scale, applies, kinds)
             return results
@@ -128,11 +135,14 @@ class Reducer:
                 gradient is not None and self._plan.replicas.is_open(source)
                 for source, gradient in zip(shared_sources, shared_gradients)
             ),
+            has_loaded=self.options.spec is not None and any(s.loaded for s in shared_sources),
         )
         if vote.wants_check:
             self.check = functools.partial(self._check, vote, shared, shared_sources, applies)
         if not vote.has_same_plan:  # as when one rank has loaded its model again
-            self._plan.close()
+            self._plan.close("the ranks' variables changed")
+        if vote.has_loaded and vote.has_all_ranks:
+            self._plan.resume(shared_sources)
         reduced = self._exchange(vote, shared_sources, shared_gradients, scale)
         if vote.has_overflow and all(map(is_finite, reduced)):
             # A compressor has dropped it, or it was in a local gradient. All ranks must skip.

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from tersum._exchange.replicas import compare
+from tersum._exchange.replicas import compare, table_of
 
 from .._basics import Max
 from . import calls
@@ -16,7 +16,7 @@ from .sources import Source
 
 _REMEDY = "hvd.callbacks.BroadcastGlobalVariablesCallback(0) or hvd.broadcast_variables()"
 
-# These callbacks will broadcast after the first call of a train function, which may take many steps.
+# These callbacks will broadcast after a train function's first call, which may take many steps.
 coming_broadcasts: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
@@ -60,15 +60,11 @@ class Replicas:
         before = self._first_digests(now, use)
         is_second = bool(before) and (applies or any(now[s] != before[s] for s in before))
         is_final = is_second and not coming_broadcasts
-        agree = compare(
-            [source.name for source in sources],
-            [None if is_final and s not in before else now.get(s) for s in sources],
-            lambda own: calls.allreduce([np.array(own, np.int64)], Max, process_set)[0].tolist(),
-            _REMEDY,
-            is_final,
-        )
+        own = [None if is_final and s not in before else now.get(s) for s in sources]
+        (maxima,) = calls.allreduce([np.array(table_of(own, is_final), np.int64)], Max, process_set)
+        agree = compare([source.name for source in sources], maxima.tolist(), _REMEDY)
         for source, kind, is_so in zip(sources, kinds, agree):
-            # A GPU adds the rows of a sparse gradient in any order, so its step may change last bits.
+            # A GPU adds the rows of a sparse gradient in any order, which changes last bits.
             has_begun_equal = source in now and kind is not np.ndarray and not is_final
             if is_so and (source in before or has_begun_equal):
                 self._agreed.add(source)

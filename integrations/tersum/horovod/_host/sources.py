@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import re
 import weakref
+from collections.abc import Callable
 from typing import Any, NamedTuple, Union
 
 import numpy as np
@@ -43,6 +44,8 @@ class Source:
         name = (getattr(value, "path", None) or value.name) if is_variable else "a tensor"
         self.name = re.sub(r":\d+$", "", name).replace("/", ".")
         self.reduced = Reduced.NO
+        self.plan: Callable[[], Any] = lambda: None  # returns the Plan that has last reduced it
+        self.loaded: Any = None  # the checkpoints.Saved from which its next step goes on
         self.may_differ = False  # whether a broadcast callback leaves it to each rank
         self.reductions = 0  # how often a Reducer has been given its gradient
 
@@ -50,11 +53,20 @@ class Source:
 _sources: dict[int, Source] = {}
 
 
+def _owner_of(variable: Any) -> Any:
+    """Returns the tf.Variable inside a variable of Keras 3, or else the variable itself."""
+    inner = getattr(variable, "__dict__", {}).get("_value")
+    return inner if hasattr(inner, "assign") else variable
+
+
+def known_source(variable: Any) -> Source | None:
+    """Returns the Source of any weight of a model, if it has one already."""
+    return _sources.get(id(_owner_of(variable)))
+
+
 def source_of(variable: Any) -> Source:
     """Returns the Source of a variable of Keras or TensorFlow."""
-    # A variable of Keras 3 and the tf.Variable inside it are the same variable.
-    inner = vars(variable).get("_value")
-    owner = inner if hasattr(inner, "assign") else variable
+    owner = _owner_of(variable)
     if id(owner) not in _sources:
         _sources[id(owner)] = Source(variable, is_variable=True)
         weakref.finalize(owner, _sources.pop, id(owner)).atexit = False  # type: ignore[misc, unused-ignore]

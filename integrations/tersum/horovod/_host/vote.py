@@ -49,6 +49,7 @@ class Vote:
         signature: str,
         has_overflow: bool,
         wants_check: bool,
+        has_loaded: bool,
     ) -> None:
         """Takes the vote, which is collective. Its errors are raised on all ranks.
 
@@ -57,6 +58,7 @@ class Vote:
         signature: that of this rank's plan.
         has_overflow: whether this rank has a gradient that is not finite.
         wants_check: whether this rank has a variable whose replicas are yet to be compared.
+        has_loaded: whether this rank has loaded residuals for one of the variables.
         """
         self._ranks = options.process_set.ranks
         own = options.process_set.rank()
@@ -74,16 +76,16 @@ class Vote:
                 row[_CHECKSUM] = _NO_CHECKSUM
         names = [source.name for source in sources]
         plan, any_order = _digest(signature), _digest(repr(sorted(names)))
-        header = np.zeros(6 + len(self._ranks), np.int64)
-        header[:6] = plan, -plan, has_overflow, any_order, -any_order, wants_check
-        header[6 + own] = 1 + _digest(repr(names))
+        header = np.zeros(7 + len(self._ranks), np.int64)
+        header[:7] = plan, -plan, has_overflow, any_order, -any_order, wants_check, has_loaded
+        header[7 + own] = 1 + _digest(repr(names))
         header, self._table = self._cast(options, sources, gradients, [header, table])
         self.has_same_plan = bool(header[0] + header[1] == 0)
         self.has_overflow = bool(header[2])
-        self.wants_check = bool(header[5])
-        self.has_all_ranks = bool(header[6:].all())  # The others wait in hvd.join().
+        self.wants_check, self.has_loaded = bool(header[5]), bool(header[6])
+        self.has_all_ranks = bool(header[7:].all())  # The others wait in hvd.join().
         if header[3] + header[4] == 0:
-            self._check_order(header[6:].tolist())
+            self._check_order(header[7:].tolist())
         self._check_kinds(sources)
 
     @staticmethod

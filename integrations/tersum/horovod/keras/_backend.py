@@ -41,6 +41,14 @@ def wait_for_steps() -> None:
         bridge.wait()
 
 
+def weights_of(model: Any, kind: str = "weights") -> list[Any]:
+    """Returns a model's variables, or none for an optimizer or an unbuilt model of tf-keras."""
+    try:
+        return list(getattr(model, kind))
+    except (ValueError, AttributeError):
+        return []
+
+
 def to_numpy(value: Any) -> Any:
     """Returns the value of a variable or tensor of any backend as a NumPy array."""
     if keras.backend.backend() == "torch":

@@ -16,7 +16,7 @@ from typing import Any
 from .._bridges import without_autograph
 from .._host.options import Options
 from .._host.reducer import Reducer
-from .._host.sources import source_of
+from .._host.sources import known_source, source_of
 from ._backend import bridge_of, package_of
 
 _reducers: weakref.WeakKeyDictionary[Any, Reducer] = weakref.WeakKeyDictionary()
@@ -64,7 +64,8 @@ def _reduce(
     reducer = reducer_of(optimizer)
     if len(gradients) != len(variables):
         raise ValueError(f"there are {len(gradients)} gradients for {len(variables)} variables")
-    if not variables or (reducer.is_alone() and reducer.options.passes == 1):
+    is_alone = reducer.is_alone(map(known_source, variables))
+    if not variables or (is_alone and reducer.options.passes == 1):
         return True, list(gradients)
     bridge = bridge_of(package_of(optimizer))
     is_due, reduced = bridge.reduce(

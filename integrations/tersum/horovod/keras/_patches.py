@@ -1,13 +1,15 @@
-"""Patches Keras's Model and LossScaleOptimizer, which offer no hooks. These are all patches.
+"""Patches Keras's Model, LossScaleOptimizer and files, which offer no hooks. These are all patches.
 
 compile() would choose XLA, which cannot call the host. And it puts a LossScaleOptimizer around a
 distributed optimizer, where each rank would decide by its own gradients whether to skip a step.
 make_train_function() would train with a plain optimizer, or with a replaced one, in silence.
+Saving and loading would drop the residuals and the distributed optimizer.
 """
 
 from __future__ import annotations
 
 import functools
+import importlib
 import inspect
 import warnings
 import weakref
@@ -18,6 +20,7 @@ from tersum import _output
 
 from .. import _job
 from .._bridges import LOSS_SCALE, XLA_REFUSAL, without_autograph
+from . import _files
 from ._backend import loaded, package_of
 from ._distributed import Distributed, distribute, reducer_of
 
@@ -26,7 +29,7 @@ _scalers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 def _owner(kind: Any, name: str) -> Any:
     """Returns the class that defines a method. Keras takes one in a subclass for the program's."""
-    return next(base for base in kind.__mro__ if name in vars(base))
+    return next(base for base in getattr(kind, "__mro__", [kind]) if name in vars(base))
 
 
 def _before(kind: Any, name: str, listener: Callable[[Any], None]) -> None:
@@ -43,7 +46,7 @@ def _before(kind: Any, name: str, listener: Callable[[Any], None]) -> None:
 
 
 def _after(kind: Any, name: str, listener: Callable[[Any, dict[str, Any]], None]) -> None:
-    """Calls `listener` with the result and the arguments after each call of a method."""
+    """Calls `listener` with the result and the arguments after each call of a function."""
     owner = _owner(kind, name)
     original = vars(owner)[name]
     signature = inspect.signature(original)
@@ -115,7 +118,7 @@ def _training_begins(model: Any) -> None:
         warnings.warn(
             f"{model.name} has no DistributedOptimizer, so each rank trains it alone, and the "
             "replicas diverge: wrap the optimizer of each compile(), and load with "
-            "hvd.load_model(). Keras's own loading and copying of a model drop the wrapper",
+            "hvd.load_model()",
             stacklevel=2,
         )
 
@@ -143,6 +146,31 @@ def _loss_scaled(loss: Any, arguments: dict[str, Any]) -> None:
         setattr(loss, LOSS_SCALE, scaler.dynamic_scale if scaler.built else scaler.initial_scale)
 
 
+def _patch_files(package: Any, is_keras_3: bool) -> None:
+    """Adds Tersum's entries to each of Keras's formats. It takes private names of Keras."""
+    _after(package.Model, "get_compile_config", _files.compile_config_made)
+    _after(package.Model, "compile_from_config", _files.compile_config_used)
+    library = importlib.import_module(f"{package.__name__}.src.saving.saving_lib")
+    _after(library, "_save_state", _files.state_saved)
+    _after(library, "_load_state", _files.state_loaded)
+    older = "legacy.saving.legacy_h5_format" if is_keras_3 else "saving.legacy.hdf5_format"
+    library = importlib.import_module(f"{package.__name__}.src.{older}")
+    _after(library, "save_model_to_hdf5", _files.h5_saved)
+    _after(library, "load_model_from_hdf5", _files.h5_loaded)
+    if package.backend.backend() == "tensorflow":
+        from . import _trackable
+
+        model = package.Model
+        model._trackable_children = _trackable.with_child(model._trackable_children)
+        model._lookup_dependency = _trackable.finding_child(model._lookup_dependency)
+    if not is_keras_3:
+        model = _owner(package.Sequential, "_lookup_dependency")  # It does not ask Model.
+        model._lookup_dependency = _trackable.finding_child(model._lookup_dependency)
+        older = "tf_keras.src.saving.legacy.saved_model"
+        _after(importlib.import_module(f"{older}.save"), "save", _trackable.saved_model_written)
+        _after(importlib.import_module(f"{older}.load"), "load", _trackable.saved_model_read)
+
+
 @functools.cache
 def _patch(package: Any) -> None:
     _after(package.Model, "compile", _compiled)
@@ -150,6 +178,7 @@ def _patch(package: Any) -> None:
         _before(package.Model, "make_train_function", _training_begins)
     scaler = package.mixed_precision.LossScaleOptimizer
     is_keras_3 = hasattr(scaler, "scale_loss")
+    _patch_files(package, is_keras_3)
     for kind in [scaler] if is_keras_3 else scaler.__subclasses__():
         _after(kind, "__init__", _scaler_made)
         _after(kind, "scale_loss" if is_keras_3 else "get_scaled_loss", _loss_scaled)

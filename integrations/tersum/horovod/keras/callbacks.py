@@ -14,7 +14,7 @@ from .._host import calls
 from .._host.replicas import coming_broadcasts
 from .._host.sources import source_of
 from ..common.process_sets import global_process_set
-from ._backend import keras, to_numpy, wait_for_steps
+from ._backend import keras, to_numpy, wait_for_steps, weights_of
 from ._collectives import broadcast_variables
 from ._distributed import Distributed, reducer_of
 from ._optimizer import innermost, is_of_class
@@ -42,14 +42,6 @@ class _Callback(keras.callbacks.Callback):
         return False
 
     _implements_predict_batch_hooks = _implements_test_batch_hooks
-
-
-def _weights(model: Any, kind: str = "weights") -> list[Any]:
-    """Returns the model's variables. tf-keras raises for a model that is not built."""
-    try:
-        return list(getattr(model, kind))
-    except ValueError:
-        return []
 
 
 def state_of(optimizer: Any) -> list[Any]:
@@ -104,7 +96,7 @@ class BroadcastGlobalVariablesCallback(_Callback):
         for optimizer in optimizers:
             if isinstance(optimizer, Distributed):
                 self._local |= reducer_of(optimizer).local
-        weights = self._shared(_weights(self.model))
+        weights = self._shared(weights_of(self.model))
         if self._local:  # Nothing tells which of an optimizer's variables belong to local ones.
             states = [[v for v in state_of(o) if len(v.shape) == 0] for o in optimizers]
             return [weights, *states]
@@ -154,7 +146,7 @@ class BroadcastGlobalVariablesCallback(_Callback):
 
     def _check_that_gradients_are_reduced(self, reductions: dict[Any, int]) -> None:
         """Raises RuntimeError on all ranks if the last batch has trained a variable locally."""
-        trainable = self._shared(_weights(self.model, "trainable_weights"))
+        trainable = self._shared(weights_of(self.model, "trainable_weights"))
         checksums = {
             index: zlib.crc32(to_numpy(variable).tobytes())
             for index, variable in enumerate(trainable)

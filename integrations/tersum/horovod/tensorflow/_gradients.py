@@ -10,7 +10,7 @@ from .._bridges import tensorflow as bridge
 from .._bridges.tensorflow import tf
 from .._host.options import Compression, Options, check_groups
 from .._host.reducer import Reducer
-from .._host.sources import source_of
+from .._host.sources import known_source, source_of
 from ..common.process_sets import global_process_set
 from ..keras import _optimizer, _patches
 from .mpi_ops import differentiable, grouped_allreduce
@@ -49,10 +49,10 @@ class _Tape(tf.GradientTape):
         if isinstance(use_generic_names, (str, tf.UnconnectedGradients)):  # TensorFlow's order
             unconnected_gradients = use_generic_names
         local = self._local_tape.gradient(target, sources, output_gradients, unconnected_gradients)
-        if self._reducer.is_alone():
+        variables = tf.nest.flatten(sources)
+        if self._reducer.is_alone(map(known_source, variables)):
             return local
         gradients, scale = tf.nest.flatten(local), getattr(target, LOSS_SCALE, 1.0)
-        variables = tf.nest.flatten(sources)
         _, results = bridge.reduce(self._reducer, variables, variables, gradients, scale, False)
         self._connect(variables, gradients, results)
         return tf.nest.pack_sequence_as(local, results)

@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 import torch
 
 import tersum
+from tersum._exchange.checkpoint import about
+from tersum._exchange.fetch import HandedOut, hand_out
 from tersum._exchange.kept import KeptExchange, Options, Planned
 from tersum._momentum import momenta_to_undo, momentum_of
 from tersum._tensors import ELEMENT_TYPES, array_of, as_real, gradient_type
@@ -16,27 +18,10 @@ from tersum._velocity import Velocities
 
 from ... import _beside, _devices
 from .. import _job
+from ._checkpoints import NOTHING, Residuals
 from .compression import FP16Compressor, Spec
+from .functions import broadcast_object
 from .mpi_ops import Average, allgather, broadcast_
-
-RESIDUALS = "tersum_residuals"  # a key of the first parameter group in a state_dict()
-
-
-class Residuals(NamedTuple):
-    """One rank's saved compression state, such as the residuals of error feedback.
-
-    Checkpoints store it as a plain tuple.
-    """
-
-    size: int  # the number of ranks in the process set, or 0 if the state is another job's
-    steps: int
-    momentum: float
-    exchanges: list[torch.Tensor]
-    velocities: dict[str, torch.Tensor]
-    held: dict[str, torch.Tensor]
-
-
-NOTHING = Residuals(0, 0, 0.0, [], {}, {})
 
 
 class _Member(NamedTuple):
@@ -45,6 +30,21 @@ class _Member(NamedTuple):
     name: str
     exchange: KeptExchange
     position: int  # the gradient's index in the exchange's plan
+
+
+def _as_bytes(state: torch.Tensor) -> Any:
+    """Returns a saved state, which torch.load() may have put anywhere, as the library takes it."""
+    return array_of(state.to("cpu", torch.uint8).contiguous())
+
+
+def _states_of(exchange: KeptExchange, is_snapshot: bool) -> list[torch.Tensor]:
+    """Returns this rank's state of an exchange, and unless `is_snapshot` those that it fetches."""
+    if is_snapshot or not exchange.is_stateful:
+        return [torch.frombuffer(exchange.save(), dtype=torch.uint8)]
+    saved, missing = exchange.fetch()
+    if missing:
+        warnings.warn(f"the checkpoint lacks the other ranks' residuals: {missing}", stacklevel=2)
+    return [torch.frombuffer(state, dtype=torch.uint8) for state in saved]
 
 
 class Exchanges:
@@ -75,8 +75,9 @@ class Exchanges:
     def build(self, names: dict[torch.Tensor, str], optimizer: Any, key: str) -> None:
         """Replaces the exchanges by new ones for the parameters in `names`.
 
-        `names` must be in the order of the forward pass. The state in `loaded`, or else that of the
-        old exchanges, is carried over by name. This is a collective call.
+        `names` must be in the order of the forward pass. If any rank has loaded a checkpoint, all
+        go on from that. Otherwise each goes on from its own state: a snapshot in `loaded`, or that
+        of the old exchanges. This is a collective call.
 
         optimizer: supplies the momentum for compressors that apply one.
         key: the prefix of the names of this call's collectives.
@@ -86,21 +87,53 @@ class Exchanges:
             own = own._replace(size=0)
         self.loaded = own
         self.close()
-        row = [bool(own.exchanges), own.size, own.steps, own.momentum]
+        row = [bool(own.exchanges), own.size, own.steps, own.momentum, own.is_snapshot]
         table = torch.tensor([row], dtype=torch.float64, device="cpu")
         rows = allgather(table, f"{key}.residuals", self._process_set).tolist()
         is_exact = own.size == len(rows) and all(other == row for other in rows)
+        devices = list(dict.fromkeys(parameter.device for parameter in names))
+        handed = None
+        if not all(other[-1] for other in rows):
+            own, handed = self._hand_out(NOTHING if own.is_snapshot else own, len(devices), key)
+            is_exact = bool(own.size)
         self._momentum = own.momentum if is_exact else self._momentum_of(optimizer)
-        for device in dict.fromkeys(parameter.device for parameter in names):
-            here = {p: name for p, name in names.items() if p.device == device}
-            self._plan(here, device)
+        for device in devices:
+            self._plan({p: name for p, name in names.items() if p.device == device}, device)
         self._find_momenta(optimizer)
         self.held = dict(own.held)
         self._steps = own.steps if is_exact else 0
+        self._velocities.load(own.velocities)
         holders = [rank for rank, other in enumerate(rows) if other[0]]
-        if holders:
-            self._restore(own, is_exact, self._process_set.ranks[holders[0]], key)
+        if handed is not None:
+            self._load([one.saved for one in handed], takes_over=False)
+        elif holders:
+            self._carry_over(own, is_exact, self._process_set.ranks[holders[0]], key)
         self._job, self._size, self.loaded = _job.job(), len(rows), None
+
+    def _hand_out(self, read: Residuals, count: int, key: str) -> tuple[Residuals, list[HandedOut]]:
+        """Shares what the ranks have read from checkpoints, and warns of what it lacks. Collective.
+
+        It returns the parts that are equal on all ranks, and this rank's states for each of `count`
+        exchanges.
+        """
+        communicator = _job.process_set(self._process_set).communicator
+        try:
+            handed = [
+                hand_out(communicator, list(map(_as_bytes, read.states_of(index))))
+                for index in range(count)
+            ]
+        except tersum.InvalidArgument as error:
+            warnings.warn(f"compression continues without residuals: {error}", stacklevel=2)
+            return NOTHING, []
+        if not handed or handed[0].holder < 0:
+            return NOTHING, []
+        for missing in {one.missing for one in handed if one.missing}:
+            if any(about(state).has_state for one in handed for state in one.saved):
+                message = f"training resumes without some residuals of compression: {missing}"
+                warnings.warn(message, stacklevel=2)
+        holder = self._process_set.ranks[handed[0].holder]
+        common = read._replace(exchanges=[], fetched=())
+        return broadcast_object(common, holder, f"{key}.common", self._process_set), handed
 
     def _momentum_of(self, optimizer: Any) -> float:
         """Returns the momentum that compressors may take over from the optimizer.
@@ -124,7 +157,7 @@ class Exchanges:
             planned.append(Planned(name, shape, ELEMENT_TYPES[dtype], index, not parameter.is_cpu))
         is_spec = isinstance(self._compression, Spec)
         spec, rules = (self._compression.text, "") if is_spec else ("none", "*=none")
-        options = Options(spec, rules, self._op != Average, self._momentum)
+        options = Options(spec, rules, self._op != Average, self._momentum, fetchable=is_spec)
         communicator = _job.process_set(self._process_set).communicator
         if _beside.has_other_library():
             communicator.share_device()
@@ -153,22 +186,25 @@ class Exchanges:
             {name: as_real(parameter).contiguous() for name, (parameter, _) in undone.items()},
         )
 
-    def _restore(self, own: Residuals, is_exact: bool, holder: int, key: str) -> None:
-        """Loads this rank's saved state `own` into the new exchanges, or warns if it does not fit.
+    def _carry_over(self, own: Residuals, is_exact: bool, holder: int, key: str) -> None:
+        """Loads this process's earlier state `own` into the new exchanges.
 
         is_exact: whether all ranks have state from the same step of a job of this size. If not, the
             steps count from 0, and the call is collective.
         holder: the rank that then broadcasts its velocities, which are the compressors' momentum.
         key: the prefix of the names of these broadcasts.
         """
-        self._velocities.load(own.velocities)
         if not is_exact:  # all ranks must subtract the same velocities
             for name, velocity in self._velocities.last.items():
                 broadcast_(velocity, holder, f"{key}.velocity.{name}", self._process_set)
-        for exchange, saved in zip(self._exchanges, own.exchanges):
-            data = array_of(saved.to("cpu", torch.uint8).contiguous())
+        self._load([[_as_bytes(state)] for state in own.exchanges], takes_over=not is_exact)
+
+    def _load(self, states: list[list[Any]], takes_over: bool) -> None:
+        """Loads a list of states into each exchange, or warns if they do not fit."""
+        for exchange, saved in zip(self._exchanges, states):
             try:
-                exchange.load([data], takes_over=not is_exact)
+                if saved:
+                    exchange.load(saved, takes_over)
             except tersum.InvalidArgument as error:
                 warnings.warn(f"compression continues without residuals: {error}", stacklevel=2)
                 self._steps = 0
@@ -207,24 +243,29 @@ class Exchanges:
             share = 1 if self._op == Average else 1 / self._size
             self.held[self.members[parameter][0]] = result * share
 
-    def save(self) -> Residuals:
-        """Returns this rank's compression state in host memory. Call it between steps.
+    def save(self, is_snapshot: bool = True) -> Residuals:
+        """Returns the compression state in host memory. Call it between steps, on any rank alone.
 
         Assign it to `loaded`, and the next build() restores it. If `loaded` is already set, it
-        returns that instead. Otherwise it returns the empty state NOTHING if there are no
-        exchanges, or if Compression.spec() is not used.
+        returns that instead. The state is empty without exchanges or without Compression.spec().
+
+        is_snapshot: whether it stays in this process. If not, the first rank of the process set
+            fetches the other ranks' residuals, or warns that it cannot.
         """
         if self.loaded is not None:
-            return self.loaded
+            return self.loaded._replace(is_snapshot=is_snapshot and self.loaded.is_snapshot)
         if not self._exchanges or not isinstance(self._compression, Spec):
-            return NOTHING
+            return NOTHING._replace(is_snapshot=is_snapshot)
+        states = [_states_of(exchange, is_snapshot) for exchange in self._exchanges]
         return Residuals(
             self._size,
             self._steps,
             self._momentum,
-            [torch.frombuffer(e.save(), dtype=torch.uint8) for e in self._exchanges],
+            [own for own, *_ in states],
             {name: v.to("cpu", copy=True) for name, v in self._velocities.last.items()},
             {name: held.to("cpu", copy=True) for name, held in self.held.items()},
+            [others for _, *others in states],
+            is_snapshot=is_snapshot,
         )
 
     def close(self) -> None:

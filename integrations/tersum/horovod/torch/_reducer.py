@@ -11,12 +11,13 @@ import torch
 
 import tersum
 from tersum import _torch_private
-from tersum._tensors import can_be_trained, on_gradient
+from tersum._exchange.checkpoint import about
+from tersum._tensors import array_of, can_be_trained, on_gradient
 
 from .. import _environment, _job
 from ..common.exceptions import HorovodInternalError
 from . import _calls
-from ._exchanges import NOTHING, RESIDUALS, Residuals
+from ._checkpoints import NOTHING, RESIDUALS, Residuals, residuals_of
 from ._state import ReducerState
 from ._step import Step
 from .compression import Spec
@@ -46,6 +47,7 @@ class Reducer(ReducerState):
             _job.size() > 1 or _environment.is_on("HOROVOD_ELASTIC")
         )
         self.adopt(take_over=True)
+        self.take_loaded()
 
     # ---- the parameters ----
 
@@ -221,22 +223,30 @@ class Reducer(ReducerState):
             self._rank = _job.rank()
         return self._rank
 
+    def save(self, is_snapshot: bool) -> Residuals:
+        """Returns the compression state for the optimizer's state, or warns that there is none."""
+        try:
+            with self.lock:
+                return self.exchanges.save(is_snapshot)
+        except tersum.Error as error:
+            warnings.warn(f"the checkpoint lacks the residuals: {error}", stacklevel=2)
+            return NOTHING._replace(failure=str(error), is_snapshot=is_snapshot)
+
     def take_loaded(self) -> None:
         """Takes the residuals that load_state_dict() has left in the first parameter group, if any.
 
-        It removes them from that group. With Compression.spec(), this rank's loaded residuals
-        replace its present ones when the exchanges are next built. If only other ranks have some,
-        it warns, and this rank starts with none.
+        It removes them from that group. With Compression.spec(), they replace the present ones when
+        the exchanges are next built.
         """
         optimizer: Any = self._optimizer()
         saved = optimizer.param_groups[0].pop(RESIDUALS, None)
         if saved is None or not isinstance(self.compression, Spec):
             return
-        own = saved.get(f"rank{self.rank}")
-        if own is None and any(Residuals(*other).exchanges for other in saved.values()):
-            warnings.warn(
-                f"the optimizer's state has no residuals of rank {self.rank}, so what "
-                "compression had held back there is lost. To keep it, save and load on each rank.",
-                stacklevel=2,
-            )
-        self.exchanges.loaded = NOTHING if own is None else Residuals(*own)
+        self.exchanges.loaded = loaded = residuals_of(saved, self.rank)
+        if loaded.failure:
+            message = f"training resumes without the residuals of compression: {loaded.failure}"
+            warnings.warn(message, stacklevel=2)
+        if not self._is_needed and self.process_set.included():  # A lone rank delivers them too.
+            states = [array_of(state.cpu()) for state in loaded.exchanges]
+            self._is_needed = any(about(state).has_state for state in states)
+            self.adopt(take_over=True)

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
 
-from tersum._exchange.replicas import compare
+from tersum._exchange.replicas import compare, table_of
 from tersum._tensors import digest_of
 
-from .mpi_ops import Max, allreduce_
+from .mpi_ops import Max, allreduce_async_, synchronize
 
 _REMEDY = "hvd.broadcast_parameters() and hvd.broadcast_optimizer_state()"
 
@@ -33,18 +33,16 @@ class Replicas:
         self.due |= self._new
         self._new.clear()
 
-    def check(self, names: Mapping[torch.Tensor, str], key: str, process_set: Any) -> None:
-        """Raises RuntimeError on all ranks if a parameter that is due differs between them.
+    def start(self, parameters: Iterable[torch.Tensor], key: str, process_set: Any) -> int:
+        """Starts to gather the digests of the parameters that are due, and returns the handle.
 
-        It is collective. Ranks may have taken different numbers of steps, so they must first agree
-        that one of them has a parameter that is due.
+        All ranks must call it if any has such a parameter. Their numbers of steps may differ.
         """
+        digests = [digest_of(one) if one in self.due else None for one in parameters]
+        table = torch.tensor(table_of(digests), dtype=torch.int64, device="cpu")
+        return int(allreduce_async_(table, name=f"{key}.replicas", op=Max, process_set=process_set))
 
-        def maxima(own: list[int]) -> list[int]:
-            numbers = torch.tensor(own, dtype=torch.int64, device="cpu")
-            allreduce_(numbers, name=f"{key}.replicas", op=Max, process_set=process_set)
-            return numbers.tolist()
-
-        digests = [digest_of(parameter) if parameter in self.due else None for parameter in names]
-        compare(list(names.values()), digests, maxima, _REMEDY)
+    def check(self, handle: int, names: Sequence[str]) -> None:
+        """Waits for start(), and raises RuntimeError on all ranks if a parameter differs."""
+        compare(names, synchronize(handle).tolist(), _REMEDY)
         self.due.clear()

@@ -100,6 +100,7 @@ class Step:
         self._results: dict[torch.Tensor, torch.Tensor] = {}
         self._opening: _FlagSum | None = None
         self._census: _FlagSum | None = None
+        self._digests: int | None = None
         self._exchanged = {p for p in self._parameters if reducer.takes_exchange(p)}
         if self._exchanged:
             fits = self._exchanges.is_current() and reducer.layout == self._layout
@@ -166,7 +167,7 @@ class Step:
         """Starts an all-reduce that tells how many ranks have a gradient for each parameter.
 
         It gives four counts for each: the ranks with a dense gradient, with a sparse one, with
-        requires_grad, and all that take part. A last row counts those that want to compare replicas.
+        requires_grad, and all that take part. A last row counts those with replicas to compare.
         """
         rows = []
         for parameter in self._parameters:
@@ -178,6 +179,8 @@ class Step:
                 self.guard(parameter)
         rows.append([bool(self._reducer.replicas.due)] * 4)
         self._census = _FlagSum(f"{self.key}.census", rows, self._reducer.process_set)
+        if self._reducer.replicas.due:  # Another rank's step() must not wait for that of this one.
+            self._start_digests()
 
     # ---- sending, through the exchange or by named calls ----
 
@@ -329,8 +332,15 @@ class Step:
         """Compares the ranks' parameters if some are due on any rank. Call it after complete()."""
         assert self._census is not None
         if self._census.wait()[-1][0]:
-            names = {parameter: self._reducer.names[parameter] for parameter in self._parameters}
-            self._reducer.replicas.check(names, self.key, self._reducer.process_set)
+            names = [self._reducer.names[parameter] for parameter in self._parameters]
+            self._reducer.replicas.check(self._start_digests(), names)
+
+    def _start_digests(self) -> int:
+        """Starts to gather the digests of the parameters, once, and returns the call's handle."""
+        if self._digests is None:
+            reducer = self._reducer
+            self._digests = reducer.replicas.start(self._parameters, self.key, reducer.process_set)
+        return self._digests
 
     def _release(self) -> set[torch.Tensor]:
         """Undoes guard() on all gradients, so that they can be read without completing the step.

@@ -6,7 +6,7 @@ import torch
 
 from tersum._tensors import as_real, store
 
-from ._exchanges import RESIDUALS
+from ._checkpoints import RESIDUALS, residuals_of
 from .mpi_ops import allgather, broadcast_, broadcast_async_, global_process_set, rank, synchronize
 
 try:
@@ -43,8 +43,25 @@ def _empty_state(parameter, shape, dtype, on_cpu):
     return torch.empty(shape, dtype=dtype, device=device)
 
 
+def _checkpoint_steps(optimizer):
+    """The steps of the checkpoint whose residuals an optimizer has loaded and not yet used, or None."""
+    loaded = None
+    if RESIDUALS in optimizer.param_groups[0]:
+        loaded = residuals_of(optimizer.param_groups[0][RESIDUALS], rank())
+    elif hasattr(optimizer, "_reducer"):
+        loaded = optimizer._reducer.exchanges.loaded
+    return None if loaded is None or loaded.is_snapshot else loaded.steps
+
+
+def _forget_checkpoint(optimizer):
+    optimizer.param_groups[0].pop(RESIDUALS, None)
+    if hasattr(optimizer, "_reducer"):
+        optimizer._reducer.exchanges.loaded = None
+
+
 def broadcast_optimizer_state(optimizer, root_rank, model=None):
-    """Gives all ranks the state and the options of the optimizer of rank `root_rank`. model: not needed."""
+    """Gives all ranks the state and the options of the optimizer of rank `root_rank`. If that has loaded a checkpoint,
+    each rank goes on with its residuals from there. model: not needed."""
     if isinstance(optimizer, torch.optim.LBFGS):
         raise ValueError("broadcast_optimizer_state() cannot take an LBFGS optimizer: broadcast_object() can take its "
                          "state_dict()")
@@ -57,7 +74,10 @@ def broadcast_optimizer_state(optimizer, root_rank, model=None):
             parameter.grad = torch.zeros_like(parameter)  # programs expect that of an optimizer without state
     described = {place: (value.shape, value.dtype, value.is_cpu) for place, value in tensors.items()}
     options = [{key: value for key, value in group.items() if key not in ("params", RESIDUALS)} for group in optimizer.param_groups]
-    described, others, options = broadcast_object((described, others, options), root_rank, "optimizer")
+    steps = _checkpoint_steps(optimizer)
+    described, others, options, root_steps = broadcast_object((described, others, options, steps), root_rank, "optimizer")
+    if steps not in (None, root_steps):  # the next step hands out whatever a rank has loaded
+        _forget_checkpoint(optimizer)
     if rank() != root_rank:
         for parameter in parameters:
             optimizer.state.pop(parameter, None)

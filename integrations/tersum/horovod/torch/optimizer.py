@@ -7,13 +7,13 @@ import weakref
 
 import torch
 
-from tersum import Error, _patches, _torch_private
+from tersum import _patches, _torch_private
 from tersum._tensors import as_real, store
 from tersum._unused import is_lossy, warn_of_auto, watch
 
 from .. import _job
 from ..common.exceptions import HorovodInternalError
-from ._exchanges import RESIDUALS
+from ._checkpoints import RESIDUALS, LazyResiduals
 from ._reducer import Reducer
 from ._replicas import Replicas
 from .compression import Compression, Spec
@@ -145,16 +145,13 @@ class _DistributedOptimizer(_Distributed):
         super().zero_grad(set_to_none)
 
     def state_dict(self):
-        """With Compression.spec() it has this rank's residuals, too. Any rank may call it alone."""
+        """With Compression.spec() it gets the residuals when it is pickled or copied. Any rank may do that alone."""
         state = super().state_dict()
         if isinstance(self._reducer.compression, Spec):
             if self._reducer.step is None:
                 self._reducer.take_loaded()
-            try:
-                # A tuple is one item of any size for torch.distributed.checkpoint, and each rank has a key of its own.
-                state["param_groups"][0][RESIDUALS] = {f"rank{self._reducer.rank}": tuple(self._reducer.exchanges.save())}
-            except Error as error:
-                warnings.warn(f"the optimizer's state lacks the residuals of compression: {error}", stacklevel=2)
+            # Each rank has a key of its own, for torch.distributed.checkpoint.
+            state["param_groups"][0][RESIDUALS] = {f"rank{self._reducer.rank}": LazyResiduals(self._reducer.save)}
         return state
 
     def load_state_dict(self, state_dict):
@@ -206,7 +203,8 @@ class _AdasumOptimizer(_Distributed):
                     handle, context = sent.popleft()
                     store(change, self._compression.decompress(synchronize(handle), context))
                 if synchronize(sent.popleft()[0]):
-                    self._replicas.check({p: self._parameter_names[p] for p in parameters}, "adasum", global_process_set)
+                    digests = self._replicas.start(parameters, "adasum", global_process_set)
+                    self._replicas.check(digests, [self._parameter_names[parameter] for parameter in parameters])
             except HorovodInternalError:
                 for handle, _ in sent:  # or the next step would find their names taken
                     with contextlib.suppress(HorovodInternalError):

@@ -7,6 +7,7 @@ import torch
 
 from ... import _elastic
 from ...common.exceptions import HorovodInternalError, HostsUpdatedInterrupt
+from .._checkpoints import SNAPSHOT
 from ..functions import broadcast_object, broadcast_optimizer_state, broadcast_parameters
 from ..mpi_ops import init, shutdown
 from .sampler import ElasticSampler
@@ -48,7 +49,7 @@ class TorchState:
             raise HostsUpdatedInterrupt()
 
     def save(self):
-        self._saved = {name: copy.deepcopy(_content(getattr(self, name))) for name in self._names}
+        self._saved = {name: copy.deepcopy(_content(getattr(self, name)), {SNAPSHOT: True}) for name in self._names}
 
     def restore(self):
         """Returns to the last commit."""

@@ -1,0 +1,142 @@
+"""Keeps the residuals, and the options of a distributed optimizer, in the files of Keras.
+
+The residuals lie in an entry beside the weights, which Keras without Tersum never opens. The
+options are a further key of the optimizer's description, which Keras ignores.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from typing import Any
+
+import numpy as np
+
+from .. import _job
+from .._compression import Spec
+from .._host import checkpoints
+from .._host.options import Compression, Options
+from .._host.reducer import Reducer
+from .._host.sources import known_source, source_of
+from ..common.process_sets import global_process_set
+from ._backend import bridge_of, package_of, wait_for_steps, weights_of
+from ._distributed import Distributed, distribute, reducer_of
+
+RESIDUALS, OPTIONS = "tersum_residuals", "tersum_distributed"
+_PART_BYTES = 1 << 30
+_PLAIN_OPTIONS = (
+    "sparse_as_dense",
+    "op",
+    "predivide",
+    "scale_local_gradients",
+    "passes",
+    "averages_passes",
+    "momentum",
+)
+
+
+def residuals_of(model: Any) -> bytes:
+    """Returns the residuals of a model's variables, or b"" if they have none."""
+    wait_for_steps()
+    return checkpoints.to_bytes(weights_of(model))
+
+
+def _write(model: Any, make_group: Any, part_bytes: int = _PART_BYTES) -> None:
+    """Writes the residuals, if any, as numbered arrays into the group that `make_group` makes."""
+    if data := residuals_of(model):
+        group = make_group(RESIDUALS)
+        for number, start in enumerate(range(0, len(data), part_bytes)):
+            group[str(number)] = np.frombuffer(data, np.uint8)[start : start + part_bytes]
+
+
+def _read(model: Any, group: Any) -> None:
+    """Leaves what _write() has put into a group with a model, for its next step."""
+    parts = [np.asarray(group[str(number)]).tobytes() for number in range(len(group.keys()))]
+    wait_for_steps()
+    checkpoints.from_bytes(b"".join(parts), weights_of(model))
+
+
+def state_saved(_: None, arguments: dict[str, Any]) -> None:
+    """Adds the residuals to a .keras or .weights.h5 file, once Keras has written all weights."""
+    model, store = next(iter(arguments.values())), arguments["weights_store"]
+    if store and not arguments["inner_path"]:
+        _write(model, store.make, int(min(_PART_BYTES, getattr(store, "max_shard_size", np.inf))))
+
+
+def state_loaded(_: None, arguments: dict[str, Any]) -> None:
+    """Takes the residuals from such a file, once Keras has read all weights."""
+    model, store = next(iter(arguments.values())), arguments["weights_store"]
+    if store and not arguments["inner_path"]:
+        _read(model, store.get(RESIDUALS))
+
+
+def _opened(file: Any, mode: str) -> Any:
+    import h5py  # type: ignore[import-not-found, import-untyped, unused-ignore]
+
+    return contextlib.nullcontext(file) if isinstance(file, h5py.File) else h5py.File(file, mode)
+
+
+def h5_saved(_: None, arguments: dict[str, Any]) -> None:
+    """Adds the residuals and the options to a file of the older format, .h5."""
+    model = arguments["model"]
+    with _opened(arguments["filepath"], "a") as file:
+        if RESIDUALS not in file:  # or the user has declined to overwrite it
+            _write(model, file.create_group)
+        if options := options_of(model):
+            file.attrs[OPTIONS] = json.dumps(options)
+
+
+def h5_loaded(model: Any, arguments: dict[str, Any]) -> None:
+    """Takes the residuals and the options from such a file."""
+    with _opened(arguments["filepath"], "r") as file:
+        _read(model, file.get(RESIDUALS, {}))
+        distribute_again(model, json.loads(file.attrs.get(OPTIONS, "null")))
+
+
+def options_of(model: Any) -> dict[str, Any] | None:
+    """Describes a model's optimizer, if that is distributed over all ranks."""
+    optimizer = getattr(model, "optimizer", None)
+    if not isinstance(optimizer, Distributed):
+        return None
+    reducer = reducer_of(optimizer)
+    options = reducer.options
+    if options.process_set is not global_process_set:
+        return None
+    sources = map(known_source, weights_of(model))
+    return {
+        **{name: np.asarray(getattr(options, name)).item() for name in _PLAIN_OPTIONS},
+        "spec": options.compression.text if isinstance(options.compression, Spec) else None,
+        "fp16": options.compression is Compression.fp16,
+        "local": [index for index, source in enumerate(sources) if source in reducer.local],
+    }
+
+
+def distribute_again(model: Any, saved: dict[str, Any] | None) -> None:
+    """Distributes a loaded model's optimizer as options_of() has described it."""
+    optimizer = getattr(model, "optimizer", None)
+    if not saved or optimizer is None or not _job.is_initialized() or _job.size() == 1:
+        return
+    compression: Any = Compression.fp16 if saved["fp16"] else Compression.none
+    options = Options(
+        compression if saved["spec"] is None else Spec(saved["spec"]),
+        process_set=global_process_set,
+        **{name: saved[name] for name in _PLAIN_OPTIONS},
+    )
+    reducer = Reducer(options, bridge_of(package_of(optimizer)).to_tensor, is_tape=False)
+    weights = weights_of(model)
+    reducer.local = {source_of(weights[index]) for index in saved["local"] if index < len(weights)}
+    distribute(optimizer, reducer)
+
+
+def compile_config_made(config: Any, arguments: dict[str, Any]) -> None:
+    """Notes in the result of get_compile_config() how the optimizer is distributed."""
+    options = options_of(arguments["self"])
+    if options and isinstance(config, dict) and isinstance(config.get("optimizer"), dict):
+        config["optimizer"] = {**config["optimizer"], OPTIONS: options}
+
+
+def compile_config_used(_: None, arguments: dict[str, Any]) -> None:
+    """Distributes the optimizer that compile_from_config() has made, if the saved one was so."""
+    described = arguments["config"].get("optimizer")
+    if isinstance(described, dict):
+        distribute_again(arguments["self"], described.get(OPTIONS))
