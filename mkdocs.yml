@@ -67,6 +67,7 @@ nav:
       - PyTorch:
           - reference/torch-api.md
           - reference/pytorch.md
+          - reference/checkpoints.md
           - reference/sharding.md
           - reference/sync.md
           - reference/demo-optimizer.md

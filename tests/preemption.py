@@ -31,6 +31,7 @@ from rank_processes import preload, run_ranks  # noqa: E402
 
 PROGRAM = PROGRAMS / "preempted.py"
 LACKS, RESUMES_WITHOUT = "this checkpoint lacks", ("resumes without", "has no residuals")
+OF_OTHER_RANKS = f"{LACKS} the residuals of the other ranks"  # Their own files have them.
 MOST_DELAY = 5.0  # seconds
 
 
@@ -149,7 +150,8 @@ def check(job, folder):
     has_state = bool(job.sync) or job.compressor != "preset:lean"
     has_residuals = has_state and not any(words in output for words in RESUMES_WITHOUT)
     assert has_state or "tersum: the run resumes" not in output, said + output
-    assert not (has_residuals and LACKS in said), said + output
+    lacks = said.count(LACKS) - said.count(OF_OTHER_RANKS) * (job.saver == "each")
+    assert not (has_residuals and lacks), said + output
     if has_residuals:
         assert hashes(results) == hashes(undisturbed(job.setup())), said + output
     return Outcome(seconds, has_residuals)

@@ -372,6 +372,8 @@ LOSS_SCALE = Patch("torch.amp", "GradScaler.scale", _before)
 SHARDED_LOSS_SCALE = Patch(f"{_FSDP}.sharded_grad_scaler", "ShardedGradScaler.scale", _before)
 NEW_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.__init__", _after)
 LOADED_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.load_state_dict", _after)
+SAVED_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.state_dict", _after)
+EXIT_STATUS = Patch("sys", "exit", _before)
 
 # compress() uses these with DeepSpeed.
 ZERO_WEIGHTS = Patch("deepspeed.runtime.utils", "all_gather_dp_groups", _around, "deepspeed.")
@@ -395,7 +397,6 @@ AFTER_STEP = _Hook(_OPTIMIZER, "register_optimizer_step_post_hook", _before)
 EXIT = Patch("sys", "exit", _before)
 BACKWARD = Patch("torch.autograd", "_engine_run_backward", _before)  # It gets only tuples.
 AFTER_BACKWARD = Patch("torch.autograd", "_engine_run_backward", _after)
-SAVED_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.state_dict", _after)
 DDP_FORWARD = Patch(_DDP, "DistributedDataParallel._pre_forward", _before)
 DDP_JOIN = Patch(_DDP, "DistributedDataParallel.join_hook", _before)
 DDP_HOOK = Patch(_DDP, "DistributedDataParallel.register_comm_hook", _around)

@@ -152,9 +152,7 @@ class KeptExchange:
         )
         self._rank_and_size = communicator.rank, communicator.size
         if options.fetchable:
-            call("exchange_offer_state", handle)
-            if self.is_stateful:
-                _fetch.finish_at_exit()
+            self.offer_state()
         note_exchange(options.compressor, options.rules)
 
     def restore(self, takes_over: bool = False) -> None:
@@ -306,10 +304,17 @@ class KeptExchange:
         self._between_steps("exchange_save", view(own, "bytes").pointer, size, ctypes.byref(size))
         return own
 
+    def offer_state(self) -> None:
+        """Does for the present plan what the option `fetchable` does. It may be collective."""
+        if self._handle:
+            call("exchange_offer_state", self._handle)
+        if self.is_stateful:
+            _fetch.finish_at_exit()
+
     def fetch(self, exact: bool = False, factor: float = 1.0, limit: float = 0.0) -> _fetch.Fetched:
         """Commits the current step, and returns what this rank writes to a checkpoint.
 
-        That is its own state. On rank 0 the other ranks' follow, or one merged state of all, or else
+        That is its own state. On rank 0 the other ranks' follow, or one merged state of all, or
         the reason why they are missing. It needs the option `fetchable`, and is not collective.
 
         exact: If True, the states are merged only if they would fill half of the host's memory.

@@ -41,6 +41,7 @@ class _Caller(NamedTuple):
 
     problem: str = ""
     is_launcher: bool = False
+    is_attached: bool = False
 
 
 _IN_MARKS = {"sync": "TERSUM_TORCH_SYNC", "compressor": "TERSUM_COMPRESSOR", "auto": "TERSUM_AUTO"}
@@ -54,6 +55,7 @@ def called_by(**fields: Any) -> Iterator[None]:
 
     problem: An error message about this rank's settings, which all ranks then raise.
     is_launcher: If True, the call fails if another rank was started without the launcher.
+    is_attached: If True, the launcher or an adapter makes the call, and saves the model's state.
     """
     token = _caller.set(_caller.get()._replace(**fields))
     try:
@@ -65,6 +67,11 @@ def called_by(**fields: Any) -> Iterator[None]:
 def is_called_by_launcher() -> bool:
     """Returns whether the launcher has made the present call, and not the program."""
     return _caller.get().is_launcher
+
+
+def is_attached() -> bool:
+    """Returns whether the launcher or an adapter has made the present call."""
+    return _caller.get().is_attached
 
 
 def written_out(spec: str) -> str:

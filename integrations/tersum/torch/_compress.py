@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from .. import _settings, _unused
 from . import _agreement
 from ._agreement import Setting
+from ._checkpoints.direct import Residuals
 from ._elastic import order
 from ._elastic.job import job_of
 from ._elastic.reducer import ElasticReducer, compress_job
@@ -246,8 +247,8 @@ def compress(
         "qint:bits=8". If it is empty, TERSUM_TORCH_WEIGHTS decides, and without that weights are
         sent uncompressed.
     follow: If True, residuals are adjusted for clip_grad_norm_() and for any GradScaler, and are
-        dropped when model and optimizer are rolled back. False turns this off and patches nothing
-        in PyTorch, as in version 0.1.0.
+        saved and restored with the optimizer's state. False turns this off and patches nothing in
+        PyTorch, as in version 0.1.0.
     accumulation: With "local", the gradients of a sharded model cross the link only in the last
         micro-batch of a step. Until then each host keeps its sum in pinned memory, or on its GPUs
         with "local:share=gpu". If it is empty, TERSUM_TORCH_ACCUMULATION decides, and without that
@@ -332,6 +333,8 @@ def compress(
     order.reducers[reducer] = is_default
     _ever_compressed.add(untrained.module_of(model))
     reducer._follow(optimizers, scaler, follow and not choice.is_dense, muon)
+    if reducer._is_stateful and reducer._rollback and not _agreement.is_attached():
+        Residuals(model, reducer)
     return reducer
 
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from small_gpt import write_result
-from tersum.torch._attach.residuals import transfer
+from tersum._exchange import fetch
 
 folder, how = Path(sys.argv[1]), sys.argv[2]
-transfer._SILENCE = 1.0 if how == "stopped" else 3.0
+fetch.SILENCE = 1.0 if how == "stopped" else 3.0
 dist.init_process_group("gloo")
 rank, processes = dist.get_rank(), [None, None]
 dist.all_gather_object(processes, os.getpid())
@@ -32,7 +32,7 @@ if how == "stopped" and rank == 0:
         torch.save(optimizer.state_dict(), folder / "without.pt")
     finally:
         os.kill(processes[1], signal.SIGCONT)
-    transfer._SILENCE = 100
+    fetch.SILENCE = 100
 if how == "stopped":
     step()
 if rank == 0:

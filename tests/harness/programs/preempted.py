@@ -47,8 +47,8 @@ elif is_zero:
 if job.is_patient:
     os.environ["TERSUM_JOIN_TIMEOUT_MS"] = "600000"
     importlib.import_module("tersum.torch._interruptions").PATIENCE = 60
-    collector = importlib.import_module("tersum.torch._attach.residuals.collector")
-    collector._SIGNAL_EXIT_TIMEOUT, collector._EXIT_TIMEOUT = 60, 600
+    importlib.import_module("tersum.torch._checkpoints.replicas")._SIGNAL_LINGER = 60
+    importlib.import_module("tersum._exchange.fetch").LINGER = 600
 parts = {"optimizer": optimizer}
 if job.entry == "direct":
     tt = importlib.import_module("tersum.torch")

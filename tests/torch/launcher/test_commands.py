@@ -70,8 +70,8 @@ def test_checkpoints_do_not_write_over_the_metrics_of_the_gradients(tmp_path):
 def test_a_rank_that_fails_does_not_wait_for_a_checkpoint(tmp_path):
     """With its patience, it would wait until rank 0's barrier has timed out."""
     code = (
-        "import runpy, sys, tersum.torch._attach.residuals.collector as c; "
-        "c._EXIT_TIMEOUT = 3600; sys.argv.pop(0); runpy.run_path(sys.argv[0])"
+        "import runpy, sys, tersum._exchange.fetch as c; "
+        "c.LINGER = 3600; sys.argv.pop(0); runpy.run_path(sys.argv[0])"
     )
     command = program("tersum-run"), "-n", "2", "--torch", "--", sys.executable, "-c", code
     variables = {**os.environ, **SMALL}

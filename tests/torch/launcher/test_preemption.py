@@ -106,7 +106,7 @@ def test_a_save_gives_up_on_a_silent_rank_and_the_next_one_is_whole(tmp_path):
     output = launch(HINDERED, tmp_path, "stopped", compressor="preset:small").output
     assert output.count(preemption.LACKS) == 1
     assert "rank 1 does not answer" in output
-    assert ranks_in(torch.load(tmp_path / "without.pt")) == []
+    assert ranks_in(torch.load(tmp_path / "without.pt")) == [0]
     assert ranks_in(torch.load(tmp_path / "with.pt")) == [0, 1]
 
 

@@ -18,7 +18,7 @@ from tersum.torch import _launcher
 from tersum.torch._attach import optimizer_state, policy, records
 from tersum.torch._attach.driver import actions
 from tersum.torch._attach.kinds import ddp, kind_of
-from tersum.torch._attach.residuals import carrier, transfer
+from tersum.torch._checkpoints import carrier, entry
 from tersum.torch._launcher import models
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
@@ -105,13 +105,14 @@ def saves_two_models(rank):
 
     step(optimizer, *wrapped)
     state, nothing = saved(), {"0": [], "3": []}
-    assert origins(state) == (nothing if rank else {"0": [0, 1, 2], "3": [0, 1, 2]})
+    whole = dict.fromkeys(nothing, [rank] if rank else [0, 1, 2])
+    assert origins(state) == whole
     assert "tersum" not in unrelated.state_dict()
     lazy = optimizer.state_dict()
     with concurrent.futures.ThreadPoolExecutor() as pool:
         assert origins(pool.submit(copy.deepcopy, lazy).result()) == nothing
     losses = list(map(loss_of, wrapped))
-    assert origins(saved()) == nothing
+    assert origins(saved()) == whole
     sum(losses).backward()
     optimizer.step()
     # Until a step takes the loaded residuals, a checkpoint passes them on.
@@ -122,25 +123,22 @@ def saves_two_models(rank):
     else:
         saved()
     step(optimizer, *wrapped)
-    assert not carrier.has_loaded()
+    assert not entry.loaded
 
 
 @pytest.mark.soak
 def test_each_model_has_its_key_and_a_save_at_a_bad_moment_says_why():
-    first, *others = run(saves_two_models, ranks=3, compressor=EF)
-    reasons = [one.split(": ")[2] for one in first]
-    assert reasons[:2] == ["another thread saves it"] * 2
-    assert reasons[2:] == ["the last forward pass has had no backward pass"] * 2
-    assert others == [[], []]
+    for said in run(saves_two_models, ranks=3, compressor=EF):
+        assert [one.split(": ")[2] for one in said] == ["another thread saves it"] * 2
 
 
 def test_ranks_resume_only_with_states_that_are_complete_and_of_one_moment():
     def chosen(states, other):
         """`other` says if rank 0 has loaded, has its own state or all states, and when it saved."""
         attachment = SimpleNamespace(
-            rank=1, size=2, is_replicated=False, all_gather=lambda x: [other, x]
+            rank=1, size=2, is_replicated=False, all_gather=lambda x: [[*other, False], x]
         )
-        return carrier.Carrier._agree(SimpleNamespace(_attachment=attachment), states)
+        return carrier.Carrier._agree(SimpleNamespace(owner=attachment), states)
 
     def of(ranks, size, **more):
         return [{"rank": rank, "size": size, **more} for rank in ranks]
@@ -154,12 +152,6 @@ def test_ranks_resume_only_with_states_that_are_complete_and_of_one_moment():
     assert "does not include" in chosen([], has_none)
     assert chosen(None, has_none) == []
     assert "save in different steps" in chosen(of([1], 2, moment=4), [True, True, False, 3])
-
-
-def test_residuals_travel_in_pieces_that_double_up_to_256_mib():
-    data = torch.empty((1 << 30) + 5, dtype=torch.uint8, device="meta")
-    lengths = [len(one) for one in transfer._pieces(data)]
-    assert lengths == [1 << 16, *(1 << bits for bits in range(16, 29)), 1 << 28, 1 << 28, 5]
 
 
 def has_hooks(rank):

@@ -11,6 +11,7 @@ import torch.distributed as dist
 
 from ..._output import Log
 from .. import _agreement, _compress, _groups, _interruptions, _sync
+from .._checkpoints.direct import FORMAT, require_known_format
 from .._gradients import boundary
 from .._gradients.forward import Hook, weakly
 from .._gradients.reducer import Reducer
@@ -24,7 +25,6 @@ from .kinds import is_first_rank, kind_of
 from .policy import Options
 from .records import name_of
 
-FORMAT = 2  # the version of Attachment.save()'s result; version 1 always had the exchanges' bytes
 State = dict[str, Any]
 
 _attachments: weakref.WeakKeyDictionary[Any, weakref.ref[Attachment]] = weakref.WeakKeyDictionary()
@@ -56,7 +56,7 @@ class Attachment:
         self.optimizers = [] if self.is_saved_by_engine else list(map(unwrap_optimizer, optimizers))
         reshard(model)
         self.groups = _compress.groups_of(model)
-        with _agreement.called_by(problem=options.problem):
+        with _agreement.called_by(problem=options.problem, is_attached=True):
             start = self._start_sync if options.sync else self._start_exchange
             self.handle: Any = start(model)  # the object that compress() or sync() has returned
         self._backends = list(map(_groups.backend_of, self.groups))
@@ -298,8 +298,7 @@ class Attachment:
             order. Residuals from another world size need the latter.
         """
         self._deferred, first = [], states[0]
-        if first["format"] > FORMAT:
-            raise ValueError("this checkpoint was saved by a newer Tersum: update Tersum")
+        require_known_format(first)
         is_same_job = first["size"] == self.size
         if is_same_job and len(states) > 1:
             states = [states[self.rank]]

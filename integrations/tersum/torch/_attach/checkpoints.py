@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import os
 from collections.abc import Collection
 from pathlib import Path
@@ -13,24 +12,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from .. import _groups
+from .._checkpoints.replicas import from_bytes, to_bytes
 from . import policy
 from .attachment import Attachment, State
 from .kinds import kind_of
 from .records import record_of
-
-
-def to_bytes(value: Any) -> Tensor:
-    """Serializes `value` with torch.save() into a uint8 tensor, to send it to another rank."""
-    file = io.BytesIO()
-    torch.save(value, file)
-    return torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
-
-
-def from_bytes(data: Tensor) -> Any:
-    """Deserializes a result of to_bytes() onto the CPU, as torch.load(weights_only=True) does."""
-    copy = bytearray(data.numel())
-    torch.frombuffer(copy, dtype=torch.uint8).copy_(data)
-    return torch.load(io.BytesIO(copy), map_location="cpu", weights_only=True)
 
 
 def _send(backend: _groups.Backend, data: Tensor, rank: int) -> None:

@@ -1,7 +1,4 @@
-"""Knows the program's optimizers, what they train, and what state they are still to make.
-
-It keeps no parameter alive. Nor does it refer to one weakly, because Module.to() may then fail.
-"""
+"""Knows what the program's optimizers train, and what state they are still to make."""
 
 from __future__ import annotations
 
@@ -11,35 +8,13 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
-from torch.optim import Optimizer
-from torch.utils.weak import WeakIdKeyDictionary
 
-from ... import _torch_private
 from ..._tensors import trainable
+from .._checkpoints.optimizers import flags, living, note, optimizers_of
 from .._gradients.tap import all_parameters
 from .._wrappers import parameters_of, unwrap_optimizer
 
-# For all optimizers in order of creation, it tells which of their parameters were trainable then.
-_flags = WeakIdKeyDictionary()
-
-
-def note(_: None, optimizer: Optimizer, /, *__: Any, **___: Any) -> None:
-    """Records an optimizer, unless it is known, or only a wrapper of another."""
-    if _torch_private.is_initialised(optimizer) and optimizer not in _flags:
-        _flags[optimizer] = [one.requires_grad for one in parameters_of(optimizer)]
-
-
-def living() -> list[Optimizer]:
-    """Returns all known optimizers in the order of their creation."""
-    return list(_flags.keys())
-
-
-def optimizers_of(parameters: Iterable[torch.Tensor], optimizers: Iterable[Any]) -> list[Any]:
-    """Returns the optimizers that update any of `parameters`, except those wrapped by another."""
-    own = set(parameters)
-    found = [one for one in optimizers if not own.isdisjoint(parameters_of(one))]
-    inside = {id(value) for one in found for value in vars(one).values()}
-    return [one for one in found if id(one) not in inside]
+__all__ = ["living", "note", "optimizers_of"]
 
 
 def of_model(model: Any, is_any_decisive: bool = False) -> list[Any]:
@@ -56,8 +31,8 @@ def trained_by(optimizer: Any) -> list[torch.Tensor]:
     """Returns those parameters of an optimizer that were trainable when it was created."""
     with contextlib.suppress(ValueError):
         optimizer = unwrap_optimizer(optimizer)
-    flags = _flags.get(optimizer, [])
-    return [one for flag, one in zip(flags, parameters_of(optimizer) if flags else ()) if flag]
+    own = flags.get(optimizer, [])
+    return [one for flag, one in zip(own, parameters_of(optimizer) if own else ()) if flag]
 
 
 def thawed(optimizers: Iterable[Any], more: Iterable[torch.Tensor] = ()) -> contextlib.ExitStack:

@@ -236,7 +236,8 @@ class DdpSource:
         if model.skip_all_reduce_unused_params and not step.ends_in_hook:
             _torch_private.after_backward(self._end)  # the last bucket may never come
         self._average.wait()
-        self._average.norms = self.before_backward()
+        if self._order is None:  # The first step calls it in _end(), where it may block.
+            self._average.norms = self.before_backward()
         if self.outside_backends and self.has_scaler and self._average.exchange.is_stateful:
             warn_of_residuals("with tensor parallelism, gradients may overflow on only some ranks")
         if self._clip is not None:
@@ -371,6 +372,7 @@ class DdpSource:
         step, self._step = self._step, None
         assert step is not None
         if self._order is not None:
+            self._average.norms = self.before_backward()
             order, self._order = self._order, None
             self._plan(order, step.held)
         self._submit(step, self._used_by_any(step.held))
@@ -454,10 +456,6 @@ class DdpSource:
         with contextlib.suppress(ReferenceError):
             self._tap.on_bucket = None
             self._tap.stop_watching()
-
-    def residuals(self) -> Tensor:
-        """Returns this rank's serialized residuals. Another thread may call it between steps."""
-        return self._average.exchange.save()
 
     def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Waits for all averages, and returns this rank's state and the velocities, by name.

@@ -19,6 +19,7 @@ from ... import _devices
 from ..._arrays import Array
 from ..._exchange import checkpoint as _checkpoint
 from ..._exchange import muon as _muon
+from ..._exchange.fetch import Fetched
 from ..._exchange.kept import KeptExchange, Options, Planned
 from ..._exchange.sizes import Slices
 from ..._library import WaitingGradient
@@ -40,7 +41,7 @@ class Declared(NamedTuple):
     owner: int = -1  # the only rank that receives the result, or -1 for all ranks
 
 
-def _bytes_of(saved: Tensor) -> Array:
+def bytes_of(saved: Tensor) -> Array:
     """Returns a saved exchange as an Array, a view of its CPU memory for the C library.
 
     It is copied unless it is contiguous and on the CPU. Raises ValueError unless it is dense uint8.
@@ -56,13 +57,13 @@ def about(saved: Tensor) -> _checkpoint.About:
 
     It checks all bytes, and raises BackendError if they are damaged.
     """
-    return _checkpoint.about(_bytes_of(saved))
+    return _checkpoint.about(bytes_of(saved))
 
 
 @translated()
 def residuals_in(saved: Tensor) -> dict[str, Tensor]:
     """Returns the residuals in a result of Exchange.save(), as flat fp32 CPU tensors by name."""
-    found = _checkpoint.residuals_in(_bytes_of(saved))
+    found = _checkpoint.residuals_in(bytes_of(saved))
     return {name: torch.frombuffer(one, dtype=torch.float32) for name, one in found.items()}
 
 
@@ -395,6 +396,18 @@ class Exchange:
         return torch.frombuffer(self._kept.save(), dtype=torch.uint8).clone()
 
     @translated()
+    def offer_state(self) -> None:
+        """Lets rank 0 call fetch(), also after a change of plan. Collective."""
+        self._options = self._options._replace(fetchable=True)
+        self._kept.offer_state()
+
+    @translated()
+    def fetch(self, is_exact: bool, factor: float, limit: float) -> Fetched:
+        """Returns what this rank writes to a checkpoint, as KeptExchange.fetch() describes it."""
+        self._apply_next_step()
+        return self._kept.fetch(is_exact, factor, limit)
+
+    @translated()
     def load(self, saved: list[Tensor]) -> None:
         """Restores residuals and step number, by gradient name. Collective.
 
@@ -404,7 +417,7 @@ class Exchange:
             size.
         """
         if self._kept.gradients:
-            self._kept.load([_bytes_of(one) for one in saved])
+            self._kept.load([bytes_of(one) for one in saved])
             self._next_step, self.loaded_step = None, about(saved[0]).step
             self._warn_if_dropped(lambda: any(about(one).has_state for one in saved))
 

@@ -78,6 +78,7 @@ class Reducer:
     """
 
     _is_uneven = False  # in DDP's last backward pass, ranks may have been out of inputs
+    _is_restored = False  # load_state_dict() has run since the last step
 
     def __init__(self, model: Any, source: Source, backends: list[Backend]) -> None:
         """Wraps the `source` that averages the model's gradients. Collective.
@@ -102,7 +103,7 @@ class Reducer:
         self._may_be_scaled = True  # a loss that is scaled now may be this model's
         self._sees_forward = False  # calling model.forward() directly skips the hook
         self._before_change: Callable[[], None] = lambda: None  # runs before residuals change
-        # If the launcher has seen this rank load a state, this returns Rollback.check()'s argument.
+        # If a Carrier has seen this rank load a state, this returns Rollback.check()'s argument.
         self._take_loaded: Callable[[], Callable[[bool], None] | None] = lambda: None
         self._is_new_pass = False  # No gradient has been sent since the last forward pass.
         self._counters: Counters | None = getattr(source, "counters", None)  # sharded models only
@@ -173,7 +174,7 @@ class Reducer:
 
             reducer.load_state_dict(torch.load("tersum.pt"))
         """
-        source = self._open_source()
+        source, self._is_restored = self._open_source(), True
         ranks = [backend_of(source.group)] if is_deepspeed(self._model()) else self._backends
         if (step := _state.step_if_lacking(state, ranks)) is None:
             clipping = _state.load(source, state)

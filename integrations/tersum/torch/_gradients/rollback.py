@@ -166,5 +166,5 @@ def warn_of_rollback(rank: int) -> None:
     if rank == 0:
         Log().warning(
             "tersum: model and optimizer were loaded without residuals, so error feedback restarts "
-            "from zero. To restore them, also load Tersum's state: see docs/guide/checkpoints.md"
+            "from zero. To save and restore them, see docs/guide/checkpoints.md"
         )

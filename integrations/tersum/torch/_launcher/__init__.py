@@ -7,9 +7,8 @@ from pathlib import Path
 
 from ... import _patches, _unused
 from .. import _compiler
-from .._attach import boundary, policy
+from .._attach import boundary, policy, residuals
 from .._attach.lines import ending, unwrapped
-from .._attach.residuals import carrier
 from . import backends, frameworks, models
 
 __all__ = ["SITE", "backends", "ending", "install", "install_late"]
@@ -49,7 +48,7 @@ def _watch() -> None:
 def _catch_up() -> None:
     """Notes the optimizers and trainers that the program has created so far."""
     living = gc.get_objects()
-    carrier.catch_up(living)
+    residuals.catch_up(living)
     frameworks.catch_up(living)
 
 

@@ -9,13 +9,13 @@ from typing import Any
 import torch
 
 from ... import _patches, _torch_private
-from .._attach import boundary, driver, first_pass, optimizer_state, policy
+from .._attach import boundary, driver, first_pass, optimizer_state, policy, residuals
 from .._attach.attachment import Attachment, attachment_of
 from .._attach.kinds import KINDS, Listeners, kind_of
 from .._attach.lines import ending, unwrapped
 from .._attach.records import record_of
-from .._attach.residuals import carrier
 from .._attach.states import Event, State
+from .._checkpoints import entry
 from .site._tersum_imports import after_import
 
 
@@ -122,8 +122,8 @@ def watch() -> None:
     """Patches the optimizers and each framework, to apply the launcher's policy to each model."""
     launched = policy.launched
     listen(_patches.NEW_OPTIMIZER, _on_optimizer)
-    listen(_patches.LOADED_OPTIMIZER, carrier.on_load)
-    listen(_patches.SAVED_OPTIMIZER, carrier.on_save)
+    listen(_patches.LOADED_OPTIMIZER, entry.on_load)
+    listen(_patches.SAVED_OPTIMIZER, residuals.on_save)
     listen(_patches.BACKWARD, _before_backward)
     listen(_patches.AFTER_BACKWARD, lambda *_, **__: ending.announce_learners())
     on = Listeners(_before_forward, _note_pass, _start, functools.partial(driver.tell, launched))

@@ -24,14 +24,13 @@ from ..._optim import demo
 from ..._sync.hooks import listeners
 from ..._weights.untrained import gatherer_of
 from ..._wrappers import unwrap_model
-from .. import boundary, first_pass, states
+from .. import boundary, first_pass, residuals, states
 from ..attachment import attachment_of
 from ..kinds import kind_of
 from ..lines import ending, unwrapped
 from ..optimizer_state import optimizers_of
 from ..policy import Policy
 from ..records import record_of
-from ..residuals import carrier
 from ..states import Action, Event, State
 from . import actions
 
@@ -185,7 +184,7 @@ def start(policy: Policy, model: Any) -> None:
     if not record.is_saved_by_framework:
         if ranks := _marks.without_launcher(attachment.groups):  # They would have no Carrier.
             raise _marks.NoLauncherError.of(ranks)
-        actions.carriers[model] = carrier.Carrier(attachment)
+        actions.carriers[model] = residuals.carrier_of(attachment)
         actions.carriers[model].before_forward(record.thread or threading.get_native_id())
     attachment.complete_load()
     if not policy.options.sync:
@@ -198,8 +197,8 @@ def follow_pass(model: Any, policy: Policy) -> None:
         boundary.cross()
         if model in actions.carriers:
             actions.carriers[model].before_forward(threading.get_native_id())
-    elif policy.chooses and carrier.has_loaded():
-        carrier.release(model)  # or later checkpoints would pass that state on
+    elif policy.chooses and residuals.has_loaded():
+        residuals.release(model)  # or later checkpoints would pass that state on
     ending.before_pass(model)
 
 

@@ -19,25 +19,25 @@ from .... import _patches
 from ...._output import Log
 from ... import _agreement, _compress, _groups
 from ..._budget import budgets
+from ..._checkpoints.carrier import Carrier
 from ..._elastic import job_of
 from ..._gradients.boundary import warn_of_resume
 from ..._votes import Objection, Withdrawal
 from ..._weights import spec_of, untrained
 from ..._wrappers import reshard
-from .. import boundary, optimizer_state, records
+from .. import boundary, optimizer_state, records, residuals
 from ..attachment import Attachment, attachment_of
 from ..estimates.choices import BACKEND, NONE
 from ..kinds import is_first_rank, kind_of
 from ..lines import ending
 from ..policy import AUTO, Options, Policy
 from ..records import record_of
-from ..residuals import carrier
 from ..states import Action, Notes, State
 from . import decision
 
 Groups = list[dist.ProcessGroup]
 
-carriers: weakref.WeakKeyDictionary[Any, carrier.Carrier] = weakref.WeakKeyDictionary()
+carriers: weakref.WeakKeyDictionary[Any, Carrier] = weakref.WeakKeyDictionary()
 syncs: weakref.WeakSet[Any] = weakref.WeakSet()  # the results of the launcher's calls of sync()
 # For a default group, it has the ranks of each trained model that TERSUM_AUTO has taken over. The
 # models that are gone stay in it, because each rank frees them at another time.
@@ -82,7 +82,7 @@ def _drop_loaded(model: Any, groups: Groups) -> None:
     """Forgets what was loaded for gradients that stay with the backend, and warns of residuals."""
     loaded = record_of(model).loaded
     had_residuals = loaded is not None and loaded.has_residuals
-    if (carrier.release(model) or had_residuals) and is_first_rank(groups):
+    if (residuals.release(model) or had_residuals) and is_first_rank(groups):
         warn_of_resume(f"{AUTO} leaves the model alone")
 
 
@@ -102,7 +102,7 @@ def _note_pass(model: Any, policy: Policy, _: None) -> None:
     if kind.is_replicated and not record.thread:
         _agreement.require_same_start(kind.groups()[0], "sync")
         if policy.options.sync:
-            carrier.load_own_weights(model, policy.options.sync)
+            residuals.load_own_weights(model, policy.options.sync)
     record.thread = threading.get_native_id()
 
 
@@ -257,7 +257,7 @@ def _training(model: Any, options: Options, named: Sequence[Any] | None) -> Iter
     if record.loaded is not None:
         record.loaded.restore(made.handle._source)
     elif kind.owns_step:
-        carrier.warn_if_loaded_directly(made, kind.optimizers()[0])
+        residuals.warn_if_loaded_directly(made, kind.optimizers()[0])
 
 
 def _decide(model: Any, policy: Policy, named: Sequence[Any] | None) -> Outcome:
@@ -267,7 +267,7 @@ def _decide(model: Any, policy: Policy, named: Sequence[Any] | None) -> Outcome:
         if record.loaded is not None:
             record.resumed = record.loaded.note.get("compressor") if record.loaded.note else ""
         elif not record.is_saved_by_framework:
-            carrier.note_resume(model)
+            residuals.note_resume(model)
         if outcome := _choose(model, policy, True, lambda one: Attachment(model, optimizers, one)):
             return outcome
         plan = record.plan

@@ -17,6 +17,7 @@ import torch.distributed as dist
 
 from .... import _patches, _torch_private, _waits
 from ... import _interruptions, _marks, _votes
+from ..._checkpoints import replicas
 from ..._counters import Counters, amount
 from ..._weights import DELTA, VARIABLE, advice, delta_spec_of
 from ..._weights.untrained import gatherer_of
@@ -33,7 +34,6 @@ from .steps import Steps
 
 UNTRAINED = "Tersum has seen no training step of it"
 
-collectors: list[Any] = []
 link_use, steps, neighbours = LinkUse(), Steps(), host.Neighbours()
 
 # These models are decided, and wait with their lines until they learn. Only their first rank knows.
@@ -217,6 +217,7 @@ def note_exit(status: object = None) -> None:
     The process then prints no summary at exit, and does not wait for rank 0's last checkpoint. If a
     signal ends the program, with whatever status, it prints none either, and waits only briefly.
     """
+    replicas.note_exit(status)
     if _interruptions.is_urgent():
         _signals.append(True)
     if status:
@@ -276,16 +277,14 @@ def _not_counted(ranks: str = "") -> str:
 
 @functools.cache
 def _at_exit(process: int, rank: int) -> None:
-    """Arranges, once, to print the summary and close the Collectors when this process exits.
-
-    Collectors are the objects that fetch residuals for checkpoints.
+    """Arranges, once, to print the summary when this process exits.
 
     process: The current process id. A forked child does not run its parent's handler.
     """
 
     @functools.cache
     def end() -> None:
-        """Prints this rank's summary, unless the program has failed, and closes the Collectors.
+        """Prints this rank's summary, unless the program has failed.
 
         It runs only once, and not in a forked child.
         """
@@ -302,8 +301,6 @@ def _at_exit(process: int, rank: int) -> None:
                 _report(rank, time.monotonic() - _starts[0][0], _waits.seconds - _starts[0][1])
             elif any(one.is_unannounced for one in records.every) and not _votes.has_withdrawn():
                 say(_not_counted())  # A withdrawal has had its own line.
-        for collector in list(collectors):
-            collector.close(has_failed, bool(_signals))
 
     atexit.register(end)
     # Children of multiprocessing may skip atexit.

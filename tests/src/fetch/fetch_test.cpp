@@ -111,7 +111,7 @@ TEST(Fetch, RankZerosFileLosesNothingOfTheSum) {
 }
 
 TEST(Fetch, OtherStateThanResidualsStaysExact) {
-  for (const char* spec : {"topk:ratio=0.1+ef21", "topk:ratio=0.1+ef:momentum=0.9"}) {
+  for (const char* spec : {"topk:ratio=0.1+ef21", "topk:ratio=0.1+ef+momentum=0.9"}) {
     const std::vector<States> files = fetched_on("abc", compressing(spec));
     EXPECT_EQ(files[0].saved, own_states(files));
     EXPECT_EQ(resumed_on("abc", compressing(spec), {{}, files[0]}), own_states(files));
@@ -180,7 +180,7 @@ TEST(Fetch, AFailedFetchKeepsRankZerosState) {
     if (rank == 1) residuals.close(0ms);
     communicator.barrier().wait();
     const States states = residuals.fetch(false, 1, {kForGood});
-    EXPECT_EQ(states.saved, std::vector{exchange.save()});
+    EXPECT_EQ(states.saved, std::vector<Bytes>(1, exchange.save()));
     EXPECT_EQ(states.missing, rank == 0 ? "rank 1 cannot answer: it has ended" : "");
   });
 }

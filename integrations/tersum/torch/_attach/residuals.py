@@ -1,0 +1,90 @@
+"""Lets the launcher save Tersum's state with the optimizers', and see what these have loaded."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch.optim import Optimizer
+
+from .._checkpoints import carrier, entry, optimizers
+from .._gradients.tap import all_parameters
+from .._sync import own
+from .._wrappers import parameters_of
+from . import boundary, checkpoints
+from .attachment import Attachment
+from .records import record_of
+
+
+def carrier_of(attachment: Attachment) -> carrier.Carrier:
+    """Makes optimizers save the state of a model that has been taken over. It may be collective."""
+    options, record = attachment.options, record_of(attachment.model())
+    made = carrier.Carrier(attachment, bool(options.sync), options.is_dense)
+    made.is_exact = True  # A resume from rank 0's file alone is then bitwise identical.
+    made.on_fetched = lambda size: record.counters.update(fetched=size)
+    return made
+
+
+def on_save(state: dict[str, Any], optimizer: Optimizer, /, *_: Any, **__: Any) -> None:
+    """Adds Tersum's entry to `state`, the result of optimizer.state_dict(), if it has one."""
+    if carrier.carriers():  # An error must not silently cost a checkpoint its residuals.
+        boundary.cross()
+    carrier.on_save(state, optimizer)
+
+
+def catch_up(living: list[Any]) -> None:
+    """Notes the optimizers among `living`. Of a state that one has loaded, it finds residuals."""
+    for optimizer in optimizers.note_among(living):
+        entry.adopt(optimizer)
+    entry.lost_keys[:] = [True] * bool(entry.reloaded)
+
+
+def note_resume(model: Any) -> None:
+    """Notes the compressor in what a model's optimizers have loaded, as far as that can tell."""
+    parameters = all_parameters(model) if entry.reloaded else []
+    reloaded = [one for one in parameters if one in entry.reloaded]
+    found = [entry.loaded[one] for one in reloaded if one in entry.loaded]
+    if any(found) or (reloaded and not (found or entry.lost_keys)):
+        checkpoints.note_resume([model], max(found, key=len, default=[])[:1])
+
+
+def has_loaded() -> bool:
+    """Returns whether an optimizer has loaded a state of Tersum's that no model has taken yet."""
+    return bool(entry.loaded)
+
+
+def release(model: Any) -> bool:
+    """Forgets what a model's optimizers have loaded. Returns whether that had residuals.
+
+    It leaves that alone if the program's own compress() will restore it.
+    """
+    parameters = all_parameters(model)
+    if carrier.carries(parameters):
+        return False
+    found, _ = entry.take(parameters)
+    entry.forget_with_optimizers()  # A framework may have given them other parameters.
+    return any("step" not in state for states in found for state in states)
+
+
+def warn_if_loaded_directly(attachment: Attachment, optimizer: Any) -> None:
+    """Warns of missing residuals if the program has loaded a DeepSpeed optimizer's state itself.
+
+    Call it when the engine is taken over. Only load_checkpoint() restores its residuals.
+    """
+    inner = getattr(optimizer, "optimizer", optimizer)
+    parameters = parameters_of(inner) if entry.reloaded and isinstance(inner, Optimizer) else []
+    if attachment.has_state and any(one in entry.reloaded for one in parameters):
+        attachment.resume_without("only the engine's save_checkpoint() saves them")
+
+
+def load_own_weights(model: Any, method: str) -> None:
+    """Restores this rank's own weights under sync(), before a DDP model's first forward pass.
+
+    They come from a state that an optimizer has loaded, if that was saved with the same rank, world
+    size and sync() `method`. DDP's next broadcast of buffers is then skipped.
+    """
+    expected = model.process_group.rank(), model.process_group.size(), method
+    for parameter in all_parameters(model) if entry.loaded else ():
+        for state in entry.loaded.get(parameter, ()):
+            if (state["rank"], state["size"], state["sync"]) == expected:
+                own.load(model.module, [], state["own"])
+                model.require_forward_param_sync = False  # or DDP would broadcast rank 0's buffers

@@ -1,0 +1,110 @@
+"""Makes optimizers carry the residuals of a compress() that the program has called itself."""
+
+from __future__ import annotations
+
+import gc
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from ... import _patches
+from .. import _groups, _interruptions
+from .._gradients import boundary
+from .._gradients.forward import Hook, weakly
+from .._gradients.reducer import Reducer
+from . import carrier, entry, optimizers, replicas
+from .entry import State
+
+FORMAT = 2  # the version of a rank's state; version 1 always had the exchanges' bytes
+
+
+def require_known_format(state: State) -> None:
+    """Raises ValueError if a newer Tersum has saved this state in a newer format."""
+    if state["format"] > FORMAT:
+        raise ValueError("this checkpoint was saved by a newer Tersum: update Tersum")
+
+
+class Residuals:
+    """The Carrier's Owner for a Reducer with residuals. It lives until that is closed or freed."""
+
+    has_state = True
+
+    def __init__(self, model: Any, reducer: Reducer) -> None:
+        """Follows all optimizers of the process, also those with a loaded state. Collective."""
+        self.model: Callable[[], Any] = weakref.ref(model)
+        self.handle: Any = weakref.proxy(reducer)
+        self.is_replicated, self.is_closed = reducer._is_ddp, False
+        self.group: Any = model.process_group if self.is_replicated else None
+        self.rank, self.size = dist.get_rank(self.group), dist.get_world_size(self.group)
+        self.is_first = not any(one.rank() for one in reducer._backends)
+        self._carrier: carrier.Carrier | None = carrier.Carrier(self)
+        found = optimizers.note_among(gc.get_objects())
+        outer = optimizers.optimizers_of(self._carrier.parameters, found)
+        for optimizer in filter(entry.is_in_groups, outer):
+            entry.adopt(optimizer)
+        for optimizer in found:  # A wrapper may have copied its groups' keys.
+            if optimizers.optimizers_of(self._carrier.parameters, [optimizer]):
+                entry.drop_from_groups(optimizer)
+        undo = reducer._undo
+        undo.callback(self._close)
+        undo.callback(_patches.NEW_OPTIMIZER.add(_own(optimizers.note)))
+        undo.callback(_patches.LOADED_OPTIMIZER.add(_own(entry.on_load)))
+        undo.callback(_patches.SAVED_OPTIMIZER.add(_own(carrier.on_save)))
+        if self.is_replicated:
+            undo.callback(_patches.EXIT_STATUS.add(_own(replicas.note_exit)))
+        hook = Hook(torch.compiler.disable(weakly(self._before_forward)))
+        undo.callback(hook.remover(model.register_forward_pre_hook(hook)))
+
+    def _close(self) -> None:
+        """Ends the saving, and lets go of the model's parameters."""
+        self.is_closed, self._carrier = True, None
+
+    def _before_forward(self, *_: Any) -> None:
+        """Notes which thread trains."""
+        if self._carrier is not None and torch.is_grad_enabled():
+            self._carrier.thread = threading.get_native_id()
+
+    def all_gather(self, value: Any) -> list[Any]:
+        """Returns the JSON `value` of each of the model's ranks. Collective."""
+        return _groups.gather(self.handle._backends, value)
+
+    def save(self, with_optimizers: bool = True) -> State | str:
+        """Returns this rank's state as the launcher saves it, or the reason why it has none."""
+        reducer = self.handle
+        head = {"format": FORMAT, "rank": self.rank, "size": self.size, "sync": ""}
+        if _interruptions.is_urgent():  # it may have reached the other ranks in other steps
+            head["moment"] = reducer.step
+        obstacle = reducer._boundary.obstacle(reducer._source)
+        return boundary.attempt(lambda: {**head, **reducer._save_own()}, obstacle)
+
+    def load(self, states: list[State]) -> None:
+        """Restores this rank's result of save(), or those of all ranks. Call it on all ranks."""
+        first = states[0]
+        require_known_format(first)
+        if first["size"] == self.size and len(states) > 1:
+            states = [states[self.rank]]
+        if "exchange" in first:
+            self.handle._load_own(states)
+        else:
+            self.resume_without(f"the checkpoint used {first['sync'] or 'a stateless compressor'}")
+
+    def complete_load(self) -> None:
+        """Does nothing, since load() leaves nothing to do."""
+
+    def warn_of_checkpoint(self, reason: str) -> None:
+        """Warns that a checkpoint is being saved without the residuals, and why."""
+        boundary.warn_of_checkpoint(reason)
+
+    def resume_without(self, reason: str) -> None:
+        """Warns on the first rank that a checkpoint was loaded without the residuals."""
+        if self.is_first:
+            boundary.warn_of_resume(reason)
+
+
+def _own(listener: Callable[..., None]) -> Callable[..., None]:
+    """Returns a listener of its own for one Reducer, which torch.compile() does not trace."""
+    return _patches.uncompiled(lambda *arguments, **named: listener(*arguments, **named))
