@@ -1,6 +1,7 @@
 """Under compress(), an ordinary checkpoint of model and optimizer holds the residuals."""
 
 import copy
+import gc
 import io
 import subprocess
 import sys
@@ -80,11 +81,17 @@ def of_rank(source, value):
 
 
 def saved_by_rank_0(rank):
-    """The others wait in a collective, and know nothing of the save."""
+    """All have freed their models. The others wait in a collective, and know of no save."""
     run = Run()
     run.train(range(STEPS))
-    saved = of_rank(0, run.save() if rank.rank == 0 else None)
-    run.reducer.close()
+    parts = [run.net.state_dict(), run.optimizer.state_dict()] if rank.rank == 0 else None
+    del run
+    gc.collect()
+    if parts:
+        torch.save(parts, file := io.BytesIO())
+    saved = of_rank(0, parts and file.getvalue())
+    del parts
+    gc.collect()
     return saved
 
 

@@ -116,6 +116,7 @@ def reloading(rank):
             for habit, right in {
                 "foreign optimizer": (6, True),
                 "with residuals": (3, True),
+                "in the optimizer": (3, True),
                 "with a step": (10, True),
                 "rollback": (3, False),
             }.items():
@@ -128,6 +129,8 @@ def reloading(rank):
                         )
                     averaged(model, side.random(step, 4096))
                     optimizer.step()
+                if habit != "in the optimizer":
+                    del kept[1]["tersum"], kept[1]["param_groups"][0]["tersum"]
                 model.load_state_dict(kept[0])
                 if habit == "foreign optimizer":
                     sgd(mlp())

@@ -25,14 +25,20 @@ _carriers: weakref.WeakKeyDictionary[Carrier, None] = weakref.WeakKeyDictionary(
 class Owner(Protocol):
     """What has set a model up, and knows its state. Attachment describes each member."""
 
-    model: Callable[[], Any]
-    handle: Any
     group: Any
     rank: int
     size: int
     is_replicated: bool
     is_first: bool
     is_closed: bool
+
+    @property
+    def model(self) -> Callable[[], Any]:
+        """A weak reference to the model."""
+
+    @property
+    def handle(self) -> Any:
+        """The object that compress() or sync() has returned."""
 
     @property
     def has_state(self) -> bool:
@@ -72,7 +78,7 @@ def on_save(state: dict[str, Any], optimizer: Optimizer, /, *_: Any, **__: Any) 
     """Adds Tersum's entry to `state`, the result of optimizer.state_dict(), without fetching."""
     optimizers.note(None, optimizer)
     found = {key: one for one in carriers() if (key := one.key_in(optimizer)) is not None}
-    savers = {key: functools.partial(one.save, one.progress()) for key, one in found.items()}
+    savers = {key: one.saver() for key, one in found.items()}
     has_residuals = any(one.has_residuals for one in found.values())
     is_whole = all(one.has_residuals and one.owner.is_replicated for one in found.values())
     entry.add(state, optimizer, savers, has_residuals, is_whole)
@@ -113,13 +119,15 @@ class Carrier:
         its = parameters_of(optimizer) if optimizer in outer else []
         return next((str(i) for i, parameter in enumerate(its) if parameter is first), None)
 
-    def progress(self) -> int:
+    def _progress(self) -> int:
         """Returns a number that changes whenever training changes the model's state."""
         return self._forwards if self._has_sync else int(self.owner.handle._source.steps)
 
     def _obstacle(self, progress: int) -> str:
         """Returns why the state of the moment `progress` cannot be saved, or ""."""
-        if self.owner.is_closed or progress != self.progress():
+        if self.owner.is_closed:
+            return "compression has ended since optimizer.state_dict(): save it at once"
+        if progress != self._progress():
             return (
                 "training has continued since optimizer.state_dict(): save it at once, or keep it "
                 "with copy.deepcopy()"
@@ -129,22 +137,28 @@ class Carrier:
             return "another thread saves it: pass that thread copy.deepcopy(optimizer.state_dict())"
         return ""
 
-    def save(self, progress: int) -> list[State]:
+    def saver(self) -> Callable[[], list[State]]:
+        """Returns a function that saves the present state, even after the model has been freed."""
+        return functools.partial(self._save, self.owner.handle, self._progress())
+
+    def _save(self, handle: Any, progress: int) -> list[State]:
         """Returns the states that this rank should pickle. Inside a step it has none, and warns.
 
         The first is its own. Under DDP with residuals, rank 0 fetches those of the others too.
 
-        progress: The result of progress() when state_dict() was called.
+        progress: The result of _progress() when state_dict() was called.
         """
         owner = self.owner
         own = self._obstacle(progress) or owner.save(False)
         if isinstance(own, str):
-            if not owner.is_closed:
+            if self.has_residuals:
+                boundary.warn_of_checkpoint(own)
+            elif not owner.is_closed:
                 owner.warn_of_checkpoint(own)
             return []
         if not (self.has_residuals and owner.is_replicated and replicas.has_residuals(own)):
             return [own]
-        states, missing = replicas.fetch(owner.handle, own, self.is_exact)
+        states, missing = replicas.fetch(handle, own, self.is_exact)
         if missing:
             boundary.warn_of_checkpoint(missing, "the residuals of the other ranks")
         elif len(states) > 1:

@@ -36,7 +36,7 @@ class Residuals:
     def __init__(self, model: Any, reducer: Reducer) -> None:
         """Follows all optimizers of the process, also those with a loaded state. Collective."""
         self.model: Callable[[], Any] = weakref.ref(model)
-        self.handle: Any = weakref.proxy(reducer)
+        self._reducer = weakref.ref(reducer)
         self.is_replicated, self.is_closed = reducer._is_ddp, False
         self.group: Any = model.process_group if self.is_replicated else None
         self.rank, self.size = dist.get_rank(self.group), dist.get_world_size(self.group)
@@ -58,6 +58,11 @@ class Residuals:
             undo.callback(_patches.EXIT_STATUS.add(_own(replicas.note_exit)))
         hook = Hook(torch.compiler.disable(weakly(self._before_forward)))
         undo.callback(hook.remover(model.register_forward_pre_hook(hook)))
+
+    @property
+    def handle(self) -> Any:
+        """The Reducer, which keeps this object alive."""
+        return self._reducer()
 
     def _close(self) -> None:
         """Ends the saving, and lets go of the model's parameters."""

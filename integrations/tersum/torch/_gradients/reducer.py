@@ -242,8 +242,8 @@ class Reducer:
     def step(self, step: int) -> None:
         """Sets the step number that seeds the next random draws. Call it on all ranks.
 
-        An earlier reload of model and optimizer then no longer drops the residuals or resets this
-        number. Raises ValueError unless `step` is a non-negative int and the reducer is open.
+        An earlier reload of model and optimizer without residuals then changes neither these nor
+        this number. Raises ValueError for a closed reducer, or unless `step` is a non-negative int.
         """
         if not isinstance(step, int) or step < 0:
             raise ValueError(f"step must be a non-negative int, but got {step!r}")
