@@ -17,7 +17,7 @@ def declared(type_):
         return ctypes.c_char_p if re.match(r"const char\s*\*[^*]*$", type_) else ctypes.c_void_p
     return {"size_t": ctypes.c_size_t, "int": ctypes.c_int, "tersum_delta_place_t": ctypes.c_int, "int64_t": ctypes.c_int64, "uint64_t": ctypes.c_uint64,
             "double": ctypes.c_double, "tersum_dtype_t": ctypes.c_int, "tersum_op_t": ctypes.c_int,
-            "tersum_named_kind_t": ctypes.c_int}[type_]
+            "tersum_named_kind_t": ctypes.c_int, "tersum_read_state_t": ctypes.c_void_p}[type_]
 
 
 class Headers(unittest.TestCase):
