@@ -243,7 +243,7 @@ _FUNCTIONS = """
     exchange_momentum      pointer size pointer
     exchange_get_statistics pointer pointer
     exchange_get_slices    pointer pointer pointer
-    rules_for_muon         pointer pointer pointer size pointer
+    rules_for_muon         text text pointer size pointer
     exchange_destroy       pointer
     exchange_set_residuals pointer pointer size
     exchange_reset         pointer

@@ -8,6 +8,7 @@ import pytest
 import tersum.torch
 import torch
 from engines import engine_of
+from ports import free_port
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from unchanged import LEAN, TAKEN, Net, batch, flat, run, wrapped
@@ -211,3 +212,25 @@ def follow_the_variable(rank):
 def test_so_does_a_preset_in_a_variable():
     outcome = run(follow_the_variable, environment={"TERSUM_COMPRESSOR": LEAN})
     assert torch.equal(*outcome.results[0]) and outcome.said.count(LINE) == 2
+
+
+def train_elastically(rank):
+    found = []
+    for spec in LEAN, FOUR_BITS:
+        net = Net()
+        optimizer = OthersMuon(net.parameters(), lr=0.1)
+        job = tersum.torch.elastic(net, optimizer, listen=f"127.0.0.1:{free_port()}")
+        tersum.torch.compress(net, spec)
+        for number in job.steps(4):
+            optimizer.zero_grad()
+            net(batch(number)).backward()
+            optimizer.step()
+        job.close()
+        found.append(flat(net))
+    return found
+
+
+def test_so_does_an_elastic_job():
+    secret = {"TERSUM_SECRET": "of this test alone, and long enough"}
+    outcome = run(train_elastically, hosts="a", environment=secret)
+    assert outcome.said.count(LINE) == 1 and not torch.equal(*outcome.results[0])
