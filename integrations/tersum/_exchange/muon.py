@@ -6,8 +6,11 @@ import ctypes
 import functools
 from collections.abc import Sequence
 
-from .. import _settings
+from .. import _output, _settings
 from .._library import call
+from .kept import Options
+
+_say_once = functools.cache(_output.write)
 
 
 def rules_for(names: Sequence[str], compressor: str, rules: str) -> tuple[str, str]:
@@ -34,3 +37,11 @@ def rules_for(names: Sequence[str], compressor: str, rules: str) -> tuple[str, s
 def line_for(spec: str) -> str:
     """Returns the line of rules_for() for a valid spec, which is "" if the spec stays."""
     return rules_for(["gradient"], spec or "none", ";")[1]
+
+
+def options_for(names: Sequence[str], options: Options, speaks: bool) -> Options:
+    """Returns `options` with the rules of rules_for(). If this rank `speaks`, it says so once."""
+    rules, line = rules_for(names, options.compressor, options.rules)
+    if line and speaks:
+        _say_once(line)
+    return options._replace(rules=rules)

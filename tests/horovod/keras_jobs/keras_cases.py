@@ -382,3 +382,14 @@ def test_the_variables_choose_the_compressor_by_name():
     assert_same_on_all_ranks(flat(model))
     counters = model.optimizer.statistics()
     assert counters["sent_bytes"] / counters["dense_bytes"] == pytest.approx(0.5, abs=0.03)
+
+
+@only_keras_3
+def test_a_preset_sends_8_bits_for_muon_and_a_spec_stays():
+    def sent_bytes(spec):
+        model, compression = make_model(), hvd.Compression.spec(spec)
+        model.compile(hvd.DistributedOptimizer(optimizers.Muon(), compression=compression), "mse")
+        fit(model)
+        return model.optimizer.statistics()["sent_bytes"]
+
+    assert sent_bytes("preset:lean") == sent_bytes("preset:muon") > sent_bytes("lean:bits=4")

@@ -54,6 +54,7 @@ class Options:
     passes: int = 1
     averages_passes: bool = False
     momentum: float | None = None  # that of SGD without Nesterov; None for anything else
+    has_muon: bool = False  # the optimizer updates matrices with Muon
 
     def __post_init__(self) -> None:
         if self.op != Adasum and self.op not in OPERATORS:

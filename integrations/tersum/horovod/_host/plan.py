@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from tersum._arrays import Array as Memory
-from tersum._exchange import kept
+from tersum._exchange import kept, muon
 from tersum._exchange.fetch import hand_out
 
 from .. import _job, _timeline
@@ -105,17 +105,20 @@ class Plan:
     def _replan(self, planned: Sequence[kept.Planned], states: Sequence[Any] = ()) -> None:
         """Makes a new exchange, with these states or the present residuals. This is collective."""
         options = self._options
+        communicator = _job.process_set(options.process_set).communicator
+        chosen = kept.Options(
+            options.spec or "",
+            "*=fp16" if options.compression is FP16Compressor else "",
+            sums=options.op == Sum,
+            momentum=options.momentum or 0.0,
+            fetchable=True,
+        )
+        for_muon = [g.name for g in planned if options.has_muon and len(g.shape) in (2, 3)]
         try:
             self._exchange.replan(
-                _job.process_set(options.process_set).communicator,
+                communicator,
                 [gradient._replace(position=index) for index, gradient in enumerate(planned)],
-                kept.Options(
-                    options.spec or "",
-                    "*=fp16" if options.compression is FP16Compressor else "",
-                    sums=options.op == Sum,
-                    momentum=options.momentum or 0.0,
-                    fetchable=True,
-                ),
+                muon.options_for(for_muon, chosen, communicator.rank == 0),
             )
             if states:
                 self._exchange.load(states)

@@ -42,6 +42,12 @@ def _new_reducer(optimizer: Any) -> Reducer:
     return Reducer(optimizer._horovod_options, to_tensor, is_tape=False)
 
 
+def has_muon(optimizer: Any) -> bool:
+    """Returns whether an optimizer, or the one in a LossScaleOptimizer, is named after Muon."""
+    kinds = type(getattr(optimizer, "inner_optimizer", optimizer)).__mro__
+    return any("muon" in kind.__name__.lower() for kind in kinds)
+
+
 def reducer_of(optimizer: Any) -> Reducer:
     """Returns a distributed optimizer's Reducer. A copy of the optimizer gets a new one."""
     if optimizer not in _reducers:

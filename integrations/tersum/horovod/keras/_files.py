@@ -20,7 +20,7 @@ from .._host.reducer import Reducer
 from .._host.sources import known_source, source_of
 from ..common.process_sets import global_process_set
 from ._backend import bridge_of, package_of, wait_for_steps, weights_of
-from ._distributed import Distributed, distribute, reducer_of
+from ._distributed import Distributed, distribute, has_muon, reducer_of
 
 RESIDUALS, OPTIONS = "tersum_residuals", "tersum_distributed"
 _PART_BYTES = 1 << 30
@@ -120,6 +120,7 @@ def distribute_again(model: Any, saved: dict[str, Any] | None) -> None:
     options = Options(
         compression if saved["spec"] is None else Spec(saved["spec"]),
         process_set=global_process_set,
+        has_muon=has_muon(optimizer),
         **{name: saved[name] for name in _PLAIN_OPTIONS},
     )
     reducer = Reducer(options, bridge_of(package_of(optimizer)).to_tensor, is_tape=False)

@@ -10,7 +10,7 @@ from .._host.reducer import Reducer
 from ..common.process_sets import global_process_set
 from . import _patches
 from ._backend import bridge_of, keras, package_of
-from ._distributed import distribute
+from ._distributed import distribute, has_muon
 
 
 def innermost(optimizer: Any) -> Any:
@@ -80,6 +80,7 @@ def DistributedOptimizer(
         backward_passes_per_step,
         average_aggregated_gradients,
         _plain_momentum(innermost(optimizer)),
+        has_muon(optimizer),
     )
     _patches.install()
     distribute(optimizer, Reducer(options, bridge_of(package).to_tensor, is_tape=False))

@@ -9,10 +9,12 @@ from typing import Any, NamedTuple
 import torch
 
 import tersum
+from tersum._exchange import muon
 from tersum._exchange.checkpoint import about
 from tersum._exchange.fetch import HandedOut, hand_out
 from tersum._exchange.kept import KeptExchange, Options, Planned
 from tersum._momentum import momenta_to_undo, momentum_of
+from tersum._muon import matrices_of
 from tersum._tensors import ELEMENT_TYPES, array_of, as_real, gradient_type
 from tersum._velocity import Velocities
 
@@ -98,7 +100,8 @@ class Exchanges:
             is_exact = bool(own.size)
         self._momentum = own.momentum if is_exact else self._momentum_of(optimizer)
         for device in devices:
-            self._plan({p: name for p, name in names.items() if p.device == device}, device)
+            here = {p: name for p, name in names.items() if p.device == device}
+            self._plan(here, device, optimizer)
         self._find_momenta(optimizer)
         self.held = dict(own.held)
         self._steps = own.steps if is_exact else 0
@@ -143,7 +146,7 @@ class Exchanges:
         is_spec = isinstance(self._compression, Spec)
         return float(momentum_of(optimizer)) if is_spec else 0.0
 
-    def _plan(self, names: dict[torch.Tensor, str], device: torch.device) -> None:
+    def _plan(self, names: dict[torch.Tensor, str], device: torch.device, optimizer: Any) -> None:
         """Plans the exchange of `device` for the parameters in `names`, which are all on it.
 
         An earlier exchange is reused, with its state. It adds the parameters to `members`. This is
@@ -159,6 +162,8 @@ class Exchanges:
         spec, rules = (self._compression.text, "") if is_spec else ("none", "*=none")
         options = Options(spec, rules, self._op != Average, self._momentum, fetchable=is_spec)
         communicator = _job.process_set(self._process_set).communicator
+        for_muon = [names[one] for one in matrices_of(optimizer) if one in names]
+        options = muon.options_for(for_muon, options, communicator.rank == 0)
         if _beside.has_other_library():
             communicator.share_device()
         with _devices.on_device(device):
