@@ -43,7 +43,8 @@ def matrices_of(optimizer: Any) -> list[Tensor]:
 def _classes(base: type = Optimizer, is_named: bool = False) -> list[type]:
     """Returns the subclasses of `base` whose objects are Muons."""
     found = []
-    for kind in type.__subclasses__(base):
+    children: list[type] = type.__subclasses__(base)
+    for kind in children:
         is_own = is_named or "muon" in kind.__name__.lower()
         found += [kind] * is_own + _classes(kind, is_own)
     return found

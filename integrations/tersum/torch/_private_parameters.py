@@ -92,7 +92,8 @@ def original_parameters(model: Any) -> dict[Tensor, str]:
 
     Unlike named_parameters(), it does so inside a forward or backward pass too.
     """
-    wrapped, found = set(model.fsdp_modules(model)), {}
+    wrapped = set(model.fsdp_modules(model))
+    found: dict[Tensor, str] = {}
     for prefix, module in model.named_modules():
         if module in wrapped and module._handle is not None:
             flat = module._handle.flat_param
