@@ -86,8 +86,8 @@ class Job;
 /// - PeerLost: no rank is left that has the state.
 class ElasticJob {
  public:
-  /// Listens. The first begin_step() joins. Error InvalidArgument names a wrong option, and System a
-  /// port that is taken.
+  /// Listens. The first begin_step() joins. Error InvalidArgument names a wrong option, or says
+  /// that Config::secret is missing, which all members must share. Error System: the port is taken.
   explicit ElasticJob(ElasticOptions options, const Config& config = Config::from_environment());
   /// The ranks of `member` are one member together, as those of a host with a sharded model. All of
   /// them call this, and then all other functions alike. Each exchanges with the same rank of the

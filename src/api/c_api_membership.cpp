@@ -126,6 +126,7 @@ class Epochs {
     membership_.confirm();  // all have answered, so all have accepted
     epoch_ = epoch.number;
     launcher_.tell(board::in_epoch(epoch.number));
+    launcher_.tell_reached(epoch.number);
     has_begun_ = most.has_begun != 0;
     if (launcher_.is_alone() && launched < most.min_ranks) {
       throw Error(Code::InvalidState, "the job needs " + std::to_string(most.min_ranks) +

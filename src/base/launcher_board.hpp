@@ -22,8 +22,15 @@ inline constexpr int kRanksCell = 0;  ///< ranks that run, or will be started
 /// If all of the job's ranks are this launcher's: milliseconds until it ends one that hangs. Else 0.
 inline constexpr int kAloneCell = 1;
 inline constexpr int kFirstRankCell = 2;
+inline constexpr int kCellsPerRank = 2;
 
-/// A rank's cell says how far it has come.
+/// A rank's second cell is 0 until it is a member. Then it is equal on all members, and grows when
+/// the job goes on: it counts steps, or epochs if the program makes its steps by itself.
+constexpr int reached_cell(int first_cell) {
+  return first_cell + 1;
+}
+
+/// A rank's first cell says how far it has come.
 inline constexpr std::int64_t kOutside = 0;  ///< it cannot have the job's state
 inline constexpr std::int64_t kInside = 1;   ///< it may have
 constexpr std::int64_t in_epoch(std::uint64_t number) {

@@ -38,7 +38,7 @@ Member::Member(ElasticOptions options, const Communicator& team, const Config& c
       config_(config),
       log_(config.log),
       team_(team, config),
-      membership_(options_.listen, options_.join, config, team_.leads()),
+      membership_(options_.listen, options_.join, config, team_.leads(), team_.size()),
       crew_(membership_, team_, config),
       address_(team_.broadcast(membership_.address())) {
 } catch (const ProgramFailure& failure) {
@@ -132,6 +132,7 @@ ElasticStep Member::begin_step() {
     }
     const bool begins = !is_in_step_ && holding_ > Holding::Coming;
     if (begins && position_.has_laggards != 0) hash_ = call_program(options_.hash);
+    if (begins) launcher_.tell_reached(position_.steps);
     is_in_step_ |= begins;
     return present_step();
   });
@@ -408,6 +409,7 @@ Outcome Member::finish_step(bool waits_for_all) {
     if (std::ranges::count(position_.caught_up, id_) > 0) holding_ = Holding::All;
     if (step.role == Role::Skips) holding_ = Holding::Behind;
     if (step.role == Role::Absent && !awaits_state()) holding_ = Holding::Replayed;
+    if (holding_ > Holding::Coming) launcher_.tell_reached(position_.steps);
     is_new_ &= step.role == Role::Absent;
     outcome.has_result = step.role != Role::Skips;
     outcome.factor =

@@ -17,6 +17,7 @@
 #include "src/elastic/recovery.hpp"
 #include "src/elastic/roll_call.hpp"
 #include "src/elastic/state_copy.hpp"
+#include "src/session/elastic_launcher.hpp"
 #include "tersum/elastic_job.hpp"
 
 namespace tersum::elastic {
@@ -158,6 +159,7 @@ class Member {
   ElasticOptions options_;  ///< min_ranks counts members
   const Config config_;
   const Logger log_;
+  const ElasticLauncher launcher_;
   Team team_;
   Membership membership_;  ///< takes part for the team, on its rank 0
   Crew crew_;

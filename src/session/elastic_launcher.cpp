@@ -25,7 +25,7 @@ ElasticLauncher::ElasticLauncher() {
   if (text.empty()) return;
   const std::size_t colon = text.find(':');
   cell_ = transport::parse_number(board::kVariable, text.substr(0, colon), board::kFirstRankCell,
-                                  std::numeric_limits<int>::max());
+                                  std::numeric_limits<int>::max() - board::kCellsPerRank);
   file_ = ::open(text.substr(colon + 1).c_str(), O_RDWR | O_CLOEXEC);
   if (file_ < 0) fail("run it as the same user, and in the same container");
 }
@@ -36,6 +36,12 @@ ElasticLauncher::~ElasticLauncher() {
 
 void ElasticLauncher::tell(std::int64_t progress) const {
   if (file_ >= 0 && !board::write(file_, cell_, progress)) fail("is memory short?");
+}
+
+void ElasticLauncher::tell_reached(std::uint64_t count) const {
+  const auto value = static_cast<std::int64_t>(count) + 1;
+  if (file_ >= 0 && !board::write(file_, board::reached_cell(cell_), value))
+    fail("is memory short?");
 }
 
 void ElasticLauncher::before_connect(const Config& config) const {

@@ -29,6 +29,8 @@ class ElasticLauncher {
 
   /// `progress` is one of the board's values.
   void tell(std::int64_t progress) const;
+  /// This rank is a member after so many steps or epochs.
+  void tell_reached(std::uint64_t count) const;
   /// This rank is about to connect. Error InvalidState if that is not to an epoch of an elastic job.
   void before_connect(const Config& config) const;
 

@@ -101,8 +101,11 @@ class ElasticFlags {
     if (!listen_.empty()) {
       options_.port = port_of(listen_, job.ranks, "--listen");
       options_.host = listen_.substr(0, listen_.rfind(':'));
-      if (tersum::tools::inherited("TERSUM_SECRET", "").empty())
-        throw CLI::ValidationError("--listen", "set TERSUM_SECRET to the same text on all hosts");
+      if (tersum::tools::inherited("TERSUM_SECRET", "").empty()) {
+        throw CLI::ValidationError("--listen",
+                                   "set TERSUM_SECRET to the same value on all hosts, which this "
+                                   "command makes: export TERSUM_SECRET=$(openssl rand -hex 32)");
+      }
     }
     if (options_.max_restarts < 0) options_.max_restarts = std::numeric_limits<long>::max();
     options_.restart_delay = std::chrono::milliseconds(delay_ms_);

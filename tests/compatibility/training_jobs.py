@@ -153,6 +153,8 @@ def _rank_main(rank, job, folder, resumes, old_numbers):
 def run_job(job, folder, resumes, old_numbers):
     """For each program, the weights or the traceback of each rank."""
     variables = {"TERSUM_COMPRESS_MIN_BYTES": "512", "DS_ACCELERATOR": "cpu", **job.launcher}
+    if job.module.startswith("elastic"):
+        variables["TERSUM_SECRET"] = "of the test"
     if job.auto:
         variables["TERSUM_AUTO"] = job.auto
     if job.auto and len(set(job.hosts)) > 1:

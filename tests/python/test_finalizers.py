@@ -14,6 +14,7 @@ from tersum._exchange.kept import KeptExchange, Options, Planned
 from tersum._library import DTYPES
 from tersum._model_sync import ModelSync
 
+os.environ["TERSUM_SECRET"] = "of the test"
 with socket.create_server(("127.0.0.1", 0)) as probe:
     port = probe.getsockname()[1]
 world = tersum.Communicator(ticket=tersum.make_ticket(), rank=0, size=1)

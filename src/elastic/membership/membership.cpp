@@ -12,6 +12,7 @@
 #include "src/base/launcher_board.hpp"
 #include "src/base/process.hpp"
 #include "src/base/setting_kinds.hpp"
+#include "src/session/lasting_secret.hpp"
 #include "transport/base/network_interfaces.hpp"
 #include "transport/control/launch.hpp"
 #include "transport/control/text.hpp"
@@ -60,6 +61,22 @@ bool is_allowed_to_found() {
   return !text.empty() && transport::parse_number(board::kMayFoundVariable, text, 0, 1) == 1;
 }
 
+transport::Launch launch_of(const Config& config) {
+  return transport::detect_launch(
+      {config.rank, config.size, config.local_rank, config.local_size, config.root},
+      transport::process_environment());
+}
+
+/// A member that is given no address, and has all ranks of its launcher, expects nobody else. So it
+/// needs no secret from the user, and keeps all others out with a random one.
+std::string secret_of(const Config& config, bool has_address, std::size_t ranks) {
+  if (config.secret.empty() && !has_address && config.root.empty() &&
+      static_cast<std::size_t>(launch_of(config).size) == ranks)
+    return make_secret();
+  require_secret(config, "an elastic job", "all its ranks");
+  return config.secret;
+}
+
 Places find_places(const std::string& listen, const std::string& join, const Config& config) {
   Places places;
   places.seeds = split_addresses(join);
@@ -69,9 +86,7 @@ Places find_places(const std::string& listen, const std::string& join, const Con
     places.ports = {port};
   }
   if (!join.empty()) return places;
-  const transport::Launch launch = transport::detect_launch(
-      {config.rank, config.size, config.local_rank, config.local_size, config.root},
-      transport::process_environment());
+  const transport::Launch launch = launch_of(config);
   const bool is_launched = launch.source != "single";
   if (launch.rank == 0 && (is_launched || config.root.empty())) {  // it founds the job
     if (!listen.empty() || launch.root_ports.empty()) return places;
@@ -108,10 +123,11 @@ std::vector<std::uint16_t> ports_in(const transport::PortRange& range) {
 }  // namespace
 
 Membership::Membership(const std::string& listen, const std::string& join, const Config& config,
-                       bool takes_part)
+                       bool takes_part, std::size_t ranks)
     : config_(config), log_(config.log) {
-  Places places = find_places(given_or_variable(listen, board::kListenVariable),
-                              given_or_variable(join, board::kJoinVariable), config);
+  const std::string own = given_or_variable(listen, board::kListenVariable);
+  const std::string others = given_or_variable(join, board::kJoinVariable);
+  Places places = find_places(own, others, config);
   // A member may span hosts, so the address of its first rank only tells the way.
   if (!takes_part && !places.host.empty())
     places = {{}, {}, {control::endpoint_text(places.host, 1)}};
@@ -119,6 +135,7 @@ Membership::Membership(const std::string& listen, const std::string& join, const
   has_founded_ = seeds_.empty();
   may_found_ = is_allowed_to_found();
   transport::JoinRequest request;
+  request.secret = secret_of(config, !own.empty() || !others.empty(), ranks);
   request.root_host = own_host(places, config);
   ticket_options_ = {.interface = config.interface,
                      .advertised = config.advertise_address,
@@ -136,7 +153,6 @@ Membership::Membership(const std::string& listen, const std::string& join, const
   request.root_setting = "the option listen";
   request.run = kElasticRun;
   request.job = config.job;
-  request.secret = config.secret;
   request.heartbeat_timeout = config.heartbeat_timeout;
 
   const auto news = [this](auto action) {

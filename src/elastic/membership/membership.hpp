@@ -28,9 +28,9 @@ class Membership {
   using Clock = std::chrono::steady_clock;
 
   /// Listens, if it `takes_part`; else it is only good for open_ticket(). `listen` and `join` are
-  /// those of ElasticOptions. Error InvalidArgument or System.
+  /// those of ElasticOptions. The member has `ranks` ranks. Error InvalidArgument or System.
   Membership(const std::string& listen, const std::string& join, const Config& config,
-             bool takes_part);
+             bool takes_part, std::size_t ranks = 1);
   ~Membership();
   Membership(const Membership&) = delete;
   Membership& operator=(const Membership&) = delete;

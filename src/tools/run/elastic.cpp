@@ -16,7 +16,7 @@ constexpr int kRounds = 3;  // so often all ranks may fail before the launcher g
 constexpr std::size_t kLocalSeeds = 64;
 
 int cell_of(std::size_t slot) {
-  return board::kFirstRankCell + static_cast<int>(slot);
+  return board::kFirstRankCell + board::kCellsPerRank * static_cast<int>(slot);
 }
 
 /// Whether somebody else has ended the process, as when a machine is taken away.
@@ -27,10 +27,11 @@ bool was_preempted(int wait_status) {
 
 }  // namespace
 
-ElasticSlots::ElasticSlots(const JobOptions& options, std::function<void(const std::string&)> say)
+ElasticSlots::ElasticSlots(const JobOptions& options, Writer say, Writer answer)
     : options_(options),
       elastic_(options.elastic.value()),
       say_(std::move(say)),
+      answer_(std::move(answer)),
       slots_(static_cast<std::size_t>(options.ranks)),
       elsewhere_(elastic_.join) {
   int port = elastic_.port;
@@ -68,6 +69,7 @@ void ElasticSlots::read_board() {
     if (slot.pid == 0 || slot.is_dismissed) continue;
     const std::int64_t progress = board::read(board_, cell_of(i));
     if (std::exchange(slot.progress, progress) != progress) slot.level_at = Clock::now();
+    slot.reached = board::read(board_, board::reached_cell(cell_of(i)));
     if (progress != board::kOutside) may_found_ = slot.founds = false;
   }
 }
@@ -92,6 +94,7 @@ void ElasticSlots::prepare(int slot, ChildOptions& child) {
   Slot& own = slots_[index];
   own.founds = may_found_ && !has_member();
   write_board(cell_of(index), board::kOutside);
+  write_board(board::reached_cell(cell_of(index)), 0);
   std::vector<std::string> seeds;
   for (const Slot& other : slots_) {
     const bool leads = other.founds || other.progress != board::kOutside;
@@ -130,7 +133,13 @@ void ElasticSlots::on_start(int slot, pid_t pid) {
 
 // ---- ends ----
 
-void ElasticSlots::on_exit(int slot, int wait_status, const std::string& how) {
+void ElasticSlots::finish() {
+  has_finished_ = true;
+  for (Slot& slot : slots_) slot.start_at.reset();
+  tell_ranks();
+}
+
+void ElasticSlots::on_exit(int slot, int wait_status, int code, const std::string& how) {
   read_board();
   Slot& own = slots_[static_cast<std::size_t>(slot)];
   const Slot ended = std::exchange(own, Slot{});
@@ -139,11 +148,9 @@ void ElasticSlots::on_exit(int slot, int wait_status, const std::string& how) {
     if (!has_finished_ && !has_given_up_) own.start_at = Clock::now();
     return tell_ranks();
   }
-  if (wait_status == 0) {  // so will the others
-    has_finished_ = true;
-    for (Slot& other : slots_) other.start_at.reset();
-    return tell_ranks();
-  }
+  ending_.add(ended.reached, code);
+  answer_("ended " + std::to_string(ended.reached) + " " + std::to_string(code));
+  if (code == 0) return finish();
   ::kill(-ended.pid, SIGKILL);  // its helpers would pile up
   const bool is_replaced = !has_finished_ && !has_given_up_ && restarts_ < elastic_.max_restarts;
   say_("rank " + std::to_string(slot) + " " + how +
@@ -166,6 +173,8 @@ void ElasticSlots::on_exit(int slot, int wait_status, const std::string& how) {
 void ElasticSlots::look() {
   read_board();
   end_hung_ranks();
+  const std::int64_t reached = std::ranges::max_element(slots_, {}, &Slot::reached)->reached;
+  if (std::exchange(answered_, reached) != reached) answer_("reached " + std::to_string(reached));
   if (has_member() || has_finished_ || has_given_up_) return;
   if (std::ranges::any_of(slots_, &Slot::is_dismissed)) return;
   const auto waits = [](const Slot& slot) { return slot.start_at.has_value(); };
@@ -181,6 +190,7 @@ void ElasticSlots::on_loss() {
     return give_up("all ranks have failed");
   if (!std::exchange(may_found_, true))
     say_("all ranks have ended that had the state of training: it begins anew");
+  ending_ = {};
   // They may have heard of the old job, and would refuse another one.
   for (Slot& slot : slots_) {
     slot.is_dismissed = slot.pid != 0;
@@ -215,7 +225,7 @@ void ElasticSlots::give_up(const std::string& why) {
 
 std::optional<int> ElasticSlots::outcome() const {
   if (has_member()) return std::nullopt;
-  if (has_finished_) return 0;  // who still runs has come too late
+  if (has_finished_) return ending_.code();  // who still runs has come too late
   if (has_given_up_) return 1;
   const auto counts = [this](const Slot& slot) {
     return slot.pid != 0 || (slot.start_at && !is_alone());

@@ -4,6 +4,7 @@
 
 #include <sys/types.h>
 
+#include <algorithm>
 #include <chrono>
 #include <cstdint>
 #include <functional>
@@ -18,13 +19,42 @@
 
 namespace tersum::tools {
 
+/// Finds the job's exit status from the ends of its ranks.
+/// The job goes on without a member that fails. But if it has made no progress since, that rank was
+/// a member to the end, and what it had left to do, such as saving the model, is not done.
+/// `reached` is a rank's value on the board, and 0 for a newcomer.
+class Ending {
+ public:
+  /// A rank has ended with the exit status `code`.
+  void add(std::int64_t reached, int code) noexcept {
+    if (code == 0) {
+      finished_at_ = std::max(finished_at_.value_or(0), reached);
+    } else if (reached > failed_at_) {
+      failed_at_ = reached;
+      code_ = code;
+    }
+  }
+
+  /// Whether a rank has ended with status 0.
+  bool has_finished() const noexcept { return finished_at_.has_value(); }
+  /// The status of the first rank that has failed at the end of a finished job, or else 0.
+  int code() const noexcept { return finished_at_ && failed_at_ >= *finished_at_ ? code_ : 0; }
+
+ private:
+  std::optional<std::int64_t> finished_at_;
+  std::int64_t failed_at_ = 0;
+  int code_ = 0;
+};
+
 /// A slot is the place of one rank on this host, with an address that its replacements take over.
 class ElasticSlots {
  public:
   using Clock = std::chrono::steady_clock;
+  using Writer = std::function<void(const std::string&)>;
 
   /// Throws std::system_error. `options` must have `elastic`, and outlive this.
-  ElasticSlots(const JobOptions& options, std::function<void(const std::string&)> say);
+  /// `answer` takes what the launcher of several hosts must know: see link.hpp.
+  ElasticSlots(const JobOptions& options, Writer say, Writer answer);
   ~ElasticSlots();
   ElasticSlots(const ElasticSlots&) = delete;
   ElasticSlots& operator=(const ElasticSlots&) = delete;
@@ -36,10 +66,12 @@ class ElasticSlots {
   /// Gives that rank its variables.
   void prepare(int slot, ChildOptions& child);
   void on_start(int slot, pid_t pid);
-  /// `how` is the wait status in words.
-  void on_exit(int slot, int wait_status, const std::string& how);
+  /// `code` is the wait status as an exit status, and `how` is it in words.
+  void on_exit(int slot, int wait_status, int code, const std::string& how);
+  /// A rank has ended with status 0, maybe on another host. So will the others.
+  void finish();
 
-  /// Once there is no more to wait for: 0 if a rank has finished, else 1.
+  /// Once there is no more to wait for: Ending::code() if a rank has finished, else 1.
   std::optional<int> outcome() const;
 
  private:
@@ -50,6 +82,7 @@ class ElasticSlots {
     bool founds = false;
     bool is_dismissed = false;     ///< killed, to be started again at once
     std::int64_t progress = 0;     ///< from the board
+    std::int64_t reached = 0;      ///< likewise
     Clock::time_point level_at{};  ///< when no other rank was ahead of it, the last time
   };
 
@@ -64,7 +97,7 @@ class ElasticSlots {
 
   const JobOptions& options_;
   const ElasticOptions& elastic_;
-  const std::function<void(const std::string&)> say_;
+  const Writer say_, answer_;
   std::list<ReservedPort> ports_;
   std::vector<Slot> slots_;
   std::vector<std::string> elsewhere_;  // addresses of other launchers' ranks
@@ -73,6 +106,8 @@ class ElasticSlots {
   int strikes_ = 0;         // failures that have left no member here
   bool may_found_ = false;  // the job is to begin here, unless it runs elsewhere
   bool has_finished_ = false, has_given_up_ = false;
+  Ending ending_;
+  std::int64_t answered_ = 0;  // how far the members here have come, as the launcher knows it
 };
 
 }  // namespace tersum::tools

@@ -105,6 +105,9 @@ class Job {
   bool any_running() const;
   void write_backlog();
   void say(const std::string& text) { relay_.say(part_.link ? part_.name + ": " + text : text); }
+  void answer(const std::string& text) {
+    if (part_.link) relay_.print(encode_answer(text));
+  }
   void set_failure(int code);
   /// The number of ranks on the first `hosts` hosts.
   int ranks_before(std::size_t hosts) const {
@@ -170,7 +173,11 @@ void Job::start_all() {
   name_ = is_open ? inherited("TERSUM_JOB", "default") : job_name();
   secret_ = job_secret();
   ranks_.resize(static_cast<std::size_t>(options_.ranks));
-  if (options_.elastic) slots_.emplace(options_, [this](const std::string& text) { say(text); });
+  if (options_.elastic) {
+    slots_.emplace(
+        options_, [this](const std::string& text) { say(text); },
+        [this](const std::string& text) { answer(text); });
+  }
   for (int rank = 0; !slots_ && rank < options_.ranks && try_start(rank);) ++rank;
 }
 
@@ -281,12 +288,13 @@ void Job::follow_launcher(bool has_input) {
   if (has_input) link.read();
   for (Message message; !(message = link.next()).empty();) {
     if (message[0] == "signal") forward(std::stoi(message.at(1)));
+    if (message[0] == "finished" && slots_) slots_->finish();
     if (message[0] != "failed" || stage_ != Stage::Running || !any_running()) continue;
     exit_code_ = 1;
     first_failure_ = last_active_ = Clock::now();
     enter(Stage::Grace, options_.grace);
   }
-  if (link.heartbeat.is_due()) relay_.print(encode_answer("beat"));
+  if (link.heartbeat.is_due()) answer("beat");
   if (!link.is_broken()) return;
   if (exit_code_ == 0) exit_code_ = 1;
   abandon();
@@ -299,7 +307,7 @@ void Job::abandon() {
 
 void Job::set_failure(int code) {
   exit_code_ = code;
-  if (part_.link) relay_.print(encode_answer("failed " + std::to_string(code)));
+  answer("failed " + std::to_string(code));
 }
 
 void Job::on_signal() {
@@ -366,7 +374,7 @@ void Job::on_exit(int rank, int wait_status) {
   const std::string how = killed ? "was killed by signal " + std::to_string(WTERMSIG(wait_status)) +
                                        " (" + ::strsignal(WTERMSIG(wait_status)) + ")"
                                  : "exited with code " + std::to_string(code);
-  if (slots_) return replaces() ? slots_->on_exit(rank, wait_status, how) : void();
+  if (slots_) return replaces() ? slots_->on_exit(rank, wait_status, code, how) : void();
   if (code == 0 || !is_first_failure(killed)) return;
   set_failure(code);
   first_was_killed_ = killed;

@@ -8,6 +8,7 @@
 #include <filesystem>
 #include <optional>
 
+#include "src/tools/run/elastic.hpp"
 #include "src/tools/run/guard.hpp"
 #include "src/tools/run/link.hpp"
 #include "src/tools/run/relay.hpp"
@@ -43,6 +44,7 @@ struct Agent {
   Heartbeat heartbeat;
   std::string endpoint;       ///< empty until it is ready
   bool is_explained = false;  ///< the reason for its failure has been printed
+  std::int64_t reached = 0;   ///< how far its running members of an elastic job have come
 };
 
 class Launcher {
@@ -73,6 +75,7 @@ class Launcher {
   std::optional<Clock::time_point> kill_at_;
   int exit_code_ = 0, interrupts_ = 0;
   bool has_started_ = false, has_finished_host_ = false;
+  Ending ending_;
 };
 
 int Launcher::run() {
@@ -89,7 +92,8 @@ int Launcher::run() {
     if (!has_started_ && !kill_at_ && std::ranges::all_of(agents_, is_ready)) start_ranks();
   }
   relay_.finish();
-  if (job_.elastic && has_finished_host_) exit_code_ = 0;
+  if (job_.elastic && has_finished_host_ && interrupts_ == 0) exit_code_ = 0;
+  if (ending_.code() != 0) exit_code_ = ending_.code();
   const auto write_backlog = [this] {
     while (relay_.has_backlog() && (!kill_at_ || Clock::now() < *kill_at_ + 1s)) turn();
   };
@@ -173,6 +177,12 @@ void Launcher::on_output(Agent& agent, std::string& lines) {
   for (const std::string& answer : take_answers(lines)) {
     const std::string value = answer.substr(answer.find(' ') + 1);
     if (answer.starts_with("ready ")) agent.endpoint = value;
+    if (answer.starts_with("reached ")) agent.reached = std::stoll(value);
+    if (answer.starts_with("ended ")) {
+      const bool had_finished = ending_.has_finished();
+      ending_.add(std::stoll(value), std::stoi(value.substr(value.find(' '))));
+      if (!had_finished && ending_.has_finished()) send_all({"finished"});
+    }
     if (!answer.starts_with("failed ")) continue;
     agent.is_explained = true;
     fail(std::stoi(value));
@@ -199,6 +209,7 @@ void Launcher::reap() {
     has_finished_host_ |= status == 0 && has_started_;
     if (status == 0 && has_started_) continue;
     const int code = WIFSIGNALED(status) || status == 0 ? kHostLost : WEXITSTATUS(status);
+    ending_.add(agent.reached, code);  // its ranks have ended with it
     if (!agent.is_explained && !kill_at_) explain_end(agent.host.name, code);
     fail(code);
   }

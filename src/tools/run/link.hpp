@@ -5,9 +5,11 @@
 //   go HOST:PORT...      every host's answer to "start"
 //   signal NUMBER        the user has sent it
 //   failed               another host has failed
+//   finished             a rank of the elastic job has ended with status 0
 //   beat
 // The agent answers with marked lines in its standard output: "ready HOST:PORT", "failed CODE" and
 // "beat". Either side takes the end of its input, or a long silence, for the other's death.
+// In an elastic job it also answers "reached COUNT" for the ranks that run, and "ended COUNT CODE".
 #pragma once
 
 #include <chrono>

@@ -180,6 +180,7 @@ def test_sigterm_ends_the_job(start):
 
 def test_ranks_need_no_launcher(start):
     first, second = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    assert "needs TERSUM_SECRET" in start(*RANK, TERSUM_ELASTIC_LISTEN=first).end(passes=False)
     founder = start(*RANK, TERSUM_ELASTIC_LISTEN=first, **SECRET)
     heir = start(*RANK, TERSUM_ELASTIC_LISTEN=second, TERSUM_ELASTIC_JOIN=first, **SECRET)
     heir.wait_for("is rank 1 of 2")
@@ -194,7 +195,7 @@ def test_ranks_need_no_launcher(start):
 
 def test_ctrl_c_ends_a_rank_that_waits(start):
     address = f"127.0.0.1:{free_port()}"
-    variables = {"HOROVOD_ELASTIC_MIN_RANKS": 2, "TERSUM_LOG": "info"}
+    variables = {"HOROVOD_ELASTIC_MIN_RANKS": 2, "TERSUM_LOG": "info", **SECRET}
     script = (  # a test that runs in the background ignores SIGINT
         "import runpy, signal; signal.signal(signal.SIGINT, signal.default_int_handler); "
         f"runpy.run_path('{RANK[-1]}')"
@@ -299,7 +300,8 @@ def test_a_missing_program_is_not_started_again():
     assert (done.returncode, done.stderr.count(b"program not found")) == (127, 1)
 
 
-def test_a_membership_that_has_waited_in_vain_has_left():
+def test_a_membership_that_has_waited_in_vain_has_left(monkeypatch):
+    monkeypatch.setenv("TERSUM_SECRET", "of this test")
     membership, ranks = ctypes.c_void_p(), ctypes.c_void_p()
     address = f"127.0.0.1:{free_port()}".encode()
     with pytest.raises(tersum.InvalidArgument, match="min_ranks is 0"):

@@ -17,6 +17,7 @@ PAGE = Path(__file__).parents[3] / "docs/reference/combinations.md"
 HEADINGS = {"cpu": "### On CPUs", "simgpu": "### On the simulated GPU"}
 CELLS = list(itertools.product(SOURCES, METHODS, MEMBERS))
 ENVIRONMENT = {"DS_ACCELERATOR": "cpu", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": str(RANKS)}
+ENVIRONMENT["TERSUM_SECRET"] = "of the elastic jobs"
 
 
 @pytest.fixture(scope="module")

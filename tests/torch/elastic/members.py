@@ -15,7 +15,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 SAMPLES = 48
-PATIENT = {"TERSUM_HEARTBEAT_TIMEOUT_MS": "20000", "TERSUM_STATUS_PORT": "0"}
+SECRET = {"TERSUM_SECRET": "of the test"}
+PATIENT = {"TERSUM_HEARTBEAT_TIMEOUT_MS": "20000", "TERSUM_STATUS_PORT": "0", **SECRET}
 
 
 def run(job, function, *arguments, members=2, ranks=2, **options):
@@ -23,6 +24,7 @@ def run(job, function, *arguments, members=2, ranks=2, **options):
     hosts = "".join(letter * ranks for letter in "abcdef"[:members])
     ports = [free_port() for _ in range(members + 40)]
     options = {"hosts": hosts, "backend": None, "environment": PATIENT, **options}
+    options["environment"] = {**SECRET, **options["environment"]}
     return job(_start, function, ranks, ports, *arguments, **options)
 
 

@@ -122,4 +122,4 @@ def with_demo(rank):
 
 
 def test_demo_is_refused_in_either_order(job):
-    job(with_demo, ranks=1, backend="gloo")
+    job(with_demo, ranks=1, backend="gloo", environment=PATIENT)

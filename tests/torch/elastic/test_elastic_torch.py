@@ -10,6 +10,7 @@ import time
 import pytest
 import tersum.torch
 import torch
+from members import PATIENT, SECRET
 from ports import free_port
 from tersum._elastic.assigner import Assigner
 from torch import nn
@@ -17,7 +18,6 @@ from torch import nn
 pytestmark = pytest.mark.one_case_in_ci
 
 SAMPLES, BATCH, EPOCHS = 41, 3, 4
-PATIENT = {"TERSUM_HEARTBEAT_TIMEOUT_MS": "20000", "TERSUM_STATUS_PORT": "0"}
 
 
 def make(device, seed=0, muon=False):
@@ -198,7 +198,9 @@ def like_a_fixed_group(rank, method, is_elastic):
 def test_without_failures_sync_gives_the_bits_of_a_fixed_group(job):
     method = "streaming-diloco:steps=4,fragments=2,delay=1|qint:bits=4+ef"
     fixed = job(like_a_fixed_group, method, False, hosts="ab")
-    for result in job(like_a_fixed_group, method, True, hosts="ab", backend=None):
+    for result in job(
+        like_a_fixed_group, method, True, hosts="ab", backend=None, environment=SECRET
+    ):
         assert torch.equal(result, fixed[0])
 
 

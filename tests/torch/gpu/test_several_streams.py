@@ -130,6 +130,7 @@ def with_elastic(rank, model, ports):
 
 def test_elastic(job):
     patient = {"TERSUM_HEARTBEAT_TIMEOUT_MS": "20000", "TERSUM_STATUS_PORT": "0"}
+    patient["TERSUM_SECRET"] = "of the test"
     options = {"hosts": TWO_HOSTS, "backend": None, "environment": SMALL_MESSAGES | patient}
     job(compare_streams, with_elastic, [free_port(), free_port()], **options)
 

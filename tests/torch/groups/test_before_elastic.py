@@ -12,6 +12,8 @@ from torch.distributed import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
+SECRET = {"TERSUM_SECRET": "of the test"}
+
 
 def made(kind="ddp"):
     model = nn.Linear(64, 64)
@@ -63,7 +65,7 @@ def refused(_):
 
 
 def test_calls_that_would_be_lost_are_refused(job):
-    job(refused, backend="gloo")
+    job(refused, backend="gloo", environment=SECRET)
 
 
 def allowed(_):
@@ -83,4 +85,4 @@ def allowed(_):
 
 
 def test_calls_that_were_closed_or_are_repeated_by_the_job_are_allowed(job):
-    job(allowed, backend="gloo", environment={"TERSUM_COMPRESSOR": "preset:lean"})
+    job(allowed, backend="gloo", environment={"TERSUM_COMPRESSOR": "preset:lean", **SECRET})

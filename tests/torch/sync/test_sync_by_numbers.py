@@ -366,6 +366,7 @@ def as_member(rank, function, ports):
 
 def run_members(job, function, hosts):
     variables = {"TERSUM_HEARTBEAT_TIMEOUT_MS": "20000", "TERSUM_STATUS_PORT": "0"}
+    variables["TERSUM_SECRET"] = "of the test"
     ports = [free_port() for _ in range(6)]
     job(as_member, function, ports, hosts=hosts, backend=None, environment=variables, timeout=60)
 
