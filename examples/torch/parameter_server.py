@@ -4,7 +4,7 @@
 
 Here each rank is a server, too. Servers of their own survive a rank that dies, and ranks survive a server that is started again:
 
-    export TERSUM_JOB=digits TERSUM_SECRET=$(openssl rand -hex 16)
+    export TERSUM_JOB=digits TERSUM_SECRET=$(openssl rand -hex 32)
     tersum-server --address 127.0.0.1:7000 --state digits.state &
     TERSUM_SERVERS=127.0.0.1:7000 tersum-run -n 4 -- python3 examples/torch/parameter_server.py
 """

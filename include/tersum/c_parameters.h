@@ -16,9 +16,9 @@ typedef struct tersum_server tersum_server_t;
 /** Bytes of a server's address, with its end. */
 #define TERSUM_ADDRESS_BYTES 320
 
-/** Starts a server. `config` may be NULL. `address`: "host:port", or a host alone for a free port;
- * NULL: this host only. `state`: the file that keeps its values; NULL: none. Free it with
- * tersum_server_destroy(). */
+/** Starts a server, which needs TERSUM_SECRET. `config` may be NULL. `address`: "host:port", or a
+ * host alone for a free port; NULL: this host only. `state`: the file that keeps its values; NULL:
+ * none. Free it with tersum_server_destroy(). */
 TERSUM_API int tersum_server_create(const tersum_config_t* config, const char* address,
                                     const char* state, tersum_server_t** server);
 
@@ -74,6 +74,9 @@ TERSUM_API int tersum_parameters_create(const tersum_config_t* config, tersum_co
 TERSUM_API int tersum_parameters_push(tersum_parameters_t* handle, size_t parameter,
                                       const float* gradient, double rate);
 
+/** Takes the place of a push if this worker has no gradient for the parameter in this step. */
+TERSUM_API int tersum_parameters_skip(tersum_parameters_t* handle, size_t parameter);
+
 /** Brings the values of a parameter. `work` may be NULL: then it waits for them. Otherwise free
  * *work with tersum_work_free(). */
 TERSUM_API int tersum_parameters_pull(tersum_parameters_t* handle, size_t parameter, float* values,
@@ -89,6 +92,9 @@ TERSUM_API int tersum_parameters_lead(tersum_parameters_t* handle, size_t parame
 
 /** Waits until the servers have all that was pushed. */
 TERSUM_API int tersum_parameters_flush(tersum_parameters_t* handle);
+
+/** Says that the program has failed: the servers will not take this worker's end for that of the job. */
+TERSUM_API int tersum_parameters_abandon(tersum_parameters_t* handle);
 
 /** Waits likewise, says good-bye and frees; NULL is allowed. */
 TERSUM_API int tersum_parameters_destroy(tersum_parameters_t* handle);

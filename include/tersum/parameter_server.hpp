@@ -23,7 +23,8 @@ struct ServerOptions {
   std::string address = "127.0.0.1";
   /// The file that keeps the state, so that the next server with this file goes on where this one
   /// ends, however it ends. Beside it lies FILE.log, with the pushes that the file does not have
-  /// yet. Empty: the state is lost with the server.
+  /// yet. Once the job has finished, FILE.finished keeps other jobs from getting its model. Empty:
+  /// the state is lost with the server.
   std::string state = {};
 };
 
@@ -31,8 +32,8 @@ struct ServerOptions {
 class ParameterServer {
  public:
   /// Listens from now on. Of `config` it takes job, secret, interface, log, emulate and the
-  /// timeouts. Error System if the address is taken, InvalidArgument if the file is none of a
-  /// server's.
+  /// timeouts. Error System if the address is taken, InvalidArgument without a secret, or if the
+  /// file is none of a server's.
   explicit ParameterServer(const ServerOptions& options,
                            const Config& config = Config::from_environment());
   /// Stops. Workers wait for another server at this address.
@@ -109,12 +110,13 @@ struct ParameterStatistics {
 class ParameterClient {
  public:
   /// Connects with the servers of Config::servers as worker Config::rank of Config::size, which a
-  /// launcher may say. Blocks until all of them are there and have values.
+  /// launcher may say. Blocks until all of them are there and have values. Error InvalidArgument
+  /// without a secret, and Mismatch if the servers have the model of another, finished job.
   explicit ParameterClient(const std::vector<Parameter>& parameters,
                            const ParameterOptions& options = {},
                            const Config& config = Config::from_environment());
   /// The same without servers of their own: each rank of `communicator` has one, which lives as
-  /// long as its client. All ranks must call it.
+  /// long as its client. They make their own secret. All ranks must call it.
   ParameterClient(const Communicator& communicator, const std::vector<Parameter>& parameters,
                   const ParameterOptions& options = {});
   /// Waits as flush() does, and says good-bye: nobody waits for this worker any more. If an
@@ -131,6 +133,11 @@ class ParameterClient {
   /// of the learning rate, for schedules.
   void push(std::size_t parameter, std::span<const float> gradient, double rate = 1);
 
+  /// Takes the place of push() if this worker has no gradient for the parameter in this step. In an
+  /// average it counts as zeros. But a step without any gradient is left out, so momentum and decay
+  /// do not move the values, and version() does not grow.
+  void skip(std::size_t parameter);
+
   /// Brings the values, with all pushes of this worker and as many of the others as `staleness`
   /// asks for. Leave the memory alone until the Work is done.
   Work pull(std::size_t parameter, std::span<float> values);
@@ -144,6 +151,10 @@ class ParameterClient {
 
   /// Blocks until the servers have all that was pushed, and will keep it.
   void flush();
+
+  /// Says that the program has failed. The destructor then says no good-bye, so the servers expect
+  /// a replacement, and do not take the job for finished.
+  void abandon();
 
   ParameterStatistics statistics() const;
 

@@ -303,6 +303,8 @@ _FUNCTIONS = """
     server_destroy         pointer
     parameters_create      pointer pointer pointer size pointer pointer
     parameters_push        pointer size pointer real
+    parameters_skip        pointer size
+    parameters_abandon     pointer
     parameters_pull        pointer size pointer pointer
     parameters_version     pointer size pointer
     parameters_lead        pointer size pointer

@@ -116,6 +116,10 @@ int tersum_parameters_push(tersum_parameters_t* handle, size_t parameter, const 
   });
 }
 
+int tersum_parameters_skip(tersum_parameters_t* handle, size_t parameter) {
+  return guarded([&] { required(handle, "handle").client.skip(parameter); });
+}
+
 int tersum_parameters_pull(tersum_parameters_t* handle, size_t parameter, float* values,
                            tersum_work_t** work) {
   return guarded([&] {
@@ -140,6 +144,10 @@ int tersum_parameters_lead(tersum_parameters_t* handle, size_t parameter, uint64
 
 int tersum_parameters_flush(tersum_parameters_t* handle) {
   return guarded([&] { required(handle, "handle").client.flush(); });
+}
+
+int tersum_parameters_abandon(tersum_parameters_t* handle) {
+  return guarded([&] { required(handle, "handle").client.abandon(); });
 }
 
 int tersum_parameters_destroy(tersum_parameters_t* handle) {

@@ -7,6 +7,7 @@
 #include "src/base/rethrow.hpp"
 #include "src/parameters/client.hpp"
 #include "src/parameters/server.hpp"
+#include "src/session/lasting_secret.hpp"
 #include "src/session/session.hpp"
 
 namespace tersum {
@@ -20,6 +21,8 @@ class ParameterClient::Implementation : public parameters::Client {
 
 namespace {
 
+constexpr std::size_t kLongestOwnSecret = 4000;  // a setting has at most 4096 characters
+
 template <class Implementation>
 Implementation& usable(const std::unique_ptr<Implementation>& implementation) {
   if (!implementation)
@@ -32,6 +35,10 @@ std::unique_ptr<parameters::Server> serve_among(Communicator communicator, Confi
   const auto& state = *communicator.state();
   config.rank = communicator.rank();
   config.size = communicator.size();
+  // The communicator may have no secret, or one that the user's other jobs have too.
+  std::string secret = make_secret();
+  communicator.broadcast(secret.data(), secret.size(), DType::UInt8, 0).wait();
+  config.secret = secret + config.secret.substr(0, kLongestOwnSecret);
   ServerOptions options;
   if (!state.session->share_a_host(*state.group)) options.address = state.session->address();
   if (options.address.find(':') != std::string::npos) options.address = "[" + options.address + "]";
@@ -102,6 +109,12 @@ void ParameterClient::push(std::size_t parameter, std::span<const float> gradien
   rethrow_as_error("push");
 }
 
+void ParameterClient::skip(std::size_t parameter) try {
+  usable(implementation_).skip(parameter);
+} catch (...) {
+  rethrow_as_error("skip");
+}
+
 Work ParameterClient::pull(std::size_t parameter, std::span<float> values) try {
   return Work(usable(implementation_).pull(parameter, values));
 } catch (...) {
@@ -118,6 +131,10 @@ std::uint64_t ParameterClient::lead(std::size_t parameter) const {
 
 void ParameterClient::flush() {
   usable(implementation_).flush();
+}
+
+void ParameterClient::abandon() {
+  usable(implementation_).abandon();
 }
 
 ParameterStatistics ParameterClient::statistics() const {

@@ -13,6 +13,7 @@
 #include "src/base/config.hpp"
 #include "src/base/slow_thread.hpp"
 #include "src/engine/work_state.hpp"
+#include "src/session/lasting_secret.hpp"
 #include "transport/control/launch.hpp"
 #include "transport/control/text.hpp"
 
@@ -90,12 +91,13 @@ Client::Client(const std::vector<Parameter>& parameters, const ParameterOptions&
                Config config, std::unique_ptr<Server> own)
     : config_(std::move(config)), own_(std::move(own)) {
   config_.validate();
-  transport::check_options(
-      transport::RouterOptions{.secret = config_.secret, .encrypt = config_.encrypt == "tls"});
   for (const std::string_view server : compressors::split(config_.servers, ','))
     if (!server.empty()) servers_.emplace_back(server);
   if (servers_.empty())
     refuse("there is no parameter server: start tersum-server, and say where in TERSUM_SERVERS");
+  require_secret(config_, "a worker of parameter servers", "the servers and all workers");
+  transport::check_options(
+      transport::RouterOptions{.secret = config_.secret, .encrypt = config_.encrypt == "tls"});
   // Where rank 0 is does not matter here.
   const auto launch = transport::detect_launch(
       {config_.rank, config_.size, config_.local_rank, config_.local_size, servers_.front()},
@@ -111,8 +113,13 @@ Client::Client(const std::vector<Parameter>& parameters, const ParameterOptions&
     agreement.staleness = options.staleness;
     agreement.seed = config_.seed;
   }
-  connect(agreements);
-  bring_first_values(parameters);
+  try {
+    connect(agreements, samples(parameters, agreements));
+    bring_first_values(parameters);
+  } catch (...) {
+    abandon();  // or the servers that have answered would take the job for finished
+    throw;
+  }
 }
 
 void Client::describe(const std::vector<Parameter>& parameters, const ParameterOptions& options) {
@@ -136,7 +143,22 @@ void Client::describe(const std::vector<Parameter>& parameters, const ParameterO
   }
 }
 
-void Client::connect(const std::vector<Agreement>& agreements) {
+/// Of the first weights, for each server. Only those of worker 0 count.
+std::vector<Sample> Client::samples(const std::vector<Parameter>& parameters,
+                                    const std::vector<Agreement>& agreements) const {
+  std::vector<Sample> all(agreements.size());
+  for (std::size_t i = 0; rank_ == 0 && i < parameters.size(); ++i) {
+    const float* const first = parameters[i].initial;
+    for (const auto& place : parameters_[i].places) {
+      const Sample own = sample_of(first != nullptr ? first + place.offset : nullptr, place.count,
+                                   agreements[place.server].parts.size());
+      all[place.server].insert(all[place.server].end(), own.begin(), own.end());
+    }
+  }
+  return all;
+}
+
+void Client::connect(const std::vector<Agreement>& agreements, const std::vector<Sample>& first) {
   const auto emulated =
       transport::parse_emulation(config_.emulate, rank_, static_cast<int>(workers_));
   slow_down_this_thread(emulated.slowness);
@@ -159,6 +181,7 @@ void Client::connect(const std::vector<Agreement>& agreements) {
     request.join_timeout = config_.join_timeout;
     request.heartbeat_timeout = config_.heartbeat_timeout;
     LetterWriter opening;
+    write(opening, first[i]);
     write(opening, agreements[i]);
     const bool is_own = own_ && servers_[i] == own_->address();  // they share a host
     transport::SocketOptions sockets = shared;
@@ -177,7 +200,7 @@ void Client::connect(const std::vector<Agreement>& agreements) {
   if (!in_time) {
     outbox_->failure = {
         Code::Timeout,
-        "the parameter servers have no values yet: worker 0, who brings them, has not "
+        "the parameter servers wait for worker 0, who brings the first values, and has not "
         "come within " +
             transport::control::duration_text(config_.join_timeout)};
     throw Error(outbox_->failure);
@@ -186,10 +209,21 @@ void Client::connect(const std::vector<Agreement>& agreements) {
 
 void Client::bring_first_values(const std::vector<Parameter>& parameters) {
   if (rank_ != 0) return;
+  const auto server_with = [this](Holds holds) {
+    const auto has = [holds](const auto& server) { return server->holds() == holds; };
+    return static_cast<std::size_t>(std::ranges::find_if(connections_, has) - connections_.begin());
+  };
+  const std::size_t fresh = server_with(Holds::Nothing), used = server_with(Holds::TrainedValues);
+  if (std::max(fresh, used) < servers_.size())
+    throw Error(Code::Mismatch, "the parameter server at " + servers_[used] +
+                                    " has a part of a trained model, but that at " +
+                                    servers_[fresh] +
+                                    " has nothing: start all servers with their state files to "
+                                    "resume, or all with new files for a new job");
   for (std::size_t i = 0; i < parameters.size(); ++i) {
     for (const auto& place : parameters_[i].places) {
       Connection& server = *connections_[place.server];
-      if (!server.lacks_values()) continue;
+      if (server.holds() != Holds::Nothing) continue;
       Connection::Bytes values;
       if (const float* first = parameters[i].initial) {
         values.resize(place.count * sizeof(float));
@@ -203,7 +237,7 @@ void Client::bring_first_values(const std::vector<Parameter>& parameters) {
 }
 
 Client::~Client() {
-  const bool in_order = std::uncaught_exceptions() == 0;
+  const bool in_order = std::uncaught_exceptions() == 0 && !outbox_->is_abandoned;
   try {
     if (in_order) flush();
   } catch (const Error&) {  // they have heard of it, or do not want to know
@@ -262,6 +296,18 @@ void Client::push(std::size_t index, std::span<const float> gradient, double rat
   }
   if (target.state) target.state->commit();
   ++target.steps;
+}
+
+void Client::skip(std::size_t index) {
+  ClientParameter& target = parameter(index);
+  if (const std::lock_guard lock(outbox_->mutex); !outbox_->failure.is_ok())
+    throw Error(outbox_->failure);
+  const std::lock_guard lock(target.push_mutex);
+  for (const auto& place : target.places) {
+    LetterWriter fields;
+    fields.number(place.part);
+    connections_[place.server]->send(Say::Skip, std::move(fields), {});
+  }
 }
 
 /// A pull under way, in several parts.

@@ -62,10 +62,12 @@ class Client {
 
   std::size_t index(std::string_view key) const;
   void push(std::size_t parameter, std::span<const float> gradient, double rate);
+  void skip(std::size_t parameter);
   std::shared_ptr<WorkState> pull(std::size_t parameter, std::span<float> values);
   std::uint64_t version(std::size_t parameter);
   std::uint64_t lead(std::size_t parameter);
   void flush();
+  void abandon() noexcept { outbox_->is_abandoned = true; }
   ParameterStatistics statistics() const;
 
  private:
@@ -73,7 +75,9 @@ class Client {
 
   void require_here() const;
   void describe(const std::vector<Parameter>& parameters, const ParameterOptions& options);
-  void connect(const std::vector<Agreement>& agreements);
+  std::vector<Sample> samples(const std::vector<Parameter>& parameters,
+                              const std::vector<Agreement>& agreements) const;
+  void connect(const std::vector<Agreement>& agreements, const std::vector<Sample>& first);
   void bring_first_values(const std::vector<Parameter>& parameters);
   ClientParameter& parameter(std::size_t index, std::size_t count);
   ClientParameter& parameter(std::size_t index);

@@ -172,7 +172,7 @@ void Connection::on_welcome(LetterReader& letter) {
   welcome_ = true;
   {
     const std::lock_guard lock(mutex_);
-    lacks_values_ = letter.below(2) != 0;
+    holds_ = static_cast<Holds>(letter.below(3));
     said_ = 0;
     asked_ = 0;
   }
@@ -250,9 +250,9 @@ void Connection::pull(std::size_t part, std::chrono::milliseconds patience, OnVa
   boost::asio::post(context_, [this] { say(); });
 }
 
-bool Connection::lacks_values() {
+Holds Connection::holds() {
   const std::lock_guard lock(mutex_);
-  return lacks_values_;
+  return holds_;
 }
 
 }  // namespace tersum::parameters

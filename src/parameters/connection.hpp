@@ -52,22 +52,22 @@ class Connection {
   /// Called once on the connection's thread: with values, or with the reason why there are none.
   using OnValues = std::function<void(const PulledValues*, const Status&)>;
 
-  /// `request` says where the server is and who this worker is; `opening` is the agreement as a
-  /// letter.
+  /// `request` says where the server is and who this worker is; `opening` is the end of the
+  /// letter Open.
   Connection(transport::JoinRequest request, transport::SocketOptions sockets, std::string opening,
              std::uint64_t process, std::shared_ptr<Outbox> outbox,
              std::shared_ptr<EmulatedPort> port, Logger log);
   /// Says good-bye, unless the worker is abandoned. What has not been confirmed is lost.
   ~Connection();
 
-  /// Letters are First or Push; `fields` are what follows the number. They arrive in this order,
-  /// once.
+  /// Letters are First, Push or Skip; `fields` are what follows the number. They arrive in this
+  /// order, once.
   void send(Say what, LetterWriter fields, Bytes load);
   /// Comes after all that was sent before. The server answers within `patience`, as long as it
   /// lives.
   void pull(std::size_t part, std::chrono::milliseconds patience, OnValues then);
-  /// The server has answered, and wants first values.
-  bool lacks_values();
+  /// What the server had when it answered.
+  Holds holds();
 
  private:
   /// A push on its way.
@@ -114,7 +114,7 @@ class Connection {
   std::map<std::uint64_t, Pull> pulls_;  ///< by request; not answered yet
   std::uint64_t last_request_ = 0;
   std::uint64_t asked_ = 0;  ///< requests up to this one have gone through this channel
-  bool lacks_values_ = false;
+  Holds holds_ = Holds::FirstValues;
   std::optional<Status> failure_;
 
   std::thread thread_;

@@ -9,6 +9,7 @@
 #include <cerrno>
 #include <cstdio>
 #include <cstring>
+#include <iterator>
 #include <vector>
 
 #include "src/base/stored_formats.hpp"
@@ -21,8 +22,9 @@ struct FileHead {
   std::array<char, 8> magic;
   std::uint64_t generation;
 };
-constexpr std::array<char, 8> kState = {'T', 'E', 'R', 'S', 'U', 'M', 'P', '1'};
-constexpr std::array<char, 8> kLog = {'T', 'E', 'R', 'S', 'U', 'M', 'L', '1'};
+constexpr std::array<char, 8> kState = {'T', 'E', 'R', 'S', 'U', 'M', 'P', '2'};
+constexpr std::array<char, 8> kLog = {'T', 'E', 'R', 'S', 'U', 'M', 'L', '2'};
+constexpr std::array<char, 8> kEnd = {'T', 'E', 'R', 'S', 'U', 'M', 'F', '1'};
 
 struct EntryHead {
   std::uint64_t what_bytes;
@@ -66,9 +68,9 @@ bool get_head(std::istream& in, const std::string& path, const std::array<char, 
   const std::streamoff bytes = in.seekg(0, std::ios::end).tellg();
   if (!in.seekg(0) || !get(in, head)) return false;
   stored::require_within_limit(path, static_cast<std::uint64_t>(bytes));
-  stored::version_of(std::as_bytes(std::span(head.magic)), {magic.data(), magic.size() - 1},
-                     magic.back() - '0', path);
-  return head.magic == magic;
+  return stored::version_of(std::as_bytes(std::span(head.magic)), {magic.data(), magic.size() - 1},
+                            magic.back() - '0', path)
+      .has_value();
 }
 
 /// Waits until the disk has the file or folder.
@@ -160,6 +162,26 @@ void Journal::save(const std::function<void(std::ostream&)>& state) {
     put(out, FileHead{kLog, generation_});
   });
   log_.open(log_path(), std::ios::binary | std::ios::app);
+}
+
+std::optional<std::string> Journal::read_end() const {
+  std::ifstream in(end_path(), std::ios::binary);
+  if (!in) return std::nullopt;
+  if (FileHead head{}; !get_head(in, end_path(), kEnd, head))
+    throw Error(Code::InvalidArgument, end_path() + " is not a parameter server's file: delete it");
+  return std::string(std::istreambuf_iterator<char>(in), {});
+}
+
+void Journal::set_end(const std::optional<std::string>& note) const {
+  if (path_.empty()) return;
+  if (!note) {
+    if (::unlink(end_path().c_str()) != 0 && errno != ENOENT) fail(end_path());
+    return;
+  }
+  replace(end_path(), [&](std::ostream& out) {
+    put(out, FileHead{kEnd, 0});
+    out << *note;
+  });
 }
 
 void Journal::append(std::string_view what, std::span<const std::byte> data) {

@@ -7,6 +7,7 @@
 #include <fstream>
 #include <functional>
 #include <iosfwd>
+#include <optional>
 #include <span>
 #include <string>
 #include <string_view>
@@ -33,6 +34,12 @@ class Journal {
   void save(const std::function<void(std::ostream&)>& state);
   /// Adds an entry to the log. Error System.
   void append(std::string_view what, std::span<const std::byte> data = {});
+  /// The note that the job has finished lies in a file of its own, which the user may delete.
+  std::string end_path() const { return path_.empty() ? "" : path_ + ".finished"; }
+  /// Error InvalidArgument if that file is something else.
+  std::optional<std::string> read_end() const;
+  /// Writes the note, or removes it. Error System.
+  void set_end(const std::optional<std::string>& note) const;
   /// The log has become so long that it is time to save().
   bool is_long() const noexcept { return log_bytes_ > kLeastLog && log_bytes_ > 4 * state_bytes_; }
 

@@ -6,7 +6,7 @@
 #include <boost/asio/post.hpp>
 
 #include "src/base/config.hpp"
-#include "transport/base/network_interfaces.hpp"
+#include "src/session/lasting_secret.hpp"
 #include "transport/control/launch.hpp"
 #include "transport/control/text.hpp"
 
@@ -23,6 +23,7 @@ Server::Server(const ServerOptions& options, const Config& config)
       tick_timer_(context_),
       port_(make_port(transport::parse_emulation(config.emulate, config.rank).link)),
       journal_(options.state) {
+  require_secret(config, "a parameter server", "the servers and all workers");
   const std::string& address = options.address;
   const bool has_port = address.rfind(':') != std::string::npos && !address.ends_with(']');
   const auto [host, port] = transport::parse_endpoint(has_port ? address : address + ":1");
@@ -36,10 +37,6 @@ Server::Server(const ServerOptions& options, const Config& config)
   request_.job = config.job;
   request_.secret = config.secret;
   transport::check_options({.secret = config.secret, .encrypt = sockets_.encrypt});
-  if (config.secret.empty() && !transport::control::is_loopback_host(host))
-    log_.warn("the parameter server listens at " + host +
-              " without a secret: whoever reaches it can read and change the model. Set "
-              "TERSUM_SECRET");
   restore();
   door_ = std::make_shared<Door>(
       context_, request_,
@@ -134,7 +131,8 @@ void Server::restore() {
   const bool found = journal_.read(
       [&](std::istream& in) { store_.emplace(Store::load(in)); },
       [&](std::string_view what, std::span<const std::byte> data) { happen(what, data); });
-  if (!found) return;
+  if (!found) return journal_.set_end({});  // the user has deleted the state of a finished job
+  if (const auto note = journal_.read_end()) finished_ = FinishedJob::parse(*note);
   save();
   workers_.resize(store_->agreement().workers);
   // Those that were here have lost this server, and come back soon or never.
@@ -155,6 +153,7 @@ void Server::happen(std::string_view what, std::span<const std::byte> data) {
   const std::uint64_t number = letter.number();
   const std::size_t part = letter.number();
   if (kind == Say::First) return store().initialise(worker, number, part, data);
+  if (kind == Say::Skip) return store().push({worker, number, part}, {});
   const std::uint64_t step = letter.number();
   const Push push{worker, number, part, step, letter.real()};
   store().push(push, store().decode(push, data));
@@ -257,7 +256,8 @@ void Server::handle(const SessionPtr& session, std::string_view letter,
   if (what == Say::Open) return open(session, reader);
   if (session->worker >= workers_.size() || workers_[session->worker].session != session)
     throw Error(Code::Protocol, "a letter of a worker that has not opened the parameter server");
-  if (what == Say::First || what == Say::Push) return receive(session, what, reader, load);
+  if (what == Say::First || what == Say::Push || what == Say::Skip)
+    return receive(session, what, reader, load);
   if (what == Say::Pull) return pull(session, reader);
   if (what == Say::Leave) return leave(session);
   LetterReader::refuse();
@@ -266,6 +266,7 @@ void Server::handle(const SessionPtr& session, std::string_view letter,
 void Server::open(const SessionPtr& session, LetterReader& letter) {
   const std::uint64_t process = letter.number(), known = letter.number();
   const bool has_seen_values = letter.below(2) != 0;
+  const Sample weights = read_sample(letter);
   Agreement agreement = read_agreement(letter);
   if (agreement.workers <= session->worker) LetterReader::refuse();
   if (!store_) {
@@ -282,7 +283,9 @@ void Server::open(const SessionPtr& session, LetterReader& letter) {
                   {Code::Mismatch, "another worker has opened the parameter server at " + address_ +
                                        " with other parameters or options"});
   }
-  if (!take_place(session, process)) return;
+  session->process = process;
+  if (!may_enter(session, weights) || !take_place(session)) return;
+  if (session->worker == 0) origin_ = origin_of(config_, weights);
   if (store_->last(session->worker) < known || (has_seen_values && !store_->has_values()))
     return refuse(*session, 0,
                   {Code::InvalidState, "the parameter server at " + address_ +
@@ -290,10 +293,13 @@ void Server::open(const SessionPtr& session, LetterReader& letter) {
                                            "state file, and always the same one"});
   session->awaits_values = true;
   if (store_->has_values() || session->worker == 0) welcome(*session);
+  for (const SessionPtr& other : std::vector(sessions_))
+    if (std::exchange(other->is_held, false) && take_place(other)) welcome(*other);
 }
 
 /// False if a newer process has the place of this one.
-bool Server::take_place(const SessionPtr& session, std::uint64_t process) {
+bool Server::take_place(const SessionPtr& session) {
+  const std::uint64_t process = session->process;
   Worker& worker = workers_[session->worker];
   if (std::ranges::find(worker.former, process) != worker.former.end()) {
     refuse(*session, 0,
@@ -304,7 +310,6 @@ bool Server::take_place(const SessionPtr& session, std::uint64_t process) {
   }
   const std::uint64_t before = store_->process(session->worker);
   if (before != 0 && before != process) worker.former.push_back(before);
-  session->process = process;
   const SessionPtr old = std::exchange(worker.session, session);
   if (old && old != session) {
     std::erase_if(questions_, [&](const Question& question) { return question.session == old; });
@@ -312,6 +317,7 @@ bool Server::take_place(const SessionPtr& session, std::uint64_t process) {
     std::erase(sessions_, old);
   }
   any_came_ = true;
+  if (finished_) set_finished({});
   store_->forget(session->worker);
   if (before != process || !store_->is_here(session->worker))
     note(Say::Come, session->worker, process);
@@ -323,11 +329,12 @@ void Server::welcome(Session& session) {
   LetterWriter letter;
   letter.number(static_cast<std::uint64_t>(Say::Welcome));
   letter.number(store_->last(session.worker));
-  letter.number(!store_->has_values());
+  const Holds some = store_->has_stepped() ? Holds::TrainedValues : Holds::FirstValues;
+  letter.number(static_cast<std::uint64_t>(store_->has_values() ? some : Holds::Nothing));
   session.channel->send(std::move(letter));
 }
 
-/// A push, or first values: into the journal, then into the store, and only then it is received.
+/// A push, a skip or first values: into the journal, then into the store, and only then it is received.
 void Server::receive(const SessionPtr& session, Say what, LetterReader& letter,
                      std::span<const std::byte> load) {
   const std::string_view rest = letter.rest();
@@ -348,7 +355,7 @@ void Server::receive(const SessionPtr& session, Say what, LetterReader& letter,
     entry.number(static_cast<std::uint64_t>(what));
     entry.number(session->worker);
     journal_.append(entry.take() + std::string(rest), load);
-    if (what == Say::Push) {
+    if (what != Say::First) {
       store_->push(push, std::move(gradient));
     } else {
       store_->initialise(session->worker, number, part, load);
@@ -369,6 +376,8 @@ void Server::leave(const SessionPtr& session) {
   workers_[worker].session = nullptr;
   workers_[worker].until = {};
   note(Say::Go, worker);
+  if (store_->is_deserted() && store_->has_values())
+    set_finished(FinishedJob{origin_, store_->pulled_sample()});
   on_end(session, {});
 }
 

@@ -53,6 +53,7 @@ class Server {
     std::size_t worker = 0;
     std::uint64_t process = 0;  ///< 0: it has not said yet
     bool awaits_values = false;
+    bool is_held = false;  ///< until worker 0 has shown whether its job may have the model
   };
   using SessionPtr = std::shared_ptr<Session>;
   /// What is known of a worker beside what the store knows.
@@ -60,6 +61,7 @@ class Server {
     SessionPtr session;
     std::vector<std::uint64_t> former;  ///< processes whose place another one has taken
     Clock::time_point until;            ///< without a connection it is expected until then
+    Clock::time_point refused_until;    ///< worker 0 was refused, and this one has not heard of it
   };
   /// The connections of a worker that has not opened all three yet.
   struct Opening {
@@ -88,12 +90,17 @@ class Server {
   void handle(const SessionPtr& session, std::string_view letter, std::span<const std::byte> load);
   void on_end(const SessionPtr& session, const Status& why);
   void open(const SessionPtr& session, LetterReader& letter);
-  bool take_place(const SessionPtr& session, std::uint64_t process);
+  bool take_place(const SessionPtr& session);
   void welcome(Session& session);
   void receive(const SessionPtr& session, Say what, LetterReader& letter,
                std::span<const std::byte> load);
   void pull(const SessionPtr& session, LetterReader& letter);
   void leave(const SessionPtr& session);
+
+  // After the end of a job: finished_server.cpp.
+  bool may_enter(const SessionPtr& session, const Sample& weights);
+  Status refusal_of_new_job() const;
+  void set_finished(std::optional<FinishedJob> job);
 
   bool answer(const Question& question);
   void answer_all(std::optional<std::size_t> part = {});
@@ -120,6 +127,8 @@ class Server {
   std::vector<SessionPtr> sessions_;
   std::vector<Question> questions_;
   bool any_came_ = false;
+  std::uint64_t origin_ = 0;  ///< of the job that runs
+  std::optional<FinishedJob> finished_;
 
   std::mutex mutex_;
   std::condition_variable changed_;

@@ -92,13 +92,13 @@ void Store::push(const Push& push, std::vector<float> gradient) {
   if (agreement_.is_synchronous()) {
     target.waiting[push.worker].push_back({std::move(gradient), push.rate});
     advance(target);
-  } else {
+  } else if (!gradient.empty()) {
     step(target, gradient, push.rate / static_cast<double>(workers_.size()));
   }
 }
 
 /// Makes the steps for which there is a gradient of each worker that is here. They are added in the
-/// workers' order.
+/// workers' order. A step in which all of them skip is left out.
 void Store::advance(Shard& shard) {
   while (true) {
     std::vector<float> sum;
@@ -109,15 +109,17 @@ void Store::advance(Shard& shard) {
     for (auto& waiting : shard.waiting) {
       if (waiting.empty()) continue;
       Gradient& next = waiting.front();
-      if (given++ == 0) {
+      ++given;
+      if (sum.empty()) {
         sum = std::move(next.values);
         rate = next.rate;
-      } else {
+      } else if (!next.values.empty()) {
         compressors::kernels::add(sum.data(), 1, next.values.data(), sum.data(), sum.size());
       }
       waiting.pop_front();
     }
     if (given == 0) return;
+    if (sum.empty()) continue;
     if (!optimizer_.adds())
       for (float& value : sum) value /= static_cast<float>(given);
     step(shard, sum, rate);
@@ -158,6 +160,29 @@ std::vector<int> Store::late(std::size_t worker, std::size_t part) const {
   return missing;
 }
 
+bool Store::has_stepped() const noexcept {
+  return std::ranges::any_of(shards_, &Shard::version);
+}
+
+bool Store::is_deserted() const noexcept {
+  return std::ranges::none_of(workers_, [](const Worker& one) { return one.here && one.process; });
+}
+
+Sample Store::sample() const {
+  Sample all;
+  for (const Shard& shard : shards_) {
+    const Sample own = sample_of(shard.values.data(), shard.values.size(), shards_.size());
+    all.insert(all.end(), own.begin(), own.end());
+  }
+  return all;
+}
+
+Sample Store::pulled_sample() const {
+  Sample all;
+  for (const Shard& shard : shards_) all.insert(all.end(), shard.pulled.begin(), shard.pulled.end());
+  return all;
+}
+
 void Store::forget(std::size_t worker) {
   for (Shard& shard : shards_) shard.known.at(worker) = nullptr;
 }
@@ -169,6 +194,10 @@ std::optional<Answer> Store::pull(std::size_t worker, std::size_t part) {
       target.last.from != target.known[worker])
     make_answer(target, agreement_.parts[part], worker);
   target.known[worker] = target.last.to;
+  if (worker == 0) {
+    const std::vector<float>& sent = target.last.to ? *target.last.to : target.values;
+    target.pulled = sample_of(sent.data(), sent.size(), shards_.size());
+  }
   Answer answer = target.last.answer;
   const std::uint64_t fewest = slowest(target), own = target.clocks[worker];
   answer.lead = agreement_.is_synchronous() || own <= fewest ? 0 : own - fewest;
@@ -270,6 +299,8 @@ void Store::save(std::ostream& out) const {
       letter.number(waiting.size());
       for (const Gradient& gradient : waiting) letter.real(gradient.rate);
     }
+    for (const auto& waiting : shard.waiting)
+      for (const Gradient& gradient : waiting) letter.number(gradient.values.empty());
     put(out, letter);
     put(out, shard.values);
     for (const auto& moment : shard.moments) put(out, moment);
@@ -305,8 +336,12 @@ Store Store::load(std::istream& in) {
     if (!has_values) continue;
     store.set_values(shard, get<std::vector<float>>(in, count));
     for (auto& moment : shard.moments) moment = get<std::vector<float>>(in, count);
-    for (auto& waiting : shard.waiting)
-      for (Gradient& gradient : waiting) gradient.values = get<std::vector<float>>(in, count);
+    for (auto& waiting : shard.waiting) {
+      for (Gradient& gradient : waiting) {
+        const bool is_skip = !reader.at_end() && reader.below(2) != 0;  // format 1 has no skips
+        if (!is_skip) gradient.values = get<std::vector<float>>(in, count);
+      }
+    }
   }
   return store;
 }

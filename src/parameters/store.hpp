@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "src/parameters/agreement.hpp"
+#include "src/parameters/finished_job.hpp"
 #include "src/parameters/optimizer.hpp"
 #include "tersum/compressor.hpp"
 
@@ -52,6 +53,7 @@ class Store {
   void come(std::size_t worker, std::uint64_t process);
   /// Nobody waits for this worker any more.
   void go(std::size_t worker);
+  /// An empty `gradient` says that the worker has none in this step.
   void push(const Push& push, std::vector<float> gradient);
 
   // Questions.
@@ -59,6 +61,12 @@ class Store {
   /// Error Protocol if the payload is none for this push.
   std::vector<float> decode(const Push& push, std::span<const std::byte> payload) const;
   bool has_values() const noexcept { return missing_ == 0; }
+  bool has_stepped() const noexcept;
+  /// Whether all workers that have ever come have gone.
+  bool is_deserted() const noexcept;
+  /// Of the present values, and of those that worker 0 has pulled last.
+  Sample sample() const;
+  Sample pulled_sample() const;
   bool is_here(std::size_t worker) const { return workers_.at(worker).here; }
   std::uint64_t process(std::size_t worker) const { return workers_.at(worker).process; }
   /// Number of the last push of this process.
@@ -77,7 +85,7 @@ class Store {
 
  private:
   struct Gradient {
-    std::vector<float> values;
+    std::vector<float> values;  ///< empty: the worker has none
     double rate;
   };
   using Values = std::shared_ptr<const std::vector<float>>;
@@ -90,6 +98,7 @@ class Store {
     std::vector<std::deque<Gradient>> waiting;  ///< of each worker: not in a step yet
     std::shared_ptr<const Compressor> push, pull;
     std::vector<Values> known;  ///< what each worker has, if pulls are compressed
+    Sample pulled;              ///< by worker 0
     /// The last answer serves all workers that have the same.
     struct {
       Values from, to;

@@ -32,7 +32,7 @@ int main(int count, char** arguments) {
       "listens, and ends when all workers have come and gone.",
       "tersum-server");
   app.footer(
-      "It reads TERSUM_SECRET and TERSUM_JOB, which must be those of the workers. They find it by\n"
+      "It needs TERSUM_SECRET. That and TERSUM_JOB must be those of the workers, who find it by\n"
       "TERSUM_SERVERS.");
   tersum::ServerOptions options;
   app.add_option("--address", options.address,
@@ -42,7 +42,7 @@ int main(int count, char** arguments) {
   app.add_option(
       "--state", options.state,
       "file that keeps the values: a server that is started with it goes on where the last "
-      "one has ended, however it has ended");
+      "one has ended. Once the job has finished, it refuses the workers of another job");
   try {
     app.parse(count, arguments);
   } catch (const CLI::ParseError& error) {

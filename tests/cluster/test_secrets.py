@@ -75,16 +75,16 @@ def test_workers_behind_nat_need_one_port_of_a_server_and_tls_hides_the_model(cl
     own = {**SECRET, "TERSUM_ENCRYPT": encrypt}
     server = hub.start(program("tersum-server"), f"--address={HUB}:7000", "--state=state", **own)
     all_is_well(start_job(sites, "worker.py", TERSUM_SERVERS=f"{HUB}:7000", **own))
-    assert "without a secret" not in server.end()
+    server.end()
     assert any(MARK in packet for packet in packets) == (encrypt == "none")
     for file in cluster.folder.glob("state*"):
         assert stat.S_IMODE(file.stat().st_mode) == 0o600
 
 
-def test_a_server_warns_without_a_secret_and_names_a_difference_in_encryption(cluster):
+def test_a_server_needs_a_secret_and_names_a_difference_in_encryption(cluster):
     nodes = cluster.lan(2)
     serve = (program("tersum-server"), "--address")
-    nodes[0].start(*serve, "10.9.0.1:7000").wait_for("without a secret")
+    assert "needs TERSUM_SECRET" in nodes[0].start(*serve, "10.9.0.1:7000").end(passes=False)
     nodes[0].start(*serve, "10.9.0.1:7001", **SECRET)
     own = {**SECRET, "TERSUM_ENCRYPT": "none", "TERSUM_SERVERS": "10.9.0.1:7001"}
     (worker,) = start_job(nodes[1:], "worker.py", **own)

@@ -32,7 +32,8 @@ def record(checkout, library, work, kept):
         for name, method in SYNC_METHODS.items():
             (kept / name).mkdir()
             run(model_sync, "save", method, "sync", ranks=3, cwd=kept / name)
-        run(sys.executable, HERE / "programs/server_state.py", "save", kept, cwd=work)
+        server = HERE / "programs/server_state.py"
+        run(sys.executable, server, "save", kept, cwd=work, TERSUM_SECRET="of the record")
         shutil.copy(work / "server.next", kept)
 
 

@@ -13,6 +13,7 @@ WITH_SERVERS = ["0343c3a", "dbb41b2"]
 CHECKPOINTS = BUILD / "tests/compatibility/compatibility_checkpoints"
 MODEL_SYNC = BUILD / "tests/compatibility/compatibility_model_sync"
 SERVER = (sys.executable, HERE / "programs/server_state.py")
+SECRET = {"TERSUM_SECRET": "of the test"}
 NEWER = "was written by a newer version of Tersum"
 RANKS = range(3)
 
@@ -111,7 +112,7 @@ def test_a_newer_state_of_a_model_sync_is_called_newer(stored):
 @pytest.mark.parametrize("release", WITH_SERVERS)
 def test_a_server_goes_on_from_its_file_and_its_log(stored):
     assert (stored / "server").stat().st_size > 400 and (stored / "server.log").stat().st_size > 400
-    run(*SERVER, "resume", stored, cwd=stored.parent)
+    run(*SERVER, "resume", stored, cwd=stored.parent, **SECRET)
     assert (stored.parent / "server.next").read_bytes() == (stored / "server.next").read_bytes()
 
 
@@ -119,7 +120,7 @@ def test_a_server_goes_on_from_its_file_and_its_log(stored):
 @pytest.mark.parametrize("name", ["server", "server.log"])
 def test_a_newer_file_of_a_server_is_called_newer_and_kept(stored, name):
     overwrite(stored / name, 7, b"9")
-    done = run(*SERVER, "resume", stored, cwd=stored.parent, check=False)
+    done = run(*SERVER, "resume", stored, cwd=stored.parent, check=False, **SECRET)
     assert f"{name} {NEWER}" in refusal(done)
     assert (stored.parent / name).read_bytes() == (stored / name).read_bytes()
 

@@ -88,6 +88,7 @@ class Servers(unittest.TestCase):
         expected = [([7, 6], 1), ([4, -2], 2), ([], 0)]
         self.assertEqual(ranks.run(1, work, status_port=0), [expected])
 
+    @mock.patch.dict(os.environ, TERSUM_SECRET="of the test")
     def test_a_server_ends_after_its_worker_and_leaves_the_values_in_its_file(self):
         found = []
         with tempfile.TemporaryDirectory() as folder:

@@ -92,7 +92,7 @@ def test_a_parameter_server_decodes_it():
         print(list(values[:2]))
         client.close()
     """
-    plugins = {"TERSUM_PLUGINS": str(PLUGIN)}
+    plugins = {"TERSUM_PLUGINS": str(PLUGIN), "TERSUM_SECRET": "of the test"}
     command = [TOOLS / "tersum-server", "--address", "127.0.0.1"]
     with subprocess.Popen(command, env=plugins, stdout=subprocess.PIPE, text=True) as server:
         try:

@@ -24,11 +24,12 @@ int c_parameters(void) {
   float values[2] = {0, 0};
   uint64_t version = 0, lead = 1;
   int over = 1;
-  OK(tersum_server_create(NULL, NULL, NULL, &server));
+  OK(tersum_config_create(&config));
+  OK(tersum_config_set(config, "TERSUM_SECRET", "of the test"));
+  OK(tersum_server_create(config, NULL, NULL, &server));
   OK(tersum_server_address(server, address));
   OK(tersum_server_wait(server, 0, &over));
   CHECK(over == 0);
-  OK(tersum_config_create(&config));
   OK(tersum_config_set(config, "TERSUM_SERVERS", address));
   memset(&parameter, 0, sizeof(parameter));
   parameter.key = "w";
@@ -41,6 +42,7 @@ int c_parameters(void) {
   OK(tersum_work_wait(work, -1, NULL));
   OK(tersum_work_free(work));
   CHECK(values[0] == 0 && values[1] == 3);
+  OK(tersum_parameters_skip(client, 0));
   OK(tersum_parameters_pull(client, 0, values, NULL));
   OK(tersum_parameters_version(client, 0, &version));
   OK(tersum_parameters_lead(client, 0, &lead));

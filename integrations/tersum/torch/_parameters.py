@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import warnings
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -105,9 +104,8 @@ class Served:
         self._served: dict[str, torch.Tensor] = {}  # the values that were pulled last
         self._shifts: dict[str, torch.Tensor] = {}  # local changes on top of those values
         self._shift_velocities: dict[str, torch.Tensor] = {}
-        self._has_warned = False
         self._add(dict(model.named_parameters()))
-        self._stepped = set(self._served)  # the parameters that the last step updated
+        self._stepped = set(self._served)  # the parameters of the last update
         if communicator is not None:
             _replicas.make_equal(communicator, dict(model.named_buffers()))
         self._close = weakref.finalize(self, self._connection.close)
@@ -135,16 +133,23 @@ class Served:
         self._client_of.update(dict.fromkeys(named, client))
         self._pull(named)
 
-    def _pull(self, named: dict[str, Any]) -> None:
+    def _pull(self, named: dict[str, Any], rate: float = 1.0) -> set[str]:
         """Fetches these parameters from the servers, waits, and writes them into the model.
 
         Changes made outside of step() are added on top, if _track_values() has recorded them.
+        `rate` is this step's factor on the learning rate. Returns the names of the parameters that
+        the servers have updated since the last pull.
         """
+        before = {name: self._client_of[name].version(name) for name in named}
         works = [self._client_of[n].pull(n, array_of(self._served[n])) for n in named]
         for work in works:
             work.wait()
+        updated = {name for name in named if self._client_of[name].version(name) > before[name]}
         for name, parameter in named.items():
+            if name in updated and name in self._shifts and self._settings.get("decay"):
+                self._decay_shift(name, rate)
             store(parameter, self._expected(name))
+        return updated
 
     def _expected(self, name: str) -> torch.Tensor:
         """Returns the fp32 CPU value that the parameter has, unless it has unrecorded changes.
@@ -215,32 +220,23 @@ class Served:
         self._shifts[name] -= rate * self._settings.get("lr", default) * update
 
     def _used(self, trained: dict[str, Any]) -> dict[str, Any]:
-        """Returns those of the trainable parameters `trained` that this step must update.
+        """Returns those of the trainable parameters `trained` that this step may update.
 
         If the workers step together (staleness 0, the ranks are the servers, none has left), this
         is collective, and returns those that any worker has a gradient for. Otherwise it returns
-        all, and warns once if momentum or weight decay would update one without a gradient.
+        all, and the servers find that out.
         """
         own = [name in trained and trained[name].grad is not None for name in self._served]
         if (used := self._connection.any_worker(own)) is not None:
             return {n: trained[n] for n, on in zip(self._served, used) if on and n in trained}
-        moves = (
-            self._kind == "adam" or self._settings.get("momentum") or self._settings.get("decay")
-        )
-        if moves and sum(own) < len(trained) and not self._has_warned:
-            self._has_warned = True
-            warnings.warn(
-                "a parameter without a gradient gets a zero gradient here, so momentum and "
-                "weight decay still update it. Freeze it on all workers to keep it unchanged.",
-                stacklevel=3,
-            )
         return trained
 
     def step(self, rate: Any = 1.0, closure: Callable[[], Any] | None = None) -> Any:
         """Pushes the gradients, pulls the updated parameters, and sets the gradients to None.
 
         It blocks while this worker is further ahead of the slowest one than `staleness` allows.
-        Frozen parameters stay as they are. All workers must freeze the same ones in the same step.
+        A parameter stays as it is if no worker has a gradient for it, or if it is frozen. All
+        workers must freeze the same ones in the same step.
 
         rate: a factor by which the learning rate is multiplied in this step, for schedules.
         closure: a function that computes the loss and its gradients. It may also be passed as the
@@ -261,12 +257,13 @@ class Served:
         used = self._used(self._track_model())
         for name, parameter in used.items():
             own = parameter.grad
+            if own is None and not self._connection.is_lockstep:
+                self._client_of[name].skip(name)
+                continue
+            # Zeros let error feedback send its residual to a step that another worker causes.
             gradient = torch.zeros_like(self._served[name]) if own is None else _as_served(own)
-            if name in self._shifts and self._settings.get("decay"):
-                self._decay_shift(name, rate)
             self._client_of[name].push(name, array_of(gradient), rate)
-        self._pull(used)
-        self._stepped = set(used)
+        self._stepped = self._pull(used, rate) or self._stepped
         self.zero_grad()
         return loss
 
@@ -305,7 +302,8 @@ def parameter_server(
     """Puts the parameters of `model` on servers, and returns the optimizer to train it with.
 
     Call it on all workers. They start from the parameters of worker 0. TERSUM_SERVERS names the
-    servers; if it is not set, each rank is also a server. No process group is needed.
+    servers, and then TERSUM_SECRET must be theirs. If it is not set, each rank is also a server. No
+    process group is needed.
 
     model: a model that is not sharded.
     optimizer: the update that the servers apply, such as "sgd:lr=0.1,momentum=0.9" or

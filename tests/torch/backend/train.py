@@ -344,6 +344,8 @@ class Job(Habits):
         import os
 
         import tersum
+        had_secret = "TERSUM_SECRET" in os.environ
+        os.environ.setdefault("TERSUM_SECRET", "of the test")
         results = []
         for optimizer in ("sgd:lr=0.1,momentum=0.9,decay=0.01", "adam:lr=0.01,decay=0.1"):
             server = tersum.ParameterServer() if self.rank == 0 else None
@@ -358,7 +360,7 @@ class Job(Habits):
             served.close()
             results.append(self.weights(model))
             assert server is None or server.wait(60)
-        for name in ("TERSUM_SERVERS", "TERSUM_RANK", "TERSUM_SIZE"):
+        for name in ("TERSUM_SERVERS", "TERSUM_RANK", "TERSUM_SIZE", *["TERSUM_SECRET"] * (not had_secret)):
             del os.environ[name]
         for result, make in zip(results, (lambda m: self.sgd(m, momentum=0.9, weight_decay=0.01),
                                           lambda m: self.torch.optim.AdamW(m.parameters(), lr=0.01, weight_decay=0.1))):

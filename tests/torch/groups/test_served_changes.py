@@ -1,7 +1,6 @@
 """parameter_server() follows a changing model as PyTorch's optimizers do, or refuses it."""
 
 import functools
-import warnings
 
 import pytest
 import torch
@@ -77,29 +76,20 @@ def test_unused_frozen_added_and_edited_parameters_move_as_in_pytorch():
 
 
 def refuse(me):
-    for spec, count in ("sgd:momentum=0.9", 1), ("sgd:decay=1", 1), ("adam", 1), ("sgd", 0):
-        model = model_of(0)
-        optimizer = parameter_server(model, spec, staleness=1)
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            for step in 0, 2, 2:
-                backward(model, [0], step)
-                optimizer.step()
-                assert sum("zero gradient" in str(one.message) for one in caught) == (
-                    count if step else 0
-                )
-        for name, value, words in (
-            ("c", torch.ones(4), r"c has the shape \[4\], but \[3\] on the servers"),
-            ("b", torch.ones(3), "b was changed outside of step"),
-            ("d", torch.ones(3), "d was added after parameter_server"),
-        ):
-            model[name] = nn.Parameter(value)
-            with pytest.raises(ValueError, match=words):
-                optimizer.step()
-        optimizer.close()
+    model = model_of(0)
+    optimizer = parameter_server(model, "sgd:momentum=0.9", staleness=1)
+    for name, value, words in (
+        ("c", torch.ones(4), r"c has the shape \[4\], but \[3\] on the servers"),
+        ("b", torch.ones(3), "b was changed outside of step"),
+        ("d", torch.ones(3), "d was added after parameter_server"),
+    ):
+        model[name] = nn.Parameter(value)
+        with pytest.raises(ValueError, match=words):
+            optimizer.step()
+    optimizer.close()
 
 
-def test_workers_that_may_be_ahead_warn_of_missing_gradients_and_refuse_changes():
+def test_workers_that_may_be_ahead_refuse_changes():
     run_ranks(refuse, ranks=1, backend=None)
 
 
@@ -116,6 +106,7 @@ def compress_and_leave(me):
         for name, one in model.items():
             assert one[0] == -(value.half().float() if name in rounded else value), options
         for _ in range(2 * me.rank):
+            model["a"].sum().backward()
             optimizer.step()
         assert optimizer.version == 1 + 2 * me.rank
         optimizer.close()

@@ -139,14 +139,14 @@ def test_a_worker_that_has_closed_holds_nobody_up(job):
 
 
 def test_servers_of_their_own_refuse_what_they_cannot_follow(monkeypatch):
+    monkeypatch.setenv("TERSUM_SECRET", "of the test")
     server = tersum.ParameterServer()
     for name, value in {"SERVERS": server.address, "RANK": "0", "SIZE": "1"}.items():
         monkeypatch.setenv(f"TERSUM_{name}", value)
     model = mlp()
     optimizer = tt.parameter_server(model, "sgd:lr=0.1,momentum=0.9")
-    with pytest.warns(UserWarning, match="gets a zero gradient"):
-        model[0](rand(0, 0, 12)).sum().backward()
-        optimizer.step()
+    model[0](rand(0, 0, 12)).sum().backward()
+    optimizer.step()
     model[2].load_state_dict(mlp(seed=1)[2].state_dict())
     with pytest.raises(ValueError, match=r"2\.weight was changed outside of step"):
         optimizer.step()
