@@ -152,7 +152,7 @@ def check(job, folder):
     assert has_state or "tersum: the run resumes" not in output, said + output
     lacks = said.count(LACKS) - said.count(OF_OTHER_RANKS) * (job.saver == "each")
     assert not (has_residuals and lacks), said + output
-    if has_residuals:
+    if has_residuals and "a rank skips steps" not in output:
         assert hashes(results) == hashes(undisturbed(job.setup())), said + output
     return Outcome(seconds, has_residuals)
 

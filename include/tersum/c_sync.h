@@ -76,7 +76,9 @@ TERSUM_API int tersum_sync_set_stream(tersum_sync_t* sync, void* stream);
 TERSUM_API int tersum_sync_save(const tersum_sync_t* sync, void* buffer, size_t capacity,
                                 size_t* bytes);
 
-/** Restores it on the same rank, when the parameters are those of then. */
+/** Restores it on the same rank, when the parameters are those of then. All ranks call it, and
+ * it blocks. If they have saved in different steps, all go on from the highest, and the
+ * parameters may change. */
 TERSUM_API int tersum_sync_load(tersum_sync_t* sync, const void* data, size_t bytes);
 
 /** Counters since the start. Set statistics->size first. */

@@ -212,7 +212,8 @@ class ModelSync {
   /// Pairs or a Server: call average() and begin anew.
   std::vector<std::byte> save() const;
   /// Restores it on the same rank, when the parameters are those of then. Error InvalidArgument if the
-  /// bytes do not fit.
+  /// bytes do not fit. All ranks call it, and it blocks. If they have saved in different steps, all
+  /// go on from the highest, which statistics() gives, and the parameters may change.
   void load(std::span<const std::byte> bytes);
 
   SyncStatistics statistics() const;

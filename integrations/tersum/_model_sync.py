@@ -128,7 +128,8 @@ class ModelSync:
     def load(self, state: Array) -> None:
         """Restores this rank's state from an Array over the bytes that its save() returned.
 
-        It does not restore the parameters, which must already be as they were at save(). Raises
+        It is collective. The parameters must already be as they were at save(). If the ranks have
+        saved in different steps, all go on from the highest, and the parameters may change. Raises
         InvalidArgument if the bytes do not fit.
         """
         self._work("sync_load", state.pointer, state.count)

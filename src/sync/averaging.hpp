@@ -29,6 +29,8 @@ class Averaging {
   /// What belongs into ModelSync::save(), between rounds.
   virtual std::vector<std::byte> save() = 0;
   virtual void load(std::span<const std::byte> bytes) = 0;
+  /// Drops the residuals, on all ranks. An elastic job agrees on its state in another way.
+  virtual void reset() {}
   virtual std::uint64_t sent_bytes() const = 0;
 };
 

@@ -78,6 +78,8 @@ class CompressedGossip final : public Method {
     from.get_all(known_);
     from.get_all(average_);
   }
+  std::vector<std::uint64_t> schedule() const override { return {next_, meeting_}; }
+  void start_over(int) override { meeting_ = 0; }
   std::uint64_t sent_bytes() const override { return communicator_.sent_bytes(); }
 
  private:

@@ -68,6 +68,11 @@ class Gossip : public Method {
       from.get_all(one);
     }
   }
+  std::vector<std::uint64_t> schedule() const override { return {next_, due_, meeting_}; }
+  void start_over(int) override {
+    mail_.arrive();
+    due_ = kNone;
+  }
   std::uint64_t sent_bytes() const override { return communicator_.sent_bytes(); }
 
  protected:

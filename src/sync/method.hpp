@@ -4,6 +4,7 @@
 
 #include <cstdint>
 #include <memory>
+#include <vector>
 
 #include "src/sync/averaging.hpp"
 #include "src/sync/checkpoint.hpp"
@@ -48,6 +49,12 @@ class Method {
   /// Between steps. What is under way arrives first.
   virtual void save(Writer& to) = 0;
   virtual void load(Reader& from) = 0;
+  /// Numbers that are equal on all ranks unless a sync round lies between their states. Only for
+  /// methods that can load.
+  virtual std::vector<std::uint64_t> schedule() const { return {}; }
+  /// After load() on all ranks, if a round lies between their states: drops what is in flight and the
+  /// residuals, and takes what all share from rank `leader`. Collective. begin() follows.
+  virtual void start_over(int /*leader*/) {}
   virtual std::uint64_t sent_bytes() const = 0;
 };
 

@@ -173,6 +173,13 @@ void SyncState::count(std::uint64_t steps) {
       step_, sent - before, steps * dense_bytes_per_step());
 }
 
+void SyncState::average_parameters() {
+  with_all([&](const Elements& data) {
+    return scene_.communicator.all_reduce(data.data, data.data, data.count, data.dtype,
+                                          ReduceOp::Average);
+  });
+}
+
 void SyncState::average() {
   if (method_has_begun()) method_->settle();
   if (mean_) {
@@ -182,10 +189,7 @@ void SyncState::average() {
     mean_->start(all, 1, scene_.stream);
     mean_->arrive();
   } else {
-    with_all([&](const Elements& data) {
-      return scene_.communicator.all_reduce(data.data, data.data, data.count, data.dtype,
-                                            ReduceOp::Average);
-    });
+    average_parameters();
   }
   if (!method_has_begun()) return;
   method_->averaged(step_);
@@ -233,9 +237,42 @@ void SyncState::load(std::span<const std::byte> bytes) {
                                            std::to_string(scene_.ranks()));
   step_ = from.get_number();
   if (gradients_) gradients_->load(from.get());
-  if (!method_has_begun()) return;
-  method_->begin(step_);
-  method_->load(from);
+  if (method_has_begun()) {
+    method_->begin(step_);
+    method_->load(from);
+  }
+  if (scene_.ranks() > 1) agree_on_step();
+}
+
+void SyncState::agree_on_step() {
+  std::vector<std::uint64_t> own = method_ ? method_->schedule() : std::vector<std::uint64_t>();
+  if (!method_has_begun()) std::ranges::fill(own, 0);
+  own.push_back(step_);
+  const std::size_t width = own.size();
+  std::vector<std::uint64_t> all(width * static_cast<std::size_t>(scene_.ranks()));
+  scene_.communicator.all_gather(own.data(), all.data(), width, DType::Int64).wait();
+  int leader = 0;  // the first of those with the most steps
+  bool same_step = true, same_schedule = true;
+  step_ = all[width - 1];
+  for (int rank = 1; rank < scene_.ranks(); ++rank) {
+    const auto theirs = std::span(all).subspan(width * static_cast<std::size_t>(rank), width);
+    same_step = same_step && theirs.back() == all[width - 1];
+    same_schedule = same_schedule && std::equal(theirs.begin(), theirs.end() - 1, all.begin());
+    if (theirs.back() > step_) leader = rank;
+    step_ = std::max(step_, theirs.back());
+  }
+  // Between the same two rounds, a rank that is behind only skips local steps.
+  if (same_schedule && (same_step || method_has_begun())) return;
+  if (method_has_begun()) {
+    method_->start_over(leader);
+    average_parameters();
+    return method_->begin(step_);
+  }
+  gradients_->reset();
+  gradients_->set_step(step_);
+  with_all([&](const Elements& data) {
+    return scene_.communicator.broadcast(data.data, data.count, data.dtype, leader);
+  });
 }
 
 SyncStatistics SyncState::statistics() const {

@@ -34,6 +34,9 @@ class SyncState {
   void with_all(const Call& call);
   /// The method takes over: everybody has the parameters of rank 0.
   void begin();
+  /// After load(): gives all ranks the highest step count, and a state that fits it. Collective.
+  void agree_on_step();
+  void average_parameters();
   std::uint64_t dense_bytes_per_step() const;
   /// For tersum-status and the metrics. `steps`: that the method has made since the last call.
   void count(std::uint64_t steps);

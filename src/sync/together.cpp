@@ -35,6 +35,7 @@ class GroupAveraging final : public Averaging {
   int ranks() const override { return ranks_; }
   std::vector<std::byte> save() override { return exchange_.save(); }
   void load(std::span<const std::byte> bytes) override { exchange_.load(bytes); }
+  void reset() override { exchange_.reset(); }
   std::uint64_t sent_bytes() const override { return exchange_.statistics().sent_bytes; }
 
  private:
@@ -139,6 +140,24 @@ class Together final : public Method {
       }
       fragment.exchange->load(from.get());
     }
+  }
+
+  std::vector<std::uint64_t> schedule() const override {
+    std::vector<std::uint64_t> steps;
+    for (const Fragment& fragment : fragments_)
+      steps.insert(steps.end(), {fragment.next, fragment.due});
+    return steps;
+  }
+
+  void start_over(int leader) override {
+    for (Fragment& fragment : fragments_) {
+      fragment.arrive();
+      fragment.due = Fragment::kNone;  // the parameters still have the changes that it sent
+      fragment.exchange->reset();
+    }
+    if (velocity_.values.empty()) return;
+    scene_.communicator.broadcast(velocity_.at(0), velocity_.values.size(), DType::Float32, leader)
+        .wait();
   }
 
   std::uint64_t sent_bytes() const override {

@@ -105,7 +105,10 @@ def load():
     for parameter in [one for one, state in inner.state.items() if "exp_avg_sq" not in state]:
         del inner.state[parameter]  # the signal came while Adam was creating this state
     steps = torch.tensor(max((int(one.get("step", 0)) for one in inner.state.values()), default=0))
-    dist.all_reduce(steps, dist.ReduceOp.MIN)
+    own_steps = int(steps)
+    dist.all_reduce(steps, dist.ReduceOp.MAX if job.sync else dist.ReduceOp.MIN)
+    if job.sync and own_steps < steps:
+        print("a rank skips steps", flush=True)
     if job.sync and job.entry == "direct":
         return parts["tersum"].statistics()["steps"] or int(steps)
     return int(steps)

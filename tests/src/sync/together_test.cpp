@@ -228,6 +228,42 @@ TEST(ModelSync, GoesOnFromACheckpointWithTheSameBits) {
   }
 }
 
+TEST(ModelSync, GoesOnFromOneCountAfterCheckpointsOfDifferentSteps) {
+  constexpr int kRanks = 3;
+  World world = make_world(kRanks);
+  for (const char* spec :
+       {"diloco:steps=4|randomk:ratio=0.1+ef", "local:steps=4,delay=2", "easgd:steps=4",
+        "streaming-diloco:steps=4,fragments=2,delay=1", "dpsgd", "sgp:steps=2,delay=1", "choco",
+        "dcd:steps=4", "bsp|randomk:ratio=0.1+ef", "diloco:warmup=4,steps=4"})
+    for (const std::uint64_t ahead : {2, 4, 6, 8})
+      each_rank(kRanks, [&](int rank) {
+        const Communicator& communicator = world[static_cast<std::size_t>(rank)];
+        Trainee first(communicator, spec), second(communicator, spec);
+        std::vector<std::byte> saved;
+        for (std::uint64_t step = 1; step <= ahead; ++step) {
+          first.step();
+          if (step != ahead - (rank == 1 ? 0 : 1)) continue;
+          saved = first.sync.save();
+          std::ranges::copy(first.x, second.x.begin());
+        }
+        first.sync.average();
+        second.sync.load(saved);
+        EXPECT_EQ(second.sync.statistics().steps, ahead) << spec;
+        Communicator own = communicator;
+        for (std::uint64_t step = ahead; step < 12; ++step) {
+          second.step();
+          own.barrier().wait();  // as an all-reduce of the loss
+        }
+        Floats of_rank_0 = second.x;
+        own.broadcast(of_rank_0.data(), of_rank_0.size(), DType::Float32, 0).wait();
+        if (std::string_view(spec).starts_with("diloco") || std::string_view(spec).starts_with("bsp")) {
+          EXPECT_EQ(second.x, of_rank_0) << spec << " " << ahead;
+        }
+        second.sync.average();
+        EXPECT_LT(distance(second.x, first.x), 10) << spec;
+      });
+}
+
 TEST(ModelSync, ChangesItsPaceInTheMiddle) {
   constexpr int kRanks = 2;
   World world = make_world(kRanks);

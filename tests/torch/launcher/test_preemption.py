@@ -21,7 +21,6 @@ pytestmark = pytest.mark.one_case_in_ci
 
 HINDERED = preemption.PROGRAM.with_name("hindered.py")
 LEAN = "preset:lean"
-DIFFERENT_STEPS = "the ranks have saved the state of sync() after"
 
 
 @pytest.mark.parametrize(
@@ -68,15 +67,13 @@ def test_a_handler_runs_while_the_ranks_connect(tmp_path):
 def test_all_entries_keep_their_state_between_steps(tmp_path, setup):
     job = dataclasses.replace(setup, trigger="loading", reaches="itself", is_patient=True)
     assert check(job, tmp_path).has_residuals
-    assert DIFFERENT_STEPS not in (tmp_path / "output").read_text()
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("entry", "has_state"), [("direct", True), ("launcher", False)])
-def test_ranks_of_sync_save_in_different_steps(tmp_path, entry, has_state):
+@pytest.mark.parametrize("entry", ["direct", "launcher"])
+def test_ranks_of_sync_save_in_different_steps(tmp_path, entry):
     job = Job(sync="diloco:steps=2", entry=entry, trigger="apart", reaches="itself")
-    assert check(job, tmp_path).has_residuals == has_state
-    assert (tmp_path / "output").read_text().count(DIFFERENT_STEPS + " 2 to 3 steps") == has_state
+    assert check(job, tmp_path).has_residuals
 
 
 @pytest.mark.soak(long=True)

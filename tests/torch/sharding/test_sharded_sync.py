@@ -148,3 +148,18 @@ def with_muon(rank):
 def test_muon_takes_sharded_matrices(job):
     first, *others = job(with_muon, hosts="aabb")
     assert all(torch.equal(first, other) for other in others)
+
+
+def from_different_steps(rank):
+    mesh = mesh_of(rank.device.type, (2, 2))
+    model = Net().to(rank.device)
+    shard(model, mesh)
+    sync = tt.sync(model, sgd(model), DILOCO)
+    ((key, (parts, *rest)),) = sync.state_dict().items()
+    parts[0]["steps"] = 5 if rank.rank == 3 else 4
+    sync.load_state_dict({key: (parts, *rest)})
+    return sync.statistics()["steps"]
+
+
+def test_the_shards_of_all_replicas_go_on_from_one_step_count(job):
+    assert job(from_different_steps, hosts="aabb") == [5] * 4

@@ -78,9 +78,9 @@ def with_a_new_optimizer(rank):
     weights = train(model, sgd(model), rank.rank, range(3, 8))
     assert sync.statistics()["steps"] == 8
     sync.average()
+    sync.close()
     if rank.rank == 0:  # it goes on alone, and nothing hangs
-        with pytest.warns(UserWarning, match="each rank now trains its own"):
-            train(model, sgd(model), 0, range(8))
+        train(model, sgd(model), 0, range(8))
     return weights
 
 

@@ -246,9 +246,8 @@ class Attachment:
             state.update(self.handle._save_own())
         if policy.launched.chooses:  # A resumed run may choose otherwise.
             state.update(model=self._name, compressor=self.options.choice.spec or "none")
-        if _interruptions.is_urgent():  # it may have reached the other ranks in other steps
-            steps = self.handle.statistics()["steps"] if self.options.sync else self.handle.step
-            state["moment"] = state.get("step", steps)
+        if _interruptions.is_urgent() and not self.options.sync:  # Only sync() mends other steps.
+            state["moment"] = state.get("step", self.handle.step)
         return state
 
     def needs_saving(self, steps: int | None = None) -> bool:

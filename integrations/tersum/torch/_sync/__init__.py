@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import itertools
-import warnings
 import weakref
 from collections.abc import Mapping
 from typing import Any, cast
@@ -160,9 +159,8 @@ class Sync:
         """Hooks an optimizer that is about to step this model, unless it was passed to any sync().
 
         It skips one that is stepped inside a hooked optimizer. One that shares parameters with a
-        part is ignored for good if a DDP now averages the gradients, or, with a warning, if it
-        comes right after average(). In that case it may turn a DDP's all-reduce back on instead of
-        warning, which is collective.
+        part is ignored for good if a DDP now averages the gradients. Right after average(), that
+        includes a DDP that the program has turned back on, which makes the call collective.
         """
         if optimizer in self._steps or optimizer in _given or optimizer in self._ignored:
             return
@@ -176,13 +174,6 @@ class Sync:
         local = self.local_gradients
         if takes_over and (local.has_successor() or (self._may_have_ended and local.hand_back())):
             self._ignored.add(optimizer)
-        elif takes_over and self._may_have_ended:  # perhaps one rank goes on alone
-            self._ignored.add(optimizer)
-            warnings.warn(
-                f"a new {type(optimizer).__name__} steps the model after average(), so each rank "
-                "now trains its own replica. To keep them synchronized, call sync() with it.",
-                stacklevel=4,
-            )
         else:
             self._hook(optimizer)
             self._steps[optimizer] = max(0, max(self._steps.values()) - 1)
@@ -329,9 +320,8 @@ class Sync:
         """Replaces the trained parameters and the buffers on all ranks by their average.
 
         Call it on all ranks before you evaluate or save the model. Training can go on afterwards,
-        but if you replace the optimizer now, pass the new one to sync(). Integer buffers get the
-        first rank's values. Raises RuntimeError if the process group has been reconfigured or
-        shrunk.
+        also with a new optimizer. Integer buffers get the first rank's values. Raises RuntimeError
+        if the process group has been reconfigured or shrunk.
 
         Example:
 
@@ -414,10 +404,12 @@ class Sync:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restores a result of state_dict(). Call it on all ranks, after loading the model.
 
+        If the ranks have saved in different steps, statistics() then gives the highest on all.
         Raises ValueError if the state lacks this rank, or if the model's weights are not those that
         this rank had when the state was saved.
         """
         _state.load(self._rounds, state, self._key, self._named(), self._first)
+        _shards.reshard(self.model)
         self._loads.clear()
         self._mark(self._rounds.parts)
         self._equal.update(self._named().values())

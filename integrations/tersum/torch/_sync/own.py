@@ -46,11 +46,14 @@ def save(model: Module, optimizers: Sequence[Optimizer]) -> dict[str, Any]:
     """
     return {
         "weights": {name: _copy(tensor) for name, tensor in _mutable_tensors(model).items()},
-        "optimizers": [
-            [{key: _copy(v) for key, v in one.state.get(p, {}).items()} for p in parameters_of(one)]
-            for one in optimizers
-        ],
+        "optimizers": list(map(save_optimizer, optimizers)),
     }
+
+
+def save_optimizer(optimizer: Optimizer) -> list[dict[str, Any]]:
+    """Returns a CPU copy of this rank's optimizer state for each of the optimizer's parameters."""
+    states = (optimizer.state.get(parameter, {}) for parameter in parameters_of(optimizer))
+    return [{key: _copy(value) for key, value in state.items()} for state in states]
 
 
 @torch.no_grad()
@@ -66,12 +69,21 @@ def load(model: Module, optimizers: Sequence[Optimizer], state: dict[str, Any]) 
         if name in tensors:
             _local(tensors[name]).copy_(weights)
     for optimizer, saved in zip(optimizers, state["optimizers"]):
-        for parameter, own in zip(parameters_of(optimizer), saved):
-            loaded = optimizer.state.pop(parameter, {})
-            for key, value in own.items():
-                if isinstance(value, Tensor) and isinstance(loaded.get(key), Tensor):
+        load_optimizer(optimizer, saved)
+
+
+@torch.no_grad()
+def load_optimizer(optimizer: Optimizer, saved: list[dict[str, Any]]) -> None:
+    """Replaces the optimizer's state for each parameter by a result of save_optimizer()."""
+    for parameter, own in zip(parameters_of(optimizer), saved):
+        loaded, shard = optimizer.state.pop(parameter, {}), _local(parameter)
+        for key, value in own.items():
+            if isinstance(value, Tensor):
+                if key not in loaded and shard is not parameter and value.shape == shard.shape:
+                    loaded[key] = torch.empty_like(parameter, dtype=value.dtype)
+                if isinstance(loaded.get(key), Tensor):
                     _local(loaded[key]).copy_(value)
                     value = loaded[key]
-                elif isinstance(value, Tensor):
+                else:
                     value = value.to(parameter.device if value.dim() else "cpu", copy=True)
-                optimizer.state[parameter][key] = value
+            optimizer.state[parameter][key] = value

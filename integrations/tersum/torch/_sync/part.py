@@ -239,6 +239,14 @@ class Part:
                 break
             self.library.after_update()
 
+    def skip_warmup(self) -> None:
+        """Advances the library's step count past the steps that average gradients. Collective.
+
+        Under "bsp" it would never return. The part's own `steps` is unchanged.
+        """
+        while self.needs_gradients():
+            self.library.after_update()
+
     def skip_to_round(self, past_warmup: bool) -> None:
         """Advances the library's step count until its next step starts or finishes a sync round.
 
@@ -341,13 +349,12 @@ class Part:
     def load(self, state: dict[str, Any]) -> None:
         """Restores what save() returned on this rank. The model must have the weights of that time.
 
+        It is collective, and changes the weights if a sync round lies between the ranks' states.
         Only the key "library" is required. Raises ValueError if that is not a uint8 tensor.
         """
         saved = state["library"]
         if saved.dtype != torch.uint8:
             raise ValueError(f"the state of sync() must have dtype torch.uint8, not {saved.dtype}")
-        self.library.load(array_of(_replicas.on_host(saved)))
-        self.steps = state.get("steps", self.library.statistics()["steps"])
         self._held = dict(state.get("held", {}))
         flags = state.get("flags", (False,) * 4)
         self.is_fresh, self.is_provisional, self.is_waiting, self.has_just_synced = flags
@@ -357,6 +364,11 @@ class Part:
         self._moved = set(state.get("moved", self.named))
         for name, values in parked.items():
             self.values[name].copy_(values)
+        self.library.load(array_of(_replicas.on_host(saved)))
+        self.steps = state.get("steps", self.library.statistics()["steps"])
+        if self._changed(self.named):
+            self.write()
+            self._moved.clear()
         self.was_loaded = bool(state.get("loaded"))
         for values, loaded in zip(self.values.values(), state.get("loaded", ())):
             values.copy_(loaded)

@@ -15,6 +15,7 @@ import torch
 from ..._library import PeerLost, Timeout
 from .. import _replicas
 from .part import Part
+from .resumed import ResumedOptimizers
 from .roll_call import Answer, Event, RollCall
 
 _ASYNC_METHODS = ("adpsgd", "asp", "ssp")  # Their ranks do not wait for common rounds.
@@ -41,6 +42,7 @@ class Rounds:
         self.parts: list[Part] = []
         self.steps_per_round: int | None = None  # the value given to set_steps()
         self.is_inside_round = False  # it stays True if an exception ends the round
+        self.optimizers = ResumedOptimizers(communicator)
         self._roll_call = RollCall(communicator)
         self._is_async = method.strip().lower().startswith(_ASYNC_METHODS)
         self._retired: collections.Counter[str] = collections.Counter()
@@ -83,6 +85,13 @@ class Rounds:
         for part in self.parts:
             part.library.set_steps(steps)
         self.steps_per_round = steps
+
+    def skip_to(self, steps: int) -> None:
+        """Advances all parts alike, so that the highest step count is `steps`. No round is run."""
+        missing = steps - max((part.steps for part in self.parts), default=steps)
+        for part in self.parts:
+            part.skip(missing)
+            part.steps += missing
 
     def _apply_steps(self, part: Part) -> None:
         """Passes the value of set_steps(), if there is one, to the part's new ModelSync."""
@@ -141,11 +150,11 @@ class Rounds:
                     "same weights on all ranks, or load them before sync()"
                 )
         if answer.any_flag and (part.has_stepped() or not part.needs_gradients()):
-            self._restart(part)
+            self.restart(part)
         part.is_fresh = part.was_loaded = False
         part.start = part.digests()
 
-    def _restart(self, part: Part) -> None:
+    def restart(self, part: Part) -> None:
         """Starts the part's method anew from the ranks' average of its weight copies. Collective.
 
         Outer momentum and residuals are dropped, but the value of set_steps() is kept.
@@ -179,7 +188,7 @@ class Rounds:
             kinds = self._roll_call.maximum(own)
         if not kinds[-1, 0]:
             steps = part.library.statistics()["steps"]
-            self._restart(part)
+            self.restart(part)
             part.skip(steps)
         part.was_loaded = False
         return kinds[:-1]
@@ -193,9 +202,11 @@ class Rounds:
         """
         if not part.needs_gradients():
             return has_overflow
-        self._announce(Event.GRADIENTS, part, has_overflow)
+        self._announce(Event.GRADIENTS, part, has_overflow, self.optimizers.tag(part.owner()))
         kinds = self._gather_gradient_kinds(part, has_gradients=True)
-        if self._roll_call.answer().any_flag:
+        if not (answer := self._roll_call.answer()).have_same_tag:
+            self.optimizers.make_equal(part.owner())
+        if answer.any_flag:
             return True
         part.average_gradients(kinds, self._roll_call, has_gradients=True)
         return False
@@ -250,7 +261,7 @@ class Rounds:
         if frozen and answer.have_same_tag:
             part.park(frozen)
         if answer.all_flags:
-            self._restart(part)
+            self.restart(part)
             part.skip_to_round(past_warmup=True)
 
     # ---- average() ----
@@ -307,6 +318,8 @@ class Rounds:
                     part.run_round()
             else:
                 kinds = self._gather_gradient_kinds(part, has_gradients=False)
+                if not answer.have_same_tag:
+                    self.optimizers.make_equal(None)
                 if not answer.any_flag:
                     part.average_gradients(kinds, self._roll_call, has_gradients=False)
                     stale[self.communicator.rank] = 1

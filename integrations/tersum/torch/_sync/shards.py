@@ -84,6 +84,18 @@ def require_same_shards(communicator: Any, named: dict[str, torch.Tensor]) -> No
             )
 
 
+def maximum_in_replica(named: dict[str, torch.Tensor], number: int) -> int:
+    """Returns the highest `number` of the ranks that share this replica's shards. Collective."""
+    spread: Any = [one for one in named.values() if _replicas.is_spread(one)]
+    if not spread:
+        return number
+    mesh = max((one.device_mesh for one in spread), key=lambda its: its.size())
+    most = torch.tensor([number], device=_replicas.local(spread[0]).device)
+    for group in mesh.get_all_groups():
+        dist.all_reduce(most, dist.ReduceOp.MAX, group)
+    return int(most)
+
+
 class AllReduces:
     """Turns off HSDP's per-step all-reduce between the replicas that sync() synchronizes."""
 

@@ -17,9 +17,11 @@ from ..._names import present_names
 from .. import _interruptions, _replicas
 from .._errors import translated
 from .._gradients import boundary
+from . import shards
 from .rounds import Rounds
 
 _WHAT = "the state of sync()"
+_CHANGED = "the program has changed the model or the method between the ranks' saves"
 
 
 def _checksum(parameters: Iterable[torch.Tensor]) -> int:
@@ -80,23 +82,95 @@ def _with_names(part: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:
     return result
 
 
-def _steps_in(entry: tuple[Any, ...] | None) -> int | None:
-    """Returns the optimizer steps that a rank's entry has counted, or None if it has no count."""
-    counts = [part["steps"] for part in entry[0] if "steps" in part] if entry else []
-    return max(counts, default=None)
+def _outline(entry: tuple[Any, ...] | None) -> dict[str, Any]:
+    """Returns what the ranks must compare of an entry. It is empty if that has no step counts."""
+    parts, _, steps_per_round = entry or ((), None, None)
+    if not entry or any("steps" not in part for part in parts):
+        return {}
+    return {
+        "steps": [part["steps"] for part in parts],
+        "flags": [part["flags"] for part in parts],
+        "has_loaded": any(part.get("loaded") for part in parts),
+        "names": [part["names"] for part in parts],
+        "parked": [list(part.get("parked", ())) for part in parts],
+        "steps_per_round": steps_per_round,
+    }
 
 
-def _warn_of_different_steps(steps: set[int]) -> None:
-    """Warns if `steps`, the counts of the ranks' entries, has more than one, as after a signal."""
-    if len(steps) > 1:
-        boundary.log.warning(
-            "tersum: the ranks have saved %s after %d to %d steps. Let each rank continue from "
-            'its own step, which statistics()["steps"] gives. Otherwise the ranks reach their '
-            "sync rounds in different steps of your loop",
-            _WHAT,
-            min(steps),
-            max(steps),
+def _are_reconcilable(outlines: list[dict[str, Any]]) -> bool:
+    """Returns whether the ranks' states differ in no more than the library can bring together.
+
+    That is their steps. It cannot if the program has changed the model or the method in between.
+    """
+    keys = "names", "parked", "steps_per_round"
+    if any(one.get(key) != outlines[0].get(key) for one in outlines for key in keys):
+        return False
+    is_same_step = all(one.get("steps") == outlines[0].get("steps") for one in outlines)
+    return is_same_step or not any(one["has_loaded"] for one in outlines)
+
+
+def _own_entry(
+    state: dict[str, Any], key: str, named: dict[str, torch.Tensor], first: list[str]
+) -> tuple[list[dict[str, Any]], int | None]:
+    """Returns the saved parts of this rank with today's names, and the value of set_steps()."""
+    if "sync" in state:  # of Tersum 0.1: one part with all parameters
+        saved = [{"names": first, "library": state["sync"]}]
+        checksum, steps = state.get("checksum"), None
+    elif key in state:
+        saved, checksum, steps = state[key]
+    else:
+        raise ValueError(
+            f"this state has the keys {sorted(state)}, but not {key}: load each rank's own state, "
+            "or one saved with state_dict(all_ranks=True)"
         )
+    present = _present([part["names"] for part in saved], named)
+    saved = [_with_names(part, present) for part in saved]
+    if checksum not in (None, _checksum(named[name] for part in saved for name in part["names"])):
+        raise ValueError(
+            "the model's weights differ from those that this state was saved with: call sync() "
+            "first, then load this rank's own model checkpoint, then this state"
+        )
+    return saved, steps
+
+
+def _present(names: list[list[str]], named: dict[str, torch.Tensor]) -> dict[str, str]:
+    """Maps the saved names of all parts to the model's. Raises ValueError if it lacks one."""
+    present: dict[str, str] = present_names((name for part in names for name in part), named)
+    for name in (name for name in present.values() if name not in named):
+        raise ValueError(f"this state has the parameter {name}, but the model does not: add it")
+    return present
+
+
+def _replace_parts(rounds: Rounds, names: list[list[str]], named: dict[str, torch.Tensor]) -> None:
+    """Gives `rounds` new parts, each with the parameters of one list of names. Collective."""
+    for part in list(rounds.parts):
+        rounds.remove(part)
+    for its_names in names:
+        rounds.add({name: named[name] for name in its_names})
+
+
+def _start_over(
+    rounds: Rounds, outline: dict[str, Any], leader: int, named: dict[str, torch.Tensor]
+) -> None:
+    """Starts the method anew at the steps in the `outline` of rank `leader`. Collective.
+
+    All ranks get the average of their weights, or the leader's while they average gradients.
+    """
+    present = _present(outline["names"], named)
+    _replace_parts(rounds, [[present[name] for name in part] for part in outline["names"]], named)
+    if outline["steps_per_round"] is not None:
+        rounds.set_steps(outline["steps_per_round"])
+    for part, steps in zip(rounds.parts, outline["steps"]):
+        part.skip(steps)
+        if part.needs_gradients() and not part.needs_parameters():
+            _replicas.make_equal(rounds.communicator, part.named, root=leader)
+            part.read()
+        else:
+            part.read()
+            rounds.restart(part)
+            part.write()
+            part.skip_warmup()
+        part.steps = steps
 
 
 def load(
@@ -106,53 +180,41 @@ def load(
     named: dict[str, torch.Tensor],
     first: list[str],
 ) -> None:
-    """Restores `rounds` from this rank's entry `key` in a result of save(). Call it on all ranks.
+    """Restores `rounds` from this rank's entry `key` in a result of save(). Collective.
 
-    If any rank's entry is empty, it only warns. The method then restarts from the loaded weights.
-    It also warns if the ranks have saved in different steps, and then each keeps its own count.
+    All ranks get the steps of the leader, which is the first rank with the most. If their states
+    differ in more than that, or if any entry is empty, the method starts anew, with a warning.
 
-    If the saved parts have other parameters than the present ones, it recreates the parts, which is
-    collective. Raises ValueError if `key` is missing, if the model lacks a saved parameter, or if
-    its weights are not those from the time of saving.
+    Raises ValueError if `key` is missing, if the model lacks a saved parameter, or if its weights
+    are not those from the time of saving.
 
     named: the model's parameters by name.
     first: the names of the parameters that were trainable at sync(), for states of Tersum 0.1.
     """
     entry = state.get(key)
-    answers = _replicas.gather(rounds.communicator, [entry == (), _steps_in(entry)])
-    if any(is_empty for is_empty, _ in answers):
+    answers = _replicas.gather(rounds.communicator, [entry == (), _outline(entry)])
+    lacks_one, outlines = any(is_empty for is_empty, _ in answers), [one for _, one in answers]
+    counts = [(max(one["steps"], default=0), sum(one["steps"])) if one else () for one in outlines]
+    leader = counts.index(max(counts))
+    outline = outlines[leader]
+    if not lacks_one:
+        saved, steps = _own_entry(state, key, named, first)
+    if lacks_one or not _are_reconcilable(outlines):
         if rounds.communicator.rank == 0:
-            boundary.warn_of_resume("a rank has saved inside a step", _WHAT)
-        return
-    if rounds.communicator.rank == 0:
-        _warn_of_different_steps({count for _, count in answers if count is not None})
-    if "sync" in state:  # of Tersum 0.1: one part with all parameters
-        saved = [{"names": first, "library": state["sync"]}]
-        checksum, steps = state.get("checksum"), rounds.steps_per_round
-    elif key in state:
-        saved, checksum, steps = state[key]
+            reason = "a rank has saved inside a step" if lacks_one else _CHANGED
+            boundary.warn_of_resume(reason, _WHAT)
+        if outline:
+            _start_over(rounds, outline, leader, named)
     else:
-        raise ValueError(
-            f"this state has the keys {sorted(state)}, but not {key}: load each rank's own state, "
-            "or one saved with state_dict(all_ranks=True)"
-        )
-    present = present_names((name for part in saved for name in part["names"]), named)
-    saved = [_with_names(part, present) for part in saved]
-    names = [list(part["names"]) for part in saved]
-    for name in (name for part in names for name in part if name not in named):
-        raise ValueError(f"this state has the parameter {name}, but the model does not: add it")
-    if checksum not in (None, _checksum(named[name] for part in names for name in part)):
-        raise ValueError(
-            "the model's weights differ from those that this state was saved with: call sync() "
-            "first, then load this rank's own model checkpoint, then this state"
-        )
-    wanted = [[(name, id(named[name])) for name in part] for part in names]
-    if wanted != [[(n, id(p)) for n, p in part.declared.items()] for part in rounds.parts]:
-        for part in list(rounds.parts):
-            rounds.remove(part)
-        for part_names in names:
-            rounds.add({name: named[name] for name in part_names})
-    if steps is not None:
-        rounds.set_steps(steps)
-    for part, its_state in zip(rounds.parts, saved):
-        part.load(its_state)
+        names = [list(part["names"]) for part in saved]
+        wanted = [[(name, id(named[name])) for name in part] for part in names]
+        if wanted != [[(n, id(p)) for n, p in part.declared.items()] for part in rounds.parts]:
+            _replace_parts(rounds, names, named)
+        if steps is not None:
+            rounds.set_steps(steps)
+        for index, (part, its_state) in enumerate(zip(rounds.parts, saved)):
+            shared = {name: outline[name][index] for name in ("steps", "flags") if outline}
+            part.load({**its_state, **shared})
+    rounds.optimizers.follow(leader, has_missed_steps=lacks_one or len(set(counts)) > 1)
+    most = shards.maximum_in_replica(named, max((p.steps for p in rounds.parts), default=0))
+    rounds.skip_to(most)
