@@ -14,19 +14,23 @@ needed.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import functools
 import weakref
 from collections.abc import Callable
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from . import _devices, _patches, _torch_private
+from ._library import Error
 
 _WITHOUT_WAITING_KERNELS = ("tersum", "gloo", "fake")
 
 _waits: list[weakref.WeakMethod[Callable[[], None]]] = []
 _hooked: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()
+_alone: weakref.WeakSet[Any] = weakref.WeakSet()  # communicators that have their GPU to themselves
 _HOOK_ID = id(_waits)
 
 
@@ -50,11 +54,29 @@ def has_other_library() -> bool:
 
 
 def share_device(communicator: Any) -> None:
-    """Tells a Communicator that it shares its GPU with a library like NCCL.
+    """Tells a Communicator when it shares its GPU with a library like NCCL, now or later.
 
-    To avoid deadlocks, gradient exchanges created afterwards launch no kernel that waits for peers.
+    From then on its job's gradient exchanges launch no kernel that waits for peers. That holds on
+    all ranks, even if only one of them has such a process group. It does not communicate.
     """
-    communicator.share_device()
+    if has_other_library():
+        communicator.share_device()
+    elif dist.is_available() and torch.accelerator.current_accelerator(check_available=True):
+        _alone.add(communicator)
+        _watch_for_other_library()
+
+
+@functools.cache
+def _watch_for_other_library() -> None:
+    """Makes each future process group like NCCL's tell the communicators from share_device()."""
+
+    def notice(_: None, name: str, group: dist.ProcessGroup) -> None:
+        """Tells them, if the new group is such a one."""
+        while _alone and is_of_other_library(group):
+            with contextlib.suppress(Error, RuntimeError):  # It may have been closed.
+                _alone.pop().share_device()
+
+    _patches.NEW_GROUP.add(notice)
 
 
 def can_precede_calls() -> bool:

@@ -188,8 +188,8 @@ class Communicator:
         return get("comm_world_rank", self.handle, ctypes.c_int, rank)
 
     def share_device(self):
-        """Says that kernels of another library, such as NCCL, wait for peers on this GPU. Gradient exchanges that are
-        made afterwards launch no kernel that waits."""
+        """Says that kernels of another library, such as NCCL, wait for peers on this GPU. Gradient exchanges then
+        launch no further kernel that waits."""
         call("comm_share_device", self.handle)
 
     def abort(self, reason):

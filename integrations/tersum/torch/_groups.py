@@ -6,7 +6,6 @@ Control data uses this connection, because the user's group may accept GPU tenso
 from __future__ import annotations
 
 import ctypes
-import functools
 import json
 import os
 import sys
@@ -18,10 +17,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from .. import _beside, _patches, _settings, _torch_private
+from .. import _beside, _settings, _torch_private
 from .._communicator import Communicator
 from .._library import call
-from .._output import Log
 from .._tensors import array_of, as_real, store
 from .._work import Work
 from . import _interruptions, _timeouts
@@ -30,7 +28,6 @@ from ._recorder import Recorder
 from ._rendezvous import Settings, keywords_of, rendezvous
 
 _joined: weakref.WeakKeyDictionary[dist.ProcessGroup, Backend] = weakref.WeakKeyDictionary()
-_before_nccl: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()  # used before NCCL
 _with_first_job: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()  # default groups
 
 
@@ -261,8 +258,8 @@ def backend_of(group: dist.ProcessGroup | None = None) -> Backend:
     """Returns Tersum's cached connection to the ranks of `group`; None is the default group.
 
     Unless the group's backend is "tersum", the first call is collective: the ranks connect through
-    the group's store. If another library such as NCCL uses the GPUs, later gradient exchanges on
-    this connection launch no kernel that waits for a peer.
+    the group's store. If another library such as NCCL uses the GPUs, now or later, gradient
+    exchanges on this connection launch no kernel that waits for a peer.
 
     Raises ValueError if there is no default group, if this rank is not in `group`, or if the group
     has another backend and is reconfigurable or has changed its ranks.
@@ -274,30 +271,8 @@ def backend_of(group: dist.ProcessGroup | None = None) -> Backend:
     if not isinstance(group, dist.ProcessGroup):
         raise ValueError("this rank is not a member of the process group that it has passed")
     backend = _find_or_join(group)
-    if _beside.has_other_library():
-        _beside.share_device(backend.communicator)
-    elif torch.accelerator.current_accelerator(check_available=True) is not None:
-        _before_nccl.add(group)
-        _watch_for_other_library()
+    _beside.share_device(backend.communicator)
     return backend
-
-
-@functools.cache
-def _watch_for_other_library() -> None:
-    """Installs, once, a warning for NCCL groups that are created after compress() or sync()."""
-
-    def notice(_: None, name: str, group: dist.ProcessGroup) -> None:
-        """Warns if the new group is like NCCL's, and a group that Tersum used earlier is alive."""
-        if _beside.is_of_other_library(group) and not _before_nccl.isdisjoint(
-            _torch_private.all_groups()
-        ):
-            _before_nccl.clear()
-            Log().warning(
-                "tersum: an NCCL process group was created after Tersum has set a model up. Its "
-                "kernels may deadlock with Tersum's within a host: create all NCCL groups first"
-            )
-
-    _patches.NEW_GROUP.add(notice)
 
 
 def _find_or_join(group: dist.ProcessGroup) -> Backend:
@@ -324,7 +299,6 @@ def is_connected(group: dist.ProcessGroup) -> bool:
 
 def disconnect(group: dist.ProcessGroup) -> None:
     """Closes the connections that backend_of(group) has opened, if any. Call it on all ranks."""
-    _before_nccl.discard(group)
     if group in _joined:
         _joined.pop(group).shutdown()
 
@@ -347,7 +321,6 @@ class Temporary:
 
     def __enter__(self) -> Temporary:
         self._usual = _joined.pop(self._group, None)
-        self._was_before_nccl = self._group in _before_nccl
         return self
 
     @property
@@ -373,8 +346,6 @@ class Temporary:
         disconnect(self._group)
         if self._usual is not None:
             _joined[self._group] = self._usual
-        if self._was_before_nccl:
-            _before_nccl.add(self._group)
 
 
 def start(backend: Backend, name: str, tensor: Tensor, *arguments: Any, **options: Any) -> Pending:

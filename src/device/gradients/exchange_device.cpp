@@ -224,7 +224,7 @@ bool ExchangeDevice::connect(const HostLayout& hosts, const Needs& needs) {
 }
 
 std::size_t ExchangeDevice::share_unit(const std::shared_ptr<const Compressor>& compressor) {
-  if (!stands_in_for_peers_) return 0;
+  if (!stands_in_for_peers_ && !peers_) return 0;
   if (const auto found = share_units_.find(compressor.get()); found != share_units_.end())
     return found->second;
   return share_units_[compressor.get()] = gpu::share_unit(gpu::CompressedMethod(compressor));
@@ -406,12 +406,15 @@ Task<> ExchangeDevice::exchange_in_rounds(Operation& op, const SliceJob& job) {
 }
 
 Task<> ExchangeDevice::exchange(Operation& op, const SliceJob& job) {
+  if (peers_ && !job.has_rounds() && job.may_sum_locally()) {
+    DeviceSlice slice(*this, op, job);
+    Task<bool> exchange = peers_->exchange(slice, session_.shares_device());
+    const bool is_done = co_await exchange;
+    if (is_done) co_return;
+    op.begin_phase();  // Another library has come to some rank's GPU, so all send messages.
+  }
   if (job.has_rounds()) {
     Task<> exchange = exchange_in_rounds(op, job);
-    co_await exchange;
-  } else if (peers_ && job.may_sum_locally()) {
-    DeviceSlice slice(*this, op, job);
-    Task<> exchange = peers_->exchange(slice);
     co_await exchange;
   } else if (job.hosts != nullptr) {
     const SliceShares shares(job);

@@ -20,8 +20,9 @@ namespace tersum::runtime {
 class LaunchOrder {
  public:
   /// Returns when it is this operation's turn; what is launched before the next await is in order,
-  /// then comes pass(). `number` counts the turns of one operation.
-  Task<> take(Operation& op, std::uint64_t number = 0);
+  /// then comes pass(). `number` counts the turns of one operation. If any rank `declines`, all get
+  /// false and no turn.
+  Task<bool> take(Operation& op, std::uint64_t number = 0, bool declines = false);
 
   /// The turn is over: the next slice's begins. It may run inside this call.
   void pass();
@@ -35,7 +36,7 @@ class LaunchOrder {
   void reset() noexcept;
 
  private:
-  Task<std::uint64_t> ask(Operation& op, std::uint64_t hop);
+  Task<std::uint64_t> ask(Operation& op, std::uint64_t hop, bool declines);
   void check() const;
 
   std::uint64_t given_ = 0, taken_ = 0;

@@ -122,10 +122,11 @@ void PeerExchange::reduce_compressed(DeviceSlice& slice) {
   }
 }
 
-Task<> PeerExchange::exchange(DeviceSlice& slice) {
+Task<bool> PeerExchange::exchange(DeviceSlice& slice, bool declines) {
   Operation& op = slice.operation();
-  Task<> turn = peers_.turns().take(op);
-  co_await turn;
+  Task<bool> turn = peers_.turns().take(op, 0, declines);
+  const bool has_turn = co_await turn;
+  if (!has_turn) co_return false;
   {
     const DeviceSlice::Step step(slice);
     prepare(slice);
@@ -140,6 +141,7 @@ Task<> PeerExchange::exchange(DeviceSlice& slice) {
   if (!slice.job().dense)
     if (const Status status = slice.status().status(); !status.is_ok()) throw Error(status);
   op.set_stage(Stage::Decompressed);
+  co_return true;
 }
 
 }  // namespace tersum::runtime

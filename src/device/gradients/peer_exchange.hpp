@@ -21,8 +21,8 @@ class PeerExchange {
                                             bool* is_withheld);
 
   /// Combines the slice over all ranks, into its results. The same bits as through messages.
-  /// [engine]
-  Task<> exchange(DeviceSlice& slice);
+  /// If any rank `declines`, all get false, and the slice is as it was. [engine]
+  Task<bool> exchange(DeviceSlice& slice, bool declines);
 
   /// The scratch memory that exchange() takes. The first call for a compressor comes before any
   /// exchange.

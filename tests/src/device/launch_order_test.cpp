@@ -59,7 +59,7 @@ struct Side {
   Task<> run(Operation& op, int number, std::chrono::microseconds time) {
     Task<> waiting = pause(op, time);
     co_await waiting;
-    Task<> turn = turns.take(op);
+    Task<bool> turn = turns.take(op);
     co_await turn;
     order.push_back(number);
     turns.pass();
@@ -88,10 +88,15 @@ TEST(LaunchOrder, ComeInOneOrderOnAllRanks) {
   EXPECT_EQ(sorted, all);
 }
 
+Task<> keep_turn(LaunchOrder& turns, Operation& op) {
+  Task<bool> turn = turns.take(op);
+  co_await turn;
+}
+
 TEST(LaunchOrder, EndWhenTheyAreAborted) {
   World world = make_world(1);
   LaunchOrder turns;
-  const auto take = [&](Operation& op) { return turns.take(op); };
+  const auto take = [&](Operation& op) { return keep_turn(turns, op); };
   const auto on_engine = [&](const std::function<void()>& function) {
     world[0].state()->session->run_on_engine(function);
   };
@@ -114,7 +119,7 @@ struct Steps {
 
   Task<> run(Operation& op) {
     op.narrow(host);
-    Task<> first = turns.take(op, 0);
+    Task<bool> first = turns.take(op, 0);
     co_await first;
     turns.pass();
     op.narrow(counterparts);
@@ -122,7 +127,7 @@ struct Steps {
     Task<> sum = runtime::all_reduce(op, call, runtime::Algorithm::Direct);
     co_await sum;
     op.narrow(host);
-    Task<> second = turns.take(op, 1);
+    Task<bool> second = turns.take(op, 1);
     co_await second;
     turns.pass();
     op.narrow({});

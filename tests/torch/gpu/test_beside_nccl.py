@@ -1,7 +1,6 @@
 """Tersum beside a library whose kernels wait for peers: NCCL, or the simulated GPU's own."""
 
 import datetime
-import logging
 import os
 import time
 
@@ -38,14 +37,14 @@ def join(rank, backend=None, seconds=60):
     dist.init_process_group(backend or other_library(rank), timeout=timeout)
 
 
-def late_on_rank_0(rank, calls):
+def late_on_rank_0(rank, calls, group=None):
     """A hook in the backward pass. It `calls` the other library, as SyncBatchNorm does."""
     word = torch.zeros(1, device=rank.device)
 
     def hook(_):
         time.sleep(0.15 if rank.rank == 0 else 0)  # its first slices get under way
         if calls:
-            dist.all_reduce(word)
+            dist.all_reduce(word, group=group)
 
     return hook
 
@@ -150,19 +149,25 @@ def test_without_a_cure_the_libraries_wait_for_each_other(job, device, cure, way
         )
 
 
-def make_a_group_too_late(rank):
-    said = []
-    logging.getLogger("tersum.torch").addFilter(said.append)
+def train_with_a_late_group(rank, spec, is_late):
+    """From the third step on, the backward pass calls the other library."""
     join(rank, "tersum")
-    model, optimizer = start(rank, "plain")
-    train(model, optimizer, rank.device, [0])
-    dist.new_group(backend="gloo")
-    before = len(said)
-    dist.new_group(backend=other_library(rank))
-    return [record.getMessage() for record in said[before:]], before
+    groups = [] if is_late else [dist.new_group(backend=other_library(rank))]
+    inner = make_model(rank.device)
+    model = DistributedDataParallel(inner, bucket_cap_mb=0.02)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
+    tersum.torch.compress(model, spec)
+    train(model, optimizer, rank.device, [0, 1])
+    groups = groups or [dist.new_group(backend=other_library(rank))]
+    inner[0].weight.register_hook(late_on_rank_0(rank, calls=True, group=groups[0]))
+    train(model, optimizer, rank.device, [2, 3, 4])
+    return weights(model)
 
 
-def test_a_group_of_the_other_library_after_compress_gets_a_warning(job):
+@pytest.mark.parametrize("spec", [SPEC, "qint:bits=4+ef"])
+def test_a_group_of_the_other_library_may_come_after_compress(job, spec):
     require_gpus(ONE_HOST)
-    for (message,), before in job(make_a_group_too_late, hosts=ONE_HOST, backend=None):
-        assert "create all NCCL groups first" in message and before == 0
+    options = {"hosts": ONE_HOST, "backend": None, "environment": ONE_QUEUE}
+    first, second = job(train_with_a_late_group, spec, True, **options)
+    assert torch.equal(first, second)
+    assert torch.equal(first, job(train_with_a_late_group, spec, False, **options)[0])
