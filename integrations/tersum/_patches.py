@@ -105,6 +105,13 @@ class Patch:
         return False
 
     @property
+    def can_be_imported(self) -> bool:
+        """Whether the function exists, once its module has been imported by this call."""
+        with contextlib.suppress(RuntimeError):
+            return bool(self._find())
+        return False
+
+    @property
     def is_around(self) -> bool:
         """Whether its listeners get the patched function, and call that themselves."""
         return self._wrap is _around
@@ -428,6 +435,10 @@ CAPTURE_END.append(Patch("torch.accelerator", "Graph.capture_end", _after))
 NEW_BACKENDS = Patch(_C10D, "_new_process_group_helper", _around)
 DEFAULT_GROUP = Patch(_C10D, "init_process_group", _around, "torch.distributed")
 SUBGROUP = Patch(_C10D, "new_group", _around, "torch.distributed")
+
+# The launcher and the adapters use these under sync(). Programs may hold the public functions.
+PICKLED = [Patch("torch.serialization", name, _around) for name in ("_save", "_legacy_save")]
+SAFETENSORS = [Patch("safetensors.torch", f"_flatten{end}", _around) for end in ("", "_as_ptr")]
 
 pending: list[Undo] = []  # Each cancels a patch that waits for an import, or a default.
 

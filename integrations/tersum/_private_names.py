@@ -38,7 +38,9 @@ NAMES = {
     "torch._C": """
         DisableTorchFunctionSubclass _DisableFuncTorch _current_graph_task_id _storage_Use_Count""",
     "torch._C:_ImperativeEngine": "queue_callback",
-    "torch._tensor:Tensor": "_base _post_accumulate_grad_hooks _version",
+    "torch._tensor:Tensor": "_base _post_accumulate_grad_hooks _typed_storage _version",
+    "torch.serialization": "_legacy_save _save",
+    "torch.storage:TypedStorage": "_untyped_storage",
     "torch.storage:UntypedStorage": "_cdata",
     "torch.autograd": "_engine_run_backward",
     "torch._C._dynamo.eval_frame": "_FrameAction _FrameExecStrategy set_code_exec_strategy",

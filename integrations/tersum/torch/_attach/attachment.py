@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from ..._output import Log
-from .. import _agreement, _compress, _groups, _interruptions, _sync
+from .. import _agreement, _compress, _groups, _interruptions, _replicas, _sync
 from .._checkpoints.direct import FORMAT, require_known_format
 from .._gradients import boundary
 from .._gradients.forward import Hook, weakly
@@ -21,6 +21,7 @@ from .._sync import own as _own
 from .._weights import untrained
 from .._wrappers import reshard, unwrap_model, unwrap_optimizer
 from . import policy
+from .average import WrittenAverage
 from .kinds import is_first_rank, kind_of
 from .policy import Options
 from .records import name_of
@@ -119,7 +120,14 @@ class Attachment:
         rounds: Any = _sync.sync(inner, self.optimizers, self.options.sync, self.group)
         if self.is_replicated:
             rounds.local_gradients.turn_off(model)
+            if not rounds.written and self._has_different_replicas(inner):
+                rounds.written = WrittenAverage(rounds)
         return rounds
+
+    def _has_different_replicas(self, module: Any) -> bool:
+        """Returns whether each rank has whole weights, which differ between two sync rounds."""
+        is_whole = not any(map(_replicas.is_spread, module.parameters()))
+        return is_whole and self.size > 1 and not self.options.sync.lower().startswith("bsp")
 
     def set_optimizers(self, optimizers: Sequence[Any]) -> None:
         """Replaces the optimizers, for when the model is trained again. Collective.
@@ -143,6 +151,8 @@ class Attachment:
         """
         if not torch.is_grad_enabled():  # one rank may evaluate alone
             return
+        if self.options.sync and self.handle.written:
+            self.handle.written.replicas.before_forward()
         if self._deferred or self._lacks_step:
             has_votes = not self.options.sync and self.handle._rollback is not None
             if not has_votes or kind_of(self.model()).must_start_in_forward():

@@ -8,10 +8,10 @@ from torch.optim import Optimizer
 
 from .._checkpoints import carrier, entry, optimizers
 from .._gradients.tap import all_parameters
-from .._sync import own
 from .._wrappers import parameters_of
 from . import boundary, checkpoints
 from .attachment import Attachment
+from .average import resume
 from .records import record_of
 
 
@@ -80,11 +80,9 @@ def load_own_weights(model: Any, method: str) -> None:
     """Restores this rank's own weights under sync(), before a DDP model's first forward pass.
 
     They come from a state that an optimizer has loaded, if that was saved with the same rank, world
-    size and sync() `method`. DDP's next broadcast of buffers is then skipped.
+    size and sync() `method`. All ranks call it.
     """
     expected = model.process_group.rank(), model.process_group.size(), method
-    for parameter in all_parameters(model) if entry.loaded else ():
-        for state in entry.loaded.get(parameter, ()):
-            if (state["rank"], state["size"], state["sync"]) == expected:
-                own.load(model.module, [], state["own"])
-                model.require_forward_param_sync = False  # or DDP would broadcast rank 0's buffers
+    states = [state for one in all_parameters(model) for state in entry.loaded.get(one, ())]
+    found = (one["own"] for one in states if (one["rank"], one["size"], one["sync"]) == expected)
+    resume.load_own_weights(model, next(found, None))

@@ -75,6 +75,7 @@ class Sync:
         self._ignored: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._touched: list[Part] = []  # the parts that the current step updates
         self._may_have_ended = False  # average() was the last call
+        self.written: Any = None  # the launcher's WrittenAverage, which follows the steps
         self._setup_bytes = communicator.sent_bytes  # sent by the checks above
 
     # ---- optimizers and their parts ----
@@ -273,6 +274,8 @@ class Sync:
         """
         self._members.require_same()
         self._may_have_ended = False
+        if self.written:
+            self.written.replicas.before_step()
         self._all_reduces.check()
         self._check_optimizer(optimizer)
         self._take_loads(optimizer)
@@ -312,6 +315,8 @@ class Sync:
                 self._rounds.end_step(part)
         self._mark(self._touched)
         self.local_gradients.after_step()
+        if self.written:
+            self.written.replicas.after_step(self._rounds.parts, self._loads.samples)
 
     # ---- what users call ----
 
@@ -330,6 +335,8 @@ class Sync:
                 torch.save(model.state_dict(), "model.pt")
         """
         self._members.require_same()
+        if self.written:
+            self.written.replicas.before_average()
         self._loads.changed()  # This forgets restored weights, before averaging changes them.
         for part in self._rounds.parts:
             part.note_loaded(set())

@@ -24,6 +24,11 @@ _ASYNC_METHODS = ("adpsgd", "asp", "ssp")  # Their ranks do not wait for common 
 BeginEntry = Callable[[], Callable[[bool], None]]
 
 
+def is_async(method: str) -> bool:
+    """Returns whether the ranks of a method go at their own pace."""
+    return method.strip().lower().startswith(_ASYNC_METHODS)
+
+
 class Rounds:
     """Runs sync()'s communication for a model's parts: sets of parameters that share sync rounds.
 
@@ -44,7 +49,7 @@ class Rounds:
         self.is_inside_round = False  # it stays True if an exception ends the round
         self.optimizers = ResumedOptimizers(communicator)
         self._roll_call = RollCall(communicator)
-        self._is_async = method.strip().lower().startswith(_ASYNC_METHODS)
+        self._is_async = is_async(method)
         self._retired: collections.Counter[str] = collections.Counter()
 
     # ---- the parts ----

@@ -22,6 +22,11 @@ def _sample(parameter: torch.Tensor) -> torch.Tensor:
     return _replicas.sample(parameter, _SAMPLE)
 
 
+def has_sample(parameter: torch.Tensor, sample: torch.Tensor) -> bool:
+    """Returns whether a parameter, or a copy of it, still has a sample that mark() has taken."""
+    return _replicas.are_equal(sample, _sample(parameter))
+
+
 class LoadWatcher:
     """Tracks which parameters load_state_dict() has changed, ignoring weights that were put back.
 
@@ -34,7 +39,7 @@ class LoadWatcher:
         """Creates a watcher without hooks. It holds a reference to `keep_alive` until end()."""
         self._keep_alive = keep_alive  # as long as the model, whose hooks have this object
         self._units: list[ShardedUnit] = []
-        self._samples: dict[torch.Tensor, torch.Tensor] = {}  # as training has left them
+        self.samples: dict[torch.Tensor, torch.Tensor] = {}  # as training has left them
         # Before the first load: the digest, and whether the program had changed them by hand.
         self._before: dict[torch.Tensor, tuple[int, bool]] = {}
         self._hooks: weakref.WeakKeyDictionary[Module, Any] = weakref.WeakKeyDictionary()
@@ -51,12 +56,12 @@ class LoadWatcher:
 
         It skips parameters that were loaded since clear(), and does not wait for a GPU.
         """
-        self._samples.update((p, _sample(p)) for p in parameters if p not in self._before)
+        self.samples.update((p, _sample(p)) for p in parameters if p not in self._before)
 
     def _is_as_trained(self, parameter: torch.Tensor) -> bool:
         """Returns whether mark() has taken a sample of the parameter, and it still matches."""
-        known = self._samples.get(parameter)
-        return known is not None and _replicas.are_equal(known, _sample(parameter))
+        known = self.samples.get(parameter)
+        return known is not None and has_sample(parameter, known)
 
     def _on_load(self, module: Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
         """Hashes the trainable parameters that load_state_dict() is about to overwrite.
