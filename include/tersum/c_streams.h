@@ -17,8 +17,8 @@ TERSUM_API int tersum_stream_create(void** stream);
 TERSUM_API int tersum_has_nvlink(int device, int other, int* answer);
 
 /** Says that kernels of another library, such as NCCL, wait for other ranks on this GPU. Gradient
- * exchanges that are made afterwards, in any group of this job, then launch no kernel that waits.
- * One rank's word is enough. Never blocks. */
+ * exchanges, in any group of this job, then launch no further kernel that waits. Those that are
+ * made afterwards are faster. One rank's word is enough. Never blocks. */
 TERSUM_API int tersum_comm_share_device(tersum_comm_t* comm);
 
 /** Holds `stream` (a cudaStream_t of the current device) until the operation has ended and

@@ -236,8 +236,8 @@ class Communicator {
   std::uint64_t sent_bytes() const;
 
   /// Says that kernels of another library, such as NCCL, wait for other ranks on this GPU. Gradient
-  /// exchanges that are made afterwards, in any group of this job, then launch no kernel that waits.
-  /// One rank's word is enough. Never blocks.
+  /// exchanges, in any group of this job, then launch no further kernel that waits. Those that are
+  /// made afterwards are faster. One rank's word is enough. Never blocks.
   void share_device();
 
   const std::shared_ptr<CommunicatorState>& state() const noexcept { return state_; }
