@@ -164,8 +164,7 @@ class Exchanges:
         communicator = _job.process_set(self._process_set).communicator
         for_muon = [names[one] for one in matrices_of(optimizer) if one in names]
         options = muon.options_for(for_muon, options, communicator.rank == 0)
-        if _beside.has_other_library():
-            communicator.share_device()
+        _beside.share_device(communicator)
         with _devices.on_device(device):
             exchange.replan(communicator, planned, options)
         self._exchanges.append(exchange)

@@ -194,8 +194,7 @@ class Outside:
             return backend
         if group not in _renumbered:
             _renumbered[group] = _groups.join(group, "replicas")
-        if _beside.has_other_library():
-            _beside.share_device(_renumbered[group].communicator)
+        _beside.share_device(_renumbered[group].communicator)
         return _renumbered[group]
 
 
