@@ -486,7 +486,7 @@ void ExchangeRounds::fail_round(std::uint64_t round, const Status& status) {
 /// memory any more.
 void ExchangeRounds::complete_if_ended(GradientTrack& track) {
   if (!track.work || track.slices_in_flight > 0) return;
-  if (track.failure.is_ok() && track.slices_to_end > 0) return;
+  if (track.failure.is_ok() && (track.slices_to_end > 0 || awaits_bucket(track))) return;
   if (track.slices_to_end > 0 && !process::exits())  // else the memory may be gone
     for (const runtime::SlicePart& part : track.backed_up)
       std::ranges::copy(memory_->backup(part), part.result);

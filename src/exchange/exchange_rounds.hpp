@@ -161,6 +161,7 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   void let_wait(runtime::SliceJob& job, runtime::Operation& op);
   runtime::Task<> wait_for_memory(runtime::Operation& op, runtime::SliceJob& job);
   void on_waiting_slice_end(std::uint32_t slice);
+  bool awaits_bucket(const GradientTrack& track) const;
   void let_decode(std::span<const std::uint32_t> slices);
 
   const std::shared_ptr<CommunicatorState> communicator_;

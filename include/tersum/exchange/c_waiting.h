@@ -24,7 +24,7 @@ TERSUM_API int tersum_exchange_set_aside(tersum_exchange_t* exchange, size_t ind
 /** Describes a gradient whose payloads wait in host memory. */
 typedef struct tersum_waiting_gradient {
   size_t bucket;    /**< the gradients of a bucket are decoded together, once all have memory */
-  size_t bytes;     /**< the host memory that its payloads take until its exchange ends */
+  size_t bytes;     /**< the most host memory that its payloads take; the same on all ranks */
   int lacks_memory; /**< 1: its result waits for tersum_exchange_give_memory() */
   int has_arrived;  /**< 1: the link has carried all of its bucket, from and to this rank */
 } tersum_waiting_gradient_t;

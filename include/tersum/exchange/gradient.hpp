@@ -38,7 +38,7 @@ struct Gradient {
 struct WaitingGradient {
   /// The gradients of a bucket are decoded together, once all of them have memory.
   std::size_t bucket = 0;
-  /// The host memory that its payloads take on this rank until its exchange ends.
+  /// The most host memory that its payloads take on any rank until its exchange ends.
   std::size_t bytes = 0;
   /// Whether its result waits for give_memory().
   bool lacks_memory = false;

@@ -42,12 +42,6 @@ std::size_t WaitingPayloads::bucket_of(std::size_t gradient) const {
   return static_cast<std::size_t>(plan_.slices[plan_.gradients[gradient].slices.front()].bucket);
 }
 
-void WaitingPayloads::on_encoded(const runtime::SliceJob& job, std::size_t copies) {
-  for (const runtime::SlicePart& part : job.parts)
-    gradients_[part.gradient].bytes += copies * job.compressor->max_payload_bytes(part.count);
-  on_read(job.slice);
-}
-
 void WaitingPayloads::on_read(std::uint32_t slice) {
   moved_ = runtime::Clock::now();
   if (slices_[slice] != Progress::Reading) return;
@@ -85,12 +79,22 @@ WaitingPayloads::Slices WaitingPayloads::on_memory(std::size_t gradient) {
   return bucket.due();
 }
 
+bool WaitingPayloads::has_arrived(std::size_t gradient) const {
+  return buckets_[bucket_of(gradient)].slices_to_arrive == 0;
+}
+
+WaitingPayloads::Slices WaitingPayloads::arrived_with(std::uint32_t slice) const {
+  const BucketTrack& bucket = buckets_[static_cast<std::size_t>(plan_.slices[slice].bucket)];
+  return bucket.slices_to_arrive == 0 ? Slices(bucket.slices) : Slices();
+}
+
 WaitingGradient WaitingPayloads::state(std::size_t gradient) const {
-  const std::size_t bucket = bucket_of(gradient);
-  return {.bucket = bucket,
-          .bytes = gradients_[gradient].bytes,
+  const PlannedGradient& planned = plan_.gradients[gradient];
+  const auto hosts = static_cast<std::size_t>(plan_.hosts.hosts());  // An owner has one of each.
+  return {.bucket = bucket_of(gradient),
+          .bytes = hosts * planned.method->max_payload_bytes(planned.count),
           .lacks_memory = gradients_[gradient].lacks_memory,
-          .has_arrived = buckets_[bucket].slices_to_arrive == 0};
+          .has_arrived = has_arrived(gradient)};
 }
 
 }  // namespace tersum

@@ -27,8 +27,8 @@ class WaitingPayloads {
 
   void begin_round();
 
-  /// Notes that the slice has encoded its gradients, and holds `copies` payloads of each part.
-  void on_encoded(const runtime::SliceJob& job, std::size_t copies);
+  /// Notes that the slice has encoded its gradients.
+  void on_read(std::uint32_t slice);
   /// Notes that the slice needs no more messages. Returns the slices that may now be decoded.
   Slices on_arrived(std::uint32_t slice);
 
@@ -38,13 +38,18 @@ class WaitingPayloads {
   /// Notes that the gradient has memory again. Returns the slices that may now be decoded.
   Slices on_memory(std::size_t gradient);
 
+  /// Returns whether no slice of the gradient's bucket needs more messages. A gradient does not end
+  /// before that, or its sender could block its engine while the owner still waits for the rest.
+  bool has_arrived(std::size_t gradient) const;
+  /// Returns the slices of this slice's bucket if none of them needs more messages, and else none.
+  Slices arrived_with(std::uint32_t slice) const;
   WaitingGradient state(std::size_t gradient) const;
   /// The last time at which a slice has got further. The others queue behind it, and do not stall.
   const runtime::Clock::time_point& moved() const noexcept { return moved_; }
 
  private:
   struct GradientTrack {
-    std::size_t slices_to_read = 0, bytes = 0;
+    std::size_t slices_to_read = 0;
     bool lacks_memory = false;
     std::shared_ptr<WorkState> released = {};
   };
@@ -58,7 +63,6 @@ class WaitingPayloads {
   enum class Progress : std::uint8_t { Reading, Read, Arrived };
 
   std::size_t bucket_of(std::size_t gradient) const;
-  void on_read(std::uint32_t slice);
 
   const ExchangePlan& plan_;
   std::vector<GradientTrack> gradients_;

@@ -109,10 +109,9 @@ bool ExchangeRounds::may_overdraw_for(int world_rank) const {
 
 void ExchangeRounds::let_wait(SliceJob& job, Operation& op) {
   op.queue_moved = &waiting_->moved();
-  job.on_encoded = [this, &job, &op] {
+  job.on_encoded = [this, &job] {
     if (!failure_.is_ok()) return;
-    const bool is_owner = job.gives_result_to(group_->rank());
-    waiting_->on_encoded(job, is_owner ? static_cast<std::size_t>(op.size()) : 1);
+    waiting_->on_read(job.slice);
     give_credit_back(job.slice);
     pump_later();
   };
@@ -133,6 +132,13 @@ Task<> ExchangeRounds::wait_for_memory(Operation& op, SliceJob& job) {
 
 void ExchangeRounds::on_waiting_slice_end(std::uint32_t slice) {
   let_decode(waiting_->on_arrived(slice));
+  for (const std::uint32_t companion : waiting_->arrived_with(slice))
+    for (const std::size_t gradient : plan_->slices[companion].gradients)
+      complete_if_ended(gradients_[gradient]);
+}
+
+bool ExchangeRounds::awaits_bucket(const GradientTrack& track) const {
+  return waiting_ && !waiting_->has_arrived(static_cast<std::size_t>(&track - gradients_.data()));
 }
 
 /// They are the most urgent slices, since the caller may be waiting for them.

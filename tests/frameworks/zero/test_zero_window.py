@@ -1,5 +1,6 @@
 """What ZeRO holds during a backward pass, how many operations it makes, and where it waits."""
 
+import functools
 import importlib.util
 import weakref
 from unittest import mock
@@ -11,6 +12,7 @@ import torch.distributed as dist
 from engines import BF16, OFFLOAD, WIDE_SUMS, engine_of, failures_of, on_device, train
 from host_stops import host_stops
 from tersum.torch._budget import USUAL, Budget, budgets
+from tersum.torch._counters import Hosts
 from tersum.torch._gradients.pieces import PieceSums
 from tersum.torch._gradients.waiting import WaitingWindow
 from tersum.torch._gradients.zero import engine as zero_engine
@@ -24,7 +26,7 @@ pytestmark = [
 ]
 
 LEAN, LAYERS, SIZE = "preset:lean", 24, 4096
-BUCKET = 4 * SIZE
+BUCKET, BUDGET = 4 * SIZE, 64 << 20
 WIDE_MESSAGES = {**WIDE_SUMS, "communication_data_type": "fp32"}
 SMALL_BUCKETS = {"TERSUM_BUCKET_BYTES": "128K", "TERSUM_DEVICE_SLICE_BYTES": "128K"}
 EVERY_OTHER = range(0, LAYERS, 2)
@@ -304,6 +306,35 @@ def payloads_keep_to_their_room():
     assert 0 < max(seen) <= 5 * SIZE
 
 
+def room_of_rank(hosts, room, backend, place, device):
+    """Has rank 0 take so much of the job's budget that only a few payloads fit."""
+    hosts.kept_bytes[place] = 0 if dist.get_rank() else BUDGET - 10 * SIZE
+    return room(hosts, backend, place, device)
+
+
+def ranks_wait_alike_with_unequal_room_and_timing():
+    """Rank 0 is told that nothing arrives early, and rank 1 would have room for everything."""
+    engine = engine_of(Factors(layers=48), 2, LEAN, {"reduce_bucket_size": 2 * SIZE})
+    with mock.patch.object(Hosts, "room", functools.partialmethod(room_of_rank, Hosts.room)):
+        train(engine, range(1))
+    points, collect, has_arrived = [], WaitingWindow._collect, PieceSums.has_arrived
+
+    def watched(window, takes_all, **options):
+        collect(window, takes_all, **options)
+        points.append((window.room, window._bytes, [one.buckets for one in window._groups]))
+
+    def arrived(sums, name):
+        return dist.get_rank() > 0 and has_arrived(sums, name)
+
+    with mock.patch.object(WaitingWindow, "_collect", watched):
+        with mock.patch.object(PieceSums, "has_arrived", arrived):
+            train(engine, range(1))
+    everyone = [None] * dist.get_world_size()
+    dist.all_gather_object(everyone, points)
+    assert everyone[0] == everyone[1]
+    assert 0 < max(held for _, held, _ in points) <= points[0][0] <= 5 * SIZE
+
+
 ACCUMULATED = {"gradient_accumulation_steps": 2}
 SETTINGS = {
     "bf16": ({}, {}, BF16),
@@ -320,6 +351,7 @@ WAITING = {
     **{name: (same_bits_and_memory, *case) for name, case in SETTINGS.items()},
     "runs on": (one_host_ends_its_pass_before_the_other_begins, Factors, 2 * SIZE),
     "runs on past a stub": (one_host_ends_its_pass_before_the_other_begins, WithStub, SIZE),
+    "unequal": (ranks_wait_alike_with_unequal_room_and_timing,),
     "room": (payloads_keep_to_their_room,),
 }
 ON_FOUR = {name: WAITING[name] for name in ("split parameter", "fused", "wide messages")}
@@ -327,7 +359,8 @@ ON_FOUR = {name: WAITING[name] for name in ("split parameter", "fused", "wide me
 
 @pytest.fixture(scope="module")
 def slow_failures(device):
-    return failures_of(WAITING, device, backend="gloo", hosts="ab", environment=SLOW_LINK)
+    variables = {**SLOW_LINK, "TERSUM_DELTA_BYTES": str(BUDGET)}
+    return failures_of(WAITING, device, backend="gloo", hosts="ab", environment=variables)
 
 
 @pytest.mark.on_gpus_in_ci

@@ -114,6 +114,26 @@ TEST(WaitingPayloads, OtherPlansKeepTheMemoryUntilTheResultIsThere) {
   }
 }
 
+TEST(WaitingPayloads, AllRanksCountTheSameBytesAndASenderWaitsForTheWholeBucket) {
+  const Model model = partitioned(2, DType::Float32);
+  World world = make_hosts("ab");
+  ExchangeOptions options = in_place();
+  options.slice_bytes = 4096;
+  options.credit_bytes = 1;
+  each_rank(2, [&](int rank) {
+    GradientExchange exchange(world[static_cast<std::size_t>(rank)], model, options);
+    exchange.let_payloads_wait();
+    Tensors tensors = gradients_of(model, rank, 0);
+    for (const std::size_t g : backward_order(model)) exchange.submit(g, tensors[g].data());
+    for (const std::size_t g : {4u, 0u}) {
+      exchange.wait(g);
+      EXPECT_TRUE(exchange.waiting(g).has_arrived);
+      EXPECT_NEAR(static_cast<double>(exchange.waiting(g).bytes), 2 * 40'000 * 0.53, 2000);
+    }
+    exchange.commit();
+  });
+}
+
 TEST(WaitingPayloads, ARollbackEndsResultsThatLackMemory) {
   const Model model = partitioned(2, DType::Float32);
   World world = make_hosts("ab");

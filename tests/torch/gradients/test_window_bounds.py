@@ -1,5 +1,6 @@
 """Windows deliver the oldest sums that can arrive, and only as many as their bounds demand."""
 
+import itertools
 from types import SimpleNamespace
 
 import pytest
@@ -218,6 +219,27 @@ def test_sums_of_one_bucket_arrive_together_and_those_of_other_owners_need_no_bu
     link.arrived = "abc"
     assert link.add(window, "e", 4) == "-d c"
     assert link.call(window.finish) == "-e a b AB d e DE end"
+
+
+def blocking_waits(foreign, arrived, buckets, sizes):
+    """Returns the gradient at whose submission a rank has first been sure to have each sum."""
+    link, window = waiting(room=25)
+    link.foreign, link.buckets, found = foreign, buckets, {}
+    for name, size in zip("abcdefgh", sizes):
+        link.arrived = arrived if name > "b" else ""
+        events = link.add(window, name, size).split()
+        found.update({one: name for one in events if one.islower() and len(one) == 1})
+    return {name: at for name, at in found.items() if name not in arrived}
+
+
+@pytest.mark.parametrize("sizes", [[4] * 8, [8, 1, 4, 4, 7, 4, 2, 4]])
+@pytest.mark.parametrize("buckets", [{}, {"c": 0, "d": 0}])
+def test_ranks_wait_at_the_same_points_whatever_they_own_and_whatever_has_arrived(buckets, sizes):
+    right = blocking_waits("", "", buckets, sizes)
+    assert len(right) >= 3
+    for foreign, arrived in itertools.product(["", "abcdefgh", "cd"], ["", "a", "ab"]):
+        found = blocking_waits(foreign, arrived, buckets, sizes)
+        assert found == {name: at for name, at in right.items() if name not in arrived}
 
 
 def test_all_sums_are_taken_after_a_skip_and_before_a_huge_gradient():

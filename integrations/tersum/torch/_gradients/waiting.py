@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -17,9 +18,21 @@ class _Waiting(NamedTuple):
 
     key: Any
     name: str
-    bytes: int  # of its payloads
     elements: int  # of the buffer that its sum needs on this rank, or 0 if it needs none
     dtype: torch.dtype
+
+
+@dataclasses.dataclass
+class _Group:
+    """Holds gradients that have left the window, and whose sums the library decodes together.
+
+    All ranks have the same groups, but each has its own `waiting`.
+    """
+
+    buckets: set[int]
+    bytes: int  # the most that the payloads take on any rank
+    size: int  # the most elements that the sums need on any rank
+    waiting: list[_Waiting]  # those that this rank has yet to take
 
 
 class WaitingWindow(Window):
@@ -28,8 +41,11 @@ class WaitingWindow(Window):
     So a rank reaches the gradients that it sends while those that it owns are still on the link,
     and both directions of the link work at once. A sum that arrives later gets a new buffer.
 
-    Gradients leave it at the same points on all ranks. Each rank decides alone when it takes the
-    later sums, and never holds more elements than the plain Window would have held in that pass.
+    Only sizes and order decide when gradients leave it and when it waits for the link, so all ranks
+    wait at the same points. One that went on into a call of NCCL could block its engine, and with
+    it the payloads without which its peer never reaches that call. So payloads count until all
+    ranks have waited for them, although a rank takes those that have arrived earlier. It never
+    holds more elements than the plain Window would have held in that pass.
     """
 
     def __init__(
@@ -47,10 +63,9 @@ class WaitingWindow(Window):
         most: As for Window. All ranks wait until a larger gradient has reached its owner.
         """
         super().__init__(limit, deliver, device=sums.device, most=most)
-        self.room = 0  # the bytes of host memory for payloads. It may be changed between passes.
+        self.room = 0  # the bytes of host memory for payloads. Set it alike on all ranks.
         self._release, self._sums = release, sums
-        # The oldest come first. Sums that the library decodes together share a list.
-        self._waiting: dict[int | str, list[_Waiting]] = {}
+        self._groups: list[_Group] = []  # the oldest first
         self._bytes = self._peak = 0
 
     def add(
@@ -76,43 +91,56 @@ class WaitingWindow(Window):
         (name,), values = held.names, held.values
         if held.size > self.most:
             # No later buffer could take its sum. That may be decoded together with older ones.
-            # The senders wait too: one that went on into a call of NCCL could block its engine,
-            # and with it the payloads without which the owner never reaches that call.
             self._collect(takes_all=True)
             return super()._take_out(key, held)
         states = self._sums.set_aside(name)
-        bucket = next((one.bucket for one in states if one.lacks_memory), None)
-        if bucket is None and all(one.has_arrived for one in states):
-            return True
-        elements = 0 if bucket is None else values.numel()
-        waiting = _Waiting(key, name, sum(one.bytes for one in states), elements, values.dtype)
-        self._waiting.setdefault(name if bucket is None else bucket, []).append(waiting)
-        self._bytes += waiting.bytes
-        if bucket is not None:
+        lacks_memory = any(one.lacks_memory for one in states)
+        has_sum = not lacks_memory and all(one.has_arrived for one in states)
+        waiting = _Waiting(key, name, values.numel() * lacks_memory, values.dtype)
+        buckets, size = {one.bucket for one in states}, sum(one.bytes for one in states)
+        self._join(_Group(buckets, size, values.numel(), [] if has_sum else [waiting]))
+        if lacks_memory:
             self._release(key)
-        return bucket is None
+        return not lacks_memory
+
+    def _join(self, new: _Group) -> None:
+        """Adds the newest group, and merges into it those with which it shares a bucket."""
+        self._bytes += new.bytes
+        for old in reversed(self._groups):
+            if not old.buckets.isdisjoint(new.buckets):
+                new.buckets |= old.buckets
+                new.bytes, new.size = old.bytes + new.bytes, old.size + new.size
+                new.waiting = old.waiting + new.waiting
+        self._groups = [*(one for one in self._groups if one.buckets.isdisjoint(new.buckets)), new]
 
     def _collect(self, takes_all: bool, in_use: int = 0) -> None:
-        """Delivers the oldest sums that have arrived, and waits for more while memory is short.
+        """Waits for the oldest sums while memory is short, and delivers those that have arrived.
 
         It passes over a sum for whose buffer the window has no room now, unless it `takes_all`.
 
         in_use: The elements of a gradient that has left the window, but that the caller still has.
         """
-        batch: list[_Waiting] = []
-        for place, group in list(self._waiting.items()):
-            must_wait = takes_all or self._bytes > self.room
-            if not (must_wait or all(self._sums.has_arrived(one.name) for one in group)):
+        free = min(self._peak, self.most) - self._size - in_use
+        due, later = [], []
+        for group in self._groups:
+            if takes_all or (self._bytes > self.room and group.size <= free):
+                self._bytes -= group.bytes
+                due.append(group)
+            else:
+                later.append(group)
+        self._groups = later
+        for group in later:
+            if not all(self._sums.has_arrived(one.name) for one in group.waiting):
                 break
-            elements = sum(one.elements for one in group)
-            free = min(self._peak, self.most) - self._size - in_use
-            if elements > free and not takes_all:
-                continue
-            if elements + sum(one.elements for one in batch) > free:
+            if sum(one.elements for one in group.waiting) <= free:
+                due.append(group)
+        batch: list[_Waiting] = []
+        for group in due:
+            if sum(one.elements for one in (*batch, *group.waiting)) > free:
                 self._deliver_batch(batch)
                 batch = []
-            batch += self._waiting.pop(place)
-            self._bytes -= sum(one.bytes for one in group)
+            batch += group.waiting
+            group.waiting = []
         self._deliver_batch(batch)
 
     def _deliver_batch(self, batch: list[_Waiting]) -> None:
@@ -127,9 +155,9 @@ class WaitingWindow(Window):
     def finish(self) -> None:
         """Does what Window does. The sums that have waited are delivered a windowful at a time."""
         try:
-            if self._waiting:
+            if any(one.waiting for one in self._groups):
                 self.drain()
                 self._collect(takes_all=True)
         finally:
-            self._waiting, self._bytes, self._peak = {}, 0, 0
+            self._groups, self._bytes, self._peak = [], 0, 0
         super().finish()
