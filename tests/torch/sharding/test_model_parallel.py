@@ -150,9 +150,21 @@ def other_sizes(rank):
             net = Parts(mesh["tp"], 150 if by_hand else 151, by_hand)
             model = wrap(net, kind, mesh)
             tt.compress(model, spec)
-            overflows = kind != "ddp" or spec == LEAN
-            named = add_up_parts(model, net, mesh["tp"], mesh["dp"].get_local_rank(), overflows)
+            named = add_up_parts(model, net, mesh["tp"], mesh["dp"].get_local_rank(), True)
             assert_equal_along(mesh["tp"], named, (kind, spec, by_hand))
+
+
+def overflow_beside_equal_parts(rank):
+    mesh = mesh_for("ddp")
+    for spec in SMALL, "sign+ef":
+        net = Parts(mesh["tp"], 150, by_hand=False)
+        tt.compress(model := wrap(net, "ddp", mesh), spec, follow=False)
+        named = add_up_parts(model, net, mesh["tp"], mesh["dp"].get_local_rank(), overflows=True)
+        assert_equal_along(mesh["tp"], named, spec)
+
+
+def test_an_overflow_in_one_group_changes_no_replica_with_error_feedback(job):
+    job(overflow_beside_equal_parts, hosts="aabb", backend="gloo", device="cpu")
 
 
 def test_uneven_splits_overflows_and_splits_by_hand_change_no_replica(job):

@@ -211,9 +211,10 @@ def keeping_replicas_equal(
 ) -> Choice:
     """Returns `choice`, adjusted to keep tensor-parallel replicas identical. Collective.
 
-    If parameter shapes differ between the data-parallel groups, compression would differ too, so
-    rules are prepended that leave the replicated parameters uncompressed. If no parameter is
-    replicated, it does nothing. Raises ValueError as Outside.require_same_arithmetic() does.
+    Compression would differ between the data-parallel groups if parameter shapes do. So would
+    residuals after an overflow in only one group, which discards its step. In both cases rules are
+    prepended that leave the replicated parameters uncompressed. If no parameter is replicated, it
+    does nothing. Raises ValueError as Outside.require_same_arithmetic() does.
     """
     named = hidden_parameters(model)
     replicated = [
@@ -222,7 +223,8 @@ def keeping_replicas_equal(
     if not replicated:
         return choice
     outside.require_same_arithmetic([model.process_group], hosts, choice)
-    if outside.agree_on([list(parameter.shape) for parameter in named]):
+    is_stateless = not choice.can_keep_state
+    if outside.agree_on([list(parameter.shape) for parameter in named]) and is_stateless:
         return choice
     return with_rules(choice, [*(Rule(name, "none") for name in replicated), *rules_of(choice)])
 
