@@ -227,6 +227,14 @@ TERSUM_API int tersum_checkpoint_destroy(tersum_checkpoint_t* checkpoint);
 TERSUM_API int tersum_exchange_set_residuals(tersum_exchange_t* exchange,
                                              const tersum_residual_t* residuals, size_t count);
 
+/** As tersum_exchange_commit(), but gradients[count] keep their residuals from before the step. */
+TERSUM_API int tersum_exchange_commit_without(tersum_exchange_t* exchange, const size_t* gradients,
+                                              size_t count);
+
+/** As tersum_exchange_save() before the current step. It waits for that step, and leaves it open. */
+TERSUM_API int tersum_exchange_save_committed(const tersum_exchange_t* exchange, void* buffer,
+                                              size_t capacity, size_t* bytes);
+
 /** Drops all that compressors remember, and counts the steps from 0. Between steps, on all ranks. */
 TERSUM_API int tersum_exchange_reset(tersum_exchange_t* exchange);
 

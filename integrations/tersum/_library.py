@@ -247,6 +247,8 @@ _FUNCTIONS = """
     exchange_destroy       pointer
     exchange_set_residuals pointer pointer size
     exchange_reset         pointer
+    exchange_commit_without pointer pointer size
+    exchange_save_committed pointer pointer size pointer
     exchange_offer_state   pointer
     exchange_fetch         pointer int real pointer pointer
     exchange_withdraw_state pointer int64

@@ -75,7 +75,7 @@ class Patch:
 
         return remove
 
-    def add_method(self, method: Function) -> Undo:
+    def add_method(self, method: Function, only_looks: bool = False) -> Undo:
         """Adds a bound method as a listener, for as long as its object lives.
 
         torch.compile() does not trace the method. Returns a function that removes it.
@@ -88,7 +88,8 @@ class Patch:
             living = reference()
             return living and living(*arguments, **keywords)
 
-        remove = weakref.finalize(method.__self__, self.add(listener))  # type: ignore[attr-defined]
+        undo = self.add(listener, only_looks)
+        remove = weakref.finalize(method.__self__, undo)  # type: ignore[attr-defined]
         remove.atexit = False
         return remove
 
@@ -381,6 +382,8 @@ NEW_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.__init__", _after)
 LOADED_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.load_state_dict", _after)
 SAVED_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.state_dict", _after)
 EXIT_STATUS = Patch("sys", "exit", _before)
+# With residuals it also uses SCALED_STEP, the hooks of optimizer steps, and this one.
+BACKWARD = Patch("torch.autograd", "_engine_run_backward", _before)  # It gets only tuples.
 
 # compress() uses these with DeepSpeed.
 ZERO_WEIGHTS = Patch("deepspeed.runtime.utils", "all_gather_dp_groups", _around, "deepspeed.")
@@ -400,9 +403,8 @@ NEW_DDP = Patch(_DDP, "DistributedDataParallel.__init__", _after)
 NEW_GROUP = Patch(_C10D, "_register_process_group", _after)
 AFTER_STEP = _Hook(_OPTIMIZER, "register_optimizer_step_post_hook", _before)
 
-# The launcher uses these.
+# The launcher uses these, and BACKWARD.
 EXIT = Patch("sys", "exit", _before)
-BACKWARD = Patch("torch.autograd", "_engine_run_backward", _before)  # It gets only tuples.
 AFTER_BACKWARD = Patch("torch.autograd", "_engine_run_backward", _after)
 DDP_FORWARD = Patch(_DDP, "DistributedDataParallel._pre_forward", _before)
 DDP_JOIN = Patch(_DDP, "DistributedDataParallel.join_hook", _before)

@@ -8,7 +8,7 @@ without compression.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 
 import torch
 
@@ -30,6 +30,7 @@ class Velocities:
         """
         self._momenta = {name: momentum for name, momentum in momenta.items() if momentum}
         self.last = {name: torch.zeros_like(like[name]) for name in self._momenta}
+        self.marked: dict[str, torch.Tensor] = {}  # what undo() returns to
         self._arrived: dict[str, torch.Tensor] = {}
         self._finite: list[torch.Tensor] = []
 
@@ -55,13 +56,22 @@ class Velocities:
             _devices.keep_for_current_stream([*self._finite, *self._arrived.values()])
             finite = torch.stack(self._finite).all()
             for name, velocity in self._arrived.items():
-                torch.where(finite, velocity, self.last[name], out=self.last[name])
+                self.last[name] = torch.where(finite, velocity, self.last[name], out=velocity)
         self._arrived, self._finite = {}, []
 
     def scale(self, factor: float) -> None:
         """Multiplies the last velocities by `factor`, between steps, when residuals are scaled."""
-        for velocity in self.last.values():
+        for velocity in {*self.last.values(), *self.marked.values()}:
             velocity.mul_(factor)
+
+    def mark(self, but: Container[str] = ()) -> None:
+        """Keeps the last velocities for undo(). Those named in `but` keep their earlier mark."""
+        old = {name: one for name, one in self.marked.items() if name in but}
+        self.marked = {**self.last, **old}
+
+    def undo(self, names: Container[str]) -> None:
+        """Gives these gradients the velocities that they had at mark(), between steps."""
+        self.last.update({name: one for name, one in self.marked.items() if name in names})
 
     def load(self, last: Mapping[str, torch.Tensor]) -> None:
         """Copies saved velocities, by gradient name, into `self.last`. Missing ones become zero."""

@@ -3,6 +3,7 @@
 #include <vector>
 
 #include "src/api/c_api.hpp"
+#include "src/planner/current_exchange.hpp"
 
 struct tersum_checkpoint {
   explicit tersum_checkpoint(std::span<const std::byte> bytes) : checkpoint(bytes) {}
@@ -11,6 +12,16 @@ struct tersum_checkpoint {
   std::mutex mutex;  // guards the residuals
   std::vector<tersum_residual_t> residuals;
 };
+
+namespace {
+
+std::shared_ptr<tersum::ExchangeState> state_of(const tersum_exchange_t* exchange) {
+  auto state = tersum::c_api::required(exchange, "exchange").exchange.state()->now();
+  state->require_usable();
+  return state;
+}
+
+}  // namespace
 
 using namespace tersum::c_api;  // NOLINT: the functions below are this file's purpose
 
@@ -73,6 +84,23 @@ int tersum_exchange_set_residuals(tersum_exchange_t* exchange, const tersum_resi
       list.push_back({&required(given.key, "a residual's key"), {given.values, given.count}});
     }
     required(exchange, "exchange").exchange.set_residuals(list);
+  });
+}
+
+int tersum_exchange_commit_without(tersum_exchange_t* exchange, const size_t* gradients,
+                                   size_t count) {
+  return guarded([&] {
+    if (count > 0) required(gradients, "gradients");
+    state_of(exchange)->commit_without({gradients, count});
+  });
+}
+
+int tersum_exchange_save_committed(const tersum_exchange_t* exchange, void* buffer, size_t capacity,
+                                   size_t* bytes) {
+  return guarded([&] {
+    const auto state = state_of(exchange);
+    state->wait_all();
+    copy_saved(state->save_at(state->moment()).value(), buffer, capacity, bytes);
   });
 }
 

@@ -52,6 +52,8 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   void wait_all();
   void commit();
   void rollback();
+  /// Commits the step, but these gradients keep the states that they had before it.
+  void commit_without(std::span<const std::size_t> gradients);
   /// Ends what is pending, as rollback() does first, but leaves open whether the step counts.
   void abandon();
   /// After abandon(): the step counts, because another rank has its result. Keeps the residuals

@@ -269,6 +269,11 @@ class KeptExchange:
         """
         call("exchange_commit", self._handle)
 
+    def commit_without(self, indices: Sequence[int]) -> None:
+        """Does what commit() does, but these gradients keep their earlier state, on all ranks."""
+        table = (ctypes.c_size_t * len(indices))(*indices)
+        call("exchange_commit_without", self._handle, table, len(indices))
+
     def rollback(self) -> None:
         """Discards the current step and restores the earlier residuals. Call it on all ranks."""
         call("exchange_rollback", self._handle)
@@ -298,10 +303,21 @@ class KeptExchange:
 
         Unlike save(), it ignores the states that were loaded or kept for restore().
         """
+        if self.holds_step:
+            return self.save_committed()
         size = ctypes.c_size_t()
         self._between_steps("exchange_save", None, 0, ctypes.byref(size))
         own = bytearray(size.value)
         self._between_steps("exchange_save", view(own, "bytes").pointer, size, ctypes.byref(size))
+        return own
+
+    def save_committed(self) -> bytearray:
+        """Waits for the current step, leaves it open, and returns the state from before it."""
+        size = ctypes.c_size_t()
+        call("exchange_save_committed", self._handle, None, 0, ctypes.byref(size))
+        own = bytearray(size.value)
+        pointer = view(own, "bytes").pointer
+        call("exchange_save_committed", self._handle, pointer, size, ctypes.byref(size))
         return own
 
     def offer_state(self) -> None:

@@ -28,9 +28,10 @@ from ._gradients import rules as _rules
 from ._gradients.ddp import DdpSource
 from ._gradients.muon import MuonWatch
 from ._gradients.optimizer import attach
-from ._gradients.reducer import Reducer, Source
+from ._gradients.reducer import Reducer
 from ._gradients.rules import Choice
 from ._gradients.shards import Shards
+from ._gradients.source import Source
 from ._gradients.tap import all_parameters, hidden_parameters
 from ._groups import backend_of
 from ._weights import DELTA, delta_spec_of, spec_of, untrained
@@ -247,8 +248,8 @@ def compress(
         "qint:bits=8". If it is empty, TERSUM_TORCH_WEIGHTS decides, and without that weights are
         sent uncompressed.
     follow: If True, residuals are adjusted for clip_grad_norm_() and for any GradScaler, and are
-        saved and restored with the optimizer's state. False turns this off and patches nothing in
-        PyTorch, as in version 0.1.0.
+        saved and restored with the optimizer's state. A backward pass whose gradients are cleared
+        without a step is undone. False turns this off and patches nothing in PyTorch.
     accumulation: With "local", the gradients of a sharded model cross the link only in the last
         micro-batch of a step. Until then each host keeps its sum in pinned memory, or on its GPUs
         with "local:share=gpu". If it is empty, TERSUM_TORCH_ACCUMULATION decides, and without that

@@ -41,6 +41,14 @@ def parameters_in(unit: ShardedUnit) -> list[ShardedParameter]:
     return found
 
 
+def parameters_by_module(model: Any) -> dict[str, list[Tensor]]:
+    """Returns what optimizers get of each flat parameter of FSDP1, by its module's name."""
+    wrapped = set(model.fsdp_modules(model))
+    handles = {name: one._handle for name, one in model.named_modules() if one in wrapped}
+    flats = {name: one.flat_param for name, one in handles.items() if one is not None}
+    return {name: list(flat._params or [flat]) for name, flat in flats.items()}
+
+
 def mesh_of(unit: ShardedUnit) -> Any:
     """Returns the data-parallel DeviceMesh of the parameters of one fully_shard() call."""
     return unit._unit.mesh_info.mesh

@@ -85,13 +85,18 @@ def _hash(tensor: torch.Tensor) -> torch.Tensor:
     return (words * _weights(words.device)[: len(words)]).sum()
 
 
+def start_digests(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+    """Returns digests() as scalars on the tensors' devices, without waiting for a GPU."""
+    return list(map(_hash, tensors))
+
+
 def digests(tensors: Iterable[torch.Tensor]) -> list[int]:
     """Returns a hash of each tensor's bits, or of those of this rank's shard for a DTensor.
 
     The hashes do not depend on the device. If all tensors are on one GPU, the call synchronizes
     with it only once.
     """
-    hashes = list(map(_hash, tensors))
+    hashes = start_digests(tensors)
     if len({one.device for one in hashes}) == 1:
         return list(torch.stack(hashes).tolist())
     return list(map(int, hashes))

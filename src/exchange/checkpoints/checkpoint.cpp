@@ -174,6 +174,17 @@ std::vector<std::byte> ExchangeState::checkpoint_of(std::span<const Residual> re
   return bytes;
 }
 
+void ExchangeState::commit_without(std::span<const std::size_t> gradients) {
+  for (const std::size_t gradient : gradients) plan_->gradient(gradient);  // It may refuse.
+  wait_all();
+  communicator_->session->run_on_engine([&] {
+    for (const std::size_t gradient : gradients)
+      for (CompressorState* state : {memory_->state(gradient), memory_->reducer_state(gradient)})
+        if (state != nullptr) state->rollback();
+  });
+  commit();
+}
+
 void ExchangeState::reset() {
   rounds_->settle();
   const std::lock_guard lock(mutex_);

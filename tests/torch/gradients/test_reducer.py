@@ -1,6 +1,5 @@
 """What compress() returns, and what it follows of the program."""
 
-import contextlib
 import copy
 import warnings
 
@@ -332,22 +331,3 @@ def around_the_training(rank):
 
 def test_local_passes_and_other_methods_around_it_do_no_harm(job):
     job(around_the_training)
-
-
-def discarding(rank, is_cured):
-    side = Side(rank)
-    model = side.ddp(mlp())
-    optimizer = sgd(model)
-    tt.compress(model, TINY)
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
-        for step in range(6):
-            side.train(model, optimizer, [step])
-            with model.no_sync() if is_cured else contextlib.nullcontext():
-                side.loss(model, 99).backward()
-    return sum("cleared without an update" in str(one.message) for one in said)
-
-
-def test_gradients_that_are_thrown_away_get_a_warning(job):
-    assert job(discarding, False) == [1, 0]
-    assert job(discarding, True) == [0, 0]

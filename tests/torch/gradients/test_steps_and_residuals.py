@@ -227,22 +227,6 @@ def advised(rank):
                 averaged(model, side.random(step, 4096))
             assert count("Adam learns more slowly") == times
 
-    # "u" is a pass with an update, and "d" one that is discarded.
-    for passes, has_scaler, times in (
-        ("uudddduddu", False, 0),
-        ("uudududu", False, 1),
-        ("uudududu", True, 0),
-    ):
-        model = side.ddp(Sums())
-        optimizer, scaler = sgd(model), torch.amp.GradScaler("cpu") if has_scaler else None
-        tt.compress(model, TOPK, scaler=scaler)
-        with listening() as count:
-            for one in passes:
-                averaged(model, 1.0, 1.0)
-                if one == "u":
-                    optimizer.step()
-            assert count("cleared without an update") == times * (rank.rank == 0), passes
-
     net = mlp()
     net[0].bias.requires_grad_(False)
     model = side.ddp(net)

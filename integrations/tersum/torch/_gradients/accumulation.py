@@ -1,4 +1,4 @@
-"""Detects training loops that harm error feedback by reusing or discarding averaged gradients."""
+"""Detects training loops that harm error feedback by reusing averaged gradients."""
 
 from __future__ import annotations
 
@@ -9,12 +9,9 @@ import torch
 from torch import Tensor
 
 from ... import _torch_private
-from ..._output import warn
 from .. import _interruptions
 from .._groups import Backend, start
 from .tap import AccumulatorHooks
-
-_DISCARDS_UNTIL_WARNING = 3  # counts discarded backward passes that each follow an update
 
 
 class AccumulationWatch(AccumulatorHooks):
@@ -53,6 +50,11 @@ class AccumulationWatch(AccumulatorHooks):
         self._vote = (start(self._backend, "all_reduce", votes), votes)
         self._is_kept, self._has_added = True, False
 
+    def forget(self) -> None:
+        """Drops the last end_step()'s report, since that pass was undone. Call it on all ranks."""
+        self.has_seen()
+        self._vote = None
+
     def has_seen(self) -> bool:
         """Returns whether any rank reported accumulation in the last end_step().
 
@@ -64,51 +66,3 @@ class AccumulationWatch(AccumulatorHooks):
         work, votes = self._vote
         work.wait(None if work.is_completed() else _interruptions.patience())
         return bool(votes)
-
-
-class DiscardWatch(AccumulatorHooks):
-    """Warns if averaged gradients are repeatedly cleared without an optimizer step.
-
-    The residuals of such gradients would still be added to later steps.
-    """
-
-    def __init__(self, parameter: Tensor) -> None:
-        """Hooks one trained parameter, which stands for the whole model."""
-        super().__init__([parameter], "register_prehook")
-        self._parameter, self._has_gradient = parameter, False
-        self._version: int | None = None  # the weight's version when an unused average arrived
-        self._was_updated, self._discarded = False, 0
-
-    def _on_node(self, parameter: Tensor, _: Any) -> None:
-        """Counts a discard if the last average was cleared while the weight stayed the same.
-
-        Autograd calls it before it accumulates the gradient. A discard counts only if the weight
-        was updated since the previous one. The third gives a warning, and ends the counting.
-        """
-        version, self._version, self._has_gradient = self._version, None, True
-        if version is None or self._discarded >= _DISCARDS_UNTIL_WARNING:
-            return
-        if version != _torch_private.version_of(parameter):
-            self._was_updated = True
-        elif self._was_updated and (parameter.grad is None or not parameter.grad.any()):
-            self._was_updated, self._discarded = False, self._discarded + 1
-            if self._discarded == _DISCARDS_UNTIL_WARNING:
-                warn(
-                    "tersum: gradients of this model are exchanged and then cleared without an "
-                    "update, as happens to the discriminator of a GAN. Error feedback adds their "
-                    "residuals to later steps. Run such forward and backward passes inside "
-                    'no_sync() or with the model frozen, or use "preset:lean".',
-                    stacklevel=1,
-                )
-
-    def end_step(self, may_be_skipped: bool) -> None:
-        """Records the weight's version after an averaged backward pass, to notice a missing update.
-
-        Nothing is recorded if the parameter got no gradient.
-
-        may_be_skipped: True if a missing update proves nothing, because a GradScaler may skip it or
-            overlap() may defer it. Nothing is recorded then either.
-        """
-        if self._has_gradient and not may_be_skipped:
-            self._version = _torch_private.version_of(self._parameter)
-        self._has_gradient = False

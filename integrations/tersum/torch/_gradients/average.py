@@ -101,6 +101,9 @@ class DdpAverager:
         self._declared: list[Declared] = []
         self._arrivals: list[Arrival] = []
         self._submitted: set[int] = set()
+        self.last_submitted: list[Tensor] = []  # the parameters of the last step
+        self.magnitudes: dict[str, Tensor] = {}  # of each last average that was measured
+        self._measures = False
         self._plan(dtypes, {parameter: place for place, parameter in enumerate(dtypes)})
         applied = self.exchange.momenta()
         momenta = {parameter: applied[names[parameter]] for parameter in dtypes}
@@ -177,8 +180,10 @@ class DdpAverager:
         places: The position of each parameter in the forward pass.
         """
         self._plan(dtypes, places)
-        last, self._velocities = self._velocities.last, self._make_velocities()
-        self._velocities.load(last)
+        old, self._velocities = self._velocities, self._make_velocities()
+        self._velocities.load(old.last)
+        if old.marked:
+            self._velocities.mark()
 
     def with_momentum(self) -> list[Tensor]:
         """Returns the parameters whose compressors have taken over the optimizer's momentum."""
@@ -227,6 +232,8 @@ class DdpAverager:
         Then its norm is added to `norms`, if that is set.
         """
         self._velocities.arrive(name, result)
+        if self._measures and result.numel():
+            self.magnitudes[name] = torch.linalg.vector_norm(result, math.inf)
         if self.norms is not None:
             self.norms.add_arrived(result, 1)
 
@@ -237,6 +244,7 @@ class DdpAverager:
         """
         if 0 < len(self._submitted) < len(self._declared):
             self.exchange.skip_rest()
+        self.last_submitted = [p for p, index in self.index.items() if index in self._submitted]
         self._submitted = set()
 
     def wait(self) -> None:
@@ -245,6 +253,22 @@ class DdpAverager:
             arrival.wait()
         self._arrivals = []
         self._velocities.end_step()
+
+    def mark(self, but: Sequence[Tensor], measures: bool) -> None:
+        """Keeps the momentum buffers for undo_velocities(), before a step.
+
+        but: These parameters keep their earlier mark.
+        measures: Whether the step updates `magnitudes`.
+        """
+        self._velocities.mark({self._names[one] for one in but})
+        self._measures = measures
+
+    def undo_velocities(self, parameters: Sequence[Tensor] | None) -> None:
+        """Restores the marked momentum buffers of these parameters. None sets all to zero."""
+        if parameters is None:
+            self._velocities.load({})
+        else:
+            self._velocities.undo({self._names[one] for one in parameters})
 
     def scale_residuals(self, factor: float) -> None:
         """Multiplies residuals and momentum buffers by `factor`. Call it after wait()."""
@@ -258,7 +282,7 @@ class DdpAverager:
         parameter name, which are equal on all ranks.
         """
         self.wait()
-        last = self._velocities.last
+        last = self._velocities.marked if self.exchange.kept.holds_step else self._velocities.last
         return self.exchange.save(), {name: one.to("cpu", copy=True) for name, one in last.items()}
 
     def load(self, saved: list[Tensor], velocities: Mapping[str, Tensor]) -> None:

@@ -61,6 +61,10 @@ class Norms:
         """Adds `weight` times the squared L2 norm of a gradient that has been averaged."""
         self._add(1, values, weight)
 
+    def clear(self) -> None:
+        """Forgets all norms so far."""
+        self.squares, self._pending = [0.0, 0.0], []
+
     def settle(self) -> list[float]:
         """Waits for the queued norms, and returns the totals [before averaging, after averaging].
 

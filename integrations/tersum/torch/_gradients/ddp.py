@@ -23,7 +23,7 @@ from ..._output import warn
 from .. import _groups
 from .._budget import budget_of
 from .._counters import Counters, Hosts, all_reduce_bytes
-from .accumulation import AccumulationWatch, DiscardWatch
+from .accumulation import AccumulationWatch
 from .average import DdpAverager, Part
 from .clipping import Norms
 from .exchange import Exchange
@@ -120,13 +120,11 @@ class DdpSource:
         self._overlap: Overlap | None = None
         self._early: Early | None = None
         self._watch: AccumulationWatch | None = None
-        self._discards: DiscardWatch | None = None
         self._step: _Step | None = None
         self._steps, self._was_static, self._counters = 0, False, Counters()
         self._spread = hosts.ask(self.group)
         if outside.is_opaque and self._average.exchange.is_stateful:
             warn_of_residuals("no DTensor shows what the mesh's other dimensions are used for")
-        self.has_scaler = scaler is not None
         # Runs before a backward pass changes the residuals, and returns where to add its norms.
         self.before_backward: Callable[[], Norms | None] = lambda: None
         tap.register()  # This comes last, so that an error above leaves the model as it was.
@@ -238,8 +236,6 @@ class DdpSource:
         self._average.wait()
         if self._order is None:  # The first step calls it in _end(), where it may block.
             self._average.norms = self.before_backward()
-        if self.outside_backends and self.has_scaler and self._average.exchange.is_stateful:
-            warn_of_residuals("with tensor parallelism, gradients may overflow on only some ranks")
         if self._clip is not None:
             scale = 1 if self._scaler is None else self._scaler.get_scale()
             step.max_norm = self._clip / self._backend.size() ** 0.5 * scale
@@ -347,8 +343,6 @@ class DdpSource:
         self._average.plan(dtypes, dict(zip(self._names, places.tolist())))
         self._frozen = [parameter for parameter in self._frozen if parameter not in dtypes]
         self._watch_accumulation()
-        if self._average.exchange.is_stateful and dtypes and self._backend.rank() == 0:
-            self._discards = DiscardWatch(next(iter(dtypes)))
 
     def _used_by_any(self, parts: list[Part]) -> list[Part]:
         """Returns the parts whose parameters any rank used, and resets that record. Collective.
@@ -394,8 +388,6 @@ class DdpSource:
             self._average.wait()
         if self._watch is not None:
             self._watch.end_step()
-        if self._discards is not None:
-            self._discards.end_step(step.is_overlapped or self.has_scaler)
         self._check(step)
 
     def _check(self, step: _Step) -> None:
@@ -452,7 +444,7 @@ class DdpSource:
             self._overlap.close()
         for hook in self._hooks:
             hook.remove()
-        self._early = self._usage = self._watch = self._discards = None
+        self._early = self._usage = self._watch = None
         with contextlib.suppress(ReferenceError):
             self._tap.on_bucket = None
             self._tap.stop_watching()
@@ -464,7 +456,8 @@ class DdpSource:
         """
         saved, velocities = self._average.save()
         parts, has_given_up = {"": saved}, self._average.has_given_up_momentum
-        if has_given_up or self._has_seen_accumulation():
+        is_held = self._average.exchange.kept.holds_step
+        if has_given_up or (self._has_seen_accumulation() and not is_held):
             parts[_ACCUMULATES] = torch.tensor([has_given_up], dtype=torch.uint8, device="cpu")
         return parts, velocities
 

@@ -20,8 +20,9 @@ from ..._arrays import Array
 from ..._exchange import checkpoint as _checkpoint
 from ..._exchange import muon as _muon
 from ..._exchange.fetch import Fetched
-from ..._exchange.kept import KeptExchange, Options, Planned
+from ..._exchange.kept import Options, Planned
 from ..._exchange.sizes import Slices
+from ..._exchange.undo import UndoableExchange
 from ..._library import WaitingGradient
 from ..._output import Log, warn
 from ..._tensors import ELEMENT_TYPES, array_of
@@ -205,7 +206,7 @@ class Exchange:
         self._backend, self._choice, self.device = backend, choice, device
         self.members = Members(backend, "wrap the model again, and call compress() for the new one")
         self._plan: tuple[list[Declared], bool, float] = ([], False, 0.0)
-        self._kept = KeptExchange()
+        self._kept = self.kept = UndoableExchange()
         self._for_muon: set[str] = set()  # the names of the gradients that Muon takes
         self.loaded_step = 0  # the step of the most recently loaded state
         self._entry = _RecorderEntry(backend, 0)
@@ -302,6 +303,12 @@ class Exchange:
         if any(one.name in new for one in gradients):
             self._plan = [], sums, momentum
             self.plan(gradients, sums, momentum)
+
+    def stop_compressing(self) -> None:
+        """Drops the residuals, and sends all gradients uncompressed from now on. Collective."""
+        self._choice, plan = Choice("none", ";"), self._plan
+        self.plan([])
+        self.plan(*plan)
 
     def forget(self) -> None:
         """Makes the next change of plan start without residuals, if it comes before any other use.

@@ -36,6 +36,7 @@ class Partitions(Takeover):
         self.applied_steps: int | None = None  # `steps` at DeepSpeed's last optimizer step
         self.is_unfinished: Callable[[], bool] = bool  # whether sums of micro-batches are kept
         self.before_reduction: Callable[[], None] = lambda: None  # of all ranks, under FSDP1
+        self.watch_passes: Callable[[], None] = lambda: None  # has DeepSpeed's cleared ones undone
 
     @property
     def steps(self) -> int:
@@ -83,6 +84,10 @@ class Partitions(Takeover):
         self._first_step += step - self.next_step
         for exchange in self.exchanges():
             exchange.set_step(step)
+
+    def forget_steps(self, count: int) -> None:
+        """Lowers `next_step`, after the exchanges have taken back so many steps."""
+        self._first_step -= count
 
     def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Returns this rank's state as uint8 tensors by name, and an empty dict of velocities."""

@@ -1,4 +1,4 @@
-"""Defines Reducer, which compress() returns, and the Source protocol for each kind of model.
+"""Defines Reducer, which compress() returns.
 
 A Source moves the gradients. The Reducer adds what is common to DDP and FSDP: checkpoints, step
 numbers, and keeping residuals in line with clipping, loss scales and rollbacks.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -19,50 +19,14 @@ from .. import _agreement
 from .._counters import Counters
 from .._groups import Backend, backend_of
 from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
-from . import boundary
+from . import boundary, cleared
 from . import state as _state
 from .clipping import Norms
-from .exchange import Exchange, any_stateful
+from .exchange import any_stateful
 from .forward import Hook, weakly
 from .rollback import Rollback, warn_of_rollback
 from .scales import Scales, state_of
-
-
-class Source(Protocol):
-    """The interface of an object that averages the gradients of one kind of model, such as DDP."""
-
-    group: Any  # the ranks whose states make up a checkpoint; None is the default group
-
-    @property
-    def steps(self) -> int:
-        """The number of backward passes whose gradients have been submitted."""
-
-    def exchanges(self) -> list[Exchange]:
-        """Returns the model's current Exchanges, each of which reduces some of its gradients."""
-
-    def statistics(self) -> dict[str, int]:
-        """Returns this rank's counts of steps and bytes, as Reducer.statistics() describes them."""
-
-    def scale_residuals(self, factor: float) -> None:
-        """Multiplies the residuals by `factor`. Call it on all ranks, between steps."""
-
-    def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Returns this rank's state as uint8 tensors by name, and the velocities by name.
-
-        Velocities are the momentum buffers of compressors, and are equal on all ranks.
-        """
-
-    def load(self, states: list[dict[str, Tensor]], velocities: dict[str, Tensor], /) -> None:
-        """Restores the two results of save(). Call it on all ranks.
-
-        `states` lists the first result of this rank alone, or those of all ranks in rank order.
-        """
-
-    def reset(self) -> None:
-        """Drops the residuals. Collective."""
-
-    def close(self) -> None:
-        """Waits for gradients in flight, and restores the model's own collectives."""
+from .source import Source
 
 
 class Reducer:
@@ -98,6 +62,8 @@ class Reducer:
         self._boundary = boundary.Boundary(model)
         self._scales: Scales | None = None
         self._rollback: Rollback | None = None
+        self._cleared: cleared.ClearedPasses | None = None
+        self._are_scales_due = False  # A sharded model has put _follow_scales() off.
         self._trained: list[Tensor] = []
         self._versions: dict[Tensor, int] = {}  # of the trained parameters, at DDP's last exchange
         self._may_be_scaled = True  # a loss that is scaled now may be this model's
@@ -203,7 +169,7 @@ class Reducer:
             self._last_counters = self._source.statistics()
             self._source.close()
             self._undo.close()
-            self._scales = self._rollback = None
+            self._scales = self._rollback = self._cleared = None
             _devices.after_capture([self._source].clear)  # Its exchanges hold memory of the GPU.
             del self._source
 
@@ -345,6 +311,8 @@ class Reducer:
         """
         model: Any = self._model()
         if is_deepspeed(model):
+            if self._is_stateful and watches:
+                self._source.watch_passes()  # type: ignore[attr-defined]
             return
         if self._is_stateful and (watches or scaler is not None):
             outside = getattr(self._source, "outside_backends", [])
@@ -370,6 +338,8 @@ class Reducer:
             for handle in self._rollback.watch(model, [] if self._is_stateful else optimizers):
                 self._undo.callback(handle.remove)
         if watches and self._is_stateful:  # Then all optimizers of the process count.
+            self._cleared = cleared.watch(model, self._source, self._backends, optimizers)
+            self._undo.callback(weakly(self._cleared.close))
             self._listen(_patches.NEW_OPTIMIZER, self._note_optimizer)
             self._listen(_patches.LOADED_OPTIMIZER, self._note_optimizer)
         if self._scales is not None or self._rollback is not None:
@@ -397,9 +367,7 @@ class Reducer:
         scales = self._scales
         if scales and self._may_be_scaled and scaler is not scales.scaler and scaler.is_enabled():
             scales.scaler = scaler
-            if self._is_ddp:
-                self._source.has_scaler = True  # type: ignore[attr-defined]
-            else:
+            if not self._is_ddp:
                 scales.follow()
 
     def _note_join(self, join: Any) -> None:
@@ -434,15 +402,18 @@ class Reducer:
             return
         self._may_be_scaled = self._sees_forward = self._is_new_pass = True
         if not self._is_ddp and not _torch_private.is_in_backward():
-            self._follow_scales()
+            self._are_scales_due = self._cleared is not None and self._cleared.may_undo
+            if not self._are_scales_due:  # Rescaling commits the last pass.
+                self._follow_scales()
 
     def _before_reduction(self) -> None:
         """Follows what a sharded model has loaded, before a pass's first gradient. Collective."""
-        if self._is_new_pass:
-            self._is_new_pass = False
+        is_new_pass, self._is_new_pass = self._is_new_pass, False
+        if is_new_pass:
             self._follow_loads()
-            if self._scales is not None and self._scales.is_just_loaded:
-                self._follow_scales()
+        self._undo_cleared()
+        if is_new_pass and (self._are_scales_due or (self._scales and self._scales.is_just_loaded)):
+            self._follow_scales()
 
     def _before_backward(self) -> Norms | None:
         """Records the weights' version counters, and adjusts the residuals. Collective.
@@ -456,7 +427,15 @@ class Reducer:
         if self._scales is not None:
             self._versions = {one: _torch_private.version_of(one) for one in self._trained}
         self._follow_loads()
+        self._undo_cleared()
         return self._follow_scales()
+
+    def _undo_cleared(self) -> None:
+        """Takes back the backward passes whose gradients the program has cleared. Collective."""
+        if self._cleared is not None and (passes := self._cleared.begin_pass()):
+            self._first_step -= passes
+            if self._scales is not None:
+                self._scales.forget_passes(passes)
 
     def _follow_loads(self) -> None:
         """Restores a loaded state, or drops the residuals after a rollback. Collective."""

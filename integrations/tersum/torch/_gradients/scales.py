@@ -62,6 +62,11 @@ class Scales:
         may_clip = self._has_clipped or self._versions <= _FIRST_UPDATES
         return self._clipping.norms if may_clip and self._unclipped <= _MAX_UNCLIPPED else None
 
+    def forget_passes(self, count: int) -> None:
+        """Takes back the norms and the clipping of the last backward passes, which were undone."""
+        self._unclipped, self._due = max(0, self._unclipped - count), 1.0
+        self._clipping.norms.clear()
+
     def limit(self, max_norm: float, norm: Any) -> float:
         """Returns the max_norm to clip with, in place of the user's. `norm` is the gradients' norm.
 

@@ -18,12 +18,15 @@ from ..._budget import budget_of
 from ..._counters import Hosts
 from ..._deepspeed import averages, bytes_in_flight, has_partitions, is_stage3
 from ..._weights import zero as weights
+from ..cleared import ClearedPasses
 from ..clipping import Clipping
+from ..forward import weakly
 from ..local import signs
 from ..local.sums import HostSums, Limits
 from ..partitions import Partitions
 from ..pieces import Piece, PieceSums, choice_for
 from ..rules import Choice
+from .cleared import EngineParts
 
 _HOW_TO_SIGN = (
     "Set gradient_accumulation_steps in DeepSpeed's configuration, and call engine.step() after "
@@ -106,6 +109,7 @@ class Engine:
     # or its link would be the only busy one. With two hosts, the payloads wait in host memory.
     _comes_by_owner = False
     _local: HostSums | None = None  # keeps the micro-batches before a step's last inside each host
+    _cleared: ClearedPasses | None = None
     _is_completing = False  # kept sums are being exchanged, whatever DeepSpeed's boundary says
 
     def __init__(self, engine: Any, choice: Choice, weight_spec: str) -> None:
@@ -139,13 +143,20 @@ class Engine:
         may_wait = self._lets_payloads_wait()
         self._sums = PieceSums("engine", *arguments, payloads_wait=may_wait, budget=self._budget)
         self.partitions = Partitions([self._sums], Clipping([self._backend]), group)
-        self.partitions.applied_steps = 0
+        self.partitions.applied_steps, self.partitions.watch_passes = 0, weakly(self._watch_passes)
         self._weights = weights.attach(engine, self.partitions, hosts, weight_spec)
         self._take_step = engine._take_model_step
         self.partitions.replace(engine, _take_model_step=self._step)
         self._hosts = hosts
         self._last_boundary: int | None = None  # DeepSpeed's micro-step of the last crossing pass
         self._may_explain = self._backend.rank() == 0
+
+    def _watch_passes(self) -> None:
+        """Starts to undo the backward passes whose gradients the program clears."""
+        if is_stage3(self._engine) or not has_partitions(self._engine):
+            self._parts = EngineParts(self._engine, self.partitions)
+            self._cleared = ClearedPasses(self._parts, [self._backend], [])
+            self.partitions.at_close.callback(weakly(self._cleared.close))
 
     def accumulate_locally(self, spec: str) -> None:
         """Keeps the micro-batches before DeepSpeed's boundary inside each host. Collective.
@@ -306,6 +317,10 @@ class Engine:
         The residuals are rescaled if the loss scale has changed, and norms are recorded if clipping
         needs them.
         """
+        if self._cleared is not None:
+            self._parts.is_cleared = False
+            if self._sums.is_between_steps:
+                self.partitions.forget_steps(self._cleared.begin_pass())
         scaler = getattr(self._optimizer, "torch_autocast_gradscaler", None) or getattr(
             self._engine, "torch_autocast_z0_gradscaler", None
         )
@@ -320,6 +335,8 @@ class Engine:
         which is collective, and may scale the residuals down afterwards. See clipping.py.
         """
         self._complete()
+        if self._cleared is not None:
+            self._cleared.evidence.note_step()
         engine, optimizer, max_norm = self._engine, self._optimizer, self._max_norm()
         limit = self.partitions.clipping.limit(max_norm) if max_norm > 0 else max_norm
         if hasattr(optimizer, "clip_grad"):
