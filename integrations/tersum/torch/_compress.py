@@ -31,7 +31,7 @@ from ._gradients.optimizer import attach
 from ._gradients.reducer import Reducer
 from ._gradients.rules import Choice
 from ._gradients.shards import Shards
-from ._gradients.source import Source
+from ._gradients.state import Source
 from ._gradients.tap import all_parameters, hidden_parameters
 from ._groups import backend_of
 from ._weights import DELTA, delta_spec_of, spec_of, untrained

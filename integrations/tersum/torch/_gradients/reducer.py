@@ -26,7 +26,7 @@ from .exchange import any_stateful
 from .forward import Hook, weakly
 from .rollback import Rollback, warn_of_rollback
 from .scales import Scales, state_of
-from .source import Source
+from .state import Source
 
 
 class Reducer:

@@ -1,4 +1,4 @@
-"""Writes and reads the layouts of a reducer's state_dict().
+"""Defines Source, and writes and reads the layouts of its state in a reducer's state_dict().
 
     {"exchange": {"rank 1 of 2": parts}}    the state of one rank
     {"exchanges": [parts, parts]}           the state of all ranks
@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
@@ -25,6 +25,7 @@ from torch import Tensor
 
 from .. import _groups
 from .._errors import BackendError
+from .exchange import Exchange
 
 Parts = dict[str, Tensor]
 
@@ -35,6 +36,43 @@ _BLANK = 255
 
 _JOINED_PART = re.compile(r"(?:^|\.)(?:exchange\.rank (\d+) of \d+|exchanges\.(\d+))\.(.*)")
 _JOINED_VELOCITY = re.compile(r"(?:^|\.)velocities\.(.*)")
+
+
+class Source(Protocol):
+    """The interface of an object that averages the gradients of one kind of model, such as DDP."""
+
+    group: Any  # the ranks whose states make up a checkpoint; None is the default group
+
+    @property
+    def steps(self) -> int:
+        """The number of backward passes whose gradients have been submitted."""
+
+    def exchanges(self) -> list[Exchange]:
+        """Returns the model's current Exchanges, each of which reduces some of its gradients."""
+
+    def statistics(self) -> dict[str, int]:
+        """Returns this rank's counts of steps and bytes, as Reducer.statistics() describes them."""
+
+    def scale_residuals(self, factor: float) -> None:
+        """Multiplies the residuals by `factor`. Call it on all ranks, between steps."""
+
+    def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+        """Returns this rank's state as uint8 tensors by name, and the velocities by name.
+
+        Velocities are the momentum buffers of compressors, and are equal on all ranks.
+        """
+
+    def load(self, states: list[dict[str, Tensor]], velocities: dict[str, Tensor], /) -> None:
+        """Restores the two results of save(). Call it on all ranks.
+
+        `states` lists the first result of this rank alone, or those of all ranks in rank order.
+        """
+
+    def reset(self) -> None:
+        """Drops the residuals. Collective."""
+
+    def close(self) -> None:
+        """Waits for gradients in flight, and restores the model's own collectives."""
 
 
 def _gather(backend: _groups.Backend, own: Parts) -> list[Parts]:
