@@ -13,6 +13,7 @@ from tersum._exchange import muon
 from tersum._exchange.checkpoint import about
 from tersum._exchange.fetch import HandedOut, hand_out
 from tersum._exchange.kept import KeptExchange, Options, Planned
+from tersum._exchange.undo import UndoableExchange
 from tersum._momentum import momenta_to_undo, momentum_of
 from tersum._muon import matrices_of
 from tersum._tensors import ELEMENT_TYPES, array_of, as_real, gradient_type
@@ -21,6 +22,7 @@ from tersum._velocity import Velocities
 from ... import _beside, _devices
 from .. import _job
 from ._checkpoints import NOTHING, Residuals
+from ._cleared import Cleared
 from .compression import FP16Compressor, Spec
 from .functions import broadcast_object
 from .mpi_ops import Average, allgather, broadcast_
@@ -58,13 +60,15 @@ class Exchanges:
     def __init__(self, compression: Any, op: int, process_set: Any) -> None:
         """Stores these options of hvd.DistributedOptimizer(). No exchange exists until build()."""
         self._compression, self._op, self._process_set = compression, op, process_set
-        self._kept: dict[torch.device, KeptExchange] = collections.defaultdict(KeptExchange)
-        self._exchanges: list[KeptExchange] = []  # those of _kept that have a plan
+        self._kept: dict[torch.device, UndoableExchange] = collections.defaultdict(UndoableExchange)
+        self._exchanges: list[UndoableExchange] = []  # those of _kept that have a plan
         self._job: Any = None
         self._size, self._steps, self._momentum = 0, 0, 0.0
         self._velocities = Velocities({}, {})
         self.members: dict[torch.Tensor, _Member] = {}
         self.held: dict[str, torch.Tensor] = {}  # see hold()
+        self.cleared = Cleared()
+        self._marked: tuple[int, dict[str, torch.Tensor]] = 0, {}  # `_steps` and `held` for undo()
         self.loaded: Residuals | None = None  # for the next build()
 
     def is_current(self) -> bool:
@@ -112,6 +116,7 @@ class Exchanges:
         elif holders:
             self._carry_over(own, is_exact, self._process_set.ranks[holders[0]], key)
         self._job, self._size, self.loaded = _job.job(), len(rows), None
+        self.mark()
 
     def _hand_out(self, read: Residuals, count: int, key: str) -> tuple[Residuals, list[HandedOut]]:
         """Shares what the ranks have read from checkpoints, and warns of what it lacks. Collective.
@@ -167,6 +172,7 @@ class Exchanges:
         _beside.share_device(communicator)
         with _devices.on_device(device):
             exchange.replan(communicator, planned, options)
+        exchange.keeps_copy, exchange.is_unapplied = exchange.is_stateful, self.cleared.is_unapplied
         self._exchanges.append(exchange)
         for position, (parameter, name) in enumerate(names.items()):
             self.members[parameter] = _Member(name, exchange, position)
@@ -229,12 +235,52 @@ class Exchanges:
         `results` has the reduced tensor of each parameter. Where a compressor has applied the
         optimizer's momentum, that is undone in place, so that the optimizer gets a gradient.
         """
-        for exchange in self._exchanges:
-            exchange.commit()
+        if any(exchange.is_stateful for exchange in self._exchanges):
+            self.cleared.note_reduction(results)  # The library commits at the next submit().
+        else:
+            for exchange in self._exchanges:
+                exchange.commit()
         self._steps += 1
         for parameter, result in results.items():
             self._velocities.arrive(self.members[parameter][0], result)
         self._velocities.end_step()
+
+    def mark(self) -> None:
+        """Notes that all reductions so far have been used, so that undo() returns to this state."""
+        for exchange in self._exchanges:
+            exchange.mark()
+        self._velocities.mark()
+        self._marked = self._steps, dict(self.held)
+
+    def note_step(self) -> None:
+        """Notes that the optimizer has used the gradients."""
+        self.cleared.note_step()
+        self.mark()
+
+    def undo_flags(self) -> list[bool]:
+        """Returns this rank's part of the sums for undo(). Call it once, when a step begins."""
+        if self.cleared.was_updated:
+            self.mark()
+        can_roll_back = all(one.can_roll_back for one in self._exchanges)
+        return [self.cleared.take(), can_roll_back, all(one.has_copy for one in self._exchanges)]
+
+    def undo(self, sums: list[int]) -> None:
+        """Takes back the reductions since mark(), if all ranks have cleared their results.
+
+        Call it on all ranks, before a step's first submit(). `sums` are those of undo_flags().
+        """
+        is_cleared, can_roll_back, has_copy = (count == self._size for count in sums)
+        if not is_cleared:
+            return
+        for exchange in self._exchanges:
+            if can_roll_back:
+                exchange.rollback()
+            elif has_copy:
+                exchange.load_copy()
+            else:
+                exchange.set_residuals({})
+        self._velocities.undo(self._velocities.marked)
+        self._steps, self.held = self._marked[0], dict(self._marked[1])
 
     def hold(self, parameter: torch.Tensor, result: torch.Tensor) -> None:
         """Keeps in `held`, by name, the `result` of a parameter for which no rank had a gradient.
@@ -260,13 +306,15 @@ class Exchanges:
             return self.loaded._replace(is_snapshot=is_snapshot and self.loaded.is_snapshot)
         if not self._exchanges or not isinstance(self._compression, Spec):
             return NOTHING._replace(is_snapshot=is_snapshot)
+        is_held = self._exchanges[0].holds_step  # The last reduction is left out.
+        velocities = self._velocities.marked if is_held else self._velocities.last
         states = [_states_of(exchange, is_snapshot) for exchange in self._exchanges]
         return Residuals(
             self._size,
-            self._steps,
+            self._steps - is_held,
             self._momentum,
             [own for own, *_ in states],
-            {name: v.to("cpu", copy=True) for name, v in self._velocities.last.items()},
+            {name: v.to("cpu", copy=True) for name, v in velocities.items()},
             {name: held.to("cpu", copy=True) for name, held in self.held.items()},
             [others for _, *others in states],
             is_snapshot=is_snapshot,

@@ -100,11 +100,13 @@ class Step:
         self._results: dict[torch.Tensor, torch.Tensor] = {}
         self._opening: _FlagSum | None = None
         self._census: _FlagSum | None = None
+        self._is_opened = False
         self._digests: int | None = None
         self._exchanged = {p for p in self._parameters if reducer.takes_exchange(p)}
         if self._exchanged:
             fits = self._exchanges.is_current() and reducer.layout == self._layout
-            self._opening = _FlagSum(f"{key}.opening", [[True, fits]], reducer.process_set)
+            flags = [True, fits, *self._exchanges.undo_flags()]
+            self._opening = _FlagSum(f"{key}.opening", [flags], reducer.process_set)
             _calls.while_waiting.add(self)
 
     # ---- during the backward pass ----
@@ -154,7 +156,10 @@ class Step:
         try:
             if self._opening is not None and self._opening.is_done():
                 _calls.while_waiting.discard(self)
-                if self._opening.wait()[0][1] == self._size:
+                if (sums := self._opening.wait()[0])[1] == self._size:
+                    if not self._is_opened:
+                        self._is_opened = True
+                        self._exchanges.undo(sums[2:])
                     for parameter in filter(self._exchanges.members.__contains__, self._queued):
                         self._submit(parameter)
                     self._queued = []
@@ -299,7 +304,12 @@ class Step:
         if self._census is None:
             self._start_census()
         assert self._census is not None
-        opening = self._opening.wait()[0] if self._opening else [0, 0]
+        opening = self._opening.wait()[0] if self._opening else [0, 0, 0]
+        if 0 < opening[2] < opening[1] == self._size:
+            raise ValueError(
+                "only some ranks have cleared the reduced gradients, which error feedback would "
+                "add to later steps: call zero_grad() or step() on all ranks alike"
+            )
         self.advance()
         census = dict(zip(self._parameters, self._census.wait()))
         sparse = [p for p, row in census.items() if row[1] and not row[0]]

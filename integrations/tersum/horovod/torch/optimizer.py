@@ -122,6 +122,7 @@ class _DistributedOptimizer(_Distributed):
         self._told_to_synchronize = False
         loss = self.local_step(closure and (lambda: self._evaluate(closure)), *arguments, **options)
         reducer.replicas.note_step()
+        reducer.exchanges.note_step()
         reducer.begin_anew()
         return loss
 
@@ -130,6 +131,7 @@ class _DistributedOptimizer(_Distributed):
         reducer = self._reducer
         loss = closure()
         reducer.complete()
+        reducer.exchanges.note_step()
         reducer.stand_ins.remove_all()
         if isinstance(self, torch.optim.LBFGS) and reducer.hooks:  # it decides by the loss how often it calls
             return allreduce(torch.as_tensor(loss).detach(), name="lbfgs.loss", op=reducer.op, process_set=self.process_set)
