@@ -68,7 +68,8 @@ class Evidence:
         self._listen(_patches.SCALED_STEP, self._note_scaled_step)
         self._listen(_patches.BEFORE_STEP, self._before_step)
         self._listen(_patches.AFTER_STEP, self._after_step)
-        self._before_backward()
+        with torch.no_grad():  # The launcher gets here when the first pass has begun already.
+            self._mark_weights()
 
     def _listen(self, patch: _patches.Patch, method: Callable[..., Any]) -> None:
         """Has the patched function call `method`, except where torch.compile() traces it."""
