@@ -71,7 +71,8 @@ int tersum_states_destroy(tersum_states_t* states) {
 int tersum_exchange_offer_state(tersum_exchange_t* exchange) {
   return guarded([&] {
     auto& own = required(exchange, "exchange");
-    if (!own.offered) own.offered = std::make_shared<tersum::fetch::Residuals>(own.exchange.state());
+    if (!own.offered)
+      own.offered = std::make_shared<tersum::fetch::Residuals>(own.exchange.state());
   });
 }
 
@@ -102,7 +103,8 @@ int tersum_hand_out(tersum_comm_t* comm, const void* const* data, const size_t* 
     std::vector<std::span<const std::byte>> loaded;
     for (size_t i = 0; i < count; ++i)
       loaded.push_back(state_at((&required(data, "data"))[i], (&required(bytes, "bytes"))[i]));
-    result = new tersum_states{tersum::fetch::hand_out(required(comm, "comm").communicator, loaded)};
+    result =
+        new tersum_states{tersum::fetch::hand_out(required(comm, "comm").communicator, loaded)};
     rank = result->states.holder;
   });
 }

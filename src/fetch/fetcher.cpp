@@ -58,8 +58,7 @@ std::shared_ptr<Fetcher> Fetcher::open(const Communicator& communicator, Reader 
   auto members = std::make_shared<CommunicatorState>(session, mailbox);
   Communicator(communicator).barrier().wait();  // an engine drops messages of unknown groups
   const std::shared_ptr<Fetcher> fetcher(new Fetcher(std::move(members), std::move(mailbox)));
-  if (fetcher->rank() != 0)
-    std::thread(&Fetcher::serve, fetcher, std::move(reader)).detach();
+  if (fetcher->rank() != 0) std::thread(&Fetcher::serve, fetcher, std::move(reader)).detach();
   OpenFetchers& known = open_fetchers();
   const std::lock_guard lock(known.mutex);
   std::erase_if(known.all, [](const auto& one) { return one.expired(); });
@@ -155,7 +154,8 @@ void Fetcher::pull(Lock& lock, int rank) {
   for (std::size_t asked = 0; answer.bytes.size() < answer.size;) {
     const std::size_t arrived = answer.bytes.size();
     const std::size_t piece = std::clamp(arrived / kPiecesInFlight, kSmallestPiece, kLargestPiece);
-    while (asked < answer.size && asked - arrived < std::min(arrived + 1, kPiecesInFlight * piece)) {
+    while (asked < answer.size &&
+           asked - arrived < std::min(arrived + 1, kPiecesInFlight * piece)) {
       const std::size_t bytes = std::min(piece, answer.size - asked);
       LetterWriter letter = Mailbox::message(Kind::Pull, mailbox_->request);
       letter.number(std::exchange(asked, asked + bytes));

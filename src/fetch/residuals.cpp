@@ -56,13 +56,13 @@ Residuals::Residuals(std::shared_ptr<CurrentExchange> exchange)
     : source_(std::make_shared<Source>(exchange)) {
   const Communicator communicator = exchange->now()->communicator();
   if (!exchange->has_state() || communicator.size() == 1) return;
-  fetcher_ = Fetcher::open(communicator, [source = source_](std::string_view question,
-                                                            const auto& is_wanted) {
-    Moment moment;
-    if (question.size() != sizeof(moment)) LetterReader::refuse();
-    std::memcpy(&moment, question.data(), sizeof(moment));
-    return saved_at(*source->now(), moment, is_wanted);
-  });
+  fetcher_ = Fetcher::open(communicator,
+                           [source = source_](std::string_view question, const auto& is_wanted) {
+                             Moment moment;
+                             if (question.size() != sizeof(moment)) LetterReader::refuse();
+                             std::memcpy(&moment, question.data(), sizeof(moment));
+                             return saved_at(*source->now(), moment, is_wanted);
+                           });
 }
 
 Residuals::~Residuals() {
@@ -90,14 +90,15 @@ States Residuals::fetch(bool is_exact, double factor, const Deadlines& deadlines
   const int ranks = fetcher_->size();
   const std::size_t total = states.saved[0].size() * static_cast<std::size_t>(ranks);
   const bool merges =
-      ranks > 2 && (!fits_host(total) ||
-                    (!is_exact && checkpoint::has_only_residuals(states.saved[0], exchange->plan())));
+      ranks > 2 && (!fits_host(total) || (!is_exact && checkpoint::has_only_residuals(
+                                                           states.saved[0], exchange->plan())));
   try {
     fetcher_->ask({reinterpret_cast<const char*>(&moment), sizeof(moment)}, deadlines);
     checkpoint::Merged merged;
     if (merges) merged.add(states.saved[0]);
     for (int rank = 1; rank < ranks; ++rank)
-      merges ? merged.add(fetcher_->receive(rank)) : states.saved.push_back(fetcher_->receive(rank));
+      merges ? merged.add(fetcher_->receive(rank))
+             : states.saved.push_back(fetcher_->receive(rank));
     if (merges) states.saved.push_back(std::move(merged).finish());
   } catch (const Error& error) {
     states.missing = error.status().message();

@@ -123,7 +123,7 @@ def _states_in(state_dict: Mapping[str, Any], optimizer: Optimizer) -> Any:
     """Returns Tersum's entry in a state that `optimizer` has loaded, or None."""
     if KEY in state_dict:
         return state_dict[KEY]
-    second = next(iter(state_dict["param_groups"]), {}).get(KEY)
+    second = state_dict["param_groups"][0].get(KEY)
     if isinstance(second, _GroupEntry):
         return None
     return second if second and second.get(_STEPS) == steps_of([optimizer]) else None
