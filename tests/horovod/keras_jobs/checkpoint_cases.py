@@ -62,7 +62,7 @@ def test_all_ranks_resume_from_rank_0s_file(name, folder):
     fit(model, callbacks=[saving] if RANK == 0 else [])
     barrier()
     if is_whole:
-        resumed = hvd.load_model(path, compression=FEEDBACK)
+        resumed = hvd.load_model(path)
     else:
         resumed = compiled(seed=5)
         resumed.optimizer.build(resumed.trainable_variables)
@@ -97,6 +97,24 @@ def test_a_live_model_returns_to_the_shards_that_each_rank_has_saved(tmp_path):
     model.load_weights(tmp_path / "model.weights.json")
     fit(model)
     assert flat(model).tobytes() == expected.tobytes()
+
+
+def test_a_model_that_loads_leaves_the_residuals_of_its_neighbour_alone(folder):
+    def pair():
+        parts, samples = [make_model(seed) for seed in (1, 2)], keras.Input((3,))
+        both = keras.Model(samples, parts[0](samples) + parts[1](samples))
+        both.compile(hvd.DistributedOptimizer(SGD(0.05), compression=FEEDBACK), "mse")
+        return both, parts[1]
+
+    (model, _), (resumed, part) = pair(), pair()
+    for name in "part.weights.h5", "whole.weights.h5":
+        saved, path = part if "part" in name else resumed, str(folder / name)
+        fit(model)
+        fit(resumed)
+        if RANK == 0:
+            saved.save_weights(path)
+            saved.load_weights(path)
+    assert_goes_on_like(resumed, model)
 
 
 def test_a_resume_names_the_ranks_that_a_file_lacks(tmp_path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import copy
 import math
 import secrets
 import threading
@@ -32,7 +33,8 @@ _plans: weakref.WeakSet[Plan] = weakref.WeakSet()
 class Plan:
     """An exchange for all variables that have had a dense gradient, with their residuals.
 
-    It grows when further variables get gradients. A step skips those that have none.
+    It grows when further variables get gradients. A step skips those that have none. When only
+    some of its variables resume from a checkpoint, the others stay behind in an earlier plan.
     """
 
     def __init__(self, options: Options) -> None:
@@ -49,10 +51,13 @@ class Plan:
         # The names under which a checkpoint has put variables into the exchange, until their step.
         self._reserved: weakref.WeakKeyDictionary[Source, str] = weakref.WeakKeyDictionary()
         self._failure = ""  # why the residuals are gone
+        self._earlier: list[Plan] = []
         _plans.add(self)
 
     def close(self, reason: str = "a step has failed") -> None:
-        """Frees the exchange and drops its residuals. The next step plans anew."""
+        """Frees the exchanges and drops their residuals. The next step plans anew."""
+        while self._earlier:
+            self._earlier.pop().close(reason)
         if self._exchange.is_stateful:
             self._failure = f"they were dropped before the model was saved, when {reason}"
         self._exchange.forget()
@@ -64,16 +69,20 @@ class Plan:
     def counters(self) -> collections.Counter[str]:
         """Returns this rank's counters, with those of the gradients that take other ways."""
         counters = self._exchange.counters()
+        for plan in self._earlier:
+            counters += plan._exchange.counters()
         del counters["steps"]  # A step may have no dense gradient.
         return counters + self.other_counts
 
     def signature(self, sources: Sequence[Source]) -> str:
         """Returns a text that is equal on the ranks whose plans hold these variables alike."""
-        return repr((self._identity, [self._names.get(source) for source in sources]))
+        plans = *self._earlier, self
+        return repr([(plan._identity, [plan._names.get(s) for s in sources]) for plan in plans])
 
     def include(self, sources: Sequence[Source]) -> None:
         """Adds the variables that are missing, and keeps the residuals. This is collective."""
-        new = [source for source in sources if source not in self._names]
+        plans = *self._earlier, self
+        new = [source for source in sources if all(source not in plan._names for plan in plans)]
         if not new:
             return
         reserved = [self._reserved.get(source) for source in new], set(self._reserved.values())
@@ -152,7 +161,8 @@ class Plan:
         """Goes on from the checkpoint that some rank has loaded for `sources`. Collective."""
         loaded = collections.Counter(source.loaded for source in sources if source.loaded)
         saved = max(loaded, key=loaded.__getitem__, default=Saved([], [], 1.0, {}, {}))
-        for source in [*sources, *(s for s in saved.names if s.loaded is saved)]:
+        restored = [source for source in saved.names if source.loaded is saved]
+        for source in restored:
             source.loaded = None
         process_set = self._options.process_set
         members = _job.process_set(process_set)
@@ -160,14 +170,44 @@ class Plan:
         if missing:
             message = f"training resumes without some residuals of compression: {missing}"
             warnings.warn(message, stacklevel=2)
-        self.close()
-        common = saved.planned, saved.scale, saved.velocities
-        planned, self._scale, self._velocities = calls.broadcast_object(
+        own = set(restored)
+        staying = [{n for s, n in p._names.items() if s not in own} for p in (*self._earlier, self)]
+        first = [i for i, source in enumerate(sources) if source in own] if len(loaded) > 1 else []
+        common = saved.planned, saved.scale, saved.velocities, staying, first
+        planned, scale, velocities, staying, first = calls.broadcast_object(
             common, members.ranks[holder], process_set=process_set
         )
+        self._leave_behind(staying)
+        self._scale, self._velocities = scale, velocities
         self._replan(planned, states)
         if holder == process_set.rank():
-            self._reserved.update(saved.names)
+            for source in restored:
+                self._reserved[source], source.plan = saved.names[source], weakref.ref(self)
+        if first:  # The step's other variables have their residuals from another exchange.
+            self.include([sources[index] for index in first])
+            self.resume(sources)
+        for source in sources:
+            source.loaded = None
+
+    def _leave_behind(self, staying: Sequence[set[str]]) -> None:
+        """Begins a new exchange. Each plan so far keeps only the variables with these names."""
+        last = copy.copy(self)
+        plans, last._earlier, self._earlier = [*self._earlier, last], [], []
+        self._exchange, self._identity = kept.KeptExchange(), ""
+        self._names, self._reserved = weakref.WeakKeyDictionary(), weakref.WeakKeyDictionary()
+        for plan, names in zip(plans, staying):
+            for source, name in list(plan._names.items()):
+                if name not in names:
+                    del plan._names[source]
+                elif source.plan() is self:
+                    source.plan = weakref.ref(plan)
+            if names:
+                self._earlier.append(plan)
+            else:
+                plan.close()
+                counters = plan._exchange.counters()
+                del counters["steps"]
+                self.other_counts.update(counters)
 
     def _find_momenta(self) -> None:
         """Notes where a compressor applies the optimizer's momentum, which must not count twice."""
@@ -192,6 +232,20 @@ class Plan:
         has_overflow: whether any gradient of the step is not finite on some rank. Such a step
             leaves the residuals as they were, since loss scaling will skip it.
         """
+        results: dict[Source, Array] = {}
+        for plan in *self._earlier, self:
+            if own := {s: array for s, array in gradients.items() if s in plan._names}:
+                try:
+                    results.update(plan._reduce(own, scale, has_overflow))
+                except BaseException:
+                    self.close()
+                    raise
+        return results
+
+    def _reduce(
+        self, gradients: Mapping[Source, Array], scale: float, has_overflow: bool
+    ) -> dict[Source, Array]:
+        """Does what reduce() does, for variables of this plan's own exchange."""
         if scale != self._scale and 0 < scale < math.inf:
             self._exchange.scale_residuals(scale / self._scale)
             for velocity in self._velocities.values():
@@ -207,18 +261,14 @@ class Plan:
             code = calls.type_code(array.dtype)
             memory = Memory(array.ctypes.data, array.size, code, False, array, array.shape)
             bucket[places[self._names[source]].position] = memory
-        try:
-            work = self._exchange.submit(bucket)
-            self._exchange.skip_rest()
-            _timeline.record("gradients", "allreduce", work)
-            work.wait()
-            if has_overflow or not all(map(is_finite, results.values())):
-                self._exchange.rollback()
-                return results
-            self._exchange.commit()
-        except BaseException:
-            self.close()
-            raise
+        work = self._exchange.submit(bucket)
+        self._exchange.skip_rest()
+        _timeline.record("gradients", "allreduce", work)
+        work.wait()
+        if has_overflow or not all(map(is_finite, results.values())):
+            self._exchange.rollback()
+            return results
+        self._exchange.commit()
         for source, array in results.items():
             self._undo_momentum(self._names[source], array)
             if predivide != 1:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import weakref
 from typing import Any
 
 import numpy as np
@@ -33,6 +34,8 @@ _PLAIN_OPTIONS = (
     "averages_passes",
     "momentum",
 )
+# The compression with which each loaded optimizer was saved.
+saved_compressions: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
 
 def residuals_of(model: Any) -> bytes:
@@ -114,11 +117,14 @@ def options_of(model: Any) -> dict[str, Any] | None:
 def distribute_again(model: Any, saved: dict[str, Any] | None) -> None:
     """Distributes a loaded model's optimizer as options_of() has described it."""
     optimizer = getattr(model, "optimizer", None)
-    if not saved or optimizer is None or not _job.is_initialized() or _job.size() == 1:
+    if not saved or optimizer is None:
         return
     compression: Any = Compression.fp16 if saved["fp16"] else Compression.none
+    saved_compressions[optimizer] = compression if saved["spec"] is None else Spec(saved["spec"])
+    if not _job.is_initialized() or _job.size() == 1:
+        return
     options = Options(
-        compression if saved["spec"] is None else Spec(saved["spec"]),
+        saved_compressions[optimizer],
         process_set=global_process_set,
         has_muon=has_muon(optimizer),
         **{name: saved[name] for name in _PLAIN_OPTIONS},

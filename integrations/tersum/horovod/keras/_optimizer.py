@@ -11,6 +11,7 @@ from ..common.process_sets import global_process_set
 from . import _patches
 from ._backend import bridge_of, keras, package_of
 from ._distributed import distribute, has_muon
+from ._files import saved_compressions
 
 
 def innermost(optimizer: Any) -> Any:
@@ -112,16 +113,18 @@ def load_model(
     filepath: Any,
     custom_optimizers: Any = None,
     custom_objects: Any = None,
-    compression: Any = Compression.none,
+    compression: Any = None,
     legacy_opts: bool = False,
 ) -> Any:
     """Loads a model with its optimizer's state, and passes that to DistributedOptimizer().
 
     custom_optimizers: the classes of your own optimizers.
+    compression: by default, the one with which the model was saved.
     legacy_opts: it has no effect, since the file tells the optimizer's class.
     """
     objects = {kind.__name__: kind for kind in custom_optimizers or ()}
     model = keras.models.load_model(filepath, custom_objects={**objects, **(custom_objects or {})})
     if getattr(model, "optimizer", None) is not None:
-        DistributedOptimizer(model.optimizer, compression=compression)
+        saved = saved_compressions.get(model.optimizer, Compression.none)
+        DistributedOptimizer(model.optimizer, compression=compression or saved)
     return model
